@@ -15,12 +15,13 @@ pub struct Shell {
 }
 
 /// Third-party programs must not report usage, or look for cloud credentials.
-const OFFLINE: [(&str, &str); 6] = [
+const OFFLINE: [(&str, &str); 7] = [
     ("AWS_EC2_METADATA_DISABLED", "true"),
     ("DO_NOT_TRACK", "true"),
     ("HF_HUB_DISABLE_TELEMETRY", "1"),
     ("HF_HUB_OFFLINE", "1"),
     ("MLFLOW_DISABLE_TELEMETRY", "true"),
+    ("SPARK_LOCAL_IP", "127.0.0.1"),
     ("UV_PYTHON_DOWNLOADS", "never"),
 ];
 

@@ -89,3 +89,45 @@ pub fn python_packages(packages: &[&str]) -> PathBuf {
     fs::rename(&begun, &directory).expect("rename the installation");
     directory
 }
+
+/// The directory that holds `uv`.
+pub fn uv() -> PathBuf {
+    python_packages(&["uv==0.13.15"]).join("bin")
+}
+
+/// As [`python_packages`], for a file that lists them. uv installs a long list many times faster than pip.
+///
+/// # Panics
+/// They cannot be installed.
+pub fn python_requirements(list: &Path) -> PathBuf {
+    let uv = uv();
+    let tools = uv.ancestors().nth(2).expect("the tools directory");
+    // dill pickles a module by value unless its path has this name.
+    let directory =
+        tools.join(format!("site-packages-{:08x}", crc32fast::hash(&fs::read(list).expect("read the list"))));
+    let (_alone, complete) = (alone(tools), directory.join("complete"));
+    if !complete.exists() {
+        say(&format!("installing {} into {}, once", list.display(), directory.display()));
+        let mut install = Command::new(uv.join("uv"));
+        install.args([
+            "pip",
+            "install",
+            "--quiet",
+            "--no-deps",
+            "--no-python-downloads",
+            "--python",
+            "python3",
+            "--target",
+        ]);
+        let output =
+            install.arg(&directory).arg("--requirements").arg(list).stdin(Stdio::null()).output().expect("run uv");
+        assert!(
+            output.status.success(),
+            "install {} from PyPI: {}",
+            list.display(),
+            String::from_utf8_lossy(&output.stderr)
+        );
+        File::create(complete).expect("note the installation");
+    }
+    directory
+}

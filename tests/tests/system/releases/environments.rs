@@ -1,15 +1,7 @@
 //! Environments and reports.
 
-use std::path::PathBuf;
-
-use weft_tests::tools::python_packages;
-use weft_tests::{Cluster, Shell, guide_code};
-
-/// A shell that has `uv`.
-pub(super) fn with_uv(shell: Shell) -> Shell {
-    let programs: PathBuf = python_packages(&["uv==0.13.15"]).join("bin");
-    shell.with_programs(&programs)
-}
+use weft_tests::tools::uv;
+use weft_tests::{Cluster, guide_code};
 
 /// Builds a wheel of the module `greeting`, so that no package index is needed.
 const WHEEL: &str = r#"
@@ -22,7 +14,7 @@ python3 -m zipfile -c ../wheels/greeting-1.0-py3-none-any.whl *
 #[test]
 fn each_kind_of_lock_file_is_built_once_and_runs_a_command() {
     let cluster = Cluster::start(1);
-    let shell = with_uv(cluster.shell());
+    let shell = cluster.shell().with_programs(&uv());
     let (wheels, cache) = (shell.directory.join("wheels"), shell.directory.join("uv"));
     let shell = shell.with("UV_OFFLINE", "1").with("UV_FIND_LINKS", wheels).with("UV_CACHE_DIR", cache);
     shell.run(WHEEL);
@@ -50,7 +42,7 @@ fn each_kind_of_lock_file_is_built_once_and_runs_a_command() {
 fn the_guide_runs_a_notebook_and_skopeo_reads_an_image() {
     let mut cluster = Cluster::start(1);
     let mount = cluster.mount();
-    let shell = with_uv(cluster.shell()).with("A", &mount.path);
+    let shell = cluster.shell().with_programs(&uv()).with("A", &mount.path);
     let cell = |tags: &str, code: &str| {
         format!(
             r#"{{"cell_type":"code","metadata":{{"tags":[{tags}]}},"source":"{code}","outputs":[],"execution_count":null}}"#

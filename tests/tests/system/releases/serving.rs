@@ -10,7 +10,6 @@ use std::time::Duration;
 use weft_tests::{Cluster, LinkProfile, Relay, Shell, ends, free_port, guide_code, signal, wait_for};
 
 use super::Site;
-use super::environments::with_uv;
 use crate::mirrors::{WAN_LINK, caught_up, trust};
 
 /// Answers with the content of `answer` and the request's body. `/slow` waits for the file that the body names.
@@ -218,7 +217,7 @@ fn a_mirror_has_sealed_releases_and_serves_them_while_the_link_is_down() {
 #[ignore = "long tier: installs MLflow and scikit-learn"]
 fn the_guide_serves_an_mlflow_model_through_a_move_and_a_rollback() {
     let site = Site::start();
-    let shell = &with_uv(site.shell.clone());
+    let shell = &site.shell.clone().with_programs(&weft_tests::tools::uv());
     let guide = include_str!("../../../../docs/guide/serving.md");
     std::fs::write(shell.directory.join("train.py"), guide_code(guide, "python", &site.a.path)).unwrap();
     shell.run(&guide_code(guide, "sh", &site.a.path));

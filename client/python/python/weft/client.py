@@ -1,0 +1,56 @@
+"""The entry point to a cluster."""
+
+import json
+from collections.abc import Sequence
+
+from weft._settings import Path, Settings
+from weft.filesystem import WeftFileSystem
+from weft.releases import Lineage, Release, Releases
+from weft.snapshots import Snapshots
+from weft.tables import Tables
+
+
+class Client:
+    """A cluster, as one user sees it. It is safe for threads, can be pickled, and connects again after a fork.
+
+    Attributes:
+        models, datasets, envs, reports: The releases of each kind.
+        tables: Document tables.
+        snapshots: Snapshots of volumes.
+        fs: The files, as an fsspec file system.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        self.models = Releases(settings, "model")
+        self.datasets = Releases(settings, "dataset")
+        self.envs = Releases(settings, "env")
+        self.reports = Releases(settings, "report")
+        self.tables = Tables(settings)
+        self.snapshots = Snapshots(settings)
+        self.fs: WeftFileSystem = WeftFileSystem(settings.nodes, settings.credential, settings.timeout)
+
+    def lineage(self, release: str | Release, *, downstream: bool = False) -> Lineage:
+        """What a release (`PATH@REF`) was made from or, with `downstream`, what was made from it."""
+        graph, tree, dot, events = self._settings.connection().lineage(str(release), downstream)
+        parsed = json.loads(graph)
+        return Lineage(parsed["nodes"], parsed["edges"], tree, dot, json.loads(events))
+
+    def __repr__(self) -> str:
+        return f"<weft.Client of {self._settings.nodes or 'WEFT_CONNECT'}>"
+
+
+def connect(nodes: str | Sequence[str] | None = None, credential: Path | None = None, *, timeout: float = 60) -> Client:
+    """Connects to a cluster. Clients with the same arguments share one connection, which is closed at exit.
+
+    Args:
+        nodes: `HOST:PORT` of one or more nodes. The default is `WEFT_CONNECT`, or else `127.0.0.1:7400`.
+        credential: Your credential file. The default is `WEFT_CREDENTIAL`, or else `~/.config/weft/credential`.
+        timeout: How many seconds a request is retried before it fails with `EIO`.
+
+    Raises:
+        ConnectionError: No node answers, or the credential is not accepted.
+    """
+    settings = Settings.of(nodes, credential, timeout)
+    settings.connection()
+    return Client(settings)

@@ -1,0 +1,203 @@
+"""The fsspec file system behind `weft://` URLs."""
+
+import contextlib
+import errno
+import os
+import posixpath
+from collections.abc import Callable, Sequence
+from datetime import UTC, datetime
+from typing import Any, TypeVar
+
+from fsspec import AbstractFileSystem
+from fsspec.callbacks import DEFAULT_CALLBACK, Callback, TqdmCallback
+from fsspec.utils import stringify_path
+
+from weft import _native
+from weft._files import RawReader, Reader, Writer
+from weft._progress import bar_options
+from weft._settings import Path, Settings
+
+_T = TypeVar("_T")
+
+
+class WeftFileSystem(AbstractFileSystem):  # type: ignore[misc]
+    """The files of a cluster, at `weft:///path`. The arguments are those of `weft.connect`.
+
+    A written file appears whole when it is closed, and missing parent directories are created. Symlinks, and so
+    aliases such as `@latest`, are followed. Listings are never cached.
+    """
+
+    protocol = "weft"
+    root_marker = "/"
+
+    def __init__(
+        self,
+        nodes: str | Sequence[str] | None = None,
+        credential: Path | None = None,
+        timeout: float = 60,
+        **kwargs: Any,
+    ) -> None:
+        super().__init__(**kwargs)
+        self._settings = Settings.of(nodes, credential, timeout)
+
+    @property
+    def _files(self) -> _native.Files:
+        return _native.Files(self._settings.connection())
+
+    @classmethod
+    def _strip_protocol(cls, path: Any) -> Any:
+        if isinstance(path, list):
+            return [cls._strip_protocol(each) for each in path]
+        parts = stringify_path(path).removeprefix("weft:").split("/")
+        return "/" + "/".join(part for part in parts if part not in ("", "."))
+
+    def info(self, path: Path, **kwargs: Any) -> dict[str, Any]:
+        name = self._strip_protocol(path)
+        return self._describe(name, self._files.stat(name, False))
+
+    def _describe(self, name: str, stat: dict[str, Any]) -> dict[str, Any]:
+        if stat["type"] != "link":
+            return {"name": name, "islink": False, **stat}
+        target = self._files.read_link(name)
+        resolved = posixpath.normpath(posixpath.join(posixpath.dirname(name), target))
+        # A link to a directory above it stays a link, so that a walk ends.
+        if not name.startswith(resolved.rstrip("/") + "/"):
+            try:
+                stat = self._files.stat(name, True)
+            except OSError as error:
+                if error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EACCES):
+                    raise
+        return {"name": name, "islink": True, "destination": target, **stat}
+
+    def ls(self, path: Path, detail: bool = True, **kwargs: Any) -> list[Any]:
+        name = self._strip_protocol(path)
+        try:
+            entries = self._files.read_dir(name)
+        except NotADirectoryError:
+            entries = [(name, self._files.stat(name, False))]
+        return [self._describe(*entry) if detail else entry[0] for entry in entries]
+
+    def _type(self, path: Path) -> str | None:
+        # The base class takes any failure, such as an unreachable cluster, for a missing file.
+        try:
+            return str(self._files.stat(self._strip_protocol(path), True)["type"])
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+
+    def exists(self, path: Path, **kwargs: Any) -> bool:
+        return self._type(path) is not None
+
+    def isdir(self, path: Path) -> bool:
+        return self._type(path) == "directory"
+
+    def isfile(self, path: Path) -> bool:
+        return self._type(path) == "file"
+
+    def created(self, path: Path) -> datetime:
+        return datetime.fromtimestamp(self.info(path)["created"], UTC)
+
+    def modified(self, path: Path) -> datetime:
+        return datetime.fromtimestamp(self.info(path)["mtime"], UTC)
+
+    def mkdir(self, path: Path, create_parents: bool = True, **kwargs: Any) -> None:
+        name = self._strip_protocol(path)
+        if create_parents:
+            self._files.create_dir(self._parent(name), True)
+        self._files.create_dir(name, False)
+
+    def makedirs(self, path: Path, exist_ok: bool = False) -> None:
+        if exist_ok:
+            self._files.create_dir(self._strip_protocol(path), True)
+        else:
+            self.mkdir(path)
+
+    def rmdir(self, path: Path) -> None:
+        self._files.remove_dir(self._strip_protocol(path), False)
+
+    def rm_file(self, path: Path) -> None:
+        self._files.remove_file(self._strip_protocol(path))
+
+    def rm(self, path: Path | list[Path], recursive: bool = False, maxdepth: int | None = None) -> None:
+        """Removes files, or with `recursive` trees. A symlink is removed, and never followed."""
+        if maxdepth is not None:
+            raise NotImplementedError("rm does not support maxdepth")
+        for given in path if isinstance(path, list) else [path]:
+            # A name may contain the characters of a pattern.
+            names = [self._strip_protocol(given)] if self.exists(given) else self.expand_path(given)
+            for name in reversed(names):
+                try:
+                    self._files.remove_file(name)
+                except IsADirectoryError:
+                    self._files.remove_dir(name, recursive)
+
+    def _with_parents(self, name: str, create: Callable[[], _T]) -> _T:
+        try:
+            return create()
+        except FileNotFoundError as error:
+            if error.filename != name:
+                raise
+        self._files.create_dir(self._parent(name), True)
+        return create()
+
+    def cp_file(self, path1: Path, path2: Path, **kwargs: Any) -> None:
+        """Copies a file. Within a volume no data moves."""
+        source, target = self._strip_protocol(path1), self._strip_protocol(path2)
+        if self.isdir(source):
+            self._files.create_dir(target, True)
+        else:
+            self._with_parents(target, lambda: self._files.copy(source, target))
+
+    def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **kwargs: Any) -> None:
+        """Renames atomically within a volume. Otherwise it copies, and then removes the source."""
+        if not isinstance(path1, list) and maxdepth is None and self.exists(path1):
+            source, target = self._strip_protocol(path1), self._strip_protocol(path2)
+            if source == target:
+                return
+            if str(path2).endswith("/") or self.isdir(target):
+                target = posixpath.join(target, posixpath.basename(source))
+            try:
+                return self._with_parents(target, lambda: self._files.rename(source, target))
+            except OSError as error:
+                if error.errno != errno.EXDEV:
+                    raise
+            path2, recursive = target, True
+        super().mv(path1, path2, recursive=recursive, maxdepth=maxdepth, **kwargs)
+
+    def cat_file(self, path: Path, start: int | None = None, end: int | None = None, **kwargs: Any) -> bytes:
+        with RawReader(self._settings, self._strip_protocol(path)) as file:
+            first, last, _ = slice(start, end).indices(file.size)
+            return file.read_range(first, last)
+
+    def pipe_file(self, path: Path, value: bytes, mode: str = "overwrite", **kwargs: Any) -> None:
+        with self.open(path, "xb" if mode == "create" else "wb") as file:
+            file.write(value)
+
+    def get_file(self, rpath: Path, lpath: Any = None, callback: Callback = DEFAULT_CALLBACK, **kwargs: Any) -> None:
+        with _with_bar(callback, rpath) as progress:
+            super().get_file(rpath, lpath, callback=progress, **kwargs)
+
+    def put_file(
+        self, lpath: Path, rpath: Path, callback: Callback = DEFAULT_CALLBACK, mode: str = "overwrite", **kwargs: Any
+    ) -> None:
+        if os.path.isdir(lpath):
+            return self.makedirs(rpath, exist_ok=True)
+        flag = "xb" if mode == "create" else "wb"
+        with open(lpath, "rb") as source, self.open(rpath, flag) as target, _with_bar(callback, rpath) as progress:
+            progress.set_size(os.fstat(source.fileno()).st_size)
+            while data := source.read(self.blocksize):
+                progress.relative_update(target.write(data))
+
+    def _open(self, path: str, mode: str = "rb", autocommit: bool = True, **kwargs: Any) -> Reader | Writer:
+        if mode == "rb":
+            return Reader(self._settings, path)
+        if mode not in ("wb", "xb", "ab"):
+            raise NotImplementedError(f"mode {mode!r} is not supported: use r, w, x or a, or a mount")
+        writer = self._with_parents(path, lambda: self._files.create(path, mode[0]))
+        return Writer(writer, path, mode, self.size(path) if mode == "ab" else 0, autocommit)
+
+
+def _with_bar(callback: Callback, path: Path) -> Any:
+    """A context with the caller's callback, or else with a progress bar."""
+    if callback is not DEFAULT_CALLBACK:
+        return contextlib.nullcontext(callback)
+    return TqdmCallback(tqdm_kwargs=bar_options(os.fspath(path)))

@@ -1,0 +1,73 @@
+//! A connection, and the calls that belong to no narrower object.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use pyo3::exceptions::PyValueError;
+use pyo3::prelude::*;
+use weft_client::fs::Fs;
+use weft_client::{Connector, Name, Snapshot, process_cred};
+use weft_dataops::lineage::lineage;
+
+use crate::runtime::{Owned, Process};
+
+#[pyclass(frozen, module = "weft._native")]
+pub(crate) struct Connection(pub(crate) Owned<Fs>);
+
+/// Name, time, protection and size.
+type SnapshotFields = (String, i64, bool, u64);
+
+fn fields(snapshot: Snapshot) -> SnapshotFields {
+    (snapshot.name.to_string(), snapshot.made.secs, snapshot.protected, snapshot.bytes)
+}
+
+#[pymethods]
+impl Connection {
+    #[new]
+    fn new(py: Python<'_>, nodes: Option<&str>, credential: Option<PathBuf>, timeout: f64) -> PyResult<Connection> {
+        if !(timeout > 0.0 && timeout <= 86_400.0) {
+            return Err(PyValueError::new_err("timeout must be a number of seconds, above 0 and at most 86400"));
+        }
+        let process = Process::current(py)?;
+        let fs = process.run(py, None, async || {
+            let mut connector = Connector::from_env_or(nodes, credential.as_deref())?;
+            connector.options.deadline = Duration::from_secs_f64(timeout);
+            Ok(Fs::new(connector.connect().await?, process_cred()))
+        })?;
+        Ok(Connection(process.own(fs)))
+    }
+
+    fn close(&self, py: Python<'_>) -> PyResult<()> {
+        self.0.run(py, async |fs| Ok(fs.client().close().await?))
+    }
+
+    /// The graph as JSON, as a tree, for Graphviz, and as OpenLineage events.
+    fn lineage(&self, py: Python<'_>, release: &str, downstream: bool) -> PyResult<(String, String, String, String)> {
+        let graph = self.0.run(py, async |fs| Ok(lineage(fs, &release.parse()?, downstream).await?))?;
+        Ok((crate::json(&graph), graph.tree(), graph.dot(), crate::json(&graph.openlineage())))
+    }
+
+    fn snapshots(&self, py: Python<'_>, volume: &str) -> PyResult<Vec<SnapshotFields>> {
+        self.0.run(py, async |fs| {
+            Ok(fs.client().volume(volume).await?.snapshots(fs.cred()).await?.into_iter().map(fields).collect())
+        })
+    }
+
+    fn take_snapshot(&self, py: Python<'_>, volume: &str, name: String) -> PyResult<SnapshotFields> {
+        self.0.run(py, async |fs| {
+            Ok(fields(fs.client().volume(volume).await?.take_snapshot(fs.cred(), Name::parse(name)?, &[]).await?))
+        })
+    }
+
+    fn protect_snapshot(&self, py: Python<'_>, volume: &str, name: String, on: bool) -> PyResult<()> {
+        self.0.run(py, async |fs| {
+            Ok(fs.client().volume(volume).await?.protect_snapshot(fs.cred(), Name::parse(name)?, on).await?)
+        })
+    }
+
+    fn delete_snapshot(&self, py: Python<'_>, volume: &str, name: String) -> PyResult<()> {
+        self.0.run(py, async |fs| {
+            Ok(fs.client().volume(volume).await?.delete_snapshot(fs.cred(), Name::parse(name)?).await?)
+        })
+    }
+}

@@ -1,0 +1,104 @@
+//! Runs the package's pytest suite against real clusters.
+
+use std::path::{Path, PathBuf};
+
+use weft_tests::tools::python_requirements;
+use weft_tests::{Cluster, Shell, guide_code};
+
+const PACKAGE: &str = env!("CARGO_MANIFEST_DIR");
+
+/// A shell whose Python has the tests' dependencies, those of a further list, and the module that Cargo built.
+fn python(cluster: &Cluster, more: Option<&str>) -> Shell {
+    let module = std::env::current_exe().unwrap().with_file_name("libweft_python.so");
+    let shell = cluster.shell().with("MODULE", module).with("PACKAGE", PACKAGE).with("PYTHONDONTWRITEBYTECODE", "1");
+    shell.run(r#"mkdir lib; cp -r "$PACKAGE/python/weft" lib; ln -s "$MODULE" lib/weft/_native.abi3.so"#);
+    let lists = ["requirements.txt"].into_iter().chain(more);
+    let installed = lists.map(|list| python_requirements(&Path::new(PACKAGE).join("tests").join(list)));
+    let path: Vec<PathBuf> = [shell.directory.join("lib")].into_iter().chain(installed).collect();
+    let home = shell.directory.join("huggingface");
+    shell.with("PYTHONPATH", std::env::join_paths(path).unwrap()).with("HF_HOME", home)
+}
+
+fn pytest(shell: &Shell, file: &str) {
+    let said = shell.run(&format!(r#"python3 -m pytest -q -p no:cacheprovider --tb short "$PACKAGE/tests/{file}""#));
+    weft_tests::say(&format!("{file}: {}", said.lines().last().unwrap_or_default()));
+}
+
+fn run_guide(shell: &Shell, guide: &str, mount: &Path) {
+    shell.run(&guide_code(guide, "sh", mount));
+    std::fs::write(shell.directory.join("guide.py"), guide_code(guide, "python", mount)).unwrap();
+    shell.run("python3 guide.py");
+}
+
+#[test]
+fn the_file_system_passes_the_fsspec_suite_and_its_own_tests() {
+    pytest(&python(&Cluster::start(1), None), "test_filesystem.py");
+}
+
+#[test]
+fn releases_snapshots_and_tables_work_with_a_credential() {
+    pytest(&python(&Cluster::start_secure(1), None), "test_client.py");
+}
+
+#[test]
+fn engines_read_and_write() {
+    pytest(&python(&Cluster::start(1), None), "test_engines.py");
+}
+
+#[test]
+fn forks_interrupts_and_a_killed_node_do_no_harm() {
+    let cluster = Cluster::start(3);
+    let leader = cluster.nodes[cluster.leader(1).expect("a leader")].pid().unwrap();
+    let nodes: Vec<String> = cluster.nodes.iter().map(|node| node.pid().unwrap().to_string()).collect();
+    pytest(
+        &python(&cluster, None).with("LEADER_PID", leader.to_string()).with("NODE_PIDS", nodes.join(" ")),
+        "test_processes.py",
+    );
+}
+
+#[test]
+fn the_python_guide_runs() {
+    let cluster = Cluster::start(1);
+    run_guide(&python(&cluster, None), include_str!("../../../docs/guide/python.md"), Path::new("/none"));
+}
+
+const TABLES: &str = include_str!("../../../docs/guide/tables.md");
+
+#[test]
+fn the_tables_guide_runs_with_documents() {
+    let mut cluster = Cluster::start(1);
+    let mount = cluster.mount();
+    run_guide(&python(&cluster, None), TABLES.split("\n## Delta").next().unwrap(), &mount.path);
+}
+
+#[test]
+#[ignore = "long tier: installs Delta, Lance and Iceberg"]
+fn the_tables_guide_runs_with_every_format() {
+    let mut cluster = Cluster::start(3);
+    let mount = cluster.mount();
+    run_guide(&python(&cluster, Some("requirements-long.txt")), TABLES, &mount.path);
+}
+
+#[test]
+#[ignore = "long tier: needs Java and R"]
+fn spark_and_r_use_a_mount() {
+    let mut cluster = Cluster::start(3);
+    let mount = cluster.mount();
+    pytest(&python(&cluster, Some("requirements-long.txt")).with("MOUNT", &mount.path), "test_mount.py");
+}
+
+#[test]
+#[ignore = "long tier: builds the package twice, optimised"]
+fn pip_installs_a_wheel_and_a_git_url() {
+    let cluster = Cluster::start(1);
+    let target = std::env::current_exe().unwrap().ancestors().nth(3).unwrap().join("wheel");
+    let shell = cluster.shell().with("PACKAGE", PACKAGE).with("CARGO_TARGET_DIR", target);
+    shell.run(r#"python3 -m venv builder; builder/bin/pip wheel --no-deps "$PACKAGE""#);
+    for source in ["weft-*-cp311-abi3-*.whl", r#""git+file://$(realpath "$PACKAGE/../..")#subdirectory=client/python""#]
+    {
+        let read = r#"import fsspec; fs = fsspec.filesystem("weft"); fs.pipe("/a", b"hello"); print(fs.cat("/a"))"#;
+        let script =
+            format!("python3 -m venv --clear fresh; fresh/bin/pip install -q {source}; fresh/bin/python -c '{read}'");
+        assert_eq!(shell.run(&script), "b'hello'");
+    }
+}

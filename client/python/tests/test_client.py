@@ -1,0 +1,103 @@
+import pickle
+import subprocess
+
+import pytest
+
+import weft
+
+
+@pytest.fixture
+def out(tmp_path):
+    (tmp_path / "out").mkdir()
+    (tmp_path / "out/weights").write_text("1")
+    return tmp_path / "out"
+
+
+@pytest.mark.parametrize("kind", ["models", "datasets", "envs", "reports"])
+def test_a_release_lives_from_publish_to_delete(client, root, out, kind):
+    releases, path = getattr(client, kind), f"{root}/r"
+    first = releases.publish(out, path, params={"depth": 6}, metrics={"auc": 0.91}, tags="one", alias="champion")
+    assert (first.version, first.params, first.metrics, first.tags) == (1, {"depth": "6"}, {"auc": 0.91}, ["one"])
+    (out / "weights").write_text("2")
+    second = releases.publish(out, path)
+    assert releases.alias(path, "champion", 2, expect=1) == 1
+    assert client.fs.cat(f"{path}/@champion/weights") == client.fs.cat(f"{second.url}/weights") == b"2"
+    with pytest.raises(weft.ConflictError):
+        releases.alias(path, "champion", 1, expect=1)
+    with pytest.raises(weft.ConflictError, match="champion"):
+        releases.retire(second)
+    with pytest.raises(PermissionError):
+        client.fs.pipe(f"{path}/1/weights", b"x")
+    assert releases.diff(first, second)["files"] == [{"path": "weights", "change": "changed"}]
+    assert releases.rollback(path, "champion") == 1
+    assert [event["action"] for event in releases.history(path)][-2:] == ["alias", "rollback"]
+    assert releases.find(root) == [path]
+    releases.alias(path, "champion", None)
+    for release in releases.list(path):
+        releases.retire(release)
+    releases.delete(path)
+    with pytest.raises(FileNotFoundError):
+        releases.show(path)
+
+
+def test_a_cached_copy_is_verified_before_it_is_used(client, root, out):
+    release = client.models.publish(out, f"{root}/m")
+    copy = client.models.get(f"{root}/m@latest")
+    ino = (copy / "weights").stat().st_ino
+    assert (client.models.get(release) / "weights").stat().st_ino == ino
+    (copy / "weights").write_text("0")
+    assert client.models.verify(release, copy) == {"weights": "changed"}
+    assert (client.models.get(release) / "weights").read_text() == "1"
+
+
+def test_lineage_leads_to_the_bytes_of_an_input(client, root, out):
+    client.fs.pipe(f"{root}/raw", b"then")
+    dataset = client.datasets.publish(out, f"{root}/d", inputs=f"weft://{root}/raw")
+    model = client.models.publish(out, f"{root}/m", inputs=[dataset])
+    client.fs.rm(f"{root}/raw")
+    assert client.fs.cat(client.lineage(model).nodes[-1]["location"]) == b"then"
+    assert str(model) in str(client.lineage(dataset, downstream=True))
+
+
+def test_bad_input_publishes_nothing(client, root, out):
+    for value in ["high", float("nan"), None]:
+        with pytest.raises(ValueError, match="auc"):
+            client.models.publish(out, f"{root}/m", metrics={"auc": value})
+    with pytest.raises(FileNotFoundError, match="missing"):
+        client.models.publish(out / "missing", f"{root}/m")
+    assert client.fs.ls(root) == []
+
+
+def test_snapshots_keep_files_and_tables(client):
+    subprocess.run(["weft", "volume", "create", "data"], check=True)
+    table = client.tables.create("/data/t")
+    table.put("a", 1)
+    taken = client.snapshots.create("data", "then", protect=True)
+    table.put("a", 2)
+    assert client.snapshots.list("data") == [taken]
+    assert client.tables.open("/data/.snapshot/then/t").get("a").value == 1
+    with pytest.raises(weft.ConflictError):
+        client.snapshots.delete("data", "then")
+    client.snapshots.protect("data", "then", False)
+    client.snapshots.delete("data", "then")
+    assert client.snapshots.list("data") == []
+
+
+def test_tables_import_scan_and_write_conditionally(client, root, tmp_path):
+    table, keys = client.tables.create(f"{root}/t"), sorted(f"k/{n}" for n in range(2500))
+    (tmp_path / "docs").write_text("".join(f'{{"id": "{key}", "x": 1.10}}\n' for key in keys), encoding="utf-16")
+    assert table.import_file(tmp_path / "docs", "id") == 2500
+    assert [document.key for document in table.scan()] == keys
+    assert [document.key for document in table.scan(prefix="k/1", start="k/10", limit=1001)] == keys[2:1003]
+    old = table.get("k/7")
+    assert old.text == '{"id":"k/7","x":1.10}'
+    version = table.put("k/7", {"é": [None]}, if_version=old.version)
+    with pytest.raises(weft.ConflictError):
+        table.delete("k/7", if_version=old.version)
+    with pytest.raises(FileExistsError):
+        table.put("k/7", 0, if_absent=True)
+    with pytest.raises(weft.InvalidError):
+        table.put("k/7", float("inf"))
+    assert pickle.loads(pickle.dumps(table)).get("k/7") == weft.Document("k/7", version, '{"é":[null]}')
+    table.delete("k/7")
+    assert table.get("k/7") is None

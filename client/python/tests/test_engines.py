@@ -1,0 +1,67 @@
+import dask.dataframe as dd
+import datasets
+import duckdb
+import fsspec
+import pandas as pd
+import polars as pl
+import pyarrow as pa
+import pyarrow.dataset as ds
+import pytest
+from dask.distributed import Client, LocalCluster
+
+
+@pytest.fixture
+def frame():
+    return pd.DataFrame({"n": range(1000), "part": [n % 4 for n in range(1000)]})
+
+
+TOTAL = sum(range(1000))
+
+
+def test_pandas(client, root, frame):
+    frame.to_parquet(f"weft://{root}/out/data.parquet")
+    frame.to_csv(f"weft://{root}/data.csv.gz", index=False)
+    client.datasets.publish(f"weft://{root}/out", f"{root}/sales")
+    pd.testing.assert_frame_equal(pd.read_parquet(f"weft://{root}/sales/@latest/data.parquet"), frame)
+    pd.testing.assert_frame_equal(pd.read_csv(f"weft://{root}/data.csv.gz"), frame)
+
+
+def test_pyarrow_datasets(client, root, frame):
+    options = {"format": "parquet", "filesystem": client.fs}
+    ds.write_dataset(pa.table(frame), root, partitioning=["part"], partitioning_flavor="hive", **options)
+    found = ds.dataset(root, partitioning="hive", **options).to_table(filter=ds.field("part") == 1)
+    assert found["n"].to_pylist() == list(range(1, 1000, 4))
+
+
+def test_polars(root, frame):
+    with fsspec.open(f"weft://{root}/data.parquet", "wb") as file:
+        pl.from_pandas(frame).write_parquet(file)
+    with fsspec.open(f"weft://{root}/data.parquet") as file:
+        assert pl.read_parquet(file)["n"].sum() == TOTAL
+
+
+def test_duckdb(client, root):
+    db = duckdb.connect(config={"autoinstall_known_extensions": False})
+    db.register_filesystem(client.fs)
+    query = "SELECT range AS n, range % 4 AS part FROM range(1000)"
+    db.execute(f"COPY ({query}) TO 'weft://{root}/parts' (FORMAT parquet, PARTITION_BY part)")
+    for _ in range(2):
+        db.execute(f"COPY ({query}) TO 'weft://{root}/all.csv'")
+    for source in ["parts/*/*.parquet", "all.csv"]:
+        assert db.sql(f"SELECT sum(n) FROM 'weft://{root}/{source}'").fetchall() == [(TOTAL,)]
+
+
+def test_hugging_face_datasets(root, frame):
+    dataset = datasets.Dataset.from_pandas(frame)
+    dataset.save_to_disk(f"weft://{root}/saved")
+    assert sum(datasets.load_from_disk(f"weft://{root}/saved")["n"]) == TOTAL
+    dataset.to_parquet(f"weft://{root}/data.parquet")
+    assert sum(datasets.load_dataset("parquet", data_files=f"weft://{root}/data.parquet")["train"]["n"]) == TOTAL
+
+
+def test_dask_with_two_worker_processes(client, root, frame):
+    options = {"n_workers": 2, "threads_per_worker": 1, "host": "127.0.0.1", "dashboard_address": "127.0.0.1:0"}
+    with LocalCluster(processes=True, **options) as cluster, Client(cluster):
+        dd.from_pandas(frame, npartitions=3).to_parquet(f"weft://{root}/parts", partition_on=["part"])
+        assert dd.read_parquet(f"weft://{root}/parts")["n"].sum().compute() == TOTAL
+    assert len(client.fs.glob(f"{root}/parts/part=*/*.parquet")) == 12

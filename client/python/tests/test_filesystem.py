@@ -1,0 +1,124 @@
+import errno
+import os
+import pickle
+import subprocess
+
+import fsspec
+import pytest
+from fsspec.tests import abstract
+
+import weft
+
+
+class Fixtures(abstract.AbstractFixtures):
+    @pytest.fixture
+    def fs(self):
+        return fsspec.filesystem("weft")
+
+    @pytest.fixture
+    def fs_path(self, root):
+        return root
+
+
+class TestCopy(abstract.AbstractCopyTests, Fixtures):
+    pass
+
+
+class TestGet(abstract.AbstractGetTests, Fixtures):
+    pass
+
+
+class TestPut(abstract.AbstractPutTests, Fixtures):
+    pass
+
+
+class TestOpen(abstract.AbstractOpenTests, Fixtures):
+    pass
+
+
+class TestPipe(abstract.AbstractPipeTests, Fixtures):
+    pass
+
+
+def test_a_file_appears_whole_at_close_or_not_at_all(client, root):
+    fs, path, data = client.fs, f"{root}/new/file", os.urandom(9_000_000)
+    with fs.open(path, "wb") as file:
+        file.write(data[:10])
+        file.write(memoryview(data)[10:])
+        file.flush()
+        assert fs.ls(f"{root}/new") == []
+    with pytest.raises(KeyError), fs.open(path, "wb") as file:
+        file.write(b"partial")
+        raise KeyError
+    with pytest.raises(KeyError), fs.transaction:
+        fs.pipe(path, b"partial")
+        raise KeyError
+    assert fs.cat(path) == data
+
+
+def test_only_one_of_two_exclusive_files_appears(client, root):
+    first, second = (client.fs.open(f"{root}/a", "xb") for _ in range(2))
+    first.write(b"first")
+    first.close()
+    with pytest.raises(FileExistsError):
+        second.close()
+    with client.fs.open(f"{root}/a", "a") as file:
+        file.write("\nmore")
+    assert list(client.fs.open(f"{root}/a", "r")) == ["first\n", "more"]
+
+
+def test_ranges_are_read_from_the_file_that_was_opened(client, root):
+    fs, path, data = client.fs, f"{root}/a", os.urandom(5_000_000)
+    fs.pipe(path, data)
+    for start, end in [(4_194_000, 4_195_000), (-10, None), (None, -4_999_990), (6_000_000, None), (9, 3)]:
+        assert fs.cat_file(path, start, end) == data[start:end]
+    with fs.open(path) as file:
+        file.seek(-3_000_000, os.SEEK_END)
+        pickled = pickle.dumps(file)
+        assert pickle.loads(pickled).read(5) == data[2_000_000:2_000_005]
+        fs.pipe(path, b"replaced")
+        assert file.read(1 << 50) == data[2_000_000:]
+    with pytest.raises(OSError, match="replaced"):
+        pickle.loads(pickled)
+
+
+def test_errors_are_the_usual_subclasses(client, root):
+    fs = client.fs
+    fs.pipe(f"{root}/file", b"")
+    for kind, call in [
+        (FileNotFoundError, lambda: fs.open(f"{root}/missing")),
+        (FileNotFoundError, lambda: fs.rm(f"{root}/missing")),
+        (IsADirectoryError, lambda: fs.open(root)),
+        (NotADirectoryError, lambda: fs.open(f"{root}/file/below", "wb")),
+        (FileExistsError, lambda: fs.mkdir(root)),
+    ]:
+        with pytest.raises(kind) as caught:
+            call()
+        assert caught.value.filename.startswith(root)
+    with pytest.raises(OSError) as caught:
+        fs.rm(root)
+    assert caught.value.errno == errno.ENOTEMPTY
+    with pytest.raises(ConnectionError, match="WEFT_CONNECT"):
+        weft.WeftFileSystem("127.0.0.1:1").exists("/")
+
+
+def test_removing_never_follows_a_symlink(client, root, tmp_path):
+    client.fs.pipe(f"{root}/kept/a[1]", b"a")
+    (tmp_path / "link").symlink_to("../kept")
+    (tmp_path / "up").symlink_to("..")
+    subprocess.run(["weft", "put", "-r", tmp_path, f"{root}/tree"], check=True)
+    assert client.fs.find(f"{root}/tree") == [f"{root}/tree/link/a[1]", f"{root}/tree/up"]
+    client.fs.rm(f"{root}/tree", recursive=True)
+    assert client.fs.find(root) == [f"{root}/kept/a[1]"]
+    client.fs.rm(f"{root}/kept/a[1]")
+
+
+def test_moving_renames_within_a_volume_and_copies_between_volumes(client, root):
+    fs = client.fs
+    subprocess.run(["weft", "volume", "create", "other"], check=True)
+    fs.pipe(f"{root}/a/file", b"1")
+    ino = fs.info(f"{root}/a/file")["ino"]
+    fs.mv(f"{root}/a", f"{root}/new/b")
+    assert fs.info(f"weft://{root}/new/b/file")["ino"] == ino
+    fs.mv(f"{root}/new/b", "/other")
+    assert (fs.cat("/other/b/file"), fs.find(root)) == (b"1", [])
