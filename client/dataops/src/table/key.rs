@@ -1,6 +1,6 @@
 //! Keys as file names. Pure.
 //!
-//! The encoding keeps the byte order of keys, and leaves most of them readable:
+//! The encoding keeps the byte order of keys where they differ, and leaves most of them readable:
 //!
 //! | in the key | in the name | why |
 //! |---|---|---|
@@ -68,7 +68,9 @@ pub(super) fn start_of(key: &str) -> Option<Name> {
 
 /// The keys whose files sort after `name`, although they may be smaller than a key whose file does not.
 pub(super) fn sorted_later(name: &[u8]) -> impl Iterator<Item = String> {
-    let prefixes = (1..name.len()).map(|end| [&name[..end], SUFFIX.as_bytes()].concat());
+    // The `0` that begins an escape is no key's end.
+    let ends = (1..name.len()).filter(|end| !matches!(name[*end..], [b'%', b'+' | b'-', ..]));
+    let prefixes = ends.map(|end| [&name[..end], SUFFIX.as_bytes()].concat());
     prefixes
         .filter(move |file| file.as_slice() > name && file.len() <= MAX_ENCODED + SUFFIX.len())
         .filter_map(|file| key_of(&file))
@@ -99,7 +101,8 @@ mod tests {
         #[test]
         fn keys_survive_and_keep_their_order(a in "[\0 %+./01aé-]{1,6}", b in "[\0 %+./01aé-]{1,6}") {
             prop_assert_eq!(key_of(file_name(&a).unwrap().as_bytes()), Some(a.clone()));
-            prop_assert_eq!(encode(&a).cmp(&encode(&b)), a.cmp(&b));
+            // This suffix sorts after the rest of an escape that begins with `0`, and before any further character.
+            prop_assert_eq!((encode(&a) + "%/").cmp(&(encode(&b) + "%/")), a.cmp(&b));
         }
 
         #[test]
