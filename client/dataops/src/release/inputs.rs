@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::path::Path;
 
-use futures::TryStreamExt;
+use futures::{StreamExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
-use weft_client::fs::Fs;
+use weft_client::fs::{Fs, WalkOptions};
 use weft_client::{Flags, Ino, Refusal};
 use weft_core::namespace::snapshot::pin_name;
 
@@ -124,8 +125,8 @@ fn snapshots(inputs: &[Input]) -> BTreeSet<(&str, &str)> {
     snapshots.collect()
 }
 
-/// Takes the inputs' snapshots, and protects those that exist.
-pub(super) async fn pin(fs: &Fs, inputs: &[Input]) -> Result<()> {
+/// Takes the inputs' snapshots, and protects those that exist. Returns a warning for each input that leads elsewhere.
+pub(super) async fn pin(fs: &Fs, inputs: &[Input]) -> Result<Vec<String>> {
     for (volume, snapshot) in snapshots(inputs) {
         let what = format!("the snapshot of input volume {volume}");
         let (handle, cred) = (fs.client().volume(volume).await.at(&what)?, fs.cred());
@@ -141,12 +142,34 @@ pub(super) async fn pin(fs: &Fs, inputs: &[Input]) -> Result<()> {
         }
         pinned.at(&what)?;
     }
+    let mut warnings = Vec::new();
     for input in inputs {
-        if let Input::Snapshot { snapshot_path, .. } = input {
-            fs.metadata(snapshot_path).await?;
+        if let Input::Snapshot { path, snapshot_path, .. } = input
+            && fs.metadata(snapshot_path).await?.kind == weft_client::Kind::Directory
+            && let Some(exit) = first_exit(fs, path).await
+        {
+            warnings.push(format!(
+                "{exit} leads out of the input {path}, so its data is not pinned: name it as an input too"
+            ));
         }
     }
-    Ok(())
+    Ok(warnings)
+}
+
+/// The first junction below `dir`, or symlink whose target lies outside it.
+async fn first_exit(fs: &Fs, dir: &str) -> Option<String> {
+    let mut entries = fs.walk_with(dir, WalkOptions::default().same_volume(true));
+    while let Some(entry) = entries.next().await {
+        // What this user cannot read was not an input.
+        let Ok(entry) = entry else { continue };
+        let path = entry.path().to_string_lossy();
+        let leaves = entry.kind() == weft_client::Kind::Symlink
+            && path::canonicalize(fs, &path).await.is_ok_and(|target| !Path::new(&target).starts_with(dir));
+        if leaves || entry.is_junction() {
+            return Some(path.into());
+        }
+    }
+    None
 }
 
 /// Deletes the snapshots that `owner` took for these inputs. Returns a warning for each one that has to stay.

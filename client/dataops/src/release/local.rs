@@ -72,16 +72,22 @@ impl Releases {
 
     /// Reads every file of a version, in the cluster or in a local copy, and compares it with the manifest.
     pub async fn verify(&self, release: &Release, copy: Option<&Path>) -> Result<Vec<Mismatch>> {
-        let files = self.files(release).await?;
+        let manifest = Manifest::read(&self.fs, &release.directory()).await?;
+        // A copy need not have the manifest, but one that it has must be right.
+        let copied = copy.and_then(|dir| std::fs::read(dir.join(MANIFEST)).ok());
+        let stored =
+            if copied.is_some() { Some(self.fs.read(join(&release.directory(), MANIFEST)).await?) } else { None };
+        let altered =
+            (copied.as_deref() != stored.as_deref()).then(|| Mismatch { path: MANIFEST.into(), problem: "changed" });
         let source = copy.map_or_else(|| Source::Cluster(release.directory()), |dir| Source::Local(dir.into()));
         let Listing { root, entries } = Listing::of(&self.fs, &source, &[]).await?;
         let mut found: BTreeMap<String, Content> =
             entries.into_iter().map(|entry| (entry.path, entry.content)).collect();
         self.progress.expect(release.info.size);
-        let checks = stream::iter(files).map(|entry| self.check(&root, found.remove(&entry.path), entry));
+        let checks = stream::iter(manifest.files).map(|entry| self.check(&root, found.remove(&entry.path), entry));
         let checked: Vec<Option<Mismatch>> = checks.buffered(CONCURRENT_READS).try_collect().await?;
         let unexpected = found.into_keys().map(|path| Mismatch { path, problem: UNEXPECTED });
-        Ok(checked.into_iter().flatten().chain(unexpected).collect())
+        Ok(checked.into_iter().flatten().chain(altered).chain(unexpected).collect())
     }
 
     async fn check(&self, root: &Source, found: Option<Content>, entry: Entry) -> Result<Option<Mismatch>> {
@@ -115,7 +121,7 @@ impl Releases {
         }
         let files = stream::iter(&manifest.files).map(Ok);
         files.try_for_each_concurrent(CONCURRENT_READS, |entry| self.download_file(release, entry, dir)).await?;
-        std::fs::write(dir.join(MANIFEST), manifest.encode()).at(dir)
+        std::fs::write(dir.join(MANIFEST), self.fs.read(join(&release.directory(), MANIFEST)).await?).at(dir)
     }
 
     async fn download_file(&self, release: &Release, entry: &Entry, dir: &Path) -> Result<()> {

@@ -150,7 +150,7 @@ impl Releases {
     async fn fill(&self, staged: &Staged, listing: Listing, info: Info) -> Result<Published> {
         let (Listing { root, mut entries }, ledger) = (listing, &staged.ledger);
         let mut warnings = ledger.empty_trash().await?;
-        inputs::pin(&self.fs, &info.inputs).await?;
+        warnings.extend(inputs::pin(&self.fs, &info.inputs).await?);
         let previous = previous(ledger).await?;
         let upload = Upload { staged, root: &root, previous, progress: &*self.progress, uploaded: 0.into() };
         let mut top = upload.run(&mut entries).await?;
@@ -160,7 +160,7 @@ impl Releases {
 
         // The manifest holds the number and is sealed with the tree, so the number cannot be found by retrying.
         let _lock = ledger.lock().await?;
-        let version = ledger.last_published().await? + 1;
+        let version = ledger.last_published().await?.max(ledger.names().await?.versions.pop_last().unwrap_or(0)) + 1;
         let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
         let manifest = Manifest { info: Info { version, digest, size, file_count, time, ..info }, files: entries };
         top.push((name(MANIFEST)?, staged.write_manifest(&manifest).await?));

@@ -89,7 +89,7 @@ pub async fn serve(
     // A stream of its own, so that servers are supervised while the cluster does not reply.
     let polls = stream::unfold(vec![true; routes.len()], async |mut resolved| {
         tokio::time::sleep(POLL_INTERVAL).await;
-        Some((poll(&ledger, &routes, &mut resolved, report).await, resolved))
+        Some((poll((models, path), &routes, &mut resolved, report).await, resolved))
     });
     let (mut polls, mut stop) = (std::pin::pin!(polls), std::pin::pin!(stop));
     let result = loop {
@@ -119,16 +119,20 @@ async fn default_route(ledger: &Ledger) -> Result<Routes> {
 
 /// The version of each route. A failure is reported once, until the route has been resolved again.
 async fn poll(
-    ledger: &Ledger,
+    (models, path): (&Releases, &str),
     routes: &[(Ref, u32)],
     resolved: &mut [bool],
     report: &dyn Fn(Event),
 ) -> Vec<Option<u64>> {
-    let mut versions = Vec::new();
+    // Opened anew, since the volume at the path may have been replaced.
+    let (ledger, mut versions) = (models.ledger(path).await, Vec::new());
     for ((at, _), resolved) in routes.iter().zip(resolved) {
-        let version = ledger.resolve(at).await;
+        let version = match &ledger {
+            Ok(ledger) => ledger.resolve(at).await.map_err(|error| error.to_string()),
+            Err(error) => Err(error.to_string()),
+        };
         if let (true, Err(error)) = (std::mem::replace(resolved, version.is_ok()), &version) {
-            report(Event::Unresolved { route: at.to_string(), reason: error.to_string() });
+            report(Event::Unresolved { route: at.to_string(), reason: error.clone() });
         }
         versions.push(version.ok());
     }

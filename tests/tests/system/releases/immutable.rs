@@ -84,5 +84,9 @@ fn verify_finds_a_local_copy_with_one_flipped_byte() {
     shell.run("printf X | dd of=copy/f bs=1 seek=2000000 conv=notrunc");
     shell.fails("weft model verify /m@1 copy", "changed  f");
     shell.fails("weft model get /m@1 copy", "not empty");
+    shell.fails(
+        "cp -r here more; sed -i s/model/madel/ more/*.json; weft model verify /m@1 more",
+        "changed  weft-release",
+    );
     shell.fails("mv here/g here/h; weft model verify /m@1 here", "missing     g\nunexpected  h");
 }

@@ -147,6 +147,7 @@ fn unchanged_files_and_sources_in_the_volume_are_not_uploaded() {
         shell.run("weft dataset list | cut -d' ' -f1 | xargs; weft model list --json"),
         "PATH /elsewhere /t/a/d /t/other\n[]"
     );
+    assert!(shell.run("weft report publish out /r --input / 2>&1").contains("/t leads out of the input /"));
     shell.fails("weft volume delete teams --yes", "--discard-releases");
     shell.fails("weft snapshot create teams@s; weft snapshot rollback teams@s", "--discard-releases");
     shell.run("weft volume delete teams --yes --discard-releases");
