@@ -6,8 +6,8 @@
 use weft_benches::{measure, median, write_files};
 use weft_tests::{Cluster, number, say};
 
-const READ: &str =
-    "import fsspec, shutil, sys; shutil.copyfileobj(fsspec.open('weft:///big').open(), sys.stdout.buffer, 1 << 20)";
+const READ: &str = "import fsspec, shutil, sys, weft
+shutil.copyfileobj(fsspec.open('weft:///big').open(), sys.stdout.buffer, 1 << 20)";
 
 fn main() {
     let (mib, cluster) = (number("WEFT_MIB", 1024), Cluster::start(3));

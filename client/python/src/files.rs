@@ -187,6 +187,13 @@ impl Reader {
 #[pyclass(frozen, module = "weft._native")]
 pub(crate) struct Writer(Owned<tokio::sync::Mutex<Option<fs::File>>>);
 
+fn from_io(error: std::io::Error) -> Error {
+    match error.downcast::<fs::Error>() {
+        Ok(error) => error.into(),
+        Err(error) => weft_client::Error::Local { what: "cannot write", why: error.to_string() }.into(),
+    }
+}
+
 fn take(file: &mut Option<fs::File>) -> Result<fs::File> {
     file.take()
         .ok_or_else(|| weft_client::Error::Local { what: "cannot write", why: "an earlier write failed".into() }.into())
@@ -198,10 +205,17 @@ impl Writer {
         self.0.run(py, async |slot| {
             let mut slot = slot.lock().await;
             let mut file = take(&mut slot)?;
-            file.write_all(data).await.map_err(|error| match error.downcast::<fs::Error>() {
-                Ok(error) => error.into(),
-                Err(error) => Error::from(weft_client::Error::Local { what: "cannot write", why: error.to_string() }),
-            })?;
+            file.write_all(data).await.map_err(from_io)?;
+            *slot = Some(file);
+            Ok(())
+        })
+    }
+
+    fn flush(&self, py: Python<'_>) -> PyResult<()> {
+        self.0.run(py, async |slot| {
+            let mut slot = slot.lock().await;
+            let mut file = take(&mut slot)?;
+            file.flush().await.map_err(from_io)?;
             *slot = Some(file);
             Ok(())
         })

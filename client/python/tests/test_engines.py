@@ -51,7 +51,10 @@ def test_duckdb(client, root):
         assert db.sql(f"SELECT sum(n) FROM 'weft://{root}/{source}'").fetchall() == [(TOTAL,)]
 
 
-def test_hugging_face_datasets(root, frame):
+def test_hugging_face_datasets(root, frame, monkeypatch):
+    # Offline mode refuses every URL. Without it, `load_dataset` would count its use at a server.
+    monkeypatch.setattr(datasets.config, "HF_HUB_OFFLINE", False)
+    monkeypatch.setattr(datasets.config, "HF_UPDATE_DOWNLOAD_COUNTS", False)
     dataset = datasets.Dataset.from_pandas(frame)
     dataset.save_to_disk(f"weft://{root}/saved")
     assert sum(datasets.load_from_disk(f"weft://{root}/saved")["n"]) == TOTAL

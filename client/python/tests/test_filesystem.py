@@ -64,6 +64,8 @@ def test_only_one_of_two_exclusive_files_appears(client, root):
         second.close()
     with client.fs.open(f"{root}/a", "a") as file:
         file.write("\nmore")
+        file.flush()
+        assert client.fs.cat(f"{root}/a") == b"first\nmore"
     assert list(client.fs.open(f"{root}/a", "r")) == ["first\n", "more"]
 
 
@@ -108,7 +110,7 @@ def test_removing_never_follows_a_symlink(client, root, tmp_path):
     (tmp_path / "up").symlink_to("..")
     subprocess.run(["weft", "put", "-r", tmp_path, f"{root}/tree"], check=True)
     assert client.fs.find(f"{root}/tree") == [f"{root}/tree/link/a[1]", f"{root}/tree/up"]
-    client.fs.rm(f"{root}/tree", recursive=True)
+    client.fs.rm(f"{root}/tree/**", recursive=True)
     assert client.fs.find(root) == [f"{root}/kept/a[1]"]
     client.fs.rm(f"{root}/kept/a[1]")
 
@@ -122,3 +124,15 @@ def test_moving_renames_within_a_volume_and_copies_between_volumes(client, root)
     assert fs.info(f"weft://{root}/new/b/file")["ino"] == ino
     fs.mv(f"{root}/new/b", "/other")
     assert (fs.cat("/other/b/file"), fs.find(root)) == (b"1", [])
+
+
+def test_moving_a_pattern_loses_nothing(client, root):
+    client.fs.pipe({f"{root}/a.csv": b"a", f"{root}/archive/b": b"b"})
+    client.fs.mv(f"{root}/*.csv", f"{root}/")
+    client.fs.mv(f"{root}/*", f"{root}/archive/", recursive=True)
+    assert client.fs.find(root) == [f"{root}/archive/a.csv", f"{root}/archive/b"]
+
+
+def test_a_walk_reports_a_directory_that_it_cannot_list():
+    with pytest.raises(ConnectionError):
+        weft.WeftFileSystem("127.0.0.1:1").find("/")

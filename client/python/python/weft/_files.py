@@ -135,6 +135,12 @@ class Writer(io.BufferedIOBase):
             raise OSError(errno.EIO, "the file was discarded, because an earlier write failed", self.path)
         return self._writer
 
+    def flush(self) -> None:
+        """Makes appended data durable. Any other file appears only when it is closed."""
+        if self.mode == "ab" and self._writer is not None and self._pid == os.getpid():
+            self._send(memoryview(b""))
+            self._open_writer().flush()
+
     def commit(self) -> None:
         """Makes the file appear. `close` does so, except in a transaction."""
         self._send(memoryview(b""))
@@ -156,7 +162,7 @@ class Writer(io.BufferedIOBase):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        if kind is None:
+        if kind is None or self.mode == "ab":
             self.close()
         else:
             self.discard()

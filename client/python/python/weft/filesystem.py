@@ -4,8 +4,10 @@ import contextlib
 import errno
 import os
 import posixpath
+import re
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
+from glob import has_magic
 from typing import Any, TypeVar
 
 from fsspec import AbstractFileSystem
@@ -77,6 +79,11 @@ class WeftFileSystem(AbstractFileSystem):  # type: ignore[misc]
             entries = [(name, self._files.stat(name, False))]
         return [self._describe(*entry) if detail else entry[0] for entry in entries]
 
+    def walk(self, path: Path, maxdepth: int | None = None, topdown: bool = True, **kwargs: Any) -> Any:
+        # The base class leaves out a directory that it fails to list, so an engine would read part of a dataset.
+        kwargs.setdefault("on_error", _raise_unless_missing)
+        return super().walk(path, maxdepth, topdown, **kwargs)
+
     def _type(self, path: Path) -> str | None:
         # The base class takes any failure, such as an unreachable cluster, for a missing file.
         try:
@@ -121,14 +128,32 @@ class WeftFileSystem(AbstractFileSystem):  # type: ignore[misc]
         """Removes files, or with `recursive` trees. A symlink is removed, and never followed."""
         if maxdepth is not None:
             raise NotImplementedError("rm does not support maxdepth")
-        for given in path if isinstance(path, list) else [path]:
+        for name in reversed(self._matches(path)):
+            try:
+                self._files.remove_file(name)
+            except IsADirectoryError:
+                self._files.remove_dir(name, recursive)
+
+    def _matches(self, path: Path | list[Path]) -> list[str]:
+        """The entries that paths or patterns name, without those that a pattern reaches through a symlink."""
+        found = []
+        for name in self._strip_protocol(path if isinstance(path, list) else [path]):
             # A name may contain the characters of a pattern.
-            names = [self._strip_protocol(given)] if self.exists(given) else self.expand_path(given)
-            for name in reversed(names):
-                try:
-                    self._files.remove_file(name)
-                except IsADirectoryError:
-                    self._files.remove_dir(name, recursive)
+            if not has_magic(name) or self.exists(name):
+                found.append(name)
+                continue
+            base = posixpath.dirname(re.split(r"[*?[]", name)[0])
+            matches = [match for match in self.glob(name) if not self._is_behind_link(match, base)]
+            if not matches:
+                raise FileNotFoundError(errno.ENOENT, "nothing matches", name)
+            found += matches
+        return found
+
+    def _is_behind_link(self, name: str, base: str) -> bool:
+        while len(name := posixpath.dirname(name)) > len(base):
+            if self._files.stat(name, False)["type"] == "link":
+                return True
+        return False
 
     def _with_parents(self, name: str, create: Callable[[], _T]) -> _T:
         try:
@@ -148,20 +173,43 @@ class WeftFileSystem(AbstractFileSystem):  # type: ignore[misc]
             self._with_parents(target, lambda: self._files.copy(source, target))
 
     def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **kwargs: Any) -> None:
-        """Renames atomically within a volume. Otherwise it copies, and then removes the source."""
-        if not isinstance(path1, list) and maxdepth is None and self.exists(path1):
-            source, target = self._strip_protocol(path1), self._strip_protocol(path2)
-            if source == target:
-                return
-            if str(path2).endswith("/") or self.isdir(target):
-                target = posixpath.join(target, posixpath.basename(source))
-            try:
-                return self._with_parents(target, lambda: self._files.rename(source, target))
-            except OSError as error:
-                if error.errno != errno.EXDEV:
-                    raise
-            path2, recursive = target, True
-        super().mv(path1, path2, recursive=recursive, maxdepth=maxdepth, **kwargs)
+        """Moves files and whole trees, atomically within a volume. Between volumes it copies, and then removes."""
+        if maxdepth is not None:
+            raise NotImplementedError("mv does not support maxdepth")
+        if isinstance(path2, list):
+            pairs = list(zip(self._strip_protocol(path1), self._strip_protocol(path2), strict=True))
+        else:
+            sources, target = self._matches(path1), self._strip_protocol(path2)
+            exact = sources == [self._strip_protocol(path1)]
+            into = not exact or str(path2).endswith("/") or (sources != [target] and self.isdir(target))
+            # An entry moves with its directory, and the target does not move into itself.
+            matched = set(sources)
+            sources = [each for each in sources if exact or (each != target and self._parent(each) not in matched)]
+            pairs = [(each, posixpath.join(target, posixpath.basename(each)) if into else target) for each in sources]
+        if len({target for _, target in pairs}) < len(pairs):
+            raise FileExistsError(errno.EEXIST, "several sources have the same name", str(path2))
+        for source, target in pairs:
+            self._move(source, target)
+
+    def _move(self, source: str, target: str) -> None:
+        try:
+            self._with_parents(target, lambda: self._files.rename(source, target))
+        except OSError as error:
+            if error.errno != errno.EXDEV:
+                raise
+            self._move_by_copying(source, target, self._files.stat(source, False))
+
+    def _move_by_copying(self, source: str, target: str, stat: dict[str, Any]) -> None:
+        if stat["type"] == "file":
+            self._files.copy(source, target)
+            self._files.remove_file(source)
+        elif stat["type"] == "directory" and not target.startswith(f"{source}/"):
+            self._files.create_dir(target, True)
+            for name, below in self._files.read_dir(source):
+                self._move_by_copying(name, posixpath.join(target, posixpath.basename(name)), below)
+            self._files.remove_dir(source, False)
+        else:
+            raise OSError(errno.EXDEV, "only files and directories can be moved to another volume", source)
 
     def cat_file(self, path: Path, start: int | None = None, end: int | None = None, **kwargs: Any) -> bytes:
         with RawReader(self._settings, self._strip_protocol(path)) as file:
@@ -194,6 +242,11 @@ class WeftFileSystem(AbstractFileSystem):  # type: ignore[misc]
             raise NotImplementedError(f"mode {mode!r} is not supported: use r, w, x or a, or a mount")
         writer = self._with_parents(path, lambda: self._files.create(path, mode[0]))
         return Writer(writer, path, mode, self.size(path) if mode == "ab" else 0, autocommit)
+
+
+def _raise_unless_missing(error: OSError) -> None:
+    if not isinstance(error, FileNotFoundError | NotADirectoryError):
+        raise error
 
 
 def _with_bar(callback: Callback, path: Path) -> Any:

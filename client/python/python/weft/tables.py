@@ -3,6 +3,7 @@
 import errno
 import json
 import os
+import time
 import warnings
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -31,17 +32,22 @@ class Document:
         return json.loads(self.text)
 
 
+def _epoch() -> tuple[int, int]:
+    """A table is opened again in a new process, and each second, since its volume may have been replaced."""
+    return os.getpid(), int(time.monotonic())
+
+
 class Table:
     """A directory with one JSON file for each key."""
 
     def __init__(self, settings: Settings, path: str, create: bool = False) -> None:
         self._settings, self.path = settings, path
-        self._opened = os.getpid(), _native.Table(settings.connection(), path, create)
+        self._opened = _epoch(), _native.Table(settings.connection(), path, create)
 
     @property
     def _table(self) -> _native.Table:
-        if self._opened[0] != os.getpid():
-            self._opened = os.getpid(), _native.Table(self._settings.connection(), self.path, False)
+        if self._opened[0] != _epoch():
+            self._opened = _epoch(), _native.Table(self._settings.connection(), self.path, False)
         return self._opened[1]
 
     def get(self, key: str) -> Document | None:
