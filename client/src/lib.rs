@@ -34,6 +34,7 @@
 #[cfg(test)]
 extern crate self as weft_client;
 
+mod access_keys;
 mod budget;
 mod buffers;
 mod chunks;
@@ -73,6 +74,7 @@ mod trust;
 mod upgrade;
 mod volume;
 
+pub use access_keys::AccessKey;
 pub use client::Client;
 pub use connect::{ConnectError, Connector, CredentialFile, process_cred};
 pub use credential::LoadCredential;

@@ -33,7 +33,7 @@ pub enum KeyType {
 }
 
 impl KeyType {
-    fn generate(self) -> Result<NewKey> {
+    pub(crate) fn generate(self) -> Result<NewKey> {
         let key = match self {
             KeyType::Ed25519 => new_key(),
             KeyType::P256 => new_p256_key(),

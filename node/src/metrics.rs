@@ -680,6 +680,7 @@ const RPCS: &[&str] = &[
     "Site/DrainNode",
     "Site/Heartbeat",
     "Site/Join",
+    "Site/Keys",
     "Site/Map",
     "Site/NodeStatus",
     "Site/PromoteVolume",

@@ -545,6 +545,10 @@ impl site_server::Site for Node {
         Ok(Response::new(pb::NodeStatusReply::default()))
     }
 
+    async fn keys(&self, _: Request<pb::KeysRequest>) -> Result<Response<pb::KeysReply>, Status> {
+        Ok(Response::new(pb::KeysReply::default()))
+    }
+
     async fn whoami(&self, _: Request<pb::WhoamiRequest>) -> Result<Response<pb::WhoamiReply>, Status> {
         Ok(Response::new(pb::WhoamiReply::default()))
     }

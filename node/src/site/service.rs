@@ -88,6 +88,7 @@ enveloped!(
     DeleteVolumeRequest,
     PromoteVolumeRequest,
     ClientIdsRequest,
+    KeysRequest,
     NodeStatusRequest,
     DrainNodeRequest,
     RemoveNodeRequest,
@@ -286,6 +287,11 @@ impl Site for SiteService {
 
     async fn trust(&self, request: Request<pb::TrustRequest>) -> Result<Response<pb::TrustReply>, Status> {
         self.at_leader(request, admin::trust, |mut to, request| Box::pin(async move { to.trust(request).await })).await
+    }
+
+    async fn keys(&self, request: Request<pb::KeysRequest>) -> Result<Response<pb::KeysReply>, Status> {
+        let keys = crate::trust::access_keys::keys;
+        self.at_leader(request, keys, |mut to, request| Box::pin(async move { to.keys(request).await })).await
     }
 
     async fn renew(&self, request: Request<pb::RenewRequest>) -> Result<Response<pb::RenewReply>, Status> {

@@ -283,7 +283,7 @@ fn until(now: i64, days: u32) -> i64 {
 }
 
 /// Checked before anything is stored, so that an invalid key does not leave a user behind.
-fn check_key(public_key: &[u8]) -> Result<(), Refusal> {
+pub(super) fn check_key(public_key: &[u8]) -> Result<(), Refusal> {
     authority::key_algorithm(public_key).map(drop).map_err(|error| Refusal::Invalid { why: error.to_string() })
 }
 
@@ -313,7 +313,7 @@ async fn add_token(leader: &ClusterLeader, group: &Group, seconds: u32) -> Resul
     Ok(token)
 }
 
-fn sign(
+pub(super) fn sign(
     leader: &ClusterLeader,
     record: &TrustRecord,
     name: &Name,
@@ -335,12 +335,12 @@ fn sign(
 }
 
 /// A linearizable view of the records, with a timeout.
-async fn linear(group: &Group) -> Result<Arc<dyn View + Send + Sync>, Refusal> {
+pub(super) async fn linear(group: &Group) -> Result<Arc<dyn View + Send + Sync>, Refusal> {
     let late = || Err(Refusal::Unknown { why: "no quorum answered in time".into() });
     tokio::time::timeout(READ_TIMEOUT, group.linear_view()).await.unwrap_or_else(|_| late())
 }
 
-async fn record(group: &Group) -> Result<TrustRecord, Refusal> {
+pub(super) async fn record(group: &Group) -> Result<TrustRecord, Refusal> {
     let view = linear(group).await?;
     let none = || Refusal::NotServed { what: "credentials: this is a plaintext cluster".into() };
     trust::record(&*view).map_err(failed)?.ok_or_else(none)
@@ -386,7 +386,7 @@ fn user_to_wire(user: &User) -> pb::User {
     pb::User { principal: Some(principal_to_wire(&user.principal)), until: user.until, revoked: user.revoked }
 }
 
-fn invalid(why: &str) -> Refusal {
+pub(super) fn invalid(why: &str) -> Refusal {
     Refusal::Invalid { why: why.into() }
 }
 
@@ -394,7 +394,7 @@ fn unexpected() -> Refusal {
     Refusal::Unknown { why: "unexpected reply from the system group".into() }
 }
 
-fn failed(error: ViewError) -> Refusal {
+pub(super) fn failed(error: ViewError) -> Refusal {
     Refusal::DiskFailed { why: error.to_string() }
 }
 

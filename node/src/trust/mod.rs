@@ -7,6 +7,7 @@
 //! - The private keys of nodes and users never leave the machine that generated them.
 //! - A node learns the trusted CAs and revoked users from heartbeat replies, and applies them without a restart.
 
+pub(crate) mod access_keys;
 pub mod admin;
 pub mod audit;
 pub mod auth;

@@ -159,6 +159,11 @@ pub(crate) fn site_token(id: u64) -> Bytes {
     Key::of(SITE).u8(82).u64(id).done()
 }
 
+/// An access key.
+pub(crate) fn site_access_key(id: u64) -> Bytes {
+    Key::of(SITE).u8(83).u64(id).done()
+}
+
 /// The range of the cluster table (nodes, groups, volumes and so on) that contains the key `sample`.
 pub(crate) fn site_table(sample: &[u8]) -> (Bytes, Bytes) {
     prefixed(&sample[..2])

@@ -32,7 +32,7 @@ impl FeatureLevel {
     pub const EXTENSIONS: FeatureLevel = FeatureLevel(1);
     /// Write leases on directories of up to [`crate::limits::MAX_LARGE_LEASED_ENTRIES`] entries.
     pub const LARGE_LEASES: FeatureLevel = FeatureLevel(2);
-    /// Conditional renames, seals, ledgers and pins.
+    /// Conditional renames, seals, ledgers, pins and access keys.
     pub const RELEASES: FeatureLevel = FeatureLevel(3);
     /// The highest level that this build supports.
     pub const MAX: FeatureLevel = FeatureLevel::RELEASES;
@@ -209,6 +209,7 @@ impl Delta {
 impl SiteCommand {
     fn level(&self) -> FeatureLevel {
         match self {
+            SiteCommand::Key(_) => FeatureLevel::RELEASES,
             SiteCommand::Init { .. }
             | SiteCommand::Join(_)
             | SiteCommand::UpdateNode { .. }

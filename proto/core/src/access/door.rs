@@ -28,6 +28,7 @@ pub fn need(path: &str) -> Need {
     match path.strip_prefix("/weft.v1.").unwrap_or_default() {
         "Site/Join" => Need::Nothing,
         "Cluster/GetMap" | "Site/Map" | "Site/ClientIds" | "Site/NodeStatus" | "Site/Whoami" => Need::User,
+        "Site/Keys" => Need::User,
         "Site/CreateVolume" | "Site/DeleteVolume" | "Site/PromoteVolume" => Need::TenantAdmin,
         "Site/DrainNode" | "Site/RemoveNode" | "Site/Trust" | "Site/Upgrade" => Need::Admin,
         "Meta/Apply" | "Meta/Query" | "Meta/OpenSession" | "Meta/EndSession" | "Meta/KeepAlive" | "Meta/Recalls" => {

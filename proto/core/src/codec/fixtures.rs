@@ -45,6 +45,7 @@ use crate::namespace::switch::{Expect, FileMetadata, Revision, Source, Switch};
 use crate::namespace::volume::AttachVolume;
 use crate::record::{ChunkRef, Head, Holder, Holding, Lease, Locks, Nameless, Session, StoredReply};
 use crate::refusal::Refusal;
+use crate::site::access_keys::{AccessKey, KeyCommand};
 use crate::site::peers::{PeerCommand, PeerSite};
 use crate::site::records::SiteHead;
 use crate::site::trust::{
@@ -93,7 +94,7 @@ fn formats() -> Vec<Format> {
         PgPast Piece Place Point Principal Rare Refusal RenameMode ReplicaId Reply Schedule Secret Session SetAttr
         SetTime Settling SiteCommand SiteHead SiteMap SiteOutcome SlotRef Snapshot Span State Step StoredReply Tally
         Target Terms Timestamp Token Told Transfer Trouble TrustCommand TrustNews TrustOutcome TrustRecord User
-        Volume XattrMode XattrName Expect FileMetadata Revision Source Switch
+        Volume XattrMode XattrName Expect FileMetadata Revision Source Switch AccessKey KeyCommand
     }
 }
 
@@ -118,6 +119,7 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         orphan(volume, ino) own(volume) past(&inode, epoch) reply(space, client, 7) schedule(volume)
         session(space, client) settling(volume) site() site_face() site_group(GroupId(7)) site_node(NodeId(7))
         site_past(PgId(7)) site_peer(SiteId(7)) site_pg(PgId(7)) site_token(7) site_trust() site_user(user)
+        site_access_key(7)
         site_volume(volume) small(volume, ino) snapshot(volume, epoch) snapshot_name(volume, &name) space(space)
         write_lease(volume, ino) xattr(volume, ino, &xattr)
     };

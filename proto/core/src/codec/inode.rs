@@ -9,7 +9,7 @@ use crate::namespace::inode::{Attr, Digest, Extension, Inode, Kind};
 const EXTENDED: u8 = 0x80;
 
 code_struct!(Extension { flags, labels, digest });
-code_enum!(Digest { 1 => Sha256(bytes) });
+code_enum!(Digest { 1 => Sha256(bytes), 2 => Md5 { sum, parts } });
 
 /// Like `code_struct!`, for a struct that also has `kind` and `extension`: the fields before `kind`, and those after
 /// it.

@@ -26,6 +26,7 @@ code_enum!(SiteCommand {
     90 => AcceptLoss { survivor, lost_logs },
     130 => CloneVolume { name, from, token },
     131 => PromoteVolume { volume, name },
+    150 => Key(command),
     200 => Peer(command),
 });
 code_enum!(SiteOutcome {

@@ -2,6 +2,7 @@
 
 use super::wire::{Code, CodecError, Reader, Writer, code_enum, code_new, code_struct};
 use crate::access::principal::{IdRanges, Principal};
+use crate::site::access_keys::{AccessKey, KeyCommand};
 use crate::site::trust::{
     Authority, ChunkKey, Secret, Token, TrustCommand, TrustNews, TrustOutcome, TrustRecord, User,
 };
@@ -26,6 +27,8 @@ code_enum!(TrustCommand {
     9 => RenewUser { name, until },
 });
 code_enum!(TrustOutcome { 1 => Done, 2 => User(user) });
+code_struct!(AccessKey { id, secret, user, uid, gid, gids, made });
+code_enum!(KeyCommand { 1 => Add(key), 2 => Revoke { id } });
 
 /// Encoded as a byte string. The decoded copy is zeroised on drop.
 impl Code for Secret {

@@ -106,6 +106,13 @@ impl Extension {
 pub enum Digest {
     /// SHA-256.
     Sha256([u8; 32]),
+    /// An S3 ETag.
+    Md5 {
+        /// The MD5 of the content or, with `parts`, of the MD5s of its parts.
+        sum: [u8; 16],
+        /// The number of parts; 0 if it was not uploaded in parts.
+        parts: u16,
+    },
 }
 
 /// The target of a directory entry.

@@ -1,5 +1,6 @@
 //! The state of the system group: nodes, metadata groups, volumes, spaces, placement groups and client ids.
 
+pub mod access_keys;
 mod apply;
 mod clone;
 pub mod fencing;
@@ -144,6 +145,8 @@ pub enum SiteCommand {
         /// The survivor's new [`Node::lost_logs`]. The counts of the other metadata nodes are increased too.
         lost_logs: u32,
     },
+    /// Adds or revokes an access key. Returns `Done`.
+    Key(access_keys::KeyCommand),
 }
 
 /// The result of a [`SiteCommand`].

@@ -70,13 +70,13 @@ pub fn parse_attr(wire: Option<pb::Attr>) -> Result<Attr, Refusal> {
 }
 
 fn extension(extension: &Extension) -> Box<pb::InodeExtension> {
-    let sha256 = digest(extension.digest);
-    Box::new(pb::InodeExtension { flags: extension.flags, labels: extension.labels.clone(), sha256 })
+    let (sha256, md5) = digest(extension.digest);
+    Box::new(pb::InodeExtension { flags: extension.flags, labels: extension.labels.clone(), sha256, md5 })
 }
 
 /// An extension that has only fields from a newer version is empty here, and counts as absent.
 fn parse_extension(wire: pb::InodeExtension) -> Result<Option<Box<Extension>>, Refusal> {
-    let digest = parse_digest(&wire.sha256)?;
+    let digest = parse_digest(&wire.sha256, &wire.md5)?;
     match (Extension { flags: wire.flags, labels: wire.labels, digest }) {
         extension if extension.is_empty() => Ok(None),
         extension if extension.is_valid() => Ok(Some(Box::new(extension))),
@@ -129,15 +129,24 @@ pub(super) fn parse_kind(wire: i32) -> Result<Kind, Refusal> {
     }
 }
 
-pub(super) fn digest(digest: Option<Digest>) -> bytes::Bytes {
-    digest.map(|Digest::Sha256(sum)| sum.to_vec().into()).unwrap_or_default()
+/// The fields `sha256` and `md5`.
+pub(super) fn digest(digest: Option<Digest>) -> (bytes::Bytes, bytes::Bytes) {
+    match digest {
+        None => Default::default(),
+        Some(Digest::Sha256(sum)) => (sum.to_vec().into(), bytes::Bytes::new()),
+        Some(Digest::Md5 { sum, parts }) => (bytes::Bytes::new(), [&sum[..], &parts.to_be_bytes()].concat().into()),
+    }
 }
 
-pub(super) fn parse_digest(sha256: &[u8]) -> Result<Option<Digest>, Refusal> {
-    Ok(match sha256 {
-        [] => None,
-        sum => Some(Digest::Sha256(sum.try_into().map_err(|_| invalid("a SHA-256 digest must be 32 bytes long"))?)),
-    })
+pub(super) fn parse_digest(sha256: &[u8], md5: &[u8]) -> Result<Option<Digest>, Refusal> {
+    match (sha256.try_into(), md5.split_first_chunk()) {
+        _ if sha256.is_empty() && md5.is_empty() => Ok(None),
+        (Ok(sum), _) if md5.is_empty() => Ok(Some(Digest::Sha256(sum))),
+        (_, Some((sum, &[high, low]))) if sha256.is_empty() => {
+            Ok(Some(Digest::Md5 { sum: *sum, parts: u16::from_be_bytes([high, low]) }))
+        }
+        _ => Err(invalid("a digest must be 32 bytes of SHA-256, or 18 bytes of MD5 and a count")),
+    }
 }
 
 pub(super) fn parse_mode(mode: u32) -> Result<u16, Refusal> {

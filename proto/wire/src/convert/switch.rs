@@ -98,7 +98,8 @@ fn parse_revision(wire: pb::Revision) -> Result<Revision, Refusal> {
 
 fn metadata(of: &FileMetadata) -> pb::FileMetadata {
     let xattrs = of.xattrs.iter().map(|(name, value)| pb::Xattr { name: name.to_bytes(), value: value.clone() });
-    pb::FileMetadata { sha256: digest(of.digest), xattrs: xattrs.collect() }
+    let (sha256, md5) = digest(of.digest);
+    pb::FileMetadata { sha256, md5, xattrs: xattrs.collect() }
 }
 
 fn parse_metadata(wire: Option<pb::FileMetadata>) -> Result<FileMetadata, Refusal> {
@@ -109,7 +110,7 @@ fn parse_metadata(wire: Option<pb::FileMetadata>) -> Result<FileMetadata, Refusa
         Ok((XattrName::parse(xattr.name)?, xattr.value))
     };
     let xattrs = wire.xattrs.into_iter().map(parse).collect::<Result<_, Refusal>>()?;
-    Ok(FileMetadata { digest: parse_digest(&wire.sha256)?, xattrs })
+    Ok(FileMetadata { digest: parse_digest(&wire.sha256, &wire.md5)?, xattrs })
 }
 
 fn check_len(what: &str, len: usize, limit: usize) -> Result<(), Refusal> {

@@ -231,8 +231,8 @@ fn revision() -> impl Strategy<Value = Revision> {
 
 fn switch() -> impl Strategy<Value = Switch> {
     let metadata = || {
-        (any::<Option<[u8; 32]>>(), vec(vec(any::<u8>(), 0..9), 0..3)).prop_map(|(sum, values)| FileMetadata {
-            digest: sum.map(Digest::Sha256),
+        (any::<Option<([u8; 16], u16)>>(), vec(vec(any::<u8>(), 0..9), 0..3)).prop_map(|(sum, values)| FileMetadata {
+            digest: sum.map(|(sum, parts)| Digest::Md5 { sum, parts }),
             xattrs: values.into_iter().map(|value| (XattrName::capability(), value.into())).collect(),
         })
     };
