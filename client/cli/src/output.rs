@@ -105,7 +105,7 @@ pub(crate) fn stderr_is_terminal() -> bool {
 /// Sends the log to standard error, filtered by `WEFT_LOG` in the syntax of tracing's `EnvFilter`.
 pub(crate) fn log_to_stderr(default: &str) {
     // Keep these libraries quiet unless `WEFT_LOG` names them.
-    const LIBRARIES: &str = "fjall=warn,lsm_tree=warn,sled=error,fuser=warn,rustls=off";
+    const LIBRARIES: &str = "fjall=warn,lsm_tree=warn,sled=error,fuser=warn,rustls=off,s3s=off";
     let parse = |directives: &str| EnvFilter::try_new(format!("{LIBRARIES},{directives}")).ok();
     let filter = std::env::var("WEFT_LOG").ok().and_then(|text| parse(&text)).or_else(|| parse(default));
     tracing_subscriber::fmt()

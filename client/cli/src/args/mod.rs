@@ -1,6 +1,7 @@
 //! The command line and its help, one file per group of commands. This module only parses and validates.
 
 mod files;
+mod gateway;
 mod mirror;
 mod mount_helper;
 mod node;
@@ -22,6 +23,7 @@ pub(crate) use self::files::{
     CatArgs, CpArgs, DuArgs, Durability, GetArgs, LsArgs, MkdirArgs, MountArgs, MvArgs, PutArgs, RmArgs, StatArgs,
     TransferArgs,
 };
+pub(crate) use self::gateway::{GatewayArgs, KeyCommand};
 pub(crate) use self::mirror::{MirrorCommand, PolicyArgs, RemoteVolume};
 pub(crate) use self::node::{ClusterCommand, DevArgs, FsckArgs, NodeArgs, NodeCommand};
 pub(crate) use self::release::{
@@ -183,6 +185,20 @@ Examples:
     /// Manage users and their credentials
     #[command(subcommand, arg_required_else_help = true)]
     User(UserCommand),
+    /// Manage access keys, with which users sign S3 requests
+    #[command(arg_required_else_help = true)]
+    Key(WithJson<KeyCommand>),
+    /// Serve the cluster's files over S3
+    ///
+    /// Each request runs as the user of its access key. The gateway's own credential needs the role `gateway` or
+    /// `admin`. It keeps no state, so any number can run.
+    #[command(after_help = "\
+Examples:
+  weft gateway --s3 :7480
+  weft gateway --s3 0.0.0.0:443 --buckets /lake --tls-cert chain.pem --tls-key key.pem
+
+/.weft/health and /.weft/metrics need no key. SIGTERM or Ctrl-C finishes the requests in flight.")]
+    Gateway(GatewayArgs),
     /// List a directory
     #[command(after_help = LS_EXAMPLES)]
     Ls(LsArgs),

@@ -34,6 +34,9 @@ pub(crate) struct DevArgs {
     /// existing directory
     #[arg(long, conflicts_with = "demo")]
     pub(crate) tls: bool,
+    /// Also serve S3 on loopback, and print its address and a key
+    #[arg(long, conflicts_with = "demo")]
+    pub(crate) gateway: bool,
 }
 
 /// `weft node`.

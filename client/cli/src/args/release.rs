@@ -8,6 +8,8 @@ use clap::{Args, Subcommand, ValueEnum};
 use weft_dataops::release::{Ref, Reference};
 use weft_dataops::serve::Routes;
 
+use super::values::{duration, listen_address};
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum ModelCommand {
     #[command(flatten)]
@@ -257,16 +259,6 @@ fn metric(text: &str) -> Result<(String, f64), String> {
 
 fn exact_version(text: &str) -> weft_dataops::Result<(String, u64)> {
     text.parse::<Reference>()?.exact()
-}
-
-fn listen_address(text: &str) -> Result<String, String> {
-    let (host, port) = text.trim().rsplit_once(':').unwrap_or(("", text.trim()));
-    let port: u16 = port.parse().map_err(|_| "expected HOST:PORT, such as 127.0.0.1:8000")?;
-    Ok(format!("{}:{port}", if host.is_empty() { "127.0.0.1" } else { host }))
-}
-
-fn duration(text: &str) -> Result<Duration, String> {
-    super::values::seconds(1..=86_400)(text).map(|seconds| Duration::from_secs(seconds.into()))
 }
 
 #[cfg(test)]

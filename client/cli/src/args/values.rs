@@ -26,6 +26,18 @@ pub(super) fn tidy(list: &mut Vec<String>) -> bool {
     given && list.is_empty()
 }
 
+/// `HOST:PORT`, or only the port for loopback.
+pub(super) fn listen_address(text: &str) -> Result<String, String> {
+    let (host, port) = text.trim().rsplit_once(':').unwrap_or(("", text.trim()));
+    let port: u16 = port.parse().map_err(|_| "expected HOST:PORT, such as 127.0.0.1:8000")?;
+    Ok(format!("{}:{port}", if host.is_empty() { "127.0.0.1" } else { host }))
+}
+
+/// From a second to ten years.
+pub(super) fn duration(text: &str) -> Result<Duration, String> {
+    seconds(1..=3650 * 86_400)(text).map(|seconds| Duration::from_secs(seconds.into()))
+}
+
 /// A duration in whole seconds.
 pub(super) fn seconds(range: RangeInclusive<u32>) -> impl Fn(&str) -> Result<u32, String> + Clone {
     move |text| count(text, (Duration::from_secs(1), "seconds"), &range)

@@ -7,7 +7,9 @@ pub(crate) mod completions;
 mod cp;
 mod du;
 mod fsck;
+pub(crate) mod gateway;
 mod get;
+mod key;
 mod ls;
 mod mirror;
 mod mkdir;
@@ -113,6 +115,8 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Snapshot(command) => until_interrupted(snapshot::run(&connect, command)).await,
         Command::Mirror(command) => until_interrupted(mirror::run(&connect, command)).await,
         Command::Site(SiteCommand::Trust(command)) => until_interrupted(site::run(&connect, command)).await,
+        Command::Key(WithJson { command, json }) => until_interrupted(key::run(&connect, command, json)).await,
+        Command::Gateway(args) => gateway::run(&connect, args).await,
         Command::Ls(args) => until_interrupted(ls::run(&connect, args)).await,
         Command::Stat(args) => until_interrupted(stat::run(&connect, args)).await,
         Command::Cat(args) => until_interrupted(cat::run(&connect, args)).await,

@@ -4,6 +4,7 @@
 mod children;
 mod cluster;
 mod demo;
+mod gateway;
 mod layout;
 mod record;
 
@@ -36,7 +37,7 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
         started = site.start() => started,
     };
     let ran = match started {
-        Ok(()) => serve(&mut site, &mut interrupts, args.mount.as_deref()).await,
+        Ok(()) => serve_all(&mut site, &mut interrupts, &args).await,
         Err(failure) => Err(failure),
     };
     let stopped = site.stop(&mut interrupts).await;
@@ -50,6 +51,18 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
 }
 
 /// Mounts if requested, prints the introduction, and waits for an interrupt.
+async fn serve_all(site: &mut DevCluster, interrupts: &mut Interrupts, args: &DevArgs) -> Result<(), Failure> {
+    if !args.gateway {
+        return serve(site, interrupts, args.mount.as_deref()).await;
+    }
+    let (gateway, set_up) = gateway::start(site).await?;
+    output::line(set_up)?;
+    let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
+    let cluster = async { (serve(site, interrupts, args.mount.as_deref()).await, drop(stop)).0 };
+    let (served, closed) = tokio::join!(cluster, gateway.serve(async { drop(stopped.await) }));
+    served.and(closed)
+}
+
 async fn serve(site: &mut DevCluster, interrupts: &mut Interrupts, at: Option<&Path>) -> Result<(), Failure> {
     let mounted = match at {
         Some(path) => Some(tokio::select! {

@@ -1,0 +1,156 @@
+//! The checks of a request that `s3s` leaves to its user. Pure.
+
+use http::{HeaderMap, HeaderValue, Method, Uri, header};
+use s3s::dto::{Timestamp, TimestampFormat};
+use s3s::{S3Result, s3_error};
+
+const MAX_PRESIGNED_S: u64 = 7 * 86_400;
+/// Enough for 10,000 parts with their checksums.
+pub(crate) const MAX_XML_BYTES: usize = 4 << 20;
+
+/// Headers that ask for something that is not done. Ignoring them would break a promise.
+const UNSUPPORTED: [&str; 7] = [
+    "x-amz-bucket-object-lock-enabled",
+    "x-amz-copy-source-server-side-encryption",
+    "x-amz-grant-",
+    "x-amz-object-lock-",
+    "x-amz-server-side-encryption",
+    "x-amz-website-redirect-location",
+    "x-amz-write-offset-bytes",
+];
+
+/// The decoded parameters of a query.
+fn parameters(uri: &Uri) -> impl Iterator<Item = (String, String)> {
+    let decode = |text: &str| String::from_utf8_lossy(&urlencoding::decode_binary(text.as_bytes())).into_owned();
+    let pairs = uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
+    pairs.map(move |pair| {
+        pair.split_once('=')
+            .map_or_else(|| (decode(pair), String::new()), |(name, value)| (decode(name), decode(value)))
+    })
+}
+
+/// Before the signature is verified, and before any of the body is read.
+pub(crate) fn before_signature(method: &Method, uri: &Uri, headers: &HeaderMap) -> S3Result<()> {
+    let text = |name| headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes())).unwrap_or_default();
+    if method == Method::POST
+        && text(header::CONTENT_TYPE).to_ascii_lowercase().contains("multipart/")
+        && uri.query().is_none()
+    {
+        return Err(s3_error!(NotImplemented, "browser uploads by POST are not supported: use a presigned PUT"));
+    }
+    let authorization = text(header::AUTHORIZATION);
+    if authorization.starts_with("AWS ") {
+        return Err(s3_error!(NotImplemented, "signature version 2 is accepted only in presigned URLs: use version 4"));
+    }
+    if let Some((_, signed)) = authorization.split_once("SignedHeaders=") {
+        check_signed(signed.split(',').next().unwrap_or_default(), headers)?;
+    }
+    for (name, value) in parameters(uri) {
+        match name.as_str() {
+            "X-Amz-SignedHeaders" => check_signed(&value, headers)?,
+            "X-Amz-Expires" if !value.parse().is_ok_and(|seconds: u64| seconds <= MAX_PRESIGNED_S) => {
+                return Err(s3_error!(AccessDenied, "a presigned URL is valid for at most 7 days"));
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// An unsigned `x-amz-copy-source` would turn a presigned upload into a copy of any object.
+fn check_signed(signed: &str, headers: &HeaderMap) -> S3Result<()> {
+    let mut needed =
+        headers.keys().map(|name| name.as_str()).filter(|name| name.starts_with("x-amz-") || *name == "host");
+    match needed.find(|name| *name != "x-amz-content-sha256" && !signed.split(';').any(|signed| signed.trim() == *name))
+    {
+        Some(name) => Err(s3_error!(AccessDenied, "the header {name} is not signed")),
+        None => Ok(()),
+    }
+}
+
+/// A signature's time may be in `Date`, but `s3s` reads only `x-amz-date`. Returns the value that it lacks.
+pub(crate) fn amz_date(headers: &HeaderMap) -> Option<HeaderValue> {
+    let date = headers.get(header::DATE).filter(|_| !headers.contains_key("x-amz-date"))?.to_str().ok()?;
+    let date = date.replace("-0000", "GMT").replace("+0000", "GMT");
+    let mut iso = Vec::new();
+    Timestamp::parse(TimestampFormat::HttpDate, &date).ok()?.format(TimestampFormat::DateTime, &mut iso).ok()?;
+    let compact: Vec<u8> = iso.into_iter().take(19).filter(u8::is_ascii_alphanumeric).chain(*b"Z").collect();
+    compact.try_into().ok()
+}
+
+/// Once the operation is known.
+pub(crate) fn before_operation(operation: &str, uri: &Uri, headers: &HeaderMap) -> S3Result<()> {
+    for (name, value) in headers {
+        let refused = name == "x-amz-tagging" || UNSUPPORTED.iter().any(|prefix| name.as_str().starts_with(prefix));
+        if refused && !value.is_empty() && !value.as_bytes().eq_ignore_ascii_case(b"false") {
+            return Err(s3_error!(NotImplemented, "the header {name} is not supported"));
+        }
+    }
+    let length = headers.get(header::CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
+    if length > Some(MAX_XML_BYTES as u64) && !["PutObject", "UploadPart"].contains(&operation) {
+        return Err(s3_error!(MaxMessageLengthExceeded, "an XML body is at most 4 MiB"));
+    }
+    // An unknown subresource is routed like none, and would replace or delete the object itself.
+    if ["PutObject", "CopyObject", "DeleteObject", "CreateBucket", "DeleteBucket"].contains(&operation) {
+        let plain = ["x-id", "versionId", "AWSAccessKeyId", "Signature", "Expires", "content-type", "content-md5"];
+        let known = |name: &str| plain.contains(&name) || name.to_ascii_lowercase().starts_with("x-amz-");
+        if let Some((name, _)) = parameters(uri).find(|(name, _)| !known(name)) {
+            return Err(s3_error!(NotImplemented, "the subresource {name} is not supported"));
+        }
+    }
+    Ok(())
+}
+
+/// The bucket in `BUCKET.DOMAIN`, with or without a port.
+pub(crate) fn bucket_of_host<'a>(host: &'a str, domain: &str) -> Option<&'a str> {
+    let without_port = |name: &str| name.rsplit_once(':').map_or(name.len(), |(name, _)| name.len());
+    let (host, domain) = (&host[..without_port(host)], &domain[..without_port(domain)]);
+    let (bucket, rest) = host.split_at_checked(host.len().checked_sub(domain.len())?)?;
+    bucket.strip_suffix('.').filter(|_| rest.eq_ignore_ascii_case(domain))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn headers(names: &[&'static str]) -> HeaderMap {
+        names
+            .iter()
+            .map(|name| (header::HeaderName::from_static(name), header::HeaderValue::from_static("x")))
+            .collect()
+    }
+
+    #[test]
+    fn amz_headers_must_be_signed() {
+        let check = |query: &str, names| {
+            before_signature(&Method::PUT, &format!("/b/k?{query}").parse().unwrap(), &headers(names))
+        };
+        assert!(check("X-Amz-SignedHeaders=host%3Bx-amz-meta-a", &["host", "x-amz-meta-a", "content-type"]).is_ok());
+        assert!(check("X-Amz-SignedHeaders=host", &["host", "x-amz-copy-source"]).is_err());
+        assert!(check("X-Amz-%53ignedHeaders=host", &["x-amz-copy-source"]).is_err());
+        assert!(check("X-Amz-Expires=604801", &[]).is_err());
+    }
+
+    #[test]
+    fn an_unknown_subresource_is_not_a_change_of_the_object() {
+        let check =
+            |query: &str| before_operation("PutObject", &format!("/b/k?{query}").parse().unwrap(), &HeaderMap::new());
+        assert!(check("x-id=PutObject&X-Amz-Signature=1").is_ok());
+        assert!(check("renameObject").is_err() && check("partNumber=1").is_err());
+    }
+
+    #[test]
+    fn the_date_header_stands_in_for_amz_date() {
+        let date = HeaderValue::from_static("Sun, 06 Dec 2026 07:36:01 -0000");
+        assert_eq!(amz_date(&HeaderMap::from_iter([(header::DATE, date)])).unwrap(), "20261206T073601Z");
+        assert_eq!(amz_date(&headers(&["date"])), None);
+    }
+
+    #[test]
+    fn only_the_configured_domain_names_a_bucket() {
+        assert_eq!(bucket_of_host("a.b.S3.example:9000", "s3.example"), Some("a.b"));
+        for host in ["s3.example", "xs3.example", "a.other", "é", ""] {
+            assert_eq!(bucket_of_host(host, "s3.example:9000"), None);
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! The cluster's errors as S3 errors.
+
+use http::StatusCode;
+use s3s::{S3Error, S3ErrorCode, S3Result};
+use weft_client::{Error, Refusal, fs};
+
+/// For `?` on the library's results.
+pub(crate) trait OrS3<T> {
+    fn s3(self) -> S3Result<T>;
+    /// `None` if the path leads to nothing in the bucket.
+    fn found(self) -> S3Result<Option<T>>;
+}
+
+impl<T> OrS3<T> for Result<T, Error> {
+    fn s3(self) -> S3Result<T> {
+        self.map_err(convert)
+    }
+
+    fn found(self) -> S3Result<Option<T>> {
+        match self {
+            Err(Error::Refused(refusal)) if is_missing(&refusal) => Ok(None),
+            result => result.s3().map(Some),
+        }
+    }
+}
+
+impl<T> OrS3<T> for fs::Result<T> {
+    fn s3(self) -> S3Result<T> {
+        self.map_err(|error| error.cause).s3()
+    }
+
+    fn found(self) -> S3Result<Option<T>> {
+        self.map_err(|error| error.cause).found()
+    }
+}
+
+pub(crate) fn is_missing(refusal: &Refusal) -> bool {
+    use Refusal::{CrossVolume, NoEntry, NoInode, NoSlot, NoSnapshot, NoVolume, NotDirectory, TooDeep};
+    matches!(
+        refusal,
+        NoEntry
+            | NoInode { .. }
+            | NotDirectory { .. }
+            | NoSnapshot { .. }
+            | NoSlot { .. }
+            | NoVolume { .. }
+            | CrossVolume
+            | TooDeep
+    )
+}
+
+/// An error with a code that S3 does not define.
+pub(crate) fn custom(status: StatusCode, code: &'static str, message: String) -> S3Error {
+    let mut error = S3Error::with_message(S3ErrorCode::Custom(code.into()), message);
+    error.set_status_code(status);
+    error
+}
+
+pub(crate) fn path_conflict() -> S3Error {
+    let why = "keys are paths: a key cannot be both an object and a prefix of other keys, or lead into another volume";
+    custom(StatusCode::CONFLICT, "PathConflict", why.into())
+}
+
+/// An unknown outcome is always 500, so that a client never takes it for a failed condition.
+fn convert(error: Error) -> S3Error {
+    let code = match error.refusal() {
+        Some(Refusal::Denied | Refusal::NotPermitted | Refusal::NotTrusted { .. }) => S3ErrorCode::AccessDenied,
+        Some(Refusal::Sealed | Refusal::ReadOnly | Refusal::Mirrored) => S3ErrorCode::AccessDenied,
+        Some(
+            Refusal::IsDirectory { .. } | Refusal::NotDirectory { .. } | Refusal::CrossVolume | Refusal::InUse { .. },
+        ) => {
+            return path_conflict();
+        }
+        Some(Refusal::QuotaExceeded) => return custom(StatusCode::FORBIDDEN, "QuotaExceeded", error.to_string()),
+        Some(Refusal::NoSpace { .. }) => {
+            return custom(StatusCode::INSUFFICIENT_STORAGE, "InsufficientStorage", error.to_string());
+        }
+        Some(Refusal::NameTooLong { .. } | Refusal::BadName | Refusal::TooDeep) => S3ErrorCode::InvalidArgument,
+        Some(Refusal::FileTooBig { .. }) => S3ErrorCode::EntityTooLarge,
+        Some(Refusal::UpgradeRequired { .. }) => S3ErrorCode::NotImplemented,
+        Some(Refusal::Busy { .. }) => S3ErrorCode::SlowDown,
+        _ => {
+            tracing::warn!(%error, "an S3 request failed");
+            S3ErrorCode::InternalError
+        }
+    };
+    S3Error::with_message(code, error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unknown_outcome_is_500() {
+        let unknown =
+            [Error::Unknown { waited_ms: 1, why: String::new() }, Refusal::Unknown { why: String::new() }.into()];
+        for error in unknown {
+            assert_eq!(Err::<(), _>(error).found().unwrap_err().status_code(), Some(StatusCode::INTERNAL_SERVER_ERROR));
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! From an access key to a client that acts as its user.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use s3s::{S3Result, s3_error};
+use tokio::sync::Semaphore;
+use weft_client::fs::Fs;
+use weft_client::{AccessKey, Client, ClientEnv, ConnectOptions, Cred};
+
+use crate::error::OrS3;
+
+/// How long a key is trusted without asking the cluster, which bounds the delay of a revocation.
+const KEY_TTL: Duration = Duration::from_secs(3);
+/// Half the lifetime of a user's certificate, so that requests in flight can finish.
+const SESSION_TTL: Duration = Duration::from_secs(3600);
+/// Users with an open connection. The least recently used one is closed.
+const MAX_SESSIONS: usize = 64;
+/// Unknown keys are not cached, so their lookups must not flood the cluster.
+const MAX_LOOKUPS: usize = 8;
+const UMASK: u16 = 0o022;
+
+/// A key with its secret.
+pub(crate) struct Known {
+    key: AccessKey,
+    pub(crate) secret: String,
+    asked: Instant,
+}
+
+/// A user's connection. It is closed when the last request that uses it ends.
+struct Session {
+    client: Client,
+    opened: Instant,
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        let client = self.client.clone();
+        // A session that is not ended expires.
+        tokio::spawn(async move { client.close().await });
+    }
+}
+
+/// The user of a request.
+#[derive(Clone)]
+pub(crate) struct Caller {
+    pub(crate) fs: Fs,
+    pub(crate) name: String,
+    _session: Option<Arc<Session>>,
+}
+
+pub(crate) struct Identities {
+    own: Fs,
+    options: ConnectOptions,
+    keys: Mutex<HashMap<String, Arc<Known>>>,
+    lookups: Semaphore,
+    /// By user id, with the time of last use.
+    sessions: Mutex<HashMap<u64, (Arc<Session>, Instant)>>,
+    connecting: tokio::sync::Mutex<()>,
+}
+
+impl Identities {
+    pub(crate) fn new(own: Fs, options: ConnectOptions) -> Identities {
+        let (keys, sessions, connecting) = Default::default();
+        Identities { own, options, keys, lookups: Semaphore::new(MAX_LOOKUPS), sessions, connecting }
+    }
+
+    pub(crate) async fn key(&self, id: &str) -> S3Result<Arc<Known>> {
+        let cached = || self.keys.lock().get(id).filter(|known| known.asked.elapsed() < KEY_TTL).cloned();
+        if let Some(known) = cached() {
+            return Ok(known);
+        }
+        let _permit = self.lookups.acquire().await;
+        if let Some(known) = cached() {
+            return Ok(known);
+        }
+        let asked = Instant::now();
+        let Some((key, secret)) = self.own.client().access_key_secret(id).await.found()? else {
+            return Err(s3_error!(InvalidAccessKeyId, "no such access key: `weft key create` makes one"));
+        };
+        let (known, mut keys) = (Arc::new(Known { key, secret, asked }), self.keys.lock());
+        keys.retain(|_, known| known.asked.elapsed() < KEY_TTL);
+        keys.insert(id.into(), known.clone());
+        Ok(known)
+    }
+
+    /// The user of a key whose signature has been verified.
+    pub(crate) async fn caller(&self, id: &str) -> S3Result<Caller> {
+        let key = &self.key(id).await?.key;
+        // A plaintext cluster has no users, only uids.
+        let session = if key.cred.principal.0 == 0 { None } else { Some(self.session(key).await?) };
+        let client = session.as_ref().map_or(self.own.client(), |session| &session.client).clone();
+        let name = if key.user.is_empty() { key.cred.uid.to_string() } else { key.user.clone() };
+        Ok(Caller { fs: Fs::new(client, Cred { umask: UMASK, ..key.cred.clone() }), name, _session: session })
+    }
+
+    async fn session(&self, key: &AccessKey) -> S3Result<Arc<Session>> {
+        let user = key.cred.principal.0;
+        let cached = || {
+            let mut sessions = self.sessions.lock();
+            let (session, used) =
+                sessions.get_mut(&user).filter(|(session, _)| session.opened.elapsed() < SESSION_TTL)?;
+            *used = Instant::now();
+            Some(session.clone())
+        };
+        if let Some(session) = cached() {
+            return Ok(session);
+        }
+        let _alone = self.connecting.lock().await;
+        if let Some(session) = cached() {
+            return Ok(session);
+        }
+        let credential = self.own.client().assume_access_key(&key.id).await.found()?.flatten();
+        let env = ClientEnv::with_credential(&credential.ok_or_else(|| s3_error!(InvalidAccessKeyId))?);
+        let env = env.map_err(|error| s3_error!(InternalError, "the user's certificate is invalid: {error}"))?;
+        let session = Arc::new(Session {
+            client: Client::connect(self.options.clone(), env).await.s3()?,
+            opened: Instant::now(),
+        });
+        let mut sessions = self.sessions.lock();
+        sessions.retain(|_, (session, _)| session.opened.elapsed() < SESSION_TTL);
+        if sessions.len() >= MAX_SESSIONS
+            && let Some(oldest) = sessions.iter().min_by_key(|(_, (_, used))| *used).map(|(user, _)| *user)
+        {
+            sessions.remove(&oldest);
+        }
+        sessions.insert(user, (session.clone(), Instant::now()));
+        Ok(session)
+    }
+
+    /// Ends the users' sessions, so that other clients need not wait for their leases to expire.
+    pub(crate) async fn close(&self) {
+        let sessions: Vec<_> = self.sessions.lock().drain().collect();
+        futures::future::join_all(sessions.iter().map(|(_, (session, _))| session.client.close())).await;
+    }
+}

@@ -1,0 +1,61 @@
+//! An S3 gateway to the files of a Weft cluster. Buckets are directories, and keys are paths.
+//!
+//! A gateway keeps no state of its own, so any number can serve one bucket. Every change of an object is one
+//! conditional rename of a complete file, made as the user of the request's access key. `docs/guide/s3.md` describes
+//! the behaviour.
+
+mod api;
+mod body;
+mod bucket;
+mod checks;
+mod error;
+mod identity;
+mod key;
+mod list;
+mod metadata;
+mod multipart;
+mod read;
+mod server;
+mod write;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::net::TcpListener;
+use weft_client::ConnectOptions;
+use weft_client::fs::Fs;
+
+pub use crate::server::tls_config;
+
+/// How to run a gateway.
+#[derive(Clone)]
+pub struct Options {
+    /// The directory whose subdirectories are the buckets.
+    pub buckets: String,
+    /// Requests for `BUCKET.DOMAIN` name their bucket in the host.
+    pub domain: Option<String>,
+    /// `None` serves plain HTTP.
+    pub tls: Option<Arc<rustls::ServerConfig>>,
+    /// How long a multipart upload may get no new part.
+    pub upload_expiry: Duration,
+    /// How to connect as a user; see [`client_options`].
+    pub connect: ConnectOptions,
+}
+
+/// Adapts a client's options to a gateway: metadata is cached under read leases, and every change is durable.
+pub fn client_options(options: ConnectOptions) -> ConnectOptions {
+    ConnectOptions { read_leases: true, write_leases: false, ..options }
+}
+
+/// Serves S3 until `stop` completes, and then until the requests in flight are answered.
+///
+/// `fs` is the gateway's own identity. It looks up access keys, and removes expired uploads.
+pub async fn serve(fs: Fs, listener: TcpListener, options: Options, stop: impl Future<Output = ()>) {
+    let identities = Arc::new(identity::Identities::new(fs.clone(), options.connect.clone()));
+    let api = api::Api { buckets: options.buckets.clone(), own: fs.clone() };
+    tokio::select! {
+        () = server::run(listener, api, identities.clone(), &options, stop) => {}
+        () = multipart::expire_forever(&fs, &options.buckets, options.upload_expiry) => {}
+    }
+    identities.close().await;
+}

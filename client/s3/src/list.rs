@@ -1,0 +1,317 @@
+//! Listing keys in order. A directory sorts as if its name ended in `/`, so `a-b` and `a.txt` come before `a/b`.
+
+use std::collections::BTreeMap;
+
+use async_trait::async_trait;
+use s3s::{S3ErrorCode, S3Result, s3_error};
+use weft_client::{Attr, Dirent, Kind, Name};
+
+use crate::bucket::Bucket;
+use crate::error::OrS3;
+use crate::key::{Key, UPLOADS};
+
+pub(crate) const MAX_KEYS: usize = 1000;
+
+/// An entry of a directory.
+#[derive(Clone)]
+pub(crate) enum Node<T> {
+    File(T),
+    Directory {
+        info: T,
+        empty: bool,
+    },
+    /// A symlink to a directory. It shows as a prefix, and is not entered by a walk, which would repeat keys or loop.
+    Link,
+}
+
+/// Some entries of a directory, in the order of their names.
+pub(crate) struct Page<T> {
+    entries: Vec<(String, Node<T>)>,
+    /// The last name that was read, if there are more.
+    next: Option<Vec<u8>>,
+}
+
+/// Directories by path. A path is empty, or ends in `/`.
+#[async_trait]
+pub(crate) trait Tree: Sync {
+    type Info: Send + Sync;
+    async fn page(&self, dir: &str, after: Option<&[u8]>, limit: usize) -> S3Result<Page<Self::Info>>;
+    /// With `follow`, a symlink to a directory is that directory.
+    async fn lookup(&self, path: &str, follow: bool) -> S3Result<Option<Node<Self::Info>>>;
+    async fn is_object(&self, dir: &str, info: &Self::Info) -> S3Result<bool>;
+}
+
+pub(crate) struct Query<'a> {
+    pub(crate) prefix: &'a str,
+    /// Empty for none.
+    pub(crate) delimiter: &'a str,
+    pub(crate) after: &'a str,
+    pub(crate) limit: usize,
+}
+
+/// Keys in order. One without information is a common prefix.
+pub(crate) struct Listing<T> {
+    pub(crate) items: Vec<(String, Option<T>)>,
+    pub(crate) truncated: bool,
+}
+
+/// A directory that is being listed.
+struct Cursor<T> {
+    dir: String,
+    /// By key. A directory waits here until the names that sort before its key have been read.
+    pending: BTreeMap<String, Node<T>>,
+    after: Option<Vec<u8>>,
+    end: bool,
+}
+
+impl<T: Send + Sync> Cursor<T> {
+    /// Starts at the entries that may hold keys from `from` on.
+    async fn open(tree: &impl Tree<Info = T>, dir: String, from: &str) -> S3Result<Cursor<T>> {
+        let start = from.strip_prefix(&dir).and_then(|rest| rest.split('/').next()).unwrap_or_default();
+        let mut cursor = Cursor {
+            dir,
+            pending: BTreeMap::new(),
+            after: Some(start.into()).filter(|_| !start.is_empty()),
+            end: false,
+        };
+        // The name itself is not in a page that begins after it, and neither are directories with a shorter name.
+        let shorter = start.char_indices().filter(|(_, letter)| *letter < '/').map(|(at, _)| &start[..at]);
+        let names: Vec<&str> = shorter.chain([start]).filter(|name| !name.is_empty()).collect();
+        for name in names {
+            if let Some(node) = tree.lookup(&format!("{}{name}", cursor.dir), false).await? {
+                cursor.add(name, node);
+            }
+        }
+        Ok(cursor)
+    }
+
+    fn add(&mut self, name: &str, node: Node<T>) {
+        let slash = if matches!(node, Node::File(_)) { "" } else { "/" };
+        self.pending.insert(format!("{}{name}{slash}", self.dir), node);
+    }
+
+    async fn next(&mut self, tree: &impl Tree<Info = T>, limit: usize) -> S3Result<Option<(String, Node<T>)>> {
+        loop {
+            let passed =
+                |key: &String| self.after.as_deref().is_some_and(|after| key.as_bytes()[self.dir.len()..] <= *after);
+            if self.end || self.pending.keys().next().is_some_and(passed) {
+                return Ok(self.pending.pop_first());
+            }
+            let Page { entries, next } = tree.page(&self.dir, self.after.as_deref(), limit).await?;
+            entries.into_iter().for_each(|(name, node)| self.add(&name, node));
+            (self.end, self.after) = (next.is_none(), next);
+        }
+    }
+}
+
+impl Query<'_> {
+    /// The common prefix that stands for a key.
+    pub(crate) fn group(&self, key: &str) -> Option<String> {
+        let rest = key.strip_prefix(self.prefix).filter(|_| !self.delimiter.is_empty())?;
+        Some(key[..self.prefix.len() + rest.find(self.delimiter)? + self.delimiter.len()].into())
+    }
+}
+
+/// One page of a listing. Its cost depends on the page, and not on the size of the tree.
+pub(crate) async fn list<T: Send + Sync>(tree: &impl Tree<Info = T>, query: &Query<'_>) -> S3Result<Listing<T>> {
+    let (from, top) = (query.prefix.max(query.after), &query.prefix[..query.prefix.rfind('/').map_or(0, |at| at + 1)]);
+    let (mut items, mut stack) = (Vec::<(String, Option<T>)>::new(), Vec::new());
+    let mut next = match top {
+        _ if query.limit == 0 || !from.starts_with(query.prefix) => None,
+        "" => {
+            stack.push(Cursor::open(tree, String::new(), from).await?);
+            None
+        }
+        top => tree.lookup(top, true).await?.map(|node| (top.to_string(), node)),
+    };
+    while items.len() <= query.limit {
+        let Some((key, node)) = next.take() else {
+            let Some(cursor) = stack.last_mut() else { break };
+            let read = cursor.next(tree, (query.limit + 1 - items.len()).max(MIN_PAGE)).await;
+            next = if cursor.dir == top { read? } else { unless_denied(read)?.flatten() };
+            match &next {
+                Some((key, _)) if key.as_str() > query.prefix && !key.starts_with(query.prefix) => break,
+                Some(_) => {}
+                None => drop(stack.pop()),
+            }
+            continue;
+        };
+        let group = query.group(&key);
+        let shown = group.as_ref().unwrap_or(&key);
+        let wanted = shown.starts_with(query.prefix)
+            && shown.as_str() > query.after
+            && items.last().is_none_or(|(last, _)| last != shown);
+        match (node, group) {
+            (Node::Directory { info, empty: true }, Some(_)) if wanted && !tree.is_object(&key, &info).await? => {}
+            (_, Some(group)) => items.extend(wanted.then_some((group, None))),
+            (Node::File(info), None) => items.extend(wanted.then_some((key, Some(info)))),
+            (Node::Directory { info, empty }, None) => {
+                if !empty && (key.as_str() >= from || from.starts_with(&key)) {
+                    stack.extend(unless_denied(Cursor::open(tree, key.clone(), from).await)?);
+                }
+                if wanted && tree.is_object(&key, &info).await? {
+                    items.push((key, Some(info)));
+                }
+            }
+            (Node::Link, None) => {}
+        }
+    }
+    let truncated = items.len() > query.limit;
+    items.truncate(query.limit);
+    Ok(Listing { items, truncated })
+}
+
+/// One directory that the user may not read must not fail the listing of those around it.
+fn unless_denied<T>(result: S3Result<T>) -> S3Result<Option<T>> {
+    match result {
+        Err(error) if *error.code() == S3ErrorCode::AccessDenied => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Many entries may be skipped, or stand for one common prefix.
+const MIN_PAGE: usize = if cfg!(test) { 1 } else { 100 };
+
+#[async_trait]
+impl Tree for Bucket {
+    type Info = Attr;
+
+    async fn page(&self, dir: &str, after: Option<&[u8]>, limit: usize) -> S3Result<Page<Attr>> {
+        let nothing = Page { entries: Vec::new(), next: None };
+        let Some(found) = self.fs.locate(dir).await.found()? else { return Ok(nothing) };
+        let listed =
+            found.volume.readdir(self.fs.cred(), found.found.ino, after.and_then(name_not_after), limit as u32, true);
+        let Some(listing) = listed.await.found()? else { return Ok(nothing) };
+        let next = listing.entries.last().filter(|_| !listing.end).map(|last| last.name.as_bytes().to_vec());
+        let mut entries = Vec::with_capacity(listing.entries.len());
+        for entry in listing.entries {
+            let (Ok(name), Dirent::Inode { .. }) = (str::from_utf8(entry.name.as_bytes()), entry.dirent) else {
+                continue;
+            };
+            let attr = entry.attr.ok_or_else(|| s3_error!(AccessDenied))?;
+            let node = match attr.kind {
+                _ if name == UPLOADS || Some(name.as_bytes()) <= after => None,
+                Kind::Symlink => self.lookup(&format!("{dir}{name}"), false).await?,
+                // The entries of `.snapshot` have no size.
+                _ if found.volume.is_snapshot_dir() => self.lookup(&format!("{dir}{name}/"), true).await?,
+                _ => node(attr),
+            };
+            entries.extend(node.map(|node| (name.to_string(), node)));
+        }
+        Ok(Page { entries, next })
+    }
+
+    async fn lookup(&self, path: &str, follow: bool) -> S3Result<Option<Node<Attr>>> {
+        // `.snapshot` is not listed, so a listing enters it only by its prefix.
+        if Key::parse(path).is_err() || !follow && path == ".snapshot" {
+            return Ok(None);
+        }
+        let Some(attr) = self.fs.symlink_metadata(path).await.found()? else { return Ok(None) };
+        Ok(match attr.kind {
+            Kind::Directory if follow => Some(Node::Directory { info: attr, empty: false }),
+            // A link that this user cannot follow leads to no object.
+            Kind::Symlink => match self.fs.metadata(path).await {
+                Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => None,
+                target => target
+                    .found()?
+                    .and_then(|target| if target.kind == Kind::Directory { Some(Node::Link) } else { node(target) }),
+            },
+            _ => node(attr),
+        })
+    }
+
+    async fn is_object(&self, dir: &str, info: &Attr) -> S3Result<bool> {
+        Ok(dir != ".snapshot/" && unless_denied(Bucket::is_object(self, dir, info).await)? == Some(true))
+    }
+}
+
+fn node(attr: Attr) -> Option<Node<Attr>> {
+    match attr.kind {
+        Kind::File => Some(Node::File(attr)),
+        Kind::Directory => Some(Node::Directory { empty: attr.size == 0, info: attr }),
+        _ => None,
+    }
+}
+
+/// A marker is any text, but a page begins after a valid name.
+fn name_not_after(marker: &[u8]) -> Option<Name> {
+    let end = marker.iter().position(|byte| *byte == 0).unwrap_or(marker.len()).min(weft_core::limits::MAX_NAME);
+    Name::parse(marker[..end].to_vec()).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// The tree of a set of keys.
+    struct Keys(BTreeSet<String>);
+
+    impl Keys {
+        fn node(&self, path: &str) -> Option<Node<()>> {
+            let dir = format!("{}/", path.strip_suffix('/').unwrap_or(path));
+            let mut below = self.0.iter().filter(|key| key.starts_with(&dir));
+            match below.next_back() {
+                Some(last) => Some(Node::Directory { info: (), empty: *last == dir }),
+                None => self.0.contains(path).then_some(Node::File(())),
+            }
+        }
+    }
+
+    #[async_trait]
+    impl Tree for Keys {
+        type Info = ();
+
+        async fn page(&self, dir: &str, after: Option<&[u8]>, limit: usize) -> S3Result<Page<()>> {
+            let names: BTreeSet<&str> =
+                self.0.iter().filter_map(|key| key.strip_prefix(dir)?.split('/').next()).collect();
+            let names = names.into_iter().filter(|name| !name.is_empty() && Some(name.as_bytes()) > after).take(limit);
+            let entries: Vec<_> =
+                names.map(|name| (name.to_string(), self.node(&format!("{dir}{name}")).unwrap())).collect();
+            Ok(Page { next: entries.get(limit - 1).map(|(name, _)| name.clone().into()), entries })
+        }
+
+        async fn lookup(&self, path: &str, _: bool) -> S3Result<Option<Node<()>>> {
+            Ok(self.node(path))
+        }
+
+        async fn is_object(&self, dir: &str, (): &()) -> S3Result<bool> {
+            Ok(self.0.contains(dir))
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(3000))]
+        #[test]
+        fn pages_agree_with_a_sorted_map(
+            mut keys in proptest::collection::btree_set("[a0 -]{1,2}(/[aé-]{1,2}){0,2}/?", 0..40),
+            (prefix, delimiter, start) in ("[a/-]{0,3}", "(|/|/|a|-|/a)", "[a0/ é-]{0,4}"),
+            limit in 1..7usize,
+        ) {
+            let all = keys.clone();
+            keys.retain(|key| !all.iter().any(|other| other.starts_with(&format!("{key}/"))));
+            let shown = |key: &String| match key[prefix.len()..].find(&delimiter).filter(|_| !delimiter.is_empty()) {
+                Some(at) => (key[..prefix.len() + at + delimiter.len()].to_string(), None),
+                None => (key.clone(), Some(())),
+            };
+            let expected = keys.iter().filter(|key| key.starts_with(&prefix)).map(shown).filter(|(key, _)| *key > start);
+            let expected: Vec<_> = expected.collect::<BTreeSet<_>>().into_iter().collect();
+            let (tree, mut listed) = (Keys(keys), Vec::<(String, Option<()>)>::new());
+            loop {
+                let after = listed.last().map_or(start.clone(), |(key, _)| key.clone());
+                let query = Query { prefix: &prefix, delimiter: &delimiter, after: &after, limit };
+                let page = futures::FutureExt::now_or_never(list(&tree, &query)).unwrap().unwrap();
+                prop_assert!(!page.truncated || page.items.len() == limit);
+                listed.extend(page.items);
+                prop_assert_eq!(page.truncated, listed.len() < expected.len());
+                if !page.truncated {
+                    break;
+                }
+            }
+            prop_assert_eq!(listed, expected);
+        }
+    }
+}

@@ -1,0 +1,272 @@
+//! Multipart uploads. Each is a directory in the bucket's `.weft-uploads`, with a description and a file for each
+//! part, so any gateway can continue it. Completing one shares the parts' chunks.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use futures::{StreamExt, TryStreamExt, stream};
+use http::HeaderMap;
+use s3s::crypto::{Checksum, Md5};
+use s3s::dto::CompletedPart;
+use s3s::{S3Result, s3_error};
+use serde::{Deserialize, Serialize};
+use weft_client::fs::Fs;
+use weft_client::{Attr, Digest, Expect, FileMetadata, Kind, Resolved, SetAttr, Timestamp};
+
+use crate::body::Verifier;
+use crate::bucket::{self, Bucket};
+use crate::error::OrS3;
+use crate::key::{Key, UPLOADS};
+use crate::metadata::{Metadata, digest, etag};
+use crate::read::pieces;
+use crate::write::{Precondition, Unnamed};
+
+pub(crate) const MAX_PARTS: i32 = 10_000;
+const MIN_PART_BYTES: u64 = 5 << 20;
+const DESCRIPTION: &str = "upload.json";
+const CONCURRENCY: usize = 8;
+const LONGEST_SWEEP_INTERVAL: Duration = Duration::from_secs(3600);
+const WRITE_AND_SEARCH: u8 = 3;
+
+#[derive(Serialize, Deserialize)]
+struct Description {
+    key: String,
+    metadata: Metadata,
+}
+
+/// An upload in progress.
+pub(crate) struct Upload<'a> {
+    bucket: &'a Bucket,
+    id: &'a str,
+    dir: Resolved,
+    pub(crate) key: Key,
+    metadata: Metadata,
+}
+
+fn path_of(id: &str) -> String {
+    format!("{UPLOADS}/{id}")
+}
+
+fn is_id(id: &str) -> bool {
+    id.len() == 32 && id.bytes().all(|digit| digit.is_ascii_hexdigit())
+}
+
+impl Bucket {
+    /// Returns the id. `own` is the gateway's identity, for a user who may write the key but not the bucket's root.
+    pub(crate) async fn begin_upload(&self, own: &Fs, key: &Key, metadata: Metadata) -> S3Result<String> {
+        if key.is_directory {
+            return Err(s3_error!(InvalidArgument, "a key that ends in `/` is a directory, and has no content"));
+        }
+        let (dir, _) = self.nearest_parent(key).await?;
+        dir.volume.access(self.fs.cred(), dir.found.ino, WRITE_AND_SEARCH).await.found()?;
+        if self.fs.symlink_metadata(UPLOADS).await.found()?.is_none() && make_uploads(&self.fs).await.is_err() {
+            make_uploads(&own.confine(&self.path).await.s3()?).await?;
+        }
+        // Ids sort by age.
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let id = format!("{:016x}{:016x}", now.as_nanos() as u64, rand::random::<u64>());
+        self.fs.create_dir_with(path_of(&id), 0o700).await.s3()?;
+        let description =
+            serde_json::to_vec(&Description { key: key.path.clone(), metadata }).expect("the keys are strings");
+        self.fs.write(format!("{}/{DESCRIPTION}", path_of(&id)), description).await.s3()?;
+        Ok(id)
+    }
+
+    async fn description(&self, id: &str) -> S3Result<Option<Description>> {
+        const MAX_BYTES: usize = 256 << 10;
+        let Some(mut file) = self.fs.open(format!("{}/{DESCRIPTION}", path_of(id))).await.found()? else {
+            return Ok(None);
+        };
+        Ok(serde_json::from_slice(&file.read_at(0, MAX_BYTES).await.s3()?).ok())
+    }
+
+    pub(crate) async fn upload<'a>(&'a self, key: &str, id: &'a str) -> S3Result<Upload<'a>> {
+        let description = if is_id(id) { self.description(id).await? } else { None };
+        let description =
+            description.filter(|description| description.key == key).ok_or_else(|| s3_error!(NoSuchUpload))?;
+        let dir = self.fs.locate(path_of(id)).await.found()?.ok_or_else(|| s3_error!(NoSuchUpload))?;
+        Ok(Upload { bucket: self, id, dir, key: Key::parse(key)?, metadata: description.metadata })
+    }
+
+    /// The key, id and start of this user's uploads, in that order.
+    pub(crate) async fn uploads(&self) -> S3Result<Vec<(String, String, Timestamp)>> {
+        let (mut found, Some(mut entries)) = (Vec::new(), self.fs.read_dir(UPLOADS).await.found()?) else {
+            return Ok(Vec::new());
+        };
+        while let Some(entry) = entries.try_next().await.s3()? {
+            let (id, attr) = (entry.name().to_string(), entry.metadata().await.s3()?);
+            if is_id(&id) && weft_core::access::owns(self.fs.cred(), attr.uid) {
+                found.extend(self.description(&id).await?.map(|description| (description.key, id, attr.btime)));
+            }
+        }
+        found.sort();
+        Ok(found)
+    }
+}
+
+/// Sticky and open to all, like `/tmp`.
+async fn make_uploads(bucket: &Fs) -> S3Result<()> {
+    let unmasked = weft_client::Cred { umask: 0, ..bucket.cred().clone() };
+    let root = bucket.locate("/").await.s3()?;
+    match root
+        .volume
+        .mkdir(&unmasked, root.found.ino, weft_client::Name::parse(UPLOADS).expect("a valid name"), 0o1777)
+        .await
+    {
+        Err(weft_client::Error::Refused(weft_client::Refusal::Exists { .. })) => Ok(()),
+        // A default ACL has replaced the mode.
+        Ok(made) if made.mode & 0o777 != 0o777 => root
+            .volume
+            .setattr(&unmasked, made.ino, SetAttr { mode: Some(0o1777), ..SetAttr::default() })
+            .await
+            .s3()
+            .map(drop),
+        made => made.s3().map(drop),
+    }
+}
+
+pub(crate) fn check_part_number(number: i32) -> S3Result<()> {
+    if (1..=MAX_PARTS).contains(&number) {
+        Ok(())
+    } else {
+        Err(s3_error!(InvalidArgument, "parts are numbered 1 to {MAX_PARTS}"))
+    }
+}
+
+impl Upload<'_> {
+    /// Stores a part, in place of an earlier one with its number.
+    pub(crate) async fn put_part(&self, number: i32, content: &Unnamed, digest: Option<Digest>) -> S3Result<Attr> {
+        let (name, source) =
+            (Key::parse(&format!("{number:05}"))?, content.source(FileMetadata { digest, xattrs: Vec::new() }));
+        self.bucket.switch(&self.dir, &name, Expect::Any, source).await.found()?.ok_or_else(|| s3_error!(NoSuchUpload))
+    }
+
+    pub(crate) async fn parts(&self) -> S3Result<BTreeMap<i32, Attr>> {
+        let entries = self.bucket.fs.read_dir(path_of(self.id)).await.found()?;
+        let (mut entries, mut parts) = (entries.ok_or_else(|| s3_error!(NoSuchUpload))?, BTreeMap::new());
+        while let Some(entry) = entries.try_next().await.s3()? {
+            if let (Ok(number), Kind::File) = (entry.name().to_string().parse(), entry.kind()) {
+                parts.insert(number, entry.metadata().await.s3()?);
+            }
+        }
+        Ok(parts)
+    }
+
+    /// `headers` may have a condition, and a checksum of the whole object.
+    pub(crate) async fn complete(&self, listed: &[CompletedPart], headers: &HeaderMap) -> S3Result<Attr> {
+        let (bucket, parts) = (self.bucket, select(listed, self.parts().await?)?);
+        let (target, mut size, mut copies) = (bucket.new_file(&self.key).await?, 0, Vec::new());
+        for part in &parts {
+            // Sharing chunks checks no permission, and a part may be a hard link that somebody made on a mount.
+            self.dir.volume.access(bucket.fs.cred(), part.ino, weft_core::access::READ).await.s3()?;
+            copies.push(bucket.share(&self.dir.volume, part.ino, 0..part.size, &target, size));
+            size += part.size;
+        }
+        stream::iter(copies).buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
+        let (mut metadata, mut verifier) =
+            (Metadata { upload: self.id.into(), ..self.metadata.clone() }, Verifier::new(headers));
+        if verifier.covers_content() {
+            let whole = target.volume().open(bucket.fs.cred(), target.ino(), true, false).await.s3()?;
+            let mut pieces = std::pin::pin!(pieces(whole, 0..size));
+            while let Some(piece) = pieces.try_next().await.s3()? {
+                verifier.update(&piece);
+            }
+            metadata.checksums = verifier.finish(&HeaderMap::new())?;
+        }
+        metadata.set_parts(&parts.iter().map(|part| part.size).collect::<Vec<_>>());
+        let file = Unnamed::File(target);
+        let source = file.source(metadata.for_file(Some(combined_digest(&parts))));
+        let attr = bucket.publish(&self.key, source, &Precondition::of(headers)?).await?;
+        if let Err(error) = self.abort().await {
+            tracing::warn!(%error, "the parts of a completed upload remain until they expire");
+        }
+        Ok(attr)
+    }
+
+    pub(crate) async fn abort(&self) -> S3Result<()> {
+        // Without its description the upload takes no further parts.
+        self.bucket.fs.remove_file(format!("{}/{DESCRIPTION}", path_of(self.id))).await.found()?;
+        match self.bucket.fs.remove_dir_all(path_of(self.id)).await {
+            // A part that was in flight has arrived. It expires.
+            Err(error) if error.kind() == std::io::ErrorKind::DirectoryNotEmpty => Ok(()),
+            removed => removed.found().map(drop),
+        }
+    }
+}
+
+/// The stored parts that a request lists.
+fn select(listed: &[CompletedPart], mut stored: BTreeMap<i32, Attr>) -> S3Result<Vec<Attr>> {
+    if listed.is_empty() {
+        return Err(s3_error!(MalformedXML, "an upload needs at least one part"));
+    } else if listed.windows(2).any(|pair| pair[0].part_number >= pair[1].part_number) {
+        return Err(s3_error!(InvalidPartOrder));
+    }
+    let find = |part: &CompletedPart| {
+        let found = part.part_number.and_then(|number| stored.remove(&number));
+        let same = |attr: &Attr| {
+            part.e_tag.as_ref().is_some_and(|given| given.value().trim_matches('"') == etag(attr).value())
+        };
+        found.filter(same).ok_or_else(|| {
+            s3_error!(InvalidPart, "part {} is missing, or has another ETag", part.part_number.unwrap_or(0))
+        })
+    };
+    let parts = listed.iter().map(find).collect::<S3Result<Vec<Attr>>>()?;
+    if parts[..parts.len() - 1].iter().any(|part| part.size < MIN_PART_BYTES) {
+        return Err(s3_error!(EntityTooSmall, "every part but the last must have at least 5 MiB"));
+    }
+    Ok(parts)
+}
+
+/// The MD5 of the parts' MD5s, as in S3. A copied range has no MD5, so its ETag stands in.
+fn combined_digest(parts: &[Attr]) -> Digest {
+    let mut md5 = Md5::new();
+    for part in parts {
+        match digest(part) {
+            Some(Digest::Md5 { sum, .. }) => md5.update(&sum),
+            _ => md5.update(etag(part).value().as_bytes()),
+        }
+    }
+    Digest::Md5 { sum: md5.finalize(), parts: parts.len() as u16 }
+}
+
+/// Removes the uploads that got no part for `expiry`, in every bucket.
+pub(crate) async fn expire_forever(fs: &Fs, buckets: &str, expiry: Duration) {
+    loop {
+        let limit = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(expiry);
+        for (name, _) in bucket::list(fs, buckets).await.unwrap_or_default() {
+            match expire(fs, &format!("{buckets}/{name}"), limit.as_secs() as i64).await {
+                Err(error)
+                    if !matches!(
+                        error.kind(),
+                        std::io::ErrorKind::NotFound | std::io::ErrorKind::ReadOnlyFilesystem
+                    ) =>
+                {
+                    tracing::warn!(%error, "cannot remove the expired uploads of bucket {name}");
+                }
+                _ => {}
+            }
+        }
+        tokio::time::sleep((expiry / 2).min(LONGEST_SWEEP_INTERVAL)).await;
+    }
+}
+
+async fn expire(fs: &Fs, bucket: &str, before: i64) -> weft_client::fs::Result<()> {
+    let path = format!("{bucket}/{UPLOADS}");
+    // This runs with the gateway's rights, so it must not follow a user's symlink.
+    let seen = fs.symlink_metadata(&path).await?;
+    let uploads = fs.confine(&path).await?;
+    let actual = uploads.metadata("/").await?;
+    if (seen.volume, seen.ino) != (actual.volume, actual.ino) {
+        return Ok(());
+    }
+    let mut entries = uploads.read_dir("/").await?;
+    while let Some(entry) = entries.try_next().await? {
+        if is_id(&entry.name().to_string())
+            && entry.kind() == Kind::Directory
+            && entry.metadata().await?.mtime.secs < before
+        {
+            uploads.remove_dir_all(entry.path()).await?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,143 @@
+//! Opening objects, conditions on them, and streaming their bytes.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use futures::{Stream, TryStreamExt, stream};
+use http::{HeaderMap, header};
+use http_body_util::StreamBody;
+use hyper::body::Frame;
+use s3s::dto::{ETag, ETagCondition, StreamingBlob, Timestamp};
+use s3s::{Body, S3Result, s3_error};
+use weft_client::{Attr, Error, File, Kind};
+
+use crate::bucket::Bucket;
+use crate::error::OrS3;
+use crate::key::Key;
+use crate::metadata::{self, Metadata, etag};
+
+const PIECE_BYTES: u64 = 1 << 20;
+/// The MD5 of no bytes, which is the ETag of a directory.
+pub(crate) const EMPTY_ETAG: &str = "d41d8cd98f00b204e9800998ecf8427e";
+
+/// An open object. It keeps its content when its key is overwritten or deleted.
+pub(crate) struct Object {
+    /// `None` for a directory.
+    pub(crate) file: Option<File>,
+    pub(crate) attr: Attr,
+    pub(crate) metadata: Metadata,
+}
+
+/// The conditional headers of a read.
+pub(crate) struct Conditions {
+    pub(crate) if_match: Option<ETagCondition>,
+    pub(crate) if_none_match: Option<ETagCondition>,
+    pub(crate) if_modified_since: Option<Timestamp>,
+    pub(crate) if_unmodified_since: Option<Timestamp>,
+}
+
+pub(crate) fn matches(condition: &ETagCondition, etag: &ETag) -> bool {
+    condition.as_etag().is_none_or(|wanted| wanted.value() == etag.value())
+}
+
+/// Only the current object exists, as version `null`.
+pub(crate) fn check_version(version: Option<&str>) -> S3Result<()> {
+    match version {
+        None | Some("null") => Ok(()),
+        Some(_) => Err(s3_error!(InvalidArgument, "objects have no versions: read `.snapshot/NAME/KEY` instead")),
+    }
+}
+
+impl Bucket {
+    pub(crate) async fn open_object(&self, key: &Key) -> S3Result<Object> {
+        let cred = self.fs.cred();
+        while let Some(found) = self.fs.locate(&key.path).await.found()? {
+            let (volume, attr) = (found.volume, found.found);
+            match attr.kind {
+                Kind::Directory if key.is_directory && self.is_object(&key.path, &attr).await? => {
+                    return Ok(Object { file: None, attr: Attr { size: 0, ..attr }, metadata: Metadata::default() });
+                }
+                Kind::File if !key.is_directory => {}
+                _ => break,
+            }
+            // The file may have been replaced and reclaimed since the lookup.
+            if let Some(file) = volume.open(cred, attr.ino, true, false).await.found()? {
+                let attr = file.attr().await.s3()?;
+                return Ok(Object { metadata: Metadata::read(&volume, cred, &attr).await?, file: Some(file), attr });
+            }
+        }
+        Err(s3_error!(NoSuchKey))
+    }
+}
+
+impl Object {
+    pub(crate) fn etag(&self) -> ETag {
+        if self.file.is_some() { etag(&self.attr) } else { ETag::Strong(EMPTY_ETAG.into()) }
+    }
+
+    pub(crate) fn modified(&self) -> Timestamp {
+        metadata::time(self.attr.mtime)
+    }
+
+    /// In the order of RFC 9110, section 13.2.2. A copy fails with 412 where a read gets 304.
+    pub(crate) fn check(&self, conditions: Conditions, for_copy: bool) -> S3Result<()> {
+        let (etag, modified) = (self.etag(), self.modified());
+        let changed = match conditions.if_match {
+            Some(condition) => !matches(&condition, &etag),
+            None => conditions.if_unmodified_since.is_some_and(|since| modified > since),
+        };
+        let same = match conditions.if_none_match {
+            Some(condition) => matches(&condition, &etag),
+            None => conditions.if_modified_since.is_some_and(|since| modified <= since),
+        };
+        if changed || same && for_copy {
+            return Err(s3_error!(PreconditionFailed));
+        } else if same {
+            let mut error = s3_error!(NotModified, "Not Modified");
+            error
+                .set_headers(etag.to_http_header().into_iter().map(|etag| (header::ETAG, etag)).collect::<HeaderMap>());
+            return Err(error);
+        }
+        Ok(())
+    }
+
+    /// The bytes of a part. An object that was not uploaded in parts is its own first part.
+    pub(crate) fn part(&self, number: i32) -> S3Result<Range<u64>> {
+        let sizes = Some(self.metadata.part_sizes()).filter(|sizes| !sizes.is_empty()).unwrap_or(vec![self.attr.size]);
+        let index = usize::try_from(number.saturating_sub(1)).ok().filter(|index| *index < sizes.len());
+        let index = index.ok_or_else(|| s3_error!(InvalidPart, "the object has no part {number}"))?;
+        let end_of =
+            |count: usize| sizes[..count].iter().fold(0u64, |sum, size| sum.saturating_add(*size)).min(self.attr.size);
+        Ok(end_of(index)..end_of(index + 1))
+    }
+
+    /// `held` lives as long as the body does.
+    pub(crate) async fn body(self, range: Range<u64>, held: impl Send + 'static) -> S3Result<StreamingBlob> {
+        let Some(file) = self.file else { return Ok(Body::empty().into()) };
+        if range.end - range.start <= PIECE_BYTES {
+            let pieces: Vec<Bytes> = pieces(file, range).try_collect().await.s3()?;
+            return Ok(Body::from(if pieces.len() == 1 { pieces[0].clone() } else { pieces.concat().into() }).into());
+        }
+        let frames = pieces(file, range).map_ok(move |piece| {
+            let _ = &held;
+            Frame::data(piece)
+        });
+        Ok(Body::http_body_unsync(StreamBody::new(frames)).into())
+    }
+}
+
+/// A range of a file. Fails if a writer on a mount has truncated it meanwhile.
+pub(crate) fn pieces(file: File, range: Range<u64>) -> impl Stream<Item = Result<Bytes, Error>> + Send {
+    let reads = stream::try_unfold((file, range), async |(file, left): (File, Range<u64>)| {
+        let len = (left.end - left.start).min(PIECE_BYTES);
+        if len == 0 {
+            return Ok(None);
+        }
+        let parts = file.read_parts(left.start, len as usize).await?;
+        if parts.iter().map(|part| part.len() as u64).sum::<u64>() < len {
+            return Err(Error::Local { what: "cannot read the object", why: "it was truncated meanwhile".into() });
+        }
+        Ok(Some((stream::iter(parts.into_iter().map(Ok)), (file, left.start + len..left.end))))
+    });
+    reads.try_flatten()
+}

@@ -1,0 +1,51 @@
+//! Runs the gateway's pytest suite, in which real S3 clients and two mounts share a cluster.
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use weft_tests::tools::python_requirements;
+use weft_tests::{Cluster, Shell, guide_code};
+
+const TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests");
+const QUICK: &[&str] = &["requirements.txt"];
+const LONG: &[&str] = &["requirements.txt", "requirements-long.txt"];
+
+fn pytest(mut cluster: Cluster, requirements: &[&str], file: &str, prepare: impl FnOnce(&Cluster, Shell) -> Shell) {
+    let (a, b) = (cluster.mount(), cluster.mount());
+    let installed = requirements.iter().map(|list| python_requirements(&Path::new(TESTS).join(list)));
+    let shell = cluster.shell().with("A", &a.path).with("B", &b.path).with("TESTS", TESTS);
+    let shell = shell.with("PYTHONPATH", std::env::join_paths(installed).unwrap()).with("PYTHONDONTWRITEBYTECODE", "1");
+    let said = prepare(&cluster, shell)
+        .run(&format!(r#"python3 -m pytest -q -p no:cacheprovider --tb short "$TESTS/{file}""#));
+    weft_tests::say(&format!("{file}: {}", said.lines().last().unwrap_or_default()));
+}
+
+#[test]
+fn objects_are_files() {
+    pytest(Cluster::start(1), QUICK, "test_objects.py", |_, shell| shell);
+}
+
+#[test]
+fn a_key_has_the_rights_of_its_user() {
+    pytest(Cluster::start_secure(1), QUICK, "test_access.py", |cluster, shell| {
+        std::fs::set_permissions(cluster.directory(), std::fs::Permissions::from_mode(0o711)).unwrap();
+        shell
+    });
+}
+
+#[test]
+fn races_and_kills_lose_nothing() {
+    pytest(Cluster::start(3), QUICK, "test_faults.py", |cluster, shell| {
+        let leader = &cluster.nodes[cluster.leader(1).expect("a leader")];
+        shell.with("LEADER_PID", leader.pid().unwrap().to_string())
+    });
+}
+
+#[test]
+#[ignore = "long tier: installs data tools, and needs rclone"]
+fn data_tools_and_the_guide_work() {
+    pytest(Cluster::start(3), LONG, "test_tools.py", |_, shell| {
+        let guide = guide_code(include_str!("../../../docs/guide/s3.md"), "python", Path::new("/none"));
+        shell.with("GUIDE", guide)
+    });
+}

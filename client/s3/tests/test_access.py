@@ -1,0 +1,92 @@
+"""Keys, and the rights of their users, in a cluster with TLS."""
+
+import json
+import os
+import subprocess
+import time
+
+import pytest
+from conftest import keys, new_key, read, status, weft
+
+
+@pytest.fixture(scope="module")
+def ada(tmp_path_factory):
+    """The environment of a user who is not an administrator."""
+    credential = tmp_path_factory.mktemp("ada") / "credential"
+    weft("user", "add", "ada", "--uids", "1000", "--gids", "1000", "--out", credential)
+    return os.environ | {"WEFT_CREDENTIAL": str(credential)}
+
+
+def test_a_user_has_the_same_rights_as_on_a_mount(ada, gateway, s3, bucket, mounted):
+    user = gateway.client(new_key("--user", "ada"))
+
+    def may(*command):
+        return subprocess.run(command, user=1000, group=1000, extra_groups=[], capture_output=True).returncode == 0
+
+    outcomes = set()
+    for directory in (0o700, 0o711, 0o733, 0o744, 0o755, 0o777, 0o1777):
+        for file, acl in ((0o600, ""), (0o644, ""), (0o600, "u:1000:r"), (0o644, "u:1000:-")):
+            name = f"{directory:o}-{file:o}-{acl}"
+            (path := mounted / name).mkdir()
+            for each in ("f", "g"):
+                (path / each).write_bytes(b"data")
+                (path / each).chmod(file)
+                if acl:
+                    subprocess.run(["setfacl", "-m", acl, path / each], check=True)
+            path.chmod(directory)
+            readable, listable = may("cat", path / "f"), may("ls", "-l", path)
+            assert (status(user.get_object, Bucket=bucket, Key=f"{name}/f") == 200) == readable, name
+            if status(user.list_objects_v2, Bucket=bucket, Prefix=f"{name}/") == 200:
+                assert bool(keys(user, bucket, Prefix=f"{name}/")) == listable, name
+            else:
+                assert not listable, name
+            writable = may("touch", path / "new")
+            assert (status(user.put_object, Bucket=bucket, Key=f"{name}/put") == 200) == writable, name
+            copied = status(user.copy_object, Bucket=bucket, Key=f"{name}/copy", CopySource=f"{bucket}/{name}/f")
+            assert (copied == 200) == (readable and writable), name
+            removable = may("unlink", path / "g")
+            assert (status(user.put_object, Bucket=bucket, Key=f"{name}/f") == 200) == removable, name
+            assert (status(user.delete_object, Bucket=bucket, Key=f"{name}/f") == 204) == removable, name
+            outcomes.add((readable, writable, removable))
+    assert len(outcomes) == 6
+    assert (mounted / "777-600-/put").stat().st_uid == 1000
+    assert not [name for name in keys(user, bucket) if name.startswith(("700", "711", "733"))]
+    mounted.parent.chmod(0o755)
+    assert status(user.create_bucket, Bucket="not-allowed") == 403
+
+
+def test_an_upload_belongs_to_its_user(ada, gateway, s3, bucket, mounted):
+    user = gateway.client(new_key("--user", "ada"))
+    (mounted / "open").mkdir()
+    (mounted / "open").chmod(0o777)
+    target = {"Bucket": bucket, "Key": "open/f"}
+    own = target | {"UploadId": user.create_multipart_upload(**target)["UploadId"]}
+    foreign = target | {"UploadId": s3.create_multipart_upload(**target)["UploadId"]}
+    assert status(user.upload_part, **foreign, PartNumber=1) == status(user.abort_multipart_upload, **foreign) == 403
+    assert [each["UploadId"] for each in user.list_multipart_uploads(Bucket=bucket)["Uploads"]] == [own["UploadId"]]
+    part = {"PartNumber": 1, "ETag": user.upload_part(**own, PartNumber=1, Body=b"data")["ETag"]}
+    user.complete_multipart_upload(**own, MultipartUpload={"Parts": [part]})
+    assert read(s3, bucket, "open/f") == b"data"
+
+
+def test_users_manage_only_their_own_keys(ada, key):
+    own = new_key(env=ada)
+    listed = weft("key", "list", "--json", env=ada)
+    assert {each["user"] for each in json.loads(listed)} == {"ada"} and own["secret_key"] not in listed
+    for command in (["create", "--user", "admin"], ["revoke", key["access_key"]]):
+        with pytest.raises(subprocess.CalledProcessError):
+            weft("key", *command, env=ada)
+    weft("key", "revoke", own["access_key"], env=ada)
+    assert own["access_key"] not in weft("key", "list")
+
+
+def test_revoked_keys_and_users_are_refused(gateway, tmp_path):
+    weft("user", "add", "bert", "--uids", "1001", "--out", tmp_path / "bert")
+    made = [new_key(), new_key("--user", "bert")]
+    clients = [gateway.client(each) for each in made]
+    assert [status(client.list_buckets) for client in clients] == [200, 200]
+    assert status(gateway.client(made[0] | {"secret_key": "wrong"}).list_buckets) == 403
+    weft("key", "revoke", made[0]["access_key"])
+    weft("user", "revoke", "bert")
+    time.sleep(5)
+    assert [status(client.list_buckets) for client in clients] == [403, 403]

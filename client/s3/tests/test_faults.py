@@ -1,0 +1,115 @@
+"""Races with a mount, and processes that die during uploads."""
+
+import contextlib
+import itertools
+import json
+import os
+import random
+import signal
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import botocore.exceptions
+from conftest import Gateway, keys, read, status, weft
+
+
+def until(condition):
+    deadline = time.monotonic() + 120
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+
+
+def test_a_link_and_a_conditional_put_have_one_winner(s3, bucket, mounted):
+    (mounted / "source").write_bytes(b"link")
+    rng, winners = random.Random(1), []
+    # The delay of the link follows the winner, so that the two keep arriving together.
+    delay = 0.002
+    with ThreadPoolExecutor(1) as pool:
+        for n in range(int(os.environ.get("WEFT_ROUNDS", 100))):
+            put = pool.submit(status, s3.put_object, Bucket=bucket, Key=str(n), Body=b"put", IfNoneMatch="*")
+            time.sleep(delay * rng.uniform(0.8, 1.2))
+            try:
+                os.link(mounted / "source", mounted / str(n))
+                winners.append(b"link")
+            except FileExistsError:
+                winners.append(b"put")
+            delay *= 1.2 if winners[-1] == b"link" else 0.8
+            assert put.result() == (412 if winners[-1] == b"link" else 200)
+            assert read(s3, bucket, str(n)) == (mounted / str(n)).read_bytes() == winners[-1]
+    assert set(winners) == {b"link", b"put"}
+
+
+def test_puts_survive_the_pruning_of_their_directory(s3, other, bucket, mounted):
+    def churn(client, name):
+        for _ in range(30):
+            client.put_object(Bucket=bucket, Key=name, Body=b"data")
+            assert read(client, bucket, name) == b"data"
+            client.delete_object(Bucket=bucket, Key=name)
+
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(churn, (s3, other), ("a/b/1", "a/b/2")))
+    assert keys(s3, bucket) == []
+
+
+def content(name):
+    rng = random.Random(name)
+    return rng.randbytes(rng.choice([100, 200_000, 2_000_000]))
+
+
+@contextlib.contextmanager
+def uploading(s3, bucket):
+    """Uploads from four threads. Yields the keys that were acknowledged."""
+    acknowledged, numbers, stop = [], itertools.count(), threading.Event()
+
+    def upload():
+        while not stop.is_set():
+            name = f"d/{next(numbers)}"
+            with contextlib.suppress(botocore.exceptions.BotoCoreError):
+                answer = status(s3.put_object, Bucket=bucket, Key=name, Body=content(name), IfNoneMatch="*")
+                assert answer in (200, 500, 503)
+                if answer == 200:
+                    acknowledged.append(name)
+
+    with ThreadPoolExecutor(4) as pool:
+        running = [pool.submit(upload) for _ in range(4)]
+        try:
+            yield acknowledged
+        finally:
+            stop.set()
+        for each in running:
+            each.result()
+
+
+def check(s3, bucket, acknowledged):
+    found = keys(s3, bucket)
+    assert set(acknowledged) <= set(found)
+    assert all(read(s3, bucket, name) == content(name) for name in found)
+    return found
+
+
+def test_a_killed_gateway_leaves_nothing_behind(s3, key):
+    weft("volume", "create", "killed")
+    with Gateway() as doomed:
+        client, target = doomed.client(key), {"Bucket": "killed", "Key": "abandoned"}
+        upload = client.create_multipart_upload(**target)["UploadId"]
+        client.upload_part(**target, UploadId=upload, PartNumber=1, Body=bytes(1 << 20))
+        with uploading(client, "killed") as acknowledged:
+            until(lambda: len(acknowledged) > 12)
+            doomed.process.kill()
+            doomed.process.wait()
+    for name in check(s3, "killed", acknowledged):
+        s3.delete_object(Bucket="killed", Key=name)
+    with Gateway("--upload-expiry", "1s"):
+        until(lambda: not any(Path(os.environ["A"], "killed/.weft-uploads").iterdir()))
+    until(lambda: json.loads(weft("volume", "info", "killed", "--json"))["used"]["bytes"] == 0)
+
+
+def test_a_killed_node_loses_nothing(s3, other, bucket):
+    with uploading(s3, bucket) as acknowledged:
+        until(lambda: len(acknowledged) > 8)
+        os.kill(int(os.environ["LEADER_PID"]), signal.SIGKILL)
+        until(lambda: len(acknowledged) > 24)
+    check(other, bucket, acknowledged)
