@@ -42,9 +42,10 @@ pub struct Options {
     pub connect: ConnectOptions,
 }
 
-/// Adapts a client's options to a gateway: metadata is cached under read leases, and every change is durable.
+/// Adapts a client's options to a gateway: metadata is cached under read leases, every change is durable, and chunks on
+/// this machine are read from their files.
 pub fn client_options(options: ConnectOptions) -> ConnectOptions {
-    ConnectOptions { read_leases: true, write_leases: false, ..options }
+    ConnectOptions { read_leases: true, write_leases: false, read_near: true, ..options }
 }
 
 /// Serves S3 until `stop` completes, and then until the requests in flight are answered.
