@@ -9,6 +9,7 @@ import re
 import statistics
 import subprocess
 import time
+import urllib.request
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -38,10 +39,13 @@ def first_page(s3: Any, bucket: str) -> None:
         weft("table", "create", f"/{bucket}/{count}")
         rows = "".join(f'{{"id": "{n:06}"}}\n' for n in range(count))
         weft("table", "import", f"/{bucket}/{count}", "-", "--key", "id", stdin=rows)
-    for _ in range(15):
+    direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    for _ in range(51):
         for count, times in seconds.items():
+            # boto3 takes far longer to parse a page than the gateway takes to make it.
+            url = s3.generate_presigned_url("list_objects_v2", {"Bucket": bucket, "Prefix": f"{count}/"})
             started = time.perf_counter()
-            assert s3.list_objects_v2(Bucket=bucket, Prefix=f"{count}/")["KeyCount"] == 1000
+            assert direct.open(url).read().count(b"<Key>") == 1000
             times.append(time.perf_counter() - started)
     few, many = (statistics.median(times) * 1000 for times in seconds.values())
     print(f"first page: {few:.1f} ms at 10,000 keys, {many:.1f} ms at 100,000: {many / few:.2f} (target: 1)")
@@ -59,15 +63,15 @@ def main() -> None:
                 region_name="us-east-1",
                 aws_access_key_id=key["access_key"],
                 aws_secret_access_key=key["secret_key"],
-                config=botocore.config.Config(max_pool_connections=UPLOADS),
+                config=botocore.config.Config(max_pool_connections=UPLOADS, signature_version="s3v4"),
             )
-            s3.create_bucket(Bucket=bucket)
+            weft("volume", "create", bucket)
             memory(s3, bucket, gateway.pid)
             first_page(s3, bucket)
         finally:
             gateway.terminate()
             weft("key", "revoke", key["access_key"])
-    weft("rm", "-r", f"/{bucket}")
+    weft("volume", "delete", bucket, "--yes")
 
 
 if __name__ == "__main__":

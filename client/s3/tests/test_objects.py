@@ -10,7 +10,11 @@ import socket
 import subprocess
 import urllib.parse
 import zlib
+from pathlib import Path
 
+import botocore.auth
+import botocore.awsrequest
+import botocore.credentials
 import pytest
 import s3fs
 from conftest import Gateway, keys, read, status, weft
@@ -105,11 +109,15 @@ def test_any_gateway_completes_an_upload(s3, other, bucket, mounted):
     assert list((mounted / ".weft-uploads").iterdir()) == []
 
 
-def test_managed_transfers_and_copies(s3, bucket):
-    data = os.urandom(17 * MIB)
+def test_copies_move_no_bytes(gateway, s3, bucket):
+    def sent():
+        return int(Path(f"/proc/{gateway.process.pid}/io").read_text().split("wchar:")[1].split()[0])
+
+    data, before = os.urandom(17 * MIB), sent()
     s3.upload_fileobj(io.BytesIO(data), bucket, "f")
     s3.copy({"Bucket": bucket, "Key": "f"}, bucket, "in-parts")
     s3.copy_object(Bucket=bucket, Key="whole", CopySource=f"{bucket}/f")
+    assert round((sent() - before) / len(data), 1) == 1
     s3.delete_object(Bucket=bucket, Key="f")
     for name in ("in-parts", "whole"):
         s3.download_fileobj(bucket, name, back := io.BytesIO())
@@ -147,6 +155,29 @@ def test_https_with_checksum_trailers(key, bucket, tmp_path):
         s3.meta.events.register("before-send.s3.PutObject", corrupt)
         assert status(s3.put_object, Bucket=bucket, Key="g", Body=b"payload") == 400
         assert keys(s3, bucket) == ["f"]
+
+
+def test_signed_chunks(gateway, key, s3, bucket):
+    class Streaming(botocore.auth.S3SigV4Auth):
+        def payload(self, request):
+            return "STREAMING-AWS4-HMAC-SHA256-PAYLOAD"
+
+    chunks, url = [b"a" * 65536, b"payload", b""], f"{gateway.url}/{bucket}/f"
+    headers = {"Content-Encoding": "aws-chunked", "x-amz-decoded-content-length": str(sum(map(len, chunks)))}
+    request = botocore.awsrequest.AWSRequest("PUT", url, headers)
+    signer = Streaming(botocore.credentials.Credentials(key["access_key"], key["secret_key"]), "s3", "us-east-1")
+    signer.add_auth(request)
+    body, signature = b"", request.headers["Authorization"][-64:]
+    for chunk in chunks:
+        lines = ["AWS4-HMAC-SHA256-PAYLOAD", request.context["timestamp"], signer.credential_scope(request), signature]
+        lines += [hashlib.sha256(part).hexdigest() for part in (b"", chunk)]
+        signature = signer.signature("\n".join(lines), request)
+        body += f"{len(chunk):x};chunk-signature={signature}\r\n".encode() + chunk + b"\r\n"
+    for damaged in (body.replace(b"payload", b"PAYLOAD"), body[:65640]):
+        assert send("PUT", url, damaged, dict(request.headers))[0] == 400
+        assert keys(s3, bucket) == []
+    assert send("PUT", url, body, dict(request.headers))[0] == 200
+    assert read(s3, bucket, "f") == b"".join(chunks)
 
 
 @pytest.mark.parametrize("signature", [None, "s3v4"])
