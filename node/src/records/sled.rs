@@ -49,11 +49,26 @@ fn call<T>(doing: &str, work: impl FnOnce() -> ::sled::Result<T>) -> Result<T, V
 /// As [`call`], for the steps of opening a store.
 fn open_step<T>(doing: &str, work: impl FnOnce() -> ::sled::Result<T>) -> Result<T, OpenError> {
     guarded(work).map_err(OpenError::corrupt)?.map_err(|error| match error {
-        // sled has no error of its own for this.
-        ::sled::Error::Io(error) if error.to_string().contains("could not acquire lock") => OpenError::locked(),
+        error if is_locked(&error) => OpenError::locked(),
         ::sled::Error::Io(error) => OpenError::of_io(doing, &error),
         error => OpenError::Corrupt(format!("{doing}: {error}")),
     })
+}
+
+/// sled has no error of its own for this.
+fn is_locked(error: &::sled::Error) -> bool {
+    matches!(error, ::sled::Error::Io(error) if error.to_string().contains("could not acquire lock"))
+}
+
+/// Opens a database, and waits briefly if one that was just dropped still holds the lock.
+pub(crate) fn open_when_unlocked(config: &::sled::Config) -> ::sled::Result<::sled::Db> {
+    for _ in 0..LOCK_TRIES {
+        match config.open() {
+            Err(error) if is_locked(&error) => std::thread::sleep(LOCK_WAIT),
+            opened => return opened,
+        }
+    }
+    config.open()
 }
 
 fn database(open: &Mutex<BTreeMap<PathBuf, Weak<Db>>>, path: &Path, cache_bytes: u64) -> Result<Arc<Db>, OpenError> {
@@ -63,17 +78,8 @@ fn database(open: &Mutex<BTreeMap<PathBuf, Weak<Db>>>, path: &Path, cache_bytes:
         call("flush", || db.0.flush()).map_err(|_| OpenError::Poisoned)?;
         return Ok(db);
     }
-    let mut tries = 0;
-    let db = loop {
-        let config = ::sled::Config::new().path(path).cache_capacity(cache_bytes);
-        match open_step("open the database", || config.flush_every_ms(Some(FLUSH_EVERY_MS)).open()) {
-            Err(error) if tries < LOCK_TRIES && error == OpenError::locked() => {
-                tries += 1;
-                std::thread::sleep(LOCK_WAIT);
-            }
-            opened => break opened?,
-        }
-    };
+    let config = ::sled::Config::new().path(path).cache_capacity(cache_bytes).flush_every_ms(Some(FLUSH_EVERY_MS));
+    let db = open_step("open the database", || open_when_unlocked(&config))?;
     let db = Arc::new(Db(db));
     open.insert(path.to_path_buf(), Arc::downgrade(&db));
     Ok(db)

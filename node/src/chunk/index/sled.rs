@@ -11,6 +11,7 @@ use std::sync::Arc;
 use weft_core::ids::{ChunkId, ClientId, PgId, SpaceId};
 
 use super::{ChunkIndex, ChunkIndexes, ChunkKey, ChunkLocation, IndexError, SegmentCheckpoint};
+use crate::records::sled::open_when_unlocked;
 
 /// Opens sled indexes under a node's data directory.
 #[derive(Clone, Debug)]
@@ -30,9 +31,8 @@ impl SledIndexes {
 impl ChunkIndexes for SledIndexes {
     async fn open(&self, dir: &Path) -> Result<Arc<dyn ChunkIndex>, IndexError> {
         let path = self.root.join(dir);
-        let db = guarded(|| {
-            ::sled::Config::new().path(&path).cache_capacity(self.cache_bytes).flush_every_ms(Some(500)).open()
-        })?;
+        let config = ::sled::Config::new().path(&path).cache_capacity(self.cache_bytes).flush_every_ms(Some(500));
+        let db = guarded(|| open_when_unlocked(&config))?;
         Ok(Arc::new(SledIndex { db }))
     }
 

@@ -63,6 +63,19 @@ async fn sled_index_meets_the_contract_and_persists() {
 }
 
 #[tokio::test]
+async fn sled_index_waits_for_a_lock_that_is_released_late() {
+    let root = tempfile::tempdir().unwrap();
+    let indexes = SledIndexes::new(root.path(), 16 << 20);
+    let first = indexes.open(Path::new("index")).await.unwrap();
+    #[allow(clippy::disallowed_methods, reason = "sled's lock is a real file lock")]
+    std::thread::spawn(move || {
+        std::thread::sleep(std::time::Duration::from_millis(50));
+        drop(first);
+    });
+    indexes.open(Path::new("index")).await.unwrap();
+}
+
+#[tokio::test]
 async fn sled_index_detects_a_corrupt_value() {
     let root = tempfile::tempdir().unwrap();
     let indexes = SledIndexes::new(root.path(), 16 << 20);
@@ -70,7 +83,7 @@ async fn sled_index_detects_a_corrupt_value() {
     index.write(&[(key(1, 1), Some(place(7)))], &[]).unwrap();
     index.persist().unwrap();
     drop(index);
-    let db = ::sled::open(root.path().join("index")).unwrap();
+    let db = crate::records::sled::open_when_unlocked(&::sled::Config::new().path(root.path().join("index"))).unwrap();
     let (found, mut value) = db.iter().find(|kv| kv.as_ref().unwrap().0.starts_with(b"c")).unwrap().unwrap();
     value[15] ^= 1;
     db.insert(found, value).unwrap();
