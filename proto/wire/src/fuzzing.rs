@@ -83,6 +83,8 @@ pub fn again(bytes: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
         WhoamiReply,
         TrustRequest,
         TrustReply,
+        KeysRequest,
+        KeysReply,
         RenewRequest,
         RenewReply,
         UpgradeRequest,
