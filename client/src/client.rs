@@ -117,6 +117,11 @@ impl Client {
         Ok(Client { shared })
     }
 
+    /// Whether this client presents a credential, which means that the cluster has users.
+    pub fn is_authenticated(&self) -> bool {
+        self.shared.parts.dial.shown().is_some()
+    }
+
     /// The newest cluster map that this client has seen.
     pub fn cluster_map(&self) -> Arc<ClusterMap> {
         self.shared.topology.map()

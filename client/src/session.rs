@@ -18,7 +18,7 @@ use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
 use weft_core::refusal::Refusal;
 
-use crate::client::Shared;
+use crate::client::{Client, Shared};
 use crate::error::{Error, Result};
 use crate::locks::LockLease;
 use crate::meta::Failed;
@@ -171,6 +171,8 @@ impl Drop for Creating<'_> {
 pub(crate) struct Sessions {
     table: Mutex<BTreeMap<SpaceId, Arc<Session>>>,
     opening: tokio::sync::Mutex<()>,
+    /// An ended session gets no successor.
+    single: AtomicBool,
 }
 
 impl Sessions {
@@ -188,6 +190,22 @@ impl Sessions {
     }
 }
 
+impl Client {
+    /// Makes the end of a session final: from then on, every call in its space fails with [`Refusal::SessionEnded`].
+    /// By default only open files fail, and other calls open a new session.
+    ///
+    /// Call this before taking a lock that guards more than the locked file. A client that loses a lock loses its
+    /// session, and can then change nothing in that space. To go on, connect again.
+    pub fn forbid_new_sessions(&self) {
+        self.shared.sessions.single.store(true, Ordering::Release);
+    }
+
+    /// Whether this client knows that its session in some space has ended, and has not replaced it.
+    pub fn session_ended(&self) -> bool {
+        self.shared.sessions.all().iter().any(|session| session.ended())
+    }
+}
+
 impl Shared {
     /// The live session of a space. Opens one if necessary.
     pub(crate) async fn session(self: &Arc<Self>, space: SpaceId) -> Result<Arc<Session>> {
@@ -198,11 +216,11 @@ impl Shared {
         if let Some(session) = self.sessions.live(space) {
             return Ok(session);
         }
-        let had_one = self.sessions.table.lock().contains_key(&space);
-        let client = match had_one {
+        let client = match self.sessions.of(space) {
+            Some(ended) if self.sessions.single.load(Ordering::Acquire) => return Err(ended.end_error()),
             // Use a new id, so that outstanding requests of the ended session cannot be confused with new ones.
-            true => self.new_client_id().await?,
-            false => ClientId(self.client_id.load(Ordering::Relaxed)),
+            Some(_) => self.new_client_id().await?,
+            None => ClientId(self.client_id.load(Ordering::Relaxed)),
         };
         let Some(group) = self.topology.group_of(space) else {
             return Err(Error::Refused(Refusal::NoVolume { what: format!("of space {space}") }));

@@ -112,6 +112,8 @@ const CASES: &[Case] = &[
     // The release workload runs in one seed of every ten.
     case(Variant::SwitchUnchecked, FoundBy::Cluster("crash", 6), 2, 21),
     case(Variant::FileUnsealed, FoundBy::Cluster("crash", 6), 2, 21),
+    // So does the stream workload.
+    case(Variant::ProducersForgotten, FoundBy::Cluster("crash", 20), 9, 21),
     case(Variant::WipedVotes, FoundBy::Cluster("wipe", 6), 9, 10),
     case(Variant::CursorFirst, FoundBy::Small, 1, 40),
     case(Variant::TornTail, FoundBy::Small, 1, 20),

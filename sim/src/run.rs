@@ -148,6 +148,8 @@ counters! {
         releases,
         /// Increments by a conditional switch.
         switches,
+        /// Times that a gateway began to lead a partition.
+        take_overs,
         /// Snapshots taken and fingerprinted.
         snapshots,
         /// Clones compared with their origin, modified, rolled back and deleted.

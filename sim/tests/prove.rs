@@ -20,6 +20,11 @@ fn the_seeded_bugs_of_switch_and_seal_are_found() {
 }
 
 #[test]
+fn the_seeded_bug_of_a_take_over_is_found() {
+    prove(&["--variant", "producers-forgotten"]);
+}
+
+#[test]
 #[ignore = "long tier: minutes of CPU time"]
 fn every_seeded_bug_is_found() {
     prove(&[]);

@@ -25,7 +25,9 @@ use weft_proto::convert::{Envelope, apply_reply, apply_request, query_reply, que
 use weft_proto::fuzzing::encode;
 use weft_tests::fuzz::alloc_limit::{Counting, peak_allocation};
 use weft_tests::fuzz::mutate::mutate;
-use weft_tests::fuzz::{BODIES, Body, access, chunk, codec, folder, log, machine, pieces, raft, settings, trust, wire};
+use weft_tests::fuzz::{
+    BODIES, Body, access, chunk, codec, folder, kafka, log, machine, pieces, raft, settings, trust, wire,
+};
 
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
@@ -88,6 +90,11 @@ fn wire_messages_survive_arbitrary_bytes() {
 #[test]
 fn state_machine_survives_arbitrary_requests() {
     run("machine", machine::body);
+}
+
+#[test]
+fn kafka_requests_and_batches_survive_arbitrary_bytes() {
+    run("kafka", kafka::body);
 }
 
 #[test]
@@ -166,6 +173,10 @@ fn write_corpus() {
         fs::create_dir_all(corpus(target)).expect("a directory");
         fs::write(corpus(target).join(name), bytes).expect("a file");
     };
+    // The last version of each request. The batches beside them were encoded by kafka-python.
+    for request in weft_kafka::wire::samples() {
+        write("kafka", format!("request-{:02}", request[1]), &request);
+    }
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../proto/core/fixtures/v1");
     for (file, every) in [("entries.txt", 6), ("replies.txt", 8), ("records.txt", 2), ("site.txt", 1)] {
         let text = fs::read_to_string(fixtures.join(file)).expect("fixtures");

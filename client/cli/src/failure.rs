@@ -130,6 +130,19 @@ impl<T> Doing<T> for weft_dataops::Result<T> {
     }
 }
 
+impl<T> Doing<T> for weft_kafka::Result<T> {
+    fn doing(self, what: impl Display) -> Result<T, Failure> {
+        self.or_else(|error| match error {
+            weft_kafka::Error::Cluster(error) => Err(error).doing(what),
+            weft_kafka::Error::Refused(weft_kafka::Code::UnknownTopicOrPartition, why) => {
+                Err(Failure::new(format!("{what}: {why}"))
+                    .hint("`weft stream list` shows the topics, and `weft stream create` makes one"))
+            }
+            error => Err(Failure::new(format!("{what}: {error}"))),
+        })
+    }
+}
+
 impl<T> Doing<T> for io::Result<T> {
     fn doing(self, what: impl Display) -> Result<T, Failure> {
         self.map_err(|error| Failure::new(format!("{what}: {error}")))

@@ -7,12 +7,11 @@ use http::{HeaderMap, StatusCode};
 use s3s::dto::{self, *};
 use s3s::{S3, S3ErrorCode, S3Request, S3Response, S3Result, s3_error};
 use weft_client::fs::Fs;
-use weft_client::{Attr, Digest, Kind};
+use weft_client::{Attr, Caller, Digest, Kind};
 
 use crate::body::Content;
 use crate::bucket::{self, Bucket};
 use crate::error::OrS3;
-use crate::identity::Caller;
 use crate::key::Key;
 use crate::list::{Listing, MAX_KEYS, Query, list};
 use crate::metadata::{self, Metadata, digest, etag, header_map};

@@ -6,10 +6,9 @@
 use futures::TryStreamExt;
 use s3s::{S3Result, s3_error};
 use weft_client::fs::{Fs, WalkOptions};
-use weft_client::{Attr, Error, Ino, Kind, Name, Refusal, Resolved, XattrMode};
+use weft_client::{Attr, Caller, Error, Ino, Kind, Name, Refusal, Resolved, XattrMode};
 
 use crate::error::{OrS3, custom, path_conflict};
-use crate::identity::Caller;
 use crate::key::{Key, UPLOADS};
 use crate::metadata::{xattr, xattr_name};
 

@@ -9,7 +9,6 @@ mod body;
 mod bucket;
 mod checks;
 mod error;
-mod identity;
 mod key;
 mod list;
 mod metadata;
@@ -22,10 +21,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::net::TcpListener;
-use weft_client::ConnectOptions;
 use weft_client::fs::Fs;
-
-pub use crate::server::tls_config;
+use weft_client::{ConnectOptions, Identities};
 
 /// How to run a gateway.
 #[derive(Clone)]
@@ -52,7 +49,7 @@ pub fn client_options(options: ConnectOptions) -> ConnectOptions {
 ///
 /// `fs` is the gateway's own identity. It looks up access keys, and removes expired uploads.
 pub async fn serve(fs: Fs, listener: TcpListener, options: Options, stop: impl Future<Output = ()>) {
-    let identities = Arc::new(identity::Identities::new(fs.clone(), options.connect.clone()));
+    let identities = Arc::new(Identities::new(fs.clone(), options.connect.clone()));
     let api = api::Api { buckets: options.buckets.clone(), own: fs.clone() };
     tokio::select! {
         () = server::run(listener, api, identities.clone(), &options, stop) => {}

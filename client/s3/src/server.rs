@@ -1,7 +1,6 @@
 //! Connections, limits, authentication, metrics and the health check.
 
 use std::convert::Infallible;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,8 +13,6 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use s3s::access::{S3Access, S3AccessContext};
 use s3s::auth::{S3Auth, SecretKey};
 use s3s::config::{S3Config, StaticConfigProvider};
@@ -29,10 +26,11 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
+use weft_client::Identities;
 use weft_client::fs::Fs;
 
 use crate::api::Api;
-use crate::identity::Identities;
+use crate::error::OrS3;
 use crate::{Options, body, bucket, checks};
 
 /// Further connections wait in the listen backlog.
@@ -44,22 +42,6 @@ const MAX_BUFFER_BYTES: usize = 256 << 10;
 const MAX_HEADERS: usize = 200;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Loads a certificate chain and its key from PEM files.
-///
-/// # Errors
-/// A message that names the file.
-pub fn tls_config(cert: &Path, key: &Path) -> Result<Arc<rustls::ServerConfig>, String> {
-    let chain = CertificateDer::pem_file_iter(cert).and_then(Iterator::collect);
-    let chain = chain.map_err(|error| format!("read the certificate {}: {error}", cert.display()))?;
-    let private =
-        PrivateKeyDer::from_pem_file(key).map_err(|error| format!("read the key {}: {error}", key.display()))?;
-    let builder = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-    let config = builder
-        .with_safe_default_protocol_versions()
-        .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, private));
-    config.map(Arc::new).map_err(|error| format!("use {} with {}: {error}", cert.display(), key.display()))
-}
 
 struct Server {
     service: S3Service,
@@ -247,13 +229,17 @@ fn amend(response: &mut HttpResponse, operation: &str) {
         .extend(id.try_into().ok().map(|id| (header::HeaderName::from_static("x-amz-request-id"), id)));
 }
 
-/// Verifies keys, and attaches the [`crate::identity::Caller`] to a request.
+/// Verifies keys, and attaches the [`weft_client::Caller`] to a request.
 struct Gate(Arc<Identities>);
+
+fn of_valid_key<T>(result: weft_client::Result<T>) -> S3Result<T> {
+    result.found()?.ok_or_else(|| s3_error!(InvalidAccessKeyId, "no such access key: `weft key create` makes one"))
+}
 
 #[async_trait::async_trait]
 impl S3Auth for Gate {
     async fn get_secret_key(&self, access_key: &str) -> S3Result<SecretKey> {
-        Ok(self.0.key(access_key).await?.secret.as_str().into())
+        Ok(of_valid_key(self.0.secret(access_key).await)?.into())
     }
 }
 
@@ -265,7 +251,7 @@ impl S3Access for Gate {
         let key =
             cx.credentials().ok_or_else(|| s3_error!(AccessDenied, "requests must be signed"))?.access_key.clone();
         checks::before_operation(&name, cx.uri(), cx.headers())?;
-        let caller = self.0.caller(&key).await?;
+        let caller = of_valid_key(self.0.caller(&key).await)?;
         cx.extensions_mut().insert(caller);
         Ok(())
     }

@@ -358,6 +358,11 @@ impl File {
         state.cached_attr().ok_or(Error::Closed)
     }
 
+    /// Frees the cached extent map, which holds the data of small writes. For a file that stays open while it grows.
+    pub fn drop_cache(&self) {
+        self.handle.state.lock().map.invalidate();
+    }
+
     /// Flushes the file if it is open for writing. Do not use the handle afterwards. Under a write lease, this returns
     /// early and the data is durable within a second. A handle dropped without `close` is flushed in the background,
     /// and cannot report errors.

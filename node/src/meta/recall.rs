@@ -202,6 +202,11 @@ impl Group {
             // The state machine rejects longer lists.
             Op::Share { dirs } if dirs.len() <= MAX_LEASES_AT_ONCE => {
                 dirs.retain(|dir| !revoking.contains(&(volume, *dir)));
+                for dir in std::mem::take(dirs) {
+                    if !self.read_local(|view| lease::declines_leases(view, volume, dir))? {
+                        dirs.push(dir);
+                    }
+                }
                 self.remove_claimed(key, volume, dirs)
             }
             Op::Lease { dir, .. } if revoking.contains(&(volume, *dir)) => Err(Refusal::Leased { volume, dir: *dir }),

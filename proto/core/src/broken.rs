@@ -91,6 +91,8 @@ variants! {
     SwitchUnchecked = "switch-unchecked",
     /// Sealing a directory counts its files, but leaves them writable.
     FileUnsealed = "file-unsealed",
+    /// A partition's new leader does not replay the producer sequences that follow the last checkpoint.
+    ProducersForgotten = "producers-forgotten",
     /// A server that is down or draining is never replaced in its placement groups.
     PlaceEmpty = "place-empty",
 }

@@ -9,6 +9,7 @@ pub mod mirrors;
 pub mod releases;
 pub mod shared;
 pub mod snapshots;
+pub mod streams;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,6 +33,7 @@ pub(crate) fn start(sim: &mut turmoil::Sim<'_>, names: &[String], seed: u64, unt
         let shared = shared.clone();
         match id % 2 {
             0 => sim.client(name.as_str(), files::client(id, seed, until, shared)),
+            _ if seed % 10 == 9 => sim.client(name.as_str(), streams::client(id, seed, until, shared)),
             // Only for some seeds, so that most runs have several clients with leases.
             _ if id % 4 == 3 && seed % 5 == 3 => sim.client(name.as_str(), snapshots::client(id, seed, until, shared)),
             _ if id % 4 == 3 && matches!(seed % 10, 4 | 6) => {
@@ -78,6 +80,8 @@ pub struct Observations {
     pub places: BTreeMap<u64, Ino>,
     /// Existing snapshots and their fingerprints.
     pub snapshots: Vec<SnapshotFingerprint>,
+    /// The batches that producers were told are in the log.
+    pub streams: streams::Acknowledged,
     /// Whether the mirror workload has finished.
     pub mirrors_settled: bool,
     /// The run's counters.

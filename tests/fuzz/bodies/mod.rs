@@ -8,6 +8,7 @@ pub mod alloc_limit;
 pub mod chunk;
 pub mod codec;
 pub mod folder;
+pub mod kafka;
 pub mod log;
 pub mod machine;
 pub mod mutate;
@@ -21,11 +22,12 @@ pub mod wire;
 pub type Body = fn(&[u8]);
 
 /// The bodies, by the name of their fuzz target and corpus directory.
-pub const BODIES: [(&str, Body); 11] = [
+pub const BODIES: [(&str, Body); 12] = [
     ("access", access::body),
     ("chunk", chunk::body),
     ("codec", codec::body),
     ("folder", folder::body),
+    ("kafka", kafka::body),
     ("log", log::body),
     ("machine", machine::body),
     ("pieces", pieces::body),

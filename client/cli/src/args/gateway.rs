@@ -3,28 +3,39 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 
+use super::DEFAULT_STREAMS;
 use super::values::{duration, listen_address};
 
 #[derive(Debug, Args)]
+#[command(group(ArgGroup::new("protocol").required(true).multiple(true)))]
 pub(crate) struct GatewayArgs {
     /// Serve S3 at HOST:PORT, or :PORT for loopback. Port 0 picks a free one
-    #[arg(long, value_name = "ADDR", value_parser = listen_address)]
-    pub(crate) s3: String,
+    #[arg(long, value_name = "ADDR", value_parser = listen_address, group = "protocol")]
+    pub(crate) s3: Option<String>,
     /// The directory whose subdirectories and volumes are the buckets
     #[arg(long, value_name = "PATH", default_value = "/")]
     pub(crate) buckets: String,
     /// Also accept the bucket in the host, as BUCKET.NAME
     #[arg(long, value_name = "NAME")]
     pub(crate) s3_domain: Option<String>,
-    /// The certificate chain for HTTPS, in PEM
+    /// Serve Kafka at HOST:PORT, or :PORT for loopback. Port 0 picks a free one
+    #[arg(long, value_name = "ADDR", value_parser = listen_address, group = "protocol")]
+    pub(crate) kafka: Option<String>,
+    /// The address that Kafka clients are told to use, if it is not the one of --kafka
+    #[arg(long, value_name = "HOST:PORT", value_parser = listen_address, requires = "kafka")]
+    pub(crate) kafka_advertise: Option<String>,
+    /// The directory of the topics. It is created if it is missing
+    #[arg(long, value_name = "PATH", env = "WEFT_STREAMS", default_value = DEFAULT_STREAMS)]
+    pub(crate) streams: String,
+    /// The certificate chain for TLS, in PEM
     #[arg(long, value_name = "FILE", requires = "tls_key")]
     pub(crate) tls_cert: Option<PathBuf>,
     /// Its private key, in PEM
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     pub(crate) tls_key: Option<PathBuf>,
-    /// Serve plain HTTP on an address other than loopback, such as behind a proxy that does TLS
+    /// Serve without TLS on an address other than loopback, such as behind a proxy that does TLS
     #[arg(long, conflicts_with = "tls_cert")]
     pub(crate) allow_plaintext: bool,
     /// Remove a multipart upload that got no part for this long

@@ -7,6 +7,7 @@ mod mount_helper;
 mod node;
 mod release;
 mod snapshot;
+mod stream;
 mod table;
 mod trust;
 mod values;
@@ -31,6 +32,7 @@ pub(crate) use self::release::{
     ServeArgs,
 };
 pub(crate) use self::snapshot::{Keep, SnapshotCommand, SnapshotName};
+pub(crate) use self::stream::{DEFAULT_STREAMS, StreamArgs, StreamCommand};
 pub(crate) use self::table::TableCommand;
 pub(crate) use self::trust::{SiteCommand, Squash, TrustCommand, UserCommand};
 pub(crate) use self::volume::VolumeCommand;
@@ -170,6 +172,9 @@ Examples:
     /// Store JSON documents by key, with conditional writes and range scans
     #[command(arg_required_else_help = true)]
     Table(WithJson<TableCommand>),
+    /// Create, write and read event streams, which Kafka clients reach through `weft gateway`
+    #[command(arg_required_else_help = true)]
+    Stream(StreamArgs),
     /// Create and manage volumes, clones and quotas
     #[command(subcommand, arg_required_else_help = true)]
     Volume(VolumeCommand),
@@ -185,19 +190,20 @@ Examples:
     /// Manage users and their credentials
     #[command(subcommand, arg_required_else_help = true)]
     User(UserCommand),
-    /// Manage access keys, with which users sign S3 requests
+    /// Manage access keys, with which users log in to a gateway
     #[command(arg_required_else_help = true)]
     Key(WithJson<KeyCommand>),
-    /// Serve the cluster's files over S3
+    /// Serve the cluster's files over S3, and its event streams to Kafka clients
     ///
     /// Each request runs as the user of its access key. The gateway's own credential needs the role `gateway` or
     /// `admin`. It keeps no state, so any number can run.
     #[command(after_help = "\
 Examples:
-  weft gateway --s3 :7480
+  weft gateway --s3 :7480 --kafka :9092
+  weft gateway --kafka 0.0.0.0:9093 --kafka-advertise gw1.example:9093 --tls-cert chain.pem --tls-key key.pem
   weft gateway --s3 0.0.0.0:443 --buckets /lake --tls-cert chain.pem --tls-key key.pem
 
-/.weft/health and /.weft/metrics need no key. SIGTERM or Ctrl-C finishes the requests in flight.")]
+On the S3 port, /.weft/health and /.weft/metrics need no key. SIGTERM or Ctrl-C finishes the requests in flight.")]
     Gateway(GatewayArgs),
     /// List a directory
     #[command(after_help = LS_EXAMPLES)]

@@ -1,8 +1,16 @@
 //! `weft gateway`.
 
+use std::path::Path;
+use std::sync::Arc;
+
+use futures::FutureExt;
+use futures::future::OptionFuture;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::net::TcpListener;
 use weft_client::fs::Fs;
-use weft_client::{ConnectOptions, CredentialFile, Kind, process_cred};
+use weft_client::{ConnectOptions, Connector, CredentialFile, Kind, process_cred};
+use weft_kafka::Tls;
 
 use crate::args::{ConnectArgs, GatewayArgs};
 use crate::connect::{self, close, connect_with};
@@ -13,15 +21,23 @@ use crate::output;
 /// A gateway that is connected and listening.
 pub(crate) struct Gateway {
     pub(crate) fs: Fs,
-    pub(crate) url: String,
+    pub(crate) s3: Option<Service<weft_s3::Options>>,
+    pub(crate) kafka: Option<Service<weft_kafka::Gateway>>,
+}
+
+/// One protocol of a gateway.
+pub(crate) struct Service<T> {
+    /// As clients are given it.
+    pub(crate) address: String,
     listener: TcpListener,
-    options: weft_s3::Options,
+    server: T,
 }
 
 pub(crate) async fn run(to: &ConnectArgs, args: GatewayArgs) -> Result<(), Failure> {
     let gateway = until_interrupted(Gateway::start(connect::options(to), connect::credential(to)?, args)).await?;
     let mut interrupts = Interrupts::take()?;
-    output::line(format!("serving S3 at {}", gateway.url))?;
+    gateway.s3.iter().try_for_each(|s3| output::line(format!("serving S3 at {}", s3.address)))?;
+    gateway.kafka.iter().try_for_each(|kafka| output::line(format!("serving Kafka at {}", kafka.address)))?;
     gateway.serve(interrupts.next()).await
 }
 
@@ -31,31 +47,86 @@ impl Gateway {
         credential: Option<CredentialFile>,
         args: GatewayArgs,
     ) -> Result<Gateway, Failure> {
-        let GatewayArgs { s3, buckets, s3_domain: domain, tls_cert, tls_key, allow_plaintext, upload_expiry } = args;
-        let tls = tls_cert
-            .zip(tls_key)
-            .map(|(cert, key)| weft_s3::tls_config(&cert, &key))
-            .transpose()
-            .map_err(Failure::new)?;
-        let addrs: Vec<_> = tokio::net::lookup_host(&s3).await.doing(format!("resolve {s3}"))?.collect();
-        if tls.is_none() && !allow_plaintext && addrs.iter().any(|addr| !addr.ip().is_loopback()) {
-            let failure = Failure::usage(format!("{s3} is not loopback, and data would cross the network unencrypted"));
-            return Err(failure.hint("give --tls-cert and --tls-key, or --allow-plaintext"));
-        }
-        let connect = weft_s3::client_options(connect);
-        let client = connect_with(connect.clone(), credential.map(CredentialFile::reloading).as_ref()).await?;
-        let fs = Fs::new(client, process_cred());
-        if fs.metadata(&buckets).await.doing("find the buckets in")?.kind != Kind::Directory {
-            return Err(Failure::usage(format!("--buckets {buckets} is not a directory")));
-        }
-        let listener = TcpListener::bind(&addrs[..]).await.doing(format!("listen on {s3}"))?;
-        let url = format!("http{}://{}", if tls.is_some() { "s" } else { "" }, listener.local_addr().doing("listen")?);
-        Ok(Gateway { fs, url, listener, options: weft_s3::Options { buckets, domain, tls, upload_expiry, connect } })
+        let tls = args.tls_cert.as_deref().zip(args.tls_key.as_deref()).map(load_tls).transpose()?;
+        let bind = async |addr: &String| listen(addr, tls.is_some() || args.allow_plaintext).await;
+        let s3 = OptionFuture::from(args.s3.as_ref().map(bind)).await.transpose()?;
+        let kafka = OptionFuture::from(args.kafka.as_ref().map(bind)).await.transpose()?;
+        let connector = Connector::new(weft_s3::client_options(connect), credential.map(CredentialFile::reloading));
+        let fs = Fs::new(connect_with(connector.options.clone(), connector.credential.as_ref()).await?, process_cred());
+        let s3 = s3.map(|listener| start_s3(listener, &fs, &args, tls.clone(), connector.options.clone()));
+        let s3 = OptionFuture::from(s3).await.transpose()?;
+        let kafka =
+            OptionFuture::from(kafka.map(|listener| start_kafka(listener, &args, tls, connector))).await.transpose()?;
+        Ok(Gateway { fs, s3, kafka })
     }
 
     /// Serves until `stop` completes, and finishes the requests in flight.
     pub(crate) async fn serve(self, stop: impl Future<Output = ()>) -> Result<(), Failure> {
-        weft_s3::serve(self.fs.clone(), self.listener, self.options, stop).await;
+        let stop = stop.shared();
+        let s3 = self.s3.map(|s3| weft_s3::serve(self.fs.clone(), s3.listener, s3.server, stop.clone()));
+        let kafka = self.kafka.map(|kafka| kafka.server.serve(kafka.listener, stop.clone()));
+        tokio::join!(OptionFuture::from(s3), OptionFuture::from(kafka));
         close(self.fs.client()).await
     }
+}
+
+async fn start_s3(
+    listener: TcpListener,
+    fs: &Fs,
+    args: &GatewayArgs,
+    tls: Option<Tls>,
+    connect: ConnectOptions,
+) -> Result<Service<weft_s3::Options>, Failure> {
+    let (buckets, domain, tls) = (args.buckets.clone(), args.s3_domain.clone(), tls.map(|tls| tls.config));
+    if fs.metadata(&buckets).await.doing("find the buckets in")?.kind != Kind::Directory {
+        return Err(Failure::usage(format!("--buckets {buckets} is not a directory")));
+    }
+    let address = format!("http{}://{}", if tls.is_some() { "s" } else { "" }, listener.local_addr().doing("listen")?);
+    let server = weft_s3::Options { buckets, domain, tls, upload_expiry: args.upload_expiry, connect };
+    Ok(Service { address, listener, server })
+}
+
+async fn start_kafka(
+    listener: TcpListener,
+    args: &GatewayArgs,
+    tls: Option<Tls>,
+    connector: Connector,
+) -> Result<Service<weft_kafka::Gateway>, Failure> {
+    let local = listener.local_addr().doing("listen")?;
+    let given = args.kafka_advertise.as_ref().or(args.kafka.as_ref()).and_then(|addr| addr.rsplit_once(':'));
+    let (host, port) = given.expect("the parser requires a port");
+    let port = port.parse().ok().filter(|port| *port != 0).unwrap_or(local.port());
+    let bare_host = host.trim_matches(['[', ']']);
+    if bare_host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_unspecified()) {
+        let failure = Failure::usage(format!("Kafka clients cannot connect to {host}"));
+        return Err(failure.hint("give the name by which they reach this machine: --kafka-advertise HOST:PORT"));
+    }
+    let (streams, advertise) = (args.streams.clone(), (bare_host.into(), port));
+    let options = weft_kafka::Options { streams, advertise, tls, connector, cred: process_cred() };
+    let server = weft_kafka::Gateway::start(options).await.doing(format!("serve the topics in {}", args.streams))?;
+    Ok(Service { address: format!("{host}:{port}"), listener, server })
+}
+
+async fn listen(addr: &str, off_loopback: bool) -> Result<TcpListener, Failure> {
+    let addrs: Vec<_> = tokio::net::lookup_host(addr).await.doing(format!("resolve {addr}"))?.collect();
+    if !off_loopback && addrs.iter().any(|addr| !addr.ip().is_loopback()) {
+        let failure = Failure::usage(format!("{addr} is not loopback, and data would cross the network unencrypted"));
+        return Err(failure.hint("give --tls-cert and --tls-key, or --allow-plaintext"));
+    }
+    TcpListener::bind(&addrs[..]).await.doing(format!("listen on {addr}"))
+}
+
+/// Loads a certificate chain and its key from PEM files.
+fn load_tls((cert, key): (&Path, &Path)) -> Result<Tls, Failure> {
+    let chain: Vec<_> = CertificateDer::pem_file_iter(cert)
+        .and_then(Iterator::collect)
+        .map_err(|error| Failure::new(format!("read the certificate {}: {error}", cert.display())))?;
+    let private = PrivateKeyDer::from_pem_file(key)
+        .map_err(|error| Failure::new(format!("read the key {}: {error}", key.display())))?;
+    let certificate = chain.first().map(|first| first.to_vec()).unwrap_or_default();
+    let config = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .with_safe_default_protocol_versions()
+        .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, private))
+        .map_err(|error| Failure::new(format!("use {} with {}: {error}", cert.display(), key.display())))?;
+    Ok(Tls { config: Arc::new(config), certificate })
 }

@@ -24,6 +24,7 @@ mod site;
 mod snapshot;
 mod stat;
 mod status;
+mod stream;
 mod sync;
 mod table;
 mod upgrade;
@@ -111,6 +112,7 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
         },
         Command::Lineage(args) => until_interrupted(release::lineage(&connect, args)).await,
         Command::Table(WithJson { command, json }) => until_interrupted(table::run(&connect, command, json)).await,
+        Command::Stream(args) => stream::run(&connect, args).await,
         Command::Volume(command) => until_interrupted(volume::run(&connect, command)).await,
         Command::Snapshot(command) => until_interrupted(snapshot::run(&connect, command)).await,
         Command::Mirror(command) => until_interrupted(mirror::run(&connect, command)).await,

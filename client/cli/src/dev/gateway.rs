@@ -3,18 +3,25 @@
 use std::time::Duration;
 
 use super::cluster::DevCluster;
-use crate::args::GatewayArgs;
-use crate::commands::gateway::Gateway;
+use crate::args::{DEFAULT_STREAMS, GatewayArgs};
+use crate::commands::gateway::{Gateway, Service};
 use crate::failure::{Doing, Failure};
 
+const S3_PORT: u16 = 7480;
+const KAFKA_PORT: u16 = 9092;
+
 /// Another port is picked if this one is taken.
-const PORT: u16 = 7480;
+fn address(port: u16) -> Option<String> {
+    Some(format!("127.0.0.1:{}", if std::net::TcpListener::bind(("127.0.0.1", port)).is_ok() { port } else { 0 }))
+}
 
 /// Returns the gateway, and the lines that set up a shell for it.
 pub(super) async fn start(site: &DevCluster) -> Result<(Gateway, String), Failure> {
-    let port = if std::net::TcpListener::bind(("127.0.0.1", PORT)).is_ok() { PORT } else { 0 };
     let args = GatewayArgs {
-        s3: format!("127.0.0.1:{port}"),
+        s3: address(S3_PORT),
+        kafka: address(KAFKA_PORT),
+        kafka_advertise: None,
+        streams: DEFAULT_STREAMS.into(),
         buckets: "/".into(),
         s3_domain: None,
         tls_cert: None,
@@ -30,9 +37,18 @@ pub(super) async fn start(site: &DevCluster) -> Result<(Gateway, String), Failur
         Err(_) => client.create_access_key(gateway.fs.cred(), None).await.doing("create an access key")?,
     };
     std::fs::write(&file, &key.id).doing(format!("write {}", file.display()))?;
-    let lines = format!(
-        "\nS3 is at {0}:\n  export AWS_ENDPOINT_URL={0} AWS_REGION=us-east-1\n  export AWS_ACCESS_KEY_ID={1} AWS_SECRET_ACCESS_KEY={secret}",
-        gateway.url, key.id
-    );
+    let (id, mut lines) = (key.id, String::new());
+    if let Some(Service { address, .. }) = &gateway.s3 {
+        lines += &format!("\nS3 is at {address}:\n  export AWS_ENDPOINT_URL={address} AWS_REGION=us-east-1\n");
+        lines += &format!("  export AWS_ACCESS_KEY_ID={id} AWS_SECRET_ACCESS_KEY={secret}");
+    }
+    if let Some(Service { address, .. }) = &gateway.kafka {
+        lines += &format!("\nKafka is at {address}:\n  bootstrap.servers={address}");
+        if client.is_authenticated() {
+            lines += &format!(
+                "\n  security.protocol=SASL_PLAINTEXT sasl.mechanism=PLAIN sasl.username={id} sasl.password={secret}"
+            );
+        }
+    }
     Ok((gateway, lines))
 }

@@ -89,6 +89,29 @@ fn ended_session_fails_only_its_open_files() {
 }
 
 #[test]
+fn a_client_that_forbids_new_sessions_changes_nothing_after_the_first() {
+    run(async {
+        let (fake, cred) = (Fake::new(41), Cred::root());
+        let client = fake.client().await;
+        client.forbid_new_sessions();
+        let volume = client.volume("root").await.expect("exists");
+        let ino = new_file(&volume, "held").await.ino();
+        let session = client.shared.session(volume.info().space).await.expect("open");
+        assert!(!client.session_ended());
+        fake.end_session(session.client, session.space);
+        let calls = [
+            volume.unlink(&cred, Ino::ROOT, name("held")).await.map(drop),
+            volume.mkdir(&cred, Ino::ROOT, name("dir"), 0o755).await.map(drop),
+            volume.create_file(&cred, Ino::ROOT, name("new"), 0o644, true).await.map(drop),
+            volume.open(&cred, ino, true, true).await.map(drop),
+        ];
+        assert!(calls.iter().all(|call| call.as_ref().is_err_and(crate::session::is_session_end)), "{calls:?}");
+        assert!(client.session_ended());
+        assert_eq!(fake.stat(volume.id(), Ino::ROOT).size, 1);
+    });
+}
+
+#[test]
 fn outcome_is_unknown_after_the_deadline() {
     run(async {
         let fake = Fake::new(42);

@@ -66,6 +66,18 @@ async fn expired_read_leases_are_revoked_before_new_ones_are_granted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_directory_can_decline_leases() {
+    let (cluster, _group) = alone().await;
+    let client = TestClient::open(&cluster, 1).await;
+    let [plain, marked] = [client.mkdir("plain").await, client.mkdir("marked").await];
+    let name = weft_core::name::XattrName::parse(lease::NO_LEASES_XATTR).expect("valid");
+    let mode = weft_core::namespace::op::XattrMode::Create;
+    client.apply(Op::SetXattr { ino: marked, name, value: Bytes::new(), mode }).await.expect("set");
+    assert_eq!(client.apply(share(&[plain, marked])).await, shared(&[plain], 0));
+    assert!(matches!(client.apply(Op::Lease { dir: marked, numbers: 8 }).await, Err(Refusal::Unsupported { .. })));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn revoking_a_write_lease_keeps_the_sessions_read_leases() {
     let (cluster, group) = alone().await;
     let holder = TestClient::open(&cluster, 1).await;

@@ -27,8 +27,11 @@ pub use self::deprecated::*;
 pub(crate) use self::invalidation::WithoutReadLeases;
 pub use self::invalidation::{Announcement, Notice, NoticeId, announce, may_watch};
 pub use self::read_cache::{PendingMutation, PendingQuery, ReadCache};
+pub use self::table::{
+    NO_LEASES_XATTR, conflicting_leases, declines_leases, has, lease_list, leases_in, leases_on, revocation_count,
+    write_leases,
+};
 pub(crate) use self::table::{add_holder, first_leased, first_write_leased, holding, remove_holder, writes};
-pub use self::table::{conflicting_leases, has, lease_list, leases_in, leases_on, revocation_count, write_leases};
 pub use self::write_back::{LocalResult, Route, WriteBackCache};
 use crate::entry::Cred;
 use crate::ids::{ClientId, Epoch, Ino, SpaceId, VolumeId};

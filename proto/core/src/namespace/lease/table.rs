@@ -10,9 +10,23 @@ use super::{LeaseInfo, Requester};
 use crate::codec;
 use crate::ids::{ClientId, Ino, SpaceId, VolumeId};
 use crate::keys;
+use crate::name::XattrName;
 use crate::namespace::records::{self, damaged};
 use crate::record::{Holder, Holding, Lease};
 use crate::view::{Overlay, View, ViewError};
+
+/// A directory with this extended attribute gets no new leases, so that its writers never wait for a reader's cache.
+pub const NO_LEASES_XATTR: &str = "user.weft.no-leases";
+
+/// Whether a directory has [`NO_LEASES_XATTR`]. The leader asks before it proposes a lease, so that the meaning of log
+/// entries does not depend on it.
+///
+/// # Errors
+/// The record cannot be read.
+pub fn declines_leases(view: &dyn View, volume: VolumeId, dir: Ino) -> Result<bool, ViewError> {
+    let name = XattrName::parse(NO_LEASES_XATTR).expect("a valid name");
+    Ok(records::xattr(view, volume, dir, &name)?.is_some())
+}
 
 /// The leases on a directory, one for each holder.
 ///

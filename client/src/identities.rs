@@ -1,16 +1,16 @@
-//! From an access key to a client that acts as its user.
+//! For gateways: from an access key to a client that acts as its user.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
-use s3s::{S3Result, s3_error};
+use subtle::ConstantTimeEq;
 use tokio::sync::Semaphore;
-use weft_client::fs::Fs;
-use weft_client::{AccessKey, Client, ClientEnv, ConnectOptions, Cred};
+use tokio::time::Instant;
 
-use crate::error::OrS3;
+use crate::fs::Fs;
+use crate::{AccessKey, Client, ClientEnv, ConnectOptions, Cred, Error, Refusal, Result};
 
 /// How long a key is trusted without asking the cluster, which bounds the delay of a revocation.
 const KEY_TTL: Duration = Duration::from_secs(3);
@@ -23,9 +23,9 @@ const MAX_LOOKUPS: usize = 8;
 const UMASK: u16 = 0o022;
 
 /// A key with its secret.
-pub(crate) struct Known {
+struct Known {
     key: AccessKey,
-    pub(crate) secret: String,
+    secret: String,
     asked: Instant,
 }
 
@@ -45,29 +45,44 @@ impl Drop for Session {
 
 /// The user of a request.
 #[derive(Clone)]
-pub(crate) struct Caller {
-    pub(crate) fs: Fs,
-    pub(crate) name: String,
+pub struct Caller {
+    /// The namespace, as this user.
+    pub fs: Fs,
+    /// The user's name or, in a plaintext cluster, its uid.
+    pub name: String,
     _session: Option<Arc<Session>>,
 }
 
-pub(crate) struct Identities {
+/// Caches access keys and their users' connections. Calls fail with [`Refusal::NoEntry`] for an invalid key.
+pub struct Identities {
     own: Fs,
     options: ConnectOptions,
-    keys: Mutex<HashMap<String, Arc<Known>>>,
+    keys: Mutex<BTreeMap<String, Arc<Known>>>,
     lookups: Semaphore,
     /// By user id, with the time of last use.
-    sessions: Mutex<HashMap<u64, (Arc<Session>, Instant)>>,
+    sessions: Mutex<BTreeMap<u64, (Arc<Session>, Instant)>>,
     connecting: tokio::sync::Mutex<()>,
 }
 
 impl Identities {
-    pub(crate) fn new(own: Fs, options: ConnectOptions) -> Identities {
+    /// `own` is the gateway's identity, and `options` are for the users' connections.
+    pub fn new(own: Fs, options: ConnectOptions) -> Identities {
         let (keys, sessions, connecting) = Default::default();
         Identities { own, options, keys, lookups: Semaphore::new(MAX_LOOKUPS), sessions, connecting }
     }
 
-    pub(crate) async fn key(&self, id: &str) -> S3Result<Arc<Known>> {
+    /// A key's secret, to verify a signature.
+    pub async fn secret(&self, id: &str) -> Result<String> {
+        Ok(self.key(id).await?.secret.clone())
+    }
+
+    /// Checks a secret that was presented as a password, in constant time.
+    pub async fn verify(&self, id: &str, secret: &[u8]) -> Result<()> {
+        let matches = self.key(id).await?.secret.as_bytes().ct_eq(secret);
+        if matches.into() { Ok(()) } else { Err(Refusal::NoEntry.into()) }
+    }
+
+    async fn key(&self, id: &str) -> Result<Arc<Known>> {
         let cached = || self.keys.lock().get(id).filter(|known| known.asked.elapsed() < KEY_TTL).cloned();
         if let Some(known) = cached() {
             return Ok(known);
@@ -77,17 +92,15 @@ impl Identities {
             return Ok(known);
         }
         let asked = Instant::now();
-        let Some((key, secret)) = self.own.client().access_key_secret(id).await.found()? else {
-            return Err(s3_error!(InvalidAccessKeyId, "no such access key: `weft key create` makes one"));
-        };
+        let (key, secret) = self.own.client().access_key_secret(id).await?;
         let (known, mut keys) = (Arc::new(Known { key, secret, asked }), self.keys.lock());
         keys.retain(|_, known| known.asked.elapsed() < KEY_TTL);
         keys.insert(id.into(), known.clone());
         Ok(known)
     }
 
-    /// The user of a key whose signature has been verified.
-    pub(crate) async fn caller(&self, id: &str) -> S3Result<Caller> {
+    /// The user of a key whose secret or signature has been verified.
+    pub async fn caller(&self, id: &str) -> Result<Caller> {
         let key = &self.key(id).await?.key;
         // A plaintext cluster has no users, only uids.
         let session = if key.cred.principal.0 == 0 { None } else { Some(self.session(key).await?) };
@@ -96,7 +109,7 @@ impl Identities {
         Ok(Caller { fs: Fs::new(client, Cred { umask: UMASK, ..key.cred.clone() }), name, _session: session })
     }
 
-    async fn session(&self, key: &AccessKey) -> S3Result<Arc<Session>> {
+    async fn session(&self, key: &AccessKey) -> Result<Arc<Session>> {
         let user = key.cred.principal.0;
         let cached = || {
             let mut sessions = self.sessions.lock();
@@ -112,13 +125,11 @@ impl Identities {
         if let Some(session) = cached() {
             return Ok(session);
         }
-        let credential = self.own.client().assume_access_key(&key.id).await.found()?.flatten();
-        let env = ClientEnv::with_credential(&credential.ok_or_else(|| s3_error!(InvalidAccessKeyId))?);
-        let env = env.map_err(|error| s3_error!(InternalError, "the user's certificate is invalid: {error}"))?;
-        let session = Arc::new(Session {
-            client: Client::connect(self.options.clone(), env).await.s3()?,
-            opened: Instant::now(),
-        });
+        let credential = self.own.client().assume_access_key(&key.id).await?.ok_or(Refusal::NoEntry)?;
+        let env = ClientEnv::with_credential(&credential)
+            .map_err(|error| Error::Local { what: "use the user's certificate", why: error.to_string() })?;
+        let session =
+            Arc::new(Session { client: Client::connect(self.options.clone(), env).await?, opened: Instant::now() });
         let mut sessions = self.sessions.lock();
         sessions.retain(|_, (session, _)| session.opened.elapsed() < SESSION_TTL);
         if sessions.len() >= MAX_SESSIONS
@@ -131,8 +142,8 @@ impl Identities {
     }
 
     /// Ends the users' sessions, so that other clients need not wait for their leases to expire.
-    pub(crate) async fn close(&self) {
-        let sessions: Vec<_> = self.sessions.lock().drain().collect();
-        futures::future::join_all(sessions.iter().map(|(_, (session, _))| session.client.close())).await;
+    pub async fn close(&self) {
+        let sessions = std::mem::take(&mut *self.sessions.lock());
+        futures::future::join_all(sessions.values().map(|(session, _)| session.client.close())).await;
     }
 }

@@ -1,0 +1,89 @@
+//! `weft stream produce`.
+
+use bytes::Bytes;
+use serde_json::json;
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
+use weft_kafka::Producer;
+use weft_kafka::topic::Topics;
+
+use crate::failure::{Doing, Failure};
+use crate::interrupt::until_interrupted;
+use crate::output;
+
+/// The complete lines of one read share a batch.
+const READ_BYTES: usize = 256 << 10;
+const MAX_LINE_BYTES: usize = 4 << 20;
+
+pub(super) async fn run(topics: Topics, topic: &str, partition: i32, json: bool) -> Result<(), Failure> {
+    let producer = async { Producer::new(topics, topic, partition).await.doing("produce") };
+    let (mut producer, mut lines) = (until_interrupted(producer).await?, Lines::new(tokio::io::stdin()));
+    let mut records = 0;
+    let sent = until_interrupted(async {
+        while let Some(values) = lines.next_batch().await? {
+            producer.send(&values).await.doing("produce")?;
+            records += values.len();
+        }
+        Ok(())
+    });
+    let (sent, closed) = (sent.await, producer.close().await.doing("revoke the temporary access key"));
+    output::line(match json {
+        true => json!({ "topic": topic, "partition": partition, "records": records }).to_string(),
+        false => format!("produced {records} records to {topic}"),
+    })?;
+    sent.and(closed)
+}
+
+struct Lines<R> {
+    input: BufReader<R>,
+    number: u64,
+}
+
+impl<R: AsyncRead + Unpin> Lines<R> {
+    fn new(input: R) -> Lines<R> {
+        Lines { input: BufReader::with_capacity(READ_BYTES, input), number: 0 }
+    }
+
+    /// Waits for one line, and takes those that arrived with it.
+    async fn next_batch(&mut self) -> Result<Option<Vec<Bytes>>, Failure> {
+        let mut values = Vec::new();
+        while values.is_empty() || self.input.buffer().contains(&b'\n') {
+            let Some(line) = self.next_line().await? else { return Ok(None) };
+            values.extend(Some(line).filter(|line| !line.is_empty()));
+        }
+        Ok(Some(values))
+    }
+
+    async fn next_line(&mut self) -> Result<Option<Bytes>, Failure> {
+        let (mut line, mut limited) = (Vec::new(), (&mut self.input).take(MAX_LINE_BYTES as u64 + 1));
+        self.number += 1;
+        let mut text = match limited.read_until(b'\n', &mut line).await.doing("read standard input")? {
+            0 => return Ok(None),
+            1..=MAX_LINE_BYTES => &line[..],
+            _ => return Err(Failure::new(format!("line {} is longer than {} MiB", self.number, MAX_LINE_BYTES >> 20))),
+        };
+        if self.number == 1 {
+            if text.starts_with(b"\xff\xfe") || text.starts_with(b"\xfe\xff") {
+                return Err(Failure::new("the input is UTF-16").hint("convert it with `iconv -f UTF-16 -t UTF-8`"));
+            }
+            text = text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text);
+        }
+        let text = text.strip_suffix(b"\n").unwrap_or(text);
+        Ok(Some(Bytes::copy_from_slice(text.strip_suffix(b"\r").unwrap_or(text))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn lines_are_read_as_people_save_them() {
+        let mut lines = Lines::new(&b"\xef\xbb\xbfa\r\n\r\n b\n\nc"[..]);
+        assert_eq!(lines.next_batch().await, Ok(Some(vec!["a".into(), " b".into()])));
+        assert_eq!(lines.next_batch().await, Ok(Some(vec!["c".into()])));
+        assert_eq!(lines.next_batch().await, Ok(None));
+        for (input, cause) in [(b"\xff\xfea\0".to_vec(), "UTF-16"), (vec![b'a'; MAX_LINE_BYTES + 1], "line 1")] {
+            assert!(Lines::new(&input[..]).next_batch().await.unwrap_err().what().unwrap().contains(cause));
+        }
+    }
+}

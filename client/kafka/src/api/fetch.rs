@@ -1,0 +1,154 @@
+//! Fetch and ListOffsets.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::{join_all, select_all};
+use kafka_protocol::messages::fetch_response::{FetchableTopicResponse, PartitionData};
+use kafka_protocol::messages::list_offsets_response::{ListOffsetsPartitionResponse, ListOffsetsTopicResponse};
+use kafka_protocol::messages::{FetchRequest, FetchResponse, ListOffsetsRequest, ListOffsetsResponse};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+
+use super::{Context, Reply, code_of};
+use crate::Code;
+use crate::batch::Batch;
+use crate::broker::TICK;
+use crate::error::Result;
+use crate::log::Slice;
+use crate::partition::Partition;
+use crate::topic::{READ, Topic};
+
+/// A response exceeds this by less than one batch.
+const MAX_FETCH_BYTES: usize = 8 << 20;
+const MAX_WAIT: Duration = Duration::from_secs(30);
+const LATEST: i64 = -1;
+const EARLIEST: i64 = -2;
+
+/// What a fetch found in one partition.
+struct Found {
+    offsets: std::ops::Range<i64>,
+    slice: Option<Slice>,
+}
+
+pub(super) async fn fetch(cx: &Context, request: FetchRequest) -> Reply {
+    let deadline = Instant::now() + Duration::from_millis(size(request.max_wait_ms) as u64).min(MAX_WAIT);
+    let (found, bytes) = loop {
+        let (found, mut growing) = locate(cx, &request).await;
+        let bytes: usize = found.iter().flatten().filter_map(|found| found.slice.as_ref()).map(Slice::size).sum();
+        let enough = bytes >= size(request.min_bytes).min(MAX_FETCH_BYTES) || found.iter().any(Result::is_err);
+        if enough || growing.is_empty() || Instant::now() >= deadline {
+            break (found, bytes);
+        }
+        // A mirror, a change of leader and a change of rights wake no one.
+        let grown = select_all(growing.iter_mut().map(|grown| Box::pin(grown.changed())));
+        let _ = timeout_at(deadline.min(Instant::now() + TICK), grown).await;
+    };
+    let memory = match bytes {
+        0 => None,
+        _ => cx.broker.fetch_budget.clone().acquire_many_owned(bytes as u32).await.ok(),
+    };
+    let mut read = join_all(found.into_iter().map(read)).await.into_iter();
+    let (mut response, mut used) = (FetchResponse::default(), 0);
+    for topic in request.topics {
+        let partitions = topic.partitions.iter().zip(&mut read).map(|(asked, read)| {
+            let data = PartitionData::default().with_partition_index(asked.partition).with_error_code(code_of(&read));
+            let (offsets, batches) = read.unwrap_or((-1..-1, Bytes::new()));
+            let limit = size(asked.partition_max_bytes).min(size(request.max_bytes).saturating_sub(used));
+            let records = whole_batches(batches, limit, used == 0);
+            used += records.len();
+            let data = data.with_high_watermark(offsets.end).with_last_stable_offset(offsets.end);
+            data.with_log_start_offset(offsets.start).with_records(Some(records))
+        });
+        let partitions = partitions.collect();
+        response.responses.push(FetchableTopicResponse::default().with_topic(topic.topic).with_partitions(partitions));
+    }
+    cx.reply_in(cx.version(), &response, memory)
+}
+
+/// One result for each partition of the request, and the means to wait for appends after them.
+async fn locate(cx: &Context, request: &FetchRequest) -> (Vec<Result<Found>>, Vec<watch::Receiver<()>>) {
+    let (mut all, mut growing) = (Vec::new(), Vec::new());
+    let mut left = size(request.max_bytes).clamp(1, MAX_FETCH_BYTES);
+    for asked in &request.topics {
+        let topic = cx.topic(&asked.topic, READ).await;
+        let open = join_all(asked.partitions.iter().map(|asked| open(cx, &topic, asked.partition))).await;
+        for (asked, open) in asked.partitions.iter().zip(open) {
+            let found = async {
+                let (topic, partition) = open?;
+                let mut grown = partition.grown.clone();
+                grown.mark_unchanged();
+                growing.push(grown);
+                if asked.fetch_offset > partition.reader.offsets().end {
+                    // The consumer may have seen a newer leader, and would lose its position.
+                    cx.broker.confirm(topic).await?;
+                }
+                let slice =
+                    partition.reader.locate(asked.fetch_offset, size(asked.partition_max_bytes).min(left)).await?;
+                let slice = slice.filter(|_| left > 0);
+                left = left.saturating_sub(slice.as_ref().map_or(0, Slice::size));
+                Ok(Found { offsets: partition.reader.offsets(), slice })
+            };
+            all.push(found.await);
+        }
+    }
+    (all, growing)
+}
+
+async fn open<'a>(cx: &Context, topic: &'a Result<Arc<Topic>>, index: i32) -> Result<(&'a Topic, Arc<Partition>)> {
+    let topic = topic.as_ref().map_err(Clone::clone)?;
+    Ok((topic, cx.broker.partition(topic, index).await?))
+}
+
+async fn read(found: Result<Found>) -> Result<(std::ops::Range<i64>, Bytes)> {
+    let Found { offsets, slice } = found?;
+    Ok((offsets, if let Some(slice) = slice { slice.read().await? } else { Bytes::new() }))
+}
+
+/// The batches that fit into `limit`. The first one of a response is sent even if it does not.
+fn whole_batches(all: Bytes, limit: usize, at_least_one: bool) -> Bytes {
+    let (mut rest, mut len) = (all.clone(), 0);
+    while let Ok(Some(batch)) = Batch::take(&mut rest)
+        && (len + batch.bytes().len() <= limit || len == 0 && at_least_one)
+    {
+        len += batch.bytes().len();
+    }
+    all.slice(..len)
+}
+
+fn size(value: i32) -> usize {
+    value.max(0) as usize
+}
+
+pub(super) async fn list_offsets(cx: &Context, request: ListOffsetsRequest) -> ListOffsetsResponse {
+    let mut response = ListOffsetsResponse::default();
+    for asked in request.topics {
+        let topic = async {
+            let topic = cx.topic(&asked.name, READ).await?;
+            cx.broker.confirm(&topic).await.map(|()| topic)
+        };
+        let (topic, mut partitions) = (topic.await, Vec::new());
+        let open = join_all(asked.partitions.iter().map(|asked| open(cx, &topic, asked.partition_index))).await;
+        for (asked, open) in asked.partitions.iter().zip(open) {
+            let found = async { find_offset(&open?.1, asked.timestamp).await }.await;
+            let partition = ListOffsetsPartitionResponse::default().with_error_code(code_of(&found));
+            let (offset, timestamp) = found.unwrap_or((-1, -1));
+            partitions.push(
+                partition.with_partition_index(asked.partition_index).with_offset(offset).with_timestamp(timestamp),
+            );
+        }
+        response.topics.push(ListOffsetsTopicResponse::default().with_name(asked.name).with_partitions(partitions));
+    }
+    response
+}
+
+/// An offset and its timestamp; -1 for none.
+async fn find_offset(partition: &Partition, time_ms: i64) -> Result<(i64, i64)> {
+    Ok(match time_ms {
+        LATEST => (partition.reader.offsets().end, -1),
+        EARLIEST => (partition.reader.offsets().start, -1),
+        ..0 => return Err(Code::UnsupportedVersion.into()),
+        _ => partition.reader.first_at(time_ms).await?.map_or((-1, -1), |record| (record.offset, record.timestamp_ms)),
+    })
+}

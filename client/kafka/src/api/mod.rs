@@ -1,0 +1,162 @@
+//! Kafka's requests, translated into calls on topics, partitions and groups.
+
+mod fetch;
+mod groups;
+mod offsets;
+mod produce;
+mod topics;
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{BufMut, BytesMut};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use kafka_protocol::messages::api_versions_response::ApiVersion;
+use kafka_protocol::messages::{ApiVersionsResponse, RequestHeader, ResponseHeader};
+use kafka_protocol::protocol::{Encodable, HeaderVersion, StrBytes};
+use parking_lot::Mutex;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Instant;
+use weft_client::Caller;
+
+use crate::Code;
+use crate::broker::Broker;
+use crate::error::{Error, Result};
+use crate::topic::{Topic, Topics};
+use crate::wire::{self, API_VERSIONS, Body};
+
+/// How long a connection relies on a right that it had.
+const RIGHTS_TTL: Duration = Duration::from_secs(2);
+const NO_TRANSACTIONS: (Code, &str) = (Code::TransactionalIdAuthorizationFailed, "Weft does not support transactions");
+
+/// When the user of a connection last had a right on a topic.
+pub(crate) type Rights = Mutex<HashMap<(String, u8), Instant>>;
+
+/// What to do when a request's turn comes.
+pub(crate) enum Reply {
+    /// Send this, and then return its share of the memory.
+    Frame(BytesMut, Option<OwnedSemaphorePermit>),
+    Nothing,
+    Close(String),
+}
+
+/// One request's header, user and gateway.
+pub(crate) struct Context {
+    pub(crate) broker: Arc<Broker>,
+    /// `None` without a login, which only a cluster without users allows.
+    pub(crate) user: Option<Caller>,
+    pub(crate) rights: Arc<Rights>,
+    pub(crate) peer: IpAddr,
+    pub(crate) header: RequestHeader,
+}
+
+/// Does the part of a request that must precede the next one's. The rest happens when the future is polled.
+pub(crate) async fn begin(cx: Context, body: Body) -> BoxFuture<'static, Reply> {
+    match body {
+        Body::Produce(request) => produce::begin(cx, request).await.boxed(),
+        body => async move { answer(&cx, body).await }.boxed(),
+    }
+}
+
+async fn answer(cx: &Context, body: Body) -> Reply {
+    match body {
+        Body::Fetch(request) => fetch::fetch(cx, request).await,
+        Body::ListOffsets(request) => cx.reply(&fetch::list_offsets(cx, request).await),
+        Body::InitProducerId(request) => cx.reply(&produce::init_producer(&request)),
+        Body::Metadata(request) => topics::metadata(cx, request).await,
+        Body::CreateTopics(request) => cx.reply(&topics::create(cx, request).await),
+        Body::DeleteTopics(request) => cx.reply(&topics::delete(cx, request).await),
+        Body::DescribeConfigs(request) => cx.reply(&topics::describe_configs(cx, request).await),
+        Body::FindCoordinator(request) => cx.reply(&groups::find_coordinator(cx, &request)),
+        Body::JoinGroup(request) => cx.reply(&groups::join(cx, request).await),
+        Body::SyncGroup(request) => cx.reply(&groups::sync(cx, request).await),
+        Body::Heartbeat(request) => cx.reply(&groups::heartbeat(cx, request).await),
+        Body::LeaveGroup(request) => cx.reply(&groups::leave(cx, request).await),
+        Body::DescribeGroups(request) => cx.reply(&groups::describe(cx, request).await),
+        Body::ListGroups(request) => cx.reply(&groups::list(cx, request).await),
+        Body::DeleteGroups(request) => cx.reply(&groups::delete(cx, request).await),
+        Body::OffsetCommit(request) => cx.reply(&offsets::commit(cx, request).await),
+        Body::OffsetFetch(request) => cx.reply(&offsets::fetch(cx, request).await),
+        Body::Produce(_) | Body::ApiVersions | Body::SaslHandshake(_) | Body::SaslAuthenticate(_) => {
+            Reply::Close("the request is out of turn".into())
+        }
+    }
+}
+
+/// A client that is too new gets an error in the form of version 0, and asks again.
+pub(crate) fn versions(cx: &Context) -> Reply {
+    let keys = wire::advertised().map(|(key, min, max)| {
+        ApiVersion::default().with_api_key(key as i16).with_min_version(min).with_max_version(max)
+    });
+    let response = ApiVersionsResponse::default().with_api_keys(keys.collect());
+    match API_VERSIONS.contains(&cx.version()) {
+        true => cx.reply(&response),
+        false => cx.reply_in(0, &response.with_error_code(Code::UnsupportedVersion.code()), None),
+    }
+}
+
+impl Context {
+    pub(crate) fn version(&self) -> i16 {
+        self.header.request_api_version
+    }
+
+    pub(crate) fn reply(&self, response: &(impl Encodable + HeaderVersion)) -> Reply {
+        self.reply_in(self.version(), response, None)
+    }
+
+    fn reply_in<R: Encodable + HeaderVersion>(
+        &self,
+        version: i16,
+        response: &R,
+        memory: Option<OwnedSemaphorePermit>,
+    ) -> Reply {
+        let header = ResponseHeader::default().with_correlation_id(self.header.correlation_id);
+        let frame = response.compute_size(version).and_then(|size| {
+            let len = header.compute_size(R::header_version(version))? + size;
+            let mut frame = BytesMut::with_capacity(4 + len);
+            frame.put_u32(len as u32);
+            header.encode(&mut frame, R::header_version(version))?;
+            response.encode(&mut frame, version).map(|()| frame)
+        });
+        frame.map_or_else(
+            |error| Reply::Close(format!("encode a response: {error}")),
+            |frame| Reply::Frame(frame, memory),
+        )
+    }
+
+    /// The topics as the user sees them.
+    fn topics(&self) -> Topics {
+        let mut topics = self.broker.topics.clone();
+        self.user.iter().for_each(|user| topics.fs = user.fs.clone());
+        topics
+    }
+
+    /// A topic on whose directory the user has the rights in `mask`.
+    async fn topic(&self, name: &str, mask: u8) -> Result<Arc<Topic>> {
+        let topic = self.broker.topic(name).await?;
+        if mask == crate::topic::WRITE {
+            topic.check_writable()?;
+        }
+        let (key, now) = ((name.to_string(), mask), Instant::now());
+        if self.user.is_some() && self.rights.lock().get(&key).is_none_or(|checked| now - *checked >= RIGHTS_TTL) {
+            self.topics().check_access(name, mask).await?;
+            self.rights.lock().insert(key, now);
+        }
+        Ok(topic)
+    }
+}
+
+fn code_of<T>(result: &Result<T>) -> i16 {
+    result.as_ref().err().map_or(0, |error| error.code().code())
+}
+
+fn message_of<T>(result: &Result<T>) -> Option<StrBytes> {
+    result.as_ref().err().map(|error| text(format_args!("{:.1000}", Error::to_string(error))))
+}
+
+fn text(value: impl ToString) -> StrBytes {
+    value.to_string().into()
+}

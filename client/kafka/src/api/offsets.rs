@@ -1,0 +1,87 @@
+//! The offsets that groups commit.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kafka_protocol::messages::offset_commit_response::{OffsetCommitResponsePartition, OffsetCommitResponseTopic};
+use kafka_protocol::messages::offset_fetch_response::{OffsetFetchResponsePartition, OffsetFetchResponseTopic};
+use kafka_protocol::messages::{OffsetCommitRequest, OffsetCommitResponse, OffsetFetchRequest, OffsetFetchResponse};
+
+use super::groups::{code_of, group, sender};
+use super::{Context, text};
+use crate::Code;
+use crate::error::{Error, Result};
+use crate::group::{Committed, Offsets};
+use crate::topic::READ;
+
+const MAX_NOTE_BYTES: usize = 4096;
+
+pub(super) async fn commit(cx: &Context, request: OffsetCommitRequest) -> OffsetCommitResponse {
+    let (mut response, mut offsets) = (OffsetCommitResponse::default(), Offsets::new());
+    for asked in request.topics {
+        let topic = cx.topic(&asked.name, READ).await.map_err(|error| match error.code() {
+            Code::TopicAuthorizationFailed => Code::TopicAuthorizationFailed.into(),
+            _ => error,
+        });
+        let partitions = asked.partitions.into_iter().map(|partition| {
+            let (index, note) = (partition.partition_index, partition.committed_metadata.unwrap_or_default());
+            let accepted = topic.clone().and_then(|topic| {
+                topic.check_partition(index)?;
+                if note.len() > MAX_NOTE_BYTES {
+                    return Err(Code::OffsetMetadataTooLarge.into());
+                }
+                let (_, committed) = offsets.entry(topic.name.clone()).or_insert_with(|| (topic.id, BTreeMap::new()));
+                committed.insert(index, Committed(partition.committed_offset, note.to_string()));
+                Ok(())
+            });
+            OffsetCommitResponsePartition::default().with_partition_index(index).with_error_code(code_of(&accepted))
+        });
+        let partitions = partitions.collect();
+        response.topics.push(OffsetCommitResponseTopic::default().with_name(asked.name).with_partitions(partitions));
+    }
+    let (sender, generation) =
+        (sender(&request.member_id, &request.group_instance_id), request.generation_id_or_member_epoch);
+    let stored = async { group(cx, &request.group_id).await?.commit(sender, generation, offsets).await }.await;
+    let partitions = response.topics.iter_mut().flat_map(|topic| &mut topic.partitions);
+    partitions
+        .filter(|partition| partition.error_code == 0)
+        .for_each(|partition| partition.error_code = code_of(&stored));
+    response
+}
+
+pub(super) async fn fetch(cx: &Context, request: OffsetFetchRequest) -> OffsetFetchResponse {
+    let offsets = current(cx, &request.group_id).await;
+    let (code, offsets) = (code_of(&offsets), offsets.unwrap_or_default());
+    let mut wanted = BTreeMap::<String, BTreeSet<i32>>::new();
+    match request.topics {
+        Some(topics) => topics
+            .into_iter()
+            .for_each(|topic| wanted.entry(topic.name.to_string()).or_default().extend(topic.partition_indexes)),
+        None => wanted
+            .extend(offsets.iter().map(|(topic, (_, committed))| (topic.clone(), committed.keys().copied().collect()))),
+    }
+    let topics = wanted.into_iter().map(|(topic, indexes)| {
+        let partitions = indexes.into_iter().map(|index| {
+            let committed = offsets.get(&topic).and_then(|(_, committed)| committed.get(&index));
+            let (offset, note) = committed.map_or((-1, ""), |Committed(offset, note)| (*offset, note));
+            let partition = OffsetFetchResponsePartition::default().with_partition_index(index).with_error_code(code);
+            partition.with_committed_offset(offset).with_metadata(Some(text(note)))
+        });
+        OffsetFetchResponseTopic::default().with_partitions(partitions.collect()).with_name(text(&topic).into())
+    });
+    OffsetFetchResponse::default().with_topics(topics.collect()).with_error_code(code)
+}
+
+/// A group's offsets, without those of deleted topics.
+async fn current(cx: &Context, name: &str) -> Result<Offsets> {
+    let mut current = Offsets::new();
+    for (name, offsets) in group(cx, name).await?.offsets().await?.unwrap_or_default() {
+        // The cached topic may be one that was deleted since.
+        cx.broker.forget(&name);
+        match cx.broker.topic(&name).await {
+            Ok(topic) if topic.id == offsets.0 => drop(current.insert(name, offsets)),
+            Err(error @ Error::Cluster(_)) => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(current)
+}

@@ -1,0 +1,205 @@
+//! One term of a gateway: a client with one session, and everything that depends on its locks.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt, stream};
+use parking_lot::Mutex;
+use tokio::sync::{OnceCell, Semaphore, mpsc};
+use tokio::time::Instant;
+use weft_client::fs::Fs;
+use weft_client::{File, Identities, Ino, VolumeId};
+
+use crate::dir::Dir;
+use crate::error::{Error, Result};
+use crate::group::{Coordinator, GROUPS};
+use crate::membership::{GATEWAYS, Member, Members};
+use crate::partition::{Partition, Supervisor};
+use crate::topic::{CONCURRENCY, Topic, Topics};
+use crate::{Code, Options};
+
+/// The interval at which members are checked, and the time for which a topic is cached.
+pub(crate) const TICK: Duration = Duration::from_secs(1);
+/// The shortest pause between two passes over all topics.
+const MAINTENANCE_PAUSE: Duration = Duration::from_secs(2);
+/// Each take-over may read a few MiB.
+const MAX_TAKE_OVERS: usize = 16;
+/// The memory for fetch responses that are being read or sent.
+const FETCH_BUDGET_BYTES: usize = 64 << 20;
+
+type Identity = (VolumeId, Ino, u32, bool);
+type Slot = (Identity, Arc<OnceCell<Arc<Partition>>>);
+
+pub(crate) struct Broker {
+    pub(crate) id: i32,
+    pub(crate) topics: Topics,
+    pub(crate) groups: Coordinator,
+    pub(crate) identities: Identities,
+    pub(crate) fetch_budget: Arc<Semaphore>,
+    pub(crate) cluster_id: String,
+    gateways: Dir,
+    _alive: File,
+    members: Mutex<Arc<Members>>,
+    known: Mutex<HashMap<String, (Arc<Topic>, Instant)>>,
+    partitions: Mutex<HashMap<(String, i32), Slot>>,
+    take_overs: Arc<Semaphore>,
+    /// `None` once the term is over.
+    supervisor: Mutex<Option<Supervisor>>,
+}
+
+impl Broker {
+    /// Joins the other gateways. The receiver gets an error that ends the term, and closes with the last partition.
+    pub(crate) async fn start(fs: Fs, options: &Options, own: &Member) -> Result<(Broker, mpsc::Receiver<Error>)> {
+        fs.client().forbid_new_sessions();
+        let topics = Topics::new(fs.clone(), &options.streams);
+        fs.create_dir_all(topics.path("")).await?;
+        let path = topics.state_path().await?;
+        fs.create_dir_all(&path).await?;
+        let state = Dir::open(&fs, &path).await?;
+        let (gateways, groups) = (state.make_child(GATEWAYS, 0o755).await?, state.make_child(GROUPS, 0o755).await?);
+        let alive = own.join(&gateways).await?;
+        // The owner of these could announce a gateway of its own, and collect the users' keys.
+        let uid = alive.attr().await?.uid;
+        if [&state, &gateways].iter().any(|dir| ![0, uid].contains(&dir.attr.uid)) {
+            return Err(Error::new(
+                Code::InvalidConfig,
+                format!("{path} must belong to root or to the gateway's user"),
+            ));
+        }
+        let (failures, failed) = mpsc::channel(1);
+        let broker = Broker {
+            id: own.id(),
+            topics,
+            groups: Coordinator::new(groups),
+            identities: Identities::new(fs.clone(), options.connector.options.clone()),
+            fetch_budget: Arc::new(Semaphore::new(FETCH_BUDGET_BYTES)),
+            cluster_id: format!("weft-{}-{}-{}", fs.client().cluster_map().site, state.volume.id(), state.ino()),
+            members: Mutex::new(Arc::new(Members::read(&gateways, Some(own.id())).await?)),
+            gateways,
+            _alive: alive,
+            known: Mutex::default(),
+            partitions: Mutex::default(),
+            take_overs: Arc::new(Semaphore::new(MAX_TAKE_OVERS)),
+            supervisor: Mutex::new(Some(Supervisor(failures))),
+        };
+        Ok((broker, failed))
+    }
+
+    pub(crate) fn members(&self) -> Arc<Members> {
+        self.members.lock().clone()
+    }
+
+    pub(crate) fn coordinates(&self, group: &str) -> bool {
+        self.members().coordinator(group).is_some_and(|(id, _)| *id == self.id)
+    }
+
+    fn leads(&self, topic: &str, index: i32) -> bool {
+        self.members().leader(topic, index).is_some_and(|(id, _)| *id == self.id)
+    }
+
+    /// A topic, as it was up to a [`TICK`] ago.
+    pub(crate) async fn topic(&self, name: &str) -> Result<Arc<Topic>> {
+        if let Some((topic, _)) = self.known.lock().get(name).filter(|(_, read)| read.elapsed() < TICK) {
+            return Ok(topic.clone());
+        }
+        let (read, topic) = (Instant::now(), Arc::new(self.topics.open(name).await?));
+        self.known.lock().insert(name.into(), (topic.clone(), read));
+        Ok(topic)
+    }
+
+    pub(crate) fn forget(&self, name: &str) {
+        self.known.lock().remove(name);
+    }
+
+    /// A partition that is assigned to this gateway. The first call takes it over.
+    pub(crate) async fn partition(&self, topic: &Arc<Topic>, index: i32) -> Result<Arc<Partition>> {
+        topic.check_partition(index)?;
+        if !self.leads(&topic.name, index) {
+            return Err(Code::NotLeaderOrFollower.into());
+        }
+        let cell = {
+            let (mut partitions, identity) = (self.partitions.lock(), topic.identity());
+            let slot = partitions.entry((topic.name.clone(), index)).or_insert_with(|| (identity, Arc::default()));
+            if slot.0 != identity || slot.1.get().is_some_and(|open| open.has_failed()) {
+                *slot = (identity, Arc::default());
+            }
+            slot.1.clone()
+        };
+        let open = || async {
+            let supervisor = self.supervisor.lock().clone().ok_or(Code::NotLeaderOrFollower)?;
+            let (topic, permit) = (topic.clone(), self.take_overs.clone().acquire_owned().await);
+            // In a task, because a take-over that is cancelled would keep its lock.
+            let opening =
+                tokio::spawn(async move { (Partition::open(topic, index, supervisor).await, drop(permit)).0 });
+            opening.await.map_err(|_| Code::NotLeaderOrFollower)?.map(Arc::new)
+        };
+        let partition = cell.get_or_try_init(open).await?.clone();
+        partition.catch_up(topic).await?;
+        Ok(partition)
+    }
+
+    /// Checks with the cluster that this gateway still has its locks in a topic, and so knows the ends of its logs.
+    pub(crate) async fn confirm(&self, topic: &Topic) -> Result<()> {
+        Ok(topic.dir.volume.getattr(&topic.dir.cred, topic.dir.ino()).await.map(drop)?)
+    }
+
+    /// Follows the members, and gives up what is now assigned to others. Returns why the term is over.
+    pub(crate) async fn watch_members(&self) -> Error {
+        loop {
+            tokio::time::sleep(TICK).await;
+            match Members::read(&self.gateways, Some(self.id)).await {
+                _ if self.topics.fs.client().session_ended() => {
+                    return Error::new(Code::NotLeaderOrFollower, "its session ended");
+                }
+                Ok(members) if members.0.iter().any(|(id, _)| *id == self.id) => {
+                    *self.members.lock() = Arc::new(members)
+                }
+                Ok(_) => return Error::new(Code::NotLeaderOrFollower, "its entry was removed"),
+                Err(error) => return error,
+            }
+            self.known.lock().retain(|_, (_, read)| read.elapsed() < TICK);
+            self.partitions.lock().retain(|(topic, index), (_, cell)| {
+                cell.get().inspect(|open| open.reader.drop_cache());
+                self.leads(topic, *index)
+            });
+            self.groups.tick(|group| self.coordinates(group)).await;
+        }
+    }
+
+    /// Enforces retention, and closes the files of deleted topics.
+    pub(crate) async fn maintain(&self) -> Error {
+        loop {
+            let started = Instant::now();
+            if let Err(error) = self.maintain_once().await {
+                tracing::debug!(%error, "failed to maintain the topics");
+            }
+            tokio::time::sleep((started.elapsed() * 20).clamp(MAINTENANCE_PAUSE, 30 * MAINTENANCE_PAUSE)).await;
+        }
+    }
+
+    async fn maintain_once(&self) -> Result<()> {
+        let open_before: Vec<_> = self.partitions.lock().keys().cloned().collect();
+        let topics: HashMap<_, _> =
+            self.topics.list().await?.into_iter().map(|topic| (topic.name.clone(), Arc::new(topic))).collect();
+        for key in open_before {
+            let (mut partitions, identity) = (self.partitions.lock(), topics.get(&key.0).map(|topic| topic.identity()));
+            if partitions.get(&key).is_some_and(|(open, _)| Some(*open) != identity) {
+                partitions.remove(&key);
+            }
+        }
+        for topic in topics.values().filter(|topic| topic.config.has_retention() && topic.read_only.is_none()) {
+            let maintain =
+                |index| async move { self.partition(topic, index).await.map(|open| open.maintain(&topic.config)) };
+            // Most errors say that another gateway leads the partition. The others reach its clients too.
+            stream::iter(0..topic.config.partitions).map(maintain).buffer_unordered(CONCURRENCY).count().await;
+        }
+        self.topics.sweep().await
+    }
+
+    /// Stops leading. The partitions finish their appends and release their locks in the background.
+    pub(crate) fn resign(&self) {
+        self.supervisor.lock().take();
+        self.partitions.lock().clear();
+    }
+}

@@ -1,0 +1,203 @@
+//! The groups that a gateway coordinates.
+//!
+//! Invariant: a group's file is replaced only if it is as this gateway last saw it. Two gateways that both take
+//! themselves for the coordinator therefore lose no commit: the one that is behind drops the group and reads it again.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+use weft_client::{Expect, Revision};
+
+use super::state::{Group, Phase, Sender};
+use super::stored::{Offsets, Stored, file_name};
+use crate::Code;
+use crate::dir::Dir;
+use crate::error::{Error, Result, found};
+
+/// Groups in memory. One without members is dropped within a second.
+const MAX_GROUPS: usize = 10_000;
+/// For the offsets of one group, as they are stored.
+const MAX_OFFSET_BYTES: usize = 2 << 20;
+/// How often a waiting request looks at the group's deadlines.
+const POLL: Duration = Duration::from_millis(100);
+
+pub(crate) struct Coordinator {
+    pub(crate) dir: Dir,
+    slots: Mutex<HashMap<String, Arc<Slot>>>,
+}
+
+/// A group in memory.
+pub(crate) struct Slot {
+    dir: Dir,
+    file: String,
+    loaded: Instant,
+    /// Its offsets are the durable ones.
+    stored: Mutex<Stored>,
+    changed: Notify,
+    /// The file's revision, locked during a write.
+    revision: tokio::sync::Mutex<Option<Revision>>,
+    dropped: AtomicBool,
+}
+
+impl Coordinator {
+    pub(crate) fn new(dir: Dir) -> Coordinator {
+        Coordinator { dir, slots: Mutex::default() }
+    }
+
+    /// A group that does not exist is empty, and has no file until it changes.
+    pub(crate) async fn load(&self, group: &str) -> Result<Arc<Slot>> {
+        let live = |slots: &HashMap<String, Arc<Slot>>| slots.get(group).filter(|slot| !slot.is_dropped()).cloned();
+        if let Some(slot) = live(&self.slots.lock()) {
+            return Ok(slot);
+        }
+        let (revision, stored) = Stored::read(&self.dir, group).await?.unzip();
+        let mut stored = stored.unwrap_or_default();
+        stored.group.resume(0);
+        let mut slots = self.slots.lock();
+        if let Some(slot) = live(&slots) {
+            return Ok(slot);
+        }
+        if slots.len() >= MAX_GROUPS {
+            return Err(Code::CoordinatorNotAvailable.into());
+        }
+        let slot = Arc::new(Slot {
+            dir: self.dir.clone(),
+            file: file_name(group)?,
+            loaded: Instant::now(),
+            stored: Mutex::new(stored),
+            changed: Notify::new(),
+            revision: revision.into(),
+            dropped: AtomicBool::new(false),
+        });
+        slots.insert(group.into(), slot.clone());
+        Ok(slot)
+    }
+
+    /// Expires members, and drops the groups that are idle or no longer this gateway's.
+    pub(crate) async fn tick(&self, is_own: impl Fn(&str) -> bool) {
+        let mut slots = Vec::new();
+        self.slots.lock().retain(|group, slot| {
+            let idle = slot.with(|group, _| Ok(group.is_idle())).unwrap_or(true) && Arc::strong_count(slot) == 1;
+            if idle || !is_own(group) {
+                slot.dropped.store(true, Ordering::Release);
+            }
+            slots.extend((!slot.is_dropped()).then(|| slot.clone()));
+            !slot.is_dropped()
+        });
+        futures::future::join_all(slots.iter().map(|slot| slot.save_members())).await;
+    }
+}
+
+impl Slot {
+    /// Runs one step of the protocol.
+    pub(crate) fn with<T>(&self, step: impl FnOnce(&mut Group, u64) -> Result<T, Code>) -> Result<T, Code> {
+        if self.is_dropped() {
+            return Err(Code::NotCoordinator);
+        }
+        let (group, now) = (&mut self.stored.lock().group, self.loaded.elapsed().as_millis() as u64);
+        let before = (group.phase, group.generation);
+        group.tick(now);
+        let result = step(group, now);
+        group.tick(now);
+        if (group.phase, group.generation) != before {
+            self.changed.notify_waiters();
+        }
+        result
+    }
+
+    /// Repeats a step until it has an answer.
+    pub(crate) async fn until<T>(&self, step: impl Fn(&mut Group, u64) -> Result<Option<T>, Code>) -> Result<T, Code> {
+        loop {
+            let changed = self.changed.notified();
+            if let Some(answer) = self.with(&step)? {
+                return Ok(answer);
+            }
+            // Notified or not, the step runs again.
+            let _ = tokio::time::timeout(POLL, changed).await;
+        }
+    }
+
+    /// The topics for which the group has offsets.
+    pub(crate) fn topics(&self) -> Vec<String> {
+        self.stored.lock().offsets.keys().cloned().collect()
+    }
+
+    /// The committed offsets, once it is certain that no other gateway has changed them. `None` if there is no file.
+    pub(crate) async fn offsets(&self) -> Result<Option<Offsets>> {
+        let revision = self.revision.lock().await;
+        if found(self.dir.lookup(&self.file).await)?.as_ref().map(Revision::from) != *revision {
+            return Err(self.drop_group());
+        }
+        Ok(revision.map(|_| self.stored.lock().offsets.clone()))
+    }
+
+    pub(crate) async fn commit(&self, sender: Sender<'_>, generation: i32, new: Offsets) -> Result<()> {
+        let mut revision = self.revision.lock().await;
+        self.with(|group, now| group.may_commit(sender, generation, now))?;
+        let mut offsets = self.stored.lock().offsets.clone();
+        for (topic, (id, partitions)) in new {
+            let old = offsets.remove(&topic).filter(|(old, _)| *old == id).unwrap_or_default().1;
+            offsets.insert(topic, (id, old.into_iter().chain(partitions).collect()));
+        }
+        if offsets == self.stored.lock().offsets
+            && self.dir.lookup(&self.file).await.ok().as_ref().map(Revision::from) == *revision
+        {
+            return Ok(());
+        }
+        if serde_json::to_vec(&offsets).map_or(0, |json| json.len()) > MAX_OFFSET_BYTES {
+            return Err(Code::InvalidCommitOffsetSize.into());
+        }
+        self.save(&mut revision, offsets).await
+    }
+
+    /// Stores the members if they have changed, so that a change of coordinator needs no rebalance.
+    pub(crate) async fn save_members(&self) {
+        if self.stored.lock().group.dirty {
+            let mut revision = self.revision.lock().await;
+            let offsets =
+                Some(self.stored.lock()).filter(|stored| stored.group.dirty).map(|stored| stored.offsets.clone());
+            if let Some(offsets) = offsets {
+                // After a failure the group is read again, and its members join again if need be.
+                let _ = self.save(&mut revision, offsets).await;
+            }
+        }
+    }
+
+    pub(crate) async fn delete(&self) -> Result<()> {
+        let revision = self.revision.lock().await;
+        self.with(|group, _| if group.phase == Phase::Empty { Ok(()) } else { Err(Code::NonEmptyGroup) })?;
+        let expect = Expect::Entry(revision.ok_or(Code::GroupIdNotFound)?);
+        let (removed, dropped) = (self.dir.remove(&self.file, expect).await, self.drop_group());
+        removed.map_err(|_| dropped)
+    }
+
+    async fn save(&self, revision: &mut Option<Revision>, offsets: Offsets) -> Result<()> {
+        let group = self.with(|group, _| {
+            group.dirty = false;
+            Ok(group.clone())
+        })?;
+        let stored = Stored { group, offsets };
+        match self.dir.write_json(&self.file, revision.map_or(Expect::Absent, Expect::Entry), &stored).await {
+            Ok(written) => (*revision, self.stored.lock().offsets) = (Some(written), stored.offsets),
+            Err(error) => {
+                tracing::warn!(file = self.file, %error, "failed to store a group");
+                return Err(self.drop_group());
+            }
+        }
+        Ok(())
+    }
+
+    fn is_dropped(&self) -> bool {
+        self.dropped.load(Ordering::Acquire)
+    }
+
+    fn drop_group(&self) -> Error {
+        self.dropped.store(true, Ordering::Release);
+        Code::NotCoordinator.into()
+    }
+}

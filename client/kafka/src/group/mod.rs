@@ -1,0 +1,11 @@
+//! Consumer groups: the classic rebalance protocol ([`state`]), and its driver with the committed offsets.
+
+mod coordinator;
+mod state;
+mod stored;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use coordinator::{Coordinator, Slot};
+pub(crate) use state::{Join, Joined, Sender};
+pub(crate) use stored::{Committed, GROUPS, Offsets, Stored};

@@ -1,0 +1,74 @@
+//! The file of a group: `groups/NAME.json`, with its members and its committed offsets.
+
+use std::collections::BTreeMap;
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use weft_client::Revision;
+use weft_core::limits::MAX_NAME;
+
+use super::state::Group;
+use crate::Code;
+use crate::dir::Dir;
+use crate::error::{Error, Result};
+
+pub(crate) const GROUPS: &str = "groups";
+const SUFFIX: &str = ".json";
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Stored {
+    pub(crate) group: Group,
+    pub(crate) offsets: Offsets,
+}
+
+/// By topic: its [id](crate::topic::Topic::id), and the offset of each partition.
+pub(crate) type Offsets = BTreeMap<String, (u32, BTreeMap<i32, Committed>)>;
+
+/// The next offset to read, and the consumer's note.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Committed(pub(crate) i64, pub(crate) String);
+
+/// Bytes that only clients understand; base64 in JSON.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Blob(pub(crate) Bytes);
+
+impl Stored {
+    pub(crate) async fn read(dir: &Dir, group: &str) -> Result<Option<(Revision, Stored)>> {
+        let name = file_name(group)?;
+        let Some((revision, json)) = dir.read(&name).await? else { return Ok(None) };
+        let invalid = |error| Error::new(Code::UnknownServerError, format!("{GROUPS}/{name} is invalid: {error}"));
+        Ok(Some((revision, serde_json::from_slice(&json).map_err(invalid)?)))
+    }
+
+    pub(crate) async fn names(dir: &Dir) -> Result<Vec<String>> {
+        let group = |file: &str| Some(urlencoding::decode(file.strip_suffix(SUFFIX)?).ok()?.into_owned());
+        Ok(dir.list(false).await?.iter().filter_map(|(file, _)| group(file)).collect())
+    }
+}
+
+pub(super) fn file_name(group: &str) -> Result<String> {
+    let name = format!("{}{SUFFIX}", urlencoding::encode(group));
+    if group.is_empty() || name.len() > MAX_NAME { Err(Code::InvalidGroupId.into()) } else { Ok(name) }
+}
+
+impl Blob {
+    /// A slice would keep its whole request in memory.
+    pub(super) fn copy(bytes: &[u8]) -> Blob {
+        Blob(Bytes::copy_from_slice(bytes))
+    }
+}
+
+impl Serialize for Blob {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&BASE64_STANDARD.encode(&self.0))
+    }
+}
+
+impl<'de> Deserialize<'de> for Blob {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Blob, D::Error> {
+        let bytes = BASE64_STANDARD.decode(String::deserialize(deserializer)?);
+        bytes.map(|bytes| Blob(bytes.into())).map_err(serde::de::Error::custom)
+    }
+}

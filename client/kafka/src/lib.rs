@@ -1,0 +1,29 @@
+//! Event streams in the files of a Weft cluster, and a Kafka gateway to them.
+//!
+//! A [`topic`] is a directory, and each of its partitions a [`log`] of Kafka record batches. A gateway leads a partition
+//! while it holds a file lock on it; losing the lock ends its session, which fences it. The gateway replicates nothing
+//! itself. `docs/internals/streams.md` describes the design.
+
+mod api;
+pub mod batch;
+mod broker;
+mod connection;
+mod dir;
+mod error;
+mod group;
+pub mod log;
+mod membership;
+mod partition;
+mod producer;
+pub mod records;
+mod server;
+pub mod status;
+pub mod topic;
+pub mod wire;
+
+pub use kafka_protocol::ResponseError as Code;
+
+pub use crate::dir::Dir;
+pub use crate::error::{Error, Result};
+pub use crate::producer::Producer;
+pub use crate::server::{Gateway, Options, Tls};

@@ -1,0 +1,82 @@
+//! One segment: its files, and recovery from its checkpoint.
+
+use serde::{Deserialize, Serialize};
+use weft_client::File;
+use weft_core::broken::{self, Variant};
+
+use super::index::Index;
+use super::producers::Producers;
+use crate::batch::{Batch, MAX_BATCH_BYTES};
+use crate::dir::Dir;
+use crate::error::Result;
+
+pub(super) const LOG: &str = ".log";
+pub(super) const INDEX: &str = ".index";
+/// The usual size of a read during recovery.
+const SCAN_BYTES: usize = 1 << 20;
+
+pub(super) fn file_name(base_offset: i64, suffix: &str) -> String {
+    format!("{base_offset:020}{suffix}")
+}
+
+pub(super) fn base_offset(name: &str, suffix: &str) -> Option<i64> {
+    name.strip_suffix(suffix)?.parse().ok().filter(|base| *base >= 0 && file_name(*base, suffix) == name)
+}
+
+/// The content of an `.index` file.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Checkpoint {
+    pub(super) index: Index,
+    pub(super) producers: Producers,
+}
+
+/// An open segment, with the index of its valid batches.
+#[derive(Clone)]
+pub(super) struct Segment {
+    pub(super) base_offset: i64,
+    pub(super) file: File,
+    pub(super) index: Index,
+}
+
+impl Segment {
+    /// Also returns the producers at its end, and the size that its checkpoint covers. Without a usable checkpoint,
+    /// the whole segment is scanned.
+    pub(super) async fn open(dir: &Dir, base_offset: i64, write: bool) -> Result<(Segment, Producers, u64)> {
+        // The checkpoint is read first, so that it is not ahead of the file.
+        let saved = dir.read(&file_name(base_offset, INDEX)).await?;
+        let file = dir.open_file(&file_name(base_offset, LOG), write).await?;
+        let size = file.attr().await?.size;
+        let Checkpoint { index, mut producers } = saved
+            .and_then(|(_, json)| serde_json::from_slice::<Checkpoint>(&json).ok())
+            .filter(|saved| saved.index.fits(base_offset, size))
+            .unwrap_or_else(|| Checkpoint { index: Index::empty(base_offset), producers: Producers::default() });
+        let (checkpointed, mut segment) = (index.size, Segment { base_offset, file, index });
+        segment.scan(&mut producers).await?;
+        Ok((segment, producers, checkpointed))
+    }
+
+    /// Extends the index to the end of the file, or to the first batch that is torn or out of place.
+    pub(super) async fn scan(&mut self, producers: &mut Producers) -> Result<()> {
+        let mut len = SCAN_BYTES;
+        loop {
+            let (start, mut bytes) = (self.index.size, self.file.read_at(self.index.size, len).await?);
+            self.file.drop_cache();
+            let at_end = bytes.len() < len;
+            loop {
+                match Batch::take(&mut bytes) {
+                    Ok(Some(batch)) if batch.base_offset == self.index.next_offset && batch.is_intact() => {
+                        if !broken::is(Variant::ProducersForgotten) {
+                            producers.record(&batch, batch.base_offset);
+                        }
+                        self.index.push(&batch);
+                    }
+                    Ok(None) if !at_end => break,
+                    _ => return Ok(()),
+                }
+            }
+            if self.index.size == start {
+                len = MAX_BATCH_BYTES;
+            }
+        }
+    }
+}

@@ -1,0 +1,226 @@
+//! The leader of a partition: take-over, appends, checkpoints and retention.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+use weft_client::{Expect, File, Lock, LockKind, NO_LEASES_XATTR, Timestamp, XattrMode, XattrName};
+
+use super::index::Index;
+use super::producers::Producers;
+use super::reader::{self, Reader};
+use super::segment::{Checkpoint, INDEX, LOG, Segment, base_offset, file_name};
+use crate::Code;
+use crate::batch::{Batch, OFFSET_BYTES};
+use crate::dir::{Dir, FILE_MODE};
+use crate::error::{Error, Result};
+use crate::topic::Config;
+
+const LOCK: &str = "lock";
+/// Whoever can open the lock file can stop the partition.
+const LOCK_MODE: u16 = 0o660;
+/// Recovery scans at most this much, plus one group of appends.
+const CHECKPOINT_BYTES: u64 = 8 << 20;
+
+/// Each writer is its own lock owner, so that two in one client exclude each other.
+static OWNERS: AtomicU64 = AtomicU64::new(1);
+
+/// Holds a partition's lock. After any error, the only call left is [`Writer::close`].
+///
+/// Its client must [forbid new sessions](weft_client::Client::forbid_new_sessions).
+pub struct Writer {
+    reader: Arc<Reader>,
+    lock: (File, Lock),
+    producers: Producers,
+    /// How much of the last segment its checkpoint covers.
+    checkpointed: u64,
+    health: Health,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Health {
+    Good,
+    /// The segment is as it was before the last append, but `producers` is not.
+    RolledBack,
+    /// The client may still commit a part of the last append.
+    InDoubt,
+}
+
+impl Writer {
+    /// Makes a directory an empty partition.
+    pub async fn create(dir: &Dir) -> Result<()> {
+        let no_leases = XattrName::parse(NO_LEASES_XATTR)?;
+        dir.volume.set_xattr(&dir.cred, dir.ino(), no_leases, Bytes::new(), XattrMode::Set).await?;
+        dir.create(&file_name(0, LOG), FILE_MODE).await.map(drop)
+    }
+
+    /// Takes the lock, cuts off a torn tail, and rebuilds the producers' state.
+    ///
+    /// # Errors
+    /// [`weft_client::Refusal::Locked`] while another writer is alive.
+    pub async fn open(dir: Dir) -> Result<Writer> {
+        let lock = Lock { kind: LockKind::Whole, owner: OWNERS.fetch_add(1, Ordering::Relaxed), ..Lock::END };
+        let file = dir.create(LOCK, LOCK_MODE).await?;
+        file.lock(lock, false).await?;
+        let recover = async {
+            let (full, last) = reader::list(&dir).await?;
+            let (last, producers, checkpointed) = Segment::open(&dir, last, true).await?;
+            let size = last.file.attr().await?.size;
+            if size > last.index.size {
+                tracing::warn!(
+                    offset = last.index.next_offset,
+                    bytes = size - last.index.size,
+                    "cutting off a torn batch"
+                );
+                last.file.truncate(last.index.size).await?;
+            }
+            let reader = Arc::new(Reader::new(dir, full, last));
+            Ok(Writer { reader, lock: (file.clone(), lock), producers, checkpointed, health: Health::Good })
+        };
+        let recovered = recover.await;
+        if recovered.is_err() {
+            file.unlock(lock.kind, lock.owner, lock.span).await?;
+        }
+        recovered
+    }
+
+    /// Sees each append once it is durable.
+    pub fn reader(&self) -> &Arc<Reader> {
+        &self.reader
+    }
+
+    /// Appends batches with one commit. Returns the base offset of each, or why its sequence number is refused.
+    pub async fn append(&mut self, batches: &[Batch], config: &Config) -> Result<Vec<Result<i64, Code>>> {
+        let size = self.last(|last| last.index.size);
+        if size >= config.segment_bytes {
+            self.roll().await?;
+        } else if size - self.checkpointed >= CHECKPOINT_BYTES {
+            self.checkpoint().await?;
+        }
+        let (file, size, mut next) = self.last(|last| (last.file.clone(), last.index.size, last.index.next_offset));
+        let (mut results, mut accepted) = (Vec::new(), Vec::new());
+        for batch in batches {
+            let repeat = self.producers.check(batch);
+            results.push(repeat.map(|repeat| repeat.unwrap_or(next)));
+            if repeat == Ok(None) {
+                self.producers.record(batch, next);
+                accepted.push((next, batch));
+                next = next.saturating_add(batch.count.into());
+            }
+        }
+        self.health = Health::InDoubt;
+        if let Err(error) = write(&file, size, &accepted).await {
+            // A full disk or quota concerns this partition alone, and must not cost the client its other locks.
+            let certain = matches!(error.code(), Code::KafkaStorageError | Code::UnknownTopicOrPartition);
+            if certain && file.truncate(size).await.is_ok() {
+                self.health = Health::RolledBack;
+            }
+            return Err(error);
+        }
+        self.health = Health::Good;
+        let mut state = self.reader.state.lock();
+        accepted.iter().for_each(|(_, batch)| state.last.index.push(batch));
+        Ok(results)
+    }
+
+    /// Deletes the oldest segments that the configuration does not keep.
+    pub async fn enforce_retention(&mut self, config: &Config, now: Timestamp) -> Result<()> {
+        let (dir, age_ms) =
+            (self.reader.dir.clone(), |time: Timestamp| now.secs.saturating_sub(time.secs).max(0) as u64 * 1000);
+        let entries = dir.list(true).await?;
+        let logs: Vec<_> =
+            entries.iter().filter_map(|(name, attr)| Some((base_offset(name, LOG)?, attr.as_ref()?))).collect();
+        let Some(((_, last), full)) = logs.split_last() else { return Ok(()) };
+        let mut total: u64 = logs.iter().map(|(_, attr)| attr.size).sum();
+        for (base, attr) in full {
+            total -= attr.size;
+            let expired = config.retention_ms.is_some_and(|limit| age_ms(attr.mtime) > limit);
+            if !expired && config.retention_bytes.is_none_or(|limit| total < limit) {
+                break;
+            }
+            {
+                let mut state = self.reader.state.lock();
+                state.full.remove(base);
+                state.open.retain(|segment| segment.base_offset != *base);
+            }
+            for suffix in [INDEX, LOG] {
+                dir.remove(&file_name(*base, suffix), Expect::Any).await?;
+            }
+        }
+        // The last segment is never deleted, so a slow partition needs a new one now and then.
+        if last.size > 0 && config.retention_ms.is_some_and(|limit| age_ms(last.btime) > limit / 2) {
+            self.roll().await?;
+        }
+        Ok(())
+    }
+
+    /// Releases the lock, after a checkpoint that spares the next writer its scan.
+    ///
+    /// # Errors
+    /// The lock is still held, because an append is in doubt. Close the client.
+    pub async fn close(mut self) -> Result<()> {
+        if self.health == Health::InDoubt {
+            return Err(Error::new(Code::RequestTimedOut, "the outcome of an append is unknown"));
+        }
+        if self.health == Health::Good
+            && let Err(error) = self.checkpoint().await
+        {
+            tracing::debug!(%error, "failed to write a checkpoint");
+        }
+        let (file, lock) = &self.lock;
+        Ok(file.unlock(lock.kind, lock.owner, lock.span).await?)
+    }
+
+    fn last<T>(&self, look: impl FnOnce(&Segment) -> T) -> T {
+        look(&self.reader.state.lock().last)
+    }
+
+    async fn checkpoint(&mut self) -> Result<()> {
+        let (base, index) = self.last(|last| (last.base_offset, last.index.clone()));
+        if index.size > self.checkpointed {
+            let size = index.size;
+            self.save(base, index).await?;
+            self.checkpointed = size;
+        }
+        Ok(())
+    }
+
+    async fn save(&self, base: i64, index: Index) -> Result<()> {
+        let checkpoint = Checkpoint { index, producers: self.producers.clone() };
+        self.reader.dir.write_json(&file_name(base, INDEX), Expect::Any, &checkpoint).await.map(drop)
+    }
+
+    /// Begins a segment. Its checkpoint comes first, so that the producers' state is never missing.
+    async fn roll(&mut self) -> Result<()> {
+        self.checkpoint().await?;
+        let base_offset = self.last(|last| last.index.next_offset);
+        self.save(base_offset, Index::empty(base_offset)).await?;
+        // A creation whose outcome is unknown must not take effect under the next writer.
+        self.health = Health::InDoubt;
+        let created = self.reader.dir.create(&file_name(base_offset, LOG), FILE_MODE).await;
+        if created.as_ref().err().is_none_or(|error| error.refusal().is_some()) {
+            self.health = Health::Good;
+        }
+        let segment = Segment { base_offset, file: created?, index: Index::empty(base_offset) };
+        let mut state = self.reader.state.lock();
+        let full = std::mem::replace(&mut state.last, segment);
+        state.full.insert(full.base_offset, Some(full.index.max_timestamp()));
+        state.keep_open(full);
+        self.checkpointed = 0;
+        Ok(())
+    }
+}
+
+async fn write(file: &File, mut position: u64, batches: &[(i64, &Batch)]) -> Result<()> {
+    for (offset, batch) in batches {
+        file.write_at(position, Bytes::copy_from_slice(&offset.to_be_bytes())).await?;
+        file.write_at(position + OFFSET_BYTES as u64, batch.bytes().slice(OFFSET_BYTES..)).await?;
+        position += batch.bytes().len() as u64;
+    }
+    file.sync().await?;
+    // An open file accepts writes after its topic is deleted.
+    match file.attr().await?.nlink {
+        0 => Err(Error::new(Code::UnknownTopicOrPartition, "the topic was deleted")),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,129 @@
+//! An idempotent producer that needs only a connection to the cluster.
+//!
+//! A live gateway does not give up its lock, so batches go to it if there is one. Otherwise the producer takes the lock for
+//! each batch itself.
+
+mod link;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{Instant, timeout_at};
+use weft_client::Refusal;
+use weft_client::env::{Clock, SystemClock};
+
+use self::link::Link;
+use crate::Code;
+use crate::batch::{Batch, Sequence};
+use crate::dir::Dir;
+use crate::error::{Error, Result, found};
+use crate::log::Writer;
+use crate::membership::{GATEWAYS, Member, Members};
+use crate::topic::{Topic, Topics, WRITE};
+
+/// Long enough for one gateway to take over from another.
+const SEND_TIMEOUT: Duration = Duration::from_secs(60);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+
+/// Appends to one partition. Call [`Producer::close`] at the end.
+pub struct Producer {
+    topics: Topics,
+    topic: Topic,
+    partition: i32,
+    sequence: Sequence,
+    link: Option<Link>,
+    /// An access key and its secret, created to log in to a gateway.
+    key: Option<(String, String)>,
+}
+
+impl Producer {
+    /// Checks that the user may write. The client of `topics` opens no second session from now on.
+    pub async fn new(topics: Topics, name: &str, partition: i32) -> Result<Producer> {
+        topics.fs.client().forbid_new_sessions();
+        let topic = topics.open(name).await?;
+        topic.check_writable().and(topic.check_partition(partition))?;
+        topics.check_access(name, WRITE).await?;
+        let sequence = Sequence { producer: rand::random_range(0..i64::MAX), epoch: 0, first: 0 };
+        Ok(Producer { topics, topic, partition, sequence, link: None, key: None })
+    }
+
+    /// Appends records without keys, once. Returns the offset of the first when they are durable.
+    pub async fn send(&mut self, values: &[Bytes]) -> Result<i64> {
+        let now = SystemClock.now();
+        let batch = Batch::of_values(values, now.secs * 1000 + i64::from(now.nanos / 1_000_000), Some(self.sequence))?;
+        let deadline = Instant::now() + SEND_TIMEOUT;
+        loop {
+            match self.attempt(&batch).await {
+                Ok(offset) => {
+                    self.sequence.first = self.sequence.first.wrapping_add(batch.count) & i32::MAX;
+                    return Ok(offset);
+                }
+                Err(error) if Instant::now() >= deadline => return Err(error),
+                Err(Error::Refused(Code::NotLeaderOrFollower | Code::RequestTimedOut, _)) => {}
+                Err(error) if matches!(error.refusal(), Some(Refusal::Locked { .. })) => {}
+                Err(error) => return Err(error),
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Revokes the access key, if one was needed.
+    pub async fn close(self) -> Result<()> {
+        if let Some((key, _)) = self.key {
+            self.topics.fs.client().revoke_access_key(&key).await?;
+        }
+        Ok(())
+    }
+
+    async fn attempt(&mut self, batch: &Batch) -> Result<i64> {
+        let mut link = match self.link.take() {
+            Some(link) => link,
+            None => match self.leader().await? {
+                Some(leader) => self.connect(&leader).await?,
+                None => return self.append(batch).await,
+            },
+        };
+        let offset = within(link.produce(&self.topic.name, self.partition, batch)).await??;
+        self.link = Some(link);
+        Ok(offset)
+    }
+
+    async fn leader(&self) -> Result<Option<Member>> {
+        let path = format!("{}/{GATEWAYS}", self.topics.state_path().await?);
+        let Some(dir) = found(Dir::open(&self.topics.fs, &path).await)? else { return Ok(None) };
+        Ok(Members::read(&dir, None).await?.leader(&self.topic.name, self.partition).map(|(_, member)| member.clone()))
+    }
+
+    async fn connect(&mut self, leader: &Member) -> Result<Link> {
+        let fs = &self.topics.fs;
+        if fs.client().is_authenticated() && self.key.is_none() {
+            self.key =
+                Some(fs.client().create_access_key(fs.cred(), None).await.map(|(key, secret)| (key.id, secret))?);
+        }
+        let mut link = within(Link::connect(leader)).await?;
+        if let Some((key, secret)) = &self.key {
+            within(link.log_in(key, secret)).await??;
+        }
+        Ok(link)
+    }
+
+    async fn append(&self, batch: &Batch) -> Result<i64> {
+        let mut writer = Writer::open(self.topic.partition(self.partition).await?).await?;
+        let appended = async {
+            if self.topic.config.has_retention() {
+                writer.enforce_retention(&self.topic.config, SystemClock.now()).await?;
+            }
+            Result::<_>::Ok(writer.append(std::slice::from_ref(batch), &self.topic.config).await?[0]?)
+        };
+        let (offset, closed) = (appended.await, writer.close().await);
+        offset.and_then(|offset| closed.map(|()| offset))
+    }
+}
+
+async fn within<T>(call: impl Future<Output = std::io::Result<T>>) -> Result<T> {
+    let result = timeout_at(Instant::now() + ATTEMPT_TIMEOUT, call).await.unwrap_or_else(|late| Err(late.into()));
+    result.map_err(|error| {
+        Error::new(Code::RequestTimedOut, format!("the partition's gateway cannot be reached: {error}"))
+    })
+}

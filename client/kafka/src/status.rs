@@ -1,0 +1,146 @@
+//! The state of topics and groups, read from their files. It needs no gateway.
+
+use std::collections::BTreeMap;
+
+use futures::{StreamExt, TryStreamExt, stream};
+use serde::Serialize;
+
+use crate::Code;
+use crate::dir::Dir;
+use crate::error::{Result, found};
+use crate::group::{GROUPS, Stored};
+use crate::log::Reader;
+use crate::topic::{CONCURRENCY, Topic, Topics};
+
+/// A topic with its settings and offsets.
+#[derive(Clone, Debug, Serialize)]
+pub struct TopicStatus {
+    /// Its name.
+    pub topic: String,
+    /// Whether it is in a mirror or a snapshot.
+    pub read_only: bool,
+    /// As in [`crate::topic::Config`].
+    pub retention_ms: Option<u64>,
+    /// As in [`crate::topic::Config`].
+    pub retention_bytes: Option<u64>,
+    /// In all partitions.
+    pub records: i64,
+    /// In all partitions.
+    pub bytes: u64,
+    /// By index.
+    pub partitions: Vec<PartitionStatus>,
+}
+
+/// The extent of a partition.
+#[derive(Clone, Debug, Serialize)]
+pub struct PartitionStatus {
+    /// Its index.
+    pub partition: i32,
+    /// The first offset that is kept.
+    pub start_offset: i64,
+    /// The offset that the next record gets.
+    pub end_offset: i64,
+    /// The size of its segments.
+    pub bytes: u64,
+    /// The number of its segments.
+    pub segments: usize,
+}
+
+/// A consumer group, as its coordinator last stored it.
+#[derive(Clone, Debug, Serialize)]
+pub struct GroupStatus {
+    /// Its id.
+    pub group: String,
+    /// Kafka's name for its state.
+    pub state: String,
+    /// The number of its members.
+    pub members: usize,
+    /// Records that it has yet to commit, in the partitions for which it has an offset.
+    pub lag: i64,
+    /// By topic and partition.
+    pub offsets: Vec<Position>,
+}
+
+/// A group's position in one partition.
+#[derive(Clone, Debug, Serialize)]
+pub struct Position {
+    /// The topic's name.
+    pub topic: String,
+    /// The partition's index.
+    pub partition: i32,
+    /// The offset at which the group goes on.
+    pub committed: i64,
+    /// The records from there to the end.
+    pub lag: i64,
+}
+
+/// Reads the ends of a topic's partitions.
+pub async fn topic(topic: &Topic) -> Result<TopicStatus> {
+    let partitions = stream::iter(0..topic.config.partitions).map(|index| partition(topic, index));
+    let partitions: Vec<_> = partitions.buffered(CONCURRENCY).try_collect().await?;
+    Ok(TopicStatus {
+        topic: topic.name.clone(),
+        read_only: topic.read_only.is_some(),
+        retention_ms: topic.config.retention_ms,
+        retention_bytes: topic.config.retention_bytes,
+        records: partitions.iter().map(|partition| partition.end_offset - partition.start_offset).sum(),
+        bytes: partitions.iter().map(|partition| partition.bytes).sum(),
+        partitions,
+    })
+}
+
+async fn partition(topic: &Topic, partition: i32) -> Result<PartitionStatus> {
+    let dir = topic.partition(partition).await?;
+    let entries = dir.list(true).await?.into_iter();
+    let sizes: Vec<u64> =
+        entries.filter(|(name, _)| name.ends_with(".log")).filter_map(|(_, attr)| Some(attr?.size)).collect();
+    let (offsets, bytes) = (Reader::open(dir).await?.offsets(), sizes.iter().sum());
+    Ok(PartitionStatus {
+        partition,
+        start_offset: offsets.start,
+        end_offset: offsets.end,
+        bytes,
+        segments: sizes.len(),
+    })
+}
+
+/// The groups whose topics the user can read.
+pub async fn groups(topics: &Topics) -> Result<Vec<GroupStatus>> {
+    let path = format!("{}/{GROUPS}", topics.state_path().await?);
+    let Some(dir) = found(Dir::open(&topics.fs, &path).await)? else { return Ok(Vec::new()) };
+    let (mut groups, mut known) = (Vec::new(), BTreeMap::new());
+    'groups: for name in Stored::names(&dir).await? {
+        let Some((_, Stored { group, offsets })) = Stored::read(&dir, &name).await? else { continue };
+        let mut positions = Vec::new();
+        for (name, (id, committed)) in offsets {
+            if !known.contains_key(&name) {
+                known.insert(name.clone(), with_id(topics, &name).await);
+            }
+            let partitions = match &known[&name] {
+                Ok((current, status)) if *current == id => &status.partitions,
+                Err(error) if error.code() == Code::TopicAuthorizationFailed => continue 'groups,
+                Err(error) if error.code() != Code::UnknownTopicOrPartition => return Err(error.clone()),
+                _ => continue,
+            };
+            positions.extend(partitions.iter().filter_map(
+                |&PartitionStatus { partition, start_offset, end_offset, .. }| {
+                    let committed = committed.get(&partition)?.0;
+                    Some(Position {
+                        topic: name.clone(),
+                        partition,
+                        committed,
+                        lag: end_offset - committed.clamp(start_offset, end_offset),
+                    })
+                },
+            ));
+        }
+        let (state, lag) = (format!("{:?}", group.phase), positions.iter().map(|position| position.lag).sum());
+        groups.push(GroupStatus { group: name, state, members: group.members.len(), lag, offsets: positions });
+    }
+    Ok(groups)
+}
+
+async fn with_id(topics: &Topics, name: &str) -> Result<(u32, TopicStatus)> {
+    let found = topics.open(name).await?;
+    Ok((found.id, topic(&found).await?))
+}

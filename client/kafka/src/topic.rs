@@ -1,0 +1,268 @@
+//! Topics: `ROOT/TOPIC/topic.json`, and a directory for each partition.
+
+use futures::{StreamExt, TryStreamExt, stream};
+use serde::{Deserialize, Serialize};
+use weft_client::fs::Fs;
+use weft_client::{Expect, Ino, Refusal, VolumeId, mirrors};
+
+use crate::Code;
+use crate::dir::Dir;
+use crate::error::{Error, Result, found};
+use crate::log::Writer;
+
+/// The most partitions of a topic.
+pub const MAX_PARTITIONS: i32 = 4096;
+const MAX_NAME_BYTES: usize = 249;
+const CONFIG: &str = "topic.json";
+const FORMAT: u32 = 1;
+const SEGMENT_BYTES: std::ops::RangeInclusive<u64> = 1 << 10..=1 << 30;
+const DEFAULT_SEGMENT_BYTES: u64 = 64 << 20;
+/// A topic is renamed to this and its id before it is removed. No topic can have such a name.
+const DELETED: &str = ".@deleted-";
+/// Calls in flight for the partitions of a topic, or for the topics of a directory.
+pub(crate) const CONCURRENCY: usize = 32;
+pub(crate) const READ: u8 = 0o5;
+pub(crate) const WRITE: u8 = 0o3;
+
+/// The settings of a topic.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Config {
+    /// Fixed when the topic is created.
+    pub partitions: i32,
+    /// A segment is deleted this long after its last append. `None`: never.
+    pub retention_ms: Option<u64>,
+    /// A segment is deleted if its partition has at least this many bytes without it.
+    pub retention_bytes: Option<u64>,
+    /// A segment is full at this size.
+    pub segment_bytes: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    format: u32,
+    id: u32,
+    #[serde(flatten)]
+    config: Config,
+}
+
+/// A topic, as it was when it was opened.
+#[derive(Clone)]
+pub struct Topic {
+    /// Its directory's name.
+    pub name: String,
+    /// Its settings.
+    pub config: Config,
+    /// Tells it from earlier topics of the same name.
+    pub(crate) id: u32,
+    pub(crate) dir: Dir,
+    /// In a mirror or a snapshot: a number that changes with the content.
+    pub(crate) read_only: Option<u64>,
+}
+
+/// The directory that holds the topics, as one user sees it.
+#[derive(Clone)]
+pub struct Topics {
+    pub(crate) fs: Fs,
+    /// Without a trailing slash.
+    root: String,
+}
+
+impl Config {
+    /// Chooses segments that are small against `retention_bytes`.
+    pub fn new(partitions: i32, retention_ms: Option<u64>, retention_bytes: Option<u64>) -> Config {
+        let segment_bytes = retention_bytes.map_or(u64::MAX, |bytes| bytes / 4);
+        let segment_bytes = segment_bytes.clamp(*SEGMENT_BYTES.start(), DEFAULT_SEGMENT_BYTES);
+        Config { partitions, retention_ms, retention_bytes, segment_bytes }
+    }
+
+    pub(crate) fn check(&self) -> Result<()> {
+        if !(1..=MAX_PARTITIONS).contains(&self.partitions) {
+            return Err(Error::new(Code::InvalidPartitions, format!("a topic has 1 to {MAX_PARTITIONS} partitions")));
+        }
+        if !SEGMENT_BYTES.contains(&self.segment_bytes) {
+            return Err(Error::new(Code::InvalidConfig, "a segment has 1 KiB to 1 GiB"));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn has_retention(&self) -> bool {
+        self.retention_ms.is_some() || self.retention_bytes.is_some()
+    }
+}
+
+impl Topic {
+    /// A partition's directory.
+    pub async fn partition(&self, index: i32) -> Result<Dir> {
+        self.check_partition(index)?;
+        self.dir.child(&index.to_string()).await
+    }
+
+    pub(crate) fn check_partition(&self, index: i32) -> Result<()> {
+        if (0..self.config.partitions).contains(&index) {
+            return Ok(());
+        }
+        let why = format!("topic {} has the partitions 0 to {}", self.name, self.config.partitions - 1);
+        Err(Error::new(Code::UnknownTopicOrPartition, why))
+    }
+
+    pub(crate) fn check_writable(&self) -> Result<()> {
+        self.read_only.map_or(Ok(()), |_| Err(read_only(&self.name)))
+    }
+
+    /// Changes when the partitions must be opened again.
+    pub(crate) fn identity(&self) -> (VolumeId, Ino, u32, bool) {
+        (self.dir.volume.id(), self.dir.ino(), self.id, self.read_only.is_some())
+    }
+}
+
+impl Topics {
+    /// The topics in the directory `root`, which need not exist yet.
+    pub fn new(fs: Fs, root: &str) -> Topics {
+        let parts = root.split('/').filter(|part| !["", "."].contains(part));
+        Topics { fs, root: parts.map(|part| format!("/{part}")).collect() }
+    }
+
+    /// The directory of a topic.
+    pub fn path(&self, name: &str) -> String {
+        format!("{}/{name}", self.root)
+    }
+
+    /// Opens a topic.
+    ///
+    /// # Errors
+    /// [`Code::UnknownTopicOrPartition`] if there is none.
+    pub async fn open(&self, name: &str) -> Result<Topic> {
+        check_name(name)?;
+        let path = self.path(name);
+        let unknown = || Error::new(Code::UnknownTopicOrPartition, format!("there is no topic {path}"));
+        let dir = found(Dir::open(&self.fs, &path).await)?.ok_or_else(unknown)?;
+        let (_, json) = dir.read(CONFIG).await?.ok_or_else(unknown)?;
+        let invalid = |why: String| Error::new(Code::InvalidConfig, format!("{path}/{CONFIG} is invalid: {why}"));
+        let json = json.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&json);
+        let Stored { format, id, config } = serde_json::from_slice(json).map_err(|error| invalid(error.to_string()))?;
+        if format != FORMAT {
+            return Err(invalid(format!("format {format} needs a newer weft")));
+        }
+        config.check().map_err(|error| invalid(error.to_string()))?;
+        Ok(Topic { name: name.into(), config, id, read_only: shown(&dir).await?, dir })
+    }
+
+    /// The topics that this user can open, by name.
+    pub async fn list(&self) -> Result<Vec<Topic>> {
+        let opened = stream::iter(self.names().await?).map(|name| async move { self.open(&name).await });
+        let mut topics = Vec::new();
+        for result in opened.buffered(CONCURRENCY).collect::<Vec<_>>().await {
+            match result {
+                Ok(topic) => topics.push(topic),
+                Err(error)
+                    if matches!(error.code(), Code::UnknownTopicOrPartition | Code::TopicAuthorizationFailed) => {}
+                Err(error) if error.code() == Code::InvalidConfig => tracing::warn!(%error, "skipping a topic"),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(topics)
+    }
+
+    /// The entries that may be topics.
+    pub(crate) async fn names(&self) -> Result<Vec<String>> {
+        Ok(self.entries().await?.into_iter().filter(|name| check_name(name).is_ok()).collect())
+    }
+
+    /// Creates a topic, which appears whole. Its directory may exist, such as the root of an empty volume.
+    pub async fn create(&self, name: &str, config: Config) -> Result<Topic> {
+        check_name(name)?;
+        config.check()?;
+        let path = self.path(name);
+        self.fs.create_dir_all(&path).await.map_err(|error| in_mirror(error.into(), name))?;
+        let dir = Dir::open(&self.fs, &path).await?;
+        let exists = |why: &str| Error::new(Code::TopicAlreadyExists, format!("{path} {why}"));
+        let entries = dir.list(false).await?;
+        // Partitions alone are what an interrupted creation leaves.
+        match entries.iter().find(|(entry, _)| entry.parse::<u16>().is_err()) {
+            _ if entries.iter().any(|(entry, _)| entry == CONFIG) => return Err(exists("already exists")),
+            Some(_) => return Err(exists("is a directory with other files")),
+            None => {}
+        }
+        let dir = &dir;
+        let make = |index: i32| async move { Writer::create(&dir.make_child(&index.to_string(), 0o777).await?).await };
+        stream::iter(0..config.partitions).map(make).buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
+        match dir.write_json(CONFIG, Expect::Absent, &Stored { format: FORMAT, id: rand::random(), config }).await {
+            Err(error) if matches!(error.refusal(), Some(Refusal::Exists { .. })) => Err(exists("already exists")),
+            Err(error) => Err(error),
+            Ok(_) => self.open(name).await,
+        }
+    }
+
+    /// Deletes a topic with its records. Its groups' offsets no longer count.
+    pub async fn delete(&self, name: &str) -> Result<()> {
+        let topic = self.open(name).await?;
+        topic.check_writable()?;
+        self.check_access(name, WRITE).await?;
+        if topic.dir.ino() == Ino::ROOT {
+            let why = format!("topic {name} is a volume: use `weft volume delete {}`", topic.dir.volume.info().name);
+            return Err(Error::new(Code::PolicyViolation, why));
+        }
+        let deleted = self.path(&format!("{DELETED}{}", topic.id));
+        self.fs.rename(self.path(name), &deleted).await?;
+        if let Err(error) = self.fs.remove_dir_all(&deleted).await {
+            tracing::debug!(%error, "leaving a deleted topic to the gateways");
+        }
+        Ok(())
+    }
+
+    /// Removes what interrupted deletions left.
+    pub(crate) async fn sweep(&self) -> Result<()> {
+        for name in self.entries().await?.iter().filter(|name| name.starts_with(DELETED)) {
+            self.fs.remove_dir_all(self.path(name)).await?;
+        }
+        Ok(())
+    }
+
+    /// Checks this user's rights on a topic's directory.
+    pub(crate) async fn check_access(&self, name: &str, mask: u8) -> Result<()> {
+        let dir = Dir::open(&self.fs, &self.path(name)).await?;
+        Ok(dir.volume.access(&dir.cred, dir.ino(), mask).await?)
+    }
+
+    /// The directory of the gateways' shared state. It is beside the topics, so that a snapshot holds the groups'
+    /// offsets too. That of a mirror is on the local site, and stays there when the mirror is promoted.
+    pub(crate) async fn state_path(&self) -> Result<String> {
+        let local = format!("/.kafka/{}", urlencoding::encode(self.path("").trim_matches('/')));
+        let root = found(Dir::open(&self.fs, &self.root).await)?;
+        let mirrored = if let Some(root) = &root { shown(root).await?.is_some() } else { false };
+        let is_local = !self.root.is_empty() && (mirrored || self.fs.try_exists(&local).await?);
+        Ok(if is_local { local } else { self.path(".@kafka") })
+    }
+
+    async fn entries(&self) -> Result<Vec<String>> {
+        let Some(root) = found(Dir::open(&self.fs, &self.root).await)? else { return Ok(Vec::new()) };
+        Ok(root.list(false).await?.into_iter().map(|(name, _)| name).collect())
+    }
+}
+
+pub(crate) fn check_name(name: &str) -> Result<()> {
+    let legal = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+    if legal && (1..=MAX_NAME_BYTES).contains(&name.len()) && name != "." && name != ".." {
+        return Ok(());
+    }
+    let why = format!("a topic's name is 1 to {MAX_NAME_BYTES} letters, digits, dots, underscores and hyphens");
+    Err(Error::new(Code::InvalidTopicException, why))
+}
+
+/// See [`Topic::read_only`].
+async fn shown(dir: &Dir) -> Result<Option<u64>> {
+    if !dir.volume.is_live() {
+        return Ok(Some(0));
+    }
+    let target = dir.volume.mirror_state(&dir.cred).await?.target;
+    Ok(target.filter(|target| !matches!(target.state, mirrors::State::Promoted(_))).map(|target| target.base.id))
+}
+
+fn read_only(name: &str) -> Error {
+    let why = format!("topic {name} is in a mirror or a snapshot: write at the source, or run `weft mirror promote`");
+    Error::new(Code::PolicyViolation, why)
+}
+
+fn in_mirror(error: Error, name: &str) -> Error {
+    if matches!(error.refusal(), Some(Refusal::Mirrored | Refusal::ReadOnly)) { read_only(name) } else { error }
+}

@@ -1,0 +1,92 @@
+"""Logins, TLS, and the rights of users."""
+
+import os
+import subprocess
+from pathlib import Path
+
+import kafka
+import pytest
+from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
+from confluent_kafka.admin import AdminClient, NewTopic
+from conftest import Gateway, error_of, read, send, stored, until, weft, weft_json
+
+STREAMS = Path(os.environ["MOUNT"], "streams")
+
+
+@pytest.fixture(scope="module")
+def home(tmp_path_factory):
+    home = tmp_path_factory.mktemp("home")
+    request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key -out cert -subj /CN=gateway"
+    subprocess.run(["openssl", *request.split(), "-addext", "subjectAltName=IP:127.0.0.1"], cwd=home, check=True)
+    weft("user", "add", "ada", "--uids", "1000", "--gids", "1000", "--out", home / "ada")
+    weft("user", "add", "gateway", "--role", "gateway", "--uids", "0", "--gids", "0", "--out", home / "gateway")
+    return home
+
+
+@pytest.fixture(scope="module")
+def gateway(home):
+    with Gateway("--credential", home / "gateway", "--tls-cert", home / "cert", "--tls-key", home / "key") as started:
+        started.config |= {"security.protocol": "SASL_SSL", "sasl.mechanism": "PLAIN", "ssl.ca.location": home / "cert"}
+        yield started
+
+
+def login(gateway, *args):
+    key = weft_json("key", "create", *args)
+    return gateway.config | {"sasl.username": key["access_key"], "sasl.password": key["secret_key"]}
+
+
+def refused(config):
+    errors = []
+    client = Producer(config | {"error_cb": errors.append})
+    until(lambda: client.poll(0.1) is not None and "_AUTHENTICATION" in [error.name() for error in errors])
+
+
+def test_rights_are_those_of_the_directory(gateway, name):
+    ada, admin = login(gateway, "--user", "ada"), login(gateway)
+    for mode, reads, writes in [(0o700, False, False), (0o755, True, False), (0o733, False, True), (0o777, True, True)]:
+        weft("stream", "create", topic := f"{name}-{mode:o}")
+        (STREAMS / topic).chmod(mode)
+        assert send(admin, topic, ["first"]) == [0]
+        assert send(ada, topic, ["second"]) == [1 if writes else "TOPIC_AUTHORIZATION_FAILED"]
+        assert (topic in AdminClient(ada).list_topics(timeout=30).topics) == (reads or writes)
+        consumer = Consumer(ada | {"group.id": topic, "enable.auto.commit": False})
+        consumer.assign([TopicPartition(topic, 0, 0)]) if writes or reads else consumer.subscribe([topic])
+        message = consumer.poll(30)
+        assert message.value() == b"first" if reads else message.error().name() == "TOPIC_AUTHORIZATION_FAILED"
+        consumer.close()
+    own, foreign = (Consumer(user | {"group.id": name}) for user in (admin, ada))
+    own.commit(offsets=[TopicPartition(f"{name}-700", 0, 1)], asynchronous=False)
+    with pytest.raises(KafkaException, match="GROUP_AUTHORIZATION_FAILED"):
+        foreign.commit(offsets=[TopicPartition(f"{name}-755", 0, 1)], asynchronous=False)
+    client = AdminClient(ada)
+    assert error_of(client.create_topics([NewTopic(name, 1)])) == "TOPIC_AUTHORIZATION_FAILED"
+    STREAMS.chmod(0o777)
+    assert error_of(client.delete_topics([f"{name}-755"])) == "TOPIC_AUTHORIZATION_FAILED"
+    assert send(ada, name, ["mine"]) == [0] and (STREAMS / name).stat().st_uid == 1000
+    assert error_of(client.delete_topics([name])) is None
+
+
+def test_a_key_is_needed_and_can_be_revoked(gateway, home, topic):
+    config = login(gateway)
+    refused(config | {"sasl.password": "wrong"})
+    options = {"bootstrap_servers": gateway.address, "ssl_cafile": str(home / "cert")}
+    sasl = {"sasl_plain_username": config["sasl.username"], "sasl_plain_password": config["sasl.password"]}
+    producer = kafka.KafkaProducer(**options, **sasl, security_protocol="SASL_SSL", sasl_mechanism="PLAIN")
+    assert producer.send(topic, b"v").get(30).offset == 0
+    producer.close()
+    anonymous = gateway.config | {"security.protocol": "SSL", "message.timeout.ms": 1000}
+    assert send(anonymous, topic, ["v"]) == ["_MSG_TIMED_OUT"]
+    errors = []
+    consumer = Consumer(config | {"group.id": topic, "error_cb": errors.append})
+    consumer.assign([TopicPartition(topic, 0, 0)])
+    assert consumer.poll(30).value() == b"v"
+    weft("key", "revoke", config["sasl.username"])
+    until(lambda: consumer.poll(0.1) is None and "_AUTHENTICATION" in [error.name() for error in errors])
+
+
+def test_the_command_line_goes_through_the_gateway(gateway, topic):
+    config, keys = login(gateway), weft("key", "list")
+    send(config, topic, ["a"])
+    weft("stream", "produce", topic, input="b\n")
+    assert [message.value() for message in read(config, topic, 2)] == [b"a", b"b"] and len(stored(topic)) == 2
+    assert weft("key", "list") == keys

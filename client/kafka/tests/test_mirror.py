@@ -1,0 +1,45 @@
+"""`/streams` mirrors the volume of an edge site. The link is cut while the file `$CUT` exists."""
+
+import os
+import time
+from pathlib import Path
+
+from confluent_kafka import Consumer, Producer, TopicPartition
+from conftest import Gateway, send, take, weft, weft_json
+
+
+def test_a_consumer_on_the_mirror_gets_every_record():
+    cut, sent = Path(os.environ["CUT"]), {}
+
+    def produce(seconds):
+        deadline = time.monotonic() + seconds
+        while time.monotonic() < deadline:
+            for partition in (0, 1):
+                producer.produce("sensors", os.urandom(100), partition=partition, on_delivery=delivered)
+            assert producer.flush(30) == 0
+
+    def delivered(error, message):
+        assert not error
+        sent[message.partition(), message.offset()] = message.value()
+
+    with Gateway("--connect", os.environ["EDGE_CONNECT"]) as edge, Gateway() as cloud:
+        producer = Producer(edge.config | {"enable.idempotence": True})
+        consumer = Consumer(cloud.config | {"group.id": "g", "auto.offset.reset": "earliest"})
+        consumer.subscribe(["sensors"])
+        produce(0.2)
+        received = take(consumer, len(sent))
+        cut.touch()
+        produce(int(os.environ["CUT_SECONDS"]))
+        assert weft_json("stream", "show", "sensors")["records"] < len(sent)
+        cut.unlink()
+        received += take(consumer, len(sent) - len(received))
+        assert {(message.partition(), message.offset()): message.value() for message in received} == sent
+        consumer.close()
+        assert send(cloud.config, "sensors", ["v"]) == ["POLICY_VIOLATION"]
+        weft("mirror", "promote", "streams")
+        time.sleep(1)  # The time for which a gateway caches a topic.
+        assert send(cloud.config, "sensors", ["v"], partition=0) == [len(sent) // 2]
+    with Gateway() as restarted:
+        consumer = Consumer(restarted.config | {"group.id": "g"})
+        assert consumer.committed([TopicPartition("sensors", 0)], 30)[0].offset == len(sent) // 2
+        consumer.close()
