@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::future::Future;
 use std::os::unix::ffi::OsStringExt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,7 +13,8 @@ use parking_lot::Mutex;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 use weft_core::codec;
-use weft_core::ids::{ClientId, GroupId, Incarnation, Ino, NodeId, SiteId, VolumeId};
+use weft_core::governance::GovernAnswer;
+use weft_core::ids::{ClientId, GroupId, Incarnation, Ino, NodeId, SiteId, SpaceId, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
@@ -31,12 +32,15 @@ use weft_proto::trust::Name;
 
 use crate::servers::{Call, GetChunk, Located, NewVolume, NodeCommand, Piece, PutChunk, Quota, Recalls, Servers};
 use crate::status::{CatchUp, ChunkHealth, GroupReport, NodeReport};
+use crate::tickets::Tickets;
 
 /// Channels to nodes. Each node gets one for small calls and several for chunk data, to avoid head-of-line blocking.
 pub(crate) struct Grpc {
     dial: Arc<dyn Dial>,
     data_connections: usize,
     nodes: Mutex<BTreeMap<String, Arc<NodeChannels>>>,
+    tickets: Mutex<Tickets>,
+    as_gateway: AtomicBool,
 }
 
 struct NodeChannels {
@@ -49,7 +53,18 @@ struct NodeChannels {
 
 impl Grpc {
     pub(crate) fn new(dial: Arc<dyn Dial>, data_connections: usize) -> Grpc {
-        Grpc { dial, data_connections: data_connections.max(1), nodes: Mutex::default() }
+        let (nodes, tickets, as_gateway) = Default::default();
+        Grpc { dial, data_connections: data_connections.max(1), nodes, tickets, as_gateway }
+    }
+
+    fn mark(&self, envelope: &mut Option<pb::Envelope>) {
+        envelope.iter_mut().for_each(|envelope| envelope.as_gateway = self.as_gateway.load(Ordering::Relaxed));
+    }
+
+    /// The envelope for a read of a chunk. Fails without a request if it needs a ticket and there is none.
+    fn ticketed(&self, call: Call, get: GetChunk) -> Result<Option<pb::Envelope>, Refusal> {
+        let ticket = self.tickets.lock().find(call.space, call.client, get).ok_or(Refusal::Denied)?;
+        Ok(Some(pb::Envelope { ticket, ..envelope(call).to_wire() }))
     }
 
     fn node(&self, addr: &str) -> Result<Arc<NodeChannels>, Refusal> {
@@ -127,6 +142,33 @@ fn envelope(call: Call) -> Envelope {
 
 #[async_trait::async_trait]
 impl Servers for Grpc {
+    fn is_guarded(&self, space: SpaceId) -> bool {
+        self.tickets.lock().is_guarded(space)
+    }
+
+    fn act_as_gateway(&self) {
+        self.as_gateway.store(true, Ordering::Relaxed);
+    }
+
+    async fn govern(
+        &self,
+        addr: &str,
+        call: Call,
+        at: Option<(GroupId, VolumeId)>,
+        ask: Bytes,
+    ) -> Result<GovernAnswer, Refusal> {
+        let (wait, envelope) = (call.wait, Some(envelope(call).to_wire()));
+        let reply = match at {
+            None => answer(addr, wait, self.site(addr)?.govern(pb::GovernRequest { envelope, ask })).await?,
+            Some((group, volume)) => {
+                let request = pb::GuardRequest { envelope, group: group.0, volume: volume.0, ask };
+                answer(addr, wait, self.meta(addr)?.guard(request)).await?
+            }
+        };
+        GovernAnswer::decode(&reply.answer)
+            .map_err(|error| Refusal::Invalid { why: format!("malformed reply: {error}") })
+    }
+
     async fn map(&self, addr: &str, call: Call, have: u64) -> Result<Option<SiteMap>, Refusal> {
         let wait = call.wait;
         let request = pb::MapRequest { envelope: Some(envelope(call).to_wire()), have_version: have };
@@ -216,7 +258,8 @@ impl Servers for Grpc {
         op: &Op,
     ) -> Result<Outcome, Refusal> {
         let wait = call.wait;
-        let request = convert::apply_request(envelope(call), group, volume, op);
+        let mut request = convert::apply_request(envelope(call), group, volume, op);
+        self.mark(&mut request.envelope);
         convert::parse_apply_reply(answer(addr, wait, self.meta(addr)?.apply(request)).await?)
     }
 
@@ -228,15 +271,21 @@ impl Servers for Grpc {
         volume: VolumeId,
         query: &Query,
     ) -> Result<Answer, Refusal> {
-        let wait = call.wait;
-        let request = convert::query_request(envelope(call), group, volume, query);
-        convert::parse_query_reply(answer(addr, wait, self.meta(addr)?.query(request)).await?)
+        let (wait, space) = (call.wait, call.space);
+        let mut request = convert::query_request(envelope(call), group, volume, query);
+        self.mark(&mut request.envelope);
+        let reply = answer(addr, wait, self.meta(addr)?.query(request)).await?;
+        if reply.guarded {
+            self.tickets.lock().add(space, &reply.tickets);
+        }
+        convert::parse_query_reply(reply)
     }
 
     async fn open_session(&self, addr: &str, call: Call, group: GroupId) -> Result<(Duration, Bytes), Refusal> {
         let wait = call.wait;
         let request = pb::OpenSessionRequest { envelope: Some(envelope(call).to_wire()), group: group.0 };
         let reply = answer(addr, wait, self.meta(addr)?.open_session(request)).await?;
+        self.tickets.lock().note_capability(&reply.capability);
         Ok((Duration::from_millis(u64::from(reply.keepalive_ms)), reply.capability))
     }
 
@@ -262,6 +311,7 @@ impl Servers for Grpc {
             named_below,
         };
         let reply = answer(addr, wait, self.meta(addr)?.keep_alive(request)).await?;
+        self.tickets.lock().note_capability(&reply.capability);
         let asked = reply.asked.into_iter().map(convert::parse_inode_ref).collect::<Result<_, _>>()?;
         Ok((asked, reply.capability))
     }
@@ -312,7 +362,7 @@ impl Servers for Grpc {
         let wait = call.wait;
         let request = pb::GetRequest {
             space: call.space.0,
-            envelope: Some(envelope(call).to_wire()),
+            envelope: self.ticketed(call, get)?,
             chunk: Some(convert::chunk_ref(get.chunk)),
             pg: get.pg.0,
             offset: get.offset,
@@ -341,7 +391,7 @@ impl Servers for Grpc {
         let wait = call.wait;
         let request = pb::LocateRequest {
             space: call.space.0,
-            envelope: Some(envelope(call).to_wire()),
+            envelope: self.ticketed(call, get)?,
             chunk: Some(convert::chunk_ref(get.chunk)),
             pg: get.pg.0,
         };
@@ -359,7 +409,7 @@ impl Servers for Grpc {
         let wait = call.wait;
         let request = pb::SuspectRequest {
             space: call.space.0,
-            envelope: Some(envelope(call).to_wire()),
+            envelope: self.ticketed(call, get)?,
             chunk: Some(convert::chunk_ref(get.chunk)),
             pg: get.pg.0,
         };

@@ -194,7 +194,7 @@ impl File {
             return;
         }
         let (volume, ino) = state.key();
-        let _uploading = self.shared().begin_upload(volume, ino);
+        let _uploading = self.shared().begin_upload(volume, ino, 0);
         if let Err(error) = state.settle().await {
             tracing::warn!(%volume, %ino, %error, "flush on release failed");
         }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use weft_core::entry::Cred;
+use weft_core::governance::GovernAnswer;
 use weft_core::ids::{ChunkId, ClientId, GroupId, Ino, NodeId, PgEpoch, PgId, ReplicaId, Seq, SpaceId, VolumeId};
 use weft_core::namespace::clone::Origin;
 use weft_core::namespace::lease::{Notice, NoticeId};
@@ -125,6 +126,22 @@ pub(crate) struct Recalls {
 /// One attempt at the node with the given address. A transport failure or timeout is [`Refusal::Unknown`].
 #[async_trait::async_trait]
 pub(crate) trait Servers: Send + Sync + 'static {
+    /// Whether a reply has shown that a space is guarded.
+    fn is_guarded(&self, _space: SpaceId) -> bool {
+        false
+    }
+    /// Sends later requests as a gateway's.
+    fn act_as_gateway(&self) {}
+    /// `Site.Govern` or, for a volume, `Meta.Guard`.
+    async fn govern(
+        &self,
+        _: &str,
+        _: Call,
+        _: Option<(GroupId, VolumeId)>,
+        _: Bytes,
+    ) -> Result<GovernAnswer, Refusal> {
+        Err(Refusal::Unsupported { what: "governance".into() })
+    }
     /// The cluster map, or `None` if version `have` is current.
     async fn map(&self, addr: &str, call: Call, have: u64) -> Result<Option<SiteMap>, Refusal>;
     /// Allocates a client id.

@@ -8,6 +8,7 @@
 pub mod chunk;
 pub mod disk;
 pub mod fsck;
+mod governance;
 mod health;
 pub mod http;
 pub mod identity;

@@ -681,6 +681,8 @@ const RPCS: &[&str] = &[
     "Site/Heartbeat",
     "Site/Join",
     "Site/Keys",
+    "Site/Govern",
+    "Meta/Guard",
     "Site/Map",
     "Site/NodeStatus",
     "Site/PromoteVolume",

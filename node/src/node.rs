@@ -20,6 +20,7 @@ use weft_proto::trust::{self, SecureDial};
 
 use crate::chunk::ChunkServer;
 use crate::fsck::FsckService;
+use crate::governance::{self, Enforcer};
 use crate::health::HealthService;
 use crate::http;
 use crate::identity::{Bootstrap, DataDir, DataDirError, Identity};
@@ -213,11 +214,11 @@ impl Node {
             .add_service(reflection().build_v1().expect("the schema was compiled"))
             .add_service(reflection().build_v1alpha().expect("the schema was compiled"))
             .add_service(FsckService::new(identity.replica(), groups.clone(), chunk.clone()).server());
+        let enforcer = Enforcer::new(site.clone(), parts.clock.clone());
         if let Some(groups) = &groups {
+            let meta = MetaService::new(groups.clone()).guarded(key_store.clone(), map.clone(), audit.clone());
             router = router
-                .add_service(
-                    MetaService::new(groups.clone()).guarded(key_store.clone(), map.clone(), audit.clone()).server(),
-                )
+                .add_service(meta.governed(enforcer.clone()).server())
                 .add_service(RaftService::new(groups.clone()).server());
         }
         if let (Some(chunk), Some(key_store)) = (&chunk, &key_store) {
@@ -261,6 +262,7 @@ impl Node {
         if let Some(groups) = &groups {
             tasks.spawn(heartbeat::follow_group(groups.clone(), map.clone(), stop_seen.clone()));
             tasks.spawn(control::run_groups(groups.clone(), node_state.clone(), stop_seen.clone()));
+            tasks.spawn(governance::run(enforcer, groups.clone(), stop_seen.clone()));
             let asked = site.clone();
             let client: NewClient = Box::new(move || {
                 let asked = asked.clone();

@@ -50,6 +50,9 @@ struct RunOptions {
     /// Number of sites that mirror each other, 1 to 3; by default chosen by the seed, usually 1.
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=3))]
     sites: Option<u8>,
+    /// Let two tenants saturate the cluster, without faults, and check their shares.
+    #[arg(long)]
+    tenants: bool,
 }
 
 #[derive(Subcommand)]
@@ -113,6 +116,7 @@ impl RunOptions {
             lying_disks: self.lying_disks,
             broken: self.broken,
             sites: self.sites,
+            tenants: self.tenants,
         }
     }
 
@@ -126,6 +130,7 @@ impl RunOptions {
         if self.lying_disks {
             args.push("--lying-disks".into());
         }
+        args.extend(self.tenants.then(|| "--tenants".into()));
         args.extend(self.broken.map(|variant| format!("--bug={variant}")));
         args.extend(self.sites.map(|sites| format!("--sites={sites}")));
         args

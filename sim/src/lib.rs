@@ -15,6 +15,7 @@ pub mod run;
 pub mod site;
 pub mod small;
 pub mod state;
+pub mod tenants;
 pub mod trace;
 pub mod trust;
 pub mod workload;

@@ -8,7 +8,7 @@ use weft_core::broken::{self, Variant};
 
 use crate::nemesis::Kind;
 use crate::trace::{Digest, Tracer};
-use crate::{det, world};
+use crate::{det, tenants, world};
 
 /// The parameters of a run.
 #[derive(Clone, Debug)]
@@ -29,6 +29,8 @@ pub struct Plan {
     pub broken: Option<Variant>,
     /// Number of sites that mirror each other; chosen by the seed if `None`.
     pub sites: Option<u8>,
+    /// Whether to run [`crate::tenants`] in place of the workloads and faults.
+    pub tenants: bool,
 }
 
 /// Defines a struct of counters that can be summed, printed and parsed.
@@ -170,6 +172,10 @@ counters! {
         mirrored,
         /// Mirrors promoted and then reversed.
         promotions,
+        /// Requests that the tenant of weight 1 completed.
+        light,
+        /// Requests that the tenant of weight 4 completed.
+        heavy,
     }
 }
 
@@ -255,7 +261,8 @@ pub fn one(plan: &Plan, trace: Option<&Path>, taken: Level) -> Report {
     // A fresh thread, so that the libraries' thread-local generators and counters are initialised under the seed.
     let run = std::thread::Builder::new().stack_size(64 << 20).spawn(move || {
         det::activate(plan.seed);
-        let (faults, verdict) = tracing::subscriber::with_default(tracer.clone(), || world::run(&plan));
+        let run = if plan.tenants { tenants::run } else { world::run };
+        let (faults, verdict) = tracing::subscriber::with_default(tracer.clone(), || run(&plan));
         det::deactivate();
         Report { seed: plan.seed, digest: tracer.digest(), faults, verdict }
     });

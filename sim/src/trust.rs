@@ -110,7 +110,7 @@ fn parts(dial: Arc<dyn Dial>) -> ClientEnv {
     ClientEnv { dial, clock: Arc::new(SimClock::default()), dice: Arc::new(SimRng) }
 }
 
-fn holding(credential: &Credential) -> ClientEnv {
+pub(crate) fn holding(credential: &Credential) -> ClientEnv {
     let now = Arc::new(|| Clock::now(&SimClock::default()).secs.max(0).unsigned_abs());
     let trust = Trust::new(&credential.held, now).expect("clock skew is within the certificates' tolerance");
     parts(Arc::new(SecureDial::new(Arc::new(net()), trust)))

@@ -84,7 +84,7 @@ pub fn client_parts() -> ClientEnv {
 }
 
 /// Runs a node from boot to crash, restarting it whenever it exits, as after a disk failure.
-async fn machine(site: Rc<Site>, node: usize, state: NodeState, datagrams: SimDatagrams) -> Outcome {
+pub(crate) async fn machine(site: Rc<Site>, node: usize, state: NodeState, datagrams: SimDatagrams) -> Outcome {
     let parts = Parts {
         clock: Arc::new(state.clock.clone()),
         dice: Arc::new(SimRng),

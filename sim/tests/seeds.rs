@@ -112,3 +112,9 @@ fn regression_seeds_keep_the_invariants() {
     let (passed, said) = weft_sim(&["run", "--known"]);
     assert!(passed, "{said}");
 }
+
+#[test]
+fn saturating_tenants_get_their_shares() {
+    let (passed, said) = weft_sim(&["run", "--tenants", "--seeds=2", "--seconds=2", "--from", &first_seed()]);
+    assert!(passed && !said.contains(" light=0"), "{said}");
+}

@@ -52,6 +52,7 @@ impl Broker {
     /// Joins the other gateways. The receiver gets an error that ends the term, and closes with the last partition.
     pub(crate) async fn start(fs: Fs, options: &Options, own: &Member) -> Result<(Broker, mpsc::Receiver<Error>)> {
         fs.client().forbid_new_sessions();
+        fs.client().act_as_gateway();
         let topics = Topics::new(fs.clone(), &options.streams);
         fs.create_dir_all(topics.path("")).await?;
         let path = topics.state_path().await?;

@@ -493,7 +493,7 @@ impl S3 for Api {
         check_part_number(input.part_number)?;
         let bucket = self.bucket(caller(&request), &input.bucket).await?;
         let upload = bucket.upload(&input.key, &input.upload_id).await?;
-        let unnamed = bucket.receive(&upload.key, &mut content).await?;
+        let unnamed = bucket.receive(&upload.scratch_key(), &mut content).await?;
         let (sum, checksums) = content.finish()?;
         let attr = upload.put_part(input.part_number, &unnamed, Some(Digest::Md5 { sum, parts: 0 })).await?;
         Ok(S3Response::with_headers(
@@ -509,8 +509,9 @@ impl S3 for Api {
         let source = self.copy_source(&bucket, &input.copy_source, conditions!(source input)).await?;
         let range = copy_range(input.copy_source_range.as_deref(), source.attr.size)?;
         let whole = digest(&source.attr).filter(|_| range == (0..source.attr.size));
-        let attr =
-            upload.put_part(input.part_number, &bucket.copy_of(&upload.key, &source, range).await?, whole).await?;
+        let attr = upload
+            .put_part(input.part_number, &bucket.copy_of(&upload.scratch_key(), &source, range).await?, whole)
+            .await?;
         let result = CopyPartResult {
             e_tag: Some(etag(&attr)),
             last_modified: Some(metadata::time(attr.mtime)),

@@ -141,6 +141,11 @@ impl Upload<'_> {
         self.bucket.switch(&self.dir, &name, Expect::Any, source).await.found()?.ok_or_else(|| s3_error!(NoSuchUpload))
     }
 
+    /// Where a part is received: in the upload's directory, since data cannot be moved out of a policy.
+    pub(crate) fn scratch_key(&self) -> Key {
+        Key { path: format!("{}/part", path_of(self.id)), ..self.key.clone() }
+    }
+
     pub(crate) async fn parts(&self) -> S3Result<BTreeMap<i32, Attr>> {
         let entries = self.bucket.fs.read_dir(path_of(self.id)).await.found()?;
         let (mut entries, mut parts) = (entries.ok_or_else(|| s3_error!(NoSuchUpload))?, BTreeMap::new());
@@ -162,7 +167,9 @@ impl Upload<'_> {
             copies.push(bucket.share(&self.dir.volume, part.ino, 0..part.size, &target, size));
             size += part.size;
         }
-        stream::iter(copies).buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
+        if stream::iter(copies).buffer_unordered(CONCURRENCY).try_collect::<Vec<_>>().await?.contains(&false) {
+            return Err(s3_error!(AccessDenied, "the parts are under a policy that the key is not under"));
+        }
         let (mut metadata, mut verifier) =
             (Metadata { upload: self.id.into(), ..self.metadata.clone() }, Verifier::new(headers));
         if verifier.covers_content() {

@@ -252,9 +252,8 @@ impl Bucket {
             return Ok(Unnamed::Inline(Bytes::new()));
         };
         let target = self.new_file(key).await?;
-        if from.volume().is_live() && from.volume().info().space == target.volume().info().space {
-            self.share(from.volume(), from.ino(), range, &target, 0).await?;
-        } else {
+        let is_near = from.volume().is_live() && from.volume().info().space == target.volume().info().space;
+        if !(is_near && self.share(from.volume(), from.ino(), range.clone(), &target, 0).await?) {
             let (mut pieces, mut offset) = (std::pin::pin!(pieces(from.clone(), range)), 0);
             while let Some(piece) = pieces.try_next().await.s3()? {
                 let len = piece.len() as u64;
@@ -268,6 +267,7 @@ impl Bucket {
         Ok(Unnamed::File(target))
     }
 
+    /// Returns `false` if a policy keeps the chunks from being shared with the target.
     pub(crate) async fn share(
         &self,
         volume: &weft_client::Volume,
@@ -275,7 +275,7 @@ impl Bucket {
         mut range: Range<u64>,
         target: &File,
         mut offset: u64,
-    ) -> S3Result<()> {
+    ) -> S3Result<bool> {
         while !range.is_empty() {
             let copied = volume.copy_range(
                 self.fs.cred(),
@@ -286,12 +286,16 @@ impl Bucket {
                 offset,
                 range.end - range.start,
             );
-            match copied.await.s3()? {
+            let copied = match copied.await {
+                Err(Error::Refused(Refusal::CrossVolume)) => return Ok(false),
+                copied => copied.s3()?,
+            };
+            match copied {
                 (0, _) => return Err(s3_error!(OperationAborted, "the source was truncated during the copy")),
                 (len, _) => (range.start, offset) = (range.start + len, offset + len),
             }
         }
-        Ok(())
+        Ok(true)
     }
 }
 

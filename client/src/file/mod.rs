@@ -103,6 +103,8 @@ impl File {
         let asked = Instant::now();
         match state.query(cred, &Query::Open { ino, read, write }).await? {
             Answer::Map { attr, extents, more_from } => match attr.kind {
+                // A guarded volume shows no extents to a caller that may only write.
+                Kind::File if more_from == Some(0) => state.renew(attr, asked),
                 Kind::File => state.learn_page(asked, attr, 0, extents, more_from)?,
                 Kind::Directory => return Err(Error::Refused(Refusal::IsDirectory { ino })),
                 _ => return Err(Error::Refused(Refusal::Invalid { why: "not a regular file".into() })),
@@ -375,12 +377,15 @@ impl File {
         if !self.handle.write {
             return Ok(());
         }
-        let Some(uploading) = self.handle.volume.client.shared.begin_upload(volume, ino) else {
+        // A commit that needs no upload is made before this returns, and checks the quota itself.
+        let is_immediate = self.handle.state.flushes_without_waiting();
+        let size = if is_immediate { 0 } else { self.handle.state.cached_attr().map_or(u64::MAX, |attr| attr.size) };
+        let Some(uploading) = self.handle.volume.client.shared.begin_upload(volume, ino, size) else {
             return self.flush().await;
         };
         self.report_failures()?;
         let lost = self.handle.volume.client.shared.check_write_back_error(volume, ino);
-        match self.handle.state.flushes_without_waiting() {
+        match is_immediate {
             true => self.flush_buffer(plan::at_flush).await.and(lost),
             false => {
                 self.handle.state.flush_with_guard(Some(uploading));

@@ -93,7 +93,7 @@ impl FileState {
     ) -> Result<Vec<Bytes>> {
         self.session.check()?;
         self.revalidate(cred).await?;
-        let mut must_exist = false;
+        let (mut must_exist, mut ticketed_to) = (false, offset);
         let mut noted = None;
         for _ in 0..MAX_MAP_FETCHES {
             let (span, size, planned) = {
@@ -122,6 +122,10 @@ impl FileState {
                     // The cached map is stale and its chunk was deleted. The chunks of a fresh map must exist.
                     self.lock().map.invalidate();
                     must_exist = true;
+                }
+                // In a guarded volume: a ticket is missing or has expired. A long read may need several pages of them.
+                Err(Error::Refused(Refusal::Denied)) if ticketed_to < span.end => {
+                    ticketed_to = self.renew_tickets(cred, ticketed_to).await?;
                 }
                 result => return result.map(buffers::bounded),
             }

@@ -433,6 +433,20 @@ impl FileState {
         }
     }
 
+    /// Fetches a page of the extent map from the server, past any lease, for the tickets that come with it. Returns
+    /// where the page ends.
+    pub(super) async fn renew_tickets(&self, cred: &Cred, offset: u64) -> Result<u64> {
+        self.shared.flush_leases(self.volume.id).await?;
+        let (asked, query) = (Instant::now(), Query::Map { ino: self.ino, offset, limit: MAX_MAP });
+        let query = if self.is_in_snapshot() { Query::At { epoch: self.at, query: Box::new(query) } } else { query };
+        match self.shared.query_at_server(&self.session, cred, self.volume.id, &query).await? {
+            Answer::Map { attr, extents, more_from } => {
+                self.learn_page(asked, attr, offset, extents, more_from).map(|()| more_from.unwrap_or(u64::MAX))
+            }
+            _ => Err(Error::unexpected("an extent map query")),
+        }
+    }
+
     /// Caches a page of the extent map that starts at `offset`.
     pub(super) fn learn_page(
         &self,

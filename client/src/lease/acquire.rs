@@ -8,14 +8,17 @@ use weft_core::entry::Cred;
 use weft_core::ids::Ino;
 use weft_core::limits::{LEASE_MS, MAX_READDIR};
 use weft_core::namespace::inode::{Attr, Kind};
+use weft_core::namespace::lease::{Budget, Room};
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, ListedEntry, Query};
+use weft_core::refusal::Refusal;
 
 use super::request::{changed_in, parent_of_new};
 use super::state::LeaseState;
 use super::{Inner, VolumeLeases};
 use crate::client::Shared;
+use crate::error::Error;
 use crate::meta::Failed;
 
 /// Limit on the newly created directories remembered as candidates for a lease.
@@ -25,16 +28,20 @@ const NEW_DIR_AGE: Duration = Duration::from_secs(1);
 /// Inode numbers reserved with a lease, and in a refill when few are left.
 const INITIAL_INODES: u32 = 256;
 const REFILL_INODES: u32 = 8192;
+/// The quota that is asked for with a lease, and when half of that is used.
+const INITIAL_ROOM: Room = Room { bytes: 128 << 20, inodes: 2048 };
+const REFILL_ROOM: Room = Room { bytes: 1 << 30, inodes: 16_384 };
 /// How long leasing an existing directory waits for the direct mutations in flight to finish.
 const QUIESCE_WAIT: Duration = Duration::from_millis(50);
 
 impl VolumeLeases {
-    /// Reserves more inode numbers in the background before they run out.
-    pub(super) fn refill_inodes(self: &Arc<Self>, shared: &Arc<Shared>, cred: &Cred) {
+    /// Reserves more inode numbers and more quota in the background, before they run out.
+    pub(super) fn refill(self: &Arc<Self>, shared: &Arc<Shared>, cred: &Cred) {
         let root = {
             let inner = self.inner.lock();
-            let wanted = inner.few_numbers() && inner.writes.acquiring.is_none();
-            wanted.then(|| inner.local.roots().into_iter().find(|root| !inner.is_ending(*root))).flatten()
+            let short = inner.few_numbers().then(|| inner.local.roots()).into_iter().flatten();
+            let root = inner.local.short_of_room().chain(short).find(|root| !inner.is_ending(*root));
+            root.filter(|_| inner.writes.acquiring.is_none())
         };
         if let Some(root) = root {
             let (leases, shared, cred) = (self.clone(), shared.clone(), cred.clone());
@@ -54,11 +61,13 @@ impl VolumeLeases {
             true => tokio::time::timeout(QUIESCE_WAIT, self.direct.write()).await.map(Some),
             false => Ok(None),
         };
-        let (sent, op) = {
+        let (sent, numbers, more, reserves) = {
             let mut inner = self.inner.lock();
             let more = inner.local.root_of(dir) == Some(dir);
             let needed = match adopts {
-                _ if more => inner.few_numbers(),
+                // The request at the server must not find a new reservation in its way.
+                _ if more && inner.writes.busy.contains(&dir) && inner.local.budget(dir).is_some() => false,
+                _ if more => inner.few_numbers() || inner.local.short_of_room().any(|root| root == dir),
                 true => inner.is_worth_leasing(dir, false, Instant::now()),
                 false => inner.is_fresh(dir),
             };
@@ -76,13 +85,14 @@ impl VolumeLeases {
             }
             inner.writes.acquiring = Some(dir);
             let numbers = match (more, inner.few_numbers()) {
-                (true, _) => REFILL_INODES,
+                (true, true) => REFILL_INODES,
                 (false, true) => INITIAL_INODES,
-                (false, false) => 1,
+                (_, false) => 1,
             };
-            (Instant::now(), Op::Lease { dir, numbers })
+            let reserves = if more { inner.local.budget(dir).is_some() } else { inner.writes.has_quota };
+            (Instant::now(), numbers, more, reserves)
         };
-        let taken = shared.apply_at_server(&self.session, &Cred::root(), self.volume, &op).await;
+        let (taken, room) = self.ask_for_lease(shared, dir, numbers, more, reserves).await;
         // The size of a directory may not have been known before.
         let premature = match &taken {
             Ok(Outcome::Leased { dir: attr, .. }) if adopts => {
@@ -99,8 +109,8 @@ impl VolumeLeases {
             let mut inner = self.inner.lock();
             inner.writes.acquiring = None;
             inner.writes.fresh.retain(|(fresh, _)| *fresh != dir);
-            match (taken, op) {
-                (Ok(Outcome::Leased { first, dir: attr, now }), Op::Lease { numbers, .. }) => {
+            match taken {
+                Ok(Outcome::Leased { first, dir: attr, now }) => {
                     let now_here = Instant::now();
                     inner.writes.expiry.entry(dir).or_insert(sent + Duration::from_millis(LEASE_MS.into()));
                     let known = inner.local.root_of(dir) == Some(dir);
@@ -115,6 +125,8 @@ impl VolumeLeases {
                         inner.start_caching(dir, now_here);
                     }
                     inner.local.lease(&attr, first, numbers);
+                    room.into_iter().for_each(|room| inner.local.reserve(dir, room));
+                    inner.writes.has_quota = room.is_some();
                     let all = |entries: &Vec<ListedEntry>| entries.len() as u64 == attr.size;
                     let adopted = match entries.filter(all) {
                         _ if known || attr.size == 0 => true,
@@ -134,8 +146,8 @@ impl VolumeLeases {
                     inner.clock.set(now, sent, now_here);
                     inner.stats.taken += 1;
                 }
-                (Ok(_), _) => {}
-                (Err(Failed { error, .. }), _) => {
+                Ok(_) => {}
+                Err(Failed { error, .. }) => {
                     tracing::debug!(volume = %self.volume, %dir, %error, "could not acquire a write lease");
                     inner.contention.back_off(dir, Instant::now());
                     // Nothing can be created locally without more inode numbers, so fall back to the server.
@@ -147,6 +159,43 @@ impl VolumeLeases {
         self.changed.notify_waiters();
         // The lease may already be recalled.
         self.wake_write_back.notify_one();
+    }
+
+    /// Asks for a lease, with a reservation if the volume has a quota. `reserves` is the guess that it does; a new lease
+    /// that is refused is asked for once in the other way.
+    async fn ask_for_lease(
+        &self,
+        shared: &Shared,
+        dir: Ino,
+        numbers: u32,
+        more: bool,
+        reserves: bool,
+    ) -> (Result<Outcome, Failed>, Option<Room>) {
+        let (cred, room) = (Cred::root(), if more { REFILL_ROOM } else { INITIAL_ROOM });
+        let op = |reserves| if reserves { Op::Reserve { dir, numbers, room } } else { Op::Lease { dir, numbers } };
+        let mut taken = shared.apply_at_server(&self.session, &cred, self.volume, &op(reserves)).await;
+        if !more && matches!(&taken, Err(Failed { error: Error::Refused(Refusal::Unsupported { .. }), .. })) {
+            taken = shared.apply_at_server(&self.session, &cred, self.volume, &op(!reserves)).await;
+        }
+        match taken {
+            Ok(Outcome::Reserved { first, dir, now, room }) => (Ok(Outcome::Leased { first, dir, now }), Some(*room)),
+            taken => (taken, None),
+        }
+    }
+
+    /// Returns the quota that busy leases have reserved, once their queued mutations are sent. A request under them
+    /// could otherwise wait for their recall, which waits for that request.
+    pub(super) async fn give_back_room(&self, shared: &Shared, roots: &[Ino]) -> crate::Result<()> {
+        for &dir in roots {
+            if self.inner.lock().local.budget(dir).is_some() {
+                let _alone = self.acquiring.lock().await;
+                if self.inner.lock().local.budget(dir).is_some_and(Budget::give_back) {
+                    let op = Op::Reserve { dir, numbers: 1, room: Room::default() };
+                    shared.apply_at_server(&self.session, &Cred::root(), self.volume, &op).await?;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Lists a directory that was just leased, from the cache if it had a read lease. Returns `None` on failure.

@@ -156,6 +156,8 @@ struct Writes {
     expiry: BTreeMap<Ino, Instant>,
     /// The directory for which a lease, or more inode numbers, are being acquired.
     acquiring: Option<Ino>,
+    /// Whether the volume was found to have a quota, so that a lease has to reserve part of it.
+    has_quota: bool,
     /// Leases under which a request is at the server, so that the local state may be out of date.
     busy: BTreeSet<Ino>,
     /// Removed directories whose lease has yet to be released, with the time of removal.
@@ -267,8 +269,8 @@ impl Shared {
         let cred = &*spoken;
         let leases = self.options.write_leases || self.options.read_leases;
         match query {
-            // Snapshots are immutable, so they are cached without a lease.
-            Query::At { epoch, query } if self.options.read_leases => {
+            // Snapshots are immutable, so they are cached without a lease. Rights to them are not.
+            Query::At { epoch, query } if self.options.read_leases && !self.servers.is_guarded(session.space) => {
                 self.query_snapshot(session, cred, (volume, *epoch), query).await
             }
             Query::At { .. } => self.query_at_server(session, cred, volume, query).await,
@@ -364,15 +366,21 @@ impl Shared {
     }
 
     /// Registers a closed file whose data goes on uploading in the background. A recall of its write lease waits for
-    /// the upload. Returns `None` if the file was not created under a write lease, or the lease is closed.
-    pub(crate) fn begin_upload(&self, volume: VolumeId, ino: Ino) -> Option<Uploading> {
+    /// the upload. Returns `None` if the file was not created under a write lease, the lease is closed, or its
+    /// reservation of quota has no room for `size` bytes.
+    pub(crate) fn begin_upload(&self, volume: VolumeId, ino: Ino, size: u64) -> Option<Uploading> {
         let leases = self.options.write_leases.then(|| self.leases.find(volume)).flatten()?;
         let mut inner = leases.inner.lock();
         let root =
             inner.local.root_of(ino).filter(|root| !inner.states.get(*root).is_closed() && inner.local.is_new(ino))?;
+        let is_busy = inner.writes.busy.contains(&root);
+        let pledged = match inner.local.budget(root).filter(|_| size > 0) {
+            Some(budget) => Some((!is_busy && budget.pledge(ino, size)).then_some(ino)?),
+            None => None,
+        };
         let number = inner.uploads.begin(root);
         drop(inner);
-        Some(Uploading { leases, root, number })
+        Some(Uploading { leases, root, number, pledged })
     }
 
     /// Waits until all files closed so far in a volume are uploaded and their commits queued. A later rename or link,
@@ -415,12 +423,16 @@ pub(crate) struct Uploading {
     leases: Arc<VolumeLeases>,
     root: Ino,
     number: u64,
+    pledged: Option<Ino>,
 }
 
 impl Drop for Uploading {
     fn drop(&mut self) {
         let mut inner = self.leases.inner.lock();
         inner.uploads.finish(self.root, self.number);
+        if let Some((budget, file)) = inner.local.budget(self.root).zip(self.pledged) {
+            budget.end_pledge(file);
+        }
         let awaited = inner.states.get(self.root).is_closed();
         drop(inner);
         self.leases.changed.notify_waiters();

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use tokio::time::Instant;
+use weft_core::access::WRITE;
 use weft_core::entry::Cred;
 use weft_core::ids::Ino;
 use weft_core::limits::MAX_LEASES;
@@ -57,6 +58,8 @@ impl VolumeLeases {
         }
         let retry = Retry::new(&shared.options);
         let mut refused = false;
+        // Only the server knows which links a guarded volume allows.
+        let is_guarded_link = matches!(op, Op::Link { .. }) && shared.servers.is_guarded(self.session.space);
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
@@ -64,15 +67,19 @@ impl VolumeLeases {
             self.session.check().map_err(sure)?;
             let (step, sooner) = {
                 let mut inner = self.inner.lock();
-                (inner.route_mutation(cred, op, Instant::now()), inner.queue.is_sooner_due())
+                let step = match is_guarded_link.then(|| inner.local.route(op)) {
+                    Some(Route::Here(root)) => Step::Break(vec![root]),
+                    _ => inner.route_mutation(cred, op, Instant::now()),
+                };
+                (step, inner.queue.is_sooner_due())
             };
             match step {
                 Step::Answer(answer) => {
                     if sooner {
                         self.wake_write_back.notify_one();
                     }
-                    if parent_of_new(op).is_some() {
-                        self.refill_inodes(shared, cred);
+                    if parent_of_new(op).is_some() || matches!(op, Op::Commit(_)) {
+                        self.refill(shared, cred);
                     }
                     return answer.map_err(|refusal| sure(Error::Refused(refusal)));
                 }
@@ -97,12 +104,24 @@ impl VolumeLeases {
                     if matches!(self.inner.lock().local.route(op), Route::Break(_)) {
                         continue;
                     }
-                    let Some(_busy) = self.mark_busy(&roots) else { continue };
+                    if self.inner.lock().awaits_pledges(&roots, op) {
+                        drop(_direct);
+                        self.wait(&retry, changed).await.map_err(sure)?;
+                        continue;
+                    }
+                    let Some(busy) = self.mark_busy(&roots) else { continue };
+                    // A busy lease takes no pledges, but one may have come just before.
+                    if self.inner.lock().awaits_pledges(&roots, op) {
+                        continue;
+                    }
                     self.flush(shared).await.map_err(sure)?;
+                    self.give_back_room(shared, &roots).await.map_err(sure)?;
                     let outcome = self.write_through(shared, cred, op).await?;
                     if let Outcome::Attr(attr) | Outcome::Copied { attr, .. } = &outcome {
                         self.inner.lock().local.learn(attr);
                     }
+                    drop(busy);
+                    self.refill(shared, cred);
                     return Ok(outcome);
                 }
                 Step::Remove(dir) if !refused => match self.remove(shared, cred, op, dir).await? {
@@ -128,12 +147,22 @@ impl VolumeLeases {
     ) -> Result<Answer> {
         let retry = Retry::new(&shared.options);
         let (mut shared_some, mut joined) = (false, 0);
+        // In a guarded volume, a read lease vouches only for the right to read.
+        let writes = matches!(query, Query::Open { write: true, .. })
+            || matches!(query, Query::Access { mask, .. } if mask & WRITE != 0);
+        let asks_to_write = writes && shared.servers.is_guarded(self.session.space);
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
             *asked = Instant::now();
-            let step = self.inner.lock().route_query(cred, query, *asked);
+            let step = {
+                let mut inner = self.inner.lock();
+                match asks_to_write && inner.local.route_query(query) == Route::Away {
+                    true => Step::Server,
+                    false => inner.route_query(cred, query, *asked),
+                }
+            };
             match step {
                 Step::Answer(answer) => {
                     if matches!(query, Query::Readdir { .. }) {
@@ -212,6 +241,17 @@ impl Drop for BusyGuard {
 }
 
 impl Inner {
+    /// Whether a request must wait before it gives back the leases' reservations, because closed files count on them.
+    fn awaits_pledges(&mut self, roots: &[Ino], op: &Op) -> bool {
+        roots.iter().any(|root| {
+            self.local.budget(*root).is_some_and(|budget| {
+                // That file's commit may be waiting for this request, or be it.
+                op.footprint().inode().into_iter().for_each(|file| budget.end_pledge(file));
+                budget.has_pledges()
+            })
+        })
+    }
+
     fn route_mutation(&mut self, cred: &Cred, op: &Op, now: Instant) -> Step<Outcome> {
         match self.local.route(op) {
             Route::Away => self.route_unleased(op, now),

@@ -356,6 +356,10 @@ fn refuse(refusal: Refusal) -> Status {
 
 #[tonic::async_trait]
 impl meta_server::Meta for Node {
+    async fn guard(&self, _: Request<pb::GuardRequest>) -> Result<Response<pb::GovernReply>, Status> {
+        Err(Status::unimplemented("governance"))
+    }
+
     async fn garbage(&self, _: Request<pb::GarbageRequest>) -> Result<Response<pb::GarbageReply>, Status> {
         Err(Status::unimplemented("the test cluster has no garbage collection"))
     }
@@ -543,6 +547,10 @@ impl site_server::Site for Node {
 
     async fn node_status(&self, _: Request<pb::NodeStatusRequest>) -> Result<Response<pb::NodeStatusReply>, Status> {
         Ok(Response::new(pb::NodeStatusReply::default()))
+    }
+
+    async fn govern(&self, _: Request<pb::GovernRequest>) -> Result<Response<pb::GovernReply>, Status> {
+        Err(Status::unimplemented("governance"))
     }
 
     async fn keys(&self, _: Request<pb::KeysRequest>) -> Result<Response<pb::KeysReply>, Status> {

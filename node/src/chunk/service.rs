@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::future::{try_join, try_join_all};
 use futures::stream::{self, Stream, StreamExt};
 use tonic::{Request, Response, Status};
-use weft_core::access::capability::{Asked, READ, WRITE};
+use weft_core::access::capability::{Asked, Capability, READ, TICKETED, WRITE};
 use weft_core::checksum::first_bad_block;
 use weft_core::ids::{ChunkId, ClientId, PgEpoch, PgId, ReplicaId, SpaceId};
 use weft_core::limits::{BLOCK, MAX_CHUNK};
@@ -21,7 +21,6 @@ use weft_proto::status::to_status;
 use weft_proto::trust::Who;
 use weft_proto::{PROTOCOL, pb};
 
-use super::admission::Permit;
 use super::delete::delete;
 use super::digest;
 use super::fencing;
@@ -30,6 +29,7 @@ use super::index::ChunkKey;
 use super::repair_queue::Defect;
 use super::server::Shared;
 use super::store::{ChunkReader, NewChunk};
+use crate::governance::Resource;
 use crate::trust::auth;
 
 /// Bytes per message of a Get response.
@@ -117,15 +117,28 @@ impl pb::chunk_server::Chunk for ChunkService {
     async fn get(&self, request: Request<pb::GetRequest>) -> Result<Response<Pieces>, Status> {
         let who = auth::who(&request);
         let request = request.into_inner();
-        authorise(&self.0, &who, &request.envelope, request.space, READ).map_err(|refusal| to_status(&refusal))?;
-        let pieces = get(&self.0, request).await.map_err(|refusal| to_status(&refusal))?;
-        Ok(Response::new(pieces))
+        let read = async {
+            let range = Some((request.offset, request.len));
+            authorise_read(&self.0, &who, (&request.envelope, request.space), &request.chunk, range)?;
+            let turn = match (self.0.key_store.get(), who.user()) {
+                (Some(key_store), Some(user)) => {
+                    let resource = Resource::data(request.len.min(MAX_CHUNK).into(), &self.0.map.get());
+                    key_store.rules.turn(user.principal.tenant, resource).await?
+                }
+                _ => None,
+            };
+            let pieces = get(&self.0, request).await?;
+            Ok(if turn.is_some() { holding(turn, pieces) } else { pieces })
+        };
+        read.await.map(Response::new).map_err(|refusal| to_status(&refusal))
     }
 
     async fn locate(&self, request: Request<pb::LocateRequest>) -> Result<Response<pb::LocateReply>, Status> {
         let who = auth::who(&request);
         let request = request.into_inner();
-        authorise(&self.0, &who, &request.envelope, request.space, READ).map_err(|refusal| to_status(&refusal))?;
+        authorise_read(&self.0, &who, (&request.envelope, request.space), &request.chunk, None)
+            .and_then(|()| check_unshared(&self.0, &who))
+            .map_err(|refusal| to_status(&refusal))?;
         let reply = locate(&self.0, request).await.map_err(|refusal| to_status(&refusal))?;
         Ok(Response::new(reply))
     }
@@ -148,7 +161,8 @@ impl pb::chunk_server::Chunk for ChunkService {
     async fn suspect(&self, request: Request<pb::SuspectRequest>) -> Result<Response<pb::SuspectReply>, Status> {
         let who = auth::who(&request);
         let request = request.into_inner();
-        authorise(&self.0, &who, &request.envelope, request.space, READ).map_err(|refusal| to_status(&refusal))?;
+        authorise_read(&self.0, &who, (&request.envelope, request.space), &request.chunk, None)
+            .map_err(|refusal| to_status(&refusal))?;
         let reply = suspect(&self.0, request).map_err(|refusal| to_status(&refusal))?;
         Ok(Response::new(reply))
     }
@@ -167,6 +181,34 @@ fn authorise(
     let envelope = self::envelope(envelope)?;
     let asked = Asked { user: user.principal.id, client: ClientId(envelope.client), space: SpaceId(space), right };
     key_store.check_capability(&envelope.capability, asked).inspect_err(|refusal| count_denial(shared, refusal))
+}
+
+/// As [`authorise`]. In a guarded space, a chunk that another client uploaded needs a ticket for the range.
+fn authorise_read(
+    shared: &Shared,
+    who: &Who,
+    (envelope, space): (&Option<pb::Envelope>, u64),
+    chunk: &Option<pb::ChunkRef>,
+    range: Option<(u32, u32)>,
+) -> Result<(), Refusal> {
+    let claims = envelope.as_ref().and_then(|envelope| Capability::decode(&envelope.capability));
+    let ticketed = claims.is_some_and(|(claims, ..)| claims.rights & TICKETED != 0);
+    authorise(shared, who, envelope, space, if ticketed { TICKETED } else { READ })?;
+    let (Some(key_store), Some(user), true) = (shared.key_store.get(), who.user(), ticketed) else { return Ok(()) };
+    let (envelope, chunk) = (self::envelope(envelope)?, chunk_key(0, space, chunk)?.chunk);
+    let asked =
+        Asked { user: user.principal.id, client: ClientId(envelope.client), space: SpaceId(space), right: READ };
+    if chunk.client == asked.client { Ok(()) } else { key_store.check_ticket(&envelope.ticket, asked, chunk, range) }
+}
+
+/// A tenant's reads must pass through the server, which shares its disk.
+fn check_unshared(shared: &Shared, who: &Who) -> Result<(), Refusal> {
+    match (shared.key_store.get(), who.user()) {
+        (Some(key_store), Some(user)) if key_store.rules.get().tenant(user.principal.tenant).is_some() => {
+            Err(Refusal::NotServed { what: "short-circuit local reads".into() })
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Checks that a user's put goes to all members and uses the client's own chunk id. A chunk stored under another
@@ -297,7 +339,7 @@ async fn get(shared: &Arc<Shared>, request: pb::GetRequest) -> Result<Pieces, Re
     let first = piece(shared.clone(), reader.clone(), start, end).await?;
     let next = start.saturating_add(PIECE);
     if next >= end {
-        return Ok(with_permit(turn, stream::once(std::future::ready(Ok(first)))));
+        return Ok(holding(turn, stream::once(std::future::ready(Ok(first)))));
     }
     let shared = shared.clone();
     let rest = (next..end).step_by(PIECE as usize);
@@ -305,11 +347,14 @@ async fn get(shared: &Arc<Shared>, request: pb::GetRequest) -> Result<Pieces, Re
         let (shared, reader) = (shared.clone(), reader.clone());
         async move { piece(shared, reader, at, end).await.map_err(|refusal| to_status(&refusal)) }
     });
-    Ok(with_permit(turn, stream::once(std::future::ready(Ok(first))).chain(rest.buffered(READ_AHEAD_PIECES))))
+    Ok(holding(turn, stream::once(std::future::ready(Ok(first))).chain(rest.buffered(READ_AHEAD_PIECES))))
 }
 
-/// Wraps a response stream so that it holds its admission permit until it is dropped.
-fn with_permit(turn: Permit, pieces: impl Stream<Item = Result<pb::GetPiece, Status>> + Send + 'static) -> Pieces {
+/// Wraps a response stream so that it holds a permit until it is dropped.
+fn holding(
+    turn: impl Send + 'static,
+    pieces: impl Stream<Item = Result<pb::GetPiece, Status>> + Send + 'static,
+) -> Pieces {
     Box::pin(pieces.inspect(move |_| {
         let _held = &turn;
     }))

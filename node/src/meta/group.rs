@@ -15,7 +15,7 @@ use weft_core::level::FeatureLevel;
 use weft_core::limits::MAX_COMMAND;
 use weft_core::machine;
 use weft_core::mirror::MirrorStep;
-use weft_core::namespace::lease::Requester;
+use weft_core::namespace::lease::{self, Requester};
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::step::Step;
@@ -227,7 +227,9 @@ impl Group {
         let Entry { caller, command, .. } = &proposal.entry;
         let asker = match command {
             // A request for a lease never recalls another client's lease: the caller continues without one.
-            Command::Op { op: Op::Lease { .. }, .. } => return Ok(false),
+            Command::Op { op: Op::Lease { .. } | Op::Reserve { .. }, .. } => return Ok(false),
+            // The caller's own reservation of quota may be what is in the way.
+            _ if self.read_local(|view| lease::has_reservation(view, dir.0, dir.1))? => Requester::GROUP,
             Command::Op { op, .. } if op.recalls_own_leases() => Requester::GROUP,
             Command::Op { .. } => Requester { client: caller.as_ref().map(|caller| caller.client), changes: true },
             _ => Requester::GROUP,

@@ -39,6 +39,7 @@ mod sessions;
 mod snapshots;
 mod spool;
 pub(crate) mod upload;
+mod write_back;
 
 pub use group::Group;
 pub use groups::Groups;

@@ -46,6 +46,21 @@ impl Group {
         }
     }
 
+    /// Recalls all leases in guarded spaces, so that their holders' requests are decided by the present rules.
+    ///
+    /// # Errors
+    /// As [`Group::recall_dir`].
+    pub(crate) async fn recall_guarded(&self, deadline: Instant) -> Result<(), Refusal> {
+        let (mut claim, mut leases) = (self.claims().begin(), Vec::new());
+        for (volume, space) in self.read(weft_core::machine::volume_list).await? {
+            if self.read_local(|view| weft_core::namespace::labels::Guard::of(view, space))?.is_some() {
+                claim.add(ClaimScope::Volume(volume));
+                leases.extend(self.read_local(|view| lease::leases_in(view, volume))?);
+            }
+        }
+        self.recall_all(&leases, Requester::GROUP, deadline).await
+    }
+
     /// [`Group::recall_dir`] for many leases at once.
     ///
     /// # Errors
@@ -209,7 +224,9 @@ impl Group {
                 }
                 self.remove_claimed(key, volume, dirs)
             }
-            Op::Lease { dir, .. } if revoking.contains(&(volume, *dir)) => Err(Refusal::Leased { volume, dir: *dir }),
+            Op::Lease { dir, .. } | Op::Reserve { dir, .. } if revoking.contains(&(volume, *dir)) => {
+                Err(Refusal::Leased { volume, dir: *dir })
+            }
             _ => Ok(()),
         }
     }
@@ -234,9 +251,8 @@ impl Group {
 fn recall_scope(command: &Command, volume: VolumeId, dir: Ino) -> ClaimScope {
     match command {
         // These replace or remove the volume's contents for every client.
-        Command::Step(Step::DropVolume { .. } | Step::Mirror { .. }) | Command::Op { op: Op::Mirror(_), .. } => {
-            ClaimScope::Volume(volume)
-        }
+        Command::Step(Step::DropVolume { .. } | Step::Mirror { .. })
+        | Command::Op { op: Op::Mirror(_) | Op::Label { .. }, .. } => ClaimScope::Volume(volume),
         // Write-back batches must be applied first.
         Command::Op { op: Op::TakeSnapshot { .. } | Op::Pin { .. }, .. } | Command::SetQuota { .. } => {
             ClaimScope::Writers(volume)

@@ -5,14 +5,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::OptionFuture;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
+use weft_core::access::guard;
 use weft_core::entry::Command;
 use weft_core::ids::{ClientId, GroupId, Ino, PrincipalId, VolumeId};
 use weft_core::limits::{LEASE_MS, MAX_LEASES};
 use weft_core::machine;
 use weft_core::mirror::MirrorOp;
+use weft_core::namespace::labels;
 use weft_core::namespace::lease::{self, Requester};
 use weft_core::namespace::lock::{self, LockRequest};
 use weft_core::namespace::op::Op;
@@ -33,6 +36,8 @@ use super::groups::Groups;
 use super::leases::{LeaseTable, POLL_TIMEOUT, PendingRecalls};
 use super::orphans;
 use super::sessions::{InodeKey, SessionKey};
+use super::write_back::{admit_held, with_denied};
+use crate::governance::{self, Enforcer};
 use crate::map::MapCell;
 use crate::trust::{Audit, KeyStore, auth};
 
@@ -53,6 +58,8 @@ pub struct MetaService {
     groups: Arc<Groups>,
     /// `None` in a plaintext cluster.
     guard: Option<Guard>,
+    /// `None` only where a test assembles the service alone.
+    enforcer: Option<Arc<Enforcer>>,
 }
 
 /// The state needed to authorise users.
@@ -67,7 +74,7 @@ struct Guard {
 impl MetaService {
     /// Serves all groups of a node.
     pub fn new(groups: Arc<Groups>) -> MetaService {
-        MetaService { groups, guard: None }
+        MetaService { groups, guard: None, enforcer: None }
     }
 
     /// Enables authorisation in a cluster with TLS: users see only their tenant's volumes, and get capabilities for
@@ -75,6 +82,21 @@ impl MetaService {
     #[must_use]
     pub fn guarded(self, key_store: Option<Arc<KeyStore>>, map: MapCell, audit: Audit) -> MetaService {
         MetaService { guard: key_store.map(|key_store| Guard { key_store, map, audit }), ..self }
+    }
+
+    /// Enables guarded volumes, fair shares and the audit trail.
+    #[must_use]
+    pub(crate) fn governed(self, enforcer: Arc<Enforcer>) -> MetaService {
+        MetaService { enforcer: Some(enforcer), ..self }
+    }
+
+    fn request<'a>(
+        &'a self,
+        who: &'a Who,
+        envelope: &Option<pb::Envelope>,
+        volume: u64,
+    ) -> Option<governance::Request<'a>> {
+        self.enforcer.as_ref()?.request(who, envelope.as_ref(), volume)
     }
 
     /// Rejects access to another tenant's volume as if the volume did not exist.
@@ -108,13 +130,17 @@ impl MetaService {
         audit.changed(event, by, format!("volume {name} ({volume}): {what}"));
     }
 
-    fn capability(&self, who: &Who, envelope: &Envelope) -> Bytes {
-        match (&self.guard, who.user()) {
-            (Some(Guard { key_store, .. }), Some(user)) => {
-                key_store.capability(&user.principal, envelope.client, envelope.space)
-            }
-            _ => Bytes::new(),
-        }
+    fn capability(
+        &self,
+        who: &Who,
+        group: &Group,
+        &Envelope { client, space, .. }: &Envelope,
+    ) -> Result<Bytes, Refusal> {
+        let (Some(Guard { key_store, .. }), Some(user)) = (&self.guard, who.user()) else { return Ok(Bytes::new()) };
+        Ok(match group.read_local(|view| labels::Guard::of(view, space))? {
+            Some(_) => key_store.guarded_capability(&user.principal, client, space),
+            None => key_store.capability(&user.principal, client, space),
+        })
     }
 
     /// The gRPC server, with Weft's message size limits.
@@ -128,9 +154,10 @@ impl MetaService {
 
     async fn change(&self, who: Who, wire: pb::ApplyRequest) -> Result<pb::ApplyReply, Refusal> {
         let client_level = convert::sender_level(wire.envelope.as_ref());
+        let request = self.request(&who, &wire.envelope, wire.volume);
         let mut parsed = convert::parse_apply(wire)?;
         require_session(&parsed.envelope)?;
-        let taken_out = admit_held(&who, &mut parsed.op);
+        let mut taken_out = admit_held(&who, &mut parsed.op);
         self.check_visible(&who, |volume| volume.id == parsed.volume, parsed.volume)?;
         if let (Op::Mirror(MirrorOp::Follow { .. }), Some(user)) = (&parsed.op, who.user())
             && !user.principal.is_cluster_admin()
@@ -159,6 +186,20 @@ impl MetaService {
                 group.sessions().lock().seen(key, Instant::now());
             }
         };
+        let (mut notes, mut event, mut _turn) = (Vec::new(), None, None);
+        if let Some(request) = &request {
+            _turn = request.turn_for(&parsed.op).await?;
+            let decided = with_timeout(limit, request.check_held(&group, &caller, &parsed.op)).await?;
+            taken_out.take_more(&mut parsed.op, decided);
+            let reply;
+            (notes, reply) = with_timeout(limit, request.check(&group, &caller, &mut parsed.op)).await?;
+            if let Some(reply) = reply {
+                note(&reply);
+                request.audit(&group, &notes, guard::target_of(Err(&parsed.op)), reply.as_ref().err());
+                return Ok(convert::apply_reply(&reply?.for_level(client_level)));
+            }
+            event = request.change_event(&group, &caller.cred, &parsed.op);
+        }
         if parsed.op.grows()
             && let Some(reply) = with_timeout(limit, disk_space::refused(&self.groups, &group, &caller)).await?
         {
@@ -167,7 +208,7 @@ impl MetaService {
         }
         // Renew before proposing, so that a new lease or lock does not look expired.
         match parsed.op {
-            Op::Lease { .. } | Op::Share { .. } => {
+            Op::Lease { .. } | Op::Reserve { .. } | Op::Share { .. } => {
                 renew_session(&group, group.leases(), key, caller.cred.principal)?;
                 group.before_leases(key, parsed.volume, &mut parsed.op, Instant::now() + limit).await?;
             }
@@ -175,14 +216,19 @@ impl MetaService {
             _ => {}
         }
         let (by, follows) = (caller.cred.principal, followed(&parsed.op));
+        let target = guard::target_of(Err(&parsed.op));
         let command = Command::Op { volume: parsed.volume, op: parsed.op };
         let outcome = group.propose_within(Some(caller), command, limit).await;
         note(&outcome);
+        if let Some(request) = &request {
+            request.audit(&group, &notes, target, outcome.as_ref().err());
+            OptionFuture::from(event.filter(|_| outcome.is_ok()).map(|event| request.record(event))).await;
+        }
         if let (Ok(_), Some(what)) = (&outcome, follows) {
             self.note("volume follows", by, parsed.volume, &what);
         }
         match &outcome {
-            Ok(Outcome::Leased { .. }) => group.lease_counts().given(1),
+            Ok(Outcome::Leased { .. } | Outcome::Reserved { .. }) => group.lease_counts().given(1),
             Ok(Outcome::Shared { dirs, .. }) => group.lease_counts().given(dirs.len()),
             _ => {}
         }
@@ -190,6 +236,7 @@ impl MetaService {
     }
 
     async fn ask(&self, who: Who, wire: pb::QueryRequest) -> Result<pb::QueryReply, Refusal> {
+        let request = self.request(&who, &wire.envelope, wire.volume);
         let mut parsed = convert::parse_query(wire)?;
         self.check_visible(&who, |volume| volume.id == parsed.volume, parsed.volume)?;
         let group = self.group(parsed.group)?;
@@ -197,30 +244,40 @@ impl MetaService {
         let client = if parsed.envelope.client.0 == 0 { NO_CLIENT } else { parsed.envelope.client };
         let (volume, cred) = (parsed.volume, parsed.envelope.cred());
         let deadline = Instant::now() + limit(&parsed.envelope);
+        let run = |view: &dyn View, query: &Query| match &request {
+            Some(request) => request.query(view, (client, cred), query),
+            None => Ok((machine::query(view, volume, client, cred, query)?, None)),
+        };
+        let reply = |query: &Query, answer: Result<Answer, Refusal>, verdict| match &request {
+            Some(request) => request.reply(&group, (client, query), answer, verdict),
+            None => Ok(convert::query_reply(&answer?)),
+        };
         if let Query::Obstacle { ino, lock, wait: true } = &parsed.query {
             require_session(&parsed.envelope)?;
+            if let (Err(Refusal::Denied), _) = group.read_local(|view| run(view, &parsed.query))? {
+                return Err(Refusal::Denied);
+            }
             let until = Instant::now() + POLL_TIMEOUT.min(limit(&parsed.envelope) / 2);
             let found = group.until_free(LockRequest { volume, ino: *ino, client, lock: *lock }, until).await?;
             return Ok(convert::query_reply(&Answer::Obstacle(found)));
         }
+        let _turn = OptionFuture::from(request.as_ref().map(|request| request.turn())).await.transpose()?;
         // A snapshot is immutable, so any replica that knows it can answer without a read barrier. An error may only
         // mean that this replica does not know the snapshot yet, so errors fall through to the linearizable path.
-        if matches!(parsed.query, Query::At { .. }) && group.leading() {
-            let found = group.read_local(|view| machine::query(view, volume, client, cred, &parsed.query));
-            if let Ok(Ok(answer)) = found
-                && let Some(answer) = self.shown(&who, &mut parsed.query, answer)?
-            {
-                return Ok(convert::query_reply(&answer));
-            }
+        if matches!(parsed.query, Query::At { .. })
+            && group.leading()
+            && let Ok((Ok(answer), verdict)) = group.read_local(|view| run(view, &parsed.query))
+            && let Some(answer) = self.shown(&who, &mut parsed.query, answer)?
+        {
+            return reply(&parsed.query, Ok(answer), verdict);
         }
         loop {
-            let ask = group.read(|view| machine::query(view, volume, client, cred, &parsed.query));
             let left = deadline.saturating_duration_since(Instant::now());
-            let found = with_timeout(left, ask).await?;
+            let (found, verdict) = with_timeout(left, group.read(|view| run(view, &parsed.query))).await?;
             match found {
                 Ok(answer) => {
                     if let Some(answer) = self.shown(&who, &mut parsed.query, answer)? {
-                        return Ok(convert::query_reply(&answer));
+                        return reply(&parsed.query, Ok(answer), verdict);
                     }
                 }
                 Err(Refusal::Leased { volume, dir }) => {
@@ -230,9 +287,19 @@ impl MetaService {
                 Err(Refusal::Locked { ino, client, space, yields: true }) => {
                     group.resolve_lock_conflict((volume, ino), (client, space), true, deadline).await?;
                 }
-                Err(refusal) => return Err(refusal),
+                Err(refusal) => return reply(&parsed.query, Err(refusal), verdict),
             }
         }
+    }
+
+    async fn inspect(&self, who: Who, wire: pb::GuardRequest) -> Result<pb::GovernReply, Refusal> {
+        let request = self.request(&who, &wire.envelope, wire.volume);
+        let request = request.ok_or_else(|| Refusal::NotServed { what: "governance, to a node".into() })?;
+        let (envelope, volume) = (convert::parse_envelope(wire.envelope)?, VolumeId(wire.volume));
+        self.check_visible(&who, |known| known.id == volume, volume)?;
+        let (group, _turn) = (self.group(GroupId(wire.group))?, request.turn().await?);
+        let answer = with_timeout(limit(&envelope), request.answer(&group, &envelope.cred, &wire.ask)).await?;
+        Ok(pb::GovernReply { answer: answer.encode() })
     }
 
     /// The long poll that renews a session's leases. Replies with the leases that it has lost and those that are
@@ -327,7 +394,7 @@ impl MetaService {
         group.propose_within(None, command, limit(&envelope)).await?;
         group.sessions().lock().seen((envelope.client, envelope.space), Instant::now());
         let keepalive_ms = u32::try_from(self.groups.settings().keepalive_ms).unwrap_or(u32::MAX);
-        let capability = self.capability(&who, &envelope);
+        let capability = self.capability(&who, &group, &envelope)?;
         Ok(pb::OpenSessionReply { keepalive_ms, capability, level: group.level()?.0 })
     }
 
@@ -347,9 +414,16 @@ impl MetaService {
     }
 
     async fn set_quota(&self, who: Who, wire: pb::LimitRequest) -> Result<pb::LimitReply, Refusal> {
+        let request = self.request(&who, &wire.envelope, wire.volume);
         let envelope = convert::parse_envelope(wire.envelope)?;
         let volume = VolumeId(wire.volume);
         self.check_visible(&who, |known| known.id == volume, volume)?;
+        if let (Some(request), Some(Guard { map, .. })) = (request, &self.guard) {
+            // This node must know the volume's tenant.
+            map.watch_until(MAP_WAIT, |map| map.volumes.iter().any(|known| known.id == volume)).await;
+            let group = self.group(GroupId(wire.group))?;
+            request.allocate(&group, Some(wire.max_bytes).filter(|_| !wire.soft)).await?;
+        }
         let (max_bytes, max_inodes) = (wire.max_bytes, wire.max_inodes);
         let command = match wire.soft {
             true => Command::SetSoftLimits { volume, bytes: max_bytes, inodes: max_inodes },
@@ -379,7 +453,7 @@ impl MetaService {
             sessions.keep_alive(key, Instant::now(), &not_open)
         };
         let asked = asked.into_iter().map(|(volume, ino)| pb::InodeRef { volume: volume.0, ino: ino.0 }).collect();
-        let capability = self.capability(&who, &envelope);
+        let capability = self.capability(&who, &group, &envelope)?;
         Ok(pb::KeepAliveReply { asked, capability })
     }
 }
@@ -453,49 +527,6 @@ fn followed(op: &Op) -> Option<String> {
     }
 }
 
-/// The items denied in a write-back batch before it was proposed, and the original indexes of the others.
-#[derive(Default)]
-struct DeniedItems {
-    denied: Vec<(u32, Refusal)>,
-    left: Vec<u32>,
-}
-
-/// Removes the items of a write-back batch whose credentials the user may not assert. The others are still applied,
-/// because the client has already acknowledged them to applications.
-fn admit_held(who: &Who, op: &mut Op) -> DeniedItems {
-    let mut out = DeniedItems::default();
-    let (Some(user), Op::Held { items, .. }) = (who.user(), op) else { return out };
-    let all = std::mem::take(items);
-    for (place, mut item) in (0..).zip(all) {
-        match user.principal.speak(&item.cred) {
-            Ok(cred) => {
-                item.cred = cred;
-                items.push(item);
-                out.left.push(place);
-            }
-            Err(refusal) => out.denied.push((place, refusal)),
-        }
-    }
-    if let Some((_, refusal)) = out.denied.first() {
-        // Weft's own client never sends these: it makes the same check before it acknowledges.
-        tracing::warn!(%refusal, count = out.denied.len(), "denied items of a write-back batch");
-    }
-    out
-}
-
-/// Merges the denied items into the outcome of a batch, indexed as in the request.
-fn with_denied(outcome: Outcome, out: DeniedItems) -> Outcome {
-    let Outcome::Held { refused } = outcome else { return outcome };
-    if out.denied.is_empty() {
-        return Outcome::Held { refused };
-    }
-    let place = |at: u32| out.left.get(at as usize).copied().unwrap_or(at);
-    let mut all: Vec<_> = refused.into_iter().map(|(at, refusal)| (place(at), refusal)).collect();
-    all.extend(out.denied);
-    all.sort_by_key(|(place, _)| *place);
-    Outcome::Held { refused: all }
-}
-
 fn require_session(envelope: &Envelope) -> Result<(), Refusal> {
     if envelope.client.0 == 0 || envelope.space.0 == 0 {
         return Err(Refusal::Invalid { why: "this request needs a session: a client id and a space".into() });
@@ -559,6 +590,10 @@ impl Meta for MetaService {
 
     async fn limit(&self, request: Request<pb::LimitRequest>) -> Result<Response<pb::LimitReply>, Status> {
         answer(admitted(request, |wire| &mut wire.envelope, |who, wire| self.set_quota(who, wire)).await)
+    }
+
+    async fn guard(&self, request: Request<pb::GuardRequest>) -> Result<Response<pb::GovernReply>, Status> {
+        answer(admitted(request, |wire| &mut wire.envelope, |who, wire| self.inspect(who, wire)).await)
     }
 
     async fn garbage(&self, request: Request<pb::GarbageRequest>) -> Result<Response<pb::GarbageReply>, Status> {

@@ -62,7 +62,7 @@ impl Group {
                 leases.retain(|lease| volumes.contains(&lease.volume));
                 self.recall_all(&leases, Requester::READER, deadline).await
             }
-            Op::Lease { dir, .. } if self.claims().blocks_write_leases(*volume) => {
+            Op::Lease { dir, .. } | Op::Reserve { dir, .. } if self.claims().blocks_write_leases(*volume) => {
                 // The current holder may get more inode numbers, or it could not finish its batch.
                 let held = self.read_local(|view| lease::leases_on(view, *volume, *dir))?;
                 let own = |lease: &LeaseInfo| Some(lease.client) == caller.map(|caller| caller.client);

@@ -312,6 +312,18 @@ impl Mirrors {
 
     /// Takes a snapshot if the volume has changed, and holds it for the requesting mirror.
     async fn offer(&self, peer: &PeerSite, volume: &Volume, group: &Group, offer: Offer) -> Result<Offered, Refusal> {
+        let carried =
+            |view: &dyn weft_core::view::View| match weft_core::namespace::labels::Guard::of(view, volume.space)? {
+                Some(guard) => guard.is_carried_by(view, volume.id),
+                None => Ok(true),
+            };
+        if !group.read_local(carried)? {
+            let why = format!(
+                "volume {} is a clone from before a policy was attached: attach the policy in it too",
+                volume.name
+            );
+            return Err(Refusal::Invalid { why });
+        }
         let SourceStatus { base, mut latest, quiet, follows, held } =
             group.read(|view| source_status(view, volume.id, offer.token, &offer.have)).await??;
         if let Some(target) = &follows {

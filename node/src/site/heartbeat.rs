@@ -359,6 +359,7 @@ async fn send_heartbeat(service: &SiteService, sent: Instant) -> Result<(), Refu
         zone: node_state.labels.zone.clone(),
         have_map: map.version,
         adopted_map: map.version,
+        have_rules: service.key_store.as_ref().map_or(0, |key_store| key_store.rules.get().version),
         have_trust: service.key_store.as_ref().map_or(0, |key_store| key_store.news().version),
         authority: service.key_store.as_ref().map(|key_store| key_store.signed_by()).unwrap_or_default(),
         attached: node_state.attached.lock().iter().map(|volume| volume.0).collect(),
@@ -394,6 +395,12 @@ async fn send_heartbeat(service: &SiteService, sent: Instant) -> Result<(), Refu
         let newest = codec::decode_sitemap(&reply.map)
             .map_err(|error| Refusal::Invalid { why: format!("malformed cluster map from the leader: {error}") })?;
         node_state.map.offer(newest);
+    }
+    // Before the trust update, with which a node that has just started begins to serve users.
+    if let (Some(key_store), false) = (&service.key_store, reply.rules.is_empty()) {
+        let rules = weft_core::governance::Rules::decode(&reply.rules)
+            .map_err(|error| Refusal::Invalid { why: format!("malformed rules from the leader: {error}") })?;
+        key_store.rules.offer(rules);
     }
     if let (Some(key_store), false) = (&service.key_store, reply.trust.is_empty()) {
         let news = codec::decode_trust(&reply.trust)

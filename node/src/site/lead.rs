@@ -36,6 +36,7 @@ pub struct Granted {
 
 /// The state and request handlers of the system group's leader.
 pub struct ClusterLeader {
+    pub(crate) distribution: crate::governance::leader::Distribution,
     pub(super) map: MapCell,
     lease: Duration,
     /// How long a node must be down before it is replaced.
@@ -49,6 +50,7 @@ impl ClusterLeader {
     /// Creates the state, with an empty failure detector.
     pub fn new(map: MapCell, lease: Duration, repair_after: Duration, trust_admin: TrustAdmin) -> ClusterLeader {
         ClusterLeader {
+            distribution: Default::default(),
             map,
             lease,
             repair_after,

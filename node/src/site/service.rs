@@ -89,6 +89,7 @@ enveloped!(
     PromoteVolumeRequest,
     ClientIdsRequest,
     KeysRequest,
+    GovernRequest,
     NodeStatusRequest,
     DrainNodeRequest,
     RemoveNodeRequest,
@@ -294,6 +295,11 @@ impl Site for SiteService {
         self.at_leader(request, keys, |mut to, request| Box::pin(async move { to.keys(request).await })).await
     }
 
+    async fn govern(&self, request: Request<pb::GovernRequest>) -> Result<Response<pb::GovernReply>, Status> {
+        let govern = crate::governance::leader::govern;
+        self.at_leader(request, govern, |mut to, request| Box::pin(async move { to.govern(request).await })).await
+    }
+
     async fn renew(&self, request: Request<pb::RenewRequest>) -> Result<Response<pb::RenewReply>, Status> {
         speaks_for_itself(&request, request.get_ref().node, request.get_ref().incarnation)?;
         self.at_leader(request, admin::renew, |mut to, request| Box::pin(async move { to.renew(request).await })).await
@@ -378,8 +384,9 @@ fn heartbeat<'a>(
         let failed = |error: weft_core::view::ViewError| Refusal::DiskFailed { why: error.to_string() };
         let news = trust::news(&*group.local_view()?).map_err(failed)?;
         let trust = if news.version > request.have_trust { codec::encode_trust(&news) } else { bytes::Bytes::new() };
+        let rules = group.read_local(|view| leader.distribution.for_node(view, from.node, request.have_rules))?;
         let level = group.cluster_level().0;
-        Ok(pb::HeartbeatReply { lease_ms, map: newer(&granted.map, request.have_map), trust, level })
+        Ok(pb::HeartbeatReply { lease_ms, map: newer(&granted.map, request.have_map), trust, rules, level })
     })
 }
 

@@ -335,7 +335,7 @@ pub(super) fn sign(
 }
 
 /// A linearizable view of the records, with a timeout.
-pub(super) async fn linear(group: &Group) -> Result<Arc<dyn View + Send + Sync>, Refusal> {
+pub(crate) async fn linear(group: &Group) -> Result<Arc<dyn View + Send + Sync>, Refusal> {
     let late = || Err(Refusal::Unknown { why: "no quorum answered in time".into() });
     tokio::time::timeout(READ_TIMEOUT, group.linear_view()).await.unwrap_or_else(|_| late())
 }
@@ -394,7 +394,7 @@ fn unexpected() -> Refusal {
     Refusal::Unknown { why: "unexpected reply from the system group".into() }
 }
 
-pub(super) fn failed(error: ViewError) -> Refusal {
+pub(crate) fn failed(error: ViewError) -> Refusal {
     Refusal::DiskFailed { why: error.to_string() }
 }
 

@@ -2,6 +2,7 @@
 //! then decides what a user may do within a call, based on the credentials that [`admit`] leaves in it. The service's
 //! denials are audited here on the way out, once, on the node that the user called.
 
+use std::borrow::Cow;
 use std::future::{Future, ready};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -15,11 +16,13 @@ use tonic::{Request, Status};
 use weft_core::access::door::{Need, need};
 use weft_core::entry::Cred;
 use weft_core::ids::{PrincipalId, TenantId};
+use weft_core::limits::MAX_CHUNK;
 use weft_core::refusal::Refusal;
-use weft_proto::trust::{Name, Peer, Permit, Permits, Who};
+use weft_proto::trust::{Name, Peer, Permit, Permits, UserName, Who};
 use weft_proto::{pb, status};
 
 use super::{Audit, KeyStore};
+use crate::governance::Resource;
 use crate::map::MapCell;
 
 /// Maximum concurrent requests of one user, over all of its connections to this node.
@@ -103,6 +106,22 @@ impl Authorizer {
         }
     }
 
+    /// The sender with its present groups and roles, if they are not those of its certificate.
+    fn changed(&self, who: &Who) -> Option<Who> {
+        let (user, rules) = (who.user()?, self.key_store.as_ref()?.rules.get());
+        let Cow::Owned(principal) = rules.current(&user.principal) else { return None };
+        Some(Who::Known(Arc::new(Name::User(UserName { site: user.site, principal }))))
+    }
+
+    /// The terms on which a user's put is queued, if the cluster has tenants.
+    fn upload(&self, who: &Who, request: &http::Request<Body>) -> Option<(Arc<KeyStore>, TenantId, Resource)> {
+        let key_store = self.key_store.as_ref().filter(|_| request.uri().path() == "/weft.v1.Chunk/Put")?;
+        key_store.rules.get().tenants.first()?;
+        let said = request.headers().get(http::header::CONTENT_LENGTH).and_then(|len| len.to_str().ok()?.parse().ok());
+        let bytes = said.unwrap_or(u64::MAX).min(MAX_CHUNK.into());
+        Some((key_store.clone(), who.user()?.principal.tenant, Resource::data(bytes, &self.map.get())))
+    }
+
     /// Takes a concurrency permit for a request. Nodes are not limited.
     fn place(&self, who: &Who) -> Result<Option<Permit<PrincipalId>>, Refusal> {
         let place = match who {
@@ -145,7 +164,7 @@ type Watched<T, E> = Pin<Box<dyn Future<Output = Result<T, E>> + Send>>;
 
 impl<S, Out> tower::Service<http::Request<Body>> for AuthService<S>
 where
-    S: tower::Service<http::Request<Body>, Response = http::Response<Out>>,
+    S: tower::Service<http::Request<Body>, Response = http::Response<Out>> + Clone + Send + 'static,
     S::Future: Send + 'static,
     S::Error: Send + 'static,
     Out: Default + Send + 'static,
@@ -159,7 +178,11 @@ where
     }
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
-        let peer = request.extensions().get::<Peer>().cloned().unwrap_or_default();
+        let mut peer = request.extensions().get::<Peer>().cloned().unwrap_or_default();
+        if let Some(who) = self.authorizer.changed(&peer.who) {
+            peer.who = who;
+            request.extensions_mut().insert(peer.clone());
+        }
         let let_in = self.authorizer.authorize(&peer.who, request.uri().path());
         let let_in = let_in.and_then(|()| self.authorizer.place(&peer.who));
         let place = match let_in {
@@ -176,7 +199,20 @@ where
             request = request.map(|body| Body::new(Limited::new(body, MAX_UNAUTHENTICATED_BYTES)));
         }
         let (authorizer, path) = (self.authorizer.clone(), request.uri().path_and_query().cloned());
-        let answer = self.inner.call(request);
+        let answer = match authorizer.upload(&peer.who, &request) {
+            None => Either::Left(self.inner.call(request)),
+            // A put waits for its turn before it takes a share of the chunk server's memory.
+            Some((key_store, tenant, resource)) => {
+                let next = self.inner.clone();
+                let mut inner = std::mem::replace(&mut self.inner, next);
+                Either::Right(async move {
+                    match key_store.rules.turn(tenant, resource).await {
+                        Ok(_turn) => inner.call(request).await,
+                        Err(refusal) => Ok(status::to_status(&refusal).into_http()),
+                    }
+                })
+            }
+        };
         Either::Right(Box::pin(async move {
             let _place = place;
             let answer = answer.await;

@@ -1,8 +1,12 @@
 //! Issues and verifies capabilities, authenticated with HMAC-SHA256 under a key that only the cluster's nodes hold.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use ring::hmac::{HMAC_SHA256, Key, sign, verify};
 use weft_core::access::capability::{Asked, Capability, LIFETIME_S};
+use weft_core::access::ticket::Ticket;
+use weft_core::ids::{ChunkId, ClientId, SpaceId};
 use weft_core::refusal::Refusal;
 use weft_core::site::trust::TrustNews;
 
@@ -13,6 +17,31 @@ pub fn mint(news: &TrustNews, says: Capability, now: i64) -> Option<Bytes> {
     let sum = sign(&Key::new(HMAC_SHA256, key.secret.bytes()), &bytes);
     bytes.extend_from_slice(sum.as_ref());
     Some(bytes.into())
+}
+
+/// Issues a ticket for each range under the active key; none while the node has not received a key.
+pub(super) fn mint_tickets(
+    news: &TrustNews,
+    client: ClientId,
+    space: SpaceId,
+    ranges: impl Iterator<Item = (ChunkId, Range<u32>)>,
+    now: i64,
+) -> Vec<Bytes> {
+    let Some(key) = news.key_in_use(now) else { return Vec::new() };
+    let (secret, until) = (Key::new(HMAC_SHA256, key.secret.bytes()), (now + LIFETIME_S).max(0) as u64);
+    let tickets =
+        ranges.map(|(chunk, Range { start, end })| Ticket { key: key.version, client, chunk, start, end, until });
+    tickets
+        .map(|ticket| [&ticket.encode(), sign(&secret, &ticket.signed_bytes(space)).as_ref()].concat().into())
+        .collect()
+}
+
+/// The claims of a ticket that is authentic and has not expired.
+pub(super) fn verify_ticket(news: &TrustNews, shown: &[u8], space: SpaceId, now: i64) -> Option<Ticket> {
+    let (ticket, sum) = Ticket::decode(shown)?;
+    let key = news.keys.iter().find(|key| key.version == ticket.key)?;
+    verify(&Key::new(HMAC_SHA256, key.secret.bytes()), &ticket.signed_bytes(space), sum).ok()?;
+    (ticket.until > now.max(0) as u64).then_some(ticket)
 }
 
 /// Verifies that a presented capability currently allows a request.

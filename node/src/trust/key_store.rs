@@ -2,6 +2,7 @@
 //! from the cluster are applied in place, and state that must survive a restart is written to the data directory first.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -9,11 +10,13 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use weft_core::access::capability::{self, Asked, Capability};
 use weft_core::access::principal::Principal;
-use weft_core::ids::{ClientId, SpaceId};
+use weft_core::access::ticket::Ticket;
+use weft_core::ids::{ChunkId, ClientId, SpaceId};
 use weft_core::refusal::Refusal;
 use weft_core::site::trust::TrustNews;
 use weft_proto::trust::{Credential, Fingerprint, Identity, Trust, VerifyError, good_until, issued_by};
 
+use crate::governance::LiveRules;
 use crate::identity::{DataDirError, disk_error};
 use crate::parts::{Clock, Disk};
 
@@ -24,6 +27,8 @@ pub const TRUST_FILE: &str = "trust";
 pub struct KeyStore {
     /// The TLS configuration of the node's connections.
     pub trust: Trust,
+    /// The governance rules, which come with the trust updates.
+    pub(crate) rules: LiveRules,
     disk: Arc<dyn Disk>,
     clock: Arc<dyn Clock>,
     now: Mutex<State>,
@@ -56,7 +61,7 @@ impl KeyStore {
         let now = Arc::new(move || timed.now().secs.max(0).unsigned_abs());
         let trust = Trust::new(&credential.held, now).map_err(KeyStoreError::Distrust)?;
         let now = Mutex::new(State { credential, news: Arc::default() });
-        Ok(Some(Arc::new(KeyStore { trust, disk, clock, now })))
+        Ok(Some(Arc::new(KeyStore { trust, rules: LiveRules::default(), disk, clock, now })))
     }
 
     /// The latest trust update from the cluster; version 0 until the first.
@@ -66,7 +71,41 @@ impl KeyStore {
 
     /// Issues a capability to read and write the chunks of a space; empty while this node has not received a key.
     pub fn capability(&self, user: &Principal, client: ClientId, space: SpaceId) -> Bytes {
-        let rights = capability::READ | capability::WRITE;
+        self.issue(user, client, space, capability::READ | capability::WRITE)
+    }
+
+    /// As [`KeyStore::capability`], for a guarded space: reading another client's chunk also needs a ticket.
+    pub(crate) fn guarded_capability(&self, user: &Principal, client: ClientId, space: SpaceId) -> Bytes {
+        self.issue(user, client, space, capability::TICKETED | capability::WRITE)
+    }
+
+    /// Issues a ticket for each range of a chunk.
+    pub(crate) fn tickets(
+        &self,
+        client: ClientId,
+        space: SpaceId,
+        ranges: impl Iterator<Item = (ChunkId, Range<u32>)>,
+    ) -> Vec<Bytes> {
+        super::capability::mint_tickets(&self.news(), client, space, ranges, self.clock.now().secs)
+    }
+
+    /// Verifies that a presented ticket currently allows a client to read a range of a chunk.
+    pub(crate) fn check_ticket(
+        &self,
+        shown: &[u8],
+        asked: Asked,
+        chunk: ChunkId,
+        range: Option<(u32, u32)>,
+    ) -> Result<(), Refusal> {
+        let ticket = super::capability::verify_ticket(&self.news(), shown, asked.space, self.clock.now().secs);
+        let fits = |ticket: &Ticket| range.is_none_or(|(offset, len)| ticket.covers(offset, len));
+        ticket
+            .filter(|ticket| (ticket.client, ticket.chunk) == (asked.client, chunk) && fits(ticket))
+            .map(drop)
+            .ok_or(Refusal::Denied)
+    }
+
+    fn issue(&self, user: &Principal, client: ClientId, space: SpaceId, rights: u8) -> Bytes {
         let Principal { id, tenant, qos, .. } = *user;
         let says = Capability { user: id, client, space, tenant, rights, qos, ..Capability::default() };
         super::capability::mint(&self.news(), says, self.clock.now().secs).unwrap_or_default()

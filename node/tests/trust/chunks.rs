@@ -14,11 +14,11 @@ use weft_proto::pb::chunk_client::ChunkClient;
 use crate::common::*;
 
 /// Sends raw requests for one chunk to one node.
-struct ChunkRequester<'a> {
-    hand: &'a RawSession,
-    node: &'a Node,
-    pg: PgId,
-    chunk: ChunkId,
+pub(crate) struct ChunkRequester<'a> {
+    pub(crate) hand: &'a RawSession,
+    pub(crate) node: &'a Node,
+    pub(crate) pg: PgId,
+    pub(crate) chunk: ChunkId,
 }
 
 impl ChunkRequester<'_> {
@@ -27,8 +27,12 @@ impl ChunkRequester<'_> {
     }
 
     async fn get(&self, envelope: Envelope, space: SpaceId) -> Result<usize, Refusal> {
+        self.get_with(envelope, space, Bytes::new()).await
+    }
+
+    pub(crate) async fn get_with(&self, envelope: Envelope, space: SpaceId, ticket: Bytes) -> Result<usize, Refusal> {
         let request = pb::GetRequest {
-            envelope: Some(envelope.to_wire()),
+            envelope: Some(pb::Envelope { ticket, ..envelope.to_wire() }),
             space: space.0,
             chunk: Some(chunk_ref(self.chunk)),
             pg: self.pg.0,

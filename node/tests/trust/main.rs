@@ -4,6 +4,7 @@
 
 mod chunks;
 mod common;
+mod governance;
 mod leases;
 mod links;
 mod rejections;

@@ -17,7 +17,7 @@ pub(crate) use self::mirrors::*;
 pub(crate) use self::snapshots::*;
 use crate::codec::CodecError;
 use crate::codec::wire::{Code, Reader};
-use crate::ids::{ChunkId, ClientId, GroupId, Ino, NodeId, PgId, PrincipalId, SpaceId, VolumeId};
+use crate::ids::{ChunkId, ClientId, GroupId, Ino, NodeId, PgId, PrincipalId, SlotId, SpaceId, VolumeId};
 use crate::name::{Name, XattrName};
 
 /// The first byte reserved for the record store's own keys, such as the applied log id. No key of this crate starts
@@ -45,6 +45,8 @@ const LOCKS: u8 = 0x20;
 const WRITE_LEASES: u8 = 0x21;
 const HELD_LEASES: u8 = 0x22;
 const ATIMES: u8 = 0x23;
+const GUARDS: u8 = 0x24;
+const RESERVED: u8 = 0x25;
 
 const INODE: u8 = 0x01;
 const DIRENT: u8 = 0x02;
@@ -162,6 +164,41 @@ pub(crate) fn site_token(id: u64) -> Bytes {
 /// An access key.
 pub(crate) fn site_access_key(id: u64) -> Bytes {
     Key::of(SITE).u8(83).u64(id).done()
+}
+
+/// The policies, grants, memberships and tenants.
+pub(crate) fn site_rules() -> Bytes {
+    Key::of(SITE).u8(160).done()
+}
+
+/// The counters of governance.
+pub(crate) fn site_counters() -> Bytes {
+    Key::of(SITE).u8(161).done()
+}
+
+/// A request for access.
+pub(crate) fn site_request(id: u64) -> Bytes {
+    Key::of(SITE).u8(162).u64(id).done()
+}
+
+/// An event in one of the two rings of the audit trail.
+pub(crate) fn site_event(change: bool, position: u64) -> Bytes {
+    Key::of(SITE).u8(163).u8(change.into()).u64(position).done()
+}
+
+/// A catalog entry.
+pub(crate) fn site_catalog(slot: SlotId, dir: Ino) -> Bytes {
+    Key::of(SITE).u8(164).u64(slot.0).u64(dir.0).done()
+}
+
+/// The record of a guarded space.
+pub(crate) fn guard(space: SpaceId) -> Bytes {
+    Key::of(GUARDS).u64(space.0).done()
+}
+
+/// The quota that the write leases of a volume have reserved.
+pub(crate) fn reserved(volume: VolumeId) -> Bytes {
+    Key::of(RESERVED).u64(volume.0).done()
 }
 
 /// The range of the cluster table (nodes, groups, volumes and so on) that contains the key `sample`.

@@ -13,6 +13,7 @@ use crate::ids::NodeId;
 use crate::mirror::delta::Delta;
 use crate::mirror::frame::Told;
 use crate::mirror::{MirrorOp, MirrorStep};
+use crate::namespace::flags::Flags;
 use crate::namespace::op::{Held, Op};
 use crate::namespace::outcome::Outcome;
 use crate::namespace::step::Step;
@@ -34,8 +35,10 @@ impl FeatureLevel {
     pub const LARGE_LEASES: FeatureLevel = FeatureLevel(2);
     /// Conditional renames, seals, ledgers, pins and access keys.
     pub const RELEASES: FeatureLevel = FeatureLevel(3);
+    /// Policies, guarded volumes, tenants, the audit trail, the catalog, and write leases under a quota.
+    pub const GOVERNANCE: FeatureLevel = FeatureLevel(4);
     /// The highest level that this build supports.
-    pub const MAX: FeatureLevel = FeatureLevel::RELEASES;
+    pub const MAX: FeatureLevel = FeatureLevel::GOVERNANCE;
 
     /// Checks that a cluster at this level may use a feature of level `needed`.
     ///
@@ -100,6 +103,7 @@ impl Op {
     pub fn level(&self) -> FeatureLevel {
         match self {
             Op::Held { items, .. } => highest(items.iter().map(Held::level)),
+            Op::Label { .. } | Op::Reserve { .. } => FeatureLevel::GOVERNANCE,
             Op::Switch(_)
             | Op::PutFiles { .. }
             | Op::Seal { .. }
@@ -189,9 +193,11 @@ impl MirrorStep {
 impl Delta {
     fn level(&self) -> FeatureLevel {
         match self {
-            // An older cluster would neither enforce a flag nor drop a digest.
+            // An older cluster would neither enforce a flag or a policy nor drop a digest.
             Delta::Inode { inode, .. } if let Some(extension) = &inode.extension => {
-                if extension.flags != 0 || extension.digest.is_some() {
+                if !extension.labels.is_empty() || inode.flags().has(Flags::GUARDED) {
+                    FeatureLevel::GOVERNANCE
+                } else if extension.flags != 0 || extension.digest.is_some() {
                     FeatureLevel::RELEASES
                 } else {
                     FeatureLevel::EXTENSIONS
@@ -209,6 +215,7 @@ impl Delta {
 impl SiteCommand {
     fn level(&self) -> FeatureLevel {
         match self {
+            SiteCommand::Govern { .. } => FeatureLevel::GOVERNANCE,
             SiteCommand::Key(_) => FeatureLevel::RELEASES,
             SiteCommand::Init { .. }
             | SiteCommand::Join(_)

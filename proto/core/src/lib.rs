@@ -12,6 +12,7 @@ pub mod codec;
 pub mod entry;
 #[doc(hidden)]
 pub mod fuzzing;
+pub mod governance;
 pub mod ids;
 pub mod keys;
 pub mod level;

@@ -201,8 +201,10 @@ fn on_volume<'a>(
         Err(Fail::Refused(refusal)) => return Ok((Err(refusal), None)),
         Err(Fail::View(err)) => return Err(err),
     };
-    if let Err(refusal) = tx.settle(&before) {
-        return Ok((Err(refusal), None));
+    match tx.settle(&before) {
+        Ok(()) => {}
+        Err(Fail::Refused(refusal) | Fail::Unfinished(refusal)) => return Ok((Err(refusal), None)),
+        Err(Fail::View(err)) => return Err(err),
     }
     let mut out = Overlay::with(view, tx.out.into_changes());
     snapshot::keep(view, &mut out, volume, &tx.head)?;

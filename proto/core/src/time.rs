@@ -15,6 +15,11 @@ impl Timestamp {
         Timestamp { secs: (nanos / 1_000_000_000) as i64, nanos: (nanos % 1_000_000_000) as u32 }
     }
 
+    /// Milliseconds since the epoch.
+    pub fn millis(self) -> i64 {
+        self.secs.saturating_mul(1000).saturating_add((self.nanos / 1_000_000).into())
+    }
+
     /// Days since 1970-01-01, in UTC.
     pub fn days(self) -> i64 {
         self.secs.div_euclid(86_400)

@@ -32,6 +32,10 @@ impl Meta for FakeMeta {
         Ok(Response::new(pb::GarbageReply { garbage }))
     }
 
+    async fn guard(&self, _: Request<pb::GuardRequest>) -> Result<Response<pb::GovernReply>, Status> {
+        not_implemented()
+    }
+
     async fn apply(&self, _: Request<pb::ApplyRequest>) -> Result<Response<pb::ApplyReply>, Status> {
         not_implemented()
     }

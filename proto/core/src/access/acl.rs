@@ -37,6 +37,16 @@ pub enum Who {
 pub struct Acl(Vec<(Who, u8)>);
 
 impl Acl {
+    /// The uids that it names.
+    pub fn users(&self) -> impl Iterator<Item = u32> {
+        self.0.iter().filter_map(|(who, _)| if let Who::User(uid) = who { Some(*uid) } else { None })
+    }
+
+    /// The gids that it names.
+    pub fn groups(&self) -> impl Iterator<Item = u32> {
+        self.0.iter().filter_map(|(who, _)| if let Who::Group(gid) = who { Some(*gid) } else { None })
+    }
+
     /// Parses the value of `system.posix_acl_access` or `_default`. Returns `None` if the ACL is invalid or has more
     /// than [`MAX_ACL`] entries. A value without entries means "no ACL"; the caller handles that case.
     pub fn parse(value: &[u8]) -> Option<Acl> {

@@ -10,6 +10,8 @@ use crate::refusal::Refusal;
 pub const READ: u8 = 1;
 /// Permission to store chunks.
 pub const WRITE: u8 = 2;
+/// In place of [`READ`], in a guarded space: permission to read the client's own chunks, and others with a ticket.
+pub const TICKETED: u8 = 4;
 /// The lifetime of a capability in seconds. Session keep-alives renew it every few seconds.
 pub const LIFETIME_S: i64 = 180;
 /// The encoded length, without the MAC.

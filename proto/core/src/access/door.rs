@@ -28,14 +28,14 @@ pub fn need(path: &str) -> Need {
     match path.strip_prefix("/weft.v1.").unwrap_or_default() {
         "Site/Join" => Need::Nothing,
         "Cluster/GetMap" | "Site/Map" | "Site/ClientIds" | "Site/NodeStatus" | "Site/Whoami" => Need::User,
-        "Site/Keys" => Need::User,
-        "Site/CreateVolume" | "Site/DeleteVolume" | "Site/PromoteVolume" => Need::TenantAdmin,
+        "Site/Keys" | "Site/Govern" | "Meta/Guard" => Need::User,
+        "Site/CreateVolume" | "Site/DeleteVolume" | "Site/PromoteVolume" | "Meta/Limit" => Need::TenantAdmin,
         "Site/DrainNode" | "Site/RemoveNode" | "Site/Trust" | "Site/Upgrade" => Need::Admin,
         "Meta/Apply" | "Meta/Query" | "Meta/OpenSession" | "Meta/EndSession" | "Meta/KeepAlive" | "Meta/Recalls" => {
             Need::User
         }
         "Chunk/Put" | "Chunk/Get" | "Chunk/Locate" | "Chunk/Suspect" => Need::User,
-        "Meta/Limit" | "Chunk/List" => Need::Admin,
+        "Chunk/List" => Need::Admin,
         call if call.starts_with("Fsck/") => Need::Admin,
         // Site/Heartbeat, Site/Renew, Meta/Garbage, Chunk/Delete, Chunk/Digest, all of Raft.
         _ => Need::Node,

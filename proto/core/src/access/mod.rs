@@ -2,14 +2,17 @@
 //!
 //! Trust boundary: reading a file's extent map, committing data and truncating an open file are not checked here,
 //! because POSIX checks permissions at open and only the mount knows which files are open. Any holder of a session in a
-//! space is trusted to that extent, since capabilities do not cover individual files.
+//! space is trusted to that extent, since capabilities do not cover individual files. In a guarded space, [`guard`] closes
+//! that gap.
 
 mod acl;
 
 pub use acl::{Acl, Who};
 pub mod capability;
 pub mod door;
+pub mod guard;
 pub mod principal;
+pub mod ticket;
 
 use crate::entry::Cred;
 use crate::namespace::inode::{Inode, Kind};

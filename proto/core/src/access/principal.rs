@@ -29,7 +29,7 @@ pub struct Principal {
     pub name: String,
     /// The tenant whose volumes the user sees; 0 for all tenants.
     pub tenant: TenantId,
-    /// Named groups, reserved for access policies.
+    /// Named groups, for access policies.
     pub groups: Vec<String>,
     /// Roles; [`ADMIN`] may administer the cluster.
     pub roles: Vec<String>,
@@ -116,7 +116,7 @@ impl Principal {
 }
 
 /// A valid name consists of ASCII letters, digits, `.`, `_` and `-`.
-fn check_name(word: &str) -> Result<(), Refusal> {
+pub(crate) fn check_name(word: &str) -> Result<(), Refusal> {
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
     if word.is_empty() || word.len() > MAX_NAME_LEN || !word.chars().all(plain) {
         let why = format!("invalid name {word:?}: use 1 to {MAX_NAME_LEN} letters, digits, `.`, `_` or `-`");

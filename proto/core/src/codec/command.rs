@@ -161,6 +161,8 @@ code_enum!(Op {
     155 => Pin { id },
     156 => Unpin { uid, id },
     157 => PutFiles { dir, mode, files },
+    160 => Label { dir, policy, attach },
+    161 => Reserve { dir, numbers, room },
     200 => Mirror(op),
 });
 code_struct!(Switch { parent, name, expect, source, note });

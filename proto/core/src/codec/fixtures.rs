@@ -24,6 +24,13 @@ use crate::access::Acl;
 use crate::access::capability::Capability;
 use crate::access::principal::Principal;
 use crate::entry::{Caller, Command, Cred, Entry};
+use crate::governance::audit::Event;
+use crate::governance::catalog::CatalogEntry;
+use crate::governance::requests::{AccessRequest, RequestState};
+use crate::governance::{
+    Change, Counters, Expr, GovernAnswer, GovernAsk, Grant, Inspection, Membership, Policy, PolicyUpdate, Rules,
+    Tenant, TenantUpdate, VolumeAsk,
+};
 use crate::ids::*;
 use crate::keys;
 use crate::mirror::delta::{Delta, Page, Part, Place};
@@ -35,7 +42,9 @@ use crate::namespace::atime::Access;
 use crate::namespace::clone::{Origin, Settling};
 use crate::namespace::compact::Piece;
 use crate::namespace::inode::*;
+use crate::namespace::labels::{Attachment, Guard};
 use crate::namespace::lease::Notice;
+use crate::namespace::lease::Room;
 use crate::namespace::lock::{Lock, LockKind, LockSet};
 use crate::namespace::op::{AllocateMode, Commit, Held, Op, RenameMode, SetAttr, SetTime, XattrMode};
 use crate::namespace::outcome::Outcome;
@@ -95,6 +104,8 @@ fn formats() -> Vec<Format> {
         SetTime Settling SiteCommand SiteHead SiteMap SiteOutcome SlotRef Snapshot Span State Step StoredReply Tally
         Target Terms Timestamp Token Told Transfer Trouble TrustCommand TrustNews TrustOutcome TrustRecord User
         Volume XattrMode XattrName Expect FileMetadata Revision Source Switch AccessKey KeyCommand
+        AccessRequest Attachment CatalogEntry Change Counters Event Expr Grant Guard Inspection Membership Policy
+        PolicyUpdate RequestState Room Rules Tenant TenantUpdate VolumeAsk GovernAsk GovernAnswer
     }
 }
 
@@ -119,7 +130,8 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         orphan(volume, ino) own(volume) past(&inode, epoch) reply(space, client, 7) schedule(volume)
         session(space, client) settling(volume) site() site_face() site_group(GroupId(7)) site_node(NodeId(7))
         site_past(PgId(7)) site_peer(SiteId(7)) site_pg(PgId(7)) site_token(7) site_trust() site_user(user)
-        site_access_key(7)
+        site_access_key(7) site_rules() site_counters() site_request(7) site_event(true, 7)
+        site_catalog(crate::ids::SlotId(7), ino) guard(space) reserved(volume)
         site_volume(volume) small(volume, ino) snapshot(volume, epoch) snapshot_name(volume, &name) space(space)
         write_lease(volume, ino) xattr(volume, ino, &xattr)
     };

@@ -7,6 +7,7 @@
 //! `wire` has the reader, the writer and the `Code` trait. Each other file implements the trait for one kind of value.
 
 mod command;
+mod governance;
 mod inode;
 mod mirror;
 mod record;

@@ -48,6 +48,7 @@ code_enum!(Outcome {
     11 => Shared { dirs, lost },
     100 => Locked { attr, alone },
     120 => Snapshot(taken),
+    160 => Reserved { first, dir, now, room },
 });
 
 code_enum!(Refusal {

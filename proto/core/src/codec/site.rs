@@ -27,6 +27,7 @@ code_enum!(SiteCommand {
     130 => CloneVolume { name, from, token },
     131 => PromoteVolume { volume, name },
     150 => Key(command),
+    160 => Govern { by, change },
     200 => Peer(command),
 });
 code_enum!(SiteOutcome {

@@ -68,7 +68,7 @@ fn mirroring_an_extended_inode_needs_its_level_on_the_destination() {
         Command::Step(Step::Mirror { volume: VolumeId(1), step: Box::new(MirrorStep::Lay(laid.into())) })
     };
     assert_eq!(lay(inode(false)).level(), BASE);
-    assert_eq!(lay(inode(true)).level(), FeatureLevel::EXTENSIONS);
+    assert_eq!(lay(inode(true)).level(), FeatureLevel::GOVERNANCE);
     let extension = Some(Box::new(Extension { flags: 1, ..Extension::default() }));
     let sealed = Delta::Inode { ino: Ino(2), inode: Inode { extension, ..Code::any(&mut Rng::new(1)) }.into() };
     assert_eq!(lay(sealed).level(), FeatureLevel::RELEASES);

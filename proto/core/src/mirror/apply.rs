@@ -107,6 +107,7 @@ fn apply_inode(tx: &mut Tx<'_>, ino: Ino, incoming: &Inode) -> Result<bool, Fail
         own = None;
     }
     let mut inode = Inode { version, ..without_local_fields(incoming) };
+    crate::namespace::labels::mirrored(tx, ino, own.as_ref(), &inode)?;
     match own {
         Some(Inode { allocated, small, generation, .. }) => inode = Inode { allocated, small, generation, ..inode },
         None => tx.head.inodes += 1,

@@ -30,6 +30,8 @@ impl Flags {
     pub const DISCARDED: Flags = Flags(4);
     /// A directory whose names change only by `Switch`, with a history.
     pub const LEDGER: Flags = Flags(8);
+    /// The root of a guarded volume.
+    pub const GUARDED: Flags = Flags(16);
     /// The largest count.
     pub const MAX_COUNT: u32 = u32::MAX >> COUNT_SHIFT;
 

@@ -140,6 +140,8 @@ impl Op {
             // The leader recalls the leases that conflict with these, including the caller's own.
             Op::Accessed { .. }
             | Op::Lease { .. }
+            | Op::Reserve { .. }
+            | Op::Label { .. }
             | Op::Share { .. }
             | Op::Held { .. }
             | Op::TakeSnapshot { .. }

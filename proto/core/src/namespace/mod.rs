@@ -12,6 +12,7 @@ pub mod flags;
 pub mod footprint;
 pub mod garbage;
 pub mod inode;
+pub mod labels;
 pub(crate) mod layers;
 pub mod lease;
 pub mod lock;

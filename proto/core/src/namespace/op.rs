@@ -5,6 +5,7 @@ use bytes::Bytes;
 use super::atime::Access;
 use super::inode::{Extent, Kind, SlotRef};
 pub use super::lease::Held;
+use super::lease::Room;
 use super::lock::LockSet;
 use super::snapshot::Schedule;
 use super::switch::{Revision, Source, Switch};
@@ -102,6 +103,12 @@ pub enum Op {
     Pin { id: u64 },
     /// Deletes the snapshot that the user `uid` took with [`Op::Pin`]. That user or the volume's owner only. `Done`.
     Unpin { uid: u32, id: u64 },
+    /// Guards the volume and its clones, for good. With a `policy`, also attaches it to a directory or detaches it.
+    /// Governors only. `Done`.
+    Label { dir: Ino, policy: Option<String>, attach: bool },
+    /// As [`Op::Lease`], in a volume with a quota: also adds up to `room` to the lease's reservation. Asking for no room
+    /// gives the reservation back. `Reserved`.
+    Reserve { dir: Ino, numbers: u32, room: Room },
 }
 
 impl Op {
@@ -126,6 +133,7 @@ impl Op {
             | Op::Pin { .. }
             | Op::SettleClone => true,
             Op::Switch(switch) => !matches!(switch.source, Source::Nothing | Source::Entry { .. }),
+            Op::Reserve { room, .. } => *room != Room::default(),
             Op::Commit(commit) => !commit.extents.is_empty(),
             Op::Allocate { mode, .. } => *mode != AllocateMode::PunchHole,
             Op::Unlink { .. }
@@ -145,6 +153,7 @@ impl Op {
             | Op::Discard { .. }
             | Op::EndLedger { .. }
             | Op::Unpin { .. }
+            | Op::Label { .. }
             | Op::Mirror(_) => false,
         }
     }
@@ -161,6 +170,7 @@ impl Op {
                 | Op::Discard { .. }
                 | Op::BeginLedger { .. }
                 | Op::EndLedger { .. }
+                | Op::Label { .. }
         )
     }
 }

@@ -40,6 +40,8 @@ pub enum Outcome {
         /// The target afterwards.
         attr: Attr,
     },
+    /// As `Leased`, with the room that was added to the lease's reservation.
+    Reserved { first: Ino, dir: Attr, now: Timestamp, room: Box<super::lease::Room> },
     /// A write lease was granted.
     Leased {
         /// The first reserved inode number.

@@ -11,7 +11,7 @@ use crate::namespace::fail::Fail;
 use crate::namespace::flags::Flags;
 use crate::namespace::inode::{Attr, Dirent, Inode, Kind};
 use crate::namespace::layers::Layers;
-use crate::namespace::lease::Intent;
+use crate::namespace::lease::{Intent, Reservations, Room};
 use crate::namespace::{atime, lease, records, snapshot};
 use crate::record::{Head, Nameless};
 use crate::refusal::Refusal;
@@ -389,10 +389,17 @@ impl Tx<'_> {
     }
 
     /// Checks the quota against `before`, the original volume header, and stores the header if it changed.
-    pub(crate) fn settle(&mut self, before: &Head) -> Result<(), Refusal> {
+    pub(crate) fn settle(&mut self, before: &Head) -> Result<(), Fail> {
         let head = &self.head;
         if !self.unlimited {
             within_quota(before, head)?;
+            let growth = Room::growth(before, head);
+            if (head.max_bytes > 0 || head.max_inodes > 0)
+                && growth != Room::default()
+                && let Some(dir) = Reservations::read(&self.out, self.volume)?.in_the_way(head, growth)
+            {
+                return Err(Refusal::Leased { volume: self.volume, dir }.into());
+            }
         }
         if head != before {
             self.out.put(keys::head(self.volume), codec::encode(head));

@@ -58,6 +58,9 @@ pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, command: &SiteCommand
         SiteCommand::AcceptLoss { survivor, lost_logs } => loss::accept(out, &mut next, *survivor, *lost_logs)?,
         SiteCommand::Trust(command) => SiteOutcome::Trust(trust::apply(out, now, command)?),
         SiteCommand::Key(command) => super::access_keys::apply(out, command).map(|()| SiteOutcome::Done)?,
+        SiteCommand::Govern { by, change } => {
+            crate::governance::apply(out, now, *by, change).map(|()| SiteOutcome::Done)?
+        }
         SiteCommand::Peer(command) => {
             peers::apply(out, &mut next, command)?;
             SiteOutcome::Done

@@ -147,6 +147,8 @@ pub enum SiteCommand {
     },
     /// Adds or revokes an access key. Returns `Done`.
     Key(access_keys::KeyCommand),
+    /// Changes governance state, for a user or, with 0, for a node. Returns `Done`.
+    Govern { by: crate::ids::PrincipalId, change: crate::governance::Change },
 }
 
 /// The result of a [`SiteCommand`].

@@ -65,7 +65,7 @@ pub(super) fn groups(view: &dyn View) -> Result<Vec<Group>, ViewError> {
     table(view, &keys::site_group(GroupId(0)))
 }
 
-pub(super) fn volume(view: &dyn View, id: VolumeId) -> Result<Option<Volume>, ViewError> {
+pub(crate) fn volume(view: &dyn View, id: VolumeId) -> Result<Option<Volume>, ViewError> {
     get(view, &keys::site_volume(id))
 }
 
@@ -85,11 +85,11 @@ pub(super) fn past(view: &dyn View, id: PgId) -> Result<Option<PgPast>, ViewErro
     get(view, &keys::site_past(id))
 }
 
-pub(super) fn get<T: Code>(view: &dyn View, key: &[u8]) -> Result<Option<T>, ViewError> {
+pub(crate) fn get<T: Code>(view: &dyn View, key: &[u8]) -> Result<Option<T>, ViewError> {
     view.get(key)?.map(|bytes| decode(key, &bytes)).transpose()
 }
 
-pub(super) fn table<T: Code>(view: &dyn View, sample: &[u8]) -> Result<Vec<T>, ViewError> {
+pub(crate) fn table<T: Code>(view: &dyn View, sample: &[u8]) -> Result<Vec<T>, ViewError> {
     let (from, to) = keys::site_table(sample);
     let mut found = Ok(Vec::new());
     view.scan(&from, &to, &mut |key, bytes| {

@@ -200,6 +200,8 @@ impl Tree {
                 panic!("leases, locks and atimes have their own tests")
             }
             Op::Switch(_)
+            | Op::Label { .. }
+            | Op::Reserve { .. }
             | Op::PutFiles { .. }
             | Op::Seal { .. }
             | Op::Discard { .. }

@@ -6,6 +6,7 @@ use weft_core::ids::{GroupId, VolumeId};
 use weft_core::limits::{MAX_COMMIT_EXTENTS, MAX_FILE, MAX_SYMLINK, MAX_XATTR_VALUE};
 use weft_core::name::{Name, XattrName};
 use weft_core::namespace::atime::Access;
+use weft_core::namespace::lease::Room;
 use weft_core::namespace::op::{AllocateMode, Commit, Op, RenameMode, XattrMode};
 use weft_core::namespace::outcome::Outcome;
 use weft_core::refusal::Refusal;
@@ -73,6 +74,10 @@ pub fn apply_reply(outcome: &Outcome) -> pb::ApplyReply {
         Outcome::Leased { first, dir, now } => {
             Some(WireOutcome::Leased(pb::Leased { first: first.0, dir: Some(attr(dir)), now: Some(time(*now)) }))
         }
+        Outcome::Reserved { first, dir, now, room } => {
+            let lease = Some(pb::Leased { first: first.0, dir: Some(attr(dir)), now: Some(time(*now)) });
+            Some(WireOutcome::ReservedRoom(pb::Reserved { lease, bytes: room.bytes, inodes: room.inodes }))
+        }
         Outcome::Snapshot(taken) => Some(WireOutcome::Snapshot(snapshot(taken))),
         Outcome::Shared { dirs, lost } => {
             Some(WireOutcome::Shared(pb::Shared { dirs: dirs.iter().map(|dir| dir.0).collect(), lost: *lost }))
@@ -111,6 +116,11 @@ fn parse_outcome(wire: pb::ApplyReply) -> Result<Outcome, Refusal> {
             dir: parse_attr(leased.dir)?,
             now: parse_time(need(leased.now, "a time")?)?,
         },
+        WireOutcome::ReservedRoom(pb::Reserved { lease, bytes, inodes }) => {
+            let pb::Leased { first, dir, now } = need(lease, "a lease")?;
+            let (first, dir, now) = (parse_ino(first)?, parse_attr(dir)?, parse_time(need(now, "a time")?)?);
+            Outcome::Reserved { first, dir, now, room: Box::new(Room { bytes, inodes }) }
+        }
         WireOutcome::Snapshot(taken) => Outcome::Snapshot(Box::new(parse_snapshot(taken)?)),
         WireOutcome::Shared(pb::Shared { dirs, lost }) => {
             Outcome::Shared { dirs: dirs.into_iter().map(parse_ino).collect::<Result<_, _>>()?, lost }
@@ -225,6 +235,12 @@ fn wire_op(op: &Op) -> WireOp {
         Op::Discard { dir } => WireOp::Discard(pb::Discard { dir: dir.0 }),
         Op::BeginLedger { dir, note } => WireOp::BeginLedger(pb::BeginLedger { dir: dir.0, note: note.clone() }),
         Op::EndLedger { dir } => WireOp::EndLedger(pb::EndLedger { dir: dir.0 }),
+        Op::Label { dir, policy, attach } => {
+            WireOp::Label(pb::Label { dir: dir.0, policy: policy.clone(), attach: *attach })
+        }
+        Op::Reserve { dir, numbers, room: Room { bytes, inodes } } => {
+            WireOp::Reserve(pb::Reserve { dir: dir.0, numbers: *numbers, bytes: *bytes, inodes: *inodes })
+        }
         Op::Pin { id } => WireOp::Pin(pb::Pin { id: *id }),
         Op::Unpin { uid, id } => WireOp::Unpin(pb::Unpin { uid: *uid, id: *id }),
         Op::Mirror(op) => WireOp::Mirror(codec::encode_mirror(op)),
@@ -336,6 +352,10 @@ fn parse_op(wire: WireOp) -> Result<Op, Refusal> {
             Op::BeginLedger { dir: parse_ino(dir)?, note: parse_note(note)? }
         }
         WireOp::EndLedger(pb::EndLedger { dir }) => Op::EndLedger { dir: parse_ino(dir)? },
+        WireOp::Label(pb::Label { dir, policy, attach }) => Op::Label { dir: parse_ino(dir)?, policy, attach },
+        WireOp::Reserve(pb::Reserve { dir, numbers, bytes, inodes }) => {
+            Op::Reserve { dir: parse_ino(dir)?, numbers, room: Room { bytes, inodes } }
+        }
         WireOp::Pin(pb::Pin { id }) => Op::Pin { id },
         WireOp::Unpin(pb::Unpin { uid, id }) => Op::Unpin { uid, id },
         WireOp::Mirror(op) => Op::Mirror(

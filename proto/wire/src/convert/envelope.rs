@@ -76,6 +76,7 @@ impl Envelope {
             map_version: self.map_version,
             capability: self.capability,
             max_level: FeatureLevel::MAX.0,
+            ..pb::Envelope::default()
         }
     }
 }

@@ -185,7 +185,7 @@ pub fn query_reply(answer: &Answer) -> pb::QueryReply {
         Answer::Changes { changes: found, next } => WireAnswer::Changes(changes(found, next)),
         Answer::Mirrors(state) => WireAnswer::Mirrors(codec::encode_book(state)),
     };
-    pb::QueryReply { answer: Some(answer) }
+    pb::QueryReply { answer: Some(answer), ..pb::QueryReply::default() }
 }
 
 /// Validates and converts the reply to a query.

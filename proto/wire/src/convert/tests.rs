@@ -114,7 +114,7 @@ fn an_excessive_readdir_limit_is_clamped() {
 #[test]
 fn an_empty_reply_is_an_unknown_outcome() {
     assert!(matches!(parse_apply_reply(pb::ApplyReply { outcome: None }), Err(Refusal::Unknown { .. })));
-    assert!(matches!(parse_query_reply(pb::QueryReply { answer: None }), Err(Refusal::Unknown { .. })));
+    assert!(matches!(parse_query_reply(pb::QueryReply::default()), Err(Refusal::Unknown { .. })));
     for inner in [Outcome::Stepped { more: true }, Outcome::Site(SiteOutcome::Done)] {
         assert!(matches!(parse_apply_reply(apply_reply(&inner)), Err(Refusal::Unknown { .. })));
     }
@@ -218,6 +218,10 @@ fn op() -> impl Strategy<Value = Op> {
         (ino(), ".{0,9}").prop_map(|(dir, note)| Op::BeginLedger { dir, note }),
         ino().prop_map(|dir| Op::EndLedger { dir }),
         any::<u64>().prop_map(|id| Op::Pin { id }),
+        any::<(Option<String>, bool)>().prop_map(|(policy, attach)| Op::Label { dir: Ino::ROOT, policy, attach }),
+        any::<(u32, u64, u64)>().prop_map(|(numbers, bytes, inodes)| {
+            Op::Reserve { dir: Ino::ROOT, numbers, room: weft_core::namespace::lease::Room { bytes, inodes } }
+        }),
         any::<(u32, u64)>().prop_map(|(uid, id)| Op::Unpin { uid, id }),
         vec((ino(), timestamp(), timestamp()).prop_map(|(ino, was, time)| Access { ino, was, time }), 0..3)
             .prop_map(|reads| Op::Accessed { reads }),

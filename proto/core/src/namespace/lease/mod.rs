@@ -14,10 +14,12 @@
 //!   conflicts only with mutations by other clients, and not even with those if the holder has acknowledged an
 //!   invalidation ([`Notice`]).
 
+mod budget;
 mod deprecated;
 mod invalidation;
 mod memory;
 mod read_cache;
+mod reserve;
 mod table;
 mod write_back;
 
@@ -27,6 +29,8 @@ pub use self::deprecated::*;
 pub(crate) use self::invalidation::WithoutReadLeases;
 pub use self::invalidation::{Announcement, Notice, NoticeId, announce, may_watch};
 pub use self::read_cache::{PendingMutation, PendingQuery, ReadCache};
+pub(crate) use self::reserve::Reservations;
+pub use self::reserve::{Room, has_reservation};
 pub use self::table::{
     NO_LEASES_XATTR, conflicting_leases, declines_leases, has, lease_list, leases_in, leases_on, revocation_count,
     write_leases,
@@ -48,6 +52,7 @@ use crate::record::{Head, Holding, Lease};
 use crate::refusal::Refusal;
 use crate::time::Timestamp;
 use crate::view::{Changes, Overlay, View, ViewError};
+pub use budget::Budget;
 
 /// A generous upper bound on the records changed by any operation other than a truncation or a commit.
 const MAX_USUAL_CHANGES: usize = 64;

@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::{LeaseInfo, Requester};
+use super::{LeaseInfo, Requester, Reservations};
 use crate::codec;
 use crate::ids::{ClientId, Ino, SpaceId, VolumeId};
 use crate::keys;
@@ -182,6 +182,9 @@ pub(crate) fn remove_holder(
     }
     if lease.alone {
         out.remove(keys::write_lease(volume, dir));
+        let mut reservations = Reservations::read(out, volume)?;
+        reservations.remove(dir);
+        reservations.write(out, volume)?;
     }
     out.remove(keys::held_lease(space, client, volume, dir));
     let mut holding = holding(out, client, space)?;

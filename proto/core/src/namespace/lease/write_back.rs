@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::memory::Memory;
-use super::{Held, WriteBackContext, from_attr, placeholder_head};
+use super::{Budget, Held, Room, WriteBackContext, from_attr, placeholder_head};
 use crate::codec;
 use crate::entry::Cred;
 use crate::ids::{ClientId, Ino, SpaceId, VolumeId};
@@ -41,6 +41,7 @@ pub enum Route {
 
 /// The result of applying a mutation locally.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "`Done` is the usual case, and is never stored")]
 pub enum LocalResult {
     /// Applied: the outcome, the mutation to write back, and the number of records that it changes.
     Done(Outcome, Box<Held>, usize),
@@ -66,6 +67,8 @@ pub struct WriteBackCache {
     members: BTreeMap<Ino, Vec<Ino>>,
     /// Ranges of reserved, unused inode numbers.
     numbers: Vec<(Ino, Ino)>,
+    /// The leases that have a reservation of quota.
+    budgets: BTreeMap<Ino, Budget>,
 }
 
 /// The cache state of a leased directory, or of an inode under one.
@@ -94,6 +97,7 @@ impl WriteBackCache {
             under: BTreeMap::new(),
             members: BTreeMap::new(),
             numbers: Vec::new(),
+            budgets: BTreeMap::new(),
         };
         local.memory.put(keys::head(volume), Some(codec::encode(&head)));
         local
@@ -129,6 +133,21 @@ impl WriteBackCache {
         }
         self.adopted.insert(dir);
         true
+    }
+
+    /// Adds to a lease's reservation. From then on, only mutations that fit into it are applied locally.
+    pub fn reserve(&mut self, root: Ino, room: Room) {
+        self.budgets.entry(root).or_default().add(room);
+    }
+
+    /// A lease's reservation, if it has one, even an empty one.
+    pub fn budget(&mut self, root: Ino) -> Option<&mut Budget> {
+        self.budgets.get_mut(&root)
+    }
+
+    /// The leases that should ask for more room.
+    pub fn short_of_room(&self) -> impl Iterator<Item = Ino> {
+        self.budgets.iter().filter(|(_, budget)| budget.is_short()).map(|(root, _)| *root)
     }
 
     /// The leased directories.
@@ -182,6 +201,7 @@ impl WriteBackCache {
     pub fn release(&mut self, root: Ino) {
         self.roots.remove(&root);
         self.adopted.remove(&root);
+        self.budgets.remove(&root);
         for ino in self.members.remove(&root).unwrap_or_default() {
             self.invalidate_map(ino);
             self.under.remove(&ino);
@@ -305,6 +325,10 @@ impl WriteBackCache {
         };
         let weight = made.changes.len();
         if weight > MAX_WRITE_BACK_RECORDS {
+            return LocalResult::Elsewhere;
+        }
+        let growth = Room::growth(&self.head, &made.head);
+        if self.budgets.get_mut(&root).is_some_and(|budget| !budget.spend(op.footprint().inode(), growth)) {
             return LocalResult::Elsewhere;
         }
         self.head = made.head;

@@ -1,5 +1,6 @@
 //! Acquires and releases leases, and applies write-back batches.
 
+use crate::access::guard::check_write_back;
 use crate::ids::Ino;
 use crate::level::FeatureLevel;
 use crate::limits::{
@@ -9,8 +10,9 @@ use crate::limits::{
 use crate::machine;
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::Kind;
+use crate::namespace::labels::Guard;
 use crate::namespace::layers::Layers;
-use crate::namespace::lease::{self, Held, WriteBackContext};
+use crate::namespace::lease::{self, Held, Reservations, Room, WriteBackContext};
 use crate::namespace::outcome::Outcome;
 use crate::namespace::records;
 use crate::namespace::snapshot::NONE;
@@ -22,8 +24,9 @@ use crate::view::View;
 /// Acquires a write lease, upgrading the caller's read lease if it is the only holder.
 ///
 /// The directory must have no subdirectories, because another client could reach those by inode number without going
-/// through it. The volume must have no quota, because write-backs that were already acknowledged might exceed it.
-pub(super) fn acquire_write(tx: &mut Tx<'_>, dir: Ino, numbers: u32) -> Result<Outcome, Fail> {
+/// through it. In a volume with a quota the lease needs a reservation of `room`, because write-backs that were already
+/// acknowledged must not exceed it.
+pub(super) fn acquire_write(tx: &mut Tx<'_>, dir: Ino, numbers: u32, room: Option<Room>) -> Result<Outcome, Fail> {
     let Some(client) = tx.client else {
         return Err(Refusal::Unsupported { what: "a lease outside a session".into() }.into());
     };
@@ -32,6 +35,7 @@ pub(super) fn acquire_write(tx: &mut Tx<'_>, dir: Ino, numbers: u32) -> Result<O
     if before.iter().any(|lease| lease.client != client) {
         return Err(Refusal::Leased { volume: tx.volume, dir }.into());
     }
+    let has_quota = tx.head.max_bytes > 0 || tx.head.max_inodes > 0;
     if before.iter().all(|lease| lease.shared) {
         let leasable = inode.kind == Kind::Directory && inode.nlink == 2 && dir != Ino::ROOT;
         // The feature level is a replicated record, so every replica and every log replay decides the same.
@@ -40,7 +44,7 @@ pub(super) fn acquire_write(tx: &mut Tx<'_>, dir: Ino, numbers: u32) -> Result<O
         let leasable = leasable && inode.size <= max_entries.into();
         // The holder runs the operations itself, and an old client would ignore the rules of an extension.
         let leasable = leasable && inode.extension.is_none();
-        if !leasable || inode.xattr_list > 0 || tx.head.max_bytes > 0 || tx.head.max_inodes > 0 {
+        if !leasable || inode.xattr_list > 0 || has_quota != room.is_some_and(|room| room != Room::default()) {
             let what = "a lease on what is no directory of files alone, or in a volume with limits";
             return Err(Refusal::Unsupported { what: what.into() }.into());
         }
@@ -52,7 +56,11 @@ pub(super) fn acquire_write(tx: &mut Tx<'_>, dir: Ino, numbers: u32) -> Result<O
         lease::add_holder(&mut tx.out, tx.volume, dir, Holder { client, space }, true)?;
     }
     let first = lease::allocate_inos(&mut tx.head, numbers.clamp(1, MAX_LEASE_NUMBERS))?;
-    Ok(Outcome::Leased { first, dir: tx.attr(dir, &inode), now: tx.now })
+    let Some(wanted) = room else { return Ok(Outcome::Leased { first, dir: tx.attr(dir, &inode), now: tx.now }) };
+    let mut reservations = Reservations::read(&tx.out, tx.volume)?;
+    let room = reservations.grant(&tx.head, dir, wanted);
+    reservations.write(&mut tx.out, tx.volume)?;
+    Ok(Outcome::Reserved { first, dir: tx.attr(dir, &inode), now: tx.now, room: Box::new(room) })
 }
 
 /// Acquires read leases, skipping directories that cannot be leased. The caller's own write lease is downgraded: other
@@ -115,12 +123,20 @@ pub(super) fn apply_batch(tx: &mut Tx<'_>, items: &[Held], give_up: &[Ino]) -> R
             Refusal::TooLarge { what: "the list of changes".into(), size, limit: MAX_WRITE_BACK_OPS as u64 }.into()
         );
     }
-    let mut refused = Vec::new();
+    let (mut refused, mut reservations) = (Vec::new(), Reservations::read(&tx.out, tx.volume)?);
+    let guarded = Guard::of(&tx.out, tx.head.space)?.is_some();
+    // Each item is checked against the quota by itself.
+    tx.unlimited = true;
     for (at, item) in items.iter().enumerate() {
         // Reserve capacity for the releases: three records each, plus the session's lease counts.
         let used = tx.out.changed() + 3 * give_up.len() + 1;
         let here = WriteBackContext { view: &tx.out, volume: tx.volume, head: &tx.head, client, used };
-        match here.make(tx.now, item) {
+        let made = if guarded { check_write_back(&tx.out, tx.volume, item) } else { Ok(()) }.and_then(|()| {
+            let made = here.make(tx.now, item)?;
+            reservations.consume(item.root, Room::growth(&tx.head, &made.head))?;
+            Ok(made)
+        });
+        match made {
             Ok(made) => {
                 tx.out.absorb(made.changes);
                 tx.head = made.head;
@@ -129,6 +145,7 @@ pub(super) fn apply_batch(tx: &mut Tx<'_>, items: &[Held], give_up: &[Ino]) -> R
             Err(Fail::View(err)) => return Err(Fail::View(err)),
         }
     }
+    reservations.write(&mut tx.out, tx.volume)?;
     for dir in give_up {
         lease::remove_holder(&mut tx.out, tx.volume, *dir, client)?;
     }

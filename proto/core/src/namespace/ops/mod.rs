@@ -26,11 +26,11 @@ mod unlink;
 pub(crate) mod xattr;
 
 use crate::mirror;
-use crate::namespace::clone;
 use crate::namespace::fail::Fail;
 use crate::namespace::op::Op;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::tx::Tx;
+use crate::namespace::{clone, labels};
 
 /// Runs an operation, accumulating its changes in `tx`.
 pub(crate) fn run(tx: &mut Tx<'_>, op: &Op) -> Result<Outcome, Fail> {
@@ -62,7 +62,9 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &Op) -> Result<Outcome, Fail> {
         Op::RemoveXattr { ino, name } => xattr::remove(tx, *ino, name),
         Op::MakeJunction { parent, name, slot } => junction::make(tx, *parent, name, *slot),
         Op::RemoveJunction { parent, name } => junction::remove(tx, *parent, name),
-        Op::Lease { dir, numbers } => lease::acquire_write(tx, *dir, *numbers),
+        Op::Lease { dir, numbers } => lease::acquire_write(tx, *dir, *numbers, None),
+        Op::Reserve { dir, numbers, room } => lease::acquire_write(tx, *dir, *numbers, Some(*room)),
+        Op::Label { dir, policy, attach } => labels::label(tx, *dir, policy.as_deref(), *attach),
         Op::Share { dirs } => lease::acquire_read(tx, dirs),
         Op::Held { items, give_up } => lease::apply_batch(tx, items, give_up),
         Op::Lock { ino, held, alone } => lock::set_locks(tx, *ino, held, *alone),

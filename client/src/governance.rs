@@ -1,0 +1,151 @@
+//! Policies, requests for access, tenants, the audit trail and the catalog's store. They need
+//! [`crate::FeatureLevel::GOVERNANCE`]. `weft_dataops` has the same by path.
+
+pub use weft_core::access::principal::Principal;
+use weft_core::entry::Cred;
+pub use weft_core::governance::audit::{Event, action};
+pub use weft_core::governance::catalog::{CatalogEntry, EntryId, MAX_DOCUMENT};
+pub use weft_core::governance::requests::{AccessRequest, RequestState};
+pub use weft_core::governance::{
+    Change, Decision, Expr, Grant, Inspection, Policy, PolicyUpdate, Right, Rules, SyntaxError, Tenant, TenantUpdate,
+    governs,
+};
+use weft_core::governance::{GovernAnswer, GovernAsk, VolumeAsk};
+pub use weft_core::ids::TenantId;
+use weft_core::ids::{Ino, SlotId};
+use weft_core::namespace::op::Op;
+
+use crate::client::Client;
+use crate::error::{Error, Result};
+use crate::retry::Retry;
+use crate::servers::Call;
+use crate::volume::Volume;
+
+/// The rules, as far as the caller may see them.
+#[derive(Clone, Debug)]
+pub struct Governance {
+    /// Without other users' grants, unless the caller governs them.
+    pub rules: Rules,
+    /// With its present groups and roles; `None` in a plaintext cluster.
+    pub caller: Option<Principal>,
+    /// The caller, and the users that it governs.
+    pub users: Vec<Principal>,
+}
+
+impl Client {
+    /// Makes a change. It is in force on the running nodes when this returns, and in clients' caches within seconds.
+    ///
+    /// # Errors
+    /// The caller lacks the role, or the change is invalid; the message says which.
+    pub async fn govern(&self, change: Change) -> Result<()> {
+        self.ask(GovernAsk::Change(change)).await.map(drop)
+    }
+
+    /// The policies, grants, tenants and users.
+    pub async fn governance(&self) -> Result<Governance> {
+        let GovernAnswer::Rules { rules, caller, users } = self.ask(GovernAsk::Rules).await? else {
+            return Err(unexpected());
+        };
+        Ok(Governance { rules, caller: caller.map(|caller| *caller), users })
+    }
+
+    /// The requests that the caller made, may decide or governs, oldest first.
+    pub async fn access_requests(&self) -> Result<Vec<AccessRequest>> {
+        let GovernAnswer::Requests(requests) = self.ask(GovernAsk::Requests).await? else { return Err(unexpected()) };
+        Ok(requests)
+    }
+
+    /// A page of the audit trail's changes or accesses, oldest first, and the `before` of the page that precedes it; 0
+    /// if there is none. Begin with `u64::MAX`.
+    pub async fn audit_page(&self, changes: bool, before: u64, since_ms: i64) -> Result<(Vec<Event>, u64)> {
+        match self.ask(GovernAsk::Audit { changes, before, since_ms }).await? {
+            GovernAnswer::Events { events, before } => Ok((events, before)),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// All catalog entries that the caller sees. With `words`, the call is audited as a search.
+    pub async fn catalog_entries(&self, mut words: Option<String>) -> Result<Vec<CatalogEntry>> {
+        let mut all: Vec<CatalogEntry> = Vec::new();
+        loop {
+            let after = all.last().map_or((SlotId(0), Ino(0)), |last| last.id);
+            match self.ask(GovernAsk::Catalog { after, words: words.take() }).await? {
+                GovernAnswer::Entries(page) if page.is_empty() => return Ok(all),
+                GovernAnswer::Entries(page) => all.extend(page),
+                _ => return Err(unexpected()),
+            }
+        }
+    }
+
+    /// Exempts this client from policies, if its user is a gateway or an administrator. It must then check each of its
+    /// own users' rights as that user. Its accesses are audited as a gateway's.
+    pub fn act_as_gateway(&self) {
+        self.shared.servers.act_as_gateway();
+    }
+
+    async fn ask(&self, ask: GovernAsk) -> Result<GovernAnswer> {
+        let (servers, ask) = (self.shared.servers.clone(), ask.encode());
+        self.shared
+            .at_any_node(async move |addr: &str, call: Call| servers.govern(addr, call, None, ask.clone()).await)
+            .await
+    }
+}
+
+impl Volume {
+    /// Guards this volume and its clones, for good: the servers then check every request against the caller's rights.
+    ///
+    /// # Errors
+    /// The caller does not govern the volume's tenant.
+    pub async fn guard(&self) -> Result<()> {
+        self.apply(&Cred::root(), Op::Label { dir: Ino::ROOT, policy: None, attach: true }).await.map(drop)
+    }
+
+    /// Attaches a policy to a directory, which also guards the volume, or detaches it.
+    ///
+    /// # Errors
+    /// As [`Volume::guard`]; also if the policy does not exist.
+    pub async fn set_policy(&self, dir: Ino, policy: &str, attach: bool) -> Result<()> {
+        self.apply(&Cred::root(), Op::Label { dir, policy: Some(policy.into()), attach }).await.map(drop)
+    }
+
+    /// What governs each of up to 1,024 inodes in the live volume; `None` for one that does not exist.
+    pub async fn inspect(&self, cred: &Cred, inos: Vec<Ino>) -> Result<Vec<Option<Inspection>>> {
+        match self.ask(cred, VolumeAsk::Inspect(inos)).await? {
+            GovernAnswer::Inspections(all) => Ok(all),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// The directories that have policies and that the caller can reach, by their paths in the volume. `None` if the
+    /// volume is not guarded.
+    pub async fn attachments(&self, cred: &Cred) -> Result<Option<Vec<(String, Vec<String>)>>> {
+        let GovernAnswer::Attachments(all) = self.ask(cred, VolumeAsk::Attachments).await? else {
+            return Err(unexpected());
+        };
+        Ok(all)
+    }
+
+    /// Stores or removes the catalog entry of a directory.
+    ///
+    /// # Errors
+    /// EACCES unless the caller may change the directory, or governs it.
+    pub async fn set_catalog_entry(&self, cred: &Cred, dir: Ino, document: Option<String>) -> Result<()> {
+        self.ask(cred, VolumeAsk::Catalog { dir, document }).await.map(drop)
+    }
+
+    async fn ask(&self, cred: &Cred, ask: VolumeAsk) -> Result<GovernAnswer> {
+        let (shared, at, ask) = (&self.client.shared, (self.info.group, self.info.id), ask.encode());
+        shared.flush_leases(at.1).await?;
+        let mut retry = Retry::new(&shared.options);
+        let answer = shared.at_leader(at.0, &mut retry, |addr, wait| {
+            let (servers, call, ask) =
+                (shared.servers.clone(), Call { cred: cred.clone(), ..shared.plain_call(wait) }, ask.clone());
+            async move { servers.govern(&addr, call, Some(at), ask).await }
+        });
+        Ok(answer.await?)
+    }
+}
+
+fn unexpected() -> Error {
+    Error::unexpected("a governance request")
+}

@@ -1,0 +1,351 @@
+//! Applies the rules to the requests of `Meta`, on a group's leader.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use weft_core::access::guard::{self, Judge, Note, Subject, Target};
+use weft_core::access::principal::Principal;
+use weft_core::entry::{Caller, Cred};
+use weft_core::governance::audit::{Event, action};
+use weft_core::governance::{Change, Right, Rules, governs};
+use weft_core::ids::{ClientId, SpaceId, TenantId, VolumeId};
+use weft_core::level::FeatureLevel;
+use weft_core::machine;
+use weft_core::namespace::inode::ExtentBody;
+use weft_core::namespace::labels::Guard;
+use weft_core::namespace::op::Op;
+use weft_core::namespace::outcome::Outcome;
+use weft_core::namespace::query::{Answer, Query};
+use weft_core::namespace::switch::Source;
+use weft_core::refusal::Refusal;
+use weft_core::view::{View, ViewError};
+use weft_proto::pb;
+use weft_proto::trust::Who;
+
+use super::report::{PATHS_PER_WINDOW, Reporter};
+use super::{Resource, Turn};
+use crate::map::MapCell;
+use crate::meta::Group;
+use crate::parts::Clock;
+use crate::site::service::SiteService;
+use crate::trust::KeyStore;
+
+pub(crate) struct Enforcer {
+    pub(super) key_store: Option<Arc<KeyStore>>,
+    pub(super) map: MapCell,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) reporter: Reporter,
+    /// Stands for every caller of a plaintext cluster.
+    anonymous: Principal,
+}
+
+/// One request of a user, or of anyone in a plaintext cluster.
+pub(crate) struct Request<'a> {
+    pub(super) enforcer: &'a Enforcer,
+    pub(super) user: &'a Principal,
+    pub(super) volume: VolumeId,
+    rules: Arc<Rules>,
+    level: FeatureLevel,
+    gateway: bool,
+}
+
+/// The decision about a query in a guarded space.
+pub(crate) struct Verdict {
+    space: SpaceId,
+    notes: Vec<Note>,
+    withhold_data: bool,
+}
+
+impl Enforcer {
+    pub(crate) fn new(site: SiteService, clock: Arc<dyn Clock>) -> Arc<Enforcer> {
+        let (key_store, map, anonymous) = (site.key_store.clone(), site.map.clone(), Principal::default());
+        Arc::new(Enforcer { key_store, map, clock, reporter: Reporter::new(site), anonymous })
+    }
+
+    pub(super) fn rules(&self) -> Arc<Rules> {
+        self.key_store.as_ref().map(|key_store| key_store.rules.get()).unwrap_or_default()
+    }
+
+    /// `None` for a node, which passes every check.
+    pub(crate) fn request<'a>(
+        &'a self,
+        who: &'a Who,
+        envelope: Option<&pb::Envelope>,
+        volume: u64,
+    ) -> Option<Request<'a>> {
+        let user = who.user().map_or(&self.anonymous, |user| &user.principal);
+        // Either role can act as any of its users anyway.
+        let is_gateway = user.is_admin() || user.roles.iter().any(|role| role == weft_core::site::access_keys::GATEWAY);
+        let gateway = is_gateway && envelope.is_some_and(|envelope| envelope.as_gateway);
+        let (level, volume) = (weft_proto::convert::sender_level(envelope), VolumeId(volume));
+        who.node().is_none().then(|| Request { enforcer: self, user, volume, rules: self.rules(), level, gateway })
+    }
+}
+
+impl Request<'_> {
+    /// Waits until the tenant's next metadata request may be served.
+    pub(crate) async fn turn(&self) -> Result<Option<Turn>, Refusal> {
+        let Some(key_store) = &self.enforcer.key_store else { return Ok(None) };
+        key_store.rules.turn(self.user.tenant, Resource::Metadata { ops: 1 }).await
+    }
+
+    /// As [`Request::turn`], but what returns a lease or a lock never waits.
+    pub(crate) async fn turn_for(&self, op: &Op) -> Result<Option<Turn>, Refusal> {
+        let ops = match op {
+            Op::Held { items, .. } => items.len() as u64,
+            Op::Lock { .. } => 1,
+            _ => return self.turn().await,
+        };
+        self.enforcer.key_store.iter().for_each(|keys| keys.rules.charge(self.user.tenant, Resource::Metadata { ops }));
+        Ok(None)
+    }
+
+    /// Answers a query, if the guard allows it.
+    pub(crate) fn query(
+        &self,
+        view: &dyn View,
+        (client, cred): (ClientId, &Cred),
+        query: &Query,
+    ) -> Result<(Result<Answer, Refusal>, Option<Verdict>), ViewError> {
+        let run = || machine::query(view, self.volume, client, cred, query);
+        let Some((space, guard)) = Guard::of_volume(view, self.volume)? else { return Ok((run()?, None)) };
+        let mut judge = Judge::new(view, self.volume, &guard, self.subject(cred));
+        let answer = match self.check_level().and(judge.query(query)?) {
+            Ok(()) => run()?,
+            Err(refusal) => Err(refusal),
+        };
+        Ok((answer, Some(Verdict { space, notes: judge.notes, withhold_data: judge.withhold_data })))
+    }
+
+    /// Audits a query's final outcome, and makes its reply.
+    pub(crate) fn reply(
+        &self,
+        group: &Group,
+        (client, query): (ClientId, &Query),
+        answer: Result<Answer, Refusal>,
+        verdict: Option<Verdict>,
+    ) -> Result<pb::QueryReply, Refusal> {
+        self.audit(
+            group,
+            verdict.as_ref().map_or(&[], |verdict| &verdict.notes),
+            guard::target_of(Ok(query)),
+            answer.as_ref().err(),
+        );
+        let mut answer = answer?;
+        let Some(verdict) = verdict else { return Ok(weft_proto::convert::query_reply(&answer)) };
+        if let (Answer::Map { extents, more_from, .. }, true) = (&mut answer, verdict.withhold_data) {
+            (*extents, *more_from) = (Vec::new(), Some(0));
+        }
+        let tickets = self.tickets(client, verdict.space, &answer);
+        Ok(pb::QueryReply { guarded: true, tickets, ..weft_proto::convert::query_reply(&answer) })
+    }
+
+    fn tickets(&self, client: ClientId, space: SpaceId, answer: &Answer) -> Vec<Bytes> {
+        let maps = match answer {
+            Answer::Map { extents, .. } => vec![extents],
+            Answer::Contents { files, .. } => files.iter().map(|(_, extents)| extents).collect(),
+            _ => return Vec::new(),
+        };
+        let ranges = maps.into_iter().flatten().filter_map(|extent| match extent.body {
+            ExtentBody::Chunk { chunk, at, .. } if chunk.client != client => Some((chunk, at..at + extent.len)),
+            _ => None,
+        });
+        self.enforcer.key_store.as_ref().map(|key_store| key_store.tickets(client, space, ranges)).unwrap_or_default()
+    }
+
+    /// Decides a mutation. Returns what to audit, and the outcome if it must not be proposed.
+    pub(crate) async fn check(
+        &self,
+        group: &Group,
+        caller: &Caller,
+        op: &mut Op,
+    ) -> Result<(Vec<Note>, Option<Result<Outcome, Refusal>>), Refusal> {
+        let mut decide = |view: &dyn View| {
+            let allowed = self.check_role(op).and(self.check_tenant(view, op)?);
+            let Some((_, guard)) = Guard::of_volume(view, self.volume)? else { return Ok((Vec::new(), allowed)) };
+            let mut judge = Judge::new(view, self.volume, &guard, self.subject(&caller.cred));
+            let allowed = allowed.and(self.check_level()).and(judge.op(caller.client, op)?);
+            Ok((judge.notes, allowed))
+        };
+        if let (notes, Ok(())) = group.read_local(&mut decide)? {
+            return Ok((notes, None));
+        }
+        // This replica may lag, and the request may be the retry of one that was applied.
+        let (answered, (notes, allowed)) =
+            group.read(|view| Ok((machine::answered(view, caller)?, decide(view)?))).await?;
+        Ok(if answered.is_some() { (Vec::new(), answered) } else { (notes, allowed.err().map(Err)) })
+    }
+
+    /// Decides each item of a write-back batch. Empty outside a guarded space.
+    pub(crate) async fn check_held(
+        &self,
+        group: &Group,
+        caller: &Caller,
+        op: &Op,
+    ) -> Result<Vec<Result<(), Refusal>>, Refusal> {
+        let Op::Held { items, .. } = op else { return Ok(Vec::new()) };
+        let decide = |view: &dyn View| {
+            let Some((_, guard)) = Guard::of_volume(view, self.volume)? else { return Ok((Vec::new(), Vec::new())) };
+            let mut judge = Judge::new(view, self.volume, &guard, self.subject(&caller.cred));
+            Ok((judge.held(caller.client, items)?, judge.notes))
+        };
+        let (decided, notes) = match group.read_local(decide)? {
+            (decided, _) if decided.iter().any(Result::is_err) => group.read(decide).await?,
+            allowed => allowed,
+        };
+        notes.iter().for_each(|note| self.note(group, note));
+        Ok(decided)
+    }
+
+    /// Only governors label directories, each with the policies of its own tenant.
+    fn check_role(&self, op: &Op) -> Result<(), Refusal> {
+        let Op::Label { policy, attach, .. } = op else { return Ok(()) };
+        let (tenant, known) = (self.tenant(), policy.as_ref().and_then(|name| self.rules.policy(name)));
+        let why = match (policy, known) {
+            (None, _) if self.enforcer.key_store.is_none() => return Ok(()),
+            _ if self.enforcer.key_store.is_none() => "policies need users, and a cluster without TLS has none".into(),
+            _ if !governs(self.user, tenant) || known.is_some_and(|known| !governs(self.user, known.tenant)) => {
+                let why = "only the roles admin and governance change policies, each in its own tenant".into();
+                return Err(Refusal::NotTrusted { why });
+            }
+            (Some(name), _) if *attach && known.is_none_or(|known| ![TenantId(0), tenant].contains(&known.tenant)) => {
+                format!("there is no policy {name} for this volume: `weft policy list` shows them")
+            }
+            _ => return Ok(()),
+        };
+        Err(Refusal::Invalid { why })
+    }
+
+    /// A volume of a tenant with a quota grows only while its own quota is within its share. Changes under a write lease
+    /// would escape a limit on operations.
+    fn check_tenant(&self, view: &dyn View, op: &Op) -> Result<Result<(), Refusal>, ViewError> {
+        if self.rules.tenants.is_empty() || !op.grows() {
+            return Ok(Ok(()));
+        }
+        let is_lease = matches!(op, Op::Lease { .. } | Op::Reserve { .. });
+        if is_lease && self.rules.tenant(self.user.tenant).is_some_and(|tenant| tenant.max_ops > 0) {
+            return Ok(Err(Refusal::Denied));
+        }
+        if self.rules.tenant(self.tenant()).is_some_and(|tenant| tenant.bytes > 0) {
+            let (_, quota) = guard::byte_quota(view, self.volume)?;
+            if !(1..=self.rules.allocation(self.volume).unwrap_or(0)).contains(&quota) {
+                return Ok(Err(Refusal::QuotaExceeded));
+            }
+        }
+        Ok(Ok(()))
+    }
+
+    /// Checks a new quota. In a tenant that has one, a hard quota first gets its share of that.
+    pub(crate) async fn allocate(&self, group: &Group, hard_bytes: Option<u64>) -> Result<(), Refusal> {
+        let tenant = self.tenant();
+        let limited = self.rules.tenant(tenant).is_some_and(|tenant| tenant.bytes > 0);
+        if self.user.tenant.0 != 0 && !(limited && self.user.tenant == tenant) {
+            let why =
+                "a tenant's administrator sets quotas only in its own volumes, and only if the tenant has a quota";
+            return Err(Refusal::NotTrusted { why: why.into() });
+        }
+        let Some(bytes) = hard_bytes.filter(|_| limited) else { return Ok(()) };
+        let (used, _) = group.read(|view| guard::byte_quota(view, self.volume)).await?;
+        if (1..used).contains(&bytes) {
+            return Err(Refusal::Invalid {
+                why: format!("the volume holds {used} bytes of its tenant's quota: delete some first"),
+            });
+        }
+        self.enforcer.reporter.change(Change::Allocate { volume: self.volume, bytes }).await
+    }
+
+    /// The event for a mutation that changes a policy's place, a release or an alias, should it succeed.
+    pub(crate) fn change_event(&self, group: &Group, cred: &Cred, op: &Op) -> Option<Event> {
+        let ledger = |dir| group.read_local(|view| guard::is_ledger(view, self.volume, dir)).unwrap_or(false);
+        let (ino, name, action, detail) = match op {
+            Op::Label { dir, policy: None, .. } => (*dir, None, "volume-guarded", String::new()),
+            Op::Label { dir, policy: Some(policy), attach } => {
+                (*dir, None, if *attach { "policy-attached" } else { "policy-detached" }, format!("policy {policy}"))
+            }
+            Op::EndLedger { dir } => (*dir, None, "release-deleted", String::new()),
+            Op::Switch(switch) => match &switch.source {
+                Source::Entry { parent, name } if ledger(*parent) => {
+                    (*parent, Some(name), "release-retired", String::new())
+                }
+                _ if !ledger(switch.parent) => return None,
+                Source::Symlink { target } => {
+                    (switch.parent, Some(&switch.name), "alias-set", format!("to {}", String::from_utf8_lossy(target)))
+                }
+                Source::Nothing => (switch.parent, Some(&switch.name), "alias-removed", String::new()),
+                _ => (switch.parent, Some(&switch.name), "release-published", String::new()),
+            },
+            _ => return None,
+        };
+        let event = self.event(group, &Target { epoch: None, ino, name: name.cloned() }, action, detail)?;
+        Some(if self.user.name.is_empty() { Event { user: cred.uid.to_string(), ..event } } else { event })
+    }
+
+    /// Returns once the event is replicated, unless the system group is unavailable.
+    pub(crate) async fn record(&self, event: Event) {
+        self.enforcer.reporter.push(event);
+        self.enforcer.reporter.flush().await;
+    }
+
+    /// Audits the accesses of a request that went ahead, and its denial by a policy or by permissions.
+    pub(crate) fn audit(&self, group: &Group, notes: &[Note], about: Option<(Target, Right)>, error: Option<&Refusal>) {
+        let denial = notes.iter().find(|note| note.action == action::DENIED);
+        match (error, denial) {
+            (None, _) => notes.iter().for_each(|note| self.note(group, note)),
+            (Some(Refusal::Denied), Some(denial)) => self.note(group, denial),
+            (Some(Refusal::Denied), None) => {
+                if let Some((target, right)) = about {
+                    self.note(group, &Note { target, right, action: action::DENIED, policies: String::new() });
+                }
+            }
+            (Some(_), _) => {}
+        }
+    }
+
+    fn note(&self, group: &Group, note: &Note) {
+        let (reporter, now) = (&self.enforcer.reporter, self.enforcer.clock.now().secs);
+        let nth = reporter.admit((self.user.id, self.volume), note, now, self.rules.version);
+        let Some(nth) = nth.filter(|_| !self.user.name.is_empty()) else { return };
+        let right = if note.right == Right::Read { "read" } else { "write" };
+        let mut detail = match note.action {
+            action::DENIED if note.policies.is_empty() => format!("{right}, by file permissions"),
+            action::DENIED | action::WOULD_DENY => format!("{right}, by policy {}", note.policies),
+            _ => format!("under policy {}{}", note.policies, if self.gateway { ", as a gateway" } else { "" }),
+        };
+        if nth == PATHS_PER_WINDOW {
+            detail += "; further paths in this minute are not listed";
+        }
+        self.event(group, &note.target, note.action, detail).into_iter().for_each(|event| reporter.push(event));
+    }
+
+    /// `None` below the feature level that has an audit trail.
+    fn event(&self, group: &Group, target: &Target, action: &str, detail: String) -> Option<Event> {
+        group.level().ok().filter(|level| *level >= FeatureLevel::GOVERNANCE)?;
+        let path = group.read_local(|view| guard::path_of(view, self.volume, target)).ok()?;
+        let tenant = Some(self.tenant()).filter(|tenant| tenant.0 != 0).unwrap_or(self.user.tenant);
+        let (time_ms, user) = (self.enforcer.clock.now().millis(), self.user.name.clone());
+        Some(Event { time_ms, user, tenant, action: action.into(), volume: self.volume, path, detail })
+    }
+
+    pub(super) fn subject<'a>(&'a self, cred: &'a Cred) -> Subject<'a> {
+        let (tenant, now) = (self.tenant(), self.enforcer.clock.now().secs);
+        Subject { user: self.user, cred, rules: &self.rules, tenant, now, gateway: self.gateway }
+    }
+
+    /// The volume's tenant.
+    fn tenant(&self) -> TenantId {
+        self.enforcer
+            .map
+            .get()
+            .volumes
+            .iter()
+            .find(|volume| volume.id == self.volume)
+            .map(|volume| volume.tenant)
+            .unwrap_or_default()
+    }
+
+    /// An older client would serve what its caches hold, and has no tickets.
+    fn check_level(&self) -> Result<(), Refusal> {
+        let what = "this volume is guarded, which needs a client of Weft 0.2 or later";
+        if self.level < FeatureLevel::GOVERNANCE { Err(Refusal::Unsupported { what: what.into() }) } else { Ok(()) }
+    }
+}

@@ -1,0 +1,131 @@
+//! `Site.Govern`, on the leader of the system group.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use weft_core::access::principal::Principal;
+use weft_core::governance::audit::{self, Event, action};
+use weft_core::governance::{self, Change, GovernAnswer, GovernAsk, Rules, catalog, governs, requests};
+use weft_core::ids::{NodeId, PrincipalId};
+use weft_core::level::FeatureLevel;
+use weft_core::refusal::Refusal;
+use weft_core::site::{SiteCommand, access_keys, trust};
+use weft_core::view::{View, ViewError};
+use weft_proto::convert::Envelope;
+use weft_proto::pb;
+
+use crate::meta::Group;
+use crate::site::lead::ClusterLeader;
+use crate::trust::admin::{failed, linear};
+
+/// A change is acknowledged when the nodes have it, or after this long: two heartbeats.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_millis(1100);
+const PROPAGATION_POLL: Duration = Duration::from_millis(10);
+
+/// The version of the rules that each node was last sent, and when.
+#[derive(Default)]
+pub(crate) struct Distribution(Mutex<BTreeMap<NodeId, (u64, Instant)>>);
+
+impl Distribution {
+    /// The rules for a heartbeat's reply; empty if the node has them.
+    pub(crate) fn for_node(&self, view: &dyn View, node: NodeId, have: u64) -> Result<Bytes, ViewError> {
+        let version = Rules::stored_version(view)?;
+        self.0.lock().insert(node, (version, Instant::now()));
+        Ok(if version > have { governance::rules(view)?.encode() } else { Bytes::new() })
+    }
+
+    async fn wait_for(&self, version: u64) {
+        let lags = || self.0.lock().values().any(|(sent, at)| *sent < version && at.elapsed() < PROPAGATION_TIMEOUT);
+        loop {
+            // The last pause lets the last reply arrive.
+            let done = !lags();
+            tokio::time::sleep(PROPAGATION_POLL).await;
+            if done {
+                return;
+            }
+        }
+    }
+}
+
+pub(crate) fn govern<'a>(
+    leader: &'a ClusterLeader,
+    group: &'a Group,
+    envelope: Envelope,
+    request: pb::GovernRequest,
+) -> BoxFuture<'a, Result<pb::GovernReply, Refusal>> {
+    Box::pin(async move {
+        group.level()?.require(FeatureLevel::GOVERNANCE)?;
+        let (by, ask) = (envelope.cred.principal, GovernAsk::decode(&request.ask).map_err(malformed)?);
+        let answer = match ask {
+            GovernAsk::Change(change) => self::change(leader, group, by, change).await.map(|()| GovernAnswer::Done)?,
+            ask => read(leader, group, by, ask).await?,
+        };
+        Ok(pb::GovernReply { answer: answer.encode() })
+    })
+}
+
+async fn change(leader: &ClusterLeader, group: &Group, by: PrincipalId, change: Change) -> Result<(), Refusal> {
+    let before = group.read_local(Rules::stored_version)?;
+    let is_frequent = matches!(change, Change::Record(_) | Change::Catalog { .. });
+    leader.propose(group, SiteCommand::Govern { by, change }).await?;
+    let after = group.read_local(Rules::stored_version)?;
+    if after > before && !is_frequent {
+        leader.distribution.wait_for(after).await;
+    }
+    Ok(())
+}
+
+async fn read(leader: &ClusterLeader, group: &Group, by: PrincipalId, ask: GovernAsk) -> Result<GovernAnswer, Refusal> {
+    let view = linear(group).await?;
+    let (view, now) = (&*view, leader.trust_admin.clock.now());
+    let caller = match by {
+        PrincipalId(0) => None,
+        id => Some(access_keys::user(view, id).map_err(failed)?.ok_or(Refusal::Denied)?.principal),
+    };
+    let answer = match ask {
+        GovernAsk::Rules => visible_rules(view, caller, now.secs),
+        GovernAsk::Requests => {
+            let list = governance::rules(view).and_then(|rules| requests::list(view, &rules, caller.as_ref()));
+            list.map(GovernAnswer::Requests)
+        }
+        GovernAsk::Audit { changes, before, since_ms } => {
+            let page = audit::page(view, caller.as_ref(), changes, before, since_ms);
+            page.map(|(events, before)| GovernAnswer::Events { events, before })
+        }
+        GovernAsk::Catalog { after, words } => {
+            if let Some((user, detail)) = caller.clone().zip(words) {
+                let (user, tenant, action) = (user.name, user.tenant, action::SEARCH.into());
+                let event = Event { time_ms: now.millis(), user, tenant, action, detail, ..Event::default() };
+                change(leader, group, PrincipalId(0), Change::Record(vec![event.bounded()])).await?;
+            }
+            catalog::page(view, &leader.map(), caller.as_ref(), after).map(GovernAnswer::Entries)
+        }
+        GovernAsk::Change(_) => unreachable!("handled by the caller"),
+    };
+    answer.map_err(failed)
+}
+
+/// A user sees the policies and the tenant that concern it, and its own grants. A governor also sees its users.
+fn visible_rules(view: &dyn View, caller: Option<Principal>, now: i64) -> Result<GovernAnswer, ViewError> {
+    let (mut rules, mut users) = (governance::rules(view)?, Vec::new());
+    if let Some(caller) = &caller {
+        let live =
+            trust::users(view)?.into_iter().filter(|user| !user.revoked && now < user.until).map(|user| user.principal);
+        users.extend(
+            live.filter(|user| user.id == caller.id || governs(caller, caller.tenant) && caller.sees(user.tenant)),
+        );
+        rules.policies.retain(|policy| caller.sees(policy.tenant));
+        rules.grants.retain(|grant| users.binary_search_by_key(&grant.user, |user| user.id).is_ok());
+        rules.tenants.retain(|tenant| caller.sees(tenant.id));
+        rules.users.clear();
+    }
+    Ok(GovernAnswer::Rules { rules, caller: caller.map(Box::new), users })
+}
+
+pub(super) fn malformed(error: impl std::fmt::Display) -> Refusal {
+    Refusal::Invalid { why: format!("malformed request: {error}") }
+}

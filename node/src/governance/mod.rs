@@ -1,0 +1,43 @@
+//! A node's part in governance (`docs/internals/governance.md`): it keeps a copy of the rules, enforces them as a
+//! group's leader, shares itself between tenants, and reports to the audit trail.
+
+mod enforce;
+mod gate;
+mod inspect;
+pub(crate) mod leader;
+mod report;
+mod task;
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+use weft_core::governance::Rules;
+
+pub(crate) use enforce::{Enforcer, Request};
+pub(crate) use gate::{Resource, Turn};
+pub(crate) use task::run;
+
+/// The rules as the last heartbeat brought them, and the queues that they configure.
+pub(crate) struct LiveRules {
+    rules: watch::Sender<Arc<Rules>>,
+    metadata: Arc<gate::Gate>,
+    data: Arc<gate::Gate>,
+}
+
+impl Default for LiveRules {
+    fn default() -> LiveRules {
+        LiveRules { rules: watch::Sender::default(), metadata: gate::Gate::metadata(), data: gate::Gate::data() }
+    }
+}
+
+impl LiveRules {
+    pub(crate) fn get(&self) -> Arc<Rules> {
+        self.rules.borrow().clone()
+    }
+
+    pub(crate) fn offer(&self, rules: Rules) {
+        if rules.version > self.get().version {
+            self.rules.send_replace(Arc::new(rules));
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! Policies hold for a client that names inodes and chunks by number.
+
+use bytes::Bytes;
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+use weft_client::governance::{Change, PolicyUpdate};
+use weft_client::{Client, Cred, Error, Ino, Refusal, RenameMode, Volume};
+use weft_core::namespace::inode::ExtentBody;
+use weft_core::namespace::query::{Answer, Query};
+use weft_proto::convert::{Envelope, parse_query_reply, query_request};
+
+use crate::chunks::ChunkRequester;
+use crate::common::*;
+
+async fn set_policy(admin: &Client, create: bool, read: &str) {
+    let update = PolicyUpdate { read: read.parse().ok(), write: "p".parse().ok(), ..PolicyUpdate::default() };
+    admin.govern(Change::SetPolicy { name: "risk".into(), create, update }).await.unwrap();
+}
+
+async fn write(volume: &Volume, dir: Ino, file: &str, len: usize) -> Result<Ino, Error> {
+    let file = volume.create_file(&Cred::root(), dir, name(file), 0o666, true).await?.0;
+    let written = file.write_at(0, vec![7; len].into()).await;
+    written.and(file.close().await).map(|()| file.ino())
+}
+
+fn refused<T>(result: Result<T, Error>) -> Option<Refusal> {
+    result.err().and_then(|error| error.refusal().cloned())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn numbers_give_no_more_than_paths() {
+    let (_machines, nodes, admin, _) = two().await;
+    let (_, anna) = admin.add_user(user("anna", "1000")).await.unwrap();
+    let (_, intern) = admin.add_user(user("intern", "1000")).await.unwrap();
+    let (volume, root, cred) = (admin.volume("root").await.unwrap(), Cred::root(), as_uid(1000));
+    let mkdir = async |dir, mode| volume.mkdir(&root, Ino::ROOT, name(dir), mode).await.unwrap().ino;
+    let (risk, private) = (mkdir("risk", 0o777).await, mkdir("private", 0o700).await);
+    let secret = write(&volume, risk, "secret", 100_000).await.unwrap();
+    let (hidden, open) =
+        (write(&volume, private, "a", 10).await.unwrap(), write(&volume, Ino::ROOT, "b", 100_000).await.unwrap());
+    let before = volume.take_snapshot(&root, name("before"), &[]).await.unwrap();
+    set_policy(&admin, true, "!u:intern").await;
+    volume.set_policy(risk, "risk", true).await.unwrap();
+    admin.clone_volume(&volume, &before, "clone", None).await.unwrap();
+
+    let (allowed, denied) = (connect(&nodes[0], &anna).await.unwrap(), connect(&nodes[0], &intern).await.unwrap());
+    for (client, expected) in [(&allowed, None), (&denied, Some(Refusal::Denied))] {
+        let live = client.volume("root").await.unwrap();
+        for volume in [live.at(&before), client.volume("clone").await.unwrap(), live] {
+            let read = async { volume.open(&cred, secret, true, false).await?.read_at(0, 100_000).await }.await;
+            assert!(read.as_ref().map_or(true, |data| data[..] == [7; 100_000]));
+            assert_eq!(refused(read), expected);
+            assert_eq!(
+                refused(volume.open(&cred, hidden, true, false).await),
+                Some(Refusal::Denied),
+                "mode 700 above it"
+            );
+        }
+    }
+    // The intern may write there, but cannot move the data to where it could read it.
+    let own = denied.volume("root").await.unwrap();
+    let moved = own.rename(&cred, risk, name("secret"), Ino::ROOT, name("out"), RenameMode::NoReplace).await;
+    assert_eq!(refused(moved), Some(Refusal::CrossVolume));
+    assert_eq!(refused(own.link(&cred, secret, Ino::ROOT, name("out")).await), Some(Refusal::CrossVolume));
+    assert!(refused(own.set_policy(risk, "risk", false).await).is_some());
+
+    let (space, group) = (volume.info().space, volume.info().group);
+    let map = async |hand: &RawSession, ino| {
+        let (envelope, query) =
+            (Envelope { cred: cred.clone(), ..hand.envelope() }, Query::Map { ino, offset: 0, limit: 1 });
+        let reply = hand.meta().query(query_request(envelope, group, volume.id(), &query)).await.ok()?.into_inner();
+        let ticket = reply.tickets[0].clone();
+        let Ok(Answer::Map { extents, .. }) = parse_query_reply(reply) else { panic!("no map") };
+        let ExtentBody::Chunk { chunk, pg, .. } = extents[0].body else { panic!("inline") };
+        Some((pg, chunk, ticket))
+    };
+    let (annas, interns) =
+        (RawSession::open(&nodes, &anna, space, group).await, RawSession::open(&nodes, &intern, space, group).await);
+    let ((pg, chunk, ticket), (.., other)) = (map(&annas, secret).await.unwrap(), map(&interns, open).await.unwrap());
+    assert!(map(&interns, secret).await.is_none());
+    let get = async |hand: &RawSession, ticket: &Bytes| {
+        let envelope = Envelope { capability: hand.capability.clone(), ..hand.envelope() };
+        ChunkRequester { hand, node: &nodes[0], pg, chunk }.get_with(envelope, space, ticket.clone()).await
+    };
+    assert_eq!(get(&annas, &ticket).await, Ok(4096));
+    for shown in [Bytes::new(), ticket, other] {
+        assert_eq!(get(&interns, &shown).await, Err(Refusal::Denied));
+    }
+
+    set_policy(&admin, false, "p").await;
+    assert!(own.open(&cred, secret, true, false).await.is_ok(), "with the same credential");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_quota_is_exact_under_write_leases() {
+    const QUOTA: u64 = 3_000_000;
+    let (_machines, nodes, admin, _) = two().await;
+    let (_, writer) = admin.add_user(user("writer", "*")).await.unwrap();
+    let volume = admin.create_volume("limited", 1, None).await.unwrap();
+    volume.set_quota(QUOTA, 0).await.unwrap();
+    let fill = async |seed: u64| {
+        let (client, mut rng) = (connect_with(&nodes[0], &writer, true).await.unwrap(), SmallRng::seed_from_u64(seed));
+        let volume = client.volume("limited").await.unwrap();
+        let dir = volume.mkdir(&Cred::root(), Ino::ROOT, name(&seed.to_string()), 0o777).await.unwrap().ino;
+        let (mut written, mut len) = (0, 0);
+        for nth in 0.. {
+            len = rng.random_range(1..20_000);
+            match write(&volume, dir, &nth.to_string(), len).await {
+                Ok(_) => written += len as u64,
+                failed => {
+                    assert_eq!(refused(failed), Some(Refusal::QuotaExceeded));
+                    break;
+                }
+            }
+        }
+        client.close().await.expect("what was acknowledged fits");
+        (written, len as u64, client.lease_stats().held)
+    };
+    let (first, second) = tokio::join!(fill(1), fill(2));
+    let used = volume.statfs(&Cred::root()).await.unwrap().bytes;
+    assert_eq!(used, first.0 + second.0);
+    assert!(used <= QUOTA && used + first.1.min(second.1) > QUOTA, "{used} bytes, {first:?}, {second:?}");
+    assert!(first.2 + second.2 > 100, "most files are written under a lease: {first:?}, {second:?}");
+}

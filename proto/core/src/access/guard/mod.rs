@@ -1,0 +1,252 @@
+//! The checks of a guarded space, which a group's leader makes before it proposes a mutation or answers a query.
+//!
+//! A request names inodes by number. The leader follows their parents up to the root, so a number gives no more than a
+//! path: every directory on the way must be searchable, and every policy on the way must allow the request. For that to
+//! be exact, all hard links of a file are in one directory.
+
+mod paths;
+mod requests;
+
+use std::collections::BTreeSet;
+
+use super::principal::Principal;
+use super::{EXECUTE, READ, WRITE, owns, verdict};
+use crate::entry::Cred;
+use crate::governance::{Decision, Inspection, Right, Rules, governs};
+use crate::ids::{Epoch, Ino, TenantId, VolumeId};
+use crate::name::Name;
+use crate::namespace::fail::Fail;
+use crate::namespace::inode::{Inode, Kind};
+use crate::namespace::labels::{Guard, ancestry};
+use crate::namespace::layers::Layers;
+use crate::namespace::{records, snapshot};
+use crate::refusal::Refusal;
+use crate::view::{View, ViewError};
+pub use paths::{attachments, byte_quota, is_ledger, path_of};
+pub(crate) use requests::check_write_back;
+pub use requests::target_of;
+
+/// The sender of a request.
+#[derive(Clone, Copy)]
+pub struct Subject<'a> {
+    /// With its present groups and roles.
+    pub user: &'a Principal,
+    /// The ids that it acts with.
+    pub cred: &'a Cred,
+    /// The rules as the leader knows them.
+    pub rules: &'a Rules,
+    /// The volume's tenant.
+    pub tenant: TenantId,
+    /// In Unix seconds.
+    pub now: i64,
+    /// A gateway that checks its users' rights itself. Policies do not apply to it.
+    pub gateway: bool,
+}
+
+/// What a request is about.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Target {
+    /// The snapshot, if any.
+    pub epoch: Option<Epoch>,
+    /// The inode.
+    pub ino: Ino,
+    /// An entry of it.
+    pub name: Option<Name>,
+}
+
+/// What the audit trail should say about a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Note {
+    /// What was accessed.
+    pub target: Target,
+    /// How.
+    pub right: Right,
+    /// One of [`crate::governance::audit::action`].
+    pub action: &'static str,
+    /// The policies that allowed it, or the one that did not. Empty if file permissions denied it.
+    pub policies: String,
+}
+
+/// Decides one request.
+pub struct Judge<'a> {
+    view: &'a dyn View,
+    volume: VolumeId,
+    guard: &'a Guard,
+    subject: Subject<'a>,
+    /// For the audit trail.
+    pub notes: Vec<Note>,
+    /// The caller opens a file that it may not read, so the answer must have no extents.
+    pub withhold_data: bool,
+}
+
+/// An inode with what governs it.
+struct Place<'a> {
+    target: Target,
+    /// The inode first.
+    chain: Vec<(Ino, Inode)>,
+    policies: BTreeSet<&'a str>,
+}
+
+impl Place<'_> {
+    fn inode(&self) -> &Inode {
+        &self.chain[0].1
+    }
+
+    fn named(mut self, name: &Name) -> Self {
+        self.target.name = Some(name.clone());
+        self
+    }
+
+    fn is_reachable(&self, cred: &Cred) -> bool {
+        self.chain[1..].iter().all(|(_, dir)| verdict(cred, dir.into(), EXECUTE).is_allowed())
+    }
+}
+
+/// Permissions for a call on an open file. As in NFS, the owner always passes, because it may have changed the mode since.
+fn may_use(cred: &Cred, inode: &Inode, mask: u8) -> bool {
+    owns(cred, inode.uid) || verdict(cred, inode.into(), mask).is_allowed()
+}
+
+/// A volume as clients see it, now or in a snapshot.
+fn seen(view: &dyn View, volume: VolumeId, epoch: Option<Epoch>) -> Result<Layers<'_>, Fail> {
+    let head = records::head(view, volume)?;
+    match epoch.unwrap_or(head.shown) {
+        snapshot::NONE => Ok(Layers::now(view, volume, &head)?),
+        epoch => Layers::at(view, volume, epoch),
+    }
+}
+
+fn split<T>(result: Result<T, Fail>) -> Result<Result<T, Refusal>, ViewError> {
+    match result {
+        Ok(value) => Ok(Ok(value)),
+        Err(Fail::Refused(refusal) | Fail::Unfinished(refusal)) => Ok(Err(refusal)),
+        Err(Fail::View(err)) => Err(err),
+    }
+}
+
+impl<'a> Judge<'a> {
+    /// For a volume of the space that `guard` is the record of.
+    pub fn new(view: &'a dyn View, volume: VolumeId, guard: &'a Guard, subject: Subject<'a>) -> Judge<'a> {
+        Judge { view, volume, guard, subject, notes: Vec::new(), withhold_data: false }
+    }
+
+    /// What governs an inode; `None` if it does not exist.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub fn inspect(&self, ino: Ino) -> Result<Option<Inspection>, ViewError> {
+        let place = split(self.place(None, ino))?.ok().filter(|place| place.inode().nlink > 0);
+        Ok(place.map(|place| {
+            let (Subject { user, cred, tenant, .. }, inode) = (self.subject, place.inode());
+            let mask = if inode.kind == Kind::Directory { READ | EXECUTE } else { READ };
+            let permitted = place.is_reachable(cred) && verdict(cred, inode.into(), mask).is_allowed();
+            let shown = place.chain.iter().filter(|_| governs(user, tenant));
+            Inspection {
+                policies: place.policies.iter().map(|policy| policy.to_string()).collect(),
+                readable: permitted && self.allows(&place, Right::Read),
+                ancestry: shown.map(|(ino, inode)| records::attr(self.volume, *ino, inode)).collect(),
+            }
+        }))
+    }
+
+    /// Checks that the caller may describe a directory in the catalog: it governs it, or may read and change it. Anyone
+    /// may remove the entry of a directory that is gone.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub fn may_describe(&mut self, dir: Ino, removes: bool) -> Result<Result<(), Refusal>, ViewError> {
+        if removes && self.inspect(dir)?.is_none() {
+            return Ok(Ok(()));
+        }
+        split(self.reach(None, dir).and_then(|place| match governs(self.subject.user, self.subject.tenant) {
+            true => Ok(()),
+            false => self.require_open(&place, Right::Write),
+        }))
+    }
+
+    fn place(&self, epoch: Option<Epoch>, ino: Ino) -> Result<Place<'a>, Fail> {
+        self.place_in(self.volume, epoch, ino)
+    }
+
+    fn place_in(&self, volume: VolumeId, epoch: Option<Epoch>, ino: Ino) -> Result<Place<'a>, Fail> {
+        let (chain, guard) = (ancestry(&seen(self.view, volume, epoch)?, volume, ino)?, self.guard);
+        let policies = match chain.last() {
+            Some((Ino::ROOT, _)) => {
+                chain.iter().flat_map(|(ino, dir)| guard.policies_on(*ino, dir)).map(String::as_str).collect()
+            }
+            // Its directory is gone, and could have been under any of them.
+            _ => self.all_policies(),
+        };
+        Ok(Place { target: Target { epoch, ino, name: None }, chain, policies })
+    }
+
+    fn all_policies(&self) -> BTreeSet<&'a str> {
+        self.guard.attachments.iter().flat_map(|each| &each.policies).map(String::as_str).collect()
+    }
+
+    /// An inode that the caller's ids reach by some path.
+    fn reach(&mut self, epoch: Option<Epoch>, ino: Ino) -> Result<Place<'a>, Fail> {
+        let place = self.place(epoch, ino)?;
+        if place.is_reachable(self.subject.cred) { Ok(place) } else { Err(self.deny(&place, Right::Read, "")) }
+    }
+
+    /// The first policy with a decision that `objects`.
+    fn objector(&self, place: &Place<'a>, right: Right, objects: fn(Decision<'_>) -> bool) -> Option<&'a str> {
+        let Subject { user, rules, tenant, now, gateway, .. } = self.subject;
+        place
+            .policies
+            .iter()
+            .copied()
+            .find(|policy| !gateway && objects(rules.decide(policy, tenant, user, right, now)))
+    }
+
+    fn allows(&self, place: &Place<'a>, right: Right) -> bool {
+        self.objector(place, right, |decision| !decision.allows()).is_none()
+    }
+
+    /// Whether it would also be allowed if every policy were enforced.
+    fn allows_strictly(&self, place: &Place<'a>, right: Right) -> bool {
+        self.objector(place, right, |decision| !matches!(decision, Decision::Matches | Decision::Granted(_))).is_none()
+    }
+
+    /// Checks the policies, and notes the outcome.
+    fn require(&mut self, place: &Place<'a>, right: Right) -> Result<(), Fail> {
+        use crate::governance::audit::action;
+        if let Some(policy) = self.objector(place, right, |decision| !decision.allows()) {
+            return Err(self.deny(place, right, policy));
+        }
+        let (action, policies) = match self.objector(place, right, |decision| decision == Decision::WouldDeny) {
+            _ if place.policies.is_empty() => return Ok(()),
+            Some(policy) => (action::WOULD_DENY, policy.into()),
+            None => {
+                let all: Vec<_> = place.policies.iter().copied().collect();
+                (if right == Right::Read { action::READ } else { action::WRITE }, all.join(", "))
+            }
+        };
+        self.notes.push(Note { target: place.target.clone(), right, action, policies });
+        Ok(())
+    }
+
+    /// [`Judge::require`], and the file's own permissions, which outside a guarded space are checked only at open.
+    fn require_open(&mut self, place: &Place<'a>, right: Right) -> Result<(), Fail> {
+        match may_use(self.subject.cred, place.inode(), if right == Right::Read { READ } else { WRITE }) {
+            true => self.require(place, right),
+            false => Err(self.deny(place, right, "")),
+        }
+    }
+
+    /// Following a path needs either right. Governors may follow any, to attach and explain policies.
+    fn require_search(&mut self, place: &Place<'a>) -> Result<(), Fail> {
+        let either = [Right::Read, Right::Write].into_iter().any(|right| self.allows_strictly(place, right));
+        match either || governs(self.subject.user, self.subject.tenant) {
+            true => Ok(()),
+            false => self.require(place, if self.allows(place, Right::Write) { Right::Write } else { Right::Read }),
+        }
+    }
+
+    fn deny(&mut self, place: &Place<'a>, right: Right, policy: &str) -> Fail {
+        let action = crate::governance::audit::action::DENIED;
+        self.notes = vec![Note { target: place.target.clone(), right, action, policies: policy.into() }];
+        Refusal::Denied.into()
+    }
+}

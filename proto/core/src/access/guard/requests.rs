@@ -1,0 +1,282 @@
+//! What each query and each mutation needs in a guarded space. Both matches are exhaustive.
+
+use super::{Judge, Place, Subject, Target, may_use, split};
+use crate::access::{READ, WRITE};
+use crate::governance::Right::{self, Read, Write};
+use crate::ids::{ClientId, Epoch, Ino, VolumeId};
+use crate::name::Name;
+use crate::namespace::fail::Fail;
+use crate::namespace::inode::{Dirent, ExtentBody, Kind};
+use crate::namespace::labels::ancestry;
+use crate::namespace::op::{Held, Op, RenameMode};
+use crate::namespace::query::Query;
+use crate::namespace::records;
+use crate::namespace::switch::Source;
+use crate::refusal::Refusal;
+use crate::view::{View, ViewError};
+
+impl<'a> Judge<'a> {
+    /// Decides a query.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub fn query(&mut self, query: &Query) -> Result<Result<(), Refusal>, ViewError> {
+        split(self.query_at(None, query))
+    }
+
+    /// Decides a mutation. A request for read leases loses the directories that the caller may not cache.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub fn op(&mut self, client: ClientId, op: &mut Op) -> Result<Result<(), Refusal>, ViewError> {
+        if let Op::Share { dirs } = op {
+            dirs.retain(|dir| self.place(None, *dir).is_ok_and(|place| self.allows_strictly(&place, Read)));
+        }
+        split(self.mutation(client, op))
+    }
+
+    /// Decides the items of a write-back batch by their leased directory, which the state machine keeps them in.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub fn held(&mut self, client: ClientId, items: &'a [Held]) -> Result<Vec<Result<(), Refusal>>, ViewError> {
+        let (mut all, mut last) = (Vec::new(), None::<(&Held, Result<(), Refusal>)>);
+        for item in items {
+            if last.as_ref().is_none_or(|(last, _)| (last.root, &last.cred) != (item.root, &item.cred)) {
+                self.subject = Subject { cred: &item.cred, ..self.subject };
+                last = Some((item, split(self.change(item.root, None).map(drop))?));
+            }
+            all.extend(last.iter().map(|(_, decided)| decided.clone().and(check_chunks(client, &item.op))));
+        }
+        Ok(all)
+    }
+
+    fn query_at(&mut self, epoch: Option<Epoch>, query: &Query) -> Result<(), Fail> {
+        match query {
+            Query::At { epoch, query } => self.query_at(Some(*epoch), query),
+            Query::Lookup { parent, name } => {
+                let dir = self.reach(epoch, *parent)?.named(name);
+                self.require_search(&dir)
+            }
+            Query::Readdir { dir: ino, .. } | Query::Contents { dir: ino, .. } => self.read(epoch, *ino),
+            Query::GetXattr { ino, name } if name.as_bytes().starts_with(b"user.") => self.read(epoch, *ino),
+            Query::Getattr { ino }
+            | Query::Readlink { ino }
+            | Query::GetXattr { ino, .. }
+            | Query::ListXattr { ino } => self.stat(epoch, *ino),
+            Query::Map { ino, .. } => {
+                let file = self.reach(epoch, *ino)?;
+                self.require_open(&file, Read)
+            }
+            Query::Open { ino, read, write } => {
+                let file = self.access(epoch, *ino, u8::from(*read) * READ + u8::from(*write) * WRITE)?;
+                self.withhold_data = !(self.allows(&file, Read) && may_use(self.subject.cred, file.inode(), READ));
+                Ok(())
+            }
+            Query::Access { ino, mask } => self.access(epoch, *ino, *mask).map(drop),
+            // Locks are requested for the whole client, without a caller's ids.
+            Query::Obstacle { ino, .. } => self.require_search(&self.place(epoch, *ino)?),
+            // A diff names files anywhere in the volume.
+            Query::Changes { .. } => {
+                let everything = Place { policies: self.all_policies(), ..self.place(None, Ino::ROOT)? };
+                self.require(&everything, Read)
+            }
+            Query::Statfs
+            | Query::Snapshots { .. }
+            | Query::Snapshot { .. }
+            | Query::Schedule
+            | Query::Usage
+            | Query::OnlyIn { .. }
+            | Query::Mirrors => Ok(()),
+        }
+    }
+
+    fn read(&mut self, epoch: Option<Epoch>, ino: Ino) -> Result<(), Fail> {
+        let place = self.reach(epoch, ino)?;
+        self.require(&place, Read)
+    }
+
+    /// An inode's attributes belong to the listing of its directory.
+    fn stat(&mut self, epoch: Option<Epoch>, ino: Ino) -> Result<(), Fail> {
+        let mut place = self.reach(epoch, ino)?;
+        if !self.guard.policies_on(ino, place.inode()).is_empty() {
+            let above = place.chain[1..].iter().flat_map(|(ino, dir)| self.guard.policies_on(*ino, dir));
+            place.policies = above.map(String::as_str).collect();
+        }
+        self.require_search(&place)
+    }
+
+    fn access(&mut self, epoch: Option<Epoch>, ino: Ino, mask: u8) -> Result<Place<'a>, Fail> {
+        let place = self.reach(epoch, ino)?;
+        if mask & (READ | WRITE) == 0 {
+            self.require_search(&place)?;
+        }
+        for (_, right) in [(READ, Read), (WRITE, Write)].into_iter().filter(|(bit, _)| mask & bit != 0) {
+            self.require(&place, right)?;
+        }
+        Ok(place)
+    }
+
+    fn mutation(&mut self, client: ClientId, op: &Op) -> Result<(), Fail> {
+        match op {
+            Op::Mkdir { parent, name, .. }
+            | Op::Create { parent, name, .. }
+            | Op::Mknod { parent, name, .. }
+            | Op::Symlink { parent, name, .. }
+            | Op::Unlink { parent, name }
+            | Op::Rmdir { parent, name }
+            | Op::MakeJunction { parent, name, .. }
+            | Op::RemoveJunction { parent, name } => self.change(*parent, Some(name)).map(drop),
+            Op::Tmpfile { parent: ino, .. }
+            | Op::Setattr { ino, .. }
+            | Op::SetXattr { ino, .. }
+            | Op::RemoveXattr { ino, .. }
+            | Op::PutFiles { dir: ino, .. }
+            | Op::Seal { dir: ino, .. }
+            | Op::Discard { dir: ino }
+            | Op::BeginLedger { dir: ino, .. }
+            | Op::EndLedger { dir: ino } => self.change(*ino, None).map(drop),
+            Op::Commit(commit) => check_chunks(client, op).map_err(Fail::from).and(self.write(commit.ino).map(drop)),
+            Op::Truncate { ino, .. } | Op::Allocate { ino, .. } => self.write(*ino).map(drop),
+            Op::CopyRange { source_volume, source, target, .. } => self.copy((*source_volume, *source), *target),
+            Op::Link { ino, parent, name } => self.link(*ino, *parent, name),
+            Op::Rename { parent, name, new_parent, new_name, mode } => {
+                self.move_entry((*parent, name), (*new_parent, new_name))?;
+                if *mode == RenameMode::Exchange {
+                    self.move_entry((*new_parent, new_name), (*parent, name))
+                } else {
+                    Ok(())
+                }
+            }
+            Op::Switch(switch) => match &switch.source {
+                Source::Entry { parent, name } => self.move_entry((*parent, name), (switch.parent, &switch.name)),
+                Source::Unnamed { ino, .. } => self.link(*ino, switch.parent, &switch.name),
+                Source::Nothing | Source::Inline { .. } | Source::Symlink { .. } => {
+                    self.change(switch.parent, Some(&switch.name)).map(drop)
+                }
+            },
+            // Its holder serves reads and writes itself. Without the lease, each of them is decided and audited.
+            Op::Lease { dir, .. } | Op::Reserve { dir, .. } => {
+                let dir = self.place(None, *dir)?;
+                let allowed = self.allows_strictly(&dir, Read) && self.allows_strictly(&dir, Write);
+                if allowed { Ok(()) } else { Err(Refusal::Denied.into()) }
+            }
+            Op::Lock { ino, held, .. } if !held.is_empty() => self.require_search(&self.place(None, *ino)?),
+            Op::DropSnapshot { .. } => self.change(Ino::ROOT, None).map(drop),
+            Op::Lock { .. }
+            | Op::Accessed { .. }
+            | Op::Share { .. }
+            | Op::Held { .. }
+            | Op::Label { .. }
+            | Op::TakeSnapshot { .. }
+            | Op::ProtectSnapshot { .. }
+            | Op::ScheduleSnapshots { .. }
+            | Op::SettleClone
+            | Op::Mirror(_)
+            | Op::Pin { .. }
+            | Op::Unpin { .. } => Ok(()),
+        }
+    }
+
+    /// A change whose permissions the state machine checks.
+    fn change(&mut self, ino: Ino, name: Option<&Name>) -> Result<Place<'a>, Fail> {
+        let mut place = self.reach(None, ino)?;
+        place.target.name = name.cloned();
+        self.require(&place, Write).map(|()| place)
+    }
+
+    fn write(&mut self, ino: Ino) -> Result<Place<'a>, Fail> {
+        let file = self.reach(None, ino)?;
+        self.require_open(&file, Write).map(|()| file)
+    }
+
+    fn copy(&mut self, (volume, source): (VolumeId, Ino), target: Ino) -> Result<(), Fail> {
+        if records::head(self.view, volume).ok().map(|head| head.space)
+            != Some(records::head(self.view, self.volume)?.space)
+        {
+            return Err(Refusal::CrossVolume.into());
+        }
+        let (target, source) = (self.write(target)?, self.place_in(volume, None, source)?);
+        if !source.is_reachable(self.subject.cred) {
+            return Err(self.deny(&source, Read, ""));
+        }
+        self.require_open(&source, Read)?;
+        self.check_stays_governed(&source, &target)
+    }
+
+    fn link(&mut self, ino: Ino, parent: Ino, name: &Name) -> Result<(), Fail> {
+        let (dir, file) = (self.change(parent, Some(name))?, self.reach(None, ino)?);
+        match file.inode() {
+            inode if inode.kind == Kind::Directory || inode.parent == parent => Ok(()),
+            inode if inode.nlink > 0 => Err(Refusal::CrossVolume.into()),
+            _ => self.require_open(&file, Write).and_then(|()| self.check_stays_governed(&file, &dir)),
+        }
+    }
+
+    fn move_entry(&mut self, (parent, name): (Ino, &Name), (new_parent, new_name): (Ino, &Name)) -> Result<(), Fail> {
+        let (from, to) = (self.change(parent, Some(name))?, self.change(new_parent, Some(new_name))?);
+        let view = super::seen(self.view, self.volume, None)?;
+        if parent != new_parent
+            && let Some(Dirent::Inode { ino, kind }) = records::dirent(&view, self.volume, parent, name)?
+            && kind != Kind::Directory
+            && records::named_inode(&view, self.volume, ino)?.nlink > 1
+        {
+            return Err(Refusal::CrossVolume.into());
+        }
+        self.check_stays_governed(&from, &to)
+    }
+
+    /// Data moves only to where all its policies apply. On EXDEV, programs copy the bytes, as the user and on record.
+    fn check_stays_governed(&self, from: &Place<'a>, to: &Place<'a>) -> Result<(), Fail> {
+        let is_enforced = |policy: &&str| self.subject.rules.policy(policy).is_none_or(|policy| !policy.audit_only);
+        if from.policies.difference(&to.policies).any(is_enforced) { Err(Refusal::CrossVolume.into()) } else { Ok(()) }
+    }
+}
+
+/// A commit names only its client's own chunks. Others are shared by `CopyRange`, which asks for the right to read.
+fn check_chunks(client: ClientId, op: &Op) -> Result<(), Refusal> {
+    let Op::Commit(commit) = op else { return Ok(()) };
+    match commit
+        .extents
+        .iter()
+        .any(|extent| matches!(extent.body, ExtentBody::Chunk { chunk, .. } if chunk.client != client))
+    {
+        true => Err(Refusal::ChunkNotYours { why: "another client uploaded it".into() }),
+        false => Ok(()),
+    }
+}
+
+/// The state machine's part for a write-back item, which may name inodes that the leader has not seen yet: it stays below
+/// its leased directory, and writes only to files that its caller may write.
+pub(crate) fn check_write_back(view: &dyn View, volume: VolumeId, item: &Held) -> Result<(), Fail> {
+    let footprint = item.op.footprint();
+    for ino in footprint.dirs().chain(footprint.inode()) {
+        let chain = ancestry(view, volume, ino)?;
+        let inode = &chain[0].1;
+        let is_own_orphan =
+            inode.nlink == 0 && inode.uid == item.cred.uid && chain.iter().all(|(ino, _)| *ino != Ino::ROOT);
+        let writes = matches!(item.op, Op::Commit(_) | Op::Truncate { .. });
+        if !is_own_orphan && chain.iter().all(|(ino, _)| *ino != item.root)
+            || writes && !may_use(&item.cred, inode, WRITE)
+        {
+            return Err(Refusal::Denied.into());
+        }
+    }
+    Ok(())
+}
+
+/// What a query or a mutation is about, for the record of a denial by file permissions.
+pub fn target_of(request: Result<&Query, &Op>) -> Option<(Target, Right)> {
+    let target = |ino: &Ino, name: Option<&Name>| Target { epoch: None, ino: *ino, name: name.cloned() };
+    match request {
+        Ok(Query::At { epoch, query }) => {
+            target_of(Ok(query)).map(|(at, right)| (Target { epoch: Some(*epoch), ..at }, right))
+        }
+        Ok(Query::Lookup { parent, name }) => Some((target(parent, Some(name)), Read)),
+        Ok(Query::Readdir { dir, .. }) => Some((target(dir, None), Read)),
+        Ok(Query::Open { ino, write, .. }) => Some((target(ino, None), if *write { Write } else { Read })),
+        Ok(Query::Access { ino, mask }) => Some((target(ino, None), if mask & WRITE == 0 { Read } else { Write })),
+        Ok(_) => None,
+        Err(op) => op.footprint().dirs().chain(op.footprint().inode()).next().map(|ino| (target(&ino, None), Write)),
+    }
+}

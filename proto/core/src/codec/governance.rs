@@ -1,0 +1,89 @@
+//! Encoding of governance records, commands and messages.
+
+use super::wire::{Code, CodecError, Reader, Writer, code_enum, code_struct};
+use crate::governance::audit::Event;
+use crate::governance::catalog::CatalogEntry;
+use crate::governance::requests::{AccessRequest, RequestState};
+use crate::governance::{
+    Change, Counters, Expr, GovernAnswer, GovernAsk, Grant, Inspection, Membership, Policy, PolicyUpdate, Rules,
+    Tenant, TenantUpdate, VolumeAsk,
+};
+use crate::namespace::labels::{Attachment, Guard};
+use crate::namespace::lease::Room;
+
+code_struct!(Rules { version, policies, grants, users, tenants, allocations });
+code_struct!(Policy { name, tenant, read, write, approvers, audit_only });
+code_struct!(Grant { request, user, policy, until });
+code_struct!(Membership { user, groups, roles });
+code_struct!(Tenant { id, name, bytes, weight, max_bandwidth, max_ops });
+code_struct!(Counters { rules_version, last_request, changes, accesses, catalog_entries });
+code_struct!(Event { time_ms, user, tenant, action, volume, path, detail });
+code_struct!(CatalogEntry { id, user, document });
+code_struct!(AccessRequest {
+    id,
+    user,
+    name,
+    tenant,
+    policy,
+    path,
+    reason,
+    seconds,
+    created,
+    state,
+    decided_by,
+    until
+});
+code_enum!(RequestState { 1 => Pending, 2 => Approved, 3 => Denied, 4 => Revoked, 5 => Expired });
+code_struct!(PolicyUpdate { read, write, approvers, audit_only });
+code_struct!(TenantUpdate { id, bytes, weight, max_bandwidth, max_ops });
+code_enum!(Change {
+    1 => SetPolicy { name, create, update },
+    2 => DeletePolicy { name },
+    3 => SetUser { name, groups, roles },
+    4 => Request { policy, path, reason, seconds },
+    5 => Decide { id, state },
+    6 => SetTenant { name, create, update },
+    7 => DeleteTenant { name },
+    8 => Expire,
+    9 => Record(events),
+    10 => Allocate { volume, bytes },
+    11 => Catalog { id, entry },
+});
+code_enum!(GovernAsk {
+    1 => Change(change),
+    2 => Rules,
+    3 => Requests,
+    4 => Audit { changes, before, since_ms },
+    5 => Catalog { after, words },
+});
+code_enum!(VolumeAsk { 1 => Inspect(inos), 2 => Attachments, 3 => Catalog { dir, document } });
+code_enum!(GovernAnswer {
+    1 => Done,
+    2 => Rules { rules, caller, users },
+    3 => Requests(requests),
+    4 => Events { events, before },
+    5 => Entries(entries),
+    6 => Inspections(inspections),
+    7 => Attachments(attachments),
+});
+code_struct!(Inspection { policies, readable, ancestry });
+code_struct!(Guard { attachments });
+code_struct!(Attachment { dir, born, policies });
+code_struct!(Room { bytes, inodes });
+
+/// Encoded as its text.
+impl Code for Expr {
+    fn put(&self, out: &mut Writer) {
+        self.to_string().put(out);
+    }
+
+    fn take(from: &mut Reader<'_>) -> Result<Self, CodecError> {
+        let text = String::take(from)?;
+        text.parse().ok().filter(|expr: &Expr| expr.to_string() == text).ok_or(CodecError::Invalid("access expression"))
+    }
+
+    #[cfg(test)]
+    fn any(rng: &mut super::tests::Rng) -> Self {
+        ["", "p", "g:a & !(u:b | r:c)"][rng.below(3) as usize].parse().expect("a valid expression")
+    }
+}

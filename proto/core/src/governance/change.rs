@@ -1,0 +1,325 @@
+//! The commands that change governance state. Each checks its author, and records itself in the audit trail in the same
+//! log entry. All may be repeated after a lost reply.
+
+use super::audit::{self, Event, MAX_BATCH};
+use super::catalog::{self, CatalogEntry, EntryId};
+use super::requests::{self, RequestState};
+use super::{Counters, Expr, Membership, Policy, Rules, Tenant, governs, rules};
+use crate::access::principal::{Principal, check_name};
+use crate::ids::{PrincipalId, TenantId, VolumeId};
+use crate::namespace::fail::Fail;
+use crate::refusal::Refusal;
+use crate::site::{access_keys, records, trust};
+use crate::time::Timestamp;
+use crate::view::Overlay;
+use crate::{codec, keys};
+
+/// The rules travel whole, with a heartbeat.
+const MAX_RULES_BYTES: usize = 2 << 20;
+const MAX_WEIGHT: u32 = 1000;
+const DEFAULT_APPROVERS: &str = "r:governance | r:admin";
+
+/// A change of governance state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// Creates a policy, or changes one. Governors only.
+    SetPolicy { name: String, create: bool, update: PolicyUpdate },
+    /// Deletes a policy, and revokes its grants. Governors only.
+    DeletePolicy { name: String },
+    /// Replaces a user's groups, roles or both. Cluster administrators only.
+    SetUser { name: String, groups: Option<Vec<String>>, roles: Option<Vec<String>> },
+    /// Asks for the right to read under a policy.
+    Request { policy: String, path: String, reason: String, seconds: u32 },
+    /// Approves, denies or revokes a request.
+    Decide { id: u64, state: RequestState },
+    /// Creates a tenant, or changes one. Cluster administrators only.
+    SetTenant { name: String, create: bool, update: TenantUpdate },
+    /// Deletes a tenant that has no volumes and no users. Cluster administrators only.
+    DeleteTenant { name: String },
+    /// Ends the grants that have run out. Nodes only.
+    Expire,
+    /// Adds to the audit trail. Nodes only.
+    Record(Vec<Event>),
+    /// Sets a volume's share of its tenant's bytes. Nodes only.
+    Allocate { volume: VolumeId, bytes: u64 },
+    /// Stores or removes a catalog entry. Nodes only.
+    Catalog { id: EntryId, entry: Option<CatalogEntry> },
+}
+
+/// The settings of a policy; `None` leaves one unchanged.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PolicyUpdate {
+    /// As in [`Policy`].
+    pub read: Option<Expr>,
+    /// As in [`Policy`].
+    pub write: Option<Expr>,
+    /// As in [`Policy`]. A new policy has the roles `governance` and `admin`.
+    pub approvers: Option<Expr>,
+    /// As in [`Policy`].
+    pub audit_only: Option<bool>,
+}
+
+/// The settings of a tenant; `None` leaves one unchanged.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TenantUpdate {
+    /// For a new tenant, a number that users or volumes already have. Otherwise it gets an unused one.
+    pub id: Option<TenantId>,
+    /// As in [`Tenant`].
+    pub bytes: Option<u64>,
+    /// As in [`Tenant`].
+    pub weight: Option<u32>,
+    /// As in [`Tenant`].
+    pub max_bandwidth: Option<u64>,
+    /// As in [`Tenant`].
+    pub max_ops: Option<u64>,
+}
+
+impl PolicyUpdate {
+    /// A policy with these settings.
+    pub fn applied_to(&self, policy: &Policy) -> Policy {
+        let new = |new: &Option<Expr>, old| new.as_ref().unwrap_or(old).clone();
+        Policy {
+            read: new(&self.read, &policy.read),
+            write: new(&self.write, &policy.write),
+            approvers: new(&self.approvers, &policy.approvers),
+            audit_only: self.audit_only.unwrap_or(policy.audit_only),
+            ..policy.clone()
+        }
+    }
+}
+
+/// One command in progress.
+pub(super) struct Context<'a, 'b> {
+    pub(super) out: &'a mut Overlay<'b>,
+    pub(super) now: Timestamp,
+    pub(super) rules: Rules,
+    pub(super) counters: Counters,
+    /// `None` for a node, and in a plaintext cluster.
+    author: Option<Principal>,
+}
+
+pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, by: PrincipalId, change: &Change) -> Result<(), Fail> {
+    // These two are frequent, and need no rules.
+    let before =
+        if matches!(change, Change::Record(_) | Change::Catalog { .. }) { Rules::default() } else { rules(out)? };
+    let author = match by {
+        PrincipalId(0) => None,
+        by => Some(before.current(&access_keys::user(out, by)?.ok_or(Refusal::Denied)?.principal).into_owned()),
+    };
+    let mut cx = Context { counters: Counters::read(out)?, out, now, rules: before.clone(), author };
+    match change {
+        Change::SetPolicy { name, create, update } => cx.set_policy(name, *create, update)?,
+        Change::DeletePolicy { name } => cx.delete_policy(name)?,
+        Change::SetUser { name, groups, roles } => cx.set_user(name, groups, roles)?,
+        Change::Request { policy, path, reason, seconds } => requests::create(&mut cx, policy, path, reason, *seconds)?,
+        Change::Decide { id, state } => requests::decide(&mut cx, *id, *state)?,
+        Change::SetTenant { name, create, update } => cx.set_tenant(name, *create, update)?,
+        Change::DeleteTenant { name } => cx.delete_tenant(name)?,
+        _ if cx.author.is_some() => return Err(refused("only nodes make this change".into())),
+        Change::Expire => requests::expire(&mut cx)?,
+        Change::Record(events) => {
+            Refusal::check_size("the list of events", events.len() as u64, MAX_BATCH as u64)?;
+            events.iter().for_each(|event| audit::append(&mut cx, event.clone()));
+        }
+        Change::Allocate { volume, bytes } => cx.allocate(*volume, *bytes)?,
+        Change::Catalog { id, entry } => catalog::set(&mut cx, *id, entry.as_ref())?,
+    }
+    if cx.rules != before {
+        cx.rules.version += 1;
+        cx.counters.rules_version = cx.rules.version;
+        let encoded = codec::encode(&cx.rules);
+        Refusal::check_size("all policies, grants and memberships", encoded.len() as u64, MAX_RULES_BYTES as u64)?;
+        cx.out.put(keys::site_rules(), encoded);
+    }
+    cx.out.put(keys::site_counters(), codec::encode(&cx.counters));
+    Ok(())
+}
+
+impl Context<'_, '_> {
+    pub(super) fn user(&self) -> Result<&Principal, Fail> {
+        self.author.as_ref().ok_or_else(|| invalid("this needs users, and a cluster without TLS has none".into()))
+    }
+
+    /// A policy that the author sees.
+    pub(super) fn policy(&self, name: &str) -> Result<&Policy, Fail> {
+        let (user, policy) = (self.user()?, self.rules.policy(name));
+        policy.filter(|policy| user.sees(policy.tenant)).ok_or_else(|| invalid(format!("there is no policy {name}")))
+    }
+
+    pub(super) fn event(&self, tenant: TenantId, action: &str, detail: String) -> Event {
+        let user = self.author.as_ref().map(|user| user.name.clone()).unwrap_or_default();
+        Event { time_ms: self.now.millis(), user, tenant, action: action.into(), detail, ..Event::default() }
+    }
+
+    fn record(&mut self, tenant: TenantId, action: &str, detail: String) {
+        audit::append(self, self.event(tenant, action, detail));
+    }
+
+    fn check_governs(&self, tenant: TenantId) -> Result<(), Fail> {
+        match governs(self.user()?, tenant) {
+            true => Ok(()),
+            false => Err(refused("only the roles admin and governance change policies, each in its own tenant".into())),
+        }
+    }
+
+    fn check_admin(&self) -> Result<(), Fail> {
+        if self.user()?.is_cluster_admin() { Ok(()) } else { Err(refused("this needs a cluster administrator".into())) }
+    }
+
+    fn set_policy(&mut self, name: &str, create: bool, update: &PolicyUpdate) -> Result<(), Fail> {
+        check_name(name)?;
+        let approvers = DEFAULT_APPROVERS.parse().expect("a valid expression");
+        let blank = Policy { name: name.into(), tenant: self.user()?.tenant, approvers, ..Policy::default() };
+        let policy = update.applied_to(if create { &blank } else { self.policy(name)? });
+        self.check_governs(policy.tenant)?;
+        match self.rules.policies.binary_search_by(|other| other.name.cmp(&policy.name)) {
+            Ok(at) if self.rules.policies[at] == policy => return Ok(()),
+            Ok(_) if create => return Err(invalid(format!("policy {name} exists: `weft policy set` changes it"))),
+            Ok(at) => self.rules.policies[at] = policy.clone(),
+            Err(at) => self.rules.policies.insert(at, policy.clone()),
+        }
+        let (Policy { read, write, approvers, .. }, mode) =
+            (&policy, if policy.audit_only { "audit only" } else { "enforced" });
+        let detail = format!("policy {name}, {mode}: read `{read}`, write `{write}`, approvers `{approvers}`");
+        self.record(policy.tenant, if create { "policy-created" } else { "policy-changed" }, detail);
+        Ok(())
+    }
+
+    fn delete_policy(&mut self, name: &str) -> Result<(), Fail> {
+        let tenant = self.policy(name)?.tenant;
+        self.check_governs(tenant)?;
+        requests::revoke_all(self, name)?;
+        self.rules.policies.retain(|policy| policy.name != name);
+        self.record(tenant, "policy-deleted", format!("policy {name}"));
+        Ok(())
+    }
+
+    fn set_user(&mut self, name: &str, groups: &Option<Vec<String>>, roles: &Option<Vec<String>>) -> Result<(), Fail> {
+        self.check_admin()?;
+        let found = trust::users(self.out)?.into_iter().find(|user| user.principal.name == name && !user.revoked);
+        let mut user = found.ok_or_else(|| invalid(format!("no such user: {name}")))?;
+        let principal = &mut user.principal;
+        principal.groups = groups.as_ref().unwrap_or(&principal.groups).clone();
+        principal.roles = roles.as_ref().unwrap_or(&principal.roles).clone();
+        principal.check()?;
+        if principal.id == self.user()?.id && !principal.is_admin() {
+            return Err(invalid(
+                "an administrator cannot give up its own role admin: let another one remove it".into(),
+            ));
+        }
+        let Principal { id, tenant, groups, roles, .. } = principal.clone();
+        self.out.put(keys::site_user(id), codec::encode(&user));
+        self.record(
+            tenant,
+            "user-changed",
+            format!("user {name}: groups [{}], roles [{}]", groups.join(", "), roles.join(", ")),
+        );
+        self.rules.users.retain(|known| known.user != id);
+        self.rules.users.push(Membership { user: id, groups, roles });
+        self.rules.users.sort_by_key(|known| known.user);
+        Ok(())
+    }
+
+    fn tenant(&self, name: &str) -> Result<Tenant, Fail> {
+        let found = self.rules.tenants.iter().find(|tenant| tenant.name == name || tenant.id.to_string() == name);
+        found.cloned().ok_or_else(|| invalid(format!("there is no tenant {name}")))
+    }
+
+    /// The tenants of all users that are not revoked and of all volumes.
+    fn tenants_in_use(&self) -> Result<Vec<TenantId>, Fail> {
+        let users = trust::users(self.out)?.into_iter().filter(|user| !user.revoked).map(|user| user.principal.tenant);
+        let volumes = records::map(self.out)?.volumes.into_iter().filter(|volume| !volume.deleting);
+        Ok(users.chain(volumes.map(|volume| volume.tenant)).collect())
+    }
+
+    fn new_tenant(&self, name: &str, id: Option<TenantId>) -> Result<Tenant, Fail> {
+        check_name(name)?;
+        let taken = self.tenants_in_use()?.into_iter().chain(self.rules.tenants.iter().map(|tenant| tenant.id));
+        let taken: std::collections::BTreeSet<_> = taken.collect();
+        let known = self.tenant(name).ok().map(|known| known.id);
+        match id.or(known).or_else(|| (1..).map(TenantId).find(|id| !taken.contains(id))) {
+            _ if name.parse::<u64>().is_ok() => Err(invalid("a tenant's name must not be a number".into())),
+            Some(id) if id.0 != 0 && self.rules.tenant(id).is_none_or(|other| other.name == name) => {
+                Ok(Tenant { id, name: name.into(), weight: 1, ..Tenant::default() })
+            }
+            _ => Err(invalid("that tenant number is 0, or has a name already".into())),
+        }
+    }
+
+    fn set_tenant(&mut self, name: &str, create: bool, update: &TenantUpdate) -> Result<(), Fail> {
+        self.check_admin()?;
+        let old = if create { self.new_tenant(name, update.id)? } else { self.tenant(name)? };
+        let tenant = Tenant {
+            bytes: update.bytes.unwrap_or(old.bytes),
+            weight: update.weight.unwrap_or(old.weight),
+            max_bandwidth: update.max_bandwidth.unwrap_or(old.max_bandwidth),
+            max_ops: update.max_ops.unwrap_or(old.max_ops),
+            ..old
+        };
+        if create && self.tenant(name).is_ok_and(|known| known != tenant) {
+            return Err(invalid(format!("tenant {name} exists: `weft tenant set` changes it")));
+        }
+        if !(1..=MAX_WEIGHT).contains(&tenant.weight) {
+            return Err(invalid(format!("a weight is from 1 to {MAX_WEIGHT}")));
+        }
+        let Tenant { id, name, bytes, weight, max_bandwidth, max_ops } = tenant.clone();
+        let allocated = self.allocated(id, bytes > 0)?;
+        if allocated > bytes {
+            return Err(invalid(format!("the quotas of its volumes add up to {allocated} bytes: lower them first")));
+        }
+        self.rules.tenants.retain(|other| other.id != id);
+        self.rules.tenants.push(tenant);
+        self.rules.tenants.sort_by_key(|tenant| tenant.id);
+        let detail = format!("tenant {name}: {bytes} bytes, weight {weight}, {max_bandwidth} bytes/s, {max_ops} ops/s");
+        self.record(id, if create { "tenant-created" } else { "tenant-changed" }, detail);
+        Ok(())
+    }
+
+    fn delete_tenant(&mut self, name: &str) -> Result<(), Fail> {
+        self.check_admin()?;
+        let id = self.tenant(name)?.id;
+        if self.tenants_in_use()?.contains(&id) {
+            return Err(invalid(format!("tenant {name} has volumes or users: delete and revoke them first")));
+        }
+        self.rules.tenants.retain(|tenant| tenant.id != id);
+        self.record(id, "tenant-deleted", format!("tenant {name}"));
+        Ok(())
+    }
+
+    /// The sum of a tenant's allocations. Drops those of deleted volumes, and the tenant's own unless it is `limited`.
+    fn allocated(&mut self, tenant: TenantId, limited: bool) -> Result<u64, Fail> {
+        let (mut sum, mut kept) = (0u64, Vec::new());
+        for (id, bytes) in std::mem::take(&mut self.rules.allocations) {
+            let volume = records::volume(self.out, id)?.filter(|volume| !volume.deleting);
+            if let Some(volume) = volume.filter(|volume| limited || volume.tenant != tenant) {
+                sum = sum.saturating_add(if volume.tenant == tenant { bytes } else { 0 });
+                kept.push((id, bytes));
+            }
+        }
+        self.rules.allocations = kept;
+        Ok(sum)
+    }
+
+    fn allocate(&mut self, volume: VolumeId, bytes: u64) -> Result<(), Fail> {
+        let owner = records::volume(self.out, volume)?.and_then(|volume| self.rules.tenant(volume.tenant));
+        let Some(tenant) = owner.filter(|tenant| tenant.bytes > 0).cloned() else { return Ok(()) };
+        self.rules.allocations.retain(|(id, _)| *id != volume);
+        let free = tenant.bytes.saturating_sub(self.allocated(tenant.id, true)?);
+        if !(1..=free).contains(&bytes) {
+            let (name, total) = (tenant.name, tenant.bytes);
+            return Err(invalid(format!(
+                "the quota of tenant {name} is {total} bytes, and its other volumes leave {free}: this volume needs a quota within that"
+            )));
+        }
+        self.rules.allocations.push((volume, bytes));
+        Ok(())
+    }
+}
+
+pub(super) fn invalid(why: String) -> Fail {
+    Refusal::Invalid { why }.into()
+}
+
+pub(super) fn refused(why: String) -> Fail {
+    Refusal::NotTrusted { why }.into()
+}

@@ -1,0 +1,89 @@
+//! The bodies of the RPCs `Site.Govern` and `Meta.Guard`.
+
+use bytes::Bytes;
+
+use super::audit::Event;
+use super::catalog::{CatalogEntry, EntryId};
+use super::requests::AccessRequest;
+use super::{Change, Rules};
+use crate::access::principal::Principal;
+use crate::codec::{self, CodecError};
+use crate::ids::Ino;
+use crate::namespace::inode::Attr;
+
+/// A request to the leader of the system group. Each variant names its answer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum GovernAsk {
+    /// `Done`, once the running nodes have been sent the new rules.
+    Change(Change),
+    /// `Rules`: those that the caller may see. Only governors get other users.
+    Rules,
+    /// `Requests`.
+    Requests,
+    /// `Events`; see [`super::audit::page`].
+    Audit { changes: bool, before: u64, since_ms: i64 },
+    /// `Entries`; see [`super::catalog::page`]. A search is recorded with its `words`.
+    Catalog { after: EntryId, words: Option<String> },
+}
+
+/// A request to the leader of a volume's group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum VolumeAsk {
+    /// `Inspections`, one for each inode. It is not audited, and needs no permission.
+    Inspect(Vec<Ino>),
+    /// `Attachments`: the policies that are attached in the volume.
+    Attachments,
+    /// `Done`. Stores or removes the catalog entry of a directory that the caller may change.
+    Catalog { dir: Ino, document: Option<String> },
+}
+
+/// The answer to an [`GovernAsk`] or a [`VolumeAsk`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum GovernAnswer {
+    /// Success, with no data.
+    Done,
+    /// The rules, the caller as the cluster has it now, and the users that it governs.
+    Rules { rules: Rules, caller: Option<Box<Principal>>, users: Vec<Principal> },
+    /// By id.
+    Requests(Vec<AccessRequest>),
+    /// A page, and the position of the one before it.
+    Events { events: Vec<Event>, before: u64 },
+    /// A page.
+    Entries(Vec<CatalogEntry>),
+    /// `None` for an inode that does not exist.
+    Inspections(Vec<Option<Inspection>>),
+    /// The path of each directory in the volume, with its policies. `None` if the volume is not guarded.
+    Attachments(Option<Vec<(String, Vec<String>)>>),
+}
+
+/// What governs an inode.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Inspection {
+    /// The policies on it and on the directories above it in its volume.
+    pub policies: Vec<String>,
+    /// Whether the caller may read it, by those and by permissions.
+    pub readable: bool,
+    /// For governors: the inode, and the directories above it up to the volume's root.
+    pub ancestry: Vec<Attr>,
+}
+
+macro_rules! encoded {
+    ($($type:ty),*) => {$(
+        impl $type {
+            /// In Weft's internal encoding.
+            pub fn encode(&self) -> Bytes {
+                codec::encode(self)
+            }
+
+            /// The reverse of `encode`.
+            ///
+            /// # Errors
+            /// The bytes are malformed.
+            pub fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
+                codec::decode(bytes)
+            }
+        }
+    )*};
+}
+
+encoded!(GovernAsk, VolumeAsk, GovernAnswer, Rules);

@@ -1,0 +1,22 @@
+//! Governance: access policies, grants, tenants, the audit trail and the catalog (`docs/internals/governance.md`).
+//!
+//! All of it is state of the system group. Every node gets a copy of the [`Rules`] with its heartbeats, and a group's
+//! leader applies them before it proposes a mutation or answers a query ([`crate::access::guard`]).
+
+pub mod audit;
+pub mod catalog;
+mod change;
+mod expr;
+pub mod fair;
+mod message;
+pub mod requests;
+mod rules;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use change::apply;
+pub use change::{Change, PolicyUpdate, TenantUpdate};
+pub use expr::{Expr, MAX_EXPR_BYTES, MAX_EXPR_DEPTH, SyntaxError};
+pub use message::{GovernAnswer, GovernAsk, Inspection, VolumeAsk};
+pub(crate) use rules::Counters;
+pub use rules::{Decision, GOVERNANCE, Grant, Membership, Policy, Right, Rules, Tenant, governs, rules};
