@@ -122,6 +122,7 @@ impl<T> Doing<T> for weft_client::fs::Result<T> {
 impl<T> Doing<T> for weft_dataops::Result<T> {
     fn doing(self, what: impl Display) -> Result<T, Failure> {
         self.or_else(|error| match error {
+            weft_dataops::Error::Request(error) => Err(error).doing(what),
             weft_dataops::Error::Cluster(error) => {
                 Err(error.cause).doing(format!("{what}: {}", escape_path(&error.path)))
             }

@@ -13,6 +13,9 @@ pub enum Error {
     /// The cluster refused a request, or did not reply.
     #[error(transparent)]
     Cluster(#[from] fs::Error),
+    /// As `Cluster`, for a request that is not about a path.
+    #[error(transparent)]
+    Request(#[from] weft_client::Error),
     /// A file or program on this machine could not be used.
     #[error("{}: {source}", path.display())]
     Local {
@@ -46,6 +49,7 @@ impl Error {
     pub fn errno(&self) -> i32 {
         let errno = match self {
             Error::Cluster(error) => return error.errno(),
+            Error::Request(error) => return error.errno(),
             Error::Local { source, .. } => Errno::from_io_error(source).unwrap_or(Errno::IO),
             Error::Invalid(_) => Errno::INVAL,
             Error::NotFound(_) => Errno::NOENT,
@@ -58,6 +62,7 @@ impl Error {
     pub(crate) fn refusal(&self) -> Option<&Refusal> {
         match self {
             Error::Cluster(error) => error.cause.refusal(),
+            Error::Request(error) => error.refusal(),
             _ => None,
         }
     }

@@ -14,8 +14,10 @@
 //! `docs/internals/releases.md` describes the layout, and which rules the server enforces.
 
 mod cache;
+pub mod catalog;
 pub mod env;
 mod error;
+pub mod governance;
 pub mod lineage;
 mod path;
 mod progress;

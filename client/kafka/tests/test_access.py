@@ -90,3 +90,20 @@ def test_the_command_line_goes_through_the_gateway(gateway, topic):
     weft("stream", "produce", topic, input="b\n")
     assert [message.value() for message in read(config, topic, 2)] == [b"a", b"b"] and len(stored(topic)) == 2
     assert weft("key", "list") == keys
+
+
+def test_a_policy_holds(gateway, home, topic):
+    for user in ("anna", "intern"):
+        weft("user", "add", user, "--group", "risk", "--uids", "0", "--out", home / user)
+    anna, intern = login(gateway, "--user", "anna"), login(gateway, "--user", "intern")
+    weft("policy", "create", "risk", "--read", "g:risk & !u:intern", "--write", "u:anna")
+    weft("policy", "attach", "risk", f"/streams/{topic}")
+    assert send(anna, topic, ["secret"]) == [0] and read(anna, topic, 1)[0].value() == b"secret"
+    assert send(intern, topic, ["v"]) == ["TOPIC_AUTHORIZATION_FAILED"]
+    consumer = Consumer(intern | {"group.id": topic})
+    consumer.subscribe([topic])
+    assert consumer.poll(30).error().name() == "TOPIC_AUTHORIZATION_FAILED"
+    consumer.close()
+    weft("policy", "set", "risk", "--read", "g:risk")
+    until(lambda: topic in AdminClient(intern).list_topics(timeout=30).topics, 5)
+    assert read(intern, topic, 1)[0].value() == b"secret"

@@ -6,6 +6,7 @@
 mod connection;
 mod error;
 mod files;
+mod governance;
 mod releases;
 mod runtime;
 mod tables;
@@ -20,6 +21,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<files::Files>()?;
     module.add_class::<files::Reader>()?;
     module.add_class::<files::Writer>()?;
+    module.add_class::<governance::Governance>()?;
     module.add_class::<releases::Releases>()?;
     module.add_class::<tables::Table>()
 }

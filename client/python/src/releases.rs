@@ -28,6 +28,7 @@ struct Options {
     alias: Option<String>,
     message: String,
     execute: bool,
+    unlisted: bool,
 }
 
 #[pymethods]
@@ -48,11 +49,11 @@ impl Releases {
         options: Options,
         progress: Py<PyAny>,
     ) -> PyResult<String> {
-        let (Options { inputs, env, params, metrics, tags, alias, message, execute }, progress) =
+        let (Options { inputs, env, params, metrics, tags, alias, message, execute, unlisted }, progress) =
             (options, Progress::new(progress));
         self.0.run_with(py, Some(&progress), async |releases| {
             let (env, git) = (env.map(|env| env.parse()).transpose()?, Git::of(".".as_ref()).await);
-            let options = PublishOptions { inputs, env, params, metrics, tags, alias, message, git };
+            let options = PublishOptions { inputs, env, params, metrics, tags, alias, message, git, unlisted };
             let (releases, source) = (releases.clone().with_progress(progress.counts.clone()), Source::parse(source)?);
             Ok(json(&match execute {
                 true => report::execute(&releases, &source, path, &options).await?,

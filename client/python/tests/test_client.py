@@ -1,6 +1,7 @@
 import pickle
 import subprocess
 
+import pyarrow.parquet
 import pytest
 
 import weft
@@ -101,3 +102,31 @@ def test_tables_import_scan_and_write_conditionally(client, root, tmp_path):
     assert pickle.loads(pickle.dumps(table)).get("k/7") == weft.Document("k/7", version, '{"é":[null]}')
     table.delete("k/7")
     assert table.get("k/7") is None
+
+
+def test_the_catalog_leads_to_data_under_a_policy(client, root, tmp_path):
+    def command(*args):
+        subprocess.run(["weft", *map(str, args)], check=True, stdout=subprocess.DEVNULL)
+
+    for user in ("anna", "intern"):
+        command("user", "add", user, "--group", "risk", "--uids", "*", "--out", tmp_path / user)
+    anna, intern = (weft.connect(credential=tmp_path / user) for user in ("anna", "intern"))
+    command("volume", "create", "risk")
+    command("policy", "create", "risk", "--read", "g:risk & !u:intern", "--write", "u:anna")
+    command("policy", "attach", "risk", "/risk")
+    pyarrow.parquet.write_table(pyarrow.table({"debtor": ["Zed"], "amount": [2.5]}), tmp_path / "a.parquet")
+    anna.datasets.publish(tmp_path / "a.parquet", "/risk/loans")
+    data = anna.fs.cat("/risk/loans/1/a.parquet")
+    with pytest.raises(PermissionError):
+        intern.fs.cat("/risk/loans/1/a.parquet")
+    (entry,) = intern.catalog.search("DEBTOR")
+    assert (entry.columns, entry.access) == ({"debtor": "string", "amount": "double"}, False)
+    assert not (why := intern.access.explain(entry.path)) and "policy risk" in why.reason
+    request = intern.access.request(entry.path, "a study")
+    assert client.access.approve(request.id).decided_by == "admin"
+    assert intern.catalog.show(entry.path).access and intern.fs.cat("/risk/loans/1/a.parquet") == data
+    assert intern.access.revoke(request.id).state == "revoked" and not intern.access.explain(entry.path)
+    assert client.catalog.add(root).kind == "directory"
+    client.catalog.remove(root)
+    with pytest.raises(FileNotFoundError):
+        client.catalog.show(root)

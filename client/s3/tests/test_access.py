@@ -90,3 +90,24 @@ def test_revoked_keys_and_users_are_refused(gateway, tmp_path):
     weft("user", "revoke", "bert")
     time.sleep(5)
     assert [status(client.list_buckets) for client in clients] == [403, 403]
+
+
+def test_a_policy_holds(gateway, tmp_path):
+    for user in ("anna", "intern"):
+        weft("user", "add", user, "--group", "risk", "--uids", "0", "--out", tmp_path / user)
+    anna, intern = (gateway.client(new_key("--user", user)) for user in ("anna", "intern"))
+    weft("volume", "create", "guarded")
+    weft("mkdir", "/guarded/risk")
+    weft("policy", "create", "risk", "--read", "g:risk & !u:intern", "--write", "u:anna")
+    weft("policy", "attach", "risk", "/guarded/risk")
+    target, data = {"Bucket": "guarded", "Key": "risk/f"}, b"x" * 100_000
+    anna.put_object(**target, Body=data)
+    upload = target | {"UploadId": anna.create_multipart_upload(**target)["UploadId"]}
+    part = {"PartNumber": 1, "ETag": anna.upload_part(**upload, PartNumber=1, Body=data)["ETag"]}
+    anna.complete_multipart_upload(**upload, MultipartUpload={"Parts": [part]})
+    anna.copy_object(Bucket="guarded", Key="copy", CopySource=target)
+    assert read(anna, "guarded", "risk/f") == data == read(intern, "guarded", "copy")
+    for call in (intern.get_object, intern.head_object, intern.put_object, intern.delete_object):
+        assert status(call, **target) == 403
+    assert status(intern.copy_object, Bucket="guarded", Key="out", CopySource=target) == 403
+    assert keys(intern, "guarded") == ["copy"]

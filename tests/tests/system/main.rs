@@ -13,6 +13,7 @@ mod flood;
 mod fsck;
 mod full_disks;
 mod garbage;
+mod governance;
 mod grpc;
 mod guide;
 mod interrupted;

@@ -2,6 +2,7 @@
 
 mod files;
 mod gateway;
+mod governance;
 mod mirror;
 mod mount_helper;
 mod node;
@@ -9,6 +10,7 @@ mod release;
 mod snapshot;
 mod stream;
 mod table;
+mod tenant;
 mod trust;
 mod values;
 mod volume;
@@ -25,6 +27,7 @@ pub(crate) use self::files::{
     TransferArgs,
 };
 pub(crate) use self::gateway::{GatewayArgs, KeyCommand};
+pub(crate) use self::governance::{AccessCommand, AuditArgs, CatalogCommand, PolicyCommand};
 pub(crate) use self::mirror::{MirrorCommand, PolicyArgs, RemoteVolume};
 pub(crate) use self::node::{ClusterCommand, DevArgs, FsckArgs, NodeArgs, NodeCommand};
 pub(crate) use self::release::{
@@ -34,6 +37,7 @@ pub(crate) use self::release::{
 pub(crate) use self::snapshot::{Keep, SnapshotCommand, SnapshotName};
 pub(crate) use self::stream::{DEFAULT_STREAMS, StreamArgs, StreamCommand};
 pub(crate) use self::table::TableCommand;
+pub(crate) use self::tenant::{TenantCommand, TenantLimits};
 pub(crate) use self::trust::{SiteCommand, Squash, TrustCommand, UserCommand};
 pub(crate) use self::volume::VolumeCommand;
 
@@ -103,6 +107,13 @@ impl Cli {
             Command::Snapshot(SnapshotCommand::Create { with, .. }) => lists.push(("--with", with)),
             Command::User(UserCommand::Add { groups, roles, .. }) => {
                 lists.extend([("--group", groups), ("--role", roles)])
+            }
+            Command::User(UserCommand::Set { groups, roles, .. }) => {
+                lists.extend(
+                    [("--group", groups), ("--role", roles)]
+                        .into_iter()
+                        .filter_map(|(name, list)| Some((name, list.as_mut()?))),
+                );
             }
             Command::Site(SiteCommand::Trust(TrustCommand::Import { at, only, .. })) => {
                 lists.extend([("--at", at), ("--only", only)]);
@@ -175,6 +186,25 @@ Examples:
     /// Create, write and read event streams, which Kafka clients reach through `weft gateway`
     #[command(arg_required_else_help = true)]
     Stream(StreamArgs),
+    /// Find data, including data that you may not read yet
+    #[command(arg_required_else_help = true)]
+    Catalog(WithJson<CatalogCommand>),
+    /// Ask for access to data, decide requests, and see who has access
+    #[command(arg_required_else_help = true)]
+    Access(WithJson<AccessCommand>),
+    /// State who may read and write which directories
+    #[command(arg_required_else_help = true)]
+    Policy(WithJson<PolicyCommand>),
+    /// Show denials, accesses under policies, and changes of policies, grants, aliases and releases
+    ///
+    /// The roles admin and governance see all records of their tenant, and other users their own.
+    #[command(
+        after_help = "Examples:\n  weft audit --denied --since 2h\n  weft audit --path /datasets/loans --user anna --json"
+    )]
+    Audit(AuditArgs),
+    /// Share the cluster between tenants, with quotas, weights and limits
+    #[command(arg_required_else_help = true)]
+    Tenant(WithJson<TenantCommand>),
     /// Create and manage volumes, clones and quotas
     #[command(subcommand, arg_required_else_help = true)]
     Volume(VolumeCommand),

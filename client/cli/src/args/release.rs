@@ -193,6 +193,9 @@ pub(crate) struct PublishArgs {
     /// A description
     #[arg(short, long, value_name = "TEXT")]
     pub(crate) message: Option<String>,
+    /// Do not list it in the catalog
+    #[arg(long)]
+    pub(crate) unlisted: bool,
 }
 
 #[derive(Debug, Args)]

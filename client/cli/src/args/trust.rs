@@ -53,13 +53,13 @@ no copy: if it is lost, revoke the user and create another.")]
         /// Groups that the user belongs to
         #[arg(long = "group", value_name = "NAME", value_delimiter = ',')]
         groups: Vec<String>,
-        /// The user's roles. `admin` may manage volumes, nodes and users
+        /// The user's roles. `admin` may manage volumes, nodes and users, and `governance` policies
         #[arg(long = "role", value_name = "NAME", value_delimiter = ',')]
         roles: Vec<String>,
-        /// Restrict the user to this tenant's volumes; 0 allows all tenants. A tenant's `admin` may only create and
-        /// delete that tenant's volumes
-        #[arg(long, value_name = "N", default_value_t = 0)]
-        tenant: u32,
+        /// Restrict the user to this tenant's volumes; 0 allows all tenants. A tenant's `admin` manages only that
+        /// tenant's volumes, quotas and policies
+        #[arg(long, value_name = "NAME|N", default_value = "0")]
+        tenant: String,
         /// User ids that the credential may act as, such as 1000 or 1000-1999,2500; `*` is all, including root. Other
         /// ids are rejected, except that an unlisted root is mapped to `nobody` (uid 65534), regardless of mount
         /// options
@@ -83,6 +83,24 @@ no copy: if it is lost, revoke the user and create another.")]
         /// Where to write the credential. Default: NAME.credential
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Replace a user's groups or roles. This takes effect within seconds, with the same credential
+    #[command(after_help = "\
+Examples:
+  weft user set anna --group risk --group emea
+  weft user set anna --role ''               remove all roles, and keep the groups")]
+    Set {
+        /// The user name
+        name: String,
+        /// All groups that the user belongs to
+        #[arg(long = "group", value_name = "NAME", value_delimiter = ',', required_unless_present = "roles")]
+        groups: Option<Vec<String>>,
+        /// All of the user's roles
+        #[arg(long = "role", value_name = "NAME", value_delimiter = ',')]
+        roles: Option<Vec<String>>,
         /// Print JSON
         #[arg(long)]
         json: bool,

@@ -35,11 +35,22 @@ world-writable, like /tmp.")]
         no_junction: bool,
         /// The tenant that owns the volume; other tenants cannot see it. 0 means your own tenant, or all if you have
         /// none
-        #[arg(long, value_name = "N", default_value_t = 0)]
-        tenant: u32,
+        #[arg(long, value_name = "NAME|N", default_value = "0")]
+        tenant: String,
+        /// Check every request on the servers, as `weft volume guard` does
+        #[arg(long)]
+        guarded: bool,
         /// Print JSON
         #[arg(long)]
         json: bool,
+    },
+    /// Make the servers check every request to a volume and its clones, for good
+    ///
+    /// Guessing inode numbers or chunk ids then gives nothing that a path would not. Hard links between directories are
+    /// refused. Attaching a policy guards its volume too.
+    Guard {
+        /// The volume
+        name: String,
     },
     /// Create a writable clone of a snapshot
     #[command(after_help = CLONE_EXAMPLES)]
@@ -183,7 +194,7 @@ Within two seconds, paths on every mount resolve to the swapped volumes. Open fi
 the volume in which they were opened.";
 
 /// Parses an inode quota; 0 means unlimited.
-fn inode_quota(text: &str) -> Result<u64, String> {
+pub(super) fn inode_quota(text: &str) -> Result<u64, String> {
     match text.parse() {
         Ok(0) | Err(_) if text != "none" => Err("expected a positive number, or `none`".into()),
         limit => Ok(limit.unwrap_or(0)),
@@ -191,7 +202,7 @@ fn inode_quota(text: &str) -> Result<u64, String> {
 }
 
 /// Parses a byte quota with an optional unit; 0 means unlimited.
-fn byte_quota(text: &str) -> Result<u64, String> {
+pub(super) fn byte_quota(text: &str) -> Result<u64, String> {
     match weft_node::settings::values::size(text) {
         _ if text == "none" => Ok(0),
         Ok(0) => Err("a quota must be at least one byte; `none` removes it".into()),

@@ -30,6 +30,7 @@ pub(crate) async fn clone(
     let from = source.snapshot(&system::cred(), snapshot.name.clone()).await.doing(&doing)?;
     let made = client.clone_volume(&source, &from, name, at.as_ref().map(ClusterPath::as_bytes)).await;
     let made = with_junction_hint(made, name, &doing)?;
+    super::governance::tenant::allocate(&client, made.info().tenant).await;
     let mut shown = VolumeJson::from(made.info());
     shown.junction = at.as_ref().map(ClusterPath::to_string);
     if json {
@@ -90,6 +91,7 @@ pub(crate) async fn roll_back(
     let then = volume.snapshot(&system::cred(), snapshot.name.clone()).await.doing(&doing)?;
     guard_releases(&volume, discard_releases, &doing).await?;
     with_junction_hint(client.roll_back(&volume, &then, &kept, Some(at.as_bytes())).await, &kept, &doing)?;
+    super::governance::tenant::allocate(client, volume.info().tenant).await;
     report_swap(client, name, &kept, json).await
 }
 

@@ -9,6 +9,7 @@ mod du;
 mod fsck;
 pub(crate) mod gateway;
 mod get;
+mod governance;
 mod key;
 mod ls;
 mod mirror;
@@ -36,6 +37,7 @@ pub(crate) mod wait;
 use weft_dataops::release::Kind;
 use weft_node::settings::Role;
 
+use self::governance::{access, catalog, connected, policy, tenant};
 use crate::args::{
     Cli, ClusterCommand, Command, EnvCommand, ModelCommand, NodeArgs, ReportCommand, SiteCommand, WithJson,
 };
@@ -113,6 +115,19 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Lineage(args) => until_interrupted(release::lineage(&connect, args)).await,
         Command::Table(WithJson { command, json }) => until_interrupted(table::run(&connect, command, json)).await,
         Command::Stream(args) => stream::run(&connect, args).await,
+        Command::Catalog(WithJson { command, json }) => {
+            connected(&connect, async |fs| catalog::run(fs, command, json).await).await
+        }
+        Command::Access(WithJson { command, json }) => {
+            connected(&connect, async |fs| access::run(fs, command, json).await).await
+        }
+        Command::Policy(WithJson { command, json }) => {
+            connected(&connect, async |fs| policy::run(fs, command, json).await).await
+        }
+        Command::Audit(args) => connected(&connect, async |fs| governance::audit(fs, args).await).await,
+        Command::Tenant(WithJson { command, json }) => {
+            connected(&connect, async |fs| tenant::run(fs.client(), command, json).await).await
+        }
         Command::Volume(command) => until_interrupted(volume::run(&connect, command)).await,
         Command::Snapshot(command) => until_interrupted(snapshot::run(&connect, command)).await,
         Command::Mirror(command) => until_interrupted(mirror::run(&connect, command)).await,

@@ -1,10 +1,12 @@
-//! `weft user add|renew|list|revoke|whoami`.
+//! `weft user add|set|renew|list|revoke|whoami`.
 
 use std::path::PathBuf;
 
 use serde::Serialize;
+use weft_client::governance::Change;
 use weft_client::{KeyType, NewUser, Timestamp, User, Whoami};
 use weft_core::access::principal::IdRanges;
+use weft_dataops::governance::tenants;
 
 use crate::args::{ConnectArgs, Squash, UserCommand};
 use crate::connect::{close, connect};
@@ -56,9 +58,10 @@ pub(crate) async fn run(to: &ConnectArgs, command: UserCommand) -> Result<(), Fa
             let ids =
                 |text: &str| text.parse().map(|ids| squashed(ids, squash)).map_err(|why: String| Failure::usage(why));
             let gids = ids(gids.as_deref().unwrap_or(&uids))?;
-            let new = NewUser { name, groups, roles, tenant, uids: ids(&uids)?, gids, qos, days };
-            add(to, new, key_type.into(), out, json).await
+            let new = NewUser { name, groups, roles, tenant: 0, uids: ids(&uids)?, gids, qos, days };
+            add(to, new, &tenant, key_type.into(), out, json).await
         }
+        UserCommand::Set { name, groups, roles, json } => set(to, name, groups, roles, json).await,
         UserCommand::Renew { name, days, key_type, out, replace } => {
             renew(to, &name, days, key_type.into(), out, replace).await
         }
@@ -81,7 +84,14 @@ fn squashed(mut ids: IdRanges, rule: Option<Squash>) -> IdRanges {
     ids
 }
 
-async fn add(to: &ConnectArgs, new: NewUser, key: KeyType, out: Option<PathBuf>, json: bool) -> Result<(), Failure> {
+async fn add(
+    to: &ConnectArgs,
+    mut new: NewUser,
+    tenant: &str,
+    key: KeyType,
+    out: Option<PathBuf>,
+    json: bool,
+) -> Result<(), Failure> {
     let path = out.unwrap_or_else(|| PathBuf::from(format!("{}.credential", new.name)));
     // Check before creating the user: a credential that cannot be written is lost.
     if path.symlink_metadata().is_ok() {
@@ -89,6 +99,7 @@ async fn add(to: &ConnectArgs, new: NewUser, key: KeyType, out: Option<PathBuf>,
     }
     let client = connect(to).await?;
     let name = new.name.clone();
+    new.tenant = tenants::number(&client, tenant).await.doing(format!("create user {name}"))?;
     let (user, credential) = client.add_user_with_key(new, key).await.doing(format!("create user {name}"))?;
     if let Err(error) = credential.store(&path) {
         let lost = Failure::new(format!("user {name} was created, but its credential could not be saved: {error}"));
@@ -100,6 +111,26 @@ async fn add(to: &ConnectArgs, new: NewUser, key: KeyType, out: Option<PathBuf>,
         output::line(format!("created user {name}; the credential is in {}", path.display()))?;
         if user.principal.uids.0.is_empty() {
             output::note("the user has no uids (--uids): root is mapped to `nobody`, and other uids are rejected");
+        }
+    }
+    close(&client).await
+}
+
+async fn set(
+    to: &ConnectArgs,
+    name: String,
+    groups: Option<Vec<String>>,
+    roles: Option<Vec<String>>,
+    json: bool,
+) -> Result<(), Failure> {
+    let (client, doing) = (connect(to).await?, format!("change user {name}"));
+    client.govern(Change::SetUser { name: name.clone(), groups, roles }).await.doing(&doing)?;
+    let users = client.users().await.doing(&doing)?;
+    for user in users.iter().filter(|user| user.principal.name == name && !user.revoked).map(UserJson::from) {
+        let (groups, roles) = (user.groups.join(","), user.roles.join(","));
+        match json {
+            true => output::json(&user)?,
+            false => output::line(format!("user {name} has groups {} and roles {}", none(&groups), none(&roles)))?,
         }
     }
     close(&client).await

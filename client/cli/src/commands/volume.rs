@@ -2,9 +2,11 @@
 
 use serde::Serialize;
 use weft_client::{Cred, Error, Refusal, Volume, site};
+use weft_dataops::governance::tenants;
 use weft_proto::convert::parse_volume_name;
 
 use super::clone;
+use super::governance::tenant::allocate;
 use super::usage::{self, UsageJson};
 use crate::args::{ConnectArgs, VolumeCommand};
 use crate::connect::{close, connect};
@@ -57,9 +59,15 @@ impl From<&site::Volume> for VolumeJson {
 /// Runs a `weft volume` subcommand.
 pub(crate) async fn run(to: &ConnectArgs, command: VolumeCommand) -> Result<(), Failure> {
     match command {
-        VolumeCommand::Create { name, replication, at, no_junction, tenant, json } => {
+        VolumeCommand::Create { name, replication, at, no_junction, tenant, guarded, json } => {
             let at = junction(&name, at, no_junction)?;
-            create(to, &name, tenant, replication, at, json).await
+            create(to, &name, &tenant, replication, at, guarded, json).await
+        }
+        VolumeCommand::Guard { name } => {
+            let client = connect(to).await?;
+            async { client.volume(&name).await?.guard().await }.await.doing(format!("guard volume {name}"))?;
+            output::line(format!("volume {name} is guarded"))?;
+            close(&client).await
         }
         VolumeCommand::Clone { snapshot, name, at, no_junction, json } => {
             let at = junction(&name, at, no_junction)?;
@@ -101,9 +109,10 @@ pub(crate) fn default_junction(name: &str) -> Result<ClusterPath, Failure> {
 async fn create(
     to: &ConnectArgs,
     name: &str,
-    tenant: u32,
+    tenant: &str,
     replication: Option<u8>,
     at: Option<ClusterPath>,
+    guarded: bool,
     json: bool,
 ) -> Result<(), Failure> {
     let client = connect(to).await?;
@@ -112,8 +121,13 @@ async fn create(
         Some(replication) => replication,
         None => client.volume(site::ROOT_VOLUME).await.doing(&doing)?.info().replication,
     };
+    let tenant = tenants::number(&client, tenant).await.doing(&doing)?;
     let made = client.create_tenant_volume(tenant, name, replication, at.as_ref().map(ClusterPath::as_bytes)).await;
     let volume = with_junction_hint(made, name, &doing)?;
+    if guarded {
+        volume.guard().await.doing(format!("volume {name} was created, but is not guarded"))?;
+    }
+    allocate(&client, volume.info().tenant).await;
     chown_root(&volume, &system::cred()).await;
     let mut shown = VolumeJson::from(volume.info());
     shown.junction = at.as_ref().map(ClusterPath::to_string);

@@ -31,7 +31,7 @@ pub(crate) struct Ledger {
     pub(crate) path: String,
     pub(super) volume: Volume,
     pub(super) ino: Ino,
-    pub(super) kind: Kind,
+    pub(crate) kind: Kind,
 }
 
 /// The names of a ledger.
@@ -117,6 +117,16 @@ impl Ledger {
             }
         }
         Ok(None)
+    }
+
+    /// The numbers of all versions, and the newest version.
+    pub(crate) async fn overview(&self) -> Result<(Vec<u64>, Option<Release>)> {
+        let versions: Vec<u64> = self.names().await?.versions.into_iter().collect();
+        let newest = match versions.last() {
+            Some(version) => Some(self.read_release(*version, Vec::new()).await?),
+            None => None,
+        };
+        Ok((versions, newest))
     }
 
     /// The number of an existing version.
@@ -224,7 +234,7 @@ async fn read_record(fs: &Fs, ledger: &str, number: u64) -> Result<Record> {
 }
 
 /// The name that the history and manifests show for this user.
-pub(super) async fn user_name(fs: &Fs) -> Result<String> {
+pub(crate) async fn user_name(fs: &Fs) -> Result<String> {
     Ok(match fs.client().whoami().await.map_err(|cause| fs::Error::new("/", cause))? {
         Whoami::User(user) => user.name,
         Whoami::Plain => std::env::var("USER").unwrap_or_else(|_| format!("uid {}", fs.cred().uid)),

@@ -80,7 +80,7 @@ impl Releases {
         let altered =
             (copied.as_deref() != stored.as_deref()).then(|| Mismatch { path: MANIFEST.into(), problem: "changed" });
         let source = copy.map_or_else(|| Source::Cluster(release.directory()), |dir| Source::Local(dir.into()));
-        let Listing { root, entries } = Listing::of(&self.fs, &source, &[]).await?;
+        let Listing { root, entries, .. } = Listing::of(&self.fs, &source, &[]).await?;
         let mut found: BTreeMap<String, Content> =
             entries.into_iter().map(|entry| (entry.path, entry.content)).collect();
         self.progress.expect(release.info.size);

@@ -27,7 +27,7 @@ pub use self::alias::AliasChange;
 pub use self::diff::{Diff, FileChange, ValueChange};
 pub use self::history::{Action, Event};
 pub use self::inputs::{Input, ReleaseId};
-pub(crate) use self::ledger::Ledger;
+pub(crate) use self::ledger::{Ledger, user_name};
 pub use self::list::Summary;
 pub use self::local::Mismatch;
 pub use self::manifest::{Content, Entry, Git, Info, MANIFEST, Manifest, Publisher};

@@ -14,7 +14,9 @@ use super::staging::Staged;
 use super::upload::{Previous, Upload};
 use super::{Content, Entry, Git, Info, Kind, MANIFEST, Manifest, Publisher, Reference, Release, Releases, Source};
 use super::{alias, inputs, manifest, tree};
+use crate::catalog::Catalog;
 use crate::error::{Error, Result, optional};
+use crate::governance::policies;
 use crate::path::{self, join, name};
 
 /// What to record with a version.
@@ -36,6 +38,8 @@ pub struct PublishOptions {
     pub message: String,
     /// The code that made it; see [`Git::of`].
     pub git: Option<Git>,
+    /// Leave the catalog as it is.
+    pub unlisted: bool,
 }
 
 /// The result of publishing.
@@ -56,6 +60,7 @@ impl Releases {
     pub async fn publish(&self, source: &Source, path: &str, options: &PublishOptions) -> Result<Published> {
         let (path, info) = (check_path(path)?, self.describe(options).await?);
         let listing = self.list_source(source).await?;
+        policies::check_copy(&self.fs, &listing.origins, &path).await?;
         let ledger = Ledger::create(&self.fs, &path, self.kind, &info.publisher.name).await?;
         let draft = Manifest { info, files: Vec::new() };
         let staged = Staged::begin(&ledger, &draft).await?;
@@ -68,6 +73,12 @@ impl Releases {
                 return Err(error);
             }
         };
+        if !options.unlisted {
+            published.warnings.extend(match Catalog::new(self.fs.clone()).add(&path).await {
+                Ok((_, warnings)) => warnings,
+                Err(error) => vec![format!("{path} was not listed in the catalog: {error}")],
+            });
+        }
         if let Some(alias) = &options.alias {
             let release = &mut published.release;
             let set = self.alias(&path, alias, Some(release.info.version), None).await;
@@ -148,7 +159,7 @@ impl Releases {
     }
 
     async fn fill(&self, staged: &Staged, listing: Listing, info: Info) -> Result<Published> {
-        let (Listing { root, mut entries }, ledger) = (listing, &staged.ledger);
+        let (Listing { root, mut entries, .. }, ledger) = (listing, &staged.ledger);
         let mut warnings = ledger.empty_trash().await?;
         warnings.extend(inputs::pin(&self.fs, &info.inputs).await?);
         let previous = previous(ledger).await?;

@@ -8,6 +8,7 @@ use super::ledger::{DEPENDENTS, Ledger, STAGING, lost_race, user_name};
 use super::reference::LATEST;
 use super::staging::remove_tree;
 use super::{Ref, Releases};
+use crate::catalog::Catalog;
 use crate::error::{At, Error, Result, optional};
 use crate::path::{self, join};
 
@@ -35,6 +36,7 @@ impl Releases {
         {
             warnings.push(format!("@{LATEST} is missing until the next publish: {error}"));
         }
+        warnings.extend(Catalog::new(self.fs.clone()).refresh(&ledger.path).await);
         Ok(warnings)
     }
 
@@ -52,7 +54,7 @@ impl Releases {
         let path = path::normalize(path)?;
         let history = optional(self.fs.metadata(join(&path, HISTORY)).await)?;
         let interrupted = history.is_some_and(|history| history.flags().has(Flags::DISCARDED));
-        let warnings = if interrupted { Vec::new() } else { self.end_ledger(&path).await? };
+        let mut warnings = if interrupted { Vec::new() } else { self.end_ledger(&path).await? };
         // The history goes last, since it marks an interrupted deletion.
         for hidden in [STAGING, DEPENDENTS, HISTORY] {
             optional(remove_tree(&self.fs, &join(&path, hidden)).await)?;
@@ -60,6 +62,7 @@ impl Releases {
         if self.fs.metadata(&path).await?.ino != weft_client::Ino::ROOT {
             self.fs.remove_dir(path::canonicalize(&self.fs, &path).await?).await?;
         }
+        warnings.extend(Catalog::new(self.fs.clone()).refresh(&path).await);
         Ok(warnings)
     }
 

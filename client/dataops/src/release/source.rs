@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use futures::TryStreamExt;
 use weft_client::fs::Fs;
-use weft_client::{Attr, Kind};
+use weft_client::{Attr, Ino, Kind, VolumeId};
 
 use super::tree::MAX_ENTRIES;
 use super::{Content, Entry, MANIFEST};
@@ -37,6 +37,8 @@ pub(super) struct Listing {
     /// The directory that the paths are relative to.
     pub(super) root: Source,
     pub(super) entries: Vec<Entry>,
+    /// In the cluster, the inodes whose policies govern the entries.
+    pub(super) origins: Vec<(VolumeId, Ino)>,
 }
 
 impl Listing {
@@ -64,14 +66,14 @@ impl Listing {
 fn list_local(source: &Path, companions: &[&str]) -> Result<Listing> {
     if !std::fs::metadata(source).at(source)?.is_dir() {
         let root = source.parent().unwrap_or(source);
-        let mut listing = Listing { root: Source::Local(root.into()), entries: Vec::new() };
+        let mut listing = Listing { root: Source::Local(root.into()), entries: Vec::new(), origins: Vec::new() };
         let beside = companions.iter().map(|name| root.join(name)).filter(|path| path.is_file());
         for path in beside.chain([source.into()]) {
             listing.add(&path, root, local_content(&path, &std::fs::metadata(&path).at(&path)?)?)?;
         }
         return Ok(listing);
     }
-    let mut listing = Listing { root: Source::Local(source.into()), entries: Vec::new() };
+    let mut listing = Listing { root: Source::Local(source.into()), entries: Vec::new(), origins: Vec::new() };
     let mut dirs = vec![source.to_path_buf()];
     while let Some(dir) = dirs.pop() {
         for entry in std::fs::read_dir(&dir).at(&dir)? {
@@ -101,24 +103,32 @@ async fn list_cluster(fs: &Fs, source: &str, companions: &[&str]) -> Result<List
         Kind::Directory => Ok(Content::Directory),
         kind => Err(special(path, kind)),
     };
-    if fs.metadata(source).await?.kind != Kind::Directory {
+    let top = fs.metadata(source).await?;
+    if top.kind != Kind::Directory {
         let root = path::join(path::split(source).0, "");
-        let mut listing = Listing { root: Source::Cluster(root.clone()), entries: Vec::new() };
+        let mut listing = Listing { root: Source::Cluster(root.clone()), entries: Vec::new(), origins: Vec::new() };
         for path in companions.iter().map(|name| path::join(&root, name)).chain([source.into()]) {
             if fs.try_exists(&path).await? {
-                listing.add(path.as_ref(), root.as_ref(), content(path.as_ref(), fs.metadata(&path).await?)?)?;
+                let attr = fs.metadata(&path).await?;
+                listing.origins.push((attr.volume, attr.ino));
+                listing.add(path.as_ref(), root.as_ref(), content(path.as_ref(), attr)?)?;
             }
         }
         return Ok(listing);
     }
     // An alias in the path may move while the files are copied.
     let root = path::canonicalize(fs, source).await?;
-    let mut listing = Listing { root: Source::Cluster(root.clone()), entries: Vec::new() };
+    let mut listing = Listing { root: Source::Cluster(root.clone()), entries: Vec::new(), origins: Vec::new() };
+    listing.origins.push((top.volume, top.ino));
     let mut walk = fs.walk(&root);
     while let Some(entry) = walk.try_next().await? {
         let found = match entry.kind() {
             Kind::Symlink => Content::Symlink { target: text(&entry.read_link().await?, entry.path())? },
-            _ => content(entry.path(), entry.metadata().await?)?,
+            _ => {
+                let attr = entry.metadata().await?;
+                listing.origins.extend((attr.kind == Kind::Directory).then_some((attr.volume, attr.ino)));
+                content(entry.path(), attr)?
+            }
         };
         listing.add(entry.path(), root.as_ref(), found)?;
     }

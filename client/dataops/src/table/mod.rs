@@ -24,7 +24,7 @@ use crate::error::{At, Error, Result, optional};
 use crate::path::{self, join};
 
 /// An empty file that makes a directory a table.
-const MARKER: &str = ".weft-table";
+pub(crate) const MARKER: &str = ".weft-table";
 const MODE: u16 = 0o666;
 /// Documents read or written at once.
 const CONCURRENCY: usize = 8;

@@ -10,6 +10,8 @@
 import fsspec
 
 from weft._native import __version__
+from weft.access import Access, AccessRequest, Explanation
+from weft.catalog import Catalog, CatalogEntry
 from weft.client import Client, connect
 from weft.errors import ConflictError, InvalidError
 from weft.filesystem import WeftFileSystem
@@ -18,9 +20,14 @@ from weft.snapshots import Snapshot, Snapshots
 from weft.tables import Document, Table, Tables
 
 __all__ = [
+    "Access",
+    "AccessRequest",
+    "Catalog",
+    "CatalogEntry",
     "Client",
     "ConflictError",
     "Document",
+    "Explanation",
     "InvalidError",
     "Lineage",
     "Release",

@@ -4,6 +4,8 @@ import json
 from collections.abc import Sequence
 
 from weft._settings import Path, Settings
+from weft.access import Access
+from weft.catalog import Catalog
 from weft.filesystem import WeftFileSystem
 from weft.releases import Lineage, Release, Releases
 from weft.snapshots import Snapshots
@@ -17,6 +19,8 @@ class Client:
         models, datasets, envs, reports: The releases of each kind.
         tables: Document tables.
         snapshots: Snapshots of volumes.
+        catalog: Descriptions of data, to search.
+        access: Requests for access.
         fs: The files, as an fsspec file system.
     """
 
@@ -28,6 +32,8 @@ class Client:
         self.reports = Releases(settings, "report")
         self.tables = Tables(settings)
         self.snapshots = Snapshots(settings)
+        self.catalog = Catalog(settings)
+        self.access = Access(settings)
         self.fs: WeftFileSystem = WeftFileSystem(settings.nodes, settings.credential, settings.timeout)
 
     def lineage(self, release: str | Release, *, downstream: bool = False) -> Lineage:

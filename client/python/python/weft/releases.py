@@ -83,6 +83,7 @@ class Releases:
         alias: str | None = None,
         message: str = "",
         execute: bool = False,
+        unlisted: bool = False,
         progress: bool = True,
     ) -> Release:
         """Publishes a file or directory as the next version of `path`. It appears whole, or not at all.
@@ -98,6 +99,7 @@ class Releases:
             alias: An alias to point to the new version.
             message: A description.
             execute: Run `source` as a notebook, with `params` and in `env`, and publish it with its HTML.
+            unlisted: Do not list it in the catalog.
             progress: Show a bar if it takes long.
         """
         options = {
@@ -109,6 +111,7 @@ class Releases:
             "alias": alias,
             "message": message,
             "execute": execute,
+            "unlisted": unlisted,
         }
         with progress_bar(path, progress) as report:
             published = json.loads(self._native.publish(source, path, options, report))

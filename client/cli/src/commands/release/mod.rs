@@ -38,10 +38,10 @@ pub(crate) async fn publish(
     execute: bool,
     json: bool,
 ) -> Result<(), Failure> {
-    let PublishArgs { source, path, inputs, env, params, metrics, tags, alias, message } = args;
+    let PublishArgs { source, path, inputs, env, params, metrics, tags, alias, message, unlisted } = args;
     let (params, metrics) = (unique("--param", params)?, unique("--metric", metrics)?);
     let (message, git) = (message.unwrap_or_default(), Git::of(".".as_ref()).await);
-    let options = PublishOptions { inputs, env, params, metrics, tags, alias, message, git };
+    let options = PublishOptions { inputs, env, params, metrics, tags, alias, message, git, unlisted };
     let source = Source::parse(source).doing("publish")?;
     let releases = Releases::new(connect_fs(to).await?, kind);
     let published = until_interrupted(async {

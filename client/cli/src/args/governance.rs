@@ -1,0 +1,178 @@
+//! Arguments of `weft policy`, `access`, `audit` and `catalog`.
+
+use std::time::Duration;
+
+use clap::builder::PossibleValuesParser;
+use clap::{Args, Subcommand};
+use weft_client::governance::{Expr, SyntaxError};
+use weft_dataops::catalog::KINDS;
+
+use super::values::duration;
+
+const EXPRESSIONS: &str = "\
+An expression is made of u:USER, g:GROUP, r:ROLE and p (everyone), with ! (not), & (and), | (or) and parentheses.
+Mixing & and | needs parentheses. The empty expression '' matches nobody. At most 4,096 bytes and 32 levels.
+
+Examples:
+  weft policy create risk --read 'g:risk & !u:intern' --write r:etl --approvers u:maria
+  weft policy attach risk /datasets/loans
+  weft policy set risk --read 'g:risk | g:audit' --dry-run";
+
+/// The error points to the place.
+fn expression(text: &str) -> Result<Expr, String> {
+    text.parse().map_err(|error: SyntaxError| {
+        let skipped = error.position.saturating_sub(60);
+        let shown: String = text.chars().skip(skipped).take(80).map(|c| if c.is_control() { ' ' } else { c }).collect();
+        format!("{error}\n  {shown}\n  {:>1$}", '^', error.position - skipped)
+    })
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum PolicyCommand {
+    /// Create a policy. It has no effect until it is attached
+    #[command(after_help = EXPRESSIONS)]
+    Create {
+        name: String,
+        /// Who may read files and list directories
+        #[arg(long, value_name = "EXPR", value_parser = expression)]
+        read: Expr,
+        /// Who may change them
+        #[arg(long, value_name = "EXPR", value_parser = expression)]
+        write: Expr,
+        /// Who decides requests for access. Default: the roles governance and admin
+        #[arg(long, value_name = "EXPR", value_parser = expression)]
+        approvers: Option<Expr>,
+        /// Record what it would deny, and deny nothing
+        #[arg(long)]
+        audit_only: bool,
+    },
+    /// Change a policy, wherever it is attached
+    #[command(after_help = EXPRESSIONS)]
+    Set {
+        name: String,
+        /// Who may read files and list directories
+        #[arg(long, value_name = "EXPR", value_parser = expression)]
+        #[arg(required_unless_present_any = ["write", "approvers", "audit_only", "enforce"])]
+        read: Option<Expr>,
+        /// Who may change them
+        #[arg(long, value_name = "EXPR", value_parser = expression)]
+        write: Option<Expr>,
+        /// Who decides requests for access
+        #[arg(long, value_name = "EXPR", value_parser = expression)]
+        approvers: Option<Expr>,
+        /// Record what it would deny, and deny nothing
+        #[arg(long, conflicts_with = "enforce")]
+        audit_only: bool,
+        /// End audit-only mode
+        #[arg(long)]
+        enforce: bool,
+        /// Only list who would gain and lose access
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// List the policies
+    List,
+    /// Show a policy, and where it is attached
+    Show { name: String },
+    /// Delete a policy that is attached nowhere, with its grants
+    Delete { name: String },
+    /// Apply a policy to a directory and all that is below it in its volume, which becomes guarded
+    #[command(after_help = "Example:\n  weft policy attach risk /datasets/loans")]
+    Attach { name: String, path: String },
+    /// Remove a policy from a directory
+    Detach { name: String, path: String },
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum AccessCommand {
+    /// Say whether a user may read a path, and which rule decides that
+    #[command(after_help = "Example:\n  weft access explain /datasets/loans --user intern")]
+    Explain {
+        path: String,
+        /// Default: you. Only the roles admin and governance may ask about others
+        #[arg(long, value_name = "NAME")]
+        user: Option<String>,
+        /// Ask about writing
+        #[arg(long)]
+        write: bool,
+    },
+    /// List the users that may read a path
+    #[command(after_help = "Example:\n  weft access who-can /datasets/loans --write")]
+    WhoCan {
+        path: String,
+        /// Ask about writing
+        #[arg(long)]
+        write: bool,
+    },
+    /// Ask a policy's approvers for the right to read
+    #[command(after_help = "Example:\n  weft access request /datasets/loans --reason 'default model' --for 14d")]
+    Request {
+        path: String,
+        /// What you need it for
+        #[arg(long, value_name = "TEXT")]
+        reason: String,
+        /// How long the grant lasts from its approval. Default: 30d
+        #[arg(long = "for", value_name = "DURATION", value_parser = duration)]
+        duration: Option<Duration>,
+    },
+    /// List the requests that you made or may decide
+    Requests,
+    /// Grant a request
+    Approve { id: u64 },
+    /// Refuse a request
+    Deny { id: u64 },
+    /// End a grant early, or withdraw a request
+    Revoke { id: u64 },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct AuditArgs {
+    /// Only this user
+    #[arg(long, value_name = "NAME")]
+    pub(crate) user: Option<String>,
+    /// Only this path, and what is below it
+    #[arg(long, value_name = "PATH")]
+    pub(crate) path: Option<String>,
+    /// Only the last 30min, 2h, 7d, ..
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    pub(crate) since: Option<Duration>,
+    /// Only denials, and would-be denials
+    #[arg(long)]
+    pub(crate) denied: bool,
+    /// Only the newest N
+    #[arg(long, value_name = "N")]
+    pub(crate) limit: Option<usize>,
+    /// Print JSON
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum CatalogCommand {
+    /// Find data by its title, path, tags, columns, description or owner
+    #[command(
+        after_help = "Examples:\n  weft catalog search loan default\n  weft catalog search --kind model --tag fraud"
+    )]
+    Search {
+        /// Words or their beginnings; all must occur. Case and accents are ignored
+        words: Vec<String>,
+        /// Only this kind
+        #[arg(long, value_parser = PossibleValuesParser::new(KINDS))]
+        kind: Option<String>,
+        /// Only entries with this tag
+        #[arg(long = "tag", value_name = "TAG")]
+        tags: Vec<String>,
+        /// The most results
+        #[arg(long, value_name = "N", default_value_t = 50)]
+        limit: usize,
+    },
+    /// Show an entry, with its columns
+    Show { path: String },
+    /// List a table, topic, directory or release, or bring its entry up to date
+    #[command(
+        after_help = "Example:\n  weft catalog add /streams/clicks\nA README.md in it gives the title, description and tags."
+    )]
+    Add { path: String },
+    /// Remove an entry. The data stays
+    Remove { path: String },
+}

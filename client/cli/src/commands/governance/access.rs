@@ -1,0 +1,81 @@
+//! `weft access`.
+
+use std::time::Duration;
+
+use serde_json::json;
+use weft_client::fs::Fs;
+use weft_client::governance::{RequestState, Right};
+use weft_dataops::governance::access;
+use weft_dataops::governance::requests::{self, DEFAULT_GRANT, Request};
+
+use super::{safe, show, table};
+use crate::args::AccessCommand;
+use crate::failure::{Doing, Failure};
+
+pub(crate) async fn run(fs: &Fs, command: AccessCommand, json: bool) -> Result<(), Failure> {
+    let right = |write| if write { Right::Write } else { Right::Read };
+    match command {
+        AccessCommand::Explain { path, user, write } => {
+            let found = access::explain(fs, &path, user.as_deref(), right(write)).await.doing("explain")?;
+            show(json, &found, |found| {
+                let (may, verb) = (if found.allowed { "may" } else { "may not" }, if write { "write" } else { "read" });
+                let first = format!("{} {may} {verb} {}: {}", found.user, safe(&path), found.deciding.reason);
+                let others = found.rules.iter().filter(|rule| **rule != found.deciding);
+                others.fold(first, |text, rule| format!("{text}\n  also: {}", rule.reason))
+            })
+        }
+        AccessCommand::WhoCan { path, write } => {
+            show(json, &access::who_can(fs, &path, right(write)).await.doing("list the users")?, |all| {
+                table(
+                    ["USER", "WHY"],
+                    all.iter().map(|each| [each.user.clone(), each.deciding.reason.clone()]),
+                    "nobody",
+                )
+            })
+        }
+        AccessCommand::Request { path, reason, duration } => {
+            let made = requests::create(fs, &path, &reason, duration.unwrap_or(DEFAULT_GRANT))
+                .await
+                .doing("request access")?;
+            // Almost always there is one.
+            let mut first = json!(made[0]);
+            first["others"] = json!(made[1..]);
+            show(json, &first, |_| made.iter().map(summary).collect::<Vec<_>>().join("\n"))
+        }
+        AccessCommand::Requests => show(json, &requests::list(fs).await.doing("list the requests")?, |all| {
+            let row = |each: &Request| {
+                let Request { id, user, path, policy, reason, state, expires, .. } = each.clone();
+                [id.to_string(), state.into(), user, path, policy, expires.unwrap_or_else(|| length(each)), reason]
+            };
+            table(
+                ["ID", "STATE", "USER", "PATH", "POLICY", "FOR / UNTIL", "REASON"],
+                all.iter().map(row),
+                "no requests",
+            )
+        }),
+        AccessCommand::Approve { id } => decide(fs, id, RequestState::Approved, json).await,
+        AccessCommand::Deny { id } => decide(fs, id, RequestState::Denied, json).await,
+        AccessCommand::Revoke { id } => decide(fs, id, RequestState::Revoked, json).await,
+    }
+}
+
+async fn decide(fs: &Fs, id: u64, state: RequestState, json: bool) -> Result<(), Failure> {
+    show(json, &requests::decide(fs, id, state).await.doing(format!("decide request {id}"))?, summary)
+}
+
+fn length(request: &Request) -> String {
+    match request.seconds % 86_400 {
+        0 => format!("{}d", request.seconds / 86_400),
+        _ => humantime::format_duration(Duration::from_secs(request.seconds.into())).to_string(),
+    }
+}
+
+fn summary(request: &Request) -> String {
+    let Request { id, user, policy, state, expires, .. } = request;
+    let next = match (*state, expires) {
+        ("pending", _) => format!(" for {}; an approver runs `weft access approve {id}`", length(request)),
+        ("approved", Some(end)) => format!(" until {end}"),
+        _ => String::new(),
+    };
+    format!("id {id}: {state}: {user} to read {} under policy {policy}{next}", safe(&request.path))
+}

@@ -1,0 +1,73 @@
+//! `weft policy`, `access`, `audit`, `catalog` and `tenant`.
+
+pub(super) mod access;
+pub(super) mod catalog;
+pub(super) mod policy;
+pub(super) mod tenant;
+
+use serde::Serialize;
+use weft_client::fs::Fs;
+use weft_dataops::governance::audit::{self, Filter};
+
+use crate::args::{AuditArgs, ConnectArgs};
+use crate::connect::{close, connect_fs};
+use crate::failure::{Doing, Failure};
+use crate::interrupt::until_interrupted;
+use crate::output;
+use crate::path::escape;
+use crate::table::{Align, Table};
+
+/// Connects, runs a command until it ends or is interrupted, and disconnects.
+pub(super) async fn connected(
+    to: &ConnectArgs,
+    run: impl AsyncFnOnce(&Fs) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    until_interrupted(async {
+        let fs = connect_fs(to).await?;
+        run(&fs).await.and(close(fs.client()).await)
+    })
+    .await
+}
+
+pub(super) async fn audit(fs: &Fs, args: AuditArgs) -> Result<(), Failure> {
+    let AuditArgs { user, path, since, denied, limit, json } = args;
+    let records = audit::read(fs, &Filter { user, path, since, denied, limit }).await.doing("read the audit trail")?;
+    show(json, &records, |records| {
+        let rows = records
+            .iter()
+            .map(|each| [&each.time, &each.user, &each.action, &each.path, &each.detail].map(String::clone));
+        table(["TIME", "USER", "ACTION", "PATH", "DETAIL"], rows, "no records")
+    })
+}
+
+/// Prints a value as JSON or as text.
+fn show<T: Serialize>(json: bool, value: &T, text: impl FnOnce(&T) -> String) -> Result<(), Failure> {
+    if json { output::exact_json(value) } else { output::line(text(value)) }
+}
+
+/// Users' text, safe for a terminal.
+fn safe(text: &str) -> String {
+    escape(text.as_bytes())
+}
+
+fn table<const N: usize>(head: [&str; N], rows: impl IntoIterator<Item = [String; N]>, if_empty: &str) -> String {
+    let (mut table, mut rows) = (Table::new(head.map(|name| (name, Align::Left))), rows.into_iter().peekable());
+    if rows.peek().is_none() {
+        return if_empty.into();
+    }
+    rows.for_each(|row| table.row(row.map(|cell| safe(&cell))));
+    table.render().trim_end().into()
+}
+
+/// Names and values, without the values that are empty.
+fn fields(all: impl IntoIterator<Item = (&'static str, String)>) -> String {
+    table(
+        ["", ""],
+        all.into_iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| [format!("{name}:"), value]),
+        "",
+    )
+}
+
+fn warn(warnings: &[String]) {
+    warnings.iter().for_each(|warning| output::warning(&Failure::new(safe(warning))));
+}

@@ -1,0 +1,191 @@
+//! The columns of CSV, Parquet and Delta data, from headers and schemas alone.
+
+use std::collections::HashSet;
+
+use parquet::basic::{ConvertedType, LogicalType};
+use parquet::file::metadata::ParquetMetaDataReader;
+use parquet::schema::types::Type;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::text;
+
+/// How much of a Parquet footer is read. The schema comes first in it.
+pub(super) const MAX_SCHEMA_BYTES: usize = 256 << 10;
+/// The decoder recurses once for each level of a schema of that size.
+const SCHEMA_STACK_BYTES: usize = 256 << 20;
+const MAX_NAME: usize = 128;
+const SAMPLED_ROWS: usize = 20;
+
+/// A column.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Column {
+    /// Its name.
+    pub name: String,
+    /// Its type, which CSV does not state.
+    #[serde(rename = "type")]
+    pub kind: Option<String>,
+}
+
+fn column(name: &str, kind: Option<&str>) -> Column {
+    Column { name: text::line(name, MAX_NAME), kind: kind.map(|kind| text::line(kind, MAX_NAME).to_lowercase()) }
+}
+
+/// The header of a CSV file, from its start. A first row that looks like data is not reported.
+pub(super) fn of_csv(start: &[u8]) -> Result<Vec<Column>, String> {
+    let text = text::decode(start)?;
+    let text = text.trim_start_matches('\n');
+    // Excel's way to name the delimiter.
+    let (text, delimiters) = match text.strip_prefix("sep=").and_then(|rest| rest.split_once('\n')) {
+        Some((named, rest)) if named.len() == 1 => (rest, named.as_bytes()),
+        _ => (text, &b",;\t|"[..]),
+    };
+    let rows = |delimiter: &u8| {
+        let mut reader = csv::ReaderBuilder::new();
+        reader.has_headers(false).flexible(true).trim(csv::Trim::All).delimiter(*delimiter);
+        reader.from_reader(text.as_bytes()).into_records().take(SAMPLED_ROWS).flatten().collect::<Vec<_>>()
+    };
+    // The right delimiter splits most rows as it splits the first.
+    let fit = |rows: &Vec<csv::StringRecord>| {
+        let width = rows.first().map_or(0, csv::StringRecord::len);
+        (width > 1).then(|| (rows.iter().filter(|row| row.len() == width).count(), width))
+    };
+    let rows = delimiters.iter().rev().map(rows).max_by_key(fit).unwrap_or_default();
+    let (header, rows) = rows.split_first().ok_or("it is empty")?;
+    if rows.len() > 1 && rows.iter().all(|row| row.len() > header.len() + 1) {
+        return Err("its first line has fewer fields than the others, so it is not a header".into());
+    }
+    let is_value = |(at, name): (usize, &str)| {
+        let recurs = || rows.iter().any(|row| row.get(at) == Some(name));
+        let is_number = !name.contains(char::is_alphabetic) || name.parse::<f64>().is_ok();
+        !name.is_empty() && (is_number || name.len() > MAX_NAME || name.contains('@') || recurs())
+    };
+    match header.iter().enumerate().any(is_value) {
+        true => Err("its first row looks like data, not column names: add a header".into()),
+        false => Ok(header.iter().filter(|name| !name.is_empty()).map(|name| column(name, None)).collect()),
+    }
+}
+
+/// The length of a Parquet file's footer, from the file's last eight bytes.
+pub(super) fn parquet_footer(end: &[u8]) -> Result<u64, String> {
+    match end.split_first_chunk() {
+        Some((length, b"PAR1")) => Ok(u32::from_le_bytes(*length).into()),
+        _ => Err("it is not a whole, unencrypted Parquet file".into()),
+    }
+}
+
+/// The top-level fields of a Parquet file, from the start of its footer.
+pub(super) fn of_parquet(footer: &[u8]) -> Result<Vec<Column>, String> {
+    let decode = || {
+        let schema = ParquetMetaDataReader::decode_schema(footer).map_err(|error| error.to_string())?;
+        Ok(schema
+            .root_schema()
+            .get_fields()
+            .iter()
+            .map(|field| column(field.name(), Some(&type_name(field))))
+            .collect())
+    };
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().stack_size(SCHEMA_STACK_BYTES).spawn_scoped(scope, decode);
+        thread.map_err(|error| error.to_string())?.join().unwrap_or_else(|_| Err("its schema is damaged".into()))
+    })
+}
+
+fn type_name(field: &Type) -> String {
+    let info = field.get_basic_info();
+    match (info.logical_type_ref(), info.converted_type()) {
+        (_, ConvertedType::UTF8) => "string".into(),
+        (Some(LogicalType::Integer { .. }) | None, _) if field.is_primitive() => field.get_physical_type().to_string(),
+        (Some(logical), _) => format!("{logical:?}").chars().take_while(char::is_ascii_alphanumeric).collect(),
+        (None, _) => "struct".into(),
+    }
+}
+
+/// The columns that a commit in `_delta_log` sets, if it sets any.
+pub(super) fn of_delta(commit: &[u8]) -> Option<Vec<Column>> {
+    let mut actions = commit.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice::<Value>(line).ok());
+    let schema: Value =
+        actions.find_map(|action| serde_json::from_str(action["metaData"]["schemaString"].as_str()?).ok())?;
+    let field = |field: &Value| {
+        Some(column(field["name"].as_str()?, field["type"].as_str().or(field["type"]["type"].as_str())))
+    };
+    schema["fields"].as_array()?.iter().map(field).collect()
+}
+
+/// Keeps the first column of each name.
+pub(super) fn deduplicate(columns: &mut Vec<Column>) {
+    let mut seen = HashSet::new();
+    columns.retain(|column| seen.insert(column.name.clone()));
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use parquet::file::writer::SerializedFileWriter;
+    use parquet::schema::parser::parse_message_type;
+
+    use super::*;
+
+    fn shown(columns: Vec<Column>) -> Vec<String> {
+        columns
+            .into_iter()
+            .map(|Column { name, kind }| kind.map_or(name.clone(), |kind| format!("{name} {kind}")))
+            .collect()
+    }
+
+    #[test]
+    fn a_header_reads_the_same_however_it_was_saved() {
+        let utf16 =
+            "\u{feff}id\tcafé\tprice\r\n1\tx\t2\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>();
+        for saved in [
+            "id,café,price\n1,x,2.5\n".as_bytes(),
+            "\u{feff}id;café;price\r\n1;x, y, z, w;2,5\r\n".as_bytes(),
+            "sep=;\r\n\"id\"; café ;price;\r\n1;\"a\r\nb\";2;\r\n".as_bytes(),
+            "\n,id,café,price\r0,1,x,2\r".as_bytes(),
+            "id|café|price".as_bytes(),
+            b"id,caf\xe9,price\n",
+            &utf16,
+        ] {
+            assert_eq!(of_csv(saved).map(shown), Ok(vec!["id".into(), "café".into(), "price".into()]), "{saved:?}");
+        }
+    }
+
+    #[test]
+    fn data_is_not_taken_for_a_header() {
+        for saved in
+            ["Ann,34\nBob,35\n", "ann@example.com,x\n", "Ann,Oslo\nBob,Oslo\n", "Q3 report\na,b,c\nd,e,f\n", "", "a\0"]
+        {
+            assert!(of_csv(saved.as_bytes()).is_err(), "{saved:?}");
+        }
+    }
+
+    fn footer() -> Vec<u8> {
+        let schema = "message m { required int64 id; optional binary name (STRING); optional int32 day (DATE); \
+            optional group address { optional double x; } }";
+        let schema = Arc::new(parse_message_type(schema).unwrap());
+        let file = SerializedFileWriter::new(Vec::new(), schema, Default::default()).unwrap().into_inner().unwrap();
+        let (rest, end) = file.split_at(file.len() - 8);
+        rest[rest.len() - parquet_footer(end).unwrap() as usize..].to_vec()
+    }
+
+    #[test]
+    fn schemas_give_names_and_types() {
+        assert_eq!(shown(of_parquet(&footer()).unwrap()), ["id int64", "name string", "day date", "address struct"]);
+        let schema = r#"{"fields":[{"name":"id","type":"long"},{"name":"tags","type":{"type":"array"}}]}"#;
+        let commit = format!("{{\"add\":{{}}}}\n{}\n", serde_json::json!({"metaData": {"schemaString": schema}}));
+        assert_eq!(shown(of_delta(commit.as_bytes()).unwrap()), ["id long", "tags array"]);
+        assert_eq!(of_delta(b"{\"add\":{}}\n"), None);
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn damaged_files_give_columns_or_a_reason(at in 0..60usize, byte: u8, text in "[a1,;\"\t\r\n é]{0,40}") {
+            let mut footer = footer();
+            footer[at] = byte;
+            for result in [of_parquet(&footer), of_csv(text.as_bytes())] {
+                proptest::prop_assert!(result.map_or_else(|why| !why.is_empty(), |all| all.iter().all(|c| c.name.len() <= MAX_NAME)));
+            }
+        }
+    }
+}

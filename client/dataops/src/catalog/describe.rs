@@ -1,0 +1,172 @@
+//! Builds the entry of a directory from its files.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use futures::TryStreamExt;
+use weft_client::Kind;
+use weft_client::fs::{Fs, WalkOptions};
+
+use super::columns::{self, Column};
+use super::{Entry, card, text};
+use crate::error::{Result, blocking, optional};
+use crate::path::{self, join};
+use crate::release::Ledger;
+
+/// How much is read of a README or a CSV file.
+const START_BYTES: usize = 256 << 10;
+/// How much is read of a Delta commit. The schema precedes the lists of files.
+const COMMIT_BYTES: usize = 1 << 20;
+/// The entries that are examined in a release, whose size is known, and in any other directory.
+const MAX_EXAMINED: [usize; 2] = [2_000, 200_000];
+const MAX_DATA_FILES: usize = 16;
+const MAX_COMMITS: usize = 100;
+const MAX_VERSIONS: usize = 100;
+const MAX_TAGS: usize = 64;
+
+/// What a walk of the directory found.
+#[derive(Default)]
+struct Survey {
+    size: u64,
+    is_partial: bool,
+    readme: Option<String>,
+    /// Parquet and CSV files.
+    data: Vec<String>,
+    /// The commits of Delta tables.
+    commits: BTreeSet<String>,
+}
+
+/// The entry of a directory, and warnings.
+pub(super) async fn describe(fs: &Fs, path: &str) -> Result<(Entry, Vec<String>)> {
+    let mut entry = Entry { path: path.into(), title: path::split(path).1.into(), ..Entry::default() };
+    let (mut warnings, mut dir) = (Vec::new(), Some(path.to_string()));
+    let ledger = optional(Ledger::open(fs, path).await)?;
+    if let Some(ledger) = &ledger {
+        let (versions, latest) = ledger.overview().await?;
+        (entry.kind, dir) = (ledger.kind.to_string(), latest.as_ref().map(|latest| latest.directory()));
+        entry.versions = versions[versions.len().saturating_sub(MAX_VERSIONS)..].to_vec();
+        if let Some(info) = latest.map(|latest| latest.info) {
+            (entry.size, entry.description, entry.tags, entry.owner) =
+                (info.size, info.message, info.tags, info.publisher.name);
+        }
+    } else {
+        let is = async |marker| fs.try_exists(join(path, marker)).await;
+        let kind = if is(crate::table::MARKER).await? {
+            "table"
+        } else if is("topic.json").await? {
+            "topic"
+        } else {
+            "directory"
+        };
+        (entry.kind, entry.owner) = (kind.into(), crate::release::user_name(fs).await?);
+    }
+    let found = match &dir {
+        Some(dir) => survey(fs, dir, MAX_EXAMINED[usize::from(ledger.is_none())]).await?,
+        None => Survey::default(),
+    };
+    if ledger.is_none() {
+        entry.size = found.size;
+        warnings
+            .extend(found.is_partial.then(|| format!("the size counts only the first {} entries", MAX_EXAMINED[1])));
+    }
+    if let Some(readme) = &found.readme {
+        let card = read(fs, readme, 0, START_BYTES)
+            .await
+            .and_then(|start| text::decode(&start))
+            .map(|text| card::parse(&text));
+        let card = card.unwrap_or_else(|why| card::Card { warning: Some(why), ..Default::default() });
+        warnings.extend(card.warning.map(|why| format!("{readme}: {why}")));
+        entry.tags.extend(card.tags);
+        for (field, said) in [(&mut entry.title, card.title), (&mut entry.description, card.description)] {
+            *field = Some(said).filter(|said| !said.is_empty()).unwrap_or(std::mem::take(field));
+        }
+    }
+    entry.columns = all_columns(fs, &found, &mut warnings).await;
+    (entry.title, entry.description) = (text::line(&entry.title, 200), text::line(&entry.description, 2000));
+    let mut seen = BTreeSet::from([String::new()]);
+    entry.tags = entry
+        .tags
+        .iter()
+        .map(|tag| text::line(tag, 64))
+        .filter(|tag| seen.insert(tag.clone()))
+        .take(MAX_TAGS)
+        .collect();
+    Ok((entry, warnings))
+}
+
+async fn survey(fs: &Fs, dir: &str, most: usize) -> Result<Survey> {
+    let (mut found, mut left) = (Survey::default(), 0..most);
+    let mut walk = fs.walk_with(dir, WalkOptions::default().same_volume(true));
+    while let Some(entry) = walk.try_next().await? {
+        if left.next().is_none() {
+            found.is_partial = true;
+            break;
+        }
+        let (Kind::File, Some(path)) = (entry.kind(), entry.path().to_str()) else { continue };
+        found.size += optional(entry.metadata().await)?.map_or(0, |attr| attr.size);
+        let (parent, name) = (path::split(path).0, path::split(path).1.to_lowercase());
+        match name.rsplit_once('.') {
+            _ if name.starts_with('.') => {}
+            Some((_, "json")) if parent.ends_with("/_delta_log") => drop(found.commits.insert(path.into())),
+            Some((_, "parquet" | "pq" | "csv" | "tsv")) if !parent.contains("/_delta_log") => {
+                found.data.push(path.into())
+            }
+            _ => {}
+        }
+    }
+    // By name, since the walk may have ended early.
+    for name in ["README.md", "readme.md", "Readme.md", "README.MD"] {
+        if found.readme.is_none()
+            && optional(fs.metadata(join(dir, name)).await)?.is_some_and(|attr| attr.kind == Kind::File)
+        {
+            found.readme = Some(join(dir, name));
+        }
+    }
+    found.data.sort();
+    Ok(found)
+}
+
+async fn all_columns(fs: &Fs, found: &Survey, warnings: &mut Vec<String>) -> Vec<Column> {
+    let (mut all, mut tables) = (Vec::new(), Vec::new());
+    // The newest commit that sets a schema counts. If none is at hand, the table's Parquet files tell.
+    for commit in found.commits.iter().rev().take(MAX_COMMITS) {
+        let table = join(path::split(path::split(commit).0).0, "");
+        if !tables.contains(&table)
+            && let Some(columns) =
+                read(fs, commit, 0, COMMIT_BYTES).await.ok().and_then(|start| columns::of_delta(&start))
+        {
+            all.extend(columns);
+            tables.push(table);
+        }
+    }
+    let files: Vec<_> = found.data.iter().filter(|file| !tables.iter().any(|table| file.starts_with(table))).collect();
+    // An even sample reaches each of several partitioned tables.
+    for file in files.iter().step_by(files.len().div_ceil(MAX_DATA_FILES).max(1)) {
+        match file_columns(fs, file).await {
+            Ok(columns) => all.extend(columns),
+            Err(why) => warnings.push(format!("{file}: the catalog lists none of its columns: {why}")),
+        }
+    }
+    columns::deduplicate(&mut all);
+    all
+}
+
+async fn file_columns(fs: &Fs, file: &str) -> Result<Vec<Column>, String> {
+    if file.to_lowercase().ends_with("sv") {
+        return columns::of_csv(&read(fs, file, 0, START_BYTES).await?);
+    }
+    let end = fs.metadata(file).await.map_err(|error| error.cause.to_string())?.size.saturating_sub(8);
+    let length = columns::parquet_footer(&read(fs, file, end, 8).await?)?;
+    let start = end.checked_sub(length).ok_or("its footer is damaged")?;
+    let footer = read(fs, file, start, columns::MAX_SCHEMA_BYTES.min(length as usize)).await?;
+    blocking(move || Ok(columns::of_parquet(&footer))).await.map_err(|error| error.to_string())?
+}
+
+async fn read(fs: &Fs, path: &str, offset: u64, len: usize) -> Result<Bytes, String> {
+    let read = async {
+        let mut file = fs.open(path).await?;
+        let data = file.read_at(offset, len).await?;
+        file.close().await.map(|()| data)
+    };
+    read.await.map_err(|error| error.cause.to_string())
+}

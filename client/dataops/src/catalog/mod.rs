@@ -1,0 +1,193 @@
+//! The catalog: descriptions of data that every user of a tenant can search, including those who may not read it.
+
+mod card;
+mod columns;
+mod describe;
+mod search;
+mod text;
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use weft_client::fs::Fs;
+use weft_client::governance::{CatalogEntry, EntryId, MAX_DOCUMENT};
+use weft_client::{Kind, Refusal};
+
+pub use self::columns::Column;
+pub use self::search::Search;
+use crate::error::{At, Error, Result, optional};
+use crate::governance::inspect_all;
+use crate::path;
+
+/// The kinds of entries.
+pub const KINDS: [&str; 7] = ["model", "dataset", "env", "report", "table", "topic", "directory"];
+
+/// The description of a directory, as it was when it was last listed. It holds no data values.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Entry {
+    /// Its path.
+    pub path: String,
+    /// One of [`KINDS`].
+    pub kind: String,
+    /// From its `README.md`, or else its name.
+    pub title: String,
+    /// From its `README.md`, or else the message of its latest version.
+    pub description: String,
+    /// From its `README.md` and its latest version.
+    pub tags: Vec<String>,
+    /// The user that listed it, as the cluster authenticated it.
+    pub owner: String,
+    /// In bytes; for a release, of its latest version.
+    pub size: u64,
+    /// The newest versions of a release.
+    pub versions: Vec<u64>,
+    /// The columns of its Parquet, CSV and Delta data.
+    pub columns: Vec<Column>,
+}
+
+/// An entry, as one user sees it now.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Listed {
+    /// The description.
+    #[serde(flatten)]
+    pub entry: Entry,
+    /// Whether the caller may read the data.
+    pub access: bool,
+    /// The policies that govern the data.
+    pub policies: Vec<String>,
+}
+
+/// The catalog of a cluster, as one user sees it.
+#[derive(Clone)]
+pub struct Catalog {
+    fs: Fs,
+}
+
+impl Catalog {
+    /// The catalog of a namespace.
+    pub fn new(fs: Fs) -> Catalog {
+        Catalog { fs }
+    }
+
+    /// Lists a release, table, topic or directory, or brings its entry up to date. Also returns warnings about files that
+    /// could not be described.
+    pub async fn add(&self, path: &str) -> Result<(Entry, Vec<String>)> {
+        let path = path::canonicalize(&self.fs, &path::normalize(path)?).await?;
+        let dir = self.fs.locate(&path).await?;
+        if dir.found.kind != Kind::Directory || !dir.volume.is_live() {
+            return Err(Error::Invalid(format!("{path} is a file or in a snapshot: only directories are listed")));
+        }
+        let (mut entry, mut warnings) = describe::describe(&self.fs, &path).await?;
+        let encode = |entry: &Entry| serde_json::to_string(entry).expect("the keys are strings");
+        let all = entry.columns.len();
+        while encode(&entry).len() > MAX_DOCUMENT && !entry.columns.is_empty() {
+            entry.columns.truncate(entry.columns.len() * 3 / 4);
+        }
+        if entry.columns.len() < all {
+            warnings.push(format!("the catalog lists the first {} of {all} columns", entry.columns.len()));
+        }
+        dir.volume.set_catalog_entry(self.fs.cred(), dir.found.ino, Some(encode(&entry))).await.at(&path)?;
+        Ok((entry, warnings))
+    }
+
+    /// Removes the entries of a path, whether or not the directory is still there. The data stays.
+    pub async fn remove(&self, path: &str) -> Result<()> {
+        let path = path::normalize(path)?;
+        let ids: Vec<_> = self.stored(&path).await?.into_iter().map(|(id, _)| id).collect();
+        for (slot, ino) in &ids {
+            let volume = self.volume(*slot).await?.ok_or_else(|| unlisted(&path))?;
+            volume.set_catalog_entry(self.fs.cred(), *ino, None).await.at(&path)?;
+        }
+        if ids.is_empty() { Err(unlisted(&path)) } else { Ok(()) }
+    }
+
+    /// The entry of a path.
+    pub async fn show(&self, path: &str) -> Result<Listed> {
+        let path = path::normalize(path)?;
+        self.find(&path).await?.ok_or_else(|| unlisted(&path))
+    }
+
+    /// The entries that match, best first.
+    pub async fn search(&self, search: &Search) -> Result<Vec<Listed>> {
+        search.check()?;
+        let all = self.entries(Some(search.words.clone())).await?;
+        let (mut ranked, limit, mut found) =
+            (search.rank(all).into_iter(), search.limit.unwrap_or(usize::MAX), Vec::new());
+        // Entries of deleted directories drop out, so one round may not fill the list.
+        while found.len() < limit && ranked.len() > 0 {
+            found.extend(self.listed(ranked.by_ref().take(limit - found.len()).collect()).await?);
+        }
+        Ok(found)
+    }
+
+    pub(crate) async fn find(&self, path: &str) -> Result<Option<Listed>> {
+        Ok(self.listed(self.stored(path).await?).await?.pop())
+    }
+
+    /// Brings the entry of a path up to date, if it has one. Returns warnings.
+    pub(crate) async fn refresh(&self, path: &str) -> Vec<String> {
+        let refresh = async {
+            match (self.stored(path).await?.is_empty(), optional(self.fs.metadata(path).await)?) {
+                (true, _) => Ok(()),
+                (false, Some(_)) => self.add(path).await.map(drop),
+                (false, None) => self.remove(path).await,
+            }
+        };
+        refresh
+            .await
+            .err()
+            .map(|error| format!("the catalog entry of {path} is out of date: {error}"))
+            .into_iter()
+            .collect()
+    }
+
+    /// The entries that name a path. If the caller can follow it, only its directory's own entry counts, so that no
+    /// other entry can pose as that.
+    async fn stored(&self, path: &str) -> Result<Vec<(EntryId, Entry)>> {
+        let id = match self.fs.locate(path).await.map_err(Error::from) {
+            Ok(dir) => Some((dir.volume.info().slot, dir.found.ino)),
+            Err(error) if error.is_gone() || error.refusal() == Some(&Refusal::Denied) => None,
+            Err(error) => return Err(error),
+        };
+        let mut all = self.entries(None).await?;
+        all.retain(|(other, entry)| id.map_or(entry.path == path, |id| id == *other));
+        Ok(all)
+    }
+
+    async fn entries(&self, words: Option<String>) -> Result<Vec<(EntryId, Entry)>> {
+        // Any client may have written a document, so one that does not parse must not break the catalog.
+        let parse = |stored: CatalogEntry| {
+            let entry: Entry = serde_json::from_str(&stored.document).ok()?;
+            Some((stored.id, Entry { owner: if stored.user.is_empty() { entry.owner } else { stored.user }, ..entry }))
+        };
+        Ok(self.fs.client().catalog_entries(words).await?.into_iter().filter_map(parse).collect())
+    }
+
+    async fn volume(&self, slot: weft_client::SlotId) -> Result<Option<weft_client::Volume>> {
+        let client = self.fs.client();
+        match client.volumes().await?.into_iter().find(|volume| volume.slot == slot && volume.ready && !volume.deleting)
+        {
+            Some(volume) => Ok(Some(client.volume_by_id(volume.id).await?)),
+            None => Ok(None),
+        }
+    }
+
+    /// Adds the caller's access, and drops the entries whose directory is gone.
+    async fn listed(&self, entries: Vec<(EntryId, Entry)>) -> Result<Vec<Listed>> {
+        let (mut slots, mut found) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
+        entries.iter().for_each(|((slot, ino), _)| slots.entry(*slot).or_default().push(*ino));
+        for (slot, inos) in slots {
+            let Some(volume) = self.volume(slot).await? else { continue };
+            found.extend(inos.iter().map(|ino| (slot, *ino)).zip(inspect_all(&self.fs, &volume, &inos).await?));
+        }
+        let listed = |(id, entry)| {
+            found.remove(&id).flatten().map(|dir| Listed { entry, access: dir.readable, policies: dir.policies })
+        };
+        Ok(entries.into_iter().filter_map(listed).collect())
+    }
+}
+
+fn unlisted(path: &str) -> Error {
+    Error::NotFound(format!("{path} is not in the catalog: its owner can list it with `weft catalog add`"))
+}

@@ -1,0 +1,158 @@
+//! Who may use a path, and why. The decision is that of the servers, computed here from what they report.
+
+use serde::Serialize;
+use weft_client::fs::Fs;
+use weft_client::governance::{Decision, Governance, Inspection, Principal, Right, TenantId, governs};
+use weft_client::{Attr, Cred, Kind};
+use weft_core::access::principal::NOBODY;
+use weft_core::access::{EXECUTE, Object, READ, WRITE, verdict};
+
+use super::{governance, inspect, now_s, time};
+use crate::error::{Error, Result};
+use crate::path;
+
+/// Whether a user may read or write a path.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Explanation {
+    /// The user's name.
+    pub user: String,
+    /// The result.
+    pub allowed: bool,
+    /// The rule that decides it: the first that denies, or else the first policy.
+    pub deciding: Rule,
+    /// All rules that apply.
+    pub rules: Vec<Rule>,
+}
+
+/// One rule, and what it says about a user.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Rule {
+    /// The policy; `None` for file permissions and tenants.
+    pub policy: Option<String>,
+    /// Whether it lets the access go ahead.
+    pub allows: bool,
+    /// In words.
+    pub reason: String,
+}
+
+/// Explains the access of a user, or of the caller. Only governors may ask about others.
+pub async fn explain(fs: &Fs, path: &str, user: Option<&str>, right: Right) -> Result<Explanation> {
+    let (path, known) = (path::normalize(path)?, governance(fs).await?);
+    let name = user.unwrap_or(&caller(&known)?.name);
+    let (tenant, place) = match inspect(fs, &path).await {
+        Ok((volume, place)) => (volume.info().tenant, place),
+        Err(error) if name == caller(&known)?.name && error.refusal() == Some(&weft_client::Refusal::Denied) => {
+            let policies = super::policies::nearest(fs, &path, true).await?;
+            (caller(&known)?.tenant, Inspection { policies, readable: false, ancestry: Vec::new() })
+        }
+        Err(error) => return Err(error),
+    };
+    if name != caller(&known)?.name {
+        require_governor(&known, tenant)?;
+    }
+    let user = known.users.iter().find(|user| user.name == name);
+    let user = user.ok_or_else(|| Error::NotFound(format!("there is no user {name}: `weft user list` shows them")))?;
+    Ok(judge(&known, tenant, &place, user, right, now_s()))
+}
+
+/// The users that may read or write a path, by name. Governors only.
+pub async fn who_can(fs: &Fs, path: &str, right: Right) -> Result<Vec<Explanation>> {
+    let ((volume, place), known) = (inspect(fs, &path::normalize(path)?).await?, governance(fs).await?);
+    let (tenant, now) = (volume.info().tenant, now_s());
+    require_governor(&known, tenant)?;
+    let mut all: Vec<_> = known.users.iter().map(|user| judge(&known, tenant, &place, user, right, now)).collect();
+    all.retain(|each| each.allowed);
+    all.sort_by(|a, b| a.user.cmp(&b.user));
+    Ok(all)
+}
+
+pub(super) fn caller(known: &Governance) -> Result<&Principal> {
+    known.caller.as_ref().ok_or_else(|| Error::Invalid("this needs users, and a cluster without TLS has none".into()))
+}
+
+pub(super) fn require_governor(known: &Governance, tenant: TenantId) -> Result<()> {
+    match governs(caller(known)?, tenant) {
+        true => Ok(()),
+        false => Err(Error::Invalid("only the roles admin and governance may ask about other users".into())),
+    }
+}
+
+fn judge(
+    known: &Governance,
+    tenant: TenantId,
+    place: &Inspection,
+    user: &Principal,
+    right: Right,
+    now: i64,
+) -> Explanation {
+    let (who, verb) = (&user.name, if right == Right::Read { "read" } else { "write" });
+    let mut rules = Vec::new();
+    if !user.sees(tenant) {
+        rules.push(Rule { policy: None, allows: false, reason: format!("{who} is not of the volume's tenant") });
+    }
+    for name in &place.policies {
+        // A user that cannot look at the volume does not know its tenant.
+        let owner =
+            known.rules.policy(name).filter(|_| place.ancestry.is_empty()).map_or(tenant, |policy| policy.tenant);
+        let decision = known.rules.decide(name, owner, user, right, now);
+        let expr = known.rules.policy(name).map(|policy| policy.expr(right));
+        let rule = expr.map(|expr| format!("policy {name} has {verb} `{expr}`, and {who} {}", expr.reason(user)));
+        let reason = match (decision, rule) {
+            (Decision::Unknown, _) | (_, None) => format!("policy {name} is attached, but not defined for this volume"),
+            (Decision::Granted(grant), _) => {
+                format!(
+                    "request {} grants {who} reading under policy {name} until {}",
+                    grant.request,
+                    time(grant.until)
+                )
+            }
+            (Decision::WouldDeny, Some(rule)) => format!("{rule}; it would deny, but is audit-only"),
+            (Decision::Matches | Decision::Denied, Some(rule)) => rule,
+        };
+        rules.push(Rule { policy: Some(name.clone()), allows: decision.allows(), reason });
+    }
+    if !place.ancestry.is_empty() {
+        rules.push(permissions(&place.ancestry, user, right));
+    } else if right == Right::Read && rules.iter().all(|rule| rule.allows) {
+        let reason = format!("file permissions {} it", if place.readable { "allow" } else { "deny" });
+        rules.push(Rule { policy: None, allows: place.readable, reason });
+    }
+    let none = Rule { policy: None, allows: true, reason: "no policy applies, so file permissions decide".into() };
+    let deciding = rules.iter().find(|rule| !rule.allows).or(rules.first()).cloned().unwrap_or(none);
+    Explanation { user: who.clone(), allowed: deciding.allows, deciding, rules }
+}
+
+/// Whether any ids that the user's credential may act as pass the permissions of an inode and the directories above it.
+fn permissions(ancestry: &[Attr], user: &Principal, right: Right) -> Rule {
+    let target = &ancestry[0];
+    let wanted =
+        if right == Right::Read { READ } else { WRITE } | if target.kind == Kind::Directory { EXECUTE } else { 0 };
+    // Only ids that own something on the way, or that an ACL names, can make a difference.
+    let (mut uids, mut gids) = (vec![0], Vec::new());
+    for attr in ancestry {
+        uids.extend(attr.acl.iter().flat_map(|acl| acl.users()).chain([attr.uid]));
+        gids.extend(attr.acl.iter().flat_map(|acl| acl.groups()).chain([attr.gid]));
+    }
+    uids.extend(user.uids.0.iter().flat_map(|(first, last)| [*first, *last]));
+    uids.retain(|uid| user.uids.contains(*uid));
+    gids.retain(|gid| user.gids.contains(*gid));
+    let blocker = |uid, gids: &[u32]| {
+        let cred = Cred { uid, gid: NOBODY, gids: gids.to_vec(), ..Cred::root() };
+        ancestry.iter().rev().find(|attr| {
+            let Attr { kind, mode, uid, gid, .. } = **attr;
+            let mask = if attr.ino == target.ino { wanted } else { EXECUTE };
+            !verdict(&cred, Object { kind, mode, uid, gid, acl: attr.acl.as_ref() }, mask).is_allowed()
+        })
+    };
+    let tries = uids.iter().flat_map(|uid| [blocker(*uid, &gids), blocker(*uid, &[])]).chain([blocker(NOBODY, &[])]);
+    let reason = tries.collect::<Option<Vec<_>>>().map(|blockers| {
+        let Attr { mode, uid, gid, ino, .. } = blockers[0];
+        let what = if *ino == target.ino { "it" } else { "a directory above it" };
+        format!("file permissions deny it: {what} has mode {mode:04o}, owner {uid} and group {gid}")
+    });
+    Rule {
+        policy: None,
+        allows: reason.is_none(),
+        reason: reason.unwrap_or_else(|| "file permissions allow it".into()),
+    }
+}

@@ -1,0 +1,48 @@
+//! Where volumes are attached. No volume records that, so the namespace is searched.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use futures::TryStreamExt;
+use weft_client::fs::Fs;
+use weft_client::{Kind, VolumeId};
+
+use crate::error::Result;
+
+const MAX_SEARCHED_DIRS: usize = 1000;
+
+/// What to put before a path in each of the `wanted` volumes: the path of its junction, or `NAME:` if none is found.
+pub(super) async fn prefixes(fs: &Fs, mut wanted: BTreeSet<VolumeId>) -> Result<BTreeMap<VolumeId, String>> {
+    let volumes = fs.client().volumes().await?;
+    let name = |id: VolumeId| volumes.iter().find(|volume| volume.id == id).map(|volume| volume.name.clone());
+    let mut found: BTreeMap<_, _> =
+        wanted.iter().map(|id| (*id, format!("{}:", name(*id).unwrap_or_else(|| format!("#{id}"))))).collect();
+    wanted.retain(|id| name(*id).is_some());
+    if let Some(root) = fs.metadata("/").await.ok().filter(|root| wanted.remove(&root.volume)) {
+        found.insert(root.volume, String::new());
+    }
+    let mut dirs = VecDeque::from([String::from("/")]);
+    for _ in 0..MAX_SEARCHED_DIRS {
+        let Some(dir) = dirs.pop_front().filter(|_| !wanted.is_empty()) else { break };
+        // Listing a directory under a policy would itself be audited.
+        if !super::inspect(fs, &dir).await.is_ok_and(|(_, dir)| dir.readable && dir.policies.is_empty()) {
+            continue;
+        }
+        let mut entries = fs.read_dir(&dir).await?;
+        while let Some(entry) = entries.try_next().await? {
+            let (Kind::Directory, Some(path)) = (entry.kind(), entry.path().to_str()) else { continue };
+            let Ok(attr) = entry.metadata().await else { continue };
+            if entry.is_junction() && wanted.remove(&attr.volume) {
+                found.insert(attr.volume, path.into());
+            }
+            if attr.nlink > 2 && dirs.len() < MAX_SEARCHED_DIRS {
+                dirs.push_back(path.into());
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// A prefix and a path in its volume, which is empty for the root.
+pub(super) fn join(prefix: &str, path: &str) -> String {
+    if path.is_empty() && !prefix.starts_with('/') { format!("{prefix}/") } else { format!("{prefix}{path}") }
+}

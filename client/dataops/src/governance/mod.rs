@@ -1,0 +1,51 @@
+//! Policies, requests for access, the audit trail and tenants, by path and name. The servers enforce all of it; these
+//! functions only ask and report.
+
+pub mod access;
+pub mod audit;
+mod junctions;
+pub mod policies;
+pub mod requests;
+pub mod tenants;
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use weft_client::fs::Fs;
+use weft_client::governance::{Governance, Inspection};
+use weft_client::{Ino, Volume};
+
+use crate::error::{At, Error, Result};
+
+/// The most inodes of one `inspect` request.
+const INSPECTED: usize = 1024;
+
+async fn governance(fs: &Fs) -> Result<Governance> {
+    Ok(fs.client().governance().await?)
+}
+
+/// What governs the object at a path.
+async fn inspect(fs: &Fs, path: &str) -> Result<(Volume, Inspection)> {
+    let found = fs.locate(path).await?;
+    let inspection = found.volume.inspect(fs.cred(), vec![found.found.ino]).await.at(path)?.pop().flatten();
+    let gone = || Error::NotFound(format!("{path} exists only in a snapshot: ask about a directory that still exists"));
+    Ok((found.volume, inspection.ok_or_else(gone)?))
+}
+
+/// [`Volume::inspect`] for any number of inodes.
+pub(crate) async fn inspect_all(fs: &Fs, volume: &Volume, inos: &[Ino]) -> Result<Vec<Option<Inspection>>> {
+    let mut all = Vec::new();
+    for some in inos.chunks(INSPECTED) {
+        all.extend(volume.inspect(fs.cred(), some.to_vec()).await?);
+    }
+    Ok(all)
+}
+
+fn now_s() -> i64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs() as i64)
+}
+
+/// RFC 3339, in UTC.
+fn time(secs: i64) -> String {
+    const END_OF_9999: i64 = 253_402_300_799;
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(secs.clamp(0, END_OF_9999) as u64)).to_string()
+}

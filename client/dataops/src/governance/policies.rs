@@ -1,0 +1,209 @@
+//! Listing, attaching and deleting policies. [`weft_client::Client::govern`] creates and changes them.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use futures::TryStreamExt;
+use serde::Serialize;
+use weft_client::fs::{Fs, WalkOptions};
+use weft_client::governance::{Change, Governance, Policy, PolicyUpdate, Right};
+use weft_client::{Ino, Kind, Refusal, VolumeId};
+
+use super::{governance, inspect, inspect_all, junctions, now_s};
+use crate::error::{At, Error, Result, optional};
+use crate::path;
+
+/// The entries that attaching examines for hard links.
+const MAX_EXAMINED: usize = 100_000;
+
+/// A policy, and where it applies.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct PolicyInfo {
+    /// Its name.
+    pub name: String,
+    /// Who may read.
+    pub read: String,
+    /// Who may write.
+    pub write: String,
+    /// Who decides requests for access.
+    pub approvers: String,
+    /// Denials are recorded, and not enforced.
+    pub audit_only: bool,
+    /// The directories that it is attached to, as far as the caller sees them.
+    pub paths: Vec<String>,
+}
+
+/// The users for whom a change of a policy changes one right.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Difference {
+    /// Denied now, and allowed afterwards.
+    pub gain: Vec<String>,
+    /// Allowed now, and denied afterwards.
+    pub lose: Vec<String>,
+}
+
+/// What a change of a policy would do.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct DryRun {
+    /// To reading.
+    pub read: Difference,
+    /// To writing.
+    pub write: Difference,
+}
+
+/// The policies that the caller sees, by name.
+pub async fn list(fs: &Fs) -> Result<Vec<PolicyInfo>> {
+    let (policies, mut paths) = (governance(fs).await?.rules.policies, attachments(fs).await?);
+    let info = |policy: Policy| PolicyInfo {
+        paths: paths.remove(&policy.name).unwrap_or_default(),
+        read: policy.read.to_string(),
+        write: policy.write.to_string(),
+        approvers: policy.approvers.to_string(),
+        audit_only: policy.audit_only,
+        name: policy.name,
+    };
+    Ok(policies.into_iter().map(info).collect())
+}
+
+/// One policy.
+pub async fn show(fs: &Fs, name: &str) -> Result<PolicyInfo> {
+    list(fs).await?.into_iter().find(|policy| policy.name == name).ok_or_else(|| missing(name))
+}
+
+fn missing(name: &str) -> Error {
+    Error::NotFound(format!("there is no policy {name}: `weft policy list` shows them"))
+}
+
+async fn attachments(fs: &Fs) -> Result<BTreeMap<String, Vec<String>>> {
+    let mut found = Vec::new();
+    for volume in fs.client().volumes().await?.iter().filter(|volume| volume.ready && !volume.deleting) {
+        let attached = fs.client().volume_by_id(volume.id).await?.attachments(fs.cred()).await.at(&volume.name)?;
+        found.extend(attached.into_iter().flatten().map(|(path, policies)| (volume.id, path, policies)));
+    }
+    let prefixes = junctions::prefixes(fs, found.iter().map(|(volume, ..)| *volume).collect()).await?;
+    let mut paths = BTreeMap::<_, Vec<_>>::new();
+    for (volume, path, policies) in found {
+        for policy in policies {
+            paths.entry(policy).or_default().push(junctions::join(&prefixes[&volume], &path));
+        }
+    }
+    Ok(paths)
+}
+
+/// Deletes a policy that is attached nowhere.
+pub async fn delete(fs: &Fs, name: &str) -> Result<()> {
+    if let Some(path) = show(fs, name).await?.paths.first() {
+        let remedy = format!("detach it first with `weft policy detach {name} {path}`");
+        return Err(Error::Conflict(format!("policy {name} is attached to {path}: {remedy}")));
+    }
+    Ok(fs.client().govern(Change::DeletePolicy { name: name.into() }).await?)
+}
+
+/// Attaches a policy to a directory, and guards its volume. Returns warnings about what it does not cover.
+pub async fn attach(fs: &Fs, name: &str, path: &str) -> Result<Vec<String>> {
+    let path = path::normalize(path)?;
+    let dir = fs.locate(&path).await?;
+    // Afterwards the caller may not be allowed to look.
+    let warnings =
+        uncovered(fs, &path).await.unwrap_or_else(|error| vec![format!("hard links were not checked: {error}")]);
+    dir.volume.set_policy(dir.found.ino, name, true).await.at(&path)?;
+    Ok(warnings)
+}
+
+/// Detaches a policy from a directory. The volume stays guarded.
+pub async fn detach(fs: &Fs, name: &str, path: &str) -> Result<()> {
+    let path = path::normalize(path)?;
+    let dir = fs.locate(&path).await?;
+    dir.volume.set_policy(dir.found.ino, name, false).await.at(&path)
+}
+
+/// The junctions below a directory, and its files that also have a name outside it.
+async fn uncovered(fs: &Fs, dir: &str) -> Result<Vec<String>> {
+    let (mut warnings, mut outside, mut left) = (Vec::new(), HashMap::new(), MAX_EXAMINED);
+    let mut walk = fs.walk_with(dir, WalkOptions::default().same_volume(true));
+    while let Some(entry) = walk.try_next().await? {
+        let path = entry.path().display().to_string();
+        if entry.is_junction() {
+            warnings.push(format!("{path} is another volume: attach the policy there too"));
+        } else if entry.kind() == Kind::File
+            && let Some(attr) = optional(entry.metadata().await)?.filter(|attr| attr.nlink > 1)
+        {
+            outside.entry(attr.ino).or_insert((attr.nlink, path)).0 -= 1;
+        }
+        left -= 1;
+        if left == 0 {
+            warnings.push(format!("only the first {MAX_EXAMINED} entries were checked for hard links"));
+            return Ok(warnings);
+        }
+    }
+    let linked = outside.into_values().filter(|(names, _)| *names > 0);
+    warnings.extend(linked.map(|(_, path)| format!("{path} has a hard link outside {dir}: replace it with a copy")));
+    warnings.sort();
+    Ok(warnings)
+}
+
+/// Who would gain and lose access if a policy were changed. File permissions are not considered.
+pub async fn dry_run(fs: &Fs, name: &str, update: &PolicyUpdate) -> Result<DryRun> {
+    compare(&governance(fs).await?, name, update, now_s())
+}
+
+fn compare(now: &Governance, name: &str, update: &PolicyUpdate, time: i64) -> Result<DryRun> {
+    let mut then = now.rules.clone();
+    let policy = then.policies.iter_mut().find(|policy| policy.name == name).ok_or_else(|| missing(name))?;
+    *policy = update.applied_to(policy);
+    let tenant = policy.tenant;
+    super::access::require_governor(now, tenant)?;
+    let difference = |right| {
+        let mut difference = Difference::default();
+        for user in now.users.iter().filter(|user| user.sees(tenant)) {
+            match [&now.rules, &then].map(|rules| rules.decide(name, tenant, user, right, time).allows()) {
+                [false, true] => difference.gain.push(user.name.clone()),
+                [true, false] => difference.lose.push(user.name.clone()),
+                _ => {}
+            }
+        }
+        difference
+    };
+    Ok(DryRun { read: difference(Right::Read), write: difference(Right::Write) })
+}
+
+/// Refuses to copy the data of `origins` to `target`, which need not exist, unless their policies apply there too.
+pub(crate) async fn check_copy(fs: &Fs, origins: &[(VolumeId, Ino)], target: &str) -> Result<()> {
+    let mut needed = BTreeSet::new();
+    for id in origins.iter().map(|(volume, _)| *volume).collect::<BTreeSet<_>>() {
+        let volume = fs.client().volume_by_id(id).await?;
+        let Some(attached) = volume.attachments(fs.cred()).await? else { continue };
+        let inos: Vec<_> = origins.iter().filter(|(volume, _)| *volume == id).map(|(_, ino)| *ino).collect();
+        for found in inspect_all(fs, &volume, &inos).await? {
+            // What is left only in a snapshot could have been under any of them.
+            let any = || attached.iter().flat_map(|(_, policies)| policies.clone()).collect();
+            needed.extend(found.map_or_else(any, |found| found.policies));
+        }
+    }
+    if needed.is_empty() {
+        return Ok(());
+    }
+    let (rules, present) = (governance(fs).await?.rules, nearest(fs, target, false).await?);
+    needed.retain(|name| !present.contains(name) && rules.policy(name).is_none_or(|policy| !policy.audit_only));
+    match needed.first() {
+        None => Ok(()),
+        Some(name) => Err(Error::Conflict(format!(
+            "the source is under policy {name}, and {target} is not: publish below a directory that has that policy"
+        ))),
+    }
+}
+
+/// The policies of a path or, if it does not exist, of the nearest directory above it. With `hidden`, a path that the
+/// caller may not follow counts as missing.
+pub(super) async fn nearest(fs: &Fs, mut path: &str, hidden: bool) -> Result<Vec<String>> {
+    loop {
+        match inspect(fs, if path.is_empty() { "/" } else { path }).await {
+            Err(error)
+                if !path.is_empty()
+                    && if hidden { error.refusal() == Some(&Refusal::Denied) } else { error.is_gone() } =>
+            {
+                path = path::split(path).0;
+            }
+            found => return found.map(|(_, found)| found.policies),
+        }
+    }
+}

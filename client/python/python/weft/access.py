@@ -1,0 +1,78 @@
+"""Requests for the right to read under a policy."""
+
+import json
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import Any
+
+from weft import _native
+from weft._settings import Settings
+
+
+@dataclass(frozen=True)
+class AccessRequest:
+    """A request. Its `state` is `pending`, `approved`, `denied`, `revoked` or `expired`."""
+
+    id: int
+    user: str
+    path: str
+    policy: str
+    reason: str
+    duration: timedelta
+    state: str
+    created: datetime
+    decided_by: str | None
+    expires: datetime | None
+
+
+@dataclass(frozen=True)
+class Explanation:
+    """Whether an access is allowed, and the rule that decides it. It is true if the access is allowed."""
+
+    allowed: bool
+    reason: str
+
+    def __bool__(self) -> bool:
+        return self.allowed
+
+
+class Access:
+    """Your requests, and those that you may decide."""
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+
+    @property
+    def _native(self) -> _native.Governance:
+        return _native.Governance(self._settings.connection())
+
+    def explain(self, path: str, *, user: str | None = None, write: bool = False) -> Explanation:
+        """Whether you may read or write a path. The roles `admin` and `governance` may ask about another `user`."""
+        return Explanation(*self._native.explain(path, user, write))
+
+    def request(self, path: str, reason: str, *, duration: timedelta = timedelta(days=30)) -> AccessRequest:
+        """Asks to read a path. If several policies deny that, each gets a request, and `requests` lists the others."""
+        return _request(json.loads(self._native.request(path, reason, duration))[0])
+
+    def requests(self) -> list[AccessRequest]:
+        """The requests that you made, may decide or govern, oldest first."""
+        return [_request(each) for each in json.loads(self._native.requests())]
+
+    def approve(self, id: int) -> AccessRequest:
+        """Grants a request. Only its policy's approvers may, and never its author."""
+        return _request(json.loads(self._native.approve(id)))
+
+    def deny(self, id: int) -> AccessRequest:
+        """Refuses a request."""
+        return _request(json.loads(self._native.deny(id)))
+
+    def revoke(self, id: int) -> AccessRequest:
+        """Ends a grant early, or withdraws a request."""
+        return _request(json.loads(self._native.revoke(id)))
+
+
+def _request(fields: dict[str, Any]) -> AccessRequest:
+    fields["duration"] = timedelta(seconds=fields.pop("seconds"))
+    for name in ("created", "expires"):
+        fields[name] = fields[name] and datetime.fromisoformat(fields[name])
+    return AccessRequest(**fields)

@@ -1,0 +1,83 @@
+//! The catalog, and requests for access.
+
+use std::time::Duration;
+
+use pyo3::prelude::*;
+use weft_client::fs::Fs;
+use weft_client::governance::{RequestState, Right};
+use weft_dataops::catalog::{Catalog, Search};
+use weft_dataops::governance::{access, requests};
+
+use crate::connection::Connection;
+use crate::json;
+use crate::runtime::Owned;
+
+#[pyclass(frozen, module = "weft._native")]
+pub(crate) struct Governance(Owned<Fs>);
+
+#[pymethods]
+impl Governance {
+    #[new]
+    fn new(py: Python<'_>, connection: &Connection) -> PyResult<Governance> {
+        let fs = connection.0.run(py, async |fs| Ok(fs.clone()))?;
+        Ok(Governance(connection.0.process.own(fs)))
+    }
+
+    fn search(
+        &self,
+        py: Python<'_>,
+        words: String,
+        kind: Option<String>,
+        tags: Vec<String>,
+        limit: Option<usize>,
+    ) -> PyResult<String> {
+        self.0
+            .run(py, async |fs| Ok(json(&Catalog::new(fs.clone()).search(&Search { words, kind, tags, limit }).await?)))
+    }
+
+    fn show(&self, py: Python<'_>, path: &str) -> PyResult<String> {
+        self.0.run(py, async |fs| Ok(json(&Catalog::new(fs.clone()).show(path).await?)))
+    }
+
+    /// Returns warnings.
+    fn add(&self, py: Python<'_>, path: &str) -> PyResult<Vec<String>> {
+        self.0.run(py, async |fs| Ok(Catalog::new(fs.clone()).add(path).await?.1))
+    }
+
+    fn remove(&self, py: Python<'_>, path: &str) -> PyResult<()> {
+        self.0.run(py, async |fs| Ok(Catalog::new(fs.clone()).remove(path).await?))
+    }
+
+    fn explain(&self, py: Python<'_>, path: &str, user: Option<&str>, write: bool) -> PyResult<(bool, String)> {
+        self.0.run(py, async |fs| {
+            let found = access::explain(fs, path, user, if write { Right::Write } else { Right::Read }).await?;
+            Ok((found.allowed, found.deciding.reason))
+        })
+    }
+
+    fn request(&self, py: Python<'_>, path: &str, reason: &str, duration: Duration) -> PyResult<String> {
+        self.0.run(py, async |fs| Ok(json(&requests::create(fs, path, reason, duration).await?)))
+    }
+
+    fn requests(&self, py: Python<'_>) -> PyResult<String> {
+        self.0.run(py, async |fs| Ok(json(&requests::list(fs).await?)))
+    }
+
+    fn approve(&self, py: Python<'_>, id: u64) -> PyResult<String> {
+        self.decide(py, id, RequestState::Approved)
+    }
+
+    fn deny(&self, py: Python<'_>, id: u64) -> PyResult<String> {
+        self.decide(py, id, RequestState::Denied)
+    }
+
+    fn revoke(&self, py: Python<'_>, id: u64) -> PyResult<String> {
+        self.decide(py, id, RequestState::Revoked)
+    }
+}
+
+impl Governance {
+    fn decide(&self, py: Python<'_>, id: u64, state: RequestState) -> PyResult<String> {
+        self.0.run(py, async |fs| Ok(json(&requests::decide(fs, id, state).await?)))
+    }
+}

@@ -1,0 +1,233 @@
+//! Policies, the audit trail, the catalog and tenants, as several users of a cluster with TLS.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+use serde_json::{Value, json};
+use weft_client::fs::Fs;
+use weft_client::{Connector, process_cred};
+use weft_tests::{Cluster, Shell, guide_code, wait_for};
+
+use crate::mirrors::trust;
+
+/// Creates a user that may act as root, and returns its shell.
+fn user(admin: &Shell, name: &str, options: &str) -> Shell {
+    admin.run(&format!("weft user add {name} --uids '*' {options} --out {name}"));
+    admin.clone().with("WEFT_CREDENTIAL", admin.directory.join(name))
+}
+
+/// One field of each object in a JSON array.
+fn each(array: &Value, field: &str) -> Vec<String> {
+    array.as_array().unwrap().iter().map(|each| each[field].as_str().unwrap().to_string()).collect()
+}
+
+fn within_5_s(what: &str, done: impl FnMut() -> bool) {
+    let start = Instant::now();
+    wait_for(what, done);
+    assert!(start.elapsed() < Duration::from_secs(5), "{what}: {:?}", start.elapsed());
+}
+
+#[test]
+fn a_policy_holds_on_mounts_and_in_snapshots_clones_mirrors_and_releases() {
+    let mut cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    let (anna, intern) = (user(&admin, "anna", "--group risk"), user(&admin, "intern", "--group risk"));
+    let mounts = ["anna", "intern"].map(|name| cluster.mount_as(Some(&admin.directory.join(name))));
+    let (anna, intern) = (anna.with("M", &mounts[0].path), intern.with("M", &mounts[1].path));
+    admin.run("weft volume create data");
+    anna.run("mkdir $M/data/risk; seq 50000 >$M/data/risk/f; weft sync $M/data/risk");
+    let reads = |shell: &Shell| shell.command("cat $M/data/risk/f").output().unwrap().status.success();
+    assert!(reads(&intern));
+    admin.run("weft snapshot create data@early; weft policy create risk --read 'g:risk & !u:intern' --write g:risk");
+    admin.run("weft policy attach risk /data/risk");
+    within_5_s("the intern's cache to be invalidated", || !reads(&intern));
+    admin.run("weft snapshot create data@late; weft volume clone data@early copy");
+    for dir in ["data", "data/.snapshot/early", "data/.snapshot/late", "copy"] {
+        assert_eq!(anna.run(&format!("tail -1 $M/{dir}/risk/f; weft cat /{dir}/risk/f | wc -l")), "50000\n50000");
+        for command in ["cat $M/DIR/risk/f", "ls $M/DIR/risk", "weft cat /DIR/risk/f", "weft cp /DIR/risk/f /data/out"]
+        {
+            intern.fails(&format!("{} 2>&1 | tr P p", command.replace("DIR", dir)), "permission denied");
+        }
+    }
+    intern.fails("mv $M/data/risk/f $M/data/out", "Permission denied");
+    intern.fails("ln $M/data/risk/f $M/data/link", "cross-device");
+    intern.fails(
+        "mv $M/data/risk $M/data/moved; trap 'mv $M/data/moved $M/data/risk' EXIT; cat $M/data/moved/f",
+        "denied",
+    );
+    anna.fails("weft dataset publish weft:/data/risk/f /data/public", "under policy risk");
+    anna.fails("weft dataset publish weft:/data/.snapshot/early /public", "under policy risk");
+    anna.run("weft dataset publish weft:/data/risk/f /data/risk/published");
+    anna.fails("weft policy set risk --read p", "only the roles admin and governance");
+    admin.fails("weft policy delete risk", "is attached to /");
+    admin.fails("weft policy set risk --read 'g:a & | u:b'", "at position 7");
+    let explained = admin.run("weft access explain /data/risk/f --user intern");
+    assert!(
+        explained.contains("may not read")
+            && explained.contains("policy risk")
+            && explained.contains("is the user intern")
+    );
+    let tried = admin.json("weft policy set risk --read u:intern --dry-run --json");
+    assert_eq!(tried["read"], json!({ "gain": ["intern"], "lose": ["anna"] }));
+
+    // The other site has no policy of that name, so nobody reads there until it gets one.
+    let other = cluster.start_beside();
+    trust(&cluster, &other, "away", &other.nodes[0].addr);
+    trust(&other, &cluster, "home", &cluster.nodes[0].addr);
+    let away = other.shell();
+    away.run("weft mirror create --from home:data --to data --wait");
+    away.fails("weft cat /data/risk/f", "denied");
+    assert_eq!(
+        away.run("weft policy create risk --read r:admin --write '' >/dev/null; weft cat /data/risk/f | wc -l"),
+        "50000"
+    );
+
+    assert!(reads(&anna));
+    admin.run("weft user set anna --group ''");
+    within_5_s("anna to lose access", || !reads(&anna));
+    admin.run("weft policy set risk --read p");
+    within_5_s("the intern to gain access", || reads(&intern));
+    wait_for("the denials", || {
+        let paths = each(&admin.json("weft audit --denied --user intern --since 1h --json"), "path");
+        ["/data/risk/f", "/data/.snapshot/early/risk/f", "/copy/risk/f"]
+            .iter()
+            .all(|path| paths.contains(&path.to_string()))
+    });
+}
+
+fn expression(rng: &mut SmallRng, depth: u32) -> String {
+    match rng.random_range(if depth == 0 { 0..3 } else { 1..8 }) {
+        0 => format!("u:user{}", rng.random_range(0..20)),
+        1 => format!("g:group{}", rng.random_range(0..4)),
+        2 => format!("r:role{}", rng.random_range(0..3)),
+        3 => format!("!{}", expression(rng, depth - 1)),
+        nth => format!("({} {} {})", expression(rng, depth - 1), ["&", "|"][nth % 2], expression(rng, depth - 1)),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn who_can_equals_real_attempts_and_audit_only_denies_nothing() {
+    let (cluster, mut rng, mut users) = (Cluster::start_secure(1), SmallRng::seed_from_u64(1), Vec::new());
+    let admin = cluster.shell();
+    for name in (0..20).map(|nth| format!("user{nth}")) {
+        let mut some = |what, count| {
+            (0..count).filter(|_| rng.random()).map(|nth| format!(" --{what} {what}{nth}")).collect::<String>()
+        };
+        // The last users cannot act as the file's owner, so its mode keeps them from writing.
+        let uids = if users.len() < 17 { "'*'" } else { "1000" };
+        admin.run(&format!("weft user add {name} --uids {uids} --out {name}{}{}", some("group", 4), some("role", 3)));
+        let connector = Connector::from_env_or(Some(&cluster.connect()), Some(&admin.directory.join(&name))).unwrap();
+        users.push((name, Fs::new(connector.connect().await.unwrap(), process_cred())));
+    }
+    admin.run(
+        "weft mkdir /d; echo x | weft put - /d/f; weft policy create x --read p --write p; weft policy attach x /d",
+    );
+    let succeeding = async |write: bool| {
+        let mut names = BTreeSet::new();
+        for (name, fs) in &users {
+            match fs.open_with("/d/f", weft_client::fs::OpenOptions::new().read(!write).write(write)).await {
+                Ok(file) => names.extend(file.close().await.map(|()| name.clone())),
+                Err(error) => assert_eq!(error.errno(), libc::EACCES, "{error}"),
+            }
+        }
+        names
+    };
+    let mut sizes = BTreeSet::new();
+    for _ in 0..50 {
+        let (read, write) = (expression(&mut rng, 3), expression(&mut rng, 3));
+        admin.run(&format!("weft policy set x --read '{read}' --write '{write}'"));
+        for (flag, expression) in [("", &read), ("--write", &write)] {
+            let listed = each(&admin.json(&format!("weft access who-can /d/f {flag} --json")), "user");
+            let listed: BTreeSet<_> = listed.into_iter().filter(|name| name != "admin").collect();
+            assert_eq!(succeeding(!flag.is_empty()).await, listed, "{flag} {expression}");
+            sizes.insert(listed.len());
+        }
+    }
+    assert!(sizes.len() > 10, "{sizes:?}");
+    admin.run("weft policy set x --read '!u:user3' --write p --audit-only");
+    assert_eq!(succeeding(false).await.len(), 20);
+    wait_for("the would-be denial", || {
+        let records = admin.json("weft audit --denied --limit 1 --json");
+        ["action", "user", "path"].map(|field| each(&records, field).concat()) == ["would-deny", "user3", "/d/f"]
+    });
+}
+
+#[test]
+fn data_is_found_requested_read_and_lost_again_on_record() {
+    let mut cluster = Cluster::start_secure(3);
+    let admin = cluster.shell();
+    let (maria, ben) = (user(&admin, "maria", "--group risk"), user(&admin, "ben", ""));
+    admin.run("weft mkdir /risk; weft policy create risk --read g:risk --write g:risk --approvers 'u:maria | u:ben'");
+    admin.run("weft policy attach risk /risk; weft tenant create lab; weft volume create lab --tenant lab");
+    maria.run(
+        r"mkdir out; printf '\xef\xbb\xbfcustomer_id;Zinsh\xc3\xb6he\r\n7;SECRET\r\n' >out/a.csv; echo no >out/b.parquet
+          printf -- '---\ntags: [credit]\n---\n# Pr\xc3\xaats\n\nLoans by customer.\n' >out/README.md
+          weft dataset publish out /risk/loans --alias gold 2>warnings; grep -q b.parquet warnings
+          weft dataset publish out /risk/draft --unlisted",
+    );
+    user(&admin, "lena", "--tenant lab").run("weft table create /lab/prets; weft catalog add /lab/prets");
+    admin.run("weft tenant create other");
+    assert_eq!(
+        each(&user(&admin, "otto", "--tenant other").json("weft catalog search prets --json"), "path"),
+        ["/risk/loans"]
+    );
+    let found = ben.json("weft catalog search ZINSHOHE prêts --tag credit --kind dataset --json");
+    let columns = json!([{ "name": "customer_id", "type": null }, { "name": "Zinshöhe", "type": null }]);
+    assert_eq!(
+        (&found[0]["columns"], &found[0]["access"], &found[0]["owner"]),
+        (&columns, &json!(false), &json!("maria"))
+    );
+    assert!(!found.to_string().contains("SECRET") && found[0]["versions"] == json!([1]));
+    ben.fails("weft catalog remove /risk/loans", "denied");
+
+    let id = ben.json("weft access request /risk/loans --reason 'a study' --for 3s --json")["id"].clone();
+    ben.fails(&format!("weft access approve {id}"), "never decided by its author");
+    admin.fails(&format!("weft access approve {id}"), "only the approvers");
+    maria.run(&format!("weft access approve {id}"));
+    ben.run("weft cat /risk/loans/@gold/a.csv | grep -q SECRET");
+    wait_for("the grant to expire", || each(&ben.json("weft access requests --json"), "state") == ["expired"]);
+    ben.fails("weft cat /risk/loans/1/README.md", "denied");
+    let steps = ["search", "access-requested", "access-approved", "read", "access-expired", "denied"];
+    wait_for("each step's record", || {
+        let mut actions = each(&admin.json("weft audit --json"), "action").into_iter();
+        steps.iter().all(|step| actions.any(|action| action == *step))
+    });
+    assert!(each(&ben.json("weft audit --json"), "user").iter().all(|user| user == "ben"));
+    let leader = cluster.leader(0).expect("a leader");
+    cluster.nodes[leader].kill();
+    let actions = each(&admin.json("weft audit --path /risk --json"), "action");
+    for action in ["policy-attached", "release-published", "alias-set", "access-approved"] {
+        assert!(actions.iter().any(|found| found == action), "{action} in {actions:?}");
+    }
+}
+
+#[test]
+fn a_tenant_shares_its_quota_and_is_delayed_by_its_limits() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    admin.run("weft tenant create lab --bytes 10M");
+    let lena = user(&admin, "lena", "--tenant lab --role admin");
+    lena.run("weft volume create a; weft volume quota a --bytes 6M; weft volume create b --guarded");
+    lena.fails("weft volume quota b --bytes 5M", "its other volumes leave");
+    lena.fails("weft volume quota b --bytes none", "needs a quota");
+    lena.fails("weft tenant set lab --bytes 1T", "cluster administrator");
+    lena.fails("head -c 5M /dev/urandom | weft put - /b/f", "quota");
+    lena.run("weft volume create c");
+    lena.fails("echo x | weft put - /c/f", "quota");
+    admin.run("weft tenant set lab --max-bandwidth 2M/s --max-ops 50");
+    let start = Instant::now();
+    lena.run("head -c 6M /dev/urandom >f; weft put f /a/f; weft cat /a/f | cmp - f");
+    assert!(start.elapsed() > Duration::from_secs(3), "12 MiB at 2 MiB/s took {:?}", start.elapsed());
+    let usage = lena.json("weft tenant usage lab --json");
+    assert_eq!((&usage["used_bytes"], &usage["allocated_bytes"]), (&json!(6 << 20), &json!(10 << 20)));
+    admin.fails("weft tenant delete lab", "has volumes or users");
+}
+
+#[test]
+fn the_guides_run() {
+    for guide in [include_str!("../../../docs/guide/governance.md"), include_str!("../../../docs/guide/tenants.md")] {
+        Cluster::start_secure(1).shell().run(&guide_code(guide, "sh", "/none".as_ref()));
+    }
+}
