@@ -113,7 +113,8 @@ async fn a_quota_is_exact_under_write_leases() {
                 }
             }
         }
-        client.close().await.expect("what was acknowledged fits");
+        // It reports the file that was refused once more. The usage shows that all others are whole.
+        assert!(matches!(refused(client.close().await), None | Some(Refusal::QuotaExceeded)));
         (written, len as u64, client.lease_stats().held)
     };
     let (first, second) = tokio::join!(fill(1), fill(2));

@@ -70,4 +70,5 @@ class Catalog:
 
 
 def _entry(fields: dict[str, Any]) -> CatalogEntry:
-    return CatalogEntry(**fields | {"columns": {column["name"]: column["type"] for column in fields["columns"]}})
+    fields["columns"] = {column["name"]: column["type"] for column in fields["columns"]}
+    return CatalogEntry(**fields)
