@@ -1,4 +1,4 @@
-//! Tenants' shares, the cost of a policy and a quota, and a search of the catalog. Three nodes with TLS.
+//! Tenants' shares, the cost of a policy and a quota, and the catalog and console at scale. Three nodes with TLS.
 //!
 //! `cargo bench --profile dist -p weft-benches --bench governance [-- shares|guarded|catalog]`. Needs root.
 
@@ -161,4 +161,16 @@ async fn catalog() {
     stream::iter(0..count).for_each_concurrent(32, add).await;
     let search = || measure(&shell, "weft catalog search donnees column_50 | grep -q /data/").seconds;
     say(&format!("a search in {count} entries: {:.2} s (target: under 1)", median((0..5).map(|_| search()).collect())));
+    console(&shell, 10 * count);
+}
+
+/// The first page of the catalog, and of a large directory.
+fn console(shell: &Shell, files: u64) {
+    let script = format!(
+        r#"seq {files} | sed 's/.*/{{"id": &}}/' >docs; weft table create /t >&2; weft table import /t docs --key id >&2
+           coproc UI {{ exec weft ui --listen :0; }}; trap "kill $UI_PID" EXIT; read -r line <&"${{UI[0]}}"; url=${{line##* }}
+           curl -sfc jar "$url"
+           for page in catalog 'catalog?q=column_50' files/t; do curl -sfb jar -o page -w "$page: %{{time_total}} s; " "${{url%%\?*}}$page"; done"#
+    );
+    say(&format!("the console, with {files} files (target: about 1 s): {}", shell.run(&script)));
 }

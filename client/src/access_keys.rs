@@ -75,12 +75,12 @@ impl Client {
     }
 
     async fn call_keys(&self, cred: Cred, ask: Ask) -> Result<pb::KeysReply> {
-        let shared = self.shared.clone();
-        let call = async move |addr: &str, call: crate::servers::Call| {
+        let (shared, cred, ask) = (&self.shared, &cred, &ask);
+        let call = |addr: String, call: crate::servers::Call| async move {
             let deadline_ms = u32::try_from(call.wait.as_millis()).unwrap_or(u32::MAX);
             let envelope = Some(Envelope { deadline_ms, cred: cred.clone(), ..Envelope::default() }.to_wire());
             let request = pb::KeysRequest { envelope, ask: Some(ask.clone()) };
-            shared.call_site_service(addr, &call, |mut site| async move { site.keys(request).await }).await
+            shared.call_site_service(&addr, &call, |mut site| async move { site.keys(request).await }).await
         };
         self.shared.at_any_node(call).await
     }

@@ -207,7 +207,9 @@ impl Client {
             }
         }
         let id = volume.id();
-        self.shared.at_any_node(async |addr, call| self.shared.servers.delete_volume(addr, call, id).await).await?;
+        self.shared
+            .at_any_node(|addr, call| async move { self.shared.servers.delete_volume(&addr, call, id).await })
+            .await?;
         let mut retry = Retry::new(&self.shared.options);
         while self.refresh_map().await?.volumes.iter().any(|volume| volume.id == id && !volume.deleting) {
             // The node that served the map has not seen the deletion yet.
@@ -328,17 +330,21 @@ impl Client {
 impl Shared {
     /// Creates a volume, retrying until the outcome is known. The token makes the request idempotent.
     async fn create_volume(&self, new: NewVolume) -> Result<VolumeId> {
-        self.at_any_node(async |addr, call| self.servers.create_volume(addr, call, new.clone()).await).await
+        let new = &new;
+        self.at_any_node(|addr, call| async move { self.servers.create_volume(&addr, call, new.clone()).await }).await
     }
 
     /// Sends a cluster-level request to each node in turn until the outcome is known. The request must be idempotent.
-    pub(crate) async fn at_any_node<T>(&self, ask: impl AsyncFn(&str, Call) -> Result<T, Refusal>) -> Result<T> {
+    pub(crate) async fn at_any_node<T, F>(&self, ask: impl Fn(String, Call) -> F) -> Result<T>
+    where
+        F: Future<Output = Result<T, Refusal>>,
+    {
         let mut retry = Retry::new(&self.options);
         loop {
             self.open()?;
             let mut last = Refusal::Unknown { why: "no node address is known".into() };
             for addr in self.topology.addrs(&self.options.addrs) {
-                match ask(&addr, self.plain_call(retry.wait())).await {
+                match ask(addr, self.plain_call(retry.wait())).await {
                     Ok(answer) => return Ok(answer),
                     Err(
                         refusal @ (Refusal::NotLeader { .. }

@@ -50,8 +50,9 @@ impl Client {
     /// No volume has that name, the two volumes are unrelated, or one of them is the root volume.
     pub async fn promote(&self, volume: &Volume, name: &str) -> Result<()> {
         let id = volume.id();
-        let promoted =
-            self.shared.at_any_node(async |addr, call| self.shared.servers.promote_volume(addr, call, id, name).await);
+        let promoted = self
+            .shared
+            .at_any_node(|addr, call| async move { self.shared.servers.promote_volume(&addr, call, id, name).await });
         promoted.await?;
         let mut retry = Retry::new(&self.shared.options);
         while !self.refresh_map().await?.volumes.iter().any(|volume| volume.id == id && volume.name == name) {

@@ -84,10 +84,8 @@ impl Client {
     }
 
     async fn ask(&self, ask: GovernAsk) -> Result<GovernAnswer> {
-        let (servers, ask) = (self.shared.servers.clone(), ask.encode());
-        self.shared
-            .at_any_node(async move |addr: &str, call: Call| servers.govern(addr, call, None, ask.clone()).await)
-            .await
+        let (servers, ask) = (&self.shared.servers, &ask.encode());
+        self.shared.at_any_node(|addr, call| async move { servers.govern(&addr, call, None, ask.clone()).await }).await
     }
 }
 

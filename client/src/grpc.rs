@@ -477,6 +477,12 @@ fn report(wire: pb::NodeStatusReply) -> NodeReport {
         disk_failed: Some(wire.disk_failed).filter(|why| !why.is_empty()),
         rebuilt_index: wire.rebuilt_index,
         set_aside: wire.set_aside,
+        activity: crate::Activity {
+            requests: wire.requests,
+            request_micros: wire.request_micros,
+            read_bytes: wire.read_bytes,
+            written_bytes: wire.written_bytes,
+        },
     }
 }
 

@@ -93,7 +93,7 @@ pub use identities::{Caller, Identities};
 pub use mount::{Access, Forget, Invalidation, LeaseStats, allow_blocking};
 pub use options::ConnectOptions;
 pub use path::{Resolved, ResolvedParent};
-pub use status::{CatchUp, ChunkHealth, GroupReport, NodeReport};
+pub use status::{Activity, CatchUp, ChunkHealth, GroupReport, NodeReport};
 pub use trust::{KeyType, NewUser, User, Whoami};
 pub use upgrade::{Upgrade, cluster_level};
 pub use volume::{Listing, Renamed, Volume};

@@ -50,6 +50,21 @@ pub struct NodeReport {
     pub rebuilt_index: bool,
     /// Chunk segments quarantined at startup because of corrupt headers.
     pub set_aside: u64,
+    /// What it has served since it started. All 0 for an older node.
+    pub activity: Activity,
+}
+
+/// Counters of a node's work.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Activity {
+    /// Metadata mutations and queries.
+    pub requests: u64,
+    /// The time that they took.
+    pub request_micros: u64,
+    /// Bytes of chunks that were read.
+    pub read_bytes: u64,
+    /// Bytes of chunks that were stored.
+    pub written_bytes: u64,
 }
 
 /// A chunk server's scrub and repair counters since startup.

@@ -97,9 +97,9 @@ impl Client {
     /// # Errors
     /// No node replied within the deadline.
     pub async fn whoami(&self) -> Result<Whoami> {
-        let reply = self.shared.at_any_node(async |addr, call| {
+        let reply = self.shared.at_any_node(|addr, call| async move {
             let request = pb::WhoamiRequest { envelope: envelope(&call) };
-            self.shared.call_site_service(addr, &call, |mut site| async move { site.whoami(request).await }).await
+            self.shared.call_site_service(&addr, &call, |mut site| async move { site.whoami(request).await }).await
         });
         Ok(match reply.await?.principal {
             Some(principal) => Whoami::User(parse(principal)?),
@@ -209,10 +209,11 @@ impl Client {
     }
 
     pub(crate) async fn call_trust(&self, ask: Ask) -> Result<pb::TrustReply> {
+        let ask = &ask;
         self.shared
-            .at_any_node(async |addr, call| {
+            .at_any_node(|addr, call| async move {
                 let request = pb::TrustRequest { envelope: envelope(&call), ask: Some(ask.clone()) };
-                self.shared.call_site_service(addr, &call, |mut site| async move { site.trust(request).await }).await
+                self.shared.call_site_service(&addr, &call, |mut site| async move { site.trust(request).await }).await
             })
             .await
     }

@@ -61,9 +61,9 @@ impl Client {
             return Ok(upgrade);
         }
         let level = upgrade.target.0;
-        let reply = self.shared.at_any_node(async |addr, call| {
+        let reply = self.shared.at_any_node(|addr, call| async move {
             let request = pb::UpgradeRequest { envelope: envelope(&call), level };
-            self.shared.call_site_service(addr, &call, |mut site| async move { site.upgrade(request).await }).await
+            self.shared.call_site_service(&addr, &call, |mut site| async move { site.upgrade(request).await }).await
         });
         upgrade.blockers = reply.await?.blockers.into_iter().map(Blocker::from).collect();
         if upgrade.blockers.is_empty() {

@@ -180,6 +180,8 @@ struct Inner {
     registry: Registry,
     requests: Family<RequestLabels, Counter>,
     seconds: Family<RpcLabels, Histogram>,
+    /// The count and microseconds of metadata requests, which a histogram does not give back.
+    metadata: (Counter, Counter),
     leads: GroupGauges,
     term: GroupGauges,
     last_log: GroupGauges,
@@ -414,6 +416,7 @@ impl Metrics {
             registry,
             requests,
             seconds,
+            metadata: Default::default(),
             leads,
             term,
             last_log,
@@ -575,7 +578,16 @@ impl Metrics {
         self.0.mirror_link_bytes.inc_by(sent as u64);
     }
 
+    /// The number of metadata requests so far, and the microseconds that they took.
+    pub(crate) fn metadata_requests(&self) -> (u64, u64) {
+        (self.0.metadata.0.get(), self.0.metadata.1.get())
+    }
+
     fn record_request(&self, rpc: &str, outcome: &str, took: std::time::Duration) {
+        if matches!(rpc, "Meta/Apply" | "Meta/Query") {
+            self.0.metadata.0.inc();
+            self.0.metadata.1.inc_by(took.as_micros() as u64);
+        }
         let rpc = rpc.to_string();
         self.0.seconds.get_or_create(&RpcLabels { rpc: rpc.clone() }).observe(took.as_secs_f64());
         self.0.requests.get_or_create(&RequestLabels { rpc, outcome: outcome.to_string() }).inc();

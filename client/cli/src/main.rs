@@ -26,6 +26,9 @@ use args::{Cli, Command};
 use failure::Failure;
 
 fn main() -> ExitCode {
+    if let Some(code) = weft_console::parquet::decode_if_asked() {
+        return code;
+    }
     let cli = Cli::from_args(args::command_line()).unwrap_or_else(|error| error.exit());
     system::tune_buffers(commands::is_small(&cli.command));
     system::raise_open_files();

@@ -127,8 +127,12 @@ impl NodeState {
 
     /// What `weft cluster status` shows of this node.
     pub async fn report(&self) -> pb::NodeStatusReply {
-        let levels = self.levels().await;
+        let (levels, (requests, request_micros)) = (self.levels().await, self.metrics.metadata_requests());
         pb::NodeStatusReply {
+            requests,
+            request_micros,
+            read_bytes: levels.chunk_get_bytes,
+            written_bytes: levels.chunk_put_bytes,
             node: self.identity.node.0,
             incarnation: self.identity.incarnation.0,
             version: env!("CARGO_PKG_VERSION").into(),

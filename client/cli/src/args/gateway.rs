@@ -1,4 +1,4 @@
-//! Arguments of `weft gateway` and `weft key`.
+//! Arguments of `weft gateway`, `weft ui` and `weft key`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -26,6 +26,12 @@ pub(crate) struct GatewayArgs {
     /// The address that Kafka clients are told to use, if it is not the one of --kafka
     #[arg(long, value_name = "HOST:PORT", value_parser = listen_address, requires = "kafka")]
     pub(crate) kafka_advertise: Option<String>,
+    /// Serve the web console at HOST:PORT, or :PORT for loopback. People sign in with an access key
+    #[arg(long, value_name = "ADDR", value_parser = listen_address, group = "protocol")]
+    pub(crate) ui: Option<String>,
+    /// A host name by which browsers reach the console, beside that of --ui. Others are refused
+    #[arg(long = "ui-host", value_name = "NAME", requires = "ui")]
+    pub(crate) ui_hosts: Vec<String>,
     /// The directory of the topics. It is created if it is missing
     #[arg(long, value_name = "PATH", env = "WEFT_STREAMS", default_value = DEFAULT_STREAMS)]
     pub(crate) streams: String,
@@ -41,6 +47,16 @@ pub(crate) struct GatewayArgs {
     /// Remove a multipart upload that got no part for this long
     #[arg(long, value_name = "DURATION", default_value = "7days", value_parser = duration)]
     pub(crate) upload_expiry: Duration,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct UiArgs {
+    /// Where to listen: a loopback HOST:PORT, or :PORT. Port 0 picks a free one
+    #[arg(long, value_name = "ADDR", value_parser = listen_address, default_value = ":7490")]
+    pub(crate) listen: String,
+    /// The directory of the topics
+    #[arg(long, value_name = "PATH", env = "WEFT_STREAMS", default_value = DEFAULT_STREAMS)]
+    pub(crate) streams: String,
 }
 
 #[derive(Debug, Subcommand)]

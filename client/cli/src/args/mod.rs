@@ -26,7 +26,7 @@ pub(crate) use self::files::{
     CatArgs, CpArgs, DuArgs, Durability, GetArgs, LsArgs, MkdirArgs, MountArgs, MvArgs, PutArgs, RmArgs, StatArgs,
     TransferArgs,
 };
-pub(crate) use self::gateway::{GatewayArgs, KeyCommand};
+pub(crate) use self::gateway::{GatewayArgs, KeyCommand, UiArgs};
 pub(crate) use self::governance::{AccessCommand, AuditArgs, CatalogCommand, PolicyCommand};
 pub(crate) use self::mirror::{MirrorCommand, PolicyArgs, RemoteVolume};
 pub(crate) use self::node::{ClusterCommand, DevArgs, FsckArgs, NodeArgs, NodeCommand};
@@ -223,18 +223,23 @@ Examples:
     /// Manage access keys, with which users log in to a gateway
     #[command(arg_required_else_help = true)]
     Key(WithJson<KeyCommand>),
-    /// Serve the cluster's files over S3, and its event streams to Kafka clients
+    /// Serve the cluster's files over S3, its event streams to Kafka clients, and the web console
     ///
     /// Each request runs as the user of its access key. The gateway's own credential needs the role `gateway` or
     /// `admin`. It keeps no state, so any number can run.
     #[command(after_help = "\
 Examples:
-  weft gateway --s3 :7480 --kafka :9092
+  weft gateway --s3 :7480 --kafka :9092 --ui :7490
   weft gateway --kafka 0.0.0.0:9093 --kafka-advertise gw1.example:9093 --tls-cert chain.pem --tls-key key.pem
   weft gateway --s3 0.0.0.0:443 --buckets /lake --tls-cert chain.pem --tls-key key.pem
 
 On the S3 port, /.weft/health and /.weft/metrics need no key. SIGTERM or Ctrl-C finishes the requests in flight.")]
     Gateway(GatewayArgs),
+    /// Open the web console on this machine, as you. It prints a link with a token
+    #[command(
+        after_help = "Example:\n  weft ui --listen :8080\nFor a console that a team shares, see `weft gateway --ui`."
+    )]
+    Ui(UiArgs),
     /// List a directory
     #[command(after_help = LS_EXAMPLES)]
     Ls(LsArgs),

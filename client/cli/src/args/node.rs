@@ -34,7 +34,7 @@ pub(crate) struct DevArgs {
     /// existing directory
     #[arg(long, conflicts_with = "demo")]
     pub(crate) tls: bool,
-    /// Also serve S3 and Kafka on loopback, and print their addresses and a key
+    /// Also serve S3, Kafka and the web console on loopback, and print their addresses and a key
     #[arg(long, conflicts_with = "demo")]
     pub(crate) gateway: bool,
 }

@@ -23,6 +23,7 @@ pub(crate) struct Gateway {
     pub(crate) fs: Fs,
     pub(crate) s3: Option<Service<weft_s3::Options>>,
     pub(crate) kafka: Option<Service<weft_kafka::Gateway>>,
+    pub(crate) ui: Option<Service<weft_console::Options>>,
 }
 
 /// One protocol of a gateway.
@@ -38,6 +39,7 @@ pub(crate) async fn run(to: &ConnectArgs, args: GatewayArgs) -> Result<(), Failu
     let mut interrupts = Interrupts::take()?;
     gateway.s3.iter().try_for_each(|s3| output::line(format!("serving S3 at {}", s3.address)))?;
     gateway.kafka.iter().try_for_each(|kafka| output::line(format!("serving Kafka at {}", kafka.address)))?;
+    gateway.ui.iter().try_for_each(|ui| output::line(format!("serving the console at {}", ui.address)))?;
     gateway.serve(interrupts.next()).await
 }
 
@@ -51,13 +53,15 @@ impl Gateway {
         let bind = async |addr: &String| listen(addr, tls.is_some() || args.allow_plaintext).await;
         let s3 = OptionFuture::from(args.s3.as_ref().map(bind)).await.transpose()?;
         let kafka = OptionFuture::from(args.kafka.as_ref().map(bind)).await.transpose()?;
+        let ui = OptionFuture::from(args.ui.as_ref().map(bind)).await.transpose()?;
+        let ui = ui.map(|listener| start_ui(listener, &args, tls.clone(), connect.clone())).transpose()?;
         let connector = Connector::new(weft_s3::client_options(connect), credential.map(CredentialFile::reloading));
         let fs = Fs::new(connect_with(connector.options.clone(), connector.credential.as_ref()).await?, process_cred());
         let s3 = s3.map(|listener| start_s3(listener, &fs, &args, tls.clone(), connector.options.clone()));
         let s3 = OptionFuture::from(s3).await.transpose()?;
         let kafka =
             OptionFuture::from(kafka.map(|listener| start_kafka(listener, &args, tls, connector))).await.transpose()?;
-        Ok(Gateway { fs, s3, kafka })
+        Ok(Gateway { fs, s3, kafka, ui })
     }
 
     /// Serves until `stop` completes, and finishes the requests in flight.
@@ -65,7 +69,8 @@ impl Gateway {
         let stop = stop.shared();
         let s3 = self.s3.map(|s3| weft_s3::serve(self.fs.clone(), s3.listener, s3.server, stop.clone()));
         let kafka = self.kafka.map(|kafka| kafka.server.serve(kafka.listener, stop.clone()));
-        tokio::join!(OptionFuture::from(s3), OptionFuture::from(kafka));
+        let ui = self.ui.map(|ui| weft_console::serve(self.fs.clone(), ui.listener, ui.server, stop.clone()));
+        tokio::join!(OptionFuture::from(s3), OptionFuture::from(kafka), OptionFuture::from(ui));
         close(self.fs.client()).await
     }
 }
@@ -83,6 +88,23 @@ async fn start_s3(
     }
     let address = format!("http{}://{}", if tls.is_some() { "s" } else { "" }, listener.local_addr().doing("listen")?);
     let server = weft_s3::Options { buckets, domain, tls, upload_expiry: args.upload_expiry, connect };
+    Ok(Service { address, listener, server })
+}
+
+fn start_ui(
+    listener: TcpListener,
+    args: &GatewayArgs,
+    tls: Option<Tls>,
+    connect: ConnectOptions,
+) -> Result<Service<weft_console::Options>, Failure> {
+    let address = format!("http{}://{}", if tls.is_some() { "s" } else { "" }, listener.local_addr().doing("listen")?);
+    let host = |name: &String| name.rsplit_once(':').map_or(name.as_str(), |(host, _)| host).to_string();
+    let server = weft_console::Options {
+        sign_in: weft_console::SignIn::Keys(connect),
+        streams: args.streams.clone(),
+        hosts: args.ui.iter().chain(&args.ui_hosts).map(host).collect(),
+        tls: tls.map(|tls| tls.config),
+    };
     Ok(Service { address, listener, server })
 }
 

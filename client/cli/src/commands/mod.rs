@@ -28,6 +28,7 @@ mod status;
 mod stream;
 mod sync;
 mod table;
+mod ui;
 mod upgrade;
 mod usage;
 mod user;
@@ -134,6 +135,7 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Site(SiteCommand::Trust(command)) => until_interrupted(site::run(&connect, command)).await,
         Command::Key(WithJson { command, json }) => until_interrupted(key::run(&connect, command, json)).await,
         Command::Gateway(args) => gateway::run(&connect, args).await,
+        Command::Ui(args) => ui::run(&connect, args).await,
         Command::Ls(args) => until_interrupted(ls::run(&connect, args)).await,
         Command::Stat(args) => until_interrupted(stat::run(&connect, args)).await,
         Command::Cat(args) => until_interrupted(cat::run(&connect, args)).await,

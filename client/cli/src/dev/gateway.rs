@@ -9,6 +9,7 @@ use crate::failure::{Doing, Failure};
 
 const S3_PORT: u16 = 7480;
 const KAFKA_PORT: u16 = 9092;
+const UI_PORT: u16 = 7490;
 
 /// Another port is picked if this one is taken.
 fn address(port: u16) -> Option<String> {
@@ -21,6 +22,8 @@ pub(super) async fn start(site: &DevCluster) -> Result<(Gateway, String), Failur
         s3: address(S3_PORT),
         kafka: address(KAFKA_PORT),
         kafka_advertise: None,
+        ui: address(UI_PORT),
+        ui_hosts: Vec::new(),
         streams: DEFAULT_STREAMS.into(),
         buckets: "/".into(),
         s3_domain: None,
@@ -49,6 +52,9 @@ pub(super) async fn start(site: &DevCluster) -> Result<(Gateway, String), Failur
                 "\n  security.protocol=SASL_PLAINTEXT sasl.mechanism=PLAIN sasl.username={id} sasl.password={secret}"
             );
         }
+    }
+    if let Some(Service { address, .. }) = &gateway.ui {
+        lines += &format!("\nThe console is at {address}:\n  sign in with the key {id} and the secret {secret}");
     }
     Ok((gateway, lines))
 }

@@ -31,8 +31,8 @@ fn column(name: &str, kind: Option<&str>) -> Column {
     Column { name: text::line(name, MAX_NAME), kind: kind.map(|kind| text::line(kind, MAX_NAME).to_lowercase()) }
 }
 
-/// The header of a CSV file, from its start. A first row that looks like data is not reported.
-pub(super) fn of_csv(start: &[u8]) -> Result<Vec<Column>, String> {
+/// The first rows of a CSV file, from its start, in whichever encoding and with whichever delimiter it was saved.
+pub fn csv_rows(start: &[u8], most: usize) -> Result<Vec<Vec<String>>, String> {
     let text = text::decode(start)?;
     let text = text.trim_start_matches('\n');
     // Excel's way to name the delimiter.
@@ -43,7 +43,7 @@ pub(super) fn of_csv(start: &[u8]) -> Result<Vec<Column>, String> {
     let rows = |delimiter: &u8| {
         let mut reader = csv::ReaderBuilder::new();
         reader.has_headers(false).flexible(true).trim(csv::Trim::All).delimiter(*delimiter);
-        reader.from_reader(text.as_bytes()).into_records().take(SAMPLED_ROWS).flatten().collect::<Vec<_>>()
+        reader.from_reader(text.as_bytes()).into_records().take(most).flatten().collect::<Vec<_>>()
     };
     // The right delimiter splits most rows as it splits the first.
     let fit = |rows: &Vec<csv::StringRecord>| {
@@ -51,11 +51,17 @@ pub(super) fn of_csv(start: &[u8]) -> Result<Vec<Column>, String> {
         (width > 1).then(|| (rows.iter().filter(|row| row.len() == width).count(), width))
     };
     let rows = delimiters.iter().rev().map(rows).max_by_key(fit).unwrap_or_default();
+    Ok(rows.iter().map(|row| row.iter().map(String::from).collect()).collect())
+}
+
+/// The header of a CSV file. A first row that looks like data is not reported.
+pub(super) fn of_csv(start: &[u8]) -> Result<Vec<Column>, String> {
+    let rows = csv_rows(start, SAMPLED_ROWS)?;
     let (header, rows) = rows.split_first().ok_or("it is empty")?;
     if rows.len() > 1 && rows.iter().all(|row| row.len() > header.len() + 1) {
         return Err("its first line has fewer fields than the others, so it is not a header".into());
     }
-    let is_value = |(at, name): (usize, &str)| {
+    let is_value = |(at, name): (usize, &String)| {
         let recurs = || rows.iter().any(|row| row.get(at) == Some(name));
         let is_number = !name.contains(char::is_alphabetic) || name.parse::<f64>().is_ok();
         !name.is_empty() && (is_number || name.len() > MAX_NAME || name.contains('@') || recurs())

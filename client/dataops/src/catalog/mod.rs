@@ -13,8 +13,9 @@ use weft_client::fs::Fs;
 use weft_client::governance::{CatalogEntry, EntryId, MAX_DOCUMENT};
 use weft_client::{Kind, Refusal};
 
-pub use self::columns::Column;
+pub use self::columns::{Column, csv_rows};
 pub use self::search::Search;
+pub use self::text::decode as decode_text;
 use crate::error::{At, Error, Result, optional};
 use crate::governance::inspect_all;
 use crate::path;

@@ -4,7 +4,7 @@ use encoding_rs::{Encoding, UTF_8, WINDOWS_1252};
 
 /// Decodes the start of a file: by its byte order mark, as UTF-8 if it is that, and otherwise as Windows-1252. Lines end
 /// in `\n`.
-pub(super) fn decode(bytes: &[u8]) -> Result<String, String> {
+pub fn decode(bytes: &[u8]) -> Result<String, String> {
     // The start of a file may end within a character.
     let is_utf8 = || std::str::from_utf8(bytes).err().is_none_or(|error| error.error_len().is_none());
     let encoding =

@@ -11,7 +11,7 @@ use crate::error::Result;
 const MAX_SEARCHED_DIRS: usize = 1000;
 
 /// What to put before a path in each of the `wanted` volumes: the path of its junction, or `NAME:` if none is found.
-pub(super) async fn prefixes(fs: &Fs, mut wanted: BTreeSet<VolumeId>) -> Result<BTreeMap<VolumeId, String>> {
+pub async fn prefixes(fs: &Fs, mut wanted: BTreeSet<VolumeId>) -> Result<BTreeMap<VolumeId, String>> {
     let volumes = fs.client().volumes().await?;
     let name = |id: VolumeId| volumes.iter().find(|volume| volume.id == id).map(|volume| volume.name.clone());
     let mut found: BTreeMap<_, _> =

@@ -3,7 +3,7 @@
 
 pub mod access;
 pub mod audit;
-mod junctions;
+pub mod junctions;
 pub mod policies;
 pub mod requests;
 pub mod tenants;

@@ -50,9 +50,14 @@ impl Releases {
 
     /// Undoes the last change of an alias. Another rollback undoes the change before that.
     pub async fn rollback(&self, path: &str, alias: &str) -> Result<AliasChange> {
+        self.rollback_from(path, alias, None).await
+    }
+
+    /// As [`Releases::rollback`], but only while the alias points to `expect`.
+    pub async fn rollback_from(&self, path: &str, alias: &str, expect: Option<u64>) -> Result<AliasChange> {
         let (ledger, alias) = (self.ledger(path).await?, check_name(alias)?);
         let note = note(ROLLBACK, &user_name(&self.fs).await?);
-        let mut seen = None;
+        let mut seen = expect.map(Some);
         loop {
             let revision = ledger.revision().await?;
             let previous = ledger.alias(alias).await?;

@@ -31,8 +31,12 @@ impl Releases {
         let ledger = self.ledger(path).await?;
         let names = ledger.names().await?;
         let reads =
-            stream::iter(&names.versions).map(|version| ledger.read_release(*version, names.aliases_of(*version)));
-        reads.buffered(CONCURRENCY).filter_map(async |read| optional(read).transpose()).try_collect().await
+            stream::iter(names.versions.clone()).map(|version| ledger.read_release(version, names.aliases_of(version)));
+        reads
+            .buffered(CONCURRENCY)
+            .filter_map(|read| std::future::ready(optional(read).transpose()))
+            .try_collect()
+            .await
     }
 
     /// The paths below `dir` that hold releases of this kind, and that this user can read.

@@ -119,6 +119,12 @@ impl Releases {
         Releases { fs, kind, progress: Arc::new(()) }
     }
 
+    /// The releases of the kind that a path holds.
+    pub async fn at(fs: Fs, path: &str) -> Result<Releases> {
+        let kind = Ledger::open(&fs, path).await?.kind;
+        Ok(Releases::new(fs, kind))
+    }
+
     /// Reports the bytes that are published, fetched or verified.
     #[must_use]
     pub fn with_progress(self, progress: Arc<dyn Progress>) -> Releases {

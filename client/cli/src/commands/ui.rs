@@ -1,0 +1,28 @@
+//! `weft ui`.
+
+use weft_client::fs::Fs;
+use weft_client::{CredentialFile, process_cred};
+use weft_console::{Options, SignIn};
+
+use crate::args::{ConnectArgs, UiArgs};
+use crate::connect::{self, connect_with};
+use crate::failure::{Doing, Failure};
+use crate::interrupt::{Interrupts, until_interrupted};
+use crate::output;
+
+pub(crate) async fn run(to: &ConnectArgs, UiArgs { listen, streams }: UiArgs) -> Result<(), Failure> {
+    let addrs: Vec<_> = tokio::net::lookup_host(&listen).await.doing(format!("resolve {listen}"))?.collect();
+    if addrs.iter().any(|addr| !addr.ip().is_loopback()) {
+        let failure = Failure::usage(format!("{listen} is not loopback, and this console acts as you"));
+        return Err(failure.hint("for a console that others share, run `weft gateway --ui ADDR`"));
+    }
+    let listener = tokio::net::TcpListener::bind(&addrs[..]).await.doing(format!("listen on {listen}"));
+    let listener = listener.map_err(|failure| failure.hint("`--listen :0` picks a free port"))?;
+    let credential = connect::credential(to)?.map(CredentialFile::reloading);
+    let fs = Fs::new(until_interrupted(connect_with(connect::options(to), credential.as_ref())).await?, process_cred());
+    let (token, mut interrupts) = (weft_console::new_token(), Interrupts::take()?);
+    output::line(format!("the console is at http://{}/?token={token}", listener.local_addr().doing("listen")?))?;
+    let options = Options { sign_in: SignIn::Token(token), streams, hosts: Vec::new(), tls: None };
+    weft_console::serve(fs.clone(), listener, options, interrupts.next()).await;
+    connect::close(fs.client()).await
+}

@@ -1,0 +1,117 @@
+//! The web console. Pages are rendered here from what `weft_client`, `weft_dataops` and `weft_kafka` report, always as
+//! the user that is signed in. See `docs/guide/console.md`.
+
+mod auth;
+mod chart;
+mod error;
+mod layout;
+mod markdown;
+mod monitor;
+mod pages;
+pub mod parquet;
+mod server;
+mod session;
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::DefaultBodyLimit;
+use axum::http::header::CONTENT_TYPE;
+use axum::routing::{get, post};
+use tokio::net::TcpListener;
+use weft_client::fs::Fs;
+use weft_client::{ConnectOptions, Identities};
+
+use crate::pages::{catalog, cluster, files, governance, release, streams, volumes};
+pub use crate::session::new_token;
+
+const MAX_FORM_BYTES: usize = 16 << 10;
+
+/// How people sign in.
+pub enum SignIn {
+    /// With this token in the URL, as the console's own user.
+    Token(String),
+    /// With an access key, as its user, who is connected with these options.
+    Keys(ConnectOptions),
+}
+
+/// The settings of a console.
+pub struct Options {
+    /// How people sign in.
+    pub sign_in: SignIn,
+    /// The directory of the topics.
+    pub streams: String,
+    /// The host names that it answers to, beside `localhost` and IP addresses.
+    pub hosts: Vec<String>,
+    /// For HTTPS.
+    pub tls: Option<Arc<rustls::ServerConfig>>,
+}
+
+/// What all requests share.
+struct Console {
+    own: Fs,
+    options: Options,
+    /// Browsers share cookies between ports, so the name has the port.
+    cookie: String,
+    identities: Option<Identities>,
+    sessions: session::Sessions,
+    monitor: monitor::Monitor,
+}
+
+type App = Arc<Console>;
+
+/// Serves until `stop` completes. The program must call [`parquet::decode_if_asked`] first in its `main`.
+pub async fn serve(own: Fs, listener: TcpListener, options: Options, stop: impl Future<Output = ()>) {
+    let identities = match &options.sign_in {
+        SignIn::Keys(connect) => Some(Identities::new(own.clone(), connect.clone())),
+        SignIn::Token(_) => None,
+    };
+    let cookie = format!("weft-{}", listener.local_addr().map_or(0, |addr| addr.port()));
+    let (sessions, monitor) = Default::default();
+    let app = Arc::new(Console { own, options, cookie, identities, sessions, monitor });
+    tokio::select! {
+        () = server::run(listener, router(app.clone()), app.options.tls.clone()) => {}
+        () = app.monitor.run(app.own.client()) => {}
+        () = stop => {}
+    }
+    if let Some(identities) = &app.identities {
+        identities.close().await;
+    }
+}
+
+fn router(app: App) -> Router {
+    let asset = |kind: &'static str, text: &'static str| get(async move || ([(CONTENT_TYPE, kind)], text));
+    let needs_quorum = Router::new()
+        .route("/nodes/drain", post(cluster::drain))
+        .route("/volumes", get(volumes::list))
+        .route("/volumes/{name}", get(volumes::show).post(volumes::snapshot))
+        .route("/sites", get(volumes::sites))
+        .route("/tenants", get(volumes::tenants))
+        .route("/streams", get(streams::list))
+        .route("/streams/{topic}", get(streams::show))
+        .route("/files/", get(files::browse))
+        .route("/files/{*path}", get(files::browse))
+        .route("/raw/{*path}", get(files::raw))
+        .route("/catalog", get(catalog::search))
+        .route("/catalog/", get(catalog::show).post(catalog::request))
+        .route("/catalog/{*path}", get(catalog::show).post(catalog::request))
+        .route("/releases/{*path}", get(release::show).post(release::move_alias))
+        .route("/requests", get(governance::requests).post(governance::decide))
+        .route("/policies", get(governance::policies))
+        .route("/audit", get(governance::audit))
+        .layer(axum::middleware::from_fn(auth::require_quorum));
+    Router::new()
+        .route("/", get(cluster::overview))
+        .route("/nodes", get(cluster::nodes))
+        .route("/sign-out", post(auth::sign_out))
+        .merge(needs_quorum)
+        .fallback(async || error::Error::not_found("there is no such page"))
+        .layer(axum::middleware::from_fn_with_state(app.clone(), auth::require_user))
+        .route("/sign-in", get(auth::sign_in_page).post(auth::sign_in))
+        .route("/static/console.css", asset("text/css", include_str!("../assets/console.css")))
+        .route("/static/console.js", asset("text/javascript", include_str!("../assets/console.js")))
+        .route("/favicon.ico", asset("image/svg+xml", include_str!("../assets/icon.svg")))
+        .layer(DefaultBodyLimit::max(MAX_FORM_BYTES))
+        .layer(axum::middleware::from_fn_with_state(app.clone(), auth::guard))
+        .with_state(app)
+}

@@ -1,0 +1,112 @@
+//! Directories, and the content of files.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+use axum::Extension;
+use axum::body::Body;
+use axum::http::Uri;
+use axum::http::header::{CONTENT_DISPOSITION, CONTENT_LENGTH, CONTENT_SECURITY_POLICY, CONTENT_TYPE};
+use axum::response::{IntoResponse, Response};
+use maud::{Markup, html};
+use weft_client::fs::{self, Fs};
+use weft_client::{Flags, Ino, Kind, Name, Resolved};
+
+use super::{path_of, preview};
+use crate::auth::User;
+use crate::error::Result;
+use crate::layout::{Page, bytes, empty, table, tag, time, url};
+
+const PAGE_ENTRIES: u32 = 200;
+const PIECE_BYTES: u64 = 1 << 20;
+/// Gives published HTML and SVG an origin of their own, and no network.
+const SANDBOX: &str = "sandbox allow-scripts; default-src 'none'; script-src 'unsafe-inline' 'unsafe-eval'; \
+    style-src 'unsafe-inline'; img-src data: blob:; font-src data:; form-action 'none'; frame-ancestors 'self'";
+
+fn breadcrumbs(path: &Path) -> Markup {
+    let above: Vec<_> = path.ancestors().skip(1).collect();
+    html! {
+        nav.crumbs aria-label="Path" {
+            @for dir in above.into_iter().rev() { a href=(url("/files", dir)) { (dir.file_name().map_or("Files".into(), OsStr::to_string_lossy)) } " / " }
+        }
+    }
+}
+
+pub(crate) async fn browse(Extension(fs): Extension<Fs>, uri: Uri) -> Result {
+    let path = path_of(&uri);
+    let found = fs.locate(&path).await?;
+    let content = match found.found.kind {
+        Kind::Directory => {
+            listing(&fs, &path, &found, uri.query().and_then(|query| query.strip_prefix("after="))).await?
+        }
+        _ => html! {
+            p.row {
+                span { (bytes(found.found.size)) ", changed " (time(found.found.mtime.secs)) }
+                a.button href={ (url("/raw", &path)) "?download" } { "Download" }
+            }
+            (preview::render(&fs, &path).await?)
+        },
+    };
+    let title = path.file_name().map_or("Files".into(), OsStr::to_string_lossy);
+    Ok(Page::new("/files/", title, html! { (breadcrumbs(&path)) (content) }))
+}
+
+async fn listing(fs: &Fs, path: &Path, dir: &Resolved, after: Option<&str>) -> Result<Markup> {
+    let after = after.and_then(|name| Name::parse(urlencoding::decode_binary(name.as_bytes()).into_owned()).ok());
+    let page = dir.volume.readdir(fs.cred(), dir.found.ino, after.clone(), PAGE_ENTRIES, true).await;
+    let page = page.map_err(|cause| fs::Error::new(path, cause))?;
+    let rows = html! {
+        @for entry in &page.entries { tr {
+            @let kind = entry.attr.as_ref().map_or(Kind::Directory, |attr| attr.kind);
+            th.wrap scope="row" {
+                a href=(url("/files", path.join(OsStr::from_bytes(entry.name.as_bytes())))) {
+                    (String::from_utf8_lossy(entry.name.as_bytes())) @if kind == Kind::Directory { "/" }
+                }
+                @if kind == Kind::Symlink { " " (tag("", "link")) }
+            }
+            td { @if let Some(attr) = entry.attr.as_ref().filter(|_| kind == Kind::File) { (bytes(attr.size)) } }
+            td { @if let Some(attr) = &entry.attr { (time(attr.mtime.secs)) } }
+        } }
+    };
+    Ok(html! {
+        p.row {
+            @if dir.found.flags().has(Flags::LEDGER) { a.button href=(url("/releases", path)) { "Versions" } }
+            @if dir.found.ino == Ino::ROOT && dir.volume.is_live() { a.button href=(url("/files", path.join(".snapshot"))) { "Snapshots" } }
+        }
+        @if !page.entries.is_empty() { (table(&["Name", "Size", "Changed"], rows)) }
+        @else if dir.volume.is_snapshot_dir() { (empty("There are no snapshots.", &format!("weft snapshot create {}@NAME", dir.volume.info().name))) }
+        @else { (empty("There is nothing here.", &format!("weft put FILE {}", path.display()))) }
+        nav.pages aria-label="Pages" {
+            @if after.is_some() { a.button href=(url("/files", path)) { "First" } }
+            @if let Some(last) = page.entries.last().filter(|_| !page.end) {
+                a.button rel="next" href={ "?after=" (urlencoding::encode_binary(last.name.as_bytes())) } { "Next" }
+            }
+        }
+    })
+}
+
+/// A file's bytes: to download, or for a preview's frame or image.
+pub(crate) async fn raw(Extension(user): Extension<User>, Extension(fs): Extension<Fs>, uri: Uri) -> Result<Response> {
+    let path = path_of(&uri);
+    let mut file = fs.open(&path).await?;
+    let size = file.metadata().await?.size;
+    let kind = preview::media_type(&path).filter(|_| uri.query() != Some("download"));
+    let name = urlencoding::encode_binary(path.file_name().unwrap_or_default().as_bytes());
+    let headers = [
+        (CONTENT_TYPE, kind.unwrap_or("application/octet-stream").to_string()),
+        (
+            CONTENT_DISPOSITION,
+            format!("{}; filename*=UTF-8''{name}", if kind.is_some() { "inline" } else { "attachment" }),
+        ),
+        (CONTENT_SECURITY_POLICY, SANDBOX.into()),
+        (CONTENT_LENGTH, size.to_string()),
+    ];
+    // The user's connection must outlive the download.
+    let pieces = futures::stream::try_unfold((file, 0, user), move |(mut file, offset, user)| async move {
+        let piece = file.read_at(offset, PIECE_BYTES.min(size - offset) as usize).await?;
+        let next = offset + piece.len() as u64;
+        Ok::<_, fs::Error>((next > offset).then_some((piece, (file, next, user))))
+    });
+    Ok((headers, Body::from_stream(pieces)).into_response())
+}

@@ -1,0 +1,171 @@
+//! Requests for access, policies, and the audit trail.
+
+use std::time::Duration;
+
+use axum::Extension;
+use axum::extract::{Form, Query};
+use axum::http::Uri;
+use axum::response::Redirect;
+use maud::{Markup, html};
+use serde::Deserialize;
+use weft_client::fs::Fs;
+use weft_client::governance::{RequestState, Right};
+use weft_client::health::units::millis;
+use weft_dataops::governance::{access, audit, policies, requests};
+
+use super::filled;
+use crate::auth::User;
+use crate::error::Result;
+use crate::layout::{Page, Paging, csrf, empty, hidden, stamp, table, tag, url};
+
+/// The paths of a policy whose readers are shown, and the readers of each.
+const MAX_PATHS: usize = 5;
+const MAX_READERS: usize = 40;
+
+pub(crate) async fn requests(
+    Extension(user): Extension<User>,
+    Extension(fs): Extension<Fs>,
+    Query(paging): Query<Paging>,
+) -> Result {
+    let mut all = requests::list(&fs).await?;
+    all.sort_by_key(|request| (request.state != "pending", std::cmp::Reverse(request.id)));
+    let rows = html! {
+        @for request in paging.of(&all) { tr {
+            th scope="row" { (request.id) }
+            td { (tag(match request.state { "pending" => "warn", "approved" => "good", _ => "" }, request.state)) }
+            td { (request.user) }
+            td.wrap { a href=(url("/catalog", &request.path)) { (request.path) } br; span.muted { "all under policy " (request.policy) } }
+            td.wrap { (request.reason) }
+            td { @if let Some(end) = &request.expires { "until " (stamp(end)) } @else { (millis(u64::from(request.seconds) * 1000)) } }
+            td { form.row method="post" {
+                (csrf(&user.session)) (hidden("id", request.id))
+                @match request.state {
+                    "pending" if request.user != user.session.user => {
+                        button.primary name="decision" value="Approve" { "Approve" }
+                        button name="decision" value="Deny" { "Deny" }
+                    }
+                    "pending" => button name="decision" value="Revoke" { "Withdraw" },
+                    "approved" => button name="decision" value="Revoke" { "Revoke" },
+                    _ => {}
+                }
+            } }
+        } }
+    };
+    let body = html! {
+        @if all.is_empty() { (empty("You have made no request, and have none to decide.", "weft access request PATH --reason TEXT")) }
+        @else { (table(&["Id", "State", "User", "Data", "Reason", "For", ""], rows)) (paging.links(all.len(), None)) }
+    };
+    Ok(Page::new("/requests", "Requests for access", body))
+}
+
+#[derive(Deserialize)]
+enum Verdict {
+    Approve,
+    Deny,
+    Revoke,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct Decision {
+    id: u64,
+    decision: Verdict,
+}
+
+pub(crate) async fn decide(
+    Extension(user): Extension<User>,
+    Extension(fs): Extension<Fs>,
+    Form(form): Form<Decision>,
+) -> Redirect {
+    let state = match form.decision {
+        Verdict::Approve => RequestState::Approved,
+        Verdict::Deny => RequestState::Denied,
+        Verdict::Revoke => RequestState::Revoked,
+    };
+    let decided = requests::decide(&fs, form.id, state).await;
+    user.after(decided.map(|request| format!("Request {} is {}.", request.id, request.state)), "/requests")
+}
+
+async fn readers(fs: &Fs, path: &str) -> Markup {
+    let found = access::who_can(fs, path, Right::Read).await;
+    html! {
+        p {
+            a href=(url("/files", path)) { (path) }
+            // Only governors are told.
+            @if let Ok(users) = found {
+                span.muted { " can be read by " }
+                @for each in users.iter().take(MAX_READERS) { span.tag title=(each.deciding.reason) { (each.user) } " " }
+                @if users.is_empty() { "nobody" } @else if users.len() > MAX_READERS { "and " (users.len() - MAX_READERS) " more" }
+            }
+        }
+    }
+}
+
+pub(crate) async fn policies(Extension(fs): Extension<Fs>, Query(paging): Query<Paging>) -> Result {
+    let all = policies::list(&fs).await?;
+    let body = html! {
+        @if all.is_empty() { (empty("There are no policies.", "weft policy create NAME --read g:GROUP --write r:ROLE")) }
+        @for policy in paging.of(&all) {
+            section.card {
+                h2 { (policy.name) " " (if policy.audit_only { tag("warn", "audit only") } else { tag("good", "enforced") }) }
+                dl {
+                    @for (name, rule) in [("Read", &policy.read), ("Write", &policy.write), ("Approvers", &policy.approvers)] {
+                        dt { (name) } dd { @if rule.is_empty() { "nobody" } @else { code { (rule) } } }
+                    }
+                    dt { "Attached to" }
+                    dd {
+                        @for path in policy.paths.iter().take(MAX_PATHS) { (readers(&fs, path).await) }
+                        @if policy.paths.is_empty() { "nothing: " code { "weft policy attach " (policy.name) " PATH" } }
+                        @if policy.paths.len() > MAX_PATHS { "and " (policy.paths.len() - MAX_PATHS) " more" }
+                    }
+                }
+            }
+        }
+        (paging.links(all.len(), None))
+    };
+    Ok(Page::new("/policies", "Policies", body))
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Filters {
+    user: String,
+    path: String,
+    /// 0 for all.
+    hours: u16,
+    denied: bool,
+}
+
+pub(crate) async fn audit(
+    Extension(fs): Extension<Fs>,
+    Query(filters): Query<Filters>,
+    Query(paging): Query<Paging>,
+    uri: Uri,
+) -> Result {
+    let Filters { user, path, hours, denied } = filters;
+    let since = (hours > 0).then(|| Duration::from_secs(u64::from(hours) * 3600));
+    let filter =
+        audit::Filter { user: filled(&user), path: filled(&path), since, denied, limit: Some(paging.needed()) };
+    let mut records = audit::read(&fs, &filter).await?;
+    records.reverse();
+    let rows = html! {
+        @for record in paging.of(&records) { tr {
+            td { (stamp(&record.time)) } td { (record.user) }
+            td { (tag(match record.action.as_str() { "denied" => "bad", "would-deny" => "warn", _ => "" }, &record.action)) }
+            td.wrap { (record.path) } td.wrap { (record.detail) }
+        } }
+    };
+    let body = html! {
+        form.row {
+            label { "User" input name="user" value=(user) size="12"; }
+            label.wide { "Path" input name="path" value=(path) placeholder="/datasets"; }
+            label { "Since" select name="hours" {
+                @for (value, name) in [(0, "ever"), (1, "an hour"), (24, "a day"), (168, "a week")] { option value=(value) selected[value == hours] { (name) } }
+            } }
+            label.check { input type="checkbox" name="denied" value="true" checked[denied]; "Only denials" }
+            button.primary { "Filter" }
+        }
+        @if records.is_empty() { (empty("No record matches. Accesses are recorded where a policy applies.", "weft policy attach NAME PATH")) }
+        @else { (table(&["Time", "User", "Action", "Path", "Detail"], rows)) (paging.links(records.len(), uri.query())) }
+    };
+    Ok(Page::new("/audit", "Audit trail", body))
+}

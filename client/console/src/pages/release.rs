@@ -1,0 +1,188 @@
+//! The versions of a model, dataset, environment or report.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use axum::Extension;
+use axum::extract::{Form, Query};
+use axum::http::Uri;
+use axum::response::Redirect;
+use maud::{Markup, html};
+use serde::Deserialize;
+use weft_client::fs::Fs;
+use weft_dataops::lineage::lineage;
+use weft_dataops::release::{Action, Event, Kind, Ref, Reference, Release, Releases};
+
+use super::{filled, preview, text_path_of};
+use crate::auth::User;
+use crate::chart::{self, Series};
+use crate::error::{Error, Result};
+use crate::layout::{PAGE_ROWS, Page, Paging, bytes, csrf, empty, hidden, stamp, table, tag, url};
+
+const MAX_METRICS: usize = 6;
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Selection {
+    /// The version whose lineage or report is shown.
+    v: Option<u64>,
+    /// The alias that the buttons move.
+    alias: String,
+}
+
+fn number(value: f64) -> String {
+    if value != 0.0 && !(0.001..1e9).contains(&value.abs()) {
+        format!("{value:.2e}")
+    } else {
+        ((value * 1e4).round() / 1e4).to_string()
+    }
+}
+
+pub(crate) async fn show(
+    Extension(user): Extension<User>,
+    Extension(fs): Extension<Fs>,
+    Query(selection): Query<Selection>,
+    Query(paging): Query<Paging>,
+    uri: Uri,
+) -> Result {
+    let path = text_path_of(&uri);
+    let releases = Releases::at(fs.clone(), &path).await?;
+    let (mut all, history) = (releases.versions(&path).await?, releases.history(&path).await?);
+    all.reverse();
+    let Some(shown) = all.iter().find(|release| selection.v.is_none_or(|version| version == release.info.version))
+    else {
+        let none = selection.v.map(|version| Error::not_found(format!("{path} has no version {version}")));
+        return none.map_or_else(
+            || Ok(Page::new("/catalog", &path, empty("All versions are retired.", "weft model publish DIR PATH"))),
+            Err,
+        );
+    };
+    let aliases: BTreeMap<_, _> =
+        all.iter().flat_map(|each| each.aliases.iter().map(|alias| (alias.as_str(), each.info.version))).collect();
+    let alias = filled(selection.alias.trim_start_matches('@')).unwrap_or_else(|| "champion".into());
+    let metrics: Vec<_> = BTreeSet::from_iter(all.iter().flat_map(|each| each.info.metrics.keys()))
+        .into_iter()
+        .take(MAX_METRICS)
+        .collect();
+    // Each form carries the state that the page showed, so that a stale one changes nothing.
+    let form = |alias: &str, version: Option<u64>, label: &str| {
+        html! {
+            form method="post" {
+                (csrf(&user.session)) (hidden("alias", alias)) (hidden("expect", aliases.get(alias).unwrap_or(&0)))
+                @if let Some(version) = version { (hidden("version", version)) }
+                button { (label) }
+            }
+        }
+    };
+    let rows = html! {
+        @for Release { info, aliases, .. } in paging.of(&all) { tr aria-current=[(info.version == shown.info.version).then_some("true")] {
+            th scope="row" { a href={ "?v=" (info.version) } { "Version " (info.version) } @for name in aliases { " " (tag("kind", name)) } }
+            @for name in &metrics { td { @if let Some(value) = info.metrics.get(*name) { (number(*value)) } } }
+            td { (stamp(&info.time)) } td { (info.publisher.name) } td.wrap { (preview::cell(&info.message)) }
+            td { @if !aliases.contains(&alias) { (form(&alias, Some(info.version), "Promote")) } }
+        } }
+    };
+    let head: Vec<_> = ["Version"]
+        .into_iter()
+        .chain(metrics.iter().map(|name| name.as_str()))
+        .chain(["Published", "By", "Message", ""])
+        .collect();
+    let body = html! {
+        p.labels { (tag("kind", shown.info.kind.name())) a href=(url("/files", shown.directory())) { "Files of version " (shown.info.version) } }
+        @if shown.info.kind == Kind::Report { (report(&releases, shown).await?) }
+        div.grid {
+            @for (name, version) in aliases.iter().filter(|(name, _)| **name != "latest") {
+                div.card.figure.alias { h3 { "@" (name) } b { "Version " (version) } (form(name, None, "Roll back")) }
+            }
+        }
+        div.grid { @for name in &metrics { (metric_chart(name, &all)) } }
+        h2 { "Versions" }
+        form.row { label { "Alias that Promote moves" input name="alias" value=(alias); } button { "Choose" } }
+        (table(&head, rows)) (paging.links(all.len(), uri.query()))
+        (details(&fs, shown).await?)
+        h2 { "History" }
+        (table(&["Time", "User", "Change"], html! { @for event in history.iter().rev().take(PAGE_ROWS) {
+            tr { td { (stamp(&event.time)) } td { (event.user) } td { (change(event)) } }
+        } }))
+        @if history.len() > PAGE_ROWS { p.muted { "The rest is in " code { "weft " (shown.info.kind.name()) " history " (path) } "." } }
+    };
+    Ok(Page::new("/catalog", &path, body))
+}
+
+fn metric_chart(name: &str, newest_first: &[Release]) -> Markup {
+    let (versions, values): (Vec<_>, Vec<_>) = newest_first
+        .iter()
+        .rev()
+        .filter_map(|each| Some((format!("version {}", each.info.version), *each.info.metrics.get(name)?)))
+        .unzip();
+    match &versions[..] {
+        [first, .., last] => {
+            chart::lines(name, &[Series { name: "in the newest", values }], None, [first, last], number)
+        }
+        _ => html! {},
+    }
+}
+
+async fn report(releases: &Releases, release: &Release) -> Result<Markup> {
+    let files = releases.files(release).await?;
+    let ending = |end: &str| {
+        files.iter().filter(|file| file.path.to_lowercase().ends_with(end)).min_by_key(|file| file.path.len())
+    };
+    match ["index.html", ".html", ".htm", ".md"].into_iter().find_map(ending) {
+        Some(file) => preview::render(releases.fs(), format!("{}/{}", release.directory(), file.path).as_ref()).await,
+        None => Ok(html! { p.muted { "This version has no HTML or Markdown file." } }),
+    }
+}
+
+async fn details(fs: &Fs, Release { path, info, .. }: &Release) -> Result<Markup> {
+    let reference = Reference { path: path.clone(), at: Ref::Version(info.version) };
+    let graphs = [lineage(fs, &reference, false).await?, lineage(fs, &reference, true).await?];
+    Ok(html! {
+        h2 { "Lineage of version " (info.version) }
+        (chart::lineage(&graphs))
+        dl.card {
+            dt { "Size" } dd { (bytes(info.size)) " in " (info.file_count) " files" }
+            dt { "Digest" } dd { code { (info.digest) } }
+            @if let Some(git) = &info.git { dt { "Commit" } dd { code { (git.commit) } @if git.dirty { " with changes" } } }
+            @for (name, value) in &info.params { dt { (name) } dd { (value) } }
+            @for (name, value) in &info.metrics { dt { (name) } dd { (value) } }
+        }
+    })
+}
+
+fn change(event: &Event) -> String {
+    let (version, alias) = (event.version.unwrap_or(0), event.alias.as_deref().unwrap_or_default());
+    match event.action {
+        Action::Create => "created the path".into(),
+        Action::Publish => format!("published version {version}"),
+        Action::Retire => format!("retired version {}", event.version.or(event.previous).unwrap_or(0)),
+        Action::Alias if event.version.is_none() => format!("removed @{alias}"),
+        Action::Alias => format!("moved @{alias} to version {version}"),
+        Action::Rollback => format!("rolled @{alias} back to version {version}"),
+    }
+}
+
+#[derive(Deserialize)]
+pub(crate) struct Move {
+    alias: String,
+    /// `None` rolls back.
+    version: Option<u64>,
+    expect: u64,
+}
+
+pub(crate) async fn move_alias(
+    Extension(user): Extension<User>,
+    Extension(fs): Extension<Fs>,
+    uri: Uri,
+    Form(form): Form<Move>,
+) -> Redirect {
+    let (path, Move { alias, version, expect }) = (text_path_of(&uri), form);
+    let moved = async {
+        let releases = Releases::at(fs, &path).await?;
+        match version {
+            Some(_) => releases.alias(&path, &alias, version, Some(expect)).await,
+            None => releases.rollback_from(&path, &alias, Some(expect)).await,
+        }
+    };
+    let said = moved.await.map(|moved| format!("@{} is now version {}.", moved.alias, moved.version.unwrap_or(0)));
+    user.after(said, &format!("{}?alias={}", url("/releases", &path), urlencoding::encode(&alias)))
+}

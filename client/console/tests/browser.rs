@@ -1,0 +1,28 @@
+//! Runs the console's pytest suite, in which headless Chromium uses a cluster with TLS.
+
+use std::path::Path;
+
+use weft_tests::Cluster;
+use weft_tests::tools::python_requirements;
+
+const TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests");
+
+fn pytest(nodes: usize, files: &str) {
+    let cluster = Cluster::start_secure(nodes);
+    let pids: Vec<_> = cluster.nodes.iter().map(|node| node.pid().unwrap().to_string()).collect();
+    let shell =
+        cluster.shell().with("TESTS", TESTS).with("NODE_PIDS", pids.join(" ")).with("PYTHONDONTWRITEBYTECODE", "1");
+    let shell = shell.with("PYTHONPATH", python_requirements(&Path::new(TESTS).join("requirements.txt")));
+    let said = shell.run(&format!(r#"python3 -m pytest -q -p no:cacheprovider --tb short "$TESTS"/{files}"#));
+    weft_tests::say(&format!("{files}: {}", said.lines().last().unwrap_or_default()));
+}
+
+#[test]
+fn the_console_serves_its_users_and_nobody_else() {
+    pytest(1, "test_{pages,safety}.py");
+}
+
+#[test]
+fn the_console_shows_failures() {
+    pytest(3, "test_failures.py");
+}

@@ -1,0 +1,85 @@
+"""`browser.rs` starts a cluster. The fixtures add a console, users and a browser."""
+
+import json
+import os
+import shutil
+import subprocess
+
+import pytest
+from playwright.sync_api import sync_playwright
+
+OFFLINE = [
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--disable-sync",
+    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+]
+
+
+def sh(script, **variables):
+    command = ["bash", "-euo", "pipefail", "-c", script]
+    return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True, env=os.environ | variables).stdout
+
+
+class Server:
+    def __init__(self, *args):
+        self.process = subprocess.Popen(["weft", *args], stdout=subprocess.PIPE, text=True)
+        self.url = self.process.stdout.readline().split()[-1]
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self.process.kill()
+        self.process.wait()
+
+
+@pytest.fixture(scope="session")
+def console():
+    with Server("gateway", "--ui", ":0") as server:
+        yield server.url
+
+
+@pytest.fixture(scope="session")
+def browser():
+    with sync_playwright() as playwright:
+        yield playwright.chromium.launch(executable_path=shutil.which("chromium"), args=OFFLINE)
+
+
+def new_key(user):
+    return json.loads(sh("weft key create --json --user $U", U=user))
+
+
+@pytest.fixture
+def sign_in(browser, console):
+    """Opens a page as a user, in a context of its own. The test fails if the browser reports an error."""
+    contexts, errors = [], []
+
+    def note(message):
+        # The browser also reports a page that is itself a refusal.
+        if message.type == "error" and not message.text.startswith("Failed to load resource: the server responded"):
+            errors.append(message.text)
+
+    def check(response):
+        if response.status >= 400 and not response.request.is_navigation_request():
+            errors.append(response.url)
+
+    def open_page(user, key=None, **options):
+        key = key or new_key(user)
+        contexts.append(browser.new_context(base_url=console, **options))
+        page = contexts[-1].new_page()
+        page.on("console", note)
+        page.on("response", check)
+        page.on("pageerror", errors.append)
+        page.on("request", lambda request: request.url.startswith(console) or errors.append(request.url))
+        page.goto("/")
+        page.get_by_label("Access key").fill(key["access_key"])
+        page.get_by_label("Secret").fill(key["secret_key"])
+        page.keyboard.press("Enter")
+        page.wait_for_url(console + "/")
+        return page
+
+    yield open_page
+    for context in contexts:
+        context.close()
+    assert errors == []

@@ -1,0 +1,118 @@
+"""What people do with the console. With `$WEFT_SCREENSHOTS`, a picture of each page is saved in that directory."""
+
+import os
+import urllib.request
+from pathlib import Path
+
+import pyarrow.parquet
+import pytest
+from conftest import Server, sh
+from playwright.sync_api import expect
+
+PAGES = {
+    "/": "Healthy",
+    "/nodes": "nothing to do",
+    "/volumes": "of 50",
+    "/volumes/risk": "risk-trial",
+    "/sites": "weft mirror create",
+    "/tenants": "80% if all",
+    "/streams": "clicks",
+    "/streams/clicks": '"user": 30',
+    "/files/": "datasets/",
+    "/files/risk/.snapshot": "monday",
+    "/files/risk/.snapshot/monday/loans/1/loans.parquet": "debtor 99",
+    "/files/datasets/sales/1/march.csv": "1200,50",
+    "/catalog": "Daily sales",
+    "/catalog/risk/loans": "core banking",
+    "/releases/models/churn": "log_loss",
+    "/releases/reports/churn": "model, version 2",
+    "/requests": "Requests",
+    "/policies": "can be read by admin",
+    "/audit?path=/risk": "policy-attached",
+}
+
+
+@pytest.fixture(scope="module", autouse=True)
+def data(console):
+    rows = range(100_000)
+    table = pyarrow.table({"debtor": [f"debtor {row}" for row in rows], "amount": [row * 12.5 for row in rows]})
+    pyarrow.parquet.write_table(table, "loans.parquet")
+    sh('. "$TESTS/data.sh"')
+
+
+def test_a_user_asks_for_data_and_previews_it(sign_in):
+    ben, maria = sign_in("ben"), sign_in("maria")
+    ben.get_by_role("link", name="Catalog").click()
+    ben.get_by_label("Search").fill("DEBTOR")
+    ben.keyboard.press("Enter")
+    expect(ben.locator(".result")).to_contain_text("no access")
+    for path in ("/files/risk/loans/1/loans.parquet", "/raw/risk/loans/1/loans.parquet", "/releases/risk/loans"):
+        assert ben.goto(path).status == 403
+    ben.goto("/catalog?q=loans")
+    ben.get_by_role("link", name="Consumer loans").click()
+    assert "core banking" not in ben.content()
+    ben.get_by_label("Reason").fill("A model of defaults")
+    ben.get_by_role("button", name="Request access").click()
+    expect(ben.get_by_text("waits for the approvers")).to_be_visible()
+    maria.get_by_role("link", name="Requests").click()
+    maria.get_by_role("button", name="Approve").click()
+    expect(maria.get_by_role("status")).to_contain_text("approved")
+    ben.reload()
+    ben.get_by_role("link", name="Browse the files").click()
+    ben.get_by_role("link", name="loans.parquet").click()
+    expect(ben.get_by_role("cell", name="debtor 42")).to_be_visible()
+    with ben.expect_download() as download:
+        ben.get_by_role("link", name="Download").click()
+    assert pyarrow.parquet.read_table(download.value.path()).num_rows == 100_000
+
+
+def test_a_model_is_promoted_and_rolled_back_but_not_from_a_stale_page(sign_in):
+    pages = [sign_in("admin") for _ in range(3)]
+    for page in pages:
+        page.goto("/releases/models/churn")
+    fresh, stale, staler = pages
+    fresh.get_by_role("row", name="Version 4").get_by_role("button").click()
+    expect(fresh.get_by_role("status")).to_have_text("@champion is now version 4.")
+    stale.get_by_role("row", name="Version 3").get_by_role("button").click()
+    staler.get_by_role("button", name="Roll back").click()
+    for page in (stale, staler):
+        expect(page.get_by_role("alert")).to_contain_text("/models/churn@champion")
+        expect(page.locator(".alias")).to_contain_text("Version 4")
+    fresh.get_by_role("button", name="Roll back").click()
+    expect(fresh.get_by_role("status")).to_have_text("@champion is now version 2.")
+    assert '"version": 2' in sh("weft model show /models/churn@champion --json")
+    fresh.goto("/releases/models/churn?v=2")
+    fresh.locator(".graph a", has_text="/reports/churn").click()
+    expect(fresh.frame_locator("iframe").get_by_text("Down to 4.2%.")).to_be_visible()
+
+
+@pytest.mark.parametrize(("width", "scheme"), [(1280, "light"), (390, "dark")])
+def test_every_page_fits(sign_in, width, scheme):
+    page = sign_in("admin", viewport={"width": width, "height": 800}, color_scheme=scheme)
+    for nth, (path, text) in enumerate(PAGES.items()):
+        page.goto(path)
+        if directory := os.environ.get("WEFT_SCREENSHOTS"):
+            page.screenshot(path=Path(directory, f"{width}-{nth:02}.png"), full_page=True)
+        expect(page.locator("main")).to_contain_text(text)
+        assert page.evaluate("document.documentElement.scrollWidth") <= width, path
+
+
+def test_a_snapshot_is_taken_and_long_directories_are_paged(sign_in):
+    sh("mkdir many; cd many; seq -w 250 | xargs touch; weft put -r . /experiments/many")
+    page = sign_in("admin")
+    page.goto("/volumes/experiments")
+    page.get_by_label("Name").fill("full")
+    page.keyboard.press("Enter")
+    page.get_by_role("link", name="full").click()
+    page.get_by_role("link", name="many/").click()
+    page.get_by_role("link", name="Next").click()
+    expect(page.locator("tbody tr")).to_have_count(50)
+
+
+def test_weft_ui_needs_its_token(browser):
+    with Server("ui", "--listen", ":0") as server, browser.new_context() as context:
+        assert "/sign-in" in urllib.request.urlopen(server.url + "0").url
+        page = context.new_page()
+        page.goto(server.url)
+        expect(page.locator(".user")).to_contain_text("admin")
+        assert "token" not in page.url
