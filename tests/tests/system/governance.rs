@@ -95,6 +95,7 @@ fn a_policy_holds_on_mounts_and_in_snapshots_clones_mirrors_and_releases() {
             .iter()
             .all(|path| paths.contains(&path.to_string()))
     });
+    admin.run("weft fsck");
 }
 
 fn expression(rng: &mut SmallRng, depth: u32) -> String {
@@ -223,6 +224,7 @@ fn a_tenant_shares_its_quota_and_is_delayed_by_its_limits() {
     let usage = lena.json("weft tenant usage lab --json");
     assert_eq!((&usage["used_bytes"], &usage["allocated_bytes"]), (&json!(6 << 20), &json!(10 << 20)));
     admin.fails("weft tenant delete lab", "has volumes or users");
+    admin.run("weft volume delete b --yes; weft fsck");
 }
 
 #[test]

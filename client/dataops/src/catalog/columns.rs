@@ -45,10 +45,10 @@ pub fn csv_rows(start: &[u8], most: usize) -> Result<Vec<Vec<String>>, String> {
         reader.has_headers(false).flexible(true).trim(csv::Trim::All).delimiter(*delimiter);
         reader.from_reader(text.as_bytes()).into_records().take(most).flatten().collect::<Vec<_>>()
     };
-    // The right delimiter splits most rows as it splits the first.
+    // The right delimiter splits most rows alike.
     let fit = |rows: &Vec<csv::StringRecord>| {
-        let width = rows.first().map_or(0, csv::StringRecord::len);
-        (width > 1).then(|| (rows.iter().filter(|row| row.len() == width).count(), width))
+        let widths = || rows.iter().map(csv::StringRecord::len).filter(|width| *width > 1);
+        widths().map(|width| (widths().filter(|other| *other == width).count(), width)).max()
     };
     let rows = delimiters.iter().rev().map(rows).max_by_key(fit).unwrap_or_default();
     Ok(rows.iter().map(|row| row.iter().map(String::from).collect()).collect())
@@ -57,9 +57,16 @@ pub fn csv_rows(start: &[u8], most: usize) -> Result<Vec<Vec<String>>, String> {
 /// The header of a CSV file. A first row that looks like data is not reported.
 pub(super) fn of_csv(start: &[u8]) -> Result<Vec<Column>, String> {
     let rows = csv_rows(start, SAMPLED_ROWS)?;
-    let (header, rows) = rows.split_first().ok_or("it is empty")?;
+    let width = rows.iter().map(Vec::len).max().unwrap_or(0);
+    let is_title = |row: &&Vec<String>| {
+        let filled = row.iter().filter(|field| !field.is_empty()).count();
+        filled == 0 || filled == 1 && (width > 2 || row.len() < width)
+    };
+    let (header, rows) = rows[rows.iter().take_while(is_title).count()..].split_first().ok_or("it has no header")?;
     if rows.len() > 1 && rows.iter().all(|row| row.len() > header.len() + 1) {
         return Err("its first line has fewer fields than the others, so it is not a header".into());
+    } else if header.windows(2).skip(1).any(|pair| pair[0].is_empty() && !pair[1].is_empty()) {
+        return Err("its header has gaps: give each column a name, in one row".into());
     }
     let is_value = |(at, name): (usize, &String)| {
         let recurs = || rows.iter().any(|row| row.get(at) == Some(name));
@@ -150,6 +157,7 @@ mod tests {
             "sep=;\r\n\"id\"; café ;price;\r\n1;\"a\r\nb\";2;\r\n".as_bytes(),
             "\n,id,café,price\r0,1,x,2\r".as_bytes(),
             "id|café|price".as_bytes(),
+            "# Exported today\nSales;;\n;;\nid;café;price\n1;x;2\n".as_bytes(),
             b"id,caf\xe9,price\n",
             &utf16,
         ] {
@@ -160,7 +168,7 @@ mod tests {
     #[test]
     fn data_is_not_taken_for_a_header() {
         for saved in
-            ["Ann,34\nBob,35\n", "ann@example.com,x\n", "Ann,Oslo\nBob,Oslo\n", "Q3 report\na,b,c\nd,e,f\n", "", "a\0"]
+            ["Ann,34\nBob,35\n", "ann@example.com,x\n", "Ann,Oslo\nBob,Oslo\n", "Who,,What,\na,b,c,d\n", "", "a\0"]
         {
             assert!(of_csv(saved.as_bytes()).is_err(), "{saved:?}");
         }

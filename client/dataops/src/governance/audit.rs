@@ -1,6 +1,6 @@
 //! Reading the audit trail.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::Serialize;
@@ -47,6 +47,7 @@ pub async fn read(fs: &Fs, filter: &Filter) -> Result<Vec<Record>> {
     let below = filter.path.as_deref().map(path::normalize).transpose()?;
     let since_ms = filter.since.map_or(0, |since| now_s().saturating_sub_unsigned(since.as_secs()).max(0) * 1000);
     let (limit, mut prefixes, mut found) = (filter.limit.unwrap_or(usize::MAX), BTreeMap::new(), Vec::new());
+    let mut seen = BTreeSet::new();
     prefixes.insert(VolumeId(0), String::new());
     for changes in [false, true].into_iter().filter(|changes| !(*changes && filter.denied)) {
         let (mut before, others) = (u64::MAX, found.len());
@@ -59,6 +60,11 @@ pub async fn read(fs: &Fs, filter: &Filter) -> Result<Vec<Record>> {
                 event.path = junctions::join(&prefixes[&event.volume], &event.path);
             }
             events.retain(|event| below.as_ref().is_none_or(|dir| std::path::Path::new(&event.path).starts_with(dir)));
+            // The servers record an access by name and one by inode apart.
+            let same =
+                |event: &Event| (event.time_ms / 60_000, event.user.clone(), event.action.clone(), event.path.clone());
+            let is_access = |event: &Event| [action::READ, action::WRITE].contains(&event.action.as_str());
+            events.retain(|event| !is_access(event) || seen.insert(same(event)));
             found.extend(events.into_iter().rev());
             before = earlier;
         }
