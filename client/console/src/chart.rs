@@ -38,14 +38,18 @@ pub(crate) fn lines(
             figcaption {
                 h3 { (title) }
                 @for (nth, each) in series.iter().enumerate() {
-                    span class={ "legend s" (nth) } { b { (each.values.last().map_or("–".into(), |last| unit(*last))) } " " (each.name) }
+                    span class={ "legend s" (nth) } {
+                        b { (each.values.last().map_or("–".into(), |last| unit(*last))) } " " (each.name)
+                    }
                 }
             }
             div.plot {
                 div.axis { span { (unit(high)) } span { (unit(low)) } }
                 svg viewBox="0 0 300 100" preserveAspectRatio="none" role="img" aria-label=(title) {
                     path.grid d="M0 5H300M0 50H300M0 95H300" {}
-                    @for (nth, each) in series.iter().enumerate() { polyline class={ "s" (nth) } points=(points(&each.values)) {} }
+                    @for (nth, each) in series.iter().enumerate() {
+                        polyline class={ "s" (nth) } points=(points(&each.values)) {}
+                    }
                 }
                 div.ends { span { (ends[0]) } span { (ends[1]) } }
             }
@@ -100,7 +104,9 @@ pub(crate) fn lineage(graphs: &[Graph]) -> Markup {
                     }
                 }
             }
-            @if nodes.len() > places.len() { p.muted { (nodes.len() - places.len()) " more are in " code { "weft lineage" } "." } }
+            @if nodes.len() > places.len() {
+                p.muted { (nodes.len() - places.len()) " more are in " code { "weft lineage" } "." }
+            }
         }
     }
 }

@@ -78,7 +78,9 @@ pub(crate) fn frame(page: &Page, session: &Session, notice: Option<Result<String
             nav aria-label="Main" {
                 @for (group, links) in NAVIGATION {
                     h2 { (group) }
-                    @for (href, name) in links { a href=(href) aria-current=[(*href == page.section).then_some("page")] { (name) } }
+                    @for (href, name) in links {
+                        a href=(href) aria-current=[(*href == page.section).then_some("page")] { (name) }
+                    }
                 }
             }
             form.user method="post" action="/sign-out" { span { (session.user) } (csrf(session)) button { "Sign out" } }
@@ -116,7 +118,11 @@ pub(crate) fn url(base: &str, path: impl AsRef<Path>) -> String {
 
 /// A table that scrolls by itself on a narrow screen.
 pub(crate) fn table(head: &[impl AsRef<str>], rows: Markup) -> Markup {
-    html! { div.table tabindex="0" { table { thead { tr { @for name in head { th scope="col" { (name.as_ref()) } } } } tbody { (rows) } } } }
+    html! {
+        div.table tabindex="0" {
+            table { thead { tr { @for name in head { th scope="col" { (name.as_ref()) } } } } tbody { (rows) } }
+        }
+    }
 }
 
 /// What a page shows in place of an empty list.
@@ -136,7 +142,10 @@ pub(crate) fn bytes(count: u64) -> String {
 pub(crate) fn usage(used: u64, limit: u64) -> Markup {
     html! {
         (bytes(used))
-        @if limit > 0 { span.muted { " of " (bytes(limit)) } meter value=(used) max=(limit) high=(limit / 10 * 9) optimum="0" aria-label="used" {} }
+        @if limit > 0 {
+            span.muted { " of " (bytes(limit)) }
+            meter value=(used) max=(limit) high=(limit / 10 * 9) optimum="0" aria-label="used" {}
+        }
     }
 }
 
@@ -178,7 +187,9 @@ impl Paging {
         html! {
             nav.pages aria-label="Pages" {
                 @if self.page > 0 { a.button rel="prev" href={ "?" (kept) "page=" (self.page - 1) } { "Previous" } }
-                @if count >= self.needed() { a.button rel="next" href={ "?" (kept) "page=" (self.page.saturating_add(1)) } { "Next" } }
+                @if count >= self.needed() {
+                    a.button rel="next" href={ "?" (kept) "page=" (self.page.saturating_add(1)) } { "Next" }
+                }
             }
         }
     }

@@ -79,6 +79,8 @@ fn decode(size: u64) -> Result<Vec<Vec<String>>, ParquetError> {
     for row in reader.get_row_iter(Some(shown))?.with_batch_size(MAX_ROWS).take(MAX_ROWS) {
         let text = |(_, field): (_, &Field)| match field {
             Field::Str(text) => cell(text),
+            Field::Double(number) => format!("{number:?}"),
+            Field::Float(number) => format!("{number:?}"),
             other => cell(&other.to_string()),
         };
         rows.push(row?.get_column_iter().map(text).collect());

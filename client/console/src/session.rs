@@ -67,7 +67,7 @@ impl Sessions {
         self.open.lock().remove(&session.id);
     }
 
-    /// Counts an attempt to sign in before it is checked, so that parallel ones count too. Returns whether it may go on.
+    /// Counts an attempt before it is checked, so that parallel ones count too. Returns whether it may go on.
     pub(crate) fn attempt(&self, from: IpAddr, now: Instant) -> bool {
         let mut attempts = self.attempts.lock();
         attempts.retain(|_, (_, first)| now - *first < ATTEMPT_WINDOW);

@@ -46,12 +46,20 @@ pub(crate) async fn search(
     let found = Catalog::new(fs).search(&search).await?;
     let body = html! {
         form.row role="search" {
-            label.wide { "Search" input type="search" name="q" value=(filters.q) placeholder="Titles, columns, tags, owners"; }
-            label { "Kind" select name="kind" { option value="" { "any" } @for kind in KINDS { option selected[kind == filters.kind] { (kind) } } } }
+            label.wide {
+                "Search" input type="search" name="q" value=(filters.q) placeholder="Titles, columns, tags, owners";
+            }
+            label {
+                "Kind" select name="kind" {
+                    option value="" { "any" } @for kind in KINDS { option selected[kind == filters.kind] { (kind) } }
+                }
+            }
             label { "Tag" input name="tag" value=(filters.tag) size="12"; }
             button.primary { "Search" }
         }
-        @if found.is_empty() { (empty("Nothing matches. Publishing lists data here.", "weft dataset publish DIR /datasets/NAME")) }
+        @if found.is_empty() {
+            (empty("Nothing matches. Publishing lists data here.", "weft dataset publish DIR /datasets/NAME"))
+        }
         @for listed in paging.of(&found) {
             @let entry = &listed.entry;
             article.card.result {
@@ -74,7 +82,10 @@ async fn request_form(user: &User, fs: &Fs, path: &str) -> Result<Markup> {
         section.card {
             h2 { "Request access" }
             @if let Some(request) = pending {
-                p { a href="/requests" { "Your request " (request.id) } " waits for the approvers of policy " (request.policy) "." }
+                p {
+                    a href="/requests" { "Your request " (request.id) }
+                    " waits for the approvers of policy " (request.policy) "."
+                }
             } @else {
                 form.row method="post" {
                     (csrf(&user.session))
@@ -102,7 +113,10 @@ pub(crate) async fn show(Extension(user): Extension<User>, Extension(fs): Extens
     let dir = if is_release { format!("{path}/@latest") } else { path.clone() };
     let card = if listed.access { preview::render(&fs, format!("{dir}/README.md").as_ref()).await.ok() } else { None };
     let body = html! {
-        p.muted { (path) " · " (owner) " · " (bytes(*size)) @for policy in &listed.policies { " · policy " (policy) } }
+        p.muted {
+            (path) " · " (owner) " · " (bytes(*size))
+            @for policy in &listed.policies { " · policy " (policy) }
+        }
         (labels(&listed))
         @if listed.access {
             p.row {
@@ -114,11 +128,17 @@ pub(crate) async fn show(Extension(user): Extension<User>, Extension(fs): Extens
         @if let Some(card) = card { (card) } @else if !description.is_empty() { p.card { (description) } }
         @if !columns.is_empty() {
             h2 { "Columns" }
-            (table(&["Name", "Type"], html! { @for column in columns { tr { th scope="row" { (column.name) } td { (column.kind.as_deref().unwrap_or("–")) } } } }))
+            (table(&["Name", "Type"], html! { @for column in columns {
+                tr { th scope="row" { (column.name) } td { (column.kind.as_deref().unwrap_or("–")) } }
+            } }))
         }
         @if !versions.is_empty() {
             h2 { "Versions" }
-            p.labels { @for version in versions.iter().rev() { a.tag href={ (url("/releases", &path)) "?v=" (version) } { (version) } } }
+            p.labels {
+                @for version in versions.iter().rev() {
+                    a.tag href={ (url("/releases", &path)) "?v=" (version) } { (version) }
+                }
+            }
         }
     };
     Ok(Page::new("/catalog", title, body))

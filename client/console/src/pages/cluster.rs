@@ -53,6 +53,7 @@ pub(crate) async fn overview(State(app): State<App>, Extension(user): Extension<
     let sum = |of: fn(&weft_client::NodeReport) -> u64| state.reports.values().map(of).sum::<u64>();
     let (total, free) = (sum(|node| node.total_bytes), sum(|node| node.free_bytes));
     let series = |name, of: fn(&Rates) -> f64| Series { name, values: rates.iter().map(of).collect() };
+    let throughput = [series("read", |at| at.read_bytes), series("written", |at| at.written_bytes)];
     let since = format!("{} ago", millis(rates.len() as u64 * 2000));
     let chart = |title, series: &[Series<'_>], unit| lines(title, series, Some(0.0), [&since, "now"], unit);
     let body = html! {
@@ -61,7 +62,9 @@ pub(crate) async fn overview(State(app): State<App>, Extension(user): Extension<
             p { "Cluster " b { (state.map.name) } ": " (up) " of " (all) " nodes answer." }
             @for problems in health.problems.chunk_by(|a, b| a.remedy() == b.remedy()) {
                 div.problem {
-                    @for problem in problems { p { (tag("warn", problem.severity().to_string())) " " (problem.to_string()) } }
+                    @for problem in problems {
+                        p { (tag("warn", problem.severity().to_string())) " " (problem.to_string()) }
+                    }
                     p.muted { "Next: " (problems[0].remedy()) }
                 }
             }
@@ -69,10 +72,12 @@ pub(crate) async fn overview(State(app): State<App>, Extension(user): Extension<
         div.grid {
             a.card.figure href="/nodes" { h3 { "Disks" } b { (usage(total.saturating_sub(free), total)) } }
             a.card.figure href="/nodes" { h3 { "Stored, with replicas" } b { (bytes(sum(|node| node.chunk_bytes))) } }
-            a.card.figure href="/volumes" { h3 { "Volumes" } b { @if state.map.volumes.is_empty() { "–" } @else { (state.map.volumes.len()) } } }
+            a.card.figure href="/volumes" {
+                h3 { "Volumes" } b { @if state.map.volumes.is_empty() { "–" } @else { (state.map.volumes.len()) } }
+            }
         }
         div.grid {
-            (chart("Throughput, with replicas", &[series("read", |at| at.read_bytes), series("written", |at| at.written_bytes)], |rate| bytes(rate as u64) + "/s"))
+            (chart("Throughput, with replicas", &throughput, |rate| bytes(rate as u64) + "/s"))
             (chart("Metadata operations", &[series("", |at| at.operations)], |rate| format!("{rate:.0}/s")))
             (chart("Their mean latency", &[series("", |at| at.latency_ms)], |ms| format!("{ms:.1} ms")))
         }
@@ -96,7 +101,7 @@ pub(crate) async fn nodes(State(app): State<App>, Extension(user): Extension<Use
     let (state, is_admin) = state_for(&app, &user).await;
     let rows = html! {
         @for node in &state.map.nodes { tr {
-            th scope="row" { (node.id.0) " " span.muted { (node.addr) } }
+            th scope="row" { "Node " (node.id.0) br; span.muted { (node.addr) } }
             td { (status(&state, node)) }
             @if let Some(report) = state.reports.get(&node.id) {
                 @let (repair, leads) = (report.chunk_health, report.groups.iter().filter(|group| group.leader));
@@ -105,13 +110,16 @@ pub(crate) async fn nodes(State(app): State<App>, Extension(user): Extension<Use
                 td { (millis(report.uptime_ms)) }
                 td { (leads.map(|group| group.group.to_string()).collect::<Vec<_>>().join(", ")) }
                 td {
-                    @if repair.catch_up.groups > 0 { (usage(repair.catch_up.done_bytes, repair.catch_up.done_bytes + repair.catch_up.bytes)) }
+                    @if repair.catch_up.groups > 0 {
+                        (usage(repair.catch_up.done_bytes, repair.catch_up.done_bytes + repair.catch_up.bytes))
+                    }
                     @else if repair.waiting > 0 { (repair.waiting) " damaged chunks" }
                     @else { span.muted { "nothing to do" } }
                 }
             } @else { td.muted colspan="5" { "no answer" } }
             td { @if is_admin {
-                form method="post" action="/nodes/drain" data-confirm=[(!node.draining).then_some("Move all data off this node?")] {
+                form method="post" action="/nodes/drain"
+                    data-confirm=[(!node.draining).then_some("Move all data off this node?")] {
                     (csrf(&user.session)) (hidden("node", node.id.0)) (hidden("on", (!node.draining).to_string()))
                     button { @if node.draining { "Stop draining" } @else { "Drain" } }
                 }

@@ -11,7 +11,7 @@ use axum::http::header::{CONTENT_DISPOSITION, CONTENT_LENGTH, CONTENT_SECURITY_P
 use axum::response::{IntoResponse, Response};
 use maud::{Markup, html};
 use weft_client::fs::{self, Fs};
-use weft_client::{Flags, Ino, Kind, Name, Resolved};
+use weft_client::{Dirent, Flags, Ino, Kind, Name, Resolved};
 
 use super::{path_of, preview};
 use crate::auth::User;
@@ -28,7 +28,9 @@ fn breadcrumbs(path: &Path) -> Markup {
     let above: Vec<_> = path.ancestors().skip(1).collect();
     html! {
         nav.crumbs aria-label="Path" {
-            @for dir in above.into_iter().rev() { a href=(url("/files", dir)) { (dir.file_name().map_or("Files".into(), OsStr::to_string_lossy)) } " / " }
+            @for dir in above.into_iter().rev() {
+                a href=(url("/files", dir)) { (dir.file_name().map_or("Files".into(), OsStr::to_string_lossy)) } " / "
+            }
         }
     }
 }
@@ -64,6 +66,7 @@ async fn listing(fs: &Fs, path: &Path, dir: &Resolved, after: Option<&str>) -> R
                     (String::from_utf8_lossy(entry.name.as_bytes())) @if kind == Kind::Directory { "/" }
                 }
                 @if kind == Kind::Symlink { " " (tag("", "link")) }
+                @if matches!(entry.dirent, Dirent::Junction { .. }) { " " (tag("", "volume")) }
             }
             td { @if let Some(attr) = entry.attr.as_ref().filter(|_| kind == Kind::File) { (bytes(attr.size)) } }
             td { @if let Some(attr) = &entry.attr { (time(attr.mtime.secs)) } }
@@ -72,10 +75,14 @@ async fn listing(fs: &Fs, path: &Path, dir: &Resolved, after: Option<&str>) -> R
     Ok(html! {
         p.row {
             @if dir.found.flags().has(Flags::LEDGER) { a.button href=(url("/releases", path)) { "Versions" } }
-            @if dir.found.ino == Ino::ROOT && dir.volume.is_live() { a.button href=(url("/files", path.join(".snapshot"))) { "Snapshots" } }
+            @if dir.found.ino == Ino::ROOT && dir.volume.is_live() {
+                a.button href=(url("/files", path.join(".snapshot"))) { "Snapshots" }
+            }
         }
         @if !page.entries.is_empty() { (table(&["Name", "Size", "Changed"], rows)) }
-        @else if dir.volume.is_snapshot_dir() { (empty("There are no snapshots.", &format!("weft snapshot create {}@NAME", dir.volume.info().name))) }
+        @else if dir.volume.is_snapshot_dir() {
+            (empty("There are no snapshots.", &format!("weft snapshot create {}@NAME", dir.volume.info().name)))
+        }
         @else { (empty("There is nothing here.", &format!("weft put FILE {}", path.display()))) }
         nav.pages aria-label="Pages" {
             @if after.is_some() { a.button href=(url("/files", path)) { "First" } }

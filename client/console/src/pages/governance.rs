@@ -34,9 +34,18 @@ pub(crate) async fn requests(
             th scope="row" { (request.id) }
             td { (tag(match request.state { "pending" => "warn", "approved" => "good", _ => "" }, request.state)) }
             td { (request.user) }
-            td.wrap { a href=(url("/catalog", &request.path)) { (request.path) } br; span.muted { "all under policy " (request.policy) } }
+            td.wrap {
+                a href=(url("/catalog", &request.path)) { (request.path) }
+                br; span.muted { "all under policy " (request.policy) }
+            }
             td.wrap { (request.reason) }
-            td { @if let Some(end) = &request.expires { "until " (stamp(end)) } @else { (millis(u64::from(request.seconds) * 1000)) } }
+            td {
+                @if let Some(end) = &request.expires {
+                    "until " (stamp(end))
+                } @else {
+                    (millis(u64::from(request.seconds) * 1000))
+                }
+            }
             td { form.row method="post" {
                 (csrf(&user.session)) (hidden("id", request.id))
                 @match request.state {
@@ -52,8 +61,13 @@ pub(crate) async fn requests(
         } }
     };
     let body = html! {
-        @if all.is_empty() { (empty("You have made no request, and have none to decide.", "weft access request PATH --reason TEXT")) }
-        @else { (table(&["Id", "State", "User", "Data", "Reason", "For", ""], rows)) (paging.links(all.len(), None)) }
+        @if all.is_empty() {
+            (empty("You have made no request, and have none to decide.", "weft access request PATH --reason TEXT"))
+        }
+        @else {
+            div.stacked { (table(&["Id", "State", "User", "Data", "Reason", "For", ""], rows)) }
+            (paging.links(all.len(), None))
+        }
     };
     Ok(Page::new("/requests", "Requests for access", body))
 }
@@ -93,8 +107,14 @@ async fn readers(fs: &Fs, path: &str) -> Markup {
             // Only governors are told.
             @if let Ok(users) = found {
                 span.muted { " can be read by " }
-                @for each in users.iter().take(MAX_READERS) { span.tag title=(each.deciding.reason) { (each.user) } " " }
-                @if users.is_empty() { "nobody" } @else if users.len() > MAX_READERS { "and " (users.len() - MAX_READERS) " more" }
+                @for each in users.iter().take(MAX_READERS) {
+                    span.tag title=(each.deciding.reason) { (each.user) } " "
+                }
+                @if users.is_empty() {
+                    "nobody"
+                } @else if users.len() > MAX_READERS {
+                    "and " (users.len() - MAX_READERS) " more"
+                }
             }
         }
     }
@@ -103,12 +123,18 @@ async fn readers(fs: &Fs, path: &str) -> Markup {
 pub(crate) async fn policies(Extension(fs): Extension<Fs>, Query(paging): Query<Paging>) -> Result {
     let all = policies::list(&fs).await?;
     let body = html! {
-        @if all.is_empty() { (empty("There are no policies.", "weft policy create NAME --read g:GROUP --write r:ROLE")) }
+        @if all.is_empty() {
+            (empty("There are no policies.", "weft policy create NAME --read g:GROUP --write r:ROLE"))
+        }
         @for policy in paging.of(&all) {
             section.card {
-                h2 { (policy.name) " " (if policy.audit_only { tag("warn", "audit only") } else { tag("good", "enforced") }) }
+                h2 {
+                    (policy.name) " "
+                    (if policy.audit_only { tag("warn", "audit only") } else { tag("good", "enforced") })
+                }
                 dl {
-                    @for (name, rule) in [("Read", &policy.read), ("Write", &policy.write), ("Approvers", &policy.approvers)] {
+                    @let rules = [("Read", &policy.read), ("Write", &policy.write), ("Approvers", &policy.approvers)];
+                    @for (name, rule) in rules {
                         dt { (name) } dd { @if rule.is_empty() { "nobody" } @else { code { (rule) } } }
                     }
                     dt { "Attached to" }
@@ -150,7 +176,10 @@ pub(crate) async fn audit(
     let rows = html! {
         @for record in paging.of(&records) { tr {
             td { (stamp(&record.time)) } td { (record.user) }
-            td { (tag(match record.action.as_str() { "denied" => "bad", "would-deny" => "warn", _ => "" }, &record.action)) }
+            td {
+                @let tone = match record.action.as_str() { "denied" => "bad", "would-deny" => "warn", _ => "" };
+                (tag(tone, &record.action))
+            }
             td.wrap { (record.path) } td.wrap { (record.detail) }
         } }
     };
@@ -159,13 +188,20 @@ pub(crate) async fn audit(
             label { "User" input name="user" value=(user) size="12"; }
             label.wide { "Path" input name="path" value=(path) placeholder="/datasets"; }
             label { "Since" select name="hours" {
-                @for (value, name) in [(0, "ever"), (1, "an hour"), (24, "a day"), (168, "a week")] { option value=(value) selected[value == hours] { (name) } }
+                @for (value, name) in [(0, "ever"), (1, "an hour"), (24, "a day"), (168, "a week")] {
+                    option value=(value) selected[value == hours] { (name) }
+                }
             } }
             label.check { input type="checkbox" name="denied" value="true" checked[denied]; "Only denials" }
             button.primary { "Filter" }
         }
-        @if records.is_empty() { (empty("No record matches. Accesses are recorded where a policy applies.", "weft policy attach NAME PATH")) }
-        @else { (table(&["Time", "User", "Action", "Path", "Detail"], rows)) (paging.links(records.len(), uri.query())) }
+        @if records.is_empty() {
+            (empty("No record matches. Accesses are recorded where a policy applies.", "weft policy attach NAME PATH"))
+        }
+        @else {
+            div.stacked { (table(&["Time", "User", "Action", "Path", "Detail"], rows)) }
+            (paging.links(records.len(), uri.query()))
+        }
     };
     Ok(Page::new("/audit", "Audit trail", body))
 }

@@ -55,7 +55,9 @@ pub(super) async fn render(fs: &Fs, path: &Path) -> Result<Markup> {
         (None, "parquet" | "pq") => parquet::rows(&mut file, size).await.map(grid),
         (None, extension) => {
             let start = file.read_at(0, START_BYTES).await?;
-            let note = html! { @if size > START_BYTES as u64 { p.muted { "This is the first " (bytes(START_BYTES as u64)) "." } } };
+            let note = html! {
+                @if size > START_BYTES as u64 { p.muted { "This is the first " (bytes(START_BYTES as u64)) "." } }
+            };
             match extension {
                 "csv" | "tsv" => csv_rows(&start, MAX_ROWS + 1).map(grid),
                 "md" | "markdown" => decode_text(&start).map(|text| html! { (markdown::render(&text)) (note) }),
@@ -70,7 +72,9 @@ fn grid(rows: Vec<Vec<String>>) -> Markup {
     let is_cut = rows.len() > MAX_ROWS || rows.iter().any(|row| row.len() >= MAX_COLUMNS);
     let mut rows = rows.iter().map(|row| row.iter().take(MAX_COLUMNS).map(|text| cell(text)).collect::<Vec<_>>());
     html! {
-        (table(&rows.next().unwrap_or_default(), html! { @for row in rows { tr { @for text in row { td { (text) } } } } }))
+        (table(&rows.next().unwrap_or_default(), html! {
+            @for row in rows { tr { @for text in row { td { (text) } } } }
+        }))
         @if is_cut { p.muted { "A preview has at most " (MAX_ROWS) " rows and " (MAX_COLUMNS) " columns." } }
     }
 }

@@ -73,9 +73,13 @@ pub(crate) async fn show(
             }
         }
     };
+    let current = |version| (version == shown.info.version).then_some("true");
     let rows = html! {
-        @for Release { info, aliases, .. } in paging.of(&all) { tr aria-current=[(info.version == shown.info.version).then_some("true")] {
-            th scope="row" { a href={ "?v=" (info.version) } { "Version " (info.version) } @for name in aliases { " " (tag("kind", name)) } }
+        @for Release { info, aliases, .. } in paging.of(&all) { tr aria-current=[current(info.version)] {
+            th scope="row" {
+                a href={ "?v=" (info.version) } { "Version " (info.version) }
+                @for name in aliases { " " (tag("kind", name)) }
+            }
             @for name in &metrics { td { @if let Some(value) = info.metrics.get(*name) { (number(*value)) } } }
             td { (stamp(&info.time)) } td { (info.publisher.name) } td.wrap { (preview::cell(&info.message)) }
             td { @if !aliases.contains(&alias) { (form(&alias, Some(info.version), "Promote")) } }
@@ -87,14 +91,18 @@ pub(crate) async fn show(
         .chain(["Published", "By", "Message", ""])
         .collect();
     let body = html! {
-        p.labels { (tag("kind", shown.info.kind.name())) a href=(url("/files", shown.directory())) { "Files of version " (shown.info.version) } }
+        p.labels {
+            (tag("kind", shown.info.kind.name())) a href=(url("/files", shown.directory())) {
+                "Files of version " (shown.info.version)
+            }
+        }
         @if shown.info.kind == Kind::Report { (report(&releases, shown).await?) }
         div.grid {
             @for (name, version) in aliases.iter().filter(|(name, _)| **name != "latest") {
                 div.card.figure.alias { h3 { "@" (name) } b { "Version " (version) } (form(name, None, "Roll back")) }
             }
+            @for name in &metrics { (metric_chart(name, &all)) }
         }
-        div.grid { @for name in &metrics { (metric_chart(name, &all)) } }
         h2 { "Versions" }
         form.row { label { "Alias that Promote moves" input name="alias" value=(alias); } button { "Choose" } }
         (table(&head, rows)) (paging.links(all.len(), uri.query()))
@@ -103,7 +111,9 @@ pub(crate) async fn show(
         (table(&["Time", "User", "Change"], html! { @for event in history.iter().rev().take(PAGE_ROWS) {
             tr { td { (stamp(&event.time)) } td { (event.user) } td { (change(event)) } }
         } }))
-        @if history.len() > PAGE_ROWS { p.muted { "The rest is in " code { "weft " (shown.info.kind.name()) " history " (path) } "." } }
+        @if history.len() > PAGE_ROWS {
+            p.muted { "The rest is in " code { "weft " (shown.info.kind.name()) " history " (path) } "." }
+        }
     };
     Ok(Page::new("/catalog", &path, body))
 }
@@ -140,9 +150,12 @@ async fn details(fs: &Fs, Release { path, info, .. }: &Release) -> Result<Markup
         h2 { "Lineage of version " (info.version) }
         (chart::lineage(&graphs))
         dl.card {
-            dt { "Size" } dd { (bytes(info.size)) " in " (info.file_count) " files" }
+            dt { "Size" }
+            dd { (bytes(info.size)) " in " (info.file_count) @if info.file_count == 1 { " file" } @else { " files" } }
             dt { "Digest" } dd { code { (info.digest) } }
-            @if let Some(git) = &info.git { dt { "Commit" } dd { code { (git.commit) } @if git.dirty { " with changes" } } }
+            @if let Some(git) = &info.git {
+                dt { "Commit" } dd { code { (git.commit) } @if git.dirty { " with changes" } }
+            }
             @for (name, value) in &info.params { dt { (name) } dd { (value) } }
             @for (name, value) in &info.metrics { dt { (name) } dd { (value) } }
         }

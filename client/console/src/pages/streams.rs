@@ -37,11 +37,20 @@ fn groups(all: &[GroupStatus], topic: Option<&str>) -> Markup {
     };
     let shown: Vec<_> = all.iter().filter(|group| topic.is_none() || lag(group).is_some()).collect();
     let rows = html! {
-        @for group in &shown { tr { th scope="row" { (group.group) } td { (tag("", &group.state)) } td { (group.members) } td { (lag(group).unwrap_or(0)) } } }
+        @for group in &shown {
+            tr {
+                th scope="row" { (group.group) }
+                td { (tag("", &group.state)) } td { (group.members) } td { (lag(group).unwrap_or(0)) }
+            }
+        }
     };
     html! {
         h2 { "Consumer groups" }
-        @if shown.is_empty() { p.muted { "None. A Kafka consumer with a group.id makes one." } } @else { (table(&["Group", "State", "Members", "Lag"], rows)) }
+        @if shown.is_empty() {
+            p.muted { "None. A Kafka consumer with a group.id makes one." }
+        } @else {
+            (table(&["Group", "State", "Members", "Lag"], rows))
+        }
     }
 }
 
@@ -63,11 +72,14 @@ pub(crate) async fn list(State(app): State<App>, Extension(fs): Extension<Fs>, Q
     let rows = html! {
         @for topic in &shown { tr {
             th scope="row" { a href=(url("/streams", &topic.topic)) { (topic.topic) } }
-            td { (topic.partitions.len()) } td { (topic.records) } td { (bytes(topic.bytes)) } td { (rate(&app, topic)) }
+            td { (topic.partitions.len()) }
+            td { (topic.records) } td { (bytes(topic.bytes)) } td { (rate(&app, topic)) }
         } }
     };
     let groups = groups(&status::groups(&topics).await?, None);
-    let body = html! { (table(&["Topic", "Partitions", "Records", "Size", "Rate"], rows)) (paging.links(all.len(), None)) (groups) };
+    let body = html! {
+        (table(&["Topic", "Partitions", "Records", "Size", "Rate"], rows)) (paging.links(all.len(), None)) (groups)
+    };
     Ok(Page::new("/streams", "Streams", body).live())
 }
 
@@ -110,19 +122,28 @@ pub(crate) async fn show(State(app): State<App>, Extension(fs): Extension<Fs>, P
     let (status, groups) = (status::topic(&topic).await?, groups(&status::groups(&topics).await?, Some(&name)));
     let rows = html! {
         @for (time_ms, [partition, offset, key, value]) in records.iter().rev().take(LATEST) {
-            tr { td { (time(time_ms / 1000)) } td { (partition) } td { (offset) } td { (key) } td.wrap { code { (value) } } }
+            tr {
+                td { (time(time_ms / 1000)) }
+                td.muted { "partition " (partition) ", offset " (offset) } td { (key) } td.wrap { code { (value) } }
+            }
         }
     };
     let body = html! {
         div.grid {
-            div.card.figure { h3 { "Records" } b { (status.records) span.muted { " in " (status.partitions.len()) " partitions" } } }
+            div.card.figure {
+                h3 { "Records" } b { (status.records) span.muted { " in " (status.partitions.len()) " partitions" } }
+            }
             div.card.figure { h3 { "Size" } b { (bytes(status.bytes)) } }
             div.card.figure { h3 { "Rate" } b { (rate(&app, &status)) } }
         }
         (groups)
-        h2 { "Latest records" @if topic.config.partitions > MAX_PARTITIONS { " of the first " (MAX_PARTITIONS) " partitions" } }
+        h2 {
+            "Latest records" @if topic.config.partitions > MAX_PARTITIONS {
+                " of the first " (MAX_PARTITIONS) " partitions"
+            }
+        }
         @if records.is_empty() { (empty("It has no records.", &format!("echo hello | weft stream produce {name}"))) }
-        @else { (table(&["Time", "Partition", "Offset", "Key", "Value"], rows)) }
+        @else { div.stacked { (table(&["Time", "Position", "Key", "Value"], rows)) } }
     };
     Ok(Page::new("/streams", format!("Topic {name}"), body).live())
 }

@@ -53,29 +53,43 @@ pub(crate) async fn show(
     snapshots.reverse();
     let root =
         junctions::prefixes(&fs, [volume.id()].into()).await?.remove(&volume.id()).filter(|root| !root.ends_with(':'));
+    let origin = used.cloned.as_ref().and_then(|of| Some((of, all.iter().find(|origin| origin.id == of.volume)?)));
     let rows = html! {
         @for snapshot in paging.of(&snapshots) { tr {
             @let name = snapshot.name.to_string();
             th scope="row" {
-                @if let Some(root) = &root { a href=(url("/files", format!("{root}/.snapshot/{name}"))) { (name) } } @else { (name) }
+                @if let Some(root) = &root {
+                    a href=(url("/files", format!("{root}/.snapshot/{name}"))) { (name) }
+                } @else {
+                    (name)
+                }
                 @if snapshot.protected { " " (tag("", "protected")) }
             }
             td { (time(snapshot.made.secs)) } td { (bytes(snapshot.bytes)) }
-            td { @for clone in all.iter().filter(|clone| used.clones.contains(&(clone.id, snapshot.epoch))) { (link(&clone.name)) " " } }
+            td {
+                @for clone in all.iter().filter(|clone| used.clones.contains(&(clone.id, snapshot.epoch))) {
+                    (link(&clone.name)) " "
+                }
+            }
         } }
     };
     let body = html! {
         @if let Some(root) = &root { p { a href=(url("/files", root)) { "Browse its files" } } }
-        @if let Some((of, origin)) = used.cloned.as_ref().and_then(|of| Some((of, all.iter().find(|origin| origin.id == of.volume)?))) {
+        @if let Some((of, origin)) = origin {
             p { "A clone of " (link(&origin.name)) "@" (of.snapshot.to_string()) "." }
         }
         div.grid {
             div.card.figure { h3 { "Used" } b { (usage(used.live.bytes, used.live.max_bytes)) } }
-            div.card.figure { h3 { "Files" } b { (used.live.inodes) @if used.live.max_inodes > 0 { span.muted { " of " (used.live.max_inodes) } } } }
+            div.card.figure {
+                h3 { "Files" }
+                b { (used.live.inodes) @if used.live.max_inodes > 0 { span.muted { " of " (used.live.max_inodes) } } }
+            }
             div.card.figure { h3 { "Kept by snapshots" } b { (bytes(used.kept_bytes)) } }
         }
         h2 { "Snapshots" }
-        form.row method="post" { (csrf(&user.session)) label { "Name" input name="name" required; } button.primary { "Take a snapshot" } }
+        form.row method="post" {
+            (csrf(&user.session)) label { "Name" input name="name" required; } button.primary { "Take a snapshot" }
+        }
         @if snapshots.is_empty() { (empty("It has no snapshots.", &format!("weft snapshot create {name}@NAME"))) }
         @else { (table(&["Snapshot", "Taken", "Size", "Clones"], rows)) (paging.links(snapshots.len(), None)) }
     };
@@ -124,14 +138,22 @@ pub(crate) async fn sites(Extension(fs): Extension<Fs>, Query(paging): Query<Pag
             book => book?,
         };
         rows.extend(book.target.iter().map(|target| mirror_row(&volume.name, target)));
-        rows.extend(book.followers.iter().map(|follower| html! { tr {
-            th scope="row" { (link(&volume.name)) } td { "to " (follower.site_name) ":" (follower.volume) } td { (tag("", "mirrored")) }
-            td.muted { "known there" } td { "last heard " (time(follower.heard.secs)) }
-        } }));
+        rows.extend(book.followers.iter().map(|follower| {
+            html! { tr {
+                th scope="row" { (link(&volume.name)) }
+                td { "to " (follower.site_name) ":" (follower.volume) } td { (tag("", "mirrored")) }
+                td.muted { "known there" } td { "last heard " (time(follower.heard.secs)) }
+            } }
+        }));
     }
     let body = html! {
-        @if rows.is_empty() { (empty("No volume is mirrored to or from another site.", "weft mirror create --from SITE:VOLUME --to NAME")) }
-        @else { (table(&["Volume", "Mirror", "State", "Lag", "Note"], html! { @for row in paging.of(&rows) { (row) } })) (paging.links(rows.len(), None)) }
+        @if rows.is_empty() {
+            (empty("No volume is mirrored to or from another site.", "weft mirror create --from SITE:VOLUME --to NAME"))
+        }
+        @else {
+            (table(&["Volume", "Mirror", "State", "Lag", "Note"], html! { @for row in paging.of(&rows) { (row) } }))
+            (paging.links(rows.len(), None))
+        }
     };
     Ok(Page::new("/sites", "Sites", body).live())
 }
@@ -147,8 +169,15 @@ pub(crate) async fn tenants(Extension(fs): Extension<Fs>, Query(paging): Query<P
             @let tenant = &each.tenant;
             th scope="row" { (tenant.name) }
             td { (usage(each.used_bytes, tenant.bytes.unwrap_or(0))) }
-            td { (tenant.weight) @if all.len() > 1 { span.muted { " · " (100 * tenant.weight / weights) "% if all of these compete" } } }
-            td { @if let Some(rate) = tenant.max_bandwidth { (bytes(rate)) "/s " } @if let Some(ops) = tenant.max_ops { (ops) " ops/s" } }
+            td {
+                (tenant.weight) @if all.len() > 1 {
+                    span.muted { " · " (100 * tenant.weight / weights) "% if all of these compete" }
+                }
+            }
+            td {
+                @if let Some(rate) = tenant.max_bandwidth { (bytes(rate)) "/s " }
+                @if let Some(ops) = tenant.max_ops { (ops) " ops/s" }
+            }
             td.wrap { @for volume in &each.volumes { (link(&volume.name)) " " } }
         } }
     };
