@@ -29,7 +29,7 @@ use crate::{App, MAX_FORM_BYTES, SignIn};
 
 const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; \
     frame-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'";
-/// How long a key's check may take before the cluster counts as unavailable.
+/// How long a page that needs no quorum waits for the check of a key.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 const PAGE_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -85,7 +85,8 @@ pub(crate) async fn require_user(State(app): State<App>, request: Request, next:
         let session = app.sessions.begin(None, own_name(&app.own).await);
         return (cookie(&app, "", &session.id), Redirect::to(local(request.uri().path()))).into_response();
     }
-    let Some(user) = find_user(&app, request.headers()).await else {
+    let patience = if matches!(request.uri().path(), "/" | "/nodes") { CHECK_TIMEOUT } else { PAGE_TIMEOUT };
+    let Some(user) = find_user(&app, request.headers(), patience).await else {
         let wanted =
             request.uri().path_and_query().filter(|_| request.method() == Method::GET && !query.contains_key("token"));
         let next = urlencoding::encode(wanted.map_or("/", |wanted| wanted.as_str()));
@@ -118,12 +119,12 @@ pub(crate) async fn require_quorum(
     timeout(PAGE_TIMEOUT, next.run(request)).await.map_err(|_| Error::unavailable())
 }
 
-async fn find_user(app: &App, headers: &HeaderMap) -> Option<User> {
+async fn find_user(app: &App, headers: &HeaderMap, patience: Duration) -> Option<User> {
     let session = app.sessions.find(read_cookie(headers, &app.cookie)?)?;
     let Some((identities, key)) = app.identities.as_ref().zip(session.key.as_ref()) else {
         return Some(User { session, fs: Some(app.own.clone()), _caller: None });
     };
-    let caller = match timeout(CHECK_TIMEOUT, identities.caller(key)).await {
+    let caller = match timeout(patience, identities.caller(key)).await {
         Ok(Err(error)) if is_rejection(&error) => {
             app.sessions.end(&session);
             return None;
@@ -141,7 +142,7 @@ fn is_rejection(error: &weft_client::Error) -> bool {
 }
 
 async fn own_name(fs: &Fs) -> String {
-    match timeout(CHECK_TIMEOUT, fs.client().whoami()).await {
+    match timeout(PAGE_TIMEOUT / 2, fs.client().whoami()).await {
         Ok(Ok(Whoami::User(user))) => user.name,
         _ => format!("uid {}", fs.cred().uid),
     }
@@ -242,7 +243,7 @@ pub(crate) async fn sign_in(
             identities.verify(key, form.secret.trim().as_bytes()).await?;
             identities.caller(key).await
         };
-        match timeout(CHECK_TIMEOUT, caller).await {
+        match timeout(PAGE_TIMEOUT / 2, caller).await {
             Ok(Ok(caller)) => Ok(caller.name),
             Ok(Err(error)) if is_rejection(&error) => {
                 Err(refused("the key or its secret is wrong, or the key was revoked"))

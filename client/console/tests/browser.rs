@@ -13,6 +13,7 @@ fn pytest(nodes: usize, files: &str) {
     let shell =
         cluster.shell().with("TESTS", TESTS).with("NODE_PIDS", pids.join(" ")).with("PYTHONDONTWRITEBYTECODE", "1");
     let shell = shell.with("PYTHONPATH", python_requirements(&Path::new(TESTS).join("requirements.txt")));
+    let shell = shell.with("NOTICE_SECONDS", if cfg!(debug_assertions) { "60" } else { "10" });
     let said = shell.run(&format!(r#"python3 -m pytest -q -p no:cacheprovider --tb short "$TESTS"/{files}"#));
     weft_tests::say(&format!("{files}: {}", said.lines().last().unwrap_or_default()));
 }

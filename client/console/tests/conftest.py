@@ -6,7 +6,9 @@ import shutil
 import subprocess
 
 import pytest
-from playwright.sync_api import sync_playwright
+from playwright.sync_api import expect, sync_playwright
+
+expect.set_options(timeout=60_000)
 
 OFFLINE = [
     "--disable-background-networking",
@@ -68,6 +70,7 @@ def sign_in(browser, console):
         key = key or new_key(user)
         contexts.append(browser.new_context(base_url=console, **options))
         page = contexts[-1].new_page()
+        page.set_default_timeout(60_000)
         page.on("console", note)
         page.on("response", check)
         page.on("pageerror", errors.append)

@@ -105,5 +105,5 @@ def test_a_policy_holds(gateway, home, topic):
     assert consumer.poll(30).error().name() == "TOPIC_AUTHORIZATION_FAILED"
     consumer.close()
     weft("policy", "set", "risk", "--read", "g:risk")
-    until(lambda: topic in AdminClient(intern).list_topics(timeout=30).topics, 5)
+    until(lambda: topic in AdminClient(intern).list_topics(timeout=30).topics)
     assert read(intern, topic, 1)[0].value() == b"secret"

@@ -58,7 +58,7 @@ impl VolumeLeases {
         }
         let retry = Retry::new(&shared.options);
         let mut refused = false;
-        // Only the server knows which links a guarded volume allows.
+        // In a guarded volume, only the server decides a link into another directory.
         let is_guarded_link = matches!(op, Op::Link { .. }) && shared.servers.is_guarded(self.session.space);
         loop {
             let changed = self.changed.notified();
@@ -68,7 +68,7 @@ impl VolumeLeases {
             let (step, sooner) = {
                 let mut inner = self.inner.lock();
                 let step = match is_guarded_link.then(|| inner.local.route(op)) {
-                    Some(Route::Here(root)) => Step::Break(vec![root]),
+                    Some(Route::Here(root)) if !inner.links_in_place(cred, op) => Step::Break(vec![root]),
                     _ => inner.route_mutation(cred, op, Instant::now()),
                 };
                 (step, inner.queue.is_sooner_due())
@@ -241,6 +241,12 @@ impl Drop for BusyGuard {
 }
 
 impl Inner {
+    /// Whether `op` links a file into the directory that it is in.
+    fn links_in_place(&self, cred: &Cred, op: &Op) -> bool {
+        let Op::Link { ino, parent, .. } = op else { return false };
+        matches!(self.local.query(cred, &Query::Getattr { ino: *ino }), Ok(Ok(Answer::Attr(attr))) if attr.parent == *parent)
+    }
+
     /// Whether a request must wait before it gives back the leases' reservations, because closed files count on them.
     fn awaits_pledges(&mut self, roots: &[Ino], op: &Op) -> bool {
         roots.iter().any(|root| {

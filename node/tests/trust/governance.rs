@@ -5,9 +5,12 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use weft_client::governance::{Change, PolicyUpdate};
 use weft_client::{Client, Cred, Error, Ino, Refusal, RenameMode, Volume};
+use weft_core::ids::Seq;
 use weft_core::namespace::inode::ExtentBody;
+use weft_core::namespace::op::{Held, Op};
+use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
-use weft_proto::convert::{Envelope, parse_query_reply, query_request};
+use weft_proto::convert::{Envelope, apply_request, parse_apply_reply, parse_query_reply, query_request};
 
 use crate::chunks::ChunkRequester;
 use crate::common::*;
@@ -122,4 +125,52 @@ async fn a_quota_is_exact_under_write_leases() {
     assert_eq!(used, first.0 + second.0);
     assert!(used <= QUOTA && used + first.1.min(second.1) > QUOTA, "{used} bytes, {first:?}, {second:?}");
     assert!(first.2 + second.2 > 100, "most files are written under a lease: {first:?}, {second:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_back_batch_does_not_reach_outside_its_lease() {
+    let (_machines, nodes, admin, _) = two().await;
+    let (_, intern) = admin.add_user(user("intern", "1000")).await.unwrap();
+    let (volume, root) = (admin.volume("root").await.unwrap(), Cred { umask: 0, ..Cred::root() });
+    let mkdir = async |parent, dir, mode| volume.mkdir(&root, parent, name(dir), mode).await.unwrap().ino;
+    let (start, outer) = (mkdir(Ino::ROOT, "start", 0o777).await, mkdir(Ino::ROOT, "outer", 0o777).await);
+    let (risk, plain) = (mkdir(start, "risk", 0o777).await, mkdir(start, "plain", 0o777).await);
+    for dir in [risk, plain] {
+        write(&volume, dir, "f", 10).await.unwrap();
+    }
+    set_policy(&admin, true, "!u:intern").await;
+    volume.set_policy(risk, "risk", true).await.unwrap();
+    let (info, cred) = (volume.info(), as_uid(1000));
+    let hand = RawSession::open(&nodes, &intern, info.space, info.group).await;
+    let apply = async |seq, op: Op| {
+        let envelope = Envelope { seq: Seq(seq), cred: cred.clone(), ..hand.envelope() };
+        parse_apply_reply(
+            hand.meta().apply(apply_request(envelope, info.group, info.id, &op)).await.unwrap().into_inner(),
+        )
+    };
+    let Ok(Outcome::Leased { now, .. }) = apply(1, Op::Lease { dir: outer, numbers: 1 }).await else {
+        panic!("no lease")
+    };
+    let move_out = |parent: Ino| {
+        let (new_name, mode) = (name(&parent.to_string()), RenameMode::NoReplace);
+        let op = Op::Rename { parent, name: name("f"), new_parent: outer, new_name, mode };
+        Held { root: outer, new_ino: None, time: now, cred: cred.clone(), op }
+    };
+    let outcome = apply(2, Op::Held { items: [risk, plain].map(move_out).into(), give_up: vec![outer] }).await;
+    assert_eq!(outcome, Ok(Outcome::Held { refused: vec![(0, Refusal::Denied), (1, Refusal::Denied)] }));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_link_within_a_directory_keeps_the_write_lease() {
+    let (_machines, nodes, admin, _) = two().await;
+    admin.volume("root").await.unwrap().guard().await.unwrap();
+    let client = connect_with(&nodes[0], &admin.add_user(user("writer", "*")).await.unwrap().1, true).await.unwrap();
+    let (volume, root) = (client.volume("root").await.unwrap(), Cred::root());
+    let dir = volume.mkdir(&root, Ino::ROOT, name("dir"), 0o777).await.unwrap().ino;
+    let (file, inner) =
+        (write(&volume, dir, "f", 10).await.unwrap(), volume.mkdir(&root, dir, name("inner"), 0o777).await);
+    let held = client.lease_stats().held;
+    volume.link(&root, file, dir, name("g")).await.unwrap();
+    assert_eq!(client.lease_stats().held, held + 1);
+    assert_eq!(refused(volume.link(&root, file, inner.unwrap().ino, name("g")).await), Some(Refusal::CrossVolume));
 }
