@@ -1,4 +1,4 @@
-//! Who is signed in, and who has failed to. Both are only in this process's memory.
+//! In-memory sessions, and the rate limit for sign-in attempts.
 
 use std::collections::HashMap;
 use std::net::IpAddr;

@@ -174,7 +174,7 @@ pub(crate) async fn check_copy(fs: &Fs, origins: &[(VolumeId, Ino)], target: &st
         let Some(attached) = volume.attachments(fs.cred()).await? else { continue };
         let inos: Vec<_> = origins.iter().filter(|(volume, _)| *volume == id).map(|(_, ino)| *ino).collect();
         for found in inspect_all(fs, &volume, &inos).await? {
-            // What is left only in a snapshot could have been under any of them.
+            // The policies of a snapshot-only inode are unknown, so require all of the volume's.
             let any = || attached.iter().flat_map(|(_, policies)| policies.clone()).collect();
             needed.extend(found.map_or_else(any, |found| found.policies));
         }

@@ -17,7 +17,7 @@ use crate::error::{Error, Result};
 use crate::topic::Config;
 
 const LOCK: &str = "lock";
-/// Whoever can open the lock file can stop the partition.
+/// Any user who can open the lock file can block writes to the partition.
 const LOCK_MODE: u16 = 0o660;
 /// Recovery scans at most this much, plus one group of appends.
 const CHECKPOINT_BYTES: u64 = 8 << 20;

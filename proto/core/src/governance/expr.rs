@@ -36,7 +36,7 @@ enum Node {
 pub struct SyntaxError {
     /// In characters, from 1.
     pub position: usize,
-    /// What was expected.
+    /// The expected input.
     pub why: String,
 }
 

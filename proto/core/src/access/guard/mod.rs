@@ -57,7 +57,7 @@ pub struct Target {
 /// What the audit trail should say about a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Note {
-    /// What was accessed.
+    /// The accessed inode or entry.
     pub target: Target,
     /// How.
     pub right: Right,

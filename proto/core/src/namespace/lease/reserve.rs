@@ -28,7 +28,7 @@ impl Room {
         Room { bytes: after.bytes.saturating_sub(before.bytes), inodes: after.inodes.saturating_sub(before.inodes) }
     }
 
-    /// What is left after `used`; `None` if that does not fit.
+    /// Subtracts `used`; `None` on underflow.
     pub(crate) fn minus(self, used: Room) -> Option<Room> {
         Some(Room { bytes: self.bytes.checked_sub(used.bytes)?, inodes: self.inodes.checked_sub(used.inodes)? })
     }
