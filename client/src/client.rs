@@ -177,7 +177,7 @@ impl Client {
         };
         let name = new.name.clone();
         let id = self.shared.create_volume(new).await?;
-        let volume = self.ready_volume(|volume| volume.id == id, &name).await?;
+        let volume = self.ready_volume(|map| map.volume(id), &name).await?;
         if let Some(place) = place {
             let slot = SlotRef { space: volume.info.space, slot: volume.info.slot };
             place.volume.create_junction(&Cred::root(), place.parent, place.name, slot).await?;
@@ -224,7 +224,7 @@ impl Client {
     /// # Errors
     /// ENOENT if it does not exist.
     pub async fn volume(&self, name: &str) -> Result<Volume> {
-        self.find_volume(|volume| volume.name == name && !volume.deleting, name).await
+        self.find_volume(|map| map.volume_named(name), name).await
     }
 
     /// Looks up a volume by id.
@@ -232,7 +232,7 @@ impl Client {
     /// # Errors
     /// ENOENT if it does not exist.
     pub async fn volume_by_id(&self, id: VolumeId) -> Result<Volume> {
-        self.find_volume(|volume| volume.id == id, &format!("id {id}")).await
+        self.find_volume(|map| map.volume(id), &format!("id {id}")).await
     }
 
     /// Follows a junction: returns the volume in its slot.
@@ -245,9 +245,8 @@ impl Client {
             let asked = tokio::time::timeout(JUNCTION_REFRESH_TIMEOUT, self.shared.refresh()).await;
             tracing::trace!(?asked, "refreshed the cluster map to follow a junction");
         }
-        let is_there =
-            |volume: &site::Volume| (volume.space, volume.slot) == (slot.space, slot.slot) && !volume.deleting;
-        match self.find_volume(is_there, "in a slot").await {
+        let is_there = |volume: &&site::Volume| volume.slot == slot.slot && !volume.deleting;
+        match self.find_volume(|map| map.volumes_of(slot.space).find(is_there), "in a slot").await {
             Err(Error::Refused(Refusal::NoVolume { .. })) => Err(Error::Refused(Refusal::NoSlot { slot: slot.slot })),
             found => found,
         }
@@ -297,24 +296,29 @@ impl Client {
     }
 
     /// Finds a volume in the cached cluster map, refreshing it on a miss.
-    async fn find_volume(&self, is_it: impl Fn(&site::Volume) -> bool, what: &str) -> Result<Volume> {
+    async fn find_volume(&self, find: impl Fn(&site::MapIndex) -> Option<&site::Volume>, what: &str) -> Result<Volume> {
         self.shared.open()?;
-        if let Some(found) = self.cluster_map().volumes.iter().find(|volume| is_it(volume) && volume.ready) {
+        if let Some(found) = find(&self.shared.topology.index()).filter(|volume| volume.ready) {
             return Ok(self.make_volume(found));
         }
-        match self.refresh_map().await?.volumes.iter().find(|volume| is_it(volume)) {
+        self.refresh_map().await?;
+        match find(&self.shared.topology.index()) {
             Some(found) if found.ready => Ok(self.make_volume(found)),
-            Some(_) => self.ready_volume(is_it, what).await,
+            Some(_) => self.ready_volume(find, what).await,
             None => Err(Error::Refused(Refusal::NoVolume { what: what.to_string() })),
         }
     }
 
     /// Polls the cluster map until a volume appears and is ready.
-    async fn ready_volume(&self, is_it: impl Fn(&site::Volume) -> bool, what: &str) -> Result<Volume> {
+    async fn ready_volume(
+        &self,
+        find: impl Fn(&site::MapIndex) -> Option<&site::Volume>,
+        what: &str,
+    ) -> Result<Volume> {
         let mut retry = Retry::new(&self.shared.options);
         loop {
-            let map = self.refresh_map().await?;
-            if let Some(found) = map.volumes.iter().find(|volume| is_it(volume) && volume.ready) {
+            self.refresh_map().await?;
+            if let Some(found) = find(&self.shared.topology.index()).filter(|volume| volume.ready) {
                 return Ok(self.make_volume(found));
             }
             let why = format!("volume {what} is not ready");

@@ -106,7 +106,7 @@ impl Client {
 
     /// The name of a volume, if it is in the cached cluster map.
     pub fn volume_name(&self, volume: VolumeId) -> Option<String> {
-        self.cluster_map().volumes.iter().find(|known| known.id == volume).map(|known| known.name.clone())
+        self.cluster_map().volume(volume).map(|known| known.name.clone())
     }
 }
 

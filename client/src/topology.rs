@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use weft_core::entry::Cred;
 use weft_core::ids::{ClientId, GroupId, NodeId, PgId, SpaceId};
 use weft_core::refusal::Refusal;
-use weft_core::site::{Node, NodeStatus, Pg, SiteMap};
+use weft_core::site::{MapIndex, Node, NodeStatus, Pg, SiteMap};
 
 use crate::client::Shared;
 use crate::error::{Error, Result};
@@ -23,7 +23,7 @@ const FAILURE_PENALTY: Duration = Duration::from_secs(5);
 /// Cached routing state. Any of it may be stale; server errors trigger a refresh.
 #[derive(Default)]
 pub(crate) struct Topology {
-    map: Mutex<Arc<SiteMap>>,
+    map: Mutex<Arc<MapIndex>>,
     leaders: Mutex<BTreeMap<GroupId, NodeId>>,
     failed: Mutex<BTreeMap<NodeId, Instant>>,
     refreshing: tokio::sync::Mutex<()>,
@@ -35,6 +35,10 @@ pub(crate) struct Topology {
 
 impl Topology {
     pub(crate) fn map(&self) -> Arc<SiteMap> {
+        self.map.lock().map().clone()
+    }
+
+    pub(crate) fn index(&self) -> Arc<MapIndex> {
         self.map.lock().clone()
     }
 
@@ -42,7 +46,7 @@ impl Topology {
     pub(crate) fn offer(&self, map: SiteMap) {
         let mut held = self.map.lock();
         if map.version > held.version {
-            *held = Arc::new(map);
+            *held = Arc::new(MapIndex::new(map));
         }
     }
 
@@ -52,16 +56,16 @@ impl Topology {
     }
 
     pub(crate) fn node(&self, id: NodeId) -> Option<Node> {
-        self.map().nodes.iter().find(|node| node.id == id).cloned()
+        self.map().node(id).cloned()
     }
 
     pub(crate) fn pg(&self, id: PgId) -> Option<Pg> {
-        self.map().pgs.iter().find(|pg| pg.id == id).cloned()
+        self.map().pg(id).cloned()
     }
 
     /// The metadata group that owns a space.
     pub(crate) fn group_of(&self, space: SpaceId) -> Option<GroupId> {
-        self.map().volumes.iter().find(|volume| volume.space == space).map(|volume| volume.group)
+        self.index().volumes_of(space).next().map(|volume| volume.group)
     }
 
     pub(crate) fn leader(&self, group: GroupId) -> Option<NodeId> {
@@ -101,7 +105,7 @@ impl Topology {
     /// The nodes that the map assigns replicas of a group to.
     pub(crate) fn replicas(&self, group: GroupId) -> Vec<NodeId> {
         let map = self.map();
-        let group = map.groups.iter().find(|known| known.id == group);
+        let group = map.group(group);
         group.map(|group| group.replicas.iter().map(|replica| replica.node).collect()).unwrap_or_default()
     }
 

@@ -7,11 +7,15 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use weft_core::ids::{NodeId, PgId, ReplicaId};
-use weft_core::site::{Node, Pg, SiteMap};
+use weft_core::site::{MapIndex, Node, Pg, SiteMap};
 
 /// Holds the latest cluster map. Clones share it.
-#[derive(Clone)]
-pub struct MapCell(Arc<watch::Sender<Arc<SiteMap>>>, Arc<Mutex<BTreeMap<NodeId, Moved>>>);
+#[derive(Clone, Default)]
+pub struct MapCell {
+    latest: Arc<watch::Sender<Arc<SiteMap>>>,
+    index: Arc<Mutex<Arc<MapIndex>>>,
+    moved: Arc<Mutex<BTreeMap<NodeId, Moved>>>,
+}
 
 /// An address change reported by the node itself. The map changes only by a commit, which needs a quorum whose members
 /// can already reach each other.
@@ -20,24 +24,25 @@ struct Moved {
     to: String,
 }
 
-impl Default for MapCell {
-    fn default() -> Self {
-        MapCell(Arc::new(watch::Sender::new(Arc::new(SiteMap::default()))), Arc::default())
-    }
-}
-
 impl MapCell {
     /// The latest map; version 0 until the first is seen.
     pub fn get(&self) -> Arc<SiteMap> {
-        self.0.borrow().clone()
+        self.latest.borrow().clone()
+    }
+
+    /// The latest map with its indexes.
+    pub(crate) fn index(&self) -> Arc<MapIndex> {
+        self.index.lock().clone()
     }
 
     /// Stores a map if it is newer than the current one.
     pub fn offer(&self, map: SiteMap) {
-        self.0.send_if_modified(|held| {
+        self.latest.send_if_modified(|held| {
             let newer = map.version > held.version;
             if newer {
-                *held = Arc::new(map);
+                let index = Arc::new(MapIndex::new(map));
+                *held = index.map().clone();
+                *self.index.lock() = index;
             }
             newer
         });
@@ -45,7 +50,7 @@ impl MapCell {
 
     /// Subscribes to map updates.
     pub fn watch(&self) -> watch::Receiver<Arc<SiteMap>> {
-        self.0.subscribe()
+        self.latest.subscribe()
     }
 
     /// Waits up to `within` for a map that satisfies `wanted`. Returns whether one arrived.
@@ -58,14 +63,14 @@ impl MapCell {
 
     /// A node's record.
     pub fn node(&self, id: NodeId) -> Option<Node> {
-        self.get().nodes.iter().find(|node| node.id == id).cloned()
+        self.get().node(id).cloned()
     }
 
     /// Records that a node reported its address as `addr`. This overrides the map until the map changes that node's
     /// address.
     pub(crate) fn note_address(&self, replica: ReplicaId, addr: &str) {
         let Some(node) = self.node(replica.node).filter(|node| node.replica() == replica) else { return };
-        let mut moved = self.1.lock();
+        let mut moved = self.moved.lock();
         match node.addr == addr {
             true => moved.remove(&node.id),
             false => moved.insert(node.id, Moved { from: node.addr, to: addr.to_string() }),
@@ -74,11 +79,11 @@ impl MapCell {
 
     /// The current address of a node that is recorded at `addr`.
     pub(crate) fn locate(&self, id: NodeId, addr: &str) -> String {
-        self.1.lock().get(&id).filter(|moved| moved.from == addr).map_or(addr, |moved| &moved.to).to_string()
+        self.moved.lock().get(&id).filter(|moved| moved.from == addr).map_or(addr, |moved| &moved.to).to_string()
     }
 
     /// A placement group's record.
     pub fn pg(&self, id: PgId) -> Option<Pg> {
-        self.get().pgs.iter().find(|pg| pg.id == id).cloned()
+        self.get().pg(id).cloned()
     }
 }

@@ -183,7 +183,7 @@ impl Shared {
             .members
             .iter()
             .filter_map(|member| {
-                let node = map.nodes.iter().find(|node| node.id == member.replica.node)?;
+                let node = map.node(member.replica.node)?;
                 let rank = match (member.state, self.topology.appears_up(node)) {
                     (MemberState::Serving, true) => 0,
                     (MemberState::Serving, false) => 1,

@@ -141,20 +141,23 @@ impl Shared {
         }
     }
 
-    /// Picks one of the healthiest usable placement groups at random, and the member to send the chunk to.
+    /// Picks one of the healthiest usable placement groups of a random sample, and the member to send the chunk to.
     fn choose_pg(&self, factor: u8, avoid: &BTreeSet<PgId>) -> Option<(Pg, ReplicaId, String)> {
-        let map = self.topology.map();
+        self.choose_among(PG_SAMPLE, factor, avoid).or_else(|| self.choose_among(usize::MAX, factor, avoid))
+    }
+
+    fn choose_among(&self, sample: usize, factor: u8, avoid: &BTreeSet<PgId>) -> Option<(Pg, ReplicaId, String)> {
+        let map = self.topology.index();
         let usable: Vec<(usize, &Pg, ReplicaId, &String)> = map
-            .pgs
-            .iter()
-            .filter(|pg| pg.factor == factor && !avoid.contains(&pg.id))
+            .sample_pgs(factor, sample, self.parts.dice.roll())
+            .filter(|pg| !avoid.contains(&pg.id))
             .filter_map(|pg| {
                 let serving: Vec<_> = pg.members.iter().filter(|member| member.state == MemberState::Serving).collect();
                 if serving.len() < usize::from(factor.min(2)) {
                     return None;
                 }
                 let first = serving.first()?;
-                let node = map.nodes.iter().find(|node| node.id == first.replica.node)?;
+                let node = map.node(first.replica.node)?;
                 let failing =
                     serving.iter().filter(|member| self.topology.failed_recently(member.replica.node)).count();
                 // Penalties, worst first: a full disk (the upload fails), an unresponsive first member (a timeout), a
@@ -181,6 +184,9 @@ fn deadline_error(over: Error, last: &Refusal) -> Error {
         _ => over,
     }
 }
+
+/// The placement groups that an upload compares, however large the cluster is.
+const PG_SAMPLE: usize = 32;
 
 /// Minimum delay between attempts while the cluster map is unchanged.
 const STALE_MAP_DELAY: Duration = Duration::from_millis(250);

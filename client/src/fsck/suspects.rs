@@ -211,7 +211,7 @@ async fn files_of(
         let piece = piece(&mut pieces).await.map_err(Error::Refused)?;
         for file in piece.files {
             let (volume, ino) = convert::parse_inode_ref(pb::InodeRef { volume: file.volume, ino: file.ino })?;
-            let name = map.volumes.iter().find(|known| known.id == volume).map(|known| known.name.clone());
+            let name = map.volume(volume).map(|known| known.name.clone());
             let named = DamagedFile {
                 volume: name.unwrap_or_else(|| format!("id {volume}")),
                 ino,

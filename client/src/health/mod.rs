@@ -29,7 +29,7 @@ pub mod units;
 
 pub use backfill::BackfillEstimate;
 pub use problem::{Problem, Severity};
-pub use state::{ClusterState, gather};
+pub use state::{ClusterState, MetadataLoad, gather};
 
 /// The result of [`judge`].
 #[derive(Clone, Debug, PartialEq, Eq)]

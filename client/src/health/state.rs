@@ -20,6 +20,18 @@ pub struct ClusterState {
     pub now_s: i64,
 }
 
+/// A node's share of the metadata.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MetadataLoad {
+    /// The replicas that the cluster map assigns to it.
+    pub replicas: usize,
+    /// The metadata groups that it leads, including the system group.
+    pub groups_led: usize,
+    /// The volumes in those groups.
+    pub volumes_led: usize,
+}
+
 /// Fetches the cluster map, then every node's report. A node that does not answer within three seconds is left out.
 ///
 /// # Errors
@@ -51,6 +63,23 @@ impl ClusterState {
     pub fn leader(&self, group: GroupId) -> Option<(NodeId, &GroupReport)> {
         // A deposed leader that has not noticed yet has a lower term.
         self.replicas(group).filter(|(_, replica)| replica.leader).max_by_key(|(_, replica)| replica.term)
+    }
+
+    /// The share of each metadata node.
+    pub fn metadata_loads(&self) -> BTreeMap<NodeId, MetadataLoad> {
+        let nodes = self.map.nodes.iter().filter(|node| node.meta);
+        let mut loads: BTreeMap<_, _> = nodes.map(|node| (node.id, MetadataLoad::default())).collect();
+        let volumes = self.map.volumes_per_group();
+        for group in &self.map.groups {
+            for replica in &group.replicas {
+                loads.entry(replica.node).and_modify(|load| load.replicas += 1);
+            }
+            if let Some(load) = self.leader(group.id).and_then(|(node, _)| loads.get_mut(&node)) {
+                load.groups_led += 1;
+                load.volumes_led += volumes.get(&group.id).copied().unwrap_or(0);
+            }
+        }
+        loads
     }
 
     /// The number of placement groups and metadata groups that the cluster map assigns to a node.

@@ -54,8 +54,7 @@ impl Fence {
     /// Returns the placement group if this server may acknowledge the operation at `epoch`. Waits briefly for a newer
     /// map if the caller has one.
     pub(crate) async fn admit(&self, pg: PgId, epoch: PgEpoch, op: ChunkOp) -> Result<Pg, Refusal> {
-        let newer =
-            self.map.watch_until(MAP_TIMEOUT, |map| map.pgs.iter().any(|known| known.id == pg && known.epoch >= epoch));
+        let newer = self.map.watch_until(MAP_TIMEOUT, |map| map.pg(pg).is_some_and(|known| known.epoch >= epoch));
         newer.await;
         self.check(pg, epoch, op)
     }

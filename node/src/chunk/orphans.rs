@@ -159,7 +159,7 @@ async fn ask_group(
     chunks: &[ChunkId],
 ) -> Result<Vec<ChunkId>, Refusal> {
     let map = shared.map.get();
-    let replicas = map.groups.iter().find(|known| known.id == group).map(|known| known.replicas.clone());
+    let replicas = map.group(group).map(|known| known.replicas.clone());
     let mut nodes = replicas.unwrap_or_default().into_iter().map(|replica| replica.node);
     let mut next: Option<NodeId> = nodes.next();
     let mut refused = Refusal::Unknown { why: format!("no replica of group {group} is known") };

@@ -122,7 +122,7 @@ impl pb::chunk_server::Chunk for ChunkService {
             authorise_read(&self.0, &who, (&request.envelope, request.space), &request.chunk, range)?;
             let turn = match (self.0.key_store.get(), who.user()) {
                 (Some(key_store), Some(user)) => {
-                    let resource = Resource::data(request.len.min(MAX_CHUNK).into(), &self.0.map.get());
+                    let resource = Resource::data(request.len.min(MAX_CHUNK).into(), &self.0.map.index());
                     key_store.rules.turn(user.principal.tenant, resource).await?
                 }
                 _ => None,

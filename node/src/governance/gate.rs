@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use weft_core::governance::fair::{FairQueue, Share};
 use weft_core::ids::TenantId;
 use weft_core::refusal::Refusal;
-use weft_core::site::{NodeStatus, SiteMap};
+use weft_core::site::MapIndex;
 
 use super::LiveRules;
 
@@ -36,11 +36,8 @@ pub(crate) enum Resource {
 }
 
 impl Resource {
-    pub(crate) fn data(bytes: u64, map: &SiteMap) -> Resource {
-        Resource::Data {
-            bytes,
-            servers: map.nodes.iter().filter(|node| node.chunk && node.status != NodeStatus::Away).count(),
-        }
+    pub(crate) fn data(bytes: u64, map: &MapIndex) -> Resource {
+        Resource::Data { bytes, servers: map.live_servers() }
     }
 }
 

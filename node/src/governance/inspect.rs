@@ -41,8 +41,7 @@ impl Request<'_> {
     async fn describe(&self, group: &Group, cred: &Cred, dir: Ino, document: Option<String>) -> Result<(), Refusal> {
         Refusal::check_size("the catalog entry", document.as_ref().map_or(0, String::len) as u64, MAX_DOCUMENT as u64)?;
         group.read(|view| self.judging(view, cred, |judge| judge.may_describe(dir, document.is_none()))).await??;
-        let slot =
-            self.enforcer.map.get().volumes.iter().find(|volume| volume.id == self.volume).map(|volume| volume.slot);
+        let slot = self.enforcer.map.get().volume(self.volume).map(|volume| volume.slot);
         // A new volume may not be in this node's map yet.
         let id = (slot.ok_or(Refusal::Busy { retry_after_ms: 100 })?, dir);
         let entry = document.map(|document| CatalogEntry { id, user: self.user.name.clone(), document });

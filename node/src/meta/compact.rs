@@ -172,7 +172,7 @@ impl Compactor<'_> {
     /// compaction.
     async fn swap(&mut self, volume: VolumeId, ino: Ino, gathered: &Gathered) -> Result<bool, Refusal> {
         let map = self.groups.map().get();
-        let Some(known) = map.volumes.iter().find(|known| known.id == volume) else {
+        let Some(known) = map.volume(volume) else {
             return Err(Refusal::NoVolume { what: volume.to_string() });
         };
         let (space, factor) = (known.space, known.replication);

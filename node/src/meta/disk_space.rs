@@ -125,9 +125,9 @@ fn successor(groups: &Groups, group: &Group) -> Option<NodeId> {
 
 fn may_grow(groups: &Groups, group: &Group) -> bool {
     let (own, packed) = (groups.identity().node, groups.disk_space().is_packed());
-    let map = groups.map().get();
+    let map = groups.map().index();
     // Fast path: this runs before every growing mutation, and hardly ever is a node critically full.
-    if !packed && map.nodes.iter().all(|node| node.status != NodeStatus::Packed) {
+    if !packed && !map.any_packed() {
         return true;
     }
     map.may_grow(&group.status().voters, |node| (node == own).then_some(packed))

@@ -195,7 +195,7 @@ pub(super) async fn run(node: Weak<Groups>) {
     loop {
         tokio::time::sleep(PASS_INTERVAL).await;
         let Some(groups) = node.upgrade() else { return };
-        let led: Vec<_> = groups.all().into_iter().filter(|group| group.leading()).collect();
+        let led = groups.led();
         tables.retain(|id, _| led.iter().any(|group| group.id() == *id));
         for group in led {
             let table = tables.entry(group.id()).or_default();

@@ -14,6 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use weft_core::ids::{GroupId, ReplicaId};
 use weft_core::refusal::Refusal;
+use weft_core::site::NewGroup;
 use weft_proto::pb;
 
 use super::compact::Compacted;
@@ -137,6 +138,24 @@ impl Groups {
     /// All groups of which this node holds a replica, by id.
     pub fn all(&self) -> Vec<Arc<Group>> {
         self.open.lock().values().cloned().collect()
+    }
+
+    /// The groups that this node leads.
+    pub(crate) fn led(&self) -> Vec<Arc<Group>> {
+        self.open.lock().values().filter(|group| group.leading()).cloned().collect()
+    }
+
+    /// Initialises an added group, if this replica is one of its initial members and has no state of it. A node that
+    /// has lost its log is a different replica, so it never initialises a group twice.
+    pub(crate) async fn initialise(self: &Arc<Self>, new: &NewGroup) -> Result<(), Refusal> {
+        if !new.members.iter().any(|(replica, _)| *replica == self.me()) {
+            return Ok(());
+        }
+        let group = self.ensure(new.id).await?;
+        if group.consensus().initialized().await {
+            return Ok(());
+        }
+        group.consensus().initialize_with(&new.members).await
     }
 
     /// Makes this node the only member of a new group. Idempotent.

@@ -4,6 +4,7 @@
 //! a crash loses a suffix of the batches and never part of one. This module does not depend on openraft: positions are
 //! opaque bytes.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
@@ -25,6 +26,7 @@ use weft_core::refusal::Refusal;
 use weft_core::view::{Changes, Overlay, View, ViewError};
 
 use super::marks::Marks;
+use super::sessions::SessionKey;
 use super::spool::Spool;
 use crate::level::LevelFence;
 use crate::records::{OpenError, RecordStore, RecordStores};
@@ -60,6 +62,8 @@ pub(crate) struct Machine {
     failure: watch::Sender<Option<String>>,
     /// The applied index at the last idle check, and the number of consecutive checks without progress.
     idle: Mutex<(u64, u32)>,
+    /// The sessions in the records, each with whether it has ended. Read at first use, then updated by each batch.
+    sessions: Mutex<Option<BTreeMap<SessionKey, bool>>>,
 }
 
 impl Machine {
@@ -107,6 +111,7 @@ impl Machine {
             sole_copy,
             failure: watch::Sender::new(None),
             idle: Mutex::default(),
+            sessions: Mutex::default(),
         };
         Ok((Arc::new(machine), position))
     }
@@ -119,6 +124,7 @@ impl Machine {
         self.stores.wipe(&self.dir, self.group).await.map_err(failed)?;
         let fresh = self.stores.open(&self.dir, self.group).await.map_err(failed)?;
         *self.store.write() = fresh;
+        *self.sessions.lock() = None;
         Ok(())
     }
 
@@ -214,7 +220,11 @@ impl Machine {
                 }
                 let changes = std::mem::replace(&mut overlay, Overlay::new(base)).into_changes();
                 // The write lock excludes readers, so they see only whole batches.
-                self.store.write().write(&changes).map_err(|error| self.write_failed(error))?;
+                {
+                    let store = self.store.write();
+                    store.write(&changes).map_err(|error| self.write_failed(error))?;
+                    self.note_sessions(&changes);
+                }
                 self.dirty.store(true, Ordering::Release);
                 if let Some(mark) = marked {
                     // Keep the snapshot before the new applied index is published.
@@ -224,6 +234,31 @@ impl Machine {
             }
         }
         Ok(replies)
+    }
+
+    fn note_sessions(&self, changes: &Changes) {
+        let Some(sessions) = &mut *self.sessions.lock() else { return };
+        for (key, ended) in machine::changed_sessions(changes) {
+            match ended {
+                Some(ended) => sessions.insert(key, ended),
+                None => sessions.remove(&key),
+            };
+        }
+    }
+
+    /// The open sessions and the ended ones, without a scan. `view` must come from [`Machine::read`].
+    ///
+    /// # Errors
+    /// The store failed.
+    pub(crate) fn sessions(&self, view: &dyn View) -> Result<(Vec<SessionKey>, Vec<SessionKey>), ViewError> {
+        let mut cached = self.sessions.lock();
+        if cached.is_none() {
+            let all = machine::session_list(view)?;
+            *cached = Some(all.iter().map(|session| ((session.client, session.space), session.ended)).collect());
+        }
+        let with =
+            |wanted: bool| cached.iter().flatten().filter(move |(_, ended)| **ended == wanted).map(|(key, _)| *key);
+        Ok((with(false).collect(), with(true).collect()))
     }
 
     /// Subscribes to the index of the last applied entry. After a restart it may be 0 until an entry is applied.
@@ -314,6 +349,7 @@ impl Machine {
             store.write(&changes).map_err(failed)?;
         }
         store.write(&Changes::from([(Bytes::from_static(POSITION), Some(position))])).map_err(failed)?;
+        *self.sessions.lock() = None;
         self.persist().await?;
         self.applied.send_replace(index);
         spool.remove().await;

@@ -1,5 +1,5 @@
 //! Background tasks of the metadata groups. Every replica persists its records and requests a snapshot if it lost them.
-//! A leader also finishes truncations, reaps orphan inodes and expires sessions.
+//! A leader also finishes truncations, reaps orphan inodes, expires sessions and removes ended ones.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -9,7 +9,8 @@ use futures::StreamExt;
 use tokio::time::Instant;
 use weft_core::entry::Command;
 use weft_core::ids::{Ino, VolumeId};
-use weft_core::limits::STEP_ORPHANS;
+use weft_core::level::FeatureLevel;
+use weft_core::limits::{STEP_ORPHANS, STEP_RECORDS};
 use weft_core::machine;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::step::Step;
@@ -31,6 +32,8 @@ const MAX_INODES_PER_PASS: usize = 8192;
 const CONCURRENCY: usize = 64;
 /// Maximum sessions ended per pass.
 const MAX_SESSIONS_PER_PASS: usize = 64;
+/// Maximum ended sessions removed per pass.
+const MAX_REMOVALS_PER_PASS: usize = 8 * STEP_RECORDS;
 /// Timeout of a replica's request for a snapshot.
 const SNAPSHOT_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -87,8 +90,8 @@ pub(super) async fn run(node: Weak<Groups>) {
 
 async fn run_pass(group: &Arc<Group>) -> Result<(), Refusal> {
     let after = group.sessions().lock().after();
-    let (pending, sessions) = group.read_local(|view| {
-        Ok((machine::pending_behind(view, after, MAX_INODES_PER_PASS)?, machine::sessions(view)?))
+    let (pending, (sessions, mut ended)) = group.read_local(|view| {
+        Ok((machine::pending_behind(view, after, MAX_INODES_PER_PASS)?, group.machine().sessions(view)?))
     })?;
     let due = {
         let (mut table, now) = (group.sessions().lock(), Instant::now());
@@ -100,6 +103,11 @@ async fn run_pass(group: &Arc<Group>) -> Result<(), Refusal> {
     for (client, space) in due.end.into_iter().take(MAX_SESSIONS_PER_PASS) {
         tracing::info!(group = %group.id(), %client, %space, "ending an expired session");
         group.propose(None, Command::EndSession { client, space }).await?;
+    }
+    if !ended.is_empty() && group.level()? >= FeatureLevel::SCALE {
+        ended.truncate(MAX_REMOVALS_PER_PASS);
+        let steps = ended.chunks(STEP_RECORDS).map(|sessions| Step::RemoveSessions { sessions: sessions.to_vec() });
+        run_concurrently(group, steps.collect::<Vec<_>>().into_iter(), 1).await?;
     }
     let cuts = pending.cuts.into_iter().map(|(volume, ino)| Step::FinishCut { volume, ino });
     run_concurrently(group, cuts, CONCURRENCY).await?;

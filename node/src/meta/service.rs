@@ -22,7 +22,7 @@ use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
 use weft_core::refusal::Refusal;
-use weft_core::site::{Volume, tenant};
+use weft_core::site::{MapIndex, Volume, tenant};
 use weft_core::view::{View, ViewError};
 use weft_proto::convert::{self, Envelope};
 use weft_proto::link::MESSAGE_LIMIT;
@@ -100,9 +100,18 @@ impl MetaService {
     }
 
     /// Rejects access to another tenant's volume as if the volume did not exist.
-    fn check_visible(&self, who: &Who, is_it: impl Fn(&Volume) -> bool, what: impl Display) -> Result<(), Refusal> {
+    fn check_visible(&self, who: &Who, volume: VolumeId) -> Result<(), Refusal> {
+        self.check_tenant(who, |map| map.volume(volume), volume)
+    }
+
+    fn check_tenant(
+        &self,
+        who: &Who,
+        find: impl Fn(&MapIndex) -> Option<&Volume>,
+        what: impl Display,
+    ) -> Result<(), Refusal> {
         let (Some(Guard { map, .. }), Some(user)) = (&self.guard, who.user()) else { return Ok(()) };
-        match map.get().volumes.iter().find(|volume| is_it(volume)) {
+        match find(&map.index()) {
             Some(volume) if !user.principal.sees(volume.tenant) => Err(Refusal::NoVolume { what: what.to_string() }),
             // For a volume that is not in the map yet, only users without a tenant restriction are passed on to the
             // group.
@@ -116,7 +125,7 @@ impl MetaService {
     fn shown(&self, who: &Who, query: &mut Query, answer: Answer) -> Result<Option<Answer>, Refusal> {
         match (&self.guard, who.user()) {
             (Some(Guard { map, .. }), Some(user)) if user.principal.tenant.0 != 0 => {
-                tenant::shown(&map.get(), &user.principal, query, answer)
+                tenant::shown_in(&map.index(), &user.principal, query, answer)
             }
             _ => Ok(Some(answer)),
         }
@@ -126,7 +135,7 @@ impl MetaService {
     fn note(&self, event: &'static str, by: PrincipalId, volume: VolumeId, what: &str) {
         let Some(Guard { map, audit, .. }) = &self.guard else { return };
         let map = map.get();
-        let name = map.volumes.iter().find(|known| known.id == volume).map_or("?", |known| known.name.as_str());
+        let name = map.volume(volume).map_or("?", |known| known.name.as_str());
         audit.changed(event, by, format!("volume {name} ({volume}): {what}"));
     }
 
@@ -158,7 +167,7 @@ impl MetaService {
         let mut parsed = convert::parse_apply(wire)?;
         require_session(&parsed.envelope)?;
         let mut taken_out = admit_held(&who, &mut parsed.op);
-        self.check_visible(&who, |volume| volume.id == parsed.volume, parsed.volume)?;
+        self.check_visible(&who, parsed.volume)?;
         if let (Op::Mirror(MirrorOp::Follow { .. }), Some(user)) = (&parsed.op, who.user())
             && !user.principal.is_cluster_admin()
         {
@@ -167,11 +176,11 @@ impl MetaService {
             return Err(Refusal::NotTrusted { why: why.into() });
         }
         if let Op::TakeSnapshot { also, .. } = &parsed.op {
-            also.iter().try_for_each(|id| self.check_visible(&who, |volume| volume.id == *id, id))?;
+            also.iter().try_for_each(|id| self.check_visible(&who, *id))?;
         }
         if let (Op::MakeJunction { slot, .. }, Some(Guard { map, .. })) = (&parsed.op, &self.guard) {
             // This node must know the target's tenant before the junction exists.
-            map.watch_until(MAP_WAIT, |map| map.volumes.iter().any(|volume| volume.space == slot.space)).await;
+            map.watch_until(MAP_WAIT, |_| map.index().volumes_of(slot.space).next().is_some()).await;
         }
         if parsed.envelope.seq.0 == 0 {
             return Err(Refusal::Invalid { why: "a mutation needs a sequence number".into() });
@@ -238,7 +247,7 @@ impl MetaService {
     async fn ask(&self, who: Who, wire: pb::QueryRequest) -> Result<pb::QueryReply, Refusal> {
         let request = self.request(&who, &wire.envelope, wire.volume);
         let mut parsed = convert::parse_query(wire)?;
-        self.check_visible(&who, |volume| volume.id == parsed.volume, parsed.volume)?;
+        self.check_visible(&who, parsed.volume)?;
         let group = self.group(parsed.group)?;
         // A caller without a session holds no leases.
         let client = if parsed.envelope.client.0 == 0 { NO_CLIENT } else { parsed.envelope.client };
@@ -296,7 +305,7 @@ impl MetaService {
         let request = self.request(&who, &wire.envelope, wire.volume);
         let request = request.ok_or_else(|| Refusal::NotServed { what: "governance, to a node".into() })?;
         let (envelope, volume) = (convert::parse_envelope(wire.envelope)?, VolumeId(wire.volume));
-        self.check_visible(&who, |known| known.id == volume, volume)?;
+        self.check_visible(&who, volume)?;
         let (group, _turn) = (self.group(GroupId(wire.group))?, request.turn().await?);
         let answer = with_timeout(limit(&envelope), request.answer(&group, &envelope.cred, &wire.ask)).await?;
         Ok(pb::GovernReply { answer: answer.encode() })
@@ -386,7 +395,7 @@ impl MetaService {
         require_session(&envelope)?;
         let group = self.group(GroupId(wire.group))?;
         let (client, space) = (envelope.client, envelope.space);
-        self.check_visible(&who, |volume| volume.space == space, format!("of space {space}"))?;
+        self.check_tenant(&who, |map| map.volumes_of(space).next(), format!("of space {space}"))?;
         let command = match who.user() {
             Some(user) => Command::OwnSession { client, space, owner: user.principal.id },
             None => Command::OpenSession { client, space },
@@ -417,10 +426,10 @@ impl MetaService {
         let request = self.request(&who, &wire.envelope, wire.volume);
         let envelope = convert::parse_envelope(wire.envelope)?;
         let volume = VolumeId(wire.volume);
-        self.check_visible(&who, |known| known.id == volume, volume)?;
+        self.check_visible(&who, volume)?;
         if let (Some(request), Some(Guard { map, .. })) = (request, &self.guard) {
             // This node must know the volume's tenant.
-            map.watch_until(MAP_WAIT, |map| map.volumes.iter().any(|known| known.id == volume)).await;
+            map.watch_until(MAP_WAIT, |map| map.volume(volume).is_some()).await;
             let group = self.group(GroupId(wire.group))?;
             request.allocate(&group, Some(wire.max_bytes).filter(|_| !wire.soft)).await?;
         }

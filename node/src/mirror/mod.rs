@@ -176,7 +176,7 @@ fn followed(groups: &Groups) -> Vec<(VolumeId, Arc<Group>, Target)> {
 /// Progress metrics of the mirrors that this node drives.
 pub(crate) fn levels(groups: &Groups, map: &SiteMap, now: Timestamp) -> Vec<MirrorMetrics> {
     let level = |(id, _, target): (VolumeId, Arc<Group>, Target)| {
-        let volume = map.volumes.iter().find(|volume| volume.id == id)?.name.clone();
+        let volume = map.volume(id)?.name.clone();
         let last = target.history.last().map(|done| done.tally);
         let tally = target.transfer.as_ref().map(|transfer| transfer.tally).or(last).unwrap_or_default();
         let (lag_s, lag_snapshots, waiting) = (target.lag_s(now), target.lag_snapshots(), target.trouble.is_some());

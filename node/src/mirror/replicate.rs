@@ -303,7 +303,7 @@ impl Replicator {
             tokio::task::yield_now().await;
         }
         let map = self.mirrors.map.get();
-        let space = map.volumes.iter().find(|known| known.id == volume).map(|known| known.space).unwrap_or_default();
+        let space = map.volume(volume).map(|known| known.space).unwrap_or_default();
         let (mut place, pace) = (Some(Place::default()), RateLimiter::new(target.terms.bytes_per_s().unwrap_or(0)));
         while let Some(at) = place {
             let ask = Ask::Page { volume: theirs, from: Epoch(0), to: base.epoch, place: at };
@@ -377,7 +377,7 @@ impl Replicator {
     /// The volume's name.
     fn name(&self) -> Option<String> {
         let map = self.mirrors.map.get();
-        map.volumes.iter().find(|volume| volume.id == self.volume).map(|volume| volume.name.clone())
+        map.volume(self.volume).map(|volume| volume.name.clone())
     }
 
     async fn offer(&mut self, target: &Target) -> Result<Offered, Refusal> {
@@ -595,7 +595,7 @@ impl Replicator {
             return Ok(uploader.clone());
         }
         let map = self.mirrors.map.get();
-        let volume = map.volumes.iter().find(|volume| volume.id == self.volume);
+        let volume = map.volume(self.volume);
         let volume = volume.ok_or_else(|| Refusal::NoVolume { what: self.volume.to_string() })?;
         let made = Uploader::open(&self.mirrors, &self.group, volume.space, volume.replication).await?;
         let made = Arc::new(made);
@@ -607,7 +607,7 @@ impl Replicator {
     /// is mirrored twice. Other tenants' volumes are excluded, or their data could be obtained by chunk id.
     fn neighbours(&self, target: &Target) -> Vec<(Arc<Group>, SpaceId)> {
         let map = self.mirrors.map.get();
-        let Some(own) = map.volumes.iter().find(|volume| volume.id == self.volume) else { return Vec::new() };
+        let Some(own) = map.volume(self.volume) else { return Vec::new() };
         let is_near = |state: Book| state.target.is_some_and(|other| other.follows() && other.site == target.site);
         let mut found: BTreeMap<SpaceId, Arc<Group>> = BTreeMap::new();
         for volume in map.volumes.iter().filter(|volume| volume.space != own.space && volume.tenant == own.tenant) {

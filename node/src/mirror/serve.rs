@@ -301,7 +301,7 @@ impl Mirrors {
         let known = group.ok().and_then(|group| group.leader());
         // A node without a replica does not know the leader, so it redirects to a replica.
         let map = self.map.get();
-        let replicas = map.groups.iter().find(|group| group.id == volume.group).map(|group| &group.replicas[..]);
+        let replicas = map.group(volume.group).map(|group| &group.replicas[..]);
         let other =
             known.or_else(|| replicas.unwrap_or_default().iter().map(|replica| replica.node).find(|node| *node != own));
         match other.filter(|node| *node != own).and_then(|node| self.map.node(node)) {

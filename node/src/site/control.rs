@@ -11,16 +11,18 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use weft_core::entry::Command;
 use weft_core::ids::{GroupId, NodeId, VolumeId};
+use weft_core::level::FeatureLevel;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::step::Step;
 use weft_core::namespace::volume::AttachVolume;
 use weft_core::refusal::Refusal;
-use weft_core::site::plan::{self, plan};
+use weft_core::site::plan::{self, plan_at};
 use weft_core::site::{SiteCommand, SiteMap};
 
 use super::failure_detector::{Heartbeat, Liveness};
 use super::heartbeat::NodeState;
 use super::lead::{ClusterLeader, PROPOSE_TIMEOUT};
+use super::preferred_leader::{Transfers, successor};
 use super::route::Route;
 use crate::meta::{Group, Groups};
 
@@ -62,7 +64,7 @@ async fn run_system_pass(leader: &ClusterLeader, group: &Group, node_state: &Nod
         // The cluster's first entry has not been applied yet.
         return Ok(());
     }
-    for command in wanted(leader, &map) {
+    for command in wanted(leader, &map, group.level()?) {
         if !leader.beats.lock().try_evict(Instant::now(), &map, &command) {
             continue;
         }
@@ -79,7 +81,7 @@ async fn run_system_pass(leader: &ClusterLeader, group: &Group, node_state: &Nod
 }
 
 /// The commands to propose, given the liveness of the nodes.
-fn wanted(leader: &ClusterLeader, map: &SiteMap) -> Vec<SiteCommand> {
+fn wanted(leader: &ClusterLeader, map: &SiteMap, level: FeatureLevel) -> Vec<SiteCommand> {
     let now = Instant::now();
     let liveness: BTreeMap<_, Liveness> = {
         let beats = leader.beats.lock();
@@ -110,23 +112,27 @@ fn wanted(leader: &ClusterLeader, map: &SiteMap) -> Vec<SiteCommand> {
     }
     commands.extend(leader.attached(map, alive.values().map(|beat| (*beat).clone())));
     commands.extend(leader.dropped(map, alive.values().map(|beat| (*beat).clone())));
-    commands.extend(plan(map, &seen(&liveness, leader.repair_after)));
+    commands.extend(leader.new_groups.take_ready());
+    commands.extend(plan_at(level, map, &seen(&liveness, leader.repair_after)));
     commands
 }
 
 /// The control loop of the metadata groups that this node leads.
 pub async fn run_groups(groups: Arc<Groups>, node_state: Arc<NodeState>, mut stop: watch::Receiver<bool>) {
     let mut steps: BTreeMap<GroupId, JoinHandle<()>> = BTreeMap::new();
+    let mut transfers: BTreeMap<GroupId, Transfers> = BTreeMap::new();
     loop {
         let began = Instant::now();
         let map = node_state.map.get();
-        for record in &map.groups {
-            if steps.get(&record.id).is_some_and(|step| !step.is_finished()) {
-                continue;
+        for group in groups.all().into_iter().filter(|group| map.group(group.id()).is_some()) {
+            let id = group.id();
+            if let Some(to) = transfers.entry(id).or_default().due(successor(&group, &map), began) {
+                let result = group.transfer_lead(to).await;
+                tracing::info!(group = %id, %to, ?result, "transferring leadership to the preferred node");
+            } else if group.leading() && steps.get(&id).is_none_or(JoinHandle::is_finished) {
+                let (map, node_state) = (map.clone(), node_state.clone());
+                steps.insert(id, tokio::spawn(async move { run_group_pass(&group, &map, &node_state).await }));
             }
-            let Some(group) = groups.group(record.id).filter(|group| group.leading()) else { continue };
-            let (map, node_state) = (map.clone(), node_state.clone());
-            steps.insert(record.id, tokio::spawn(async move { run_group_pass(&group, &map, &node_state).await }));
         }
         let is_news = |new: &SiteMap| new.version > map.version && new.volumes.iter().any(|volume| !volume.ready);
         let goes_on = tokio::select! {
@@ -179,7 +185,7 @@ async fn run_group_pass(group: &Group, map: &SiteMap, node_state: &NodeState) {
             node_state.dropped(volume.id);
         }
     }
-    let Some(record) = map.groups.iter().find(|record| record.id == group.id()) else { return };
+    let Some(record) = map.group(group.id()) else { return };
     match tokio::time::timeout(MEMBERSHIP_TIMEOUT, group.reconcile_members(&record.replicas)).await {
         Ok(Ok(_)) => {}
         Ok(Err(refusal)) => {

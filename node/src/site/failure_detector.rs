@@ -202,7 +202,7 @@ fn evicted_by(map: &SiteMap, command: &SiteCommand) -> Vec<(ReplicaId, Option<(P
         }
         SiteCommand::SetPgs { pgs } => pgs
             .iter()
-            .filter_map(|new| Some((map.pgs.iter().find(|old| old.id == new.id)?, new)))
+            .filter_map(|new| Some((map.pg(new.id)?, new)))
             .flat_map(|(old, new)| {
                 let is = |was: &PgMember| new.members.iter().find(|is| is.replica == was.replica).map(|is| is.state);
                 old.members.iter().filter_map(move |was| match (was.state, is(was)) {

@@ -351,8 +351,8 @@ async fn send_heartbeat(service: &SiteService, sent: Instant) -> Result<(), Refu
     node_state
         .attached
         .lock()
-        .retain(|volume| map.volumes.iter().any(|known| known.id == *volume && !known.ready) || map.version == 0);
-    node_state.dropped.lock().retain(|volume| map.volumes.iter().any(|known| known.id == *volume));
+        .retain(|volume| map.volume(*volume).is_some_and(|known| !known.ready) || map.version == 0);
+    node_state.dropped.lock().retain(|volume| map.volume(*volume).is_some());
     let mut request = pb::HeartbeatRequest {
         envelope: Some(Envelope { deadline_ms: HEARTBEAT_TIMEOUT.as_millis() as u32, ..Envelope::default() }.to_wire()),
         node: node_state.identity.node.0,
@@ -372,6 +372,7 @@ async fn send_heartbeat(service: &SiteService, sent: Instant) -> Result<(), Refu
         packed: node_state.groups.as_ref().is_some_and(|groups| groups.is_packed()),
         log_failed_ms: node_state.groups.as_ref().map_or(0, |groups| groups.log_failed_ms()),
         max_level: FeatureLevel::MAX.0,
+        leading: node_state.groups.iter().flat_map(|groups| groups.led()).map(|group| group.id().0).collect(),
         ..pb::HeartbeatRequest::default()
     };
     if let Some(chunk) = &node_state.chunk {
@@ -399,6 +400,9 @@ async fn send_heartbeat(service: &SiteService, sent: Instant) -> Result<(), Refu
         let newest = codec::decode_sitemap(&reply.map)
             .map_err(|error| Refusal::Invalid { why: format!("malformed cluster map from the leader: {error}") })?;
         node_state.map.offer(newest);
+    }
+    if let Some(groups) = &node_state.groups {
+        super::new_groups::initialise(groups, &reply.new_groups);
     }
     // Before the trust update, with which a node that has just started begins to serve users.
     if let (Some(key_store), false) = (&service.key_store, reply.rules.is_empty()) {

@@ -37,6 +37,7 @@ pub struct Granted {
 /// The state and request handlers of the system group's leader.
 pub struct ClusterLeader {
     pub(crate) distribution: crate::governance::leader::Distribution,
+    pub(super) new_groups: super::new_groups::NewGroups,
     pub(super) map: MapCell,
     lease: Duration,
     /// How long a node must be down before it is replaced.
@@ -51,6 +52,7 @@ impl ClusterLeader {
     pub fn new(map: MapCell, lease: Duration, repair_after: Duration, trust_admin: TrustAdmin) -> ClusterLeader {
         ClusterLeader {
             distribution: Default::default(),
+            new_groups: Default::default(),
             map,
             lease,
             repair_after,
@@ -219,7 +221,7 @@ impl ClusterLeader {
             other => return Err(unexpected(&other)),
         };
         let mut maps = self.map.watch();
-        let find = |map: &SiteMap| map.volumes.iter().find(|known| known.id == volume.id).map(|known| known.ready);
+        let find = |map: &SiteMap| map.volume(volume.id).map(|known| known.ready);
         let ready = maps.wait_for(|map| find(map) != Some(false));
         match tokio::time::timeout(VOLUME_READY_TIMEOUT, ready).await {
             Ok(Ok(map)) if find(&map).is_none() => {

@@ -9,6 +9,8 @@ pub mod control;
 pub mod failure_detector;
 pub mod heartbeat;
 pub mod lead;
+mod new_groups;
+mod preferred_leader;
 pub mod route;
 pub mod service;
 pub mod setup;

@@ -166,11 +166,11 @@ impl Route {
     fn candidates(&self) -> Vec<(Option<NodeId>, String)> {
         let map = self.map.get();
         let first = [self.group().and_then(|group| group.leader()), *self.hint.lock()];
-        let system = map.groups.iter().find(|group| group.id == GroupId::SYSTEM);
+        let system = map.group(GroupId::SYSTEM);
         let replicas = system.into_iter().flat_map(|group| &group.replicas).map(|replica| replica.node);
         let mut found: Vec<(Option<NodeId>, String)> = Vec::new();
         for node in first.into_iter().flatten().chain(replicas).filter(|node| *node != self.own) {
-            if let Some(record) = map.nodes.iter().find(|record| record.id == node) {
+            if let Some(record) = map.node(node) {
                 found.push((Some(node), self.map.locate(node, &record.addr)));
             }
         }

@@ -194,6 +194,11 @@ impl pb::cluster_server::Cluster for SiteService {
 impl Site for SiteService {
     async fn map(&self, request: Request<pb::MapRequest>) -> Result<Response<pb::MapReply>, Status> {
         let have = request.get_ref().have_version;
+        if have > 0 && self.map.get().version <= have {
+            // Most polls end here, before the map is copied for a tenant.
+            parse_envelope(request.into_inner().envelope).map_err(|refusal| status::to_status(&refusal))?;
+            return Ok(Response::new(pb::MapReply::default()));
+        }
         Ok(Response::new(pb::MapReply { map: newer(&*self.visible_map(request)?, have) }))
     }
 
@@ -386,7 +391,9 @@ fn heartbeat<'a>(
         let trust = if news.version > request.have_trust { codec::encode_trust(&news) } else { bytes::Bytes::new() };
         let rules = group.read_local(|view| leader.distribution.for_node(view, from.node, request.have_rules))?;
         let level = group.cluster_level().0;
-        Ok(pb::HeartbeatReply { lease_ms, map: newer(&granted.map, request.have_map), trust, rules, level })
+        let new_groups = leader.new_groups.on_heartbeat(group, from.node, &request.leading)?;
+        let map = newer(&granted.map, request.have_map);
+        Ok(pb::HeartbeatReply { lease_ms, map, trust, rules, level, new_groups })
     })
 }
 
@@ -458,7 +465,7 @@ fn promote_volume<'a>(
 fn ruled(leader: &ClusterLeader, group: &Group, envelope: &Envelope, id: VolumeId) -> Result<Volume, Refusal> {
     super::refresh(group, &leader.map)?;
     let map = leader.map.get();
-    let volume = map.volumes.iter().find(|volume| volume.id == id);
+    let volume = map.volume(id);
     let volume = volume.ok_or_else(|| Refusal::NoVolume { what: id.to_string() })?;
     tenant::may_manage(envelope.cred.tenant, volume)?;
     Ok(volume.clone())

@@ -73,7 +73,7 @@ impl Authorizer {
             Who::Known(name) => match &**name {
                 Name::Node(node) => {
                     let map = self.map.get();
-                    let known = map.nodes.iter().find(|known| known.id == node.replica.node);
+                    let known = map.node(node.replica.node);
                     match known {
                         _ if map.version == 0 => Ok(()),
                         Some(known) if known.incarnation == node.replica.incarnation => Ok(()),
@@ -119,7 +119,7 @@ impl Authorizer {
         key_store.rules.get().tenants.first()?;
         let said = request.headers().get(http::header::CONTENT_LENGTH).and_then(|len| len.to_str().ok()?.parse().ok());
         let bytes = said.unwrap_or(u64::MAX).min(MAX_CHUNK.into());
-        Some((key_store.clone(), who.user()?.principal.tenant, Resource::data(bytes, &self.map.get())))
+        Some((key_store.clone(), who.user()?.principal.tenant, Resource::data(bytes, &self.map.index())))
     }
 
     /// Takes a concurrency permit for a request. Nodes are not limited.

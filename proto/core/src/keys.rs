@@ -47,6 +47,7 @@ const HELD_LEASES: u8 = 0x22;
 const ATIMES: u8 = 0x23;
 const GUARDS: u8 = 0x24;
 const RESERVED: u8 = 0x25;
+const ENDED: u8 = 0x26;
 
 const INODE: u8 = 0x01;
 const DIRENT: u8 = 0x02;
@@ -144,6 +145,16 @@ pub(crate) fn site_pg(pg: PgId) -> Bytes {
 /// The membership history of a placement group.
 pub(crate) fn site_past(pg: PgId) -> Bytes {
     Key::of(SITE).u8(6).u32(pg.0).done()
+}
+
+/// The initial members of a metadata group that has not elected a leader yet.
+pub(crate) fn site_new_group(group: GroupId) -> Bytes {
+    Key::of(SITE).u8(7).u32(group.0).done()
+}
+
+/// The lowest id that an added metadata group may get.
+pub(crate) fn site_next_group() -> Bytes {
+    Key::of(SITE).u8(8).done()
 }
 
 /// The cluster's trust record.
@@ -280,6 +291,16 @@ pub(crate) fn session(space: SpaceId, client: ClientId) -> Bytes {
 /// All sessions.
 pub(crate) fn sessions() -> (Bytes, Bytes) {
     prefixed(&[SESSIONS])
+}
+
+/// Whether a key is a session's.
+pub(crate) fn is_session(key: &[u8]) -> bool {
+    key.first() == Some(&SESSIONS)
+}
+
+/// One page of the ids of the clients whose sessions in a space were removed.
+pub(crate) fn ended_clients(space: SpaceId, page: u64) -> Bytes {
+    Key::of(ENDED).u64(space.0).u64(page).done()
 }
 
 /// A slot in a session's ring of stored replies.

@@ -37,8 +37,10 @@ impl FeatureLevel {
     pub const RELEASES: FeatureLevel = FeatureLevel(3);
     /// Policies, guarded volumes, tenants, the audit trail, the catalog, and write leases under a quota.
     pub const GOVERNANCE: FeatureLevel = FeatureLevel(4);
+    /// Added metadata groups, preferred leaders, and the removal of ended sessions.
+    pub const SCALE: FeatureLevel = FeatureLevel(5);
     /// The highest level that this build supports.
-    pub const MAX: FeatureLevel = FeatureLevel::GOVERNANCE;
+    pub const MAX: FeatureLevel = FeatureLevel::SCALE;
 
     /// Checks that a cluster at this level may use a feature of level `needed`.
     ///
@@ -163,6 +165,7 @@ impl Step {
     fn level(&self) -> FeatureLevel {
         match self {
             Step::Mirror { step, .. } => step.level(),
+            Step::RemoveSessions { .. } => FeatureLevel::SCALE,
             Step::ReapOrphans { .. }
             | Step::FinishCut { .. }
             | Step::ForgetFreed { .. }
@@ -215,6 +218,7 @@ impl Delta {
 impl SiteCommand {
     fn level(&self) -> FeatureLevel {
         match self {
+            SiteCommand::AddGroup { .. } | SiteCommand::GroupReady { .. } => FeatureLevel::SCALE,
             SiteCommand::Govern { .. } => FeatureLevel::GOVERNANCE,
             SiteCommand::Key(_) => FeatureLevel::RELEASES,
             SiteCommand::Init { .. }

@@ -99,7 +99,9 @@ pub const MAX_VOTERS: usize = 5;
 /// Maximum client ids allocated in one call.
 pub const MAX_CLIENT_IDS: u32 = 1024;
 /// Maximum placement groups per replication factor, however many chunk servers there are.
-pub const MAX_PGS_PER_FACTOR: u32 = 256;
+pub const MAX_PGS_PER_FACTOR: u32 = 8192;
+/// Maximum metadata groups for volumes. The planner adds no more.
+pub const MAX_GROUPS: usize = 2048;
 /// Maximum bytes that one fallocate reserves; `ENOSPC` beyond it.
 pub const MAX_RESERVE: u64 = 256 << 30;
 /// Maximum extents that a truncate removes immediately. Background steps remove the rest.

@@ -129,6 +129,7 @@ fn apply_own<'a>(
         Command::Mark(_) => Ok(Outcome::Done),
         Command::Revoke { volume, dir, client } => lease::revoke(&mut out, *volume, *dir, *client),
         Command::Step(Step::ForgetFreed { space, chunks }) => step::forget(&mut out, *space, chunks),
+        Command::Step(Step::RemoveSessions { sessions }) => session::remove(&mut out, sessions),
         Command::Step(Step::DropVolume { volume }) => step::drop_volume(&mut out, *volume),
         Command::Step(Step::FreePast { volume }) => snapshot::free(&mut out, *volume),
         Command::Step(Step::Settle { volume }) => clone::step(&mut out, *volume),
@@ -320,8 +321,7 @@ pub fn pending_steps(view: &dyn View) -> Result<PendingSteps, ViewError> {
 /// # Errors
 /// The store failed; the replica must stop using it.
 pub fn session(view: &dyn View, client: ClientId, space: SpaceId) -> Result<Result<(), Refusal>, ViewError> {
-    let session: Option<Session> = records::get(view, &keys::session(space, client))?;
-    Ok(match session {
+    Ok(match session::find(view, client, space)? {
         None => Err(Refusal::NoSession { client, space }),
         Some(session) if session.ended => Err(Refusal::SessionEnded { client, space }),
         Some(_) => Ok(()),
@@ -367,7 +367,7 @@ pub struct SessionInfo {
     pub ended: bool,
 }
 
-/// All sessions of the group, including ended ones.
+/// All sessions of the group, including ended ones that have not been removed yet.
 ///
 /// # Errors
 /// The store failed.
@@ -381,6 +381,15 @@ pub fn session_list(view: &dyn View) -> Result<Vec<SessionInfo>, ViewError> {
         Ok(ControlFlow::Continue(()))
     })?;
     Ok(found)
+}
+
+/// The sessions that `changes` touch, each with whether it has ended; `None` if it was removed.
+pub fn changed_sessions(changes: &Changes) -> impl Iterator<Item = ((ClientId, SpaceId), Option<bool>)> {
+    changes.iter().filter(|(key, _)| keys::is_session(key)).filter_map(|(key, value)| {
+        let (space, client) = keys::two_ids(key).ok()?;
+        let session = value.as_ref().and_then(|value| codec::decode::<Session>(value).ok());
+        Some(((ClientId(client), SpaceId(space)), session.map(|session| session.ended)))
+    })
 }
 
 /// The volumes in this group, with their spaces.

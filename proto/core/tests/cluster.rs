@@ -36,7 +36,14 @@ impl System {
     }
 
     fn ask(&mut self, command: SiteCommand) -> Result<SiteOutcome, Refusal> {
-        let entry = Entry { time: Timestamp::from_nanos(5), caller: None, command: Command::Site(command) };
+        match self.apply(Command::Site(command))? {
+            Outcome::Site(outcome) => Ok(outcome),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn apply(&mut self, command: Command) -> Result<Outcome, Refusal> {
+        let entry = Entry { time: Timestamp::from_nanos(5), caller: None, command };
         let entry = codec::decode_entry(&codec::encode_entry(&entry)).expect("the entry decodes");
         let applied = machine::apply(&self.records, GroupId::SYSTEM, &entry).expect("in-memory store");
         for (key, change) in applied.changes {
@@ -45,11 +52,7 @@ impl System {
                 None => drop(self.records.remove(&key)),
             }
         }
-        match applied.reply {
-            Ok(Outcome::Site(outcome)) => Ok(outcome),
-            Ok(other) => panic!("{other:?}"),
-            Err(refusal) => Err(refusal),
-        }
+        applied.reply
     }
 
     fn map(&self) -> SiteMap {
@@ -417,4 +420,40 @@ fn clone_shares_its_origins_space_and_promotion_swaps_them_atomically() {
     }
     let left: Vec<VolumeId> = system.map().volumes.iter().map(|volume| volume.id).collect();
     assert!(!left.contains(&late.id) && left.contains(&made.id), "a ready volume is not removed");
+}
+
+#[test]
+fn an_added_group_takes_new_volumes_and_is_added_once() {
+    let mut system = System::new();
+    let replicas = system.map().groups[0].replicas.clone();
+    for _ in 0..2 {
+        assert_eq!(
+            system.ask(SiteCommand::AddGroup { existing: 3, replicas: replicas.clone() }),
+            Ok(SiteOutcome::Done)
+        );
+    }
+    let new = site::NewGroup { id: GroupId(3), members: vec![(replicas[0], "n1:7400".into())] };
+    assert_eq!(site::new_groups(&system.records), Ok(vec![new]));
+    let groups = [("a", 1), ("b", 2), ("c", 3)].map(|(name, token)| system.volume(name, token).unwrap().group.0);
+    assert_eq!(groups, [2, 3, 1]);
+    system.ask(SiteCommand::GroupReady { group: GroupId(3) }).unwrap();
+    assert_eq!(site::new_groups(&system.records), Ok(vec![]));
+
+    let stranger = ReplicaId { node: NodeId(9), incarnation: Incarnation(9) };
+    for replicas in [vec![], vec![stranger], vec![replicas[0]; 2]] {
+        assert!(matches!(system.ask(SiteCommand::AddGroup { existing: 4, replicas }), Err(Refusal::Invalid { .. })));
+    }
+}
+
+#[test]
+fn forced_recovery_drops_lost_empty_groups_and_does_not_reuse_their_ids() {
+    let mut system = System::new();
+    system.apply(Command::RaiseFeatureLevel(weft_core::level::FeatureLevel::SCALE.0)).unwrap();
+    system.ask(SiteCommand::Join(join(2))).unwrap();
+    let [survivor, lost] = [0, 1].map(|at| system.map().nodes[at].replica());
+    system.ask(SiteCommand::AddGroup { existing: 3, replicas: vec![lost] }).unwrap();
+    system.ask(SiteCommand::AcceptLoss { survivor, lost_logs: 1 }).unwrap();
+    let replicas = vec![system.map().nodes[0].meta_replica()];
+    system.ask(SiteCommand::AddGroup { existing: 3, replicas }).unwrap();
+    assert_eq!(system.map().groups.iter().map(|group| group.id.0).collect::<Vec<_>>(), [0, 1, 2, 68]);
 }

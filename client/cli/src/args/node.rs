@@ -139,7 +139,7 @@ To add more nodes, see `weft cluster join --help`.")]
         /// The cluster's name
         #[arg(long)]
         name: String,
-        /// Number of metadata groups to spread volumes over
+        /// Initial number of metadata groups; the cluster adds more as nodes and volumes come
         #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=64))]
         groups: u32,
         /// Replicas of each chunk in the root volume, 1 to 3. Above 1, writing files requires at least two running

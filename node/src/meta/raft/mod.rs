@@ -49,6 +49,8 @@ use crate::settings::RaftSettings;
 
 /// Maximum lag, in entries, at which a learner is promoted to voter.
 const MAX_PROMOTION_LAG: u64 = 256;
+/// A voter that has not replied for this long gets no leadership for the sake of balance.
+const MAX_SUCCESSOR_SILENCE: Duration = Duration::from_secs(1);
 /// How long a received snapshot waits for the local log to be applied first.
 const APPLY_FIRST_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -203,7 +205,15 @@ impl Consensus {
     /// # Errors
     /// The group has members already, or the replica was stopped.
     pub(crate) async fn initialize(&self, addr: &str) -> Result<(), Refusal> {
-        let members = BTreeMap::from([(self.me, Address { addr: addr.to_string() })]);
+        self.initialize_with(&[(self.me, addr.to_string())]).await
+    }
+
+    /// Writes the group's first membership. Several replicas may do so, provided that they write the same one.
+    ///
+    /// # Errors
+    /// As [`Consensus::initialize`]; this replica is not a member.
+    pub(crate) async fn initialize_with(&self, members: &[(ReplicaId, String)]) -> Result<(), Refusal> {
+        let members: BTreeMap<_, _> = members.iter().map(|(id, addr)| (*id, Address { addr: addr.clone() })).collect();
         self.raft.initialize(members).await.map_err(|error| Refusal::Invalid { why: error.to_string() })
     }
 
@@ -350,6 +360,20 @@ impl Consensus {
         {
             tracing::debug!(group = %self.group, %error, "failed to trigger an election");
         }
+    }
+
+    /// Whether this replica leads, and `to` is another voter that responds and is nearly up to date.
+    pub(crate) fn can_take_over(&self, to: ReplicaId) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let membership = metrics.membership_config.membership();
+        let is_voter = membership.get_joint_config().len() == 1 && membership.voter_ids().any(|voter| voter == to);
+        let matched = metrics.replication.as_ref().and_then(|all| *all.get(&to)?);
+        let heard = metrics.heartbeat.as_ref().and_then(|all| *all.get(&to)?);
+        to != self.me
+            && is_voter
+            && matched.is_some_and(|matched| metrics.last_log_index <= Some(matched.index + MAX_PROMOTION_LAG))
+            && heard.is_some_and(|at| openraft::Instant::elapsed(&*at) < MAX_SUCCESSOR_SILENCE)
     }
 
     /// Starts a leadership transfer to a voter. Returns once it is requested; the voter may still lose the election.

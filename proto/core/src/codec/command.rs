@@ -120,6 +120,7 @@ code_enum!(Step {
     70 => Compact { volume, ino, chunk, pg, pieces },
     120 => FreePast { volume },
     130 => Settle { volume },
+    170 => RemoveSessions { sessions },
     200 => Mirror { volume, step },
 });
 code_struct!(Piece { offset, len, sum });

@@ -61,8 +61,8 @@ use crate::site::trust::{
     Authority, ChunkKey, Secret, Token, TrustCommand, TrustNews, TrustOutcome, TrustRecord, User,
 };
 use crate::site::{
-    Group, Labels, MemberState, Node, NodeJoin, NodeStatus, Pg, PgMember, PgPast, SiteCommand, SiteMap, SiteOutcome,
-    Volume,
+    Group, Labels, MemberState, NewGroup, Node, NodeJoin, NodeStatus, Pg, PgMember, PgPast, SiteCommand, SiteMap,
+    SiteOutcome, Volume,
 };
 use crate::span::Span;
 use crate::time::Timestamp;
@@ -105,7 +105,7 @@ fn formats() -> Vec<Format> {
         Target Terms Timestamp Token Told Transfer Trouble TrustCommand TrustNews TrustOutcome TrustRecord User
         Volume XattrMode XattrName Expect FileMetadata Revision Source Switch AccessKey KeyCommand
         AccessRequest Attachment CatalogEntry Change Counters Event Expr Grant Guard Inspection Membership Policy
-        PolicyUpdate RequestState Room Rules Tenant TenantUpdate VolumeAsk GovernAsk GovernAnswer
+        PolicyUpdate RequestState Room Rules Tenant TenantUpdate VolumeAsk GovernAsk GovernAnswer NewGroup
     }
 }
 
@@ -132,6 +132,7 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         site_past(PgId(7)) site_peer(SiteId(7)) site_pg(PgId(7)) site_token(7) site_trust() site_user(user)
         site_access_key(7) site_rules() site_counters() site_request(7) site_event(true, 7)
         site_catalog(crate::ids::SlotId(7), ino) guard(space) reserved(volume)
+        ended_clients(space, 7) site_new_group(GroupId(7)) site_next_group()
         site_volume(volume) small(volume, ino) snapshot(volume, epoch) snapshot_name(volume, &name) space(space)
         write_lease(volume, ino) xattr(volume, ino, &xattr)
     };

@@ -4,8 +4,8 @@ use super::wire::{code_enum, code_struct};
 use crate::site::peers::{PeerCommand, PeerSite};
 use crate::site::records::SiteHead;
 use crate::site::{
-    Group, Labels, MemberState, Node, NodeJoin, NodeStatus, Pg, PgMember, PgPast, SiteCommand, SiteMap, SiteOutcome,
-    Volume,
+    Group, Labels, MemberState, NewGroup, Node, NodeJoin, NodeStatus, Pg, PgMember, PgPast, SiteCommand, SiteMap,
+    SiteOutcome, Volume,
 };
 
 code_enum!(SiteCommand {
@@ -28,6 +28,8 @@ code_enum!(SiteCommand {
     131 => PromoteVolume { volume, name },
     150 => Key(command),
     160 => Govern { by, change },
+    170 => AddGroup { existing, replicas },
+    171 => GroupReady { group },
     200 => Peer(command),
 });
 code_enum!(SiteOutcome {
@@ -42,6 +44,7 @@ code_struct!(Node { id, incarnation, addr, meta, chunk, status, labels, draining
 code_struct!(Labels { host, rack, zone });
 code_enum!(NodeStatus { 1 => Up, 2 => Away, 3 => Full, 4 => Failed, 5 => Packed });
 code_struct!(Group { id, replicas });
+code_struct!(NewGroup { id, members });
 code_struct!(Volume {
     id,
     name,

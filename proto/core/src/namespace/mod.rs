@@ -7,6 +7,7 @@ pub mod atime;
 pub mod audit;
 pub mod clone;
 pub mod compact;
+mod ended;
 pub(crate) mod fail;
 pub mod flags;
 pub mod footprint;

@@ -17,11 +17,11 @@ use crate::codec;
 use crate::entry::Caller;
 use crate::ids::{ClientId, PrincipalId, SpaceId};
 use crate::keys;
-use crate::limits::MAX_WINDOW;
+use crate::limits::{MAX_WINDOW, STEP_RECORDS};
 use crate::namespace::fail::Fail;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::records;
-use crate::namespace::{lease, lock};
+use crate::namespace::{ended, lease, lock};
 use crate::record::{Session, StoredReply};
 use crate::refusal::Refusal;
 use crate::view::{Overlay, View, ViewError};
@@ -170,8 +170,25 @@ pub(crate) fn is_open(view: &dyn View, client: ClientId, space: SpaceId) -> Resu
     Ok(find(view, client, space)?.is_some_and(|session| !session.ended))
 }
 
-fn find(view: &dyn View, client: ClientId, space: SpaceId) -> Result<Option<Session>, ViewError> {
-    records::get(view, &keys::session(space, client))
+/// Removes the tombstones of ended sessions, and keeps only their clients' ids.
+pub(crate) fn remove(out: &mut Overlay<'_>, sessions: &[(ClientId, SpaceId)]) -> Result<Outcome, Fail> {
+    for &(client, space) in sessions.iter().take(STEP_RECORDS) {
+        let key = keys::session(space, client);
+        if records::get::<Session>(out, &key)?.is_some_and(|session| session.ended) {
+            out.remove(key);
+            ended::insert(out, client, space)?;
+        }
+    }
+    Ok(Outcome::Stepped { more: sessions.len() > STEP_RECORDS })
+}
+
+/// A session's record. One that was removed reads as a tombstone.
+pub(crate) fn find(view: &dyn View, client: ClientId, space: SpaceId) -> Result<Option<Session>, ViewError> {
+    if let Some(session) = records::get(view, &keys::session(space, client))? {
+        return Ok(Some(session));
+    }
+    let removed = Session { ended: true, named_below: u64::MAX, ..Session::default() };
+    Ok(ended::contains(view, client, space)?.then_some(removed))
 }
 
 fn reply_key(caller: &Caller) -> bytes::Bytes {

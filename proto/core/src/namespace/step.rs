@@ -6,7 +6,7 @@ mod reclaim;
 pub(crate) use self::drop_volume::{add_reference, drop_volume, release};
 pub(crate) use self::reclaim::{finish_truncation, forget, reap, reap_one};
 use super::compact::Piece;
-use crate::ids::{ChunkId, Ino, PgId, SpaceId, VolumeId};
+use crate::ids::{ChunkId, ClientId, Ino, PgId, SpaceId, VolumeId};
 use crate::mirror::MirrorStep;
 
 /// One step of background work. The outcome is `Stepped`.
@@ -72,6 +72,11 @@ pub enum Step {
         volume: VolumeId,
         /// The step.
         step: Box<MirrorStep>,
+    },
+    /// Removes up to [`crate::limits::STEP_RECORDS`] sessions that have ended. They still cannot be reopened.
+    RemoveSessions {
+        /// The sessions. Open ones are skipped.
+        sessions: Vec<(ClientId, SpaceId)>,
     },
 }
 

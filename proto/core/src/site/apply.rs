@@ -43,6 +43,8 @@ pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, command: &SiteCommand
         }
         SiteCommand::NodeStatus { changes } => node_status(out, &mut next, changes)?,
         SiteCommand::SetGroup { group, replicas } => set_group(out, &mut next, *group, replicas)?,
+        SiteCommand::AddGroup { existing, replicas } => super::groups::add(out, &mut next, *existing, replicas)?,
+        SiteCommand::GroupReady { group } => super::groups::ready(out, *group),
         SiteCommand::SetPgs { pgs } => set_pgs(out, &mut next, pgs)?,
         SiteCommand::CreateVolume { name, replication, token, tenant } => {
             create_volume(out, &mut next, now, name, *replication, *token, *tenant)?
@@ -269,8 +271,8 @@ fn create_volume(
     if let Some(known) = volume_of_name(out, name, token)? {
         return Ok(SiteOutcome::Volume(known));
     }
-    let volumes = records::volumes(out)?;
-    let load = |group: GroupId| volumes.iter().filter(|volume| volume.group == group).count();
+    let loads = super::SiteMap { volumes: records::volumes(out)?, ..Default::default() }.volumes_per_group();
+    let load = |group: GroupId| loads.get(&group).copied().unwrap_or(0);
     let group = records::groups(out)?
         .into_iter()
         .map(|group| group.id)

@@ -42,7 +42,7 @@ pub fn may_acknowledge(
     epoch: PgEpoch,
     op: ChunkOp,
 ) -> Result<&Pg, Refusal> {
-    let Some(found) = map.pgs.iter().find(|found| found.id == pg) else {
+    let Some(found) = map.pg(pg) else {
         return Err(Refusal::StalePlacement { pg, epoch: PgEpoch(0) });
     };
     if found.epoch != epoch {

@@ -10,12 +10,13 @@ use super::{Pg, PgPast, SiteOutcome, trust};
 use crate::codec;
 use crate::ids::{PgEpoch, ReplicaId};
 use crate::keys;
+use crate::level::FeatureLevel;
 use crate::namespace::fail::Fail;
 use crate::view::Overlay;
 
 /// The number of versions, epochs, client ids and user ids to skip.
 const VERSION_GAP: u64 = 1 << 20;
-/// The number of volume, space, slot, view and node ids to skip.
+/// The number of volume, space, slot, view, node and group ids to skip.
 const ID_GAP: u32 = 64;
 /// The amount to add to a node's `lost_logs`, since a lost entry may have increased it.
 const LOST_LOGS_GAP: u32 = 8;
@@ -50,6 +51,9 @@ pub(super) fn accept(
         record.version += VERSION_GAP;
         record.next_user += VERSION_GAP;
         out.put(keys::site_trust(), codec::encode(&record));
+    }
+    if FeatureLevel(crate::machine::feature_level(out)?) >= FeatureLevel::SCALE {
+        super::groups::remove_lost(out, survivor.node, ID_GAP)?;
     }
     head.version += VERSION_GAP;
     head.next_client += VERSION_GAP;

@@ -4,6 +4,8 @@ pub mod access_keys;
 mod apply;
 mod clone;
 pub mod fencing;
+mod groups;
+mod index;
 mod loss;
 pub mod peers;
 pub mod plan;
@@ -13,6 +15,8 @@ pub mod tenant;
 pub mod trust;
 
 pub(crate) use apply::apply;
+pub use groups::{NewGroup, new_groups};
+pub use index::MapIndex;
 pub use records::map;
 
 use crate::ids::{
@@ -149,6 +153,19 @@ pub enum SiteCommand {
     Key(access_keys::KeyCommand),
     /// Changes governance state, for a user or, with 0, for a node. Returns `Done`.
     Govern { by: crate::ids::PrincipalId, change: crate::governance::Change },
+    /// Adds a metadata group for volumes. Its replicas then initialise it, followed by [`SiteCommand::GroupReady`].
+    /// Returns `Done`.
+    AddGroup {
+        /// The number of groups that the proposer saw. With any other number nothing is added, so a retry is harmless.
+        existing: u32,
+        /// The initial replicas, the preferred leader first.
+        replicas: Vec<ReplicaId>,
+    },
+    /// Reports that an added group has elected a leader. Returns `Done`.
+    GroupReady {
+        /// The group.
+        group: GroupId,
+    },
 }
 
 /// The result of a [`SiteCommand`].
@@ -265,7 +282,7 @@ impl NodeStatus {
 pub struct Group {
     /// Its id.
     pub id: GroupId,
-    /// The desired replicas. The Raft membership converges to this list.
+    /// The desired replicas. The Raft membership converges to this list, and the first is the preferred leader.
     pub replicas: Vec<ReplicaId>,
 }
 
@@ -415,7 +432,7 @@ impl SiteMap {
     /// Whether a group's records may grow, which requires a majority of voters that are not critically full. `known`
     /// overrides the map for nodes about which the caller has newer information.
     pub fn may_grow(&self, voters: &[ReplicaId], known: impl Fn(NodeId) -> Option<bool>) -> bool {
-        let said = |id: NodeId| self.nodes.iter().any(|node| node.id == id && node.status == NodeStatus::Packed);
+        let said = |id: NodeId| self.node(id).is_some_and(|node| node.status == NodeStatus::Packed);
         let packed = voters.iter().filter(|voter| known(voter.node).unwrap_or_else(|| said(voter.node))).count();
         packed == 0 || 2 * (voters.len() - packed) > voters.len()
     }
@@ -424,8 +441,7 @@ impl SiteMap {
     /// member is marked as leaving.
     pub fn closed_member(&self, pg: &Pg) -> Option<&Node> {
         let live = pg.members.iter().filter(|member| member.state.is_live());
-        live.filter_map(|member| self.nodes.iter().find(|node| node.replica() == member.replica))
-            .find(|node| node.status.is_closed())
+        live.filter_map(|member| self.node_of(member.replica)).find(|node| node.status.is_closed())
     }
 
     /// The error to report if full or failed disks prevent storing `factor` copies. `None` also if the problem is
@@ -433,7 +449,7 @@ impl SiteMap {
     pub fn no_room(&self, factor: u8) -> Option<Refusal> {
         let may_take = |pg: &Pg| {
             let members = pg.members.iter();
-            let nodes = members.filter_map(|member| self.nodes.iter().find(|node| node.replica() == member.replica));
+            let nodes = members.filter_map(|member| self.node_of(member.replica));
             nodes.filter(|node| !node.status.is_closed()).count() >= min_write_copies(factor)
         };
         let mut groups = self.pgs.iter().filter(|pg| pg.factor == factor).peekable();

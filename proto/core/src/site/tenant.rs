@@ -1,7 +1,7 @@
 //! Tenant isolation: volume ownership, the permissions of a tenant's administrator, and the visibility of junctions.
 //! Tenant 0 means cluster-wide.
 
-use super::{SiteMap, Volume};
+use super::{MapIndex, SiteMap, Volume};
 use crate::access::principal::Principal;
 use crate::ids::{SpaceId, TenantId};
 use crate::name::Name;
@@ -49,9 +49,22 @@ pub fn may_manage(asker: TenantId, volume: &Volume) -> Result<(), Refusal> {
 ///
 /// # Errors
 /// [`Refusal::NoEntry`] if the query looked up such a junction.
-pub fn shown(map: &SiteMap, to: &Principal, query: &mut Query, mut answer: Answer) -> Result<Option<Answer>, Refusal> {
+pub fn shown(map: &SiteMap, to: &Principal, query: &mut Query, answer: Answer) -> Result<Option<Answer>, Refusal> {
+    shown_in(&MapIndex::new(map.clone()), to, query, answer)
+}
+
+/// [`shown`] for a map that is already indexed.
+///
+/// # Errors
+/// As [`shown`].
+pub fn shown_in(
+    map: &MapIndex,
+    to: &Principal,
+    query: &mut Query,
+    mut answer: Answer,
+) -> Result<Option<Answer>, Refusal> {
     // All volumes of a space belong to one tenant, so it does not matter which one is in the slot.
-    let hidden = |space: SpaceId| map.volumes.iter().any(|volume| volume.space == space && !to.sees(volume.tenant));
+    let hidden = |space: SpaceId| map.volumes_of(space).next().is_some_and(|volume| !to.sees(volume.tenant));
     let hides = |dirent: &Dirent| matches!(dirent, Dirent::Junction(slot) if hidden(slot.space));
     match &mut answer {
         Answer::Found(Found::Junction(slot)) if hidden(slot.space) => return Err(Refusal::NoEntry),

@@ -157,3 +157,29 @@ fn session_cannot_be_used_by_another_user() {
     assert_eq!(theirs(PrincipalId(0)), Ok(()));
     assert!(matches!(theirs(anna), Err(Refusal::NotTrusted { .. })));
 }
+
+#[test]
+fn a_removed_session_stays_ended() {
+    let mut group = Group::new();
+    let remove = |sessions| Command::Step(weft_core::namespace::step::Step::RemoveSessions { sessions });
+    assert!(group.own(remove(vec![(CLIENT, SPACE)])).reply.is_ok());
+    assert_eq!(machine::session(&group.records, CLIENT, SPACE), Ok(Ok(())), "an open session is not removed");
+
+    let before = group.records.len();
+    let clients = (0..1000).map(|nth| weft_core::ids::ClientId(CLIENT.0 + nth));
+    let sessions: Vec<_> = clients.map(|client| (client, SPACE)).collect();
+    for &(client, space) in &sessions {
+        assert!(group.own(Command::EndSession { client, space }).reply.is_ok());
+    }
+    assert!(group.own(remove(sessions)).reply.is_ok());
+    assert_eq!(machine::session_list(&group.records), Ok(vec![]));
+    assert!(group.records.len() <= before + 1, "{} records remain of {before}", group.records.len());
+
+    let ended = Refusal::SessionEnded { client: CLIENT, space: SPACE };
+    assert_eq!(group.own(Command::OpenSession { client: CLIENT, space: SPACE }).reply, Err(ended.clone()));
+    assert_eq!(group.apply(&group.request(group.caller(1), create("a"))).reply, Err(ended.clone()));
+    assert_eq!(machine::session_of(&group.records, CLIENT, SPACE, weft_core::ids::PrincipalId(7)), Ok(Err(ended)));
+    assert_eq!(machine::chunk_state(&group.records, SPACE, chunk(CLIENT, 1)), Ok(machine::ChunkState::Abandoned));
+    let next = weft_core::ids::ClientId(CLIENT.0 + 1000);
+    assert!(group.own(Command::OpenSession { client: next, space: SPACE }).reply.is_ok());
+}

@@ -1,7 +1,7 @@
 //! The output of `weft cluster status --json`. Field names and values are a released interface.
 
 use serde::Serialize;
-use weft_client::health::{BackfillEstimate, ClusterState, Health, Problem, Severity};
+use weft_client::health::{BackfillEstimate, ClusterState, Health, MetadataLoad, Problem, Severity};
 use weft_client::site::{Group, MemberState, Node, NodeStatus, Pg, PgMember};
 use weft_client::{CatchUp, ChunkHealth, GroupReport, NodeId, NodeReport};
 
@@ -30,6 +30,7 @@ pub(super) struct StatusJson {
     findings: Vec<FindingJson>,
     nodes: Vec<NodeJson>,
     groups: Vec<GroupJson>,
+    balance: Vec<BalanceJson>,
     placement: Vec<PgJson>,
     volumes: Vec<VolumeJson>,
 }
@@ -55,8 +56,29 @@ impl StatusJson {
             findings: health.problems.iter().map(FindingJson::from).collect(),
             nodes: map.nodes.iter().map(|node| NodeJson::new(state, node)).collect(),
             groups: map.groups.iter().map(|group| GroupJson::new(state, group)).collect(),
+            balance: state.metadata_loads().into_iter().map(BalanceJson::from).collect(),
             placement: map.pgs.iter().map(PgJson::from).collect(),
             volumes: map.volumes.iter().map(VolumeJson::from).collect(),
+        }
+    }
+}
+
+/// A metadata node's share of the groups.
+#[derive(Serialize)]
+struct BalanceJson {
+    node: u32,
+    replicas: usize,
+    groups_led: usize,
+    volumes_led: usize,
+}
+
+impl From<(NodeId, MetadataLoad)> for BalanceJson {
+    fn from((node, load): (NodeId, MetadataLoad)) -> BalanceJson {
+        BalanceJson {
+            node: node.0,
+            replicas: load.replicas,
+            groups_led: load.groups_led,
+            volumes_led: load.volumes_led,
         }
     }
 }

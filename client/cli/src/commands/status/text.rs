@@ -22,7 +22,7 @@ pub(super) fn render(state: &ClusterState, health: &Health) -> String {
         let offer = offer.map(|to| format!(" (every node supports {}: run `weft cluster upgrade`)", to.0));
         out += &format!("feature level {}{}\n", level.0, offer.unwrap_or_default());
     }
-    for table in [node_table(state), group_table(state), placement_table(state)] {
+    for table in [node_table(state), group_table(state), balance_table(state), placement_table(state)] {
         out += &format!("\n{}", table.render());
     }
     out
@@ -129,6 +129,15 @@ fn group_table(state: &ClusterState) -> Table {
             leader.map_or_else(|| "?".into(), |(_, leader)| leader.committed.to_string()),
             lagging.join(", "),
         ]);
+    }
+    table
+}
+
+fn balance_table(state: &ClusterState) -> Table {
+    let head = ["METADATA NODE", "REPLICAS", "GROUPS LED", "VOLUMES LED"];
+    let mut table = Table::new(head.map(|name| (name, Right)));
+    for (node, load) in state.metadata_loads() {
+        table.row([node.0 as usize, load.replicas, load.groups_led, load.volumes_led].map(|cell| cell.to_string()));
     }
     table
 }

@@ -19,8 +19,8 @@ pub(super) type Overlap = (usize, usize, usize);
 /// A server's number of placement groups, relative to its weight.
 pub(super) type Share = u64;
 
-/// Servers are weighted by disk size only if the sizes differ by more than this factor.
-const WEIGHTING_RATIO: u64 = 2;
+/// Disks whose sizes differ by less than one part in this many count as equal, so that rounding moves no data.
+const SIZE_TOLERANCE: u64 = 10;
 
 /// The number of placement groups on each server, per replication factor.
 pub(super) struct Loads {
@@ -122,13 +122,18 @@ pub(super) fn domain_overlap(round: &Round<'_>, nodes: impl Iterator<Item = Node
     close
 }
 
-/// The servers' weights: equal, unless their disk sizes differ widely.
+/// The servers' weights: the sizes of their disks, or none if these are all alike. A server that has not reported a
+/// size gets the mean.
 fn weights(round: &Round<'_>) -> BTreeMap<NodeId, u64> {
-    let servers = round.nodes.iter().filter(|node| node.chunk);
-    let sizes: BTreeMap<NodeId, u64> =
-        servers.filter_map(|node| Some((node.id, round.report(node.id)?.total_bytes >> 30))).collect();
-    let (min, max) = (sizes.values().min().copied().unwrap_or(0), sizes.values().max().copied().unwrap_or(0));
-    if min == 0 || max <= WEIGHTING_RATIO * min { BTreeMap::new() } else { sizes }
+    let servers = || round.nodes.iter().filter(|node| node.chunk).map(|node| node.id);
+    let size_gib = |node: NodeId| round.report(node).map(|report| report.total_bytes >> 30);
+    let sizes: Vec<u64> = servers().filter_map(size_gib).collect();
+    let (min, max) = (sizes.iter().min().copied().unwrap_or(0), sizes.iter().max().copied().unwrap_or(0));
+    if min == 0 || max - min <= min / SIZE_TOLERANCE {
+        return BTreeMap::new();
+    }
+    let mean = sizes.iter().sum::<u64>() / sizes.len() as u64;
+    servers().map(|node| (node, size_gib(node).unwrap_or(mean))).collect()
 }
 
 /// The number of new members that are backfilling.

@@ -1,4 +1,4 @@
-//! Replica placement for metadata groups.
+//! The number of metadata groups, and the placement of their replicas: first by failure domain, then by load.
 //!
 //! Invariants: a group replaces one replica at a time, and shrinks only if the extra replica adds no fault tolerance.
 //! Raft removes a replica only once the others are voters. Rebalancing happens only while every group is fully
@@ -8,12 +8,19 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::Round;
+use super::choice::domain_overlap;
 use crate::ids::{NodeId, ReplicaId};
-use crate::limits::MAX_VOTERS;
+use crate::limits::{MAX_GROUPS, MAX_VOTERS};
 use crate::site::{Group, Node, NodeStatus, SiteCommand};
 
 /// A drain never shrinks a group below this many replicas.
 const MIN_DRAIN_REPLICAS: usize = 3;
+/// Each metadata node gets one group to lead, and another whenever the groups hold this many volumes each.
+const VOLUMES_PER_GROUP: usize = 8;
+/// A group applies its log on one core, so more groups than this would gain a node little.
+const MAX_GROUPS_PER_NODE: usize = 4;
+/// The most groups that a round adds.
+const MAX_NEW_GROUPS: usize = 8;
 
 /// The desired number of voters: odd, since an even number tolerates no more failures, except that two nodes give two.
 fn voters(meta_nodes: usize) -> usize {
@@ -31,7 +38,7 @@ pub(super) fn wanted(nodes: &[Node]) -> usize {
 }
 
 /// Whether a node is eligible for new replicas.
-fn takes_replicas(round: &Round<'_>, node: &Node) -> bool {
+pub(super) fn takes_replicas(round: &Round<'_>, node: &Node) -> bool {
     round.is_alive(node.id)
         && !round.is_log_failed(node.id)
         && !node.draining
@@ -49,9 +56,7 @@ fn needs_replacement(round: &Round<'_>, replica: ReplicaId) -> bool {
 pub(super) fn plan(round: &Round<'_>) -> Vec<SiteCommand> {
     let meta: Vec<&Node> = round.nodes.iter().filter(|node| node.meta).collect();
     let wanted = wanted(&round.nodes);
-    let mut held: BTreeMap<NodeId, usize> = BTreeMap::new();
-    let all = round.map.groups.iter().flat_map(|group| &group.replicas);
-    all.for_each(|replica| *held.entry(replica.node).or_default() += 1);
+    let mut held = count_by_node(round.map.groups.iter().flat_map(|group| &group.replicas));
     let mut commands = Vec::new();
     for Group { id, replicas: before } in &round.map.groups {
         let mut replicas: Vec<ReplicaId> =
@@ -59,21 +64,14 @@ pub(super) fn plan(round: &Round<'_>) -> Vec<SiteCommand> {
         // Replace replicas on nodes that are not alive first.
         let goes = replicas.iter().copied().filter(|replica| needs_replacement(round, *replica));
         let goes = goes.min_by_key(|replica| (round.is_alive(replica.node), *replica));
-        let mut next = |replicas: &[ReplicaId]| {
-            let free = |node: &&&Node| takes_replicas(round, node) && !replicas.iter().any(|held| held.node == node.id);
-            let next = meta.iter().filter(free).min_by_key(|node| (held.get(&node.id).copied().unwrap_or(0), node.id));
-            let next = next?.meta_replica();
-            *held.entry(next.node).or_default() += 1;
-            Some(next)
-        };
         if replicas.len() < wanted {
             while replicas.len() < wanted
-                && let Some(next) = next(&replicas)
+                && let Some(next) = assign(round, &replicas, None, &mut held)
             {
                 replicas.push(next);
             }
         } else if let Some(goes) = goes {
-            let next = next(&replicas);
+            let next = assign(round, &replicas, Some(goes), &mut held);
             // Without a replacement, remove the replica only if enough others remain.
             if next.is_some() || replicas.len() > wanted {
                 replicas.retain(|replica| *replica != goes);
@@ -90,8 +88,57 @@ pub(super) fn plan(round: &Round<'_>) -> Vec<SiteCommand> {
     commands
 }
 
-/// Moves one replica from a more loaded node to one that is still no more loaded afterwards. The system group moves
-/// last, because every node and client uses it.
+/// Adds groups until every metadata node has the same number to lead. They are added ahead of the volumes, because a
+/// volume stays in the group that it was created in.
+pub(super) fn add(round: &Round<'_>) -> Vec<SiteCommand> {
+    let groups = &round.map.groups;
+    let able: Vec<&Node> = round.nodes.iter().filter(|node| node.meta && takes_replicas(round, node)).collect();
+    let wanted = wanted(&round.nodes);
+    if able.len() < wanted.max(1) {
+        return Vec::new();
+    }
+    let per_node = round.map.volumes.len().div_ceil(able.len() * VOLUMES_PER_GROUP).clamp(1, MAX_GROUPS_PER_NODE);
+    let per_node = per_node.min(MAX_GROUPS / able.len()).max(1);
+    let mut held = count_by_node(groups.iter().flat_map(|group| &group.replicas));
+    let mut led = count_by_node(groups.iter().skip(1).filter_map(|group| group.replicas.first()));
+    // The list of groups includes the system group.
+    let missing = groups.len()..=(per_node * able.len()).min(MAX_GROUPS);
+    let add = |existing: usize| {
+        let leader = able.iter().min_by_key(|node| (led.get(&node.id), held.get(&node.id), node.id))?;
+        *led.entry(leader.id).or_default() += 1;
+        *held.entry(leader.id).or_default() += 1;
+        let mut replicas = vec![leader.meta_replica()];
+        while replicas.len() < wanted {
+            replicas.push(assign(round, &replicas, None, &mut held)?);
+        }
+        Some(SiteCommand::AddGroup { existing: existing as u32, replicas })
+    };
+    missing.take(MAX_NEW_GROUPS).map_while(add).collect()
+}
+
+fn count_by_node<'a>(replicas: impl Iterator<Item = &'a ReplicaId>) -> BTreeMap<NodeId, usize> {
+    let mut counts = BTreeMap::new();
+    replicas.for_each(|replica| *counts.entry(replica.node).or_default() += 1);
+    counts
+}
+
+/// Chooses a new replica for a group, possibly in place of `leaving`, and counts it in `held`.
+fn assign(
+    round: &Round<'_>,
+    replicas: &[ReplicaId],
+    leaving: Option<ReplicaId>,
+    held: &mut BTreeMap<NodeId, usize>,
+) -> Option<ReplicaId> {
+    let free = |node: &&Node| node.meta && takes_replicas(round, node) && !replicas.iter().any(|r| r.node == node.id);
+    let staying = || replicas.iter().filter(|replica| Some(**replica) != leaving).map(|replica| replica.node);
+    let rank = |node: &&Node| (domain_overlap(round, staying().chain([node.id])), held.get(&node.id).copied(), node.id);
+    let next = round.nodes.iter().filter(free).min_by_key(rank)?.meta_replica();
+    *held.entry(next.node).or_default() += 1;
+    Some(next)
+}
+
+/// Moves one replica from a more loaded node to one that is still no more loaded afterwards, unless that puts more
+/// replicas into one failure domain. The system group moves last, because every node and client uses it.
 fn rebalance(round: &Round<'_>, meta: &[&Node], wanted: usize, held: &BTreeMap<NodeId, usize>) -> Option<SiteCommand> {
     let groups = &round.map.groups;
     let is_there = |replica: &ReplicaId| {
@@ -105,10 +152,17 @@ fn rebalance(round: &Round<'_>, meta: &[&Node], wanted: usize, held: &BTreeMap<N
     sources.sort_by_key(|node| (Reverse(count(*node)), *node));
     let mut targets: Vec<&Node> = meta.iter().copied().filter(|node| takes_replicas(round, node)).collect();
     targets.sort_by_key(|node| (count(node.id), node.id));
-    for from in sources {
+    let fewest = count(targets.first()?.id);
+    for from in sources.into_iter().take_while(|from| fewest + 1 < count(*from)) {
+        let holds = |group: &Group, node: NodeId| group.replicas.iter().any(|replica| replica.node == node);
+        let own: Vec<&Group> = groups.iter().rev().filter(|group| holds(group, from)).collect();
         for to in targets.iter().take_while(|to| count(to.id) + 1 < count(from)) {
-            let holds = |group: &Group, node: NodeId| group.replicas.iter().any(|replica| replica.node == node);
-            let movable = groups.iter().rev().find(|group| holds(group, from) && !holds(group, to.id));
+            let separated = |group: &Group| {
+                let nodes = || group.replicas.iter().map(|replica| replica.node);
+                let moved = nodes().map(|node| if node == from { to.id } else { node });
+                domain_overlap(round, moved) <= domain_overlap(round, nodes())
+            };
+            let movable = own.iter().find(|group| !holds(group, to.id) && separated(group));
             if let Some(Group { id, replicas }) = movable {
                 let stay = replicas.iter().copied().filter(|replica| replica.node != from);
                 return Some(SiteCommand::SetGroup { group: *id, replicas: stay.chain([to.meta_replica()]).collect() });

@@ -114,7 +114,7 @@ fn revive(round: &Round<'_>, pg: &mut Pg) {
     if pg.members.iter().any(serves) {
         return;
     }
-    let Some(past) = round.map.pasts.iter().find(|past| past.pg == pg.id) else { return };
+    let Some(past) = round.map.past(pg.id) else { return };
     for member in &mut pg.members {
         if is_complete(past, member) && !round.is_lost(member.replica) && round.is_alive(member.replica.node) {
             member.state = MemberState::Serving;

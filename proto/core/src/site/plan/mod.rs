@@ -6,13 +6,14 @@
 //! member is marked as leaving only once the other serving members provide the full replication factor. The exception
 //! is a member whose disk accepts no chunks, which is marked as soon as the rest can acknowledge writes without it.
 //!
-//! `groups` places metadata replicas. For chunks, `members` advances the states of existing members, `repair` adds
+//! `groups` adds metadata groups and places their replicas, and `leaders` chooses their leaders. For chunks, `members` advances the states of existing members, `repair` adds
 //! missing ones, and `rebalance` evens out load; `choice` has their selection rules. `drain` reports the progress of a
 //! node's drain.
 
 mod choice;
 pub mod drain;
 mod groups;
+mod leaders;
 mod members;
 mod rebalance;
 mod repair;
@@ -26,6 +27,7 @@ use self::choice::Loads;
 pub(super) use self::members::is_complete;
 use super::{MemberState, Node, NodeStatus, Pg, PgMember, SiteCommand, SiteMap, min_write_copies};
 use crate::ids::{NodeId, PgEpoch, PgId, ReplicaId};
+use crate::level::FeatureLevel;
 use crate::limits::MAX_REPLICATION;
 
 /// The maximum number of placement groups in one command, well below the record limit of an entry.
@@ -80,6 +82,11 @@ pub struct Report {
 
 /// The commands to propose, in order.
 pub fn plan(map: &SiteMap, seen: &Liveness) -> Vec<SiteCommand> {
+    plan_at(FeatureLevel::BASE, map, seen)
+}
+
+/// [`plan`] for a cluster at a feature level. From [`FeatureLevel::SCALE`] on it adds groups and spreads their leaders.
+pub fn plan_at(level: FeatureLevel, map: &SiteMap, seen: &Liveness) -> Vec<SiteCommand> {
     let roomy = map.nodes.iter().filter(|node| node.chunk && !node.draining && has_space(node, seen)).count();
     let spare = roomy >= min_write_copies(MAX_REPLICATION);
     let nodes = map.nodes.iter().map(|node| Node { status: status(node, seen, spare), ..node.clone() });
@@ -95,7 +102,14 @@ pub fn plan(map: &SiteMap, seen: &Liveness) -> Vec<SiteCommand> {
         commands.push(SiteCommand::NodeStatus { changes });
     }
     let round = Round { map, nodes, seen };
-    commands.extend(groups::plan(&round));
+    let mut of_groups = groups::plan(&round);
+    if level >= FeatureLevel::SCALE {
+        if of_groups.is_empty() {
+            of_groups = leaders::plan(&round);
+        }
+        of_groups.extend(groups::add(&round));
+    }
+    commands.extend(of_groups);
     commands.extend(placement(&round).chunks(MAX_PGS_PER_COMMAND).map(|pgs| SiteCommand::SetPgs { pgs: pgs.to_vec() }));
     commands
 }
@@ -151,7 +165,7 @@ struct Round<'a> {
 
 impl Round<'_> {
     fn node(&self, id: NodeId) -> Option<&Node> {
-        self.nodes.iter().find(|node| node.id == id)
+        super::index::by_id(&self.nodes, id, |node| node.id)
     }
 
     fn report(&self, id: NodeId) -> Option<&Report> {
@@ -168,12 +182,12 @@ impl Round<'_> {
 
     /// Whether a replica's data is gone, because its node has a new incarnation or was removed.
     fn is_lost(&self, replica: ReplicaId) -> bool {
-        !self.nodes.iter().any(|node| node.replica() == replica)
+        self.node(replica.node).is_none_or(|node| node.replica() != replica)
     }
 
     /// [`Round::is_lost`] for a metadata replica, which is also lost if its node discarded its Raft log.
     fn is_lost_meta(&self, replica: ReplicaId) -> bool {
-        !self.nodes.iter().any(|node| node.meta_replica() == replica)
+        self.node(replica.node).is_none_or(|node| node.meta_replica() != replica)
     }
 
     fn is_silent(&self, replica: ReplicaId) -> bool {
@@ -244,8 +258,7 @@ impl Round<'_> {
 
     /// Whether a member has ever served its placement group.
     fn ever_served(&self, pg: PgId, member: &PgMember) -> bool {
-        let past = self.map.pasts.iter().find(|past| past.pg == pg);
-        past.is_some_and(|past| past.served(member.replica).is_some())
+        self.map.past(pg).is_some_and(|past| past.served(member.replica).is_some())
     }
 }
 

@@ -14,6 +14,9 @@ use crate::limits::{
 };
 use crate::site::{MemberState, Node, Pg, PgMember};
 
+/// The most groups of one replication factor that a round creates, which bounds its duration.
+const MAX_NEW_PGS: usize = 64;
+
 /// Starts a few moves, unless a group is degraded.
 pub(super) fn start_moves(round: &Round<'_>, pgs: &mut [Pg], loads: &mut Loads) {
     if !pgs.iter().all(|pg| is_healthy(round, pg)) {
@@ -147,7 +150,7 @@ pub(super) fn new_pgs(round: &Round<'_>, pgs: &[Pg], loads: &mut Loads) -> Vec<P
         };
         let there: Vec<&Pg> = pgs.iter().filter(usable).collect();
         let mut counts = PairCounts::of(&there);
-        for _ in there.len()..wanted {
+        for _ in (there.len()..wanted).take(MAX_NEW_PGS) {
             let mut nodes: Vec<NodeId> = Vec::new();
             while nodes.len() < usize::from(factor) {
                 let best = servers.iter().map(|node| node.id).filter(|node| !nodes.contains(node)).min_by_key(|node| {

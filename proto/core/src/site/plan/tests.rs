@@ -60,7 +60,7 @@ fn set_pg(map: &mut SiteMap, pg: Pg) {
     let none = PgPast { pg: pg.id, ..PgPast::default() };
     let past = map.pasts.iter().find(|past| past.pg == pg.id).unwrap_or(&none).then(&pg);
     map.pasts.retain(|past| past.pg != pg.id);
-    map.pasts.push(past);
+    map.pasts.insert(map.pasts.partition_point(|past| past.pg < pg.id), past);
     match map.pgs.iter_mut().find(|known| known.id == pg.id) {
         Some(known) => {
             assert_eq!(pg.epoch.0, known.epoch.0 + 1);
