@@ -53,6 +53,9 @@ struct RunOptions {
     /// Let two tenants saturate the cluster, without faults, and check their shares.
     #[arg(long)]
     tenants: bool,
+    /// Keep two volumes for each of this many nodes busy, without faults, and check the busiest node's share.
+    #[arg(long, value_name = "NODES", value_parser = clap::value_parser!(u8).range(3..), conflicts_with = "tenants")]
+    scale: Option<u8>,
 }
 
 #[derive(Subcommand)]
@@ -117,6 +120,7 @@ impl RunOptions {
             broken: self.broken,
             sites: self.sites,
             tenants: self.tenants,
+            scale: self.scale,
         }
     }
 
@@ -131,6 +135,7 @@ impl RunOptions {
             args.push("--lying-disks".into());
         }
         args.extend(self.tenants.then(|| "--tenants".into()));
+        args.extend(self.scale.map(|nodes| format!("--scale={nodes}")));
         args.extend(self.broken.map(|variant| format!("--bug={variant}")));
         args.extend(self.sites.map(|sites| format!("--sites={sites}")));
         args

@@ -12,6 +12,7 @@ pub mod nemesis;
 pub mod net;
 pub mod operator;
 pub mod run;
+pub mod scale;
 pub mod site;
 pub mod small;
 pub mod state;

@@ -372,7 +372,7 @@ impl Nemesis {
             }
             Kind::Drain => self.drain(a),
             Kind::TransferLeader => {
-                let group = GroupId(self.rng.random_range(0..=GROUPS));
+                let group = self.any_group();
                 let order = Order::TransferLeader { group, to: NodeId(self.rng.random_range(1..=FIRST as u32)) };
                 tracing::info!(?order, "nemesis: transfer leadership");
                 self.nodes.iter().filter(|node| node.group(group).is_some_and(|group| group.leading)).for_each(
@@ -397,6 +397,13 @@ impl Nemesis {
         }
     }
 
+    /// A random metadata group, with more weight on the first ones, which carry most of the workload.
+    fn any_group(&mut self) -> GroupId {
+        let added = self.map().groups.last().map_or(0, |last| last.id.0);
+        let last = if self.rng.random_bool(0.5) { GROUPS } else { GROUPS.max(added) };
+        GroupId(self.rng.random_range(0..=last))
+    }
+
     /// Picks the next fault. Prefers destructive faults while the cluster is healthy, or they would rarely happen.
     fn kind(&mut self) -> Kind {
         let destructive = destructive(&self.kinds);
@@ -410,7 +417,7 @@ impl Nemesis {
     /// Picks the node to isolate instead of `a`: often a leader, and usually for long enough that a new leader is
     /// elected and clients find it.
     fn isolated(&mut self, now: Duration, a: usize) -> usize {
-        let group = GroupId(self.rng.random_range(0..=GROUPS));
+        let group = self.any_group();
         let leads = |node: &NodeState| node.group(group).is_some_and(|group| group.leading);
         if self.rng.random_bool(0.7) {
             self.next = now + self.lasts(1000, 8000);

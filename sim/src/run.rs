@@ -8,7 +8,7 @@ use weft_core::broken::{self, Variant};
 
 use crate::nemesis::Kind;
 use crate::trace::{Digest, Tracer};
-use crate::{det, tenants, world};
+use crate::{det, scale, tenants, world};
 
 /// The parameters of a run.
 #[derive(Clone, Debug)]
@@ -31,6 +31,8 @@ pub struct Plan {
     pub sites: Option<u8>,
     /// Whether to run [`crate::tenants`] in place of the workloads and faults.
     pub tenants: bool,
+    /// The number of nodes on which to run [`crate::scale`] instead.
+    pub scale: Option<u8>,
 }
 
 /// Defines a struct of counters that can be summed, printed and parsed.
@@ -176,6 +178,10 @@ counters! {
         light,
         /// Requests that the tenant of weight 4 completed.
         heavy,
+        /// The most metadata requests that one node answered.
+        busiest_requests,
+        /// The most log entries that one node applied.
+        busiest_entries,
     }
 }
 
@@ -261,7 +267,11 @@ pub fn one(plan: &Plan, trace: Option<&Path>, taken: Level) -> Report {
     // A fresh thread, so that the libraries' thread-local generators and counters are initialised under the seed.
     let run = std::thread::Builder::new().stack_size(64 << 20).spawn(move || {
         det::activate(plan.seed);
-        let run = if plan.tenants { tenants::run } else { world::run };
+        let run = |plan: &Plan| match plan.scale {
+            Some(nodes) => scale::run(plan, nodes.into()),
+            None if plan.tenants => tenants::run(plan),
+            None => world::run(plan),
+        };
         let (faults, verdict) = tracing::subscriber::with_default(tracer.clone(), || run(&plan));
         det::deactivate();
         Report { seed: plan.seed, digest: tracer.digest(), faults, verdict }

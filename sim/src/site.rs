@@ -9,7 +9,7 @@ use weft_node::settings::{RecordStoreKind, Settings};
 
 /// Port on which every node listens.
 pub const PORT: u16 = 7400;
-/// Number of metadata groups.
+/// Initial number of metadata groups.
 pub const GROUPS: u32 = 2;
 /// Number of bootstrap nodes. They hold metadata in every cluster, and clients and joining nodes know their addresses.
 pub const FIRST: usize = 3;

@@ -13,13 +13,10 @@ use weft_client::governance::{Change, TenantId, TenantUpdate};
 use weft_client::{Client, ConnectOptions, Cred, Error, Ino, Name, NewUser, Volume};
 use weft_core::access::principal::IdRanges;
 
-use crate::disk::{Behaviour, SimDisk};
-use crate::net::{DatagramFaults, SimDatagrams};
 use crate::run::{Faults, Plan, Violation};
 use crate::site::Site;
-use crate::state::NodeState;
-use crate::world::{addrs, host, machine, now};
-use crate::{det, trust};
+use crate::trust;
+use crate::world::{addrs, now, run_without_faults};
 
 const WEIGHTS: [u32; 2] = [1, 4];
 /// Requests that each tenant keeps in flight.
@@ -31,34 +28,15 @@ const WARM_UP: Duration = Duration::from_secs(1);
 pub fn run(plan: &Plan) -> (Faults, Result<(), Violation>) {
     let (mut rng, length) = (SmallRng::seed_from_u64(plan.seed), Duration::from_secs(plan.seconds));
     let latency = (Duration::from_millis(1), Duration::from_millis(3));
-    let site = Site { meta: 3, chunk: 3, late: None, secure: true, latency, ..Site::draw(&mut rng, length) };
-    let site = Rc::new(site);
+    let tick = Duration::from_millis(1);
+    let site = Site { meta: 3, chunk: 3, late: None, secure: true, latency, tick, ..Site::draw(&mut rng, length) };
     trust::begin();
-    let mut sim = turmoil::Builder::new()
-        .rng_seed(plan.seed)
-        .simulation_duration(length + Duration::from_secs(120))
-        .min_message_latency(latency.0)
-        .max_message_latency(latency.1)
-        .tcp_capacity(1 << 16)
-        .build();
-    let datagrams = SimDatagrams::new(rng.random(), DatagramFaults::default());
-    for node in 0..site.nodes() {
-        let state = NodeState::new(SimDisk::new(rng.random(), Behaviour::default()));
-        let (site, datagrams) = (site.clone(), datagrams.clone());
-        sim.host(host(node), move || machine(site.clone(), node, state.clone(), datagrams.clone()));
-    }
     let (done, writes) = (Rc::new(Cell::new([0; 2])), plan.seed % 2 == 1);
     let counted = done.clone();
-    sim.client("tenants", async move { Ok(compete(writes, length).await.map(|counts| counted.set(counts))?) });
-    let ended = loop {
-        det::set_now(sim.elapsed().as_nanos() as u64);
-        match sim.step() {
-            Ok(false) => {}
-            ended => break ended.map_err(|error| error.to_string()),
-        }
-    };
+    let client = async move { Ok(compete(writes, length).await.map(|counts| counted.set(counts))?) };
+    let ended = run_without_faults(plan, site, rng.random(), client);
     let [light, heavy] = done.get();
-    let verdict = ended.and_then(|_| match light > 0 && (3 * light..=5 * light).contains(&heavy) {
+    let verdict = ended.and_then(|()| match light > 0 && (3 * light..=5 * light).contains(&heavy) {
         true => Ok(()),
         false => Err(format!("weights 1 and 4 got {light} and {heavy} requests")),
     });

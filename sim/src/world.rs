@@ -84,7 +84,7 @@ pub fn client_parts() -> ClientEnv {
 }
 
 /// Runs a node from boot to crash, restarting it whenever it exits, as after a disk failure.
-pub(crate) async fn machine(site: Rc<Site>, node: usize, state: NodeState, datagrams: SimDatagrams) -> Outcome {
+async fn machine(site: Rc<Site>, node: usize, state: NodeState, datagrams: SimDatagrams) -> Outcome {
     let parts = Parts {
         clock: Arc::new(state.clock.clone()),
         dice: Arc::new(SimRng),
@@ -211,6 +211,37 @@ fn begin_mirrors(
     sim.client(KEEPER, workload::mirrors::client(seed, until, endpoints, shared.clone()));
 }
 
+/// Runs a cluster on sound disks and links until `client` returns.
+pub(crate) fn run_without_faults(
+    plan: &Plan,
+    site: Site,
+    seed: u64,
+    client: impl Future<Output = Outcome> + 'static,
+) -> Result<(), String> {
+    let (site, mut rng) = (Rc::new(site), SmallRng::seed_from_u64(seed));
+    let mut sim = turmoil::Builder::new()
+        .rng_seed(plan.seed)
+        .tick_duration(site.tick)
+        .simulation_duration(Duration::from_secs(plan.seconds + 120))
+        .min_message_latency(site.latency.0)
+        .max_message_latency(site.latency.1)
+        .tcp_capacity(1 << 16)
+        .build();
+    let datagrams = SimDatagrams::new(rng.random(), DatagramFaults::default());
+    for node in 0..site.nodes() {
+        let state = NodeState::new(SimDisk::new(rng.random(), Behaviour::default()));
+        let (site, datagrams) = (site.clone(), datagrams.clone());
+        sim.host(host(node), move || machine(site.clone(), node, state.clone(), datagrams.clone()));
+    }
+    sim.client("client", client);
+    loop {
+        det::set_now(sim.elapsed().as_nanos() as u64);
+        if sim.step().map_err(|error| error.to_string())? {
+            return Ok(());
+        }
+    }
+}
+
 /// Runs a plan, and returns its counters and the first violation.
 pub fn run(plan: &Plan) -> (Faults, Result<(), Violation>) {
     let mut rng = SmallRng::seed_from_u64(plan.seed);
@@ -249,6 +280,7 @@ pub fn run(plan: &Plan) -> (Faults, Result<(), Violation>) {
     workload::start(&mut sim, &clients, plan.seed, until, &shared);
     let remote = others.iter().map(|other| other.state.clone()).collect();
     sim.client("judge", run_final_checks(until, plan.clients, shared.clone(), nodes.clone(), remote));
+    sim.client("volumes", workload::volumes::client(until, site.replication, shared.clone()));
     let rng = SmallRng::seed_from_u64(rng.random());
     let orders = operator::Orders::default();
     sim.client("operator", operator::run(until, orders.clone()));

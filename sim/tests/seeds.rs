@@ -118,3 +118,19 @@ fn saturating_tenants_get_their_shares() {
     let (passed, said) = weft_sim(&["run", "--tenants", "--seeds=2", "--seconds=2", "--from", &first_seed()]);
     assert!(passed && !said.contains(" light=0"), "{said}");
 }
+
+fn assert_balanced(nodes: &str) {
+    let (passed, said) = weft_sim(&["run", "--scale", nodes, "--seeds=1", "--from", &first_seed()]);
+    assert!(passed && !said.contains(" busiest_requests=0"), "{said}");
+}
+
+#[test]
+fn six_nodes_share_the_requests() {
+    assert_balanced("6");
+}
+
+#[test]
+#[ignore = "long tier: a minute of CPU time"]
+fn twenty_four_nodes_share_the_requests() {
+    assert_balanced("24");
+}

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use weft_core::ids::{GroupId, ReplicaId};
+use weft_core::ids::ReplicaId;
 use weft_core::machine;
 use weft_core::site::{MemberState, Pg, SiteMap};
 use weft_node::chunk::ChunkServer;
@@ -64,7 +64,7 @@ struct NamedChunk {
 /// Every chunk that the records reference, including those that no server holds.
 fn named(nodes: &[NodeState], map: &SiteMap) -> Result<Vec<NamedChunk>, String> {
     let mut all = Vec::new();
-    for group in [GroupId(1), GroupId(2)] {
+    for group in map.volumes_per_group().into_keys() {
         let Some(store) = super::records(nodes, map, group) else { return Err(format!("no node holds group {group}")) };
         let volumes = machine::volume_list(&*store).map_err(|error| error.to_string())?;
         for space in volumes.into_iter().map(|(_, space)| space).collect::<BTreeSet<_>>() {

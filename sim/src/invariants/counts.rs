@@ -1,7 +1,6 @@
 //! On every replica, stored counts equal a full recount: chunk references, link counts, sizes and volume totals. No
 //! chunk is both referenced and freed.
 
-use weft_core::ids::GroupId;
 use weft_core::machine;
 use weft_core::view::View;
 
@@ -15,7 +14,7 @@ const INVARIANT: &str = "counts equal a full recount";
 /// # Errors
 /// A count is wrong.
 pub fn check(nodes: &[NodeState]) -> Result<(), Violation> {
-    for group in [GroupId::SYSTEM, GroupId(1), GroupId(2)] {
+    for group in super::map(nodes).groups.iter().map(|group| group.id) {
         for (node, state) in nodes.iter().enumerate() {
             if let Some(store) = state.records.group(group) {
                 recount(&*store).map_err(|what| {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use weft_core::ids::{GroupId, ReplicaId, SpaceId};
+use weft_core::ids::{ReplicaId, SpaceId};
 use weft_core::machine::{self, ChunkState};
 use weft_core::site::{MemberState, SiteMap};
 use weft_node::chunk::ChunkServer;
@@ -71,7 +71,7 @@ fn chunks(server: &ChunkServer, pg: weft_core::ids::PgId) -> Result<Vec<ChunkKey
 }
 
 fn is_garbage(nodes: &[NodeState], map: &SiteMap, key: ChunkKey) -> Option<ChunkState> {
-    [GroupId(1), GroupId(2)].into_iter().find_map(|group| {
+    map.groups.iter().map(|group| group.id).find_map(|group| {
         let store = super::records(nodes, map, group)?;
         let state = machine::chunk_state(&*store, key.space, key.chunk).ok()?;
         matches!(state, ChunkState::Freed { .. } | ChunkState::Abandoned).then_some(state)

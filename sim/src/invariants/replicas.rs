@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use weft_core::ids::GroupId;
+use weft_core::site::Group;
 use weft_node::meta::POSITION;
 use weft_node::records;
 
@@ -38,10 +38,9 @@ fn position(records: &[(Bytes, Bytes)]) -> Option<&Bytes> {
 /// Describes a difference that may still be due to lag.
 fn compare(nodes: &[NodeState]) -> Result<Option<String>, Violation> {
     let map = super::map(nodes);
-    for group in [GroupId::SYSTEM, GroupId(1), GroupId(2)] {
-        let members = map.groups.iter().find(|record| record.id == group).map(|record| &record.replicas[..]);
+    for Group { id: group, replicas } in map.groups.iter().cloned() {
         let mut first: Option<(usize, Vec<(Bytes, Bytes)>)> = None;
-        for replica in members.unwrap_or_default() {
+        for replica in &replicas {
             let Some(node) = super::at(&map, *replica) else {
                 return Ok(Some(format!("replica {replica} of group {group} is lost")));
             };

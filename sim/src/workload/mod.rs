@@ -10,6 +10,7 @@ pub mod releases;
 pub mod shared;
 pub mod snapshots;
 pub mod streams;
+pub mod volumes;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
