@@ -117,7 +117,7 @@ async fn three(machines: &[Machine; 3]) -> [Node; 3] {
     let nodes = [first, second, third];
     for node in &nodes {
         wait_for("three replicas, all placement groups and the root volume", node, |map| {
-            map.groups.len() == 3
+            map.groups.len() == 4
                 && map.groups.iter().all(|group| group.replicas.len() == 3)
                 && (1..=3).all(|copies| !factor(map, copies).is_empty())
                 && map.volumes.iter().any(|volume| volume.name == "root" && volume.ready && volume.replication == 3)
@@ -125,7 +125,7 @@ async fn three(machines: &[Machine; 3]) -> [Node; 3] {
         .await;
         until("three voters in every group", async || {
             let status = status_of(node).await;
-            status.groups.len() == 3 && status.groups.iter().all(|group| group.voters.len() == 3)
+            status.groups.len() == 4 && status.groups.iter().all(|group| group.voters.len() == 3)
         })
         .await;
     }

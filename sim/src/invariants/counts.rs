@@ -41,6 +41,7 @@ mod tests {
 
     use bytes::Bytes;
     use weft_core::entry::{Command, Entry};
+    use weft_core::ids::GroupId;
     use weft_core::ids::{SpaceId, VolumeId};
     use weft_core::namespace::volume::AttachVolume;
     use weft_core::time::Timestamp;
