@@ -66,6 +66,12 @@ fn is_readable(device: &OwnedFd) -> bool {
     poll(&mut [PollFd::new(device, PollFlags::IN)], Some(&Timespec::default())) != Ok(0)
 }
 
+/// When polling may resume, if a poll took so long that the CPU must be busy.
+pub(super) fn suspended_until(begun: Instant, now: Instant) -> Option<Instant> {
+    let took = now.saturating_duration_since(begun);
+    (took >= BUSY_THRESHOLD).then(|| now + took.min(BUSY_THRESHOLD * BACKOFF_FACTOR) * BACKOFF_FACTOR)
+}
+
 #[derive(Default)]
 struct PollPolicy {
     /// When any thread last finished a request. It is shared because the kernel wakes blocked threads in turn.
@@ -84,11 +90,8 @@ impl PollPolicy {
     }
 
     fn end(&mut self, begun: Instant, now: Instant) {
-        let after = now.saturating_duration_since(begun);
-        if after >= BUSY_THRESHOLD {
-            self.not_before = Some(now + after.min(BUSY_THRESHOLD * BACKOFF_FACTOR) * BACKOFF_FACTOR);
-        }
-        self.tries = self.tries.saturating_sub(u32::from(after >= POLL_WINDOW));
+        self.not_before = suspended_until(begun, now).or(self.not_before);
+        self.tries = self.tries.saturating_sub(u32::from(now.saturating_duration_since(begun) >= POLL_WINDOW));
         self.is_polling = false;
     }
 

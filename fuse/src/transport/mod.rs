@@ -8,6 +8,7 @@ mod calls;
 mod dispatch;
 mod listing;
 mod replies;
+pub(crate) mod reply_poll;
 mod session;
 
 pub(crate) use session::{MAX_REQUEST, Session, SessionOptions};
