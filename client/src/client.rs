@@ -65,6 +65,7 @@ pub(crate) struct Shared {
     pub(crate) uncommitted: UncommittedChunks,
     /// `None` unless short-circuit local reads are enabled and available.
     pub(crate) local: Option<LocalReads>,
+    pub(crate) disk_cache: std::sync::OnceLock<Arc<crate::chunks::DiskCache>>,
     closed: AtomicBool,
 }
 
@@ -106,6 +107,7 @@ impl Client {
             client_id: AtomicU64::new(0),
             uncommitted: UncommittedChunks::default(),
             local: if options.read_near { LocalReads::new() } else { None },
+            disk_cache: std::sync::OnceLock::new(),
             closed: AtomicBool::new(false),
             options,
             parts,

@@ -16,6 +16,7 @@ use weft_core::codec;
 use weft_core::governance::GovernAnswer;
 use weft_core::ids::{ClientId, GroupId, Incarnation, Ino, NodeId, SiteId, SpaceId, VolumeId};
 use weft_core::level::FeatureLevel;
+use weft_core::limits::MAX_STREAMED_READ;
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
@@ -30,6 +31,7 @@ use weft_proto::pb::site_client::SiteClient;
 use weft_proto::status::from_status;
 use weft_proto::trust::Name;
 
+use crate::read_stream::ReadStream;
 use crate::servers::{Call, GetChunk, Located, NewVolume, NodeCommand, Piece, PutChunk, Quota, Recalls, Servers};
 use crate::status::{CatchUp, ChunkHealth, GroupReport, NodeReport};
 use crate::tickets::Tickets;
@@ -49,6 +51,7 @@ struct NodeChannels {
     calls: Channel,
     data: Vec<Channel>,
     turn: AtomicUsize,
+    small_reads: ReadStream,
 }
 
 impl Grpc {
@@ -79,7 +82,13 @@ impl Grpc {
                 .map_err(|error| Refusal::Invalid { why: format!("invalid address {addr}: {error}") })
         };
         let data = (0..self.data_connections).map(|_| open()).collect::<Result<_, _>>()?;
-        let channels = Arc::new(NodeChannels { shown, calls: open()?, data, turn: AtomicUsize::new(0) });
+        let channels = Arc::new(NodeChannels {
+            shown,
+            calls: open()?,
+            data,
+            turn: AtomicUsize::new(0),
+            small_reads: ReadStream::default(),
+        });
         nodes.insert(addr.to_string(), channels.clone());
         Ok(channels)
     }
@@ -368,8 +377,14 @@ impl Servers for Grpc {
             offset: get.offset,
             len: get.len,
         };
-        let mut client = self.chunk(addr)?;
+        let node = self.node(addr)?;
         let all = async {
+            if get.len <= MAX_STREAMED_READ
+                && let Some(piece) = node.small_reads.get(&node.data[0], request.clone()).await
+            {
+                return Ok(vec![Piece { offset: piece.offset, data: piece.data, sums: piece.sums }]);
+            }
+            let mut client = self.chunk(addr)?;
             let mut stream = client.get(request).await.map_err(|status| from_status(&status))?.into_inner();
             let (mut pieces, mut bytes) = (Vec::new(), 0usize);
             while let Some(piece) = stream.message().await.map_err(|status| from_status(&status))? {

@@ -64,6 +64,7 @@ pub mod mount;
 mod nodes;
 mod options;
 mod path;
+mod read_stream;
 mod retry;
 mod servers;
 mod session;
@@ -78,6 +79,7 @@ mod upgrade;
 mod volume;
 
 pub use access_keys::AccessKey;
+pub use chunks::DiskCacheUsage;
 pub use client::Client;
 pub use connect::{ConnectError, Connector, CredentialFile, process_cred};
 pub use credential::LoadCredential;

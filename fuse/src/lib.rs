@@ -28,3 +28,7 @@ mod transport;
 
 pub use mount::{MountError, MountOptions, MountSource, Mounted, mount, mount_source};
 pub use mountpoint::{UnmountError, unmount};
+
+/// A virtual extended attribute of every file in a mount with a disk cache: the cache's used bytes and its limit, in
+/// decimal, separated by a space. It is never listed.
+pub const CACHE_XATTR: &str = "system.weft.cache";

@@ -10,12 +10,15 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
+use crate::transport::reply_poll::ReplyPoll;
+
 /// Runs work inline if it completes without waiting, and on the runtime otherwise.
 pub(crate) struct Tasks {
     runtime: Handle,
     in_flight: Arc<InFlight>,
     /// Permits to block on disk I/O inline: one fewer than the threads that receive requests.
     blocking_permits: AtomicUsize,
+    reply_poll: ReplyPoll,
 }
 
 #[derive(Default)]
@@ -39,7 +42,12 @@ type Work = Pin<Box<dyn Future<Output = ()> + Send>>;
 impl Tasks {
     /// `threads` is the number of threads that call [`Self::run`].
     pub(crate) fn new(runtime: Handle, threads: usize) -> Tasks {
-        Tasks { runtime, in_flight: Arc::default(), blocking_permits: AtomicUsize::new(threads.saturating_sub(1)) }
+        Tasks {
+            runtime,
+            in_flight: Arc::default(),
+            blocking_permits: AtomicUsize::new(threads.saturating_sub(1)),
+            reply_poll: ReplyPoll::default(),
+        }
     }
 
     /// Polls `work` once on the calling thread, so that cache hits and buffered writes wake no other thread. If it is
@@ -62,6 +70,7 @@ impl Tasks {
         if !done {
             self.in_flight.running.fetch_add(1, Ordering::AcqRel);
             parked.park(work, Running(self.in_flight.clone()));
+            self.reply_poll.expect_reply(&self.runtime);
         }
     }
 

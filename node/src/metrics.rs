@@ -662,6 +662,7 @@ const RPCS: &[&str] = &[
     "Chunk/Delete",
     "Chunk/Digest",
     "Chunk/Get",
+    "Chunk/GetMany",
     "Chunk/List",
     "Chunk/Locate",
     "Chunk/Put",

@@ -45,10 +45,13 @@ impl Shared {
         let end = (at + len).next_multiple_of(BLOCK).min(place.len);
         let get = GetChunk { chunk: place.chunk, pg: place.pg, offset: start, len: end - start };
         let wanted = (at - start) as usize..(at - start + len) as usize;
-        // A full-chunk read happens only once, so locating the chunk would cost as much as fetching it.
-        if get.len < place.len
-            && let Some(bytes) = self.read_local(space, get).await
-        {
+        let local = match self.disk_cache.get() {
+            Some(cache) => cache.read(space, get).await,
+            // A full-chunk read happens only once, so locating the chunk would cost as much as fetching it.
+            None if get.len < place.len => self.read_local(space, get).await,
+            None => None,
+        };
+        if let Some(bytes) = local {
             return Ok(vec![bytes.slice(wanted)]);
         }
         let mut retry = Retry::new(&self.options);
@@ -57,7 +60,12 @@ impl Shared {
             self.open()?;
             let capability = self.sessions.of(space).map(|session| session.capability()).unwrap_or_default();
             let (refusal, all_answered) = match self.get_round(space, get, &retry).await {
-                Ok(parts) => return Ok(buffers::slice(&parts, wanted.start, wanted.len())),
+                Ok(parts) => {
+                    if let Some(cache) = self.disk_cache.get() {
+                        cache.write(space, get, parts.clone()).await;
+                    }
+                    return Ok(buffers::slice(&parts, wanted.start, wanted.len()));
+                }
                 Err(failed) => failed,
             };
             match &refusal {

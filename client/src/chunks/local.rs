@@ -49,6 +49,11 @@ pub fn allow_blocking<T>(work: impl FnOnce() -> T) -> T {
     result
 }
 
+/// Whether the current thread is inside [`allow_blocking`].
+pub(super) fn may_block() -> bool {
+    BLOCKING_ALLOWED.get()
+}
+
 /// The cache of local chunk locations.
 pub(crate) struct LocalReads {
     /// The kernel's boot id, which identifies this machine.
@@ -198,11 +203,13 @@ fn open_file(path: &Path, id: (u64, u64)) -> io::Result<Arc<File>> {
 }
 
 /// Bounds disk I/O by the same time as a request to a replica. After that, the read falls back to the chunk server.
-async fn with_timeout<T>(within: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+pub(super) async fn with_timeout<T>(within: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     tokio::time::timeout(within, work).await.unwrap_or_else(|late| Err(late.into()))
 }
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(io::Error::other(error)))
 }
 

@@ -2,6 +2,7 @@
 //! or directly from a local node's disk.
 
 mod cache;
+mod disk_cache;
 mod get;
 mod local;
 mod put;
@@ -12,6 +13,8 @@ use std::time::Duration;
 use weft_core::ids::{ChunkId, PgId};
 
 pub(crate) use cache::{CachedPiece, PIECE_BYTES, ReadCache};
+pub(crate) use disk_cache::DiskCache;
+pub use disk_cache::DiskCacheUsage;
 pub(crate) use local::LocalReads;
 pub use local::allow_blocking;
 pub(crate) use uncommitted::{StoredChunk, UncommittedChunks, UncommittedGuard};

@@ -150,7 +150,7 @@ impl FileState {
             };
             let (mut at, end) = (at, at + span.len() as u32);
             while at < end {
-                let cell = match whole_pieces {
+                let cell = match whole_pieces && !self.is_on_disk(place) {
                     true => self.shared.piece(self.volume.space, place, (lo, hi), at),
                     false => self.shared.cache.find(place.chunk, at),
                 };
@@ -164,6 +164,11 @@ impl FileState {
             }
         }
         parts
+    }
+
+    /// Whether the disk cache has the whole chunk. The kernel then reads ahead in its file.
+    fn is_on_disk(&self, place: ChunkLocation) -> bool {
+        self.shared.disk_cache.get().is_some_and(|cache| cache.has_all(self.volume.space, place))
     }
 
     /// Starts readahead of `window` bytes at `from`.
@@ -185,6 +190,9 @@ impl FileState {
         };
         for (span, source) in sources {
             let Source::Chunk { place, at, lo, hi } = source else { continue };
+            if self.is_on_disk(place) {
+                continue;
+            }
             let (mut at, end) = (at, at + span.len() as u32);
             while at < end {
                 match self.shared.piece(self.volume.space, place, (lo, hi), at) {

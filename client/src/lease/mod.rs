@@ -30,6 +30,7 @@ mod state;
 #[cfg(test)]
 mod tests;
 mod uploads;
+mod walk;
 mod watch;
 mod write_back;
 
@@ -135,6 +136,7 @@ struct Inner {
     /// For each lease, read or write: since when no other client can have changed what it covers.
     unchanged_since: BTreeMap<Ino, Instant>,
     reads: Reads,
+    walk: walk::Walk,
     writes: Writes,
     /// The metadata under the write leases, with all queued mutations applied.
     local: WriteBackCache,
@@ -500,6 +502,7 @@ impl Inner {
             to_invalidate: Vec::new(),
             unchanged_since: BTreeMap::new(),
             reads: Reads::new(reads, volume, space),
+            walk: walk::Walk::default(),
             writes: Writes { enabled: writes, ..Writes::default() },
             local: WriteBackCache::new(volume, client, space),
             queue: WriteBackQueue::default(),

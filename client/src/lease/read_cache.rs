@@ -385,7 +385,12 @@ impl Inner {
     /// Whether to prefetch a directory with attributes or without; `None` if it is no longer needed.
     fn still_next(&self, dir: Ino) -> Option<bool> {
         let with_attrs = *self.reads.next.get(&dir)?;
-        (self.is_unlisted(dir, with_attrs) && !self.reads.in_flight.contains(&dir)).then_some(with_attrs)
+        self.needs_listing(dir, with_attrs).then_some(with_attrs)
+    }
+
+    /// Whether a directory is unlisted, and no listing of it is in flight.
+    pub(super) fn needs_listing(&self, dir: Ino, with_attrs: bool) -> bool {
+        self.is_unlisted(dir, with_attrs) && !self.reads.in_flight.contains(&dir)
     }
 
     /// Whether a directory has a read lease but no such listing in the cache.
@@ -401,7 +406,7 @@ impl Inner {
     }
 
     /// Whether a directory has no lease and is worth leasing in advance.
-    fn is_unleased(&self, dir: Ino, now: Instant) -> bool {
+    pub(super) fn is_unleased(&self, dir: Ino, now: Instant) -> bool {
         self.should_acquire_read(dir, now) && !self.is_new(dir, now)
     }
 
@@ -613,7 +618,7 @@ impl VolumeLeases {
     }
 
     /// Returns the directories whose lease was granted.
-    async fn request_reads(self: &Arc<Self>, shared: &Arc<Shared>, mut dirs: Vec<Ino>) -> Vec<Ino> {
+    pub(super) async fn request_reads(self: &Arc<Self>, shared: &Arc<Shared>, mut dirs: Vec<Ino>) -> Vec<Ino> {
         {
             let mut inner = self.inner.lock();
             dirs.retain(|dir| inner.can_acquire_read(*dir));
@@ -757,7 +762,13 @@ impl VolumeLeases {
     }
 
     /// Prefetches a directory's listing unless it is too large, acquiring the lease first if needed.
-    async fn prefetch_listing(self: &Arc<Self>, shared: &Arc<Shared>, cred: &Cred, dir: Ino, with_attrs: bool) {
+    pub(super) async fn prefetch_listing(
+        self: &Arc<Self>,
+        shared: &Arc<Shared>,
+        cred: &Cred,
+        dir: Ino,
+        with_attrs: bool,
+    ) {
         if !self.inner.lock().reads.seen.has(dir) {
             self.acquire_reads(shared, cred, vec![dir]).await;
         }

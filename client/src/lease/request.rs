@@ -166,7 +166,7 @@ impl VolumeLeases {
             match step {
                 Step::Answer(answer) => {
                     if matches!(query, Query::Readdir { .. }) {
-                        self.start_prefetch(shared);
+                        self.prefetch_after(shared, cred, query);
                     }
                     return answer.map_err(Error::Refused);
                 }
@@ -192,10 +192,17 @@ impl VolumeLeases {
                 | Step::Remove(_) => {
                     let answer = self.query_server(shared, cred, query).await;
                     // Prefetch only after the foreground query.
-                    self.start_prefetch(shared);
+                    self.prefetch_after(shared, cred, query);
                     return answer;
                 }
             }
+        }
+    }
+
+    fn prefetch_after(self: &Arc<Self>, shared: &Arc<Shared>, cred: &Cred, query: &Query) {
+        self.start_prefetch(shared);
+        if let Query::Readdir { dir, after: None, with_attrs, .. } = query {
+            self.walk_on(shared, cred, *dir, *with_attrs);
         }
     }
 

@@ -4,6 +4,7 @@ use bytes::{Bytes, BytesMut};
 use weft_client::{SetAttr, XattrMode, XattrName};
 
 use super::{FsResult, SYNC_XATTR, State};
+use crate::CACHE_XATTR;
 use crate::request::{Errno, NodeId, Process, Xattr};
 
 const ACCESS_LIST: &[u8] = b"system.posix_acl_access";
@@ -46,6 +47,10 @@ impl State {
             return sized(Bytes::new(), size);
         }
         let place = self.inode_ref(node)?;
+        if name == CACHE_XATTR {
+            let usage = place.volume.client().disk_cache_usage().ok_or(Errno(libc::ENODATA))?;
+            return sized(format!("{} {}", usage.used_bytes, usage.limit_bytes).into(), size);
+        }
         let name = parse(name)?;
         let value = place.volume.get_xattr(&self.cred(process), place.ino, name).await?;
         sized(value, size)

@@ -606,6 +606,15 @@ impl chunk_server::Chunk for Node {
         Ok(Response::new(Box::pin(futures::stream::iter([Ok(piece)]))))
     }
 
+    type GetManyStream = futures::stream::Empty<Result<pb::GetManyReply, Status>>;
+
+    async fn get_many(
+        &self,
+        _: Request<tonic::Streaming<pb::GetManyRequest>>,
+    ) -> Result<Response<Self::GetManyStream>, Status> {
+        Err(Status::unimplemented("like an older node, the test cluster has only Get"))
+    }
+
     async fn list(&self, _: Request<pb::ListRequest>) -> Result<Response<pb::ListReply>, Status> {
         Err(Status::unimplemented("the test cluster cannot list chunks"))
     }

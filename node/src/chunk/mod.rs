@@ -23,6 +23,7 @@ mod format;
 mod forward;
 #[doc(hidden)]
 pub mod fuzzing;
+mod get_many;
 mod header_cache;
 mod heal;
 pub mod index;

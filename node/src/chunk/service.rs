@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::{try_join, try_join_all};
 use futures::stream::{self, Stream, StreamExt};
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, Streaming};
 use weft_core::access::capability::{Asked, Capability, READ, TICKETED, WRITE};
 use weft_core::checksum::first_bad_block;
 use weft_core::ids::{ChunkId, ClientId, PgEpoch, PgId, ReplicaId, SpaceId};
@@ -25,6 +25,7 @@ use super::delete::delete;
 use super::digest;
 use super::fencing;
 use super::forward::forward;
+use super::get_many::{self, Replies};
 use super::index::ChunkKey;
 use super::repair_queue::Defect;
 use super::server::Shared;
@@ -98,11 +99,12 @@ impl ChunkService {
     }
 }
 
-type Pieces = Pin<Box<dyn Stream<Item = Result<pb::GetPiece, Status>> + Send>>;
+pub(super) type Pieces = Pin<Box<dyn Stream<Item = Result<pb::GetPiece, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl pb::chunk_server::Chunk for ChunkService {
     type GetStream = Pieces;
+    type GetManyStream = Replies;
 
     async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutReply>, Status> {
         let who = auth::who(&request);
@@ -116,21 +118,12 @@ impl pb::chunk_server::Chunk for ChunkService {
 
     async fn get(&self, request: Request<pb::GetRequest>) -> Result<Response<Pieces>, Status> {
         let who = auth::who(&request);
-        let request = request.into_inner();
-        let read = async {
-            let range = Some((request.offset, request.len));
-            authorise_read(&self.0, &who, (&request.envelope, request.space), &request.chunk, range)?;
-            let turn = match (self.0.key_store.get(), who.user()) {
-                (Some(key_store), Some(user)) => {
-                    let resource = Resource::data(request.len.min(MAX_CHUNK).into(), &self.0.map.index());
-                    key_store.rules.turn(user.principal.tenant, resource).await?
-                }
-                _ => None,
-            };
-            let pieces = get(&self.0, request).await?;
-            Ok(if turn.is_some() { holding(turn, pieces) } else { pieces })
-        };
-        read.await.map(Response::new).map_err(|refusal| to_status(&refusal))
+        let pieces = authorised_get(&self.0, &who, request.into_inner()).await;
+        pieces.map(Response::new).map_err(|refusal| to_status(&refusal))
+    }
+
+    async fn get_many(&self, request: Request<Streaming<pb::GetManyRequest>>) -> Result<Response<Replies>, Status> {
+        Ok(Response::new(get_many::serve(self.0.clone(), auth::who(&request), request.into_inner())))
     }
 
     async fn locate(&self, request: Request<pb::LocateRequest>) -> Result<Response<pb::LocateReply>, Status> {
@@ -314,6 +307,25 @@ fn closed(shared: &Shared, pg: &Pg) -> Option<Refusal> {
         NodeStatus::Failed => Refusal::DiskFailed { why: format!("{why}, and its disk failed") },
         _ => Refusal::NoSpace { why: format!("{why}, and its disk is full") },
     })
+}
+
+/// Authorises a read, and serves it in its tenant's turn.
+pub(super) async fn authorised_get(
+    shared: &Arc<Shared>,
+    who: &Who,
+    request: pb::GetRequest,
+) -> Result<Pieces, Refusal> {
+    let range = Some((request.offset, request.len));
+    authorise_read(shared, who, (&request.envelope, request.space), &request.chunk, range)?;
+    let turn = match (shared.key_store.get(), who.user()) {
+        (Some(key_store), Some(user)) => {
+            let resource = Resource::data(request.len.min(MAX_CHUNK).into(), &shared.map.index());
+            key_store.rules.turn(user.principal.tenant, resource).await?
+        }
+        _ => None,
+    };
+    let pieces = get(shared, request).await?;
+    Ok(if turn.is_some() { holding(turn, pieces) } else { pieces })
 }
 
 async fn get(shared: &Arc<Shared>, request: pb::GetRequest) -> Result<Pieces, Refusal> {

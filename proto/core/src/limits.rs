@@ -2,6 +2,8 @@
 
 /// Maximum bytes of file data in a chunk. Longer writes are split into several chunks.
 pub const MAX_CHUNK: u32 = 4 << 20;
+/// Maximum length of a read on a `GetMany` stream. Longer ones need a call of their own.
+pub const MAX_STREAMED_READ: u32 = 128 << 10;
 /// Bytes covered by one checksum.
 pub const BLOCK: u32 = 4096;
 /// Maximum bytes of file data stored inline in an extent record. Larger data goes into a chunk.

@@ -96,6 +96,8 @@ pub fn again(bytes: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
         PutReply,
         GetRequest,
         GetPiece,
+        GetManyRequest,
+        GetManyReply,
         LocateRequest,
         LocateReply,
         ListRequest,

@@ -7,6 +7,7 @@ mod compat;
 mod contention;
 mod corruption;
 mod delta_lake;
+mod disk_cache;
 mod disk_failure;
 mod edge;
 mod flood;

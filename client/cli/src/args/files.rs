@@ -47,6 +47,39 @@ pub(crate) struct MountArgs {
     /// user_allow_other in /etc/fuse.conf
     #[arg(long)]
     pub(crate) allow_other: bool,
+    /// Keep the data that is read in this local directory, across mounts; `weft warm` fills it in advance
+    #[arg(long, value_name = "DIR")]
+    pub(crate) cache_dir: Option<PathBuf>,
+    /// The most that the cache may hold, such as 500G
+    #[arg(long, value_name = "SIZE", default_value = "10G", requires = "cache_dir", value_parser = super::values::size)]
+    pub(crate) cache_size: u64,
+}
+
+/// `weft warm`.
+#[derive(Debug, Args)]
+pub(crate) struct WarmArgs {
+    /// Files and directories in a mount that has --cache-dir
+    #[arg(value_name = "PATH", required = true)]
+    pub(crate) paths: Vec<PathBuf>,
+    /// Print JSON
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+/// `weft bench`.
+#[derive(Debug, Args)]
+pub(crate) struct BenchArgs {
+    /// A writable directory on any file system
+    pub(crate) path: PathBuf,
+    /// The time to divide between the tests: seconds, or a duration such as 5min
+    #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = super::values::seconds(1..=3600))]
+    pub(crate) duration: u32,
+    /// The size of the large file; less is written if its time runs out
+    #[arg(long, value_name = "SIZE", default_value = "1G", value_parser = super::values::size)]
+    pub(crate) size: u64,
+    /// Print JSON
+    #[arg(long)]
+    pub(crate) json: bool,
 }
 
 /// The durability that a mount guarantees without fsync.

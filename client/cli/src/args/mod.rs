@@ -23,8 +23,8 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 
 pub(crate) use self::files::{
-    CatArgs, CpArgs, DuArgs, Durability, GetArgs, LsArgs, MkdirArgs, MountArgs, MvArgs, PutArgs, RmArgs, StatArgs,
-    TransferArgs,
+    BenchArgs, CatArgs, CpArgs, DuArgs, Durability, GetArgs, LsArgs, MkdirArgs, MountArgs, MvArgs, PutArgs, RmArgs,
+    StatArgs, TransferArgs, WarmArgs,
 };
 pub(crate) use self::gateway::{GatewayArgs, KeyCommand, UiArgs};
 pub(crate) use self::governance::{AccessCommand, AuditArgs, CatalogCommand, PolicyCommand};
@@ -162,6 +162,18 @@ pub(crate) enum Command {
         /// A file or directory in the mount
         path: PathBuf,
     },
+    /// Read files into a mount's disk cache, so that later reads need no network
+    #[command(after_help = "\
+Example:
+  weft mount --background --cache-dir /nvme/cache --cache-size 500G /mnt/weft
+  weft warm /mnt/weft/datasets/images/@latest")]
+    Warm(WarmArgs),
+    /// Measure a file system for about a minute: large files, small files and fsync
+    ///
+    /// Works in a temporary subdirectory of PATH, which it removes. It evicts its own files' data from the page cache
+    /// before cold reads, but no cache of metadata.
+    #[command(after_help = "Example:\n  weft bench /mnt/weft && weft bench /mnt/nfs")]
+    Bench(BenchArgs),
     /// Publish, promote, roll back and serve versioned models
     #[command(arg_required_else_help = true)]
     Model(WithJson<ModelCommand>),
@@ -329,6 +341,7 @@ Examples:
   weft mount /mnt/weft                       stays in the foreground; Ctrl-C unmounts
   weft mount --background /mnt/weft          returns once the mount is ready
   weft unmount /mnt/weft                     returns once all data is durable
+  weft mount --cache-dir /nvme/cache --cache-size 500G /mnt/weft
   weft mount --volume team --subdir /models --read-only /mnt/models
   mount -t fuse.weft node1:7400 /mnt/team -o ro,volume=team,credential=/etc/weft/credential";
 

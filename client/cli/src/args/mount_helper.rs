@@ -28,7 +28,7 @@ struct Helper {
 }
 
 const KNOWN: &str = "ro, noatime, noexec, allow_other, volume=, subdir=, credential=, credential_group_readable, durability=, \
-                     timeout= and log=";
+                     timeout=, cache_dir=, cache_size= and log=";
 /// Options for `mount` itself, and those that state a default. `mount.fuse3` always adds `dev` and `suid`, which are not
 /// honoured.
 const IGNORED: &[&str] = &[
@@ -69,6 +69,7 @@ pub(crate) fn translate(args: Vec<OsString>) -> Result<Vec<OsString>, clap::Erro
                 format!("--{}", option.replace('_', "-"))
             }
             ("volume" | "subdir" | "credential" | "durability" | "timeout" | "log", true) => format!("--{option}"),
+            ("cache_dir" | "cache_size", true) => format!("--{}", option.replacen('_', "-", 1)),
             (name, _) if IGNORED.contains(&name) || name == "comment" || name.starts_with("x-") || helper.sloppy => {
                 continue;
             }

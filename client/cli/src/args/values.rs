@@ -53,6 +53,13 @@ fn count(text: &str, (unit, name): (Duration, &str), range: &RangeInclusive<u32>
     count.ok().filter(|count| range.contains(count)).ok_or_else(|| format!("must be in {range:?} {name}"))
 }
 
+/// A size of at least 1 MiB. A smaller one is most likely a number without its unit.
+pub(super) fn size(text: &str) -> Result<u64, String> {
+    Some(values::size(text)?)
+        .filter(|bytes| *bytes >= 1 << 20)
+        .ok_or_else(|| "must be at least 1MiB; give a unit, as in 20G".into())
+}
+
 /// A rate in MiB/s, which is also the unit of a bare number.
 pub(super) fn mib_per_second(text: &str) -> Result<u64, String> {
     let text = text.trim().trim_end_matches("/s");

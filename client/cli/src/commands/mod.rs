@@ -1,5 +1,6 @@
 //! One file per command.
 
+mod bench;
 mod cat;
 mod clone;
 mod cluster;
@@ -34,6 +35,7 @@ mod usage;
 mod user;
 mod volume;
 pub(crate) mod wait;
+mod warm;
 
 use weft_dataops::release::Kind;
 use weft_node::settings::Role;
@@ -98,6 +100,8 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Mount(args) => mount::run(&connect, args).await,
         Command::Unmount { path } => until_interrupted(mount::unmount(path)).await,
         Command::Sync { path } => until_interrupted(sync::run(path)).await,
+        Command::Warm(args) => until_interrupted(warm::run(args)).await,
+        Command::Bench(args) => bench::run(args).await,
         Command::Model(WithJson { command, json }) => match command {
             ModelCommand::Common(command) => release::common(&connect, Kind::Model, command, json).await,
             ModelCommand::Serve(args) => release::serve(&connect, args, json).await,

@@ -50,6 +50,9 @@ async fn in_foreground(to: &ConnectArgs, args: &MountArgs, notify_parent: bool) 
         connecting.read_near = true;
         connecting.flush_after = FLUSH_AFTER;
         let client = connect_with(connecting, credential(to)?.map(CredentialFile::reloading).as_ref()).await?;
+        if let Some(dir) = &args.cache_dir {
+            use_cache(&client, dir, args).await?;
+        }
         let options = MountOptions {
             read_only: args.read_only,
             no_atime: args.noatime,
@@ -91,6 +94,18 @@ async fn in_foreground(to: &ConnectArgs, args: &MountArgs, notify_parent: bool) 
     }
     let unmounted = unmounted.map_err(|error| Failure::new(format!("unmount: {error}")));
     unmounted.and(close(&client).await)
+}
+
+async fn use_cache(client: &Client, dir: &Path, args: &MountArgs) -> Result<(), Failure> {
+    let doing = format!("use {} as the cache", dir.display());
+    // A background mount changes its working directory.
+    let dir = std::path::absolute(dir).doing(&doing)?;
+    let existing = dir.ancestors().find_map(|above| above.canonicalize().ok());
+    if existing.zip(args.path.canonicalize().ok()).is_some_and(|(dir, mount_point)| dir.starts_with(mount_point)) {
+        return Err(Failure::usage(format!("{doing}: it is inside the mount point")));
+    }
+    let used = client.use_disk_cache(&dir, args.cache_size).await.doing(doing);
+    used.map_err(|failure| failure.hint("give each mount a --cache-dir of its own, on a local disk"))
 }
 
 /// Formats the lease statistics.

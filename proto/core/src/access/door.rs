@@ -34,7 +34,7 @@ pub fn need(path: &str) -> Need {
         "Meta/Apply" | "Meta/Query" | "Meta/OpenSession" | "Meta/EndSession" | "Meta/KeepAlive" | "Meta/Recalls" => {
             Need::User
         }
-        "Chunk/Put" | "Chunk/Get" | "Chunk/Locate" | "Chunk/Suspect" => Need::User,
+        "Chunk/Put" | "Chunk/Get" | "Chunk/GetMany" | "Chunk/Locate" | "Chunk/Suspect" => Need::User,
         "Chunk/List" => Need::Admin,
         call if call.starts_with("Fsck/") => Need::Admin,
         // Site/Heartbeat, Site/Renew, Meta/Garbage, Chunk/Delete, Chunk/Digest, all of Raft.
