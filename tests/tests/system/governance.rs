@@ -188,6 +188,7 @@ fn data_is_found_requested_read_and_lost_again_on_record() {
     admin.fails(&format!("weft access approve {id}"), "only the approvers");
     maria.run(&format!("weft access approve {id}"));
     ben.run("weft cat /risk/loans/@gold/a.csv | grep -q SECRET");
+    ben.run("echo m >m; weft model publish m /m --input /risk/loans@gold 2>warnings; grep -q read-only warnings");
     wait_for("the grant to expire", || each(&ben.json("weft access requests --json"), "state") == ["expired"]);
     ben.fails("weft cat /risk/loans/1/README.md", "denied");
     let steps = ["search", "access-requested", "access-approved", "read", "access-expired", "denied"];

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::io::ErrorKind;
 use std::path::Path;
 
 use futures::{StreamExt, TryStreamExt};
@@ -196,8 +197,9 @@ pub(super) async fn register(fs: &Fs, path: &str, info: &Info) -> Result<Vec<Str
     for id in info.dependencies() {
         let link = join(&join(&id.path, DEPENDENTS), format!("{}-{}", id.version, &sha256(&dependent)[..32]));
         match fs.symlink(&dependent, link).await {
-            Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
-            Err(error) if error.kind() == std::io::ErrorKind::ReadOnlyFilesystem => {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+            // A mirror, or a policy that lets this user only read.
+            Err(error) if matches!(error.kind(), ErrorKind::ReadOnlyFilesystem | ErrorKind::PermissionDenied) => {
                 warnings.push(format!("{id} is read-only here, so it can be retired although {dependent} uses it"));
             }
             made => made?,
