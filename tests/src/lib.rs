@@ -21,7 +21,6 @@ pub use relay::{LinkProfile, Relay};
 pub use shell::{Shell, guide_code};
 pub use support::{PATIENCE, capture_logs, free_port, until};
 
-#[path = "../fuzz/bodies/mod.rs"]
 pub mod fuzz;
 pub mod tools;
 

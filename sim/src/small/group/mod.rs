@@ -12,11 +12,9 @@ pub(super) mod mirrors;
 mod replica;
 mod sessions;
 
-/// The reference model from the tests of `weft-core`.
-#[path = "../../../../proto/core/tests/model/compare.rs"]
+/// The reference model from the tests of `weft-core`. Both files are symlinks, which `cargo package` follows.
 mod compare;
 #[allow(dead_code, reason = "the tests of weft-core use all of it")]
-#[path = "../../../../proto/core/tests/model/tree.rs"]
 mod tree;
 
 use std::collections::{BTreeMap, BTreeSet};

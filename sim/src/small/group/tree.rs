@@ -1,0 +1,1 @@
+../../../../proto/core/tests/model/tree.rs
