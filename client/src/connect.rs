@@ -10,6 +10,7 @@ use weft_proto::link::{DEFAULT_PORT, with_port};
 use weft_proto::trust::{Credential, CredentialError};
 
 use crate::client::Client;
+use crate::context::{ContextError, Selection};
 use crate::credential::LoadCredential;
 use crate::env::ClientEnv;
 use crate::options::ConnectOptions;
@@ -28,6 +29,9 @@ pub enum ConnectError {
     /// The credential file is unreadable, malformed, or readable by others.
     #[error(transparent)]
     CredentialFile(#[from] CredentialError),
+    /// The context does not exist, or the file of the contexts is malformed.
+    #[error(transparent)]
+    Context(#[from] ContextError),
     /// The credential is expired or not yet valid.
     #[error("credential {}: {why}", path.display())]
     Credential {
@@ -133,6 +137,7 @@ impl Connector {
     ///
     /// | variable | default |
     /// |---|---|
+    /// | `WEFT_CONTEXT` | the current [context](crate::Contexts), unless `WEFT_CONNECT` is set |
     /// | `WEFT_CONNECT` | `127.0.0.1:7400` |
     /// | `WEFT_CREDENTIAL` | [`CredentialFile::default_path`], if that file exists |
     /// | `WEFT_CREDENTIAL_GROUP_READABLE` | off |
@@ -142,11 +147,27 @@ impl Connector {
 
     /// As [`Connector::from_env`], but a list of addresses or a credential file that is given takes precedence.
     pub fn from_env_or(addrs: Option<&str>, credential: Option<&Path>) -> Result<Connector, ConnectError> {
+        Connector::from_context_or_env(None, addrs, credential)
+    }
+
+    /// As [`Connector::from_env_or`], with the addresses and credential of this context if one is named.
+    pub fn from_context_or_env(
+        context: Option<&str>,
+        addrs: Option<&str>,
+        credential: Option<&Path>,
+    ) -> Result<Connector, ConnectError> {
         let text = |name| variable(name).map(|value| value.to_string_lossy().into_owned());
-        let addrs = addresses(addrs.or(text("WEFT_CONNECT").as_deref()).unwrap_or("127.0.0.1"))?;
-        let group_readable = text("WEFT_CREDENTIAL_GROUP_READABLE")
-            .is_some_and(|on| ["1", "y", "yes", "t", "true", "on"].contains(&on.to_lowercase().as_str()));
-        let credential = CredentialFile::find(credential.or(variable("WEFT_CREDENTIAL").as_deref()), group_readable)?;
+        let selection = Selection::from_env_or(context, addrs.is_some());
+        let context = selection.load()?;
+        let saved = context.as_ref().map(|context| context.connect.join(","));
+        let addrs = addresses(addrs.or(saved.or_else(|| text("WEFT_CONNECT")).as_deref()).unwrap_or("127.0.0.1"))?;
+        let context = context.unwrap_or_default();
+        let group_readable = context.credential_group_readable
+            || text("WEFT_CREDENTIAL_GROUP_READABLE")
+                .is_some_and(|on| ["1", "y", "yes", "t", "true", "on"].contains(&on.to_lowercase().as_str()));
+        let from_env = variable("WEFT_CREDENTIAL").filter(|_| !matches!(selection, Selection::Named(_)));
+        let credential = credential.or(from_env.as_deref()).or(context.credential.as_deref());
+        let credential = CredentialFile::find(credential, group_readable)?;
         Ok(Connector::new(ConnectOptions::new(addrs), credential.map(CredentialFile::reloading)))
     }
 
@@ -205,7 +226,7 @@ pub fn process_cred() -> Cred {
     }
 }
 
-fn variable(name: &str) -> Option<PathBuf> {
+pub(crate) fn variable(name: &str) -> Option<PathBuf> {
     std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
 

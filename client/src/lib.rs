@@ -41,6 +41,7 @@ mod chunks;
 mod client;
 mod clone;
 mod connect;
+mod context;
 mod copy;
 mod credential;
 mod deprecated;
@@ -82,6 +83,7 @@ pub use access_keys::AccessKey;
 pub use chunks::DiskCacheUsage;
 pub use client::Client;
 pub use connect::{ConnectError, Connector, CredentialFile, process_cred};
+pub use context::{Context, ContextError, Contexts, Selection};
 pub use credential::LoadCredential;
 #[doc(hidden)]
 #[allow(deprecated)]

@@ -5,12 +5,29 @@ use std::path::Path;
 use std::time::Duration;
 
 use weft_client::fs::Fs;
-use weft_client::{Client, ConnectError, ConnectOptions, Connector, CredentialError, CredentialFile, process_cred};
+use weft_client::{
+    Client, ConnectError, ConnectOptions, Connector, CredentialError, CredentialFile, Selection, process_cred,
+};
 use weft_core::site::trust::expires_soon;
+use weft_proto::link::{DEFAULT_PORT, with_port};
 
 use crate::args::ConnectArgs;
 use crate::failure::{Doing, Failure};
 use crate::{output, system};
+
+/// Takes what the command line leaves open from the context that applies, if one does.
+pub(crate) fn apply_context(args: &mut ConnectArgs) -> Result<(), Failure> {
+    let selection = Selection::from_env_or(args.context.as_deref(), args.typed.connect);
+    let Some(context) = selection.load()? else { return Ok(()) };
+    if !args.typed.connect {
+        args.connect = context.connect.iter().map(|addr| with_port(addr, DEFAULT_PORT)).collect();
+    }
+    if !args.typed.credential && (selection != Selection::Current || args.credential.is_none()) {
+        args.credential = context.credential;
+    }
+    args.credential_group_readable |= context.credential_group_readable;
+    Ok(())
+}
 
 /// Loads a credential from an explicit path.
 pub(crate) fn load_credential(path: &Path) -> Result<CredentialFile, Failure> {
@@ -64,8 +81,7 @@ pub(crate) async fn connect_with(
     options: ConnectOptions,
     credential_file: Option<&CredentialFile>,
 ) -> Result<Client, Failure> {
-    const NO_CLUSTER: &str =
-        "start a cluster with `weft dev`, or name your nodes with --connect HOST:PORT,.. or WEFT_CONNECT";
+    const NO_CLUSTER: &str = "start a cluster with `weft dev`, or name your nodes with --connect HOST:PORT,.., WEFT_CONNECT or `weft context`";
     Connector::new(options, credential_file.cloned()).connect().await.map_err(|error| {
         Failure::new(error.to_string()).hint(match error {
             ConnectError::Credential { .. } => "ask the cluster's administrator for a new one: weft user renew",

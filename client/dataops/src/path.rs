@@ -12,6 +12,11 @@ const MAX_SYMLINKS: u32 = 40;
 /// An absolute path without a `weft:` prefix, `.` components, or repeated or trailing slashes.
 pub(crate) fn normalize(given: &str) -> Result<String> {
     let path = given.strip_prefix("weft:").unwrap_or(given);
+    if given.strip_prefix("weft://").is_some_and(|rest| !rest.is_empty() && !rest.starts_with('/')) {
+        return Err(Error::Invalid(format!(
+            "{given:?} names a context, but a path is expected here: write weft:/PATH"
+        )));
+    }
     if !path.starts_with('/') {
         return Err(Error::Invalid(format!("{given:?} does not begin with `/`: paths in the cluster are absolute")));
     }
@@ -74,5 +79,6 @@ mod tests {
         }
         assert_eq!(normalize("//").unwrap(), "/");
         assert!(normalize("a/b").unwrap_err().to_string().contains("absolute"));
+        assert!(normalize("weft://edge/b").unwrap_err().to_string().contains("names a context"));
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use weft_client::fs::Fs;
-use weft_client::{Connector, Name, Snapshot, process_cred};
+use weft_client::{ConnectError, Connector, Contexts, Name, Snapshot, process_cred};
 use weft_dataops::lineage::lineage;
 
 use crate::runtime::{Owned, Process};
@@ -21,16 +21,28 @@ fn fields(snapshot: Snapshot) -> SnapshotFields {
     (snapshot.name.to_string(), snapshot.made.secs, snapshot.protected, snapshot.bytes)
 }
 
+/// Whether `name` is a context, and not a host.
+#[pyfunction]
+pub(crate) fn is_context(name: &str) -> crate::error::Result<bool> {
+    Ok(!name.contains([':', ',', '.']) && Contexts::load().map_err(ConnectError::from)?.get(name).is_ok())
+}
+
 #[pymethods]
 impl Connection {
     #[new]
-    fn new(py: Python<'_>, nodes: Option<&str>, credential: Option<PathBuf>, timeout: f64) -> PyResult<Connection> {
+    fn new(
+        py: Python<'_>,
+        nodes: Option<&str>,
+        credential: Option<PathBuf>,
+        timeout: f64,
+        context: Option<&str>,
+    ) -> PyResult<Connection> {
         if !(timeout > 0.0 && timeout <= 86_400.0) {
             return Err(PyValueError::new_err("timeout must be a number of seconds, above 0 and at most 86400"));
         }
         let process = Process::current(py)?;
         let fs = process.run(py, None, async || {
-            let mut connector = Connector::from_env_or(nodes, credential.as_deref())?;
+            let mut connector = Connector::from_context_or_env(context, nodes, credential.as_deref())?;
             connector.options.deadline = Duration::from_secs_f64(timeout);
             Ok(Fs::new(connector.connect().await?, process_cred()))
         })?;

@@ -43,7 +43,10 @@ impl From<weft_dataops::Error> for Error {
 
 impl From<ConnectError> for Error {
     fn from(error: ConnectError) -> Error {
-        let hint = "name the nodes and your credential in WEFT_CONNECT and WEFT_CREDENTIAL, or in weft.connect()";
+        let hint = match error {
+            ConnectError::Context(_) => "a URL is weft://CONTEXT/path, or weft:///path for the default cluster",
+            _ => "name the nodes and your credential in WEFT_CONNECT and WEFT_CREDENTIAL, or in weft.connect()",
+        };
         Error::Connect(format!("{error}; {hint}"))
     }
 }

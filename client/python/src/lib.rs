@@ -17,6 +17,7 @@ use pyo3::prelude::*;
 #[pyo3(name = "_native")]
 fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("__version__", env!("CARGO_PKG_VERSION"))?;
+    module.add_function(wrap_pyfunction!(connection::is_context, module)?)?;
     module.add_class::<connection::Connection>()?;
     module.add_class::<files::Files>()?;
     module.add_class::<files::Reader>()?;

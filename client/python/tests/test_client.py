@@ -1,6 +1,7 @@
 import pickle
 import subprocess
 
+import pandas
 import pyarrow.parquet
 import pytest
 
@@ -130,3 +131,20 @@ def test_the_catalog_leads_to_data_under_a_policy(client, root, tmp_path):
     client.catalog.remove(root)
     with pytest.raises(FileNotFoundError):
         client.catalog.show(root)
+
+
+def test_a_context_is_named_in_connect_and_in_urls(root, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    subprocess.run("weft context add far --connect $WEFT_CONNECT --credential $WEFT_CREDENTIAL", shell=True, check=True)
+    monkeypatch.setenv("WEFT_CONNECT", "127.0.0.1:1")
+    monkeypatch.setenv("WEFT_CREDENTIAL", "/missing")
+    far = pickle.loads(pickle.dumps(weft.connect("far")))
+    frame = pandas.DataFrame({"n": [1, 2]})
+    frame.to_parquet(f"weft://far{root}/in/a.parquet")
+    release = far.datasets.publish(f"weft://far{root}/in", f"{root}/d")
+    assert release.url == far.fs.unstrip_protocol(f"{root}/d/1") == f"weft://far{root}/d/1"
+    assert pandas.read_parquet(f"{release.url}/a.parquet").equals(frame)
+    with pytest.raises(weft.InvalidError, match="context 'near'"):
+        far.fs.rm(f"weft://near{root}/in/a.parquet")
+    with pytest.raises(ConnectionError, match="there are: far"):
+        pandas.read_csv(f"weft://near{root}/a.csv")

@@ -194,7 +194,7 @@ fn the_sites_guide_mirrors_the_files() {
         running.0.push(seat.command(line).stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("start a site"));
     }
     wait_for("two sites", || mounts.iter().all(|mount| is_mount(mount)));
-    let script = format!("{}\ncentre mirror verify photos", blocks[1..].join("\n"));
+    let script = format!("{}\nweft --context centre mirror verify photos", blocks[1..].join("\n"));
     let output = seat.shell(&script).output().expect("run the commands");
     let (said, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success() && said.contains("identical"), "{script}\n{said}\n{errors}");
@@ -219,14 +219,15 @@ fn the_disaster_drill_fails_over_and_back() {
     let blocks: Vec<&str> = DRILL.split("```sh\n").skip(1).filter_map(|block| block.split("```").next()).collect();
     let [before, gone, back, unsent, home] = blocks[..] else { panic!("the drill has {} parts", blocks.len()) };
     let seat = Shell::new(centre.directory().join("somebody"));
-    let site = |name: &str, site: &Cluster| format!("{name}() {{ weft --connect {} \"$@\"; }}\n", site.connect());
-    let sites = site("centre", &centre) + &site("branch", &branch);
+    let site = |name: &str, site: &Cluster| format!("weft context add {name} --connect {}\n", site.connect());
+    let contexts = site("centre", &centre) + &site("branch", &branch);
     let drill = |commands: &str| {
-        let output = seat.shell(&format!("{sites}{commands}")).output().expect("run the commands");
+        let output = seat.shell(commands).output().expect("run the commands");
         let (said, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
         assert!(output.status.success(), "{commands}\n{said}\n{errors}");
         said.into_owned()
     };
+    drill(&contexts);
     drill(before);
     // What is written from here on is lost with the site.
     branch.weft(&["mirror", "pause", "data"]);

@@ -10,6 +10,7 @@ mod delta_lake;
 mod disk_cache;
 mod disk_failure;
 mod edge;
+mod first_steps;
 mod flood;
 mod fsck;
 mod full_disks;

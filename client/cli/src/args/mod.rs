@@ -1,8 +1,10 @@
 //! The command line and its help, one file per group of commands. This module only parses and validates.
 
+mod context;
 mod files;
 mod gateway;
 mod governance;
+mod help;
 mod mirror;
 mod mount_helper;
 mod node;
@@ -19,9 +21,11 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::builder::{BoolishValueParser, TypedValueParser, ValueParser};
-use clap::{Args, CommandFactory, Parser, Subcommand};
+use clap::parser::ValueSource;
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 
+pub(crate) use self::context::ContextCommand;
 pub(crate) use self::files::{
     BenchArgs, CatArgs, CpArgs, DuArgs, Durability, GetArgs, LsArgs, MkdirArgs, MountArgs, MvArgs, PutArgs, RmArgs,
     StatArgs, TransferArgs, WarmArgs,
@@ -43,6 +47,7 @@ pub(crate) use self::volume::VolumeCommand;
 
 const TOP_EXAMPLES: &str = "\
 Try it:
+  weft dev --demo                         see the whole product, in less than a minute
   weft dev --nodes 3 --mount /tmp/weft    run and mount three local nodes; Ctrl-C stops them
   weft ls -l /                            list the root directory
   weft put -r src /                       copy a directory tree into the cluster
@@ -66,6 +71,9 @@ pub(crate) struct Cli {
 /// Options for connecting to a cluster.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct ConnectArgs {
+    /// A connection saved by `weft context add`. Default: WEFT_CONTEXT, or the current context
+    #[arg(long, global = true, value_name = "NAME", help_heading = "Connection")]
+    pub(crate) context: Option<String>,
     /// Addresses of cluster nodes; one reachable node is enough. The default port is 7400
     #[arg(long, global = true, env = "WEFT_CONNECT", value_name = "HOST:PORT,..", value_delimiter = ',')]
     #[arg(default_value = "127.0.0.1:7400", help_heading = "Connection", value_parser = ValueParser::new(values::listed_address))]
@@ -81,6 +89,15 @@ pub(crate) struct ConnectArgs {
     #[arg(long, global = true, env = "WEFT_CREDENTIAL_GROUP_READABLE", help_heading = "Connection")]
     #[arg(value_parser = BoolishValueParser::new())]
     pub(crate) credential_group_readable: bool,
+    #[arg(skip)]
+    pub(crate) typed: Typed,
+}
+
+/// The options that came from the command line, and not from the environment or a default. They override a context.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Typed {
+    pub(crate) connect: bool,
+    pub(crate) credential: bool,
 }
 
 /// A group of commands that all have `--json`.
@@ -101,7 +118,11 @@ pub(crate) fn command_line() -> Vec<OsString> {
 impl Cli {
     /// Parses a command line and normalises its comma-separated lists.
     pub(crate) fn from_args(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Result<Cli, clap::Error> {
-        let mut cli = Cli::try_parse_from(args)?;
+        let mut command = help::by_task(Cli::command());
+        let matches = command.try_get_matches_from_mut(args)?;
+        let mut cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
+        let typed = |option| matches.value_source(option) == Some(ValueSource::CommandLine);
+        cli.connect.typed = Typed { connect: typed("connect"), credential: typed("credential") };
         let mut lists = vec![("--connect", &mut cli.connect.connect)];
         match &mut cli.command {
             Command::Snapshot(SnapshotCommand::Create { with, .. }) => lists.push(("--with", with)),
@@ -136,6 +157,9 @@ pub(crate) enum Command {
     /// Run a local cluster for evaluation and development
     #[command(after_help = DEV_EXAMPLES)]
     Dev(DevArgs),
+    /// Save connections to clusters under names, and choose the default one
+    #[command(arg_required_else_help = true, after_help = context::EXAMPLES)]
+    Context(WithJson<ContextCommand>),
     /// Run a node, or list, drain and remove nodes
     #[command(after_help = NODE_EXAMPLES, args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
     Node(NodeArgs),
@@ -304,6 +328,12 @@ Examples:
         /// The shell to generate the script for
         shell: Shell,
     },
+    /// Write a manual page for each command
+    #[command(after_help = "Example:\n  weft man ~/.local/share/man/man1 && man weft-model-publish")]
+    Man {
+        /// Where to write them; it is created if missing
+        dir: PathBuf,
+    },
 }
 
 impl Command {
@@ -314,6 +344,24 @@ impl Command {
             _ => "warn,openraft=error",
         }
     }
+
+    /// Whether a context applies. Other commands do not read the file of the contexts, so it cannot stop a node.
+    pub(crate) fn uses_context(&self) -> bool {
+        use ClusterCommand::{AcceptLoss, Init, Join};
+        !matches!(
+            self,
+            Command::Dev(_)
+                | Command::Context(_)
+                | Command::Node(NodeArgs { subcommand: None, .. })
+                | Command::Cluster(Init { .. } | Join { .. } | AcceptLoss { .. })
+                | Command::Unmount { .. }
+                | Command::Sync { .. }
+                | Command::Warm(_)
+                | Command::Bench(_)
+                | Command::Completions { .. }
+                | Command::Man { .. }
+        )
+    }
 }
 
 const DEV_EXAMPLES: &str = "\
@@ -322,6 +370,7 @@ Examples:
   weft dev --nodes 3 --mount /tmp/weft       three node processes, three replicas of each chunk
   weft dev --dir /var/tmp/try                keep the data there, and reuse it next time
   weft dev --demo                            run a demonstration, then clean up
+  weft dev --demo --keep                     then stay up with its data, the console, S3 and Kafka
 
 Each node has a directory DIR/n1, DIR/n2, .. with its node.toml, data and log. DIR/dev.json lists
 addresses and process ids for scripts. Ctrl-C unmounts and stops the nodes; the data is kept.";

@@ -1,6 +1,7 @@
 //! The mount helper form, `weft SOURCE DIR -o OPTIONS`, used by `mount -t fuse.weft`, fstab and systemd.
 
 use std::ffi::OsString;
+use std::path::Path;
 
 use clap::{CommandFactory, Parser};
 
@@ -56,8 +57,9 @@ const IGNORED: &[&str] = &[
 /// Rewrites a helper's command line as one of `weft mount`, and leaves any other as it is.
 pub(crate) fn translate(args: Vec<OsString>) -> Result<Vec<OsString>, clap::Error> {
     let first = args.get(1).and_then(|first| first.to_str()).filter(|first| !first.starts_with('-'));
-    if !args.iter().any(|arg| arg == "-o") || first.is_none_or(|first| Cli::command().find_subcommand(first).is_some())
-    {
+    let looks_like_helper = args.iter().any(|arg| arg == "-o")
+        && first.is_some_and(|first| Cli::command().find_subcommand(first).is_none());
+    if !looks_like_helper && !args.first().is_some_and(|program| Path::new(program).ends_with("mount.fuse.weft")) {
         return Ok(args);
     }
     let helper = Helper::try_parse_from(&args)?;
@@ -111,6 +113,8 @@ mod tests {
     fn unknown_options_are_rejected_and_commands_pass_through() {
         assert!(run("weft a /mnt -o volme=x").unwrap_err().to_string().contains("`volme=x`"));
         assert!(run("weft a /mnt -s -o volme=x").is_ok());
+        // A host may have the name of a command.
+        assert!(run("/sbin/mount.fuse.weft node /mnt -o rw").unwrap().contains(&"--connect=node".into()));
         for line in ["weft", "weft ls -o", "weft --connect a put -- -o /", "weft mispelt /"] {
             assert_eq!(run(line).unwrap().join(" ".as_ref()), line);
         }

@@ -20,9 +20,12 @@ pub(crate) struct DevArgs {
     /// Also mount the cluster here; the directory is created if missing
     #[arg(long, value_name = "PATH")]
     pub(crate) mount: Option<PathBuf>,
-    /// Run an unattended demonstration: start three nodes, mount, kill a node, and clean up
+    /// Run an unattended demonstration: events from an edge site become a governed dataset and a model, while a node fails
     #[arg(long, conflicts_with_all = ["nodes", "dir", "mount", "port"])]
     pub(crate) demo: bool,
+    /// After the demonstration, serve its data through the console, S3 and Kafka until Ctrl-C
+    #[arg(long, requires = "demo")]
+    pub(crate) keep: bool,
     /// The first of a range of consecutive ports; 0 picks free ports. An existing directory keeps its ports. Default:
     /// 7400
     #[arg(long, value_name = "PORT")]

@@ -5,6 +5,7 @@ mod cat;
 mod clone;
 mod cluster;
 pub(crate) mod completions;
+mod context;
 mod cp;
 mod du;
 mod fsck;
@@ -44,6 +45,7 @@ use self::governance::{access, catalog, connected, policy, tenant};
 use crate::args::{
     Cli, ClusterCommand, Command, EnvCommand, ModelCommand, NodeArgs, ReportCommand, SiteCommand, WithJson,
 };
+use crate::connect::apply_context;
 use crate::dev;
 use crate::failure::Failure;
 use crate::interrupt::until_interrupted;
@@ -73,9 +75,13 @@ pub(crate) fn is_small(command: &Command) -> bool {
 
 /// Dispatches the command.
 pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
-    let connect = cli.connect;
+    let mut connect = cli.connect;
+    if cli.command.uses_context() {
+        apply_context(&mut connect)?;
+    }
     match cli.command {
         Command::Dev(args) => dev::run(args).await,
+        Command::Context(WithJson { command, json }) => context::run(&connect, command, json),
         Command::Node(NodeArgs { subcommand: Some(subcommand), .. }) => node_admin::run(&connect, subcommand).await,
         Command::Node(args) => node::run(args).await,
         Command::Cluster(ClusterCommand::Init { config, name, groups, replication, plain }) => {
@@ -151,6 +157,7 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Rm(args) => until_interrupted(rm::run(&connect, args)).await,
         Command::Mkdir(args) => until_interrupted(mkdir::run(&connect, args)).await,
         Command::Fsck(args) => until_interrupted(fsck::run(&connect, args)).await,
+        Command::Man { dir } => completions::man_pages(&dir),
         // Normally handled before the runtime starts.
         Command::Completions { shell } => completions::run(shell),
     }

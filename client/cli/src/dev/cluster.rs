@@ -4,7 +4,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weft_client::{ConnectOptions, CredentialFile};
+use weft_client::site::ROOT_VOLUME;
+use weft_client::{ConnectOptions, CredentialFile, health};
 
 use super::children::Children;
 use super::layout::{Layout, NodeDir, check_free};
@@ -150,6 +151,16 @@ impl DevCluster {
             Some(node) => self.children.start(node),
             None => Ok(()),
         }
+    }
+
+    /// The number of the node that leads the root volume's metadata group.
+    pub(crate) async fn root_leader(&self) -> Result<u32, Failure> {
+        let client = connect_with(self.connect_options(), self.credential()?.as_ref()).await?;
+        let group = client.volume(ROOT_VOLUME).await.doing("find the root volume")?.info().group;
+        let state = health::gather(&client).await.doing("fetch the cluster map")?;
+        close(&client).await?;
+        // The nodes joined in order, so their ids are their numbers.
+        state.leader(group).map(|(node, _)| node.0).ok_or_else(|| Failure::new("the root volume has no leader"))
     }
 
     /// Kills a node with SIGKILL.

@@ -10,7 +10,7 @@ mod record;
 
 use std::path::Path;
 
-use weft_client::{Client, CredentialFile};
+use weft_client::{Client, Contexts, CredentialFile};
 use weft_fuse::{MountError, MountOptions, Mounted};
 
 use crate::args::DevArgs;
@@ -27,7 +27,7 @@ use layout::Layout;
 pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
     let mut interrupts = Interrupts::take()?;
     if args.demo {
-        return demo::run(&mut interrupts).await;
+        return demo::run(&mut interrupts, args.keep).await;
     }
     let layout = Layout::open(&args.dir, args.nodes, args.port)?;
     let mut site = DevCluster::new(layout, &args.name, args.tls);
@@ -139,7 +139,9 @@ fn what_to_try(layout: &Layout, mounted: Option<&Path>) -> String {
     if layout.credential().exists() {
         out += &format!("  export WEFT_CREDENTIAL={}\n", layout.credential().display());
     }
-    if layout.nodes[0].addr() != "127.0.0.1:7400" {
+    // Otherwise the commands below would go to the cluster of the current context.
+    let has_context = Contexts::load().is_ok_and(|all| all.current().is_some());
+    if layout.nodes[0].addr() != "127.0.0.1:7400" || has_context {
         out += &format!("  export WEFT_CONNECT={}\n", layout.addrs().join(","));
     }
     if let Some(path) = mounted {

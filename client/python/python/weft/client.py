@@ -34,7 +34,9 @@ class Client:
         self.snapshots = Snapshots(settings)
         self.catalog = Catalog(settings)
         self.access = Access(settings)
-        self.fs: WeftFileSystem = WeftFileSystem(settings.nodes, settings.credential, settings.timeout)
+        self.fs: WeftFileSystem = WeftFileSystem(
+            settings.nodes, settings.credential, settings.timeout, settings.context
+        )
 
     def lineage(self, release: str | Release, *, downstream: bool = False) -> Lineage:
         """What a release (`PATH@REF`) was made from or, with `downstream`, what was made from it."""
@@ -43,15 +45,17 @@ class Client:
         return Lineage(parsed["nodes"], parsed["edges"], tree, dot, json.loads(events))
 
     def __repr__(self) -> str:
-        return f"<weft.Client of {self._settings.nodes or 'WEFT_CONNECT'}>"
+        return f"<weft.Client of {self._settings.nodes or self._settings.context or 'the default cluster'}>"
 
 
 def connect(nodes: str | Sequence[str] | None = None, credential: Path | None = None, *, timeout: float = 60) -> Client:
     """Connects to a cluster. Clients with the same arguments share one connection, which is closed at exit.
 
     Args:
-        nodes: `HOST:PORT` of one or more nodes. The default is `WEFT_CONNECT`, or else `127.0.0.1:7400`.
-        credential: Your credential file. The default is `WEFT_CREDENTIAL`, or else `~/.config/weft/credential`.
+        nodes: A name from `weft context add`, or `HOST:PORT` of one or more nodes. The default is `WEFT_CONTEXT`,
+            `WEFT_CONNECT`, the current context, or else `127.0.0.1:7400`.
+        credential: Your credential file. The default is the context's, `WEFT_CREDENTIAL`, or else
+            `~/.config/weft/credential`.
         timeout: How many seconds a request is retried before it fails with `EIO`.
 
     Raises:

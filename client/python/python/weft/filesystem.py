@@ -17,13 +17,13 @@ from fsspec.utils import stringify_path
 from weft import _native
 from weft._files import RawReader, Reader, Writer
 from weft._progress import bar_options
-from weft._settings import Path, Settings
+from weft._settings import Path, Settings, split_url
 
 _T = TypeVar("_T")
 
 
 class WeftFileSystem(AbstractFileSystem):  # type: ignore[misc]
-    """The files of a cluster, at `weft:///path`. The arguments are those of `weft.connect`.
+    """The files of a cluster, at `weft:///path` or `weft://CONTEXT/path`. The arguments are those of `weft.connect`.
 
     A written file appears whole when it is closed, and missing parent directories are created. Symlinks, and so
     aliases such as `@latest`, are followed. Listings are never cached.
@@ -37,10 +37,13 @@ class WeftFileSystem(AbstractFileSystem):  # type: ignore[misc]
         nodes: str | Sequence[str] | None = None,
         credential: Path | None = None,
         timeout: float = 60,
+        context: str | None = None,
         **kwargs: Any,
     ) -> None:
         super().__init__(**kwargs)
-        self._settings = Settings.of(nodes, credential, timeout)
+        self._settings = Settings.of(nodes, credential, timeout, context)
+        # fsspec calls this on the class, to split a URL, and on the instance, which must refuse other clusters' URLs.
+        self._strip_protocol = self._own_path  # type: ignore[method-assign]
 
     @property
     def _files(self) -> _native.Files:
@@ -50,8 +53,21 @@ class WeftFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def _strip_protocol(cls, path: Any) -> Any:
         if isinstance(path, list):
             return [cls._strip_protocol(each) for each in path]
-        parts = stringify_path(path).removeprefix("weft:").split("/")
+        parts = split_url(stringify_path(path))[1].split("/")
         return "/" + "/".join(part for part in parts if part not in ("", "."))
+
+    def _own_path(self, path: Any) -> Any:
+        if isinstance(path, list):
+            return [self._own_path(each) for each in path]
+        return type(self)._strip_protocol(self._settings.without_context(stringify_path(path)))
+
+    @staticmethod
+    def _get_kwargs_from_urls(path: str) -> dict[str, str]:
+        context, _ = split_url(path)
+        return {"context": context} if context else {}
+
+    def unstrip_protocol(self, name: str) -> str:
+        return self._settings.url(self._own_path(name))
 
     def info(self, path: Path, **kwargs: Any) -> dict[str, Any]:
         name = self._strip_protocol(path)

@@ -3,6 +3,7 @@
 import builtins
 import errno
 import json
+import os
 import pathlib
 import warnings
 from collections.abc import Iterable, Mapping
@@ -36,11 +37,12 @@ class Release:
     inputs: list[dict[str, Any]] = field(repr=False)
     environment: dict[str, Any] | None = field(repr=False)
     git: dict[str, Any] | None = field(repr=False)
+    context: str | None = field(default=None, repr=False, compare=False)
 
     @property
     def url(self) -> str:
         """The version's directory, for pandas and other users of fsspec."""
-        return f"weft://{self.path}/{self.version}"
+        return f"weft://{self.context or ''}{self.path}/{self.version}"
 
     def __str__(self) -> str:
         return f"{self.path}@{self.version}"
@@ -113,10 +115,11 @@ class Releases:
             "execute": execute,
             "unlisted": unlisted,
         }
+        source = self._settings.without_context(os.fspath(source))
         with progress_bar(path, progress) as report:
             published = json.loads(self._native.publish(source, path, options, report))
         _warn(published["warnings"])
-        return _release(published)
+        return self._release(published)
 
     def get(self, release: str | Release, directory: Path | None = None, *, progress: bool = True) -> pathlib.Path:
         """A verified local copy: in a new or empty `directory`, or else in the cache (`WEFT_CACHE_DIR`)."""
@@ -131,11 +134,11 @@ class Releases:
 
     def show(self, release: str | Release) -> Release:
         """The version that a reference names now."""
-        return _release(json.loads(self._native.show(str(release))))
+        return self._release(json.loads(self._native.show(str(release))))
 
     def list(self, path: str) -> builtins.list[Release]:
         """The versions of a path that are not retired, oldest first."""
-        return [_release(each) for each in json.loads(self._native.versions(path))]
+        return [self._release(each) for each in json.loads(self._native.versions(path))]
 
     def find(self, directory: str = "/") -> builtins.list[str]:
         """The paths below a directory that hold releases of this kind."""
@@ -173,10 +176,9 @@ class Releases:
         """Removes a path whose versions are all retired, with its history."""
         _warn(self._native.delete(path))
 
-
-def _release(parsed: dict[str, Any]) -> Release:
-    parsed["time"] = datetime.fromisoformat(parsed["time"])
-    return Release(**{each.name: parsed[each.name] for each in fields(Release)})
+    def _release(self, parsed: dict[str, Any]) -> Release:
+        parsed |= {"time": datetime.fromisoformat(parsed["time"]), "context": self._settings.context}
+        return Release(**{each.name: parsed[each.name] for each in fields(Release)})
 
 
 def _texts(given: Iterable[object]) -> list[str]:

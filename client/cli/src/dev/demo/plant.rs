@@ -1,0 +1,34 @@
+//! The demonstration's synthetic data, and a model of it: machines fail when they run hot.
+
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+
+pub(super) const HEADER: &str = "celsius,failed";
+
+/// Lines of a temperature, and whether the machine failed.
+pub(super) fn events(count: usize) -> String {
+    let mut rng = SmallRng::seed_from_u64(1);
+    let mut event = || {
+        let celsius = rng.random_range(40..100);
+        format!("{celsius},{}\n", celsius + rng.random_range(-6..=6) > 85)
+    };
+    (0..count).map(|_| event()).collect()
+}
+
+/// Predicts a failure above a temperature.
+pub(super) struct Model {
+    pub(super) threshold: u32,
+    pub(super) accuracy: f64,
+}
+
+/// The most accurate of these thresholds.
+pub(super) fn train(csv: &str, thresholds: impl Iterator<Item = u32>) -> Option<Model> {
+    let row = |line: &str| {
+        let (celsius, failed) = line.split_once(',')?;
+        Some((celsius.parse().ok()?, failed.parse().ok()?))
+    };
+    let rows: Vec<(u32, bool)> = csv.lines().skip(1).map(row).collect::<Option<_>>()?;
+    let correct = |threshold: &u32| rows.iter().filter(|(celsius, failed)| (celsius > threshold) == *failed).count();
+    let threshold = thresholds.max_by_key(correct)?;
+    Some(Model { threshold, accuracy: correct(&threshold) as f64 / rows.len() as f64 })
+}

@@ -1,0 +1,125 @@
+//! The steps of the demonstration. Each checks its own result.
+
+use std::path::Path;
+
+use super::plant;
+use super::terminal::{Terminal, check, detail, step};
+use crate::dev::cluster::DevCluster;
+use crate::failure::{Doing, Failure};
+use crate::system;
+
+const EVENTS: usize = 1000;
+const DATASET: &str = "/plant/readings";
+const MODEL: &str = "/models/overheating";
+
+pub(super) async fn tell(
+    sh: &Terminal,
+    cloud: &mut DevCluster,
+    edge: &DevCluster,
+    mount: Option<&Path>,
+) -> Result<(), Failure> {
+    add_context(sh, "cloud", cloud, "cloud/credential").await?;
+    add_context(sh, "edge", edge, "edge/credential").await?;
+    let events = record_and_mirror(sh).await?;
+    let csv = format!("{}\n{events}", plant::HEADER);
+    publish_dataset(sh, cloud, &csv).await?;
+    let read = ask_for_access(sh).await?;
+    check(read == csv, "Ben reads what Maria published")?;
+
+    step("Ben trains a model and publishes it as the champion")?;
+    let first = publish_model(sh, &read, 10, " --alias champion").await?;
+
+    step("The node that leads the model's metadata is killed with SIGKILL. Nothing stops")?;
+    let victim = cloud.root_leader().await?;
+    cloud.kill(victim).await?;
+    detail(format!("node {victim} is dead; Ben trains again, with a finer search"))?;
+    let second = publish_model(sh, &read, 1, "").await?;
+    check(first != second, "the versions differ")?;
+    sh.shows(&format!("--context ben lineage {MODEL}@2"), &format!("{DATASET}@1")).await?;
+
+    step("Operations promote version 2, and roll it back")?;
+    sh.weft(&format!("--context cloud model alias {MODEL} champion 2 --expect 1")).await?;
+    check(champion(sh, mount).await? == second, "version 2 is the champion")?;
+    sh.weft(&format!("--context cloud model rollback {MODEL} champion")).await?;
+    check(champion(sh, mount).await? == first, "version 1 is the champion again")?;
+
+    step("The node restarts and catches up. The audit trail has Ben's request")?;
+    cloud.restart(victim)?;
+    sh.shows("--context cloud cluster wait", "healthy").await?;
+    sh.shows("--context maria audit --user ben", "access-requested").await
+}
+
+async fn add_context(sh: &Terminal, name: &str, site: &DevCluster, credential: &str) -> Result<String, Failure> {
+    let addrs = site.layout().addrs().join(",");
+    sh.weft(&format!("context add {name} --connect {addrs} --credential {credential}")).await
+}
+
+/// Returns the events as the cloud site has them.
+async fn record_and_mirror(sh: &Terminal) -> Result<String, Failure> {
+    step("The edge site records events from its sensors")?;
+    let events = plant::events(EVENTS);
+    sh.write("events.csv", &events)?;
+    sh.weft("--context edge volume create streams").await?;
+    sh.weft("--context edge stream create sensors --partitions 1").await?;
+    sh.weft("--context edge stream produce sensors < events.csv").await?;
+
+    step("The sites trust each other, and the cloud mirrors the events")?;
+    for (from, to) in [("cloud", "edge"), ("edge", "cloud")] {
+        sh.weft(&format!("--context {from} site trust export > {from}.site")).await?;
+        sh.weft(&format!("--context {to} site trust import {from}.site")).await?;
+    }
+    sh.weft("--context cloud mirror create --from edge:streams --to streams --continuous --wait").await?;
+    let mirrored = sh.weft("--context cloud stream consume sensors --from-beginning").await?;
+    check(mirrored == events, "the cloud has every event, in order")?;
+    Ok(mirrored)
+}
+
+async fn publish_dataset(sh: &Terminal, cloud: &DevCluster, csv: &str) -> Result<(), Failure> {
+    step("Maria publishes the events as a dataset, under a policy for her group")?;
+    let me = system::cred();
+    let gids: Vec<String> = [me.gid].iter().chain(&me.gids).map(u32::to_string).collect();
+    for (user, rights) in [("maria", " --group plant --role governance"), ("ben", "")] {
+        sh.weft(&format!("--context cloud user add {user}{rights} --uids {} --gids {}", me.uid, gids.join(",")))
+            .await?;
+        add_context(sh, user, cloud, &format!("{user}.credential")).await?;
+    }
+    sh.weft("--context maria mkdir /plant").await?;
+    sh.weft("--context maria policy create plant --read 'g:plant | r:admin' --write g:plant --approvers u:maria")
+        .await?;
+    sh.weft("--context maria policy attach plant /plant").await?;
+    sh.write("readings.csv", csv)?;
+    sh.shows(&format!("--context maria dataset publish readings.csv {DATASET}"), "sha256:").await
+}
+
+/// Returns the dataset as Ben reads it.
+async fn ask_for_access(sh: &Terminal) -> Result<String, Failure> {
+    step("Ben finds it in the catalog, is denied, asks, and is approved")?;
+    let read = format!("--context ben cat {DATASET}/@latest/readings.csv");
+    sh.shows("--context ben catalog search celsius", DATASET).await?;
+    sh.denied(&read).await?;
+    sh.shows(&format!("--context ben access request {DATASET} --reason 'to predict failures' --for 14d"), "id 1")
+        .await?;
+    sh.shows("--context maria access approve 1", "approved").await?;
+    sh.weft(&read).await
+}
+
+/// Trains with thresholds that are `spacing` degrees apart, and returns the model's file.
+async fn publish_model(sh: &Terminal, csv: &str, spacing: usize, options: &str) -> Result<String, Failure> {
+    let model =
+        plant::train(csv, (40..100).step_by(spacing)).ok_or_else(|| Failure::new("the dataset is malformed"))?;
+    let file = format!("failure above {} degrees\n", model.threshold);
+    sh.write("model.txt", &file)?;
+    let provenance = format!("--input {DATASET}@1 --param spacing={spacing} --metric accuracy={:.3}", model.accuracy);
+    sh.shows(&format!("--context ben model publish model.txt {MODEL} {provenance}{options}"), "sha256:").await?;
+    Ok(file)
+}
+
+/// Reads the champion as any program would: by its path on the mount, if there is one.
+async fn champion(sh: &Terminal, mount: Option<&Path>) -> Result<String, Failure> {
+    let file = format!("{MODEL}/@champion/model.txt");
+    let Some(mount) = mount else { return sh.weft(&format!("--context cloud cat {file}")).await };
+    let path = mount.join(&file[1..]);
+    let text = tokio::fs::read_to_string(&path).await.doing(format!("read {}", path.display()))?;
+    detail(format!("on the mount, {} has: {}", path.display(), text.trim_end()))?;
+    Ok(text)
+}
