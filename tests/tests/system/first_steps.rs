@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::Stdio;
 
-use weft_tests::{Cluster, Shell, alone, ends, guide_code, signal};
+use weft_tests::{Cluster, Shell, ends, guide_code, signal};
 
 /// A shell that has its own contexts, and names no cluster.
 fn new_user(cluster: &Cluster) -> Shell {
@@ -33,7 +33,8 @@ fn the_demo_runs_without_fuse_and_keeps_serving() {
 
 #[test]
 fn contexts_choose_the_cluster_and_the_credential() {
-    let (cloud, edge) = (Cluster::start_secure(1), Cluster::start(1));
+    let cloud = Cluster::start_secure(1);
+    let edge = cloud.start_other_kind();
     let shell = new_user(&cloud).with("EDGE", edge.connect());
     shell.run(
         "weft mkdir /cloud; weft user add anna --uids '*'
@@ -59,7 +60,6 @@ fn contexts_choose_the_cluster_and_the_credential() {
 #[ignore = "long tier: installs MLflow, Delta Lake and Jupyter"]
 fn the_tutorial_runs() {
     const TUTORIAL: &str = include_str!("../../../docs/guide/tutorial.md");
-    let _alone = alone();
     let cluster = Cluster::start(1);
     let shell = new_user(&cluster).with_programs(&weft_tests::tools::uv());
     for block in TUTORIAL.split("```python\n# ").skip(1) {
