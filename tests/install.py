@@ -62,9 +62,8 @@ class Machine:
         options = f"--quiet --boot --register=no --keep-unit --console=passive --resolv-conf=off --machine={name}"
         network = f"--network-namespace-path=/run/netns/{PREFIX}-{name}"
         binds = ["--bind=/dev/fuse", f"--bind={data}:/var/lib/weft"]
-        self.process = subprocess.Popen(
-            ["systemd-nspawn", *options.split(), network, *binds, f"--directory={root}", "systemd.unit=empty.target"]
-        )
+        command = ["systemd-nspawn", *options.split(), network, *binds, f"--directory={root}"]
+        self.process = subprocess.Popen([*command, "systemd.unit=empty.target"], stdout=subprocess.DEVNULL)
         stack.callback(self.stop)
         self.pid = wait_for(f"{name} to boot", self.find_systemd)
         self.root = Path(f"/proc/{self.pid}/root")
@@ -139,7 +138,7 @@ def check(machines, share):
     helper = "mount -t fuse.weft node1 /mnt/weft -o credential=/etc/weft/mount.credential >/dev/null"
     assert gateway.sh(f"{helper}; cat /mnt/weft/last/f; weft unmount /mnt/weft") == "kept\n"
 
-    machines["node2"].sh("systemctl kill --signal KILL weft-node@1; sleep 5; systemctl is-active weft-node@1")
+    machines["node2"].sh("systemctl kill --kill-whom main -s KILL weft-node@1; sleep 5; systemctl is-active weft-node@1")
     node1.sh("weft cluster wait; weft fsck")
     assert node1.sh("systemd-analyze verify weft-{node@1,gateway,mount@mnt-weft}.service 2>&1") == ""
     node1.sh(f"promtool check rules {share}/alerts.yml; man weft-model-publish | grep -e --alias")

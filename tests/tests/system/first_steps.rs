@@ -45,7 +45,7 @@ fn contexts_choose_the_cluster_and_the_credential() {
     assert_eq!(shell.run("weft --context edge mkdir /edge; weft ls /; WEFT_CONTEXT=edge weft ls /"), "cloud\nedge");
     let plain = "unset WEFT_CONNECT WEFT_CREDENTIAL; cd /;";
     assert_eq!(shell.run(&format!("{plain} weft ls /; weft ls / --context cloud")), "edge\ncloud");
-    shell.fails("weft --context cloud user add ben --uids 1", "administrator");
+    shell.fails("weft --context cloud user add ben --uids 1", "role admin");
     shell.fails("weft --context clod ls /", "there are: cloud, edge");
     shell.fails("weft context add edge --connect elsewhere", "--replace");
     shell.fails("weft context add third", "--connect");

@@ -33,7 +33,8 @@ async fn dispatch(topics: &Topics, command: StreamCommand, json: bool) -> Result
     match command {
         StreamCommand::Create { topic, partitions, retention, retention_bytes } => {
             let config = Config::new(partitions, retention.map(|limit| limit.as_millis() as u64), retention_bytes);
-            let (path, created) = (topics.path(&topic), topics.create(&topic, config).await.doing("create the topic")?);
+            let path = topics.path(&topic);
+            let created = topics.create(&topic, config).await.doing(format!("create {path}"))?;
             match json {
                 true => output::exact_json(&status::topic(&created).await.doing("read the topic")?),
                 false => output::line(format!("created topic {topic} at {path}")),
