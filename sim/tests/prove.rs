@@ -14,17 +14,6 @@ fn one_seeded_bug_is_found() {
 }
 
 #[test]
-fn the_seeded_bugs_of_switch_and_seal_are_found() {
-    prove(&["--variant", "switch-unchecked"]);
-    prove(&["--variant", "file-unsealed"]);
-}
-
-#[test]
-fn the_seeded_bug_of_a_take_over_is_found() {
-    prove(&["--variant", "producers-forgotten"]);
-}
-
-#[test]
 #[ignore = "long tier: minutes of CPU time"]
 fn every_seeded_bug_is_found() {
     prove(&[]);

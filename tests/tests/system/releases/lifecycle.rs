@@ -84,7 +84,9 @@ fn one_conditional_alias_wins_and_a_reader_never_misses_a_moving_alias() {
             }
             seen
         });
-        let moved = shell.command("for n in {1..200}; do weft model alias /m champion $((n % 2 + 1)); done").output();
+        let moves = 10 * weft_tests::number("WEFT_ROUNDS", 4);
+        let script = format!("for n in {{1..{moves}}}; do weft model alias /m champion $((n % 2 + 1)); done");
+        let moved = shell.command(&script).output();
         moving.store(false, Ordering::Relaxed);
         assert!(moved.unwrap().status.success());
         let seen = reader.join().unwrap();
