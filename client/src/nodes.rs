@@ -1,7 +1,6 @@
 //! Draining and removing nodes.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use weft_core::ids::NodeId;
 use weft_core::refusal::Refusal;
@@ -9,7 +8,6 @@ use weft_core::refusal::Refusal;
 use crate::ClusterMap;
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::retry::Retry;
 use crate::servers::NodeCommand;
 
 impl Client {
@@ -43,28 +41,8 @@ impl Client {
     /// idempotent.
     async fn command_node(&self, node: NodeId, order: NodeCommand) -> Result<Arc<ClusterMap>> {
         let shared = &self.shared;
-        let mut retry = Retry::new(&shared.options);
-        loop {
-            shared.open()?;
-            let mut last = Refusal::Unknown { why: "no node address is known".into() };
-            for addr in shared.topology.addrs(&shared.options.addrs) {
-                match shared.servers.command_node(&addr, shared.plain_call(retry.wait()), node, order).await {
-                    Ok(map) => {
-                        shared.topology.offer(map);
-                        return Ok(self.cluster_map());
-                    }
-                    Err(
-                        refusal @ (Refusal::NotLeader { .. }
-                        | Refusal::NotServed { .. }
-                        | Refusal::Unknown { .. }
-                        | Refusal::Busy { .. }
-                        | Refusal::WrongRecipient { .. }
-                        | Refusal::DiskFailed { .. }),
-                    ) => last = refusal,
-                    Err(refusal) => return Err(Error::Refused(refusal)),
-                }
-            }
-            retry.pause(&*shared.parts.dice, Duration::ZERO, &last.to_string()).await?;
-        }
+        let ask = |addr: String, call| async move { shared.servers.command_node(&addr, call, node, order).await };
+        shared.topology.offer(shared.at_any_node(ask).await?);
+        Ok(self.cluster_map())
     }
 }
