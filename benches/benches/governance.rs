@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use futures::{StreamExt, stream};
-use weft_benches::{measure, median};
+use weft_benches::median;
 use weft_client::fs::Fs;
 use weft_client::{Connector, Cred, Ino};
-use weft_tests::{Cluster, Shell, make_tree, number, say};
+use weft_tests::{Cluster, Shell, make_tree, measure, number, say};
 
 const PHASE: Duration = Duration::from_secs(8);
 /// Requests that a flood keeps in flight.

@@ -3,8 +3,8 @@
 //! `pip install client/python`, then `cargo bench --profile dist -p weft-benches --bench python`. `WEFT_MIB` sets the
 //! size. Both write to standard output, and both times include the start of the process.
 
-use weft_benches::{measure, median, write_files};
-use weft_tests::{Cluster, number, say};
+use weft_benches::{median, write_files};
+use weft_tests::{Cluster, measure, number, say};
 
 const READ: &str = "import fsspec, shutil, sys, weft
 shutil.copyfileobj(fsspec.open('weft:///big').open(), sys.stdout.buffer, 1 << 20)";

@@ -2,8 +2,8 @@
 //!
 //! `cargo bench --profile dist -p weft-benches --bench releases`. `WEFT_MIB` and `WEFT_FILES` set the largest sizes.
 
-use weft_benches::{Measured, measure, median, write_files};
-use weft_tests::{Cluster, number, say};
+use weft_benches::{median, write_files};
+use weft_tests::{Cluster, Measured, measure, number, say};
 
 const ROUNDS: usize = 3;
 

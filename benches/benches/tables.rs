@@ -4,8 +4,8 @@
 
 use std::time::Instant;
 
-use weft_benches::{measure, median};
-use weft_tests::{Cluster, number, say};
+use weft_benches::median;
+use weft_tests::{Cluster, measure, number, say};
 
 fn main() {
     let many = number("WEFT_FILES", 100_000);

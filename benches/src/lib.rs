@@ -1,29 +1,9 @@
 //! Helpers of the benchmarks in `benches/`: `cargo bench --profile dist -p weft-benches`.
 
 use std::path::Path;
-use std::time::Instant;
 
 use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
-use weft_tests::Shell;
-
-/// What a command took.
-pub struct Measured {
-    /// Wall-clock time.
-    pub seconds: f64,
-    /// Its largest resident set.
-    pub peak_mib: u64,
-}
-
-/// Runs one command under GNU time.
-///
-/// # Panics
-/// It fails.
-pub fn measure(shell: &Shell, command: &str) -> Measured {
-    let started = Instant::now();
-    let peak_kib = shell.run(&format!("command time -f %M -o .peak {command} >/dev/null; cat .peak"));
-    Measured { seconds: started.elapsed().as_secs_f64(), peak_mib: peak_kib.parse::<u64>().expect("a number") >> 10 }
-}
 
 /// The median of some measurements.
 pub fn median(mut values: Vec<f64>) -> f64 {

@@ -18,7 +18,7 @@ mod support;
 pub use faulty_disk::FaultyDisk;
 pub use files::{Ballast, evict, flip, resident, resident_own, used};
 pub use relay::{LinkProfile, Relay};
-pub use shell::{Shell, guide_code};
+pub use shell::{Measured, Shell, guide_code, measure};
 pub use support::{PATIENCE, capture_logs, free_port, until};
 
 pub mod fuzz;

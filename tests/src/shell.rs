@@ -98,6 +98,24 @@ impl Shell {
     }
 }
 
+/// What a command took.
+pub struct Measured {
+    /// Wall-clock time.
+    pub seconds: f64,
+    /// Its largest resident set.
+    pub peak_mib: u64,
+}
+
+/// Runs one command under GNU time.
+///
+/// # Panics
+/// It fails.
+pub fn measure(shell: &Shell, command: &str) -> Measured {
+    let started = std::time::Instant::now();
+    let peak_kib = shell.run(&format!("command time -f %M -o .peak {command} >/dev/null; cat .peak"));
+    Measured { seconds: started.elapsed().as_secs_f64(), peak_mib: peak_kib.parse::<u64>().expect("a number") >> 10 }
+}
+
 /// The code blocks of a guide in one language, joined. `mount` stands for `/mnt/weft`.
 pub fn guide_code(guide: &str, language: &str, mount: &Path) -> String {
     let fence = format!("```{language}\n");
