@@ -113,6 +113,12 @@ pub async fn attach(fs: &Fs, name: &str, path: &str) -> Result<Vec<String>> {
 pub async fn detach(fs: &Fs, name: &str, path: &str) -> Result<()> {
     let path = path::normalize(path)?;
     let dir = fs.locate(&path).await?;
+    // The policy itself need not exist: a mirror or a clone can carry the name of an unknown one.
+    let attached = attachments(fs).await?.remove(name).unwrap_or_default();
+    if !attached.contains(&path) {
+        let places = if attached.is_empty() { "nothing that you can see".into() } else { attached.join(", ") };
+        return Err(Error::NotFound(format!("policy {name} is not attached to {path}, but to {places}")));
+    }
     dir.volume.set_policy(dir.found.ino, name, false).await.at(&path)
 }
 
