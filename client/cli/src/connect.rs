@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use weft_client::fs::Fs;
 use weft_client::{
-    Client, ConnectError, ConnectOptions, Connector, CredentialError, CredentialFile, Selection, process_cred,
+    Client, ConnectError, ConnectOptions, Connector, CredentialError, CredentialFile, Refusal, Selection, process_cred,
 };
 use weft_core::site::trust::expires_soon;
 use weft_proto::link::{DEFAULT_PORT, with_port};
@@ -85,6 +85,11 @@ pub(crate) async fn connect_with(
     Connector::new(options, credential_file.cloned()).connect().await.map_err(|error| {
         Failure::new(error.to_string()).hint(match error {
             ConnectError::Credential { .. } => "ask the cluster's administrator for a new one: weft user renew",
+            ConnectError::Rejected { source, .. }
+                if credential_file.is_some() && matches!(source.refusal(), Some(Refusal::NotTrusted { .. })) =>
+            {
+                "ask the cluster's administrator for a new credential"
+            }
             ConnectError::Unreachable { source, .. } if source.kind() == io::ErrorKind::ConnectionRefused => NO_CLUSTER,
             _ if credential_file.is_none() => {
                 "if the cluster uses TLS, give your credential with --credential FILE or WEFT_CREDENTIAL"

@@ -102,7 +102,7 @@ pub(crate) trait Doing<T> {
 impl<T> Doing<T> for Result<T, Error> {
     fn doing(self, what: impl Display) -> Result<T, Failure> {
         self.map_err(|error| {
-            let failure = Failure::new(format!("{what}: {error}"));
+            let failure = Failure::new(format!("{what}: {}", cause(&error)));
             match hint_for(&error) {
                 Some(hint) => failure.hint(hint),
                 None => failure,
@@ -135,10 +135,10 @@ impl<T> Doing<T> for weft_kafka::Result<T> {
     fn doing(self, what: impl Display) -> Result<T, Failure> {
         self.or_else(|error| match error {
             weft_kafka::Error::Cluster(error) => Err(error).doing(what),
-            weft_kafka::Error::Refused(weft_kafka::Code::UnknownTopicOrPartition, why) => {
-                Err(Failure::new(format!("{what}: {why}"))
-                    .hint("`weft stream list` shows the topics, and `weft stream create` makes one"))
-            }
+            weft_kafka::Error::Refused(weft_kafka::Code::UnknownTopicOrPartition, why) => Err(Failure::new(format!(
+                "{what}: {why}"
+            ))
+            .hint("`weft stream list` shows the topics and their partitions; `weft stream create` makes a topic")),
             error => Err(Failure::new(format!("{what}: {error}"))),
         })
     }
@@ -163,6 +163,20 @@ pub(crate) async fn deletion(
         Some(hint) => failure.hint(hint),
         None => failure,
     })
+}
+
+/// The error without inode numbers and errno names: the command has already named the path or the object.
+fn cause(error: &Error) -> String {
+    let text = error.to_string();
+    match error.refusal() {
+        Some(Refusal::Exists { .. }) => "the name already exists".into(),
+        Some(Refusal::NotDirectory { .. }) => "it, or one of its parents, is not a directory".into(),
+        Some(Refusal::IsDirectory { .. }) => "it is a directory".into(),
+        Some(Refusal::NotEmpty { .. }) => "the directory is not empty".into(),
+        Some(Refusal::Invalid { .. }) => text.trim_start_matches("invalid argument: ").into(),
+        Some(Refusal::NotTrusted { why }) => format!("permission denied: {why}"),
+        _ => text,
+    }
 }
 
 /// The hint for an error of the client library, if there is one.

@@ -53,7 +53,7 @@ pub(crate) struct FailureLog(AtomicBool);
 impl FailureLog {
     /// Prints and records a failure.
     pub(crate) fn report(&self, failure: &Failure) {
-        crate::output::warning(failure);
+        crate::output::failure(failure);
         self.0.store(true, Ordering::Relaxed);
     }
 

@@ -36,6 +36,11 @@ pub(crate) fn exact_json(value: &impl Serialize) -> Result<(), Failure> {
     line(serde_json::to_string_pretty(value).map_err(|error| Failure::new(format!("write JSON: {error}")))?)
 }
 
+/// Reports what a command did: `value` with `--json`, and otherwise `text`.
+pub(crate) fn done(json: bool, value: serde_json::Value, text: impl AsRef<str>) -> Result<(), Failure> {
+    if json { exact_json(&value) } else { line(text) }
+}
+
 /// A JSON array that is streamed to standard output, formatted as if it had been written at once.
 pub(crate) struct JsonArray {
     empty: bool,
@@ -76,10 +81,10 @@ pub(crate) fn note(text: impl AsRef<str>) {
 
 /// Prints a non-fatal failure.
 pub(crate) fn warning(failure: &Failure) {
-    report(failure, "weft:", "33");
+    report(failure, "warning:", "33");
 }
 
-/// Prints the failure that ends the command.
+/// Prints a failure that makes the command fail, now or at its end.
 pub(crate) fn failure(failure: &Failure) {
     report(failure, "error:", "31");
 }

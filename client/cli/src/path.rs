@@ -20,7 +20,11 @@ impl ClusterPath {
     /// # Errors
     /// The path does not begin with `/`. Name lengths are checked later, on resolution.
     pub(crate) fn parse(given: OsString) -> Result<ClusterPath, String> {
-        let given = given.into_vec();
+        let mut given = given.into_vec();
+        // `publish` needs this prefix to tell a path in the cluster from a local one. `weft://` would name a context.
+        if given.starts_with(b"weft:/") && !given.starts_with(b"weft://") {
+            given.drain(.."weft:".len());
+        }
         let shown = String::from_utf8_lossy(&given).into_owned();
         if given.first() != Some(&b'/') {
             return Err(format!(

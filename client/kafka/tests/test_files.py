@@ -81,7 +81,7 @@ def test_a_snapshot_holds_a_table_and_a_stream_from_one_moment(name):
 
 def test_the_command_line_needs_no_gateway(name):
     streams = ["--streams", f"/{name}"]
-    assert "weft stream create" in fails("produce", "t", *streams) and "no topics" in weft("stream", "list", *streams)
+    assert "weft stream create" in fails("produce", "t", *streams) and not weft("stream", "list", *streams)
     weft("stream", "create", "t", "--partitions", 2, "--retention", "7d", *streams)
     assert "already exists" in fails("create", "t", *streams) and "letters" in fails("create", "a b", *streams)
     assert "0 to 1" in fails("produce", "t", "--partition", "2", *streams)
@@ -98,7 +98,8 @@ def test_the_command_line_needs_no_gateway(name):
     (MOUNT / name / "t/0/00000000000000000000.index").write_text("{")
     assert [(record["offset"], record["value"]) for record in stored("t", *streams)] == list(enumerate("abc"))
     assert weft("stream", "list", *streams).splitlines()[1].split()[:3] == ["t", "2", "3"]
-    weft("stream", "delete", "t", *streams)
+    assert "--yes" in fails("delete", "t", *streams)
+    weft("stream", "delete", "t", "--yes", *streams)
     assert json.loads(weft("ls", "--json", f"/{name}")) == []
 
 

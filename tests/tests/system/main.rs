@@ -5,6 +5,7 @@ mod chunk_corruption;
 mod clones;
 mod compat;
 mod contention;
+mod conventions;
 mod corruption;
 mod delta_lake;
 mod disk_cache;

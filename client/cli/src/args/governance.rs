@@ -32,6 +32,7 @@ pub(crate) enum PolicyCommand {
     /// Create a policy. It has no effect until it is attached
     #[command(after_help = EXPRESSIONS)]
     Create {
+        /// The policy's name
         name: String,
         /// Who may read files and list directories
         #[arg(long, value_name = "EXPR", value_parser = expression)]
@@ -49,6 +50,7 @@ pub(crate) enum PolicyCommand {
     /// Change a policy, wherever it is attached
     #[command(after_help = EXPRESSIONS)]
     Set {
+        /// The policy's name
         name: String,
         /// Who may read files and list directories
         #[arg(long, value_name = "EXPR", value_parser = expression)]
@@ -73,14 +75,30 @@ pub(crate) enum PolicyCommand {
     /// List the policies
     List,
     /// Show a policy, and where it is attached
-    Show { name: String },
+    Show {
+        /// The policy's name
+        name: String,
+    },
     /// Delete a policy that is attached nowhere, with its grants
-    Delete { name: String },
+    Delete {
+        /// The policy's name
+        name: String,
+    },
     /// Apply a policy to a directory and all that is below it in its volume, which becomes guarded
     #[command(after_help = "Example:\n  weft policy attach risk /datasets/loans")]
-    Attach { name: String, path: String },
+    Attach {
+        /// The policy's name
+        name: String,
+        /// A path in the cluster
+        path: String,
+    },
     /// Remove a policy from a directory
-    Detach { name: String, path: String },
+    Detach {
+        /// The policy's name
+        name: String,
+        /// A path in the cluster
+        path: String,
+    },
 }
 
 #[derive(Debug, Subcommand)]
@@ -88,6 +106,7 @@ pub(crate) enum AccessCommand {
     /// Say whether a user may read a path, and which rule decides that
     #[command(after_help = "Example:\n  weft access explain /datasets/loans --user intern")]
     Explain {
+        /// A path in the cluster
         path: String,
         /// Default: you. Only the roles admin and governance may ask about others
         #[arg(long, value_name = "NAME")]
@@ -99,6 +118,7 @@ pub(crate) enum AccessCommand {
     /// List the users that may read a path
     #[command(after_help = "Example:\n  weft access who-can /datasets/loans --write")]
     WhoCan {
+        /// A path in the cluster
         path: String,
         /// Ask about writing
         #[arg(long)]
@@ -107,6 +127,7 @@ pub(crate) enum AccessCommand {
     /// Ask a policy's approvers for the right to read
     #[command(after_help = "Example:\n  weft access request /datasets/loans --reason 'default model' --for 14d")]
     Request {
+        /// A path in the cluster
         path: String,
         /// What you need it for
         #[arg(long, value_name = "TEXT")]
@@ -118,11 +139,20 @@ pub(crate) enum AccessCommand {
     /// List the requests that you made or may decide
     Requests,
     /// Grant a request
-    Approve { id: u64 },
+    Approve {
+        /// An id from `weft access requests`
+        id: u64,
+    },
     /// Refuse a request
-    Deny { id: u64 },
+    Deny {
+        /// An id from `weft access requests`
+        id: u64,
+    },
     /// End a grant early, or withdraw a request
-    Revoke { id: u64 },
+    Revoke {
+        /// An id from `weft access requests`
+        id: u64,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -167,12 +197,21 @@ pub(crate) enum CatalogCommand {
         limit: usize,
     },
     /// Show an entry, with its columns
-    Show { path: String },
+    Show {
+        /// A path in the cluster
+        path: String,
+    },
     /// List a table, topic, directory or release, or bring its entry up to date
     #[command(
         after_help = "Example:\n  weft catalog add /streams/clicks\nA README.md in it gives the title, description and tags."
     )]
-    Add { path: String },
+    Add {
+        /// A path in the cluster
+        path: String,
+    },
     /// Remove an entry. The data stays
-    Remove { path: String },
+    Remove {
+        /// A path in the cluster
+        path: String,
+    },
 }

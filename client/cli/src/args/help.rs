@@ -1,6 +1,7 @@
-//! The top-level help, which lists the commands by task.
+//! What the derived help cannot say: the commands by task, and examples for each kind of release.
 
 use std::fmt::Write;
+use std::io::IsTerminal;
 
 use clap::Command;
 
@@ -15,8 +16,31 @@ const TASKS: [(&str, &[&str]); 8] = [
     ("Set up your shell", &["completions", "man"]),
 ];
 
+/// Examples and paragraphs are written for this many columns.
+const WIDTH: usize = 120;
+
+pub(super) fn finish(command: Command) -> Command {
+    let command = by_task(command)
+        .mut_subcommand("dataset", |group| examples_of(group, "/datasets/sales"))
+        .mut_subcommand("env", |group| examples_of(group, "/envs/train"))
+        .mut_subcommand("report", |group| examples_of(group, "/reports/weekly"));
+    // In a pipe clap would wrap at 100 columns, and break the examples.
+    if std::io::stdout().is_terminal() { command } else { command.term_width(WIDTH) }
+}
+
+/// Rewrites the examples of the subcommands that a group shares with `weft model`.
+fn examples_of(group: Command, path: &str) -> Command {
+    let name = format!("weft {} ", group.get_name());
+    group.mut_subcommands(|command| match command.get_after_help().map(ToString::to_string) {
+        Some(text) if !text.contains(&name) => {
+            command.after_help(text.replace("weft model ", &name).replace("/models/churn", path))
+        }
+        _ => command,
+    })
+}
+
 /// Replaces clap's single list of commands with one list for each task.
-pub(super) fn by_task(command: Command) -> Command {
+fn by_task(command: Command) -> Command {
     let (header, literal) = (*command.get_styles().get_header(), *command.get_styles().get_literal());
     let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
     // Writing to a string cannot fail.
@@ -48,5 +72,16 @@ mod tests {
         assert_eq!(listed, all);
         let help = by_task(command).render_help().to_string();
         assert!(help.contains("Operate:\n  cluster      Create, join") && help.contains("--connect"), "{help}");
+    }
+
+    #[test]
+    fn examples_name_their_own_command_and_fit_the_width() {
+        let mut left = vec![("weft".to_string(), finish(Cli::command()))];
+        while let Some((name, command)) = left.pop() {
+            let text = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+            assert!(text.lines().all(|line| line.len() <= WIDTH), "{name}");
+            assert!(!name.starts_with("weft dataset ") || text.contains(&name), "{name}: {text}");
+            left.extend(command.get_subcommands().map(|each| (format!("{name} {}", each.get_name()), each.clone())));
+        }
     }
 }

@@ -29,16 +29,9 @@ once that has arrived completely. The sites must trust each other first: see `we
         /// Wait until the mirror has caught up with the source's current state
         #[arg(long)]
         wait: bool,
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
     },
     /// List the mirrors on this site, and the mirrors of its volumes on other sites
-    List {
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
-    },
+    List,
     /// Show a mirror's progress, lag and recent transfers
     #[command(after_help = "\
 Examples:
@@ -51,9 +44,6 @@ Examples:
         /// Wait until the mirror has caught up with the source's current state
         #[arg(long)]
         wait: bool,
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
     },
     /// Pause replication
     Pause {
@@ -89,9 +79,6 @@ Files are compared by their chunk references, so no file data is sent. To verify
     Verify {
         /// The destination volume
         volume: String,
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
     },
     /// Make a mirror writable at its last complete snapshot, to fail over or to work on this site
     #[command(after_help = "\
@@ -249,11 +236,19 @@ mod tests {
         assert!(rate("50").is_err() && rate("0Mbit").is_err() && rate("50MB").is_err());
         assert!(window("22-6").is_err() && window("24:00-01:00").is_err());
         let cli = parse(&["mirror", "create", "--from", "a:b", "--to", "c", "--continuous"]).unwrap();
-        let Command::Mirror(MirrorCommand::Create { from, to, terms, .. }) = cli.command else { panic!("create") };
+        let Command::Mirror(crate::args::WithJson { command: MirrorCommand::Create { from, to, terms, .. }, .. }) =
+            cli.command
+        else {
+            panic!("create")
+        };
         assert_eq!((&from.site[..], &from.volume[..], &to[..], terms.continuous), ("a", "b", "c", true));
         assert!(parse(&["mirror", "create", "--from", "b", "--to", "c"]).is_err());
         let cli = parse(&["mirror", "reverse", "photos", "--clone", "salvage", "--every", "1h"]).unwrap();
-        let Command::Mirror(MirrorCommand::Reverse { clone, terms, .. }) = cli.command else { panic!("reverse") };
+        let Command::Mirror(crate::args::WithJson { command: MirrorCommand::Reverse { clone, terms, .. }, .. }) =
+            cli.command
+        else {
+            panic!("reverse")
+        };
         assert_eq!((clone.as_deref(), terms.every), (Some("salvage"), Some(3600)));
     }
 }

@@ -11,6 +11,7 @@ mod node;
 mod release;
 mod snapshot;
 mod stream;
+mod synonyms;
 mod table;
 mod tenant;
 mod trust;
@@ -58,9 +59,9 @@ Run any command with --help for details.
 Exit codes: 0 success, 1 failure, 2 usage error, 130 interrupted; `weft fsck` has two more.
 WEFT_LOG sets the log level on standard error: error, warn, info, debug, weft_node=debug.";
 
-/// Weft: a distributed file system and data platform.
+/// Weft: files, tables and event streams on one cluster, with versioned models and governed data.
 #[derive(Debug, Parser)]
-#[command(name = "weft", version, after_help = TOP_EXAMPLES, max_term_width = 110, arg_required_else_help = true)]
+#[command(name = "weft", version, after_help = TOP_EXAMPLES, max_term_width = 120, arg_required_else_help = true)]
 pub(crate) struct Cli {
     #[command(flatten)]
     pub(crate) connect: ConnectArgs,
@@ -110,6 +111,11 @@ pub(crate) struct WithJson<C: Subcommand> {
     pub(crate) json: bool,
 }
 
+/// The definition of the command line, with its help.
+pub(crate) fn command() -> clap::Command {
+    help::finish(Cli::command()).mut_subcommands(synonyms::add)
+}
+
 /// This process's arguments, translated if it runs as a mount helper. Exits on a usage error.
 pub(crate) fn command_line() -> Vec<OsString> {
     mount_helper::translate(std::env::args_os().collect()).unwrap_or_else(|error| error.exit())
@@ -118,25 +124,27 @@ pub(crate) fn command_line() -> Vec<OsString> {
 impl Cli {
     /// Parses a command line and normalises its comma-separated lists.
     pub(crate) fn from_args(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Result<Cli, clap::Error> {
-        let mut command = help::by_task(Cli::command());
+        let mut command = command();
         let matches = command.try_get_matches_from_mut(args)?;
         let mut cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
         let typed = |option| matches.value_source(option) == Some(ValueSource::CommandLine);
         cli.connect.typed = Typed { connect: typed("connect"), credential: typed("credential") };
         let mut lists = vec![("--connect", &mut cli.connect.connect)];
         match &mut cli.command {
-            Command::Snapshot(SnapshotCommand::Create { with, .. }) => lists.push(("--with", with)),
-            Command::User(UserCommand::Add { groups, roles, .. }) => {
+            Command::Snapshot(WithJson { command: SnapshotCommand::Create { with, .. }, .. }) => {
+                lists.push(("--with", with))
+            }
+            Command::User(WithJson { command: UserCommand::Add { groups, roles, .. }, .. }) => {
                 lists.extend([("--group", groups), ("--role", roles)])
             }
-            Command::User(UserCommand::Set { groups, roles, .. }) => {
+            Command::User(WithJson { command: UserCommand::Set { groups, roles, .. }, .. }) => {
                 lists.extend(
                     [("--group", groups), ("--role", roles)]
                         .into_iter()
                         .filter_map(|(name, list)| Some((name, list.as_mut()?))),
                 );
             }
-            Command::Site(SiteCommand::Trust(TrustCommand::Import { at, only, .. })) => {
+            Command::Site(WithJson { command: SiteCommand::Trust(TrustCommand::Import { at, only, .. }), .. }) => {
                 lists.extend([("--at", at), ("--only", only)]);
             }
             _ => {}
@@ -242,20 +250,20 @@ Examples:
     #[command(arg_required_else_help = true)]
     Tenant(WithJson<TenantCommand>),
     /// Create and manage volumes, clones and quotas
-    #[command(subcommand, arg_required_else_help = true)]
-    Volume(VolumeCommand),
+    #[command(arg_required_else_help = true, arg_required_else_help = true)]
+    Volume(WithJson<VolumeCommand>),
     /// Create and manage point-in-time snapshots of volumes
-    #[command(subcommand, arg_required_else_help = true)]
-    Snapshot(SnapshotCommand),
+    #[command(arg_required_else_help = true, arg_required_else_help = true)]
+    Snapshot(WithJson<SnapshotCommand>),
     /// Replicate volumes asynchronously between sites
-    #[command(subcommand, arg_required_else_help = true)]
-    Mirror(MirrorCommand),
+    #[command(arg_required_else_help = true, arg_required_else_help = true)]
+    Mirror(WithJson<MirrorCommand>),
     /// Manage trust between sites, which mirrors require
-    #[command(subcommand, arg_required_else_help = true)]
-    Site(SiteCommand),
+    #[command(arg_required_else_help = true, arg_required_else_help = true)]
+    Site(WithJson<SiteCommand>),
     /// Manage users and their credentials
-    #[command(subcommand, arg_required_else_help = true)]
-    User(UserCommand),
+    #[command(arg_required_else_help = true, arg_required_else_help = true)]
+    User(WithJson<UserCommand>),
     /// Manage access keys, with which users log in to a gateway
     #[command(arg_required_else_help = true)]
     Key(WithJson<KeyCommand>),
@@ -458,7 +466,9 @@ mod tests {
     #[test]
     fn accepts_loosely_written_lists_and_durations() {
         let cli = parse(&["user", "add", "ada", "--group", "a, b,", "--days", "2 weeks"]).unwrap();
-        let Command::User(UserCommand::Add { groups, days, .. }) = cli.command else { panic!("user add") };
+        let Command::User(WithJson { command: UserCommand::Add { groups, days, .. }, .. }) = cli.command else {
+            panic!("user add")
+        };
         assert_eq!((groups, days), (vec!["a".to_string(), "b".to_string()], 14));
         assert!(parse(&["site", "trust", "import", "card", "--only", ","]).is_err(), "it must not mean all volumes");
         assert!(parse(&["cluster", "token", "--expires", "1 hour"]).is_ok());

@@ -163,6 +163,9 @@ The token also identifies the cluster that the new node should trust. Treat it l
         /// Lifetime of the token: seconds, or a duration such as 1h30m
         #[arg(long, default_value_t = 3600, value_name = "SECONDS", value_parser = values::seconds(1..=2_592_000))]
         expires: u32,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
     },
     /// Rotate the capability signing key, or with --ca the cluster's CA, without downtime
     #[command(after_help = "\

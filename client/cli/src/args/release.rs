@@ -88,6 +88,7 @@ pub(crate) enum ReleaseCommand {
     /// Compare the versions of a path by their metrics, or list the paths below a directory
     #[command(after_help = "Examples:\n  weft model list\n  weft model list /models/churn --sort auc")]
     List {
+        /// A path in the cluster
         #[arg(default_value = "/")]
         path: String,
         /// Order the versions by this metric, highest first
@@ -97,24 +98,30 @@ pub(crate) enum ReleaseCommand {
     /// Show a version: its inputs, environment, git commit, parameters and metrics
     #[command(after_help = "Example:\n  weft model show /models/churn@champion")]
     Show {
-        /// REF is a version, an alias or `latest`
+        /// REF is a version, an alias, or `latest`, the default
         #[arg(value_name = "PATH@REF")]
         release: Reference,
     },
     /// Show who published, promoted, rolled back and retired what, and when
     #[command(after_help = "Example:\n  weft model history /models/churn")]
-    History { path: String },
+    History {
+        /// A path in the cluster
+        path: String,
+    },
     /// Show the files, parameters and metrics that differ between two versions
     #[command(after_help = "Example:\n  weft model diff /models/churn@champion /models/churn@latest")]
     Diff {
+        /// The older version
         #[arg(value_name = "PATH@A")]
         from: Reference,
+        /// The newer version
         #[arg(value_name = "PATH@B")]
         to: Reference,
     },
     /// Copy a version to this machine, and verify it
     #[command(after_help = "Example:\n  weft model get /models/churn@champion ./churn")]
     Get {
+        /// REF is a version, an alias or `latest`
         #[arg(value_name = "PATH@REF")]
         release: Reference,
         /// A new or empty directory
@@ -128,6 +135,7 @@ Examples:
 
 The exit code is 1 if a file is missing, changed or unexpected.")]
     Verify {
+        /// REF is a version, an alias or `latest`
         #[arg(value_name = "PATH@REF")]
         release: Reference,
         /// A local copy to check
@@ -140,7 +148,9 @@ Examples:
   weft model alias /models/churn champion 8 --expect 7       unless somebody else has moved it
   weft model alias /models/churn challenger --remove")]
     Alias {
+        /// A path in the cluster
         path: String,
+        /// The alias, such as champion
         name: String,
         /// A version, or another alias
         #[arg(required_unless_present = "remove")]
@@ -154,16 +164,25 @@ Examples:
     },
     /// Undo the last move of an alias. Repeat it to go further back
     #[command(after_help = "Example:\n  weft model rollback /models/churn champion")]
-    Rollback { path: String, name: String },
+    Rollback {
+        /// A path in the cluster
+        path: String,
+        /// The alias, such as champion
+        name: String,
+    },
     /// Remove a version that no alias and no other release needs, and free its space
     #[command(after_help = "Example:\n  weft model retire /models/churn@3")]
     Retire {
+        /// A path with a version number
         #[arg(value_name = "PATH@VERSION", value_parser = exact_version)]
         release: (String, u64),
     },
     /// Remove a path whose versions are all retired, with its history
     #[command(after_help = "Example:\n  weft model delete /models/churn")]
-    Delete { path: String },
+    Delete {
+        /// A path in the cluster
+        path: String,
+    },
 }
 
 #[derive(Debug, Args)]

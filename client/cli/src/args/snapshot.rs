@@ -26,26 +26,17 @@ Data that programs have not yet flushed or closed is not included. If they are s
         /// Protect the snapshot from deletion
         #[arg(long)]
         protect: bool,
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
     },
     /// List snapshots, oldest first
     List {
         /// The volume. Default: all volumes
         volume: Option<String>,
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
     },
     /// Show a snapshot's details
     Show {
         /// The snapshot
         #[arg(value_name = "VOLUME@NAME")]
         snapshot: SnapshotName,
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
     },
     /// List the changes between a snapshot and a later one, or the live volume
     #[command(after_help = "\
@@ -62,9 +53,6 @@ The run time depends on the number of changes, not on the size of the volume. Lo
         /// The later snapshot, of the same volume. Default: the live volume
         #[arg(value_name = "VOLUME@NAME")]
         to: Option<SnapshotName>,
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
     },
     /// Roll a volume back to a snapshot, and keep its current contents as a separate volume
     #[command(after_help = "\
@@ -83,9 +71,6 @@ The root volume cannot be rolled back: copy what you need from /.snapshot.")]
         /// Name of the volume that keeps the current contents. Default: VOLUME-until-TIME
         #[arg(long, value_name = "VOLUME")]
         keep: Option<String>,
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
         /// Go ahead although the volume holds published releases
         #[arg(long)]
         discard_releases: bool,
@@ -114,9 +99,6 @@ Other automatic snapshots are deleted unless they are protected.")]
         /// Stop taking automatic snapshots
         #[arg(long)]
         off: bool,
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
     },
     /// Protect a snapshot from deletion
     Protect {
@@ -190,7 +172,9 @@ mod tests {
 
     #[test]
     fn snapshot_names_split_at_the_first_at_sign() {
-        let Command::Snapshot(command) = parse(&["snapshot", "delete", "team@a", "b@c@d"]).unwrap().command else {
+        let Command::Snapshot(crate::args::WithJson { command, .. }) =
+            parse(&["snapshot", "delete", "team@a", "b@c@d"]).unwrap().command
+        else {
             panic!("snapshot")
         };
         let SnapshotCommand::Delete { snapshots } = command else { panic!("delete") };

@@ -27,11 +27,12 @@ pub(crate) enum StreamCommand {
     /// Create a topic: a directory with one log for each partition
     #[command(after_help = "Example:\n  weft stream create sensors --partitions 4 --retention 7d")]
     Create {
+        /// The topic's name
         topic: String,
         /// The number of partitions, which cannot be changed later
         #[arg(long, value_name = "N", default_value_t = 1)]
         partitions: i32,
-        /// Delete records after this time. By default they are kept
+        /// Delete records after this time, such as 12h or 7d. By default they are kept
         #[arg(long, value_name = "DURATION", value_parser = duration)]
         retention: Option<Duration>,
         /// Delete the oldest records of a partition beyond this size
@@ -42,15 +43,25 @@ pub(crate) enum StreamCommand {
     List,
     /// Show a topic's settings, and the offsets and size of each partition
     #[command(after_help = "Example:\n  weft stream show sensors --json")]
-    Show { topic: String },
+    Show {
+        /// The topic's name
+        topic: String,
+    },
     /// Delete a topic with all its records
     #[command(after_help = "Example:\n  weft stream delete sensors")]
-    Delete { topic: String },
+    Delete {
+        /// The topic's name
+        topic: String,
+        /// Do not ask for confirmation
+        #[arg(short, long)]
+        yes: bool,
+    },
     /// List the consumer groups with their lag; with --json, for each partition
     Groups,
     /// Append each line of standard input as a record. Empty lines are skipped
     #[command(after_help = "Example:\n  tail -f app.log | weft stream produce logs")]
     Produce {
+        /// The topic's name
         topic: String,
         /// The partition
         #[arg(long, value_name = "N", default_value_t = 0)]
@@ -65,6 +76,7 @@ Examples:
   weft stream consume logs --from-beginning --follow   and go on with new records
   weft stream consume logs --json | jq .key")]
     Consume {
+        /// The topic's name
         topic: String,
         /// Begin with the oldest record
         #[arg(long)]

@@ -9,12 +9,16 @@ use weft_dataops::table::Version;
 pub(crate) enum TableCommand {
     /// Create a table: a directory with one JSON file for each key
     #[command(after_help = "Example:\n  weft table create /tables/users")]
-    Create { path: String },
+    Create {
+        /// The table's directory
+        path: String,
+    },
     /// Write a document atomically, and print its version
     #[command(after_help = r#"Examples:
   weft table put /tables/users ada '{"plan": "pro"}' --if-absent
   weft table put /tables/users ada --if-version 57-1 < ada.json"#)]
     Put {
+        /// The table's directory
         path: String,
         /// Any text of up to 83 bytes, or 250 without spaces and slashes
         key: String,
@@ -30,11 +34,18 @@ pub(crate) enum TableCommand {
     },
     /// Print a document; with --json, also its key and version
     #[command(after_help = "Example:\n  weft table get /tables/users ada --json | jq -r .version")]
-    Get { path: String, key: String },
+    Get {
+        /// The table's directory
+        path: String,
+        /// The document's key
+        key: String,
+    },
     /// Remove a document
     #[command(after_help = "Example:\n  weft table delete /tables/users ada")]
     Delete {
+        /// The table's directory
         path: String,
+        /// The document's key
         key: String,
         /// Fail unless the document has this version
         #[arg(long, value_name = "V")]
@@ -43,6 +54,7 @@ pub(crate) enum TableCommand {
     /// Print documents as JSON Lines, in the byte order of their keys
     #[command(after_help = "Example:\n  weft table scan /tables/orders --prefix 2026/03/ --limit 100 | jq .value")]
     Scan {
+        /// The table's directory
         path: String,
         /// Only keys that begin with this
         #[arg(long, value_name = "P")]
@@ -62,6 +74,7 @@ pub(crate) enum TableCommand {
     /// The whole file is checked first, so a bad record imports nothing. Existing documents are replaced.
     #[command(after_help = "Example:\n  weft table import /tables/users users.jsonl --key id")]
     Import {
+        /// The table's directory
         path: String,
         /// A local file, or - for standard input
         file: PathBuf,

@@ -13,6 +13,7 @@ Examples:
   weft tenant create lab --bytes 2T --max-bandwidth 200M
   weft user add lena --tenant lab --role admin --uids '*'")]
     Create {
+        /// The tenant's name
         name: String,
         /// Give the name to a number that users or volumes already have
         #[arg(long, value_name = "N")]
@@ -23,6 +24,7 @@ Examples:
     /// Change a tenant's limits
     #[command(after_help = "Example:\n  weft tenant set lab --weight 2 --max-bandwidth none")]
     Set {
+        /// The tenant's name
         name: String,
         #[command(flatten)]
         limits: TenantLimits,
@@ -30,9 +32,15 @@ Examples:
     /// List the tenants
     List,
     /// Show what the volumes of a tenant, or of all tenants, use
-    Usage { name: Option<String> },
+    Usage {
+        /// One tenant; default: all
+        name: Option<String>,
+    },
     /// Delete a tenant that has no volumes and no users
-    Delete { name: String },
+    Delete {
+        /// The tenant's name
+        name: String,
+    },
 }
 
 #[derive(Debug, Args)]

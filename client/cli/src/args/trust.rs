@@ -46,7 +46,7 @@ Examples:
   weft user add boss --role admin --uids '*' --gids '*'
 
 Give the file to the user, to be stored as ~/.config/weft/credential with mode 0600. The cluster keeps
-no copy: if it is lost, revoke the user and create another.")]
+no copy: `weft user renew` issues another. If it was stolen, revoke the user.")]
     Add {
         /// The user name: letters, digits, `.`, `_`, `-`
         name: String,
@@ -83,9 +83,6 @@ no copy: if it is lost, revoke the user and create another.")]
         /// Where to write the credential. Default: NAME.credential
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
     },
     /// Replace a user's groups or roles. This takes effect within seconds, with the same credential
     #[command(after_help = "\
@@ -101,9 +98,6 @@ Examples:
         /// All of the user's roles
         #[arg(long = "role", value_name = "NAME", value_delimiter = ',')]
         roles: Option<Vec<String>>,
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
     },
     /// Issue a new credential for a user, before the old one expires or after `weft cluster rotate --ca`
     #[command(after_help = "\
@@ -129,22 +123,14 @@ Mounts reload their credential file every two seconds, so replacing it with `mv`
         replace: bool,
     },
     /// List the users
-    List {
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
-    },
+    List,
     /// Revoke a user and all of its credentials
     Revoke {
         /// The user name
         name: String,
     },
     /// Show the user that your credential identifies
-    Whoami {
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
-    },
+    Whoami,
 }
 
 /// `weft site`.
@@ -194,11 +180,7 @@ site; --at must be given each time.")]
         only: Vec<String>,
     },
     /// List the trusted sites
-    List {
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
-    },
+    List,
     /// Stop trusting a site. Mirrors of its volumes stall
     #[command(alias = "forget")]
     Remove {

@@ -40,9 +40,6 @@ world-writable, like /tmp.")]
         /// Check every request on the servers, as `weft volume guard` does
         #[arg(long)]
         guarded: bool,
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
     },
     /// Make the servers check every request to a volume and its clones, for good
     ///
@@ -66,9 +63,6 @@ world-writable, like /tmp.")]
         /// Do not create a junction
         #[arg(long, conflicts_with = "at")]
         no_junction: bool,
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
     },
     /// Swap the names and junctions of two volumes, typically a clone and its origin
     #[command(after_help = PROMOTE_EXAMPLES)]
@@ -78,9 +72,6 @@ world-writable, like /tmp.")]
         /// The volume to swap with. Default: the one it was cloned from
         #[arg(long = "as", value_name = "NAME")]
         of: Option<String>,
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
         /// Go ahead although the volume that is replaced holds published releases
         #[arg(long)]
         discard_releases: bool,
@@ -99,16 +90,9 @@ Only metadata is copied, not file data. The clone stays usable throughout.")]
         /// Return once flattening has started
         #[arg(long)]
         no_wait: bool,
-        /// Print JSON at the end
-        #[arg(long)]
-        json: bool,
     },
     /// List the volumes
-    List {
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
-    },
+    List,
     /// Permanently delete a volume and its contents
     #[command(after_help = "\
 Example:
@@ -152,9 +136,6 @@ although their data is shared; data held only by snapshots does not count.")]
         /// Soft quota on the number of files, directories and links
         #[arg(long, value_name = "N", value_parser = ValueParser::new(inode_quota))]
         soft_files: Option<u64>,
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
     },
     /// Show a volume's quotas, usage, snapshot usage and clone relationships
     #[command(after_help = "\
@@ -168,9 +149,6 @@ Examples:
         /// Also show the bytes that only this snapshot holds
         #[arg(long, alias = "without", value_name = "SNAPSHOT", value_parser = ValueParser::new(entry_name))]
         unique_to: Option<Name>,
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
     },
 }
 

@@ -116,10 +116,10 @@ fn surviving_groups(map: &SiteMap, node: NodeId, left: &[SurvivingGroup]) -> Vec
 }
 
 /// Prints a join token.
-pub(crate) async fn token(to: &ConnectArgs, expires: u32) -> Result<(), Failure> {
+pub(crate) async fn token(to: &ConnectArgs, expires: u32, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
     let token = client.join_token(expires).await.doing("request a join token")?;
-    output::line(token)?;
+    output::done(json, serde_json::json!({ "token": token }), &token)?;
     close(&client).await
 }
 

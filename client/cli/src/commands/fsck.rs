@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
+use weft_client::Whoami;
 use weft_client::fsck::{DamageKind, DamagedChunk, FsckOptions, FsckProgress, FsckReport, Verdict};
 use weft_client::site;
 
@@ -94,6 +95,10 @@ struct DegradedJson {
 /// Runs the check and prints the report. The exit code gives the verdict.
 pub(crate) async fn run(to: &ConnectArgs, args: FsckArgs) -> Result<(), Failure> {
     let client = connect(to).await?;
+    if matches!(client.whoami().await, Ok(Whoami::User(user)) if !user.is_admin()) {
+        return Err(Failure::new("check the cluster: permission denied: this needs the role admin")
+            .hint("--credential selects another credential"));
+    }
     let bar = bar(args.json);
     let watch = |progress: FsckProgress| {
         let bytes = if progress.bytes > 0 { format!(", {}", human::bytes(progress.bytes)) } else { String::new() };

@@ -33,6 +33,9 @@ struct Item {
 
 /// Copies a file or tree from the cluster to this machine.
 pub(crate) async fn run(to: &ConnectArgs, args: GetArgs) -> Result<(), Failure> {
+    if args.how.json && args.target == Path::new("-") {
+        return Err(Failure::usage("--json would mix with the file on standard output").hint("name a local file"));
+    }
     let client = until_interrupted(connect(to)).await?;
     let transfer = Transfer::new(system::cred(), &args.how);
     let result = until_interrupted(async {

@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde::Serialize;
+use serde_json::json;
 use weft_client::mirrors::{Follower, State, Target, Terms, Transfer};
 use weft_client::site::peers::PeerSite;
 use weft_client::{Book, Client, Error, MirrorOp, Name, Refusal, Timestamp, Volume, site};
@@ -199,11 +200,11 @@ impl TransferJson {
 }
 
 /// Runs a `weft mirror` subcommand.
-pub(crate) async fn run(to: &ConnectArgs, command: MirrorCommand) -> Result<(), Failure> {
+pub(crate) async fn run(to: &ConnectArgs, command: MirrorCommand, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
     let asked = now();
     match command {
-        MirrorCommand::Create { from, to, terms: policy, replication, wait, json } => {
+        MirrorCommand::Create { from, to, terms: policy, replication, wait } => {
             create(&client, &from, &to, policy, replication).await?;
             if wait {
                 wait_until_caught_up(&client, &to, asked).await?;
@@ -214,8 +215,8 @@ pub(crate) async fn run(to: &ConnectArgs, command: MirrorCommand) -> Result<(), 
                 output::line(format!("volume {to} now mirrors {from}; to see its progress: weft mirror status {to}"))?;
             }
         }
-        MirrorCommand::List { json } => list(&client, json).await?,
-        MirrorCommand::Status { volume, wait, json } => {
+        MirrorCommand::List => list(&client, json).await?,
+        MirrorCommand::Status { volume, wait } => {
             if wait {
                 wait_until_caught_up(&client, &volume, asked).await?;
             }
@@ -223,11 +224,15 @@ pub(crate) async fn run(to: &ConnectArgs, command: MirrorCommand) -> Result<(), 
         }
         MirrorCommand::Pause { volume } => {
             apply(&client, &volume, "pause", MirrorOp::Pause { on: true }).await?;
-            output::line(format!("paused mirror {volume}; to continue: weft mirror resume {volume}"))?;
+            output::done(
+                json,
+                json!({ "volume": volume }),
+                format!("paused mirror {volume}; to continue: weft mirror resume {volume}"),
+            )?;
         }
         MirrorCommand::Resume { volume, wait } => {
             apply(&client, &volume, "resume", MirrorOp::Pause { on: false }).await?;
-            output::line(format!("resumed mirror {volume}"))?;
+            output::done(json, json!({ "volume": volume }), format!("resumed mirror {volume}"))?;
             if wait {
                 wait_until_caught_up(&client, &volume, asked).await?;
             }
@@ -235,17 +240,17 @@ pub(crate) async fn run(to: &ConnectArgs, command: MirrorCommand) -> Result<(), 
         MirrorCommand::Change { volume, terms: policy } => {
             let before = mirror_state(&client, &volume).await?.1.target.map_or(DEFAULT_POLICY, |target| target.terms);
             apply(&client, &volume, "change", MirrorOp::Change { terms: updated_policy(policy, before) }).await?;
-            output::line(format!("updated mirror {volume}"))?;
+            output::done(json, json!({ "volume": volume }), format!("updated mirror {volume}"))?;
         }
-        MirrorCommand::Promote { volume } => promote(&client, &volume).await?,
+        MirrorCommand::Promote { volume } => promote(&client, &volume, json).await?,
         MirrorCommand::Reverse { volume, from, clone, terms: policy, wait } => {
-            reverse(&client, &volume, from, policy, clone.as_deref()).await?;
+            reverse(&client, &volume, from, policy, clone.as_deref(), json).await?;
             if wait {
                 wait_until_caught_up(&client, &volume, asked).await?;
             }
         }
-        MirrorCommand::Verify { volume, json } => verify(&client, &volume, json).await?,
-        MirrorCommand::Delete { volume, to, all } => delete(&client, &volume, to, all).await?,
+        MirrorCommand::Verify { volume } => verify(&client, &volume, json).await?,
+        MirrorCommand::Delete { volume, to, all } => delete(&client, &volume, to, all, json).await?,
     }
     close(&client).await
 }
@@ -351,20 +356,27 @@ async fn reverse(
     wanted: Option<RemoteVolume>,
     policy: PolicyArgs,
     clone: Option<&str>,
+    json: bool,
 ) -> Result<(), Failure> {
     // Validate the clone's name before changing anything.
     let clone = clone.map(|clone| default_junction(clone).map(|at| (clone, at))).transpose()?;
     let (volume, state) = mirror_state(client, name).await?;
     let source = reverse_source(name, &state, wanted)?;
     let kept = follow(&volume, &peer(client, &source.site).await?, source.volume.clone(), policy, "unsent").await?;
-    output::line(format!(
+    let say = |text: String| if json { Ok(()) } else { output::line(text) };
+    say(format!(
         "volume {name} now mirrors {source}; any unreplicated changes are in its snapshot unsent-..: weft \
          snapshot list {name}"
     ))?;
-    match clone {
-        Some((clone, at)) => salvage(client, &volume, kept, clone, &at).await,
-        None => Ok(()),
+    let mut created = None;
+    if let Some((clone, at)) = clone {
+        created = salvage(client, &volume, kept, clone, &at).await?.then_some(clone);
+        say(match created {
+            Some(_) => format!("created volume {clone}, a writable clone of that snapshot"),
+            None => format!("there are no unreplicated changes, so volume {clone} was not created"),
+        })?;
     }
+    if json { output::exact_json(&json!({ "volume": name, "clone": created })) } else { Ok(()) }
 }
 
 /// The new source of a reversed volume: its former destination. A promoted volume is reversed only if `wanted` names
@@ -402,28 +414,30 @@ fn followers(state: &Book) -> String {
     }
 }
 
-async fn promote(client: &Client, name: &str) -> Result<(), Failure> {
+async fn promote(client: &Client, name: &str, json: bool) -> Result<(), Failure> {
     let target = mirror_state(client, name).await?.1.target;
     apply(client, name, "promote", MirrorOp::Promote).await?;
-    match target.filter(|target| target.base.id != 0) {
-        Some(target) => output::line(format!(
+    let text = match target.filter(|target| target.base.id != 0) {
+        Some(target) => format!(
             "promoted volume {name}: it is writable, with the contents of {} at {}\n\
              when that site is back, run there: weft mirror reverse {}",
             from(&target),
             human::time(target.base.made),
             target.volume
-        )),
-        None => output::line(format!("volume {name} is back in its state before the mirror was set up")),
-    }
+        ),
+        None => format!("volume {name} is back in its state before the mirror was set up"),
+    };
+    output::done(json, json!({ "volume": name }), text)
 }
 
-async fn delete(client: &Client, name: &str, only: Option<RemoteVolume>, all: bool) -> Result<(), Failure> {
+async fn delete(client: &Client, name: &str, only: Option<RemoteVolume>, all: bool, json: bool) -> Result<(), Failure> {
     let op = delete_op(name, &mirror_state(client, name).await?.1, only.as_ref(), all)?;
     apply(client, name, "delete", op).await?;
-    output::line(match only {
+    let text = match only {
         Some(only) => format!("volume {name} no longer keeps snapshots for {only}"),
         None => format!("volume {name} no longer has any mirror relationships"),
-    })
+    };
+    output::done(json, json!({ "volume": name }), text)
 }
 
 /// The operation for `delete`. A mirror that its source has forgotten cannot resume, so removing several relationships
@@ -445,17 +459,15 @@ fn delete_op(name: &str, state: &Book, only: Option<&RemoteVolume>, all: bool) -
         .hint(format!("choose one with --to SITE:VOLUME, or all with --all{own}")))
 }
 
-/// Clones the snapshot that holds the unreplicated changes.
-async fn salvage(client: &Client, volume: &Volume, kept: Name, clone: &str, at: &ClusterPath) -> Result<(), Failure> {
+/// Clones the snapshot that holds the unreplicated changes. Returns whether there is one.
+async fn salvage(client: &Client, volume: &Volume, kept: Name, clone: &str, at: &ClusterPath) -> Result<bool, Failure> {
     let doing = format!("create volume {clone} from the unreplicated changes");
     let kept = match volume.snapshot(&system::cred(), kept).await {
-        Err(Error::Refused(Refusal::NoSnapshot { .. })) => {
-            return output::line(format!("there are no unreplicated changes, so volume {clone} was not created"));
-        }
+        Err(Error::Refused(Refusal::NoSnapshot { .. })) => return Ok(false),
         found => found.doing(&doing)?,
     };
     with_junction_hint(client.clone_volume(volume, &kept, clone, Some(at.as_bytes())).await, clone, &doing)?;
-    output::line(format!("created volume {clone}, a writable clone of that snapshot"))
+    Ok(true)
 }
 
 /// Starts a comparison of a mirror with its source, and waits for the result.

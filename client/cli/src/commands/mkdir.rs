@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use weft_client::Refusal;
 use weft_client::fs::{self, Fs};
 
 use crate::args::{ConnectArgs, MkdirArgs};
@@ -15,8 +16,14 @@ pub(crate) async fn run(to: &ConnectArgs, args: MkdirArgs) -> Result<(), Failure
     let fs = connect_fs(to).await?;
     let failures = FailureLog::default();
     for path in &args.paths {
-        if let Err(failure) = create(&fs, path.as_ref(), &args).await.doing("create directory") {
-            failures.report(&failure);
+        let created = create(&fs, path.as_ref(), &args).await;
+        let no_parent = created.as_ref().is_err_and(|error| error.cause.refusal() == Some(&Refusal::NoEntry));
+        if let Err(failure) = created.doing("create directory") {
+            failures.report(&if no_parent && !args.parents {
+                failure.hint("-p creates missing parents")
+            } else {
+                failure
+            });
         }
     }
     close(fs.client()).await?;

@@ -93,13 +93,13 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Cluster(ClusterCommand::AcceptLoss { config, yes }) => {
             until_interrupted(cluster::accept_loss(config, yes)).await
         }
-        Command::Cluster(ClusterCommand::Token { expires }) => {
-            until_interrupted(cluster::token(&connect, expires)).await
+        Command::Cluster(ClusterCommand::Token { expires, json }) => {
+            until_interrupted(cluster::token(&connect, expires, json)).await
         }
         Command::Cluster(ClusterCommand::Rotate { ca, drop, now }) => {
             until_interrupted(cluster::rotate(&connect, ca, drop, now)).await
         }
-        Command::User(command) => until_interrupted(user::run(&connect, command)).await,
+        Command::User(WithJson { command, json }) => until_interrupted(user::run(&connect, command, json)).await,
         Command::Cluster(ClusterCommand::Status { json }) => until_interrupted(status::run(&connect, json)).await,
         Command::Cluster(ClusterCommand::Wait { json }) => until_interrupted(wait::run(&connect, json)).await,
         Command::Cluster(ClusterCommand::Upgrade { json }) => until_interrupted(upgrade::run(&connect, json)).await,
@@ -139,10 +139,14 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Tenant(WithJson { command, json }) => {
             connected(&connect, async |fs| tenant::run(fs.client(), command, json).await).await
         }
-        Command::Volume(command) => until_interrupted(volume::run(&connect, command)).await,
-        Command::Snapshot(command) => until_interrupted(snapshot::run(&connect, command)).await,
-        Command::Mirror(command) => until_interrupted(mirror::run(&connect, command)).await,
-        Command::Site(SiteCommand::Trust(command)) => until_interrupted(site::run(&connect, command)).await,
+        Command::Volume(WithJson { command, json }) => until_interrupted(volume::run(&connect, command, json)).await,
+        Command::Snapshot(WithJson { command, json }) => {
+            until_interrupted(snapshot::run(&connect, command, json)).await
+        }
+        Command::Mirror(WithJson { command, json }) => until_interrupted(mirror::run(&connect, command, json)).await,
+        Command::Site(WithJson { command: SiteCommand::Trust(command), json }) => {
+            until_interrupted(site::run(&connect, command, json)).await
+        }
         Command::Key(WithJson { command, json }) => until_interrupted(key::run(&connect, command, json)).await,
         Command::Gateway(args) => gateway::run(&connect, args).await,
         Command::Ui(args) => ui::run(&connect, args).await,

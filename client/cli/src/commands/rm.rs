@@ -102,6 +102,7 @@ async fn empty(fs: &Fs, path: &ClusterPath, failures: &FailureLog) -> bool {
     let mut entries = fs.walk_with(path, WalkOptions::default().contents_first(true).same_volume(true).no_follow(true));
     // The last entry that had to stay. Its ancestors are not empty, which needs no further report.
     let mut kept: Option<PathBuf> = None;
+    let mut met_release = false;
     while let Some(entry) = entries.next().await {
         let (at, removed) = match entry {
             Err(error) => (error.path.clone(), Err(error).doing("list")),
@@ -110,7 +111,13 @@ async fn empty(fs: &Fs, path: &ClusterPath, failures: &FailureLog) -> bool {
                 let why = format!("remove {}: it is a junction to a volume", escape_path(entry.path()));
                 (entry.path().to_path_buf(), Err(Failure::new(why)))
             }
-            Ok(entry) => (entry.path().to_path_buf(), entry.remove().await.doing("remove")),
+            Ok(entry) => {
+                let removed = entry.remove().await;
+                // Every file of a release would give the same error.
+                let sealed = removed.as_ref().is_err_and(|error| error.cause.refusal() == Some(&Refusal::Sealed));
+                let repeated = sealed && std::mem::replace(&mut met_release, true);
+                (entry.path().to_path_buf(), if repeated { Err(Failure::reported()) } else { removed.doing("remove") })
+            }
         };
         if let Err(failure) = removed {
             failures.report(&failure);

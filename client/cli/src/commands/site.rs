@@ -4,6 +4,7 @@ use std::io::Read;
 use std::path::Path;
 
 use serde::Serialize;
+use serde_json::json;
 use weft_client::site::peers::PeerSite;
 use weft_proto::trust::{parse_bundle, print_bundle};
 
@@ -29,7 +30,7 @@ struct SiteJson {
 }
 
 /// Runs a `weft site trust` subcommand.
-pub(crate) async fn run(to: &ConnectArgs, command: TrustCommand) -> Result<(), Failure> {
+pub(crate) async fn run(to: &ConnectArgs, command: TrustCommand, json: bool) -> Result<(), Failure> {
     // Read the bundle before connecting, so that an invalid file is reported at once.
     let bundle = match &command {
         TrustCommand::Import { bundle, .. } => Some(read(bundle)?),
@@ -39,7 +40,8 @@ pub(crate) async fn run(to: &ConnectArgs, command: TrustCommand) -> Result<(), F
     match command {
         TrustCommand::Export => {
             let site = client.trust_bundle().await.doing("fetch this site's trust bundle")?;
-            output::bytes(print_bundle(&site).as_bytes())?;
+            let bundle = print_bundle(&site);
+            output::done(json, json!({ "bundle": bundle }), bundle.trim_end())?;
         }
         TrustCommand::Import { name, at, outbound, only, .. } => {
             let known = client.refresh_map().await.doing("list trusted sites")?;
@@ -53,19 +55,27 @@ pub(crate) async fn run(to: &ConnectArgs, command: TrustCommand) -> Result<(), F
                 [] => "any volume".to_string(),
                 only => only.join(", "),
             };
-            output::line(format!(
-                "site {} is trusted: it may mirror {may}, and its volumes can be mirrored here with\n  \
+            output::done(
+                json,
+                json!({ "name": site.name }),
+                format!(
+                    "site {} is trusted: it may mirror {may}, and its volumes can be mirrored here with\n  \
                  weft mirror create --from {}:VOLUME --to VOLUME",
-                site.name, site.name
-            ))?;
+                    site.name, site.name
+                ),
+            )?;
         }
-        TrustCommand::List { json } => list(&client.refresh_map().await.doing("list trusted sites")?.peers, json)?,
+        TrustCommand::List => list(&client.refresh_map().await.doing("list trusted sites")?.peers, json)?,
         TrustCommand::Remove { name } => {
             let map = client.refresh_map().await.doing("list trusted sites")?;
             let known = map.peers.iter().find(|peer| peer.name == name);
             let known = known.ok_or_else(|| unknown(&name, &map.peers))?;
             client.untrust_site(known.site).await.doing(format!("remove site {name}"))?;
-            output::line(format!("site {name} is no longer trusted: mirrors in both directions will stall"))?;
+            output::done(
+                json,
+                json!({ "name": name }),
+                format!("site {name} is no longer trusted: mirrors in both directions will stall"),
+            )?;
         }
     }
     close(&client).await

@@ -1,6 +1,7 @@
 //! `weft snapshot create|list|show|diff|rollback|schedule|delete|protect`.
 
 use serde::Serialize;
+use serde_json::json;
 use weft_client::{
     ChangeKind, Client, Cred, Difference, Differences, Error, Kind, Name, Refusal, Schedule, Snapshot, Volume,
 };
@@ -48,26 +49,32 @@ impl SnapshotJson {
 }
 
 /// Runs a `weft snapshot` subcommand.
-pub(crate) async fn run(to: &ConnectArgs, command: SnapshotCommand) -> Result<(), Failure> {
+pub(crate) async fn run(to: &ConnectArgs, command: SnapshotCommand, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
     match command {
-        SnapshotCommand::Create { snapshot, with, protect, json } => {
+        SnapshotCommand::Create { snapshot, with, protect } => {
             create(&client, &snapshot, &with, protect, json).await?;
         }
-        SnapshotCommand::List { volume, json } => list(&client, volume, json).await?,
-        SnapshotCommand::Show { snapshot, json } => show(&client, &snapshot, json).await?,
-        SnapshotCommand::Diff { from, to, json } => diff(&client, &from, to.as_ref(), json).await?,
-        SnapshotCommand::Rollback { snapshot, keep, json, discard_releases } => {
+        SnapshotCommand::List { volume } => list(&client, volume, json).await?,
+        SnapshotCommand::Show { snapshot } => show(&client, &snapshot, json).await?,
+        SnapshotCommand::Diff { from, to } => diff(&client, &from, to.as_ref(), json).await?,
+        SnapshotCommand::Rollback { snapshot, keep, discard_releases } => {
             roll_back(&client, &snapshot, keep, discard_releases, json).await?
         }
-        SnapshotCommand::Schedule { volume, keep, off, json } => schedule(&client, &volume, &keep, off, json).await?,
+        SnapshotCommand::Schedule { volume, keep, off } => schedule(&client, &volume, &keep, off, json).await?,
         SnapshotCommand::Delete { snapshots } => {
             for snapshot in &snapshots {
                 let doing = format!("delete snapshot {snapshot}");
                 let volume = client.volume(&snapshot.volume).await.doing(&doing)?;
                 let deleted = volume.delete_snapshot(&system::cred(), snapshot.name.clone()).await;
                 deletion(deleted, &doing, in_use_hint(&volume, &snapshot.name)).await?;
-                output::line(format!("deleted snapshot {snapshot}; its space is reclaimed in the background"))?;
+                if !json {
+                    output::line(format!("deleted snapshot {snapshot}; its space is reclaimed in the background"))?;
+                }
+            }
+            if json {
+                let named = |each: &SnapshotName| json!({ "volume": each.volume, "name": each.name.to_string() });
+                output::exact_json(&snapshots.iter().map(named).collect::<Vec<_>>())?;
             }
         }
         SnapshotCommand::Protect { snapshot, off } => {
@@ -75,7 +82,8 @@ pub(crate) async fn run(to: &ConnectArgs, command: SnapshotCommand) -> Result<()
             let volume = client.volume(&snapshot.volume).await.doing(&doing)?;
             volume.protect_snapshot(&system::cred(), snapshot.name.clone(), !off).await.doing(&doing)?;
             let now = if off { "is no longer protected" } else { "is protected from deletion" };
-            output::line(format!("snapshot {snapshot} {now}"))?;
+            let value = json!({ "volume": snapshot.volume, "name": snapshot.name.to_string(), "protected": !off });
+            output::done(json, value, format!("snapshot {snapshot} {now}"))?;
         }
     }
     close(&client).await

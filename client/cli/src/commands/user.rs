@@ -3,13 +3,14 @@
 use std::path::PathBuf;
 
 use serde::Serialize;
+use serde_json::json;
 use weft_client::governance::Change;
 use weft_client::{KeyType, NewUser, Timestamp, User, Whoami};
 use weft_core::access::principal::IdRanges;
 use weft_dataops::governance::tenants;
 
 use crate::args::{ConnectArgs, Squash, UserCommand};
-use crate::connect::{close, connect};
+use crate::connect::{close, connect, credential};
 use crate::failure::{Doing, Failure};
 use crate::table::{Align, Table};
 use crate::{human, output};
@@ -52,22 +53,22 @@ impl From<&User> for UserJson {
 }
 
 /// Runs a `weft user` subcommand.
-pub(crate) async fn run(to: &ConnectArgs, command: UserCommand) -> Result<(), Failure> {
+pub(crate) async fn run(to: &ConnectArgs, command: UserCommand, json: bool) -> Result<(), Failure> {
     match command {
-        UserCommand::Add { name, groups, roles, tenant, uids, gids, squash, qos, days, key_type, out, json } => {
+        UserCommand::Add { name, groups, roles, tenant, uids, gids, squash, qos, days, key_type, out } => {
             let ids =
                 |text: &str| text.parse().map(|ids| squashed(ids, squash)).map_err(|why: String| Failure::usage(why));
             let gids = ids(gids.as_deref().unwrap_or(&uids))?;
             let new = NewUser { name, groups, roles, tenant: 0, uids: ids(&uids)?, gids, qos, days };
             add(to, new, &tenant, key_type.into(), out, json).await
         }
-        UserCommand::Set { name, groups, roles, json } => set(to, name, groups, roles, json).await,
+        UserCommand::Set { name, groups, roles } => set(to, name, groups, roles, json).await,
         UserCommand::Renew { name, days, key_type, out, replace } => {
-            renew(to, &name, days, key_type.into(), out, replace).await
+            renew(to, &name, days, key_type.into(), out, replace, json).await
         }
-        UserCommand::List { json } => list(to, json).await,
-        UserCommand::Revoke { name } => revoke(to, &name).await,
-        UserCommand::Whoami { json } => whoami(to, json).await,
+        UserCommand::List => list(to, json).await,
+        UserCommand::Revoke { name } => revoke(to, &name, json).await,
+        UserCommand::Whoami => whoami(to, json).await,
     }
 }
 
@@ -103,7 +104,7 @@ async fn add(
     let (user, credential) = client.add_user_with_key(new, key).await.doing(format!("create user {name}"))?;
     if let Err(error) = credential.store(&path) {
         let lost = Failure::new(format!("user {name} was created, but its credential could not be saved: {error}"));
-        return Err(lost.hint(format!("run `weft user revoke {name}`, then create the user again with another --out")));
+        return Err(lost.hint(format!("issue another: weft user renew {name} --out FILE")));
     }
     if json {
         output::json(&UserJson { credential: Some(path), ..UserJson::from(&user) })?;
@@ -143,6 +144,7 @@ async fn renew(
     key: KeyType,
     out: Option<PathBuf>,
     replace: bool,
+    json: bool,
 ) -> Result<(), Failure> {
     let path = out.unwrap_or_else(|| PathBuf::from(format!("{name}.credential")));
     let client = connect(to).await?;
@@ -152,7 +154,11 @@ async fn renew(
         let hint = "choose another file with --out, or add --replace; the old credential is still valid";
         Failure::new(error.to_string()).hint(hint)
     })?;
-    output::line(format!("the new credential of user {name} is in {}", path.display()))?;
+    output::done(
+        json,
+        json!({ "name": name, "credential": path.to_string_lossy() }),
+        format!("the new credential of user {name} is in {}", path.display()),
+    )?;
     close(&client).await
 }
 
@@ -192,10 +198,14 @@ async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
     close(&client).await
 }
 
-async fn revoke(to: &ConnectArgs, name: &str) -> Result<(), Failure> {
+async fn revoke(to: &ConnectArgs, name: &str, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
     client.revoke_user(name).await.doing(format!("revoke user {name}"))?;
-    output::line(format!("revoked user {name}; this takes effect on every node within a second"))?;
+    output::done(
+        json,
+        json!({ "name": name, "revoked": true }),
+        format!("revoked user {name}; this takes effect on every node within a second"),
+    )?;
     close(&client).await
 }
 
@@ -205,7 +215,8 @@ async fn whoami(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
         Whoami::Plain if json => output::json(&serde_json::json!({ "plain": true }))?,
         Whoami::Plain => output::line("anonymous: this is a plaintext cluster without authentication")?,
         Whoami::User(principal) => {
-            let user = User { principal, until: 0, revoked: false };
+            let until = credential(to)?.map_or(0, |file| file.credential().until);
+            let user = User { principal, until, revoked: false };
             let shown = UserJson::from(&user);
             if json {
                 output::json(&shown)?;
@@ -217,6 +228,10 @@ async fn whoami(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
                     }
                 }
                 output::line(format!("may act as uids {}, gids {}", none(&shown.uids), none(&shown.gids)))?;
+                output::line(format!(
+                    "the credential expires at {}",
+                    human::time(Timestamp { secs: until, nanos: 0 })
+                ))?;
             }
         }
     }

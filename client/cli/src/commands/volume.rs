@@ -1,6 +1,7 @@
 //! `weft volume create|list|quota|info|delete`. The commands for clones are in `clone`.
 
 use serde::Serialize;
+use serde_json::json;
 use weft_client::{Cred, Error, Refusal, Volume, site};
 use weft_dataops::governance::tenants;
 use weft_proto::convert::parse_volume_name;
@@ -57,32 +58,32 @@ impl From<&site::Volume> for VolumeJson {
 }
 
 /// Runs a `weft volume` subcommand.
-pub(crate) async fn run(to: &ConnectArgs, command: VolumeCommand) -> Result<(), Failure> {
+pub(crate) async fn run(to: &ConnectArgs, command: VolumeCommand, json: bool) -> Result<(), Failure> {
     match command {
-        VolumeCommand::Create { name, replication, at, no_junction, tenant, guarded, json } => {
+        VolumeCommand::Create { name, replication, at, no_junction, tenant, guarded } => {
             let at = junction(&name, at, no_junction)?;
             create(to, &name, &tenant, replication, at, guarded, json).await
         }
         VolumeCommand::Guard { name } => {
             let client = connect(to).await?;
             async { client.volume(&name).await?.guard().await }.await.doing(format!("guard volume {name}"))?;
-            output::line(format!("volume {name} is guarded"))?;
+            output::done(json, json!({ "name": name, "guarded": true }), format!("volume {name} is guarded"))?;
             close(&client).await
         }
-        VolumeCommand::Clone { snapshot, name, at, no_junction, json } => {
+        VolumeCommand::Clone { snapshot, name, at, no_junction } => {
             let at = junction(&name, at, no_junction)?;
             clone::clone(to, &snapshot, &name, at, json).await
         }
-        VolumeCommand::Promote { name, of, json, discard_releases } => {
+        VolumeCommand::Promote { name, of, discard_releases } => {
             clone::promote(to, &name, of, discard_releases, json).await
         }
-        VolumeCommand::Flatten { name, no_wait, json } => clone::flatten(to, &name, no_wait, json).await,
-        VolumeCommand::Delete { name, yes, discard_releases } => delete(to, &name, yes, discard_releases).await,
-        VolumeCommand::List { json } => list(to, json).await,
-        VolumeCommand::Quota { name, bytes, files, soft_bytes, soft_files, json } => {
+        VolumeCommand::Flatten { name, no_wait } => clone::flatten(to, &name, no_wait, json).await,
+        VolumeCommand::Delete { name, yes, discard_releases } => delete(to, &name, yes, discard_releases, json).await,
+        VolumeCommand::List => list(to, json).await,
+        VolumeCommand::Quota { name, bytes, files, soft_bytes, soft_files } => {
             quota(to, &name, (bytes, files), (soft_bytes, soft_files), json).await
         }
-        VolumeCommand::Info { name, unique_to, json } => {
+        VolumeCommand::Info { name, unique_to } => {
             let client = connect(to).await?;
             let volume = client.volume(&name).await.doing(format!("show volume {name}"))?;
             usage::show(&volume, unique_to, json).await?;
@@ -126,6 +127,10 @@ async fn create(
     let volume = with_junction_hint(made, name, &doing)?;
     if guarded {
         volume.guard().await.doing(format!("volume {name} was created, but is not guarded"))?;
+    }
+    if replication > 1 && client.cluster_map().nodes.iter().filter(|node| node.chunk).count() < 2 {
+        let failure = Failure::new(format!("volume {name} cannot store data until a second node holds chunks"));
+        output::warning(&failure.hint("add a node, or delete the volume and create it with --replication 1"));
     }
     allocate(&client, volume.info().tenant).await;
     chown_root(&volume, &system::cred()).await;
@@ -217,7 +222,7 @@ pub(super) async fn guard_releases(volume: &weft_client::Volume, discard: bool, 
     Err(failure.hint("add --discard-releases to go ahead; their paths then lose versions, aliases and history"))
 }
 
-async fn delete(to: &ConnectArgs, name: &str, yes: bool, discard_releases: bool) -> Result<(), Failure> {
+async fn delete(to: &ConnectArgs, name: &str, yes: bool, discard_releases: bool, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
     let doing = format!("delete volume {name}");
     let volume = client.volume(name).await.doing(&doing)?;
@@ -231,7 +236,7 @@ async fn delete(to: &ConnectArgs, name: &str, yes: bool, discard_releases: bool)
             count => format!(", along with its snapshots ({count}), even protected ones"),
         };
         let (bytes, inodes) = (human::bytes(used.bytes), used.inodes);
-        let means = format!("{bytes} in {inodes} inodes will be deleted permanently{snapshots}");
+        let means = format!("{bytes} (files and directories: {inodes}) will be deleted permanently{snapshots}");
         confirm::typed(&doing, &means, name).await?;
     }
     let has_clones = async {
@@ -239,9 +244,11 @@ async fn delete(to: &ConnectArgs, name: &str, yes: bool, discard_releases: bool)
         (!usage.clones.is_empty()).then_some(FLATTEN_HINT)
     };
     deletion(client.delete_volume(name).await, &doing, has_clones).await?;
-    output::line(format!(
-        "volume {name} is being deleted: its name is free, and its space is reclaimed in the background"
-    ))?;
+    output::done(
+        json,
+        json!({ "name": name, "deleting": true }),
+        format!("volume {name} is being deleted: its name is free, and its space is reclaimed in the background"),
+    )?;
     close(&client).await
 }
 

@@ -42,7 +42,11 @@ pub(super) async fn audit(fs: &Fs, args: AuditArgs) -> Result<(), Failure> {
 
 /// Prints a value as JSON or as text.
 fn show<T: Serialize>(json: bool, value: &T, text: impl FnOnce(&T) -> String) -> Result<(), Failure> {
-    if json { output::exact_json(value) } else { output::line(text(value)) }
+    if json {
+        return output::exact_json(value);
+    }
+    let text = text(value);
+    if text.is_empty() { Ok(()) } else { output::line(text) }
 }
 
 /// Users' text, safe for a terminal.
@@ -53,7 +57,8 @@ fn safe(text: &str) -> String {
 fn table<const N: usize>(head: [&str; N], rows: impl IntoIterator<Item = [String; N]>, if_empty: &str) -> String {
     let (mut table, mut rows) = (Table::new(head.map(|name| (name, Align::Left))), rows.into_iter().peekable());
     if rows.peek().is_none() {
-        return if_empty.into();
+        output::note(if_empty);
+        return String::new();
     }
     rows.for_each(|row| table.row(row.map(|cell| safe(&cell))));
     table.render().trim_end().into()

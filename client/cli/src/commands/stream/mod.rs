@@ -11,6 +11,7 @@ use weft_kafka::status::{self, TopicStatus};
 use weft_kafka::topic::{Config, Topics};
 
 use crate::args::{ConnectArgs, StreamArgs, StreamCommand};
+use crate::confirm;
 use crate::connect::{close, connect_fs};
 use crate::failure::{Doing, Failure};
 use crate::interrupt::until_interrupted;
@@ -35,9 +36,12 @@ async fn dispatch(topics: &Topics, command: StreamCommand, json: bool) -> Result
             let config = Config::new(partitions, retention.map(|limit| limit.as_millis() as u64), retention_bytes);
             let path = topics.path(&topic);
             let created = topics.create(&topic, config).await.doing(format!("create {path}"))?;
+            let status = status::topic(&created).await.doing("read the topic")?;
             match json {
-                true => output::exact_json(&status::topic(&created).await.doing("read the topic")?),
-                false => output::line(format!("created topic {topic} at {path}")),
+                true => output::exact_json(&status),
+                false => {
+                    output::line(format!("created topic {topic} at {path}; retention: {}", self::retention(&status)))
+                }
             }
         }
         StreamCommand::List => list(topics, json).await,
@@ -45,9 +49,13 @@ async fn dispatch(topics: &Topics, command: StreamCommand, json: bool) -> Result
             let status = async { status::topic(&topics.open(&topic).await?).await }.await.doing("show the topic")?;
             if json { output::exact_json(&status) } else { output::line(describe(&status, &topics.path(&topic))) }
         }
-        StreamCommand::Delete { topic } => {
+        StreamCommand::Delete { topic, yes } => {
+            if !yes {
+                topics.open(&topic).await.doing("delete the topic")?;
+                confirm::typed("delete the topic", "all its records will be deleted permanently", &topic).await?;
+            }
             topics.delete(&topic).await.doing("delete the topic")?;
-            output::line(if json { json!({ "topic": topic }).to_string() } else { format!("deleted topic {topic}") })
+            output::done(json, json!({ "topic": topic }), format!("deleted topic {topic}"))
         }
         StreamCommand::Groups => groups(topics, json).await,
         StreamCommand::Consume { topic, from_beginning, follow, partition } => {
@@ -66,7 +74,8 @@ async fn list(topics: &Topics, json: bool) -> Result<(), Failure> {
     if json {
         return output::exact_json(&all);
     } else if all.is_empty() {
-        return output::line(format!("no topics in {}: `weft stream create TOPIC` makes one", topics.path("")));
+        output::note(format!("no topics in {}: `weft stream create TOPIC` makes one", topics.path("")));
+        return Ok(());
     }
     let mut table =
         Table::new([("TOPIC", Left), ("PARTITIONS", Right), ("RECORDS", Right), ("SIZE", Right), ("RETENTION", Left)]);
@@ -82,7 +91,8 @@ async fn groups(topics: &Topics, json: bool) -> Result<(), Failure> {
     if json {
         return output::exact_json(&groups);
     } else if groups.is_empty() {
-        return output::line("no consumer groups: a Kafka consumer with a group.id makes one");
+        output::note("no consumer groups: a Kafka consumer with a group.id makes one");
+        return Ok(());
     }
     let mut table =
         Table::new([("GROUP", Left), ("STATE", Left), ("MEMBERS", Right), ("LAG", Right), ("TOPICS", Left)]);

@@ -1,0 +1,55 @@
+//! What all commands have in common: JSON, errors and the form of paths.
+
+use weft_tests::Cluster;
+
+#[test]
+fn commands_that_change_something_print_json() {
+    let cluster = Cluster::start_secure(1);
+    let shell = cluster.shell();
+    shell.run("weft volume create v; weft snapshot create v@s; weft user add anna --uids 1; echo x >f; weft put f /");
+    for (command, key) in [
+        ("volume guard v", "guarded"),
+        ("snapshot protect --off v@s", "protected"),
+        ("volume delete v --yes", "deleting"),
+        ("user renew anna --replace", "credential"),
+        ("user revoke anna", "revoked"),
+        ("site trust export", "bundle"),
+        ("cluster token", "token"),
+    ] {
+        assert!(!shell.json(&format!("weft {command} --json"))[key].is_null(), "{command}");
+    }
+    shell.fails("weft --credential anna.credential ls /", "a new credential");
+}
+
+#[test]
+fn file_commands_keep_data_apart_from_messages() {
+    let cluster = Cluster::start(1);
+    let shell = cluster.shell();
+    shell.run("mkdir m; touch m/{a,b,c}; echo x >f; weft put f /; weft model publish m /m");
+    shell.fails("weft get /f - --json", "would mix");
+    assert_eq!(shell.run("weft cat weft:/f; weft policy list"), "x");
+    assert_eq!(shell.run("weft rm -r /m 2>&1 | grep -c ^error: || :"), "1");
+    shell.fails("weft mkdir /a/b", "-p creates");
+    shell.fails("weft cat /m", "/m: it is a directory");
+    assert!(shell.run("weft volume create r --replication 3 2>&1").contains("a second node"));
+}
+
+#[test]
+fn a_user_sees_the_expiry_and_is_told_which_role_is_missing() {
+    let cluster = Cluster::start_secure(1);
+    let shell = cluster.shell();
+    let added = shell.json("weft user add anna --uids 0 --json");
+    assert_eq!(shell.json("weft --credential anna.credential user whoami --json")["expires_at"], added["expires_at"]);
+    shell.fails("weft --credential anna.credential fsck", "permission denied: this needs the role admin");
+}
+
+#[test]
+fn detaching_a_policy_that_is_not_attached_fails() {
+    let cluster = Cluster::start_secure(1);
+    let shell = cluster.shell();
+    shell.run("weft mkdir /a /b; weft policy create p --read r:admin --write r:admin; weft policy attach p /a");
+    shell.fails("weft policy detach p /b", "but to /a");
+    shell.fails("weft policy detach q /a", "not attached");
+    shell.run("weft policy detach p /a/; weft policy delete p");
+    assert_eq!(shell.run("weft audit | grep -c policy-detached"), "1");
+}
