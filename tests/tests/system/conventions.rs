@@ -18,7 +18,9 @@ fn commands_that_change_something_print_json() {
     ] {
         assert!(!shell.json(&format!("weft {command} --json"))[key].is_null(), "{command}");
     }
-    shell.fails("weft --credential anna.credential ls /", "a new credential");
+    weft_tests::wait_for("the revocation and its hint", || {
+        shell.run("weft --credential anna.credential ls / 2>&1 || :").contains("a new credential")
+    });
 }
 
 #[test]

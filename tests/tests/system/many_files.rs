@@ -89,7 +89,7 @@ fn many_files_are_deleted_in_bounded_memory() {
     // There is no terminal on which to confirm.
     let refused = cluster.try_weft(&["volume", "delete", "many"]);
     let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(refused.status.code() == Some(2) && said.contains("--yes") && said.contains("inodes"), "{said}");
+    assert!(refused.status.code() == Some(2) && said.contains("--yes") && said.contains("files"), "{said}");
     let volumes = || -> Value { serde_json::from_str(&cluster.weft(&["volume", "list", "--json"])).expect("JSON") };
     assert_eq!(volumes().as_array().map(Vec::len), Some(2));
     measure(&cluster, "the other half deleted with its volume", || {

@@ -24,7 +24,12 @@ fn survey_help(cluster: &Cluster, command: &[&str], found: &mut BTreeSet<String>
     let variables = help.split("[env:").skip(1).filter_map(|rest| rest.trim_start().split(['=', ']']).next());
     found.extend(variables.map(|variable| format!("env {variable}")));
 
-    let list = help.split_once("Commands:\n").and_then(|(_, rest)| rest.split("\n\n").next()).unwrap_or_default();
+    let list: Vec<&str> = match command {
+        // The top level has one list for each task.
+        [] => help.lines().take_while(|line| *line != "Options:").filter(|line| line.starts_with("  ")).collect(),
+        _ => help.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty()).collect(),
+    };
+    let list = list.join("\n");
     let subcommands = list.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
     for subcommand in subcommands.filter(|word| !["", "help"].contains(word)) {
         let command = [command, &[subcommand]].concat();
