@@ -138,7 +138,8 @@ def check(machines, share):
     helper = "mount -t fuse.weft node1 /mnt/weft -o credential=/etc/weft/mount.credential >/dev/null"
     assert gateway.sh(f"{helper}; cat /mnt/weft/last/f; weft unmount /mnt/weft") == "kept\n"
 
-    machines["node2"].sh("systemctl kill --kill-whom main -s KILL weft-node@1; sleep 5; systemctl is-active weft-node@1")
+    machines["node2"].sh("systemctl kill --kill-whom main -s KILL weft-node@1")
+    machines["node2"].sh("sleep 5; systemctl is-active weft-node@1")
     node1.sh("weft cluster wait; weft fsck")
     assert node1.sh("systemd-analyze verify weft-{node@1,gateway,mount@mnt-weft}.service 2>&1") == ""
     node1.sh(f"promtool check rules {share}/alerts.yml; man weft-model-publish | grep -e --alias")
