@@ -170,7 +170,8 @@ impl Node {
         let metrics = Metrics::new();
         let lease = Duration::from_millis(settings.lease_ms);
         let known = settings.peers.iter().filter(|peer| **peer != addr).cloned().collect();
-        let route = Arc::new(Route::new(identity.node, groups.clone(), map.clone(), peers.clone(), known));
+        let route = Route::new(identity.node, groups.clone(), map.clone(), peers.clone(), known);
+        let route = Arc::new(route.in_cluster(identity.site));
         let trust_admin = TrustAdmin {
             clock: parts.clock.clone(),
             dice: parts.dice.clone(),

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 use weft_core::codec;
-use weft_core::ids::{GroupId, NodeId};
+use weft_core::ids::{GroupId, NodeId, SiteId};
 use weft_core::refusal::Refusal;
 use weft_proto::convert::Envelope;
 use weft_proto::pb::MapRequest;
@@ -36,6 +36,8 @@ pub type Ask<Q, A> = fn(SiteClient<Channel>, Request<Q>) -> BoxFuture<'static, R
 /// Tracks the likely leader of the system group, and retries requests until the leader answers.
 pub struct Route {
     own: NodeId,
+    /// This node's cluster; `None` means that of the map.
+    site: Option<SiteId>,
     groups: Option<Arc<Groups>>,
     map: MapCell,
     peers: Peers,
@@ -50,7 +52,13 @@ pub struct Route {
 impl Route {
     /// Creates the router of node `own`. `groups` is set if it holds metadata replicas.
     pub fn new(own: NodeId, groups: Option<Arc<Groups>>, map: MapCell, peers: Peers, known: Vec<String>) -> Route {
-        Route { own, groups, map, peers, known, hint: Mutex::new(None), misses: AtomicUsize::new(0) }
+        Route { own, site: None, groups, map, peers, known, hint: Mutex::new(None), misses: AtomicUsize::new(0) }
+    }
+
+    /// Names the node's cluster, so that a node without a map can fetch one from a seed address.
+    #[must_use]
+    pub fn in_cluster(self, site: SiteId) -> Route {
+        Route { site: Some(site), ..self }
     }
 
     /// This node's replica of the system group.
@@ -140,7 +148,7 @@ impl Route {
             self.ask_one(addr, time, &question, |mut to, request| Box::pin(async move { to.map(request).await }));
         match reply.await.map(|reply| codec::decode_sitemap(&reply.map)) {
             // In a plaintext cluster, a node of any cluster may have that address by now.
-            Ok(Ok(map)) if map.site == own.site => self.map.offer(map),
+            Ok(Ok(map)) if map.site == self.site.unwrap_or(own.site) => self.map.offer(map),
             Ok(_) => tracing::debug!(addr, "the peer has no newer map of this cluster"),
             Err(refusal) => tracing::debug!(addr, %refusal, "failed to fetch the cluster map"),
         }

@@ -137,7 +137,7 @@ async fn stop(nodes: impl IntoIterator<Item = Node>) {
 }
 
 #[tokio::test]
-async fn a_node_with_a_stale_map_finds_a_leader_missing_from_it() {
+async fn a_node_with_a_stale_map_or_none_finds_the_leader() {
     let machines = [Machine::new(), Machine::new(), Machine::new()];
     let nodes = three(&machines).await;
     let mut leader = None;
@@ -149,10 +149,13 @@ async fn a_node_with_a_stale_map_finds_a_leader_missing_from_it() {
     let (mut old, map) = (SiteMap { version: 1, ..SiteMap::clone(&nodes[0].map().get()) }, MapCell::default());
     old.nodes.retain(|node| Some(node.id) != leader);
     map.offer(old);
-    let route = Route::new(NodeId(9), None, map.clone(), Peers::new(Arc::new(Tcp), map), Vec::new());
+    let route = |map: MapCell, seeds| Route::new(NodeId(9), None, map.clone(), Peers::new(Arc::new(Tcp), map), seeds);
+    let (site, follower) = (map.get().site, map.get().nodes[0].addr.clone());
     let ids = pb::ClientIdsRequest { envelope: Some(Envelope::default().to_wire()), count: 1 };
-    let asked = route.ask(PATIENCE, &ids, |mut to, request| Box::pin(async move { to.client_ids(request).await }));
-    assert_eq!(asked.await.map(|reply| reply.count), Ok(1));
+    for route in [route(map, Vec::new()), route(MapCell::default(), vec![follower]).in_cluster(site)] {
+        let asked = route.ask(PATIENCE, &ids, |mut to, request| Box::pin(async move { to.client_ids(request).await }));
+        assert_eq!(asked.await.map(|reply| reply.count), Ok(1));
+    }
     stop(nodes).await;
 }
 
