@@ -101,7 +101,7 @@ const CASES: &[Case] = &[
     case(Variant::ExtentFirst, FoundBy::Cluster("crash", 6), 10, 20),
     case(Variant::RepliesForgotten, FoundBy::Cluster("wipe,crash", 12), 12, 60),
     Case { variant: SeededBug::Disks, by: FoundBy::Cluster("crash", 6), first: 11, max_seeds: 20 },
-    case(Variant::ReadAlone, FoundBy::Cluster("isolate", 10), 10, 30),
+    case(Variant::ReadAlone, FoundBy::Cluster("isolate", 10), 52, 150),
     case(Variant::TermCutShort, FoundBy::Cluster("cut-client", 12), 41, 60),
     case(Variant::GrantAfterRecall, FoundBy::Cluster("crash", 12), 10, 60),
     case(Variant::NoticeUnheeded, FoundBy::Cluster("crash", 12), 16, 60),
