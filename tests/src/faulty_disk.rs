@@ -71,6 +71,9 @@ impl FaultyDisk {
     /// It cannot be repaired.
     pub fn repair(&self) {
         run("umount", &[text(&self.at)]);
+        // A mount namespace that another test has created holds a copy of this mount, and so keeps the file system in its
+        // failed state. Removing the mount point detaches every copy.
+        std::fs::remove_dir(&self.at).and_then(|()| std::fs::create_dir(&self.at)).expect("recreate the mount point");
         // Exit code 1 means that errors were corrected.
         let checked = std::process::Command::new("e2fsck").args(["-f", "-y"]).arg(&self.image).output();
         let checked = checked.expect("run e2fsck");
