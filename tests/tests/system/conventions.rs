@@ -15,8 +15,18 @@ fn commands_that_change_something_print_json() {
         ("user revoke anna", "revoked"),
         ("site trust export", "bundle"),
         ("cluster token", "token"),
+        ("cluster rotate --now", "now"),
     ] {
         assert!(!shell.json(&format!("weft {command} --json"))[key].is_null(), "{command}");
+    }
+    let config =
+        |name| format!(r#"printf 'data = "{name}"\nlisten = "127.0.0.1:{}"' >{name}.toml"#, weft_tests::free_port());
+    shell.run(&["first", "second"].map(config).join("\n"));
+    for (command, node) in [
+        ("init --config first.toml --name other --credential other.credential", 1),
+        ("join --config second.toml --peer $WEFT_CONNECT --token $(weft cluster token)", 2),
+    ] {
+        assert_eq!(shell.json(&format!("weft cluster {command} --json"))["node"], node, "{command}");
     }
     weft_tests::wait_for("the revocation and its hint", || {
         shell.run("weft --credential anna.credential ls / 2>&1 || :").contains("a new credential")

@@ -172,8 +172,8 @@ pub(crate) enum Command {
     #[command(after_help = NODE_EXAMPLES, args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
     Node(NodeArgs),
     /// Create, join, monitor and upgrade a cluster
-    #[command(subcommand, arg_required_else_help = true)]
-    Cluster(ClusterCommand),
+    #[command(arg_required_else_help = true)]
+    Cluster(WithJson<ClusterCommand>),
     /// Mount the cluster, or one of its volumes
     #[command(after_help = MOUNT_EXAMPLES)]
     Mount(MountArgs),
@@ -250,19 +250,19 @@ Examples:
     #[command(arg_required_else_help = true)]
     Tenant(WithJson<TenantCommand>),
     /// Create and manage volumes, clones and quotas
-    #[command(arg_required_else_help = true, arg_required_else_help = true)]
+    #[command(arg_required_else_help = true)]
     Volume(WithJson<VolumeCommand>),
     /// Create and manage point-in-time snapshots of volumes
-    #[command(arg_required_else_help = true, arg_required_else_help = true)]
+    #[command(arg_required_else_help = true)]
     Snapshot(WithJson<SnapshotCommand>),
     /// Replicate volumes asynchronously between sites
-    #[command(arg_required_else_help = true, arg_required_else_help = true)]
+    #[command(arg_required_else_help = true)]
     Mirror(WithJson<MirrorCommand>),
     /// Manage trust between sites, which mirrors require
-    #[command(arg_required_else_help = true, arg_required_else_help = true)]
+    #[command(arg_required_else_help = true)]
     Site(WithJson<SiteCommand>),
     /// Manage users and their credentials
-    #[command(arg_required_else_help = true, arg_required_else_help = true)]
+    #[command(arg_required_else_help = true)]
     User(WithJson<UserCommand>),
     /// Manage access keys, with which users log in to a gateway
     #[command(arg_required_else_help = true)]
@@ -361,7 +361,7 @@ impl Command {
             Command::Dev(_)
                 | Command::Context(_)
                 | Command::Node(NodeArgs { subcommand: None, .. })
-                | Command::Cluster(Init { .. } | Join { .. } | AcceptLoss { .. })
+                | Command::Cluster(WithJson { command: Init { .. } | Join { .. } | AcceptLoss { .. }, .. })
                 | Command::Unmount { .. }
                 | Command::Sync { .. }
                 | Command::Warm(_)

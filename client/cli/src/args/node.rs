@@ -163,9 +163,6 @@ The token also identifies the cluster that the new node should trust. Treat it l
         /// Lifetime of the token: seconds, or a duration such as 1h30m
         #[arg(long, default_value_t = 3600, value_name = "SECONDS", value_parser = values::seconds(1..=2_592_000))]
         expires: u32,
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
     },
     /// Rotate the capability signing key, or with --ca the cluster's CA, without downtime
     #[command(after_help = "\
@@ -224,11 +221,7 @@ Examples:
   weft cluster status --json | jq .findings
 
 The exit code is 0 even if the cluster is unhealthy. To wait for a healthy cluster, use `weft cluster wait`.")]
-    Status {
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
-    },
+    Status,
     /// Wait until the cluster is healthy, for up to --timeout
     #[command(after_help = "\
 Examples:
@@ -236,12 +229,8 @@ Examples:
   weft cluster wait --timeout 10m --json
 
 It may be started before the nodes are listening, or before the cluster and its credential exist. At the
-timeout it prints the remaining problems and exits with code 1.")]
-    Wait {
-        /// Print JSON, also at the timeout
-        #[arg(long)]
-        json: bool,
-    },
+timeout it prints the remaining problems, also with --json, and exits with code 1.")]
+    Wait,
     /// Enable the features of a new version, once every node runs it
     #[command(after_help = "\
 Example:
@@ -250,11 +239,7 @@ Example:
 First restart the nodes with the new binary, one at a time. Until this command runs, nothing is written in a new
 format and the previous binary can be put back. Afterwards it refuses the data directories; old mounts keep working.
 If a node is too old or not running, nothing changes, the node is named, and the exit code is 1.")]
-    Upgrade {
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
-    },
+    Upgrade,
 }
 
 /// `weft fsck`.

@@ -1,26 +1,45 @@
-//! `weft cluster init|join|token|rotate|accept-loss`.
+//! `weft cluster`. The subcommands `status`, `wait` and `upgrade` have their own modules.
 
 use std::path::PathBuf;
 
+use serde_json::json;
 use weft_client::site::SiteMap;
 use weft_client::{CredentialFile, GroupId, NodeId};
 use weft_node::meta::force_recovery::{ForcedRecovery, SurvivingGroup};
 use weft_proto::trust::issued_by;
 use zeroize::Zeroizing;
 
-use crate::args::ConnectArgs;
+use super::{status, upgrade, wait};
+use crate::args::{ClusterCommand, ConnectArgs};
 use crate::connect::{close, connect, credential};
 use crate::failure::{Doing, Failure};
 use crate::{confirm, human, local_node, output};
 
+/// Runs a `weft cluster` subcommand.
+pub(crate) async fn run(to: &ConnectArgs, command: ClusterCommand, json: bool) -> Result<(), Failure> {
+    match command {
+        ClusterCommand::Init { config, name, groups, replication, plain } => {
+            init(to, config, name, groups, replication, plain, json).await
+        }
+        ClusterCommand::Join { config, peer, token } => join(config, peer, token, json).await,
+        ClusterCommand::AcceptLoss { config, yes } => accept_loss(config, yes, json).await,
+        ClusterCommand::Token { expires } => token(to, expires, json).await,
+        ClusterCommand::Rotate { ca, drop, now } => rotate(to, ca, drop, now, json).await,
+        ClusterCommand::Status => status::run(to, json).await,
+        ClusterCommand::Wait => wait::run(to, json).await,
+        ClusterCommand::Upgrade => upgrade::run(to, json).await,
+    }
+}
+
 /// Creates a cluster.
-pub(crate) async fn init(
+async fn init(
     to: &ConnectArgs,
     config: PathBuf,
     name: String,
     groups: u32,
     replication: u8,
     plain: bool,
+    json: bool,
 ) -> Result<(), Failure> {
     let settings = local_node::load(&config)?;
     let (identity, admin) = match plain {
@@ -37,6 +56,10 @@ pub(crate) async fn init(
         }
     };
     let (config, node) = (config.display(), identity.node);
+    if json {
+        let credential = admin.map(|path| path.display().to_string());
+        return output::exact_json(&json!({ "name": name, "node": node.0, "credential": credential }));
+    }
     output::line(format!("created cluster {name}, with node {node} in {}", settings.data.display()))?;
     if let Some(path) = &admin {
         output::line(format!("the administrator's credential is {}: keep it safe", path.display()))?;
@@ -58,7 +81,7 @@ pub(crate) async fn init(
 }
 
 /// Joins a running cluster.
-pub(crate) async fn join(config: PathBuf, peer: String, token: Option<String>) -> Result<(), Failure> {
+async fn join(config: PathBuf, peer: String, token: Option<String>, json: bool) -> Result<(), Failure> {
     let settings = local_node::load(&config)?;
     let token = match token.as_deref() {
         Some("-") => {
@@ -71,23 +94,30 @@ pub(crate) async fn join(config: PathBuf, peer: String, token: Option<String>) -
     let token = token.as_ref().map(|token| token.as_str());
     let identity = local_node::join(&settings, &peer, token).await?;
     let (site, node) = (&identity.site_name, identity.node);
+    if json {
+        return output::exact_json(&json!({ "name": site, "node": node.0 }));
+    }
     output::line(format!("joined cluster {site} as node {node}, with data in {}", settings.data.display()))?;
     output::line(format!("start it: weft node --config {}", config.display()))
 }
 
 /// Recovers from quorum loss with a stopped, surviving node.
-pub(crate) async fn accept_loss(config: PathBuf, yes: bool) -> Result<(), Failure> {
+async fn accept_loss(config: PathBuf, yes: bool, json: bool) -> Result<(), Failure> {
     let settings = local_node::load(&config)?;
     let identity = local_node::force_recovery(&settings, async |alone: &ForcedRecovery| {
         for line in surviving_groups(alone.map(), alone.identity().node, &alone.left()) {
-            output::line(line)?;
+            if json { output::note(line) } else { output::line(line)? }
         }
         let site = &alone.identity().site_name;
         let means =
             "data that only other nodes have, and changes acknowledged after these times, will be lost permanently";
         if yes { Ok(()) } else { confirm::typed(&format!("recover cluster {site}"), means, site).await }
     });
-    let node = identity.await?.node;
+    let identity = identity.await?;
+    let node = identity.node;
+    if json {
+        return output::exact_json(&json!({ "name": identity.site_name, "node": node.0 }));
+    }
     output::line(format!("node {node} is now the only voter; start it: weft node --config {}", config.display()))?;
     output::line(
         "then join new nodes, wait until `weft cluster status` says healthy, and check for lost data: weft \
@@ -116,15 +146,15 @@ fn surviving_groups(map: &SiteMap, node: NodeId, left: &[SurvivingGroup]) -> Vec
 }
 
 /// Prints a join token.
-pub(crate) async fn token(to: &ConnectArgs, expires: u32, json: bool) -> Result<(), Failure> {
+async fn token(to: &ConnectArgs, expires: u32, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
     let token = client.join_token(expires).await.doing("request a join token")?;
-    output::done(json, serde_json::json!({ "token": token }), &token)?;
+    output::done(json, json!({ "token": token }), &token)?;
     close(&client).await
 }
 
 /// Rotates the capability key or the CA, or drops old CAs.
-pub(crate) async fn rotate(to: &ConnectArgs, ca: bool, drop: bool, now: bool) -> Result<(), Failure> {
+async fn rotate(to: &ConnectArgs, ca: bool, drop: bool, now: bool, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
     let said = match (ca, drop) {
         (true, _) => {
@@ -153,7 +183,7 @@ pub(crate) async fn rotate(to: &ConnectArgs, ca: bool, drop: bool, now: bool) ->
             "rotated the capability key"
         }
     };
-    output::line(said)?;
+    output::done(json, json!({ "ca": ca, "drop": drop, "now": now }), said)?;
     close(&client).await
 }
 

@@ -42,9 +42,7 @@ use weft_dataops::release::Kind;
 use weft_node::settings::Role;
 
 use self::governance::{access, catalog, connected, policy, tenant};
-use crate::args::{
-    Cli, ClusterCommand, Command, EnvCommand, ModelCommand, NodeArgs, ReportCommand, SiteCommand, WithJson,
-};
+use crate::args::{Cli, Command, EnvCommand, ModelCommand, NodeArgs, ReportCommand, SiteCommand, WithJson};
 use crate::connect::apply_context;
 use crate::dev;
 use crate::failure::Failure;
@@ -84,25 +82,8 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Context(WithJson { command, json }) => context::run(&connect, command, json),
         Command::Node(NodeArgs { subcommand: Some(subcommand), .. }) => node_admin::run(&connect, subcommand).await,
         Command::Node(args) => node::run(args).await,
-        Command::Cluster(ClusterCommand::Init { config, name, groups, replication, plain }) => {
-            until_interrupted(cluster::init(&connect, config, name, groups, replication, plain)).await
-        }
-        Command::Cluster(ClusterCommand::Join { config, peer, token }) => {
-            until_interrupted(cluster::join(config, peer, token)).await
-        }
-        Command::Cluster(ClusterCommand::AcceptLoss { config, yes }) => {
-            until_interrupted(cluster::accept_loss(config, yes)).await
-        }
-        Command::Cluster(ClusterCommand::Token { expires, json }) => {
-            until_interrupted(cluster::token(&connect, expires, json)).await
-        }
-        Command::Cluster(ClusterCommand::Rotate { ca, drop, now }) => {
-            until_interrupted(cluster::rotate(&connect, ca, drop, now)).await
-        }
+        Command::Cluster(WithJson { command, json }) => until_interrupted(cluster::run(&connect, command, json)).await,
         Command::User(WithJson { command, json }) => until_interrupted(user::run(&connect, command, json)).await,
-        Command::Cluster(ClusterCommand::Status { json }) => until_interrupted(status::run(&connect, json)).await,
-        Command::Cluster(ClusterCommand::Wait { json }) => until_interrupted(wait::run(&connect, json)).await,
-        Command::Cluster(ClusterCommand::Upgrade { json }) => until_interrupted(upgrade::run(&connect, json)).await,
         Command::Mount(args) => mount::run(&connect, args).await,
         Command::Unmount { path } => until_interrupted(mount::unmount(path)).await,
         Command::Sync { path } => until_interrupted(sync::run(path)).await,
