@@ -61,12 +61,13 @@ class Machine:
 
         options = f"--quiet --boot --register=no --keep-unit --console=passive --resolv-conf=off --machine={name}"
         network = f"--network-namespace-path=/run/netns/{PREFIX}-{name}"
-        binds = ["--bind=/dev/fuse", f"--bind={data}:/var/lib/weft"]
-        command = ["systemd-nspawn", *options.split(), network, *binds, f"--directory={root}"]
+        command = ["systemd-nspawn", *options.split(), network, f"--bind={data}:/var/lib/weft", f"--directory={root}"]
         self.process = subprocess.Popen([*command, "systemd.unit=empty.target"], stdout=subprocess.DEVNULL)
         stack.callback(self.stop)
         self.pid = wait_for(f"{name} to boot", self.find_systemd)
         self.root = Path(f"/proc/{self.pid}/root")
+        # As udev would. On a host without udev only root may open the host's own device file.
+        self.sh("rm -f /dev/fuse; mknod -m 666 /dev/fuse c 10 229")
 
     def find_systemd(self):
         assert self.process.poll() is None, "the container exited"
