@@ -106,8 +106,8 @@ pub enum MountError {
     },
     /// FUSE is not available.
     #[error(
-        "cannot open /dev/fuse ({why}): load the module with `modprobe fuse`; start a container with \
-         `--device /dev/fuse --cap-add SYS_ADMIN`"
+        "cannot open /dev/fuse ({why}): load the module with `modprobe fuse`; let all users open it with \
+         `chmod 666 /dev/fuse`; start a container with `--device /dev/fuse --cap-add SYS_ADMIN`"
     )]
     NoDevice {
         /// The operating system's error.
