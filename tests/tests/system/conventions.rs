@@ -65,3 +65,14 @@ fn detaching_a_policy_that_is_not_attached_fails() {
     shell.run("weft policy detach p /a/; weft policy delete p");
     assert_eq!(shell.run("weft audit | grep -c policy-detached"), "1");
 }
+
+#[test]
+fn a_recovery_keeps_its_report_apart_from_the_json() {
+    let mut cluster = Cluster::start(3);
+    cluster.nodes.iter_mut().for_each(|node| node.kill());
+    let (shell, config) = (cluster.shell(), cluster.nodes[0].config());
+    let recovered =
+        shell.json(&format!("weft cluster accept-loss --config {} --yes --json 2>report", config.display()));
+    assert_eq!(recovered["node"], 1);
+    assert!(shell.run("cat report").contains("the cluster map"));
+}
