@@ -35,11 +35,13 @@ const KEYS: &[(&str, &str)] = &[
     ("shows", "snapshot_time"),
     ("trouble", "last_error"),
     ("whole", "initial_sync_done"),
-    // volume, snapshot
+    // volume, snapshot, key
+    ("created", "created_at"),
     ("kept_bytes", "snapshot_bytes"),
     ("only_bytes", "unique_bytes"),
     ("over", "over_soft_quota"),
     ("settling", "flattening"),
+    ("taken", "created_at"),
     ("without", "unique_to"),
     // site trust, user
     ("calls", "outbound"),

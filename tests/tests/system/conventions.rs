@@ -56,6 +56,37 @@ fn a_user_sees_the_expiry_and_is_told_which_role_is_missing() {
 }
 
 #[test]
+fn creation_and_expiry_have_the_same_keys_and_unit_in_every_command() {
+    let cluster = Cluster::start_secure(1);
+    let shell = cluster.shell();
+    let now = || shell.json("date +%s").as_i64().unwrap();
+    let began = now();
+    shell.run("weft user add anna --uids 0; weft mkdir /a");
+    shell.run("weft policy create p --read r:admin --write r:admin --approvers r:admin; weft policy attach p /a");
+    let request = "--credential anna.credential access request /a --reason test --for 1h";
+    for command in ["volume create v", "snapshot create v@s", "key create", request] {
+        let created = shell.json(&format!("weft {command} --json"))["created_at"].as_i64().expect(command);
+        assert!((began..=now()).contains(&created), "{command}");
+    }
+    let pending = &shell.json("weft access requests --json")[0];
+    assert!(pending["expires_at"].is_null());
+    let approved = shell.json(&format!("weft access approve {} --json", pending["id"]));
+    assert!((began..=now()).contains(&(approved["expires_at"].as_i64().unwrap() - 3600)));
+}
+
+#[test]
+fn listings_show_a_tenant_as_options_take_it() {
+    let cluster = Cluster::start_secure(1);
+    let shell = cluster.shell();
+    shell.run("weft tenant create lab; weft volume create v --tenant lab; weft user add anna --uids 0 --tenant lab");
+    for command in ["volume list", "volume info v", "user list", "--credential anna.credential user whoami"] {
+        assert!(shell.run(&format!("weft {command}")).split_whitespace().any(|word| word == "lab"), "{command}");
+    }
+    shell.run("weft volume create unnamed --tenant 77");
+    assert_eq!(shell.run("weft volume list | awk '/^unnamed/ { print $3 }'"), "77");
+}
+
+#[test]
 fn detaching_a_policy_that_is_not_attached_fails() {
     let cluster = Cluster::start_secure(1);
     let shell = cluster.shell();

@@ -2,6 +2,7 @@
 
 use serde::Serialize;
 use weft_client::{Client, Name, Usage, Volume, VolumeId};
+use weft_dataops::governance::tenants;
 
 use super::volume::VolumeJson;
 use crate::failure::{Doing, Failure};
@@ -98,7 +99,7 @@ pub(crate) async fn show(volume: &Volume, without: Option<Name>, json: bool) -> 
     let mut row = |name: &str, value: String| table.row([name.to_string(), value]);
     row("name", all.name);
     row("id", all.id.to_string());
-    row("tenant", all.tenant.to_string());
+    row("tenant", tenants::Names::fetch(volume.client(), &[all.tenant]).await.of(all.tenant));
     row("replication", all.replication.to_string());
     row("metadata group", all.group.to_string());
     row("created", human::time(volume.info().created));

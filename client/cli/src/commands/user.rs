@@ -174,11 +174,12 @@ async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
             ("ID", Right),
             ("ROLES", Left),
             ("GROUPS", Left),
-            ("TENANT", Right),
+            ("TENANT", Left),
             ("UIDS", Left),
             ("GIDS", Left),
             ("EXPIRES", Left),
         ]);
+        let names = tenants::Names::fetch(&client, &Vec::from_iter(users.iter().map(|user| user.tenant))).await;
         for user in &users {
             let until =
                 if user.revoked { "revoked".into() } else { human::time(Timestamp { secs: user.until, nanos: 0 }) };
@@ -187,7 +188,7 @@ async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
                 user.id.to_string(),
                 user.roles.join(","),
                 user.groups.join(","),
-                user.tenant.to_string(),
+                names.of(user.tenant),
                 user.uids.clone(),
                 user.gids.clone(),
                 until,
@@ -226,6 +227,10 @@ async fn whoami(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
                     if !list.is_empty() {
                         output::line(format!("{what}: {list}"))?;
                     }
+                }
+                if shown.tenant != 0 {
+                    let names = tenants::Names::fetch(&client, &[shown.tenant]).await;
+                    output::line(format!("tenant: {}", names.of(shown.tenant)))?;
                 }
                 output::line(format!("may act as uids {}, gids {}", none(&shown.uids), none(&shown.gids)))?;
                 output::line(format!(

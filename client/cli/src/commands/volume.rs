@@ -186,18 +186,19 @@ async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
         let head = [
             ("NAME", Left),
             ("ID", Right),
-            ("TENANT", Right),
+            ("TENANT", Left),
             ("REPLICAS", Right),
             ("GROUP", Right),
             ("CREATED", Left),
             ("", Left),
         ];
         let mut table = Table::new(head);
+        let names = tenants::Names::fetch(&client, &Vec::from_iter(volumes.iter().map(|volume| volume.tenant.0))).await;
         for volume in &volumes {
             table.row([
                 volume.name.clone(),
                 volume.id.to_string(),
-                volume.tenant.to_string(),
+                names.of(volume.tenant.0),
                 volume.replication.to_string(),
                 volume.group.to_string(),
                 human::time(volume.created),

@@ -25,14 +25,13 @@ fn link(name: &str) -> Markup {
 }
 
 pub(crate) async fn list(Extension(fs): Extension<Fs>, Query(paging): Query<Paging>) -> Result {
-    let (all, tenants, mut rows) =
-        (usable(&fs).await?, tenants::list(fs.client()).await.unwrap_or_default(), Vec::new());
+    let (all, mut rows) = (usable(&fs).await?, Vec::new());
+    let names = tenants::Names::fetch(fs.client(), &Vec::from_iter(all.iter().map(|volume| volume.tenant.0))).await;
     for volume in paging.of(&all) {
         let used = fs.client().volume_by_id(volume.id).await?.usage().await?;
-        let tenant = tenants.iter().find(|tenant| tenant.id == volume.tenant.0).map(|tenant| tenant.name.clone());
         rows.push(html! { tr {
             th scope="row" { (link(&volume.name)) @if used.cloned.is_some() { " " (tag("", "clone")) } }
-            td { @if volume.tenant.0 != 0 { (tenant.unwrap_or_else(|| volume.tenant.to_string())) } }
+            td { @if volume.tenant.0 != 0 { (names.of(volume.tenant.0)) } }
             td { (usage(used.live.bytes, used.live.max_bytes)) }
             td { (used.live.inodes) } td { (volume.replication) } td { (used.snapshots) } td { (used.clones.len()) }
         } });

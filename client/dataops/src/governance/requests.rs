@@ -33,17 +33,21 @@ pub struct Request {
     pub state: &'static str,
     /// When it was made, in RFC 3339.
     pub created: String,
+    /// The same in Unix seconds.
+    pub created_at: i64,
     /// Who decided it.
     pub decided_by: Option<String>,
-    /// When its grant ends.
+    /// When its grant ends, in RFC 3339.
     pub expires: Option<String>,
+    /// The same in Unix seconds.
+    pub expires_at: Option<i64>,
 }
 
 impl From<AccessRequest> for Request {
     fn from(request: AccessRequest) -> Request {
         let AccessRequest { id, name: user, path, policy, reason, seconds, state, created, decided_by, until, .. } =
             request;
-        let (decided_by, expires) = (Some(decided_by).filter(|by| !by.is_empty()), (until > 0).then(|| time(until)));
+        let (decided_by, expires_at) = (Some(decided_by).filter(|by| !by.is_empty()), (until > 0).then_some(until));
         Request {
             id,
             user,
@@ -53,8 +57,10 @@ impl From<AccessRequest> for Request {
             seconds,
             state: state.name(),
             created: time(created),
+            created_at: created,
             decided_by,
-            expires,
+            expires: expires_at.map(time),
+            expires_at,
         }
     }
 }

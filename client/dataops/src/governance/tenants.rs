@@ -1,5 +1,7 @@
 //! Tenants by name, and the shares of their quota. [`weft_client::Client::govern`] creates and changes them.
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
 use weft_client::governance::{Tenant, TenantId};
 use weft_client::{Client, Refusal};
@@ -77,6 +79,26 @@ pub async fn number(client: &Client, name: &str) -> Result<u32> {
     match name.trim().parse() {
         Ok(number) => Ok(number),
         Err(_) => Ok(find(client, name.trim()).await?.id),
+    }
+}
+
+/// The names of tenants, for listings.
+#[derive(Clone, Debug, Default)]
+pub struct Names(BTreeMap<u32, String>);
+
+impl Names {
+    /// Fetches the names, if any of `ids` is a tenant. A cluster below feature level 4 has none, and a listing is useful
+    /// without them, so a failure gives no names.
+    pub async fn fetch(client: &Client, ids: &[u32]) -> Names {
+        if ids.iter().all(|id| *id == 0) {
+            return Names::default();
+        }
+        Names(list(client).await.unwrap_or_default().into_iter().map(|tenant| (tenant.id, tenant.name)).collect())
+    }
+
+    /// A tenant as [`number`] accepts it: its name, or its number if it has none.
+    pub fn of(&self, id: u32) -> String {
+        self.0.get(&id).cloned().unwrap_or_else(|| id.to_string())
     }
 }
 

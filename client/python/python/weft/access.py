@@ -2,7 +2,7 @@
 
 import json
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from weft import _native
@@ -74,5 +74,6 @@ class Access:
 def _request(fields: dict[str, Any]) -> AccessRequest:
     fields["duration"] = timedelta(seconds=fields.pop("seconds"))
     for name in ("created", "expires"):
-        fields[name] = fields[name] and datetime.fromisoformat(fields[name])
+        seconds = fields.pop(f"{name}_at")
+        fields[name] = None if seconds is None else datetime.fromtimestamp(seconds, UTC)
     return AccessRequest(**fields)
