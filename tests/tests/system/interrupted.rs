@@ -18,6 +18,8 @@ use weft_tests::{Cluster, ends, evict, number, say, wait_for, weft};
 const SETTINGS: &str = "[chunks]\nkeep_freed_s = 1\nwalk_s = 10\n";
 /// Latest kill time in milliseconds: leaders poll for background work once a second.
 const MAX_KILL_DELAY_MS: u64 = 1_500;
+/// A prime, so that every second or third file is spread over all of them.
+const DIRECTORIES: u64 = 31;
 
 /// Version `nth` of a file. Even files are stored inline, odd ones in a chunk.
 fn content(file: u64, nth: u64) -> Vec<u8> {
@@ -25,18 +27,33 @@ fn content(file: u64, nth: u64) -> Vec<u8> {
     vec![(file * 7 + nth) as u8; len]
 }
 
-/// Writes one file in `every` below a directory.
-fn write(dir: &Path, files: u64, every: usize, nth: u64) {
-    for file in (0..files).step_by(every) {
-        fs::write(dir.join(file.to_string()), content(file, nth)).expect("write");
-    }
+/// Whether `work` returns true for every file below `root`. Each directory has its own thread, so that overwrites share
+/// Raft messages and flushes.
+fn all_files(root: &Path, files: u64, work: impl Fn(u64, &Path) -> bool + Sync) -> bool {
+    let directory = |dir: u64| {
+        (dir..files).step_by(DIRECTORIES as usize).all(|file| work(file, &root.join(format!("{dir}/{file}"))))
+    };
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = (0..DIRECTORIES).map(|dir| scope.spawn(move || directory(dir))).collect();
+        threads.into_iter().all(|thread| thread.join().expect("no call fails"))
+    })
+}
+
+/// Writes one file in `every`.
+fn write(root: &Path, files: u64, every: u64, nth: u64) {
+    all_files(root, files, |file, path| {
+        if file.is_multiple_of(every) {
+            fs::write(path, content(file, nth)).expect("write");
+        }
+        true
+    });
 }
 
 /// Whether all files are at version `nth`, or with `more`, the even ones at the next version.
-fn is_as_written(dir: &Path, files: u64, nth: u64, more: bool) -> bool {
-    (0..files).all(|file| {
+fn is_as_written(root: &Path, files: u64, nth: u64, more: bool) -> bool {
+    all_files(root, files, |file, path| {
         let nth = if more && file.is_multiple_of(2) { nth + 1 } else { nth };
-        fs::read(dir.join(file.to_string())).is_ok_and(|found| found == content(file, nth))
+        fs::read(path).is_ok_and(|found| found == content(file, nth))
     })
 }
 
@@ -81,7 +98,9 @@ fn snapshot_and_clone_work_resumes_after_all_nodes_are_killed() {
     let mut mount = cluster.mount();
     cluster.weft(&["volume", "create", "data"]);
     let data = mount.path.join("data");
+    (0..DIRECTORIES).for_each(|dir| fs::create_dir(data.join(dir.to_string())).expect("create a directory"));
     for round in 0..rounds {
+        say(&format!("round {} of {rounds}", round + 1));
         // The clones differ from their origin in some files, and the origin differs from its snapshot in all.
         let nth = round * 10;
         let names = ["fork", "draft"].map(|name| format!("{name}{round}"));
