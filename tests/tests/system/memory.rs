@@ -52,8 +52,9 @@ async fn all_at_once(sessions: &[(Arc<Client>, weft_client::File)]) {
         let mut at = 0;
         while at < CHUNK {
             let piece = file.read_at(at as u64, 1 << 20).await?;
+            // All clients share this task, and an unoptimised loop over the bytes would make the others time out.
             assert!(
-                !piece.is_empty() && piece.iter().all(|byte| *byte == of as u8 | 1),
+                !piece.is_empty() && piece == vec![of as u8 | 1; piece.len()],
                 "client {n} reads another client's data"
             );
             at += piece.len();
