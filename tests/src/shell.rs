@@ -87,6 +87,17 @@ impl Shell {
         serde_json::from_str(&self.run(script)).expect("JSON")
     }
 
+    /// Runs pytest on the files of a directory that a shell pattern names, and prints its summary.
+    ///
+    /// # Panics
+    /// A test fails.
+    pub fn pytest(&self, directory: &str, files: &str) {
+        let script = format!(r#"python3 -m pytest -q -p no:cacheprovider --tb short "$TESTS"/{files}"#);
+        // Container images often disable bytecode, and each process would then compile all that it imports.
+        let said = self.clone().with("TESTS", directory).with("PYTHONDONTWRITEBYTECODE", "").run(&script);
+        crate::say(&format!("{files}: {}", said.lines().last().unwrap_or_default()));
+    }
+
     /// Runs a script that must fail, with `cause` in its output.
     ///
     /// # Panics

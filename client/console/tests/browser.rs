@@ -10,12 +10,10 @@ const TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests");
 fn pytest(nodes: usize, files: &str) {
     let cluster = Cluster::start_secure(nodes);
     let pids: Vec<_> = cluster.nodes.iter().map(|node| node.pid().unwrap().to_string()).collect();
-    let shell =
-        cluster.shell().with("TESTS", TESTS).with("NODE_PIDS", pids.join(" ")).with("PYTHONDONTWRITEBYTECODE", "1");
+    let shell = cluster.shell().with("NODE_PIDS", pids.join(" "));
     let shell = shell.with("PYTHONPATH", python_requirements(&Path::new(TESTS).join("requirements.txt")));
     let shell = shell.with("NOTICE_SECONDS", if cfg!(debug_assertions) { "60" } else { "10" });
-    let said = shell.run(&format!(r#"python3 -m pytest -q -p no:cacheprovider --tb short "$TESTS"/{files}"#));
-    weft_tests::say(&format!("{files}: {}", said.lines().last().unwrap_or_default()));
+    shell.pytest(TESTS, files);
 }
 
 #[test]

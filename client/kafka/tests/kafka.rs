@@ -10,14 +10,11 @@ const GUIDE: &str = include_str!("../../../docs/guide/streams.md");
 
 fn python(cluster: &Cluster, requirements: &[&str]) -> Shell {
     let installed = requirements.iter().map(|list| python_requirements(&Path::new(TESTS).join(list)));
-    let shell = cluster.shell().with("TESTS", TESTS).with("PYTHONDONTWRITEBYTECODE", "1");
-    shell.with("PYTHONPATH", std::env::join_paths(installed).unwrap())
+    cluster.shell().with("PYTHONPATH", std::env::join_paths(installed).unwrap())
 }
 
 fn pytest(cluster: &Cluster, files: &str, prepare: impl FnOnce(Shell) -> Shell) {
-    let shell = prepare(python(cluster, &["requirements.txt"]));
-    let said = shell.run(&format!(r#"python3 -m pytest -q -p no:cacheprovider --tb short "$TESTS"/{files}"#));
-    weft_tests::say(&format!("{files}: {}", said.lines().last().unwrap_or_default()));
+    prepare(python(cluster, &["requirements.txt"])).pytest(TESTS, files);
 }
 
 #[test]
@@ -76,5 +73,5 @@ fn the_guide_works() {
     let code = |language| guide_code(GUIDE, language, &mount.path);
     let shell = python(&cluster, &["requirements.txt", "requirements-long.txt"]);
     let shell = shell.with("BASH_CODE", code("bash")).with("PYTHON_CODE", code("python")).with("MOUNT", &mount.path);
-    shell.run(r#"python3 -m pytest -q -p no:cacheprovider --tb short "$TESTS/test_guide.py""#);
+    shell.pytest(TESTS, "test_guide.py");
 }

@@ -10,7 +10,7 @@ const PACKAGE: &str = env!("CARGO_MANIFEST_DIR");
 /// A shell whose Python has the tests' dependencies, those of a further list, and the module that Cargo built.
 fn python(cluster: &Cluster, more: Option<&str>) -> Shell {
     let module = std::env::current_exe().unwrap().with_file_name("libweft_python.so");
-    let shell = cluster.shell().with("MODULE", module).with("PACKAGE", PACKAGE).with("PYTHONDONTWRITEBYTECODE", "1");
+    let shell = cluster.shell().with("MODULE", module).with("PACKAGE", PACKAGE);
     shell.run(r#"mkdir lib; cp -r "$PACKAGE/python/weft" lib; ln -s "$MODULE" lib/weft/_native.abi3.so"#);
     let lists = ["requirements.txt"].into_iter().chain(more);
     let installed = lists.map(|list| python_requirements(&Path::new(PACKAGE).join("tests").join(list)));
@@ -20,8 +20,7 @@ fn python(cluster: &Cluster, more: Option<&str>) -> Shell {
 }
 
 fn pytest(shell: &Shell, file: &str) {
-    let said = shell.run(&format!(r#"python3 -m pytest -q -p no:cacheprovider --tb short "$PACKAGE/tests/{file}""#));
-    weft_tests::say(&format!("{file}: {}", said.lines().last().unwrap_or_default()));
+    shell.pytest(&format!("{PACKAGE}/tests"), file);
 }
 
 fn run_guide(shell: &Shell, guide: &str, mount: &Path) {

@@ -13,11 +13,9 @@ const LONG: &[&str] = &["requirements.txt", "requirements-long.txt"];
 fn pytest(mut cluster: Cluster, requirements: &[&str], file: &str, prepare: impl FnOnce(&Cluster, Shell) -> Shell) {
     let (a, b) = (cluster.mount(), cluster.mount());
     let installed = requirements.iter().map(|list| python_requirements(&Path::new(TESTS).join(list)));
-    let shell = cluster.shell().with("A", &a.path).with("B", &b.path).with("TESTS", TESTS);
-    let shell = shell.with("PYTHONPATH", std::env::join_paths(installed).unwrap()).with("PYTHONDONTWRITEBYTECODE", "1");
-    let said = prepare(&cluster, shell)
-        .run(&format!(r#"python3 -m pytest -q -p no:cacheprovider --tb short "$TESTS/{file}""#));
-    weft_tests::say(&format!("{file}: {}", said.lines().last().unwrap_or_default()));
+    let shell = cluster.shell().with("A", &a.path).with("B", &b.path);
+    let shell = shell.with("PYTHONPATH", std::env::join_paths(installed).unwrap());
+    prepare(&cluster, shell).pytest(TESTS, file);
 }
 
 #[test]
