@@ -54,25 +54,25 @@ clean_up() {
 
 run_test() {
     local name=$1 dir=$WEFT_TEST_RUN/$2 began=$SECONDS verdict=FAILED
-    local out=$dir.out
     mkdir -m 1777 "$dir"
     # Without the right to mount, the directory stays on disk.
     if $in_memory; then mount -t tmpfs -o size=8g weft-test "$dir" 2>/dev/null; fi
-    if $live; then out=/dev/stderr; fi
+    # Opening /dev/stderr would give a log file a second offset, and the two writers would overwrite each other.
+    if $live; then exec 3>&2; else exec 3>>"$dir.out"; fi
     # A background job starts with SIGINT ignored, which some tests send.
-    TMPDIR=$dir setsid env --default-signal "$binary" --exact "$name" "${flags[@]}" </dev/null >>"$out" 2>&1 &
+    TMPDIR=$dir setsid env --default-signal "$binary" --exact "$name" "${flags[@]}" </dev/null >&3 2>&3 3>&- &
     local test=$!
-    sleep "$limit" >/dev/null 2>&1 &
+    sleep "$limit" >/dev/null 2>&1 3>&- &
     local timer=$! first
     trap 'kill "$timer"; clean_up "$test" "$dir"; exit 1' TERM
     wait -n -p first "$test" "$timer" && verdict=ok
     if [[ $first == "$timer" ]]; then
         verdict=FAILED
-        echo "timed out after $limit s" >>"$out"
+        echo "timed out after $limit s" >&3
         # Looking into a mount that hangs would hang too.
         abort "$test" "$dir" fuse
         find "$dir" -maxdepth 3 -name data -prune -o \( -name log -o -name '*.log' \) -print0 |
-            timeout 10 xargs -0 -r tail -v -n 40 >>"$out" 2>&1
+            timeout 10 xargs -0 -r tail -v -n 40 >&3 2>&3
     fi
     kill "$timer" 2>/dev/null
     clean_up "$test" "$dir"

@@ -37,6 +37,7 @@ mod quorum_loss;
 mod records;
 mod releases;
 mod repair;
+mod runner;
 mod snapshots;
 mod tables;
 mod tls;
