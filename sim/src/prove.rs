@@ -104,7 +104,8 @@ const CASES: &[Case] = &[
     case(Variant::ReadAlone, FoundBy::Cluster("isolate", 10), 52, 150),
     case(Variant::TermCutShort, FoundBy::Cluster("cut-client", 12), 41, 60),
     case(Variant::GrantAfterRecall, FoundBy::Cluster("crash", 12), 10, 60),
-    case(Variant::NoticeUnheeded, FoundBy::Cluster("crash", 12), 16, 60),
+    // Rare: the invalidation must take longer than the mutation's commit and reply together.
+    case(Variant::NoticeUnheeded, FoundBy::Cluster("crash", 12), 205, 600),
     case(Variant::LeaseRemembered, FoundBy::Cluster("crash", 6), 5, 30),
     case(Variant::HeldReordered, FoundBy::Cluster("crash", 6), 7, 30),
     // The lock workload runs in the first of these seeds, and in two of every ten after it.
