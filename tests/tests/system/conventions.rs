@@ -71,7 +71,8 @@ fn creation_and_expiry_have_the_same_keys_and_unit_in_every_command() {
     let pending = &shell.json("weft access requests --json")[0];
     assert!(pending["expires_at"].is_null());
     let approved = shell.json(&format!("weft access approve {} --json", pending["id"]));
-    assert!((began..=now()).contains(&(approved["expires_at"].as_i64().unwrap() - 3600)));
+    // A grant starts at the next whole second.
+    assert!((began..=now() + 1).contains(&(approved["expires_at"].as_i64().unwrap() - 3600)));
 }
 
 #[test]
