@@ -277,7 +277,7 @@ def test_plain_http_needs_loopback():
 
 
 def test_dev_prints_a_working_key(tmp_path):
-    command = ["weft", "dev", "--gateway", "--dir", tmp_path / "cluster"]
+    command = ["weft", "dev", "--gateway", "--port", "0", "--dir", tmp_path / "cluster"]
     environment = {name: value for name, value in os.environ.items() if not name.startswith("WEFT_")}
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment) as dev:
         try:
