@@ -11,12 +11,14 @@ use std::time::{Duration, Instant};
 
 mod faulty_disk;
 mod files;
+mod process;
 mod relay;
 mod shell;
 mod support;
 
 pub use faulty_disk::FaultyDisk;
 pub use files::{Ballast, evict, flip, resident, resident_own, used};
+pub use process::{ends, signal};
 pub use relay::{LinkProfile, Relay};
 pub use shell::{Measured, Shell, guide_code, measure};
 pub use support::{PATIENCE, capture_logs, free_port, until};
@@ -204,26 +206,6 @@ impl NodeProcess {
             assert!(ends(&mut child), "the node did not exit on SIGTERM:\n{}", self.log());
         }
     }
-}
-
-/// Sends a signal to a child process.
-pub fn signal(pid: u32, signal: i32) {
-    // SAFETY: kill has no memory effects; the pid is of a child that was not waited for.
-    unsafe { libc::kill(pid as i32, signal) };
-}
-
-/// Waits for a process to exit. On timeout, kills it and returns false.
-pub fn ends(child: &mut Child) -> bool {
-    let since = Instant::now();
-    while since.elapsed() < PATIENCE {
-        if child.try_wait().expect("poll the process").is_some() {
-            return true;
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    child.kill().expect("kill the process");
-    child.wait().expect("reap the process");
-    false
 }
 
 /// A mount and its process.

@@ -3,12 +3,21 @@ import multiprocessing
 import os
 import signal
 import threading
+import time
+from pathlib import Path
 
 import pytest
 
 import weft
 
 LEADER = int(os.environ["LEADER_PID"])
+
+
+def stop(pid):
+    """Sends SIGSTOP and waits for its effect: until the main thread is scheduled, the others keep serving requests."""
+    os.kill(pid, signal.SIGSTOP)
+    while "(stopped)" not in Path(f"/proc/{pid}/status").read_text():
+        time.sleep(0.01)
 
 
 def in_eight_forks(work):
@@ -60,7 +69,7 @@ def test_ctrl_c_interrupts_a_call_that_waits(client, root):
     client.fs.pipe(f"{root}/a", b"1")
     nodes = [int(pid) for pid in os.environ["NODE_PIDS"].split()]
     for pid in nodes:
-        os.kill(pid, signal.SIGSTOP)
+        stop(pid)
     try:
         # The timer's thread only runs if the call has released the GIL.
         threading.Timer(0.3, os.kill, (os.getpid(), signal.SIGINT)).start()
