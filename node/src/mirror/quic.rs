@@ -327,8 +327,10 @@ mod tests {
         let again = process();
         let _there = again.block_on(open(&addr.to_string())).expect("the port is free again");
         let over = other.block_on(async {
-            let (mut send, _receive) = conn.open_bi().await.expect("the connection still looks alive");
-            send.write_all(b"a question").await.expect("the write is queued");
+            // Any packet provokes the reset, so a late acknowledgement may have done so already.
+            if let Ok((mut send, _receive)) = conn.open_bi().await {
+                let _ = send.write_all(b"a question").await;
+            }
             conn.closed().await
         });
         // Without a reset, the result would be a much later `TimedOut`.
