@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
-use tokio::sync::{OnceCell, Semaphore, mpsc};
-use tokio::time::Instant;
+use tokio::sync::{Notify, OnceCell, Semaphore, mpsc, watch};
+use tokio::time::{Instant, timeout};
 use weft_client::fs::Fs;
 use weft_client::{File, Identities, Ino, VolumeId};
 
@@ -21,6 +21,8 @@ use crate::{Code, Options};
 
 /// The interval at which members are checked, and the time for which a topic is cached.
 pub(crate) const TICK: Duration = Duration::from_secs(1);
+/// How long a list of brokers waits for a gateway that is joining.
+const NEW_MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The shortest pause between two passes over all topics.
 const MAINTENANCE_PAUSE: Duration = Duration::from_secs(2);
 /// Each take-over may read a few MiB.
@@ -40,7 +42,9 @@ pub(crate) struct Broker {
     pub(crate) cluster_id: String,
     gateways: Dir,
     _alive: File,
-    members: Mutex<Arc<Members>>,
+    members: watch::Sender<Arc<Members>>,
+    /// Has the members checked before the next tick.
+    check_members: Notify,
     known: Mutex<HashMap<String, (Arc<Topic>, Instant)>>,
     partitions: Mutex<HashMap<(String, i32), Slot>>,
     take_overs: Arc<Semaphore>,
@@ -76,7 +80,8 @@ impl Broker {
             identities: Identities::new(fs.clone(), options.connector.options.clone()),
             fetch_budget: Arc::new(Semaphore::new(FETCH_BUDGET_BYTES)),
             cluster_id: format!("weft-{}-{}-{}", fs.client().cluster_map().site, state.volume.id(), state.ino()),
-            members: Mutex::new(Arc::new(Members::read(&gateways, Some(own.id())).await?)),
+            members: watch::Sender::new(Arc::new(Members::read(&gateways, Some(own.id())).await?)),
+            check_members: Notify::new(),
             gateways,
             _alive: alive,
             known: Mutex::default(),
@@ -88,7 +93,22 @@ impl Broker {
     }
 
     pub(crate) fn members(&self) -> Arc<Members> {
-        self.members.lock().clone()
+        self.members.borrow().clone()
+    }
+
+    /// The members, including any that has joined since the last tick. If the cluster is slow, the last known ones.
+    pub(crate) async fn latest_members(&self) -> Arc<Members> {
+        let catch_up = async {
+            let Ok(files) = self.gateways.list(false).await else { return };
+            let announced: Vec<i32> = files.iter().filter_map(|(name, _)| name.parse().ok()).collect();
+            let is_complete = |members: &Arc<Members>| announced.iter().all(|id| members.contains(*id));
+            if !is_complete(&self.members()) {
+                self.check_members.notify_one();
+                let _ = self.members.subscribe().wait_for(is_complete).await;
+            }
+        };
+        let _ = timeout(NEW_MEMBER_TIMEOUT, catch_up).await;
+        self.members()
     }
 
     pub(crate) fn coordinates(&self, group: &str) -> bool {
@@ -148,14 +168,12 @@ impl Broker {
     /// Follows the members, and gives up what is now assigned to others. Returns why the term is over.
     pub(crate) async fn watch_members(&self) -> Error {
         loop {
-            tokio::time::sleep(TICK).await;
+            let _ = timeout(TICK, self.check_members.notified()).await;
             match Members::read(&self.gateways, Some(self.id)).await {
                 _ if self.topics.fs.client().session_ended() => {
                     return Error::new(Code::NotLeaderOrFollower, "its session ended");
                 }
-                Ok(members) if members.0.iter().any(|(id, _)| *id == self.id) => {
-                    *self.members.lock() = Arc::new(members)
-                }
+                Ok(members) if members.contains(self.id) => drop(self.members.send_replace(Arc::new(members))),
                 Ok(_) => return Error::new(Code::NotLeaderOrFollower, "its entry was removed"),
                 Err(error) => return error,
             }

@@ -84,6 +84,10 @@ impl Members {
         Ok(Members(members))
     }
 
+    pub(crate) fn contains(&self, id: i32) -> bool {
+        self.0.iter().any(|(member, _)| *member == id)
+    }
+
     /// The partitions of a topic go round the gateways, which spreads even a few of them evenly.
     pub(crate) fn leader(&self, topic: &str, partition: i32) -> Option<&(i32, Member)> {
         let mut ranked: Vec<_> = self.0.iter().collect();

@@ -5,7 +5,7 @@ import struct
 import time
 
 import pytest
-from conftest import stored
+from conftest import Gateway, stored
 from kafka.record import MemoryRecords
 from kafka.record.default_records import DefaultRecordBatchBuilder
 
@@ -103,3 +103,15 @@ def test_a_malformed_request_closes_only_its_connection(gateway, topic, data):
     client = Client(gateway, topic)
     client.socket.sendall(data)
     assert client.input.read() == b"" and Client(gateway, topic).produce(batch(b"v")) == (0, 0)
+
+
+def test_metadata_lists_a_gateway_as_soon_as_it_has_started(name):
+    def brokers(gateway):
+        client = Client(gateway, name)
+        return struct.unpack_from(">i", client.receive(client.send(3, 1, struct.pack(">i", 0))))[0]
+
+    streams = ("--streams", f"/{name}")
+    with Gateway(*streams) as first, Gateway(*streams) as second:
+        assert brokers(first) == 2
+        with Gateway(*streams):
+            assert (brokers(first), brokers(second)) == (3, 3)

@@ -41,7 +41,7 @@ pub(super) async fn metadata(cx: &Context, request: MetadataRequest) -> Reply {
     };
     let find = |name: String| async move { (visible(cx, &name, create).await, name) };
     let topics: Vec<_> = stream::iter(names).map(find).buffered(CONCURRENCY).collect().await;
-    let (members, mut response) = (cx.broker.members(), MetadataResponse::default());
+    let (members, mut response) = (cx.broker.latest_members().await, MetadataResponse::default());
     for (topic, name) in topics.into_iter().filter(|(topic, _)| topic.is_ok() || !all) {
         let partitions = (0..topic.as_ref().map_or(0, |topic| topic.config.partitions)).map(|index| {
             let leader = BrokerId(members.leader(&name, index).map_or(-1, |(id, _)| *id));
