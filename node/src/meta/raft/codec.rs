@@ -9,12 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, StreamAppendError, StreamAppendResult,
+    TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteResponse,
 };
 use openraft::vote::RaftLeaderId;
 use weft_core::ids::{Incarnation, NodeId, ReplicaId};
 
+use super::messages::{AppendReply, WireVoteRequest};
 use super::types::{
     Address, Entry, EntryPayload, LeaderId, LogId, Membership, Payload, SnapshotMeta, StoredMembership, TypeConfig,
     Vote,
@@ -325,17 +326,17 @@ pub(crate) fn entry_len(entry: &Entry) -> usize {
         }
 }
 
-impl Wire for AppendEntriesResponse<TypeConfig> {
+impl Wire for AppendReply {
     const WHAT: &'static str = "append response";
     fn write(&self, out: &mut BytesMut) {
         match self {
-            AppendEntriesResponse::Success => out.put_u8(0),
-            AppendEntriesResponse::PartialSuccess(matching) => {
+            AppendReply::Success => out.put_u8(0),
+            AppendReply::PartialSuccess(matching) => {
                 out.put_u8(1);
                 matching.write(out);
             }
-            AppendEntriesResponse::Conflict => out.put_u8(2),
-            AppendEntriesResponse::HigherVote(vote) => {
+            AppendReply::Conflict => out.put_u8(2),
+            AppendReply::HigherVote(vote) => {
                 out.put_u8(3);
                 vote.write(out);
             }
@@ -343,10 +344,10 @@ impl Wire for AppendEntriesResponse<TypeConfig> {
     }
     fn read(from: &mut Bytes) -> Result<Self, Malformed> {
         Ok(match take_u8(from, Self::WHAT)? {
-            0 => AppendEntriesResponse::Success,
-            1 => AppendEntriesResponse::PartialSuccess(Option::read(from)?),
-            2 => AppendEntriesResponse::Conflict,
-            3 => AppendEntriesResponse::HigherVote(Vote::read(from)?),
+            0 => AppendReply::Success,
+            1 => AppendReply::PartialSuccess(Option::read(from)?),
+            2 => AppendReply::Conflict,
+            3 => AppendReply::HigherVote(Vote::read(from)?),
             _ => return Err(Malformed { what: Self::WHAT }),
         })
     }
@@ -380,7 +381,7 @@ impl Wire for StreamAppendResult<TypeConfig> {
     }
 }
 
-impl Wire for VoteRequest<TypeConfig> {
+impl Wire for WireVoteRequest {
     const WHAT: &'static str = "vote request";
     fn write(&self, out: &mut BytesMut) {
         self.vote.write(out);
@@ -390,7 +391,7 @@ impl Wire for VoteRequest<TypeConfig> {
     fn read(from: &mut Bytes) -> Result<Self, Malformed> {
         let vote = Vote::read(from)?;
         let last_log_id = Option::read(from)?;
-        Ok(VoteRequest { vote, last_log_id, leadership_transfer: bool::read(from)? })
+        Ok(WireVoteRequest { vote, last_log_id, leadership_transfer: bool::read(from)? })
     }
 }
 

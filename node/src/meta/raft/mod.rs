@@ -2,11 +2,11 @@
 //!
 //! The rest of the node sees only [`Consensus`]. `types` configures openraft's types, `codec` encodes its values, `log`
 //! implements its log storage on the node's segment log, `state_machine` its state machine on the group's records, and
-//! `network` its transport on gRPC; `pace` batches replication. openraft is an alpha release, so it is pinned to an
-//! exact version and not used outside this directory.
+//! `network` its transport on gRPC; `pace` batches replication. openraft is not used outside this directory.
 
 pub(crate) mod codec;
 mod log;
+mod messages;
 mod network;
 mod offline;
 mod pace;
@@ -27,7 +27,7 @@ use futures::{Stream, StreamExt};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardToLeader, LinearizableReadError, RaftError};
 use openraft::impls::ProgressResponder;
-use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, StreamAppendResult, TransferLeaderRequest};
 use openraft::vote::RaftLeaderId;
 use openraft::{ChangeMembers, Config, ReadPolicy, ServerState, SnapshotPolicy};
 use tokio::sync::{oneshot, watch};
@@ -37,6 +37,7 @@ use weft_core::refusal::Refusal;
 
 use codec::{Position, SnapshotHead};
 use log::LogStore;
+use messages::{AppendReply, WireVoteRequest};
 pub(crate) use network::{Network, kind};
 pub(crate) use pace::Pacer;
 use state_machine::{Image, StateMachine};
@@ -303,7 +304,7 @@ impl Consensus {
             snapshot: index(&metrics.snapshot),
             purged: index(&metrics.purged),
             voters: membership.voter_ids().collect(),
-            learners: membership.learner_ids().collect(),
+            learners: membership.non_write_voter_ids().collect(),
             rebuilding: self.is_rebuilding(),
         }
     }
@@ -441,7 +442,7 @@ impl Consensus {
                 let matched = metrics.replication.as_ref()?.get(id)?.as_ref()?;
                 Some(last.saturating_sub(matched.index))
             };
-            let learners: BTreeSet<ReplicaId> = membership.learner_ids().collect();
+            let learners: BTreeSet<ReplicaId> = membership.non_write_voter_ids().collect();
             let caught_up: BTreeSet<ReplicaId> =
                 learners.iter().copied().filter(|id| lag(id).is_some_and(|lag| lag <= MAX_PROMOTION_LAG)).collect();
             let voters: BTreeSet<ReplicaId> = membership.voter_ids().collect();
@@ -507,16 +508,17 @@ impl Consensus {
     pub(crate) async fn answer(&self, kind: u32, body: Bytes) -> Result<Bytes, Refusal> {
         match kind {
             kind::VOTE => {
-                let request: VoteRequest<TypeConfig> = codec::decode(body).map_err(malformed)?;
+                let request = codec::decode::<WireVoteRequest>(body).map_err(malformed)?.for_voter(self.log.vote());
                 Ok(codec::encode(&self.raft.vote(request).await.map_err(stopped)?))
             }
             kind::PRE_VOTE => {
-                let request: VoteRequest<TypeConfig> = codec::decode(body).map_err(malformed)?;
+                let request = codec::decode::<WireVoteRequest>(body).map_err(malformed)?.for_voter(self.log.vote());
                 Ok(codec::encode(&self.raft.pre_vote(request).await.map_err(stopped)?))
             }
             kind::APPEND => {
                 let request: AppendEntriesRequest<TypeConfig> = codec::decode(body).map_err(malformed)?;
-                Ok(codec::encode(&self.raft.append_entries(request).await.map_err(stopped)?))
+                let result = self.raft.append_entries(request).await.map_err(stopped)?;
+                Ok(codec::encode(&AppendReply::from(result)))
             }
             kind::TRANSFER => {
                 let request: TransferLeaderRequest<TypeConfig> = codec::decode(body).map_err(malformed)?;
@@ -554,7 +556,7 @@ impl Consensus {
             })
             .filter_map(|request| futures::future::ready(request.ok()));
         let answers = self.raft.stream_append(Box::pin(requests)).map(|answer| match answer {
-            Ok(answer) => Ok(codec::encode(&answer)),
+            Ok(answer) => Ok(codec::encode::<StreamAppendResult<TypeConfig>>(&answer.map_err(Into::into))),
             Err(fatal) => Err(stopped(fatal)),
         });
         answers.take_until(until())

@@ -14,7 +14,7 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, v2::RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use tokio::sync::oneshot;
@@ -27,6 +27,7 @@ use weft_proto::pb::{RaftMessage, Replica, raft_client::RaftClient};
 use weft_proto::{PROTOCOL, status};
 
 use super::codec::{self, SnapshotEnd, SnapshotHead, SnapshotPiece, Wire};
+use super::messages::{AppendReply, WireVoteRequest};
 use super::pace::{self, Pacer};
 use super::state_machine::Image;
 use super::types::{Address, Snapshot, TypeConfig, Vote};
@@ -145,6 +146,15 @@ impl Link {
         codec::decode(reply).map_err(unreachable)
     }
 
+    async fn append(
+        &self,
+        request: &AppendEntriesRequest<TypeConfig>,
+        option: &RPCOption,
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
+        let reply: AppendReply = self.ask(kind::APPEND, request, option).await?;
+        reply.result_of(request).ok_or_else(|| unreachable("a follower reported a conflict before the first entry"))
+    }
+
     async fn stream<S>(&self, input: S, option: &RPCOption) -> Result<AnswerStream, Refusal>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
@@ -152,8 +162,7 @@ impl Link {
         let mut client = self.client()?;
         let sent = Arc::new(AtomicU64::new(0));
         let (link, count) = (self.clone(), sent.clone());
-        // The connection may keep the request stream after the replies are dropped. openraft holds a lock while a
-        // request is awaited, so the next stream could not start unless this one is ended explicitly.
+        // The connection may keep the request stream after the replies are dropped, and openraft requires it to end.
         let (answered, dropped) = oneshot::channel::<()>();
         let fed = pace::feed(input.take_until(dropped), self.to, self.network.pace.clone());
         let out = fed.map(move |request| {
@@ -246,7 +255,7 @@ fn unreachable(error: impl ToString) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::from_string(error))
 }
 
-type AnswerStream = BoxStream<'static, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
+type AnswerStream = BoxStream<'static, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
 /// The replies of an append stream, with the counts needed to tell whether any is outstanding.
 struct Answers {
@@ -259,7 +268,7 @@ struct Answers {
 }
 
 impl Answers {
-    async fn next(&mut self) -> Result<Option<StreamAppendResult<TypeConfig>>, Refusal> {
+    async fn next(&mut self) -> Result<Option<AppendResult<TypeConfig>>, Refusal> {
         loop {
             let waiting = self.sent.load(Ordering::Relaxed) > self.received;
             match tokio::time::timeout(STREAM_TIMEOUT, self.answers.message()).await {
@@ -267,8 +276,9 @@ impl Answers {
                     self.received += 1;
                     let (from, pace) = &self.from;
                     pace.answered(*from, self.sent.load(Ordering::Relaxed) > self.received);
-                    let answer = codec::decode(message.body);
-                    return answer.map(Some).map_err(|error| Refusal::Unknown { why: error.to_string() });
+                    let answer: StreamAppendResult<TypeConfig> =
+                        codec::decode(message.body).map_err(|error| Refusal::Unknown { why: error.to_string() })?;
+                    return Ok(Some(answer.map_err(Into::into)));
                 }
                 Ok(Ok(None)) => return Ok(None),
                 Ok(Err(status)) => return Err(status::from_status(&status)),
@@ -331,8 +341,8 @@ impl RaftNetworkV2<TypeConfig> for Link {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask(kind::APPEND, &request, &option).await
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
+        self.append(&request, &option).await
     }
 
     fn stream_append<'s, S>(
@@ -341,7 +351,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         option: RPCOption,
     ) -> BoxFuture<
         's,
-        Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>, RPCError<TypeConfig>>,
+        Result<BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>, RPCError<TypeConfig>>,
     >
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
@@ -353,18 +363,8 @@ impl RaftNetworkV2<TypeConfig> for Link {
             // A heartbeat or a probe is a single request, and a unary call is cheaper than a stream.
             let second = match input.next().now_or_never() {
                 Some(None) => {
-                    let last = first.entries.last().map(|entry| entry.log_id).or(first.prev_log_id);
-                    let previous = first.prev_log_id;
-                    let answer: Result<AppendEntriesResponse<TypeConfig>, _> =
-                        self.ask(kind::APPEND, &first, &option).await;
-                    return match answer {
-                        Ok(AppendEntriesResponse::Conflict) if previous.is_none() => {
-                            Err(unreachable("a follower reported a conflict before the first entry"))
-                        }
-                        Ok(answer) => {
-                            let answer = answer.into_stream_result(previous, last);
-                            Ok(Box::pin(futures::stream::once(async move { Ok(answer) })) as AnswerStream)
-                        }
+                    return match self.append(&first, &option).await {
+                        Ok(answer) => Ok(Box::pin(futures::stream::once(async move { Ok(answer) })) as AnswerStream),
                         Err(error) => {
                             tokio::time::sleep(ERROR_PAUSE).await;
                             Err(error)
@@ -390,7 +390,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask(kind::VOTE, &request, &option).await
+        self.ask(kind::VOTE, &WireVoteRequest::from(request), &option).await
     }
 
     async fn pre_vote(
@@ -398,7 +398,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask(kind::PRE_VOTE, &request, &option).await
+        self.ask(kind::PRE_VOTE, &WireVoteRequest::from(request), &option).await
     }
 
     async fn full_snapshot(

@@ -84,16 +84,16 @@ proptest! {
         }
         let meta = SnapshotMeta { last_log_id: id, last_membership: stored };
         assert_round_trips(&SnapshotHead { vote, meta, asked: true });
-        assert_round_trips(&VoteRequest::<TypeConfig> { vote, last_log_id: id, leadership_transfer: true });
+        assert_round_trips(&WireVoteRequest { vote, last_log_id: id, leadership_transfer: true });
         assert_round_trips(&VoteResponse::<TypeConfig> { vote, vote_granted: true, last_log_id: id });
         assert_round_trips(&TransferLeaderRequest::<TypeConfig>::new(vote, ReplicaId::default(), id));
         assert_round_trips::<TransferLeaderResponse<TypeConfig>>(&Ok(()));
         assert_round_trips::<TransferLeaderResponse<TypeConfig>>(&Err(TransferLeaderError::LogNotFlushed { expected: id, actual: None }));
         assert_round_trips::<TransferLeaderResponse<TypeConfig>>(&Err(TransferLeaderError::VoteChanged { expected: vote, actual: vote }));
-        assert_round_trips::<AppendEntriesResponse<TypeConfig>>(&AppendEntriesResponse::PartialSuccess(id));
-        assert_round_trips::<AppendEntriesResponse<TypeConfig>>(&AppendEntriesResponse::HigherVote(vote));
-        assert_round_trips::<AppendEntriesResponse<TypeConfig>>(&AppendEntriesResponse::Conflict);
-        assert_round_trips::<AppendEntriesResponse<TypeConfig>>(&AppendEntriesResponse::Success);
+        assert_round_trips::<AppendReply>(&AppendReply::PartialSuccess(id));
+        assert_round_trips::<AppendReply>(&AppendReply::HigherVote(vote));
+        assert_round_trips::<AppendReply>(&AppendReply::Conflict);
+        assert_round_trips::<AppendReply>(&AppendReply::Success);
         assert_round_trips::<StreamAppendResult<TypeConfig>>(&Ok(id));
         assert_round_trips::<StreamAppendResult<TypeConfig>>(&Err(StreamAppendError::HigherVote(vote)));
         assert_round_trips(&SnapshotResponse::<TypeConfig>::new(vote));
