@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 use weft_core::entry::Cred;
 use weft_core::ids::{Ino, NodeId, VolumeId};
@@ -89,34 +90,36 @@ impl Client {
         Client::connect_to(options, env, servers).await
     }
 
-    pub(crate) async fn connect_to(
+    pub(crate) fn connect_to(
         options: ConnectOptions,
         parts: ClientEnv,
         servers: Arc<dyn Servers>,
-    ) -> Result<Client> {
-        let shared = Arc::new(Shared {
-            topology: Topology::default(),
-            sessions: Sessions::default(),
-            files: FileTable::default(),
-            leases: Leases::default(),
-            snapshot_cache: SnapshotCache::default(),
-            locks: Locks::default(),
-            losses: AtomicU64::new(0),
-            cache: ReadCache::new(options.read_cache_bytes),
-            budget: Budget::default(),
-            client_id: AtomicU64::new(0),
-            uncommitted: UncommittedChunks::default(),
-            local: if options.read_near { LocalReads::new() } else { None },
-            disk_cache: std::sync::OnceLock::new(),
-            closed: AtomicBool::new(false),
-            options,
-            parts,
-            servers,
-        });
-        shared.refresh_with_retry().await?;
-        shared.client_id.store(shared.new_client_id().await?.0, Ordering::Relaxed);
-        tokio::spawn(maintain(Arc::downgrade(&shared)));
-        Ok(Client { shared })
+    ) -> BoxFuture<'static, Result<Client>> {
+        Box::pin(async move {
+            let shared = Arc::new(Shared {
+                topology: Topology::default(),
+                sessions: Sessions::default(),
+                files: FileTable::default(),
+                leases: Leases::default(),
+                snapshot_cache: SnapshotCache::default(),
+                locks: Locks::default(),
+                losses: AtomicU64::new(0),
+                cache: ReadCache::new(options.read_cache_bytes),
+                budget: Budget::default(),
+                client_id: AtomicU64::new(0),
+                uncommitted: UncommittedChunks::default(),
+                local: if options.read_near { LocalReads::new() } else { None },
+                disk_cache: std::sync::OnceLock::new(),
+                closed: AtomicBool::new(false),
+                options,
+                parts,
+                servers,
+            });
+            shared.refresh_with_retry().await?;
+            shared.client_id.store(shared.new_client_id().await?.0, Ordering::Relaxed);
+            tokio::spawn(maintain(Arc::downgrade(&shared)));
+            Ok(Client { shared })
+        })
     }
 
     /// Whether this client presents a credential, which means that the cluster has users.

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use weft_core::entry::Cred;
 use weft_core::ids::Ino;
 use weft_core::limits::MAX_READDIR;
@@ -145,40 +146,42 @@ impl Differences {
     }
 
     /// Fetches the next batch of changes from the server.
-    async fn fetch(&mut self, start: Bytes) -> Result<()> {
-        let (was, is) = (&self.was.volume, &self.is.volume);
-        let (shared, info) = (&is.client.shared, &is.info);
-        if is.is_live() && start.is_empty() {
-            shared.flush_leases(info.id).await?;
-        }
-        let query = Query::Changes { from: was.epoch(), to: is.epoch(), start };
-        let Answer::Changes { changes, next } = shared.query(info.space, &self.cred, info.id, &query).await? else {
-            return Err(Error::unexpected("a diff query"));
-        };
-        for ChangedName { dir, name, was, is } in changes.names {
-            let place = (dir, name);
-            let (was, is) = (Side::new(was), Side::new(is));
-            for (side, paths) in [(&was, &mut self.was), (&is, &mut self.is)] {
-                if let Some(side) = side.as_ref().filter(|side| side.kind == Kind::Directory) {
-                    paths.known.insert(side.ino, place.clone());
+    fn fetch(&mut self, start: Bytes) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let (was, is) = (&self.was.volume, &self.is.volume);
+            let (shared, info) = (&is.client.shared, &is.info);
+            if is.is_live() && start.is_empty() {
+                shared.flush_leases(info.id).await?;
+            }
+            let query = Query::Changes { from: was.epoch(), to: is.epoch(), start };
+            let Answer::Changes { changes, next } = shared.query(info.space, &self.cred, info.id, &query).await? else {
+                return Err(Error::unexpected("a diff query"));
+            };
+            for ChangedName { dir, name, was, is } in changes.names {
+                let place = (dir, name);
+                let (was, is) = (Side::new(was), Side::new(is));
+                for (side, paths) in [(&was, &mut self.was), (&is, &mut self.is)] {
+                    if let Some(side) = side.as_ref().filter(|side| side.kind == Kind::Directory) {
+                        paths.known.insert(side.ino, place.clone());
+                    }
+                }
+                self.names.add(place, was, is, &mut self.found);
+            }
+            if next.is_empty() || !changes.inodes.is_empty() {
+                self.names.end(&mut self.found);
+            }
+            for ChangedInode { was, is, dir } in changes.inodes {
+                let moved = self.names.moved.get(&is.ino);
+                if differs(&was, &is, moved.is_none()) && self.changed.insert(is.ino) {
+                    let place = moved.and_then(|moved| moved.place.clone());
+                    let what = place.map_or(Change::Written { ino: is.ino, dir }, Change::Changed);
+                    let size = |attr: &Attr| (attr.kind != Kind::Directory).then_some(attr.size);
+                    self.found.push(Unresolved { what, kind: is.kind, size_before: size(&was), size: size(&is) });
                 }
             }
-            self.names.add(place, was, is, &mut self.found);
-        }
-        if next.is_empty() || !changes.inodes.is_empty() {
-            self.names.end(&mut self.found);
-        }
-        for ChangedInode { was, is, dir } in changes.inodes {
-            let moved = self.names.moved.get(&is.ino);
-            if differs(&was, &is, moved.is_none()) && self.changed.insert(is.ino) {
-                let place = moved.and_then(|moved| moved.place.clone());
-                let what = place.map_or(Change::Written { ino: is.ino, dir }, Change::Changed);
-                let size = |attr: &Attr| (attr.kind != Kind::Directory).then_some(attr.size);
-                self.found.push(Unresolved { what, kind: is.kind, size_before: size(&was), size: size(&is) });
-            }
-        }
-        self.start = Some(next).filter(|next| !next.is_empty());
-        Ok(())
+            self.start = Some(next).filter(|next| !next.is_empty());
+            Ok(())
+        })
     }
 }
 

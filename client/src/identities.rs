@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use subtle::ConstantTimeEq;
 use tokio::sync::Semaphore;
@@ -82,21 +83,23 @@ impl Identities {
         if matches.into() { Ok(()) } else { Err(Refusal::NoEntry.into()) }
     }
 
-    async fn key(&self, id: &str) -> Result<Arc<Known>> {
-        let cached = || self.keys.lock().get(id).filter(|known| known.asked.elapsed() < KEY_TTL).cloned();
-        if let Some(known) = cached() {
-            return Ok(known);
-        }
-        let _permit = self.lookups.acquire().await;
-        if let Some(known) = cached() {
-            return Ok(known);
-        }
-        let asked = Instant::now();
-        let (key, secret) = self.own.client().access_key_secret(id).await?;
-        let (known, mut keys) = (Arc::new(Known { key, secret, asked }), self.keys.lock());
-        keys.retain(|_, known| known.asked.elapsed() < KEY_TTL);
-        keys.insert(id.into(), known.clone());
-        Ok(known)
+    fn key<'a>(&'a self, id: &'a str) -> BoxFuture<'a, Result<Arc<Known>>> {
+        Box::pin(async move {
+            let cached = || self.keys.lock().get(id).filter(|known| known.asked.elapsed() < KEY_TTL).cloned();
+            if let Some(known) = cached() {
+                return Ok(known);
+            }
+            let _permit = self.lookups.acquire().await;
+            if let Some(known) = cached() {
+                return Ok(known);
+            }
+            let asked = Instant::now();
+            let (key, secret) = self.own.client().access_key_secret(id).await?;
+            let (known, mut keys) = (Arc::new(Known { key, secret, asked }), self.keys.lock());
+            keys.retain(|_, known| known.asked.elapsed() < KEY_TTL);
+            keys.insert(id.into(), known.clone());
+            Ok(known)
+        })
     }
 
     /// The user of a key whose secret or signature has been verified.
@@ -109,36 +112,38 @@ impl Identities {
         Ok(Caller { fs: Fs::new(client, Cred { umask: UMASK, ..key.cred.clone() }), name, _session: session })
     }
 
-    async fn session(&self, key: &AccessKey) -> Result<Arc<Session>> {
-        let user = key.cred.principal.0;
-        let cached = || {
+    fn session<'a>(&'a self, key: &'a AccessKey) -> BoxFuture<'a, Result<Arc<Session>>> {
+        Box::pin(async move {
+            let user = key.cred.principal.0;
+            let cached = || {
+                let mut sessions = self.sessions.lock();
+                let (session, used) =
+                    sessions.get_mut(&user).filter(|(session, _)| session.opened.elapsed() < SESSION_TTL)?;
+                *used = Instant::now();
+                Some(session.clone())
+            };
+            if let Some(session) = cached() {
+                return Ok(session);
+            }
+            let _alone = self.connecting.lock().await;
+            if let Some(session) = cached() {
+                return Ok(session);
+            }
+            let credential = self.own.client().assume_access_key(&key.id).await?.ok_or(Refusal::NoEntry)?;
+            let env = ClientEnv::with_credential(&credential)
+                .map_err(|error| Error::Local { what: "use the user's certificate", why: error.to_string() })?;
+            let session =
+                Arc::new(Session { client: Client::connect(self.options.clone(), env).await?, opened: Instant::now() });
             let mut sessions = self.sessions.lock();
-            let (session, used) =
-                sessions.get_mut(&user).filter(|(session, _)| session.opened.elapsed() < SESSION_TTL)?;
-            *used = Instant::now();
-            Some(session.clone())
-        };
-        if let Some(session) = cached() {
-            return Ok(session);
-        }
-        let _alone = self.connecting.lock().await;
-        if let Some(session) = cached() {
-            return Ok(session);
-        }
-        let credential = self.own.client().assume_access_key(&key.id).await?.ok_or(Refusal::NoEntry)?;
-        let env = ClientEnv::with_credential(&credential)
-            .map_err(|error| Error::Local { what: "use the user's certificate", why: error.to_string() })?;
-        let session =
-            Arc::new(Session { client: Client::connect(self.options.clone(), env).await?, opened: Instant::now() });
-        let mut sessions = self.sessions.lock();
-        sessions.retain(|_, (session, _)| session.opened.elapsed() < SESSION_TTL);
-        if sessions.len() >= MAX_SESSIONS
-            && let Some(oldest) = sessions.iter().min_by_key(|(_, (_, used))| *used).map(|(user, _)| *user)
-        {
-            sessions.remove(&oldest);
-        }
-        sessions.insert(user, (session.clone(), Instant::now()));
-        Ok(session)
+            sessions.retain(|_, (session, _)| session.opened.elapsed() < SESSION_TTL);
+            if sessions.len() >= MAX_SESSIONS
+                && let Some(oldest) = sessions.iter().min_by_key(|(_, (_, used))| *used).map(|(user, _)| *user)
+            {
+                sessions.remove(&oldest);
+            }
+            sessions.insert(user, (session.clone(), Instant::now()));
+            Ok(session)
+        })
     }
 
     /// Ends the users' sessions, so that other clients need not wait for their leases to expire.

@@ -29,6 +29,9 @@
 //! - A failed background upload is reported by the next write, flush or close on every handle that was open.
 //!
 //! The library runs on the caller's tokio runtime and starts no threads of its own.
+
+// An `async fn` is compiled again in every crate that awaits it, together with all that it awaits. The large private
+// ones therefore return a `BoxFuture`, which is compiled once, here.
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests do not run in the simulator"))]
 
 #[cfg(test)]

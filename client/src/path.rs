@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use weft_core::entry::Cred;
 use weft_core::ids::Ino;
 use weft_core::name::Name;
@@ -92,62 +93,64 @@ impl Client {
     }
 
     /// Resolves a path with a directory as `/`. `..` retraces the path taken, so it never leads above that directory.
-    pub(crate) async fn resolve_below(
-        &self,
+    pub(crate) fn resolve_below<'a>(
+        &'a self,
         (volume, root): (Volume, Ino),
-        cred: &Cred,
-        path: &[u8],
+        cred: &'a Cred,
+        path: &'a [u8],
         follow_last: bool,
         junctions: Junctions,
-    ) -> Result<Resolved> {
-        let mut trail = vec![Resolved { found: volume.getattr(cred, root).await?, volume }];
-        let mut left: VecDeque<Bytes> = components(path);
-        let mut followed = 0;
-        while let Some(component) = left.pop_front() {
-            let here = trail[trail.len() - 1].clone();
-            if here.found.kind != Kind::Directory {
-                return Err(Error::Refused(Refusal::NotDirectory { ino: here.found.ino }));
-            }
-            match &component[..] {
-                b"" | b"." => continue,
-                b".." => {
-                    if trail.len() > 1 {
-                        trail.pop();
+    ) -> BoxFuture<'a, Result<Resolved>> {
+        Box::pin(async move {
+            let mut trail = vec![Resolved { found: volume.getattr(cred, root).await?, volume }];
+            let mut left: VecDeque<Bytes> = components(path);
+            let mut followed = 0;
+            while let Some(component) = left.pop_front() {
+                let here = trail[trail.len() - 1].clone();
+                if here.found.kind != Kind::Directory {
+                    return Err(Error::Refused(Refusal::NotDirectory { ino: here.found.ino }));
+                }
+                match &component[..] {
+                    b"" | b"." => continue,
+                    b".." => {
+                        if trail.len() > 1 {
+                            trail.pop();
+                        }
+                        continue;
                     }
+                    _ => {}
+                }
+                let name = Name::parse(component)?;
+                if let Some(volume) = here.volume.lookup_virtual(cred, here.found.ino, &name).await? {
+                    trail.push(self.root_of(cred, volume).await?);
                     continue;
                 }
-                _ => {}
-            }
-            let name = Name::parse(component)?;
-            if let Some(volume) = here.volume.lookup_virtual(cred, here.found.ino, &name).await? {
-                trail.push(self.root_of(cred, volume).await?);
-                continue;
-            }
-            let found = match here.volume.lookup(cred, here.found.ino, name).await? {
-                Found::Inode(found) => found,
-                Found::Junction(_) if junctions == Junctions::Refuse => return Err(Refusal::CrossVolume.into()),
-                Found::Junction(slot) => {
-                    trail.push(self.root_of(cred, self.follow_junction(slot).await?).await?);
+                let found = match here.volume.lookup(cred, here.found.ino, name).await? {
+                    Found::Inode(found) => found,
+                    Found::Junction(_) if junctions == Junctions::Refuse => return Err(Refusal::CrossVolume.into()),
+                    Found::Junction(slot) => {
+                        trail.push(self.root_of(cred, self.follow_junction(slot).await?).await?);
+                        continue;
+                    }
+                };
+                if found.kind != Kind::Symlink || (left.is_empty() && !follow_last) {
+                    trail.push(Resolved { volume: here.volume, found });
                     continue;
                 }
-            };
-            if found.kind != Kind::Symlink || (left.is_empty() && !follow_last) {
-                trail.push(Resolved { volume: here.volume, found });
-                continue;
+                followed += 1;
+                if followed > MAX_SYMLINKS {
+                    return Err(Error::Refused(Refusal::TooDeep));
+                }
+                let target = here.volume.readlink(cred, found.ino).await?;
+                if target.first() == Some(&b'/') {
+                    trail.truncate(1);
+                }
+                for component in components(&target).into_iter().rev() {
+                    left.push_front(component);
+                }
             }
-            followed += 1;
-            if followed > MAX_SYMLINKS {
-                return Err(Error::Refused(Refusal::TooDeep));
-            }
-            let target = here.volume.readlink(cred, found.ino).await?;
-            if target.first() == Some(&b'/') {
-                trail.truncate(1);
-            }
-            for component in components(&target).into_iter().rev() {
-                left.push_front(component);
-            }
-        }
-        Ok(trail.swap_remove(trail.len() - 1))
+            Ok(trail.swap_remove(trail.len() - 1))
+        })
     }
 
     async fn root_of(&self, cred: &Cred, volume: Volume) -> Result<Resolved> {

@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -209,34 +210,40 @@ impl Client {
 impl Shared {
     /// The live session of a space. Opens one if necessary.
     pub(crate) async fn session(self: &Arc<Self>, space: SpaceId) -> Result<Arc<Session>> {
-        if let Some(session) = self.sessions.live(space) {
-            return Ok(session);
+        match self.sessions.live(space) {
+            Some(session) => Ok(session),
+            None => self.open_session(space).await,
         }
-        let _alone = self.sessions.opening.lock().await;
-        if let Some(session) = self.sessions.live(space) {
-            return Ok(session);
-        }
-        let client = match self.sessions.of(space) {
-            Some(ended) if self.sessions.single.load(Ordering::Acquire) => return Err(ended.end_error()),
-            // Use a new id, so that outstanding requests of the ended session cannot be confused with new ones.
-            Some(_) => self.new_client_id().await?,
-            None => ClientId(self.client_id.load(Ordering::Relaxed)),
-        };
-        let Some(group) = self.topology.group_of(space) else {
-            return Err(Error::Refused(Refusal::NoVolume { what: format!("of space {space}") }));
-        };
-        let session = Arc::new(Session::new(client, space, group));
-        let mut retry = Retry::new(&self.options);
-        let (every, capability) = self
-            .at_leader(group, &mut retry, |addr, wait| {
-                let call = self.session_call(&session, wait);
-                async move { self.servers.open_session(&addr, call, group).await }
-            })
-            .await?;
-        *session.capability.lock() = capability;
-        self.sessions.table.lock().insert(space, session.clone());
-        tokio::spawn(keep_alive(Arc::downgrade(self), session.clone(), every));
-        Ok(session)
+    }
+
+    fn open_session(self: &Arc<Self>, space: SpaceId) -> BoxFuture<'_, Result<Arc<Session>>> {
+        Box::pin(async move {
+            let _alone = self.sessions.opening.lock().await;
+            if let Some(session) = self.sessions.live(space) {
+                return Ok(session);
+            }
+            let client = match self.sessions.of(space) {
+                Some(ended) if self.sessions.single.load(Ordering::Acquire) => return Err(ended.end_error()),
+                // Use a new id, so that outstanding requests of the ended session cannot be confused with new ones.
+                Some(_) => self.new_client_id().await?,
+                None => ClientId(self.client_id.load(Ordering::Relaxed)),
+            };
+            let Some(group) = self.topology.group_of(space) else {
+                return Err(Error::Refused(Refusal::NoVolume { what: format!("of space {space}") }));
+            };
+            let session = Arc::new(Session::new(client, space, group));
+            let mut retry = Retry::new(&self.options);
+            let (every, capability) = self
+                .at_leader(group, &mut retry, |addr, wait| {
+                    let call = self.session_call(&session, wait);
+                    async move { self.servers.open_session(&addr, call, group).await }
+                })
+                .await?;
+            *session.capability.lock() = capability;
+            self.sessions.table.lock().insert(space, session.clone());
+            tokio::spawn(keep_alive(Arc::downgrade(self), session.clone(), every));
+            Ok(session)
+        })
     }
 
     /// Obtains a client id, with retries. An id whose reply was lost is never used.
@@ -313,58 +320,62 @@ impl Shared {
     }
 
     /// Like `apply_at_server`, with the caller's retry state and deadline.
-    pub(crate) async fn apply_with_retry(
-        &self,
-        session: &Session,
-        cred: &Cred,
+    pub(crate) fn apply_with_retry<'a>(
+        &'a self,
+        session: &'a Session,
+        cred: &'a Cred,
         volume: VolumeId,
-        op: &Op,
-        retry: &mut Retry,
-    ) -> Result<Outcome, Failed> {
-        let numbered = session.begin(retry).await.map_err(|error| Failed { error, ambiguous: false })?;
-        let result = self
-            .at_leader(session.group, retry, |addr, wait| {
-                let call = Call {
-                    seq: Seq(numbered.seq),
-                    acked_below: Seq(session.window.lock().acked_below()),
-                    cred: cred.clone(),
-                    ..self.session_call(session, wait)
-                };
-                async move {
-                    session
-                        .check()
-                        .map_err(|_| Refusal::SessionEnded { client: session.client, space: session.space })?;
-                    self.servers.apply(&addr, call, session.group, volume, op).await
-                }
-            })
-            .await;
-        drop(numbered);
-        if let Err(failed) = &result {
-            note_session_end(session, &failed.error);
-        }
-        result
+        op: &'a Op,
+        retry: &'a mut Retry,
+    ) -> BoxFuture<'a, Result<Outcome, Failed>> {
+        Box::pin(async move {
+            let numbered = session.begin(retry).await.map_err(|error| Failed { error, ambiguous: false })?;
+            let result = self
+                .at_leader(session.group, retry, |addr, wait| {
+                    let call = Call {
+                        seq: Seq(numbered.seq),
+                        acked_below: Seq(session.window.lock().acked_below()),
+                        cred: cred.clone(),
+                        ..self.session_call(session, wait)
+                    };
+                    async move {
+                        session
+                            .check()
+                            .map_err(|_| Refusal::SessionEnded { client: session.client, space: session.space })?;
+                        self.servers.apply(&addr, call, session.group, volume, op).await
+                    }
+                })
+                .await;
+            drop(numbered);
+            if let Err(failed) = &result {
+                note_session_end(session, &failed.error);
+            }
+            result
+        })
     }
 
     /// Sends a query to the leader.
-    pub(crate) async fn query_at_server(
-        &self,
-        session: &Session,
-        cred: &Cred,
+    pub(crate) fn query_at_server<'a>(
+        &'a self,
+        session: &'a Session,
+        cred: &'a Cred,
         volume: VolumeId,
-        query: &Query,
-    ) -> Result<Answer> {
-        let mut retry = Retry::new(&self.options);
-        let result = self
-            .at_leader(session.group, &mut retry, |addr, wait| {
-                let call = Call { cred: cred.clone(), ..self.session_call(session, wait) };
-                async move { self.servers.query(&addr, call, session.group, volume, query).await }
-            })
-            .await
-            .map_err(Error::from);
-        if let Err(error) = &result {
-            note_session_end(session, error);
-        }
-        result
+        query: &'a Query,
+    ) -> BoxFuture<'a, Result<Answer>> {
+        Box::pin(async move {
+            let mut retry = Retry::new(&self.options);
+            let result = self
+                .at_leader(session.group, &mut retry, |addr, wait| {
+                    let call = Call { cred: cred.clone(), ..self.session_call(session, wait) };
+                    async move { self.servers.query(&addr, call, session.group, volume, query).await }
+                })
+                .await
+                .map_err(Error::from);
+            if let Err(error) = &result {
+                note_session_end(session, error);
+            }
+            result
+        })
     }
 
     /// Applies a mutation in the space's live session. If that session has ended and the mutation was definitely not
@@ -417,23 +428,25 @@ impl Shared {
     }
 
     /// Ends all sessions. Those whose group is unreachable expire later.
-    pub(crate) async fn end_sessions(&self) {
-        for session in &self.sessions.all() {
-            if session.ended() {
-                continue;
+    pub(crate) fn end_sessions(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            for session in &self.sessions.all() {
+                if session.ended() {
+                    continue;
+                }
+                let mut retry = Retry::within(&self.options, self.options.attempt.min(self.options.deadline));
+                let ended = self
+                    .at_leader(session.group, &mut retry, |addr, wait| {
+                        let call = self.session_call(session, wait);
+                        async move { self.servers.end_session(&addr, call, session.group).await }
+                    })
+                    .await;
+                if let Err(Failed { error, .. }) = ended {
+                    tracing::debug!(space = %session.space, %error, "failed to end the session");
+                }
+                session.end();
             }
-            let mut retry = Retry::within(&self.options, self.options.attempt.min(self.options.deadline));
-            let ended = self
-                .at_leader(session.group, &mut retry, |addr, wait| {
-                    let call = self.session_call(session, wait);
-                    async move { self.servers.end_session(&addr, call, session.group).await }
-                })
-                .await;
-            if let Err(Failed { error, .. }) = ended {
-                tracing::debug!(space = %session.space, %error, "failed to end the session");
-            }
-            session.end();
-        }
+        })
     }
 }
 

@@ -4,6 +4,7 @@
 //! It can also show the virtual `.snapshot` directory, which has no record and is reached through a hidden name in the
 //! root ([`Volume::lookup_virtual`]).
 
+use futures::future::BoxFuture;
 use weft_core::entry::Cred;
 use weft_core::ids::{Epoch, Ino};
 use weft_core::name::Name;
@@ -193,60 +194,64 @@ impl Volume {
     }
 
     /// Serves a query about the `.snapshot` directory.
-    pub(crate) async fn query_snapshot_dir(&self, cred: &Cred, query: &Query) -> Result<Answer> {
-        let refuse = |refusal| Err(Error::Refused(refusal));
-        match query {
-            Query::Getattr { ino: Ino::ROOT } => Ok(Answer::Attr(self.snapshot_dir_attr(cred).await?)),
-            Query::Readdir { dir: Ino::ROOT, after, limit, with_attrs } => {
-                let dir = self.snapshot_dir_attr(cred).await?;
-                let query = Query::Snapshots { after: after.clone(), limit: *limit };
-                let (snapshots, end) = self.query_snapshots(cred, query).await?;
-                let entry = |snapshot: Snapshot| {
-                    let (ino, made) = (Ino(snapshot.epoch.0), snapshot.made);
-                    let attr = Attr { ino, mtime: made, ctime: made, btime: made, ..dir.clone() };
-                    let dirent = Dirent::Inode { ino, kind: Kind::Directory };
-                    ListedEntry { name: snapshot.name, dirent, attr: with_attrs.then_some(attr) }
-                };
-                Ok(Answer::Entries { entries: snapshots.into_iter().map(entry).collect(), end, dir })
+    pub(crate) fn query_snapshot_dir<'a>(&'a self, cred: &'a Cred, query: &'a Query) -> BoxFuture<'a, Result<Answer>> {
+        Box::pin(async move {
+            let refuse = |refusal| Err(Error::Refused(refusal));
+            match query {
+                Query::Getattr { ino: Ino::ROOT } => Ok(Answer::Attr(self.snapshot_dir_attr(cred).await?)),
+                Query::Readdir { dir: Ino::ROOT, after, limit, with_attrs } => {
+                    let dir = self.snapshot_dir_attr(cred).await?;
+                    let query = Query::Snapshots { after: after.clone(), limit: *limit };
+                    let (snapshots, end) = self.query_snapshots(cred, query).await?;
+                    let entry = |snapshot: Snapshot| {
+                        let (ino, made) = (Ino(snapshot.epoch.0), snapshot.made);
+                        let attr = Attr { ino, mtime: made, ctime: made, btime: made, ..dir.clone() };
+                        let dirent = Dirent::Inode { ino, kind: Kind::Directory };
+                        ListedEntry { name: snapshot.name, dirent, attr: with_attrs.then_some(attr) }
+                    };
+                    Ok(Answer::Entries { entries: snapshots.into_iter().map(entry).collect(), end, dir })
+                }
+                Query::Statfs => self.client.shared.query(self.info.space, cred, self.info.id, query).await,
+                Query::Access { mask, .. } if mask & 2 != 0 => refuse(Refusal::ReadOnly),
+                Query::Access { mask, .. } => {
+                    let query = Query::Access { ino: Ino::ROOT, mask: *mask };
+                    self.client.shared.query(self.info.space, cred, self.info.id, &query).await
+                }
+                Query::ListXattr { .. } => Ok(Answer::Names(Vec::new())),
+                Query::GetXattr { .. } => refuse(Refusal::NoXattr),
+                Query::Open { ino: Ino::ROOT, .. } | Query::Map { ino: Ino::ROOT, .. } => {
+                    refuse(Refusal::IsDirectory { ino: Ino::ROOT })
+                }
+                Query::Lookup { .. } => refuse(Refusal::NoEntry),
+                Query::Getattr { ino }
+                | Query::Readdir { dir: ino, .. }
+                | Query::Open { ino, .. }
+                | Query::Map { ino, .. } => refuse(Refusal::NoInode { volume: self.info.id, ino: *ino }),
+                _ => refuse(Refusal::Invalid { why: "not supported on the snapshot directory".into() }),
             }
-            Query::Statfs => self.client.shared.query(self.info.space, cred, self.info.id, query).await,
-            Query::Access { mask, .. } if mask & 2 != 0 => refuse(Refusal::ReadOnly),
-            Query::Access { mask, .. } => {
-                let query = Query::Access { ino: Ino::ROOT, mask: *mask };
-                self.client.shared.query(self.info.space, cred, self.info.id, &query).await
-            }
-            Query::ListXattr { .. } => Ok(Answer::Names(Vec::new())),
-            Query::GetXattr { .. } => refuse(Refusal::NoXattr),
-            Query::Open { ino: Ino::ROOT, .. } | Query::Map { ino: Ino::ROOT, .. } => {
-                refuse(Refusal::IsDirectory { ino: Ino::ROOT })
-            }
-            Query::Lookup { .. } => refuse(Refusal::NoEntry),
-            Query::Getattr { ino }
-            | Query::Readdir { dir: ino, .. }
-            | Query::Open { ino, .. }
-            | Query::Map { ino, .. } => refuse(Refusal::NoInode { volume: self.info.id, ino: *ino }),
-            _ => refuse(Refusal::Invalid { why: "not supported on the snapshot directory".into() }),
-        }
+        })
     }
 
     /// The attributes of `.snapshot`: those of the root directory, without write permission.
-    async fn snapshot_dir_attr(&self, cred: &Cred) -> Result<Attr> {
-        let shared = &self.client.shared;
-        let (session, spoken) = (shared.session(self.info.space).await?, shared.speak(cred)?);
-        // Every path into a snapshot passes through here, so cache the root under a read lease.
-        shared.lease_on_revalidation(&session, &spoken, self.info.id, Ino::ROOT).await;
-        let query = Query::Getattr { ino: Ino::ROOT };
-        match shared.query(self.info.space, cred, self.info.id, &query).await? {
-            Answer::Attr(root) => Ok(Attr {
-                mode: root.mode & !0o222,
-                nlink: 2,
-                size: 0,
-                allocated: 0,
-                acl: None,
-                default_acl: None,
-                ..root
-            }),
-            _ => Err(Error::unexpected("getattr")),
-        }
+    fn snapshot_dir_attr<'a>(&'a self, cred: &'a Cred) -> BoxFuture<'a, Result<Attr>> {
+        Box::pin(async move {
+            let shared = &self.client.shared;
+            let (session, spoken) = (shared.session(self.info.space).await?, shared.speak(cred)?);
+            // Every path into a snapshot passes through here, so cache the root under a read lease.
+            shared.lease_on_revalidation(&session, &spoken, self.info.id, Ino::ROOT).await;
+            let query = Query::Getattr { ino: Ino::ROOT };
+            match shared.query(self.info.space, cred, self.info.id, &query).await? {
+                Answer::Attr(root) => Ok(Attr {
+                    mode: root.mode & !0o222,
+                    nlink: 2,
+                    size: 0,
+                    allocated: 0,
+                    acl: None,
+                    default_acl: None,
+                    ..root
+                }),
+                _ => Err(Error::unexpected("getattr")),
+            }
+        })
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use weft_core::entry::Cred;
@@ -144,28 +145,30 @@ impl Shared {
     }
 
     /// Asks each node in turn for a newer map until one replies. Concurrent callers share one round.
-    pub(crate) async fn refresh(&self) -> Result<(), Refusal> {
-        let round = self.topology.rounds.load(Ordering::Relaxed);
-        let _alone = self.topology.refreshing.lock().await;
-        if self.topology.rounds.load(Ordering::Relaxed) != round {
-            return Ok(());
-        }
-        let mut last = Refusal::Unknown { why: "no node address is known".into() };
-        for addr in self.topology.addrs(&self.options.addrs) {
-            let (have, asked) = (self.topology.map().version, Instant::now());
-            match self.servers.map(&addr, self.plain_call(self.options.attempt), have).await {
-                Ok(map) => {
-                    if let Some(map) = map {
-                        self.topology.offer(map);
-                    }
-                    *self.topology.refreshed.lock() = Some(asked);
-                    self.topology.rounds.fetch_add(1, Ordering::Relaxed);
-                    return Ok(());
-                }
-                Err(refusal) => last = refusal,
+    pub(crate) fn refresh(&self) -> BoxFuture<'_, Result<(), Refusal>> {
+        Box::pin(async move {
+            let round = self.topology.rounds.load(Ordering::Relaxed);
+            let _alone = self.topology.refreshing.lock().await;
+            if self.topology.rounds.load(Ordering::Relaxed) != round {
+                return Ok(());
             }
-        }
-        Err(last)
+            let mut last = Refusal::Unknown { why: "no node address is known".into() };
+            for addr in self.topology.addrs(&self.options.addrs) {
+                let (have, asked) = (self.topology.map().version, Instant::now());
+                match self.servers.map(&addr, self.plain_call(self.options.attempt), have).await {
+                    Ok(map) => {
+                        if let Some(map) = map {
+                            self.topology.offer(map);
+                        }
+                        *self.topology.refreshed.lock() = Some(asked);
+                        self.topology.rounds.fetch_add(1, Ordering::Relaxed);
+                        return Ok(());
+                    }
+                    Err(refusal) => last = refusal,
+                }
+            }
+            Err(last)
+        })
     }
 
     /// Like `refresh`, retrying until the deadline.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use weft_client::health::ClusterState;
@@ -32,23 +33,25 @@ pub(crate) struct Monitor {
 type TopicSample = (i64, Instant, Option<f64>);
 
 impl Monitor {
-    pub(crate) async fn run(&self, client: &Client) {
-        let mut last = Instant::now();
-        loop {
-            let map = tokio::time::timeout(INTERVAL / 2, client.refresh_map()).await.ok().and_then(Result::ok);
-            let map = map.unwrap_or_else(|| client.cluster_map());
-            let reports = client.node_reports(&map).await;
-            if let Some(before) = &*self.state.borrow() {
-                let mut all = self.rates.lock();
-                all.push_back(rates(&before.reports, &reports, last.elapsed()));
-                if all.len() > SAMPLES {
-                    all.pop_front();
+    pub(crate) fn run<'a>(&'a self, client: &'a Client) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let mut last = Instant::now();
+            loop {
+                let map = tokio::time::timeout(INTERVAL / 2, client.refresh_map()).await.ok().and_then(Result::ok);
+                let map = map.unwrap_or_else(|| client.cluster_map());
+                let reports = client.node_reports(&map).await;
+                if let Some(before) = &*self.state.borrow() {
+                    let mut all = self.rates.lock();
+                    all.push_back(rates(&before.reports, &reports, last.elapsed()));
+                    if all.len() > SAMPLES {
+                        all.pop_front();
+                    }
                 }
+                self.state.send_replace(Some(ClusterState::new(SiteMap::clone(&map), reports, now_s())));
+                last = Instant::now();
+                tokio::time::sleep(INTERVAL).await;
             }
-            self.state.send_replace(Some(ClusterState::new(SiteMap::clone(&map), reports, now_s())));
-            last = Instant::now();
-            tokio::time::sleep(INTERVAL).await;
-        }
+        })
     }
 
     /// The latest sample, with the volumes that the console's own user sees.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use futures::future::BoxFuture;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
@@ -21,33 +22,39 @@ const IDLE: Duration = Duration::from_secs(20);
 pub(crate) struct Peer(pub(crate) IpAddr);
 
 /// Serves until it is dropped.
-pub(crate) async fn run(listener: TcpListener, router: Router, tls: Option<Arc<rustls::ServerConfig>>) {
-    let mut connections = JoinSet::new();
-    loop {
-        while connections.try_join_next().is_some() {}
-        if connections.len() >= MAX_CONNECTIONS {
-            connections.join_next().await;
-        }
-        let (stream, peer) = match listener.accept().await {
-            Ok((stream, peer)) => (stream, Peer(peer.ip())),
-            Err(error) => {
-                tracing::warn!(%error, "failed to accept a connection");
-                tokio::time::sleep(Duration::from_millis(50)).await;
-                continue;
+pub(crate) fn run(
+    listener: TcpListener,
+    router: Router,
+    tls: Option<Arc<rustls::ServerConfig>>,
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let mut connections = JoinSet::new();
+        loop {
+            while connections.try_join_next().is_some() {}
+            if connections.len() >= MAX_CONNECTIONS {
+                connections.join_next().await;
             }
-        };
-        let (router, tls) = (router.clone(), tls.clone().map(TlsAcceptor::from));
-        connections.spawn(async move {
-            match tls {
-                None => answer(stream, router, peer).await,
-                Some(tls) => {
-                    if let Ok(Ok(stream)) = tokio::time::timeout(IDLE, tls.accept(stream)).await {
-                        answer(stream, router, peer).await;
+            let (stream, peer) = match listener.accept().await {
+                Ok((stream, peer)) => (stream, Peer(peer.ip())),
+                Err(error) => {
+                    tracing::warn!(%error, "failed to accept a connection");
+                    tokio::time::sleep(Duration::from_millis(50)).await;
+                    continue;
+                }
+            };
+            let (router, tls) = (router.clone(), tls.clone().map(TlsAcceptor::from));
+            connections.spawn(async move {
+                match tls {
+                    None => answer(stream, router, peer).await,
+                    Some(tls) => {
+                        if let Ok(Ok(stream)) = tokio::time::timeout(IDLE, tls.accept(stream)).await {
+                            answer(stream, router, peer).await;
+                        }
                     }
                 }
-            }
-        });
-    }
+            });
+        }
+    })
 }
 
 async fn answer(stream: impl AsyncRead + AsyncWrite + Unpin + 'static, router: Router, peer: Peer) {

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OnceCell, Semaphore, mpsc, watch};
@@ -166,35 +167,39 @@ impl Broker {
     }
 
     /// Follows the members, and gives up what is now assigned to others. Returns why the term is over.
-    pub(crate) async fn watch_members(&self) -> Error {
-        loop {
-            let _ = timeout(TICK, self.check_members.notified()).await;
-            match Members::read(&self.gateways, Some(self.id)).await {
-                _ if self.topics.fs.client().session_ended() => {
-                    return Error::new(Code::NotLeaderOrFollower, "its session ended");
+    pub(crate) fn watch_members(&self) -> BoxFuture<'_, Error> {
+        Box::pin(async move {
+            loop {
+                let _ = timeout(TICK, self.check_members.notified()).await;
+                match Members::read(&self.gateways, Some(self.id)).await {
+                    _ if self.topics.fs.client().session_ended() => {
+                        return Error::new(Code::NotLeaderOrFollower, "its session ended");
+                    }
+                    Ok(members) if members.contains(self.id) => drop(self.members.send_replace(Arc::new(members))),
+                    Ok(_) => return Error::new(Code::NotLeaderOrFollower, "its entry was removed"),
+                    Err(error) => return error,
                 }
-                Ok(members) if members.contains(self.id) => drop(self.members.send_replace(Arc::new(members))),
-                Ok(_) => return Error::new(Code::NotLeaderOrFollower, "its entry was removed"),
-                Err(error) => return error,
+                self.known.lock().retain(|_, (_, read)| read.elapsed() < TICK);
+                self.partitions.lock().retain(|(topic, index), (_, cell)| {
+                    cell.get().inspect(|open| open.reader.drop_cache());
+                    self.leads(topic, *index)
+                });
+                self.groups.tick(|group| self.coordinates(group)).await;
             }
-            self.known.lock().retain(|_, (_, read)| read.elapsed() < TICK);
-            self.partitions.lock().retain(|(topic, index), (_, cell)| {
-                cell.get().inspect(|open| open.reader.drop_cache());
-                self.leads(topic, *index)
-            });
-            self.groups.tick(|group| self.coordinates(group)).await;
-        }
+        })
     }
 
     /// Enforces retention, and closes the files of deleted topics.
-    pub(crate) async fn maintain(&self) -> Error {
-        loop {
-            let started = Instant::now();
-            if let Err(error) = self.maintain_once().await {
-                tracing::debug!(%error, "failed to maintain the topics");
+    pub(crate) fn maintain(&self) -> BoxFuture<'_, Error> {
+        Box::pin(async move {
+            loop {
+                let started = Instant::now();
+                if let Err(error) = self.maintain_once().await {
+                    tracing::debug!(%error, "failed to maintain the topics");
+                }
+                tokio::time::sleep((started.elapsed() * 20).clamp(MAINTENANCE_PAUSE, 30 * MAINTENANCE_PAUSE)).await;
             }
-            tokio::time::sleep((started.elapsed() * 20).clamp(MAINTENANCE_PAUSE, 30 * MAINTENANCE_PAUSE)).await;
-        }
+        })
     }
 
     async fn maintain_once(&self) -> Result<()> {

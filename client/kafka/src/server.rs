@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use futures::future::BoxFuture;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
@@ -89,24 +90,26 @@ impl Gateway {
 }
 
 impl Term {
-    async fn start(options: &Options) -> Result<Term> {
-        let mut connector = options.connector.clone();
-        // Leases would make other clients wait for this one, and write-back would acknowledge too early.
-        (connector.options.read_leases, connector.options.write_leases) = (false, false);
-        (connector.options.read_near, connector.options.readahead_bytes) = (true, READAHEAD_BYTES);
-        let connected = connector.connect().await;
-        let client =
-            connected.map_err(|error| weft_client::Error::Local { what: "connect", why: error.to_string() })?;
-        let certificate = options.tls.as_ref().map(|tls| BASE64_STANDARD.encode(&tls.certificate));
-        let own = Member { host: options.advertise.0.clone(), port: options.advertise.1, certificate };
-        match Broker::start(Fs::new(client.clone(), options.cred.clone()), options, &own).await {
-            Ok((broker, failed)) => Ok(Term { broker: Arc::new(broker), failed }),
-            Err(error) => {
-                // A session that is not ended expires.
-                let _ = client.close().await;
-                Err(error)
+    fn start(options: &Options) -> BoxFuture<'_, Result<Term>> {
+        Box::pin(async move {
+            let mut connector = options.connector.clone();
+            // Leases would make other clients wait for this one, and write-back would acknowledge too early.
+            (connector.options.read_leases, connector.options.write_leases) = (false, false);
+            (connector.options.read_near, connector.options.readahead_bytes) = (true, READAHEAD_BYTES);
+            let connected = connector.connect().await;
+            let client =
+                connected.map_err(|error| weft_client::Error::Local { what: "connect", why: error.to_string() })?;
+            let certificate = options.tls.as_ref().map(|tls| BASE64_STANDARD.encode(&tls.certificate));
+            let own = Member { host: options.advertise.0.clone(), port: options.advertise.1, certificate };
+            match Broker::start(Fs::new(client.clone(), options.cred.clone()), options, &own).await {
+                Ok((broker, failed)) => Ok(Term { broker: Arc::new(broker), failed }),
+                Err(error) => {
+                    // A session that is not ended expires.
+                    let _ = client.close().await;
+                    Err(error)
+                }
             }
-        }
+        })
     }
 
     async fn restart(options: &Options) -> Term {
@@ -153,27 +156,36 @@ impl Term {
         Ok(())
     }
 
-    async fn end(mut self) {
-        self.broker.resign();
-        let released = timeout(DRAIN_TIMEOUT, async { while self.failed.recv().await.is_some() {} }).await;
-        let (closed, ()) = tokio::join!(self.broker.topics.fs.client().close(), self.broker.identities.close());
-        tracing::debug!(?released, ?closed, "ended a term");
+    fn end(mut self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            self.broker.resign();
+            let released = timeout(DRAIN_TIMEOUT, async { while self.failed.recv().await.is_some() {} }).await;
+            let (closed, ()) = tokio::join!(self.broker.topics.fs.client().close(), self.broker.identities.close());
+            tracing::debug!(?released, ?closed, "ended a term");
+        })
     }
 }
 
-async fn converse(stream: TcpStream, tls: Option<Tls>, connection: Connection, stop: watch::Receiver<()>) {
-    let peer = stream.peer_addr().ok();
-    let served = async {
-        stream.set_nodelay(true)?;
-        let Some(tls) = tls else { return connection.serve(stream, stop).await };
-        let stream = timeout(connection::LOGIN_TIMEOUT, TlsAcceptor::from(tls.config).accept(stream)).await??;
-        connection.serve(stream, stop).await
-    };
-    match served.await {
-        Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
-            tracing::warn!(?peer, %error, "closing a connection")
+fn converse(
+    stream: TcpStream,
+    tls: Option<Tls>,
+    connection: Connection,
+    stop: watch::Receiver<()>,
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let peer = stream.peer_addr().ok();
+        let served = async {
+            stream.set_nodelay(true)?;
+            let Some(tls) = tls else { return connection.serve(stream, stop).await };
+            let stream = timeout(connection::LOGIN_TIMEOUT, TlsAcceptor::from(tls.config).accept(stream)).await??;
+            connection.serve(stream, stop).await
+        };
+        match served.await {
+            Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
+                tracing::warn!(?peer, %error, "closing a connection")
+            }
+            Err(error) => tracing::debug!(?peer, %error, "connection failed"),
+            Ok(()) => {}
         }
-        Err(error) => tracing::debug!(?peer, %error, "connection failed"),
-        Ok(()) => {}
-    }
+    })
 }

@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::future::BoxFuture;
 use http::{HeaderValue, Request, StatusCode, header};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -114,19 +115,21 @@ impl Server {
         }
     }
 
-    async fn accept(self: Arc<Self>, stream: TcpStream, stop: watch::Receiver<()>) {
-        // A client that stops reading or vanishes must not hold its connection, and its open file, for ever.
-        let user_timeout = rustix::net::sockopt::set_tcp_user_timeout(&stream, IDLE_TIMEOUT.as_millis() as u32);
-        if let Err(error) = stream.set_nodelay(true).and(user_timeout.map_err(Into::into)) {
-            return tracing::debug!(%error, "failed to set up a connection");
-        }
-        match self.tls.clone() {
-            None => self.converse(stream, stop).await,
-            Some(tls) => match timeout(IDLE_TIMEOUT, tls.accept(stream)).await {
-                Ok(Ok(stream)) => self.converse(stream, stop).await,
-                failed => tracing::debug!(error = ?failed.map(|failed| failed.err()), "TLS handshake failed"),
-            },
-        }
+    fn accept(self: Arc<Self>, stream: TcpStream, stop: watch::Receiver<()>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            // A client that stops reading or vanishes must not hold its connection, and its open file, for ever.
+            let user_timeout = rustix::net::sockopt::set_tcp_user_timeout(&stream, IDLE_TIMEOUT.as_millis() as u32);
+            if let Err(error) = stream.set_nodelay(true).and(user_timeout.map_err(Into::into)) {
+                return tracing::debug!(%error, "failed to set up a connection");
+            }
+            match self.tls.clone() {
+                None => self.converse(stream, stop).await,
+                Some(tls) => match timeout(IDLE_TIMEOUT, tls.accept(stream)).await {
+                    Ok(Ok(stream)) => self.converse(stream, stop).await,
+                    failed => tracing::debug!(error = ?failed.map(|failed| failed.err()), "TLS handshake failed"),
+                },
+            }
+        })
     }
 
     async fn converse(

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use weft_core::checksum::first_bad_block;
 use weft_core::ids::{NodeId, SpaceId};
@@ -29,80 +30,85 @@ impl Shared {
     /// # Errors
     /// [`Refusal::NoChunk`] if a replica reports that and none returns the chunk; [`Refusal::BadSum`] if none returns
     /// intact data.
-    pub(crate) async fn get_chunk(
+    pub(crate) fn get_chunk(
         &self,
         space: SpaceId,
         place: ChunkLocation,
         at: u32,
         len: u32,
         must_exist: bool,
-    ) -> Result<Vec<Bytes>> {
-        if len == 0 || at.checked_add(len).is_none_or(|end| end > place.len) {
-            let why = format!("range {at}+{len} is invalid for chunk {} of {} bytes", place.chunk, place.len);
-            return Err(Error::Refused(Refusal::Invalid { why }));
-        }
-        let start = at / BLOCK * BLOCK;
-        let end = (at + len).next_multiple_of(BLOCK).min(place.len);
-        let get = GetChunk { chunk: place.chunk, pg: place.pg, offset: start, len: end - start };
-        let wanted = (at - start) as usize..(at - start + len) as usize;
-        let local = match self.disk_cache.get() {
-            Some(cache) => cache.read(space, get).await,
-            // A full-chunk read happens only once, so locating the chunk would cost as much as fetching it.
-            None if get.len < place.len => self.read_local(space, get).await,
-            None => None,
-        };
-        if let Some(bytes) = local {
-            return Ok(vec![bytes.slice(wanted)]);
-        }
-        let mut retry = Retry::new(&self.options);
-        let (mut bad_rounds, mut renewals) = (0, 0);
-        loop {
-            self.open()?;
-            let capability = self.sessions.of(space).map(|session| session.capability()).unwrap_or_default();
-            let (refusal, all_answered) = match self.get_round(space, get, &retry).await {
-                Ok(parts) => {
-                    if let Some(cache) = self.disk_cache.get() {
-                        cache.write(space, get, parts.clone()).await;
-                    }
-                    return Ok(buffers::slice(&parts, wanted.start, wanted.len()));
-                }
-                Err(failed) => failed,
+    ) -> BoxFuture<'_, Result<Vec<Bytes>>> {
+        Box::pin(async move {
+            if len == 0 || at.checked_add(len).is_none_or(|end| end > place.len) {
+                let why = format!("range {at}+{len} is invalid for chunk {} of {} bytes", place.chunk, place.len);
+                return Err(Error::Refused(Refusal::Invalid { why }));
+            }
+            let start = at / BLOCK * BLOCK;
+            let end = (at + len).next_multiple_of(BLOCK).min(place.len);
+            let get = GetChunk { chunk: place.chunk, pg: place.pg, offset: start, len: end - start };
+            let wanted = (at - start) as usize..(at - start + len) as usize;
+            let local = match self.disk_cache.get() {
+                Some(cache) => cache.read(space, get).await,
+                // A full-chunk read happens only once, so locating the chunk would cost as much as fetching it.
+                None if get.len < place.len => self.read_local(space, get).await,
+                None => None,
             };
-            match &refusal {
-                Refusal::NoChunk if !must_exist => return Err(Error::Refused(refusal)),
-                Refusal::BadSum { .. } => {
-                    bad_rounds += 1;
-                    if bad_rounds == MAX_CORRUPT_ROUNDS {
+            if let Some(bytes) = local {
+                return Ok(vec![bytes.slice(wanted)]);
+            }
+            let mut retry = Retry::new(&self.options);
+            let (mut bad_rounds, mut renewals) = (0, 0);
+            loop {
+                self.open()?;
+                let capability = self.sessions.of(space).map(|session| session.capability()).unwrap_or_default();
+                let (refusal, all_answered) = match self.get_round(space, get, &retry).await {
+                    Ok(parts) => {
+                        if let Some(cache) = self.disk_cache.get() {
+                            cache.write(space, get, parts.clone()).await;
+                        }
+                        return Ok(buffers::slice(&parts, wanted.start, wanted.len()));
+                    }
+                    Err(failed) => failed,
+                };
+                match &refusal {
+                    Refusal::NoChunk if !must_exist => return Err(Error::Refused(refusal)),
+                    Refusal::BadSum { .. } => {
+                        bad_rounds += 1;
+                        if bad_rounds == MAX_CORRUPT_ROUNDS {
+                            return Err(Error::Refused(refusal));
+                        }
+                    }
+                    Refusal::NotTrusted { .. } if renewals < MAX_RENEWALS => {
+                        renewals += 1;
+                        if renewals > 1 {
+                            retry.pause(&*self.parts.dice, RENEWAL_DELAY, &refusal.to_string()).await?;
+                        }
+                        if let Some(session) = self.sessions.of(space) {
+                            self.renew_capability(&session, &capability).await?;
+                        }
+                        continue;
+                    }
+                    // The replicas that rejected the capability may have skewed clocks; retry the others.
+                    Refusal::NotTrusted { .. } if !all_answered => {}
+                    Refusal::NotTrusted { .. }
+                    | Refusal::Denied
+                    | Refusal::NotPermitted
+                    | Refusal::WrongVersion { .. } => {
                         return Err(Error::Refused(refusal));
                     }
+                    _ => {}
                 }
-                Refusal::NotTrusted { .. } if renewals < MAX_RENEWALS => {
-                    renewals += 1;
-                    if renewals > 1 {
-                        retry.pause(&*self.parts.dice, RENEWAL_DELAY, &refusal.to_string()).await?;
-                    }
-                    if let Some(session) = self.sessions.of(space) {
-                        self.renew_capability(&session, &capability).await?;
-                    }
-                    continue;
+                let mut least = Duration::ZERO;
+                if let Refusal::Busy { retry_after_ms } = &refusal {
+                    retry.extend_for_busy();
+                    least = Duration::from_millis(u64::from(*retry_after_ms));
                 }
-                // The replicas that rejected the capability may have skewed clocks; retry the others.
-                Refusal::NotTrusted { .. } if !all_answered => {}
-                Refusal::NotTrusted { .. } | Refusal::Denied | Refusal::NotPermitted | Refusal::WrongVersion { .. } => {
-                    return Err(Error::Refused(refusal));
+                retry.pause(&*self.parts.dice, least, &refusal.to_string()).await?;
+                if let Err(refusal) = self.refresh().await {
+                    tracing::debug!(%refusal, "failed to refresh the cluster map");
                 }
-                _ => {}
             }
-            let mut least = Duration::ZERO;
-            if let Refusal::Busy { retry_after_ms } = &refusal {
-                retry.extend_for_busy();
-                least = Duration::from_millis(u64::from(*retry_after_ms));
-            }
-            retry.pause(&*self.parts.dice, least, &refusal.to_string()).await?;
-            if let Err(refusal) = self.refresh().await {
-                tracing::debug!(%refusal, "failed to refresh the cluster map");
-            }
-        }
+        })
     }
 
     /// Tries the replicas in order until one returns intact data. Otherwise returns the most informative error, and

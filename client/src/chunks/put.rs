@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use weft_core::broken::{self, Variant};
 use weft_core::checksum::block_sums;
 use weft_core::ids::{ChunkId, PgId, ReplicaId};
@@ -20,114 +21,123 @@ use crate::session::Session;
 
 impl Shared {
     /// Stores a chunk on every live member of a placement group with this replication factor. Durable on return.
-    pub(crate) async fn put_chunk(&self, session: &Session, factor: u8, data: Bytes) -> Result<StoredChunk> {
-        assert!(!data.is_empty(), "the flush planner never produces empty chunks");
-        let mut retry = Retry::new(&self.options);
-        let mut avoid = BTreeSet::new();
-        let mut last = Refusal::Unknown { why: format!("no usable placement group with replication factor {factor}") };
-        let mut renewals = 0;
-        loop {
-            self.open()?;
-            session.check()?;
-            let Some((pg, to, addr)) = self.choose_pg(factor, &avoid) else {
-                self.back_off(&mut retry, Duration::ZERO, &last).await?;
-                self.try_refresh().await;
-                avoid.clear();
-                continue;
-            };
-            // Each attempt gets a new id, because the outcome of the previous one is unknown.
-            let ticket = self.uncommitted.begin();
-            let chunk = ChunkId { client: session.client, counter: ticket.counter() };
-            let stored = |len: usize| {
-                let place = ChunkLocation { chunk, pg: pg.id, len: len as u32 };
-                StoredChunk { place, ticket: Arc::new(ticket) }
-            };
-            let put = PutChunk {
-                chunk,
-                pg: pg.id,
-                epoch: pg.epoch,
-                to,
-                data: data.clone(),
-                sums: block_sums(chunk, 0, &data),
-            };
-            let (node, wait) = (to.node, retry.transfer_timeout());
-            let capability = session.capability();
-            let call = Call {
-                client: session.client,
-                space: session.space,
-                map_version: self.topology.map().version,
-                capability: capability.clone(),
-                wait,
-                ..Call::default()
-            };
-            if broken::is(Variant::ExtentFirst) {
-                let servers = self.servers.clone();
-                tokio::spawn(async move { servers.put(&addr, call, put).await });
-                return Ok(stored(data.len()));
-            }
-            let refusal = match tokio::time::timeout(wait + TIMEOUT_SLACK, self.servers.put(&addr, call, put)).await {
-                Ok(Ok(_copies)) => {
-                    self.topology.clear_failed(node);
+    pub(crate) fn put_chunk<'a>(
+        &'a self,
+        session: &'a Session,
+        factor: u8,
+        data: Bytes,
+    ) -> BoxFuture<'a, Result<StoredChunk>> {
+        Box::pin(async move {
+            assert!(!data.is_empty(), "the flush planner never produces empty chunks");
+            let mut retry = Retry::new(&self.options);
+            let mut avoid = BTreeSet::new();
+            let mut last =
+                Refusal::Unknown { why: format!("no usable placement group with replication factor {factor}") };
+            let mut renewals = 0;
+            loop {
+                self.open()?;
+                session.check()?;
+                let Some((pg, to, addr)) = self.choose_pg(factor, &avoid) else {
+                    self.back_off(&mut retry, Duration::ZERO, &last).await?;
+                    self.try_refresh().await;
+                    avoid.clear();
+                    continue;
+                };
+                // Each attempt gets a new id, because the outcome of the previous one is unknown.
+                let ticket = self.uncommitted.begin();
+                let chunk = ChunkId { client: session.client, counter: ticket.counter() };
+                let stored = |len: usize| {
+                    let place = ChunkLocation { chunk, pg: pg.id, len: len as u32 };
+                    StoredChunk { place, ticket: Arc::new(ticket) }
+                };
+                let put = PutChunk {
+                    chunk,
+                    pg: pg.id,
+                    epoch: pg.epoch,
+                    to,
+                    data: data.clone(),
+                    sums: block_sums(chunk, 0, &data),
+                };
+                let (node, wait) = (to.node, retry.transfer_timeout());
+                let capability = session.capability();
+                let call = Call {
+                    client: session.client,
+                    space: session.space,
+                    map_version: self.topology.map().version,
+                    capability: capability.clone(),
+                    wait,
+                    ..Call::default()
+                };
+                if broken::is(Variant::ExtentFirst) {
+                    let servers = self.servers.clone();
+                    tokio::spawn(async move { servers.put(&addr, call, put).await });
                     return Ok(stored(data.len()));
                 }
-                Ok(Err(refusal)) => refusal,
-                Err(_) => Refusal::Unknown { why: format!("chunk upload to node {node} timed out") },
-            };
-            tracing::debug!(%chunk, pg = %pg.id, %node, %refusal, "chunk upload attempt failed");
-            match &refusal {
-                Refusal::StalePlacement { .. } => {
-                    self.back_off(&mut retry, Duration::ZERO, &refusal).await?;
-                    self.try_refresh().await;
-                }
-                Refusal::MayNotAcknowledge { .. } | Refusal::NoSpace { .. } | Refusal::DiskFailed { .. } => {
-                    // A member is unresponsive or cannot write, and the cluster map does not show it yet. Other
-                    // placement groups may include the same node, and each attempt can leave an orphan, so retry slowly
-                    // until the map changes.
-                    avoid.insert(pg.id);
-                    let before = self.topology.map().version;
-                    self.try_refresh().await;
-                    let map = self.topology.map();
-                    if let Some(refusal) = map.no_room(factor) {
-                        return Err(Error::Refused(refusal));
+                let refusal = match tokio::time::timeout(wait + TIMEOUT_SLACK, self.servers.put(&addr, call, put)).await
+                {
+                    Ok(Ok(_copies)) => {
+                        self.topology.clear_failed(node);
+                        return Ok(stored(data.len()));
                     }
-                    if map.version == before {
-                        self.back_off(&mut retry, STALE_MAP_DELAY, &refusal).await?;
+                    Ok(Err(refusal)) => refusal,
+                    Err(_) => Refusal::Unknown { why: format!("chunk upload to node {node} timed out") },
+                };
+                tracing::debug!(%chunk, pg = %pg.id, %node, %refusal, "chunk upload attempt failed");
+                match &refusal {
+                    Refusal::StalePlacement { .. } => {
+                        self.back_off(&mut retry, Duration::ZERO, &refusal).await?;
+                        self.try_refresh().await;
                     }
-                }
-                Refusal::Busy { retry_after_ms } => {
-                    // The other placement groups are probably as loaded. Back off instead of adding to it.
-                    avoid.insert(pg.id);
-                    retry.extend_for_busy();
-                    self.back_off(&mut retry, Duration::from_millis(u64::from(*retry_after_ms)), &refusal).await?;
-                }
-                Refusal::NotServed { .. } | Refusal::WrongRecipient { .. } => {
-                    avoid.insert(pg.id);
-                    self.try_refresh().await;
-                }
-                Refusal::Unknown { .. } => {
-                    self.topology.mark_failed(node);
-                    avoid.insert(pg.id);
-                    self.try_refresh().await;
-                }
-                Refusal::BadSum { .. } => {
-                    avoid.insert(pg.id);
-                }
-                Refusal::NotTrusted { .. } if renewals < MAX_RENEWALS => {
-                    renewals += 1;
-                    if renewals > 1 {
-                        // The server's clock may be skewed.
+                    Refusal::MayNotAcknowledge { .. } | Refusal::NoSpace { .. } | Refusal::DiskFailed { .. } => {
+                        // A member is unresponsive or cannot write, and the cluster map does not show it yet. Other
+                        // placement groups may include the same node, and each attempt can leave an orphan, so retry slowly
+                        // until the map changes.
                         avoid.insert(pg.id);
-                        retry.pause(&*self.parts.dice, RENEWAL_DELAY, &refusal.to_string()).await?;
+                        let before = self.topology.map().version;
+                        self.try_refresh().await;
+                        let map = self.topology.map();
+                        if let Some(refusal) = map.no_room(factor) {
+                            return Err(Error::Refused(refusal));
+                        }
+                        if map.version == before {
+                            self.back_off(&mut retry, STALE_MAP_DELAY, &refusal).await?;
+                        }
                     }
-                    self.renew_capability(session, &capability).await?;
+                    Refusal::Busy { retry_after_ms } => {
+                        // The other placement groups are probably as loaded. Back off instead of adding to it.
+                        avoid.insert(pg.id);
+                        retry.extend_for_busy();
+                        self.back_off(&mut retry, Duration::from_millis(u64::from(*retry_after_ms)), &refusal).await?;
+                    }
+                    Refusal::NotServed { .. } | Refusal::WrongRecipient { .. } => {
+                        avoid.insert(pg.id);
+                        self.try_refresh().await;
+                    }
+                    Refusal::Unknown { .. } => {
+                        self.topology.mark_failed(node);
+                        avoid.insert(pg.id);
+                        self.try_refresh().await;
+                    }
+                    Refusal::BadSum { .. } => {
+                        avoid.insert(pg.id);
+                    }
+                    Refusal::NotTrusted { .. } if renewals < MAX_RENEWALS => {
+                        renewals += 1;
+                        if renewals > 1 {
+                            // The server's clock may be skewed.
+                            avoid.insert(pg.id);
+                            retry.pause(&*self.parts.dice, RENEWAL_DELAY, &refusal.to_string()).await?;
+                        }
+                        self.renew_capability(session, &capability).await?;
+                    }
+                    _ => return Err(Error::Refused(refusal)),
                 }
-                _ => return Err(Error::Refused(refusal)),
+                last = refusal;
+                if retry.left().is_zero() {
+                    return Err(deadline_error(retry.over(&last.to_string()), &last));
+                }
             }
-            last = refusal;
-            if retry.left().is_zero() {
-                return Err(deadline_error(retry.over(&last.to_string()), &last));
-            }
-        }
+        })
     }
 
     /// Backs off before the next attempt. Fails once the deadline has passed.

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 use weft_core::access;
 use weft_core::entry::Cred;
@@ -77,40 +78,42 @@ impl FileState {
     /// Flushes before another client may write to the file. No buffered write may be committed later, over that
     /// client's data, so rejected writes are discarded and the next sync or close reports the loss. Returns `false` if
     /// the outcome is unknown; the other client must then keep waiting.
-    pub(crate) async fn hand_over(self: &Arc<Self>) -> bool {
-        if self.lock().is_clean() && self.commit.try_lock().is_ok() {
-            return true;
-        }
-        let state = self.clone();
-        let flushed = run_to_completion(async move {
-            let _alone = state.commit.lock().await;
-            if state.lock().is_clean() {
-                return Ok(());
+    pub(crate) fn hand_over(self: &Arc<Self>) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            if self.lock().is_clean() && self.commit.try_lock().is_ok() {
+                return true;
             }
-            let mut flushed = state.flush_locked(plan::at_flush).await;
-            if let Err(error) = &flushed
-                && is_attr_change_denied(error)
-            {
-                // The piggybacked attribute change was denied. Retry the data without it.
-                state.shared.record_write_back_error(state.volume.id, state.ino, error);
-                state.change(|inner| inner.fail(error.clone()));
-                flushed = state.flush_locked(plan::at_flush).await;
-            }
-            if let Err(error) = &flushed
-                && error.refusal().is_some()
-            {
-                state.change(|inner| {
-                    if !inner.is_clean() {
-                        inner.lose(error.clone())
-                    }
-                });
-            }
-            flushed
-        });
-        let Err(error) = flushed.await else { return true };
-        tracing::warn!(volume = %self.volume.id, ino = %self.ino, %error, "flush before a lock handover failed");
-        self.shared.record_write_back_error(self.volume.id, self.ino, &error);
-        error.refusal().is_some()
+            let state = self.clone();
+            let flushed = run_to_completion(async move {
+                let _alone = state.commit.lock().await;
+                if state.lock().is_clean() {
+                    return Ok(());
+                }
+                let mut flushed = state.flush_locked(plan::at_flush).await;
+                if let Err(error) = &flushed
+                    && is_attr_change_denied(error)
+                {
+                    // The piggybacked attribute change was denied. Retry the data without it.
+                    state.shared.record_write_back_error(state.volume.id, state.ino, error);
+                    state.change(|inner| inner.fail(error.clone()));
+                    flushed = state.flush_locked(plan::at_flush).await;
+                }
+                if let Err(error) = &flushed
+                    && error.refusal().is_some()
+                {
+                    state.change(|inner| {
+                        if !inner.is_clean() {
+                            inner.lose(error.clone())
+                        }
+                    });
+                }
+                flushed
+            });
+            let Err(error) = flushed.await else { return true };
+            tracing::warn!(volume = %self.volume.id, ino = %self.ino, %error, "flush before a lock handover failed");
+            self.shared.record_write_back_error(self.volume.id, self.ino, &error);
+            error.refusal().is_some()
+        })
     }
 
     /// Starts a background flush if data has been dirty for `flush_after`, so that other clients can follow a busy
@@ -133,71 +136,73 @@ impl FileState {
     }
 
     /// Flushes. The caller must hold the commit lock.
-    async fn flush_locked(self: &Arc<Self>, planning: Planner) -> Result<()> {
-        if let Err(error) = self.session.check() {
-            if self.is_dirty() {
-                self.change(|inner| inner.lose(error.clone()));
-                return Err(error);
-            }
-            return Ok(());
-        }
-        // Freeze the buffer. New writes go into a fresh one for the next flush, so that a concurrent overwrite cannot
-        // remove data from this commit.
-        let uploads = self.change(|inner| {
-            let plan = planning(&inner.dirty.runs());
-            let uploads: Vec<_> = plan.chunks.iter().map(|spans| inner.dirty.upload(spans)).collect();
-            inner.dirty.seal(&plan.inline);
-            inner.committing = inner.dirty.take();
-            // The next write restarts the timer.
-            inner.dirty_since = None;
-            uploads
-        });
-        self.start(uploads);
-        loop {
-            let changed = self.changed.notified();
-            tokio::pin!(changed);
-            changed.as_mut().enable();
-            if !self.lock().committing.is_uploading() {
-                break;
-            }
-            changed.await;
-        }
-        let (extents, pending, writer) = self.change(|inner| {
-            if !inner.committing.is_ready() {
-                let left = std::mem::take(&mut inner.committing);
-                inner.dirty.restore(left);
-                return Err(inner.errors.last.clone().unwrap_or(Error::Closed));
-            }
-            inner.committing_pending = std::mem::take(&mut inner.pending);
-            Ok((inner.committing.extents(), inner.committing_pending.clone(), inner.writer.clone()))
-        })?;
-        let result = self.commit_all(&writer, extents, pending).await;
-        self.change(|inner| match &result {
-            Ok(()) => {
-                let made = std::mem::take(&mut inner.committing_pending);
-                // The commit also carried the timestamps of concurrent writes. Keep them for the data that is still
-                // dirty.
-                if !inner.dirty.is_empty() && inner.pending.mtime.is_none() {
-                    inner.pending.mtime = made.mtime;
-                    inner.pending.ctime = inner.pending.ctime.max(made.ctime);
-                    inner.pending.set.mtime = inner.pending.set.mtime.or(made.set.mtime);
+    fn flush_locked(self: &Arc<Self>, planning: Planner) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            if let Err(error) = self.session.check() {
+                if self.is_dirty() {
+                    self.change(|inner| inner.lose(error.clone()));
+                    return Err(error);
                 }
+                return Ok(());
             }
-            Err(error) if is_permanent(error) => inner.lose(error.clone()),
-            Err(error) => {
-                if is_attr_change_denied(error) {
-                    // Drop the piggybacked attribute change, so that its denial does not block the data.
-                    inner.committing_pending.set = SetAttr::default();
-                    inner.committing_pending.ctime = None;
+            // Freeze the buffer. New writes go into a fresh one for the next flush, so that a concurrent overwrite cannot
+            // remove data from this commit.
+            let uploads = self.change(|inner| {
+                let plan = planning(&inner.dirty.runs());
+                let uploads: Vec<_> = plan.chunks.iter().map(|spans| inner.dirty.upload(spans)).collect();
+                inner.dirty.seal(&plan.inline);
+                inner.committing = inner.dirty.take();
+                // The next write restarts the timer.
+                inner.dirty_since = None;
+                uploads
+            });
+            self.start(uploads);
+            loop {
+                let changed = self.changed.notified();
+                tokio::pin!(changed);
+                changed.as_mut().enable();
+                if !self.lock().committing.is_uploading() {
+                    break;
                 }
-                let left = std::mem::take(&mut inner.committing);
-                inner.dirty.restore(left);
-                let newer = std::mem::take(&mut inner.pending);
-                inner.pending = std::mem::take(&mut inner.committing_pending);
-                inner.pending.absorb(newer);
+                changed.await;
             }
-        });
-        result
+            let (extents, pending, writer) = self.change(|inner| {
+                if !inner.committing.is_ready() {
+                    let left = std::mem::take(&mut inner.committing);
+                    inner.dirty.restore(left);
+                    return Err(inner.errors.last.clone().unwrap_or(Error::Closed));
+                }
+                inner.committing_pending = std::mem::take(&mut inner.pending);
+                Ok((inner.committing.extents(), inner.committing_pending.clone(), inner.writer.clone()))
+            })?;
+            let result = self.commit_all(&writer, extents, pending).await;
+            self.change(|inner| match &result {
+                Ok(()) => {
+                    let made = std::mem::take(&mut inner.committing_pending);
+                    // The commit also carried the timestamps of concurrent writes. Keep them for the data that is still
+                    // dirty.
+                    if !inner.dirty.is_empty() && inner.pending.mtime.is_none() {
+                        inner.pending.mtime = made.mtime;
+                        inner.pending.ctime = inner.pending.ctime.max(made.ctime);
+                        inner.pending.set.mtime = inner.pending.set.mtime.or(made.set.mtime);
+                    }
+                }
+                Err(error) if is_permanent(error) => inner.lose(error.clone()),
+                Err(error) => {
+                    if is_attr_change_denied(error) {
+                        // Drop the piggybacked attribute change, so that its denial does not block the data.
+                        inner.committing_pending.set = SetAttr::default();
+                        inner.committing_pending.ctime = None;
+                    }
+                    let left = std::mem::take(&mut inner.committing);
+                    inner.dirty.restore(left);
+                    let newer = std::mem::take(&mut inner.pending);
+                    inner.pending = std::mem::take(&mut inner.committing_pending);
+                    inner.pending.absorb(newer);
+                }
+            });
+            result
+        })
     }
 
     /// Commits the extents in as few requests as possible. Each successful one removes its extents from `committing`.
@@ -238,109 +243,119 @@ impl FileState {
     }
 
     /// Sets the size, ordered after all earlier writes.
-    pub(crate) async fn truncate(self: &Arc<Self>, cred: &Cred, size: u64, set: SetAttr, opened: bool) -> Result<Attr> {
-        let (state, cred) = (self.clone(), cred.clone());
-        run_to_completion(async move {
-            let _alone = state.commit.lock().await;
-            state.session.check()?;
-            let (cut, losses) = state.change(|inner| (inner.dirty.cut(size), inner.errors.losses));
-            // If the truncation fails, restore the buffered data beyond `size`.
-            let put_back = |cut| {
-                state.change(|inner| {
-                    if inner.errors.losses == losses {
-                        inner.dirty.restore(cut);
-                    }
-                });
-            };
-            if (size > 0 || !opened && state.has_pending_permissions())
-                && let Err(error) = state.flush_locked(plan::at_flush).await
-            {
-                put_back(cut);
-                return Err(error);
-            }
-            // If no dirty data remains, send the pending attribute changes with the truncation.
-            let pending = state.change(|inner| match inner.dirty.is_empty() {
-                true => std::mem::take(&mut inner.pending),
-                false => Pending::default(),
-            });
-            let set = merge_setattr(SetAttr { mtime: None, ..pending.set.clone() }, set);
-            let op = Op::Truncate { ino: state.ino, size, set, opened };
-            let asked = Instant::now();
-            let applied = state.apply(&cred, &op).await;
-            if size == 0 && applied.is_ok() {
-                // Any data lost earlier would have been truncated anyway.
-                state.shared.take_write_back_error(state.volume.id, state.ino);
-                state.change(|inner| inner.errors.last = None);
-            }
-            match applied {
-                Ok(Outcome::Attr(attr)) => Ok(state.change(|inner| {
-                    let known = inner.attr.as_ref().map_or(0, |known| known.version);
-                    if attr.version > known + 1 {
-                        inner.sole_writer_since = attr.version;
-                    }
-                    match attr.version {
-                        version if version < known => inner.map.invalidate(),
-                        _ if size == 0 => inner.map = Map::empty(),
-                        version if version == known + 1 => inner.map.cut(size),
-                        _ => inner.map.invalidate(),
-                    }
-                    inner.checked = Some(asked);
-                    newest(inner, attr.clone());
-                    inner.with_uncommitted(attr)
-                })),
-                Ok(_) => Err(Error::unexpected("truncate")),
-                Err(error) => {
+    pub(crate) fn truncate<'a>(
+        self: &'a Arc<Self>,
+        cred: &'a Cred,
+        size: u64,
+        set: SetAttr,
+        opened: bool,
+    ) -> BoxFuture<'a, Result<Attr>> {
+        Box::pin(async move {
+            let (state, cred) = (self.clone(), cred.clone());
+            run_to_completion(async move {
+                let _alone = state.commit.lock().await;
+                state.session.check()?;
+                let (cut, losses) = state.change(|inner| (inner.dirty.cut(size), inner.errors.losses));
+                // If the truncation fails, restore the buffered data beyond `size`.
+                let put_back = |cut| {
                     state.change(|inner| {
-                        let newer = std::mem::replace(&mut inner.pending, pending);
-                        inner.pending.absorb(newer);
+                        if inner.errors.losses == losses {
+                            inner.dirty.restore(cut);
+                        }
                     });
+                };
+                if (size > 0 || !opened && state.has_pending_permissions())
+                    && let Err(error) = state.flush_locked(plan::at_flush).await
+                {
                     put_back(cut);
-                    Err(error)
+                    return Err(error);
                 }
-            }
+                // If no dirty data remains, send the pending attribute changes with the truncation.
+                let pending = state.change(|inner| match inner.dirty.is_empty() {
+                    true => std::mem::take(&mut inner.pending),
+                    false => Pending::default(),
+                });
+                let set = merge_setattr(SetAttr { mtime: None, ..pending.set.clone() }, set);
+                let op = Op::Truncate { ino: state.ino, size, set, opened };
+                let asked = Instant::now();
+                let applied = state.apply(&cred, &op).await;
+                if size == 0 && applied.is_ok() {
+                    // Any data lost earlier would have been truncated anyway.
+                    state.shared.take_write_back_error(state.volume.id, state.ino);
+                    state.change(|inner| inner.errors.last = None);
+                }
+                match applied {
+                    Ok(Outcome::Attr(attr)) => Ok(state.change(|inner| {
+                        let known = inner.attr.as_ref().map_or(0, |known| known.version);
+                        if attr.version > known + 1 {
+                            inner.sole_writer_since = attr.version;
+                        }
+                        match attr.version {
+                            version if version < known => inner.map.invalidate(),
+                            _ if size == 0 => inner.map = Map::empty(),
+                            version if version == known + 1 => inner.map.cut(size),
+                            _ => inner.map.invalidate(),
+                        }
+                        inner.checked = Some(asked);
+                        newest(inner, attr.clone());
+                        inner.with_uncommitted(attr)
+                    })),
+                    Ok(_) => Err(Error::unexpected("truncate")),
+                    Err(error) => {
+                        state.change(|inner| {
+                            let newer = std::mem::replace(&mut inner.pending, pending);
+                            inner.pending.absorb(newer);
+                        });
+                        put_back(cut);
+                        Err(error)
+                    }
+                }
+            })
+            .await
         })
-        .await
     }
 
     /// Sets attributes. A change that is certain to be permitted is piggybacked on the next commit. Any other is sent
     /// immediately, after earlier writes, and so is a change of mode or owner on a file with committed data.
-    pub(crate) async fn setattr(self: &Arc<Self>, cred: &Cred, mut set: SetAttr) -> Result<Attr> {
-        let spoken = self.shared.speak(cred)?;
-        let cred = &*spoken;
-        let now = self.shared.write_time(self.volume.id, self.ino);
-        let rode = self.change(|inner| {
-            let (owner, size) = inner.attr.as_ref().map(|attr| (attr.uid, attr.size))?;
-            let granted = cred.uid == 0 || cred.uid == owner && set.uid.is_none() && set.gid.is_none();
-            let urgent = size > 0 && changes_permissions(&set);
-            let commits = !inner.dirty.is_empty() || inner.committing.is_uploading();
-            if !commits || inner.writer.uid != cred.uid || !granted || urgent || inner.attrs_stale {
-                return None;
-            }
-            for time in [&mut set.atime, &mut set.mtime, &mut set.ctime] {
-                if *time == Some(SetTime::Now) {
-                    *time = Some(SetTime::To(now));
+    pub(crate) fn setattr<'a>(self: &'a Arc<Self>, cred: &'a Cred, mut set: SetAttr) -> BoxFuture<'a, Result<Attr>> {
+        Box::pin(async move {
+            let spoken = self.shared.speak(cred)?;
+            let cred = &*spoken;
+            let now = self.shared.write_time(self.volume.id, self.ino);
+            let rode = self.change(|inner| {
+                let (owner, size) = inner.attr.as_ref().map(|attr| (attr.uid, attr.size))?;
+                let granted = cred.uid == 0 || cred.uid == owner && set.uid.is_none() && set.gid.is_none();
+                let urgent = size > 0 && changes_permissions(&set);
+                let commits = !inner.dirty.is_empty() || inner.committing.is_uploading();
+                if !commits || inner.writer.uid != cred.uid || !granted || urgent || inner.attrs_stale {
+                    return None;
                 }
+                for time in [&mut set.atime, &mut set.mtime, &mut set.ctime] {
+                    if *time == Some(SetTime::Now) {
+                        *time = Some(SetTime::To(now));
+                    }
+                }
+                let older = std::mem::take(&mut inner.pending.set);
+                inner.pending.set = merge_setattr(older, set.clone());
+                inner.pending.ctime = inner.pending.ctime.max(Some(now));
+                inner.attr.clone().map(|attr| inner.with_uncommitted(attr))
+            });
+            if let Some(attr) = rode {
+                return Ok(attr);
             }
-            let older = std::mem::take(&mut inner.pending.set);
-            inner.pending.set = merge_setattr(older, set.clone());
-            inner.pending.ctime = inner.pending.ctime.max(Some(now));
-            inner.attr.clone().map(|attr| inner.with_uncommitted(attr))
-        });
-        if let Some(attr) = rode {
-            return Ok(attr);
-        }
-        let (state, cred) = (self.clone(), cred.clone());
-        run_to_completion(async move {
-            let _alone = state.commit.lock().await;
-            if state.is_dirty() {
-                state.flush_locked(plan::at_flush).await?;
-            }
-            match state.apply(&cred, &Op::Setattr { ino: state.ino, set }).await? {
-                Outcome::Attr(attr) => Ok(state.observe(attr)),
-                _ => Err(Error::unexpected("setattr")),
-            }
+            let (state, cred) = (self.clone(), cred.clone());
+            run_to_completion(async move {
+                let _alone = state.commit.lock().await;
+                if state.is_dirty() {
+                    state.flush_locked(plan::at_flush).await?;
+                }
+                match state.apply(&cred, &Op::Setattr { ino: state.ino, set }).await? {
+                    Outcome::Attr(attr) => Ok(state.observe(attr)),
+                    _ => Err(Error::unexpected("setattr")),
+                }
+            })
+            .await
         })
-        .await
     }
 
     async fn apply(&self, cred: &Cred, op: &Op) -> Result<Outcome> {

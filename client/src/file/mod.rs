@@ -23,6 +23,7 @@ mod write;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use weft_core::entry::Cred;
@@ -72,21 +73,29 @@ struct Reported {
 }
 
 impl File {
-    pub(crate) async fn open(volume: &Volume, cred: &Cred, ino: Ino, read: bool, write: bool) -> Result<File> {
-        if write {
-            volume.check_writable()?;
-        }
-        let shared = &volume.client.shared;
-        let spoken = shared.speak(cred)?;
-        let cred = &*spoken;
-        let session = shared.session(volume.info.space).await?;
-        match File::open_in(&session, volume, cred, ino, read, write).await {
-            Err(error) if is_session_end(&error) => {
-                let session = shared.session(volume.info.space).await?;
-                File::open_in(&session, volume, cred, ino, read, write).await
+    pub(crate) fn open<'a>(
+        volume: &'a Volume,
+        cred: &'a Cred,
+        ino: Ino,
+        read: bool,
+        write: bool,
+    ) -> BoxFuture<'a, Result<File>> {
+        Box::pin(async move {
+            if write {
+                volume.check_writable()?;
             }
-            result => result,
-        }
+            let shared = &volume.client.shared;
+            let spoken = shared.speak(cred)?;
+            let cred = &*spoken;
+            let session = shared.session(volume.info.space).await?;
+            match File::open_in(&session, volume, cred, ino, read, write).await {
+                Err(error) if is_session_end(&error) => {
+                    let session = shared.session(volume.info.space).await?;
+                    File::open_in(&session, volume, cred, ino, read, write).await
+                }
+                result => result,
+            }
+        })
     }
 
     async fn open_in(
@@ -129,28 +138,30 @@ impl File {
         File::make(volume, cred, &Op::Tmpfile { parent, mode }).await.map(|(file, attr, _)| (file, attr))
     }
 
-    async fn make(volume: &Volume, cred: &Cred, op: &Op) -> Result<(File, Attr, bool)> {
-        volume.check_writable()?;
-        let shared = &volume.client.shared;
-        let spoken = shared.speak(cred)?;
-        let cred = &*spoken;
-        let mut session = shared.session(volume.info.space).await?;
-        let mut created = File::create_in(&session, volume, cred, op).await;
-        if let Err(Failed { error, ambiguous: false }) = &created
-            && is_session_end(error)
-        {
-            session = shared.session(volume.info.space).await?;
-            created = File::create_in(&session, volume, cred, op).await;
-        }
-        let (state, attr, fresh) = created?;
-        if fresh {
-            let file = File::new(volume, state, cred, true, true);
-            return Ok((file, attr, true));
-        }
-        // The file already existed, so check permissions as for any open.
-        let file = File::open_in(&session, volume, cred, attr.ino, true, true).await?;
-        let attr = file.handle.state.observe(attr);
-        Ok((file, attr, false))
+    fn make<'a>(volume: &'a Volume, cred: &'a Cred, op: &'a Op) -> BoxFuture<'a, Result<(File, Attr, bool)>> {
+        Box::pin(async move {
+            volume.check_writable()?;
+            let shared = &volume.client.shared;
+            let spoken = shared.speak(cred)?;
+            let cred = &*spoken;
+            let mut session = shared.session(volume.info.space).await?;
+            let mut created = File::create_in(&session, volume, cred, op).await;
+            if let Err(Failed { error, ambiguous: false }) = &created
+                && is_session_end(error)
+            {
+                session = shared.session(volume.info.space).await?;
+                created = File::create_in(&session, volume, cred, op).await;
+            }
+            let (state, attr, fresh) = created?;
+            if fresh {
+                let file = File::new(volume, state, cred, true, true);
+                return Ok((file, attr, true));
+            }
+            // The file already existed, so check permissions as for any open.
+            let file = File::open_in(&session, volume, cred, attr.ino, true, true).await?;
+            let attr = file.handle.state.observe(attr);
+            Ok((file, attr, false))
+        })
     }
 
     async fn create_in(

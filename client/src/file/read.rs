@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use weft_core::entry::Cred;
@@ -84,53 +85,57 @@ fn uncovered(span: Span, sources: &[(Span, Source)]) -> Vec<Span> {
 
 impl FileState {
     /// Reads up to `len` bytes at `offset`, as a list of buffers. Short only at the end of the file.
-    pub(super) async fn read(
-        self: &Arc<Self>,
-        cred: &Cred,
-        reader: &Mutex<Reader>,
+    pub(super) fn read<'a>(
+        self: &'a Arc<Self>,
+        cred: &'a Cred,
+        reader: &'a Mutex<Reader>,
         offset: u64,
         len: u64,
-    ) -> Result<Vec<Bytes>> {
-        self.session.check()?;
-        self.revalidate(cred).await?;
-        let (mut must_exist, mut ticketed_to) = (false, offset);
-        let mut noted = None;
-        for _ in 0..MAX_MAP_FETCHES {
-            let (span, size, planned) = {
-                let inner = self.lock();
-                let size = inner.size();
-                let end = offset.saturating_add(len).min(size);
-                if end <= offset {
-                    return Ok(Vec::new());
+    ) -> BoxFuture<'a, Result<Vec<Bytes>>> {
+        Box::pin(async move {
+            self.session.check()?;
+            self.revalidate(cred).await?;
+            let (mut must_exist, mut ticketed_to) = (false, offset);
+            let mut noted = None;
+            for _ in 0..MAX_MAP_FETCHES {
+                let (span, size, planned) = {
+                    let inner = self.lock();
+                    let size = inner.size();
+                    let end = offset.saturating_add(len).min(size);
+                    if end <= offset {
+                        return Ok(Vec::new());
+                    }
+                    let span = Span { start: offset, end };
+                    (span, size, inner.sources(span))
+                };
+                let sources = match planned {
+                    Ok(sources) => sources,
+                    Err(from) => {
+                        self.load_map(cred, from).await?;
+                        continue;
+                    }
+                };
+                let (whole_pieces, ahead) =
+                    *noted.get_or_insert_with(|| reader.lock().note(span, size, self.shared.options.readahead_bytes));
+                let parts = self.parts(sources, whole_pieces);
+                self.read_ahead(span.end, ahead);
+                match self.gather(parts, must_exist).await {
+                    Err(Error::Refused(Refusal::NoChunk)) if !must_exist => {
+                        // The cached map is stale and its chunk was deleted. The chunks of a fresh map must exist.
+                        self.lock().map.invalidate();
+                        must_exist = true;
+                    }
+                    // In a guarded volume: a ticket is missing or has expired. A long read may need several pages of them.
+                    Err(Error::Refused(Refusal::Denied)) if ticketed_to < span.end => {
+                        ticketed_to = self.renew_tickets(cred, ticketed_to).await?;
+                    }
+                    result => return result.map(buffers::bounded),
                 }
-                let span = Span { start: offset, end };
-                (span, size, inner.sources(span))
-            };
-            let sources = match planned {
-                Ok(sources) => sources,
-                Err(from) => {
-                    self.load_map(cred, from).await?;
-                    continue;
-                }
-            };
-            let (whole_pieces, ahead) =
-                *noted.get_or_insert_with(|| reader.lock().note(span, size, self.shared.options.readahead_bytes));
-            let parts = self.parts(sources, whole_pieces);
-            self.read_ahead(span.end, ahead);
-            match self.gather(parts, must_exist).await {
-                Err(Error::Refused(Refusal::NoChunk)) if !must_exist => {
-                    // The cached map is stale and its chunk was deleted. The chunks of a fresh map must exist.
-                    self.lock().map.invalidate();
-                    must_exist = true;
-                }
-                // In a guarded volume: a ticket is missing or has expired. A long read may need several pages of them.
-                Err(Error::Refused(Refusal::Denied)) if ticketed_to < span.end => {
-                    ticketed_to = self.renew_tickets(cred, ticketed_to).await?;
-                }
-                result => return result.map(buffers::bounded),
             }
-        }
-        Err(Error::Refused(Refusal::Unknown { why: "cannot read the file: its extent map changes too fast".into() }))
+            Err(Error::Refused(Refusal::Unknown {
+                why: "cannot read the file: its extent map changes too fast".into(),
+            }))
+        })
     }
 
     /// Splits sources at the boundaries of cached pieces.

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 use weft_core::entry::Cred;
 use weft_core::limits::{MAX_CHUNK, MAX_FILE};
@@ -23,29 +24,43 @@ const MIN_OWN_CHUNK: u64 = 64 << 10;
 const MAX_SEGMENTS: usize = 2048;
 
 impl FileState {
-    pub(super) async fn write(self: &Arc<Self>, cred: &Cred, offset: u64, data: Bytes) -> Result<()> {
-        self.session.check()?;
-        self.wait_for_space(data.len() as u64).await?;
-        self.buffer(cred, Some(offset), data).map(drop)
+    pub(super) fn write<'a>(
+        self: &'a Arc<Self>,
+        cred: &'a Cred,
+        offset: u64,
+        data: Bytes,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            self.session.check()?;
+            self.wait_for_space(data.len() as u64).await?;
+            self.buffer(cred, Some(offset), data).map(drop)
+        })
     }
 
     /// Appends at the cluster-wide end of the file and returns the offset. With `more`, the rest of the write follows,
     /// and no other client may append in between.
-    pub(super) async fn append(self: &Arc<Self>, cred: &Cred, data: Bytes, more: bool) -> Result<u64> {
-        self.session.check()?;
-        self.revalidate(cred).await?;
-        if data.is_empty() {
-            return Ok(self.lock().size());
-        }
-        self.wait_for_space(data.len() as u64).await?;
-        let locks = self.shared.locks.of(&self.session, self.volume.id, self.ino)?;
-        loop {
-            if let Some(written) = locks.at_end(more, || self.buffer(cred, None, data.clone())) {
-                return written;
+    pub(super) fn append<'a>(
+        self: &'a Arc<Self>,
+        cred: &'a Cred,
+        data: Bytes,
+        more: bool,
+    ) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async move {
+            self.session.check()?;
+            self.revalidate(cred).await?;
+            if data.is_empty() {
+                return Ok(self.lock().size());
             }
-            // The previous holder of the append lock has committed its data, and the grant refreshes the cached size.
-            locks.lock(&self.shared, Lock::END, true).await?;
-        }
+            self.wait_for_space(data.len() as u64).await?;
+            let locks = self.shared.locks.of(&self.session, self.volume.id, self.ino)?;
+            loop {
+                if let Some(written) = locks.at_end(more, || self.buffer(cred, None, data.clone())) {
+                    return written;
+                }
+                // The previous holder of the append lock has committed its data, and the grant refreshes the cached size.
+                locks.lock(&self.shared, Lock::END, true).await?;
+            }
+        })
     }
 
     /// Buffers data at an offset, or at the cached end of the file, and returns the offset. The caller must have waited

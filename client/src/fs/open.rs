@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use futures::future::BoxFuture;
 use weft_core::ids::Ino;
 use weft_core::name::Name;
 use weft_core::namespace::op::{RenameMode, SetAttr};
@@ -102,30 +103,33 @@ impl Fs {
         Ok(File::new(inner, path, options.append, None))
     }
 
-    async fn open_inode(&self, path: &Path, options: OpenOptions) -> crate::Result<crate::File> {
-        options.check()?;
-        let (cred, mode) = (&self.cred, options.mode.unwrap_or(DEFAULT_MODE));
-        let (volume, existing) = if options.create_new && !has_trailing_slash(path) {
-            let entry = self.resolve_parent(path).await?;
-            return Ok(entry.volume.create_file(cred, entry.parent, entry.name, mode, true).await?.0);
-        } else if options.create || options.create_new {
-            match self.resolve_for_write(path).await? {
-                (entry, Some(existing)) => (entry.volume, existing),
-                (entry, None) => match entry.volume.create_file(cred, entry.parent, entry.name, mode, false).await? {
-                    (file, _, true) => return Ok(file),
-                    // Another client created it first.
-                    (_, existing, false) => (entry.volume, existing),
-                },
+    fn open_inode<'a>(&'a self, path: &'a Path, options: OpenOptions) -> BoxFuture<'a, crate::Result<crate::File>> {
+        Box::pin(async move {
+            options.check()?;
+            let (cred, mode) = (&self.cred, options.mode.unwrap_or(DEFAULT_MODE));
+            let (volume, existing) = if options.create_new && !has_trailing_slash(path) {
+                let entry = self.resolve_parent(path).await?;
+                return Ok(entry.volume.create_file(cred, entry.parent, entry.name, mode, true).await?.0);
+            } else if options.create || options.create_new {
+                match self.resolve_for_write(path).await? {
+                    (entry, Some(existing)) => (entry.volume, existing),
+                    (entry, None) => match entry.volume.create_file(cred, entry.parent, entry.name, mode, false).await?
+                    {
+                        (file, _, true) => return Ok(file),
+                        // Another client created it first.
+                        (_, existing, false) => (entry.volume, existing),
+                    },
+                }
+            } else {
+                let inode = self.resolve(path, true).await?;
+                (inode.volume, inode.found)
+            };
+            let file = volume.open(cred, existing.ino, options.read, options.writes()).await?;
+            if options.truncate {
+                file.truncate(0).await?;
             }
-        } else {
-            let inode = self.resolve(path, true).await?;
-            (inode.volume, inode.found)
-        };
-        let file = volume.open(cred, existing.ino, options.read, options.writes()).await?;
-        if options.truncate {
-            file.truncate(0).await?;
-        }
-        Ok(file)
+            Ok(file)
+        })
     }
 
     /// Creates a file that appears at `path`, complete, when [`File::close`] or `shutdown` returns. Until then readers

@@ -15,6 +15,7 @@ mod suspects;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use weft_core::ids::{GroupId, SpaceId};
 use weft_core::refusal::Refusal;
 
@@ -70,32 +71,42 @@ impl Client {
     /// # Errors
     /// A named volume does not exist, or no node replied.
     pub async fn fsck(&self, options: &FsckOptions, watch: ProgressCallback<'_>) -> Result<FsckReport> {
-        self.shared.open()?;
-        let map = self.refresh_map().await?;
-        let partial = !options.volumes.is_empty();
-        if let Some(missing) = options.volumes.iter().find(|name| !map.volumes.iter().any(|v| v.name == **name)) {
-            return Err(Error::Refused(Refusal::NoVolume { what: missing.clone() }));
-        }
-        let mut scope = Scope { spaces: BTreeMap::new(), groups: BTreeSet::new(), partial };
-        for volume in map.volumes.iter().filter(|volume| volume.ready) {
-            if !partial || options.volumes.contains(&volume.name) {
-                scope.spaces.insert(volume.space, volume.group);
-                scope.groups.insert(volume.group);
+        self.run_fsck(options, watch).await
+    }
+
+    fn run_fsck<'a>(
+        &'a self,
+        options: &'a FsckOptions,
+        watch: ProgressCallback<'a>,
+    ) -> BoxFuture<'a, Result<FsckReport>> {
+        Box::pin(async move {
+            self.shared.open()?;
+            let map = self.refresh_map().await?;
+            let partial = !options.volumes.is_empty();
+            if let Some(missing) = options.volumes.iter().find(|name| !map.volumes.iter().any(|v| v.name == **name)) {
+                return Err(Error::Refused(Refusal::NoVolume { what: missing.clone() }));
             }
-        }
-        if !partial {
-            scope.groups.extend(map.groups.iter().map(|group| group.id));
-        }
-        let rpc = Rpc::new(Arc::clone(&self.shared));
-        let mut report = FsckReport { deep: options.deep, ..FsckReport::default() };
-        for group in &scope.groups {
-            groups::audit(&rpc, *group, &scope, &mut report, watch).await;
-            if options.deep {
-                groups::compare(&rpc, *group, &mut report, watch).await;
+            let mut scope = Scope { spaces: BTreeMap::new(), groups: BTreeSet::new(), partial };
+            for volume in map.volumes.iter().filter(|volume| volume.ready) {
+                if !partial || options.volumes.contains(&volume.name) {
+                    scope.spaces.insert(volume.space, volume.group);
+                    scope.groups.insert(volume.group);
+                }
             }
-        }
-        let suspects = chunks::check(&rpc, &scope, options, &mut report, watch).await?;
-        suspects::recheck(&rpc, &scope, suspects, &mut report, watch).await?;
-        Ok(report)
+            if !partial {
+                scope.groups.extend(map.groups.iter().map(|group| group.id));
+            }
+            let rpc = Rpc::new(Arc::clone(&self.shared));
+            let mut report = FsckReport { deep: options.deep, ..FsckReport::default() };
+            for group in &scope.groups {
+                groups::audit(&rpc, *group, &scope, &mut report, watch).await;
+                if options.deep {
+                    groups::compare(&rpc, *group, &mut report, watch).await;
+                }
+            }
+            let suspects = chunks::check(&rpc, &scope, options, &mut report, watch).await?;
+            suspects::recheck(&rpc, &scope, suspects, &mut report, watch).await?;
+            Ok(report)
+        })
     }
 }

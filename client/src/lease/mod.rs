@@ -38,6 +38,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -240,45 +241,49 @@ impl Leases {
 
 impl Shared {
     /// Applies a mutation: locally under a write lease, otherwise at the server.
-    pub(crate) async fn apply_in(
-        self: &Arc<Self>,
-        session: &Arc<Session>,
-        cred: &Cred,
+    pub(crate) fn apply_in<'a>(
+        self: &'a Arc<Self>,
+        session: &'a Arc<Session>,
+        cred: &'a Cred,
         volume: VolumeId,
-        op: &Op,
-    ) -> Result<Outcome, Failed> {
-        let spoken = self.speak(cred).map_err(|error| Failed { error, ambiguous: false })?;
-        let cred = &*spoken;
-        match self.options.write_leases || self.options.read_leases {
-            true => {
-                let leases = self.leases.of(self, session, volume);
-                leases.map_err(|error| Failed { error, ambiguous: false })?.apply(self, cred, op).await
+        op: &'a Op,
+    ) -> BoxFuture<'a, Result<Outcome, Failed>> {
+        Box::pin(async move {
+            let spoken = self.speak(cred).map_err(|error| Failed { error, ambiguous: false })?;
+            let cred = &*spoken;
+            match self.options.write_leases || self.options.read_leases {
+                true => {
+                    let leases = self.leases.of(self, session, volume);
+                    leases.map_err(|error| Failed { error, ambiguous: false })?.apply(self, cred, op).await
+                }
+                false => self.apply_at_server(session, cred, volume, op).await,
             }
-            false => self.apply_at_server(session, cred, volume, op).await,
-        }
+        })
     }
 
     /// Runs a query: locally under a lease, otherwise at the server. The result reflects the state at `asked` or later.
-    pub(crate) async fn query_in(
-        self: &Arc<Self>,
-        session: &Arc<Session>,
-        cred: &Cred,
+    pub(crate) fn query_in<'a>(
+        self: &'a Arc<Self>,
+        session: &'a Arc<Session>,
+        cred: &'a Cred,
         volume: VolumeId,
-        query: &Query,
-        asked: &mut Instant,
-    ) -> Result<Answer> {
-        let spoken = self.speak(cred)?;
-        let cred = &*spoken;
-        let leases = self.options.write_leases || self.options.read_leases;
-        match query {
-            // Snapshots are immutable, so they are cached without a lease. Rights to them are not.
-            Query::At { epoch, query } if self.options.read_leases && !self.servers.is_guarded(session.space) => {
-                self.query_snapshot(session, cred, (volume, *epoch), query).await
+        query: &'a Query,
+        asked: &'a mut Instant,
+    ) -> BoxFuture<'a, Result<Answer>> {
+        Box::pin(async move {
+            let spoken = self.speak(cred)?;
+            let cred = &*spoken;
+            let leases = self.options.write_leases || self.options.read_leases;
+            match query {
+                // Snapshots are immutable, so they are cached without a lease. Rights to them are not.
+                Query::At { epoch, query } if self.options.read_leases && !self.servers.is_guarded(session.space) => {
+                    self.query_snapshot(session, cred, (volume, *epoch), query).await
+                }
+                Query::At { .. } => self.query_at_server(session, cred, volume, query).await,
+                _ if leases => self.leases.of(self, session, volume)?.query(self, cred, query, asked).await,
+                _ => self.query_at_server(session, cred, volume, query).await,
             }
-            Query::At { .. } => self.query_at_server(session, cred, volume, query).await,
-            _ if leases => self.leases.of(self, session, volume)?.query(self, cred, query, asked).await,
-            _ => self.query_at_server(session, cred, volume, query).await,
-        }
+        })
     }
 
     /// Makes a volume's queued mutations durable.
@@ -324,16 +329,18 @@ impl Shared {
     }
 
     /// Flushes the write-back queues and releases all write leases.
-    pub(crate) async fn release_leases(&self) -> Result<()> {
-        let mut result = Ok(());
-        for leases in self.leases.all() {
-            let ended = match leases.release_all(self).await {
-                Ok(()) => leases.sync(self).await,
-                Err(error) => Err(error),
-            };
-            result = result.and(ended);
-        }
-        result
+    pub(crate) fn release_leases(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let mut result = Ok(());
+            for leases in self.leases.all() {
+                let ended = match leases.release_all(self).await {
+                    Ok(()) => leases.sync(self).await,
+                    Err(error) => Err(error),
+                };
+                result = result.and(ended);
+            }
+            result
+        })
     }
 
     /// Whether an inode is under a write lease, so that its mutations are queued.
@@ -446,10 +453,12 @@ impl Drop for Uploading {
 
 impl VolumeLeases {
     /// Waits until every mutation queued so far is applied or lost.
-    async fn flush(&self, shared: &Shared) -> Result<()> {
-        let Some(barrier) = self.inner.lock().queue.request_flush() else { return Ok(()) };
-        self.wake_write_back.notify_one();
-        self.until(shared, |inner| inner.queue.has_passed(barrier)).await
+    fn flush<'a>(&'a self, shared: &'a Shared) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let Some(barrier) = self.inner.lock().queue.request_flush() else { return Ok(()) };
+            self.wake_write_back.notify_one();
+            self.until(shared, |inner| inner.queue.has_passed(barrier)).await
+        })
     }
 
     /// Flushes the queue, then returns and clears the volume's last write-back error.

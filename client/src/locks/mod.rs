@@ -21,6 +21,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
@@ -225,32 +226,34 @@ impl Shared {
     ///
     /// # Errors
     /// EAGAIN on a conflict without `wait`, EDEADLK, or ENOLCK. EIO once the session has ended.
-    pub(crate) async fn lock_file(
-        self: &Arc<Self>,
-        session: &Arc<Session>,
+    pub(crate) fn lock_file<'a>(
+        self: &'a Arc<Self>,
+        session: &'a Arc<Session>,
         (volume, ino): (VolumeId, Ino),
         lock: Lock,
         wait: bool,
-    ) -> Result<bool> {
-        self.locks.of(session, volume, ino)?.lock(self, lock, wait).await
+    ) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move { self.locks.of(session, volume, ino)?.lock(self, lock, wait).await })
     }
 
     /// Releases an owner's locks in a range.
     ///
     /// # Errors
     /// EIO once the session has ended: another client may have held the lock for some time.
-    pub(crate) async fn unlock_file(
-        self: &Arc<Self>,
-        session: &Arc<Session>,
+    pub(crate) fn unlock_file<'a>(
+        self: &'a Arc<Self>,
+        session: &'a Arc<Session>,
         (volume, ino): (VolumeId, Ino),
         (kind, owner, span): (LockKind, u64, Span),
-    ) -> Result<()> {
-        session.check()?;
-        let file = self.locks.files.lock().get(&(volume, ino)).cloned();
-        match file {
-            Some(file) if file.session.client == session.client => file.unlock(self, kind, owner, span).await,
-            _ => Ok(()),
-        }
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            session.check()?;
+            let file = self.locks.files.lock().get(&(volume, ino)).cloned();
+            match file {
+                Some(file) if file.session.client == session.client => file.unlock(self, kind, owner, span).await,
+                _ => Ok(()),
+            }
+        })
     }
 
     /// Finds a conflicting lock of another owner, in this client or another.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use futures::TryStreamExt;
+use futures::future::BoxFuture;
 use weft_client::Kind;
 use weft_client::fs::{Fs, WalkOptions};
 
@@ -37,61 +38,64 @@ struct Survey {
 }
 
 /// The entry of a directory, and warnings.
-pub(super) async fn describe(fs: &Fs, path: &str) -> Result<(Entry, Vec<String>)> {
-    let mut entry = Entry { path: path.into(), title: path::split(path).1.into(), ..Entry::default() };
-    let (mut warnings, mut dir) = (Vec::new(), Some(path.to_string()));
-    let ledger = optional(Ledger::open(fs, path).await)?;
-    if let Some(ledger) = &ledger {
-        let (versions, latest) = ledger.overview().await?;
-        (entry.kind, dir) = (ledger.kind.to_string(), latest.as_ref().map(|latest| latest.directory()));
-        entry.versions = versions[versions.len().saturating_sub(MAX_VERSIONS)..].to_vec();
-        if let Some(info) = latest.map(|latest| latest.info) {
-            (entry.size, entry.description, entry.tags, entry.owner) =
-                (info.size, info.message, info.tags, info.publisher.name);
-        }
-    } else {
-        let is = async |marker| fs.try_exists(join(path, marker)).await;
-        let kind = if is(crate::table::MARKER).await? {
-            "table"
-        } else if is("topic.json").await? {
-            "topic"
+pub(super) fn describe<'a>(fs: &'a Fs, path: &'a str) -> BoxFuture<'a, Result<(Entry, Vec<String>)>> {
+    Box::pin(async move {
+        let mut entry = Entry { path: path.into(), title: path::split(path).1.into(), ..Entry::default() };
+        let (mut warnings, mut dir) = (Vec::new(), Some(path.to_string()));
+        let ledger = optional(Ledger::open(fs, path).await)?;
+        if let Some(ledger) = &ledger {
+            let (versions, latest) = ledger.overview().await?;
+            (entry.kind, dir) = (ledger.kind.to_string(), latest.as_ref().map(|latest| latest.directory()));
+            entry.versions = versions[versions.len().saturating_sub(MAX_VERSIONS)..].to_vec();
+            if let Some(info) = latest.map(|latest| latest.info) {
+                (entry.size, entry.description, entry.tags, entry.owner) =
+                    (info.size, info.message, info.tags, info.publisher.name);
+            }
         } else {
-            "directory"
-        };
-        (entry.kind, entry.owner) = (kind.into(), crate::release::user_name(fs).await?);
-    }
-    let found = match &dir {
-        Some(dir) => survey(fs, dir, MAX_EXAMINED[usize::from(ledger.is_none())]).await?,
-        None => Survey::default(),
-    };
-    if ledger.is_none() {
-        entry.size = found.size;
-        warnings
-            .extend(found.is_partial.then(|| format!("the size counts only the first {} entries", MAX_EXAMINED[1])));
-    }
-    if let Some(readme) = &found.readme {
-        let card = read(fs, readme, 0, START_BYTES)
-            .await
-            .and_then(|start| text::decode(&start))
-            .map(|text| card::parse(&text));
-        let card = card.unwrap_or_else(|why| card::Card { warning: Some(why), ..Default::default() });
-        warnings.extend(card.warning.map(|why| format!("{readme}: {why}")));
-        entry.tags.extend(card.tags);
-        for (field, said) in [(&mut entry.title, card.title), (&mut entry.description, card.description)] {
-            *field = Some(said).filter(|said| !said.is_empty()).unwrap_or(std::mem::take(field));
+            let is = async |marker| fs.try_exists(join(path, marker)).await;
+            let kind = if is(crate::table::MARKER).await? {
+                "table"
+            } else if is("topic.json").await? {
+                "topic"
+            } else {
+                "directory"
+            };
+            (entry.kind, entry.owner) = (kind.into(), crate::release::user_name(fs).await?);
         }
-    }
-    entry.columns = all_columns(fs, &found, &mut warnings).await;
-    (entry.title, entry.description) = (text::line(&entry.title, 200), text::line(&entry.description, 2000));
-    let mut seen = BTreeSet::from([String::new()]);
-    entry.tags = entry
-        .tags
-        .iter()
-        .map(|tag| text::line(tag, 64))
-        .filter(|tag| seen.insert(tag.clone()))
-        .take(MAX_TAGS)
-        .collect();
-    Ok((entry, warnings))
+        let found = match &dir {
+            Some(dir) => survey(fs, dir, MAX_EXAMINED[usize::from(ledger.is_none())]).await?,
+            None => Survey::default(),
+        };
+        if ledger.is_none() {
+            entry.size = found.size;
+            warnings.extend(
+                found.is_partial.then(|| format!("the size counts only the first {} entries", MAX_EXAMINED[1])),
+            );
+        }
+        if let Some(readme) = &found.readme {
+            let card = read(fs, readme, 0, START_BYTES)
+                .await
+                .and_then(|start| text::decode(&start))
+                .map(|text| card::parse(&text));
+            let card = card.unwrap_or_else(|why| card::Card { warning: Some(why), ..Default::default() });
+            warnings.extend(card.warning.map(|why| format!("{readme}: {why}")));
+            entry.tags.extend(card.tags);
+            for (field, said) in [(&mut entry.title, card.title), (&mut entry.description, card.description)] {
+                *field = Some(said).filter(|said| !said.is_empty()).unwrap_or(std::mem::take(field));
+            }
+        }
+        entry.columns = all_columns(fs, &found, &mut warnings).await;
+        (entry.title, entry.description) = (text::line(&entry.title, 200), text::line(&entry.description, 2000));
+        let mut seen = BTreeSet::from([String::new()]);
+        entry.tags = entry
+            .tags
+            .iter()
+            .map(|tag| text::line(tag, 64))
+            .filter(|tag| seen.insert(tag.clone()))
+            .take(MAX_TAGS)
+            .collect();
+        Ok((entry, warnings))
+    })
 }
 
 async fn survey(fs: &Fs, dir: &str, most: usize) -> Result<Survey> {

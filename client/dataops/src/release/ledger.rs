@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use futures::future::BoxFuture;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use weft_client::fs::{self, Fs};
 use weft_client::{
@@ -48,17 +49,19 @@ impl Names {
 }
 
 impl Ledger {
-    pub(crate) async fn open(fs: &Fs, path: &str) -> Result<Ledger> {
-        let given = path::normalize(path)?;
-        let nothing = || Error::NotFound(format!("nothing is published at {given}"));
-        let path = optional(path::canonicalize(fs, &given).await)?.ok_or_else(nothing)?;
-        let dir = fs.locate(&path).await?;
-        if !dir.found.flags().has(Flags::LEDGER) {
-            return Err(nothing());
-        }
-        let first = read_record(fs, &path, 1).await?;
-        let kind = Kind::parse(first.note().0).ok_or_else(nothing)?;
-        Ok(Ledger { fs: fs.clone(), path, volume: dir.volume, ino: dir.found.ino, kind })
+    pub(crate) fn open<'a>(fs: &'a Fs, path: &'a str) -> BoxFuture<'a, Result<Ledger>> {
+        Box::pin(async move {
+            let given = path::normalize(path)?;
+            let nothing = || Error::NotFound(format!("nothing is published at {given}"));
+            let path = optional(path::canonicalize(fs, &given).await)?.ok_or_else(nothing)?;
+            let dir = fs.locate(&path).await?;
+            if !dir.found.flags().has(Flags::LEDGER) {
+                return Err(nothing());
+            }
+            let first = read_record(fs, &path, 1).await?;
+            let kind = Kind::parse(first.note().0).ok_or_else(nothing)?;
+            Ok(Ledger { fs: fs.clone(), path, volume: dir.volume, ino: dir.found.ino, kind })
+        })
     }
 
     pub(super) fn of_kind(self, kind: Kind) -> Result<Ledger> {
@@ -130,20 +133,22 @@ impl Ledger {
     }
 
     /// The number of an existing version.
-    pub(crate) async fn resolve(&self, at: &Ref) -> Result<u64> {
-        let (path, kind) = (&self.path, self.kind);
-        let missing = match at {
-            Ref::Version(version) if self.lookup(&version.to_string()).await?.is_some() => return Ok(*version),
-            Ref::Version(version) if (1..=self.last_published().await?).contains(version) => {
-                return Err(Error::NotFound(format!("{path}@{version} has been retired")));
-            }
-            Ref::Version(version) => format!("version {version}"),
-            Ref::Alias(alias) => match self.alias(alias).await? {
-                Some(version) => return Ok(version),
-                None => format!("alias {alias}"),
-            },
-        };
-        Err(Error::NotFound(format!("{path} has no {missing}: `weft {kind} list {path}` shows what it has")))
+    pub(crate) fn resolve<'a>(&'a self, at: &'a Ref) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async move {
+            let (path, kind) = (&self.path, self.kind);
+            let missing = match at {
+                Ref::Version(version) if self.lookup(&version.to_string()).await?.is_some() => return Ok(*version),
+                Ref::Version(version) if (1..=self.last_published().await?).contains(version) => {
+                    return Err(Error::NotFound(format!("{path}@{version} has been retired")));
+                }
+                Ref::Version(version) => format!("version {version}"),
+                Ref::Alias(alias) => match self.alias(alias).await? {
+                    Some(version) => return Ok(version),
+                    None => format!("alias {alias}"),
+                },
+            };
+            Err(Error::NotFound(format!("{path} has no {missing}: `weft {kind} list {path}` shows what it has")))
+        })
     }
 
     pub(crate) async fn release(&self, at: &Ref) -> Result<Release> {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 use tokio::io::AsyncWriteExt;
@@ -90,38 +91,52 @@ impl Releases {
         Ok(checked.into_iter().flatten().chain(altered).chain(unexpected).collect())
     }
 
-    async fn check(&self, root: &Source, found: Option<Content>, entry: Entry) -> Result<Option<Mismatch>> {
-        let Entry { path, content } = entry;
-        let same = match (&content, found) {
-            (_, None) => return Ok(Some(Mismatch { path, problem: "missing" })),
-            (Content::File { size, sha256, .. }, Some(Content::File { .. })) => {
-                let mut reader = match root {
-                    Source::Local(root) => Reader::local(&root.join(&path), *size),
-                    Source::Cluster(root) => Reader::cluster(&self.fs, &join(root, &path), *size).await?,
-                };
-                while let Some((_, piece)) = reader.next().await? {
-                    self.progress.advance(piece.len() as u64);
+    fn check<'a>(
+        &'a self,
+        root: &'a Source,
+        found: Option<Content>,
+        entry: Entry,
+    ) -> BoxFuture<'a, Result<Option<Mismatch>>> {
+        Box::pin(async move {
+            let Entry { path, content } = entry;
+            let same = match (&content, found) {
+                (_, None) => return Ok(Some(Mismatch { path, problem: "missing" })),
+                (Content::File { size, sha256, .. }, Some(Content::File { .. })) => {
+                    let mut reader = match root {
+                        Source::Local(root) => Reader::local(&root.join(&path), *size),
+                        Source::Cluster(root) => Reader::cluster(&self.fs, &join(root, &path), *size).await?,
+                    };
+                    while let Some((_, piece)) = reader.next().await? {
+                        self.progress.advance(piece.len() as u64);
+                    }
+                    reader.finish().await?.as_ref() == Some(sha256)
                 }
-                reader.finish().await?.as_ref() == Some(sha256)
-            }
-            (_, Some(found)) => found == content,
-        };
-        Ok((!same).then_some(Mismatch { path, problem: "changed" }))
+                (_, Some(found)) => found == content,
+            };
+            Ok((!same).then_some(Mismatch { path, problem: "changed" }))
+        })
     }
 
-    async fn download(&self, release: &Release, manifest: &Manifest, dir: &Path) -> Result<()> {
-        self.progress.expect(release.info.size);
-        for Entry { path, content } in &manifest.files {
-            let local = dir.join(path);
-            match content {
-                Content::Directory => std::fs::create_dir(&local).at(&local)?,
-                Content::Symlink { target } => std::os::unix::fs::symlink(target, &local).at(&local)?,
-                Content::File { .. } => {}
+    fn download<'a>(
+        &'a self,
+        release: &'a Release,
+        manifest: &'a Manifest,
+        dir: &'a Path,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            self.progress.expect(release.info.size);
+            for Entry { path, content } in &manifest.files {
+                let local = dir.join(path);
+                match content {
+                    Content::Directory => std::fs::create_dir(&local).at(&local)?,
+                    Content::Symlink { target } => std::os::unix::fs::symlink(target, &local).at(&local)?,
+                    Content::File { .. } => {}
+                }
             }
-        }
-        let files = stream::iter(&manifest.files).map(Ok);
-        files.try_for_each_concurrent(CONCURRENT_READS, |entry| self.download_file(release, entry, dir)).await?;
-        std::fs::write(dir.join(MANIFEST), self.fs.read(join(&release.directory(), MANIFEST)).await?).at(dir)
+            let files = stream::iter(&manifest.files).map(Ok);
+            files.try_for_each_concurrent(CONCURRENT_READS, |entry| self.download_file(release, entry, dir)).await?;
+            std::fs::write(dir.join(MANIFEST), self.fs.read(join(&release.directory(), MANIFEST)).await?).at(dir)
+        })
     }
 
     async fn download_file(&self, release: &Release, entry: &Entry, dir: &Path) -> Result<()> {

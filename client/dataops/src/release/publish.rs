@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
+use futures::future::{BoxFuture, LocalBoxFuture};
 use serde::Serialize;
 use weft_client::Expect;
 
@@ -95,98 +96,108 @@ impl Releases {
         self.describe(options).await.map(drop)
     }
 
-    async fn list_source(&self, source: &Source) -> Result<Listing> {
-        let shown = match source {
-            Source::Local(path) => path.display().to_string(),
-            Source::Cluster(path) => format!("weft:{path}"),
-        };
-        // uv cannot use a lock file without its project.
-        let is_uv_lock = self.kind == Kind::Env && path::split(&shown).1 == "uv.lock";
-        let companions: &[&str] = if is_uv_lock { &["pyproject.toml", ".python-version"] } else { &[] };
-        let listing = Listing::of(&self.fs, source, companions).await?;
-        if listing.entries.is_empty() {
-            return Err(Error::Invalid(format!("{shown} is empty: there is nothing to publish")));
-        }
-        tree::check(&listing.entries).map_err(|why| Error::Invalid(format!("{shown}: {why}")))?;
-        Ok(listing)
+    fn list_source<'a>(&'a self, source: &'a Source) -> BoxFuture<'a, Result<Listing>> {
+        Box::pin(async move {
+            let shown = match source {
+                Source::Local(path) => path.display().to_string(),
+                Source::Cluster(path) => format!("weft:{path}"),
+            };
+            // uv cannot use a lock file without its project.
+            let is_uv_lock = self.kind == Kind::Env && path::split(&shown).1 == "uv.lock";
+            let companions: &[&str] = if is_uv_lock { &["pyproject.toml", ".python-version"] } else { &[] };
+            let listing = Listing::of(&self.fs, source, companions).await?;
+            if listing.entries.is_empty() {
+                return Err(Error::Invalid(format!("{shown} is empty: there is nothing to publish")));
+            }
+            tree::check(&listing.entries).map_err(|why| Error::Invalid(format!("{shown}: {why}")))?;
+            Ok(listing)
+        })
     }
 
     /// The manifest's description, apart from what depends on the files and the version.
-    async fn describe(&self, options: &PublishOptions) -> Result<Info> {
-        options.alias.as_deref().map(alias::check_name).transpose()?;
-        if let Some((name, value)) = options.metrics.iter().find(|(_, value)| !value.is_finite()) {
-            return Err(Error::Invalid(format!("the metric {name} is {value}, which is not a finite number")));
-        }
-        let uid = self
-            .fs
-            .client()
-            .effective_cred(self.fs.cred())
-            .map_err(|cause| weft_client::fs::Error::new("/", cause))?
-            .uid;
-        let (pin, mut inputs) = (inputs::new_pin_name(uid), Vec::new());
-        for given in &options.inputs {
-            let input = inputs::resolve(&self.fs, given, &pin).await?;
-            if !inputs.contains(&input) {
-                inputs.push(input);
+    fn describe<'a>(&'a self, options: &'a PublishOptions) -> BoxFuture<'a, Result<Info>> {
+        Box::pin(async move {
+            options.alias.as_deref().map(alias::check_name).transpose()?;
+            if let Some((name, value)) = options.metrics.iter().find(|(_, value)| !value.is_finite()) {
+                return Err(Error::Invalid(format!("the metric {name} is {value}, which is not a finite number")));
             }
-        }
-        let environment = match &options.env {
-            Some(env) => Some(Releases::new(self.fs.clone(), Kind::Env).show(env).await?.id()),
-            None => None,
-        };
-        let info = Info {
-            format: manifest::FORMAT,
-            kind: self.kind,
-            version: 0,
-            digest: manifest::digest(&[]),
-            size: 0,
-            file_count: 0,
-            publisher: Publisher { name: user_name(&self.fs).await?, uid },
-            time: String::new(),
-            message: options.message.clone(),
-            inputs,
-            environment,
-            git: options.git.clone(),
-            params: options.params.clone(),
-            metrics: options.metrics.clone(),
-            tags: options.tags.clone(),
-        };
-        let draft = Manifest { info, files: Vec::new() };
-        if draft.encode().len() > manifest::MAX_INFO_BYTES {
-            return Err(Error::Invalid("the message, parameters and metrics exceed 1 MiB: put them in a file".into()));
-        }
-        Ok(draft.info)
+            let uid = self
+                .fs
+                .client()
+                .effective_cred(self.fs.cred())
+                .map_err(|cause| weft_client::fs::Error::new("/", cause))?
+                .uid;
+            let (pin, mut inputs) = (inputs::new_pin_name(uid), Vec::new());
+            for given in &options.inputs {
+                let input = inputs::resolve(&self.fs, given, &pin).await?;
+                if !inputs.contains(&input) {
+                    inputs.push(input);
+                }
+            }
+            let environment = match &options.env {
+                Some(env) => Some(Releases::new(self.fs.clone(), Kind::Env).show(env).await?.id()),
+                None => None,
+            };
+            let info = Info {
+                format: manifest::FORMAT,
+                kind: self.kind,
+                version: 0,
+                digest: manifest::digest(&[]),
+                size: 0,
+                file_count: 0,
+                publisher: Publisher { name: user_name(&self.fs).await?, uid },
+                time: String::new(),
+                message: options.message.clone(),
+                inputs,
+                environment,
+                git: options.git.clone(),
+                params: options.params.clone(),
+                metrics: options.metrics.clone(),
+                tags: options.tags.clone(),
+            };
+            let draft = Manifest { info, files: Vec::new() };
+            if draft.encode().len() > manifest::MAX_INFO_BYTES {
+                return Err(Error::Invalid(
+                    "the message, parameters and metrics exceed 1 MiB: put them in a file".into(),
+                ));
+            }
+            Ok(draft.info)
+        })
     }
 
-    async fn fill(&self, staged: &Staged, listing: Listing, info: Info) -> Result<Published> {
-        let (Listing { root, mut entries, .. }, ledger) = (listing, &staged.ledger);
-        let mut warnings = ledger.empty_trash().await?;
-        warnings.extend(inputs::pin(&self.fs, &info.inputs).await?);
-        let previous = previous(ledger).await?;
-        let upload = Upload { staged, root: &root, previous, progress: &*self.progress, uploaded: 0.into() };
-        let mut top = upload.run(&mut entries).await?;
-        let digest = manifest::digest(&entries);
-        let size = entries.iter().map(Entry::size).sum();
-        let file_count = entries.iter().filter(|entry| matches!(entry.content, Content::File { .. })).count() as u64;
+    fn fill<'a>(&'a self, staged: &'a Staged, listing: Listing, info: Info) -> LocalBoxFuture<'a, Result<Published>> {
+        Box::pin(async move {
+            let (Listing { root, mut entries, .. }, ledger) = (listing, &staged.ledger);
+            let mut warnings = ledger.empty_trash().await?;
+            warnings.extend(inputs::pin(&self.fs, &info.inputs).await?);
+            let previous = previous(ledger).await?;
+            let upload = Upload { staged, root: &root, previous, progress: &*self.progress, uploaded: 0.into() };
+            let mut top = upload.run(&mut entries).await?;
+            let digest = manifest::digest(&entries);
+            let size = entries.iter().map(Entry::size).sum();
+            let file_count =
+                entries.iter().filter(|entry| matches!(entry.content, Content::File { .. })).count() as u64;
 
-        // The manifest holds the number and is sealed with the tree, so the number cannot be found by retrying.
-        let _lock = ledger.lock().await?;
-        let version = ledger.last_published().await?.max(ledger.names().await?.versions.pop_last().unwrap_or(0)) + 1;
-        let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
-        let manifest = Manifest { info: Info { version, digest, size, file_count, time, ..info }, files: entries };
-        top.push((name(MANIFEST)?, staged.write_manifest(&manifest).await?));
-        upload.seal(staged.ino, top).await?;
-        let info = manifest.info;
-        warnings.extend(inputs::register(&self.fs, &ledger.path, &info).await?);
-        let note = note("publish", &info.publisher.name);
-        staged.publish(version, note.clone()).await?;
+            // The manifest holds the number and is sealed with the tree, so the number cannot be found by retrying.
+            let _lock = ledger.lock().await?;
+            let version =
+                ledger.last_published().await?.max(ledger.names().await?.versions.pop_last().unwrap_or(0)) + 1;
+            let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
+            let manifest = Manifest { info: Info { version, digest, size, file_count, time, ..info }, files: entries };
+            top.push((name(MANIFEST)?, staged.write_manifest(&manifest).await?));
+            upload.seal(staged.ino, top).await?;
+            let info = manifest.info;
+            warnings.extend(inputs::register(&self.fs, &ledger.path, &info).await?);
+            let note = note("publish", &info.publisher.name);
+            staged.publish(version, note.clone()).await?;
 
-        let mut release = Release { path: ledger.path.clone(), aliases: Vec::new(), info };
-        match ledger.set_alias(LATEST, Some(version), Expect::Any, note).await {
-            Ok(()) => release.aliases.push(LATEST.into()),
-            Err(error) => warnings.push(format!("@{LATEST} was not moved to {release}: {error}")),
-        }
-        Ok(Published { release, uploaded_bytes: upload.uploaded.into_inner(), warnings })
+            let mut release = Release { path: ledger.path.clone(), aliases: Vec::new(), info };
+            match ledger.set_alias(LATEST, Some(version), Expect::Any, note).await {
+                Ok(()) => release.aliases.push(LATEST.into()),
+                Err(error) => warnings.push(format!("@{LATEST} was not moved to {release}: {error}")),
+            }
+            Ok(Published { release, uploaded_bytes: upload.uploaded.into_inner(), warnings })
+        })
     }
 }
 

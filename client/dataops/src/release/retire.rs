@@ -1,5 +1,6 @@
 //! Retiring versions, and deleting a path.
 
+use futures::future::BoxFuture;
 use weft_client::{Expect, Flags, Refusal};
 use weft_core::namespace::flags::HISTORY;
 
@@ -85,31 +86,33 @@ impl Releases {
 }
 
 /// Takes one step. Returns whether the version is retired.
-async fn try_retire(ledger: &Ledger, version: u64, note: &str) -> Result<bool> {
-    let (path, kind) = (&ledger.path, ledger.kind);
-    let expect = Expect::Directory(ledger.revision().await?);
-    ledger.resolve(&Ref::Version(version)).await?;
-    let names = ledger.names().await?;
-    let aliases = names.aliases_of(version);
-    if let Some(alias) = aliases.iter().find(|alias| *alias != LATEST) {
-        let remedy = format!("move it, or remove it with `weft {kind} alias {path} {alias} --remove`");
-        return Err(Error::Conflict(format!("the alias {alias} points to {path}@{version}: {remedy}")));
-    }
-    let dependents: Vec<String> = ledger.dependents(version).await?.iter().map(ToString::to_string).collect();
-    if !dependents.is_empty() {
-        let dependents = dependents.join(", ");
-        return Err(Error::Conflict(format!("{path}@{version} is used by {dependents}: retire those first")));
-    }
-    if aliases.is_empty() {
-        return ledger.trash((ledger.ino, &version.to_string()), expect, note.into()).await.map(|()| true);
-    }
-    let newest = names.versions.iter().rev().copied().find(|other| *other != version);
-    match ledger.set_alias(LATEST, newest, expect, note.into()).await {
-        // Only removals are exempt from the quota. The caller sets the alias again once there is room.
-        Err(error) if error.refusal() == Some(&Refusal::QuotaExceeded) => {
-            ledger.set_alias(LATEST, None, expect, note.into()).await?;
+fn try_retire<'a>(ledger: &'a Ledger, version: u64, note: &'a str) -> BoxFuture<'a, Result<bool>> {
+    Box::pin(async move {
+        let (path, kind) = (&ledger.path, ledger.kind);
+        let expect = Expect::Directory(ledger.revision().await?);
+        ledger.resolve(&Ref::Version(version)).await?;
+        let names = ledger.names().await?;
+        let aliases = names.aliases_of(version);
+        if let Some(alias) = aliases.iter().find(|alias| *alias != LATEST) {
+            let remedy = format!("move it, or remove it with `weft {kind} alias {path} {alias} --remove`");
+            return Err(Error::Conflict(format!("the alias {alias} points to {path}@{version}: {remedy}")));
         }
-        moved => moved?,
-    }
-    Ok(false)
+        let dependents: Vec<String> = ledger.dependents(version).await?.iter().map(ToString::to_string).collect();
+        if !dependents.is_empty() {
+            let dependents = dependents.join(", ");
+            return Err(Error::Conflict(format!("{path}@{version} is used by {dependents}: retire those first")));
+        }
+        if aliases.is_empty() {
+            return ledger.trash((ledger.ino, &version.to_string()), expect, note.into()).await.map(|()| true);
+        }
+        let newest = names.versions.iter().rev().copied().find(|other| *other != version);
+        match ledger.set_alias(LATEST, newest, expect, note.into()).await {
+            // Only removals are exempt from the quota. The caller sets the alias again once there is room.
+            Err(error) if error.refusal() == Some(&Refusal::QuotaExceeded) => {
+                ledger.set_alias(LATEST, None, expect, note.into()).await?;
+            }
+            moved => moved?,
+        }
+        Ok(false)
+    })
 }

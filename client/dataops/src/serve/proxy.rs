@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Uri, header};
 use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt, Full};
@@ -48,28 +49,30 @@ impl Proxy {
     }
 
     /// Serves until `stop` changes, and then until the requests in flight are answered.
-    pub(super) async fn run(self: Arc<Self>, listener: TcpListener, mut stop: watch::Receiver<()>) {
-        let (room, mut connections) = (Arc::new(Semaphore::new(MAX_CONNECTIONS)), JoinSet::new());
-        loop {
-            let accept = async { (room.clone().acquire_owned().await, listener.accept().await) };
-            let (permit, accepted) = tokio::select! {
-                _ = stop.changed() => break,
-                next = accept => next,
-            };
-            while connections.try_join_next().is_some() {}
-            match accepted {
-                Ok((stream, _)) => {
-                    let connection = self.clone().connection(stream, stop.clone());
-                    connections.spawn(async move { (connection.await, drop(permit)) });
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "failed to accept a connection");
-                    tokio::time::sleep(Duration::from_millis(50)).await;
+    pub(super) fn run(self: Arc<Self>, listener: TcpListener, mut stop: watch::Receiver<()>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let (room, mut connections) = (Arc::new(Semaphore::new(MAX_CONNECTIONS)), JoinSet::new());
+            loop {
+                let accept = async { (room.clone().acquire_owned().await, listener.accept().await) };
+                let (permit, accepted) = tokio::select! {
+                    _ = stop.changed() => break,
+                    next = accept => next,
+                };
+                while connections.try_join_next().is_some() {}
+                match accepted {
+                    Ok((stream, _)) => {
+                        let connection = self.clone().connection(stream, stop.clone());
+                        connections.spawn(async move { (connection.await, drop(permit)) });
+                    }
+                    Err(error) => {
+                        tracing::warn!(%error, "failed to accept a connection");
+                        tokio::time::sleep(Duration::from_millis(50)).await;
+                    }
                 }
             }
-        }
-        drop(listener);
-        connections.join_all().await;
+            drop(listener);
+            connections.join_all().await;
+        })
     }
 
     async fn connection(self: Arc<Self>, stream: TcpStream, mut stop: watch::Receiver<()>) {
