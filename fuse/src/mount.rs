@@ -437,17 +437,9 @@ mod tests {
         Attached::new(Arc::new(Empty), path, options, waiting, Box::new(()), Handle::current())
     }
 
-    fn mountable() -> bool {
-        let can = is_root() && check_device().is_ok();
-        assert!(can || std::env::var_os("CI").is_none(), "cannot mount: this test needs root and /dev/fuse");
-        can
-    }
-
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "system tier: needs a mount"]
     async fn mount_serves_requests_and_detaches_while_in_use() {
-        if !mountable() {
-            return;
-        }
         let dir = tempfile::tempdir().unwrap();
         let attached = attach(dir.path()).unwrap();
         let found = std::fs::metadata(dir.path()).unwrap();
@@ -466,10 +458,8 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "system tier: needs a mount"]
     async fn external_unmount_is_detected() {
-        if !mountable() {
-            return;
-        }
         let dir = tempfile::tempdir().unwrap();
         let attached = attach(dir.path()).unwrap();
         assert_eq!(detach(dir.path()).unwrap(), Detach::Gone);

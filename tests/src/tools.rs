@@ -14,14 +14,36 @@ fn alone(tools: &Path) -> File {
     lock
 }
 
+/// The POSIX conformance suite.
+pub fn pjdfstest() -> PathBuf {
+    tool("pjdfstest", "0.2.2")
+}
+
+/// The file system exerciser.
+pub fn fsx() -> PathBuf {
+    tool("fsx", "0.3.2")
+}
+
+/// The directory that holds grpcio and its code generator.
+pub fn grpcio() -> PathBuf {
+    python_packages(&[
+        "grpcio==1.86.1",
+        "grpcio-tools==1.86.0",
+        "grpcio-health-checking==1.86.0",
+        "grpcio-reflection==1.86.0",
+        "protobuf==7.37.1",
+        "typing_extensions==4.16.0",
+    ])
+}
+
 /// The binary of a crate at exactly this version, installed into `target/tools` on first use.
 ///
 /// # Panics
 /// It cannot be installed.
-pub fn tool(name: &str, version: &str) -> PathBuf {
+fn tool(name: &str, version: &str) -> PathBuf {
     let test = std::env::current_exe().expect("path of the test");
     let target = test.ancestors().nth(3).expect("the target directory");
-    // The quick tier spends far more time on building a tool than on running it.
+    // The system tier spends far more time on building a tool than on running it.
     let profile = if OPTIMISED { "release" } else { "dev" };
     let root = target.join("tools").join(format!("{name}-{version}-{profile}"));
     let program = root.join("bin").join(name);

@@ -190,15 +190,11 @@ fn three_nodes_survive_a_kill_and_stop_together() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn it_stops_cleanly_after_an_external_unmount() {
     let directory = tempfile::tempdir().unwrap();
     let (dir, mount) = (directory.path().join("one"), directory.path().join("mnt"));
     std::fs::create_dir(&mount).unwrap();
-    // SAFETY: geteuid has no preconditions.
-    if unsafe { libc::geteuid() } != 0 || !Path::new("/dev/fuse").exists() {
-        assert!(std::env::var_os("CI").is_none(), "cannot mount here: root and /dev/fuse are required");
-        return;
-    }
     let mut dev = Dev::start(&dir, &["--port", "0", "--mount", mount.to_str().unwrap()]);
     std::fs::create_dir(mount.join("dir")).unwrap();
     std::fs::write(mount.join("dir/file"), b"held back").unwrap();

@@ -17,11 +17,13 @@ fn pytest(nodes: usize, files: &str) {
 }
 
 #[test]
+#[ignore = "system tier: needs Python and Chromium"]
 fn the_console_serves_its_users_and_nobody_else() {
     pytest(1, "test_{pages,safety}.py");
 }
 
 #[test]
+#[ignore = "system tier: needs Python and Chromium"]
 fn the_console_shows_failures() {
     pytest(3, "test_failures.py");
 }

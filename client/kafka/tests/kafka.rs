@@ -18,6 +18,7 @@ fn pytest(cluster: &Cluster, files: &str, prepare: impl FnOnce(Shell) -> Shell) 
 }
 
 #[test]
+#[ignore = "system tier: needs a mount and Python"]
 fn stock_clients_work() {
     let mut cluster = Cluster::start(1);
     let mount = cluster.mount();
@@ -25,6 +26,7 @@ fn stock_clients_work() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount and Python"]
 fn a_key_has_the_rights_of_its_user() {
     let mut cluster = Cluster::start_secure(1);
     let mount = cluster.mount();
@@ -32,6 +34,7 @@ fn a_key_has_the_rights_of_its_user() {
 }
 
 #[test]
+#[ignore = "system tier: needs Python"]
 fn kills_and_pauses_lose_nothing() {
     let cluster = Cluster::start(3);
     let leader = cluster.nodes[cluster.leader(1).expect("a leader")].pid().unwrap();
@@ -39,6 +42,7 @@ fn kills_and_pauses_lose_nothing() {
 }
 
 #[test]
+#[ignore = "system tier: needs Python"]
 fn a_mirror_serves_every_record_after_a_cut() {
     let edge = Cluster::start(1);
     let cloud = edge.start_beside();

@@ -30,21 +30,31 @@ fn run_guide(shell: &Shell, guide: &str, mount: &Path) {
 }
 
 #[test]
+#[ignore = "system tier: needs Python"]
 fn the_file_system_passes_the_fsspec_suite_and_its_own_tests() {
     pytest(&python(&Cluster::start(1), None), "test_filesystem.py");
 }
 
 #[test]
+#[ignore = "system tier: needs Python"]
 fn releases_snapshots_and_tables_work_with_a_credential() {
     pytest(&python(&Cluster::start_secure(1), None), "test_client.py");
 }
 
 #[test]
+#[ignore = "system tier: needs Python"]
+fn the_released_api_is_still_there() {
+    pytest(&python(&Cluster::start(1), None), "test_released_api.py");
+}
+
+#[test]
+#[ignore = "system tier: needs Python"]
 fn engines_read_and_write() {
     pytest(&python(&Cluster::start(1), None), "test_engines.py");
 }
 
 #[test]
+#[ignore = "system tier: needs Python"]
 fn forks_interrupts_and_a_killed_node_do_no_harm() {
     let cluster = Cluster::start(3);
     let leader = cluster.nodes[cluster.leader(1).expect("a leader")].pid().unwrap();
@@ -56,6 +66,7 @@ fn forks_interrupts_and_a_killed_node_do_no_harm() {
 }
 
 #[test]
+#[ignore = "system tier: needs Python"]
 fn the_python_guide_runs() {
     let cluster = Cluster::start(1);
     run_guide(&python(&cluster, None), include_str!("../../../docs/guide/python.md"), Path::new("/none"));
@@ -64,6 +75,7 @@ fn the_python_guide_runs() {
 const TABLES: &str = include_str!("../../../docs/guide/tables.md");
 
 #[test]
+#[ignore = "system tier: needs a mount and Python"]
 fn the_tables_guide_runs_with_documents() {
     let mut cluster = Cluster::start(1);
     let mount = cluster.mount();
@@ -93,7 +105,8 @@ fn pip_installs_a_wheel_and_a_git_url() {
     let target = std::env::current_exe().unwrap().ancestors().nth(3).unwrap().join("wheel");
     let shell = cluster.shell().with("PACKAGE", PACKAGE).with("CARGO_TARGET_DIR", target);
     shell.run(r#"python3 -m venv builder; builder/bin/pip wheel --no-deps "$PACKAGE""#);
-    for source in ["weft-*-cp311-abi3-*.whl", r#""git+file://$(realpath "$PACKAGE/../..")#subdirectory=client/python""#]
+    for source in
+        ["weft_dataops-*-cp311-abi3-*.whl", r#""git+file://$(realpath "$PACKAGE/../..")#subdirectory=client/python""#]
     {
         let read = r#"import fsspec; fs = fsspec.filesystem("weft"); fs.pipe("/a", b"hello"); print(fs.cat("/a"))"#;
         let script =

@@ -19,11 +19,13 @@ fn pytest(mut cluster: Cluster, requirements: &[&str], file: &str, prepare: impl
 }
 
 #[test]
+#[ignore = "system tier: needs a mount and Python"]
 fn objects_are_files() {
     pytest(Cluster::start(1), QUICK, "test_objects.py", |_, shell| shell);
 }
 
 #[test]
+#[ignore = "system tier: needs a mount and Python"]
 fn a_key_has_the_rights_of_its_user() {
     pytest(Cluster::start_secure(1), QUICK, "test_access.py", |cluster, shell| {
         std::fs::set_permissions(cluster.directory(), std::fs::Permissions::from_mode(0o711)).unwrap();
@@ -32,6 +34,7 @@ fn a_key_has_the_rights_of_its_user() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount and Python"]
 fn races_and_kills_lose_nothing() {
     pytest(Cluster::start(3), QUICK, "test_faults.py", |cluster, shell| {
         let leader = &cluster.nodes[cluster.leader(1).expect("a leader")];

@@ -45,8 +45,9 @@ async fn stored(rig: &Rig, path: &str) -> SystemTime {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn first_read_after_a_modification_updates_atime() {
-    let Some(rig) = Rig::start(2).await else { return };
+    let rig = Rig::start(2).await;
     let (root, path) = (rig.path(0), rig.path(0).join("file"));
     fs::write(rig.path(1).join("file"), [1; 8192]).unwrap();
     assert!(
@@ -72,8 +73,9 @@ async fn first_read_after_a_modification_updates_atime() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn explicit_atime_overrides_pending_reads_and_unmount_flushes_the_rest() {
-    let Some(rig) = Rig::start(2).await else { return };
+    let rig = Rig::start(2).await;
     let names = ["read", "put-back", "set-elsewhere"];
     let [read, put_back, elsewhere] = names.map(|name| rig.path(0).join(name));
     let (long_ago, other) =
@@ -96,8 +98,9 @@ async fn explicit_atime_overrides_pending_reads_and_unmount_flushes_the_rest() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn noatime_and_read_only_mounts_do_not_update_atime() {
-    let Some(mut rig) = Rig::start(1).await else { return };
+    let mut rig = Rig::start(1).await;
     fs::write(rig.path(0).join("file"), b"x").unwrap();
     let plain = MountOptions::default();
     for options in [MountOptions { no_atime: true, ..plain.clone() }, MountOptions { read_only: true, ..plain }] {

@@ -24,8 +24,9 @@ async fn wait_for_contents(path: &Path, text: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn clone_diverges_and_replaces_its_origin_on_promotion() {
-    let Some(rig) = Rig::start(2).await else { return };
+    let rig = Rig::start(2).await;
     let (here, there, cred) = (rig.path(0), rig.path(1), Cred::root());
     let (root, other) = (rig.clients[0].volume("root").await.unwrap(), rig.clients[0].volume("other").await.unwrap());
     let slot = SlotRef { space: other.info().space, slot: other.info().slot };
@@ -75,8 +76,9 @@ async fn clone_diverges_and_replaces_its_origin_on_promotion() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn junction_resolves_after_promotion_and_immediate_deletion_of_the_old_volume() {
-    let Some(rig) = Rig::start(2).await else { return };
+    let rig = Rig::start(2).await;
     let (client, cred) = (&rig.clients[0], Cred::root());
     let other = client.volume("other").await.unwrap();
     let taken = other.take_snapshot(&cred, name("v1"), &[]).await.unwrap();

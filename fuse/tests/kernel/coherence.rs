@@ -27,8 +27,9 @@ fn shown(at: &Path) -> Vec<(String, u32, u64, Vec<u8>)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn cache_is_invalidated_before_a_remote_mutation_returns() {
-    let Some(rig) = Rig::start(2).await else { return };
+    let rig = Rig::start(2).await;
     for name in ["a", "b", "c"] {
         fs::write(rig.path(0).join(name), name).unwrap();
     }
@@ -50,8 +51,9 @@ async fn cache_is_invalidated_before_a_remote_mutation_returns() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn mapping_sees_remote_writes() {
-    let Some(rig) = Rig::start(2).await else { return };
+    let rig = Rig::start(2).await;
     fs::write(rig.path(0).join("file"), vec![0; 10_000]).unwrap();
     let open = OpenOptions::new().read(true).write(true).open(rig.path(1).join("file")).unwrap();
     let mut mapped = Mapped::new(&open, 10_000);
@@ -65,8 +67,9 @@ async fn mapping_sees_remote_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn open_after_remote_close_sees_the_writes() {
-    let Some(rig) = Rig::start(2).await else { return };
+    let rig = Rig::start(2).await;
     for round in 0..60usize {
         let (here, there) = (rig.path(round % 2), rig.path((round + 1) % 2));
         let len = [10, 100, 4096, 5000, 70_000, 0][(round * 7) % 6];
@@ -95,8 +98,9 @@ fn recall_leases(rig: &Rig, dir: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn open_without_a_lease_drops_cached_pages() {
-    let Some(rig) = Rig::start(2).await else { return };
+    let rig = Rig::start(2).await;
     let (here, there) = (rig.path(0).join("file"), rig.path(1).join("file"));
     fs::write(&here, b"before").unwrap();
     assert_eq!(fs::read(&there).unwrap(), b"before");
@@ -109,8 +113,9 @@ async fn open_without_a_lease_drops_cached_pages() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn renamed_open_file_sees_remote_writes() {
-    let Some(rig) = Rig::start(2).await else { return };
+    let rig = Rig::start(2).await;
     let (here, there) = (rig.path(0), rig.path(1));
     ["old", "new"].iter().for_each(|dir| fs::create_dir(here.join(dir)).unwrap());
     fs::write(here.join("old/file"), b"before").unwrap();
@@ -127,8 +132,9 @@ async fn renamed_open_file_sees_remote_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn tailing_a_file_never_returns_unwritten_bytes() {
-    let Some(rig) = Rig::start(2).await else { return };
+    let rig = Rig::start(2).await;
     let path = rig.path(0).join("log");
     fs::write(&path, b"").unwrap();
     let mut follower = File::open(rig.path(1).join("log")).unwrap();
@@ -149,8 +155,9 @@ async fn tailing_a_file_never_returns_unwritten_bytes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn alternating_appends_from_two_mounts_stay_in_order() {
-    let Some(rig) = Rig::start(2).await else { return };
+    let rig = Rig::start(2).await;
     let mut wanted = String::new();
     for number in 0..40 {
         let line = format!("{number:04}\n");
@@ -165,9 +172,10 @@ async fn alternating_appends_from_two_mounts_stay_in_order() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn concurrent_appends_from_two_mounts_are_atomic() {
     const EACH: usize = 12;
-    let Some(rig) = Rig::start(2).await else { return };
+    let rig = Rig::start(2).await;
     File::create(rig.path(0).join("log")).unwrap();
     // Up to the largest size that is guaranteed atomic, from an unaligned buffer so that the kernel sends two requests.
     let lens = [1 << 20, 100, (1 << 20) - 5, 70_000];
@@ -202,8 +210,9 @@ async fn concurrent_appends_from_two_mounts_are_atomic() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn new_entries_are_immediately_visible_on_other_mounts() {
-    let Some(rig) = Rig::start(2).await else { return };
+    let rig = Rig::start(2).await;
     let (here, there) = (rig.path(0), rig.path(1));
     for number in 0..20 {
         let name = format!("file{number}");
@@ -229,9 +238,10 @@ for n in range(int(sys.argv[2])):
 
 /// Opening a file that another mount creates concurrently needs only the permissions that the open requests.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn concurrently_created_files_open_on_both_mounts() {
     const FILES: usize = 300;
-    let Some(rig) = Rig::start(2).await else { return };
+    let rig = Rig::start(2).await;
     let [here, there] = [0, 1].map(|mount| rig.path(mount).join("dir"));
     fs::create_dir(&here).unwrap();
     fs::set_permissions(&here, fs::Permissions::from_mode(0o777)).unwrap();
@@ -248,8 +258,9 @@ async fn concurrently_created_files_open_on_both_mounts() {
 
 /// A name that always refers to some file can always be opened, however fast the file is replaced.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn open_never_fails_while_another_mount_replaces_the_file() {
-    let Some(rig) = Rig::start(2).await else { return };
+    let rig = Rig::start(2).await;
     let here = rig.path(0);
     let replace = move |round: usize| {
         fs::write(here.join("new"), format!("round {round:05}")).unwrap();
@@ -279,8 +290,9 @@ async fn open_never_fails_while_another_mount_replaces_the_file() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn open_file_survives_a_remote_unlink() {
-    let Some(rig) = Rig::start(2).await else { return };
+    let rig = Rig::start(2).await;
     fs::write(rig.path(0).join("file"), b"still here").unwrap();
     let open = File::open(rig.path(1).join("file")).unwrap();
     fs::remove_file(rig.path(0).join("file")).unwrap();

@@ -15,8 +15,9 @@ fn both(path: &Path) -> File {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn unlinked_file_stays_usable_while_open() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let path = rig.path(0).join("file");
     let mut open = both(&path);
     open.write_all(b"written before").unwrap();
@@ -37,8 +38,9 @@ async fn unlinked_file_stays_usable_while_open() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn open_file_keeps_its_contents_when_replaced_by_rename() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let (old, new) = (rig.path(0).join("old"), rig.path(0).join("new"));
     fs::write(&old, b"old").unwrap();
     fs::write(&new, b"new").unwrap();
@@ -53,9 +55,10 @@ async fn open_file_keeps_its_contents_when_replaced_by_rename() {
 
 /// Like `tail -f` on a log that is being written.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn tailing_a_file_returns_exactly_the_appended_bytes() {
     const LINES: usize = 5000;
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let path = rig.path(0).join("log");
     let mut log = OpenOptions::new().append(true).create(true).open(&path).unwrap();
     let mut follower = File::open(&path).unwrap();
@@ -79,8 +82,9 @@ async fn tailing_a_file_returns_exactly_the_appended_bytes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn mapped_pages_are_written() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let path = rig.path(0).join("file");
     let file = both(&path);
     file.set_len(100_000).unwrap();
@@ -100,8 +104,9 @@ async fn mapped_pages_are_written() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn holes_can_be_punched_and_found_with_lseek() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let path = rig.path(0).join("file");
     let file = both(&path);
     file.set_len(50 << 20).unwrap();
@@ -126,8 +131,9 @@ async fn holes_can_be_punched_and_found_with_lseek() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn copy_within_the_mount_shares_chunks() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let bytes: Vec<u8> = (0..9_000_000u32).map(|n| (n / 7) as u8).collect();
     let (source, target) = (rig.path(0).join("source"), rig.path(0).join("target"));
     fs::write(&source, &bytes).unwrap();
@@ -143,8 +149,9 @@ async fn copy_within_the_mount_shares_chunks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn unmount_flushes_open_files() {
-    let Some(mut rig) = Rig::start(1).await else { return };
+    let mut rig = Rig::start(1).await;
     let mut open = both(&rig.path(0).join("file"));
     open.write_all(b"not closed").unwrap();
     let mounted = rig.mounted.remove(0);
@@ -162,8 +169,9 @@ async fn unmount_flushes_open_files() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn synchronous_write_is_durable_on_return() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     for flags in [libc::O_SYNC, libc::O_DSYNC, libc::O_SYNC | libc::O_DIRECT] {
         let path = rig.path(0).join("file");
         let file = OpenOptions::new().write(true).create(true).custom_flags(flags).open(&path).unwrap();
@@ -182,8 +190,9 @@ async fn synchronous_write_is_durable_on_return() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn fsync_works_on_a_read_only_descriptor() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let path = rig.path(0).join("file");
     let mut writer = both(&path);
     writer.write_all(b"written").unwrap();

@@ -45,8 +45,9 @@ fn taken<T: std::fmt::Debug>(result: io::Result<T>) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn locks_are_exclusive_across_mounts_and_the_next_holder_sees_the_writes() {
-    let Some(rig) = Rig::start(2).await else { return };
+    let rig = Rig::start(2).await;
     fs::write(rig.path(0).join("file"), b"0").unwrap();
     let (a, b) = (open(&rig.path(0).join("file")), open(&rig.path(1).join("file")));
     let read = |file: &File| {
@@ -83,8 +84,9 @@ async fn locks_are_exclusive_across_mounts_and_the_next_holder_sees_the_writes()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn closing_a_read_only_descriptor_releases_its_lock() {
-    let Some(rig) = Rig::start(2).await else { return };
+    let rig = Rig::start(2).await;
     fs::write(rig.path(0).join("file"), b"0").unwrap();
     for _ in 0..2 {
         let (reader, other) = (File::open(rig.path(0).join("file")).unwrap(), open(&rig.path(1).join("file")));
@@ -98,8 +100,9 @@ async fn closing_a_read_only_descriptor_releases_its_lock() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn signal_cancels_a_lock_wait_without_leaving_a_lock() {
-    let Some(rig) = Rig::start(2).await else { return };
+    let rig = Rig::start(2).await;
     fs::write(rig.path(0).join("file"), b"0").unwrap();
     // The lock is held on the same mount, then on another.
     for mount in [0, 1] {
@@ -155,8 +158,9 @@ sys.stdin.read()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn name_never_resolves_to_a_replaced_file() {
-    let Some(rig) = Rig::start(2).await else { return };
+    let rig = Rig::start(2).await;
     let (here, there) = (rig.path(0), rig.path(1));
     fs::write(here.join("state"), b"0").unwrap();
     for round in 1..20 {

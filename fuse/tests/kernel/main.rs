@@ -1,5 +1,4 @@
-//! Tests of the mount on the real kernel, backed by an in-memory cluster. They need root and `/dev/fuse`; without those
-//! they are skipped, or fail if `CI` is set.
+//! Tests of the mount on the real kernel, backed by an in-memory cluster. They need root and `/dev/fuse`.
 
 mod atime;
 mod clones;
@@ -31,14 +30,9 @@ struct Rig {
 }
 
 impl Rig {
-    /// Returns `None` if mounting is not possible here.
-    async fn start(mounts: usize) -> Option<Rig> {
-        // SAFETY: `geteuid` takes no arguments, accesses no memory and cannot fail.
-        let root = unsafe { libc::geteuid() == 0 };
-        if !root || !Path::new("/dev/fuse").exists() {
-            assert!(std::env::var_os("CI").is_none(), "cannot mount: these tests need root and /dev/fuse");
-            return None;
-        }
+    async fn start(mounts: usize) -> Rig {
+        assert!(rustix::process::geteuid().is_root(), "these tests need root");
+
         let dir = tempfile::tempdir().expect("a temporary directory");
         allow_all(dir.path());
         let mut rig = Rig { site: site::Site::start().await, clients: Vec::new(), mounted: Vec::new(), dir };
@@ -49,7 +43,7 @@ impl Rig {
             rig.mounted.push(mount(&client, &path).await);
             rig.clients.push(client);
         }
-        Some(rig)
+        rig
     }
 
     fn path(&self, mount: usize) -> PathBuf {

@@ -60,8 +60,9 @@ fn check(file: &File, model: &[u8], after: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn random_file_operations_match_a_byte_array() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let path = rig.path(0).join("file");
     let open = || OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path).unwrap();
     for seed in 0..12 {

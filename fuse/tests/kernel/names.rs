@@ -32,8 +32,9 @@ fn rename2(from: &Path, to: &Path, flags: u32) -> std::io::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn listing_is_complete_while_its_entries_are_removed() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let dir = rig.path(0).join("dir");
     fs::create_dir(&dir).unwrap();
     let names: Vec<String> = (0..2500).map(|number| format!("file{number:05}")).collect();
@@ -58,8 +59,9 @@ async fn listing_is_complete_while_its_entries_are_removed() {
 
 /// Like a Delta table's log: each entry is written under a temporary name that sorts after its final one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn listing_has_no_gaps_in_sequentially_created_names() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     // With 900 more entries, the kernel has not received the whole listing when the new names appear.
     for behind in [0, 900] {
         let dir = rig.path(0).join(behind.to_string());
@@ -78,8 +80,9 @@ async fn listing_has_no_gaps_in_sequentially_created_names() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn seekdir_returns_to_an_earlier_position() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     for number in 0..1500 {
         File::create(rig.path(0).join(format!("file{number:05}"))).unwrap();
     }
@@ -113,8 +116,9 @@ async fn seekdir_returns_to_an_earlier_position() {
 /// Offsets stay valid however old they are, despite creates and removals. Set `WEFT_ENTRIES=1000000` for a million
 /// entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn offsets_in_a_large_directory_survive_mutations() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let entries = std::env::var("WEFT_ENTRIES").map_or(30_000, |text| text.parse::<usize>().expect("a number"));
     let dir = rig.path(0).join("dir");
     fs::create_dir(&dir).unwrap();
@@ -160,8 +164,9 @@ async fn offsets_in_a_large_directory_survive_mutations() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn constantly_modified_file_is_always_listed() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let dir = rig.path(0).join("dir");
     fs::create_dir(&dir).unwrap();
     let path = dir.join("busy");
@@ -185,8 +190,9 @@ async fn constantly_modified_file_is_always_listed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn links_and_renames_follow_posix() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let at = |name: &str| rig.path(0).join(name);
     fs::write(at("a"), b"a").unwrap();
     fs::hard_link(at("a"), at("b")).unwrap();
@@ -212,8 +218,9 @@ async fn links_and_renames_follow_posix() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn a_junction_leads_to_another_volume() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let client = &rig.clients[0];
     let (root, other) = (client.volume("root").await.unwrap(), client.volume("other").await.unwrap());
     fs::create_dir(rig.path(0).join("dir")).unwrap();
@@ -240,8 +247,9 @@ async fn a_junction_leads_to_another_volume() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn extended_attributes_are_kept() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let path = rig.path(0).join("file");
     File::create(&path).unwrap();
     let run = |arguments: &[&str]| {

@@ -8,12 +8,9 @@ use std::process::Command;
 use crate::Rig;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount and overlayfs"]
 async fn overlayfs_upper_layer_works_on_the_mount() {
-    if !fs::read_to_string("/proc/filesystems").unwrap().contains("overlay") {
-        // This kernel has no overlayfs.
-        return;
-    }
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let outside = tempfile::tempdir().unwrap();
     let (lower, union) = (outside.path().join("lower"), outside.path().join("union"));
     let (upper, work) = (rig.path(0).join("upper"), rig.path(0).join("work"));

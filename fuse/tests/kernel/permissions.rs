@@ -26,8 +26,9 @@ fn set_mode(path: &Path, mode: u32) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn mode_bits_and_supplementary_groups_control_access() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let dir = rig.path(0).join("dir");
     fs::create_dir(&dir).unwrap();
     chown(&dir, Some(0), Some(4321)).unwrap();
@@ -44,8 +45,9 @@ async fn mode_bits_and_supplementary_groups_control_access() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn creator_of_a_read_only_file_can_write_through_its_descriptor() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let dir = rig.path(0).join("dir");
     fs::create_dir(&dir).unwrap();
     chown(&dir, Some(4000), Some(4000)).unwrap();
@@ -61,8 +63,9 @@ async fn creator_of_a_read_only_file_can_write_through_its_descriptor() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn unprivileged_write_clears_set_id_bits() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let file = rig.path(0).join("file");
     for (change, left) in [("echo x >>", 0o777), ("truncate -s 3", 0o777)] {
         fs::write(&file, b"bytes").unwrap();
@@ -85,8 +88,9 @@ async fn unprivileged_write_clears_set_id_bits() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn execute_only_program_runs() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let program = rig.path(0).join("id");
     fs::copy("/usr/bin/id", &program).unwrap();
     set_mode(&program, 0o711);
@@ -99,8 +103,9 @@ async fn execute_only_program_runs() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn running_program_cannot_be_written_or_truncated() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let program = rig.path(0).join("sleep");
     fs::copy("/bin/sleep", &program).unwrap();
     let len = program.metadata().unwrap().len();
@@ -119,8 +124,9 @@ async fn running_program_cannot_be_written_or_truncated() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn acl_set_by_a_non_member_clears_setgid() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let file = rig.path(0).join("file");
     fs::write(&file, b"x").unwrap();
     chown(&file, Some(4000), Some(4321)).unwrap();
@@ -134,8 +140,9 @@ async fn acl_set_by_a_non_member_clears_setgid() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn acl_set_by_root_without_cap_fsetid_clears_setgid() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let dir = rig.path(0).join("dir");
     fs::create_dir(&dir).unwrap();
     chown(&dir, Some(0), Some(4321)).unwrap();

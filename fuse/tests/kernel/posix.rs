@@ -47,8 +47,9 @@ fn ends(child: &mut Child) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn signal_interrupts_a_hung_call_and_leaves_others_waiting() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let dir = rig.path(0);
     fs::write(dir.join("file"), b"there").unwrap();
     // Use separate directories: the kernel locks a directory during a mutation, and the wait for that lock is
@@ -76,8 +77,9 @@ async fn signal_interrupts_a_hung_call_and_leaves_others_waiting() {
 
 /// Each process opens its file before the cluster hangs, because the open would hang too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn signal_interrupts_a_hung_read_fsync_or_close() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let file = rig.path(0).join("read");
     fs::write(&file, vec![7; 1 << 20]).unwrap();
     // Drop the cached pages, so that the kernel sends a READ. SAFETY: the descriptor is open; the call touches no
@@ -119,8 +121,9 @@ async fn signal_interrupts_a_hung_read_fsync_or_close() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn tmpfile_can_be_written_and_linked() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let dir = rig.path(0);
     let mut open = OpenOptions::new();
     let mut file = open.read(true).write(true).mode(0o640).custom_flags(libc::O_TMPFILE).open(&dir).unwrap();
@@ -146,8 +149,9 @@ fn umask() -> u32 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn birth_time_is_reported_and_constant() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let path = rig.path(0).join("file");
     fs::write(&path, b"x").unwrap();
     let born = fs::metadata(&path).unwrap().created().unwrap();
@@ -184,8 +188,9 @@ fn get_xattr(path: &Path, name: &str) -> Option<Vec<u8>> {
 const ANY: u32 = u32::MAX;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn acls_are_enforced_and_inherited() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let file = rig.path(0).join("file");
     fs::write(&file, b"secret").unwrap();
     fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
@@ -227,8 +232,9 @@ async fn acls_are_enforced_and_inherited() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn xattrs_have_the_linux_limits() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let file = rig.path(0).join("file");
     fs::write(&file, b"x").unwrap();
     let long = format!("user.{}", "n".repeat(250));
@@ -248,8 +254,9 @@ async fn xattrs_have_the_linux_limits() {
 const CAPABILITY: [u8; 20] = [1, 0, 0, 2, 0, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn file_capabilities_are_cleared_by_write_and_chown() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let (file, name) = (rig.path(0).join("file"), "security.capability");
     let open = |how: &mut OpenOptions| how.open(&file).unwrap();
     let end = |what| match what {
@@ -274,8 +281,9 @@ async fn file_capabilities_are_cleared_by_write_and_chown() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn large_offsets_long_names_and_deep_paths_work() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let file = OpenOptions::new().read(true).write(true).create_new(true).open(rig.path(0).join("sparse")).unwrap();
     let end = 16u64 << 40;
     file.write_all_at(b"the end", end - 7).unwrap();
@@ -302,8 +310,9 @@ async fn large_offsets_long_names_and_deep_paths_work() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn fallocate_honours_its_modes() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let file = OpenOptions::new().read(true).write(true).create_new(true).open(rig.path(0).join("file")).unwrap();
     let allocate = |mode, offset, len| {
         // SAFETY: the descriptor is open; the call touches no memory of ours.
@@ -329,8 +338,9 @@ async fn fallocate_honours_its_modes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn rename_honours_its_flags() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let (a, b) = (rig.path(0).join("a"), rig.path(0).join("b"));
     fs::write(&a, b"a").unwrap();
     fs::write(&b, b"b").unwrap();
@@ -362,8 +372,9 @@ async fn rename_honours_its_flags() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn fifos_and_sockets_work_and_devices_cannot_be_opened() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let at = |name: &str| rig.path(0).join(name);
     assert_eq!(sh(&format!("mkfifo {0}; echo through > {0} & cat {0}", at("pipe").display())), "through\n");
     let listener = UnixListener::bind(at("socket")).unwrap();
@@ -382,8 +393,9 @@ async fn fifos_and_sockets_work_and_devices_cannot_be_opened() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn listing_returns_each_stable_entry_once_during_mutations() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let dir = rig.path(0).join("dir");
     fs::create_dir(&dir).unwrap();
     for n in 0..5000 {
@@ -404,8 +416,9 @@ async fn listing_returns_each_stable_entry_once_during_mutations() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn flock_and_fcntl_locks_exclude_others_and_are_released_on_close() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let path = rig.path(0).join("file");
     fs::write(&path, b"x").unwrap();
     let holder = File::options().read(true).write(true).open(&path).unwrap();
@@ -440,8 +453,9 @@ async fn flock_and_fcntl_locks_exclude_others_and_are_released_on_close() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn statfs_reports_limits_and_usage() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let shown = || sh(&format!("stat -f -c '%T %l %s %S' {}", rig.path(0).display()));
     assert_eq!(shown().split_once(' ').unwrap().1, "255 4096 4096\n");
     let used = || {

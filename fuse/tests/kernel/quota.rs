@@ -30,8 +30,9 @@ fn df(path: &Path) -> [u64; 4] {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn quotas_are_reported_and_enforced() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let at = |name: &str| rig.path(0).join(name);
     rig.site.limit(8 << 20, 5);
     assert_eq!(df(&rig.path(0)), [2048, 2048, 5, 4]);

@@ -26,8 +26,9 @@ async fn take(rig: &Rig, volume: &str, called: &str) -> Snapshot {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn snapshots_show_old_contents_beside_the_live_volume() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let root = rig.path(0);
     let (dir, file) = (root.join("dir"), root.join("dir/file"));
     fs::create_dir(&dir).unwrap();
@@ -72,8 +73,9 @@ async fn snapshots_show_old_contents_beside_the_live_volume() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn snapshots_are_read_only() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let root = rig.path(0);
     fs::write(root.join("file"), "text").unwrap();
     fs::create_dir(root.join("dir")).unwrap();
@@ -108,8 +110,9 @@ async fn snapshots_are_read_only() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn each_volume_has_its_own_snapshot_directory() {
-    let Some(rig) = Rig::start(1).await else { return };
+    let rig = Rig::start(1).await;
     let root = rig.path(0);
     let volumes = (rig.clients[0].volume("root").await.unwrap(), rig.clients[0].volume("other").await.unwrap());
     let slot = SlotRef { space: volumes.1.info().space, slot: volumes.1.info().slot };

@@ -157,6 +157,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "system tier: needs a temporary directory with direct I/O"]
     fn direct_writes_are_visible_to_buffered_reads() {
         let dir = tempfile::tempdir().unwrap();
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(dir.path().join("f")).unwrap();
@@ -165,9 +166,7 @@ mod tests {
         let mut direct = Direct::default();
         // Unaligned parts.
         let parts = [&bytes[..1], &bytes[1..70_001], &[], &bytes[70_001..BUFFER_BYTES + 5], &bytes[BUFFER_BYTES + 5..]];
-        if !direct.write(&file, parts.into_iter(), ALIGN as u64, false).unwrap() {
-            return;
-        }
+        assert!(direct.write(&file, parts.into_iter(), ALIGN as u64, false).unwrap(), "direct I/O is unavailable");
         let mut read = vec![0; bytes.len() + ALIGN];
         file.read_exact_at(&mut read, 0).unwrap();
         assert!(read[..ALIGN].iter().all(|byte| *byte == 9), "earlier data is unchanged");

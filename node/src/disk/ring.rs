@@ -237,10 +237,11 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "system tier: needs io_uring, which containers often forbid"]
     async fn concurrent_reads_each_get_their_own_data() {
         let bytes: Vec<u8> = (0..1 << 20).map(|at| (at / 4096) as u8).collect();
         let (_dir, file) = file(&bytes);
-        let Some(ring) = Ring::open() else { return };
+        let ring = Ring::open().expect("io_uring");
         for _ in 0..3 {
             let reads = (0..256u64).map(|block| {
                 let (ring, file) = (&ring, &file);
@@ -265,9 +266,10 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "system tier: needs io_uring, which containers often forbid"]
     async fn reads_append_to_the_buffer_and_return_zero_at_eof() {
         let (_dir, file) = file(b"0123456789");
-        let Some(ring) = Ring::open() else { return };
+        let ring = Ring::open().expect("io_uring");
         let mut buffer = BytesMut::with_capacity(64);
         buffer.extend_from_slice(b"ab");
         let (buffer, result) = ring.read(&file, buffer, 4, 62).await;
@@ -278,11 +280,12 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "system tier: needs io_uring, which containers often forbid"]
     async fn a_cancelled_read_frees_its_slot() {
         // A read of this pipe blocks until something is written.
         let (reader, mut writer) = io::pipe().unwrap();
         let pipe = Arc::new(File::from(OwnedFd::from(reader)));
-        let Some(ring) = Ring::open() else { return };
+        let ring = Ring::open().expect("io_uring");
         let wait = ring.ask(&pipe, BytesMut::with_capacity(8), u64::MAX, 8).ok().unwrap();
         assert_eq!(ring.0.state.lock().free.len(), SLOTS as usize - 1);
         drop(wait);
@@ -297,12 +300,12 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "system tier: needs io_uring, which containers often forbid"]
     fn runtime_shutdown_wakes_all_waiters() {
         let (reader, _writer) = io::pipe().unwrap();
         let pipe = Arc::new(File::from(OwnedFd::from(reader)));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let opened = runtime.block_on(async { Ring::open() });
-        let Some(ring) = opened else { return };
+        let ring = runtime.block_on(async { Ring::open() }).expect("io_uring");
         let wait = ring.ask(&pipe, BytesMut::with_capacity(8), u64::MAX, 8).ok().unwrap();
         drop(runtime);
         assert!(wait.blocking_recv().is_err());

@@ -5,6 +5,7 @@ use std::process::{Command, Stdio};
 use weft_tests::{Cluster, ends, signal, wait_for};
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn calls_blocked_on_a_hung_quorum_are_interruptible_and_resume() {
     let mut cluster = Cluster::start(3);
     let mut mount = cluster.mount();

@@ -26,6 +26,7 @@ fn shell(command: &str) {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn rsync_cp_and_tar_preserve_everything() {
     let mut cluster = Cluster::start(3);
     let mut mount = cluster.mount();
@@ -87,6 +88,7 @@ fn assert_listed_alike(a: &Path, b: &Path) {
 
 /// `WEFT_FIO_MIB=1024` for more.
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn fio_verifies_mixed_block_sizes() {
     let mut cluster = Cluster::start(3);
     let mut mount = cluster.mount();
@@ -109,6 +111,7 @@ fn fio_verifies_mixed_block_sizes() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn git_works_on_the_mount() {
     let mut cluster = Cluster::start(3);
     let mut mount = cluster.mount();
@@ -133,6 +136,7 @@ fn git_works_on_the_mount() {
 /// Kills the mount mid-run: the database must be intact and hold every acknowledged transaction.
 /// `WEFT_TRANSACTIONS=1000` for more.
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_database_survives_a_kill_of_the_mount() {
     let transactions = number("WEFT_TRANSACTIONS", 40) as usize;
     let mut cluster = Cluster::start(3);

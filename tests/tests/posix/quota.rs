@@ -8,6 +8,7 @@ use serde_json::Value;
 use weft_tests::Cluster;
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_new_quota_keeps_acknowledged_writes_and_rejects_excess() {
     let mut cluster = Cluster::start(3);
     let mut mount = cluster.mount();
@@ -55,6 +56,7 @@ fn fill(mounts: [&Path; 2], called: &str, write: impl Fn(&Path) -> io::Result<()
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn concurrent_writers_fill_a_quota_exactly() {
     const LEN: u64 = 10_000;
     let mut cluster = Cluster::start(3);

@@ -17,6 +17,7 @@ fn git(repository: &Path, args: &[&str]) -> String {
 
 /// `WEFT_ROUNDS=50` for more commits, `WEFT_FILES=3000` for more files.
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn git_commits_alternate_between_two_mounts() {
     let mut cluster = Cluster::start(3);
     let (mut a, mut b) = (cluster.mount(), cluster.mount());
@@ -44,6 +45,7 @@ fn git_commits_alternate_between_two_mounts() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn cargo_builds_on_one_mount_while_the_tree_is_searched_on_the_other() {
     let mut cluster = Cluster::start(3);
     let (mut a, mut b) = (cluster.mount(), cluster.mount());
@@ -96,6 +98,7 @@ fn insert(base: &Path, who: usize, rows: usize, output: &Path) -> Child {
 
 /// `WEFT_TRANSACTIONS=200` for more of them.
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_database_on_two_mounts_survives_a_kill_of_one() {
     let rows = number("WEFT_TRANSACTIONS", 12) as usize;
     let mut cluster = Cluster::start(3);

@@ -5,8 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use weft_tests::tools::tool;
-use weft_tests::{Cluster, say};
+use weft_tests::{Cluster, say, tools};
 
 use crate::{number, text};
 
@@ -56,8 +55,9 @@ fn open_to_all(path: &Path) {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn pjdfstest_passes() {
-    let program = tool("pjdfstest", "0.2.2");
+    let program = tools::pjdfstest();
     let mut cluster = Cluster::start(3);
     let mut mount = cluster.mount();
     open_to_all(cluster.directory());
@@ -86,6 +86,7 @@ fn pjdfstest_passes() {
 /// Odd seeds run in the mount's root, where each change waits for a quorum. Even seeds run in a leased directory, where
 /// reads merge the write-back batch with stored data.
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn fsx_passes() {
     fsx(Cluster::start(3), 300);
 }
@@ -100,7 +101,7 @@ fn fsx_in_memory_passes() {
 fn fsx(mut cluster: Cluster, ops: u64) {
     /// Seeds that run in parallel.
     const AT_ONCE: usize = 4;
-    let program = tool("fsx", "0.3.2");
+    let program = tools::fsx();
     let (seeds, ops) = (number("WEFT_FSX_SEEDS", 2), number("WEFT_FSX_OPS", ops).to_string());
     let mut mount = cluster.mount();
     let config = cluster.directory().join("fsx.toml");

@@ -31,11 +31,13 @@ fn exchange(a: &Path, b: &Path) {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn killing_the_mount_leaves_no_torn_file() {
     check_no_torn_files(false);
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn killing_the_mount_and_all_nodes_leaves_no_torn_file() {
     check_no_torn_files(true);
 }

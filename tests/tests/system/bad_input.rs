@@ -17,6 +17,7 @@ fn throw(addr: &str, garbage: &[u8]) {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn garbage_input_does_not_disturb_a_node() {
     let mut cluster = Cluster::start(1);
     let mut random = vec![0u8; 100_000];

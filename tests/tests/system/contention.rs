@@ -2,8 +2,8 @@
 //! every few seconds. There must be no deadlock, no lost or duplicated file, and each change must be visible on the
 //! other mount as soon as it returns.
 //!
-//! The quick tier runs for a few seconds. For the full length: `WEFT_SECONDS=300 WEFT_FILES=3000 cargo test --release
-//! -p weft-tests --test system contention -- --nocapture`.
+//! The system tier runs for a few seconds. For the full length: `WEFT_SECONDS=300 WEFT_FILES=3000 cargo test --release
+//! -p weft-tests --test system contention -- --include-ignored --nocapture`.
 
 use std::ffi::CString;
 use std::fs;
@@ -148,6 +148,7 @@ fn text(path: &Path) -> &str {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn contending_mounts_lose_and_duplicate_nothing_while_leaders_are_killed() {
     let length = Duration::from_secs(number("WEFT_SECONDS", 4));
     let mut cluster = Cluster::start(3);

@@ -37,6 +37,7 @@ fn number(cluster: &Cluster, node: usize, pointer: &str) -> u64 {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn nodes_repair_corrupt_logs_records_and_chunks() {
     let mut cluster = Cluster::start(3);
     let mut mount = cluster.mount();

@@ -5,6 +5,7 @@ use weft_tests::{Cluster, evict};
 const MIB: u64 = 1 << 20;
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_second_pass_asks_the_nodes_for_no_bytes() {
     let mut cluster = Cluster::start(1);
     let shell = cluster.shell();
@@ -35,6 +36,7 @@ fn a_second_pass_asks_the_nodes_for_no_bytes() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_full_cache_disk_fails_no_read() {
     let cluster = Cluster::start(1);
     let shell = cluster.shell();
@@ -46,6 +48,7 @@ fn a_full_cache_disk_fails_no_read() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn bench_runs_every_test_and_removes_its_files() {
     let mut cluster = Cluster::start(1);
     let shell = cluster.shell();

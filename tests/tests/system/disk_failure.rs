@@ -23,6 +23,7 @@ fn check(root: &Path, files: usize) {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_failed_disk_affects_only_its_node() {
     let mut cluster = Cluster::start_on(&[None; 3], "[chunks]\nreserve_mib = 100\n");
     cluster.nodes[2].stop();

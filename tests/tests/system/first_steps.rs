@@ -14,6 +14,7 @@ fn new_user(cluster: &Cluster) -> Shell {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount namespace"]
 fn the_demo_runs_without_fuse_and_keeps_serving() {
     let cluster = Cluster::start(1);
     let shell = new_user(&cluster);

@@ -40,6 +40,7 @@ fn status_of(cluster: &Cluster, node: usize) -> Option<String> {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn writes_avoid_a_full_server() {
     let mut cluster = Cluster::start_on(&[None, None, None, SMALL], SETTINGS);
     let mut mount = cluster.mount();
@@ -72,6 +73,7 @@ fn write_all(cluster: &Cluster, root: &Path, files: std::ops::Range<usize>) {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn one_full_disk_of_three_blocks_no_writes() {
     let mut cluster = Cluster::start_on(&[None, None, SMALL], SETTINGS);
     let mut mount = cluster.mount();
@@ -100,6 +102,7 @@ fn one_full_disk_of_three_blocks_no_writes() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn files_can_be_removed_on_critically_full_disks() {
     let mut cluster = Cluster::start_on(&[SMALL; 3], SETTINGS);
     let mut mount = cluster.mount();
@@ -145,6 +148,7 @@ fn files_can_be_removed_on_critically_full_disks() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn full_servers_return_enospc_and_resume_when_space_is_freed() {
     let mut cluster = Cluster::start_on(&[SMALL; 3], SETTINGS);
     let mut mount = cluster.mount();

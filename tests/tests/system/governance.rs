@@ -30,6 +30,7 @@ fn within_5_s(what: &str, done: impl FnMut() -> bool) {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_policy_holds_on_mounts_and_in_snapshots_clones_mirrors_and_releases() {
     let mut cluster = Cluster::start_secure(1);
     let admin = cluster.shell();

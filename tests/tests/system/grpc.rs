@@ -4,16 +4,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use weft_tests::Cluster;
-use weft_tests::tools::python_packages;
-
-const PACKAGES: [&str; 6] = [
-    "grpcio==1.86.1",
-    "grpcio-tools==1.86.0",
-    "grpcio-health-checking==1.86.0",
-    "grpcio-reflection==1.86.0",
-    "protobuf==7.37.1",
-    "typing_extensions==4.16.0",
-];
+use weft_tests::tools::grpcio;
 
 /// Checks health without a client certificate, then reflection and each server name with one.
 const STANDARD_SERVICES: &str = r#"
@@ -51,11 +42,12 @@ fn text(path: &Path) -> &str {
 }
 
 #[test]
+#[ignore = "system tier: needs Python"]
 fn python_writes_and_reads_a_file_over_tls() {
     let cluster = Cluster::start_secure(3);
     let (dir, repository) = (cluster.directory(), Path::new(env!("CARGO_MANIFEST_DIR")).join(".."));
     let (schema, examples) = (repository.join("proto/wire/schema"), repository.join("client/examples/grpc"));
-    let path = std::env::join_paths([&python_packages(&PACKAGES), dir, &examples]).expect("a search path");
+    let path = std::env::join_paths([&grpcio(), dir, &examples]).expect("a search path");
     let try_python = |args: &[&str]| -> Output {
         let mut python = Command::new("python3");
         python.arg("-B").args(args).current_dir(dir).env("PYTHONPATH", &path).env("no_grpc_proxy", "127.0.0.1");

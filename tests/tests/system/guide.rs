@@ -70,6 +70,7 @@ fn block(after: &str) -> &'static str {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn the_operating_guide_creates_a_cluster_with_a_user() {
     let _alone = alone();
     let directory = tempfile::Builder::new().prefix("weft-guide-").tempdir().expect("a directory");
@@ -166,6 +167,7 @@ impl Drop for Unmount<'_> {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn the_sites_guide_mirrors_the_files() {
     let _alone = alone();
     let directory = tempfile::Builder::new().prefix("weft-sites-").tempdir().expect("a directory");
@@ -205,6 +207,7 @@ fn the_sites_guide_mirrors_the_files() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn the_disaster_drill_fails_over_and_back() {
     let mut centre = Cluster::start(1);
     let mut branch = centre.start_beside();

@@ -1,8 +1,8 @@
 //! Background work on snapshots and clones is interrupted by killing all nodes at a random time. It must resume by
 //! itself, leave every count correct, and eventually reclaim all space.
 //!
-//! The quick tier runs one round. For more: `WEFT_ROUNDS=20 WEFT_FILES=20000 cargo test --release -p weft-tests --test
-//! system interrupted -- --nocapture`; `WEFT_SEED` selects the kill times.
+//! The system tier runs one round. For more: `WEFT_ROUNDS=20 WEFT_FILES=20000 cargo test --release -p weft-tests --test
+//! system interrupted -- --include-ignored --nocapture`; `WEFT_SEED` selects the kill times.
 
 use std::fs;
 use std::path::Path;
@@ -91,6 +91,7 @@ fn interrupt(cluster: &mut Cluster, rng: &mut SmallRng, args: &[&str], done: imp
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn snapshot_and_clone_work_resumes_after_all_nodes_are_killed() {
     let (rounds, files) = (number("WEFT_ROUNDS", 1), number("WEFT_FILES", 40));
     let mut rng = SmallRng::seed_from_u64(number("WEFT_SEED", 1));

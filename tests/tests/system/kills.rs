@@ -2,8 +2,9 @@
 //! create, rename and remove files. No acknowledged data may be missing or torn, and no call on the mount may fail or
 //! hang. In optimised builds, as with the README's command, no call may take more than 10 s.
 //!
-//! The quick tier runs one round of each fault. For the full length: `WEFT_ROUNDS=50 cargo test --release -p weft-tests
-//! --test system kills -- --nocapture`. `WEFT_SEED` selects other faults, and `WEFT_LONGEST_WAIT_S` another limit.
+//! The system tier runs one round of each fault. For the full length: `WEFT_ROUNDS=50 cargo test --release -p
+//! weft-tests --test system kills -- --include-ignored --nocapture`. `WEFT_SEED` selects other faults, and
+//! `WEFT_LONGEST_WAIT_S` another limit.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -26,11 +27,11 @@ const FILES: usize = 100;
 const RECORD: usize = 64;
 /// Records that each appender writes before and after a fault.
 const WORK: u64 = if OPTIMISED { 300 } else { 20 };
-/// Latency limit of a call on the mount. The quick tier does not assert on timing.
+/// Latency limit of a call on the mount. The system tier does not assert on timing.
 const MAX_LATENCY: Duration = if OPTIMISED { Duration::from_secs(10) } else { Duration::MAX };
 /// Maximum downtime of a node, in milliseconds.
 const DOWN_MS: u64 = if OPTIMISED { 6000 } else { 1500 };
-/// Between two operations of a worker. In the quick tier, eight at full speed would starve the nodes' recovery.
+/// Between two operations of a worker. In the system tier, eight at full speed would starve the nodes' recovery.
 const PAUSE: Duration = Duration::from_millis(if OPTIMISED { 0 } else { 40 });
 
 /// State shared between the workers and the fault injector.
@@ -289,6 +290,7 @@ fn finish(workers: Vec<JoinHandle<()>>, shared: &Shared) {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn random_kills_lose_no_acknowledged_data() {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
     let rounds = number("WEFT_ROUNDS").unwrap_or(FAULTS.len() as u64);

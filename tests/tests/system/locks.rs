@@ -102,6 +102,7 @@ fn text(path: &Path) -> &str {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn locks_survive_node_failures_and_are_released_with_their_mount() {
     let mut cluster = Cluster::start(3);
     let (mut a, mut b) = (cluster.mount(), cluster.mount());
@@ -133,6 +134,7 @@ fn locks_survive_node_failures_and_are_released_with_their_mount() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn uncontended_locks_need_few_requests() {
     const TIMES: u64 = 2000;
     let mut cluster = Cluster::start(3);
@@ -148,6 +150,7 @@ fn uncontended_locks_need_few_requests() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_stopped_mount_loses_its_locks_and_its_writes_are_fenced() {
     let mut cluster = Cluster::start(3);
     let (mut a, mut b) = (cluster.mount(), cluster.mount());
@@ -178,6 +181,7 @@ fn a_stopped_mount_loses_its_locks_and_its_writes_are_fenced() {
 
 /// `WEFT_TRANSACTIONS=200` for more of them.
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_database_is_shared_by_two_mounts() {
     let each = number("WEFT_TRANSACTIONS", 6);
     let mut cluster = Cluster::start(3);

@@ -1,4 +1,4 @@
-//! System tests of a cluster's guarantees, with real processes and real mounts. Needs root and fuse3.
+//! System tests of a cluster's guarantees, with real processes. Those that need a mount are in the system tier.
 
 mod bad_input;
 mod chunk_corruption;

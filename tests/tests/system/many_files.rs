@@ -1,7 +1,7 @@
 //! Creates many small files, then removes half as a tree and half with their volume, while the node keeps responding.
 //!
-//! The quick tier uses a few thousand. For a million, with times and memory use: `WEFT_FILES=1000000 cargo test
-//! --release -p weft-tests --test system many_files -- --nocapture`.
+//! The system tier uses a few thousand. For a million, with times and memory use: `WEFT_FILES=1000000 cargo test
+//! --release -p weft-tests --test system many_files -- --include-ignored --nocapture`.
 
 use std::fs;
 use std::path::Path;
@@ -68,6 +68,7 @@ fn measure(cluster: &Cluster, what: &str, work: impl FnOnce()) {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn many_files_are_deleted_in_bounded_memory() {
     let files = std::env::var("WEFT_FILES").map_or(4000, |text| text.parse::<usize>().expect("a number"));
     let mut cluster = Cluster::start(1);

@@ -1,5 +1,6 @@
 //! Memory use with many open files and many clients that read and write concurrently. For the full load:
-//! `WEFT_FILES=10000 WEFT_CLIENTS=1000 cargo test --release -p weft-tests --test system memory -- --nocapture`.
+//! `WEFT_FILES=10000 WEFT_CLIENTS=1000 cargo test --release -p weft-tests --test system memory -- --include-ignored
+//! --nocapture`.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -82,6 +83,7 @@ async fn clients(addrs: Vec<String>, count: usize) -> Vec<(Arc<Client>, weft_cli
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn memory_is_bounded_under_many_open_files_and_clients() {
     let (files, count) = (load("WEFT_FILES", 500), load("WEFT_CLIENTS", 16));
     raise_open_file_limit();

@@ -73,6 +73,7 @@ pub(crate) fn noise(path: PathBuf, seed: u64, len: u64) {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_mirror_survives_link_and_node_failures() {
     let mut north = Cluster::start(1);
     let mut south = north.start_beside();
@@ -147,6 +148,7 @@ fn a_mirror_survives_link_and_node_failures() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_mistaken_reverse_or_promote_can_be_undone() {
     let mut north = Cluster::start(1);
     let mut south = north.start_beside();
@@ -180,6 +182,7 @@ fn a_mistaken_reverse_or_promote_can_be_undone() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_tls_cluster_serves_only_trusted_sites() {
     let mut north = Cluster::start_secure(1);
     let south = north.start_beside();

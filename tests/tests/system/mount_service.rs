@@ -52,6 +52,7 @@ impl Drop for Point {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn sighup_ends_a_mount_cleanly() {
     let mut cluster = Cluster::start(1);
     let mut mount = cluster.mount();
@@ -64,6 +65,7 @@ fn sighup_ends_a_mount_cleanly() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn unmount_returns_once_every_volume_is_durable() {
     let mut cluster = Cluster::start(1);
     cluster.weft(&["volume", "create", "team", "--at", "/team"]);
@@ -85,6 +87,7 @@ fn unmount_returns_once_every_volume_is_durable() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn unmount_fails_while_data_cannot_be_stored() {
     let mut cluster = Cluster::start(1);
     let mount = cluster.mount_with(None, &["--timeout", "3s"]);
@@ -104,6 +107,7 @@ fn unmount_fails_while_data_cannot_be_stored() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn fstab_mounts_a_subdirectory_in_the_background_and_over_a_dead_mount() {
     let mut cluster = Cluster::start_secure(1);
     cluster.weft(&["volume", "create", "team", "--at", "/team"]);
@@ -145,6 +149,7 @@ fn fstab_mounts_a_subdirectory_in_the_background_and_over_a_dead_mount() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn supplementary_groups_count_outside_the_mounts_pid_namespace() {
     let cluster = Cluster::start(1);
     let point = Point::new(&cluster);

@@ -60,6 +60,7 @@ fn proxy(to: String, slow: Arc<AtomicBool>) -> String {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_new_leader_commits_over_a_slow_link() {
     let (mut cluster, slow) = (Cluster::start(3), Arc::new(AtomicBool::new(false)));
     for node in 0..3 {
@@ -105,6 +106,7 @@ fn ip(command: &str) {
 }
 
 #[test]
+#[ignore = "system tier: needs a network namespace"]
 fn a_node_on_loopback_mirrors_from_a_second_address_of_a_wildcard_socket() {
     let cloud = Namespace::create();
     let mut source = Cluster::start_secure(1);

@@ -103,6 +103,7 @@ const CALLS: [(&str, Call); 7] = [
 ];
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn the_first_call_after_a_remote_change_has_the_new_size() {
     let (a, b, _cluster) = two_mounts();
     let mut wrong = Vec::new();
@@ -126,6 +127,7 @@ fn the_first_call_after_a_remote_change_has_the_new_size() {
 
 /// A read that ends below the old size is not preceded by a GETATTR, and the kernel splits it into concurrent requests.
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_long_read_after_a_remote_truncate_ends_at_the_new_size() {
     let (a, b, _cluster) = two_mounts();
     for n in 0..20 {
@@ -138,6 +140,7 @@ fn a_long_read_after_a_remote_truncate_ends_at_the_new_size() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn descriptors_on_two_mounts_follow_one_model() {
     let (a, b, _cluster) = two_mounts();
     let seed = number("WEFT_SEED", 1);
@@ -165,6 +168,7 @@ fn descriptors_on_two_mounts_follow_one_model() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn vectored_appends_of_two_mounts_are_not_torn() {
     let (a, b, _cluster) = two_mounts();
     for (parts, len, records) in [(600, 50, 400), (200, 5000, 8)] {
@@ -187,6 +191,7 @@ fn vectored_appends_of_two_mounts_are_not_torn() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_large_direct_append_keeps_its_order() {
     let mut cluster = Cluster::start(1);
     let mount = cluster.mount();
@@ -202,6 +207,7 @@ fn a_large_direct_append_keeps_its_order() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_reader_follows_a_writer_that_never_pauses_or_closes() {
     let (a, b, _cluster) = two_mounts();
     let (mut writer, stop) = (appender(&a.path.join("log")), AtomicBool::new(false));
@@ -230,6 +236,7 @@ fn a_reader_follows_a_writer_that_never_pauses_or_closes() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn ctime_stays_as_fstat_showed_it() {
     let (a, b, cluster) = two_mounts();
     let times = |found: fs::Metadata| ((found.ctime(), found.ctime_nsec()), (found.mtime(), found.mtime_nsec()));
@@ -251,6 +258,7 @@ fn ctime_stays_as_fstat_showed_it() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_large_directory_is_changed_in_batches() {
     let (a, b, cluster) = two_mounts();
     let files = number("WEFT_FILES", 5000);
@@ -294,6 +302,7 @@ assert count(later) == 3 and later.execute('PRAGMA integrity_check').fetchone() 
 ";
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn sqlite_in_wal_mode_works_on_one_mount_at_a_time() {
     let (a, b, cluster) = two_mounts();
     run("python3", &["-c", WAL, a.path.to_str().unwrap(), b.path.to_str().unwrap()]);

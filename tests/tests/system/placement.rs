@@ -31,6 +31,7 @@ fn members_on(status: &Value, node: u64) -> usize {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_drained_node_can_be_removed() {
     let mut cluster = Cluster::start(4);
     let (source, mut mount) = write_tree(&mut cluster);
@@ -62,6 +63,7 @@ fn a_drained_node_can_be_removed() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_dead_node_is_replaced() {
     let mut cluster = Cluster::start(4);
     for node in &mut cluster.nodes {

@@ -1,8 +1,8 @@
 //! Takes five snapshots per second of a volume with many files while two mounts write to it. Each snapshot must be
 //! readable, and point-in-time across both mounts.
 //!
-//! The quick tier uses few files and seconds. For the full length: `WEFT_FILES=200000 WEFT_SECONDS=60 cargo test
-//! --release -p weft-tests --test system point_in_time -- --nocapture`.
+//! The system tier uses few files and seconds. For the full length: `WEFT_FILES=200000 WEFT_SECONDS=60 cargo test
+//! --release -p weft-tests --test system point_in_time -- --include-ignored --nocapture`.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -90,6 +90,7 @@ fn check_snapshot(places: &WriterPaths<'_>) -> u64 {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn frequent_snapshots_of_many_files_are_point_in_time() {
     // At least two per writer, so that the next round does not overwrite the last finished round's file.
     let files = number("WEFT_FILES", 400).next_multiple_of(WRITERS).max(2 * WRITERS);

@@ -44,6 +44,7 @@ fn text(path: &Path) -> &str {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_locked_database_stops_the_start() {
     let (mut cluster, records) = sole_copy();
     let lock = File::open(records.join("lock")).unwrap();
@@ -54,6 +55,7 @@ fn a_locked_database_stops_the_start() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn the_only_copy_is_left_alone_if_it_is_corrupt_or_missing() {
     let (mut cluster, records) = sole_copy();
     let backup = cluster.directory().join("backup");
@@ -84,6 +86,7 @@ fn corrupt_records_that_others_hold_are_quarantined() {
 }
 
 #[test]
+#[ignore = "system tier: needs a small file system"]
 fn a_node_recovers_by_itself_after_its_records_had_no_space() {
     let mut cluster = Cluster::start(1);
     cluster.nodes[0].stop();

@@ -1,7 +1,8 @@
 //! A lost copy is re-replicated within the configured rate limit, while clients keep working.
 //!
-//! The quick tier uses little data and a tight limit. As a benchmark without a limit, `WEFT_MIB=2048 cargo test
-//! --release -p weft-tests --test system repair -- --nocapture` prints the repair rate and its effect on write latency.
+//! The system tier uses little data and a tight limit. As a benchmark without a limit, `WEFT_MIB=2048 cargo test
+//! --release -p weft-tests --test system repair -- --include-ignored --nocapture` prints the repair rate and its effect
+//! on write latency.
 
 use std::fs::File;
 use std::io::Write;
@@ -12,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use weft_tests::{Cluster, OPTIMISED, PATIENCE, say};
 
-/// The quick tier's data size in MiB; and, below, its rate limit in MiB/s.
+/// The system tier's data size in MiB; and, below, its rate limit in MiB/s.
 const LITTLE: u64 = 48;
 const LIMIT: u64 = 8;
 /// Burst allowed above the limit: the concurrently fetched chunks, and one that starts immediately.
@@ -65,6 +66,7 @@ fn follow(cluster: &Cluster, node: usize, limit: Option<u64>) -> u32 {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_lost_copy_is_repaired_within_the_rate_limit() {
     let measured = std::env::var("WEFT_MIB").ok().map(|text| text.parse::<u64>().expect("a number"));
     let (mib, limit) = (measured.unwrap_or(LITTLE), if measured.is_some() { 0 } else { LIMIT });

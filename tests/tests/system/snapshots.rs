@@ -63,6 +63,7 @@ impl Drop for StopOnDrop<'_> {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn snapshots_are_point_in_time_and_immutable() {
     let mut cluster = Cluster::start(3);
     let (mut a, mut b) = (cluster.mount(), cluster.mount());

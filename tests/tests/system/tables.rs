@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 use weft_tests::Cluster;
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn documents_are_written_conditionally_and_scanned_in_key_order() {
     let mut cluster = Cluster::start(1);
     let mount = cluster.mount();

@@ -32,6 +32,7 @@ fn assert_equal_trees(expected: &Path, found: &Path) {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_tree_survives_a_restart_of_all_nodes() {
     let mut cluster = Cluster::start(3);
     let source = cluster.directory().join("source");
@@ -60,6 +61,7 @@ type Promise = (String, Vec<u8>);
 
 /// Writers record the files that they closed or fsynced. All must survive `kill -9` of every node at once.
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn closed_and_fsynced_files_survive_kill_9_of_all_nodes() {
     let mut cluster = Cluster::start(3);
     let mut mount = cluster.mount();

@@ -14,6 +14,7 @@ fn said(output: &Output) -> String {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_tls_cluster_authenticates_and_authorises_users() {
     let mut cluster = Cluster::start_secure(1);
     let anna = cluster.directory().join("anna.credential");
@@ -93,6 +94,7 @@ fn check_root_squash(cluster: &mut Cluster, anna: &Path) {
 
 /// Rotates every key of a cluster under write load, until none of the original ones is valid.
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn key_rotation_under_load_causes_no_error() {
     let mut cluster = Cluster::start_secure(3);
     let mut mount = cluster.mount();

@@ -28,6 +28,7 @@ fn exclusive(path: &Path) -> std::io::Result<File> {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn write_back_changes_are_visible_on_the_other_mount() {
     let mut cluster = Cluster::start(3);
     let (mut a, mut b) = (cluster.mount(), cluster.mount());
@@ -77,6 +78,7 @@ const CLAIMS: [Claim; 4] = [
 ];
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn exactly_one_of_two_racing_exclusive_creates_succeeds() {
     let mut cluster = Cluster::start(3);
     let (mut a, mut b) = (cluster.mount(), cluster.mount());
@@ -158,6 +160,7 @@ fn is_public(dir: &Path, name: &str) -> bool {
 
 /// Each item is cached on one mount just before another changes it. `WEFT_ROUNDS=10000` for more.
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn cached_state_is_coherent_across_mounts() {
     let mut cluster = Cluster::start(3);
     let (mut a, mut b) = (cluster.mount(), cluster.mount());
@@ -221,6 +224,7 @@ fn cached_state_is_coherent_across_mounts() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_name_created_by_rename_is_invalidated_like_any_other() {
     let mut cluster = Cluster::start(3);
     let (mut a, mut b) = (cluster.mount(), cluster.mount());
@@ -244,6 +248,7 @@ fn a_name_created_by_rename_is_invalidated_like_any_other() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_frequent_reader_keeps_its_lease_and_sees_each_change() {
     const FILES: usize = 90;
     let mut cluster = Cluster::start(3);
@@ -291,6 +296,7 @@ fn a_frequent_reader_keeps_its_lease_and_sees_each_change() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_warm_tree_needs_no_request() {
     let mut cluster = Cluster::start(3);
     let mut maker = cluster.mount();
@@ -338,6 +344,7 @@ fn a_warm_tree_needs_no_request() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn two_mounts_append_to_one_file() {
     const EACH: usize = 1_500;
     let mut cluster = Cluster::start(3);
@@ -378,6 +385,7 @@ fn two_mounts_append_to_one_file() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_killed_mount_loses_only_a_suffix_of_unsynced_changes() {
     let mut cluster = Cluster::start(3);
     let (mut a, mut b) = (cluster.mount(), cluster.mount());
@@ -409,6 +417,7 @@ fn a_killed_mount_loses_only_a_suffix_of_unsynced_changes() {
 /// Durable means closed on a mount with `--durability strict`, and otherwise followed by `fsync` of a file or
 /// directory.
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn durable_changes_survive_a_kill_of_the_mount() {
     const FILES: u8 = 50;
     let mut cluster = Cluster::start(3);
@@ -444,6 +453,7 @@ fn durable_changes_survive_a_kill_of_the_mount() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_stopped_writer_blocks_no_mount_and_serves_nothing_stale() {
     let mut cluster = Cluster::start(3);
     let (mut a, mut b) = (cluster.mount(), cluster.mount());
@@ -473,6 +483,7 @@ fn a_stopped_writer_blocks_no_mount_and_serves_nothing_stale() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_stopped_reader_blocks_no_mount_and_serves_nothing_stale() {
     let mut cluster = Cluster::start(3);
     let (mut a, mut b) = (cluster.mount(), cluster.mount());

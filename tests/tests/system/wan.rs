@@ -54,6 +54,7 @@ fn same_to_rsync(one: &Path, other: &Path) {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_mirror_fills_a_wan_link_and_sends_chunks_once() {
     let (files, mib) = (number("WEFT_FILES", 200), number("WEFT_MIB", 24));
     let is_full = mib >= 1024;
@@ -98,6 +99,7 @@ fn a_mirror_fills_a_wan_link_and_sends_chunks_once() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn small_changes_send_small_deltas() {
     let (files, mib) = (number("WEFT_FILES", 1000), number("WEFT_MIB", 16));
     let (mut north, south, _relay) = apart(LOSSY_WAN, None, "");
@@ -185,6 +187,7 @@ fn turns(snapshot: &Path) -> io::Result<Vec<u64>> {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_mirror_stays_consistent_when_either_side_is_killed() {
     let rounds = number("WEFT_ROUNDS", 4);
     let mut rng = SmallRng::seed_from_u64(number("WEFT_SEED", 9));
@@ -254,6 +257,7 @@ fn a_mirror_stays_consistent_when_either_side_is_killed() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_mirror_reports_a_full_disk_and_resumes() {
     let small = "[chunks]\nsegment_mib = 16\nreserve_mib = 400\n";
     let (mut north, south, _relay) = apart(WAN_LINK, Some(900), small);

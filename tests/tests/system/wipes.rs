@@ -3,6 +3,7 @@
 use weft_tests::{Cluster, OPTIMISED, make_tree, run, say};
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_tree_survives_wiping_every_node_in_turn() {
     let mut cluster = Cluster::start(3);
     let source = cluster.directory().join("source");

@@ -12,6 +12,7 @@ python3 -m zipfile -c ../wheels/greeting-1.0-py3-none-any.whl *
 "#;
 
 #[test]
+#[ignore = "system tier: needs Python"]
 fn each_kind_of_lock_file_is_built_once_and_runs_a_command() {
     let cluster = Cluster::start(1);
     let shell = cluster.shell().with_programs(&uv());

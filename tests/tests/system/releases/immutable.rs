@@ -11,6 +11,7 @@ use super::Site;
 const EPERM: &str = "Operation not permitted";
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn root_cannot_change_a_version_or_its_history_on_a_mount() {
     let Site { shell, .. } = &Site::start();
     shell
@@ -48,6 +49,7 @@ fn root_cannot_change_a_version_or_its_history_on_a_mount() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn descriptors_opened_before_the_seal_cannot_write() {
     let Site { shell, a, b, cluster } = &Site::start();
     shell.run("mkdir $A/tree; seq 9999 | tee original $A/other >$A/tree/f");

@@ -12,6 +12,7 @@ use super::Site;
 use crate::mirrors::noise;
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn the_guide_leads_from_a_dataset_to_a_rollback() {
     let site = Site::start();
     let said = site.shell.run(&guide_code(include_str!("../../../../docs/guide/releases.md"), "sh", &site.a.path));
@@ -25,6 +26,7 @@ fn the_guide_leads_from_a_dataset_to_a_rollback() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn eight_concurrent_publishers_get_the_versions_1_to_8() {
     let Site { shell, .. } = &Site::start();
     let versions = shell.run(
@@ -39,6 +41,7 @@ fn eight_concurrent_publishers_get_the_versions_1_to_8() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_killed_publisher_leaves_no_partial_version_and_its_staging_is_reclaimed() {
     let Site { shell, cluster, .. } = &Site::start();
     make_tree(&shell.directory.join("tree"), 100, 1).unwrap();
@@ -66,6 +69,7 @@ fn a_killed_publisher_leaves_no_partial_version_and_its_staging_is_reclaimed() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn one_conditional_alias_wins_and_a_reader_never_misses_a_moving_alias() {
     let Site { shell, b, .. } = &Site::start();
     shell.run("for n in {1..9}; do echo -n $n >id; weft model publish id /m; done; weft model alias /m champion 1");
@@ -96,6 +100,7 @@ fn one_conditional_alias_wins_and_a_reader_never_misses_a_moving_alias() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn lineage_leads_to_the_training_data_after_it_was_overwritten_and_deleted() {
     let Site { shell, .. } = &Site::start();
     shell.run(
@@ -125,6 +130,7 @@ fn lineage_leads_to_the_training_data_after_it_was_overwritten_and_deleted() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn unchanged_files_and_sources_in_the_volume_are_not_uploaded() {
     let Site { shell, .. } = &Site::start();
     shell.run(
@@ -156,6 +162,7 @@ fn unchanged_files_and_sources_in_the_volume_are_not_uploaded() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn bad_input_names_its_cause_and_publishes_nothing() {
     let Site { shell, .. } = &Site::start();
     shell.run(
@@ -201,7 +208,8 @@ fn a_user_publishes_and_pins_without_owning_the_data() {
     let cluster = Cluster::start_secure(1);
     let shell = cluster.shell();
     shell.run(
-        "weft volume create data; echo 1 >f; weft put f /data/f; weft mkdir /models; weft user add ada --uids 1000 --out ada
+        "weft volume create data; echo 1 >f; weft put f /data/f; weft mkdir /models
+         weft user add ada --uids $((UID + 1)) --out ada
          umask 0; weft mkdir -m 777 /shared",
     );
     let ada = shell.clone().with("WEFT_CREDENTIAL", shell.directory.join("ada"));

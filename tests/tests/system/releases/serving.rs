@@ -123,6 +123,7 @@ impl Drop for Endpoint {
 const ECHO: (&str, &str) = ("/predict", "x");
 
 #[test]
+#[ignore = "system tier: needs Python"]
 fn traffic_follows_an_alias_without_a_failed_request() {
     let cluster = Cluster::start(3);
     let shell = &cluster.shell();
@@ -164,6 +165,7 @@ fn traffic_follows_an_alias_without_a_failed_request() {
 }
 
 #[test]
+#[ignore = "system tier: needs Python"]
 fn routes_share_requests_by_weight_and_keep_a_caller_on_one_arm() {
     let cluster = Cluster::start(1);
     let shell = &cluster.shell();
@@ -181,6 +183,7 @@ fn routes_share_requests_by_weight_and_keep_a_caller_on_one_arm() {
 }
 
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn a_mirror_has_sealed_releases_and_serves_them_while_the_link_is_down() {
     let cloud = Cluster::start(1);
     let mut edge = cloud.start_beside();
