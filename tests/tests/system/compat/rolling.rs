@@ -1,5 +1,4 @@
-//! Upgrades with real processes. The long tier also runs the released binary, which `.ci/long` builds and names in
-//! `WEFT_RELEASED_BINARY`.
+//! Upgrades with real processes. The long tier also runs the released binaries, which `.ci/long` builds.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -17,10 +16,46 @@ use weft_tests::{Cluster, free_port, make_tree, wait_for, weft};
 use super::format_of;
 use crate::mirrors::{caught_up, same, trust};
 
-fn released() -> PathBuf {
-    std::env::var_os("WEFT_RELEASED_BINARY")
-        .expect("WEFT_RELEASED_BINARY names a build of Weft 0.1: run .ci/long")
-        .into()
+/// A release from which an upgrade starts.
+struct Release {
+    version: &'static str,
+    format: u32,
+    /// The environment variable that names its binary.
+    variable: &'static str,
+}
+
+const WEFT_0_1: Release = Release { version: "0.1.0", format: 5, variable: "WEFT_RELEASED_BINARY" };
+const WEFT_0_2: Release = Release { version: "0.2.0", format: 10, variable: "WEFT_RELEASED_BINARY_0_2" };
+
+/// A Raft log that is long enough for a quick restart, and is soon purged during a longer one.
+const SHORT_LOG: &str = "[raft]\nsnapshot_every = 200\nkeep_logs = 200";
+
+impl Release {
+    fn binary(&self) -> PathBuf {
+        let binary = std::env::var_os(self.variable);
+        binary
+            .unwrap_or_else(|| panic!("{} names a build of Weft {}: run .ci/long", self.variable, self.version))
+            .into()
+    }
+
+    fn level(&self) -> u32 {
+        self.format - 5
+    }
+
+    /// Whether this build has a higher feature level.
+    fn is_behind(&self) -> bool {
+        self.format < FORMAT
+    }
+
+    /// The message with which its binary fails.
+    fn fails(&self, cluster: &mut Cluster, args: &[&str]) -> String {
+        cluster.binary = self.binary();
+        let output = cluster.try_weft(args);
+        cluster.binary = weft().into();
+
+        assert_eq!(output.status.code(), Some(1));
+        String::from_utf8_lossy(&output.stderr).into_owned()
+    }
 }
 
 /// Inline and chunked sizes in turn.
@@ -37,8 +72,11 @@ struct Writer {
 
 impl Writer {
     fn start(dir: PathBuf) -> Writer {
-        let (written, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
-        let (count, stopped) = (written.clone(), stop.clone());
+        let written = Arc::new(AtomicU64::new(0));
+        let stop = Arc::new(AtomicBool::new(false));
+        let count = written.clone();
+        let stopped = stop.clone();
+
         let thread = std::thread::spawn(move || {
             weft_tests::unshare_fd_table();
             fs::create_dir(&dir).unwrap();
@@ -72,10 +110,42 @@ impl Writer {
 fn restart(cluster: &mut Cluster, node: usize, binary: &Path, writer: &Writer) {
     cluster.nodes[node].stop();
     writer.advances();
+    start(cluster, node, binary, writer);
+}
+
+fn start(cluster: &mut Cluster, node: usize, binary: &Path, writer: &Writer) {
     cluster.nodes[node].binary = binary.into();
     cluster.nodes[node].start();
     cluster.wait_healthy();
     writer.advances();
+}
+
+/// Keeps node 0 down until both others have purged entries that it lacks, so that it needs a Raft snapshot.
+fn restart_from_snapshot(cluster: &mut Cluster, binary: &Path, writer: &Writer) {
+    let volume: Value = serde_json::from_str(&cluster.weft(&["volume", "info", "root", "--json"])).unwrap();
+    let group = volume["group"].as_u64().expect("the group of the writer's volume");
+    let index = |cluster: &Cluster, node: usize, name: &str| {
+        cluster.metric(node, &format!("weft_raft_{name}{{group=\"{group}\"}}"))
+    };
+
+    // After further writes, the log of the stopped node has nothing valid beyond the end of the others.
+    cluster.nodes[0].stop();
+    writer.advances();
+    let missed = index(cluster, 1, "last_log").max(index(cluster, 2, "last_log")).expect("the end of the log");
+    wait_for("both logs to be purged", || {
+        writer.advances();
+        [1, 2].iter().all(|node| index(cluster, *node, "purged") > Some(missed))
+    });
+
+    start(cluster, 0, binary, writer);
+    wait_for("the snapshot", || index(cluster, 0, "applied") > Some(missed));
+
+    // This compares the records of the replicas. It is incomplete while the node is still backfilling chunks.
+    wait_for("a complete check", || {
+        let output = cluster.try_weft(&["fsck", "--deep"]);
+        assert!(matches!(output.status.code(), Some(0 | 4)), "{output:?}");
+        output.status.success()
+    });
 }
 
 fn formats(cluster: &Cluster) -> Vec<u32> {
@@ -85,8 +155,10 @@ fn formats(cluster: &Cluster) -> Vec<u32> {
 /// The nodes that block `weft cluster upgrade`.
 fn blockers(cluster: &Cluster) -> Vec<u64> {
     let output = cluster.try_weft(&["cluster", "upgrade", "--json"]);
-    let (json, errors) = (serde_json::from_slice::<Value>(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let json = serde_json::from_slice::<Value>(&output.stdout);
+    let errors = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{errors}");
+
     let nodes: Vec<u64> =
         json.expect(&errors)["blockers"].as_array().unwrap().iter().map(|of| of["node"].as_u64().unwrap()).collect();
     let named = |node: &u64| errors.contains(&format!("node {node} at {}", cluster.nodes[*node as usize - 1].addr));
@@ -107,16 +179,8 @@ fn fingerprint(dir: &Path) -> BTreeMap<PathBuf, (u32, std::time::SystemTime)> {
     entries.flat_map(of).collect()
 }
 
-/// The message with which the released binary fails.
-fn released_fails(cluster: &mut Cluster, args: &[&str]) -> String {
-    cluster.binary = released();
-    let output = cluster.try_weft(args);
-    cluster.binary = weft().into();
-    assert_eq!(output.status.code(), Some(1));
-    String::from_utf8_lossy(&output.stderr).into_owned()
-}
-
 #[test]
+#[ignore = "system tier: needs a mount"]
 fn the_upgrade_command_names_a_stopped_node_and_then_raises_the_level_under_a_writer() {
     let mut cluster = Cluster::start_at_level_0(3);
     let mount = cluster.mount();
@@ -142,52 +206,55 @@ fn the_upgrade_command_names_a_stopped_node_and_then_raises_the_level_under_a_wr
     writer.finish();
 }
 
-#[test]
-#[ignore = "long tier: needs the released binary"]
-fn a_rolling_upgrade_loses_nothing_and_can_be_undone_until_the_level_is_raised() {
-    let (old, new) = (released(), weft());
+/// Upgrades node by node under a writer, goes back, upgrades again, and raises the feature level if it can.
+fn roll_from(release: &Release) {
+    let old = release.binary();
+    let new = weft();
     let mut cluster = Cluster::start_secure_with(&old, 3);
     let old_mount = cluster.mount();
     let writer = Writer::start(old_mount.path.join("files"));
-    cluster.binary = new.into();
-    assert_eq!(blockers(&cluster), [1, 2, 3]);
 
-    for node in 0..3 {
-        restart(&mut cluster, node, new, &writer);
-        if node == 0 {
-            assert_eq!(blockers(&cluster), [2, 3]);
-            let versions = [0, 1].map(|node| cluster.report(node).unwrap()["version"].clone());
-            assert_eq!(versions, [env!("CARGO_PKG_VERSION"), "0.1.0"]);
-        }
+    cluster.binary = new.into();
+    cluster.nodes.iter().for_each(|node| node.configure(SHORT_LOG));
+    if release.is_behind() {
+        assert_eq!(blockers(&cluster), [1, 2, 3]);
     }
-    assert!(cluster.weft(&["cluster", "status"]).contains("feature level 0 (every node supports"));
+
+    restart(&mut cluster, 0, new, &writer);
+    let versions = [0, 1].map(|node| cluster.report(node).unwrap()["version"].clone());
+    assert_eq!(versions, [env!("CARGO_PKG_VERSION"), release.version]);
+    if release.is_behind() {
+        assert_eq!(blockers(&cluster), [2, 3]);
+    }
+
+    (1..3).for_each(|node| restart(&mut cluster, node, new, &writer));
+    assert_eq!(cluster.status().unwrap()["feature_level"], release.level());
+    if release.is_behind() {
+        let offer = format!("feature level {} (every node supports", release.level());
+        assert!(cluster.weft(&["cluster", "status"]).contains(&offer));
+    }
+
     // Written by the new nodes and a new client, and read by the old nodes below.
     cluster.weft(&["snapshot", "create", "root@new-nodes"]);
     cluster.weft(&["volume", "clone", "root@new-nodes", "fork"]);
-    assert_eq!(formats(&cluster), [5; 3]);
+    assert_eq!(formats(&cluster), [release.format; 3]);
 
-    (0..3).for_each(|node| restart(&mut cluster, node, &old, &writer));
+    // A new leader sends its snapshot to an old follower.
+    restart_from_snapshot(&mut cluster, &old, &writer);
+    (1..3).for_each(|node| restart(&mut cluster, node, &old, &writer));
     assert_eq!(fs::read(old_mount.path.join("fork/files/0")).unwrap(), content(0));
-    (0..3).for_each(|node| restart(&mut cluster, node, new, &writer));
 
-    assert!(cluster.weft(&["cluster", "upgrade"]).contains("raised the feature level from 0"));
+    // An old leader sends its snapshot to a new follower.
+    restart_from_snapshot(&mut cluster, new, &writer);
+    (1..3).for_each(|node| restart(&mut cluster, node, new, &writer));
+
+    let outcome = if release.is_behind() { "raised the feature level from" } else { "already at feature level" };
+    assert!(cluster.weft(&["cluster", "upgrade"]).contains(&format!("{outcome} {}", release.level())));
     assert_eq!(formats(&cluster), [FORMAT; 3]);
     writer.advances();
-
-    cluster.nodes[2].stop();
-    let (data, config) = (cluster.nodes[2].directory.join("data"), cluster.nodes[2].config());
-    let before = fingerprint(&data);
-    let message = released_fails(&mut cluster, &["node", "--config", config.to_str().unwrap()]);
-    assert!(message.contains(&format!("has format {FORMAT}")) && message.contains("nothing was changed"), "{message}");
-    assert_eq!(fingerprint(&data), before);
-    restart(&mut cluster, 2, new, &writer);
-
-    let (config, data) = (cluster.directory().join("late.toml"), cluster.directory().join("late"));
-    fs::write(&config, format!("data = {data:?}\nlisten = \"127.0.0.1:{}\"\n", free_port())).unwrap();
-    let (token, peer) = (cluster.weft(&["cluster", "token"]), cluster.nodes[0].addr.clone());
-    let join = ["cluster", "join", "--config", config.to_str().unwrap(), "--peer", &peer, "--token", token.trim()];
-    let message = released_fails(&mut cluster, &join);
-    assert!(message.contains("install a newer weft"), "{message}");
+    if release.is_behind() {
+        assert_fenced(&mut cluster, release, &writer);
+    }
 
     let written = writer.finish();
     let new_mount = cluster.mount();
@@ -199,19 +266,44 @@ fn a_rolling_upgrade_loses_nothing_and_can_be_undone_until_the_level_is_raised()
             assert!(fs::read(mount.path.join(format!("files/{n}"))).unwrap() == content(n), "file {n} differs");
         }
     }
+
     cluster.weft(&["fsck", "--deep"]);
-    weft_tests::say(&format!("{written} files written across 10 restarts"));
+    weft_tests::say(&format!("{written} files written during the upgrade from {}", release.version));
 }
 
-#[test]
-#[ignore = "long tier: needs the released binary"]
-fn mirrors_run_between_the_released_version_and_this_one_in_both_directions() {
-    let mut old = Cluster::start_secure_with(&released(), 1);
+/// After the level was raised, the released binary neither opens a data directory nor joins.
+fn assert_fenced(cluster: &mut Cluster, release: &Release, writer: &Writer) {
+    cluster.nodes[2].stop();
+    let data = cluster.nodes[2].directory.join("data");
+    let config = cluster.nodes[2].config();
+    let before = fingerprint(&data);
+
+    let message = release.fails(cluster, &["node", "--config", config.to_str().unwrap()]);
+    assert!(message.contains(&format!("has format {FORMAT}")) && message.contains("nothing was changed"), "{message}");
+    assert_eq!(fingerprint(&data), before);
+    restart(cluster, 2, weft(), writer);
+
+    let config = cluster.directory().join("late.toml");
+    let data = cluster.directory().join("late");
+    fs::write(&config, format!("data = {data:?}\nlisten = \"127.0.0.1:{}\"\n", free_port())).unwrap();
+
+    let token = cluster.weft(&["cluster", "token"]);
+    let peer = cluster.nodes[0].addr.clone();
+    let join = ["cluster", "join", "--config", config.to_str().unwrap(), "--peer", &peer, "--token", token.trim()];
+    let message = release.fails(cluster, &join);
+    assert!(message.contains("install a newer weft"), "{message}");
+}
+
+fn mirror_with(release: &Release) {
+    let mut old = Cluster::start_secure_with(&release.binary(), 1);
     let mut new = old.start_beside();
-    assert_eq!([formats(&old), formats(&new)], [[5], [FORMAT]]);
+    assert_eq!([formats(&old), formats(&new)], [[release.format], [FORMAT]]);
+
     trust(&old, &new, "new", &new.nodes[0].addr);
     trust(&new, &old, "old", &old.nodes[0].addr);
-    let (old_mount, new_mount) = (old.mount(), new.mount());
+    let old_mount = old.mount();
+    let new_mount = new.mount();
+
     let directions = [("old", &old, &old_mount, &new, &new_mount), ("new", &new, &new_mount, &old, &old_mount)];
     for (name, source, source_mount, target, target_mount) in directions {
         source.weft(&["volume", "create", "data"]);
@@ -223,4 +315,28 @@ fn mirrors_run_between_the_released_version_and_this_one_in_both_directions() {
         }
         target.weft(&["mirror", "verify", "copy"]);
     }
+}
+
+#[test]
+#[ignore = "long tier: needs the binary of Weft 0.1"]
+fn a_rolling_upgrade_from_0_1_loses_nothing_and_can_be_undone_until_the_level_is_raised() {
+    roll_from(&WEFT_0_1);
+}
+
+#[test]
+#[ignore = "long tier: needs the binary of Weft 0.1"]
+fn mirrors_run_between_0_1_and_this_version_in_both_directions() {
+    mirror_with(&WEFT_0_1);
+}
+
+#[test]
+#[ignore = "long tier: needs the binary of Weft 0.2"]
+fn a_rolling_upgrade_from_0_2_loses_nothing_and_can_be_undone_until_the_level_is_raised() {
+    roll_from(&WEFT_0_2);
+}
+
+#[test]
+#[ignore = "long tier: needs the binary of Weft 0.2"]
+fn mirrors_run_between_0_2_and_this_version_in_both_directions() {
+    mirror_with(&WEFT_0_2);
 }
