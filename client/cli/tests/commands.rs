@@ -12,7 +12,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use weft_client::{Cred, Ino, Name, SlotId, SlotRef, SpaceId};
+use weft_client::{Cred, Ino, Name, SlotId, SlotRef, SpaceId, process_cred};
 
 /// An in-memory cluster and the runtime that serves it.
 struct Cluster {
@@ -23,7 +23,18 @@ struct Cluster {
 impl Cluster {
     fn start() -> Cluster {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-        Cluster { site: runtime.block_on(site::Site::start()), runtime }
+        let site = runtime.block_on(site::Site::start());
+
+        // The commands run as whichever user runs the tests.
+        runtime.block_on(async {
+            let client = site.client().await;
+            for name in ["root", "other"] {
+                client.volume(name).await.unwrap().set_root_owner(&process_cred()).await.unwrap();
+            }
+            client.close().await.unwrap();
+        });
+
+        Cluster { site, runtime }
     }
 
     fn command(&self, args: &[&str]) -> Command {

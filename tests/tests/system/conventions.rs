@@ -61,7 +61,7 @@ fn creation_and_expiry_have_the_same_keys_and_unit_in_every_command() {
     let shell = cluster.shell();
     let now = || shell.json("date +%s").as_i64().unwrap();
     let began = now();
-    shell.run("weft user add anna --uids 0; weft mkdir /a");
+    shell.run("weft user add anna --uids $UID; weft mkdir /a");
     shell.run("weft policy create p --read r:admin --write r:admin --approvers r:admin; weft policy attach p /a");
     let request = "--credential anna.credential access request /a --reason test --for 1h";
     for command in ["volume create v", "snapshot create v@s", "key create", request] {

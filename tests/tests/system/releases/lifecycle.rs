@@ -204,12 +204,13 @@ fn bad_input_names_its_cause_and_publishes_nothing() {
 }
 
 #[test]
+#[ignore = "system tier: needs root, to act as two users"]
 fn a_user_publishes_and_pins_without_owning_the_data() {
     let cluster = Cluster::start_secure(1);
     let shell = cluster.shell();
     shell.run(
         "weft volume create data; echo 1 >f; weft put f /data/f; weft mkdir /models
-         weft user add ada --uids $((UID + 1)) --out ada
+         weft user add ada --uids 1000 --out ada
          umask 0; weft mkdir -m 777 /shared",
     );
     let ada = shell.clone().with("WEFT_CREDENTIAL", shell.directory.join("ada"));
