@@ -468,8 +468,8 @@ mod tests {
         }
     }
 
-    #[test]
-    fn dentries_are_invalidated_last_and_recent_ones_twice() {
+    #[tokio::test(start_paused = true)]
+    async fn dentries_are_invalidated_last_and_recent_ones_twice() {
         let (kernel, now) = (Kernel::default(), Instant::now());
         let before = now.checked_sub(Duration::from_millis(500)).expect("the uptime exceeds 500 ms");
         let attributes = (now, CacheItem::Attributes(NodeId(7)));
