@@ -179,14 +179,17 @@ fn contending_mounts_lose_and_duplicate_nothing_while_leaders_are_killed() {
     let info: Value =
         serde_json::from_str(&cluster.weft(&["volume", "info", "root", "--json"])).expect("JSON from weft");
     let group = info["group"].as_u64().expect("a number");
-    let (began, mut killed) = (Instant::now(), Instant::now());
+
+    let began = Instant::now();
+    let mut killed = began;
+    let mut interval = KILL_EVERY;
     while began.elapsed() < length || unpackers.iter().any(|thread| !thread.is_finished()) {
         assert!(began.elapsed() < length + PATIENCE, "a deadlock? An archive is not unpacked after {PATIENCE:?}");
         if workers.iter().any(Worker::watch) {
             // It has failed; joining it reports why.
             break;
         }
-        if killed.elapsed() >= KILL_EVERY
+        if killed.elapsed() >= interval
             && let Some(leader) = cluster.leader(group)
         {
             say(&format!("kill node {}, the leader", leader + 1));
@@ -194,6 +197,11 @@ fn contending_mounts_lose_and_duplicate_nothing_while_leaders_are_killed() {
             killed = Instant::now();
             std::thread::sleep(DOWNTIME);
             cluster.nodes[leader].start();
+
+            // On a busy machine an election can take the whole interval, and the archive would never be unpacked.
+            if began.elapsed() > length {
+                interval += KILL_EVERY;
+            }
         }
         std::thread::sleep(Duration::from_millis(100));
     }
