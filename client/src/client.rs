@@ -20,6 +20,7 @@ use crate::chunks::{LocalReads, ReadCache, UncommittedChunks};
 use crate::env::ClientEnv;
 use crate::error::{Error, Result};
 use crate::file::FileTable;
+use crate::findings::Findings;
 use crate::grpc::Grpc;
 use crate::lease::Leases;
 use crate::locks::Locks;
@@ -107,7 +108,7 @@ impl Client {
                 cache: ReadCache::new(options.read_cache_bytes),
                 budget: Budget::default(),
                 client_id: AtomicU64::new(0),
-                uncommitted: UncommittedChunks::default(),
+                uncommitted: UncommittedChunks::starting_at(parts.dice.roll()),
                 local: if options.read_near { LocalReads::new() } else { None },
                 disk_cache: std::sync::OnceLock::new(),
                 closed: AtomicBool::new(false),
@@ -262,6 +263,10 @@ impl Client {
     /// # Errors
     /// The cluster has no such node, or the node does not reply. There is no retry.
     pub async fn node_status(&self, node: NodeId) -> Result<NodeReport> {
+        Ok(self.node_status_with_findings(node).await?.0)
+    }
+
+    pub(crate) async fn node_status_with_findings(&self, node: NodeId) -> Result<(NodeReport, Findings)> {
         self.shared.open()?;
         let Some(node) = self.shared.topology.node(node) else {
             return Err(Error::Refused(Refusal::Invalid { why: format!("the cluster has no node {node}") }));

@@ -28,9 +28,11 @@ use weft_proto::pb;
 use weft_proto::pb::chunk_client::ChunkClient;
 use weft_proto::pb::meta_client::MetaClient;
 use weft_proto::pb::site_client::SiteClient;
+use weft_proto::pb::upkeep_client::UpkeepClient;
 use weft_proto::status::from_status;
 use weft_proto::trust::Name;
 
+use crate::findings::Findings;
 use crate::read_stream::ReadStream;
 use crate::servers::{Call, GetChunk, Located, NewVolume, NodeCommand, Piece, PutChunk, Quota, Recalls, Servers};
 use crate::status::{CatchUp, ChunkHealth, GroupReport, NodeReport};
@@ -238,10 +240,20 @@ impl Servers for Grpc {
         answer(addr, wait, self.meta(addr)?.limit(request)).await.map(drop)
     }
 
-    async fn node_status(&self, addr: &str, call: Call) -> Result<NodeReport, Refusal> {
+    async fn node_status(&self, addr: &str, call: Call) -> Result<(NodeReport, Findings), Refusal> {
         let wait = call.wait;
         let request = pb::NodeStatusRequest { envelope: Some(envelope(call).to_wire()) };
-        Ok(report(answer(addr, wait, self.site(addr)?.node_status(request)).await?))
+        let mut reply = answer(addr, wait, self.site(addr)?.node_status(request)).await?;
+        let findings = reply.findings.take().unwrap_or_default().into();
+        Ok((report(reply), findings))
+    }
+
+    async fn set_replication(&self, addr: &str, call: Call, volume: VolumeId, replication: u8) -> Result<u64, Refusal> {
+        let wait = call.wait;
+        let envelope = Some(envelope(call).to_wire());
+        let request = pb::SetReplicationRequest { envelope, volume: volume.0, replication: replication.into() };
+        let mut upkeep = UpkeepClient::new(self.node(addr)?.calls.clone());
+        Ok(answer(addr, wait, upkeep.set_replication(request)).await?.map_version)
     }
 
     async fn command_node(&self, addr: &str, call: Call, node: NodeId, order: NodeCommand) -> Result<SiteMap, Refusal> {

@@ -17,6 +17,7 @@ use weft_core::refusal::Refusal;
 use weft_core::site::SiteMap;
 use weft_proto::convert::Watching;
 
+use crate::findings::Findings;
 use crate::status::NodeReport;
 
 /// The envelope fields sent with every call.
@@ -159,7 +160,11 @@ pub(crate) trait Servers: Send + Sync + 'static {
         volume: VolumeId,
         limits: Quota,
     ) -> Result<(), Refusal>;
-    async fn node_status(&self, addr: &str, call: Call) -> Result<NodeReport, Refusal>;
+    async fn node_status(&self, addr: &str, call: Call) -> Result<(NodeReport, Findings), Refusal>;
+    /// Sets the replication factor of a volume, or with volume 0 of all. Returns the version of a map that shows it.
+    async fn set_replication(&self, _: &str, _: Call, _: VolumeId, _: u8) -> Result<u64, Refusal> {
+        Err(Refusal::Unsupported { what: "changing the replication factor".into() })
+    }
     /// Applies a node command and returns the resulting cluster map.
     async fn command_node(&self, addr: &str, call: Call, node: NodeId, order: NodeCommand) -> Result<SiteMap, Refusal>;
     async fn apply(

@@ -69,6 +69,11 @@ impl Topology {
         self.index().volumes_of(space).next().map(|volume| volume.group)
     }
 
+    /// The current replication factor of a space.
+    pub(crate) fn replication_of(&self, space: SpaceId) -> Option<u8> {
+        self.index().volumes_of(space).find(|volume| !volume.deleting).map(|volume| volume.replication)
+    }
+
     pub(crate) fn leader(&self, group: GroupId) -> Option<NodeId> {
         self.leaders.lock().get(&group).copied()
     }

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures::future::join_all;
 use weft_core::ids::NodeId;
 use weft_core::level::{Blocker, FeatureLevel, blockers};
 use weft_proto::pb;
@@ -14,9 +13,6 @@ use crate::error::Result;
 use crate::retry::Retry;
 use crate::status::NodeReport;
 use crate::trust::envelope;
-
-/// A node that takes longer to report counts as unreachable.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The result of [`Client::upgrade`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,11 +35,7 @@ pub fn cluster_level(reports: &BTreeMap<NodeId, NodeReport>) -> Option<FeatureLe
 impl Client {
     /// The reports of all nodes of `map` that answer within three seconds.
     pub async fn node_reports(&self, map: &ClusterMap) -> BTreeMap<NodeId, NodeReport> {
-        let reports = join_all(map.nodes.iter().map(|node| async {
-            let report = tokio::time::timeout(REPORT_TIMEOUT, self.node_status(node.id)).await;
-            Some((node.id, report.ok()?.ok()?))
-        }));
-        reports.await.into_iter().flatten().collect()
+        self.survey_nodes(map).await.into_iter().map(|(node, (report, _))| (node, report)).collect()
     }
 
     /// Raises the cluster to the highest feature level that its nodes support, and waits until every node that answers

@@ -6,6 +6,8 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use weft_core::ids::{Incarnation, NodeId, ReplicaId, SiteId};
 use weft_core::level::FeatureLevel;
 
@@ -340,6 +342,18 @@ impl DataDir<'_> {
             .write_small(Path::new(MAP_FILE), &bytes)
             .await
             .map_err(|source| disk_error("write map in the data directory", source))
+    }
+
+    /// Reads a file that [`DataDir::write_json`] wrote; the default value if there is none.
+    pub(crate) async fn read_json<T: DeserializeOwned + Default>(&self, file: &'static str) -> Result<T, DataDirError> {
+        let Some(fields) = self.read(file).await? else { return Ok(T::default()) };
+        serde_json::from_str(fields.text("json")?).map_err(|error| fields.damaged(error.to_string()))
+    }
+
+    /// Atomically replaces a file with one line of JSON and a checksum.
+    pub(crate) async fn write_json(&self, file: &'static str, value: &impl Serialize) -> Result<(), DataDirError> {
+        let json = serde_json::to_string(value).map_err(|error| disk_error("encode JSON", error.into()))?;
+        self.write(file, &[("json", json)]).await
     }
 
     async fn read(&self, file: &'static str) -> Result<Option<Fields>, DataDirError> {

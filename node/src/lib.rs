@@ -22,6 +22,7 @@ pub mod parts;
 pub mod peers;
 pub mod real;
 pub mod records;
+pub mod recovery;
 pub mod settings;
 mod shutdown;
 pub mod site;

@@ -687,6 +687,8 @@ const RPCS: &[&str] = &[
     "Raft/Append",
     "Raft/Call",
     "Raft/Snapshot",
+    "Recovery/Force",
+    "Recovery/Survey",
     "Site/ClientIds",
     "Site/CreateVolume",
     "Site/DeleteVolume",
@@ -704,6 +706,9 @@ const RPCS: &[&str] = &[
     "Site/Trust",
     "Site/Upgrade",
     "Site/Whoami",
+    "Upkeep/Reassign",
+    "Upkeep/RenewExpired",
+    "Upkeep/SetReplication",
 ];
 
 /// Maps `/weft.v1.Meta/Apply` to `Meta/Apply`, and unknown paths to `other`. This bounds the label's cardinality: each

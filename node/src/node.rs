@@ -16,6 +16,7 @@ use weft_core::refusal::Refusal;
 use weft_core::site::{NodeJoin, SiteCommand};
 use weft_proto::link;
 use weft_proto::pb::cluster_server::ClusterServer;
+use weft_proto::pb::upkeep_server::UpkeepServer;
 use weft_proto::trust::{self, SecureDial};
 
 use crate::chunk::ChunkServer;
@@ -27,11 +28,13 @@ use crate::identity::{Bootstrap, DataDir, DataDirError, Identity};
 use crate::level::LevelFence;
 use crate::map::MapCell;
 use crate::meta::compact::{self, NewClient};
-use crate::meta::{Groups, MetaService, RaftService};
+use crate::meta::copier::Copier;
+use crate::meta::{Groups, MetaService, RaftService, relocate};
 use crate::metrics::Metrics;
 use crate::mirror::{self, Mirrors};
 use crate::parts::Parts;
 use crate::peers::Peers;
+use crate::recovery::{self, Generations, RecoveryService};
 use crate::settings::{Settings, SettingsError};
 use crate::shutdown::stopped;
 use crate::site::control;
@@ -41,6 +44,7 @@ use crate::site::route::Route;
 use crate::site::service::SiteService;
 use crate::trust::admin::TrustAdmin;
 use crate::trust::auth::AuthLayer;
+use crate::trust::expired::ExpiredRenewal;
 use crate::trust::key_store::KeyStoreError;
 use crate::trust::renew;
 use crate::trust::{Audit, KeyStore, bootstrap};
@@ -125,6 +129,13 @@ impl Node {
         {
             return Err(StartError::Roles { meta: record.meta, chunk: record.chunk });
         }
+        let expired_renewal = Arc::new(ExpiredRenewal {
+            identity: identity.clone(),
+            dial: parts.dial.clone(),
+            clock: parts.clock.clone(),
+            seeds: settings.peers.clone(),
+        });
+        expired_renewal.at_start(&settings, &parts, &map.get()).await?;
         let key_store = KeyStore::open(parts.disk.clone(), parts.clock.clone()).await?;
         let (audit, audit_writer) = match &key_store {
             Some(key_store) => {
@@ -155,6 +166,10 @@ impl Node {
         let fence = match &groups {
             Some(groups) => groups.fence().clone(),
             None => LevelFence::open(parts.disk.clone()).await?,
+        };
+        let generations = match &groups {
+            Some(groups) => groups.guard().generations.clone(),
+            None => Generations::open(parts.disk.clone()).await?,
         };
         let chunk = match settings.chunk {
             true => match ChunkServer::open(&parts, &settings.chunks, &identity, map.clone(), peers.clone()).await {
@@ -194,12 +209,16 @@ impl Node {
             metrics.clone(),
         ));
         node_state.set_trust_admin(trust_admin);
+        node_state.set_generations(generations.clone());
+        leader.generations.get_or_init(|| generations.clone());
         let site = SiteService {
             route: route.clone(),
             leader: leader.clone(),
             map: map.clone(),
             node_state: node_state.clone(),
             fence,
+            generations,
+            expired_renewal,
             key_store: key_store.clone(),
         };
 
@@ -211,6 +230,7 @@ impl Node {
             .layer(AuthLayer::new(key_store.clone(), map.clone(), audit.clone()))
             .add_service(site.clone().server())
             .add_service(ClusterServer::new(site.clone()))
+            .add_service(UpkeepServer::new(site.clone()))
             .add_service(HealthService::server(node_state.clone(), settings.meta, settings.chunk))
             .add_service(reflection().build_v1().expect("the schema was compiled"))
             .add_service(reflection().build_v1alpha().expect("the schema was compiled"))
@@ -220,7 +240,8 @@ impl Node {
             let meta = MetaService::new(groups.clone()).guarded(key_store.clone(), map.clone(), audit.clone());
             router = router
                 .add_service(meta.governed(enforcer.clone()).server())
-                .add_service(RaftService::new(groups.clone()).server());
+                .add_service(RaftService::new(groups.clone()).server())
+                .add_service(RecoveryService::server(groups.clone()));
         }
         if let (Some(chunk), Some(key_store)) = (&chunk, &key_store) {
             chunk.guard(key_store.clone());
@@ -270,11 +291,19 @@ impl Node {
                 Box::pin(async move { asked.client_id().await })
             });
             tasks.spawn(compact::run(groups.clone(), peers.clone(), client, stop_seen.clone()));
-            let mirrors = Mirrors {
-                groups: groups.clone(),
+            let copier = Copier {
                 map: map.clone(),
                 peers: peers.clone(),
                 chunks: node_state.chunk.as_ref().map(|chunk| chunk.own_service()),
+                rng: parts.dice.clone(),
+                site: site.clone(),
+            };
+            let bytes_per_s = settings.chunks.catch_up_mib_s << 20;
+            tasks.spawn(relocate::run(groups.clone(), copier.clone(), bytes_per_s, stop_seen.clone()));
+            let mirrors = Mirrors {
+                groups: groups.clone(),
+                map: map.clone(),
+                copier,
                 site: site.clone(),
                 audit: audit.clone(),
                 clock: parts.clock.clone(),
@@ -288,6 +317,7 @@ impl Node {
             tasks.spawn(mirror::run(Arc::new(mirrors), stop_seen.clone()));
             tasks.spawn(control::run_system(route, leader.clone(), node_state.clone(), stop_seen.clone()));
         }
+        tasks.spawn(recovery::run(site.clone(), stop_seen.clone()));
         let node = Node { identity, addr, http_addr, map, node_state, stop, server, ended, tasks };
         if let Some(mark) = bootstrap {
             if let Err(refusal) = node.begin_site(&settings, &leader, mark).await {

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use weft_client::health::ClusterState;
-use weft_client::{Activity, Client, NodeId, NodeReport, SiteMap};
+use weft_client::health::{self, ClusterState};
+use weft_client::{Activity, Client, NodeId, NodeReport};
 
 const INTERVAL: Duration = Duration::from_secs(2);
 const SAMPLES: usize = 300;
@@ -39,15 +39,15 @@ impl Monitor {
             loop {
                 let map = tokio::time::timeout(INTERVAL / 2, client.refresh_map()).await.ok().and_then(Result::ok);
                 let map = map.unwrap_or_else(|| client.cluster_map());
-                let reports = client.node_reports(&map).await;
+                let state = health::observe(client, &map).await;
                 if let Some(before) = &*self.state.borrow() {
                     let mut all = self.rates.lock();
-                    all.push_back(rates(&before.reports, &reports, last.elapsed()));
+                    all.push_back(rates(&before.reports, &state.reports, last.elapsed()));
                     if all.len() > SAMPLES {
                         all.pop_front();
                     }
                 }
-                self.state.send_replace(Some(ClusterState::new(SiteMap::clone(&map), reports, now_s())));
+                self.state.send_replace(Some(state));
                 last = Instant::now();
                 tokio::time::sleep(INTERVAL).await;
             }

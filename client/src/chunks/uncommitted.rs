@@ -34,6 +34,12 @@ pub(crate) struct StoredChunk {
 }
 
 impl UncommittedChunks {
+    /// Starts at a random number. A cluster that is restored from an older copy may give out a client id again, and a
+    /// chunk id must still name only one chunk.
+    pub(crate) fn starting_at(random: u64) -> UncommittedChunks {
+        UncommittedChunks(Arc::new(Mutex::new(Counters { last: random >> 2, live: BTreeSet::new() })))
+    }
+
     /// Allocates a chunk number.
     pub(crate) fn begin(&self) -> UncommittedGuard {
         let mut counters = self.0.lock();

@@ -16,6 +16,7 @@ use weft_core::site::{self, SiteMap};
 use weft_proto::convert::Watching;
 
 use super::{Fake, State};
+use crate::findings::Findings;
 use crate::servers::{Call, GetChunk, Located, NewVolume, NodeCommand, Piece, PutChunk, Quota, Recalls, Servers};
 use crate::status::NodeReport;
 
@@ -120,8 +121,8 @@ impl Servers for Fake {
         state.answer(done)
     }
 
-    async fn node_status(&self, _addr: &str, _call: Call) -> Result<NodeReport, Refusal> {
-        Ok(NodeReport::default())
+    async fn node_status(&self, _addr: &str, _call: Call) -> Result<(NodeReport, Findings), Refusal> {
+        Ok(Default::default())
     }
 
     async fn command_node(

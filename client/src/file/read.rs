@@ -110,6 +110,11 @@ impl FileState {
                 };
                 let sources = match planned {
                     Ok(sources) => sources,
+                    // A change of the replication factor moves chunks under leases and snapshots too.
+                    Err(from) if must_exist => {
+                        self.fetch_map(cred, from).await?;
+                        continue;
+                    }
                     Err(from) => {
                         self.load_map(cred, from).await?;
                         continue;
@@ -123,11 +128,14 @@ impl FileState {
                     Err(Error::Refused(Refusal::NoChunk)) if !must_exist => {
                         // The cached map is stale and its chunk was deleted. The chunks of a fresh map must exist.
                         self.lock().map.invalidate();
+                        if self.is_in_snapshot() {
+                            self.shared.snapshot_cache.invalidate(self.volume.id);
+                        }
                         must_exist = true;
                     }
                     // In a guarded volume: a ticket is missing or has expired. A long read may need several pages of them.
                     Err(Error::Refused(Refusal::Denied)) if ticketed_to < span.end => {
-                        ticketed_to = self.renew_tickets(cred, ticketed_to).await?;
+                        ticketed_to = self.fetch_map(cred, ticketed_to).await?;
                     }
                     result => return result.map(buffers::bounded),
                 }

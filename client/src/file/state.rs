@@ -433,9 +433,9 @@ impl FileState {
         }
     }
 
-    /// Fetches a page of the extent map from the server, past any lease, for the tickets that come with it. Returns
-    /// where the page ends.
-    pub(super) async fn renew_tickets(&self, cred: &Cred, offset: u64) -> Result<u64> {
+    /// Fetches a page of the extent map from the server, past any lease or cache, with the tickets for its chunks.
+    /// Returns where the page ends.
+    pub(super) async fn fetch_map(&self, cred: &Cred, offset: u64) -> Result<u64> {
         self.shared.flush_leases(self.volume.id).await?;
         let (asked, query) = (Instant::now(), Query::Map { ino: self.ino, offset, limit: MAX_MAP });
         let query = if self.is_in_snapshot() { Query::At { epoch: self.at, query: Box::new(query) } } else { query };

@@ -160,7 +160,9 @@ impl FileState {
             let state = self.clone();
             tokio::spawn(async move {
                 let permit = state.uploads.clone().acquire_owned().await;
-                let stored = state.shared.put_chunk(&state.session, state.volume.replication, upload.data).await;
+                let factor =
+                    state.shared.topology.replication_of(state.volume.space).unwrap_or(state.volume.replication);
+                let stored = state.shared.put_chunk(&state.session, factor, upload.data).await;
                 drop(permit);
                 state.change(|inner| match stored {
                     Ok(stored) => inner.uploaded(upload.id, Some(stored)),

@@ -1,8 +1,9 @@
 //! Checks for node certificates, the CA and user credentials that are about to expire.
 
-use weft_core::site::trust::expires_soon;
+use weft_core::site::trust::{EXPIRY_WARNING_S, expires_soon};
 
 use super::{ClusterState, Problem};
+use crate::User;
 
 const DAY_S: i64 = 86_400;
 
@@ -24,8 +25,16 @@ pub(super) fn check(state: &ClusterState, problems: &mut Vec<Problem>) {
     if let Some(left_s) = ca_left_s.filter(|left_s| *left_s < CA_MARGIN_S) {
         problems.push(Problem::CaExpiring { days: left_s / DAY_S });
     }
+
+    let days = |user: &User| (user.until - state.now_s).div_euclid(DAY_S);
     for user in state.users.iter().filter(|user| !user.revoked && expires_soon(user.until, state.now_s)) {
-        let days = (user.until - state.now_s).div_euclid(DAY_S);
-        problems.push(Problem::CredentialExpiring { user: user.principal.name.clone(), days });
+        problems.push(Problem::CredentialExpiring { user: user.principal.name.clone(), days: days(user) });
+    }
+
+    let admins = state.users.iter().filter(|user| !user.revoked && user.principal.is_cluster_admin());
+    if let Some(admin) =
+        admins.max_by_key(|admin| admin.until).filter(|admin| admin.until - state.now_s < EXPIRY_WARNING_S)
+    {
+        problems.push(Problem::LastAdminExpiring { user: admin.principal.name.clone(), days: days(admin) });
     }
 }

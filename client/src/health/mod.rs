@@ -17,10 +17,12 @@
 
 mod backfill;
 mod expiry;
+mod findings;
 mod groups;
 mod nodes;
 mod placement;
 mod problem;
+mod risks;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -29,7 +31,7 @@ pub mod units;
 
 pub use backfill::BackfillEstimate;
 pub use problem::{Problem, Severity};
-pub use state::{ClusterState, MetadataLoad, gather};
+pub use state::{ClusterState, MetadataLoad, gather, observe};
 
 /// The result of [`judge`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,13 +54,16 @@ impl Health {
 }
 
 /// Finds the problems of a cluster. It is healthy if every node is up and reachable, every metadata group has a leader
-/// and all its voters, every placement group is fully replicated, and no node certificate or CA is about to expire.
+/// and all its voters, all data has its replicas, these are spread over the hosts, no mirror is stalled, and no node
+/// certificate or CA is about to expire.
 pub fn judge(state: &ClusterState) -> Health {
     let mut problems = Vec::new();
     nodes::check(state, &mut problems);
     expiry::check(state, &mut problems);
     groups::check(state, &mut problems);
     placement::check(&state.map, &mut problems);
+    findings::check(state, &mut problems);
+    risks::check(&state.map, &mut problems);
 
     let unready = state.map.volumes.iter().filter(|volume| !volume.ready);
     problems.extend(unready.map(|volume| Problem::VolumeNotReady { volume: volume.name.clone() }));

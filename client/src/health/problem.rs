@@ -4,7 +4,7 @@ use std::fmt;
 
 use weft_core::ids::PgId;
 
-use super::backfill;
+use super::{backfill, units};
 use crate::{CatchUp, GroupId, NodeId};
 
 /// How urgent a [`Problem`] is, in ascending order. From `Degraded` up, the cluster is unhealthy.
@@ -90,6 +90,38 @@ pub enum Problem {
     ChunkIndexRebuilt { node: NodeId },
     /// The node quarantined chunk segments with corrupt headers at startup.
     SegmentsQuarantined { node: NodeId, segments: u64 },
+    /// The node started from an older copy of its data directory. It does not vote until it has caught up.
+    NodeReverted { node: NodeId },
+    /// The node has caught up after a start from an older copy.
+    NodeWasReverted { node: NodeId },
+    /// The node's replica does not answer the group's leader, or does not catch up.
+    ReplicaStalled { group: GroupId, node: NodeId },
+    /// A recovery from quorum loss has found no current replica of the group.
+    SurvivorAwaited { group: GroupId },
+    /// The node has moved replicas aside, because their groups were recovered without them.
+    ReplicasSetAside { node: NodeId, replicas: u64 },
+    /// The cluster map lists the volume, but its metadata group has no records of it.
+    VolumeWithoutRecords { volume: String },
+    /// The group loses its quorum with one host, although the cluster has enough hosts to avoid that.
+    VotersShareHost { group: GroupId },
+    /// So many placement groups have all their replicas on one host, although the cluster has another.
+    ReplicasShareHost { pgs: usize },
+    /// Three or more metadata nodes run on too few hosts to survive the loss of each.
+    TooFewHosts { hosts: usize },
+    /// These volumes keep one replica, although the cluster has several chunk nodes.
+    SingleReplica { volumes: Vec<String> },
+    /// Existing data of the volume and its clones is being copied, to give it a new replication factor.
+    ReplicationChanging { volume: String, replication: u8, left_bytes: u64, total_bytes: u64, error: Option<String> },
+    /// No cluster administrator's credential lasts longer than this one, which expires soon.
+    LastAdminExpiring { user: String, days: i64 },
+    /// The mirror cannot go on until an operator acts.
+    MirrorStalled { volume: String, why: String },
+    /// The mirror has been retrying for an hour or more.
+    MirrorWaiting { volume: String, why: String },
+    /// The mirror was promoted, and both it and its source have changed since.
+    MirrorDiverged { volume: String, why: String },
+    /// Several trusted sites may mirror every volume, including those that came from each other.
+    SitesReadEverything { sites: Vec<String> },
 }
 
 impl Problem {
@@ -136,6 +168,21 @@ impl Problem {
             | RecordsCorrupted { .. }
             | ChunkIndexRebuilt { .. }
             | SegmentsQuarantined { .. } => "check the node's disk",
+            NodeReverted { .. } => "wait, and keep the other nodes running; it needs their answers to catch up",
+            NodeWasReverted { .. } => "if you did not restore it, check that its disk does not lose synced writes",
+            ReplicaStalled { .. } => "see the node's log, and check the network between it and the group's leader",
+            SurvivorAwaited { .. } => "start a node that has a replica, or run `weft cluster accept-loss` with --lost",
+            ReplicasSetAside { .. } => {
+                "delete `set-aside` in its data directory once you are sure that nothing is missing"
+            }
+            VolumeWithoutRecords { .. } => "delete the volume, and restore it from a mirror",
+            VotersShareHost { .. } | ReplicasShareHost { .. } => "wait for them to move; all nodes must be up for that",
+            TooFewHosts { .. } => "add a metadata node on a third host",
+            SingleReplica { .. } => "run `weft cluster replication N`, or `weft volume replication VOLUME N`",
+            ReplicationChanging { .. } => "wait, and do not stop a node meanwhile",
+            LastAdminExpiring { .. } => "run `weft user renew NAME`; after the expiry, `weft cluster recover-admin`",
+            MirrorStalled { .. } | MirrorWaiting { .. } | MirrorDiverged { .. } => "see `weft mirror status VOLUME`",
+            SitesReadEverything { .. } => "import their bundles again with --none, or with --only VOLUME",
         }
     }
 
@@ -171,6 +218,22 @@ impl Problem {
             RecordsCorrupted { .. } => ("records_corrupted", Info),
             ChunkIndexRebuilt { .. } => ("chunk_index_rebuilt", Info),
             SegmentsQuarantined { .. } => ("segments_quarantined", Info),
+            NodeReverted { .. } => ("node_reverted", Degraded),
+            NodeWasReverted { .. } => ("node_was_reverted", Info),
+            ReplicaStalled { .. } => ("replica_stalled", Degraded),
+            SurvivorAwaited { .. } => ("survivor_awaited", Critical),
+            ReplicasSetAside { .. } => ("replicas_set_aside", Info),
+            VolumeWithoutRecords { .. } => ("volume_without_records", Critical),
+            VotersShareHost { .. } => ("voters_share_host", Degraded),
+            ReplicasShareHost { .. } => ("replicas_share_host", Degraded),
+            TooFewHosts { .. } => ("too_few_hosts", Warning),
+            SingleReplica { .. } => ("single_replica", Warning),
+            ReplicationChanging { .. } => ("replication_changing", Degraded),
+            LastAdminExpiring { .. } => ("last_admin_expiring", Warning),
+            MirrorStalled { .. } => ("mirror_stalled", Degraded),
+            MirrorWaiting { .. } => ("mirror_waiting", Warning),
+            MirrorDiverged { .. } => ("mirror_diverged", Warning),
+            SitesReadEverything { .. } => ("sites_read_everything", Warning),
         }
     }
 }
@@ -240,12 +303,52 @@ impl fmt::Display for Problem {
             SegmentsQuarantined { node, segments } => {
                 write!(f, "node {node} quarantined {segments} chunk segments with corrupt headers at startup")
             }
+            NodeReverted { node } => {
+                write!(f, "node {node} started from an older copy of its data, and is catching up")
+            }
+            NodeWasReverted { node } => {
+                write!(f, "node {node} started from an older copy of its data, and has caught up")
+            }
+            ReplicaStalled { group, node } => write!(f, "group {group}: node {node} does not keep up with the leader"),
+            SurvivorAwaited { group } => {
+                write!(f, "group {group}: the recovery waits for a node with a current replica")
+            }
+            ReplicasSetAside { node, replicas } => {
+                write!(f, "node {node} set {replicas} replicas aside after a recovery")
+            }
+            VolumeWithoutRecords { volume } => write!(f, "volume {volume} has no records: its metadata is lost"),
+            VotersShareHost { group } => write!(f, "group {group} loses its quorum if one host fails"),
+            ReplicasShareHost { pgs } => write!(f, "{pgs} placement groups have all their replicas on one host"),
+            TooFewHosts { hosts } => {
+                write!(f, "the metadata nodes are on {hosts} hosts: losing one can stop the cluster")
+            }
+            SingleReplica { volumes } => write!(f, "files have only one replica in: {}", some_of(volumes)),
+            ReplicationChanging { volume, replication, left_bytes, total_bytes, error } => {
+                let [left, total] = [left_bytes, total_bytes].map(|bytes| units::bytes(*bytes));
+                write!(f, "volume {volume} is changing to replication {replication}: {left} of {total} left")?;
+                error.iter().try_for_each(|error| write!(f, "; {error}"))
+            }
+            LastAdminExpiring { user, days } => {
+                write!(f, "the cluster has no administrator in {days} days, when user {user} expires")
+            }
+            MirrorStalled { volume, why } => write!(f, "mirror {volume} is stalled: {why}"),
+            MirrorWaiting { volume, why } => write!(f, "mirror {volume} has been waiting for over an hour: {why}"),
+            MirrorDiverged { volume, why } => write!(f, "mirror {volume} has diverged: {why}"),
+            SitesReadEverything { sites } => write!(f, "several sites may read every volume: {}", some_of(sites)),
         }
     }
 }
 
 fn list(nodes: &[NodeId]) -> String {
     nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")
+}
+
+/// The first few names, and how many more there are.
+fn some_of(names: &[String]) -> String {
+    match names.split_at_checked(5) {
+        Some((shown, more @ [_, ..])) => format!("{} and {} more", shown.join(", "), more.len()),
+        _ => names.join(", "),
+    }
 }
 
 fn how_often(times: u64) -> String {

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use weft_core::site::plan::drain::remaining;
+use weft_core::site::tolerance;
 
+use crate::findings::Findings;
 use crate::{Client, FeatureLevel, GroupId, GroupReport, NodeId, NodeReport, Result, SiteMap, User, Whoami};
 
 /// What a cluster and its nodes report at one time.
@@ -18,6 +20,7 @@ pub struct ClusterState {
     pub users: Vec<User>,
     /// The time of the observation, in Unix seconds.
     pub now_s: i64,
+    pub(crate) findings: BTreeMap<NodeId, Findings>,
 }
 
 /// A node's share of the metadata.
@@ -38,19 +41,52 @@ pub struct MetadataLoad {
 /// No node supplied the cluster map within the deadline, or the client's credential was rejected.
 pub async fn gather(client: &Client) -> Result<ClusterState> {
     let map = client.refresh_map().await?;
-    let reports = client.node_reports(&map).await;
+    let state = observe(client, &map).await;
     // Users only give rise to warnings, so a failure to list them must not hide the rest.
     let users = match client.whoami().await {
         Ok(Whoami::User(own)) if own.is_cluster_admin() => client.users().await.unwrap_or_default(),
         _ => Vec::new(),
     };
-    Ok(ClusterState { map: SiteMap::clone(&map), reports, users, now_s: client.shared.parts.clock.now().secs })
+    Ok(ClusterState { users, ..state })
+}
+
+/// Asks the nodes of a known map for their reports. Unlike [`gather`] it needs no quorum, and lists no users.
+pub async fn observe(client: &Client, map: &SiteMap) -> ClusterState {
+    let answers = client.survey_nodes(map).await.into_iter();
+    let (reports, findings) = answers.map(|(node, (report, findings))| ((node, report), (node, findings))).unzip();
+    ClusterState { findings, ..ClusterState::new(map.clone(), reports, client.shared.parts.clock.now().secs) }
 }
 
 impl ClusterState {
     /// A state without users.
     pub fn new(map: SiteMap, reports: BTreeMap<NodeId, NodeReport>, now_s: i64) -> ClusterState {
-        ClusterState { map, reports, users: Vec::new(), now_s }
+        ClusterState { map, reports, users: Vec::new(), now_s, findings: BTreeMap::new() }
+    }
+
+    /// How many hosts may fail now, whichever they are, with every volume staying readable and writable.
+    ///
+    /// Only replicas that are known to work count. A host is the label `host` of its nodes.
+    pub fn hosts_may_fail(&self) -> usize {
+        let is_stalled = |replica| self.findings.values().any(|findings| findings.stalled_replicas.contains(&replica));
+        let votes = |group: GroupId, node: NodeId| {
+            let Some((_, leader)) = self.leader(group).filter(|(_, leader)| !leader.changing) else { return false };
+            let assigned = self.map.group(group).map_or(&[][..], |group| &group.replicas);
+            let is_settled = leader.voters.iter().all(|voter| assigned.iter().any(|replica| replica.node == *voter));
+            let runs = self.replicas(group).any(|(running, replica)| running == node && !replica.rebuilding);
+            is_settled && runs && leader.voters.contains(&node) && !is_stalled((group, node))
+        };
+        let works = |group: Option<GroupId>, node: NodeId| {
+            let Some(report) = self.reports.get(&node).filter(|report| report.disk_failed.is_none()) else {
+                return false;
+            };
+            let is_reverted = self.findings.get(&node).is_some_and(|findings| findings.is_reverted);
+            let has_chunks = report.chunk_health.waiting == 0 && report.chunk_health.catch_up.groups == 0;
+            !is_reverted && group.map_or(has_chunks, |group| votes(group, node))
+        };
+
+        // Data that has not moved yet may have a single replica.
+        let is_moving = self.findings.values().flat_map(|findings| &findings.relocations).any(|of| !of.is_unchecked);
+        if is_moving { 0 } else { tolerance::hosts_may_fail(&self.map, works) }
     }
 
     /// The replicas of a metadata group that reachable nodes report, in node order.

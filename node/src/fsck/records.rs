@@ -74,18 +74,20 @@ where
     ReceiverStream::new(pieces)
 }
 
-/// Recomputes the group's counts and reports mismatches.
+/// Recomputes the group's counts and reports mismatches, after those that were `found` already.
 pub(super) fn audit(
     permit: OwnedSemaphorePermit,
     view: Snapshot,
     spaces: Option<Vec<SpaceId>>,
+    mut found: Vec<String>,
 ) -> Pieces<pb::AuditPiece> {
     stream(permit, |out| async move {
         let mut audit = out.or_report(Audit::new(&*view, spaces, WINDOW)).await?;
         let mut quiet = 0;
         loop {
             let more = out.or_report(audit.step(&*view, PIECE)).await?;
-            let wrong = audit.take_findings();
+            found.extend(audit.take_findings());
+            let wrong = std::mem::take(&mut found);
             quiet += 1;
             if !wrong.is_empty() || !more || quiet >= PROGRESS_EVERY {
                 quiet = 0;

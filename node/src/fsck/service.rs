@@ -22,6 +22,7 @@ use super::verify::verify;
 use crate::chunk::ChunkServer;
 use crate::chunk::index::ChunkKey;
 use crate::meta::{Group, Groups};
+use crate::site::findings::volumes_without_records;
 
 /// Maximum concurrent long-running jobs.
 const MAX_JOBS: usize = 4;
@@ -75,9 +76,18 @@ impl FsckService {
     async fn start_audit(&self, request: pb::AuditRequest) -> Result<Pieces<pb::AuditPiece>, Refusal> {
         convert::parse_envelope(request.envelope)?;
         let permit = self.begin()?;
-        let view = self.group(request.group)?.linear_view().await?;
+        let group = self.group(request.group)?;
+        // Before the view, which then has the records of every volume that is ready in this map.
+        let map = self.groups.as_ref().map(|groups| groups.map().get()).unwrap_or_default();
+        let view = group.linear_view().await?;
         let spaces: Vec<_> = request.spaces.into_iter().map(SpaceId).collect();
-        Ok(records::audit(permit, view, (!spaces.is_empty()).then_some(spaces)))
+
+        let missing = volumes_without_records(&group, &map).into_iter().filter_map(|id| map.volume(id));
+        let missing = missing.filter(|volume| spaces.is_empty() || spaces.contains(&volume.space));
+        let found =
+            missing.map(|volume| format!("volume {} ({}) has no records: its files are lost", volume.name, volume.id));
+        let found = found.collect();
+        Ok(records::audit(permit, view, (!spaces.is_empty()).then_some(spaces), found))
     }
 
     async fn named(&self, request: pb::NamedChunksRequest) -> Result<pb::NamedChunksReply, Refusal> {

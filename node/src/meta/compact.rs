@@ -24,6 +24,7 @@ use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
 
+use super::copier::first_counter;
 use super::group::Group;
 use super::groups::Groups;
 use super::upload::{Upload, upload};
@@ -212,7 +213,9 @@ impl Compactor<'_> {
             let client = (self.client)().await?;
             self.group.propose(None, Command::OpenSession { client, space }).await?;
             self.group.sessions().lock().own((client, space));
-            self.table.uploaders.insert(space, Uploader { client, counter: 0, used: Instant::now() });
+            self.table
+                .uploaders
+                .insert(space, Uploader { client, counter: first_counter(self.groups.rng()), used: Instant::now() });
         }
         let Some(uploader) = self.table.uploaders.get_mut(&space) else {
             return Err(Refusal::NotServed { what: format!("space {space}") });

@@ -1,6 +1,9 @@
 //! Forced recovery from quorum loss: a surviving node becomes the only voter of its groups after a majority of the
 //! metadata nodes is permanently lost.
 //!
+//! It uses the replicas of one node only, and remains for programs that call it. `weft cluster accept-loss` uses those
+//! of all survivors ([`crate::recovery::quorum_loss`]).
+//!
 //! This breaks Raft's guarantees: acknowledged entries that only the lost nodes had are gone. So it needs an operator's
 //! decision, a stopped node, and no other metadata node reachable.
 //!
@@ -123,6 +126,9 @@ impl ForcedRecovery {
         let (now, next) = (me.after_lost_logs(life.lost), me.after_lost_logs(life.lost + 1));
         // `next` is a voter if an earlier recovery was interrupted.
         groups.retain(|(_, stopped)| stopped.voters().contains(&now) || stopped.voters().contains(&next));
+        // A replica that has moved away may still count itself as a voter.
+        let is_assigned = |id| map.group(id).is_some_and(|group| group.replicas.iter().any(|r| r.node == me.node));
+        groups.retain(|(id, _)| is_assigned(*id));
         if map.version == 0 || !groups.iter().any(|(group, _)| *group == GroupId::SYSTEM) {
             return Err(RecoveryError::NoSite);
         }
@@ -187,7 +193,7 @@ impl ForcedRecovery {
             }
             let entry = Entry { time: self.clock, caller: None, command: accept.clone() };
             let command = (!is_said).then(|| codec::encode_entry(&entry));
-            let voted = stopped.make_sole_voter(me, &self.addr, command).await;
+            let voted = stopped.make_sole_voter(me, &self.addr, command.into_iter().collect()).await;
             voted.map_err(|why| RecoveryError::Group { group, why })?;
         }
         self.log.flush().await.map_err(|error| RecoveryError::Log(error.to_string()))?;

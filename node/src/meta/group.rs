@@ -1,7 +1,8 @@
 //! This node's replica of one metadata group: proposals, linearizable reads and membership changes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,6 +24,7 @@ use weft_core::refusal::Refusal;
 use weft_core::time::Timestamp;
 use weft_core::view::{View, ViewError};
 
+use super::advance::Advance;
 use super::claims::{Claim, Claims};
 use super::invalidation::Invalidations;
 use super::leases::{LeaseCounts, LeaseTable};
@@ -30,6 +32,7 @@ use super::locks::LockQueue;
 use super::machine::Machine;
 use super::raft::{Consensus, GroupStatus};
 use super::reads::Reads;
+use super::relocate::Relocations;
 use super::sessions::{InodeKey, SessionTable};
 use crate::map::MapCell;
 use crate::parts::Clock;
@@ -74,6 +77,12 @@ pub struct Group {
     read_failed: Notify,
     /// Signalled when a user's mirror operation has been applied.
     mirror_changed: Arc<Notify>,
+    /// The last error of each mirror that retrying cannot cure.
+    stalled_mirrors: Mutex<BTreeMap<VolumeId, String>>,
+    advance: Advance,
+    relocations: Relocations,
+    /// Whether it was stopped on purpose, and must not be reopened by its supervisor.
+    retired: AtomicBool,
 }
 
 /// The state that [`Group::propose_within`] keeps across its attempts.
@@ -93,6 +102,7 @@ impl Group {
         machine: Arc<Machine>,
         clock: Arc<dyn Clock>,
         map: MapCell,
+        advance: Advance,
     ) -> Group {
         Group {
             id,
@@ -114,6 +124,10 @@ impl Group {
             opened: Instant::now(),
             read_failed: Notify::new(),
             mirror_changed: Arc::default(),
+            stalled_mirrors: Mutex::default(),
+            advance,
+            relocations: Relocations::default(),
+            retired: AtomicBool::new(false),
         }
     }
 
@@ -179,6 +193,7 @@ impl Group {
         limit: Duration,
     ) -> Result<Outcome, Refusal> {
         let deadline = Instant::now() + limit;
+        self.advance_ids().await?;
         let mut claim = self.claims.begin();
         self.quiesce(&mut claim, caller.as_ref(), &command, deadline).await?;
         let entry = Entry { time: Timestamp::default(), caller, command };
@@ -488,6 +503,26 @@ impl Group {
         &self.notices
     }
 
+    pub(crate) fn stalled_mirrors(&self) -> &Mutex<BTreeMap<VolumeId, String>> {
+        &self.stalled_mirrors
+    }
+
+    pub(crate) fn advance(&self) -> &Advance {
+        &self.advance
+    }
+
+    pub(crate) fn relocations(&self) -> &Relocations {
+        &self.relocations
+    }
+
+    pub(super) fn is_retired(&self) -> bool {
+        self.retired.load(Ordering::Acquire)
+    }
+
+    pub(super) fn set_retired(&self, retired: bool) {
+        self.retired.store(retired, Ordering::Release);
+    }
+
     /// Stops the replica.
     pub(crate) async fn close(&self) {
         self.consensus.shutdown().await;
@@ -502,6 +537,7 @@ impl Group {
             self.leases.lock().lead(leading.then(Instant::now));
             self.lockers.lock().lead(leading.then(Instant::now));
             self.locks.lock().lead();
+            self.relocations.clear();
             self.leading.send_replace(leading);
         });
         tokio::select! {

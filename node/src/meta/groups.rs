@@ -1,5 +1,9 @@
 //! All metadata groups of a node: opens them from the shared log and supervises them.
 
+mod recovery;
+
+pub(crate) use recovery::stopped_replicas;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,6 +21,7 @@ use weft_core::refusal::Refusal;
 use weft_core::site::NewGroup;
 use weft_proto::pb;
 
+use super::advance::Advance;
 use super::compact::Compacted;
 use super::disk_space::DiskSpace;
 use super::garbage;
@@ -33,10 +38,11 @@ use crate::map::MapCell;
 use crate::parts::{Disk, Parts, Rng};
 use crate::peers::Peers;
 use crate::records::OpenError;
+use crate::recovery::ReplicaGuard;
 use crate::settings::{RaftSettings, Settings};
 
 /// Directory of the record stores, relative to the data directory.
-pub(super) const RECORDS_DIR: &str = "records";
+pub(crate) const RECORDS_DIR: &str = "records";
 /// Directory of incoming Raft snapshots, relative to the data directory.
 const SPOOL_DIR: &str = "incoming";
 /// How long one attempt to reopen a failed log waits for its outstanding writes.
@@ -54,6 +60,7 @@ pub struct Groups {
     compacted: Compacted,
     identity: Identity,
     fence: Arc<LevelFence>,
+    guard: Arc<ReplicaGuard>,
     addr: String,
     records: PathBuf,
     map: MapCell,
@@ -68,6 +75,8 @@ pub struct Groups {
     lost_logs: AtomicU32,
     /// Number of times records were discarded for rebuilding since the node started.
     rebuilt: AtomicU64,
+    /// Number of replicas set aside since the node started.
+    set_aside: AtomicU32,
     open: Mutex<BTreeMap<GroupId, Arc<Group>>>,
     /// Held while a group is opened or closed. False once the node is shutting down.
     opening: tokio::sync::Mutex<bool>,
@@ -89,6 +98,7 @@ impl Groups {
         _peers: Peers,
     ) -> io::Result<Arc<Groups>> {
         let fence = LevelFence::open(parts.disk.clone()).await.map_err(io::Error::other)?;
+        let guard = ReplicaGuard::open(parts.disk.clone()).await.map_err(io::Error::other)?;
         let records = settings.data.join(RECORDS_DIR);
         let opened = log_reset::open(parts, &settings.raft, &records, identity.replica(), &map.get()).await?;
         let Opened { log, groups: recovered, lost } = opened;
@@ -103,6 +113,7 @@ impl Groups {
             compacted: Compacted::default(),
             identity: identity.clone(),
             fence,
+            guard,
             addr: addr.clone(),
             records,
             peers: Peers::new(parts.dial.clone(), map.clone()),
@@ -112,6 +123,7 @@ impl Groups {
             records_failed: Mutex::default(),
             lost_logs: AtomicU32::new(lost),
             rebuilt: AtomicU64::new(0),
+            set_aside: AtomicU32::new(0),
             open: Mutex::default(),
             opening: tokio::sync::Mutex::new(true),
             receiving: Mutex::default(),
@@ -148,7 +160,8 @@ impl Groups {
     /// Initialises an added group, if this replica is one of its initial members and has no state of it. A node that
     /// has lost its log is a different replica, so it never initialises a group twice.
     pub(crate) async fn initialise(self: &Arc<Self>, new: &NewGroup) -> Result<(), Refusal> {
-        if !new.members.iter().any(|(replica, _)| *replica == self.me()) {
+        let is_recovered = self.guard.markers.group(new.id).era > 0;
+        if is_recovered || !new.members.iter().any(|(replica, _)| *replica == self.me()) {
             return Ok(());
         }
         let group = self.ensure(new.id).await?;
@@ -236,6 +249,10 @@ impl Groups {
 
     pub(crate) fn fence(&self) -> &Arc<LevelFence> {
         &self.fence
+    }
+
+    pub(crate) fn guard(&self) -> &Arc<ReplicaGuard> {
+        &self.guard
     }
 
     /// This node's Raft identity.
@@ -442,6 +459,7 @@ impl Groups {
     async fn open_locked(self: &Arc<Self>, id: GroupId) -> io::Result<Arc<Group>> {
         spool::clear(&*self.parts.disk, &spool_dir(id)).await?;
         let (machine, position) = self.open_machine(id).await?;
+        self.finish_force(id).await?;
         let network = Network {
             site: self.identity.site,
             group: id,
@@ -449,13 +467,17 @@ impl Groups {
             map: self.map.clone(),
             peers: self.peers.clone(),
             pace: Pacer::new(self.me()),
+            guard: self.guard.clone(),
+            era: self.guard.markers.group(id).era,
+            followers: Arc::default(),
         };
         let log = self.log.read().group(id);
+        let advance = Advance::new(self.parts.dice.clone(), log.state().last.is_some() || log.state().purge.is_some());
         let consensus = Consensus::start(&self.settings, network, log, machine.clone(), position).await?;
         if machine.were_lost() {
             self.rebuilt.fetch_add(1, Ordering::Relaxed);
         }
-        let group = Arc::new(Group::new(id, consensus, machine, self.parts.clock.clone(), self.map.clone()));
+        let group = Arc::new(Group::new(id, consensus, machine, self.parts.clock.clone(), self.map.clone(), advance));
         self.open.lock().insert(id, group.clone());
         self.in_background(supervise(Arc::downgrade(self), group.clone()));
         group.consensus().elect_if_alone().await;
@@ -486,6 +508,9 @@ impl Groups {
 fn supervise(node: Weak<Groups>, group: Arc<Group>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let why = group.follow().await;
+        if group.is_retired() {
+            return;
+        }
         if let (Some(groups), Some(failure)) = (node.upgrade(), group.machine().failure()) {
             groups.note_records_failed(group.id(), failure);
         }

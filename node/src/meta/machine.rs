@@ -4,7 +4,7 @@
 //! a crash loses a suffix of the batches and never part of one. This module does not depend on openraft: positions are
 //! opaque bytes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
@@ -17,11 +17,12 @@ use tokio::sync::watch;
 use weft_core::broken::{self, Variant};
 use weft_core::codec;
 use weft_core::entry::Command;
-use weft_core::ids::GroupId;
+use weft_core::ids::{GroupId, PgId, SpaceId};
 use weft_core::keys;
 use weft_core::level::FeatureLevel;
 use weft_core::machine;
 use weft_core::namespace::outcome::Outcome;
+use weft_core::namespace::relocate;
 use weft_core::refusal::Refusal;
 use weft_core::view::{Changes, Overlay, View, ViewError};
 
@@ -64,6 +65,8 @@ pub(crate) struct Machine {
     idle: Mutex<(u64, u32)>,
     /// The sessions in the records, each with whether it has ended. Read at first use, then updated by each batch.
     sessions: Mutex<Option<BTreeMap<SessionKey, bool>>>,
+    /// The placement groups in which each space has referenced chunks since this was last taken.
+    referenced_pgs: Mutex<BTreeSet<(SpaceId, PgId)>>,
 }
 
 impl Machine {
@@ -112,6 +115,7 @@ impl Machine {
             failure: watch::Sender::new(None),
             idle: Mutex::default(),
             sessions: Mutex::default(),
+            referenced_pgs: Mutex::default(),
         };
         Ok((Arc::new(machine), position))
     }
@@ -225,6 +229,7 @@ impl Machine {
                     store.write(&changes).map_err(|error| self.write_failed(error))?;
                     self.note_sessions(&changes);
                 }
+                self.referenced_pgs.lock().extend(relocate::referenced_pgs(&changes));
                 self.dirty.store(true, Ordering::Release);
                 if let Some(mark) = marked {
                     // Keep the snapshot before the new applied index is published.
@@ -234,6 +239,11 @@ impl Machine {
             }
         }
         Ok(replies)
+    }
+
+    /// The placement groups in which each space has referenced chunks since the last call.
+    pub(crate) fn take_referenced_pgs(&self) -> BTreeSet<(SpaceId, PgId)> {
+        std::mem::take(&mut *self.referenced_pgs.lock())
     }
 
     fn note_sessions(&self, changes: &Changes) {

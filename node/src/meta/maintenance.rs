@@ -77,6 +77,9 @@ pub(super) async fn run(node: Weak<Groups>) {
         groups.discard_log_if_lost().await;
         disk_space::run_pass(&groups).await;
         for group in groups.all() {
+            group.advance().check_clock(group.stamp());
+            // For its effect: it tracks the voters' progress between two status requests.
+            group.consensus().stalled_voters();
             if group.consensus().ask_for_snapshot(SNAPSHOT_REQUEST_TIMEOUT).await || !group.leading() {
                 continue;
             }

@@ -11,10 +11,12 @@
 //! - A replica that lost its records neither serves queries nor leads.
 //! - A node whose log lost data rejoins its groups under a new Raft identity (`log_reset`).
 //!
-//! If a cluster permanently loses its quorum, an operator can make one node continue alone ([`force_recovery`]).
+//! [`crate::recovery`] deals with nodes that return from an older copy, and with quorums that are lost for good.
 
+mod advance;
 mod claims;
 pub(crate) mod compact;
+pub(crate) mod copier;
 mod disk_space;
 pub mod force_recovery;
 mod garbage;
@@ -34,6 +36,7 @@ mod raft;
 mod raft_service;
 mod reads;
 mod recall;
+pub(crate) mod relocate;
 mod service;
 mod sessions;
 mod snapshots;
@@ -43,6 +46,7 @@ mod write_back;
 
 pub use group::Group;
 pub use groups::Groups;
+pub(crate) use groups::{RECORDS_DIR, stopped_replicas};
 pub use history::read_log;
 #[doc(hidden)]
 pub use leases::LeaseTable;

@@ -7,17 +7,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use tonic::{Request, Response, Status, Streaming};
-use weft_core::ids::{GroupId, Incarnation, NodeId, ReplicaId};
+use weft_core::ids::{GroupId, ReplicaId};
 use weft_core::refusal::Refusal;
 use weft_proto::link::MESSAGE_LIMIT;
+use weft_proto::pb::RaftMessage;
 use weft_proto::pb::raft_server::{Raft, RaftServer};
-use weft_proto::pb::{RaftMessage, Replica};
 use weft_proto::{PROTOCOL, status};
 
 use super::group::Group;
 use super::groups::Groups;
 use super::raft::codec::{self, SnapshotEnd, SnapshotHead};
 use super::raft::kind;
+use crate::recovery::Rejection;
+use crate::recovery::survey::parse_replica;
 
 /// Timeout for the first message of a stream.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -51,17 +53,16 @@ impl RaftService {
             let why = format!("this is cluster {}, not {}", identity.site, message.site);
             return Err(Refusal::WrongRecipient { why });
         }
-        let replica = |wire: &Option<Replica>| {
-            let wire = wire.as_ref()?;
-            Some(ReplicaId { node: NodeId(wire.node), incarnation: Incarnation(wire.incarnation) })
-        };
-        let to = replica(&message.to).ok_or_else(|| Refusal::Invalid { why: "the message has no recipient".into() })?;
+        let to = message
+            .to
+            .map(parse_replica)
+            .ok_or_else(|| Refusal::Invalid { why: "the message has no recipient".into() })?;
         let me = self.groups.me();
         if to != me {
             let why = format!("this is replica {me}, not {to}");
             return Err(Refusal::WrongRecipient { why });
         }
-        replica(&message.from).ok_or_else(|| Refusal::Invalid { why: "the message has no sender".into() })
+        message.from.map(parse_replica).ok_or_else(|| Refusal::Invalid { why: "the message has no sender".into() })
     }
 
     /// The group that a message is for. Entries or a snapshot addressed to this replica mean that the leader has made
@@ -69,14 +70,17 @@ impl RaftService {
     /// votes.
     async fn group(&self, message: &RaftMessage) -> Result<Arc<Group>, Refusal> {
         let id = GroupId(message.group);
-        match message.kind {
-            kind::APPEND | kind::SNAPSHOT_HEAD => self.groups.ensure(id).await,
-            _ => self.groups.group(id).ok_or_else(|| Refusal::NotServed { what: format!("group {id}") }),
-        }
+        let group = match message.kind {
+            kind::APPEND | kind::SNAPSHOT_HEAD => self.groups.ensure(id).await?,
+            _ => self.groups.group(id).ok_or_else(|| Refusal::NotServed { what: format!("group {id}") })?,
+        };
+        // A new era may have begun while the replica was opened.
+        if group.consensus().era() == message.era { Ok(group) } else { Err(Rejection::StaleSender.into()) }
     }
 
     fn reply(&self, to: &RaftMessage, body: Bytes) -> RaftMessage {
-        RaftMessage {
+        let guard = self.groups.guard();
+        let reply = RaftMessage {
             protocol: PROTOCOL,
             site: to.site,
             group: to.group,
@@ -84,11 +88,21 @@ impl RaftService {
             to: to.from,
             kind: to.kind,
             body,
-        }
+            era: guard.markers.group(GroupId(to.group)).era,
+            ..RaftMessage::default()
+        };
+        guard.stamp(reply, parse_replica(to.from.unwrap_or_default()))
     }
 
     async fn answer(&self, mut message: RaftMessage) -> Result<RaftMessage, Refusal> {
         let from = self.check(&message)?;
+        match self.groups.guard().receive(&message, from) {
+            Err(Rejection::StaleSender) => {
+                return Ok(RaftMessage { kind: kind::STALE, ..self.reply(&message, Bytes::new()) });
+            }
+            received => received?,
+        }
+
         let group = self.group(&message).await?;
         let body = std::mem::take(&mut message.body);
         if message.kind == kind::ASK_SNAPSHOT {
@@ -119,7 +133,8 @@ impl RaftService {
 
     async fn take_snapshot(&self, mut pieces: Streaming<RaftMessage>) -> Result<RaftMessage, Refusal> {
         let head = next(&mut pieces, FIRST_MESSAGE_TIMEOUT).await?;
-        self.check(&head)?;
+        let from = self.check(&head)?;
+        self.groups.guard().receive(&head, from)?;
         if head.kind != kind::SNAPSHOT_HEAD {
             return Err(Refusal::Invalid { why: "a snapshot must begin with its header".into() });
         }
@@ -178,7 +193,8 @@ impl Raft for RaftService {
     async fn append(&self, request: Request<Streaming<RaftMessage>>) -> Result<Response<Self::AppendStream>, Status> {
         let mut messages = request.into_inner();
         let mut first = next(&mut messages, FIRST_MESSAGE_TIMEOUT).await.map_err(refused)?;
-        self.check(&first).map_err(refused)?;
+        let from = self.check(&first).map_err(refused)?;
+        self.groups.guard().receive(&first, from).map_err(|rejection| refused(rejection.into()))?;
         if first.kind != kind::APPEND {
             return Err(refused(Refusal::Unsupported {
                 what: format!("raft message kind {} in a stream", first.kind),

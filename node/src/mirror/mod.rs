@@ -7,7 +7,7 @@
 //! - `link`: one connection. `endpoint`: this node's TLS identity, and peer verification.
 //! - `serve`: the source side. `replicate`: the destination side, for one volume.
 //! - `prefetch`: keeps several delta pages in flight.
-//! - `chunks`: moves chunks between another site and the local chunk servers. `compress`: compresses them in transit.
+//! - `chunks`: fetches chunks from another site. `compress`: compresses them in transit.
 //!
 //! All state that must outlive a node is in the records of the volume's group, so any new leader can resume. A cluster
 //! that trusts no other site opens no socket.
@@ -36,15 +36,15 @@ use weft_core::mirror::{self, Target};
 use weft_core::site::SiteMap;
 use weft_core::site::peers::PeerSite;
 use weft_core::time::Timestamp;
+use weft_proto::pb;
 
 use self::endpoint::SiteEndpoint;
 use self::link::Link;
-use crate::chunk::service::ChunkService;
 use crate::map::MapCell;
+use crate::meta::copier::Copier;
 use crate::meta::{Group, Groups};
 use crate::metrics::{Metrics, MirrorMetrics};
 use crate::parts::{Clock, Datagrams, Rng};
-use crate::peers::Peers;
 use crate::shutdown::stopped;
 use crate::site::service::SiteService;
 use crate::trust::Audit;
@@ -58,9 +58,7 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(5);
 pub(crate) struct Mirrors {
     pub(crate) groups: Arc<Groups>,
     pub(crate) map: MapCell,
-    pub(crate) peers: Peers,
-    /// The chunk server of this node, if it has one.
-    pub(crate) chunks: Option<ChunkService>,
+    pub(crate) copier: Copier,
     pub(crate) site: SiteService,
     pub(crate) audit: Audit,
     pub(crate) clock: Arc<dyn Clock>,
@@ -183,6 +181,23 @@ pub(crate) fn levels(groups: &Groups, map: &SiteMap, now: Timestamp) -> Vec<Mirr
         Some(MirrorMetrics { volume, lag_s, lag_snapshots, waiting, sent_bytes: tally.sent_bytes })
     };
     followed(groups).into_iter().filter(|(.., target)| target.follows()).filter_map(level).collect()
+}
+
+/// The errors of the mirrors that this node drives.
+pub(crate) fn troubles(groups: &Groups, map: &SiteMap) -> Vec<pb::MirrorTrouble> {
+    let trouble = |(volume, group, target): (VolumeId, Arc<Group>, Target)| {
+        let found = pb::MirrorTrouble { volume: volume.0, promoted: !target.follows(), ..Default::default() };
+        // Without any trusted site no driver runs, so none records this.
+        if target.state == mirror::State::Running && map.peers.iter().all(|peer| peer.site != target.site) {
+            let why = format!("site {} is no longer trusted; run `weft site trust import`", target.site_name);
+            return Some(pb::MirrorTrouble { why, stalled: true, ..found });
+        }
+
+        let mirror::Trouble { since, why } = target.trouble?;
+        let stalled = !found.promoted && group.stalled_mirrors().lock().get(&volume) == Some(&why);
+        Some(pb::MirrorTrouble { why, since: since.secs, stalled, ..found })
+    };
+    followed(groups).into_iter().filter_map(trouble).collect()
 }
 
 impl Mirrors {

@@ -1,6 +1,8 @@
 //! Replicates one mirror from its source. The leader of the volume's group runs this driver, which carries out the
 //! decisions of `weft_core::mirror`.
 
+mod verify;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,14 +13,14 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use tokio::time::Instant;
 use weft_core::entry::Command;
-use weft_core::ids::{ChunkId, Epoch, NodeId, SlotId, SpaceId, VolumeId};
+use weft_core::ids::{ChunkId, NodeId, SlotId, SpaceId, VolumeId};
+use weft_core::level::FeatureLevel;
 use weft_core::mirror::copies::{self, Copy};
-use weft_core::mirror::delta::{self, Delta, Page, chunks};
+use weft_core::mirror::delta::{Delta, Page, chunks};
 use weft_core::mirror::frame::{Ask, Offer, Offered, Told};
 use weft_core::mirror::plan::{Action, MissingChunk, Planner};
 use weft_core::mirror::step::{Laid, changed, of_id};
-use weft_core::mirror::verify::{self, PendingComparison};
-use weft_core::mirror::{self, Book, Check, MirrorStep, Place, Point, State, Tally, Target, Transfer, check};
+use weft_core::mirror::{self, Book, MirrorStep, Place, Point, State, Tally, Target, Transfer, check};
 use weft_core::namespace::inode::{Dirent, ExtentBody, SlotRef};
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::snapshot::Snapshot;
@@ -26,13 +28,14 @@ use weft_core::refusal::Refusal;
 use weft_core::time::Timestamp;
 
 use super::Mirrors;
-use super::chunks::{FetchError, Uploader};
+use super::chunks::FetchError;
 use super::link::{Link, RemoteChunk, unexpected};
 use super::prefetch::Prefetcher;
 use super::serve::step;
 use crate::chunk::RateLimiter;
 use crate::chunk::index::ChunkKey;
 use crate::meta::Group;
+use crate::meta::copier::Uploader;
 
 /// Interval between polls of the source for a continuous mirror.
 const CONTINUOUS: Duration = Duration::from_secs(1);
@@ -193,6 +196,9 @@ impl Replicator {
         if !self.target().is_ok_and(|now| now.is_some_and(|now| now.follows())) {
             return;
         }
+        if needs_operator(refusal) {
+            self.group.stalled_mirrors().lock().insert(self.volume, why.clone());
+        }
         if target.trouble.as_ref().is_none_or(|known| known.why != why) {
             // If the group cannot commit, that is the bigger problem.
             let _ = self.record_status(None, why).await;
@@ -232,7 +238,7 @@ impl Replicator {
             },
             None => {
                 if let Some(check) = target.check.as_ref().filter(|check| check.done.is_none()) {
-                    self.verify(target, check.clone()).await?;
+                    self.verify(target, check).await?;
                     return Ok(Duration::ZERO);
                 }
                 let every = match target.terms.every_s {
@@ -284,50 +290,6 @@ impl Replicator {
             // If this fails, the next check records it.
             let _ = self.record_status(None, why).await;
         }
-    }
-
-    /// Compares the published snapshot with the same snapshot on the source.
-    async fn verify(&mut self, target: &Target, mut check: Check) -> Result<(), Refusal> {
-        let (volume, epoch) = (self.volume, target.base.epoch);
-        let Offered { volume: theirs, base, .. } = self.offer(target).await?;
-        if base.id != target.base.id {
-            return Err(no_common(target));
-        }
-        // Count the local inodes and names, because those that exist only here appear in no delta from the source.
-        let (mut here, mut place) = (0, Some(Place::default()));
-        while let Some(at) = place {
-            let page = self.group.read_local(|view| delta::page(view, volume, (Epoch(0), epoch), &at, RECORDS))??;
-            let counted = page.deltas.iter().filter(|delta| matches!(delta, Delta::Inode { .. } | Delta::Name { .. }));
-            here += counted.count() as u64;
-            place = page.next;
-            tokio::task::yield_now().await;
-        }
-        let map = self.mirrors.map.get();
-        let space = map.volume(volume).map(|known| known.space).unwrap_or_default();
-        let (mut place, pace) = (Some(Place::default()), RateLimiter::new(target.terms.bytes_per_s().unwrap_or(0)));
-        while let Some(at) = place {
-            let ask = Ask::Page { volume: theirs, from: Epoch(0), to: base.epoch, place: at };
-            let Told::Page(page) = self.ask_at(target, &ask, &pace).await? else { return Err(unexpected()) };
-            let doubts = self.group.read_local(|view| verify::compare(view, (volume, epoch), &page, &mut check))??;
-            for PendingComparison { ino, bytes, chunk, pg, len, at } in doubts {
-                let (data, _) = self.mirrors.read(ChunkKey { pg, space, chunk }, len).await?;
-                if data.get(at as usize..at as usize + bytes.len()) != Some(&bytes[..]) {
-                    check.differs(format!("inode {ino}"));
-                }
-            }
-            if let Some(uploader) = &self.uploader {
-                uploader.keep_alive(&self.group);
-            }
-            let wanted = self.target()?.is_some_and(|now| now.follows() && now.base == target.base);
-            if !wanted || !self.group.leading() {
-                return Ok(());
-            }
-            place = page.next;
-        }
-        for _ in check.compared..here {
-            check.differs("an inode or name that exists only on this site".into());
-        }
-        step(&self.group, self.volume, MirrorStep::Checked(check)).await.map(drop)
     }
 
     /// Polls the source, and begins a transfer if it has a new snapshot.
@@ -437,11 +399,15 @@ impl Replicator {
         let mut ahead = Prefetcher::new((transfer.volume, transfer.from, transfer.to.epoch), max_ahead);
         let neighbours = self.neighbours(target);
         let mut pages: VecDeque<ReceivedPage> = VecDeque::new();
+        // Only the chunks that are still missing, which the pages in memory bound.
         let mut sources: BTreeMap<ChunkId, RemoteChunk> = BTreeMap::new();
         let mut under_way: FuturesUnordered<BoxFuture<'static, Event>> = FuturesUnordered::new();
         let mut link = self.link.take().filter(|link| !link.is_closed());
-        match link {
-            Some(_) => planner.linked(),
+        match &link {
+            Some(link) => {
+                confirm(link, transfer).await?;
+                planner.linked();
+            }
             None => under_way.push(self.reconnect(target, Duration::ZERO)),
         }
         let mut pause = INITIAL_BACKOFF;
@@ -477,7 +443,7 @@ impl Replicator {
                         let (uploader, near) = (uploader.clone(), find_near(&neighbours, origin, from.len));
                         under_way.push(Box::pin(async move {
                             if let Some(key) = near
-                                && let Ok(copy) = mirrors.copy(key, from.len, &uploader).await
+                                && let Ok(copy) = mirrors.copier.copy(key, from.len, &uploader).await
                             {
                                 return Event::Copied(origin, copy);
                             }
@@ -508,6 +474,7 @@ impl Replicator {
             };
             let lost = match came {
                 Event::Link(Ok(made)) => {
+                    confirm(&made, transfer).await?;
                     pause = INITIAL_BACKOFF;
                     link = Some(made);
                     planner.linked();
@@ -539,12 +506,14 @@ impl Replicator {
                     Some(refusal)
                 }
                 Event::Copied(origin, copy) => {
+                    sources.remove(&origin);
                     self.stored.insert(origin, copy);
                     self.copied.insert(copy.chunk);
                     planner.stored(origin);
                     None
                 }
                 Event::Chunk(origin, Ok(copy)) => {
+                    sources.remove(&origin);
                     self.stored.insert(origin, copy);
                     planner.stored(origin);
                     None
@@ -597,7 +566,7 @@ impl Replicator {
         let map = self.mirrors.map.get();
         let volume = map.volume(self.volume);
         let volume = volume.ok_or_else(|| Refusal::NoVolume { what: self.volume.to_string() })?;
-        let made = Uploader::open(&self.mirrors, &self.group, volume.space, volume.replication).await?;
+        let made = Uploader::open(&self.mirrors.copier, &self.group, volume.space, volume.replication).await?;
         let made = Arc::new(made);
         self.uploader = Some(made.clone());
         Ok(made)
@@ -794,6 +763,30 @@ const DANGLING: SlotRef = SlotRef { space: SpaceId(0), slot: SlotId(0) };
 
 fn gone() -> Refusal {
     Refusal::Unknown { why: "the transfer's state is inconsistent; resuming from its last cursor".into() }
+}
+
+/// Whether an error persists until an operator acts.
+fn needs_operator(refusal: &Refusal) -> bool {
+    matches!(
+        refusal,
+        Refusal::Invalid { .. }
+            | Refusal::NotTrusted { .. }
+            | Refusal::NoVolume { .. }
+            | Refusal::NoSpace { .. }
+            | Refusal::QuotaExceeded
+            | Refusal::Unsupported { .. }
+            | Refusal::UpgradeRequired { .. }
+            | Refusal::WrongVersion { .. }
+    )
+}
+
+/// Checks that the epochs of a transfer still mean its snapshots. A restore of the source breaks the link, so once for
+/// each link is enough.
+async fn confirm(link: &Link, transfer: &Transfer) -> Result<(), Refusal> {
+    if link.level() < FeatureLevel::RECOVERY {
+        return Ok(());
+    }
+    link.ask(&Ask::Confirm { volume: transfer.volume, epoch: transfer.to.epoch, id: transfer.to.id }).await.map(drop)
 }
 
 /// Treats `Busy` as success: the rollback needs more than one turn.

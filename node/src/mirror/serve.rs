@@ -14,7 +14,7 @@ use weft_core::limits::{BLOCK, MAX_CHUNK, MAX_COMMIT_EXTENTS};
 use weft_core::machine::{self, ChunkState};
 use weft_core::mirror::delta::{self, Page, Place};
 use weft_core::mirror::frame::{Ask, MAX_ASK, Offer, Offered, PROTOCOL, Told, decode_ask, encode_told};
-use weft_core::mirror::step::{SourceStatus, changed, source_status};
+use weft_core::mirror::step::{SourceStatus, changed, id_at, source_status};
 use weft_core::mirror::{Follower, MirrorStep, Point, snapshot_name};
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
@@ -25,9 +25,10 @@ use weft_core::site::Volume;
 use weft_core::site::peers::PeerSite;
 use weft_proto::trust::{HandshakeObserver, PendingHandshake, PendingHandshakes, Permits};
 
+use super::chunks::digest_of;
 use super::compress::{self, pack};
 use super::endpoint::{HANDSHAKE_TIMEOUT, SiteEndpoint};
-use super::link::{Link, distrust};
+use super::link::{Link, RemoteChunk, distrust};
 use super::prefetch::{Difference, PageEnds};
 use super::{Mirrors, TaskSet};
 use crate::chunk::index::ChunkKey;
@@ -131,6 +132,7 @@ async fn answer(
     let place = i32::try_from(send.id().index()).unwrap_or(i32::MAX);
     let (priority, weight) = match &asked {
         Ok(Ask::Chunk { len, .. }) => (-place, (*len).min(MAX_CHUNK)),
+        Ok(Ask::Digest { len, .. }) => (i32::MAX, (*len).min(MAX_CHUNK)),
         Ok(Ask::Later { .. }) => (i32::MAX - 1 - place, PAGE),
         Ok(Ask::Page { .. }) => (i32::MAX, PAGE),
         _ => (i32::MAX, 0),
@@ -218,15 +220,30 @@ impl Mirrors {
                 self.page(&peer, ends, (volume, from, to), (place, skip)).await?
             }
             Ask::Chunk { volume, chunk, pg, len, from, packs } => {
-                let volume = self.numbered(&peer, volume)?;
-                let known = self.group(&volume)?.read_local(|view| machine::chunk_state(view, volume.space, chunk))?;
-                let named = matches!(known, ChunkState::Named { pg: its, len: all, .. } if (its, all) == (pg, len));
-                if !named || from % BLOCK != 0 || from >= len {
+                let key = self.referenced(&peer, RemoteChunk { volume, chunk, pg, len })?;
+                if from % BLOCK != 0 || from >= len {
                     return Err(Refusal::NoChunk);
                 }
-                let (data, sums) = self.read(ChunkKey { pg, space: volume.space, chunk }, len).await?;
+                let (data, sums) = self.copier.read(key, len).await?;
                 let (sums, data) = (sums[(from / BLOCK) as usize..].to_vec(), data.slice(from as usize..));
                 return Ok((Told::Chunk { sums, packed: packs && compress::is_compressible(&data) }, data));
+            }
+            Ask::Digest { volume, chunk, pg, len } => {
+                let key = self.referenced(&peer, RemoteChunk { volume, chunk, pg, len })?;
+                Told::Digest(digest_of(&self.copier.read(key, len).await?.0))
+            }
+            Ask::Confirm { volume, epoch, id } => {
+                let volume = self.numbered(&peer, volume)?;
+                // A node without a replica redirects the requests for pages, and the next link is checked again.
+                if let Ok(group) = self.group(&volume) {
+                    let found = group.read_local(|view| id_at(view, volume.id, epoch))?;
+                    if found.is_some_and(|found| found != id) {
+                        return Err(Refusal::NoSnapshot {
+                            name: format!("of epoch {epoch}, since the source was restored"),
+                        });
+                    }
+                }
+                Told::Done
             }
             Ask::Release { volume, token, keep } => {
                 let volume = self.named(&peer, &volume)?;
@@ -267,6 +284,18 @@ impl Mirrors {
         Ok(found.map_or(Told::Done, |(at, page)| Told::Later { at, page: page.into() }))
     }
 
+    /// Finds a chunk that a volume which the peer may read references.
+    fn referenced(&self, peer: &PeerSite, wanted: RemoteChunk) -> Result<ChunkKey, Refusal> {
+        let RemoteChunk { volume, chunk, pg, len } = wanted;
+        let volume = self.numbered(peer, volume)?;
+        match self.group(&volume)?.read_local(|view| machine::chunk_state(view, volume.space, chunk))? {
+            ChunkState::Named { pg: its, len: all, .. } if (its, all) == (pg, len) => {
+                Ok(ChunkKey { pg, space: volume.space, chunk })
+            }
+            _ => Err(Refusal::NoChunk),
+        }
+    }
+
     fn named(&self, peer: &PeerSite, name: &str) -> Result<Volume, Refusal> {
         self.open(peer, |volume| volume.name == name, name)
     }
@@ -279,7 +308,7 @@ impl Mirrors {
     fn open(&self, peer: &PeerSite, is_it: impl Fn(&Volume) -> bool, what: &str) -> Result<Volume, Refusal> {
         let map = self.map.get();
         let found = map.volumes.iter().find(|volume| is_it(volume) && volume.ready && !volume.deleting);
-        let found = found.filter(|volume| peer.only.is_empty() || peer.only.contains(&volume.name));
+        let found = found.filter(|volume| peer.reads_everything() || peer.only.contains(&volume.name));
         found.cloned().ok_or_else(|| Refusal::NoVolume { what: format!("{what} of site {}", map.name) })
     }
 

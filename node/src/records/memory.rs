@@ -50,6 +50,15 @@ impl MemoryRecords {
         self.stores.lock().clear();
     }
 
+    /// Replaces all stores with copies of another node's. Stores opened earlier must not be used any more.
+    pub fn copy_from(&self, other: &MemoryRecords) {
+        let copy = |(group, content): (&GroupId, &Arc<Mutex<Content>>)| {
+            (*group, Arc::new(Mutex::new(Content { records: content.lock().records.clone(), batches: Vec::new() })))
+        };
+        let stores = other.stores.lock().iter().map(copy).collect();
+        *self.stores.lock() = stores;
+    }
+
     /// Simulates a crash: each store loses a random suffix, determined by `roll`, of the batches since its last
     /// persist. Stores opened earlier must not be used any more. Returns how many stores lost a batch.
     pub fn crash(&self, mut roll: u64) -> u64 {

@@ -33,7 +33,7 @@ const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum consecutive steps to delete a volume's records, so that other work is not starved.
 const MAX_DROP_STEPS: usize = 64;
 /// Mode of a new volume's root directory: world-writable with the sticky bit.
-const ROOT_MODE: u16 = 0o1777;
+pub(crate) const ROOT_MODE: u16 = 0o1777;
 
 /// The control loop of the system group. It acts only while this node is the leader.
 pub async fn run_system(
@@ -150,6 +150,10 @@ pub async fn run_groups(groups: Arc<Groups>, node_state: Arc<NodeState>, mut sto
 async fn run_group_pass(group: &Group, map: &SiteMap, node_state: &NodeState) {
     if let Err(refusal) = super::upgrade::catch_up(group).await {
         tracing::debug!(group = %group.id(), %refusal, "failed to raise the group's feature level");
+    }
+    // Before any new member copies the counters.
+    if let Err(refusal) = group.advance_ids().await {
+        return tracing::debug!(group = %group.id(), %refusal, "failed to advance the group's ids");
     }
     for volume in map.volumes.iter().filter(|volume| volume.group == group.id() && !volume.ready) {
         if node_state.has_attached(volume.id) || node_state.has_dropped(volume.id) {

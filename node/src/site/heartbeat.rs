@@ -18,6 +18,7 @@ use weft_proto::pb;
 use weft_proto::pb::site_server::Site;
 use weft_proto::status;
 
+use super::findings;
 use super::service::SiteService;
 use crate::chunk::{ChunkHealth, ChunkServer};
 use crate::identity::{DataDir, Identity};
@@ -26,6 +27,7 @@ use crate::meta::Groups;
 use crate::metrics::{GroupMetrics, Metrics, NodeMetrics};
 use crate::mirror;
 use crate::parts::Disk;
+use crate::recovery::Generations;
 use crate::trust::admin::TrustAdmin;
 
 /// Timeout of one heartbeat, after which the leader is looked up again.
@@ -56,6 +58,7 @@ pub struct NodeState {
     dropped: Mutex<Vec<VolumeId>>,
     send_now: Notify,
     trust: OnceLock<TrustAdmin>,
+    generations: OnceLock<Arc<Generations>>,
 }
 
 impl NodeState {
@@ -83,6 +86,7 @@ impl NodeState {
             dropped: Mutex::default(),
             send_now: Notify::new(),
             trust: OnceLock::new(),
+            generations: OnceLock::new(),
         }
     }
 
@@ -90,6 +94,23 @@ impl NodeState {
     pub(crate) fn set_trust_admin(&self, trust_admin: TrustAdmin) {
         // Set once, at startup.
         let _ = self.trust.set(trust_admin);
+    }
+
+    /// Enables the findings.
+    pub(crate) fn set_generations(&self, generations: Arc<Generations>) {
+        // Set once, at startup.
+        let _ = self.generations.set(generations);
+    }
+
+    fn findings(&self) -> Option<pb::NodeFindings> {
+        Some(findings::gather(self.groups.as_deref(), self.generations.get()?, &self.map.get()))
+    }
+
+    /// A counter that changes whenever the node stores data.
+    fn activity(&self) -> u64 {
+        let groups = self.groups.iter().flat_map(|groups| groups.all());
+        let applied: u64 = groups.map(|group| *group.watch_applied().borrow()).sum();
+        applied + self.chunk.as_ref().map_or(0, |chunk| chunk.counters().puts.load(Ordering::Relaxed))
     }
 
     /// The remaining time of the node's lease.
@@ -155,6 +176,7 @@ impl NodeState {
             set_aside: levels.set_aside,
             max_level: FeatureLevel::MAX.0,
             level: 0,
+            findings: self.findings(),
         }
     }
 
@@ -283,7 +305,11 @@ impl crate::http::Pages for NodeState {
                 (Some(groups), Some(trust_admin)) => mirror::levels(groups, &self.map.get(), trust_admin.clock.now()),
                 _ => Vec::new(),
             };
-            self.metrics.page(levels, &groups, &mirrors)
+            let page = self.metrics.page(levels, &groups, &mirrors);
+
+            let (Some(found), Some(trust_admin)) = (self.findings(), self.trust.get()) else { return page };
+            let more = findings::metrics(&found, self.groups.as_deref(), &self.map.get(), trust_admin.clock.now().secs);
+            format!("{}{more}", page.trim_end_matches("# EOF\n"))
         })
     }
 
@@ -307,9 +333,15 @@ pub async fn run(service: SiteService, every: Duration, mut stop: watch::Receive
     let mut remembered = (0, Instant::now() - MAP_SAVE_INTERVAL);
     let mut unwelcome = None;
     let mut renewal = None;
+    let mut have_generations = 0;
     loop {
         let sent = Instant::now();
-        match tokio::time::timeout(HEARTBEAT_TIMEOUT, send_heartbeat(&service, sent)).await {
+        match tokio::time::timeout(HEARTBEAT_TIMEOUT, send_heartbeat(&service, sent, &mut have_generations)).await {
+            Ok(Ok(())) if service.generations.needs_backfill() => tokio::select! {
+                biased;
+                () = crate::shutdown::stopped(&mut stop) => {}
+                () = provoke_backfill(&service) => {}
+            },
             Ok(Ok(())) => unwelcome = None,
             // Retrying cannot fix this, so log it once for the operator.
             Ok(Err(refusal @ (Refusal::WrongRecipient { .. } | Refusal::NotTrusted { .. }))) => {
@@ -329,9 +361,33 @@ pub async fn run(service: SiteService, every: Duration, mut stop: watch::Receive
             biased;
             () = crate::shutdown::stopped(&mut stop) => return save_map(&node_state, &mut remembered).await,
             () = node_state.send_now.notified() => {}
+            () = user_in_doubt(&service) => {}
             () = tokio::time::sleep_until(sent + every) => {}
         }
     }
+}
+
+/// Completes when a request waits for a newer list of users.
+async fn user_in_doubt(service: &SiteService) {
+    match &service.key_store {
+        Some(key_store) => key_store.users.heartbeat_wanted.notified().await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Has the cluster backfill a reverted node. If it still counts as serving, it stays silent until it is marked down.
+async fn provoke_backfill(service: &SiteService) {
+    let node_state = &service.node_state;
+    let own = service.generations.own();
+    let me = node_state.identity.replica();
+
+    let map = node_state.map.get();
+    let mut shared = map.pgs.iter().filter(|pg| pg.members.len() > 1).flat_map(|pg| &pg.members);
+    if shared.any(|member| member.replica == me && member.state == MemberState::Serving) {
+        tracing::warn!("pausing heartbeats, so that the cluster backfills the chunks that this node has lost");
+        tokio::time::sleep(2 * node_state.lease_left()).await;
+    }
+    service.generations.note_backfill(own);
 }
 
 /// Saves the cluster map to the data directory if it is newer than the saved one.
@@ -345,7 +401,7 @@ async fn save_map(node_state: &NodeState, last: &mut (u64, Instant)) {
     }
 }
 
-async fn send_heartbeat(service: &SiteService, sent: Instant) -> Result<(), Refusal> {
+async fn send_heartbeat(service: &SiteService, sent: Instant, have_generations: &mut u64) -> Result<(), Refusal> {
     let node_state = &service.node_state;
     let map = node_state.map.get();
     node_state
@@ -371,6 +427,9 @@ async fn send_heartbeat(service: &SiteService, sent: Instant) -> Result<(), Refu
         lost_logs: node_state.groups.as_ref().map_or(0, |groups| groups.lost_logs()),
         packed: node_state.groups.as_ref().is_some_and(|groups| groups.is_packed()),
         log_failed_ms: node_state.groups.as_ref().map_or(0, |groups| groups.log_failed_ms()),
+        generation: service.generations.own(),
+        have_generations: *have_generations,
+        have_users: service.key_store.as_ref().map_or(0, |key_store| key_store.users.version()),
         max_level: FeatureLevel::MAX.0,
         leading: node_state.groups.iter().flat_map(|groups| groups.led()).map(|group| group.id().0).collect(),
         ..pb::HeartbeatRequest::default()
@@ -393,6 +452,13 @@ async fn send_heartbeat(service: &SiteService, sent: Instant) -> Result<(), Refu
     // Call the local service, which forwards the request to the leader.
     let reply = service.heartbeat(tonic::Request::new(request)).await.map_err(|status| status::from_status(&status))?;
     let reply = reply.into_inner();
+
+    let generations = &service.generations;
+    generations.compare_own(reply.your_generation);
+    reply.generations.iter().for_each(|seen| _ = generations.witness_wire(seen));
+    *have_generations = reply.generations_version;
+    generations.note_contact(node_state.activity());
+
     if let Err(error) = service.fence.raise(FeatureLevel(reply.level)).await {
         tracing::error!(%error, "failed to record the cluster's feature level");
     }
@@ -409,6 +475,9 @@ async fn send_heartbeat(service: &SiteService, sent: Instant) -> Result<(), Refu
         let rules = weft_core::governance::Rules::decode(&reply.rules)
             .map_err(|error| Refusal::Invalid { why: format!("malformed rules from the leader: {error}") })?;
         key_store.rules.offer(rules);
+    }
+    if let Some(key_store) = &service.key_store {
+        key_store.users.update(reply.users, reply.keeps_users, sent);
     }
     if let (Some(key_store), false) = (&service.key_store, reply.trust.is_empty()) {
         let news = codec::decode_trust(&reply.trust)

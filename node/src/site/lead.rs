@@ -1,14 +1,17 @@
 //! The request handlers of the system group's leader.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use weft_core::broken::{self, Variant};
 use weft_core::entry::Command;
-use weft_core::ids::{NodeId, ReplicaId, SiteId};
+use weft_core::governance::Change;
+use weft_core::governance::audit::Event;
+use weft_core::ids::{NodeId, PrincipalId, ReplicaId, SiteId};
+use weft_core::level::FeatureLevel;
 use weft_core::limits::{MAX_CLIENT_IDS, MAX_CLONE_DEPTH};
 use weft_core::namespace::outcome::Outcome;
 use weft_core::refusal::Refusal;
@@ -19,6 +22,7 @@ use weft_proto::trust::Fingerprint;
 use super::failure_detector::{FailureDetector, Heartbeat, Liveness};
 use crate::map::MapCell;
 use crate::meta::Group;
+use crate::recovery::Generations;
 use crate::trust::admin::TrustAdmin;
 
 /// Timeout of a proposal.
@@ -38,7 +42,9 @@ pub struct Granted {
 pub struct ClusterLeader {
     pub(crate) distribution: crate::governance::leader::Distribution,
     pub(super) new_groups: super::new_groups::NewGroups,
-    pub(super) map: MapCell,
+    pub(crate) map: MapCell,
+    /// The generations of the nodes, once this node has opened them.
+    pub(crate) generations: OnceLock<Arc<Generations>>,
     lease: Duration,
     /// How long a node must be down before it is replaced.
     pub(super) repair_after: Duration,
@@ -54,6 +60,7 @@ impl ClusterLeader {
             distribution: Default::default(),
             new_groups: Default::default(),
             map,
+            generations: OnceLock::new(),
             lease,
             repair_after,
             trust_admin,
@@ -64,6 +71,25 @@ impl ClusterLeader {
     /// Writes an administrative change to the audit log.
     pub(super) fn note(&self, event: &'static str, by: &Envelope, what: String) {
         self.trust_admin.audit.changed(event, by.cred.principal, what);
+    }
+
+    /// Writes an act of a node's operator to the audit log and to the replicated audit trail.
+    pub(crate) async fn audit(&self, group: &Group, action: &'static str, detail: String) -> Result<(), Refusal> {
+        self.trust_admin.audit.changed(action, PrincipalId(0), detail.clone());
+        if group.level()? < FeatureLevel::GOVERNANCE {
+            return Ok(());
+        }
+
+        let time_ms = self.trust_admin.clock.now().millis();
+        let event = Event { time_ms, action: action.into(), detail, ..Event::default() };
+        self.propose(group, SiteCommand::Govern { by: PrincipalId(0), change: Change::Record(vec![event]) })
+            .await
+            .map(drop)
+    }
+
+    /// What the failure detector knows of a node.
+    pub(crate) fn liveness(&self, node: ReplicaId) -> Liveness {
+        self.beats.lock().heard(Instant::now(), node)
     }
 
     /// Proposes a command to the system group and refreshes the cluster map.
@@ -88,6 +114,7 @@ impl ClusterLeader {
     pub async fn heartbeat(&self, group: &Group, from: ReplicaId, beat: Heartbeat) -> Result<Granted, Refusal> {
         self.known(from)?;
         self.beats.lock().note(Instant::now(), from, beat);
+        group.advance_ids().await?;
         // A deposed leader must not grant leases, because its successor waits only from the start of its own
         // leadership.
         tokio::time::timeout(PROPOSE_TIMEOUT, group.linear_view())

@@ -7,14 +7,17 @@
 
 pub mod control;
 pub mod failure_detector;
+pub(crate) mod findings;
 pub mod heartbeat;
 pub mod lead;
 mod new_groups;
 mod preferred_leader;
+mod replication;
 pub mod route;
 pub mod service;
 pub mod setup;
 mod upgrade;
+mod upkeep;
 
 use weft_core::refusal::Refusal;
 

@@ -33,6 +33,10 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// A function that makes one RPC on a client.
 pub type Ask<Q, A> = fn(SiteClient<Channel>, Request<Q>) -> BoxFuture<'static, Result<Response<A>, Status>>;
 
+/// A function that makes one RPC of any service on a connection.
+pub(crate) type AskOver<'a, Q, A> =
+    dyn Fn(Channel, Request<Q>) -> BoxFuture<'static, Result<Response<A>, Status>> + Sync + 'a;
+
 /// Tracks the likely leader of the system group, and retries requests until the leader answers.
 pub struct Route {
     own: NodeId,
@@ -87,6 +91,16 @@ impl Route {
     /// # Errors
     /// The leader's error, or on timeout the last error seen.
     pub async fn ask<Q: Clone, A>(&self, time: Duration, question: &Q, ask: Ask<Q, A>) -> Result<A, Refusal> {
+        self.ask_over(time, question, &move |channel, request| ask(client(channel), request)).await
+    }
+
+    /// [`Route::ask`] for any gRPC service.
+    pub(crate) async fn ask_over<Q: Clone, A>(
+        &self,
+        time: Duration,
+        question: &Q,
+        ask: &AskOver<'_, Q, A>,
+    ) -> Result<A, Refusal> {
         let end = Instant::now() + time;
         let mut last = self.not_leader();
         loop {
@@ -145,7 +159,7 @@ impl Route {
         let own = self.map.get();
         let question = MapRequest { envelope: Some(Envelope::default().to_wire()), have_version: own.version };
         let reply =
-            self.ask_one(addr, time, &question, |mut to, request| Box::pin(async move { to.map(request).await }));
+            self.ask_one(addr, time, &question, &|to, request| Box::pin(async move { client(to).map(request).await }));
         match reply.await.map(|reply| codec::decode_sitemap(&reply.map)) {
             // In a plaintext cluster, a node of any cluster may have that address by now.
             Ok(Ok(map)) if map.site == self.site.unwrap_or(own.site) => self.map.offer(map),
@@ -159,11 +173,11 @@ impl Route {
         addr: &str,
         time: Duration,
         question: &Q,
-        ask: Ask<Q, A>,
+        ask: &AskOver<'_, Q, A>,
     ) -> Result<A, Refusal> {
         let mut request = Request::new(question.clone());
         request.metadata_mut().insert(PASSED, tonic::metadata::MetadataValue::from_static("1"));
-        match tokio::time::timeout(time, ask(client(self.peers.addr(addr)?), request)).await {
+        match tokio::time::timeout(time, ask(self.peers.addr(addr)?, request)).await {
             Ok(Ok(answer)) => Ok(answer.into_inner()),
             Ok(Err(status)) => Err(status::from_status(&status)),
             Err(_) => Err(Refusal::Unknown { why: format!("{addr} did not answer within {} ms", time.as_millis()) }),

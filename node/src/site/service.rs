@@ -7,12 +7,13 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tonic::{Request, Response, Status};
 use weft_core::codec;
+use weft_core::governance::Rules;
 use weft_core::ids::{ClientId, Epoch, Incarnation, NodeId, PgEpoch, PgId, ReplicaId, SiteId, TenantId, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::limits::MAX_NAME;
 use weft_core::namespace::clone::Origin;
 use weft_core::refusal::Refusal;
-use weft_core::site::{Labels, NodeJoin, SiteCommand, SiteMap, Volume, tenant, trust};
+use weft_core::site::{Labels, NodeJoin, SiteCommand, SiteMap, Volume, map_version, tenant, trust};
 use weft_proto::convert::{Envelope, parse_envelope};
 use weft_proto::link::MESSAGE_LIMIT;
 use weft_proto::pb;
@@ -22,13 +23,15 @@ use weft_proto::status;
 use super::failure_detector::Heartbeat;
 use super::heartbeat::NodeState;
 use super::lead::ClusterLeader;
-use super::route::{Ask, PASSED, Route};
-use super::upgrade;
+use super::route::{Ask, AskOver, PASSED, Route, client};
+use super::{findings, upgrade};
 use crate::level::LevelFence;
 use crate::map::MapCell;
 use crate::meta::Group;
+use crate::recovery::Generations;
 use crate::settings::{check_addr, check_label};
-use crate::trust::{KeyStore, admin, auth};
+use crate::trust::expired::ExpiredRenewal;
+use crate::trust::{KeyStore, admin, auth, known_users};
 
 /// The deadline of a request that sets none, and the cap on any deadline.
 const USUAL_DEADLINE: Duration = Duration::from_secs(5);
@@ -42,6 +45,8 @@ pub struct SiteService {
     pub(crate) map: MapCell,
     pub(crate) node_state: Arc<NodeState>,
     pub(crate) fence: Arc<LevelFence>,
+    pub(crate) generations: Arc<Generations>,
+    pub(crate) expired_renewal: Arc<ExpiredRenewal>,
     /// `None` in a cluster without TLS.
     pub(crate) key_store: Option<Arc<KeyStore>>,
 }
@@ -63,7 +68,7 @@ impl SiteService {
 }
 
 /// A request with an envelope.
-trait Enveloped: Clone + Send + Sync + 'static {
+pub(super) trait Enveloped: Clone + Send + Sync + 'static {
     fn envelope(&self) -> Option<pb::Envelope>;
     fn envelope_mut(&mut self) -> &mut Option<pb::Envelope>;
 }
@@ -95,7 +100,10 @@ enveloped!(
     RemoveNodeRequest,
     TrustRequest,
     RenewRequest,
-    UpgradeRequest
+    UpgradeRequest,
+    SetReplicationRequest,
+    RenewExpiredRequest,
+    ReassignRequest
 );
 
 /// The leader's handler for a request.
@@ -115,6 +123,16 @@ impl SiteService {
         here: Here<Q, A>,
         there: Ask<Q, A>,
     ) -> Result<Response<A>, Status> {
+        self.at_leader_over(request, here, &move |channel, request| there(client(channel), request)).await
+    }
+
+    /// [`SiteService::at_leader`] for any gRPC service.
+    pub(super) async fn at_leader_over<Q: Enveloped, A>(
+        &self,
+        request: Request<Q>,
+        here: Here<Q, A>,
+        there: &AskOver<'_, Q, A>,
+    ) -> Result<Response<A>, Status> {
         let passed = request.metadata().contains_key(PASSED);
         let who = auth::who(&request);
         let mut question = request.into_inner();
@@ -132,7 +150,7 @@ impl SiteService {
             if passed {
                 return Err(self.route.not_leader());
             }
-            self.route.ask(time, &question, there).await
+            self.route.ask_over(time, &question, there).await
         };
         answer.await.map(Response::new).map_err(|refusal| status::to_status(&refusal))
     }
@@ -159,7 +177,7 @@ fn speaks_for_itself<T>(request: &Request<T>, node: u32, incarnation: u64) -> Re
 }
 
 /// The encoded map if it is newer than `have`, else no bytes.
-fn newer(map: &SiteMap, have: u64) -> bytes::Bytes {
+pub(crate) fn newer(map: &SiteMap, have: u64) -> bytes::Bytes {
     if map.version > have { codec::encode_sitemap(map) } else { bytes::Bytes::new() }
 }
 
@@ -271,8 +289,14 @@ impl Site for SiteService {
         &self,
         request: Request<pb::NodeStatusRequest>,
     ) -> Result<Response<pb::NodeStatusReply>, Status> {
+        let who = auth::who(&request);
         parse_envelope(request.into_inner().envelope).map_err(|refusal| status::to_status(&refusal))?;
         let mut report = pb::NodeStatusReply { level: self.fence.level().0, ..self.node_state.report().await };
+        if let (Some(user), Some(found)) =
+            (who.user().filter(|user| user.principal.tenant.0 != 0), &mut report.findings)
+        {
+            findings::confine(found, &user.principal, &self.map.get());
+        }
         if let Some(key_store) = &self.key_store {
             (report.certificate_until, report.authority_until) = (key_store.until(), key_store.authority_until());
         }
@@ -387,13 +411,44 @@ fn heartbeat<'a>(
         let granted = leader.heartbeat(group, from, beat).await?;
         let lease_ms = u32::try_from(granted.lease.as_millis()).unwrap_or(u32::MAX);
         let failed = |error: weft_core::view::ViewError| Refusal::DiskFailed { why: error.to_string() };
-        let news = trust::news(&*group.local_view()?).map_err(failed)?;
+        let view = group.local_view()?;
+        let news = trust::news(&*view).map_err(failed)?;
+        let versions = [
+            (request.have_map, map_version(&*view).map_err(failed)?),
+            (request.have_trust, news.version),
+            (request.have_rules, Rules::stored_version(&*view).map_err(failed)?),
+        ];
+        for (theirs, _) in versions.into_iter().filter(|(theirs, ours)| theirs > ours) {
+            // The node remembers a future that this cluster has lost, and would ignore every update.
+            group.advance().note_version(theirs);
+        }
+
+        let users =
+            known_users::for_node(&*view, granted.map.site, news.version, request.have_users).map_err(failed)?;
         let trust = if news.version > request.have_trust { codec::encode_trust(&news) } else { bytes::Bytes::new() };
         let rules = group.read_local(|view| leader.distribution.for_node(view, from.node, request.have_rules))?;
         let level = group.cluster_level().0;
         let new_groups = leader.new_groups.on_heartbeat(group, from.node, &request.leading)?;
         let map = newer(&granted.map, request.have_map);
-        Ok(pb::HeartbeatReply { lease_ms, map, trust, rules, level, new_groups })
+        let mut reply = pb::HeartbeatReply {
+            lease_ms,
+            map,
+            trust,
+            rules,
+            level,
+            new_groups,
+            users,
+            keeps_users: true,
+            ..Default::default()
+        };
+
+        if let Some(generations) = leader.generations.get() {
+            reply.your_generation = generations.witness(from, request.generation);
+            if granted.map.node(from.node).is_some_and(|node| node.meta) {
+                (reply.generations, reply.generations_version) = generations.seen_since(request.have_generations);
+            }
+        }
+        Ok(reply)
     })
 }
 
@@ -462,7 +517,12 @@ fn promote_volume<'a>(
 }
 
 /// Finds a volume that the caller may administer.
-fn ruled(leader: &ClusterLeader, group: &Group, envelope: &Envelope, id: VolumeId) -> Result<Volume, Refusal> {
+pub(super) fn ruled(
+    leader: &ClusterLeader,
+    group: &Group,
+    envelope: &Envelope,
+    id: VolumeId,
+) -> Result<Volume, Refusal> {
     super::refresh(group, &leader.map)?;
     let map = leader.map.get();
     let volume = map.volume(id);

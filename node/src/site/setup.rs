@@ -253,7 +253,20 @@ pub async fn join_with(
         }
         Err(error) => return Err(SetupError::Invalid(error.to_string())),
     };
-    match tokio::time::timeout(ATTEMPT_TIMEOUT, client(channel).map(Request::new(question))).await {
+    let fetch = async {
+        loop {
+            match client(channel.clone()).map(Request::new(question.clone())).await {
+                // A follower refuses the new certificate until it has learned of the join.
+                Err(status)
+                    if matches!(status::from_status(&status), Refusal::NotTrusted { .. } | Refusal::Busy { .. }) =>
+                {
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                }
+                reply => return reply,
+            }
+        }
+    };
+    match tokio::time::timeout(ATTEMPT_TIMEOUT, fetch).await {
         Ok(Ok(reply)) if codec::decode_sitemap(&reply.get_ref().map).is_ok() => {
             data_dir.set_last_map(&reply.get_ref().map).await?;
         }

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use weft_core::access::principal::Principal;
 use weft_core::codec;
@@ -102,7 +101,12 @@ pub(crate) fn trust<'a>(
                 );
                 Ok(reply)
             }
+            Ask::RecoverAdmin(ask) => super::recover_admin::handle(leader, group, by, ask).await,
             Ask::RevokeUser(name) => {
+                // The state machine checks this too, but only from feature level 6 on.
+                let users = trust::users(&*linear(group).await?).map_err(failed)?;
+                trust::check_admin_remains(&users, &name, trust_admin.now())?;
+
                 let TrustOutcome::User(user) = change(leader, group, TrustCommand::RevokeUser { name }).await? else {
                     return Err(unexpected());
                 };
@@ -287,7 +291,7 @@ pub(super) fn check_key(public_key: &[u8]) -> Result<(), Refusal> {
     authority::key_algorithm(public_key).map(drop).map_err(|error| Refusal::Invalid { why: error.to_string() })
 }
 
-async fn certify_user(
+pub(super) async fn certify_user(
     leader: &ClusterLeader,
     group: &Group,
     command: TrustCommand,
@@ -320,18 +324,10 @@ pub(super) fn sign(
     public_key: &[u8],
     until: i64,
 ) -> Result<pb::Certificate, Refusal> {
-    let authority = record.authorities.last().ok_or_else(unexpected)?;
     let map = leader.map();
     let node = map.nodes.iter().find(|node| matches!(name, Name::Node(named) if named.replica == node.replica()));
     let addr = node.map(|node| node.addr.as_str());
-    let own =
-        authority::sign_at(authority, name, public_key, leader.trust_admin.now(), until, addr).map_err(unsigned)?;
-    let news = record.news();
-    Ok(pb::Certificate {
-        own: own.into(),
-        authorities: news.authorities.into_iter().chain(news.crosses).collect::<Vec<Bytes>>(),
-        until,
-    })
+    authority::certify(record, name, public_key, leader.trust_admin.now(), until, addr)
 }
 
 /// A linearizable view of the records, with a timeout.
@@ -346,7 +342,11 @@ pub(super) async fn record(group: &Group) -> Result<TrustRecord, Refusal> {
     trust::record(&*view).map_err(failed)?.ok_or_else(none)
 }
 
-async fn change(leader: &ClusterLeader, group: &Group, command: TrustCommand) -> Result<TrustOutcome, Refusal> {
+pub(super) async fn change(
+    leader: &ClusterLeader,
+    group: &Group,
+    command: TrustCommand,
+) -> Result<TrustOutcome, Refusal> {
     match leader.propose(group, SiteCommand::Trust(command)).await? {
         SiteOutcome::Trust(outcome) => Ok(outcome),
         _ => Err(unexpected()),

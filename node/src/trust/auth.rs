@@ -21,6 +21,7 @@ use weft_core::refusal::Refusal;
 use weft_proto::trust::{Name, Peer, Permit, Permits, UserName, Who};
 use weft_proto::{pb, status};
 
+use super::known_users::Standing;
 use super::{Audit, KeyStore};
 use crate::governance::Resource;
 use crate::map::MapCell;
@@ -87,6 +88,11 @@ impl Authorizer {
                     no(format!("the credential of user {} was revoked", user.principal.name))
                 }
                 Name::User(_) if !STATUS_RPCS.contains(&path) && key_store.news().version == 0 => Err(NOT_READY),
+                Name::User(user) if key_store.users.standing(name) == Standing::Unknown => no(format!(
+                    "the cluster has no record of this credential of user {}, as after a restore from an older copy: \
+                     ask an administrator for a new one",
+                    user.principal.name
+                )),
                 Name::User(user) => match needed {
                     Need::Nothing | Need::User => Ok(()),
                     Need::TenantAdmin if user.principal.is_admin() => Ok(()),
@@ -104,6 +110,24 @@ impl Authorizer {
                 },
             },
         }
+    }
+
+    /// The key store, if the peer is a user that it lists neither as known nor as revoked or unknown.
+    fn doubts(&self, who: &Who) -> Option<&Arc<KeyStore>> {
+        let Who::Known(name) = who else { return None };
+        let user = who.user()?.principal.id;
+        let key_store = self.key_store.as_ref()?;
+        (key_store.users.standing(name) == Standing::Unsure && !key_store.trust.is_revoked(user)).then_some(key_store)
+    }
+
+    /// Replaces the sender of a request with its present self, and returns it.
+    fn update_peer(&self, request: &mut http::Request<Body>) -> Peer {
+        let mut peer = request.extensions().get::<Peer>().cloned().unwrap_or_default();
+        if let Some(who) = self.changed(&peer.who) {
+            peer.who = who;
+            request.extensions_mut().insert(peer.clone());
+        }
+        peer
     }
 
     /// The sender with its present groups and roles, if they are not those of its certificate.
@@ -178,11 +202,39 @@ where
     }
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
-        let mut peer = request.extensions().get::<Peer>().cloned().unwrap_or_default();
-        if let Some(who) = self.authorizer.changed(&peer.who) {
-            peer.who = who;
-            request.extensions_mut().insert(peer.clone());
-        }
+        let peer = self.authorizer.update_peer(&mut request);
+        let Some(key_store) = self.authorizer.doubts(&peer.who).cloned() else { return self.serve(peer, request) };
+
+        // The user may have been added since the last heartbeat.
+        let next = self.clone();
+        let mut service = std::mem::replace(self, next);
+        Either::Right(Box::pin(async move {
+            let is_refreshed = key_store.users.refresh().await;
+            let peer = service.authorizer.update_peer(&mut request);
+            match &peer.who {
+                _ if service.authorizer.doubts(&peer.who).is_none() => {}
+                Who::Known(name) if is_refreshed => key_store.users.note_unknown(name),
+                _ if STATUS_RPCS.contains(&request.uri().path()) => {}
+                _ => return Ok(status::to_status(&NOT_READY).into_http()),
+            }
+            service.serve(peer, request).await
+        }))
+    }
+}
+
+impl<S> AuthService<S> {
+    /// Authorises a request and passes it on.
+    fn serve<Out>(
+        &mut self,
+        peer: Peer,
+        mut request: http::Request<Body>,
+    ) -> Either<S::Future, Watched<S::Response, S::Error>>
+    where
+        S: tower::Service<http::Request<Body>, Response = http::Response<Out>> + Clone + Send + 'static,
+        S::Future: Send + 'static,
+        S::Error: Send + 'static,
+        Out: Default + Send + 'static,
+    {
         let let_in = self.authorizer.authorize(&peer.who, request.uri().path());
         let let_in = let_in.and_then(|()| self.authorizer.place(&peer.who));
         let place = match let_in {

@@ -8,7 +8,9 @@ use rcgen::{
 };
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use weft_core::ids::{NodeId, SiteId};
-use weft_core::site::trust::{Authority, Secret};
+use weft_core::refusal::Refusal;
+use weft_core::site::trust::{Authority, Secret, TrustRecord};
+use weft_proto::pb;
 use weft_proto::trust::{Name, SERVER_NAME};
 use zeroize::Zeroizing;
 
@@ -122,6 +124,27 @@ pub(crate) fn sign_at(
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     Ok(params.signed_by(&key, &issuer(name.site(), authority)?)?.der().to_vec())
+}
+
+/// Issues a certificate with the newest CA of a trust record, as [`sign_at`] does, and adds the CAs to trust.
+pub(crate) fn certify(
+    record: &TrustRecord,
+    name: &Name,
+    public_key: &[u8],
+    now: i64,
+    until: i64,
+    addr: Option<&str>,
+) -> Result<pb::Certificate, Refusal> {
+    let unsigned = |why: String| Refusal::Unknown { why };
+    let authority = record.authorities.last().ok_or_else(|| unsigned("the cluster has no CA".into()))?;
+    let own = sign_at(authority, name, public_key, now, until, addr).map_err(|error| unsigned(error.to_string()))?;
+
+    let news = record.news();
+    Ok(pb::Certificate {
+        own: own.into(),
+        authorities: news.authorities.into_iter().chain(news.crosses).collect(),
+        until,
+    })
 }
 
 fn params(site: SiteId, number: u32, from: i64, until: i64) -> Result<CertificateParams, SignError> {

@@ -16,6 +16,7 @@ use weft_core::refusal::Refusal;
 use weft_core::site::trust::TrustNews;
 use weft_proto::trust::{Credential, Fingerprint, Identity, Trust, VerifyError, good_until, issued_by};
 
+use super::known_users::KnownUsers;
 use crate::governance::LiveRules;
 use crate::identity::{DataDirError, disk_error};
 use crate::parts::{Clock, Disk};
@@ -29,6 +30,8 @@ pub struct KeyStore {
     pub trust: Trust,
     /// The governance rules, which come with the trust updates.
     pub(crate) rules: LiveRules,
+    /// The users that the cluster has a record of.
+    pub(crate) users: KnownUsers,
     disk: Arc<dyn Disk>,
     clock: Arc<dyn Clock>,
     now: Mutex<State>,
@@ -61,7 +64,14 @@ impl KeyStore {
         let now = Arc::new(move || timed.now().secs.max(0).unsigned_abs());
         let trust = Trust::new(&credential.held, now).map_err(KeyStoreError::Distrust)?;
         let now = Mutex::new(State { credential, news: Arc::default() });
-        Ok(Some(Arc::new(KeyStore { trust, rules: LiveRules::default(), disk, clock, now })))
+        Ok(Some(Arc::new(KeyStore {
+            trust,
+            rules: LiveRules::default(),
+            users: KnownUsers::default(),
+            disk,
+            clock,
+            now,
+        })))
     }
 
     /// The latest trust update from the cluster; version 0 until the first.

@@ -14,7 +14,10 @@ pub mod auth;
 pub mod authority;
 pub mod bootstrap;
 pub mod capability;
+pub(crate) mod expired;
 pub mod key_store;
+pub(crate) mod known_users;
+pub mod recover_admin;
 pub mod renew;
 pub mod token;
 

@@ -29,7 +29,7 @@ pub(crate) async fn renew_if_due(service: &SiteService, last: &mut Option<Instan
         return;
     }
     *last = Some(Instant::now());
-    match tokio::time::timeout(TIMEOUT, renew(service)).await {
+    match tokio::time::timeout(2 * TIMEOUT, renew(service)).await {
         Ok(Ok(until)) => {
             *last = None;
             tracing::info!(until, "renewed this node's certificate");
@@ -66,7 +66,17 @@ fn failed(error: &dyn std::error::Error) -> Refusal {
 
 async fn renew(service: &SiteService) -> Result<i64, Refusal> {
     let Some(key_store) = &service.key_store else { return Ok(0) };
-    let credential = request(service, new_key().map_err(|error| failed(&error))?).await?;
+    let current = Credential { held: key_store.held(), until: key_store.until() };
+    let renewal = &service.expired_renewal;
+    let credential = if renewal.has_expired(&current) {
+        // The machine was suspended, or cut off from the cluster.
+        let system = service.route.group().and_then(|group| group.local_view().ok());
+        let ca = system.and_then(|view| renewal.own_ca(&*view));
+        renewal.obtain(&current, &service.map.get(), ca.as_ref()).await?
+    } else {
+        request(service, new_key().map_err(|error| failed(&error))?).await?
+    };
+
     let until = credential.until;
     key_store.renew(credential).await.map_err(|error| failed(&error))?;
     Ok(until)

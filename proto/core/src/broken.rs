@@ -8,28 +8,48 @@ use std::fmt;
 use std::str::FromStr;
 
 macro_rules! variants {
-    ($($(#[doc = $doc:literal])* $name:ident = $text:literal,)*) => {
-        /// A deliberate bug that violates one guarantee.
+    ($(#[$about:meta])* enum $type:ident; $($(#[doc = $doc:literal])* $name:ident = $text:literal,)*) => {
+        $(#[$about])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        pub enum Variant {
+        pub enum $type {
             $($(#[doc = $doc])* $name,)*
         }
 
-        impl Variant {
+        impl $type {
             /// All variants.
-            pub const ALL: &'static [Variant] = &[$(Variant::$name),*];
+            pub const ALL: &'static [$type] = &[$($type::$name),*];
 
             /// The name on the simulator's command line.
             pub fn name(self) -> &'static str {
                 match self {
-                    $(Variant::$name => $text,)*
+                    $($type::$name => $text,)*
                 }
+            }
+        }
+
+        impl fmt::Display for $type {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str(self.name())
+            }
+        }
+
+        impl FromStr for $type {
+            type Err = String;
+
+            fn from_str(text: &str) -> Result<$type, String> {
+                let found = $type::ALL.iter().copied().find(|variant| variant.name() == text);
+                found.ok_or_else(|| {
+                    let names: Vec<&str> = $type::ALL.iter().map(|variant| variant.name()).collect();
+                    format!("unknown variant; expected one of: {}", names.join(", "))
+                })
             }
         }
     };
 }
 
 variants! {
+    /// A deliberate bug that violates one guarantee.
+    enum Variant;
     /// The log acknowledges records before they are durable.
     LogUnflushed = "log-unflushed",
     /// The chunk store acknowledges a chunk before it is durable.
@@ -97,21 +117,26 @@ variants! {
     PlaceEmpty = "place-empty",
 }
 
-impl fmt::Display for Variant {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
-    }
+variants! {
+    /// Like [`Variant`], which is released and cannot grow.
+    #[non_exhaustive]
+    enum Bug;
+    /// Counters continue where they were after a start from an older copy.
+    IdsRepeated = "ids-repeated",
+    /// Recovery from quorum loss uses the first replica that it finds, not the newest.
+    StaleReplicaRevived = "stale-replica-revived",
+    /// A node that returns from an older copy votes at once.
+    RevertIgnored = "revert-ignored",
+    /// Voters that share a host stay there.
+    VotersCrowded = "voters-crowded",
 }
 
-impl FromStr for Variant {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Variant, String> {
-        let found = Variant::ALL.iter().copied().find(|variant| variant.name() == text);
-        found.ok_or_else(|| {
-            let names: Vec<&str> = Variant::ALL.iter().map(|variant| variant.name()).collect();
-            format!("unknown variant; expected one of: {}", names.join(", "))
-        })
+#[cfg(not(feature = "broken"))]
+impl Bug {
+    /// Whether this bug is enabled.
+    #[inline(always)]
+    pub const fn is_on(self) -> bool {
+        false
     }
 }
 
@@ -129,7 +154,7 @@ pub use chosen::{choose, is};
 mod chosen {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
-    use super::Variant;
+    use super::{Bug, Variant};
 
     /// 0 for none, otherwise the variant's index plus one.
     static CHOSEN: AtomicUsize = AtomicUsize::new(0);
@@ -142,6 +167,22 @@ mod chosen {
     /// Whether this bug is enabled.
     pub fn is(variant: Variant) -> bool {
         CHOSEN.load(Ordering::Relaxed) == variant as usize + 1
+    }
+
+    impl Bug {
+        /// Enables this bug, and no other, for the whole process.
+        pub fn choose(self) {
+            CHOSEN.store(self.number(), Ordering::Relaxed);
+        }
+
+        /// Whether this bug is enabled.
+        pub fn is_on(self) -> bool {
+            CHOSEN.load(Ordering::Relaxed) == self.number()
+        }
+
+        fn number(self) -> usize {
+            Variant::ALL.len() + self as usize + 1
+        }
     }
 }
 

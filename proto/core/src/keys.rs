@@ -157,6 +157,16 @@ pub(crate) fn site_next_group() -> Bytes {
     Key::of(SITE).u8(8).done()
 }
 
+/// A block of client counters that has been claimed.
+pub(crate) fn site_client_block(block: u64) -> Bytes {
+    Key::of(SITE).u8(9).u64(block).done()
+}
+
+/// The lowest number that a new tenant may get.
+pub(crate) fn site_next_tenant() -> Bytes {
+    Key::of(SITE).u8(10).done()
+}
+
 /// The cluster's trust record.
 pub(crate) fn site_trust() -> Bytes {
     Key::of(SITE).u8(80).done()

@@ -39,8 +39,10 @@ impl FeatureLevel {
     pub const GOVERNANCE: FeatureLevel = FeatureLevel(4);
     /// Added metadata groups, preferred leaders, and the removal of ended sessions.
     pub const SCALE: FeatureLevel = FeatureLevel(5);
+    /// Ids that do not repeat after a restore, changes of replication, and deep verification of mirrors.
+    pub const RECOVERY: FeatureLevel = FeatureLevel(6);
     /// The highest level that this build supports.
-    pub const MAX: FeatureLevel = FeatureLevel::SCALE;
+    pub const MAX: FeatureLevel = FeatureLevel::RECOVERY;
 
     /// Checks that a cluster at this level may use a feature of level `needed`.
     ///
@@ -105,6 +107,7 @@ impl Op {
     pub fn level(&self) -> FeatureLevel {
         match self {
             Op::Held { items, .. } => highest(items.iter().map(Held::level)),
+            Op::Mirror(MirrorOp::VerifyDeep) => FeatureLevel::RECOVERY,
             Op::Label { .. } | Op::Reserve { .. } => FeatureLevel::GOVERNANCE,
             Op::Switch(_)
             | Op::PutFiles { .. }
@@ -165,6 +168,7 @@ impl Step {
     fn level(&self) -> FeatureLevel {
         match self {
             Step::Mirror { step, .. } => step.level(),
+            Step::SkipInodes { .. } | Step::Relocate { .. } => FeatureLevel::RECOVERY,
             Step::RemoveSessions { .. } => FeatureLevel::SCALE,
             Step::ReapOrphans { .. }
             | Step::FinishCut { .. }
@@ -218,6 +222,9 @@ impl Delta {
 impl SiteCommand {
     fn level(&self) -> FeatureLevel {
         match self {
+            SiteCommand::AdvanceIds { .. } | SiteCommand::SkipLostChanges | SiteCommand::SetReplication { .. } => {
+                FeatureLevel::RECOVERY
+            }
             SiteCommand::AddGroup { .. } | SiteCommand::GroupReady { .. } => FeatureLevel::SCALE,
             SiteCommand::Govern { .. } => FeatureLevel::GOVERNANCE,
             SiteCommand::Key(_) => FeatureLevel::RELEASES,
@@ -354,6 +361,7 @@ impl Told {
             | Told::Done
             | Told::Changed(_)
             | Told::Elsewhere { .. }
+            | Told::Digest(_)
             | Told::Packed { .. } => return self,
         };
         let needed = highest(deltas.iter().map(Delta::level));

@@ -20,7 +20,7 @@ pub use crate::namespace::recount::recount;
 use crate::namespace::session::{self, Dedup};
 use crate::namespace::step::{self, PendingSteps, Step};
 use crate::namespace::tx::Tx;
-use crate::namespace::{clone, compact, lease, ops, snapshot, volume};
+use crate::namespace::{clone, compact, lease, ops, relocate, snapshot, volume};
 use crate::record::{ChunkRef, Head, Session};
 use crate::refusal::Refusal;
 use crate::site;
@@ -130,6 +130,8 @@ fn apply_own<'a>(
         Command::Revoke { volume, dir, client } => lease::revoke(&mut out, *volume, *dir, *client),
         Command::Step(Step::ForgetFreed { space, chunks }) => step::forget(&mut out, *space, chunks),
         Command::Step(Step::RemoveSessions { sessions }) => session::remove(&mut out, sessions),
+        Command::Step(Step::SkipInodes { volumes, random }) => volume::skip_inodes(&mut out, volumes, *random),
+        Command::Step(Step::Relocate { volume, moves }) => relocate::apply(&mut out, *volume, moves),
         Command::Step(Step::DropVolume { volume }) => step::drop_volume(&mut out, *volume),
         Command::Step(Step::FreePast { volume }) => snapshot::free(&mut out, *volume),
         Command::Step(Step::Settle { volume }) => clone::step(&mut out, *volume),
@@ -258,6 +260,11 @@ pub fn query(
 /// The store failed.
 pub fn feature_level(view: &dyn View) -> Result<u32, ViewError> {
     Ok(records::get(view, &keys::feature_level())?.unwrap_or(0))
+}
+
+/// Whether this group has reached a feature level.
+pub(crate) fn has_level(view: &dyn View, level: FeatureLevel) -> Result<bool, ViewError> {
+    Ok(feature_level(view)? >= level.0)
 }
 
 /// The feature level that a record stores, if `key` is the key of that record.
@@ -405,6 +412,14 @@ pub fn volume_list(view: &dyn View) -> Result<Vec<(VolumeId, SpaceId)>, ViewErro
         Ok(ControlFlow::Continue(()))
     })?;
     Ok(found)
+}
+
+/// Whether this group has a volume's records, or has deleted them.
+///
+/// # Errors
+/// The store failed.
+pub fn knows_volume(view: &dyn View, volume: VolumeId) -> Result<bool, ViewError> {
+    Ok(view.get(&keys::head(volume))?.is_some() || view.get(&keys::dropped(volume))?.is_some())
 }
 
 /// The attributes of a volume's root directory. The inner error is [`Refusal::NoVolume`].

@@ -42,6 +42,8 @@ async fn state_for(app: &App, user: &User) -> (ClusterState, bool) {
 
 pub(crate) async fn overview(State(app): State<App>, Extension(user): Extension<User>) -> Page {
     let ((state, _), rates) = (state_for(&app, &user).await, app.monitor.rates());
+    // Volumes that this user does not see count too.
+    let hosts_may_fail = app.monitor.state().await.hosts_may_fail();
     let mut health = health::judge(&state);
     health.problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity()));
     let (up, all) = (state.reports.len(), state.map.nodes.len());
@@ -60,6 +62,7 @@ pub(crate) async fn overview(State(app): State<App>, Extension(user): Extension<
         section class={ "card verdict " (tone) } {
             h2 { (verdict) }
             p { "Cluster " b { (state.map.name) } ": " (up) " of " (all) " nodes answer." }
+            p { "Hosts that may fail without an outage: " b { (hosts_may_fail) } }
             @for problems in health.problems.chunk_by(|a, b| a.remedy() == b.remedy()) {
                 div.problem {
                     @for problem in problems {

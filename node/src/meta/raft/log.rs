@@ -242,6 +242,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 }
 
+/// Removes all state of a stopped replica from the log.
+///
+/// # Errors
+/// The disk failed.
+pub(crate) async fn erase_log(log: &GroupLog) -> io::Result<()> {
+    durably(|done| log.erase(done)).await
+}
+
 /// The command in an encoded log entry; `None` for openraft's own entries.
 ///
 /// # Errors

@@ -5,6 +5,7 @@
 //! `network` its transport on gRPC; `pace` batches replication. openraft is not used outside this directory.
 
 pub(crate) mod codec;
+mod followers;
 mod log;
 mod messages;
 mod network;
@@ -12,10 +13,12 @@ mod offline;
 mod pace;
 mod read_index;
 mod state_machine;
+mod survey;
 mod types;
 
-pub(crate) use log::logged_command;
+pub(crate) use log::{erase_log, logged_command};
 pub(crate) use offline::OfflineReplica;
+pub(crate) use survey::floor_of;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -138,7 +141,7 @@ impl Consensus {
         position: Option<Bytes>,
     ) -> io::Result<Consensus> {
         let (group, me) = (network.group, network.me);
-        let log = LogStore::new(log)?;
+        let mut log = LogStore::new(log)?;
         let mut position = match position.map(codec::decode::<Position>).transpose() {
             Ok(position) => position.unwrap_or_default(),
             Err(error) => {
@@ -175,6 +178,7 @@ impl Consensus {
             tracing::warn!(%group, from = applied.index, "truncating superseded log entries");
             log.truncate_from(applied.index).await?;
         }
+        survey::raise_vote(&mut log, network.guard.markers.group(group).floor).await?;
         let lost = rebuild.is_some();
         let config = Config {
             cluster_name: format!("group {group}"),
@@ -191,6 +195,8 @@ impl Consensus {
             // commit index.
             enable_leader_restore: Some(false),
             enable_elect: !lost,
+            // The transport reports a follower that has lost entries (`followers`), and it catches up once it is safe.
+            allow_log_reversion: Some(true),
             ..Config::default()
         };
         let config = config.validate().map_err(io::Error::other)?;
@@ -509,10 +515,12 @@ impl Consensus {
         match kind {
             kind::VOTE => {
                 let request = codec::decode::<WireVoteRequest>(body).map_err(malformed)?.for_voter(self.log.vote());
+                self.network.check_candidate(&request)?;
                 Ok(codec::encode(&self.raft.vote(request).await.map_err(stopped)?))
             }
             kind::PRE_VOTE => {
                 let request = codec::decode::<WireVoteRequest>(body).map_err(malformed)?.for_voter(self.log.vote());
+                self.network.check_candidate(&request)?;
                 Ok(codec::encode(&self.raft.pre_vote(request).await.map_err(stopped)?))
             }
             kind::APPEND => {

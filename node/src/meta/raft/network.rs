@@ -23,16 +23,20 @@ use weft_core::ids::{GroupId, ReplicaId, SiteId};
 use weft_core::refusal::Refusal;
 use weft_core::view::View;
 use weft_proto::link::MESSAGE_LIMIT;
-use weft_proto::pb::{RaftMessage, Replica, raft_client::RaftClient};
+use weft_proto::pb::{RaftMessage, raft_client::RaftClient};
 use weft_proto::{PROTOCOL, status};
 
 use super::codec::{self, SnapshotEnd, SnapshotHead, SnapshotPiece, Wire};
+use super::followers::Followers;
 use super::messages::{AppendReply, WireVoteRequest};
 use super::pace::{self, Pacer};
 use super::state_machine::Image;
-use super::types::{Address, Snapshot, TypeConfig, Vote};
+use super::survey::position;
+use super::types::{Address, LogId, Snapshot, TypeConfig, Vote};
 use crate::map::MapCell;
 use crate::peers::Peers;
+use crate::recovery::survey::replica_to_wire;
+use crate::recovery::{Rejection, ReplicaGuard};
 
 /// The message types.
 pub(crate) mod kind {
@@ -52,6 +56,8 @@ pub(crate) mod kind {
     pub(crate) const SNAPSHOT_END: u32 = 8;
     /// A leadership confirmation for a read, carrying the leader id; answered with a flag.
     pub(crate) const CONFIRM: u32 = 9;
+    /// The reply to a sender that was reverted or is of an earlier era. It has no body.
+    pub(crate) const STALE: u32 = 10;
 }
 
 /// Delay before an error is returned to openraft, which would otherwise reopen the stream in a busy loop.
@@ -76,9 +82,18 @@ pub(crate) struct Network {
     pub(crate) map: MapCell,
     pub(crate) peers: Peers,
     pub(crate) pace: Arc<Pacer>,
+    pub(crate) guard: Arc<ReplicaGuard>,
+    /// The era in which the replica was started.
+    pub(crate) era: u64,
+    pub(crate) followers: Arc<Followers>,
 }
 
 impl Network {
+    /// Checks that this replica may support a candidate, which may be itself.
+    pub(super) fn check_candidate(&self, request: &VoteRequest<TypeConfig>) -> Result<(), Refusal> {
+        Ok(self.guard.check_candidate(self.group, request.last_log_id.map(position))?)
+    }
+
     /// A link to a member. `fallback` is its address while the cluster map does not list it.
     pub(crate) fn link(&self, to: ReplicaId, fallback: &str) -> Link {
         Link { network: self.clone(), to, fallback: fallback.to_string() }
@@ -89,6 +104,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Link;
 
     async fn new_client(&mut self, target: ReplicaId, node: &Address) -> Link {
+        self.followers.forget(target);
         self.link(target, &node.addr)
     }
 }
@@ -103,6 +119,7 @@ pub(crate) struct Link {
 
 impl Link {
     fn client(&self) -> Result<RaftClient<Channel>, Refusal> {
+        self.network.guard.check(self.network.group)?;
         let known = self.network.map.node(self.to.node).filter(|node| node.meta_replica() == self.to);
         let channel = match known {
             Some(node) => self.network.peers.node_at(node.id, &node.addr)?,
@@ -112,14 +129,35 @@ impl Link {
     }
 
     fn message(&self, kind: u32, body: Bytes) -> RaftMessage {
-        RaftMessage {
+        let message = RaftMessage {
             protocol: PROTOCOL,
             site: self.network.site.0,
             group: self.network.group.0,
-            from: Some(to_wire(self.network.me)),
-            to: Some(to_wire(self.to)),
+            from: Some(replica_to_wire(self.network.me)),
+            to: Some(replica_to_wire(self.to)),
             kind,
             body,
+            era: self.network.era,
+            ..RaftMessage::default()
+        };
+        self.network.guard.stamp(message, self.to)
+    }
+
+    /// Learns what a reply says about either node, and returns its body.
+    fn receive(&self, reply: RaftMessage) -> Result<Bytes, Refusal> {
+        match self.network.guard.receive(&reply, self.to) {
+            _ if reply.kind == kind::STALE => Err(Rejection::Fenced.into()),
+            Err(Rejection::Fenced) => Err(Rejection::Fenced.into()),
+            // The other node may have published a later generation since it replied.
+            Ok(()) | Err(Rejection::StaleSender) => Ok(reply.body),
+        }
+    }
+
+    /// Records the result of an append by the leader with `vote`, before which the follower had acknowledged `before`.
+    fn note_append(&self, vote: Vote, before: Option<LogId>, result: &AppendResult<TypeConfig>) {
+        if self.network.followers.has_lost_entries(self.to, vote, before, result) {
+            tracing::error!(group = %self.network.group, follower = %self.to, "a follower has lost entries that it acknowledged");
+            self.network.guard.generations.accuse(self.to);
         }
     }
 
@@ -127,7 +165,7 @@ impl Link {
     pub(crate) async fn call(&self, kind: u32, body: Bytes, limit: Duration) -> Result<Bytes, Refusal> {
         let mut client = self.client()?;
         match tokio::time::timeout(limit, client.call(self.message(kind, body))).await {
-            Ok(Ok(reply)) => Ok(reply.into_inner().body),
+            Ok(Ok(reply)) => self.receive(reply.into_inner()),
             Ok(Err(status)) => Err(status::from_status(&status)),
             Err(_) => Err(Refusal::Unknown { why: format!("replica {} did not answer in time", self.to) }),
         }
@@ -151,15 +189,21 @@ impl Link {
         request: &AppendEntriesRequest<TypeConfig>,
         option: &RPCOption,
     ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
+        let before = self.network.followers.acknowledged(self.to, request.vote);
         let reply: AppendReply = self.ask(kind::APPEND, request, option).await?;
-        reply.result_of(request).ok_or_else(|| unreachable("a follower reported a conflict before the first entry"))
+
+        let result = reply.result_of(request);
+        let result = result.ok_or_else(|| unreachable("a follower reported a conflict before the first entry"))?;
+        self.note_append(request.vote, before, &result);
+        Ok(result)
     }
 
-    async fn stream<S>(&self, input: S, option: &RPCOption) -> Result<AnswerStream, Refusal>
+    async fn stream<S>(&self, vote: Vote, input: S, option: &RPCOption) -> Result<AnswerStream, Refusal>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
         let mut client = self.client()?;
+        let before = self.network.followers.acknowledged(self.to, vote);
         let sent = Arc::new(AtomicU64::new(0));
         let (link, count) = (self.clone(), sent.clone());
         // The connection may keep the request stream after the replies are dropped, and openraft requires it to end.
@@ -176,8 +220,7 @@ impl Link {
             Ok(Err(status)) => return Err(status::from_status(&status)),
             Err(_) => return Err(Refusal::Unknown { why: format!("replica {} did not answer in time", self.to) }),
         };
-        let from = (self.to, self.network.pace.clone());
-        let state = Answers { answers, from, sent, received: 0, _answered: answered };
+        let state = Answers { answers, link: self.clone(), vote, before, sent, received: 0, _answered: answered };
         Ok(Box::pin(futures::stream::unfold(Some(state), |state| async move {
             let mut state = state?;
             match state.next().await {
@@ -247,10 +290,6 @@ impl Link {
     }
 }
 
-fn to_wire(replica: ReplicaId) -> Replica {
-    Replica { node: replica.node.0, incarnation: replica.incarnation.0 }
-}
-
 fn unreachable(error: impl ToString) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::from_string(error))
 }
@@ -260,7 +299,10 @@ type AnswerStream = BoxStream<'static, Result<AppendResult<TypeConfig>, RPCError
 /// The replies of an append stream, with the counts needed to tell whether any is outstanding.
 struct Answers {
     answers: tonic::Streaming<RaftMessage>,
-    from: (ReplicaId, Arc<Pacer>),
+    link: Link,
+    vote: Vote,
+    /// The last entry that the follower had acknowledged when the stream began.
+    before: Option<LogId>,
     sent: Arc<AtomicU64>,
     received: u64,
     /// Dropping this ends the request stream.
@@ -274,11 +316,14 @@ impl Answers {
             match tokio::time::timeout(STREAM_TIMEOUT, self.answers.message()).await {
                 Ok(Ok(Some(message))) => {
                     self.received += 1;
-                    let (from, pace) = &self.from;
-                    pace.answered(*from, self.sent.load(Ordering::Relaxed) > self.received);
-                    let answer: StreamAppendResult<TypeConfig> =
-                        codec::decode(message.body).map_err(|error| Refusal::Unknown { why: error.to_string() })?;
-                    return Ok(Some(answer.map_err(Into::into)));
+                    let link = &self.link;
+                    link.network.pace.answered(link.to, self.sent.load(Ordering::Relaxed) > self.received);
+                    let answer: StreamAppendResult<TypeConfig> = codec::decode(link.receive(message)?)
+                        .map_err(|error| Refusal::Unknown { why: error.to_string() })?;
+
+                    let result = answer.map_err(Into::into);
+                    link.note_append(self.vote, self.before, &result);
+                    return Ok(Some(result));
                 }
                 Ok(Ok(None)) => return Ok(None),
                 Ok(Err(status)) => return Err(status::from_status(&status)),
@@ -374,8 +419,9 @@ impl RaftNetworkV2<TypeConfig> for Link {
                 Some(second) => second,
                 None => None,
             };
+            let vote = first.vote;
             let input = futures::stream::iter([Some(first), second].into_iter().flatten()).chain(input);
-            match self.stream(input, &option).await {
+            match self.stream(vote, input, &option).await {
                 Ok(answers) => Ok(answers),
                 Err(refusal) => {
                     tokio::time::sleep(ERROR_PAUSE).await;
@@ -390,6 +436,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.network.check_candidate(&request).map_err(unreachable)?;
         self.ask(kind::VOTE, &WireVoteRequest::from(request), &option).await
     }
 
@@ -398,6 +445,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.network.check_candidate(&request).map_err(unreachable)?;
         self.ask(kind::PRE_VOTE, &WireVoteRequest::from(request), &option).await
     }
 

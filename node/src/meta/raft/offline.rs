@@ -13,8 +13,10 @@ use weft_core::ids::ReplicaId;
 
 use super::codec::{self, Position};
 use super::log::LogStore;
+use super::survey::{position, vote_position};
 use super::types::{Address, Entry, EntryPayload, LeaderId, LogId, Membership, Payload, Vote};
 use crate::meta::log::GroupLog;
+use crate::recovery::survey::ReplicaState;
 
 /// How many applied entries are searched for the last command.
 const LOOKBACK_ENTRIES: u64 = 256;
@@ -23,7 +25,8 @@ const LOOKBACK_ENTRIES: u64 = 256;
 pub(crate) struct OfflineReplica {
     log: LogStore,
     last: LogId,
-    voters: BTreeSet<ReplicaId>,
+    /// One set, or two during a membership change.
+    voters: Vec<BTreeSet<ReplicaId>>,
     newest: Option<Bytes>,
 }
 
@@ -47,7 +50,7 @@ impl OfflineReplica {
         {
             return Err(io::Error::other("its log and its records do not match: start the node once, then stop it"));
         }
-        let mut voters: BTreeSet<ReplicaId> = position.membership.membership().voter_ids().collect();
+        let mut voters = position.membership.membership().get_joint_config().clone();
         let mut newest = None;
         let first = state.last_purged_log_id.map_or(0, |purged| purged.index + 1);
         // Scan the unapplied entries for a membership, and some applied ones for the last command.
@@ -59,7 +62,7 @@ impl OfflineReplica {
                 match entry.payload {
                     EntryPayload::Normal(Payload(command)) => newest = Some(command),
                     EntryPayload::Membership(membership) if Some(entry.log_id) > position.applied => {
-                        voters = membership.voter_ids().collect();
+                        voters.clone_from(membership.get_joint_config());
                     }
                     EntryPayload::Membership(_) | EntryPayload::Blank => {}
                 }
@@ -75,8 +78,20 @@ impl OfflineReplica {
     }
 
     /// The voters, according to the last membership in the log.
-    pub(crate) fn voters(&self) -> &BTreeSet<ReplicaId> {
-        &self.voters
+    pub(crate) fn voters(&self) -> BTreeSet<ReplicaId> {
+        self.voters.iter().flatten().copied().collect()
+    }
+
+    /// What its log shows of it.
+    pub(crate) fn state(&self) -> ReplicaState {
+        let newest = self.newest.as_ref().and_then(|command| weft_core::codec::decode_entry(command).ok());
+        ReplicaState {
+            vote: self.log.vote().map(vote_position),
+            last: Some(position(self.last)),
+            voters: self.voters.iter().filter(|voters| !voters.is_empty()).cloned().collect(),
+            changed: newest.map_or(0, |entry| entry.time.secs),
+            ..ReplicaState::default()
+        }
     }
 
     /// The last command in the log, if it is near the end.
@@ -84,19 +99,18 @@ impl OfflineReplica {
         self.newest.as_ref()
     }
 
-    /// Durably appends a membership with `me`, at `addr`, as the only voter, followed by `command`. This has no effect
-    /// until the node takes the identity `me`: if the other nodes return before that, they overwrite these entries.
+    /// Durably appends a membership with `me`, at `addr`, as the only voter, followed by `commands`.
     ///
     /// # Errors
     /// The disk failed.
-    pub(crate) async fn make_sole_voter(mut self, me: ReplicaId, addr: &str, command: Option<Bytes>) -> io::Result<()> {
+    pub(crate) async fn make_sole_voter(mut self, me: ReplicaId, addr: &str, commands: Vec<Bytes>) -> io::Result<()> {
         let voted = self.log.vote().map_or(0, |vote| vote.leader_id.term);
         let leader = LeaderId::new(voted.max(self.last.leader_id.term) + 1, me);
         self.log.save_vote(&Vote { leader_id: leader, committed: false }).await?;
         let members = BTreeMap::from([(me, Address { addr: addr.to_string() })]);
         let membership = Membership::new(vec![BTreeSet::from([me])], members).map_err(io::Error::other)?;
-        let command = command.map(|command| EntryPayload::Normal(Payload(command)));
-        let payloads = [EntryPayload::Membership(membership)].into_iter().chain(command);
+        let commands = commands.into_iter().map(|command| EntryPayload::Normal(Payload(command)));
+        let payloads = [EntryPayload::Membership(membership)].into_iter().chain(commands);
         let indexes = self.last.index + 1..;
         let entries =
             indexes.zip(payloads).map(|(index, payload)| Entry { log_id: LogId::new(leader, index), payload });

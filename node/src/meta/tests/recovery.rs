@@ -142,6 +142,7 @@ async fn misaddressed_messages_are_rejected_with_the_reason() {
         to: Some(wire),
         kind: 1,
         body: Bytes::from_static(b"garbage"),
+        ..RaftMessage::default()
     };
     let addr = cluster.addr(0);
     let channel = link::channel(std::sync::Arc::new(link::Tcp), &addr).expect("an address");

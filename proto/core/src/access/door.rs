@@ -26,10 +26,12 @@ pub fn need(path: &str) -> Need {
         _ => {}
     }
     match path.strip_prefix("/weft.v1.").unwrap_or_default() {
-        "Site/Join" => Need::Nothing,
+        // Both carry their own proof: a join token, or a signature with an expired certificate's key.
+        "Site/Join" | "Upkeep/RenewExpired" => Need::Nothing,
         "Cluster/GetMap" | "Site/Map" | "Site/ClientIds" | "Site/NodeStatus" | "Site/Whoami" => Need::User,
         "Site/Keys" | "Site/Govern" | "Meta/Guard" => Need::User,
         "Site/CreateVolume" | "Site/DeleteVolume" | "Site/PromoteVolume" | "Meta/Limit" => Need::TenantAdmin,
+        "Upkeep/SetReplication" => Need::TenantAdmin,
         "Site/DrainNode" | "Site/RemoveNode" | "Site/Trust" | "Site/Upgrade" => Need::Admin,
         "Meta/Apply" | "Meta/Query" | "Meta/OpenSession" | "Meta/EndSession" | "Meta/KeepAlive" | "Meta/Recalls" => {
             Need::User
@@ -37,7 +39,7 @@ pub fn need(path: &str) -> Need {
         "Chunk/Put" | "Chunk/Get" | "Chunk/GetMany" | "Chunk/Locate" | "Chunk/Suspect" => Need::User,
         "Chunk/List" => Need::Admin,
         call if call.starts_with("Fsck/") => Need::Admin,
-        // Site/Heartbeat, Site/Renew, Meta/Garbage, Chunk/Delete, Chunk/Digest, all of Raft.
+        // Site/Heartbeat, Site/Renew, Upkeep/Reassign, Meta/Garbage, Chunk/Delete, Chunk/Digest, Raft and Recovery.
         _ => Need::Node,
     }
 }
@@ -54,6 +56,9 @@ mod tests {
             "/weft.v1.Raft/Snapshot",
             "/weft.v1.Site/Heartbeat",
             "/weft.v1.Site/Renew",
+            "/weft.v1.Upkeep/Reassign",
+            "/weft.v1.Recovery/Survey",
+            "/weft.v1.Recovery/Force",
             "/weft.v1.Chunk/Delete",
             "/weft.v1.Chunk/Digest",
             "/weft.v1.Meta/Garbage",

@@ -14,6 +14,7 @@ use crate::namespace::inode::{Extent, ExtentBody, Kind, SlotRef};
 use crate::namespace::lease::Notice;
 use crate::namespace::lock::{Lock, LockKind, LockSet};
 use crate::namespace::op::{AllocateMode, Commit, Held, Op, RenameMode, SetAttr, SetTime, XattrMode};
+use crate::namespace::relocate::Move;
 use crate::namespace::step::Step;
 use crate::namespace::switch::{Expect, FileMetadata, Revision, Source, Switch};
 use crate::namespace::volume::AttachVolume;
@@ -121,9 +122,12 @@ code_enum!(Step {
     120 => FreePast { volume },
     130 => Settle { volume },
     170 => RemoveSessions { sessions },
+    180 => SkipInodes { volumes, random },
+    181 => Relocate { volume, moves },
     200 => Mirror { volume, step },
 });
 code_struct!(Piece { offset, len, sum });
+code_struct!(Move { record, from, to, pg });
 
 code_enum!(Op {
     1 => Mkdir { parent, name, mode },

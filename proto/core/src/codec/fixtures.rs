@@ -48,6 +48,7 @@ use crate::namespace::lease::Room;
 use crate::namespace::lock::{Lock, LockKind, LockSet};
 use crate::namespace::op::{AllocateMode, Commit, Held, Op, RenameMode, SetAttr, SetTime, XattrMode};
 use crate::namespace::outcome::Outcome;
+use crate::namespace::relocate::Move;
 use crate::namespace::snapshot::{Dying, Kept, Schedule, Snapshot};
 use crate::namespace::step::Step;
 use crate::namespace::switch::{Expect, FileMetadata, Revision, Source, Switch};
@@ -105,7 +106,7 @@ fn formats() -> Vec<Format> {
         Target Terms Timestamp Token Told Transfer Trouble TrustCommand TrustNews TrustOutcome TrustRecord User
         Volume XattrMode XattrName Expect FileMetadata Revision Source Switch AccessKey KeyCommand
         AccessRequest Attachment CatalogEntry Change Counters Event Expr Grant Guard Inspection Membership Policy
-        PolicyUpdate RequestState Room Rules Tenant TenantUpdate VolumeAsk GovernAsk GovernAnswer NewGroup
+        PolicyUpdate RequestState Room Rules Tenant TenantUpdate VolumeAsk GovernAsk GovernAnswer NewGroup Move
     }
 }
 
@@ -132,7 +133,7 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         site_past(PgId(7)) site_peer(SiteId(7)) site_pg(PgId(7)) site_token(7) site_trust() site_user(user)
         site_access_key(7) site_rules() site_counters() site_request(7) site_event(true, 7)
         site_catalog(crate::ids::SlotId(7), ino) guard(space) reserved(volume)
-        ended_clients(space, 7) site_new_group(GroupId(7)) site_next_group()
+        ended_clients(space, 7) site_new_group(GroupId(7)) site_next_group() site_client_block(7) site_next_tenant()
         site_volume(volume) small(volume, ino) snapshot(volume, epoch) snapshot_name(volume, &name) space(space)
         write_lease(volume, ino) xattr(volume, ino, &xattr)
     };

@@ -41,6 +41,7 @@ code_enum!(MirrorOp {
     5 => Forget,
     6 => Verify,
     7 => Dismiss { site, volume },
+    8 => VerifyDeep,
 });
 code_enum!(MirrorStep {
     1 => Hold(follower),
@@ -74,6 +75,8 @@ code_enum!(Ask {
     5 => Release { volume, token, keep },
     6 => Changed { volume, since },
     7 => Later { volume, from, to, place, skip },
+    8 => Confirm { volume, epoch, id },
+    9 => Digest { volume, chunk, pg, len },
 });
 code_enum!(Told {
     1 => Hello(hello),
@@ -86,6 +89,7 @@ code_enum!(Told {
     8 => Refused(refusal),
     9 => Packed { len, pieces },
     10 => Later { at, page },
+    11 => Digest(digest),
 });
 code_struct!(Hello { protocol, site, name, node, addr, serves });
 code_struct!(Offer { volume, token, follower, have });

@@ -30,6 +30,9 @@ code_enum!(SiteCommand {
     160 => Govern { by, change },
     170 => AddGroup { existing, replicas },
     171 => GroupReady { group },
+    180 => AdvanceIds { random, seen_version },
+    181 => SkipLostChanges,
+    182 => SetReplication { volumes, replication },
     200 => Peer(command),
 });
 code_enum!(SiteOutcome {

@@ -7,9 +7,10 @@ use super::requests::{self, RequestState};
 use super::{Counters, Expr, Membership, Policy, Rules, Tenant, governs, rules};
 use crate::access::principal::{Principal, check_name};
 use crate::ids::{PrincipalId, TenantId, VolumeId};
+use crate::level::FeatureLevel;
 use crate::namespace::fail::Fail;
 use crate::refusal::Refusal;
-use crate::site::{access_keys, records, trust};
+use crate::site::{access_keys, identities, records, trust};
 use crate::time::Timestamp;
 use crate::view::Overlay;
 use crate::{codec, keys};
@@ -135,6 +136,17 @@ pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, by: PrincipalId, chan
     Ok(())
 }
 
+/// Raises the version of the rules to at least `min_version`, so that every node takes them in place of its own.
+pub(crate) fn raise_version(out: &mut Overlay<'_>, min_version: u64) -> Result<(), Fail> {
+    let mut rules = rules(out)?;
+    rules.version = min_version.max(rules.version + 1);
+
+    let counters = Counters { rules_version: rules.version, ..Counters::read(out)? };
+    out.put(keys::site_rules(), codec::encode(&rules));
+    out.put(keys::site_counters(), codec::encode(&counters));
+    Ok(())
+}
+
 impl Context<'_, '_> {
     pub(super) fn user(&self) -> Result<&Principal, Fail> {
         self.author.as_ref().ok_or_else(|| invalid("this needs users, and a cluster without TLS has none".into()))
@@ -237,7 +249,9 @@ impl Context<'_, '_> {
         let taken = self.tenants_in_use()?.into_iter().chain(self.rules.tenants.iter().map(|tenant| tenant.id));
         let taken: std::collections::BTreeSet<_> = taken.collect();
         let known = self.tenant(name).ok().map(|known| known.id);
-        match id.or(known).or_else(|| (1..).map(TenantId).find(|id| !taken.contains(id))) {
+        let mut unused =
+            (identities::next_tenant(self.out)?.0..=u32::MAX).map(TenantId).filter(|id| !taken.contains(id));
+        match id.or(known).or_else(|| unused.next()) {
             _ if name.parse::<u64>().is_ok() => Err(invalid("a tenant's name must not be a number".into())),
             Some(id) if id.0 != 0 && self.rules.tenant(id).is_none_or(|other| other.name == name) => {
                 Ok(Tenant { id, name: name.into(), weight: 1, ..Tenant::default() })
@@ -282,6 +296,9 @@ impl Context<'_, '_> {
             return Err(invalid(format!("tenant {name} has volumes or users: delete and revoke them first")));
         }
         self.rules.tenants.retain(|tenant| tenant.id != id);
+        if crate::machine::has_level(self.out, FeatureLevel::RECOVERY)? {
+            identities::retire_tenant(self.out, id)?;
+        }
         self.record(id, "tenant-deleted", format!("tenant {name}"));
         Ok(())
     }

@@ -14,8 +14,8 @@ mod rules;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use change::apply;
 pub use change::{Change, PolicyUpdate, TenantUpdate};
+pub(crate) use change::{apply, raise_version};
 pub use expr::{Expr, MAX_EXPR_BYTES, MAX_EXPR_DEPTH, SyntaxError};
 pub use message::{GovernAnswer, GovernAsk, Inspection, VolumeAsk};
 pub(crate) use rules::Counters;

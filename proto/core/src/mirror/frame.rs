@@ -87,6 +87,27 @@ pub enum Ask {
         /// The snapshot's id.
         since: u64,
     },
+    /// Asks whether an epoch still stands for a snapshot: a source that was restored from an older copy gives its
+    /// epochs out again. The response is `Done`, or the error `NoSnapshot`. Needs [`FeatureLevel::RECOVERY`].
+    Confirm {
+        /// The source volume.
+        volume: VolumeId,
+        /// The snapshot's epoch on the source.
+        epoch: Epoch,
+        /// The snapshot's id.
+        id: u64,
+    },
+    /// Asks for the digest of a chunk's data. The response is `Digest`. Needs [`FeatureLevel::RECOVERY`].
+    Digest {
+        /// A volume that references the chunk.
+        volume: VolumeId,
+        /// The chunk's id on the source.
+        chunk: ChunkId,
+        /// The placement group that stores it.
+        pg: PgId,
+        /// The length of the whole chunk.
+        len: u32,
+    },
 }
 
 /// A response from a mirror's source.
@@ -132,6 +153,8 @@ pub enum Told {
         /// The compressed pieces.
         pieces: Bytes,
     },
+    /// The SHA-256 of a chunk's data.
+    Digest(Bytes),
 }
 
 /// The handshake message that identifies a peer.

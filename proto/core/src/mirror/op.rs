@@ -68,6 +68,8 @@ pub enum MirrorOp {
         /// The destination volume's name.
         volume: String,
     },
+    /// Like `Verify`, and also compares the data of every chunk. Returns `Done`.
+    VerifyDeep,
 }
 
 /// Rejects operations that would modify a mirror's destination. Locks always succeed without being recorded:
@@ -132,12 +134,12 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &MirrorOp) -> Result<Outcome, Fail> {
             mirror(&mut state)?.terms = validated(*policy)?;
             Ok(())
         }
-        MirrorOp::Verify => match mirror(&mut state)? {
+        MirrorOp::Verify | MirrorOp::VerifyDeep => match mirror(&mut state)? {
             Target { base: Point { id: 0, .. }, .. } => {
                 Err(Refusal::Invalid { why: "nothing has arrived whole yet".into() }.into())
             }
             target => {
-                target.check = Some(Check { asked: tx.now, ..Check::default() });
+                target.check = Some(Check::requested(tx.now, *op == MirrorOp::VerifyDeep));
                 Ok(())
             }
         },

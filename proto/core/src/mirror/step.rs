@@ -501,6 +501,14 @@ pub fn changed(view: &dyn View, volume: VolumeId, since: u64) -> Result<bool, Vi
     found.map_or(Ok(true), |snapshot| changed_since(view, volume, snapshot.epoch))
 }
 
+/// The id of a volume's snapshot of an epoch, if it has one.
+///
+/// # Errors
+/// The store failed.
+pub fn id_at(view: &dyn View, volume: VolumeId, epoch: Epoch) -> Result<Option<u64>, ViewError> {
+    Ok(records::get::<Snapshot>(view, &keys::snapshot(volume, epoch))?.map(|snapshot| snapshot.id))
+}
+
 /// Finds a volume's newest snapshot with the given id. Other sites that have it usually use the same name.
 ///
 /// # Errors

@@ -1,7 +1,8 @@
 //! Verifies a mirror by comparing each delta of the source's snapshot with the published snapshot.
 //!
 //! Two chunks are equal if they have the same origin: their checksums were verified on arrival and are verified again
-//! on every read. If this site has compacted inline data into a chunk of its own, the data itself must be compared.
+//! on every read. If this site has compacted inline data into a chunk of its own, the data itself must be compared. A
+//! deep verification trusts no id, and compares the digests of all chunks.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -40,6 +41,18 @@ pub struct Check {
 }
 
 impl Check {
+    /// The count of compared items in a request for a deep verification. The encoding has no room for a flag.
+    const DEEP: u64 = u64::MAX;
+
+    pub(crate) fn requested(asked: Timestamp, deep: bool) -> Check {
+        Check { asked, compared: if deep { Check::DEEP } else { 0 }, ..Check::default() }
+    }
+
+    /// Whether this is a pending request to compare the data of every chunk too.
+    pub fn is_deep_request(&self) -> bool {
+        self.done.is_none() && self.compared == Check::DEEP
+    }
+
     /// Records a difference.
     pub fn differs(&mut self, what: String) {
         if self.differ == 0 {
@@ -190,6 +203,18 @@ impl Compare<'_> {
             }
             _ => false,
         }
+    }
+}
+
+/// A best-effort path of a file in the local snapshot of an epoch, for messages.
+///
+/// # Errors
+/// The store failed.
+pub fn path_of(view: &dyn View, volume: VolumeId, epoch: Epoch, ino: Ino) -> Result<String, ViewError> {
+    match Layers::at(view, volume, epoch) {
+        Ok(is) => path(&is, volume, &Delta::Gone { ino }),
+        Err(Fail::View(error)) => Err(error),
+        Err(_) => Ok(format!("inode {ino}")),
     }
 }
 

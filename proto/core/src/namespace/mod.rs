@@ -24,6 +24,7 @@ pub mod outcome;
 pub mod query;
 pub(crate) mod records;
 pub mod recount;
+pub mod relocate;
 pub mod search;
 pub(crate) mod session;
 pub mod snapshot;

@@ -6,6 +6,7 @@ mod reclaim;
 pub(crate) use self::drop_volume::{add_reference, drop_volume, release};
 pub(crate) use self::reclaim::{finish_truncation, forget, reap, reap_one};
 use super::compact::Piece;
+use super::relocate::Move;
 use crate::ids::{ChunkId, ClientId, Ino, PgId, SpaceId, VolumeId};
 use crate::mirror::MirrorStep;
 
@@ -77,6 +78,21 @@ pub enum Step {
     RemoveSessions {
         /// The sessions. Open ones are skipped.
         sessions: Vec<(ClientId, SpaceId)>,
+    },
+    /// Skips inode numbers, past any that were given out after this state was copied. A leader proposes it before its
+    /// first other command since its node started.
+    SkipInodes {
+        /// At most [`crate::limits::STEP_RECORDS`] volumes.
+        volumes: Vec<VolumeId>,
+        /// A random number.
+        random: u64,
+    },
+    /// Points extent records at copies of their chunks in other placement groups ([`super::relocate`]).
+    Relocate {
+        /// The volume that stores the records.
+        volume: VolumeId,
+        /// At most [`super::relocate::MAX_MOVES`] moves.
+        moves: Vec<Move>,
     },
 }
 

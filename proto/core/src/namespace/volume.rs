@@ -3,6 +3,7 @@
 use crate::codec;
 use crate::ids::{Epoch, Ino, SpaceId, VolumeId};
 use crate::keys;
+use crate::limits::STEP_RECORDS;
 use crate::namespace::fail::Fail;
 use crate::namespace::garbage;
 use crate::namespace::inode::{Inode, Kind};
@@ -12,6 +13,7 @@ use crate::namespace::records;
 use crate::namespace::tx::blank;
 use crate::record::Head;
 use crate::refusal::Refusal;
+use crate::site::identities;
 use crate::time::Timestamp;
 use crate::view::Overlay;
 
@@ -68,6 +70,19 @@ pub(crate) fn attach(out: &mut Overlay<'_>, now: Timestamp, attach: &AttachVolum
     out.put(keys::head(attach.volume), codec::encode(&head));
     out.put(keys::space(attach.space), codec::encode(&true));
     Ok(Outcome::Done)
+}
+
+/// Skips a random number of inode numbers in each volume. A mount that outlives a restore then finds the files that
+/// were lost missing, and does not take new files for them.
+pub(crate) fn skip_inodes(out: &mut Overlay<'_>, volumes: &[VolumeId], random: u64) -> Result<Outcome, Fail> {
+    Refusal::check_size("the list of volumes", volumes.len() as u64, STEP_RECORDS as u64)?;
+    for volume in volumes {
+        if let Some(head) = records::get::<Head>(out, &keys::head(*volume))? {
+            let next_ino = Ino(identities::skipped(head.next_ino.0, Ino::MAX.0, random));
+            out.put(keys::head(*volume), codec::encode(&Head { next_ino, ..head }));
+        }
+    }
+    Ok(Outcome::Stepped { more: false })
 }
 
 /// Sets a volume's hard quotas. Write leases are recalled first, because their write-backs might not fit.

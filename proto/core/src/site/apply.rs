@@ -1,6 +1,7 @@
 //! Applies a [`SiteCommand`]. This is the only way in which the cluster's records change.
 
 use super::clone;
+use super::identities;
 use super::loss;
 use super::peers;
 use super::records::{self, SiteHead};
@@ -54,7 +55,12 @@ pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, command: &SiteCommand
         SiteCommand::VolumeReady { volume } => volume_ready(out, &mut next, *volume)?,
         SiteCommand::DeleteVolume { volume } => delete_volume(out, &mut next, *volume)?,
         SiteCommand::VolumeGone { volume } => volume_gone(out, &mut next, *volume)?,
-        SiteCommand::ClientIds { count } => client_ids(&mut next, *count)?,
+        SiteCommand::ClientIds { count } => client_ids(out, &mut next, *count)?,
+        SiteCommand::AdvanceIds { random, seen_version } => {
+            identities::advance(out, &mut next, now, *random, *seen_version)?
+        }
+        SiteCommand::SkipLostChanges => loss::skip_lost_changes(out, &mut next)?,
+        SiteCommand::SetReplication { volumes, replication } => set_replication(out, &mut next, volumes, *replication)?,
         SiteCommand::DrainNode { node, on } => removal::drain(out, &mut next, *node, *on)?,
         SiteCommand::RemoveNode { node, force } => removal::remove(out, &mut next, *node, *force)?,
         SiteCommand::AcceptLoss { survivor, lost_logs } => loss::accept(out, &mut next, *survivor, *lost_logs)?,
@@ -332,6 +338,26 @@ fn volume_ready(out: &mut Overlay<'_>, head: &mut SiteHead, id: VolumeId) -> Res
     Ok(SiteOutcome::Done)
 }
 
+fn set_replication(
+    out: &mut Overlay<'_>,
+    head: &mut SiteHead,
+    volumes: &[VolumeId],
+    replication: u8,
+) -> Result<SiteOutcome, Fail> {
+    check_count("the list of volumes", volumes.len())?;
+    if !(1..=MAX_REPLICATION).contains(&replication) {
+        return Err(invalid("the replication factor must be 1 to 3").into());
+    }
+
+    for id in volumes {
+        if let Some(volume) = records::volume(out, *id)?.filter(|volume| volume.replication != replication) {
+            out.put(keys::site_volume(*id), codec::encode(&Volume { replication, ..volume }));
+            head.version += 1;
+        }
+    }
+    Ok(SiteOutcome::Done)
+}
+
 fn delete_volume(out: &mut Overlay<'_>, head: &mut SiteHead, id: VolumeId) -> Result<SiteOutcome, Fail> {
     let Some(mut volume) = records::volume(out, id)? else {
         return Err(Refusal::NoVolume { what: id.to_string() }.into());
@@ -361,15 +387,15 @@ fn volume_gone(out: &mut Overlay<'_>, head: &mut SiteHead, id: VolumeId) -> Resu
 }
 
 /// Client ids are not part of the cluster map, so its version does not change.
-fn client_ids(head: &mut SiteHead, count: u32) -> Result<SiteOutcome, Fail> {
+fn client_ids(out: &mut Overlay<'_>, head: &mut SiteHead, count: u32) -> Result<SiteOutcome, Fail> {
     if count == 0 || count > MAX_CLIENT_IDS {
         return Err(invalid("the number of client ids requested must be 1 to 1024").into());
     }
-    let first = head.next_client;
+    let first = identities::first_client(out, head.next_client, count)?;
     if first + u64::from(count) > CLIENTS_END {
         return Err(Refusal::NoSpace { why: "client ids are exhausted".into() }.into());
     }
-    head.next_client += u64::from(count);
+    head.next_client = first + u64::from(count);
     Ok(SiteOutcome::ClientIds { site: head.site, first, count })
 }
 

@@ -83,9 +83,8 @@ pub(super) fn ready(out: &mut Overlay<'_>, id: GroupId) -> SiteOutcome {
 /// After a forced recovery, removes the groups that the survivor has no replica of and that hold no volume. They would
 /// never have a leader again, and as the least loaded they would get every new volume. `gap` ids are skipped.
 pub(super) fn remove_lost(out: &mut Overlay<'_>, survivor: NodeId, gap: u32) -> Result<(), Fail> {
+    skip_ids(out, gap)?;
     let groups = records::groups(out)?;
-    let next = GroupId(next_id(out, &groups)?.0 + gap);
-    out.put(keys::site_next_group(), codec::encode(&next));
     let used: BTreeSet<GroupId> = records::volumes(out)?.iter().map(|volume| volume.group).collect();
     let new: BTreeSet<GroupId> = new_groups(out)?.iter().map(|group| group.id).collect();
     for Group { id, replicas } in groups {
@@ -95,6 +94,13 @@ pub(super) fn remove_lost(out: &mut Overlay<'_>, survivor: NodeId, gap: u32) -> 
             out.remove(keys::site_new_group(id));
         }
     }
+    Ok(())
+}
+
+/// Skips `gap` group ids.
+pub(super) fn skip_ids(out: &mut Overlay<'_>, gap: u32) -> Result<(), Fail> {
+    let next = GroupId(next_id(out, &records::groups(out)?)?.0 + gap);
+    out.put(keys::site_next_group(), codec::encode(&next));
     Ok(())
 }
 

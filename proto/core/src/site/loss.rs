@@ -1,8 +1,7 @@
-//! Forced recovery from a permanent loss of quorum, using the state of one surviving node.
+//! The commands that follow a permanent loss of the system group's quorum.
 //!
 //! Entries that only the lost nodes had are gone, even if acknowledged, and with them id allocations and placement
-//! changes. None of these may be confused with later state. Every metadata node therefore gets a new Raft identity, and
-//! every id and version skips far beyond anything that can have been lost.
+//! changes. None of these may be confused with later state, so ids and versions skip far beyond them.
 
 use super::apply::invalid;
 use super::records::{self, SiteHead};
@@ -21,7 +20,8 @@ const ID_GAP: u32 = 64;
 /// The amount to add to a node's `lost_logs`, since a lost entry may have increased it.
 const LOST_LOGS_GAP: u32 = 8;
 
-/// Continues the cluster from `survivor` alone, whose count of discarded logs becomes `lost_logs`.
+/// Continues the cluster from `survivor` alone, whose count of discarded logs becomes `lost_logs`. Every other metadata
+/// node gets a new Raft identity too.
 pub(super) fn accept(
     out: &mut Overlay<'_>,
     head: &mut SiteHead,
@@ -37,15 +37,7 @@ pub(super) fn accept(
             if node.replica() == survivor { lost_logs } else { node.lost_logs.saturating_add(LOST_LOGS_GAP) };
         out.put(keys::site_node(node.id), codec::encode(&node));
     }
-    let later = |epoch: PgEpoch| PgEpoch(epoch.0 + VERSION_GAP);
-    for pg in records::pgs(out)? {
-        // Shift the history too, which preserves the knowledge of which members are complete.
-        if let Some(PgPast { pg, took, served }) = records::past(out, pg.id)? {
-            let served = served.into_iter().map(|(replica, epoch)| (replica, later(epoch))).collect();
-            out.put(keys::site_past(pg), codec::encode(&PgPast { pg, took: later(took), served }));
-        }
-        out.put(keys::site_pg(pg.id), codec::encode(&Pg { epoch: later(pg.epoch), ..pg }));
-    }
+    skip_epochs(out)?;
     if let Some(mut record) = trust::record(out)? {
         // Surviving nodes may have seen later versions, and users created in lost entries still have certificates.
         record.version += VERSION_GAP;
@@ -63,4 +55,26 @@ pub(super) fn accept(
     head.next_view += ID_GAP;
     head.next_node += ID_GAP;
     Ok(SiteOutcome::Done)
+}
+
+/// Skips what [`super::SiteCommand::AdvanceIds`] leaves alone: surviving nodes may still act on lost placement epochs,
+/// and hold replicas of groups that were added in lost entries.
+pub(super) fn skip_lost_changes(out: &mut Overlay<'_>, head: &mut SiteHead) -> Result<SiteOutcome, Fail> {
+    skip_epochs(out)?;
+    super::groups::skip_ids(out, ID_GAP)?;
+    head.version += VERSION_GAP;
+    Ok(SiteOutcome::Done)
+}
+
+fn skip_epochs(out: &mut Overlay<'_>) -> Result<(), Fail> {
+    let later = |epoch: PgEpoch| PgEpoch(epoch.0 + VERSION_GAP);
+    for pg in records::pgs(out)? {
+        // Shift the history too, which preserves the knowledge of which members are complete.
+        if let Some(PgPast { pg, took, served }) = records::past(out, pg.id)? {
+            let served = served.into_iter().map(|(replica, epoch)| (replica, later(epoch))).collect();
+            out.put(keys::site_past(pg), codec::encode(&PgPast { pg, took: later(took), served }));
+        }
+        out.put(keys::site_pg(pg.id), codec::encode(&Pg { epoch: later(pg.epoch), ..pg }));
+    }
+    Ok(())
 }

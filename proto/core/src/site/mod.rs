@@ -5,6 +5,7 @@ mod apply;
 mod clone;
 pub mod fencing;
 mod groups;
+pub(crate) mod identities;
 mod index;
 mod loss;
 pub mod peers;
@@ -12,12 +13,13 @@ pub mod plan;
 pub(crate) mod records;
 mod removal;
 pub mod tenant;
+pub mod tolerance;
 pub mod trust;
 
 pub(crate) use apply::apply;
 pub use groups::{NewGroup, new_groups};
 pub use index::MapIndex;
-pub use records::map;
+pub use records::{map, map_version};
 
 use crate::ids::{
     GroupId, Incarnation, NodeId, PgEpoch, PgId, ReplicaId, SiteId, SlotId, SpaceId, TenantId, ViewId, VolumeId,
@@ -165,6 +167,23 @@ pub enum SiteCommand {
     GroupReady {
         /// The group.
         group: GroupId,
+    },
+    /// Moves ids and versions past any that were given out after this state was copied. A leader proposes it before
+    /// its first other command since its node started. Returns `Done`.
+    AdvanceIds {
+        /// A random number.
+        random: u64,
+        /// The highest version of the map, the trust state or the rules that a node is known to have.
+        seen_version: u64,
+    },
+    /// Moves placement epochs and group ids past those in entries that were lost with a quorum. Returns `Done`.
+    SkipLostChanges,
+    /// Sets the replication factor of volumes. Their groups then move the stored data. Returns `Done`.
+    SetReplication {
+        /// The volumes. Those of one space share chunks, and must get the same factor.
+        volumes: Vec<VolumeId>,
+        /// The replication factor, 1 to 3.
+        replication: u8,
     },
 }
 

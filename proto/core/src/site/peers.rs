@@ -40,6 +40,22 @@ pub struct PeerSite {
     pub only: Vec<String>,
 }
 
+impl PeerSite {
+    /// The entry of [`PeerSite::only`] for a peer that may mirror nothing. No volume can have this name, so nodes of
+    /// every release enforce it.
+    pub const NO_VOLUME: &'static str = "/";
+
+    /// Whether the peer may mirror every volume.
+    pub fn reads_everything(&self) -> bool {
+        self.only.is_empty()
+    }
+
+    /// Whether the peer may mirror no volume.
+    pub fn reads_nothing(&self) -> bool {
+        self.only == [PeerSite::NO_VOLUME]
+    }
+}
+
 /// A command that changes the trusted peer sites.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerCommand {

@@ -45,6 +45,14 @@ pub fn map(view: &dyn View) -> Result<SiteMap, ViewError> {
     })
 }
 
+/// The version of the cluster map, without building it.
+///
+/// # Errors
+/// As [`map`].
+pub fn map_version(view: &dyn View) -> Result<u64, ViewError> {
+    Ok(head(view)?.map_or(0, |head| head.version))
+}
+
 pub(super) fn head(view: &dyn View) -> Result<Option<SiteHead>, ViewError> {
     get(view, &keys::site())
 }

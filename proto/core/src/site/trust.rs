@@ -15,6 +15,7 @@ use crate::access::principal::Principal;
 use crate::codec;
 use crate::ids::{Incarnation, PrincipalId};
 use crate::keys;
+use crate::level::FeatureLevel;
 use crate::namespace::fail::Fail;
 use crate::refusal::Refusal;
 use crate::time::Timestamp;
@@ -24,8 +25,7 @@ use crate::view::{Overlay, View, ViewError};
 pub const MAX_TOKENS: usize = 256;
 /// The maximum number of users that are not revoked.
 pub const MAX_USERS: usize = 10_000;
-/// The maximum length of the revocation list. The oldest entries are dropped, on the assumption that their certificates
-/// have long expired.
+/// The length from which the revocation list drops users whose credentials have expired. It drops no others.
 pub const MAX_REVOKED: usize = 10_000;
 /// The maximum number of CAs trusted at once.
 pub const MAX_AUTHORITIES: usize = 4;
@@ -35,7 +35,7 @@ pub const LIVE_KEYS: usize = 2;
 /// The seconds until every serving node knows a new key: several lease terms, plus clock skew.
 pub const KEY_PROPAGATION_S: i64 = 10;
 /// The seconds before and after a credential's expiry during which it is reported as expiring.
-pub const EXPIRY_WARNING_S: i64 = 14 * 86_400;
+pub const EXPIRY_WARNING_S: i64 = 30 * 86_400;
 
 /// Secret bytes: hidden from `Debug` output and zeroised on drop.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -232,6 +232,28 @@ pub fn expires_soon(until: i64, now: i64) -> bool {
     (now - EXPIRY_WARNING_S..now + EXPIRY_WARNING_S).contains(&until)
 }
 
+/// The cluster administrator whose credential lasts longest, even if that has expired.
+pub fn last_admin(users: &[User]) -> Option<&User> {
+    users.iter().filter(|user| !user.revoked && user.principal.is_cluster_admin()).max_by_key(|user| user.until)
+}
+
+/// Checks that revoking the user `name` leaves a cluster administrator with a valid credential.
+///
+/// # Errors
+/// [`Refusal::Invalid`].
+pub fn check_admin_remains(users: &[User], name: &str, now: i64) -> Result<(), Refusal> {
+    let admins = users.iter().filter(|user| !user.revoked && user.principal.is_cluster_admin());
+    let (named, others): (Vec<&User>, Vec<&User>) = admins.partition(|user| user.principal.name == name);
+    if named.is_empty() || others.iter().any(|user| user.until > now) {
+        return Ok(());
+    }
+
+    Err(invalid(&format!(
+        "{name} is the last administrator with a valid credential: add another first, with `weft user add NAME --role \
+         admin`"
+    )))
+}
+
 /// Checks that a data directory may join with a token now. It is called before [`TrustCommand::UseToken`] is proposed,
 /// so that unauthenticated callers cannot write to the log, and again when the command is applied.
 ///
@@ -313,7 +335,7 @@ pub(super) fn apply(out: &mut Overlay<'_>, now: Timestamp, command: &TrustComman
         TrustCommand::Found { .. } => return Err(invalid("the cluster already has a CA").into()),
         TrustCommand::AddUser { principal, until } => add_user(out, &mut record, principal, *until)?,
         TrustCommand::RenewUser { name, until } => renew_user(out, name, *until)?,
-        TrustCommand::RevokeUser { name } => revoke_user(out, &mut record, name)?,
+        TrustCommand::RevokeUser { name } => revoke_user(out, &mut record, now, name)?,
         TrustCommand::AddToken(token) => add_token(out, now, token)?,
         TrustCommand::UseToken { id, hash, incarnation } => use_token(out, now, *id, hash, *incarnation)?,
         TrustCommand::AddKey { secret } => {
@@ -409,15 +431,34 @@ fn renew_user(out: &mut Overlay<'_>, name: &str, until: i64) -> Result<TrustOutc
 }
 
 /// Idempotent.
-fn revoke_user(out: &mut Overlay<'_>, record: &mut TrustRecord, name: &str) -> Result<TrustOutcome, Fail> {
-    let named: Vec<User> = users(out)?.into_iter().filter(|user| user.principal.name == name).collect();
+fn revoke_user(
+    out: &mut Overlay<'_>,
+    record: &mut TrustRecord,
+    now: Timestamp,
+    name: &str,
+) -> Result<TrustOutcome, Fail> {
+    let all = users(out)?;
+    // Earlier entries must be replayed as the release that wrote them applied them.
+    let is_guarded = crate::machine::has_level(out, FeatureLevel::RECOVERY)?;
+    if is_guarded {
+        check_admin_remains(&all, name, now.secs)?;
+    }
+
+    let named: Vec<&User> = all.iter().filter(|user| user.principal.name == name).collect();
     let live = named.iter().find(|user| !user.revoked);
     let Some(user) = live.or(named.last()) else { return Err(invalid(&format!("no such user: {name}")).into()) };
-    let user = User { revoked: true, ..user.clone() };
+    let user = User { revoked: true, ..User::clone(user) };
     if !record.revoked.contains(&user.principal.id) {
         record.revoked.push(user.principal.id);
-        let old = record.revoked.len().saturating_sub(MAX_REVOKED);
-        record.revoked.drain(..old);
+        let excess = record.revoked.len().saturating_sub(MAX_REVOKED);
+        if !is_guarded {
+            record.revoked.drain(..excess);
+        } else if excess > 0 {
+            let is_valid = |id: &PrincipalId| {
+                all.binary_search_by_key(id, |user| user.principal.id).is_ok_and(|at| all[at].until > now.secs)
+            };
+            record.revoked.retain(is_valid);
+        }
         out.put(keys::site_user(user.principal.id), codec::encode(&user));
     }
     Ok(TrustOutcome::User(user))

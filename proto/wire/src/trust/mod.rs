@@ -7,10 +7,11 @@
 //!
 //! `names` defines the names in certificates, `verify` verifies them, and `keys` holds the replaceable TLS state.
 //! `secure` wraps connections in TLS, `permits` limits their number, and `handshakes` sheds excess handshakes.
-//! `credential` is the credential file. Between sites, `sites` sets up TLS and `bundle` is the trust bundle.
+//! `credential` is the credential file, and `expired` renews an expired certificate. Between sites, `sites` sets up TLS and `bundle` is the trust bundle.
 
 mod bundle;
 mod credential;
+mod expired;
 mod handshakes;
 mod keys;
 mod names;
@@ -22,6 +23,7 @@ mod verify;
 
 pub use bundle::{parse_bundle, print_bundle};
 pub use credential::{Credential, CredentialError};
+pub use expired::{sign_renewal, verify_renewal};
 pub use handshakes::{PendingHandshake, PendingHandshakes};
 pub use keys::{Identity, NewKey, Now, Trust, new_key};
 pub use names::{Name, NodeName, UserName};

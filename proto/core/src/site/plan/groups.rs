@@ -1,16 +1,18 @@
 //! The number of metadata groups, and the placement of their replicas: first by failure domain, then by load.
 //!
 //! Invariants: a group replaces one replica at a time, and shrinks only if the extra replica adds no fault tolerance.
-//! Raft removes a replica only once the others are voters. Rebalancing happens only while every group is fully
-//! replicated, and moves one replica per planning round.
+//! Raft removes a replica only once the others are voters. Separating failure domains comes before rebalancing, which
+//! happens only while every group is fully replicated. Both move one replica per planning round.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::Round;
 use super::choice::domain_overlap;
+use crate::broken::Bug;
 use crate::ids::{NodeId, ReplicaId};
 use crate::limits::{MAX_GROUPS, MAX_VOTERS};
+use crate::site::tolerance::{MIN_HOSTS, nodes_per_host, spare_hosts};
 use crate::site::{Group, Node, NodeStatus, SiteCommand};
 
 /// A drain never shrinks a group below this many replicas.
@@ -33,8 +35,15 @@ fn voters(meta_nodes: usize) -> usize {
 /// The desired number of replicas per group. Draining nodes count only if too few nodes would remain without them.
 pub(super) fn wanted(nodes: &[Node]) -> usize {
     let meta = nodes.iter().filter(|node| node.meta).count();
-    let staying = nodes.iter().filter(|node| node.meta && !node.draining).count();
-    if staying >= MIN_DRAIN_REPLICAS { voters(staying) } else { voters(meta).min(MIN_DRAIN_REPLICAS) }
+    let hosts = nodes_per_host(nodes.iter().filter(|node| node.meta && !node.draining));
+    let staying = hosts.iter().sum();
+    if staying < MIN_DRAIN_REPLICAS {
+        return voters(meta).min(MIN_DRAIN_REPLICAS);
+    }
+
+    // Three voters on three hosts survive more than five of which one host has three.
+    let can_spread = |count: &usize| hosts.iter().map(|nodes| (*nodes).min(count / 2)).sum::<usize>() >= *count;
+    (MIN_HOSTS..=voters(staying)).rev().step_by(2).find(can_spread).unwrap_or(voters(staying))
 }
 
 /// Whether a node is eligible for new replicas.
@@ -81,6 +90,9 @@ pub(super) fn plan(round: &Round<'_>) -> Vec<SiteCommand> {
         if !replicas.is_empty() && replicas != *before {
             commands.push(SiteCommand::SetGroup { group: *id, replicas });
         }
+    }
+    if commands.is_empty() && !Bug::VotersCrowded.is_on() {
+        commands.extend(round.map.groups.iter().rev().find_map(|group| spread(round, group, wanted, &held)));
     }
     if commands.is_empty() {
         commands.extend(rebalance(round, &meta, wanted, &held));
@@ -137,13 +149,46 @@ fn assign(
     Some(next)
 }
 
+/// Moves one replica to a node that shares fewer failure domains with the others, or drops a surplus replica that lets
+/// one host take the quorum with it.
+fn spread(round: &Round<'_>, group: &Group, wanted: usize, held: &BTreeMap<NodeId, usize>) -> Option<SiteCommand> {
+    let Group { id, replicas } = group;
+    if replicas.len() < wanted || !replicas.iter().all(|replica| is_settled(round, *replica)) {
+        return None;
+    }
+    let overlap = |replicas: &[ReplicaId]| domain_overlap(round, replicas.iter().map(|replica| replica.node));
+    let before = overlap(replicas);
+    if before == (0, 0, 0) {
+        return None;
+    }
+
+    // The last replicas come first, so that the preferred leader stays if it can.
+    let without = |gone: &ReplicaId| replicas.iter().copied().filter(|other| other != gone).collect::<Vec<_>>();
+    let others = replicas.iter().rev().map(without).min_by_key(|others| overlap(others))?;
+
+    let has_hosts = nodes_per_host(round.nodes.iter().filter(|node| node.meta && !node.draining)).len() >= MIN_HOSTS;
+    let nodes = replicas.iter().filter_map(|replica| round.node(replica.node));
+    if replicas.len() > wanted && has_hosts && spare_hosts(nodes, replicas.len() / 2 + 1) == 0 {
+        return Some(SiteCommand::SetGroup { group: *id, replicas: others });
+    }
+
+    let is_free =
+        |node: &&Node| node.meta && takes_replicas(round, node) && !replicas.iter().any(|r| r.node == node.id);
+    let moved = |node: &Node| [&others[..], &[node.meta_replica()]].concat();
+    let best = round.nodes.iter().filter(is_free).min_by_key(|node| (overlap(&moved(node)), held.get(&node.id)))?;
+    (overlap(&moved(best)) < before).then(|| SiteCommand::SetGroup { group: *id, replicas: moved(best) })
+}
+
+/// Whether a replica's node is alive and keeps it.
+fn is_settled(round: &Round<'_>, replica: ReplicaId) -> bool {
+    round.is_alive(replica.node) && !round.is_lost_meta(replica) && !needs_replacement(round, replica)
+}
+
 /// Moves one replica from a more loaded node to one that is still no more loaded afterwards, unless that puts more
 /// replicas into one failure domain. The system group moves last, because every node and client uses it.
 fn rebalance(round: &Round<'_>, meta: &[&Node], wanted: usize, held: &BTreeMap<NodeId, usize>) -> Option<SiteCommand> {
     let groups = &round.map.groups;
-    let is_there = |replica: &ReplicaId| {
-        round.is_alive(replica.node) && !round.is_lost_meta(*replica) && !needs_replacement(round, *replica)
-    };
+    let is_there = |replica: &ReplicaId| is_settled(round, *replica);
     if groups.iter().any(|group| group.replicas.len() != wanted || !group.replicas.iter().all(is_there)) {
         return None;
     }

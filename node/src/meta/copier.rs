@@ -1,0 +1,178 @@
+//! Reads and stores whole chunks on behalf of a group's leader, for mirrors and for changes of replication.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use weft_core::entry::Command;
+use weft_core::ids::{ChunkId, ClientId, PgId, SpaceId};
+use weft_core::mirror::copies::Copy;
+use weft_core::refusal::Refusal;
+use weft_core::site::MemberState;
+
+use super::Group;
+use super::upload::{Upload, upload};
+use crate::chunk::index::ChunkKey;
+use crate::chunk::read_from_member;
+use crate::chunk::service::ChunkService;
+use crate::map::MapCell;
+use crate::parts::Rng;
+use crate::peers::Peers;
+use crate::site::service::SiteService;
+
+/// Attempts to store a chunk, each under a new id, before the error is returned.
+const TRIES: u32 = 6;
+const BACKOFF: Duration = Duration::from_millis(200);
+/// Timeout of a local read. After it, as after a local error, all members are tried.
+const LOCAL_READ_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The session under which a leader uploads chunks and commits references to them.
+pub(crate) struct Uploader {
+    pub(crate) client: ClientId,
+    pub(crate) space: SpaceId,
+    /// The replication factor when the session was opened.
+    pub(crate) factor: u8,
+    /// The last chunk counter issued, and the counters that may still be referenced.
+    numbers: Mutex<(u64, BTreeSet<u64>)>,
+}
+
+impl Uploader {
+    /// Opens a session for a volume.
+    pub(crate) async fn open(copier: &Copier, group: &Group, space: SpaceId, factor: u8) -> Result<Uploader, Refusal> {
+        let client = copier.site.client_id().await?;
+        group.propose(None, Command::OpenSession { client, space }).await?;
+        let numbers = Mutex::new((first_counter(&*copier.rng), BTreeSet::new()));
+        let made = Uploader { client, space, factor, numbers };
+        made.keep_alive(group);
+        Ok(made)
+    }
+
+    /// Registers the session as live, with its `named_below` watermark. A leader forgets both when it loses leadership.
+    pub(crate) fn keep_alive(&self, group: &Group) {
+        let below = self.named_below();
+        let mut sessions = group.sessions().lock();
+        sessions.own((self.client, self.space));
+        sessions.named_below((self.client, self.space), below);
+    }
+
+    /// The watermark: each lower counter is already referenced or never will be.
+    fn named_below(&self) -> u64 {
+        let numbers = self.numbers.lock();
+        numbers.1.first().copied().unwrap_or(numbers.0 + 1)
+    }
+
+    /// Resets the pending counters to those of `stored`. Call only when no upload is in flight.
+    pub(crate) fn only(&self, stored: impl Iterator<Item = ChunkId>) {
+        let stored = stored.filter(|chunk| chunk.client == self.client).map(|chunk| chunk.counter).collect();
+        self.numbers.lock().1 = stored;
+    }
+
+    fn next(&self) -> ChunkId {
+        let mut numbers = self.numbers.lock();
+        numbers.0 += 1;
+        let counter = numbers.0;
+        numbers.1.insert(counter);
+        ChunkId { client: self.client, counter }
+    }
+
+    /// Records that a chunk is now referenced or never will be.
+    pub(crate) fn settle(&self, chunk: ChunkId) {
+        if chunk.client == self.client {
+            self.numbers.lock().1.remove(&chunk.counter);
+        }
+    }
+}
+
+/// Reads and stores chunks for the leaders of this node.
+#[derive(Clone)]
+pub(crate) struct Copier {
+    pub(crate) map: MapCell,
+    pub(crate) peers: Peers,
+    /// The chunk server of this node, if it has one.
+    pub(crate) chunks: Option<ChunkService>,
+    pub(crate) rng: Arc<dyn Rng>,
+    /// Allocates client ids.
+    pub(crate) site: SiteService,
+}
+
+/// The chunk counter before a client's first. It is random, so that chunk ids stay distinct even if a client id repeats.
+pub(super) fn first_counter(rng: &dyn Rng) -> u64 {
+    rng.roll() >> 2
+}
+
+impl Copier {
+    /// The replication factor of a space.
+    pub(crate) fn factor_of(&self, space: SpaceId) -> Option<u8> {
+        self.map.index().volumes_of(space).find(|volume| !volume.deleting).map(|volume| volume.replication)
+    }
+
+    /// Copies a chunk of this cluster into the uploader's space.
+    pub(crate) async fn copy(&self, key: ChunkKey, len: u32, uploader: &Uploader) -> Result<Copy, Refusal> {
+        let (data, _) = self.read(key, len).await?;
+        self.store(data, uploader).await
+    }
+
+    /// Stores a chunk with the present replication factor of its space.
+    pub(crate) async fn store(&self, data: Bytes, uploader: &Uploader) -> Result<Copy, Refusal> {
+        let len = data.len() as u32;
+        let mut tries = 0;
+        loop {
+            let chunk = uploader.next();
+            let map = self.map.get();
+            let factor = self.factor_of(uploader.space).unwrap_or(uploader.factor);
+            let what = Upload { space: uploader.space, chunk, factor, data: data.clone() };
+            match upload(&self.peers, self.chunks.as_ref(), &map, &*self.rng, what).await {
+                Ok(pg) => return Ok(Copy { chunk, pg: PgId(pg), len }),
+                Err(refusal) => {
+                    uploader.settle(chunk);
+                    tries += 1;
+                    if tries == TRIES {
+                        return Err(map.no_room(factor).unwrap_or(refusal));
+                    }
+                }
+            }
+            tokio::time::sleep(BACKOFF * tries).await;
+        }
+    }
+
+    /// Reads a chunk of this cluster, with its checksums, from any member that has it.
+    pub(crate) async fn read(&self, key: ChunkKey, len: u32) -> Result<(Bytes, Vec<u32>), Refusal> {
+        let unknown = || Refusal::Unknown { why: format!("placement group {} is not known", key.pg) };
+        let pg = self.map.pg(key.pg).ok_or_else(unknown)?;
+        let mut last = Refusal::Unknown { why: format!("placement group {} has no member", key.pg) };
+        if let Some(own) = self.chunks.as_ref().filter(|own| pg.members.iter().any(|member| own.is(member.replica)))
+            && let Ok(Ok(read)) = tokio::time::timeout(LOCAL_READ_TIMEOUT, own.read_here(key, len)).await
+        {
+            return Ok(read);
+        }
+        for state in [MemberState::Serving, MemberState::Leaving, MemberState::Behind, MemberState::Away] {
+            for member in pg.members.iter().filter(|member| member.state == state) {
+                match read_from_member(&self.peers, key, len, member.replica).await {
+                    Ok(chunk) => return Ok((chunk.data, chunk.sums)),
+                    Err(refusal) => last = refusal,
+                }
+            }
+        }
+        Err(last)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_interrupted_upload_does_not_hold_back_the_watermark() {
+        let uploader = Uploader { client: ClientId(5), space: SpaceId(1), factor: 1, numbers: Mutex::default() };
+        let chunks: Vec<ChunkId> = std::iter::repeat_with(|| uploader.next()).take(4).collect();
+        uploader.settle(chunks[1]);
+        assert_eq!(uploader.named_below(), 1);
+        // The first chunk was being stored when the transfer ended.
+        uploader.only(chunks[2..3].iter().copied());
+        assert_eq!(uploader.named_below(), 3);
+        uploader.settle(chunks[2]);
+        assert_eq!(uploader.named_below(), 5);
+    }
+}

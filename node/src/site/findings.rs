@@ -1,0 +1,97 @@
+//! What a node knows to be wrong with itself and with the groups that it leads, for `weft cluster status` and for the
+//! alert rules.
+
+use prometheus_client::encoding::text;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::Registry;
+use weft_core::access::principal::Principal;
+use weft_core::ids::{GroupId, VolumeId};
+use weft_core::machine;
+use weft_core::site::{SiteMap, tolerance, trust};
+use weft_proto::pb;
+
+use crate::meta::{Group, Groups};
+use crate::mirror;
+use crate::recovery::Generations;
+
+/// The findings of a node.
+pub(crate) fn gather(groups: Option<&Groups>, generations: &Generations, map: &SiteMap) -> pb::NodeFindings {
+    let mut findings =
+        pb::NodeFindings { reverted: generations.is_reverted(), reverts: generations.reverts(), ..Default::default() };
+    let Some(groups) = groups else { return findings };
+
+    findings.replicas_set_aside = groups.replicas_set_aside();
+    findings.awaited_groups =
+        groups.guard().markers.get().request.and_then(|request| request.groups).unwrap_or_default();
+    findings.mirrors = mirror::troubles(groups, map);
+    for group in groups.led() {
+        let stalled = group.consensus().stalled_voters().into_iter();
+        findings.stalled_replicas.extend(stalled.map(|node| pb::StalledReplica { group: group.id().0, node: node.0 }));
+        findings.relocations.extend(group.relocations().report(map, group.id()));
+        if group.consensus().has_applied_own_term() {
+            findings.volumes_without_records.extend(volumes_without_records(&group, map).iter().map(|id| id.0));
+        }
+    }
+    findings
+}
+
+/// The volumes that the map places in a group, and that the group's records know nothing of.
+pub(crate) fn volumes_without_records(group: &Group, map: &SiteMap) -> Vec<VolumeId> {
+    let placed = map.volumes.iter().filter(|volume| volume.group == group.id() && volume.ready && !volume.deleting);
+    let is_missing = |id: &VolumeId| group.read_local(|view| machine::knows_volume(view, *id)) == Ok(false);
+    placed.map(|volume| volume.id).filter(is_missing).collect()
+}
+
+/// Removes what concerns the volumes of other tenants.
+pub(crate) fn confine(findings: &mut pb::NodeFindings, user: &Principal, map: &SiteMap) {
+    let sees = |id: u64| map.volume(VolumeId(id)).is_some_and(|volume| user.sees(volume.tenant));
+    findings.volumes_without_records.retain(|id| sees(*id));
+    findings.mirrors.retain(|mirror| sees(mirror.volume));
+
+    let own = map.volumes.iter().filter(|volume| user.sees(volume.tenant));
+    let spaces: std::collections::BTreeSet<u64> = own.map(|volume| volume.space.0).collect();
+    findings.relocations.retain(|relocation| spaces.contains(&relocation.space));
+}
+
+/// The findings, and the risks that the map shows, as a page of metrics.
+pub(crate) fn metrics(findings: &pb::NodeFindings, groups: Option<&Groups>, map: &SiteMap, now: i64) -> String {
+    let mut registry = Registry::with_prefix("weft");
+    let mut gauge = |name: &str, help: &str, value: u64| {
+        registry.register(name, help, ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX)));
+    };
+    let count = |count: usize| count as u64;
+
+    gauge("node_reverted", "1 while the node catches up after a start from an older copy", findings.reverted.into());
+    gauge("raft_stalled_voters", "Voters that do not keep up with this leader", count(findings.stalled_replicas.len()));
+    gauge("raft_awaited_groups", "Groups that accept-loss finds no replica of", count(findings.awaited_groups.len()));
+    let lost = count(findings.volumes_without_records.len());
+    gauge("volumes_without_records", "Volumes that the groups led here have no records of", lost);
+    let stalled = count(findings.mirrors.iter().filter(|mirror| mirror.stalled).count());
+    gauge("mirrors_stalled", "Mirrors that cannot go on by themselves", stalled);
+    let left = findings.relocations.iter().map(|relocation| relocation.left_bytes).sum();
+    gauge("replication_left_bytes", "Data that does not have its volume's replication factor yet", left);
+
+    let may_fail = count(tolerance::hosts_may_fail(map, |_, _| true));
+    gauge("cluster_hosts_may_fail", "Hosts that may fail without an outage, by the cluster map", may_fail);
+    let crowded = count(tolerance::crowded_groups(map).len() + tolerance::crowded_pgs(map));
+    gauge("cluster_groups_on_one_host", "Metadata and placement groups that needlessly depend on one host", crowded);
+    let single = count(tolerance::single_copy_volumes(map).len());
+    gauge("cluster_single_copy_volumes", "Volumes with one replica in a cluster of several chunk nodes", single);
+    let open = count(map.peers.iter().filter(|peer| peer.reads_everything()).count());
+    gauge("cluster_sites_reading_all", "Trusted sites that may mirror every volume", open);
+    if let Some(until) = groups.and_then(last_admin_until) {
+        let left = u64::try_from(until - now).unwrap_or(0);
+        gauge("admin_credential_left_seconds", "Time until the last administrator's credential expires", left);
+    }
+
+    let mut page = String::new();
+    // Writing to a string cannot fail.
+    let _ = text::encode(&mut page, &registry);
+    page
+}
+
+/// `None` without a replica of the system group, or without users.
+fn last_admin_until(groups: &Groups) -> Option<i64> {
+    let users = groups.group(GroupId::SYSTEM)?.read_local(trust::users).ok().filter(|users| !users.is_empty())?;
+    Some(trust::last_admin(&users).map_or(0, |admin| admin.until))
+}
