@@ -67,3 +67,63 @@ groups:
         labels: { severity: info }
         annotations:
           summary: "{{ $value }} credentials expire soon. See `weft user list`."
+      - alert: WeftLastAdminExpiring
+        expr: min by (job) (weft_admin_credential_left_seconds) < 30 * 86400
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "The last administrator's credential expires soon. Run `weft user renew`."
+      - alert: WeftNodeReverted
+        expr: weft_node_reverted == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} started from an older copy of its data, and has not caught up."
+      - alert: WeftReplicaStalled
+        expr: weft_raft_stalled_voters > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "A voter does not keep up with {{ $labels.instance }}. See `weft cluster status`."
+      - alert: WeftSurvivorAwaited
+        expr: weft_raft_awaited_groups > 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "The recovery on {{ $labels.instance }} waits for a node with a current replica. See the runbook."
+      - alert: WeftVolumeWithoutRecords
+        expr: weft_volumes_without_records > 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "The metadata of {{ $value }} volumes is lost. `weft cluster status` names them."
+      - alert: WeftGroupsOnOneHost
+        expr: max by (job) (weft_cluster_groups_on_one_host) > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} groups depend on one host, and have not moved apart. See `weft cluster status`."
+      - alert: WeftSingleReplica
+        expr: max by (job) (weft_cluster_single_copy_volumes) > 0
+        for: 1h
+        labels: { severity: info }
+        annotations:
+          summary: "{{ $value }} volumes keep one replica. See `weft volume replication --help`."
+      - alert: WeftReplicationStuck
+        expr: weft_replication_left_bytes > 0 and changes(weft_replication_left_bytes[30m]) == 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "Data does not reach its replication factor. See `weft cluster status`."
+      - alert: WeftMirrorStalled
+        expr: weft_mirrors_stalled > 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value }} mirrors cannot go on by themselves. See `weft mirror list`."
+      - alert: WeftSitesReadEverything
+        expr: max by (job) (weft_cluster_sites_reading_all) > 1
+        for: 1h
+        labels: { severity: info }
+        annotations:
+          summary: "{{ $value }} sites may read every volume. See `weft site trust import --help`."

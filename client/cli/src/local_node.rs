@@ -4,16 +4,18 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 
+use weft_node::disk::RealDisk;
 use weft_node::identity::{DataDirLock, Identity};
-use weft_node::meta::force_recovery::{ForcedRecovery, RecoveryError};
 use weft_node::node::Node;
 use weft_node::parts::Parts;
 use weft_node::real;
 use weft_node::settings::Settings;
 use weft_node::site::setup;
 use weft_node::trust::key_store;
+use weft_node::trust::recover_admin::{self, RecoverAdminError};
 use weft_node::trust::token::JoinToken;
-use weft_proto::link::{Dial, Loopback};
+use weft_proto::link::{Dial, Loopback, Tcp};
+use weft_proto::trust::Credential;
 
 use crate::failure::Failure;
 
@@ -145,26 +147,26 @@ pub(crate) async fn is_member(settings: &Settings) -> Result<bool, Failure> {
     member.map_err(|error| Failure::new(format!("inspect {}: {error}", settings.data.display())))
 }
 
-/// Makes a stopped node the only voter after quorum loss, once `agreed` has confirmed its state.
-pub(crate) async fn force_recovery(
-    settings: &Settings,
-    agreed: impl AsyncFnOnce(&ForcedRecovery) -> Result<(), Failure>,
-) -> Result<Identity, Failure> {
-    let (parts, _lock) = parts(settings)?;
-    let failed = |error: RecoveryError| {
-        Failure::new(format!("recover from quorum loss with {}: {error}", settings.data.display()))
+/// Gets the credential of the administrator `name`: from the cluster if it runs, otherwise from the stopped node.
+pub(crate) async fn recover_admin(settings: &Settings, name: &str) -> Result<Credential, Failure> {
+    let failed = |error: &dyn std::fmt::Display| {
+        Failure::new(format!("recover an administrator from {}: {error}", settings.data.display()))
     };
-    let alone = ForcedRecovery::inspect(settings, &parts).await.map_err(failed)?;
-    alone.check_others_unreachable(&parts).await.map_err(failed)?;
-    agreed(&alone).await?;
-    // Check again: another node may have started during the prompt.
-    alone.check_others_unreachable(&parts).await.map_err(failed)?;
-    let identity = alone.identity().clone();
-    alone.execute().await.map_err(failed)?;
-    Ok(identity)
+    // Opening the directory would create it.
+    std::fs::read_dir(&settings.data).map_err(|error| failed(&error))?;
+    let disk = Arc::new(RealDisk::open(&settings.data).map_err(|error| failed(&error))?);
+
+    let asked = recover_admin::request(settings, disk, Arc::new(Tcp), Arc::new(real::RealClock), name).await;
+    let Err(unreachable @ RecoverAdminError::Unreachable(_)) = asked else {
+        return asked.map_err(|error| failed(&error));
+    };
+    let (parts, _lock) = real::open(settings)
+        .map_err(|_| failed(&unreachable).hint("stop this node, and run the command again: it then needs no quorum"))?;
+    recover_admin::issue(settings, &parts, name).await.map_err(|error| failed(&error))
 }
 
-fn parts(settings: &Settings) -> Result<(Parts, DataDirLock), Failure> {
+/// Locks the data directory, and opens the machine's disk, clock and network.
+pub(crate) fn parts(settings: &Settings) -> Result<(Parts, DataDirLock), Failure> {
     real::open(settings).map_err(|error| Failure::new(error.to_string()))
 }
 

@@ -71,14 +71,17 @@ Examples:
     },
     /// Compare a mirror with its source: all names, attributes and extents. Fails if anything differs
     #[command(after_help = "\
-Example:
-  weft mirror verify photos
+Examples:
+  weft mirror verify photos           compare names, attributes and chunk references
+  weft mirror verify photos --deep    also compare the contents
 
-Files are compared by their chunk references, so no file data is sent. To verify the chunks themselves, run
-`weft fsck --deep` on each site.")]
+No file data crosses the link. With --deep, each site reads its own copy, and they compare digests.")]
     Verify {
         /// The destination volume
         volume: String,
+        /// Also read all data on both sites, and compare it
+        #[arg(long)]
+        deep: bool,
     },
     /// Make a mirror writable at its last complete snapshot, to fail over or to work on this site
     #[command(after_help = "\

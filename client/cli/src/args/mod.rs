@@ -34,7 +34,7 @@ pub(crate) use self::files::{
 pub(crate) use self::gateway::{GatewayArgs, KeyCommand, UiArgs};
 pub(crate) use self::governance::{AccessCommand, AuditArgs, CatalogCommand, PolicyCommand};
 pub(crate) use self::mirror::{MirrorCommand, PolicyArgs, RemoteVolume};
-pub(crate) use self::node::{ClusterCommand, DevArgs, FsckArgs, NodeArgs, NodeCommand};
+pub(crate) use self::node::{AcceptLossArgs, ClusterCommand, DevArgs, FsckArgs, NodeArgs, NodeCommand};
 pub(crate) use self::release::{
     DatasetCommand, EnvCommand, LineageArgs, LineageFormat, ModelCommand, PublishArgs, ReleaseCommand, ReportCommand,
     ServeArgs,
@@ -44,7 +44,7 @@ pub(crate) use self::stream::{DEFAULT_STREAMS, StreamArgs, StreamCommand};
 pub(crate) use self::table::TableCommand;
 pub(crate) use self::tenant::{TenantCommand, TenantLimits};
 pub(crate) use self::trust::{SiteCommand, Squash, TrustCommand, UserCommand};
-pub(crate) use self::volume::VolumeCommand;
+pub(crate) use self::volume::{ReplicationArgs, VolumeCommand};
 
 const TOP_EXAMPLES: &str = "\
 Try it:

@@ -6,6 +6,7 @@ use clap::{Args, Subcommand, builder::ValueParser};
 use weft_node::settings::Role;
 
 use super::values;
+use super::volume::ReplicationArgs;
 
 /// `weft dev`.
 #[derive(Debug, Args)]
@@ -198,21 +199,43 @@ Example, on the second machine:
         #[arg(long, value_name = "TOKEN", env = "WEFT_JOIN_TOKEN", hide_env_values = true)]
         token: Option<String>,
     },
-    /// Last resort: recover from permanent loss of the metadata quorum, using one surviving node
+    /// Set the replication factor of all volumes, for existing data too
     #[command(after_help = "\
-Example, on the surviving node, while it is stopped:
-  weft cluster accept-loss --config node.toml
+Example, after a cluster has grown from one node to three:
+  weft cluster replication 3
 
-Shows how recent the node's metadata is, and asks for confirmation. Changes that only the lost nodes had are
-discarded. Fails while another metadata node is reachable. Afterwards, never start two of the lost nodes with
-their old data directories. If those directories can still be recovered, do that instead: it loses nothing.")]
-    AcceptLoss {
-        /// The surviving node's settings file
+New volumes get the factor of the root volume. To change a single volume, use `weft volume replication`.
+The data stays usable while it is copied. Ctrl-C only stops waiting.")]
+    Replication(ReplicationArgs),
+    /// Last resort: recover from permanent loss of the metadata quorum
+    #[command(after_help = "\
+Example, on one surviving metadata node, while it is stopped and the other survivors run:
+  weft cluster accept-loss --config node.toml --lost 3,4 --dry-run
+  weft cluster accept-loss --config node.toml --lost 3,4
+  weft node --config node.toml
+
+Each metadata group continues from its newest replica on any survivor. Changes that only the lost nodes had are
+gone. Nothing is deleted: a replica that is given up moves to `set-aside` in its data directory. The recovery
+enables this version's features, as `weft cluster upgrade` does.
+If the lost nodes' data directories can still be recovered, do that instead: it loses nothing.")]
+    AcceptLoss(AcceptLossArgs),
+    /// Make an administrator's credential from a metadata node's data directory
+    #[command(after_help = "\
+Example, on a metadata node, as the owner of its data directory:
+  weft cluster recover-admin --config node.toml
+
+Use it when the last administrator's credential is lost or has expired. The node may be running or stopped.
+An existing credential file is kept as FILE.old. The audit trail records the recovery.")]
+    RecoverAdmin {
+        /// The node's settings file
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
-        /// Do not ask for confirmation
-        #[arg(short, long)]
-        yes: bool,
+        /// The administrator. A running cluster adds this user if necessary
+        #[arg(long, default_value = "admin")]
+        name: String,
+        /// Where to write the credential. Default: the --credential path
+        #[arg(long, value_name = "FILE")]
+        out: Option<PathBuf>,
     },
     /// Show cluster health, nodes, metadata groups, placement and free space
     #[command(after_help = "\
@@ -240,6 +263,24 @@ First restart the nodes with the new binary, one at a time. Until this command r
 format and the previous binary can be put back. Afterwards it refuses the data directories; old mounts keep working.
 If a node is too old or not running, nothing changes, the node is named, and the exit code is 1.")]
     Upgrade,
+}
+
+/// `weft cluster accept-loss`.
+#[derive(Debug, Args)]
+pub(crate) struct AcceptLossArgs {
+    /// The settings file of a stopped, surviving metadata node
+    #[arg(long, value_name = "FILE")]
+    pub(crate) config: PathBuf,
+    /// The ids of all metadata nodes that will not come back. The recovery then waits for every other one, and gives
+    /// up a group that none of those has. Without this, such a group stays unavailable
+    #[arg(long, value_name = "NODE,..", value_delimiter = ',')]
+    pub(crate) lost: Vec<u32>,
+    /// Only show what would be lost
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    pub(crate) yes: bool,
 }
 
 /// `weft fsck`.

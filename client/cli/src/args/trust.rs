@@ -151,17 +151,18 @@ Example:
 
 The bundle contains no secrets, but it must reach the other site unmodified.")]
     Export,
-    /// Trust another site, and allow it to mirror this site's volumes
+    /// Trust another site, and say which volumes of this site it may mirror
     #[command(after_help = "\
 Examples:
-  weft site trust import centre.site
-  weft site trust import edge.site --only photos           allow it to read only that volume
+  weft site trust import edge.site --none                  mirror its volumes here; it may read nothing
+  weft site trust import centre.site --only photos         allow it to read only that volume
+  weft site trust import standby.site                      allow it to read every volume
   weft site trust import edge.site --at 203.0.113.7:7400   override the address in the bundle
   weft site trust import centre.site --outbound            this site accepts no inbound connections
 
 Each site must import the other's bundle. Importing again, for example after `weft cluster rotate --ca` on the
-other site, replaces the bundle. --as, --outbound and --only persist until you give new values or remove the
-site; --at must be given each time.")]
+other site, replaces the bundle. --as, --outbound, --only and --none persist until you give new values or
+remove the site; --at must be given each time.")]
     Import {
         /// The other site's trust bundle, from `weft site trust export`; `-` reads standard input
         #[arg(value_name = "FILE")]
@@ -178,6 +179,12 @@ site; --at must be given each time.")]
         /// The volumes that it may mirror. Default: all
         #[arg(long, value_name = "VOLUME,..", value_delimiter = ',')]
         only: Vec<String>,
+        /// It may mirror no volume of this site. Its own volumes can still be mirrored here
+        #[arg(long, conflicts_with = "only")]
+        none: bool,
+        /// It may mirror every volume again, after --only or --none
+        #[arg(long, conflicts_with_all = ["only", "none"])]
+        all: bool,
     },
     /// List the trusted sites
     List,

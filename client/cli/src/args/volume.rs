@@ -1,11 +1,22 @@
 //! Arguments of `weft volume`.
 
-use clap::{Subcommand, builder::ValueParser};
+use clap::{Args, Subcommand, builder::ValueParser};
 use weft_client::Name;
 
 use super::files::path_parser;
 use super::snapshot::{SnapshotName, entry_name};
 use crate::path::ClusterPath;
+
+/// `weft volume replication` and `weft cluster replication`.
+#[derive(Debug, Args)]
+pub(crate) struct ReplicationArgs {
+    /// Replicas of each chunk, 1 to 3
+    #[arg(value_name = "N", value_parser = clap::value_parser!(u8).range(1..=3))]
+    pub(crate) replicas: u8,
+    /// Return once the copying has started
+    #[arg(long)]
+    pub(crate) no_wait: bool,
+}
 
 /// `weft volume`.
 #[derive(Debug, Subcommand)]
@@ -90,6 +101,20 @@ Only metadata is copied, not file data. The clone stays usable throughout.")]
         /// Return once flattening has started
         #[arg(long)]
         no_wait: bool,
+    },
+    /// Set a volume's replication factor, for existing data too
+    #[command(after_help = "\
+Examples:
+  weft volume replication team 3              show progress; Ctrl-C only stops waiting
+  weft volume replication team 3 --no-wait    `weft cluster status` shows what is left
+
+It also applies to the volume's snapshots, and to the volumes that share its data as clones or origin. The data
+stays usable while it is copied. To change all volumes, use `weft cluster replication`.")]
+    Replication {
+        /// The volume
+        name: String,
+        #[command(flatten)]
+        args: ReplicationArgs,
     },
     /// List the volumes
     List,

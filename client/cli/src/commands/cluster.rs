@@ -1,19 +1,17 @@
-//! `weft cluster`. The subcommands `status`, `wait` and `upgrade` have their own modules.
+//! `weft cluster`. The larger subcommands have their own modules.
 
 use std::path::PathBuf;
 
 use serde_json::json;
-use weft_client::site::SiteMap;
-use weft_client::{CredentialFile, GroupId, NodeId};
-use weft_node::meta::force_recovery::{ForcedRecovery, SurvivingGroup};
+use weft_client::CredentialFile;
 use weft_proto::trust::issued_by;
 use zeroize::Zeroizing;
 
-use super::{status, upgrade, wait};
+use super::{recover, replication, status, upgrade, wait};
 use crate::args::{ClusterCommand, ConnectArgs};
 use crate::connect::{close, connect, credential};
 use crate::failure::{Doing, Failure};
-use crate::{confirm, human, local_node, output};
+use crate::{local_node, output};
 
 /// Runs a `weft cluster` subcommand.
 pub(crate) async fn run(to: &ConnectArgs, command: ClusterCommand, json: bool) -> Result<(), Failure> {
@@ -22,7 +20,11 @@ pub(crate) async fn run(to: &ConnectArgs, command: ClusterCommand, json: bool) -
             init(to, config, name, groups, replication, plain, json).await
         }
         ClusterCommand::Join { config, peer, token } => join(config, peer, token, json).await,
-        ClusterCommand::AcceptLoss { config, yes } => accept_loss(config, yes, json).await,
+        ClusterCommand::AcceptLoss(args) => recover::accept_loss(args, json).await,
+        ClusterCommand::RecoverAdmin { config, name, out } => {
+            recover::recover_admin(to, &config, &name, out, json).await
+        }
+        ClusterCommand::Replication(args) => replication::run(to, None, args, json).await,
         ClusterCommand::Token { expires } => token(to, expires, json).await,
         ClusterCommand::Rotate { ca, drop, now } => rotate(to, ca, drop, now, json).await,
         ClusterCommand::Status => status::run(to, json).await,
@@ -101,50 +103,6 @@ async fn join(config: PathBuf, peer: String, token: Option<String>, json: bool) 
     output::line(format!("start it: weft node --config {}", config.display()))
 }
 
-/// Recovers from quorum loss with a stopped, surviving node.
-async fn accept_loss(config: PathBuf, yes: bool, json: bool) -> Result<(), Failure> {
-    let settings = local_node::load(&config)?;
-    let identity = local_node::force_recovery(&settings, async |alone: &ForcedRecovery| {
-        for line in surviving_groups(alone.map(), alone.identity().node, &alone.left()) {
-            if json { output::note(line) } else { output::line(line)? }
-        }
-        let site = &alone.identity().site_name;
-        let means =
-            "data that only other nodes have, and changes acknowledged after these times, will be lost permanently";
-        if yes { Ok(()) } else { confirm::typed(&format!("recover cluster {site}"), means, site).await }
-    });
-    let identity = identity.await?;
-    let node = identity.node;
-    if json {
-        return output::exact_json(&json!({ "name": identity.site_name, "node": node.0 }));
-    }
-    output::line(format!("node {node} is now the only voter; start it: weft node --config {}", config.display()))?;
-    output::line(
-        "then join new nodes, wait until `weft cluster status` says healthy, and check for lost data: weft \
-         fsck --deep",
-    )
-}
-
-/// One line per metadata group: its volumes, and how recent the node's replica is, if it has one.
-fn surviving_groups(map: &SiteMap, node: NodeId, left: &[SurvivingGroup]) -> Vec<String> {
-    let mut lines = Vec::new();
-    for group in &map.groups {
-        let volumes = map.volumes.iter().filter(|volume| volume.group == group.id).map(|volume| volume.name.as_str());
-        let mut volumes = volumes.collect::<Vec<_>>().join(", ");
-        if group.id == GroupId::SYSTEM {
-            volumes = "the cluster map".into();
-        }
-        lines.push(match left.iter().find(|left| left.group == group.id) {
-            Some(SurvivingGroup { last, until, .. }) => {
-                let until = until.map_or_else(|| "an unknown time".into(), human::time);
-                format!("metadata group {} ({volumes}): node {node} has it up to {until}, entry {last}", group.id)
-            }
-            None => format!("metadata group {} ({volumes}): node {node} has no replica: IT IS LOST", group.id),
-        });
-    }
-    lines
-}
-
 /// Prints a join token.
 async fn token(to: &ConnectArgs, expires: u32, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
@@ -189,22 +147,4 @@ async fn rotate(to: &ConnectArgs, ca: bool, drop: bool, now: bool, json: bool) -
 
 fn advertised_addr(settings: &weft_node::settings::Settings) -> String {
     settings.advertised(&settings.listen)
-}
-
-#[cfg(test)]
-mod tests {
-    use weft_client::Timestamp;
-    use weft_client::site::Group;
-
-    use super::*;
-
-    #[test]
-    fn accept_loss_reports_what_will_be_lost() {
-        let groups = (0..2).map(|id| Group { id: GroupId(id), replicas: Vec::new() }).collect();
-        let map = SiteMap { groups, ..SiteMap::default() };
-        let until = Some(Timestamp { secs: 1_000_000_000, nanos: 0 });
-        let said = surviving_groups(&map, NodeId(3), &[SurvivingGroup { group: GroupId(0), last: 7, until }]);
-        assert!(said[0].contains("node 3 has it up to 2001-09-09 01:46:40Z, entry 7"), "{said:?}");
-        assert!(said[1].contains("IT IS LOST"), "{said:?}");
-    }
 }

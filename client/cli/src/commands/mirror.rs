@@ -249,7 +249,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: MirrorCommand, json: bool) ->
                 wait_until_caught_up(&client, &volume, asked).await?;
             }
         }
-        MirrorCommand::Verify { volume } => verify(&client, &volume, json).await?,
+        MirrorCommand::Verify { volume, deep } => verify(&client, &volume, deep, json).await?,
         MirrorCommand::Delete { volume, to, all } => delete(&client, &volume, to, all, json).await?,
     }
     close(&client).await
@@ -471,8 +471,8 @@ async fn salvage(client: &Client, volume: &Volume, kept: Name, clone: &str, at: 
 }
 
 /// Starts a comparison of a mirror with its source, and waits for the result.
-async fn verify(client: &Client, name: &str, json: bool) -> Result<(), Failure> {
-    apply(client, name, "verify", MirrorOp::Verify).await?;
+async fn verify(client: &Client, name: &str, deep: bool, json: bool) -> Result<(), Failure> {
+    apply(client, name, "verify", if deep { MirrorOp::VerifyDeep } else { MirrorOp::Verify }).await?;
     let (volume, _) = mirror_state(client, name).await?;
     let (mut last_reported, progress) = (None, Progress::new(false));
     let check = loop {
@@ -491,9 +491,11 @@ async fn verify(client: &Client, name: &str, json: bool) -> Result<(), Failure> 
             "{} of {} items differ, including {}",
             check.differ, check.compared, check.first
         ))
-        .hint("run `weft fsck` on both sites to check for damage"));
+        .hint("run `weft fsck --deep` on both sites; if they are intact, create the mirror again under a new name"));
     }
-    if json { Ok(()) } else { output::line(format!("{} names and files match the source", check.compared)) }
+
+    let contents = if deep { ", with their contents," } else { "" };
+    if json { Ok(()) } else { output::line(format!("{} names and files{contents} match the source", check.compared)) }
 }
 
 /// The volume's mirror state. Fails if it is paused or not a mirror, because waiting would never end.

@@ -25,7 +25,7 @@ struct SiteJson {
     addresses: Vec<String>,
     /// Whether this site keeps an outbound connection to it.
     calls: bool,
-    /// Volumes that it may mirror; empty means all.
+    /// Volumes that it may mirror; empty means all, and `["/"]` none.
     only: Vec<String>,
 }
 
@@ -43,18 +43,20 @@ pub(crate) async fn run(to: &ConnectArgs, command: TrustCommand, json: bool) -> 
             let bundle = print_bundle(&site);
             output::done(json, json!({ "bundle": bundle }), bundle.trim_end())?;
         }
-        TrustCommand::Import { name, at, outbound, only, .. } => {
+        TrustCommand::Import { name, at, outbound, only, none, all, .. } => {
             let known = client.refresh_map().await.doing("list trusted sites")?;
             let mut site = keep_local_settings(bundle.unwrap_or_default(), &known.peers);
             site.name = name.unwrap_or(site.name);
             site.addrs = if at.is_empty() { site.addrs } else { at };
             site.call |= outbound;
-            site.only = if only.is_empty() { site.only } else { only };
+            if none {
+                site.only = vec![PeerSite::NO_VOLUME.into()];
+            } else if all || !only.is_empty() {
+                site.only = only;
+            }
             client.trust_site(&site).await.doing(format!("trust site {}", site.name))?;
-            let may = match &site.only[..] {
-                [] => "any volume".to_string(),
-                only => only.join(", "),
-            };
+            warn_if_several_read_everything(&site, &known.peers);
+            let may = if site.reads_everything() { "any volume".into() } else { readable(&site) };
             output::done(
                 json,
                 json!({ "name": site.name }),
@@ -79,6 +81,22 @@ pub(crate) async fn run(to: &ConnectArgs, command: TrustCommand, json: bool) -> 
         }
     }
     close(&client).await
+}
+
+/// The volumes that a site may mirror, in words.
+fn readable(site: &PeerSite) -> String {
+    match &site.only {
+        _ if site.reads_everything() => "all volumes".into(),
+        _ if site.reads_nothing() => "no volume".into(),
+        only => only.join(", "),
+    }
+}
+
+fn warn_if_several_read_everything(site: &PeerSite, known: &[PeerSite]) {
+    if site.reads_everything() && known.iter().any(|other| other.site != site.site && other.reads_everything()) {
+        let why = format!("site {} may read every volume here, including the mirrors of other sites", site.name);
+        output::warning(&Failure::new(why).hint("import its bundle again with --none, or with --only VOLUME"));
+    }
 }
 
 /// Keeps the local name and restrictions of an already trusted site when its bundle is replaced; otherwise it could
@@ -128,8 +146,7 @@ fn list(peers: &[PeerSite], json: bool) -> Result<(), Failure> {
     }
     use Align::{Left, Right};
     let mut table = Table::new([("SITE", Left), ("ID", Right), ("ADDRESSES", Left), ("MAY MIRROR", Left), ("", Left)]);
-    for peer in peers.iter().map(shown) {
-        let only = if peer.only.is_empty() { "all volumes".into() } else { peer.only.join(", ") };
+    for (peer, only) in peers.iter().map(|peer| (shown(peer), readable(peer))) {
         let calls = if peer.calls { "outbound" } else { "" };
         table.row([peer.name, peer.site.to_string(), peer.addresses.join(", "), only, calls.into()]);
     }

@@ -6,9 +6,9 @@ use weft_client::{Cred, Error, Refusal, Volume, site};
 use weft_dataops::governance::tenants;
 use weft_proto::convert::parse_volume_name;
 
-use super::clone;
 use super::governance::tenant::allocate;
 use super::usage::{self, UsageJson};
+use super::{clone, replication};
 use crate::args::{ConnectArgs, VolumeCommand};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, FLATTEN_HINT, Failure, deletion};
@@ -64,6 +64,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: VolumeCommand, json: bool) ->
             let at = junction(&name, at, no_junction)?;
             create(to, &name, &tenant, replication, at, guarded, json).await
         }
+        VolumeCommand::Replication { name, args } => replication::run(to, Some(&name), args, json).await,
         VolumeCommand::Guard { name } => {
             let client = connect(to).await?;
             async { client.volume(&name).await?.guard().await }.await.doing(format!("guard volume {name}"))?;

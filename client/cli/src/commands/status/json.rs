@@ -20,11 +20,13 @@ pub(super) struct StatusJson {
     /// The level that `weft cluster upgrade` would raise it to; `null` unless every node supports a higher one.
     upgrade_to: Option<u32>,
     healthy: bool,
+    /// How many hosts may fail now, with every volume staying readable and writable.
+    hosts_may_fail: usize,
     /// Messages of the problems that make the cluster unhealthy.
     problems: Vec<String>,
     /// Messages about damage that has been repaired.
     notes: Vec<String>,
-    /// Messages about credentials that expire soon.
+    /// Messages of the warnings, such as credentials that expire soon.
     soon: Vec<String>,
     /// The same three lists as one, typed.
     findings: Vec<FindingJson>,
@@ -50,6 +52,7 @@ impl StatusJson {
             feature_level: state.feature_level().map(|level| level.0),
             upgrade_to: state.available_upgrade().map(|level| level.0),
             healthy: health.is_healthy(),
+            hosts_may_fail: state.hosts_may_fail(),
             problems: health.blocking().map(Problem::to_string).collect(),
             notes: messages(Severity::Info),
             soon: messages(Severity::Warning),

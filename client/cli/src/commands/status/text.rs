@@ -22,6 +22,7 @@ pub(super) fn render(state: &ClusterState, health: &Health) -> String {
         let offer = offer.map(|to| format!(" (every node supports {}: run `weft cluster upgrade`)", to.0));
         out += &format!("feature level {}{}\n", level.0, offer.unwrap_or_default());
     }
+    out += &format!("hosts that may fail without an outage: {}\n", state.hosts_may_fail());
     for table in [node_table(state), group_table(state), balance_table(state), placement_table(state)] {
         out += &format!("\n{}", table.render());
     }

@@ -1,0 +1,75 @@
+//! `weft volume replication` and `weft cluster replication`.
+
+use std::time::Duration;
+
+use serde_json::json;
+use tokio::time::Instant;
+use weft_client::{Client, ReplicationChange};
+
+use crate::args::{ConnectArgs, ReplicationArgs};
+use crate::connect::{close, connect};
+use crate::failure::{Doing, Failure};
+use crate::progress::Progress;
+use crate::{human, output};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// The interval between progress lines where there is no terminal for a bar.
+const LINE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Sets the replication factor of one volume or of all, and waits for their data.
+pub(crate) async fn run(
+    to: &ConnectArgs,
+    volume: Option<&str>,
+    args: ReplicationArgs,
+    json: bool,
+) -> Result<(), Failure> {
+    let ReplicationArgs { replicas, no_wait } = args;
+    let client = connect(to).await?;
+    let doing =
+        format!("set the replication of {}", volume.map_or("all volumes".into(), |name| format!("volume {name}")));
+    let change = client.set_replication(volume, replicas).await.doing(&doing)?;
+    if !no_wait {
+        wait(&client, &change).await.doing(&doing)?;
+    }
+
+    let names: Vec<&str> = change.volumes.iter().map(|volume| volume.name.as_str()).collect();
+    let subject = match (volume, &names[..]) {
+        (None, _) => "all volumes".to_string(),
+        (Some(_), [name]) => format!("volume {name}"),
+        (Some(_), _) => format!("volumes {}, which share data as clones", names.join(", ")),
+    };
+    let said = match no_wait {
+        true => format!("{subject}: replication {replicas}; `weft cluster status` shows the data that is left to copy"),
+        false => format!("{subject}: replication {replicas}, for existing data too"),
+    };
+    output::done(json, json!({ "volumes": names, "replication": replicas, "done": !no_wait }), said)?;
+    close(&client).await
+}
+
+async fn wait(client: &Client, change: &ReplicationChange) -> weft_client::Result<()> {
+    let bar = Progress::new(false);
+    let mut left_bytes = 0;
+    let mut last_error = None;
+    let mut last_line = Instant::now();
+    loop {
+        let progress = client.replication_progress(change).await?;
+        if progress.is_done {
+            return Ok(());
+        }
+
+        // The amount grows while the groups' leaders are still counting.
+        bar.begin("copying", progress.left_bytes.saturating_sub(left_bytes));
+        bar.advance(left_bytes.saturating_sub(progress.left_bytes));
+        left_bytes = progress.left_bytes;
+        if !output::stderr_is_terminal() && last_line.elapsed() >= LINE_INTERVAL {
+            output::note(format!("{} left to copy", human::bytes(left_bytes)));
+            last_line = Instant::now();
+        }
+
+        if let Some(why) = progress.error.as_ref().filter(|_| progress.error != last_error) {
+            bar.suspend(|| output::note(format!("some data cannot be copied yet: {why}")));
+        }
+        last_error = progress.error;
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
