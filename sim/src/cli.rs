@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use clap::{Parser, Subcommand, ValueEnum};
 use tracing::Level;
-use weft_core::broken::Variant;
+use weft_sim::drill::Drill;
 use weft_sim::nemesis::Kind;
 use weft_sim::run::{self, Plan};
 use weft_sim::small;
 
 use crate::child::{self, Finished};
-use crate::prove::{self, Prove};
+use crate::prove::{self, Prove, SeededBug};
 
 /// Deterministic simulator for Weft clusters. Runs real nodes and clients in one thread from one seed, injects crashes,
 /// data loss, disk faults, network faults and clock jumps, then checks invariants.
@@ -46,7 +46,7 @@ struct RunOptions {
     lying_disks: bool,
     /// Enable a seeded bug: one of the variants of `prove`.
     #[arg(long = "bug", alias = "broken", value_name = "VARIANT")]
-    broken: Option<Variant>,
+    broken: Option<SeededBug>,
     /// Number of sites that mirror each other, 1 to 3; by default chosen by the seed, usually 1.
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=3))]
     sites: Option<u8>,
@@ -56,6 +56,9 @@ struct RunOptions {
     /// Keep two volumes for each of this many nodes busy, without faults, and check the busiest node's share.
     #[arg(long, value_name = "NODES", value_parser = clap::value_parser!(u8).range(3..), conflicts_with = "tenants")]
     scale: Option<u8>,
+    /// Cause a disaster, follow the runbook, and check all files. By default one seed in four does that.
+    #[arg(long, conflicts_with_all = ["tenants", "scale", "faults", "calm", "sites"])]
+    drill: Option<Drill>,
 }
 
 #[derive(Subcommand)]
@@ -116,8 +119,10 @@ impl RunOptions {
             clients: self.clients,
             faults: !self.calm,
             kinds: self.faults.clone(),
-            lying_disks: self.lying_disks,
-            broken: self.broken,
+            lying_disks: self.lying_disks || self.broken == Some(SeededBug::Disks),
+            broken: if let Some(SeededBug::Code(variant)) = self.broken { Some(variant) } else { None },
+            bug: if let Some(SeededBug::Recovery(bug)) = self.broken { Some(bug) } else { None },
+            drill: self.drill,
             sites: self.sites,
             tenants: self.tenants,
             scale: self.scale,
@@ -136,6 +141,9 @@ impl RunOptions {
         }
         args.extend(self.tenants.then(|| "--tenants".into()));
         args.extend(self.scale.map(|nodes| format!("--scale={nodes}")));
+        args.extend(
+            self.drill.and_then(|drill| drill.to_possible_value()).map(|drill| format!("--drill={}", drill.get_name())),
+        );
         args.extend(self.broken.map(|variant| format!("--bug={variant}")));
         args.extend(self.sites.map(|sites| format!("--sites={sites}")));
         args
@@ -303,6 +311,7 @@ mod tests {
             "run --seconds=12 --clients=3 --calm",
             "run --seconds=12 --faults=wipe,crash --lying-disks --broken=read-alone --sites=2",
             "run --faults=rot,rot-log,hand-over --bug=read-alone",
+            "run --drill=lose-host --bug=voters-crowded",
         ] {
             let Action::Run { options, .. } = parse(run.split(' ').map(String::from).collect()) else {
                 panic!("{run}")

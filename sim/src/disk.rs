@@ -33,7 +33,7 @@ const FROZEN_POLL: Duration = Duration::from_millis(5);
 type Page = Box<[u8; PAGE]>;
 
 /// A file's bytes; missing pages read as zeroes.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Sparse(BTreeMap<u64, Page>);
 
 impl Sparse {
@@ -321,6 +321,19 @@ impl SimDisk {
     /// Erases the disk. Call while the node is down.
     pub fn wipe(&self) {
         locked(&self.0).files.clear();
+    }
+
+    /// Replaces all files with what reads of another disk see, as a backup does. Call while this disk's node is down.
+    pub fn copy_from(&self, other: &SimDisk) {
+        let copy = |(path, file): (&PathBuf, &Arc<Mutex<File>>)| {
+            let file = locked(file);
+            (
+                path.clone(),
+                Arc::new(Mutex::new(File { len: file.len, current: file.current.clone(), ..File::default() })),
+            )
+        };
+        let files = locked(&other.0).files.iter().map(copy).collect();
+        locked(&self.0).files = files;
     }
 
     /// The faults injected so far.

@@ -33,6 +33,7 @@ pub async fn run_final_checks(
         }
         agree(&nodes).await?;
         invariants::fsck::check().await?;
+        invariants::reverts::check(&nodes).await?;
         for other in others.iter().map(slice::from_ref) {
             agree(other).await?;
             invariants::counts::check(other)?;
@@ -46,7 +47,7 @@ pub async fn run_final_checks(
 }
 
 /// Checks that replicated state is the same on all nodes.
-async fn agree(nodes: &[NodeState]) -> Result<(), Violation> {
+pub(crate) async fn agree(nodes: &[NodeState]) -> Result<(), Violation> {
     invariants::placement::check(nodes).await?;
     invariants::replicas::check(nodes).await?;
     invariants::copies::check(nodes).await?;

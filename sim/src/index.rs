@@ -64,6 +64,12 @@ impl SimIndexes {
         damage
     }
 
+    /// Replaces the index with a copy of another. Call while this index's node is down.
+    pub fn copy_from(&self, other: &SimIndexes) {
+        let now = locked(&other.0).now.clone();
+        *locked(&self.0) = Arc::new(SimIndex { now, undo: Mutex::default() });
+    }
+
     /// Erases the index. Call while the node is down.
     pub fn clear(&self) {
         *locked(&self.0) = Arc::default();

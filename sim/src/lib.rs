@@ -5,6 +5,7 @@
 
 pub mod det;
 pub mod disk;
+pub mod drill;
 pub mod final_checks;
 pub mod index;
 pub mod invariants;

@@ -3,6 +3,7 @@
 
 pub mod cross_site;
 mod destructive;
+mod revert;
 
 // Former module path.
 #[doc(hidden)]
@@ -20,6 +21,7 @@ use weft_core::limits::LEASE_MS;
 use weft_core::site::Node;
 
 use self::destructive::{CorruptLog, CorruptNode, destructive, opening};
+use self::revert::Revert;
 use crate::disk::Behaviour;
 use crate::index::Damage;
 use crate::operator::Orders;
@@ -88,10 +90,12 @@ pub enum Kind {
     CutSite,
     /// Drop, duplicate and delay datagrams between sites.
     BadLink,
+    /// Return a node to an earlier copy of its data directory.
+    Revert,
 }
 
 /// The kinds that apply within one cluster.
-const KINDS: [Kind; 20] = [
+const KINDS: [Kind; 21] = [
     Kind::Partition,
     Kind::OneWay,
     Kind::Isolate,
@@ -112,6 +116,7 @@ const KINDS: [Kind; 20] = [
     Kind::Remove,
     Kind::TransferLeader,
     Kind::Clock,
+    Kind::Revert,
 ];
 
 /// A node's active faults, and when each ends.
@@ -153,6 +158,7 @@ pub struct Nemesis {
     leaving: Option<usize>,
     /// The node wiped last, and the incarnation it lost.
     wiped: Option<(usize, Incarnation)>,
+    revert: Option<Revert>,
     /// Whether a node may be isolated; no node is wiped meanwhile.
     cut_off: bool,
     late: Option<Duration>,
@@ -204,6 +210,7 @@ impl Nemesis {
             corrupt: None,
             corrupt_log: None,
             wiped: None,
+            revert: None,
             cut_off: false,
             next,
             until,
@@ -276,6 +283,9 @@ impl Nemesis {
             self.corrupt_log = Some(CorruptLog { crashed: true, ..corrupt });
             self.crash_now(sim, corrupt.node);
             self.node_faults[corrupt.node].down = Some(now + self.lasts(20, 3000));
+        }
+        if !over && now.subsec_millis() % 100 < self.site.tick.subsec_millis() {
+            self.revert_node(sim, now);
         }
         for node in 0..self.nodes.len() {
             if due(self.node_faults[node].suspended) {
@@ -367,7 +377,7 @@ impl Nemesis {
             Kind::Kill => self.kill(sim, now, a),
             Kind::Suspend => self.suspend(sim, now, a),
             Kind::SlowDisk | Kind::FailingDisk | Kind::FullDisk => self.act_on_disk(now, kind, a),
-            Kind::CorruptChunk | Kind::CorruptLog | Kind::Wipe | Kind::Die | Kind::Remove => {
+            Kind::CorruptChunk | Kind::CorruptLog | Kind::Wipe | Kind::Die | Kind::Remove | Kind::Revert => {
                 self.inject_destructive(sim, now, kind, a)
             }
             Kind::Drain => self.drain(a),

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
-use weft_core::broken::Variant;
+use weft_core::broken::{Bug, Variant};
 
 use crate::child::{self, Finished};
 
@@ -28,8 +28,9 @@ pub(crate) struct Prove {
 
 /// A seeded bug: in the code, or in the disk behaviour that the code relies on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum SeededBug {
+pub(crate) enum SeededBug {
     Code(Variant),
+    Recovery(Bug),
     /// Disks acknowledge flushes without performing them.
     Disks,
 }
@@ -39,7 +40,7 @@ const LYING_DISKS: &str = "lying-disks";
 impl SeededBug {
     fn arg(self) -> String {
         match self {
-            SeededBug::Code(variant) => format!("--bug={variant}"),
+            SeededBug::Code(_) | SeededBug::Recovery(_) => format!("--bug={self}"),
             SeededBug::Disks => format!("--{LYING_DISKS}"),
         }
     }
@@ -49,6 +50,7 @@ impl fmt::Display for SeededBug {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             SeededBug::Code(variant) => variant.fmt(f),
+            SeededBug::Recovery(bug) => bug.fmt(f),
             SeededBug::Disks => f.write_str(LYING_DISKS),
         }
     }
@@ -58,10 +60,9 @@ impl FromStr for SeededBug {
     type Err = String;
 
     fn from_str(text: &str) -> Result<SeededBug, String> {
-        match text {
-            LYING_DISKS => Ok(SeededBug::Disks),
-            _ => text.parse().map(SeededBug::Code).map_err(|why: String| format!("{why}, {LYING_DISKS}")),
-        }
+        let names = || CASES.iter().map(|case| case.variant.to_string()).collect::<Vec<_>>().join(", ");
+        let found = CASES.iter().map(|case| case.variant).find(|bug| bug.to_string() == text);
+        found.ok_or_else(|| format!("there is no such variant; choose from {}", names()))
     }
 }
 
@@ -72,6 +73,8 @@ enum FoundBy {
     Cluster(&'static str, u64),
     /// The same, with a second site and a mirror.
     Mirrors(&'static str, u64),
+    /// This drill.
+    Drill(&'static str),
     /// The state machine simulation.
     Small,
 }
@@ -90,8 +93,16 @@ const fn case(variant: Variant, by: FoundBy, first: u64, max_seeds: u64) -> Case
     Case { variant: SeededBug::Code(variant), by, first, max_seeds }
 }
 
+const fn drill_case(bug: Bug, drill: &'static str, max_seeds: u64) -> Case {
+    Case { variant: SeededBug::Recovery(bug), by: FoundBy::Drill(drill), first: 1, max_seeds }
+}
+
 /// Slowest first, so that parallel jobs finish together.
 const CASES: &[Case] = &[
+    drill_case(Bug::VotersCrowded, "lose-host", 5),
+    drill_case(Bug::StaleReplicaRevived, "lose-quorum", 20),
+    drill_case(Bug::RevertIgnored, "revert-node", 10),
+    drill_case(Bug::IdsRepeated, "revert-cluster", 5),
     case(Variant::BaseReleased, FoundBy::Mirrors("cut-site", 8), 1, 20),
     case(Variant::FlippedEarly, FoundBy::Mirrors("bad-link", 8), 1, 20),
     case(Variant::RotUnhealed, FoundBy::Cluster("corrupt-chunk", 10), 3, 40),
@@ -136,6 +147,7 @@ impl Case {
         match self.by {
             FoundBy::Cluster(kinds, seconds) => cluster_args(seed, kinds, seconds),
             FoundBy::Mirrors(kinds, seconds) => [cluster_args(seed, kinds, seconds), vec!["--sites=2".into()]].concat(),
+            FoundBy::Drill(drill) => vec!["replay".into(), seed.to_string(), format!("--drill={drill}")],
             FoundBy::Small => vec!["small".into(), "--seeds=1".into(), format!("--from={seed}"), "--jobs=1".into()],
         }
     }
@@ -245,7 +257,8 @@ mod tests {
     #[test]
     fn every_variant_has_one_case_and_is_documented() {
         let doc = include_str!("../../docs/internals/simulation.md");
-        for broken in Variant::ALL.iter().copied().map(SeededBug::Code).chain([SeededBug::Disks]) {
+        let others = Bug::ALL.iter().copied().map(SeededBug::Recovery).chain([SeededBug::Disks]);
+        for broken in Variant::ALL.iter().copied().map(SeededBug::Code).chain(others) {
             let cases: Vec<&Case> = CASES.iter().filter(|case| case.variant == broken).collect();
             let [case] = cases[..] else { panic!("{broken} has {} cases", cases.len()) };
             let line = doc.lines().find(|line| line.starts_with(&format!("| `{broken}` |")));

@@ -4,8 +4,9 @@ use std::fmt;
 use std::path::Path;
 
 use tracing::Level;
-use weft_core::broken::{self, Variant};
+use weft_core::broken::{self, Bug, Variant};
 
+use crate::drill::{self, Drill};
 use crate::nemesis::Kind;
 use crate::trace::{Digest, Tracer};
 use crate::{det, scale, tenants, world};
@@ -33,6 +34,18 @@ pub struct Plan {
     pub tenants: bool,
     /// The number of nodes on which to run [`crate::scale`] instead.
     pub scale: Option<u8>,
+    /// The drill to run instead.
+    pub drill: Option<Drill>,
+    /// A seeded bug to enable in place of `broken`.
+    pub bug: Option<Bug>,
+}
+
+impl Plan {
+    /// The drill to run: the one that was asked for, or the seed's if nothing else was.
+    fn drill(&self) -> Option<Drill> {
+        let is_open = self.faults && self.kinds.is_empty() && self.sites.is_none() && !self.lying_disks;
+        self.drill.or(Drill::of_seed(self.seed).filter(|_| is_open))
+    }
 }
 
 /// Defines a struct of counters that can be summed, printed and parsed.
@@ -78,6 +91,14 @@ counters! {
         lost_indexes,
         /// Data directories erased.
         wipes,
+        /// Nodes that returned to an older copy of their data directory.
+        reverts,
+        /// Whole clusters that did.
+        restores,
+        /// Quorums lost for good.
+        lost_quorums,
+        /// Hosts that failed with all their nodes.
+        lost_hosts,
         /// Raft logs corrupted before a crash.
         rotten_logs,
         /// Corrupt Raft logs discarded.
@@ -251,7 +272,10 @@ impl fmt::Display for Report {
 ///
 /// Events down to level `taken` are hashed, and written to `trace` if given. Verbose levels can dominate the run time.
 pub fn one(plan: &Plan, trace: Option<&Path>, taken: Level) -> Report {
-    broken::choose(plan.broken);
+    match plan.bug {
+        Some(bug) => bug.choose(),
+        None => broken::choose(plan.broken),
+    }
     let tracer = Tracer::new(trace, taken).unwrap_or_else(|error| panic!("create the trace file: {error}"));
     let last = tracer.clone();
     std::panic::set_hook(Box::new(move |panic| {
@@ -267,10 +291,11 @@ pub fn one(plan: &Plan, trace: Option<&Path>, taken: Level) -> Report {
     // A fresh thread, so that the libraries' thread-local generators and counters are initialised under the seed.
     let run = std::thread::Builder::new().stack_size(64 << 20).spawn(move || {
         det::activate(plan.seed);
-        let run = |plan: &Plan| match plan.scale {
-            Some(nodes) => scale::run(plan, nodes.into()),
-            None if plan.tenants => tenants::run(plan),
-            None => world::run(plan),
+        let run = |plan: &Plan| match (plan.scale, plan.drill()) {
+            (Some(nodes), _) => scale::run(plan, nodes.into()),
+            _ if plan.tenants => tenants::run(plan),
+            (_, Some(drill)) => drill::run(plan, drill),
+            _ => world::run(plan),
         };
         let (faults, verdict) = tracing::subscriber::with_default(tracer.clone(), || run(&plan));
         det::deactivate();

@@ -45,6 +45,8 @@ pub struct Site {
     /// Whether chunk servers scrub and repair. Without it no chunk may ever be corrupt or missing, so repair cannot
     /// mask bugs elsewhere.
     pub heals: bool,
+    /// The label `host` of each node. If it is empty, each node is a host of its own.
+    pub hosts: Vec<char>,
 }
 
 impl Site {
@@ -69,6 +71,7 @@ impl Site {
             repair_after_s: (time.as_secs() / 5).clamp(2, 6),
             secure: rng.random_bool(0.5),
             heals: rng.random_bool(0.6),
+            hosts: Vec::new(),
         }
     }
 
@@ -125,6 +128,7 @@ impl Site {
             chunk: self.is_chunk(node),
             ..Settings::default()
         };
+        settings.labels.host = self.hosts.get(node).map(char::to_string).unwrap_or_default();
         settings.repair_after_s = self.repair_after_s;
         settings.raft.segment_mib = 8;
         if self.latency.1 > Duration::from_millis(4) {

@@ -44,8 +44,13 @@ pub struct NodeState {
     pub handed_over: Arc<AtomicU64>,
     /// Drain orders that it committed as leader of the system group.
     pub drains: Arc<AtomicU64>,
+    /// Whether it has ever returned to a copy.
+    pub was_restored: Arc<AtomicBool>,
     running: Arc<Mutex<Option<Running>>>,
 }
+
+/// A copy of a node's data directory.
+pub struct DataCopy(NodeState);
 
 /// The harness's handles to a running node.
 struct Running {
@@ -97,6 +102,7 @@ impl NodeState {
             restarts: Arc::default(),
             handed_over: Arc::default(),
             drains: Arc::default(),
+            was_restored: Arc::default(),
             running: Arc::default(),
         }
     }
@@ -117,6 +123,25 @@ impl NodeState {
         self.joins.store(true, Ordering::Relaxed);
         // A join token is valid for one data directory.
         *locked(&self.token) = None;
+    }
+
+    /// Copies the data directory in one instant.
+    pub fn copy(&self) -> DataCopy {
+        let copy = NodeState::default();
+        copy.copy_from(self);
+        DataCopy(copy)
+    }
+
+    /// Puts a copy back. Call while the node is down.
+    pub fn restore(&self, copy: &DataCopy) {
+        self.copy_from(&copy.0);
+        self.was_restored.store(true, Ordering::Relaxed);
+    }
+
+    fn copy_from(&self, other: &NodeState) {
+        self.disk.copy_from(&other.disk);
+        self.records.copy_from(&other.records);
+        self.indexes.copy_from(&other.indexes);
     }
 
     /// The node's join token. Cached, so that a retry after a lost reply uses the same one.

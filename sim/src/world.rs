@@ -83,9 +83,9 @@ pub fn client_parts() -> ClientEnv {
     trust::admin()
 }
 
-/// Runs a node from boot to crash, restarting it whenever it exits, as after a disk failure.
-async fn machine(site: Rc<Site>, node: usize, state: NodeState, datagrams: SimDatagrams) -> Outcome {
-    let parts = Parts {
+/// The environment of a node.
+pub(crate) fn node_parts(state: &NodeState, datagrams: SimDatagrams) -> Parts {
+    Parts {
         clock: Arc::new(state.clock.clone()),
         dice: Arc::new(SimRng),
         disk: Arc::new(state.disk.clone()),
@@ -94,7 +94,12 @@ async fn machine(site: Rc<Site>, node: usize, state: NodeState, datagrams: SimDa
         datagrams: Arc::new(datagrams),
         records: Arc::new(state.records.clone()),
         indexes: Arc::new(state.indexes.clone()),
-    };
+    }
+}
+
+/// Runs a node from boot to crash, restarting it whenever it exits, as after a disk failure.
+pub(crate) async fn machine(site: Rc<Site>, node: usize, state: NodeState, datagrams: SimDatagrams) -> Outcome {
+    let parts = node_parts(&state, datagrams);
     loop {
         match life(&site, node, &state, &parts).await {
             Ok(()) => tracing::error!(node, "the node exited"),

@@ -6,7 +6,7 @@ use common::{first_seed, weft_sim};
 
 /// Counters that must be nonzero after a hundred seeds, or the seeds prove nothing. Omits events that need a rare
 /// coincidence.
-const FIRED: [&str; 37] = [
+const FIRED: [&str; 41] = [
     "crashes",
     "start_crashes",
     "kills",
@@ -16,6 +16,10 @@ const FIRED: [&str; 37] = [
     "stale_indexes",
     "lost_indexes",
     "wipes",
+    "reverts",
+    "restores",
+    "lost_quorums",
+    "lost_hosts",
     "deaths",
     "drains",
     "late_joins",
@@ -89,6 +93,12 @@ fn a_seed_with_a_mirror_keeps_the_invariants() {
     assert!(ok, "{said}");
 }
 
+#[test]
+fn a_node_that_is_reverted_loses_no_acknowledged_file() {
+    let (ok, said) = weft_sim(&["run", "--seeds", "1", "--from", &first_seed(), "--drill", "revert-node"]);
+    assert!(ok && count(&said, "reverts") == 1 && count(&said, "reads") > 0, "{said}");
+}
+
 fn repeats(seed: &str, seconds: &str) {
     let (same, said) = weft_sim(&["twice", seed, "--seconds", seconds]);
     assert!(same, "{said}");
@@ -96,7 +106,7 @@ fn repeats(seed: &str, seconds: &str) {
 
 #[test]
 fn a_seed_is_deterministic() {
-    repeats("11", "3");
+    repeats("10", "3");
 }
 
 #[test]

@@ -13,6 +13,9 @@
 //! | referenced chunks are durable on enough replicas, so none was deleted | `copies` |
 //! | no freed chunk is referenced; counts equal a full recount | `counts` |
 //! | unreferenced chunks are deleted | `garbage` |
+//! | no id names two things | `ids`, in the drills |
+//! | a cluster that says it survives the loss of a host does | `drill/hosts.rs` |
+//! | only a reverted node is reported as one | `reverts` |
 //! | a deep fsck is clean | `fsck` |
 //! | concurrent appends are atomic and ordered; no update under a lock is lost; a dead client's locks are released | `appends` and `workload/locked.rs` |
 //! | a snapshot is immutable and point-in-time; a new clone and a rolled-back volume match it | `snapshots` |
@@ -25,6 +28,7 @@ pub mod counts;
 pub mod diffs;
 pub mod fsck;
 pub mod garbage;
+pub mod ids;
 pub mod linearizable;
 pub mod liveness;
 pub mod mirrors;
@@ -33,6 +37,7 @@ pub mod placement;
 pub mod readable;
 pub mod register;
 pub mod replicas;
+pub mod reverts;
 pub mod snapshots;
 pub mod stale;
 

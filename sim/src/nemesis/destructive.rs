@@ -50,8 +50,9 @@ struct RepairGoal {
 
 /// The destructive kinds among `kinds`.
 pub(super) fn destructive(kinds: &[Kind]) -> Vec<Kind> {
-    let destructive =
-        |kind: &&Kind| matches!(kind, Kind::CorruptChunk | Kind::CorruptLog | Kind::Wipe | Kind::Die | Kind::Remove);
+    let destructive = |kind: &&Kind| {
+        matches!(kind, Kind::CorruptChunk | Kind::CorruptLog | Kind::Wipe | Kind::Die | Kind::Remove | Kind::Revert)
+    };
     kinds.iter().filter(destructive).copied().collect()
 }
 
@@ -75,6 +76,7 @@ impl Nemesis {
             Kind::Wipe => self.wipe(sim, now, node),
             Kind::Die => self.die(sim, node),
             Kind::Remove => self.remove(sim, node),
+            Kind::Revert => self.copy_node(sim, now, node),
             _ => {}
         }
     }
@@ -204,7 +206,7 @@ impl Nemesis {
 
     /// Whether all flipped bits must have been repaired: since the last flip, and without a restart, the node has
     /// scrubbed everything and compared itself with its peers more than once.
-    fn is_healed(&mut self) -> bool {
+    pub(super) fn is_healed(&mut self) -> bool {
         let Some(corrupt) = &mut self.corrupt else { return true };
         let Some(server) = self.nodes[corrupt.node].chunks() else {
             corrupt.goal = None;
@@ -235,6 +237,9 @@ impl Nemesis {
 
     /// Why a data directory must not be lost now; `None` if all data is fully replicated.
     fn why_degraded(&self) -> Option<String> {
+        if self.revert.is_some() {
+            return Some("a node is reverted, or is about to be".into());
+        }
         let map = self.map();
         if let Some((node, incarnation)) = self.wiped
             && map.nodes.iter().any(|known| is_at(known, node) && known.incarnation == incarnation)

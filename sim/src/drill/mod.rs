@@ -1,0 +1,195 @@
+//! Drills: a simulated operator causes a disaster, follows the runbook, and checks all files.
+//!
+//! The nemesis never exceeds what a cluster survives by itself. A drill does, so it keeps its own account of what must
+//! be left afterwards.
+
+mod hosts;
+mod ledger;
+mod machines;
+mod quorum;
+mod restore;
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+use weft_client::health::{self, ClusterState};
+use weft_client::{Client, ConnectOptions};
+
+use self::ledger::Ledger;
+use self::machines::Machines;
+use crate::invariants::liveness;
+use crate::run::{Faults, Plan, Violation};
+use crate::site::Site;
+use crate::{det, final_checks, invariants, trust, world};
+
+/// Simulated time allowed for a whole drill, and for the cluster to reach a state that the operator waits for.
+const DRILL_TIMEOUT: Duration = Duration::from_secs(900);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+
+/// A disaster and its procedure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+#[non_exhaustive]
+pub enum Drill {
+    /// One node returns to an older copy of its disk, while the only other holder of recent changes is down.
+    RevertNode,
+    /// All nodes return to older copies of their disks.
+    RevertCluster,
+    /// Enough of 3 to 7 nodes are lost for good to end a quorum, after replicas have moved.
+    LoseQuorum,
+    /// A host with several nodes fails as soon as the cluster says that it may.
+    LoseHost,
+}
+
+impl Drill {
+    /// The drill that a seed runs by default, if any. One seed in four has one.
+    pub fn of_seed(seed: u64) -> Option<Drill> {
+        let all = [Drill::RevertNode, Drill::RevertCluster, Drill::LoseQuorum, Drill::LoseHost];
+        (seed % 4 == 3).then(|| all[(seed / 4 % 4) as usize])
+    }
+
+    fn site(self, rng: &mut SmallRng) -> Site {
+        let nodes = match self {
+            Drill::RevertNode => [3, 3, 3, 4, 5][rng.random_range(0..5)],
+            Drill::RevertCluster => rng.random_range(3..=4),
+            Drill::LoseQuorum => rng.random_range(3..=7),
+            Drill::LoseHost => rng.random_range(4..=6),
+        };
+        let site = Site {
+            meta: nodes,
+            chunk: nodes,
+            replication: 3,
+            late: None,
+            latency: (Duration::from_micros(100), Duration::from_millis(10)),
+            tick: Duration::from_millis(5),
+            ..Site::draw(rng, Duration::from_secs(30))
+        };
+        if self == Drill::LoseHost { hosts::share_hosts(site, rng) } else { site }
+    }
+}
+
+/// The operator's means and memory.
+struct Operator {
+    rng: SmallRng,
+    machines: Rc<Machines>,
+    ledger: Ledger,
+    faults: Faults,
+}
+
+/// Runs a drill, and returns its counters and the first violation.
+pub fn run(plan: &Plan, drill: Drill) -> (Faults, Result<(), Violation>) {
+    let mut rng = SmallRng::seed_from_u64(plan.seed);
+    let site = drill.site(&mut rng);
+    tracing::info!(?drill, ?site, "site");
+    if site.secure {
+        trust::begin();
+    }
+
+    let mut sim = turmoil::Builder::new()
+        .rng_seed(plan.seed)
+        .tick_duration(site.tick)
+        .simulation_duration(DRILL_TIMEOUT)
+        .min_message_latency(site.latency.0)
+        .max_message_latency(site.latency.1)
+        .tcp_capacity(1 << 16)
+        .enable_random_order()
+        .build();
+    let machines = Rc::new(Machines::new(&mut sim, site, &mut rng));
+
+    let outcome = Rc::new(RefCell::new((Faults::default(), Ok(()))));
+    let reported = outcome.clone();
+    let mut operator =
+        Operator { rng, machines: machines.clone(), ledger: Ledger::default(), faults: Faults::default() };
+    sim.client("operator", async move {
+        let verdict = Box::pin(operator.carry_out(drill)).await;
+        *reported.borrow_mut() = (operator.faults, verdict);
+        Ok(())
+    });
+
+    loop {
+        det::set_now(sim.elapsed().as_nanos() as u64);
+        machines.switch_power(&mut sim);
+        match sim.step() {
+            Ok(true) => return outcome.replace((Faults::default(), Ok(()))),
+            Ok(false) => {}
+            Err(error) => return (Faults::default(), Err(unavailable(error))),
+        }
+    }
+}
+
+impl Operator {
+    async fn carry_out(&mut self, drill: Drill) -> Result<(), Violation> {
+        match drill {
+            Drill::RevertNode => restore::revert_node(self).await?,
+            Drill::RevertCluster => restore::revert_cluster(self).await?,
+            Drill::LoseQuorum => quorum::lose_quorum(self).await?,
+            Drill::LoseHost => hosts::lose_host(self).await?,
+        }
+
+        self.wait_healthy().await?;
+        self.write_files().await?;
+        self.check_files().await?;
+        final_checks::agree(&self.machines.states).await?;
+        invariants::fsck::check().await
+    }
+
+    /// A new client, once the cluster answers.
+    async fn connect(&self) -> Result<Client, Violation> {
+        trust::ready().await;
+        let mut options = ConnectOptions::new(self.machines.addrs());
+        options.deadline = liveness::RECOVERY_TIMEOUT;
+        Client::connect(options, trust::admin()).await.map_err(unavailable)
+    }
+
+    /// Polls the cluster until `lacks` finds nothing, and returns that state.
+    async fn wait_for(&self, lacks: impl Fn(&ClusterState) -> Option<String>) -> Result<ClusterState, Violation> {
+        let client = self.connect().await?;
+        let started = world::now();
+        loop {
+            let state = health::gather(&client).await.map_err(unavailable)?;
+            let Some(why) = lacks(&state) else {
+                client.close().await.map_err(unavailable)?;
+                return Ok(state);
+            };
+            if world::now() - started > WAIT_TIMEOUT {
+                return Err(unavailable(why));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits until every running node has joined, and the cluster is healthy.
+    async fn wait_healthy(&self) -> Result<ClusterState, Violation> {
+        self.wait_for(|state| {
+            let is_complete = state.reports.len() == self.machines.running().len();
+            let problem = health::judge(state).blocking().next().map(ToString::to_string);
+            problem.or_else(|| (!is_complete).then(|| format!("{} nodes answer", state.reports.len())))
+        })
+        .await
+    }
+
+    /// Adds a volume and files, with a new client.
+    async fn write_files(&mut self) -> Result<(), Violation> {
+        let client = self.connect().await?;
+        self.faults.acknowledged += self.ledger.write(&client, &self.machines, &mut self.rng).await?;
+        client.close().await.map_err(unavailable)
+    }
+
+    /// Reads all files back, with a new client.
+    async fn check_files(&mut self) -> Result<(), Violation> {
+        let client = self.connect().await?;
+        self.faults.reads += self.ledger.check(&client).await?;
+        client.close().await.map_err(unavailable)
+    }
+
+    async fn pause(&mut self, max_ms: u64) {
+        tokio::time::sleep(Duration::from_millis(self.rng.random_range(0..max_ms))).await;
+    }
+}
+
+fn unavailable(why: impl ToString) -> Violation {
+    Violation { invariant: liveness::INVARIANT, what: why.to_string() }
+}
