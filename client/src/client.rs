@@ -15,6 +15,7 @@ use weft_core::refusal::Refusal;
 use weft_core::site;
 
 use crate::ClusterMap;
+use crate::address::parse_address;
 use crate::budget::Budget;
 use crate::chunks::{LocalReads, ReadCache, UncommittedChunks};
 use crate::env::ClientEnv;
@@ -85,8 +86,15 @@ impl Client {
     /// Connects through any reachable node and obtains a client id.
     ///
     /// # Errors
-    /// No address replied within the deadline, or the cluster uses a different protocol version.
-    pub async fn connect(options: ConnectOptions, env: ClientEnv) -> Result<Client> {
+    /// A URL is not a node's address, no address replied within the deadline, or the cluster uses a different
+    /// protocol version.
+    pub async fn connect(mut options: ConnectOptions, env: ClientEnv) -> Result<Client> {
+        // Other addresses are left to the environment's dialler, which may have names of its own.
+        for addr in options.addrs.iter_mut().filter(|addr| addr.contains('/')) {
+            let invalid = |error| Refusal::Invalid { why: format!("{addr}: {error}") };
+            *addr = parse_address(addr).map_err(invalid)?;
+        }
+
         let servers = Arc::new(Grpc::new(env.dial.clone(), options.data_connections));
         Client::connect_to(options, env, servers).await
     }

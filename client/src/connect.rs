@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use weft_core::entry::Cred;
-use weft_proto::link::{DEFAULT_PORT, with_port};
 use weft_proto::trust::{Credential, CredentialError};
 
+use crate::address::{AddressError, parse_list};
 use crate::client::Client;
 use crate::context::{ContextError, Selection};
 use crate::credential::LoadCredential;
@@ -24,7 +24,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 #[non_exhaustive]
 pub enum ConnectError {
     /// `WEFT_CONNECT` or the options hold no address, or a malformed one.
-    #[error("{0:?} is not a list of node addresses: expected HOST or HOST:PORT, separated by commas")]
+    #[error("{0:?} is not a list of node addresses, separated by commas: {why}", why = address_problem(.0))]
     Address(String),
     /// The credential file is unreadable, malformed, or readable by others.
     #[error(transparent)]
@@ -160,7 +160,8 @@ impl Connector {
         let selection = Selection::from_env_or(context, addrs.is_some());
         let context = selection.load()?;
         let saved = context.as_ref().map(|context| context.connect.join(","));
-        let addrs = addresses(addrs.or(saved.or_else(|| text("WEFT_CONNECT")).as_deref()).unwrap_or("127.0.0.1"))?;
+        let addrs =
+            parse_addresses(addrs.or(saved.or_else(|| text("WEFT_CONNECT")).as_deref()).unwrap_or("127.0.0.1"))?;
         let context = context.unwrap_or_default();
         let group_readable = context.credential_group_readable
             || text("WEFT_CREDENTIAL_GROUP_READABLE")
@@ -173,10 +174,9 @@ impl Connector {
 
     /// Connects. Fails at once if no node is listening, and within 15 seconds if none responds.
     pub async fn connect(self) -> Result<Client, ConnectError> {
-        let Connector { options, credential } = self;
-        if options.addrs.is_empty() {
-            return Err(ConnectError::Address(String::new()));
-        }
+        let Connector { mut options, credential } = self;
+        options.addrs = parse_addresses(&options.addrs.join(","))?;
+
         let addrs = options.addrs.join(", ");
         let reachable = match credential.as_ref().map_or_else(|| Ok(ClientEnv::real()), CredentialFile::parts) {
             Ok(parts) => match probe_any(&options.addrs, &parts).await {
@@ -230,13 +230,13 @@ pub(crate) fn variable(name: &str) -> Option<PathBuf> {
     std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
 
-fn addresses(list: &str) -> Result<Vec<String>, ConnectError> {
-    let addrs = list.split(',').map(|addr| with_port(addr, DEFAULT_PORT)).filter(|addr| !addr.is_empty());
-    let addrs: Vec<String> = addrs.collect();
-    let valid = |addr: &String| {
-        addr.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse().is_ok_and(|p: u16| p != 0))
-    };
-    if !addrs.is_empty() && addrs.iter().all(valid) { Ok(addrs) } else { Err(ConnectError::Address(list.into())) }
+/// Normalises a comma-separated list, each item as [`crate::parse_address`] does. Empty items are skipped.
+pub fn parse_addresses(list: &str) -> Result<Vec<String>, ConnectError> {
+    parse_list(list).map_err(|_| ConnectError::Address(list.into()))
+}
+
+fn address_problem(list: &str) -> AddressError {
+    parse_list(list).err().unwrap_or(AddressError::Malformed)
 }
 
 fn is_local(addr: &str) -> bool {
@@ -265,9 +265,20 @@ mod tests {
 
     #[test]
     fn address_lists_are_accepted_as_people_type_them() {
-        assert_eq!(addresses(" a, b:1,::1,").expect("valid"), ["a:7400", "b:1", "[::1]:7400"]);
+        assert_eq!(parse_addresses(" a, b:1,::1,").expect("valid"), ["a:7400", "b:1", "[::1]:7400"]);
         for bad in ["", " , ", "a:0", "a:port", ":7400", "a,b:70000"] {
-            assert!(matches!(addresses(bad), Err(ConnectError::Address(_))), "{bad}");
+            assert!(matches!(parse_addresses(bad), Err(ConnectError::Address(_))), "{bad}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_url_with_a_path_is_refused_before_connecting() {
+        let options = ConnectOptions::new(["http://127.0.0.1:1/data"]);
+
+        let error = Connector::new(options.clone(), None).connect().await.err().expect("invalid");
+        assert!(error.to_string().contains("remove `/data`"), "{error}");
+
+        let error = Client::connect(options, ClientEnv::real()).await.err().expect("invalid");
+        assert!(error.to_string().contains("remove `/data`"), "{error}");
     }
 }

@@ -38,6 +38,7 @@
 extern crate self as weft_client;
 
 mod access_keys;
+mod address;
 mod budget;
 mod buffers;
 mod chunks;
@@ -85,9 +86,10 @@ mod upgrade;
 mod volume;
 
 pub use access_keys::AccessKey;
+pub use address::{AddressError, parse_address};
 pub use chunks::DiskCacheUsage;
 pub use client::Client;
-pub use connect::{ConnectError, Connector, CredentialFile, process_cred};
+pub use connect::{ConnectError, Connector, CredentialFile, parse_addresses, process_cred};
 pub use context::{Context, ContextError, Contexts, Selection};
 pub use credential::LoadCredential;
 #[doc(hidden)]

@@ -5,7 +5,8 @@ use std::time::Duration;
 /// Connection settings, timeouts and memory limits of a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConnectOptions {
-    /// Seed addresses, as `host:port`. One reachable node is enough; the others are discovered from it.
+    /// Seed addresses, as `host:port` or a [URL](crate::parse_address). One reachable node is enough; the others are
+    /// discovered from it.
     pub addrs: Vec<String>,
     /// How long an operation is retried before it fails with [`crate::Error::Unknown`]. Default 60 s. Lower it to fail
     /// fast; raise it to ride out longer outages.

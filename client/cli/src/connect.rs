@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use weft_client::fs::Fs;
 use weft_client::{
-    Client, ConnectError, ConnectOptions, Connector, CredentialError, CredentialFile, Refusal, Selection, process_cred,
+    Client, ConnectError, ConnectOptions, Connector, CredentialError, CredentialFile, Refusal, Selection,
+    parse_addresses, process_cred,
 };
 use weft_core::site::trust::expires_soon;
-use weft_proto::link::{DEFAULT_PORT, with_port};
 
 use crate::args::ConnectArgs;
 use crate::failure::{Doing, Failure};
@@ -20,7 +20,8 @@ pub(crate) fn apply_context(args: &mut ConnectArgs) -> Result<(), Failure> {
     let selection = Selection::from_env_or(args.context.as_deref(), args.typed.connect);
     let Some(context) = selection.load()? else { return Ok(()) };
     if !args.typed.connect {
-        args.connect = context.connect.iter().map(|addr| with_port(addr, DEFAULT_PORT)).collect();
+        let saved = parse_addresses(&context.connect.join(","));
+        args.connect = saved.map_err(|error| Failure::new(format!("use the context: {error}")))?;
     }
     if !args.typed.credential && (selection != Selection::Current || args.credential.is_none()) {
         args.credential = context.credential;

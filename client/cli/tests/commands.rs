@@ -12,7 +12,9 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use weft_client::{Cred, Ino, Name, SlotId, SlotRef, SpaceId, process_cred};
+use weft_client::{
+    Client, ClientEnv, ConnectOptions, Connector, Cred, Ino, Name, SlotId, SlotRef, SpaceId, process_cred,
+};
 
 /// An in-memory cluster and the runtime that serves it.
 struct Cluster {
@@ -123,6 +125,32 @@ fn a_tree_round_trips_through_put_and_get() {
     assert!(said.contains("-r removes it"), "{said}");
     cluster.ok(&["rm", "-r", "/tree"]);
     assert_eq!(cluster.ok(&["ls"]), "");
+}
+
+#[test]
+fn a_node_may_be_named_by_a_url() {
+    let cluster = Cluster::start();
+    let config = tempfile::tempdir().unwrap();
+    let addr = cluster.site.addr();
+    let urls = format!("HTTP://{addr}/ , https://{addr}");
+    cluster.ok(&["mkdir", "/dir"]);
+
+    assert_eq!(cluster.ok(&["--connect", &urls, "ls"]), "dir\n");
+    assert_eq!(cluster.command(&["ls"]).env("WEFT_CONNECT", &urls).output().unwrap().stdout, b"dir\n");
+
+    std::fs::create_dir(config.path().join("weft")).unwrap();
+    std::fs::write(config.path().join("weft/contexts.toml"), format!("contexts.a.connect = ['{urls}']")).unwrap();
+    let listed = cluster.command(&["--context", "a", "ls"]).env("XDG_CONFIG_HOME", config.path()).output().unwrap();
+    assert_eq!(listed.stdout, b"dir\n", "{listed:?}");
+
+    let options = ConnectOptions::new([format!("http://{addr}/")]);
+    cluster.runtime.block_on(async {
+        Connector::new(options.clone(), None).connect().await.unwrap().close().await.unwrap();
+        Client::connect(options, ClientEnv::real()).await.unwrap().close().await.unwrap();
+    });
+
+    let (code, said) = cluster.fails(&["--connect", &format!("http://{addr}/dir"), "ls"]);
+    assert!(code == 2 && said.contains("cannot have a path"), "{said}");
 }
 
 #[test]

@@ -1,3 +1,4 @@
+import os
 import pickle
 import subprocess
 
@@ -148,3 +149,11 @@ def test_a_context_is_named_in_connect_and_in_urls(root, tmp_path, monkeypatch):
         far.fs.rm(f"weft://near{root}/in/a.parquet")
     with pytest.raises(ConnectionError, match="there are: far"):
         pandas.read_csv(f"weft://near{root}/a.csv")
+
+
+def test_nodes_may_be_urls():
+    urls = [f"HTTP://{node}/" for node in os.environ["WEFT_CONNECT"].split(",")]
+    assert weft.connect(urls).fs.isdir("/")
+    assert weft.connect(" , ".join(urls)).fs.isdir("/")
+    with pytest.raises(ConnectionError, match="remove `/data`"):
+        weft.connect(f"{urls[0]}data")

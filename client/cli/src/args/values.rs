@@ -3,15 +3,11 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use weft_node::settings::values::{self, DEFAULT_PORT};
+use weft_node::settings::values;
 
-/// `HOST:PORT`, or `HOST` for the default port.
+/// `HOST:PORT`, `HOST` for the default port, or a URL of either.
 pub(super) fn address(text: &str) -> Result<String, String> {
-    let addr = values::with_port(text, DEFAULT_PORT);
-    match addr.rsplit_once(':') {
-        Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port != 0) => Ok(addr),
-        _ => Err(format!("expected HOST:PORT, such as 127.0.0.1:7400, or HOST for port {DEFAULT_PORT}")),
-    }
+    weft_client::parse_address(text).map_err(|error| error.to_string())
 }
 
 /// An item of a comma-separated list of addresses. Empty items pass, and [`tidy`] removes them.

@@ -52,8 +52,8 @@ def connect(nodes: str | Sequence[str] | None = None, credential: Path | None = 
     """Connects to a cluster. Clients with the same arguments share one connection, which is closed at exit.
 
     Args:
-        nodes: A name from `weft context add`, or `HOST:PORT` of one or more nodes. The default is `WEFT_CONTEXT`,
-            `WEFT_CONNECT`, the current context, or else `127.0.0.1:7400`.
+        nodes: A name from `weft context add`, or `HOST:PORT` or `http://HOST:PORT` of one or more nodes. The default
+            is `WEFT_CONTEXT`, `WEFT_CONNECT`, the current context, or else `127.0.0.1:7400`.
         credential: Your credential file. The default is the context's, `WEFT_CREDENTIAL`, or else
             `~/.config/weft/credential`.
         timeout: How many seconds a request is retried before it fails with `EIO`.
