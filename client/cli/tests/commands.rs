@@ -128,6 +128,35 @@ fn a_tree_round_trips_through_put_and_get() {
 }
 
 #[test]
+fn preserve_keeps_the_times_of_symlinks() {
+    let cluster = Cluster::start();
+    let folder = tempfile::tempdir().unwrap();
+    let tree = folder.path().join("tree");
+    std::fs::create_dir(&tree).unwrap();
+    std::fs::write(tree.join("file"), b"x").unwrap();
+    for (name, target) in [("link", "file"), ("dangling", "missing")] {
+        symlink(target, tree.join(name)).unwrap();
+        let touched = Command::new("touch").args(["-h", "-d", "@1000000000.25"]).arg(tree.join(name)).status();
+        assert!(touched.unwrap().success());
+    }
+
+    let back = folder.path().join("back");
+    let plain = folder.path().join("plain");
+    cluster.ok(&["put", "-rp", text(&tree), "/"]);
+    cluster.ok(&["cp", "-rp", "/tree", "/copy"]);
+    cluster.ok(&["get", "-rp", "/copy", text(&back)]);
+    cluster.ok(&["get", "-r", "/copy", text(&plain)]);
+
+    let found = |dir: &Path, name| dir.join(name).symlink_metadata().unwrap();
+    let modified = |dir: &Path, name| found(dir, name).modified().unwrap();
+    for name in ["file", "link", "dangling"] {
+        assert_eq!(modified(&back, name), modified(&tree, name), "{name}");
+    }
+    assert_eq!(found(&back, "link").accessed().unwrap(), modified(&tree, "link"));
+    assert_ne!(modified(&plain, "link"), modified(&tree, "link"));
+}
+
+#[test]
 fn a_node_may_be_named_by_a_url() {
     let cluster = Cluster::start();
     let config = tempfile::tempdir().unwrap();

@@ -129,6 +129,13 @@ impl Fs {
         inode.volume.setattr(&self.cred, inode.found.ino, set).await.map_err(at(path))
     }
 
+    /// As [`Fs::set_metadata`], but changes a symlink itself.
+    pub async fn set_symlink_metadata(&self, path: impl AsRef<Path>, set: SetAttr) -> Result<Attr> {
+        let path = path.as_ref();
+        let inode = self.resolve(path, false).await.map_err(at(path))?;
+        inode.volume.setattr(&self.cred, inode.found.ino, set).await.map_err(at(path))
+    }
+
     /// Reads a whole file into memory. Use [`Fs::open`] for a file that may be large.
     pub async fn read(&self, path: impl AsRef<Path>) -> Result<Bytes> {
         let mut file = self.open(path).await?;

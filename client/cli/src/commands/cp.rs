@@ -196,6 +196,10 @@ impl Copier {
                 let target = entry.read_link().await.doing("copy")?;
                 check_link_target(&self.fs, "copy", entry.path(), &to).await?;
                 replace_with_symlink(&self.fs, &target, &to).await.doing("create link")?;
+                if self.transfer.preserve {
+                    self.fs.set_symlink_metadata(&to, times(&attr)).await.doing("set the times of")?;
+                }
+
                 self.transfer.progress.count(|totals| totals.symlinks += 1);
                 Ok(())
             }

@@ -7,6 +7,7 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps};
 use tokio::io::{AsyncSeekExt, AsyncWriteExt};
 use tokio::task::JoinSet;
 use weft_client::{Attr, Cred, Dirent, Ino, Kind, Name, Timestamp, Volume};
@@ -175,6 +176,10 @@ async fn get_file(transfer: &Transfer, item: Item) -> Result<(), Failure> {
         let target = item.volume.readlink(cred, item.attr.ino).await.doing(format!("read {}", item.shown))?;
         let target = std::ffi::OsString::from_vec(target.to_vec());
         symlink(target, &half_path).doing(writing())?;
+        if transfer.preserve {
+            set_link_times(&half_path, &item.attr).doing(writing())?;
+        }
+
         std::fs::rename(&half_path, &item.local).doing(writing())?;
         transfer.progress.count(|totals| totals.symlinks += 1);
     } else {
@@ -231,6 +236,13 @@ fn finish_local(transfer: &Transfer, path: &Path, attr: &Attr) -> io::Result<()>
     }
     // Last, because the mode may forbid opening it. Set-id bits mean nothing under another owner.
     std::fs::set_permissions(path, Permissions::from_mode(u32::from(attr.mode & 0o1777)))
+}
+
+/// A symlink cannot be opened, so its times are set by path.
+fn set_link_times(path: &Path, attr: &Attr) -> io::Result<()> {
+    let timespec = |time: Timestamp| Timespec { tv_sec: time.secs, tv_nsec: time.nanos.into() };
+    let times = Timestamps { last_access: timespec(attr.atime), last_modification: timespec(attr.mtime) };
+    Ok(rustix::fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?)
 }
 
 fn system_time(time: Timestamp) -> SystemTime {

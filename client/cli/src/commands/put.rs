@@ -227,7 +227,7 @@ async fn put_other(
     let kind = found.file_type();
     let own = transfer.clone();
     if kind.is_symlink() {
-        transfer.spawn(files, async move { put_symlink(&own, &source, place).await }).await;
+        transfer.spawn(files, async move { put_symlink(&own, &source, &found, place).await }).await;
     } else if kind.is_file() {
         transfer.spawn(files, async move { put_file(&own, &source, found, place).await }).await;
     } else {
@@ -236,14 +236,24 @@ async fn put_other(
     }
 }
 
-async fn put_symlink(transfer: &Transfer, source: &Path, place: Destination) -> Result<(), Failure> {
+async fn put_symlink(
+    transfer: &Transfer,
+    source: &Path,
+    found: &std::fs::Metadata,
+    place: Destination,
+) -> Result<(), Failure> {
     let doing = || format!("create link {}", place.shown);
     let target = std::fs::read_link(source).doing(format!("read {}", source.display()))?;
     let target = bytes::Bytes::from(target.into_os_string().into_vec());
     let cred = &transfer.cred;
     let temporary = name(temporary("put"));
-    place.volume.symlink(cred, place.parent, temporary.clone(), target).await.doing(doing())?;
+
+    let link = place.volume.symlink(cred, place.parent, temporary.clone(), target).await.doing(doing())?;
     let half = transfer.track_partial(PartialFile::Cluster(place.volume.clone(), place.parent, temporary.clone()));
+    if transfer.preserve {
+        place.volume.setattr(cred, link.ino, times(found)).await.doing(doing())?;
+    }
+
     let moved =
         place.volume.rename(cred, place.parent, temporary, place.parent, place.name.clone(), RenameMode::Replace).await;
     moved.doing(doing())?;
