@@ -36,11 +36,17 @@ impl Process {
 
     /// Whether setting an ACL leaves set-group-id on a file of this group: the caller is in it or has `CAP_FSETID`.
     pub(crate) fn keeps_sgid(self, gid: u32) -> bool {
-        const CAP_FSETID: u64 = 1 << 4;
-        let Ok(status) = std::fs::read_to_string(format!("/proc/{}/status", self.pid)) else { return true };
-        let capabilities =
-            status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("CapEff:")?.trim(), 16).ok());
-        self.gid == gid || parse_groups(&status).contains(&gid) || capabilities.is_none_or(|all| all & CAP_FSETID != 0)
+        let Some(status) = self.status() else { return true };
+        self.gid == gid || parse_groups(&status).contains(&gid) || has_fsetid(&status)
+    }
+
+    /// Whether the caller is root without `CAP_FSETID`. A caller that `/proc` does not show is assumed to have it.
+    pub(crate) fn is_root_without_fsetid(self) -> bool {
+        self.uid == 0 && self.status().is_some_and(|status| !has_fsetid(&status))
+    }
+
+    fn status(self) -> Option<String> {
+        std::fs::read_to_string(format!("/proc/{}/status", self.pid)).ok()
     }
 }
 
@@ -89,6 +95,13 @@ impl Creds {
         known.insert(key, Groups { read: now, gids: gids.clone() });
         gids
     }
+}
+
+/// Whether the text of `/proc/PID/status` allows `CAP_FSETID`.
+fn has_fsetid(status: &str) -> bool {
+    const CAP_FSETID: u64 = 1 << 4;
+    let effective = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("CapEff:")?.trim(), 16).ok());
+    effective.is_none_or(|all| all & CAP_FSETID != 0)
 }
 
 /// The groups in the text of `/proc/PID/status`.

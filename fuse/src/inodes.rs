@@ -306,6 +306,11 @@ impl<V: Clone> InodeTable<V> {
         (group != others && group & others == others).then_some(gid)
     }
 
+    /// The mode that was last sent to the kernel.
+    pub(crate) fn sent_mode(&self, node: NodeId) -> u16 {
+        self.with(node, |found| found.permissions.2)
+    }
+
     /// Whether `mode` differs from the inode's only by cleared set-id bits, and `uid` has no right to a chmod.
     pub(crate) fn only_clears_set_id(&self, node: NodeId, uid: u32, mode: u16) -> bool {
         let (owner, _, old) = self.with(node, |found| found.permissions);

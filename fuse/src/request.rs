@@ -111,8 +111,8 @@ pub enum Operation {
     Rename { name: Bytes, new_parent: NodeId, new_name: Bytes, flags: u32, reply: Reply<()> },
     /// Opens a file; `flags` as in `open`.
     Open { flags: i32, reply: Reply<Opened> },
-    /// Creates and opens a file.
-    Create { name: Bytes, mode: u32, umask: u16, flags: i32, reply: Reply<Created> },
+    /// Creates and opens a file. `kill_suid` is as for a write, and applies if `O_TRUNC` finds an existing file.
+    Create { name: Bytes, mode: u32, umask: u16, flags: i32, kill_suid: bool, reply: Reply<Created> },
     /// Creates and opens an unnamed file in the directory's volume (`O_TMPFILE`).
     Tmpfile { mode: u32, umask: u16, flags: i32, reply: Reply<Created> },
     /// Reads. The reply may consist of several buffers, which the transport concatenates.
@@ -281,6 +281,8 @@ pub struct SetAttributes {
     pub mtime: Option<SetTime>,
     /// Status change time.
     pub ctime: Option<SetTime>,
+    /// Whether the caller lacks the privilege to keep the setuid and setgid bits when it sets the length.
+    pub kill_suid: bool,
 }
 
 /// One entry of a listing.

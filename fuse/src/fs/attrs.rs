@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use weft_client::{Attr, SetAttr};
 
+use super::set_id::cleared_mode;
 use super::{FsResult, MAX_ATTEMPTS, State};
 use crate::request::{Attributes, HandleId, NodeId, Process, SetAttributes};
 
@@ -36,12 +37,17 @@ impl State {
     ) -> FsResult<Attributes> {
         let place = self.inode_ref(node)?;
         let cred = self.cred(process);
-        let SetAttributes { mode, uid, gid, size, atime, mtime, ctime } = set;
+        let SetAttributes { mode, uid, gid, size, atime, mtime, ctime, kill_suid } = set;
         let mut set = SetAttr { mode, uid, gid, atime, mtime, ctime };
         // Before Linux 5.11, a write clears set-id bits by a chmod in the writer's name. The write itself clears them here.
         if mode.is_some_and(|mode| self.inodes.only_clears_set_id(node, process.uid, mode)) {
             set.mode = None;
         }
+        // A chown has the flag too, but then the servers clear the bits for every user.
+        if kill_suid && size.is_some() && set.mode.is_none() {
+            set.mode = cleared_mode(&place.volume, &cred, place.ino).await?;
+        }
+
         let open = handle.and_then(|handle| self.handles.file(handle)).filter(|open| open.writable);
         if set.atime.is_some() {
             self.atimes.forget(place.volume.view(), place.ino).await;

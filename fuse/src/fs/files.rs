@@ -4,10 +4,11 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use weft_client::{AllocateMode, Attr, Cred, File, LockKind, Refusal};
+use weft_client::{AllocateMode, Attr, Cred, File, LockKind, Refusal, SetAttr};
 
 use super::append::{page_size, unlocked_end};
 use super::names::permissions;
+use super::set_id::cleared_mode;
 use super::{FsResult, State, parse_name};
 use crate::handles::OpenFile;
 use crate::inodes::InodeRef;
@@ -103,7 +104,7 @@ impl State {
     }
 
     /// Invalidating only attributes takes no kernel lock, so it needs no separate thread.
-    fn drop_attributes_now(&self, node: NodeId) {
+    pub(super) fn drop_attributes_now(&self, node: NodeId) {
         if let Some(Err(error)) = self.kernel.get().and_then(Weak::upgrade).map(|kernel| kernel.attributes(node)) {
             tracing::debug!(node = node.0, %error, "could not invalidate the kernel's attributes");
         }
@@ -122,6 +123,7 @@ impl State {
         name: Bytes,
         (mode, umask): (u32, u16),
         flags: i32,
+        kill_suid: bool,
     ) -> FsResult<Created> {
         let place = self.inode_ref(parent)?;
         let (cred, asked) = (Cred { umask, ..self.cred(process) }, Instant::now());
@@ -133,7 +135,7 @@ impl State {
                 (file, attr)
             }
             // Another client created it since the lookup. The kernel assumes that it is new and checks no permissions.
-            Ok((_there, attr, false)) => self.open_found(&cred, &place, attr, flags).await?,
+            Ok((_there, attr, false)) => self.open_found(&cred, &place, attr, flags, kill_suid).await?,
             // The name now refers to something else; `ESTALE` makes the kernel repeat the lookup.
             Err(error) if !exclusive && error.errno() == libc::EEXIST => return Err(Errno(libc::ESTALE)),
             // If the file was created meanwhile, `create_file` requires both read and write permission, which may be
@@ -142,7 +144,7 @@ impl State {
                 let (attr, _) = place.volume.create(&cred, place.ino, new, permissions(mode), false).await?;
                 // It may have been removed again and created by this call.
                 self.inodes.renamed(parent);
-                self.open_found(&cred, &place, attr, flags).await?
+                self.open_found(&cred, &place, attr, flags, kill_suid).await?
             }
             Err(error) => return Err(error.into()),
         };
@@ -173,13 +175,15 @@ impl State {
         place: &InodeRef<weft_client::Volume>,
         found: Attr,
         flags: i32,
+        kill_suid: bool,
     ) -> FsResult<(File, Attr)> {
         let (read, write) = access_mode(flags);
         // The kernel has not checked this open, so inferred groups must not count.
         let cred = &Cred { gids: if cred.pid == 0 { Vec::new() } else { cred.gids.clone() }, ..cred.clone() };
         let file = place.volume.open(cred, found.ino, read, write).await?;
         let attr = if flags & libc::O_TRUNC != 0 && write {
-            let attr = file.truncate(0).await?;
+            let mode = if kill_suid { cleared_mode(&place.volume, cred, found.ino).await? } else { None };
+            let attr = file.truncate_with(cred, 0, SetAttr { mode, ..SetAttr::default() }).await?;
             self.made(self.sibling(place, attr.ino), &attr);
             attr
         } else {
@@ -242,6 +246,9 @@ impl State {
             open.file.write_at(offset, data).await?;
         }
         self.inodes.extend(node, offset + u64::from(len));
+        if kill_suid {
+            self.refresh_set_id(node);
+        }
         if cached {
             self.inodes.caches_pages(node, unlocked_end(offset, len.into(), page_size()));
             if !open.file.is_leased() {
@@ -312,8 +319,12 @@ impl State {
     ) -> FsResult<()> {
         let open = self.handles.file(handle).ok_or(Errno(libc::EBADF))?;
         let mode = allocate_mode(mode).ok_or(Errno(libc::EOPNOTSUPP))?;
+
+        self.clear_set_id(process, node, &open.file).await?;
         let attr = open.file.volume().allocate(&self.cred(process), open.file.ino(), mode, offset, len).await?;
+
         self.made(node, &attr);
+        self.refresh_set_id(node);
         if matches!(mode, AllocateMode::Reserve | AllocateMode::ZeroRange) {
             self.inodes.extend(node, offset + len);
         }
@@ -343,9 +354,13 @@ impl State {
         let cred = self.cred(process);
         let len = len.min(MAX_COPY);
         let (volume, ino) = (from.file.volume(), from.file.ino());
+
+        self.clear_set_id(process, target_node, &to.file).await?;
         let (copied, attr) =
             volume.copy_range(&cred, ino, source.offset, to.file.volume(), to.file.ino(), target.offset, len).await?;
+
         self.made(target_node, &attr);
+        self.refresh_set_id(target_node);
         if copied > 0 {
             self.inodes.extend(target_node, target.offset + copied);
         }

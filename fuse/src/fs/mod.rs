@@ -17,6 +17,7 @@ mod locks;
 mod names;
 mod pages;
 mod readdirplus;
+mod set_id;
 mod shm;
 mod snapshots;
 mod stale;
@@ -253,8 +254,9 @@ impl Handler for FileSystem {
                 // Invalidations reach only the files that are already open, so this reply needs the same check.
                 self.run_cacheable(reply, async move { fs.open(process, node, flags).await });
             }
-            Operation::Create { name, mode, umask, flags, reply } => {
-                self.run_cacheable(reply, async move { fs.create(process, node, name, (mode, umask), flags).await });
+            Operation::Create { name, mode, umask, flags, kill_suid, reply } => {
+                let create = async move { fs.create(process, node, name, (mode, umask), flags, kill_suid).await };
+                self.run_cacheable(reply, create);
             }
             Operation::Tmpfile { mode, umask, flags, reply } => {
                 self.run_cacheable(reply, async move { fs.tmpfile(process, node, (mode, umask), flags).await });

@@ -153,7 +153,7 @@ impl Filesystem for Dispatcher {
         _chgtime: Option<SystemTime>,
         _bkuptime: Option<SystemTime>,
         _: Option<BsdFileFlags>,
-        _kill_suid: bool,
+        kill_suid: bool,
         reply: ReplyAttr,
     ) {
         let time = |time| match time {
@@ -161,7 +161,8 @@ impl Filesystem for Dispatcher {
             TimeOrNow::SpecificTime(time) => SetTime::To(timestamp(time)),
         };
         let (atime, mtime, ctime) = (atime.map(time), mtime.map(time), ctime.map(TimeOrNow::SpecificTime).map(time));
-        let set = SetAttributes { mode: mode.map(|mode| (mode & 0o7777) as u16), uid, gid, size, atime, mtime, ctime };
+        let mode = mode.map(|mode| (mode & 0o7777) as u16);
+        let set = SetAttributes { mode, uid, gid, size, atime, mtime, ctime, kill_suid };
         self.ask(req, node, reply, |reply| Operation::Setattr { set, handle: fh.map(handle), reply });
     }
 
@@ -222,6 +223,7 @@ impl Filesystem for Dispatcher {
         self.acquire((req, node), reply, undo_entry, |reply| Operation::Link { parent, name, reply });
     }
 
+    /// Without `ATOMIC_O_TRUNC` an open never truncates: the kernel sends a SETATTR, with its own `kill_suid`.
     fn open(&self, req: &Header, node: INodeNo, flags: OpenFlags, _kill_suid: bool, reply: ReplyOpen) {
         self.acquire((req, node), reply, undo_open, |reply| Operation::Open { flags: flags.0, reply });
     }
@@ -234,12 +236,19 @@ impl Filesystem for Dispatcher {
         mode: u32,
         umask: u32,
         flags: i32,
-        _kill_suid: bool,
+        kill_suid: bool,
         _: Owner,
         reply: ReplyCreate,
     ) {
         let (name, umask) = (bytes(name), mask(umask));
-        self.acquire((req, dir), reply, undo_create, |reply| Operation::Create { name, mode, umask, flags, reply });
+        self.acquire((req, dir), reply, undo_create, |reply| Operation::Create {
+            name,
+            mode,
+            umask,
+            flags,
+            kill_suid,
+            reply,
+        });
     }
 
     fn tmpfile(

@@ -89,6 +89,47 @@ async fn unprivileged_write_clears_set_id_bits() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "system tier: needs a mount"]
+async fn changing_data_without_cap_fsetid_clears_set_id_bits() {
+    const ROOT: &str = "setpriv --bounding-set -fsetid --inh-caps -fsetid";
+    const USER: &str = "setpriv --reuid 4000 --regid 4000 --clear-groups";
+    let rig = Rig::start(2).await;
+    // Under a write lease, the kernel caches the mode.
+    let dir = rig.path(0).join("dir");
+    fs::create_dir(&dir).unwrap();
+    fs::write(dir.join("source"), b"other").unwrap();
+    chown(&dir, Some(4000), Some(4000)).unwrap();
+
+    let changes = [
+        "truncate -s 1 $0",
+        ": >$0",
+        "echo x >>$0",
+        "fallocate -l 9000 $0",
+        "fallocate -p -l 2 $0",
+        r#"python3 -c "import os; os.copy_file_range(os.open(\"source\", 0), os.open(\"$0\", 1), 2)""#,
+    ];
+    let cases = [(ROOT, 0o6777, 0o777), (ROOT, 0o6767, 0o2767), (USER, 0o6777, 0o777), ("", 0o6777, 0o6777)];
+    let mut expected = Vec::new();
+    for (caller, before, after) in cases {
+        for change in changes {
+            let name = expected.len().to_string();
+            fs::write(dir.join(&name), b"bytes").unwrap();
+            set_mode(&dir.join(&name), before);
+
+            let script = format!("{caller} sh -c '{change}' {name} && stat -c %a {name}");
+            let output = Command::new("sh").args(["-c", &script]).current_dir(&dir).output().unwrap();
+            assert_eq!(String::from_utf8_lossy(&output.stdout), format!("{after:o}\n"), "{script}: {output:?}");
+            expected.push((name, after));
+        }
+    }
+
+    for (name, after) in expected {
+        assert_eq!(mode(&rig.path(1).join("dir").join(&name)), after, "{name} on another mount");
+    }
+    rig.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
 async fn execute_only_program_runs() {
     let rig = Rig::start(1).await;
     let program = rig.path(0).join("id");
