@@ -15,7 +15,7 @@ use crate::invalidator::{InvalidationQueue, Invalidator};
 use crate::mountinfo;
 use crate::mountpoint::{self, NAME};
 use crate::request::{Handler, Invalidate};
-use crate::transport::{Session, SessionOptions};
+use crate::transport::{Connection, Session, SessionOptions};
 
 /// The longest TTL for the kernel's dentries and attributes.
 pub(crate) const MAX_TTL: Duration = Duration::from_secs(1);
@@ -176,6 +176,7 @@ pub fn mount_source(
 ) -> Result<Mounted, MountError> {
     let (invalidator, waiting) = Invalidator::new();
     let fs = Arc::new(FileSystem::new(volume, source.root, &options, invalidator, runtime.clone()));
+
     let invalidations = client.invalidations();
     let attached = Attached::new(fs.clone(), path, (&options, source), waiting, Box::new(client), runtime.clone())?;
     fs.forward_invalidations(invalidations, attached.kernel.clone(), &runtime);
@@ -219,6 +220,9 @@ impl Mounted {
 /// The kernel's side of a mount, with a handler behind it.
 struct Attached {
     path: PathBuf,
+    /// The file system's `major:minor`, unless the mount table is unreadable.
+    device: Option<String>,
+    connection: Connection,
     kernel: Arc<dyn Invalidate>,
     ended: watch::Receiver<Option<Result<(), String>>>,
 }
@@ -246,6 +250,9 @@ impl Attached {
             let path = path.display().to_string();
             move |source| MountError::Io { what, path, source }
         };
+        let device = mountinfo::top(&path).map(|mount| mount.device);
+        let connection = session.connection().map_err(io("watch the connection of"))?;
+
         let kernel = session.notifier();
         waiting.start(kernel.clone()).map_err(io("start the invalidation thread for"))?;
         let (sender, ended) = watch::channel(None);
@@ -267,10 +274,18 @@ impl Attached {
                 let _ = sender.send(Some(result));
             })
             .map_err(io("start the threads for"))?;
-        if root {
-            read_ahead(&path, options.read_ahead_kib);
+        if root && let Some(device) = &device {
+            read_ahead(device, options.read_ahead_kib);
         }
-        Ok(Attached { path, kernel, ended })
+        Ok(Attached { path, device, connection, kernel, ended })
+    }
+
+    /// Whether the path still leads to this mount. Unmounting goes by path, and after a lazy unmount another mount may
+    /// be there.
+    fn is_at_path(&self) -> bool {
+        let top = mountinfo::top(&self.path).map(|mount| mount.device);
+        // The kernel reuses the device number of a file system that is gone, so the connection is checked afterwards.
+        top == self.device && self.connection.is_alive()
     }
 
     /// Waits until the FUSE session has ended.
@@ -283,9 +298,9 @@ impl Attached {
         result.map_err(|why| self.io("serve the mount on", io::Error::other(why)))
     }
 
-    /// Unmounts, unless the session has already ended.
+    /// Unmounts, unless the session has already ended or the path leads elsewhere.
     async fn detach(&self) -> Result<(), MountError> {
-        if self.ended.borrow().is_some() {
+        if self.ended.borrow().is_some() || !self.is_at_path() {
             return Ok(());
         }
         let path = self.path.clone();
@@ -310,6 +325,7 @@ impl Attached {
 impl Drop for Attached {
     fn drop(&mut self) {
         if self.ended.borrow().is_none()
+            && self.is_at_path()
             && let Err(error) = crate::detach::detach_lazily(&self.path)
         {
             tracing::debug!(path = %self.path.display(), %error, "could not unmount");
@@ -356,11 +372,8 @@ fn explain(error: io::Error, path: &Path, config: &SessionOptions) -> MountError
 }
 
 /// Raises the kernel's read-ahead, whose default is too small for a network file system.
-fn read_ahead(path: &Path, kib: u32) {
-    let mounts = mountinfo::read();
-    // The last one is on top.
-    let Some(mount) = mounts.iter().rev().find(|mount| mount.path == path) else { return };
-    let file = format!("/sys/class/bdi/{}/read_ahead_kb", mount.device);
+fn read_ahead(device: &str, kib: u32) {
+    let file = format!("/sys/class/bdi/{device}/read_ahead_kb");
     if let Err(error) = std::fs::write(&file, kib.to_string()) {
         tracing::debug!(file, %error, "could not set the read-ahead of the mount");
     }
@@ -466,6 +479,27 @@ mod tests {
         attached.ended().await.unwrap();
         attached.detach().await.unwrap();
         assert_eq!(detach(dir.path()).unwrap(), Detach::Gone, "detach is idempotent");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "system tier: needs a mount"]
+    async fn a_detached_mount_leaves_its_successor_mounted() {
+        let dir = tempfile::tempdir().unwrap();
+        let old = attach(dir.path()).unwrap();
+        let open = std::fs::File::open(dir.path()).unwrap();
+        crate::detach::detach_lazily(dir.path()).unwrap();
+        let new = attach(dir.path()).unwrap();
+
+        old.detach().await.unwrap();
+        assert!(new.is_at_path(), "after an unmount");
+        drop(old);
+        assert!(new.is_at_path(), "after a drop");
+
+        drop(open);
+        new.detach().await.unwrap();
+        assert_eq!(mountinfo::top(dir.path()), None);
+        new.ended().await.unwrap();
+        assert!(!new.connection.is_alive());
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// One mount.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,6 +24,11 @@ pub(crate) fn read() -> Vec<Mount> {
             Vec::new()
         }
     }
+}
+
+/// The mount that an absolute path leads to, if the path is a mount point.
+pub(crate) fn top(path: &Path) -> Option<Mount> {
+    read().into_iter().rfind(|mount| mount.path == path)
 }
 
 /// `36 35 98:0 /root /path opts optional... - kind source options`

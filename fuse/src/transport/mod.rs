@@ -11,4 +11,4 @@ mod replies;
 pub(crate) mod reply_poll;
 mod session;
 
-pub(crate) use session::{MAX_REQUEST, Session, SessionOptions};
+pub(crate) use session::{Connection, MAX_REQUEST, Session, SessionOptions};

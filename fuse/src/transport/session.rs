@@ -2,12 +2,13 @@
 
 use std::ffi::OsStr;
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 
 use fuser::{Config, INodeNo, InitFlags, KernelConfig, MountOption, SessionACL, Version};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tokio::runtime::Handle;
 
 use super::busy_poll::BusyPoll;
@@ -92,6 +93,10 @@ impl Session {
         Arc::new(Notifier(self.0.notifier(), self.1.clone()))
     }
 
+    pub(crate) fn connection(&self) -> io::Result<Connection> {
+        self.0.as_fd().try_clone_to_owned().map(Connection)
+    }
+
     /// Serves requests until the file system is unmounted.
     pub(crate) fn run(self) -> io::Result<()> {
         self.0.run()
@@ -126,6 +131,18 @@ fn wanted(protocol: Version) -> InitFlags {
         return WANTED - InitFlags::FUSE_DO_READDIRPLUS - InitFlags::FUSE_READDIRPLUS_AUTO;
     }
     WANTED
+}
+
+/// The kernel's connection to a session.
+pub(crate) struct Connection(OwnedFd);
+
+impl Connection {
+    /// Whether the file system still exists. The kernel knows this before the session's threads do.
+    pub(crate) fn is_alive(&self) -> bool {
+        let mut device = [PollFd::new(&self.0, PollFlags::empty())];
+        let polled = rustix::io::retry_on_intr(|| poll(&mut device, Some(&Timespec::default())));
+        polled.is_ok() && !device[0].revents().contains(PollFlags::ERR)
+    }
 }
 
 struct Notifier(fuser::Notifier, Arc<BusyPoll>);
