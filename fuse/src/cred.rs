@@ -45,6 +45,11 @@ impl Process {
         self.uid == 0 && self.status().is_some_and(|status| !has_fsetid(&status))
     }
 
+    /// Whether the caller is root or the user that mounted.
+    pub(crate) fn controls_mount(self) -> bool {
+        self.uid == 0 || self.uid == rustix::process::geteuid().as_raw()
+    }
+
     fn status(self) -> Option<String> {
         std::fs::read_to_string(format!("/proc/{}/status", self.pid)).ok()
     }

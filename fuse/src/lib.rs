@@ -15,6 +15,7 @@
 mod cred;
 mod cursor;
 mod detach;
+mod flags;
 mod fs;
 mod handles;
 mod inodes;
@@ -26,8 +27,9 @@ pub mod request;
 mod tasks;
 mod transport;
 
+pub use flags::MountFlags;
 pub use mount::{MountError, MountOptions, MountSource, Mounted, mount, mount_source};
-pub use mountpoint::{UnmountError, unmount};
+pub use mountpoint::{UnmountError, remount, sync_for_unmount, unmount};
 
 /// A virtual extended attribute of every file in a mount with a disk cache: the cache's used bytes and its limit, in
 /// decimal, separated by a space. It is never listed.

@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use weft_client::{Client, Ino, Volume};
 
 use crate::detach::{Detach, detach};
+use crate::flags::MountFlags;
 use crate::fs::FileSystem;
 use crate::invalidator::{InvalidationQueue, Invalidator};
 use crate::mountinfo;
@@ -63,11 +64,24 @@ pub struct MountSource {
     pub name: String,
     /// Forbid executing programs on the mount. Default: false.
     pub no_exec: bool,
+    /// Do not update the atime of directories. Default: false.
+    pub no_dir_atime: bool,
+    /// Do not follow symlinks on the mount. It needs root and Linux 5.10. Default: false.
+    pub no_symfollow: bool,
+    /// Make each write durable before it returns, as with `O_SYNC`. Default: false.
+    pub sync: bool,
 }
 
 impl Default for MountSource {
     fn default() -> MountSource {
-        MountSource { root: Ino::ROOT, name: NAME.into(), no_exec: false }
+        MountSource {
+            root: Ino::ROOT,
+            name: NAME.into(),
+            no_exec: false,
+            no_dir_atime: false,
+            no_symfollow: false,
+            sync: false,
+        }
     }
 }
 
@@ -175,7 +189,8 @@ pub fn mount_source(
     runtime: Handle,
 ) -> Result<Mounted, MountError> {
     let (invalidator, waiting) = Invalidator::new();
-    let fs = Arc::new(FileSystem::new(volume, source.root, &options, invalidator, runtime.clone()));
+    let atime_policy = MountFlags::of(&options, source).atime_policy();
+    let fs = Arc::new(FileSystem::new(volume, source.root, &options, atime_policy, invalidator, runtime.clone()));
 
     let invalidations = client.invalidations();
     let attached = Attached::new(fs.clone(), path, (&options, source), waiting, Box::new(client), runtime.clone())?;
@@ -277,7 +292,16 @@ impl Attached {
         if root && let Some(device) = &device {
             read_ahead(device, options.read_ahead_kib);
         }
-        Ok(Attached { path, device, connection, kernel, ended })
+        let attached = Attached { path, device, connection, kernel, ended };
+
+        // fuser cannot pass these two flags. `nodiratime` works without the kernel's, which only shows it in the table.
+        if source.no_symfollow || source.no_dir_atime {
+            let set = MountFlags::of(options, source).set_on_mount_point(&attached.path);
+            if source.no_symfollow {
+                set.map_err(|error| attached.io("set nosymfollow, which needs root, on", error))?;
+            }
+        }
+        Ok(attached)
     }
 
     /// Whether the path still leads to this mount. Unmounting goes by path, and after a lazy unmount another mount may
@@ -359,6 +383,7 @@ fn config(options: &MountOptions, source: &MountSource, root: bool) -> SessionOp
         read_only: options.read_only,
         no_atime: options.no_atime,
         no_exec: source.no_exec,
+        sync: source.sync,
         threads: options.loops.max(1),
     }
 }

@@ -1,4 +1,4 @@
-//! Mount points as other processes see them: preparing one for a mount, and unmounting durably.
+//! Mount points as other processes see them: preparing one for a mount, remounting, and unmounting durably.
 
 use std::fs::File;
 use std::io;
@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::io::Errno;
 
+use crate::flags::MountFlags;
 use crate::fs::SYNC_XATTR;
 use crate::mount::MountError;
 use crate::{detach, mountinfo};
@@ -42,24 +43,73 @@ pub enum UnmountError {
 /// Each [`UnmountError`] says whether the mount stays.
 pub fn unmount(path: &Path) -> Result<(), UnmountError> {
     let path = absolute(path)?;
-    if !is_weft(&path) {
-        return Err(UnmountError::NotMounted);
+    let synced = sync_for_unmount(&path);
+    if matches!(synced, Err(UnmountError::Dead)) {
+        detach::detach_lazily(&path)?;
     }
-    match rustix::fs::getxattr(&path, SYNC_XATTR, &mut [0u8; 0]) {
-        Ok(_) => {}
-        Err(Errno::NOTCONN | Errno::CONNABORTED) => {
-            detach::detach_lazily(&path)?;
-            return Err(UnmountError::Dead);
-        }
-        // A mount of Weft 0.1, which can only sync one volume.
-        Err(Errno::NODATA | Errno::OPNOTSUPP) => File::open(&path)?.sync_all().map_err(UnmountError::NotDurable)?,
-        Err(error @ (Errno::ACCESS | Errno::PERM)) => return Err(UnmountError::Io(error.into())),
-        Err(error) => return Err(UnmountError::NotDurable(error.into())),
-    }
+    synced?;
+
     match detach::unmount(&path, false) {
         Err(error) if error.raw_os_error() == Some(libc::EBUSY) => Err(UnmountError::Busy),
         result => Ok(result?),
     }
+}
+
+/// The first half of [`unmount`], for a caller that unmounts by itself: makes all data durable, and so all changes of
+/// the next few seconds. Blocks.
+///
+/// # Errors
+/// As [`unmount`], but the mount always stays.
+pub fn sync_for_unmount(path: &Path) -> Result<(), UnmountError> {
+    let path = absolute(path)?;
+    if !is_weft(&path) {
+        return Err(UnmountError::NotMounted);
+    }
+
+    sync(&path).map_err(|error| match Errno::from_io_error(&error) {
+        Some(Errno::NOTCONN | Errno::CONNABORTED) => UnmountError::Dead,
+        Some(Errno::ACCESS | Errno::PERM) => UnmountError::Io(error),
+        _ => UnmountError::NotDurable(error),
+    })
+}
+
+fn sync(path: &Path) -> io::Result<()> {
+    match rustix::fs::getxattr(path, SYNC_XATTR, &mut [0u8; 0]) {
+        Ok(_) => Ok(()),
+        // A mount of Weft 0.1 or a bind mount of a subdirectory, which can only sync one volume.
+        Err(Errno::NODATA | Errno::OPNOTSUPP) => File::open(path)?.sync_all(),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Replaces the flags of the mount at `path`, which may belong to any process. It needs root. A mount that becomes
+/// read-only has all its data durable on return. Blocks.
+///
+/// # Errors
+/// `EBUSY` if it is to become read-only while a file is open for writing.
+pub fn remount(path: &Path, flags: MountFlags) -> io::Result<()> {
+    let path = absolute(path)?;
+    if !is_weft(&path) {
+        return Err(io::Error::other(UnmountError::NotMounted));
+    }
+
+    flags.set(&path)?;
+
+    // The mount's process maintains atime, and the kernel does not tell it of a remount.
+    match rustix::fs::getxattr(&path, flags.atime_policy().xattr(), &mut [0u8; 0]) {
+        // The process of an earlier release keeps its policy.
+        Ok(_) | Err(Errno::NODATA | Errno::OPNOTSUPP) => {}
+        Err(error) => return Err(after_remount(error.into())),
+    }
+
+    if flags.read_only {
+        sync(&path).map_err(after_remount)?;
+    }
+    Ok(())
+}
+
+fn after_remount(error: io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("the flags have changed, but the mount's process failed to follow: {error}"))
 }
 
 /// The absolute path of a directory that can be mounted on. Dead Weft mounts on it are removed.
@@ -100,8 +150,7 @@ fn absolute(path: &Path) -> io::Result<PathBuf> {
 
 /// Whether the topmost mount at an absolute path is Weft's.
 fn is_weft(path: &Path) -> bool {
-    let top = mountinfo::read().into_iter().rfind(|mount| mount.path == path);
-    top.is_some_and(|mount| mount.kind.strip_prefix("fuse.") == Some(NAME))
+    mountinfo::top(path).is_some_and(|mount| mount.kind.strip_prefix("fuse.") == Some(NAME))
 }
 
 #[cfg(test)]

@@ -20,6 +20,7 @@ mod system;
 mod table;
 mod transfer;
 
+use std::ops::ControlFlow;
 use std::process::ExitCode;
 
 use args::{Cli, Command};
@@ -29,7 +30,13 @@ fn main() -> ExitCode {
     if let Some(code) = weft_console::parquet::decode_if_asked() {
         return code;
     }
-    let cli = Cli::from_args(args::command_line()).unwrap_or_else(|error| error.exit());
+
+    let command_line = match commands::mount_helper::run(args::invocation()) {
+        ControlFlow::Continue(command_line) => command_line,
+        ControlFlow::Break(code) => return code,
+    };
+    let cli = Cli::from_args(command_line).unwrap_or_else(|error| error.exit());
+
     system::tune_buffers(commands::is_small(&cli.command));
     system::raise_open_files();
     output::log_to_stderr(cli.command.default_log());

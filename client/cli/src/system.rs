@@ -1,5 +1,10 @@
 //! Direct operating system calls: the only unsafe code in the binary.
 
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd;
+use std::path::Path;
+
 use weft_client::Cred;
 
 /// Tunes glibc's allocator to retain large buffers. Messages of a megabyte or more are allocated constantly, and
@@ -54,6 +59,16 @@ pub(crate) fn now_s() -> i64 {
 /// The identity of this process, on whose behalf requests are made.
 pub(crate) fn cred() -> Cred {
     Cred { umask: 0, ..weft_client::process_cred() }
+}
+
+/// Moves this process into the mount namespace that a file refers to. It must not have started threads yet.
+pub(crate) fn enter_mount_namespace(path: &Path) -> io::Result<()> {
+    let namespace = File::open(path)?;
+    // SAFETY: setns takes no pointers, and the descriptor outlives the call.
+    if unsafe { libc::setns(namespace.as_raw_fd(), libc::CLONE_NEWNS) } != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(())
 }
 
 /// The umask of this process.

@@ -24,7 +24,7 @@ pub(super) struct Barrier(Mutex<Option<Instant>>);
 
 impl State {
     pub(super) async fn sync_for_unmount(&self, process: Process) -> FsResult<()> {
-        if process.uid != 0 && process.uid != rustix::process::geteuid().as_raw() {
+        if !process.controls_mount() {
             return Err(Errno(libc::EPERM));
         }
         *self.barrier.0.lock() = Some(Instant::now() + SYNCING);

@@ -13,7 +13,7 @@ use weft_client::{Dirent, Ino, Kind, ListedEntry, Name, Refusal, Volume};
 
 use super::names::cross;
 use super::shm::is_shm;
-use super::{FsResult, MAX_ATTEMPTS, State};
+use super::{AtimePolicy, FsResult, MAX_ATTEMPTS, State};
 use crate::cursor::{AFTER_DOT, AFTER_DOT_DOT, Cursor, START};
 use crate::handles::OpenDir;
 use crate::inodes::{InodeRef, Tick, broken_junction, st_ino};
@@ -69,7 +69,8 @@ impl DirState {
 
 impl State {
     pub(super) fn opendir(&self, process: Process, node: NodeId, flags: i32) -> FsResult<Opened> {
-        let noted = self.notes_reads(&self.inode_ref(node)?.volume, flags);
+        let place = self.inode_ref(node)?;
+        let noted = self.notes_reads(&place.volume, flags) && *self.atime_policy.lock() == AtimePolicy::All;
         let dir = OpenDir { node, cred: self.cred(process), noted, state: tokio::sync::Mutex::default() };
         let handle = self.handles.open_dir(dir);
         Ok(Opened { handle, keep_cache: false, no_flush: false, direct: false })

@@ -5,6 +5,7 @@
 //! inodes, open handles, and cached entries and attributes ([`invalidate`]).
 
 mod append;
+mod atime_policy;
 mod atimes;
 mod attrs;
 mod barrier;
@@ -23,6 +24,7 @@ mod snapshots;
 mod stale;
 mod xattrs;
 
+pub(crate) use atime_policy::AtimePolicy;
 pub(crate) use barrier::SYNC_XATTR;
 pub(crate) use dirs::DirState;
 
@@ -79,8 +81,7 @@ struct State {
     readdirplus: ReaddirplusPolicy,
     barrier: Barrier,
     atimes: Arc<Atimes>,
-    /// Whether reads update atime.
-    relatime: bool,
+    atime_policy: Mutex<AtimePolicy>,
     /// The channel for invalidations, while they are being forwarded.
     kernel: OnceLock<Weak<dyn Invalidate>>,
     ttl: Duration,
@@ -93,6 +94,7 @@ impl FileSystem {
         volume: Volume,
         root: Ino,
         options: &MountOptions,
+        atime_policy: AtimePolicy,
         invalidator: Invalidator,
         runtime: Handle,
     ) -> FileSystem {
@@ -110,7 +112,7 @@ impl FileSystem {
                 readdirplus: ReaddirplusPolicy::default(),
                 barrier: Barrier::default(),
                 atimes: Arc::default(),
-                relatime: !options.no_atime && !options.read_only,
+                atime_policy: Mutex::new(atime_policy),
                 kernel: OnceLock::new(),
                 ttl: options.ttl.min(MAX_TTL),
                 tasks: Tasks::new(runtime, options.loops),
@@ -406,7 +408,10 @@ impl State {
 
     /// Whether reads through a handle opened with these flags update atime.
     fn notes_reads(&self, volume: &Volume, flags: i32) -> bool {
-        self.relatime && volume.is_live() && flags & libc::O_NOATIME == 0 && flags & libc::O_ACCMODE != libc::O_WRONLY
+        *self.atime_policy.lock() != AtimePolicy::Never
+            && volume.is_live()
+            && flags & libc::O_NOATIME == 0
+            && flags & libc::O_ACCMODE != libc::O_WRONLY
     }
 }
 

@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 use weft_client::{SetAttr, XattrMode, XattrName};
 
-use super::{FsResult, SYNC_XATTR, State};
+use super::{AtimePolicy, FsResult, SYNC_XATTR, State};
 use crate::CACHE_XATTR;
 use crate::request::{Errno, NodeId, Process, Xattr};
 
@@ -46,6 +46,16 @@ impl State {
             self.sync_for_unmount(process).await?;
             return sized(Bytes::new(), size);
         }
+        if node == NodeId::ROOT
+            && let Some(policy) = AtimePolicy::from_xattr(&name)
+        {
+            if !process.controls_mount() {
+                return Err(Errno(libc::EPERM));
+            }
+            *self.atime_policy.lock() = policy;
+            return sized(Bytes::new(), size);
+        }
+
         let place = self.inode_ref(node)?;
         if name == CACHE_XATTR {
             let usage = place.volume.client().disk_cache_usage().ok_or(Errno(libc::ENODATA))?;

@@ -56,6 +56,7 @@ pub(crate) struct SessionOptions {
     pub(crate) read_only: bool,
     pub(crate) no_atime: bool,
     pub(crate) no_exec: bool,
+    pub(crate) sync: bool,
     pub(crate) threads: usize,
 }
 
@@ -80,6 +81,9 @@ impl Session {
         config.mount_options.extend(options.read_only.then_some(MountOption::RO));
         config.mount_options.extend(options.no_atime.then_some(MountOption::NoAtime));
         config.mount_options.extend(options.no_exec.then_some(MountOption::NoExec));
+        if options.sync {
+            config.mount_options.push(MountOption::Sync);
+        }
         config.acl = if options.allow_other { SessionACL::All } else { SessionACL::Owner };
         config.n_threads = Some(options.threads);
         config.clone_fd = true;

@@ -36,6 +36,15 @@ pub(crate) struct MountArgs {
     /// (relatime)
     #[arg(long)]
     pub(crate) noatime: bool,
+    /// Never update the atime of directories
+    #[arg(long)]
+    pub(crate) nodiratime: bool,
+    /// Do not follow symlinks on the mount. Needs root and Linux 5.10
+    #[arg(long)]
+    pub(crate) nosymfollow: bool,
+    /// Make every write durable before it returns. Implies --durability strict
+    #[arg(long)]
+    pub(crate) sync: bool,
     /// When changes made under a write lease become durable. `relaxed`: at fsync, `weft sync` or `weft unmount`, and
     /// otherwise in order within a second. `strict`: before each operation returns
     #[arg(long, value_enum, default_value_t = Durability::Relaxed)]

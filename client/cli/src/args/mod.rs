@@ -34,6 +34,7 @@ pub(crate) use self::files::{
 pub(crate) use self::gateway::{GatewayArgs, KeyCommand, UiArgs};
 pub(crate) use self::governance::{AccessCommand, AuditArgs, CatalogCommand, PolicyCommand};
 pub(crate) use self::mirror::{MirrorCommand, PolicyArgs, RemoteVolume};
+pub(crate) use self::mount_helper::{Invocation, MountRequest, UnmountRequest};
 pub(crate) use self::node::{AcceptLossArgs, ClusterCommand, DevArgs, FsckArgs, NodeArgs, NodeCommand};
 pub(crate) use self::release::{
     DatasetCommand, EnvCommand, LineageArgs, LineageFormat, ModelCommand, PublishArgs, ReleaseCommand, ReportCommand,
@@ -116,8 +117,8 @@ pub(crate) fn command() -> clap::Command {
     help::finish(Cli::command()).mut_subcommands(synonyms::add)
 }
 
-/// This process's arguments, translated if it runs as a mount helper. Exits on a usage error.
-pub(crate) fn command_line() -> Vec<OsString> {
+/// This process's arguments, interpreted by the name under which it runs. Exits on a usage error.
+pub(crate) fn invocation() -> Invocation {
     mount_helper::translate(std::env::args_os().collect()).unwrap_or_else(|error| error.exit())
 }
 
@@ -179,7 +180,7 @@ pub(crate) enum Command {
     Mount(MountArgs),
     /// Make all data of a mount durable, then unmount it
     ///
-    /// `umount` returns before the data is durable, because the kernel does not wait for a FUSE file system. This
+    /// `umount` may return before the data is durable, because the kernel does not wait for a FUSE file system. This
     /// command fails and leaves the mount in place if the data cannot be stored or the mount is in use.
     #[command(alias = "umount", after_help = "Example:\n  cp -r results /mnt/weft && weft unmount /mnt/weft")]
     Unmount {
@@ -400,7 +401,7 @@ Examples:
   weft unmount /mnt/weft                     returns once all data is durable
   weft mount --cache-dir /nvme/cache --cache-size 500G /mnt/weft
   weft mount --volume team --subdir /models --read-only /mnt/models
-  mount -t fuse.weft node1:7400 /mnt/team -o ro,volume=team,credential=/etc/weft/credential";
+  mount -t fuse.weft node1:7400 /mnt/team -o _netdev,ro,volume=team,credential=/etc/weft/credential";
 
 const LS_EXAMPLES: &str = "\
 Examples:

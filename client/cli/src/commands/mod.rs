@@ -17,6 +17,7 @@ mod ls;
 mod mirror;
 mod mkdir;
 pub(crate) mod mount;
+pub(crate) mod mount_helper;
 mod mv;
 mod node;
 mod node_admin;

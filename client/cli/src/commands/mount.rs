@@ -45,7 +45,7 @@ async fn in_foreground(to: &ConnectArgs, args: &MountArgs, notify_parent: bool) 
     let mut interrupts = Interrupts::take()?;
     let ready = async {
         let mut connecting = connect_options(to);
-        connecting.write_leases = args.durability == Durability::Relaxed;
+        connecting.write_leases = args.durability == Durability::Relaxed && !args.sync;
         connecting.read_leases = true;
         connecting.read_near = true;
         connecting.flush_after = FLUSH_AFTER;
@@ -135,7 +135,12 @@ async fn source(client: &Client, args: &MountArgs) -> Result<(Volume, MountSourc
     let doing = format!("mount volume {} on {}", args.volume, args.path.display());
     let volume = client.volume(&args.volume).await.doing(doing)?;
     let mut source = MountSource::default();
-    (source.name, source.no_exec) = (args.source_name.clone(), args.noexec);
+    source.name = args.source_name.clone();
+    source.no_exec = args.noexec;
+    source.no_dir_atime = args.nodiratime;
+    source.no_symfollow = args.nosymfollow;
+    source.sync = args.sync;
+
     let Some(subdir) = &args.subdir else { return Ok((volume, source)) };
     let doing = format!("mount {} of volume {}", subdir.display(), args.volume);
     let at = client.resolve_in(volume, &system::cred(), subdir.as_os_str().as_bytes()).await.doing(&doing)?;
@@ -182,7 +187,7 @@ async fn in_background(args: &MountArgs) -> Result<(), Failure> {
     let file = std::fs::File::options().create(true).append(true).open(&log);
     let file = file.doing(format!("open the log {}", log.display()))?;
     let mut child = Command::new(std::env::current_exe().doing(starting)?)
-        .args(crate::args::command_line().into_iter().skip(1))
+        .args(crate::args::invocation().command_line().into_iter().skip(1))
         .env(NOTIFY_PARENT, "1")
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
