@@ -138,12 +138,41 @@ def check(machines, share):
     assert gateway.sh("ls /mnt/weft") == ""
     helper = "mount -t fuse.weft node1 /mnt/weft -o credential=/etc/weft/mount.credential >/dev/null"
     assert gateway.sh(f"{helper}; cat /mnt/weft/last/f; weft unmount /mnt/weft") == "kept\n"
+    check_beside_a_node(node1, share)
 
     machines["node2"].sh("systemctl kill --kill-whom main -s KILL weft-node@1")
     machines["node2"].sh("sleep 5; systemctl is-active weft-node@1")
     node1.sh("weft cluster wait; weft fsck")
     assert node1.sh("systemd-analyze verify weft-{node@1,gateway,mount@mnt-weft}.service 2>&1") == ""
     node1.sh(f"promtool check rules {share}/alerts.yml; man weft-model-publish | grep -e --alias")
+
+
+def check_beside_a_node(node, share):
+    """A gateway and mounts on a node's machine."""
+    node.sh("cp gateway.credential mount.credential /etc/weft/")
+    node.sh(f"(grep ^WEFT_ {share}/gateway.env; echo OPTIONS=--s3 127.0.0.1:7480) >/etc/weft/gateway.env")
+    node.sh("systemctl start weft-gateway; head -c 20M /dev/urandom >big; weft put big /notes/")
+
+    # The gateway reads chunks from the node's files, and sees nothing else of its directory.
+    created = json.loads(node.sh("weft key create --json"))
+    user = f"{created['access_key']}:{created['secret_key']}"
+    signed = f"--aws-sigv4 aws:amz:us-east-1:s3 --user {user} -H 'x-amz-content-sha256: UNSIGNED-PAYLOAD'"
+    node.sh(f"curl -fs --retry 5 --retry-connrefused {signed} http://127.0.0.1:7480/notes/big | cmp - big")
+    process = "/proc/" + node.sh("systemctl show --value -p MainPID weft-gateway").strip()
+    assert "/chunks/segments/" in node.sh(f"ls -l {process}/fd")
+    assert node.sh(f"ls {process}/root/var/lib/weft/1") == "chunks\n"
+    node.sh(f"nsenter --mount={process}/ns/mnt sh -c '! test -w /proc/sys/kernel/hostname -o -w /proc/sysrq-trigger'")
+
+    options = "_netdev,x-systemd.after=weft-nodes.target,credential=/etc/weft/mount.credential"
+    node.sh(f"echo 'node1 /mnt/fstab fuse.weft {options} 0 0' >/etc/fstab; systemctl daemon-reload")
+    node.sh("systemctl start mnt-fstab.mount; mkdir /mnt/fstab/new; echo kept >/mnt/fstab/new/f")
+    node.sh("systemctl stop mnt-fstab.mount")
+    assert node.sh("weft cat /new/f") == "kept\n"
+
+    node.sh("systemctl is-active weft-nodes.target")
+    assert "weft-node@1.service" in node.sh("systemctl show -p After weft-nodes.target")
+    for unit in ["weft-gateway", "weft-mount@mnt-weft", "mnt-fstab.mount"]:
+        assert "weft-nodes.target" in node.sh(f"systemctl show -p After {unit}")
 
 
 def main(package):
