@@ -55,6 +55,12 @@ pub struct Request {
 pub trait Handler: Send + Sync + 'static {
     /// Handles one request.
     fn handle(&self, request: Request);
+
+    /// Handles a request whose caller lacks the privilege to keep the setuid and setgid bits of a file that it
+    /// truncates: a `Setattr`, or a `Create` with `O_TRUNC`.
+    fn handle_killing_suid(&self, request: Request) {
+        self.handle(request);
+    }
 }
 
 /// Invalidates the kernel's caches. A call may block while the inode's pages are being read or written, or its entries
@@ -111,8 +117,8 @@ pub enum Operation {
     Rename { name: Bytes, new_parent: NodeId, new_name: Bytes, flags: u32, reply: Reply<()> },
     /// Opens a file; `flags` as in `open`.
     Open { flags: i32, reply: Reply<Opened> },
-    /// Creates and opens a file. `kill_suid` is as for a write, and applies if `O_TRUNC` finds an existing file.
-    Create { name: Bytes, mode: u32, umask: u16, flags: i32, kill_suid: bool, reply: Reply<Created> },
+    /// Creates and opens a file.
+    Create { name: Bytes, mode: u32, umask: u16, flags: i32, reply: Reply<Created> },
     /// Creates and opens an unnamed file in the directory's volume (`O_TMPFILE`).
     Tmpfile { mode: u32, umask: u16, flags: i32, reply: Reply<Created> },
     /// Reads. The reply may consist of several buffers, which the transport concatenates.
@@ -281,8 +287,6 @@ pub struct SetAttributes {
     pub mtime: Option<SetTime>,
     /// Status change time.
     pub ctime: Option<SetTime>,
-    /// Whether the caller lacks the privilege to keep the setuid and setgid bits when it sets the length.
-    pub kill_suid: bool,
 }
 
 /// One entry of a listing.

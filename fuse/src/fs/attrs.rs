@@ -34,10 +34,11 @@ impl State {
         node: NodeId,
         set: SetAttributes,
         handle: Option<HandleId>,
+        kill_suid: bool,
     ) -> FsResult<Attributes> {
         let place = self.inode_ref(node)?;
         let cred = self.cred(process);
-        let SetAttributes { mode, uid, gid, size, atime, mtime, ctime, kill_suid } = set;
+        let SetAttributes { mode, uid, gid, size, atime, mtime, ctime } = set;
         let mut set = SetAttr { mode, uid, gid, atime, mtime, ctime };
         // Before Linux 5.11, a write clears set-id bits by a chmod in the writer's name. The write itself clears them here.
         if mode.is_some_and(|mode| self.inodes.only_clears_set_id(node, process.uid, mode)) {

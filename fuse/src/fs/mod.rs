@@ -211,6 +211,16 @@ impl FileSystem {
 
 impl Handler for FileSystem {
     fn handle(&self, request: Request) {
+        self.serve(request, false);
+    }
+
+    fn handle_killing_suid(&self, request: Request) {
+        self.serve(request, true);
+    }
+}
+
+impl FileSystem {
+    fn serve(&self, request: Request, kill_suid: bool) {
         let Request { process, node, operation } = request;
         tracing::trace!(?process, node = node.0, ?operation, "request");
         let fs = self.state.clone();
@@ -226,7 +236,7 @@ impl Handler for FileSystem {
                 self.run_cacheable(reply, async move { fs.getattr(process, node).await });
             }
             Operation::Setattr { set, handle, reply } => {
-                self.run_cacheable(reply, async move { fs.setattr(process, node, set, handle).await });
+                self.run_cacheable(reply, async move { fs.setattr(process, node, set, handle, kill_suid).await });
             }
             Operation::Readlink { reply } => {
                 self.run(reply, async move { fs.readlink(process, node).await });
@@ -256,7 +266,7 @@ impl Handler for FileSystem {
                 // Invalidations reach only the files that are already open, so this reply needs the same check.
                 self.run_cacheable(reply, async move { fs.open(process, node, flags).await });
             }
-            Operation::Create { name, mode, umask, flags, kill_suid, reply } => {
+            Operation::Create { name, mode, umask, flags, reply } => {
                 let create = async move { fs.create(process, node, name, (mode, umask), flags, kill_suid).await };
                 self.run_cacheable(reply, create);
             }

@@ -46,10 +46,25 @@ impl Dispatcher {
     }
 
     fn dispatch<R: Fail>(&self, req: &Header, node: INodeNo, reply: R, make: impl FnOnce(Arc<Call<R>>) -> Operation) {
+        self.dispatch_as(false, (req, node), reply, make);
+    }
+
+    fn dispatch_as<R: Fail>(
+        &self,
+        kill_suid: bool,
+        (req, node): (&Header, INodeNo),
+        reply: R,
+        make: impl FnOnce(Arc<Call<R>>) -> Operation,
+    ) {
         self.busy_poll.received();
         let process = Process { uid: req.uid().unwrap_or(NOBODY), gid: req.gid().unwrap_or(NOBODY), pid: req.pid() };
         let call = self.calls.begin(req.request_id().0, process.pid, reply);
-        self.handler.handle(Request { process, node: NodeId(node.0), operation: make(call.clone()) });
+        let request = Request { process, node: NodeId(node.0), operation: make(call.clone()) };
+        if kill_suid {
+            self.handler.handle_killing_suid(request)
+        } else {
+            self.handler.handle(request)
+        }
         call.register();
         self.busy_poll.poll();
     }
@@ -162,8 +177,13 @@ impl Filesystem for Dispatcher {
         };
         let (atime, mtime, ctime) = (atime.map(time), mtime.map(time), ctime.map(TimeOrNow::SpecificTime).map(time));
         let mode = mode.map(|mode| (mode & 0o7777) as u16);
-        let set = SetAttributes { mode, uid, gid, size, atime, mtime, ctime, kill_suid };
-        self.ask(req, node, reply, |reply| Operation::Setattr { set, handle: fh.map(handle), reply });
+        let set = SetAttributes { mode, uid, gid, size, atime, mtime, ctime };
+        let handle = fh.map(handle);
+        self.dispatch_as(kill_suid, (req, node), reply, |call| Operation::Setattr {
+            set,
+            handle,
+            reply: reply_to(call, drop),
+        });
     }
 
     fn readlink(&self, req: &Header, node: INodeNo, reply: ReplyData) {
@@ -241,13 +261,10 @@ impl Filesystem for Dispatcher {
         reply: ReplyCreate,
     ) {
         let (name, umask) = (bytes(name), mask(umask));
-        self.acquire((req, dir), reply, undo_create, |reply| Operation::Create {
-            name,
-            mode,
-            umask,
-            flags,
-            kill_suid,
-            reply,
+        let handler = self.handler.clone();
+        self.dispatch_as(kill_suid, (req, dir), reply, |call| {
+            let reply = reply_to(call, move |created| undo_create(&*handler, created));
+            Operation::Create { name, mode, umask, flags, reply }
         });
     }
 

@@ -84,7 +84,7 @@ impl Ledger {
         let (path, data) = self.contents.files.remove_entry(&path.clone()).expect("it was just found");
         let file = &path[prefix.len()..];
         volume.unlink(&Cred::root(), weft_client::Ino::ROOT, Name::parse(file.as_bytes().to_vec())?).await?;
-        self.contents.files.insert(format!("{prefix}.snapshots/s/{file}"), data);
+        self.contents.files.insert(format!("{prefix}.snapshot/s/{file}"), data);
         Ok(())
     }
 
