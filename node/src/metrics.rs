@@ -707,6 +707,7 @@ const RPCS: &[&str] = &[
     "Site/Upgrade",
     "Site/Whoami",
     "Upkeep/Reassign",
+    "Upkeep/Reinstate",
     "Upkeep/RenewExpired",
     "Upkeep/SetReplication",
 ];
@@ -868,7 +869,7 @@ mod tests {
             listed
                 .extend([name, deprecated].iter().filter(|name| !name.is_empty()).map(|name| (name.to_string(), kind)));
         }
-        let page = full_page();
+        let page = full_page() + &crate::site::findings::metrics(&Default::default(), &Default::default(), Some(1));
         let exported = exported(&page);
         for metric in &exported {
             assert!(listed.contains(metric), "{metric:?} is missing from docs/reference/metrics.md");

@@ -247,6 +247,7 @@ impl Node {
             chunk.guard(key_store.clone());
         }
         if let Some(chunk) = &chunk {
+            chunk.watch_reverts(site.generations.clone());
             router = router.add_service(chunk.service());
         }
         let mut until = stop_seen.clone();

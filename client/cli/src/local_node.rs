@@ -115,6 +115,16 @@ pub(crate) async fn init(settings: &Settings, name: &str, groups: u32, replicati
 
 /// Initialises a data directory as a new node of a running cluster.
 pub(crate) async fn join(settings: &Settings, peer: &str, token: Option<&str>) -> Result<Identity, Failure> {
+    join_or_reinstate(settings, peer, token, false).await
+}
+
+/// With `reinstate`, the directory is that of a replaced node.
+pub(crate) async fn join_or_reinstate(
+    settings: &Settings,
+    peer: &str,
+    token: Option<&str>,
+    reinstate: bool,
+) -> Result<Identity, Failure> {
     let token = match token {
         Some(text) => Some(text.parse::<JoinToken>().map_err(|error| Failure::usage(error.to_string()))?),
         None => {
@@ -128,7 +138,11 @@ pub(crate) async fn join(settings: &Settings, peer: &str, token: Option<&str>) -
     if token.is_none() {
         parts.dial = Arc::new(Loopback);
     }
-    setup::join_with(settings, peer, token.as_ref(), &parts).await.map_err(|error| {
+    let joined = match reinstate {
+        true => setup::reinstate(settings, peer, token.as_ref(), &parts).await,
+        false => setup::join_with(settings, peer, token.as_ref(), &parts).await,
+    };
+    joined.map_err(|error| {
         let failure = Failure::new(format!("join a cluster with data directory {}: {error}", settings.data.display()));
         failure.hint(match token {
             Some(_) => "the peer must be a running node of the cluster that issued the token",

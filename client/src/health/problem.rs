@@ -159,7 +159,7 @@ impl Problem {
             NoPlacement { .. } => "wait a few seconds, and check that chunk nodes are running",
             PlacementDegraded { .. } => "restart the missing nodes, or wait for `repair_after_s`; add a node if needed",
             DataLost { .. } => {
-                "restore the data directory of such a node if you can; `weft fsck` lists the affected files"
+                "if you have its data directory, run `weft cluster join --reinstate`; `weft fsck` lists the affected files"
             }
             TooFewChunkNodes { .. } => "start another chunk node",
             VolumeNotReady { .. } => "wait, and check that the volume's metadata group has a leader",

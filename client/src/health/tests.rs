@@ -2,9 +2,12 @@
 
 use weft_core::access::principal::Principal;
 use weft_core::ids::{PgEpoch, PgId};
+use weft_core::site::peers::PeerSite;
 use weft_core::site::{Group, MemberState, Node, NodeStatus, Pg, PgMember, Volume};
 
 use super::*;
+use crate::VolumeId;
+use crate::findings::{Findings, MirrorTrouble, Relocation};
 use crate::{CatchUp, FeatureLevel, GroupId, GroupReport, Incarnation, NodeId, NodeReport, ReplicaId, SiteMap, User};
 
 const NOW_S: i64 = 1_000_000_000;
@@ -264,4 +267,111 @@ fn an_upgrade_is_available_only_if_every_node_supports_it() {
     assert_eq!(state.available_upgrade(), Some(FeatureLevel(7)));
     state.reports.remove(&NodeId(3));
     assert_eq!(state.available_upgrade(), None);
+}
+
+fn on_hosts(state: &mut ClusterState, hosts: [&str; 3]) {
+    for (node, host) in state.map.nodes.iter_mut().zip(hosts) {
+        node.labels.host = host.into();
+    }
+}
+
+fn kinds(change: impl FnOnce(&mut ClusterState)) -> (Vec<&'static str>, bool) {
+    let health = after(change);
+    (health.problems.iter().map(Problem::kind).collect(), health.is_healthy())
+}
+
+fn found(findings: Findings) -> (Vec<&'static str>, bool) {
+    kinds(|state| _ = state.findings.insert(NodeId(1), findings))
+}
+
+#[test]
+fn the_findings_of_nodes_become_problems() {
+    let none = Findings::default;
+    assert_eq!(found(Findings { is_reverted: true, reverts: 1, ..none() }), (vec!["node_reverted"], false));
+    assert_eq!(found(Findings { reverts: 1, ..none() }), (vec!["node_was_reverted"], true));
+    assert_eq!(found(Findings { replicas_set_aside: 2, ..none() }), (vec!["replicas_set_aside"], true));
+    assert_eq!(found(Findings { awaited_groups: vec![GroupId(1)], ..none() }), (vec!["survivor_awaited"], false));
+
+    let stalled_replicas = vec![(GroupId(1), NodeId(3))];
+    assert_eq!(found(Findings { stalled_replicas, ..none() }), (vec!["replica_stalled"], false));
+    let volumes_without_records = vec![VolumeId(0), VolumeId(77)];
+    assert_eq!(found(Findings { volumes_without_records, ..none() }), (vec!["volume_without_records"], false));
+
+    let moving =
+        |is_unchecked| Findings { relocations: vec![Relocation { is_unchecked, ..Default::default() }], ..none() };
+    assert_eq!(found(moving(false)), (vec!["replication_changing"], false));
+    assert_eq!(found(moving(true)), (vec![], true));
+}
+
+#[test]
+fn only_a_mirror_that_needs_an_operator_is_unhealthy() {
+    let mirror = |trouble| found(Findings { mirrors: vec![trouble], ..Findings::default() });
+    let recent = || MirrorTrouble { since: NOW_S - 60, ..MirrorTrouble::default() };
+    assert_eq!(mirror(recent()), (vec![], true));
+    assert_eq!(mirror(MirrorTrouble { since: in_days(-1), ..recent() }), (vec!["mirror_waiting"], true));
+    assert_eq!(mirror(MirrorTrouble { is_promoted: true, ..recent() }), (vec!["mirror_diverged"], true));
+    assert_eq!(mirror(MirrorTrouble { is_stalled: true, ..recent() }), (vec!["mirror_stalled"], false));
+}
+
+#[test]
+fn a_small_cluster_is_healthy_and_avoidable_risks_are_reported() {
+    assert_eq!(kinds(|state| on_hosts(state, ["a", "a", "a"])), (vec![], true));
+    assert_eq!(kinds(|state| on_hosts(state, ["a", "a", "b"])), (vec!["too_few_hosts"], true));
+
+    let single = |state: &mut ClusterState| {
+        state.map.volumes[0].replication = 1;
+        state.map.pgs[0].factor = 1;
+    };
+    assert_eq!(kinds(single), (vec!["single_replica"], true));
+
+    let grown = |state: &mut ClusterState| {
+        on_hosts(state, ["a", "a", "a"]);
+        for id in [4, 5] {
+            state.map.nodes.push(Node { id: NodeId(id), meta: true, chunk: true, ..Node::default() });
+            state.reports.insert(NodeId(id), NodeReport::default());
+        }
+    };
+    assert_eq!(kinds(grown), (vec!["voters_share_host", "voters_share_host", "replicas_share_host"], false));
+}
+
+#[test]
+fn several_sites_that_read_everything_are_a_warning() {
+    let sites = |only: &[&str]| {
+        let site = |only: &&str| PeerSite {
+            only: only.split_terminator(',').map(String::from).collect(),
+            ..Default::default()
+        };
+        kinds(|state| state.map.peers = only.iter().map(site).collect())
+    };
+    assert_eq!(sites(&["", "/", "photos"]), (vec![], true));
+    assert_eq!(sites(&["", ""]), (vec!["sites_read_everything"], true));
+}
+
+#[test]
+fn the_expiry_of_the_last_administrator_is_announced() {
+    let admins = |days: &[i64]| {
+        let principal = || Principal { name: "admin".into(), roles: vec!["admin".into()], ..Principal::default() };
+        let admin = |days: &i64| User { principal: principal(), until: in_days(*days), revoked: false };
+        kinds(|state| state.users = days.iter().map(admin).collect()).0
+    };
+    assert_eq!(admins(&[29, 31]), ["credential_expiring"]);
+    assert_eq!(admins(&[29]), ["credential_expiring", "last_admin_expiring"]);
+}
+
+#[test]
+fn only_working_replicas_count_towards_the_hosts_that_may_fail() {
+    let may_fail = |change: fn(&mut ClusterState)| {
+        let mut state = cluster();
+        change(&mut state);
+        state.hosts_may_fail()
+    };
+    assert_eq!(may_fail(|_| {}), 1);
+    assert_eq!(may_fail(|state| on_hosts(state, ["a", "a", "b"])), 0);
+    assert_eq!(may_fail(|state| _ = state.reports.remove(&NodeId(3))), 0);
+    assert_eq!(may_fail(|state| report(state, 1).groups[1].changing = true), 0);
+    assert_eq!(may_fail(|state| state.findings.entry(NodeId(3)).or_default().is_reverted = true), 0);
+    assert_eq!(
+        may_fail(|state| state.findings.entry(NodeId(1)).or_default().stalled_replicas.push((GroupId(0), NodeId(2)))),
+        0
+    );
 }

@@ -31,6 +31,7 @@ use crate::identity::Identity;
 use crate::map::MapCell;
 use crate::parts::Parts;
 use crate::peers::Peers;
+use crate::recovery::Generations;
 use crate::settings::ChunkSettings;
 use crate::trust::KeyStore;
 
@@ -55,6 +56,7 @@ pub(crate) struct Shared {
     pub(crate) reserve_bytes: u64,
     /// Placement groups that this server has left and whose chunks are being deleted.
     pub(crate) leaving: Mutex<BTreeSet<PgId>>,
+    pub(crate) generations: OnceLock<Arc<Generations>>,
     pub(crate) healer: Healer,
     pub(crate) reread: ScrubCounters,
     /// Rate limit on all copying from other members.
@@ -142,6 +144,7 @@ impl ChunkServer {
             low_space: Mutex::default(),
             reserve_bytes: settings.reserve_mib << 20,
             leaving: Mutex::default(),
+            generations: OnceLock::new(),
             healer: Healer::new(),
             reread: ScrubCounters::default(),
             pace: RateLimiter::new(settings.catch_up_mib_s << 20),
@@ -166,6 +169,12 @@ impl ChunkServer {
     pub fn guard(&self, key_store: Arc<KeyStore>) {
         // Set once, at node startup.
         let _ = self.shared.key_store.set(key_store);
+    }
+
+    /// Keeps other members from backfilling from this server while it may lack chunks after a start from an older copy.
+    pub(crate) fn watch_reverts(&self, generations: Arc<Generations>) {
+        // Set once, at node startup.
+        let _ = self.shared.generations.set(generations);
     }
 
     /// The gRPC service.

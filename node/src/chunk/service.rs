@@ -409,6 +409,10 @@ async fn list(shared: &Shared, request: pb::ListRequest) -> Result<pb::ListReply
     shared.fence.check_recipient(request.to_node, request.to_incarnation)?;
     // Once the caller's map is adopted, no put of an older epoch is acknowledged, so the listing is complete.
     shared.fence.adopted(map_version).await?;
+    if shared.generations.get().is_some_and(|generations| generations.needs_backfill()) {
+        return Err(Refusal::Busy { retry_after_ms: 500 });
+    }
+
     let after = request.after.map(|after| {
         let chunk = ChunkId { client: ClientId(after.client), counter: after.counter };
         (SpaceId(request.after_space), chunk)

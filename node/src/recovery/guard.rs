@@ -1,6 +1,6 @@
 //! Checks the generations and the era of every Raft message, before openraft sees it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -40,6 +40,8 @@ pub(crate) struct ReplicaGuard {
     pub(crate) markers: Markers,
     /// The later eras that other nodes have shown, until the local replica has been set aside.
     later_eras: Mutex<BTreeMap<GroupId, u64>>,
+    /// The groups whose leaders lack entries that the local replica has applied, until that has been set aside.
+    pub(super) diverged: Mutex<BTreeSet<GroupId>>,
     pub(super) era_seen: Notify,
     pub(super) forced: Notify,
 }
@@ -52,6 +54,7 @@ impl ReplicaGuard {
             generations: Generations::open(disk.clone()).await?,
             markers: Markers::open(disk).await?,
             later_eras: Mutex::default(),
+            diverged: Mutex::default(),
             era_seen: Notify::new(),
             forced: Notify::new(),
         }))
@@ -87,7 +90,8 @@ impl ReplicaGuard {
     pub(crate) fn check(&self, group: GroupId) -> Result<(), Rejection> {
         let later_era = self.later_eras.lock().get(&group).copied();
         let is_superseded = later_era.is_some_and(|era| era > self.markers.group(group).era);
-        if is_superseded || self.generations.is_fenced(group) { Err(Rejection::Fenced) } else { Ok(()) }
+        let is_fenced = is_superseded || self.diverged.lock().contains(&group) || self.generations.is_fenced(group);
+        if is_fenced { Err(Rejection::Fenced) } else { Ok(()) }
     }
 
     /// Checks that the local replica may vote for a candidate, itself included, whose log ends at `last`.
@@ -106,6 +110,12 @@ impl ReplicaGuard {
             *known = era.max(*known);
             self.era_seen.notify_one();
         }
+    }
+
+    /// Notes that the local replica has applied entries that its group has lost.
+    pub(crate) fn note_diverged(&self, group: GroupId) {
+        self.diverged.lock().insert(group);
+        self.era_seen.notify_one();
     }
 
     /// The groups that have a later era on another node, with that era.

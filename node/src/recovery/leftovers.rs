@@ -13,7 +13,7 @@ use crate::meta::Groups;
 /// Interval between looks for replicas that have moved away, and between attempts after a failure.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Sets aside each replica whose group has a later era on another node. Never returns.
+/// Sets aside each replica whose group has a later era on another node, or another history. Never returns.
 pub(super) async fn set_aside_superseded(groups: &Arc<Groups>) {
     let guard = groups.guard();
     loop {
@@ -23,6 +23,18 @@ pub(super) async fn set_aside_superseded(groups: &Arc<Groups>) {
                 tracing::error!(%group, %error, "failed to set aside a replica that a recovery has superseded");
                 tokio::time::sleep(INTERVAL).await;
                 guard.era_seen.notify_one();
+            }
+        }
+
+        let diverged = guard.diverged.lock().clone();
+        for group in diverged {
+            match groups.give_up_diverged(group).await {
+                Ok(()) => _ = guard.diverged.lock().remove(&group),
+                Err(error) => {
+                    tracing::error!(%group, %error, "failed to set aside a replica that differs from its leader");
+                    tokio::time::sleep(INTERVAL).await;
+                    guard.era_seen.notify_one();
+                }
             }
         }
     }

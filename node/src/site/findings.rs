@@ -54,7 +54,7 @@ pub(crate) fn confine(findings: &mut pb::NodeFindings, user: &Principal, map: &S
 }
 
 /// The findings, and the risks that the map shows, as a page of metrics.
-pub(crate) fn metrics(findings: &pb::NodeFindings, groups: Option<&Groups>, map: &SiteMap, now: i64) -> String {
+pub(crate) fn metrics(findings: &pb::NodeFindings, map: &SiteMap, admin_left_s: Option<i64>) -> String {
     let mut registry = Registry::with_prefix("weft");
     let mut gauge = |name: &str, help: &str, value: u64| {
         registry.register(name, help, ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX)));
@@ -79,8 +79,8 @@ pub(crate) fn metrics(findings: &pb::NodeFindings, groups: Option<&Groups>, map:
     gauge("cluster_single_copy_volumes", "Volumes with one replica in a cluster of several chunk nodes", single);
     let open = count(map.peers.iter().filter(|peer| peer.reads_everything()).count());
     gauge("cluster_sites_reading_all", "Trusted sites that may mirror every volume", open);
-    if let Some(until) = groups.and_then(last_admin_until) {
-        let left = u64::try_from(until - now).unwrap_or(0);
+    if let Some(left) = admin_left_s {
+        let left = u64::try_from(left).unwrap_or(0);
         gauge("admin_credential_left_seconds", "Time until the last administrator's credential expires", left);
     }
 
@@ -91,7 +91,7 @@ pub(crate) fn metrics(findings: &pb::NodeFindings, groups: Option<&Groups>, map:
 }
 
 /// `None` without a replica of the system group, or without users.
-fn last_admin_until(groups: &Groups) -> Option<i64> {
+pub(super) fn last_admin_until(groups: &Groups) -> Option<i64> {
     let users = groups.group(GroupId::SYSTEM)?.read_local(trust::users).ok().filter(|users| !users.is_empty())?;
     Some(trust::last_admin(&users).map_or(0, |admin| admin.until))
 }

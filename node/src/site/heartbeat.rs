@@ -30,6 +30,8 @@ use crate::parts::Disk;
 use crate::recovery::Generations;
 use crate::trust::admin::TrustAdmin;
 
+/// Twice the default lease.
+const MIN_BACKFILL_PAUSE: Duration = Duration::from_secs(6);
 /// Timeout of one heartbeat, after which the leader is looked up again.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(2500);
 /// Minimum interval between writes of the cluster map to the data directory.
@@ -308,7 +310,9 @@ impl crate::http::Pages for NodeState {
             let page = self.metrics.page(levels, &groups, &mirrors);
 
             let (Some(found), Some(trust_admin)) = (self.findings(), self.trust.get()) else { return page };
-            let more = findings::metrics(&found, self.groups.as_deref(), &self.map.get(), trust_admin.clock.now().secs);
+            let admin_until = self.groups.as_deref().and_then(findings::last_admin_until);
+            let admin_left_s = admin_until.map(|until| until - trust_admin.clock.now().secs);
+            let more = findings::metrics(&found, &self.map.get(), admin_left_s);
             format!("{}{more}", page.trim_end_matches("# EOF\n"))
         })
     }
@@ -375,7 +379,8 @@ async fn user_in_doubt(service: &SiteService) {
     }
 }
 
-/// Has the cluster backfill a reverted node. If it still counts as serving, it stays silent until it is marked down.
+/// Has the cluster backfill a reverted node: after each heartbeat it stays silent, until one shows that it was marked
+/// down or serves no shared placement group.
 async fn provoke_backfill(service: &SiteService) {
     let node_state = &service.node_state;
     let own = service.generations.own();
@@ -383,11 +388,13 @@ async fn provoke_backfill(service: &SiteService) {
 
     let map = node_state.map.get();
     let mut shared = map.pgs.iter().filter(|pg| pg.members.len() > 1).flat_map(|pg| &pg.members);
-    if shared.any(|member| member.replica == me && member.state == MemberState::Serving) {
-        tracing::warn!("pausing heartbeats, so that the cluster backfills the chunks that this node has lost");
-        tokio::time::sleep(2 * node_state.lease_left()).await;
+    let is_serving = shared.any(|member| member.replica == me && member.state == MemberState::Serving);
+    if !is_serving || map.node(me.node).is_some_and(|node| node.status == NodeStatus::Away) {
+        return service.generations.note_backfill(own);
     }
-    service.generations.note_backfill(own);
+
+    tracing::warn!("pausing heartbeats, so that the cluster backfills the chunks that this node has lost");
+    tokio::time::sleep(MIN_BACKFILL_PAUSE.max(2 * node_state.lease_left())).await;
 }
 
 /// Saves the cluster map to the data directory if it is newer than the saved one.

@@ -103,7 +103,8 @@ enveloped!(
     UpgradeRequest,
     SetReplicationRequest,
     RenewExpiredRequest,
-    ReassignRequest
+    ReassignRequest,
+    ReinstateRequest
 );
 
 /// The leader's handler for a request.
@@ -340,7 +341,7 @@ impl Site for SiteService {
     }
 }
 
-fn join<'a>(
+pub(super) fn join<'a>(
     leader: &'a ClusterLeader,
     group: &'a Group,
     _: Envelope,

@@ -13,6 +13,7 @@ use weft_core::limits::MAX_REPLICATION;
 use weft_core::refusal::Refusal;
 use weft_proto::convert::Envelope;
 use weft_proto::link::Dial;
+use weft_proto::pb::upkeep_client::UpkeepClient;
 use weft_proto::trust::{Credential, SecureDial, Trust, new_key};
 use weft_proto::{link, pb, status};
 
@@ -169,6 +170,32 @@ pub async fn join_with(
     token: Option<&JoinToken>,
     parts: &Parts,
 ) -> Result<Identity, SetupError> {
+    DataDir(&*parts.disk).must_be_fresh().await?;
+    join_as(settings, peer, token, parts, None).await
+}
+
+/// Gives a data directory that was replaced its node's place back, and with it the chunks that only it has. The
+/// replacement must be stopped.
+///
+/// # Errors
+/// As [`join_with`]; the directory is empty, or its node was removed or has another address.
+pub async fn reinstate(
+    settings: &Settings,
+    peer: &str,
+    token: Option<&JoinToken>,
+    parts: &Parts,
+) -> Result<Identity, SetupError> {
+    let former = DataDir(&*parts.disk).identity().await?.ok_or(DataDirError::Fresh)?;
+    join_as(settings, peer, token, parts, Some(former)).await
+}
+
+async fn join_as(
+    settings: &Settings,
+    peer: &str,
+    token: Option<&JoinToken>,
+    parts: &Parts,
+    former: Option<Identity>,
+) -> Result<Identity, SetupError> {
     let addr = settings.advertised(&settings.listen);
     if addr.ends_with(":0") {
         return Err(SetupError::Invalid(format!(
@@ -176,8 +203,10 @@ pub async fn join_with(
         )));
     }
     let data_dir = DataDir(&*parts.disk);
-    data_dir.must_be_fresh().await?;
-    let incarnation = data_dir.joining(new_incarnation(&addr, parts)).await?;
+    let incarnation = match &former {
+        Some(former) => former.incarnation,
+        None => data_dir.joining(new_incarnation(&addr, parts)).await?,
+    };
     let refused = |refusal| SetupError::Refused { peer: peer.to_string(), refusal };
     let key = new_key().map_err(|error| BootstrapError::Sign(SignError::of(&error)))?;
     let dial: Arc<dyn Dial> = match token {
@@ -213,11 +242,19 @@ pub async fn join_with(
         public_key: key.public.into(),
         max_level: FeatureLevel::MAX.0,
     };
+    let ask = async |join: pb::JoinRequest| match &former {
+        None => client(channel.clone()).join(join).await,
+        Some(Identity { site, node, .. }) => {
+            let request =
+                pb::ReinstateRequest { envelope: join.envelope.clone(), join: Some(join), site: site.0, node: node.0 };
+            UpkeepClient::new(channel.clone()).reinstate(request).await
+        }
+    };
+
     let end = Instant::now() + JOIN_TIMEOUT;
     let reply = loop {
         // Retries are idempotent: the same incarnation gets the same node id.
-        let answer =
-            tokio::time::timeout(ATTEMPT_TIMEOUT, client(channel.clone()).join(Request::new(question.clone()))).await;
+        let answer = tokio::time::timeout(ATTEMPT_TIMEOUT, ask(question.clone())).await;
         let refusal = match answer {
             Ok(Ok(reply)) => break reply.into_inner(),
             Ok(Err(status)) => status::from_status(&status),
@@ -274,7 +311,9 @@ pub async fn join_with(
         Ok(Err(status)) => tracing::warn!(peer, %status, "failed to fetch the cluster map"),
         Err(_) => tracing::warn!(peer, "timed out fetching the cluster map"),
     }
-    data_dir.set_identity_at(&identity, FeatureLevel(reply.level)).await?;
+    if former.is_none() {
+        data_dir.set_identity_at(&identity, FeatureLevel(reply.level)).await?;
+    }
     Ok(identity)
 }
 

@@ -1,12 +1,18 @@
 //! The `Upkeep` gRPC service. Like `Site`, it forwards each request to the leader of the system group.
 
+use futures::future::BoxFuture;
 use tonic::{Request, Response, Status};
+use weft_core::ids::NodeId;
+use weft_core::refusal::Refusal;
+use weft_proto::convert::Envelope;
 use weft_proto::pb;
 use weft_proto::pb::upkeep_client::UpkeepClient;
 use weft_proto::pb::upkeep_server::Upkeep;
 
+use super::lead::ClusterLeader;
 use super::replication;
-use super::service::SiteService;
+use super::service::{self, SiteService};
+use crate::meta::Group;
 use crate::recovery;
 use crate::trust::expired;
 
@@ -38,4 +44,29 @@ impl Upkeep for SiteService {
         })
         .await
     }
+
+    async fn reinstate(&self, request: Request<pb::ReinstateRequest>) -> Result<Response<pb::JoinReply>, Status> {
+        self.at_leader_over(request, reinstate, &|to, request| {
+            Box::pin(async move { UpkeepClient::new(to).reinstate(request).await })
+        })
+        .await
+    }
+}
+
+/// Lets a data directory join again, provided that it gets its former node id.
+fn reinstate<'a>(
+    leader: &'a ClusterLeader,
+    group: &'a Group,
+    envelope: Envelope,
+    request: pb::ReinstateRequest,
+) -> BoxFuture<'a, Result<pb::JoinReply, Refusal>> {
+    let map = leader.map();
+    let node = NodeId(request.node);
+    let join = request.join.unwrap_or_default();
+    let why = match map.node(node) {
+        _ if request.site != map.site.0 => "the data directory belongs to another cluster".into(),
+        Some(known) if known.addr == join.addr => return service::join(leader, group, envelope, join),
+        _ => format!("node {node} was removed from the cluster, or its address is not {}", join.addr),
+    };
+    Box::pin(async { Err(Refusal::Invalid { why }) })
 }

@@ -277,6 +277,22 @@ fn client_ids_are_unique() {
 }
 
 #[test]
+fn two_starts_from_one_copy_give_out_different_ids() {
+    let future = |random| {
+        let mut system = System::new();
+        system.ask(SiteCommand::AdvanceIds { random, seen_version: 900 }).unwrap();
+        assert!(system.map().version > 900);
+
+        let volume = system.volume("new", 1).unwrap();
+        let clients = system.ask(SiteCommand::ClientIds { count: 1 }).unwrap();
+        [volume.id.to_string(), volume.space.to_string(), volume.slot.0.to_string(), format!("{clients:?}")]
+    };
+    for (one, other) in future(1).into_iter().zip(future(2)) {
+        assert_ne!(one, other);
+    }
+}
+
+#[test]
 fn placement_groups_change_atomically_one_epoch_at_a_time() {
     let mut system = System::new();
     let replica = ReplicaId { node: NodeId(1), incarnation: Incarnation(101) };

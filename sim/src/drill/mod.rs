@@ -26,7 +26,7 @@ use crate::site::Site;
 use crate::{det, final_checks, invariants, trust, world};
 
 /// Simulated time allowed for a whole drill, and for the cluster to reach a state that the operator waits for.
-const DRILL_TIMEOUT: Duration = Duration::from_secs(900);
+const DRILL_TIMEOUT: Duration = Duration::from_secs(400);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 

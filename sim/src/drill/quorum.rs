@@ -101,7 +101,7 @@ fn node_ids(map: &SiteMap, nodes: &[usize]) -> Vec<NodeId> {
 fn ends_quorum_but_loses_nothing(state: &ClusterState, lost: &[NodeId]) -> bool {
     let is_left = |node: NodeId| !lost.contains(&node) && state.reports.contains_key(&node);
     let keeps_chunks =
-        state.map.pgs.iter().all(|pg| {
+        state.map.pgs.iter().filter(|pg| pg.factor == 3).all(|pg| {
             pg.members.iter().any(|member| member.state == MemberState::Serving && is_left(member.replica.node))
         });
 

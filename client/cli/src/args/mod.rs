@@ -356,13 +356,16 @@ impl Command {
 
     /// Whether a context applies. Other commands do not read the file of the contexts, so it cannot stop a node.
     pub(crate) fn uses_context(&self) -> bool {
-        use ClusterCommand::{AcceptLoss, Init, Join};
+        use ClusterCommand::{AcceptLoss, Init, Join, RecoverAdmin};
         !matches!(
             self,
             Command::Dev(_)
                 | Command::Context(_)
                 | Command::Node(NodeArgs { subcommand: None, .. })
-                | Command::Cluster(WithJson { command: Init { .. } | Join { .. } | AcceptLoss { .. }, .. })
+                | Command::Cluster(WithJson {
+                    command: Init { .. } | Join { .. } | AcceptLoss { .. } | RecoverAdmin { .. },
+                    ..
+                })
                 | Command::Unmount { .. }
                 | Command::Sync { .. }
                 | Command::Warm(_)

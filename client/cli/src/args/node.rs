@@ -198,6 +198,9 @@ Example, on the second machine:
         /// The join token from `weft cluster token`; `-` reads it from standard input. Not used in plaintext clusters
         #[arg(long, value_name = "TOKEN", env = "WEFT_JOIN_TOKEN", hide_env_values = true)]
         token: Option<String>,
+        /// The data directory is not empty: it is that of a node which was replaced, and takes its place back
+        #[arg(long)]
+        reinstate: bool,
     },
     /// Set the replication factor of all volumes, for existing data too
     #[command(after_help = "\

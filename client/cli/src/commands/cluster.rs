@@ -19,7 +19,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: ClusterCommand, json: bool) -
         ClusterCommand::Init { config, name, groups, replication, plain } => {
             init(to, config, name, groups, replication, plain, json).await
         }
-        ClusterCommand::Join { config, peer, token } => join(config, peer, token, json).await,
+        ClusterCommand::Join { config, peer, token, reinstate } => join(config, peer, token, reinstate, json).await,
         ClusterCommand::AcceptLoss(args) => recover::accept_loss(args, json).await,
         ClusterCommand::RecoverAdmin { config, name, out } => {
             recover::recover_admin(to, &config, &name, out, json).await
@@ -83,7 +83,13 @@ async fn init(
 }
 
 /// Joins a running cluster.
-async fn join(config: PathBuf, peer: String, token: Option<String>, json: bool) -> Result<(), Failure> {
+async fn join(
+    config: PathBuf,
+    peer: String,
+    token: Option<String>,
+    reinstate: bool,
+    json: bool,
+) -> Result<(), Failure> {
     let settings = local_node::load(&config)?;
     let token = match token.as_deref() {
         Some("-") => {
@@ -94,7 +100,7 @@ async fn join(config: PathBuf, peer: String, token: Option<String>, json: bool) 
         _ => token.map(Zeroizing::new),
     };
     let token = token.as_ref().map(|token| token.as_str());
-    let identity = local_node::join(&settings, &peer, token).await?;
+    let identity = local_node::join_or_reinstate(&settings, &peer, token, reinstate).await?;
     let (site, node) = (&identity.site_name, identity.node);
     if json {
         return output::exact_json(&json!({ "name": site, "node": node.0 }));

@@ -111,6 +111,15 @@ impl Groups {
         .await
     }
 
+    /// Sets aside a replica that has applied entries which its leader lacks.
+    pub(crate) async fn give_up_diverged(self: &Arc<Self>, id: GroupId) -> io::Result<()> {
+        self.while_stopped(id, async {
+            self.set_aside(id, self.parts.clock.now().millis().unsigned_abs()).await?;
+            Ok(Then::StayStopped)
+        })
+        .await
+    }
+
     /// Makes the local replica its group's only voter in a new era, unless an era after `from_era` has begun already.
     /// With `empty`, the group starts again without records.
     pub(crate) async fn force(self: &Arc<Self>, id: GroupId, from_era: u64, empty: bool) -> io::Result<()> {
@@ -194,7 +203,7 @@ impl Groups {
             tracing::warn!(
                 group = %id,
                 kept = %dir.display(),
-                "the cluster has recorded this node's Raft log as lost for this group, in a recovery from quorum loss: \
+                "the cluster has recorded this node's Raft log as lost for this group, in a recovery or a restore: \
                  the replica is set aside, and is fetched again"
             );
         }

@@ -5,6 +5,7 @@
 //! `network` its transport on gRPC; `pace` batches replication. openraft is not used outside this directory.
 
 pub(crate) mod codec;
+mod divergence;
 mod followers;
 mod log;
 mod messages;
@@ -525,6 +526,7 @@ impl Consensus {
             }
             kind::APPEND => {
                 let request: AppendEntriesRequest<TypeConfig> = codec::decode(body).map_err(malformed)?;
+                self.history_check()(&request)?;
                 let result = self.raft.append_entries(request).await.map_err(stopped)?;
                 Ok(codec::encode(&AppendReply::from(result)))
             }
@@ -553,6 +555,7 @@ impl Consensus {
                 let _ = closed.wait_for(|closed| *closed).await;
             })
         };
+        let check_history = self.history_check();
         let requests = bodies
             .take_until(until())
             .map(codec::decode::<AppendEntriesRequest<TypeConfig>>)
@@ -560,7 +563,7 @@ impl Consensus {
                 if let Err(error) = request {
                     tracing::warn!(%group, %error, "malformed request in an append stream");
                 }
-                futures::future::ready(request.is_ok())
+                futures::future::ready(request.as_ref().is_ok_and(|request| check_history(request).is_ok()))
             })
             .filter_map(|request| futures::future::ready(request.ok()));
         let answers = self.raft.stream_append(Box::pin(requests)).map(|answer| match answer {

@@ -64,9 +64,9 @@ async fn record_and_mirror(sh: &Terminal) -> Result<String, Failure> {
     sh.weft("--context edge stream produce sensors < events.csv").await?;
 
     step("The sites trust each other, and the cloud mirrors the events")?;
-    for (from, to) in [("cloud", "edge"), ("edge", "cloud")] {
+    for (from, to, may_read) in [("cloud", "edge", ""), ("edge", "cloud", " --none")] {
         sh.weft(&format!("--context {from} site trust export > {from}.site")).await?;
-        sh.weft(&format!("--context {to} site trust import {from}.site")).await?;
+        sh.weft(&format!("--context {to} site trust import {from}.site{may_read}")).await?;
     }
     sh.weft("--context cloud mirror create --from edge:streams --to streams --continuous --wait").await?;
     let mirrored = sh.weft("--context cloud stream consume sensors --from-beginning").await?;

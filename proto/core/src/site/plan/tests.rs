@@ -605,3 +605,16 @@ fn a_new_metadata_node_gets_its_share_of_replicas_one_group_at_a_time() {
     converge(&mut map, &all_alive(4));
     assert_eq!(held(&map), [8, 8, 8, 0]);
 }
+
+#[test]
+fn voters_move_apart_when_hosts_join() {
+    for hosts in ["aabc", "aaabc", "aaaabc", "aabbcc", "aaabbcd"] {
+        let mut map = site(0);
+        for (id, host) in (1..).zip(hosts.chars()) {
+            map.nodes.push(node(id));
+            map.nodes.last_mut().unwrap().labels.host = host.into();
+            converge(&mut map, &all_alive(id));
+        }
+        assert!(crate::site::tolerance::hosts_may_fail(&map, |_, _| true) > 0, "{hosts}: {:?}", map.groups);
+    }
+}

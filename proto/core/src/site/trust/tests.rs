@@ -156,3 +156,36 @@ fn secrets_are_hidden_from_debug_output() {
     let shown = format!("{:?} {:?}", records.record(), found_by("ca"));
     assert!(!shown.contains("key of ca") && !shown.contains("[1, 1") && shown.contains("Secret"), "{shown}");
 }
+
+fn at_recovery_level() -> Records {
+    let mut records = Records::founded();
+    records.0.insert(keys::feature_level(), codec::encode(&FeatureLevel::RECOVERY.0));
+    records
+}
+
+#[test]
+fn the_last_valid_administrator_cannot_be_revoked() {
+    let mut records = at_recovery_level();
+    let revoke = |name: &str| TrustCommand::RevokeUser { name: name.into() };
+    assert!(records.apply(100, revoke("admin")).is_err());
+
+    let principal = Principal { name: "second".into(), roles: vec!["admin".into()], ..Principal::default() };
+    records.apply(100, TrustCommand::AddUser { principal, until: 500 }).unwrap();
+    assert!(records.apply(600, revoke("admin")).is_err(), "the other one has expired");
+    records.apply(100, revoke("admin")).unwrap();
+    assert!(records.apply(100, revoke("second")).is_err());
+}
+
+#[test]
+fn a_full_revocation_list_drops_only_expired_users() {
+    let mut records = at_recovery_level();
+    let valid = records.add("anna").unwrap().principal.id;
+    records.apply(100, TrustCommand::RevokeUser { name: "anna".into() }).unwrap();
+    let newest = records.add("ben").unwrap().principal.id;
+
+    let mut record = records.record();
+    record.revoked.extend((1000..).take(MAX_REVOKED).map(PrincipalId));
+    records.0.insert(keys::site_trust(), codec::encode(&record));
+    records.apply(100, TrustCommand::RevokeUser { name: "ben".into() }).unwrap();
+    assert_eq!(records.record().revoked, [valid, newest]);
+}

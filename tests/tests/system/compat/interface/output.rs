@@ -88,6 +88,7 @@ fn files(survey: &mut Survey, shell: &Shell) {
         ("snapshot delete", "data@spare"),
         ("volume create", "spare"),
         ("volume guard", "spare"),
+        ("volume replication", "spare 1"),
         ("volume delete", "spare --yes"),
         ("bench", ". --duration 1 --size 1M"),
     ];
@@ -294,6 +295,7 @@ fn nodes(survey: &mut Survey, shell: &Shell, home: &Cluster) {
     let commands = [
         ("cluster init", "--config first.toml --name other --credential other.credential"),
         ("cluster upgrade", ""),
+        ("cluster replication", "1"),
         ("cluster token", ""),
         ("cluster join", "--config spare.toml --peer $WEFT_CONNECT --token $(weft cluster token)"),
         ("node drain", "2 --no-wait"),
@@ -319,6 +321,7 @@ fn quorum_loss(survey: &mut Survey, shell: &Shell, cluster: &mut Cluster) {
     );
 
     cluster.nodes[0].stop();
+    survey.run(shell, "cluster recover-admin", &format!("--out recovered --config {:?}", cluster.nodes[0].config()));
     survey.run(shell, "cluster accept-loss", &format!("--yes --config {:?}", cluster.nodes[0].config()));
 }
 

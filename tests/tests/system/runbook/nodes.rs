@@ -1,0 +1,126 @@
+//! The procedures for single nodes and their disks.
+
+use std::fs;
+
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+use weft_tests::{Cluster, flip, free_port, wait_for};
+
+use super::Site;
+
+const REPLACE: &str = "Replace a node";
+
+impl Site {
+    /// Gives a stopped node another port.
+    fn readdress(&mut self, node: usize) {
+        self.cluster.nodes[node].addr = format!("127.0.0.1:{}", free_port());
+        self.cluster.nodes[node].configure("");
+    }
+}
+
+#[test]
+fn a_node_returns_after_an_outage_a_move_and_a_change_of_disk() {
+    let mut site = Site::new(Cluster::start_secure(3));
+    site.cluster.nodes[2].kill();
+    site.add_volume("");
+    site.as_told("Restart a node after an outage", "Start it with the same settings", |site| {
+        site.cluster.nodes[2].start()
+    });
+    site.finish();
+
+    site.as_told("Change the addresses of nodes", "Restart a node with its new `listen`", |site| {
+        site.cluster.nodes[2].stop();
+        site.readdress(2);
+        site.cluster.nodes[2].start();
+    });
+    site.finish();
+
+    site.as_told("Replace a disk", "Stop the node, copy the whole data directory", |site| {
+        site.cluster.nodes[1].stop();
+        site.back_up(1);
+        site.restore(1);
+        site.cluster.nodes[1].start();
+    });
+    site.finish();
+    assert_eq!(site.cluster.status().unwrap()["findings"], serde_json::json!([]), "a moved disk is not an older copy");
+
+    site.as_told("Corruption on a node's disk", "No immediate action is needed", |site| {
+        site.cluster.nodes[1].stop();
+        flip(&site.data(1).join("chunks/segments"), 20, &mut SmallRng::seed_from_u64(7));
+        site.cluster.nodes[1].start();
+    });
+    site.compare_files();
+    wait_for("the repair", || site.cluster.try_weft(&["fsck", "--deep"]).status.success());
+    site.finish();
+}
+
+#[test]
+fn a_lost_node_is_replaced_at_its_address_or_at_another() {
+    let mut site = Site::new(Cluster::start_secure(3));
+    for (block, is_elsewhere) in [(0, false), (1, true)] {
+        site.cluster.nodes[2].kill();
+        fs::remove_dir_all(site.data(2)).unwrap();
+        site.wait_down(2);
+        if is_elsewhere {
+            site.readdress(2);
+        }
+
+        site.follow(REPLACE, block, 2);
+        site.finish();
+    }
+}
+
+#[test]
+fn a_working_node_is_drained_and_removed() {
+    let mut site = Site::new(Cluster::start(4));
+    site.follow(REPLACE, 2, 0);
+    site.cluster.nodes[2].kill();
+    site.finish();
+}
+
+#[test]
+fn a_cluster_that_has_grown_keeps_more_replicas_of_its_old_data() {
+    let mut site = Site::new(Cluster::start(3));
+    let single = site.add_volume("--replication 1");
+    assert!(site.finding("single_replica")["message"].as_str().unwrap().ends_with(&single));
+    site.cluster.wait_healthy();
+
+    // One file is left only in a snapshot, and one only in a clone.
+    site.shell.run(&format!(
+        "seq 50000 >.old; seq 60000 >.new
+        weft put .old /{single}/old; weft snapshot create {single}@before; weft rm /{single}/old
+        weft volume clone {single}@before fork; weft put .new /fork/new"
+    ));
+    site.shell.fails("weft volume replication nowhere 3", "nowhere");
+    site.follow("Keep more replicas", 0, 0);
+    site.finish();
+
+    for node in [2, 0] {
+        site.cluster.nodes[node].kill();
+        site.compare_files();
+        site.shell
+            .run(&format!("weft cat /{single}/.snapshot/before/old /fork/old /fork/new | cmp - <(cat .old .old .new)"));
+        site.cluster.nodes[node].start();
+        site.cluster.wait_healthy();
+    }
+}
+
+#[test]
+fn the_only_replica_returns_with_its_old_directory() {
+    let mut site = Site::new(Cluster::start_secure(3));
+    site.add_volume("--replication 1");
+    site.cluster.nodes[2].stop();
+    site.back_up(2);
+    site.cluster.wipe(2);
+    site.finding("data_lost");
+
+    site.cluster.nodes[2].stop();
+    site.restore(2);
+    site.wait_down(2);
+    site.follow("Loss of every replica of a placement group", 0, 2);
+    site.compare_files();
+
+    // The replacement had placement groups of its own.
+    site.shell.run("weft cluster replication 3");
+    site.finish();
+}
