@@ -256,6 +256,20 @@ impl Servers for Grpc {
         Ok(answer(addr, wait, upkeep.set_replication(request)).await?.map_version)
     }
 
+    async fn accept_chunk_loss(
+        &self,
+        addr: &str,
+        call: Call,
+        lost: &[NodeId],
+        dry_run: bool,
+    ) -> Result<Vec<u32>, Refusal> {
+        let wait = call.wait;
+        let envelope = Some(envelope(call).to_wire());
+        let request = pb::AcceptChunkLossRequest { envelope, lost: lost.iter().map(|node| node.0).collect(), dry_run };
+        let mut upkeep = UpkeepClient::new(self.node(addr)?.calls.clone());
+        Ok(answer(addr, wait, upkeep.accept_chunk_loss(request)).await?.pgs)
+    }
+
     async fn command_node(&self, addr: &str, call: Call, node: NodeId, order: NodeCommand) -> Result<SiteMap, Refusal> {
         let (wait, envelope, node) = (call.wait, Some(envelope(call).to_wire()), node.0);
         let mut site = self.site(addr)?;

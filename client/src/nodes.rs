@@ -37,6 +37,28 @@ impl Client {
         }
     }
 
+    /// The placement groups that have no complete replica, apart from the nodes in `lost`.
+    ///
+    /// # Errors
+    /// One of those nodes is up or does not exist, or the caller is not a cluster administrator.
+    pub async fn incomplete_placement_groups(&self, lost: &[NodeId]) -> Result<Vec<u32>> {
+        let shared = &self.shared;
+        shared
+            .at_any_node(|addr, call| async move { shared.servers.accept_chunk_loss(&addr, call, lost, true).await })
+            .await
+    }
+
+    /// Lets those placement groups go on with the chunks that remain. The others are lost for good, even if a node in
+    /// `lost` returns.
+    ///
+    /// # Errors
+    /// As [`Client::incomplete_placement_groups`].
+    pub async fn accept_chunk_loss(&self, lost: &[NodeId]) -> Result<()> {
+        let shared = &self.shared;
+        let ask = |addr: String, call| async move { shared.servers.accept_chunk_loss(&addr, call, lost, false).await };
+        shared.at_any_node(ask).await.map(drop)
+    }
+
     /// Sends the command to each node in turn until one replies; nodes forward it to the leader. The commands are
     /// idempotent.
     async fn command_node(&self, node: NodeId, order: NodeCommand) -> Result<Arc<ClusterMap>> {

@@ -165,6 +165,10 @@ pub(crate) trait Servers: Send + Sync + 'static {
     async fn set_replication(&self, _: &str, _: Call, _: VolumeId, _: u8) -> Result<u64, Refusal> {
         Err(Refusal::Unsupported { what: "changing the replication factor".into() })
     }
+    /// Returns the placement groups that go on, or would, without a complete replica.
+    async fn accept_chunk_loss(&self, _: &str, _: Call, _lost: &[NodeId], _dry_run: bool) -> Result<Vec<u32>, Refusal> {
+        Err(Refusal::Unsupported { what: "accepting the loss of chunks".into() })
+    }
     /// Applies a node command and returns the resulting cluster map.
     async fn command_node(&self, addr: &str, call: Call, node: NodeId, order: NodeCommand) -> Result<SiteMap, Refusal>;
     async fn apply(

@@ -706,6 +706,7 @@ const RPCS: &[&str] = &[
     "Site/Trust",
     "Site/Upgrade",
     "Site/Whoami",
+    "Upkeep/AcceptChunkLoss",
     "Upkeep/Reassign",
     "Upkeep/Reinstate",
     "Upkeep/RenewExpired",

@@ -85,7 +85,9 @@ pub(crate) async fn connect_with(
     const NO_CLUSTER: &str = "start a cluster with `weft dev`, or name your nodes with --connect HOST:PORT,.., WEFT_CONNECT or `weft context`";
     Connector::new(options, credential_file.cloned()).connect().await.map_err(|error| {
         Failure::new(error.to_string()).hint(match error {
-            ConnectError::Credential { .. } => "ask the cluster's administrator for a new one: weft user renew",
+            ConnectError::Credential { .. } => {
+                "ask an administrator for a new one: weft user renew; if none is left, see weft cluster recover-admin"
+            }
             ConnectError::Rejected { source, .. }
                 if credential_file.is_some() && matches!(source.refusal(), Some(Refusal::NotTrusted { .. })) =>
             {

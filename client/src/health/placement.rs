@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use weft_core::site::{MemberState, Pg};
+use weft_core::site::{MemberState, NodeStatus, Pg, min_write_copies};
 
 use super::Problem;
 use crate::SiteMap;
@@ -22,6 +22,16 @@ pub(super) fn check(map: &SiteMap, problems: &mut Vec<Problem>) {
         problems.extend(pgs.iter().filter(|pg| serving(map, pg) == 0).map(|pg| data_lost(map, pg)));
         if chunk_nodes < 2 && replication > 1 {
             problems.push(Problem::TooFewChunkNodes { replication, chunk_nodes });
+        } else if !pgs.is_empty()
+            && pgs.iter().all(|pg| running(map, pg, MemberState::is_live) < min_write_copies(replication))
+        {
+            problems.push(Problem::WritesUnavailable { replication });
+        }
+
+        let is_serving = |state| state == MemberState::Serving;
+        let unreadable = pgs.iter().filter(|pg| serving(map, pg) > 0 && running(map, pg, is_serving) == 0).count();
+        if unreadable > 0 {
+            problems.push(Problem::ChunksUnavailable { replication, pgs: unreadable });
         }
     }
 }
@@ -30,6 +40,13 @@ pub(super) fn check(map: &SiteMap, problems: &mut Vec<Problem>) {
 fn serving(map: &SiteMap, pg: &Pg) -> usize {
     let serving = pg.members.iter().filter(|member| member.state == MemberState::Serving);
     serving.filter(|member| map.nodes.iter().any(|node| node.replica() == member.replica)).count()
+}
+
+/// Counts the members in some state whose nodes are up.
+fn running(map: &SiteMap, pg: &Pg, is_counted: impl Fn(MemberState) -> bool) -> usize {
+    let nodes =
+        pg.members.iter().filter(|member| is_counted(member.state)).filter_map(|member| map.node_of(member.replica));
+    nodes.filter(|node| node.status != NodeStatus::Away).count()
 }
 
 fn data_lost(map: &SiteMap, pg: &Pg) -> Problem {

@@ -122,6 +122,10 @@ pub enum Problem {
     MirrorDiverged { volume: String, why: String },
     /// Several trusted sites may mirror every volume, including those that came from each other.
     SitesReadEverything { sites: Vec<String> },
+    /// So many placement groups have complete replicas only on nodes that are down.
+    ChunksUnavailable { replication: u8, pgs: usize },
+    /// No placement group with this replication factor has enough running members to accept a write.
+    WritesUnavailable { replication: u8 },
 }
 
 impl Problem {
@@ -159,7 +163,7 @@ impl Problem {
             NoPlacement { .. } => "wait a few seconds, and check that chunk nodes are running",
             PlacementDegraded { .. } => "restart the missing nodes, or wait for `repair_after_s`; add a node if needed",
             DataLost { .. } => {
-                "if you have its data directory, run `weft cluster join --reinstate`; `weft fsck` lists the affected files"
+                "with its data directory, run `weft cluster join --reinstate`; else `weft cluster accept-chunk-loss`"
             }
             TooFewChunkNodes { .. } => "start another chunk node",
             VolumeNotReady { .. } => "wait, and check that the volume's metadata group has a leader",
@@ -177,6 +181,10 @@ impl Problem {
             }
             VolumeWithoutRecords { .. } => "delete the volume, and restore it from a mirror",
             VotersShareHost { .. } | ReplicasShareHost { .. } => "wait for them to move; all nodes must be up for that",
+            ChunksUnavailable { .. } => {
+                "restart the nodes that are down; if they are lost, see `weft cluster accept-chunk-loss`"
+            }
+            WritesUnavailable { .. } => "restart the nodes that are down, or remove those that are lost",
             TooFewHosts { .. } => "add a metadata node on a third host",
             SingleReplica { .. } => "run `weft cluster replication N`, or `weft volume replication VOLUME N`",
             ReplicationChanging { .. } => "wait, and do not stop a node meanwhile",
@@ -226,6 +234,8 @@ impl Problem {
             VolumeWithoutRecords { .. } => ("volume_without_records", Critical),
             VotersShareHost { .. } => ("voters_share_host", Degraded),
             ReplicasShareHost { .. } => ("replicas_share_host", Degraded),
+            ChunksUnavailable { .. } => ("chunks_unavailable", Critical),
+            WritesUnavailable { .. } => ("writes_unavailable", Critical),
             TooFewHosts { .. } => ("too_few_hosts", Warning),
             SingleReplica { .. } => ("single_replica", Warning),
             ReplicationChanging { .. } => ("replication_changing", Degraded),
@@ -330,6 +340,12 @@ impl fmt::Display for Problem {
             }
             LastAdminExpiring { user, days } => {
                 write!(f, "the cluster has no administrator in {days} days, when user {user} expires")
+            }
+            ChunksUnavailable { replication, pgs } => {
+                write!(f, "{pgs} placement groups with replication {replication} cannot be read")
+            }
+            WritesUnavailable { replication } => {
+                write!(f, "no placement group with replication {replication} accepts writes")
             }
             MirrorStalled { volume, why } => write!(f, "mirror {volume} is stalled: {why}"),
             MirrorWaiting { volume, why } => write!(f, "mirror {volume} has been waiting for over an hour: {why}"),

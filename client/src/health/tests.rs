@@ -375,3 +375,12 @@ fn only_working_replicas_count_towards_the_hosts_that_may_fail() {
         0
     );
 }
+
+#[test]
+fn an_outage_of_chunks_is_critical() {
+    let down =
+        |count| kinds(|state| state.map.nodes.iter_mut().take(count).for_each(|node| node.status = NodeStatus::Away)).0;
+    assert_eq!(down(1), ["node_down"]);
+    assert_eq!(down(2)[2..], ["writes_unavailable"]);
+    assert_eq!(down(3)[3..], ["writes_unavailable", "chunks_unavailable"]);
+}

@@ -104,7 +104,8 @@ enveloped!(
     SetReplicationRequest,
     RenewExpiredRequest,
     ReassignRequest,
-    ReinstateRequest
+    ReinstateRequest,
+    AcceptChunkLossRequest
 );
 
 /// The leader's handler for a request.

@@ -3,12 +3,15 @@
 use futures::future::BoxFuture;
 use tonic::{Request, Response, Status};
 use weft_core::ids::NodeId;
+use weft_core::limits::MAX_CHANGES;
 use weft_core::refusal::Refusal;
+use weft_core::site::{NodeStatus, SiteCommand, lost_chunks};
 use weft_proto::convert::Envelope;
 use weft_proto::pb;
 use weft_proto::pb::upkeep_client::UpkeepClient;
 use weft_proto::pb::upkeep_server::Upkeep;
 
+use super::failure_detector::Liveness;
 use super::lead::ClusterLeader;
 use super::replication;
 use super::service::{self, SiteService};
@@ -51,6 +54,51 @@ impl Upkeep for SiteService {
         })
         .await
     }
+
+    async fn accept_chunk_loss(
+        &self,
+        request: Request<pb::AcceptChunkLossRequest>,
+    ) -> Result<Response<pb::AcceptChunkLossReply>, Status> {
+        self.at_leader_over(request, accept_chunk_loss, &|to, request| {
+            Box::pin(async move { UpkeepClient::new(to).accept_chunk_loss(request).await })
+        })
+        .await
+    }
+}
+
+fn accept_chunk_loss<'a>(
+    leader: &'a ClusterLeader,
+    group: &'a Group,
+    envelope: Envelope,
+    request: pb::AcceptChunkLossRequest,
+) -> BoxFuture<'a, Result<pb::AcceptChunkLossReply, Refusal>> {
+    Box::pin(async move {
+        super::refresh(group, &leader.map)?;
+        let map = leader.map();
+        let lost: Vec<NodeId> = request.lost.into_iter().map(NodeId).collect();
+        for id in &lost {
+            let node =
+                map.node(*id).ok_or_else(|| Refusal::Invalid { why: format!("the cluster has no node {id}") })?;
+            match leader.liveness(node.replica()) {
+                Liveness::Alive(_) => {
+                    return Err(Refusal::Invalid { why: format!("node {id} is up, so it is not lost") });
+                }
+                Liveness::Silent(_) if node.status == NodeStatus::Away => {}
+                _ => return Err(Refusal::Busy { retry_after_ms: 500 }),
+            }
+        }
+
+        let pgs = lost_chunks::continue_without(&map, &lost);
+        for some in pgs.chunks(MAX_CHANGES).filter(|_| !request.dry_run) {
+            match leader.propose(group, SiteCommand::SetPgs { pgs: some.to_vec() }).await {
+                // The planner has changed one of them meanwhile.
+                Err(Refusal::StalePlacement { .. }) => return Err(Refusal::Busy { retry_after_ms: 100 }),
+                proposed => proposed?,
+            };
+            leader.note("chunk loss accepted", &envelope, format!("{} placement groups", some.len()));
+        }
+        Ok(pb::AcceptChunkLossReply { pgs: pgs.iter().map(|pg| pg.id.0).collect() })
+    })
 }
 
 /// Lets a data directory join again, provided that it gets its former node id.

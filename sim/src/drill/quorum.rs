@@ -41,6 +41,10 @@ pub(super) async fn lose_quorum(operator: &mut Operator) -> Result<(), Violation
     accept_loss(operator, &survivors, &ids).await?;
     operator.check_files().await?;
 
+    let client = operator.connect().await?;
+    client.accept_chunk_loss(&ids).await.map_err(unavailable)?;
+    client.close().await.map_err(unavailable)?;
+
     // The machines are replaced, or turn up again with their old disks.
     for node in lost {
         if operator.rng.random_bool(0.6) {

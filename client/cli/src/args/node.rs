@@ -111,7 +111,8 @@ Examples:
   weft node remove 4               after `weft node drain 4`
   weft node remove 4 --force       node 4 is dead, and other nodes have replicas of its data
 
-With --force, data whose only replica was on the node is lost.")]
+With --force, data whose only replica was on the node is lost. If the node has the only complete copy of
+replicated data, run `weft cluster accept-chunk-loss` first.")]
     Remove {
         /// The node id
         node: u32,
@@ -222,6 +223,26 @@ gone. Nothing is deleted: a replica that is given up moves to `set-aside` in its
 enables this version's features, as `weft cluster upgrade` does.
 If the lost nodes' data directories can still be recovered, do that instead: it loses nothing.")]
     AcceptLoss(AcceptLossArgs),
+    /// Last resort: go on without the chunks whose complete replicas are all lost
+    #[command(after_help = "\
+Example, when `weft node remove 3 --force` says that the node has the only complete copy of some data:
+  weft cluster accept-chunk-loss --lost 3,4 --dry-run
+  weft cluster accept-chunk-loss --lost 3,4
+  weft fsck
+
+The placement groups go on with the chunks that other members have, which may be all of them. `weft fsck` then
+lists the files that lack some. Those stay lost, even if the nodes return.")]
+    AcceptChunkLoss {
+        /// The ids of the nodes that are down for good. Replaced and removed nodes need not be listed
+        #[arg(long, value_name = "NODE,..", value_delimiter = ',')]
+        lost: Vec<u32>,
+        /// Only show how many placement groups are affected
+        #[arg(long)]
+        dry_run: bool,
+        /// Do not ask for confirmation
+        #[arg(short, long)]
+        yes: bool,
+    },
     /// Make an administrator's credential from a metadata node's data directory
     #[command(after_help = "\
 Example, on a metadata node, as the owner of its data directory:

@@ -16,6 +16,9 @@ pub(crate) struct ReplicationArgs {
     /// Return once the copying has started
     #[arg(long)]
     pub(crate) no_wait: bool,
+    /// Do not ask before lowering the factor of other volumes that share the data
+    #[arg(short, long)]
+    pub(crate) yes: bool,
 }
 
 /// `weft volume`.

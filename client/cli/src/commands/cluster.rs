@@ -21,6 +21,9 @@ pub(crate) async fn run(to: &ConnectArgs, command: ClusterCommand, json: bool) -
         }
         ClusterCommand::Join { config, peer, token, reinstate } => join(config, peer, token, reinstate, json).await,
         ClusterCommand::AcceptLoss(args) => recover::accept_loss(args, json).await,
+        ClusterCommand::AcceptChunkLoss { lost, dry_run, yes } => {
+            recover::accept_chunk_loss(to, &lost, dry_run, yes, json).await
+        }
         ClusterCommand::RecoverAdmin { config, name, out } => {
             recover::recover_admin(to, &config, &name, out, json).await
         }

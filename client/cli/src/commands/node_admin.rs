@@ -319,7 +319,14 @@ async fn undrain(to: &ConnectArgs, node: NodeId, json: bool) -> Result<(), Failu
 
 async fn remove(to: &ConnectArgs, node: NodeId, force: bool, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
-    let map = client.remove_node(node, force).await.doing(format!("remove node {node}"))?;
+    let map =
+        client.remove_node(node, force).await.doing(format!("remove node {node}")).map_err(|failure| match failure
+            .what()
+            .is_some_and(|what| what.contains("only complete copy"))
+        {
+            true => failure.hint(format!("if it is lost for good: weft cluster accept-chunk-loss --lost {node}")),
+            false => failure,
+        })?;
     if json {
         output::json(&serde_json::json!({ "node": node.0, "removed": true, "map_version": map.version }))?;
     } else {

@@ -1,4 +1,4 @@
-//! `weft cluster accept-loss` and `weft cluster recover-admin`, which work on a node's data directory.
+//! The last resorts: `weft cluster accept-loss`, `accept-chunk-loss` and `recover-admin`.
 
 use std::path::{Path, PathBuf};
 
@@ -9,6 +9,7 @@ use weft_client::{CredentialFile, GroupId, NodeId, Timestamp};
 use weft_node::recovery::quorum_loss::{Outlook, QuorumLoss, QuorumLossError};
 
 use crate::args::{AcceptLossArgs, ConnectArgs};
+use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
 use crate::{confirm, human, local_node, output};
 
@@ -105,7 +106,7 @@ pub(super) async fn accept_loss(args: AcceptLossArgs, json: bool) -> Result<(), 
             loss.accept().await.map_err(failed)?;
             format!(
                 "the loss is accepted. Start the other surviving nodes, and then node {node}: {start}\n\
-                 then join new nodes, remove the lost ones, and check for lost data: weft fsck --deep"
+                 then run `weft cluster accept-chunk-loss`, replace or remove the lost nodes, and run `weft fsck --deep`"
             )
         }
     };
@@ -132,6 +133,36 @@ fn check_alone(loss: &QuorumLoss, start: &str) -> Result<(), Failure> {
             Err(Failure::new(why).hint(format!("just start this node: {start}")))
         }
     }
+}
+
+/// Lets the placement groups without a complete replica go on.
+pub(super) async fn accept_chunk_loss(
+    to: &ConnectArgs,
+    lost: &[u32],
+    dry_run: bool,
+    yes: bool,
+    json: bool,
+) -> Result<(), Failure> {
+    let doing = "accept the loss of chunks";
+    let lost: Vec<NodeId> = lost.iter().copied().map(NodeId).collect();
+    let client = connect(to).await?;
+    let pgs = client.incomplete_placement_groups(&lost).await.doing(doing)?;
+
+    let found = format!("{} placement groups have no complete replica left", pgs.len());
+    let said = match (pgs.is_empty(), dry_run) {
+        (true, _) => "every placement group has a complete replica: there is no loss to accept".into(),
+        (false, true) => format!("{found}; this was a dry run: nothing was changed"),
+        (false, false) => {
+            if !yes {
+                let means = format!("{found}, and the chunks that they lack will be lost permanently");
+                confirm::typed(doing, &means, &client.cluster_map().name).await?;
+            }
+            client.accept_chunk_loss(&lost).await.doing(doing)?;
+            format!("{found}, and go on with the chunks that remain; `weft fsck` lists the files that lack some")
+        }
+    };
+    output::done(json, json!({ "placement_groups": pgs, "dry_run": dry_run }), said)?;
+    close(&client).await
 }
 
 /// Makes an administrator's credential from a metadata node's data directory.

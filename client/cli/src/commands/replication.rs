@@ -10,7 +10,7 @@ use crate::args::{ConnectArgs, ReplicationArgs};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
 use crate::progress::Progress;
-use crate::{human, output};
+use crate::{confirm, human, output};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The interval between progress lines where there is no terminal for a bar.
@@ -23,10 +23,14 @@ pub(crate) async fn run(
     args: ReplicationArgs,
     json: bool,
 ) -> Result<(), Failure> {
-    let ReplicationArgs { replicas, no_wait } = args;
+    let ReplicationArgs { replicas, no_wait, yes } = args;
     let client = connect(to).await?;
     let doing =
         format!("set the replication of {}", volume.map_or("all volumes".into(), |name| format!("volume {name}")));
+    if let Some(name) = volume.filter(|_| !yes) {
+        confirm_for_relatives(&client, name, replicas, &doing).await?;
+    }
+
     let change = client.set_replication(volume, replicas).await.doing(&doing)?;
     if !no_wait {
         wait(&client, &change).await.doing(&doing)?;
@@ -44,6 +48,22 @@ pub(crate) async fn run(
     };
     output::done(json, json!({ "volumes": names, "replication": replicas, "done": !no_wait }), said)?;
     close(&client).await
+}
+
+/// Asks before a change to one volume leaves its origin or its clones with fewer replicas.
+async fn confirm_for_relatives(client: &Client, name: &str, replicas: u8, doing: &str) -> Result<(), Failure> {
+    let space = client.volume(name).await.doing(doing)?.info().space;
+    let map = client.cluster_map();
+    let relatives =
+        map.volumes.iter().filter(|volume| volume.space == space && volume.name != name && !volume.deleting);
+    let lowered: Vec<&str> =
+        relatives.filter(|volume| volume.replication > replicas).map(|volume| volume.name.as_str()).collect();
+    if lowered.is_empty() {
+        return Ok(());
+    }
+
+    let means = format!("this also lowers that of {}, with which it shares data", lowered.join(", "));
+    confirm::typed(doing, &means, name).await
 }
 
 async fn wait(client: &Client, change: &ReplicationChange) -> weft_client::Result<()> {

@@ -8,6 +8,7 @@ mod groups;
 pub(crate) mod identities;
 mod index;
 mod loss;
+pub mod lost_chunks;
 pub mod peers;
 pub mod plan;
 pub(crate) mod records;

@@ -93,6 +93,7 @@ fn a_cluster_that_has_grown_keeps_more_replicas_of_its_old_data() {
     ));
     site.shell.fails("weft volume replication nowhere 3", "nowhere");
     site.follow("Keep more replicas", 0, 0);
+    site.shell.fails("weft volume replication fork 1", "also lowers");
     site.finish();
 
     for node in [2, 0] {
@@ -120,7 +121,7 @@ fn the_only_replica_returns_with_its_old_directory() {
     site.follow("Loss of every replica of a placement group", 0, 2);
     site.compare_files();
 
-    // The replacement had placement groups of its own.
-    site.shell.run("weft cluster replication 3");
+    // The replacement had placement groups of its own, which are empty.
+    site.follow("Loss of every replica of a placement group", 1, 0);
     site.finish();
 }

@@ -41,7 +41,9 @@ fn a_restored_cluster_mistakes_nothing_from_its_lost_future() {
     let remote = far.shell().with("HOME_FILES", &site.shell.directory);
     let volume = site.volumes[0].clone();
     remote.run(&format!("weft mirror create --from home:{volume} --to copy --continuous --wait"));
-    site.shell.fails("weft mirror create --from far:root --to stolen --wait --timeout 5", "root");
+    site.shell.run("weft mirror create --from far:root --to stolen");
+    assert!(site.finding("mirror_stalled")["message"].as_str().unwrap().contains("no such volume"));
+    site.shell.run("weft mirror delete stolen");
 
     // Both futures have a user, and files of the same sizes.
     let future = |name: &str| {
@@ -82,15 +84,16 @@ fn two_survivors_of_four_recover_every_volume() {
     }
     site.cluster.wait_healthy();
 
+    // The second survivor has missed a moment, so some placement groups are complete only on the lost nodes.
+    site.cluster.nodes[1].stop();
+    site.wait_down(1);
     site.cluster.nodes[2].kill();
     site.cluster.nodes[3].kill();
+    site.cluster.nodes[1].start();
     site.cluster.nodes[0].stop();
     let said = site.follow(QUORUM_LOSS, 0, 0);
     assert!(said.contains("dry run") && said.contains("has it up to") && !said.contains("LOST"), "{said}");
-    site.compare_files();
 
-    site.wait_down(2);
-    site.wait_down(3);
     site.follow(QUORUM_LOSS, 1, 0);
     site.add_volume("");
     site.finish();

@@ -296,6 +296,7 @@ fn nodes(survey: &mut Survey, shell: &Shell, home: &Cluster) {
         ("cluster init", "--config first.toml --name other --credential other.credential"),
         ("cluster upgrade", ""),
         ("cluster replication", "1"),
+        ("cluster accept-chunk-loss", "--dry-run"),
         ("cluster token", ""),
         ("cluster join", "--config spare.toml --peer $WEFT_CONNECT --token $(weft cluster token)"),
         ("node drain", "2 --no-wait"),
