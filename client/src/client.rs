@@ -210,7 +210,12 @@ impl Client {
             return Err(Error::Refused(Refusal::Invalid { why: "the root volume cannot be deleted".into() }));
         }
         let volume = self.volume(name).await?;
-        self.check_no_clones(&volume).await?;
+        tokio::select! {
+            biased;
+            checked = self.check_no_clones(&volume) => checked?,
+            () = self.wait_for_lost_records(volume.id()) => {}
+        }
+
         let slot = SlotRef { space: volume.info.space, slot: volume.info.slot };
         if let Ok(entry) = Name::parse(name.as_bytes().to_vec()) {
             let (root, cred) = (self.volume(site::ROOT_VOLUME).await?, Cred::root());

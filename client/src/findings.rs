@@ -79,6 +79,18 @@ impl From<pb::NodeFindings> for Findings {
 }
 
 impl Client {
+    /// Returns only if the cluster reports that a volume has lost its records. Requests to such a volume time out, so
+    /// race them against this.
+    pub async fn wait_for_lost_records(&self, volume: VolumeId) {
+        loop {
+            tokio::time::sleep(REPORT_TIMEOUT).await;
+            let answers = self.survey_nodes(&self.cluster_map()).await;
+            if answers.values().any(|(_, findings)| findings.volumes_without_records.contains(&volume)) {
+                return;
+            }
+        }
+    }
+
     /// The reports and findings of all nodes of `map` that answer within three seconds.
     pub(crate) async fn survey_nodes(&self, map: &ClusterMap) -> BTreeMap<NodeId, (NodeReport, Findings)> {
         let answers = join_all(map.nodes.iter().map(|node| async {

@@ -409,10 +409,7 @@ async fn list(shared: &Shared, request: pb::ListRequest) -> Result<pb::ListReply
     shared.fence.check_recipient(request.to_node, request.to_incarnation)?;
     // Once the caller's map is adopted, no put of an older epoch is acknowledged, so the listing is complete.
     shared.fence.adopted(map_version).await?;
-    if shared.generations.get().is_some_and(|generations| generations.needs_backfill()) {
-        return Err(Refusal::Busy { retry_after_ms: 500 });
-    }
-
+    check_not_reverted(shared)?;
     let after = request.after.map(|after| {
         let chunk = ChunkId { client: ClientId(after.client), counter: after.counter };
         (SpaceId(request.after_space), chunk)
@@ -431,11 +428,20 @@ async fn list(shared: &Shared, request: pb::ListRequest) -> Result<pb::ListReply
     Ok(pb::ListReply { chunks: chunks.collect(), end })
 }
 
+/// A server that has started from an older copy must not pass for complete.
+fn check_not_reverted(shared: &Shared) -> Result<(), Refusal> {
+    match shared.generations.get().is_some_and(|generations| generations.needs_backfill()) {
+        true => Err(Refusal::Busy { retry_after_ms: 500 }),
+        false => Ok(()),
+    }
+}
+
 async fn digest(shared: &Shared, request: pb::DigestRequest) -> Result<pb::DigestReply, Refusal> {
     let map_version = envelope(&request.envelope)?.map_version;
     shared.fence.check_recipient(request.to_node, request.to_incarnation)?;
     // For the same reason as in `list`.
     shared.fence.adopted(map_version).await?;
+    check_not_reverted(shared)?;
     let after = request.after.map(|after| {
         let chunk = ChunkId { client: ClientId(after.client), counter: after.counter };
         (SpaceId(request.after_space), chunk)

@@ -1,6 +1,7 @@
 //! Carries out `weft cluster accept-loss` once its node has started: surveys the survivors, and has the newest replica
 //! of each group without a quorum take that group over.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,13 +38,14 @@ pub(super) async fn recover_groups(groups: &Arc<Groups>) {
         tracing::warn!(survivors = ?request.survivors, "recovering from quorum loss: waiting for the other survivors");
     }
 
+    let mut forced = BTreeSet::new();
     while let Some(request) = markers.get().request {
         let survey = Survey::take(groups, metadata_nodes(groups.map())).await;
         let has_survivors = request.survivors.iter().all(|node| survey.answered.contains(&NodeId(*node)));
         let has_waited = request.others_lost || survey.silent.is_empty() || started.elapsed() >= GRACE;
         let may_decide = request.groups.is_some() || has_survivors && has_waited;
 
-        let left = run_pass(groups, &request, &survey, may_decide).await;
+        let left = run_pass(groups, &request, &survey, may_decide, &mut forced).await;
         let next = match left {
             Some(left) if left.is_empty() => None,
             Some(left) if may_decide => Some(RecoveryRequest { groups: Some(left), ..request }),
@@ -62,6 +64,7 @@ async fn run_pass(
     request: &RecoveryRequest,
     survey: &Survey,
     may_decide: bool,
+    forced: &mut BTreeSet<GroupId>,
 ) -> Option<Vec<u32>> {
     let map = groups.map().get();
     // The other groups are judged by the map, which is current only once the system group works.
@@ -81,7 +84,8 @@ async fn run_pass(
         };
         left.push(group.id.0);
 
-        let Some((node, empty)) = holder.filter(|_| may_decide) else { continue };
+        // A survey is not atomic, so a group that is adding voters again may seem to lack a quorum.
+        let Some((node, empty)) = holder.filter(|_| may_decide && !forced.contains(&group.id)) else { continue };
         let force = pb::ForceRequest {
             envelope: Some(Envelope::default().to_wire()),
             site: map.site.0,
@@ -90,7 +94,10 @@ async fn run_pass(
             empty,
         };
         match send_force(groups, node, force).await {
-            Ok(()) => tracing::warn!(group = %group.id, %node, empty, "the group continues on this node alone"),
+            Ok(()) => {
+                tracing::warn!(group = %group.id, %node, empty, "the group continues on this node alone");
+                forced.insert(group.id);
+            }
             Err(refusal) => tracing::error!(group = %group.id, %node, %refusal, "failed to recover the group"),
         }
     }

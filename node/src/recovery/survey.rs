@@ -193,9 +193,11 @@ impl Survey {
             reply.replicas.iter().for_each(|state| guard.note_era(GroupId(state.group), state.era));
         };
 
+        // First, because silent nodes delay the end: this node's states must not be much newer than the others'.
+        let own = groups.replica_states().await;
         let mut survey = Survey::ask(groups.peers(), groups.map(), &nodes, &request, heard).await;
         survey.answered.insert(me.node);
-        survey.replicas.extend(groups.replica_states().await);
+        survey.replicas.extend(own);
         survey
     }
 }

@@ -10,8 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use weft_client::{ClientEnv, Refusal};
-use weft_core::access::principal::Principal;
-use weft_core::ids::{GroupId, PrincipalId, SiteId};
+use weft_core::ids::{GroupId, SiteId};
 use weft_core::site::trust::{self, Authority};
 use weft_node::node::Node;
 use weft_node::parts::Clock;
@@ -88,7 +87,7 @@ async fn a_rejected_peer_is_told_why_and_is_counted_and_audited() {
     let (machines, nodes, admin, _) = two().await;
     let (node, site) = (&nodes[0], nodes[0].identity().site);
     let (ours, theirs) = (authority_of(node), authority::make(site, now(), None).unwrap());
-    let principal = Principal { id: PrincipalId(1), name: "admin".into(), ..Principal::default() };
+    let principal = admin.users().await.unwrap().remove(0).principal;
     let name = Name::User(UserName { site, principal });
     let good = unverified_dial(&signed(&ours, &name, now(), now() + DAY_S));
     assert_eq!(asked(node, &good).await, Ok(()), "a valid test certificate is accepted");

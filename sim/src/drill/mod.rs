@@ -60,7 +60,8 @@ impl Drill {
         };
         let site = Site {
             meta: nodes,
-            chunk: nodes,
+            // Five nodes are all voters, and any three of them would have all replicas of some chunks.
+            chunk: if self == Drill::LoseQuorum && nodes == 5 { 3 } else { nodes },
             replication: 3,
             late: None,
             latency: (Duration::from_micros(100), Duration::from_millis(10)),

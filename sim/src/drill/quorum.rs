@@ -20,8 +20,10 @@ const ATTEMPTS: usize = 50;
 pub(super) async fn lose_quorum(operator: &mut Operator) -> Result<(), Violation> {
     let machines = operator.machines.clone();
     // Replicas move to the nodes that join later.
-    operator.wait_healthy().await?;
-    operator.write_files().await?;
+    if machines.site.is_chunk(0) {
+        operator.wait_healthy().await?;
+        operator.write_files().await?;
+    }
     machines.start(&machines.all()).await;
     operator.wait_healthy().await?;
     operator.write_files().await?;

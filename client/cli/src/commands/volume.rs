@@ -228,19 +228,14 @@ async fn delete(to: &ConnectArgs, name: &str, yes: bool, discard_releases: bool,
     let client = connect(to).await?;
     let doing = format!("delete volume {name}");
     let volume = client.volume(name).await.doing(&doing)?;
-    if name != weft_client::site::ROOT_VOLUME {
-        guard_releases(&volume, discard_releases, &doing).await?;
-    }
+    let means = tokio::select! {
+        means = check_deletion(&volume, discard_releases, !yes, &doing) => means?,
+        () = client.wait_for_lost_records(volume.id()) => "its records are lost already".into(),
+    };
     if !yes {
-        let used = volume.statfs(&system::cred()).await.doing(&doing)?;
-        let snapshots = match volume.usage().await.doing(&doing)?.snapshots {
-            0 => String::new(),
-            count => format!(", along with its snapshots ({count}), even protected ones"),
-        };
-        let (bytes, inodes) = (human::bytes(used.bytes), used.inodes);
-        let means = format!("{bytes} (files and directories: {inodes}) will be deleted permanently{snapshots}");
         confirm::typed(&doing, &means, name).await?;
     }
+
     let has_clones = async {
         let usage = client.volume(name).await.ok()?.usage().await.ok()?;
         (!usage.clones.is_empty()).then_some(FLATTEN_HINT)
@@ -252,6 +247,29 @@ async fn delete(to: &ConnectArgs, name: &str, yes: bool, discard_releases: bool,
         format!("volume {name} is being deleted: its name is free, and its space is reclaimed in the background"),
     )?;
     close(&client).await
+}
+
+/// Checks for releases and, with `describe`, says what a deletion would destroy.
+async fn check_deletion(
+    volume: &Volume,
+    discard_releases: bool,
+    describe: bool,
+    doing: &str,
+) -> Result<String, Failure> {
+    if volume.info().name != site::ROOT_VOLUME {
+        guard_releases(volume, discard_releases, doing).await?;
+    }
+    if !describe {
+        return Ok(String::new());
+    }
+
+    let used = volume.statfs(&system::cred()).await.doing(doing)?;
+    let snapshots = match volume.usage().await.doing(doing)?.snapshots {
+        0 => String::new(),
+        count => format!(", along with its snapshots ({count}), even protected ones"),
+    };
+    let bytes = human::bytes(used.bytes);
+    Ok(format!("{bytes} (files and directories: {}) will be deleted permanently{snapshots}", used.inodes))
 }
 
 /// Byte and inode quotas; `None` keeps the current value.

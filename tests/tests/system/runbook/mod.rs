@@ -99,7 +99,9 @@ impl Site {
 
     /// Ends a procedure as the runbook says, and compares all files.
     fn finish(&self) {
-        self.shell.run("weft cluster wait --timeout 3m; weft fsck --deep");
+        // A healthy cluster may still be rebalancing, and fsck then finds replicas that it cannot check.
+        self.shell.run("weft cluster wait --timeout 3m");
+        wait_for("a clean fsck", || self.cluster.try_weft(&["fsck", "--deep"]).status.success());
         self.compare_files();
     }
 }

@@ -4,7 +4,7 @@ use std::fs;
 
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
-use weft_tests::{Cluster, flip, free_port, wait_for};
+use weft_tests::{Cluster, flip, free_port};
 
 use super::Site;
 
@@ -47,10 +47,10 @@ fn a_node_returns_after_an_outage_a_move_and_a_change_of_disk() {
     site.as_told("Corruption on a node's disk", "No immediate action is needed", |site| {
         site.cluster.nodes[1].stop();
         flip(&site.data(1).join("chunks/segments"), 20, &mut SmallRng::seed_from_u64(7));
+        site.cluster.nodes[1].configure("[chunks]\nscrub_pause_s = 1\ncompare_s = 2\nmissing_s = 1");
         site.cluster.nodes[1].start();
     });
     site.compare_files();
-    wait_for("the repair", || site.cluster.try_weft(&["fsck", "--deep"]).status.success());
     site.finish();
 }
 

@@ -96,6 +96,7 @@ fn two_survivors_of_four_recover_every_volume() {
 
     site.follow(QUORUM_LOSS, 1, 0);
     site.add_volume("");
+    site.as_told(QUORUM_LOSS, "Join new nodes", |site| site.cluster.wipe(2));
     site.finish();
 }
 
@@ -114,6 +115,7 @@ fn one_survivor_of_three_recovers_and_a_lost_node_returns() {
     let said = site.shell.run(&accept);
     assert!(said.contains("the cluster map") && said.contains("(root") && !said.contains("LOST"), "{said}");
     site.cluster.nodes[0].start();
+    wait_for("the recovery", || site.cluster.status().is_some());
     site.compare_files();
 
     site.cluster.join(1);
@@ -168,6 +170,6 @@ fn a_volume_whose_group_is_lost_is_reported() {
     if volume != "root" {
         assert_eq!(site.finding("volume_without_records")["severity"], "critical");
         site.shell.fails(&format!("weft fsck {volume}"), "no records");
-        site.shell.run(&format!("weft volume delete {volume} --yes"));
+        site.shell.run(&format!("weft volume delete {volume} --yes; weft volume create {volume} --replication 1"));
     }
 }
