@@ -3,6 +3,7 @@
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use weft_node::disk::RealDisk;
 use weft_node::identity::{DataDirLock, Identity};
@@ -162,7 +163,7 @@ pub(crate) async fn is_member(settings: &Settings) -> Result<bool, Failure> {
 }
 
 /// Gets the credential of the administrator `name`: from the cluster if it runs, otherwise from the stopped node.
-pub(crate) async fn recover_admin(settings: &Settings, name: &str) -> Result<Credential, Failure> {
+pub(crate) async fn recover_admin(settings: &Settings, name: &str, timeout: Duration) -> Result<Credential, Failure> {
     let failed = |error: &dyn std::fmt::Display| {
         Failure::new(format!("recover an administrator from {}: {error}", settings.data.display()))
     };
@@ -170,13 +171,23 @@ pub(crate) async fn recover_admin(settings: &Settings, name: &str) -> Result<Cre
     std::fs::read_dir(&settings.data).map_err(|error| failed(&error))?;
     let disk = Arc::new(RealDisk::open(&settings.data).map_err(|error| failed(&error))?);
 
-    let asked = recover_admin::request(settings, disk, Arc::new(Tcp), Arc::new(real::RealClock), name).await;
-    let Err(unreachable @ RecoverAdminError::Unreachable(_)) = asked else {
-        return asked.map_err(|error| failed(&error));
-    };
-    let (parts, _lock) = real::open(settings)
-        .map_err(|_| failed(&unreachable).hint("stop this node, and run the command again: it then needs no quorum"))?;
-    recover_admin::issue(settings, &parts, name).await.map_err(|error| failed(&error))
+    let deadline = Instant::now() + timeout;
+    loop {
+        let asked =
+            recover_admin::request(settings, disk.clone(), Arc::new(Tcp), Arc::new(real::RealClock), name).await;
+        let Err(unreachable @ RecoverAdminError::Unreachable(_)) = asked else {
+            return asked.map_err(|error| failed(&error));
+        };
+        if let Ok((parts, _lock)) = real::open(settings) {
+            return recover_admin::issue(settings, &parts, name).await.map_err(|error| failed(&error));
+        }
+
+        // The node runs, and may be about to renew its certificate or to find a leader.
+        if Instant::now() >= deadline {
+            return Err(failed(&unreachable).hint("stop this node, and run the command again: it then needs no quorum"));
+        }
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
 }
 
 /// Locks the data directory, and opens the machine's disk, clock and network.

@@ -1,6 +1,7 @@
 //! The last resorts: `weft cluster accept-loss`, `accept-chunk-loss` and `recover-admin`.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use serde::Serialize;
 use serde_json::json;
@@ -180,7 +181,8 @@ pub(super) async fn recover_admin(
         return Err(Failure::usage(format!("{} is a directory", path.display())).hint("name a file with --out FILE"));
     }
 
-    let credential = local_node::recover_admin(&local_node::load(config)?, name).await?;
+    let credential =
+        local_node::recover_admin(&local_node::load(config)?, name, Duration::from_secs(to.timeout)).await?;
     // The file may belong to another cluster.
     let kept = path.symlink_metadata().is_ok().then(|| unused_name(&path));
     if let Some(kept) = &kept {
