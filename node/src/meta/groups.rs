@@ -460,6 +460,8 @@ impl Groups {
         spool::clear(&*self.parts.disk, &spool_dir(id)).await?;
         let (machine, position) = self.open_machine(id).await?;
         self.finish_force(id).await?;
+        let log = self.log.read().group(id);
+        let has_log = log.state().last.is_some() || log.state().purge.is_some();
         let network = Network {
             site: self.identity.site,
             group: id,
@@ -470,9 +472,13 @@ impl Groups {
             guard: self.guard.clone(),
             era: self.guard.markers.group(id).era,
             followers: Arc::default(),
+            term_skip: if has_log {
+                Arc::new(super::raft::TermSkip::new(self.parts.dice.roll()))
+            } else {
+                Arc::default()
+            },
         };
-        let log = self.log.read().group(id);
-        let advance = Advance::new(self.parts.dice.clone(), log.state().last.is_some() || log.state().purge.is_some());
+        let advance = Advance::new(self.parts.dice.clone(), has_log);
         let consensus = Consensus::start(&self.settings, network, log, machine.clone(), position).await?;
         if machine.were_lost() {
             self.rebuilt.fetch_add(1, Ordering::Relaxed);

@@ -84,7 +84,8 @@ impl Machines {
     }
 
     async fn settle(&self) {
-        while self.wanted != self.running {
+        let is_settled = || self.wanted == self.running;
+        while !is_settled() {
             tokio::time::sleep(self.site.tick).await;
         }
     }

@@ -196,7 +196,8 @@ pub(super) async fn recover_admin(
         said += &format!("\nthe previous file is now {}", kept.display());
     }
     let shown = |path: &PathBuf| path.display().to_string();
-    let value = json!({ "name": name, "credential": shown(&path), "until": credential.until, "previous": kept.as_ref().map(shown) });
+    let previous = kept.as_ref().map(shown);
+    let value = json!({ "name": name, "credential": shown(&path), "until": credential.until, "previous": previous });
     output::done(json, value, said)
 }
 

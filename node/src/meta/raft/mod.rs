@@ -17,6 +17,7 @@ mod state_machine;
 mod survey;
 mod types;
 
+pub(crate) use divergence::TermSkip;
 pub(crate) use log::{erase_log, logged_command};
 pub(crate) use offline::OfflineReplica;
 pub(crate) use survey::floor_of;

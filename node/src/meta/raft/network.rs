@@ -27,6 +27,7 @@ use weft_proto::pb::{RaftMessage, raft_client::RaftClient};
 use weft_proto::{PROTOCOL, status};
 
 use super::codec::{self, SnapshotEnd, SnapshotHead, SnapshotPiece, Wire};
+use super::divergence::TermSkip;
 use super::followers::Followers;
 use super::messages::{AppendReply, WireVoteRequest};
 use super::pace::{self, Pacer};
@@ -86,6 +87,7 @@ pub(crate) struct Network {
     /// The era in which the replica was started.
     pub(crate) era: u64,
     pub(crate) followers: Arc<Followers>,
+    pub(crate) term_skip: Arc<TermSkip>,
 }
 
 impl Network {
@@ -437,6 +439,10 @@ impl RaftNetworkV2<TypeConfig> for Link {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         self.network.check_candidate(&request).map_err(unreachable)?;
+        if let Some(later) = self.network.term_skip.refusal(&request) {
+            return Ok(later);
+        }
+
         self.ask(kind::VOTE, &WireVoteRequest::from(request), &option).await
     }
 

@@ -7,7 +7,8 @@
 //!
 //! `names` defines the names in certificates, `verify` verifies them, and `keys` holds the replaceable TLS state.
 //! `secure` wraps connections in TLS, `permits` limits their number, and `handshakes` sheds excess handshakes.
-//! `credential` is the credential file, and `expired` renews an expired certificate. Between sites, `sites` sets up TLS and `bundle` is the trust bundle.
+//! `credential` is the credential file, and `expired` renews an expired certificate.
+//! Between sites, `sites` sets up TLS and `bundle` is the trust bundle.
 
 mod bundle;
 mod credential;
