@@ -86,6 +86,11 @@ async fn choose_lost(operator: &mut Operator) -> Result<(Vec<usize>, Vec<NodeId>
     let mut running = operator.machines.running();
     loop {
         let state = health::gather(&client).await.map_err(unavailable)?;
+        // A node that is down delays the reports, and replicas may have moved meanwhile.
+        if operator.machines.states.iter().any(|node| node.map().version > state.map.version) {
+            continue;
+        }
+
         for _ in 0..ATTEMPTS {
             running.shuffle(&mut operator.rng);
             let lost = &running[..operator.rng.random_range(2..running.len())];
