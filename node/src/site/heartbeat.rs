@@ -309,7 +309,9 @@ impl crate::http::Pages for NodeState {
             };
             let page = self.metrics.page(levels, &groups, &mirrors);
 
-            let (Some(found), Some(trust_admin)) = (self.findings(), self.trust.get()) else { return page };
+            let Some(found) = self.findings() else { return page };
+            let Some(trust_admin) = self.trust.get() else { return page };
+
             let admin_until = self.groups.as_deref().and_then(findings::last_admin_until);
             let admin_left_s = admin_until.map(|until| until - trust_admin.clock.now().secs);
             let more = findings::metrics(&found, &self.map.get(), admin_left_s);
