@@ -6,6 +6,9 @@ mod site;
 
 use std::process::Command;
 
+use site::Site;
+use tokio::runtime::Runtime;
+
 /// Installs the helpers, in a mount namespace that ends with the script. `$M` is the mount point.
 const PRELUDE: &str = r#"
     mount -t tmpfs tmpfs /run
@@ -19,10 +22,19 @@ const PRELUDE: &str = r#"
     fails() { if "$@"; then return 1; fi; }
 "#;
 
-/// Runs a script as the first process of a pid namespace, so that no mount process outlives it.
-fn run(script: &str) {
+fn start_site() -> (Runtime, Site) {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    let site = runtime.block_on(site::Site::start());
+    let site = runtime.block_on(Site::start());
+    (runtime, site)
+}
+
+fn run(script: &str) {
+    let (_runtime, site) = start_site();
+    run_at(&site, script);
+}
+
+/// Runs a script as the first process of a pid namespace, so that no mount process outlives it.
+fn run_at(site: &Site, script: &str) {
     let dir = tempfile::tempdir().unwrap();
 
     let mut shell = Command::new("unshare");
@@ -38,21 +50,27 @@ fn run(script: &str) {
 #[ignore = "system tier: needs a mount"]
 fn umount_returns_once_the_data_is_durable() {
     // With `-c`, as systemd runs it; without, `umount` needs an option such as `_netdev` to find the helper.
-    run(r#"
-        for case in "rw -c" "_netdev --"; do
-            set -- $case
-            mount -t fuse.weft "$WEFT_CONNECT" "$M" -o "$1"
+    for (option, flag) in [("rw", "-c"), ("_netdev", "--")] {
+        let (_runtime, site) = start_site();
+        let script = format!(
+            r#"
+            mount -t fuse.weft "$WEFT_CONNECT" "$M" -o {option}
             pid=$(mount_process)
-            mkdir "$M/$1"
-            for n in {1..100}; do echo "$n" >"$M/$1/$n"; done
-            umount "$2" "$M"
+            mkdir "$M/dir"
+            for n in $(seq 100); do echo "$n" >"$M/dir/$n"; done
+            umount {flag} "$M"
             kill -KILL "$pid" || true
 
             fails flags
-            test "$("$WEFT" cat "/$1/100")" = 100
-        done
-        fails grep -F "$M" /run/mount/utab
-    "#);
+            fails grep -F "$M" /run/mount/utab
+            "#
+        );
+        run_at(&site, &script);
+
+        // The process may have been killed before it returned its leases.
+        site.expire_sessions();
+        run_at(&site, r#"test "$("$WEFT" cat /dir/100)" = 100"#);
+    }
 }
 
 #[test]

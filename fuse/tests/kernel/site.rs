@@ -169,6 +169,15 @@ impl Site {
         }
     }
 
+    /// Ends all sessions, as a real cluster does some seconds after their clients have died.
+    #[allow(dead_code, reason = "only the tests of the helpers kill mounts that hold leases")]
+    pub(crate) fn expire_sessions(&self) {
+        for client in std::mem::take(&mut *self.shared.sessions.lock()) {
+            let end = Command::EndSession { client: ClientId(client), space: SpaceId(1) };
+            self.shared.apply(None, end).expect("end a session");
+        }
+    }
+
     /// The number of stored chunks.
     pub(crate) fn chunks(&self) -> usize {
         self.shared.chunks.lock().len()
