@@ -462,10 +462,10 @@ impl Consensus {
         if joint {
             return self.change(ChangeMembers::AddVoterIds(BTreeSet::new())).await;
         }
-        if let Some(new) = wanted.iter().find(|id| !voters.contains(id) && !learners.contains(id)) {
-            let addr = addr_of(*new)
-                .ok_or_else(|| Refusal::Unknown { why: format!("the address of replica {new} is not known yet") })?;
-            let added = self.raft.add_learner(*new, Address { addr }, false).await;
+        // A replica whose node has been replaced since has no address, and must not hold up the others.
+        let absent: Vec<_> = wanted.iter().filter(|id| !voters.contains(id) && !learners.contains(id)).collect();
+        if let Some((new, addr)) = absent.iter().find_map(|id| Some((**id, addr_of(**id)?))) {
+            let added = self.raft.add_learner(new, Address { addr }, false).await;
             return self.changed(added.map(|_| ()));
         }
         let promoted: BTreeSet<ReplicaId> =
@@ -490,7 +490,10 @@ impl Consensus {
         if !idle.is_empty() {
             return self.change(ChangeMembers::RemoveNodes(idle)).await;
         }
-        Ok(leaving.is_empty() && wanted.is_subset(&voters))
+        match absent.first() {
+            Some(new) => Err(Refusal::Unknown { why: format!("the address of replica {new} is not known yet") }),
+            None => Ok(leaving.is_empty() && wanted.is_subset(&voters)),
+        }
     }
 
     async fn change(&self, change: ChangeMembers<ReplicaId, Address>) -> Result<bool, Refusal> {

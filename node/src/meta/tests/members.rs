@@ -1,10 +1,25 @@
 //! Membership changes and leadership transfer.
 
-use weft_core::ids::NodeId;
+use weft_core::ids::{Incarnation, NodeId, ReplicaId};
 use weft_core::refusal::Refusal;
 
 use super::cluster::{Cluster, GROUP, eventually, quick};
 use crate::settings::RaftSettings;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_of_a_replaced_node_does_not_hold_up_the_others() {
+    let cluster = Cluster::new(3, quick()).await;
+    cluster.begin().await;
+    let replaced = ReplicaId { incarnation: Incarnation(u64::MAX), ..cluster.replica(1) };
+    let wanted = [cluster.replica(0), replaced, cluster.replica(2)];
+
+    eventually("the other member to vote", || async {
+        let group = cluster.group(cluster.leader().await);
+        assert_ne!(group.reconcile_members(&wanted).await, Ok(true));
+        group.status().voters.contains(&wanted[2]).then_some(())
+    })
+    .await;
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_are_added_and_removed() {
