@@ -174,6 +174,12 @@ impl NodeProcess {
         self.child = Some(child);
     }
 
+    /// Starts it, and waits until it accepts connections: a command fails at once if no node does.
+    pub fn start_listening(&mut self) {
+        self.start();
+        wait_for("a node to listen", || std::net::TcpStream::connect(&self.addr).is_ok());
+    }
+
     /// Its process id, if it was started.
     pub fn pid(&self) -> Option<u32> {
         self.child.as_ref().map(Child::id)

@@ -23,9 +23,9 @@ fn an_administrator_is_recovered_from_a_running_or_a_stopped_node() {
     let config = site.cluster.nodes[0].config();
     let recovered = site.shell.json(&format!("weft cluster recover-admin --config {config:?} --json"));
     assert!(Path::new(recovered["previous"].as_str().unwrap()).exists(), "{recovered}");
-    site.cluster.nodes[0].start();
+    site.cluster.nodes[0].start_listening();
 
-    weft_tests::wait_for("the audit", || site.shell.run("weft audit | grep -c admin-recovered") == "2");
+    weft_tests::wait_for("the audit", || site.shell.run("weft audit | grep -c admin-recovered || true") == "2");
     site.finish();
 }
 
