@@ -22,6 +22,8 @@ use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
 use weft_core::refusal::Refusal;
 use weft_core::site::SiteMap;
+use weft_core::site::numbers::NumberSkip;
+use weft_core::time::Timestamp;
 use weft_proto::convert::{self, Envelope, Watching};
 use weft_proto::link::{self, Dial, MESSAGE_LIMIT};
 use weft_proto::pb;
@@ -135,6 +137,10 @@ async fn answer<T>(
         Ok(Err(status)) => Err(from_status(&status)),
         Err(_) => Err(Refusal::Unknown { why: format!("{addr} did not answer in {} ms", wait.as_millis()) }),
     }
+}
+
+fn number_skip(reply: pb::NumberingReply) -> NumberSkip {
+    NumberSkip::new(Timestamp { secs: reply.secs, nanos: reply.nanos }, reply.skipped)
 }
 
 fn envelope(call: Call) -> Envelope {
@@ -268,6 +274,28 @@ impl Servers for Grpc {
         let request = pb::AcceptChunkLossRequest { envelope, lost: lost.iter().map(|node| node.0).collect(), dry_run };
         let mut upkeep = UpkeepClient::new(self.node(addr)?.calls.clone());
         Ok(answer(addr, wait, upkeep.accept_chunk_loss(request)).await?.pgs)
+    }
+
+    async fn numbering(&self, addr: &str, call: Call) -> Result<Option<NumberSkip>, Refusal> {
+        let wait = call.wait;
+        let request = pb::NumberingRequest { envelope: Some(envelope(call).to_wire()) };
+        let mut upkeep = UpkeepClient::new(self.node(addr)?.calls.clone());
+        let ask = async {
+            match upkeep.numbering(request).await {
+                // An earlier release, whose cluster is below the feature level that skips numbers.
+                Err(status) if status.code() == tonic::Code::Unimplemented => Ok(Response::new(Default::default())),
+                reply => reply,
+            }
+        };
+        let skip = number_skip(answer(addr, wait, ask).await?);
+        Ok((skip.count > 0).then_some(skip))
+    }
+
+    async fn skip_numbers(&self, addr: &str, call: Call) -> Result<NumberSkip, Refusal> {
+        let wait = call.wait;
+        let request = pb::NumberingRequest { envelope: Some(envelope(call).to_wire()) };
+        let mut upkeep = UpkeepClient::new(self.node(addr)?.calls.clone());
+        answer(addr, wait, upkeep.skip_numbers(request)).await.map(number_skip)
     }
 
     async fn command_node(&self, addr: &str, call: Call, node: NodeId, order: NodeCommand) -> Result<SiteMap, Refusal> {

@@ -68,6 +68,7 @@ mod meta;
 mod mirror;
 pub mod mount;
 mod nodes;
+mod numbers;
 mod options;
 mod path;
 mod read_stream;

@@ -15,6 +15,7 @@ use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
 use weft_core::refusal::Refusal;
 use weft_core::site::SiteMap;
+use weft_core::site::numbers::NumberSkip;
 use weft_proto::convert::Watching;
 
 use crate::findings::Findings;
@@ -168,6 +169,12 @@ pub(crate) trait Servers: Send + Sync + 'static {
     /// Returns the placement groups that go on, or would, without a complete replica.
     async fn accept_chunk_loss(&self, _: &str, _: Call, _lost: &[NodeId], _dry_run: bool) -> Result<Vec<u32>, Refusal> {
         Err(Refusal::Unsupported { what: "accepting the loss of chunks".into() })
+    }
+    async fn numbering(&self, _: &str, _: Call) -> Result<Option<NumberSkip>, Refusal> {
+        Ok(None)
+    }
+    async fn skip_numbers(&self, _: &str, _: Call) -> Result<NumberSkip, Refusal> {
+        Err(Refusal::Unsupported { what: "skipping numbers".into() })
     }
     /// Applies a node command and returns the resulting cluster map.
     async fn command_node(&self, addr: &str, call: Call, node: NodeId, order: NodeCommand) -> Result<SiteMap, Refusal>;

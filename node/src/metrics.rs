@@ -707,10 +707,12 @@ const RPCS: &[&str] = &[
     "Site/Upgrade",
     "Site/Whoami",
     "Upkeep/AcceptChunkLoss",
+    "Upkeep/Numbering",
     "Upkeep/Reassign",
     "Upkeep/Reinstate",
     "Upkeep/RenewExpired",
     "Upkeep/SetReplication",
+    "Upkeep/SkipNumbers",
 ];
 
 /// Maps `/weft.v1.Meta/Apply` to `Meta/Apply`, and unknown paths to `other`. This bounds the label's cardinality: each

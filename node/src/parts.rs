@@ -152,6 +152,10 @@ pub trait Disk: Send + Sync + 'static {
     async fn write_small(&self, path: &Path, bytes: &[u8]) -> io::Result<()>;
     /// The size and free space of the underlying file system.
     async fn space(&self) -> io::Result<Space>;
+    /// Text that tells a file from its copies, and that renaming or changing it keeps; `None` if there is none.
+    async fn birth(&self, _path: &Path) -> io::Result<Option<String>> {
+        Ok(None)
+    }
 }
 
 /// The capacity of a file system.

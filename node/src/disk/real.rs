@@ -7,6 +7,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::UNIX_EPOCH;
 
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
@@ -143,6 +144,15 @@ impl Disk for RealDisk {
     async fn space(&self) -> io::Result<Space> {
         let root = self.root.clone();
         blocking(move || sys::space(&root)).await
+    }
+
+    async fn birth(&self, path: &Path) -> io::Result<Option<String>> {
+        let path = within(&self.root, path)?;
+        let file = blocking(move || std::fs::metadata(&path).map_err(|error| named(&path, error))).await?;
+
+        // Inode numbers are reused, so they serve only where the file system has no time of creation.
+        let created = file.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+        Ok(Some(created.map_or_else(|| format!("inode {}", file.ino()), |since| since.as_nanos().to_string())))
     }
 }
 

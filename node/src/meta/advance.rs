@@ -21,6 +21,7 @@ use weft_core::time::Timestamp;
 
 use super::group::{Group, RETRY_AFTER_MS};
 use crate::parts::Rng;
+use crate::recovery::ReplicaGuard;
 
 /// A step of the wall clock by more than this suggests a machine that was resumed from a snapshot of its memory.
 const MAX_CLOCK_STEP_MS: i64 = 60_000;
@@ -30,6 +31,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// Whether a replica still has to move its group's counters.
 pub(crate) struct Advance {
     rng: Arc<dyn Rng>,
+    guard: Arc<ReplicaGuard>,
     /// The number of reasons to move them so far, and how many of those have been dealt with.
     wanted: AtomicU64,
     done: AtomicU64,
@@ -41,9 +43,10 @@ pub(crate) struct Advance {
 }
 
 impl Advance {
-    pub(crate) fn new(rng: Arc<dyn Rng>, started_with_state: bool) -> Advance {
+    pub(crate) fn new(rng: Arc<dyn Rng>, guard: Arc<ReplicaGuard>, started_with_state: bool) -> Advance {
         Advance {
             rng,
+            guard,
             wanted: AtomicU64::new(started_with_state.into()),
             done: AtomicU64::new(0),
             seen_version: AtomicU64::new(0),
@@ -64,6 +67,11 @@ impl Advance {
         if now.millis() - before.millis() - at.elapsed().as_millis() as i64 > MAX_CLOCK_STEP_MS {
             self.wanted.fetch_add(1, Ordering::Release);
         }
+    }
+
+    /// A command that skips the numbers that people type.
+    pub(crate) fn number_skip(&self) -> SiteCommand {
+        SiteCommand::SkipNumbers { random: self.rng.roll() }
     }
 
     fn is_due(&self) -> bool {
@@ -97,9 +105,10 @@ impl Group {
         }
 
         let random = advance.rng.roll();
-        let commands = if self.id() == GroupId::SYSTEM {
+        let commands: Vec<Command> = if self.id() == GroupId::SYSTEM {
             let seen_version = advance.seen_version.load(Ordering::Relaxed);
-            vec![Command::Site(SiteCommand::AdvanceIds { random, seen_version })]
+            let numbers = advance.guard.copied.get().then(|| advance.number_skip());
+            numbers.into_iter().chain([SiteCommand::AdvanceIds { random, seen_version }]).map(Command::Site).collect()
         } else {
             let volumes: Vec<_> = self.read_local(machine::volume_list)?.into_iter().map(|(id, _)| id).collect();
             let skip = |volumes: &[_]| Command::Step(Step::SkipInodes { volumes: volumes.to_vec(), random });

@@ -329,7 +329,7 @@ impl Groups {
         &self.disk_space
     }
 
-    pub(super) fn disk(&self) -> &dyn Disk {
+    pub(crate) fn disk(&self) -> &dyn Disk {
         &*self.parts.disk
     }
 
@@ -478,7 +478,7 @@ impl Groups {
                 Arc::default()
             },
         };
-        let advance = Advance::new(self.parts.dice.clone(), has_log);
+        let advance = Advance::new(self.parts.dice.clone(), self.guard.clone(), has_log);
         let consensus = Consensus::start(&self.settings, network, log, machine.clone(), position).await?;
         if machine.were_lost() {
             self.rebuilt.fetch_add(1, Ordering::Relaxed);

@@ -11,6 +11,7 @@ use weft_core::refusal::Refusal;
 use weft_proto::pb::RaftMessage;
 
 use super::Generations;
+use super::copies::Copied;
 use super::markers::Markers;
 use super::survey::LogPosition;
 use crate::identity::DataDirError;
@@ -38,6 +39,7 @@ impl From<Rejection> for Refusal {
 pub(crate) struct ReplicaGuard {
     pub(crate) generations: Arc<Generations>,
     pub(crate) markers: Markers,
+    pub(crate) copied: Copied,
     /// The later eras that other nodes have shown, until the local replica has been set aside.
     later_eras: Mutex<BTreeMap<GroupId, u64>>,
     /// The groups whose leaders lack entries that the local replica has applied, until that has been set aside.
@@ -50,9 +52,11 @@ impl ReplicaGuard {
     /// # Errors
     /// The file `recovery` is corrupt, or the disk failed.
     pub(crate) async fn open(disk: Arc<dyn Disk>) -> Result<Arc<ReplicaGuard>, DataDirError> {
+        let markers = Markers::open(disk.clone()).await?;
         Ok(Arc::new(ReplicaGuard {
-            generations: Generations::open(disk.clone()).await?,
-            markers: Markers::open(disk).await?,
+            copied: Copied::detect(&*disk, &markers).await,
+            generations: Generations::open(disk).await?,
+            markers,
             later_eras: Mutex::default(),
             diverged: Mutex::default(),
             era_seen: Notify::new(),

@@ -22,6 +22,8 @@ pub(crate) struct Stored {
     pub(crate) request: Option<RecoveryRequest>,
     /// Credentials that were issued from this directory while the node was stopped, and are not audited yet.
     pub(crate) issued: Vec<IssuedCredential>,
+    /// The [birth](Disk::birth) of the file `stamp`.
+    pub(crate) stamp: Option<String>,
 }
 
 /// What a node remembers of a group, whether or not it has a replica.

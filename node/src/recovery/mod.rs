@@ -2,6 +2,7 @@
 //! lost for good. `docs/internals/recovery.md` has the protocols.
 //!
 //! - `generations` detects a reverted node, and `revert` brings it back.
+//! - `copies` notices a cluster that starts from copies of its directories.
 //! - [`quorum_loss`] inspects a stopped survivor, and `coordinator` then recovers each group from its newest replica.
 //! - `leftovers` removes replicas that have moved away, and sets aside those that a recovery has superseded.
 //! - `survey` collects the states of replicas, `service` answers that, and `plan` decides.
@@ -13,6 +14,7 @@
 //! - A replica is deleted only if its leader has all of its log. Any other is first copied to `set-aside/`.
 
 mod coordinator;
+mod copies;
 mod generations;
 mod guard;
 mod leftovers;
@@ -56,6 +58,7 @@ async fn run_for_replicas(site: &SiteService, groups: &Arc<Groups>) {
     tokio::join!(
         biased;
         revert::announce_start(groups),
+        copies::settle(site, groups),
         leftovers::set_aside_superseded(groups),
         leftovers::remove_moved(groups),
         coordinator::recover_groups(groups),

@@ -99,6 +99,7 @@ pub(crate) fn reassign<'a>(
         if system.level()? < FeatureLevel::RECOVERY {
             system.propose(None, Command::RaiseFeatureLevel(FeatureLevel::RECOVERY.0)).await?;
         }
+        leader.propose(system, system.advance().number_skip()).await?;
         leader.propose(system, SiteCommand::SetGroup { group: id, replicas }).await?;
         leader
             .audit(system, "quorum-recovered", format!("metadata group {id} continues from node {}", holder.node))

@@ -161,6 +161,11 @@ impl FailureDetector {
         }
     }
 
+    /// Whether a heartbeat of a node has arrived after `since`.
+    pub(super) fn is_heard_since(&self, since: Instant, of: ReplicaId) -> bool {
+        self.latest.get(&of).is_some_and(|(at, _)| *at > since)
+    }
+
     /// Registers the evictions of a command that is about to be proposed. Returns `false` if it would evict a node that
     /// may hold a lease, in which case it must wait.
     pub fn try_evict(&mut self, now: Instant, map: &SiteMap, command: &SiteCommand) -> bool {

@@ -27,6 +27,8 @@ use crate::trust::admin::TrustAdmin;
 
 /// Timeout of a proposal.
 pub(super) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a request waits for a heartbeat. It is less than a forwarding node waits for the reply.
+const LISTEN_FOR: Duration = Duration::from_millis(1500);
 /// How long a request waits for a new volume's records before it is told to retry.
 const VOLUME_READY_TIMEOUT: Duration = Duration::from_millis(1500);
 
@@ -90,6 +92,24 @@ impl ClusterLeader {
     /// What the failure detector knows of a node.
     pub(crate) fn liveness(&self, node: ReplicaId) -> Liveness {
         self.beats.lock().heard(Instant::now(), node)
+    }
+
+    /// Whether a node runs. One that has just been stopped still holds a lease, so only a further heartbeat shows that.
+    ///
+    /// # Errors
+    /// `Busy` if it is not known yet.
+    pub(super) async fn is_running(&self, node: ReplicaId) -> Result<bool, Refusal> {
+        let asked = Instant::now();
+        while asked.elapsed() < LISTEN_FOR {
+            if matches!(self.liveness(node), Liveness::Silent(_)) {
+                return Ok(false);
+            }
+            if self.beats.lock().is_heard_since(asked, node) {
+                return Ok(true);
+            }
+            tokio::time::sleep(LISTEN_FOR / 30).await;
+        }
+        Err(Refusal::Busy { retry_after_ms: 0 })
     }
 
     /// Proposes a command to the system group and refreshes the cluster map.
@@ -195,7 +215,7 @@ impl ClusterLeader {
     /// As [`ClusterLeader::propose`]; another node is or may be running at its address; the node is already running.
     pub async fn join(&self, group: &Group, join: NodeJoin) -> Result<(NodeId, SiteId, String), Refusal> {
         self.must_not_run(&join)?;
-        self.must_be_free(&join)?;
+        self.must_be_free(&join).await?;
         match self.propose(group, SiteCommand::Join(join)).await? {
             SiteOutcome::Joined { node, site } => Ok((node, site, self.map.get().name.clone())),
             other => Err(unexpected(&other)),
@@ -219,16 +239,15 @@ impl ClusterLeader {
     }
 
     /// A node that joins at the address of another replaces it, which is not allowed while the other is up.
-    fn must_be_free(&self, join: &NodeJoin) -> Result<(), Refusal> {
+    async fn must_be_free(&self, join: &NodeJoin) -> Result<(), Refusal> {
         let map = self.map.get();
         let Some(there) = map.nodes.iter().find(|node| node.addr == join.addr && node.incarnation != join.incarnation)
         else {
             return Ok(());
         };
-        match self.beats.lock().heard(Instant::now(), there.replica()) {
-            Liveness::Silent(_) => Ok(()),
-            Liveness::Unsure => Err(Refusal::Busy { retry_after_ms: 500 }),
-            Liveness::Alive(_) => Err(Refusal::Invalid {
+        match self.is_running(there.replica()).await? {
+            false => Ok(()),
+            true => Err(Refusal::Invalid {
                 why: format!(
                     "node {} of cluster {} is running at {}: stop it first, or give the new node another address",
                     there.id, map.name, join.addr

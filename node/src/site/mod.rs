@@ -11,6 +11,7 @@ pub(crate) mod findings;
 pub mod heartbeat;
 pub mod lead;
 mod new_groups;
+mod numbers;
 mod preferred_leader;
 mod replication;
 pub mod route;

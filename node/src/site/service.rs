@@ -105,7 +105,8 @@ enveloped!(
     RenewExpiredRequest,
     ReassignRequest,
     ReinstateRequest,
-    AcceptChunkLossRequest
+    AcceptChunkLossRequest,
+    NumberingRequest
 );
 
 /// The leader's handler for a request.

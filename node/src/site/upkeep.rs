@@ -3,6 +3,7 @@
 use futures::future::BoxFuture;
 use tonic::{Request, Response, Status};
 use weft_core::ids::NodeId;
+use weft_core::level::FeatureLevel;
 use weft_core::limits::MAX_CHANGES;
 use weft_core::refusal::Refusal;
 use weft_core::site::{NodeStatus, SiteCommand, lost_chunks};
@@ -11,10 +12,9 @@ use weft_proto::pb;
 use weft_proto::pb::upkeep_client::UpkeepClient;
 use weft_proto::pb::upkeep_server::Upkeep;
 
-use super::failure_detector::Liveness;
 use super::lead::ClusterLeader;
-use super::replication;
 use super::service::{self, SiteService};
+use super::{numbers, replication};
 use crate::meta::Group;
 use crate::recovery;
 use crate::trust::expired;
@@ -64,6 +64,28 @@ impl Upkeep for SiteService {
         })
         .await
     }
+
+    async fn numbering(&self, request: Request<pb::NumberingRequest>) -> Result<Response<pb::NumberingReply>, Status> {
+        // The leader may then be too old to know the request, and has skipped nothing.
+        if self.fence.level() < FeatureLevel::RECOVERY {
+            return Ok(Response::new(pb::NumberingReply::default()));
+        }
+
+        self.at_leader_over(request, numbers::numbering, &|to, request| {
+            Box::pin(async move { UpkeepClient::new(to).numbering(request).await })
+        })
+        .await
+    }
+
+    async fn skip_numbers(
+        &self,
+        request: Request<pb::NumberingRequest>,
+    ) -> Result<Response<pb::NumberingReply>, Status> {
+        self.at_leader_over(request, numbers::skip_numbers, &|to, request| {
+            Box::pin(async move { UpkeepClient::new(to).skip_numbers(request).await })
+        })
+        .await
+    }
 }
 
 fn accept_chunk_loss<'a>(
@@ -79,12 +101,11 @@ fn accept_chunk_loss<'a>(
         for id in &lost {
             let node =
                 map.node(*id).ok_or_else(|| Refusal::Invalid { why: format!("the cluster has no node {id}") })?;
-            match leader.liveness(node.replica()) {
-                Liveness::Alive(_) => {
-                    return Err(Refusal::Invalid { why: format!("node {id} is up, so it is not lost") });
-                }
-                Liveness::Silent(_) if node.status == NodeStatus::Away => {}
-                _ => return Err(Refusal::Busy { retry_after_ms: 500 }),
+            if leader.is_running(node.replica()).await? {
+                return Err(Refusal::Invalid { why: format!("node {id} is up, so it is not lost") });
+            }
+            if node.status != NodeStatus::Away {
+                return Err(Refusal::Busy { retry_after_ms: 500 });
             }
         }
 

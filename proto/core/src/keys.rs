@@ -167,6 +167,11 @@ pub(crate) fn site_next_tenant() -> Bytes {
     Key::of(SITE).u8(10).done()
 }
 
+/// The latest skip of the numbers that people type.
+pub(crate) fn site_number_skip() -> Bytes {
+    Key::of(SITE).u8(11).done()
+}
+
 /// The cluster's trust record.
 pub(crate) fn site_trust() -> Bytes {
     Key::of(SITE).u8(80).done()

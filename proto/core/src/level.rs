@@ -222,9 +222,10 @@ impl Delta {
 impl SiteCommand {
     fn level(&self) -> FeatureLevel {
         match self {
-            SiteCommand::AdvanceIds { .. } | SiteCommand::SkipLostChanges | SiteCommand::SetReplication { .. } => {
-                FeatureLevel::RECOVERY
-            }
+            SiteCommand::AdvanceIds { .. }
+            | SiteCommand::SkipLostChanges
+            | SiteCommand::SkipNumbers { .. }
+            | SiteCommand::SetReplication { .. } => FeatureLevel::RECOVERY,
             SiteCommand::AddGroup { .. } | SiteCommand::GroupReady { .. } => FeatureLevel::SCALE,
             SiteCommand::Govern { .. } => FeatureLevel::GOVERNANCE,
             SiteCommand::Key(_) => FeatureLevel::RELEASES,

@@ -243,6 +243,14 @@ lists the files that lack some. Those stay lost, even if the nodes return.")]
         #[arg(short, long)]
         yes: bool,
     },
+    /// Keep the numbers of versions and access requests from repeating, after a return to disk snapshots
+    #[command(after_help = "\
+Example, once a cluster whose disks or virtual machines were all reverted is healthy again:
+  weft cluster skip-numbers
+
+The next version of each existing release, and the next access request, skip a random count of numbers. A cluster
+that starts from copied files, or recovers with accept-loss, does this by itself.")]
+    SkipNumbers,
     /// Make an administrator's credential from a metadata node's data directory
     #[command(after_help = "\
 Example, on a metadata node, as the owner of its data directory:

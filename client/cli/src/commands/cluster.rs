@@ -24,6 +24,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: ClusterCommand, json: bool) -
         ClusterCommand::AcceptChunkLoss { lost, dry_run, yes } => {
             recover::accept_chunk_loss(to, &lost, dry_run, yes, json).await
         }
+        ClusterCommand::SkipNumbers => recover::skip_numbers(to, json).await,
         ClusterCommand::RecoverAdmin { config, name, out } => {
             recover::recover_admin(to, &config, &name, out, json).await
         }

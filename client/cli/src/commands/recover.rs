@@ -1,4 +1,4 @@
-//! The last resorts: `weft cluster accept-loss`, `accept-chunk-loss` and `recover-admin`.
+//! The last resorts: `weft cluster accept-loss`, `accept-chunk-loss`, `skip-numbers` and `recover-admin`.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -163,6 +163,16 @@ pub(super) async fn accept_chunk_loss(
         }
     };
     output::done(json, json!({ "placement_groups": pgs, "dry_run": dry_run }), said)?;
+    close(&client).await
+}
+
+/// Moves the numbers that people type past those that were lost in a restore.
+pub(super) async fn skip_numbers(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
+    let client = connect(to).await?;
+    let count = client.skip_numbers().await.doing("skip numbers")?.count;
+
+    let said = format!("the next version of each existing release, and the next access request, skip {count} numbers");
+    output::done(json, json!({ "skipped": count }), said)?;
     close(&client).await
 }
 

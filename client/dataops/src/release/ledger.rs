@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::BoxFuture;
-use futures::{Stream, StreamExt, TryStreamExt, stream};
+use futures::{Stream, StreamExt, TryStreamExt, future, stream};
 use weft_client::fs::{self, Fs};
 use weft_client::{
     Attr, Expect, Flags, Found, Ino, Lock, LockKind, Refusal, Revision, SetAttr, Source, Span, Switch, Volume, Whoami,
@@ -138,7 +138,7 @@ impl Ledger {
             let (path, kind) = (&self.path, self.kind);
             let missing = match at {
                 Ref::Version(version) if self.lookup(&version.to_string()).await?.is_some() => return Ok(*version),
-                Ref::Version(version) if (1..=self.last_published().await?).contains(version) => {
+                Ref::Version(version) if self.was_published(*version).await? => {
                     return Err(Error::NotFound(format!("{path}@{version} has been retired")));
                 }
                 Ref::Version(version) => format!("version {version}"),
@@ -179,15 +179,25 @@ impl Ledger {
         Ok(events)
     }
 
-    /// The highest version so far, retired or not; 0 if there was none.
-    pub(super) async fn last_published(&self) -> Result<u64> {
-        let mut events = self.events().await?;
-        while let Some(event) = events.try_next().await? {
-            if let (Action::Publish, Some(version)) = (event.action, event.version) {
-                return Ok(version);
-            }
-        }
-        Ok(0)
+    /// The newest publication of a version that is at most `version`, retired or not.
+    async fn publication(&self, version: u64) -> Result<Option<Event>> {
+        let is_it = |event: &Event| event.action == Action::Publish && event.version.is_some_and(|its| its <= version);
+        self.events().await?.try_filter(|event| future::ready(is_it(event))).try_next().await
+    }
+
+    async fn was_published(&self, version: u64) -> Result<bool> {
+        Ok(self.publication(version).await?.is_some_and(|event| event.version == Some(version)))
+    }
+
+    /// The highest version so far, retired or not, and the next one. The caller holds the lock.
+    pub(super) async fn last_and_next(&self) -> Result<(u64, u64)> {
+        let newest = self.publication(u64::MAX).await?;
+        let listed = self.names().await?.versions.pop_last();
+        let last = newest.as_ref().and_then(|event| event.version).max(listed).unwrap_or(0);
+
+        let Some(skip) = self.fs.client().number_skip().await.at(&self.path)? else { return Ok((last, last + 1)) };
+        let record = self.fs.metadata(record_path(&self.path, newest.map_or(1, |event| event.number))).await?;
+        Ok((last, last + skip.due(record.mtime) + 1))
     }
 
     /// Sets or removes an alias.

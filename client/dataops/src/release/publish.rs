@@ -180,8 +180,12 @@ impl Releases {
 
             // The manifest holds the number and is sealed with the tree, so the number cannot be found by retrying.
             let _lock = ledger.lock().await?;
-            let version =
-                ledger.last_published().await?.max(ledger.names().await?.versions.pop_last().unwrap_or(0)) + 1;
+            let (last, version) = ledger.last_and_next().await?;
+            if version > last + 1 {
+                let why = "the cluster was restored or recovered, and may have lost versions with such numbers";
+                warnings.push(format!("the numbers {} to {} were skipped: {why}", last + 1, version - 1));
+            }
+
             let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
             let manifest = Manifest { info: Info { version, digest, size, file_count, time, ..info }, files: entries };
             top.push((name(MANIFEST)?, staged.write_manifest(&manifest).await?));

@@ -29,11 +29,11 @@ pub fn need(path: &str) -> Need {
         // They carry their own proof: a join token, or a signature with an expired certificate's key.
         "Site/Join" | "Upkeep/Reinstate" | "Upkeep/RenewExpired" => Need::Nothing,
         "Cluster/GetMap" | "Site/Map" | "Site/ClientIds" | "Site/NodeStatus" | "Site/Whoami" => Need::User,
-        "Site/Keys" | "Site/Govern" | "Meta/Guard" => Need::User,
+        "Site/Keys" | "Site/Govern" | "Meta/Guard" | "Upkeep/Numbering" => Need::User,
         "Site/CreateVolume" | "Site/DeleteVolume" | "Site/PromoteVolume" | "Meta/Limit" => Need::TenantAdmin,
         "Upkeep/SetReplication" => Need::TenantAdmin,
         "Site/DrainNode" | "Site/RemoveNode" | "Site/Trust" | "Site/Upgrade" => Need::Admin,
-        "Upkeep/AcceptChunkLoss" => Need::Admin,
+        "Upkeep/AcceptChunkLoss" | "Upkeep/SkipNumbers" => Need::Admin,
         "Meta/Apply" | "Meta/Query" | "Meta/OpenSession" | "Meta/EndSession" | "Meta/KeepAlive" | "Meta/Recalls" => {
             Need::User
         }

@@ -56,6 +56,7 @@ use crate::namespace::volume::AttachVolume;
 use crate::record::{ChunkRef, Head, Holder, Holding, Lease, Locks, Nameless, Session, StoredReply};
 use crate::refusal::Refusal;
 use crate::site::access_keys::{AccessKey, KeyCommand};
+use crate::site::numbers::NumberSkip;
 use crate::site::peers::{PeerCommand, PeerSite};
 use crate::site::records::SiteHead;
 use crate::site::trust::{
@@ -107,6 +108,7 @@ fn formats() -> Vec<Format> {
         Volume XattrMode XattrName Expect FileMetadata Revision Source Switch AccessKey KeyCommand
         AccessRequest Attachment CatalogEntry Change Counters Event Expr Grant Guard Inspection Membership Policy
         PolicyUpdate RequestState Room Rules Tenant TenantUpdate VolumeAsk GovernAsk GovernAnswer NewGroup Move
+        NumberSkip
     }
 }
 
@@ -135,7 +137,7 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         site_catalog(crate::ids::SlotId(7), ino) guard(space) reserved(volume)
         ended_clients(space, 7) site_new_group(GroupId(7)) site_next_group() site_client_block(7) site_next_tenant()
         site_volume(volume) small(volume, ino) snapshot(volume, epoch) snapshot_name(volume, &name) space(space)
-        write_lease(volume, ino) xattr(volume, ino, &xattr)
+        write_lease(volume, ino) xattr(volume, ino, &xattr) site_number_skip()
     };
     all.push(("versioned_record", encode_born(epoch, &Dirent::Inode { ino, kind: Kind::File })));
     all.push(("tombstone", encode_gone(epoch)));

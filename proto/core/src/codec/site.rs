@@ -1,6 +1,7 @@
 //! Encoding of the system group's records and commands, and of the cluster map.
 
 use super::wire::{code_enum, code_struct};
+use crate::site::numbers::NumberSkip;
 use crate::site::peers::{PeerCommand, PeerSite};
 use crate::site::records::SiteHead;
 use crate::site::{
@@ -33,6 +34,7 @@ code_enum!(SiteCommand {
     180 => AdvanceIds { random, seen_version },
     181 => SkipLostChanges,
     182 => SetReplication { volumes, replication },
+    183 => SkipNumbers { random },
     200 => Peer(command),
 });
 code_enum!(SiteOutcome {
@@ -44,6 +46,7 @@ code_enum!(SiteOutcome {
 });
 code_struct!(NodeJoin { incarnation, addr, meta, chunk });
 code_struct!(Node { id, incarnation, addr, meta, chunk, status, labels, draining, lost_logs });
+code_struct!(NumberSkip { time, count });
 code_struct!(Labels { host, rack, zone });
 code_enum!(NodeStatus { 1 => Up, 2 => Away, 3 => Full, 4 => Failed, 5 => Packed });
 code_struct!(Group { id, replicas });

@@ -5,6 +5,7 @@ use super::{Grant, Rules, governs};
 use crate::access::principal::Principal;
 use crate::ids::{PrincipalId, TenantId};
 use crate::namespace::fail::Fail;
+use crate::site::numbers;
 use crate::site::records::{get, table};
 use crate::view::{View, ViewError};
 use crate::{codec, keys};
@@ -122,8 +123,15 @@ pub(super) fn create(
         None => cx.counters.last_request + 1,
     };
     cx.counters.last_request = cx.counters.last_request.max(id);
-    let old = all.iter().filter(|old| old.id + KEPT_REQUESTS < id && old.state != RequestState::Approved);
+
+    // Once numbers have been skipped, they do not tell how many requests came later.
+    let surplus = match numbers::latest(cx.out)? {
+        Some(_) => all.len().saturating_sub(KEPT_REQUESTS as usize),
+        None => all.len(),
+    };
+    let old = all[..surplus].iter().filter(|old| old.id + KEPT_REQUESTS < id && old.state != RequestState::Approved);
     old.take(MAX_ENDED).for_each(|old| cx.out.remove(keys::site_request(old.id)));
+
     let request = AccessRequest {
         id,
         user: user.id,

@@ -60,6 +60,7 @@ pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, command: &SiteCommand
             identities::advance(out, &mut next, now, *random, *seen_version)?
         }
         SiteCommand::SkipLostChanges => loss::skip_lost_changes(out, &mut next)?,
+        SiteCommand::SkipNumbers { random } => super::numbers::skip(out, now, *random)?,
         SiteCommand::SetReplication { volumes, replication } => set_replication(out, &mut next, volumes, *replication)?,
         SiteCommand::DrainNode { node, on } => removal::drain(out, &mut next, *node, *on)?,
         SiteCommand::RemoveNode { node, force } => removal::remove(out, &mut next, *node, *force)?,

@@ -9,6 +9,7 @@ pub(crate) mod identities;
 mod index;
 mod loss;
 pub mod lost_chunks;
+pub mod numbers;
 pub mod peers;
 pub mod plan;
 pub(crate) mod records;
@@ -185,6 +186,11 @@ pub enum SiteCommand {
         volumes: Vec<VolumeId>,
         /// The replication factor, 1 to 3.
         replication: u8,
+    },
+    /// Moves the [numbers that people type](numbers) past any that were given out in lost changes. Returns `Done`.
+    SkipNumbers {
+        /// A random number.
+        random: u64,
     },
 }
 

@@ -24,14 +24,14 @@ fn a_node_returns_after_an_outage_a_move_and_a_change_of_disk() {
     site.cluster.nodes[2].kill();
     site.add_volume("");
     site.as_told("Restart a node after an outage", "Start it with the same settings", |site| {
-        site.cluster.nodes[2].start()
+        site.cluster.nodes[2].start_listening()
     });
     site.finish();
 
     site.as_told("Change the addresses of nodes", "Restart a node with its new `listen`", |site| {
         site.cluster.nodes[2].stop();
         site.readdress(2);
-        site.cluster.nodes[2].start();
+        site.cluster.nodes[2].start_listening();
     });
     site.finish();
 
@@ -39,7 +39,7 @@ fn a_node_returns_after_an_outage_a_move_and_a_change_of_disk() {
         site.cluster.nodes[1].stop();
         site.back_up(1);
         site.restore(1);
-        site.cluster.nodes[1].start();
+        site.cluster.nodes[1].start_listening();
     });
     site.finish();
     assert_eq!(site.cluster.status().unwrap()["findings"], serde_json::json!([]), "a moved disk is not an older copy");
@@ -48,7 +48,7 @@ fn a_node_returns_after_an_outage_a_move_and_a_change_of_disk() {
         site.cluster.nodes[1].stop();
         flip(&site.data(1).join("chunks/segments"), 20, &mut SmallRng::seed_from_u64(7));
         site.cluster.nodes[1].configure("[chunks]\nscrub_pause_s = 1\ncompare_s = 2\nmissing_s = 1");
-        site.cluster.nodes[1].start();
+        site.cluster.nodes[1].start_listening();
     });
     site.compare_files();
     site.finish();
@@ -101,7 +101,7 @@ fn a_cluster_that_has_grown_keeps_more_replicas_of_its_old_data() {
         site.compare_files();
         site.shell
             .run(&format!("weft cat /{single}/.snapshot/before/old /fork/old /fork/new | cmp - <(cat .old .old .new)"));
-        site.cluster.nodes[node].start();
+        site.cluster.nodes[node].start_listening();
         site.cluster.wait_healthy();
     }
 }
@@ -117,7 +117,6 @@ fn the_only_replica_returns_with_its_old_directory() {
 
     site.cluster.nodes[2].stop();
     site.restore(2);
-    site.wait_down(2);
     site.follow("Loss of every replica of a placement group", 0, 2);
     site.compare_files();
 

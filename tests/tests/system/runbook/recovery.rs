@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use serde_json::Value;
 use weft_tests::{Cluster, wait_for};
 
 use super::{Site, finding};
@@ -10,19 +11,27 @@ use crate::mirrors::{caught_up, trust_by};
 const RESTORE: &str = "Restore from an older copy";
 const QUORUM_LOSS: &str = "Quorum loss";
 
+/// Publishes a model, and returns its version.
+fn publish(site: &Site, path: &str) -> u64 {
+    let said =
+        site.shell.run(&format!("echo weights >.weights; weft model publish .weights {path} --json 2>/dev/null"));
+    serde_json::from_str::<Value>(&said).unwrap()["version"].as_u64().unwrap()
+}
+
 #[test]
 fn one_node_catches_up_from_an_older_copy() {
     let mut site = Site::new(Cluster::start(3));
+    assert_eq!(publish(&site, "/model"), 1);
     site.cluster.nodes[2].stop();
     site.back_up(2);
-    site.cluster.nodes[2].start();
+    site.cluster.nodes[2].start_listening();
     site.add_volume("");
     site.cluster.wait_healthy();
 
     site.as_told(RESTORE, "Start it from the copy", |site| {
         site.cluster.nodes[2].kill();
         site.restore(2);
-        site.cluster.nodes[2].start();
+        site.cluster.nodes[2].start_listening();
     });
     site.finding("node_was_reverted");
     site.finish();
@@ -30,6 +39,43 @@ fn one_node_catches_up_from_an_older_copy() {
     site.cluster.nodes[0].kill();
     site.add_volume("");
     site.compare_files();
+    assert_eq!(publish(&site, "/model"), 2, "nothing was lost, so no number is skipped");
+}
+
+#[test]
+fn a_restored_cluster_gives_out_no_lost_number_again() {
+    let mut site = Site::new(Cluster::start_secure(1));
+    let request = |site: &Site, policy: &str| {
+        let ask = format!("weft --credential .ben access request /{policy} --reason test --for 1d --json");
+        serde_json::from_str::<Value>(&site.shell.run(&ask)).unwrap()["id"].as_u64().unwrap()
+    };
+    site.shell.run(
+        "weft user add ben --uids 1000 --out .ben
+        for name in a b; do
+            weft mkdir /$name; weft policy create $name --read u:admin --write u:admin --approvers u:admin
+            weft policy attach $name /$name
+        done",
+    );
+    assert_eq!([publish(&site, "/model"), request(&site, "a")], [1, 1]);
+
+    site.cluster.nodes[0].stop();
+    site.back_up(0);
+    site.cluster.nodes[0].start_listening();
+    assert_eq!([publish(&site, "/model"), request(&site, "b")], [2, 2], "an ordinary start skips nothing");
+
+    site.cluster.nodes[0].stop();
+    site.restore(0);
+    site.follow(RESTORE, 0, 0);
+    let version = publish(&site, "/model");
+    assert!(version > 1000 && request(&site, "b") > 1000);
+    assert_eq!(request(&site, "a"), 1, "the pending request is kept");
+    site.shell.fails("weft model show /model@2", "has no version 2");
+    assert_eq!([publish(&site, "/model"), publish(&site, "/new")], [version + 1, 1]);
+
+    site.follow(RESTORE, 1, 0);
+    assert!(publish(&site, "/new") > 1000);
+    site.shell.fails("weft --credential .ben cluster skip-numbers", "admin");
+    site.finish();
 }
 
 #[test]
@@ -55,7 +101,7 @@ fn a_restored_cluster_mistakes_nothing_from_its_lost_future() {
     };
     site.cluster.nodes[0].stop();
     site.back_up(0);
-    site.cluster.nodes[0].start();
+    site.cluster.nodes[0].start_listening();
     site.shell.run(&future("lost"));
     caught_up(&far, "copy");
 
@@ -89,7 +135,7 @@ fn two_survivors_of_four_recover_every_volume() {
     site.wait_down(1);
     site.cluster.nodes[2].kill();
     site.cluster.nodes[3].kill();
-    site.cluster.nodes[1].start();
+    site.cluster.nodes[1].start_listening();
     site.cluster.nodes[0].stop();
     let said = site.follow(QUORUM_LOSS, 0, 0);
     assert!(said.contains("dry run") && said.contains("has it up to") && !said.contains("LOST"), "{said}");
@@ -103,6 +149,7 @@ fn two_survivors_of_four_recover_every_volume() {
 #[test]
 fn one_survivor_of_three_recovers_and_a_lost_node_returns() {
     let mut site = Site::new(Cluster::start_secure(3));
+    assert_eq!(publish(&site, "/model"), 1);
     let accept = format!("weft cluster accept-loss --config {:?} --yes", site.cluster.nodes[0].config());
     site.shell.fails(&accept, "in use by another process");
     site.cluster.nodes[0].stop();
@@ -114,17 +161,18 @@ fn one_survivor_of_three_recovers_and_a_lost_node_returns() {
     fs::remove_dir_all(site.data(1)).unwrap();
     let said = site.shell.run(&accept);
     assert!(said.contains("the cluster map") && said.contains("(root") && !said.contains("LOST"), "{said}");
-    site.cluster.nodes[0].start();
+    site.cluster.nodes[0].start_listening();
     wait_for("the recovery", || site.cluster.status().is_some());
     site.compare_files();
 
     site.cluster.join(1);
-    site.cluster.nodes[1].start();
-    site.cluster.nodes[2].start();
+    site.cluster.nodes[1].start_listening();
+    site.cluster.nodes[2].start_listening();
     site.finding("replicas_set_aside");
     assert!(fs::read_dir(site.data(2).join("set-aside")).unwrap().count() > 0);
     site.cluster.wait_healthy();
     site.add_volume("");
+    assert!(publish(&site, "/model") > 1000, "the lost nodes may have had later versions");
     site.finish();
 }
 
@@ -166,7 +214,7 @@ fn a_volume_whose_group_is_lost_is_reported() {
     let said = site.shell.run(&format!("weft cluster accept-loss --config {config:?} --lost {} --yes", lost.join(",")));
     assert!(said.lines().any(|line| line.contains(&volume) && line.ends_with("IT IS LOST")), "{said}");
 
-    site.cluster.nodes[at].start();
+    site.cluster.nodes[at].start_listening();
     if volume != "root" {
         assert_eq!(site.finding("volume_without_records")["severity"], "critical");
         site.shell.fails(&format!("weft fsck {volume}"), "no records");

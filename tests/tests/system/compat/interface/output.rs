@@ -297,6 +297,7 @@ fn nodes(survey: &mut Survey, shell: &Shell, home: &Cluster) {
         ("cluster upgrade", ""),
         ("cluster replication", "1"),
         ("cluster accept-chunk-loss", "--dry-run"),
+        ("cluster skip-numbers", ""),
         ("cluster token", ""),
         ("cluster join", "--config spare.toml --peer $WEFT_CONNECT --token $(weft cluster token)"),
         ("node drain", "2 --no-wait"),

@@ -1,0 +1,39 @@
+//! The leader's handlers for the [numbers that people type](weft_core::site::numbers).
+
+use futures::future::BoxFuture;
+use weft_core::refusal::Refusal;
+use weft_core::site::numbers;
+use weft_proto::convert::Envelope;
+use weft_proto::pb;
+
+use super::lead::ClusterLeader;
+use crate::meta::Group;
+
+pub(super) fn numbering<'a>(
+    _: &'a ClusterLeader,
+    system: &'a Group,
+    _: Envelope,
+    _: pb::NumberingRequest,
+) -> BoxFuture<'a, Result<pb::NumberingReply, Refusal>> {
+    Box::pin(latest(system))
+}
+
+pub(super) fn skip_numbers<'a>(
+    leader: &'a ClusterLeader,
+    system: &'a Group,
+    envelope: Envelope,
+    _: pb::NumberingRequest,
+) -> BoxFuture<'a, Result<pb::NumberingReply, Refusal>> {
+    Box::pin(async move {
+        leader.propose(system, system.advance().number_skip()).await?;
+        let reply = latest(system).await?;
+        leader.note("numbers skipped", &envelope, reply.skipped.to_string());
+        Ok(reply)
+    })
+}
+
+async fn latest(system: &Group) -> Result<pb::NumberingReply, Refusal> {
+    system.advance_ids().await?;
+    let Some(skip) = system.read(numbers::latest).await? else { return Ok(pb::NumberingReply::default()) };
+    Ok(pb::NumberingReply { skipped: skip.count, secs: skip.time.secs, nanos: skip.time.nanos })
+}
