@@ -106,6 +106,14 @@ impl Volume {
         self.apply(&Cred::root(), Op::Label { dir, policy: Some(policy.into()), attach }).await.map(drop)
     }
 
+    /// Detaches a policy from a path that [`Volume::attachments`] lists, even if nothing is there.
+    ///
+    /// # Errors
+    /// As [`Volume::guard`]; the volume is a clone that inherits the policy; the feature level is below 6.
+    pub async fn detach_policy(&self, path: &str, policy: &str) -> Result<()> {
+        self.ask(&Cred::root(), VolumeAsk::Detach { path: path.into(), policy: policy.into() }).await.map(drop)
+    }
+
     /// What governs each of up to 1,024 inodes in the live volume; `None` for one that does not exist.
     pub async fn inspect(&self, cred: &Cred, inos: Vec<Ino>) -> Result<Vec<Option<Inspection>>> {
         match self.ask(cred, VolumeAsk::Inspect(inos)).await? {
@@ -114,7 +122,7 @@ impl Volume {
         }
     }
 
-    /// The directories that have policies and that the caller can reach, by their paths in the volume. `None` if the
+    /// The paths and directories that have policies and that the caller can reach, by their paths in the volume. `None` if the
     /// volume is not guarded.
     pub async fn attachments(&self, cred: &Cred) -> Result<Option<Vec<(String, Vec<String>)>>> {
         let GovernAnswer::Attachments(all) = self.ask(cred, VolumeAsk::Attachments).await? else {

@@ -3,26 +3,28 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use weft_core::access::guard::{self, Judge, Note, Subject, Target};
+use weft_core::access::guard::{self, Edit, Judge, Note, Subject, Target};
 use weft_core::access::principal::Principal;
 use weft_core::entry::{Caller, Cred};
 use weft_core::governance::audit::{Event, action};
 use weft_core::governance::{Change, Right, Rules, governs};
-use weft_core::ids::{ClientId, SpaceId, TenantId, VolumeId};
+use weft_core::ids::{ClientId, Ino, SpaceId, TenantId, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::machine;
+use weft_core::mirror::MirrorOp;
 use weft_core::namespace::inode::ExtentBody;
 use weft_core::namespace::labels::Guard;
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
+use weft_core::namespace::snapshot::pin_name;
 use weft_core::namespace::switch::Source;
 use weft_core::refusal::Refusal;
 use weft_core::view::{View, ViewError};
 use weft_proto::pb;
 use weft_proto::trust::Who;
 
-use super::report::{PATHS_PER_WINDOW, Reporter};
+use super::report::Reporter;
 use super::{Resource, Turn};
 use crate::map::MapCell;
 use crate::meta::Group;
@@ -47,6 +49,8 @@ pub(crate) struct Request<'a> {
     rules: Arc<Rules>,
     level: FeatureLevel,
     gateway: bool,
+    /// The version of the client's cluster map.
+    pub(super) map_version: u64,
 }
 
 /// The decision about a query in a guarded space.
@@ -78,7 +82,9 @@ impl Enforcer {
         let is_gateway = user.is_admin() || user.roles.iter().any(|role| role == weft_core::site::access_keys::GATEWAY);
         let gateway = is_gateway && envelope.is_some_and(|envelope| envelope.as_gateway);
         let (level, volume) = (weft_proto::convert::sender_level(envelope), VolumeId(volume));
-        who.node().is_none().then(|| Request { enforcer: self, user, volume, rules: self.rules(), level, gateway })
+        let map_version = envelope.map_or(0, |envelope| envelope.map_version);
+        let request = || Request { enforcer: self, user, volume, rules: self.rules(), level, gateway, map_version };
+        who.node().is_none().then(request)
     }
 }
 
@@ -110,10 +116,13 @@ impl Request<'_> {
         let run = || machine::query(view, self.volume, client, cred, query);
         let Some((space, guard)) = Guard::of_volume(view, self.volume)? else { return Ok((run()?, None)) };
         let mut judge = Judge::new(view, self.volume, &guard, self.subject(cred));
-        let answer = match self.check_level().and(judge.query(query)?) {
+        let mut answer = match self.check_level().and(judge.query(query)?) {
             Ok(()) => run()?,
             Err(refusal) => Err(refusal),
         };
+        if let Ok(answer) = &mut answer {
+            judge.screen_files(query, answer)?;
+        }
         Ok((answer, Some(Verdict { space, notes: judge.notes, withhold_data: judge.withhold_data })))
     }
 
@@ -162,18 +171,39 @@ impl Request<'_> {
     ) -> Result<(Vec<Note>, Option<Result<Outcome, Refusal>>), Refusal> {
         let mut decide = |view: &dyn View| {
             let allowed = self.check_role(op).and(self.check_tenant(view, op)?);
-            let Some((_, guard)) = Guard::of_volume(view, self.volume)? else { return Ok((Vec::new(), allowed)) };
+            let Some((_, guard)) = Guard::of_volume(view, self.volume)? else {
+                return Ok((Vec::new(), allowed.map(|()| None)));
+            };
             let mut judge = Judge::new(view, self.volume, &guard, self.subject(&caller.cred));
             let allowed = allowed.and(self.check_level()).and(judge.op(caller.client, op)?);
+            let allowed = allowed.map(|()| judge.prerequisite());
             Ok((judge.notes, allowed))
         };
-        if let (notes, Ok(())) = group.read_local(&mut decide)? {
-            return Ok((notes, None));
+
+        let (notes, allowed) = match group.read_local(&mut decide)? {
+            // This replica may lag, and the request may be the retry of one that was applied.
+            (_, Err(_)) => match group.read(|view| Ok((machine::answered(view, caller)?, decide(view)?))).await? {
+                (None, decided) => decided,
+                (answered, _) => return Ok((Vec::new(), answered)),
+            },
+            allowed => allowed,
+        };
+        match allowed {
+            Ok(prerequisite) => self.prepare(group, prerequisite).await.map(|()| (notes, None)),
+            Err(refusal) => Ok((notes, Some(Err(refusal)))),
         }
-        // This replica may lag, and the request may be the retry of one that was applied.
-        let (answered, (notes, allowed)) =
-            group.read(|view| Ok((machine::answered(view, caller)?, decide(view)?))).await?;
-        Ok(if answered.is_some() { (Vec::new(), answered) } else { (notes, allowed.err().map(Err)) })
+    }
+
+    async fn prepare(&self, group: &Group, prerequisite: Option<Edit>) -> Result<(), Refusal> {
+        let Some(edit) = prerequisite else { return Ok(()) };
+        if group.level()? < FeatureLevel::RECOVERY {
+            return Ok(());
+        }
+        match Box::pin(self.edit(group, &edit)).await {
+            // The directory cannot take its policies along, so programs must copy it.
+            Err(Refusal::TooLarge { .. }) => Err(Refusal::CrossVolume),
+            done => done,
+        }
     }
 
     /// Decides each item of a write-back batch. Empty outside a guarded space.
@@ -198,7 +228,7 @@ impl Request<'_> {
     }
 
     /// Only governors label directories, each with the policies of its own tenant.
-    fn check_role(&self, op: &Op) -> Result<(), Refusal> {
+    pub(super) fn check_role(&self, op: &Op) -> Result<(), Refusal> {
         let Op::Label { policy, attach, .. } = op else { return Ok(()) };
         let (tenant, known) = (self.tenant(), policy.as_ref().and_then(|name| self.rules.policy(name)));
         let why = match (policy, known) {
@@ -254,13 +284,26 @@ impl Request<'_> {
         self.enforcer.reporter.change(Change::Allocate { volume: self.volume, bytes }).await
     }
 
-    /// The event for a mutation that changes a policy's place, a release or an alias, should it succeed.
+    /// The event for a mutation that changes a policy's place, a release or an alias, or that ends a snapshot or a mirror, should it succeed.
     pub(crate) fn change_event(&self, group: &Group, cred: &Cred, op: &Op) -> Option<Event> {
         let ledger = |dir| group.read_local(|view| guard::is_ledger(view, self.volume, dir)).unwrap_or(false);
         let (ino, name, action, detail) = match op {
             Op::Label { dir, policy: None, .. } => (*dir, None, "volume-guarded", String::new()),
             Op::Label { dir, policy: Some(policy), attach } => {
                 (*dir, None, if *attach { "policy-attached" } else { "policy-detached" }, format!("policy {policy}"))
+            }
+            Op::DropSnapshot { name } => (Ino::ROOT, None, "snapshot-deleted", format!("snapshot {name}")),
+            Op::ProtectSnapshot { name, on: false } => {
+                (Ino::ROOT, None, "snapshot-unprotected", format!("snapshot {name}"))
+            }
+            Op::ScheduleSnapshots { .. } => (Ino::ROOT, None, "snapshots-scheduled", String::new()),
+            Op::Unpin { uid, id } => (Ino::ROOT, None, "snapshot-deleted", format!("snapshot {}", pin_name(*uid, *id))),
+            Op::Mirror(MirrorOp::Follow { site_name, volume, .. }) => {
+                (Ino::ROOT, None, "mirror-created", format!("of volume {volume} of site {site_name}"))
+            }
+            Op::Mirror(MirrorOp::Promote) => (Ino::ROOT, None, "mirror-promoted", String::new()),
+            Op::Mirror(MirrorOp::Forget | MirrorOp::Dismiss { .. }) => {
+                (Ino::ROOT, None, "mirror-deleted", String::new())
             }
             Op::EndLedger { dir } => (*dir, None, "release-deleted", String::new()),
             Op::Switch(switch) => match &switch.source {
@@ -302,23 +345,27 @@ impl Request<'_> {
     }
 
     fn note(&self, group: &Group, note: &Note) {
-        let (reporter, now) = (&self.enforcer.reporter, self.enforcer.clock.now().secs);
-        let nth = reporter.admit((self.user.id, self.volume), note, now, self.rules.version);
-        let Some(nth) = nth.filter(|_| !self.user.name.is_empty()) else { return };
+        let reporter = &self.enforcer.reporter;
+        let stream = || (self.user.id, self.volume, note.action, note.policies.clone());
+        // A request may have been decided under earlier rules than the window's.
+        let rules = self.enforcer.rules().version;
+        if self.user.name.is_empty() || !reporter.admit(stream(), note, self.enforcer.clock.now().secs, rules) {
+            return;
+        }
+
         let right = if note.right == Right::Read { "read" } else { "write" };
-        let mut detail = match note.action {
+        let detail = match note.action {
             action::DENIED if note.policies.is_empty() => format!("{right}, by file permissions"),
             action::DENIED | action::WOULD_DENY => format!("{right}, by policy {}", note.policies),
             _ => format!("under policy {}{}", note.policies, if self.gateway { ", as a gateway" } else { "" }),
         };
-        if nth == PATHS_PER_WINDOW {
-            detail += "; further paths in this minute are not listed";
+        if let Some(event) = self.event(group, &note.target, note.action, detail) {
+            reporter.list(&stream(), event);
         }
-        self.event(group, &note.target, note.action, detail).into_iter().for_each(|event| reporter.push(event));
     }
 
     /// `None` below the feature level that has an audit trail.
-    fn event(&self, group: &Group, target: &Target, action: &str, detail: String) -> Option<Event> {
+    pub(super) fn event(&self, group: &Group, target: &Target, action: &str, detail: String) -> Option<Event> {
         group.level().ok().filter(|level| *level >= FeatureLevel::GOVERNANCE)?;
         let path = group.read_local(|view| guard::path_of(view, self.volume, target)).ok()?;
         let tenant = Some(self.tenant()).filter(|tenant| tenant.0 != 0).unwrap_or(self.user.tenant);

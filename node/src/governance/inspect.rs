@@ -32,6 +32,7 @@ impl Request<'_> {
                 };
                 group.read(list).await.map(GovernAnswer::Attachments)
             }
+            VolumeAsk::Detach { path, policy } => self.detach(group, path, policy).await.map(|()| GovernAnswer::Done),
             VolumeAsk::Catalog { dir, document } => {
                 self.describe(group, cred, dir, document).await.map(|()| GovernAnswer::Done)
             }

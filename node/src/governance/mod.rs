@@ -1,18 +1,22 @@
 //! A node's part in governance (`docs/internals/governance.md`): it keeps a copy of the rules, enforces them as a
 //! group's leader, shares itself between tenants, and reports to the audit trail.
 
+mod attach;
+mod confine;
 mod enforce;
 mod gate;
 mod inspect;
 pub(crate) mod leader;
 mod report;
 mod task;
+mod window;
 
 use std::sync::Arc;
 
 use tokio::sync::watch;
 use weft_core::governance::Rules;
 
+pub(crate) use attach::rebind;
 pub(crate) use enforce::{Enforcer, Request};
 pub(crate) use gate::{Resource, Turn};
 pub(crate) use task::run;

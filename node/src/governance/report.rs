@@ -1,29 +1,23 @@
 //! Sends a node's events to the audit trail. Accesses are coalesced and batched; a change is sent at once.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use weft_core::access::guard::{Note, Target};
+use weft_core::access::guard::Note;
 use weft_core::governance::audit::{Event, MAX_BATCH};
-use weft_core::governance::{Change, GovernAsk, Right};
-use weft_core::ids::{PrincipalId, VolumeId};
+use weft_core::governance::{Change, GovernAsk};
 use weft_core::refusal::Refusal;
 use weft_proto::convert::Envelope;
 use weft_proto::pb::site_server::Site;
 use weft_proto::{pb, status};
 
+use super::window::{Stream, Window};
 use crate::site::service::SiteService;
 
-/// The same access is recorded once in this time.
-const WINDOW_S: i64 = 60;
-/// The paths that are recorded in one window for one user, volume, action and set of policies.
-pub(super) const PATHS_PER_WINDOW: usize = 64;
 /// Beyond this many unsent events, further accesses are dropped and logged.
 const MAX_QUEUED: usize = 20_000;
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
-
-type Stream = (PrincipalId, VolumeId, &'static str, String);
 
 pub(super) struct Reporter {
     site: SiteService,
@@ -32,32 +26,27 @@ pub(super) struct Reporter {
     sending: tokio::sync::Mutex<()>,
 }
 
-#[derive(Default)]
-struct Window {
-    /// Its number, and the version of the rules: after a change, the same access is news again.
-    id: (i64, u64),
-    seen: BTreeMap<Stream, BTreeSet<(Target, Right)>>,
-}
-
 impl Reporter {
     pub(super) fn new(site: SiteService) -> Reporter {
         Reporter { site, window: Mutex::default(), queue: Mutex::default(), sending: tokio::sync::Mutex::default() }
     }
 
-    /// If an access is to be recorded, how many like it were in this window, counting itself.
-    pub(super) fn admit(
-        &self,
-        (user, volume): (PrincipalId, VolumeId),
-        note: &Note,
-        now: i64,
-        rules: u64,
-    ) -> Option<usize> {
-        let (mut window, id) = (self.window.lock(), (now / WINDOW_S, rules));
-        if window.id != id {
-            *window = Window { id, seen: BTreeMap::new() };
-        }
-        let seen = window.seen.entry((user, volume, note.action, note.policies.clone())).or_default();
-        (seen.len() < PATHS_PER_WINDOW && seen.insert((note.target.clone(), note.right))).then_some(seen.len())
+    /// Whether an access is the first of its kind in this window, and is to be listed. See [`Window::admit`].
+    pub(super) fn admit(&self, stream: Stream, note: &Note, now: i64, rules: u64) -> bool {
+        self.advance(now, rules);
+        self.window.lock().admit(stream, note)
+    }
+
+    /// Records an access that was admitted.
+    pub(super) fn list(&self, stream: &Stream, event: Event) {
+        self.window.lock().listed(stream, &event);
+        self.push(event);
+    }
+
+    /// Ends the window if it is over, and records its counts.
+    pub(super) fn advance(&self, now: i64, rules: u64) {
+        let counts = self.window.lock().advance(now, rules);
+        counts.into_iter().for_each(|event| self.push(event));
     }
 
     pub(super) fn push(&self, event: Event) {

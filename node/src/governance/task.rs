@@ -23,8 +23,9 @@ pub(crate) async fn run(enforcer: Arc<Enforcer>, groups: Arc<Groups>, mut stop: 
     let report = async {
         loop {
             tokio::time::sleep(INTERVAL).await;
-            enforcer.reporter.flush().await;
             let now = enforcer.clock.now().secs;
+            enforcer.reporter.advance(now, enforcer.rules().version);
+            enforcer.reporter.flush().await;
             if enforcer.rules().grants.iter().any(|grant| grant.until <= now)
                 && enforcer.reporter.leads_the_cluster()
                 && let Err(refusal) = enforcer.reporter.change(Change::Expire).await

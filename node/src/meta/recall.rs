@@ -53,7 +53,7 @@ impl Group {
     pub(crate) async fn recall_guarded(&self, deadline: Instant) -> Result<(), Refusal> {
         let (mut claim, mut leases) = (self.claims().begin(), Vec::new());
         for (volume, space) in self.read(weft_core::machine::volume_list).await? {
-            if self.read_local(|view| weft_core::namespace::labels::Guard::of(view, space))?.is_some() {
+            if self.read_local(|view| weft_core::namespace::labels::Guard::exists(view, space))? {
                 claim.add(ClaimScope::Volume(volume));
                 leases.extend(self.read_local(|view| lease::leases_in(view, volume))?);
             }
@@ -251,7 +251,7 @@ impl Group {
 fn recall_scope(command: &Command, volume: VolumeId, dir: Ino) -> ClaimScope {
     match command {
         // These replace or remove the volume's contents for every client.
-        Command::Step(Step::DropVolume { .. } | Step::Mirror { .. })
+        Command::Step(Step::DropVolume { .. } | Step::Mirror { .. } | Step::Rebind { .. })
         | Command::Op { op: Op::Mirror(_) | Op::Label { .. }, .. } => ClaimScope::Volume(volume),
         // Write-back batches must be applied first.
         Command::Op { op: Op::TakeSnapshot { .. } | Op::Pin { .. }, .. } | Command::SetQuota { .. } => {

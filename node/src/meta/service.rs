@@ -146,9 +146,9 @@ impl MetaService {
         &Envelope { client, space, .. }: &Envelope,
     ) -> Result<Bytes, Refusal> {
         let (Some(Guard { key_store, .. }), Some(user)) = (&self.guard, who.user()) else { return Ok(Bytes::new()) };
-        Ok(match group.read_local(|view| labels::Guard::of(view, space))? {
-            Some(_) => key_store.guarded_capability(&user.principal, client, space),
-            None => key_store.capability(&user.principal, client, space),
+        Ok(match group.read_local(|view| labels::Guard::exists(view, space))? {
+            true => key_store.guarded_capability(&user.principal, client, space),
+            false => key_store.capability(&user.principal, client, space),
         })
     }
 
@@ -187,6 +187,9 @@ impl MetaService {
         }
         let group = self.group(parsed.group)?;
         let limit = limit(&parsed.envelope);
+        if let Some(request) = &request {
+            with_timeout(limit, request.confine_op(&group, &mut parsed.envelope.cred, &mut parsed.op)).await?;
+        }
         let caller = parsed.envelope.caller();
         let key = (caller.client, caller.space);
         // A request by another user does not keep the session alive.
@@ -206,6 +209,9 @@ impl MetaService {
                 note(&reply);
                 request.audit(&group, &notes, guard::target_of(Err(&parsed.op)), reply.as_ref().err());
                 return Ok(convert::apply_reply(&reply?.for_level(client_level)));
+            }
+            if with_timeout(limit, Box::pin(request.label(&group, &caller.cred, &parsed.op))).await? {
+                return Ok(convert::apply_reply(&Outcome::Done));
             }
             event = request.change_event(&group, &caller.cred, &parsed.op);
         }
@@ -248,6 +254,7 @@ impl MetaService {
         let request = self.request(&who, &wire.envelope, wire.volume);
         let mut parsed = convert::parse_query(wire)?;
         self.check_visible(&who, parsed.volume)?;
+        request.iter().for_each(|request| request.confine(&mut parsed.envelope.cred));
         let group = self.group(parsed.group)?;
         // A caller without a session holds no leases.
         let client = if parsed.envelope.client.0 == 0 { NO_CLIENT } else { parsed.envelope.client };
@@ -304,8 +311,9 @@ impl MetaService {
     async fn inspect(&self, who: Who, wire: pb::GuardRequest) -> Result<pb::GovernReply, Refusal> {
         let request = self.request(&who, &wire.envelope, wire.volume);
         let request = request.ok_or_else(|| Refusal::NotServed { what: "governance, to a node".into() })?;
-        let (envelope, volume) = (convert::parse_envelope(wire.envelope)?, VolumeId(wire.volume));
-        self.check_visible(&who, volume)?;
+        let mut envelope = convert::parse_envelope(wire.envelope)?;
+        self.check_visible(&who, VolumeId(wire.volume))?;
+        request.confine(&mut envelope.cred);
         let (group, _turn) = (self.group(GroupId(wire.group))?, request.turn().await?);
         let answer = with_timeout(limit(&envelope), request.answer(&group, &envelope.cred, &wire.ask)).await?;
         Ok(pb::GovernReply { answer: answer.encode() })

@@ -18,6 +18,7 @@ mod congestion;
 mod endpoint;
 pub mod fuzzing;
 pub(crate) mod link;
+mod policies;
 mod prefetch;
 mod quic;
 mod replicate;

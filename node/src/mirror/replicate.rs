@@ -30,6 +30,7 @@ use weft_core::time::Timestamp;
 use super::Mirrors;
 use super::chunks::FetchError;
 use super::link::{Link, RemoteChunk, unexpected};
+use super::policies::SourcePolicies;
 use super::prefetch::Prefetcher;
 use super::serve::step;
 use crate::chunk::RateLimiter;
@@ -294,7 +295,7 @@ impl Replicator {
 
     /// Polls the source, and begins a transfer if it has a new snapshot.
     async fn look(&mut self, target: &Target, now: Timestamp) -> Result<(), Refusal> {
-        let offered = self.offer(target).await?;
+        let (offered, policies) = self.offer(target).await?;
         let common = offered.base;
         if !target.known.is_empty() {
             if common.id == 0 {
@@ -305,6 +306,9 @@ impl Replicator {
         }
         if common.id != target.base.id {
             return Err(no_common(target));
+        }
+        if let Some(policies) = policies {
+            policies.take_over(&self.group, &self.mirrors.map, self.volume).await?;
         }
         if let Some(current) = offered.current(now) {
             // This step also makes the volume match its source, if it did not before.
@@ -342,13 +346,16 @@ impl Replicator {
         map.volume(self.volume).map(|volume| volume.name.clone())
     }
 
-    async fn offer(&mut self, target: &Target) -> Result<Offered, Refusal> {
+    async fn offer(&mut self, target: &Target) -> Result<(Offered, Option<SourcePolicies>), Refusal> {
         let points: Vec<Point> = if target.known.is_empty() { vec![target.base] } else { target.known.clone() };
         let have = points.iter().map(|point| point.id).filter(|id| *id != 0).collect();
         let follower = self.name().ok_or_else(|| Refusal::NoVolume { what: self.volume.to_string() })?;
         let ask = Ask::Offer(Offer { volume: target.volume.clone(), token: target.token, follower, have });
         match self.ask(target, &ask).await? {
-            Told::Offered(offered) => Ok(offered),
+            Told::Offered(offered) => Ok((offered, None)),
+            Told::Governed { offered, policies, is_labelled } => {
+                Ok((offered, Some(SourcePolicies { policies, is_labelled })))
+            }
             _ => Err(unexpected()),
         }
     }

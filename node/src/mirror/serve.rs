@@ -29,6 +29,7 @@ use super::chunks::digest_of;
 use super::compress::{self, pack};
 use super::endpoint::{HANDSHAKE_TIMEOUT, SiteEndpoint};
 use super::link::{Link, RemoteChunk, distrust};
+use super::policies;
 use super::prefetch::{Difference, PageEnds};
 use super::{Mirrors, TaskSet};
 use crate::chunk::index::ChunkKey;
@@ -206,7 +207,10 @@ impl Mirrors {
             Ask::Offer(offer) => {
                 let volume = self.named(&peer, &offer.volume)?;
                 match self.group_if_leader(&volume) {
-                    Ok(group) => Told::Offered(self.offer(&peer, &volume, &group, offer).await?),
+                    Ok(group) => {
+                        let offered = self.offer(&peer, &volume, &group, offer).await?;
+                        policies::offer(&group, &self.map, &volume, offered, link.level())?
+                    }
                     Err(elsewhere) => elsewhere?,
                 }
             }
@@ -341,18 +345,6 @@ impl Mirrors {
 
     /// Takes a snapshot if the volume has changed, and holds it for the requesting mirror.
     async fn offer(&self, peer: &PeerSite, volume: &Volume, group: &Group, offer: Offer) -> Result<Offered, Refusal> {
-        let carried =
-            |view: &dyn weft_core::view::View| match weft_core::namespace::labels::Guard::of(view, volume.space)? {
-                Some(guard) => guard.is_carried_by(view, volume.id),
-                None => Ok(true),
-            };
-        if !group.read_local(carried)? {
-            let why = format!(
-                "volume {} is a clone from before a policy was attached: attach the policy in it too",
-                volume.name
-            );
-            return Err(Refusal::Invalid { why });
-        }
         let SourceStatus { base, mut latest, quiet, follows, held } =
             group.read(|view| source_status(view, volume.id, offer.token, &offer.have)).await??;
         if let Some(target) = &follows {

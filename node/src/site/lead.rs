@@ -10,13 +10,12 @@ use weft_core::broken::{self, Variant};
 use weft_core::entry::Command;
 use weft_core::governance::Change;
 use weft_core::governance::audit::Event;
-use weft_core::ids::{NodeId, PrincipalId, ReplicaId, SiteId};
+use weft_core::ids::{NodeId, PrincipalId, ReplicaId, SiteId, TenantId};
 use weft_core::level::FeatureLevel;
 use weft_core::limits::{MAX_CLIENT_IDS, MAX_CLONE_DEPTH};
 use weft_core::namespace::outcome::Outcome;
 use weft_core::refusal::Refusal;
-use weft_core::site::{Node, NodeJoin, SiteCommand, SiteMap, SiteOutcome, Volume};
-use weft_proto::convert::Envelope;
+use weft_core::site::{Node, NodeJoin, SiteCommand, SiteMap, SiteOutcome, Volume, access_keys};
 use weft_proto::trust::Fingerprint;
 
 use super::failure_detector::{FailureDetector, Heartbeat, Liveness};
@@ -27,6 +26,24 @@ use crate::trust::admin::TrustAdmin;
 
 /// Timeout of a proposal.
 pub(super) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// An administrative act, for the record.
+pub(crate) struct Act {
+    event: &'static str,
+    /// The tenant whose governors see it, beside the cluster's.
+    tenant: TenantId,
+    what: String,
+}
+
+impl Act {
+    pub(crate) fn new(event: &'static str, what: String) -> Act {
+        Act { event, tenant: TenantId(0), what }
+    }
+
+    pub(crate) fn in_tenant(self, tenant: TenantId) -> Act {
+        Act { tenant, ..self }
+    }
+}
+
 /// How long a request waits for a heartbeat. It is less than a forwarding node waits for the reply.
 const LISTEN_FOR: Duration = Duration::from_millis(1500);
 /// How long a request waits for a new volume's records before it is told to retry.
@@ -70,23 +87,36 @@ impl ClusterLeader {
         }
     }
 
-    /// Writes an administrative change to the audit log.
-    pub(super) fn note(&self, event: &'static str, by: &Envelope, what: String) {
-        self.trust_admin.audit.changed(event, by.cred.principal, what);
+    /// Writes a user's act to the audit log and to the replicated audit trail. It is done, so this does not fail.
+    pub(crate) async fn note(&self, group: &Group, by: PrincipalId, act: Act) {
+        let Act { event, tenant, what } = act;
+        self.trust_admin.audit.changed(event, by, what.clone());
+
+        let record = async {
+            let user = group.read_local(|view| access_keys::user(view, by))?.map(|user| user.principal.name);
+            let action = event.replace(' ', "-");
+            let event = Event { user: user.unwrap_or_default(), tenant, action, detail: what, ..Event::default() };
+            self.record(group, event).await
+        };
+        if let Err(refusal) = record.await {
+            tracing::error!(%refusal, event, "an act may be missing from the audit trail, but is in this node's audit log");
+        }
     }
 
     /// Writes an act of a node's operator to the audit log and to the replicated audit trail.
     pub(crate) async fn audit(&self, group: &Group, action: &'static str, detail: String) -> Result<(), Refusal> {
         self.trust_admin.audit.changed(action, PrincipalId(0), detail.clone());
+        self.record(group, Event { action: action.into(), detail, ..Event::default() }).await
+    }
+
+    async fn record(&self, group: &Group, event: Event) -> Result<(), Refusal> {
         if group.level()? < FeatureLevel::GOVERNANCE {
             return Ok(());
         }
 
-        let time_ms = self.trust_admin.clock.now().millis();
-        let event = Event { time_ms, action: action.into(), detail, ..Event::default() };
-        self.propose(group, SiteCommand::Govern { by: PrincipalId(0), change: Change::Record(vec![event]) })
-            .await
-            .map(drop)
+        let event = Event { time_ms: self.trust_admin.clock.now().millis(), ..event };
+        let change = Change::Record(vec![event.bounded()]);
+        self.propose(group, SiteCommand::Govern { by: PrincipalId(0), change }).await.map(drop)
     }
 
     /// What the failure detector knows of a node.

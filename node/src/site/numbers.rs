@@ -6,7 +6,7 @@ use weft_core::site::numbers;
 use weft_proto::convert::Envelope;
 use weft_proto::pb;
 
-use super::lead::ClusterLeader;
+use super::lead::{Act, ClusterLeader};
 use crate::meta::Group;
 
 pub(super) fn numbering<'a>(
@@ -27,7 +27,7 @@ pub(super) fn skip_numbers<'a>(
     Box::pin(async move {
         leader.propose(system, system.advance().number_skip()).await?;
         let reply = latest(system).await?;
-        leader.note("numbers skipped", &envelope, reply.skipped.to_string());
+        leader.note(system, envelope.cred.principal, Act::new("numbers skipped", reply.skipped.to_string())).await;
         Ok(reply)
     })
 }

@@ -9,7 +9,7 @@ use weft_core::site::SiteCommand;
 use weft_proto::convert::Envelope;
 use weft_proto::pb;
 
-use super::lead::ClusterLeader;
+use super::lead::{Act, ClusterLeader};
 use super::service::ruled;
 use crate::meta::Group;
 
@@ -43,7 +43,8 @@ pub(super) fn set_replication<'a>(
         }
 
         let what = named.map_or("all volumes".into(), |volume| format!("volume {} ({})", volume.name, volume.id));
-        leader.note("replication changed", &envelope, format!("{what}: {replication} replicas"));
+        let act = Act::new("replication changed", format!("{what}: {replication} replicas"));
+        leader.note(group, envelope.cred.principal, act).await;
         Ok(pb::SetReplicationReply { map_version: leader.map().version })
     })
 }

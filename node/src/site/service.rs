@@ -22,7 +22,7 @@ use weft_proto::status;
 
 use super::failure_detector::Heartbeat;
 use super::heartbeat::NodeState;
-use super::lead::ClusterLeader;
+use super::lead::{Act, ClusterLeader};
 use super::route::{Ask, AskOver, PASSED, Route, client};
 use super::{findings, upgrade};
 use crate::level::LevelFence;
@@ -474,8 +474,12 @@ fn create_volume<'a>(
             SiteCommand::CloneVolume { name, from, token }
         };
         let volume = leader.create_volume(group, command).await?;
-        let Volume { id, name, tenant, .. } = &volume;
-        leader.note("volume made", &envelope, format!("volume {name} ({id}) of tenant {tenant}"));
+        let Volume { id, name, tenant, origin, .. } = &volume;
+        let origin = origin.and_then(|origin| Some(leader.map().volume(origin.volume)?.name.clone()));
+        let origin = origin.map(|name| format!(", a clone of {name}")).unwrap_or_default();
+        let act =
+            Act::new("volume made", format!("volume {name} ({id}) of tenant {tenant}{origin}")).in_tenant(*tenant);
+        leader.note(group, envelope.cred.principal, act).await;
         Ok(pb::CreateVolumeReply {
             volume: volume.id.0,
             space: volume.space.0,
@@ -494,7 +498,9 @@ fn delete_volume<'a>(
     Box::pin(async move {
         let volume = ruled(leader, group, &envelope, VolumeId(request.volume))?;
         leader.propose(group, SiteCommand::DeleteVolume { volume: volume.id }).await?;
-        leader.note("volume deleted", &envelope, format!("volume {} ({})", volume.name, volume.id));
+        let act =
+            Act::new("volume deleted", format!("volume {} ({})", volume.name, volume.id)).in_tenant(volume.tenant);
+        leader.note(group, envelope.cred.principal, act).await;
         Ok(pb::DeleteVolumeReply {})
     })
 }
@@ -510,11 +516,9 @@ fn promote_volume<'a>(
         let volume = ruled(leader, group, &envelope, VolumeId(request.volume))?;
         let name = request.name;
         leader.propose(group, SiteCommand::PromoteVolume { volume: volume.id, name: name.clone() }).await?;
-        leader.note(
-            "volume promoted",
-            &envelope,
-            format!("volume {} ({}) is now named {name}", volume.name, volume.id),
-        );
+        let act = Act::new("volume promoted", format!("volume {} ({}) is now named {name}", volume.name, volume.id))
+            .in_tenant(volume.tenant);
+        leader.note(group, envelope.cred.principal, act).await;
         Ok(pb::PromoteVolumeReply {})
     })
 }
@@ -566,7 +570,7 @@ fn drain_node<'a>(
     Box::pin(async move {
         let map = leader.drain_node(group, NodeId(request.node), request.on).await?;
         let event = if request.on { "node drained" } else { "node takes part again" };
-        leader.note(event, &envelope, format!("node {}", request.node));
+        leader.note(group, envelope.cred.principal, Act::new(event, format!("node {}", request.node))).await;
         Ok(pb::DrainNodeReply { map: newer(&map, 0) })
     })
 }
@@ -580,7 +584,8 @@ fn remove_node<'a>(
     Box::pin(async move {
         let map = leader.remove_node(group, NodeId(request.node), request.force).await?;
         let force = if request.force { ", by force" } else { "" };
-        leader.note("node removed", &envelope, format!("node {}{force}", request.node));
+        let act = Act::new("node removed", format!("node {}{force}", request.node));
+        leader.note(group, envelope.cred.principal, act).await;
         Ok(pb::RemoveNodeReply { map: newer(&map, 0) })
     })
 }

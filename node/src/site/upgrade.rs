@@ -12,7 +12,7 @@ use weft_proto::convert::Envelope;
 use weft_proto::pb;
 
 use super::failure_detector::Liveness;
-use super::lead::{ClusterLeader, PROPOSE_TIMEOUT};
+use super::lead::{Act, ClusterLeader, PROPOSE_TIMEOUT};
 use crate::meta::Group;
 
 /// Raises the level if every node of the map supports it, chunk-only nodes included. Otherwise names those that do not.
@@ -43,7 +43,8 @@ pub(super) fn upgrade<'a>(
             return Ok(pb::UpgradeReply { level: current.0, blockers: blockers.into_iter().map(Into::into).collect() });
         }
         group.propose_within(None, Command::RaiseFeatureLevel(target.0), PROPOSE_TIMEOUT).await?;
-        leader.note("cluster upgraded", &envelope, format!("feature level {current} to {target}"));
+        let act = Act::new("cluster upgraded", format!("feature level {current} to {target}"));
+        leader.note(group, envelope.cred.principal, act).await;
         Ok(pb::UpgradeReply { level: target.0, blockers: Vec::new() })
     })
 }

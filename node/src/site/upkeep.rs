@@ -12,7 +12,7 @@ use weft_proto::pb;
 use weft_proto::pb::upkeep_client::UpkeepClient;
 use weft_proto::pb::upkeep_server::Upkeep;
 
-use super::lead::ClusterLeader;
+use super::lead::{Act, ClusterLeader};
 use super::service::{self, SiteService};
 use super::{numbers, replication};
 use crate::meta::Group;
@@ -116,7 +116,8 @@ fn accept_chunk_loss<'a>(
                 Err(Refusal::StalePlacement { .. }) => return Err(Refusal::Busy { retry_after_ms: 100 }),
                 proposed => proposed?,
             };
-            leader.note("chunk loss accepted", &envelope, format!("{} placement groups", some.len()));
+            let act = Act::new("chunk loss accepted", format!("{} placement groups", some.len()));
+            leader.note(group, envelope.cred.principal, act).await;
         }
         Ok(pb::AcceptChunkLossReply { pgs: pgs.iter().map(|pg| pg.id.0).collect() })
     })

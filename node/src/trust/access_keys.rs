@@ -15,7 +15,7 @@ use weft_proto::trust::{Name, UserName};
 
 use super::admin::{check_key, failed, invalid, linear, random_secret, record, sign};
 use crate::meta::Group;
-use crate::site::lead::ClusterLeader;
+use crate::site::lead::{Act, ClusterLeader};
 
 /// The lifetime of the certificate with which a gateway acts as a key's user.
 const CERTIFICATE_S: i64 = 2 * 3600;
@@ -77,7 +77,7 @@ impl Keys<'_> {
             made: admin.clock.now(),
         };
         self.leader.propose(self.group, SiteCommand::Key(KeyCommand::Add(key.clone()))).await?;
-        self.note("access key created", &key);
+        self.note("access key created", &key).await?;
         Ok(with_secret(&key, self.owner(&key)?.as_ref()))
     }
 
@@ -95,7 +95,7 @@ impl Keys<'_> {
     async fn revoke(&self, id: u64) -> Result<pb::AccessKey, Refusal> {
         let (key, owner) = self.find(id, may_manage)?;
         self.leader.propose(self.group, SiteCommand::Key(KeyCommand::Revoke { id })).await?;
-        self.note("access key revoked", &key);
+        self.note("access key revoked", &key).await?;
         Ok(describe(&key, owner.as_ref()))
     }
 
@@ -112,7 +112,9 @@ impl Keys<'_> {
                 (Name::User(UserName { site: self.leader.site(), principal }), record(self.group).await?);
             reply.certificate =
                 Some(sign(self.leader, &record, &name, &assume.public_key, until.min(now + CERTIFICATE_S))?);
-            self.note("access key assumed", &key);
+            // Gateways do this for each of their users every hour, which would flood the trail.
+            let what = format!("key WEFT{:016X} of user {}", key.id, key.user);
+            self.leader.trust_admin.audit.changed("access key assumed", self.cred.principal, what);
         }
         Ok(reply)
     }
@@ -132,9 +134,11 @@ impl Keys<'_> {
         self.caller.as_ref().is_none_or(|caller| owner.is_some_and(|owner| rule(caller, &owner.principal)))
     }
 
-    fn note(&self, event: &'static str, key: &AccessKey) {
-        let what = format!("key WEFT{:016X} of user {}", key.id, key.user);
-        self.leader.trust_admin.audit.changed(event, self.cred.principal, what);
+    async fn note(&self, event: &'static str, key: &AccessKey) -> Result<(), Refusal> {
+        let owner = self.owner(key)?.map(|owner| owner.principal).unwrap_or_default();
+        let what = format!("key WEFT{:016X} of user {} ({})", key.id, owner.name, key.user);
+        self.leader.note(self.group, self.cred.principal, Act::new(event, what).in_tenant(owner.tenant)).await;
+        Ok(())
     }
 }
 

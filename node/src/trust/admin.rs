@@ -23,7 +23,7 @@ use super::token::{self, JoinToken};
 use super::{Audit, KeyStore};
 use crate::meta::Group;
 use crate::parts::{Clock, Rng};
-use crate::site::lead::ClusterLeader;
+use crate::site::lead::{Act, ClusterLeader};
 
 /// Maximum lifetime of a join token, in seconds.
 const MAX_TOKEN_LIFETIME_S: u32 = 30 * 86_400;
@@ -73,17 +73,12 @@ pub(crate) fn trust<'a>(
         let by = envelope.cred.principal;
         let ask = request.ask.ok_or_else(|| invalid("the request is empty"))?;
         let trust_admin = &leader.trust_admin;
-        let note = |event, what: String| trust_admin.audit.changed(event, by, what);
+        let note = |event, what: String| leader.note(group, by, Act::new(event, what));
+        let note_user = |event, user: &Principal| leader.note(group, by, user_act(event, user));
         match ask {
             Ask::AddUser(add) => {
                 let reply = add_user(leader, group, add).await?;
-                let principal = reply.users.first().and_then(|user| user.principal.as_ref());
-                note(
-                    "user added",
-                    principal
-                        .map(|principal| format!("user {} ({})", principal.name, principal.id))
-                        .unwrap_or_default(),
-                );
+                note_user("user added", &first_user(&reply)?).await;
                 Ok(reply)
             }
             Ask::RenewUser(add) => {
@@ -92,13 +87,7 @@ pub(crate) fn trust<'a>(
                 check_key(&add.public_key)?;
                 let command = TrustCommand::RenewUser { name, until };
                 let reply = certify_user(leader, group, command, &add.public_key, until).await?;
-                let principal = reply.users.first().and_then(|user| user.principal.as_ref());
-                note(
-                    "user renewed",
-                    principal
-                        .map(|principal| format!("user {} ({})", principal.name, principal.id))
-                        .unwrap_or_default(),
-                );
+                note_user("user renewed", &first_user(&reply)?).await;
                 Ok(reply)
             }
             Ask::RecoverAdmin(ask) => super::recover_admin::handle(leader, group, by, ask).await,
@@ -110,7 +99,7 @@ pub(crate) fn trust<'a>(
                 let TrustOutcome::User(user) = change(leader, group, TrustCommand::RevokeUser { name }).await? else {
                     return Err(unexpected());
                 };
-                note("user revoked", format!("user {} ({})", user.principal.name, user.principal.id));
+                note_user("user revoked", &user.principal).await;
                 Ok(pb::TrustReply { users: vec![user_to_wire(&user)], ..pb::TrustReply::default() })
             }
             Ask::ListUsers(_) => {
@@ -120,28 +109,29 @@ pub(crate) fn trust<'a>(
             }
             Ask::AddTokenS(seconds) => {
                 let token = add_token(leader, group, seconds).await?;
-                note("join token made", format!("{token:?}"));
+                note("join token made", format!("{token:?}")).await;
                 Ok(pb::TrustReply { token: token.encode().to_string(), ..pb::TrustReply::default() })
             }
             Ask::RotateKeys(_) => {
                 record(group).await?.may_add_key(trust_admin.now())?;
                 change(leader, group, TrustCommand::AddKey { secret: random_secret(&*trust_admin.dice) }).await?;
-                note("key of capabilities made", String::new());
+                note("key of capabilities made", String::new()).await;
                 Ok(pb::TrustReply::default())
             }
             Ask::ReplaceKeys(_) => {
                 for _ in 0..trust::LIVE_KEYS {
                     change(leader, group, TrustCommand::AddKey { secret: random_secret(&*trust_admin.dice) }).await?;
                 }
-                note("keys of capabilities replaced", String::new());
+                note("keys of capabilities replaced", String::new()).await;
                 Ok(pb::TrustReply::default())
             }
             Ask::RotateAuthority(_) => {
                 let record = record(group).await?;
                 let site = leader.site();
                 let made = authority::make(site, trust_admin.now(), record.authorities.last()).map_err(unsigned)?;
-                note("authority made", format!("authority {}", made.number));
+                let what = format!("authority {}", made.number);
                 change(leader, group, TrustCommand::AddAuthority(made)).await?;
+                note("authority made", what).await;
                 Ok(pb::TrustReply::default())
             }
             Ask::ShowSite(_) => {
@@ -155,12 +145,12 @@ pub(crate) fn trust<'a>(
                 peer_ca(leader, group).await?;
                 let what = format!("site {} ({}) at {}", peer.name, peer.site, peer.addrs.join(", "));
                 leader.propose(group, SiteCommand::Peer(PeerCommand::Trust(peer))).await?;
-                note("site trusted", what);
+                note("site trusted", what).await;
                 Ok(pb::TrustReply::default())
             }
             Ask::ForgetSite(site) => {
                 leader.propose(group, SiteCommand::Peer(PeerCommand::Forget(SiteId(site)))).await?;
-                note("site trusted no more", format!("site {site}"));
+                note("site trusted no more", format!("site {site}")).await;
                 Ok(pb::TrustReply::default())
             }
             Ask::DropAuthorities(_) => {
@@ -173,11 +163,22 @@ pub(crate) fn trust<'a>(
                     )));
                 }
                 change(leader, group, TrustCommand::DropAuthorities).await?;
-                note("former authorities dropped", String::new());
+                note("former authorities dropped", String::new()).await;
                 Ok(pb::TrustReply::default())
             }
         }
     })
+}
+
+fn first_user(reply: &pb::TrustReply) -> Result<Principal, Refusal> {
+    parse_principal(reply.users.first().and_then(|user| user.principal.clone()).ok_or_else(unexpected)?)
+}
+
+fn user_act(event: &'static str, user: &Principal) -> Act {
+    let Principal { name, id, groups, roles, uids, .. } = user;
+    let what =
+        format!("user {name} ({id}): groups [{}], roles [{}], uids [{uids}]", groups.join(", "), roles.join(", "));
+    Act::new(event, what).in_tenant(user.tenant)
 }
 
 /// Issues a renewed node certificate.

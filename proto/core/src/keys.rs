@@ -222,6 +222,11 @@ pub(crate) fn guard(space: SpaceId) -> Bytes {
     Key::of(GUARDS).u64(space.0).done()
 }
 
+/// Where the policies of a guarded space apply.
+pub(crate) fn bindings(space: SpaceId) -> Bytes {
+    Key::of(GUARDS).u64(space.0).u8(1).done()
+}
+
 /// The quota that the write leases of a volume have reserved.
 pub(crate) fn reserved(volume: VolumeId) -> Bytes {
     Key::of(RESERVED).u64(volume.0).done()

@@ -168,7 +168,7 @@ impl Step {
     fn level(&self) -> FeatureLevel {
         match self {
             Step::Mirror { step, .. } => step.level(),
-            Step::SkipInodes { .. } | Step::Relocate { .. } => FeatureLevel::RECOVERY,
+            Step::SkipInodes { .. } | Step::Relocate { .. } | Step::Rebind { .. } => FeatureLevel::RECOVERY,
             Step::RemoveSessions { .. } => FeatureLevel::SCALE,
             Step::ReapOrphans { .. }
             | Step::FinishCut { .. }
@@ -358,6 +358,7 @@ impl Told {
             Told::Later { ref page, .. } => &page.deltas,
             Told::Hello(_)
             | Told::Offered(_)
+            | Told::Governed { .. }
             | Told::Chunk { .. }
             | Told::Done
             | Told::Changed(_)

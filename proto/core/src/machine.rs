@@ -138,6 +138,9 @@ fn apply_own<'a>(
         Command::Step(Step::Mirror { volume, step }) => {
             return step_on(view, now, *volume, |tx| mirror::step::step(tx, step));
         }
+        Command::Step(Step::Rebind { volume, change }) => {
+            return step_on(view, now, *volume, |tx| crate::namespace::bindings::rebind(tx, change));
+        }
         Command::Step(Step::ReapOrphans { volume, inos }) => {
             return step_on(view, now, *volume, |tx| step::reap(tx, inos));
         }

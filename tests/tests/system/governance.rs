@@ -7,7 +7,8 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 use weft_client::fs::Fs;
-use weft_client::{Connector, process_cred};
+use weft_client::{Connector, Cred, Ino, Name, process_cred};
+use weft_core::access::principal::NOBODY;
 use weft_tests::{Cluster, Shell, guide_code, wait_for};
 
 use crate::mirrors::trust;
@@ -54,10 +55,10 @@ fn a_policy_holds_on_mounts_and_in_snapshots_clones_mirrors_and_releases() {
     }
     intern.fails("mv $M/data/risk/f $M/data/out", "Permission denied");
     intern.fails("ln $M/data/risk/f $M/data/link", "cross-device");
-    intern.fails(
-        "mv $M/data/risk $M/data/moved; trap 'mv $M/data/moved $M/data/risk' EXIT; cat $M/data/moved/f",
-        "denied",
-    );
+    intern.fails("mv $M/data/risk $M/data/moved", "Permission denied");
+    anna.run("mv $M/data/risk $M/data/moved");
+    intern.fails("cat $M/data/moved/f", "Permission denied");
+    anna.run("mv $M/data/moved $M/data/risk");
     anna.fails("weft dataset publish weft:/data/risk/f /data/public", "under policy risk");
     anna.fails("weft dataset publish weft:/data/.snapshot/early /public", "under policy risk");
     anna.run("weft dataset publish weft:/data/risk/f /data/risk/published");
@@ -227,6 +228,67 @@ fn a_tenant_shares_its_quota_and_is_delayed_by_its_limits() {
     assert_eq!((&usage["used_bytes"], &usage["allocated_bytes"]), (&json!(6 << 20), &json!(10 << 20)));
     admin.fails("weft tenant delete lab", "has volumes or users");
     admin.run("weft volume delete b --yes; weft fsck");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_root_of_a_tenant_is_root_only_in_its_volumes() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    admin.run("weft tenant create lab; weft volume create shared; echo x | weft put - /shared/f");
+    admin.run("weft snapshot create shared@s; weft mkdir -m 700 /shared/private; weft mkdir -m 777 /shared/open");
+    user(&admin, "lena", "--tenant lab --role admin").run("weft volume create own; weft volume create gone");
+    let connector = Connector::from_env_or(Some(&cluster.connect()), Some(&admin.directory.join("lena"))).unwrap();
+    let lena = Fs::new(connector.connect().await.unwrap(), Cred::root());
+
+    assert_eq!(lena.read("/shared/f").await.unwrap(), "x\n");
+    assert_eq!(lena.remove_file("/shared/f").await.unwrap_err().errno(), libc::EACCES);
+    assert_eq!(lena.read("/shared/private/f").await.unwrap_err().errno(), libc::EACCES);
+    let shared = lena.client().volume("shared").await.unwrap();
+    assert!(shared.delete_snapshot(lena.cred(), Name::parse("s").unwrap()).await.is_err());
+    let root = lena.locate("/").await.unwrap().volume;
+    let detach = |name: &'static str| root.remove_junction(lena.cred(), Ino::ROOT, Name::parse(name).unwrap());
+    assert!(detach("shared").await.is_err());
+    detach("gone").await.unwrap();
+
+    for (dir, owner) in [("/own/dir", 0), ("/shared/open/dir", NOBODY)] {
+        lena.create_dir_all(dir).await.unwrap();
+        assert_eq!(lena.metadata(dir).await.unwrap().uid, owner, "{dir}");
+    }
+}
+
+#[test]
+fn the_trail_has_administrative_acts_and_counts_every_file() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    admin.run("weft tenant create acme; weft tenant create beta; weft volume create v --tenant acme");
+    let sam = user(&admin, "sam", "--tenant acme --role admin");
+    admin.run("weft key create --user sam; weft user renew sam --out renewed");
+    sam.run(
+        "mkdir d; for n in $(seq 200); do echo $n >d/$n; done; weft put -r d /v/d
+        weft policy create pii --read u:sam --write u:sam; weft policy attach pii /v/d; weft get -r /v/d got
+        weft policy set pii --write p",
+    );
+    wait_for("the count", || {
+        let records = admin.json("weft audit --user sam --path /v/d --json");
+        let reads = records.as_array().unwrap().iter().filter(|record| record["action"] == "read");
+        let count = |detail: &str| detail.split_once(" further paths").map_or(1, |(count, _)| count.parse().unwrap());
+        // The directory and its files. One that is read on both sides of a full minute counts twice.
+        (201..=402).contains(&reads.map(|record| count(record["detail"].as_str().unwrap())).sum::<u32>())
+    });
+
+    sam.run("weft snapshot create v@s; weft snapshot create v@t; weft snapshot delete v@t");
+    sam.run("weft snapshot rollback v@s --keep old; weft volume delete v --yes");
+    admin.run("weft user revoke sam");
+    let records = admin.json("weft audit --json");
+    let acts: Vec<_> = each(&records, "user").into_iter().zip(each(&records, "action")).collect();
+    let by_admin = ["user-added", "access-key-created", "user-renewed", "user-revoked"].map(|act| ("admin", act));
+    let by_sam = ["snapshot-deleted", "volume-made", "volume-promoted", "volume-deleted"].map(|act| ("sam", act));
+    for (user, action) in by_admin.into_iter().chain(by_sam) {
+        assert!(acts.contains(&(user.into(), action.into())), "{user} {action} in {acts:?}");
+    }
+
+    admin.run("rm sam");
+    assert_eq!(user(&admin, "sam", "--tenant beta").json("weft audit --json"), json!([]), "a namesake's records");
 }
 
 #[test]

@@ -21,6 +21,7 @@ mod grpc;
 mod guide;
 mod interrupted;
 mod kills;
+mod lifecycle;
 mod locks;
 mod many_files;
 mod memory;

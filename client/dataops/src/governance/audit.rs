@@ -1,6 +1,7 @@
 //! Reading the audit trail.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::time::Duration;
 
 use serde::Serialize;
@@ -59,11 +60,12 @@ pub async fn read(fs: &Fs, filter: &Filter) -> Result<Vec<Record>> {
             for event in events.iter_mut().filter(|event| event.volume.0 != 0) {
                 event.path = junctions::join(&prefixes[&event.volume], &event.path);
             }
-            events.retain(|event| below.as_ref().is_none_or(|dir| std::path::Path::new(&event.path).starts_with(dir)));
+            events.retain(|event| below.as_ref().is_none_or(|dir| concerns(event, dir)));
             // The servers record an access by name and one by inode apart.
             let same =
                 |event: &Event| (event.time_ms / 60_000, event.user.clone(), event.action.clone(), event.path.clone());
-            let is_access = |event: &Event| [action::READ, action::WRITE].contains(&event.action.as_str());
+            let is_access =
+                |event: &Event| [action::READ, action::WRITE].contains(&event.action.as_str()) && !event.is_count();
             events.retain(|event| !is_access(event) || seen.insert(same(event)));
             found.extend(events.into_iter().rev());
             before = earlier;
@@ -80,6 +82,11 @@ pub async fn read(fs: &Fs, filter: &Filter) -> Result<Vec<Record>> {
         detail,
     };
     Ok(newest.map(record).collect())
+}
+
+/// A count is of paths anywhere in a volume.
+fn concerns(event: &Event, dir: &str) -> bool {
+    Path::new(&event.path).starts_with(dir) || event.is_count() && Path::new(dir).starts_with(&event.path)
 }
 
 impl Filter {

@@ -28,7 +28,7 @@ pub struct PolicyInfo {
     pub approvers: String,
     /// Denials are recorded, and not enforced.
     pub audit_only: bool,
-    /// The directories that it is attached to, as far as the caller sees them.
+    /// The paths that it is attached to, as far as the caller sees them.
     pub paths: Vec<String>,
 }
 
@@ -54,7 +54,7 @@ pub struct DryRun {
 pub async fn list(fs: &Fs) -> Result<Vec<PolicyInfo>> {
     let (policies, mut paths) = (governance(fs).await?.rules.policies, attachments(fs).await?);
     let info = |policy: Policy| PolicyInfo {
-        paths: paths.remove(&policy.name).unwrap_or_default(),
+        paths: paths.remove(&policy.name).into_iter().flatten().map(|attached| attached.path).collect(),
         read: policy.read.to_string(),
         write: policy.write.to_string(),
         approvers: policy.approvers.to_string(),
@@ -73,7 +73,15 @@ fn missing(name: &str) -> Error {
     Error::NotFound(format!("there is no policy {name}: `weft policy list` shows them"))
 }
 
-async fn attachments(fs: &Fs) -> Result<BTreeMap<String, Vec<String>>> {
+/// A place where a policy is attached.
+struct Attached {
+    path: String,
+    volume: VolumeId,
+    path_in_volume: String,
+}
+
+/// By policy.
+async fn attachments(fs: &Fs) -> Result<BTreeMap<String, Vec<Attached>>> {
     let mut found = Vec::new();
     for volume in fs.client().volumes().await?.iter().filter(|volume| volume.ready && !volume.deleting) {
         let attached = fs.client().volume_by_id(volume.id).await?.attachments(fs.cred()).await.at(&volume.name)?;
@@ -83,7 +91,8 @@ async fn attachments(fs: &Fs) -> Result<BTreeMap<String, Vec<String>>> {
     let mut paths = BTreeMap::<_, Vec<_>>::new();
     for (volume, path, policies) in found {
         for policy in policies {
-            paths.entry(policy).or_default().push(junctions::join(&prefixes[&volume], &path));
+            let whole = junctions::join(&prefixes[&volume], &path);
+            paths.entry(policy).or_default().push(Attached { path: whole, volume, path_in_volume: path.clone() });
         }
     }
     Ok(paths)
@@ -109,17 +118,28 @@ pub async fn attach(fs: &Fs, name: &str, path: &str) -> Result<Vec<String>> {
     Ok(warnings)
 }
 
-/// Detaches a policy from a directory. The volume stays guarded.
+/// Detaches a policy from a path, and from the directory that is there. The volume stays guarded.
 pub async fn detach(fs: &Fs, name: &str, path: &str) -> Result<()> {
     let path = path::normalize(path)?;
-    let dir = fs.locate(&path).await?;
     // The policy itself need not exist: a mirror or a clone can carry the name of an unknown one.
     let attached = attachments(fs).await?.remove(name).unwrap_or_default();
-    if !attached.contains(&path) {
-        let places = if attached.is_empty() { "nothing that you can see".into() } else { attached.join(", ") };
+    let Some(found) = attached.iter().find(|each| each.path == path) else {
+        let places: Vec<&str> = attached.iter().map(|each| each.path.as_str()).collect();
+        let places = if places.is_empty() { "nothing that you can see".into() } else { places.join(", ") };
         return Err(Error::NotFound(format!("policy {name} is not attached to {path}, but to {places}")));
+    };
+
+    let volume = fs.client().volume_by_id(found.volume).await?;
+    let detached = volume.detach_policy(&found.path_in_volume, name).await.at(&path);
+    // Below feature level 6, policies are attached only to directories, and older nodes cannot decode the request.
+    let refusal = detached.as_ref().err().and_then(Error::refusal);
+    if matches!(refusal, Some(Refusal::UpgradeRequired { .. } | Refusal::Invalid { .. }))
+        && let Ok(dir) = fs.locate(&path).await
+        && dir.volume.info().id == found.volume
+    {
+        return dir.volume.set_policy(dir.found.ino, name, false).await.at(&path);
     }
-    dir.volume.set_policy(dir.found.ino, name, false).await.at(&path)
+    detached
 }
 
 /// The junctions below a directory, and its files that also have a name outside it.

@@ -32,7 +32,7 @@ struct Referenced {
 impl Replicator {
     /// Carries out a request for a verification, and records the result.
     pub(super) async fn verify(&mut self, target: &Target, request: &Check) -> Result<(), Refusal> {
-        let Offered { volume: theirs, base, .. } = self.offer(target).await?;
+        let (Offered { volume: theirs, base, .. }, _) = self.offer(target).await?;
         if base.id != target.base.id {
             return Err(no_common(target));
         }

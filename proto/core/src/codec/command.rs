@@ -124,6 +124,7 @@ code_enum!(Step {
     170 => RemoveSessions { sessions },
     180 => SkipInodes { volumes, random },
     181 => Relocate { volume, moves },
+    182 => Rebind { volume, change },
     200 => Mirror { volume, step },
 });
 code_struct!(Piece { offset, len, sum });

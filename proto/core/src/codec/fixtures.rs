@@ -39,6 +39,7 @@ use crate::mirror::step::{Laid, MirrorStep};
 use crate::mirror::{Book, Check, Done, Follower, MirrorOp, Point, State, Tally, Target, Terms, Transfer, Trouble};
 use crate::name::{Name, XattrName};
 use crate::namespace::atime::Access;
+use crate::namespace::bindings::{Binding, Bindings, Bound, Rebinding};
 use crate::namespace::clone::{Origin, Settling};
 use crate::namespace::compact::Piece;
 use crate::namespace::inode::*;
@@ -108,7 +109,7 @@ fn formats() -> Vec<Format> {
         Volume XattrMode XattrName Expect FileMetadata Revision Source Switch AccessKey KeyCommand
         AccessRequest Attachment CatalogEntry Change Counters Event Expr Grant Guard Inspection Membership Policy
         PolicyUpdate RequestState Room Rules Tenant TenantUpdate VolumeAsk GovernAsk GovernAnswer NewGroup Move
-        NumberSkip
+        NumberSkip Bound Binding Bindings Rebinding
     }
 }
 
@@ -137,7 +138,7 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         site_catalog(crate::ids::SlotId(7), ino) guard(space) reserved(volume)
         ended_clients(space, 7) site_new_group(GroupId(7)) site_next_group() site_client_block(7) site_next_tenant()
         site_volume(volume) small(volume, ino) snapshot(volume, epoch) snapshot_name(volume, &name) space(space)
-        write_lease(volume, ino) xattr(volume, ino, &xattr) site_number_skip()
+        write_lease(volume, ino) xattr(volume, ino, &xattr) site_number_skip() bindings(space)
     };
     all.push(("versioned_record", encode_born(epoch, &Dirent::Inode { ino, kind: Kind::File })));
     all.push(("tombstone", encode_gone(epoch)));

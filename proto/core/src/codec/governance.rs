@@ -8,6 +8,7 @@ use crate::governance::{
     Change, Counters, Expr, GovernAnswer, GovernAsk, Grant, Inspection, Membership, Policy, PolicyUpdate, Rules,
     Tenant, TenantUpdate, VolumeAsk,
 };
+use crate::namespace::bindings::{Binding, Bindings, Bound, Rebinding};
 use crate::namespace::labels::{Attachment, Guard};
 use crate::namespace::lease::Room;
 
@@ -56,7 +57,7 @@ code_enum!(GovernAsk {
     4 => Audit { changes, before, since_ms },
     5 => Catalog { after, words },
 });
-code_enum!(VolumeAsk { 1 => Inspect(inos), 2 => Attachments, 3 => Catalog { dir, document } });
+code_enum!(VolumeAsk { 1 => Inspect(inos), 2 => Attachments, 3 => Catalog { dir, document }, 4 => Detach { path, policy } });
 code_enum!(GovernAnswer {
     1 => Done,
     2 => Rules { rules, caller, users },
@@ -69,6 +70,10 @@ code_enum!(GovernAnswer {
 code_struct!(Inspection { policies, readable, ancestry });
 code_struct!(Guard { attachments });
 code_struct!(Attachment { dir, born, policies });
+code_struct!(Bound { policy, path, dir });
+code_struct!(Binding { bound, owner, volumes });
+code_struct!(Bindings { version, list });
+code_struct!(Rebinding { bindings, adopted, labels, changes_rights });
 code_struct!(Room { bytes, inodes });
 
 /// Encoded as its text.

@@ -18,6 +18,7 @@ pub const MAX_BATCH: usize = 256;
 pub const MAX_TEXT: usize = 1024;
 /// The events that one page examines.
 const PAGE_EVENTS: u64 = 2048;
+const FURTHER: &str = " further paths: ";
 
 /// The actions of the ring of accesses. All others are changes.
 pub mod action {
@@ -59,6 +60,17 @@ impl Event {
         ![READ, WRITE, DENIED, WOULD_DENY, SEARCH].contains(&self.action.as_str())
     }
 
+    /// The record of `count` accesses like this one, anywhere in its volume, whose paths are not listed.
+    #[must_use]
+    pub fn for_further(self, count: u64) -> Event {
+        Event { path: String::new(), detail: format!("{count}{FURTHER}{}", self.detail), ..self }
+    }
+
+    /// Whether it is a result of [`Event::for_further`].
+    pub fn is_count(&self) -> bool {
+        self.detail.split_once(FURTHER).is_some_and(|(count, _)| count.parse::<u64>().is_ok())
+    }
+
     /// Cuts its texts to [`MAX_TEXT`].
     #[must_use]
     pub fn bounded(mut self) -> Event {
@@ -77,6 +89,11 @@ pub(super) fn append(cx: &mut Context<'_, '_>, event: Event) {
         cx.out.remove(keys::site_event(changes, oldest));
     }
     *count += 1;
+}
+
+/// A user of another tenant may have had the same name.
+fn is_own(caller: &Principal, event: &Event) -> bool {
+    caller.name == event.user && caller.sees(event.tenant)
 }
 
 /// The events of a ring before the position `before`, oldest first, and the position of the page before them; 0 if none
@@ -98,7 +115,7 @@ pub fn page(
         let event: Event = codec::decode(value).map_err(|err| damaged(key, &err))?;
         any_recent |= event.time_ms >= since_ms;
         if event.time_ms >= since_ms
-            && caller.is_none_or(|caller| governs(caller, event.tenant) || caller.name == event.user)
+            && caller.is_none_or(|caller| governs(caller, event.tenant) || is_own(caller, &event))
         {
             events.push(event);
         }

@@ -35,6 +35,8 @@ pub enum VolumeAsk {
     Attachments,
     /// `Done`. Stores or removes the catalog entry of a directory that the caller may change.
     Catalog { dir: Ino, document: Option<String> },
+    /// `Done`. Detaches a policy from a path that `Attachments` lists. Needs feature level 6.
+    Detach { path: String, policy: String },
 }
 
 /// The answer to an [`GovernAsk`] or a [`VolumeAsk`].

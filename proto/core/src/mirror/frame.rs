@@ -10,6 +10,7 @@ use crate::codec::{self, CodecError};
 use crate::ids::{ChunkId, Epoch, NodeId, PgId, SiteId, VolumeId};
 use crate::level::FeatureLevel;
 use crate::name::Name;
+use crate::namespace::bindings::Bound;
 use crate::refusal::Refusal;
 use crate::time::Timestamp;
 
@@ -155,6 +156,15 @@ pub enum Told {
     },
     /// The SHA-256 of a chunk's data.
     Digest(Bytes),
+    /// `Offered`, for a guarded volume. Needs [`FeatureLevel::RECOVERY`].
+    Governed {
+        /// The snapshots.
+        offered: Offered,
+        /// Where policies apply in the volume now.
+        policies: Vec<Bound>,
+        /// Whether the labels of its directories say the same.
+        is_labelled: bool,
+    },
 }
 
 /// The handshake message that identifies a peer.

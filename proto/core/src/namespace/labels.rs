@@ -1,8 +1,9 @@
 //! Guarded spaces, and the policies that are attached in them.
 //!
-//! One record for each space is what counts, so an attachment also governs earlier snapshots and clones. The directory
-//! itself has the same labels, and the root a flag, only so that mirrors carry them.
+//! Below feature level 6, the space's record lists the directories with policies. From then on, [`super::bindings`] take
+//! their place. A directory has its policies as labels, and the root a flag, only for mirrors at sites below that level.
 
+use super::bindings::Bound;
 use super::fail::Fail;
 use super::flags::Flags;
 use super::inode::{Inode, Kind};
@@ -13,6 +14,7 @@ use super::{lease, records};
 use crate::access::principal::check_name;
 use crate::ids::{Ino, SpaceId, VolumeId};
 use crate::limits::{MAX_DEPTH, MAX_LABELS};
+use crate::name::Name;
 use crate::refusal::Refusal;
 use crate::time::Timestamp;
 use crate::view::{View, ViewError};
@@ -51,6 +53,14 @@ impl Guard {
         records::get(view, &keys::guard(space))
     }
 
+    /// Whether a space is guarded.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub fn exists(view: &dyn View, space: SpaceId) -> Result<bool, ViewError> {
+        Ok(view.get(&keys::guard(space))?.is_some())
+    }
+
     /// As [`Guard::of`], with the space of a volume.
     ///
     /// # Errors
@@ -58,6 +68,18 @@ impl Guard {
     pub fn of_volume(view: &dyn View, volume: VolumeId) -> Result<Option<(SpaceId, Guard)>, ViewError> {
         let Some(crate::record::Head { space, .. }) = records::get(view, &keys::head(volume))? else { return Ok(None) };
         Ok(Guard::of(view, space)?.map(|guard| (space, guard)))
+    }
+
+    /// Its attachments, which have no paths.
+    pub(crate) fn bounds(&self) -> Vec<Bound> {
+        let mut bounds = Vec::new();
+        for Attachment { dir, born, policies } in &self.attachments {
+            let path: Vec<Name> = Name::parse(format!("#{dir}")).into_iter().collect();
+            let bound =
+                |policy: &String| Bound { policy: policy.clone(), path: path.clone(), dir: Some((*dir, *born)) };
+            bounds.extend(policies.iter().map(bound));
+        }
+        bounds
     }
 
     /// The policies on one directory.
@@ -89,19 +111,15 @@ impl Guard {
     }
 }
 
-fn labels(inode: &Inode) -> &[String] {
+pub(crate) fn labels(inode: &Inode) -> &[String] {
     inode.extension.as_ref().map_or(&[], |extension| &extension.labels)
 }
 
 /// Guards the space, and attaches or detaches a policy. The leader has checked the caller's role.
 pub(crate) fn label(tx: &mut Tx<'_>, ino: Ino, policy: Option<&str>, attach: bool) -> Result<Outcome, Fail> {
-    // No cache may outlive the rules under which it was filled.
-    for (volume, _) in machine::volume_list(tx.group)?.into_iter().filter(|(_, space)| *space == tx.head.space) {
-        if let Some(dir) = lease::first_leased(tx.group, volume)? {
-            return Err(Refusal::Leased { volume, dir }.into());
-        }
-    }
-    let (mut guard, mut dir) = (Guard::of(&tx.out, tx.head.space)?.unwrap_or_default(), tx.any_directory(ino)?);
+    check_unleased(tx)?;
+    let mut guard = Guard::of(&tx.out, tx.head.space)?.unwrap_or_default();
+    let dir = tx.any_directory(ino)?;
     let mut policies = guard.policies_on(ino, &dir).to_vec();
     if let Some(policy) = policy {
         check_name(policy)?;
@@ -117,13 +135,29 @@ pub(crate) fn label(tx: &mut Tx<'_>, ino: Ino, policy: Option<&str>, attach: boo
         MAX_ATTACHMENTS as u64,
     )?;
     tx.out.put(keys::guard(tx.head.space), codec::encode(&guard));
+    mark(tx, ino, policies).map(|()| Outcome::Done)
+}
+
+/// No cache may outlive the rules under which it was filled.
+pub(crate) fn check_unleased(tx: &Tx<'_>) -> Result<(), Fail> {
+    for (volume, _) in machine::volume_list(tx.group)?.into_iter().filter(|(_, space)| *space == tx.head.space) {
+        if let Some(dir) = lease::first_leased(tx.group, volume)? {
+            return Err(Refusal::Leased { volume, dir }.into());
+        }
+    }
+    Ok(())
+}
+
+/// Sets the labels of a directory, and the root's flag.
+pub(crate) fn mark(tx: &mut Tx<'_>, ino: Ino, policies: Vec<String>) -> Result<(), Fail> {
+    let mut dir = tx.any_directory(ino)?;
     dir.extend(|extension| extension.labels = policies);
     dir.ctime = tx.now;
     tx.put_inode(ino, &dir);
     let mut root = tx.any_directory(Ino::ROOT)?;
     root.set_flags(root.flags().with(Flags::GUARDED));
     tx.put_inode(Ino::ROOT, &root);
-    Ok(Outcome::Done)
+    Ok(())
 }
 
 /// Takes over the labels of an inode that a mirror has received. `own` is the inode that it replaces.

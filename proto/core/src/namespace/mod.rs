@@ -5,6 +5,7 @@
 
 pub mod atime;
 pub mod audit;
+pub mod bindings;
 pub mod clone;
 pub mod compact;
 mod ended;

@@ -5,6 +5,7 @@ mod reclaim;
 
 pub(crate) use self::drop_volume::{add_reference, drop_volume, release};
 pub(crate) use self::reclaim::{finish_truncation, forget, reap, reap_one};
+use super::bindings::Rebinding;
 use super::compact::Piece;
 use super::relocate::Move;
 use crate::ids::{ChunkId, ClientId, Ino, PgId, SpaceId, VolumeId};
@@ -93,6 +94,13 @@ pub enum Step {
         volume: VolumeId,
         /// At most [`super::relocate::MAX_MOVES`] moves.
         moves: Vec<Move>,
+    },
+    /// Changes where policies apply ([`super::bindings`]). Fails with `Changed` if another change came first.
+    Rebind {
+        /// The volume in which the change is made.
+        volume: VolumeId,
+        /// The change.
+        change: Box<Rebinding>,
     },
 }
 

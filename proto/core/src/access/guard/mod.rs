@@ -4,24 +4,30 @@
 //! path: every directory on the way must be searchable, and every policy on the way must allow the request. For that to
 //! be exact, all hard links of a file are in one directory.
 
+mod edit;
 mod paths;
+mod place;
 mod requests;
+mod scope;
 
-use std::collections::BTreeSet;
+use std::cell::OnceCell;
 
+use self::place::Place;
 use super::principal::Principal;
 use super::{EXECUTE, READ, WRITE, owns, verdict};
 use crate::entry::Cred;
 use crate::governance::{Decision, Inspection, Right, Rules, governs};
 use crate::ids::{Epoch, Ino, TenantId, VolumeId};
 use crate::name::Name;
+use crate::namespace::bindings::{Binding, Bound};
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Inode, Kind};
-use crate::namespace::labels::{Guard, ancestry};
+use crate::namespace::labels::Guard;
 use crate::namespace::layers::Layers;
 use crate::namespace::{records, snapshot};
 use crate::refusal::Refusal;
 use crate::view::{View, ViewError};
+pub use edit::{Edit, for_mirror};
 pub use paths::{attachments, byte_quota, is_ledger, path_of};
 pub(crate) use requests::check_write_back;
 pub use requests::target_of;
@@ -73,33 +79,13 @@ pub struct Judge<'a> {
     volume: VolumeId,
     guard: &'a Guard,
     subject: Subject<'a>,
+    bindings: OnceCell<Vec<Binding>>,
+    /// The directories that the request moves away from the paths that govern them.
+    moved: Vec<Bound>,
     /// For the audit trail.
     pub notes: Vec<Note>,
     /// The caller opens a file that it may not read, so the answer must have no extents.
     pub withhold_data: bool,
-}
-
-/// An inode with what governs it.
-struct Place<'a> {
-    target: Target,
-    /// The inode first.
-    chain: Vec<(Ino, Inode)>,
-    policies: BTreeSet<&'a str>,
-}
-
-impl Place<'_> {
-    fn inode(&self) -> &Inode {
-        &self.chain[0].1
-    }
-
-    fn named(mut self, name: &Name) -> Self {
-        self.target.name = Some(name.clone());
-        self
-    }
-
-    fn is_reachable(&self, cred: &Cred) -> bool {
-        self.chain[1..].iter().all(|(_, dir)| verdict(cred, dir.into(), EXECUTE).is_allowed())
-    }
 }
 
 /// Permissions for a call on an open file. As in NFS, the owner always passes, because it may have changed the mode since.
@@ -127,7 +113,21 @@ fn split<T>(result: Result<T, Fail>) -> Result<Result<T, Refusal>, ViewError> {
 impl<'a> Judge<'a> {
     /// For a volume of the space that `guard` is the record of.
     pub fn new(view: &'a dyn View, volume: VolumeId, guard: &'a Guard, subject: Subject<'a>) -> Judge<'a> {
-        Judge { view, volume, guard, subject, notes: Vec::new(), withhold_data: false }
+        Judge {
+            view,
+            volume,
+            guard,
+            subject,
+            bindings: OnceCell::new(),
+            moved: Vec::new(),
+            notes: Vec::new(),
+            withhold_data: false,
+        }
+    }
+
+    /// What must be stored before an allowed mutation is proposed, so that its data stays governed.
+    pub fn prerequisite(&self) -> Option<Edit> {
+        (!self.moved.is_empty() || !self.guard.attachments.is_empty()).then(|| Edit::Keep(self.moved.clone()))
     }
 
     /// What governs an inode; `None` if it does not exist.
@@ -142,7 +142,7 @@ impl<'a> Judge<'a> {
             let permitted = place.is_reachable(cred) && verdict(cred, inode.into(), mask).is_allowed();
             let shown = place.chain.iter().filter(|_| governs(user, tenant));
             Inspection {
-                policies: place.policies.iter().map(|policy| policy.to_string()).collect(),
+                policies: place.policies.iter().cloned().collect(),
                 readable: permitted && self.allows(&place, Right::Read),
                 ancestry: shown.map(|(ino, inode)| records::attr(self.volume, *ino, inode)).collect(),
             }
@@ -164,53 +164,33 @@ impl<'a> Judge<'a> {
         }))
     }
 
-    fn place(&self, epoch: Option<Epoch>, ino: Ino) -> Result<Place<'a>, Fail> {
-        self.place_in(self.volume, epoch, ino)
-    }
-
-    fn place_in(&self, volume: VolumeId, epoch: Option<Epoch>, ino: Ino) -> Result<Place<'a>, Fail> {
-        let (chain, guard) = (ancestry(&seen(self.view, volume, epoch)?, volume, ino)?, self.guard);
-        let policies = match chain.last() {
-            Some((Ino::ROOT, _)) => {
-                chain.iter().flat_map(|(ino, dir)| guard.policies_on(*ino, dir)).map(String::as_str).collect()
-            }
-            // Its directory is gone, and could have been under any of them.
-            _ => self.all_policies(),
-        };
-        Ok(Place { target: Target { epoch, ino, name: None }, chain, policies })
-    }
-
-    fn all_policies(&self) -> BTreeSet<&'a str> {
-        self.guard.attachments.iter().flat_map(|each| &each.policies).map(String::as_str).collect()
-    }
-
     /// An inode that the caller's ids reach by some path.
-    fn reach(&mut self, epoch: Option<Epoch>, ino: Ino) -> Result<Place<'a>, Fail> {
+    fn reach(&mut self, epoch: Option<Epoch>, ino: Ino) -> Result<Place, Fail> {
         let place = self.place(epoch, ino)?;
         if place.is_reachable(self.subject.cred) { Ok(place) } else { Err(self.deny(&place, Right::Read, "")) }
     }
 
     /// The first policy with a decision that `objects`.
-    fn objector(&self, place: &Place<'a>, right: Right, objects: fn(Decision<'_>) -> bool) -> Option<&'a str> {
+    fn objector<'p>(&self, place: &'p Place, right: Right, objects: fn(Decision<'_>) -> bool) -> Option<&'p str> {
         let Subject { user, rules, tenant, now, gateway, .. } = self.subject;
         place
             .policies
             .iter()
-            .copied()
+            .map(String::as_str)
             .find(|policy| !gateway && objects(rules.decide(policy, tenant, user, right, now)))
     }
 
-    fn allows(&self, place: &Place<'a>, right: Right) -> bool {
+    fn allows(&self, place: &Place, right: Right) -> bool {
         self.objector(place, right, |decision| !decision.allows()).is_none()
     }
 
     /// Whether it would also be allowed if every policy were enforced.
-    fn allows_strictly(&self, place: &Place<'a>, right: Right) -> bool {
+    fn allows_strictly(&self, place: &Place, right: Right) -> bool {
         self.objector(place, right, |decision| !matches!(decision, Decision::Matches | Decision::Granted(_))).is_none()
     }
 
     /// Checks the policies, and notes the outcome.
-    fn require(&mut self, place: &Place<'a>, right: Right) -> Result<(), Fail> {
+    fn require(&mut self, place: &Place, right: Right) -> Result<(), Fail> {
         use crate::governance::audit::action;
         if let Some(policy) = self.objector(place, right, |decision| !decision.allows()) {
             return Err(self.deny(place, right, policy));
@@ -219,7 +199,7 @@ impl<'a> Judge<'a> {
             _ if place.policies.is_empty() => return Ok(()),
             Some(policy) => (action::WOULD_DENY, policy.into()),
             None => {
-                let all: Vec<_> = place.policies.iter().copied().collect();
+                let all: Vec<_> = place.policies.iter().map(String::as_str).collect();
                 (if right == Right::Read { action::READ } else { action::WRITE }, all.join(", "))
             }
         };
@@ -228,7 +208,7 @@ impl<'a> Judge<'a> {
     }
 
     /// [`Judge::require`], and the file's own permissions, which outside a guarded space are checked only at open.
-    fn require_open(&mut self, place: &Place<'a>, right: Right) -> Result<(), Fail> {
+    fn require_open(&mut self, place: &Place, right: Right) -> Result<(), Fail> {
         match may_use(self.subject.cred, place.inode(), if right == Right::Read { READ } else { WRITE }) {
             true => self.require(place, right),
             false => Err(self.deny(place, right, "")),
@@ -236,7 +216,7 @@ impl<'a> Judge<'a> {
     }
 
     /// Following a path needs either right. Governors may follow any, to attach and explain policies.
-    fn require_search(&mut self, place: &Place<'a>) -> Result<(), Fail> {
+    fn require_search(&mut self, place: &Place) -> Result<(), Fail> {
         let either = [Right::Read, Right::Write].into_iter().any(|right| self.allows_strictly(place, right));
         match either || governs(self.subject.user, self.subject.tenant) {
             true => Ok(()),
@@ -244,7 +224,7 @@ impl<'a> Judge<'a> {
         }
     }
 
-    fn deny(&mut self, place: &Place<'a>, right: Right, policy: &str) -> Fail {
+    fn deny(&mut self, place: &Place, right: Right, policy: &str) -> Fail {
         let action = crate::governance::audit::action::DENIED;
         self.notes = vec![Note { target: place.target.clone(), right, action, policies: policy.into() }];
         Refusal::Denied.into()

@@ -1,11 +1,16 @@
 //! Paths of inodes, for people. No inode knows its name, so each directory on the way is searched for it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
+use super::place::{descend, locate};
 use super::{Judge, Subject, Target, seen, split};
+use crate::access::EXECUTE;
 use crate::governance::governs;
 use crate::ids::{Ino, VolumeId};
 use crate::keys;
+use crate::name::Name;
+use crate::namespace::bindings::Bound;
 use crate::namespace::fail::Fail;
 use crate::namespace::flags::Flags;
 use crate::namespace::inode::Dirent;
@@ -27,30 +32,53 @@ pub fn path_of(view: &dyn View, volume: VolumeId, target: &Target) -> Result<Str
         if let Some(epoch) = target.epoch {
             path = format!("/.snapshot/{}", snapshot::of_epoch(view, volume, epoch)?.name);
         }
-        for (ino, inode) in ancestry(&layers, volume, target.ino)?.iter().rev().filter(|(ino, _)| *ino != Ino::ROOT) {
-            path = format!("{path}/{}", name_of(&layers, volume, inode.parent, *ino)?);
-        }
-        Ok::<_, Fail>(path)
+        Ok::<_, Fail>(path + &text(&search_path(&layers, volume, target.ino, MAX_SEARCHED)?))
     };
     let path = split(find())?.unwrap_or_else(|_| format!("/#{}", target.ino));
     Ok(target.name.iter().fold(path, |path, name| format!("{path}/{}", String::from_utf8_lossy(name.as_bytes()))))
 }
 
-fn name_of(view: &dyn View, volume: VolumeId, dir: Ino, wanted: Ino) -> Result<String, ViewError> {
-    let (mut name, mut left) = (format!("#{wanted}"), MAX_SEARCHED);
+/// A path as people see it.
+pub(super) fn text(path: &[Name]) -> String {
+    path.iter().map(|name| format!("/{}", String::from_utf8_lossy(name.as_bytes()))).collect()
+}
+
+/// The exact path of an inode, however large the directories are.
+pub(super) fn names_to(view: &dyn View, volume: VolumeId, ino: Ino) -> Result<Vec<Name>, Fail> {
+    search_path(view, volume, ino, usize::MAX)
+}
+
+fn search_path(view: &dyn View, volume: VolumeId, ino: Ino, limit: usize) -> Result<Vec<Name>, Fail> {
+    let chain = ancestry(view, volume, ino)?;
+    let below_root = chain.iter().rev().filter(|(ino, _)| *ino != Ino::ROOT);
+    below_root.map(|(ino, inode)| name_of(view, volume, inode.parent, *ino, limit)).collect()
+}
+
+fn name_of(view: &dyn View, volume: VolumeId, dir: Ino, wanted: Ino, mut left: usize) -> Result<Name, Fail> {
+    let mut name = format!("#{wanted}").into_bytes();
     records::scan(view, keys::dirents(volume, dir, None), |key, value| {
         if matches!(records::born(key, value)?, Dirent::Inode { ino, .. } if ino == wanted) {
             let found = keys::ino_and_rest(key).and_then(|(_, rest)| keys::name_rest(rest));
-            name = String::from_utf8_lossy(found.map_err(|err| records::damaged(key, &err))?).into_owned();
+            name = found.map_err(|err| records::damaged(key, &err))?.to_vec();
             return Ok(ControlFlow::Break(()));
         }
         left -= 1;
         Ok(if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     })?;
-    Ok(name)
+    Ok(Name::parse(name)?)
 }
 
-/// The directories of a volume that have policies, by path. A caller sees those whose name it could look up.
+/// Where a policy is attached: at its path or, if it is bound to a directory that still exists, where that is.
+pub(super) fn shown(view: &dyn View, volume: VolumeId, bound: &Bound) -> Result<String, Fail> {
+    match locate(view, volume, bound)? {
+        Some((ino, _)) if descend(view, volume, Ino::ROOT, &bound.path)? != (ino, true) => {
+            Ok(text(&names_to(view, volume, ino)?))
+        }
+        _ => Ok(text(&bound.path)),
+    }
+}
+
+/// The paths and directories of a volume that have policies, by path. A caller sees those whose name it could look up.
 ///
 /// # Errors
 /// The store failed.
@@ -60,19 +88,30 @@ pub fn attachments(
     guard: &Guard,
     subject: Subject<'_>,
 ) -> Result<Vec<(String, Vec<String>)>, ViewError> {
-    let (mut judge, mut found) = (Judge::new(view, volume, guard, subject), Vec::new());
-    for each in &guard.attachments {
-        let dir = split(judge.place(None, each.dir))?
-            .ok()
-            .filter(|dir| dir.inode().nlink > 0 && each.is_on(each.dir, dir.inode()));
-        if let Some(dir) = dir
-            && (governs(subject.user, subject.tenant) || judge.query(&Query::Getattr { ino: each.dir })?.is_ok())
-        {
-            found.push((path_of(view, volume, &dir.target)?, each.policies.clone()));
+    let mut judge = Judge::new(view, volume, guard, subject);
+    let mut found = BTreeMap::<String, BTreeSet<String>>::new();
+    let mut list = || {
+        let layers = seen(view, volume, None)?;
+        let own = judge.bindings()?.iter().filter(|each| each.holds_in(volume)).map(|each| each.bound.clone());
+        let mut bounds: Vec<Bound> = own.collect();
+        for bound in guard.bounds() {
+            bounds.extend(locate(&layers, volume, &bound)?.map(|_| bound));
         }
-    }
-    found.sort();
-    Ok(found)
+
+        for bound in bounds {
+            let query = match locate(&layers, volume, &bound)? {
+                Some((ino, _)) => Query::Getattr { ino },
+                None => Query::Access { ino: descend(&layers, volume, Ino::ROOT, &bound.path)?.0, mask: EXECUTE },
+            };
+            if governs(subject.user, subject.tenant) || judge.query(&query)?.is_ok() {
+                found.entry(shown(&layers, volume, &bound)?).or_default().insert(bound.policy);
+            }
+        }
+        Ok(())
+    };
+    // A volume that is being deleted has none.
+    let _ = split(list())?;
+    Ok(found.into_iter().map(|(path, policies)| (path, policies.into_iter().collect())).collect())
 }
 
 /// Whether a directory holds releases.

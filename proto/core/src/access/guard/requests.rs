@@ -1,15 +1,17 @@
 //! What each query and each mutation needs in a guarded space. Both matches are exhaustive.
 
-use super::{Judge, Place, Subject, Target, may_use, split};
+use super::place::{Place, descend};
+use super::{Judge, Note, Subject, Target, may_use, seen, split};
 use crate::access::{READ, WRITE};
 use crate::governance::Right::{self, Read, Write};
 use crate::ids::{ClientId, Epoch, Ino, VolumeId};
 use crate::name::Name;
+use crate::namespace::bindings::Bound;
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Dirent, ExtentBody, Kind};
 use crate::namespace::labels::ancestry;
 use crate::namespace::op::{Held, Op, RenameMode};
-use crate::namespace::query::Query;
+use crate::namespace::query::{Answer, Query};
 use crate::namespace::records;
 use crate::namespace::switch::Source;
 use crate::refusal::Refusal;
@@ -22,6 +24,42 @@ impl<'a> Judge<'a> {
     /// The store failed.
     pub fn query(&mut self, query: &Query) -> Result<Result<(), Refusal>, ViewError> {
         split(self.query_at(None, query))
+    }
+
+    /// Notes each file whose contents are in the answer to an allowed query, and removes those that have policies
+    /// beyond their directory's.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub fn screen_files(&mut self, query: &Query, answer: &mut Answer) -> Result<(), ViewError> {
+        let Answer::Contents { files, .. } = answer else { return Ok(()) };
+        let (epoch, query) = match query {
+            Query::At { epoch, query } => (Some(*epoch), &**query),
+            query => (None, query),
+        };
+        let Query::Contents { dir, .. } = query else { return Ok(()) };
+
+        let all = std::mem::take(files);
+        let keep = || {
+            let place = self.place(epoch, *dir)?;
+            let now = seen(self.view, self.volume, None)?;
+            let is_on_the_way = !place.ways.is_empty() || self.place(None, *dir).is_ok_and(|now| !now.ways.is_empty());
+            for (attr, extents) in all {
+                let has_moved = epoch.is_some()
+                    && records::inode_if(&now, self.volume, attr.ino)?.is_some_and(|file| file.parent != *dir);
+                if !(is_on_the_way || has_moved) || self.place(epoch, attr.ino)?.policies.is_subset(&place.policies) {
+                    files.push((attr, extents));
+                }
+            }
+            Ok(())
+        };
+        let _ = split(keep())?;
+
+        if let Some(note) = self.notes.last().cloned() {
+            let of = |ino| Note { target: Target { epoch, ino, name: None }, ..note.clone() };
+            self.notes.extend(files.iter().map(|(file, _)| of(file.ino)));
+        }
+        Ok(())
     }
 
     /// Decides a mutation. A request for read leases loses the directories that the caller may not cache.
@@ -44,7 +82,7 @@ impl<'a> Judge<'a> {
         for item in items {
             if last.as_ref().is_none_or(|(last, _)| (last.root, &last.cred) != (item.root, &item.cred)) {
                 self.subject = Subject { cred: &item.cred, ..self.subject };
-                last = Some((item, split(self.change(item.root, None).map(drop))?));
+                last = Some((item, split(self.change_all(item.root))?));
             }
             all.extend(last.iter().map(|(_, decided)| decided.clone().and(check_chunks(client, &item.op))));
         }
@@ -78,7 +116,7 @@ impl<'a> Judge<'a> {
             Query::Obstacle { ino, .. } => self.require_search(&self.place(epoch, *ino)?),
             // A diff names files anywhere in the volume.
             Query::Changes { .. } => {
-                let everything = Place { policies: self.all_policies(), ..self.place(None, Ino::ROOT)? };
+                let everything = Place { policies: self.all_policies()?, ..self.place(None, Ino::ROOT)? };
                 self.require(&everything, Read)
             }
             Query::Statfs
@@ -98,15 +136,11 @@ impl<'a> Judge<'a> {
 
     /// An inode's attributes belong to the listing of its directory.
     fn stat(&mut self, epoch: Option<Epoch>, ino: Ino) -> Result<(), Fail> {
-        let mut place = self.reach(epoch, ino)?;
-        if !self.guard.policies_on(ino, place.inode()).is_empty() {
-            let above = place.chain[1..].iter().flat_map(|(ino, dir)| self.guard.policies_on(*ino, dir));
-            place.policies = above.map(String::as_str).collect();
-        }
-        self.require_search(&place)
+        let place = self.reach(epoch, ino)?;
+        self.require_search(&Place { policies: place.above.clone(), ..place })
     }
 
-    fn access(&mut self, epoch: Option<Epoch>, ino: Ino, mask: u8) -> Result<Place<'a>, Fail> {
+    fn access(&mut self, epoch: Option<Epoch>, ino: Ino, mask: u8) -> Result<Place, Fail> {
         let place = self.reach(epoch, ino)?;
         if mask & (READ | WRITE) == 0 {
             self.require_search(&place)?;
@@ -119,23 +153,27 @@ impl<'a> Judge<'a> {
 
     fn mutation(&mut self, client: ClientId, op: &Op) -> Result<(), Fail> {
         match op {
-            Op::Mkdir { parent, name, .. }
-            | Op::Create { parent, name, .. }
+            Op::Mkdir { parent, name, .. } => self.make_directory(*parent, name),
+            Op::PutFiles { dir, files, .. } => {
+                let place = self.change(*dir)?;
+                let names = files.iter().map(|(name, _)| name).filter(|_| !place.ways.is_empty());
+                names.into_iter().try_for_each(|name| self.change_entry(*dir, name).map(drop))
+            }
+            Op::Create { parent, name, .. }
             | Op::Mknod { parent, name, .. }
             | Op::Symlink { parent, name, .. }
             | Op::Unlink { parent, name }
             | Op::Rmdir { parent, name }
             | Op::MakeJunction { parent, name, .. }
-            | Op::RemoveJunction { parent, name } => self.change(*parent, Some(name)).map(drop),
+            | Op::RemoveJunction { parent, name } => self.change_entry(*parent, name).map(drop),
             Op::Tmpfile { parent: ino, .. }
             | Op::Setattr { ino, .. }
             | Op::SetXattr { ino, .. }
             | Op::RemoveXattr { ino, .. }
-            | Op::PutFiles { dir: ino, .. }
             | Op::Seal { dir: ino, .. }
             | Op::Discard { dir: ino }
             | Op::BeginLedger { dir: ino, .. }
-            | Op::EndLedger { dir: ino } => self.change(*ino, None).map(drop),
+            | Op::EndLedger { dir: ino } => self.change(*ino).map(drop),
             Op::Commit(commit) => check_chunks(client, op).map_err(Fail::from).and(self.write(commit.ino).map(drop)),
             Op::Truncate { ino, .. } | Op::Allocate { ino, .. } => self.write(*ino).map(drop),
             Op::CopyRange { source_volume, source, target, .. } => self.copy((*source_volume, *source), *target),
@@ -152,17 +190,22 @@ impl<'a> Judge<'a> {
                 Source::Entry { parent, name } => self.move_entry((*parent, name), (switch.parent, &switch.name)),
                 Source::Unnamed { ino, .. } => self.link(*ino, switch.parent, &switch.name),
                 Source::Nothing | Source::Inline { .. } | Source::Symlink { .. } => {
-                    self.change(switch.parent, Some(&switch.name)).map(drop)
+                    self.change_entry(switch.parent, &switch.name).map(drop)
                 }
             },
             // Its holder serves reads and writes itself. Without the lease, each of them is decided and audited.
             Op::Lease { dir, .. } | Op::Reserve { dir, .. } => {
                 let dir = self.place(None, *dir)?;
+                if !dir.ways.is_empty() {
+                    return Err(
+                        Refusal::Unsupported { what: "a lease on the way to a path with a policy".into() }.into()
+                    );
+                }
                 let allowed = self.allows_strictly(&dir, Read) && self.allows_strictly(&dir, Write);
                 if allowed { Ok(()) } else { Err(Refusal::Denied.into()) }
             }
             Op::Lock { ino, held, .. } if !held.is_empty() => self.require_search(&self.place(None, *ino)?),
-            Op::DropSnapshot { .. } => self.change(Ino::ROOT, None).map(drop),
+            Op::DropSnapshot { .. } => self.change(Ino::ROOT).map(drop),
             Op::Lock { .. }
             | Op::Accessed { .. }
             | Op::Share { .. }
@@ -179,13 +222,50 @@ impl<'a> Judge<'a> {
     }
 
     /// A change whose permissions the state machine checks.
-    fn change(&mut self, ino: Ino, name: Option<&Name>) -> Result<Place<'a>, Fail> {
-        let mut place = self.reach(None, ino)?;
-        place.target.name = name.cloned();
+    fn change(&mut self, ino: Ino) -> Result<Place, Fail> {
+        let place = self.reach(None, ino)?;
         self.require(&place, Write).map(|()| place)
     }
 
-    fn write(&mut self, ino: Ino) -> Result<Place<'a>, Fail> {
+    /// Changes of anything below a directory, which may have moved since it was leased.
+    fn change_all(&mut self, dir: Ino) -> Result<(), Fail> {
+        let place = self.reach(None, dir)?;
+        let list = self.bindings()?;
+        let place = place.with(place.ways.iter().map(|way| list[*way].bound.policy.clone()));
+        self.require(&place, Write)
+    }
+
+    /// Anyone may make the directories above a governed path: they are empty, and lead nowhere else.
+    fn make_directory(&mut self, parent: Ino, name: &Name) -> Result<(), Fail> {
+        let dir = self.reach(None, parent)?.named(name);
+        let entry = self.entry(&dir, name)?;
+        self.require(&entry, Write)
+    }
+
+    /// A directory under the policies that govern whatever has a name in it.
+    fn entry(&self, dir: &Place, name: &Name) -> Result<Place, Fail> {
+        let ending = self.paths_through(dir, name)?.into_iter().filter(|(_, rest)| rest.is_empty());
+        Ok(dir.with(ending.map(|(bound, _)| bound.policy)))
+    }
+
+    /// Adding, replacing or removing an entry also changes what is at each path through it. Returns its directory.
+    fn change_entry(&mut self, parent: Ino, name: &Name) -> Result<Place, Fail> {
+        let dir = self.reach(None, parent)?.named(name);
+        let mut changed = dir.with(self.paths_through(&dir, name)?.into_iter().map(|(bound, _)| bound.policy));
+        if let Some((ino, Kind::Directory)) = self.look(parent, name)? {
+            changed.policies.extend(self.bound_to(ino, false)?);
+        }
+        self.require(&changed, Write).map(|()| dir)
+    }
+
+    fn look(&self, parent: Ino, name: &Name) -> Result<Option<(Ino, Kind)>, Fail> {
+        Ok(match records::dirent(&seen(self.view, self.volume, None)?, self.volume, parent, name)? {
+            Some(Dirent::Inode { ino, kind }) => Some((ino, kind)),
+            Some(Dirent::Junction(_)) | None => None,
+        })
+    }
+
+    fn write(&mut self, ino: Ino) -> Result<Place, Fail> {
         let file = self.reach(None, ino)?;
         self.require_open(&file, Write).map(|()| file)
     }
@@ -205,30 +285,48 @@ impl<'a> Judge<'a> {
     }
 
     fn link(&mut self, ino: Ino, parent: Ino, name: &Name) -> Result<(), Fail> {
-        let (dir, file) = (self.change(parent, Some(name))?, self.reach(None, ino)?);
+        let dir = self.change_entry(parent, name)?;
+        let dir = self.entry(&dir, name)?;
+        let file = self.reach(None, ino)?;
         match file.inode() {
-            inode if inode.kind == Kind::Directory || inode.parent == parent => Ok(()),
+            inode if inode.kind == Kind::Directory => Ok(()),
+            inode if inode.parent == parent => self.check_stays_governed(&file, &dir),
             inode if inode.nlink > 0 => Err(Refusal::CrossVolume.into()),
             _ => self.require_open(&file, Write).and_then(|()| self.check_stays_governed(&file, &dir)),
         }
     }
 
     fn move_entry(&mut self, (parent, name): (Ino, &Name), (new_parent, new_name): (Ino, &Name)) -> Result<(), Fail> {
-        let (from, to) = (self.change(parent, Some(name))?, self.change(new_parent, Some(new_name))?);
-        let view = super::seen(self.view, self.volume, None)?;
-        if parent != new_parent
-            && let Some(Dirent::Inode { ino, kind }) = records::dirent(&view, self.volume, parent, name)?
-            && kind != Kind::Directory
-            && records::named_inode(&view, self.volume, ino)?.nlink > 1
-        {
+        let mut from = self.change_entry(parent, name)?;
+        let to = self.change_entry(new_parent, new_name)?;
+        let view = seen(self.view, self.volume, None)?;
+        let Some((ino, kind)) = self.look(parent, name)? else { return self.check_stays_governed(&from, &to) };
+
+        if kind == Kind::Directory {
+            let carried = self.bound_to(ino, true)?;
+            if !carried.is_subset(&from.policies) {
+                self.require(&from.with(carried), Write)?;
+            }
+        } else if parent != new_parent && records::named_inode(&view, self.volume, ino)?.nlink > 1 {
             return Err(Refusal::CrossVolume.into());
         }
-        self.check_stays_governed(&from, &to)
+
+        // A directory takes the policy of its path along. A file cannot.
+        for (bound, rest) in self.paths_through(&from, name)? {
+            let (ino, true) = descend(&view, self.volume, ino, &rest)? else { continue };
+            let inode = records::named_inode(&view, self.volume, ino)?;
+            if inode.kind != Kind::Directory {
+                from.policies.insert(bound.policy);
+            } else if !self.bound_to(ino, false)?.contains(&bound.policy) {
+                self.moved.push(Bound { dir: Some((ino, inode.btime)), ..bound });
+            }
+        }
+        self.check_stays_governed(&from, &self.entry(&to, new_name)?)
     }
 
     /// Data moves only to where all its policies apply. On EXDEV, programs copy the bytes, as the user and on record.
-    fn check_stays_governed(&self, from: &Place<'a>, to: &Place<'a>) -> Result<(), Fail> {
-        let is_enforced = |policy: &&str| self.subject.rules.policy(policy).is_none_or(|policy| !policy.audit_only);
+    fn check_stays_governed(&self, from: &Place, to: &Place) -> Result<(), Fail> {
+        let is_enforced = |policy: &String| self.subject.rules.policy(policy).is_none_or(|policy| !policy.audit_only);
         if from.policies.difference(&to.policies).any(is_enforced) { Err(Refusal::CrossVolume.into()) } else { Ok(()) }
     }
 }

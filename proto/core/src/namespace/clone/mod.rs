@@ -20,6 +20,7 @@ use crate::codec;
 use crate::ids::{Epoch, VolumeId};
 use crate::keys;
 use crate::limits::MAX_CLONE_DEPTH;
+use crate::namespace::bindings;
 use crate::namespace::fail::Fail;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::records::{self, damaged};
@@ -46,7 +47,7 @@ impl Origin {
 }
 
 /// Creates a clone. Idempotent: an existing volume is left unchanged, and a deleted one stays deleted. The clone
-/// inherits the quotas and the snapshot schedule of `from.volume`.
+/// inherits the quotas, the policies and the snapshot schedule of `from.volume`.
 pub(crate) fn make(out: &mut Overlay<'_>, volume: VolumeId, from: &Origin) -> Result<Outcome, Fail> {
     if records::get::<Head>(out, &keys::head(volume))?.is_some() {
         return Ok(Outcome::Done);
@@ -75,6 +76,7 @@ pub(crate) fn make(out: &mut Overlay<'_>, volume: VolumeId, from: &Origin) -> Re
     };
     out.put(keys::head(volume), codec::encode(&head));
     out.put(keys::clone(holder, snapshot.epoch, volume), codec::encode(&true));
+    bindings::inherit(out, head.space, from.volume, volume)?;
     if let Some(schedule) = records::get::<Schedule>(out, &keys::schedule(from.volume))? {
         out.put(keys::schedule(volume), codec::encode(&schedule));
     }

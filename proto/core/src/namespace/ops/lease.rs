@@ -124,7 +124,7 @@ pub(super) fn apply_batch(tx: &mut Tx<'_>, items: &[Held], give_up: &[Ino]) -> R
         );
     }
     let (mut refused, mut reservations) = (Vec::new(), Reservations::read(&tx.out, tx.volume)?);
-    let guarded = Guard::of(&tx.out, tx.head.space)?.is_some();
+    let guarded = Guard::exists(&tx.out, tx.head.space)?;
     // Each item is checked against the quota by itself.
     tx.unlimited = true;
     for (at, item) in items.iter().enumerate() {

@@ -1,0 +1,78 @@
+//! Attaches and detaches policies, on the leader of a volume's group.
+
+use std::time::Duration;
+
+use weft_core::access::guard::{Edit, Target};
+use weft_core::entry::{Command, Cred};
+use weft_core::governance::audit::Event;
+use weft_core::ids::{Ino, VolumeId};
+use weft_core::level::FeatureLevel;
+use weft_core::namespace::op::Op;
+use weft_core::namespace::step::Step;
+use weft_core::refusal::Refusal;
+use weft_core::view::View;
+
+use super::Request;
+use crate::map::MapCell;
+use crate::meta::Group;
+
+/// How long a request waits for this node's cluster map to be as new as its client's.
+const MAP_WAIT: Duration = Duration::from_secs(2);
+
+/// Changes where the policies of a volume apply. Idempotent.
+pub(crate) async fn rebind(group: &Group, map: &MapCell, volume: VolumeId, edit: &Edit) -> Result<(), Refusal> {
+    group.level()?.require(FeatureLevel::RECOVERY)?;
+    loop {
+        let map = map.get();
+        let plan = |view: &dyn View| edit.plan(view, &map.volumes, volume);
+        let planned = match edit {
+            // These come with every request or poll, and nearly always change nothing.
+            Edit::Keep(_) | Edit::Mirror(_) => group.read_local(plan)?,
+            _ => group.read(plan).await?,
+        };
+
+        let Some(change) = planned? else { return Ok(()) };
+        match group.propose(None, Command::Step(Step::Rebind { volume, change: Box::new(change) })).await {
+            Err(Refusal::Changed) => {}
+            proposed => return proposed.map(drop),
+        }
+    }
+}
+
+impl Request<'_> {
+    /// Makes an edit that has been allowed.
+    pub(super) async fn edit(&self, group: &Group, edit: &Edit) -> Result<(), Refusal> {
+        // After a rollback, an older map would take the kept volume for the main one.
+        let map = &self.enforcer.map;
+        map.watch_until(MAP_WAIT, |map| map.version >= self.map_version).await;
+        rebind(group, map, self.volume, edit).await
+    }
+
+    /// Carries out an allowed [`Op::Label`], which from feature level 6 on is not proposed as it is. Returns whether
+    /// `op` was one.
+    pub(crate) async fn label(&self, group: &Group, cred: &Cred, op: &Op) -> Result<bool, Refusal> {
+        let Op::Label { dir, policy, attach } = op else { return Ok(false) };
+        if group.level()? < FeatureLevel::RECOVERY {
+            return Ok(false);
+        }
+
+        let event = self.change_event(group, cred, op);
+        self.edit(group, &Edit::Label { dir: *dir, policy: policy.clone(), attach: *attach }).await?;
+        if let Some(event) = event {
+            self.record(event).await;
+        }
+        Ok(true)
+    }
+
+    pub(super) async fn detach(&self, group: &Group, path: String, policy: String) -> Result<(), Refusal> {
+        self.check_role(&Op::Label { dir: Ino::ROOT, policy: Some(policy.clone()), attach: false })?;
+        let root = Target { epoch: None, ino: Ino::ROOT, name: None };
+        let event = self.event(group, &root, "policy-detached", format!("policy {policy}"));
+
+        self.edit(group, &Edit::Detach { path: path.clone(), policy }).await?;
+        if let Some(event) = event {
+            self.record(Event { path, ..event }).await;
+        }
+        Ok(())
+    }
+}

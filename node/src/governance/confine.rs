@@ -1,0 +1,74 @@
+//! Keeps a tenant's root from being root in the volumes that all tenants share.
+
+use weft_core::access::principal::{NOBODY, Principal};
+use weft_core::entry::Cred;
+use weft_core::ids::{ClientId, VolumeId};
+use weft_core::machine;
+use weft_core::namespace::inode::SlotRef;
+use weft_core::namespace::op::Op;
+use weft_core::namespace::query::{Answer, Found, Query};
+use weft_core::refusal::Refusal;
+use weft_core::site::Volume;
+
+use super::Request;
+use crate::meta::Group;
+
+fn squash(cred: &mut Cred) {
+    if cred.uid == 0 {
+        *cred = Cred { uid: NOBODY, gid: NOBODY, gids: Vec::new(), ..cred.clone() };
+    }
+}
+
+/// Whether a user may act as root, and must not in a volume.
+fn is_confined(user: &Principal, volume: Option<&Volume>) -> bool {
+    user.tenant.0 != 0 && user.uids.contains(0) && volume.is_none_or(|volume| volume.tenant != user.tenant)
+}
+
+impl Request<'_> {
+    fn is_confined_in(&self, volume: VolumeId) -> bool {
+        self.user.tenant.0 != 0 && is_confined(self.user, self.enforcer.map.get().volume(volume))
+    }
+
+    /// Maps root to nobody outside the user's tenant.
+    pub(crate) fn confine(&self, cred: &mut Cred) {
+        if self.is_confined_in(self.volume) {
+            squash(cred);
+        }
+    }
+
+    /// [`Request::confine`] for a mutation. Root still attaches and detaches its own tenant's volumes.
+    pub(crate) async fn confine_op(&self, group: &Group, cred: &mut Cred, op: &mut Op) -> Result<(), Refusal> {
+        let others = if let Op::TakeSnapshot { also, .. } = op { &also[..] } else { &[] };
+        if !self.is_confined_in(self.volume) && !others.iter().any(|volume| self.is_confined_in(*volume)) {
+            return Ok(());
+        }
+
+        match op {
+            Op::MakeJunction { slot, .. } if self.owns(*slot) == Some(true) => return Ok(()),
+            Op::RemoveJunction { parent, name } => {
+                let lookup = Query::Lookup { parent: *parent, name: name.clone() };
+                let found = group.read(|view| machine::query(view, self.volume, ClientId(0), cred, &lookup)).await?;
+                // A junction may outlast its volume.
+                if matches!(found, Ok(Answer::Found(Found::Junction(slot))) if self.owns(slot) != Some(false)) {
+                    return Ok(());
+                }
+            }
+            // A lease's holder checks permissions itself, and would do so as root.
+            Op::Lease { .. } | Op::Reserve { .. } => {
+                return Err(Refusal::Unsupported { what: "a lease outside the tenant's volumes".into() });
+            }
+            Op::Share { dirs } => dirs.clear(),
+            Op::Held { items, .. } => items.iter_mut().for_each(|item| squash(&mut item.cred)),
+            _ => {}
+        }
+        squash(cred);
+        Ok(())
+    }
+
+    /// Whether a junction leads to the user's tenant; `None` if it leads nowhere.
+    fn owns(&self, slot: SlotRef) -> Option<bool> {
+        let map = self.enforcer.map.index();
+        let target = map.volumes_of(slot.space).next()?;
+        Some(target.tenant == self.user.tenant)
+    }
+}

@@ -1,0 +1,313 @@
+//! Works out a space's new [bindings](crate::namespace::bindings), on its leader.
+
+use std::collections::BTreeSet;
+
+use super::paths::{names_to, shown, text};
+use super::place::locate;
+use super::scope::Scope;
+use super::{seen, split};
+use crate::access::principal::check_name;
+use crate::codec;
+use crate::ids::{Epoch, Ino, VolumeId};
+use crate::limits::MAX_LABELS;
+use crate::namespace::bindings::{Binding, Bindings, Bound, Rebinding};
+use crate::namespace::fail::Fail;
+use crate::namespace::inode::Kind;
+use crate::namespace::labels::{Guard, labels};
+use crate::namespace::layers::Layers;
+use crate::namespace::{records, snapshot};
+use crate::refusal::Refusal;
+use crate::site::Volume;
+use crate::view::{View, ViewError};
+
+/// The most bindings in a space. An attachment takes two, and one more for each directory that is moved away from it.
+const MAX_BINDINGS: usize = 4096;
+const MAX_BYTES: usize = 1 << 20;
+
+/// A change of where policies apply, made in one volume.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Edit {
+    /// Guards the volume, and attaches or detaches a policy if one is named.
+    Label {
+        /// The directory.
+        dir: Ino,
+        /// The policy.
+        policy: Option<String>,
+        /// Whether to attach it.
+        attach: bool,
+    },
+    /// Detaches a policy from a path, at which nothing need be.
+    Detach {
+        /// As [`super::attachments`] shows it.
+        path: String,
+        /// The policy.
+        policy: String,
+    },
+    /// Binds policies to directories that are about to leave their paths. Attachments of an earlier format get paths.
+    Keep(Vec<Bound>),
+    /// Takes over the policies of a mirror's source.
+    Mirror(Vec<Bound>),
+}
+
+/// The list of a space while it is edited.
+struct Draft<'a> {
+    view: &'a dyn View,
+    scope: Scope<'a>,
+    /// What it has left of the attachments of an earlier format.
+    guard: Guard,
+    list: Vec<Binding>,
+}
+
+impl Edit {
+    /// The change to propose; `None` if there is nothing to do. `volumes` are those of the cluster map.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub fn plan(
+        &self,
+        view: &dyn View,
+        volumes: &[Volume],
+        volume: VolumeId,
+    ) -> Result<Result<Option<Rebinding>, Refusal>, ViewError> {
+        split(self.try_plan(view, volumes, volume))
+    }
+
+    fn try_plan(&self, view: &dyn View, volumes: &[Volume], volume: VolumeId) -> Result<Option<Rebinding>, Fail> {
+        let mut draft = Draft::new(view, volumes, volume)?;
+        let is_mirror = crate::mirror::book(view, volume)?.target.is_some_and(|target| target.follows());
+        match self {
+            Edit::Keep(moved) if is_mirror || moved.is_empty() && !draft.scope.is_main() => return Ok(None),
+            Edit::Label { .. } | Edit::Detach { .. } if is_mirror => return Err(Refusal::Mirrored.into()),
+            _ => {}
+        }
+
+        let before = Bindings::of(view, draft.scope.space())?;
+        let adopted = if draft.scope.is_main() { draft.guard.attachments.clone() } else { Vec::new() };
+        if draft.scope.is_main() {
+            draft.adopt()?;
+        }
+
+        let labelled = draft.apply(self)?;
+        let is_guarded = Guard::exists(view, draft.scope.space())?;
+        if draft.list == before.list && adopted.is_empty() && labelled.is_none() && is_guarded {
+            return Ok(None);
+        }
+
+        let labels = labelled.map(|dir| Ok::<_, Fail>((dir, draft.policies_at(dir)?))).transpose()?;
+        let bindings = Bindings { version: before.version + 1, list: draft.list };
+        if bindings.list.len() > before.list.len() + 2 * adopted.len() * MAX_LABELS {
+            Refusal::check_size(
+                "the list of paths and directories with policies",
+                bindings.list.len() as u64,
+                MAX_BINDINGS as u64,
+            )?;
+            Refusal::check_size(
+                "the text of all paths with policies",
+                codec::encode(&bindings).len() as u64,
+                MAX_BYTES as u64,
+            )?;
+        }
+        Ok(Some(Rebinding { bindings, adopted, labels, changes_rights: !matches!(self, Edit::Keep(_)) }))
+    }
+}
+
+/// What a mirror of a volume needs to be governed as the volume is, and whether the labels of its directories say as
+/// much. `None` unless the volume is guarded.
+///
+/// # Errors
+/// The store failed.
+pub fn for_mirror(
+    view: &dyn View,
+    volumes: &[Volume],
+    volume: VolumeId,
+) -> Result<Result<Option<(Vec<Bound>, bool)>, Refusal>, ViewError> {
+    let find = || {
+        let mut draft = Draft::new(view, volumes, volume)?;
+        if !Guard::exists(view, draft.scope.space())? {
+            return Ok(None);
+        }
+        draft.adopt()?;
+
+        let layers = draft.layers()?;
+        let bounds: Vec<Bound> = draft.bounds().cloned().collect();
+        let mut is_labelled = true;
+        for bound in &bounds {
+            is_labelled &= locate(&layers, volume, bound)?.is_none_or(|(_, dir)| labels(&dir).contains(&bound.policy));
+        }
+        Ok(Some((bounds, is_labelled)))
+    };
+    split(find())
+}
+
+impl<'a> Draft<'a> {
+    fn new(view: &'a dyn View, volumes: &'a [Volume], volume: VolumeId) -> Result<Draft<'a>, Fail> {
+        records::head(view, volume)?;
+        // The volume exists, so the map lags.
+        let scope = Scope::of(volumes, volume).ok_or(Refusal::Busy { retry_after_ms: 100 })?;
+
+        let guard = Guard::of(view, scope.space())?.unwrap_or_default();
+        Ok(Draft { view, guard, list: Bindings::of(view, scope.space())?.list, scope })
+    }
+
+    fn id(&self) -> VolumeId {
+        self.scope.volume.id
+    }
+
+    fn layers(&self) -> Result<Layers<'a>, Fail> {
+        seen(self.view, self.id(), None)
+    }
+
+    /// Those that hold in the volume.
+    fn bounds(&self) -> impl Iterator<Item = &Bound> {
+        self.list.iter().filter(|binding| binding.holds_in(self.id())).map(|binding| &binding.bound)
+    }
+
+    /// Returns the directory whose labels change.
+    fn apply(&mut self, edit: &Edit) -> Result<Option<Ino>, Fail> {
+        match edit {
+            Edit::Label { dir, policy, attach } => self.label(*dir, policy.as_deref(), *attach).map(|()| Some(*dir)),
+            Edit::Detach { path, policy } => self.detach(path, policy),
+            Edit::Keep(moved) => {
+                moved.iter().for_each(|bound| self.add(self.scope.bind(bound.clone())));
+                self.prune().map(|()| None)
+            }
+            Edit::Mirror(theirs) => {
+                theirs.iter().try_for_each(|bound| check_name(&bound.policy))?;
+                self.list.retain(|binding| !self.scope.owns(binding));
+                self.list.extend(theirs.iter().map(|bound| self.scope.bind(bound.clone())));
+                Ok(None)
+            }
+        }
+    }
+
+    fn add(&mut self, new: Binding) {
+        match self.list.iter_mut().find(|old| old.bound == new.bound && old.volumes == new.volumes) {
+            Some(old) => *old = new,
+            None => self.list.push(new),
+        }
+    }
+
+    fn label(&mut self, dir: Ino, policy: Option<&str>, attach: bool) -> Result<(), Fail> {
+        let layers = self.layers()?;
+        let inode = records::inode(&layers, self.id(), dir)?;
+        if inode.kind != Kind::Directory {
+            return Err(Refusal::NotDirectory { ino: dir }.into());
+        }
+        if inode.nlink == 0 {
+            return Err(Refusal::NoEntry.into());
+        }
+        let Some(policy) = policy else { return Ok(()) };
+        check_name(policy)?;
+
+        let path = names_to(&layers, self.id(), dir)?;
+        if !attach {
+            return self.detach(&text(&path), policy).map(drop);
+        }
+        for dir in [None, Some((dir, inode.btime))] {
+            self.add(self.scope.bind(Bound { policy: policy.into(), path: path.clone(), dir }));
+        }
+        self.prune()
+    }
+
+    /// Returns the directory that is at the path.
+    fn detach(&mut self, path: &str, policy: &str) -> Result<Option<Ino>, Fail> {
+        let layers = self.layers()?;
+        let volume = self.id();
+        let is_it = |bound: &Bound| Ok::<_, Fail>(bound.policy == policy && shown(&layers, volume, bound)? == path);
+
+        let mut inherited = None;
+        for bound in self.guard.bounds() {
+            inherited = inherited.or(is_it(&bound)?.then_some(self.scope.related[0].slot));
+        }
+
+        let mut dir = None;
+        let mut kept = Vec::new();
+        for binding in std::mem::take(&mut self.list) {
+            let is_wanted = binding.holds_in(volume) && is_it(&binding.bound)?;
+            if is_wanted && self.scope.owns(&binding) {
+                dir = dir.or(locate(&layers, volume, &binding.bound)?);
+            } else {
+                inherited = inherited.or(is_wanted.then_some(binding.owner));
+                kept.push(binding);
+            }
+        }
+        self.list = kept;
+
+        if let Some(owner) = inherited {
+            let clone = &self.scope.volume.name;
+            let origin = self.scope.name_in(owner);
+            let why = format!("volume {clone} inherits policy {policy} from volume {origin}, and cannot detach it");
+            return Err(Refusal::Invalid { why }.into());
+        }
+        Ok(dir.filter(|(_, inode)| inode.kind == Kind::Directory).map(|(ino, _)| ino))
+    }
+
+    fn policies_at(&self, dir: Ino) -> Result<Vec<String>, Fail> {
+        let layers = self.layers()?;
+        let mut policies = BTreeSet::new();
+        for bound in self.bounds().cloned().chain(self.guard.bounds()) {
+            if locate(&layers, self.id(), &bound)?.is_some_and(|(ino, _)| ino == dir) {
+                policies.insert(bound.policy);
+            }
+        }
+        Refusal::check_size("the list of a directory's policies", policies.len() as u64, MAX_LABELS as u64)?;
+        Ok(policies.into_iter().collect())
+    }
+
+    /// Converts the attachments of an earlier format. They keep holding in the whole space, and get the path that their
+    /// directory has in the first volume that has it.
+    fn adopt(&mut self) -> Result<(), Fail> {
+        for mut bound in std::mem::take(&mut self.guard).bounds() {
+            let mut owner = self.scope.related[0].slot;
+            for volume in self.scope.related.clone() {
+                let Ok(layers) = split(seen(self.view, volume.id, None))? else { continue };
+                let Some((dir, _)) = locate(&layers, volume.id, &bound)? else { continue };
+                bound.path = names_to(&layers, volume.id, dir)?;
+                owner = volume.slot;
+                self.add(Scope { volume, ..self.scope.clone() }.bind(Bound { dir: None, ..bound.clone() }));
+                break;
+            }
+            self.add(Binding { bound, owner, volumes: Vec::new() });
+        }
+        Ok(())
+    }
+
+    /// Drops the bindings of volumes that are gone, and of directories that no volume or snapshot has.
+    fn prune(&mut self) -> Result<(), Fail> {
+        let all = crate::machine::volume_list(self.view)?;
+        let all: Vec<VolumeId> =
+            all.into_iter().filter(|(_, space)| *space == self.scope.space()).map(|(id, _)| id).collect();
+
+        for mut binding in std::mem::take(&mut self.list) {
+            let is_everywhere = binding.volumes.is_empty();
+            binding.volumes.retain(|id| all.contains(id) || self.scope.related.iter().any(|new| new.id == *id));
+            if (is_everywhere || !binding.volumes.is_empty()) && self.is_needed(&all, &binding.bound)? {
+                self.list.push(binding);
+            }
+        }
+        Ok(())
+    }
+
+    fn is_needed(&self, volumes: &[VolumeId], bound: &Bound) -> Result<bool, Fail> {
+        if bound.dir.is_none() {
+            return Ok(true);
+        }
+        for volume in volumes {
+            if locate(&seen(self.view, *volume, None)?, *volume, bound)?.is_some() {
+                return Ok(true);
+            }
+        }
+
+        for volume in volumes {
+            let mut epoch = Epoch(0);
+            while let Some(next) = snapshot::above(self.view, *volume, epoch)? {
+                epoch = next.epoch;
+                if locate(&Layers::at(self.view, *volume, epoch)?, *volume, bound)?.is_some() {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    }
+}

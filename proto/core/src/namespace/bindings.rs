@@ -1,0 +1,112 @@
+//! Where the policies of a space apply, from feature level 6 on.
+//!
+//! Attaching a policy binds it twice: to a path, whatever is there now or in a snapshot, and to the directory, wherever
+//! that moves. The leader works out each new list ([`crate::access::guard::Edit`]), and the state machine only stores it.
+
+use super::fail::Fail;
+use super::inode::Inode;
+use super::labels::{self, Attachment, Guard};
+use super::outcome::Outcome;
+use super::records;
+use super::tx::Tx;
+use crate::ids::{Ino, SlotId, SpaceId, VolumeId};
+use crate::name::Name;
+use crate::refusal::Refusal;
+use crate::time::Timestamp;
+use crate::view::{Overlay, View, ViewError};
+use crate::{codec, keys};
+
+/// A policy, and the path or the directory that it is bound to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Bound {
+    pub(crate) policy: String,
+    /// From the volume's root. With `dir`, it only names a directory that is gone.
+    pub(crate) path: Vec<Name>,
+    /// With its birth time, because a clone and its origin give the same numbers to different inodes.
+    pub(crate) dir: Option<(Ino, Timestamp)>,
+}
+
+/// A [`Bound`], and the volumes in which it holds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Binding {
+    pub(crate) bound: Bound,
+    /// The slot of the volume in which it was made. A slot stays with the name when volumes are swapped.
+    pub(crate) owner: SlotId,
+    /// Empty for all volumes of the space.
+    pub(crate) volumes: Vec<VolumeId>,
+}
+
+/// The record of a space.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Bindings {
+    /// Rises with each change.
+    pub(crate) version: u64,
+    pub(crate) list: Vec<Binding>,
+}
+
+/// A change of a space's bindings.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rebinding {
+    /// Its version must be the next one.
+    pub(crate) bindings: Bindings,
+    /// The attachments of an earlier format that `bindings` replaces.
+    pub(crate) adopted: Vec<Attachment>,
+    /// The new labels of a directory, for mirrors at sites of an earlier release.
+    pub(crate) labels: Option<(Ino, Vec<String>)>,
+    /// Whether anyone's rights change, so that no lease may remain.
+    pub(crate) changes_rights: bool,
+}
+
+impl Bound {
+    pub(crate) fn is_on(&self, ino: Ino, inode: &Inode) -> bool {
+        self.dir.is_some_and(|(dir, born)| dir == ino && (ino == Ino::ROOT || born == inode.btime))
+    }
+}
+
+impl Binding {
+    pub(crate) fn holds_in(&self, volume: VolumeId) -> bool {
+        self.volumes.is_empty() || self.volumes.contains(&volume)
+    }
+}
+
+impl Bindings {
+    pub(crate) fn of(view: &dyn View, space: SpaceId) -> Result<Bindings, ViewError> {
+        Ok(records::get(view, &keys::bindings(space))?.unwrap_or_default())
+    }
+}
+
+/// Stores a new list, and guards the space.
+pub(crate) fn rebind(tx: &mut Tx<'_>, change: &Rebinding) -> Result<Outcome, Fail> {
+    let space = tx.head.space;
+    if Bindings::of(&tx.out, space)?.version + 1 != change.bindings.version {
+        return Err(Refusal::Changed.into());
+    }
+    if change.changes_rights {
+        labels::check_unleased(tx)?;
+    }
+
+    let mut guard = Guard::of(&tx.out, space)?.unwrap_or_default();
+    guard.attachments.retain(|each| !change.adopted.contains(each));
+    tx.out.put(keys::guard(space), codec::encode(&guard));
+    tx.out.put(keys::bindings(space), codec::encode(&change.bindings));
+
+    if let Some((dir, policies)) = &change.labels {
+        labels::mark(tx, *dir, policies.clone())?;
+    }
+    Ok(Outcome::Stepped { more: false })
+}
+
+/// Gives a new clone the bindings of its origin.
+pub(crate) fn inherit(out: &mut Overlay<'_>, space: SpaceId, origin: VolumeId, clone: VolumeId) -> Result<(), Fail> {
+    let mut bindings = Bindings::of(out, space)?;
+    if bindings.list.is_empty() {
+        return Ok(());
+    }
+
+    for binding in bindings.list.iter_mut().filter(|binding| binding.volumes.contains(&origin)) {
+        binding.volumes.push(clone);
+    }
+    bindings.version += 1;
+    out.put(keys::bindings(space), codec::encode(&bindings));
+    Ok(())
+}

@@ -1,0 +1,194 @@
+//! The random steps. Each changes the model, and returns the command that must do the same.
+
+use std::path::{Path, PathBuf};
+
+use rand::Rng;
+use rand::rngs::SmallRng;
+use rand::seq::{IndexedRandom, IteratorRandom};
+
+use super::model::{MAIN, Model, Policies, USERS, allows, is_file};
+
+const MAX_VOLUMES: usize = 4;
+const MAX_SNAPSHOTS: usize = 2;
+const MAX_FILES: usize = 6;
+
+/// A command, and what it must lead to.
+pub(super) struct Step {
+    pub(super) user: &'static str,
+    pub(super) command: String,
+    /// Words of the error, if it must fail.
+    pub(super) error: Option<&'static str>,
+    /// The action that the audit trail must have once more.
+    pub(super) recorded: Option<&'static str>,
+}
+
+impl Step {
+    fn by_admin(command: String, recorded: Option<&'static str>) -> Option<Step> {
+        Some(Step { user: "admin", command, error: None, recorded })
+    }
+}
+
+/// Chooses steps in one volume.
+struct Chooser<'a> {
+    model: &'a mut Model,
+    rng: &'a mut SmallRng,
+    volume: String,
+}
+
+/// Draws steps until one is possible.
+pub(super) fn next(model: &mut Model, rng: &mut SmallRng) -> Step {
+    loop {
+        let writable = model.volumes.iter().filter(|(_, volume)| !volume.is_kept).map(|(name, _)| name.clone());
+        let volume = writable.choose(rng).unwrap();
+        let kind = rng.random_range(0..24);
+        let mut chooser = Chooser { model, rng, volume };
+        let step = match kind {
+            0..4 => chooser.mkdir(),
+            4..8 => chooser.put(),
+            8..10 => chooser.remove(),
+            10..15 => chooser.rename(),
+            15..17 => chooser.attach(),
+            17..19 => chooser.detach(),
+            19..21 => chooser.snapshot(),
+            21 => chooser.fork(false),
+            22 => chooser.fork(true),
+            _ => chooser.promote(),
+        };
+        if let Some(step) = step {
+            return step;
+        }
+    }
+}
+
+impl Chooser<'_> {
+    fn existing(&mut self, is_wanted: impl Fn(&Path) -> bool) -> Option<PathBuf> {
+        self.model.volumes[&self.volume].tree.keys().filter(|path| is_wanted(path)).choose(self.rng).cloned()
+    }
+
+    /// Directories have few names, so that paths are often used again.
+    fn vacant(&mut self) -> Option<PathBuf> {
+        let path = Path::new(["a", "b", "a/a", "a/b", "b/a"].choose(self.rng)?);
+        let tree = &self.model.volumes[&self.volume].tree;
+        let has_parent = path.parent().is_some_and(|parent| parent == Path::new("") || tree.contains_key(parent));
+        (has_parent && !tree.contains_key(path)).then(|| path.into())
+    }
+
+    fn at(&self, path: &Path) -> String {
+        format!("/{}/{}", self.volume, path.display())
+    }
+
+    /// A step by any user, which needs the right to write under some policies.
+    fn write(&mut self, command: String, needed: &Policies, change: impl FnOnce(&mut Model, &str)) -> Option<Step> {
+        let user = *["admin", USERS[0], USERS[1]].choose(self.rng)?;
+        let is_allowed = allows(needed, user);
+        if is_allowed {
+            change(self.model, &self.volume);
+        }
+        Some(Step { user, command, error: (!is_allowed).then_some("permission denied"), recorded: None })
+    }
+
+    fn create(&mut self, command: String, path: PathBuf, number: u64) -> Option<Step> {
+        let needed = self.model.volumes[&self.volume].policies(&path);
+        self.write(command, &needed, |model, volume| _ = model.volume(volume).tree.insert(path, number))
+    }
+
+    fn mkdir(&mut self) -> Option<Step> {
+        let path = self.vacant()?;
+        let number = self.model.next_number();
+        self.create(format!("weft mkdir {}", self.at(&path)), path, number)
+    }
+
+    fn put(&mut self) -> Option<Step> {
+        let files = self.model.volumes[&self.volume].tree.keys().filter(|path| is_file(path)).count();
+        let dir = self.existing(|path| !is_file(path) && files < MAX_FILES)?;
+        let number = self.model.next_number();
+        let path = dir.join(format!("{number}.csv"));
+        self.create(format!("weft put - {} <<<{number}", self.at(&path)), path, number)
+    }
+
+    fn remove(&mut self) -> Option<Step> {
+        let path = self.existing(|_| true)?;
+        let command = format!("weft rm -r {}", self.at(&path));
+        let remove = |model: &mut Model, volume: &str| model.volume(volume).tree.retain(|at, _| !at.starts_with(&path));
+
+        // A user might remove a part of a tree.
+        let volume = &self.model.volumes[&self.volume];
+        if volume.tree.keys().filter(|at| at.starts_with(&path)).count() > 1 {
+            remove(self.model, &self.volume);
+            return Step::by_admin(command, None);
+        }
+        let needed = volume.to_replace(&path);
+        self.write(command, &needed, remove)
+    }
+
+    fn rename(&mut self) -> Option<Step> {
+        let from = self.existing(|_| true)?;
+        let to = match is_file(&from) {
+            true => self.existing(|path| !is_file(path))?.join(from.file_name()?),
+            false => self.vacant()?,
+        };
+        if to.starts_with(&from) {
+            return None;
+        }
+
+        let command = format!("weft mv {} {}", self.at(&from), self.at(&to));
+        let volume = &self.model.volumes[&self.volume];
+        if !volume.policies(from.parent()?).is_subset(&volume.policies(&to)) {
+            return Some(Step { user: "admin", command, error: Some(""), recorded: None });
+        }
+        let needed = &volume.to_replace(&from) | &volume.to_replace(&to);
+        self.write(command, &needed, |model, volume| model.rename(volume, &from, &to))
+    }
+
+    fn attach(&mut self) -> Option<Step> {
+        let path = self.existing(|path| !is_file(path))?;
+        let policy = *USERS.choose(self.rng)?;
+        self.model.attach(&self.volume, policy, &path);
+        Step::by_admin(format!("weft policy attach {policy} {}", self.at(&path)), Some("policy-attached"))
+    }
+
+    fn detach(&mut self) -> Option<Step> {
+        let volume = &self.model.volumes[&self.volume];
+        // A directory that is gone may have been forgotten.
+        let rule = volume.rules.iter().filter(|rule| volume.is_listed(rule)).choose(self.rng)?;
+        let policy = rule.policy;
+        let path = volume.shown(rule).clone();
+
+        let command = format!("weft policy detach {policy} {}", self.at(&path));
+        match self.model.detach(&self.volume, policy, &path) {
+            true => Step::by_admin(command, Some("policy-detached")),
+            false => Some(Step { user: "admin", command, error: Some("cannot detach"), recorded: None }),
+        }
+    }
+
+    fn snapshot(&mut self) -> Option<Step> {
+        let name = format!("s{}", self.model.next_number());
+        let main = self.model.volume(MAIN);
+        if main.snapshots.len() == MAX_SNAPSHOTS || !main.tree.keys().any(|path| is_file(path)) {
+            return None;
+        }
+        main.snapshots.push((name.clone(), main.tree.clone()));
+        Step::by_admin(format!("weft snapshot create {MAIN}@{name}"), None)
+    }
+
+    /// Clones a snapshot, or rolls back to one.
+    fn fork(&mut self, rolls_back: bool) -> Option<Step> {
+        let snapshots = self.model.volumes[MAIN].snapshots.iter().map(|(name, _)| name.clone());
+        let (nth, snapshot) =
+            snapshots.enumerate().choose(self.rng).filter(|_| self.model.volumes.len() < MAX_VOLUMES)?;
+        let name = format!("c{}", self.model.next_number());
+        self.model.clone_snapshot(nth, &name);
+        if !rolls_back {
+            return Step::by_admin(format!("weft volume clone {MAIN}@{snapshot} {name}"), Some("volume-made"));
+        }
+
+        self.model.promote(&name);
+        Step::by_admin(format!("weft snapshot rollback {MAIN}@{snapshot} --keep {name}"), Some("volume-promoted"))
+    }
+
+    fn promote(&mut self) -> Option<Step> {
+        let name = Some(&self.volume).filter(|name| *name != MAIN)?;
+        self.model.promote(name);
+        Step::by_admin(format!("weft volume promote {name} --as {MAIN}"), Some("volume-promoted"))
+    }
+}
