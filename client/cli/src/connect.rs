@@ -94,6 +94,15 @@ pub(crate) async fn connect_with(
                 "ask the cluster's administrator for a new credential"
             }
             ConnectError::Unreachable { source, .. } if source.kind() == io::ErrorKind::ConnectionRefused => NO_CLUSTER,
+            ConnectError::Unreachable { source, .. } if source.kind() == io::ErrorKind::TimedOut => {
+                match credential_file {
+                    Some(_) => "a cluster answers only while most of its metadata nodes run: see \"Quorum loss\" in the runbook",
+                    None => {
+                        "a cluster answers only while most of its metadata nodes run; if the cluster uses TLS, give your \
+                         credential with --credential FILE or WEFT_CREDENTIAL"
+                    }
+                }
+            }
             _ if credential_file.is_none() => {
                 "if the cluster uses TLS, give your credential with --credential FILE or WEFT_CREDENTIAL"
             }

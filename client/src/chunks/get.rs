@@ -7,10 +7,10 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use weft_core::checksum::first_bad_block;
-use weft_core::ids::{NodeId, SpaceId};
+use weft_core::ids::{NodeId, PgId, SpaceId};
 use weft_core::limits::BLOCK;
 use weft_core::refusal::Refusal;
-use weft_core::site::MemberState;
+use weft_core::site::{MemberState, PgMember, SiteMap};
 
 use super::{ChunkLocation, MAX_RENEWALS, RENEWAL_DELAY};
 use crate::buffers;
@@ -104,8 +104,13 @@ impl Shared {
                     least = Duration::from_millis(u64::from(*retry_after_ms));
                 }
                 retry.pause(&*self.parts.dice, least, &refusal.to_string()).await?;
-                if let Err(refusal) = self.refresh().await {
-                    tracing::debug!(%refusal, "failed to refresh the cluster map");
+                match self.refresh().await {
+                    Ok(()) if is_lost(&self.topology.map(), get.pg) => {
+                        let why = format!("every complete replica of placement group {} is lost", get.pg);
+                        return Err(Error::Refused(Refusal::DiskFailed { why }));
+                    }
+                    Ok(()) => {}
+                    Err(refusal) => tracing::debug!(%refusal, "failed to refresh the cluster map"),
                 }
             }
         })
@@ -214,6 +219,12 @@ impl Shared {
         found.sort_by_key(|(rank, ..)| *rank);
         found.into_iter().map(|(_, node, addr)| (node, addr)).collect()
     }
+}
+
+/// Whether the nodes with all chunks of a placement group have been replaced or removed, so that waiting cannot help.
+fn is_lost(map: &SiteMap, pg: PgId) -> bool {
+    let is_there = |member: &PgMember| member.state == MemberState::Serving && map.node_of(member.replica).is_some();
+    map.pg(pg).is_some_and(|pg| !pg.members.iter().any(is_there))
 }
 
 /// The more informative of two replica errors. From most to least: checksum mismatch, rejected capability, busy (the

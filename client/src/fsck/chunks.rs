@@ -110,6 +110,9 @@ impl Comparison<'_> {
         };
         self.used.insert(pg.id);
         let members: Vec<ReplicaId> = serving(pg).collect();
+        if !members.iter().any(|member| self.rpc.is_in_map(*member)) {
+            return members.into_iter().for_each(|on| self.suspects.add(Suspect { key, pg: named.pg, on }));
+        }
         for member in members {
             let place = (named.pg, member);
             if self.gone.contains(&place) {

@@ -120,7 +120,13 @@ async fn recheck_replicas(
     chunks: &[(Key, u32)],
     report: &mut FsckReport,
 ) {
-    let verified = match rpc.verify(on, pg, chunks).await {
+    let why = "the node was replaced or removed";
+    let missing = pb::Verified { copy: pb::Copy::Missing.into(), why: why.into() };
+    let verified = match rpc.is_in_map(on) {
+        true => rpc.verify(on, pg, chunks).await,
+        false => Ok(vec![missing; chunks.len()]),
+    };
+    let verified = match verified {
         Ok(verified) => verified,
         Err(refusal) => {
             report.unseen(format!("suspect chunks on node {}: {refusal}", on.node));
@@ -153,7 +159,7 @@ async fn recheck_replicas(
         });
     }
     let chunks: Vec<_> = damaged.iter().map(|damaged| ((damaged.space, damaged.chunk), damaged.len)).collect();
-    for other in members.iter().filter(|other| **other != on && !chunks.is_empty()) {
+    for other in members.iter().filter(|other| **other != on && rpc.is_in_map(**other) && !chunks.is_empty()) {
         match rpc.verify(*other, pg, &chunks).await {
             Ok(verified) => {
                 for (damaged, verified) in damaged.iter_mut().zip(verified) {

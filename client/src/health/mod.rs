@@ -63,6 +63,9 @@ pub fn judge(state: &ClusterState) -> Health {
     groups::check(state, &mut problems);
     placement::check(&state.map, &mut problems);
     findings::check(state, &mut problems);
+    if problems.iter().any(|problem| matches!(problem, Problem::ReplicationChanging { .. })) {
+        placement::check_former_factors(&state.map, &mut problems);
+    }
     risks::check(&state.map, &mut problems);
 
     let unready = state.map.volumes.iter().filter(|volume| !volume.ready);

@@ -36,6 +36,12 @@ pub(super) fn check(map: &SiteMap, problems: &mut Vec<Problem>) {
     }
 }
 
+/// Reports lost placement groups of the factors that no volume has. Call it while data is moving out of them.
+pub(super) fn check_former_factors(map: &SiteMap, problems: &mut Vec<Problem>) {
+    let former = map.pgs.iter().filter(|pg| map.volumes.iter().all(|volume| volume.replication != pg.factor));
+    problems.extend(former.filter(|pg| serving(map, pg) == 0).map(|pg| data_lost(map, pg)));
+}
+
 /// Counts the serving members whose nodes still have the same incarnation, and hence the data.
 fn serving(map: &SiteMap, pg: &Pg) -> usize {
     let serving = pg.members.iter().filter(|member| member.state == MemberState::Serving);

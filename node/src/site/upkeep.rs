@@ -99,10 +99,14 @@ fn accept_chunk_loss<'a>(
         let map = leader.map();
         let lost: Vec<NodeId> = request.lost.into_iter().map(NodeId).collect();
         for id in &lost {
-            let node =
-                map.node(*id).ok_or_else(|| Refusal::Invalid { why: format!("the cluster has no node {id}") })?;
+            let Some(node) = map.node(*id) else {
+                let why = format!("the cluster has no node {id}: leave out those that were removed or replaced");
+                return Err(Refusal::Invalid { why });
+            };
             if leader.is_running(node.replica()).await? {
-                return Err(Refusal::Invalid { why: format!("node {id} is up, so it is not lost") });
+                return Err(Refusal::Invalid {
+                    why: format!("node {id} is up, so it is not lost: leave it out if it was replaced"),
+                });
             }
             if node.status != NodeStatus::Away {
                 return Err(Refusal::Busy { retry_after_ms: 500 });

@@ -339,6 +339,24 @@ fn planner_commands_apply_and_converge() {
 }
 
 #[test]
+fn a_removed_node_does_not_count_as_another_replica() {
+    let mut system = System::new();
+    system.apply(Command::RaiseFeatureLevel(weft_core::level::FeatureLevel::RECOVERY.0)).unwrap();
+    let mut members = Vec::new();
+    for number in 2..=3 {
+        system.ask(SiteCommand::Join(join(number))).unwrap();
+        let node = system.map().nodes.pop().unwrap();
+        system.ask(SiteCommand::NodeStatus { changes: vec![(node.id, NodeStatus::Away)] }).unwrap();
+        members.push(PgMember { replica: node.replica(), state: MemberState::Serving });
+    }
+    system.ask(SiteCommand::SetPgs { pgs: vec![Pg { id: PgId(1), factor: 2, epoch: PgEpoch(1), members }] }).unwrap();
+
+    let mut remove = |node| system.ask(SiteCommand::RemoveNode { node: NodeId(node), force: true });
+    assert_eq!(remove(2), Ok(SiteOutcome::Done));
+    assert!(remove(3).unwrap_err().to_string().contains("the only complete copy"));
+}
+
+#[test]
 fn node_is_removed_only_when_empty_or_replicated_elsewhere() {
     let mut system = System::new();
     for number in 2..=4 {

@@ -107,7 +107,7 @@ pub(super) async fn accept_loss(args: AcceptLossArgs, json: bool) -> Result<(), 
             loss.accept().await.map_err(failed)?;
             format!(
                 "the loss is accepted. Start the other surviving nodes, and then node {node}: {start}\n\
-                 then run `weft cluster accept-chunk-loss`, replace or remove the lost nodes, and run `weft fsck --deep`"
+                 then run `weft cluster accept-chunk-loss --lost NODES`, replace or remove the lost nodes, and run `weft fsck --deep`"
             )
         }
     };

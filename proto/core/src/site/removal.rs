@@ -10,6 +10,7 @@ use super::{MemberState, NodeStatus, PgMember, SiteOutcome};
 use crate::codec;
 use crate::ids::NodeId;
 use crate::keys;
+use crate::level::FeatureLevel;
 use crate::namespace::fail::Fail;
 use crate::refusal::Refusal;
 use crate::view::{Overlay, View};
@@ -52,21 +53,29 @@ fn removal_blocker(view: &dyn View, id: NodeId, force: bool) -> Result<Option<St
             return Ok(Some(format!("node {id} still holds a replica of metadata group {}", group.id)));
         }
     }
+
+    // A placement group keeps its last complete members, even those that were removed or replaced. Earlier entries
+    // must be replayed as the release that wrote them applied them.
+    let nodes = records::nodes(view)?;
+    let is_strict = crate::machine::has_level(view, FeatureLevel::RECOVERY)?;
+    let exists = |member: &PgMember| !is_strict || nodes.iter().any(|node| node.replica() == member.replica);
+
     let (mut held, mut needed) = (0, 0);
     for pg in records::pgs(view)? {
         let member = pg.members.iter().any(|member| member.replica.node == id);
         let past = records::past(view, pg.id)?.unwrap_or_default();
         let has_all = |other: &PgMember| other.state == MemberState::Serving || is_complete(&past, other);
-        let others = pg.members.iter().any(|other| other.replica.node != id && has_all(other));
+        let others = pg.members.iter().any(|other| other.replica.node != id && has_all(other) && exists(other));
         held += usize::from(member);
         needed += usize::from(member && !others && pg.factor > 1);
     }
     Ok(match (held, needed, force) {
         (0, ..) | (_, 0, true) => None,
         (_, 0, false) => Some(format!("node {id} is still a member of {held} placement groups")),
-        (_, needed, _) => {
-            Some(format!("node {id} has the only complete copy of {needed} placement groups: bring it back online"))
-        }
+        (_, needed, _) => Some(format!(
+            "node {id} has the only complete copy of {needed} placement groups: bring it back online, or give that \
+                 data up with `weft cluster accept-chunk-loss --lost {id}`"
+        )),
     })
 }
 
