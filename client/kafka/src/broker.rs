@@ -17,6 +17,7 @@ use crate::error::{Error, Result};
 use crate::group::{Coordinator, GROUPS};
 use crate::membership::{GATEWAYS, Member, Members};
 use crate::partition::{Partition, Supervisor};
+use crate::place::Place;
 use crate::topic::{CONCURRENCY, Topic, Topics};
 use crate::{Code, Options};
 
@@ -41,6 +42,7 @@ pub(crate) struct Broker {
     pub(crate) identities: Identities,
     pub(crate) fetch_budget: Arc<Semaphore>,
     pub(crate) cluster_id: String,
+    place: Option<Place>,
     gateways: Dir,
     _alive: File,
     members: watch::Sender<Arc<Members>>,
@@ -60,6 +62,13 @@ impl Broker {
         fs.client().act_as_gateway();
         let topics = Topics::new(fs.clone(), &options.streams);
         fs.create_dir_all(topics.path("")).await?;
+        let place = topics.place().await?;
+        if let Some(place) = place
+            && let Err(error) = topics.move_state_in(place).await
+        {
+            tracing::warn!(%error, "the groups stay in /.kafka, without the offsets of the mirror's former source");
+        }
+
         let path = topics.state_path().await?;
         fs.create_dir_all(&path).await?;
         let state = Dir::open(&fs, &path).await?;
@@ -83,6 +92,7 @@ impl Broker {
             cluster_id: format!("weft-{}-{}-{}", fs.client().cluster_map().site, state.volume.id(), state.ino()),
             members: watch::Sender::new(Arc::new(Members::read(&gateways, Some(own.id())).await?)),
             check_members: Notify::new(),
+            place,
             gateways,
             _alive: alive,
             known: Mutex::default(),
@@ -177,6 +187,13 @@ impl Broker {
                     }
                     Ok(members) if members.contains(self.id) => drop(self.members.send_replace(Arc::new(members))),
                     Ok(_) => return Error::new(Code::NotLeaderOrFollower, "its entry was removed"),
+                    Err(error) => return error,
+                }
+                match self.topics.place().await {
+                    Ok(place) if place == self.place => {}
+                    Ok(_) => {
+                        return Error::new(Code::NotLeaderOrFollower, "its topics were rolled back, promoted or moved");
+                    }
                     Err(error) => return error,
                 }
                 self.known.lock().retain(|_, (_, read)| read.elapsed() < TICK);

@@ -14,6 +14,7 @@ mod group;
 pub mod log;
 mod membership;
 mod partition;
+mod place;
 mod producer;
 pub mod records;
 mod server;

@@ -110,7 +110,7 @@ pub async fn groups(topics: &Topics) -> Result<Vec<GroupStatus>> {
     let Some(dir) = found(Dir::open(&topics.fs, &path).await)? else { return Ok(Vec::new()) };
     let (mut groups, mut known) = (Vec::new(), BTreeMap::new());
     'groups: for name in Stored::names(&dir).await? {
-        let Some((_, Stored { group, offsets })) = Stored::read(&dir, &name).await? else { continue };
+        let Some((_, Stored { group, offsets, .. })) = Stored::read(&dir, &name).await? else { continue };
         let mut positions = Vec::new();
         for (name, (id, committed)) in offsets {
             if !known.contains_key(&name) {

@@ -224,16 +224,6 @@ impl Topics {
         Ok(dir.volume.access(&dir.cred, dir.ino(), mask).await?)
     }
 
-    /// The directory of the gateways' shared state. It is beside the topics, so that a snapshot holds the groups'
-    /// offsets too. That of a mirror is on the local site, and stays there when the mirror is promoted.
-    pub(crate) async fn state_path(&self) -> Result<String> {
-        let local = format!("/.kafka/{}", urlencoding::encode(self.path("").trim_matches('/')));
-        let root = found(Dir::open(&self.fs, &self.root).await)?;
-        let mirrored = if let Some(root) = &root { shown(root).await?.is_some() } else { false };
-        let is_local = !self.root.is_empty() && (mirrored || self.fs.try_exists(&local).await?);
-        Ok(if is_local { local } else { self.path(".@kafka") })
-    }
-
     async fn entries(&self) -> Result<Vec<String>> {
         let Some(root) = found(Dir::open(&self.fs, &self.root).await)? else { return Ok(Vec::new()) };
         Ok(root.list(false).await?.into_iter().map(|(name, _)| name).collect())
@@ -250,7 +240,7 @@ pub(crate) fn check_name(name: &str) -> Result<()> {
 }
 
 /// See [`Topic::read_only`].
-async fn shown(dir: &Dir) -> Result<Option<u64>> {
+pub(crate) async fn shown(dir: &Dir) -> Result<Option<u64>> {
     if !dir.volume.is_live() {
         return Ok(Some(0));
     }

@@ -43,6 +43,12 @@ fn kills_and_pauses_lose_nothing() {
 
 #[test]
 #[ignore = "system tier: needs Python"]
+fn a_group_skips_no_record_after_a_rollback() {
+    pytest(&Cluster::start(1), "test_rollback.py", |shell| shell);
+}
+
+#[test]
+#[ignore = "system tier: needs Python"]
 fn a_mirror_serves_every_record_after_a_cut() {
     let edge = Cluster::start(1);
     let cloud = edge.start_beside();

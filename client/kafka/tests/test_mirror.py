@@ -5,7 +5,7 @@ import time
 from pathlib import Path
 
 from confluent_kafka import Consumer, Producer, TopicPartition
-from conftest import Gateway, send, take, weft, weft_json
+from conftest import Gateway, send, take, until, weft, weft_json
 
 
 def test_a_consumer_on_the_mirror_gets_every_record():
@@ -28,6 +28,9 @@ def test_a_consumer_on_the_mirror_gets_every_record():
         consumer.subscribe(["sensors"])
         produce(0.2)
         received = take(consumer, len(sent))
+        at_edge = Consumer(edge.config | {"group.id": "edge", "enable.auto.commit": False})
+        at_edge.commit(offsets=[TopicPartition("sensors", 0, 1)], asynchronous=False)
+        at_edge.close()
         cut.touch()
         produce(int(os.environ["CUT_SECONDS"]))
         assert weft_json("stream", "show", "sensors")["records"] < len(sent)
@@ -37,7 +40,10 @@ def test_a_consumer_on_the_mirror_gets_every_record():
         consumer.close()
         assert send(cloud.config, "sensors", ["v"]) == ["POLICY_VIOLATION"]
         weft("mirror", "promote", "streams")
-        time.sleep(1)  # The time for which a gateway caches a topic.
+        until(lambda: "streams" not in weft("ls", "/.kafka"))
+        failed_over = Consumer(cloud.config | {"group.id": "edge"})
+        assert failed_over.committed([TopicPartition("sensors", 0)], 30)[0].offset == 1
+        failed_over.close()
         assert send(cloud.config, "sensors", ["v"], partition=0) == [len(sent) // 2]
     with Gateway() as restarted:
         consumer = Consumer(restarted.config | {"group.id": "g"})

@@ -44,6 +44,10 @@ pub(crate) struct Slot {
     dropped: AtomicBool,
 }
 
+fn home(dir: &Dir) -> String {
+    format!("{}-{}", dir.volume.client().cluster_map().site, dir.volume.id())
+}
+
 impl Coordinator {
     pub(crate) fn new(dir: Dir) -> Coordinator {
         Coordinator { dir, slots: Mutex::default() }
@@ -57,6 +61,7 @@ impl Coordinator {
         }
         let (revision, stored) = Stored::read(&self.dir, group).await?.unzip();
         let mut stored = stored.unwrap_or_default();
+        stored.settle_in(&home(&self.dir));
         stored.group.resume(0);
         let mut slots = self.slots.lock();
         if let Some(slot) = live(&slots) {
@@ -181,7 +186,7 @@ impl Slot {
             group.dirty = false;
             Ok(group.clone())
         })?;
-        let stored = Stored { group, offsets };
+        let stored = Stored { group, offsets, home: home(&self.dir) };
         match self.dir.write_json(&self.file, revision.map_or(Expect::Absent, Expect::Entry), &stored).await {
             Ok(written) => (*revision, self.stored.lock().offsets) = (Some(written), stored.offsets),
             Err(error) => {

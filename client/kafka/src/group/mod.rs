@@ -8,4 +8,4 @@ mod tests;
 
 pub(crate) use coordinator::{Coordinator, Slot};
 pub(crate) use state::{Join, Joined, Sender};
-pub(crate) use stored::{Committed, GROUPS, Offsets, Stored};
+pub(crate) use stored::{Committed, GROUPS, Offsets, Stored, file_name};

@@ -21,6 +21,9 @@ const SUFFIX: &str = ".json";
 pub(crate) struct Stored {
     pub(crate) group: Group,
     pub(crate) offsets: Offsets,
+    /// The site and the volume in which it was written; empty in files of Weft 0.2.
+    #[serde(default)]
+    pub(crate) home: String,
 }
 
 /// By topic: its [id](crate::topic::Topic::id), and the offset of each partition.
@@ -42,13 +45,34 @@ impl Stored {
         Ok(Some((revision, serde_json::from_slice(&json).map_err(invalid)?)))
     }
 
+    /// This group, with the offsets of `other` where it has none.
+    pub(crate) fn over(mut self, other: Stored) -> Stored {
+        for (topic, (id, theirs)) in other.offsets {
+            let own = self.offsets.entry(topic).or_insert((id, BTreeMap::new()));
+            if own.0 == id {
+                own.1 = theirs.into_iter().chain(std::mem::take(&mut own.1)).collect();
+            }
+        }
+        self
+    }
+
+    /// The members of a group that was rolled back or mirrored hold positions in another log. They must join again,
+    /// and so go on from the committed offsets.
+    pub(crate) fn settle_in(&mut self, home: &str) {
+        if !self.home.is_empty() && self.home != home {
+            let generation = self.group.generation.wrapping_add(1);
+            self.group = Group::default();
+            self.group.generation = generation;
+        }
+    }
+
     pub(crate) async fn names(dir: &Dir) -> Result<Vec<String>> {
         let group = |file: &str| Some(urlencoding::decode(file.strip_suffix(SUFFIX)?).ok()?.into_owned());
         Ok(dir.list(false).await?.iter().filter_map(|(file, _)| group(file)).collect())
     }
 }
 
-pub(super) fn file_name(group: &str) -> Result<String> {
+pub(crate) fn file_name(group: &str) -> Result<String> {
     let name = format!("{}{SUFFIX}", urlencoding::encode(group));
     if group.is_empty() || name.len() > MAX_NAME { Err(Code::InvalidGroupId.into()) } else { Ok(name) }
 }

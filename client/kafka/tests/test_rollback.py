@@ -1,0 +1,42 @@
+"""The volume of the topics is rolled back under a running gateway."""
+
+import time
+
+from confluent_kafka import Consumer, KafkaException, TopicPartition
+from conftest import Gateway, send, take, until, weft
+
+
+def end(gateway):
+    """The end of the log, or None while the gateway starts again."""
+    consumer = Consumer(gateway.config | {"group.id": "other"})
+    try:
+        return consumer.get_watermark_offsets(TopicPartition("t", 0), 10)[1]
+    except KafkaException:
+        return None
+    finally:
+        consumer.close()
+
+
+def test_a_running_consumer_gets_every_new_record():
+    weft("volume", "create", "streams")
+    weft("stream", "create", "t", "--partitions", 1)
+    with Gateway() as gateway:
+        options = {"group.id": "g", "auto.offset.reset": "earliest", "enable.auto.commit": False}
+        consumer = Consumer(gateway.config | options | {"heartbeat.interval.ms": 200})
+        consumer.subscribe(["t"])
+        for snapshot in ("kept", "lost"):
+            send(gateway.config, "t", ["old"] * 10)
+            take(consumer, 10)
+            consumer.commit(asynchronous=False)
+            weft("snapshot", "create", f"streams@{snapshot}")
+
+        weft("snapshot", "rollback", "streams@kept")
+        until(lambda: end(gateway) == 10)
+        missing = {f"new {number}".encode() for number in range(15)}
+        send(gateway.config, "t", sorted(missing))
+
+        deadline = time.monotonic() + 60
+        while missing:
+            assert time.monotonic() < deadline, missing
+            missing -= {message.value() for message in consumer.consume(15, 0.1)}
+        consumer.close()
