@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use weft_core::access::principal::Principal;
+use weft_core::access::principal::{IdRanges, OWN_UIDS, Principal};
 use weft_core::codec;
 use weft_core::ids::{Incarnation, NodeId, PrincipalId, ReplicaId, SiteId, TenantId};
 use weft_core::refusal::Refusal;
@@ -274,10 +274,28 @@ fn certify(
 }
 
 async fn add_user(leader: &ClusterLeader, group: &Group, add: pb::AddUser) -> Result<pb::TrustReply, Refusal> {
-    let principal = parse_principal(add.principal.unwrap_or_default())?;
+    let mut principal = parse_principal(add.principal.unwrap_or_default())?;
+    if principal.uids.0.is_empty() {
+        let users = trust::users(&*linear(group).await?).map_err(failed)?;
+        principal.uids = unused_uid(&users, &*leader.trust_admin.dice);
+        if principal.gids.0.is_empty() {
+            principal.gids = principal.uids.clone();
+        }
+    }
+
     let until = until(leader.trust_admin.now(), add.days);
     check_key(&add.public_key)?;
     certify_user(leader, group, TrustCommand::AddUser { principal, until }, &add.public_key, until).await
+}
+
+/// It is random, because files keep their owners in mirrors at other sites, and in restores.
+fn unused_uid(users: &[User], rng: &dyn Rng) -> IdRanges {
+    loop {
+        let uid = OWN_UIDS.start + (rng.roll() % OWN_UIDS.len() as u64) as u32;
+        if users.iter().all(|user| user.principal.own_uid() != Some(uid)) {
+            return IdRanges(vec![(uid, uid)]);
+        }
+    }
 }
 
 fn until(now: i64, days: u32) -> i64 {

@@ -62,12 +62,15 @@ no copy: `weft user renew` issues another. If it was stolen, revoke the user.")]
         tenant: String,
         /// User ids that the credential may act as, such as 1000 or 1000-1999,2500; `*` is all, including root. Other
         /// ids are rejected, except that an unlisted root is mapped to `nobody` (uid 65534), regardless of mount
-        /// options
+        /// options. Default: a new uid, which root is then mapped to
         #[arg(long, value_name = "IDS", default_value = "")]
         uids: String,
         /// Group ids that the credential may act as; others are dropped from requests. Default: the same as --uids
         #[arg(long, value_name = "IDS")]
         gids: Option<String>,
+        /// Take over the rights that policies give to a revoked user of this name, for the same person
+        #[arg(long)]
+        inherit: bool,
         /// Root squashing. Default: root is squashed unless --uids includes 0
         #[arg(long, value_name = "RULE")]
         squash: Option<Squash>,

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use serde::Serialize;
 use serde_json::json;
-use weft_client::governance::Change;
-use weft_client::{KeyType, NewUser, Timestamp, User, Whoami};
+use weft_client::governance::{Change, Expr, Principal, TenantId};
+use weft_client::{Client, KeyType, NewUser, Refusal, Timestamp, User, Whoami};
 use weft_core::access::principal::IdRanges;
 use weft_dataops::governance::tenants;
 
@@ -55,12 +55,12 @@ impl From<&User> for UserJson {
 /// Runs a `weft user` subcommand.
 pub(crate) async fn run(to: &ConnectArgs, command: UserCommand, json: bool) -> Result<(), Failure> {
     match command {
-        UserCommand::Add { name, groups, roles, tenant, uids, gids, squash, qos, days, key_type, out } => {
+        UserCommand::Add { name, groups, roles, tenant, uids, gids, inherit, squash, qos, days, key_type, out } => {
             let ids =
                 |text: &str| text.parse().map(|ids| squashed(ids, squash)).map_err(|why: String| Failure::usage(why));
             let gids = ids(gids.as_deref().unwrap_or(&uids))?;
             let new = NewUser { name, groups, roles, tenant: 0, uids: ids(&uids)?, gids, qos, days };
-            add(to, new, &tenant, key_type.into(), out, json).await
+            add(to, new, &tenant, inherit, key_type.into(), out, json).await
         }
         UserCommand::Set { name, groups, roles } => set(to, name, groups, roles, json).await,
         UserCommand::Renew { name, days, key_type, out, replace } => {
@@ -89,6 +89,7 @@ async fn add(
     to: &ConnectArgs,
     mut new: NewUser,
     tenant: &str,
+    inherits: bool,
     key: KeyType,
     out: Option<PathBuf>,
     json: bool,
@@ -101,6 +102,10 @@ async fn add(
     let client = connect(to).await?;
     let name = new.name.clone();
     new.tenant = tenants::number(&client, tenant).await.doing(format!("create user {name}"))?;
+    if !inherits {
+        check_namesake(&client, &new).await?;
+    }
+
     let (user, credential) = client.add_user_with_key(new, key).await.doing(format!("create user {name}"))?;
     if let Err(error) = credential.store(&path) {
         let lost = Failure::new(format!("user {name} was created, but its credential could not be saved: {error}"));
@@ -110,11 +115,42 @@ async fn add(
         output::json(&UserJson { credential: Some(path), ..UserJson::from(&user) })?;
     } else {
         output::line(format!("created user {name}; the credential is in {}", path.display()))?;
-        if user.principal.uids.0.is_empty() {
+        if let Some(uid) = user.principal.own_uid() {
+            output::note(format!("the user has uid {uid}: root is mapped to it, and other uids (--uids) are rejected"));
+        } else if user.principal.uids.0.is_empty() {
             output::note("the user has no uids (--uids): root is mapped to `nobody`, and other uids are rejected");
         }
     }
     close(&client).await
+}
+
+/// Refuses a user who would get rights that were meant for a revoked one of the same name.
+async fn check_namesake(client: &Client, new: &NewUser) -> Result<(), Failure> {
+    let name = &new.name;
+    let doing = format!("create user {name}");
+    let users = client.users().await.doing(&doing)?;
+    let mut namesakes = users.iter().filter(|user| user.principal.name == *name).peekable();
+    if namesakes.peek().is_none() || !namesakes.all(|user| user.revoked) {
+        return Ok(());
+    }
+
+    let policies = match client.governance().await {
+        Err(error) if matches!(error.refusal(), Some(Refusal::UpgradeRequired { .. })) => return Ok(()),
+        governance => governance.doing(&doing)?.rules.policies,
+    };
+    let unnamed = Principal { groups: new.groups.clone(), roles: new.roles.clone(), ..Principal::default() };
+    let named = Principal { name: name.clone(), tenant: TenantId(new.tenant), ..unnamed.clone() };
+    let favours = |expr: &Expr| expr.matches(&named) && !expr.matches(&unnamed);
+    let naming = policies.iter().filter(|policy| {
+        named.sees(policy.tenant) && [&policy.read, &policy.write, &policy.approvers].into_iter().any(favours)
+    });
+
+    let naming: Vec<&str> = naming.map(|policy| policy.name.as_str()).collect();
+    if naming.is_empty() {
+        return Ok(());
+    }
+    let why = format!("{doing}: a revoked user had that name, and these policies still name it: {}", naming.join(", "));
+    Err(Failure::new(why).hint("add --inherit if it is the same person; otherwise change the policies, or the name"))
 }
 
 async fn set(

@@ -1,7 +1,7 @@
 //! Principals: authenticated users, and the uids and gids that they may act as.
 //!
 //! Invariants: a request acts only with a uid and groups that the user's credential lists. A client's root is squashed
-//! to [`NOBODY`] unless the credential lists uid 0. Nodes apply [`Principal::speak`] to every incoming request, and
+//! unless the credential lists uid 0. Nodes apply [`Principal::speak`] to every incoming request, and
 //! clients apply it to requests that they serve locally; it is idempotent.
 
 use std::fmt;
@@ -13,6 +13,8 @@ use crate::refusal::Refusal;
 
 /// The uid and gid of the unprivileged `nobody` account.
 pub const NOBODY: u32 = 65_534;
+/// The uids that the cluster gives to users who are created without any. Root acts as such a uid.
+pub const OWN_UIDS: std::ops::Range<u32> = 2_000_000_000..2_100_000_000;
 /// The role that may administer the cluster: volumes, nodes and users.
 pub const ADMIN: &str = "admin";
 /// The maximum length of a user, group or role name.
@@ -66,8 +68,8 @@ impl Principal {
 
     /// Maps the credentials that a client sent to those that this user may act with.
     ///
-    /// Groups that the credential does not list are dropped. Root is squashed to [`NOBODY`] unless uid 0 is listed, and
-    /// any user may act as [`NOBODY`].
+    /// Groups that the credential does not list are dropped. Unless uid 0 is listed, root is squashed to the user's
+    /// [own uid](Principal::own_uid) or else to [`NOBODY`]. Any user may act as [`NOBODY`].
     ///
     /// # Errors
     /// [`Refusal::NotTrusted`] if the user may not act as that uid.
@@ -89,8 +91,19 @@ impl Principal {
             let why = format!("the credential of user {} may not act as uid {}", self.name, said.uid);
             return Err(Refusal::NotTrusted { why });
         }
-        (cred.uid, cred.gid, cred.gids) = (NOBODY, NOBODY, Vec::new());
+
+        cred.uid = self.own_uid().filter(|_| said.uid == 0).unwrap_or(NOBODY);
+        cred.gid = if cred.uid != NOBODY && self.gids.contains(cred.uid) { cred.uid } else { NOBODY };
+        cred.gids.clear();
         Ok(cred)
+    }
+
+    /// The uid that the cluster gave to this user, if it did.
+    pub fn own_uid(&self) -> Option<u32> {
+        match self.uids.0[..] {
+            [(first, last)] if first == last && OWN_UIDS.contains(&first) => Some(first),
+            _ => None,
+        }
     }
 
     /// Checks that the names and lists are valid for a certificate.
