@@ -14,6 +14,7 @@ use weft_core::governance::{GovernAnswer, GovernAsk, VolumeAsk};
 pub use weft_core::ids::TenantId;
 use weft_core::ids::{Ino, SlotId};
 use weft_core::namespace::op::Op;
+use weft_core::refusal::Refusal;
 
 use crate::client::Client;
 use crate::error::{Error, Result};
@@ -139,6 +140,33 @@ impl Volume {
         self.ask(cred, VolumeAsk::Catalog { dir, document }).await.map(drop)
     }
 
+    /// Notes that the release `dependent`, a `PATH@VERSION`, depends on the version in a directory. Returns false if the
+    /// cluster keeps no index, because its feature level is below 6, or if the version's list is full.
+    ///
+    /// # Errors
+    /// EACCES unless the caller may read the directory.
+    pub async fn add_dependent(&self, cred: &Cred, dir: Ino, dependent: &str) -> Result<bool> {
+        match self.ask(cred, VolumeAsk::Depend { dir, dependent: dependent.into() }).await {
+            Err(error) if has_no_index(&error) || matches!(error.refusal(), Some(Refusal::TooLarge { .. })) => {
+                Ok(false)
+            }
+            added => added.map(|_| true),
+        }
+    }
+
+    /// The releases that [`Volume::add_dependent`] has noted. Only their manifests tell whether they exist.
+    ///
+    /// # Errors
+    /// As [`Volume::add_dependent`].
+    pub async fn dependents(&self, cred: &Cred, dir: Ino) -> Result<Vec<String>> {
+        match self.ask(cred, VolumeAsk::Dependents(dir)).await {
+            Ok(GovernAnswer::Dependents(all)) => Ok(all),
+            Ok(_) => Err(unexpected()),
+            Err(error) if has_no_index(&error) => Ok(Vec::new()),
+            Err(error) => Err(error),
+        }
+    }
+
     async fn ask(&self, cred: &Cred, ask: VolumeAsk) -> Result<GovernAnswer> {
         let (shared, at, ask) = (&self.client.shared, (self.info.group, self.info.id), ask.encode());
         shared.flush_leases(at.1).await?;
@@ -150,6 +178,11 @@ impl Volume {
         });
         Ok(answer.await?)
     }
+}
+
+/// A node of an earlier release cannot decode the request.
+fn has_no_index(error: &Error) -> bool {
+    matches!(error.refusal(), Some(Refusal::UpgradeRequired { .. } | Refusal::Invalid { .. }))
 }
 
 fn unexpected() -> Error {

@@ -14,6 +14,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 use weft_core::codec;
 use weft_core::governance::GovernAnswer;
+use weft_core::governance::catalog::EntryId;
 use weft_core::ids::{ClientId, GroupId, Incarnation, Ino, NodeId, SiteId, SpaceId, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::limits::MAX_STREAMED_READ;
@@ -276,9 +277,14 @@ impl Servers for Grpc {
         Ok(answer(addr, wait, upkeep.accept_chunk_loss(request)).await?.pgs)
     }
 
-    async fn numbering(&self, addr: &str, call: Call) -> Result<Option<NumberSkip>, Refusal> {
+    async fn numbering(
+        &self,
+        addr: &str,
+        call: Call,
+        (slot, dir): EntryId,
+    ) -> Result<(u64, Option<NumberSkip>), Refusal> {
         let wait = call.wait;
-        let request = pb::NumberingRequest { envelope: Some(envelope(call).to_wire()) };
+        let request = pb::NumberingRequest { envelope: Some(envelope(call).to_wire()), slot: slot.0, dir: dir.0 };
         let mut upkeep = UpkeepClient::new(self.node(addr)?.calls.clone());
         let ask = async {
             match upkeep.numbering(request).await {
@@ -287,13 +293,13 @@ impl Servers for Grpc {
                 reply => reply,
             }
         };
-        let skip = number_skip(answer(addr, wait, ask).await?);
-        Ok((skip.count > 0).then_some(skip))
+        let reply = answer(addr, wait, ask).await?;
+        Ok((reply.last_version, (reply.skipped > 0).then(|| number_skip(reply))))
     }
 
     async fn skip_numbers(&self, addr: &str, call: Call) -> Result<NumberSkip, Refusal> {
         let wait = call.wait;
-        let request = pb::NumberingRequest { envelope: Some(envelope(call).to_wire()) };
+        let request = pb::NumberingRequest { envelope: Some(envelope(call).to_wire()), ..Default::default() };
         let mut upkeep = UpkeepClient::new(self.node(addr)?.calls.clone());
         answer(addr, wait, upkeep.skip_numbers(request)).await.map(number_skip)
     }

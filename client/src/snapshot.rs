@@ -32,6 +32,10 @@ pub(crate) enum VolumeState {
     At(Epoch),
 }
 
+fn is_missing(error: &Error) -> bool {
+    matches!(error.refusal(), Some(Refusal::NoSnapshot { .. } | Refusal::NoVolume { .. }))
+}
+
 impl VolumeState {
     /// The snapshot's epoch; 0 otherwise.
     pub(crate) fn epoch(self) -> Epoch {
@@ -175,12 +179,48 @@ impl Volume {
             VolumeState::Live if parent == Ino::ROOT && name.as_bytes() == DIRECTORY => {
                 Ok(Some(Volume { state: VolumeState::List, ..self.clone() }))
             }
-            VolumeState::List => Ok(Some(self.at(&self.snapshot(cred, name.clone()).await?))),
+            VolumeState::List => match self.snapshot(cred, name.clone()).await {
+                Err(error) if is_missing(&error) && name.as_bytes().starts_with(b"pin-") => {
+                    Box::pin(self.pin_in_relatives(cred, name)).await?.map(Some).ok_or(error)
+                }
+                found => Ok(Some(self.at(&found?))),
+            },
             VolumeState::Live | VolumeState::At(_) => Ok(None),
         }
     }
 
     /// Queries the live volume for snapshots, whichever state this handle shows.
+    /// The other volumes that share data with this one: its origin, its clones, and those that rollbacks have kept.
+    ///
+    /// # Errors
+    /// No node replied within the deadline.
+    pub async fn relatives(&self) -> Result<Vec<Volume>> {
+        let mut related = self.client.volumes().await?;
+        related.retain(|other| {
+            other.space == self.info.space && other.id != self.info.id && other.ready && !other.deleting
+        });
+
+        let mut volumes = Vec::new();
+        for other in related {
+            match self.client.volume_by_id(other.id).await {
+                Err(error) if is_missing(&error) => {}
+                found => volumes.push(found?),
+            }
+        }
+        Ok(volumes)
+    }
+
+    /// A pin that is newer than a rollback's snapshot stays in the kept volume, and releases still name it here.
+    async fn pin_in_relatives(&self, cred: &Cred, name: &Name) -> Result<Option<Volume>> {
+        for other in self.relatives().await? {
+            match other.snapshot(cred, name.clone()).await {
+                Err(error) if is_missing(&error) => {}
+                found => return Ok(Some(other.at(&found?))),
+            }
+        }
+        Ok(None)
+    }
+
     async fn query_snapshots(&self, cred: &Cred, query: Query) -> Result<(Vec<Snapshot>, bool)> {
         match self.client.shared.query(self.info.space, cred, self.info.id, &query).await? {
             Answer::Snapshots { snapshots, end } => Ok((snapshots, end)),

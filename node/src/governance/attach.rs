@@ -42,10 +42,13 @@ pub(crate) async fn rebind(group: &Group, map: &MapCell, volume: VolumeId, edit:
 impl Request<'_> {
     /// Makes an edit that has been allowed.
     pub(super) async fn edit(&self, group: &Group, edit: &Edit) -> Result<(), Refusal> {
-        // After a rollback, an older map would take the kept volume for the main one.
-        let map = &self.enforcer.map;
-        map.watch_until(MAP_WAIT, |map| map.version >= self.map_version).await;
-        rebind(group, map, self.volume, edit).await
+        self.await_map().await;
+        rebind(group, &self.enforcer.map, self.volume, edit).await
+    }
+
+    /// After a rollback, a map that is older than the client's would take the kept volume for the main one.
+    pub(super) async fn await_map(&self) {
+        self.enforcer.map.watch_until(MAP_WAIT, |map| map.version >= self.map_version).await;
     }
 
     /// Carries out an allowed [`Op::Label`], which from feature level 6 on is not proposed as it is. Returns whether

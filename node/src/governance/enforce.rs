@@ -32,6 +32,15 @@ use crate::parts::Clock;
 use crate::site::service::SiteService;
 use crate::trust::KeyStore;
 
+const PUBLISHED: &str = "release-published";
+
+/// The ledger and the number, if a mutation with this [event](Request::change_event) publishes a version.
+pub(crate) fn published(event: &Event, op: &Op) -> Option<(Ino, u64)> {
+    let Op::Switch(switch) = op else { return None };
+    let version = str::from_utf8(switch.name.as_bytes()).ok()?.parse().ok()?;
+    (event.action == PUBLISHED).then_some((switch.parent, version))
+}
+
 pub(crate) struct Enforcer {
     pub(super) key_store: Option<Arc<KeyStore>>,
     pub(super) map: MapCell,
@@ -315,7 +324,7 @@ impl Request<'_> {
                     (switch.parent, Some(&switch.name), "alias-set", format!("to {}", String::from_utf8_lossy(target)))
                 }
                 Source::Nothing => (switch.parent, Some(&switch.name), "alias-removed", String::new()),
-                _ => (switch.parent, Some(&switch.name), "release-published", String::new()),
+                _ => (switch.parent, Some(&switch.name), PUBLISHED, String::new()),
             },
             _ => return None,
         };

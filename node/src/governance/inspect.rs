@@ -1,11 +1,12 @@
-//! `Meta.Guard`: what governs an inode, and entries of the catalog.
+//! `Meta.Guard`: what governs an inode, and what the system group keeps about it.
 
 use bytes::Bytes;
 use weft_core::access::guard::{self, Judge};
 use weft_core::entry::Cred;
-use weft_core::governance::catalog::{CatalogEntry, MAX_DOCUMENT};
-use weft_core::governance::{Change, GovernAnswer, VolumeAsk};
+use weft_core::governance::catalog::{CatalogEntry, EntryId, MAX_DOCUMENT};
+use weft_core::governance::{Change, GovernAnswer, GovernAsk, VolumeAsk};
 use weft_core::ids::Ino;
+use weft_core::level::FeatureLevel;
 use weft_core::namespace::labels::Guard;
 use weft_core::refusal::Refusal;
 use weft_core::view::{View, ViewError};
@@ -33,6 +34,14 @@ impl Request<'_> {
                 group.read(list).await.map(GovernAnswer::Attachments)
             }
             VolumeAsk::Detach { path, policy } => self.detach(group, path, policy).await.map(|()| GovernAnswer::Done),
+            VolumeAsk::Depend { dir, dependent } => {
+                let on = self.readable(group, cred, dir).await?;
+                self.enforcer.reporter.ask(GovernAsk::Change(Change::Depend { on, dependent })).await
+            }
+            VolumeAsk::Dependents(dir) => {
+                let of = self.readable(group, cred, dir).await?;
+                self.enforcer.reporter.ask(GovernAsk::Dependents(of)).await
+            }
             VolumeAsk::Catalog { dir, document } => {
                 self.describe(group, cred, dir, document).await.map(|()| GovernAnswer::Done)
             }
@@ -42,11 +51,39 @@ impl Request<'_> {
     async fn describe(&self, group: &Group, cred: &Cred, dir: Ino, document: Option<String>) -> Result<(), Refusal> {
         Refusal::check_size("the catalog entry", document.as_ref().map_or(0, String::len) as u64, MAX_DOCUMENT as u64)?;
         group.read(|view| self.judging(view, cred, |judge| judge.may_describe(dir, document.is_none()))).await??;
-        let slot = self.enforcer.map.get().volume(self.volume).map(|volume| volume.slot);
-        // A new volume may not be in this node's map yet.
-        let id = (slot.ok_or(Refusal::Busy { retry_after_ms: 100 })?, dir);
+        let id = self.entry_id(dir).await?;
         let entry = document.map(|document| CatalogEntry { id, user: self.user.name.clone(), document });
         self.enforcer.reporter.change(Change::Catalog { id, entry }).await
+    }
+
+    /// The id of a directory that the caller may read.
+    async fn readable(&self, group: &Group, cred: &Cred, dir: Ino) -> Result<EntryId, Refusal> {
+        group.level()?.require(FeatureLevel::RECOVERY)?;
+        match group.read(|view| self.judging(view, cred, |judge| judge.inspect(dir))).await? {
+            Some(found) if found.readable => self.entry_id(dir).await,
+            Some(_) => Err(Refusal::Denied),
+            None => Err(Refusal::NoEntry),
+        }
+    }
+
+    async fn entry_id(&self, dir: Ino) -> Result<EntryId, Refusal> {
+        self.await_map().await;
+        let slot = self.enforcer.map.get().volume(self.volume).map(|volume| volume.slot);
+        // A new volume may not be in this node's map yet.
+        Ok((slot.ok_or(Refusal::Busy { retry_after_ms: 100 })?, dir))
+    }
+
+    /// Tells the system group the number of a version that has been published, so that a rollback does not free it.
+    pub(crate) async fn note_version(&self, group: &Group, ledger: Ino, version: u64) {
+        let note = async {
+            if group.level()? < FeatureLevel::RECOVERY {
+                return Ok(());
+            }
+            self.enforcer.reporter.change(Change::Published { ledger: self.entry_id(ledger).await?, version }).await
+        };
+        if let Err(refusal) = note.await {
+            tracing::warn!(%refusal, version, "after a rollback, the number of this version may be given out again");
+        }
     }
 
     /// A space that is not guarded is judged as one without policies.

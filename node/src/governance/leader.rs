@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use weft_core::access::principal::Principal;
 use weft_core::governance::audit::{self, Event, action};
-use weft_core::governance::{self, Change, GovernAnswer, GovernAsk, Rules, catalog, governs, requests};
+use weft_core::governance::{self, Change, GovernAnswer, GovernAsk, Rules, catalog, governs, releases, requests};
 use weft_core::ids::{NodeId, PrincipalId};
 use weft_core::level::FeatureLevel;
 use weft_core::refusal::Refusal;
@@ -70,7 +70,7 @@ pub(crate) fn govern<'a>(
 
 async fn change(leader: &ClusterLeader, group: &Group, by: PrincipalId, change: Change) -> Result<(), Refusal> {
     let before = group.read_local(Rules::stored_version)?;
-    let is_frequent = matches!(change, Change::Record(_) | Change::Catalog { .. });
+    let is_frequent = change.is_frequent();
     leader.propose(group, SiteCommand::Govern { by, change }).await?;
     let after = group.read_local(Rules::stored_version)?;
     if after > before && !is_frequent {
@@ -104,6 +104,8 @@ async fn read(leader: &ClusterLeader, group: &Group, by: PrincipalId, ask: Gover
             }
             catalog::page(view, &leader.map(), caller.as_ref(), after).map(GovernAnswer::Entries)
         }
+        GovernAsk::Dependents(_) if caller.is_some() => return Err(Refusal::Denied),
+        GovernAsk::Dependents(of) => releases::dependents(view, of).map(GovernAnswer::Dependents),
         GovernAsk::Change(_) => unreachable!("handled by the caller"),
     };
     answer.map_err(failed)

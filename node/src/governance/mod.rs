@@ -17,8 +17,9 @@ use tokio::sync::watch;
 use weft_core::governance::Rules;
 
 pub(crate) use attach::rebind;
-pub(crate) use enforce::{Enforcer, Request};
+pub(crate) use enforce::{Enforcer, Request, published};
 pub(crate) use gate::{Resource, Turn};
+pub(crate) use report::ask_as_node;
 pub(crate) use task::run;
 
 /// The rules as the last heartbeat brought them, and the queues that they configure.

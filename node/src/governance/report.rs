@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use weft_core::access::guard::Note;
 use weft_core::governance::audit::{Event, MAX_BATCH};
-use weft_core::governance::{Change, GovernAsk};
+use weft_core::governance::{Change, GovernAnswer, GovernAsk};
 use weft_core::refusal::Refusal;
 use weft_proto::convert::Envelope;
 use weft_proto::pb::site_server::Site;
@@ -79,18 +79,27 @@ impl Reporter {
 
     /// Makes a change in the system group, as this node.
     pub(super) async fn change(&self, change: Change) -> Result<(), Refusal> {
-        let envelope = Envelope { deadline_ms: SEND_TIMEOUT.as_millis() as u32, ..Envelope::default() };
-        let request = pb::GovernRequest { envelope: Some(envelope.to_wire()), ask: GovernAsk::Change(change).encode() };
-        self.site.govern(tonic::Request::new(request)).await.map(drop).map_err(|status| {
-            match status::from_status(&status) {
-                // The caller is not talking to the system group.
-                Refusal::NotLeader { .. } => Refusal::Busy { retry_after_ms: 200 },
-                refusal => refusal,
-            }
-        })
+        self.ask(GovernAsk::Change(change)).await.map(drop)
+    }
+
+    pub(super) async fn ask(&self, ask: GovernAsk) -> Result<GovernAnswer, Refusal> {
+        ask_as_node(&self.site, ask).await
     }
 
     pub(super) fn leads_the_cluster(&self) -> bool {
         self.site.route.led().is_some()
     }
+}
+
+/// Asks the leader of the system group, as this node.
+pub(crate) async fn ask_as_node(site: &SiteService, ask: GovernAsk) -> Result<GovernAnswer, Refusal> {
+    let envelope = Envelope { deadline_ms: SEND_TIMEOUT.as_millis() as u32, ..Envelope::default() };
+    let request = pb::GovernRequest { envelope: Some(envelope.to_wire()), ask: ask.encode() };
+    let reply =
+        site.govern(tonic::Request::new(request)).await.map_err(|status| match status::from_status(&status) {
+            // The caller is not talking to the system group.
+            Refusal::NotLeader { .. } => Refusal::Busy { retry_after_ms: 200 },
+            refusal => refusal,
+        })?;
+    GovernAnswer::decode(&reply.into_inner().answer).map_err(super::leader::malformed)
 }

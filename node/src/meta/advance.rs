@@ -107,7 +107,10 @@ impl Group {
         let random = advance.rng.roll();
         let commands: Vec<Command> = if self.id() == GroupId::SYSTEM {
             let seen_version = advance.seen_version.load(Ordering::Relaxed);
-            let numbers = advance.guard.copied.get().then(|| advance.number_skip());
+            let numbers = advance.guard.copied.get().then(|| {
+                tracing::warn!("the cluster has started from a copy, so the numbers of versions and requests skip");
+                advance.number_skip()
+            });
             numbers.into_iter().chain([SiteCommand::AdvanceIds { random, seen_version }]).map(Command::Site).collect()
         } else {
             let volumes: Vec<_> = self.read_local(machine::volume_list)?.into_iter().map(|(id, _)| id).collect();

@@ -232,11 +232,15 @@ impl MetaService {
         }
         let (by, follows) = (caller.cred.principal, followed(&parsed.op));
         let target = guard::target_of(Err(&parsed.op));
+        let published = event.as_ref().and_then(|event| governance::published(event, &parsed.op));
         let command = Command::Op { volume: parsed.volume, op: parsed.op };
         let outcome = group.propose_within(Some(caller), command, limit).await;
         note(&outcome);
         if let Some(request) = &request {
             request.audit(&group, &notes, target, outcome.as_ref().err());
+            if let (Some((ledger, version)), Ok(_)) = (published, &outcome) {
+                Box::pin(request.note_version(&group, ledger, version)).await;
+            }
             OptionFuture::from(event.filter(|_| outcome.is_ok()).map(|event| request.record(event))).await;
         }
         if let (Ok(_), Some(what)) = (&outcome, follows) {

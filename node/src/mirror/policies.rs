@@ -1,48 +1,83 @@
-//! Gives a mirror the policies of its source. They travel with each offer, because they hold in every snapshot.
+//! Gives a mirror the policies and the tenant of its source. They travel with each offer, and hold in every snapshot.
+
+use std::time::Duration;
 
 use weft_core::access::guard::{self, Edit};
+use weft_core::governance::{Change, GovernAsk};
 use weft_core::ids::VolumeId;
 use weft_core::level::FeatureLevel;
 use weft_core::mirror::frame::{Offered, Told};
 use weft_core::namespace::bindings::Bound;
 use weft_core::refusal::Refusal;
-use weft_core::site::Volume;
+use weft_core::site::{SiteMap, Volume};
 
-use crate::governance::rebind;
-use crate::map::MapCell;
+use super::Mirrors;
+use crate::governance::{ask_as_node, rebind};
 use crate::meta::Group;
 
-/// The response to a request for a volume's snapshots, for a peer of level `peer`.
-pub(super) fn offer(
-    group: &Group,
-    map: &MapCell,
-    volume: &Volume,
-    offered: Offered,
-    peer: FeatureLevel,
-) -> Result<Told, Refusal> {
-    let map = map.get();
-    match group.read_local(|view| guard::for_mirror(view, &map.volumes, volume.id))?? {
-        Some((policies, is_labelled)) if peer >= FeatureLevel::RECOVERY => {
-            Ok(Told::Governed { offered, policies, is_labelled })
-        }
-        Some((_, false)) => Err(too_old()),
-        Some((_, true)) | None => Ok(Told::Offered(offered)),
-    }
-}
+/// How long a new mirror waits for this node's map to show its tenant, before it asks again.
+const MAP_WAIT: Duration = Duration::from_secs(2);
 
 /// As in [`Told::Governed`].
-pub(super) struct SourcePolicies {
-    pub(super) policies: Vec<Bound>,
-    pub(super) is_labelled: bool,
+#[derive(Default)]
+pub(super) struct Governance {
+    pub(super) policies: Option<(Vec<Bound>, bool)>,
+    pub(super) tenant: Option<String>,
 }
 
-impl SourcePolicies {
-    /// Call it before the offered snapshot is published.
-    pub(super) async fn take_over(self, group: &Group, map: &MapCell, volume: VolumeId) -> Result<(), Refusal> {
-        if group.level()? >= FeatureLevel::RECOVERY {
-            return rebind(group, map, volume, &Edit::Mirror(self.policies)).await;
+impl Mirrors {
+    /// The response to a request for a volume's snapshots, for a peer of level `peer`.
+    pub(super) fn with_governance(
+        &self,
+        group: &Group,
+        volume: &Volume,
+        offered: Offered,
+        peer: FeatureLevel,
+    ) -> Result<Told, Refusal> {
+        let map = self.map.get();
+        let policies = group.read_local(|view| guard::for_mirror(view, &map.volumes, volume.id))??;
+        let tenant = self.site.key_store.as_ref().filter(|_| volume.tenant.0 != 0).map(|key_store| {
+            let named = key_store.rules.get().tenant(volume.tenant).map(|tenant| tenant.name.clone());
+            named.unwrap_or_else(|| format!("tenant-{}-{}", map.site, volume.tenant))
+        });
+
+        match policies {
+            _ if peer >= FeatureLevel::RECOVERY && (policies.is_some() || tenant.is_some()) => {
+                Ok(Told::Governed { offered, policies, tenant })
+            }
+            Some((_, false)) => Err(too_old()),
+            Some((_, true)) | None => Ok(Told::Offered(offered)),
         }
-        if self.is_labelled { Ok(()) } else { Err(too_old()) }
+    }
+
+    /// Call it before the offered snapshot is published. Only a mirror that `is_new` changes its tenant.
+    pub(super) async fn govern(
+        &self,
+        group: &Group,
+        volume: VolumeId,
+        source: Governance,
+        is_new: bool,
+    ) -> Result<(), Refusal> {
+        if group.level()? < FeatureLevel::RECOVERY {
+            return if matches!(source.policies, Some((_, false))) { Err(too_old()) } else { Ok(()) };
+        }
+
+        let has_tenant = |map: &SiteMap| map.volume(volume).is_some_and(|volume| volume.tenant.0 != 0);
+        if let Some(tenant) = source.tenant
+            && is_new
+            && self.site.key_store.is_some()
+            && !has_tenant(&self.map.get())
+        {
+            ask_as_node(&self.site, GovernAsk::Change(Change::PlaceMirror { volume, tenant })).await?;
+            if !self.map.watch_until(MAP_WAIT, has_tenant).await {
+                return Err(Refusal::Busy { retry_after_ms: 100 });
+            }
+        }
+
+        match source.policies {
+            Some((policies, _)) => rebind(group, &self.map, volume, &Edit::Mirror(policies)).await,
+            None => Ok(()),
+        }
     }
 }
 

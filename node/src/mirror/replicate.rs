@@ -30,7 +30,7 @@ use weft_core::time::Timestamp;
 use super::Mirrors;
 use super::chunks::FetchError;
 use super::link::{Link, RemoteChunk, unexpected};
-use super::policies::SourcePolicies;
+use super::policies::Governance;
 use super::prefetch::Prefetcher;
 use super::serve::step;
 use crate::chunk::RateLimiter;
@@ -295,7 +295,7 @@ impl Replicator {
 
     /// Polls the source, and begins a transfer if it has a new snapshot.
     async fn look(&mut self, target: &Target, now: Timestamp) -> Result<(), Refusal> {
-        let (offered, policies) = self.offer(target).await?;
+        let (offered, governance) = self.offer(target).await?;
         let common = offered.base;
         if !target.known.is_empty() {
             if common.id == 0 {
@@ -307,9 +307,7 @@ impl Replicator {
         if common.id != target.base.id {
             return Err(no_common(target));
         }
-        if let Some(policies) = policies {
-            policies.take_over(&self.group, &self.mirrors.map, self.volume).await?;
-        }
+        self.mirrors.govern(&self.group, self.volume, governance, common.id == 0).await?;
         if let Some(current) = offered.current(now) {
             // This step also makes the volume match its source, if it did not before.
             let news = target.trouble.is_some() || target.history.is_empty();
@@ -346,16 +344,14 @@ impl Replicator {
         map.volume(self.volume).map(|volume| volume.name.clone())
     }
 
-    async fn offer(&mut self, target: &Target) -> Result<(Offered, Option<SourcePolicies>), Refusal> {
+    async fn offer(&mut self, target: &Target) -> Result<(Offered, Governance), Refusal> {
         let points: Vec<Point> = if target.known.is_empty() { vec![target.base] } else { target.known.clone() };
         let have = points.iter().map(|point| point.id).filter(|id| *id != 0).collect();
         let follower = self.name().ok_or_else(|| Refusal::NoVolume { what: self.volume.to_string() })?;
         let ask = Ask::Offer(Offer { volume: target.volume.clone(), token: target.token, follower, have });
         match self.ask(target, &ask).await? {
-            Told::Offered(offered) => Ok((offered, None)),
-            Told::Governed { offered, policies, is_labelled } => {
-                Ok((offered, Some(SourcePolicies { policies, is_labelled })))
-            }
+            Told::Offered(offered) => Ok((offered, Governance::default())),
+            Told::Governed { offered, policies, tenant } => Ok((offered, Governance { policies, tenant })),
             _ => Err(unexpected()),
         }
     }

@@ -29,7 +29,6 @@ use super::chunks::digest_of;
 use super::compress::{self, pack};
 use super::endpoint::{HANDSHAKE_TIMEOUT, SiteEndpoint};
 use super::link::{Link, RemoteChunk, distrust};
-use super::policies;
 use super::prefetch::{Difference, PageEnds};
 use super::{Mirrors, TaskSet};
 use crate::chunk::index::ChunkKey;
@@ -209,7 +208,7 @@ impl Mirrors {
                 match self.group_if_leader(&volume) {
                     Ok(group) => {
                         let offered = self.offer(&peer, &volume, &group, offer).await?;
-                        policies::offer(&group, &self.map, &volume, offered, link.level())?
+                        self.with_governance(&group, &volume, offered, link.level())?
                     }
                     Err(elsewhere) => elsewhere?,
                 }

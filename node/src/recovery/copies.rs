@@ -4,7 +4,7 @@
 //! that. A snapshot of the disk does, and needs `weft cluster skip-numbers`.
 //!
 //! A copy alone loses nothing while the cluster goes on without it, as when a disk is replaced. So numbers are skipped
-//! only if a copy leads the system group before it has heard from another leader.
+//! only if a copy leads the system group before it has heard from another leader, or from a voter that is no copy.
 //!
 //! [numbers]: weft_core::site::numbers
 
@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tonic::Request;
+use weft_core::ids::GroupId;
 use weft_proto::convert::Envelope;
 use weft_proto::pb;
 use weft_proto::pb::upkeep_server::Upkeep;
@@ -39,9 +40,22 @@ impl Copied {
         self.0.load(Ordering::Acquire)
     }
 
-    pub(crate) fn clear(&self) {
+    /// Notes whether another node [is an original](is_original).
+    pub(super) fn note_other(&self, is_original: bool) {
+        if is_original {
+            self.clear();
+        }
+    }
+
+    fn clear(&self) {
         self.0.store(false, Ordering::Release);
     }
+}
+
+/// Whether this node shows that the cluster was not restored as a whole, or has skipped its numbers since.
+pub(super) fn is_original(groups: &Groups) -> bool {
+    let votes = groups.group(GroupId::SYSTEM).is_some_and(|system| system.status().voters.contains(&groups.me()));
+    votes && !groups.guard().copied.get()
 }
 
 /// Stamps the directory, once a leader has accounted for it.
@@ -49,7 +63,7 @@ pub(super) async fn settle(site: &SiteService, groups: &Groups) {
     let guard = groups.guard();
     while guard.copied.get() {
         // The leader skips the numbers before it answers, if its own directory is a copy.
-        let request = pb::NumberingRequest { envelope: Some(Envelope::default().to_wire()) };
+        let request = pb::NumberingRequest { envelope: Some(Envelope::default().to_wire()), ..Default::default() };
         match site.numbering(Request::new(request)).await {
             Ok(_) => guard.copied.clear(),
             Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,

@@ -199,6 +199,7 @@ async fn ask_others(parts: &Parts, identity: &Identity, map: &MapCell) -> Survey
         site: identity.site.0,
         from: None,
         have_map: map.get().version,
+        is_original: false,
     };
     Survey::ask(&Peers::new(dial, map.clone()), map, &others, &request, |_| {}).await
 }

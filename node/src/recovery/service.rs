@@ -36,12 +36,14 @@ impl Recovery for RecoveryService {
         let groups = &self.0;
         check(groups, request.envelope, request.site).map_err(|refusal| status::to_status(&refusal))?;
 
+        groups.guard().copied.note_other(request.is_original);
         let generations = &groups.guard().generations;
         Ok(Response::new(pb::SurveyReply {
             your_generation: request.from.map_or(0, |from| generations.witness_wire(&from)),
             replicas: groups.replica_states().await.iter().map(ReplicaState::to_wire).collect(),
             map: newer(&groups.map().get(), request.have_map),
             own: Some(generations.own_on_wire(groups.me())),
+            is_original: super::copies::is_original(groups),
         }))
     }
 

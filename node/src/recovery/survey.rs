@@ -14,6 +14,7 @@ use weft_proto::link::MESSAGE_LIMIT;
 use weft_proto::pb::recovery_client::RecoveryClient;
 use weft_proto::{pb, status};
 
+use super::copies;
 use super::markers::Floor;
 use crate::map::MapCell;
 use crate::meta::Groups;
@@ -186,8 +187,10 @@ impl Survey {
             site: groups.identity().site.0,
             from: Some(guard.generations.own_on_wire(me)),
             have_map: groups.map().get().version,
+            is_original: copies::is_original(groups),
         };
         let heard = |reply: &pb::SurveyReply| {
+            guard.copied.note_other(reply.is_original);
             guard.generations.compare_own(reply.your_generation);
             reply.own.iter().for_each(|own| _ = guard.generations.witness_wire(own));
             reply.replicas.iter().for_each(|state| guard.note_era(GroupId(state.group), state.era));

@@ -232,6 +232,26 @@ pub(crate) fn reserved(volume: VolumeId) -> Bytes {
     Key::of(RESERVED).u64(volume.0).done()
 }
 
+/// What the cluster knows of the releases in a slot.
+pub(crate) fn site_releases(slot: SlotId) -> (Bytes, Bytes) {
+    prefixed(&Key::of(SITE).u8(165).u64(slot.0).done())
+}
+
+/// The highest version that was published in a directory.
+pub(crate) fn site_last_version(slot: SlotId, ledger: Ino) -> Bytes {
+    Key::of(SITE).u8(165).u64(slot.0).u64(ledger.0).u8(1).done()
+}
+
+/// The size of the list of a version's dependents, which follow it.
+pub(crate) fn site_dependents(slot: SlotId, version: Ino) -> Bytes {
+    Key::of(SITE).u8(165).u64(slot.0).u64(version.0).u8(2).done()
+}
+
+/// A release that depends on a version, by the hash of its name.
+pub(crate) fn site_dependent(slot: SlotId, version: Ino, hash: u64) -> Bytes {
+    Key::of(SITE).u8(165).u64(slot.0).u64(version.0).u8(2).u64(hash).done()
+}
+
 /// The range of the cluster table (nodes, groups, volumes and so on) that contains the key `sample`.
 pub(crate) fn site_table(sample: &[u8]) -> (Bytes, Bytes) {
     prefixed(&sample[..2])

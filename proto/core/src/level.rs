@@ -9,6 +9,7 @@ use std::fmt;
 
 use crate::codec;
 use crate::entry::Command;
+use crate::governance::Change;
 use crate::ids::NodeId;
 use crate::mirror::delta::Delta;
 use crate::mirror::frame::Told;
@@ -227,6 +228,10 @@ impl SiteCommand {
             | SiteCommand::SkipNumbers { .. }
             | SiteCommand::SetReplication { .. } => FeatureLevel::RECOVERY,
             SiteCommand::AddGroup { .. } | SiteCommand::GroupReady { .. } => FeatureLevel::SCALE,
+            SiteCommand::Govern {
+                change: Change::Published { .. } | Change::Depend { .. } | Change::PlaceMirror { .. },
+                ..
+            } => FeatureLevel::RECOVERY,
             SiteCommand::Govern { .. } => FeatureLevel::GOVERNANCE,
             SiteCommand::Key(_) => FeatureLevel::RELEASES,
             SiteCommand::Init { .. }

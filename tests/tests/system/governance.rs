@@ -190,7 +190,10 @@ fn data_is_found_requested_read_and_lost_again_on_record() {
     admin.fails(&format!("weft access approve {id}"), "only the approvers");
     maria.run(&format!("weft access approve {id}"));
     ben.run("weft cat /risk/loans/@gold/a.csv | grep -q SECRET");
-    ben.run("echo m >m; weft model publish m /m --input /risk/loans@gold 2>warnings; grep -q read-only warnings");
+    ben.run("echo m >m; weft model publish m /m --input /risk/loans@gold 2>warnings; test ! -s warnings");
+    assert!(maria.run("weft lineage /risk/loans@1 --downstream").contains("/m@1"));
+    maria.run("weft dataset alias /risk/loans gold --remove");
+    maria.fails("weft dataset retire /risk/loans@1", "is used by /m@1");
     wait_for("the grant to expire", || each(&ben.json("weft access requests --json"), "state") == ["expired"]);
     ben.fails("weft cat /risk/loans/1/README.md", "denied");
     let steps = ["search", "access-requested", "access-approved", "read", "access-expired", "denied"];
@@ -199,6 +202,7 @@ fn data_is_found_requested_read_and_lost_again_on_record() {
         steps.iter().all(|step| actions.any(|action| action == *step))
     });
     assert!(each(&ben.json("weft audit --json"), "user").iter().all(|user| user == "ben"));
+    assert!(!ben.run("weft audit --denied").contains(".dependents"));
     let leader = cluster.leader(0).expect("a leader");
     cluster.nodes[leader].kill();
     let actions = each(&admin.json("weft audit --path /risk --json"), "action");
@@ -241,7 +245,7 @@ async fn the_root_of_a_tenant_is_root_only_in_its_volumes() {
     let lena = Fs::new(connector.connect().await.unwrap(), Cred::root());
 
     assert_eq!(lena.read("/shared/f").await.unwrap(), "x\n");
-    assert_eq!(lena.remove_file("/shared/f").await.unwrap_err().errno(), libc::EACCES);
+    assert_eq!(lena.remove_file("/shared/f").await.unwrap_err().errno(), libc::EPERM);
     assert_eq!(lena.read("/shared/private/f").await.unwrap_err().errno(), libc::EACCES);
     let shared = lena.client().volume("shared").await.unwrap();
     assert!(shared.delete_snapshot(lena.cred(), Name::parse("s").unwrap()).await.is_err());
@@ -289,6 +293,41 @@ fn the_trail_has_administrative_acts_and_counts_every_file() {
 
     admin.run("rm sam");
     assert_eq!(user(&admin, "sam", "--tenant beta").json("weft audit --json"), json!([]), "a namesake's records");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_user_shares_neither_a_uid_nor_the_rights_of_a_namesake() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    let mut users = Vec::new();
+    for name in ["ops", "intern"] {
+        admin.run(&format!("weft user add {name} --out {name}"));
+        let connector = Connector::from_env_or(Some(&cluster.connect()), Some(&admin.directory.join(name))).unwrap();
+        users.push(Fs::new(connector.connect().await.unwrap(), Cred { umask: 0o22, ..Cred::root() }));
+    }
+    users[0].create_dir_all("/own/dir").await.unwrap();
+    users[0].client().close().await.unwrap();
+    assert_eq!(users[1].remove_dir("/own/dir").await.unwrap_err().errno(), libc::EACCES);
+
+    admin.run(
+        "weft policy create payroll --read u:ops --write '!u:intern'; weft user revoke ops; weft user revoke intern",
+    );
+    admin.fails("weft user add ops --out new", "still name it: payroll");
+    admin.run("weft user add ops --inherit --out new; weft user add intern --out other");
+}
+
+#[test]
+fn the_mirror_of_a_tenants_volume_stays_hidden_from_other_tenants() {
+    let home = Cluster::start_secure(1);
+    let away = home.start_beside();
+    trust(&home, &away, "away", &away.nodes[0].addr);
+    trust(&away, &home, "home", &home.nodes[0].addr);
+    home.shell().run("weft tenant create acme; weft volume create v --tenant acme; echo x | weft put - /v/f");
+
+    let admin = away.shell();
+    admin.run("weft tenant create beta; weft mirror create --from home:v --to v --wait");
+    user(&admin, "eve", "--tenant beta").fails("weft cat /v/f", "no such entry");
+    assert_eq!(user(&admin, "ada", "--tenant acme").run("weft cat /v/f"), "x");
 }
 
 #[test]

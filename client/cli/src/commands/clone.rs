@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use serde::Serialize;
+use weft_client::fs::Fs;
 use weft_client::{Client, Timestamp};
+use weft_dataops::catalog::Catalog;
 
 use super::usage;
 use super::volume::{VolumeJson, default_junction, guard_releases, with_junction_hint};
@@ -102,6 +104,7 @@ fn kept_name(volume: &str, now: Timestamp) -> String {
 
 /// Prints the result of a swap, and how to undo it.
 async fn report_swap(client: &Client, now: &str, before: &str, json: bool) -> Result<(), Failure> {
+    update_catalog(client, now).await;
     if json {
         let known = async |name: &str| -> Result<VolumeJson, Failure> {
             let volume = client.volume(name).await.doing(format!("show volume {name}"))?;
@@ -111,6 +114,22 @@ async fn report_swap(client: &Client, now: &str, before: &str, json: bool) -> Re
     }
     output::line(format!("{now} now has the new contents; its previous contents are in volume {before}"))?;
     output::line(format!("to undo: weft volume promote {before} --as {now}"))
+}
+
+/// The volumes have been swapped, so a failure is only a warning.
+async fn update_catalog(client: &Client, volume: &str) {
+    let catalog = Catalog::new(Fs::new(client.clone(), system::cred()));
+    let update = async {
+        let volume = client.volume(volume).await?;
+        match volume.holds_releases(&system::cred()).await? {
+            true => catalog.refresh_volume(&volume).await,
+            false => Ok(Vec::new()),
+        }
+    };
+    match update.await {
+        Ok(warnings) => warnings.iter().for_each(output::note),
+        Err(error) => output::note(format!("the catalog may be out of date: {error}")),
+    }
 }
 
 /// Makes a clone independent of its origin.

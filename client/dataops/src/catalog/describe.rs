@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use futures::TryStreamExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use weft_client::Kind;
 use weft_client::fs::{Fs, WalkOptions};
 
@@ -22,7 +22,7 @@ const COMMIT_BYTES: usize = 1 << 20;
 const MAX_EXAMINED: [usize; 2] = [2_000, 200_000];
 const MAX_DATA_FILES: usize = 16;
 const MAX_COMMITS: usize = 100;
-const MAX_VERSIONS: usize = 100;
+pub(super) const MAX_VERSIONS: usize = 100;
 const MAX_TAGS: usize = 64;
 
 /// What a walk of the directory found.
@@ -37,14 +37,17 @@ struct Survey {
     commits: BTreeSet<String>,
 }
 
-/// The entry of a directory, and warnings.
-pub(super) fn describe<'a>(fs: &'a Fs, path: &'a str) -> BoxFuture<'a, Result<(Entry, Vec<String>)>> {
+/// The entry of a directory, and warnings. For releases, it ends with the version `newest`.
+pub(super) fn describe<'a>(fs: &'a Fs, path: &'a str, newest: u64) -> BoxFuture<'a, Result<(Entry, Vec<String>)>> {
     Box::pin(async move {
         let mut entry = Entry { path: path.into(), title: path::split(path).1.into(), ..Entry::default() };
         let (mut warnings, mut dir) = (Vec::new(), Some(path.to_string()));
         let ledger = optional(Ledger::open(fs, path).await)?;
         if let Some(ledger) = &ledger {
-            let (versions, latest) = ledger.overview().await?;
+            let mut versions = ledger.versions().await?;
+            versions.retain(|version| *version <= newest);
+            let latest = OptionFuture::from(versions.last().map(|last| ledger.read_release(*last, Vec::new())));
+            let latest = latest.await.transpose()?;
             (entry.kind, dir) = (ledger.kind.to_string(), latest.as_ref().map(|latest| latest.directory()));
             entry.versions = versions[versions.len().saturating_sub(MAX_VERSIONS)..].to_vec();
             if let Some(info) = latest.map(|latest| latest.info) {

@@ -19,6 +19,7 @@ pub use self::text::decode as decode_text;
 use crate::error::{At, Error, Result, optional};
 use crate::governance::inspect_all;
 use crate::path;
+use crate::release::Ledger;
 
 /// The kinds of entries.
 pub const KINDS: [&str; 7] = ["model", "dataset", "env", "report", "table", "topic", "directory"];
@@ -74,12 +75,16 @@ impl Catalog {
     /// Lists a release, table, topic or directory, or brings its entry up to date. Also returns warnings about files that
     /// could not be described.
     pub async fn add(&self, path: &str) -> Result<(Entry, Vec<String>)> {
+        self.add_up_to(path, u64::MAX).await
+    }
+
+    async fn add_up_to(&self, path: &str, newest: u64) -> Result<(Entry, Vec<String>)> {
         let path = path::canonicalize(&self.fs, &path::normalize(path)?).await?;
         let dir = self.fs.locate(&path).await?;
         if dir.found.kind != Kind::Directory || !dir.volume.is_live() {
             return Err(Error::Invalid(format!("{path} is a file or in a snapshot: only directories are listed")));
         }
-        let (mut entry, mut warnings) = describe::describe(&self.fs, &path).await?;
+        let (mut entry, mut warnings) = describe::describe(&self.fs, &path, newest).await?;
         let encode = |entry: &Entry| serde_json::to_string(entry).expect("the keys are strings");
         let all = entry.columns.len();
         while encode(&entry).len() > MAX_DOCUMENT && !entry.columns.is_empty() {
@@ -129,18 +134,53 @@ impl Catalog {
     /// Brings the entry of a path up to date, if it has one. Returns warnings.
     pub(crate) async fn refresh(&self, path: &str) -> Vec<String> {
         let refresh = async {
-            match (self.stored(path).await?.is_empty(), optional(self.fs.metadata(path).await)?) {
-                (true, _) => Ok(()),
-                (false, Some(_)) => self.add(path).await.map(drop),
-                (false, None) => self.remove(path).await,
+            let Some((_, entry)) = self.stored(path).await?.pop() else { return Ok(()) };
+            match optional(Ledger::open(&self.fs, path).await)? {
+                Some(ledger) => self.update(&ledger, &entry).await,
+                None if self.fs.try_exists(path).await? => self.add(path).await.map(drop),
+                None => self.remove(path).await,
             }
         };
-        refresh
-            .await
-            .err()
-            .map(|error| format!("the catalog entry of {path} is out of date: {error}"))
-            .into_iter()
-            .collect()
+        refresh.await.err().map(|error| outdated(path, &error)).into_iter().collect()
+    }
+
+    /// Brings the entries of a volume's releases up to date after a rollback or a promotion. Returns warnings.
+    pub async fn refresh_volume(&self, volume: &weft_client::Volume) -> Result<Vec<String>> {
+        let mut warnings = Vec::new();
+        let entries = match self.entries(None).await {
+            // Below feature level 4 there is no catalog.
+            Err(error) if matches!(error.refusal(), Some(Refusal::UpgradeRequired { .. })) => Vec::new(),
+            entries => entries?,
+        };
+        for (_, entry) in
+            entries.into_iter().filter(|((slot, _), entry)| *slot == volume.info().slot && !entry.versions.is_empty())
+        {
+            let update = async {
+                // An entry whose directory is gone is not shown, and counts again if the rollback is undone.
+                let Some(ledger) = optional(Ledger::open(&self.fs, &entry.path).await)? else { return Ok(()) };
+                self.update(&ledger, &entry).await
+            };
+            warnings.extend(update.await.err().map(|error| outdated(&entry.path, &error)));
+        }
+        Ok(warnings)
+    }
+
+    /// Describes the newest version that was not published as unlisted, or removes the entry if all were.
+    async fn update(&self, ledger: &Ledger, entry: &Entry) -> Result<()> {
+        let mut versions = ledger.versions().await?;
+        let had_any = !versions.is_empty();
+        while let Some(newest) = versions.last()
+            && Some(newest) != entry.versions.last()
+            && !ledger.is_listed(*newest).await?.unwrap_or_else(|| entry.versions.contains(newest))
+        {
+            versions.pop();
+        }
+
+        match versions.last() {
+            None if had_any => self.remove(&ledger.path).await,
+            _ if versions[versions.len().saturating_sub(describe::MAX_VERSIONS)..] == entry.versions => Ok(()),
+            newest => self.add_up_to(&ledger.path, newest.copied().unwrap_or(0)).await.map(drop),
+        }
     }
 
     /// The entries that name a path. If the caller can follow it, only its directory's own entry counts, so that no
@@ -187,6 +227,10 @@ impl Catalog {
         };
         Ok(entries.into_iter().filter_map(listed).collect())
     }
+}
+
+fn outdated(path: &str, error: &Error) -> String {
+    format!("the catalog entry of {path} is out of date: {error}")
 }
 
 fn unlisted(path: &str) -> Error {

@@ -218,6 +218,22 @@ pub(crate) async fn check_copy(fs: &Fs, origins: &[(VolumeId, Ino)], target: &st
     }
 }
 
+/// Whether the policies of a path let the caller write. File permissions are not considered.
+pub(crate) async fn allow_writing(fs: &Fs, path: &str) -> Result<bool> {
+    let (volume, found) = inspect(fs, path).await?;
+    if found.policies.is_empty() {
+        return Ok(true);
+    }
+
+    let Governance { rules, caller, .. } = governance(fs).await?;
+    let allows = |policy: &String| {
+        caller
+            .as_ref()
+            .is_some_and(|user| rules.decide(policy, volume.info().tenant, user, Right::Write, now_s()).allows())
+    };
+    Ok(found.policies.iter().all(allows))
+}
+
 /// The policies of a path or, if it does not exist, of the nearest directory above it. With `hidden`, a path that the
 /// caller may not follow counts as missing.
 pub(super) async fn nearest(fs: &Fs, mut path: &str, hidden: bool) -> Result<Vec<String>> {

@@ -2,20 +2,18 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::io::ErrorKind;
 use std::path::Path;
 
-use futures::{StreamExt, TryStreamExt};
+use futures::StreamExt;
 use serde::{Deserialize, Serialize};
 use weft_client::fs::{Fs, WalkOptions};
 use weft_client::{Flags, Ino, Refusal};
 use weft_core::namespace::snapshot::pin_name;
 
-use super::content::sha256;
-use super::ledger::{DEPENDENTS, Ledger};
+use super::ledger::Ledger;
 use super::{Info, Kind, Ref, Reference};
 use crate::error::{At, Error, Result, optional};
-use crate::path::{self, join, name, split};
+use crate::path::{self, name, split};
 use crate::random;
 
 /// One version, identified for good.
@@ -179,73 +177,37 @@ pub(super) async fn unpin(fs: &Fs, inputs: &[Input], owner: u32) -> Result<Vec<S
     for (volume, snapshot) in snapshots(inputs) {
         // A manifest that names another user's pin is forged.
         let Some((uid, id)) = parse_pin(snapshot).filter(|(uid, _)| *uid == owner) else { continue };
-        let unpinned = async { fs.client().volume(volume).await?.unpin(fs.cred(), uid, id).await }.await;
-        match unpinned.as_ref().err().and_then(weft_client::Error::refusal) {
-            Some(Refusal::NoSnapshot { .. } | Refusal::NoVolume { .. }) => {}
-            Some(refusal) => warnings.push(format!(
+        if let Some(refusal) = unpin_one(fs, volume, uid, id).await.at(volume)? {
+            warnings.push(format!(
                 "the snapshot {volume}@{snapshot} was kept ({refusal}): the volume's owner can unprotect and delete it"
-            )),
-            None => unpinned.at(volume)?,
+            ));
         }
     }
     Ok(warnings)
 }
 
-/// Tells each dependency that `info` is about to be published at `path`. Returns a warning for each read-only one.
-pub(super) async fn register(fs: &Fs, path: &str, info: &Info) -> Result<Vec<String>> {
-    let (dependent, mut warnings) = (format!("{path}@{}", info.version), Vec::new());
-    for id in info.dependencies() {
-        let link = join(&join(&id.path, DEPENDENTS), format!("{}-{}", id.version, &sha256(&dependent)[..32]));
-        match fs.symlink(&dependent, link).await {
-            Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-            // A mirror, or a policy that lets this user only read.
-            Err(error) if matches!(error.kind(), ErrorKind::ReadOnlyFilesystem | ErrorKind::PermissionDenied) => {
-                warnings.push(format!("{id} is read-only here, so it can be retired although {dependent} uses it"));
-            }
-            made => made?,
+/// Deletes a pin, which after a rollback is in the kept volume. Returns why it has to stay, if it does.
+async fn unpin_one(fs: &Fs, volume: &str, uid: u32, id: u64) -> weft_client::Result<Option<Refusal>> {
+    let named = match fs.client().volume(volume).await {
+        Err(weft_client::Error::Refused(Refusal::NoVolume { .. })) => return Ok(None),
+        named => named?,
+    };
+
+    let mut objection = None;
+    let relatives = named.relatives().await?;
+    for volume in [named].into_iter().chain(relatives) {
+        match volume.unpin(fs.cred(), uid, id).await {
+            Err(weft_client::Error::Refused(Refusal::NoSnapshot { .. } | Refusal::NoVolume { .. })) => {}
+            Err(weft_client::Error::Refused(refusal)) => objection = objection.or(Some(refusal)),
+            unpinned => return unpinned.map(|()| None),
         }
-        Ledger::open(fs, &id.path).await?.resolve(&Ref::Version(id.version)).await?;
     }
-    Ok(warnings)
+    Ok(objection)
 }
 
-impl Ledger {
-    /// The existing releases that depend on a version. One that this user may not read counts too.
-    pub(crate) async fn dependents(&self, version: u64) -> Result<Vec<Reference>> {
-        let (prefix, mut found) = (format!("{version}-"), Vec::new());
-        let mut links = self.fs.read_dir(join(&self.path, DEPENDENTS)).await?;
-        while let Some(link) = links.try_next().await? {
-            if link.kind() != weft_client::Kind::Symlink || !link.name().as_bytes().starts_with(prefix.as_bytes()) {
-                continue;
-            }
-            let Ok(dependent) = link.read_link().await?.to_string_lossy().parse::<Reference>() else { continue };
-            let depends = match Info::read(&self.fs, &join(&dependent.path, &dependent.at)).await {
-                Ok(info) => info.dependencies().any(|id| id.path == self.path && id.version == version),
-                Err(error) if error.refusal() == Some(&Refusal::Denied) => true,
-                // Any user can add a link, so one that leads to no release must not block this one.
-                Err(Error::Corrupt(_)) => false,
-                Err(error) if error.is_gone() || is_bad_path(&error) => false,
-                Err(error) => return Err(error),
-            };
-            found.extend(depends.then_some(dependent));
-        }
-        found.sort_by_key(Reference::to_string);
-        Ok(found)
+impl Info {
+    /// Whether a snapshot was taken for any of its inputs.
+    pub(super) fn has_pins(&self) -> bool {
+        snapshots(&self.inputs).iter().any(|(_, snapshot)| parse_pin(snapshot).is_some())
     }
-}
-
-fn is_bad_path(error: &Error) -> bool {
-    use Refusal::{BadName, IsDirectory, NameTooLong, NoSlot, NoSnapshot, NotDirectory, TooDeep};
-    matches!(
-        error.refusal(),
-        Some(
-            BadName
-                | IsDirectory { .. }
-                | NameTooLong { .. }
-                | NoSlot { .. }
-                | NoSnapshot { .. }
-                | NotDirectory { .. }
-                | TooDeep
-        )
-    )
 }

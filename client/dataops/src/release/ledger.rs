@@ -7,6 +7,7 @@ use futures::{Stream, StreamExt, TryStreamExt, future, stream};
 use weft_client::fs::{self, Fs};
 use weft_client::{
     Attr, Expect, Flags, Found, Ino, Lock, LockKind, Refusal, Revision, SetAttr, Source, Span, Switch, Volume, Whoami,
+    XattrName,
 };
 use weft_core::namespace::flags::{HISTORY, record_name};
 
@@ -122,14 +123,9 @@ impl Ledger {
         Ok(None)
     }
 
-    /// The numbers of all versions, and the newest version.
-    pub(crate) async fn overview(&self) -> Result<(Vec<u64>, Option<Release>)> {
-        let versions: Vec<u64> = self.names().await?.versions.into_iter().collect();
-        let newest = match versions.last() {
-            Some(version) => Some(self.read_release(*version, Vec::new()).await?),
-            None => None,
-        };
-        Ok((versions, newest))
+    /// The numbers of all versions, in order.
+    pub(crate) async fn versions(&self) -> Result<Vec<u64>> {
+        Ok(self.names().await?.versions.into_iter().collect())
     }
 
     /// The number of an existing version.
@@ -151,12 +147,27 @@ impl Ledger {
         })
     }
 
+    /// The directory of an existing version.
+    pub(crate) async fn version_dir(&self, version: u64) -> Result<Attr> {
+        let gone = || Error::NotFound(format!("{}@{version} has been retired", self.path));
+        self.lookup(&version.to_string()).await?.ok_or_else(gone)
+    }
+
+    /// Whether the catalog may describe a version; `None` if its publisher did not record that.
+    pub(crate) async fn is_listed(&self, version: u64) -> Result<Option<bool>> {
+        let dir = self.version_dir(version).await?;
+        match self.volume.get_xattr(self.fs.cred(), dir.ino, listed_xattr()).await {
+            Err(weft_client::Error::Refused(Refusal::NoXattr)) => Ok(None),
+            value => Ok(Some(value.at(&self.path)? == "1")),
+        }
+    }
+
     pub(crate) async fn release(&self, at: &Ref) -> Result<Release> {
         let version = self.resolve(at).await?;
         self.read_release(version, self.names().await?.aliases_of(version)).await
     }
 
-    pub(super) async fn read_release(&self, version: u64, aliases: Vec<String>) -> Result<Release> {
+    pub(crate) async fn read_release(&self, version: u64, aliases: Vec<String>) -> Result<Release> {
         let info = Info::read(&self.fs, &join(&self.path, version)).await?;
         Ok(Release { path: self.path.clone(), aliases, info: Info { version, ..info } })
     }
@@ -189,13 +200,15 @@ impl Ledger {
         Ok(self.publication(version).await?.is_some_and(|event| event.version == Some(version)))
     }
 
-    /// The highest version so far, retired or not, and the next one. The caller holds the lock.
+    /// The highest version so far, even if it was retired or rolled back, and the next one. The caller holds the lock.
     pub(super) async fn last_and_next(&self) -> Result<(u64, u64)> {
         let newest = self.publication(u64::MAX).await?;
         let listed = self.names().await?.versions.pop_last();
         let last = newest.as_ref().and_then(|event| event.version).max(listed).unwrap_or(0);
 
-        let Some(skip) = self.fs.client().number_skip().await.at(&self.path)? else { return Ok((last, last + 1)) };
+        let (rolled_back, skip) = self.volume.numbering(self.ino).await.at(&self.path)?;
+        let last = last.max(rolled_back);
+        let Some(skip) = skip else { return Ok((last, last + 1)) };
         let record = self.fs.metadata(record_path(&self.path, newest.map_or(1, |event| event.number))).await?;
         Ok((last, last + skip.due(record.mtime) + 1))
     }
@@ -237,6 +250,11 @@ async fn begin(fs: &Fs, path: &str, note: String) -> Result<()> {
         }
     }
     begun
+}
+
+/// On the directory of a version: `1`, or `0` if it was published with `--unlisted`.
+pub(super) fn listed_xattr() -> XattrName {
+    XattrName::parse("user.weft.listed").expect("a valid name")
 }
 
 fn record_path(ledger: &str, number: u64) -> String {

@@ -2,6 +2,7 @@
 
 mod alias;
 pub(crate) mod content;
+mod dependents;
 mod diff;
 mod history;
 mod inputs;

@@ -14,7 +14,7 @@ use super::source::Listing;
 use super::staging::Staged;
 use super::upload::{Previous, Upload};
 use super::{Content, Entry, Git, Info, Kind, MANIFEST, Manifest, Publisher, Reference, Release, Releases, Source};
-use super::{alias, inputs, manifest, tree};
+use super::{alias, dependents, inputs, manifest, tree};
 use crate::catalog::Catalog;
 use crate::error::{Error, Result, optional};
 use crate::governance::policies;
@@ -65,7 +65,7 @@ impl Releases {
         let ledger = Ledger::create(&self.fs, &path, self.kind, &info.publisher.name).await?;
         let draft = Manifest { info, files: Vec::new() };
         let staged = Staged::begin(&ledger, &draft).await?;
-        let mut published = match self.fill(&staged, listing, draft.info).await {
+        let mut published = match self.fill(&staged, listing, draft.info, !options.unlisted).await {
             Ok(published) => published,
             Err(error) => {
                 if let Err(error) = staged.abandon().await {
@@ -165,7 +165,13 @@ impl Releases {
         })
     }
 
-    fn fill<'a>(&'a self, staged: &'a Staged, listing: Listing, info: Info) -> LocalBoxFuture<'a, Result<Published>> {
+    fn fill<'a>(
+        &'a self,
+        staged: &'a Staged,
+        listing: Listing,
+        info: Info,
+        is_listed: bool,
+    ) -> LocalBoxFuture<'a, Result<Published>> {
         Box::pin(async move {
             let (Listing { root, mut entries, .. }, ledger) = (listing, &staged.ledger);
             let mut warnings = ledger.empty_trash().await?;
@@ -173,6 +179,7 @@ impl Releases {
             let previous = previous(ledger).await?;
             let upload = Upload { staged, root: &root, previous, progress: &*self.progress, uploaded: 0.into() };
             let mut top = upload.run(&mut entries).await?;
+            staged.set_listed(is_listed).await?;
             let digest = manifest::digest(&entries);
             let size = entries.iter().map(Entry::size).sum();
             let file_count =
@@ -191,7 +198,7 @@ impl Releases {
             top.push((name(MANIFEST)?, staged.write_manifest(&manifest).await?));
             upload.seal(staged.ino, top).await?;
             let info = manifest.info;
-            warnings.extend(inputs::register(&self.fs, &ledger.path, &info).await?);
+            warnings.extend(dependents::register(&self.fs, &ledger.path, &info).await?);
             let note = note("publish", &info.publisher.name);
             staged.publish(version, note.clone()).await?;
 

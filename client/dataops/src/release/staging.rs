@@ -7,9 +7,9 @@
 use bytes::Bytes;
 use futures::TryStreamExt;
 use weft_client::fs::Fs;
-use weft_client::{Attr, Expect, Flags, Ino, Kind, Refusal, Revision, Source, Switch};
+use weft_client::{Attr, Expect, Flags, Ino, Kind, Refusal, Revision, Source, Switch, XattrMode};
 
-use super::ledger::{CONCURRENCY, FileLock, Ledger, STAGING};
+use super::ledger::{CONCURRENCY, FileLock, Ledger, STAGING, listed_xattr};
 use super::{Info, MANIFEST, Manifest, inputs, manifest};
 use crate::error::{At, Error, Result, optional};
 use crate::path::{join, name};
@@ -59,6 +59,13 @@ impl Staged {
             self.manifest.truncate(bytes.len() as u64).await
         };
         Ok((&write.await.at(&self.ledger.path)?).into())
+    }
+
+    /// Records whether the catalog may ever describe this version.
+    pub(super) async fn set_listed(&self, is_listed: bool) -> Result<()> {
+        let Ledger { fs, volume, path, .. } = &self.ledger;
+        let value = if is_listed { "1" } else { "0" };
+        volume.set_xattr(fs.cred(), self.ino, listed_xattr(), value.into(), XattrMode::Set).await.at(path)
     }
 
     /// Moves the sealed tree into the ledger.
@@ -119,15 +126,38 @@ impl Ledger {
         Ok(())
     }
 
+    /// Deletes the pins of a tree, unless a clone or its origin still has that version. Returns warnings.
+    async fn release_pins(&self, tree: &Attr, info: &Info) -> Result<Vec<String>> {
+        if !info.has_pins() {
+            return Ok(Vec::new());
+        }
+
+        for other in self.volume.relatives().await.at(&self.path)? {
+            let has_it = match optional(other.getattr(self.fs.cred(), tree.ino).await.at(&self.path)) {
+                Err(error) if error.refusal() == Some(&Refusal::Denied) => true,
+                found => found?.is_some_and(|same| {
+                    same.btime == tree.btime && same.nlink > 0 && !same.flags().has(Flags::DISCARDED)
+                }),
+            };
+            if has_it {
+                let is_origin = other.info().slot < self.volume.info().slot;
+                let name = &other.info().name;
+                let warning = format!("its inputs stay pinned until it is retired in volume {name} too");
+                return Ok((!is_origin).then_some(warning).into_iter().collect());
+            }
+        }
+        inputs::unpin(&self.fs, &info.inputs, tree.uid).await
+    }
+
     /// Removes the trash and its pins. Returns warnings.
     pub(super) async fn empty_trash(&self) -> Result<Vec<String>> {
         let mut warnings = Vec::new();
         for tree in self.staged(true).await? {
             let path = join(&self.staging_path(), tree);
             let removed = async {
-                let owner = self.fs.metadata(&path).await?.uid;
+                let tree = self.fs.metadata(&path).await?;
                 match Info::read(&self.fs, &path).await {
-                    Ok(info) => warnings.extend(inputs::unpin(&self.fs, &info.inputs, owner).await?),
+                    Ok(info) => warnings.extend(self.release_pins(&tree, &info).await?),
                     // Nothing is pinned before the manifest is written, or after it is removed.
                     Err(error) if error.is_gone() || matches!(error, Error::Corrupt(_)) => {}
                     Err(error) => return Err(error),

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 
 use self::proxy::Proxy;
 pub use self::route::Routes;
-use self::supervisor::Supervisor;
+use self::supervisor::{Id, Supervisor};
 use crate::error::{Error, Result, optional};
 use crate::release::{Ledger, Ref, Releases};
 
@@ -78,7 +78,7 @@ pub async fn serve(
     };
     let mut first = Vec::new();
     for (at, _) in &routes {
-        first.push((at.clone(), ledger.resolve(at).await?));
+        first.push((at.clone(), Id::of(&ledger, at).await?));
     }
     let address = listener.local_addr().map_err(|error| Error::Program(format!("cannot listen: {error}")))?;
     let (proxy, (stop_proxy, stopped)) = (Arc::new(Proxy::new(routes.iter().map(|route| route.1))), watch::channel(()));
@@ -123,12 +123,12 @@ async fn poll(
     routes: &[(Ref, u32)],
     resolved: &mut [bool],
     report: &dyn Fn(Event),
-) -> Vec<Option<u64>> {
+) -> Vec<Option<Id>> {
     // Opened anew, since the volume at the path may have been replaced.
     let (ledger, mut versions) = (models.ledger(path).await, Vec::new());
     for ((at, _), resolved) in routes.iter().zip(resolved) {
         let version = match &ledger {
-            Ok(ledger) => ledger.resolve(at).await.map_err(|error| error.to_string()),
+            Ok(ledger) => Id::of(ledger, at).await.map_err(|error| error.to_string()),
             Err(error) => Err(error.to_string()),
         };
         if let (true, Err(error)) = (std::mem::replace(resolved, version.is_ok()), &version) {

@@ -11,16 +11,31 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+use weft_client::Timestamp;
 
 use super::metrics::of;
 use super::proxy::Proxy;
 use super::server::{Model, Server};
 use super::{DRAIN_TIMEOUT, Event, ServeOptions};
 use crate::error::{Error, Result};
-use crate::release::{Ref, Releases};
+use crate::release::{Ledger, Ref, Releases};
 
 const FIRST_RETRY: Duration = Duration::from_secs(1);
 const LONGEST_RETRY: Duration = Duration::from_secs(300);
+
+/// A version. Its number alone would also be that of another, once the path is deleted and published again.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Id {
+    number: u64,
+    created: Timestamp,
+}
+
+impl Id {
+    pub(super) async fn of(ledger: &Ledger, at: &Ref) -> Result<Id> {
+        let number = ledger.resolve(at).await?;
+        Ok(Id { number, created: ledger.version_dir(number).await?.btime })
+    }
+}
 
 /// The life cycle of one version's server.
 enum State {
@@ -41,12 +56,12 @@ struct Version {
 struct Arm {
     at: Ref,
     /// The version that the alias points to.
-    wanted: u64,
+    wanted: Id,
     /// The last version that was ready for it. Its server may be restarting.
-    serving: Option<u64>,
+    serving: Option<Id>,
 }
 
-type Start<'a> = LocalBoxFuture<'a, (u64, Result<Result<Server>, Aborted>)>;
+type Start<'a> = LocalBoxFuture<'a, (Id, Result<Result<Server>, Aborted>)>;
 
 pub(super) struct Supervisor<'a> {
     models: &'a Releases,
@@ -55,7 +70,7 @@ pub(super) struct Supervisor<'a> {
     proxy: &'a Proxy,
     report: &'a dyn Fn(Event),
     arms: Vec<Arm>,
-    versions: BTreeMap<u64, Version>,
+    versions: BTreeMap<Id, Version>,
     starts: FuturesUnordered<Start<'a>>,
     drains: JoinSet<()>,
 }
@@ -63,7 +78,7 @@ pub(super) struct Supervisor<'a> {
 impl<'a> Supervisor<'a> {
     pub(super) fn new(
         (models, path): (&'a Releases, &'a str),
-        routes: impl Iterator<Item = (Ref, u64)>,
+        routes: impl Iterator<Item = (Ref, Id)>,
         options: &'a ServeOptions,
         proxy: &'a Proxy,
         report: &'a dyn Fn(Event),
@@ -74,7 +89,7 @@ impl<'a> Supervisor<'a> {
     }
 
     /// Records the versions of the routes. A route without one keeps its last.
-    pub(super) fn want(&mut self, versions: &[Option<u64>]) {
+    pub(super) fn want(&mut self, versions: &[Option<Id>]) {
         for (arm, version) in self.arms.iter_mut().zip(versions) {
             arm.wanted = version.unwrap_or(arm.wanted);
         }
@@ -91,7 +106,7 @@ impl<'a> Supervisor<'a> {
             (Ok(Err(error)), _) => {
                 let never_ready = self.arms.iter().all(|arm| arm.serving.is_none());
                 if never_ready && self.starts.is_empty() {
-                    return Err(Error::Program(format!("{}@{version} did not start: {error}", self.path)));
+                    return Err(Error::Program(format!("{}@{} did not start: {error}", self.path, version.number)));
                 }
                 self.failed(version, format!("it did not start: {error}"));
             }
@@ -110,9 +125,9 @@ impl<'a> Supervisor<'a> {
             self.failed(version, format!("its server exited ({status})"));
         }
         self.route();
-        let needed: Vec<u64> = self.arms.iter().flat_map(|arm| arm.serving.into_iter().chain([arm.wanted])).collect();
+        let needed: Vec<Id> = self.arms.iter().flat_map(|arm| arm.serving.into_iter().chain([arm.wanted])).collect();
         for (version, known) in self.versions.extract_if(.., |version, _| !needed.contains(version)) {
-            self.proxy.metrics.serving.get_or_create(&of(version)).set(0);
+            self.proxy.metrics.serving.get_or_create(&of(version.number)).set(0);
             match known.state {
                 State::Starting(start) => start.abort(),
                 State::Running(server) => drop(self.drains.spawn(server.drain(DRAIN_TIMEOUT))),
@@ -132,7 +147,7 @@ impl<'a> Supervisor<'a> {
     }
 
     fn route(&mut self) {
-        let endpoint = |version: u64| match &self.versions.get(&version)?.state {
+        let endpoint = |version: Id| match &self.versions.get(&version)?.state {
             State::Running(server) => Some(server.endpoint.clone()),
             State::Starting(_) | State::Waiting(_) => None,
         };
@@ -142,15 +157,16 @@ impl<'a> Supervisor<'a> {
             let ready = arm.serving.and_then(endpoint);
             self.proxy.arms.write()[index].1 = ready.clone();
             if let Some(version) = arm.serving {
-                self.proxy.metrics.serving.get_or_create(&of(version)).set(ready.is_some().into());
+                self.proxy.metrics.serving.get_or_create(&of(version.number)).set(ready.is_some().into());
                 if previous != arm.serving {
-                    (self.report)(Event::Serving { route: arm.at.to_string(), version, previous });
+                    let previous = previous.map(|previous| previous.number);
+                    (self.report)(Event::Serving { route: arm.at.to_string(), version: version.number, previous });
                 }
             }
         }
     }
 
-    fn start_if_due(&mut self, version: u64) {
+    fn start_if_due(&mut self, version: Id) {
         let new = Version { state: State::Waiting(Instant::now()), model: None, retry_after: FIRST_RETRY };
         let known = self.versions.entry(version).or_insert(new);
         if !matches!(known.state, State::Waiting(until) if until <= Instant::now()) {
@@ -161,21 +177,21 @@ impl<'a> Supervisor<'a> {
         let (start, handle) = abortable(async move {
             let model = match model {
                 Some(model) => model,
-                None => Arc::new(Model::fetch(models, path, version).await?),
+                None => Arc::new(Model::fetch(models, path, version.number).await?),
             };
             Server::start(model, options, proxy).await
         });
         self.starts.push(start.map(move |started| (version, started)).boxed_local());
         known.state = State::Starting(handle);
-        (self.report)(Event::Starting { version });
+        (self.report)(Event::Starting { version: version.number });
     }
 
-    fn failed(&mut self, version: u64, reason: String) {
+    fn failed(&mut self, version: Id, reason: String) {
         let Some(known) = self.versions.get_mut(&version) else { return };
         let retry_in_s = known.retry_after.as_secs();
         known.state = State::Waiting(Instant::now() + known.retry_after);
         known.retry_after = (known.retry_after * 4).min(LONGEST_RETRY);
-        self.proxy.metrics.failures.get_or_create(&of(version)).inc();
-        (self.report)(Event::Failed { version, reason, retry_in_s });
+        self.proxy.metrics.failures.get_or_create(&of(version.number)).inc();
+        (self.report)(Event::Failed { version: version.number, reason, retry_in_s });
     }
 }

@@ -49,6 +49,9 @@ code_enum!(Change {
     9 => Record(events),
     10 => Allocate { volume, bytes },
     11 => Catalog { id, entry },
+    12 => Published { ledger, version },
+    13 => Depend { on, dependent },
+    14 => PlaceMirror { volume, tenant },
 });
 code_enum!(GovernAsk {
     1 => Change(change),
@@ -56,8 +59,16 @@ code_enum!(GovernAsk {
     3 => Requests,
     4 => Audit { changes, before, since_ms },
     5 => Catalog { after, words },
+    6 => Dependents(of),
 });
-code_enum!(VolumeAsk { 1 => Inspect(inos), 2 => Attachments, 3 => Catalog { dir, document }, 4 => Detach { path, policy } });
+code_enum!(VolumeAsk {
+    1 => Inspect(inos),
+    2 => Attachments,
+    3 => Catalog { dir, document },
+    4 => Detach { path, policy },
+    5 => Depend { dir, dependent },
+    6 => Dependents(dir),
+});
 code_enum!(GovernAnswer {
     1 => Done,
     2 => Rules { rules, caller, users },
@@ -66,6 +77,7 @@ code_enum!(GovernAnswer {
     5 => Entries(entries),
     6 => Inspections(inspections),
     7 => Attachments(attachments),
+    8 => Dependents(dependents),
 });
 code_struct!(Inspection { policies, readable, ancestry });
 code_struct!(Guard { attachments });

@@ -90,7 +90,7 @@ code_enum!(Told {
     9 => Packed { len, pieces },
     10 => Later { at, page },
     11 => Digest(digest),
-    12 => Governed { offered, policies, is_labelled },
+    12 => Governed { offered, policies, tenant },
 });
 code_struct!(Hello { protocol, site, name, node, addr, serves });
 code_struct!(Offer { volume, token, follower, have });

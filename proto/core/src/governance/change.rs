@@ -3,6 +3,7 @@
 
 use super::audit::{self, Event, MAX_BATCH};
 use super::catalog::{self, CatalogEntry, EntryId};
+use super::releases;
 use super::requests::{self, RequestState};
 use super::{Counters, Expr, Membership, Policy, Rules, Tenant, governs, rules};
 use crate::access::principal::{Principal, check_name};
@@ -10,7 +11,7 @@ use crate::ids::{PrincipalId, TenantId, VolumeId};
 use crate::level::FeatureLevel;
 use crate::namespace::fail::Fail;
 use crate::refusal::Refusal;
-use crate::site::{access_keys, identities, records, trust};
+use crate::site::{Volume, access_keys, identities, records, trust};
 use crate::time::Timestamp;
 use crate::view::Overlay;
 use crate::{codec, keys};
@@ -45,6 +46,20 @@ pub enum Change {
     Allocate { volume: VolumeId, bytes: u64 },
     /// Stores or removes a catalog entry. Nodes only.
     Catalog { id: EntryId, entry: Option<CatalogEntry> },
+    /// Notes that a version was published in a directory. Nodes only; needs feature level 6.
+    Published { ledger: EntryId, version: u64 },
+    /// Notes that a release depends on the version in a directory. Nodes only; needs feature level 6.
+    Depend { on: EntryId, dependent: String },
+    /// Gives a new mirror without a tenant to the tenant of this name, which is created if necessary. Nodes only; needs
+    /// feature level 6.
+    PlaceMirror { volume: VolumeId, tenant: String },
+}
+
+impl Change {
+    /// Whether it is part of everyday work, and leaves the rules alone.
+    pub fn is_frequent(&self) -> bool {
+        matches!(self, Change::Record(_) | Change::Catalog { .. } | Change::Published { .. } | Change::Depend { .. })
+    }
 }
 
 /// The settings of a policy; `None` leaves one unchanged.
@@ -100,9 +115,7 @@ pub(super) struct Context<'a, 'b> {
 }
 
 pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, by: PrincipalId, change: &Change) -> Result<(), Fail> {
-    // These two are frequent, and need no rules.
-    let before =
-        if matches!(change, Change::Record(_) | Change::Catalog { .. }) { Rules::default() } else { rules(out)? };
+    let before = if change.is_frequent() { Rules::default() } else { rules(out)? };
     let author = match by {
         PrincipalId(0) => None,
         by => Some(before.current(&access_keys::user(out, by)?.ok_or(Refusal::Denied)?.principal).into_owned()),
@@ -124,6 +137,9 @@ pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, by: PrincipalId, chan
         }
         Change::Allocate { volume, bytes } => cx.allocate(*volume, *bytes)?,
         Change::Catalog { id, entry } => catalog::set(&mut cx, *id, entry.as_ref())?,
+        Change::Published { ledger, version } => releases::published(cx.out, *ledger, *version)?,
+        Change::Depend { on, dependent } => releases::depend(cx.out, *on, dependent)?,
+        Change::PlaceMirror { volume, tenant } => cx.place_mirror(*volume, tenant)?,
     }
     if cx.rules != before {
         cx.rules.version += 1;
@@ -286,6 +302,26 @@ impl Context<'_, '_> {
         self.rules.tenants.sort_by_key(|tenant| tenant.id);
         let detail = format!("tenant {name}: {bytes} bytes, weight {weight}, {max_bandwidth} bytes/s, {max_ops} ops/s");
         self.record(id, if create { "tenant-created" } else { "tenant-changed" }, detail);
+        Ok(())
+    }
+
+    fn place_mirror(&mut self, volume: VolumeId, name: &str) -> Result<(), Fail> {
+        let Some(mirror) = records::volume(self.out, volume)?.filter(|mirror| mirror.tenant.0 == 0) else {
+            return Ok(());
+        };
+        let tenant = self.new_tenant(name, None)?;
+        let id = tenant.id;
+        if self.rules.tenant(id).is_none() {
+            self.rules.tenants.push(tenant);
+            self.rules.tenants.sort_by_key(|tenant| tenant.id);
+            self.record(id, "tenant-created", format!("tenant {name}, for a mirror"));
+        }
+
+        // The volumes of a space have one tenant.
+        for volume in records::map(self.out)?.volumes.into_iter().filter(|volume| volume.space == mirror.space) {
+            self.out.put(keys::site_volume(volume.id), codec::encode(&Volume { tenant: id, ..volume }));
+        }
+        self.record(id, "volume-placed", format!("volume {} mirrors a volume of tenant {name}", mirror.name));
         Ok(())
     }
 

@@ -24,6 +24,8 @@ pub enum GovernAsk {
     Audit { changes: bool, before: u64, since_ms: i64 },
     /// `Entries`; see [`super::catalog::page`]. A search is recorded with its `words`.
     Catalog { after: EntryId, words: Option<String> },
+    /// `Dependents`; see [`super::releases::dependents`]. Nodes only.
+    Dependents(EntryId),
 }
 
 /// A request to the leader of a volume's group.
@@ -37,6 +39,11 @@ pub enum VolumeAsk {
     Catalog { dir: Ino, document: Option<String> },
     /// `Done`. Detaches a policy from a path that `Attachments` lists. Needs feature level 6.
     Detach { path: String, policy: String },
+    /// `Done`. Notes that a release depends on the version in a directory that the caller may read. Needs feature
+    /// level 6.
+    Depend { dir: Ino, dependent: String },
+    /// `Dependents`, of the version in a directory that the caller may read. Needs feature level 6.
+    Dependents(Ino),
 }
 
 /// The answer to an [`GovernAsk`] or a [`VolumeAsk`].
@@ -56,6 +63,8 @@ pub enum GovernAnswer {
     Inspections(Vec<Option<Inspection>>),
     /// The path of each directory in the volume, with its policies. `None` if the volume is not guarded.
     Attachments(Option<Vec<(String, Vec<String>)>>),
+    /// Each as `PATH@VERSION`.
+    Dependents(Vec<String>),
 }
 
 /// What governs an inode.

@@ -9,6 +9,7 @@ mod change;
 mod expr;
 pub mod fair;
 mod message;
+pub mod releases;
 pub mod requests;
 mod rules;
 #[cfg(test)]

@@ -156,14 +156,14 @@ pub enum Told {
     },
     /// The SHA-256 of a chunk's data.
     Digest(Bytes),
-    /// `Offered`, for a guarded volume. Needs [`FeatureLevel::RECOVERY`].
+    /// `Offered`, for a volume that is guarded or has a tenant. Needs [`FeatureLevel::RECOVERY`].
     Governed {
         /// The snapshots.
         offered: Offered,
-        /// Where policies apply in the volume now.
-        policies: Vec<Bound>,
-        /// Whether the labels of its directories say the same.
-        is_labelled: bool,
+        /// If it is guarded: where policies apply now, and whether the labels of its directories say the same.
+        policies: Option<(Vec<Bound>, bool)>,
+        /// The name of its tenant.
+        tenant: Option<String>,
     },
 }
 

@@ -68,6 +68,7 @@ pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, command: &SiteCommand
         SiteCommand::Trust(command) => SiteOutcome::Trust(trust::apply(out, now, command)?),
         SiteCommand::Key(command) => super::access_keys::apply(out, command).map(|()| SiteOutcome::Done)?,
         SiteCommand::Govern { by, change } => {
+            next.version += u64::from(matches!(change, crate::governance::Change::PlaceMirror { .. }));
             crate::governance::apply(out, now, *by, change).map(|()| SiteOutcome::Done)?
         }
         SiteCommand::Peer(command) => {
@@ -380,7 +381,9 @@ fn delete_volume(out: &mut Overlay<'_>, head: &mut SiteHead, id: VolumeId) -> Re
 
 fn volume_gone(out: &mut Overlay<'_>, head: &mut SiteHead, id: VolumeId) -> Result<SiteOutcome, Fail> {
     // A clone whose snapshot was deleted before the clone was created never becomes ready.
-    if records::volume(out, id)?.is_some_and(|volume| volume.deleting || !volume.ready && volume.origin.is_some()) {
+    let is_gone = |volume: &Volume| volume.deleting || !volume.ready && volume.origin.is_some();
+    if let Some(volume) = records::volume(out, id)?.filter(is_gone) {
+        crate::governance::releases::forget(out, volume.slot)?;
         out.remove(keys::site_volume(id));
         head.version += 1;
     }

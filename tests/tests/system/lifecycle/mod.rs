@@ -110,11 +110,14 @@ async fn run(seed: u64) {
     assert!(recorded.iter().all(|wanted| actions.any(|action| action == *wanted)), "{recorded:?} in {trail}");
 
     // A mirror is readable by the same people, and goes on under the same policies after a failover.
+    if model.volumes.values().any(|volume| volume.is_kept) {
+        home.run(&mut script, format!("weft volume flatten {MAIN}"));
+    }
     script.0.push("# at another site".into());
     let away = Site::new(home.cluster.start_beside(), &mut script);
     trust_by(&home.cluster, &away.cluster, "away", &[]);
     trust_by(&away.cluster, &home.cluster, "home", &["--none"]);
-    away.run(&mut script, format!("weft mirror create --from home:{MAIN} --to {MAIN} --wait"));
+    away.run(&mut script, format!("timeout 120 weft mirror create --from home:{MAIN} --to {MAIN} --wait"));
     model.volumes.retain(|name, _| name == MAIN);
     model.volume(MAIN).snapshots.clear();
     away.check(model.volumes.iter()).await;

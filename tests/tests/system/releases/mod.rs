@@ -4,6 +4,7 @@ mod environments;
 mod immutable;
 mod lifecycle;
 mod serving;
+mod volumes;
 
 use weft_tests::{Cluster, Mount, Shell};
 

@@ -166,6 +166,20 @@ fn traffic_follows_an_alias_without_a_failed_request() {
 
 #[test]
 #[ignore = "system tier: needs Python"]
+fn another_model_with_the_same_path_and_number_is_served() {
+    let cluster = Cluster::start(1);
+    let shell = &cluster.shell();
+    publish(shell, "/m", 1);
+    let endpoint = Endpoint::start(shell, "/m", COMMAND);
+    endpoint.wait_for_version(ECHO, 1);
+
+    shell.run("weft model alias /m champion --remove; weft model retire /m@1; weft model delete /m");
+    shell.run("echo -n new: >out/answer; weft model publish out /m --alias champion");
+    wait_for("the new model", || endpoint.post("/", "", "").body == "new:");
+}
+
+#[test]
+#[ignore = "system tier: needs Python"]
 fn routes_share_requests_by_weight_and_keep_a_caller_on_one_arm() {
     let cluster = Cluster::start(1);
     let shell = &cluster.shell();

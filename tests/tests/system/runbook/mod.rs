@@ -67,6 +67,12 @@ impl Site {
         step(self);
     }
 
+    /// Publishes a model, and returns its version.
+    fn publish(&self, path: &str) -> u64 {
+        let publish = format!("echo weights >.weights; weft model publish .weights {path} --json");
+        self.shell.json(&publish)["version"].as_u64().unwrap()
+    }
+
     fn data(&self, node: usize) -> PathBuf {
         self.cluster.nodes[node].directory.join("data")
     }

@@ -35,13 +35,16 @@ fn a_node_returns_after_an_outage_a_move_and_a_change_of_disk() {
     });
     site.finish();
 
+    site.publish("/model");
     site.as_told("Replace a disk", "Stop the node, copy the whole data directory", |site| {
-        site.cluster.nodes[1].stop();
-        site.back_up(1);
-        site.restore(1);
-        site.cluster.nodes[1].start_listening();
+        let leader = site.cluster.leader(0).unwrap_or(1);
+        site.cluster.nodes[leader].stop();
+        site.back_up(leader);
+        site.restore(leader);
+        site.cluster.nodes[leader].start_listening();
     });
     site.finish();
+    assert_eq!(site.publish("/model"), 2);
     assert_eq!(site.cluster.status().unwrap()["findings"], serde_json::json!([]), "a moved disk is not an older copy");
 
     site.as_told("Corruption on a node's disk", "No immediate action is needed", |site| {
@@ -109,11 +112,17 @@ fn a_cluster_that_has_grown_keeps_more_replicas_of_its_old_data() {
 #[test]
 fn the_only_replica_returns_with_its_old_directory() {
     let mut site = Site::new(Cluster::start_secure(3));
-    site.add_volume("--replication 1");
+    let single = site.add_volume("--replication 1");
+    // Enough chunks for each node to have one.
+    site.shell.run(&format!(
+        "for n in $(seq 40); do seq 20000 >{single}/$n.txt; done; weft put {single}/*.txt /{single}/tree"
+    ));
     site.cluster.nodes[2].stop();
     site.back_up(2);
     site.cluster.wipe(2);
     site.finding("data_lost");
+    site.shell.fails("weft fsck", "NO INTACT REPLICA");
+    site.shell.fails(&format!("weft get -r /{single}/tree .lost"), "every complete replica of placement group");
 
     site.cluster.nodes[2].stop();
     site.restore(2);

@@ -11,17 +11,10 @@ use crate::mirrors::{caught_up, trust_by};
 const RESTORE: &str = "Restore from an older copy";
 const QUORUM_LOSS: &str = "Quorum loss";
 
-/// Publishes a model, and returns its version.
-fn publish(site: &Site, path: &str) -> u64 {
-    let said =
-        site.shell.run(&format!("echo weights >.weights; weft model publish .weights {path} --json 2>/dev/null"));
-    serde_json::from_str::<Value>(&said).unwrap()["version"].as_u64().unwrap()
-}
-
 #[test]
 fn one_node_catches_up_from_an_older_copy() {
     let mut site = Site::new(Cluster::start(3));
-    assert_eq!(publish(&site, "/model"), 1);
+    assert_eq!(site.publish("/model"), 1);
     site.cluster.nodes[2].stop();
     site.back_up(2);
     site.cluster.nodes[2].start_listening();
@@ -39,7 +32,7 @@ fn one_node_catches_up_from_an_older_copy() {
     site.cluster.nodes[0].kill();
     site.add_volume("");
     site.compare_files();
-    assert_eq!(publish(&site, "/model"), 2, "nothing was lost, so no number is skipped");
+    assert_eq!(site.publish("/model"), 2, "nothing was lost, so no number is skipped");
 }
 
 #[test]
@@ -56,24 +49,24 @@ fn a_restored_cluster_gives_out_no_lost_number_again() {
             weft policy attach $name /$name
         done",
     );
-    assert_eq!([publish(&site, "/model"), request(&site, "a")], [1, 1]);
+    assert_eq!([site.publish("/model"), request(&site, "a")], [1, 1]);
 
     site.cluster.nodes[0].stop();
     site.back_up(0);
     site.cluster.nodes[0].start_listening();
-    assert_eq!([publish(&site, "/model"), request(&site, "b")], [2, 2], "an ordinary start skips nothing");
+    assert_eq!([site.publish("/model"), request(&site, "b")], [2, 2], "an ordinary start skips nothing");
 
     site.cluster.nodes[0].stop();
     site.restore(0);
     site.follow(RESTORE, 0, 0);
-    let version = publish(&site, "/model");
+    let version = site.publish("/model");
     assert!(version > 1000 && request(&site, "b") > 1000);
     assert_eq!(request(&site, "a"), 1, "the pending request is kept");
     site.shell.fails("weft model show /model@2", "has no version 2");
-    assert_eq!([publish(&site, "/model"), publish(&site, "/new")], [version + 1, 1]);
+    assert_eq!([site.publish("/model"), site.publish("/new")], [version + 1, 1]);
 
     site.follow(RESTORE, 1, 0);
-    assert!(publish(&site, "/new") > 1000);
+    assert!(site.publish("/new") > 1000);
     site.shell.fails("weft --credential .ben cluster skip-numbers", "admin");
     site.finish();
 }
@@ -149,7 +142,7 @@ fn two_survivors_of_four_recover_every_volume() {
 #[test]
 fn one_survivor_of_three_recovers_and_a_lost_node_returns() {
     let mut site = Site::new(Cluster::start_secure(3));
-    assert_eq!(publish(&site, "/model"), 1);
+    assert_eq!(site.publish("/model"), 1);
     let accept = format!("weft cluster accept-loss --config {:?} --yes", site.cluster.nodes[0].config());
     site.shell.fails(&accept, "in use by another process");
     site.cluster.nodes[0].stop();
@@ -172,7 +165,7 @@ fn one_survivor_of_three_recovers_and_a_lost_node_returns() {
     assert!(fs::read_dir(site.data(2).join("set-aside")).unwrap().count() > 0);
     site.cluster.wait_healthy();
     site.add_volume("");
-    assert!(publish(&site, "/model") > 1000, "the lost nodes may have had later versions");
+    assert!(site.publish("/model") > 1000, "the lost nodes may have had later versions");
     site.finish();
 }
 

@@ -1,0 +1,75 @@
+//! What the cluster knows of releases beside their volumes: who depends on a version, and the highest number so far.
+//!
+//! Both are kept by the volume's slot, so a rollback does not take them back and a clone does not share them.
+
+use std::ops::ControlFlow;
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::audit::MAX_TEXT;
+use super::catalog::EntryId;
+use crate::ids::SlotId;
+use crate::limits::STEP_RECORDS;
+use crate::namespace::fail::Fail;
+use crate::namespace::records::{self, damaged};
+use crate::refusal::Refusal;
+use crate::view::{Overlay, View, ViewError};
+use crate::{codec, keys};
+
+/// The names of one version's dependents take at most this much.
+const MAX_DEPENDENTS_BYTES: u64 = 4 << 20;
+
+/// The highest version that was published in a directory; 0 if none is known.
+///
+/// # Errors
+/// The store failed, or the record does not decode.
+pub fn last_version(view: &dyn View, (slot, ledger): EntryId) -> Result<u64, ViewError> {
+    Ok(records::get(view, &keys::site_last_version(slot, ledger))?.unwrap_or(0))
+}
+
+pub(super) fn published(out: &mut Overlay<'_>, ledger: EntryId, version: u64) -> Result<(), Fail> {
+    let last = last_version(out, ledger)?.max(version);
+    out.put(keys::site_last_version(ledger.0, ledger.1), codec::encode(&last));
+    Ok(())
+}
+
+/// The releases that have said that they depend on the version in a directory. Their manifests tell whether they do.
+///
+/// # Errors
+/// The store failed, or a record does not decode.
+pub fn dependents(view: &dyn View, (slot, version): EntryId) -> Result<Vec<String>, ViewError> {
+    let mut found = Vec::new();
+    let size = keys::site_dependents(slot, version);
+    records::scan(view, keys::prefixed(&size), |key, value| {
+        if *key != size[..] {
+            found.push(codec::decode(value).map_err(|err| damaged(key, &err))?);
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(found)
+}
+
+pub(super) fn depend(out: &mut Overlay<'_>, (slot, version): EntryId, dependent: &str) -> Result<(), Fail> {
+    Refusal::check_size("the name of a dependent", dependent.len() as u64, 8 * MAX_TEXT as u64)?;
+    let key = keys::site_dependent(slot, version, xxh3_64(dependent.as_bytes()));
+    if out.get(&key)?.is_some() {
+        return Ok(());
+    }
+
+    let size = records::get(out, &keys::site_dependents(slot, version))?.unwrap_or(0) + dependent.len() as u64;
+    Refusal::check_size("the list of a version's dependents", size, MAX_DEPENDENTS_BYTES)?;
+    out.put(keys::site_dependents(slot, version), codec::encode(&size));
+    out.put(key, codec::encode(&dependent.to_string()));
+    Ok(())
+}
+
+/// Removes the records of a slot whose volume is gone, as far as one command may.
+pub(crate) fn forget(out: &mut Overlay<'_>, slot: SlotId) -> Result<(), ViewError> {
+    let mut found = Vec::new();
+    records::scan(out, keys::site_releases(slot), |key, _| {
+        found.push(bytes::Bytes::copy_from_slice(key));
+        Ok(if found.len() < STEP_RECORDS { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+    })?;
+    found.into_iter().for_each(|key| out.remove(key));
+    Ok(())
+}

@@ -1,0 +1,55 @@
+//! Releases in volumes that are cloned and rolled back.
+
+use serde_json::json;
+use weft_tests::Cluster;
+
+#[test]
+fn pins_numbers_and_the_catalog_hold_after_a_rollback() {
+    let cluster = Cluster::start(1);
+    let shell = cluster.shell();
+    shell.run(
+        "weft volume create raw; weft volume create ml; echo rows >f; weft put f /raw/f; weft snapshot create raw@s
+        weft model publish f /ml/m --input /raw/f; weft snapshot create ml@s; weft model publish f /ml/m
+        weft snapshot rollback raw@s --keep raw0; weft snapshot rollback ml@s --keep ml0 --discard-releases",
+    );
+    let pinned = shell.json("weft lineage /ml/m@1 --json")["nodes"][1]["location"].as_str().unwrap().to_string();
+    assert_eq!(shell.run(&format!("weft cat {pinned}")), "rows");
+
+    let listed = || shell.json("weft catalog show /ml/m --json")["versions"].clone();
+    let publish = || shell.json("weft model publish f /ml/m --json")["version"].clone();
+    assert_eq!((listed(), publish()), (json!([1]), json!(3)));
+    shell.run("weft volume promote ml0 --as ml --discard-releases");
+    assert_eq!((listed(), publish()), (json!([1, 2]), json!(4)));
+
+    // The pin goes with the last copy of its release, although it is in the kept volume.
+    assert!(shell.run("weft model retire /ml/m@1 2>&1").contains("until it is retired in volume ml0"));
+    shell.run(&format!("weft cat {pinned}; weft model retire /ml0/m@1"));
+    shell.fails(&format!("weft cat {pinned}"), "pin-");
+}
+
+#[test]
+fn a_clone_neither_takes_numbers_from_its_origin_nor_ends_its_pins() {
+    let cluster = Cluster::start(1);
+    let shell = cluster.shell();
+    shell.run(
+        "weft volume create raw; weft volume create ml; echo rows >f; weft put f /raw/f
+        weft model publish f /ml/m --input /raw/f; weft snapshot create ml@s; weft volume clone ml@s try
+        weft model publish f /try/m; weft model retire /try/m@1 2>said; test ! -s said",
+    );
+    assert_eq!(shell.json("weft lineage /ml/m@1 --json")["nodes"][1]["problem"], json!(null));
+    assert_eq!(shell.json("weft model publish f /ml/m --json")["version"], 2);
+}
+
+#[test]
+fn retiring_a_version_does_not_list_an_unlisted_one() {
+    let cluster = Cluster::start(1);
+    let shell = cluster.shell();
+    shell.run(
+        r"publish() { printf '%s\n1,2\n' $1 >d.csv; weft dataset publish d.csv /d ${2:-}; }
+        publish first,b; publish secret,b --unlisted; publish third,b; weft dataset retire /d@3",
+    );
+    assert_eq!(shell.json("weft catalog show /d --json")["columns"][0]["name"], "first");
+
+    shell.run("weft dataset retire /d@1");
+    shell.fails("weft catalog show /d", "not in the catalog");
+}
