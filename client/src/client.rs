@@ -217,18 +217,21 @@ impl Client {
         }
 
         let slot = SlotRef { space: volume.info.space, slot: volume.info.slot };
-        if let Ok(entry) = Name::parse(name.as_bytes().to_vec()) {
-            let (root, cred) = (self.volume(site::ROOT_VOLUME).await?, Cred::root());
-            match root.lookup(&cred, Ino::ROOT, entry.clone()).await {
-                Ok(Found::Junction(leads)) if leads == slot => root.remove_junction(&cred, Ino::ROOT, entry).await?,
-                Ok(_) | Err(Error::Refused(Refusal::NoEntry)) => {}
-                Err(error) => return Err(error),
-            }
-        }
+        let detached = self.detach_volume(name, slot).await?;
         let id = volume.id();
-        self.shared
-            .at_any_node(|addr, call| async move { self.shared.servers.delete_volume(&addr, call, id).await })
-            .await?;
+        let deleted = self
+            .shared
+            .at_any_node(|addr, call| async move { self.shared.servers.delete_volume(&addr, call, id).await });
+        let deleted = deleted.await;
+        // The junction goes first, so that a deletion that was interrupted can be repeated.
+        if let Err(Error::Refused(refusal)) = &deleted
+            && let Some((root, entry)) = detached
+            && !matches!(refusal, Refusal::NoVolume { .. } | Refusal::Unknown { .. })
+        {
+            root.create_junction(&Cred::root(), Ino::ROOT, entry, slot).await?;
+        }
+        deleted?;
+
         let mut retry = Retry::new(&self.shared.options);
         while self.refresh_map().await?.volumes.iter().any(|volume| volume.id == id && !volume.deleting) {
             // The node that served the map has not seen the deletion yet.
@@ -236,6 +239,20 @@ impl Client {
             retry.pause(&*self.shared.parts.dice, Duration::ZERO, &why).await?;
         }
         Ok(())
+    }
+
+    /// Removes the junction `/NAME` if it leads to `slot`, and returns where it was.
+    async fn detach_volume(&self, name: &str, slot: SlotRef) -> Result<Option<(Volume, Name)>> {
+        let Ok(entry) = Name::parse(name.as_bytes().to_vec()) else { return Ok(None) };
+        let root = self.volume(site::ROOT_VOLUME).await?;
+        match root.lookup(&Cred::root(), Ino::ROOT, entry.clone()).await {
+            Ok(Found::Junction(leads)) if leads == slot => {
+                root.remove_junction(&Cred::root(), Ino::ROOT, entry.clone()).await?;
+                Ok(Some((root, entry)))
+            }
+            Ok(_) | Err(Error::Refused(Refusal::NoEntry)) => Ok(None),
+            Err(error) => Err(error),
+        }
     }
 
     /// Looks up a volume by name.

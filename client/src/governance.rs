@@ -140,6 +140,17 @@ impl Volume {
         self.ask(cred, VolumeAsk::Catalog { dir, document }).await.map(drop)
     }
 
+    /// Replaces the catalog entry of a directory. From feature level 6 on, it keeps the user that listed it.
+    ///
+    /// # Errors
+    /// As [`Volume::set_catalog_entry`].
+    pub async fn update_catalog_entry(&self, cred: &Cred, dir: Ino, document: String) -> Result<()> {
+        match self.ask(cred, VolumeAsk::UpdateCatalog { dir, document: document.clone() }).await {
+            Err(error) if is_too_new(&error) => self.set_catalog_entry(cred, dir, Some(document)).await,
+            updated => updated.map(drop),
+        }
+    }
+
     /// Notes that the release `dependent`, a `PATH@VERSION`, depends on the version in a directory. Returns false if the
     /// cluster keeps no index, because its feature level is below 6, or if the version's list is full.
     ///
@@ -147,9 +158,7 @@ impl Volume {
     /// EACCES unless the caller may read the directory.
     pub async fn add_dependent(&self, cred: &Cred, dir: Ino, dependent: &str) -> Result<bool> {
         match self.ask(cred, VolumeAsk::Depend { dir, dependent: dependent.into() }).await {
-            Err(error) if has_no_index(&error) || matches!(error.refusal(), Some(Refusal::TooLarge { .. })) => {
-                Ok(false)
-            }
+            Err(error) if is_too_new(&error) || matches!(error.refusal(), Some(Refusal::TooLarge { .. })) => Ok(false),
             added => added.map(|_| true),
         }
     }
@@ -162,7 +171,7 @@ impl Volume {
         match self.ask(cred, VolumeAsk::Dependents(dir)).await {
             Ok(GovernAnswer::Dependents(all)) => Ok(all),
             Ok(_) => Err(unexpected()),
-            Err(error) if has_no_index(&error) => Ok(Vec::new()),
+            Err(error) if is_too_new(&error) => Ok(Vec::new()),
             Err(error) => Err(error),
         }
     }
@@ -180,8 +189,8 @@ impl Volume {
     }
 }
 
-/// A node of an earlier release cannot decode the request.
-fn has_no_index(error: &Error) -> bool {
+/// Whether a request needs a higher feature level. A node of an earlier release cannot even decode it.
+fn is_too_new(error: &Error) -> bool {
     matches!(error.refusal(), Some(Refusal::UpgradeRequired { .. } | Refusal::Invalid { .. }))
 }
 

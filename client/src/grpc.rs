@@ -140,6 +140,12 @@ async fn answer<T>(
     }
 }
 
+/// Whether a node is of a release that lacks an RPC. With TLS, it takes any unknown one for a call between nodes.
+fn is_unknown_call(status: &Status) -> bool {
+    status.code() == tonic::Code::Unimplemented
+        || from_status(status).to_string().contains("may be called only by nodes")
+}
+
 fn number_skip(reply: pb::NumberingReply) -> NumberSkip {
     NumberSkip::new(Timestamp { secs: reply.secs, nanos: reply.nanos }, reply.skipped)
 }
@@ -288,8 +294,8 @@ impl Servers for Grpc {
         let mut upkeep = UpkeepClient::new(self.node(addr)?.calls.clone());
         let ask = async {
             match upkeep.numbering(request).await {
-                // An earlier release, whose cluster is below the feature level that skips numbers.
-                Err(status) if status.code() == tonic::Code::Unimplemented => Ok(Response::new(Default::default())),
+                // Its cluster is then below the feature level that skips numbers.
+                Err(status) if is_unknown_call(&status) => Ok(Response::new(Default::default())),
                 reply => reply,
             }
         };

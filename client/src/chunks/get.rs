@@ -21,6 +21,8 @@ use crate::servers::{GetChunk, Piece};
 
 /// The read fails after this many rounds over all replicas have ended in a checksum mismatch.
 const MAX_CORRUPT_ROUNDS: u32 = 3;
+/// How long a read distrusts a map that shows its chunk as lost. The node that served the map may lag.
+const LOST_AFTER: Duration = Duration::from_secs(5);
 
 impl Shared {
     /// Reads and verifies bytes `at..at + len` of a chunk, and returns them in the buffers they arrived in. With
@@ -56,6 +58,7 @@ impl Shared {
             if let Some(bytes) = local {
                 return Ok(vec![bytes.slice(wanted)]);
             }
+            let began = tokio::time::Instant::now();
             let mut retry = Retry::new(&self.options);
             let (mut bad_rounds, mut renewals) = (0, 0);
             loop {
@@ -105,7 +108,7 @@ impl Shared {
                 }
                 retry.pause(&*self.parts.dice, least, &refusal.to_string()).await?;
                 match self.refresh().await {
-                    Ok(()) if is_lost(&self.topology.map(), get.pg) => {
+                    Ok(()) if began.elapsed() > LOST_AFTER && is_lost(&self.topology.map(), get.pg) => {
                         let why = format!("every complete replica of placement group {} is lost", get.pg);
                         return Err(Error::Refused(Refusal::DiskFailed { why }));
                     }

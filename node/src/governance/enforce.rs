@@ -293,7 +293,7 @@ impl Request<'_> {
         self.enforcer.reporter.change(Change::Allocate { volume: self.volume, bytes }).await
     }
 
-    /// The event for a mutation that changes a policy's place, a release or an alias, or that ends a snapshot or a mirror, should it succeed.
+    /// The event for a mutation that changes who has access or destroys data, should it succeed.
     pub(crate) fn change_event(&self, group: &Group, cred: &Cred, op: &Op) -> Option<Event> {
         let ledger = |dir| group.read_local(|view| guard::is_ledger(view, self.volume, dir)).unwrap_or(false);
         let (ino, name, action, detail) = match op {
@@ -330,6 +330,13 @@ impl Request<'_> {
         };
         let event = self.event(group, &Target { epoch: None, ino, name: name.cloned() }, action, detail)?;
         Some(if self.user.name.is_empty() { Event { user: cred.uid.to_string(), ..event } } else { event })
+    }
+
+    /// Records a change of the whole volume.
+    pub(crate) async fn record_act(&self, group: &Group, action: &str, detail: String) {
+        if let Some(event) = self.event(group, &Target { epoch: None, ino: Ino::ROOT, name: None }, action, detail) {
+            self.record(event).await;
+        }
     }
 
     /// Returns once the event is replicated, unless the system group is unavailable.

@@ -43,16 +43,27 @@ impl Request<'_> {
                 self.enforcer.reporter.ask(GovernAsk::Dependents(of)).await
             }
             VolumeAsk::Catalog { dir, document } => {
-                self.describe(group, cred, dir, document).await.map(|()| GovernAnswer::Done)
+                self.describe(group, cred, dir, document, &self.user.name).await.map(|()| GovernAnswer::Done)
+            }
+            VolumeAsk::UpdateCatalog { dir, document } => {
+                group.level()?.require(FeatureLevel::RECOVERY)?;
+                self.describe(group, cred, dir, Some(document), "").await.map(|()| GovernAnswer::Done)
             }
         }
     }
 
-    async fn describe(&self, group: &Group, cred: &Cred, dir: Ino, document: Option<String>) -> Result<(), Refusal> {
+    async fn describe(
+        &self,
+        group: &Group,
+        cred: &Cred,
+        dir: Ino,
+        document: Option<String>,
+        user: &str,
+    ) -> Result<(), Refusal> {
         Refusal::check_size("the catalog entry", document.as_ref().map_or(0, String::len) as u64, MAX_DOCUMENT as u64)?;
         group.read(|view| self.judging(view, cred, |judge| judge.may_describe(dir, document.is_none()))).await??;
         let id = self.entry_id(dir).await?;
-        let entry = document.map(|document| CatalogEntry { id, user: self.user.name.clone(), document });
+        let entry = document.map(|document| CatalogEntry { id, user: user.into(), document });
         self.enforcer.reporter.change(Change::Catalog { id, entry }).await
     }
 

@@ -69,11 +69,22 @@ pub(crate) fn govern<'a>(
 }
 
 async fn change(leader: &ClusterLeader, group: &Group, by: PrincipalId, change: Change) -> Result<(), Refusal> {
+    match change.is_frequent() {
+        true => leader.propose(group, SiteCommand::Govern { by, change }).await.map(drop),
+        false => propose_and_distribute(leader, group, SiteCommand::Govern { by, change }).await,
+    }
+}
+
+/// Proposes a command and, if it changes the rules, waits until the running nodes have them.
+pub(crate) async fn propose_and_distribute(
+    leader: &ClusterLeader,
+    group: &Group,
+    command: SiteCommand,
+) -> Result<(), Refusal> {
     let before = group.read_local(Rules::stored_version)?;
-    let is_frequent = change.is_frequent();
-    leader.propose(group, SiteCommand::Govern { by, change }).await?;
+    leader.propose(group, command).await?;
     let after = group.read_local(Rules::stored_version)?;
-    if after > before && !is_frequent {
+    if after > before {
         leader.distribution.wait_for(after).await;
     }
     Ok(())

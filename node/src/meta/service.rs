@@ -238,7 +238,7 @@ impl MetaService {
         note(&outcome);
         if let Some(request) = &request {
             request.audit(&group, &notes, target, outcome.as_ref().err());
-            if let (Some((ledger, version)), Ok(_)) = (published, &outcome) {
+            if let Some((ledger, version)) = published.filter(|_| outcome.is_ok()) {
                 Box::pin(request.note_version(&group, ledger, version)).await;
             }
             OptionFuture::from(event.filter(|_| outcome.is_ok()).map(|event| request.record(event))).await;
@@ -439,7 +439,9 @@ impl MetaService {
         let envelope = convert::parse_envelope(wire.envelope)?;
         let volume = VolumeId(wire.volume);
         self.check_visible(&who, volume)?;
-        if let (Some(request), Some(Guard { map, .. })) = (request, &self.guard) {
+        if let Some(request) = &request
+            && let Some(Guard { map, .. }) = &self.guard
+        {
             // This node must know the volume's tenant.
             map.watch_until(MAP_WAIT, |map| map.volume(volume).is_some()).await;
             let group = self.group(GroupId(wire.group))?;
@@ -454,6 +456,9 @@ impl MetaService {
         let soft = if wire.soft { "soft limits of " } else { "" };
         let what = format!("{soft}{max_bytes} bytes and {max_inodes} files, 0 for none");
         self.note("volume limited", envelope.cred.principal, volume, &what);
+        if let Some(request) = request {
+            request.record_act(&*self.group(GroupId(wire.group))?, "volume-limited", what).await;
+        }
         Ok(pb::LimitReply {})
     }
 

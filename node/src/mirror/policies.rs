@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-use weft_core::access::guard::{self, Edit};
+use weft_core::access::guard::{self, Edit, Mirrored};
 use weft_core::governance::{Change, GovernAsk};
 use weft_core::ids::VolumeId;
 use weft_core::level::FeatureLevel;
 use weft_core::mirror::frame::{Offered, Told};
-use weft_core::namespace::bindings::Bound;
 use weft_core::refusal::Refusal;
 use weft_core::site::{SiteMap, Volume};
 
@@ -21,7 +20,7 @@ const MAP_WAIT: Duration = Duration::from_secs(2);
 /// As in [`Told::Governed`].
 #[derive(Default)]
 pub(super) struct Governance {
-    pub(super) policies: Option<(Vec<Bound>, bool)>,
+    pub(super) policies: Option<Mirrored>,
     pub(super) tenant: Option<String>,
 }
 
@@ -43,7 +42,7 @@ impl Mirrors {
 
         match policies {
             _ if peer >= FeatureLevel::RECOVERY && (policies.is_some() || tenant.is_some()) => {
-                Ok(Told::Governed { offered, policies, tenant })
+                Ok(Told::Governed { offered: Box::new(offered), policies, tenant })
             }
             Some((_, false)) => Err(too_old()),
             Some((_, true)) | None => Ok(Told::Offered(offered)),

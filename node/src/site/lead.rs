@@ -99,7 +99,7 @@ impl ClusterLeader {
             self.record(group, event).await
         };
         if let Err(refusal) = record.await {
-            tracing::error!(%refusal, event, "an act may be missing from the audit trail, but is in this node's audit log");
+            tracing::error!(%refusal, event, "an act may be only in this node's audit log, and not in the trail");
         }
     }
 

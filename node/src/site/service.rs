@@ -515,7 +515,8 @@ fn promote_volume<'a>(
         // The other volume is in the same space, and so has the same tenant.
         let volume = ruled(leader, group, &envelope, VolumeId(request.volume))?;
         let name = request.name;
-        leader.propose(group, SiteCommand::PromoteVolume { volume: volume.id, name: name.clone() }).await?;
+        let promote = SiteCommand::PromoteVolume { volume: volume.id, name: name.clone() };
+        crate::governance::leader::propose_and_distribute(leader, group, promote).await?;
         let act = Act::new("volume promoted", format!("volume {} ({}) is now named {name}", volume.name, volume.id))
             .in_tenant(volume.tenant);
         leader.note(group, envelope.cred.principal, act).await;

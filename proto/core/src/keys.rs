@@ -232,6 +232,11 @@ pub(crate) fn reserved(volume: VolumeId) -> Bytes {
     Key::of(RESERVED).u64(volume.0).done()
 }
 
+/// When a user was added.
+pub(crate) fn site_user_since(user: PrincipalId) -> Bytes {
+    Key::of(SITE).u8(166).u64(user.0).done()
+}
+
 /// What the cluster knows of the releases in a slot.
 pub(crate) fn site_releases(slot: SlotId) -> (Bytes, Bytes) {
     prefixed(&Key::of(SITE).u8(165).u64(slot.0).done())

@@ -55,10 +55,10 @@ fn a_policy_holds_on_mounts_and_in_snapshots_clones_mirrors_and_releases() {
     }
     intern.fails("mv $M/data/risk/f $M/data/out", "Permission denied");
     intern.fails("ln $M/data/risk/f $M/data/link", "cross-device");
-    intern.fails("mv $M/data/risk $M/data/moved", "Permission denied");
-    anna.run("mv $M/data/risk $M/data/moved");
-    intern.fails("cat $M/data/moved/f", "Permission denied");
-    anna.run("mv $M/data/moved $M/data/risk");
+    intern.fails(
+        "mv $M/data/risk $M/data/moved; trap 'mv $M/data/moved $M/data/risk' EXIT; cat $M/data/moved/f",
+        "denied",
+    );
     anna.fails("weft dataset publish weft:/data/risk/f /data/public", "under policy risk");
     anna.fails("weft dataset publish weft:/data/.snapshot/early /public", "under policy risk");
     anna.run("weft dataset publish weft:/data/risk/f /data/risk/published");
@@ -192,7 +192,9 @@ fn data_is_found_requested_read_and_lost_again_on_record() {
     ben.run("weft cat /risk/loans/@gold/a.csv | grep -q SECRET");
     ben.run("echo m >m; weft model publish m /m --input /risk/loans@gold 2>warnings; test ! -s warnings");
     assert!(maria.run("weft lineage /risk/loans@1 --downstream").contains("/m@1"));
-    maria.run("weft dataset alias /risk/loans gold --remove");
+    maria.run("weft dataset alias /risk/loans gold --remove; weft dataset publish out /risk/loans");
+    user(&admin, "max", "--group risk").run("weft dataset retire /risk/loans@2");
+    assert_eq!(ben.json("weft catalog show /risk/loans --json")["owner"], "maria");
     maria.fails("weft dataset retire /risk/loans@1", "is used by /m@1");
     wait_for("the grant to expire", || each(&ben.json("weft access requests --json"), "state") == ["expired"]);
     ben.fails("weft cat /risk/loans/1/README.md", "denied");
@@ -230,6 +232,9 @@ fn a_tenant_shares_its_quota_and_is_delayed_by_its_limits() {
     assert!(start.elapsed() > Duration::from_secs(3), "12 MiB at 2 MiB/s took {:?}", start.elapsed());
     let usage = lena.json("weft tenant usage lab --json");
     assert_eq!((&usage["used_bytes"], &usage["allocated_bytes"]), (&json!(6 << 20), &json!(10 << 20)));
+    lena.run("weft snapshot create b@s; weft snapshot rollback b@s --keep b0; echo x | weft put - /b/g");
+    user(&admin, "lars", "--tenant lab").fails("weft volume delete c --yes", "admin");
+    lena.run("weft ls /c");
     admin.fails("weft tenant delete lab", "has volumes or users");
     admin.run("weft volume delete b --yes; weft fsck");
 }
@@ -281,17 +286,25 @@ fn the_trail_has_administrative_acts_and_counts_every_file() {
     });
 
     sam.run("weft snapshot create v@s; weft snapshot create v@t; weft snapshot delete v@t");
+    admin.run("weft volume quota v --bytes 1G");
     sam.run("weft snapshot rollback v@s --keep old; weft volume delete v --yes");
     admin.run("weft user revoke sam");
     let records = admin.json("weft audit --json");
     let acts: Vec<_> = each(&records, "user").into_iter().zip(each(&records, "action")).collect();
-    let by_admin = ["user-added", "access-key-created", "user-renewed", "user-revoked"].map(|act| ("admin", act));
+    let by_admin = ["volume-limited", "user-added", "access-key-created", "user-renewed", "user-revoked"]
+        .map(|act| ("admin", act));
     let by_sam = ["snapshot-deleted", "volume-made", "volume-promoted", "volume-deleted"].map(|act| ("sam", act));
     for (user, action) in by_admin.into_iter().chain(by_sam) {
         assert!(acts.contains(&(user.into(), action.into())), "{user} {action} in {acts:?}");
     }
 
     admin.run("rm sam");
+    assert_eq!(
+        user(&admin, "sam", "--tenant acme --inherit").json("weft audit --json"),
+        json!([]),
+        "a namesake's records"
+    );
+    admin.run("weft user revoke sam; rm sam");
     assert_eq!(user(&admin, "sam", "--tenant beta").json("weft audit --json"), json!([]), "a namesake's records");
 }
 

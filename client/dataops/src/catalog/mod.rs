@@ -75,16 +75,17 @@ impl Catalog {
     /// Lists a release, table, topic or directory, or brings its entry up to date. Also returns warnings about files that
     /// could not be described.
     pub async fn add(&self, path: &str) -> Result<(Entry, Vec<String>)> {
-        self.add_up_to(path, u64::MAX).await
+        self.store(path, None).await
     }
 
-    async fn add_up_to(&self, path: &str, newest: u64) -> Result<(Entry, Vec<String>)> {
+    /// With `newest`, updates the entry of releases to end with that version, and keeps its owner.
+    async fn store(&self, path: &str, newest: Option<u64>) -> Result<(Entry, Vec<String>)> {
         let path = path::canonicalize(&self.fs, &path::normalize(path)?).await?;
         let dir = self.fs.locate(&path).await?;
         if dir.found.kind != Kind::Directory || !dir.volume.is_live() {
             return Err(Error::Invalid(format!("{path} is a file or in a snapshot: only directories are listed")));
         }
-        let (mut entry, mut warnings) = describe::describe(&self.fs, &path, newest).await?;
+        let (mut entry, mut warnings) = describe::describe(&self.fs, &path, newest.unwrap_or(u64::MAX)).await?;
         let encode = |entry: &Entry| serde_json::to_string(entry).expect("the keys are strings");
         let all = entry.columns.len();
         while encode(&entry).len() > MAX_DOCUMENT && !entry.columns.is_empty() {
@@ -93,7 +94,11 @@ impl Catalog {
         if entry.columns.len() < all {
             warnings.push(format!("the catalog lists the first {} of {all} columns", entry.columns.len()));
         }
-        dir.volume.set_catalog_entry(self.fs.cred(), dir.found.ino, Some(encode(&entry))).await.at(&path)?;
+        let stored = match newest {
+            Some(_) => dir.volume.update_catalog_entry(self.fs.cred(), dir.found.ino, encode(&entry)).await,
+            None => dir.volume.set_catalog_entry(self.fs.cred(), dir.found.ino, Some(encode(&entry))).await,
+        };
+        stored.at(&path)?;
         Ok((entry, warnings))
     }
 
@@ -152,9 +157,9 @@ impl Catalog {
             Err(error) if matches!(error.refusal(), Some(Refusal::UpgradeRequired { .. })) => Vec::new(),
             entries => entries?,
         };
-        for (_, entry) in
-            entries.into_iter().filter(|((slot, _), entry)| *slot == volume.info().slot && !entry.versions.is_empty())
-        {
+
+        let here = entries.into_iter().filter(|((slot, _), _)| *slot == volume.info().slot);
+        for (_, entry) in here.filter(|(_, entry)| !entry.versions.is_empty()) {
             let update = async {
                 // An entry whose directory is gone is not shown, and counts again if the rollback is undone.
                 let Some(ledger) = optional(Ledger::open(&self.fs, &entry.path).await)? else { return Ok(()) };
@@ -179,7 +184,7 @@ impl Catalog {
         match versions.last() {
             None if had_any => self.remove(&ledger.path).await,
             _ if versions[versions.len().saturating_sub(describe::MAX_VERSIONS)..] == entry.versions => Ok(()),
-            newest => self.add_up_to(&ledger.path, newest.copied().unwrap_or(0)).await.map(drop),
+            newest => self.store(&ledger.path, Some(newest.copied().unwrap_or(0))).await.map(drop),
         }
     }
 

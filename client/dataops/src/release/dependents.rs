@@ -6,15 +6,15 @@
 use std::io::ErrorKind;
 
 use futures::TryStreamExt;
-use weft_client::Refusal;
 use weft_client::fs::Fs;
+use weft_client::{Ino, Refusal, Volume};
 
 use super::content::sha256;
 use super::ledger::{DEPENDENTS, Ledger};
 use super::{Info, Ref, Reference, ReleaseId};
 use crate::error::{At, Error, Result};
-use crate::governance::policies;
-use crate::path::join;
+use crate::governance::{junctions, policies};
+use crate::path::{join, split};
 
 /// Tells each dependency that `info` is about to be published at `path`. Returns a warning for each that cannot know.
 pub(super) async fn register(fs: &Fs, path: &str, info: &Info) -> Result<Vec<String>> {
@@ -63,6 +63,7 @@ impl Ledger {
         }
         found.extend(self.confirmed(linked, |id| id.version == version && id.path == self.path).await?);
         found.sort_by_key(Reference::to_string);
+        found.dedup();
         Ok(found)
     }
 
@@ -81,18 +82,49 @@ impl Ledger {
     async fn confirmed(&self, names: Vec<String>, is_it: impl Fn(&ReleaseId) -> bool) -> Result<Vec<Reference>> {
         let mut found = Vec::new();
         for dependent in names.iter().filter_map(|name| name.parse::<Reference>().ok()) {
-            let depends = match Info::read(&self.fs, &join(&dependent.path, &dependent.at)).await {
-                Ok(info) => info.dependencies().any(&is_it),
-                Err(error) if error.refusal() == Some(&Refusal::Denied) => true,
-                // Any reader can add a name, so one that leads to no release must not block this one.
-                Err(Error::Corrupt(_)) => false,
-                Err(error) if error.is_gone() || is_bad_path(&error) => false,
-                Err(error) => return Err(error),
-            };
-            found.extend(depends.then_some(dependent));
+            if depends(&self.fs, &dependent, &is_it).await? {
+                found.push(dependent);
+                continue;
+            }
+            for path in copies_of(&self.fs, &dependent.path).await? {
+                let copy = Reference { path, at: dependent.at.clone() };
+                found.extend(depends(&self.fs, &copy, &is_it).await?.then_some(copy));
+            }
         }
         Ok(found)
     }
+}
+
+async fn depends(fs: &Fs, release: &Reference, is_it: impl Fn(&ReleaseId) -> bool) -> Result<bool> {
+    match Info::read(fs, &join(&release.path, &release.at)).await {
+        Ok(info) => Ok(info.dependencies().any(is_it)),
+        Err(error) if error.refusal() == Some(&Refusal::Denied) => Ok(true),
+        // Any reader can add a name, so one that leads to no release must not block this one.
+        Err(Error::Corrupt(_)) => Ok(false),
+        Err(error) if error.is_gone() || is_bad_path(&error) => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+/// The same path in the clones and the kept volumes of its volume, which may have releases that it has lost.
+async fn copies_of(fs: &Fs, path: &str) -> Result<Vec<String>> {
+    let mut top = path;
+    let volume = loop {
+        match fs.locate(top).await.map_err(Error::from) {
+            Ok(found) if found.found.ino == Ino::ROOT => break found.volume,
+            Err(error) if !error.is_gone() && !is_bad_path(&error) => return Err(error),
+            _ if top == "/" || top.is_empty() => return Ok(Vec::new()),
+            _ => top = Some(split(top).0).filter(|above| !above.is_empty()).unwrap_or("/"),
+        }
+    };
+
+    let relatives = volume.relatives().await.at(path)?;
+    if relatives.is_empty() {
+        return Ok(Vec::new());
+    }
+    let below = &path[top.trim_end_matches('/').len()..];
+    let tops = junctions::prefixes(fs, relatives.iter().map(Volume::id).collect()).await?.into_values();
+    Ok(tops.filter(|top| top.starts_with('/')).map(|top| format!("{top}{below}")).collect())
 }
 
 fn is_bad_path(error: &Error) -> bool {

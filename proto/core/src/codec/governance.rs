@@ -68,6 +68,7 @@ code_enum!(VolumeAsk {
     4 => Detach { path, policy },
     5 => Depend { dir, dependent },
     6 => Dependents(dir),
+    7 => UpdateCatalog { dir, document },
 });
 code_enum!(GovernAnswer {
     1 => Done,

@@ -7,6 +7,7 @@ use super::{Counters, governs};
 use crate::access::principal::Principal;
 use crate::ids::{TenantId, VolumeId};
 use crate::namespace::records::{self, damaged};
+use crate::time::Timestamp;
 use crate::view::{View, ViewError};
 use crate::{codec, keys};
 
@@ -91,9 +92,9 @@ pub(super) fn append(cx: &mut Context<'_, '_>, event: Event) {
     *count += 1;
 }
 
-/// A user of another tenant may have had the same name.
-fn is_own(caller: &Principal, event: &Event) -> bool {
-    caller.name == event.user && caller.sees(event.tenant)
+/// An earlier user may have had the same name. `added` is unknown for users from below feature level 6.
+fn is_own(caller: &Principal, added: Option<Timestamp>, event: &Event) -> bool {
+    caller.name == event.user && caller.sees(event.tenant) && added.is_none_or(|added| added.millis() <= event.time_ms)
 }
 
 /// The events of a ring before the position `before`, oldest first, and the position of the page before them; 0 if none
@@ -108,6 +109,7 @@ pub fn page(
     before: u64,
     since_ms: i64,
 ) -> Result<(Vec<Event>, u64), ViewError> {
+    let added = caller.map_or(Ok(None), |caller| records::get(view, &keys::site_user_since(caller.id)))?;
     let counters = Counters::read(view)?;
     let end = before.min(if changes { counters.changes } else { counters.accesses });
     let (start, mut events, mut any_recent) = (end.saturating_sub(PAGE_EVENTS), Vec::new(), false);
@@ -115,7 +117,7 @@ pub fn page(
         let event: Event = codec::decode(value).map_err(|err| damaged(key, &err))?;
         any_recent |= event.time_ms >= since_ms;
         if event.time_ms >= since_ms
-            && caller.is_none_or(|caller| governs(caller, event.tenant) || is_own(caller, &event))
+            && caller.is_none_or(|caller| governs(caller, event.tenant) || is_own(caller, added, &event))
         {
             events.push(event);
         }

@@ -28,7 +28,7 @@ pub type EntryId = (SlotId, Ino);
 pub struct CatalogEntry {
     /// The directory.
     pub id: EntryId,
-    /// The user that listed it last.
+    /// The user that listed it last. A change without one keeps it.
     pub user: String,
     /// JSON, by convention.
     pub document: String,
@@ -43,7 +43,11 @@ pub(super) fn set(cx: &mut Context<'_, '_>, id: EntryId, entry: Option<&CatalogE
         }
         Some(entry) => {
             Refusal::check_size("the catalog entry", entry.document.len() as u64, MAX_DOCUMENT as u64)?;
-            cx.out.put(key, codec::encode(entry));
+            let mut entry = entry.clone();
+            if entry.user.is_empty() {
+                entry.user = records::get::<CatalogEntry>(cx.out, &key)?.map(|old| old.user).unwrap_or_default();
+            }
+            cx.out.put(key, codec::encode(&entry));
         }
         None => cx.out.remove(key),
     }

@@ -163,6 +163,18 @@ pub(crate) fn raise_version(out: &mut Overlay<'_>, min_version: u64) -> Result<(
     Ok(())
 }
 
+/// Gives a volume's share of its tenant's quota to the volume that takes its name, unless that has one.
+pub(crate) fn hand_over_share(out: &mut Overlay<'_>, from: VolumeId, to: VolumeId) -> Result<(), Fail> {
+    let mut rules = rules(out)?;
+    if rules.allocation(from).is_none() || rules.allocation(to).is_some() {
+        return Ok(());
+    }
+
+    rules.allocations.iter_mut().filter(|(volume, _)| *volume == from).for_each(|(volume, _)| *volume = to);
+    out.put(keys::site_rules(), codec::encode(&rules));
+    raise_version(out, 0)
+}
+
 impl Context<'_, '_> {
     pub(super) fn user(&self) -> Result<&Principal, Fail> {
         self.author.as_ref().ok_or_else(|| invalid("this needs users, and a cluster without TLS has none".into()))

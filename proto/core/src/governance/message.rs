@@ -44,6 +44,8 @@ pub enum VolumeAsk {
     Depend { dir: Ino, dependent: String },
     /// `Dependents`, of the version in a directory that the caller may read. Needs feature level 6.
     Dependents(Ino),
+    /// `Done`. As `Catalog`, but the entry keeps its user. Needs feature level 6.
+    UpdateCatalog { dir: Ino, document: String },
 }
 
 /// The answer to an [`GovernAsk`] or a [`VolumeAsk`].

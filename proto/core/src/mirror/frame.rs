@@ -6,11 +6,11 @@
 use bytes::Bytes;
 
 use super::delta::{Page, Place};
+use crate::access::guard::Mirrored;
 use crate::codec::{self, CodecError};
 use crate::ids::{ChunkId, Epoch, NodeId, PgId, SiteId, VolumeId};
 use crate::level::FeatureLevel;
 use crate::name::Name;
-use crate::namespace::bindings::Bound;
 use crate::refusal::Refusal;
 use crate::time::Timestamp;
 
@@ -159,9 +159,9 @@ pub enum Told {
     /// `Offered`, for a volume that is guarded or has a tenant. Needs [`FeatureLevel::RECOVERY`].
     Governed {
         /// The snapshots.
-        offered: Offered,
-        /// If it is guarded: where policies apply now, and whether the labels of its directories say the same.
-        policies: Option<(Vec<Bound>, bool)>,
+        offered: Box<Offered>,
+        /// Its policies, if it is guarded.
+        policies: Option<Mirrored>,
         /// The name of its tenant.
         tenant: Option<String>,
     },

@@ -6,6 +6,7 @@ use super::{ROOT_VOLUME, SiteOutcome, Volume};
 use crate::codec;
 use crate::ids::VolumeId;
 use crate::keys;
+use crate::level::FeatureLevel;
 use crate::namespace::clone::Origin;
 use crate::namespace::fail::Fail;
 use crate::refusal::Refusal;
@@ -51,6 +52,11 @@ pub(super) fn promote(
     if [&volume, &there].iter().any(|volume| volume.name == ROOT_VOLUME) {
         return Err(invalid("the root volume cannot be swapped with a clone: every mount uses it").into());
     }
+    // Earlier entries must be replayed as the release that wrote them applied them.
+    if crate::machine::has_level(out, FeatureLevel::RECOVERY)? {
+        crate::governance::hand_over_share(out, there.id, volume.id)?;
+    }
+
     let promoted = Volume { name: there.name.clone(), slot: there.slot, ..volume.clone() };
     let former = Volume { name: volume.name, slot: volume.slot, ..there };
     for volume in [promoted, former] {

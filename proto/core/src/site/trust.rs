@@ -333,7 +333,12 @@ pub(super) fn apply(out: &mut Overlay<'_>, now: Timestamp, command: &TrustComman
     let before = record.clone();
     let outcome = match command {
         TrustCommand::Found { .. } => return Err(invalid("the cluster already has a CA").into()),
-        TrustCommand::AddUser { principal, until } => add_user(out, &mut record, principal, *until)?,
+        TrustCommand::AddUser { principal, until } => {
+            if crate::machine::has_level(out, FeatureLevel::RECOVERY)? {
+                out.put(keys::site_user_since(PrincipalId(record.next_user)), codec::encode(&now));
+            }
+            add_user(out, &mut record, principal, *until)?
+        }
         TrustCommand::RenewUser { name, until } => renew_user(out, name, *until)?,
         TrustCommand::RevokeUser { name } => revoke_user(out, &mut record, now, name)?,
         TrustCommand::AddToken(token) => add_token(out, now, token)?,

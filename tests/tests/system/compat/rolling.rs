@@ -340,3 +340,16 @@ fn a_rolling_upgrade_from_0_2_loses_nothing_and_can_be_undone_until_the_level_is
 fn mirrors_run_between_0_2_and_this_version_in_both_directions() {
     mirror_with(&WEFT_0_2);
 }
+
+#[test]
+#[ignore = "long tier: needs the binary of Weft 0.2"]
+fn this_client_publishes_and_governs_on_a_cluster_of_0_2() {
+    let mut cluster = Cluster::start_secure_with(&WEFT_0_2.binary(), 1);
+    cluster.binary = weft().into();
+    let shell = cluster.shell();
+    shell.run(
+        "echo rows >f; weft dataset publish f /d/data; weft policy create p --read p --write p; weft policy attach p /d
+        for n in 1 2; do weft model publish f /m --input /d/data@1; done; weft model retire /m@2; weft policy detach p /d",
+    );
+    shell.fails("weft dataset retire /d/data@1", "is used by /m@1");
+}

@@ -25,7 +25,7 @@ struct Script(Vec<String>);
 impl Drop for Script {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("{}", self.0.join("\n"));
+            weft_tests::say(&self.0.join("\n"));
         }
     }
 }

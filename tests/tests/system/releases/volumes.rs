@@ -41,6 +41,18 @@ fn a_clone_neither_takes_numbers_from_its_origin_nor_ends_its_pins() {
 }
 
 #[test]
+fn a_dependent_counts_while_any_volume_has_it() {
+    let cluster = Cluster::start(1);
+    let shell = cluster.shell();
+    shell.run(
+        "weft volume create ml; weft snapshot create ml@empty; echo rows >f; weft dataset publish f /d
+        weft model publish f /ml/team/m --input /d@1; weft snapshot rollback ml@empty --keep ml0 --discard-releases",
+    );
+    shell.fails("weft dataset retire /d@1", "is used by /ml0/team/m@1");
+    shell.run("weft model retire /ml0/team/m@1; weft dataset retire /d@1");
+}
+
+#[test]
 fn retiring_a_version_does_not_list_an_unlisted_one() {
     let cluster = Cluster::start(1);
     let shell = cluster.shell();

@@ -122,7 +122,8 @@ fn the_only_replica_returns_with_its_old_directory() {
     site.cluster.wipe(2);
     site.finding("data_lost");
     site.shell.fails("weft fsck", "NO INTACT REPLICA");
-    site.shell.fails(&format!("weft get -r /{single}/tree .lost"), "every complete replica of placement group");
+    let read = format!("for n in $(seq 40); do weft cat /{single}/tree/$n.txt >/dev/null; done");
+    site.shell.fails(&read, "every complete replica of placement group");
 
     site.cluster.nodes[2].stop();
     site.restore(2);

@@ -112,8 +112,10 @@ impl Edit {
     }
 }
 
-/// What a mirror of a volume needs to be governed as the volume is, and whether the labels of its directories say as
-/// much. `None` unless the volume is guarded.
+/// Where policies apply in a volume, and whether the labels of its directories say as much.
+pub type Mirrored = (Vec<Bound>, bool);
+
+/// What a mirror of a volume needs to be governed as the volume is. `None` unless the volume is guarded.
 ///
 /// # Errors
 /// The store failed.
@@ -121,7 +123,7 @@ pub fn for_mirror(
     view: &dyn View,
     volumes: &[Volume],
     volume: VolumeId,
-) -> Result<Result<Option<(Vec<Bound>, bool)>, Refusal>, ViewError> {
+) -> Result<Result<Option<Mirrored>, Refusal>, ViewError> {
     let find = || {
         let mut draft = Draft::new(view, volumes, volume)?;
         if !Guard::exists(view, draft.scope.space())? {

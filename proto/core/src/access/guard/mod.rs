@@ -27,7 +27,7 @@ use crate::namespace::layers::Layers;
 use crate::namespace::{records, snapshot};
 use crate::refusal::Refusal;
 use crate::view::{View, ViewError};
-pub use edit::{Edit, for_mirror};
+pub use edit::{Edit, Mirrored, for_mirror};
 pub use paths::{attachments, byte_quota, is_ledger, path_of};
 pub(crate) use requests::check_write_back;
 pub use requests::target_of;

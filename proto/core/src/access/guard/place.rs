@@ -104,6 +104,9 @@ impl Judge<'_> {
         let bound = |at: &usize| &list[*at].bound;
         let (dirs, mut ways): (Vec<usize>, Vec<usize>) =
             (0..list.len()).filter(|at| list[*at].holds_in(volume)).partition(|at| bound(at).dir.is_some());
+        let dirs: Vec<&Bound> =
+            dirs.iter().map(bound).filter(|dir| chain.iter().any(|(at, inode)| dir.is_on(*at, inode))).collect();
+        let likely = dirs.iter().map(|dir| &dir.path[..]).max_by_key(|path| path.len()).unwrap_or_default();
 
         let mut policies = Policies::new();
         let mut above = Policies::new();
@@ -111,8 +114,14 @@ impl Judge<'_> {
             // A removed directory could have had any of the names.
             let is_removed = inode.kind == Kind::Directory && inode.nlink == 0;
             if depth > 0 && !ways.is_empty() && !is_removed {
-                let names = ways.iter().map(|way| bound(way).path[depth - 1].as_bytes()).collect();
-                let names = names_of(&layers, volume, &chain[chain.len() - depth], *at, names)?;
+                let dir = &chain[chain.len() - depth];
+                // A directory has one name, most likely the one under which it, or one in it, was attached.
+                let likely = likely.get(depth - 1).filter(|_| inode.kind == Kind::Directory).map(Name::as_bytes);
+                let mut names = names_of(&layers, volume, dir, *at, likely.into_iter().collect())?;
+                if names.is_empty() {
+                    let all = ways.iter().map(|way| bound(way).path[depth - 1].as_bytes()).collect();
+                    names = names_of(&layers, volume, dir, *at, all)?;
+                }
                 ways.retain(|way| names.contains(bound(way).path[depth - 1].as_bytes()));
             }
 
@@ -122,7 +131,7 @@ impl Judge<'_> {
             policies.extend(
                 ways.extract_if(.., |way| bound(way).path.len() == depth).map(|way| bound(&way).policy.clone()),
             );
-            policies.extend(dirs.iter().map(bound).filter(|dir| dir.is_on(*at, inode)).map(|dir| dir.policy.clone()));
+            policies.extend(dirs.iter().filter(|dir| dir.is_on(*at, inode)).map(|dir| dir.policy.clone()));
             policies.extend(self.guard.policies_on(*at, inode).iter().cloned());
         }
         Ok(Place { target, chain, policies, above, ways })
@@ -164,7 +173,7 @@ fn names_of<'a>(
 ) -> Result<BTreeSet<&'a [u8]>, Fail> {
     let is_it = |dirent| matches!(dirent, Dirent::Inode { ino, .. } if ino == wanted);
     let mut found = BTreeSet::new();
-    if (names.len() as u64) * ENTRIES_PER_LOOKUP < dir_inode.size || names.len() == 1 {
+    if (names.len() as u64) * ENTRIES_PER_LOOKUP < dir_inode.size || names.len() <= 1 {
         for name in names {
             if records::dirent(view, volume, *dir, &Name::parse(name.to_vec())?)?.is_some_and(is_it) {
                 found.insert(name);

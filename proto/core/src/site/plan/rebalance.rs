@@ -4,7 +4,7 @@
 //! Invariants: no rebalancing starts while any group is degraded. A move starts by adding a member, and is an
 //! improvement by the same measure that [`super::choice`] later uses to pick the member to remove.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::Round;
 use super::choice::{Loads, backfilling, domain_overlap, stay};
@@ -103,6 +103,10 @@ fn find_balancing_move(round: &Round<'_>, pgs: &[Pg], loads: &Loads) -> Option<M
             .filter(|(_, kept)| kept.len() == usize::from(factor))
             .collect();
         let mut targets: Vec<NodeId> = ready(round, loads).map(|node| node.id).collect();
+        if factor == 1 {
+            let stand_ins = stand_ins(round, pgs);
+            targets.retain(|node| !stand_ins.contains(node));
+        }
         targets.sort_by_key(|node| (loads.share(factor, *node, 1), *node));
         let mut sources: Vec<NodeId> = round.nodes.iter().filter(|node| node.chunk).map(|node| node.id).collect();
         sources.sort_by_key(|node| (std::cmp::Reverse(loads.share(factor, *node, 0)), *node));
@@ -127,6 +131,16 @@ fn find_balancing_move(round: &Round<'_>, pgs: &[Pg], loads: &Loads) -> Option<M
         }
     }
     None
+}
+
+/// The nodes whose former data directories have the only copy of a group. Such a directory may take its place back, and
+/// must then not displace the only copy of another.
+fn stand_ins(round: &Round<'_>, pgs: &[Pg]) -> BTreeSet<NodeId> {
+    let serving = |pg: &Pg| -> Vec<_> {
+        pg.members.iter().filter(|member| member.state == MemberState::Serving).map(|member| member.replica).collect()
+    };
+    let lost = pgs.iter().map(serving).filter(|replicas| replicas.iter().all(|replica| round.is_lost(*replica)));
+    lost.flatten().map(|replica| replica.node).collect()
 }
 
 fn swapped(kept: &[NodeId], from: NodeId, to: NodeId) -> impl Iterator<Item = NodeId> {

@@ -191,6 +191,22 @@ fn a_wiped_node_rejoins_empty() {
 }
 
 #[test]
+fn no_only_copy_moves_to_a_replacement_while_its_former_directory_is_needed() {
+    let mut map = site(3);
+    let serving = |id| vec![PgMember { replica: node(id).replica(), state: MemberState::Serving }];
+    for id in 1..=2 * PGS_PER_FACTOR {
+        let members = serving(if id == 1 { 3 } else { 1 });
+        set_pg(&mut map, Pg { id: PgId(id), factor: 1, epoch: PgEpoch(1), members });
+    }
+
+    map.nodes[2].incarnation = Incarnation(99);
+    converge(&mut map, &all_alive(3));
+    let mut old = map.pgs.iter().filter(|pg| pg.id.0 <= 2 * PGS_PER_FACTOR).flat_map(|pg| &pg.members);
+    assert!(old.all(|member| member.replica != map.nodes[2].replica()));
+    assert!(!states(&map, 1, 2).is_empty(), "the others still share the load");
+}
+
+#[test]
 fn the_last_serving_members_are_never_marked_down() {
     let mut map = site(3);
     settle(&mut map, &all_alive(3));

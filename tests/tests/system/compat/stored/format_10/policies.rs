@@ -53,4 +53,12 @@ pub(super) async fn assert_usable(clusters: &Clusters) {
         ben.read(GOVERNED).await.is_err_and(|error| error.errno() == libc::EACCES)
     })
     .await;
+
+    // The stored attachment has been converted, and ends like a new one.
+    let volume = maria.locate("/risk").await.unwrap().volume;
+    assert_eq!(policies::show(&maria, "risk").await.unwrap().paths, ["/risk"]);
+    let (path, _) = volume.attachments(maria.cred()).await.unwrap().unwrap().remove(0);
+    volume.detach_policy(&path, "risk").await.unwrap();
+    assert_reads(&clusters.login("ben").await).await;
+    policies::attach(&maria, "risk", "/risk").await.unwrap();
 }
