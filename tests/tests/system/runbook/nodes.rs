@@ -1,16 +1,32 @@
 //! The procedures for single nodes and their disks.
 
 use std::fs;
+use std::time::Duration;
 
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
-use weft_tests::{Cluster, flip, free_port};
+use serde_json::Value;
+use weft_tests::{Cluster, flip, free_port, wait_for};
 
 use super::Site;
 
 const REPLACE: &str = "Replace a node";
 
 impl Site {
+    /// A new cluster spreads its placement groups in several rounds, with short pauses between them.
+    fn wait_until_nothing_moves(&self) {
+        let settled_map = || {
+            let status = self.cluster.status()?;
+            let is_settled = |pg: &Value| pg["members"].as_array().unwrap().len() == pg["factor"];
+            status["placement"].as_array()?.iter().all(is_settled).then(|| status["map_version"].clone())
+        };
+        wait_for("the rebalancing", || {
+            let before = settled_map();
+            std::thread::sleep(Duration::from_secs(2));
+            before.is_some() && before == settled_map()
+        });
+    }
+
     /// Gives a stopped node another port.
     fn readdress(&mut self, node: usize) {
         self.cluster.nodes[node].addr = format!("127.0.0.1:{}", free_port());
@@ -117,6 +133,7 @@ fn the_only_replica_returns_with_its_old_directory() {
     site.shell.run(&format!(
         "for n in $(seq 40); do seq 20000 >{single}/$n.txt; done; weft put {single}/*.txt /{single}/tree"
     ));
+    site.wait_until_nothing_moves();
     site.cluster.nodes[2].stop();
     site.back_up(2);
     site.cluster.wipe(2);
