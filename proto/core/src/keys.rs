@@ -222,6 +222,11 @@ pub(crate) fn guard(space: SpaceId) -> Bytes {
     Key::of(GUARDS).u64(space.0).done()
 }
 
+/// The token of the mirror whose source has sent a volume its bindings.
+pub(crate) fn bindings_source(space: SpaceId, volume: VolumeId) -> Bytes {
+    Key::of(GUARDS).u64(space.0).u8(2).u64(volume.0).done()
+}
+
 /// Where the policies of a guarded space apply.
 pub(crate) fn bindings(space: SpaceId) -> Bytes {
     Key::of(GUARDS).u64(space.0).u8(1).done()

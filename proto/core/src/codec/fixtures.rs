@@ -139,7 +139,7 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         ended_clients(space, 7) site_new_group(GroupId(7)) site_next_group() site_client_block(7) site_next_tenant()
         site_volume(volume) small(volume, ino) snapshot(volume, epoch) snapshot_name(volume, &name) space(space)
         write_lease(volume, ino) xattr(volume, ino, &xattr) site_number_skip() bindings(space)
-        site_user_since(user) site_last_version(SlotId(7), ino) site_dependents(SlotId(7), ino) site_dependent(SlotId(7), ino, 8)
+        bindings_source(space, volume) site_user_since(user) site_last_version(SlotId(7), ino) site_dependents(SlotId(7), ino) site_dependent(SlotId(7), ino, 8)
     };
     all.push(("versioned_record", encode_born(epoch, &Dirent::Inode { ino, kind: Kind::File })));
     all.push(("tombstone", encode_gone(epoch)));

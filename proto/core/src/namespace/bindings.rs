@@ -90,10 +90,25 @@ pub(crate) fn rebind(tx: &mut Tx<'_>, change: &Rebinding) -> Result<Outcome, Fai
     tx.out.put(keys::guard(space), codec::encode(&guard));
     tx.out.put(keys::bindings(space), codec::encode(&change.bindings));
 
+    if let Some(token) = mirror_token(&tx.out, tx.volume)? {
+        tx.out.put(keys::bindings_source(space, tx.volume), codec::encode(&token));
+    }
     if let Some((dir, policies)) = &change.labels {
         labels::mark(tx, *dir, policies.clone())?;
     }
     Ok(Outcome::Stepped { more: false })
+}
+
+/// The token of the mirror that a volume follows.
+pub(crate) fn mirror_token(view: &dyn View, volume: VolumeId) -> Result<Option<u64>, ViewError> {
+    Ok(crate::mirror::book(view, volume)?.target.filter(|target| target.follows()).map(|target| target.token))
+}
+
+/// Whether a volume is a mirror whose source sends its bindings. The labels that arrive then do not count: after a
+/// rollback at the source, they may name policies that have been detached.
+pub(crate) fn come_from_source(view: &dyn View, space: SpaceId, volume: VolumeId) -> Result<bool, ViewError> {
+    let Some(token) = records::get::<u64>(view, &keys::bindings_source(space, volume))? else { return Ok(false) };
+    Ok(mirror_token(view, volume)? == Some(token))
 }
 
 /// Gives a new clone the bindings of its origin.

@@ -3,7 +3,7 @@
 //! Below feature level 6, the space's record lists the directories with policies. From then on, [`super::bindings`] take
 //! their place. A directory has its policies as labels, and the root a flag, only for mirrors at sites below that level.
 
-use super::bindings::Bound;
+use super::bindings::{self, Bound};
 use super::fail::Fail;
 use super::flags::Flags;
 use super::inode::{Inode, Kind};
@@ -163,7 +163,8 @@ pub(crate) fn mark(tx: &mut Tx<'_>, ino: Ino, policies: Vec<String>) -> Result<(
 /// Takes over the labels of an inode that a mirror has received. `own` is the inode that it replaces.
 pub(crate) fn mirrored(tx: &mut Tx<'_>, ino: Ino, own: Option<&Inode>, inode: &Inode) -> Result<(), ViewError> {
     let was_labelled = own.is_some_and(|own| !labels(own).is_empty());
-    if was_labelled || !labels(inode).is_empty() || inode.flags().has(Flags::GUARDED) {
+    let is_marked = was_labelled || !labels(inode).is_empty() || inode.flags().has(Flags::GUARDED);
+    if is_marked && !bindings::come_from_source(&tx.out, tx.head.space, tx.volume)? {
         let mut guard = Guard::of(&tx.out, tx.head.space)?.unwrap_or_default();
         if was_labelled || !labels(inode).is_empty() {
             guard.set(ino, inode, labels(inode).to_vec());

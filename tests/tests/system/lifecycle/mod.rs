@@ -131,7 +131,8 @@ async fn run(seed: u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn policies_hold_through_everyday_operations() {
-    let first = number("WEFT_SEED", 1);
+    // The default seeds include a mirror of a volume whose labels were rolled back.
+    let first = number("WEFT_SEED", 9100);
     for seed in first..first + number("WEFT_LIFECYCLE_SEEDS", 2) {
         run(seed).await;
     }

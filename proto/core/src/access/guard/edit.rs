@@ -10,7 +10,7 @@ use crate::access::principal::check_name;
 use crate::codec;
 use crate::ids::{Epoch, Ino, VolumeId};
 use crate::limits::MAX_LABELS;
-use crate::namespace::bindings::{Binding, Bindings, Bound, Rebinding};
+use crate::namespace::bindings::{Binding, Bindings, Bound, Rebinding, come_from_source, mirror_token};
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::Kind;
 use crate::namespace::labels::{Guard, labels};
@@ -75,9 +75,11 @@ impl Edit {
 
     fn try_plan(&self, view: &dyn View, volumes: &[Volume], volume: VolumeId) -> Result<Option<Rebinding>, Fail> {
         let mut draft = Draft::new(view, volumes, volume)?;
-        let is_mirror = crate::mirror::book(view, volume)?.target.is_some_and(|target| target.follows());
+        let is_mirror = mirror_token(view, volume)?.is_some();
         match self {
             Edit::Keep(moved) if is_mirror || moved.is_empty() && !draft.scope.is_main() => return Ok(None),
+            // It has been promoted since it asked its source.
+            Edit::Mirror(_) if !is_mirror => return Ok(None),
             Edit::Label { .. } | Edit::Detach { .. } if is_mirror => return Err(Refusal::Mirrored.into()),
             _ => {}
         }
@@ -89,8 +91,8 @@ impl Edit {
         }
 
         let labelled = draft.apply(self)?;
-        let is_guarded = Guard::exists(view, draft.scope.space())?;
-        if draft.list == before.list && adopted.is_empty() && labelled.is_none() && is_guarded {
+        let is_set_up = !is_mirror || come_from_source(view, draft.scope.space(), volume)?;
+        if draft.list == before.list && adopted.is_empty() && labelled.is_none() && is_set_up {
             return Ok(None);
         }
 
