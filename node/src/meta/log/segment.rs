@@ -145,10 +145,12 @@ impl Segment {
             if piece.is_empty() {
                 return Ok(None);
             }
-            let found = piece.as_chunks::<8>().0.iter().position(|word| word.first_chunk() == Some(&stamp));
+            let found = memchr::memmem::find(&piece, &stamp);
             match found {
+                // Records are aligned.
+                Some(at) if at % 8 != 0 => offset += at.next_multiple_of(8) as u32,
                 Some(at) => {
-                    offset += at as u32 * 8;
+                    offset += at as u32;
                     if self.record_at(window, offset).await?.is_some() {
                         return Ok(Some(offset));
                     }
