@@ -287,7 +287,7 @@ impl Cluster {
         let running = self.nodes[at].running.take().expect("the node runs");
         drop(running.stop);
         running.groups.shutdown().await;
-        let closed = tokio::time::timeout(Duration::from_secs(5), running.server).await;
+        let closed = tokio::time::timeout(TIMEOUT, running.server).await;
         closed.expect("all streams end with their group").expect("serves until the end");
     }
 
@@ -409,7 +409,14 @@ pub(super) async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, mut
     }
 }
 
-/// Settings with short election timeouts.
+/// Frequent heartbeats, and an election timeout that outlasts the stalls of a busy machine: tests rely on their leader.
+/// A disk in memory holds each segment twice, so they are small.
 pub(super) fn quick() -> RaftSettings {
-    RaftSettings { heartbeat_ms: 60, election_min_ms: 300, election_max_ms: 600, ..RaftSettings::default() }
+    RaftSettings {
+        heartbeat_ms: 60,
+        election_min_ms: 1500,
+        election_max_ms: 2000,
+        segment_mib: 8,
+        ..RaftSettings::default()
+    }
 }

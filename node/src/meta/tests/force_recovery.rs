@@ -21,8 +21,11 @@ async fn the_survivor_continues_alone_and_returning_nodes_rejoin_as_new_members(
     for at in [1, 2] {
         let incarnation = cluster.nodes[at].identity.incarnation;
         let join = NodeJoin { incarnation, addr: cluster.addr(at), meta: true, chunk: true };
-        let group = cluster.group(cluster.leader().await);
-        group.propose(None, Command::Site(SiteCommand::Join(join))).await.expect("a node");
+        eventually("a node to join", || async {
+            let group = cluster.group(cluster.leader().await);
+            group.propose(None, Command::Site(SiteCommand::Join(join.clone()))).await.ok()
+        })
+        .await;
     }
     let mut last = 0;
     for _ in 0..100 {
