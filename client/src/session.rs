@@ -34,6 +34,8 @@ pub(crate) struct Session {
     window: Mutex<Window>,
     moved: Notify,
     ended: AtomicBool,
+    /// This client is ending it, so a request in flight may find it ended.
+    closing: AtomicBool,
     creations: Mutex<Creations>,
     /// The latest capability for the space's chunks; empty if none is required.
     capability: Mutex<Bytes>,
@@ -70,6 +72,7 @@ impl Session {
             window: Mutex::new(Window { next: 1, unanswered: BTreeSet::new() }),
             moved: Notify::new(),
             ended: AtomicBool::new(false),
+            closing: AtomicBool::new(false),
             creations: Mutex::default(),
             capability: Mutex::default(),
             renewing: tokio::sync::Mutex::default(),
@@ -434,6 +437,8 @@ impl Shared {
                 if session.ended() {
                     continue;
                 }
+                session.closing.store(true, Ordering::Release);
+
                 let mut retry = Retry::within(&self.options, self.options.attempt.min(self.options.deadline));
                 let ended = self
                     .at_leader(session.group, &mut retry, |addr, wait| {
@@ -457,7 +462,9 @@ pub(crate) fn is_session_end(error: &Error) -> bool {
 
 pub(crate) fn note_session_end(session: &Session, error: &Error) {
     if is_session_end(error) && !session.ended() {
-        tracing::warn!(client = %session.client, space = %session.space, "the session has ended");
+        if !session.closing.load(Ordering::Acquire) {
+            tracing::warn!(client = %session.client, space = %session.space, "the session has ended");
+        }
         session.end();
     }
 }
