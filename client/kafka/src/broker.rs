@@ -42,7 +42,9 @@ pub(crate) struct Broker {
     pub(crate) identities: Identities,
     pub(crate) fetch_budget: Arc<Semaphore>,
     pub(crate) cluster_id: String,
-    place: Option<Place>,
+    pub(crate) place: Option<Place>,
+    /// Whether the topics were elsewhere in the last term, as before a rollback.
+    has_moved: bool,
     gateways: Dir,
     _alive: File,
     members: watch::Sender<Arc<Members>>,
@@ -57,7 +59,12 @@ pub(crate) struct Broker {
 
 impl Broker {
     /// Joins the other gateways. The receiver gets an error that ends the term, and closes with the last partition.
-    pub(crate) async fn start(fs: Fs, options: &Options, own: &Member) -> Result<(Broker, mpsc::Receiver<Error>)> {
+    pub(crate) async fn start(
+        fs: Fs,
+        options: &Options,
+        own: &Member,
+        before: Option<Place>,
+    ) -> Result<(Broker, mpsc::Receiver<Error>)> {
         fs.client().forbid_new_sessions();
         fs.client().act_as_gateway();
         let topics = Topics::new(fs.clone(), &options.streams);
@@ -93,6 +100,7 @@ impl Broker {
             members: watch::Sender::new(Arc::new(Members::read(&gateways, Some(own.id())).await?)),
             check_members: Notify::new(),
             place,
+            has_moved: before.is_some() && before != place,
             gateways,
             _alive: alive,
             known: Mutex::default(),
@@ -161,9 +169,12 @@ impl Broker {
         let open = || async {
             let supervisor = self.supervisor.lock().clone().ok_or(Code::NotLeaderOrFollower)?;
             let (topic, permit) = (topic.clone(), self.take_overs.clone().acquire_owned().await);
+            let has_moved = self.has_moved;
             // In a task, because a take-over that is cancelled would keep its lock.
             let opening =
-                tokio::spawn(async move { (Partition::open(topic, index, supervisor).await, drop(permit)).0 });
+                tokio::spawn(
+                    async move { (Partition::open(topic, index, supervisor, has_moved).await, drop(permit)).0 },
+                );
             opening.await.map_err(|_| Code::NotLeaderOrFollower)?.map(Arc::new)
         };
         let partition = cell.get_or_try_init(open).await?.clone();

@@ -44,7 +44,13 @@ type Append = (Batch, oneshot::Sender<Result<i64>>);
 pub(crate) struct Supervisor(pub(crate) mpsc::Sender<crate::Error>);
 
 impl Partition {
-    pub(crate) async fn open(topic: Arc<Topic>, index: i32, supervisor: Supervisor) -> Result<Partition> {
+    /// With `has_moved`, the log may have been rolled back under running producers.
+    pub(crate) async fn open(
+        topic: Arc<Topic>,
+        index: i32,
+        supervisor: Supervisor,
+        has_moved: bool,
+    ) -> Result<Partition> {
         let (dir, (growing, grown)) = (topic.partition(index).await?, watch::channel(()));
         if let Some(shown) = topic.read_only {
             let role = Role::ReadOnly { shown: Mutex::new(shown), _never_grown: growing };
@@ -52,6 +58,10 @@ impl Partition {
         }
         let started = Instant::now();
         let (mut writer, (jobs, queue)) = (take_over(dir).await?, mpsc::unbounded_channel());
+        if has_moved {
+            writer.expect_gaps();
+        }
+
         let (reader, name) = (writer.reader().clone(), topic.name.clone());
         tracing::debug!(topic = name, index, took = ?started.elapsed(), "leading a partition");
         tokio::spawn(async move {

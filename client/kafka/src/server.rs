@@ -18,6 +18,7 @@ use crate::broker::{Broker, TICK};
 use crate::connection::{self, Connection};
 use crate::error::{Error, Result};
 use crate::membership::Member;
+use crate::place::Place;
 
 /// Further connections wait in the listen backlog.
 const MAX_CONNECTIONS: usize = 1024;
@@ -66,7 +67,7 @@ struct Term {
 impl Gateway {
     /// Connects to the cluster, and announces the gateway.
     pub async fn start(options: Options) -> Result<Gateway> {
-        Ok(Gateway { term: Term::start(&options).await?, options })
+        Ok(Gateway { term: Term::start(&options, None).await?, options })
     }
 
     /// Serves until `stop` completes, and then hands its partitions and groups to the other gateways.
@@ -79,18 +80,20 @@ impl Gateway {
                 return drop(timeout(2 * DRAIN_TIMEOUT, term.end()).await);
             };
             tracing::warn!(%error, "the Kafka gateway gives up its partitions, and joins again");
+            let before = term.broker.place;
             // The next term waits for this one's lock.
             tokio::spawn(term.end());
             term = tokio::select! {
                 () = &mut stop => return,
-                term = Term::restart(&options) => term,
+                term = Term::restart(&options, before) => term,
             };
         }
     }
 }
 
 impl Term {
-    fn start(options: &Options) -> BoxFuture<'_, Result<Term>> {
+    /// `before` is where the topics were in the last term.
+    fn start(options: &Options, before: Option<Place>) -> BoxFuture<'_, Result<Term>> {
         Box::pin(async move {
             let mut connector = options.connector.clone();
             // Leases would make other clients wait for this one, and write-back would acknowledge too early.
@@ -101,7 +104,7 @@ impl Term {
                 connected.map_err(|error| weft_client::Error::Local { what: "connect", why: error.to_string() })?;
             let certificate = options.tls.as_ref().map(|tls| BASE64_STANDARD.encode(&tls.certificate));
             let own = Member { host: options.advertise.0.clone(), port: options.advertise.1, certificate };
-            match Broker::start(Fs::new(client.clone(), options.cred.clone()), options, &own).await {
+            match Broker::start(Fs::new(client.clone(), options.cred.clone()), options, &own, before).await {
                 Ok((broker, failed)) => Ok(Term { broker: Arc::new(broker), failed }),
                 Err(error) => {
                     // A session that is not ended expires.
@@ -112,9 +115,9 @@ impl Term {
         })
     }
 
-    async fn restart(options: &Options) -> Term {
+    async fn restart(options: &Options, before: Option<Place>) -> Term {
         loop {
-            match Term::start(options).await {
+            match Term::start(options, before).await {
                 Ok(term) => return term,
                 Err(error) => tracing::warn!(%error, "the Kafka gateway failed to join"),
             }

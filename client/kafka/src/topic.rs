@@ -220,7 +220,8 @@ impl Topics {
 
     /// Checks this user's rights on a topic's directory.
     pub(crate) async fn check_access(&self, name: &str, mask: u8) -> Result<()> {
-        let dir = Dir::open(&self.fs, &self.path(name)).await?;
+        // It is hidden from the users of another tenant.
+        let dir = found(Dir::open(&self.fs, &self.path(name)).await)?.ok_or(Code::UnknownTopicOrPartition)?;
         Ok(dir.volume.access(&dir.cred, dir.ino(), mask).await?)
     }
 

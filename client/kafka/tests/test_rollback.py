@@ -2,7 +2,7 @@
 
 import time
 
-from confluent_kafka import Consumer, KafkaException, TopicPartition
+from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from conftest import Gateway, send, take, until, weft
 
 
@@ -40,3 +40,23 @@ def test_a_running_consumer_gets_every_new_record():
             assert time.monotonic() < deadline, missing
             missing -= {message.value() for message in consumer.consume(15, 0.1)}
         consumer.close()
+
+
+def test_a_running_idempotent_producer_goes_on():
+    weft("volume", "create", "events")
+    weft("stream", "create", "t", "--streams", "/events")
+    with Gateway("--streams", "/events") as gateway:
+        producer = Producer(gateway.config | {"enable.idempotence": True})
+        errors = []
+
+        def produce():
+            producer.produce("t", "value", on_delivery=lambda error, _: errors.append(error))
+            producer.flush(60)
+
+        for snapshot in ("kept", "lost"):
+            produce()
+            weft("snapshot", "create", f"events@{snapshot}")
+        weft("snapshot", "rollback", "events@kept")
+        until(lambda: end(gateway) == 1)
+        produce()
+        assert (errors, end(gateway)) == ([None] * 3, 2)

@@ -1,6 +1,6 @@
 //! The sequence numbers of a partition's idempotent producers. Pure.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
@@ -17,6 +17,9 @@ pub(super) struct Producers {
     known: BTreeMap<i64, Producer>,
     /// Whether a producer was ever forgotten, so that an unknown one may be in the middle of its sequence.
     evicted: bool,
+    /// After a rollback, the producers that have appended since. Any other may be ahead of the log.
+    #[serde(skip)]
+    caught_up: Option<BTreeSet<i64>>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -45,11 +48,25 @@ impl Producers {
             }
             None | Some(_) => 0,
         };
-        if sequence.first == expected { Ok(None) } else { Err(Code::OutOfOrderSequenceNumber) }
+        let may_be_ahead = self.caught_up.as_ref().is_some_and(|all| !all.contains(&sequence.producer));
+        if sequence.first == expected || may_be_ahead && sequence.first > expected {
+            Ok(None)
+        } else {
+            Err(Code::OutOfOrderSequenceNumber)
+        }
+    }
+
+    /// Lets each producer skip the batches that a rollback has taken out of the log, once.
+    pub(super) fn expect_gaps(&mut self) {
+        self.caught_up = Some(BTreeSet::new());
     }
 
     pub(super) fn record(&mut self, batch: &Batch, offset: i64) {
         let Some(sequence) = batch.sequence else { return };
+        if let Some(caught_up) = &mut self.caught_up {
+            caught_up.insert(sequence.producer);
+        }
+
         let producer = self.known.entry(sequence.producer).or_default();
         if std::mem::replace(&mut producer.epoch, sequence.epoch) != sequence.epoch {
             producer.recent.clear();
@@ -63,6 +80,7 @@ impl Producers {
                 self.known.iter().min_by_key(|(_, known)| known.recent.back().map(|last| last.2))
         {
             self.known.remove(&oldest);
+            self.caught_up.iter_mut().for_each(|all| _ = all.remove(&oldest));
             self.evicted = true;
         }
     }
@@ -93,6 +111,17 @@ mod tests {
         assert_eq!(producers.check(&pair(1, 2, 0)), Ok(None));
         producers.record(&pair(1, 2, i32::MAX), 200);
         assert_eq!(producers.check(&pair(1, 2, 1)), Ok(None));
+    }
+
+    #[test]
+    fn after_a_rollback_a_producer_may_be_ahead_once() {
+        let mut producers = Producers::default();
+        producers.record(&pair(1, 0, 0), 0);
+        producers.expect_gaps();
+        assert_eq!((producers.check(&pair(1, 0, 8)), producers.check(&pair(2, 0, 4))), (Ok(None), Ok(None)));
+
+        producers.record(&pair(1, 0, 8), 2);
+        assert_eq!(producers.check(&pair(1, 0, 12)), Err(Code::OutOfOrderSequenceNumber));
     }
 
     #[test]

@@ -84,6 +84,11 @@ impl Writer {
         recovered
     }
 
+    /// The log may have lost batches that running producers were told are stored.
+    pub(crate) fn expect_gaps(&mut self) {
+        self.producers.expect_gaps();
+    }
+
     /// Sees each append once it is durable.
     pub fn reader(&self) -> &Arc<Reader> {
         &self.reader
