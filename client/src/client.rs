@@ -26,6 +26,7 @@ use crate::grpc::Grpc;
 use crate::lease::Leases;
 use crate::locks::Locks;
 use crate::options::ConnectOptions;
+use crate::releases::HeldReleases;
 use crate::retry::Retry;
 use crate::servers::{Call, NewVolume, Servers};
 use crate::session::Sessions;
@@ -206,6 +207,14 @@ impl Client {
     /// # Errors
     /// The volume does not exist, is the root volume, or has dependent clones (EBUSY; flatten or delete them first).
     pub async fn delete_volume(&self, name: &str) -> Result<()> {
+        self.delete_volume_with(name, HeldReleases::Discard).await
+    }
+
+    /// As [`Client::delete_volume`], which discards releases.
+    ///
+    /// # Errors
+    /// Also EBUSY for releases that are to be kept.
+    pub async fn delete_volume_with(&self, name: &str, held: HeldReleases) -> Result<()> {
         if name == site::ROOT_VOLUME {
             return Err(Error::Refused(Refusal::Invalid { why: "the root volume cannot be deleted".into() }));
         }
@@ -221,7 +230,7 @@ impl Client {
         let id = volume.id();
         let deleted = self
             .shared
-            .at_any_node(|addr, call| async move { self.shared.servers.delete_volume(&addr, call, id).await });
+            .at_any_node(|addr, call| async move { self.shared.servers.delete_volume(&addr, call, id, held).await });
         let deleted = deleted.await;
         // The junction goes first, so that a deletion that was interrupted can be repeated.
         if let Err(Error::Refused(refusal)) = &deleted

@@ -15,6 +15,7 @@ use weft_core::site;
 
 use crate::client::Client;
 use crate::error::{Error, Result};
+use crate::releases::HeldReleases;
 use crate::retry::Retry;
 use crate::servers::NewVolume;
 use crate::volume::Volume;
@@ -49,10 +50,18 @@ impl Client {
     /// # Errors
     /// No volume has that name, the two volumes are unrelated, or one of them is the root volume.
     pub async fn promote(&self, volume: &Volume, name: &str) -> Result<()> {
+        self.promote_with(volume, name, HeldReleases::Discard).await
+    }
+
+    /// As [`Client::promote`], which discards the releases of the other volume.
+    ///
+    /// # Errors
+    /// Also EBUSY for releases that are to be kept.
+    pub async fn promote_with(&self, volume: &Volume, name: &str, held: HeldReleases) -> Result<()> {
         let id = volume.id();
-        let promoted = self
-            .shared
-            .at_any_node(|addr, call| async move { self.shared.servers.promote_volume(&addr, call, id, name).await });
+        let promoted = self.shared.at_any_node(|addr, call| async move {
+            self.shared.servers.promote_volume(&addr, call, id, name, held).await
+        });
         promoted.await?;
         let mut retry = Retry::new(&self.shared.options);
         while !self.refresh_map().await?.volumes.iter().any(|volume| volume.id == id && volume.name == name) {
@@ -75,12 +84,31 @@ impl Client {
         kept: &str,
         at: Option<&[u8]>,
     ) -> Result<Volume> {
+        self.roll_back_with(volume, snapshot, kept, at, HeldReleases::Discard).await
+    }
+
+    /// As [`Client::roll_back`], which discards the releases that are newer than the snapshot.
+    ///
+    /// # Errors
+    /// Also EBUSY for releases that are to be kept. Nothing has changed then.
+    pub async fn roll_back_with(
+        &self,
+        volume: &Volume,
+        snapshot: &Snapshot,
+        kept: &str,
+        at: Option<&[u8]>,
+        held: HeldReleases,
+    ) -> Result<Volume> {
         if volume.info.name == site::ROOT_VOLUME {
             let why = "the root volume cannot be rolled back: copy the files you need from its snapshots";
             return Err(Error::Refused(Refusal::Invalid { why: why.into() }));
         }
         let clone = self.clone_volume(volume, snapshot, kept, at).await?;
-        self.promote(&clone, &volume.info.name).await?;
+        let promoted = self.promote_with(&clone, &volume.info.name, held).await;
+        if let Err(Error::Refused(Refusal::InUse { .. })) = promoted {
+            self.delete_volume(kept).await?;
+        }
+        promoted?;
         self.volume_by_id(clone.id()).await
     }
 

@@ -65,6 +65,15 @@ impl Client {
         }
     }
 
+    /// A page of the audit trail's changes or accesses from a position on, with their positions, and the `from` of the
+    /// next page. That equals this one if there are no more yet. Begin with 0.
+    pub async fn audit_from(&self, changes: bool, from: u64) -> Result<(Vec<(u64, Event)>, u64)> {
+        match self.ask(GovernAsk::AuditFrom { changes, from }).await? {
+            GovernAnswer::NumberedEvents { events, next } => Ok((events, next)),
+            _ => Err(unexpected()),
+        }
+    }
+
     /// All catalog entries that the caller sees. With `words`, the call is audited as a search.
     pub async fn catalog_entries(&self, mut words: Option<String>) -> Result<Vec<CatalogEntry>> {
         let mut all: Vec<CatalogEntry> = Vec::new();
@@ -84,7 +93,7 @@ impl Client {
         self.shared.servers.act_as_gateway();
     }
 
-    async fn ask(&self, ask: GovernAsk) -> Result<GovernAnswer> {
+    pub(crate) async fn ask(&self, ask: GovernAsk) -> Result<GovernAnswer> {
         let (servers, ask) = (&self.shared.servers, &ask.encode());
         self.shared.at_any_node(|addr, call| async move { servers.govern(&addr, call, None, ask.clone()).await }).await
     }
@@ -176,7 +185,7 @@ impl Volume {
         }
     }
 
-    async fn ask(&self, cred: &Cred, ask: VolumeAsk) -> Result<GovernAnswer> {
+    pub(crate) async fn ask(&self, cred: &Cred, ask: VolumeAsk) -> Result<GovernAnswer> {
         let (shared, at, ask) = (&self.client.shared, (self.info.group, self.info.id), ask.encode());
         shared.flush_leases(at.1).await?;
         let mut retry = Retry::new(&shared.options);
@@ -190,10 +199,10 @@ impl Volume {
 }
 
 /// Whether a request needs a higher feature level. A node of an earlier release cannot even decode it.
-fn is_too_new(error: &Error) -> bool {
+pub(crate) fn is_too_new(error: &Error) -> bool {
     matches!(error.refusal(), Some(Refusal::UpgradeRequired { .. } | Refusal::Invalid { .. }))
 }
 
-fn unexpected() -> Error {
+pub(crate) fn unexpected() -> Error {
     Error::unexpected("a governance request")
 }

@@ -37,6 +37,7 @@ use weft_proto::trust::Name;
 
 use crate::findings::Findings;
 use crate::read_stream::ReadStream;
+use crate::releases::HeldReleases;
 use crate::servers::{Call, GetChunk, Located, NewVolume, NodeCommand, Piece, PutChunk, Quota, Recalls, Servers};
 use crate::status::{CatchUp, ChunkHealth, GroupReport, NodeReport};
 use crate::tickets::Tickets;
@@ -228,15 +229,25 @@ impl Servers for Grpc {
         Ok(VolumeId(reply.volume))
     }
 
-    async fn delete_volume(&self, addr: &str, call: Call, volume: VolumeId) -> Result<(), Refusal> {
+    async fn delete_volume(&self, addr: &str, call: Call, volume: VolumeId, held: HeldReleases) -> Result<(), Refusal> {
         let wait = call.wait;
-        let request = pb::DeleteVolumeRequest { envelope: Some(envelope(call).to_wire()), volume: volume.0 };
+        let keep_releases = held == HeldReleases::Keep;
+        let request =
+            pb::DeleteVolumeRequest { envelope: Some(envelope(call).to_wire()), volume: volume.0, keep_releases };
         answer(addr, wait, self.site(addr)?.delete_volume(request)).await.map(drop)
     }
 
-    async fn promote_volume(&self, addr: &str, call: Call, volume: VolumeId, name: &str) -> Result<(), Refusal> {
+    async fn promote_volume(
+        &self,
+        addr: &str,
+        call: Call,
+        volume: VolumeId,
+        name: &str,
+        held: HeldReleases,
+    ) -> Result<(), Refusal> {
         let (wait, envelope) = (call.wait, Some(envelope(call).to_wire()));
-        let request = pb::PromoteVolumeRequest { envelope, volume: volume.0, name: name.to_string() };
+        let keep_releases = held == HeldReleases::Keep;
+        let request = pb::PromoteVolumeRequest { envelope, volume: volume.0, name: name.to_string(), keep_releases };
         answer(addr, wait, self.site(addr)?.promote_volume(request)).await.map(drop)
     }
 

@@ -72,6 +72,7 @@ mod numbers;
 mod options;
 mod path;
 mod read_stream;
+pub mod releases;
 mod replication;
 mod retry;
 mod servers;

@@ -20,6 +20,7 @@ use weft_core::site::numbers::NumberSkip;
 use weft_proto::convert::Watching;
 
 use crate::findings::Findings;
+use crate::releases::HeldReleases;
 use crate::status::NodeReport;
 
 /// The envelope fields sent with every call.
@@ -151,9 +152,16 @@ pub(crate) trait Servers: Send + Sync + 'static {
     async fn client_id(&self, addr: &str, call: Call) -> Result<ClientId, Refusal>;
     async fn create_volume(&self, addr: &str, call: Call, new: NewVolume) -> Result<VolumeId, Refusal>;
     /// Starts deleting a volume.
-    async fn delete_volume(&self, addr: &str, call: Call, volume: VolumeId) -> Result<(), Refusal>;
+    async fn delete_volume(&self, addr: &str, call: Call, volume: VolumeId, held: HeldReleases) -> Result<(), Refusal>;
     /// Swaps the names and slots of two volumes.
-    async fn promote_volume(&self, addr: &str, call: Call, volume: VolumeId, name: &str) -> Result<(), Refusal>;
+    async fn promote_volume(
+        &self,
+        addr: &str,
+        call: Call,
+        volume: VolumeId,
+        name: &str,
+        held: HeldReleases,
+    ) -> Result<(), Refusal>;
     async fn set_volume_quota(
         &self,
         addr: &str,

@@ -211,6 +211,7 @@ impl Node {
         node_state.set_trust_admin(trust_admin);
         node_state.set_generations(generations.clone());
         leader.generations.get_or_init(|| generations.clone());
+        leader.peers.get_or_init(|| peers.clone());
         let site = SiteService {
             route: route.clone(),
             leader: leader.clone(),

@@ -116,3 +116,19 @@ def test_weft_ui_needs_its_token(browser):
         page.goto(server.url)
         expect(page.locator(".user")).to_contain_text("admin")
         assert "token" not in page.url
+
+
+def test_an_approver_compares_the_metrics_of_a_proposal_and_moves_the_alias(sign_in):
+    sh(
+        """for auc in 0.81 0.93; do weft model publish model /models/fraud --metric auc=$auc; done
+        weft model alias /models/fraud champion 1; weft model protect /models/fraud champion --approvers u:maria
+        weft model propose /models/fraud champion 2 -m '<b>better</b>'"""
+    )
+    page = sign_in("maria")
+    page.goto("/requests")
+    row = page.get_by_role("row").filter(has_text="<b>better</b>")
+    expect(row).to_contain_text("0.81 → 0.93")
+
+    row.get_by_role("button", name="Approve").click()
+    expect(row).to_contain_text("approved")
+    assert '"version": 2' in sh("weft model show /models/fraud@champion --json")

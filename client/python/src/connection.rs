@@ -7,7 +7,7 @@ use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use weft_client::fs::Fs;
 use weft_client::{ConnectError, Connector, Contexts, Name, Snapshot, process_cred};
-use weft_dataops::lineage::lineage;
+use weft_dataops::lineage::trace;
 
 use crate::runtime::{Owned, Process};
 
@@ -55,8 +55,8 @@ impl Connection {
 
     /// The graph as JSON, as a tree, for Graphviz, and as OpenLineage events.
     fn lineage(&self, py: Python<'_>, release: &str, downstream: bool) -> PyResult<(String, String, String, String)> {
-        let graph = self.0.run(py, async |fs| Ok(lineage(fs, &release.parse()?, downstream).await?))?;
-        Ok((crate::json(&graph), graph.tree(), graph.dot(), crate::json(&graph.openlineage())))
+        let found = self.0.run(py, async |fs| Ok(trace(fs, &release.parse()?, downstream).await?))?;
+        Ok((crate::json(&found.json()), found.tree(), found.graph.dot(), crate::json(&found.graph.openlineage())))
     }
 
     fn snapshots(&self, py: Python<'_>, volume: &str) -> PyResult<Vec<SnapshotFields>> {

@@ -6,7 +6,7 @@ use pyo3::prelude::*;
 use weft_client::fs::Fs;
 use weft_client::governance::{RequestState, Right};
 use weft_dataops::catalog::{Catalog, Search};
-use weft_dataops::governance::{access, requests};
+use weft_dataops::governance::{access, inbox, requests};
 
 use crate::connection::Connection;
 use crate::json;
@@ -60,7 +60,7 @@ impl Governance {
     }
 
     fn requests(&self, py: Python<'_>) -> PyResult<String> {
-        self.0.run(py, async |fs| Ok(json(&requests::list(fs).await?)))
+        self.0.run(py, async |fs| Ok(json(&inbox::list(fs).await?)))
     }
 
     fn approve(&self, py: Python<'_>, id: u64) -> PyResult<String> {
@@ -78,6 +78,6 @@ impl Governance {
 
 impl Governance {
     fn decide(&self, py: Python<'_>, id: u64, state: RequestState) -> PyResult<String> {
-        self.0.run(py, async |fs| Ok(json(&requests::decide(fs, id, state).await?)))
+        self.0.run(py, async |fs| Ok(json(&inbox::decide(fs, id, state).await?)))
     }
 }

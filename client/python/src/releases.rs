@@ -118,6 +118,11 @@ impl Releases {
         self.0.run(py, async |releases| Ok(releases.rollback(path, name).await?.version.unwrap_or_default()))
     }
 
+    fn propose(&self, py: Python<'_>, path: &str, name: &str, version: u64, message: &str) -> PyResult<u64> {
+        let to = release::Ref::Version(version);
+        self.0.run(py, async |releases| Ok(releases.propose(path, name, &to, message).await?.request.id))
+    }
+
     fn retire(&self, py: Python<'_>, release: &str) -> PyResult<Vec<String>> {
         self.0.run(py, async |releases| {
             let (path, version) = release.parse::<release::Reference>()?.exact()?;

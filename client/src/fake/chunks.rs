@@ -17,6 +17,7 @@ use weft_proto::convert::Watching;
 
 use super::{Fake, State};
 use crate::findings::Findings;
+use crate::releases::HeldReleases;
 use crate::servers::{Call, GetChunk, Located, NewVolume, NodeCommand, Piece, PutChunk, Quota, Recalls, Servers};
 use crate::status::NodeReport;
 
@@ -77,7 +78,7 @@ impl Servers for Fake {
         self.state.lock().answer(made)
     }
 
-    async fn delete_volume(&self, _: &str, _: Call, volume: VolumeId) -> Result<(), Refusal> {
+    async fn delete_volume(&self, _: &str, _: Call, volume: VolumeId, _: HeldReleases) -> Result<(), Refusal> {
         let known = self.state.lock().map.volumes.iter().any(|known| known.id == volume);
         Err(if known {
             Refusal::Invalid { why: "the fake does not delete volumes".into() }
@@ -86,7 +87,14 @@ impl Servers for Fake {
         })
     }
 
-    async fn promote_volume(&self, _: &str, _: Call, volume: VolumeId, name: &str) -> Result<(), Refusal> {
+    async fn promote_volume(
+        &self,
+        _: &str,
+        _: Call,
+        volume: VolumeId,
+        name: &str,
+        _: HeldReleases,
+    ) -> Result<(), Refusal> {
         let mut state = self.state.lock();
         let at = |is_it: &dyn Fn(&site::Volume) -> bool| state.map.volumes.iter().position(is_it);
         let (one, other) = (at(&|known| known.id == volume), at(&|known| known.name == name));

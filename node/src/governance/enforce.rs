@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use weft_core::access::guard::{self, Edit, Judge, Note, Subject, Target};
+use weft_core::access::guard::{self, BindingCache, Edit, Judge, Note, Subject, Target};
 use weft_core::access::principal::Principal;
 use weft_core::entry::{Caller, Cred};
 use weft_core::governance::audit::{Event, action};
@@ -46,6 +46,7 @@ pub(crate) struct Enforcer {
     pub(super) map: MapCell,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) reporter: Reporter,
+    bindings: BindingCache,
     /// Stands for every caller of a plaintext cluster.
     anonymous: Principal,
 }
@@ -72,7 +73,14 @@ pub(crate) struct Verdict {
 impl Enforcer {
     pub(crate) fn new(site: SiteService, clock: Arc<dyn Clock>) -> Arc<Enforcer> {
         let (key_store, map, anonymous) = (site.key_store.clone(), site.map.clone(), Principal::default());
-        Arc::new(Enforcer { key_store, map, clock, reporter: Reporter::new(site), anonymous })
+        Arc::new(Enforcer {
+            key_store,
+            map,
+            clock,
+            reporter: Reporter::new(site),
+            bindings: BindingCache::default(),
+            anonymous,
+        })
     }
 
     pub(super) fn rules(&self) -> Arc<Rules> {
@@ -124,7 +132,7 @@ impl Request<'_> {
     ) -> Result<(Result<Answer, Refusal>, Option<Verdict>), ViewError> {
         let run = || machine::query(view, self.volume, client, cred, query);
         let Some((space, guard)) = Guard::of_volume(view, self.volume)? else { return Ok((run()?, None)) };
-        let mut judge = Judge::new(view, self.volume, &guard, self.subject(cred));
+        let mut judge = self.judge(view, &guard, cred);
         let mut answer = match self.check_level().and(judge.query(query)?) {
             Ok(()) => run()?,
             Err(refusal) => Err(refusal),
@@ -183,7 +191,7 @@ impl Request<'_> {
             let Some((_, guard)) = Guard::of_volume(view, self.volume)? else {
                 return Ok((Vec::new(), allowed.map(|()| None)));
             };
-            let mut judge = Judge::new(view, self.volume, &guard, self.subject(&caller.cred));
+            let mut judge = self.judge(view, &guard, &caller.cred);
             let allowed = allowed.and(self.check_level()).and(judge.op(caller.client, op)?);
             let allowed = allowed.map(|()| judge.prerequisite());
             Ok((judge.notes, allowed))
@@ -225,7 +233,7 @@ impl Request<'_> {
         let Op::Held { items, .. } = op else { return Ok(Vec::new()) };
         let decide = |view: &dyn View| {
             let Some((_, guard)) = Guard::of_volume(view, self.volume)? else { return Ok((Vec::new(), Vec::new())) };
-            let mut judge = Judge::new(view, self.volume, &guard, self.subject(&caller.cred));
+            let mut judge = self.judge(view, &guard, &caller.cred);
             Ok((judge.held(caller.client, items)?, judge.notes))
         };
         let (decided, notes) = match group.read_local(decide)? {
@@ -389,13 +397,19 @@ impl Request<'_> {
         Some(Event { time_ms, user, tenant, action: action.into(), volume: self.volume, path, detail })
     }
 
+    pub(super) fn judge<'a>(&'a self, view: &'a dyn View, guard: &'a Guard, cred: &'a Cred) -> Judge<'a> {
+        Judge::new(view, self.volume, guard, self.subject(cred)).with_cache(&self.enforcer.bindings)
+    }
+
     pub(super) fn subject<'a>(&'a self, cred: &'a Cred) -> Subject<'a> {
         let (tenant, now) = (self.tenant(), self.enforcer.clock.now().secs);
-        Subject { user: self.user, cred, rules: &self.rules, tenant, now, gateway: self.gateway }
+        // A tenant's gateway is not exempt in the volumes that all tenants share.
+        let gateway = self.gateway && [TenantId(0), tenant].contains(&self.user.tenant);
+        Subject { user: self.user, cred, rules: &self.rules, tenant, now, gateway }
     }
 
     /// The volume's tenant.
-    fn tenant(&self) -> TenantId {
+    pub(super) fn tenant(&self) -> TenantId {
         self.enforcer
             .map
             .get()

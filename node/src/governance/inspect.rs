@@ -1,15 +1,20 @@
 //! `Meta.Guard`: what governs an inode, and what the system group keeps about it.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use weft_core::access::guard::{self, Judge};
-use weft_core::entry::Cred;
+use weft_core::entry::{Command, Cred};
 use weft_core::governance::catalog::{CatalogEntry, EntryId, MAX_DOCUMENT};
-use weft_core::governance::{Change, GovernAnswer, GovernAsk, VolumeAsk};
+use weft_core::governance::{Change, GovernAnswer, GovernAsk, VolumeAsk, governs};
 use weft_core::ids::Ino;
 use weft_core::level::FeatureLevel;
+use weft_core::name::Name;
 use weft_core::namespace::labels::Guard;
+use weft_core::namespace::op::Op;
 use weft_core::refusal::Refusal;
 use weft_core::view::{View, ViewError};
+use xxhash_rust::xxh3::xxh3_128;
 
 use super::Request;
 use super::leader::malformed;
@@ -19,7 +24,7 @@ use crate::meta::Group;
 const MAX_INSPECTED: usize = 1024;
 
 impl Request<'_> {
-    pub(crate) async fn answer(&self, group: &Group, cred: &Cred, ask: &Bytes) -> Result<GovernAnswer, Refusal> {
+    pub(crate) async fn answer(&self, group: &Arc<Group>, cred: &Cred, ask: &Bytes) -> Result<GovernAnswer, Refusal> {
         match VolumeAsk::decode(ask).map_err(malformed)? {
             VolumeAsk::Inspect(inos) => {
                 Refusal::check_size("the list of inodes", inos.len() as u64, MAX_INSPECTED as u64)?;
@@ -36,7 +41,12 @@ impl Request<'_> {
             VolumeAsk::Detach { path, policy } => self.detach(group, path, policy).await.map(|()| GovernAnswer::Done),
             VolumeAsk::Depend { dir, dependent } => {
                 let on = self.readable(group, cred, dir).await?;
-                self.enforcer.reporter.ask(GovernAsk::Change(Change::Depend { on, dependent })).await
+                self.enforcer.reporter.change(Change::Depend { on, dependent: dependent.clone() }).await?;
+                // A mirror or a full volume takes no link, and the index is enough in this cluster.
+                if let Err(refusal) = Box::pin(self.link_dependent(group, dir, dependent)).await {
+                    tracing::debug!(%refusal, "a dependent was not linked");
+                }
+                Ok(GovernAnswer::Done)
             }
             VolumeAsk::Dependents(dir) => {
                 let of = self.readable(group, cred, dir).await?;
@@ -48,6 +58,18 @@ impl Request<'_> {
             VolumeAsk::UpdateCatalog { dir, document } => {
                 group.level()?.require(FeatureLevel::RECOVERY)?;
                 self.describe(group, cred, dir, Some(document), "").await.map(|()| GovernAnswer::Done)
+            }
+            VolumeAsk::Protect { dir, alias, approvers } => {
+                self.protect(group, cred, dir, alias, approvers).await.map(|()| GovernAnswer::Done)
+            }
+            VolumeAsk::Protections(dir) => {
+                self.readable(group, cred, dir).await?;
+                let ledger = self.ledger(group, cred, dir).await?.ok_or(Refusal::NoEntry)?;
+                self.protections_of(&ledger).await.map(GovernAnswer::Protections)
+            }
+            VolumeAsk::Erase { dir, erasure, reason } => {
+                let more = Box::pin(self.erase(group, cred, dir, erasure, reason)).await?;
+                Ok(GovernAnswer::Erasing { more })
             }
         }
     }
@@ -67,17 +89,25 @@ impl Request<'_> {
         self.enforcer.reporter.change(Change::Catalog { id, entry }).await
     }
 
-    /// The id of a directory that the caller may read.
+    /// Notes a dependent beside the version in `dir`, as root: the caller may only be allowed to read there.
+    async fn link_dependent(&self, group: &Group, dir: Ino, dependent: String) -> Result<(), Refusal> {
+        let (parent, version) = group.read_local(|view| guard::dependents_of(view, self.volume, dir))??;
+        let name = Name::parse(format!("{version}-{:032x}", xxh3_128(dependent.as_bytes())))?;
+        let op = Op::Symlink { parent, name, target: dependent.into() };
+        group.propose(None, Command::Op { volume: self.volume, op }).await.map(drop)
+    }
+
+    /// The id of a directory that the caller may read, or governs.
     async fn readable(&self, group: &Group, cred: &Cred, dir: Ino) -> Result<EntryId, Refusal> {
         group.level()?.require(FeatureLevel::RECOVERY)?;
         match group.read(|view| self.judging(view, cred, |judge| judge.inspect(dir))).await? {
-            Some(found) if found.readable => self.entry_id(dir).await,
+            Some(found) if found.readable || governs(self.user, self.tenant()) => self.entry_id(dir).await,
             Some(_) => Err(Refusal::Denied),
             None => Err(Refusal::NoEntry),
         }
     }
 
-    async fn entry_id(&self, dir: Ino) -> Result<EntryId, Refusal> {
+    pub(super) async fn entry_id(&self, dir: Ino) -> Result<EntryId, Refusal> {
         self.await_map().await;
         let slot = self.enforcer.map.get().volume(self.volume).map(|volume| volume.slot);
         // A new volume may not be in this node's map yet.
@@ -105,6 +135,6 @@ impl Request<'_> {
         judge: impl FnOnce(&mut Judge<'_>) -> Result<T, ViewError>,
     ) -> Result<T, ViewError> {
         let guard = Guard::of_volume(view, self.volume)?.map(|(_, guard)| guard).unwrap_or_default();
-        judge(&mut Judge::new(view, self.volume, &guard, self.subject(cred)))
+        judge(&mut self.judge(view, &guard, cred))
     }
 }

@@ -9,8 +9,10 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use weft_core::access::principal::Principal;
 use weft_core::governance::audit::{self, Event, action};
-use weft_core::governance::{self, Change, GovernAnswer, GovernAsk, Rules, catalog, governs, releases, requests};
-use weft_core::ids::{NodeId, PrincipalId};
+use weft_core::governance::{
+    self, Change, GovernAnswer, GovernAsk, Rules, catalog, erasures, governs, proposals, protection, releases, requests,
+};
+use weft_core::ids::{NodeId, PrincipalId, SlotId};
 use weft_core::level::FeatureLevel;
 use weft_core::refusal::Refusal;
 use weft_core::site::{SiteCommand, access_keys, trust};
@@ -115,11 +117,34 @@ async fn read(leader: &ClusterLeader, group: &Group, by: PrincipalId, ask: Gover
             }
             catalog::page(view, &leader.map(), caller.as_ref(), after).map(GovernAnswer::Entries)
         }
+        GovernAsk::AuditFrom { changes, from } => {
+            let page = audit::page_from(view, caller.as_ref(), changes, from);
+            page.map(|(events, next)| GovernAnswer::NumberedEvents { events, next })
+        }
+        GovernAsk::Proposals => {
+            caller.map_or(Ok(Vec::new()), |caller| proposals::list(view, &caller)).map(GovernAnswer::Proposals)
+        }
+        GovernAsk::Erasures { path, version } => {
+            erasures::find(view, caller.as_ref(), &path, version).map(GovernAnswer::Erasures)
+        }
         GovernAsk::Dependents(_) if caller.is_some() => return Err(Refusal::Denied),
-        GovernAsk::Dependents(of) => releases::dependents(view, of).map(GovernAnswer::Dependents),
+        GovernAsk::Protections { slot, .. }
+            if caller.as_ref().is_some_and(|user| !governs_slot(leader, user, slot)) =>
+        {
+            return Err(Refusal::Denied);
+        }
+        GovernAsk::Dependents(of) => releases::dependents(view, &leader.map(), of).map(GovernAnswer::Dependents),
+        GovernAsk::Protections { slot, path } => protection::list(view, slot).map(|mut all| {
+            all.retain(|each| path.as_ref().is_none_or(|path| each.path == *path));
+            GovernAnswer::Protections(all)
+        }),
         GovernAsk::Change(_) => unreachable!("handled by the caller"),
     };
     answer.map_err(failed)
+}
+
+fn governs_slot(leader: &ClusterLeader, user: &Principal, slot: SlotId) -> bool {
+    leader.map().volumes.iter().any(|volume| volume.slot == slot && governs(user, volume.tenant))
 }
 
 /// A user sees the policies and the tenant that concern it, and its own grants. A governor also sees its users.

@@ -1,9 +1,11 @@
 //! A node's part in governance (`docs/internals/governance.md`): it keeps a copy of the rules, enforces them as a
 //! group's leader, shares itself between tenants, and reports to the audit trail.
 
+mod aliases;
 mod attach;
 mod confine;
 mod enforce;
+mod erase;
 mod gate;
 mod inspect;
 pub(crate) mod leader;
@@ -16,6 +18,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use weft_core::governance::Rules;
 
+pub(crate) use aliases::protections;
 pub(crate) use attach::rebind;
 pub(crate) use enforce::{Enforcer, Request, published};
 pub(crate) use gate::{Resource, Turn};

@@ -86,6 +86,10 @@ impl Reporter {
         ask_as_node(&self.site, ask).await
     }
 
+    pub(super) fn site(&self) -> &SiteService {
+        &self.site
+    }
+
     pub(super) fn leads_the_cluster(&self) -> bool {
         self.site.route.led().is_some()
     }

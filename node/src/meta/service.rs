@@ -190,7 +190,7 @@ impl MetaService {
         if let Some(request) = &request {
             with_timeout(limit, request.confine_op(&group, &mut parsed.envelope.cred, &mut parsed.op)).await?;
         }
-        let caller = parsed.envelope.caller();
+        let mut caller = parsed.envelope.caller();
         let key = (caller.client, caller.space);
         // A request by another user does not keep the session alive.
         let note = |answer: &Result<Outcome, Refusal>| {
@@ -213,6 +213,7 @@ impl MetaService {
             if with_timeout(limit, Box::pin(request.label(&group, &caller.cred, &parsed.op))).await? {
                 return Ok(convert::apply_reply(&Outcome::Done));
             }
+            with_timeout(limit, Box::pin(request.check_protection(&group, &mut caller.cred, &parsed.op))).await?;
             event = request.change_event(&group, &caller.cred, &parsed.op);
         }
         if parsed.op.grows()

@@ -1,8 +1,9 @@
-//! Gives a mirror the policies and the tenant of its source. They travel with each offer, and hold in every snapshot.
+//! Gives a mirror the policies, protected aliases and tenant of its source. They travel with each offer.
 
 use std::time::Duration;
 
 use weft_core::access::guard::{self, Edit, Mirrored};
+use weft_core::governance::protection::Protection;
 use weft_core::governance::{Change, GovernAsk};
 use weft_core::ids::VolumeId;
 use weft_core::level::FeatureLevel;
@@ -11,22 +12,24 @@ use weft_core::refusal::Refusal;
 use weft_core::site::{SiteMap, Volume};
 
 use super::Mirrors;
-use crate::governance::{ask_as_node, rebind};
+use crate::governance::{ask_as_node, protections, rebind};
 use crate::meta::Group;
 
 /// How long a new mirror waits for this node's map to show its tenant, before it asks again.
 const MAP_WAIT: Duration = Duration::from_secs(2);
 
-/// As in [`Told::Governed`].
+/// As in [`Told::Protected`].
 #[derive(Default)]
 pub(super) struct Governance {
     pub(super) policies: Option<Mirrored>,
     pub(super) tenant: Option<String>,
+    /// `None` if the source did not say.
+    pub(super) protections: Option<Vec<Protection>>,
 }
 
 impl Mirrors {
     /// The response to a request for a volume's snapshots, for a peer of level `peer`.
-    pub(super) fn with_governance(
+    pub(super) async fn with_governance(
         &self,
         group: &Group,
         volume: &Volume,
@@ -39,6 +42,14 @@ impl Mirrors {
             let named = key_store.rules.get().tenant(volume.tenant).map(|tenant| tenant.name.clone());
             named.unwrap_or_else(|| format!("tenant-{}-{}", map.site, volume.tenant))
         });
+
+        // Data must reach the mirror also while the system group is unavailable.
+        if self.site.key_store.is_some()
+            && peer.min(group.level()?) >= FeatureLevel::RECOVERY
+            && let Ok(protections) = protections(&self.site, volume.slot, None).await
+        {
+            return Ok(Told::Protected { offered: Box::new(offered), policies, tenant, protections });
+        }
 
         match policies {
             _ if peer >= FeatureLevel::RECOVERY && (policies.is_some() || tenant.is_some()) => {
@@ -71,6 +82,13 @@ impl Mirrors {
             if !self.map.watch_until(MAP_WAIT, has_tenant).await {
                 return Err(Refusal::Busy { retry_after_ms: 100 });
             }
+        }
+
+        if let Some(theirs) = source.protections.filter(|_| self.site.key_store.is_some())
+            && let Some(slot) = self.map.get().volume(volume).map(|volume| volume.slot)
+            && protections(&self.site, slot, None).await? != theirs
+        {
+            ask_as_node(&self.site, GovernAsk::Change(Change::ProtectMirror { volume, protections: theirs })).await?;
         }
 
         match source.policies {

@@ -351,7 +351,12 @@ impl Replicator {
         let ask = Ask::Offer(Offer { volume: target.volume.clone(), token: target.token, follower, have });
         match self.ask(target, &ask).await? {
             Told::Offered(offered) => Ok((offered, Governance::default())),
-            Told::Governed { offered, policies, tenant } => Ok((*offered, Governance { policies, tenant })),
+            Told::Governed { offered, policies, tenant } => {
+                Ok((*offered, Governance { policies, tenant, protections: None }))
+            }
+            Told::Protected { offered, policies, tenant, protections } => {
+                Ok((*offered, Governance { policies, tenant, protections: Some(protections) }))
+            }
             _ => Err(unexpected()),
         }
     }

@@ -208,7 +208,7 @@ impl Mirrors {
                 match self.group_if_leader(&volume) {
                     Ok(group) => {
                         let offered = self.offer(&peer, &volume, &group, offer).await?;
-                        self.with_governance(&group, &volume, offered, link.level())?
+                        self.with_governance(&group, &volume, offered, link.level()).await?
                     }
                     Err(elsewhere) => elsewhere?,
                 }

@@ -21,6 +21,7 @@ use weft_proto::trust::Fingerprint;
 use super::failure_detector::{FailureDetector, Heartbeat, Liveness};
 use crate::map::MapCell;
 use crate::meta::Group;
+use crate::peers::Peers;
 use crate::recovery::Generations;
 use crate::trust::admin::TrustAdmin;
 
@@ -64,6 +65,8 @@ pub struct ClusterLeader {
     pub(crate) map: MapCell,
     /// The generations of the nodes, once this node has opened them.
     pub(crate) generations: OnceLock<Arc<Generations>>,
+    /// Connections to the other nodes, once this node has them.
+    pub(crate) peers: OnceLock<Peers>,
     lease: Duration,
     /// How long a node must be down before it is replaced.
     pub(super) repair_after: Duration,
@@ -80,6 +83,7 @@ impl ClusterLeader {
             new_groups: Default::default(),
             map,
             generations: OnceLock::new(),
+            peers: OnceLock::new(),
             lease,
             repair_after,
             trust_admin,

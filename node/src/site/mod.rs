@@ -13,6 +13,7 @@ pub mod lead;
 mod new_groups;
 mod numbers;
 mod preferred_leader;
+mod releases;
 mod replication;
 pub mod route;
 pub mod service;

@@ -23,6 +23,7 @@ use weft_proto::status;
 use super::failure_detector::Heartbeat;
 use super::heartbeat::NodeState;
 use super::lead::{Act, ClusterLeader};
+use super::releases::{self, Fate};
 use super::route::{Ask, AskOver, PASSED, Route, client};
 use super::{findings, upgrade};
 use crate::level::LevelFence;
@@ -497,9 +498,11 @@ fn delete_volume<'a>(
 ) -> BoxFuture<'a, Result<pb::DeleteVolumeReply, Refusal>> {
     Box::pin(async move {
         let volume = ruled(leader, group, &envelope, VolumeId(request.volume))?;
+        let lost = releases::check(leader, &volume, Fate::Deleted, request.keep_releases).await?;
         leader.propose(group, SiteCommand::DeleteVolume { volume: volume.id }).await?;
-        let act =
-            Act::new("volume deleted", format!("volume {} ({})", volume.name, volume.id)).in_tenant(volume.tenant);
+
+        let what = format!("volume {} ({}){lost}", volume.name, volume.id);
+        let act = Act::new("volume deleted", what).in_tenant(volume.tenant);
         leader.note(group, envelope.cred.principal, act).await;
         Ok(pb::DeleteVolumeReply {})
     })
@@ -515,10 +518,17 @@ fn promote_volume<'a>(
         // The other volume is in the same space, and so has the same tenant.
         let volume = ruled(leader, group, &envelope, VolumeId(request.volume))?;
         let name = request.name;
+        let map = leader.map.index();
+        let lost = match map.volume_named(&name).filter(|other| other.space == volume.space && other.id != volume.id) {
+            Some(other) => releases::check(leader, other, Fate::Replaced, request.keep_releases).await?,
+            None => String::new(),
+        };
+
         let promote = SiteCommand::PromoteVolume { volume: volume.id, name: name.clone() };
         crate::governance::leader::propose_and_distribute(leader, group, promote).await?;
-        let act = Act::new("volume promoted", format!("volume {} ({}) is now named {name}", volume.name, volume.id))
-            .in_tenant(volume.tenant);
+        let act =
+            Act::new("volume promoted", format!("volume {} ({}) is now named {name}{lost}", volume.name, volume.id))
+                .in_tenant(volume.tenant);
         leader.note(group, envelope.cred.principal, act).await;
         Ok(pb::PromoteVolumeReply {})
     })

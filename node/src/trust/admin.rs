@@ -71,7 +71,9 @@ pub(crate) fn trust<'a>(
     Box::pin(async move {
         use pb::trust_request::Ask;
         let by = envelope.cred.principal;
-        let ask = request.ask.ok_or_else(|| invalid("the request is empty"))?;
+        let mut ask = request.ask.ok_or_else(|| invalid("the request is empty"))?;
+        super::tenant_admin::confine(group, &envelope.cred, &mut ask).await?;
+
         let trust_admin = &leader.trust_admin;
         let note = |event, what: String| leader.note(group, by, Act::new(event, what));
         let note_user = |event, user: &Principal| leader.note(group, by, user_act(event, user));
@@ -104,7 +106,8 @@ pub(crate) fn trust<'a>(
             }
             Ask::ListUsers(_) => {
                 let view = linear(group).await?;
-                let users = trust::users(&*view).map_err(failed)?;
+                let mut users = trust::users(&*view).map_err(failed)?;
+                users.retain(|user| [TenantId(0), user.principal.tenant].contains(&envelope.cred.tenant));
                 Ok(pb::TrustReply { users: users.iter().map(user_to_wire).collect(), ..pb::TrustReply::default() })
             }
             Ask::AddTokenS(seconds) => {
@@ -372,7 +375,7 @@ pub(super) async fn change(
     }
 }
 
-fn parse_principal(wire: pb::Principal) -> Result<Principal, Refusal> {
+pub(super) fn parse_principal(wire: pb::Principal) -> Result<Principal, Refusal> {
     let principal = Principal {
         id: PrincipalId(wire.id),
         name: wire.name,

@@ -58,7 +58,8 @@ async fn a_tenant_administrator_manages_only_the_tenants_volumes() {
             hand.meta().apply(apply_request(envelope, hand.group, id, &op)).await
         }),
         refusal({
-            let delete = pb::DeleteVolumeRequest { envelope: Some(envelope().to_wire()), volume: id.0 };
+            let delete =
+                pb::DeleteVolumeRequest { envelope: Some(envelope().to_wire()), volume: id.0, ..Default::default() };
             SiteClient::new(hand.channel(nodes[0].addr())).delete_volume(delete).await
         }),
     ];
@@ -76,7 +77,6 @@ async fn a_tenant_administrator_manages_only_the_tenants_volumes() {
     two.volume("shared").await.expect("visible to all tenants");
     for why in [
         not_trusted(two.delete_volume("shared").await),
-        not_trusted(two.add_user(user("bert", "0")).await),
         not_trusted(two.join_token(60).await),
         not_trusted(two.rotate_ca().await),
         not_trusted(two.drain_node(weft_client::NodeId(1), true).await),

@@ -8,11 +8,13 @@
 //! With start offsets as keys, the first overlapping extent could sort before the span, and a view has no backward
 //! scan.
 
+mod audit;
 mod mirrors;
 mod snapshots;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+pub(crate) use self::audit::*;
 pub(crate) use self::mirrors::*;
 pub(crate) use self::snapshots::*;
 use crate::codec::CodecError;
@@ -260,6 +262,26 @@ pub(crate) fn site_dependents(slot: SlotId, version: Ino) -> Bytes {
 /// A release that depends on a version, by the hash of its name.
 pub(crate) fn site_dependent(slot: SlotId, version: Ino, hash: u64) -> Bytes {
     Key::of(SITE).u8(165).u64(slot.0).u64(version.0).u8(2).u64(hash).done()
+}
+
+/// The protected aliases of the volume in a slot.
+pub(crate) fn site_protections(slot: SlotId) -> Bytes {
+    Key::of(SITE).u8(165).u64(slot.0).u64(0).u8(3).done()
+}
+
+/// A proposal to move a protected alias.
+pub(crate) fn site_proposal(id: u64) -> Bytes {
+    Key::of(SITE).u8(167).u64(id).done()
+}
+
+/// The erasures of a version, by the hash of its path.
+pub(crate) fn site_erasures(path: u64, version: u64) -> (Bytes, Bytes) {
+    prefixed(&Key::of(SITE).u8(168).u64(path).u64(version).done())
+}
+
+/// One of [`site_erasures`].
+pub(crate) fn site_erasure(path: u64, version: u64, time_s: u64) -> Bytes {
+    Key::of(SITE).u8(168).u64(path).u64(version).u64(time_s).done()
 }
 
 /// The range of the cluster table (nodes, groups, volumes and so on) that contains the key `sample`.

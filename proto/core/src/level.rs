@@ -229,7 +229,15 @@ impl SiteCommand {
             | SiteCommand::SetReplication { .. } => FeatureLevel::RECOVERY,
             SiteCommand::AddGroup { .. } | SiteCommand::GroupReady { .. } => FeatureLevel::SCALE,
             SiteCommand::Govern {
-                change: Change::Published { .. } | Change::Depend { .. } | Change::PlaceMirror { .. },
+                change:
+                    Change::Published { .. }
+                    | Change::Depend { .. }
+                    | Change::PlaceMirror { .. }
+                    | Change::Protect { .. }
+                    | Change::ProtectMirror { .. }
+                    | Change::Propose(_)
+                    | Change::DecideProposal { .. }
+                    | Change::Erased(_),
                 ..
             } => FeatureLevel::RECOVERY,
             SiteCommand::Govern { .. } => FeatureLevel::GOVERNANCE,
@@ -364,6 +372,7 @@ impl Told {
             Told::Hello(_)
             | Told::Offered(_)
             | Told::Governed { .. }
+            | Told::Protected { .. }
             | Told::Chunk { .. }
             | Told::Done
             | Told::Changed(_)

@@ -345,7 +345,86 @@ fn the_mirror_of_a_tenants_volume_stays_hidden_from_other_tenants() {
 
 #[test]
 fn the_guides_run() {
-    for guide in [include_str!("../../../docs/guide/governance.md"), include_str!("../../../docs/guide/tenants.md")] {
+    for guide in [
+        include_str!("../../../docs/guide/governance.md"),
+        include_str!("../../../docs/guide/tenants.md"),
+        include_str!("../../../docs/guide/approvals.md"),
+    ] {
         Cluster::start_secure(1).shell().run(&guide_code(guide, "sh", "/none".as_ref()));
     }
+}
+
+#[test]
+fn a_tenants_administrator_manages_the_users_of_that_tenant_only() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    admin.run("weft tenant create lab; weft tenant create shop; weft policy create pay --read g:payroll --write ''");
+    let lena = user(&admin, "lena", "--tenant lab --role admin");
+    user(&admin, "omar", "--group hr");
+
+    lena.run("weft user add ada --group chemists; weft user set ada --role governance; weft user renew ada --out new");
+    assert_eq!(each(&lena.json("weft user list --json"), "name"), ["lena", "ada"]);
+    for (command, cause) in [
+        ("user add bob --tenant 2", "another tenant"),
+        ("user add bob --group hr", "members outside your tenant"),
+        ("user set ada --group payroll", "policy pay"),
+        ("user set omar --role admin", "no such user"),
+        ("user renew omar --out stolen", "no such user"),
+        ("user revoke omar", "no such user"),
+        ("cluster token", "cluster administrator"),
+    ] {
+        lena.fails(&format!("weft {command}"), cause);
+    }
+
+    lena.run("weft user revoke ada");
+    let done = each(&lena.json("weft audit --user lena --json"), "action");
+    assert_eq!(done, ["user-added", "user-changed", "user-renewed", "user-revoked"]);
+}
+
+#[test]
+fn the_trail_is_followed_from_a_cursor_across_a_restart() {
+    let mut cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    let lines = |file: &str| -> Vec<Value> {
+        let text = std::fs::read_to_string(admin.directory.join(file)).unwrap_or_default();
+        text.split_inclusive('\n').filter_map(|line| serde_json::from_str(line).ok()).collect()
+    };
+    let made = |file| each(&json!(lines(file)), "action").iter().filter(|action| *action == "volume-made").count();
+
+    admin.run("weft volume create a");
+    let mut follower = admin.command("exec weft audit --follow --json >first").spawn().unwrap();
+    admin.run("weft volume create b");
+    wait_for("both records", || made("first") == 2);
+    follower.kill().unwrap();
+    follower.wait().unwrap();
+
+    admin.run("weft volume create c");
+    cluster.nodes[0].stop();
+    cluster.nodes[0].start();
+    cluster.wait_healthy();
+    let cursor = lines("first").pop().unwrap()["cursor"].clone();
+    admin.run(&format!("weft volume create d; weft audit --cursor {cursor} --json >second"));
+    let exported = json!([lines("first"), lines("second")].concat());
+    assert_eq!(each(&exported, "detail"), each(&admin.json("weft audit --json"), "detail"));
+    for cursor in ["17", "0-99999999999999999"] {
+        admin.fails(&format!("weft audit --cursor {cursor}"), "is not a cursor");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_tenants_gateway_is_exempt_from_policies_only_in_its_volumes() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    admin.run(
+        "weft tenant create lab; weft volume create own --tenant lab; weft policy create p --read '' --write ''
+        echo secret >f; for dir in /own/d /shared; do weft mkdir $dir; weft put f $dir/f; weft policy attach p $dir; done",
+    );
+    user(&admin, "lena", "--tenant lab --role admin");
+
+    let credential = admin.directory.join("lena");
+    let client = Connector::from_env_or(Some(&cluster.connect()), Some(&credential)).unwrap().connect().await.unwrap();
+    client.act_as_gateway();
+    let fs = Fs::new(client, process_cred());
+    assert_eq!(fs.read("/own/d/f").await.unwrap(), "secret\n");
+    assert_eq!(fs.read("/shared/f").await.unwrap_err().errno(), libc::EACCES);
 }

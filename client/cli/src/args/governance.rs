@@ -6,6 +6,7 @@ use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand};
 use weft_client::governance::{Expr, SyntaxError};
 use weft_dataops::catalog::KINDS;
+use weft_dataops::governance::audit::Cursor;
 
 use super::values::duration;
 
@@ -19,7 +20,7 @@ Examples:
   weft policy set risk --read 'g:risk | g:audit' --dry-run";
 
 /// The error points to the place.
-fn expression(text: &str) -> Result<Expr, String> {
+pub(super) fn expression(text: &str) -> Result<Expr, String> {
     text.parse().map_err(|error: SyntaxError| {
         let skipped = error.position.saturating_sub(60);
         let shown: String = text.chars().skip(skipped).take(80).map(|c| if c.is_control() { ' ' } else { c }).collect();
@@ -136,19 +137,19 @@ pub(crate) enum AccessCommand {
         #[arg(long = "for", value_name = "DURATION", value_parser = duration)]
         duration: Option<Duration>,
     },
-    /// List the requests that you made or may decide
+    /// List the requests and proposals that you made or may decide
     Requests,
-    /// Grant a request
+    /// Grant a request, or move the alias of a proposal
     Approve {
         /// An id from `weft access requests`
         id: u64,
     },
-    /// Refuse a request
+    /// Refuse a request or a proposal
     Deny {
         /// An id from `weft access requests`
         id: u64,
     },
-    /// End a grant early, or withdraw a request
+    /// End a grant early, or withdraw a request or a proposal
     Revoke {
         /// An id from `weft access requests`
         id: u64,
@@ -170,9 +171,15 @@ pub(crate) struct AuditArgs {
     #[arg(long)]
     pub(crate) denied: bool,
     /// Only the newest N
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", conflicts_with_all = ["follow", "cursor"])]
     pub(crate) limit: Option<usize>,
-    /// Print JSON
+    /// Print one line for each record, from the oldest on, and wait for new ones until Ctrl-C
+    #[arg(long, short)]
+    pub(crate) follow: bool,
+    /// Begin after the record with this `cursor`, or with '' at the oldest. Without --follow, exit after the newest
+    #[arg(long, value_name = "CURSOR")]
+    pub(crate) cursor: Option<Cursor>,
+    /// Print JSON. With --follow or --cursor, each line is one record, and has its `cursor`
     #[arg(long)]
     pub(crate) json: bool,
 }

@@ -244,7 +244,8 @@ Examples:
     ///
     /// The roles admin and governance see all records of their tenant, and other users their own.
     #[command(
-        after_help = "Examples:\n  weft audit --denied --since 2h\n  weft audit --path /datasets/loans --user anna --json"
+        after_help = "Examples:\n  weft audit --denied --since 2h\n  weft audit --path /datasets/loans --user anna --json\n  \
+                      weft audit --follow --json --cursor \"$(tail -1 trail.jsonl | jq -r .cursor)\" >>trail.jsonl"
     )]
     Audit(AuditArgs),
     /// Share the cluster between tenants, with quotas, weights and limits

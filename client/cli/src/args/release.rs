@@ -5,9 +5,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
+use weft_client::governance::Expr;
 use weft_dataops::release::{Ref, Reference};
 use weft_dataops::serve::Routes;
 
+use super::governance::expression;
 use super::values::{duration, listen_address};
 
 #[derive(Debug, Subcommand)]
@@ -169,6 +171,63 @@ Examples:
         path: String,
         /// The alias, such as champion
         name: String,
+    },
+    /// Let only approvers move an alias; without one, list the protected aliases
+    ///
+    /// The path's owner and the roles admin and governance may protect an alias. After that, only its approvers and
+    /// those roles change the protection. Approvers need no write permission on the path.
+    #[command(after_help = "\
+Examples:
+  weft model protect /models/churn champion --approvers 'g:ops | u:maria'
+  weft model protect /models/churn
+  weft model protect /models/churn champion --remove")]
+    #[command(group(clap::ArgGroup::new("change").args(["approvers", "remove"]).requires("alias")))]
+    Protect {
+        /// A path in the cluster
+        path: String,
+        /// The alias, such as champion. It need not exist yet
+        #[arg(requires = "change")]
+        alias: Option<String>,
+        /// Who may move it and decide proposals, as in `weft policy create`
+        #[arg(long, value_name = "EXPR", value_parser = expression)]
+        approvers: Option<Expr>,
+        /// End the protection
+        #[arg(long)]
+        remove: bool,
+    },
+    /// Ask the approvers of a protected alias to point it to a version
+    ///
+    /// They see it in `weft access requests` and in the console. `weft access approve ID` moves the alias.
+    #[command(after_help = "Example:\n  weft model propose /models/churn champion 8 -m 'AUC 0.91, up from 0.88'")]
+    Propose {
+        /// A path in the cluster
+        path: String,
+        /// The alias, such as champion
+        alias: String,
+        /// A version, or another alias
+        version: Ref,
+        /// Why it should move
+        #[arg(short, long, value_name = "TEXT")]
+        message: String,
+    },
+    /// Remove a version although other releases were made from it. For the roles admin and governance
+    ///
+    /// Its aliases go too. The lineage of those releases then says who erased it, and when. Snapshots, pins, clones and
+    /// mirrors keep their copies: this lists them.
+    #[command(after_help = "\
+Examples:
+  weft dataset erase /datasets/sales@3 --dry-run
+  weft dataset erase /datasets/sales@3 --reason 'deletion request 4711'")]
+    Erase {
+        /// A path with a version number
+        #[arg(value_name = "PATH@VERSION", value_parser = exact_version)]
+        release: (String, u64),
+        /// For the audit trail
+        #[arg(long, value_name = "TEXT", required_unless_present = "dry_run")]
+        reason: Option<String>,
+        /// Only list the affected releases, and what would still hold the bytes
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Remove a version that no alias and no other release needs, and free its space
     #[command(after_help = "Example:\n  weft model retire /models/churn@3")]

@@ -57,7 +57,7 @@ no copy: `weft user renew` issues another. If it was stolen, revoke the user.")]
         #[arg(long = "role", value_name = "NAME", value_delimiter = ',')]
         roles: Vec<String>,
         /// Restrict the user to this tenant's volumes; 0 allows all tenants. A tenant's `admin` manages only that
-        /// tenant's volumes, quotas and policies
+        /// tenant's users, volumes, quotas and policies, and need not give this
         #[arg(long, value_name = "NAME|N", default_value = "0")]
         tenant: String,
         /// User ids that the credential may act as, such as 1000 or 1000-1999,2500; `*` is all, including root. Other

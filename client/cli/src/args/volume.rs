@@ -134,7 +134,7 @@ flatten or delete them first. `weft volume info NAME` lists them.")]
         /// Do not ask for confirmation
         #[arg(short, long)]
         yes: bool,
-        /// Go ahead although the volume holds published releases
+        /// Go ahead although the volume holds published releases, or their pinned inputs
         #[arg(long)]
         discard_releases: bool,
     },

@@ -8,7 +8,7 @@ use weft_client::{Client, Timestamp};
 use weft_dataops::catalog::Catalog;
 
 use super::usage;
-use super::volume::{VolumeJson, default_junction, guard_releases, with_junction_hint};
+use super::volume::{VolumeJson, default_junction, guard_releases, held_releases, with_junction_hint};
 use crate::args::{ConnectArgs, SnapshotName};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
@@ -73,7 +73,7 @@ pub(crate) async fn promote(
         }
     };
     guard_releases(&client.volume(&of).await.doing(&doing)?, discard_releases, &doing).await?;
-    client.promote(&volume, &of).await.doing(&doing)?;
+    client.promote_with(&volume, &of, held_releases(discard_releases)).await.doing(&doing)?;
     report_swap(&client, &of, name, json).await?;
     close(&client).await
 }
@@ -92,7 +92,9 @@ pub(crate) async fn roll_back(
     let volume = client.volume(name).await.doing(&doing)?;
     let then = volume.snapshot(&system::cred(), snapshot.name.clone()).await.doing(&doing)?;
     guard_releases(&volume, discard_releases, &doing).await?;
-    with_junction_hint(client.roll_back(&volume, &then, &kept, Some(at.as_bytes())).await, &kept, &doing)?;
+    let rolled_back =
+        client.roll_back_with(&volume, &then, &kept, Some(at.as_bytes()), held_releases(discard_releases));
+    with_junction_hint(rolled_back.await, &kept, &doing)?;
     super::governance::tenant::allocate(client, volume.info().tenant).await;
     report_swap(client, name, &kept, json).await
 }

@@ -119,7 +119,7 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Policy(WithJson { command, json }) => {
             connected(&connect, async |fs| policy::run(fs, command, json).await).await
         }
-        Command::Audit(args) => connected(&connect, async |fs| governance::audit(fs, args).await).await,
+        Command::Audit(args) => connected(&connect, async |fs| governance::audit::run(fs, args).await).await,
         Command::Tenant(WithJson { command, json }) => {
             connected(&connect, async |fs| tenant::run(fs.client(), command, json).await).await
         }

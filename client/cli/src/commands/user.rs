@@ -145,7 +145,12 @@ async fn check_namesake(client: &Client, new: &NewUser) -> Result<(), Failure> {
         named.sees(policy.tenant) && [&policy.read, &policy.write, &policy.approvers].into_iter().any(favours)
     });
 
-    let naming: Vec<&str> = naming.map(|policy| policy.name.as_str()).collect();
+    let mut naming: Vec<String> = naming.map(|policy| policy.name.clone()).collect();
+    for (volume, protection) in client.governed_protections().await.doing(&doing)? {
+        if favours(&protection.approvers) {
+            naming.push(format!("the protection of {volume}:{}@{}", protection.path, protection.alias));
+        }
+    }
     if naming.is_empty() {
         return Ok(());
     }

@@ -2,6 +2,7 @@
 
 use serde::Serialize;
 use serde_json::json;
+use weft_client::releases::HeldReleases;
 use weft_client::{Cred, Error, Refusal, Volume, site};
 use weft_dataops::governance::tenants;
 use weft_proto::convert::parse_volume_name;
@@ -215,32 +216,39 @@ async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
     close(&client).await
 }
 
-/// Seals bind only within a volume, so replacing or deleting one that holds releases needs an explicit option.
+const DISCARD_HINT: &str =
+    "add --discard-releases to go ahead; what the volume holds for them is then no longer at its path";
+
+pub(super) fn held_releases(discard: bool) -> HeldReleases {
+    if discard { HeldReleases::Discard } else { HeldReleases::Keep }
+}
+
+/// The servers check this too. Asking first comes before any confirmation or clone, and covers those of Weft 0.2.
 pub(super) async fn guard_releases(volume: &weft_client::Volume, discard: bool, doing: &str) -> Result<(), Failure> {
     if discard || !volume.holds_releases(&system::cred()).await.doing(doing)? {
         return Ok(());
     }
     let failure = Failure::new(format!("{doing}: volume {} holds published releases", volume.info().name));
-    Err(failure.hint("add --discard-releases to go ahead; their paths then lose versions, aliases and history"))
+    Err(failure.hint(DISCARD_HINT))
 }
 
 async fn delete(to: &ConnectArgs, name: &str, yes: bool, discard_releases: bool, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
     let doing = format!("delete volume {name}");
     let volume = client.volume(name).await.doing(&doing)?;
-    let means = tokio::select! {
-        means = check_deletion(&volume, discard_releases, !yes, &doing) => means?,
-        () = client.wait_for_lost_records(volume.id()) => "its records are lost already".into(),
+    let (means, held) = tokio::select! {
+        means = check_deletion(&volume, discard_releases, !yes, &doing) => (means?, held_releases(discard_releases)),
+        () = client.wait_for_lost_records(volume.id()) => ("its records are lost already".into(), HeldReleases::Discard),
     };
     if !yes {
         confirm::typed(&doing, &means, name).await?;
     }
 
-    let has_clones = async {
+    let find_hint = async {
         let usage = client.volume(name).await.ok()?.usage().await.ok()?;
-        (!usage.clones.is_empty()).then_some(FLATTEN_HINT)
+        Some(if usage.clones.is_empty() { DISCARD_HINT } else { FLATTEN_HINT })
     };
-    deletion(client.delete_volume(name).await, &doing, has_clones).await?;
+    deletion(client.delete_volume_with(name, held).await, &doing, find_hint).await?;
     output::done(
         json,
         json!({ "name": name, "deleting": true }),

@@ -11,9 +11,9 @@ use serde::Deserialize;
 use weft_client::fs::Fs;
 use weft_client::governance::{RequestState, Right};
 use weft_client::health::units::millis;
-use weft_dataops::governance::{access, audit, policies, requests};
+use weft_dataops::governance::{access, audit, inbox, policies};
 
-use super::filled;
+use super::{filled, proposal};
 use crate::auth::User;
 use crate::error::Result;
 use crate::layout::{Page, Paging, csrf, empty, hidden, stamp, table, tag, url};
@@ -27,34 +27,40 @@ pub(crate) async fn requests(
     Extension(fs): Extension<Fs>,
     Query(paging): Query<Paging>,
 ) -> Result {
-    let mut all = requests::list(&fs).await?;
-    all.sort_by_key(|request| (request.state != "pending", std::cmp::Reverse(request.id)));
+    let mut all = inbox::list(&fs).await?;
+    all.sort_by_key(|item| (item.request().state != "pending", std::cmp::Reverse(item.request().id)));
     let rows = html! {
-        @for request in paging.of(&all) { tr {
+        @for item in paging.of(&all) { tr {
+            @let request = item.request();
+            @let is_author = request.user == user.session.user;
             th scope="row" { (request.id) }
             td { (tag(match request.state { "pending" => "warn", "approved" => "good", _ => "" }, request.state)) }
             td { (request.user) }
             td.wrap {
-                a href=(url("/catalog", &request.path)) { (request.path) }
-                br; span.muted { "all under policy " (request.policy) }
+                @if let Some(proposal) = item.proposal() {
+                    (proposal::describe(&fs, proposal).await)
+                } @else {
+                    a href=(url("/catalog", &request.path)) { (request.path) }
+                    br; span.muted { "all under policy " (request.policy) }
+                }
             }
             td.wrap { (request.reason) }
             td {
                 @if let Some(end) = &request.expires {
                     "until " (stamp(end))
-                } @else {
+                } @else if item.proposal().is_none() {
                     (millis(u64::from(request.seconds) * 1000))
                 }
             }
             td { form.row method="post" {
                 (csrf(&user.session)) (hidden("id", request.id))
                 @match request.state {
-                    "pending" if request.user != user.session.user => {
+                    "pending" if item.proposal().map_or(!is_author, |proposal| proposal.may_decide) => {
                         button.primary name="decision" value="Approve" { "Approve" }
                         button name="decision" value="Deny" { "Deny" }
                     }
                     "pending" => button name="decision" value="Revoke" { "Withdraw" },
-                    "approved" => button name="decision" value="Revoke" { "Revoke" },
+                    "approved" if item.proposal().is_none() => button name="decision" value="Revoke" { "Revoke" },
                     _ => {}
                 }
             } }
@@ -95,8 +101,8 @@ pub(crate) async fn decide(
         Verdict::Deny => RequestState::Denied,
         Verdict::Revoke => RequestState::Revoked,
     };
-    let decided = requests::decide(&fs, form.id, state).await;
-    user.after(decided.map(|request| format!("Request {} is {}.", request.id, request.state)), "/requests")
+    let decided = inbox::decide(&fs, form.id, state).await;
+    user.after(decided.map(|item| format!("Request {} is {}.", form.id, item.request().state)), "/requests")
 }
 
 async fn readers(fs: &Fs, path: &str) -> Markup {

@@ -5,6 +5,7 @@ pub(crate) mod cluster;
 pub(crate) mod files;
 pub(crate) mod governance;
 pub(crate) mod preview;
+mod proposal;
 pub(crate) mod release;
 pub(crate) mod streams;
 pub(crate) mod volumes;

@@ -9,7 +9,7 @@ use axum::response::Redirect;
 use maud::{Markup, html};
 use serde::Deserialize;
 use weft_client::fs::Fs;
-use weft_dataops::lineage::lineage;
+use weft_dataops::lineage::{lineage, trace};
 use weft_dataops::release::{Action, Event, Kind, Ref, Reference, Release, Releases};
 
 use super::{filled, preview, text_path_of};
@@ -29,7 +29,7 @@ pub(crate) struct Selection {
     alias: String,
 }
 
-fn number(value: f64) -> String {
+pub(super) fn number(value: f64) -> String {
     if value != 0.0 && !(0.001..1e9).contains(&value.abs()) {
         format!("{value:.2e}")
     } else {
@@ -47,6 +47,7 @@ pub(crate) async fn show(
     let path = text_path_of(&uri);
     let releases = Releases::at(fs.clone(), &path).await?;
     let (mut all, history) = (releases.versions(&path).await?, releases.history(&path).await?);
+    let protections = releases.protections(&path).await?;
     all.reverse();
     let Some(shown) = all.iter().find(|release| selection.v.is_none_or(|version| version == release.info.version))
     else {
@@ -99,7 +100,11 @@ pub(crate) async fn show(
         @if shown.info.kind == Kind::Report { (report(&releases, shown).await?) }
         div.grid {
             @for (name, version) in aliases.iter().filter(|(name, _)| **name != "latest") {
-                div.card.figure.alias { h3 { "@" (name) } b { "Version " (version) } (form(name, None, "Roll back")) }
+                div.card.figure.alias {
+                    h3 { "@" (name) } b { "Version " (version) }
+                    @if let Some(approvers) = protections.get(*name) { p.muted { "Approvers: " code { (approvers) } } }
+                    (form(name, None, "Roll back"))
+                }
             }
             @for name in &metrics { (metric_chart(name, &all)) }
         }
@@ -145,10 +150,14 @@ async fn report(releases: &Releases, release: &Release) -> Result<Markup> {
 
 async fn details(fs: &Fs, Release { path, info, .. }: &Release) -> Result<Markup> {
     let reference = Reference { path: path.clone(), at: Ref::Version(info.version) };
-    let graphs = [lineage(fs, &reference, false).await?, lineage(fs, &reference, true).await?];
+    let upstream = trace(fs, &reference, false).await?;
+    let graphs = [upstream.graph, lineage(fs, &reference, true).await?];
     Ok(html! {
         h2 { "Lineage of version " (info.version) }
         (chart::lineage(&graphs))
+        @for (id, erasure) in &upstream.erasures {
+            p { (tag("warn", "erased")) " " (id) " by " (erasure.by) ", " (stamp(&erasure.time)) }
+        }
         dl.card {
             dt { "Size" }
             dd { (bytes(info.size)) " in " (info.file_count) @if info.file_count == 1 { " file" } @else { " files" } }

@@ -3,8 +3,10 @@
 
 pub mod access;
 pub mod audit;
+pub mod inbox;
 pub mod junctions;
 pub mod policies;
+pub mod proposals;
 pub mod requests;
 pub mod tenants;
 
@@ -45,7 +47,7 @@ fn now_s() -> i64 {
 }
 
 /// RFC 3339, in UTC.
-fn time(secs: i64) -> String {
+pub(crate) fn time(secs: i64) -> String {
     const END_OF_9999: i64 = 253_402_300_799;
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(secs.clamp(0, END_OF_9999) as u64)).to_string()
 }

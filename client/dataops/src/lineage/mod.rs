@@ -2,17 +2,19 @@
 
 mod render;
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use serde::Serialize;
 use weft_client::Refusal;
 use weft_client::fs::Fs;
 
 use crate::error::{Error, Result};
-use crate::release::{Git, Input, Kind, Ledger, Ref, Reference, Release, ReleaseId};
+use crate::release::{Erasure, Git, Input, Kind, Ledger, Ref, Reference, Release, ReleaseId, copies};
 
 /// The most nodes of a graph.
 pub const MAX_NODES: usize = 10_000;
+const MISSING: &str = "missing";
+const DENIED: &str = "denied";
 
 /// Releases and pinned files, and how they depend on each other.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -36,7 +38,7 @@ pub struct Node {
     pub path: String,
     /// Where its bytes can be read.
     pub location: String,
-    /// Why they cannot: `missing`, `denied`, or `replaced` if the version has another digest.
+    /// Why they cannot: `missing`, `erased`, `denied`, or `replaced` if the version has another digest.
     pub problem: Option<&'static str>,
     /// `None` for ordinary files.
     pub kind: Option<Kind>,
@@ -65,24 +67,41 @@ pub struct Edge {
     pub role: &'static str,
 }
 
+/// A graph, and who erased the releases in it that are erased.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct Lineage {
+    /// The graph.
+    pub graph: Graph,
+    /// By node id.
+    pub erasures: BTreeMap<String, Erasure>,
+}
+
 /// Follows a release's inputs and environment or, with `downstream`, the releases that name it.
 pub async fn lineage(fs: &Fs, reference: &Reference, downstream: bool) -> Result<Graph> {
+    Ok(trace(fs, reference, downstream).await?.graph)
+}
+
+/// As [`lineage`], with the details of erasures.
+pub async fn trace(fs: &Fs, reference: &Reference, downstream: bool) -> Result<Lineage> {
     let root = load(fs, reference).await?;
     let graph = Graph { root: root.to_string(), downstream, nodes: vec![Node::of(&root)], edges: Vec::new() };
-    let mut search =
-        Search { fs, known: HashMap::from([(root.to_string(), Some(root.clone()))]), graph, queue: [root].into() };
+    let known = HashMap::from([(root.to_string(), Some(root.clone()))]);
+
+    let mut search = Search { fs, known, graph, erasures: BTreeMap::new(), queue: [root].into() };
     while let Some(release) = search.queue.pop_front() {
         match downstream {
             true => search.add_dependents(&release).await?,
             false => search.add_dependencies(&release).await?,
         }
     }
-    Ok(search.graph)
+    Ok(Lineage { graph: search.graph, erasures: search.erasures })
 }
 
 struct Search<'a> {
     fs: &'a Fs,
     graph: Graph,
+    erasures: BTreeMap<String, Erasure>,
     /// By node id. `None` for ordinary files, and for a release that cannot be read.
     known: HashMap<String, Option<Release>>,
     queue: VecDeque<Release>,
@@ -92,18 +111,24 @@ impl Search<'_> {
     async fn add_dependencies(&mut self, release: &Release) -> Result<()> {
         for input in &release.info.inputs {
             let from = match input {
-                Input::Release(id) => self.add_release(Node::named(id)).await?,
+                Input::Release(id) => self.add_release(Node::named(id), release).await?,
                 Input::Snapshot { path, snapshot_path, snapshot, .. } => {
-                    let problem = readable(self.fs.metadata(snapshot_path).await.map_err(Error::from))?.err();
-                    let (id, snapshot) = (format!("{path}@{snapshot}"), Some(snapshot.clone()));
-                    let (path, location) = (path.clone(), snapshot_path.clone());
-                    self.add(Node { id, path, location, problem, snapshot, ..Node::default() }, None)?
+                    let found = self.locate_files(snapshot_path, snapshot, release).await?;
+                    let node = Node {
+                        id: format!("{path}@{snapshot}"),
+                        path: path.clone(),
+                        problem: found.as_ref().err().copied(),
+                        location: found.unwrap_or_else(|_| snapshot_path.clone()),
+                        snapshot: Some(snapshot.clone()),
+                        ..Node::default()
+                    };
+                    self.add(node, None)?
                 }
             };
             self.graph.edges.push(Edge { from, to: release.to_string(), role: "input" });
         }
         if let Some(id) = &release.info.environment {
-            let from = self.add_release(Node::named(id)).await?;
+            let from = self.add_release(Node::named(id), release).await?;
             self.graph.edges.push(Edge { from, to: release.to_string(), role: "environment" });
         }
         Ok(())
@@ -114,7 +139,7 @@ impl Search<'_> {
             Ledger::open(self.fs, &release.path).await?.dependents(release.info.version).await?
         {
             let Ref::Version(version) = at else { continue };
-            let to = self.add_release(Node::at(path, version)).await?;
+            let to = self.add_release(Node::at(path, version), release).await?;
             let environment = self.known[&to].as_ref().and_then(|dependent| dependent.info.environment.as_ref());
             let role = if environment == Some(&release.id()) { "environment" } else { "input" };
             self.graph.edges.push(Edge { from: release.to_string(), to, role });
@@ -122,16 +147,64 @@ impl Search<'_> {
         Ok(())
     }
 
-    /// Reads the release that a node names, and returns the node's id.
-    async fn add_release(&mut self, node: Node) -> Result<String> {
-        let Some(version) = node.version.filter(|_| !self.known.contains_key(&node.id)) else { return Ok(node.id) };
-        let reference = Reference { path: node.path.clone(), at: Ref::Version(version) };
-        match readable(load(self.fs, &reference).await)? {
-            Ok(found) if node.digest.as_ref().is_none_or(|digest| *digest == found.info.digest) => {
-                self.add(Node::of(&found), Some(found))
-            }
-            found => self.add(Node { problem: Some(found.err().unwrap_or("replaced")), ..node }, None),
+    /// Where files in a snapshot are now. After a rollback or a promotion, a pin may be in a related volume.
+    async fn locate_files(&self, path: &str, snapshot: &str, user: &Release) -> Result<Result<String, &'static str>> {
+        let exists = async |path: &str| readable(self.fs.metadata(path).await.map_err(Error::from));
+        match exists(path).await? {
+            // Only the name of a pin is unique.
+            Err(MISSING) if snapshot.starts_with("pin-") => {}
+            found => return Ok(found.map(|_| path.into())),
         }
+
+        for copy in self.copies(path, user).await? {
+            if copy.contains(&format!("/.snapshot/{snapshot}")) && exists(&copy).await?.is_ok() {
+                return Ok(Ok(copy));
+            }
+        }
+        Ok(Err(MISSING))
+    }
+
+    async fn copies(&self, path: &str, user: &Release) -> Result<Vec<String>> {
+        Ok([copies::in_relatives(self.fs, path).await?, copies::near(self.fs, path, &user.path).await?].concat())
+    }
+
+    /// Reads the release that a node names, and returns the id of the node that it adds. `user` led to it.
+    async fn add_release(&mut self, node: Node, user: &Release) -> Result<String> {
+        let Some(version) = node.version else { return Ok(node.id) };
+        let is_it = |found: &Release| node.digest.as_ref().is_none_or(|digest| *digest == found.info.digest);
+        if self.known.get(&node.id).is_some_and(|known| known.as_ref().is_none_or(is_it)) {
+            return Ok(node.id);
+        }
+
+        let fs = self.fs;
+        let read = async |path: String| readable(load(fs, &Reference { path, at: Ref::Version(version) }).await);
+        let find_erasure = async |path: &str| Erasure::find(fs, path, version, node.digest.as_deref()).await;
+        // The same files may have been published under the same number, after the path was deleted.
+        let is_successor = async |found: &Release| {
+            let is_newer = node.digest.is_some() && found.info.time > user.info.time;
+            Result::<_>::Ok(is_newer && find_erasure(&node.path).await?.is_some_and(|it| it.time <= found.info.time))
+        };
+        let problem = match read(node.path.clone()).await? {
+            Ok(found) if is_it(&found) && !is_successor(&found).await? => {
+                return self.add(Node::of(&found), Some(found));
+            }
+            found => found.err().unwrap_or("replaced"),
+        };
+
+        // An erasure at the path that the manifest names counts before a copy that is left elsewhere.
+        let mut erasure = find_erasure(&node.path).await?;
+        if erasure.is_none() && problem != DENIED && node.digest.is_some() {
+            for copy in self.copies(&node.path, user).await? {
+                if let Some(found) = read(copy.clone()).await?.ok().filter(is_it) {
+                    return self.add(Node::of(&found), Some(found));
+                }
+                erasure = erasure.or(find_erasure(&copy).await?);
+            }
+        }
+
+        let problem = if erasure.is_some() { "erased" } else { problem };
+        self.erasures.extend(erasure.map(|erasure| (node.id.clone(), erasure)));
+        self.add(Node { problem: Some(problem), ..node }, None)
     }
 
     fn add(&mut self, node: Node, release: Option<Release>) -> Result<String> {
@@ -174,8 +247,10 @@ async fn load(fs: &Fs, reference: &Reference) -> Result<Release> {
 fn readable<T>(result: Result<T>) -> Result<Result<T, &'static str>> {
     match result {
         Ok(found) => Ok(Ok(found)),
-        Err(error) if error.refusal() == Some(&Refusal::Denied) => Ok(Err("denied")),
-        Err(error) if error.errno() == rustix::io::Errno::NOENT.raw_os_error() => Ok(Err("missing")),
+        Err(error) if error.refusal() == Some(&Refusal::Denied) => Ok(Err(DENIED)),
+        Err(error) if error.errno() == rustix::io::Errno::NOENT.raw_os_error() || copies::is_unreachable(&error) => {
+            Ok(Err(MISSING))
+        }
         Err(error) => Err(error),
     }
 }

@@ -1,19 +1,42 @@
 //! A graph as a text tree, as Graphviz, and as OpenLineage events. Pure.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use serde_json::{Value, json};
 
-use super::{Graph, Node};
+use super::{Graph, Lineage, Node};
+use crate::release::Erasure;
 use crate::release::content::sha256;
 
 const SPEC: &str = "https://openlineage.io/spec";
 /// Beyond this depth the tree is not indented further, so that its size stays linear.
 const MAX_INDENT: usize = 32;
 
+impl Lineage {
+    /// As [`Graph::tree`].
+    pub fn tree(&self) -> String {
+        self.graph.tree_with(&self.erasures)
+    }
+
+    /// The graph as JSON. The node of an erased release also has `erased`.
+    pub fn json(&self) -> Value {
+        let mut graph = json!(self.graph);
+        for (nth, node) in self.graph.nodes.iter().enumerate() {
+            if let Some(erasure) = self.erasures.get(&node.id) {
+                graph["nodes"][nth]["erased"] = json!(erasure);
+            }
+        }
+        graph
+    }
+}
+
 impl Graph {
     /// An indented tree. A node that is reached again is not expanded again.
     pub fn tree(&self) -> String {
+        self.tree_with(&BTreeMap::new())
+    }
+
+    fn tree_with(&self, erasures: &BTreeMap<String, Erasure>) -> String {
         let nodes = self.by_id();
         let mut children: HashMap<&str, Vec<&str>> = HashMap::new();
         for edge in &self.edges {
@@ -24,7 +47,7 @@ impl Graph {
         while let Some((id, depth)) = stack.pop() {
             let (indent, arrow) = ("  ".repeat(depth.min(MAX_INDENT)), if self.downstream { "-> " } else { "<- " });
             let first = shown.insert(id);
-            let details = if first { nodes[id].details() } else { "see above".into() };
+            let details = if first { nodes[id].details(erasures.get(id)) } else { "see above".into() };
             let line = format!("{indent}{}{} ({details})", if depth == 0 { "" } else { arrow }, nodes[id].title());
             out.extend(line.chars().map(|letter| if letter.is_control() { '?' } else { letter }).chain(['\n']));
             let below = children.get(id).filter(|_| first).into_iter().flatten();
@@ -92,7 +115,7 @@ impl Node {
         if self.snapshot.is_some() { &self.path } else { &self.id }
     }
 
-    fn details(&self) -> String {
+    fn details(&self, erasure: Option<&Erasure>) -> String {
         let kind = self.kind.map(|kind| kind.to_string());
         let pinned = self.snapshot.as_ref().map(|_| format!("kept at {}", self.location));
         let by = self.publisher.as_ref().map(|publisher| format!("by {publisher}"));
@@ -100,7 +123,8 @@ impl Node {
             .git
             .as_ref()
             .map(|git| format!("git {:.12}{}", git.commit, if git.dirty { " with changes" } else { "" }));
-        let parts = [kind, pinned, self.time.clone(), by, git, self.problem.map(str::to_uppercase)];
+        let erased = erasure.map(|Erasure { by, time }| format!("erased by {by} at {time}"));
+        let parts = [kind, pinned, self.time.clone(), by, git, erased.or(self.problem.map(str::to_uppercase))];
         parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
     }
 }

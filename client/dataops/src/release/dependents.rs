@@ -1,20 +1,22 @@
 //! The releases that were made from a version: the cluster's index of them, and the links in `.dependents`.
 //!
-//! Both are only hints, and the dependents' manifests decide. The index takes any reader of the version. The links go
-//! with the volume to mirrors, and are all that clients of Weft 0.2 know.
+//! Both are only hints, and the dependents' manifests decide. Any reader of the version may add to the index, and the
+//! server then adds the link. The links go with the volume to mirrors, and are all that clients of Weft 0.2 know.
 
+use std::collections::BTreeSet;
 use std::io::ErrorKind;
 
 use futures::TryStreamExt;
 use weft_client::fs::Fs;
-use weft_client::{Ino, Refusal, Volume};
+use weft_client::{Ino, Refusal};
 
 use super::content::sha256;
+use super::erase::permitted;
 use super::ledger::{DEPENDENTS, Ledger};
-use super::{Info, Ref, Reference, ReleaseId};
-use crate::error::{At, Error, Result};
-use crate::governance::{junctions, policies};
-use crate::path::{join, split};
+use super::{Info, Ref, Reference, ReleaseId, copies};
+use crate::error::{At, Error, Result, optional};
+use crate::governance::policies;
+use crate::path::join;
 
 /// Tells each dependency that `info` is about to be published at `path`. Returns a warning for each that cannot know.
 pub(super) async fn register(fs: &Fs, path: &str, info: &Info) -> Result<Vec<String>> {
@@ -26,8 +28,8 @@ pub(super) async fn register(fs: &Fs, path: &str, info: &Info) -> Result<Vec<Str
         let is_indexed = ledger.volume.add_dependent(fs.cred(), dir.ino, &dependent).await.at(id.to_string())?;
 
         // An attempt that a policy denies would be on record as the user's.
-        let is_linked = policies::allow_writing(fs, &id.path).await? && link(fs, id, &dependent, is_indexed).await?;
-        if !is_indexed && !is_linked {
+        let is_known = is_indexed || policies::allow_writing(fs, &id.path).await? && link(fs, id, &dependent).await?;
+        if !is_known {
             warnings.push(format!("{id} is read-only here, so it can be retired although {dependent} uses it"));
         }
         ledger.resolve(&Ref::Version(id.version)).await?;
@@ -36,13 +38,12 @@ pub(super) async fn register(fs: &Fs, path: &str, info: &Info) -> Result<Vec<Str
 }
 
 /// Returns whether the link exists.
-async fn link(fs: &Fs, id: &ReleaseId, dependent: &str, is_optional: bool) -> Result<bool> {
+async fn link(fs: &Fs, id: &ReleaseId, dependent: &str) -> Result<bool> {
     let link = join(&join(&id.path, DEPENDENTS), format!("{}-{}", id.version, &sha256(dependent)[..32]));
     let Err(error) = fs.symlink(dependent, link).await else { return Ok(true) };
     match error.kind() {
         ErrorKind::AlreadyExists => Ok(true),
         ErrorKind::ReadOnlyFilesystem | ErrorKind::PermissionDenied => Ok(false),
-        ErrorKind::QuotaExceeded | ErrorKind::StorageFull if is_optional => Ok(false),
         _ => Err(error.into()),
     }
 }
@@ -51,17 +52,24 @@ impl Ledger {
     /// The existing releases that depend on a version. One that this user may not read counts too.
     pub(crate) async fn dependents(&self, version: u64) -> Result<Vec<Reference>> {
         let dir = self.version_dir(version).await?;
-        let indexed = self.volume.dependents(self.fs.cred(), dir.ino).await.at(&self.path)?;
-        let mut linked = self.links(version).await?;
-        linked.retain(|name| !indexed.contains(name));
+        let digest = match Info::read(&self.fs, &join(&self.path, version)).await {
+            Err(Error::Corrupt(_)) => None,
+            info => Some(info?.digest),
+        };
+        self.dependents_of(version, dir.ino, digest.as_deref()).await
+    }
 
+    /// As [`Ledger::dependents`], for the version's directory and, if it is known, its digest.
+    pub(super) async fn dependents_of(&self, version: u64, dir: Ino, digest: Option<&str>) -> Result<Vec<Reference>> {
+        let indexed = optional(self.volume.dependents(self.fs.cred(), dir).await.at(&self.path))?.unwrap_or_default();
+        let linked = permitted(self.links(version).await)?.unwrap_or_default();
+        let hints: BTreeSet<String> = indexed.into_iter().chain(linked).collect();
+
+        let wanted = Wanted { ledger: self, version, digest };
         let mut found = Vec::new();
-        if !indexed.is_empty() {
-            // The index goes by identity, so it holds after this path has been renamed.
-            let digest = self.read_release(version, Vec::new()).await?.info.digest;
-            found = self.confirmed(indexed, |id| id.version == version && id.digest == digest).await?;
+        for hint in hints.iter().filter_map(|hint| hint.parse::<Reference>().ok()) {
+            found.extend(wanted.confirm(hint).await?);
         }
-        found.extend(self.confirmed(linked, |id| id.version == version && id.path == self.path).await?);
         found.sort_by_key(Reference::to_string);
         found.dedup();
         Ok(found)
@@ -78,67 +86,69 @@ impl Ledger {
         }
         Ok(targets)
     }
+}
 
-    async fn confirmed(&self, names: Vec<String>, is_it: impl Fn(&ReleaseId) -> bool) -> Result<Vec<Reference>> {
+/// The version whose dependents are sought.
+struct Wanted<'a> {
+    ledger: &'a Ledger,
+    version: u64,
+    digest: Option<&'a str>,
+}
+
+impl Wanted<'_> {
+    /// The release that a hint names, if it depends on the version. Otherwise its copies in related volumes that do.
+    async fn confirm(&self, hint: Reference) -> Result<Vec<Reference>> {
+        let fs = &self.ledger.fs;
+        if permitted(self.is_needed_by(&hint).await)?.unwrap_or(true) {
+            return Ok(vec![hint]);
+        }
+
         let mut found = Vec::new();
-        for dependent in names.iter().filter_map(|name| name.parse::<Reference>().ok()) {
-            if depends(&self.fs, &dependent, &is_it).await? {
-                found.push(dependent);
-                continue;
-            }
-            for path in copies_of(&self.fs, &dependent.path).await? {
-                let copy = Reference { path, at: dependent.at.clone() };
-                found.extend(depends(&self.fs, &copy, &is_it).await?.then_some(copy));
+        let known = copies::in_relatives(fs, &hint.path).await?.into_iter().map(|path| (path, true));
+        let guessed = copies::near(fs, &hint.path, &self.ledger.path).await?.into_iter().map(|path| (path, false));
+        for (path, if_denied) in known.chain(guessed) {
+            let copy = Reference { path, at: hint.at.clone() };
+            if permitted(self.is_needed_by(&copy).await)?.unwrap_or(if_denied) {
+                found.push(copy);
             }
         }
         Ok(found)
     }
-}
 
-async fn depends(fs: &Fs, release: &Reference, is_it: impl Fn(&ReleaseId) -> bool) -> Result<bool> {
-    match Info::read(fs, &join(&release.path, &release.at)).await {
-        Ok(info) => Ok(info.dependencies().any(is_it)),
-        Err(error) if error.refusal() == Some(&Refusal::Denied) => Ok(true),
-        // Any reader can add a name, so one that leads to no release must not block this one.
-        Err(Error::Corrupt(_)) => Ok(false),
-        Err(error) if error.is_gone() || is_bad_path(&error) => Ok(false),
-        Err(error) => Err(error),
-    }
-}
+    /// A release needs this copy of the version if it names its path, or another path that has lost it. After a
+    /// promotion, it also needs the copy that has come with it.
+    async fn is_needed_by(&self, release: &Reference) -> Result<bool> {
+        let Some(info) = self.read(&join(&release.path, &release.at)).await? else { return Ok(false) };
+        let is_same = |id: &&ReleaseId| id.version == self.version && self.digest.is_none_or(|it| it == id.digest);
 
-/// The same path in the clones and the kept volumes of its volume, which may have releases that it has lost.
-async fn copies_of(fs: &Fs, path: &str) -> Result<Vec<String>> {
-    let mut top = path;
-    let volume = loop {
-        match fs.locate(top).await.map_err(Error::from) {
-            Ok(found) if found.found.ino == Ino::ROOT => break found.volume,
-            Err(error) if !error.is_gone() && !is_bad_path(&error) => return Err(error),
-            _ if top == "/" || top.is_empty() => return Ok(Vec::new()),
-            _ => top = Some(split(top).0).filter(|above| !above.is_empty()).unwrap_or("/"),
+        for id in info.dependencies().filter(is_same) {
+            if id.path == self.ledger.path {
+                return Ok(true);
+            }
+            if self.read(&join(&id.path, id.version)).await?.is_none_or(|named| named.digest != id.digest)
+                || self.were_promoted_together(release, id).await?
+            {
+                return Ok(true);
+            }
         }
-    };
-
-    let relatives = volume.relatives().await.at(path)?;
-    if relatives.is_empty() {
-        return Ok(Vec::new());
+        Ok(false)
     }
-    let below = &path[top.trim_end_matches('/').len()..];
-    let tops = junctions::prefixes(fs, relatives.iter().map(Volume::id).collect()).await?.into_values();
-    Ok(tops.filter(|top| top.starts_with('/')).map(|top| format!("{top}{below}")).collect())
-}
 
-fn is_bad_path(error: &Error) -> bool {
-    use Refusal::{BadName, IsDirectory, NameTooLong, NoSlot, NoSnapshot, NotDirectory, TooDeep};
-    matches!(
-        error.refusal(),
-        Some(
-            BadName
-                | IsDirectory { .. }
-                | NameTooLong { .. }
-                | NoSlot { .. }
-                | NoSnapshot { .. }
-                | NotDirectory { .. }
-                | TooDeep
-        )
-    )
+    /// Whether a release is in this volume, and names a volume that this one has replaced.
+    async fn were_promoted_together(&self, release: &Reference, input: &ReleaseId) -> Result<bool> {
+        let Ledger { fs, volume, .. } = self.ledger;
+        let own = volume.info();
+        let named = fs.locate(&input.path).await?.volume;
+        let was_replaced = named.info().space == own.space && named.info().slot > own.slot;
+        Ok(was_replaced && fs.locate(&release.path).await?.volume.id() == own.id)
+    }
+
+    /// Any reader can add a hint, so one that leads to no release must not block this one.
+    async fn read(&self, dir: &str) -> Result<Option<Info>> {
+        match Info::read(&self.ledger.fs, dir).await {
+            Err(error) if error.refusal() == Some(&Refusal::Denied) => Err(error),
+            Err(error) if matches!(error, Error::Corrupt(_)) || copies::is_unreachable(&error) => Ok(None),
+            info => info.map(Some),
+        }
+    }
 }

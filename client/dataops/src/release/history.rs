@@ -16,7 +16,7 @@ pub enum Action {
     Alias,
     /// An alias was rolled back.
     Rollback,
-    /// A version was retired.
+    /// A version was retired or erased.
     Retire,
 }
 
@@ -58,9 +58,11 @@ pub(super) struct Record {
 #[derive(Deserialize)]
 struct Target {
     symlink: Option<String>,
+    directory: Option<u64>,
 }
 
 pub(super) const ROLLBACK: &str = "rollback";
+pub(super) const ERASE: &str = "erase";
 
 /// The note of a record: a verb, or the kind in the first record, and the user's name.
 pub(super) fn note(verb: &str, user: &str) -> String {
@@ -71,6 +73,11 @@ impl Record {
     /// The verb and the user of the note.
     pub(super) fn note(&self) -> (&str, &str) {
         self.note.split_once(" by ").unwrap_or((&self.note, ""))
+    }
+
+    /// The inode number of the version that it took away.
+    pub(super) fn removed_directory(&self) -> Option<u64> {
+        self.old.as_ref()?.directory
     }
 
     pub(super) fn event(&self, number: u64) -> Event {

@@ -13,7 +13,7 @@ use weft_core::namespace::flags::{HISTORY, record_name};
 
 use super::history::{self, Action, Event, Record};
 use super::reference::parse_version;
-use super::{Info, Kind, Ref, Release};
+use super::{Erasure, Info, Kind, Ref, Release};
 use crate::error::{At, Error, Result, optional};
 use crate::path::{self, join, name};
 use crate::random;
@@ -135,7 +135,12 @@ impl Ledger {
             let missing = match at {
                 Ref::Version(version) if self.lookup(&version.to_string()).await?.is_some() => return Ok(*version),
                 Ref::Version(version) if self.was_published(*version).await? => {
-                    return Err(Error::NotFound(format!("{path}@{version} has been retired")));
+                    let end =
+                        self.erasure(*version).await?.map(|Erasure { by, time }| format!("erased by {by} at {time}"));
+                    return Err(Error::NotFound(format!(
+                        "{path}@{version} has been {}",
+                        end.unwrap_or("retired".into())
+                    )));
                 }
                 Ref::Version(version) => format!("version {version}"),
                 Ref::Alias(alias) => match self.alias(alias).await? {
@@ -174,11 +179,15 @@ impl Ledger {
 
     /// The history, newest first.
     pub(super) async fn events(&self) -> Result<impl Stream<Item = Result<Event>> + Unpin> {
+        Ok(self.records().await?.map_ok(|(number, record)| record.event(number)))
+    }
+
+    async fn records(&self) -> Result<impl Stream<Item = Result<(u64, Record)>> + Unpin> {
         let count = self.fs.metadata(join(&self.path, HISTORY)).await?.size;
         let records = self.fs.confine(&self.path).await?;
         let read = move |number| {
             let fs = records.clone();
-            async move { Ok(read_record(&fs, "/", number).await?.event(number)) }
+            async move { Ok((number, read_record(&fs, "/", number).await?)) }
         };
         Ok(stream::iter((1..=count).rev()).map(read).buffered(CONCURRENCY).boxed())
     }
@@ -194,6 +203,24 @@ impl Ledger {
     async fn publication(&self, version: u64) -> Result<Option<Event>> {
         let is_it = |event: &Event| event.action == Action::Publish && event.version.is_some_and(|its| its <= version);
         self.events().await?.try_filter(|event| future::ready(is_it(event))).try_next().await
+    }
+
+    /// The newest record of a version's publication or removal.
+    pub(super) async fn last_record_of(&self, version: u64) -> Result<Option<(Event, Record)>> {
+        let mut records = self.records().await?;
+        while let Some((number, record)) = records.try_next().await? {
+            let event = record.event(number);
+            if event.alias.is_none() && event.version == Some(version) {
+                return Ok(Some((event, record)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// `None` unless the last thing that happened to a version is its erasure.
+    pub(super) async fn erasure(&self, version: u64) -> Result<Option<Erasure>> {
+        let erased = self.last_record_of(version).await?.filter(|(_, record)| record.note().0 == history::ERASE);
+        Ok(erased.map(|(event, _)| Erasure { by: event.user, time: event.time }))
     }
 
     async fn was_published(&self, version: u64) -> Result<bool> {

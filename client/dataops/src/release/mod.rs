@@ -2,14 +2,17 @@
 
 mod alias;
 pub(crate) mod content;
+pub(crate) mod copies;
 mod dependents;
 mod diff;
+mod erase;
 mod history;
 mod inputs;
 mod ledger;
 mod list;
 mod local;
 mod manifest;
+mod protect;
 mod publish;
 mod reference;
 mod retire;
@@ -26,6 +29,7 @@ use weft_client::fs::Fs;
 
 pub use self::alias::AliasChange;
 pub use self::diff::{Diff, FileChange, ValueChange};
+pub use self::erase::{ErasePlan, Erasure, Holder, HolderKind};
 pub use self::history::{Action, Event};
 pub use self::inputs::{Input, ReleaseId};
 pub(crate) use self::ledger::{Ledger, user_name};

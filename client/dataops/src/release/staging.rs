@@ -127,7 +127,7 @@ impl Ledger {
     }
 
     /// Deletes the pins of a tree, unless a clone or its origin still has that version. Returns warnings.
-    async fn release_pins(&self, tree: &Attr, info: &Info) -> Result<Vec<String>> {
+    pub(super) async fn release_pins(&self, tree: &Attr, info: &Info) -> Result<Vec<String>> {
         if !info.has_pins() {
             return Ok(Vec::new());
         }

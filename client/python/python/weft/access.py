@@ -11,7 +11,10 @@ from weft._settings import Settings
 
 @dataclass(frozen=True)
 class AccessRequest:
-    """A request. Its `state` is `pending`, `approved`, `denied`, `revoked` or `expired`."""
+    """A request. Its `state` is `pending`, `approved`, `denied`, `revoked` or `expired`.
+
+    One of the `kind` `proposal` asks to point the `alias` of `path` to `version`, and has no policy.
+    """
 
     id: int
     user: str
@@ -23,6 +26,9 @@ class AccessRequest:
     created: datetime
     decided_by: str | None
     expires: datetime | None
+    kind: str = "access"
+    alias: str | None = None
+    version: int | None = None
 
 
 @dataclass(frozen=True)
@@ -59,7 +65,7 @@ class Access:
         return [_request(each) for each in json.loads(self._native.requests())]
 
     def approve(self, id: int) -> AccessRequest:
-        """Grants a request. Only its policy's approvers may, and never its author."""
+        """Grants a request, or moves the alias of a proposal. Only its approvers may, and never its author."""
         return _request(json.loads(self._native.approve(id)))
 
     def deny(self, id: int) -> AccessRequest:
@@ -76,4 +82,6 @@ def _request(fields: dict[str, Any]) -> AccessRequest:
     for name in ("created", "expires"):
         seconds = fields.pop(f"{name}_at")
         fields[name] = None if seconds is None else datetime.fromtimestamp(seconds, UTC)
+    fields.pop("digest", None)
+    fields.pop("may_decide", None)
     return AccessRequest(**fields)

@@ -164,6 +164,10 @@ class Releases:
         """Undoes the last move of an alias, and returns its version. Repeat it to go further back."""
         return self._native.rollback(path, name)
 
+    def propose(self, path: str, name: str, version: int, message: str) -> int:
+        """Asks the approvers of a protected alias to point it to a version. Returns the id of the request."""
+        return self._native.propose(path, name, version, message)
+
     def retire(self, release: str | Release) -> None:
         """Removes `PATH@VERSION`, and frees its space.
 

@@ -31,8 +31,8 @@ pub fn need(path: &str) -> Need {
         "Cluster/GetMap" | "Site/Map" | "Site/ClientIds" | "Site/NodeStatus" | "Site/Whoami" => Need::User,
         "Site/Keys" | "Site/Govern" | "Meta/Guard" | "Upkeep/Numbering" => Need::User,
         "Site/CreateVolume" | "Site/DeleteVolume" | "Site/PromoteVolume" | "Meta/Limit" => Need::TenantAdmin,
-        "Upkeep/SetReplication" => Need::TenantAdmin,
-        "Site/DrainNode" | "Site/RemoveNode" | "Site/Trust" | "Site/Upgrade" => Need::Admin,
+        "Upkeep/SetReplication" | "Site/Trust" => Need::TenantAdmin,
+        "Site/DrainNode" | "Site/RemoveNode" | "Site/Upgrade" => Need::Admin,
         "Upkeep/AcceptChunkLoss" | "Upkeep/SkipNumbers" => Need::Admin,
         "Meta/Apply" | "Meta/Query" | "Meta/OpenSession" | "Meta/EndSession" | "Meta/KeepAlive" | "Meta/Recalls" => {
             Need::User
@@ -71,7 +71,7 @@ mod tests {
         }
         assert_eq!(need("/weft.v1.Site/Join"), Need::Nothing);
         assert_eq!(need("/weft.v1.Meta/Apply"), Need::User);
-        assert_eq!(need("/weft.v1.Site/Trust"), Need::Admin);
+        assert_eq!(need("/weft.v1.Site/Trust"), Need::TenantAdmin);
         assert_eq!(need("/weft.v1.Site/Upgrade"), Need::Admin);
         assert_eq!(need("/weft.v1.Fsck/Records"), Need::Admin, "it shows the data of all tenants");
         assert_eq!(need("/weft.v1.Site/CreateVolume"), Need::TenantAdmin);

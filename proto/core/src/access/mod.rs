@@ -9,6 +9,7 @@ mod acl;
 
 pub use acl::{Acl, Who};
 pub mod capability;
+pub mod delegation;
 pub mod door;
 pub mod guard;
 pub mod principal;

@@ -24,8 +24,11 @@ use crate::access::Acl;
 use crate::access::capability::Capability;
 use crate::access::principal::Principal;
 use crate::entry::{Caller, Command, Cred, Entry};
-use crate::governance::audit::Event;
+use crate::governance::audit::{Event, RingIndex};
 use crate::governance::catalog::CatalogEntry;
+use crate::governance::erasures::Erasure;
+use crate::governance::proposals::{AliasMove, Proposal};
+use crate::governance::protection::{Protection, ProtectionUpdate};
 use crate::governance::requests::{AccessRequest, RequestState};
 use crate::governance::{
     Change, Counters, Expr, GovernAnswer, GovernAsk, Grant, Inspection, Membership, Policy, PolicyUpdate, Rules,
@@ -109,7 +112,7 @@ fn formats() -> Vec<Format> {
         Volume XattrMode XattrName Expect FileMetadata Revision Source Switch AccessKey KeyCommand
         AccessRequest Attachment CatalogEntry Change Counters Event Expr Grant Guard Inspection Membership Policy
         PolicyUpdate RequestState Room Rules Tenant TenantUpdate VolumeAsk GovernAsk GovernAnswer NewGroup Move
-        NumberSkip Bound Binding Bindings Rebinding
+        NumberSkip Bound Binding Bindings Rebinding RingIndex Protection ProtectionUpdate AliasMove Proposal Erasure
     }
 }
 
@@ -139,7 +142,10 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         ended_clients(space, 7) site_new_group(GroupId(7)) site_next_group() site_client_block(7) site_next_tenant()
         site_volume(volume) small(volume, ino) snapshot(volume, epoch) snapshot_name(volume, &name) space(space)
         write_lease(volume, ino) xattr(volume, ino, &xattr) site_number_skip() bindings(space)
-        bindings_source(space, volume) site_user_since(user) site_last_version(SlotId(7), ino) site_dependents(SlotId(7), ino) site_dependent(SlotId(7), ino, 8)
+        bindings_source(space, volume) site_user_since(user) site_last_version(SlotId(7), ino)
+        site_dependents(SlotId(7), ino) site_dependent(SlotId(7), ino, 8) site_protections(SlotId(7)) site_proposal(7)
+        site_erasure(7, 8, 9) site_ring_index(true) site_user_event_count(true, 7) site_user_event(true, 7, 8)
+        site_busiest_user(true, 7, 8) site_former_slot(volume, 7)
     };
     all.push(("versioned_record", encode_born(epoch, &Dirent::Inode { ino, kind: Kind::File })));
     all.push(("tombstone", encode_gone(epoch)));

@@ -1,8 +1,11 @@
 //! Encoding of governance records, commands and messages.
 
 use super::wire::{Code, CodecError, Reader, Writer, code_enum, code_struct};
-use crate::governance::audit::Event;
+use crate::governance::audit::{Event, RingIndex};
 use crate::governance::catalog::CatalogEntry;
+use crate::governance::erasures::Erasure;
+use crate::governance::proposals::{AliasMove, Proposal};
+use crate::governance::protection::{Protection, ProtectionUpdate};
 use crate::governance::requests::{AccessRequest, RequestState};
 use crate::governance::{
     Change, Counters, Expr, GovernAnswer, GovernAsk, Grant, Inspection, Membership, Policy, PolicyUpdate, Rules,
@@ -52,6 +55,11 @@ code_enum!(Change {
     12 => Published { ledger, version },
     13 => Depend { on, dependent },
     14 => PlaceMirror { volume, tenant },
+    15 => Protect { by, update },
+    16 => ProtectMirror { volume, protections },
+    17 => Propose(change),
+    18 => DecideProposal { id, state },
+    19 => Erased(erasure),
 });
 code_enum!(GovernAsk {
     1 => Change(change),
@@ -60,6 +68,10 @@ code_enum!(GovernAsk {
     4 => Audit { changes, before, since_ms },
     5 => Catalog { after, words },
     6 => Dependents(of),
+    7 => AuditFrom { changes, from },
+    8 => Protections { slot, path },
+    9 => Proposals,
+    10 => Erasures { path, version },
 });
 code_enum!(VolumeAsk {
     1 => Inspect(inos),
@@ -69,6 +81,9 @@ code_enum!(VolumeAsk {
     5 => Depend { dir, dependent },
     6 => Dependents(dir),
     7 => UpdateCatalog { dir, document },
+    8 => Protect { dir, alias, approvers },
+    9 => Protections(dir),
+    10 => Erase { dir, erasure, reason },
 });
 code_enum!(GovernAnswer {
     1 => Done,
@@ -79,7 +94,18 @@ code_enum!(GovernAnswer {
     6 => Inspections(inspections),
     7 => Attachments(attachments),
     8 => Dependents(dependents),
+    9 => NumberedEvents { events, next },
+    10 => Protections(protections),
+    11 => Proposals(proposals),
+    12 => Erasures(erasures),
+    13 => Erasing { more },
 });
+code_struct!(RingIndex { len, backlog_start, backlog_end });
+code_struct!(Protection { path, alias, approvers });
+code_struct!(ProtectionUpdate { volume, path, alias, approvers, is_owner });
+code_struct!(AliasMove { slot, path_in_volume, path, alias, version, digest, message });
+code_struct!(Proposal { id, user, name, tenant, change, created, state, decided_by });
+code_struct!(Erasure { path, version, digest, tenant, user, time });
 code_struct!(Inspection { policies, readable, ancestry });
 code_struct!(Guard { attachments });
 code_struct!(Attachment { dir, born, policies });

@@ -91,6 +91,7 @@ code_enum!(Told {
     10 => Later { at, page },
     11 => Digest(digest),
     12 => Governed { offered, policies, tenant },
+    13 => Protected { offered, policies, tenant, protections },
 });
 code_struct!(Hello { protocol, site, name, node, addr, serves });
 code_struct!(Offer { volume, token, follower, have });

@@ -3,9 +3,13 @@
 
 use super::audit::{self, Event, MAX_BATCH};
 use super::catalog::{self, CatalogEntry, EntryId};
+use super::erasures::{self, Erasure};
+use super::proposals::{self, AliasMove};
+use super::protection::{self, Protection, ProtectionUpdate};
 use super::releases;
 use super::requests::{self, RequestState};
 use super::{Counters, Expr, Membership, Policy, Rules, Tenant, governs, rules};
+use crate::access::delegation;
 use crate::access::principal::{Principal, check_name};
 use crate::ids::{PrincipalId, TenantId, VolumeId};
 use crate::level::FeatureLevel;
@@ -13,7 +17,7 @@ use crate::namespace::fail::Fail;
 use crate::refusal::Refusal;
 use crate::site::{Volume, access_keys, identities, records, trust};
 use crate::time::Timestamp;
-use crate::view::Overlay;
+use crate::view::{Overlay, View};
 use crate::{codec, keys};
 
 /// The rules travel whole, with a heartbeat.
@@ -28,7 +32,7 @@ pub enum Change {
     SetPolicy { name: String, create: bool, update: PolicyUpdate },
     /// Deletes a policy, and revokes its grants. Governors only.
     DeletePolicy { name: String },
-    /// Replaces a user's groups, roles or both. Cluster administrators only.
+    /// Replaces a user's groups, roles or both. Administrators only; below feature level 6, only the cluster's.
     SetUser { name: String, groups: Option<Vec<String>>, roles: Option<Vec<String>> },
     /// Asks for the right to read under a policy.
     Request { policy: String, path: String, reason: String, seconds: u32 },
@@ -53,6 +57,16 @@ pub enum Change {
     /// Gives a new mirror without a tenant to the tenant of this name, which is created if necessary. Nodes only; needs
     /// feature level 6.
     PlaceMirror { volume: VolumeId, tenant: String },
+    /// Protects an alias, or ends that, for the user `by`. Nodes only; needs feature level 6.
+    Protect { by: PrincipalId, update: ProtectionUpdate },
+    /// Gives a mirror the protected aliases of its source. Nodes only; needs feature level 6.
+    ProtectMirror { volume: VolumeId, protections: Vec<Protection> },
+    /// Asks the approvers of a protected alias to move it. Needs feature level 6.
+    Propose(AliasMove),
+    /// Approves, denies or withdraws a proposal. It does not move the alias. Needs feature level 6.
+    DecideProposal { id: u64, state: RequestState },
+    /// Notes that a version is erased. Nodes only; needs feature level 6.
+    Erased(Erasure),
 }
 
 impl Change {
@@ -116,10 +130,7 @@ pub(super) struct Context<'a, 'b> {
 
 pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, by: PrincipalId, change: &Change) -> Result<(), Fail> {
     let before = if change.is_frequent() { Rules::default() } else { rules(out)? };
-    let author = match by {
-        PrincipalId(0) => None,
-        by => Some(before.current(&access_keys::user(out, by)?.ok_or(Refusal::Denied)?.principal).into_owned()),
-    };
+    let author = principal(out, &before, by)?;
     let mut cx = Context { counters: Counters::read(out)?, out, now, rules: before.clone(), author };
     match change {
         Change::SetPolicy { name, create, update } => cx.set_policy(name, *create, update)?,
@@ -129,17 +140,25 @@ pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, by: PrincipalId, chan
         Change::Decide { id, state } => requests::decide(&mut cx, *id, *state)?,
         Change::SetTenant { name, create, update } => cx.set_tenant(name, *create, update)?,
         Change::DeleteTenant { name } => cx.delete_tenant(name)?,
+        Change::Propose(change) => proposals::create(&mut cx, change)?,
+        Change::DecideProposal { id, state } => proposals::decide(&mut cx, *id, *state)?,
         _ if cx.author.is_some() => return Err(refused("only nodes make this change".into())),
         Change::Expire => requests::expire(&mut cx)?,
         Change::Record(events) => {
             Refusal::check_size("the list of events", events.len() as u64, MAX_BATCH as u64)?;
-            events.iter().for_each(|event| audit::append(&mut cx, event.clone()));
+            events.iter().try_for_each(|event| audit::append(&mut cx, event.clone()))?;
         }
         Change::Allocate { volume, bytes } => cx.allocate(*volume, *bytes)?,
         Change::Catalog { id, entry } => catalog::set(&mut cx, *id, entry.as_ref())?,
         Change::Published { ledger, version } => releases::published(cx.out, *ledger, *version)?,
         Change::Depend { on, dependent } => releases::depend(cx.out, *on, dependent)?,
         Change::PlaceMirror { volume, tenant } => cx.place_mirror(*volume, tenant)?,
+        Change::Protect { by, update } => {
+            cx.author = principal(cx.out, &before, *by)?;
+            protection::update(&mut cx, update)?;
+        }
+        Change::ProtectMirror { volume, protections } => protection::mirror(cx.out, *volume, protections)?,
+        Change::Erased(erasure) => erasures::store(cx.out, erasure)?,
     }
     if cx.rules != before {
         cx.rules.version += 1;
@@ -150,6 +169,15 @@ pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, by: PrincipalId, chan
     }
     cx.out.put(keys::site_counters(), codec::encode(&cx.counters));
     Ok(())
+}
+
+/// A user with its present groups and roles; `None` for id 0.
+fn principal(view: &dyn View, rules: &Rules, id: PrincipalId) -> Result<Option<Principal>, Fail> {
+    if id.0 == 0 {
+        return Ok(None);
+    }
+    let user = access_keys::user(view, id)?.ok_or(Refusal::Denied)?;
+    Ok(Some(rules.current(&user.principal).into_owned()))
 }
 
 /// Raises the version of the rules to at least `min_version`, so that every node takes them in place of its own.
@@ -191,8 +219,8 @@ impl Context<'_, '_> {
         Event { time_ms: self.now.millis(), user, tenant, action: action.into(), detail, ..Event::default() }
     }
 
-    fn record(&mut self, tenant: TenantId, action: &str, detail: String) {
-        audit::append(self, self.event(tenant, action, detail));
+    fn record(&mut self, tenant: TenantId, action: &str, detail: String) -> Result<(), Fail> {
+        audit::append(self, self.event(tenant, action, detail))
     }
 
     fn check_governs(&self, tenant: TenantId) -> Result<(), Fail> {
@@ -221,8 +249,7 @@ impl Context<'_, '_> {
         let (Policy { read, write, approvers, .. }, mode) =
             (&policy, if policy.audit_only { "audit only" } else { "enforced" });
         let detail = format!("policy {name}, {mode}: read `{read}`, write `{write}`, approvers `{approvers}`");
-        self.record(policy.tenant, if create { "policy-created" } else { "policy-changed" }, detail);
-        Ok(())
+        self.record(policy.tenant, if create { "policy-created" } else { "policy-changed" }, detail)
     }
 
     fn delete_policy(&mut self, name: &str) -> Result<(), Fail> {
@@ -230,19 +257,28 @@ impl Context<'_, '_> {
         self.check_governs(tenant)?;
         requests::revoke_all(self, name)?;
         self.rules.policies.retain(|policy| policy.name != name);
-        self.record(tenant, "policy-deleted", format!("policy {name}"));
-        Ok(())
+        self.record(tenant, "policy-deleted", format!("policy {name}"))
     }
 
     fn set_user(&mut self, name: &str, groups: &Option<Vec<String>>, roles: &Option<Vec<String>>) -> Result<(), Fail> {
-        self.check_admin()?;
-        let found = trust::users(self.out)?.into_iter().find(|user| user.principal.name == name && !user.revoked);
-        let mut user = found.ok_or_else(|| invalid(format!("no such user: {name}")))?;
+        let admin = self.user()?.clone();
+        // Earlier entries must be replayed as the release that wrote them applied them.
+        if !admin.is_admin() || !crate::machine::has_level(self.out, FeatureLevel::RECOVERY)? {
+            self.check_admin()?;
+        }
+
+        let users = trust::users(self.out)?;
+        let found = users.iter().find(|user| user.principal.name == name && !user.revoked);
+        let found = found.filter(|user| governs(&admin, user.principal.tenant));
+        let mut user = found.cloned().ok_or_else(|| invalid(format!("no such user: {name}")))?;
+        delegation::check(self.out, &admin, &user.principal)??;
+
         let principal = &mut user.principal;
         principal.groups = groups.as_ref().unwrap_or(&principal.groups).clone();
         principal.roles = roles.as_ref().unwrap_or(&principal.roles).clone();
         principal.check()?;
-        if principal.id == self.user()?.id && !principal.is_admin() {
+        delegation::check(self.out, &admin, principal)??;
+        if principal.id == admin.id && !principal.is_admin() {
             return Err(invalid(
                 "an administrator cannot give up its own role admin: let another one remove it".into(),
             ));
@@ -253,7 +289,7 @@ impl Context<'_, '_> {
             tenant,
             "user-changed",
             format!("user {name}: groups [{}], roles [{}]", groups.join(", "), roles.join(", ")),
-        );
+        )?;
         self.rules.users.retain(|known| known.user != id);
         self.rules.users.push(Membership { user: id, groups, roles });
         self.rules.users.sort_by_key(|known| known.user);
@@ -313,8 +349,7 @@ impl Context<'_, '_> {
         self.rules.tenants.push(tenant);
         self.rules.tenants.sort_by_key(|tenant| tenant.id);
         let detail = format!("tenant {name}: {bytes} bytes, weight {weight}, {max_bandwidth} bytes/s, {max_ops} ops/s");
-        self.record(id, if create { "tenant-created" } else { "tenant-changed" }, detail);
-        Ok(())
+        self.record(id, if create { "tenant-created" } else { "tenant-changed" }, detail)
     }
 
     fn place_mirror(&mut self, volume: VolumeId, name: &str) -> Result<(), Fail> {
@@ -326,15 +361,14 @@ impl Context<'_, '_> {
         if self.rules.tenant(id).is_none() {
             self.rules.tenants.push(tenant);
             self.rules.tenants.sort_by_key(|tenant| tenant.id);
-            self.record(id, "tenant-created", format!("tenant {name}, for a mirror"));
+            self.record(id, "tenant-created", format!("tenant {name}, for a mirror"))?;
         }
 
         // The volumes of a space have one tenant.
         for volume in records::map(self.out)?.volumes.into_iter().filter(|volume| volume.space == mirror.space) {
             self.out.put(keys::site_volume(volume.id), codec::encode(&Volume { tenant: id, ..volume }));
         }
-        self.record(id, "volume-placed", format!("volume {} mirrors a volume of tenant {name}", mirror.name));
-        Ok(())
+        self.record(id, "volume-placed", format!("volume {} mirrors a volume of tenant {name}", mirror.name))
     }
 
     fn delete_tenant(&mut self, name: &str) -> Result<(), Fail> {
@@ -347,8 +381,7 @@ impl Context<'_, '_> {
         if crate::machine::has_level(self.out, FeatureLevel::RECOVERY)? {
             identities::retire_tenant(self.out, id)?;
         }
-        self.record(id, "tenant-deleted", format!("tenant {name}"));
-        Ok(())
+        self.record(id, "tenant-deleted", format!("tenant {name}"))
     }
 
     /// The sum of a tenant's allocations. Drops those of deleted volumes, and the tenant's own unless it is `limited`.

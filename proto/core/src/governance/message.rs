@@ -4,11 +4,14 @@ use bytes::Bytes;
 
 use super::audit::Event;
 use super::catalog::{CatalogEntry, EntryId};
+use super::erasures::Erasure;
+use super::proposals::Proposal;
+use super::protection::Protection;
 use super::requests::AccessRequest;
-use super::{Change, Rules};
+use super::{Change, Expr, Rules};
 use crate::access::principal::Principal;
 use crate::codec::{self, CodecError};
-use crate::ids::Ino;
+use crate::ids::{Ino, SlotId};
 use crate::namespace::inode::Attr;
 
 /// A request to the leader of the system group. Each variant names its answer.
@@ -26,6 +29,15 @@ pub enum GovernAsk {
     Catalog { after: EntryId, words: Option<String> },
     /// `Dependents`; see [`super::releases::dependents`]. Nodes only.
     Dependents(EntryId),
+    /// `NumberedEvents`; see [`super::audit::page_from`].
+    AuditFrom { changes: bool, from: u64 },
+    /// `Protections`, of the volume in a slot; with a path, only those of that path. Only for nodes,
+    /// and for governors of that volume.
+    Protections { slot: SlotId, path: Option<String> },
+    /// `Proposals`; see [`super::proposals::list`].
+    Proposals,
+    /// `Erasures`; see [`super::erasures::find`].
+    Erasures { path: String, version: u64 },
 }
 
 /// A request to the leader of a volume's group.
@@ -42,10 +54,17 @@ pub enum VolumeAsk {
     /// `Done`. Notes that a release depends on the version in a directory that the caller may read. Needs feature
     /// level 6.
     Depend { dir: Ino, dependent: String },
-    /// `Dependents`, of the version in a directory that the caller may read. Needs feature level 6.
+    /// `Dependents`, of the version in a directory that the caller may read or governs. Needs feature level 6.
     Dependents(Ino),
     /// `Done`. As `Catalog`, but the entry keeps its user. Needs feature level 6.
     UpdateCatalog { dir: Ino, document: String },
+    /// `Done`. Protects an alias in a directory of releases, or without `approvers` ends that. Needs feature level 6.
+    Protect { dir: Ino, alias: String, approvers: Option<Expr> },
+    /// `Protections`, of a directory of releases that the caller may read. Needs feature level 6.
+    Protections(Ino),
+    /// `Erasing`. Removes a version from a directory of releases, and a part of its files. Governors only; needs
+    /// feature level 6. The leader fills in the erasure's tenant, user and time.
+    Erase { dir: Ino, erasure: Erasure, reason: String },
 }
 
 /// The answer to an [`GovernAsk`] or a [`VolumeAsk`].
@@ -67,6 +86,16 @@ pub enum GovernAnswer {
     Attachments(Option<Vec<(String, Vec<String>)>>),
     /// Each as `PATH@VERSION`.
     Dependents(Vec<String>),
+    /// A page with its positions, and the position of the next one.
+    NumberedEvents { events: Vec<(u64, Event)>, next: u64 },
+    /// In the order in which they were made.
+    Protections(Vec<Protection>),
+    /// By id, each with whether the caller may decide it.
+    Proposals(Vec<(Proposal, bool)>),
+    /// Oldest first.
+    Erasures(Vec<Erasure>),
+    /// With `more`, files are left, and the request is to be repeated.
+    Erasing { more: bool },
 }
 
 /// What governs an inode.

@@ -6,9 +6,12 @@
 pub mod audit;
 pub mod catalog;
 mod change;
+pub mod erasures;
 mod expr;
 pub mod fair;
 mod message;
+pub mod proposals;
+pub mod protection;
 pub mod releases;
 pub mod requests;
 mod rules;

@@ -1,7 +1,8 @@
 //! What the cluster knows of releases beside their volumes: who depends on a version, and the highest number so far.
 //!
-//! Both are kept by the volume's slot, so a rollback does not take them back and a clone does not share them.
+//! Both are kept by the volume's slot, so a rollback does not take them back, and a clone has its own numbers.
 
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use xxhash_rust::xxh3::xxh3_64;
@@ -13,6 +14,7 @@ use crate::limits::STEP_RECORDS;
 use crate::namespace::fail::Fail;
 use crate::namespace::records::{self, damaged};
 use crate::refusal::Refusal;
+use crate::site::SiteMap;
 use crate::view::{Overlay, View, ViewError};
 use crate::{codec, keys};
 
@@ -33,20 +35,26 @@ pub(super) fn published(out: &mut Overlay<'_>, ledger: EntryId, version: u64) ->
     Ok(())
 }
 
-/// The releases that have said that they depend on the version in a directory. Their manifests tell whether they do.
+/// The releases that have said that they depend on the version in a directory, in its volume or in a related one: a
+/// promotion moves the version to another slot. Their manifests tell whether they do.
 ///
 /// # Errors
 /// The store failed, or a record does not decode.
-pub fn dependents(view: &dyn View, (slot, version): EntryId) -> Result<Vec<String>, ViewError> {
-    let mut found = Vec::new();
-    let size = keys::site_dependents(slot, version);
-    records::scan(view, keys::prefixed(&size), |key, value| {
-        if *key != size[..] {
-            found.push(codec::decode(value).map_err(|err| damaged(key, &err))?);
-        }
-        Ok(ControlFlow::Continue(()))
-    })?;
-    Ok(found)
+pub fn dependents(view: &dyn View, map: &SiteMap, (slot, version): EntryId) -> Result<Vec<String>, ViewError> {
+    let space = map.volumes.iter().find(|volume| volume.slot == slot).map(|volume| volume.space);
+    let related = map.volumes.iter().filter(|volume| Some(volume.space) == space && volume.slot != slot);
+
+    let mut found = BTreeSet::new();
+    for slot in related.map(|volume| volume.slot).chain([slot]) {
+        let size = keys::site_dependents(slot, version);
+        records::scan(view, keys::prefixed(&size), |key, value| {
+            if *key != size[..] {
+                found.insert(codec::decode(value).map_err(|err| damaged(key, &err))?);
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+    }
+    Ok(found.into_iter().collect())
 }
 
 pub(super) fn depend(out: &mut Overlay<'_>, (slot, version): EntryId, dependent: &str) -> Result<(), Fail> {

@@ -146,8 +146,7 @@ pub(super) fn create(
         decided_by: String::new(),
         until: 0,
     };
-    store(cx, "access-requested", &request);
-    Ok(())
+    store(cx, "access-requested", &request)
 }
 
 pub(super) fn decide(cx: &mut Context<'_, '_>, id: u64, state: RequestState) -> Result<(), Fail> {
@@ -164,8 +163,7 @@ pub(super) fn decide(cx: &mut Context<'_, '_>, id: u64, state: RequestState) -> 
         _ if !allowed => Err(refused(format!("only the approvers of policy {} decide request {id}", request.policy))),
         (was, _) if was == state => Ok(()),
         (Pending, Approved | Denied | Revoked) | (Approved, Revoked) => {
-            set_state(cx, AccessRequest { decided_by: user.name, ..request }, state);
-            Ok(())
+            set_state(cx, AccessRequest { decided_by: user.name, ..request }, state)
         }
         (was, _) => Err(invalid(format!("request {id} is {} already", was.name()))),
     }
@@ -176,7 +174,7 @@ pub(super) fn expire(cx: &mut Context<'_, '_>) -> Result<(), Fail> {
     let over = cx.rules.grants.iter().filter(|grant| grant.until <= cx.now.secs);
     for id in over.map(|grant| grant.request).take(MAX_ENDED).collect::<Vec<_>>() {
         if let Some(request) = get(cx.out, &keys::site_request(id))? {
-            set_state(cx, request, RequestState::Expired);
+            set_state(cx, request, RequestState::Expired)?;
         }
     }
     Ok(())
@@ -193,11 +191,10 @@ pub(super) fn revoke_all(cx: &mut Context<'_, '_>, policy: &str) -> Result<(), F
             "policy {policy} has more than {MAX_ENDED} grants and requests: revoke some first"
         )));
     }
-    open.into_iter().for_each(|request| set_state(cx, request, RequestState::Revoked));
-    Ok(())
+    open.into_iter().try_for_each(|request| set_state(cx, request, RequestState::Revoked))
 }
 
-fn set_state(cx: &mut Context<'_, '_>, mut request: AccessRequest, state: RequestState) {
+fn set_state(cx: &mut Context<'_, '_>, mut request: AccessRequest, state: RequestState) -> Result<(), Fail> {
     request.state = state;
     cx.rules.grants.retain(|grant| grant.request != request.id);
     if state == RequestState::Approved {
@@ -205,10 +202,10 @@ fn set_state(cx: &mut Context<'_, '_>, mut request: AccessRequest, state: Reques
         let AccessRequest { id, user, until, .. } = request;
         cx.rules.grants.push(Grant { request: id, user, policy: request.policy.clone(), until });
     }
-    store(cx, &format!("access-{}", state.name()), &request);
+    store(cx, &format!("access-{}", state.name()), &request)
 }
 
-fn store(cx: &mut Context<'_, '_>, action: &str, request: &AccessRequest) {
+fn store(cx: &mut Context<'_, '_>, action: &str, request: &AccessRequest) -> Result<(), Fail> {
     let AccessRequest { id, name, policy, reason, seconds, .. } = request;
     cx.out.put(keys::site_request(*id), codec::encode(request));
     let mut event =
@@ -217,5 +214,5 @@ fn store(cx: &mut Context<'_, '_>, action: &str, request: &AccessRequest) {
     if request.state == RequestState::Expired {
         event.user = name.clone();
     }
-    super::audit::append(cx, event);
+    super::audit::append(cx, event)
 }

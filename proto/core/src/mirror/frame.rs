@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::delta::{Page, Place};
 use crate::access::guard::Mirrored;
 use crate::codec::{self, CodecError};
+use crate::governance::protection::Protection;
 use crate::ids::{ChunkId, Epoch, NodeId, PgId, SiteId, VolumeId};
 use crate::level::FeatureLevel;
 use crate::name::Name;
@@ -164,6 +165,17 @@ pub enum Told {
         policies: Option<Mirrored>,
         /// The name of its tenant.
         tenant: Option<String>,
+    },
+    /// `Governed`, from a cluster with users that could look up the volume's protected aliases.
+    Protected {
+        /// The snapshots.
+        offered: Box<Offered>,
+        /// Its policies, if it is guarded.
+        policies: Option<Mirrored>,
+        /// The name of its tenant.
+        tenant: Option<String>,
+        /// All of them.
+        protections: Vec<Protection>,
     },
 }
 

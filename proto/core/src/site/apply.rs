@@ -51,7 +51,7 @@ pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, command: &SiteCommand
             create_volume(out, &mut next, now, name, *replication, *token, *tenant)?
         }
         SiteCommand::CloneVolume { name, from, token } => clone::clone(out, &mut next, now, name, *from, *token)?,
-        SiteCommand::PromoteVolume { volume, name } => clone::promote(out, &mut next, *volume, name)?,
+        SiteCommand::PromoteVolume { volume, name } => clone::promote(out, &mut next, now, *volume, name)?,
         SiteCommand::VolumeReady { volume } => volume_ready(out, &mut next, *volume)?,
         SiteCommand::DeleteVolume { volume } => delete_volume(out, &mut next, *volume)?,
         SiteCommand::VolumeGone { volume } => volume_gone(out, &mut next, *volume)?,

@@ -36,6 +36,7 @@ pub(super) fn clone(
 pub(super) fn promote(
     out: &mut Overlay<'_>,
     head: &mut SiteHead,
+    now: Timestamp,
     volume: VolumeId,
     name: &str,
 ) -> Result<SiteOutcome, Fail> {
@@ -55,6 +56,8 @@ pub(super) fn promote(
     // Earlier entries must be replayed as the release that wrote them applied them.
     if crate::machine::has_level(out, FeatureLevel::RECOVERY)? {
         crate::governance::hand_over_share(out, there.id, volume.id)?;
+        crate::governance::audit::note_swap(out, now, &volume);
+        crate::governance::audit::note_swap(out, now, &there);
     }
 
     let promoted = Volume { name: there.name.clone(), slot: there.slot, ..volume.clone() };

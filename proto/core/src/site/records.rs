@@ -77,7 +77,7 @@ pub(crate) fn volume(view: &dyn View, id: VolumeId) -> Result<Option<Volume>, Vi
     get(view, &keys::site_volume(id))
 }
 
-pub(super) fn volumes(view: &dyn View) -> Result<Vec<Volume>, ViewError> {
+pub(crate) fn volumes(view: &dyn View) -> Result<Vec<Volume>, ViewError> {
     table(view, &keys::site_volume(VolumeId(0)))
 }
 

@@ -19,7 +19,7 @@ pub fn of_new(asker: TenantId, wanted: TenantId) -> Result<TenantId, Refusal> {
         (_, 0) => Ok(asker),
         (own, theirs) if own == theirs => Ok(asker),
         (own, _) => {
-            let why = format!("an administrator of tenant {own} cannot create volumes for another tenant");
+            let why = format!("an administrator of tenant {own} cannot create volumes or users for another tenant");
             Err(Refusal::NotTrusted { why })
         }
     }

@@ -1,6 +1,7 @@
 //! Releases through the `weft` command and two mounts.
 
 mod environments;
+mod governed;
 mod immutable;
 mod lifecycle;
 mod serving;

@@ -65,3 +65,21 @@ fn retiring_a_version_does_not_list_an_unlisted_one() {
     shell.run("weft dataset retire /d@1");
     shell.fails("weft catalog show /d", "not in the catalog");
 }
+
+#[test]
+fn a_model_from_a_promoted_clone_keeps_its_inputs() {
+    let cluster = Cluster::start(1);
+    let shell = cluster.shell();
+    shell.run(
+        "weft volume create ml; echo rows >f; weft put f /ml/f; weft dataset publish f /ml/d
+        weft snapshot create ml@s; weft volume clone ml@s try
+        weft model publish f /try/m --input /try/d@1 --input /try/f; weft volume promote try --discard-releases",
+    );
+    shell.fails("weft dataset retire /ml/d@1", "is used by /ml/m@1");
+
+    shell.run("weft volume flatten ml; weft volume delete try --yes --discard-releases");
+    shell.fails("weft dataset retire /ml/d@1", "is used by /ml/m@1");
+    for input in &shell.json("weft lineage /ml/m@1 --json")["nodes"].as_array().unwrap()[1..] {
+        assert!(input["problem"].is_null() && input["location"].as_str().unwrap().starts_with("/ml/"), "{input}");
+    }
+}

@@ -6,6 +6,8 @@ use serde_json::json;
 use weft_client::fs::Fs;
 use weft_client::governance::{RequestState, Right};
 use weft_dataops::governance::access;
+use weft_dataops::governance::inbox::{self, Item};
+use weft_dataops::governance::proposals::Proposal;
 use weft_dataops::governance::requests::{self, DEFAULT_GRANT, Request};
 
 use super::{safe, show, table};
@@ -40,13 +42,9 @@ pub(crate) async fn run(fs: &Fs, command: AccessCommand, json: bool) -> Result<(
             // Almost always there is one.
             let mut first = json!(made[0]);
             first["others"] = json!(made[1..]);
-            show(json, &first, |_| made.iter().map(summary).collect::<Vec<_>>().join("\n"))
+            show(json, &first, |_| made.iter().map(access_summary).collect::<Vec<_>>().join("\n"))
         }
-        AccessCommand::Requests => show(json, &requests::list(fs).await.doing("list the requests")?, |all| {
-            let row = |each: &Request| {
-                let Request { id, user, path, policy, reason, state, expires, .. } = each.clone();
-                [id.to_string(), state.into(), user, path, policy, expires.unwrap_or_else(|| length(each)), reason]
-            };
+        AccessCommand::Requests => show(json, &inbox::list(fs).await.doing("list the requests")?, |all| {
             table(
                 ["ID", "STATE", "USER", "PATH", "POLICY", "FOR / UNTIL", "REASON"],
                 all.iter().map(row),
@@ -60,7 +58,39 @@ pub(crate) async fn run(fs: &Fs, command: AccessCommand, json: bool) -> Result<(
 }
 
 async fn decide(fs: &Fs, id: u64, state: RequestState, json: bool) -> Result<(), Failure> {
-    show(json, &requests::decide(fs, id, state).await.doing(format!("decide request {id}"))?, summary)
+    show(json, &inbox::decide(fs, id, state).await.doing(format!("decide request {id}"))?, summary)
+}
+
+fn row(item: &Item) -> [String; 7] {
+    let Request { id, user, path, policy, reason, state, expires, .. } = item.request().clone();
+    match item.proposal() {
+        Some(Proposal { alias, version, .. }) => [
+            id.to_string(),
+            state.into(),
+            user,
+            format!("{path}@{alias}"),
+            "-".into(),
+            format!("version {version}"),
+            reason,
+        ],
+        None => [
+            id.to_string(),
+            state.into(),
+            user,
+            path,
+            policy,
+            expires.unwrap_or_else(|| length(item.request())),
+            reason,
+        ],
+    }
+}
+
+pub(crate) fn summary(item: &Item) -> String {
+    let Some(Proposal { request, alias, version, .. }) = item.proposal() else { return access_summary(item.request()) };
+    let Request { id, user, path, state, .. } = request;
+    let next =
+        if *state == "pending" { format!("; an approver runs `weft access approve {id}`") } else { String::new() };
+    format!("id {id}: {state}: proposal of {user} to point {}@{alias} to version {version}{next}", safe(path))
 }
 
 fn length(request: &Request) -> String {
@@ -70,7 +100,7 @@ fn length(request: &Request) -> String {
     }
 }
 
-fn summary(request: &Request) -> String {
+fn access_summary(request: &Request) -> String {
     let Request { id, user, policy, state, expires, .. } = request;
     let next = match (*state, expires) {
         ("pending", _) => format!(" for {}; an approver runs `weft access approve {id}`", length(request)),

@@ -1,17 +1,17 @@
 //! `weft policy`, `access`, `audit`, `catalog` and `tenant`.
 
 pub(super) mod access;
+pub(super) mod audit;
 pub(super) mod catalog;
 pub(super) mod policy;
 pub(super) mod tenant;
 
 use serde::Serialize;
 use weft_client::fs::Fs;
-use weft_dataops::governance::audit::{self, Filter};
 
-use crate::args::{AuditArgs, ConnectArgs};
+use crate::args::ConnectArgs;
 use crate::connect::{close, connect_fs};
-use crate::failure::{Doing, Failure};
+use crate::failure::Failure;
 use crate::interrupt::until_interrupted;
 use crate::output;
 use crate::path::escape;
@@ -27,17 +27,6 @@ pub(super) async fn connected(
         run(&fs).await.and(close(fs.client()).await)
     })
     .await
-}
-
-pub(super) async fn audit(fs: &Fs, args: AuditArgs) -> Result<(), Failure> {
-    let AuditArgs { user, path, since, denied, limit, json } = args;
-    let records = audit::read(fs, &Filter { user, path, since, denied, limit }).await.doing("read the audit trail")?;
-    show(json, &records, |records| {
-        let rows = records
-            .iter()
-            .map(|each| [&each.time, &each.user, &each.action, &each.path, &each.detail].map(String::clone));
-        table(["TIME", "USER", "ACTION", "PATH", "DETAIL"], rows, "no records")
-    })
 }
 
 /// Prints a value as JSON or as text.

@@ -1,5 +1,6 @@
 //! `weft model`, `dataset`, `env`, `report` and `lineage`.
 
+mod govern;
 mod run;
 mod text;
 
@@ -131,6 +132,16 @@ async fn dispatch(releases: &Releases, command: ReleaseCommand, json: bool) -> R
             let change = releases.rollback(&path, &name).await.doing("roll back")?;
             print(json, &change, || text::alias(&change))
         }
+        ReleaseCommand::Protect { path, alias: None, .. } => govern::list_protections(releases, &path, json).await,
+        ReleaseCommand::Protect { path, alias: Some(alias), approvers, remove: _ } => {
+            govern::protect(releases, &path, &alias, approvers, json).await
+        }
+        ReleaseCommand::Propose { path, alias, version, message } => {
+            govern::propose(releases, &path, &alias, &version, &message, json).await
+        }
+        ReleaseCommand::Erase { release: (path, version), reason, dry_run } => {
+            govern::erase(releases, &path, version, reason.as_deref().filter(|_| !dry_run), json).await
+        }
         ReleaseCommand::Retire { release: (path, version) } => {
             let warnings = releases.retire(&path, version).await.doing("retire")?;
             warn(&warnings);
@@ -166,13 +177,13 @@ async fn list(releases: &Releases, path: &str, sort: Option<String>, json: bool)
 
 pub(crate) async fn lineage(to: &ConnectArgs, args: LineageArgs) -> Result<(), Failure> {
     let fs = connect_fs(to).await?;
-    let graph = weft_dataops::lineage::lineage(&fs, &args.release, args.downstream).await.doing("trace the lineage")?;
+    let found = weft_dataops::lineage::trace(&fs, &args.release, args.downstream).await.doing("trace the lineage")?;
     match if args.json { LineageFormat::Json } else { args.format } {
-        LineageFormat::Tree => output::bytes(graph.tree().as_bytes())?,
-        LineageFormat::Json => output::exact_json(&graph)?,
-        LineageFormat::Dot => output::bytes(graph.dot().as_bytes())?,
+        LineageFormat::Tree => output::bytes(found.tree().as_bytes())?,
+        LineageFormat::Json => output::exact_json(&found.json())?,
+        LineageFormat::Dot => output::bytes(found.graph.dot().as_bytes())?,
         LineageFormat::Openlineage => {
-            graph.openlineage().iter().try_for_each(|event| output::line(event.to_string()))?
+            found.graph.openlineage().iter().try_for_each(|event| output::line(event.to_string()))?
         }
     }
     close(fs.client()).await

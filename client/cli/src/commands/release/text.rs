@@ -12,11 +12,11 @@ use crate::path::escape;
 use crate::table::{Align, Table};
 
 /// Users' text, without characters that would break a line or control the terminal.
-fn plain(text: impl Display) -> String {
+pub(super) fn plain(text: impl Display) -> String {
     escape(text.to_string().as_bytes())
 }
 
-fn fields(rows: impl IntoIterator<Item = (&'static str, String)>) -> String {
+pub(super) fn fields(rows: impl IntoIterator<Item = (&'static str, String)>) -> String {
     let mut table = Table::new([("", Align::Left), ("", Align::Left)]);
     for (name, value) in rows.into_iter().filter(|(_, value)| !value.is_empty()) {
         table.row([name.into(), plain(value)]);

@@ -5,13 +5,17 @@
 //! be exact, all hard links of a file are in one directory.
 
 mod edit;
+mod index;
+mod ledger;
 mod paths;
 mod place;
 mod requests;
 mod scope;
 
 use std::cell::OnceCell;
+use std::sync::Arc;
 
+use self::index::Index;
 use self::place::Place;
 use super::principal::Principal;
 use super::{EXECUTE, READ, WRITE, owns, verdict};
@@ -19,7 +23,7 @@ use crate::entry::Cred;
 use crate::governance::{Decision, Inspection, Right, Rules, governs};
 use crate::ids::{Epoch, Ino, TenantId, VolumeId};
 use crate::name::Name;
-use crate::namespace::bindings::{Binding, Bound};
+use crate::namespace::bindings::Bound;
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Inode, Kind};
 use crate::namespace::labels::Guard;
@@ -28,6 +32,8 @@ use crate::namespace::{records, snapshot};
 use crate::refusal::Refusal;
 use crate::view::{View, ViewError};
 pub use edit::{Edit, Mirrored, for_mirror};
+pub use index::BindingCache;
+pub use ledger::{LedgerFacts, dependents_of, ledger_facts, links_to};
 pub use paths::{attachments, byte_quota, is_ledger, path_of};
 pub(crate) use requests::check_write_back;
 pub use requests::target_of;
@@ -79,7 +85,8 @@ pub struct Judge<'a> {
     volume: VolumeId,
     guard: &'a Guard,
     subject: Subject<'a>,
-    bindings: OnceCell<Vec<Binding>>,
+    cache: Option<&'a BindingCache>,
+    index: OnceCell<Arc<Index>>,
     /// The directories that the request moves away from the paths that govern them.
     moved: Vec<Bound>,
     /// For the audit trail.
@@ -118,11 +125,18 @@ impl<'a> Judge<'a> {
             volume,
             guard,
             subject,
-            bindings: OnceCell::new(),
+            cache: None,
+            index: OnceCell::new(),
             moved: Vec::new(),
             notes: Vec::new(),
             withhold_data: false,
         }
+    }
+
+    /// Saves decoding the space's bindings again.
+    #[must_use]
+    pub fn with_cache(self, cache: &'a BindingCache) -> Judge<'a> {
+        Judge { cache: Some(cache), ..self }
     }
 
     /// What must be stored before an allowed mutation is proposed, so that its data stays governed.

@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
+use super::index::{BindingCache, Index};
 use super::{Judge, Target, seen};
 use crate::access::{EXECUTE, verdict};
 use crate::entry::Cred;
 use crate::ids::{Epoch, Ino, VolumeId};
 use crate::keys;
 use crate::name::Name;
-use crate::namespace::bindings::{Binding, Bindings, Bound};
+use crate::namespace::bindings::{Binding, Bound};
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Dirent, Inode, Kind};
 use crate::namespace::labels::ancestry;
@@ -57,13 +58,18 @@ impl Place {
 }
 
 impl Judge<'_> {
-    /// The bindings of all volumes of the space.
-    pub(super) fn bindings(&self) -> Result<&[Binding], Fail> {
-        if let Some(known) = self.bindings.get() {
+    fn index(&self) -> Result<&Index, Fail> {
+        if let Some(known) = self.index.get() {
             return Ok(known);
         }
-        let stored = Bindings::of(self.view, records::head(self.view, self.volume)?.space)?;
-        Ok(self.bindings.get_or_init(|| stored.list))
+        let space = records::head(self.view, self.volume)?.space;
+        let index = self.cache.unwrap_or(&BindingCache::default()).get(self.view, space)?;
+        Ok(self.index.get_or_init(|| index))
+    }
+
+    /// The bindings of all volumes of the space.
+    pub(super) fn bindings(&self) -> Result<&[Binding], Fail> {
+        Ok(&self.index()?.list)
     }
 
     pub(super) fn all_policies(&self) -> Result<Policies, Fail> {
@@ -100,40 +106,33 @@ impl Judge<'_> {
             return Ok(Place { target, chain, above: policies.clone(), policies, ways: Vec::new() });
         }
 
-        let list = self.bindings()?;
-        let bound = |at: &usize| &list[*at].bound;
-        let (dirs, mut ways): (Vec<usize>, Vec<usize>) =
-            (0..list.len()).filter(|at| list[*at].holds_in(volume)).partition(|at| bound(at).dir.is_some());
-        let dirs: Vec<&Bound> =
-            dirs.iter().map(bound).filter(|dir| chain.iter().any(|(at, inode)| dir.is_on(*at, inode))).collect();
-        let likely = dirs.iter().map(|dir| &dir.path[..]).max_by_key(|path| path.len()).unwrap_or_default();
-
+        let index = self.index()?;
+        let own = |at: &usize| Some(&index.list[*at]).filter(|binding| binding.holds_in(volume));
+        // Runs of `index.paths`. There are several only for a file with several names, or below a removed directory.
+        let mut ways: Vec<&[usize]> = vec![&index.paths];
         let mut policies = Policies::new();
         let mut above = Policies::new();
         for (depth, (at, inode)) in chain.iter().rev().enumerate() {
-            // A removed directory could have had any of the names.
-            let is_removed = inode.kind == Kind::Directory && inode.nlink == 0;
-            if depth > 0 && !ways.is_empty() && !is_removed {
-                let dir = &chain[chain.len() - depth];
-                // A directory has one name, most likely the one under which it, or one in it, was attached.
-                let likely = likely.get(depth - 1).filter(|_| inode.kind == Kind::Directory).map(Name::as_bytes);
-                let mut names = names_of(&layers, volume, dir, *at, likely.into_iter().collect())?;
-                if names.is_empty() {
-                    let all = ways.iter().map(|way| bound(way).path[depth - 1].as_bytes()).collect();
-                    names = names_of(&layers, volume, dir, *at, all)?;
-                }
-                ways.retain(|way| names.contains(bound(way).path[depth - 1].as_bytes()));
+            ways.retain(|run| !run.is_empty());
+            if depth > 0 && !ways.is_empty() {
+                let step = Step { view: &layers, volume, index, dir: &chain[chain.len() - depth], depth: depth - 1 };
+                ways = step.follow(&ways, *at, inode)?;
             }
 
             if *at == ino {
                 above.clone_from(&policies);
             }
-            policies.extend(
-                ways.extract_if(.., |way| bound(way).path.len() == depth).map(|way| bound(&way).policy.clone()),
-            );
-            policies.extend(dirs.iter().filter(|dir| dir.is_on(*at, inode)).map(|dir| dir.policy.clone()));
+            for run in &mut ways {
+                let (ending, longer) = run.split_at(run.partition_point(|way| index.path(*way).len() == depth));
+                policies.extend(ending.iter().filter_map(own).map(|binding| binding.bound.policy.clone()));
+                *run = longer;
+            }
+            let on_it = index.on(*at).filter(|binding| binding.holds_in(volume) && binding.bound.is_on(*at, inode));
+            policies.extend(on_it.map(|binding| binding.bound.policy.clone()));
             policies.extend(self.guard.policies_on(*at, inode).iter().cloned());
         }
+
+        let ways = ways.into_iter().flatten().filter(|way| own(way).is_some()).copied().collect();
         Ok(Place { target, chain, policies, above, ways })
     }
 
@@ -147,49 +146,97 @@ impl Judge<'_> {
 
     /// The policies that are bound to a directory itself or, with `below`, to one in it.
     pub(super) fn bound_to(&self, dir: Ino, below: bool) -> Result<Policies, Fail> {
-        let own = self.bindings()?.iter().filter(|each| each.holds_in(self.volume)).map(|each| each.bound.clone());
+        let index = self.index()?;
+        let candidates: Vec<&Binding> = if below { index.list.iter().collect() } else { index.on(dir).collect() };
+        let own = candidates.into_iter().filter(|each| each.holds_in(self.volume)).map(|each| &each.bound);
+        let earlier = self.guard.bounds();
         let layers = seen(self.view, self.volume, None)?;
 
         let mut policies = Policies::new();
-        for bound in own.filter(|bound| bound.dir.is_some()).chain(self.guard.bounds()) {
+        for bound in own.filter(|bound| bound.dir.is_some()).chain(&earlier) {
             if (below || bound.dir.is_some_and(|(ino, _)| ino == dir))
-                && let Some((ino, _)) = locate(&layers, self.volume, &bound)?
+                && !policies.contains(&bound.policy)
+                && let Some((ino, _)) = locate(&layers, self.volume, bound)?
                 && ancestry(&layers, self.volume, ino)?.iter().any(|(above, _)| *above == dir)
             {
-                policies.insert(bound.policy);
+                policies.insert(bound.policy.clone());
             }
         }
         Ok(policies)
     }
 }
 
-/// Those of `names` that an inode has in its directory.
-fn names_of<'a>(
-    view: &dyn View,
+/// One step from a directory towards an inode, along the bound paths that lead through that directory.
+struct Step<'a, 'b> {
+    view: &'b dyn View,
     volume: VolumeId,
-    (dir, dir_inode): &(Ino, Inode),
-    wanted: Ino,
-    names: BTreeSet<&'a [u8]>,
-) -> Result<BTreeSet<&'a [u8]>, Fail> {
-    let is_it = |dirent| matches!(dirent, Dirent::Inode { ino, .. } if ino == wanted);
-    let mut found = BTreeSet::new();
-    if (names.len() as u64) * ENTRIES_PER_LOOKUP < dir_inode.size || names.len() <= 1 {
-        for name in names {
-            if records::dirent(view, volume, *dir, &Name::parse(name.to_vec())?)?.is_some_and(is_it) {
-                found.insert(name);
+    index: &'a Index,
+    dir: &'b (Ino, Inode),
+    /// That of the directory.
+    depth: usize,
+}
+
+impl<'a> Step<'a, '_> {
+    /// The runs of `ways` that lead on to an inode. Within each, all have the same name for it.
+    fn follow(&self, ways: &[&'a [usize]], ino: Ino, inode: &Inode) -> Result<Vec<&'a [usize]>, Fail> {
+        let has_one_name = inode.kind == Kind::Directory || inode.nlink == 1;
+        let through =
+            |name: &Name| -> Vec<_> { ways.iter().map(|run| self.index.through(run, self.depth, name)).collect() };
+        if has_one_name
+            && let Some(name) = self.index.hint(ino)
+            && self.leads_to(&name, ino)?
+        {
+            return Ok(through(&name));
+        }
+
+        let name_of = |way: &usize| &self.index.path(*way)[self.depth];
+        let mut runs = Vec::new();
+        for mut rest in ways.iter().copied() {
+            while let Some(first) = rest.first() {
+                let run = self.index.through(rest, self.depth, name_of(first));
+                runs.push(run);
+                rest = &rest[run.len()..];
             }
         }
-        return Ok(found);
+        // A removed directory could have had any of the names.
+        if inode.kind == Kind::Directory && inode.nlink == 0 {
+            return Ok(runs);
+        }
+
+        let mut names = Vec::new();
+        if runs.len() <= 1 || (runs.len() as u64) * ENTRIES_PER_LOOKUP < self.dir.1.size {
+            for name in runs.iter().map(|run| name_of(&run[0])) {
+                if !names.contains(name) && self.leads_to(name, ino)? {
+                    names.push(name.clone());
+                }
+            }
+        } else {
+            names = self.scan_for(ino)?;
+        }
+
+        if let ([name], true) = (&names[..], has_one_name) {
+            self.index.set_hint(ino, name.clone());
+        }
+        Ok(names.iter().flat_map(through).collect())
     }
 
-    records::scan(view, keys::dirents(volume, *dir, None), |key, value| {
-        if is_it(records::born(key, value)?) {
-            let name = keys::ino_and_rest(key).and_then(|(_, rest)| keys::name_rest(rest));
-            found.extend(names.get(name.map_err(|err| records::damaged(key, &err))?));
-        }
-        Ok(ControlFlow::Continue(()))
-    })?;
-    Ok(found)
+    fn leads_to(&self, name: &Name, wanted: Ino) -> Result<bool, ViewError> {
+        let entry = records::dirent(self.view, self.volume, self.dir.0, name)?;
+        Ok(matches!(entry, Some(Dirent::Inode { ino, .. }) if ino == wanted))
+    }
+
+    /// All names that an inode has in the directory.
+    fn scan_for(&self, wanted: Ino) -> Result<Vec<Name>, Fail> {
+        let mut names = Vec::new();
+        records::scan(self.view, keys::dirents(self.volume, self.dir.0, None), |key, value| {
+            if matches!(records::born(key, value)?, Dirent::Inode { ino, .. } if ino == wanted) {
+                let name = keys::ino_and_rest(key).and_then(|(_, rest)| keys::name_rest(rest));
+                names.push(name.map_err(|err| records::damaged(key, &err))?.to_vec());
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(names.into_iter().map(Name::parse).collect::<Result<_, _>>()?)
+    }
 }
 
 /// The last inode on a path from `dir`, and whether that is the path's end.

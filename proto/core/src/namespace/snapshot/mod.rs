@@ -153,6 +153,18 @@ pub fn pin_name(uid: u32, id: u64) -> Name {
     Name::parse(format!("pin-{uid}-{id:016x}").into_bytes()).expect("letters, digits and dashes are a valid name")
 }
 
+impl Snapshot {
+    /// Whether it keeps the inputs of a release.
+    pub fn is_pin(&self) -> bool {
+        self.protected && self.name.as_bytes().starts_with(b"pin-")
+    }
+
+    /// Whether it is a volume's own. A clone also shows the earlier snapshots of its origin.
+    pub fn was_taken_in(&self, volume: &crate::site::Volume) -> bool {
+        volume.origin.is_none_or(|origin| self.epoch > origin.epoch)
+    }
+}
+
 /// Fails unless the caller owns the volume's root directory.
 pub(crate) fn owner(view: &dyn View, volume: VolumeId, cred: &Cred) -> Result<(), Fail> {
     let root = records::named_inode(view, volume, Ino::ROOT)?;

@@ -40,6 +40,7 @@ pub(super) fn survey_output(home: &Cluster) -> BTreeSet<String> {
     tables(&mut survey, &shell);
     streams(&mut survey, &shell);
     governance(&mut survey, &shell);
+    approvals(&mut survey, &shell);
     tenants(&mut survey, &shell);
     contexts(&mut survey, &shell);
     nodes(&mut survey, &shell, home);
@@ -176,6 +177,14 @@ fn releases(survey: &mut Survey, shell: &Shell) {
     }
 
     survey.run_all(shell, &[("lineage", "/model@1"), ("lineage", "/base@1 --downstream")]);
+}
+
+fn approvals(survey: &mut Survey, shell: &Shell) {
+    for kind in ["dataset", "env", "report", "model"] {
+        survey.run(shell, &format!("{kind} protect"), &format!("/{kind} champion --approvers u:admin"));
+        survey.run(shell, &format!("{kind} propose"), &format!("/{kind} champion 2 -m better"));
+        survey.run(shell, &format!("{kind} erase"), &format!("/{kind}@1 --reason asked"));
+    }
 }
 
 fn servers(survey: &mut Survey, shell: &Shell) {

@@ -1,14 +1,24 @@
 //! The audit trail: two replicated rings of events, so that accesses never displace changes.
 
-use std::ops::ControlFlow;
+mod eviction;
+mod read;
+#[cfg(test)]
+mod tests;
 
+use std::ops::{ControlFlow, Range};
+
+pub(crate) use self::eviction::RingIndex;
+pub(crate) use self::read::note_swap;
+pub use self::read::{page, page_from};
+use super::Counters;
 use super::change::Context;
-use super::{Counters, governs};
-use crate::access::principal::Principal;
 use crate::ids::{TenantId, VolumeId};
+use crate::level::FeatureLevel;
+use crate::machine::has_level;
+use crate::namespace::fail::Fail;
 use crate::namespace::records::{self, damaged};
 use crate::time::Timestamp;
-use crate::view::{View, ViewError};
+use crate::view::{Overlay, View, ViewError};
 use crate::{codec, keys};
 
 /// The events that each ring keeps.
@@ -17,8 +27,8 @@ pub const RING_EVENTS: u64 = 500_000;
 pub const MAX_BATCH: usize = 256;
 /// The longest text of an event, in bytes.
 pub const MAX_TEXT: usize = 1024;
-/// The events that one page examines.
-const PAGE_EVENTS: u64 = 2048;
+/// More than a cluster records. Positions still stay below 2^53, the limit of JSON's integers.
+const MAX_EVENTS_PER_MS: u64 = 1000;
 const FURTHER: &str = " further paths: ";
 
 /// The actions of the ring of accesses. All others are changes.
@@ -82,46 +92,53 @@ impl Event {
     }
 }
 
-pub(super) fn append(cx: &mut Context<'_, '_>, event: Event) {
+pub(super) fn append(cx: &mut Context<'_, '_>, event: Event) -> Result<(), Fail> {
+    let event = event.bounded();
     let changes = event.is_change();
-    let count = if changes { &mut cx.counters.changes } else { &mut cx.counters.accesses };
-    cx.out.put(keys::site_event(changes, *count), codec::encode(&event.bounded()));
-    if let Some(oldest) = count.checked_sub(RING_EVENTS) {
+    let next = if changes { &mut cx.counters.changes } else { &mut cx.counters.accesses };
+    let position = *next;
+    *next += 1;
+
+    cx.out.put(keys::site_event(changes, position), codec::encode(&event));
+    if has_level(cx.out, FeatureLevel::RECOVERY)? {
+        eviction::admit(cx.out, position, &event, RING_EVENTS)?;
+    } else if let Some(oldest) = position.checked_sub(RING_EVENTS) {
         cx.out.remove(keys::site_event(changes, oldest));
     }
-    *count += 1;
+    Ok(())
 }
 
-/// An earlier user may have had the same name. `added` is unknown for users from below feature level 6.
-fn is_own(caller: &Principal, added: Option<Timestamp>, event: &Event) -> bool {
-    caller.name == event.user && caller.sees(event.tenant) && added.is_none_or(|added| added.millis() <= event.time_ms)
+/// Moves the next positions on to the clock, so that a cursor from before a restore skips no new event.
+pub(crate) fn advance(out: &mut Overlay<'_>, now: Timestamp) -> Result<(), ViewError> {
+    let lowest = u64::try_from(now.millis()).unwrap_or(0).saturating_mul(MAX_EVENTS_PER_MS);
+    let mut counters = Counters::read(out)?;
+    counters.changes = counters.changes.max(lowest);
+    counters.accesses = counters.accesses.max(lowest);
+    out.put(keys::site_counters(), codec::encode(&counters));
+    Ok(())
 }
 
-/// The events of a ring before the position `before`, oldest first, and the position of the page before them; 0 if none
-/// of that is as new as `since_ms`. Users see their own events, and governors those of their tenant.
-///
-/// # Errors
-/// The store failed, or a record does not decode.
-pub fn page(
+fn scan(
     view: &dyn View,
-    caller: Option<&Principal>,
     changes: bool,
-    before: u64,
-    since_ms: i64,
-) -> Result<(Vec<Event>, u64), ViewError> {
-    let added = caller.map_or(Ok(None), |caller| records::get(view, &keys::site_user_since(caller.id)))?;
-    let counters = Counters::read(view)?;
-    let end = before.min(if changes { counters.changes } else { counters.accesses });
-    let (start, mut events, mut any_recent) = (end.saturating_sub(PAGE_EVENTS), Vec::new(), false);
-    records::scan(view, (keys::site_event(changes, start), keys::site_event(changes, end)), |key, value| {
-        let event: Event = codec::decode(value).map_err(|err| damaged(key, &err))?;
-        any_recent |= event.time_ms >= since_ms;
-        if event.time_ms >= since_ms
-            && caller.is_none_or(|caller| governs(caller, event.tenant) || is_own(caller, added, &event))
-        {
-            events.push(event);
-        }
-        Ok(ControlFlow::Continue(()))
+    range: Range<u64>,
+    mut each: impl FnMut(u64, Event) -> ControlFlow<()>,
+) -> Result<(), ViewError> {
+    if range.is_empty() {
+        return Ok(());
+    }
+
+    records::scan(view, (keys::site_event(changes, range.start), keys::site_event(changes, range.end)), |key, value| {
+        let position = key.last_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
+        Ok(each(position, codec::decode(value).map_err(|err| damaged(key, &err))?))
+    })
+}
+
+fn first_in(view: &dyn View, changes: bool, range: Range<u64>) -> Result<Option<(u64, Event)>, ViewError> {
+    let mut first = None;
+    scan(view, changes, range, |position, event| {
+        first = Some((position, event));
+        ControlFlow::Break(())
     })?;
-    Ok((events, if any_recent { start } else { 0 }))
+    Ok(first)
 }

@@ -1,0 +1,90 @@
+//! `protect`, `propose` and `erase`.
+
+use serde_json::json;
+use weft_client::governance::Expr;
+use weft_dataops::governance::inbox::Item;
+use weft_dataops::release::{ErasePlan, Ref, Releases};
+
+use super::text::{fields, plain};
+use super::{print, warn};
+use crate::commands::governance::access::summary;
+use crate::failure::{Doing, Failure};
+use crate::output;
+
+/// Without approvers, ends the protection.
+pub(super) async fn protect(
+    releases: &Releases,
+    path: &str,
+    alias: &str,
+    approvers: Option<Expr>,
+    json: bool,
+) -> Result<(), Failure> {
+    let shown = approvers.as_ref().map(Expr::to_string);
+    releases.protect(path, alias, approvers).await.doing("change the protection")?;
+
+    let alias = alias.trim_start_matches('@');
+    print(json, &json!({ "path": path, "alias": alias, "approvers": shown }), || match &shown {
+        Some(approvers) if approvers.is_empty() => format!("nobody moves {}@{alias} now\n", plain(path)),
+        Some(approvers) => format!("only {approvers} may move {}@{alias} now\n", plain(path)),
+        None => format!("{}@{alias} is no longer protected\n", plain(path)),
+    })
+}
+
+pub(super) async fn list_protections(releases: &Releases, path: &str, json: bool) -> Result<(), Failure> {
+    let all = releases.protections(path).await.doing("list the protected aliases")?;
+    let rows = all
+        .iter()
+        .map(|(alias, approvers)| json!({ "path": path, "alias": alias, "approvers": approvers.to_string() }));
+    if all.is_empty() && !json {
+        output::note("no alias is protected");
+    }
+    print(json, &rows.collect::<Vec<_>>(), || {
+        all.iter().map(|(alias, approvers)| format!("{alias}: {approvers}\n")).collect()
+    })
+}
+
+pub(super) async fn propose(
+    releases: &Releases,
+    path: &str,
+    alias: &str,
+    to: &Ref,
+    message: &str,
+    json: bool,
+) -> Result<(), Failure> {
+    let item = Item::Proposal(releases.propose(path, alias, to, message).await.doing("propose")?);
+    print(json, &item, || summary(&item) + "\n")
+}
+
+/// Without a reason, only shows what would happen.
+pub(super) async fn erase(
+    releases: &Releases,
+    path: &str,
+    version: u64,
+    reason: Option<&str>,
+    json: bool,
+) -> Result<(), Failure> {
+    let plan = match reason {
+        Some(reason) => releases.erase(path, version, reason).await,
+        None => releases.plan_erase(path, version).await,
+    };
+    let plan = plan.doing("erase")?;
+    warn(&plan.warnings);
+
+    let mut shown = json!(plan);
+    shown["erased"] = json!(reason.is_some());
+    print(json, &shown, || erasure(&plan, if reason.is_some() { "erased" } else { "would erase" }))
+}
+
+fn erasure(plan: &ErasePlan, verb: &str) -> String {
+    let aliases = plan.aliases.iter().map(|alias| ("  alias", alias.clone()));
+    let affected = plan.affected.iter().map(|release| ("  affects", release.clone()));
+    let holders = plan.holders.iter().map(|each| ("  still held by", format!("{} {}", each.kind.name(), each.name)));
+
+    let rows = fields(aliases.chain(affected).chain(holders));
+    let end = if plan.holders.is_empty() && plan.warnings.is_empty() {
+        "no snapshot, pin, clone or mirror holds its bytes\n"
+    } else {
+        ""
+    };
+    format!("{verb} {}@{}\n{rows}{end}", plain(&plan.path), plan.version)
+}

@@ -1,0 +1,72 @@
+//! Where else a path's contents may be. Manifests name their inputs by path, and a rollback or a promotion gives that
+//! path to another volume. The caller confirms each candidate, by a digest or by the name of a pin.
+
+use weft_client::fs::Fs;
+use weft_client::{Ino, Refusal, Volume};
+
+use crate::error::{At, Error, Result};
+use crate::governance::junctions;
+use crate::path::split;
+
+/// The same path in the clones and the kept volumes of its volume.
+pub(crate) async fn in_relatives(fs: &Fs, path: &str) -> Result<Vec<String>> {
+    let Some((top, volume)) = volume_of(fs, path).await? else { return Ok(Vec::new()) };
+    let below = &path[top.len()..];
+    Ok(tops_of_relatives(fs, &volume).await?.into_iter().map(|top| format!("{top}{below}")).collect())
+}
+
+/// Each end of a path, below the volume of `near` and below its relatives. A release that was published in a clone
+/// names paths of that clone, whose name may be gone since its promotion.
+pub(crate) async fn near(fs: &Fs, path: &str, near: &str) -> Result<Vec<String>> {
+    let Some((top, volume)) = volume_of(fs, near).await?.filter(|(top, _)| !top.is_empty()) else {
+        return Ok(Vec::new());
+    };
+    let tops = [vec![top.to_string()], tops_of_relatives(fs, &volume).await?].concat();
+
+    let ends = path.match_indices('/').skip(1).map(|(at, _)| &path[at..]);
+    let all = ends.flat_map(|end| tops.iter().map(move |top| format!("{top}{end}")));
+    Ok(all.filter(|other| other != path).collect())
+}
+
+/// The live volume that a path is in or would be in, and the part of the path that leads to its root.
+async fn volume_of<'a>(fs: &Fs, path: &'a str) -> Result<Option<(&'a str, Volume)>> {
+    let mut top = path.trim_end_matches('/');
+    loop {
+        match fs.locate(format!("{top}/")).await.map_err(Error::from) {
+            Ok(found) if found.found.ino == Ino::ROOT && found.volume.is_live() => {
+                return Ok(Some((top, found.volume)));
+            }
+            Err(error) if !is_unreachable(&error) => return Err(error),
+            _ if top.is_empty() => return Ok(None),
+            _ => top = split(top).0,
+        }
+    }
+}
+
+async fn tops_of_relatives(fs: &Fs, volume: &Volume) -> Result<Vec<String>> {
+    let relatives = volume.relatives().await.at(&volume.info().name)?;
+    if relatives.is_empty() {
+        return Ok(Vec::new());
+    }
+    let tops = junctions::prefixes(fs, relatives.iter().map(Volume::id).collect()).await?;
+    Ok(tops.into_values().filter(|top| top.starts_with('/')).collect())
+}
+
+/// Whether a path leads to nothing that this user can read.
+pub(crate) fn is_unreachable(error: &Error) -> bool {
+    use Refusal::{BadName, Denied, IsDirectory, NameTooLong, NoSlot, NoSnapshot, NotDirectory, TooDeep};
+    let is_bad_path = matches!(
+        error.refusal(),
+        Some(
+            BadName
+                | Denied
+                | IsDirectory { .. }
+                | NameTooLong { .. }
+                | NoSlot { .. }
+                | NoSnapshot { .. }
+                | NotDirectory { .. }
+                | TooDeep
+        )
+    );
+    is_bad_path || error.is_gone()
+}

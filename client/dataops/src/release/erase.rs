@@ -1,0 +1,312 @@
+//! Erasing a version although releases depend on it, and finding what else holds its bytes.
+//!
+//! A governor may have no right to read the version. Everything here works without, except what needs its manifest.
+
+use std::collections::BTreeSet;
+
+use serde::Serialize;
+use weft_client::fs::Fs;
+use weft_client::governance::governs;
+use weft_client::{Attr, Found, Ino, Refusal, Volume};
+
+use super::ledger::{Ledger, STAGING};
+use super::{Content, Input, Manifest, Reference, Releases};
+use crate::catalog::Catalog;
+use crate::error::{At, Error, Result, optional};
+use crate::governance::time;
+use crate::path::{self, join};
+
+/// What erasing a version affects, and what it leaves.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct ErasePlan {
+    /// The path that holds the version.
+    pub path: String,
+    /// Its number.
+    pub version: u64,
+    /// The aliases that point to it. `latest` moves back, and the others are removed.
+    pub aliases: Vec<String>,
+    /// The releases that were made from it, directly or not, each as `PATH@VERSION`.
+    pub affected: Vec<String>,
+    /// What still holds its bytes afterwards.
+    pub holders: Vec<Holder>,
+    /// What could not be checked or done.
+    pub warnings: Vec<String>,
+}
+
+/// Something that holds bytes of a version.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Holder {
+    /// What it is.
+    pub kind: HolderKind,
+    /// `VOLUME@SNAPSHOT`, `VOLUME`, `SITE:VOLUME`, `PATH@VERSION` or a path.
+    pub name: String,
+}
+
+/// The kinds of [`Holder`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum HolderKind {
+    /// A snapshot that has the version.
+    Snapshot,
+    /// Such a snapshot that keeps the inputs of a release.
+    Pin,
+    /// A related volume that has the version: a clone, an origin, or one that a rollback has kept.
+    Clone,
+    /// A mirror of a volume that has it.
+    Mirror,
+    /// Another version of the path with one of the same files.
+    Version,
+    /// What the version was made from.
+    Input,
+}
+
+/// Who erased a version, and when.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Erasure {
+    /// The governor's name.
+    pub by: String,
+    /// In RFC 3339, by the cluster's clock.
+    pub time: String,
+}
+
+impl HolderKind {
+    /// In lower case.
+    pub fn name(self) -> &'static str {
+        match self {
+            HolderKind::Snapshot => "snapshot",
+            HolderKind::Pin => "pin",
+            HolderKind::Clone => "clone",
+            HolderKind::Mirror => "mirror",
+            HolderKind::Version => "version",
+            HolderKind::Input => "input",
+        }
+    }
+}
+
+impl Erasure {
+    /// The latest erasure of a version. A mirror knows it only from the path's history.
+    pub(crate) async fn find(fs: &Fs, path: &str, version: u64, digest: Option<&str>) -> Result<Option<Erasure>> {
+        let mut all = fs.client().erasures(path, version).await?;
+        let is_recorded = !all.is_empty();
+        all.retain(|each| each.digest.is_empty() || digest.is_none_or(|digest| digest == each.digest));
+        if is_recorded {
+            return Ok(all.pop().map(|found| Erasure { by: found.user, time: time(found.time) }));
+        }
+
+        let Some(ledger) = permitted(optional(Ledger::open(fs, path).await))?.flatten() else { return Ok(None) };
+        ledger.erasure(version).await
+    }
+}
+
+impl Releases {
+    /// What [`Releases::erase`] would do or, for a version that is gone, what still holds it. For governors.
+    pub async fn plan_erase(&self, path: &str, version: u64) -> Result<ErasePlan> {
+        let ledger = self.ledger_to_erase(path).await?;
+        let manifest = permitted(optional(Manifest::read(&self.fs, &join(&ledger.path, version)).await))?.flatten();
+        ledger.plan_erase(&ledger.tree(version).await?, manifest.as_ref()).await
+    }
+
+    /// Removes a version, its aliases and its files, although releases depend on it. Their lineage then says who erased
+    /// it. For governors. If it is interrupted, it can be called again.
+    pub async fn erase(&self, path: &str, version: u64, reason: &str) -> Result<ErasePlan> {
+        let ledger = self.ledger_to_erase(path).await?;
+        let path = &ledger.path;
+        let tree = ledger.tree(version).await?;
+        if tree.attr.is_none() && Erasure::find(&self.fs, path, version, None).await?.is_none() {
+            let remedy = "--dry-run lists what still holds its bytes";
+            return Err(Error::NotFound(format!("{path}@{version} has been retired: {remedy}")));
+        }
+
+        let manifest = permitted(optional(Manifest::read(&self.fs, &join(path, version)).await))?.flatten();
+        let mut plan = ledger.plan_erase(&tree, manifest.as_ref()).await?;
+
+        let mut erasure = weft_client::releases::Erasure::default();
+        erasure.path = path.clone();
+        erasure.version = version;
+        erasure.digest = manifest.as_ref().map(|manifest| manifest.info.digest.clone()).unwrap_or_default();
+        ledger.volume.erase_version(self.fs.cred(), ledger.ino, &erasure, reason).await.at(path)?;
+
+        if let Some((manifest, attr)) = manifest.as_ref().zip(tree.attr.as_ref()) {
+            plan.warnings.extend(ledger.release_pins(attr, &manifest.info).await?);
+        }
+        // An entry may describe the erased version, so it must not stay as it is.
+        let catalog = Catalog::new(self.fs.clone());
+        if !catalog.refresh(path).await.is_empty() && optional(catalog.remove(path).await)?.is_some() {
+            plan.warnings.push(format!("{path} was taken out of the catalog: `weft catalog add` lists it again"));
+        }
+        Ok(plan)
+    }
+
+    /// A governor may be unable to read which kind it holds.
+    pub(super) async fn ledger_to_govern(&self, path: &str) -> Result<Ledger> {
+        if let Some(ledger) = permitted(self.ledger(path).await)? {
+            return Ok(ledger);
+        }
+
+        let path = path::canonicalize(&self.fs, &path::normalize(path)?).await?;
+        let dir = self.fs.locate(&path).await?;
+        Ok(Ledger { fs: self.fs.clone(), path, volume: dir.volume, ino: dir.found.ino, kind: self.kind })
+    }
+
+    async fn ledger_to_erase(&self, path: &str) -> Result<Ledger> {
+        let ledger = self.ledger_to_govern(path).await?;
+        let caller = self.fs.client().governance().await?.caller;
+        if caller.is_some_and(|caller| !governs(&caller, ledger.volume.info().tenant)) {
+            let why = "only the roles admin and governance erase a version, each in its own tenant".into();
+            return Err(weft_client::Error::from(Refusal::NotTrusted { why }).into());
+        }
+        if !ledger.volume.is_live() {
+            return Err(Error::Invalid(format!("{} is in a snapshot, which can only be deleted whole", ledger.path)));
+        }
+        Ok(ledger)
+    }
+}
+
+/// The directory of a version.
+struct Tree {
+    version: u64,
+    ino: Ino,
+    /// `None` once it is gone from this volume.
+    attr: Option<Attr>,
+}
+
+impl Ledger {
+    async fn tree(&self, version: u64) -> Result<Tree> {
+        let trash = join(&join(&self.path, STAGING), format!("trash-erased-{version}"));
+        let attr = match optional(self.version_dir(version).await)? {
+            None => permitted(optional(self.fs.metadata(trash).await))?.flatten(),
+            attr => attr,
+        };
+        if let Some(attr) = attr {
+            return Ok(Tree { version, ino: attr.ino, attr: Some(attr) });
+        }
+
+        let last = permitted(self.last_record_of(version).await)?.flatten();
+        let ino = last.and_then(|(_, record)| record.removed_directory());
+        let ino = ino.ok_or_else(|| Error::NotFound(format!("{} has no version {version}", self.path)))?;
+        Ok(Tree { version, ino: Ino(ino), attr: None })
+    }
+
+    async fn plan_erase(&self, tree: &Tree, manifest: Option<&Manifest>) -> Result<ErasePlan> {
+        let mut plan = ErasePlan { path: self.path.clone(), version: tree.version, ..ErasePlan::default() };
+        plan.aliases = permitted(self.names().await)?.unwrap_or_default().aliases_of(tree.version);
+        self.find_descendants(tree, manifest, &mut plan).await?;
+
+        let relatives = self.volume.relatives().await.at(&self.path)?;
+        for volume in [self.volume.clone()].into_iter().chain(relatives) {
+            match permitted(self.holders_in(&volume, tree).await)? {
+                Some(holders) => plan.holders.extend(holders),
+                None => plan.warnings.push(format!("you may not examine volume {}", volume.info().name)),
+            }
+        }
+
+        match manifest {
+            Some(manifest) => plan.holders.extend(self.holders_by_content(manifest).await?),
+            None => {
+                let unknown = "its aliases, its inputs and other versions with its files are not listed";
+                plan.warnings.push(format!("the version is gone, or you may not read it: {unknown}"));
+            }
+        }
+        Ok(plan)
+    }
+
+    /// Breadth first.
+    async fn find_descendants(&self, tree: &Tree, manifest: Option<&Manifest>, plan: &mut ErasePlan) -> Result<()> {
+        let digest = manifest.map(|manifest| manifest.info.digest.as_str());
+        let mut found = self.dependents_of(tree.version, tree.ino, digest).await?;
+        let mut known: BTreeSet<String> = found.iter().map(Reference::to_string).collect();
+
+        let mut next = 0;
+        while let Some(Reference { path, at }) = found.get(next).cloned() {
+            next += 1;
+            let further = async {
+                let ledger = Ledger::open(&self.fs, &path).await?;
+                ledger.dependents(ledger.resolve(&at).await?).await
+            };
+            let Some(further) = permitted(optional(further.await))? else {
+                plan.warnings.push(format!("you may not read {path}@{at}: what was made from it is not listed"));
+                continue;
+            };
+            found.extend(further.into_iter().flatten().filter(|each| known.insert(each.to_string())));
+        }
+        plan.affected = found.iter().map(Reference::to_string).collect();
+        Ok(())
+    }
+
+    async fn holders_in(&self, volume: &Volume, tree: &Tree) -> Result<Vec<Holder>> {
+        let cred = self.fs.cred();
+        let name = &volume.info().name;
+        // A clone numbers its versions and its inodes by itself.
+        let is_it =
+            |found: &Attr| found.ino == tree.ino && tree.attr.as_ref().is_none_or(|own| own.btime == found.btime);
+        let has_tree = async |volume: &Volume| match volume
+            .lookup(cred, self.ino, path::name(&tree.version.to_string())?)
+            .await
+            .at(name)
+        {
+            Err(error) if error.is_gone() || matches!(error.refusal(), Some(Refusal::NotDirectory { .. })) => Ok(false),
+            found => Result::<_>::Ok(matches!(found?, Found::Inode(attr) if is_it(&attr))),
+        };
+
+        let mut holders = Vec::new();
+        let is_live = has_tree(volume).await?;
+        if is_live && volume.id() != self.volume.id() {
+            holders.push(Holder { kind: HolderKind::Clone, name: name.clone() });
+        }
+
+        for snapshot in volume.snapshots(cred).await.at(name)? {
+            if snapshot.was_taken_in(volume.info()) && has_tree(&volume.at(&snapshot)).await? {
+                let kind = if snapshot.is_pin() { HolderKind::Pin } else { HolderKind::Snapshot };
+                holders.push(Holder { kind, name: format!("{name}@{}", snapshot.name) });
+            }
+        }
+
+        if is_live || !holders.is_empty() {
+            for mirror in volume.mirror_state(cred).await.at(name)?.followers {
+                holders
+                    .push(Holder { kind: HolderKind::Mirror, name: format!("{}:{}", mirror.site_name, mirror.volume) });
+            }
+        }
+        Ok(holders)
+    }
+
+    async fn holders_by_content(&self, erased: &Manifest) -> Result<Vec<Holder>> {
+        let sums = |manifest: &Manifest| -> BTreeSet<String> {
+            let of_file = |content: &Content| match content {
+                Content::File { size: 1.., sha256, .. } => Some(sha256.clone()),
+                _ => None,
+            };
+            manifest.files.iter().filter_map(|entry| of_file(&entry.content)).collect()
+        };
+
+        let own = sums(erased);
+        let mut holders = Vec::new();
+        for version in self.versions().await?.into_iter().filter(|other| *other != erased.info.version) {
+            let other = permitted(optional(Manifest::read(&self.fs, &join(&self.path, version)).await))?.flatten();
+            if other.is_some_and(|other| !sums(&other).is_disjoint(&own)) {
+                holders.push(Holder { kind: HolderKind::Version, name: format!("{}@{version}", self.path) });
+            }
+        }
+
+        for input in &erased.info.inputs {
+            let name = match input {
+                Input::Release(id) => id.to_string(),
+                Input::Snapshot { snapshot_path, .. } => snapshot_path.clone(),
+            };
+            holders.push(Holder { kind: HolderKind::Input, name });
+        }
+        Ok(holders)
+    }
+}
+
+/// `None` if this user is denied.
+pub(super) fn permitted<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(error) if error.refusal() == Some(&Refusal::Denied) => Ok(None),
+        result => result.map(Some),
+    }
+}

@@ -1,0 +1,101 @@
+//! What the cluster enforces for releases beyond their seals: protected aliases, proposals and erasure. They need
+//! [`crate::FeatureLevel::RECOVERY`]. `weft_dataops` has the same by path.
+
+use weft_core::entry::Cred;
+pub use weft_core::governance::erasures::Erasure;
+pub use weft_core::governance::proposals::{AliasMove, Proposal};
+pub use weft_core::governance::protection::Protection;
+use weft_core::governance::{Expr, GovernAnswer, GovernAsk, VolumeAsk};
+use weft_core::ids::Ino;
+use weft_core::refusal::Refusal;
+
+use crate::client::Client;
+use crate::error::Result;
+use crate::governance::{is_too_new, unexpected};
+use crate::volume::Volume;
+
+/// What to do if a volume that is to be deleted or replaced holds releases, or their pinned inputs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum HeldReleases {
+    /// The servers refuse, with EBUSY. Those of Weft 0.2 do not check.
+    #[default]
+    Keep,
+    /// Go ahead. The audit trail says that they were discarded.
+    Discard,
+}
+
+impl Client {
+    /// The proposals that the caller made, may decide or governs, oldest first. Each comes with whether the caller may
+    /// decide it.
+    pub async fn proposals(&self) -> Result<Vec<(Proposal, bool)>> {
+        match self.ask(GovernAsk::Proposals).await {
+            Ok(GovernAnswer::Proposals(all)) => Ok(all),
+            Ok(_) => Err(unexpected()),
+            Err(error) if is_too_new(&error) => Ok(Vec::new()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The protected aliases in all volumes that the caller governs, each with the name of its volume.
+    pub async fn governed_protections(&self) -> Result<Vec<(String, Protection)>> {
+        let mut found = Vec::new();
+        for volume in self.volumes().await? {
+            match self.ask(GovernAsk::Protections { slot: volume.slot, path: None }).await {
+                Ok(GovernAnswer::Protections(all)) => found.extend(all.into_iter().map(|it| (volume.name.clone(), it))),
+                Ok(_) => return Err(unexpected()),
+                Err(error) if is_too_new(&error) || error.refusal() == Some(&Refusal::Denied) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(found)
+    }
+
+    /// The erasures of a version of a path, oldest first. A path that was deleted and made again may have several.
+    pub async fn erasures(&self, path: &str, version: u64) -> Result<Vec<Erasure>> {
+        match self.ask(GovernAsk::Erasures { path: path.into(), version }).await {
+            Ok(GovernAnswer::Erasures(all)) => Ok(all),
+            Ok(_) => Err(unexpected()),
+            Err(error) if is_too_new(&error) => Ok(Vec::new()),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+impl Volume {
+    /// Lets only `approvers` move an alias in a directory of releases. `None` ends that.
+    ///
+    /// # Errors
+    /// EACCES unless the caller governs the volume, is an approver already or, for a new protection, owns the directory.
+    pub async fn protect_alias(&self, cred: &Cred, dir: Ino, alias: &str, approvers: Option<Expr>) -> Result<()> {
+        self.ask(cred, VolumeAsk::Protect { dir, alias: alias.into(), approvers }).await.map(drop)
+    }
+
+    /// The protected aliases in a directory of releases.
+    ///
+    /// # Errors
+    /// EACCES unless the caller may read the directory, or governs it.
+    pub async fn protections(&self, cred: &Cred, dir: Ino) -> Result<Vec<Protection>> {
+        match self.ask(cred, VolumeAsk::Protections(dir)).await {
+            Ok(GovernAnswer::Protections(all)) => Ok(all),
+            Ok(_) => Err(unexpected()),
+            Err(error) if is_too_new(&error) => Ok(Vec::new()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Removes a version from a directory of releases, with its aliases and files, whatever depends on it. The caller
+    /// sets the path, version and digest of `erasure`. Idempotent.
+    ///
+    /// # Errors
+    /// EACCES unless the caller governs the volume.
+    pub async fn erase_version(&self, cred: &Cred, dir: Ino, erasure: &Erasure, reason: &str) -> Result<()> {
+        loop {
+            match self.ask(cred, VolumeAsk::Erase { dir, erasure: erasure.clone(), reason: reason.into() }).await? {
+                GovernAnswer::Erasing { more: true } => {}
+                GovernAnswer::Erasing { more: false } => return Ok(()),
+                _ => return Err(unexpected()),
+            }
+        }
+    }
+}

@@ -1,0 +1,246 @@
+//! Erases a version for a governor, who may have no right to change it: the leader makes each change as root.
+//!
+//! The version first becomes trash, as when it is retired, and its files are then removed in rounds. Every step can be
+//! repeated.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt, TryStreamExt, stream};
+use tokio::time::Instant;
+use weft_core::access::guard::{self, Target};
+use weft_core::entry::{Command, Cred};
+use weft_core::governance::audit::MAX_TEXT;
+use weft_core::governance::erasures::Erasure;
+use weft_core::governance::{Change, governs};
+use weft_core::ids::{ClientId, Ino, VolumeId};
+use weft_core::machine;
+use weft_core::name::Name;
+use weft_core::namespace::inode::{Dirent, Kind};
+use weft_core::namespace::lease::Requester;
+use weft_core::namespace::op::Op;
+use weft_core::namespace::query::{Answer, ListedEntry, Query};
+use weft_core::namespace::switch::{Expect, Revision, Source, Switch};
+use weft_core::refusal::Refusal;
+
+use super::Request;
+use super::aliases::LATEST;
+use crate::meta::Group;
+
+/// How long one request removes files.
+const ROUND: Duration = Duration::from_millis(500);
+const RECALL_TIMEOUT: Duration = Duration::from_secs(10);
+const PAGE_ENTRIES: u32 = 256;
+const CONCURRENCY: usize = 32;
+
+impl Request<'_> {
+    /// Returns whether files are left.
+    pub(super) async fn erase(
+        &self,
+        group: &Arc<Group>,
+        cred: &Cred,
+        dir: Ino,
+        mut erasure: Erasure,
+        reason: String,
+    ) -> Result<bool, Refusal> {
+        if self.enforcer.key_store.is_some() && !governs(self.user, self.tenant()) {
+            let why = "only the roles admin and governance erase a version, each in its own tenant";
+            return Err(Refusal::NotTrusted { why: why.into() });
+        }
+        if reason.trim().is_empty() || reason.len() > MAX_TEXT {
+            return Err(Refusal::Invalid { why: format!("an erasure needs a reason of at most {MAX_TEXT} bytes") });
+        }
+        self.changeable_ledger(group, cred, dir).await?;
+
+        let root = AsRoot { group, volume: self.volume };
+        let version = Name::parse(erasure.version.to_string())?;
+        let trash = Name::parse(format!("trash-erased-{version}"))?;
+        let staging = root.child(dir, &Name::parse(".staging")?).await?.ok_or(Refusal::NoEntry)?;
+
+        if root.child(dir, &version).await?.is_some() {
+            erasure.tenant = self.tenant();
+            erasure.time = self.enforcer.clock.now().secs;
+            erasure.user = if self.user.name.is_empty() { format!("uid {}", cred.uid) } else { self.user.name.clone() };
+            let note = format!("erase by {}", erasure.user);
+            let user = erasure.user.clone();
+            // The record counts only once the version is gone, so it can come first.
+            self.enforcer.reporter.change(Change::Erased(erasure)).await?;
+
+            let source = Source::Entry { parent: dir, name: version.clone() };
+            let to_trash = Switch { parent: staging, name: trash.clone(), expect: Expect::Any, source, note };
+            root.retire(dir, &version, to_trash).await?;
+            tokio::spawn(finish(group.clone(), self.volume, staging, trash.clone()));
+
+            let target = Target { epoch: None, ino: dir, name: Some(version) };
+            if let Some(mut event) = self.event(group, &target, "release-erased", reason) {
+                event.user = user;
+                self.record(event).await;
+            }
+        }
+        root.remove_tree(staging, trash, Instant::now() + ROUND).await
+    }
+}
+
+/// Removes the files also if the client is killed. After a change of leader, only another request does.
+async fn finish(group: Arc<Group>, volume: VolumeId, staging: Ino, trash: Name) {
+    let root = AsRoot { group: &group, volume };
+    while let Ok(true) = root.remove_tree(staging, trash.clone(), Instant::now() + ROUND).await {}
+}
+
+/// A volume, for requests that no permission or policy stops.
+struct AsRoot<'a> {
+    group: &'a Group,
+    volume: VolumeId,
+}
+
+impl AsRoot<'_> {
+    /// Removes the aliases of a version, moves `latest` back, and then makes the switch that takes the version away.
+    async fn retire(&self, dir: Ino, version: &Name, to_trash: Switch) -> Result<(), Refusal> {
+        loop {
+            let (revision, names) = self.names(dir).await?;
+            let mut aliases = Vec::new();
+            for name in names.iter().filter(|name| name.as_bytes().starts_with(b"@")) {
+                if self.group.read_local(|view| guard::links_to(view, self.volume, dir, name, version))? {
+                    aliases.push(name.clone());
+                }
+            }
+
+            let expect = Expect::Directory(revision);
+            let Some(name) = aliases.pop() else {
+                match self.apply(Op::Switch(Box::new(Switch { expect, ..to_trash.clone() }))).await {
+                    Err(Refusal::Changed) => continue,
+                    switched => return switched,
+                }
+            };
+
+            let others = names.iter().filter(|other| *other != version);
+            let newest = others.filter_map(|other| other.to_string().parse::<u64>().ok()).max();
+            let source = match newest.filter(|_| name.as_bytes() == LATEST.as_bytes()) {
+                Some(newest) => Source::Symlink { target: newest.to_string().into() },
+                None => Source::Nothing,
+            };
+            let switch = Switch { parent: dir, name, expect, source, note: to_trash.note.clone() };
+            let moved = match self.apply(Op::Switch(Box::new(switch.clone()))).await {
+                // Only removals are exempt from the quota.
+                Err(Refusal::QuotaExceeded) => {
+                    self.apply(Op::Switch(Box::new(Switch { source: Source::Nothing, ..switch }))).await
+                }
+                moved => moved,
+            };
+            match moved {
+                Err(Refusal::Changed) => {}
+                moved => moved?,
+            }
+        }
+    }
+
+    /// Removes a sealed tree, depth first. Returns whether a part is left at the deadline.
+    async fn remove_tree(&self, parent: Ino, name: Name, deadline: Instant) -> Result<bool, Refusal> {
+        let Some(top) = self.child(parent, &name).await? else { return Ok(false) };
+        let mut path = vec![Level { parent, name, ino: top }];
+        let mut has_removed = false;
+        while let Some(dir) = path.last() {
+            if has_removed && Instant::now() >= deadline {
+                return Ok(true);
+            }
+
+            match self.remove_some(dir).await {
+                Ok(Progress::Descend(below)) => path.push(below),
+                Ok(Progress::Files) => has_removed = true,
+                // The path's next publisher empties the trash too.
+                Ok(Progress::Gone) | Err(Refusal::NoEntry | Refusal::NoInode { .. }) => {
+                    has_removed = true;
+                    path.pop();
+                }
+                Err(refusal) => return Err(refusal),
+            }
+        }
+        Ok(false)
+    }
+
+    async fn remove_some(&self, dir: &Level) -> Result<Progress, Refusal> {
+        self.apply(Op::Discard { dir: dir.ino }).await?;
+        let (_, entries) = self.page(dir.ino, None).await?;
+        let directory = |entry: &ListedEntry| match entry.dirent {
+            Dirent::Inode { ino, kind: Kind::Directory } => Some(ino),
+            _ => None,
+        };
+
+        let files: Vec<Name> =
+            entries.iter().filter(|entry| directory(entry).is_none()).map(|entry| entry.name.clone()).collect();
+        if !files.is_empty() {
+            let unlink = |name| async move {
+                match self.apply(Op::Unlink { parent: dir.ino, name }).await {
+                    Err(Refusal::NoEntry) => Ok(()),
+                    unlinked => unlinked,
+                }
+            };
+            stream::iter(files).map(Ok).try_for_each_concurrent(CONCURRENCY, unlink).await?;
+            return Ok(Progress::Files);
+        }
+
+        match entries.first().and_then(|entry| Some((directory(entry)?, entry.name.clone()))) {
+            Some((ino, name)) => Ok(Progress::Descend(Level { parent: dir.ino, name, ino })),
+            None => self.apply(Op::Rmdir { parent: dir.parent, name: dir.name.clone() }).await.map(|()| Progress::Gone),
+        }
+    }
+
+    async fn child(&self, parent: Ino, name: &Name) -> Result<Option<Ino>, Refusal> {
+        match self.query(&Query::Lookup { parent, name: name.clone() }).await {
+            Ok(Answer::Found(weft_core::namespace::query::Found::Inode(attr))) => Ok(Some(attr.ino)),
+            Ok(_) | Err(Refusal::NoEntry) => Ok(None),
+            Err(refusal) => Err(refusal),
+        }
+    }
+
+    /// All names of a directory, and its revision before they were read.
+    async fn names(&self, dir: Ino) -> Result<(Revision, Vec<Name>), Refusal> {
+        let (revision, mut entries) = self.page(dir, None).await?;
+        let mut names = Vec::new();
+        while !entries.is_empty() {
+            names.extend(entries.into_iter().map(|entry| entry.name));
+            entries = self.page(dir, names.last().cloned()).await?.1;
+        }
+        Ok((revision, names))
+    }
+
+    async fn page(&self, dir: Ino, after: Option<Name>) -> Result<(Revision, Vec<ListedEntry>), Refusal> {
+        match self.query(&Query::Readdir { dir, after, limit: PAGE_ENTRIES, with_attrs: false }).await? {
+            Answer::Entries { entries, dir, .. } => Ok(((&dir).into(), entries)),
+            _ => Err(Refusal::Unknown { why: "a listing had no entries".into() }),
+        }
+    }
+
+    async fn query(&self, query: &Query) -> Result<Answer, Refusal> {
+        loop {
+            match self.group.read(|view| machine::query(view, self.volume, ClientId(0), &Cred::root(), query)).await? {
+                Err(Refusal::Leased { volume, dir }) => {
+                    let requester = Requester { client: None, changes: false };
+                    self.group.recall_dir(volume, dir, requester, Instant::now() + RECALL_TIMEOUT).await?;
+                }
+                answer => return answer,
+            }
+        }
+    }
+
+    async fn apply(&self, op: Op) -> Result<(), Refusal> {
+        self.group.propose(None, Command::Op { volume: self.volume, op }).await.map(drop)
+    }
+}
+
+/// A directory on the way down.
+struct Level {
+    parent: Ino,
+    name: Name,
+    ino: Ino,
+}
+
+/// What one step in a directory came to.
+enum Progress {
+    /// Some of its files were removed.
+    Files,
+    /// This subdirectory must go first.
+    Descend(Level),
+    /// It was empty, and has been removed.
+    Gone,
+}

@@ -1,0 +1,89 @@
+//! Keeps a volume with releases from being deleted or replaced by mistake, on the leader of the system group. Seals
+//! bind only within a volume.
+
+use std::time::Duration;
+
+use weft_core::entry::Cred;
+use weft_core::ids::Ino;
+use weft_core::limits::MAX_READDIR;
+use weft_core::namespace::query::{Answer, Query};
+use weft_core::namespace::snapshot::Snapshot;
+use weft_core::refusal::Refusal;
+use weft_core::site::Volume;
+use weft_proto::convert::{self, Envelope};
+use weft_proto::pb::meta_client::MetaClient;
+use weft_proto::status;
+
+use super::lead::ClusterLeader;
+
+/// It is less than a forwarding node waits for the reply.
+const TIMEOUT: Duration = Duration::from_millis(1200);
+
+/// What is to become of a volume.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fate {
+    /// It is kept under another name, with its pins.
+    Replaced,
+    Deleted,
+}
+
+/// With `keep`, fails if releases would lose their versions or their inputs. Otherwise returns what the audit record
+/// says about them. A volume whose group is lost can then still be deleted.
+pub(super) async fn check(leader: &ClusterLeader, volume: &Volume, fate: Fate, keep: bool) -> Result<String, Refusal> {
+    if volume.deleting {
+        return Ok(String::new());
+    }
+
+    let found = tokio::time::timeout(TIMEOUT, held(leader, volume, fate)).await;
+    match found.unwrap_or(Err(Refusal::Busy { retry_after_ms: 200 })) {
+        Ok(None) => Ok(String::new()),
+        Ok(Some(what)) if keep => Err(Refusal::InUse { why: format!("volume {} holds {what}", volume.name) }),
+        Ok(Some(what)) => Ok(format!("; discarded {what}")),
+        Err(refusal) if keep => Err(refusal),
+        Err(_) => Ok("; it may have held releases".into()),
+    }
+}
+
+async fn held(leader: &ClusterLeader, volume: &Volume, fate: Fate) -> Result<Option<&'static str>, Refusal> {
+    let root = query(leader, volume, &Query::Getattr { ino: Ino::ROOT }).await?;
+    if matches!(root, Answer::Attr(root) if root.flags().holds_ledger()) {
+        return Ok(Some("published releases"));
+    }
+    if fate == Fate::Replaced {
+        return Ok(None);
+    }
+
+    let mut after = None;
+    loop {
+        let Answer::Snapshots { snapshots, end } =
+            query(leader, volume, &Query::Snapshots { after, limit: MAX_READDIR }).await?
+        else {
+            return Ok(None);
+        };
+        if snapshots.iter().any(|snapshot: &Snapshot| snapshot.is_pin() && snapshot.was_taken_in(volume)) {
+            return Ok(Some("the pinned inputs of releases"));
+        }
+        after = snapshots.last().map(|last| last.name.clone());
+        if end || after.is_none() {
+            return Ok(None);
+        }
+    }
+}
+
+/// Asks all replicas of the volume's group at once. Only its leader answers.
+async fn query(leader: &ClusterLeader, volume: &Volume, query: &Query) -> Result<Answer, Refusal> {
+    let busy = || Refusal::Busy { retry_after_ms: 200 };
+    let map = leader.map();
+    let peers = leader.peers.get().ok_or_else(busy)?;
+    let replicas = map.group(volume.group).map(|group| &group.replicas).filter(|all| !all.is_empty());
+
+    let asked = replicas.ok_or_else(busy)?.iter().map(|replica| {
+        Box::pin(async move {
+            let envelope = Envelope { cred: Cred::root(), ..Envelope::default() };
+            let request = convert::query_request(envelope, volume.group, volume.id, query);
+            let reply = MetaClient::new(peers.node(replica.node)?).query(request).await;
+            convert::parse_query_reply(reply.map_err(|status| status::from_status(&status))?.into_inner())
+        })
+    });
+    futures::future::select_ok(asked).await.map(|(answer, _)| answer).map_err(|_| busy())
+}

@@ -1,0 +1,92 @@
+//! What a leader must know of a directory of releases, to protect its aliases and to act in it for a user.
+
+use super::paths::{names_to, text};
+use super::{seen, split};
+use crate::access::{self, EXECUTE, WRITE};
+use crate::entry::Cred;
+use crate::ids::{Ino, VolumeId};
+use crate::name::Name;
+use crate::namespace::bindings::mirror_token;
+use crate::namespace::fail::Fail;
+use crate::namespace::flags::Flags;
+use crate::namespace::inode::{Dirent, Kind};
+use crate::namespace::records;
+use crate::refusal::Refusal;
+use crate::view::{View, ViewError};
+
+/// A directory of releases, as one caller finds it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LedgerFacts {
+    /// From the root of its volume, for which it is empty.
+    pub path: String,
+    /// Its owner's uid.
+    pub owner: u32,
+    /// Whether its permissions let the caller change its names.
+    pub is_writable: bool,
+    /// Whether its volume follows another site's.
+    pub is_mirrored: bool,
+}
+
+/// `None` unless `dir` holds releases.
+///
+/// # Errors
+/// The store failed.
+pub fn ledger_facts(
+    view: &dyn View,
+    volume: VolumeId,
+    dir: Ino,
+    cred: &Cred,
+) -> Result<Option<LedgerFacts>, ViewError> {
+    let find = || {
+        let layers = seen(view, volume, None)?;
+        let inode = records::inode(&layers, volume, dir)?;
+        if !inode.flags().has(Flags::LEDGER) {
+            return Err(Refusal::NoEntry.into());
+        }
+
+        Ok::<_, Fail>(LedgerFacts {
+            path: text(&names_to(&layers, volume, dir)?),
+            owner: inode.uid,
+            is_writable: access::may(cred, &inode, WRITE | EXECUTE).is_ok(),
+            is_mirrored: mirror_token(view, volume)?.is_some(),
+        })
+    };
+    Ok(split(find())?.ok())
+}
+
+/// The directory for the links to a version's dependents, and the version's name.
+///
+/// # Errors
+/// The store failed.
+pub fn dependents_of(
+    view: &dyn View,
+    volume: VolumeId,
+    version: Ino,
+) -> Result<Result<(Ino, Name), Refusal>, ViewError> {
+    let find = || {
+        let layers = seen(view, volume, None)?;
+        let ledger = records::inode(&layers, volume, version)?.parent;
+        let is_ledger = records::inode(&layers, volume, ledger)?.flags().has(Flags::LEDGER);
+        let links = records::dirent(&layers, volume, ledger, &Name::parse(".dependents")?)?;
+        match (links, names_to(&layers, volume, version)?.pop()) {
+            (Some(Dirent::Inode { ino, .. }), Some(name)) if is_ledger => Ok((ino, name)),
+            _ => Err(Refusal::NoEntry.into()),
+        }
+    };
+    split(find())
+}
+
+/// Whether the entry `link` of a directory is a symlink to `target`.
+///
+/// # Errors
+/// The store failed.
+pub fn links_to(view: &dyn View, volume: VolumeId, dir: Ino, link: &Name, target: &Name) -> Result<bool, ViewError> {
+    let Ok(layers) = split(seen(view, volume, None))? else { return Ok(false) };
+    match records::dirent(&layers, volume, dir, link)? {
+        Some(Dirent::Inode { ino, kind: Kind::Symlink }) => {
+            Ok(records::named_inode(&layers, volume, ino)?.target == target.as_bytes())
+        }
+        _ => Ok(false),
+    }
+}

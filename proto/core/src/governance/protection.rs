@@ -1,0 +1,128 @@
+//! Protected aliases: only a protection's approvers move its alias. Others make a [proposal](super::proposals).
+//!
+//! A protection belongs to a volume's slot and to a path in it. It therefore outlasts a rollback and the deletion of
+//! the path, and does not hold in a clone until that is promoted.
+
+use super::change::{Context, refused};
+use super::{Expr, audit, governs};
+use crate::access::principal::{Principal, check_name};
+use crate::ids::{SlotId, VolumeId};
+use crate::namespace::fail::Fail;
+use crate::refusal::Refusal;
+use crate::site::{Volume, records};
+use crate::view::{Overlay, View, ViewError};
+use crate::{codec, keys};
+
+/// The protections of a volume are one record, which travels with each offer to a mirror.
+const MAX_BYTES: u64 = 256 << 10;
+
+/// Who may move an alias.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Protection {
+    /// The directory of the releases, from the root of its volume.
+    pub path: String,
+    /// Without `@`.
+    pub alias: String,
+    /// The users that move it, and decide proposals.
+    pub approvers: Expr,
+}
+
+/// A user's change of a protection, as the leader of the volume's group passes it on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ProtectionUpdate {
+    pub(crate) volume: VolumeId,
+    pub(crate) path: String,
+    pub(crate) alias: String,
+    /// `None` ends the protection.
+    pub(crate) approvers: Option<Expr>,
+    /// Whether the user owns the directory.
+    pub(crate) is_owner: bool,
+}
+
+impl ProtectionUpdate {
+    /// Protects an alias or, without `approvers`, ends its protection. `is_owner` says whether the user owns `path`.
+    pub fn new(volume: VolumeId, path: String, alias: String, approvers: Option<Expr>, is_owner: bool) -> Self {
+        ProtectionUpdate { volume, path, alias, approvers, is_owner }
+    }
+}
+
+impl Protection {
+    /// Checks that a user may move or remove the alias.
+    ///
+    /// # Errors
+    /// [`Refusal::NotTrusted`].
+    pub fn check_move(&self, user: &Principal) -> Result<(), Refusal> {
+        let Protection { alias, approvers, .. } = self;
+        if approvers.matches(user) {
+            return Ok(());
+        }
+
+        let remedy = "ask them with `weft model propose`";
+        let why = format!("the alias {alias} is protected, and only its approvers ({approvers}) move it: {remedy}");
+        Err(Refusal::NotTrusted { why })
+    }
+}
+
+/// The protections of the volume in a slot.
+///
+/// # Errors
+/// The store failed, or the record does not decode.
+pub fn list(view: &dyn View, slot: SlotId) -> Result<Vec<Protection>, ViewError> {
+    Ok(records::get(view, &keys::site_protections(slot))?.unwrap_or_default())
+}
+
+pub(super) fn find(view: &dyn View, slot: SlotId, path: &str, alias: &str) -> Result<Option<Protection>, ViewError> {
+    Ok(list(view, slot)?.into_iter().find(|each| each.path == path && each.alias == alias))
+}
+
+/// A path's owner hands an alias over. From then on, its approvers decide who moves it. Governors may do both.
+pub(super) fn update(cx: &mut Context<'_, '_>, update: &ProtectionUpdate) -> Result<(), Fail> {
+    let ProtectionUpdate { path, alias, approvers, is_owner, .. } = update;
+    let volume = volume(cx.out, update.volume)?;
+    check_name(alias)?;
+
+    let old = find(cx.out, volume.slot, path, alias)?.map(|old| old.approvers);
+    let user = cx.user()?;
+    match &old {
+        _ if old == *approvers => return Ok(()),
+        _ if governs(user, volume.tenant) => {}
+        Some(old) if !old.matches(user) => {
+            let who = format!("its approvers ({old}) and the governors of its volume");
+            return Err(refused(format!("the alias {alias} is protected: only {who} change that")));
+        }
+        None if !is_owner => {
+            return Err(refused("only the path's owner and the governors of its volume protect an alias".into()));
+        }
+        Some(_) | None => {}
+    }
+
+    let mut all = list(cx.out, volume.slot)?;
+    all.retain(|each| each.path != *path || each.alias != *alias);
+    all.extend(approvers.clone().map(|approvers| Protection { path: path.clone(), alias: alias.clone(), approvers }));
+    store(cx.out, volume.slot, all)?;
+
+    let event = match approvers {
+        Some(approvers) => cx.event(volume.tenant, "alias-protected", format!("approvers `{approvers}`")),
+        None => cx.event(volume.tenant, "alias-unprotected", String::new()),
+    };
+    audit::append(cx, audit::Event { volume: volume.id, path: format!("{path}/@{alias}"), ..event })
+}
+
+/// Gives a mirror the protections of its source.
+pub(super) fn mirror(out: &mut Overlay<'_>, id: VolumeId, protections: &[Protection]) -> Result<(), Fail> {
+    let slot = volume(out, id)?.slot;
+    store(out, slot, protections.to_vec())
+}
+
+pub(super) fn volume(view: &dyn View, id: VolumeId) -> Result<Volume, Fail> {
+    Ok(records::volume(view, id)?.ok_or_else(|| Refusal::NoVolume { what: id.to_string() })?)
+}
+
+fn store(out: &mut Overlay<'_>, slot: SlotId, all: Vec<Protection>) -> Result<(), Fail> {
+    let encoded = codec::encode(&all);
+    Refusal::check_size("the list of a volume's protected aliases", encoded.len() as u64, MAX_BYTES)?;
+    out.put(keys::site_protections(slot), encoded);
+    Ok(())
+}

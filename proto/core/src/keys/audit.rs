@@ -1,0 +1,50 @@
+//! The keys of the audit trail's indexes. `ring` is true for that of changes, and `user` is the hash of a name.
+
+use bytes::Bytes;
+
+use super::{Key, SITE, prefixed};
+use crate::ids::VolumeId;
+
+fn index(ring: bool, part: u8) -> Key {
+    Key::of(SITE).u8(169).u8(ring.into()).u8(part)
+}
+
+/// The state of a ring's indexes.
+pub(crate) fn site_ring_index(ring: bool) -> Bytes {
+    index(ring, 1).done()
+}
+
+/// The number of a user's events.
+pub(crate) fn site_user_event_count(ring: bool, user: u64) -> Bytes {
+    index(ring, 2).u64(user).done()
+}
+
+/// The positions of a user's events.
+pub(crate) fn site_user_events(ring: bool, user: u64) -> (Bytes, Bytes) {
+    prefixed(&index(ring, 3).u64(user).done())
+}
+
+/// One of [`site_user_events`].
+pub(crate) fn site_user_event(ring: bool, user: u64, position: u64) -> Bytes {
+    index(ring, 3).u64(user).u64(position).done()
+}
+
+/// The users, from the one with the most events on.
+pub(crate) fn site_busiest_users(ring: bool) -> (Bytes, Bytes) {
+    prefixed(&index(ring, 4).done())
+}
+
+/// One of [`site_busiest_users`].
+pub(crate) fn site_busiest_user(ring: bool, count: u64, user: u64) -> Bytes {
+    index(ring, 4).u64(!count).u64(user).done()
+}
+
+/// The slots that a volume has left.
+pub(crate) fn site_former_slots(volume: VolumeId) -> (Bytes, Bytes) {
+    prefixed(&Key::of(SITE).u8(170).u64(volume.0).done())
+}
+
+/// One of [`site_former_slots`].
+pub(crate) fn site_former_slot(volume: VolumeId, until_ms: u64) -> Bytes {
+    Key::of(SITE).u8(170).u64(volume.0).u64(until_ms).done()
+}
