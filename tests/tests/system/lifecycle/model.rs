@@ -1,12 +1,18 @@
-//! Who may read and change what, as the guide to policies describes it.
+//! The volumes, and who may read and change their files, as the guide to policies describes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+
+use super::contents::{Contents, Facts};
 
 /// The volume that all others are made from.
 pub(super) const MAIN: &str = "v";
 /// Each policy has the name of the one user, beside the administrator, that it lets read and write.
 pub(super) const USERS: [&str; 2] = ["ana", "ben"];
+/// That of those users and of all volumes.
+pub(super) const TENANT: &str = "acme";
+/// The administrator of another tenant.
+pub(super) const OUTSIDER: &str = "eve";
 
 /// The number of the file or directory at each path in a volume. Files are those with an extension.
 pub(super) type Tree = BTreeMap<PathBuf, u64>;
@@ -27,14 +33,23 @@ pub(super) struct Rule {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Volume {
     pub(super) tree: Tree,
-    pub(super) snapshots: Vec<(String, Tree)>,
+    pub(super) contents: Contents,
+    pub(super) snapshots: Vec<Snapshot>,
     pub(super) rules: Vec<Rule>,
     /// It was the main volume before a rollback or a promotion, and is only read.
     pub(super) is_kept: bool,
 }
 
+#[derive(Clone, Debug)]
+pub(super) struct Snapshot {
+    pub(super) name: String,
+    pub(super) tree: Tree,
+    pub(super) contents: Contents,
+}
+
 #[derive(Debug)]
 pub(super) struct Model {
+    pub(super) facts: Facts,
     pub(super) volumes: BTreeMap<String, Volume>,
     last_number: u64,
 }
@@ -91,7 +106,7 @@ impl Volume {
 
 impl Model {
     pub(super) fn new() -> Model {
-        Model { volumes: BTreeMap::from([(MAIN.into(), Volume::default())]), last_number: 0 }
+        Model { facts: Facts::default(), volumes: BTreeMap::from([(MAIN.into(), Volume::default())]), last_number: 0 }
     }
 
     pub(super) fn next_number(&mut self) -> u64 {
@@ -149,7 +164,8 @@ impl Model {
     pub(super) fn clone_snapshot(&mut self, nth: usize, name: &str) {
         let mut clone = self.volumes[MAIN].clone();
         clone.snapshots.truncate(nth + 1);
-        clone.tree = clone.snapshots[nth].1.clone();
+        clone.tree = clone.snapshots[nth].tree.clone();
+        clone.contents = clone.snapshots[nth].contents.clone();
         self.volumes.insert(name.into(), clone);
     }
 

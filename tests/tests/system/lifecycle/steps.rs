@@ -6,11 +6,11 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 
-use super::model::{MAIN, Model, Policies, USERS, allows, is_file};
+use super::model::{MAIN, Model, Policies, Snapshot, USERS, allows, is_file};
 
-const MAX_VOLUMES: usize = 4;
+const MAX_VOLUMES: usize = 3;
 const MAX_SNAPSHOTS: usize = 2;
-const MAX_FILES: usize = 6;
+const MAX_FILES: usize = 4;
 
 /// A command, and what it must lead to.
 pub(super) struct Step {
@@ -20,19 +20,33 @@ pub(super) struct Step {
     pub(super) error: Option<&'static str>,
     /// The action that the audit trail must have once more.
     pub(super) recorded: Option<&'static str>,
+    /// The offset that the consumer group commits afterwards.
+    pub(super) commit: Option<usize>,
+    /// Whether the path of the main volume then leads elsewhere, or becomes writable.
+    pub(super) swaps: bool,
+}
+
+impl Default for Step {
+    fn default() -> Step {
+        Step { user: "admin", command: String::new(), error: None, recorded: None, commit: None, swaps: false }
+    }
 }
 
 impl Step {
-    fn by_admin(command: String, recorded: Option<&'static str>) -> Option<Step> {
-        Some(Step { user: "admin", command, error: None, recorded })
+    pub(super) fn by_admin(command: String, recorded: Option<&'static str>) -> Option<Step> {
+        Some(Step { command, recorded, ..Step::default() })
+    }
+
+    fn swap(command: String) -> Option<Step> {
+        Some(Step { command, recorded: Some("volume-promoted"), swaps: true, ..Step::default() })
     }
 }
 
 /// Chooses steps in one volume.
-struct Chooser<'a> {
-    model: &'a mut Model,
-    rng: &'a mut SmallRng,
-    volume: String,
+pub(super) struct Chooser<'a> {
+    pub(super) model: &'a mut Model,
+    pub(super) rng: &'a mut SmallRng,
+    pub(super) volume: String,
 }
 
 /// Draws steps until one is possible.
@@ -40,7 +54,7 @@ pub(super) fn next(model: &mut Model, rng: &mut SmallRng) -> Step {
     loop {
         let writable = model.volumes.iter().filter(|(_, volume)| !volume.is_kept).map(|(name, _)| name.clone());
         let volume = writable.choose(rng).unwrap();
-        let kind = rng.random_range(0..24);
+        let kind = rng.random_range(0..50);
         let mut chooser = Chooser { model, rng, volume };
         let step = match kind {
             0..4 => chooser.mkdir(),
@@ -50,18 +64,31 @@ pub(super) fn next(model: &mut Model, rng: &mut SmallRng) -> Step {
             15..17 => chooser.attach(),
             17..19 => chooser.detach(),
             19..21 => chooser.snapshot(),
-            21 => chooser.fork(false),
-            22 => chooser.fork(true),
-            _ => chooser.promote(),
+            21..23 => chooser.fork(false),
+            23 => chooser.fork(true),
+            24..26 => chooser.promote(),
+            26 => chooser.delete_clone(),
+            27..29 => chooser.publish_dataset(),
+            29..34 => chooser.publish_model(),
+            34..36 => chooser.retire_model(),
+            36..38 => chooser.retire_dataset(),
+            38 => chooser.erase(),
+            39 => chooser.protect(),
+            40..43 => chooser.move_champion(),
+            43..46 => chooser.produce(),
+            46..48 => chooser.commit(),
+            48 => chooser.govern_topic(),
+            _ => chooser.set_quota(),
         };
         if let Some(step) = step {
+            model.note_ended();
             return step;
         }
     }
 }
 
 impl Chooser<'_> {
-    fn existing(&mut self, is_wanted: impl Fn(&Path) -> bool) -> Option<PathBuf> {
+    pub(super) fn existing(&mut self, is_wanted: impl Fn(&Path) -> bool) -> Option<PathBuf> {
         self.model.volumes[&self.volume].tree.keys().filter(|path| is_wanted(path)).choose(self.rng).cloned()
     }
 
@@ -73,7 +100,7 @@ impl Chooser<'_> {
         (has_parent && !tree.contains_key(path)).then(|| path.into())
     }
 
-    fn at(&self, path: &Path) -> String {
+    pub(super) fn at(&self, path: &Path) -> String {
         format!("/{}/{}", self.volume, path.display())
     }
 
@@ -84,7 +111,7 @@ impl Chooser<'_> {
         if is_allowed {
             change(self.model, &self.volume);
         }
-        Some(Step { user, command, error: (!is_allowed).then_some("permission denied"), recorded: None })
+        Some(Step { user, command, error: (!is_allowed).then_some("permission denied"), ..Step::default() })
     }
 
     fn create(&mut self, command: String, path: PathBuf, number: u64) -> Option<Step> {
@@ -134,7 +161,7 @@ impl Chooser<'_> {
         let command = format!("weft mv {} {}", self.at(&from), self.at(&to));
         let volume = &self.model.volumes[&self.volume];
         if !volume.policies(from.parent()?).is_subset(&volume.policies(&to)) {
-            return Some(Step { user: "admin", command, error: Some(""), recorded: None });
+            return Some(Step { command, error: Some(""), ..Step::default() });
         }
         let needed = &volume.to_replace(&from) | &volume.to_replace(&to);
         self.write(command, &needed, |model, volume| model.rename(volume, &from, &to))
@@ -157,7 +184,7 @@ impl Chooser<'_> {
         let command = format!("weft policy detach {policy} {}", self.at(&path));
         match self.model.detach(&self.volume, policy, &path) {
             true => Step::by_admin(command, Some("policy-detached")),
-            false => Some(Step { user: "admin", command, error: Some("cannot detach"), recorded: None }),
+            false => Some(Step { command, error: Some("cannot detach"), ..Step::default() }),
         }
     }
 
@@ -167,13 +194,13 @@ impl Chooser<'_> {
         if main.snapshots.len() == MAX_SNAPSHOTS || !main.tree.keys().any(|path| is_file(path)) {
             return None;
         }
-        main.snapshots.push((name.clone(), main.tree.clone()));
+        main.snapshots.push(Snapshot { name: name.clone(), tree: main.tree.clone(), contents: main.contents.clone() });
         Step::by_admin(format!("weft snapshot create {MAIN}@{name}"), None)
     }
 
     /// Clones a snapshot, or rolls back to one.
     fn fork(&mut self, rolls_back: bool) -> Option<Step> {
-        let snapshots = self.model.volumes[MAIN].snapshots.iter().map(|(name, _)| name.clone());
+        let snapshots = self.model.volumes[MAIN].snapshots.iter().map(|snapshot| snapshot.name.clone());
         let (nth, snapshot) =
             snapshots.enumerate().choose(self.rng).filter(|_| self.model.volumes.len() < MAX_VOLUMES)?;
         let name = format!("c{}", self.model.next_number());
@@ -183,12 +210,23 @@ impl Chooser<'_> {
         }
 
         self.model.promote(&name);
-        Step::by_admin(format!("weft snapshot rollback {MAIN}@{snapshot} --keep {name}"), Some("volume-promoted"))
+        Step::swap(format!("weft snapshot rollback {MAIN}@{snapshot} --keep {name} --discard-releases"))
     }
 
     fn promote(&mut self) -> Option<Step> {
         let name = Some(&self.volume).filter(|name| *name != MAIN)?;
         self.model.promote(name);
-        Step::by_admin(format!("weft volume promote {name} --as {MAIN}"), Some("volume-promoted"))
+        Step::swap(format!("weft volume promote {name} --as {MAIN} --discard-releases"))
+    }
+
+    fn delete_clone(&mut self) -> Option<Step> {
+        let name = Some(&self.volume).filter(|name| *name != MAIN)?;
+        let command = format!("weft volume delete {name} --yes");
+        if self.rng.random() {
+            return Some(Step { command, error: Some("--discard-releases"), ..Step::default() });
+        }
+
+        self.model.volumes.remove(name);
+        Step::by_admin(format!("{command} --discard-releases"), Some("volume-deleted"))
     }
 }

@@ -1,0 +1,109 @@
+//! The releases and the topic of a volume in the model. Each version and each record holds a number of its own.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::model::Model;
+
+/// Paths in each volume.
+pub(super) const MODELS: &str = "models/m";
+pub(super) const DATASETS: &str = "sets/d";
+pub(super) const STREAMS: &str = "streams";
+
+/// What a snapshot keeps, beside the files.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Contents {
+    pub(super) models: Ledger,
+    pub(super) datasets: Ledger,
+    pub(super) champion: u64,
+    pub(super) records: Vec<u64>,
+    /// The committed offset of the one consumer group.
+    pub(super) offset: usize,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Ledger {
+    /// The number that each version holds.
+    pub(super) versions: BTreeMap<u64, u64>,
+    /// Even if it is retired.
+    highest: u64,
+}
+
+/// What a model was made from, by the number that it holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Input {
+    Dataset(u64),
+    File(u64),
+}
+
+/// What no rollback takes back.
+#[derive(Debug, Default)]
+pub(super) struct Facts {
+    /// By the model's number.
+    pub(super) inputs: BTreeMap<u64, Input>,
+    /// The models that no volume had at some time. A rollback may bring one back, but not its inputs.
+    pub(super) ended: BTreeSet<u64>,
+    /// The datasets that were erased somewhere.
+    pub(super) erased: BTreeSet<u64>,
+    /// The highest version that each path in the cluster has had.
+    pub(super) highest: BTreeMap<String, u64>,
+    pub(super) is_protected: bool,
+    /// The one user, beside the administrator, that may read the topic.
+    pub(super) stream_policy: Option<&'static str>,
+    pub(super) quota_gib: u64,
+}
+
+impl Contents {
+    pub(super) fn ledger(&mut self, path: &str) -> &mut Ledger {
+        if path == MODELS { &mut self.models } else { &mut self.datasets }
+    }
+}
+
+impl Ledger {
+    pub(super) fn holds(&self, number: u64) -> bool {
+        self.versions.values().any(|its| *its == number)
+    }
+}
+
+impl Model {
+    /// Returns the new version, and the number that it holds.
+    pub(super) fn publish(&mut self, volume: &str, path: &str) -> (u64, u64) {
+        let number = self.next_number();
+        let highest = self.facts.highest.entry(format!("/{volume}/{path}")).or_default();
+        let ledger = self.volumes.get_mut(volume).unwrap().contents.ledger(path);
+
+        *highest = ledger.highest.max(*highest) + 1;
+        ledger.highest = *highest;
+        ledger.versions.insert(*highest, number);
+        (*highest, number)
+    }
+
+    pub(super) fn has_model(&self, number: u64) -> bool {
+        self.volumes.values().any(|volume| volume.contents.models.holds(number))
+    }
+
+    pub(super) fn copies_of_dataset(&self, number: u64) -> usize {
+        self.volumes.values().filter(|volume| volume.contents.datasets.holds(number)).count()
+    }
+
+    pub(super) fn is_used(&self, dataset: u64) -> bool {
+        self.facts.inputs.iter().any(|(model, input)| *input == Input::Dataset(dataset) && self.has_model(*model))
+    }
+
+    /// Call it after each step.
+    pub(super) fn note_ended(&mut self) {
+        let ended: Vec<u64> = self.facts.inputs.keys().copied().filter(|model| !self.has_model(*model)).collect();
+        self.facts.ended.extend(ended);
+    }
+
+    /// A mirror has one volume, without its snapshots.
+    pub(super) fn keep_only(&mut self, name: &str) {
+        self.volumes.retain(|other, _| other == name);
+        self.volume(name).snapshots.clear();
+        self.facts.highest.clear();
+
+        let is_there = |input: &Input| matches!(input, Input::Dataset(number) if self.copies_of_dataset(*number) > 0);
+        let without: Vec<u64> =
+            self.facts.inputs.iter().filter(|(_, input)| !is_there(input)).map(|(model, _)| *model).collect();
+        self.facts.ended.extend(without);
+    }
+}

@@ -1,0 +1,143 @@
+//! The random steps with releases, the topic and the quota.
+
+use rand::Rng;
+use rand::seq::{IndexedRandom, IteratorRandom};
+
+use super::contents::{Contents, DATASETS, Input, MODELS, STREAMS};
+use super::model::{MAIN, USERS, is_file};
+use super::steps::{Chooser, Step};
+
+const MAX_VERSIONS: usize = 3;
+/// The user that may move a protected champion.
+const APPROVER: &str = USERS[1];
+
+impl Chooser<'_> {
+    fn contents(&mut self) -> &mut Contents {
+        &mut self.model.volume(&self.volume).contents
+    }
+
+    fn path(&self, ledger: &str) -> String {
+        format!("/{}/{ledger}", self.volume)
+    }
+
+    /// A version, and the number that it holds.
+    fn version(&mut self, ledger: &str) -> Option<(u64, u64)> {
+        let versions = self.contents().ledger(ledger).versions.clone();
+        versions.into_iter().choose(self.rng)
+    }
+
+    pub(super) fn publish_dataset(&mut self) -> Option<Step> {
+        if self.contents().datasets.versions.len() >= MAX_VERSIONS {
+            return None;
+        }
+        let (_, number) = self.model.publish(&self.volume, DATASETS);
+        let command = format!("echo {number} >answer; weft dataset publish answer {}", self.path(DATASETS));
+        Step::by_admin(command, Some("release-published"))
+    }
+
+    /// The users may only read the datasets, which must give no warning.
+    pub(super) fn publish_model(&mut self) -> Option<Step> {
+        if self.contents().models.versions.len() >= MAX_VERSIONS {
+            return None;
+        }
+        let (user, input, source) = if self.rng.random() {
+            let (version, number) = self.version(DATASETS)?;
+            (*USERS.choose(self.rng)?, Input::Dataset(number), format!("{}@{version}", self.path(DATASETS)))
+        } else {
+            let file = self.existing(is_file)?;
+            ("admin", Input::File(self.model.volumes[&self.volume].tree[&file]), self.at(&file))
+        };
+
+        let (_, number) = self.model.publish(&self.volume, MODELS);
+        self.model.facts.inputs.insert(number, input);
+        let publish = format!("weft model publish answer {} --input {source}", self.path(MODELS));
+        let command = format!("echo {number} >answer; {publish} 2>&1 >/dev/null | (! grep .)");
+        Some(Step { user, command, recorded: Some("release-published"), ..Step::default() })
+    }
+
+    pub(super) fn retire_model(&mut self) -> Option<Step> {
+        let (version, _) = self.version(MODELS)?;
+        if version == self.contents().champion {
+            return None;
+        }
+        self.contents().models.versions.remove(&version);
+        Step::by_admin(format!("weft model retire {}@{version}", self.path(MODELS)), Some("release-retired"))
+    }
+
+    pub(super) fn retire_dataset(&mut self) -> Option<Step> {
+        let (version, number) = self.version(DATASETS)?;
+        let command = format!("weft dataset retire {}@{version}", self.path(DATASETS));
+        if self.model.is_used(number) {
+            // One of several copies may go, unless it is the one that a model names.
+            let is_last = self.model.copies_of_dataset(number) == 1;
+            return is_last.then(|| Step { command, error: Some("is used by"), ..Step::default() });
+        }
+
+        self.contents().datasets.versions.remove(&version);
+        Step::by_admin(command, Some("release-retired"))
+    }
+
+    pub(super) fn erase(&mut self) -> Option<Step> {
+        let (version, number) = self.version(DATASETS)?;
+        self.contents().datasets.versions.remove(&version);
+        self.model.facts.erased.insert(number);
+        let command = format!("weft dataset erase {}@{version} --reason asked", self.path(DATASETS));
+        Step::by_admin(command, Some("release-erased"))
+    }
+
+    pub(super) fn protect(&mut self) -> Option<Step> {
+        self.model.facts.is_protected ^= true;
+        let (option, action) = match self.model.facts.is_protected {
+            true => (format!("--approvers u:{APPROVER}"), "alias-protected"),
+            false => ("--remove".into(), "alias-unprotected"),
+        };
+        Step::by_admin(format!("weft model protect /{MAIN}/{MODELS} champion {option}"), Some(action))
+    }
+
+    pub(super) fn move_champion(&mut self) -> Option<Step> {
+        let (version, _) = self.version(MODELS)?;
+        if version == self.contents().champion {
+            return None;
+        }
+        let user = *USERS.choose(self.rng)?;
+        let arguments = format!("{} champion {version}", self.path(MODELS));
+        let mut command = format!("weft model alias {arguments}");
+
+        if self.volume == MAIN && self.model.facts.is_protected && user != APPROVER {
+            if self.rng.random() {
+                return Some(Step { user, command, error: Some("is protected"), ..Step::default() });
+            }
+            let approve = format!("WEFT_CREDENTIAL={APPROVER} xargs weft access approve");
+            command = format!("weft model propose {arguments} -m better | cut -d: -f1 | cut -c4- | {approve}");
+        }
+        self.contents().champion = version;
+        Some(Step { user, command, recorded: Some("alias-set"), ..Step::default() })
+    }
+
+    pub(super) fn produce(&mut self) -> Option<Step> {
+        let number = self.model.next_number();
+        self.contents().records.push(number);
+        Step::by_admin(format!("weft stream produce t --streams {} <<<{number}", self.path(STREAMS)), None)
+    }
+
+    pub(super) fn commit(&mut self) -> Option<Step> {
+        let main = &mut self.model.volume(MAIN).contents;
+        main.offset = (main.offset + 1..=main.records.len()).choose(self.rng)?;
+        let command = format!(": the group commits offset {} over Kafka", main.offset);
+        Some(Step { command, commit: Some(main.offset), ..Step::default() })
+    }
+
+    pub(super) fn govern_topic(&mut self) -> Option<Step> {
+        let (verb, action, policy) = match self.model.facts.stream_policy.take() {
+            Some(policy) => ("detach", "policy-detached", policy),
+            None => ("attach", "policy-attached", *self.model.facts.stream_policy.insert(USERS.choose(self.rng)?)),
+        };
+        Step::by_admin(format!("weft policy {verb} {policy} /{MAIN}/{STREAMS}/t"), Some(action))
+    }
+
+    pub(super) fn set_quota(&mut self) -> Option<Step> {
+        let gib = self.rng.random_range(1..10);
+        self.model.facts.quota_gib = gib;
+        Step::by_admin(format!("weft volume quota {MAIN} --bytes {gib}GiB"), Some("volume-limited"))
+    }
+}

@@ -1,0 +1,158 @@
+//! A cluster with the model's tenants, users and policies, and the processes that keep running beside it.
+
+use std::collections::BTreeMap;
+use std::process::Child;
+
+use weft_client::fs::Fs;
+use weft_client::{Connector, process_cred};
+use weft_dataops::governance::audit::{Cursor, Filter, Follower};
+use weft_tests::{Cluster, Mount, Shell, ends, free_port, signal, wait_for};
+
+use super::contents::{MODELS, STREAMS};
+use super::model::{MAIN, OUTSIDER, TENANT, USERS};
+use super::protocols::{Kafka, Key};
+use super::steps::Step;
+
+/// A model server that answers with the model's one file. A minimal Debian system has Perl.
+const SERVER: &str = r#"use IO::Socket::INET;
+my ($dir, $port) = @ARGV;
+my $listener = IO::Socket::INET->new(LocalAddr => "127.0.0.1:$port", Listen => 16, ReuseAddr => 1) or die;
+open my $file, "<", "$dir/answer" or die;
+my $answer = <$file>;
+$SIG{PIPE} = "IGNORE";
+while (my $client = $listener->accept) {
+    while (<$client>) { last if /^\r?$/ }
+    print $client "HTTP/1.0 200 OK\r\nContent-Length: ", length $answer, "\r\n\r\n", $answer;
+}
+"#;
+
+/// The commands so far, which it prints if the test fails.
+pub(super) struct Script(pub(super) Vec<String>);
+
+impl Drop for Script {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            weft_tests::say(&self.0.join("\n"));
+        }
+    }
+}
+
+pub(super) struct Site {
+    processes: Vec<Process>,
+    /// By user.
+    pub(super) mounts: BTreeMap<&'static str, Mount>,
+    pub(super) cluster: Cluster,
+    pub(super) shell: Shell,
+    pub(super) admin: Fs,
+    pub(super) trail: Follower,
+    pub(super) keys: BTreeMap<&'static str, Key>,
+    pub(super) s3_port: u16,
+    pub(super) kafka_port: u16,
+    pub(super) endpoint_port: u16,
+}
+
+struct Process(Child);
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        // An endpoint must stop its model servers.
+        signal(self.0.id(), libc::SIGTERM);
+        ends(&mut self.0);
+    }
+}
+
+impl Site {
+    pub(super) async fn new(cluster: Cluster, script: &mut Script) -> Site {
+        let connector = Connector::from_env_or(Some(&cluster.connect()), cluster.credential()).unwrap();
+        let admin = Fs::new(connector.connect().await.unwrap(), process_cred());
+        let mut site = Site {
+            processes: Vec::new(),
+            mounts: BTreeMap::new(),
+            shell: cluster.shell(),
+            cluster,
+            trail: Follower::new(admin.clone(), &Filter::default(), Cursor::default()).unwrap(),
+            admin,
+            keys: BTreeMap::new(),
+            s3_port: free_port(),
+            kafka_port: free_port(),
+            endpoint_port: free_port(),
+        };
+
+        site.run(script, format!("weft tenant create {TENANT}; weft tenant create other"));
+        site.run(script, format!("weft user add {OUTSIDER} --tenant other --role admin --uids '*' --out {OUTSIDER}"));
+        site.run(script, "weft policy create sets --read p --write u:admin".into());
+        for user in USERS {
+            let who = format!("'u:admin | u:{user}'");
+            site.run(script, format!("weft user add {user} --tenant {TENANT} --uids '*' --out {user}"));
+            site.run(script, format!("weft policy create {user} --read {who} --write {who}"));
+        }
+
+        for user in ["admin", USERS[0], USERS[1], OUTSIDER] {
+            let key = site.shell.json(&as_user(user, "weft key create --json"));
+            let field = |name: &str| key[name].as_str().unwrap().to_string();
+            site.keys.insert(user, Key { id: field("access_key"), secret: field("secret_key") });
+        }
+        site
+    }
+
+    /// Starts the gateway, the endpoint and, if asked, a mount for each user.
+    pub(super) fn serve(&mut self, script: &mut Script, mounts: bool) {
+        std::fs::write(self.shell.directory.join("server.pl"), SERVER).unwrap();
+        let Site { s3_port, kafka_port, endpoint_port, .. } = *self;
+        for command in [
+            format!("weft gateway --s3 :{s3_port} --kafka :{kafka_port} --streams /{MAIN}/{STREAMS}"),
+            format!(
+                "weft model serve /{MAIN}/{MODELS} --listen :{endpoint_port} -- perl $PWD/server.pl {{dir}} {{port}}"
+            ),
+        ] {
+            script.0.push(format!("{command} &"));
+            self.processes.push(Process(self.shell.command(&format!("exec {command} &>>served.log")).spawn().unwrap()));
+        }
+
+        for user in [USERS[0], USERS[1], OUTSIDER].into_iter().filter(|_| mounts) {
+            self.mounts.insert(user, self.cluster.mount_as(Some(&self.shell.directory.join(user))));
+        }
+    }
+
+    pub(super) fn run(&self, script: &mut Script, command: String) {
+        self.take(script, &Step { command, ..Step::default() });
+    }
+
+    pub(super) fn take(&self, script: &mut Script, step: &Step) {
+        let command = as_user(step.user, &step.command);
+        script.0.push(format!("{command}{}", if step.error.is_some() { "    # fails" } else { "" }));
+        let earlier = step.swaps.then(|| self.kafka());
+
+        match step.error {
+            Some(cause) => self.shell.fails(&command, cause),
+            None => drop(self.shell.run(&command)),
+        }
+        if let Some(offset) = step.commit {
+            wait_for("the commit", || self.kafka().commit(offset).is_ok_and(|committed| committed.is_ok()));
+        }
+        // Until then, the gateway would store a commit in the volume that was replaced.
+        if let Some(mut earlier) = earlier {
+            wait_for("the gateway to start again", || earlier.committed().is_err());
+        }
+    }
+
+    /// A new connection of a user.
+    pub(super) async fn connect(&self, user: &str) -> Fs {
+        let credential = self.shell.directory.join(user);
+        let connector = Connector::from_env_or(Some(&self.cluster.connect()), Some(&credential)).unwrap();
+        Fs::new(connector.connect().await.unwrap(), process_cred())
+    }
+
+    fn kafka(&self) -> Kafka {
+        let mut connection = None;
+        wait_for("the gateway", || {
+            connection = Kafka::log_in(self.kafka_port, &self.keys["admin"]).ok();
+            connection.is_some()
+        });
+        connection.unwrap()
+    }
+}
+
+fn as_user(user: &str, command: &str) -> String {
+    if user == "admin" { command.into() } else { format!("(export WEFT_CREDENTIAL={user}; {command})") }
+}
