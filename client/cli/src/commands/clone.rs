@@ -72,8 +72,11 @@ pub(crate) async fn promote(
             return Err(failure.hint(format!("name the volume to swap with: weft volume promote {name} --as OTHER")));
         }
     };
-    guard_releases(&client.volume(&of).await.doing(&doing)?, discard_releases, &doing).await?;
+    let former = client.volume(&of).await.doing(&doing)?;
+    guard_releases(&former, discard_releases, &doing).await?;
+
     client.promote_with(&volume, &of, held_releases(discard_releases)).await.doing(&doing)?;
+    super::swap_settings::swap(&volume, &former, &of).await;
     report_swap(&client, &of, name, json).await?;
     close(&client).await
 }

@@ -31,6 +31,7 @@ mod snapshot;
 mod stat;
 mod status;
 mod stream;
+mod swap_settings;
 mod sync;
 mod table;
 mod ui;

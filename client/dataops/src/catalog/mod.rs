@@ -19,7 +19,7 @@ pub use self::text::decode as decode_text;
 use crate::error::{At, Error, Result, optional};
 use crate::governance::inspect_all;
 use crate::path;
-use crate::release::Ledger;
+use crate::release::{self, Ledger};
 
 /// The kinds of entries.
 pub const KINDS: [&str; 7] = ["model", "dataset", "env", "report", "table", "topic", "directory"];
@@ -159,7 +159,7 @@ impl Catalog {
         };
 
         let here = entries.into_iter().filter(|((slot, _), _)| *slot == volume.info().slot);
-        for (_, entry) in here.filter(|(_, entry)| !entry.versions.is_empty()) {
+        for (_, entry) in here.filter(|(_, entry)| release::Kind::parse(&entry.kind).is_some()) {
             let update = async {
                 // An entry whose directory is gone is not shown, and counts again if the rollback is undone.
                 let Some(ledger) = optional(Ledger::open(&self.fs, &entry.path).await)? else { return Ok(()) };

@@ -83,3 +83,27 @@ fn a_model_from_a_promoted_clone_keeps_its_inputs() {
         assert!(input["problem"].is_null() && input["location"].as_str().unwrap().starts_with("/ml/"), "{input}");
     }
 }
+
+#[test]
+fn a_name_keeps_its_quota_and_schedule_through_a_promotion() {
+    let cluster = Cluster::start(1);
+    let shell = cluster.shell();
+    shell.run(
+        "weft volume create ml; weft snapshot create ml@s; weft volume clone ml@s try
+        weft volume quota ml --bytes 3GiB; weft snapshot schedule ml daily:7; weft volume promote try",
+    );
+    assert!(shell.run("weft volume info ml").contains("quota 3"));
+    assert!(shell.run("weft snapshot schedule ml").contains("daily:7"));
+    assert!(!shell.run("weft snapshot schedule try 2>&1").contains("daily:7"));
+}
+
+#[test]
+fn a_rollback_lists_the_versions_again_after_all_were_retired() {
+    let cluster = Cluster::start(1);
+    let shell = cluster.shell();
+    shell.run(
+        "weft volume create ml; echo rows >f; weft dataset publish f /ml/d; weft snapshot create ml@s
+        weft dataset retire /ml/d@1; weft snapshot rollback ml@s --discard-releases",
+    );
+    assert_eq!(shell.json("weft catalog show /ml/d --json")["versions"], json!([1]));
+}
