@@ -23,7 +23,7 @@ async fn main() {
         shares().await;
     }
     if wanted("guarded") {
-        guarded();
+        guarded().await;
     }
     if wanted("catalog") {
         catalog().await;
@@ -109,25 +109,38 @@ async fn shares() {
     ));
 }
 
-fn guarded() {
+async fn guarded() {
     const WORKLOADS: [(&str, &str); 4] = [
         ("W1, write", "dd if=/dev/zero of=$D/large bs=1M count=1024 conv=fsync status=none"),
         ("W2, cold read", "dd if=$D/large of=/dev/null bs=1M status=none"),
         ("W7, small files", "cp -r small $D; weft sync $D"),
         ("W8, untar", "tar xf tree.tar -C $D; weft sync $D"),
     ];
+    const VOLUMES: [&str; 3] = ["plain", "guarded", "crowded"];
+    const ATTACHMENTS: u32 = 1000;
+
     let mut cluster = Cluster::start_secure(3);
     let shell = cluster.shell();
     make_tree(&shell.directory.join("tree"), 8000, 1).expect("make a tree");
     shell.run(
         "tar cf tree.tar tree; mkdir -p small/{0..9}; for dir in small/*; do head -c 2000K /dev/urandom | split -b 4K - $dir/; done
          weft volume create plain; weft volume create guarded; weft volume quota guarded --bytes 100G
-         weft policy create all --read r:admin --write r:admin; weft policy attach all /guarded",
+         weft policy create all --read r:admin --write r:admin; weft policy attach all /guarded
+         weft volume create crowded; weft policy attach all /crowded",
     );
-    let mut seconds = WORKLOADS.map(|_| [Vec::new(), Vec::new()]);
+    // The workloads run beside the attached directories, which makes their own names the hardest to find.
+    let fs = connect(&cluster, &shell, "owner", "--role admin").await;
+    for nth in 1..ATTACHMENTS {
+        fs.create_dir_all(format!("/crowded/team-{nth}")).await.expect("create a directory");
+        let dir = fs.locate(format!("/crowded/team-{nth}")).await.expect("find it");
+        dir.volume.set_policy(dir.found.ino, "all", true).await.expect("attach the policy");
+    }
+    fs.client().close().await.expect("disconnect");
+
+    let mut seconds = WORKLOADS.map(|_| VOLUMES.map(|_| Vec::new()));
     for round in 0..number("WEFT_ROUNDS", 3) {
         for ((_, script), seconds) in WORKLOADS.iter().zip(&mut seconds) {
-            for (volume, seconds) in ["plain", "guarded"].iter().zip(seconds) {
+            for (volume, seconds) in VOLUMES.iter().zip(seconds) {
                 let mut mount = cluster.mount();
                 let shell = shell.clone().with("D", mount.path.join(format!("{volume}/{round}")));
                 shell.run("mkdir -p $D; sync; echo 1 >/proc/sys/vm/drop_caches || true");
@@ -135,13 +148,14 @@ fn guarded() {
                 mount.unmount();
             }
         }
-        shell.run(&format!("weft rm /plain/{round}/large /guarded/{round}/large"));
+        shell.run(&format!("weft rm /{{plain,guarded,crowded}}/{round}/large"));
     }
     for ((name, _), seconds) in WORKLOADS.iter().zip(seconds) {
-        let [plain, guarded] = seconds.map(median);
+        let [plain, guarded, crowded] = seconds.map(median);
         say(&format!(
-            "{name}: plain {plain:.2} s, guarded {guarded:.2} s: {:.2} (target: at least 0.8)",
-            plain / guarded
+            "{name}: plain {plain:.2} s, guarded {guarded:.2} s: {:.2}, with {ATTACHMENTS} attachments {crowded:.2} s: {:.2}",
+            plain / guarded,
+            plain / crowded
         ));
     }
 }
