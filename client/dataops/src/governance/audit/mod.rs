@@ -109,7 +109,9 @@ impl Selector {
         events.retain(|(_, event)| self.filter.path.as_ref().is_none_or(|dir| concerns(event, dir)));
         events.retain(|(_, event)| !self.is_repeat(event));
         // Pages are nearly in order of time, so only the minutes around this one can recur.
-        if let (Some((_, first)), Some((_, last))) = (events.first(), events.last()) {
+        if let Some((_, first)) = events.first()
+            && let Some((_, last)) = events.last()
+        {
             self.accesses.retain(|its, _| (minute(first) - 2..=minute(last) + 2).contains(its));
         }
         Ok(events)

@@ -214,7 +214,7 @@ impl<'a> Step<'a, '_> {
             names = self.scan_for(ino)?;
         }
 
-        if let ([name], true) = (&names[..], has_one_name) {
+        if has_one_name && let [name] = &names[..] {
             self.index.set_hint(ino, name.clone());
         }
         Ok(names.iter().flat_map(through).collect())
