@@ -204,3 +204,13 @@ impl File {
         &self.volume().client.shared
     }
 }
+
+/// A virtual extended attribute of every file in a mount, which holds its [`identity`]. It is never listed.
+pub const IDENTITY_XATTR: &str = "system.weft.identity";
+
+/// The ids of an inode's cluster, its volume and itself, and `live` or `snapshot`, separated by spaces.
+pub fn identity(volume: &Volume, ino: Ino) -> String {
+    let site = volume.client().cluster_map().site;
+    let view = if volume.is_live() { "live" } else { "snapshot" };
+    format!("{} {} {} {view}", site.0, volume.id().0, ino.0)
+}

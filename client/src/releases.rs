@@ -9,6 +9,7 @@ use weft_core::governance::{Expr, GovernAnswer, GovernAsk, VolumeAsk};
 use weft_core::ids::Ino;
 use weft_core::refusal::Refusal;
 
+use crate::Flags;
 use crate::client::Client;
 use crate::error::Result;
 use crate::governance::{is_too_new, unexpected};
@@ -23,6 +24,15 @@ pub enum HeldReleases {
     Keep,
     /// Go ahead. The audit trail says that they were discarded.
     Discard,
+}
+
+/// The name of the manifest in a version's directory.
+pub const MANIFEST: &str = "weft-release.json";
+
+/// Whether a directory is the top of a sealed tree that is not being removed.
+pub(crate) fn is_version(dir: &crate::Attr) -> bool {
+    let flags = dir.flags();
+    flags.has(Flags::SEALED) && !flags.has(Flags::COUNTED) && !flags.has(Flags::DISCARDED)
 }
 
 impl Client {

@@ -18,6 +18,7 @@ use weft_core::site;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::file::{File, FileState};
+use crate::releases;
 use crate::retry::Retry;
 use crate::servers::Quota;
 use crate::snapshot::VolumeState;
@@ -94,6 +95,9 @@ impl Volume {
     }
 
     /// Lists up to `limit` entries of a directory, sorted by name and starting after `after`.
+    ///
+    /// The [manifest](crate::releases::MANIFEST) of a published version is left out, as `.snapshot` is, so that a
+    /// program that reads every file of the directory does not take it for data.
     pub async fn readdir(
         &self,
         cred: &Cred,
@@ -109,6 +113,9 @@ impl Volume {
                     after = entries.last().map(|last| last.name.clone());
                     if !self.is_live() {
                         entries.retain(|entry| !matches!(entry.dirent, Dirent::Junction(_)));
+                    }
+                    if releases::is_version(&dir) {
+                        entries.retain(|entry| entry.name.as_bytes() != releases::MANIFEST.as_bytes());
                     }
                     for entry in &mut entries {
                         entry.attr = entry.attr.take().map(|attr| self.merged(attr));

@@ -290,3 +290,14 @@ def test_dev_prints_a_working_key(tmp_path):
         finally:
             dev.terminate()
     assert dev.returncode == 0
+
+
+def test_the_manifest_of_a_release_is_not_listed_and_can_be_read(s3, bucket, tmp_path):
+    for name in ("a.json", "z.json"):
+        (tmp_path / name).write_text("{}")
+    weft("dataset", "publish", tmp_path, f"/{bucket}/d")
+
+    for version in ("1", "@latest"):
+        pages = s3.get_paginator("list_objects_v2").paginate(Bucket=bucket, Prefix=f"d/{version}/", MaxKeys=1)
+        assert list(pages.search("Contents[].Key")) == [f"d/{version}/a.json", f"d/{version}/z.json"]
+    assert json.loads(read(s3, bucket, "d/1/weft-release.json"))["version"] == 1

@@ -1,6 +1,7 @@
 //! Extended attributes.
 
 use bytes::{Bytes, BytesMut};
+use weft_client::mount::{IDENTITY_XATTR, identity};
 use weft_client::{SetAttr, XattrMode, XattrName};
 
 use super::{AtimePolicy, FsResult, SYNC_XATTR, State};
@@ -60,6 +61,9 @@ impl State {
         if name == CACHE_XATTR {
             let usage = place.volume.client().disk_cache_usage().ok_or(Errno(libc::ENODATA))?;
             return sized(format!("{} {}", usage.used_bytes, usage.limit_bytes).into(), size);
+        }
+        if name == IDENTITY_XATTR {
+            return sized(identity(&place.volume, place.ino).into(), size);
         }
         let name = parse(name)?;
         let value = place.volume.get_xattr(&self.cred(process), place.ino, name).await?;
