@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::time::Instant;
 use weft_client::{Expect, File, Lock, LockKind, NO_LEASES_XATTR, Timestamp, XattrMode, XattrName};
 
 use super::index::Index;
@@ -11,9 +13,9 @@ use super::producers::Producers;
 use super::reader::{self, Reader};
 use super::segment::{Checkpoint, INDEX, LOG, Segment, base_offset, file_name};
 use crate::Code;
-use crate::batch::{Batch, OFFSET_BYTES};
+use crate::batch::{Batch, HEADER_BYTES, OFFSET_BYTES};
 use crate::dir::{Dir, FILE_MODE};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, found};
 use crate::topic::Config;
 
 const LOCK: &str = "lock";
@@ -21,6 +23,10 @@ const LOCK: &str = "lock";
 const LOCK_MODE: u16 = 0o660;
 /// Recovery scans at most this much, plus one group of appends.
 const CHECKPOINT_BYTES: u64 = 8 << 20;
+
+/// No cluster is stopped, restored and started again within this time.
+const RESTORE_TAKES: Duration = Duration::from_millis(250);
+const WITNESS_BYTES: u64 = 4 << 10;
 
 /// Each writer is its own lock owner, so that two in one client exclude each other.
 static OWNERS: AtomicU64 = AtomicU64::new(1);
@@ -35,6 +41,16 @@ pub struct Writer {
     /// How much of the last segment its checkpoint covers.
     checkpointed: u64,
     health: Health,
+    witness: Witness,
+}
+
+/// Bytes near the end of the last segment. A session can outlive a restore of the cluster from an older copy, and would
+/// then append after a hole. These bytes are gone in that case.
+struct Witness {
+    position: u64,
+    bytes: Bytes,
+    /// When they were known to be stored.
+    seen: Instant,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -74,8 +90,12 @@ impl Writer {
                 );
                 last.file.truncate(last.index.size).await?;
             }
+
+            let position = last.index.size.saturating_sub(WITNESS_BYTES);
+            let bytes = last.file.read_at(position, (last.index.size - position) as usize).await?;
+            let witness = Witness { position, bytes, seen: Instant::now() };
             let reader = Arc::new(Reader::new(dir, full, last));
-            Ok(Writer { reader, lock: (file.clone(), lock), producers, checkpointed, health: Health::Good })
+            Ok(Writer { reader, lock: (file.clone(), lock), producers, checkpointed, health: Health::Good, witness })
         };
         let recovered = recover.await;
         if recovered.is_err() {
@@ -96,6 +116,7 @@ impl Writer {
 
     /// Appends batches with one commit. Returns the base offset of each, or why its sequence number is refused.
     pub async fn append(&mut self, batches: &[Batch], config: &Config) -> Result<Vec<Result<i64, Code>>> {
+        self.check_witness().await?;
         let size = self.last(|last| last.index.size);
         if size >= config.segment_bytes {
             self.roll().await?;
@@ -122,9 +143,16 @@ impl Writer {
             }
             return Err(error);
         }
+        self.check_witness().await?;
         self.health = Health::Good;
+
         let mut state = self.reader.state.lock();
         accepted.iter().for_each(|(_, batch)| state.last.index.push(batch));
+        if let Some((_, batch)) = accepted.last() {
+            let position = state.last.index.size - (batch.bytes().len() - OFFSET_BYTES) as u64;
+            let bytes = Bytes::copy_from_slice(&batch.bytes()[OFFSET_BYTES..HEADER_BYTES]);
+            self.witness = Witness { position, bytes, seen: Instant::now() };
+        }
         Ok(results)
     }
 
@@ -180,7 +208,27 @@ impl Writer {
         look(&self.reader.state.lock().last)
     }
 
+    /// Fails if the segment has lost appends. The next writer then scans it, and cuts it off at the hole.
+    async fn check_witness(&mut self) -> Result<()> {
+        let Witness { position, bytes, seen } = &self.witness;
+        if bytes.is_empty() || seen.elapsed() < RESTORE_TAKES {
+            return Ok(());
+        }
+
+        let (base, file) = self.last(|last| (last.base_offset, last.file.clone()));
+        file.drop_cache();
+        if file.read_at(*position, bytes.len()).await? == *bytes {
+            self.witness.seen = Instant::now();
+            return Ok(());
+        }
+
+        self.health = Health::InDoubt;
+        found(self.reader.dir.remove(&file_name(base, INDEX), Expect::Any).await)?;
+        Err(Error::new(Code::NotLeaderOrFollower, "the partition has lost records, as after a restore of the cluster"))
+    }
+
     async fn checkpoint(&mut self) -> Result<()> {
+        self.check_witness().await?;
         let (base, index) = self.last(|last| (last.base_offset, last.index.clone()));
         if index.size > self.checkpointed {
             let size = index.size;
@@ -212,6 +260,7 @@ impl Writer {
         state.full.insert(full.base_offset, Some(full.index.max_timestamp()));
         state.keep_open(full);
         self.checkpointed = 0;
+        self.witness.bytes.clear();
         Ok(())
     }
 }

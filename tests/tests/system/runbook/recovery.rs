@@ -36,6 +36,28 @@ fn one_node_catches_up_from_an_older_copy() {
 }
 
 #[test]
+fn a_gateway_that_runs_through_a_restore_leaves_no_hole_in_its_topics() {
+    let mut site = Site::new(Cluster::start(1));
+    site.shell.run("weft stream create t");
+    let mut gateway = site.shell.command("exec weft gateway --kafka :0 >gateway.log").spawn().unwrap();
+    wait_for("the gateway", || site.shell.run("cat gateway.log || :").contains("serving"));
+    site.shell.run("weft stream produce t <<<kept");
+
+    site.cluster.nodes[0].stop();
+    site.back_up(0);
+    site.cluster.nodes[0].start_listening();
+    site.shell.run("weft stream produce t <<<lost");
+
+    site.cluster.nodes[0].stop();
+    site.restore(0);
+    site.cluster.nodes[0].start_listening();
+    site.shell.run("weft stream produce t <<<new");
+    gateway.kill().unwrap();
+    gateway.wait().unwrap();
+    assert_eq!(site.shell.run("weft stream consume t --from-beginning"), "kept\nnew");
+}
+
+#[test]
 fn a_restored_cluster_gives_out_no_lost_number_again() {
     let mut site = Site::new(Cluster::start_secure(1));
     let request = |site: &Site, policy: &str| {
