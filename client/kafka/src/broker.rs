@@ -46,7 +46,8 @@ pub(crate) struct Broker {
     /// Whether the topics were elsewhere in the last term, as before a rollback.
     has_moved: bool,
     gateways: Dir,
-    _alive: File,
+    /// The locked file that announces this gateway.
+    pub(crate) alive: File,
     members: watch::Sender<Arc<Members>>,
     /// Has the members checked before the next tick.
     check_members: Notify,
@@ -102,7 +103,7 @@ impl Broker {
             place,
             has_moved: before.is_some() && before != place,
             gateways,
-            _alive: alive,
+            alive,
             known: Mutex::default(),
             partitions: Mutex::default(),
             take_overs: Arc::new(Semaphore::new(MAX_TAKE_OVERS)),

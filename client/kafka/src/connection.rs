@@ -21,7 +21,7 @@ use crate::api::{self, Context, Reply, Rights};
 use crate::broker::Broker;
 use crate::wire::{self, Body, MAX_REQUEST_BYTES};
 
-pub(crate) const LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// For the body of a request, or for a response.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);

@@ -10,6 +10,7 @@ mod broker;
 mod connection;
 mod dir;
 mod error;
+mod feed;
 mod group;
 pub mod log;
 mod membership;
@@ -26,5 +27,6 @@ pub use kafka_protocol::ResponseError as Code;
 
 pub use crate::dir::Dir;
 pub use crate::error::{Error, Result};
+pub use crate::feed::Feed;
 pub use crate::producer::Producer;
 pub use crate::server::{Gateway, Options, Tls};

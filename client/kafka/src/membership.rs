@@ -57,6 +57,15 @@ impl Member {
             }
         }
     }
+
+    /// Overwrites the announcement in one write. A gateway that found it truncated would take this one for gone.
+    pub(crate) async fn update(&self, file: &File) -> Result<()> {
+        let mut json = serde_json::to_vec(self).expect("a member is JSON");
+        json.resize(json.len().max(file.attr().await?.size as usize), b' ');
+
+        file.write_at(0, json.into()).await?;
+        Ok(file.sync().await?)
+    }
 }
 
 impl Members {

@@ -61,6 +61,9 @@ impl Producer {
                 }
                 Err(error) if Instant::now() >= deadline => return Err(error),
                 Err(Error::Refused(Code::NotLeaderOrFollower | Code::RequestTimedOut, _)) => {}
+                Err(Error::Refused(code @ Code::KafkaStorageError, _)) => {
+                    return Err(Error::new(code, "the topic's quota or the cluster's disks are full"));
+                }
                 Err(error) if matches!(error.refusal(), Some(Refusal::Locked { .. })) => {}
                 Err(error) => return Err(error),
             }
@@ -74,6 +77,16 @@ impl Producer {
             self.topics.fs.client().revoke_access_key(&key).await?;
         }
         Ok(())
+    }
+
+    /// Whether the topic's name still leads to the topic that was opened.
+    pub(crate) async fn is_current(&self) -> bool {
+        // A cached map would lead to the previous volume for a while after a rollback.
+        let open = async {
+            self.topics.fs.client().refresh_map().await?;
+            self.topics.open(&self.topic.name).await
+        };
+        open.await.is_ok_and(|now| now.identity() == self.topic.identity())
     }
 
     async fn attempt(&mut self, batch: &Batch) -> Result<i64> {

@@ -1,4 +1,4 @@
-//! The gateway's life: terms, and the accepting of connections.
+//! The gateway's life: terms, and their connections.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,22 +6,19 @@ use std::time::Duration;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use futures::future::BoxFuture;
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, mpsc, watch};
-use tokio::task::JoinSet;
+use tokio::net::TcpListener;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
-use tokio_rustls::TlsAcceptor;
 use weft_client::fs::Fs;
 use weft_client::{Connector, Cred};
+use weft_listener::{Certificate, Limits, Listener, Status};
 
 use crate::broker::{Broker, TICK};
-use crate::connection::{self, Connection};
+use crate::connection::Connection;
 use crate::error::{Error, Result};
 use crate::membership::Member;
 use crate::place::Place;
 
-/// Further connections wait in the listen backlog.
-const MAX_CONNECTIONS: usize = 1024;
 /// The memory for large requests that are being read or served.
 const REQUEST_BUDGET_BYTES: usize = 96 << 20;
 /// For each step of a clean stop.
@@ -57,6 +54,7 @@ pub struct Tls {
 pub struct Gateway {
     options: Options,
     term: Term,
+    certificate: Option<Certificate>,
 }
 
 struct Term {
@@ -67,16 +65,27 @@ struct Term {
 impl Gateway {
     /// Connects to the cluster, and announces the gateway.
     pub async fn start(options: Options) -> Result<Gateway> {
-        Ok(Gateway { term: Term::start(&options, None).await?, options })
+        Ok(Gateway { term: Term::start(&options, None).await?, options, certificate: None })
+    }
+
+    /// Announces each renewal of the certificate that [`Options::tls`] was made from.
+    #[must_use]
+    pub fn following(self, certificate: Option<Certificate>) -> Gateway {
+        Gateway { certificate, ..self }
     }
 
     /// Serves until `stop` completes, and then hands its partitions and groups to the other gateways.
     ///
     /// A gateway that loses its session closes its connections, forgets all that it knew, and joins again.
     pub async fn serve(self, listener: TcpListener, stop: impl Future<Output = ()>) {
-        let (Gateway { options, mut term }, mut stop) = (self, std::pin::pin!(stop));
+        let Gateway { options, mut term, certificate } = self;
+        let mut stop = std::pin::pin!(stop);
+        let mut limits = Limits::default();
+        limits.drain = DRAIN_TIMEOUT;
+        let listener = Listener::new("kafka", listener, options.tls.as_ref().map(|tls| tls.config.clone()), limits);
+
         loop {
-            let Err(error) = term.serve(&listener, &options, stop.as_mut()).await else {
+            let Err(error) = term.serve(&listener, &options, certificate.clone(), stop.as_mut()).await else {
                 return drop(timeout(2 * DRAIN_TIMEOUT, term.end()).await);
             };
             tracing::warn!(%error, "the Kafka gateway gives up its partitions, and joins again");
@@ -102,8 +111,7 @@ impl Term {
             let connected = connector.connect().await;
             let client =
                 connected.map_err(|error| weft_client::Error::Local { what: "connect", why: error.to_string() })?;
-            let certificate = options.tls.as_ref().map(|tls| BASE64_STANDARD.encode(&tls.certificate));
-            let own = Member { host: options.advertise.0.clone(), port: options.advertise.1, certificate };
+            let own = member(options, options.tls.as_ref().map(|tls| &tls.certificate[..]));
             match Broker::start(Fs::new(client.clone(), options.cred.clone()), options, &own, before).await {
                 Ok((broker, failed)) => Ok(Term { broker: Arc::new(broker), failed }),
                 Err(error) => {
@@ -125,37 +133,26 @@ impl Term {
         }
     }
 
-    async fn serve(&mut self, listener: &TcpListener, options: &Options, stop: impl Future<Output = ()>) -> Result<()> {
-        let (mut connections, (stopping, stopped)) = (JoinSet::new(), watch::channel(()));
+    async fn serve(
+        &mut self,
+        listener: &Listener,
+        options: &Options,
+        certificate: Option<Certificate>,
+        stop: impl Future<Output = ()>,
+    ) -> Result<()> {
+        let broker = self.broker.clone();
         let budget = Arc::new(Semaphore::new(REQUEST_BUDGET_BYTES));
-        let accept = async {
-            loop {
-                while connections.try_join_next().is_some() {}
-                if connections.len() >= MAX_CONNECTIONS {
-                    connections.join_next().await;
-                }
-                match listener.accept().await {
-                    Ok((stream, peer)) => {
-                        let connection = Connection::new(self.broker.clone(), peer, budget.clone());
-                        connections.spawn(converse(stream, options.tls.clone(), connection, stopped.clone()));
-                    }
-                    Err(error) => {
-                        tracing::warn!(%error, "failed to accept a connection");
-                        tokio::time::sleep(TICK / 20).await;
-                    }
-                }
-            }
-        };
-        tokio::select! {
-            () = stop => {}
-            error = accept => return Err(error),
+        let handler = move |accepted| serve_connection(accepted, broker.clone(), budget.clone());
+
+        let drain = tokio::select! {
+            drain = listener.serve(handler, self.broker.clone(), stop) => drain,
+            error = announce_renewals(&self.broker, options, certificate) => return Err(error),
             error = self.broker.watch_members() => return Err(error),
             error = self.broker.maintain() => return Err(error),
             Some(error) = self.failed.recv() => return Err(error),
-        }
-        drop(stopping);
+        };
         // Clients repeat what is not answered by then.
-        let _ = timeout(DRAIN_TIMEOUT, async { while connections.join_next().await.is_some() {} }).await;
+        drain.finish().await;
         Ok(())
     }
 
@@ -169,25 +166,41 @@ impl Term {
     }
 }
 
-fn converse(
-    stream: TcpStream,
-    tls: Option<Tls>,
-    connection: Connection,
-    stop: watch::Receiver<()>,
+#[async_trait::async_trait]
+impl Status for Broker {
+    async fn health(&self) -> Result<(), String> {
+        weft_listener::check_cluster(&self.topics.fs).await
+    }
+}
+
+fn member(options: &Options, certificate: Option<&[u8]>) -> Member {
+    let (host, port) = options.advertise.clone();
+    Member { host, port, certificate: certificate.map(|der| BASE64_STANDARD.encode(der)) }
+}
+
+/// Weft's own producers accept only the certificate that a gateway has announced.
+async fn announce_renewals(broker: &Broker, options: &Options, certificate: Option<Certificate>) -> Error {
+    let Some(mut certificate) = certificate else { return std::future::pending().await };
+    loop {
+        certificate.renewed().await;
+        if let Err(error) = member(options, Some(&certificate.leaf())).update(&broker.alive).await {
+            return error;
+        }
+    }
+}
+
+fn serve_connection(
+    accepted: weft_listener::Connection,
+    broker: Arc<Broker>,
+    budget: Arc<Semaphore>,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let peer = stream.peer_addr().ok();
-        let served = async {
-            stream.set_nodelay(true)?;
-            let Some(tls) = tls else { return connection.serve(stream, stop).await };
-            let stream = timeout(connection::LOGIN_TIMEOUT, TlsAcceptor::from(tls.config).accept(stream)).await??;
-            connection.serve(stream, stop).await
-        };
-        match served.await {
+        let peer = accepted.peer;
+        match Connection::new(broker, peer, budget).serve(accepted.stream, accepted.stop).await {
             Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
-                tracing::warn!(?peer, %error, "closing a connection")
+                tracing::warn!(%peer, %error, "closing a connection")
             }
-            Err(error) => tracing::debug!(?peer, %error, "connection failed"),
+            Err(error) => tracing::debug!(%peer, %error, "connection failed"),
             Ok(()) => {}
         }
     })

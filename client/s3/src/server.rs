@@ -1,15 +1,12 @@
-//! Connections, limits, authentication, metrics and the health check.
+//! The gateway on a listener: authentication and metrics.
 
-use std::convert::Infallible;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::future::BoxFuture;
-use http::{HeaderValue, Request, StatusCode, header};
+use http::{Request, Response, StatusCode, header};
+use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
@@ -21,32 +18,20 @@ use s3s::host::{S3Host, VirtualHost};
 use s3s::service::{S3Service, S3ServiceBuilder};
 use s3s::validation::NameValidation;
 use s3s::{Body, HttpResponse, S3Result, s3_error};
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, watch};
-use tokio::task::JoinSet;
-use tokio::time::timeout;
-use tokio_rustls::TlsAcceptor;
+use tokio::net::TcpListener;
 use weft_client::Identities;
 use weft_client::fs::Fs;
+use weft_listener::{Limits, Listener, Service, Status};
 
 use crate::api::Api;
 use crate::error::OrS3;
 use crate::{Options, body, bucket, checks};
 
-/// Further connections wait in the listen backlog.
-const MAX_CONNECTIONS: usize = 1024;
-/// For a TLS handshake, a request's headers, and each piece of a request's body.
+/// For a request's headers, and each piece of a request's body.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The read buffer, which also bounds a request's headers.
-const MAX_BUFFER_BYTES: usize = 256 << 10;
-const MAX_HEADERS: usize = 200;
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
-const HEALTH_TIMEOUT: Duration = Duration::from_secs(3);
 
 struct Server {
     service: S3Service,
-    tls: Option<TlsAcceptor>,
     own: Fs,
     requests: Family<[(&'static str, String); 2], Counter>,
     latency: Family<[(&'static str, String); 1], Histogram>,
@@ -64,30 +49,11 @@ pub(crate) async fn run(
     options: &Options,
     stop: impl Future<Output = ()>,
 ) {
-    let server = Arc::new(Server::new(api, identities, options));
-    let (room, mut connections) = (Arc::new(Semaphore::new(MAX_CONNECTIONS)), JoinSet::new());
-    let ((stopping, stopped), mut stop) = (watch::channel(()), std::pin::pin!(stop));
-    loop {
-        let (permit, accepted) = tokio::select! {
-            () = &mut stop => break,
-            next = async { (room.clone().acquire_owned().await, listener.accept().await) } => next,
-        };
-        while connections.try_join_next().is_some() {}
-        match accepted {
-            Ok((stream, _)) => {
-                let connection = server.clone().accept(stream, stopped.clone());
-                connections.spawn(async move { (connection.await, drop(permit)) });
-            }
-            Err(error) => {
-                tracing::warn!(%error, "failed to accept a connection");
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-        }
-    }
-    drop((listener, stopping));
-    if timeout(DRAIN_TIMEOUT, async { while connections.join_next().await.is_some() {} }).await.is_err() {
-        tracing::warn!(connections = connections.len(), "stopping with requests in flight");
-    }
+    let mut limits = Limits::default();
+    limits.idle = IDLE_TIMEOUT;
+
+    let listener = Listener::new("s3", listener, options.tls.clone(), limits);
+    listener.serve_http(Arc::new(Server::new(api, identities, options)), stop).await;
 }
 
 impl Server {
@@ -105,68 +71,24 @@ impl Server {
             Family::new_with_constructor(|| Histogram::new(exponential_buckets(0.0005, 2.0, 18)));
         registry.register("requests", "Requests, by operation and status", requests.clone());
         registry.register("request_duration_seconds", "Time until the response's headers", latency.clone());
-        Server {
-            service: builder.build(),
-            tls: options.tls.clone().map(TlsAcceptor::from),
-            own,
-            requests,
-            latency,
-            registry,
-        }
+        Server { service: builder.build(), own, requests, latency, registry }
+    }
+}
+
+#[async_trait::async_trait]
+impl Status for Server {
+    async fn health(&self) -> Result<(), String> {
+        weft_listener::check_cluster(&self.own).await
     }
 
-    fn accept(self: Arc<Self>, stream: TcpStream, stop: watch::Receiver<()>) -> BoxFuture<'static, ()> {
-        Box::pin(async move {
-            // A client that stops reading or vanishes must not hold its connection, and its open file, for ever.
-            let user_timeout = rustix::net::sockopt::set_tcp_user_timeout(&stream, IDLE_TIMEOUT.as_millis() as u32);
-            if let Err(error) = stream.set_nodelay(true).and(user_timeout.map_err(Into::into)) {
-                return tracing::debug!(%error, "failed to set up a connection");
-            }
-            match self.tls.clone() {
-                None => self.converse(stream, stop).await,
-                Some(tls) => match timeout(IDLE_TIMEOUT, tls.accept(stream)).await {
-                    Ok(Ok(stream)) => self.converse(stream, stop).await,
-                    failed => tracing::debug!(error = ?failed.map(|failed| failed.err()), "TLS handshake failed"),
-                },
-            }
-        })
+    fn registry(&self) -> Option<&Registry> {
+        Some(&self.registry)
     }
+}
 
-    async fn converse(
-        self: Arc<Self>,
-        stream: impl AsyncRead + AsyncWrite + Unpin + Send,
-        mut stop: watch::Receiver<()>,
-    ) {
-        let service = service_fn(move |request| {
-            let server = self.clone();
-            async move { Ok::<_, Infallible>(server.answer(request).await) }
-        });
-        let mut builder = http1::Builder::new();
-        builder
-            .timer(TokioTimer::new())
-            .header_read_timeout(IDLE_TIMEOUT)
-            .max_buf_size(MAX_BUFFER_BYTES)
-            .max_headers(MAX_HEADERS);
-        let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service));
-        let served = tokio::select! {
-            served = connection.as_mut() => served,
-            _ = stop.changed() => {
-                connection.as_mut().graceful_shutdown();
-                connection.await
-            }
-        };
-        if let Err(error) = served {
-            tracing::debug!(%error, "connection failed");
-        }
-    }
-
-    async fn answer(&self, request: Request<Incoming>) -> HttpResponse {
-        match request.uri().path() {
-            _ if request.headers().contains_key(header::AUTHORIZATION) || request.uri().query().is_some() => {}
-            "/.weft/metrics" => return self.metrics(),
-            "/.weft/health" => return self.health().await,
-            _ => {}
-        }
+#[async_trait::async_trait]
+impl Service for Server {
+    async fn answer(&self, request: Request<Incoming>, _: SocketAddr) -> Response<weft_listener::Body> {
         let (started, operation) = (Instant::now(), Operation::default());
         let (mut parts, incoming) = request.into_parts();
         parts.extensions.insert(operation.clone());
@@ -186,26 +108,7 @@ impl Server {
         unread.discard(&mut response).await;
         self.latency.get_or_create(std::array::from_ref(&operation)).observe(started.elapsed().as_secs_f64());
         self.requests.get_or_create(&[operation, ("status", response.status().as_str().into())]).inc();
-        response
-    }
-
-    fn metrics(&self) -> HttpResponse {
-        let mut page = String::new();
-        prometheus_client::encoding::text::encode(&mut page, &self.registry).expect("a string accepts all writes");
-        let mut response = text(StatusCode::OK, page);
-        let kind = HeaderValue::from_static("application/openmetrics-text; version=1.0.0; charset=utf-8");
-        response.headers_mut().insert(header::CONTENT_TYPE, kind);
-        response
-    }
-
-    /// `statfs` is never cached, so it needs the leader of the root volume's group.
-    async fn health(&self) -> HttpResponse {
-        let ask =
-            async { self.own.client().volume(weft_client::site::ROOT_VOLUME).await?.statfs(self.own.cred()).await };
-        match timeout(HEALTH_TIMEOUT, ask).await {
-            Ok(Ok(_)) => text(StatusCode::OK, "ok\n".into()),
-            _ => text(StatusCode::SERVICE_UNAVAILABLE, "the cluster does not answer\n".into()),
-        }
+        response.map(BodyExt::boxed_unsync)
     }
 }
 
