@@ -60,3 +60,17 @@ fn an_import_is_batched_and_a_bad_record_imports_nothing() {
     assert_eq!(cluster.requests("Meta/Apply") - before, 1, "4 KiB take one log entry");
     cluster.weft(&["fsck"]);
 }
+
+#[test]
+fn a_spreadsheet_is_imported_as_text_unless_types_are_given() {
+    let cluster = Cluster::start(1);
+    let shell = cluster.shell();
+    shell.run(r"weft table create /t; printf 'Shops\r\nZip;City;Sum\r\n01067;K\xf6ln;1.200,50\r\n' >shops.csv");
+
+    assert!(shell.run("weft table import /t shops.csv --key zip 2>&1").contains("Windows-1252"));
+    assert_eq!(shell.run("weft table get /t 01067"), r#"{"Zip":"01067","City":"Köln","Sum":"1.200,50"}"#);
+    shell.fails("weft table import /t shops.csv --key zip --type sum=float", "line 3: column \"Sum\"");
+
+    shell.run("weft table import /t - --key zip --type zip=int,sum=float --decimal , <shops.csv");
+    assert_eq!(shell.run("weft table get /t 1067"), r#"{"Zip":1067,"City":"Köln","Sum":1200.50}"#);
+}

@@ -5,7 +5,7 @@ use std::io::Read;
 use futures::{StreamExt, TryStreamExt};
 use serde_json::json;
 use weft_client::fs::Fs;
-use weft_dataops::table::{Condition, Document, Json, MAX_DOCUMENT_BYTES, Range, Table};
+use weft_dataops::table::{Condition, Document, ImportOptions, Json, MAX_DOCUMENT_BYTES, Range, Table};
 
 use crate::args::{ConnectArgs, TableCommand};
 use crate::connect::{close, connect_fs};
@@ -66,7 +66,13 @@ async fn dispatch(fs: &Fs, command: TableCommand, json: bool) -> Result<(), Fail
             }
             Ok(())
         }
-        TableCommand::Import { path, file, key } => {
+        TableCommand::Import { path, file, key, csv } => {
+            let mut options = ImportOptions::default();
+            options.types = csv.types.concat();
+            options.decimal = csv.decimal.and_then(|mark| mark.chars().next());
+            options.encoding = csv.encoding;
+            csv.delimiter.iter().try_for_each(|given| options.set_delimiter(given)).doing("import")?;
+
             let table = open(&path).await?;
             let (input, name): (Box<dyn Read + Send>, _) = match file.as_os_str() == "-" {
                 true => (Box::new(std::io::stdin()), "standard input".into()),
@@ -75,13 +81,10 @@ async fn dispatch(fs: &Fs, command: TableCommand, json: bool) -> Result<(), Fail
                     file.to_string_lossy(),
                 ),
             };
-            let imported = table.import(input, &name, &key, &Progress::new(json)).await.doing("import")?;
-            if imported.duplicates > 0 {
-                let count = imported.duplicates;
-                output::warning(&Failure::new(format!(
-                    "{count} records repeat an earlier key: the last one of each is kept"
-                )));
-            }
+
+            let (imported, warnings) =
+                table.import_with(input, &name, &key, options, &Progress::new(json)).await.doing("import")?;
+            warnings.into_iter().for_each(|warning| output::warning(&Failure::new(warning)));
             print(json!(imported), format!("imported {} records into {}", imported.records, table.path()))
         }
     }

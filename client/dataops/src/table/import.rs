@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs::File;
-use std::io::{BufReader, BufWriter, Read, Seek, Write};
+use std::io::{BufRead, BufReader, BufWriter, Read, Seek};
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -10,7 +10,7 @@ use serde::Serialize;
 use weft_core::limits::{MAX_INLINE, MAX_PUT_FILES};
 
 use super::records::{Record, Records, copy_as_utf8};
-use super::{CONCURRENCY, Condition, Json, MODE, Table, key};
+use super::{CONCURRENCY, ColumnType, Condition, Json, MODE, Table, csv, encoding, key};
 use crate::error::{At, Error, Result, blocking};
 use crate::progress::Progress;
 
@@ -26,9 +26,43 @@ pub struct Imported {
     pub duplicates: u64,
 }
 
+/// How to read a file of records.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ImportOptions {
+    /// The types of CSV columns, by name. All others are text.
+    pub types: Vec<(String, ColumnType)>,
+    /// Between the fields of CSV. By default a comma, a semicolon, a tab or `|`, as the header shows.
+    pub delimiter: Option<u8>,
+    /// The decimal mark of CSV, `.` or `,`. Without it, an ambiguous number is refused.
+    pub decimal: Option<char>,
+    /// The encoding of CSV that is not Unicode, such as `windows-1250`.
+    pub encoding: Option<String>,
+}
+
+impl ImportOptions {
+    /// Sets the delimiter: one ASCII character, or `tab`.
+    pub fn set_delimiter(&mut self, given: &str) -> Result<()> {
+        self.delimiter = match given.as_bytes() {
+            b"tab" | b"\\t" => Some(b'\t'),
+            [one] if !b"\"\r\n".contains(one) => Some(*one),
+            _ => return Err(Error::Invalid(format!("{given:?} is not a delimiter such as `;` or `tab`"))),
+        };
+        Ok(())
+    }
+}
+
+/// A private copy of the input, in which every record is good.
+struct Checked {
+    records: Records<BufReader<File>>,
+    imported: Imported,
+    bytes: u64,
+    warnings: Vec<String>,
+}
+
 impl Table {
-    /// Writes each record of JSON Lines or a JSON array under the value of its `field`. The whole input is checked
-    /// first, so a bad record writes nothing. `name` stands for the input in messages.
+    /// Writes each record of JSON Lines, a JSON array, CSV or TSV under the value of its `field`. The whole input is
+    /// checked first, so a bad record writes nothing. `name` stands for the input in messages.
     pub async fn import(
         &self,
         input: impl Read + Send + 'static,
@@ -36,8 +70,23 @@ impl Table {
         field: &str,
         progress: &dyn Progress,
     ) -> Result<Imported> {
-        let (shown, field) = (name.to_string(), field.to_string());
-        let (mut records, imported, bytes) = blocking(move || check(input, &shown, &field)).await?;
+        Ok(self.import_with(input, name, field, ImportOptions::default(), progress).await?.0)
+    }
+
+    /// As [`Table::import`], with options. Also returns warnings.
+    pub async fn import_with(
+        &self,
+        input: impl Read + Send + 'static,
+        name: &str,
+        field: &str,
+        options: ImportOptions,
+        progress: &dyn Progress,
+    ) -> Result<(Imported, Vec<String>)> {
+        let shown = name.to_string();
+        let field = field.to_string();
+        let Checked { mut records, imported, bytes, warnings } =
+            blocking(move || check(input, &shown, field, &options)).await?;
+
         progress.expect(bytes);
         loop {
             let shown = name.to_string();
@@ -48,7 +97,7 @@ impl Table {
             })
             .await?;
             if batch.is_empty() {
-                return Ok(imported);
+                return Ok((imported, warnings));
             }
             self.write_batch(batch).await?;
             progress.advance(read);
@@ -70,20 +119,61 @@ impl Table {
 }
 
 /// Reads every record once. The input may be a pipe, or change, so the second pass reads a private copy.
-fn check(input: impl Read, name: &str, field: &str) -> Result<(Records<BufReader<File>>, Imported, u64)> {
-    let mut copy = tempfile::tempfile().at(std::env::temp_dir())?;
-    let mut output = BufWriter::new(&copy);
-    copy_as_utf8(input, &mut output).and_then(|()| output.flush()).at(name)?;
-    drop(output);
+fn check(input: impl Read, name: &str, mut field: String, options: &ImportOptions) -> Result<Checked> {
+    let refuse = |why: String| invalid(name, &why);
+    if let Some(mark) = options.decimal.filter(|mark| !".,".contains(*mark)) {
+        return Err(refuse(format!("{mark:?} is not a decimal mark")));
+    }
+
+    let (mut copy, ()) = spool(|output| copy_as_utf8(input, output).at(name))?;
+    let mut warnings = Vec::new();
+
+    if is_csv(&mut copy, name).at(name)? {
+        let label = options.encoding.as_deref();
+        let (text, guessed) = spool(|output| encoding::normalize(copy, label, output).map_err(refuse))?;
+        (copy, warnings) = spool(|output| csv::to_json_lines(text, &field, options, output).map_err(refuse))?;
+        warnings.extend(guessed);
+
+        let mut first = String::new();
+        copy.read_line(&mut first).and_then(|_| copy.rewind()).at(name)?;
+        field = csv::key_field(&first, &field).unwrap_or(field);
+    } else if *options != ImportOptions::default() {
+        return Err(refuse("it is JSON, which has its own types and notation".into()));
+    }
+
+    let mut imported = Imported::default();
+    let mut keys = HashSet::new();
+    for record in Records::new(&mut copy, &field) {
+        imported.records += 1;
+        imported.duplicates += u64::from(!keys.insert(record.map_err(refuse)?.key));
+    }
+    if imported.duplicates > 0 {
+        warnings.push(format!("{} records repeat an earlier key: the last one of each is kept", imported.duplicates));
+    }
+
     let bytes = copy.stream_position().at(name)?;
     copy.rewind().at(name)?;
-    let (mut imported, mut keys) = (Imported::default(), HashSet::new());
-    for record in Records::new(BufReader::new(&copy), field) {
-        imported.records += 1;
-        imported.duplicates += u64::from(!keys.insert(record.map_err(|why| invalid(name, &why))?.key));
-    }
-    copy.rewind().at(name)?;
-    Ok((Records::new(BufReader::new(copy), field), imported, bytes))
+    Ok(Checked { records: Records::new(copy, &field), imported, bytes, warnings })
+}
+
+/// A temporary file with what `write` has written, to be read from its start.
+fn spool<T>(write: impl FnOnce(&mut BufWriter<File>) -> Result<T>) -> Result<(BufReader<File>, T)> {
+    let dir = std::env::temp_dir();
+    let mut output = BufWriter::new(tempfile::tempfile().at(&dir)?);
+    let result = write(&mut output)?;
+
+    let mut file = output.into_inner().map_err(|error| error.into_error()).at(&dir)?;
+    file.rewind().at(&dir)?;
+    Ok((BufReader::new(file), result))
+}
+
+/// By the file's ending, or else by its first character.
+fn is_csv(input: &mut BufReader<File>, name: &str) -> std::io::Result<bool> {
+    Ok(match name.rsplit_once('.').map(|(_, ending)| ending.to_lowercase()).as_deref() {
+        Some("csv" | "tsv") => true,
+        Some("json" | "jsonl" | "ndjson") => false,
+        _ => !matches!(input.fill_buf()?.trim_ascii_start(), [] | [b'{' | b'[', ..]),
+    })
 }
 
 fn next_batch(records: &mut Records<BufReader<File>>) -> Result<(BTreeMap<String, Json>, u64), String> {

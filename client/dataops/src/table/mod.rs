@@ -1,5 +1,8 @@
 //! Document tables: a directory with one JSON file for each key, so that any tool can read it.
 
+mod cell;
+mod csv;
+mod encoding;
 mod import;
 mod json;
 mod key;
@@ -16,7 +19,8 @@ use weft_client::fs::{Fs, OpenOptions};
 use weft_client::{Expect, FileMetadata, Found, Ino, Refusal, Revision, Source, Switch, Volume};
 use weft_core::limits::MAX_INLINE;
 
-pub use self::import::Imported;
+pub use self::cell::ColumnType;
+pub use self::import::{ImportOptions, Imported};
 pub use self::json::{Json, MAX_DEPTH, MAX_DOCUMENT_BYTES};
 pub use self::key::MAX_KEY_BYTES;
 pub use self::scan::Range;

@@ -15,7 +15,7 @@ pub(super) fn copy_as_utf8(mut input: impl Read, output: &mut impl Write) -> io:
     let mut head = Vec::new();
     input.by_ref().take(4).read_to_end(&mut head)?;
     let invalid = |why| io::Error::new(io::ErrorKind::InvalidData, why);
-    // JSON begins with an ASCII character, so a zero byte gives UTF-16 away.
+    // JSON, and most CSV, begins with an ASCII character, so a zero byte gives UTF-16 away.
     let (mark, unit): (usize, Option<ByteOrder>) = match head[..] {
         [0xff, 0xfe, 0, 0] | [0, 0, ..] => return Err(invalid("it is UTF-32 or binary: save it as UTF-8")),
         [0x1f, 0x8b, ..] => return Err(invalid("it is compressed: unpack it first")),
