@@ -19,6 +19,7 @@ pub mod env;
 mod error;
 pub mod governance;
 pub mod lineage;
+mod mount;
 mod path;
 mod progress;
 mod random;

@@ -2,19 +2,20 @@
 
 use std::collections::HashSet;
 
-use parquet::basic::{ConvertedType, LogicalType};
+use parquet::basic::{ConvertedType, LogicalType, Type as Physical};
+use parquet::errors::ParquetError;
 use parquet::file::metadata::ParquetMetaDataReader;
 use parquet::schema::types::Type;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::text;
+use super::{header, text};
 
 /// How much of a Parquet footer is read. The schema comes first in it.
 pub(super) const MAX_SCHEMA_BYTES: usize = 256 << 10;
 /// The decoder recurses once for each level of a schema of that size.
 const SCHEMA_STACK_BYTES: usize = 256 << 20;
-const MAX_NAME: usize = 128;
+pub(super) const MAX_NAME: usize = 128;
 const SAMPLED_ROWS: usize = 20;
 
 /// A column.
@@ -68,15 +69,18 @@ pub(super) fn of_csv(start: &[u8]) -> Result<Vec<Column>, String> {
     } else if header.windows(2).skip(1).any(|pair| pair[0].is_empty() && !pair[1].is_empty()) {
         return Err("its header has gaps: give each column a name, in one row".into());
     }
-    let is_value = |(at, name): (usize, &String)| {
-        let recurs = || rows.iter().any(|row| row.get(at) == Some(name));
-        let is_number = !name.contains(char::is_alphabetic) || name.parse::<f64>().is_ok();
-        !name.is_empty() && (is_number || name.len() > MAX_NAME || name.contains('@') || recurs())
-    };
-    match header.iter().enumerate().any(is_value) {
-        true => Err("its first row looks like data, not column names: add a header".into()),
-        false => Ok(header.iter().filter(|name| !name.is_empty()).map(|name| column(name, None)).collect()),
+
+    match header::is_header(header, rows) {
+        true => Ok(header.iter().filter(|name| !name.is_empty()).map(|name| column(name, None)).collect()),
+        false => Err("its first row looks like data, not column names: add a header".into()),
     }
+}
+
+/// The columns that Hive's layout keeps in the names of directories, as in `country=no/part-0.parquet`.
+pub(super) fn of_partitions(file: &str) -> Vec<Column> {
+    let name =
+        |dir: &str| urlencoding::decode(dir.split_once('=')?.0).ok().filter(|name| !name.is_empty()).map(String::from);
+    crate::path::split(file).0.split('/').filter_map(name).map(|name| column(&name, None)).collect()
 }
 
 /// The length of a Parquet file's footer, from the file's last eight bytes.
@@ -88,37 +92,62 @@ pub(super) fn parquet_footer(end: &[u8]) -> Result<u64, String> {
 }
 
 /// The top-level fields of a Parquet file, from the start of its footer.
-pub(super) fn of_parquet(footer: &[u8]) -> Result<Vec<Column>, String> {
-    let decode = || {
-        let schema = ParquetMetaDataReader::decode_schema(footer).map_err(|error| error.to_string())?;
-        Ok(schema
-            .root_schema()
-            .get_fields()
-            .iter()
-            .map(|field| column(field.name(), Some(&type_name(field))))
-            .collect())
-    };
-    std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().stack_size(SCHEMA_STACK_BYTES).spawn_scoped(scope, decode);
-        thread.map_err(|error| error.to_string())?.join().unwrap_or_else(|_| Err("its schema is damaged".into()))
-    })
+pub(super) fn of_parquet(footer: &[u8]) -> Result<Vec<Column>, ParquetError> {
+    let schema = ParquetMetaDataReader::decode_schema(footer)?;
+    Ok(schema.root_schema().get_fields().iter().map(|field| column(field.name(), Some(&type_name(field)))).collect())
+}
+
+/// Runs a Parquet decoder, which may recurse deeply or panic on a damaged file.
+pub(super) async fn on_large_stack<T: Send + 'static>(
+    decode: impl FnOnce() -> Result<T, ParquetError> + Send + 'static,
+) -> Result<T, String> {
+    let (result, decoded) = tokio::sync::oneshot::channel();
+    let thread = std::thread::Builder::new().stack_size(SCHEMA_STACK_BYTES);
+    thread.spawn(move || _ = result.send(decode())).map_err(|error| error.to_string())?;
+    decoded.await.map_err(|_| "it is damaged")?.map_err(|error| error.to_string())
 }
 
 fn type_name(field: &Type) -> String {
+    use ConvertedType as Converted;
     let info = field.get_basic_info();
+    let word = |name: String| name.chars().take_while(char::is_ascii_alphanumeric).collect();
+
     match (info.logical_type_ref(), info.converted_type()) {
-        (_, ConvertedType::UTF8) => "string".into(),
-        (Some(LogicalType::Integer { .. }) | None, _) if field.is_primitive() => field.get_physical_type().to_string(),
-        (Some(logical), _) => format!("{logical:?}").chars().take_while(char::is_ascii_alphanumeric).collect(),
-        (None, _) => "struct".into(),
+        (_, Converted::UTF8) => "string".into(),
+        (Some(LogicalType::Integer(int)), _) => format!("{}int{}", if int.is_signed { "" } else { "u" }, int.bit_width),
+        (Some(logical), _) => word(format!("{logical:?}")),
+        (None, Converted::NONE) if !field.is_primitive() => "struct".into(),
+        (None, Converted::NONE) if field.get_physical_type() == Physical::INT96 => "timestamp".into(),
+        (None, Converted::NONE) => field.get_physical_type().to_string(),
+        // Older writers state only such names as `UINT_32` and `TIMESTAMP_MILLIS`.
+        (None, converted) => word(converted.to_string().replace("INT_", "INT")),
     }
 }
 
 /// The columns that a commit in `_delta_log` sets, if it sets any.
 pub(super) fn of_delta(commit: &[u8]) -> Option<Vec<Column>> {
-    let mut actions = commit.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice::<Value>(line).ok());
-    let schema: Value =
-        actions.find_map(|action| serde_json::from_str(action["metaData"]["schemaString"].as_str()?).ok())?;
+    let schema_of = |line: &[u8]| {
+        memchr::memmem::find(line, b"\"schemaString\"")?;
+        of_schema(serde_json::from_slice::<Value>(line).ok()?["metaData"]["schemaString"].as_str()?.as_bytes())
+    };
+    commit.split(|byte| *byte == b'\n').find_map(schema_of)
+}
+
+/// The columns of a Delta schema.
+pub(super) fn of_schema(schema: &[u8]) -> Option<Vec<Column>> {
+    of_fields(&serde_json::from_slice(schema).ok()?)
+}
+
+/// The columns of the current schema in Iceberg's metadata.
+pub(super) fn of_iceberg(metadata: &[u8]) -> Option<Vec<Column>> {
+    let metadata: Value = serde_json::from_slice(metadata).ok()?;
+    let mut schemas = metadata["schemas"].as_array().into_iter().flatten();
+    of_fields(
+        schemas.find(|schema| schema["schema-id"] == metadata["current-schema-id"]).unwrap_or(&metadata["schema"]),
+    )
+}
+
+fn of_fields(schema: &Value) -> Option<Vec<Column>> {
     let field = |field: &Value| {
         Some(column(field["name"].as_str()?, field["type"].as_str().or(field["type"]["type"].as_str())))
     };
@@ -166,17 +195,51 @@ mod tests {
     }
 
     #[test]
+    fn names_may_be_years_figures_or_words_of_the_data() {
+        for saved in [
+            "country,2019,2020\nPeru,15,25\nChad,35,45",
+            "country,2019\nPeru,1.5",
+            "country,1990,2000,2010\nDE,1,2,3",
+            "model,recall@10\nbm25,0.5",
+            "#,name,city\n1,Ann,Oslo",
+            "feature,25%,50%\nage,31.0,39.0",
+            "state,1/22/20,18-64\nOhio,0,7",
+            "word,count\nthe,90\nword,7",
+            "id,0.1,0.9\n1,4.5,7.5",
+            "0,1,2\n0.5,0.1,0.7",
+            "from,to\na,b\nfrom,to\nc,d",
+        ] {
+            assert_eq!(
+                of_csv(saved.as_bytes()).map(shown).map(|it| it.join(",")).as_deref(),
+                Ok(saved.lines().next().unwrap())
+            );
+        }
+        assert_eq!(shown(of_partitions("t/country=no/a%20b=1/x=1.csv")), ["country", "a b"]);
+    }
+
+    #[test]
     fn data_is_not_taken_for_a_header() {
-        for saved in
-            ["Ann,34\nBob,35\n", "ann@example.com,x\n", "Ann,Oslo\nBob,Oslo\n", "Who,,What,\na,b,c,d\n", "", "a\0"]
-        {
+        for saved in [
+            "Ann,34\nBob,35\n",
+            "ann@example.com,x\n",
+            "Ann,2019,2020\nBob,2018,2021",
+            "Ann,2000\nBob,350",
+            "Ann,n/a,34\nBob,1,35",
+            "A1,Ann,34\n7,Bob,35",
+            "Ann,1990-01-02\nBob,1991-03-04",
+            "Ann,555-1234\nBob,(555) 123",
+            "Ann,Oslo\nBob,Oslo\n",
+            "Who,,What,\na,b,c,d\n",
+            "",
+            "a\0",
+        ] {
             assert!(of_csv(saved.as_bytes()).is_err(), "{saved:?}");
         }
     }
 
     fn footer() -> Vec<u8> {
         let schema = "message m { required int64 id; optional binary name (STRING); optional int32 day (DATE); \
-            optional group address { optional double x; } }";
+            optional int32 n (UINT_32); optional group address { optional double x; } }";
         let schema = Arc::new(parse_message_type(schema).unwrap());
         let file = SerializedFileWriter::new(Vec::new(), schema, Default::default()).unwrap().into_inner().unwrap();
         let (rest, end) = file.split_at(file.len() - 8);
@@ -185,11 +248,18 @@ mod tests {
 
     #[test]
     fn schemas_give_names_and_types() {
-        assert_eq!(shown(of_parquet(&footer()).unwrap()), ["id int64", "name string", "day date", "address struct"]);
+        assert_eq!(
+            shown(of_parquet(&footer()).unwrap()),
+            ["id int64", "name string", "day date", "n uint32", "address struct"]
+        );
         let schema = r#"{"fields":[{"name":"id","type":"long"},{"name":"tags","type":{"type":"array"}}]}"#;
         let commit = format!("{{\"add\":{{}}}}\n{}\n", serde_json::json!({"metaData": {"schemaString": schema}}));
         assert_eq!(shown(of_delta(commit.as_bytes()).unwrap()), ["id long", "tags array"]);
         assert_eq!(of_delta(b"{\"add\":{}}\n"), None);
+
+        let iceberg = r#"{"current-schema-id":1,"schemas":[{"schema-id":0,"fields":[{"name":"ssn","type":"string"}]},
+            {"schema-id":1,"fields":[{"name":"id","type":"long"}]}]}"#;
+        assert_eq!(shown(of_iceberg(iceberg.as_bytes()).unwrap()), ["id long"]);
     }
 
     proptest::proptest! {
@@ -197,7 +267,8 @@ mod tests {
         fn damaged_files_give_columns_or_a_reason(at in 0..60usize, byte: u8, text in "[a1,;\"\t\r\n é]{0,40}") {
             let mut footer = footer();
             footer[at] = byte;
-            for result in [of_parquet(&footer), of_csv(text.as_bytes())] {
+            let parquet = tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(on_large_stack(move || of_parquet(&footer)));
+            for result in [parquet, of_csv(text.as_bytes())] {
                 proptest::prop_assert!(result.map_or_else(|why| !why.is_empty(), |all| all.iter().all(|c| c.name.len() <= MAX_NAME)));
             }
         }

@@ -1,6 +1,6 @@
 //! Builds the entry of a directory from its files.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures::TryStreamExt;
@@ -9,19 +9,16 @@ use weft_client::Kind;
 use weft_client::fs::{Fs, WalkOptions};
 
 use super::columns::{self, Column};
-use super::{Entry, card, text};
-use crate::error::{Result, blocking, optional};
+use super::{Entry, card, formats, text};
+use crate::error::{Result, optional};
 use crate::path::{self, join};
 use crate::release::Ledger;
 
 /// How much is read of a README or a CSV file.
 const START_BYTES: usize = 256 << 10;
-/// How much is read of a Delta commit. The schema precedes the lists of files.
-const COMMIT_BYTES: usize = 1 << 20;
 /// The entries that are examined in a release, whose size is known, and in any other directory.
 const MAX_EXAMINED: [usize; 2] = [2_000, 200_000];
 const MAX_DATA_FILES: usize = 16;
-const MAX_COMMITS: usize = 100;
 pub(super) const MAX_VERSIONS: usize = 100;
 const MAX_TAGS: usize = 64;
 
@@ -33,8 +30,8 @@ struct Survey {
     readme: Option<String>,
     /// Parquet and CSV files.
     data: Vec<String>,
-    /// The commits of Delta tables.
-    commits: BTreeSet<String>,
+    /// The directories of the logs of Delta tables, which may have no data files.
+    logs: BTreeSet<String>,
 }
 
 /// The entry of a directory, and warnings. For releases, it ends with the version `newest`.
@@ -46,8 +43,8 @@ pub(super) fn describe<'a>(fs: &'a Fs, path: &'a str, newest: u64) -> BoxFuture<
         if let Some(ledger) = &ledger {
             let mut versions = ledger.versions().await?;
             versions.retain(|version| *version <= newest);
-            let latest = OptionFuture::from(versions.last().map(|last| ledger.read_release(*last, Vec::new())));
-            let latest = latest.await.transpose()?;
+            let latest = OptionFuture::from(versions.last().map(|last| ledger.details(*last, Vec::new())));
+            let latest = latest.await.transpose()?.map(|details| details.annotated());
             (entry.kind, dir) = (ledger.kind.to_string(), latest.as_ref().map(|latest| latest.directory()));
             entry.versions = versions[versions.len().saturating_sub(MAX_VERSIONS)..].to_vec();
             if let Some(info) = latest.map(|latest| latest.info) {
@@ -87,7 +84,8 @@ pub(super) fn describe<'a>(fs: &'a Fs, path: &'a str, newest: u64) -> BoxFuture<
                 *field = Some(said).filter(|said| !said.is_empty()).unwrap_or(std::mem::take(field));
             }
         }
-        entry.columns = all_columns(fs, &found, &mut warnings).await;
+        entry.columns =
+            all_columns(fs, dir.as_deref().unwrap_or_default().trim_end_matches('/'), &found, &mut warnings).await;
         (entry.title, entry.description) = (text::line(&entry.title, 200), text::line(&entry.description, 2000));
         let mut seen = BTreeSet::from([String::new()]);
         entry.tags = entry
@@ -114,7 +112,7 @@ async fn survey(fs: &Fs, dir: &str, most: usize) -> Result<Survey> {
         let (parent, name) = (path::split(path).0, path::split(path).1.to_lowercase());
         match name.rsplit_once('.') {
             _ if name.starts_with('.') => {}
-            Some((_, "json")) if parent.ends_with("/_delta_log") => drop(found.commits.insert(path.into())),
+            Some((_, "json")) if parent.ends_with("/_delta_log") => drop(found.logs.insert(parent.into())),
             Some((_, "parquet" | "pq" | "csv" | "tsv")) if !parent.contains("/_delta_log") => {
                 found.data.push(path.into())
             }
@@ -133,46 +131,63 @@ async fn survey(fs: &Fs, dir: &str, most: usize) -> Result<Survey> {
     Ok(found)
 }
 
-async fn all_columns(fs: &Fs, found: &Survey, warnings: &mut Vec<String>) -> Vec<Column> {
-    let (mut all, mut tables) = (Vec::new(), Vec::new());
-    // The newest commit that sets a schema counts. If none is at hand, the table's Parquet files tell.
-    for commit in found.commits.iter().rev().take(MAX_COMMITS) {
-        let table = join(path::split(path::split(commit).0).0, "");
-        if !tables.contains(&table)
-            && let Some(columns) =
-                read(fs, commit, 0, COMMIT_BYTES).await.ok().and_then(|start| columns::of_delta(&start))
-        {
-            all.extend(columns);
-            tables.push(table);
+/// The columns of an even sample of the data files, which reaches each of several partitioned tables.
+async fn all_columns(fs: &Fs, top: &str, found: &Survey, warnings: &mut Vec<String>) -> Vec<Column> {
+    let mut all = Vec::new();
+    // The directories that were examined, and whether each is a table.
+    let mut is_table = BTreeMap::new();
+    let sample = found.data.iter().step_by(found.data.len().div_ceil(MAX_DATA_FILES).max(1));
+
+    'files: for file in found.logs.iter().take(MAX_DATA_FILES).chain(sample) {
+        let dirs = file.match_indices('/').map(|(end, _)| &file[..end]).filter(|dir| dir.len() >= top.len());
+        for dir in dirs {
+            if !is_table.contains_key(dir) {
+                let columns = formats::columns_of(fs, dir).await;
+                is_table.insert(dir, columns.is_some());
+                note(dir, columns.unwrap_or(Ok(Vec::new())), &mut all, warnings);
+            }
+            if is_table[dir] {
+                continue 'files;
+            }
         }
-    }
-    let files: Vec<_> = found.data.iter().filter(|file| !tables.iter().any(|table| file.starts_with(table))).collect();
-    // An even sample reaches each of several partitioned tables.
-    for file in files.iter().step_by(files.len().div_ceil(MAX_DATA_FILES).max(1)) {
-        match file_columns(fs, file).await {
-            Ok(columns) => all.extend(columns),
-            Err(why) => warnings.push(format!("{file}: the catalog lists none of its columns: {why}")),
+
+        if !found.logs.contains(file) {
+            note(file, file_columns(fs, file).await, &mut all, warnings);
+            all.extend(columns::of_partitions(&file[top.len()..]));
         }
     }
     columns::deduplicate(&mut all);
     all
 }
 
+fn note(path: &str, columns: Result<Vec<Column>, String>, all: &mut Vec<Column>, warnings: &mut Vec<String>) {
+    match columns {
+        Ok(columns) => all.extend(columns),
+        Err(why) => warnings.push(format!("{path}: the catalog lists none of its columns: {why}")),
+    }
+}
+
 async fn file_columns(fs: &Fs, file: &str) -> Result<Vec<Column>, String> {
     if file.to_lowercase().ends_with("sv") {
         return columns::of_csv(&read(fs, file, 0, START_BYTES).await?);
     }
+    let footer = read_footer(fs, file, columns::MAX_SCHEMA_BYTES).await?;
+    columns::on_large_stack(move || columns::of_parquet(&footer)).await
+}
+
+/// The start of a Parquet file's footer.
+pub(super) async fn read_footer(fs: &Fs, file: &str, most: usize) -> Result<Bytes, String> {
     let end = fs.metadata(file).await.map_err(|error| error.cause.to_string())?.size.saturating_sub(8);
     let length = columns::parquet_footer(&read(fs, file, end, 8).await?)?;
     let start = end.checked_sub(length).ok_or("its footer is damaged")?;
-    let footer = read(fs, file, start, columns::MAX_SCHEMA_BYTES.min(length as usize)).await?;
-    blocking(move || Ok(columns::of_parquet(&footer))).await.map_err(|error| error.to_string())?
+    read(fs, file, start, most.min(length as usize)).await
 }
 
-async fn read(fs: &Fs, path: &str, offset: u64, len: usize) -> Result<Bytes, String> {
+pub(super) async fn read(fs: &Fs, path: &str, offset: u64, len: usize) -> Result<Bytes, String> {
     let read = async {
         let mut file = fs.open(path).await?;
-        let data = file.read_at(offset, len).await?;
+        let size = file.metadata().await?.size;
+        let data = file.read_at(offset, len.min(size.saturating_sub(offset) as usize)).await?;
         file.close().await.map(|()| data)
     };
     read.await.map_err(|error| error.cause.to_string())

@@ -3,6 +3,8 @@
 mod card;
 mod columns;
 mod describe;
+mod formats;
+mod header;
 mod search;
 mod text;
 
@@ -44,7 +46,7 @@ pub struct Entry {
     pub size: u64,
     /// The newest versions of a release.
     pub versions: Vec<u64>,
-    /// The columns of its Parquet, CSV and Delta data.
+    /// The columns of its Parquet, CSV, Delta and Iceberg data.
     pub columns: Vec<Column>,
 }
 
@@ -144,6 +146,19 @@ impl Catalog {
                 Some(ledger) => self.update(&ledger, &entry).await,
                 None if self.fs.try_exists(path).await? => self.add(path).await.map(drop),
                 None => self.remove(path).await,
+            }
+        };
+        refresh.await.err().map(|error| outdated(path, &error)).into_iter().collect()
+    }
+
+    /// Describes a version again, if the entry of its path describes it. Returns warnings.
+    pub(crate) async fn refresh_version(&self, path: &str, version: u64) -> Vec<String> {
+        let refresh = async {
+            match self.stored(path).await?.pop() {
+                Some((_, entry)) if entry.versions.last() == Some(&version) => {
+                    self.store(path, Some(version)).await.map(drop)
+                }
+                _ => Ok(()),
             }
         };
         refresh.await.err().map(|error| outdated(path, &error)).into_iter().collect()

@@ -9,7 +9,7 @@ use weft_client::Refusal;
 use weft_client::fs::Fs;
 
 use crate::error::{Error, Result};
-use crate::release::{Erasure, Git, Input, Kind, Ledger, Ref, Reference, Release, ReleaseId, copies};
+use crate::release::{Erasure, Git, Info, Input, Kind, Ledger, Ref, Reference, Release, ReleaseId, copies};
 
 /// The most nodes of a graph.
 pub const MAX_NODES: usize = 10_000;
@@ -29,10 +29,10 @@ pub struct Graph {
     pub edges: Vec<Edge>,
 }
 
-/// A release, or ordinary files in a snapshot.
+/// A release, ordinary files in a snapshot, or an input outside the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Node {
-    /// `PATH@VERSION`, or `PATH@SNAPSHOT`.
+    /// `PATH@VERSION`, `PATH@SNAPSHOT`, or a URI.
     pub id: String,
     /// The path.
     pub path: String,
@@ -75,6 +75,8 @@ pub struct Lineage {
     pub graph: Graph,
     /// By node id.
     pub erasures: BTreeMap<String, Erasure>,
+    /// The name of the cluster.
+    pub cluster: String,
 }
 
 /// Follows a release's inputs and environment or, with `downstream`, the releases that name it.
@@ -95,7 +97,7 @@ pub async fn trace(fs: &Fs, reference: &Reference, downstream: bool) -> Result<L
             false => search.add_dependencies(&release).await?,
         }
     }
-    Ok(Lineage { graph: search.graph, erasures: search.erasures })
+    Ok(Lineage { graph: search.graph, erasures: search.erasures, cluster: fs.client().cluster_map().name.clone() })
 }
 
 struct Search<'a> {
@@ -127,6 +129,18 @@ impl Search<'_> {
             };
             self.graph.edges.push(Edge { from, to: release.to_string(), role: "input" });
         }
+
+        let (_, provenance) = Info::read_with_provenance(self.fs, &release.directory()).await?;
+        // An origin in a snapshot is no input, since nothing keeps it.
+        if let Some(id) = provenance.origin.filter(|id| !release.info.dependencies().any(|input| input == id)) {
+            let from = self.add_release(Node::named(&id), release).await?;
+            self.graph.edges.push(Edge { from, to: release.to_string(), role: "input" });
+        }
+        for uri in provenance.external_inputs {
+            let from = self.add(Node { id: uri.clone(), path: uri.clone(), location: uri, ..Node::default() }, None)?;
+            self.graph.edges.push(Edge { from, to: release.to_string(), role: "input" });
+        }
+
         if let Some(id) = &release.info.environment {
             let from = self.add_release(Node::named(id), release).await?;
             self.graph.edges.push(Edge { from, to: release.to_string(), role: "environment" });
@@ -223,6 +237,11 @@ impl Search<'_> {
 }
 
 impl Node {
+    /// Whether it is the URI of an input outside the cluster.
+    pub fn is_external(&self) -> bool {
+        self.version.is_none() && self.snapshot.is_none()
+    }
+
     fn at(path: String, version: u64) -> Node {
         let (id, location) = (format!("{path}@{version}"), crate::path::join(&path, version));
         Node { id, path, location, version: Some(version), ..Node::default() }

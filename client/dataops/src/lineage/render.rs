@@ -5,10 +5,11 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use serde_json::{Value, json};
 
 use super::{Graph, Lineage, Node};
-use crate::release::Erasure;
 use crate::release::content::sha256;
+use crate::release::{Erasure, Kind};
 
 const SPEC: &str = "https://openlineage.io/spec";
+const PRODUCER: &str = concat!("urn:weft:", env!("CARGO_PKG_VERSION"));
 /// Beyond this depth the tree is not indented further, so that its size stays linear.
 const MAX_INDENT: usize = 32;
 
@@ -16,6 +17,12 @@ impl Lineage {
     /// As [`Graph::tree`].
     pub fn tree(&self) -> String {
         self.graph.tree_with(&self.erasures)
+    }
+
+    /// OpenLineage's START and COMPLETE events for each publication, in the namespace `weft://CLUSTER`. The run's id is
+    /// the same in every export.
+    pub fn openlineage(&self) -> Vec<Value> {
+        self.graph.run_events(&format!("weft://{}", self.cluster))
     }
 
     /// The graph as JSON. The node of an erased release also has `erased`.
@@ -71,38 +78,42 @@ impl Graph {
         out + "}\n"
     }
 
-    /// One OpenLineage run event for each publication. The run's id is the same in every export.
+    /// As [`Lineage::openlineage`], in the namespace `weft`.
+    #[deprecated = "`Lineage::openlineage` tells clusters apart"]
     pub fn openlineage(&self) -> Vec<Value> {
-        let producer = concat!("urn:weft:", env!("CARGO_PKG_VERSION"));
-        let dataset = |node: &Node| {
-            let version = node.snapshot.clone().or(node.version.map(|version| version.to_string()));
-            let schema =
-                format!("{SPEC}/facets/1-0-1/DatasetVersionDatasetFacet.json#/$defs/DatasetVersionDatasetFacet");
-            let facet = json!({ "_producer": producer, "_schemaURL": schema, "datasetVersion": version });
-            json!({ "namespace": "weft", "name": node.path, "facets": { "version": facet } })
-        };
-        let (nodes, mut inputs) = (self.by_id(), HashMap::<&str, Vec<Value>>::new());
+        self.run_events("weft")
+    }
+
+    fn run_events(&self, namespace: &str) -> Vec<Value> {
+        let nodes = self.by_id();
+        let mut inputs = HashMap::<&str, Vec<Value>>::new();
         for edge in &self.edges {
-            inputs.entry(&edge.to).or_default().push(dataset(nodes[edge.from.as_str()]));
+            inputs.entry(&edge.to).or_default().push(nodes[edge.from.as_str()].dataset(namespace));
         }
-        let event = |node: &Node| {
-            let time = node.time.as_ref()?;
-            let hash = sha256(format!("{} {time}", node.id));
+
+        let mut events = Vec::new();
+        for node in &self.nodes {
+            let Some(time) = &node.time else { continue };
+            let hash = sha256(format!("{namespace} {} {time}", node.id));
             // A version 8 UUID.
             let run =
                 format!("{}-{}-8{}-8{}-{}", &hash[..8], &hash[8..12], &hash[13..16], &hash[17..20], &hash[20..32]);
-            Some(json!({
-                "eventType": "COMPLETE",
-                "eventTime": time,
-                "producer": producer,
-                "schemaURL": format!("{SPEC}/2-0-2/OpenLineage.json#/$defs/RunEvent"),
-                "run": { "runId": run },
-                "job": { "namespace": "weft", "name": format!("publish {}", node.path) },
-                "inputs": inputs.remove(node.id.as_str()).unwrap_or_default(),
-                "outputs": [dataset(node)],
-            }))
-        };
-        self.nodes.iter().filter_map(event).collect()
+            let inputs = inputs.remove(node.id.as_str()).unwrap_or_default();
+
+            events.extend(["START", "COMPLETE"].map(|kind| {
+                json!({
+                    "eventType": kind,
+                    "eventTime": time,
+                    "producer": PRODUCER,
+                    "schemaURL": format!("{SPEC}/2-0-2/OpenLineage.json#/$defs/RunEvent"),
+                    "run": { "runId": run },
+                    "job": { "namespace": namespace, "name": format!("publish {}", node.path) },
+                    "inputs": inputs,
+                    "outputs": [node.dataset(namespace)],
+                })
+            }));
+        }
+        events
     }
 
     fn by_id(&self) -> HashMap<&str, &Node> {
@@ -111,12 +122,29 @@ impl Graph {
 }
 
 impl Node {
+    /// As OpenLineage names datasets: a URI is split after its authority.
+    fn dataset(&self, namespace: &str) -> Value {
+        if self.is_external() {
+            let (scheme, rest) = self.id.split_once(':').unwrap_or_default();
+            return match rest.strip_prefix("//").map(|rest| rest.split_once('/').unwrap_or((rest, "/"))) {
+                Some(("", name)) => json!({ "namespace": scheme, "name": format!("/{name}") }),
+                Some((authority, name)) => json!({ "namespace": format!("{scheme}://{authority}"), "name": name }),
+                None => json!({ "namespace": scheme, "name": rest }),
+            };
+        }
+
+        let version = self.snapshot.clone().or(self.version.map(|version| version.to_string()));
+        let schema = format!("{SPEC}/facets/1-0-1/DatasetVersionDatasetFacet.json#/$defs/DatasetVersionDatasetFacet");
+        let facet = json!({ "_producer": PRODUCER, "_schemaURL": schema, "datasetVersion": version });
+        json!({ "namespace": namespace, "name": self.path, "facets": { "version": facet } })
+    }
+
     fn title(&self) -> &str {
         if self.snapshot.is_some() { &self.path } else { &self.id }
     }
 
     fn details(&self, erasure: Option<&Erasure>) -> String {
-        let kind = self.kind.map(|kind| kind.to_string());
+        let kind = self.kind.map(Kind::name).or(self.is_external().then_some("outside the cluster")).map(String::from);
         let pinned = self.snapshot.as_ref().map(|_| format!("kept at {}", self.location));
         let by = self.publisher.as_ref().map(|publisher| format!("by {publisher}"));
         let git = self
@@ -155,7 +183,14 @@ mod tests {
 
     #[test]
     fn each_release_is_one_run_with_its_inputs() {
-        let events = diamond().openlineage();
+        let of = |cluster: &str| Lineage { graph: diamond(), erasures: BTreeMap::new(), cluster: cluster.into() };
+        let all = of("lab").openlineage();
+        assert_eq!([&all[0]["eventType"], &all[1]["eventType"]], ["START", "COMPLETE"]);
+        assert_eq!(all[0]["run"], all[1]["run"]);
+        assert_eq!(all[0]["outputs"][0]["namespace"], "weft://lab");
+        assert_ne!(all[0]["run"], of("edge").openlineage()[0]["run"]);
+
+        let events: Vec<_> = all.into_iter().step_by(2).collect();
         assert_eq!(
             events.iter().map(|event| event["inputs"].as_array().unwrap().len()).collect::<Vec<_>>(),
             [2, 1, 1, 0]

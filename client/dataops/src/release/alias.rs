@@ -48,7 +48,7 @@ impl Releases {
         }
     }
 
-    /// Undoes the last change of an alias. Another rollback undoes the change before that.
+    /// Undoes the last change of an alias, passing over retired versions. Another rollback goes further back.
     pub async fn rollback(&self, path: &str, alias: &str) -> Result<AliasChange> {
         self.rollback_from(path, alias, None).await
     }
@@ -65,11 +65,11 @@ impl Releases {
             if *seen.get_or_insert(previous) != previous {
                 return Err(Error::Conflict(format!("{path}@{alias} was moved meanwhile: check its history first")));
             }
-            let Some(to) = undo_target(&ledger, alias).await? else {
+            let Some(to) = undo_target(&ledger, alias, previous).await? else {
                 ledger.resolve(&Ref::Alias(alias.into())).await?;
-                return Err(Error::NotFound(format!("{path}@{alias} has no earlier version to return to")));
+                let remedy = format!("`weft {} alias {path} {alias} VERSION` sets it", self.kind);
+                return Err(Error::NotFound(format!("{path}@{alias} has no earlier version to return to: {remedy}")));
             };
-            ledger.resolve(&Ref::Version(to)).await?;
             let moved = ledger.set_alias(alias, Some(to), Expect::Directory(revision), note.clone()).await;
             if !lost_race(&moved) {
                 return moved.map(|()| AliasChange {
@@ -91,10 +91,15 @@ pub(super) fn check_name(given: &str) -> Result<&str> {
     }
 }
 
-async fn undo_target(ledger: &Ledger, alias: &str) -> Result<Option<u64>> {
-    let (mut events, mut undo) = (ledger.events().await?, Undo::default());
+/// The last version that the alias has left and that still exists.
+async fn undo_target(ledger: &Ledger, alias: &str, current: Option<u64>) -> Result<Option<u64>> {
+    let existing = ledger.names().await?.versions;
+    let mut events = ledger.events().await?;
+    let mut undo = Undo::default();
+
     while let Some(event) = events.try_next().await? {
-        if undo.is_next(alias, &event) {
+        let is_usable = |version| Some(version) != current && existing.contains(&version);
+        if undo.is_next(alias, &event) && event.previous.is_none_or(is_usable) {
             return Ok(event.previous);
         }
     }

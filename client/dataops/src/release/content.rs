@@ -17,16 +17,16 @@ const PIECE_BYTES: usize = 1 << 20;
 pub(crate) struct Hasher(Context);
 
 impl Hasher {
-    pub(super) fn new() -> Hasher {
+    pub(crate) fn new() -> Hasher {
         Hasher(Context::new(&SHA256))
     }
 
-    pub(super) fn update(&mut self, data: &[u8]) {
+    pub(crate) fn update(&mut self, data: &[u8]) {
         self.0.update(data);
     }
 
     /// In hexadecimal.
-    pub(super) fn finish(self) -> String {
+    pub(crate) fn finish(self) -> String {
         self.0.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
     }
 }

@@ -8,6 +8,7 @@ use std::io::ErrorKind;
 
 use futures::TryStreamExt;
 use weft_client::fs::Fs;
+use weft_client::governance::TenantId;
 use weft_client::{Ino, Refusal};
 
 use super::content::sha256;
@@ -18,14 +19,26 @@ use crate::error::{At, Error, Result, optional};
 use crate::governance::policies;
 use crate::path::join;
 
-/// Tells each dependency that `info` is about to be published at `path`. Returns a warning for each that cannot know.
-pub(super) async fn register(fs: &Fs, path: &str, info: &Info) -> Result<Vec<String>> {
+/// Begins a second hint, `tenant:ID:PATH@VERSION`, for a dependent of another tenant. Its path looks deleted to a user
+/// who does not see that tenant.
+const OF_TENANT: &str = "tenant:";
+/// What such a user is told in place of the path.
+const HIDDEN_PATH: &str = "/(another tenant)";
+
+/// Tells each dependency that `info` is about to be published in `own`. Returns a warning for each that cannot know.
+pub(super) async fn register(own: &Ledger, info: &Info) -> Result<Vec<String>> {
+    let Ledger { fs, path, .. } = own;
+    let tenant = own.volume.info().tenant;
     let dependent = format!("{path}@{}", info.version);
     let mut warnings = Vec::new();
     for id in info.dependencies() {
         let ledger = Ledger::open(fs, &id.path).await?;
         let dir = ledger.version_dir(id.version).await?;
         let is_indexed = ledger.volume.add_dependent(fs.cred(), dir.ino, &dependent).await.at(id.to_string())?;
+        if ![TenantId(0), ledger.volume.info().tenant].contains(&tenant) {
+            let hint = format!("{OF_TENANT}{}:{dependent}", tenant.0);
+            ledger.volume.add_dependent(fs.cred(), dir.ino, &hint).await.at(id.to_string())?;
+        }
 
         // An attempt that a policy denies would be on record as the user's.
         let is_known = is_indexed || policies::allow_writing(fs, &id.path).await? && link(fs, id, &dependent).await?;
@@ -66,13 +79,27 @@ impl Ledger {
         let hints: BTreeSet<String> = indexed.into_iter().chain(linked).collect();
 
         let wanted = Wanted { ledger: self, version, digest };
-        let mut found = Vec::new();
+        let mut found = self.hidden(&hints).await?;
         for hint in hints.iter().filter_map(|hint| hint.parse::<Reference>().ok()) {
             found.extend(wanted.confirm(hint).await?);
         }
         found.sort_by_key(Reference::to_string);
         found.dedup();
         Ok(found)
+    }
+
+    /// The dependents in tenants that this user does not see.
+    async fn hidden(&self, hints: &BTreeSet<String>) -> Result<Vec<Reference>> {
+        let parse = |hint: &String| {
+            let (tenant, dependent) = hint.strip_prefix(OF_TENANT)?.split_once(':')?;
+            Some((TenantId(tenant.parse().ok()?), dependent.parse::<Reference>().ok()?.at))
+        };
+        let mut found: Vec<_> = hints.iter().filter_map(parse).collect();
+        if !found.is_empty() {
+            let caller = self.fs.client().governance().await?.caller;
+            found.retain(|(tenant, _)| caller.as_ref().is_some_and(|caller| !caller.sees(*tenant)));
+        }
+        Ok(found.into_iter().map(|(_, at)| Reference { path: HIDDEN_PATH.into(), at }).collect())
     }
 
     async fn links(&self, version: u64) -> Result<Vec<String>> {

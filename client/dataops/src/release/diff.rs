@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
-use super::{Content, Info, Input, Manifest, Reference, Releases};
+use super::{Content, Details, Info, Input, Manifest, Reference, Releases};
 use crate::error::Result;
 
 /// What differs between two versions. Equal items are left out.
@@ -18,7 +18,7 @@ pub struct Diff {
     pub files: Vec<FileChange>,
     /// Parameters.
     pub params: Vec<ValueChange<String>>,
-    /// Metrics.
+    /// Metrics, with those of annotations.
     pub metrics: Vec<ValueChange<f64>>,
     /// The git commit, the environment, and each input by its path.
     pub provenance: Vec<ValueChange<String>>,
@@ -47,11 +47,22 @@ pub struct ValueChange<T> {
 impl Releases {
     /// Compares two versions, which may be of different paths.
     pub async fn diff(&self, from: &Reference, to: &Reference) -> Result<Diff> {
-        let (from, to) = (self.show(from).await?, self.show(to).await?);
-        let (a, b) =
-            (Manifest::read(&self.fs, &from.directory()).await?, Manifest::read(&self.fs, &to.directory()).await?);
-        Ok(Diff { from: from.to_string(), to: to.to_string(), ..compare(a, b) })
+        let from = self.details(from).await?;
+        let to = self.details(to).await?;
+        let mut diff = compare(self.annotated_manifest(&from).await?, self.annotated_manifest(&to).await?);
+
+        diff.provenance.extend(changes(&further_provenance(&from), &further_provenance(&to)));
+        Ok(Diff { from: from.release.to_string(), to: to.release.to_string(), ..diff })
     }
+
+    async fn annotated_manifest(&self, details: &Details) -> Result<Manifest> {
+        Ok(Manifest { info: details.annotated().info, files: self.files(&details.release).await? })
+    }
+}
+
+fn further_provenance(Details { provenance, .. }: &Details) -> BTreeMap<String, String> {
+    let uris = provenance.external_inputs.iter().map(|uri| (uri.clone(), "input".into()));
+    uris.chain(provenance.python.clone().map(|version| ("python".into(), version))).collect()
 }
 
 fn compare(a: Manifest, b: Manifest) -> Diff {

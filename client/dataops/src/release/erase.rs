@@ -133,6 +133,9 @@ impl Releases {
         if let Some((manifest, attr)) = manifest.as_ref().zip(tree.attr.as_ref()) {
             plan.warnings.extend(ledger.release_pins(attr, &manifest.info).await?);
         }
+        if let Err(error) = ledger.sweep_annotations().await {
+            plan.warnings.push(format!("annotations of the version stay until the path's next retire: {error}"));
+        }
         // An entry may describe the erased version, so it must not stay as it is.
         let catalog = Catalog::new(self.fs.clone());
         if !catalog.refresh(path).await.is_empty() && optional(catalog.remove(path).await)?.is_some() {
@@ -149,7 +152,8 @@ impl Releases {
 
         let path = path::canonicalize(&self.fs, &path::normalize(path)?).await?;
         let dir = self.fs.locate(&path).await?;
-        Ok(Ledger { fs: self.fs.clone(), path, volume: dir.volume, ino: dir.found.ino, kind: self.kind })
+        let created = dir.found.btime;
+        Ok(Ledger { fs: self.fs.clone(), path, volume: dir.volume, ino: dir.found.ino, kind: self.kind, created })
     }
 
     async fn ledger_to_erase(&self, path: &str) -> Result<Ledger> {

@@ -111,21 +111,23 @@ impl Event {
     }
 }
 
-/// Finds the change that a rollback undoes. Rollbacks work like an undo stack, so a second one goes further back, and
-/// never returns to the version that the first one left.
+/// Finds the changes that rollbacks can undo. They work like an undo stack, so a second one goes further back, and never
+/// returns to the version that the first one left.
 #[derive(Default)]
 pub(super) struct Undo {
-    undone: u64,
+    /// The versions that later rollbacks have returned to. Each has undone all changes back to one that left it.
+    targets: Vec<Option<u64>>,
 }
 
 impl Undo {
-    /// Takes the events from the newest to the oldest, and returns true for the one to undo.
+    /// Takes the events from the newest to the oldest, and returns true for those that are not undone yet.
     pub(super) fn is_next(&mut self, alias: &str, event: &Event) -> bool {
-        match (event.alias.as_deref() == Some(alias), event.action, self.undone) {
-            (false, ..) => return false,
-            (true, Action::Rollback, _) => self.undone += 1,
-            (true, _, 0) => return true,
-            (true, ..) => self.undone -= 1,
+        match (event.alias.as_deref() == Some(alias), event.action, self.targets.last()) {
+            (false, ..) => {}
+            (true, Action::Rollback, _) => self.targets.push(event.version),
+            (true, _, None) => return true,
+            (true, _, Some(target)) if *target == event.previous => _ = self.targets.pop(),
+            (true, ..) => {}
         }
         false
     }
@@ -146,20 +148,31 @@ mod tests {
     }
 
     proptest! {
+        /// Versions above 5 are retired, and a rollback passes over them.
         #[test]
         fn rollback_pops_a_stack(steps in proptest::collection::vec(proptest::option::of(1..9u64), 0..30)) {
-            let (mut stack, mut events) = (Vec::new(), Vec::new());
+            let mut stack: Vec<u64> = Vec::new();
+            let mut events = Vec::new();
             for step in steps {
                 events.push(event("alias", "other", None, 1));
+                let current = stack.last().copied();
+                let is_usable = |version: &u64| *version <= 5 && Some(*version) != current;
+
                 let mut undo = Undo::default();
-                let found = events.iter().rev().find(|event| undo.is_next("a", event)).and_then(|event| event.previous);
-                prop_assert_eq!(found, stack.iter().rev().nth(1).copied());
-                match (step, found) {
+                let changes = events.iter().rev().filter(|event| undo.is_next("a", event));
+                let found = changes.map_while(|event| event.previous).find(is_usable);
+                let expected = stack.iter().rposition(is_usable);
+                prop_assert_eq!(found, expected.map(|at| stack[at]));
+
+                match (step, expected) {
                     (Some(version), _) => {
-                        events.push(event("alias", "a", stack.last().copied(), version));
+                        events.push(event("alias", "a", current, version));
                         stack.push(version);
                     }
-                    (None, Some(version)) => events.push(event(ROLLBACK, "a", stack.pop(), version)),
+                    (None, Some(at)) => {
+                        events.push(event(ROLLBACK, "a", current, stack[at]));
+                        stack.truncate(at + 1);
+                    }
                     (None, None) => {}
                 }
             }

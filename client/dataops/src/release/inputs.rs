@@ -14,7 +14,7 @@ use super::ledger::Ledger;
 use super::{Info, Kind, Ref, Reference};
 use crate::error::{At, Error, Result, optional};
 use crate::path::{self, name, split};
-use crate::random;
+use crate::{mount, random};
 
 /// One version, identified for good.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,8 +65,51 @@ impl Info {
     }
 }
 
-/// Finds what `--input` names. A snapshot is only named here; [`pin`] takes it.
+/// Whether an input is outside the cluster, as `s3://bucket/key` and `doi:10.1000/182` are.
+pub(super) fn is_uri(given: &str) -> bool {
+    let Some((scheme, rest)) = given.split_once(':') else { return false };
+    let is_scheme = scheme.starts_with(|first: char| first.is_ascii_alphabetic())
+        && scheme.chars().all(|letter| letter.is_ascii_alphanumeric() || "+.-".contains(letter));
+    // One letter is a drive of Windows.
+    is_scheme && scheme.len() > 1 && scheme != "weft" && !rest.is_empty() && !Path::new(given).exists()
+}
+
+pub(super) fn password_warning(uri: &str) -> Option<String> {
+    let authority = uri.split_once("://")?.1.split('/').next()?;
+    let (user, host) = authority.rsplit_once('@')?;
+    user.contains(':').then(|| format!("the input at {host} has a password, which every reader of the version sees"))
+}
+
+/// Finds what `--input` names, in the cluster or else on a mount. A snapshot is only named here; [`pin`] takes it.
 pub(super) async fn resolve(fs: &Fs, given: &str, pin_name: &str) -> Result<Input> {
+    if given.starts_with("weft:") {
+        return resolve_in_cluster(fs, given, pin_name).await;
+    }
+    let mut missing = Error::NotFound(format!("the input {given} exists neither in the cluster nor on a mount"));
+    if given.starts_with('/') {
+        match resolve_in_cluster(fs, given, pin_name).await {
+            Err(error) if error.is_gone() => missing = error,
+            found => return found,
+        }
+    }
+
+    let (local, at) = match given.rsplit_once('@') {
+        Some((path, at)) if !Path::new(given).exists() && !at.contains('/') => (path, format!("@{at}")),
+        _ => (given, String::new()),
+    };
+    if !Path::new(local).exists() {
+        return Err(missing);
+    }
+    match mount::cluster_path(fs, local.as_ref()).await? {
+        Some(path) => resolve_in_cluster(fs, &(path + &at), pin_name).await,
+        None if !at.is_empty() => Err(missing),
+        None => Err(Error::NotFound(format!(
+            "the input {given} does not exist in the cluster, only on this machine: publish it as a dataset, or record it as a file:// URI"
+        ))),
+    }
+}
+
+async fn resolve_in_cluster(fs: &Fs, given: &str, pin_name: &str) -> Result<Input> {
     let given = path::normalize(given)?;
     let Some(path) = optional(path::canonicalize(fs, &given).await)? else {
         if !split(&given).1.contains('@') {

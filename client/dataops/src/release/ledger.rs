@@ -6,9 +6,10 @@ use futures::future::BoxFuture;
 use futures::{Stream, StreamExt, TryStreamExt, future, stream};
 use weft_client::fs::{self, Fs};
 use weft_client::{
-    Attr, Expect, Flags, Found, Ino, Lock, LockKind, Refusal, Revision, SetAttr, Source, Span, Switch, Volume, Whoami,
-    XattrName,
+    Attr, Expect, Flags, Found, Ino, Lock, LockKind, Refusal, Revision, SetAttr, Source, Span, Switch, Timestamp,
+    Volume, Whoami, XattrName,
 };
+use weft_core::limits::MAX_INLINE;
 use weft_core::namespace::flags::{HISTORY, record_name};
 
 use super::history::{self, Action, Event, Record};
@@ -18,7 +19,7 @@ use crate::error::{At, Error, Result, optional};
 use crate::path::{self, join, name};
 use crate::random;
 
-/// Holds the trees that are being published or removed.
+/// Holds the trees that are being published or removed, and the files of annotations.
 pub(super) const STAGING: &str = ".staging";
 /// Holds a symlink for each release that depends on a version. Any user may add one.
 pub(super) const DEPENDENTS: &str = ".dependents";
@@ -34,6 +35,8 @@ pub(crate) struct Ledger {
     pub(super) volume: Volume,
     pub(super) ino: Ino,
     pub(crate) kind: Kind,
+    /// Tells it from earlier ledgers at its path.
+    pub(crate) created: Timestamp,
 }
 
 /// The names of a ledger.
@@ -59,9 +62,11 @@ impl Ledger {
             if !dir.found.flags().has(Flags::LEDGER) {
                 return Err(nothing());
             }
-            let first = read_record(fs, &path, 1).await?;
+            let mut file = fs.open(record_path(&path, 1)).await?;
+            let created = file.metadata().await?.btime;
+            let first = parse_record(&path, 1, &file.read_at(0, MAX_INLINE as usize).await?)?;
             let kind = Kind::parse(first.note().0).ok_or_else(nothing)?;
-            Ok(Ledger { fs: fs.clone(), path, volume: dir.volume, ino: dir.found.ino, kind })
+            Ok(Ledger { fs: fs.clone(), path, volume: dir.volume, ino: dir.found.ino, kind, created })
         })
     }
 
@@ -223,7 +228,7 @@ impl Ledger {
         Ok(erased.map(|(event, _)| Erasure { by: event.user, time: event.time }))
     }
 
-    async fn was_published(&self, version: u64) -> Result<bool> {
+    pub(super) async fn was_published(&self, version: u64) -> Result<bool> {
         Ok(self.publication(version).await?.is_some_and(|event| event.version == Some(version)))
     }
 
@@ -284,13 +289,16 @@ pub(super) fn listed_xattr() -> XattrName {
     XattrName::parse("user.weft.listed").expect("a valid name")
 }
 
-fn record_path(ledger: &str, number: u64) -> String {
+pub(super) fn record_path(ledger: &str, number: u64) -> String {
     join(&join(ledger, HISTORY), record_name(number))
 }
 
-async fn read_record(fs: &Fs, ledger: &str, number: u64) -> Result<Record> {
-    let path = record_path(ledger, number);
-    serde_json::from_slice(&fs.read(&path).await?).map_err(|error| Error::Corrupt(format!("{path}: {error}")))
+pub(super) async fn read_record(fs: &Fs, ledger: &str, number: u64) -> Result<Record> {
+    parse_record(ledger, number, &fs.read(record_path(ledger, number)).await?)
+}
+
+fn parse_record(ledger: &str, number: u64, json: &[u8]) -> Result<Record> {
+    serde_json::from_slice(json).map_err(|error| Error::Corrupt(format!("{}: {error}", record_path(ledger, number))))
 }
 
 /// The name that the history and manifests show for this user.

@@ -1,7 +1,6 @@
 //! Copies of a version on this machine, and checking any copy against the manifest.
 
 use std::collections::BTreeMap;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use futures::future::BoxFuture;
@@ -10,10 +9,11 @@ use serde::Serialize;
 use tokio::io::AsyncWriteExt;
 
 use super::content::{Reader, sha256};
-use super::source::Listing;
+use super::listing::{Listing, Scope};
+use super::partial::{self, Partial};
 use super::{Content, Entry, MANIFEST, Manifest, Release, Releases, Source};
 use crate::cache;
-use crate::error::{At, Error, Result};
+use crate::error::{At, Error, Result, blocking};
 use crate::path::join;
 
 /// Files read at once. Each has its own readahead, which must fit into the client's cache.
@@ -30,36 +30,71 @@ pub struct Mismatch {
 
 impl Releases {
     /// Copies a version to `dir`, which must be new or empty, or hold this version already. Every file is verified
-    /// before any appears.
+    /// before any appears. If it is interrupted, it can be called again.
     pub async fn get(&self, release: &Release, dir: &Path) -> Result<()> {
-        let exists = match std::fs::read_dir(dir).map(|mut entries| entries.next().is_none()) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => false,
-            Ok(false) if self.verify(release, Some(dir)).await?.is_empty() => return Ok(()),
-            Ok(false) => return Err(Error::Invalid(format!("{} is not empty: name a new directory", dir.display()))),
-            empty => empty.at(dir)?,
-        };
+        self.get_with(release, dir, release.info.kind.copies_manifest()).await
+    }
+
+    /// As [`Releases::get`], with or without the manifest.
+    pub async fn get_with(&self, release: &Release, dir: &Path, with_manifest: bool) -> Result<()> {
+        // A finished copy may be read-only.
+        if !dir.join(partial::NAME).exists() && self.is_complete(release, dir, false).await? {
+            return self.set_manifest(release, dir, with_manifest).await;
+        }
+
+        let target = dir.to_path_buf();
+        let partial = blocking(move || Partial::begin(&target)).await?;
+        if self.is_complete(release, dir, partial.was_abandoned).await? {
+            return self.set_manifest(release, dir, with_manifest).await;
+        }
+
         let manifest = Manifest::read(&self.fs, &release.directory()).await?;
-        // An existing directory may be a mount point or the working directory, so it is filled and not replaced.
-        let near = if exists { dir } else { dir.parent().unwrap_or(dir) };
-        std::fs::create_dir_all(near).at(near)?;
-        let mode = std::fs::Permissions::from_mode(0o777);
-        let partial = tempfile::Builder::new().prefix(".weft-get-").permissions(mode).tempdir_in(near).at(dir)?;
         self.download(release, &manifest, partial.path()).await?;
-        if !exists {
-            return std::fs::rename(partial.path(), dir).at(dir);
+        self.set_manifest(release, partial.path(), with_manifest).await?;
+        partial.finish(dir)
+    }
+
+    /// Whether `dir` holds the version. Fails if it holds anything else, or a part that is not `interrupted`.
+    async fn is_complete(&self, release: &Release, dir: &Path, interrupted: bool) -> Result<bool> {
+        let mut entries = match std::fs::read_dir(dir) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(false),
+            entries => entries.at(dir)?,
+        };
+        if entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == partial::NAME)) {
+            return Ok(false);
         }
-        for entry in std::fs::read_dir(partial.path()).at(dir)? {
-            let entry = entry.at(dir)?;
-            std::fs::rename(entry.path(), dir.join(entry.file_name())).at(dir)?;
+
+        let mut mismatches = self.verify(release, Some(dir)).await?;
+        mismatches.retain(|each| !Path::new(&each.path).starts_with(partial::NAME));
+        // An interrupted copy has moved each entry of the top directory whole, or not at all.
+        let top = |each: &Mismatch| dir.join(each.path.split('/').next().unwrap_or_default());
+        if mismatches.iter().all(|each| interrupted && top(each).symlink_metadata().is_err()) {
+            return Ok(mismatches.is_empty());
         }
-        Ok(())
+        Err(Error::Invalid(format!("{} is not empty: name a new directory", dir.display())))
+    }
+
+    async fn set_manifest(&self, release: &Release, dir: &Path, is_wanted: bool) -> Result<()> {
+        let file = dir.join(MANIFEST);
+        match (is_wanted, file.exists()) {
+            (true, false) => std::fs::write(&file, self.fs.read(join(&release.directory(), MANIFEST)).await?).at(&file),
+            (false, true) => std::fs::remove_file(&file).at(&file),
+            _ => Ok(()),
+        }
     }
 
     /// A verified copy in this machine's cache. A copy that has been modified is fetched again.
     pub async fn cached(&self, release: &Release) -> Result<PathBuf> {
+        self.cached_with(release, release.info.kind.copies_manifest()).await
+    }
+
+    /// As [`Releases::cached`], with or without the manifest.
+    pub async fn cached_with(&self, release: &Release, with_manifest: bool) -> Result<PathBuf> {
         let key = sha256(serde_json::to_vec(&release.info).expect("the keys are strings"));
-        let dir = cache::dir("releases")?.join(&key[..32]);
+        let suffix = if with_manifest { "" } else { "-data" };
+        let dir = cache::dir("releases")?.join(format!("{}{suffix}", &key[..32]));
         let _lock = cache::lock(&dir).await?;
+
         if dir.exists() {
             // Python writes bytecode beside the code that it imports.
             let harmless = |found: &Mismatch| found.problem == UNEXPECTED && found.path.contains("__pycache__");
@@ -68,7 +103,7 @@ impl Releases {
             }
             cache::remove(&dir).await?;
         }
-        self.get(release, &dir).await.map(|()| dir)
+        self.get_with(release, &dir, with_manifest).await.map(|()| dir)
     }
 
     /// Reads every file of a version, in the cluster or in a local copy, and compares it with the manifest.
@@ -81,7 +116,7 @@ impl Releases {
         let altered =
             (copied.as_deref() != stored.as_deref()).then(|| Mismatch { path: MANIFEST.into(), problem: "changed" });
         let source = copy.map_or_else(|| Source::Cluster(release.directory()), |dir| Source::Local(dir.into()));
-        let Listing { root, entries, .. } = Listing::of(&self.fs, &source, &[]).await?;
+        let Listing { root, entries, .. } = Listing::of(&self.fs, &source, Scope::Everything).await?;
         let mut found: BTreeMap<String, Content> =
             entries.into_iter().map(|entry| (entry.path, entry.content)).collect();
         self.progress.expect(release.info.size);
@@ -134,8 +169,7 @@ impl Releases {
                 }
             }
             let files = stream::iter(&manifest.files).map(Ok);
-            files.try_for_each_concurrent(CONCURRENT_READS, |entry| self.download_file(release, entry, dir)).await?;
-            std::fs::write(dir.join(MANIFEST), self.fs.read(join(&release.directory(), MANIFEST)).await?).at(dir)
+            files.try_for_each_concurrent(CONCURRENT_READS, |entry| self.download_file(release, entry, dir)).await
         })
     }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Stdio;
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use weft_client::fs::Fs;
 
@@ -13,7 +14,7 @@ use crate::error::{Error, Result};
 use crate::path;
 
 /// The name of the manifest in a version's directory.
-pub const MANIFEST: &str = "weft-release.json";
+pub const MANIFEST: &str = weft_client::releases::MANIFEST;
 pub(super) const FORMAT: u32 = 1;
 /// The largest manifest without its list of files.
 pub(super) const MAX_INFO_BYTES: usize = 1 << 20;
@@ -63,6 +64,21 @@ pub struct Info {
     pub metrics: BTreeMap<String, f64>,
     /// Its tags.
     pub tags: Vec<String>,
+}
+
+/// The optional keys of a manifest, which [`Info`] lacks.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Provenance {
+    /// The URIs of inputs outside the cluster, as they were given.
+    pub external_inputs: Vec<String>,
+    /// The release that it is a copy of.
+    pub origin: Option<ReleaseId>,
+    /// The file from which an environment is built.
+    pub lock_file: Option<String>,
+    /// An environment's Python version.
+    pub python: Option<String>,
 }
 
 /// The user that published a version.
@@ -154,20 +170,54 @@ pub(super) fn digest(files: &[Entry]) -> String {
     format!("sha256:{}", hasher.finish())
 }
 
-impl Manifest {
-    /// Indented JSON, with one line for each file.
-    pub(super) fn encode(&self) -> Vec<u8> {
-        let mut out = serde_json::to_vec_pretty(&self.info).expect("the keys are strings");
-        out.truncate(out.len() - "\n}".len());
-        out.extend(FILES.as_bytes());
-        for (index, entry) in self.files.iter().enumerate() {
-            out.extend(if index == 0 { "\n    " } else { ",\n    " }.as_bytes());
-            serde_json::to_writer(&mut out, entry).expect("the keys are strings");
-        }
-        out.extend(b"\n  ]\n}\n");
-        out
+/// The description with what follows from the files, and the present time.
+pub(super) fn completed(info: Info, files: &[Entry]) -> Info {
+    Info {
+        digest: digest(files),
+        size: files.iter().map(Entry::size).sum(),
+        file_count: files.iter().filter(|entry| matches!(entry.content, Content::File { .. })).count() as u64,
+        time: now(),
+        ..info
     }
+}
 
+/// In RFC 3339.
+pub(super) fn now() -> String {
+    humantime::format_rfc3339_seconds(std::time::SystemTime::now()).to_string()
+}
+
+pub(super) fn check_metrics(metrics: &BTreeMap<String, f64>) -> Result<()> {
+    match metrics.iter().find(|(_, value)| !value.is_finite()) {
+        Some((name, value)) => {
+            Err(Error::Invalid(format!("the metric {name} is {value}, which is not a finite number")))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Indented JSON, with one line for each file.
+pub(super) fn encode(info: &Info, provenance: &Provenance, files: &[Entry]) -> Vec<u8> {
+    #[derive(Serialize)]
+    struct Description<'a> {
+        #[serde(flatten)]
+        info: &'a Info,
+        #[serde(flatten)]
+        provenance: Option<&'a Provenance>,
+    }
+    let provenance = Some(provenance).filter(|provenance| **provenance != Provenance::default());
+    let mut out = serde_json::to_vec_pretty(&Description { info, provenance }).expect("the keys are strings");
+    out.truncate(out.len() - "\n}".len());
+
+    out.extend(FILES.as_bytes());
+    for (index, entry) in files.iter().enumerate() {
+        out.extend(if index == 0 { "\n    " } else { ",\n    " }.as_bytes());
+        serde_json::to_writer(&mut out, entry).expect("the keys are strings");
+    }
+    out.extend(b"\n  ]\n}\n");
+    out
+}
+
+impl Manifest {
     /// Any client can publish a manifest, so its paths are checked before they are used on this machine.
     fn decode(bytes: &[u8]) -> Result<Manifest, String> {
         #[derive(Deserialize)]
@@ -196,11 +246,7 @@ impl Manifest {
 impl Info {
     /// Parses the beginning of a manifest.
     fn decode(bytes: &[u8]) -> Result<Info, String> {
-        let info: serde_json::Result<Info> = match files_at(bytes) {
-            Some(end) => serde_json::from_slice(&[&bytes[..end], b"}"].concat()),
-            None => serde_json::from_slice(bytes),
-        };
-        let info = info.map_err(|error| error.to_string())?;
+        let info: Info = decode_description(bytes)?;
         // The digest names directories of the local cache.
         let sum = info.digest.strip_prefix("sha256:").unwrap_or_default();
         match info.format {
@@ -212,6 +258,10 @@ impl Info {
 
     /// Reads the manifest in a directory of the cluster, without fetching a long list of files.
     pub(super) async fn read(fs: &Fs, dir: &str) -> Result<Info> {
+        Ok(Info::read_with_provenance(fs, dir).await?.0)
+    }
+
+    pub(crate) async fn read_with_provenance(fs: &Fs, dir: &str) -> Result<(Info, Provenance)> {
         const USUAL_BYTES: usize = 16 << 10;
         let path = path::join(dir, MANIFEST);
         let mut file = fs.open(&path).await?;
@@ -219,8 +269,18 @@ impl Info {
         if bytes.len() == USUAL_BYTES && files_at(&bytes).is_none() {
             bytes = file.read_at(0, MAX_INFO_BYTES + USUAL_BYTES).await?;
         }
-        Info::decode(&bytes).map_err(|why| corrupt(&path, &why))
+
+        let info = Info::decode(&bytes).map_err(|why| corrupt(&path, &why))?;
+        Ok((info, decode_description(&bytes).map_err(|why| corrupt(&path, &why))?))
     }
+}
+
+fn decode_description<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+    let decoded = match files_at(bytes) {
+        Some(end) => serde_json::from_slice(&[&bytes[..end], b"}"].concat()),
+        None => serde_json::from_slice(bytes),
+    };
+    decoded.map_err(|error| error.to_string())
 }
 
 fn files_at(bytes: &[u8]) -> Option<usize> {
@@ -246,6 +306,12 @@ pub(super) mod tests {
         Manifest { info, files }
     }
 
+    impl Manifest {
+        fn encode(&self) -> Vec<u8> {
+            encode(&self.info, &Provenance::default(), &self.files)
+        }
+    }
+
     /// Format 1, as users have stored it.
     const RELEASED: &str = include_str!("../../fixtures/weft-release.json");
 
@@ -262,6 +328,16 @@ pub(super) mod tests {
         manifest.info.params.insert("files".into(), "[".into());
         let bytes = manifest.encode();
         assert_eq!(Info::decode(&bytes[..bytes.len() - 20]), Ok(manifest.info));
+    }
+
+    #[test]
+    fn optional_keys_leave_the_rest_as_it_is() {
+        let manifest = Manifest::decode(RELEASED.as_bytes()).unwrap();
+        let provenance = Provenance { external_inputs: vec!["s3://b/k".into()], ..Provenance::default() };
+        let bytes = encode(&manifest.info, &provenance, &manifest.files);
+
+        assert_eq!(decode_description(&bytes), Ok(provenance));
+        assert_eq!(Manifest::decode(&bytes), Ok(manifest));
     }
 
     #[test]

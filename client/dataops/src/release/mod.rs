@@ -1,25 +1,33 @@
 //! Releases: numbered, immutable versions of models, datasets, environments and reports.
 
 mod alias;
+mod annotate;
 pub(crate) mod content;
 pub(crate) mod copies;
 mod dependents;
 mod diff;
+mod draft;
 mod erase;
+mod exclude;
 mod history;
 mod inputs;
 mod ledger;
 mod list;
+pub(crate) mod listing;
 mod local;
 mod manifest;
+mod partial;
 mod protect;
+mod prune;
 mod publish;
+mod query;
 mod reference;
 mod retire;
 mod source;
 mod staging;
 mod tree;
 mod upload;
+mod watch;
 
 use std::fmt;
 use std::sync::Arc;
@@ -28,17 +36,22 @@ use serde::{Deserialize, Serialize};
 use weft_client::fs::Fs;
 
 pub use self::alias::AliasChange;
+pub use self::annotate::{Annotation, Details};
 pub use self::diff::{Diff, FileChange, ValueChange};
+pub use self::draft::{Packaging, PublishPlan};
 pub use self::erase::{ErasePlan, Erasure, Holder, HolderKind};
 pub use self::history::{Action, Event};
 pub use self::inputs::{Input, ReleaseId};
 pub(crate) use self::ledger::{Ledger, user_name};
 pub use self::list::Summary;
 pub use self::local::Mismatch;
-pub use self::manifest::{Content, Entry, Git, Info, MANIFEST, Manifest, Publisher};
+pub use self::manifest::{Content, Entry, Git, Info, MANIFEST, Manifest, Provenance, Publisher};
+pub use self::prune::{Needed, PruneOptions, Pruned};
 pub use self::publish::{PublishOptions, Published};
+pub use self::query::{Filter, Query};
 pub use self::reference::{Ref, Reference};
 pub use self::source::Source;
+pub use self::watch::{Notice, Watcher};
 use crate::error::Result;
 use crate::progress::Progress;
 
@@ -50,7 +63,7 @@ pub enum Kind {
     Model,
     /// A dataset.
     Dataset,
-    /// A Python lock file or an OCI image layout.
+    /// A lock file of uv, pip or conda, or an OCI image layout.
     Env,
     /// HTML, Markdown or an executed notebook.
     Report,
@@ -65,6 +78,11 @@ impl Kind {
             Kind::Env => "env",
             Kind::Report => "report",
         }
+    }
+
+    /// Whether a local copy has the manifest by default. A program that reads a dataset would take it for data.
+    pub fn copies_manifest(self) -> bool {
+        self != Kind::Dataset
     }
 
     /// The kind with this name.
@@ -116,12 +134,13 @@ pub struct Releases {
     fs: Fs,
     kind: Kind,
     progress: Arc<dyn Progress>,
+    packaging: Packaging,
 }
 
 impl Releases {
     /// The releases of `kind` in a namespace.
     pub fn new(fs: Fs, kind: Kind) -> Releases {
-        Releases { fs, kind, progress: Arc::new(()) }
+        Releases { fs, kind, progress: Arc::new(()), packaging: Packaging::default() }
     }
 
     /// The releases of the kind that a path holds.
@@ -134,6 +153,12 @@ impl Releases {
     #[must_use]
     pub fn with_progress(self, progress: Arc<dyn Progress>) -> Releases {
         Releases { progress, ..self }
+    }
+
+    /// Sets which entries of a source are published.
+    #[must_use]
+    pub fn with_packaging(self, packaging: Packaging) -> Releases {
+        Releases { packaging, ..self }
     }
 
     /// The namespace.

@@ -13,23 +13,44 @@ use crate::catalog::Catalog;
 use crate::error::{At, Error, Result, optional};
 use crate::path::{self, join};
 
+const RETIRE: &str = "retire";
+
 impl Releases {
     /// Removes a version's files, and the snapshots that pinned its inputs. Its number is not used again. Returns
     /// warnings.
     ///
-    /// Fails while an alias other than `latest`, or a known release, depends on the version.
+    /// Fails while an alias other than `latest`, or a known release, depends on the version. If it is interrupted, it
+    /// can be called again.
     pub async fn retire(&self, path: &str, version: u64) -> Result<Vec<String>> {
-        let (ledger, note) = (self.ledger(path).await?, note("retire", &user_name(&self.fs).await?));
-        let lock = ledger.lock().await?;
+        let ledger = self.ledger(path).await?;
+        match self.move_to_trash(&ledger, version).await {
+            Err(gone @ Error::NotFound(_)) if ledger.was_published(version).await? => {
+                let was_interrupted = !ledger.staged(true).await?.is_empty();
+                let finished = self.finish_retiring(&ledger).await;
+                if was_interrupted { finished } else { Err(gone) }
+            }
+            Err(error) => Err(error),
+            Ok(()) => self.finish_retiring(&ledger).await,
+        }
+    }
+
+    pub(super) async fn move_to_trash(&self, ledger: &Ledger, version: u64) -> Result<()> {
+        let note = note(RETIRE, &user_name(&self.fs).await?);
+        let _lock = ledger.lock().await?;
         loop {
-            let retired = try_retire(&ledger, version, &note).await;
+            let retired = try_retire(ledger, version, &note).await;
             if !lost_race(&retired) && retired? {
-                break;
+                return Ok(());
             }
         }
-        ledger.trash_abandoned().await?;
-        drop(lock);
-        let mut warnings = ledger.empty_trash().await?;
+    }
+
+    /// Frees the space of the versions in the trash, and brings `@latest` and the catalog up to date.
+    pub(super) async fn finish_retiring(&self, ledger: &Ledger) -> Result<Vec<String>> {
+        ledger.sweep_annotations().await?;
+        let mut warnings = ledger.reclaim().await?;
+
+        let note = note(RETIRE, &user_name(&self.fs).await?);
         let _lock = ledger.lock().await?;
         let names = ledger.names().await?;
         if let (None, Some(newest)) = (names.aliases.get(LATEST), names.versions.last())
@@ -43,11 +64,7 @@ impl Releases {
 
     /// Removes what publishers that were interrupted have left in a path. `publish` and `retire` do so too.
     pub async fn reclaim(&self, path: &str) -> Result<Vec<String>> {
-        let ledger = self.ledger(path).await?;
-        let lock = ledger.lock().await?;
-        ledger.trash_abandoned().await?;
-        drop(lock);
-        ledger.empty_trash().await
+        self.ledger(path).await?.reclaim().await
     }
 
     /// Removes a path whose versions are all retired, with its history.
@@ -82,6 +99,15 @@ impl Releases {
         }
         ledger.volume.end_ledger(self.fs.cred(), ledger.ino).await.at(path)?;
         Ok(warnings)
+    }
+}
+
+impl Ledger {
+    async fn reclaim(&self) -> Result<Vec<String>> {
+        let lock = self.lock().await?;
+        self.trash_abandoned().await?;
+        drop(lock);
+        self.empty_trash().await
     }
 }
 

@@ -1,17 +1,23 @@
-//! What to publish, and the listing of a tree on this machine or in the cluster.
+//! What to publish, and access to a tree on this machine or in the cluster. Paths are relative to that tree.
 
+use std::ffi::{OsStr, OsString};
 use std::fs::Metadata;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::TryStreamExt;
 use weft_client::fs::Fs;
-use weft_client::{Attr, Ino, Kind, VolumeId};
+use weft_client::{Attr, Kind};
 
-use super::tree::MAX_ENTRIES;
-use super::{Content, Entry, MANIFEST};
-use crate::error::{At, Error, Result, blocking};
-use crate::path;
+use crate::catalog::decode_text;
+use crate::error::{At, Error, Result, blocking, optional};
+use crate::path::{self, join};
+
+/// Writes through a memory map set a file's times only after each write-back, which Linux starts within 30 s.
+const RECENT: Duration = Duration::from_secs(120);
+const MAX_TEXT_BYTES: u64 = 64 << 20;
 
 /// A file or directory to publish.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,6 +28,19 @@ pub enum Source {
     Cluster(String),
 }
 
+/// The attributes of an entry of a source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Stat {
+    pub(super) kind: Kind,
+    pub(super) size: u64,
+    pub(super) mode: u32,
+    /// The device or volume, and the inode.
+    pub(super) id: (u64, u64),
+    /// Differs after a write. On this machine, that holds only if the file is not `is_recent`.
+    pub(super) revision: [i64; 2],
+    pub(super) is_recent: bool,
+}
+
 impl Source {
     /// `weft:/path` is in the cluster, and anything else is local.
     pub fn parse(given: PathBuf) -> Result<Source> {
@@ -30,125 +49,126 @@ impl Source {
             None => Ok(Source::Local(given)),
         }
     }
-}
 
-/// The entries of a source, sorted, without their hashes and without a manifest.
-pub(super) struct Listing {
-    /// The directory that the paths are relative to.
-    pub(super) root: Source,
-    pub(super) entries: Vec<Entry>,
-    /// In the cluster, the inodes whose policies govern the entries.
-    pub(super) origins: Vec<(VolumeId, Ino)>,
-}
-
-impl Listing {
-    /// A source that is a single file is listed together with those of its `companions` that exist beside it.
-    pub(super) async fn of(fs: &Fs, source: &Source, companions: &'static [&'static str]) -> Result<Listing> {
-        let mut listing = match source.clone() {
-            Source::Local(path) => blocking(move || list_local(&path, companions)).await?,
-            Source::Cluster(path) => list_cluster(fs, &path, companions).await?,
-        };
-        listing.entries.retain(|entry| entry.path != MANIFEST);
-        listing.entries.sort_by(|a, b| a.path.cmp(&b.path));
-        Ok(listing)
-    }
-
-    fn add(&mut self, path: &Path, root: &Path, content: Content) -> Result<()> {
-        if self.entries.len() > MAX_ENTRIES {
-            let root = root.display();
-            return Err(Error::Invalid(format!("{root} has more than {MAX_ENTRIES} entries: pack them into archives")));
-        }
-        self.entries.push(Entry { path: text(path.strip_prefix(root).unwrap_or(path), path)?, content });
-        Ok(())
-    }
-}
-
-fn list_local(source: &Path, companions: &[&str]) -> Result<Listing> {
-    if !std::fs::metadata(source).at(source)?.is_dir() {
-        let root = source.parent().unwrap_or(source);
-        let mut listing = Listing { root: Source::Local(root.into()), entries: Vec::new(), origins: Vec::new() };
-        let beside = companions.iter().map(|name| root.join(name)).filter(|path| path.is_file());
-        for path in beside.chain([source.into()]) {
-            listing.add(&path, root, local_content(&path, &std::fs::metadata(&path).at(&path)?)?)?;
-        }
-        return Ok(listing);
-    }
-    let mut listing = Listing { root: Source::Local(source.into()), entries: Vec::new(), origins: Vec::new() };
-    let mut dirs = vec![source.to_path_buf()];
-    while let Some(dir) = dirs.pop() {
-        for entry in std::fs::read_dir(&dir).at(&dir)? {
-            let path = entry.at(&dir)?.path();
-            let found = path.symlink_metadata().at(&path)?;
-            listing.add(&path, source, local_content(&path, &found)?)?;
-            dirs.extend(found.is_dir().then_some(path));
+    /// How messages name an entry.
+    pub(crate) fn shown(&self, path: &str) -> String {
+        match self {
+            Source::Local(root) => below(root, path).display().to_string(),
+            Source::Cluster(root) if path.is_empty() => format!("weft:{root}"),
+            Source::Cluster(root) => format!("weft:{}", join(root, path)),
         }
     }
-    Ok(listing)
-}
 
-fn local_content(path: &Path, found: &Metadata) -> Result<Content> {
-    match found.file_type() {
-        kind if kind.is_file() => Ok(file(found.len(), found.mode())),
-        kind if kind.is_dir() => Ok(Content::Directory),
-        kind if kind.is_symlink() => Ok(Content::Symlink { target: text(&path.read_link().at(path)?, path)? }),
-        kind if kind.is_socket() => Err(special(path, Kind::Socket)),
-        kind if kind.is_fifo() => Err(special(path, Kind::Fifo)),
-        _ => Err(special(path, Kind::CharDevice)),
+    /// Follows symlinks.
+    pub(super) async fn stat(&self, fs: &Fs, path: &str) -> Result<Stat> {
+        match self {
+            Source::Local(root) => {
+                let path = below(root, path);
+                blocking(move || Ok(Stat::local(&path.metadata().at(&path)?))).await
+            }
+            Source::Cluster(root) if path.is_empty() => Ok(Stat::cluster(&fs.metadata(root).await?)),
+            Source::Cluster(root) => Ok(Stat::cluster(&fs.metadata(join(root, path)).await?)),
+        }
     }
-}
 
-async fn list_cluster(fs: &Fs, source: &str, companions: &[&str]) -> Result<Listing> {
-    let content = |path: &Path, attr: Attr| match attr.kind {
-        Kind::File => Ok(file(attr.size, attr.mode.into())),
-        Kind::Directory => Ok(Content::Directory),
-        kind => Err(special(path, kind)),
-    };
-    let top = fs.metadata(source).await?;
-    if top.kind != Kind::Directory {
-        let root = path::join(path::split(source).0, "");
-        let mut listing = Listing { root: Source::Cluster(root.clone()), entries: Vec::new(), origins: Vec::new() };
-        for path in companions.iter().map(|name| path::join(&root, name)).chain([source.into()]) {
-            if fs.try_exists(&path).await? {
-                let attr = fs.metadata(&path).await?;
-                listing.origins.push((attr.volume, attr.ino));
-                listing.add(path.as_ref(), root.as_ref(), content(path.as_ref(), attr)?)?;
+    /// As [`Source::stat`]; `None` if nothing is there.
+    pub(super) async fn find(&self, fs: &Fs, path: &str) -> Result<Option<Stat>> {
+        match self.stat(fs, path).await {
+            Err(Error::Local { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => Ok(None),
+            found => optional(found),
+        }
+    }
+
+    /// At most `limit` entries.
+    pub(super) async fn read_dir(&self, fs: &Fs, dir: &str, limit: usize) -> Result<Vec<(OsString, Stat)>> {
+        match self {
+            Source::Local(root) => {
+                let dir = below(root, dir);
+                blocking(move || read_local_dir(&dir, limit)).await
+            }
+            Source::Cluster(root) => {
+                let mut entries = fs.read_dir(join(root, dir)).await?;
+                let mut found = Vec::new();
+                while found.len() < limit
+                    && let Some(entry) = entries.try_next().await?
+                {
+                    let name = OsStr::from_bytes(entry.name().as_bytes());
+                    found.push((name.into(), Stat::cluster(&entry.metadata().await?)));
+                }
+                Ok(found)
             }
         }
-        return Ok(listing);
     }
-    // An alias in the path may move while the files are copied.
-    let root = path::canonicalize(fs, source).await?;
-    let mut listing = Listing { root: Source::Cluster(root.clone()), entries: Vec::new(), origins: Vec::new() };
-    listing.origins.push((top.volume, top.ino));
-    let mut walk = fs.walk(&root);
-    while let Some(entry) = walk.try_next().await? {
-        let found = match entry.kind() {
-            Kind::Symlink => Content::Symlink { target: text(&entry.read_link().await?, entry.path())? },
-            _ => {
-                let attr = entry.metadata().await?;
-                listing.origins.extend((attr.kind == Kind::Directory).then_some((attr.volume, attr.ino)));
-                content(entry.path(), attr)?
-            }
+
+    pub(super) async fn read_link(&self, fs: &Fs, path: &str) -> Result<PathBuf> {
+        match self {
+            Source::Local(root) => root.join(path).read_link().at(root.join(path)),
+            Source::Cluster(root) => Ok(fs.read_link(join(root, path)).await?),
+        }
+    }
+
+    /// A text file, however it was saved.
+    pub(crate) async fn read_text(&self, fs: &Fs, path: &str) -> Result<String> {
+        let invalid = |why: String| Error::Invalid(format!("{}: {why}", self.shown(path)));
+        if self.stat(fs, path).await?.size > MAX_TEXT_BYTES {
+            return Err(invalid(format!("it is larger than {} MiB", MAX_TEXT_BYTES >> 20)));
+        }
+
+        let bytes = match self {
+            Source::Local(root) => tokio::fs::read(root.join(path)).await.at(root.join(path))?.into(),
+            Source::Cluster(root) => fs.read(join(root, path)).await?,
         };
-        listing.add(entry.path(), root.as_ref(), found)?;
+        decode_text(&bytes).map_err(invalid)
     }
-    Ok(listing)
 }
 
-fn file(size: u64, mode: u32) -> Content {
-    Content::File { size, sha256: String::new(), executable: mode & 0o100 != 0 }
+impl Stat {
+    fn local(found: &Metadata) -> Stat {
+        let kind = match found.file_type() {
+            kind if kind.is_file() => Kind::File,
+            kind if kind.is_dir() => Kind::Directory,
+            kind if kind.is_symlink() => Kind::Symlink,
+            kind if kind.is_socket() => Kind::Socket,
+            kind if kind.is_fifo() => Kind::Fifo,
+            _ => Kind::CharDevice,
+        };
+        let nanos = |secs: i64, nanos: i64| secs.wrapping_mul(1_000_000_000).wrapping_add(nanos);
+        let now_s = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs() as i64);
+
+        Stat {
+            kind,
+            size: found.len(),
+            mode: found.mode(),
+            id: (found.dev(), found.ino()),
+            revision: [nanos(found.mtime(), found.mtime_nsec()), nanos(found.ctime(), found.ctime_nsec())],
+            is_recent: now_s.saturating_sub(found.ctime()) < RECENT.as_secs() as i64,
+        }
+    }
+
+    fn cluster(attr: &Attr) -> Stat {
+        Stat {
+            kind: attr.kind,
+            size: attr.size,
+            mode: attr.mode.into(),
+            id: (attr.volume.0, attr.ino.0),
+            revision: [attr.ino.0 as i64, attr.version as i64],
+            is_recent: false,
+        }
+    }
 }
 
-fn text(name: &Path, of: &Path) -> Result<String> {
-    let text = name.to_str().map(String::from);
-    text.ok_or_else(|| Error::Invalid(format!("{}: names in a release must be UTF-8: rename it", of.display())))
+fn below(root: &Path, path: &str) -> PathBuf {
+    if path.is_empty() { root.into() } else { root.join(path) }
 }
 
-fn special(path: &Path, kind: Kind) -> Error {
-    let kind = match kind {
-        Kind::Socket => "socket",
-        Kind::Fifo => "named pipe",
-        _ => "device",
-    };
-    Error::Invalid(format!("{} is a {kind}: a release holds only files, directories and symlinks", path.display()))
+fn read_local_dir(dir: &Path, limit: usize) -> Result<Vec<(OsString, Stat)>> {
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir(dir).at(dir)?.take(limit) {
+        let entry = entry.at(dir)?;
+        match entry.metadata() {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+            stat => found.push((entry.file_name(), Stat::local(&stat.at(entry.path())?))),
+        }
+    }
+    Ok(found)
 }

@@ -10,7 +10,7 @@ use weft_client::fs::Fs;
 use weft_client::{Attr, Expect, Flags, Ino, Kind, Refusal, Revision, Source, Switch, XattrMode};
 
 use super::ledger::{CONCURRENCY, FileLock, Ledger, STAGING, listed_xattr};
-use super::{Info, MANIFEST, Manifest, inputs, manifest};
+use super::{Info, MANIFEST, inputs, manifest};
 use crate::error::{At, Error, Result, optional};
 use crate::path::{join, name};
 use crate::random;
@@ -30,7 +30,7 @@ pub(super) struct Staged {
 
 impl Staged {
     /// Creates a tree that holds only a manifest. Also turns abandoned trees into trash.
-    pub(super) async fn begin(ledger: &Ledger, draft: &Manifest) -> Result<Staged> {
+    pub(super) async fn begin(ledger: &Ledger, draft: Vec<u8>) -> Result<Staged> {
         let (Ledger { fs, volume, .. }, _ledger_lock) = (ledger, ledger.lock().await?);
         ledger.trash_abandoned().await?;
         // Model servers take a directory whose name begins with a digit for a version.
@@ -46,8 +46,8 @@ impl Staged {
     }
 
     /// Overwrites the manifest.
-    pub(super) async fn write_manifest(&self, manifest: &Manifest) -> Result<Revision> {
-        let bytes = Bytes::from(manifest.encode());
+    pub(super) async fn write_manifest(&self, encoded: Vec<u8>) -> Result<Revision> {
+        let bytes = Bytes::from(encoded);
         if bytes.len() as u64 > manifest::MAX_BYTES {
             return Err(Error::Invalid("the list of files is too long: pack them into archives".into()));
         }
@@ -84,11 +84,11 @@ impl Staged {
 }
 
 impl Ledger {
-    fn staging_path(&self) -> String {
+    pub(super) fn staging_path(&self) -> String {
         join(&self.path, STAGING)
     }
 
-    async fn staging(&self) -> Result<Ino> {
+    pub(super) async fn staging(&self) -> Result<Ino> {
         Ok(self.fs.metadata(self.staging_path()).await?.ino)
     }
 
