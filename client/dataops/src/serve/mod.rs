@@ -1,7 +1,15 @@
 //! An HTTP endpoint for a model's aliases. It runs a model server for each version, and moves the traffic when an
 //! alias moves. `docs/guide/serving.md` describes the behaviour.
 
+mod body;
+mod headers;
+mod health;
+mod keys;
+mod log;
 mod metrics;
+mod model;
+mod pool;
+mod processes;
 mod proxy;
 mod route;
 mod server;
@@ -12,32 +20,69 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
+use http::uri::PathAndQuery;
 use serde::Serialize;
 use tokio::net::TcpListener;
-use tokio::sync::watch;
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use weft_client::ConnectOptions;
+use weft_listener::{Limits, Listener};
 
-use self::proxy::Proxy;
+use self::keys::Keys;
+use self::log::Log;
+pub use self::log::LogSink;
+use self::proxy::{Front, Proxy};
 pub use self::route::Routes;
-use self::supervisor::{Id, Supervisor};
+use self::server::Launch;
+use self::supervisor::{Arm, Context, Id, Supervisor, Target};
 use crate::error::{Error, Result, optional};
 use crate::release::{Ledger, Ref, Releases};
 
-/// How often the aliases and the servers' processes are checked.
+/// How often the aliases are checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How long the requests in flight may delay the stop of a server.
+/// How long the requests in flight may delay the stop of a server, unless they may take longer anyway.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the last records of the log may delay the end.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
+/// The most servers of one version.
+pub const MAX_REPLICAS: usize = 64;
 
 /// How to serve a model.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServeOptions {
     /// `None` serves `champion` if that alias exists at the start, and otherwise `latest`.
     pub routes: Option<Routes>,
-    /// The path that answers with 2xx once a server is ready. `None` asks for `/ping`, and accepts that it is unknown.
+    /// The path that answers with 2xx while a server is ready. `None` asks for `/ping`, and accepts that it is unknown.
     pub ready: Option<String>,
-    /// The server's command line, with `{dir}` and `{port}`. Empty for MLflow's.
+    /// The server's command line, with `{dir}`, `{port}` and `{replica}`. Empty for MLflow's.
     pub command: Vec<String>,
     /// How long a server may take to become ready.
     pub start_timeout: Duration,
+}
+
+/// What [`ServeOptions`] leaves open.
+#[non_exhaustive]
+pub struct ServeSettings {
+    /// The servers of each version. Default: 1.
+    pub replicas: usize,
+    /// How long a server may take to begin its answer, and to send each further piece. Default: 60 s.
+    pub request_timeout: Duration,
+    /// `None` serves plain HTTP.
+    pub tls: Option<Arc<rustls::ServerConfig>>,
+    /// If set, a caller needs an access key and the right to read the model. Callers are connected with these options.
+    pub require_key: Option<ConnectOptions>,
+    /// A version that gets a copy of each request. Its answers are discarded.
+    pub shadow: Option<Ref>,
+    /// Gets a record of each request and answer, also of the shadow's.
+    pub log: Option<Box<dyn LogSink>>,
+}
+
+impl Default for ServeSettings {
+    fn default() -> ServeSettings {
+        let request_timeout = Duration::from_secs(60);
+        ServeSettings { replicas: 1, request_timeout, tls: None, require_key: None, shadow: None, log: None }
+    }
 }
 
 /// What the endpoint reports.
@@ -50,9 +95,9 @@ pub enum Event {
     Starting { version: u64 },
     /// A route's traffic goes to a version.
     Serving { route: String, version: u64, previous: Option<u64> },
-    /// A version did not start, or its server exited.
+    /// A version did not start, or one of its servers exited or hung.
     Failed { version: u64, reason: String, retry_in_s: u64 },
-    /// A route cannot be resolved, and keeps its version.
+    /// A route cannot be resolved. It keeps its version, unless the path now holds another model.
     Unresolved { route: String, reason: String },
 }
 
@@ -66,49 +111,112 @@ pub async fn serve(
     report: &dyn Fn(Event),
     stop: impl Future<Output = ()>,
 ) -> Result<()> {
-    if let Some(ready) = &options.ready
-        && !(ready.starts_with('/') && ready.parse::<http::uri::PathAndQuery>().is_ok())
-    {
-        return Err(Error::Invalid(format!("{ready:?} is not the path of a URL, such as /ping")));
+    serve_with(models, path, listener, options, ServeSettings::default(), report, stop).await
+}
+
+/// As [`serve`], with further settings.
+pub async fn serve_with(
+    models: &Releases,
+    path: &str,
+    listener: TcpListener,
+    options: &ServeOptions,
+    settings: ServeSettings,
+    report: &dyn Fn(Event),
+    stop: impl Future<Output = ()>,
+) -> Result<()> {
+    let ready = options.ready.as_deref().map(probe_path).transpose()?;
+    if !(1..=MAX_REPLICAS).contains(&settings.replicas) {
+        return Err(Error::Invalid(format!("a version has 1 to {MAX_REPLICAS} replicas")));
     }
+    let address = listener.local_addr().map_err(|error| Error::Program(format!("cannot listen: {error}")))?;
+
     let ledger = models.ledger(path).await?;
     let Routes(routes) = match &options.routes {
         Some(routes) => routes.clone(),
         None => default_route(&ledger).await?,
     };
-    let mut first = Vec::new();
-    for (at, _) in &routes {
-        first.push((at.clone(), Id::of(&ledger, at).await?));
+    let refs: Vec<Ref> = routes.iter().map(|(at, _)| at.clone()).chain(settings.shadow.clone()).collect();
+    let mut arms = Vec::new();
+    for (nth, at) in refs.iter().enumerate() {
+        let is_shadow = nth == routes.len();
+        let name = if is_shadow { format!("shadow {at}") } else { at.to_string() };
+        arms.push(Arm { name, is_shadow, wanted: Some(Id::of(&ledger, at).await?), serving: None });
     }
-    let address = listener.local_addr().map_err(|error| Error::Program(format!("cannot listen: {error}")))?;
-    let (proxy, (stop_proxy, stopped)) = (Arc::new(Proxy::new(routes.iter().map(|route| route.1))), watch::channel(()));
-    let mut accepting = tokio::spawn(proxy.clone().run(listener, stopped));
+
+    let mut proxy = Proxy::new(routes.iter().map(|(_, weight)| *weight), &settings);
+    proxy.keys = settings.require_key.map(|connect| Keys::new(models.fs().clone(), connect, &ledger.path));
+    let mut logging = JoinSet::new();
+    if let Some(sink) = settings.log {
+        let (log, writer) = Log::new(sink, &ledger.path, &proxy.metrics);
+        proxy.log = Some(log);
+        logging.spawn(writer);
+    }
+    let proxy = Arc::new(proxy);
+
+    let mut limits = Limits::default();
+    limits.drain = DRAIN_TIMEOUT.max(settings.request_timeout);
+    let (accepting, stopped) = oneshot::channel::<()>();
+    let listener = Listener::new("model", listener, settings.tls, limits);
+    let listening = tokio::spawn(listener.serve_http(Arc::new(Front(proxy.clone())), async { _ = stopped.await }));
     report(Event::Listening { address });
 
-    let mut supervisor = Supervisor::new((models, &ledger.path), first.into_iter(), options, &proxy, report);
-    // A stream of its own, so that servers are supervised while the cluster does not reply.
-    let polls = stream::unfold(vec![true; routes.len()], async |mut resolved| {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        Some((poll((models, path), &routes, &mut resolved, report).await, resolved))
-    });
-    let (mut polls, mut stop) = (std::pin::pin!(polls), std::pin::pin!(stop));
-    let result = loop {
-        supervisor.reconcile();
-        tokio::select! {
-            () = &mut stop => break Ok(()),
-            Some(versions) = polls.next() => supervisor.want(&versions),
-            started = supervisor.next_start() => if started.is_err() {
-                break started;
-            },
-            () = tokio::time::sleep(POLL_INTERVAL) => {}
-        }
-    };
-    drop(stop_proxy);
-    if tokio::time::timeout(DRAIN_TIMEOUT, &mut accepting).await.is_err() {
-        accepting.abort();
+    let words = &options.command;
+    let launch =
+        Launch { words, ready, start_timeout: options.start_timeout, proxy: &proxy, started: Vec::new().into() };
+    let replicas = settings.replicas;
+    let context = Context { models, path: &ledger.path, launch, replicas, drain_timeout: limits.drain, report };
+    let mut supervisor = Supervisor::new(&context, arms);
+    let mut result = supervise(&mut supervisor, (models, path), &refs, report, stop).await;
+
+    // A server that hangs during the drain is still replaced.
+    drop(accepting);
+    let drained = async { _ = listening.await };
+    if result.is_ok() {
+        result = supervise(&mut supervisor, (models, path), &[], report, drained).await;
+    } else {
+        drained.await;
     }
     supervisor.stop().await;
+
+    if let Some(keys) = &proxy.keys {
+        keys.identities.close().await;
+    }
+    drop(proxy);
+    if timeout(FLUSH_TIMEOUT, logging.join_next()).await.is_err() {
+        tracing::warn!("the last records of requests were dropped");
+    }
     result
+}
+
+/// Follows the aliases, and keeps the servers running.
+async fn supervise(
+    supervisor: &mut Supervisor<'_>,
+    model: (&Releases, &str),
+    refs: &[Ref],
+    report: &dyn Fn(Event),
+    stop: impl Future<Output = ()>,
+) -> Result<()> {
+    // A stream of its own, so that servers are supervised while the cluster does not reply.
+    let polls = stream::unfold(vec![true; refs.len()], async |mut resolved| {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        Some((poll(model, refs, &mut resolved, report).await, resolved))
+    });
+    let mut polls = std::pin::pin!(polls);
+    let mut stop = std::pin::pin!(stop);
+
+    loop {
+        supervisor.reconcile();
+        tokio::select! {
+            () = &mut stop => return Ok(()),
+            Some(targets) = polls.next() => supervisor.follow(&targets),
+            changed = supervisor.next_change() => changed?,
+        }
+    }
+}
+
+fn probe_path(given: &str) -> Result<PathAndQuery> {
+    let path = given.parse().ok().filter(|_| given.starts_with('/'));
+    path.ok_or_else(|| Error::Invalid(format!("{given:?} is not the path of a URL, such as /ping")))
 }
 
 async fn default_route(ledger: &Ledger) -> Result<Routes> {
@@ -120,21 +228,29 @@ async fn default_route(ledger: &Ledger) -> Result<Routes> {
 /// The version of each route. A failure is reported once, until the route has been resolved again.
 async fn poll(
     (models, path): (&Releases, &str),
-    routes: &[(Ref, u32)],
+    routes: &[Ref],
     resolved: &mut [bool],
     report: &dyn Fn(Event),
-) -> Vec<Option<Id>> {
+) -> Vec<Target> {
     // Opened anew, since the volume at the path may have been replaced.
-    let (ledger, mut versions) = (models.ledger(path).await, Vec::new());
-    for ((at, _), resolved) in routes.iter().zip(resolved) {
-        let version = match &ledger {
-            Ok(ledger) => Id::of(ledger, at).await.map_err(|error| error.to_string()),
-            Err(error) => Err(error.to_string()),
+    let ledger = models.ledger(path).await;
+    let mut targets = Vec::new();
+
+    for (at, resolved) in routes.iter().zip(resolved) {
+        let (target, failure) = match &ledger {
+            Err(error) => (Target::Unknown, Some(error.to_string())),
+            Ok(ledger) => match Id::of(ledger, at).await {
+                Ok(version) => (Target::Version(version), None),
+                Err(error @ Error::NotFound(_)) => (Target::Missing(ledger.created), Some(error.to_string())),
+                Err(error) => (Target::Unknown, Some(error.to_string())),
+            },
         };
-        if let (true, Err(error)) = (std::mem::replace(resolved, version.is_ok()), &version) {
-            report(Event::Unresolved { route: at.to_string(), reason: error.clone() });
+        if std::mem::replace(resolved, failure.is_none())
+            && let Some(reason) = failure
+        {
+            report(Event::Unresolved { route: at.to_string(), reason });
         }
-        versions.push(version.ok());
+        targets.push(target);
     }
-    versions
+    targets
 }

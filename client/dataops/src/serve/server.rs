@@ -1,144 +1,176 @@
-//! One model server: a verified copy of a version, and the process that serves it.
+//! One model server: its start, its probes and its end.
 
-use std::net::{Ipv4Addr, SocketAddr};
-use std::process::Stdio;
-use std::sync::Arc;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use http::uri::PathAndQuery;
 use http::{Request, StatusCode};
-use rustix::process::{Pid, Signal, kill_process_group, set_parent_process_death_signal};
-use tempfile::TempDir;
-use tokio::process::{Child, Command};
-use tokio::time::{sleep, timeout};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::ServeOptions;
-use super::proxy::{Proxy, body};
-use crate::cache;
-use crate::env::{Environment, start_error};
-use crate::error::{At, Error, Result};
-use crate::release::{Ref, Reference, Releases};
+use super::body::full;
+use super::health::{Health, Observation, Probe};
+use super::model::Model;
+use super::pool::Replica;
+use super::processes::Processes;
+use super::proxy::Proxy;
+use crate::env::start_error;
+use crate::error::{Error, Result};
 
-const MLFLOW: &str = "mlflow models serve --model-uri {dir} --host 127.0.0.1 --port {port} --env-manager local";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a server may take to exit after SIGTERM.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Between the probes of a server that is in good health, and of one that has failed the last.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+const DOUBT_INTERVAL: Duration = Duration::from_millis(500);
+/// After this a probe counts as unanswered.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// After this it is sent again. Until then it stays open, so that probes do not fill a busy server's listen backlog.
+const PROBE_LIFETIME: Duration = Duration::from_secs(30);
+/// A shadow's servers get the processor after those that callers wait for.
+const SHADOW_NICENESS: i32 = 10;
 
-/// Where a ready server listens. Each request in flight holds a reference.
-pub(super) struct Endpoint {
-    pub(super) version: u64,
-    pub(super) addr: SocketAddr,
+/// How to start and probe a server.
+pub(super) struct Launch<'a> {
+    pub(super) words: &'a [String],
+    /// `None` asks for `/ping`, and accepts that it is unknown.
+    pub(super) ready: Option<PathAndQuery>,
+    pub(super) start_timeout: Duration,
+    pub(super) proxy: &'a Proxy,
+    /// The servers whose ports are taken, although they may not listen yet.
+    pub(super) started: Mutex<Vec<Weak<Replica>>>,
 }
 
-/// A version on this machine. It can be started again without the cluster.
-pub(super) struct Model {
-    version: u64,
-    copy: TempDir,
-    environment: Environment,
-}
-
-/// A running server. Dropping it kills its process group.
+/// A running server. Dropping it kills its processes.
 pub(super) struct Server {
-    pub(super) endpoint: Arc<Endpoint>,
-    pub(super) model: Arc<Model>,
-    child: Child,
-    group: Option<Pid>,
+    pub(super) replica: Arc<Replica>,
+    processes: Processes,
 }
 
-impl Model {
-    pub(super) async fn fetch(models: &Releases, path: &str, version: u64) -> Result<Model> {
-        let release = models.show(&Reference { path: path.into(), at: Ref::Version(version) }).await?;
-        let parent = cache::dir("serve")?;
-        let copy = tempfile::Builder::new().prefix("model-").tempdir_in(&parent).at(&parent)?;
-        models.get(&release, copy.path()).await?;
-        Ok(Model { version, copy, environment: Environment::of(models.fs(), release.info.environment.as_ref()).await? })
-    }
+impl Launch<'_> {
+    /// Starts a server, and waits until it is ready.
+    pub(super) async fn start(&self, model: &Model, nth: usize, is_shadow: bool) -> Result<Server> {
+        let replica = self.new_replica()?;
+        let mut command = model.command(self.words, replica.addr.port(), nth)?;
+        if is_shadow {
+            // SAFETY: the closure only makes system calls, which are async-signal-safe.
+            unsafe { command.pre_exec(|| Ok(rustix::process::nice(SHADOW_NICENESS).map(drop)?)) };
+        }
+        let program = command.as_std().get_program().to_string_lossy().into_owned();
+        let mut processes = Processes::spawn(&mut command).map_err(|error| start_error(&program, &error))?;
 
-    fn command(&self, options: &ServeOptions, port: u16) -> Result<Command> {
-        let dir = self.copy.path();
-        let words: Vec<&str> = match options.command.is_empty() {
-            false => options.command.iter().map(String::as_str).collect(),
-            true if dir.join("MLmodel").exists() => MLFLOW.split(' ').collect(),
-            true => {
-                let why = "it has no MLmodel file: name its server after `--`, with {dir} and {port} as arguments";
-                return Err(Error::Invalid(why.into()));
+        let until_ready = async {
+            while self.probe(&replica).await != Probe::Passed {
+                sleep(POLL_INTERVAL).await;
             }
         };
-        let fill = |word: &&str| word.replace("{port}", &port.to_string()).replace("{dir}", &dir.to_string_lossy());
-        let mut command = Command::from(self.environment.command(fill(&words[0])));
-        command.args(words[1..].iter().map(fill)).stdin(Stdio::null()).stdout(std::io::stderr()).process_group(0);
-        command.env("WEFT_MODEL_DIR", dir).env("WEFT_MODEL_VERSION", self.version.to_string());
-        command.env("WEFT_MODEL_PORT", port.to_string());
-        // SAFETY: the closure makes one system call, which is async-signal-safe.
-        unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::TERM))?)) };
-        Ok(command)
+        let why = tokio::select! {
+            () = until_ready => return Ok(Server { replica, processes }),
+            status = processes.exited() => format!("exited before it was ready ({status})"),
+            () = sleep(self.start_timeout) => {
+                format!("did not answer {} within {}", self.path(), humantime::format_duration(self.start_timeout))
+            }
+        };
+        Err(Error::Program(format!("{program} {why}")))
+    }
+
+    /// Probes a server until it must be replaced, and returns why. `changed` is called when its condition changes.
+    pub(super) async fn watch(&self, server: &mut Server, changed: impl Fn()) -> String {
+        let mut health = Health::default();
+        let mut open: Option<BoxFuture<'static, Probe>> = None;
+        let mut began = Instant::now();
+
+        loop {
+            let pause = if health.is_in_doubt() { DOUBT_INTERVAL } else { PROBE_INTERVAL };
+            let step = async {
+                sleep_until(began + pause).await;
+                began = Instant::now();
+                timeout(PROBE_TIMEOUT, open.get_or_insert_with(|| self.probe(&server.replica))).await
+            };
+            let answer = tokio::select! {
+                answer = step => answer,
+                status = server.processes.exited() => return format!("its server exited ({status})"),
+            };
+
+            if answer.is_ok() {
+                open = None;
+            } else if server.processes.is_stopped().await {
+                server.replica.activity.lock().was_stopped = true;
+                return "a signal has stopped its server".into();
+            }
+
+            let mut activity = server.replica.activity.lock();
+            let verdict = health.observe(Observation {
+                probe: answer.unwrap_or(Probe::Unanswered),
+                began,
+                ended: Instant::now(),
+                oldest_request: activity.in_flight.values().next().copied(),
+                answers: activity.answers,
+                timeouts: activity.timeouts,
+            });
+            match verdict {
+                Ok(condition) if std::mem::replace(&mut activity.condition, condition) != condition => changed(),
+                Ok(_) => {}
+                Err(why) => return why,
+            }
+        }
+    }
+
+    fn path(&self) -> PathAndQuery {
+        self.ready.clone().unwrap_or(PathAndQuery::from_static("/ping"))
+    }
+
+    fn probe(&self, replica: &Replica) -> BoxFuture<'static, Probe> {
+        let unknown = [StatusCode::NOT_FOUND, StatusCode::METHOD_NOT_ALLOWED, StatusCode::NOT_IMPLEMENTED];
+        let may_be_unknown = self.ready.is_none();
+        let mut request = Request::new(full(Bytes::new()));
+        *request.uri_mut() = replica.uri(self.path());
+
+        let response = self.proxy.client.request(request);
+        Box::pin(async move {
+            match timeout(PROBE_LIFETIME, response).await.map(|it| it.map(|response| response.status())) {
+                Ok(Ok(status)) if status.is_success() || may_be_unknown && unknown.contains(&status) => Probe::Passed,
+                Ok(Ok(status)) => Probe::Failed(status.to_string()),
+                Ok(Err(error)) if error.is_connect() => Probe::Failed("it does not listen".into()),
+                Ok(Err(_)) => Probe::Failed("it closes the connection".into()),
+                Err(_) => Probe::Unanswered,
+            }
+        })
+    }
+
+    fn new_replica(&self) -> Result<Arc<Replica>> {
+        let mut started = self.started.lock();
+        started.retain(|replica| replica.strong_count() > 0);
+        let is_taken = |addr: SocketAddr| started.iter().filter_map(Weak::upgrade).any(|replica| replica.addr == addr);
+
+        let addr = loop {
+            let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|listener| listener.local_addr());
+            match free.map_err(|error| Error::Program(format!("no port is free: {error}")))? {
+                addr if is_taken(addr) => {}
+                addr => break addr,
+            }
+        };
+        let replica = Arc::new(Replica::new(addr));
+        started.push(Arc::downgrade(&replica));
+        Ok(replica)
     }
 }
 
 impl Server {
-    /// Starts a server, and waits until it is ready.
-    pub(super) async fn start(model: Arc<Model>, options: &ServeOptions, proxy: &Proxy) -> Result<Server> {
-        let free = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|listener| listener.local_addr());
-        let addr = free.map_err(|error| Error::Program(format!("no port is free: {error}")))?;
-        let mut command = model.command(options, addr.port())?;
-        let program = command.as_std().get_program().to_string_lossy().into_owned();
-        let child = command.spawn().map_err(|error| start_error(&program, &error))?;
-        let group = child.id().and_then(|id| Pid::from_raw(id as i32));
-        let mut server = Server { endpoint: Arc::new(Endpoint { version: model.version, addr }), model, child, group };
-        tokio::select! {
-            status = server.child.wait() => {
-                let status = status.map_or_else(|error| error.to_string(), |status| status.to_string());
-                return Err(Error::Program(format!("{program} exited before it was ready ({status})")));
+    /// Waits for the requests in flight, for at most `limit`, and ends the processes.
+    pub(super) async fn drain(self, limit: Duration) {
+        let deadline = Instant::now() + limit;
+        loop {
+            // A stopped server would neither answer nor exit.
+            if self.processes.is_stopped().await {
+                self.replica.activity.lock().was_stopped = true;
+                return self.processes.kill().await;
             }
-            ready = timeout(options.start_timeout, until_ready(&server.endpoint, options.ready.as_deref(), proxy)) => {
-                let (path, limit) = (options.ready.as_deref().unwrap_or("/ping"), humantime::format_duration(options.start_timeout));
-                ready.map_err(|_| Error::Program(format!("{program} did not answer {path} within {limit}")))?;
+            if self.replica.activity.lock().in_flight.is_empty() || Instant::now() >= deadline {
+                return self.processes.terminate().await;
             }
+            sleep(DOUBT_INTERVAL).await;
         }
-        Ok(server)
-    }
-
-    /// The exit status, once the process has ended.
-    pub(super) fn exited(&mut self) -> Option<String> {
-        self.child.try_wait().ok().flatten().map(|status| status.to_string())
-    }
-
-    /// Waits for the requests in flight, then stops the process.
-    pub(super) async fn drain(mut self, limit: Duration) {
-        let idle = async {
-            while Arc::strong_count(&self.endpoint) > 1 {
-                sleep(POLL_INTERVAL).await;
-            }
-        };
-        // After each limit the next step goes ahead regardless.
-        let _ = timeout(limit, idle).await;
-        self.signal(Signal::TERM);
-        let _ = timeout(EXIT_TIMEOUT, self.child.wait()).await;
-    }
-
-    fn signal(&self, signal: Signal) {
-        // Fails only if the group has no process left.
-        let _ = self.group.map(|group| kill_process_group(group, signal));
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        self.signal(Signal::KILL);
-    }
-}
-
-/// Without a path of the user's choice, a server that does not know `/ping` is ready once it says so.
-async fn until_ready(endpoint: &Endpoint, path: Option<&str>, proxy: &Proxy) {
-    let unknown = [StatusCode::NOT_FOUND, StatusCode::METHOD_NOT_ALLOWED, StatusCode::NOT_IMPLEMENTED];
-    loop {
-        let mut request = Request::new(body(String::new()));
-        *request.uri_mut() = endpoint.uri(path.unwrap_or("/ping")).unwrap_or_default();
-        if let Ok(Ok(response)) = timeout(PROBE_TIMEOUT, proxy.client.request(request)).await
-            && (response.status().is_success() || path.is_none() && unknown.contains(&response.status()))
-        {
-            return;
-        }
-        sleep(POLL_INTERVAL).await;
     }
 }

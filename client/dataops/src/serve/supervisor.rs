@@ -1,197 +1,311 @@
-//! Keeps a server running for the version of each route.
+//! Keeps servers running for the version of each route.
 //!
-//! Invariant: an arm moves only to a server that is ready, and a server is stopped only once no arm leads to it.
+//! Invariant: an arm moves only to a version that is ready, and a version is stopped only once no arm leads to it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures::future::{AbortHandle, Aborted, LocalBoxFuture, abortable};
+use futures::future::{LocalBoxFuture, join_all};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep_until};
 use weft_client::Timestamp;
 
+use super::Event;
+use super::health::{Backoff, Condition};
 use super::metrics::of;
-use super::proxy::Proxy;
-use super::server::{Model, Server};
-use super::{DRAIN_TIMEOUT, Event, ServeOptions};
+use super::model::Model;
+use super::pool::Pool;
+use super::server::Launch;
 use crate::error::{Error, Result};
 use crate::release::{Ledger, Ref, Releases};
 
-const FIRST_RETRY: Duration = Duration::from_secs(1);
-const LONGEST_RETRY: Duration = Duration::from_secs(300);
+/// For a server that has failed, and so holds up its successor, and for a shadow's, which no caller waits for.
+const SHORT_DRAIN: Duration = Duration::from_secs(5);
 
 /// A version. Its number alone would also be that of another, once the path is deleted and published again.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Id {
-    number: u64,
+    pub(super) number: u64,
     created: Timestamp,
+    /// When its path was created.
+    pub(super) ledger: Timestamp,
+}
+
+/// What an alias leads to now.
+#[derive(Clone, Copy)]
+pub(super) enum Target {
+    Version(Id),
+    /// The path, which was created at this time, lacks the alias.
+    Missing(Timestamp),
+    /// The cluster does not say.
+    Unknown,
 }
 
 impl Id {
     pub(super) async fn of(ledger: &Ledger, at: &Ref) -> Result<Id> {
         let number = ledger.resolve(at).await?;
-        Ok(Id { number, created: ledger.version_dir(number).await?.btime })
+        Ok(Id { number, created: ledger.version_dir(number).await?.btime, ledger: ledger.created })
     }
 }
 
-/// The life cycle of one version's server.
-enum State {
-    Starting(AbortHandle),
-    Running(Server),
-    Waiting(Instant),
+/// A shadow has servers of its own, even for a version that also answers callers.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Key {
+    version: Id,
+    is_shadow: bool,
 }
 
-struct Version {
-    state: State,
-    /// Kept for a restart.
-    model: Option<Arc<Model>>,
-    /// Exponential backoff.
-    retry_after: Duration,
-}
-
-/// One route.
-struct Arm {
-    at: Ref,
+/// One route, or the shadow.
+pub(super) struct Arm {
+    pub(super) name: String,
+    pub(super) is_shadow: bool,
     /// The version that the alias points to.
-    wanted: Id,
-    /// The last version that was ready for it. Its server may be restarting.
-    serving: Option<Id>,
+    pub(super) wanted: Option<Id>,
+    /// The last version that was ready for it. Its servers may be restarting.
+    pub(super) serving: Option<Id>,
 }
 
-type Start<'a> = LocalBoxFuture<'a, (Id, Result<Result<Server>, Aborted>)>;
+impl Arm {
+    fn key(&self, version: Id) -> Key {
+        Key { version, is_shadow: self.is_shadow }
+    }
+
+    /// A route outlasts its alias, but not its path's passing to another model. A shadow ends with either.
+    fn follow(&mut self, target: Target) {
+        match target {
+            Target::Version(version) => {
+                self.wanted = Some(version);
+                self.serving = self.serving.filter(|serving| !self.is_shadow || serving.ledger == version.ledger);
+            }
+            Target::Missing(ledger) => {
+                let stays = |version: &Id| !self.is_shadow && version.ledger == ledger;
+                self.serving = self.serving.filter(stays);
+                self.wanted = self.wanted.filter(stays);
+            }
+            Target::Unknown => {}
+        }
+    }
+}
+
+/// What the servers of all versions share.
+pub(super) struct Context<'a> {
+    pub(super) models: &'a Releases,
+    pub(super) path: &'a str,
+    pub(super) launch: Launch<'a>,
+    pub(super) replicas: usize,
+    pub(super) drain_timeout: Duration,
+    pub(super) report: &'a dyn Fn(Event),
+}
+
+/// From a version's servers to the supervisor. The backoff and the probes' interval bound their rate.
+enum Change {
+    Condition,
+    Failed { version: u64, reason: String, retry_in: Duration },
+}
 
 pub(super) struct Supervisor<'a> {
-    models: &'a Releases,
-    path: &'a str,
-    options: &'a ServeOptions,
-    proxy: &'a Proxy,
-    report: &'a dyn Fn(Event),
+    context: &'a Context<'a>,
     arms: Vec<Arm>,
-    versions: BTreeMap<Id, Version>,
-    starts: FuturesUnordered<Start<'a>>,
-    drains: JoinSet<()>,
+    has_served: bool,
+    /// Dropping the sender stops the version's servers.
+    pools: BTreeMap<Key, (Arc<Pool>, watch::Sender<()>)>,
+    keepers: FuturesUnordered<LocalBoxFuture<'a, ()>>,
+    changes: mpsc::UnboundedReceiver<Change>,
+    sender: mpsc::UnboundedSender<Change>,
 }
 
 impl<'a> Supervisor<'a> {
-    pub(super) fn new(
-        (models, path): (&'a Releases, &'a str),
-        routes: impl Iterator<Item = (Ref, Id)>,
-        options: &'a ServeOptions,
-        proxy: &'a Proxy,
-        report: &'a dyn Fn(Event),
-    ) -> Supervisor<'a> {
-        let arms = routes.map(|(at, wanted)| Arm { at, wanted, serving: None }).collect();
-        let (versions, starts, drains) = Default::default();
-        Supervisor { models, path, options, proxy, report, arms, versions, starts, drains }
-    }
-
-    /// Records the versions of the routes. A route without one keeps its last.
-    pub(super) fn want(&mut self, versions: &[Option<Id>]) {
-        for (arm, version) in self.arms.iter_mut().zip(versions) {
-            arm.wanted = version.unwrap_or(arm.wanted);
+    pub(super) fn new(context: &'a Context<'a>, arms: Vec<Arm>) -> Supervisor<'a> {
+        let (sender, changes) = mpsc::unbounded_channel();
+        Supervisor {
+            context,
+            arms,
+            has_served: false,
+            pools: BTreeMap::new(),
+            keepers: FuturesUnordered::new(),
+            changes,
+            sender,
         }
     }
 
-    /// Waits until a start ends. Fails if it was the last, and no version has ever been ready. Cancel safe.
-    pub(super) async fn next_start(&mut self) -> Result<()> {
-        let Some((version, started)) = self.starts.next().await else { return std::future::pending().await };
-        match (started, self.versions.get_mut(&version)) {
-            (Ok(Ok(server)), Some(known)) => {
-                (known.model, known.retry_after) = (Some(server.model.clone()), FIRST_RETRY);
-                known.state = State::Running(server);
-            }
-            (Ok(Err(error)), _) => {
-                let never_ready = self.arms.iter().all(|arm| arm.serving.is_none());
-                if never_ready && self.starts.is_empty() {
-                    return Err(Error::Program(format!("{}@{} did not start: {error}", self.path, version.number)));
-                }
-                self.failed(version, format!("it did not start: {error}"));
-            }
-            (Ok(Ok(_)), None) | (Err(Aborted), _) => {}
+    pub(super) fn follow(&mut self, targets: &[Target]) {
+        self.arms.iter_mut().zip(targets).for_each(|(arm, target)| arm.follow(*target));
+    }
+
+    /// Runs the servers until one changes. Fails if all starts have failed, and no route has been served. Cancel safe.
+    pub(super) async fn next_change(&mut self) -> Result<()> {
+        let change = tokio::select! {
+            change = self.changes.recv() => change,
+            Some(()) = self.keepers.next() => None,
+        };
+        let Some(Change::Failed { version, reason, retry_in }) = change else { return Ok(()) };
+
+        let has_failed = |arm: &Arm| {
+            let is_hopeless =
+                |pool: &Pool| pool.untried.load(Ordering::Relaxed) == 0 && pool.count(Condition::Failing) == 0;
+            arm.wanted.and_then(|wanted| self.pools.get(&arm.key(wanted))).is_some_and(|(pool, _)| is_hopeless(pool))
+        };
+        if !self.has_served && self.arms.iter().filter(|arm| !arm.is_shadow).all(has_failed) {
+            return Err(Error::Program(format!(
+                "{}@{version} {}",
+                self.context.path,
+                reason.trim_start_matches("it ")
+            )));
         }
+
+        self.context.launch.proxy.metrics.failures.get_or_create(&of(version)).inc();
+        (self.context.report)(Event::Failed { version, reason, retry_in_s: retry_in.as_secs() });
         Ok(())
     }
 
-    /// Moves the arms, and starts and stops servers.
+    /// Moves the arms, and starts and stops versions.
     pub(super) fn reconcile(&mut self) {
-        let exited = self.versions.iter_mut().filter_map(|(version, known)| match &mut known.state {
-            State::Running(server) => Some((*version, server.exited()?)),
-            State::Starting(_) | State::Waiting(_) => None,
-        });
-        for (version, status) in exited.collect::<Vec<_>>() {
-            self.failed(version, format!("its server exited ({status})"));
-        }
         self.route();
-        let needed: Vec<Id> = self.arms.iter().flat_map(|arm| arm.serving.into_iter().chain([arm.wanted])).collect();
-        for (version, known) in self.versions.extract_if(.., |version, _| !needed.contains(version)) {
-            self.proxy.metrics.serving.get_or_create(&of(version.number)).set(0);
-            match known.state {
-                State::Starting(start) => start.abort(),
-                State::Running(server) => drop(self.drains.spawn(server.drain(DRAIN_TIMEOUT))),
-                State::Waiting(_) => {}
-            }
+
+        let keys = |arm: &Arm| [arm.wanted, arm.serving].map(|version| Some(arm.key(version?)));
+        let needed: Vec<Key> = self.arms.iter().flat_map(keys).flatten().collect();
+        let metrics = &self.context.launch.proxy.metrics;
+        for (key, (pool, _)) in self.pools.iter().filter(|(key, _)| !key.is_shadow) {
+            let is_routed = self.arms.iter().any(|arm| !arm.is_shadow && arm.serving == Some(key.version));
+            let healthy = if is_routed { pool.count(Condition::Healthy) } else { 0 };
+            metrics.serving.get_or_create(&of(key.version.number)).set(healthy.min(1) as i64);
+            metrics.replicas.get_or_create(&of(key.version.number)).set(healthy as i64);
         }
-        needed.into_iter().for_each(|version| self.start_if_due(version));
-        while self.drains.try_join_next().is_some() {}
+
+        self.pools.retain(|key, _| needed.contains(key));
+        for key in needed {
+            self.pools.entry(key).or_insert_with(|| {
+                let pool = Arc::new(Pool::new(key.version, self.context.replicas));
+                let (running, stop) = watch::channel(());
+                let keeper =
+                    Keeper { context: self.context, key, pool: pool.clone(), stop, changes: self.sender.clone() };
+                self.keepers.push(keeper.run().boxed_local());
+                (pool, running)
+            });
+        }
     }
 
     /// Stops all servers.
     pub(super) async fn stop(mut self) {
-        self.arms.clear();
-        self.proxy.arms.write().clear();
-        self.reconcile();
-        self.drains.join_all().await;
+        self.pools.clear();
+        while self.keepers.next().await.is_some() {}
     }
 
     fn route(&mut self) {
-        let endpoint = |version: Id| match &self.versions.get(&version)?.state {
-            State::Running(server) => Some(server.endpoint.clone()),
-            State::Starting(_) | State::Waiting(_) => None,
-        };
         for (index, arm) in self.arms.iter_mut().enumerate() {
+            let is_shadow = arm.is_shadow;
+            let available = |version: Id| {
+                let (pool, _) = self.pools.get(&Key { version, is_shadow })?;
+                (pool.count(Condition::Silent) > 0).then_some(pool)
+            };
+
+            // A version that serves keeps its traffic until the next one has all the replicas that will start.
             let previous = arm.serving;
-            arm.serving = endpoint(arm.wanted).map(|_| arm.wanted).or(previous);
-            let ready = arm.serving.and_then(endpoint);
-            self.proxy.arms.write()[index].1 = ready.clone();
-            if let Some(version) = arm.serving {
-                self.proxy.metrics.serving.get_or_create(&of(version.number)).set(ready.is_some().into());
-                if previous != arm.serving {
-                    let previous = previous.map(|previous| previous.number);
-                    (self.report)(Event::Serving { route: arm.at.to_string(), version: version.number, previous });
+            let is_complete = |pool: &Arc<Pool>| pool.untried.load(Ordering::Relaxed) == 0;
+            if arm
+                .wanted
+                .and_then(available)
+                .is_some_and(|pool| is_complete(pool) || previous.and_then(available).is_none())
+            {
+                arm.serving = arm.wanted;
+                self.has_served |= !is_shadow;
+            }
+            self.context.launch.proxy.set_pool(index, arm.serving.and_then(available).cloned());
+
+            if let Some(version) = arm.serving.filter(|_| previous != arm.serving) {
+                let previous = previous.map(|previous| previous.number);
+                (self.context.report)(Event::Serving { route: arm.name.clone(), version: version.number, previous });
+            }
+        }
+    }
+}
+
+/// Fetches one version, and keeps its replicas running.
+struct Keeper<'a> {
+    context: &'a Context<'a>,
+    key: Key,
+    pool: Arc<Pool>,
+    stop: watch::Receiver<()>,
+    changes: mpsc::UnboundedSender<Change>,
+}
+
+impl Keeper<'_> {
+    async fn run(self) {
+        let Some(model) = self.until_stopped(self.fetch()).await else { return };
+        self.pool.untried.store(self.context.replicas, Ordering::Relaxed);
+        join_all((0..self.context.replicas).map(|nth| self.keep_replica(&model, nth))).await;
+    }
+
+    async fn fetch(&self) -> Model {
+        let mut backoff = Backoff::default();
+        loop {
+            self.announce_start();
+            match Model::fetch(self.context.models, self.context.path, self.key.version.number).await {
+                Ok(model) => return model,
+                Err(error) => {
+                    self.pool.untried.store(0, Ordering::Relaxed);
+                    sleep_until(self.failed(format!("it did not start: {error}"), backoff.next(Duration::ZERO))).await;
                 }
             }
         }
     }
 
-    fn start_if_due(&mut self, version: Id) {
-        let new = Version { state: State::Waiting(Instant::now()), model: None, retry_after: FIRST_RETRY };
-        let known = self.versions.entry(version).or_insert(new);
-        if !matches!(known.state, State::Waiting(until) if until <= Instant::now()) {
-            return;
-        }
-        let (models, path, options, proxy) = (self.models, self.path, self.options, self.proxy);
-        let model = known.model.clone();
-        let (start, handle) = abortable(async move {
-            let model = match model {
-                Some(model) => model,
-                None => Arc::new(Model::fetch(models, path, version.number).await?),
+    /// Returns once the version is stopped.
+    async fn keep_replica(&self, model: &Model, nth: usize) -> Option<()> {
+        let Context { launch, drain_timeout, .. } = self.context;
+        let mut backoff = Backoff::default();
+        let mut started = self.until_stopped(launch.start(model, nth, self.key.is_shadow)).await?;
+        self.pool.untried.fetch_sub(1, Ordering::Relaxed);
+
+        loop {
+            let retry_at = match started {
+                Err(error) => self.failed(format!("it did not start: {error}"), backoff.next(Duration::ZERO)),
+                Ok(mut server) => {
+                    let ready_at = Instant::now();
+                    self.pool.add(server.replica.clone());
+                    self.tell(Change::Condition);
+
+                    let reason = self.until_stopped(launch.watch(&mut server, || self.tell(Change::Condition))).await;
+                    self.pool.remove(&server.replica);
+                    let retry_at = reason.map(|reason| self.failed(reason, backoff.next(ready_at.elapsed())));
+                    server
+                        .drain(if retry_at.is_some() || self.key.is_shadow { SHORT_DRAIN } else { *drain_timeout })
+                        .await;
+                    retry_at?
+                }
             };
-            Server::start(model, options, proxy).await
-        });
-        self.starts.push(start.map(move |started| (version, started)).boxed_local());
-        known.state = State::Starting(handle);
-        (self.report)(Event::Starting { version: version.number });
+
+            self.until_stopped(sleep_until(retry_at)).await?;
+            self.announce_start();
+            started = self.until_stopped(launch.start(model, nth, self.key.is_shadow)).await?;
+        }
     }
 
-    fn failed(&mut self, version: Id, reason: String) {
-        let Some(known) = self.versions.get_mut(&version) else { return };
-        let retry_in_s = known.retry_after.as_secs();
-        known.state = State::Waiting(Instant::now() + known.retry_after);
-        known.retry_after = (known.retry_after * 4).min(LONGEST_RETRY);
-        self.proxy.metrics.failures.get_or_create(&of(version.number)).inc();
-        (self.report)(Event::Failed { version: version.number, reason, retry_in_s });
+    async fn until_stopped<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let mut stop = self.stop.clone();
+        tokio::select! {
+            biased;
+            _ = stop.changed() => None,
+            result = work => Some(result),
+        }
+    }
+
+    fn announce_start(&self) {
+        (self.context.report)(Event::Starting { version: self.key.version.number });
+    }
+
+    /// Returns the time of the next attempt.
+    fn failed(&self, reason: String, retry_in: Duration) -> Instant {
+        self.tell(Change::Failed { version: self.key.version.number, reason, retry_in });
+        Instant::now() + retry_in
+    }
+
+    fn tell(&self, change: Change) {
+        // Fails only once the supervisor is gone.
+        let _ = self.changes.send(change);
     }
 }

@@ -1,0 +1,126 @@
+//! Callers with access keys, who need the right to read the version that answers them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
+use weft_client::fs::Fs;
+use weft_client::{Caller, ConnectOptions, Identities, Refusal};
+use weft_listener::{Body, text};
+
+use super::supervisor::Id;
+use crate::error::{Result, optional};
+use crate::path::join;
+use crate::release::{Ledger, MANIFEST};
+
+/// How long a right is trusted without asking the cluster, which bounds the delay of its withdrawal.
+const RIGHT_TTL: Duration = Duration::from_secs(3);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) struct Keys {
+    pub(super) identities: Identities,
+    path: String,
+    /// When each key was found to have the right to read a version.
+    allowed: Mutex<BTreeMap<(String, Id), Instant>>,
+}
+
+/// A caller whose key is valid.
+pub(super) struct Authenticated {
+    key: String,
+    pub(super) caller: Caller,
+}
+
+/// Why a caller is turned away.
+pub(super) enum Rejection {
+    NoKey,
+    BadKey,
+    Denied(String),
+    /// The rights at the path are those of another model.
+    Replaced,
+    /// The cluster cannot tell.
+    Unknown,
+}
+
+impl Keys {
+    pub(super) fn new(own: Fs, connect: ConnectOptions, path: &str) -> Keys {
+        Keys { identities: Identities::new(own, connect), path: path.into(), allowed: Mutex::default() }
+    }
+
+    /// Takes the key out of the headers, so that the model server never sees it.
+    pub(super) async fn authenticate(&self, headers: &mut HeaderMap) -> Result<Authenticated, Rejection> {
+        let given = headers.remove(header::AUTHORIZATION);
+        let (key, secret) = given.as_ref().and_then(parse).ok_or(Rejection::NoKey)?;
+
+        let find = async {
+            self.identities.verify(&key, secret.as_bytes()).await?;
+            self.identities.caller(&key).await
+        };
+        match timeout(CHECK_TIMEOUT, find).await {
+            Ok(Ok(caller)) => Ok(Authenticated { key, caller }),
+            Ok(Err(error)) if error.refusal() == Some(&Refusal::NoEntry) => Err(Rejection::BadKey),
+            _ => Err(Rejection::Unknown),
+        }
+    }
+
+    pub(super) async fn authorize(&self, who: &Authenticated, version: Id) -> Result<(), Rejection> {
+        let entry = (who.key.clone(), version);
+        if self.allowed.lock().get(&entry).is_some_and(|asked| asked.elapsed() < RIGHT_TTL) {
+            return Ok(());
+        }
+
+        let asked = Instant::now();
+        match timeout(CHECK_TIMEOUT, self.open_as(&who.caller.fs, version)).await {
+            Ok(Ok(true)) => {}
+            Ok(Ok(false)) => return Err(Rejection::Replaced),
+            Ok(Err(error)) if error.refusal().is_some() || error.is_gone() => {
+                return Err(Rejection::Denied(format!("{} may not read {}", who.caller.name, self.path)));
+            }
+            _ => return Err(Rejection::Unknown),
+        }
+
+        let mut allowed = self.allowed.lock();
+        allowed.retain(|_, asked| asked.elapsed() < RIGHT_TTL);
+        allowed.insert(entry, asked);
+        Ok(())
+    }
+
+    /// The servers decide, and audit it. For a version that was retired while it serves, the right to its path counts.
+    /// Returns whether the path still holds that model.
+    async fn open_as(&self, fs: &Fs, version: Id) -> Result<bool> {
+        if Ledger::open(fs, &self.path).await?.created != version.ledger {
+            return Ok(false);
+        }
+        optional(fs.open(join(&join(&self.path, version.number), MANIFEST)).await)?;
+        Ok(true)
+    }
+}
+
+impl Rejection {
+    pub(super) fn response(self) -> Response<Body> {
+        let why = match self {
+            Rejection::NoKey => "send an access key as `Authorization: Bearer KEY:SECRET`: `weft key create` makes one",
+            Rejection::BadKey => "the access key is unknown or revoked, or this endpoint may not act for its user",
+            Rejection::Denied(why) => return text(StatusCode::FORBIDDEN, why + ": `weft access explain` says why"),
+            Rejection::Replaced => return text(StatusCode::SERVICE_UNAVAILABLE, "the model is being replaced"),
+            Rejection::Unknown => return text(StatusCode::SERVICE_UNAVAILABLE, "the cluster cannot check the key"),
+        };
+        let mut response = text(StatusCode::UNAUTHORIZED, why);
+        response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"weft\""));
+        response
+    }
+}
+
+/// `Bearer KEY:SECRET`, or the two as the user and password of `Basic`.
+fn parse(value: &HeaderValue) -> Option<(String, String)> {
+    let (scheme, token) = value.to_str().ok()?.trim().split_once(' ')?;
+    let pair = match scheme.to_ascii_lowercase().as_str() {
+        "bearer" => token.trim().to_string(),
+        "basic" => String::from_utf8(BASE64_STANDARD.decode(token.trim()).ok()?).ok()?,
+        _ => return None,
+    };
+    pair.split_once(':').map(|(key, secret)| (key.into(), secret.into()))
+}
