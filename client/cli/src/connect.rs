@@ -10,6 +10,7 @@ use weft_client::{
     parse_addresses, process_cred,
 };
 use weft_core::site::trust::expires_soon;
+use weft_kafka::Feed;
 
 use crate::args::ConnectArgs;
 use crate::failure::{Doing, Failure};
@@ -68,6 +69,19 @@ pub(crate) async fn connect(args: &ConnectArgs) -> Result<Client, Failure> {
 /// As [`connect`], for the commands that work by path, as this process's user.
 pub(crate) async fn connect_fs(args: &ConnectArgs) -> Result<Fs, Failure> {
     Ok(Fs::new(connect(args).await?, process_cred()))
+}
+
+/// For a command that runs for long: its credential is read again when the file is renewed.
+pub(crate) async fn connect_lasting(args: &ConnectArgs) -> Result<Fs, Failure> {
+    let credential_file = credential(args)?.map(CredentialFile::reloading);
+    credential_file.iter().for_each(warn_if_expiring);
+    Ok(Fs::new(connect_with(options(args), credential_file.as_ref()).await?, process_cred()))
+}
+
+/// Opens or creates a topic, for a command that writes to it for long.
+pub(crate) async fn open_feed(args: &ConnectArgs, streams: &str, topic: &str) -> Result<Feed, Failure> {
+    let connector = Connector::new(options(args), credential(args)?.map(CredentialFile::reloading));
+    Feed::open(connector, process_cred(), streams, topic).await.doing(format!("write to topic {topic}"))
 }
 
 /// The library's default options, with the addresses and timeout from the command line.

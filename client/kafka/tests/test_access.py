@@ -1,6 +1,9 @@
 """Logins, TLS, and the rights of users."""
 
+import contextlib
+import http.client
 import os
+import ssl
 import subprocess
 from pathlib import Path
 
@@ -11,13 +14,16 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from conftest import Gateway, error_of, read, send, stored, until, weft, weft_json
 
 STREAMS = Path(os.environ["MOUNT"], "streams")
+CERTIFICATE = (
+    "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key -out cert -subj /CN=gateway "
+    "-addext subjectAltName=IP:127.0.0.1"
+)
 
 
 @pytest.fixture(scope="module")
 def home(tmp_path_factory):
     home = tmp_path_factory.mktemp("home")
-    request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key -out cert -subj /CN=gateway"
-    subprocess.run(["openssl", *request.split(), "-addext", "subjectAltName=IP:127.0.0.1"], cwd=home, check=True)
+    subprocess.run(["openssl", *CERTIFICATE.split()], cwd=home, check=True)
     weft("user", "add", "ada", "--uids", "1000", "--gids", "1000", "--out", home / "ada")
     weft("user", "add", "gateway", "--role", "gateway", "--uids", "0", "--gids", "0", "--out", home / "gateway")
     return home
@@ -107,3 +113,30 @@ def test_a_policy_holds(gateway, home, topic):
     weft("policy", "set", "risk", "--read", "g:risk")
     until(lambda: topic in AdminClient(intern).list_topics(timeout=30).topics)
     assert read(intern, topic, 1)[0].value() == b"secret"
+
+
+def test_all_ports_follow_a_renewed_certificate_and_have_a_health_check(tmp_path, name):
+    def issue():
+        subprocess.run(["openssl", *CERTIFICATE.split()], cwd=tmp_path, check=True)
+        context = ssl.create_default_context(cafile=tmp_path / "cert")
+        context.maximum_version = ssl.TLSVersion.TLSv1_2
+        return context
+
+    def get(address, path, context):
+        connection = http.client.HTTPSConnection(address, context=context)
+        with contextlib.suppress(ssl.SSLCertVerificationError), contextlib.closing(connection):
+            connection.request("GET", path)
+            return connection.getresponse().read().decode()
+
+    issue()
+    streams = ["--streams", f"/{name}"]
+    weft("stream", "create", "t", *streams)
+    with Gateway("--ui", ":0", "--tls-cert", tmp_path / "cert", "--tls-key", tmp_path / "key", *streams) as gateway:
+        console = gateway.process.stdout.readline().split("://")[-1].strip()
+        renewed = issue()
+        until(lambda: get(gateway.address, "/.weft/health", renewed) == "ok\n")
+        assert 'weft_listener_connections{protocol="console"} 1' in get(console, "/.weft/metrics", renewed)
+
+        # This producer accepts only the certificate that the gateway has announced.
+        weft("stream", "produce", "t", *streams, input="a\n")
+        assert len(stored("t", *streams)) == 1

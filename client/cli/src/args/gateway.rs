@@ -35,18 +35,24 @@ pub(crate) struct GatewayArgs {
     /// The directory of the topics. It is created if it is missing
     #[arg(long, value_name = "PATH", env = "WEFT_STREAMS", default_value = DEFAULT_STREAMS)]
     pub(crate) streams: String,
-    /// The certificate chain for TLS, in PEM
+    #[command(flatten)]
+    pub(crate) tls: TlsArgs,
+    /// Remove a multipart upload that got no part for this long
+    #[arg(long, value_name = "DURATION", default_value = "7days", value_parser = duration)]
+    pub(crate) upload_expiry: Duration,
+}
+
+#[derive(Debug, Default, Args)]
+pub(crate) struct TlsArgs {
+    /// The certificate chain for TLS, in PEM. A renewed one is used within seconds
     #[arg(long, value_name = "FILE", requires = "tls_key")]
     pub(crate) tls_cert: Option<PathBuf>,
     /// Its private key, in PEM
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     pub(crate) tls_key: Option<PathBuf>,
-    /// Serve without TLS on an address other than loopback, such as behind a proxy that does TLS
+    /// Accept keys without TLS on an address other than loopback, such as behind a proxy that does TLS
     #[arg(long, conflicts_with = "tls_cert")]
     pub(crate) allow_plaintext: bool,
-    /// Remove a multipart upload that got no part for this long
-    #[arg(long, value_name = "DURATION", default_value = "7days", value_parser = duration)]
-    pub(crate) upload_expiry: Duration,
 }
 
 #[derive(Debug, Args)]

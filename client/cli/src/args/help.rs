@@ -7,7 +7,7 @@ use clap::Command;
 
 const TASKS: [(&str, &[&str]); 8] = [
     ("Get started", &["dev", "context", "ui"]),
-    ("Publish and deploy", &["model", "dataset", "env", "report", "lineage"]),
+    ("Publish and deploy", &["model", "dataset", "env", "report", "lineage", "watch"]),
     ("Store data", &["stream", "table", "volume", "snapshot"]),
     ("Work with files", &["ls", "stat", "cat", "put", "get", "cp", "mv", "du", "rm", "mkdir"]),
     ("Mount", &["mount", "unmount", "sync", "warm", "bench"]),

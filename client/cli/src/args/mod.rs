@@ -17,6 +17,7 @@ mod tenant;
 mod trust;
 mod values;
 mod volume;
+mod watch;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -31,14 +32,14 @@ pub(crate) use self::files::{
     BenchArgs, CatArgs, CpArgs, DuArgs, Durability, GetArgs, LsArgs, MkdirArgs, MountArgs, MvArgs, PutArgs, RmArgs,
     StatArgs, TransferArgs, WarmArgs,
 };
-pub(crate) use self::gateway::{GatewayArgs, KeyCommand, UiArgs};
+pub(crate) use self::gateway::{GatewayArgs, KeyCommand, TlsArgs, UiArgs};
 pub(crate) use self::governance::{AccessCommand, AuditArgs, CatalogCommand, PolicyCommand};
 pub(crate) use self::mirror::{MirrorCommand, PolicyArgs, RemoteVolume};
 pub(crate) use self::mount_helper::{Invocation, MountRequest, UnmountRequest};
 pub(crate) use self::node::{AcceptLossArgs, ClusterCommand, DevArgs, FsckArgs, NodeArgs, NodeCommand};
 pub(crate) use self::release::{
-    DatasetCommand, EnvCommand, LineageArgs, LineageFormat, ModelCommand, PublishArgs, ReleaseCommand, ReportCommand,
-    ServeArgs,
+    DatasetCommand, EnvCommand, LineageArgs, LineageFormat, ListArgs, ModelCommand, PublishArgs, ReleaseCommand,
+    ReportCommand, ServeArgs,
 };
 pub(crate) use self::snapshot::{Keep, SnapshotCommand, SnapshotName};
 pub(crate) use self::stream::{DEFAULT_STREAMS, StreamArgs, StreamCommand};
@@ -46,6 +47,7 @@ pub(crate) use self::table::TableCommand;
 pub(crate) use self::tenant::{TenantCommand, TenantLimits};
 pub(crate) use self::trust::{SiteCommand, Squash, TrustCommand, UserCommand};
 pub(crate) use self::volume::{ReplicationArgs, VolumeCommand};
+pub(crate) use self::watch::{EventKind, WatchArgs};
 
 const TOP_EXAMPLES: &str = "\
 Try it:
@@ -225,6 +227,11 @@ Examples:
   weft lineage /models/churn@champion
   weft lineage /datasets/sales@3 --downstream --format dot | dot -Tsvg > sales.svg")]
     Lineage(LineageArgs),
+    /// Follow the publications and alias moves of a path, and start a job for each
+    ///
+    /// Each event is printed as a line of JSON once it has been delivered. A mirror has the events of its source.
+    #[command(after_help = watch::EXAMPLES)]
+    Watch(WatchArgs),
     /// Store JSON documents by key, with conditional writes and range scans
     #[command(arg_required_else_help = true)]
     Table(WithJson<TableCommand>),

@@ -4,13 +4,15 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::builder::RangedU64ValueParser;
 use clap::{Args, Subcommand, ValueEnum};
 use weft_client::governance::Expr;
-use weft_dataops::release::{Ref, Reference};
-use weft_dataops::serve::Routes;
+use weft_dataops::release::{Filter, Ref, Reference};
+use weft_dataops::serve::{MAX_REPLICAS, Routes};
 
 use super::governance::expression;
 use super::values::{duration, listen_address};
+use super::{DEFAULT_STREAMS, TlsArgs};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ModelCommand {
@@ -18,18 +20,20 @@ pub(crate) enum ModelCommand {
     Common(DatasetCommand),
     /// Serve a model's aliases over HTTP, and follow them without a failed request
     ///
-    /// One model server runs for each version, from a verified local copy and in the model's environment. When an alias
-    /// moves, the new version gets traffic once it is ready, and the old one is drained. The endpoint has neither TLS
-    /// nor authentication.
+    /// Model servers run for each version, from a verified local copy and in the model's environment. When an alias
+    /// moves, the new version gets traffic once it is ready, and the old one is drained. A server that exits, hangs or
+    /// fails its probes is replaced.
     #[command(after_help = "\
 Examples:
   weft model serve /models/churn --listen 127.0.0.1:8000                  an MLflow model
   weft model serve /models/churn --listen :8000 --route champion=90,challenger=10
   weft model serve /models/churn --listen :8000 --ready /health -- python {dir}/server.py {port}
+  weft model serve /models/churn --listen 0.0.0.0:443 --replicas 4 --tls-cert cert.pem --tls-key key.pem --require-key
+  weft model serve /models/churn --listen :8000 --shadow challenger --log-topic churn-requests
 
 Responses have the header Weft-Model-Version. Requests with the same Weft-Route-Key header take the same route.
-/metrics counts requests, errors and latency by version.")]
-    Serve(ServeArgs),
+/metrics counts requests, errors and latency by version, and /.weft/health is the health check.")]
+    Serve(Box<ServeArgs>),
 }
 
 #[derive(Debug, Subcommand)]
@@ -37,11 +41,14 @@ pub(crate) enum DatasetCommand {
     /// Publish a file or directory as the next version
     ///
     /// The version appears whole and immutable, at PATH/VERSION on every mount. Files that the previous version has are
-    /// not uploaded again. The git commit of the working directory is recorded.
+    /// not uploaded again. The git commit of the working directory is recorded. A .weftignore file leaves out entries
+    /// as a .gitignore does. A source that is itself a release passes on its description.
     #[command(after_help = "\
 Examples:
   weft dataset publish weft:/data/sales /datasets/sales -m 'March export'
   weft env publish uv.lock /envs/train
+  weft model publish . /models/churn --exclude .git --exclude '*.log' --dry-run
+  weft model publish weft:/staging/churn@champion /models/churn
   weft model publish out/ /models/churn --input /datasets/sales@latest --env /envs/train@latest \\
       --param depth=6 --metric auc=0.91 --alias challenger")]
     Publish(Box<PublishArgs>),
@@ -53,10 +60,10 @@ Examples:
 pub(crate) enum EnvCommand {
     #[command(flatten)]
     Common(DatasetCommand),
-    /// Run a command in a published Python environment
+    /// Run a command in a published environment
     ///
-    /// uv builds the lock file (uv.lock, pylock.toml or requirements.txt) once, into ~/.cache/weft or WEFT_CACHE_DIR.
-    /// With --json and no command, prints where the environment is.
+    /// It is built once, into ~/.cache/weft or WEFT_CACHE_DIR: by uv from uv.lock, pylock.toml or requirements.txt, or by
+    /// micromamba from environment.yml or a conda lock file. With --json and no command, prints where the environment is.
     #[command(after_help = "Example:\n  weft env run /envs/train@3 -- python train.py")]
     Run {
         #[arg(value_name = "PATH@REF")]
@@ -78,7 +85,7 @@ Examples:
         #[command(flatten)]
         publish: Box<PublishArgs>,
         /// Run SOURCE with papermill and the parameters, in --env if given, and publish it with index.html
-        #[arg(long)]
+        #[arg(long, conflicts_with = "dry_run")]
         execute: bool,
     },
     #[command(flatten)]
@@ -87,17 +94,14 @@ Examples:
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ReleaseCommand {
-    /// Compare the versions of a path by their metrics, or list the paths below a directory
-    #[command(after_help = "Examples:\n  weft model list\n  weft model list /models/churn --sort auc")]
-    List {
-        /// A path in the cluster
-        #[arg(default_value = "/")]
-        path: String,
-        /// Order the versions by this metric, highest first
-        #[arg(long, value_name = "METRIC")]
-        sort: Option<String>,
-    },
-    /// Show a version: its inputs, environment, git commit, parameters and metrics
+    /// Compare the versions of a path by their parameters and metrics, or list the paths below a directory
+    #[command(after_help = "\
+Examples:
+  weft model list
+  weft model list /models/churn --sort auc
+  weft model list /models/churn --where 'auc>=0.9' --where depth=6 --sort loss --ascending")]
+    List(ListArgs),
+    /// Show a version: its inputs, environment, git commit, parameters, metrics and annotations
     #[command(after_help = "Example:\n  weft model show /models/churn@champion")]
     Show {
         /// REF is a version, an alias, or `latest`, the default
@@ -128,6 +132,9 @@ pub(crate) enum ReleaseCommand {
         release: Reference,
         /// A new or empty directory
         dir: PathBuf,
+        /// Copy a dataset's weft-release.json too. Other kinds always have it
+        #[arg(long)]
+        manifest: bool,
     },
     /// Check a version, or a local copy of it, against the SHA-256 sums of its manifest
     #[command(after_help = "\
@@ -164,13 +171,37 @@ Examples:
         #[arg(long, alias = "delete", conflicts_with = "version")]
         remove: bool,
     },
-    /// Undo the last move of an alias. Repeat it to go further back
+    /// Undo the last move of an alias, passing over retired versions. Repeat it to go further back
     #[command(after_help = "Example:\n  weft model rollback /models/churn champion")]
     Rollback {
         /// A path in the cluster
         path: String,
         /// The alias, such as champion
         name: String,
+        /// Fail unless the alias points to this version now, so that a repeated command goes no further
+        #[arg(long, value_name = "VERSION")]
+        expect: Option<u64>,
+    },
+    /// Add metrics, tags or a comment to a version, which itself stays sealed
+    ///
+    /// `show`, `list`, `diff` and the console include them. A metric takes the place of an earlier one with its name.
+    #[command(after_help = "\
+Example:
+  weft model annotate /models/churn@7 --metric live_auc=0.87 --tag approved -m 'One week of traffic'")]
+    #[command(group(clap::ArgGroup::new("content").required(true).multiple(true)))]
+    Annotate {
+        /// REF is a version, an alias or `latest`
+        #[arg(value_name = "PATH@REF")]
+        release: Reference,
+        /// A number to compare versions by, such as live_auc=0.87
+        #[arg(long = "metric", value_name = "K=V", value_parser = metric, group = "content")]
+        metrics: Vec<(String, f64)>,
+        /// A label
+        #[arg(long = "tag", value_name = "TAG", group = "content")]
+        tags: Vec<String>,
+        /// A comment
+        #[arg(short, long, alias = "comment", value_name = "COMMENT", group = "content")]
+        message: Option<String>,
     },
     /// Let only approvers move an alias; without one, list the protected aliases
     ///
@@ -236,6 +267,24 @@ Examples:
         #[arg(value_name = "PATH@VERSION", value_parser = exact_version)]
         release: (String, u64),
     },
+    /// Retire the old versions that no alias, other release or pending proposal needs
+    #[command(after_help = "\
+Examples:
+  weft model prune /models/churn --keep 10 --dry-run
+  weft model prune /models/churn --keep 3 --older-than 90d")]
+    Prune {
+        /// A path in the cluster
+        path: String,
+        /// Keep this many of the newest versions
+        #[arg(long, value_name = "N")]
+        keep: usize,
+        /// Also keep all that were published within this time
+        #[arg(long, value_name = "DURATION", value_parser = age)]
+        older_than: Option<Duration>,
+        /// Only list what would be retired
+        #[arg(long)]
+        dry_run: bool,
+    },
     /// Remove a path whose versions are all retired, with its history
     #[command(after_help = "Example:\n  weft model delete /models/churn")]
     Delete {
@@ -246,11 +295,12 @@ Examples:
 
 #[derive(Debug, Args)]
 pub(crate) struct PublishArgs {
-    /// A local file or directory, or weft:/path in the cluster
+    /// A local file or directory, or weft:/path or weft:/path@REF in the cluster
     pub(crate) source: PathBuf,
     /// The path in the cluster that holds all versions. It is created if necessary
     pub(crate) path: String,
-    /// A release, file or directory in the cluster that it was made from. A snapshot keeps files as they are now
+    /// What it was made from: a release, file or directory in the cluster or on a mount, or a URI such as s3://bucket/key.
+    /// A snapshot keeps files as they are now
     #[arg(long = "input", value_name = "PATH[@REF]")]
     pub(crate) inputs: Vec<String>,
     /// The published environment that it was made in, and runs in
@@ -274,6 +324,18 @@ pub(crate) struct PublishArgs {
     /// Do not list it in the catalog
     #[arg(long)]
     pub(crate) unlisted: bool,
+    /// Leave out the entries that match, as in .gitignore
+    #[arg(long, value_name = "GLOB")]
+    pub(crate) exclude: Vec<String>,
+    /// Publish what symlinks lead to, in their place
+    #[arg(short = 'L', long)]
+    pub(crate) follow_symlinks: bool,
+    /// For an environment: its Python version. Default: that of .python-version, or else of the interpreter in use
+    #[arg(long, value_name = "VERSION")]
+    pub(crate) python: Option<String>,
+    /// Only check, and list the files that would be published
+    #[arg(long)]
+    pub(crate) dry_run: bool,
 }
 
 #[derive(Debug, Args)]
@@ -286,15 +348,56 @@ pub(crate) struct ServeArgs {
     /// Aliases or versions, with weights. Default: champion, or latest if there is no champion at the start
     #[arg(long, value_name = "REF=WEIGHT,..")]
     pub(crate) route: Option<Routes>,
-    /// The path that answers with 2xx once a server is ready. Default: /ping, which may also be unknown to it
+    /// The path that answers with 2xx while a server is ready. Default: /ping, which may also be unknown to it
     #[arg(long, value_name = "PATH")]
     pub(crate) ready: Option<String>,
     /// How long a server may take to become ready
     #[arg(long, value_name = "DURATION", default_value = "5min", value_parser = duration)]
     pub(crate) start_timeout: Duration,
+    /// How long a server may take to begin its answer, and to send each further piece. Then the caller gets 504.
+    /// The request must arrive within this time too
+    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = duration)]
+    pub(crate) request_timeout: Duration,
+    /// The number of servers for each version
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    #[arg(value_parser = RangedU64ValueParser::<usize>::new().range(1..=MAX_REPLICAS as u64))]
+    pub(crate) replicas: usize,
+    #[command(flatten)]
+    pub(crate) tls: TlsArgs,
+    /// Callers need an access key, as `Authorization: Bearer KEY:SECRET`, and the right to read the model
+    #[arg(long)]
+    pub(crate) require_key: bool,
+    /// Send this alias or version a copy of each request, and discard its answers
+    #[arg(long, value_name = "ALIAS")]
+    pub(crate) shadow: Option<Ref>,
+    /// Record each request with its answer, version and latency in this topic. It is created if it is missing
+    #[arg(long, value_name = "NAME")]
+    pub(crate) log_topic: Option<String>,
+    /// The directory of the topics
+    #[arg(long, value_name = "PATH", env = "WEFT_STREAMS", default_value = DEFAULT_STREAMS)]
+    pub(crate) streams: String,
     /// The model server, which listens on 127.0.0.1:{port} and loads {dir}. Default: MLflow's
     #[arg(last = true)]
     pub(crate) command: Vec<String>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ListArgs {
+    /// A path in the cluster
+    #[arg(default_value = "/")]
+    pub(crate) path: String,
+    /// Only the versions for which this holds, such as 'auc>=0.9' or depth=6. Quote < and > for the shell
+    #[arg(long = "where", visible_alias = "filter", value_name = "KEY=VALUE")]
+    pub(crate) filters: Vec<Filter>,
+    /// Only the versions with this tag
+    #[arg(long = "tag", value_name = "TAG")]
+    pub(crate) tags: Vec<String>,
+    /// Order the versions by a metric, a parameter, version, size, time or publisher; highest first
+    #[arg(long, value_name = "KEY")]
+    pub(crate) sort: Option<String>,
+    /// Sort with the lowest first, as for a loss
+    #[arg(long, visible_alias = "reverse", alias = "asc", requires = "sort")]
+    pub(crate) ascending: bool,
 }
 
 #[derive(Debug, Args)]
@@ -338,6 +441,11 @@ fn metric(text: &str) -> Result<(String, f64), String> {
     }
 }
 
+/// A bare number would be seconds, where days are meant.
+fn age(text: &str) -> Result<Duration, String> {
+    if text.trim().parse::<f64>().is_ok() { Err("give a unit, as in 90d".into()) } else { duration(text) }
+}
+
 fn exact_version(text: &str) -> weft_dataops::Result<(String, u64)> {
     text.parse::<Reference>()?.exact()
 }
@@ -352,6 +460,7 @@ mod tests {
         for value in ["high", "0,91", "nan", "inf", "91%", ""] {
             assert!(said(&format!("model publish a /b --metric auc={value}")).contains("auc is not a number"));
         }
+        assert!(said("model prune /b --keep 1 --older-than 90").contains("90d"));
         assert!(said("model publish a /b --param depth").contains("NAME=VALUE"));
         assert!(said("dataset retire /b@latest").contains("/b@3"));
         assert!(said("model publish a /b --execute").contains("--execute"));

@@ -1,18 +1,14 @@
 //! `weft gateway`.
 
-use std::path::Path;
-use std::sync::Arc;
-
 use futures::FutureExt;
 use futures::future::OptionFuture;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::net::TcpListener;
 use weft_client::fs::Fs;
 use weft_client::{ConnectOptions, Connector, CredentialFile, Kind, process_cred};
 use weft_kafka::Tls;
+use weft_listener::Certificate;
 
-use crate::args::{ConnectArgs, GatewayArgs};
+use crate::args::{ConnectArgs, GatewayArgs, TlsArgs};
 use crate::connect::{self, close, connect_with};
 use crate::failure::{Doing, Failure};
 use crate::interrupt::{Interrupts, until_interrupted};
@@ -49,8 +45,8 @@ impl Gateway {
         credential: Option<CredentialFile>,
         args: GatewayArgs,
     ) -> Result<Gateway, Failure> {
-        let tls = args.tls_cert.as_deref().zip(args.tls_key.as_deref()).map(load_tls).transpose()?;
-        let bind = async |addr: &String| listen(addr, tls.is_some() || args.allow_plaintext).await;
+        let tls = certificate(&args.tls)?;
+        let bind = async |addr: &String| listen(addr, tls.is_some() || args.tls.allow_plaintext).await;
         let s3 = OptionFuture::from(args.s3.as_ref().map(bind)).await.transpose()?;
         let kafka = OptionFuture::from(args.kafka.as_ref().map(bind)).await.transpose()?;
         let ui = OptionFuture::from(args.ui.as_ref().map(bind)).await.transpose()?;
@@ -79,10 +75,12 @@ async fn start_s3(
     listener: TcpListener,
     fs: &Fs,
     args: &GatewayArgs,
-    tls: Option<Tls>,
+    tls: Option<Certificate>,
     connect: ConnectOptions,
 ) -> Result<Service<weft_s3::Options>, Failure> {
-    let (buckets, domain, tls) = (args.buckets.clone(), args.s3_domain.clone(), tls.map(|tls| tls.config));
+    let buckets = args.buckets.clone();
+    let domain = args.s3_domain.clone();
+    let tls = tls.map(|tls| tls.server_config());
     if fs.metadata(&buckets).await.doing("find the buckets in")?.kind != Kind::Directory {
         return Err(Failure::usage(format!("--buckets {buckets} is not a directory")));
     }
@@ -94,7 +92,7 @@ async fn start_s3(
 fn start_ui(
     listener: TcpListener,
     args: &GatewayArgs,
-    tls: Option<Tls>,
+    tls: Option<Certificate>,
     connect: ConnectOptions,
 ) -> Result<Service<weft_console::Options>, Failure> {
     let address = format!("http{}://{}", if tls.is_some() { "s" } else { "" }, listener.local_addr().doing("listen")?);
@@ -103,7 +101,7 @@ fn start_ui(
         sign_in: weft_console::SignIn::Keys(connect),
         streams: args.streams.clone(),
         hosts: args.ui.iter().chain(&args.ui_hosts).map(host).collect(),
-        tls: tls.map(|tls| tls.config),
+        tls: tls.map(|tls| tls.server_config()),
     };
     Ok(Service { address, listener, server })
 }
@@ -111,7 +109,7 @@ fn start_ui(
 async fn start_kafka(
     listener: TcpListener,
     args: &GatewayArgs,
-    tls: Option<Tls>,
+    tls: Option<Certificate>,
     connector: Connector,
 ) -> Result<Service<weft_kafka::Gateway>, Failure> {
     let local = listener.local_addr().doing("listen")?;
@@ -124,12 +122,13 @@ async fn start_kafka(
         return Err(failure.hint("give the name by which they reach this machine: --kafka-advertise HOST:PORT"));
     }
     let (streams, advertise) = (args.streams.clone(), (bare_host.into(), port));
-    let options = weft_kafka::Options { streams, advertise, tls, connector, cred: process_cred() };
+    let first = tls.as_ref().map(|tls| Tls { config: tls.server_config(), certificate: tls.leaf() });
+    let options = weft_kafka::Options { streams, advertise, tls: first, connector, cred: process_cred() };
     let server = weft_kafka::Gateway::start(options).await.doing(format!("serve the topics in {}", args.streams))?;
-    Ok(Service { address: format!("{host}:{port}"), listener, server })
+    Ok(Service { address: format!("{host}:{port}"), listener, server: server.following(tls) })
 }
 
-async fn listen(addr: &str, off_loopback: bool) -> Result<TcpListener, Failure> {
+pub(super) async fn listen(addr: &str, off_loopback: bool) -> Result<TcpListener, Failure> {
     let addrs: Vec<_> = tokio::net::lookup_host(addr).await.doing(format!("resolve {addr}"))?.collect();
     if !off_loopback && addrs.iter().any(|addr| !addr.ip().is_loopback()) {
         let failure = Failure::usage(format!("{addr} is not loopback, and data would cross the network unencrypted"));
@@ -138,17 +137,7 @@ async fn listen(addr: &str, off_loopback: bool) -> Result<TcpListener, Failure> 
     TcpListener::bind(&addrs[..]).await.doing(format!("listen on {addr}"))
 }
 
-/// Loads a certificate chain and its key from PEM files.
-fn load_tls((cert, key): (&Path, &Path)) -> Result<Tls, Failure> {
-    let chain: Vec<_> = CertificateDer::pem_file_iter(cert)
-        .and_then(Iterator::collect)
-        .map_err(|error| Failure::new(format!("read the certificate {}: {error}", cert.display())))?;
-    let private = PrivateKeyDer::from_pem_file(key)
-        .map_err(|error| Failure::new(format!("read the key {}: {error}", key.display())))?;
-    let certificate = chain.first().map(|first| first.to_vec()).unwrap_or_default();
-    let config = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-        .with_safe_default_protocol_versions()
-        .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, private))
-        .map_err(|error| Failure::new(format!("use {} with {}: {error}", cert.display(), key.display())))?;
-    Ok(Tls { config: Arc::new(config), certificate })
+pub(super) fn certificate(args: &TlsArgs) -> Result<Option<Certificate>, Failure> {
+    let Some((chain, key)) = args.tls_cert.as_ref().zip(args.tls_key.as_ref()) else { return Ok(None) };
+    Certificate::load(chain, key).map(Some).map_err(|error| Failure::new(error.to_string()))
 }

@@ -41,6 +41,7 @@ mod user;
 mod volume;
 pub(crate) mod wait;
 mod warm;
+mod watch;
 
 use weft_dataops::release::Kind;
 use weft_node::settings::Role;
@@ -95,7 +96,7 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Bench(args) => bench::run(args).await,
         Command::Model(WithJson { command, json }) => match command {
             ModelCommand::Common(command) => release::common(&connect, Kind::Model, command, json).await,
-            ModelCommand::Serve(args) => release::serve(&connect, args, json).await,
+            ModelCommand::Serve(args) => release::serve(&connect, *args, json).await,
         },
         Command::Dataset(WithJson { command, json }) => release::common(&connect, Kind::Dataset, command, json).await,
         Command::Env(WithJson { command, json }) => match command {
@@ -109,6 +110,7 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
             ReportCommand::Other(command) => release::other(&connect, Kind::Report, command, json).await,
         },
         Command::Lineage(args) => until_interrupted(release::lineage(&connect, args)).await,
+        Command::Watch(args) => watch::run(&connect, args).await,
         Command::Table(WithJson { command, json }) => until_interrupted(table::run(&connect, command, json)).await,
         Command::Stream(args) => stream::run(&connect, args).await,
         Command::Catalog(WithJson { command, json }) => {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::cluster::DevCluster;
-use crate::args::{DEFAULT_STREAMS, GatewayArgs};
+use crate::args::{DEFAULT_STREAMS, GatewayArgs, TlsArgs};
 use crate::commands::gateway::{Gateway, Service};
 use crate::failure::{Doing, Failure};
 
@@ -27,9 +27,7 @@ pub(super) async fn start(site: &DevCluster) -> Result<(Gateway, String), Failur
         streams: DEFAULT_STREAMS.into(),
         buckets: "/".into(),
         s3_domain: None,
-        tls_cert: None,
-        tls_key: None,
-        allow_plaintext: false,
+        tls: TlsArgs::default(),
         upload_expiry: Duration::from_secs(7 * 86_400),
     };
     let gateway = Gateway::start(site.connect_options(), site.credential()?, args).await?;

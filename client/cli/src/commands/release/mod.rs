@@ -1,28 +1,26 @@
 //! `weft model`, `dataset`, `env`, `report` and `lineage`.
 
 mod govern;
+mod publish;
 mod run;
 mod text;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use serde::Serialize;
 use serde_json::json;
-use weft_dataops::release::{Git, Kind, PublishOptions, Ref, Reference, Release, Releases, Source};
-use weft_dataops::{Error, report};
+use weft_dataops::Error;
+use weft_dataops::release::{Annotation, Kind, PruneOptions, Query, Ref, Reference, Releases};
 
+pub(crate) use self::publish::publish;
 pub(crate) use self::run::{env_run, serve};
-use crate::args::{ConnectArgs, DatasetCommand, LineageArgs, LineageFormat, PublishArgs, ReleaseCommand};
+use crate::args::{ConnectArgs, DatasetCommand, LineageArgs, LineageFormat, ListArgs, ReleaseCommand};
 use crate::connect::{close, connect_fs};
 use crate::failure::{Doing, Failure};
 use crate::interrupt::until_interrupted;
 use crate::output;
 use crate::progress::Progress;
-
-/// How long an interrupted publisher tries to remove its staged files.
-const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs a command that all kinds have.
 pub(crate) async fn common(to: &ConnectArgs, kind: Kind, command: DatasetCommand, json: bool) -> Result<(), Failure> {
@@ -30,38 +28,6 @@ pub(crate) async fn common(to: &ConnectArgs, kind: Kind, command: DatasetCommand
         DatasetCommand::Publish(args) => publish(to, kind, *args, false, json).await,
         DatasetCommand::Other(command) => other(to, kind, command, json).await,
     }
-}
-
-pub(crate) async fn publish(
-    to: &ConnectArgs,
-    kind: Kind,
-    args: PublishArgs,
-    execute: bool,
-    json: bool,
-) -> Result<(), Failure> {
-    let PublishArgs { source, path, inputs, env, params, metrics, tags, alias, message, unlisted } = args;
-    let (params, metrics) = (unique("--param", params)?, unique("--metric", metrics)?);
-    let (message, git) = (message.unwrap_or_default(), Git::of(".".as_ref()).await);
-    let options = PublishOptions { inputs, env, params, metrics, tags, alias, message, git, unlisted };
-    let source = Source::parse(source).doing("publish")?;
-    let releases = Releases::new(connect_fs(to).await?, kind);
-    let published = until_interrupted(async {
-        let releases = releases.clone().with_progress(Arc::new(Progress::new(json || execute)));
-        match execute {
-            true => report::execute(&releases, &source, &path, &options).await.doing("publish"),
-            false => releases.publish(&source, &path, &options).await.doing("publish"),
-        }
-    });
-    let published = published.await;
-    if published == Err(Failure::interrupted()) {
-        // What remains is removed by the next publish.
-        let _ = tokio::time::timeout(CLEANUP_TIMEOUT, releases.reclaim(&path)).await;
-    }
-    let shown = published.and_then(|published| {
-        warn(&published.warnings);
-        print(json, &published, || text::published(&published))
-    });
-    shown.and(until_interrupted(close(releases.fs().client())).await)
 }
 
 fn unique<T>(option: &str, pairs: Vec<(String, T)>) -> Result<BTreeMap<String, T>, Failure> {
@@ -86,10 +52,29 @@ pub(crate) async fn other(to: &ConnectArgs, kind: Kind, command: ReleaseCommand,
 async fn dispatch(releases: &Releases, command: ReleaseCommand, json: bool) -> Result<(), Failure> {
     let with_bar = || releases.clone().with_progress(Arc::new(Progress::new(json)));
     match command {
-        ReleaseCommand::List { path, sort } => list(releases, &path, sort, json).await,
+        ReleaseCommand::List(args) => list(releases, args, json).await,
         ReleaseCommand::Show { release } => {
-            let release = releases.show(&release).await.doing("show")?;
-            print(json, &release, || text::release(&release))
+            let details = releases.details(&release).await.doing("show")?;
+            print(json, &details, || text::details(&details))
+        }
+        ReleaseCommand::Annotate { release, metrics, tags, message } => {
+            let mut annotation = Annotation::default();
+            annotation.metrics = unique("--metric", metrics)?;
+            annotation.tags = tags;
+            annotation.comment = message.unwrap_or_default();
+
+            let (details, warnings) = releases.annotate(&release, annotation).await.doing("annotate")?;
+            warn(&warnings);
+            print(json, &details, || format!("annotated {}\n", text::plain(&details.release)))
+        }
+        ReleaseCommand::Prune { path, keep, older_than, dry_run } => {
+            let mut options = PruneOptions::keep(keep);
+            options.older_than = older_than;
+            options.dry_run = dry_run;
+
+            let pruned = releases.prune(&path, options).await.doing("prune")?;
+            warn(&pruned.warnings);
+            print(json, &pruned, || text::pruned(&pruned))
         }
         ReleaseCommand::History { path } => {
             let events = releases.history(&path).await.doing("read the history")?;
@@ -99,9 +84,10 @@ async fn dispatch(releases: &Releases, command: ReleaseCommand, json: bool) -> R
             let diff = releases.diff(&from, &to).await.doing("compare")?;
             print(json, &diff, || text::diff(&diff))
         }
-        ReleaseCommand::Get { release, dir } => {
+        ReleaseCommand::Get { release, dir, manifest } => {
             let release = releases.show(&release).await.doing("get")?;
-            with_bar().get(&release, &dir).await.doing("get")?;
+            let with_manifest = manifest || release.info.kind.copies_manifest();
+            with_bar().get_with(&release, &dir, with_manifest).await.doing("get")?;
             let shown = json!({ "path": release.path, "version": release.info.version, "digest": release.info.digest, "dir": dir.to_string_lossy() });
             print(json, &shown, || format!("copied {release} to {}: {}\n", dir.display(), text::size(&release)))
         }
@@ -128,8 +114,8 @@ async fn dispatch(releases: &Releases, command: ReleaseCommand, json: bool) -> R
             let change = releases.alias(&path, &name, version, expect).await.doing("change the alias")?;
             print(json, &change, || text::alias(&change))
         }
-        ReleaseCommand::Rollback { path, name } => {
-            let change = releases.rollback(&path, &name).await.doing("roll back")?;
+        ReleaseCommand::Rollback { path, name, expect } => {
+            let change = releases.rollback_from(&path, &name, expect).await.doing("roll back")?;
             print(json, &change, || text::alias(&change))
         }
         ReleaseCommand::Protect { path, alias: None, .. } => govern::list_protections(releases, &path, json).await,
@@ -157,21 +143,26 @@ async fn dispatch(releases: &Releases, command: ReleaseCommand, json: bool) -> R
     }
 }
 
-async fn list(releases: &Releases, path: &str, sort: Option<String>, json: bool) -> Result<(), Failure> {
-    let mut versions = match releases.versions(path).await {
-        Err(Error::NotFound(_)) => {
+async fn list(releases: &Releases, args: ListArgs, json: bool) -> Result<(), Failure> {
+    let path = &args.path;
+    let is_filtered = !args.filters.is_empty() || !args.tags.is_empty();
+    let versions = match releases.all_details(path).await {
+        Err(Error::NotFound(_)) if !is_filtered => {
             let found = releases.find(path).await.doing("list")?;
             return print(json, &found, || text::summaries(&found));
         }
+        Err(error @ Error::NotFound(_)) => {
+            return Err(Failure::new(format!("list: {error}")).hint("--where and --tag need the path of one release"));
+        }
         versions => versions.doing("list")?,
     };
-    if let Some(metric) = sort {
-        let value = |release: &Release| release.info.metrics.get(&metric).copied().unwrap_or(f64::NEG_INFINITY);
-        if !versions.iter().any(|release| value(release).is_finite()) {
-            return Err(Failure::new(format!("no version of {path} has the metric {metric}")));
-        }
-        versions.sort_by(|a, b| value(b).total_cmp(&value(a)));
-    }
+
+    let mut query = Query::default();
+    query.filters = args.filters;
+    query.tags = args.tags;
+    query.sort = args.sort;
+    query.ascending = args.ascending;
+    let versions = query.apply(versions).doing("list")?;
     print(json, &versions, || text::versions(&versions))
 }
 
@@ -183,7 +174,7 @@ pub(crate) async fn lineage(to: &ConnectArgs, args: LineageArgs) -> Result<(), F
         LineageFormat::Json => output::exact_json(&found.json())?,
         LineageFormat::Dot => output::bytes(found.graph.dot().as_bytes())?,
         LineageFormat::Openlineage => {
-            found.graph.openlineage().iter().try_for_each(|event| output::line(event.to_string()))?
+            found.openlineage().iter().try_for_each(|event| output::line(event.to_string()))?
         }
     }
     close(fs.client()).await

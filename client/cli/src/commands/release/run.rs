@@ -3,13 +3,17 @@
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 
+use bytes::Bytes;
+use futures::future::BoxFuture;
 use serde_json::json;
 use weft_dataops::env::Environment;
 use weft_dataops::release::{Kind, Reference, Releases};
-use weft_dataops::serve::{self, Event, ServeOptions};
+use weft_dataops::serve::{self, Event, LogSink, ServeOptions, ServeSettings};
+use weft_kafka::Feed;
 
 use crate::args::{ConnectArgs, ServeArgs};
-use crate::connect::{close, connect_fs};
+use crate::commands::gateway;
+use crate::connect::{self, close, connect_fs, connect_lasting, open_feed};
 use crate::failure::{Doing, Failure};
 use crate::interrupt::{Interrupts, until_interrupted};
 use crate::output;
@@ -25,27 +29,54 @@ pub(crate) async fn env_run(to: &ConnectArgs, env: &Reference, command: &[OsStri
     let Some((program, args)) = command.split_first() else {
         return output::exact_json(&json!({ "venv": environment.venv().map(|venv| venv.to_string_lossy()) }));
     };
+    if let Err(error) = environment.check_program(program) {
+        output::warning(&Failure::new(error.to_string()));
+    }
     Err(environment.command(program).args(args).exec()).doing(format!("run {} in {env}", program.display()))
 }
 
 pub(crate) async fn serve(to: &ConnectArgs, args: ServeArgs, json: bool) -> Result<(), Failure> {
-    let ServeArgs { path, listen, route, ready, start_timeout, command } = args;
-    let models = Releases::new(until_interrupted(connect_fs(to)).await?, Kind::Model);
-    let mut interrupts = Interrupts::take()?;
-    let listener = tokio::net::TcpListener::bind(&listen).await.doing(format!("listen on {listen}"))?;
+    let ServeArgs { path, listen, route, ready, start_timeout, command, tls, .. } = args;
     let options = ServeOptions { routes: route, ready, command, start_timeout };
+    let mut settings = ServeSettings::default();
+    settings.replicas = args.replicas;
+    settings.request_timeout = args.request_timeout;
+    settings.shadow = args.shadow;
+    settings.tls = gateway::certificate(&tls)?.map(|certificate| certificate.server_config());
+    settings.require_key = args.require_key.then(|| connect::options(to));
+
+    let is_tls = settings.tls.is_some();
+    let listener = gateway::listen(&listen, is_tls || tls.allow_plaintext || !args.require_key).await?;
+    let models = Releases::new(until_interrupted(connect_lasting(to)).await?, Kind::Model);
+    if let Some(topic) = &args.log_topic {
+        settings.log = Some(Box::new(TopicLog(until_interrupted(open_feed(to, &args.streams, topic)).await?)));
+    }
+
+    let mut interrupts = Interrupts::take()?;
     let report = |event: Event| {
-        let line = if json { json!(event).to_string() } else { describe(&event) };
+        let line = if json { json!(event).to_string() } else { describe(&event, is_tls) };
         // A closed output must not end the service.
         let _ = std::io::Write::write_all(&mut std::io::stdout(), format!("{line}\n").as_bytes());
     };
-    serve::serve((&models, &path), listener, &options, &report, interrupts.next()).await.doing("serve")?;
+    serve::serve_with(&models, &path, listener, &options, settings, &report, interrupts.next()).await.doing("serve")?;
     until_interrupted(close(models.fs().client())).await
 }
 
-fn describe(event: &Event) -> String {
+struct TopicLog(Feed);
+
+impl LogSink for TopicLog {
+    fn send<'a>(&'a mut self, records: &'a [Bytes]) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(async move { self.0.send(records).await.map_err(|error| error.to_string()) })
+    }
+
+    fn close(&mut self) -> BoxFuture<'_, ()> {
+        self.0.close()
+    }
+}
+
+fn describe(event: &Event, is_tls: bool) -> String {
     match event {
-        Event::Listening { address } => format!("listening on http://{address}"),
+        Event::Listening { address } => format!("listening on http{}://{address}", if is_tls { "s" } else { "" }),
         Event::Starting { version } => format!("starting version {version}"),
         Event::Serving { route, version, previous: None } => format!("{route}: serving version {version}"),
         Event::Serving { route, version, previous: Some(previous) } => {
@@ -54,6 +85,6 @@ fn describe(event: &Event) -> String {
         Event::Failed { version, reason, retry_in_s } => {
             format!("version {version} failed: {reason}; next attempt in {retry_in_s} s")
         }
-        Event::Unresolved { route, reason } => format!("{route} keeps its version: {reason}"),
+        Event::Unresolved { route, reason } => format!("{route} cannot be followed: {reason}"),
     }
 }

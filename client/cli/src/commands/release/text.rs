@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use weft_dataops::release::{
-    Action, AliasChange, Diff, Event, Input, Mismatch, Published, Release, Summary, ValueChange,
+    Action, AliasChange, Annotation, Details, Diff, Event, Input, Mismatch, Provenance, Pruned, PublishPlan, Published,
+    Release, Summary, ValueChange,
 };
 
 use crate::human;
@@ -33,18 +34,39 @@ pub(super) fn size(release: &Release) -> String {
     format!("{} in {count} file{}", human::bytes(release.info.size), if count == 1 { "" } else { "s" })
 }
 
-pub(super) fn published(published: &Published) -> String {
+pub(super) fn published(published: &Published, provenance: &Provenance) -> String {
     let Published { release, uploaded_bytes, .. } = published;
-    fields([
+    let head = [
         ("path", release.path.clone()),
         ("version", release.info.version.to_string()),
         ("digest", release.info.digest.clone()),
         ("aliases", release.aliases.join(", ")),
         ("size", format!("{}, {} uploaded", size(release), human::bytes(*uploaded_bytes))),
-    ])
+    ];
+    fields(head.into_iter().chain(provenance_rows(provenance)))
 }
 
-pub(super) fn release(release: &Release) -> String {
+pub(super) fn plan(plan: &PublishPlan) -> String {
+    let mut table = Table::new([("", Align::Right), ("", Align::Left)]);
+    for (path, size) in &plan.files {
+        table.row([human::bytes(*size), plain(path)]);
+    }
+
+    let provenance = fields(provenance_rows(&plan.provenance));
+    format!("{}{provenance}would publish {} to {}\n", table.render(), size(&plan.release), plain(&plan.release.path))
+}
+
+fn provenance_rows(provenance: &Provenance) -> impl Iterator<Item = (&'static str, String)> {
+    let head = [
+        ("origin", provenance.origin.as_ref().map(ToString::to_string).unwrap_or_default()),
+        ("lock file", provenance.lock_file.clone().unwrap_or_default()),
+        ("python", provenance.python.clone().unwrap_or_default()),
+    ];
+    head.into_iter().chain(provenance.external_inputs.iter().map(|uri| ("input", uri.clone())))
+}
+
+pub(super) fn details(details: &Details) -> String {
+    let release = &details.annotated();
     let info = &release.info;
     let git = info.git.as_ref().map(|git| format!("{}{}", git.commit, if git.dirty { " with changes" } else { "" }));
     let head = [
@@ -65,30 +87,77 @@ pub(super) fn release(release: &Release) -> String {
         Input::Snapshot { path, snapshot_path, .. } => ("input", format!("{path}, kept at {snapshot_path}")),
     });
     let params = info.params.iter().map(|(name, value)| ("param", format!("{name}={value}")));
-    let metrics = info.metrics.iter().map(|(name, value)| ("metric", format!("{name}={value}")));
-    fields(head.into_iter().chain(inputs).chain(params).chain(metrics))
+    let metrics = info.metrics.iter().map(|(name, value)| match details.release.info.metrics.get(name) {
+        Some(sealed) if sealed != value => ("metric", format!("{name}={value} (published with {sealed})")),
+        _ => ("metric", format!("{name}={value}")),
+    });
+
+    let rows = head.into_iter().chain(provenance_rows(&details.provenance)).chain(inputs).chain(params).chain(metrics);
+    fields(rows.chain(details.annotations.iter().map(|each| ("annotation", annotation(each)))))
 }
 
-pub(super) fn versions(releases: &[Release]) -> String {
+fn annotation(Annotation { time, author, metrics, tags, comment, .. }: &Annotation) -> String {
+    let metrics = metrics.iter().map(|(name, value)| format!("{name}={value}"));
+    let parts = metrics.chain(tags.iter().map(|tag| format!("tag {tag}"))).chain([comment.clone()]);
+    format!("{time} by {author}: {}", parts.filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", "))
+}
+
+pub(super) fn versions(all: &[Details]) -> String {
+    let releases: Vec<Release> = all.iter().map(Details::annotated).collect();
     let metrics: BTreeSet<&String> = releases.iter().flat_map(|release| release.info.metrics.keys()).collect();
-    let left = |name: &str| (name.to_string(), Align::Left);
-    let head = [
-        ("VERSION".into(), Align::Right),
-        left("ALIASES"),
-        left("PUBLISHED"),
-        left("BY"),
-        ("SIZE".into(), Align::Right),
-    ];
-    let columns = metrics.iter().map(|name| (plain(name), Align::Right));
-    let mut table = Table::new(head.into_iter().chain(columns).chain([left("MESSAGE")]));
-    for Release { aliases, info, .. } in releases {
-        let size = human::bytes(info.size);
-        let head =
-            [info.version.to_string(), plain(aliases.join(",")), plain(&info.time), plain(&info.publisher.name), size];
-        let values = metrics.iter().map(|name| or_dash(info.metrics.get(*name)));
-        table.row(head.into_iter().chain(values).chain([plain(info.message.lines().next().unwrap_or_default())]));
+    let params: BTreeSet<&String> = releases.iter().flat_map(|release| release.info.params.keys()).collect();
+    let has_tags = releases.iter().any(|release| !release.info.tags.is_empty());
+    let has_comments = all.iter().any(|details| last_comment(details).is_some());
+
+    let left = |name: &str| (plain(name), Align::Left);
+    let right = |name: &str| (plain(name), Align::Right);
+    let mut head = vec![right("VERSION"), left("ALIASES"), left("PUBLISHED"), left("BY"), right("SIZE")];
+    head.extend(metrics.iter().map(|name| right(name)).chain(params.iter().map(|name| left(name))));
+    head.extend(
+        [("TAGS", has_tags), ("MESSAGE", true), ("COMMENT", has_comments)]
+            .iter()
+            .filter(|it| it.1)
+            .map(|it| left(it.0)),
+    );
+
+    let mut table = Table::new(head);
+    for (Release { aliases, info, .. }, details) in releases.iter().zip(all) {
+        let mut row = vec![info.version.to_string(), plain(aliases.join(",")), plain(&info.time)];
+        row.extend([plain(&info.publisher.name), human::bytes(info.size)]);
+        row.extend(metrics.iter().map(|name| or_dash(info.metrics.get(*name))));
+        row.extend(params.iter().map(|name| or_dash(info.params.get(*name).map(|value| brief(value)))));
+        if has_tags {
+            row.push(plain(info.tags.join(",")));
+        }
+        row.push(plain(info.message.lines().next().unwrap_or_default()));
+        if has_comments {
+            row.push(plain(last_comment(details).map(brief).unwrap_or_default()));
+        }
+        table.row(row);
     }
     table.render()
+}
+
+fn last_comment(details: &Details) -> Option<&str> {
+    details.annotations.iter().map(|each| each.comment.as_str()).rfind(|comment| !comment.is_empty())
+}
+
+/// As much of a text as fits a column.
+fn brief(text: &str) -> String {
+    const MAX_BYTES: usize = 60;
+    let line = text.lines().next().unwrap_or_default();
+    let start = &line[..line.floor_char_boundary(MAX_BYTES)];
+    if start == text { text.into() } else { format!("{start}…") }
+}
+
+pub(super) fn pruned(pruned: &Pruned) -> String {
+    let path = plain(&pruned.path);
+    let verb = if pruned.dry_run { "would retire" } else { "retired" };
+    let kept = pruned.needed.iter().map(|each| format!("kept {path}@{}: {}\n", each.version, plain(&each.reason)));
+    let retired = pruned.retired.iter().map(|version| format!("{verb} {path}@{version}\n"));
+
+    let end = if pruned.retired.is_empty() { "nothing to retire\n" } else { "" };
+    kept.chain(retired).collect::<String>() + end
 }
 
 pub(super) fn summaries(paths: &[Summary]) -> String {
