@@ -96,7 +96,7 @@ pub(crate) fn lineage(graphs: &[Graph]) -> Markup {
                     path d=(format!("M{x1} {y1}C{0} {y1} {0} {y2} {x2} {y2}m-6 -4l6 4l-6 4", (x1 + x2) / 2)) {}
                 }
                 @for (node, (x, y)) in places.iter().filter_map(|(id, at)| Some((nodes.get(id)?, at))) {
-                    a href=(link(node)) class=[graphs.iter().any(|graph| graph.root == node.id).then_some("root")] {
+                    a href=[link(node)] class=[graphs.iter().any(|graph| graph.root == node.id).then_some("root")] {
                         title { (node.id) }
                         rect x=(x) y=(y) width=(NODE.0) height=(NODE.1) rx="8" {}
                         text x=(x + 12) y=(y + 20) { (tail(&node.path, 26)) }
@@ -111,14 +111,18 @@ pub(crate) fn lineage(graphs: &[Graph]) -> Markup {
     }
 }
 
-fn link(node: &Node) -> String {
-    node.version.map_or_else(
-        || url("/files", &node.location),
-        |version| format!("{}?v={version}", url("/releases", &node.path)),
-    )
+/// A URI outside the cluster is a publisher's text, and is never a link.
+fn link(node: &Node) -> Option<String> {
+    match node.version {
+        Some(version) => Some(format!("{}?v={version}", url("/releases", &node.path))),
+        None => (!node.is_external()).then(|| url("/files", &node.location)),
+    }
 }
 
 fn caption(node: &Node) -> String {
+    if node.is_external() {
+        return "outside the cluster".into();
+    }
     let what = node
         .kind
         .zip(node.version)

@@ -70,9 +70,8 @@ pub async fn serve(own: Fs, listener: TcpListener, options: Options, stop: impl 
     let (sessions, monitor) = Default::default();
     let app = Arc::new(Console { own, options, cookie, identities, sessions, monitor });
     tokio::select! {
-        () = server::run(listener, router(app.clone()), app.options.tls.clone()) => {}
+        () = server::run(listener, &app, router(app.clone()), stop) => {}
         () = app.monitor.run(app.own.client()) => {}
-        () = stop => {}
     }
     if let Some(identities) = &app.identities {
         identities.close().await;
@@ -96,6 +95,7 @@ fn router(app: App) -> Router {
         .route("/catalog/", get(catalog::show).post(catalog::request))
         .route("/catalog/{*path}", get(catalog::show).post(catalog::request))
         .route("/releases/{*path}", get(release::show).post(release::move_alias))
+        .route("/comments/{*path}", post(release::comment))
         .route("/requests", get(governance::requests).post(governance::decide))
         .route("/policies", get(governance::policies))
         .route("/audit", get(governance::audit))

@@ -5,9 +5,11 @@ use std::io::{self, Read, Write};
 use std::process::{ExitCode, Stdio};
 
 use bytes::Bytes;
+use parquet::basic::{LogicalType, TimeUnit};
 use parquet::errors::ParquetError;
 use parquet::file::reader::{ChunkReader, FileReader, Length, SerializedFileReader};
 use parquet::record::Field;
+use parquet::schema::types::Type;
 use rustix::process::{Resource, Rlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -75,17 +77,27 @@ fn decode(size: u64) -> Result<Vec<Vec<String>>, ParquetError> {
     let schema = reader.metadata().file_metadata().schema();
     let fields: Vec<_> = schema.get_fields().iter().take(MAX_COLUMNS).cloned().collect();
     let mut rows = vec![fields.iter().map(|field| cell(field.name())).collect()];
-    let shown = parquet::schema::types::Type::group_type_builder(schema.name()).with_fields(fields).build()?;
+    let shown = Type::group_type_builder(schema.name()).with_fields(fields.clone()).build()?;
     for row in reader.get_row_iter(Some(shown))?.with_batch_size(MAX_ROWS).take(MAX_ROWS) {
-        let text = |(_, field): (_, &Field)| match field {
-            Field::Str(text) => cell(text),
-            Field::Double(number) => format!("{number:?}"),
-            Field::Float(number) => format!("{number:?}"),
-            other => cell(&other.to_string()),
-        };
-        rows.push(row?.get_column_iter().map(text).collect());
+        rows.push(row?.get_column_iter().zip(&fields).map(|((_, value), column)| text(value, column)).collect());
     }
     Ok(rows)
+}
+
+fn text(value: &Field, column: &Type) -> String {
+    match (value, column.get_basic_info().logical_type_ref()) {
+        (Field::Str(text), _) => cell(text),
+        (Field::Double(number), _) => format!("{number:?}"),
+        (Field::Float(number), _) => format!("{number:?}"),
+        // The decoder knows times only down to microseconds, and returns nanoseconds as plain numbers.
+        (Field::Long(nanos), Some(LogicalType::Timestamp(kind))) if kind.unit == TimeUnit::NANOS => {
+            Field::TimestampMicros(nanos.div_euclid(1000)).to_string()
+        }
+        (Field::Long(nanos), Some(LogicalType::Time(kind))) if kind.unit == TimeUnit::NANOS => {
+            Field::TimeMicros(nanos.div_euclid(1000)).to_string()
+        }
+        (other, _) => cell(&other.to_string()),
+    }
 }
 
 fn send(message: &Message) -> io::Result<()> {

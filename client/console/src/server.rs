@@ -1,71 +1,51 @@
-//! Connections: a limit on their number, TLS, and timeouts.
+//! The console on a listener.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use axum::Router;
-use futures::future::BoxFuture;
-use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::io::{AsyncRead, AsyncWrite};
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+use hyper::{Request, Response};
 use tokio::net::TcpListener;
-use tokio::task::JoinSet;
-use tokio_rustls::TlsAcceptor;
 use tower::ServiceExt;
-
-const MAX_CONNECTIONS: usize = 512;
-/// For a TLS handshake, and for the headers of the next request.
-const IDLE: Duration = Duration::from_secs(20);
+use weft_client::fs::Fs;
+use weft_listener::{Body, BoxError, Limits, Listener, Service, Status};
 
 /// The address that a request came from.
 #[derive(Clone, Copy)]
 pub(crate) struct Peer(pub(crate) IpAddr);
 
-/// Serves until it is dropped.
-pub(crate) fn run(
-    listener: TcpListener,
+struct Server {
     router: Router,
-    tls: Option<Arc<rustls::ServerConfig>>,
-) -> BoxFuture<'static, ()> {
-    Box::pin(async move {
-        let mut connections = JoinSet::new();
-        loop {
-            while connections.try_join_next().is_some() {}
-            if connections.len() >= MAX_CONNECTIONS {
-                connections.join_next().await;
-            }
-            let (stream, peer) = match listener.accept().await {
-                Ok((stream, peer)) => (stream, Peer(peer.ip())),
-                Err(error) => {
-                    tracing::warn!(%error, "failed to accept a connection");
-                    tokio::time::sleep(Duration::from_millis(50)).await;
-                    continue;
-                }
-            };
-            let (router, tls) = (router.clone(), tls.clone().map(TlsAcceptor::from));
-            connections.spawn(async move {
-                match tls {
-                    None => answer(stream, router, peer).await,
-                    Some(tls) => {
-                        if let Ok(Ok(stream)) = tokio::time::timeout(IDLE, tls.accept(stream)).await {
-                            answer(stream, router, peer).await;
-                        }
-                    }
-                }
-            });
-        }
-    })
+    own: Fs,
 }
 
-async fn answer(stream: impl AsyncRead + AsyncWrite + Unpin + 'static, router: Router, peer: Peer) {
-    let service = hyper::service::service_fn(|mut request: hyper::Request<hyper::body::Incoming>| {
-        request.extensions_mut().insert(peer);
-        router.clone().oneshot(request)
-    });
-    let mut http = hyper::server::conn::http1::Builder::new();
-    if let Err(error) =
-        http.timer(TokioTimer::new()).header_read_timeout(IDLE).serve_connection(TokioIo::new(stream), service).await
-    {
-        tracing::debug!(%error, "a connection ended");
+/// Serves until `stop` completes, and then until the requests in flight are answered.
+pub(crate) async fn run(listener: TcpListener, app: &crate::App, router: Router, stop: impl Future<Output = ()>) {
+    let mut limits = Limits::default();
+    limits.connections = 512;
+    limits.idle = Duration::from_secs(20);
+    limits.drain = Duration::from_secs(5);
+
+    let listener = Listener::new("console", listener, app.options.tls.clone(), limits);
+    listener.serve_http(Arc::new(Server { router, own: app.own.clone() }), stop).await;
+}
+
+#[async_trait]
+impl Status for Server {
+    async fn health(&self) -> Result<(), String> {
+        weft_listener::check_cluster(&self.own).await
+    }
+}
+
+#[async_trait]
+impl Service for Server {
+    async fn answer(&self, mut request: Request<Incoming>, peer: SocketAddr) -> Response<Body> {
+        request.extensions_mut().insert(Peer(peer.ip()));
+        let Ok(response) = self.router.clone().oneshot(request).await;
+        response.map(|body| body.map_err(BoxError::from).boxed_unsync())
     }
 }

@@ -86,6 +86,26 @@ def test_a_model_is_promoted_and_rolled_back_but_not_from_a_stale_page(sign_in):
     expect(fresh.frame_locator("iframe").get_by_text("Down to 4.2%.")).to_be_visible()
 
 
+def test_a_comment_stays_text_and_joins_the_annotations(sign_in):
+    sh("weft model annotate /models/churn@3 --metric live_auc=0.5 --tag checked")
+    page = sign_in("admin")
+    page.goto("/releases/models/churn?v=3")
+    page.get_by_label("Comment").fill("<b>Too deep</b>")
+    page.get_by_role("button", name="Add comment").click()
+    for text in ("<b>Too deep</b>", "live_auc=0.5"):
+        expect(page.get_by_role("cell", name=text)).to_be_visible()
+    assert "by admin: <b>Too deep</b>" in sh("weft model show /models/churn@3")
+
+
+def test_a_preview_shows_nanosecond_times_from_a_brotli_file(sign_in, tmp_path):
+    table = pyarrow.table({"at": pyarrow.array([1767323045 * 10**9], pyarrow.timestamp("ns"))})
+    pyarrow.parquet.write_table(table, tmp_path / "times.parquet", compression="brotli")
+    sh("weft put $FILE /", FILE=str(tmp_path / "times.parquet"))
+    page = sign_in("admin")
+    page.goto("/files/times.parquet")
+    expect(page.get_by_role("cell", name="2026-01-02 03:04:05")).to_be_visible()
+
+
 @pytest.mark.parametrize(("width", "scheme"), [(1280, "light"), (390, "dark")])
 def test_every_page_fits(sign_in, width, scheme):
     page = sign_in("admin", viewport={"width": width, "height": 800}, color_scheme=scheme)

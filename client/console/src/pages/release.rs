@@ -10,7 +10,7 @@ use maud::{Markup, html};
 use serde::Deserialize;
 use weft_client::fs::Fs;
 use weft_dataops::lineage::{lineage, trace};
-use weft_dataops::release::{Action, Event, Kind, Ref, Reference, Release, Releases};
+use weft_dataops::release::{Action, Annotation, Details, Event, Kind, Ref, Reference, Release, Releases};
 
 use super::{filled, preview, text_path_of};
 use crate::auth::User;
@@ -19,6 +19,8 @@ use crate::error::{Error, Result};
 use crate::layout::{PAGE_ROWS, Page, Paging, bytes, csrf, empty, hidden, stamp, table, tag, url};
 
 const MAX_METRICS: usize = 6;
+/// Such a comment fits a form in any script.
+const MAX_COMMENT_CHARS: usize = 1500;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -46,7 +48,9 @@ pub(crate) async fn show(
 ) -> Result {
     let path = text_path_of(&uri);
     let releases = Releases::at(fs.clone(), &path).await?;
-    let (mut all, history) = (releases.versions(&path).await?, releases.history(&path).await?);
+    let all_details = releases.all_details(&path).await?;
+    let mut all: Vec<Release> = all_details.iter().map(Details::annotated).collect();
+    let history = releases.history(&path).await?;
     let protections = releases.protections(&path).await?;
     all.reverse();
     let Some(shown) = all.iter().find(|release| selection.v.is_none_or(|version| version == release.info.version))
@@ -57,6 +61,7 @@ pub(crate) async fn show(
             Err,
         );
     };
+    let shown_details = all_details.iter().find(|each| each.release.info.version == shown.info.version);
     let aliases: BTreeMap<_, _> =
         all.iter().flat_map(|each| each.aliases.iter().map(|alias| (alias.as_str(), each.info.version))).collect();
     let alias = filled(selection.alias.trim_start_matches('@')).unwrap_or_else(|| "champion".into());
@@ -80,6 +85,7 @@ pub(crate) async fn show(
             th scope="row" {
                 a href={ "?v=" (info.version) } { "Version " (info.version) }
                 @for name in aliases { " " (tag("kind", name)) }
+                @for name in &info.tags { " " (tag("", preview::cell(name))) }
             }
             @for name in &metrics { td { @if let Some(value) = info.metrics.get(*name) { (number(*value)) } } }
             td { (stamp(&info.time)) } td { (info.publisher.name) } td.wrap { (preview::cell(&info.message)) }
@@ -111,7 +117,7 @@ pub(crate) async fn show(
         h2 { "Versions" }
         form.row { label { "Alias that Promote moves" input name="alias" value=(alias); } button { "Choose" } }
         (table(&head, rows)) (paging.links(all.len(), uri.query()))
-        (details(&fs, shown).await?)
+        @if let Some(shown) = shown_details { (details(&fs, shown).await?) (annotations(&user, shown)) }
         h2 { "History" }
         (table(&["Time", "User", "Change"], html! { @for event in history.iter().rev().take(PAGE_ROWS) {
             tr { td { (stamp(&event.time)) } td { (event.user) } td { (change(event)) } }
@@ -148,7 +154,8 @@ async fn report(releases: &Releases, release: &Release) -> Result<Markup> {
     }
 }
 
-async fn details(fs: &Fs, Release { path, info, .. }: &Release) -> Result<Markup> {
+async fn details(fs: &Fs, details: &Details) -> Result<Markup> {
+    let Release { path, info, .. } = &details.annotated();
     let reference = Reference { path: path.clone(), at: Ref::Version(info.version) };
     let upstream = trace(fs, &reference, false).await?;
     let graphs = [upstream.graph, lineage(fs, &reference, true).await?];
@@ -165,10 +172,34 @@ async fn details(fs: &Fs, Release { path, info, .. }: &Release) -> Result<Markup
             @if let Some(git) = &info.git {
                 dt { "Commit" } dd { code { (git.commit) } @if git.dirty { " with changes" } }
             }
+            @if let Some(origin) = &details.provenance.origin { dt { "Copy of" } dd { (origin) } }
+            @if let Some(python) = &details.provenance.python { dt { "Python" } dd { (python) } }
             @for (name, value) in &info.params { dt { (name) } dd { (value) } }
             @for (name, value) in &info.metrics { dt { (name) } dd { (value) } }
         }
     })
+}
+
+fn annotations(user: &User, Details { release, annotations, .. }: &Details) -> Markup {
+    let rows = html! {
+        @for each in annotations { tr {
+            td { (stamp(&each.time)) } td { (each.author) }
+            td.wrap {
+                @for (name, value) in &each.metrics { code { (name) "=" (value) } " " }
+                @for name in &each.tags { (tag("", name)) " " }
+                (each.comment)
+            }
+        } }
+    };
+    html! {
+        h2 { "Annotations of version " (release.info.version) }
+        @if !annotations.is_empty() { (table(&["Time", "Author", "Annotation"], rows)) }
+        form.row method="post" action=(url("/comments", &release.path)) {
+            (csrf(&user.session)) (hidden("version", release.info.version)) (hidden("digest", &release.info.digest))
+            label { "Comment" input name="comment" required maxlength=(MAX_COMMENT_CHARS); }
+            button { "Add comment" }
+        }
+    }
 }
 
 fn change(event: &Event) -> String {
@@ -207,4 +238,32 @@ pub(crate) async fn move_alias(
     };
     let said = moved.await.map(|moved| format!("@{} is now version {}.", moved.alias, moved.version.unwrap_or(0)));
     user.after(said, &format!("{}?alias={}", url("/releases", &path), urlencoding::encode(&alias)))
+}
+
+#[derive(Deserialize)]
+pub(crate) struct Comment {
+    version: u64,
+    /// Of the version that the page showed.
+    digest: String,
+    comment: String,
+}
+
+pub(crate) async fn comment(
+    Extension(user): Extension<User>,
+    Extension(fs): Extension<Fs>,
+    uri: Uri,
+    Form(form): Form<Comment>,
+) -> Redirect {
+    let reference = Reference { path: text_path_of(&uri), at: Ref::Version(form.version) };
+    let mut annotation = Annotation::default();
+    annotation.comment = form.comment;
+
+    let add = async {
+        let releases = Releases::at(fs, &reference.path).await?;
+        if releases.show(&reference).await?.info.digest != form.digest {
+            return Err(weft_dataops::Error::Conflict(format!("{reference} has been replaced meanwhile")));
+        }
+        releases.annotate(&reference, annotation).await.map(|_| "The comment was added.".to_string())
+    };
+    user.after(add.await, &format!("{}?v={}", url("/releases", &reference.path), form.version))
 }
