@@ -9,6 +9,7 @@ use weft_client::fs::Fs;
 use weft_client::{ConnectError, Connector, Contexts, Name, Snapshot, process_cred};
 use weft_dataops::lineage::trace;
 
+use crate::exit::{self, Leftover};
 use crate::runtime::{Owned, Process};
 
 #[pyclass(frozen, module = "weft._native")]
@@ -46,17 +47,15 @@ impl Connection {
             connector.options.deadline = Duration::from_secs_f64(timeout);
             Ok(Fs::new(connector.connect().await?, process_cred()))
         })?;
-        Ok(Connection(process.own(fs)))
-    }
 
-    fn close(&self, py: Python<'_>) -> PyResult<()> {
-        self.0.run(py, async |fs| Ok(fs.client().close().await?))
+        exit::add(py, process, Leftover::Connection(fs.clone()));
+        Ok(Connection(process.own(fs)))
     }
 
     /// The graph as JSON, as a tree, for Graphviz, and as OpenLineage events.
     fn lineage(&self, py: Python<'_>, release: &str, downstream: bool) -> PyResult<(String, String, String, String)> {
         let found = self.0.run(py, async |fs| Ok(trace(fs, &release.parse()?, downstream).await?))?;
-        Ok((crate::json(&found.json()), found.tree(), found.graph.dot(), crate::json(&found.graph.openlineage())))
+        Ok((crate::json(&found.json()), found.tree(), found.graph.dot(), crate::json(&found.openlineage())))
     }
 
     fn snapshots(&self, py: Python<'_>, volume: &str) -> PyResult<Vec<SnapshotFields>> {

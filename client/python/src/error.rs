@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use pyo3::exceptions::PyConnectionError;
+use pyo3::exceptions::{PyConnectionError, PyOSError};
 use pyo3::prelude::*;
 use weft_client::{ConnectError, fs};
 
@@ -57,8 +57,9 @@ impl From<Error> for PyErr {
             Error::Connect(message) => PyConnectionError::new_err(message),
             Error::Os { errno, message, path } => Python::attach(|py| {
                 let args = (errno, message, path.map(PathBuf::into_os_string));
-                let made = py.import("weft.errors").and_then(|errors| errors.call_method1("_from_errno", args));
-                made.map_or_else(|failure| failure, PyErr::from_value)
+                // Nothing can be imported while Python is being finalised.
+                let Ok(errors) = py.import("weft.errors") else { return PyOSError::new_err(args) };
+                errors.call_method1("_from_errno", args).map_or_else(|failure| failure, PyErr::from_value)
             }),
         }
     }

@@ -14,6 +14,7 @@ use weft_client::{Attr, Kind, Refusal, Timestamp};
 
 use crate::connection::Connection;
 use crate::error::{Error, Result};
+use crate::exit::{self, Leftover, OpenFile};
 use crate::runtime::Owned;
 
 /// Bytes for each call into the library, whose readahead and write buffer do the rest.
@@ -133,7 +134,7 @@ impl Files {
                 _ => fs.create_atomic(path).await?,
             })
         })?;
-        Ok(Writer(self.0.process.own(Some(file).into())))
+        Ok(Writer(self.0.process.own(OpenFile::new(Some(file).into()))))
     }
 }
 
@@ -185,7 +186,7 @@ impl Reader {
 
 /// A file that is being written. After a failure or an interrupt it is gone, so that it never appears incomplete.
 #[pyclass(frozen, module = "weft._native")]
-pub(crate) struct Writer(Owned<tokio::sync::Mutex<Option<fs::File>>>);
+pub(crate) struct Writer(Owned<OpenFile>);
 
 fn from_io(error: std::io::Error) -> Error {
     match error.downcast::<fs::Error>() {
@@ -217,6 +218,20 @@ impl Writer {
             let mut file = take(&mut slot)?;
             file.flush().await.map_err(from_io)?;
             *slot = Some(file);
+            Ok(())
+        })
+    }
+
+    /// Commits the file when the process ends, unless it has been committed or discarded by then.
+    fn commit_at_exit(&self, py: Python<'_>, path: String) -> PyResult<()> {
+        let file = self.0.run(py, async |slot| Ok(slot.clone()))?;
+        exit::add(py, self.0.process, Leftover::File(file, path));
+        Ok(())
+    }
+
+    fn discard(&self, py: Python<'_>) -> PyResult<()> {
+        self.0.run(py, async |slot| {
+            slot.lock().await.take();
             Ok(())
         })
     }

@@ -5,6 +5,7 @@
 
 mod connection;
 mod error;
+mod exit;
 mod files;
 mod governance;
 mod releases;
@@ -16,6 +17,7 @@ use pyo3::prelude::*;
 #[pymodule]
 #[pyo3(name = "_native")]
 fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
+    exit::install(module.py())?;
     module.add("__version__", env!("CARGO_PKG_VERSION"))?;
     module.add_function(wrap_pyfunction!(connection::is_context, module)?)?;
     module.add_class::<connection::Connection>()?;

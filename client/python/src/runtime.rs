@@ -39,7 +39,7 @@ impl Process {
         Ok(*current.insert(Process { pid: std::process::id(), runtime: Box::leak(Box::new(runtime)) }))
     }
 
-    fn is_this(self) -> bool {
+    pub(crate) fn is_this(self) -> bool {
         self.pid == std::process::id()
     }
 
@@ -69,6 +69,11 @@ impl Process {
         })??;
         progress.map(|progress| progress.report(py)).transpose()?;
         Ok(result)
+    }
+
+    /// Runs `work` without any use of Python.
+    pub(crate) fn block_on<T>(self, work: impl Future<Output = T>) -> T {
+        self.runtime.block_on(work)
     }
 
     pub(crate) fn own<T>(self, value: T) -> Owned<T> {

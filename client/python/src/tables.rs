@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use futures::TryStreamExt;
 use pyo3::prelude::*;
 use weft_dataops::Error;
-use weft_dataops::table::{self, Condition, Document, Json, Range};
+use weft_dataops::table::{self, Condition, Document, ImportOptions, Json, Range};
 
 use crate::connection::Connection;
 use crate::error::Result;
@@ -16,6 +16,16 @@ const PAGE_BYTES: usize = 8 << 20;
 
 #[pyclass(frozen, module = "weft._native")]
 pub(crate) struct Table(Owned<table::Table>);
+
+/// The keyword arguments of `import_file`.
+#[derive(FromPyObject)]
+#[pyo3(from_item_all)]
+struct CsvOptions {
+    types: Vec<(String, String)>,
+    delimiter: Option<String>,
+    decimal: Option<char>,
+    encoding: Option<String>,
+}
 
 /// Key, version and JSON text.
 type Fields = (String, String, String);
@@ -84,12 +94,29 @@ impl Table {
         })
     }
 
-    fn import_file(&self, py: Python<'_>, path: PathBuf, field: &str, progress: Py<PyAny>) -> PyResult<(u64, u64)> {
+    /// The number of records, and warnings.
+    fn import_file(
+        &self,
+        py: Python<'_>,
+        path: PathBuf,
+        field: &str,
+        csv: CsvOptions,
+        progress: Py<PyAny>,
+    ) -> PyResult<(u64, Vec<String>)> {
         let progress = Progress::new(progress);
         self.0.run_with(py, Some(&progress), async |table| {
+            let mut options = ImportOptions::default();
+            for (column, kind) in csv.types {
+                options.types.push((column, kind.parse()?));
+            }
+            csv.delimiter.iter().try_for_each(|given| options.set_delimiter(given))?;
+            options.decimal = csv.decimal;
+            options.encoding = csv.encoding;
+
             let file = std::fs::File::open(&path).map_err(|source| Error::Local { path: path.clone(), source })?;
-            let imported = table.import(file, &path.to_string_lossy(), field, &*progress.counts).await?;
-            Ok((imported.records, imported.duplicates))
+            let name = path.to_string_lossy();
+            let (imported, warnings) = table.import_with(file, &name, field, options, &*progress.counts).await?;
+            Ok((imported.records, warnings))
         })
     }
 }

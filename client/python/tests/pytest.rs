@@ -48,9 +48,11 @@ fn the_released_api_is_still_there() {
 }
 
 #[test]
-#[ignore = "system tier: needs Python"]
+#[ignore = "system tier: needs a mount and Python"]
 fn engines_read_and_write() {
-    pytest(&python(&Cluster::start(1), None), "test_engines.py");
+    let mut cluster = Cluster::start(1);
+    let mount = cluster.mount();
+    pytest(&python(&cluster, None).with("MOUNT", &mount.path), "test_engines.py");
 }
 
 #[test]

@@ -1,7 +1,10 @@
+import json
 import os
+import pathlib
 import pickle
 import subprocess
 
+import numpy
 import pandas
 import pyarrow.parquet
 import pytest
@@ -157,3 +160,48 @@ def test_nodes_may_be_urls():
     assert weft.connect(" , ".join(urls)).fs.isdir("/")
     with pytest.raises(ConnectionError, match="remove `/data`"):
         weft.connect(f"{urls[0]}data")
+
+
+def test_arguments_are_recorded_as_they_were_given(client, root, out):
+    path = pathlib.Path(root, "m")
+    client.fs.pipe(f"{root}/raw", b"1")
+    given = {"tags": {"team": "risk"}, "params": {"w": numpy.arange(2000)}, "inputs": pathlib.Path(root, "raw")}
+    release = client.models.publish(out, path, **given)
+    assert (release.tags, release.params["w"]) == (["team=risk"], str(list(range(2000))))
+    assert release.inputs[0]["path"] == f"{root}/raw"
+    with pytest.raises(weft.InvalidError, match="not dict"):
+        client.models.publish(out, path, inputs={f"{root}/raw": "train"})
+
+    (out / "train.log").touch()
+    assert "train.log" not in client.models.publish(out, path, exclude="*.log", dry_run=True).files
+    copy = client.models.publish(release, path, inputs=["hf://datasets/iris"])
+    assert (copy.tags, copy.origin["version"], copy.external_inputs) == (["team=risk"], 1, ["hf://datasets/iris"])
+
+    assert client.models.annotate(copy, metrics={"auc": 0.9}, message="Seen").annotations[0]["comment"] == "Seen"
+    assert [each.version for each in client.models.list(path, where="auc>0.5", tags={"team": "risk"})] == [2]
+    assert client.models.prune(path, 0) == [1, 2]
+
+
+def test_csv_is_imported_with_types(client, root, tmp_path):
+    (tmp_path / "a.csv").write_text("id;n\n007;1,5\n")
+    table = client.tables.create(pathlib.Path(root, "t"))
+    assert table.import_file(tmp_path / "a.csv", "id", types={"n": float}, decimal=",") == 1
+    assert table.get("007").value == {"id": "007", "n": 1.5}
+
+
+def test_the_catalog_lists_the_schema_of_a_delta_checkpoint_and_partition_columns(client, root, tmp_path):
+    def write(path, columns):
+        (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
+        pyarrow.parquet.write_table(pyarrow.table(columns), tmp_path / path, row_group_size=5000)
+
+    schema = json.dumps({"fields": [{"name": "id", "type": "long"}, {"name": "day", "type": "date"}]})
+    write(
+        "delta/_delta_log/00000000000000000100.checkpoint.parquet",
+        {"metaData": [None] * 9999 + [{"schemaString": schema}]},
+    )
+    (tmp_path / "delta/_delta_log/00000000000000000101.json").write_text('{"add": {}}')
+    write("delta/day=1/removed.parquet", {"ssn": ["x"]})
+    write("hive/country=no/0.parquet", {"n": pyarrow.array([1], pyarrow.uint32())})
+
+    client.datasets.publish(tmp_path, f"{root}/d")
+    assert client.catalog.show(f"{root}/d").columns == {"id": "long", "day": "date", "n": "uint32", "country": None}

@@ -1,3 +1,5 @@
+import os
+
 import dask.dataframe as dd
 import datasets
 import duckdb
@@ -68,3 +70,24 @@ def test_dask_with_two_worker_processes(client, root, frame):
         dd.from_pandas(frame, npartitions=3).to_parquet(f"weft://{root}/parts", partition_on=["part"])
         assert dd.read_parquet(f"weft://{root}/parts")["n"].sum().compute() == TOTAL
     assert len(client.fs.glob(f"{root}/parts/part=*/*.parquet")) == 12
+
+
+@pytest.mark.parametrize("way", ["url", "mount", "copy"])
+def test_a_published_directory_reads_as_it_did_before(client, root, frame, way):
+    frame.to_parquet(f"weft://{root}/parts", partition_cols=["part"])
+    client.fs.pipe({f"{root}/docs/{n}.json": b'{"n": %d}' % n for n in range(3)})
+
+    def published(name):
+        release = client.datasets.publish(f"weft://{root}/{name}", f"{root}/sets/{name}")
+        if way == "copy":
+            return str(client.datasets.get(release))
+        return release.url if way == "url" else f"{os.environ['MOUNT']}{release.path}/@latest"
+
+    parts, docs = published("parts"), published("docs")
+    assert pd.read_parquet(parts)["n"].sum() == TOTAL
+    db = duckdb.connect(config={"autoinstall_known_extensions": False})
+    db.register_filesystem(client.fs)
+    assert db.sql(f"SELECT count(*) FROM read_json('{docs}/*.json')").fetchall() == [(3,)]
+    if way != "url":
+        assert pl.read_parquet(parts)["n"].sum() == TOTAL
+        assert sorted(datasets.load_dataset(docs)["train"]["n"]) == [0, 1, 2]

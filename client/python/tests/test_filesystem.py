@@ -1,7 +1,10 @@
 import errno
+import gzip
 import os
 import pickle
 import subprocess
+import sys
+import zipfile
 
 import fsspec
 import pytest
@@ -136,3 +139,74 @@ def test_moving_a_pattern_loses_nothing(client, root):
 def test_a_walk_reports_a_directory_that_it_cannot_list():
     with pytest.raises(ConnectionError):
         weft.WeftFileSystem("127.0.0.1:1").find("/")
+
+
+@pytest.mark.parametrize("options", [{}, {"timeout": 30}])
+def test_a_transaction_covers_urls(root, options):
+    fs = weft.connect(**options).fs
+    fs.pipe(f"{root}/a", b"good")
+    with pytest.raises(KeyError), fs.transaction, fsspec.open(f"weft://{root}/a", "w") as file:
+        file.write("half")
+        with fs.open(f"{root}/a", "ab") as appended:
+            appended.write(b"half")
+        raise KeyError
+    assert fs.cat(f"{root}/a") == b"good"
+
+    with fs.transaction:
+        with fsspec.open(f"weft://{root}/b.gz", "wt", compression="gzip") as file:
+            file.write("new")
+        with fsspec.open(f"weft://{root}/a", "a") as file:
+            file.write("!")
+        assert not fs.exists(f"{root}/b.gz")
+    assert fs.cat(f"{root}/a") == b"good!"
+    assert gzip.decompress(fs.cat(f"{root}/b.gz")) == b"new"
+
+
+def test_files_have_what_fsspec_expects(client, root, tmp_path):
+    client.fs.pipe(f"{root}/a", data := os.urandom(300_000))
+    for _ in range(2):
+        options = {"blockcache": {"cache_storage": str(tmp_path)}}
+        with fsspec.open(f"blockcache::weft://{root}/a", **options) as file:
+            file.seek(200_000)
+            assert file.read(10) == data[200_000:200_010]
+
+    with client.fs.open(f"{root}/a") as file:
+        assert (file.fs, file.name) == (client.fs, f"weft://{root}/a")
+    assert fsspec.AbstractFileSystem.from_json(client.fs.to_json()) is client.fs
+
+
+def run_script(root, script):
+    start = f"import gzip, zipfile, weft\nfs = weft.connect().fs\nroot = {root!r}\n"
+    return subprocess.run([sys.executable, "-c", start + script], capture_output=True, text=True)
+
+
+def test_files_that_are_open_at_exit_are_stored(client, root):
+    script = """
+def in_a_cycle_with_the_globals(): pass
+files = [fs.open(f"{root}/{mode}", mode) for mode in ("w", "a", "x")]
+files.append(gzip.open(fs.open(f"{root}/gz", "wb"), "wb"))
+for file in files: file.write(b"kept" if isinstance(file, gzip.GzipFile) else "kept")
+archive = zipfile.ZipFile(fs.open(f"{root}/zip", "wb"), "w")
+archive.writestr("a", "kept")
+"""
+    done = run_script(root, script)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert [client.fs.cat(f"{root}/{mode}") for mode in "wax"] == [b"kept"] * 3
+    assert gzip.decompress(client.fs.cat(f"{root}/gz")) == b"kept"
+    assert zipfile.ZipFile(client.fs.open(f"{root}/zip")).read("a") == b"kept"
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        "file = fs.open(f'{root}/a', 'x'); fs.pipe(f'{root}/a', b'good')",
+        "file = fs.open(f'{root}/a', 'xb'); fs.pipe(f'{root}/a', b'good')",
+        "file = fs.open(f'{root}/a', 'x'); fs.pipe(f'{root}/a', b'good'); del file",
+        "fs.pipe(f'{root}/a', b'good'); file = fs.open(f'{root}/a', 'w'); file.write('half'); raise KeyError",
+        "from multiprocessing import Process; fs.pipe(f'{root}/a', b'good'); files = []\n"
+        "Process(target=lambda: files.append(fs.open(f'{root}/a', 'w'))).start()",
+    ],
+)
+def test_an_open_file_that_is_not_stored_is_named(client, root, script):
+    assert f"weft: {root}/a" in run_script(root, script).stderr
+    assert client.fs.cat(f"{root}/a") == b"good"

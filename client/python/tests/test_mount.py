@@ -13,7 +13,7 @@ def test_spark_reads_and_writes_partitioned_parquet(client, root):
         for mode in ["error", "overwrite"]:
             frame.write.partitionBy("part").parquet(f"file://{MOUNT}{root}/parts", mode=mode)
         client.datasets.publish(f"weft://{root}/parts", f"{root}/d")
-        for path in ["parts", "d/@latest/part=*"]:
+        for path in ["parts", "d/@latest"]:
             total = spark.read.parquet(f"file://{MOUNT}{root}/{path}").groupBy().sum("id").first()[0]
             assert total == sum(range(10_000))
 

@@ -3,8 +3,6 @@
 Public objects hold only `Settings`. They can therefore be pickled, and connect again in another process.
 """
 
-import atexit
-import contextlib
 import errno
 import os
 import threading
@@ -15,6 +13,8 @@ from weft import _native
 from weft.errors import InvalidError
 
 Path = str | os.PathLike[str]
+
+DEFAULT_TIMEOUT = 60
 
 
 @dataclass(frozen=True)
@@ -50,6 +50,10 @@ class Settings:
             raise InvalidError(errno.EINVAL, why, url)
         return f"weft://{path}"
 
+    def path(self, given: Path) -> str:
+        """A path or a URL in this cluster, as text."""
+        return self.without_context(os.fsdecode(given))
+
     def connection(self) -> _native.Connection:
         """This process's connection for these settings."""
         key = self._key()
@@ -81,14 +85,6 @@ def _forget_connections() -> None:
     global _lock
     _lock = threading.Lock()
     _connections.clear()
-
-
-@atexit.register
-def _close_connections() -> None:
-    # Otherwise the cluster keeps deleted files for another minute.
-    for connection in list(_connections.values()):
-        with contextlib.suppress(OSError):
-            connection.close()
 
 
 os.register_at_fork(after_in_child=_forget_connections)

@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from weft import _native
-from weft._settings import Settings
+from weft._settings import Path, Settings
 
 
 @dataclass(frozen=True)
@@ -52,13 +52,13 @@ class Access:
     def _native(self) -> _native.Governance:
         return _native.Governance(self._settings.connection())
 
-    def explain(self, path: str, *, user: str | None = None, write: bool = False) -> Explanation:
+    def explain(self, path: Path, *, user: str | None = None, write: bool = False) -> Explanation:
         """Whether you may read or write a path. The roles `admin` and `governance` may ask about another `user`."""
-        return Explanation(*self._native.explain(path, user, write))
+        return Explanation(*self._native.explain(self._settings.path(path), user, write))
 
-    def request(self, path: str, reason: str, *, duration: timedelta = timedelta(days=30)) -> AccessRequest:
+    def request(self, path: Path, reason: str, *, duration: timedelta = timedelta(days=30)) -> AccessRequest:
         """Asks to read a path. If several policies deny that, each gets a request, and `requests` lists the others."""
-        return _request(json.loads(self._native.request(path, reason, duration))[0])
+        return _request(json.loads(self._native.request(self._settings.path(path), reason, duration))[0])
 
     def requests(self) -> list[AccessRequest]:
         """The requests that you made, may decide or govern, oldest first."""

@@ -2,12 +2,12 @@
 
 import json
 import warnings
-from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
 from weft import _native
-from weft._settings import Settings
+from weft._arguments import Tags, tag_list
+from weft._settings import Path, Settings
 
 
 @dataclass(frozen=True)
@@ -44,29 +44,28 @@ class Catalog:
         return _native.Governance(self._settings.connection())
 
     def search(
-        self, words: str = "", *, kind: str | None = None, tags: Iterable[str] = (), limit: int | None = 50
+        self, words: str = "", *, kind: str | None = None, tags: Tags = (), limit: int | None = 50
     ) -> list[CatalogEntry]:
         """The entries that have all words and tags, best first. Case and accents are ignored."""
-        wanted = [tags] if isinstance(tags, str) else list(tags)
-        return [_entry(each) for each in json.loads(self._native.search(words, kind, wanted, limit))]
+        return [_entry(each) for each in json.loads(self._native.search(words, kind, tag_list(tags), limit))]
 
-    def show(self, path: str) -> CatalogEntry:
+    def show(self, path: Path) -> CatalogEntry:
         """The entry of a path.
 
         Raises:
             FileNotFoundError: It is not listed.
         """
-        return _entry(json.loads(self._native.show(path)))
+        return _entry(json.loads(self._native.show(self._settings.path(path))))
 
-    def add(self, path: str) -> CatalogEntry:
+    def add(self, path: Path) -> CatalogEntry:
         """Lists a directory, or brings its entry up to date. Publishing does so by itself."""
-        for warning in self._native.add(path):
+        for warning in self._native.add(self._settings.path(path)):
             warnings.warn(warning, stacklevel=2)
         return self.show(path)
 
-    def remove(self, path: str) -> None:
+    def remove(self, path: Path) -> None:
         """Removes an entry. The data stays."""
-        self._native.remove(path)
+        self._native.remove(self._settings.path(path))
 
 
 def _entry(fields: dict[str, Any]) -> CatalogEntry:

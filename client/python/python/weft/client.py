@@ -2,8 +2,10 @@
 
 import json
 from collections.abc import Sequence
+from dataclasses import asdict
+from typing import Any
 
-from weft._settings import Path, Settings
+from weft._settings import DEFAULT_TIMEOUT, Path, Settings
 from weft.access import Access
 from weft.catalog import Catalog
 from weft.filesystem import WeftFileSystem
@@ -34,13 +36,11 @@ class Client:
         self.snapshots = Snapshots(settings)
         self.catalog = Catalog(settings)
         self.access = Access(settings)
-        self.fs: WeftFileSystem = WeftFileSystem(
-            settings.nodes, settings.credential, settings.timeout, settings.context
-        )
+        self.fs: WeftFileSystem = WeftFileSystem(**_storage_options(settings))
 
-    def lineage(self, release: str | Release, *, downstream: bool = False) -> Lineage:
+    def lineage(self, release: Path | Release, *, downstream: bool = False) -> Lineage:
         """What a release (`PATH@REF`) was made from or, with `downstream`, what was made from it."""
-        graph, tree, dot, events = self._settings.connection().lineage(str(release), downstream)
+        graph, tree, dot, events = self._settings.connection().lineage(self._settings.path(str(release)), downstream)
         parsed = json.loads(graph)
         return Lineage(parsed["nodes"], parsed["edges"], tree, dot, json.loads(events))
 
@@ -48,7 +48,15 @@ class Client:
         return f"<weft.Client of {self._settings.nodes or self._settings.context or 'the default cluster'}>"
 
 
-def connect(nodes: str | Sequence[str] | None = None, credential: Path | None = None, *, timeout: float = 60) -> Client:
+def _storage_options(settings: Settings) -> dict[str, Any]:
+    """Only those that differ from the defaults, so that fsspec finds the same instance for a URL."""
+    defaults = asdict(Settings.of(None, None, DEFAULT_TIMEOUT))
+    return {name: value for name, value in asdict(settings).items() if value != defaults[name]}
+
+
+def connect(
+    nodes: str | Sequence[str] | None = None, credential: Path | None = None, *, timeout: float = DEFAULT_TIMEOUT
+) -> Client:
     """Connects to a cluster. Clients with the same arguments share one connection, which is closed at exit.
 
     Args:

@@ -15,9 +15,10 @@ from fsspec.callbacks import DEFAULT_CALLBACK, Callback, TqdmCallback
 from fsspec.utils import stringify_path
 
 from weft import _native
-from weft._files import RawReader, Reader, Writer
+from weft._files import CachingReader, RawReader, Reader, Writer
 from weft._progress import bar_options
-from weft._settings import Path, Settings, split_url
+from weft._settings import DEFAULT_TIMEOUT, Path, Settings, split_url
+from weft._transactions import DeferredAppend, WeftTransaction, current_transaction
 
 _T = TypeVar("_T")
 
@@ -31,12 +32,13 @@ class WeftFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     protocol = "weft"
     root_marker = "/"
+    transaction_type = WeftTransaction
 
     def __init__(
         self,
         nodes: str | Sequence[str] | None = None,
         credential: Path | None = None,
-        timeout: float = 60,
+        timeout: float = DEFAULT_TIMEOUT,
         context: str | None = None,
         **kwargs: Any,
     ) -> None:
@@ -251,13 +253,36 @@ class WeftFileSystem(AbstractFileSystem):  # type: ignore[misc]
             while data := source.read(self.blocksize):
                 progress.relative_update(target.write(data))
 
-    def _open(self, path: str, mode: str = "rb", autocommit: bool = True, **kwargs: Any) -> Reader | Writer:
+    def start_transaction(self) -> Any:
+        transaction = super().start_transaction()
+        transaction.start()
+        return transaction
+
+    def _open(
+        self, path: str, mode: str = "rb", autocommit: bool = True, **kwargs: Any
+    ) -> Reader | CachingReader | Writer:
         if mode == "rb":
-            return Reader(self._settings, path)
+            # A caching file system asks for no cache, and then puts its own in.
+            if kwargs.get("cache_type") == "none":
+                return CachingReader(self, RawReader(self._settings, path), kwargs.get("block_size"))
+            return Reader(self._settings, path, self)
         if mode not in ("wb", "xb", "ab"):
             raise NotImplementedError(f"mode {mode!r} is not supported: use r, w, x or a, or a mount")
-        writer = self._with_parents(path, lambda: self._files.create(path, mode[0]))
-        return Writer(writer, path, mode, self.size(path) if mode == "ab" else 0, autocommit)
+
+        transaction = current_transaction() if autocommit and not self._intrans else None
+        autocommit = autocommit and not transaction
+
+        def create() -> _native.Writer:
+            return self._with_parents(path, lambda: self._files.create(path, mode[0]))
+
+        native = DeferredAppend(create) if mode == "ab" and not autocommit else create()
+        position = self.size(path) if mode == "ab" and self.exists(path) else 0
+        writer = Writer(native, path, mode, position, autocommit)
+        writer.fs = self
+        writer.name = self.unstrip_protocol(path)
+        if transaction:
+            transaction.files.append(writer)
+        return writer
 
 
 def _raise_unless_missing(error: OSError) -> None:

@@ -5,7 +5,7 @@ import json
 import os
 import time
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
@@ -40,9 +40,10 @@ def _epoch() -> tuple[int, int]:
 class Table:
     """A directory with one JSON file for each key."""
 
-    def __init__(self, settings: Settings, path: str, create: bool = False) -> None:
-        self._settings, self.path = settings, path
-        self._opened = _epoch(), _native.Table(settings.connection(), path, create)
+    def __init__(self, settings: Settings, path: Path, create: bool = False) -> None:
+        self._settings = settings
+        self.path = settings.path(path)
+        self._opened = _epoch(), _native.Table(settings.connection(), self.path, create)
 
     @property
     def _table(self) -> _native.Table:
@@ -88,16 +89,38 @@ class Table:
             start = page[-1][0] + "\0"
             limit = None if limit is None else limit - len(page)
 
-    def import_file(self, file: Path, key: str, *, progress: bool = True) -> int:
-        """Loads a local file of JSON Lines or a JSON array, by the field `key`. Returns the number of records.
+    def import_file(
+        self,
+        file: Path,
+        key: str,
+        *,
+        types: Mapping[str, type | str] | None = None,
+        delimiter: str | None = None,
+        decimal: str | None = None,
+        encoding: str | None = None,
+        progress: bool = True,
+    ) -> int:
+        """Loads a local file of JSON Lines, a JSON array, CSV or TSV. Returns the number of records.
+
+        Args:
+            file: Its ending, or else its first character, tells the format.
+            key: The field or column that holds each record's key.
+            types: For CSV, whose values are otherwise text: `int`, `float`, `bool` or `"json"`, by column.
+            delimiter: For CSV. By default a comma, a semicolon, a tab or `|`, as the header shows.
+            decimal: For CSV: the decimal mark. With it, numbers may have groups of digits.
+            encoding: For CSV that is not Unicode. The default is Windows-1252.
+            progress: Show a bar if it takes long.
 
         Raises:
             InvalidError: A record is bad. The message names its line, and nothing was imported.
         """
+        names = [(column, getattr(kind, "__name__", kind)) for column, kind in (types or {}).items()]
+        csv = {"types": names, "delimiter": delimiter, "decimal": decimal, "encoding": encoding}
         with progress_bar(self.path, progress) as report:
-            records, duplicates = self._table.import_file(file, key, report)
-        if duplicates:
-            warnings.warn(f"{duplicates} records repeat an earlier key: the last one of each is kept", stacklevel=2)
+            records, messages = self._table.import_file(file, key, csv, report)
+
+        for message in messages:
+            warnings.warn(message, stacklevel=2)
         return records
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -113,10 +136,10 @@ class Tables:
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
 
-    def create(self, path: str) -> Table:
+    def create(self, path: Path) -> Table:
         """Creates a table and its parents, or opens it if it exists."""
         return Table(self._settings, path, create=True)
 
-    def open(self, path: str) -> Table:
+    def open(self, path: Path) -> Table:
         """Opens a table, which may be in a snapshot."""
         return Table(self._settings, path)
