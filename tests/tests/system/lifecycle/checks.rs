@@ -10,6 +10,7 @@ use weft_dataops::catalog::Catalog;
 use weft_dataops::governance::audit::{self, Filter};
 use weft_dataops::governance::tenants;
 use weft_dataops::lineage::lineage;
+use weft_dataops::release::{Details, Kind, Releases};
 use weft_kafka::Code;
 
 use super::contents::{DATASETS, Input, MODELS};
@@ -121,6 +122,14 @@ impl Site {
                 let found: BTreeSet<u64> =
                     entries.iter().filter_map(|each| each.name().to_string().parse().ok()).collect();
                 assert_eq!(found, BTreeSet::from_iter(expected.versions.keys().copied()), "the versions of {path}");
+            }
+
+            let models = Releases::new(self.admin.clone(), Kind::Model);
+            for release in
+                models.all_details(&format!("/{name}/{MODELS}")).await.unwrap().iter().map(Details::annotated)
+            {
+                let expected = volume.contents.models.annotations.get(&release.info.version).map(|it| *it as f64);
+                assert_eq!(release.info.metrics.get("n").copied(), expected, "the annotation of {release}");
             }
 
             for (version, number) in &volume.contents.models.versions {

@@ -24,6 +24,8 @@ pub(super) struct Contents {
 pub(super) struct Ledger {
     /// The number that each version holds.
     pub(super) versions: BTreeMap<u64, u64>,
+    /// The number in the last annotation of each version.
+    pub(super) annotations: BTreeMap<u64, u64>,
     /// Even if it is retired.
     highest: u64,
 }

@@ -9,6 +9,7 @@ mod protocols;
 mod release_steps;
 mod site;
 mod steps;
+mod watcher;
 
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -18,6 +19,7 @@ use self::contents::{DATASETS, MODELS, STREAMS};
 use self::model::{MAIN, Model, TENANT};
 use self::site::{Script, Site};
 use self::steps::Step;
+use self::watcher::Told;
 use crate::mirrors::trust_by;
 
 const STEPS: usize = 42;
@@ -28,6 +30,7 @@ struct Run {
     script: Script,
     rng: SmallRng,
     model: Model,
+    told: Told,
     has_mounts: bool,
 }
 
@@ -78,6 +81,7 @@ impl Run {
         site.check_files(&self.model, self.script.0.len()).await;
         site.check_releases(&self.model).await;
         site.check_topic(&self.model, true);
+        self.told.check(&site.admin, &self.model).await;
         step
     }
 
@@ -114,7 +118,8 @@ async fn run_seeds(has_mounts: bool) {
     let first = number("WEFT_SEED", 9100);
     for seed in first..first + number("WEFT_LIFECYCLE_SEEDS", 1) {
         let script = Script(vec![format!("# WEFT_SEED={seed}")]);
-        let mut run = Run { script, rng: SmallRng::seed_from_u64(seed), model: Model::new(), has_mounts };
+        let mut run =
+            Run { script, rng: SmallRng::seed_from_u64(seed), model: Model::new(), told: Told::new(), has_mounts };
         let home = run.at_home().await;
         run.fail_over(home).await;
     }

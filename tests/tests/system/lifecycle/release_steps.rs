@@ -64,6 +64,21 @@ impl Chooser<'_> {
         Step::by_admin(format!("weft model retire {}@{version}", self.path(MODELS)), Some("release-retired"))
     }
 
+    /// No release is made from a model, so only the newest and the champion stay.
+    pub(super) fn prune_models(&mut self) -> Option<Step> {
+        let Contents { models, champion, .. } = self.contents();
+        let newest = *models.versions.keys().next_back()?;
+        models.versions.retain(|version, _| [newest, *champion].contains(version));
+        Step::by_admin(format!("weft model prune {} --keep 1", self.path(MODELS)), None)
+    }
+
+    pub(super) fn annotate(&mut self) -> Option<Step> {
+        let (version, _) = self.version(MODELS)?;
+        let number = self.model.next_number();
+        self.contents().models.annotations.insert(version, number);
+        Step::by_admin(format!("weft model annotate {}@{version} --metric n={number}", self.path(MODELS)), None)
+    }
+
     pub(super) fn retire_dataset(&mut self) -> Option<Step> {
         let (version, number) = self.version(DATASETS)?;
         let command = format!("weft dataset retire {}@{version}", self.path(DATASETS));

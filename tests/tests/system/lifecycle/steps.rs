@@ -54,7 +54,7 @@ pub(super) fn next(model: &mut Model, rng: &mut SmallRng) -> Step {
     loop {
         let writable = model.volumes.iter().filter(|(_, volume)| !volume.is_kept).map(|(name, _)| name.clone());
         let volume = writable.choose(rng).unwrap();
-        let kind = rng.random_range(0..50);
+        let kind = rng.random_range(0..54);
         let mut chooser = Chooser { model, rng, volume };
         let step = match kind {
             0..4 => chooser.mkdir(),
@@ -78,6 +78,8 @@ pub(super) fn next(model: &mut Model, rng: &mut SmallRng) -> Step {
             43..46 => chooser.produce(),
             46..48 => chooser.commit(),
             48 => chooser.govern_topic(),
+            49..52 => chooser.annotate(),
+            52 => chooser.prune_models(),
             _ => chooser.set_quota(),
         };
         if let Some(step) = step {

@@ -63,7 +63,7 @@ fn a_killed_publisher_leaves_no_partial_version_and_its_staging_is_reclaimed() {
     }
     assert!(abandoned > 0, "no publisher was killed while it was staging");
     let versions = shell.json("weft model list /models/m --json").as_array().unwrap().len();
-    shell.run(&format!("for v in $(seq {versions}); do diff -r -x weft-release.json tree $B/models/m/$v; done"));
+    shell.run(&format!("for v in $(seq {versions}); do diff -r tree $B/models/m/$v; done"));
     assert_eq!(shell.run("ls $B/data/.snapshot").lines().count(), versions, "only versions keep their pins");
     cluster.weft(&["fsck"]);
 }
@@ -116,7 +116,7 @@ fn lineage_leads_to_the_training_data_after_it_was_overwritten_and_deleted() {
     shell.run(&format!("cmp trained-on $A{dir}/a.csv; weft cat {file} | cmp trained-on"));
     assert_eq!(shell.json("weft model show /models/m --json")["params"], json!({ "factor": "2" }));
     assert!(shell.run("weft lineage /datasets/d@1 --downstream").contains("-> /models/m@1"));
-    assert_eq!(shell.run("weft lineage /models/m --format openlineage").lines().count(), 2);
+    assert_eq!(shell.run("weft lineage /models/m --format openlineage").lines().count(), 4);
     shell.fails("weft snapshot delete data@$(ls $A/data/.snapshot | head -1)", "protected");
 
     shell.fails("weft dataset retire /datasets/d@1", "used by /models/m@1");
@@ -144,9 +144,7 @@ fn unchanged_files_and_sources_in_the_volume_are_not_uploaded() {
     assert_eq!(publish("out", 2)["uploaded_bytes"], 6 << 20);
     let second = publish("out", 3);
     assert_eq!(second["uploaded_bytes"], 3 << 20);
-    shell.run(
-        "cp -a out $A/t/copy; weft dataset get /t/a/d@2 got; diff -r --no-dereference -x weft-release.json out got",
-    );
+    shell.run("cp -a out $A/t/copy; weft dataset get /t/a/d@2 got; diff -r --no-dereference out got");
     shell.run("test -x got/run -a -x $B/t/a/d/2/run");
     let third = shell.json("weft dataset publish weft:/t/copy /t/other --json");
     assert_eq!((&third["uploaded_bytes"], &third["digest"]), (&json!(0), &second["digest"]));

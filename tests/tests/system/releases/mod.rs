@@ -1,11 +1,15 @@
 //! Releases through the `weft` command and two mounts.
 
+mod endpoint;
 mod environments;
 mod governed;
 mod immutable;
 mod lifecycle;
+mod production;
+mod publishing;
 mod serving;
 mod volumes;
+mod watch;
 
 use weft_tests::{Cluster, Mount, Shell};
 

@@ -170,6 +170,8 @@ fn releases(survey: &mut Survey, shell: &Shell) {
         run("alias", "PATH champion 2");
         run("rollback", "PATH champion");
         run("history", "PATH");
+        run("annotate", "PATH@2 --metric live=0.5 --tag good -m Seen");
+        run("prune", "PATH --keep 0 --dry-run");
 
         shell.run(&format!("weft {kind} publish other /{kind}-old"));
         run("retire", "PATH-old@1");
@@ -177,6 +179,7 @@ fn releases(survey: &mut Survey, shell: &Shell) {
     }
 
     survey.run_all(shell, &[("lineage", "/model@1"), ("lineage", "/base@1 --downstream")]);
+    survey.run(shell, "watch", "/model --from-beginning --once");
 }
 
 fn approvals(survey: &mut Survey, shell: &Shell) {
