@@ -64,9 +64,10 @@ pub(super) fn of_csv(start: &[u8]) -> Result<Vec<Column>, String> {
         filled == 0 || filled == 1 && (width > 2 || row.len() < width)
     };
     let (header, rows) = rows[rows.iter().take_while(is_title).count()..].split_first().ok_or("it has no header")?;
+    let is_used = |at: usize| rows.iter().any(|row| row.get(at).is_some_and(|cell| !cell.is_empty()));
     if rows.len() > 1 && rows.iter().all(|row| row.len() > header.len() + 1) {
         return Err("its first line has fewer fields than the others, so it is not a header".into());
-    } else if header.windows(2).skip(1).any(|pair| pair[0].is_empty() && !pair[1].is_empty()) {
+    } else if header.iter().enumerate().skip(1).any(|(at, name)| name.is_empty() && is_used(at)) {
         return Err("its header has gaps: give each column a name, in one row".into());
     }
 
@@ -230,6 +231,7 @@ mod tests {
             "Ann,555-1234\nBob,(555) 123",
             "Ann,Oslo\nBob,Oslo\n",
             "Who,,What,\na,b,c,d\n",
+            "Who,What,\na,b,c\n",
             "",
             "a\0",
         ] {

@@ -18,6 +18,8 @@ const START_BYTES: u64 = 1 << 20;
 /// A row that is appended to the input. The parser ends an open quote silently at the end, and then takes this in.
 const LAST_ROW: &str = "\u{1}end\u{1}";
 
+const TOTALS: [&str; 4] = ["total", "totals", "grand total", "sum"];
+
 /// How a file is laid out.
 struct Layout {
     delimiter: u8,
@@ -25,6 +27,8 @@ struct Layout {
     skipped: usize,
     header: Vec<String>,
     key_at: usize,
+    /// Whether a space follows each delimiter, as when it is typed by hand.
+    is_padded: bool,
 }
 
 struct Column {
@@ -65,6 +69,9 @@ pub(super) fn to_json_lines(
         }
         if nth > layout.skipped && !is_blank && !layout.is_header(&row) {
             let json = layout.document(&row, &columns, notation).map_err(|why| format!("line {line}: {why}"))?;
+            if TOTALS.iter().any(|total| tidy(&row[layout.key_at]).eq_ignore_ascii_case(total)) {
+                warnings.push(format!("line {line} looks like a row of totals, and is imported as a record"));
+            }
             writeln!(output, "{}", json.as_str()).map_err(text)?;
         }
     }
@@ -77,22 +84,24 @@ impl Layout {
         let named = start.strip_prefix("sep=").and_then(|rest| rest.bytes().next());
         let delimiters = given.or(named).map_or(DELIMITERS.to_vec(), |delimiter| vec![delimiter]);
         let rows = |delimiter: u8| {
-            let rows = reader(delimiter).from_reader(start.as_bytes()).into_records().take(MAX_TITLE_ROWS).flatten();
-            rows.map(|row| row.iter().map(|cell| tidy(cell).to_string()).collect::<Vec<_>>())
+            reader(delimiter).from_reader(start.as_bytes()).into_records().take(MAX_TITLE_ROWS).flatten()
         };
+        let names = |row: &StringRecord| row.iter().map(|cell| tidy(cell).to_string()).collect::<Vec<_>>();
 
         let mut found = Vec::new();
         for delimiter in delimiters.iter().copied() {
-            for (skipped, header) in rows(delimiter).enumerate() {
+            for (skipped, row) in rows(delimiter).enumerate() {
+                let header = names(&row);
+                let is_padded = row.len() > 1 && row.iter().skip(1).all(|cell| cell.starts_with(' '));
                 let key_at = position(&header, field);
-                found.extend(key_at.map(|key_at| Layout { delimiter, skipped, header, key_at }));
+                found.extend(key_at.map(|key_at| Layout { delimiter, skipped, header, key_at, is_padded }));
             }
         }
         // A title may be the key's name alone. A file with one column has nothing to split at commas.
         let rank = |it: &Layout| (it.width() == 1, it.skipped, std::cmp::Reverse(it.width()), it.delimiter != b',');
         found.into_iter().min_by_key(rank).ok_or_else(|| {
             let first = delimiters.iter().filter_map(|delimiter| rows(*delimiter).find(|row| row.len() > 1));
-            let known: Vec<String> = first.max_by_key(Vec::len).into_iter().flatten().take(10).collect();
+            let known: Vec<String> = first.max_by_key(StringRecord::len).iter().flat_map(names).take(10).collect();
             format!("no header has the column {field:?}; the first row has {known:?}")
         })
     }
@@ -136,7 +145,7 @@ impl Layout {
 
         let mut fields = Vec::new();
         for (at, (cell, column)) in row.iter().zip(columns).enumerate() {
-            let cell = if at == self.key_at { tidy(cell) } else { cell };
+            let cell = if at == self.key_at || self.is_padded { tidy(cell) } else { cell };
             let value = column.kind.to_json(cell, notation).map_err(|why| format!("column {}: {why}", column.name))?;
             match self.header[at].as_str() {
                 "" if cell.is_empty() => {}
@@ -195,6 +204,7 @@ mod tests {
         let expected = "{\"id\":\"007\",\"note\":\"a, b; c\"}\n{\"id\":\"2\",\"note\":\"\"}\n";
         for saved in [
             "id,note\n007,\"a, b; c\"\n2,\n",
+            "id; note\n007;\"a, b; c\"\n2; \n",
             "id\tnote\n007\ta, b; c\n2\t",
             "sep=;\nid;note;;\n007;\"a, b; c\";;\n;;;\n2;;;\n",
             "Notes, March\n\nid\n id | note\n007 |a, b; c\n\u{feff}id| note\n2|\n",
