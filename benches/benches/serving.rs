@@ -34,6 +34,10 @@ fn main() {
     std::fs::write(shell.directory.join("app.py"), FASTAPI).unwrap();
     shell.run(&guide_code(guide, "sh", "/".as_ref()));
 
+    // Fetching the model counts towards the peak.
+    shell.run("head -c 256M /dev/urandom >small/ballast");
+    shell.run("weft model publish small /models/iris --env /envs/sklearn@1 --alias champion");
+
     let mlflow = "mlflow models serve --model-uri {dir} --env-manager local";
     let fastapi = "uvicorn app:app --no-access-log";
     compare(&shell, "MLflow", mlflow, "");

@@ -71,11 +71,16 @@ pub(crate) async fn connect_fs(args: &ConnectArgs) -> Result<Fs, Failure> {
     Ok(Fs::new(connect(args).await?, process_cred()))
 }
 
-/// For a command that runs for long: its credential is read again when the file is renewed.
+/// For a command that runs for long beside other work. It has a small cache, and its credential is read again when the
+/// file is renewed.
 pub(crate) async fn connect_lasting(args: &ConnectArgs) -> Result<Fs, Failure> {
     let credential_file = credential(args)?.map(CredentialFile::reloading);
     credential_file.iter().for_each(warn_if_expiring);
-    Ok(Fs::new(connect_with(options(args), credential_file.as_ref()).await?, process_cred()))
+
+    let mut options = options(args);
+    options.read_cache_bytes = 16 << 20;
+    options.readahead_bytes = 2 << 20;
+    Ok(Fs::new(connect_with(options, credential_file.as_ref()).await?, process_cred()))
 }
 
 /// Opens or creates a topic, for a command that writes to it for long.

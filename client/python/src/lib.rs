@@ -11,6 +11,7 @@ mod governance;
 mod releases;
 mod runtime;
 mod tables;
+mod watch;
 
 use pyo3::prelude::*;
 
@@ -26,6 +27,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<files::Writer>()?;
     module.add_class::<governance::Governance>()?;
     module.add_class::<releases::Releases>()?;
+    module.add_class::<watch::Watcher>()?;
     module.add_class::<tables::Table>()
 }
 

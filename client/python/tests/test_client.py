@@ -205,3 +205,14 @@ def test_the_catalog_lists_the_schema_of_a_delta_checkpoint_and_partition_column
 
     client.datasets.publish(tmp_path, f"{root}/d")
     assert client.catalog.show(f"{root}/d").columns == {"id": "long", "day": "date", "n": "uint32", "country": None}
+
+
+def test_an_event_comes_again_until_the_next_is_asked_for(client, root, out, tmp_path_factory):
+    cursor = tmp_path_factory.mktemp("watch") / "cursor"
+    events = client.watch(f"{root}/m", cursor=cursor)
+    client.models.publish(out, f"{root}/m", alias="champion")
+    assert [next(events)["action"] for _ in range(2)] == ["publish", "alias"]
+    events.close()
+
+    for expected in (["champion"], []):
+        assert [event["alias"] for event in client.watch(f"{root}/m", cursor=cursor, wait=False)] == expected

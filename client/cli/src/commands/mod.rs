@@ -66,12 +66,14 @@ pub(crate) fn threads(command: &Command) -> Result<Option<usize>, Failure> {
     }
 }
 
-/// Whether the command runs an edge node. Unreadable settings are reported later.
+/// Whether the command runs an edge node or a model endpoint, which must return the memory that they free.
+/// Unreadable settings are reported later.
 pub(crate) fn is_small(command: &Command) -> bool {
     match command {
         Command::Node(args) if args.subcommand.is_none() => {
             node::settings(args).is_ok_and(|settings| settings.role == Role::Edge)
         }
+        Command::Model(WithJson { command: ModelCommand::Serve(_), .. }) => true,
         _ => false,
     }
 }

@@ -76,7 +76,9 @@ async fn choose(fs: &Fs, listing: &Listing) -> Result<Result<String, &'static st
     let names: Vec<&str> = listing.entries.iter().map(|entry| entry.path.as_str()).collect();
     let chosen = lock::choose(&names);
     // A conda file that includes the requirements describes more than they do.
-    if let (Ok(chosen), Some(conda)) = (chosen, lock::conda_file(&names)) {
+    if let Ok(chosen) = chosen
+        && let Some(conda) = lock::conda_file(&names)
+    {
         let locals = lock::locals(conda, &listing.root.read_text(fs, conda).await?);
         let is_chosen = |path: &str| lock::resolve("", path).is_some_and(|path| path == chosen);
         if locals.iter().any(|local| matches!(local, Local::Requirements(path) if is_chosen(path))) {

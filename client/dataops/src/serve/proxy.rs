@@ -115,7 +115,10 @@ impl Proxy {
 
         // Leased under the lock, so that the drain of a version that has just lost its route sees the request.
         let target = choose(&self.arms.read(), ticket(&head)).and_then(lease);
-        if let (Some(keys), Some(who), Some((pool, _))) = (&self.keys, &who, &target) {
+        if let Some(keys) = &self.keys
+            && let Some(who) = &who
+            && let Some((pool, _)) = &target
+        {
             keys.authorize(who, pool.id).await?;
         }
 

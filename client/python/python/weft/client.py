@@ -1,10 +1,12 @@
 """The entry point to a cluster."""
 
 import json
-from collections.abc import Sequence
+import time
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from typing import Any
 
+from weft import _native
 from weft._settings import DEFAULT_TIMEOUT, Path, Settings
 from weft.access import Access
 from weft.catalog import Catalog
@@ -12,6 +14,8 @@ from weft.filesystem import WeftFileSystem
 from weft.releases import Lineage, Release, Releases
 from weft.snapshots import Snapshots
 from weft.tables import Tables
+
+_POLL_SECONDS = 0.5
 
 
 class Client:
@@ -44,8 +48,36 @@ class Client:
         parsed = json.loads(graph)
         return Lineage(parsed["nodes"], parsed["edges"], tree, dot, json.loads(events))
 
+    def watch(
+        self, path: Path, *, cursor: Path | None = None, from_beginning: bool = False, wait: bool = True
+    ) -> Iterator[dict[str, Any]]:
+        """The publications and alias moves of a path, as `weft watch` prints them.
+
+        An event counts as handled once the next is asked for, so a loop that fails or is killed gets it again.
+
+        Args:
+            path: That of a model, dataset, environment or report. It need not exist yet.
+            cursor: A local file that keeps the position.
+            from_beginning: Without a position, start with the path's first event instead of now.
+            wait: Wait for further events, instead of ending.
+        """
+        watcher = _native.Watcher(self._settings.connection(), self._settings.path(path), cursor, from_beginning)
+        return _events(watcher, wait)
+
     def __repr__(self) -> str:
         return f"<weft.Client of {self._settings.nodes or self._settings.context or 'the default cluster'}>"
+
+
+def _events(watcher: _native.Watcher, wait: bool) -> Iterator[dict[str, Any]]:
+    while (text := watcher.peek()) is not None or wait:
+        if text is None:
+            time.sleep(_POLL_SECONDS)
+            continue
+
+        event = json.loads(text)
+        if event["action"] != "retire" and event["version"] is not None:
+            yield event
+        watcher.advance()
 
 
 def _storage_options(settings: Settings) -> dict[str, Any]:
