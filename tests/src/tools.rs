@@ -117,6 +117,28 @@ pub fn uv() -> PathBuf {
     python_packages(&["uv==0.13.15"]).join("bin")
 }
 
+/// The prefix in which micromamba has installed a package of conda-forge, such as `awscli=2.36.47`.
+///
+/// # Panics
+/// It cannot be installed.
+pub fn conda_package(package: &str) -> PathBuf {
+    let test = std::env::current_exe().expect("path of the test");
+    let tools = test.ancestors().nth(3).expect("the target directory").join("tools");
+    let prefix = tools.join(package.replace('=', "-"));
+    let complete = prefix.join("complete");
+
+    let _alone = alone(&tools);
+    if !complete.exists() {
+        say(&format!("installing {package} into {}, once", prefix.display()));
+        let mut install = Command::new("micromamba");
+        install.args(["create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge", "--prefix"]);
+        let output = install.arg(&prefix).arg(package).stdin(Stdio::null()).output().expect("run micromamba");
+        assert!(output.status.success(), "cannot install {package}:\n{}", String::from_utf8_lossy(&output.stderr));
+        fs::write(complete, "").expect("mark the installation as complete");
+    }
+    prefix
+}
+
 /// As [`python_packages`], for a file that lists them. uv installs a long list many times faster than pip.
 ///
 /// # Panics

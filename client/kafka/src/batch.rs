@@ -1,6 +1,6 @@
 //! Kafka record batches (magic 2), as they are sent and stored. Pure.
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::{Buf, Bytes};
 
 use crate::error::{Error, Result};
 use crate::{Code, records};
@@ -8,14 +8,16 @@ use crate::{Code, records};
 /// The largest batch, as sent.
 pub const MAX_BATCH_BYTES: usize = 8 << 20;
 pub(crate) const HEADER_BYTES: usize = 61;
-/// The base offset is the only field that the log sets. The checksum does not cover it.
+/// The log sets the base offset, which the checksum does not cover.
 pub(crate) const OFFSET_BYTES: usize = 8;
 /// The base offset and the length, which the length does not count.
-const PREFIX_BYTES: usize = 12;
+pub(crate) const PREFIX_BYTES: usize = 12;
 /// The checksum covers the rest of the batch from here.
-const CHECKED_FROM: usize = 21;
-const MAGIC: u8 = 2;
+pub(crate) const CHECKED_FROM: usize = 21;
+pub(crate) const MAGIC: u8 = 2;
 const TRANSACTIONAL_OR_CONTROL: u16 = 0x30;
+/// The base timestamp is the time from which the batch's tombstones may be removed.
+pub(crate) const DELETE_HORIZON: u16 = 0x40;
 
 /// A batch's place in the sequence of an idempotent producer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,15 +35,26 @@ pub struct Sequence {
 pub struct Batch {
     /// The offset of the first record.
     pub base_offset: i64,
-    /// The number of records; at least 1.
+    /// The number of records. After compaction it may be less than that of its offsets, and even 0.
     pub count: i32,
     /// `None` unless the producer is idempotent.
     pub sequence: Option<Sequence>,
     pub(crate) attributes: u16,
+    pub(crate) last_delta: i32,
+    /// Its connection has sent an earlier batch of its producer, which is not known to be stored.
+    pub(crate) follows_unconfirmed: bool,
     pub(crate) base_timestamp: i64,
     pub(crate) max_timestamp: i64,
     crc: u32,
     bytes: Bytes,
+}
+
+/// What a topic's settings ask of a batch's records.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Summary {
+    pub(crate) lacks_key: bool,
+    pub(crate) min_timestamp: i64,
+    pub(crate) max_timestamp: i64,
 }
 
 impl Batch {
@@ -63,7 +76,7 @@ impl Batch {
         if len > MAX_BATCH_BYTES {
             return Err(Error::new(Code::MessageTooLarge, format!("a batch has at most {MAX_BATCH_BYTES} bytes")));
         }
-        if len < HEADER_BYTES || count < 1 || last_delta != count - 1 {
+        if len < HEADER_BYTES || count < 0 || last_delta < 0 || count - 1 > last_delta {
             return Err(Error::new(Code::InvalidRecord, "the batch's length or record count is invalid"));
         }
         let sequence = Some(sequence).filter(|sequence| sequence.producer >= 0);
@@ -73,6 +86,8 @@ impl Batch {
             count,
             sequence,
             attributes,
+            last_delta,
+            follows_unconfirmed: false,
             base_timestamp,
             max_timestamp,
             crc,
@@ -84,36 +99,44 @@ impl Batch {
     ///
     /// # Errors
     /// It is not exactly one intact batch, or it is part of a transaction.
-    pub fn produced(mut bytes: Bytes) -> Result<Batch> {
-        let batch = Batch::take(&mut bytes)?.filter(Batch::is_intact);
-        let batch = batch.ok_or_else(|| Error::new(Code::CorruptMessage, "the batch is cut short or fails its CRC"))?;
-        let why = match batch.sequence {
-            _ if !bytes.is_empty() => "a request has one batch for each partition",
-            _ if batch.attributes & TRANSACTIONAL_OR_CONTROL != 0 => "transactions are not supported",
-            Some(sequence) if sequence.epoch < 0 || sequence.first < 0 => "the epoch or sequence number is negative",
-            _ => return records::decode(&batch)?.try_for_each(|record| record.map(drop)).map(|()| batch),
-        };
-        Err(Error::new(Code::InvalidRecord, why))
+    pub fn produced(bytes: Bytes) -> Result<Batch> {
+        Batch::checked(bytes).map(|(batch, _)| batch)
     }
 
-    /// An uncompressed batch of records without keys.
-    ///
-    /// # Errors
-    /// It is empty or too large.
-    pub fn of_values(values: &[Bytes], timestamp_ms: i64, sequence: Option<Sequence>) -> Result<Batch> {
-        let Sequence { producer, epoch, first } = sequence.unwrap_or(Sequence { producer: -1, epoch: -1, first: -1 });
-        let mut bytes = vec![0; CHECKED_FROM + 2];
-        bytes.put_i32(values.len() as i32 - 1);
-        [timestamp_ms, timestamp_ms, producer].into_iter().for_each(|field| bytes.put_i64(field));
-        bytes.put_i16(epoch);
-        [first, values.len() as i32].into_iter().for_each(|field| bytes.put_i32(field));
-        (0..).zip(values).for_each(|(delta, value)| records::encode(&mut bytes, delta, value));
-        let (len, crc) = (bytes.len() - PREFIX_BYTES, crc32c::crc32c(&bytes[CHECKED_FROM..]));
-        let mut header = &mut bytes[OFFSET_BYTES..];
-        [len.try_into().unwrap_or(i32::MAX), -1].into_iter().for_each(|field| header.put_i32(field));
-        header.put_u8(MAGIC);
-        header.put_u32(crc);
-        Ok(Batch::take(&mut bytes.into())?.expect("the batch is whole"))
+    /// [`Batch::produced`]. The highest timestamp is computed, since some producers leave it out.
+    pub(crate) fn checked(mut bytes: Bytes) -> Result<(Batch, Summary)> {
+        let batch = Batch::take(&mut bytes)?.filter(Batch::is_intact);
+        let batch = batch.ok_or_else(|| Error::new(Code::CorruptMessage, "the batch is cut short or fails its CRC"))?;
+        if let Some(why) = batch.flaw().or((!bytes.is_empty()).then_some("a request has one batch for each partition"))
+        {
+            return Err(Error::new(Code::InvalidRecord, why));
+        }
+
+        let mut summary = Summary { lacks_key: false, min_timestamp: i64::MAX, max_timestamp: i64::MIN };
+        for record in records::decode(&batch)? {
+            let record = record?;
+            summary.lacks_key |= record.key.is_none();
+            summary.min_timestamp = summary.min_timestamp.min(record.timestamp_ms);
+            summary.max_timestamp = summary.max_timestamp.max(record.timestamp_ms);
+        }
+
+        match batch.max_timestamp == summary.max_timestamp {
+            true => Ok((batch, summary)),
+            false => Ok((batch.with_max_timestamp(summary.max_timestamp)?, summary)),
+        }
+    }
+
+    /// Why no producer may send a batch with this header.
+    fn flaw(&self) -> Option<&'static str> {
+        if self.attributes & TRANSACTIONAL_OR_CONTROL != 0 {
+            Some("transactions are not supported")
+        } else if self.width() != i64::from(self.count) || self.horizon_ms().is_some() {
+            Some("only compaction removes records from a batch")
+        } else if self.sequence.is_some_and(|sequence| sequence.epoch < 0 || sequence.first < 0) {
+            Some("the epoch or sequence number is negative")
+        } else {
+            None
+        }
     }
 
     /// The batch as it was sent or read.
@@ -123,7 +146,20 @@ impl Batch {
 
     /// The offset after the last record.
     pub fn next_offset(&self) -> i64 {
-        self.base_offset.saturating_add(self.count.into())
+        self.base_offset.saturating_add(self.width())
+    }
+
+    /// The number of offsets that it stands for.
+    pub(crate) fn width(&self) -> i64 {
+        i64::from(self.last_delta) + 1
+    }
+
+    pub(crate) fn horizon_ms(&self) -> Option<i64> {
+        (self.attributes & DELETE_HORIZON != 0).then_some(self.base_timestamp)
+    }
+
+    pub(crate) fn append_time_ms(&self) -> Option<i64> {
+        (self.attributes & records::LOG_APPEND_TIME != 0).then_some(self.max_timestamp)
     }
 
     pub(crate) fn is_compressed(&self) -> bool {
@@ -151,5 +187,15 @@ mod tests {
             assert_eq!(Batch::produced(flipped.into()).is_ok(), ignored, "byte {at}");
         }
         assert_eq!(Batch::produced(whole.repeat(2).into()).unwrap_err().code(), Code::InvalidRecord);
+    }
+
+    #[test]
+    fn a_producer_cannot_skip_offsets_or_misstate_its_highest_timestamp() {
+        let batch = Batch::of_values(&["one".into()], 7, None).unwrap();
+        let produced = |batch: Result<Batch>| Batch::produced(batch.unwrap().bytes);
+
+        assert_eq!(produced(batch.with_max_timestamp(-1)), Ok(batch.clone()));
+        assert_eq!(produced(batch.extended_to(5)).unwrap_err().code(), Code::InvalidRecord);
+        assert_eq!(produced(Batch::empty(0)).unwrap_err().code(), Code::InvalidRecord);
     }
 }

@@ -1,6 +1,6 @@
 //! One term of a gateway: a client with one session, and everything that depends on its locks.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,10 +16,11 @@ use crate::dir::Dir;
 use crate::error::{Error, Result};
 use crate::group::{Coordinator, GROUPS};
 use crate::membership::{GATEWAYS, Member, Members};
+use crate::metrics::METRICS;
 use crate::partition::{Partition, Supervisor};
 use crate::place::Place;
 use crate::topic::{CONCURRENCY, Topic, Topics};
-use crate::{Code, Options};
+use crate::{Code, Options, Tuning, status};
 
 /// The interval at which members are checked, and the time for which a topic is cached.
 pub(crate) const TICK: Duration = Duration::from_secs(1);
@@ -31,6 +32,8 @@ const MAINTENANCE_PAUSE: Duration = Duration::from_secs(2);
 const MAX_TAKE_OVERS: usize = 16;
 /// The memory for fetch responses that are being read or sent.
 const FETCH_BUDGET_BYTES: usize = 64 << 20;
+/// Measuring reads the end of every partition that a group consumes.
+const LAG_TTL: Duration = Duration::from_secs(5);
 
 type Identity = (VolumeId, Ino, u32, bool);
 type Slot = (Identity, Arc<OnceCell<Arc<Partition>>>);
@@ -43,9 +46,11 @@ pub(crate) struct Broker {
     pub(crate) fetch_budget: Arc<Semaphore>,
     pub(crate) cluster_id: String,
     pub(crate) place: Option<Place>,
-    /// Whether the topics were elsewhere in the last term, as before a rollback.
-    has_moved: bool,
-    gateways: Dir,
+    /// Whether metrics name topics and groups.
+    shows_names: bool,
+    /// When the lags were last measured. Locked while that is done.
+    lags_measured: tokio::sync::Mutex<Option<Instant>>,
+    pub(crate) gateways: Dir,
     /// The locked file that announces this gateway.
     pub(crate) alive: File,
     members: watch::Sender<Arc<Members>>,
@@ -63,6 +68,7 @@ impl Broker {
     pub(crate) async fn start(
         fs: Fs,
         options: &Options,
+        tuning: Tuning,
         own: &Member,
         before: Option<Place>,
     ) -> Result<(Broker, mpsc::Receiver<Error>)> {
@@ -90,7 +96,10 @@ impl Broker {
                 format!("{path} must belong to root or to the gateway's user"),
             ));
         }
+
         let (failures, failed) = mpsc::channel(1);
+        let has_moved = before.is_some() && before != place;
+        let supervisor = Supervisor { failures, has_moved, compaction_memory: tuning.compaction_memory };
         let broker = Broker {
             id: own.id(),
             topics,
@@ -101,13 +110,14 @@ impl Broker {
             members: watch::Sender::new(Arc::new(Members::read(&gateways, Some(own.id())).await?)),
             check_members: Notify::new(),
             place,
-            has_moved: before.is_some() && before != place,
+            shows_names: tuning.names_in_metrics || !fs.client().is_authenticated(),
+            lags_measured: None.into(),
             gateways,
             alive,
             known: Mutex::default(),
             partitions: Mutex::default(),
             take_overs: Arc::new(Semaphore::new(MAX_TAKE_OVERS)),
-            supervisor: Mutex::new(Some(Supervisor(failures))),
+            supervisor: Mutex::new(Some(supervisor)),
         };
         Ok((broker, failed))
     }
@@ -135,7 +145,7 @@ impl Broker {
         self.members().coordinator(group).is_some_and(|(id, _)| *id == self.id)
     }
 
-    fn leads(&self, topic: &str, index: i32) -> bool {
+    pub(crate) fn leads(&self, topic: &str, index: i32) -> bool {
         self.members().leader(topic, index).is_some_and(|(id, _)| *id == self.id)
     }
 
@@ -170,12 +180,9 @@ impl Broker {
         let open = || async {
             let supervisor = self.supervisor.lock().clone().ok_or(Code::NotLeaderOrFollower)?;
             let (topic, permit) = (topic.clone(), self.take_overs.clone().acquire_owned().await);
-            let has_moved = self.has_moved;
             // In a task, because a take-over that is cancelled would keep its lock.
             let opening =
-                tokio::spawn(
-                    async move { (Partition::open(topic, index, supervisor, has_moved).await, drop(permit)).0 },
-                );
+                tokio::spawn(async move { (Partition::open(topic, index, supervisor).await, drop(permit)).0 });
             opening.await.map_err(|_| Code::NotLeaderOrFollower)?.map(Arc::new)
         };
         let partition = cell.get_or_try_init(open).await?.clone();
@@ -218,7 +225,7 @@ impl Broker {
         })
     }
 
-    /// Enforces retention, and closes the files of deleted topics.
+    /// Enforces retention, compacts, and closes the files of deleted topics.
     pub(crate) fn maintain(&self) -> BoxFuture<'_, Error> {
         Box::pin(async move {
             loop {
@@ -241,13 +248,41 @@ impl Broker {
                 partitions.remove(&key);
             }
         }
-        for topic in topics.values().filter(|topic| topic.config.has_retention() && topic.read_only.is_none()) {
+        METRICS.retain_topics(|name| topics.contains_key(name));
+
+        let needs_upkeep =
+            |topic: &&Arc<Topic>| topic.settings.upkeep_interval_ms().is_some() && topic.read_only.is_none();
+        for topic in topics.values().filter(needs_upkeep) {
             let maintain =
-                |index| async move { self.partition(topic, index).await.map(|open| open.maintain(&topic.config)) };
+                |index| async move { self.partition(topic, index).await.map(|open| open.maintain(topic.clone())) };
             // Most errors say that another gateway leads the partition. The others reach its clients too.
             stream::iter(0..topic.config.partitions).map(maintain).buffer_unordered(CONCURRENCY).count().await;
         }
         self.topics.sweep().await
+    }
+
+    /// A name as metrics show it. They need no login, so where there are users they are totals by default.
+    pub(crate) fn label<'a>(&self, name: &'a str) -> &'a str {
+        if self.shows_names { name } else { "" }
+    }
+
+    /// Brings the lags of this gateway's groups up to date.
+    pub(crate) async fn measure_lags(&self) -> Result<()> {
+        let mut measured = self.lags_measured.lock().await;
+        if measured.is_some_and(|time| time.elapsed() < LAG_TTL) {
+            return Ok(());
+        }
+
+        let mut lags = BTreeMap::new();
+        for group in status::groups_among(&self.topics, &|name| self.coordinates(name)).await? {
+            for position in &group.offsets {
+                *lags.entry((self.label(&group.group).into(), self.label(&position.topic).into())).or_default() +=
+                    position.lag;
+            }
+        }
+        METRICS.set_lags(lags);
+        *measured = Some(Instant::now());
+        Ok(())
     }
 
     /// Stops leading. The partitions finish their appends and release their locks in the background.

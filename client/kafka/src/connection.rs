@@ -6,39 +6,42 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
-use kafka_protocol::messages::{SaslAuthenticateResponse, SaslHandshakeResponse};
+use kafka_protocol::messages::{ApiKey, SaslAuthenticateResponse, SaslHandshakeResponse};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::Code;
-use crate::api::{self, Context, Reply, Rights};
+use crate::api::{self, Context, Peer, Reply};
 use crate::broker::Broker;
-use crate::wire::{self, Body, MAX_REQUEST_BYTES};
+use crate::metrics::METRICS;
+use crate::wire::{self, Body, MAX_REQUEST_BYTES, Request};
 
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
-/// For the body of a request, or for a response.
+/// For the body of a request, and for each piece of a response.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Requests that are read and not yet answered.
 const MAX_IN_FLIGHT: usize = 32;
 /// Up to this size a request needs no login and no share of the budget, so heartbeats never wait for memory.
 const SMALL_REQUEST_BYTES: usize = 16 << 10;
 const MECHANISM: &str = "PLAIN";
+/// The name that Kafka's own client gives in ApiVersions.
+const JAVA: &[u8] = b"apache-kafka-java";
 
 type Pending = (BoxFuture<'static, Reply>, Option<OwnedSemaphorePermit>);
 
 pub(crate) struct Connection {
     broker: Arc<Broker>,
-    peer: SocketAddr,
+    peer: Arc<Peer>,
     budget: Arc<Semaphore>,
     login: Login,
-    rights: Arc<Rights>,
 }
 
 #[derive(Clone, PartialEq, Eq)]
@@ -54,7 +57,7 @@ enum Login {
 
 impl Connection {
     pub(crate) fn new(broker: Arc<Broker>, peer: SocketAddr, budget: Arc<Semaphore>) -> Connection {
-        Connection { broker, peer, budget, login: Login::None, rights: Arc::default() }
+        Connection { broker, peer: Arc::new(Peer::new(peer.ip())), budget, login: Login::None }
     }
 
     /// Serves until either side is done, or `stop` changes. Requests that were read are still answered.
@@ -73,9 +76,13 @@ impl Connection {
             }
         };
         let write = async move {
-            while let Some((reply, _memory)) = queue.recv().await {
-                match reply.await {
-                    Reply::Frame(frame, _memory) => {
+            while let Some((reply, memory)) = queue.recv().await {
+                let reply = reply.await;
+                drop(memory);
+
+                match reply {
+                    Reply::Records(answer) => answer.send(&mut output, TRANSFER_TIMEOUT).await?,
+                    Reply::Frame(frame) => {
                         timeout(TRANSFER_TIMEOUT, async { output.write_all(&frame).await.and(output.flush().await) })
                             .await??;
                     }
@@ -125,19 +132,21 @@ impl Connection {
     async fn begin(&mut self, frame: Bytes) -> io::Result<BoxFuture<'static, Reply>> {
         if self.login == (Login::Handshake { bare: true }) {
             let accepted = self.authenticate(&frame).await?;
-            return Ok(ready(if accepted { Reply::Frame(BytesMut::zeroed(4), None) } else { Reply::Nothing }).boxed());
+            return Ok(ready(if accepted { Reply::Frame(BytesMut::zeroed(4)) } else { Reply::Nothing }).boxed());
         }
-        let (header, body) = wire::decode(frame).map_err(invalid)?;
-        let mut context = Context {
-            broker: self.broker.clone(),
-            user: None,
-            rights: self.rights.clone(),
-            peer: self.peer.ip(),
-            header,
-        };
+
+        let (header, body) = wire::decode_request(frame.clone()).map_err(invalid)?;
+        METRICS.request(ApiKey::try_from(header.request_api_key).map_or(String::new(), |key| format!("{key:?}")));
+        let mut context = Context { broker: self.broker.clone(), user: None, peer: self.peer.clone(), header };
+
         let reply = match body {
-            Body::ApiVersions => api::versions(&context),
-            Body::SaslHandshake(request) => {
+            Request::Basic(Body::ApiVersions) => {
+                self.peer
+                    .is_java
+                    .fetch_or(frame.windows(JAVA.len()).take(1024).any(|name| name == JAVA), Ordering::Relaxed);
+                api::versions(&context)
+            }
+            Request::Basic(Body::SaslHandshake(request)) => {
                 let error = match self.login {
                     Login::None if request.mechanism == *MECHANISM => None,
                     Login::None => Some(Code::UnsupportedSaslMechanism),
@@ -147,10 +156,10 @@ impl Connection {
                 let response = SaslHandshakeResponse::default().with_mechanisms(vec![MECHANISM.into()]);
                 context.reply(&response.with_error_code(error.map_or(0, |error| error.code())))
             }
-            Body::SaslAuthenticate(request) if matches!(self.login, Login::Handshake { .. }) => {
+            Request::Basic(Body::SaslAuthenticate(request)) if matches!(self.login, Login::Handshake { .. }) => {
                 let mut response = SaslAuthenticateResponse::default();
                 if !self.authenticate(&request.auth_bytes).await? {
-                    response.error_code = Code::SaslAuthenticationFailed.code();
+                    response.error_code = METRICS.error(Code::SaslAuthenticationFailed);
                     response.error_message = Some(
                         "the user name and password must be an access key and its secret: see `weft key create`".into(),
                     );

@@ -5,14 +5,17 @@ use serde::Serialize;
 use weft_client::fs::Fs;
 use weft_client::{
     Attr, Cred, Expect, File, FileMetadata, Found, Ino, Name, Refusal, Revision, SetAttr, Source, Switch, Volume,
+    XattrMode, XattrName,
 };
-use weft_core::limits::{MAX_INLINE, MAX_READDIR};
+use weft_core::limits::{MAX_INLINE, MAX_READDIR, MAX_XATTR_VALUE};
 
-use crate::error::{Result, found};
+use crate::error::{Error, Result, found};
 
 /// The most that is read of a file of metadata.
 const MAX_DOCUMENT_BYTES: usize = 32 << 20;
 pub(crate) const FILE_MODE: u16 = 0o644;
+/// Holds the content of an empty file that was written at a full quota.
+const OVERFLOW: &str = "user.weft.content";
 
 /// A directory, and the user that works in it.
 #[derive(Clone)]
@@ -78,11 +81,50 @@ impl Dir {
             return Ok(file);
         }
         let (file, attr, fresh) = self.volume.create_file(&self.cred, self.ino(), parse(name)?, mode, false).await?;
-        if fresh && attr.uid == 0 && self.attr.uid != 0 {
-            let owner = SetAttr { uid: Some(self.attr.uid), gid: Some(self.attr.gid), ..SetAttr::default() };
-            file.setattr(&self.cred, owner).await?;
+        if fresh {
+            self.adopt(&attr).await?;
         }
         Ok(file)
+    }
+
+    /// Gives an entry that root has made to the directory's owner.
+    pub(crate) async fn adopt(&self, entry: &Attr) -> Result<()> {
+        if self.cred.uid == 0 && entry.uid == 0 && self.attr.uid != 0 {
+            let owner = SetAttr { uid: Some(self.attr.uid), gid: Some(self.attr.gid), ..SetAttr::default() };
+            self.volume.setattr(&self.cred, entry.ino, owner).await?;
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn xattr(&self, ino: Ino, name: &'static str) -> Result<Option<Bytes>> {
+        match self.volume.get_xattr(&self.cred, ino, XattrName::parse(name)?).await {
+            Err(weft_client::Error::Refused(Refusal::NoXattr)) => Ok(None),
+            value => Ok(Some(value?)),
+        }
+    }
+
+    pub(crate) async fn set_xattr(&self, ino: Ino, name: &'static str, value: Bytes) -> Result<()> {
+        Ok(self.volume.set_xattr(&self.cred, ino, XattrName::parse(name)?, value, XattrMode::Set).await?)
+    }
+
+    /// The bytes of a file of metadata, wherever they had room.
+    pub(crate) async fn content(&self, file: &File) -> Result<Bytes> {
+        match file.read_at(0, MAX_DOCUMENT_BYTES).await? {
+            data if data.is_empty() => Ok(self.xattr(file.ino(), OVERFLOW).await?.unwrap_or_default()),
+            data => Ok(data),
+        }
+    }
+
+    /// Replaces the content of a file that must keep its inode. It works at a full quota of bytes.
+    pub(crate) async fn overwrite(&self, file: &File, data: Bytes) -> Result<()> {
+        let write = async { file.write_at(0, data.clone()).await.and(file.sync().await) };
+        match write.await.map_err(Error::from) {
+            Err(error) if error.is_full() => {
+                self.set_xattr(file.ino(), OVERFLOW, data).await?;
+                Ok(file.truncate(0).await.map(drop)?)
+            }
+            written => written,
+        }
     }
 
     /// The content of a file that is only ever replaced whole.
@@ -91,7 +133,7 @@ impl Dir {
             let Some(attr) = found(self.lookup(name).await)? else { return Ok(None) };
             // It may have been replaced since the lookup.
             if let Some(file) = found(self.volume.open(&self.cred, attr.ino, true, false).await)? {
-                return Ok(Some(((&attr).into(), file.read_at(0, MAX_DOCUMENT_BYTES).await?)));
+                return Ok(Some(((&attr).into(), self.content(&file).await?)));
             }
         }
     }
@@ -109,11 +151,40 @@ impl Dir {
         self.switch(name, expect, Source::Unnamed { ino: attr.ino, metadata }).await
     }
 
+    /// [`Dir::write_json`] for what readers and retention need. A value of up to 64 KiB is stored at a full quota too.
+    pub(crate) async fn write_vital(&self, name: &str, expect: Expect, value: &impl Serialize) -> Result<Revision> {
+        let refusal = match self.write_json(name, expect, value).await {
+            Err(error) if error.is_full() => error,
+            written => return written,
+        };
+
+        let json = Bytes::from(serde_json::to_vec(value).expect("the value is JSON"));
+        if json.len() > MAX_XATTR_VALUE {
+            return Err(refusal);
+        }
+        let metadata = FileMetadata { digest: None, xattrs: vec![(XattrName::parse(OVERFLOW)?, json.clone())] };
+        let empty = Source::Inline { data: Bytes::new(), mode: FILE_MODE, metadata };
+        match (self.switch(name, expect, empty).await, expect) {
+            (Err(error), Expect::Entry(revision)) if error.is_full() => self.write_in_place(revision, json).await,
+            (written, _) => written,
+        }
+    }
+
+    /// Even a replacement needs room in a quota of files. The caller has just seen the revision hold.
+    async fn write_in_place(&self, file: Revision, json: Bytes) -> Result<Revision> {
+        self.set_xattr(file.ino, OVERFLOW, json).await?;
+        Ok((&self.volume.truncate(&self.cred, file.ino, 0, SetAttr::default()).await?).into())
+    }
+
+    pub(crate) async fn rename(&self, from: &str, to: &str) -> Result<()> {
+        self.switch(to, Expect::Absent, Source::Entry { parent: self.ino(), name: parse(from)? }).await.map(drop)
+    }
+
     pub(crate) async fn remove(&self, name: &str, expect: Expect) -> Result<()> {
         found(self.switch(name, expect, Source::Nothing).await).map(drop)
     }
 
-    async fn switch(&self, name: &str, expect: Expect, source: Source) -> Result<Revision> {
+    pub(crate) async fn switch(&self, name: &str, expect: Expect, source: Source) -> Result<Revision> {
         let switch = Switch { parent: self.ino(), name: parse(name)?, expect, source, note: String::new() };
         Ok((&self.volume.switch(&self.cred, switch).await?).into())
     }

@@ -36,6 +36,11 @@ impl Error {
         }
     }
 
+    /// Whether a quota or the disks are full.
+    pub(crate) fn is_full(&self) -> bool {
+        matches!(self.refusal(), Some(Refusal::QuotaExceeded | Refusal::NoSpace { .. }))
+    }
+
     pub(crate) fn refusal(&self) -> Option<&Refusal> {
         match self {
             Error::Cluster(error) => error.refusal(),

@@ -17,7 +17,6 @@ use crate::error::{Error, Result, found};
 pub(crate) const GATEWAYS: &str = "gateways";
 /// Longer than a killed gateway keeps its lock.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
-const MAX_ENTRY_BYTES: usize = 64 << 10;
 const ALIVE: Lock = Lock { kind: LockKind::Whole, owner: 1, ..Lock::END };
 const PROBE: Lock = Lock { owner: 2, write: false, ..ALIVE };
 
@@ -44,14 +43,20 @@ impl Member {
     pub(crate) async fn join(&self, dir: &Dir) -> Result<File> {
         let name = self.id().to_string();
         loop {
-            let file = dir.create(&name, FILE_MODE).await?;
+            let file = match dir.create(&name, FILE_MODE).await {
+                // The files of dead gateways make room.
+                Err(error) if error.is_full() => {
+                    Members::read(dir, Some(self.id())).await?;
+                    dir.create(&name, FILE_MODE).await?
+                }
+                file => file?,
+            };
             let taken = format!("another gateway is running as {}:{}", self.host, self.port);
             let locked = tokio::time::timeout(JOIN_TIMEOUT, file.lock(ALIVE, true)).await;
             locked.map_err(|_| Error::new(Code::DuplicateBrokerRegistration, taken))??;
             // The write changes the revision, so a gateway that saw the file unlocked cannot remove it afterwards.
             file.truncate(0).await?;
-            file.write_at(0, serde_json::to_vec(self).expect("a member is JSON").into()).await?;
-            file.sync().await?;
+            dir.overwrite(&file, serde_json::to_vec(self).expect("a member is JSON").into()).await?;
             if found(dir.lookup(&name).await)?.is_some_and(|attr| attr.ino == file.ino()) {
                 return Ok(file);
             }
@@ -59,12 +64,11 @@ impl Member {
     }
 
     /// Overwrites the announcement in one write. A gateway that found it truncated would take this one for gone.
-    pub(crate) async fn update(&self, file: &File) -> Result<()> {
+    pub(crate) async fn update(&self, dir: &Dir, file: &File) -> Result<()> {
         let mut json = serde_json::to_vec(self).expect("a member is JSON");
         json.resize(json.len().max(file.attr().await?.size as usize), b' ');
 
-        file.write_at(0, json.into()).await?;
-        Ok(file.sync().await?)
+        dir.overwrite(file, json.into()).await
     }
 }
 
@@ -77,7 +81,7 @@ impl Members {
             let Some(file) = found(dir.volume.open(&dir.cred, attr.ino, true, false).await)? else { continue };
             match file.lock(PROBE, false).await {
                 Err(weft_client::Error::Refused(Refusal::Locked { .. })) => {
-                    let member = serde_json::from_slice(&file.read_at(0, MAX_ENTRY_BYTES).await?);
+                    let member = serde_json::from_slice(&dir.content(&file).await?);
                     members.extend(member.ok().map(|member| (id, member)));
                 }
                 Err(error) => return Err(error.into()),

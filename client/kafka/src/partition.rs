@@ -1,4 +1,4 @@
-//! An open partition in a gateway. One task owns its [`Writer`], and commits all waiting batches together.
+//! An open partition in a gateway, and the way to its [`Leader`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,21 +6,18 @@ use std::time::Duration;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use weft_client::Refusal;
-use weft_client::env::{Clock, SystemClock};
 
 use crate::Code;
 use crate::batch::Batch;
 use crate::dir::Dir;
 use crate::error::Result;
+use crate::leader::{Answer, Job, Leader, Queued};
 use crate::log::{Reader, Writer};
-use crate::topic::{Config, Topic};
+use crate::topic::Topic;
 
 /// How long to wait for the previous leader to notice a change of members.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 const HAND_OVER_POLL: Duration = Duration::from_millis(100);
-/// A commit takes no further batch beyond this size.
-const GROUP_BYTES: usize = 8 << 20;
-const RETENTION_INTERVAL_MS: std::ops::RangeInclusive<u64> = 1000..=60_000;
 
 /// Dropping it releases the lock, after the waiting appends.
 pub(crate) struct Partition {
@@ -32,45 +29,45 @@ pub(crate) struct Partition {
 
 enum Role {
     /// The queue is bounded by the gateway's budget for requests.
-    Leader(mpsc::UnboundedSender<(Config, Option<Append>)>),
+    Leader(mpsc::UnboundedSender<Queued>),
     /// In a mirror or a snapshot. Holds the [`Topic::read_only`] that the reader reflects.
     ReadOnly { shown: Mutex<u64>, _never_grown: watch::Sender<()> },
 }
 
-type Append = (Batch, oneshot::Sender<Result<i64>>);
-
 /// Lets the tasks of partitions end their gateway's term, and the gateway wait for them.
 #[derive(Clone)]
-pub(crate) struct Supervisor(pub(crate) mpsc::Sender<crate::Error>);
+pub(crate) struct Supervisor {
+    pub(crate) failures: mpsc::Sender<crate::Error>,
+    /// Whether the topics were elsewhere in the last term: a log may have been rolled back under running producers.
+    pub(crate) has_moved: bool,
+    pub(crate) compaction_memory: u64,
+}
 
 impl Partition {
-    /// With `has_moved`, the log may have been rolled back under running producers.
-    pub(crate) async fn open(
-        topic: Arc<Topic>,
-        index: i32,
-        supervisor: Supervisor,
-        has_moved: bool,
-    ) -> Result<Partition> {
-        let (dir, (growing, grown)) = (topic.partition(index).await?, watch::channel(()));
+    pub(crate) async fn open(topic: Arc<Topic>, index: i32, supervisor: Supervisor) -> Result<Partition> {
+        let (growing, grown) = watch::channel(());
         if let Some(shown) = topic.read_only {
             let role = Role::ReadOnly { shown: Mutex::new(shown), _never_grown: growing };
-            return Ok(Partition { reader: Arc::new(Reader::open(dir).await?), grown, role });
-        }
-        let started = Instant::now();
-        let (mut writer, (jobs, queue)) = (take_over(dir).await?, mpsc::unbounded_channel());
-        if has_moved {
-            writer.expect_gaps();
+            return Ok(Partition { reader: Arc::new(Reader::open(topic.partition(index).await?).await?), grown, role });
         }
 
-        let (reader, name) = (writer.reader().clone(), topic.name.clone());
-        tracing::debug!(topic = name, index, took = ?started.elapsed(), "leading a partition");
+        let started = Instant::now();
+        let mut writer = take_over(topic.make_partition(index).await?).await?;
+        if supervisor.has_moved {
+            writer.expect_gaps();
+        }
+        tracing::debug!(topic = topic.name, index, took = ?started.elapsed(), "leading a partition");
+
+        let reader = writer.reader().clone();
+        let (jobs, queue) = mpsc::unbounded_channel();
         tokio::spawn(async move {
-            if let Err(error) = lead(&mut writer, queue, &growing).await {
-                tracing::warn!(topic = name, index, %error, "giving up a partition");
+            let mut leader = Leader::new(writer, index, growing, supervisor.compaction_memory);
+            if let Err(error) = leader.lead(queue).await {
+                tracing::warn!(topic = topic.name, index, %error, "giving up a partition");
             }
-            if let Err(error) = writer.close().await {
+            if let Err(error) = leader.resign().await {
                 // One report is enough.
-                let _ = supervisor.0.try_send(error);
+                let _ = supervisor.failures.try_send(error);
             }
         });
         Ok(Partition { reader, grown, role: Role::Leader(jobs) })
@@ -93,23 +90,35 @@ impl Partition {
     }
 
     /// Queues a batch at once. The future gives its offset when it is durable.
-    pub(crate) fn append(&self, config: &Config, batch: Batch) -> impl Future<Output = Result<i64>> + use<> {
-        let (reply, result) = oneshot::channel();
-        self.send(config, Some((batch, reply)));
-        async { result.await.unwrap_or_else(|_| Err(Code::NotLeaderOrFollower.into())) }
+    pub(crate) fn append(&self, topic: Arc<Topic>, batch: Batch) -> impl Future<Output = Result<i64>> + use<> {
+        let (answer, result) = channel();
+        self.send(topic, Job::Append(batch, answer));
+        result
     }
 
-    /// Enforces retention soon, if that is due.
-    pub(crate) fn maintain(&self, config: &Config) {
-        self.send(config, None);
+    /// Returns the first offset that is kept.
+    pub(crate) async fn delete_before(&self, topic: Arc<Topic>, offset: i64) -> Result<i64> {
+        let (answer, result) = channel();
+        self.send(topic, Job::DeleteBefore(offset, answer));
+        result.await
     }
 
-    fn send(&self, config: &Config, append: Option<Append>) {
+    /// Enforces retention and compacts soon, if that is due.
+    pub(crate) fn maintain(&self, topic: Arc<Topic>) {
+        self.send(topic, Job::KeepUp);
+    }
+
+    fn send(&self, topic: Arc<Topic>, job: Job) {
         if let Role::Leader(jobs) = &self.role {
-            // A reply channel that is dropped tells its producer.
-            let _ = jobs.send((config.clone(), append));
+            // A job that is dropped tells its sender.
+            let _ = jobs.send((topic, job));
         }
     }
+}
+
+fn channel() -> (Answer<i64>, impl Future<Output = Result<i64>>) {
+    let (answer, result) = oneshot::channel();
+    (answer, async { result.await.unwrap_or_else(|_| Err(Code::NotLeaderOrFollower.into())) })
 }
 
 /// [`Writer::open`], with a short wait for the lock.
@@ -123,39 +132,4 @@ pub(crate) async fn take_over(dir: Dir) -> Result<Writer> {
             opened => return opened,
         }
     }
-}
-
-async fn lead(
-    writer: &mut Writer,
-    mut queue: mpsc::UnboundedReceiver<(Config, Option<Append>)>,
-    growing: &watch::Sender<()>,
-) -> Result<()> {
-    let (mut retention_due, mut appended) = (Instant::now(), 0);
-    while let Some((config, first)) = queue.recv().await {
-        let (mut appends, mut bytes) = (Vec::from_iter(first), 0);
-        while bytes < GROUP_BYTES
-            && let Ok((_, next)) = queue.try_recv()
-        {
-            bytes += next.as_ref().map_or(0, |(batch, _)| batch.bytes().len());
-            appends.extend(next);
-        }
-        let (batches, replies): (Vec<_>, Vec<_>) = appends.into_iter().unzip();
-        if !batches.is_empty() {
-            let offsets = writer.append(&batches, &config).await;
-            growing.send_replace(());
-            for (nth, reply) in replies.into_iter().enumerate() {
-                // The producer may be gone.
-                let _ = reply.send(offsets.as_ref().map_err(Clone::clone).and_then(|offsets| Ok(offsets[nth]?)));
-            }
-            offsets?;
-            appended += batches.iter().map(|batch| batch.bytes().len() as u64).sum::<u64>();
-        }
-        if config.has_retention() && (Instant::now() >= retention_due || appended >= config.segment_bytes) {
-            writer.enforce_retention(&config, SystemClock.now()).await?;
-            let interval_ms = config.retention_ms.map_or(u64::MAX, |limit| limit / 10);
-            let interval_ms = interval_ms.clamp(*RETENTION_INTERVAL_MS.start(), *RETENTION_INTERVAL_MS.end());
-            (retention_due, appended) = (Instant::now() + Duration::from_millis(interval_ms), 0);
-        }
-    }
-    Ok(())
 }

@@ -14,11 +14,13 @@ use weft_client::env::{Clock, SystemClock};
 
 use self::link::Link;
 use crate::Code;
+use crate::api::admit;
 use crate::batch::{Batch, Sequence};
 use crate::dir::Dir;
 use crate::error::{Error, Result, found};
 use crate::log::Writer;
 use crate::membership::{GATEWAYS, Member, Members};
+use crate::records::{Pair, millis};
 use crate::topic::{Topic, Topics, WRITE};
 
 /// Long enough for one gateway to take over from another.
@@ -50,8 +52,28 @@ impl Producer {
 
     /// Appends records without keys, once. Returns the offset of the first when they are durable.
     pub async fn send(&mut self, values: &[Bytes]) -> Result<i64> {
-        let now = SystemClock.now();
-        let batch = Batch::of_values(values, now.secs * 1000 + i64::from(now.nanos / 1_000_000), Some(self.sequence))?;
+        self.send_pairs(&values.iter().map(|value| (None, Some(value.clone()))).collect::<Vec<_>>()).await
+    }
+
+    /// The topic, as it was when the producer was made.
+    pub fn topic(&self) -> &Topic {
+        &self.topic
+    }
+
+    /// [`Producer::send`] with keys. Records that exceed `max.message.bytes` together go in several batches.
+    pub async fn send_pairs(&mut self, pairs: &[Pair]) -> Result<i64> {
+        let batch = Batch::of_pairs(pairs, millis(SystemClock.now()), Some(self.sequence))?;
+        match admit(&self.topic, batch.bytes().clone()) {
+            Err(error) if error.code() == Code::MessageTooLarge && pairs.len() > 1 => {
+                let (front, back) = pairs.split_at(pairs.len() / 2);
+                let offset = Box::pin(self.send_pairs(front)).await?;
+                Box::pin(self.send_pairs(back)).await.map(|_| offset)
+            }
+            admitted => self.send_batch(admitted?).await,
+        }
+    }
+
+    async fn send_batch(&mut self, batch: Batch) -> Result<i64> {
         let deadline = Instant::now() + SEND_TIMEOUT;
         loop {
             match self.attempt(&batch).await {
@@ -122,10 +144,10 @@ impl Producer {
     }
 
     async fn append(&self, batch: &Batch) -> Result<i64> {
-        let mut writer = Writer::open(self.topic.partition(self.partition).await?).await?;
+        let mut writer = Writer::open(self.topic.make_partition(self.partition).await?).await?;
         let appended = async {
-            if self.topic.config.has_retention() {
-                writer.enforce_retention(&self.topic.config, SystemClock.now()).await?;
+            if self.topic.settings.upkeep_interval_ms().is_some() {
+                writer.keep_up(&self.topic.settings, SystemClock.now()).await?;
             }
             Result::<_>::Ok(writer.append(std::slice::from_ref(batch), &self.topic.config).await?[0]?)
         };

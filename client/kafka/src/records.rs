@@ -2,9 +2,10 @@
 //!
 //! `kafka-protocol` has a decoder for them, but it allocates by counts from the wire and drops repeated headers.
 
-use std::io::Read;
+use std::io::{Read, Write};
 
 use bytes::{Buf, Bytes};
+use weft_client::Timestamp;
 
 use crate::Code;
 use crate::batch::{Batch, HEADER_BYTES};
@@ -13,7 +14,7 @@ use crate::error::{Error, Result};
 /// The largest batch after decompression.
 pub const MAX_DECOMPRESSED_BYTES: usize = 32 << 20;
 pub(crate) const CODEC_BITS: u16 = 7;
-const LOG_APPEND_TIME: u16 = 8;
+pub(crate) const LOG_APPEND_TIME: u16 = 8;
 /// Java's Snappy framing begins with this and two version numbers. librdkafka sends one raw block instead.
 const XERIAL_MAGIC: &[u8] = b"\x82SNAPPY\0";
 const XERIAL_HEADER_BYTES: usize = 16;
@@ -33,9 +34,21 @@ pub struct Record {
     pub value: Option<Bytes>,
     /// Encoded, and known to be valid.
     headers: Bytes,
+    header_count: u32,
+}
+
+/// A key and a value.
+pub type Pair = (Option<Bytes>, Option<Bytes>);
+
+pub(crate) fn millis(time: Timestamp) -> i64 {
+    time.secs.saturating_mul(1000).saturating_add((time.nanos / 1_000_000).into())
 }
 
 impl Record {
+    pub(crate) fn new(offset: i64, timestamp_ms: i64, (key, value): &Pair) -> Record {
+        Record { offset, timestamp_ms, key: key.clone(), value: value.clone(), headers: Bytes::new(), header_count: 0 }
+    }
+
     /// Names and values, in order. A name may repeat.
     pub fn headers(&self) -> impl Iterator<Item = (Bytes, Option<Bytes>)> {
         let mut rest = self.headers.clone();
@@ -50,31 +63,47 @@ impl Record {
 pub fn decode(batch: &Batch) -> Result<impl Iterator<Item = Result<Record>> + use<>> {
     let mut rest = decompress(batch.attributes & CODEC_BITS, batch.bytes().slice(HEADER_BYTES..))?;
     let batch = batch.clone();
-    Ok((0..batch.count).map(move |delta| {
-        let record = take_record(&mut rest, &batch, delta).filter(|_| rest.is_empty() == (delta == batch.count - 1));
-        record.ok_or_else(|| Error::new(Code::InvalidRecord, format!("record {delta} of the batch is malformed")))
+    let mut min_delta = 0;
+    Ok((0..batch.count).map(move |nth| {
+        let record =
+            take_record(&mut rest, &batch, &mut min_delta).filter(|_| rest.is_empty() == (nth == batch.count - 1));
+        record.ok_or_else(|| Error::new(Code::InvalidRecord, format!("record {nth} of the batch is malformed")))
     }))
 }
 
-/// Appends a record with no key and no headers, at the batch's base timestamp.
-pub(crate) fn encode(out: &mut Vec<u8>, delta: i64, value: &[u8]) {
-    let mut fields = vec![0];
-    [0, delta, -1, value.len() as i64].into_iter().for_each(|field| put_varint(&mut fields, field));
-    put_varint(out, (fields.len() + value.len() + 1) as i64);
-    [&fields[..], value, &[0]].into_iter().for_each(|part| out.extend_from_slice(part));
+/// Appends a record to a batch with this base offset and base timestamp.
+pub(crate) fn encode(out: &mut Vec<u8>, record: &Record, base_offset: i64, base_timestamp: i64) {
+    let mut body = vec![0];
+    put_varint(&mut body, record.timestamp_ms.wrapping_sub(base_timestamp));
+    put_varint(&mut body, record.offset - base_offset);
+    for field in [&record.key, &record.value] {
+        put_varint(&mut body, field.as_ref().map_or(-1, |bytes| bytes.len() as i64));
+        body.extend_from_slice(field.as_deref().unwrap_or_default());
+    }
+    put_varint(&mut body, record.header_count.into());
+    body.extend_from_slice(&record.headers);
+
+    put_varint(out, body.len() as i64);
+    out.extend_from_slice(&body);
 }
 
-fn take_record(rest: &mut Bytes, batch: &Batch, delta: i32) -> Option<Record> {
+/// Offsets must ascend within the batch's own. `min_delta` is the lowest that is left.
+fn take_record(rest: &mut Bytes, batch: &Batch, min_delta: &mut i64) -> Option<Record> {
     let mut body = take_bytes(rest)??;
     let _attributes = body.try_get_u8().ok()?;
     let created = batch.base_timestamp.wrapping_add(take_varint(&mut body)?);
-    take_varint(&mut body).filter(|found| *found == i64::from(delta))?;
-    let (key, value) = (take_bytes(&mut body)?, take_bytes(&mut body)?);
-    let (count, headers) = (u32::try_from(take_varint(&mut body)?).ok()?, body.clone());
-    (0..count).try_for_each(|_| take_header(&mut body).map(drop))?;
-    let timestamp_ms = if batch.attributes & LOG_APPEND_TIME == 0 { created } else { batch.max_timestamp };
-    let offset = batch.base_offset.saturating_add(delta.into());
-    body.is_empty().then_some(Record { offset, timestamp_ms, key, value, headers })
+    let delta = take_varint(&mut body).filter(|delta| (*min_delta..batch.width()).contains(delta))?;
+    *min_delta = delta + 1;
+
+    let key = take_bytes(&mut body)?;
+    let value = take_bytes(&mut body)?;
+    let header_count = u32::try_from(take_varint(&mut body)?).ok()?;
+    let headers = body.clone();
+    (0..header_count).try_for_each(|_| take_header(&mut body).map(drop))?;
+
+    let timestamp_ms = batch.append_time_ms().unwrap_or(created);
+    let offset = batch.base_offset.saturating_add(delta);
+    body.is_empty().then_some(Record { offset, timestamp_ms, key, value, headers, header_count })
 }
 
 fn take_header(rest: &mut Bytes) -> Option<(Bytes, Option<Bytes>)> {
@@ -110,7 +139,7 @@ fn put_varint(out: &mut Vec<u8>, value: i64) {
     out.push(zigzag as u8);
 }
 
-fn decompress(codec: u16, data: Bytes) -> Result<Bytes> {
+pub(crate) fn decompress(codec: u16, data: Bytes) -> Result<Bytes> {
     let plain = match codec {
         0 => return Ok(data),
         1 => read_limited(flate2::read::MultiGzDecoder::new(&data[..])),
@@ -120,6 +149,24 @@ fn decompress(codec: u16, data: Bytes) -> Result<Bytes> {
         _ => Err(Error::new(Code::UnsupportedCompressionType, format!("there is no codec {codec}"))),
     };
     plain.map(Bytes::from)
+}
+
+pub(crate) fn compress(codec: u16, plain: Vec<u8>) -> Result<Vec<u8>> {
+    let compressed = match codec {
+        0 => return Ok(plain),
+        1 => {
+            let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
+            encoder.write_all(&plain).and_then(|()| encoder.finish())
+        }
+        2 => snap::raw::Encoder::new().compress_vec(&plain).map_err(Into::into),
+        3 => {
+            let blocks = lz4_flex::frame::FrameInfo::new().block_size(lz4_flex::frame::BlockSize::Max64KB);
+            let mut encoder = lz4_flex::frame::FrameEncoder::with_frame_info(blocks, Vec::new());
+            encoder.write_all(&plain).and_then(|()| Ok(encoder.finish()?))
+        }
+        _ => zstd::bulk::compress(&plain, zstd::DEFAULT_COMPRESSION_LEVEL),
+    };
+    compressed.map_err(|error| Error::new(Code::UnknownServerError, format!("cannot compress the batch: {error}")))
 }
 
 fn read_limited(reader: impl Read) -> Result<Vec<u8>> {

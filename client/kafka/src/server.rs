@@ -6,6 +6,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use futures::future::BoxFuture;
+use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
@@ -17,10 +18,11 @@ use crate::broker::{Broker, TICK};
 use crate::connection::Connection;
 use crate::error::{Error, Result};
 use crate::membership::Member;
+use crate::metrics::METRICS;
 use crate::place::Place;
 
 /// The memory for large requests that are being read or served.
-const REQUEST_BUDGET_BYTES: usize = 96 << 20;
+const REQUEST_BUDGET_BYTES: usize = 128 << 20;
 /// For each step of a clean stop.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Many partitions are read at once, and share one cache.
@@ -41,6 +43,22 @@ pub struct Options {
     pub cred: Cred,
 }
 
+/// Further options of a gateway.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Tuning {
+    /// Bounds the table of keys with which a partition is compacted. More keys take several passes.
+    pub compaction_memory: u64,
+    /// Whether metrics, which need no login, name topics and groups also on a cluster with users.
+    pub names_in_metrics: bool,
+}
+
+impl Default for Tuning {
+    fn default() -> Tuning {
+        Tuning { compaction_memory: 128 << 20, names_in_metrics: false }
+    }
+}
+
 /// A server's TLS configuration.
 #[derive(Clone)]
 pub struct Tls {
@@ -53,6 +71,7 @@ pub struct Tls {
 /// A Kafka gateway that has joined the others.
 pub struct Gateway {
     options: Options,
+    tuning: Tuning,
     term: Term,
     certificate: Option<Certificate>,
 }
@@ -65,7 +84,12 @@ struct Term {
 impl Gateway {
     /// Connects to the cluster, and announces the gateway.
     pub async fn start(options: Options) -> Result<Gateway> {
-        Ok(Gateway { term: Term::start(&options, None).await?, options, certificate: None })
+        Gateway::start_with(options, Tuning::default()).await
+    }
+
+    /// [`Gateway::start`] with further options.
+    pub async fn start_with(options: Options, tuning: Tuning) -> Result<Gateway> {
+        Ok(Gateway { term: Term::start(&options, tuning, None).await?, options, tuning, certificate: None })
     }
 
     /// Announces each renewal of the certificate that [`Options::tls`] was made from.
@@ -78,7 +102,7 @@ impl Gateway {
     ///
     /// A gateway that loses its session closes its connections, forgets all that it knew, and joins again.
     pub async fn serve(self, listener: TcpListener, stop: impl Future<Output = ()>) {
-        let Gateway { options, mut term, certificate } = self;
+        let Gateway { options, tuning, mut term, certificate } = self;
         let mut stop = std::pin::pin!(stop);
         let mut limits = Limits::default();
         limits.drain = DRAIN_TIMEOUT;
@@ -94,7 +118,7 @@ impl Gateway {
             tokio::spawn(term.end());
             term = tokio::select! {
                 () = &mut stop => return,
-                term = Term::restart(&options, before) => term,
+                term = Term::restart(&options, tuning, before) => term,
             };
         }
     }
@@ -102,7 +126,7 @@ impl Gateway {
 
 impl Term {
     /// `before` is where the topics were in the last term.
-    fn start(options: &Options, before: Option<Place>) -> BoxFuture<'_, Result<Term>> {
+    fn start(options: &Options, tuning: Tuning, before: Option<Place>) -> BoxFuture<'_, Result<Term>> {
         Box::pin(async move {
             let mut connector = options.connector.clone();
             // Leases would make other clients wait for this one, and write-back would acknowledge too early.
@@ -112,7 +136,7 @@ impl Term {
             let client =
                 connected.map_err(|error| weft_client::Error::Local { what: "connect", why: error.to_string() })?;
             let own = member(options, options.tls.as_ref().map(|tls| &tls.certificate[..]));
-            match Broker::start(Fs::new(client.clone(), options.cred.clone()), options, &own, before).await {
+            match Broker::start(Fs::new(client.clone(), options.cred.clone()), options, tuning, &own, before).await {
                 Ok((broker, failed)) => Ok(Term { broker: Arc::new(broker), failed }),
                 Err(error) => {
                     // A session that is not ended expires.
@@ -123,9 +147,9 @@ impl Term {
         })
     }
 
-    async fn restart(options: &Options, before: Option<Place>) -> Term {
+    async fn restart(options: &Options, tuning: Tuning, before: Option<Place>) -> Term {
         loop {
-            match Term::start(options, before).await {
+            match Term::start(options, tuning, before).await {
                 Ok(term) => return term,
                 Err(error) => tracing::warn!(%error, "the Kafka gateway failed to join"),
             }
@@ -171,6 +195,16 @@ impl Status for Broker {
     async fn health(&self) -> Result<(), String> {
         weft_listener::check_cluster(&self.topics.fs).await
     }
+
+    async fn measure(&self) {
+        if let Err(error) = self.measure_lags().await {
+            tracing::warn!(%error, "failed to measure the lags of the groups");
+        }
+    }
+
+    fn registry(&self) -> Option<&Registry> {
+        Some(&METRICS.registry)
+    }
 }
 
 fn member(options: &Options, certificate: Option<&[u8]>) -> Member {
@@ -183,7 +217,7 @@ async fn announce_renewals(broker: &Broker, options: &Options, certificate: Opti
     let Some(mut certificate) = certificate else { return std::future::pending().await };
     loop {
         certificate.renewed().await;
-        if let Err(error) = member(options, Some(&certificate.leaf())).update(&broker.alive).await {
+        if let Err(error) = member(options, Some(&certificate.leaf())).update(&broker.gateways, &broker.alive).await {
             return error;
         }
     }

@@ -9,8 +9,10 @@ use crate::Code;
 use crate::dir::Dir;
 use crate::error::{Result, found};
 use crate::group::{GROUPS, Stored};
-use crate::log::Reader;
 use crate::topic::{CONCURRENCY, Topic, Topics};
+
+/// Compaction may replace segments while their records are counted.
+const COUNT_ATTEMPTS: usize = 5;
 
 /// A topic with its settings and offsets.
 #[derive(Clone, Debug, Serialize)]
@@ -23,7 +25,7 @@ pub struct TopicStatus {
     pub retention_ms: Option<u64>,
     /// As in [`crate::topic::Config`].
     pub retention_bytes: Option<u64>,
-    /// In all partitions.
+    /// In all partitions, without those that compaction has removed.
     pub records: i64,
     /// In all partitions.
     pub bytes: u64,
@@ -70,46 +72,68 @@ pub struct Position {
     pub partition: i32,
     /// The offset at which the group goes on.
     pub committed: i64,
-    /// The records from there to the end.
+    /// The offsets from there to the end.
     pub lag: i64,
 }
 
 /// Reads the ends of a topic's partitions.
 pub async fn topic(topic: &Topic) -> Result<TopicStatus> {
-    let partitions = stream::iter(0..topic.config.partitions).map(|index| partition(topic, index));
-    let partitions: Vec<_> = partitions.buffered(CONCURRENCY).try_collect().await?;
+    let (partitions, records): (Vec<_>, Vec<_>) = partitions(topic, topic.was_compacted).await?.into_iter().unzip();
     Ok(TopicStatus {
         topic: topic.name.clone(),
         read_only: topic.read_only.is_some(),
         retention_ms: topic.config.retention_ms,
         retention_bytes: topic.config.retention_bytes,
-        records: partitions.iter().map(|partition| partition.end_offset - partition.start_offset).sum(),
+        records: records.into_iter().sum(),
         bytes: partitions.iter().map(|partition| partition.bytes).sum(),
         partitions,
     })
 }
 
-async fn partition(topic: &Topic, partition: i32) -> Result<PartitionStatus> {
-    let dir = topic.partition(partition).await?;
+/// Each with its number of records, or without `exact` of offsets.
+async fn partitions(topic: &Topic, exact: bool) -> Result<Vec<(PartitionStatus, i64)>> {
+    let partitions = stream::iter(0..topic.config.partitions).map(|index| partition(topic, index, exact));
+    partitions.buffered(CONCURRENCY).try_collect().await
+}
+
+async fn partition(topic: &Topic, partition: i32, exact: bool) -> Result<(PartitionStatus, i64)> {
+    let sizes = segment_sizes(topic, partition).await?;
+    let mut status =
+        PartitionStatus { partition, start_offset: 0, end_offset: 0, bytes: sizes.iter().sum(), segments: sizes.len() };
+    let reader = if sizes.is_empty() { None } else { topic.reader(partition).await? };
+    let Some(reader) = reader else { return Ok((status, 0)) };
+
+    let mut records = if exact { reader.count().await } else { Ok(reader.offsets().end - reader.offsets().start) };
+    for _ in 0..COUNT_ATTEMPTS {
+        if records.is_err() {
+            records = async { reader.refresh().await.and(reader.count().await) }.await;
+        }
+    }
+
+    status.start_offset = reader.offsets().start;
+    status.end_offset = reader.offsets().end;
+    Ok((status, records?))
+}
+
+pub(crate) async fn segment_sizes(topic: &Topic, partition: i32) -> Result<Vec<u64>> {
+    let Some(dir) = found(topic.partition(partition).await)? else { return Ok(Vec::new()) };
     let entries = dir.list(true).await?.into_iter();
-    let sizes: Vec<u64> =
-        entries.filter(|(name, _)| name.ends_with(".log")).filter_map(|(_, attr)| Some(attr?.size)).collect();
-    let (offsets, bytes) = (Reader::open(dir).await?.offsets(), sizes.iter().sum());
-    Ok(PartitionStatus {
-        partition,
-        start_offset: offsets.start,
-        end_offset: offsets.end,
-        bytes,
-        segments: sizes.len(),
-    })
+    Ok(entries.filter(|(name, _)| name.ends_with(".log")).filter_map(|(_, attr)| Some(attr?.size)).collect())
 }
 
 /// The groups whose topics the user can read.
 pub async fn groups(topics: &Topics) -> Result<Vec<GroupStatus>> {
+    groups_among(topics, &|_| true).await
+}
+
+pub(crate) async fn groups_among(
+    topics: &Topics,
+    is_wanted: &(dyn Fn(&str) -> bool + Sync),
+) -> Result<Vec<GroupStatus>> {
     let path = format!("{}/{GROUPS}", topics.state_path().await?);
     let Some(dir) = found(Dir::open(&topics.fs, &path).await)? else { return Ok(Vec::new()) };
     let (mut groups, mut known) = (Vec::new(), BTreeMap::new());
-    'groups: for name in Stored::names(&dir).await? {
+    'groups: for name in Stored::names(&dir).await?.into_iter().filter(|name| is_wanted(name)) {
         let Some((_, Stored { group, offsets, .. })) = Stored::read(&dir, &name).await? else { continue };
         let mut positions = Vec::new();
         for (name, (id, committed)) in offsets {
@@ -117,7 +141,7 @@ pub async fn groups(topics: &Topics) -> Result<Vec<GroupStatus>> {
                 known.insert(name.clone(), with_id(topics, &name).await);
             }
             let partitions = match &known[&name] {
-                Ok((current, status)) if *current == id => &status.partitions,
+                Ok((current, partitions)) if *current == id => partitions,
                 Err(error) if error.code() == Code::TopicAuthorizationFailed => continue 'groups,
                 Err(error) if error.code() != Code::UnknownTopicOrPartition => return Err(error.clone()),
                 _ => continue,
@@ -140,7 +164,7 @@ pub async fn groups(topics: &Topics) -> Result<Vec<GroupStatus>> {
     Ok(groups)
 }
 
-async fn with_id(topics: &Topics, name: &str) -> Result<(u32, TopicStatus)> {
+async fn with_id(topics: &Topics, name: &str) -> Result<(u32, Vec<PartitionStatus>)> {
     let found = topics.open(name).await?;
-    Ok((found.id, topic(&found).await?))
+    Ok((found.id, partitions(&found, false).await?.into_iter().map(|(status, _)| status).collect()))
 }

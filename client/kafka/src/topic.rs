@@ -2,19 +2,23 @@
 
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
+use uuid::Uuid;
 use weft_client::fs::Fs;
-use weft_client::{Expect, Ino, Refusal, VolumeId, mirrors};
+use weft_client::{Expect, Ino, Refusal, Revision, SetAttr, VolumeId, mirrors};
 
 use crate::Code;
 use crate::dir::Dir;
 use crate::error::{Error, Result, found};
-use crate::log::Writer;
+use crate::log::{Reader, Writer};
+use crate::settings::{Given, Settings};
 
 /// The most partitions of a topic.
 pub const MAX_PARTITIONS: i32 = 4096;
 const MAX_NAME_BYTES: usize = 249;
 const CONFIG: &str = "topic.json";
 const FORMAT: u32 = 1;
+/// Of a topic that is or was compacted, whose batches Weft 0.2 would take for damaged.
+const COMPACTED_FORMAT: u32 = 2;
 const SEGMENT_BYTES: std::ops::RangeInclusive<u64> = 1 << 10..=1 << 30;
 const DEFAULT_SEGMENT_BYTES: u64 = 64 << 20;
 /// A topic is renamed to this and its id before it is removed. No topic can have such a name.
@@ -24,10 +28,10 @@ pub(crate) const CONCURRENCY: usize = 32;
 pub(crate) const READ: u8 = 0o5;
 pub(crate) const WRITE: u8 = 0o3;
 
-/// The settings of a topic.
+/// The partitions and the retention of a topic. [`Settings`] has the rest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Config {
-    /// Fixed when the topic is created.
+    /// It can only grow.
     pub partitions: i32,
     /// A segment is deleted this long after its last append. `None`: never.
     pub retention_ms: Option<u64>,
@@ -43,15 +47,32 @@ struct Stored {
     id: u32,
     #[serde(flatten)]
     config: Config,
+    #[serde(default, skip_serializing_if = "Given::is_empty")]
+    settings: Given,
 }
+
+impl Stored {
+    fn new(id: u32, settings: &Settings, was_compacted: bool) -> Stored {
+        let format = if was_compacted || settings.is_compacted() { COMPACTED_FORMAT } else { FORMAT };
+        Stored { format, id, config: settings.config().clone(), settings: settings.beyond_config() }
+    }
+}
+
+/// Gives a topic's new settings from its present ones.
+pub type Alteration<'a> = dyn Fn(&Settings) -> Result<Settings> + Sync + 'a;
 
 /// A topic, as it was when it was opened.
 #[derive(Clone)]
 pub struct Topic {
     /// Its directory's name.
     pub name: String,
-    /// Its settings.
+    /// Its partitions, and the retention that applies.
     pub config: Config,
+    pub(crate) settings: Settings,
+    /// Whether offsets may lack their records.
+    pub(crate) was_compacted: bool,
+    /// That of `topic.json`.
+    revision: Revision,
     /// Tells it from earlier topics of the same name.
     pub(crate) id: u32,
     pub(crate) dir: Dir,
@@ -84,10 +105,6 @@ impl Config {
         }
         Ok(())
     }
-
-    pub(crate) fn has_retention(&self) -> bool {
-        self.retention_ms.is_some() || self.retention_bytes.is_some()
-    }
 }
 
 impl Topic {
@@ -95,6 +112,35 @@ impl Topic {
     pub async fn partition(&self, index: i32) -> Result<Dir> {
         self.check_partition(index)?;
         self.dir.child(&index.to_string()).await
+    }
+
+    /// All its settings.
+    pub fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    /// Opens a partition for reading. `None` for one that was added in `topic.json` and has not been used yet.
+    pub async fn reader(&self, index: i32) -> Result<Option<Reader>> {
+        let Some(dir) = found(self.partition(index).await)? else { return Ok(None) };
+        Reader::open(dir).await.map(Some)
+    }
+
+    /// A partition's directory, which is made if it is missing or empty.
+    pub(crate) async fn make_partition(&self, index: i32) -> Result<Dir> {
+        let dir = match found(self.dir.child(&index.to_string()).await)? {
+            Some(dir) if dir.attr.size > 0 => return Ok(dir),
+            Some(dir) => dir,
+            None => {
+                self.dir.adopt(&self.dir.make_child(&index.to_string(), 0o777).await?.attr).await?;
+                self.dir.child(&index.to_string()).await?
+            }
+        };
+        Writer::create(&dir).await.map(|()| dir)
+    }
+
+    /// Kafka's topic id. Its first half leads back to the name.
+    pub(crate) fn uuid(&self) -> Uuid {
+        Uuid::from_u64_pair(name_hash(&self.name), self.id.into())
     }
 
     pub(crate) fn check_partition(&self, index: i32) -> Result<()> {
@@ -136,15 +182,26 @@ impl Topics {
         let path = self.path(name);
         let unknown = || Error::new(Code::UnknownTopicOrPartition, format!("there is no topic {path}"));
         let dir = found(Dir::open(&self.fs, &path).await)?.ok_or_else(unknown)?;
-        let (_, json) = dir.read(CONFIG).await?.ok_or_else(unknown)?;
+        let (revision, json) = dir.read(CONFIG).await?.ok_or_else(unknown)?;
         let invalid = |why: String| Error::new(Code::InvalidConfig, format!("{path}/{CONFIG} is invalid: {why}"));
         let json = json.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&json);
-        let Stored { format, id, config } = serde_json::from_slice(json).map_err(|error| invalid(error.to_string()))?;
-        if format != FORMAT {
-            return Err(invalid(format!("format {format} needs a newer weft")));
+        let stored: Stored = serde_json::from_slice(json).map_err(|error| invalid(error.to_string()))?;
+        if ![FORMAT, COMPACTED_FORMAT].contains(&stored.format) {
+            return Err(invalid(format!("format {} needs a newer weft", stored.format)));
         }
-        config.check().map_err(|error| invalid(error.to_string()))?;
-        Ok(Topic { name: name.into(), config, id, read_only: shown(&dir).await?, dir })
+
+        let settings =
+            Settings::of_stored(&stored.config, stored.settings).map_err(|error| invalid(error.to_string()))?;
+        Ok(Topic {
+            name: name.into(),
+            config: settings.config().clone(),
+            was_compacted: stored.format == COMPACTED_FORMAT || settings.is_compacted(),
+            settings,
+            revision,
+            id: stored.id,
+            read_only: shown(&dir).await?,
+            dir,
+        })
     }
 
     /// The topics that this user can open, by name.
@@ -171,7 +228,12 @@ impl Topics {
     /// Creates a topic, which appears whole. Its directory may exist, such as the root of an empty volume.
     pub async fn create(&self, name: &str, config: Config) -> Result<Topic> {
         check_name(name)?;
-        config.check()?;
+        self.create_with(name, &Settings::of_stored(&config, Given::new())?).await
+    }
+
+    /// [`Topics::create`] with all settings.
+    pub async fn create_with(&self, name: &str, settings: &Settings) -> Result<Topic> {
+        check_name(name)?;
         let path = self.path(name);
         self.fs.create_dir_all(&path).await.map_err(|error| in_mirror(error.into(), name))?;
         let dir = Dir::open(&self.fs, &path).await?;
@@ -185,12 +247,74 @@ impl Topics {
         }
         let dir = &dir;
         let make = |index: i32| async move { Writer::create(&dir.make_child(&index.to_string(), 0o777).await?).await };
-        stream::iter(0..config.partitions).map(make).buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
-        match dir.write_json(CONFIG, Expect::Absent, &Stored { format: FORMAT, id: rand::random(), config }).await {
+        stream::iter(0..settings.config().partitions)
+            .map(make)
+            .buffer_unordered(CONCURRENCY)
+            .try_collect::<()>()
+            .await?;
+        match dir.write_json(CONFIG, Expect::Absent, &Stored::new(rand::random(), settings, false)).await {
             Err(error) if matches!(error.refusal(), Some(Refusal::Exists { .. })) => Err(exists("already exists")),
             Err(error) => Err(error),
             Ok(_) => self.open(name).await,
         }
+    }
+
+    /// Changes a topic's settings, and adds partitions. It works at a full quota, unless it adds some.
+    pub async fn alter(&self, name: &str, alteration: &Alteration<'_>) -> Result<Topic> {
+        loop {
+            let (topic, settings) = self.check_alteration(name, alteration).await?;
+            let added = stream::iter(topic.config.partitions..settings.config().partitions);
+            added
+                .map(|index| topic.make_partition(index))
+                .buffer_unordered(CONCURRENCY)
+                .try_collect::<Vec<_>>()
+                .await?;
+
+            let dir = &topic.dir;
+            let mode = dir.lookup(CONFIG).await?.mode;
+            let stored = Stored::new(topic.id, &settings, topic.was_compacted);
+            let written = match dir.write_vital(CONFIG, Expect::Entry(topic.revision), &stored).await {
+                Err(error) if error.refusal() == Some(&Refusal::Changed) => continue,
+                written => written?,
+            };
+
+            let as_before = SetAttr { mode: Some(mode), ..SetAttr::default() };
+            if let Some(file) = found(dir.volume.setattr(&dir.cred, written.ino, as_before).await)? {
+                found(dir.adopt(&file).await)?;
+            }
+            return self.open(name).await;
+        }
+    }
+
+    /// The topic, and the settings that it would get.
+    pub(crate) async fn check_alteration(&self, name: &str, alteration: &Alteration<'_>) -> Result<(Topic, Settings)> {
+        let topic = self.open(name).await?;
+        topic.check_writable()?;
+        self.check_manager(&topic).await?;
+
+        let settings = alteration(&topic.settings)?;
+        if settings.config().partitions < topic.config.partitions {
+            let why =
+                format!("topic {name} has {} partitions, and their number can only grow", topic.config.partitions);
+            return Err(Error::new(Code::InvalidPartitions, why));
+        }
+        Ok((topic, settings))
+    }
+
+    /// A change of settings can delete records, so it needs the right to delete the topic, or to own it.
+    pub(crate) async fn check_manager(&self, topic: &Topic) -> Result<()> {
+        const STICKY: u16 = 0o1000;
+        let owns = |dir: &Dir| weft_core::access::owns(self.fs.cred(), dir.attr.uid);
+        self.check_access(&topic.name, WRITE).await?;
+        if owns(&topic.dir) {
+            return Ok(());
+        }
+
+        let root = Dir::open(&self.fs, &self.root).await?;
+        if root.attr.mode & STICKY != 0 && !owns(&root) {
+            return Err(Refusal::NotPermitted.into());
+        }
+        self.check_access("", WRITE).await
     }
 
     /// Deletes a topic with its records. Its groups' offsets no longer count.
@@ -238,6 +362,10 @@ pub(crate) fn check_name(name: &str) -> Result<()> {
     }
     let why = format!("a topic's name is 1 to {MAX_NAME_BYTES} letters, digits, dots, underscores and hyphens");
     Err(Error::new(Code::InvalidTopicException, why))
+}
+
+pub(crate) fn name_hash(name: &str) -> u64 {
+    xxhash_rust::xxh3::xxh3_64(name.as_bytes())
 }
 
 /// See [`Topic::read_only`].

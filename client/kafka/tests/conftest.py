@@ -3,6 +3,7 @@
 import json
 import subprocess
 import time
+import urllib.request
 import uuid
 
 import pytest
@@ -31,8 +32,8 @@ def until(condition, seconds=90):
 
 
 class Gateway:
-    def __init__(self, *args, **options):
-        command = ["weft", "gateway", "--kafka", ":0", *map(str, args)]
+    def __init__(self, *args, address=":0", **options):
+        command = ["weft", "gateway", "--kafka", address, *map(str, args)]
         self.process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, **options)
         self.address = self.process.stdout.readline().split()[-1]
         self.config = {"bootstrap.servers": self.address}
@@ -77,11 +78,23 @@ def read(config, topic, count, partitions=1):
     return messages
 
 
+def metrics(gateway):
+    """The values by name and labels."""
+    with urllib.request.urlopen(f"http://{gateway.address}/.weft/metrics", timeout=60) as page:
+        lines = page.read().decode().splitlines()
+    return {name: float(value) for name, value in (line.rsplit(" ", 1) for line in lines if line[0] != "#")}
+
+
+def result_of(futures):
+    """The result of one call of confluent-kafka's admin client."""
+    (future,) = futures.values()
+    return future.result(30)
+
+
 def error_of(futures):
     """The name of the error of one call of confluent-kafka's admin client."""
     try:
-        (future,) = futures.values()
-        future.result(30)
+        result_of(futures)
     except KafkaException as error:
         return error.args[0].name()
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use weft_tests::tools::python_requirements;
+use weft_tests::tools::{conda_package, python_requirements};
 use weft_tests::{Cluster, LinkProfile, Relay, Shell, guide_code, number};
 
 const TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests");
@@ -23,6 +23,25 @@ fn stock_clients_work() {
     let mut cluster = Cluster::start(1);
     let mount = cluster.mount();
     pytest(&cluster, "test_{clients,protocol,files}.py", |shell| shell.with("MOUNT", &mount.path));
+}
+
+#[test]
+#[ignore = "system tier: needs Python"]
+fn topics_are_compacted_and_administered() {
+    pytest(&Cluster::start(1), "test_{admin,compaction,quota}.py", |shell| shell);
+}
+
+#[test]
+#[ignore = "long tier: installs Quix Streams"]
+fn a_stream_processor_recovers_its_state() {
+    python(&Cluster::start(1), &["requirements-quix.txt"]).pytest(TESTS, "test_quix.py");
+}
+
+#[test]
+#[ignore = "long tier: installs Java's client from conda-forge, and needs micromamba"]
+fn javas_client_works() {
+    let prefix = conda_package("trino-server=434");
+    pytest(&Cluster::start(1), "test_java.py", |shell| shell.with("TRINO", prefix));
 }
 
 #[test]

@@ -10,8 +10,8 @@ from pathlib import Path
 import kafka
 import pytest
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
-from confluent_kafka.admin import AdminClient, NewTopic
-from conftest import Gateway, error_of, read, send, stored, until, weft, weft_json
+from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic
+from conftest import Gateway, error_of, metrics, read, send, stored, until, weft, weft_json
 
 STREAMS = Path(os.environ["MOUNT"], "streams")
 CERTIFICATE = (
@@ -140,3 +140,24 @@ def test_all_ports_follow_a_renewed_certificate_and_have_a_health_check(tmp_path
         # This producer accepts only the certificate that the gateway has announced.
         weft("stream", "produce", "t", *streams, input="a\n")
         assert len(stored("t", *streams)) == 1
+
+
+def test_a_producer_cannot_delete_records_or_change_settings(gateway, topic):
+    STREAMS.chmod(0o1777)
+    (STREAMS / topic).chmod(0o777)
+    ada = login(gateway, "--user", "ada")
+    assert send(ada, topic, [b"v"]) == [0]
+
+    admin = AdminClient(ada)
+    assert error_of(admin.delete_records([TopicPartition(topic, 0, 1)])) == "TOPIC_AUTHORIZATION_FAILED"
+    assert error_of(admin.create_partitions([NewPartitions(topic, 2)])) == "TOPIC_AUTHORIZATION_FAILED"
+    os.chown(STREAMS / topic, 1000, 1000)
+    until(lambda: error_of(admin.create_partitions([NewPartitions(topic, 2)])) is None)
+
+
+def test_metrics_name_no_topic_unless_asked(home, topic):
+    for option, label in [((), ""), (("--kafka-metric-names",), topic)]:
+        with Gateway("--credential", home / "gateway", "--streams", f"/{topic}", *option) as gateway:
+            gateway.config |= {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "PLAIN"}
+            send(login(gateway), topic, [b"v"])
+            assert metrics(gateway)[f'weft_kafka_produced_records_total{{topic="{label}"}}'] == 1

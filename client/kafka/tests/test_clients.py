@@ -74,7 +74,7 @@ def test_topics_are_administered(gateway, name):
         (NewTopic("a/b", 1), "TOPIC_EXCEPTION"),
         (NewTopic("..", 1), "TOPIC_EXCEPTION"),
         (NewTopic(name, 5000), "INVALID_PARTITIONS"),
-        (NewTopic(name, 1, config={"cleanup.policy": "compact"}), "INVALID_CONFIG"),
+        (NewTopic(name, 1, config={"cleanup.policy": "sometimes"}), "INVALID_CONFIG"),
     ]:
         assert error_of(admin.create_topics([wrong])) == error
     new = NewTopic(name, 3, 3, config={"retention.ms": "86400000"})

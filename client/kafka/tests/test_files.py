@@ -112,3 +112,11 @@ def test_a_full_quota_stops_only_its_topic(gateway, topic, name):
     assert send(gateway.config | {"retries": 0}, full, [os.urandom(200_000)]) == ["KAFKA_STORAGE_ERROR"]
     assert send(gateway.config, full, ["b"]) == [1] and send(gateway.config, topic, ["c"]) == [0]
     assert [record["value"] for record in stored(full)] == ["a", "b"]
+
+
+def test_partitions_can_be_added_in_the_file(gateway, topic):
+    path = MOUNT / "streams" / topic / "topic.json"
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"partitions": 3}))
+    assert [len(each["partitions"]) for each in weft_json("stream", "list") if each["topic"] == topic] == [3]
+    assert stored(topic) == []
+    assert send(gateway.config, topic, [b"v"], partition=2) == [0]

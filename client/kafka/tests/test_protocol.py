@@ -1,64 +1,12 @@
 """Requests that no client sends on purpose."""
 
-import socket
 import struct
 import time
 
 import pytest
-from conftest import Gateway, stored
-from kafka.record import MemoryRecords
-from kafka.record.default_records import DefaultRecordBatchBuilder
-
-
-def text(value):
-    return struct.pack(">h", len(value)) + value.encode()
-
-
-def batch(*values, producer=-1, epoch=-1, sequence=-1):
-    builder = DefaultRecordBatchBuilder(2, 0, False, producer, epoch, sequence, 1 << 24)
-    for offset, value in enumerate(values):
-        builder.append(offset, 1, None, value, [])
-    return bytes(builder.build())
-
-
-class Client:
-    def __init__(self, gateway, topic):
-        host, port = gateway.address.split(":")
-        self.socket, self.topic, self.sent = socket.create_connection((host, int(port)), 30), topic, 0
-        self.input = self.socket.makefile("rb")
-
-    def send(self, key, version, body):
-        self.sent += 1
-        frame = struct.pack(">hhih", key, version, self.sent, -1) + body
-        self.socket.sendall(struct.pack(">i", len(frame)) + frame)
-        return self.sent
-
-    def receive(self, expected):
-        length, correlation = struct.unpack(">ii", self.input.read(8))
-        assert correlation == expected
-        return self.input.read(length - 4)
-
-    def partition(self):
-        return struct.pack(">i", 1) + text(self.topic) + struct.pack(">ii", 1, 0)
-
-    def send_produce(self, records, acks=-1):
-        head = struct.pack(">hhi", -1, acks, 1000) + self.partition()
-        return self.send(0, 3, head + struct.pack(">i", len(records)) + records)
-
-    def produce(self, records):
-        """The error code and the offset."""
-        return struct.unpack_from(">hq", self.receive(self.send_produce(records)), len(self.partition()))
-
-    def send_fetch(self, offset, wait_ms=0, limit=1 << 20):
-        head = struct.pack(">iiiib", -1, wait_ms, 1, limit, 1) + self.partition()
-        return self.send(1, 4, head + struct.pack(">qi", offset, limit))
-
-    def fetched(self, request):
-        """The error code, the last stable offset, and the values."""
-        body = self.receive(request)[4 + len(self.partition()) :]
-        error, end, stable, _, length = struct.unpack_from(">hqqii", body)
-        assert end == stable and length == len(body) - 26
-        return error, stable, [record.value for each in MemoryRecords(body[26:]) for record in each]
+from conftest import Gateway, stored, until, weft
+from kafka.record.util import calc_crc32c
+from raw import Client, batch, text
 
 
 def test_sequences(gateway, topic):
@@ -97,7 +45,7 @@ def test_versions_and_unknown_groups(gateway, topic):
 
 @pytest.mark.parametrize(
     "data",
-    [b"GET / HTTP/1.1\r\n\r\n", struct.pack(">ihhihi", 14, 3, 1, 1, -1, 2**31 - 1), struct.pack(">ihhi", 8, 999, 0, 1)],
+    [b"SSH-2.0-OpenSSH\r\n", struct.pack(">ihhihi", 14, 3, 1, 1, -1, 2**31 - 1), struct.pack(">ihhi", 8, 999, 0, 1)],
 )
 def test_a_malformed_request_closes_only_its_connection(gateway, topic, data):
     client = Client(gateway, topic)
@@ -115,3 +63,70 @@ def test_metadata_lists_a_gateway_as_soon_as_it_has_started(name):
         assert brokers(first) == 2
         with Gateway(*streams):
             assert (brokers(first), brokers(second)) == (3, 3)
+
+
+def test_a_new_producer_starts_anywhere_but_its_first_batches_stay_in_order(gateway, name):
+    client = Client(gateway, name)
+
+    def produce(sequence):
+        return client.produce(batch(b"%d" % sequence, producer=9, epoch=0, sequence=sequence))[0]
+
+    assert produce(7) == 3
+    weft("stream", "create", name)
+    assert [produce(8), produce(7), produce(8)] == [6, 0, 0]
+    assert [record["value"] for record in stored(name)] == ["7", "8"]
+
+
+def test_a_time_is_found_in_a_batch_that_does_not_state_its_highest(gateway, topic):
+    records = bytearray(batch(b"v"))
+    records[35:43] = struct.pack(">q", -1)
+    records[17:21] = struct.pack(">I", calc_crc32c(bytes(records[21:])))
+    client = Client(gateway, topic)
+    assert client.produce(bytes(records)) == (0, 0)
+
+    body = client.receive(client.send(2, 1, struct.pack(">i", -1) + client.partition() + struct.pack(">q", 1)))
+    assert struct.unpack(">hqq", body[len(client.partition()) :]) == (0, 1, 0)
+
+
+def test_versions_that_old_clients_send(gateway, name):
+    client = Client(gateway, name)
+    one = struct.pack(">i", 1)
+    new = text(name) + struct.pack(">ihii", 1, 1, 0, 1) + text("retention.ms") + text("86400000")
+    created = client.receive(client.send(19, 1, one + new + struct.pack(">ib", 1000, 0)))
+    assert created == one + text(name) + struct.pack(">hh", 0, -1)
+
+    keys = struct.pack(">i", 2) + text("cleanup.policy") + text("retention.ms")
+    described = client.receive(client.send(32, 0, one + b"\2" + text(name) + keys))
+    assert described.endswith(text("delete") + b"\0\1\0" + text("retention.ms") + text("86400000") + b"\0\0\0")
+
+    commit = text(name) + struct.pack(">i", -1) + text("") + client.partition() + struct.pack(">qq", 5, -1) + text("n")
+    assert client.receive(client.send(8, 1, commit)) == client.partition() + b"\0\0"
+    committed = client.receive(client.send(9, 1, text(name) + client.partition()))
+    assert committed == client.partition() + struct.pack(">q", 5) + text("n") + b"\0\0"
+
+
+@pytest.mark.parametrize("least", [1_000_000, 1 << 20])
+def test_a_backlog_is_answered_at_once(gateway, topic, least):
+    client = Client(gateway, topic)
+    for _ in range(5):
+        client.produce(batch(bytes(300_000)))
+    client.socket.settimeout(20)
+    assert len(client.fetched(client.send_fetch(0, wait_ms=30_000, least=least))[2]) == 3
+
+
+def test_a_large_request_is_refused_and_the_next_one_served(gateway, topic):
+    client = Client(gateway, topic)
+    assert [client.produce(batch(value)) for value in (bytes(20 << 20), b"v")] == [(10, -1), (0, 0)]
+
+
+def test_consumers_that_do_not_read_delay_no_other(gateway, topic):
+    values = [bytes([n]) * 1_000_000 for n in range(8)]
+    producer = Client(gateway, topic)
+    for value in values:
+        producer.produce(batch(value))
+
+    busy = [Client(gateway, topic) for _ in range(12)]
+    requests = [client.send_fetch(0, limit=8 << 20) for client in busy]
+    until(lambda: all(client.has_answer() for client in busy), 30)
+    assert producer.fetched(producer.send_fetch(0, limit=8 << 20))[2] == values
+    assert all(client.fetched(request)[2] == values for client, request in zip(busy, requests, strict=True))

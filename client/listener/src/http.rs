@@ -40,6 +40,9 @@ pub trait Status: Send + Sync {
     /// The error says why requests cannot be served.
     async fn health(&self) -> Result<(), String>;
 
+    /// Updates the metrics that are computed only when they are asked for.
+    async fn measure(&self) {}
+
     /// The protocol's own metrics.
     fn registry(&self) -> Option<&Registry> {
         None
@@ -65,6 +68,10 @@ pub(crate) struct OnlyStatus(pub(crate) Arc<dyn Status>);
 impl Status for OnlyStatus {
     async fn health(&self) -> Result<(), String> {
         self.0.health().await
+    }
+
+    async fn measure(&self) {
+        self.0.measure().await;
     }
 
     fn registry(&self) -> Option<&Registry> {
@@ -108,7 +115,11 @@ async fn route(service: &dyn Service, request: Request<Incoming>, peer: SocketAd
     // A signed S3 request may name an object with such a path.
     let is_plain = !request.headers().contains_key(header::AUTHORIZATION) && request.uri().query().is_none();
     match request.uri().path() {
-        "/.weft/metrics" if is_plain => metrics_page(service.registry()),
+        "/.weft/metrics" if is_plain => {
+            // If the cluster is slow, the last values are shown.
+            let _ = timeout(HEALTH_TIMEOUT, service.measure()).await;
+            metrics_page(service.registry())
+        }
         "/.weft/health" if is_plain => match service.health().await {
             Ok(()) => text(StatusCode::OK, "ok"),
             Err(why) => text(StatusCode::SERVICE_UNAVAILABLE, why),

@@ -129,6 +129,8 @@ variants! {
     RevertIgnored = "revert-ignored",
     /// Voters that share a host stay there.
     VotersCrowded = "voters-crowded",
+    /// Compaction removes the segments that it has merged before their replacement has its name.
+    MergedRemovedFirst = "merged-removed-first",
 }
 
 #[cfg(not(feature = "broken"))]

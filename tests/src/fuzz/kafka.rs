@@ -11,7 +11,7 @@ const UNCHECKED: usize = 21;
 
 /// Memory stays in proportion to a request, and within the stated limit for a batch. An accepted batch has all its records.
 pub fn body(data: &[u8]) {
-    drop(with_alloc_limit(data.len(), || wire::decode(Bytes::copy_from_slice(data))));
+    drop(with_alloc_limit(data.len(), || wire::decode_request(Bytes::copy_from_slice(data))));
     if data.len() < UNCHECKED {
         return;
     }

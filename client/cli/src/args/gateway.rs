@@ -26,6 +26,13 @@ pub(crate) struct GatewayArgs {
     /// The address that Kafka clients are told to use, if it is not the one of --kafka
     #[arg(long, value_name = "HOST:PORT", value_parser = listen_address, requires = "kafka")]
     pub(crate) kafka_advertise: Option<String>,
+    /// The memory for the keys of a partition while it is compacted, 86 bytes each. More keys take several passes
+    /// [default: 128M]
+    #[arg(long, value_name = "SIZE", value_parser = compaction_memory, requires = "kafka")]
+    pub(crate) compaction_memory: Option<u64>,
+    /// Name topics and groups in the metrics, which need no login, also on a cluster with users
+    #[arg(long, requires = "kafka")]
+    pub(crate) kafka_metric_names: bool,
     /// Serve the web console at HOST:PORT, or :PORT for loopback. People sign in with an access key
     #[arg(long, value_name = "ADDR", value_parser = listen_address, group = "protocol")]
     pub(crate) ui: Option<String>,
@@ -82,4 +89,11 @@ pub(crate) enum KeyCommand {
     /// Revoke an access key. Gateways refuse it within 5 seconds
     #[command(after_help = "Example:\n  weft key revoke WEFT0123456789ABCDEF")]
     Revoke { key: String },
+}
+
+fn compaction_memory(text: &str) -> Result<u64, String> {
+    match weft_node::settings::values::size(text)? {
+        bytes if bytes < 64 << 10 => Err("give at least 64K".into()),
+        bytes => Ok(bytes),
+    }
 }

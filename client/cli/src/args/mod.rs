@@ -42,7 +42,7 @@ pub(crate) use self::release::{
     ReportCommand, ServeArgs,
 };
 pub(crate) use self::snapshot::{Keep, SnapshotCommand, SnapshotName};
-pub(crate) use self::stream::{DEFAULT_STREAMS, StreamArgs, StreamCommand};
+pub(crate) use self::stream::{DEFAULT_STREAMS, StreamArgs, StreamCommand, TopicArgs};
 pub(crate) use self::table::TableCommand;
 pub(crate) use self::tenant::{TenantCommand, TenantLimits};
 pub(crate) use self::trust::{SiteCommand, Squash, TrustCommand, UserCommand};

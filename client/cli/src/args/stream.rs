@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 use weft_node::settings::values::size;
 
 use super::values::duration;
@@ -25,19 +25,38 @@ pub(crate) struct StreamArgs {
 #[derive(Debug, Subcommand)]
 pub(crate) enum StreamCommand {
     /// Create a topic: a directory with one log for each partition
-    #[command(after_help = "Example:\n  weft stream create sensors --partitions 4 --retention 7d")]
+    #[command(after_help = "\
+Examples:
+  weft stream create sensors --partitions 4 --retention 7d
+  weft stream create prices --compact")]
     Create {
         /// The topic's name
         topic: String,
-        /// The number of partitions, which cannot be changed later
+        /// The number of partitions
         #[arg(long, value_name = "N", default_value_t = 1)]
         partitions: i32,
-        /// Delete records after this time, such as 12h or 7d. By default they are kept
-        #[arg(long, value_name = "DURATION", value_parser = duration)]
-        retention: Option<Duration>,
-        /// Delete the oldest records of a partition beyond this size
-        #[arg(long, value_name = "SIZE", value_parser = size)]
-        retention_bytes: Option<u64>,
+        #[command(flatten)]
+        settings: TopicArgs,
+    },
+    /// Change a topic's settings, or add partitions
+    #[command(after_help = "\
+Examples:
+  weft stream alter sensors --partitions 8 --retention 30d
+  weft stream alter sensors --unset retention.ms           keep records for ever
+  weft stream alter prices --set segment.ms=60000          compact records sooner")]
+    #[command(group = ArgGroup::new("change").required(true).multiple(true)
+        .args(["partitions", "retention", "retention_bytes", "compact", "set", "unset"]))]
+    Alter {
+        /// The topic's name
+        topic: String,
+        /// The new number of partitions. Producers will then send a key to another partition than before
+        #[arg(long, value_name = "N")]
+        partitions: Option<i32>,
+        #[command(flatten)]
+        settings: TopicArgs,
+        /// Give a setting its default again
+        #[arg(long, value_name = "NAME")]
+        unset: Vec<String>,
     },
     /// List the topics with their sizes
     List,
@@ -46,6 +65,9 @@ pub(crate) enum StreamCommand {
     Show {
         /// The topic's name
         topic: String,
+        /// Also show the settings that have their defaults
+        #[arg(long)]
+        all_settings: bool,
     },
     /// Delete a topic with all its records
     #[command(after_help = "Example:\n  weft stream delete sensors")]
@@ -59,13 +81,20 @@ pub(crate) enum StreamCommand {
     /// List the consumer groups with their lag; with --json, for each partition
     Groups,
     /// Append each line of standard input as a record. Empty lines are skipped
-    #[command(after_help = "Example:\n  tail -f app.log | weft stream produce logs")]
+    #[command(after_help = "\
+Examples:
+  tail -f app.log | weft stream produce logs
+  echo 'apple=0.40' | weft stream produce prices --key-separator =
+  echo 'apple=' | weft stream produce prices --key-separator =         delete the key")]
     Produce {
         /// The topic's name
         topic: String,
         /// The partition
         #[arg(long, value_name = "N", default_value_t = 0)]
         partition: i32,
+        /// Each line is a key, this text, and a value. A line without a value is a tombstone. \t stands for a tab
+        #[arg(long, value_name = "TEXT", value_parser = separator)]
+        key_separator: Option<String>,
     },
     /// Print the values of records, one on each line; with --json, all their fields
     ///
@@ -88,4 +117,28 @@ Examples:
         #[arg(long, value_name = "N")]
         partition: Option<i32>,
     },
+}
+
+#[derive(Debug, Default, Args)]
+pub(crate) struct TopicArgs {
+    /// Delete records after this time, such as 12h or 7d. By default they are kept
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    pub(crate) retention: Option<Duration>,
+    /// Delete the oldest records of a partition beyond this size
+    #[arg(long, value_name = "SIZE", value_parser = size)]
+    pub(crate) retention_bytes: Option<u64>,
+    /// Keep only the latest record of each key. A gateway removes the others in the background
+    #[arg(long)]
+    pub(crate) compact: bool,
+    /// A setting by Kafka's name, such as delete.retention.ms=3600000
+    #[arg(long, value_name = "NAME=VALUE", value_parser = setting)]
+    pub(crate) set: Vec<(String, String)>,
+}
+
+fn setting(text: &str) -> Result<(String, String), &'static str> {
+    text.split_once('=').map(|(name, value)| (name.trim().into(), value.into())).ok_or("expected NAME=VALUE")
+}
+
+fn separator(text: &str) -> Result<String, &'static str> {
+    Some(text.replace("\\t", "\t")).filter(|text| !text.is_empty()).ok_or("it must not be empty")
 }

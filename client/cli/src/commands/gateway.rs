@@ -5,7 +5,7 @@ use futures::future::OptionFuture;
 use tokio::net::TcpListener;
 use weft_client::fs::Fs;
 use weft_client::{ConnectOptions, Connector, CredentialFile, Kind, process_cred};
-use weft_kafka::Tls;
+use weft_kafka::{Tls, Tuning};
 use weft_listener::Certificate;
 
 use crate::args::{ConnectArgs, GatewayArgs, TlsArgs};
@@ -124,7 +124,12 @@ async fn start_kafka(
     let (streams, advertise) = (args.streams.clone(), (bare_host.into(), port));
     let first = tls.as_ref().map(|tls| Tls { config: tls.server_config(), certificate: tls.leaf() });
     let options = weft_kafka::Options { streams, advertise, tls: first, connector, cred: process_cred() };
-    let server = weft_kafka::Gateway::start(options).await.doing(format!("serve the topics in {}", args.streams))?;
+    let mut tuning = Tuning::default();
+    tuning.compaction_memory = args.compaction_memory.unwrap_or(tuning.compaction_memory);
+    tuning.names_in_metrics = args.kafka_metric_names;
+
+    let server = weft_kafka::Gateway::start_with(options, tuning).await;
+    let server = server.doing(format!("serve the topics in {}", args.streams))?;
     Ok(Service { address: format!("{host}:{port}"), listener, server: server.following(tls) })
 }
 

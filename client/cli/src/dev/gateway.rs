@@ -22,6 +22,8 @@ pub(super) async fn start(site: &DevCluster) -> Result<(Gateway, String), Failur
         s3: address(S3_PORT),
         kafka: address(KAFKA_PORT),
         kafka_advertise: None,
+        compaction_memory: None,
+        kafka_metric_names: false,
         ui: address(UI_PORT),
         ui_hosts: Vec::new(),
         streams: DEFAULT_STREAMS.into(),

@@ -6,7 +6,6 @@ use bytes::Bytes;
 use maud::{Markup, html};
 use weft_client::fs::Fs;
 use weft_kafka::batch::Batch;
-use weft_kafka::log::Reader;
 use weft_kafka::records;
 use weft_kafka::status::{self, GroupStatus, TopicStatus};
 use weft_kafka::topic::{Topic, Topics};
@@ -85,7 +84,7 @@ pub(crate) async fn list(State(app): State<App>, Extension(fs): Extension<Fs>, Q
 
 /// The time, and the cells of a row, for the last records of a partition.
 async fn latest(topic: &Topic, partition: i32) -> weft_kafka::Result<Vec<(i64, [String; 4])>> {
-    let reader = Reader::open(topic.partition(partition).await?).await?;
+    let Some(reader) = topic.reader(partition).await? else { return Ok(Vec::new()) };
     let (offsets, mut found) = (reader.offsets(), Vec::new());
     let mut next = offsets.start.max(offsets.end - LATEST as i64);
     let text = |field: &Option<Bytes>| {

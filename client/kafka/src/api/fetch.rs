@@ -8,16 +8,21 @@ use futures::future::{join_all, select_all};
 use kafka_protocol::messages::fetch_response::{FetchableTopicResponse, PartitionData};
 use kafka_protocol::messages::list_offsets_response::{ListOffsetsPartitionResponse, ListOffsetsTopicResponse};
 use kafka_protocol::messages::{FetchRequest, FetchResponse, ListOffsetsRequest, ListOffsetsResponse};
+use kafka_protocol::protocol::Encodable;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
+use weft_client::File;
 
+use super::answer::{Answer, Stored};
 use super::{Context, Reply, code_of};
 use crate::Code;
 use crate::batch::Batch;
 use crate::broker::TICK;
 use crate::error::Result;
 use crate::log::Slice;
+use crate::metrics::METRICS;
 use crate::partition::Partition;
+use crate::records::Record;
 use crate::topic::{READ, Topic};
 
 /// A response exceeds this by less than one batch.
@@ -25,11 +30,22 @@ const MAX_FETCH_BYTES: usize = 8 << 20;
 const MAX_WAIT: Duration = Duration::from_secs(30);
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
+const MAX_TIMESTAMP: i64 = -3;
 
 /// What a fetch found in one partition.
 struct Found {
     offsets: std::ops::Range<i64>,
     slice: Option<Slice>,
+    /// Whether the limits of the request have left records out.
+    has_more: bool,
+}
+
+/// What it read there.
+struct Read {
+    offsets: std::ops::Range<i64>,
+    batches: Bytes,
+    /// Their file, and their position in it.
+    place: Option<(File, u64)>,
 }
 
 pub(super) async fn fetch(cx: &Context, request: FetchRequest) -> Reply {
@@ -37,7 +53,8 @@ pub(super) async fn fetch(cx: &Context, request: FetchRequest) -> Reply {
     let (found, bytes) = loop {
         let (found, mut growing) = locate(cx, &request).await;
         let bytes: usize = found.iter().flatten().filter_map(|found| found.slice.as_ref()).map(Slice::size).sum();
-        let enough = bytes >= size(request.min_bytes).min(MAX_FETCH_BYTES) || found.iter().any(Result::is_err);
+        let is_final = |found: &Result<Found>| found.as_ref().map_or(true, |found| found.has_more);
+        let enough = bytes >= size(request.min_bytes).min(MAX_FETCH_BYTES) || found.iter().any(is_final);
         if enough || growing.is_empty() || Instant::now() >= deadline {
             break (found, bytes);
         }
@@ -49,22 +66,67 @@ pub(super) async fn fetch(cx: &Context, request: FetchRequest) -> Reply {
         0 => None,
         _ => cx.broker.fetch_budget.clone().acquire_many_owned(bytes as u32).await.ok(),
     };
-    let mut read = join_all(found.into_iter().map(read)).await.into_iter();
-    let (mut response, mut used) = (FetchResponse::default(), 0);
+
+    let read = join_all(found.into_iter().map(read)).await;
+    let (response, places) = respond(cx, request, read);
+    match cx.reply(&response) {
+        Reply::Frame(frame) => {
+            let stored = stored_ranges(&response, places, frame.len(), cx.version());
+            Reply::Records(Answer { frame: frame.freeze(), stored, memory })
+        }
+        failed => failed,
+    }
+}
+
+/// Also returns the place of each partition's records.
+fn respond(cx: &Context, request: FetchRequest, read: Vec<Result<Read>>) -> (FetchResponse, Vec<Option<(File, u64)>>) {
+    let mut read = read.into_iter();
+    let mut response = FetchResponse::default();
+    let mut places = Vec::new();
+    let mut used = 0;
     for topic in request.topics {
         let partitions = topic.partitions.iter().zip(&mut read).map(|(asked, read)| {
             let data = PartitionData::default().with_partition_index(asked.partition).with_error_code(code_of(&read));
-            let (offsets, batches) = read.unwrap_or((-1..-1, Bytes::new()));
+            let Read { offsets, batches, place } =
+                read.unwrap_or(Read { offsets: -1..-1, batches: Bytes::new(), place: None });
             let limit = size(asked.partition_max_bytes).min(size(request.max_bytes).saturating_sub(used));
             let records = whole_batches(batches, limit, used == 0);
+
+            if !records.is_empty() {
+                METRICS.fetched(cx.broker.label(&topic.topic), records.len() as u64);
+            }
             used += records.len();
+            places.push(place);
+
             let data = data.with_high_watermark(offsets.end).with_last_stable_offset(offsets.end);
             data.with_log_start_offset(offsets.start).with_records(Some(records))
         });
         let partitions = partitions.collect();
         response.responses.push(FetchableTopicResponse::default().with_topic(topic.topic).with_partitions(partitions));
     }
-    cx.reply_in(cx.version(), &response, memory)
+    (response, places)
+}
+
+/// Finds the records in a frame of `end` bytes. In the versions that are served, they are the last field of a partition,
+/// as the partitions are of a topic, and the topics of the response.
+fn stored_ranges(
+    response: &FetchResponse,
+    mut places: Vec<Option<(File, u64)>>,
+    mut end: usize,
+    version: i16,
+) -> Vec<Stored> {
+    let mut stored = Vec::new();
+    for topic in response.responses.iter().rev() {
+        let topic_start = end - topic.compute_size(version).expect("it was encoded");
+        for partition in topic.partitions.iter().rev() {
+            let range = end - partition.records.as_ref().map_or(0, Bytes::len)..end;
+            stored.extend(places.pop().flatten().map(|(file, position)| Stored { range, file, position }));
+            end -= partition.compute_size(version).expect("it was encoded");
+        }
+        end = topic_start;
+    }
+    stored.reverse();
+    stored
 }
 
 /// One result for each partition of the request, and the means to wait for appends after them.
@@ -86,9 +148,10 @@ async fn locate(cx: &Context, request: &FetchRequest) -> (Vec<Result<Found>>, Ve
                 }
                 let slice =
                     partition.reader.locate(asked.fetch_offset, size(asked.partition_max_bytes).min(left)).await?;
+                let has_more = slice.as_ref().is_some_and(|slice| slice.is_cut || left == 0);
                 let slice = slice.filter(|_| left > 0);
                 left = left.saturating_sub(slice.as_ref().map_or(0, Slice::size));
-                Ok(Found { offsets: partition.reader.offsets(), slice })
+                Ok(Found { offsets: partition.reader.offsets(), slice, has_more })
             };
             all.push(found.await);
         }
@@ -101,9 +164,12 @@ async fn open<'a>(cx: &Context, topic: &'a Result<Arc<Topic>>, index: i32) -> Re
     Ok((topic, cx.broker.partition(topic, index).await?))
 }
 
-async fn read(found: Result<Found>) -> Result<(std::ops::Range<i64>, Bytes)> {
-    let Found { offsets, slice } = found?;
-    Ok((offsets, if let Some(slice) = slice { slice.read().await? } else { Bytes::new() }))
+async fn read(found: Result<Found>) -> Result<Read> {
+    let Found { offsets, slice, .. } = found?;
+    let Some(slice) = slice else { return Ok(Read { offsets, batches: Bytes::new(), place: None }) };
+
+    let batches = slice.read().await?;
+    Ok(Read { offsets, place: Some(slice.tail(batches.len())), batches })
 }
 
 /// The batches that fit into `limit`. The first one of a response is sent even if it does not.
@@ -145,10 +211,12 @@ pub(super) async fn list_offsets(cx: &Context, request: ListOffsetsRequest) -> L
 
 /// An offset and its timestamp; -1 for none.
 async fn find_offset(partition: &Partition, time_ms: i64) -> Result<(i64, i64)> {
+    let position = |record: Record| (record.offset, record.timestamp_ms);
     Ok(match time_ms {
         LATEST => (partition.reader.offsets().end, -1),
         EARLIEST => (partition.reader.offsets().start, -1),
+        MAX_TIMESTAMP => partition.reader.latest().await?.map_or((-1, -1), position),
         ..0 => return Err(Code::UnsupportedVersion.into()),
-        _ => partition.reader.first_at(time_ms).await?.map_or((-1, -1), |record| (record.offset, record.timestamp_ms)),
+        _ => partition.reader.first_at(time_ms).await?.map_or((-1, -1), position),
     })
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use kafka_protocol::messages::delete_groups_response::DeletableGroupResult;
 use kafka_protocol::messages::describe_groups_response::{DescribedGroup, DescribedGroupMember};
@@ -20,6 +21,7 @@ use super::{Context, NO_TRANSACTIONS, text};
 use crate::Code;
 use crate::error::{Error, Result};
 use crate::group::{Join, Joined, Sender, Slot, Stored};
+use crate::metrics::METRICS;
 use crate::topic::READ;
 
 /// A group that this gateway coordinates. The user must be allowed to read every topic for which it has offsets.
@@ -43,7 +45,7 @@ pub(super) async fn group(cx: &Context, name: &str) -> Result<Arc<Slot>> {
 /// After a failure of the cluster, clients look for the coordinator again.
 pub(super) fn code_of<T>(result: &Result<T>) -> i16 {
     match result {
-        Err(Error::Cluster(_)) => Code::CoordinatorNotAvailable.code(),
+        Err(Error::Cluster(_)) => METRICS.error(Code::CoordinatorNotAvailable),
         result => super::code_of(result),
     }
 }
@@ -56,7 +58,9 @@ pub(super) fn find_coordinator(cx: &Context, request: &FindCoordinatorRequest) -
     let response = FindCoordinatorResponse::default().with_node_id(BrokerId(-1)).with_error_message(None);
     match cx.broker.members().coordinator(&request.key) {
         _ if request.key_type != 0 => {
-            response.with_error_code(NO_TRANSACTIONS.0.code()).with_error_message(Some(NO_TRANSACTIONS.1.into()))
+            // Java shows the message only with a code that it does not expect. Others would retry such a code.
+            let code = if cx.peer.is_java.load(Ordering::Relaxed) { Code::InvalidRequest } else { NO_TRANSACTIONS.0 };
+            response.with_error_code(METRICS.error(code)).with_error_message(Some(NO_TRANSACTIONS.1.into()))
         }
         Some((id, member)) => {
             response.with_node_id(BrokerId(*id)).with_host(text(&member.host)).with_port(member.port.into())
@@ -74,7 +78,7 @@ pub(super) async fn join(cx: &Context, request: JoinGroupRequest) -> JoinGroupRe
     let join = Join {
         sender: sender(&request.member_id, &request.group_instance_id),
         client_id: client_id.into(),
-        host: format!("/{}", cx.peer),
+        host: format!("/{}", cx.peer.address),
         session_ms: request.session_timeout_ms,
         rebalance_ms: request.rebalance_timeout_ms,
         protocol_type: request.protocol_type.to_string(),

@@ -1,7 +1,10 @@
 //! Kafka's requests, translated into calls on topics, partitions and groups.
 
+mod answer;
+mod configs;
 mod fetch;
 mod groups;
+mod logs;
 mod offsets;
 mod produce;
 mod topics;
@@ -9,6 +12,7 @@ mod topics;
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::{BufMut, BytesMut};
@@ -16,29 +20,48 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use kafka_protocol::messages::api_versions_response::ApiVersion;
 use kafka_protocol::messages::{ApiVersionsResponse, RequestHeader, ResponseHeader};
-use kafka_protocol::protocol::{Encodable, HeaderVersion, StrBytes};
+use kafka_protocol::protocol::{Encodable, HeaderVersion, Message, StrBytes};
 use parking_lot::Mutex;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use weft_client::Caller;
 
+use self::answer::Answer;
+use self::produce::Unconfirmed;
+pub(crate) use self::produce::admit;
 use crate::Code;
 use crate::broker::Broker;
 use crate::error::{Error, Result};
-use crate::topic::{Topic, Topics};
-use crate::wire::{self, API_VERSIONS, Body};
+use crate::metrics::METRICS;
+use crate::topic::{Alteration, Topic, Topics};
+use crate::wire::{self, API_VERSIONS, Admin, Body, Request};
 
 /// How long a connection relies on a right that it had.
 const RIGHTS_TTL: Duration = Duration::from_secs(2);
-const NO_TRANSACTIONS: (Code, &str) = (Code::TransactionalIdAuthorizationFailed, "Weft does not support transactions");
+const NO_TRANSACTIONS: (Code, &str) = (
+    Code::TransactionalIdAuthorizationFailed,
+    "Weft does not support transactions: use an idempotent producer without transactional.id, and at-least-once processing",
+);
 
-/// When the user of a connection last had a right on a topic.
-pub(crate) type Rights = Mutex<HashMap<(String, u8), Instant>>;
+/// What the requests of one connection share.
+pub(crate) struct Peer {
+    address: IpAddr,
+    /// When its user last had a right on a topic.
+    rights: Mutex<HashMap<(String, u8), Instant>>,
+    unconfirmed: Mutex<Unconfirmed>,
+    /// Whether it has said that it is Kafka's own client.
+    pub(crate) is_java: AtomicBool,
+}
+
+impl Peer {
+    pub(crate) fn new(address: IpAddr) -> Peer {
+        Peer { address, rights: Mutex::default(), unconfirmed: Mutex::default(), is_java: false.into() }
+    }
+}
 
 /// What to do when a request's turn comes.
 pub(crate) enum Reply {
-    /// Send this, and then return its share of the memory.
-    Frame(BytesMut, Option<OwnedSemaphorePermit>),
+    Frame(BytesMut),
+    Records(Answer),
     Nothing,
     Close(String),
 }
@@ -48,16 +71,27 @@ pub(crate) struct Context {
     pub(crate) broker: Arc<Broker>,
     /// `None` without a login, which only a cluster without users allows.
     pub(crate) user: Option<Caller>,
-    pub(crate) rights: Arc<Rights>,
-    pub(crate) peer: IpAddr,
+    pub(crate) peer: Arc<Peer>,
     pub(crate) header: RequestHeader,
 }
 
 /// Does the part of a request that must precede the next one's. The rest happens when the future is polled.
-pub(crate) async fn begin(cx: Context, body: Body) -> BoxFuture<'static, Reply> {
-    match body {
-        Body::Produce(request) => produce::begin(cx, request).await.boxed(),
-        body => async move { answer(&cx, body).await }.boxed(),
+pub(crate) async fn begin(cx: Context, request: Request) -> BoxFuture<'static, Reply> {
+    match request {
+        Request::Basic(Body::Produce(request)) => produce::begin(cx, request).await.boxed(),
+        Request::Basic(body) => async move { answer(&cx, body).await }.boxed(),
+        Request::Admin(request) => async move { administer(&cx, request).await }.boxed(),
+    }
+}
+
+async fn administer(cx: &Context, request: Admin) -> Reply {
+    match request {
+        Admin::CreatePartitions(request) => cx.reply(&topics::grow(cx, request).await),
+        Admin::AlterConfigs(request) => cx.reply(&configs::replace(cx, request).await),
+        Admin::IncrementalAlterConfigs(request) => cx.reply(&configs::change(cx, request).await),
+        Admin::DeleteRecords(request) => cx.reply(&logs::delete_records(cx, request).await),
+        Admin::OffsetDelete(request) => cx.reply(&offsets::delete(cx, request).await),
+        Admin::DescribeLogDirs(request) => cx.reply(&logs::describe_dirs(cx, request).await),
     }
 }
 
@@ -69,7 +103,10 @@ async fn answer(cx: &Context, body: Body) -> Reply {
         Body::Metadata(request) => topics::metadata(cx, request).await,
         Body::CreateTopics(request) => cx.reply(&topics::create(cx, request).await),
         Body::DeleteTopics(request) => cx.reply(&topics::delete(cx, request).await),
-        Body::DescribeConfigs(request) => cx.reply(&topics::describe_configs(cx, request).await),
+        Body::DescribeConfigs(request) => match configs::describe(cx, request).await {
+            response if cx.version() == 0 => cx.reply_with(&wire::describe_configs_v0(&response)),
+            response => cx.reply(&response),
+        },
         Body::FindCoordinator(request) => cx.reply(&groups::find_coordinator(cx, &request)),
         Body::JoinGroup(request) => cx.reply(&groups::join(cx, request).await),
         Body::SyncGroup(request) => cx.reply(&groups::sync(cx, request).await),
@@ -94,7 +131,7 @@ pub(crate) fn versions(cx: &Context) -> Reply {
     let response = ApiVersionsResponse::default().with_api_keys(keys.collect());
     match API_VERSIONS.contains(&cx.version()) {
         true => cx.reply(&response),
-        false => cx.reply_in(0, &response.with_error_code(Code::UnsupportedVersion.code()), None),
+        false => cx.reply_in(0, &response.with_error_code(Code::UnsupportedVersion.code())),
     }
 }
 
@@ -103,28 +140,37 @@ impl Context {
         self.header.request_api_version
     }
 
-    pub(crate) fn reply(&self, response: &(impl Encodable + HeaderVersion)) -> Reply {
-        self.reply_in(self.version(), response, None)
+    pub(crate) fn reply<R: Encodable + HeaderVersion + Message>(&self, response: &R) -> Reply {
+        self.reply_in(self.version().max(R::VERSIONS.min), response)
     }
 
-    fn reply_in<R: Encodable + HeaderVersion>(
-        &self,
-        version: i16,
-        response: &R,
-        memory: Option<OwnedSemaphorePermit>,
-    ) -> Reply {
+    fn reply_in<R: Encodable + HeaderVersion>(&self, version: i16, response: &R) -> Reply {
         let header = ResponseHeader::default().with_correlation_id(self.header.correlation_id);
+        let extra = wire::extra_prefix(self.header.request_api_key, self.version());
         let frame = response.compute_size(version).and_then(|size| {
             let len = header.compute_size(R::header_version(version))? + size;
             let mut frame = BytesMut::with_capacity(4 + len);
-            frame.put_u32(len as u32);
+            frame.put_u32((len - extra) as u32);
             header.encode(&mut frame, R::header_version(version))?;
-            response.encode(&mut frame, version).map(|()| frame)
+
+            let body = frame.len();
+            response.encode(&mut frame, version)?;
+            if extra > 0 {
+                frame.copy_within(body + extra.., body);
+                frame.truncate(frame.len() - extra);
+            }
+            Ok(frame)
         });
-        frame.map_or_else(
-            |error| Reply::Close(format!("encode a response: {error}")),
-            |frame| Reply::Frame(frame, memory),
-        )
+        frame.map_or_else(|error| Reply::Close(format!("encode a response: {error}")), Reply::Frame)
+    }
+
+    /// For a body of a version without tagged fields.
+    fn reply_with(&self, body: &[u8]) -> Reply {
+        let mut frame = BytesMut::new();
+        frame.put_u32(4 + body.len() as u32);
+        frame.put_i32(self.header.correlation_id);
+        frame.put_slice(body);
+        Reply::Frame(frame)
     }
 
     /// The topics as the user sees them.
@@ -134,6 +180,15 @@ impl Context {
         topics
     }
 
+    async fn alter(&self, name: &str, validate_only: bool, alteration: &Alteration<'_>) -> Result<()> {
+        let altered = match validate_only {
+            true => self.topics().check_alteration(name, alteration).await.map(drop),
+            false => self.topics().alter(name, alteration).await.map(drop),
+        };
+        self.broker.forget(name);
+        altered
+    }
+
     /// A topic on whose directory the user has the rights in `mask`.
     async fn topic(&self, name: &str, mask: u8) -> Result<Arc<Topic>> {
         let topic = self.broker.topic(name).await?;
@@ -141,16 +196,16 @@ impl Context {
             topic.check_writable()?;
         }
         let (key, now) = ((name.to_string(), mask), Instant::now());
-        if self.user.is_some() && self.rights.lock().get(&key).is_none_or(|checked| now - *checked >= RIGHTS_TTL) {
+        if self.user.is_some() && self.peer.rights.lock().get(&key).is_none_or(|checked| now - *checked >= RIGHTS_TTL) {
             self.topics().check_access(name, mask).await?;
-            self.rights.lock().insert(key, now);
+            self.peer.rights.lock().insert(key, now);
         }
         Ok(topic)
     }
 }
 
 fn code_of<T>(result: &Result<T>) -> i16 {
-    result.as_ref().err().map_or(0, |error| error.code().code())
+    result.as_ref().err().map_or(0, |error| METRICS.error(error.code()))
 }
 
 fn message_of<T>(result: &Result<T>) -> Option<StrBytes> {

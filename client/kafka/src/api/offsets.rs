@@ -3,8 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kafka_protocol::messages::offset_commit_response::{OffsetCommitResponsePartition, OffsetCommitResponseTopic};
+use kafka_protocol::messages::offset_delete_response::{OffsetDeleteResponsePartition, OffsetDeleteResponseTopic};
 use kafka_protocol::messages::offset_fetch_response::{OffsetFetchResponsePartition, OffsetFetchResponseTopic};
-use kafka_protocol::messages::{OffsetCommitRequest, OffsetCommitResponse, OffsetFetchRequest, OffsetFetchResponse};
+use kafka_protocol::messages::{
+    OffsetCommitRequest, OffsetCommitResponse, OffsetDeleteRequest, OffsetDeleteResponse, OffsetFetchRequest,
+    OffsetFetchResponse,
+};
 
 use super::groups::{code_of, group, sender};
 use super::{Context, text};
@@ -69,6 +73,35 @@ pub(super) async fn fetch(cx: &Context, request: OffsetFetchRequest) -> OffsetFe
         OffsetFetchResponseTopic::default().with_partitions(partitions.collect()).with_name(text(&topic).into())
     });
     OffsetFetchResponse::default().with_topics(topics.collect()).with_error_code(code)
+}
+
+pub(super) async fn delete(cx: &Context, request: OffsetDeleteRequest) -> OffsetDeleteResponse {
+    let mut unwanted = Vec::new();
+    let mut checked = Vec::new();
+    for asked in &request.topics {
+        let topic = cx.topic(&asked.name, READ).await;
+        let check = |index| topic.clone().and_then(|topic| topic.check_partition(index));
+        let partitions: Vec<_> =
+            asked.partitions.iter().map(|each| (each.partition_index, check(each.partition_index))).collect();
+        unwanted.extend(
+            partitions.iter().filter(|(_, valid)| valid.is_ok()).map(|(index, _)| (asked.name.as_str(), *index)),
+        );
+        checked.push((asked.name.clone(), partitions));
+    }
+
+    let in_use = async { group(cx, &request.group_id).await?.delete_offsets(&unwanted).await }.await;
+    let response = OffsetDeleteResponse::default().with_error_code(code_of(&in_use));
+    let Ok(in_use) = in_use else { return response };
+
+    let topics = checked.into_iter().map(|(name, partitions)| {
+        let unused = if in_use.contains(name.as_str()) { Err(Code::GroupSubscribedToTopic.into()) } else { Ok(()) };
+        let partitions = partitions.into_iter().map(|(index, valid)| {
+            let partition = OffsetDeleteResponsePartition::default().with_partition_index(index);
+            partition.with_error_code(super::code_of(&valid.and(unused.clone())))
+        });
+        OffsetDeleteResponseTopic::default().with_partitions(partitions.collect()).with_name(name)
+    });
+    response.with_topics(topics.collect())
 }
 
 /// A group's offsets, without those of deleted topics.

@@ -1,60 +1,63 @@
-//! Metadata, and the creation, deletion and configuration of topics.
+//! Metadata, and the creation, growth and deletion of topics.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::{StreamExt, stream};
+use kafka_protocol::messages::create_partitions_response::CreatePartitionsTopicResult;
 use kafka_protocol::messages::create_topics_request::CreatableTopic;
-use kafka_protocol::messages::create_topics_response::CreatableTopicResult;
+use kafka_protocol::messages::create_topics_response::{CreatableTopicConfigs, CreatableTopicResult};
 use kafka_protocol::messages::delete_topics_response::DeletableTopicResult;
-use kafka_protocol::messages::describe_configs_response::{DescribeConfigsResourceResult, DescribeConfigsResult};
 use kafka_protocol::messages::metadata_response::{
     MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic,
 };
 use kafka_protocol::messages::{
-    BrokerId, CreateTopicsRequest, CreateTopicsResponse, DeleteTopicsRequest, DeleteTopicsResponse,
-    DescribeConfigsRequest, DescribeConfigsResponse, MetadataRequest, MetadataResponse,
+    BrokerId, CreatePartitionsRequest, CreatePartitionsResponse, CreateTopicsRequest, CreateTopicsResponse,
+    DeleteTopicsRequest, DeleteTopicsResponse, MetadataRequest, MetadataResponse, TopicName,
 };
+use uuid::Uuid;
 
-use super::{Context, Reply, code_of, message_of, text};
+use super::{Context, Reply, code_of, configs, message_of, text};
 use crate::Code;
-use crate::batch::MAX_BATCH_BYTES;
 use crate::error::{Error, Result};
-use crate::topic::{CONCURRENCY, Config, READ, Topic, WRITE, check_name};
-
-const TOPIC_RESOURCE: i8 = 2;
-const BROKER_RESOURCE: i8 = 4;
-const TOPIC_SOURCE: i8 = 1;
-/// Settings that have one possible value.
-const FIXED: [(&str, &str); 3] =
-    [("cleanup.policy", "delete"), ("compression.type", "producer"), ("message.timestamp.type", "CreateTime")];
+use crate::membership::Members;
+use crate::settings::Settings;
+use crate::topic::{CONCURRENCY, Config, READ, Topic, WRITE, check_name, name_hash};
 
 pub(super) async fn metadata(cx: &Context, request: MetadataRequest) -> Reply {
     let named = request.topics.filter(|topics| !topics.is_empty() || cx.version() > 0);
-    let (all, create) = (named.is_none(), named.is_some() && request.allow_auto_topic_creation);
-    let names: BTreeSet<String> = match named {
-        Some(topics) => topics.into_iter().map(|topic| topic.name.unwrap_or_default().to_string()).collect(),
-        None => match cx.broker.topics.names().await {
-            Ok(names) => names.into_iter().collect(),
-            Err(error) => return Reply::Close(format!("list the topics: {error}")),
-        },
+    let all = named.is_none();
+    let create = !all && request.allow_auto_topic_creation;
+    let (by_id, by_name): (Vec<_>, Vec<_>) = named.into_iter().flatten().partition(|topic| !topic.topic_id.is_nil());
+
+    let existing = match all || !by_id.is_empty() {
+        true => cx.broker.topics.names().await,
+        false => Ok(Vec::new()),
     };
+    let existing = match existing {
+        Ok(names) => names,
+        Err(error) => return Reply::Close(format!("list the topics: {error}")),
+    };
+    let names: BTreeSet<String> = match all {
+        true => existing.iter().cloned().collect(),
+        false => by_name.into_iter().map(|topic| topic.name.unwrap_or_default().to_string()).collect(),
+    };
+
     let find = |name: String| async move { (visible(cx, &name, create).await, name) };
     let topics: Vec<_> = stream::iter(names).map(find).buffered(CONCURRENCY).collect().await;
-    let (members, mut response) = (cx.broker.latest_members().await, MetadataResponse::default());
+    let members = cx.broker.latest_members().await;
+    let mut response = MetadataResponse::default();
     for (topic, name) in topics.into_iter().filter(|(topic, _)| topic.is_ok() || !all) {
-        let partitions = (0..topic.as_ref().map_or(0, |topic| topic.config.partitions)).map(|index| {
-            let leader = BrokerId(members.leader(&name, index).map_or(-1, |(id, _)| *id));
-            let partition = MetadataResponsePartition::default().with_partition_index(index).with_leader_id(leader);
-            partition.with_replica_nodes(vec![leader]).with_isr_nodes(vec![leader])
-        });
-        let code = match topic.as_ref().map_err(Error::code) {
-            Err(Code::NotLeaderOrFollower | Code::RequestTimedOut) => Code::LeaderNotAvailable.code(),
-            _ => code_of(&topic),
-        };
-        let topic = MetadataResponseTopic::default().with_error_code(code).with_partitions(partitions.collect());
-        response.topics.push(topic.with_name(Some(text(name).into())));
+        response.topics.push(describe(&topic, &members).with_name(Some(text(name).into())));
     }
+    for id in BTreeSet::from_iter(by_id.iter().map(|topic| topic.topic_id)) {
+        let topic = with_id(cx, &existing, id).await;
+        let name = topic.as_ref().map(|topic| text(&topic.name).into()).ok();
+        // Only from version 12 on may the name be null.
+        let name = name.or((cx.version() < 12).then(TopicName::default));
+        response.topics.push(describe(&topic, &members).with_topic_id(id).with_name(name));
+    }
+
     for (id, member) in &members.0 {
         let broker = MetadataResponseBroker::default().with_node_id(BrokerId(*id));
         response.brokers.push(broker.with_host(text(&member.host)).with_port(member.port.into()));
@@ -62,8 +65,26 @@ pub(super) async fn metadata(cx: &Context, request: MetadataRequest) -> Reply {
     cx.reply(&response.with_cluster_id(Some(text(&cx.broker.cluster_id))).with_controller_id(BrokerId(cx.broker.id)))
 }
 
+fn describe(topic: &Result<Arc<Topic>>, members: &Members) -> MetadataResponseTopic {
+    let described = MetadataResponseTopic::default();
+    let topic = match topic {
+        Ok(topic) => topic,
+        Err(error) if matches!(error.code(), Code::NotLeaderOrFollower | Code::RequestTimedOut) => {
+            return described.with_error_code(code_of::<()>(&Err(Code::LeaderNotAvailable.into())));
+        }
+        Err(_) => return described.with_error_code(code_of(topic)),
+    };
+
+    let partitions = (0..topic.config.partitions).map(|index| {
+        let leader = BrokerId(members.leader(&topic.name, index).map_or(-1, |(id, _)| *id));
+        let partition = MetadataResponsePartition::default().with_partition_index(index).with_leader_id(leader);
+        partition.with_replica_nodes(vec![leader]).with_isr_nodes(vec![leader])
+    });
+    described.with_topic_id(topic.uuid()).with_partitions(partitions.collect())
+}
+
 /// A topic that the user may read or write. With `create`, a missing one is created if the user may do that.
-async fn visible(cx: &Context, name: &str, create: bool) -> Result<Arc<Topic>> {
+pub(super) async fn visible(cx: &Context, name: &str, create: bool) -> Result<Arc<Topic>> {
     match cx.topic(name, READ).await {
         Err(denied) if denied.code() == Code::TopicAuthorizationFailed => cx.topic(name, WRITE).await.or(Err(denied)),
         Err(error) if error.code() == Code::UnknownTopicOrPartition && create => {
@@ -75,98 +96,93 @@ async fn visible(cx: &Context, name: &str, create: bool) -> Result<Arc<Topic>> {
     }
 }
 
+async fn with_id(cx: &Context, names: &[String], id: Uuid) -> Result<Arc<Topic>> {
+    let name = names.iter().find(|name| name_hash(name) == id.as_u64_pair().0).ok_or(Code::UnknownTopicId)?;
+    cx.broker.forget(name);
+    match visible(cx, name, false).await {
+        Ok(topic) if topic.uuid() == id => Ok(topic),
+        Err(error @ Error::Cluster(_)) => Err(error),
+        _ => Err(Code::UnknownTopicId.into()),
+    }
+}
+
 pub(super) async fn create(cx: &Context, request: CreateTopicsRequest) -> CreateTopicsResponse {
     let mut response = CreateTopicsResponse::default();
     for asked in request.topics {
-        let create = async {
-            let config = check_name(&asked.name).and_then(|()| config_of(&asked))?;
-            match request.validate_only {
-                false => cx.topics().create(&asked.name, config).await.map(drop),
-                true if cx.broker.topics.open(&asked.name).await.is_ok() => Err(Code::TopicAlreadyExists.into()),
-                true => Ok(()),
-            }
-        };
-        let created = create.await;
+        let created = create_one(cx, &asked, request.validate_only).await;
         cx.broker.forget(&asked.name);
+
         let result = CreatableTopicResult::default().with_name(asked.name).with_error_code(code_of(&created));
-        response.topics.push(result.with_error_message(message_of(&created)));
+        let result = result.with_error_message(message_of(&created));
+        response.topics.push(match created {
+            Ok((settings, id)) => with_settings(result, &settings).with_topic_id(id),
+            Err(_) => result,
+        });
     }
     response
 }
 
 /// The replication factor and the placement are the volume's, whatever is asked.
-fn config_of(asked: &CreatableTopic) -> Result<Config> {
-    let (mut retention_ms, mut retention_bytes, mut segment_bytes) = (None, None, None);
-    for setting in &asked.configs {
-        let (name, Some(value)) = (setting.name.as_str(), setting.value.as_deref().map(str::trim)) else { continue };
-        let invalid = |why: &str| Error::new(Code::InvalidConfig, format!("{name}={value}: {why}"));
-        let limit = || match value.parse::<i64>() {
-            Ok(number @ -1..) => Ok(u64::try_from(number).ok()),
-            _ => Err(invalid("expected a whole number, or -1 for no limit")),
-        };
-        match name {
-            "retention.ms" => retention_ms = limit()?,
-            "retention.bytes" => retention_bytes = limit()?,
-            "segment.bytes" => segment_bytes = limit()?,
-            "min.insync.replicas" => {}
-            "max.message.bytes" if limit()?.is_some_and(|bytes| bytes <= MAX_BATCH_BYTES as u64) => {}
-            _ if FIXED.contains(&(name, value)) => {}
-            "cleanup.policy" => return Err(invalid("Weft does not support compacted topics")),
-            _ => return Err(invalid("not supported; a topic has retention.ms, retention.bytes and segment.bytes")),
-        }
-    }
+async fn create_one(cx: &Context, asked: &CreatableTopic, validate_only: bool) -> Result<(Settings, Uuid)> {
+    check_name(&asked.name)?;
     if asked.replication_factor == 0 || asked.replication_factor < -1 {
         return Err(Code::InvalidReplicationFactor.into());
     }
+
     let partitions =
         if asked.num_partitions == -1 { asked.assignments.len().max(1) as i32 } else { asked.num_partitions };
-    let mut config = Config::new(partitions, retention_ms, retention_bytes);
-    config.segment_bytes = segment_bytes.unwrap_or(config.segment_bytes);
-    config.check().map(|()| config)
+    let given = configs::given(asked.configs.iter().map(|setting| (&setting.name, &setting.value)));
+    let settings = Settings::new(partitions, given)?;
+
+    match validate_only {
+        false => cx.topics().create_with(&asked.name, &settings).await.map(|topic| (settings, topic.uuid())),
+        true if cx.broker.topics.open(&asked.name).await.is_ok() => Err(Code::TopicAlreadyExists.into()),
+        true => Ok((settings, Uuid::nil())),
+    }
+}
+
+fn with_settings(result: CreatableTopicResult, settings: &Settings) -> CreatableTopicResult {
+    let configs = configs::described(settings).map(|(name, value, source)| {
+        CreatableTopicConfigs::default().with_name(text(name)).with_value(Some(text(value))).with_config_source(source)
+    });
+    let result = result.with_num_partitions(settings.config().partitions).with_replication_factor(1);
+    result.with_configs(Some(configs.collect()))
+}
+
+pub(super) async fn grow(cx: &Context, request: CreatePartitionsRequest) -> CreatePartitionsResponse {
+    let mut response = CreatePartitionsResponse::default();
+    for asked in request.topics {
+        let more = |old: &Settings| match old.config().partitions {
+            count if count == asked.count => {
+                Err(Error::new(Code::InvalidPartitions, format!("the topic already has {count} partitions")))
+            }
+            _ => Settings::new(asked.count, old.given().clone()),
+        };
+        let grown = cx.alter(&asked.name, request.validate_only, &more).await;
+
+        let result = CreatePartitionsTopicResult::default().with_name(asked.name).with_error_code(code_of(&grown));
+        response.results.push(result.with_error_message(message_of(&grown)));
+    }
+    response
 }
 
 pub(super) async fn delete(cx: &Context, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
+    let by_name = request.topic_names.into_iter().map(|name| (Some(name), Uuid::nil()));
     let mut response = DeleteTopicsResponse::default();
-    for name in request.topic_names {
-        let deleted = cx.topics().delete(&name).await;
-        cx.broker.forget(&name);
-        response
-            .responses
-            .push(DeletableTopicResult::default().with_name(Some(name)).with_error_code(code_of(&deleted)));
-    }
-    response
-}
-
-pub(super) async fn describe_configs(cx: &Context, request: DescribeConfigsRequest) -> DescribeConfigsResponse {
-    let mut response = DescribeConfigsResponse::default();
-    for asked in request.resources {
-        let settings = match asked.resource_type {
-            TOPIC_RESOURCE => visible(cx, &asked.resource_name, false).await.map(|topic| settings_of(&topic.config)),
-            BROKER_RESOURCE => Ok(vec![("message.max.bytes", MAX_BATCH_BYTES.to_string())]),
-            _ => Err(Code::InvalidRequest.into()),
+    for (name, id) in by_name.chain(request.topics.into_iter().map(|topic| (topic.name, topic.topic_id))) {
+        let delete = async {
+            let name = match &name {
+                Some(name) => name.to_string(),
+                None => with_id(cx, &cx.broker.topics.names().await?, id).await?.name.clone(),
+            };
+            let deleted = cx.topics().delete(&name).await;
+            cx.broker.forget(&name);
+            deleted
         };
-        let keys = asked.configuration_keys.unwrap_or_default();
-        let wanted =
-            settings.iter().flatten().filter(|(name, _)| keys.is_empty() || keys.iter().any(|key| key == *name));
-        let configs = wanted.map(|(name, value)| {
-            let setting = DescribeConfigsResourceResult::default().with_name(text(name)).with_value(Some(text(value)));
-            setting.with_read_only(true).with_config_source(TOPIC_SOURCE)
-        });
-        let result =
-            DescribeConfigsResult::default().with_configs(configs.collect()).with_resource_type(asked.resource_type);
-        let result = result.with_resource_name(asked.resource_name).with_error_code(code_of(&settings));
-        response.results.push(result.with_error_message(message_of(&settings)));
+        let deleted = delete.await;
+
+        let result = DeletableTopicResult::default().with_name(name).with_topic_id(id);
+        response.responses.push(result.with_error_code(code_of(&deleted)).with_error_message(message_of(&deleted)));
     }
     response
-}
-
-fn settings_of(config: &Config) -> Vec<(&'static str, String)> {
-    let limits = [
-        ("retention.ms", config.retention_ms),
-        ("retention.bytes", config.retention_bytes),
-        ("segment.bytes", Some(config.segment_bytes)),
-        ("max.message.bytes", Some(MAX_BATCH_BYTES as u64)),
-    ];
-    let limits = limits.into_iter().map(|(name, limit)| (name, limit.map_or("-1".into(), |limit| limit.to_string())));
-    limits.chain(FIXED.map(|(name, value)| (name, value.into()))).collect()
 }

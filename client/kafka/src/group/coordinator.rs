@@ -3,7 +3,7 @@
 //! Invariant: a group's file is replaced only if it is as this gateway last saw it. Two gateways that both take
 //! themselves for the coordinator therefore lose no commit: the one that is behind drops the group and reads it again.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -160,6 +160,21 @@ impl Slot {
         self.save(&mut revision, offsets).await
     }
 
+    /// Forgets the offsets of these partitions, except in the topics that members consume. Returns those topics.
+    pub(crate) async fn delete_offsets(&self, partitions: &[(&str, i32)]) -> Result<BTreeSet<String>> {
+        let mut revision = self.revision.lock().await;
+        revision.ok_or(Code::GroupIdNotFound)?;
+        let in_use = self.with(|group, _| group.subscribed_topics().ok_or(Code::NonEmptyGroup))?;
+
+        let mut offsets = self.stored.lock().offsets.clone();
+        for (topic, index) in partitions.iter().filter(|(topic, _)| !in_use.contains(*topic)) {
+            offsets.get_mut(*topic).map(|(_, committed)| committed.remove(index));
+        }
+        offsets.retain(|_, (_, committed)| !committed.is_empty());
+
+        self.save(&mut revision, offsets).await.map(|()| in_use)
+    }
+
     /// Stores the members if they have changed, so that a change of coordinator needs no rebalance.
     pub(crate) async fn save_members(&self) {
         if self.stored.lock().group.dirty {
@@ -187,8 +202,13 @@ impl Slot {
             Ok(group.clone())
         })?;
         let stored = Stored { group, offsets, home: home(&self.dir) };
-        match self.dir.write_json(&self.file, revision.map_or(Expect::Absent, Expect::Entry), &stored).await {
+        match self.dir.write_vital(&self.file, revision.map_or(Expect::Absent, Expect::Entry), &stored).await {
             Ok(written) => (*revision, self.stored.lock().offsets) = (Some(written), stored.offsets),
+            // Nothing has changed, and the members can go on reading.
+            Err(error) if error.is_full() => {
+                tracing::warn!(file = self.file, %error, "a group has no room for its offsets");
+                return Err(Code::KafkaStorageError.into());
+            }
             Err(error) => {
                 tracing::warn!(file = self.file, %error, "failed to store a group");
                 return Err(self.drop_group());

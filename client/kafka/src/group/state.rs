@@ -1,11 +1,11 @@
 //! The classic rebalance protocol of one group. Pure: the caller supplies the time, in milliseconds, and new ids.
 //!
-//! A rebalance waits for all members to join, begins a generation, and then waits for the leader's assignment. The
-//! gateway never looks inside subscriptions or assignments, so eager and cooperative members are the same to it.
+//! A rebalance waits for all members to join, begins a generation, and then waits for the leader's assignment. It
+//! never looks inside subscriptions or assignments, so eager and cooperative members are the same to it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use serde::{Deserialize, Serialize};
 
 use super::stored::Blob;
@@ -227,6 +227,20 @@ impl Group {
             }
             self.enter(if self.members.is_empty() { Phase::Empty } else { Phase::CompletingRebalance }, now);
         }
+    }
+
+    /// The topics that the members consume. `None` if they are not consumers.
+    pub(super) fn subscribed_topics(&self) -> Option<BTreeSet<String>> {
+        let mut topics = BTreeSet::new();
+        for (_, subscription) in self.members.values().flat_map(|member| &member.protocols) {
+            // A version, and then an array of names.
+            let mut rest = subscription.0.get(2..).filter(|_| self.protocol_type == "consumer")?;
+            for _ in 0..rest.try_get_i32().ok()? {
+                let len = rest.try_get_u16().ok()?;
+                topics.insert(String::from_utf8_lossy(rest.split_off(..len.into())?).into_owned());
+            }
+        }
+        Some(topics)
     }
 
     pub(super) fn is_idle(&self) -> bool {

@@ -8,34 +8,42 @@ use crate::batch::{Batch, MAX_BATCH_BYTES};
 
 /// A span ends with the first batch that takes it to this size.
 const SPAN_BYTES: u64 = 64 << 10;
+/// The highest timestamp of a batch whose producer left it out, as Weft 0.2 stored it.
+pub(super) const UNKNOWN_TIME: i64 = -1;
 
 /// Divides a prefix of a segment into spans of whole batches.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Index {
     pub(super) size: u64,
     pub(super) next_offset: i64,
+    /// The offsets whose records compaction has removed.
+    #[serde(default)]
+    pub(super) removed: i64,
     spans: Vec<Span>,
 }
 
-/// The first offset, the position in the file, and the highest timestamp.
+/// The first offset, the position in the file, and the highest timestamp or [`UNKNOWN_TIME`].
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Span(i64, u64, i64);
 
 impl Index {
     pub(super) fn empty(base_offset: i64) -> Index {
-        Index { size: 0, next_offset: base_offset, spans: Vec::new() }
+        Index { size: 0, next_offset: base_offset, removed: 0, spans: Vec::new() }
     }
 
     /// Adds the batch that follows.
     pub(super) fn push(&mut self, batch: &Batch) {
+        let highest = if batch.count == 0 { i64::MIN } else { batch.max_timestamp };
         match self.spans.last_mut() {
             Some(Span(_, position, time)) if self.size - *position < SPAN_BYTES => {
-                *time = batch.max_timestamp.max(*time)
+                *time = if [highest, *time].contains(&UNKNOWN_TIME) { UNKNOWN_TIME } else { highest.max(*time) }
             }
-            _ => self.spans.push(Span(self.next_offset, self.size, batch.max_timestamp)),
+            _ => self.spans.push(Span(self.next_offset, self.size, highest)),
         }
+
         self.size += batch.bytes().len() as u64;
-        self.next_offset = self.next_offset.saturating_add(batch.count.into());
+        self.next_offset = self.next_offset.saturating_add(batch.width());
+        self.removed += batch.width() - i64::from(batch.count);
     }
 
     /// Whether an index that was read from a file can belong to this segment.
@@ -58,13 +66,25 @@ impl Index {
         Some(start..end)
     }
 
-    /// The first offset of the first span that has a timestamp of at least `time_ms`.
-    pub(super) fn first_at(&self, time_ms: i64) -> Option<i64> {
-        self.spans.iter().find(|span| span.2 >= time_ms).map(|span| span.0)
+    /// The first offset of each span that may have a timestamp of at least `time_ms`.
+    pub(super) fn spans_at(&self, time_ms: i64) -> Vec<i64> {
+        self.spans.iter().filter(|span| span.latest() >= time_ms).map(|span| span.0).collect()
     }
 
+    /// No record is later than this.
     pub(super) fn max_timestamp(&self) -> i64 {
-        self.spans.iter().map(|span| span.2).max().unwrap_or(i64::MIN)
+        self.spans.iter().map(Span::latest).max().unwrap_or(i64::MIN)
+    }
+
+    /// The bound on the timestamps of each span, and its first offset.
+    pub(super) fn bounds(&self) -> Vec<(i64, i64)> {
+        self.spans.iter().map(|span| (span.latest(), span.0)).collect()
+    }
+}
+
+impl Span {
+    fn latest(&self) -> i64 {
+        if self.2 == UNKNOWN_TIME { i64::MAX } else { self.2 }
     }
 }
 
@@ -91,7 +111,7 @@ mod tests {
                 prop_assert!(starts[..=nth].contains(&range.start) && starts[nth + 1..].contains(&range.end));
                 prop_assert!(range.end - range.start <= max.max(SPAN_BYTES + 50_100));
                 let first = batches.iter().position(|(_, other)| other >= time).unwrap();
-                prop_assert!(index.range(index.first_at(*time).unwrap(), 0).unwrap().contains(&starts[first]));
+                prop_assert!(index.range(index.spans_at(*time)[0], 0).unwrap().contains(&starts[first]));
             }
         }
     }

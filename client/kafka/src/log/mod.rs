@@ -3,13 +3,18 @@
 //! Invariants:
 //! - Only the holder of the lock on the file `lock` writes, and its client never opens a second session.
 //! - A batch is acknowledged and served only when it is durable. A whole batch that another client could read stays.
+//! - The batches stand for all offsets without a gap, also after compaction.
 //! - A checkpoint describes a durable prefix of its segment, so recovery scans only what follows it.
 
+mod compaction;
 mod index;
+mod marks;
 mod producers;
 mod reader;
+mod retention;
 mod segment;
 mod writer;
 
+pub use compaction::{Change, Compactor, Install};
 pub use reader::{Reader, Slice};
 pub use writer::Writer;

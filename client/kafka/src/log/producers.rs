@@ -15,7 +15,7 @@ const MAX_PRODUCERS: usize = 1000;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Producers {
     known: BTreeMap<i64, Producer>,
-    /// Whether a producer was ever forgotten, so that an unknown one may be in the middle of its sequence.
+    /// Whether a producer was ever forgotten. Only Weft 0.2 reads it.
     evicted: bool,
     /// After a rollback, the producers that have appended since. Any other may be ahead of the log.
     #[serde(skip)]
@@ -37,7 +37,10 @@ impl Producers {
     pub(super) fn check(&self, batch: &Batch) -> Result<Option<i64>, Code> {
         let Some(sequence) = batch.sequence else { return Ok(None) };
         let expected = match self.known.get(&sequence.producer) {
-            None if self.evicted => sequence.first,
+            // The batch before it may have failed, and must come first. The code makes the producer send both again.
+            None if batch.follows_unconfirmed => return Err(Code::NotLeaderOrFollower),
+            // Its earlier batches may be in a deleted topic of this name, or it was forgotten.
+            None => sequence.first,
             Some(known) if sequence.epoch < known.epoch => return Err(Code::InvalidProducerEpoch),
             Some(known) if sequence.epoch == known.epoch => {
                 if let Some(repeat) = known.recent.iter().find(|old| (old.0, old.1) == (sequence.first, batch.count)) {
@@ -46,7 +49,7 @@ impl Producers {
                 // Sequence numbers wrap around to 0.
                 known.recent.back().map_or(0, |last| last.0.wrapping_add(last.1) & i32::MAX)
             }
-            None | Some(_) => 0,
+            Some(_) => 0,
         };
         let may_be_ahead = self.caught_up.as_ref().is_some_and(|all| !all.contains(&sequence.producer));
         if sequence.first == expected || may_be_ahead && sequence.first > expected {
@@ -98,7 +101,6 @@ mod tests {
     #[test]
     fn five_batches_are_remembered_and_gaps_and_old_epochs_refused() {
         let mut producers = Producers::default();
-        assert_eq!(producers.check(&pair(1, 1, 2)), Err(Code::OutOfOrderSequenceNumber));
         for first in (0..12).step_by(2) {
             assert_eq!(producers.check(&pair(1, 1, first)), Ok(None));
             producers.record(&pair(1, 1, first), 100 + i64::from(first));
@@ -122,6 +124,15 @@ mod tests {
 
         producers.record(&pair(1, 0, 8), 2);
         assert_eq!(producers.check(&pair(1, 0, 12)), Err(Code::OutOfOrderSequenceNumber));
+    }
+
+    #[test]
+    fn an_unknown_producer_starts_anywhere_but_in_order() {
+        let mut second = pair(1, 0, 8);
+        assert_eq!(Producers::default().check(&second), Ok(None));
+
+        second.follows_unconfirmed = true;
+        assert_eq!(Producers::default().check(&second), Err(Code::NotLeaderOrFollower));
     }
 
     #[test]

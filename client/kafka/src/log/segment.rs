@@ -1,7 +1,7 @@
 //! One segment: its files, and recovery from its checkpoint.
 
 use serde::{Deserialize, Serialize};
-use weft_client::File;
+use weft_client::{Attr, File};
 use weft_core::broken::{self, Variant};
 
 use super::index::Index;
@@ -23,6 +23,12 @@ pub(super) fn base_offset(name: &str, suffix: &str) -> Option<i64> {
     name.strip_suffix(suffix)?.parse().ok().filter(|base| *base >= 0 && file_name(*base, suffix) == name)
 }
 
+/// The base offset and the file of each segment, in order.
+pub(super) async fn list(dir: &Dir) -> Result<Vec<(i64, Attr)>> {
+    let entries = dir.list(true).await?.into_iter();
+    Ok(entries.filter_map(|(name, attr)| Some((base_offset(&name, LOG)?, attr?))).collect())
+}
+
 /// The content of an `.index` file.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Checkpoint {
@@ -42,9 +48,13 @@ impl Segment {
     /// Also returns the producers at its end, and the size that its checkpoint covers. Without a usable checkpoint,
     /// the whole segment is scanned.
     pub(super) async fn open(dir: &Dir, base_offset: i64, write: bool) -> Result<(Segment, Producers, u64)> {
-        // The checkpoint is read first, so that it is not ahead of the file.
+        // The checkpoint is read first, so that it is not ahead of the file. If compaction replaced the file meanwhile,
+        // it may be that of the old one.
+        let before = dir.lookup(&file_name(base_offset, LOG)).await?;
         let saved = dir.read(&file_name(base_offset, INDEX)).await?;
         let file = dir.open_file(&file_name(base_offset, LOG), write).await?;
+        let saved = saved.filter(|_| file.ino() == before.ino);
+
         let size = file.attr().await?.size;
         let Checkpoint { index, mut producers } = saved
             .and_then(|(_, json)| serde_json::from_slice::<Checkpoint>(&json).ok())

@@ -1,4 +1,4 @@
-//! The leader of a partition: take-over, appends, checkpoints and retention.
+//! The leader of a partition: take-over, appends and checkpoints.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use weft_client::{Expect, File, Lock, LockKind, NO_LEASES_XATTR, Timestamp, XattrMode, XattrName};
+use weft_client::{Expect, File, Lock, LockKind, NO_LEASES_XATTR};
 
 use super::index::Index;
+use super::marks::Marks;
 use super::producers::Producers;
 use super::reader::{self, Reader};
-use super::segment::{Checkpoint, INDEX, LOG, Segment, base_offset, file_name};
+use super::segment::{Checkpoint, INDEX, LOG, Segment, file_name};
 use crate::Code;
 use crate::batch::{Batch, HEADER_BYTES, OFFSET_BYTES};
 use crate::dir::{Dir, FILE_MODE};
@@ -65,8 +66,7 @@ enum Health {
 impl Writer {
     /// Makes a directory an empty partition.
     pub async fn create(dir: &Dir) -> Result<()> {
-        let no_leases = XattrName::parse(NO_LEASES_XATTR)?;
-        dir.volume.set_xattr(&dir.cred, dir.ino(), no_leases, Bytes::new(), XattrMode::Set).await?;
+        dir.set_xattr(dir.ino(), NO_LEASES_XATTR, Bytes::new()).await?;
         dir.create(&file_name(0, LOG), FILE_MODE).await.map(drop)
     }
 
@@ -94,7 +94,8 @@ impl Writer {
             let position = last.index.size.saturating_sub(WITNESS_BYTES);
             let bytes = last.file.read_at(position, (last.index.size - position) as usize).await?;
             let witness = Witness { position, bytes, seen: Instant::now() };
-            let reader = Arc::new(Reader::new(dir, full, last));
+            let marks = Marks::read(&dir).await?;
+            let reader = Arc::new(Reader::new(dir, full, last, marks));
             Ok(Writer { reader, lock: (file.clone(), lock), producers, checkpointed, health: Health::Good, witness })
         };
         let recovered = recover.await;
@@ -131,7 +132,7 @@ impl Writer {
             if repeat == Ok(None) {
                 self.producers.record(batch, next);
                 accepted.push((next, batch));
-                next = next.saturating_add(batch.count.into());
+                next = next.saturating_add(batch.width());
             }
         }
         self.health = Health::InDoubt;
@@ -156,37 +157,6 @@ impl Writer {
         Ok(results)
     }
 
-    /// Deletes the oldest segments that the configuration does not keep.
-    pub async fn enforce_retention(&mut self, config: &Config, now: Timestamp) -> Result<()> {
-        let (dir, age_ms) =
-            (self.reader.dir.clone(), |time: Timestamp| now.secs.saturating_sub(time.secs).max(0) as u64 * 1000);
-        let entries = dir.list(true).await?;
-        let logs: Vec<_> =
-            entries.iter().filter_map(|(name, attr)| Some((base_offset(name, LOG)?, attr.as_ref()?))).collect();
-        let Some(((_, last), full)) = logs.split_last() else { return Ok(()) };
-        let mut total: u64 = logs.iter().map(|(_, attr)| attr.size).sum();
-        for (base, attr) in full {
-            total -= attr.size;
-            let expired = config.retention_ms.is_some_and(|limit| age_ms(attr.mtime) > limit);
-            if !expired && config.retention_bytes.is_none_or(|limit| total < limit) {
-                break;
-            }
-            {
-                let mut state = self.reader.state.lock();
-                state.full.remove(base);
-                state.open.retain(|segment| segment.base_offset != *base);
-            }
-            for suffix in [INDEX, LOG] {
-                dir.remove(&file_name(*base, suffix), Expect::Any).await?;
-            }
-        }
-        // The last segment is never deleted, so a slow partition needs a new one now and then.
-        if last.size > 0 && config.retention_ms.is_some_and(|limit| age_ms(last.btime) > limit / 2) {
-            self.roll().await?;
-        }
-        Ok(())
-    }
-
     /// Releases the lock, after a checkpoint that spares the next writer its scan.
     ///
     /// # Errors
@@ -204,12 +174,36 @@ impl Writer {
         Ok(file.unlock(lock.kind, lock.owner, lock.span).await?)
     }
 
+    /// Whether a change with an unknown outcome has left [`Writer::close`] as the only call.
+    pub fn is_in_doubt(&self) -> bool {
+        self.health == Health::InDoubt
+    }
+
+    /// Makes a change that must not take effect under the next writer. If its outcome is unknown, the lock is kept.
+    pub(super) async fn fenced<T>(&mut self, change: impl Future<Output = Result<T>>) -> Result<T> {
+        let before = std::mem::replace(&mut self.health, Health::InDoubt);
+        let result = change.await;
+        if result.as_ref().err().is_none_or(|error| error.refusal().is_some()) {
+            self.health = before;
+        }
+        result
+    }
+
+    pub(super) async fn mark(&mut self, marks: Marks) -> Result<()> {
+        let reader = self.reader.clone();
+        if marks != reader.marks() {
+            self.fenced(marks.write(&reader.dir)).await?;
+            reader.state.lock().marks = marks;
+        }
+        Ok(())
+    }
+
     fn last<T>(&self, look: impl FnOnce(&Segment) -> T) -> T {
         look(&self.reader.state.lock().last)
     }
 
     /// Fails if the segment has lost appends. The next writer then scans it, and cuts it off at the hole.
-    async fn check_witness(&mut self) -> Result<()> {
+    pub(super) async fn check_witness(&mut self) -> Result<()> {
         let Witness { position, bytes, seen } = &self.witness;
         if bytes.is_empty() || seen.elapsed() < RESTORE_TAKES {
             return Ok(());
@@ -238,30 +232,33 @@ impl Writer {
         Ok(())
     }
 
-    async fn save(&self, base: i64, index: Index) -> Result<()> {
+    pub(super) async fn save(&self, base: i64, index: Index) -> Result<()> {
         let checkpoint = Checkpoint { index, producers: self.producers.clone() };
         self.reader.dir.write_json(&file_name(base, INDEX), Expect::Any, &checkpoint).await.map(drop)
     }
 
     /// Begins a segment. Its checkpoint comes first, so that the producers' state is never missing.
-    async fn roll(&mut self) -> Result<()> {
+    pub(super) async fn roll(&mut self) -> Result<()> {
         self.checkpoint().await?;
         let base_offset = self.last(|last| last.index.next_offset);
         self.save(base_offset, Index::empty(base_offset)).await?;
-        // A creation whose outcome is unknown must not take effect under the next writer.
-        self.health = Health::InDoubt;
-        let created = self.reader.dir.create(&file_name(base_offset, LOG), FILE_MODE).await;
-        if created.as_ref().err().is_none_or(|error| error.refusal().is_some()) {
-            self.health = Health::Good;
-        }
-        let segment = Segment { base_offset, file: created?, index: Index::empty(base_offset) };
-        let mut state = self.reader.state.lock();
-        let full = std::mem::replace(&mut state.last, segment);
+
+        let reader = self.reader.clone();
+        let file = self.fenced(reader.dir.create(&file_name(base_offset, LOG), FILE_MODE)).await?;
+        let mut state = reader.state.lock();
+        let full = state.last.clone();
         state.full.insert(full.base_offset, Some(full.index.max_timestamp()));
         state.keep_open(full);
+        drop(state);
+
+        self.begin_segment(Segment { base_offset, file, index: Index::empty(base_offset) });
+        Ok(())
+    }
+
+    pub(super) fn begin_segment(&mut self, segment: Segment) {
+        self.reader.state.lock().last = segment;
         self.checkpointed = 0;
         self.witness.bytes.clear();
-        Ok(())
     }
 }
 

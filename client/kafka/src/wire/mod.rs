@@ -3,34 +3,38 @@
 //! `kafka-protocol` allocates by the counts that it reads, so a request of a few bytes could ask for gigabytes. Each
 //! request is therefore walked first, by a table of its fields, and decoded only if everything that it announces is there.
 
+mod legacy;
+mod walk;
+
 use std::ops::RangeInclusive;
 
 use bytes::{Buf, Bytes};
 use kafka_protocol::messages::{self, ApiKey, RequestHeader};
 use kafka_protocol::protocol::Decodable;
 
-use self::Field::{Array, Blob, CompactStrings, Fixed, Since, Str, Until};
+pub(crate) use self::legacy::{DEFAULT_SOURCE, describe_configs as describe_configs_v0, extra_prefix};
+use self::walk::Field::{self, Array, Blob, Fixed, List, Since, Str, Until};
+use self::walk::Form;
 
-/// The largest request.
-pub(crate) const MAX_REQUEST_BYTES: usize = 16 << 20;
-/// The elements of all arrays of one request.
-const MAX_ELEMENTS: usize = 100_000;
-/// The largest request that can have tagged fields, which are not walked.
-const MAX_FLEXIBLE_BYTES: usize = 16 << 10;
+/// The largest request, as in Kafka.
+pub(crate) const MAX_REQUEST_BYTES: usize = 100 << 20;
 
-enum Field {
-    Fixed(usize),
-    Str,
-    Blob,
-    Array(&'static [Field]),
-    CompactStrings,
-    Since(i16, &'static Field),
-    Until(i16, &'static Field),
+/// A request without its header.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum Request {
+    /// One of those that [`Body`] has.
+    Basic(Body),
+    /// Any other.
+    Admin(Admin),
 }
 
 macro_rules! apis {
-    ($($key:ident($request:ident) $versions:expr, $fields:expr;)*) => {
-        /// A request without its header.
+    (
+        basic { $($key:ident($request:ident) $versions:expr, $fields:expr;)* }
+        admin { $($admin_key:ident($admin_request:ident) $admin_versions:expr, $admin_fields:expr;)* }
+    ) => {
+        /// The requests of producers and consumers, and the basic ones of administrators.
         #[derive(Debug)]
         pub enum Body {
             /// Answered whatever its version and content.
@@ -38,52 +42,81 @@ macro_rules! apis {
             $($key(messages::$request),)*
         }
 
-        /// What the gateway serves, apart from ApiVersions.
-        const APIS: &[(ApiKey, RangeInclusive<i16>, &[Field])] = &[$((ApiKey::$key, $versions, &$fields),)*];
+        /// Further requests of administrators.
+        #[derive(Debug)]
+        #[non_exhaustive]
+        pub enum Admin {
+            $($admin_key(messages::$admin_request),)*
+        }
 
-        fn decode_body(key: ApiKey, bytes: &mut Bytes, version: i16) -> Result<Body, String> {
-            match key {
-                $(ApiKey::$key => Decodable::decode(bytes, version).map(Body::$key).map_err(|error| error.to_string()),)*
-                _ => Err(format!("{key:?} is not supported")),
-            }
+        /// What the gateway serves, apart from ApiVersions.
+        const APIS: &[(ApiKey, RangeInclusive<i16>, &[Field])] =
+            &[$((ApiKey::$key, $versions, &$fields),)* $((ApiKey::$admin_key, $admin_versions, &$admin_fields),)*];
+
+        fn decode_body(key: ApiKey, bytes: &mut Bytes, version: i16) -> Result<Request, String> {
+            let decoded = match key {
+                $(ApiKey::$key => Decodable::decode(bytes, version).map(Body::$key).map(Request::Basic),)*
+                $(ApiKey::$admin_key => Decodable::decode(bytes, version).map(Admin::$admin_key).map(Request::Admin),)*
+                _ => return Err(format!("{key:?} is not supported")),
+            };
+            decoded.map_err(|error| error.to_string())
         }
     };
 }
 
 apis! {
-    Produce(ProduceRequest) 3..=8, [Str, Fixed(6), Array(&[Str, Array(&[Fixed(4), Blob])])];
-    Fetch(FetchRequest) 4..=11, [
-        Fixed(17),
-        Since(7, &Fixed(8)),
-        Array(&[Str, Array(&[Fixed(16), Since(5, &Fixed(8)), Since(9, &Fixed(4))])]),
-        Since(7, &Array(&[Str, Array(&[Fixed(4)])])),
-        Since(11, &Str),
-    ];
-    ListOffsets(ListOffsetsRequest) 1..=5, [
-        Fixed(4), Since(2, &Fixed(1)), Array(&[Str, Array(&[Fixed(12), Since(4, &Fixed(4))])]),
-    ];
-    Metadata(MetadataRequest) 0..=8, [Array(&[Str]), Since(4, &Fixed(1)), Since(8, &Fixed(2))];
-    OffsetCommit(OffsetCommitRequest) 2..=7, [
-        Str, Fixed(4), Str, Since(7, &Str), Until(4, &Fixed(8)),
-        Array(&[Str, Array(&[Fixed(12), Since(6, &Fixed(4)), Str])]),
-    ];
-    OffsetFetch(OffsetFetchRequest) 1..=5, [Str, Array(&[Str, Array(&[Fixed(4)])])];
-    FindCoordinator(FindCoordinatorRequest) 0..=2, [Str, Since(1, &Fixed(1))];
-    JoinGroup(JoinGroupRequest) 0..=5, [Str, Fixed(4), Since(1, &Fixed(4)), Str, Since(5, &Str), Str, Array(&[Str, Blob])];
-    Heartbeat(HeartbeatRequest) 0..=3, [Str, Fixed(4), Str, Since(3, &Str)];
-    LeaveGroup(LeaveGroupRequest) 0..=3, [Str, Until(2, &Str), Since(3, &Array(&[Str, Str]))];
-    SyncGroup(SyncGroupRequest) 0..=3, [Str, Fixed(4), Str, Since(3, &Str), Array(&[Str, Blob])];
-    DescribeGroups(DescribeGroupsRequest) 0..=4, [Array(&[Str]), Since(3, &Fixed(1))];
-    ListGroups(ListGroupsRequest) 0..=4, [Since(4, &CompactStrings), Since(3, &Fixed(1))];
-    SaslHandshake(SaslHandshakeRequest) 0..=1, [Str];
-    CreateTopics(CreateTopicsRequest) 2..=4, [
-        Array(&[Str, Fixed(6), Array(&[Fixed(4), Array(&[Fixed(4)])]), Array(&[Str, Str])]), Fixed(5),
-    ];
-    DeleteTopics(DeleteTopicsRequest) 1..=3, [Array(&[Str]), Fixed(4)];
-    InitProducerId(InitProducerIdRequest) 0..=1, [Str, Fixed(4)];
-    DescribeConfigs(DescribeConfigsRequest) 1..=3, [Array(&[Fixed(1), Str, Array(&[Str])]), Fixed(1), Since(3, &Fixed(1))];
-    SaslAuthenticate(SaslAuthenticateRequest) 0..=1, [Blob];
-    DeleteGroups(DeleteGroupsRequest) 0..=1, [Array(&[Str])];
+    basic {
+        Produce(ProduceRequest) 3..=8, [Str, Fixed(6), Array(&[Str, Array(&[Fixed(4), Blob])])];
+        Fetch(FetchRequest) 4..=11, [
+            Fixed(17),
+            Since(7, &Fixed(8)),
+            Array(&[Str, Array(&[Fixed(16), Since(5, &Fixed(8)), Since(9, &Fixed(4))])]),
+            Since(7, &Array(&[Str, List(&Fixed(4))])),
+            Since(11, &Str),
+        ];
+        ListOffsets(ListOffsetsRequest) 1..=7, [
+            Fixed(4), Since(2, &Fixed(1)), Array(&[Str, Array(&[Fixed(12), Since(4, &Fixed(4))])]),
+        ];
+        Metadata(MetadataRequest) 0..=12, [
+            Array(&[Since(10, &Fixed(16)), Str]),
+            Since(4, &Fixed(1)), Since(8, &Until(10, &Fixed(1))), Since(8, &Fixed(1)),
+        ];
+        OffsetCommit(OffsetCommitRequest) 1..=8, [
+            Str, Fixed(4), Str, Since(7, &Str), Since(2, &Until(4, &Fixed(8))),
+            Array(&[Str, Array(&[Fixed(12), Until(1, &Fixed(8)), Since(6, &Fixed(4)), Str])]),
+        ];
+        OffsetFetch(OffsetFetchRequest) 1..=7, [Str, Array(&[Str, List(&Fixed(4))]), Since(7, &Fixed(1))];
+        FindCoordinator(FindCoordinatorRequest) 0..=3, [Str, Since(1, &Fixed(1))];
+        JoinGroup(JoinGroupRequest) 0..=6, [
+            Str, Fixed(4), Since(1, &Fixed(4)), Str, Since(5, &Str), Str, Array(&[Str, Blob]),
+        ];
+        Heartbeat(HeartbeatRequest) 0..=4, [Str, Fixed(4), Str, Since(3, &Str)];
+        LeaveGroup(LeaveGroupRequest) 0..=4, [Str, Until(2, &Str), Since(3, &Array(&[Str, Str]))];
+        SyncGroup(SyncGroupRequest) 0..=4, [Str, Fixed(4), Str, Since(3, &Str), Array(&[Str, Blob])];
+        DescribeGroups(DescribeGroupsRequest) 0..=5, [List(&Str), Since(3, &Fixed(1))];
+        ListGroups(ListGroupsRequest) 0..=4, [Since(4, &List(&Str))];
+        SaslHandshake(SaslHandshakeRequest) 0..=1, [Str];
+        CreateTopics(CreateTopicsRequest) 1..=7, [
+            Array(&[Str, Fixed(6), Array(&[Fixed(4), List(&Fixed(4))]), Array(&[Str, Str])]), Fixed(5),
+        ];
+        DeleteTopics(DeleteTopicsRequest) 1..=6, [Since(6, &Array(&[Str, Fixed(16)])), Until(5, &List(&Str)), Fixed(4)];
+        InitProducerId(InitProducerIdRequest) 0..=4, [Str, Fixed(4), Since(3, &Fixed(10))];
+        DescribeConfigs(DescribeConfigsRequest) 0..=4, [
+            Array(&[Fixed(1), Str, List(&Str)]), Since(1, &Fixed(1)), Since(3, &Fixed(1)),
+        ];
+        SaslAuthenticate(SaslAuthenticateRequest) 0..=2, [Blob];
+        DeleteGroups(DeleteGroupsRequest) 0..=2, [List(&Str)];
+    }
+    admin {
+        CreatePartitions(CreatePartitionsRequest) 0..=3, [Array(&[Str, Fixed(4), Array(&[List(&Fixed(4))])]), Fixed(5)];
+        AlterConfigs(AlterConfigsRequest) 0..=2, [Array(&[Fixed(1), Str, Array(&[Str, Str])]), Fixed(1)];
+        IncrementalAlterConfigs(IncrementalAlterConfigsRequest) 0..=1, [
+            Array(&[Fixed(1), Str, Array(&[Str, Fixed(1), Str])]), Fixed(1),
+        ];
+        DeleteRecords(DeleteRecordsRequest) 0..=2, [Array(&[Str, Array(&[Fixed(12)])]), Fixed(4)];
+        OffsetDelete(OffsetDeleteRequest) 0..=0, [Str, Array(&[Str, Array(&[Fixed(4)])])];
+        DescribeLogDirs(DescribeLogDirsRequest) 0..=4, [Array(&[Str, List(&Fixed(4))])];
+    }
 }
 
 /// The versions of ApiVersions.
@@ -96,77 +129,52 @@ pub(crate) fn advertised() -> impl Iterator<Item = (ApiKey, i16, i16)> {
     all.map(|(key, versions)| (key, if key == ApiKey::Produce { 0 } else { *versions.start() }, *versions.end()))
 }
 
+/// [`decode_request`] for the requests that [`Body`] has.
+///
+/// # Errors
+/// Why it is malformed, or not one of those.
+pub fn decode(bytes: Bytes) -> Result<(RequestHeader, Body), String> {
+    match decode_request(bytes)? {
+        (header, Request::Basic(body)) => Ok((header, body)),
+        (header, Request::Admin(_)) => Err(format!("API {} needs `decode_request`", header.request_api_key)),
+    }
+}
+
 /// Decodes a request from the bytes after its length.
 ///
 /// # Errors
 /// Why it is malformed or not served. The protocol has no answer for that but to close the connection.
-pub fn decode(mut bytes: Bytes) -> Result<(RequestHeader, Body), String> {
+pub fn decode_request(mut bytes: Bytes) -> Result<(RequestHeader, Request), String> {
     let mut start = bytes.get(..8).ok_or("the request has no header")?;
-    let (number, version, correlation_id) = (start.get_i16(), start.get_i16(), start.get_i32());
+    let number = start.get_i16();
+    let version = start.get_i16();
     if number == ApiKey::ApiVersions as i16 {
-        let header = RequestHeader::default().with_request_api_version(version).with_correlation_id(correlation_id);
-        return Ok((header, Body::ApiVersions));
+        let header = RequestHeader::default().with_request_api_key(number).with_request_api_version(version);
+        return Ok((header.with_correlation_id(start.get_i32()), Request::Basic(Body::ApiVersions)));
     }
+
     let api = APIS.iter().find(|(key, versions, _)| *key as i16 == number && versions.contains(&version));
     let (key, _, fields) = api.ok_or_else(|| format!("version {version} of API {number} is not supported"))?;
-    let header_version = key.request_header_version(version);
-    if header_version > 1 && bytes.len() > MAX_FLEXIBLE_BYTES {
-        return Err(format!("{key:?} is too large"));
-    }
-    let header = RequestHeader::decode(&mut bytes, header_version).map_err(|error| error.to_string())?;
-    let mut elements_left = MAX_ELEMENTS;
-    walk(fields, version, &mut &bytes[..], &mut elements_left)
-        .ok_or_else(|| format!("{key:?} is cut short, or has too many items"))?;
-    Ok((header, decode_body(*key, &mut bytes, version)?))
+    let malformed = || format!("{key:?} is cut short, or has too many items");
+    walk::request(&bytes, form(*key, version), fields).ok_or_else(malformed)?;
+
+    let header = RequestHeader::decode(&mut bytes, key.request_header_version(version));
+    let header = header.map_err(|error| error.to_string())?;
+    let (mut body, version) = legacy::upgrade(*key, version, bytes).ok_or_else(malformed)?;
+    Ok((header, decode_body(*key, &mut body, version)?))
 }
 
-/// Skips the fields. A negative length is null, or left to the decoder to refuse.
-fn walk(fields: &[Field], version: i16, rest: &mut &[u8], elements_left: &mut usize) -> Option<()> {
-    for field in fields {
-        let skip = match field {
-            Fixed(len) => *len,
-            Str => rest.try_get_i16().ok()?.max(0) as usize,
-            Blob => rest.try_get_i32().ok()?.max(0) as usize,
-            Array(element) => {
-                let count = rest.try_get_i32().ok()?.max(0) as usize;
-                *elements_left = elements_left.checked_sub(count)?;
-                (0..count).try_for_each(|_| walk(element, version, rest, elements_left)).map(|()| 0)?
-            }
-            // Only a count of one byte is accepted, and each string has a byte at least.
-            CompactStrings => usize::from(rest.try_get_u8().ok().filter(|count| *count < 0x80)?.saturating_sub(1)),
-            Since(first, _) if version < *first => 0,
-            Until(last, _) if version > *last => 0,
-            Since(_, field) | Until(_, field) => {
-                walk(std::slice::from_ref(field), version, rest, elements_left).map(|()| 0)?
-            }
-        };
-        rest.split_off(..skip)?;
-    }
-    Some(())
+fn form(key: ApiKey, version: i16) -> Form {
+    Form { version, is_flexible: key.request_header_version(version) > 1 }
 }
 
 /// A request of each version of each API, in which every array has two elements. For tests and fuzzers.
 #[doc(hidden)]
 pub fn samples() -> Vec<Vec<u8>> {
-    fn fill(field: &Field, version: i16, out: &mut Vec<u8>) {
-        match field {
-            Fixed(len) => out.resize(out.len() + len, 0),
-            Str => out.extend(b"\0\x03abc"),
-            Blob => out.extend(b"\0\0\0\x02\xff\xff"),
-            Array(element) => {
-                out.extend(2i32.to_be_bytes());
-                element.iter().chain(*element).for_each(|field| fill(field, version, out));
-            }
-            CompactStrings => out.extend(b"\x03\x01\x01"),
-            Since(first, _) if version < *first => {}
-            Until(last, _) if version > *last => {}
-            Since(_, field) | Until(_, field) => fill(field, version, out),
-        }
-    }
     let sample = |key: ApiKey, version: i16, fields: &[Field]| {
         let mut out = [&(key as i16).to_be_bytes()[..], &version.to_be_bytes(), b"\0\0\0\x07\0\x01c"].concat();
-        out.extend((key.request_header_version(version) > 1).then_some(0));
-        fields.iter().for_each(|field| fill(field, version, &mut out));
+        walk::sample(&[], form(key, version), &mut out);
+        walk::sample(fields, form(key, version), &mut out);
         out
     };
     APIS.iter()
@@ -176,18 +184,22 @@ pub fn samples() -> Vec<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
+    use super::walk::MAX_ELEMENTS;
     use super::*;
 
     #[test]
     fn the_table_agrees_with_the_decoder_on_every_version() {
         for sample in samples() {
-            let (mut bytes, key) = (Bytes::from(sample.clone()), ApiKey::try_from(i16::from(sample[1])).unwrap());
+            let key = ApiKey::try_from(i16::from(sample[1])).unwrap();
             let version = i16::from(sample[3]);
+            let mut bytes = Bytes::from(sample.clone());
             RequestHeader::decode(&mut bytes, key.request_header_version(version)).unwrap();
-            let body = decode_body(key, &mut bytes, version);
+            let (mut bytes, upgraded) = legacy::upgrade(key, version, bytes).unwrap();
+            let body = decode_body(key, &mut bytes, upgraded);
             assert!(body.is_ok() && bytes.is_empty(), "{key:?} {version}: {body:?}, {bytes:?} left");
-            assert!(decode(sample.clone().into()).is_ok());
-            assert!((0..sample.len()).all(|len| decode(sample[..len].to_vec().into()).is_err()), "{key:?} {version}");
+
+            let decodes = |len: usize| decode_request(sample[..len].to_vec().into()).is_ok();
+            assert!(decodes(sample.len()) && !(0..sample.len()).any(decodes), "{key:?} {version}");
         }
     }
 

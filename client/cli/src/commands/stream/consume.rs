@@ -9,13 +9,15 @@ use serde_json::{Value, json};
 use weft_kafka::batch::Batch;
 use weft_kafka::log::Reader;
 use weft_kafka::records::{self, Record};
-use weft_kafka::topic::Topic;
+use weft_kafka::topic::{Topic, Topics};
 
 use crate::failure::{Doing, Failure};
 use crate::output;
 
 const READ_BYTES: usize = 1 << 20;
 const POLL: Duration = Duration::from_millis(200);
+/// Compaction may replace a segment while it is read.
+const ATTEMPTS: usize = 5;
 
 struct Position {
     partition: i32,
@@ -24,17 +26,20 @@ struct Position {
 }
 
 pub(super) async fn run(
-    topic: &Topic,
+    topics: &Topics,
+    mut topic: Topic,
     only: Option<i32>,
     from_beginning: bool,
     follow: bool,
     json: bool,
 ) -> Result<(), Failure> {
     let mut positions = Vec::new();
+    let mut unused = Vec::new();
     for partition in only.map_or(0..=topic.config.partitions - 1, |only| only..=only) {
-        let reader = async { Reader::open(topic.partition(partition).await?).await }.await.doing("consume")?;
-        let offset = if from_beginning { reader.offsets().start } else { reader.offsets().end };
-        positions.push(Position { partition, reader, offset });
+        match topic.reader(partition).await.doing("consume")? {
+            Some(reader) => positions.push(Position::new(partition, reader, from_beginning)),
+            None => unused.push(partition),
+        }
     }
     if !from_beginning && output::stderr_is_terminal() {
         output::note("waiting for new records; --from-beginning prints the earlier ones");
@@ -55,11 +60,30 @@ pub(super) async fn run(
         for position in &positions {
             position.reader.refresh().await.doing(format!("follow topic {}", topic.name))?;
         }
+
+        // Partitions may be added meanwhile.
+        if only.is_none() {
+            let now = topics.open(&topic.name).await.doing(format!("follow topic {}", topic.name))?;
+            unused.extend(topic.config.partitions..now.config.partitions);
+            topic = now;
+        }
+        for partition in std::mem::take(&mut unused) {
+            match topic.reader(partition).await {
+                Ok(Some(reader)) => positions.push(Position::new(partition, reader, true)),
+                _ => unused.push(partition),
+            }
+        }
     }
 }
 
 impl Position {
+    fn new(partition: i32, reader: Reader, from_beginning: bool) -> Position {
+        let offset = if from_beginning { reader.offsets().start } else { reader.offsets().end };
+        Position { partition, reader, offset }
+    }
+
     async fn read(&mut self) -> weft_kafka::Result<Option<Bytes>> {
+        let mut attempts = 0..ATTEMPTS;
         loop {
             self.reader.drop_cache();
             let error = match self.reader.locate(self.offset, READ_BYTES).await {
@@ -73,7 +97,8 @@ impl Position {
             self.reader.refresh().await?;
             let start = self.reader.offsets().start;
             if self.offset >= start {
-                return Err(error);
+                attempts.next().ok_or(error)?;
+                continue;
             }
             output::note(format!(
                 "retention deleted the offsets {} to {} of partition {}",
@@ -89,6 +114,7 @@ impl Position {
         let mut lines = Vec::new();
         for record in records::decode(batch)? {
             match record? {
+                record if record.offset < self.offset => continue,
                 record if json => lines.extend(self.json(&record).to_string().into_bytes()),
                 record => lines.extend_from_slice(&record.value.unwrap_or_default()),
             }

@@ -2,13 +2,14 @@
 
 mod consume;
 mod produce;
+mod settings;
 
-use std::time::Duration;
-
+use serde::Serialize;
 use serde_json::json;
 use weft_client::health::units;
+use weft_kafka::settings::{Given, Settings};
 use weft_kafka::status::{self, TopicStatus};
-use weft_kafka::topic::{Config, Topics};
+use weft_kafka::topic::{Topic, Topics};
 
 use crate::args::{ConnectArgs, StreamArgs, StreamCommand};
 use crate::confirm;
@@ -20,11 +21,41 @@ use crate::path::escape;
 use crate::table::Align::{Left, Right};
 use crate::table::Table;
 
+/// A topic as the commands print it.
+#[derive(Serialize)]
+struct Shown {
+    #[serde(flatten)]
+    status: TopicStatus,
+    compacted: bool,
+    settings: Given,
+    #[serde(skip)]
+    retention: String,
+}
+
+impl Shown {
+    async fn of(topic: &Topic) -> weft_kafka::Result<Shown> {
+        let all = topic.settings();
+        let status = status::topic(topic).await?;
+        Ok(Shown {
+            status,
+            compacted: all.is_compacted(),
+            settings: all.given().clone(),
+            retention: settings::retention(all),
+        })
+    }
+
+    fn print(&self, json: bool, text: String) -> Result<(), Failure> {
+        if json { output::exact_json(self) } else { output::line(text) }
+    }
+}
+
 pub(crate) async fn run(to: &ConnectArgs, StreamArgs { command, streams, json }: StreamArgs) -> Result<(), Failure> {
     let fs = until_interrupted(connect_fs(to)).await?;
     let topics = Topics::new(fs.clone(), &streams);
     let done = match command {
-        StreamCommand::Produce { topic, partition } => produce::run(topics, &topic, partition, json).await,
+        StreamCommand::Produce { topic, partition, key_separator } => {
+            produce::run(topics, &topic, partition, key_separator, json).await
+        }
         command => until_interrupted(dispatch(&topics, command, json)).await,
     };
     done.and(close(fs.client()).await)
@@ -32,22 +63,32 @@ pub(crate) async fn run(to: &ConnectArgs, StreamArgs { command, streams, json }:
 
 async fn dispatch(topics: &Topics, command: StreamCommand, json: bool) -> Result<(), Failure> {
     match command {
-        StreamCommand::Create { topic, partitions, retention, retention_bytes } => {
-            let config = Config::new(partitions, retention.map(|limit| limit.as_millis() as u64), retention_bytes);
+        StreamCommand::Create { topic, partitions, settings } => {
             let path = topics.path(&topic);
-            let created = topics.create(&topic, config).await.doing(format!("create {path}"))?;
-            let status = status::topic(&created).await.doing("read the topic")?;
-            match json {
-                true => output::exact_json(&status),
-                false => {
-                    output::line(format!("created topic {topic} at {path}; retention: {}", self::retention(&status)))
-                }
-            }
+            let create = async {
+                let settings = Settings::new(partitions, settings::apply(Given::new(), &settings, &[])?)?;
+                Shown::of(&topics.create_with(&topic, &settings).await?).await
+            };
+            let shown = create.await.doing(format!("create {path}"))?;
+            shown.print(json, format!("created topic {topic} at {path}; retention: {}", shown.retention))
+        }
+        StreamCommand::Alter { topic, partitions, settings, unset } => {
+            let alteration = |old: &Settings| {
+                let given = settings::apply(old.given().clone(), &settings, &unset)?;
+                Settings::new(partitions.unwrap_or(old.config().partitions), given)
+            };
+            let alter = async { Shown::of(&topics.alter(&topic, &alteration).await?).await };
+            let shown = alter.await.doing(format!("alter {}", topics.path(&topic)))?;
+            shown.print(json, describe(&shown, &topics.path(&topic)))
         }
         StreamCommand::List => list(topics, json).await,
-        StreamCommand::Show { topic } => {
-            let status = async { status::topic(&topics.open(&topic).await?).await }.await.doing("show the topic")?;
-            if json { output::exact_json(&status) } else { output::line(describe(&status, &topics.path(&topic))) }
+        StreamCommand::Show { topic, all_settings } => {
+            let found = topics.open(&topic).await.doing("show the topic")?;
+            let mut shown = Shown::of(&found).await.doing("show the topic")?;
+            if all_settings {
+                shown.settings = found.settings().all().map(|(name, value)| (name.into(), value)).collect();
+            }
+            shown.print(json, describe(&shown, &topics.path(&topic)))
         }
         StreamCommand::Delete { topic, yes } => {
             if !yes {
@@ -60,7 +101,7 @@ async fn dispatch(topics: &Topics, command: StreamCommand, json: bool) -> Result
         StreamCommand::Groups => groups(topics, json).await,
         StreamCommand::Consume { topic, from_beginning, follow, partition } => {
             let topic = topics.open(&topic).await.doing("consume")?;
-            consume::run(&topic, partition, from_beginning, follow || !from_beginning, json).await
+            consume::run(topics, topic, partition, from_beginning, follow || !from_beginning, json).await
         }
         StreamCommand::Produce { .. } => unreachable!("it handles interrupts itself"),
     }
@@ -69,7 +110,14 @@ async fn dispatch(topics: &Topics, command: StreamCommand, json: bool) -> Result
 async fn list(topics: &Topics, json: bool) -> Result<(), Failure> {
     let mut all = Vec::new();
     for topic in topics.list().await.doing("list the topics")? {
-        all.push(status::topic(&topic).await.doing(format!("read topic {}", topic.name))?);
+        match Shown::of(&topic).await {
+            Ok(shown) => all.push(shown),
+            Err(weft_kafka::Error::Cluster(error)) if error.refusal().is_none() => {
+                Err(error).doing("list the topics")?
+            }
+            // One that is damaged, or that the user may only write to, must not hide the others.
+            failed => failed.doing(format!("read topic {}", topic.name)).err().iter().for_each(output::warning),
+        }
     }
     if json {
         return output::exact_json(&all);
@@ -79,8 +127,8 @@ async fn list(topics: &Topics, json: bool) -> Result<(), Failure> {
     }
     let mut table =
         Table::new([("TOPIC", Left), ("PARTITIONS", Right), ("RECORDS", Right), ("SIZE", Right), ("RETENTION", Left)]);
-    for topic in all {
-        let (partitions, retention) = (topic.partitions.len().to_string(), retention(&topic));
+    for Shown { status: topic, retention, .. } in all {
+        let partitions = topic.partitions.len().to_string();
         table.row([topic.topic, partitions, topic.records.to_string(), units::bytes(topic.bytes), retention]);
     }
     output::line(table.render().trim_end())
@@ -110,23 +158,18 @@ async fn groups(topics: &Topics, json: bool) -> Result<(), Failure> {
     output::line(table.render().trim_end())
 }
 
-fn describe(topic: &TopicStatus, path: &str) -> String {
+fn describe(Shown { status: topic, settings, retention, .. }: &Shown, path: &str) -> String {
     let mut table = Table::new(["PARTITION", "START", "END", "SEGMENTS", "SIZE"].map(|name| (name, Right)));
     for each in &topic.partitions {
         let numbers = [each.partition.into(), each.start_offset, each.end_offset, each.segments as i64];
         table.row(numbers.iter().map(i64::to_string).chain([units::bytes(each.bytes)]));
     }
     let (mode, size) = (if topic.read_only { " (read-only)" } else { "" }, units::bytes(topic.bytes));
+    let settings: String =
+        settings.iter().map(|(name, value)| format!("  {name}={}\n", escape(value.as_bytes()))).collect();
     format!(
-        "{path}{mode}: {} records, {size}\nretention: {}\n\n{}",
+        "{path}{mode}: {} records, {size}\nretention: {retention}\n{settings}\n{}",
         topic.records,
-        retention(topic),
         table.render().trim_end()
     )
-}
-
-fn retention(topic: &TopicStatus) -> String {
-    let time = topic.retention_ms.map(|ms| humantime::format_duration(Duration::from_millis(ms)).to_string());
-    let size = topic.retention_bytes.map(|bytes| format!("{} a partition", units::bytes(bytes)));
-    time.into_iter().chain(size).reduce(|time, size| format!("{time} or {size}")).unwrap_or_else(|| "unlimited".into())
 }

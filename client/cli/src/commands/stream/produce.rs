@@ -4,6 +4,7 @@ use bytes::Bytes;
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
 use weft_kafka::Producer;
+use weft_kafka::records::Pair;
 use weft_kafka::topic::Topics;
 
 use crate::failure::{Doing, Failure};
@@ -14,14 +15,34 @@ use crate::output;
 const READ_BYTES: usize = 256 << 10;
 const MAX_LINE_BYTES: usize = 4 << 20;
 
-pub(super) async fn run(topics: Topics, topic: &str, partition: i32, json: bool) -> Result<(), Failure> {
+pub(super) async fn run(
+    topics: Topics,
+    topic: &str,
+    partition: i32,
+    separator: Option<String>,
+    json: bool,
+) -> Result<(), Failure> {
     let producer = async { Producer::new(topics, topic, partition).await.doing("produce") };
     let (mut producer, mut lines) = (until_interrupted(producer).await?, Lines::new(tokio::io::stdin()));
     let mut records = 0;
     let sent = until_interrupted(async {
+        if separator.is_none() && producer.topic().settings().is_compacted() {
+            let failure = Failure::usage(format!("topic {topic} is compacted, so each record needs a key"));
+            return Err(failure.hint("give lines such as KEY=VALUE, and --key-separator ="));
+        }
+
         while let Some(values) = lines.next_batch().await? {
-            producer.send(&values).await.doing("produce")?;
-            records += values.len();
+            let pairs: Vec<Pair> = values.iter().map_while(|line| pair(line, separator.as_deref())).collect();
+            if !pairs.is_empty() {
+                producer.send_pairs(&pairs).await.doing("produce")?;
+            }
+            records += pairs.len();
+            if pairs.len() < values.len() {
+                return Err(Failure::new(format!(
+                    "record {} lacks the key separator, and the rest was not sent",
+                    records + 1
+                )));
+            }
         }
         Ok(())
     });
@@ -31,6 +52,14 @@ pub(super) async fn run(topics: Topics, topic: &str, partition: i32, json: bool)
         false => format!("produced {records} records to {topic}"),
     })?;
     sent.and(closed)
+}
+
+/// `None` if the line lacks the separator.
+fn pair(line: &Bytes, separator: Option<&str>) -> Option<Pair> {
+    let Some(separator) = separator else { return Some((None, Some(line.clone()))) };
+    let at = line.windows(separator.len()).position(|window| window == separator.as_bytes())?;
+    let value = line.slice(at + separator.len()..);
+    Some((Some(line.slice(..at)), (!value.is_empty()).then_some(value)))
 }
 
 struct Lines<R> {

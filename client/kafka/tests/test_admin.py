@@ -1,0 +1,128 @@
+"""Changing topics, deleting records and offsets, and metrics."""
+
+import subprocess
+import time
+
+import pytest
+from confluent_kafka import TIMESTAMP_LOG_APPEND_TIME, Consumer, Producer, TopicCollection, TopicPartition
+from confluent_kafka.admin import (
+    AdminClient,
+    AlterConfigOpType,
+    ConfigEntry,
+    ConfigResource,
+    NewPartitions,
+    NewTopic,
+    OffsetSpec,
+)
+from conftest import error_of, metrics, read, result_of, send, stored, until, weft, weft_json
+
+
+@pytest.fixture(scope="module")
+def admin(gateway):
+    return AdminClient(gateway.config)
+
+
+def change(admin, topic, operation, name, value):
+    entry = ConfigEntry(name, value, incremental_operation=AlterConfigOpType[operation])
+    return error_of(admin.incremental_alter_configs([ConfigResource("topic", topic, incremental_configs=[entry])]))
+
+
+def given(topic):
+    return weft_json("stream", "show", topic)["settings"]
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_settings_are_changed_or_refused(admin, topic):
+    assert change(admin, topic, "SET", "retention.ms", "86400000") is None
+    assert change(admin, topic, "APPEND", "cleanup.policy", "compact") is None
+    assert change(admin, topic, "SET", "remote.storage.enable", "true") == "INVALID_CONFIG"
+    assert given(topic) == {"cleanup.policy": "compact,delete", "retention.ms": "86400000"}
+
+    described = result_of(admin.describe_configs([ConfigResource("topic", topic)]))
+    assert (described["retention.ms"].is_default, described["segment.ms"].is_default) == (False, True)
+    everything = {name: entry.value for name, entry in described.items()}
+    assert error_of(admin.alter_configs([ConfigResource("topic", topic, set_config=everything)])) is None
+    assert error_of(admin.alter_configs([ConfigResource("topic", topic, set_config={"segment.ms": "5000"})])) is None
+    assert given(topic) == {"segment.ms": "5000"}
+
+    weft("stream", "alter", topic, "--unset", "segment.ms", "--retention", "1h")
+    assert given(topic) == {"retention.ms": "3600000"}
+
+
+def test_settings_are_honoured(gateway, admin, name):
+    config = {"max.message.bytes": "5000", "compression.type": "zstd", "message.timestamp.type": "LogAppendTime"}
+    result_of(admin.create_topics([NewTopic(name, 1, config=config | {"unclean.leader.election.enable": "false"})]))
+    assert send(gateway.config, name, [bytes(6000)]) == ["MSG_SIZE_TOO_LARGE"]
+    assert send(gateway.config, name, [bytes(4000)], timestamp=1) == [0]
+
+    (message,) = read(gateway.config, name, 1)
+    kind, time_ms = message.timestamp()
+    assert (
+        message.value() == bytes(4000) and kind == TIMESTAMP_LOG_APPEND_TIME and time_ms > time.time() * 1000 - 600_000
+    )
+    assert weft_json("stream", "show", name)["bytes"] < 200
+
+
+def test_partitions_only_grow(gateway, admin, topic):
+    assert error_of(admin.create_partitions([NewPartitions(topic, 9)], validate_only=True)) is None
+    errors = [error_of(admin.create_partitions([NewPartitions(topic, count)])) for count in (3, 3, 2)]
+    assert errors == [None, "INVALID_PARTITIONS", "INVALID_PARTITIONS"]
+    assert send(gateway.config, topic, [b"v"], partition=2) == [0]
+
+    assert len(weft_json("stream", "alter", topic, "--partitions", 4)["partitions"]) == 4
+    with pytest.raises(subprocess.CalledProcessError):
+        weft("stream", "alter", topic, "--partitions", 1)
+
+
+def test_records_are_deleted_up_to_an_offset(gateway, admin, name):
+    weft("stream", "create", name, "--set", "segment.bytes=1024")
+    for n in range(4):
+        send(gateway.config, name, [b"%d" % n * 600] * 2, timestamp=[5, 9, 7, 6][n])
+
+    def delete(offset):
+        return admin.delete_records([TopicPartition(name, 0, offset)])
+
+    def offset(spec):
+        return result_of(admin.list_offsets({TopicPartition(name, 0): spec})).offset
+
+    assert offset(OffsetSpec.max_timestamp()) == 2
+    assert [result_of(delete(n)).low_watermark for n in (5, 1)] == [5, 5] and error_of(
+        delete(9)
+    ) == "OFFSET_OUT_OF_RANGE"
+    assert [
+        offset(spec) for spec in (OffsetSpec.earliest(), OffsetSpec.for_timestamp(1), OffsetSpec.max_timestamp())
+    ] == [5] * 3
+    assert [message.offset() for message in read(gateway.config, name, 3)] == [5, 6, 7]
+    assert [record["offset"] for record in stored(name)] == [5, 6, 7]
+
+    assert result_of(delete(-1)).low_watermark == 8 and weft_json("stream", "show", name)["bytes"] == 0
+    assert send(gateway.config, name, [b"v"]) == [8]
+    weft("stream", "alter", name, "--compact")
+    assert error_of(delete(9)) == "POLICY_VIOLATION"
+
+
+def test_a_topic_that_is_made_again_has_a_new_id_and_keeps_its_producer(gateway, admin, topic):
+    producer = Producer(gateway.config | {"enable.idempotence": True})
+    ids, errors = set(), []
+    for _ in range(2):
+        producer.produce(topic, b"v", on_delivery=lambda error, _: errors.append(error))
+        assert producer.flush(60) == 0 and len(stored(topic)) == 1
+        ids.add(str(result_of(admin.describe_topics(TopicCollection([topic]))).topic_id))
+        weft("stream", "delete", topic, "--yes")
+        weft("stream", "create", topic)
+    assert len(ids) == 2 and errors == [None, None]
+
+
+def test_metrics_have_throughput_errors_and_lag(gateway, admin, topic):
+    send(gateway.config, topic, [b"v"] * 5)
+    read(gateway.config, topic, 5)
+    error_of(admin.create_topics([NewTopic(topic, 1)]))
+    consumer = Consumer(gateway.config | {"group.id": 'a "group"'})
+    consumer.commit(offsets=[TopicPartition(topic, 0, 2)], asynchronous=False)
+    consumer.close()
+
+    until(lambda: metrics(gateway).get(f'weft_kafka_group_lag{{group="a \\"group\\"",topic="{topic}"}}') == 3)
+    values = metrics(gateway)
+    assert values[f'weft_kafka_produced_records_total{{topic="{topic}"}}'] == 5
+    assert values[f'weft_kafka_fetched_bytes_total{{topic="{topic}"}}'] == weft_json("stream", "show", topic)["bytes"]
+    assert values['weft_kafka_errors_total{error="TopicAlreadyExists"}'] >= 1
