@@ -1,6 +1,7 @@
 //! Client workloads. Each module has a `client` function, which [`start`] spawns. It runs until its deadline, records
 //! its results in [`Observations`], and counts itself as finished. The invariants are checked against those results.
 
+pub mod compaction;
 pub mod contend;
 pub mod files;
 pub mod leased;
@@ -34,6 +35,7 @@ pub(crate) fn start(sim: &mut turmoil::Sim<'_>, names: &[String], seed: u64, unt
         let shared = shared.clone();
         match id % 2 {
             0 => sim.client(name.as_str(), files::client(id, seed, until, shared)),
+            _ if seed % 20 == 19 => sim.client(name.as_str(), compaction::client(id, seed, until, shared)),
             _ if seed % 10 == 9 => sim.client(name.as_str(), streams::client(id, seed, until, shared)),
             // Only for some seeds, so that most runs have several clients with leases.
             _ if id % 4 == 3 && seed % 5 == 3 => sim.client(name.as_str(), snapshots::client(id, seed, until, shared)),
@@ -83,6 +85,8 @@ pub struct Observations {
     pub snapshots: Vec<SnapshotFingerprint>,
     /// The batches that producers were told are in the log.
     pub streams: streams::Acknowledged,
+    /// The same for the compacted partition.
+    pub compaction: compaction::Acknowledged,
     /// Whether the mirror workload has finished.
     pub mirrors_settled: bool,
     /// The run's counters.

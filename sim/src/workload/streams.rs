@@ -60,7 +60,7 @@ pub async fn client(id: u64, seed: u64, until: Duration, shared: Shared) -> Outc
     Ok(())
 }
 
-async fn open(client: &Client) -> Result<Dir, Error> {
+pub(super) async fn open(client: &Client) -> Result<Dir, Error> {
     directory(&client.volume("root").await?, PARTITION.as_bytes()).await?;
     Dir::open(&Fs::new(client.clone(), Cred::root()), PARTITION).await
 }
