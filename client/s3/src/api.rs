@@ -2,25 +2,28 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
 use futures::{StreamExt, stream};
 use http::{HeaderMap, StatusCode};
 use s3s::dto::{self, *};
 use s3s::{S3, S3ErrorCode, S3Request, S3Response, S3Result, s3_error};
 use weft_client::fs::Fs;
-use weft_client::{Attr, Caller, Digest, Kind};
+use weft_client::{Attr, Caller, Digest, Kind, Resolved};
 
 use crate::body::Content;
 use crate::bucket::{self, Bucket};
+use crate::checksum::{self, Algorithm, Checksums, Declared, with_checksums};
 use crate::error::OrS3;
 use crate::key::Key;
 use crate::list::{Listing, MAX_KEYS, Query, list};
-use crate::metadata::{self, Metadata, digest, etag, header_map};
+use crate::metadata::{self, Metadata, digest, etag, etag_of, header_map};
 use crate::multipart::check_part_number;
-use crate::read::{Conditions, EMPTY_ETAG, Object, check_version};
+use crate::read::{Conditions, Object, check_version};
+use crate::repair::SourceBucket;
 use crate::write::Precondition;
+use crate::{cors, tags};
 
 const DELETE_CONCURRENCY: usize = 16;
-const READ: u8 = 4;
 
 pub(crate) struct Api {
     pub(crate) buckets: String,
@@ -78,12 +81,20 @@ fn select(object: &Object, range: Option<Range>, part: Option<i32>, checksums: b
         (None, Some(number)) => Some(object.part(number)?).filter(|bytes| !bytes.is_empty()),
         (None, None) => None,
     };
+    let checksums = match part.filter(|_| !object.metadata.parts.is_empty()) {
+        _ if !checksums => Checksums::new(),
+        Some(number) => object.metadata.checksums_of_part(number),
+        None if partial.as_ref().is_none_or(|bytes| *bytes == (0..size) && part.is_some()) => {
+            object.metadata.checksums.clone()
+        }
+        None => Checksums::new(),
+    };
     Ok(Selection {
         content_range: partial
             .as_ref()
             .map(|bytes| format!("bytes {}-{}/{size}", bytes.start, bytes.end.saturating_sub(1))),
         parts_count: part.map(|_| object.metadata.part_sizes().len() as i32).filter(|count| *count > 0),
-        headers: object.metadata.response_headers(checksums && partial.is_none()),
+        headers: object.metadata.response_headers(&checksums),
         bytes: partial.unwrap_or(0..size),
     })
 }
@@ -140,8 +151,29 @@ async fn entries(
     Ok(Entries { objects, prefixes, next })
 }
 
-fn etag_of(attr: &Attr) -> ETag {
-    if attr.kind == Kind::File { etag(attr) } else { ETag::Strong(EMPTY_ETAG.into()) }
+/// Permissions and policies decide access, and no ACL of S3 can express them. So each has only its owner.
+fn private(attr: &Attr) -> Option<Vec<Grant>> {
+    let grantee = Grantee {
+        id: Some(attr.uid.to_string()),
+        display_name: Some(attr.uid.to_string()),
+        type_: Type::from_static(Type::CANONICAL_USER),
+        email_address: None,
+        uri: None,
+    };
+    Some(vec![Grant { grantee: Some(grantee), permission: Some(Permission::from_static(Permission::FULL_CONTROL)) }])
+}
+
+fn checksum_type(checksums: &Checksums) -> Option<ChecksumType> {
+    checksum::type_of(checksums).map(ChecksumType::from_static)
+}
+
+/// The source of a copy as the client named it.
+fn named_source(parsed: &CopySource, extensions: &http::Extensions) -> CopySource {
+    let mut source = parsed.clone();
+    if let (CopySource::Bucket { bucket, .. }, Some(SourceBucket(name))) = (&mut source, extensions.get()) {
+        *bucket = name.as_str().into();
+    }
+    source
 }
 
 /// `bytes=FIRST-LAST`, within the object.
@@ -157,6 +189,35 @@ fn copy_range(given: Option<&str>, size: u64) -> S3Result<std::ops::Range<u64>> 
 impl Api {
     async fn bucket(&self, caller: S3Result<Caller>, name: &str) -> S3Result<Bucket> {
         Bucket::open(caller?, &self.buckets, name).await
+    }
+
+    /// The entry of an object that the user may read.
+    async fn entry(
+        &self,
+        caller: S3Result<Caller>,
+        bucket: &str,
+        key: &str,
+        version: Option<&str>,
+    ) -> S3Result<(Bucket, Resolved)> {
+        check_version(version)?;
+        let bucket = self.bucket(caller, bucket).await?;
+        let key = Key::parse(key)?;
+        bucket.open_object(&key).await?;
+
+        let entry = bucket.fs.locate(&key.path).await.found()?.ok_or_else(|| s3_error!(NoSuchKey))?;
+        Ok((bucket, entry))
+    }
+
+    /// Sets or removes an attribute of a bucket.
+    async fn configure(
+        &self,
+        caller: S3Result<Caller>,
+        bucket: &str,
+        name: &'static str,
+        value: Option<Bytes>,
+    ) -> S3Result<()> {
+        let bucket = self.bucket(caller, bucket).await?;
+        bucket.store(&bucket.root().await?, name, value).await
     }
 
     async fn copy_source(&self, target: &Bucket, source: &CopySource, conditions: Conditions) -> S3Result<Object> {
@@ -198,9 +259,7 @@ impl S3 for Api {
     }
 
     async fn head_bucket(&self, request: S3Request<HeadBucketInput>) -> Reply<HeadBucketOutput> {
-        let fs = self.bucket(caller(&request), &request.input.bucket).await?.fs;
-        let root = fs.locate("/").await.s3()?;
-        root.volume.access(fs.cred(), root.found.ino, READ).await.s3()?;
+        self.bucket(caller(&request), &request.input.bucket).await?.root().await?;
         let region = request.region.map_or("us-east-1".into(), |region| region.as_str().to_string());
         reply(HeadBucketOutput { bucket_region: Some(region), ..Default::default() })
     }
@@ -219,9 +278,96 @@ impl S3 for Api {
         reply(GetBucketVersioningOutput::default())
     }
 
+    async fn get_bucket_acl(&self, request: S3Request<GetBucketAclInput>) -> Reply<GetBucketAclOutput> {
+        let root = self.bucket(caller(&request), &request.input.bucket).await?.root().await?;
+        reply(GetBucketAclOutput { owner: owner(root.found.uid.to_string()), grants: private(&root.found) })
+    }
+
+    async fn get_object_acl(&self, request: S3Request<GetObjectAclInput>) -> Reply<GetObjectAclOutput> {
+        let input = &request.input;
+        let (_, entry) = self.entry(caller(&request), &input.bucket, &input.key, input.version_id.as_deref()).await?;
+        reply(GetObjectAclOutput {
+            owner: owner(entry.found.uid.to_string()),
+            grants: private(&entry.found),
+            ..Default::default()
+        })
+    }
+
+    async fn get_bucket_cors(&self, request: S3Request<GetBucketCorsInput>) -> Reply<GetBucketCorsOutput> {
+        match cors::read(&self.bucket(caller(&request), &request.input.bucket).await?.fs, "/").await? {
+            rules if rules.is_empty() => Err(s3_error!(NoSuchCORSConfiguration)),
+            rules => reply(GetBucketCorsOutput { cors_rules: Some(rules) }),
+        }
+    }
+
+    async fn put_bucket_cors(&self, request: S3Request<PutBucketCorsInput>) -> Reply<PutBucketCorsOutput> {
+        let stored = cors::encode(&request.input.cors_configuration)?;
+        self.configure(caller(&request), &request.input.bucket, cors::XATTR, Some(stored)).await?;
+        reply(PutBucketCorsOutput::default())
+    }
+
+    async fn delete_bucket_cors(&self, request: S3Request<DeleteBucketCorsInput>) -> Reply<DeleteBucketCorsOutput> {
+        self.configure(caller(&request), &request.input.bucket, cors::XATTR, None).await?;
+        reply(DeleteBucketCorsOutput::default())
+    }
+
+    async fn get_bucket_tagging(&self, request: S3Request<GetBucketTaggingInput>) -> Reply<GetBucketTaggingOutput> {
+        let bucket = self.bucket(caller(&request), &request.input.bucket).await?;
+        let root = bucket.root().await?;
+        match tags::read(&root.volume, bucket.fs.cred(), &root.found).await? {
+            tags if tags.is_empty() => Err(s3_error!(NoSuchTagSet)),
+            tags => reply(GetBucketTaggingOutput { tag_set: tags::to_set(tags) }),
+        }
+    }
+
+    async fn put_bucket_tagging(&self, request: S3Request<PutBucketTaggingInput>) -> Reply<PutBucketTaggingOutput> {
+        let tags = tags::of_set(request.input.tagging.tag_set.clone(), tags::MAX_OF_BUCKET)?;
+        self.configure(caller(&request), &request.input.bucket, tags::XATTR, tags::encode(&tags)).await?;
+        reply(PutBucketTaggingOutput::default())
+    }
+
+    async fn delete_bucket_tagging(
+        &self,
+        request: S3Request<DeleteBucketTaggingInput>,
+    ) -> Reply<DeleteBucketTaggingOutput> {
+        self.configure(caller(&request), &request.input.bucket, tags::XATTR, None).await?;
+        reply(DeleteBucketTaggingOutput::default())
+    }
+
+    async fn get_object_tagging(&self, request: S3Request<GetObjectTaggingInput>) -> Reply<GetObjectTaggingOutput> {
+        let bucket = self.bucket(caller(&request), &request.input.bucket).await?;
+        check_version(request.input.version_id.as_deref())?;
+        let object = bucket.open_object(&Key::parse(&request.input.key)?).await?;
+        reply(GetObjectTaggingOutput { tag_set: tags::to_set(object.metadata.tags), version_id: None })
+    }
+
+    async fn put_object_tagging(&self, request: S3Request<PutObjectTaggingInput>) -> Reply<PutObjectTaggingOutput> {
+        let input = &request.input;
+        let tags = tags::of_set(input.tagging.tag_set.clone(), tags::MAX_OF_OBJECT)?;
+        let (bucket, entry) =
+            self.entry(caller(&request), &input.bucket, &input.key, input.version_id.as_deref()).await?;
+        if entry.found.kind == Kind::Directory && !tags.is_empty() {
+            return Err(s3_error!(InvalidArgument, "a key that ends in `/` is a directory, and has no tags"));
+        }
+
+        bucket.store(&entry, tags::XATTR, tags::encode(&tags)).await?;
+        reply(PutObjectTaggingOutput::default())
+    }
+
+    async fn delete_object_tagging(
+        &self,
+        request: S3Request<DeleteObjectTaggingInput>,
+    ) -> Reply<DeleteObjectTaggingOutput> {
+        let input = &request.input;
+        let (bucket, entry) =
+            self.entry(caller(&request), &input.bucket, &input.key, input.version_id.as_deref()).await?;
+        bucket.store(&entry, tags::XATTR, None).await?;
+        reply(DeleteObjectTaggingOutput::default())
+    }
+
     async fn put_object(&self, mut request: S3Request<PutObjectInput>) -> Reply<PutObjectOutput> {
         let (body, key) = (request.input.body.take(), Key::parse(&request.input.key)?);
-        let (content, headers) = (Content::new(&request, body)?, &request.headers);
+        let (content, headers) = (Content::of_request(&request, body)?, &request.headers);
         let bucket = self.bucket(caller(&request), &request.input.bucket).await?;
         let (attr, checksums) =
             bucket.put(&key, content, Metadata::of_request(headers)?, &Precondition::of(headers)?).await?;
@@ -299,6 +445,10 @@ impl S3 for Api {
                 size: Some(*size as i64),
                 ..Default::default()
             })
+            .map(|part| {
+                let checksums = object.metadata.checksums_of_part(part.part_number.unwrap_or_default());
+                with_checksums!(part, checksums)
+            })
             .collect();
         let last = parts.last().and_then(|part| part.part_number);
         let parts = GetObjectAttributesParts {
@@ -309,7 +459,10 @@ impl S3 for Api {
             parts: Some(parts),
             total_parts_count: Some(sizes.len() as i32),
         };
+        let checksums = &object.metadata.checksums;
         reply(GetObjectAttributesOutput {
+            checksum: checksum_type(checksums)
+                .map(|kind| with_checksums!(Checksum { checksum_type: Some(kind), ..Default::default() }, checksums)),
             e_tag: Some(object.etag()),
             last_modified: Some(object.modified()),
             object_parts: Some(parts).filter(|_| !sizes.is_empty()),
@@ -322,12 +475,21 @@ impl S3 for Api {
     async fn copy_object(&self, request: S3Request<CopyObjectInput>) -> Reply<CopyObjectOutput> {
         let (input, headers) = (&request.input, &request.headers);
         let (bucket, key) = (self.bucket(caller(&request), &input.bucket).await?, Key::parse(&input.key)?);
-        let source = self.copy_source(&bucket, &input.copy_source, conditions!(source input)).await?;
+        let named = named_source(&input.copy_source, &request.extensions);
+        let source = self.copy_source(&bucket, &named, conditions!(source input)).await?;
+
         let mut metadata = source.metadata.clone();
         metadata.upload.clear();
+        if input.tagging_directive.as_ref().is_some_and(|directive| directive.as_str() == TaggingDirective::REPLACE) {
+            metadata.tags = tags::of_request(headers)?;
+        }
+        if let Some(algorithm) = Algorithm::asked(headers)? {
+            metadata.checksums = source.checksum(0..source.attr.size, algorithm).await?;
+            metadata.part_checksums.clear();
+        }
         if input.metadata_directive.as_ref().is_some_and(|directive| directive.as_str() == MetadataDirective::REPLACE) {
             metadata.headers = Metadata::of_request(headers)?.headers;
-        } else if matches!(&input.copy_source, CopySource::Bucket { bucket, key, .. } if **bucket == input.bucket && **key == input.key)
+        } else if matches!(&named, CopySource::Bucket { bucket, key, .. } if **bucket == input.bucket && **key == input.key)
         {
             return Err(s3_error!(InvalidRequest, "a copy of an object to itself must replace its metadata"));
         }
@@ -338,8 +500,10 @@ impl S3 for Api {
         let result = CopyObjectResult {
             e_tag: Some(etag_of(&attr)),
             last_modified: Some(metadata::time(attr.mtime)),
+            checksum_type: checksum_type(&metadata.checksums),
             ..Default::default()
         };
+        let result = with_checksums!(result, metadata.checksums);
         reply(CopyObjectOutput { copy_object_result: Some(result), ..Default::default() })
     }
 
@@ -476,26 +640,34 @@ impl S3 for Api {
         request: S3Request<CreateMultipartUploadInput>,
     ) -> Reply<CreateMultipartUploadOutput> {
         let (bucket, input) = (self.bucket(caller(&request), &request.input.bucket).await?, request.input);
-        let id =
-            bucket.begin_upload(&self.own, &Key::parse(&input.key)?, Metadata::of_request(&request.headers)?).await?;
+        let declared = Declared::of(&request.headers)?;
+        let metadata = Metadata::of_request(&request.headers)?;
+        let id = bucket.begin_upload(&self.own, &Key::parse(&input.key)?, metadata, declared).await?;
         reply(CreateMultipartUploadOutput {
             bucket: Some(input.bucket),
             key: Some(input.key),
             upload_id: Some(id),
-            checksum_algorithm: input.checksum_algorithm,
+            checksum_algorithm: declared.map(|declared| ChecksumAlgorithm::from_static(declared.algorithm.name())),
+            checksum_type: declared.map(|declared| ChecksumType::from_static(declared.type_name())),
             ..Default::default()
         })
     }
 
     async fn upload_part(&self, mut request: S3Request<UploadPartInput>) -> Reply<UploadPartOutput> {
         let body = request.input.body.take();
-        let (mut content, input) = (Content::new(&request, body)?, &request.input);
+        let (mut content, input) = (Content::of_request(&request, body)?, &request.input);
         check_part_number(input.part_number)?;
         let bucket = self.bucket(caller(&request), &input.bucket).await?;
         let upload = bucket.upload(&input.key, &input.upload_id).await?;
+        if let Some(declared) = upload.declared {
+            content.verifier.add(declared.algorithm);
+        }
+
         let unnamed = bucket.receive(&upload.scratch_key(), &mut content).await?;
         let (sum, checksums) = content.finish()?;
-        let attr = upload.put_part(input.part_number, &unnamed, Some(Digest::Md5 { sum, parts: 0 })).await?;
+        let attr = upload
+            .put_part(input.part_number, &unnamed, Some(Digest::Md5 { sum, parts: 0 }), checksums.clone())
+            .await?;
         Ok(S3Response::with_headers(
             UploadPartOutput { e_tag: Some(etag(&attr)), ..Default::default() },
             header_map(&checksums),
@@ -506,18 +678,23 @@ impl S3 for Api {
         let (bucket, input) = (self.bucket(caller(&request), &request.input.bucket).await?, request.input);
         check_part_number(input.part_number)?;
         let upload = bucket.upload(&input.key, &input.upload_id).await?;
-        let source = self.copy_source(&bucket, &input.copy_source, conditions!(source input)).await?;
+        let named = named_source(&input.copy_source, &request.extensions);
+        let source = self.copy_source(&bucket, &named, conditions!(source input)).await?;
         let range = copy_range(input.copy_source_range.as_deref(), source.attr.size)?;
         let whole = digest(&source.attr).filter(|_| range == (0..source.attr.size));
-        let attr = upload
-            .put_part(input.part_number, &bucket.copy_of(&upload.scratch_key(), &source, range).await?, whole)
-            .await?;
+        let checksums = match upload.declared {
+            Some(declared) => source.checksum(range.clone(), declared.algorithm).await?,
+            None => Checksums::new(),
+        };
+
+        let copy = bucket.copy_of(&upload.scratch_key(), &source, range).await?;
+        let attr = upload.put_part(input.part_number, &copy, whole, checksums.clone()).await?;
         let result = CopyPartResult {
             e_tag: Some(etag(&attr)),
             last_modified: Some(metadata::time(attr.mtime)),
             ..Default::default()
         };
-        reply(UploadPartCopyOutput { copy_part_result: Some(result), ..Default::default() })
+        reply(UploadPartCopyOutput { copy_part_result: Some(with_checksums!(result, checksums)), ..Default::default() })
     }
 
     async fn complete_multipart_upload(
@@ -528,22 +705,26 @@ impl S3 for Api {
         let listed = input.multipart_upload.and_then(|upload| upload.parts).unwrap_or_default();
         let completed =
             async { bucket.upload(&input.key, &input.upload_id).await?.complete(&listed, &request.headers).await };
-        let attr = match completed.await {
-            Ok(attr) => attr,
+        let (attr, checksums) = match completed.await {
+            Ok(completed) => completed,
             // A client that lost the response asks again, possibly while its first request is being answered.
             Err(error) => match bucket.open_object(&Key::parse(&input.key)?).await {
-                Ok(object) if object.metadata.upload == input.upload_id && !input.upload_id.is_empty() => object.attr,
+                Ok(object) if object.metadata.upload == input.upload_id && !input.upload_id.is_empty() => {
+                    (object.attr, object.metadata.checksums)
+                }
                 Err(unknown) if *unknown.code() == S3ErrorCode::InternalError => return Err(unknown),
                 _ => return Err(error),
             },
         };
-        reply(CompleteMultipartUploadOutput {
+        let output = CompleteMultipartUploadOutput {
+            checksum_type: checksum_type(&checksums),
             location: Some(request.uri.path().into()),
             bucket: Some(input.bucket),
             key: Some(input.key),
             e_tag: Some(etag(&attr)),
             ..Default::default()
-        })
+        };
+        reply(with_checksums!(output, checksums))
     }
 
     async fn abort_multipart_upload(
@@ -558,17 +739,29 @@ impl S3 for Api {
     async fn list_parts(&self, request: S3Request<ListPartsInput>) -> Reply<ListPartsOutput> {
         let (bucket, input) = (self.bucket(caller(&request), &request.input.bucket).await?, request.input);
         let (after, max) = (input.part_number_marker.unwrap_or(0), limit(input.max_parts)?);
-        let mut stored = bucket.upload(&input.key, &input.upload_id).await?.parts().await?;
+        let id = input.upload_id.clone();
+        let upload = bucket.upload(&input.key, &id).await?;
+        let mut stored = upload.parts().await?;
         stored.retain(|number, _| *number > after);
-        let describe = |(number, attr): (&i32, &Attr)| Part {
-            part_number: Some(*number),
-            size: Some(attr.size as i64),
-            e_tag: Some(etag(attr)),
-            last_modified: Some(metadata::time(attr.mtime)),
-            ..Default::default()
-        };
-        let parts: Vec<Part> = stored.iter().take(max).map(describe).collect();
+
+        let mut parts = Vec::new();
+        for (number, attr) in stored.iter().take(max) {
+            // Clients send back what they are shown, and S3 shows checksums only for an upload that was begun with one.
+            let checksums = if upload.declared.is_some() { upload.checksums_of(attr).await? } else { Checksums::new() };
+            let part = Part {
+                part_number: Some(*number),
+                size: Some(attr.size as i64),
+                e_tag: Some(etag(attr)),
+                last_modified: Some(metadata::time(attr.mtime)),
+                ..Default::default()
+            };
+            parts.push(with_checksums!(part, checksums));
+        }
         reply(ListPartsOutput {
+            checksum_algorithm: upload
+                .declared
+                .map(|declared| ChecksumAlgorithm::from_static(declared.algorithm.name())),
+            checksum_type: upload.declared.map(|declared| ChecksumType::from_static(declared.type_name())),
             bucket: Some(input.bucket),
             key: Some(input.key),
             upload_id: Some(input.upload_id),

@@ -1,8 +1,8 @@
 //! Request bodies: their limits and their checksums.
 
-use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use base64::Engine;
@@ -11,14 +11,14 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use http::{Extensions, HeaderMap, HeaderValue, header};
 use http_body_util::BodyExt;
-use hyper::body::{Body as _, Frame, Incoming, SizeHint};
-use s3s::checksum::ChecksumHasher;
+use hyper::body::{Body as _, Frame, SizeHint};
 use s3s::crypto::{Checksum, Md5};
 use s3s::dto::StreamingBlob;
 use s3s::{Body, HttpResponse, S3Request, S3Result, StdError, TrailingHeaders, s3_error};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
+use crate::checksum::{Checksums, Verifier};
 use crate::server::IDLE_TIMEOUT;
 
 /// The largest body of one request, as in S3.
@@ -28,34 +28,45 @@ const MAX_CHUNK_BYTES: usize = 64 << 20;
 /// How long the rest of a refused body is read, so that its sender gets the response and not a reset.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Base64 checksums by their header, such as `x-amz-checksum-crc32`.
-pub(crate) type Checksums = BTreeMap<String, String>;
-
-const ALGORITHMS: [&str; 5] = ["crc32", "crc32c", "crc64nvme", "sha1", "sha256"];
-
-/// The bytes that have been read from the connection, but not yet been passed on to an upload.
+/// What is known of a body while it is read.
 #[derive(Clone, Default)]
-struct Buffered(Arc<AtomicUsize>);
+pub(crate) struct Progress(Arc<(AtomicUsize, AtomicBool)>);
+
+impl Progress {
+    /// The bytes that have been read from the connection, but not yet been passed on to an upload.
+    fn buffered(&self) -> &AtomicUsize {
+        &self.0.0
+    }
+
+    /// Whether the client has sent nothing for too long.
+    pub(crate) fn has_stalled(&self) -> bool {
+        self.0.1.load(Ordering::Relaxed)
+    }
+
+    fn stall(&self) {
+        self.0.1.store(true, Ordering::Relaxed);
+    }
+}
 
 /// What a request has left of its body.
-pub(crate) struct Unread(Option<Arc<Mutex<Incoming>>>);
+pub(crate) struct Unread(Option<Arc<Mutex<Body>>>);
 
 /// Bounds the idle time of a body, and what `s3s` buffers of it.
-pub(crate) fn guard(incoming: Incoming, extensions: &mut Extensions) -> (Body, Unread) {
+pub(crate) fn guard(incoming: Body, progress: Progress) -> (Body, Unread) {
     if incoming.is_end_stream() {
         return (Body::empty(), Unread(None));
     }
-    let (length, buffered, incoming) = (incoming.size_hint(), Buffered::default(), Arc::new(Mutex::new(incoming)));
-    extensions.insert(buffered.clone());
-    let frames = stream::try_unfold((incoming.clone(), buffered), async |(incoming, buffered)| {
-        let Some(frame) = timeout(IDLE_TIMEOUT, async { incoming.lock().await.frame().await }).await?.transpose()?
-        else {
-            return Ok(None);
-        };
-        if buffered.0.fetch_add(frame.data_ref().map_or(0, Bytes::len), Ordering::Relaxed) > MAX_CHUNK_BYTES {
+
+    let length = hyper::body::Body::size_hint(&incoming);
+    let incoming = Arc::new(Mutex::new(incoming));
+    let frames = stream::try_unfold((incoming.clone(), progress), async |(incoming, progress)| {
+        let next = timeout(IDLE_TIMEOUT, async { incoming.lock().await.frame().await }).await;
+        let Some(frame) = next.inspect_err(|_| progress.stall())?.transpose()? else { return Ok(None) };
+
+        if progress.buffered().fetch_add(frame.data_ref().map_or(0, Bytes::len), Ordering::Relaxed) > MAX_CHUNK_BYTES {
             return Err(StdError::from("a chunk of the body is larger than 64 MiB"));
         }
-        Ok(Some((frame, (incoming, buffered))))
+        Ok(Some((frame, (incoming, progress))))
     });
     (Body::http_body_unsync(Sized { frames: frames.boxed(), length }), Unread(Some(incoming)))
 }
@@ -96,86 +107,34 @@ impl Unread {
     }
 }
 
-/// Computes the checksums that a request names.
-pub(crate) struct Verifier {
-    hasher: ChecksumHasher,
-    /// `None` for one that follows in a trailer.
-    expected: BTreeMap<String, Option<String>>,
-}
-
-impl Verifier {
-    pub(crate) fn new(headers: &HeaderMap) -> Verifier {
-        let (mut expected, trailers) =
-            (BTreeMap::new(), text(headers, "x-amz-trailer").unwrap_or_default().to_lowercase());
-        for name in ALGORITHMS.map(header_of) {
-            let given = text(headers, &name);
-            if given.is_some() || trailers.split(',').any(|trailer| trailer.trim() == name) {
-                expected.insert(name, given);
-            }
-        }
-        let wanted = |algorithm| expected.contains_key(&header_of(algorithm));
-        let hasher = ChecksumHasher {
-            crc32: wanted("crc32").then(Checksum::new),
-            crc32c: wanted("crc32c").then(Checksum::new),
-            crc64nvme: wanted("crc64nvme").then(Checksum::new),
-            sha1: wanted("sha1").then(Checksum::new),
-            sha256: wanted("sha256").then(Checksum::new),
-        };
-        Verifier { hasher, expected }
-    }
-
-    /// Whether a checksum of the whole object is expected. That of a multipart upload may be one of checksums.
-    pub(crate) fn covers_content(&self) -> bool {
-        self.expected.values().flatten().any(|sum| !sum.contains('-'))
-    }
-
-    pub(crate) fn update(&mut self, data: &[u8]) {
-        self.hasher.update(data);
-    }
-
-    pub(crate) fn finish(self, trailers: &HeaderMap) -> S3Result<Checksums> {
-        let sums = self.hasher.finalize();
-        let sums = [
-            sums.checksum_crc32,
-            sums.checksum_crc32c,
-            sums.checksum_crc64nvme,
-            sums.checksum_sha1,
-            sums.checksum_sha256,
-        ];
-        let computed: Checksums =
-            ALGORITHMS.into_iter().zip(sums).filter_map(|(name, sum)| Some((header_of(name), sum?))).collect();
-        for (name, given) in self.expected {
-            if given.or_else(|| text(trailers, &name)).as_ref() != computed.get(&name) {
-                return Err(s3_error!(BadDigest, "the body does not match {name}"));
-            }
-        }
-        Ok(computed)
-    }
-}
-
-fn header_of(algorithm: &str) -> String {
-    format!("x-amz-checksum-{algorithm}")
-}
-
 pub(crate) fn text(headers: &HeaderMap, name: &str) -> Option<String> {
     headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()).trim().to_string())
 }
 
 /// The content of an upload. Nothing that it yields may become visible before [`Content::finish`] has succeeded.
 pub(crate) struct Content {
-    stream: Option<StreamingBlob>,
-    buffered: Buffered,
+    stream: Option<Pieces>,
+    progress: Progress,
     trailers: Option<TrailingHeaders>,
-    verifier: Verifier,
+    pub(crate) verifier: Verifier,
     md5: Md5,
     expected_md5: Option<Vec<u8>>,
     expected_len: Option<u64>,
+    allowed_len: RangeInclusive<u64>,
     len: u64,
 }
 
+type Pieces = stream::BoxStream<'static, Result<Bytes, StdError>>;
+
 impl Content {
-    pub(crate) fn new<T>(request: &S3Request<T>, stream: Option<StreamingBlob>) -> S3Result<Content> {
-        let headers = &request.headers;
+    pub(crate) fn of_request<T>(request: &S3Request<T>, body: Option<StreamingBlob>) -> S3Result<Content> {
+        let content = Content::new(&request.headers, &request.extensions, stream::iter(body).flatten().boxed())?;
+        // A repaired request has them in its extensions.
+        let trailers = request.trailing_headers.clone().or_else(|| request.extensions.get().cloned());
+        Ok(Content { trailers, ..content })
+    }
+
+    pub(crate) fn new(headers: &HeaderMap, extensions: &Extensions, stream: Pieces) -> S3Result<Content> {
         let decode = |md5: String| {
             STANDARD.decode(md5).ok().filter(|sum| sum.len() == 16).ok_or_else(|| s3_error!(InvalidDigest))
         };
@@ -184,16 +143,23 @@ impl Content {
         if expected_len > Some(MAX_BODY_BYTES) {
             return Err(too_large());
         }
+
         Ok(Content {
-            stream,
-            buffered: request.extensions.get().cloned().unwrap_or_default(),
-            trailers: request.trailing_headers.clone(),
-            verifier: Verifier::new(headers),
+            stream: Some(stream),
+            progress: extensions.get().cloned().unwrap_or_default(),
+            trailers: None,
+            verifier: Verifier::new(headers)?,
             md5: Md5::new(),
             expected_md5: text(headers, "content-md5").map(decode).transpose()?,
             expected_len,
+            allowed_len: 0..=u64::MAX,
             len: 0,
         })
+    }
+
+    /// With the sizes that a form's policy allows.
+    pub(crate) fn within(self, allowed_len: RangeInclusive<u64>) -> Content {
+        Content { allowed_len, ..self }
     }
 
     pub(crate) async fn next(&mut self) -> S3Result<Option<Bytes>> {
@@ -205,11 +171,14 @@ impl Content {
         let piece = piece.map_err(|error| {
             s3_error!(IncompleteBody, "the body is incomplete or does not match its signature: {error}")
         })?;
-        self.buffered.0.store(0, Ordering::Relaxed);
+        self.progress.buffered().store(0, Ordering::Relaxed);
         self.len += piece.len() as u64;
         if self.len > MAX_BODY_BYTES {
             return Err(too_large());
+        } else if self.len > *self.allowed_len.end() {
+            return Err(s3_error!(EntityTooLarge, "the policy allows at most {} bytes", self.allowed_len.end()));
         }
+
         self.md5.update(&piece);
         self.verifier.update(&piece);
         Ok(Some(piece))
@@ -220,6 +189,8 @@ impl Content {
         let md5 = self.md5.finalize();
         if self.expected_len.is_some_and(|expected| expected != self.len) {
             return Err(s3_error!(IncompleteBody, "the body does not have the declared length"));
+        } else if self.len < *self.allowed_len.start() {
+            return Err(s3_error!(EntityTooSmall, "the policy asks for at least {} bytes", self.allowed_len.start()));
         } else if self.expected_md5.is_some_and(|expected| expected != md5) {
             return Err(s3_error!(BadDigest, "the body does not match Content-MD5"));
         }
@@ -229,4 +200,25 @@ impl Content {
 
 fn too_large() -> s3s::S3Error {
     s3_error!(EntityTooLarge, "one request carries at most 5 GiB: use a multipart upload")
+}
+
+#[cfg(test)]
+mod tests {
+    use http_body_util::StreamBody;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stall_is_told_from_a_body_that_breaks_off() {
+        for stalls in [true, false] {
+            let end =
+                if stalls { stream::pending().boxed() } else { stream::iter([Err(StdError::from("reset"))]).boxed() };
+            let frames = stream::iter([Ok(Frame::data(Bytes::from("a")))]).chain(end);
+            let progress = Progress::default();
+            let (body, _) = guard(Body::http_body_unsync(StreamBody::new(frames)), progress.clone());
+
+            assert!(BodyExt::collect(body).await.is_err());
+            assert_eq!(progress.has_stalled(), stalls);
+        }
+    }
 }

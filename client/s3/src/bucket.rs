@@ -1,20 +1,12 @@
-//! Buckets, and the directories that stand for prefixes.
-//!
-//! S3 has no directories. One that a PUT made on its way is marked, and is removed with its last object. One that a
-//! PUT of `name/` made is marked as an object. Others were made by other means, and are never removed implicitly.
+//! Buckets: the directories in one directory.
 
 use futures::TryStreamExt;
 use s3s::{S3Result, s3_error};
 use weft_client::fs::{Fs, WalkOptions};
-use weft_client::{Attr, Caller, Error, Ino, Kind, Name, Refusal, Resolved, XattrMode};
+use weft_client::{Attr, Caller, Ino, Kind, Name, Resolved};
 
-use crate::error::{OrS3, custom, path_conflict};
-use crate::key::{Key, UPLOADS};
-use crate::metadata::{xattr, xattr_name};
-
-const MARK: &str = "user.s3.directory";
-pub(crate) const IMPLICIT: &str = "implicit";
-pub(crate) const OBJECT: &str = "object";
+use crate::error::{OrS3, custom};
+use crate::key::UPLOADS;
 
 /// A bucket, as one user sees it. No path leads out of it.
 #[derive(Clone)]
@@ -81,10 +73,7 @@ impl Bucket {
             let path = entry.path().to_string_lossy();
             if entry.path().starts_with(format!("/{UPLOADS}")) {
                 continue;
-            } else if entry.kind() != Kind::Directory
-                || entry.is_junction()
-                || self.mark(&path).await?.as_deref() != Some(IMPLICIT)
-            {
+            } else if entry.kind() != Kind::Directory || entry.is_junction() || !self.is_implicit(&path).await? {
                 return Err(s3_error!(BucketNotEmpty));
             }
             empty.push(entry);
@@ -102,76 +91,10 @@ impl Bucket {
         }
     }
 
-    /// The deepest directory above a key that exists, and the number of those below it that do not.
-    pub(crate) async fn nearest_parent(&self, key: &Key) -> S3Result<(Resolved, usize)> {
-        for (missing, parent) in key.parents().enumerate() {
-            match self.fs.locate(parent).await {
-                Ok(dir) if dir.found.kind == Kind::Directory => return Ok((dir, missing)),
-                Ok(_) => return Err(path_conflict()),
-                Err(error)
-                    if matches!(
-                        error.cause.refusal(),
-                        Some(Refusal::NoEntry | Refusal::NoInode { .. } | Refusal::NoSnapshot { .. })
-                    ) => {}
-                Err(error) => return Err(error).s3(),
-            }
-        }
-        Err(s3_error!(NoSuchBucket))
-    }
-
-    /// The directory of a key, which is created if necessary. `None` if a directory was pruned meanwhile.
-    pub(crate) async fn make_parent(&self, key: &Key) -> S3Result<Option<Resolved>> {
-        let (dir, missing) = self.nearest_parent(key).await?;
-        if missing == 0 {
-            return Ok(Some(dir));
-        }
-        let parents: Vec<&str> = key.parents().take(missing).collect();
-        for parent in parents.into_iter().rev() {
-            match self.fs.create_dir(parent).await.map_err(|error| error.cause) {
-                // A dangling symlink has the name.
-                Err(Error::Refused(Refusal::Exists { .. })) if self.fs.read_link(parent).await.is_ok() => {
-                    return Err(path_conflict());
-                }
-                Err(Error::Refused(Refusal::Exists { .. })) => {}
-                created => {
-                    if created.found()?.is_none() || !self.set_mark(parent, IMPLICIT).await? {
-                        return Ok(None);
-                    }
-                }
-            }
-        }
-        self.fs.locate(key.parent()).await.found()
-    }
-
-    /// Removes the implicit directories above a key that are now empty. The object is gone whatever happens here.
-    pub(crate) async fn prune(&self, key: &Key) {
-        for parent in key.parents().filter(|parent| !parent.is_empty()) {
-            let empty = self.fs.symlink_metadata(parent).await.is_ok_and(|dir| dir.size == 0);
-            if !empty
-                || !self.mark(parent).await.is_ok_and(|mark| mark.as_deref() == Some(IMPLICIT))
-                || self.fs.remove_dir(parent).await.is_err()
-            {
-                return;
-            }
-        }
-    }
-
-    async fn mark(&self, dir: &str) -> S3Result<Option<String>> {
-        let Some(dir) = self.fs.locate(dir).await.found()? else { return Ok(None) };
-        let mark = xattr(&dir.volume, self.fs.cred(), &dir.found, MARK).await?;
-        Ok(mark.map(|mark| String::from_utf8_lossy(&mark).into_owned()))
-    }
-
-    /// False if the directory has gone.
-    pub(crate) async fn set_mark(&self, dir: &str, mark: &'static str) -> S3Result<bool> {
-        let Some(dir) = self.fs.locate(dir).await.found()? else { return Ok(false) };
-        let set = dir.volume.set_xattr(self.fs.cred(), dir.found.ino, xattr_name(MARK), mark.into(), XattrMode::Set);
-        Ok(set.await.found()?.is_some())
-    }
-
-    /// Whether a directory is also the object `name/`: if it was put as one, or is empty and was made by other means.
-    pub(crate) async fn is_object(&self, dir: &str, attr: &Attr) -> S3Result<bool> {
-        let mark = if attr.xattr_list == 0 { None } else { self.mark(dir).await? };
-        Ok(mark.map_or(attr.size == 0, |mark| mark == OBJECT))
+    /// Its directory, which the user must be allowed to read.
+    pub(crate) async fn root(&self) -> S3Result<Resolved> {
+        let root = self.fs.locate("/").await.s3()?;
+        root.volume.access(self.fs.cred(), root.found.ino, weft_core::access::READ).await.s3()?;
+        Ok(root)
     }
 }

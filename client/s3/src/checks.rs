@@ -5,6 +5,7 @@ use s3s::dto::{Timestamp, TimestampFormat};
 use s3s::{S3Result, s3_error};
 
 const MAX_PRESIGNED_S: u64 = 7 * 86_400;
+pub(crate) const MAX_KEY_BYTES: usize = 1024;
 /// Enough for 10,000 parts with their checksums.
 pub(crate) const MAX_XML_BYTES: usize = 4 << 20;
 
@@ -20,24 +21,18 @@ const UNSUPPORTED: [&str; 7] = [
 ];
 
 /// The decoded parameters of a query.
-fn parameters(uri: &Uri) -> impl Iterator<Item = (String, String)> {
-    let decode = |text: &str| String::from_utf8_lossy(&urlencoding::decode_binary(text.as_bytes())).into_owned();
-    let pairs = uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
-    pairs.map(move |pair| {
-        pair.split_once('=')
-            .map_or_else(|| (decode(pair), String::new()), |(name, value)| (decode(name), decode(value)))
-    })
+pub(crate) fn parameters(uri: &Uri) -> impl Iterator<Item = (String, String)> {
+    form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes()).into_owned()
 }
 
 /// Before the signature is verified, and before any of the body is read.
 pub(crate) fn before_signature(method: &Method, uri: &Uri, headers: &HeaderMap) -> S3Result<()> {
     let text = |name| headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes())).unwrap_or_default();
-    if method == Method::POST
-        && text(header::CONTENT_TYPE).to_ascii_lowercase().contains("multipart/")
-        && uri.query().is_none()
-    {
-        return Err(s3_error!(NotImplemented, "browser uploads by POST are not supported: use a presigned PUT"));
+    // `s3s` would take it for a form.
+    if method == Method::POST && text(header::CONTENT_TYPE).to_ascii_lowercase().contains("multipart/form-data") {
+        return Err(s3_error!(MethodNotAllowed, "a form is posted to a bucket, and has the key as a field"));
     }
+
     let authorization = text(header::AUTHORIZATION);
     if authorization.starts_with("AWS ") {
         return Err(s3_error!(NotImplemented, "signature version 2 is accepted only in presigned URLs: use version 4"));
@@ -71,34 +66,51 @@ fn check_signed(signed: &str, headers: &HeaderMap) -> S3Result<()> {
 /// A signature's time may be in `Date`, but `s3s` reads only `x-amz-date`. Returns the value that it lacks.
 pub(crate) fn amz_date(headers: &HeaderMap) -> Option<HeaderValue> {
     let date = headers.get(header::DATE).filter(|_| !headers.contains_key("x-amz-date"))?.to_str().ok()?;
-    let date = date.replace("-0000", "GMT").replace("+0000", "GMT");
     let mut iso = Vec::new();
-    Timestamp::parse(TimestampFormat::HttpDate, &date).ok()?.format(TimestampFormat::DateTime, &mut iso).ok()?;
+    Timestamp::from(crate::repair::parse_date(date)?).format(TimestampFormat::DateTime, &mut iso).ok()?;
     let compact: Vec<u8> = iso.into_iter().take(19).filter(u8::is_ascii_alphanumeric).chain(*b"Z").collect();
     compact.try_into().ok()
 }
 
-/// Once the operation is known.
-pub(crate) fn before_operation(operation: &str, uri: &Uri, headers: &HeaderMap) -> S3Result<()> {
+/// Refuses headers that would be ignored.
+pub(crate) fn supported(headers: &HeaderMap) -> S3Result<()> {
     for (name, value) in headers {
-        let refused = name == "x-amz-tagging" || UNSUPPORTED.iter().any(|prefix| name.as_str().starts_with(prefix));
+        let refused = UNSUPPORTED.iter().any(|prefix| name.as_str().starts_with(prefix));
         if refused && !value.is_empty() && !value.as_bytes().eq_ignore_ascii_case(b"false") {
             return Err(s3_error!(NotImplemented, "the header {name} is not supported"));
         }
     }
+    Ok(())
+}
+
+/// Once the operation is known.
+pub(crate) fn before_operation(operation: &str, uri: &Uri, headers: &HeaderMap) -> S3Result<()> {
+    supported(headers)?;
     let length = headers.get(header::CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
     if length > Some(MAX_XML_BYTES as u64) && !["PutObject", "UploadPart"].contains(&operation) {
         return Err(s3_error!(MaxMessageLengthExceeded, "an XML body is at most 4 MiB"));
     }
     // An unknown subresource is routed like none, and would replace or delete the object itself.
     if ["PutObject", "CopyObject", "DeleteObject", "CreateBucket", "DeleteBucket"].contains(&operation) {
-        let plain = ["x-id", "versionId", "AWSAccessKeyId", "Signature", "Expires", "content-type", "content-md5"];
-        let known = |name: &str| plain.contains(&name) || name.to_ascii_lowercase().starts_with("x-amz-");
-        if let Some((name, _)) = parameters(uri).find(|(name, _)| !known(name)) {
+        let is_subresource = |(name, value): &(String, String)| {
+            let may_be_empty = name == "versionId" || name.contains('-');
+            ["partNumber", "uploadId"].contains(&name.as_str()) || value.is_empty() && !may_be_empty
+        };
+        if let Some((name, _)) = parameters(uri).find(is_subresource) {
             return Err(s3_error!(NotImplemented, "the subresource {name} is not supported"));
         }
     }
     Ok(())
+}
+
+/// The bucket of a request, and whether it also names a key.
+pub(crate) fn bucket_of(uri: &Uri, headers: &HeaderMap, domain: Option<&str>) -> Option<(String, bool)> {
+    let path = urlencoding::decode(uri.path().trim_start_matches('/')).ok()?;
+    let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
+    let in_host = host.zip(domain).and_then(|(host, domain)| bucket_of_host(host, domain));
+
+    let (bucket, key) = in_host.map_or(path.split_once('/').unwrap_or((&path, "")), |bucket| (bucket, &path));
+    crate::bucket::is_name(bucket).then(|| (bucket.into(), !key.is_empty()))
 }
 
 /// The bucket in `BUCKET.DOMAIN`, with or without a port.
@@ -135,7 +147,7 @@ mod tests {
     fn an_unknown_subresource_is_not_a_change_of_the_object() {
         let check =
             |query: &str| before_operation("PutObject", &format!("/b/k?{query}").parse().unwrap(), &HeaderMap::new());
-        assert!(check("x-id=PutObject&X-Amz-Signature=1").is_ok());
+        assert!(check("x-id=PutObject&X-Amz-Signature=1&x-user=ada&trace=1&Content-Type=&versionId=").is_ok());
         assert!(check("renameObject").is_err() && check("partNumber=1").is_err());
     }
 

@@ -1,8 +1,10 @@
 //! The cluster's errors as S3 errors.
 
 use http::StatusCode;
-use s3s::{S3Error, S3ErrorCode, S3Result};
+use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
 use weft_client::{Error, Refusal, fs};
+
+const QUOTA_EXCEEDED: &str = "QuotaExceeded";
 
 /// For `?` on the library's results.
 pub(crate) trait OrS3<T> {
@@ -61,6 +63,18 @@ pub(crate) fn path_conflict() -> S3Error {
     custom(StatusCode::CONFLICT, "PathConflict", why.into())
 }
 
+pub(crate) fn contended() -> S3Error {
+    s3_error!(SlowDown, "the key or its directory is being changed by many clients at once")
+}
+
+pub(crate) fn is_over_quota(error: &S3Error) -> bool {
+    error.code().as_str() == QUOTA_EXCEEDED
+}
+
+pub(crate) fn of_valid_key<T>(result: weft_client::Result<T>) -> S3Result<T> {
+    result.found()?.ok_or_else(|| s3_error!(InvalidAccessKeyId, "no such access key: `weft key create` makes one"))
+}
+
 /// An unknown outcome is always 500, so that a client never takes it for a failed condition.
 fn convert(error: Error) -> S3Error {
     let code = match error.refusal() {
@@ -71,7 +85,7 @@ fn convert(error: Error) -> S3Error {
         ) => {
             return path_conflict();
         }
-        Some(Refusal::QuotaExceeded) => return custom(StatusCode::FORBIDDEN, "QuotaExceeded", error.to_string()),
+        Some(Refusal::QuotaExceeded) => return custom(StatusCode::FORBIDDEN, QUOTA_EXCEEDED, error.to_string()),
         Some(Refusal::NoSpace { .. }) => {
             return custom(StatusCode::INSUFFICIENT_STORAGE, "InsufficientStorage", error.to_string());
         }

@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 
 use async_trait::async_trait;
+use futures::future::BoxFuture;
 use s3s::{S3ErrorCode, S3Result, s3_error};
 use weft_client::{Attr, Dirent, Kind, Name};
 
 use crate::bucket::Bucket;
 use crate::error::OrS3;
 use crate::key::{Key, UPLOADS};
+use crate::prefix::has_files;
 
 pub(crate) const MAX_KEYS: usize = 1000;
 
@@ -19,6 +21,8 @@ pub(crate) enum Node<T> {
     Directory {
         info: T,
         empty: bool,
+        /// Whether it is known to have entries other than directories.
+        has_files: bool,
     },
     /// A symlink to a directory. It shows as a prefix, and is not entered by a walk, which would repeat keys or loop.
     Link,
@@ -142,10 +146,10 @@ pub(crate) async fn list<T: Send + Sync>(tree: &impl Tree<Info = T>, query: &Que
             && shown.as_str() > query.after
             && items.last().is_none_or(|(last, _)| last != shown);
         match (node, group) {
-            (Node::Directory { info, empty: true }, Some(_)) if wanted && !tree.is_object(&key, &info).await? => {}
+            (node, Some(_)) if wanted && !has_key(tree, &key, &node).await? => {}
             (_, Some(group)) => items.extend(wanted.then_some((group, None))),
             (Node::File(info), None) => items.extend(wanted.then_some((key, Some(info)))),
-            (Node::Directory { info, empty }, None) => {
+            (Node::Directory { info, empty, .. }, None) => {
                 if !empty && (key.as_str() >= from || from.starts_with(&key)) {
                     stack.extend(unless_denied(Cursor::open(tree, key.clone(), from).await)?);
                 }
@@ -161,6 +165,26 @@ pub(crate) async fn list<T: Send + Sync>(tree: &impl Tree<Info = T>, query: &Que
     Ok(Listing { items, truncated })
 }
 
+/// Whether there is a key at or below an entry. A directory that the user may not read counts as one.
+fn has_key<'a, T: Send + Sync>(
+    tree: &'a impl Tree<Info = T>,
+    path: &'a str,
+    node: &'a Node<T>,
+) -> BoxFuture<'a, S3Result<bool>> {
+    Box::pin(async move {
+        let Node::Directory { info, empty, has_files: false } = node else { return Ok(true) };
+        let mut cursor = Cursor { dir: path.into(), pending: BTreeMap::new(), after: None, end: *empty };
+        loop {
+            match unless_denied(cursor.next(tree, PROBE_PAGE).await)? {
+                None => return Ok(true),
+                Some(None) => return tree.is_object(path, info).await,
+                Some(Some((key, node))) if has_key(tree, &key, &node).await? => return Ok(true),
+                Some(Some(_)) => {}
+            }
+        }
+    })
+}
+
 /// One directory that the user may not read must not fail the listing of those around it.
 fn unless_denied<T>(result: S3Result<T>) -> S3Result<Option<T>> {
     match result {
@@ -171,6 +195,8 @@ fn unless_denied<T>(result: S3Result<T>) -> S3Result<Option<T>> {
 
 /// Many entries may be skipped, or stand for one common prefix.
 const MIN_PAGE: usize = if cfg!(test) { 1 } else { 100 };
+/// The first entry nearly always leads to a key.
+const PROBE_PAGE: usize = 4;
 
 #[async_trait]
 impl Tree for Bucket {
@@ -208,7 +234,9 @@ impl Tree for Bucket {
         }
         let Some(attr) = self.fs.symlink_metadata(path).await.found()? else { return Ok(None) };
         Ok(match attr.kind {
-            Kind::Directory if follow => Some(Node::Directory { info: attr, empty: false }),
+            Kind::Directory if follow => {
+                Some(Node::Directory { empty: false, has_files: has_files(&attr), info: attr })
+            }
             // A link that this user cannot follow leads to no object.
             Kind::Symlink => match self.fs.metadata(path).await {
                 Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => None,
@@ -228,7 +256,7 @@ impl Tree for Bucket {
 fn node(attr: Attr) -> Option<Node<Attr>> {
     match attr.kind {
         Kind::File => Some(Node::File(attr)),
-        Kind::Directory => Some(Node::Directory { empty: attr.size == 0, info: attr }),
+        Kind::Directory => Some(Node::Directory { empty: attr.size == 0, has_files: has_files(&attr), info: attr }),
         _ => None,
     }
 }
@@ -247,15 +275,15 @@ mod tests {
 
     use super::*;
 
-    /// The tree of a set of keys.
-    struct Keys(BTreeSet<String>);
+    /// The tree of a set of paths, and those of them that are directories without being keys.
+    struct Keys(BTreeSet<String>, BTreeSet<String>);
 
     impl Keys {
         fn node(&self, path: &str) -> Option<Node<()>> {
             let dir = format!("{}/", path.strip_suffix('/').unwrap_or(path));
             let mut below = self.0.iter().filter(|key| key.starts_with(&dir));
             match below.next_back() {
-                Some(last) => Some(Node::Directory { info: (), empty: *last == dir }),
+                Some(last) => Some(Node::Directory { info: (), empty: *last == dir, has_files: false }),
                 None => self.0.contains(path).then_some(Node::File(())),
             }
         }
@@ -279,7 +307,7 @@ mod tests {
         }
 
         async fn is_object(&self, dir: &str, (): &()) -> S3Result<bool> {
-            Ok(self.0.contains(dir))
+            Ok(self.0.contains(dir) && !self.1.contains(dir))
         }
     }
 
@@ -297,9 +325,10 @@ mod tests {
                 Some(at) => (key[..prefix.len() + at + delimiter.len()].to_string(), None),
                 None => (key.clone(), Some(())),
             };
-            let expected = keys.iter().filter(|key| key.starts_with(&prefix)).map(shown).filter(|(key, _)| *key > start);
+            let left: BTreeSet<_> = keys.iter().filter(|key| key.ends_with('/') && key.len() % 2 == 0).cloned().collect();
+            let expected = keys.difference(&left).filter(|key| key.starts_with(&prefix)).map(shown).filter(|(key, _)| *key > start);
             let expected: Vec<_> = expected.collect::<BTreeSet<_>>().into_iter().collect();
-            let (tree, mut listed) = (Keys(keys), Vec::<(String, Option<()>)>::new());
+            let (tree, mut listed) = (Keys(keys, left), Vec::<(String, Option<()>)>::new());
             loop {
                 let after = listed.last().map_or(start.clone(), |(key, _)| key.clone());
                 let query = Query { prefix: &prefix, delimiter: &delimiter, after: &after, limit };

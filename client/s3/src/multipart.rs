@@ -1,30 +1,25 @@
 //! Multipart uploads. Each is a directory in the bucket's `.weft-uploads`, with a description and a file for each
-//! part, so any gateway can continue it. Completing one shares the parts' chunks.
+//! part, so any gateway can continue it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use futures::{StreamExt, TryStreamExt, stream};
-use http::HeaderMap;
-use s3s::crypto::{Checksum, Md5};
-use s3s::dto::CompletedPart;
+use futures::TryStreamExt;
 use s3s::{S3Result, s3_error};
 use serde::{Deserialize, Serialize};
 use weft_client::fs::Fs;
-use weft_client::{Attr, Digest, Expect, FileMetadata, Kind, Resolved, SetAttr, Timestamp};
+use weft_client::{Attr, Digest, Expect, Kind, Resolved, SetAttr, Timestamp};
 
-use crate::body::Verifier;
 use crate::bucket::{self, Bucket};
+use crate::checksum::{Checksums, Declared};
 use crate::error::OrS3;
 use crate::key::{Key, UPLOADS};
-use crate::metadata::{Metadata, digest, etag};
-use crate::read::pieces;
-use crate::write::{Precondition, Unnamed};
+use crate::metadata::Metadata;
+use crate::tags::Tags;
+use crate::write::Unnamed;
 
 pub(crate) const MAX_PARTS: i32 = 10_000;
-const MIN_PART_BYTES: u64 = 5 << 20;
 const DESCRIPTION: &str = "upload.json";
-const CONCURRENCY: usize = 8;
 const LONGEST_SWEEP_INTERVAL: Duration = Duration::from_secs(3600);
 const WRITE_AND_SEARCH: u8 = 3;
 
@@ -32,15 +27,20 @@ const WRITE_AND_SEARCH: u8 = 3;
 struct Description {
     key: String,
     metadata: Metadata,
+    #[serde(default)]
+    tags: Tags,
+    #[serde(default)]
+    checksum: Option<Declared>,
 }
 
 /// An upload in progress.
 pub(crate) struct Upload<'a> {
-    bucket: &'a Bucket,
-    id: &'a str,
-    dir: Resolved,
+    pub(crate) bucket: &'a Bucket,
+    pub(crate) id: &'a str,
+    pub(crate) dir: Resolved,
     pub(crate) key: Key,
-    metadata: Metadata,
+    pub(crate) metadata: Metadata,
+    pub(crate) declared: Option<Declared>,
 }
 
 fn path_of(id: &str) -> String {
@@ -53,7 +53,13 @@ fn is_id(id: &str) -> bool {
 
 impl Bucket {
     /// Returns the id. `own` is the gateway's identity, for a user who may write the key but not the bucket's root.
-    pub(crate) async fn begin_upload(&self, own: &Fs, key: &Key, metadata: Metadata) -> S3Result<String> {
+    pub(crate) async fn begin_upload(
+        &self,
+        own: &Fs,
+        key: &Key,
+        metadata: Metadata,
+        checksum: Option<Declared>,
+    ) -> S3Result<String> {
         if key.is_directory {
             return Err(s3_error!(InvalidArgument, "a key that ends in `/` is a directory, and has no content"));
         }
@@ -66,8 +72,8 @@ impl Bucket {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let id = format!("{:016x}{:016x}", now.as_nanos() as u64, rand::random::<u64>());
         self.fs.create_dir_with(path_of(&id), 0o700).await.s3()?;
-        let description =
-            serde_json::to_vec(&Description { key: key.path.clone(), metadata }).expect("the keys are strings");
+        let description = Description { key: key.path.clone(), tags: metadata.tags.clone(), metadata, checksum };
+        let description = serde_json::to_vec(&description).expect("the keys are strings");
         self.fs.write(format!("{}/{DESCRIPTION}", path_of(&id)), description).await.s3()?;
         Ok(id)
     }
@@ -85,7 +91,9 @@ impl Bucket {
         let description =
             description.filter(|description| description.key == key).ok_or_else(|| s3_error!(NoSuchUpload))?;
         let dir = self.fs.locate(path_of(id)).await.found()?.ok_or_else(|| s3_error!(NoSuchUpload))?;
-        Ok(Upload { bucket: self, id, dir, key: Key::parse(key)?, metadata: description.metadata })
+
+        let metadata = Metadata { tags: description.tags, ..description.metadata };
+        Ok(Upload { bucket: self, id, dir, key: Key::parse(key)?, metadata, declared: description.checksum })
     }
 
     /// The key, id and start of this user's uploads, in that order.
@@ -135,9 +143,15 @@ pub(crate) fn check_part_number(number: i32) -> S3Result<()> {
 
 impl Upload<'_> {
     /// Stores a part, in place of an earlier one with its number.
-    pub(crate) async fn put_part(&self, number: i32, content: &Unnamed, digest: Option<Digest>) -> S3Result<Attr> {
-        let (name, source) =
-            (Key::parse(&format!("{number:05}"))?, content.source(FileMetadata { digest, xattrs: Vec::new() }));
+    pub(crate) async fn put_part(
+        &self,
+        number: i32,
+        content: &Unnamed,
+        digest: Option<Digest>,
+        checksums: Checksums,
+    ) -> S3Result<Attr> {
+        let name = Key::parse(&format!("{number:05}"))?;
+        let source = content.source(Metadata { checksums, ..Metadata::default() }.for_file(digest));
         self.bucket.switch(&self.dir, &name, Expect::Any, source).await.found()?.ok_or_else(|| s3_error!(NoSuchUpload))
     }
 
@@ -157,37 +171,14 @@ impl Upload<'_> {
         Ok(parts)
     }
 
-    /// `headers` may have a condition, and a checksum of the whole object.
-    pub(crate) async fn complete(&self, listed: &[CompletedPart], headers: &HeaderMap) -> S3Result<Attr> {
-        let (bucket, parts) = (self.bucket, select(listed, self.parts().await?)?);
-        let (target, mut size, mut copies) = (bucket.new_file(&self.key).await?, 0, Vec::new());
-        for part in &parts {
-            // Sharing chunks checks no permission, and a part may be a hard link that somebody made on a mount.
-            self.dir.volume.access(bucket.fs.cred(), part.ino, weft_core::access::READ).await.s3()?;
-            copies.push(bucket.share(&self.dir.volume, part.ino, 0..part.size, &target, size));
-            size += part.size;
-        }
-        if stream::iter(copies).buffer_unordered(CONCURRENCY).try_collect::<Vec<_>>().await?.contains(&false) {
-            return Err(s3_error!(AccessDenied, "the parts are under a policy that the key is not under"));
-        }
-        let (mut metadata, mut verifier) =
-            (Metadata { upload: self.id.into(), ..self.metadata.clone() }, Verifier::new(headers));
-        if verifier.covers_content() {
-            let whole = target.volume().open(bucket.fs.cred(), target.ino(), true, false).await.s3()?;
-            let mut pieces = std::pin::pin!(pieces(whole, 0..size));
-            while let Some(piece) = pieces.try_next().await.s3()? {
-                verifier.update(&piece);
-            }
-            metadata.checksums = verifier.finish(&HeaderMap::new())?;
-        }
-        metadata.set_parts(&parts.iter().map(|part| part.size).collect::<Vec<_>>());
-        let file = Unnamed::File(target);
-        let source = file.source(metadata.for_file(Some(combined_digest(&parts))));
-        let attr = bucket.publish(&self.key, source, &Precondition::of(headers)?).await?;
-        if let Err(error) = self.abort().await {
-            tracing::warn!(%error, "the parts of a completed upload remain until they expire");
-        }
-        Ok(attr)
+    pub(crate) async fn checksums_of(&self, part: &Attr) -> S3Result<Checksums> {
+        Ok(Metadata::read(&self.dir.volume, self.bucket.fs.cred(), part).await?.checksums)
+    }
+
+    /// Ends the upload for all other requests, but leaves its parts.
+    pub(crate) async fn close(&self) -> S3Result<()> {
+        let removed = self.bucket.fs.remove_file(format!("{}/{DESCRIPTION}", path_of(self.id))).await;
+        removed.found()?.ok_or_else(|| s3_error!(NoSuchUpload))
     }
 
     pub(crate) async fn abort(&self) -> S3Result<()> {
@@ -199,41 +190,6 @@ impl Upload<'_> {
             removed => removed.found().map(drop),
         }
     }
-}
-
-/// The stored parts that a request lists.
-fn select(listed: &[CompletedPart], mut stored: BTreeMap<i32, Attr>) -> S3Result<Vec<Attr>> {
-    if listed.is_empty() {
-        return Err(s3_error!(MalformedXML, "an upload needs at least one part"));
-    } else if listed.windows(2).any(|pair| pair[0].part_number >= pair[1].part_number) {
-        return Err(s3_error!(InvalidPartOrder));
-    }
-    let find = |part: &CompletedPart| {
-        let found = part.part_number.and_then(|number| stored.remove(&number));
-        let same = |attr: &Attr| {
-            part.e_tag.as_ref().is_some_and(|given| given.value().trim_matches('"') == etag(attr).value())
-        };
-        found.filter(same).ok_or_else(|| {
-            s3_error!(InvalidPart, "part {} is missing, or has another ETag", part.part_number.unwrap_or(0))
-        })
-    };
-    let parts = listed.iter().map(find).collect::<S3Result<Vec<Attr>>>()?;
-    if parts[..parts.len() - 1].iter().any(|part| part.size < MIN_PART_BYTES) {
-        return Err(s3_error!(EntityTooSmall, "every part but the last must have at least 5 MiB"));
-    }
-    Ok(parts)
-}
-
-/// The MD5 of the parts' MD5s, as in S3. A copied range has no MD5, so its ETag stands in.
-fn combined_digest(parts: &[Attr]) -> Digest {
-    let mut md5 = Md5::new();
-    for part in parts {
-        match digest(part) {
-            Some(Digest::Md5 { sum, .. }) => md5.update(&sum),
-            _ => md5.update(etag(part).value().as_bytes()),
-        }
-    }
-    Digest::Md5 { sum: md5.finalize(), parts: parts.len() as u16 }
 }
 
 /// Removes the uploads that got no part for `expiry`, in every bucket.

@@ -12,13 +12,12 @@ use s3s::{Body, S3Result, s3_error};
 use weft_client::{Attr, Error, File, Kind};
 
 use crate::bucket::Bucket;
+use crate::checksum::{Algorithm, Checksums};
 use crate::error::OrS3;
 use crate::key::Key;
-use crate::metadata::{self, Metadata, etag};
+use crate::metadata::{self, Metadata, etag_of};
 
 const PIECE_BYTES: u64 = 1 << 20;
-/// The MD5 of no bytes, which is the ETag of a directory.
-pub(crate) const EMPTY_ETAG: &str = "d41d8cd98f00b204e9800998ecf8427e";
 
 /// An open object. It keeps its content when its key is overwritten or deleted.
 pub(crate) struct Object {
@@ -43,7 +42,7 @@ pub(crate) fn matches(condition: &ETagCondition, etag: &ETag) -> bool {
 /// Only the current object exists, as version `null`.
 pub(crate) fn check_version(version: Option<&str>) -> S3Result<()> {
     match version {
-        None | Some("null") => Ok(()),
+        None | Some("" | "null") => Ok(()),
         Some(_) => Err(s3_error!(InvalidArgument, "objects have no versions: read `.snapshot/NAME/KEY` instead")),
     }
 }
@@ -72,7 +71,7 @@ impl Bucket {
 
 impl Object {
     pub(crate) fn etag(&self) -> ETag {
-        if self.file.is_some() { etag(&self.attr) } else { ETag::Strong(EMPTY_ETAG.into()) }
+        etag_of(&self.attr)
     }
 
     pub(crate) fn modified(&self) -> Timestamp {
@@ -111,6 +110,16 @@ impl Object {
         Ok(end_of(index)..end_of(index + 1))
     }
 
+    /// The checksum of a range. It is read unless it is the whole object, and that has this checksum.
+    pub(crate) async fn checksum(&self, range: Range<u64>, algorithm: Algorithm) -> S3Result<Checksums> {
+        let known = self.metadata.checksums.get(&algorithm.header());
+        let sum = match known.filter(|sum| range == (0..self.attr.size) && !sum.contains('-')) {
+            Some(known) => known.clone(),
+            None => checksum_of(self.file.clone().map(|file| (file, range)).as_slice(), algorithm).await?,
+        };
+        Ok(Checksums::from([(algorithm.header(), sum)]))
+    }
+
     /// `held` lives as long as the body does.
     pub(crate) async fn body(self, range: Range<u64>, held: impl Send + 'static) -> S3Result<StreamingBlob> {
         let Some(file) = self.file else { return Ok(Body::empty().into()) };
@@ -124,6 +133,18 @@ impl Object {
         });
         Ok(Body::http_body_unsync(StreamBody::new(frames)).into())
     }
+}
+
+/// The checksum of ranges of files, one after the other.
+pub(crate) async fn checksum_of(ranges: &[(File, Range<u64>)], algorithm: Algorithm) -> S3Result<String> {
+    let mut hasher = algorithm.hasher();
+    for (file, range) in ranges {
+        let mut pieces = std::pin::pin!(pieces(file.clone(), range.clone()));
+        while let Some(piece) = pieces.try_next().await.s3()? {
+            hasher.update(&piece);
+        }
+    }
+    Ok(hasher.finish())
 }
 
 /// A range of a file. Fails if a writer on a mount has truncated it meanwhile.

@@ -13,9 +13,10 @@ use s3s::{S3Result, s3_error};
 use weft_client::{Attr, Digest, Error, Expect, File, FileMetadata, Kind, Refusal, Resolved, Source, Switch};
 use weft_core::limits::MAX_INLINE;
 
-use crate::body::{Checksums, Content};
-use crate::bucket::{Bucket, IMPLICIT, OBJECT};
-use crate::error::{OrS3, is_missing, path_conflict};
+use crate::body::Content;
+use crate::bucket::Bucket;
+use crate::checksum::Checksums;
+use crate::error::{OrS3, contended, is_missing, path_conflict};
 use crate::key::Key;
 use crate::metadata::{self, Metadata, etag};
 use crate::read::{Object, matches, pieces};
@@ -140,8 +141,13 @@ impl Bucket {
                 Err(Error::Refused(Refusal::Exists { ino })) if condition.as_expect().is_some() => {
                     let taken = dir.volume.getattr(self.fs.cred(), ino).await.found()?;
                     let is_directory = ino.0 == 0 || taken.is_some_and(|attr| attr.kind == Kind::Directory);
-                    return Err(if is_directory { path_conflict() } else { s3_error!(PreconditionFailed) });
+                    if !is_directory {
+                        return Err(s3_error!(PreconditionFailed));
+                    } else if ino.0 == 0 || !self.clear(&key.path).await? {
+                        return Err(path_conflict());
+                    }
                 }
+                Err(Error::Refused(Refusal::IsDirectory { .. })) if self.clear(&key.path).await? => {}
                 // The name is that of the snapshot directory.
                 Err(Error::Refused(Refusal::Exists { ino })) if ino.0 == 0 => return Err(path_conflict()),
                 Err(Error::Refused(
@@ -157,24 +163,23 @@ impl Bucket {
         if !matches!(source, Source::Inline { data, .. } if data.is_empty()) {
             return Err(s3_error!(InvalidArgument, "a key that ends in `/` is a directory, and has no content"));
         }
-        for _ in 0..MAX_ATTEMPTS {
-            match (condition.as_expect(), self.open_object(key).await) {
-                (Some(Expect::Any), Ok(existing)) => return Ok(existing.attr),
-                (Some(Expect::Any | Expect::Absent), Err(_)) => {}
-                _ => return Err(s3_error!(PreconditionFailed)),
-            }
-            self.make_parent(key).await?;
-            match self.fs.create_dir(&key.path).await {
-                Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
-                created => drop(created.found()?),
-            }
-            match self.fs.metadata(&key.path).await.found()? {
-                Some(attr) if attr.kind != Kind::Directory => return Err(path_conflict()),
-                Some(attr) if self.set_mark(&key.path, OBJECT).await? => return Ok(attr),
-                _ => {}
-            }
+        match condition.as_expect() {
+            Some(Expect::Any) => self.make_marker(key).await,
+            Some(Expect::Absent) if self.open_object(key).await.is_err() => self.make_marker(key).await,
+            _ => Err(s3_error!(PreconditionFailed)),
         }
-        Err(contended())
+    }
+
+    /// Fails if content could not get this key now.
+    pub(crate) async fn check(&self, key: &Key, condition: &Precondition) -> S3Result<()> {
+        let expect = self.expect(key, condition).await?.ok_or_else(|| s3_error!(NoSuchKey))?;
+        match self.fs.symlink_metadata(&key.path).await.found()? {
+            Some(attr) if attr.kind == Kind::Directory && !self.clear(&key.path).await? => Err(path_conflict()),
+            Some(attr) if attr.kind != Kind::Directory && expect == Expect::Absent => {
+                Err(s3_error!(PreconditionFailed))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Turns a condition into that of a switch. `None` if it needs an object, and there is none.
@@ -213,7 +218,7 @@ impl Bucket {
     /// Succeeds if there is no such object.
     pub(crate) async fn remove(&self, key: &Key, condition: &Precondition) -> S3Result<()> {
         if key.is_directory {
-            return self.remove_directory(key).await;
+            return self.remove_marker(key).await;
         }
         for _ in 0..MAX_ATTEMPTS {
             let Some(expect) = self.expect(key, condition).await? else { return Ok(()) };
@@ -221,29 +226,19 @@ impl Bucket {
             match self.switch(&dir, key, expect, Source::Nothing).await {
                 Err(Error::Refused(Refusal::Changed)) => continue,
                 Err(Error::Refused(refusal))
-                    if is_missing(&refusal) || matches!(refusal, Refusal::IsDirectory { .. }) => {}
+                    if is_missing(&refusal) || matches!(refusal, Refusal::IsDirectory { .. }) =>
+                {
+                    // An earlier request may have been killed before it pruned.
+                    self.prune(key, false).await;
+                }
                 removed => {
                     removed.s3()?;
-                    self.prune(key).await;
+                    self.prune(key, true).await;
                 }
             }
             return Ok(());
         }
         Err(contended())
-    }
-
-    async fn remove_directory(&self, key: &Key) -> S3Result<()> {
-        match self.fs.remove_dir(&key.path).await {
-            // It goes with its last object.
-            Err(error) if error.kind() == std::io::ErrorKind::DirectoryNotEmpty => {
-                self.set_mark(&key.path, IMPLICIT).await.map(drop)
-            }
-            removed => {
-                removed.found()?;
-                self.prune(key).await;
-                Ok(())
-            }
-        }
     }
 
     /// A range of an object as new content for `key`. Within a volume and its clones no bytes move.
@@ -297,8 +292,4 @@ impl Bucket {
         }
         Ok(true)
     }
-}
-
-fn contended() -> s3s::S3Error {
-    s3_error!(SlowDown, "the key or its directory is being changed by many clients at once")
 }

@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use weft_tests::tools::python_requirements;
+use weft_tests::tools::{conda_package, python_requirements};
 use weft_tests::{Cluster, Shell, guide_code};
 
 const TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests");
@@ -21,7 +21,7 @@ fn pytest(mut cluster: Cluster, requirements: &[&str], file: &str, prepare: impl
 #[test]
 #[ignore = "system tier: needs a mount and Python"]
 fn objects_are_files() {
-    pytest(Cluster::start(1), QUICK, "test_objects.py", |_, shell| shell);
+    pytest(Cluster::start(1), QUICK, "test_{objects,prefixes,requests}.py", |_, shell| shell);
 }
 
 #[test]
@@ -40,6 +40,14 @@ fn races_and_kills_lose_nothing() {
         let leader = &cluster.nodes[cluster.leader(1).expect("a leader")];
         shell.with("LEADER_PID", leader.pid().unwrap().to_string())
     });
+}
+
+#[test]
+#[ignore = "long tier: installs AWS CLI 2 from conda-forge, and needs micromamba and Chromium"]
+fn the_aws_cli_and_a_browser_work() {
+    let aws = conda_package("awscli=2.36.47").join("bin/aws");
+    let with_playwright = ["requirements.txt", "../../console/tests/requirements.txt"];
+    pytest(Cluster::start(1), &with_playwright, "test_programs.py", |_, shell| shell.with("AWS_CLI", aws));
 }
 
 #[test]

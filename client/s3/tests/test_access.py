@@ -101,7 +101,7 @@ def test_a_policy_holds(gateway, tmp_path):
     weft("policy", "create", "risk", "--read", "g:risk & !u:intern", "--write", "u:anna")
     weft("policy", "attach", "risk", "/guarded/risk")
     target, data = {"Bucket": "guarded", "Key": "risk/f"}, b"x" * 100_000
-    anna.put_object(**target, Body=data)
+    anna.put_object(**target, Body=data, Tagging="a=b")
     upload = target | {"UploadId": anna.create_multipart_upload(**target)["UploadId"]}
     part = {"PartNumber": 1, "ETag": anna.upload_part(**upload, PartNumber=1, Body=data)["ETag"]}
     anna.complete_multipart_upload(**upload, MultipartUpload={"Parts": [part]})
@@ -109,5 +109,10 @@ def test_a_policy_holds(gateway, tmp_path):
     assert read(anna, "guarded", "risk/f") == data == read(intern, "guarded", "copy")
     for call in (intern.get_object, intern.head_object, intern.put_object, intern.delete_object):
         assert status(call, **target) == 403
+    for call in (intern.get_object_tagging, intern.delete_object_tagging, intern.get_object_acl):
+        assert status(call, **target) == 403
     assert status(intern.copy_object, Bucket="guarded", Key="out", CopySource=target) == 403
     assert keys(intern, "guarded") == ["copy"]
+
+    anna.delete_object(**target)
+    assert keys(anna, "guarded") == ["copy"] and "risk" in weft("ls", "/guarded")

@@ -75,14 +75,6 @@ def test_keys_stay_text(s3, bucket):
     assert [read(s3, bucket, name).decode() for name in keys(s3, bucket)] == names
 
 
-def test_only_implicit_directories_are_pruned(s3, bucket, mounted):
-    (mounted / "kept").mkdir()
-    for name in ("kept/x/y", "gone/x/y"):
-        s3.put_object(Bucket=bucket, Key=name)
-        s3.delete_object(Bucket=bucket, Key=name)
-    assert [path.name for path in mounted.rglob("*")] == ["kept"]
-
-
 def test_a_reader_keeps_the_object_that_it_opened(s3, bucket):
     data = os.urandom(24 * MIB)
     s3.put_object(Bucket=bucket, Key="f", Body=data)
@@ -209,8 +201,7 @@ def test_other_calls_change_nothing(s3, bucket):
     target = {"Bucket": bucket, "Key": "f"}
     s3.put_object(**target, Body=b"data")
     assert status(s3.put_object_acl, **target, ACL="public-read") == 501
-    assert status(s3.put_object_tagging, **target, Tagging={"TagSet": []}) == 501
-    assert status(s3.delete_object_tagging, **target) == 501
+    assert status(s3.put_object_legal_hold, **target, LegalHold={"Status": "ON"}) == 501
     assert status(s3.put_object, **target, ServerSideEncryption="AES256") == 501
     assert read(s3, bucket, "f") == b"data"
 

@@ -1,0 +1,255 @@
+//! Completing a multipart upload: its checksums, and joining its parts by sharing their chunks.
+
+use std::collections::BTreeMap;
+
+use futures::{StreamExt, TryStreamExt, stream};
+use http::HeaderMap;
+use s3s::crypto::{Checksum, Md5};
+use s3s::dto::CompletedPart;
+use s3s::{S3Result, s3_error};
+use weft_client::{Attr, Digest, File};
+
+use crate::body::text;
+use crate::checksum::{self, Algorithm, Checksums};
+use crate::error::{OrS3, is_over_quota};
+use crate::metadata::{Metadata, digest, etag};
+use crate::multipart::Upload;
+use crate::read::checksum_of;
+use crate::write::{Precondition, Unnamed};
+
+const MIN_PART_BYTES: u64 = 5 << 20;
+const CONCURRENCY: usize = 8;
+/// What is held in memory when a quota has no room for a second copy of a part.
+const MOVE_BYTES: u64 = 4 << 20;
+
+/// A stored part, with the checksums that are known of it.
+struct Part {
+    attr: Attr,
+    checksums: Checksums,
+}
+
+impl Upload<'_> {
+    /// `headers` may have a condition, and the size and a checksum of the whole object.
+    pub(crate) async fn complete(&self, listed: &[CompletedPart], headers: &HeaderMap) -> S3Result<(Attr, Checksums)> {
+        let condition = Precondition::of(headers)?;
+        let parts = stream::iter(select(listed, self.parts().await?)?).map(|attr| self.part(attr));
+        let mut parts: Vec<Part> = parts.buffered(CONCURRENCY).try_collect().await?;
+        let sizes: Vec<u64> = parts.iter().map(|part| part.attr.size).collect();
+        let size: u64 = sizes.iter().sum();
+        if text(headers, "x-amz-mp-object-size").is_some_and(|given| given.parse() != Ok(size)) {
+            return Err(s3_error!(
+                InvalidRequest,
+                "the parts have {size} bytes, which x-amz-mp-object-size does not say"
+            ));
+        }
+
+        let mut metadata = Metadata { upload: self.id.into(), ..self.metadata.clone() };
+        metadata.set_parts(&sizes);
+        self.verify_parts(listed, &mut parts).await?;
+        self.verify_object(headers, &mut parts, &mut metadata).await?;
+
+        let parts: Vec<Attr> = parts.into_iter().map(|part| part.attr).collect();
+        let target = self.bucket.new_file(&self.key).await?;
+        let source = Unnamed::File(target.clone()).source(metadata.for_file(Some(combined_digest(&parts))));
+        let is_consumed = match self.share_parts(&parts, &target).await {
+            Err(error) if is_over_quota(&error) && parts.iter().all(|part| part.nlink == 1) => {
+                self.bucket.check(&self.key, &condition).await?;
+                self.close().await?;
+                true
+            }
+            shared => shared.map(|()| false)?,
+        };
+
+        let publish = async {
+            if is_consumed {
+                self.move_parts(&parts, &target).await?;
+            }
+            self.bucket.publish(&self.key, source, &condition).await
+        };
+        let published = publish.await;
+        if (published.is_ok() || is_consumed)
+            && let Err(error) = self.abort().await
+        {
+            tracing::warn!(%error, "the parts of an upload remain until they expire");
+        }
+        Ok((published?, metadata.checksums))
+    }
+
+    async fn part(&self, attr: Attr) -> S3Result<Part> {
+        // Sharing chunks checks no permission, and a part may be a hard link that somebody made on a mount.
+        self.dir.volume.access(self.bucket.fs.cred(), attr.ino, weft_core::access::READ).await.s3()?;
+        Ok(Part { checksums: self.checksums_of(&attr).await?, attr })
+    }
+
+    async fn open(&self, part: &Attr, write: bool) -> S3Result<File> {
+        self.dir.volume.open(self.bucket.fs.cred(), part.ino, true, write).await.s3()
+    }
+
+    /// A part that was stored without this checksum is read.
+    async fn sum(&self, part: &mut Part, algorithm: Algorithm) -> S3Result<String> {
+        if let Some(known) = part.checksums.get(&algorithm.header()) {
+            return Ok(known.clone());
+        }
+        let sum = checksum_of(&[(self.open(&part.attr, false).await?, 0..part.attr.size)], algorithm).await?;
+        part.checksums.insert(algorithm.header(), sum.clone());
+        Ok(sum)
+    }
+
+    async fn verify_parts(&self, listed: &[CompletedPart], parts: &mut [Part]) -> S3Result<()> {
+        for (listed, part) in listed.iter().zip(parts) {
+            for (algorithm, given) in checksum::listed(listed) {
+                if self.sum(part, algorithm).await? != *given {
+                    let number = listed.part_number.unwrap_or_default();
+                    return Err(s3_error!(InvalidPart, "part {number} has another {} checksum", algorithm.name()));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Verifies the checksums in the headers, and stores them or the one that the upload was begun with.
+    async fn verify_object(&self, headers: &HeaderMap, parts: &mut [Part], metadata: &mut Metadata) -> S3Result<()> {
+        let asked_type = text(headers, checksum::TYPE);
+        if self
+            .declared
+            .zip(asked_type)
+            .is_some_and(|(declared, asked)| !asked.eq_ignore_ascii_case(declared.type_name()))
+        {
+            return Err(s3_error!(BadDigest, "the upload was begun with another {}", checksum::TYPE));
+        }
+
+        let mut wanted: BTreeMap<_, _> =
+            checksum::given(headers)?.into_iter().map(|(name, sum)| (name, Some(sum))).collect();
+        if let Some(declared) = self.declared.filter(|_| wanted.is_empty()) {
+            wanted.insert(declared.algorithm, None);
+        }
+
+        for (algorithm, given) in wanted {
+            let mut sums = Vec::new();
+            for part in &mut *parts {
+                sums.push(self.sum(part, algorithm).await?);
+            }
+
+            // Clients give a checksum of checksums with and without the number of parts.
+            let composite = algorithm.composite(&sums);
+            let is_composite = match &given {
+                Some(given) => *given == composite || composite.split('-').next() == Some(given),
+                None => self.declared.is_some_and(|declared| declared.is_composite),
+            };
+            let sum = match is_composite {
+                true => composite,
+                false => self.sum_of_bytes(parts, &sums, algorithm).await?,
+            };
+
+            if is_composite {
+                metadata.set_part_checksums(&sums);
+            } else if given.is_some_and(|given| given != sum) {
+                return Err(s3_error!(BadDigest, "the object does not match {}", algorithm.header()));
+            }
+            metadata.checksums.insert(algorithm.header(), sum);
+        }
+        Ok(())
+    }
+
+    async fn sum_of_bytes(&self, parts: &[Part], sums: &[String], algorithm: Algorithm) -> S3Result<String> {
+        if let Some(sum) = algorithm.combined(sums, &parts.iter().map(|part| part.attr.size).collect::<Vec<_>>()) {
+            return Ok(sum);
+        }
+        let mut files = Vec::new();
+        for part in parts {
+            files.push((self.open(&part.attr, false).await?, 0..part.attr.size));
+        }
+        checksum_of(&files, algorithm).await
+    }
+
+    async fn share_parts(&self, parts: &[Attr], target: &File) -> S3Result<()> {
+        let mut copies = Vec::new();
+        let mut offset = 0;
+        for part in parts {
+            copies.push(self.share(part, target, offset));
+            offset += part.size;
+        }
+
+        // None may be in flight after a failure.
+        let results: Vec<_> = stream::iter(copies).buffer_unordered(CONCURRENCY).collect().await;
+        results.into_iter().collect()
+    }
+
+    async fn share(&self, part: &Attr, target: &File, offset: u64) -> S3Result<()> {
+        match self.bucket.share(&self.dir.volume, part.ino, 0..part.size, target, offset).await? {
+            true => Ok(()),
+            false => Err(s3_error!(AccessDenied, "the parts are under a policy that the key is not under")),
+        }
+    }
+
+    /// A quota counts shared chunks twice, so each part is emptied as its bytes reach the target.
+    async fn move_parts(&self, parts: &[Attr], target: &File) -> S3Result<()> {
+        target.truncate(0).await.s3()?;
+        let mut offset = 0;
+        for part in parts {
+            let file = self.open(part, true).await?;
+            match self.share(part, target, offset).await {
+                Err(error) if is_over_quota(&error) => {
+                    target.truncate(offset).await.s3()?;
+                    move_bytes(&file, part.size, target, offset).await?;
+                }
+                shared => shared?,
+            }
+            file.truncate(0).await.s3()?;
+            offset += part.size;
+        }
+        Ok(())
+    }
+}
+
+/// From the end, which needs no room at all.
+async fn move_bytes(part: &File, mut size: u64, target: &File, offset: u64) -> S3Result<()> {
+    while size > 0 {
+        let start = size.saturating_sub(MOVE_BYTES);
+        let data = part.read_at(start, (size - start) as usize).await.s3()?;
+        if data.len() as u64 != size - start {
+            return Err(s3_error!(OperationAborted, "a part was truncated meanwhile"));
+        }
+
+        part.truncate(start).await.s3()?;
+        target.write_at(offset + start, data).await.s3()?;
+        target.flush().await.s3()?;
+        size = start;
+    }
+    Ok(())
+}
+
+/// The stored parts that a request lists.
+fn select(listed: &[CompletedPart], mut stored: BTreeMap<i32, Attr>) -> S3Result<Vec<Attr>> {
+    if listed.is_empty() {
+        return Err(s3_error!(MalformedXML, "an upload needs at least one part"));
+    } else if listed.windows(2).any(|pair| pair[0].part_number >= pair[1].part_number) {
+        return Err(s3_error!(InvalidPartOrder));
+    }
+    let find = |part: &CompletedPart| {
+        let found = part.part_number.and_then(|number| stored.remove(&number));
+        let same = |attr: &Attr| {
+            part.e_tag.as_ref().is_some_and(|given| given.value().trim_matches('"') == etag(attr).value())
+        };
+        found.filter(same).ok_or_else(|| {
+            s3_error!(InvalidPart, "part {} is missing, or has another ETag", part.part_number.unwrap_or(0))
+        })
+    };
+    let parts = listed.iter().map(find).collect::<S3Result<Vec<Attr>>>()?;
+    if parts[..parts.len() - 1].iter().any(|part| part.size < MIN_PART_BYTES) {
+        return Err(s3_error!(EntityTooSmall, "every part but the last must have at least 5 MiB"));
+    }
+    Ok(parts)
+}
+
+/// The MD5 of the parts' MD5s, as in S3. A copied range has no MD5, so its ETag stands in.
+fn combined_digest(parts: &[Attr]) -> Digest {
+    let mut md5 = Md5::new();
+    for part in parts {
+        match digest(part) {
+            Some(Digest::Md5 { sum, .. }) => md5.update(&sum),
+            _ => md5.update(etag(part).value().as_bytes()),
+        }
+    }
+    Digest::Md5 { sum: md5.finalize(), parts: parts.len() as u16 }
+}

@@ -1,0 +1,89 @@
+"""Prefixes are directories, which come and go with their keys."""
+
+import concurrent.futures
+import os
+import random
+import subprocess
+
+import pytest
+from conftest import keys, read, status
+
+
+def prefixes(s3, bucket, prefix=""):
+    page = s3.list_objects_v2(Bucket=bucket, Prefix=prefix, Delimiter="/")
+    return [found["Prefix"] for found in page.get("CommonPrefixes", [])]
+
+
+def delete_all(s3, bucket):
+    objects = [{"Key": name} for name in keys(s3, bucket)]
+    assert "Errors" not in s3.delete_objects(Bucket=bucket, Delete={"Objects": objects})
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("WEFT_ROUNDS", 100)) // 50))
+def test_concurrent_changes_agree_with_a_sorted_map(s3, other, bucket, mounted, seed):
+    rng = random.Random(seed)
+    names = ["a/", "a/b/", "a/b/c/", "a/b/c/x", "a/b/x", "a/x", "a/d/x", "a/d/", "e/f/x", "e/f/"]
+    model = {}
+
+    def change(name, values):
+        """Each key has one writer in a round, so its last change counts."""
+        for client, value in values:
+            if value is None:
+                client.delete_object(Bucket=bucket, Key=name)
+            else:
+                client.put_object(Bucket=bucket, Key=name, Body=value)
+
+    with concurrent.futures.ThreadPoolExecutor(len(names)) as pool:
+        for _ in range(15):
+            share, plans = rng.choice([0.1, 0.5]), {}
+            for name in rng.sample(names, rng.randint(2, len(names))):
+                value = b"" if name.endswith("/") else rng.randbytes(4)
+                plans[name] = [(rng.choice([s3, other]), value if rng.random() < share else None) for _ in range(2)]
+            list(pool.map(change, plans, plans.values()))
+            model = {
+                name: value
+                for name, value in (model | {name: plan[-1][1] for name, plan in plans.items()}).items()
+                if value is not None
+            }
+
+            assert [(name, read(other, bucket, name)) for name in keys(s3, bucket)] == sorted(model.items())
+            assert prefixes(s3, bucket) == sorted({name[:2] for name in model})
+            directories = {name[: at + 1] for name in model for at, letter in enumerate(name) if letter == "/"}
+            assert {f"{path.relative_to(mounted)}/" for path in mounted.rglob("*") if path.is_dir()} == directories
+
+
+def test_a_tree_with_markers_is_deleted_in_one_request(s3, bucket, mounted):
+    for table in range(8):
+        for name in ("", "a=1/", "a=1/b=1/", "a=1/b=1/f", "a=1/b=2/", "a=1/b=2/f"):
+            s3.put_object(Bucket=bucket, Key=f"{table}/{name}")
+    delete_all(s3, bucket)
+    assert list(mounted.iterdir()) == []
+
+
+def test_what_a_killed_request_leaves_is_no_prefix_and_no_obstacle(s3, bucket, mounted):
+    for top in "abc":
+        (mounted / top / "left").mkdir(parents=True)
+        for path in (mounted / top, mounted / top / "left"):
+            os.setxattr(path, "user.s3.directory", b"implicit")
+    os.setxattr(mounted / "a/left", "user.s3.claim", b"1")
+    assert prefixes(s3, bucket) == [] == keys(s3, bucket)
+
+    assert status(s3.put_object, Bucket=bucket, Key="a") == 200
+    s3.delete_object(Bucket=bucket, Key="b/")
+    s3.delete_object(Bucket=bucket, Key="c/left/key")
+    assert [path.name for path in mounted.iterdir()] == ["a"]
+
+
+def test_a_tree_from_a_mount_goes_with_its_keys_unless_it_has_an_acl_or_a_marker(s3, bucket, mounted):
+    script = """
+        mkdir acl; setfacl -d -m u:1000:rwx acl
+        for top in plain acl marked; do mkdir -p $top/year=1/day=2; touch $top/year=1/day=2/f; done
+    """
+    subprocess.run(["bash", "-ec", script], cwd=mounted, check=True)
+    s3.put_object(Bucket=bucket, Key="marked/")
+
+    for name in keys(s3, bucket):
+        if name != "marked/":
+            s3.delete_object(Bucket=bucket, Key=name)
+    assert keys(s3, bucket) == ["marked/"] == prefixes(s3, bucket)
+    assert sorted(path for path, _, _ in os.walk(mounted))[1:] == [f"{mounted}/{name}" for name in ("acl", "marked")]
