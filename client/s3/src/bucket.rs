@@ -43,8 +43,9 @@ pub(crate) async fn create(fs: &Fs, buckets: &str, name: &str) -> S3Result<()> {
     let path = format!("{buckets}/{name}");
     match fs.create_dir(&path).await {
         Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {
-            match fs.symlink_metadata(&path).await.s3()? {
-                attr if attr.kind == Kind::Directory && attr.uid == fs.cred().uid => Ok(()),
+            // The volume of another tenant has the name, and is hidden.
+            match fs.symlink_metadata(&path).await.found()? {
+                Some(attr) if attr.kind == Kind::Directory && attr.uid == fs.cred().uid => Ok(()),
                 _ => Err(s3_error!(BucketAlreadyExists)),
             }
         }

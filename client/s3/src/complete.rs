@@ -51,28 +51,19 @@ impl Upload<'_> {
         let parts: Vec<Attr> = parts.into_iter().map(|part| part.attr).collect();
         let target = self.bucket.new_file(&self.key).await?;
         let source = Unnamed::File(target.clone()).source(metadata.for_file(Some(combined_digest(&parts))));
-        let is_consumed = match self.share_parts(&parts, &target).await {
+        match self.share_parts(&parts, &target).await {
             Err(error) if is_over_quota(&error) && parts.iter().all(|part| part.nlink == 1) => {
                 self.bucket.check(&self.key, &condition).await?;
-                self.close().await?;
-                true
-            }
-            shared => shared.map(|()| false)?,
-        };
-
-        let publish = async {
-            if is_consumed {
                 self.move_parts(&parts, &target).await?;
             }
-            self.bucket.publish(&self.key, source, &condition).await
-        };
-        let published = publish.await;
-        if (published.is_ok() || is_consumed)
-            && let Err(error) = self.abort().await
-        {
-            tracing::warn!(%error, "the parts of an upload remain until they expire");
+            shared => shared?,
         }
-        Ok((published?, metadata.checksums))
+
+        let attr = self.bucket.publish(&self.key, source, &condition).await?;
+        if let Err(error) = self.abort().await {
+            tracing::warn!(%error, "the parts of a completed upload remain until they expire");
+        }
+        Ok((attr, metadata.checksums))
     }
 
     async fn part(&self, attr: Attr) -> S3Result<Part> {
@@ -141,11 +132,10 @@ impl Upload<'_> {
                 false => self.sum_of_bytes(parts, &sums, algorithm).await?,
             };
 
-            if is_composite {
-                metadata.set_part_checksums(&sums);
-            } else if given.is_some_and(|given| given != sum) {
+            if !is_composite && given.is_some_and(|given| given != sum) {
                 return Err(s3_error!(BadDigest, "the object does not match {}", algorithm.header()));
             }
+            metadata.set_part_checksums(&sums);
             metadata.checksums.insert(algorithm.header(), sum);
         }
         Ok(())
@@ -182,7 +172,8 @@ impl Upload<'_> {
         }
     }
 
-    /// A quota counts shared chunks twice, so each part is emptied as its bytes reach the target.
+    /// A quota counts shared chunks twice, so each part is emptied as its bytes reach the target. That changes its
+    /// ETag, so after a failure no request takes it for the part that was uploaded.
     async fn move_parts(&self, parts: &[Attr], target: &File) -> S3Result<()> {
         target.truncate(0).await.s3()?;
         let mut offset = 0;

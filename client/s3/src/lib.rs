@@ -58,11 +58,17 @@ pub fn client_options(options: ConnectOptions) -> ConnectOptions {
 ///
 /// `fs` is the gateway's own identity. It looks up access keys, and removes expired uploads.
 pub async fn serve(fs: Fs, listener: TcpListener, options: Options, stop: impl Future<Output = ()>) {
-    let identities = Arc::new(Identities::new(fs.clone(), options.connect.clone()));
-    let api = api::Api { buckets: options.buckets.clone(), own: fs.clone() };
+    serve_with(fs.clone(), fs, listener, options, stop).await;
+}
+
+/// [`serve`] with a second connection, which reads CORS rules and removes expired uploads. If that
+/// [acts as a gateway](weft_client::Client::act_as_gateway), both also work in buckets under a policy.
+pub async fn serve_with(fs: Fs, own: Fs, listener: TcpListener, options: Options, stop: impl Future<Output = ()>) {
+    let identities = Arc::new(Identities::new(fs, options.connect.clone()));
+    let api = api::Api { buckets: options.buckets.clone(), own: own.clone() };
     tokio::select! {
         () = server::run(listener, api, identities.clone(), &options, stop) => {}
-        () = multipart::expire_forever(&fs, &options.buckets, options.upload_expiry) => {}
+        () = multipart::expire_forever(&own, &options.buckets, options.upload_expiry) => {}
     }
     identities.close().await;
 }

@@ -84,7 +84,7 @@ impl Metadata {
         };
 
         metadata.tags = tags::read(volume, cred, attr).await?;
-        if metadata.checksums.values().any(|sum| sum.contains('-')) {
+        if !metadata.parts.is_empty() && metadata.checksums.len() == 1 {
             metadata.part_checksums = xattr(volume, cred, attr, PART_CHECKSUMS).await?.unwrap_or_default();
         }
         Ok(metadata)
@@ -131,14 +131,15 @@ impl Metadata {
         self.part_checksums = bytes.unwrap_or_default().into();
     }
 
-    /// Empty unless the object has a checksum of its parts' checksums.
+    /// Empty unless the object was uploaded in parts, with a checksum.
     pub(crate) fn checksums_of_part(&self, number: i32) -> Checksums {
-        let find = |(name, sum): (&String, &String)| {
-            let width = self.part_checksums.len().checked_div(sum.split_once('-')?.1.parse().ok()?)?;
+        let count: usize = self.parts.iter().map(|(_, count)| usize::from(*count)).sum();
+        let find = |name: &String| {
+            let width = self.part_checksums.len().checked_div(count)?;
             let bytes = self.part_checksums.chunks(width.max(1)).nth(usize::try_from(number).ok()?.checked_sub(1)?)?;
             Some((name.clone(), base64::engine::general_purpose::STANDARD.encode(bytes)))
         };
-        self.checksums.iter().rev().find_map(find).into_iter().collect()
+        self.checksums.keys().next().and_then(find).into_iter().collect()
     }
 
     /// Empty unless the object was uploaded in parts.

@@ -175,12 +175,6 @@ impl Upload<'_> {
         Ok(Metadata::read(&self.dir.volume, self.bucket.fs.cred(), part).await?.checksums)
     }
 
-    /// Ends the upload for all other requests, but leaves its parts.
-    pub(crate) async fn close(&self) -> S3Result<()> {
-        let removed = self.bucket.fs.remove_file(format!("{}/{DESCRIPTION}", path_of(self.id))).await;
-        removed.found()?.ok_or_else(|| s3_error!(NoSuchUpload))
-    }
-
     pub(crate) async fn abort(&self) -> S3Result<()> {
         // Without its description the upload takes no further parts.
         self.bucket.fs.remove_file(format!("{}/{DESCRIPTION}", path_of(self.id))).await.found()?;

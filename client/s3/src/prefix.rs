@@ -1,7 +1,7 @@
 //! The directories that stand for prefixes.
 //!
 //! S3 has no directories. One that a PUT made on its way is marked as implicit, and one that a PUT of `name/` made as an
-//! object. A directory goes with its last key, unless it is such an object or has a policy or an ACL of its own.
+//! object. A directory goes with its last key, unless it is such an object or has a policy or permissions of its own.
 //!
 //! No removal of a directory can depend on its mark. So whoever removes one or makes it an object first creates its
 //! *claim*, an attribute that only one of them can create.
@@ -232,17 +232,9 @@ impl Bucket {
         if attr.extension.as_ref().is_some_and(|extension| !extension.labels.is_empty()) {
             return Ok(true);
         }
-        if attr.acl.is_none() && attr.default_acl.is_none() {
-            return Ok(false);
-        }
 
-        // An ACL that it inherited comes back with it.
-        let inherited = dir.volume.getattr(self.fs.cred(), attr.parent).await.s3()?.default_acl;
-        let [own, given] = [&attr.acl, &inherited].map(|acl| {
-            let users: Vec<u32> = acl.iter().flat_map(|acl| acl.users()).collect();
-            (users, acl.iter().flat_map(|acl| acl.groups()).collect::<Vec<u32>>())
-        });
-        Ok(attr.default_acl != inherited || own != given)
+        let parent = dir.volume.getattr(self.fs.cred(), attr.parent).await.s3()?;
+        Ok(has_own_acl(attr, &parent) || has_own_mode(attr, &parent))
     }
 
     /// Whether a directory is also the object `name/`: if it was put as one, or is empty and was made by other means.
@@ -290,6 +282,27 @@ impl Bucket {
             removed => removed.found().map(drop),
         }
     }
+}
+
+/// An ACL that a directory inherited comes back with it.
+fn has_own_acl(dir: &Attr, parent: &Attr) -> bool {
+    let [own, given] = [&dir.acl, &parent.default_acl].map(|acl| {
+        let users: Vec<u32> = acl.iter().flat_map(|acl| acl.users()).collect();
+        (users, acl.iter().flat_map(|acl| acl.groups()).collect::<Vec<u32>>())
+    });
+    dir.default_acl != parent.default_acl || own != given
+}
+
+/// Whether somebody would gain or lose access if a PUT made the directory again. The usual umasks do not count.
+fn has_own_mode(dir: &Attr, parent: &Attr) -> bool {
+    const SET_GID_STICKY_AND_OPEN: u16 = 0o3002;
+    // Under a default ACL, that decides what others may do.
+    let readers = if parent.default_acl.is_some() { 0o050 } else { 0o055 };
+    let is_more_private = parent.mode & !dir.mode & readers != 0;
+    let is_more_shared = dir.mode & !parent.mode & SET_GID_STICKY_AND_OPEN != 0 && parent.default_acl.is_none();
+
+    let was_given_away = ![0, parent.uid].contains(&dir.uid) && parent.mode & 0o022 == 0;
+    is_more_private || is_more_shared || was_given_away
 }
 
 /// Whether a directory has entries other than directories. Its size counts all of them, and its links the directories.

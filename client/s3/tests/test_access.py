@@ -6,6 +6,7 @@ import subprocess
 import time
 
 import pytest
+import urllib3
 from conftest import keys, new_key, read, status, weft
 
 
@@ -116,3 +117,19 @@ def test_a_policy_holds(gateway, tmp_path):
 
     anna.delete_object(**target)
     assert keys(anna, "guarded") == ["copy"] and "risk" in weft("ls", "/guarded")
+
+
+def test_cors_works_under_a_policy_and_a_hidden_bucket_has_its_name(gateway, tmp_path):
+    weft("tenant", "create", "lab")
+    weft("user", "add", "lena", "--tenant", "lab", "--out", tmp_path / "lena")
+    weft("tenant", "create", "prod")
+    weft("volume", "create", "hidden", "--tenant", "prod")
+    assert status(gateway.client(new_key("--user", "lena")).create_bucket, Bucket="hidden") == 409
+
+    weft("volume", "create", "closed")
+    rule = {"AllowedOrigins": ["*"], "AllowedMethods": ["PUT"]}
+    gateway.client(new_key()).put_bucket_cors(Bucket="closed", CORSConfiguration={"CORSRules": [rule]})
+    weft("policy", "create", "lena", "--read", "u:lena", "--write", "u:lena")
+    weft("policy", "attach", "lena", "/closed")
+    asked = {"Origin": "https://app.example", "Access-Control-Request-Method": "PUT"}
+    assert urllib3.request("OPTIONS", f"{gateway.url}/closed/f", headers=asked).status == 200

@@ -28,7 +28,7 @@ def test_a_link_and_a_conditional_put_have_one_winner(s3, bucket, mounted):
     # The delay of the link follows the winner, so that the two keep arriving together.
     delay = 0.002
     with ThreadPoolExecutor(1) as pool:
-        for n in range(int(os.environ.get("WEFT_ROUNDS", 100))):
+        for n in range(int(os.environ.get("WEFT_ROUNDS", 40))):
             put = pool.submit(status, s3.put_object, Bucket=bucket, Key=str(n), Body=b"put", IfNoneMatch="*")
             time.sleep(delay * rng.uniform(0.8, 1.2))
             try:

@@ -19,7 +19,7 @@ def delete_all(s3, bucket):
     assert "Errors" not in s3.delete_objects(Bucket=bucket, Delete={"Objects": objects})
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("WEFT_ROUNDS", 100)) // 50))
+@pytest.mark.parametrize("seed", range(int(os.environ.get("WEFT_ROUNDS", 40)) // 20))
 def test_concurrent_changes_agree_with_a_sorted_map(s3, other, bucket, mounted, seed):
     rng = random.Random(seed)
     names = ["a/", "a/b/", "a/b/c/", "a/b/c/x", "a/b/x", "a/x", "a/d/x", "a/d/", "e/f/x", "e/f/"]
@@ -74,10 +74,10 @@ def test_what_a_killed_request_leaves_is_no_prefix_and_no_obstacle(s3, bucket, m
     assert [path.name for path in mounted.iterdir()] == ["a"]
 
 
-def test_a_tree_from_a_mount_goes_with_its_keys_unless_it_has_an_acl_or_a_marker(s3, bucket, mounted):
+def test_a_tree_from_a_mount_goes_with_its_keys_unless_it_has_permissions_or_a_marker(s3, bucket, mounted):
     script = """
-        mkdir acl; setfacl -d -m u:1000:rwx acl
-        for top in plain acl marked; do mkdir -p $top/year=1/day=2; touch $top/year=1/day=2/f; done
+        mkdir acl given; mkdir -m 700 private; chown 1000 given; setfacl -d -m u:1000:rwx acl
+        for top in plain acl marked given private; do mkdir -p $top/year=1/day=2; touch $top/year=1/day=2/f; done
     """
     subprocess.run(["bash", "-ec", script], cwd=mounted, check=True)
     s3.put_object(Bucket=bucket, Key="marked/")
@@ -86,4 +86,6 @@ def test_a_tree_from_a_mount_goes_with_its_keys_unless_it_has_an_acl_or_a_marker
         if name != "marked/":
             s3.delete_object(Bucket=bucket, Key=name)
     assert keys(s3, bucket) == ["marked/"] == prefixes(s3, bucket)
-    assert sorted(path for path, _, _ in os.walk(mounted))[1:] == [f"{mounted}/{name}" for name in ("acl", "marked")]
+    assert sorted(path for path, _, _ in os.walk(mounted))[1:] == [
+        f"{mounted}/{name}" for name in ("acl", "given", "marked", "private")
+    ]

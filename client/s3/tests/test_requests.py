@@ -101,7 +101,7 @@ def test_the_checksums_of_an_upload_are_verified_and_kept(s3, bucket, name, kind
     head = s3.head_object(Bucket=bucket, Key="f", ChecksumMode="ENABLED")
     attributes = s3.get_object_attributes(Bucket=bucket, Key="f", ObjectAttributes=["Checksum", "ObjectParts"])
     assert (head[field], head["ChecksumType"], attributes["Checksum"][field]) == (whole, kind, whole)
-    assert kind != "COMPOSITE" or [part[field] for part in attributes["ObjectParts"]["Parts"]] == sums
+    assert [part[field] for part in attributes["ObjectParts"]["Parts"]] == sums
     assert read(s3, bucket, "f", PartNumber=2, ChecksumMode="ENABLED") == b"end"
     assert read(s3, bucket, "f", ChecksumMode="ENABLED") == b"".join(datas)
 

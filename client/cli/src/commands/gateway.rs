@@ -17,7 +17,8 @@ use crate::output;
 /// A gateway that is connected and listening.
 pub(crate) struct Gateway {
     pub(crate) fs: Fs,
-    pub(crate) s3: Option<Service<weft_s3::Options>>,
+    /// With the connection for its own work in buckets.
+    pub(crate) s3: Option<Service<(weft_s3::Options, Fs)>>,
     pub(crate) kafka: Option<Service<weft_kafka::Gateway>>,
     pub(crate) ui: Option<Service<weft_console::Options>>,
 }
@@ -53,7 +54,7 @@ impl Gateway {
         let ui = ui.map(|listener| start_ui(listener, &args, tls.clone(), connect.clone())).transpose()?;
         let connector = Connector::new(weft_s3::client_options(connect), credential.map(CredentialFile::reloading));
         let fs = Fs::new(connect_with(connector.options.clone(), connector.credential.as_ref()).await?, process_cred());
-        let s3 = s3.map(|listener| start_s3(listener, &fs, &args, tls.clone(), connector.options.clone()));
+        let s3 = s3.map(|listener| start_s3(listener, &fs, &args, tls.clone(), &connector));
         let s3 = OptionFuture::from(s3).await.transpose()?;
         let kafka =
             OptionFuture::from(kafka.map(|listener| start_kafka(listener, &args, tls, connector))).await.transpose()?;
@@ -63,11 +64,16 @@ impl Gateway {
     /// Serves until `stop` completes, and finishes the requests in flight.
     pub(crate) async fn serve(self, stop: impl Future<Output = ()>) -> Result<(), Failure> {
         let stop = stop.shared();
-        let s3 = self.s3.map(|s3| weft_s3::serve(self.fs.clone(), s3.listener, s3.server, stop.clone()));
+        let own = self.s3.as_ref().map(|s3| s3.server.1.clone());
+        let s3 = self.s3.map(|Service { listener, server: (options, own), .. }| {
+            weft_s3::serve_with(self.fs.clone(), own, listener, options, stop.clone())
+        });
         let kafka = self.kafka.map(|kafka| kafka.server.serve(kafka.listener, stop.clone()));
         let ui = self.ui.map(|ui| weft_console::serve(self.fs.clone(), ui.listener, ui.server, stop.clone()));
         tokio::join!(OptionFuture::from(s3), OptionFuture::from(kafka), OptionFuture::from(ui));
-        close(self.fs.client()).await
+
+        let closed = OptionFuture::from(own.as_ref().map(|own| close(own.client()))).await;
+        close(self.fs.client()).await.and(closed.unwrap_or(Ok(())))
     }
 }
 
@@ -76,8 +82,8 @@ async fn start_s3(
     fs: &Fs,
     args: &GatewayArgs,
     tls: Option<Certificate>,
-    connect: ConnectOptions,
-) -> Result<Service<weft_s3::Options>, Failure> {
+    connector: &Connector,
+) -> Result<Service<(weft_s3::Options, Fs)>, Failure> {
     let buckets = args.buckets.clone();
     let domain = args.s3_domain.clone();
     let tls = tls.map(|tls| tls.server_config());
@@ -85,8 +91,12 @@ async fn start_s3(
         return Err(Failure::usage(format!("--buckets {buckets} is not a directory")));
     }
     let address = format!("http{}://{}", if tls.is_some() { "s" } else { "" }, listener.local_addr().doing("listen")?);
-    let server = weft_s3::Options { buckets, domain, tls, upload_expiry: args.upload_expiry, connect };
-    Ok(Service { address, listener, server })
+    let connect = connector.options.clone();
+    let own = connect_with(connect.clone(), connector.credential.as_ref()).await?;
+    own.act_as_gateway();
+
+    let options = weft_s3::Options { buckets, domain, tls, upload_expiry: args.upload_expiry, connect };
+    Ok(Service { address, listener, server: (options, Fs::new(own, process_cred())) })
 }
 
 fn start_ui(

@@ -89,7 +89,8 @@ pub(super) fn check(fields: &Fields, now: Timestamp) -> S3Result<RangeInclusive<
         mentioned.push(field);
     }
 
-    match fields.keys().find(|name| !mentioned.contains(&name.as_str()) && !name.starts_with("x-ignore-")) {
+    let is_harmless = |name: &str| name.starts_with("x-ignore-") || name.starts_with("x-amz-checksum-");
+    match fields.keys().find(|name| !mentioned.contains(&name.as_str()) && !is_harmless(name)) {
         Some(name) => Err(s3_error!(AccessDenied, "the policy does not mention the field {name}")),
         None => Ok(sizes),
     }

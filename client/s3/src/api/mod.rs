@@ -1,25 +1,29 @@
 //! The S3 operations: from the types of `s3s` to a [`Bucket`] and back. All others answer `NotImplemented`.
 
+mod convert;
+
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
-use http::{HeaderMap, StatusCode};
+use http::StatusCode;
 use s3s::dto::{self, *};
 use s3s::{S3, S3ErrorCode, S3Request, S3Response, S3Result, s3_error};
 use weft_client::fs::Fs;
 use weft_client::{Attr, Caller, Digest, Kind, Resolved};
 
+use self::convert::{
+    Entries, Selection, checksum_type, copy_range, encode, entries, limit, named_source, owner, private, select,
+};
 use crate::body::Content;
 use crate::bucket::{self, Bucket};
-use crate::checksum::{self, Algorithm, Checksums, Declared, with_checksums};
+use crate::checksum::{Algorithm, Checksums, Declared, with_checksums};
 use crate::error::OrS3;
 use crate::key::Key;
-use crate::list::{Listing, MAX_KEYS, Query, list};
+use crate::list::{MAX_KEYS, Query};
 use crate::metadata::{self, Metadata, digest, etag, etag_of, header_map};
 use crate::multipart::check_part_number;
 use crate::read::{Conditions, Object, check_version};
-use crate::repair::SourceBucket;
 use crate::write::Precondition;
 use crate::{cors, tags};
 
@@ -63,127 +67,6 @@ macro_rules! conditions {
             copy_source_if_unmodified_since
         )
     };
-}
-
-/// The part of an object that a GET or HEAD asks for.
-struct Selection {
-    bytes: std::ops::Range<u64>,
-    content_range: Option<String>,
-    parts_count: Option<i32>,
-    headers: HeaderMap,
-}
-
-fn select(object: &Object, range: Option<Range>, part: Option<i32>, checksums: bool) -> S3Result<Selection> {
-    let size = object.attr.size;
-    let partial = match (range, part) {
-        (Some(_), Some(_)) => return Err(s3_error!(InvalidRequest, "give a range or a part number, not both")),
-        (Some(range), None) => Some(range.check(size)?),
-        (None, Some(number)) => Some(object.part(number)?).filter(|bytes| !bytes.is_empty()),
-        (None, None) => None,
-    };
-    let checksums = match part.filter(|_| !object.metadata.parts.is_empty()) {
-        _ if !checksums => Checksums::new(),
-        Some(number) => object.metadata.checksums_of_part(number),
-        None if partial.as_ref().is_none_or(|bytes| *bytes == (0..size) && part.is_some()) => {
-            object.metadata.checksums.clone()
-        }
-        None => Checksums::new(),
-    };
-    Ok(Selection {
-        content_range: partial
-            .as_ref()
-            .map(|bytes| format!("bytes {}-{}/{size}", bytes.start, bytes.end.saturating_sub(1))),
-        parts_count: part.map(|_| object.metadata.part_sizes().len() as i32).filter(|count| *count > 0),
-        headers: object.metadata.response_headers(&checksums),
-        bytes: partial.unwrap_or(0..size),
-    })
-}
-
-/// A listing's entries, with their keys encoded as the request asks.
-struct Entries {
-    objects: Vec<dto::Object>,
-    prefixes: Vec<CommonPrefix>,
-    /// The last key, if there are more.
-    next: Option<String>,
-}
-
-fn encode(text: &str, encoding: Option<&EncodingType>) -> String {
-    if encoding.is_some() { urlencoding::encode(text).replace("%2F", "/") } else { text.into() }
-}
-
-fn limit(given: Option<i32>) -> S3Result<usize> {
-    let parse =
-        |given| usize::try_from(given).map_err(|_| s3_error!(InvalidArgument, "the maximum must not be negative"));
-    Ok(given.map(parse).transpose()?.unwrap_or(MAX_KEYS).min(MAX_KEYS))
-}
-
-fn owner(name: String) -> Option<Owner> {
-    Some(Owner { id: Some(name.clone()), display_name: Some(name) })
-}
-
-async fn entries(
-    bucket: &Bucket,
-    [prefix, delimiter, after]: [&Option<String>; 3],
-    max: Option<i32>,
-    encoding: Option<&EncodingType>,
-    owners: bool,
-) -> S3Result<Entries> {
-    let [prefix, delimiter, after] = [prefix, delimiter, after].map(|text| text.as_deref().unwrap_or_default());
-    let Listing { items, truncated } = list(bucket, &Query { prefix, delimiter, after, limit: limit(max)? }).await?;
-    let next = items.last().filter(|_| truncated).map(|(key, _)| key.clone());
-    let (mut objects, mut prefixes) = (Vec::with_capacity(items.len()), Vec::new());
-    for (key, attr) in items {
-        let key = Some(encode(&key, encoding));
-        let Some(attr) = attr else {
-            prefixes.push(CommonPrefix { prefix: key });
-            continue;
-        };
-        objects.push(dto::Object {
-            key,
-            size: Some(if attr.kind == Kind::File { attr.size as i64 } else { 0 }),
-            e_tag: Some(etag_of(&attr)),
-            last_modified: Some(metadata::time(attr.mtime)),
-            storage_class: Some(ObjectStorageClass::from_static(ObjectStorageClass::STANDARD)),
-            owner: owners.then(|| owner(attr.uid.to_string())).flatten(),
-            ..Default::default()
-        });
-    }
-    Ok(Entries { objects, prefixes, next })
-}
-
-/// Permissions and policies decide access, and no ACL of S3 can express them. So each has only its owner.
-fn private(attr: &Attr) -> Option<Vec<Grant>> {
-    let grantee = Grantee {
-        id: Some(attr.uid.to_string()),
-        display_name: Some(attr.uid.to_string()),
-        type_: Type::from_static(Type::CANONICAL_USER),
-        email_address: None,
-        uri: None,
-    };
-    Some(vec![Grant { grantee: Some(grantee), permission: Some(Permission::from_static(Permission::FULL_CONTROL)) }])
-}
-
-fn checksum_type(checksums: &Checksums) -> Option<ChecksumType> {
-    checksum::type_of(checksums).map(ChecksumType::from_static)
-}
-
-/// The source of a copy as the client named it.
-fn named_source(parsed: &CopySource, extensions: &http::Extensions) -> CopySource {
-    let mut source = parsed.clone();
-    if let (CopySource::Bucket { bucket, .. }, Some(SourceBucket(name))) = (&mut source, extensions.get()) {
-        *bucket = name.as_str().into();
-    }
-    source
-}
-
-/// `bytes=FIRST-LAST`, within the object.
-fn copy_range(given: Option<&str>, size: u64) -> S3Result<std::ops::Range<u64>> {
-    match given.map(Range::parse) {
-        None => Ok(0..size),
-        Some(Ok(Range::Int { first, last: Some(last) })) if last < size => Ok(first..last + 1),
-        Some(Ok(Range::Int { last: Some(_), .. })) => Err(s3_error!(InvalidRange, "the source has {size} bytes")),
-        Some(_) => Err(s3_error!(InvalidArgument, "the range must look like bytes=0-1023")),
-    }
 }
 
 impl Api {
