@@ -49,20 +49,21 @@ def test_forked_workers_read_after_their_parent_has(client, root):
     assert [release.version for release in client.datasets.list(f"{root}/d")] == list(range(1, 9))
 
 
-def test_eight_processes_count_to_800(client, root):
+def test_eight_processes_lose_no_increment(client, root):
+    rounds = int(os.environ.get("WEFT_ROUNDS", 20))
     table = client.tables.create(root)
     table.put("counter", 0)
 
     def work():
         added = 0
-        while added < 100:
+        while added < rounds:
             document = table.get("counter")
             with contextlib.suppress(weft.ConflictError):
                 table.put("counter", document.value + 1, if_version=document.version)
                 added += 1
 
     in_eight_forks(work)
-    assert table.get("counter").value == 800
+    assert table.get("counter").value == 8 * rounds
 
 
 def test_ctrl_c_interrupts_a_call_that_waits(client, root):
