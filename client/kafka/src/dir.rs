@@ -107,10 +107,15 @@ impl Dir {
         Ok(self.volume.set_xattr(&self.cred, ino, XattrName::parse(name)?, value, XattrMode::Set).await?)
     }
 
+    /// The content of an empty file, if it was written at a full quota.
+    pub(crate) async fn overflow(&self, ino: Ino) -> Result<Option<Bytes>> {
+        self.xattr(ino, OVERFLOW).await
+    }
+
     /// The bytes of a file of metadata, wherever they had room.
     pub(crate) async fn content(&self, file: &File) -> Result<Bytes> {
         match file.read_at(0, MAX_DOCUMENT_BYTES).await? {
-            data if data.is_empty() => Ok(self.xattr(file.ino(), OVERFLOW).await?.unwrap_or_default()),
+            data if data.is_empty() => Ok(self.overflow(file.ino()).await?.unwrap_or_default()),
             data => Ok(data),
         }
     }
@@ -165,15 +170,16 @@ impl Dir {
         let metadata = FileMetadata { digest: None, xattrs: vec![(XattrName::parse(OVERFLOW)?, json.clone())] };
         let empty = Source::Inline { data: Bytes::new(), mode: FILE_MODE, metadata };
         match (self.switch(name, expect, empty).await, expect) {
-            (Err(error), Expect::Entry(revision)) if error.is_full() => self.write_in_place(revision, json).await,
+            // Even a replacement needs room in a quota of files. The condition has just held.
+            (Err(error), Expect::Entry(revision)) if error.is_full() => self.write_in_place(revision.ino, json).await,
             (written, _) => written,
         }
     }
 
-    /// Even a replacement needs room in a quota of files. The caller has just seen the revision hold.
-    async fn write_in_place(&self, file: Revision, json: Bytes) -> Result<Revision> {
-        self.set_xattr(file.ino, OVERFLOW, json).await?;
-        Ok((&self.volume.truncate(&self.cred, file.ino, 0, SetAttr::default()).await?).into())
+    /// Replaces a file's content in one step that needs no room in any quota, but has no condition.
+    pub(crate) async fn write_in_place(&self, ino: Ino, content: Bytes) -> Result<Revision> {
+        self.set_xattr(ino, OVERFLOW, content).await?;
+        Ok((&self.volume.truncate(&self.cred, ino, 0, SetAttr::default()).await?).into())
     }
 
     pub(crate) async fn rename(&self, from: &str, to: &str) -> Result<()> {

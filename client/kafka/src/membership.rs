@@ -44,11 +44,7 @@ impl Member {
         let name = self.id().to_string();
         loop {
             let file = match dir.create(&name, FILE_MODE).await {
-                // The files of dead gateways make room.
-                Err(error) if error.is_full() => {
-                    Members::read(dir, Some(self.id())).await?;
-                    dir.create(&name, FILE_MODE).await?
-                }
+                Err(error) if error.is_full() => inherit(dir, &name).await?.ok_or(error)?,
                 file => file?,
             };
             let taken = format!("another gateway is running as {}:{}", self.host, self.port);
@@ -70,6 +66,17 @@ impl Member {
 
         dir.overwrite(file, json.into()).await
     }
+}
+
+/// Gives the file of a dead gateway this name, which a full quota allows.
+async fn inherit(dir: &Dir, name: &str) -> Result<Option<File>> {
+    for (other, _) in dir.list(false).await? {
+        let Some(file) = found(dir.open_file(&other, true).await)? else { continue };
+        if file.lock(ALIVE, false).await.is_ok() && found(dir.rename(&other, name).await)?.is_some() {
+            return Ok(Some(file));
+        }
+    }
+    Ok(None)
 }
 
 impl Members {

@@ -83,6 +83,8 @@ impl Producer {
                 }
                 Err(error) if Instant::now() >= deadline => return Err(error),
                 Err(Error::Refused(Code::NotLeaderOrFollower | Code::RequestTimedOut, _)) => {}
+                // The gateway may still have had a deleted topic of this name.
+                Err(Error::Refused(Code::UnknownTopicOrPartition, _)) if self.is_current().await => {}
                 Err(Error::Refused(code @ Code::KafkaStorageError, _)) => {
                     return Err(Error::new(code, "the topic's quota or the cluster's disks are full"));
                 }
@@ -103,12 +105,7 @@ impl Producer {
 
     /// Whether the topic's name still leads to the topic that was opened.
     pub(crate) async fn is_current(&self) -> bool {
-        // A cached map would lead to the previous volume for a while after a rollback.
-        let open = async {
-            self.topics.fs.client().refresh_map().await?;
-            self.topics.open(&self.topic.name).await
-        };
-        open.await.is_ok_and(|now| now.identity() == self.topic.identity())
+        self.topics.open_latest(&self.topic.name).await.is_ok_and(|now| now.identity() == self.topic.identity())
     }
 
     async fn attempt(&mut self, batch: &Batch) -> Result<i64> {

@@ -286,6 +286,9 @@ fn normalize(name: &str, value: &str) -> Result<String> {
             let ratio = value.parse().ok().filter(|ratio| (0.0..=1.0).contains(ratio));
             ratio.map(|_: f64| value.to_string()).ok_or("a number from 0 to 1".into())
         }
+        Choice([only]) if !only.eq_ignore_ascii_case(value) => {
+            Err(format!("{only}, since Weft supports no other value"))
+        }
         Choice(choices) => {
             let choice = choices.iter().find(|choice| choice.eq_ignore_ascii_case(value));
             choice.map(ToString::to_string).ok_or(choices.join(" or "))

@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::Code;
 use crate::dir::Dir;
 use crate::error::{Result, found};
-use crate::group::{GROUPS, Stored};
+use crate::group::{GROUPS, Stored, home};
 use crate::topic::{CONCURRENCY, Topic, Topics};
 
 /// Compaction may replace segments while their records are counted.
@@ -134,7 +134,10 @@ pub(crate) async fn groups_among(
     let Some(dir) = found(Dir::open(&topics.fs, &path).await)? else { return Ok(Vec::new()) };
     let (mut groups, mut known) = (Vec::new(), BTreeMap::new());
     'groups: for name in Stored::names(&dir).await?.into_iter().filter(|name| is_wanted(name)) {
-        let Some((_, Stored { group, offsets, .. })) = Stored::read(&dir, &name).await? else { continue };
+        let Some((_, mut stored)) = Stored::read(&dir, &name).await? else { continue };
+        stored.settle_in(&home(&dir));
+        let Stored { group, offsets, .. } = stored;
+
         let mut positions = Vec::new();
         for (name, (id, committed)) in offsets {
             if !known.contains_key(&name) {

@@ -119,6 +119,17 @@ impl Topic {
         &self.settings
     }
 
+    /// Whether it is `earlier`, possibly rolled back, and not another topic of its name.
+    pub fn is_same_as(&self, earlier: &Topic) -> bool {
+        self.id == earlier.id
+    }
+
+    /// Whether its offsets mean what they meant in `earlier`.
+    pub fn continues(&self, earlier: &Topic) -> bool {
+        self.is_same_as(earlier)
+            && (self.dir.volume.id(), self.dir.ino()) == (earlier.dir.volume.id(), earlier.dir.ino())
+    }
+
     /// Opens a partition for reading. `None` for one that was added in `topic.json` and has not been used yet.
     pub async fn reader(&self, index: i32) -> Result<Option<Reader>> {
         let Some(dir) = found(self.partition(index).await)? else { return Ok(None) };
@@ -202,6 +213,12 @@ impl Topics {
             read_only: shown(&dir).await?,
             dir,
         })
+    }
+
+    /// [`Topics::open`] that notices a rollback at once, while a cached map would still lead to the previous volume.
+    pub async fn open_latest(&self, name: &str) -> Result<Topic> {
+        self.fs.client().refresh_map().await?;
+        self.open(name).await
     }
 
     /// The topics that this user can open, by name.
@@ -378,7 +395,9 @@ pub(crate) async fn shown(dir: &Dir) -> Result<Option<u64>> {
 }
 
 fn read_only(name: &str) -> Error {
-    let why = format!("topic {name} is in a mirror or a snapshot: write at the source, or run `weft mirror promote`");
+    let why = format!(
+        "topic {name} is in a mirror or a snapshot: write at the source, or for a mirror run `weft mirror promote`"
+    );
     Error::new(Code::PolicyViolation, why)
 }
 

@@ -161,3 +161,24 @@ def test_metrics_name_no_topic_unless_asked(home, topic):
             gateway.config |= {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "PLAIN"}
             send(login(gateway), topic, [b"v"])
             assert metrics(gateway)[f'weft_kafka_produced_records_total{{topic="{label}"}}'] == 1
+
+
+def test_another_tenant_cannot_see_or_delete_a_group(home):
+    for tenant in ("lab", "prod"):
+        weft("tenant", "create", tenant)
+    weft("user", "add", "lab", "--tenant", "lab", "--uids", "0", "--gids", "0", "--out", home / "lab")
+    weft("volume", "create", "prod", "--tenant", "prod")
+    weft("mkdir", "/shared")
+    weft("volume", "create", "secret", "--tenant", "prod", "--at", "/shared/secret")
+
+    for streams in ("/prod", "/shared"):
+        weft("stream", "create", "secret", "--streams", streams)
+        with Gateway("--streams", streams) as gateway:
+            gateway.config |= {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "PLAIN"}
+            consumer = Consumer(login(gateway) | {"group.id": "payroll"})
+            consumer.commit(offsets=[TopicPartition("secret", 0, 0)], asynchronous=False)
+            consumer.close()
+
+            other = AdminClient(login(gateway, "--user", "lab"))
+            assert other.list_consumer_groups().result(30).valid == []
+            assert error_of(other.delete_consumer_groups(["payroll"])) == "GROUP_AUTHORIZATION_FAILED"

@@ -15,6 +15,7 @@ from confluent_kafka.admin import (
     OffsetSpec,
 )
 from conftest import error_of, metrics, read, result_of, send, stored, until, weft, weft_json
+from raw import Client, batch
 
 
 @pytest.fixture(scope="module")
@@ -126,3 +127,34 @@ def test_metrics_have_throughput_errors_and_lag(gateway, admin, topic):
     assert values[f'weft_kafka_produced_records_total{{topic="{topic}"}}'] == 5
     assert values[f'weft_kafka_fetched_bytes_total{{topic="{topic}"}}'] == weft_json("stream", "show", topic)["bytes"]
     assert values['weft_kafka_errors_total{error="TopicAlreadyExists"}'] >= 1
+
+
+def test_a_running_consumer_skips_nothing_of_a_topic_that_is_made_again(gateway, topic):
+    client = Client(gateway, topic)
+    client.produce(batch(b"old"))
+    assert client.fetched(client.send_fetch(0))[2] == [b"old"]
+
+    weft("stream", "delete", topic, "--yes")
+    weft("stream", "create", topic)
+    weft("stream", "produce", topic, input="a\nb\n")
+    assert client.fetched(client.send_fetch(1))[0] == 1 and client.fetched(client.send_fetch(0))[2] == [b"a", b"b"]
+
+
+def test_the_command_follows_new_partitions_and_a_rollback(name):
+    streams = ("--streams", f"/{name}")
+    weft("volume", "create", name)
+    weft("stream", "create", "t", *streams)
+    weft("snapshot", "create", f"{name}@empty")
+    command = ["timeout", "120", "weft", "stream", "consume", "t", "--from-beginning", "--follow", *streams]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as follower:
+        for partition in range(2):
+            weft("stream", "alter", "t", "--partitions", partition + 1, *streams)
+            weft("stream", "produce", "t", "--partition", partition, *streams, input=f"{partition}\n")
+            assert follower.stdout.readline() == f"{partition}\n"
+        with pytest.raises(subprocess.CalledProcessError):
+            weft("stream", "produce", "t", "--key-separator", "=", *streams, input="a=1\n")
+
+        weft("snapshot", "rollback", f"{name}@empty")
+        weft("stream", "produce", "t", *streams, input="again\n")
+        assert follower.stdout.readline() == "again\n"
+        follower.terminate()

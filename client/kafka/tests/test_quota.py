@@ -2,7 +2,7 @@
 
 import pytest
 from confluent_kafka import Consumer
-from conftest import Gateway, send, take, until, weft, weft_json
+from conftest import Gateway, read, send, stored, take, until, weft, weft_json
 
 
 def fill(name, *limit):
@@ -12,7 +12,7 @@ def fill(name, *limit):
     weft("stream", "create", "t", "--set", "segment.bytes=4096", *streams)
     with Gateway(*streams) as gateway:
         for n in range(3):
-            send(gateway.config, "t", [b"%d" % n * 100] * 100, key=b"key")
+            send(gateway.config | {"linger.ms": 1000}, "t", [b"%d" % n * 100] * 100, key=b"key")
     weft("volume", "quota", name, *limit)
     return streams
 
@@ -38,9 +38,14 @@ def test_retention_drains_it(name, limit):
     assert weft_json("stream", "show", "t", *streams)["partitions"][0]["end_offset"] == 300
 
 
-def test_compaction_drains_it(name):
-    streams = fill(name, "--bytes", "50K")
+@pytest.mark.parametrize("limit", ["--bytes=1K", "--files=5"])
+def test_compaction_drains_it(name, limit):
+    streams = fill(name, limit)
+    weft("stream", "alter", "t", "--compact", *streams)
     with Gateway(*streams) as gateway:
-        until(lambda: send(gateway.config | {"retries": 0}, "t", [bytes(200)], key=b"key") == ["KAFKA_STORAGE_ERROR"])
-        weft("stream", "alter", "t", "--compact", "--set", "segment.ms=100", *streams)
-        until(lambda: weft_json("stream", "show", "t", *streams)["records"] == 1)
+        until(lambda: weft_json("stream", "show", "t", *streams)["records"] == 101)
+        assert [message.offset() for message in read(gateway.config, "t", 101)] == list(range(199, 300))
+
+        weft("volume", "quota", name, "--bytes=none", "--files=none")
+        weft("stream", "alter", "t", "--set", "segment.ms=1", *streams)
+        until(lambda: [record["offset"] for record in stored("t", *streams)] == [299])

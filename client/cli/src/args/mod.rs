@@ -42,6 +42,8 @@ pub(crate) use self::release::{
     ReportCommand, ServeArgs,
 };
 pub(crate) use self::snapshot::{Keep, SnapshotCommand, SnapshotName};
+#[cfg(test)]
+pub(crate) use self::stream::Limit;
 pub(crate) use self::stream::{DEFAULT_STREAMS, StreamArgs, StreamCommand, TopicArgs};
 pub(crate) use self::table::TableCommand;
 pub(crate) use self::tenant::{TenantCommand, TenantLimits};

@@ -1,7 +1,5 @@
 //! Arguments of `weft stream`.
 
-use std::time::Duration;
-
 use clap::{ArgGroup, Args, Subcommand};
 use weft_node::settings::values::size;
 
@@ -42,7 +40,7 @@ Examples:
     #[command(after_help = "\
 Examples:
   weft stream alter sensors --partitions 8 --retention 30d
-  weft stream alter sensors --unset retention.ms           keep records for ever
+  weft stream alter sensors --retention none               keep records for ever
   weft stream alter prices --set segment.ms=60000          compact records sooner")]
     #[command(group = ArgGroup::new("change").required(true).multiple(true)
         .args(["partitions", "retention", "retention_bytes", "compact", "set", "unset"]))]
@@ -89,9 +87,9 @@ Examples:
     Produce {
         /// The topic's name
         topic: String,
-        /// The partition
-        #[arg(long, value_name = "N", default_value_t = 0)]
-        partition: i32,
+        /// The partition [default: 0]. Records with keys need it if the topic has several
+        #[arg(long, value_name = "N")]
+        partition: Option<i32>,
         /// Each line is a key, this text, and a value. A line without a value is a tombstone. \t stands for a tab
         #[arg(long, value_name = "TEXT", value_parser = separator)]
         key_separator: Option<String>,
@@ -121,18 +119,40 @@ Examples:
 
 #[derive(Debug, Default, Args)]
 pub(crate) struct TopicArgs {
-    /// Delete records after this time, such as 12h or 7d. By default they are kept
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
-    pub(crate) retention: Option<Duration>,
-    /// Delete the oldest records of a partition beyond this size
-    #[arg(long, value_name = "SIZE", value_parser = size)]
-    pub(crate) retention_bytes: Option<u64>,
+    /// Delete records after this time, such as 12h or 7d. With `none`, the default, they are kept
+    #[arg(long, value_name = "DURATION", value_parser = time_limit, allow_negative_numbers = true)]
+    pub(crate) retention: Option<Limit>,
+    /// Delete the oldest records of a partition beyond this size, or `none`
+    #[arg(long, value_name = "SIZE", value_parser = size_limit, allow_negative_numbers = true)]
+    pub(crate) retention_bytes: Option<Limit>,
     /// Keep only the latest record of each key. A gateway removes the others in the background
     #[arg(long)]
     pub(crate) compact: bool,
     /// A setting by Kafka's name, such as delete.retention.ms=3600000
     #[arg(long, value_name = "NAME=VALUE", value_parser = setting)]
     pub(crate) set: Vec<(String, String)>,
+}
+
+/// In milliseconds or bytes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Limit {
+    /// `None` is unlimited.
+    pub(crate) value: Option<u64>,
+    pub(crate) lacks_unit: bool,
+}
+
+fn limit(text: &str, parse: impl Fn(&str) -> Result<u64, String>) -> Result<Limit, String> {
+    let is_unlimited = ["none", "forever", "unlimited", "-1"].contains(&text.trim().to_lowercase().as_str());
+    let value = if is_unlimited { None } else { Some(parse(text)?.min(i64::MAX as u64)) };
+    Ok(Limit { value, lacks_unit: value.is_some() && text.trim().parse::<f64>().is_ok() })
+}
+
+fn time_limit(text: &str) -> Result<Limit, String> {
+    limit(text, |text| duration(text).map(|time| time.as_millis() as u64))
+}
+
+fn size_limit(text: &str) -> Result<Limit, String> {
+    limit(text, size)
 }
 
 fn setting(text: &str) -> Result<(String, String), &'static str> {

@@ -1,5 +1,7 @@
 //! Fetch and ListOffsets.
 
+use std::collections::HashMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,6 +33,27 @@ const MAX_WAIT: Duration = Duration::from_secs(30);
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
 const MAX_TIMESTAMP: i64 = -3;
+
+/// For each partition that a connection reads: the topic's id, and the offsets at which it may go on. Pure.
+#[derive(Default)]
+pub(crate) struct Positions(HashMap<(String, i32), (u32, RangeInclusive<i64>)>);
+
+impl Positions {
+    const MAX_PARTITIONS: usize = 10_000;
+
+    /// Refuses, once, a position in a deleted topic of the same name. The consumer would skip the records before it.
+    fn check(&mut self, partition: (String, i32), id: u32, offset: i64, end: i64) -> Result<()> {
+        if self.0.len() >= Positions::MAX_PARTITIONS {
+            self.0.clear();
+        }
+        match self.0.insert(partition, (id, offset..=end)) {
+            Some((old, offsets)) if old != id && offset > 0 && offsets.contains(&offset) => {
+                Err(Code::OffsetOutOfRange.into())
+            }
+            _ => Ok(()),
+        }
+    }
+}
 
 /// What a fetch found in one partition.
 struct Found {
@@ -142,7 +165,15 @@ async fn locate(cx: &Context, request: &FetchRequest) -> (Vec<Result<Found>>, Ve
                 let mut grown = partition.grown.clone();
                 grown.mark_unchanged();
                 growing.push(grown);
-                if asked.fetch_offset > partition.reader.offsets().end {
+
+                let end = partition.reader.offsets().end;
+                cx.peer.positions.lock().check(
+                    (topic.name.clone(), asked.partition),
+                    topic.id,
+                    asked.fetch_offset,
+                    end,
+                )?;
+                if asked.fetch_offset > end {
                     // The consumer may have seen a newer leader, and would lose its position.
                     cx.broker.confirm(topic).await?;
                 }
@@ -169,7 +200,7 @@ async fn read(found: Result<Found>) -> Result<Read> {
     let Some(slice) = slice else { return Ok(Read { offsets, batches: Bytes::new(), place: None }) };
 
     let batches = slice.read().await?;
-    Ok(Read { offsets, place: Some(slice.tail(batches.len())), batches })
+    Ok(Read { offsets, place: slice.tail(batches.len()), batches })
 }
 
 /// The batches that fit into `limit`. The first one of a response is sent even if it does not.

@@ -24,15 +24,27 @@ use crate::group::{Join, Joined, Sender, Slot, Stored};
 use crate::metrics::METRICS;
 use crate::topic::READ;
 
-/// A group that this gateway coordinates. The user must be allowed to read every topic for which it has offsets.
+/// A group that this gateway coordinates. The user must reach the directory of the topics, and be allowed to read every
+/// topic for which the group has offsets.
 pub(super) async fn group(cx: &Context, name: &str) -> Result<Arc<Slot>> {
     if !cx.broker.coordinates(name) {
         return Err(Code::NotCoordinator.into());
     }
+    match cx.check_access("", weft_core::access::EXECUTE).await {
+        Err(error) if is_denial(&error) => return Err(Code::GroupAuthorizationFailed.into()),
+        checked => checked?,
+    }
+
     let slot = cx.broker.groups.load(name).await?;
     for topic in if cx.user.is_some() { slot.topics() } else { Vec::new() } {
-        match cx.topic(&topic, READ).await {
-            Err(error) if error.code() == Code::TopicAuthorizationFailed => {
+        let mut readable = cx.topic(&topic, READ).await;
+        if readable.as_ref().is_err_and(is_denial) {
+            cx.broker.forget(&topic);
+            readable = cx.topic(&topic, READ).await;
+        }
+        match readable {
+            // To the user of another tenant, a topic looks as if it was deleted.
+            Err(error) if is_denial(&error) && cx.broker.topic(&topic).await.is_ok() => {
                 return Err(Code::GroupAuthorizationFailed.into());
             }
             Err(error @ Error::Cluster(_)) => return Err(error),
@@ -40,6 +52,10 @@ pub(super) async fn group(cx: &Context, name: &str) -> Result<Arc<Slot>> {
         }
     }
     Ok(slot)
+}
+
+fn is_denial(error: &Error) -> bool {
+    matches!(error.code(), Code::TopicAuthorizationFailed | Code::UnknownTopicOrPartition)
 }
 
 /// After a failure of the cluster, clients look for the coordinator again.

@@ -26,6 +26,7 @@ use tokio::time::Instant;
 use weft_client::Caller;
 
 use self::answer::Answer;
+use self::fetch::Positions;
 use self::produce::Unconfirmed;
 pub(crate) use self::produce::admit;
 use crate::Code;
@@ -48,13 +49,20 @@ pub(crate) struct Peer {
     /// When its user last had a right on a topic.
     rights: Mutex<HashMap<(String, u8), Instant>>,
     unconfirmed: Mutex<Unconfirmed>,
+    positions: Mutex<Positions>,
     /// Whether it has said that it is Kafka's own client.
     pub(crate) is_java: AtomicBool,
 }
 
 impl Peer {
     pub(crate) fn new(address: IpAddr) -> Peer {
-        Peer { address, rights: Mutex::default(), unconfirmed: Mutex::default(), is_java: false.into() }
+        Peer {
+            address,
+            rights: Mutex::default(),
+            unconfirmed: Mutex::default(),
+            positions: Mutex::default(),
+            is_java: false.into(),
+        }
     }
 }
 
@@ -195,12 +203,18 @@ impl Context {
         if mask == crate::topic::WRITE {
             topic.check_writable()?;
         }
-        let (key, now) = ((name.to_string(), mask), Instant::now());
+        self.check_access(name, mask).await.map(|()| topic)
+    }
+
+    /// The empty name stands for the directory of the topics.
+    async fn check_access(&self, name: &str, mask: u8) -> Result<()> {
+        let key = (name.to_string(), mask);
+        let now = Instant::now();
         if self.user.is_some() && self.peer.rights.lock().get(&key).is_none_or(|checked| now - *checked >= RIGHTS_TTL) {
             self.topics().check_access(name, mask).await?;
             self.peer.rights.lock().insert(key, now);
         }
-        Ok(topic)
+        Ok(())
     }
 }
 

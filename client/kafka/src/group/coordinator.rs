@@ -44,7 +44,7 @@ pub(crate) struct Slot {
     dropped: AtomicBool,
 }
 
-fn home(dir: &Dir) -> String {
+pub(crate) fn home(dir: &Dir) -> String {
     format!("{}-{}", dir.volume.client().cluster_map().site, dir.volume.id())
 }
 

@@ -6,6 +6,6 @@ mod stored;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use coordinator::{Coordinator, Slot};
+pub(crate) use coordinator::{Coordinator, Slot, home};
 pub(crate) use state::{Join, Joined, Sender};
 pub(crate) use stored::{Committed, GROUPS, Offsets, Stored, file_name};

@@ -40,6 +40,7 @@ pub(super) struct State {
 /// Whole batches around an offset, not read yet.
 pub struct Slice {
     file: File,
+    overflow: Option<Bytes>,
     range: Range<u64>,
     offset: i64,
     /// Whether the log goes on after it.
@@ -134,7 +135,7 @@ impl Reader {
         let slice = |segment: &Segment| {
             let range = segment.index.range(offset, max_bytes as u64)?;
             let is_cut = range.end < segment.index.size || segment.index.next_offset < offsets.end;
-            Some(Slice { file: segment.file.clone(), range, offset, is_cut })
+            Some(Slice { file: segment.file.clone(), overflow: segment.overflow.clone(), range, offset, is_cut })
         };
         let slice = self.with_segment(base, slice).await?;
         slice.map(Some).ok_or_else(|| Error::new(Code::CorruptMessage, format!("no segment holds offset {offset}")))
@@ -268,13 +269,20 @@ impl Slice {
     }
 
     /// The file, and the position in it of the last `len` bytes.
-    pub(crate) fn tail(&self, len: usize) -> (File, u64) {
-        (self.file.clone(), self.range.end - len as u64)
+    pub(crate) fn tail(&self, len: usize) -> Option<(File, u64)> {
+        self.overflow.is_none().then(|| (self.file.clone(), self.range.end - len as u64))
     }
 
     /// The batch that holds the offset, and those after it.
     pub async fn read(&self) -> Result<Bytes> {
-        let mut bytes = self.file.read_at(self.range.start, self.size()).await?;
+        let mut bytes = super::segment::read(&self.file, self.overflow.as_ref(), self.range.clone()).await?;
+        if bytes.len() < self.size() {
+            return Err(Error::new(
+                Code::NotLeaderOrFollower,
+                format!("offset {} was deleted or moved meanwhile", self.offset),
+            ));
+        }
+
         loop {
             let rest = bytes.clone();
             match Batch::take(&mut bytes) {

@@ -100,7 +100,7 @@ impl Writer {
         // Whatever the quota says, the producers' state stays in memory.
         self.save_if_room(next).await?;
         self.fenced(reader.dir.rename(&file_name(last.base_offset, LOG), &file_name(next, LOG))).await?;
-        self.begin_segment(segment::Segment { base_offset: next, file: last.file.clone(), index: Index::empty(next) });
+        self.begin_segment(segment::Segment::empty(next, last.file.clone()));
         self.fenced(async { Ok(last.file.truncate(0).await?) }).await?;
         self.fenced(reader.dir.remove(&file_name(last.base_offset, INDEX), Expect::Any)).await?;
         self.save_if_room(next).await

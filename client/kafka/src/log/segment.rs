@@ -1,5 +1,8 @@
 //! One segment: its files, and recovery from its checkpoint.
 
+use std::ops::Range;
+
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use weft_client::{Attr, File};
 use weft_core::broken::{self, Variant};
@@ -42,9 +45,30 @@ pub(super) struct Segment {
     pub(super) base_offset: i64,
     pub(super) file: File,
     pub(super) index: Index,
+    /// Its batches, if it was compacted at a full quota and its file is empty.
+    pub(super) overflow: Option<Bytes>,
+}
+
+/// A range of a segment, which ends early at the end of its content.
+pub(super) async fn read(file: &File, overflow: Option<&Bytes>, range: Range<u64>) -> Result<Bytes> {
+    match overflow {
+        Some(all) => Ok(all.slice(all.len().min(range.start as usize)..all.len().min(range.end as usize))),
+        None => Ok(file.read_at(range.start, (range.end - range.start) as usize).await?),
+    }
 }
 
 impl Segment {
+    pub(super) fn empty(base_offset: i64, file: File) -> Segment {
+        Segment { base_offset, file, index: Index::empty(base_offset), overflow: None }
+    }
+
+    /// Without keeping it in the client's cache.
+    pub(super) async fn read(&self, range: Range<u64>) -> Result<Bytes> {
+        let bytes = read(&self.file, self.overflow.as_ref(), range).await;
+        self.file.drop_cache();
+        bytes
+    }
+
     /// Also returns the producers at its end, and the size that its checkpoint covers. Without a usable checkpoint,
     /// the whole segment is scanned.
     pub(super) async fn open(dir: &Dir, base_offset: i64, write: bool) -> Result<(Segment, Producers, u64)> {
@@ -55,12 +79,14 @@ impl Segment {
         let file = dir.open_file(&file_name(base_offset, LOG), write).await?;
         let saved = saved.filter(|_| file.ino() == before.ino);
 
-        let size = file.attr().await?.size;
+        let attr = file.attr().await?;
+        let size = attr.size;
+        let overflow = if size == 0 && attr.xattr_list > 0 { dir.overflow(attr.ino).await? } else { None };
         let Checkpoint { index, mut producers } = saved
             .and_then(|(_, json)| serde_json::from_slice::<Checkpoint>(&json).ok())
             .filter(|saved| saved.index.fits(base_offset, size))
             .unwrap_or_else(|| Checkpoint { index: Index::empty(base_offset), producers: Producers::default() });
-        let (checkpointed, mut segment) = (index.size, Segment { base_offset, file, index });
+        let (checkpointed, mut segment) = (index.size, Segment { base_offset, file, index, overflow });
         segment.scan(&mut producers).await?;
         Ok((segment, producers, checkpointed))
     }
@@ -69,8 +95,8 @@ impl Segment {
     pub(super) async fn scan(&mut self, producers: &mut Producers) -> Result<()> {
         let mut len = SCAN_BYTES;
         loop {
-            let (start, mut bytes) = (self.index.size, self.file.read_at(self.index.size, len).await?);
-            self.file.drop_cache();
+            let start = self.index.size;
+            let mut bytes = self.read(start..start + len as u64).await?;
             let at_end = bytes.len() < len;
             loop {
                 match Batch::take(&mut bytes) {

@@ -251,7 +251,7 @@ impl Writer {
         state.keep_open(full);
         drop(state);
 
-        self.begin_segment(Segment { base_offset, file, index: Index::empty(base_offset) });
+        self.begin_segment(Segment::empty(base_offset, file));
         Ok(())
     }
 

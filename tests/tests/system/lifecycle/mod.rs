@@ -67,7 +67,10 @@ impl Run {
             format!("echo {dataset} >answer; weft dataset publish answer /{MAIN}/{DATASETS}"),
             format!("weft policy attach sets /{MAIN}/{DATASETS}"),
             format!("echo {champion} >answer; weft model publish answer /{MAIN}/{MODELS} --alias champion"),
-            format!("weft stream create t --streams /{MAIN}/{STREAMS}"),
+            format!(
+                "weft stream create t --compact --set segment.ms=1 --set min.cleanable.dirty.ratio=0 \
+                 --streams /{MAIN}/{STREAMS}"
+            ),
         ] {
             home.run(&mut self.script, command);
         }

@@ -60,6 +60,8 @@ pub(super) struct Kafka(TcpStream);
 /// An array of the one topic, with an array of the one partition. Responses repeat it.
 const PARTITION: &[u8] = b"\0\0\0\x01\0\x01t\0\0\0\x01\0\0\0\0";
 const GROUP: &[u8] = b"\0\x01g";
+/// Each number takes two offsets, of which compaction keeps one. The offsets in this interface count numbers.
+const WIDTH: usize = 2;
 
 impl Kafka {
     pub(super) fn log_in(port: u16, key: &Key) -> io::Result<Kafka> {
@@ -75,7 +77,7 @@ impl Kafka {
     /// OffsetFetch. A group without an offset begins at 0.
     pub(super) fn committed(&mut self) -> io::Result<Result<usize, i16>> {
         let mut response = self.call(9, 1, &[GROUP, PARTITION].concat())?.split_off(PARTITION.len());
-        let offset = response.get_i64().max(0) as usize;
+        let offset = response.get_i64().max(0) as usize / WIDTH;
         let metadata = response.get_i16().max(0) as usize;
         response.advance(metadata);
         Ok(outcome(&mut response).map(|()| offset))
@@ -83,19 +85,40 @@ impl Kafka {
 
     /// OffsetCommit, without a generation or a member.
     pub(super) fn commit(&mut self, offset: usize) -> io::Result<Result<(), i16>> {
+        let offset = offset * WIDTH;
         let body = [GROUP, b"\xff\xff\xff\xff\0\0", &[0xff; 8], PARTITION, &(offset as u64).to_be_bytes(), b"\0\0"];
         Ok(outcome(&mut self.call(8, 2, &body.concat())?.split_off(PARTITION.len())))
     }
 
-    /// Fetch. Returns the numbers in the records.
+    /// Returns the numbers in the records, up to the end of the log.
     pub(super) fn fetch(&mut self, offset: usize) -> io::Result<Result<Vec<u64>, i16>> {
+        let mut next = (offset * WIDTH) as i64;
+        let mut numbers = Vec::new();
+        loop {
+            let mut batches = match self.fetch_batches(next)? {
+                Ok(batches) if !batches.is_empty() => batches,
+                end => return Ok(end.map(|_| numbers)),
+            };
+
+            while let Some(batch) = Batch::take(&mut batches).unwrap() {
+                let records =
+                    records::decode(&batch).unwrap().map(Result::unwrap).filter(|record| record.offset >= next);
+                numbers.extend(
+                    records.map(|record| str::from_utf8(&record.value.unwrap()).unwrap().parse::<u64>().unwrap()),
+                );
+                next = batch.next_offset();
+            }
+        }
+    }
+
+    fn fetch_batches(&mut self, offset: i64) -> io::Result<Result<Bytes, i16>> {
         const MAX_BYTES: i32 = 1 << 20;
         let mut body = Vec::new();
         // No replica, no wait, and no minimum.
         [-1, 0, 0, MAX_BYTES].into_iter().for_each(|field| body.put_i32(field));
         body.put_u8(0);
         body.put_slice(PARTITION);
-        body.put_u64(offset as u64);
+        body.put_i64(offset);
         body.put_i32(MAX_BYTES);
 
         let mut response = self.call(1, 4, &body)?.split_off(4 + PARTITION.len());
@@ -103,15 +126,7 @@ impl Kafka {
             return Ok(Err(code));
         }
         // Two offsets, no aborted transactions, and the length of the batches.
-        response.advance(24);
-
-        let mut numbers = Vec::new();
-        while let Some(batch) = Batch::take(&mut response).unwrap() {
-            for record in records::decode(&batch).unwrap() {
-                numbers.push(str::from_utf8(&record.unwrap().value.unwrap()).unwrap().parse().unwrap());
-            }
-        }
-        Ok(Ok(numbers))
+        Ok(Ok(response.split_off(24)))
     }
 
     fn call(&mut self, api: i16, version: i16, body: &[u8]) -> io::Result<Bytes> {

@@ -132,7 +132,12 @@ impl Chooser<'_> {
     pub(super) fn produce(&mut self) -> Option<Step> {
         let number = self.model.next_number();
         self.contents().records.push(number);
-        Step::by_admin(format!("weft stream produce t --streams {} <<<{number}", self.path(STREAMS)), None)
+        // The checks wait for compaction to remove the first of the two.
+        let lines = format!("printf '{number}=0\\n{number}={number}\\n'");
+        Step::by_admin(
+            format!("{lines} | weft stream produce t --key-separator = --streams {}", self.path(STREAMS)),
+            None,
+        )
     }
 
     pub(super) fn commit(&mut self) -> Option<Step> {

@@ -1,5 +1,6 @@
 //! `weft stream consume`. It reads the topic's files, and needs no gateway.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use base64::Engine;
@@ -16,6 +17,8 @@ use crate::output;
 
 const READ_BYTES: usize = 1 << 20;
 const POLL: Duration = Duration::from_millis(200);
+/// How often the topic's name is looked up again.
+const ROUNDS_PER_CHECK: usize = 5;
 /// Compaction may replace a segment while it is read.
 const ATTEMPTS: usize = 5;
 
@@ -25,27 +28,29 @@ struct Position {
     offset: i64,
 }
 
+/// The partitions of a topic that are read.
+struct Positions {
+    topic: Topic,
+    only: Option<i32>,
+    open: Vec<Position>,
+}
+
 pub(super) async fn run(
     topics: &Topics,
-    mut topic: Topic,
+    name: &str,
     only: Option<i32>,
     from_beginning: bool,
     follow: bool,
     json: bool,
 ) -> Result<(), Failure> {
-    let mut positions = Vec::new();
-    let mut unused = Vec::new();
-    for partition in only.map_or(0..=topic.config.partitions - 1, |only| only..=only) {
-        match topic.reader(partition).await.doing("consume")? {
-            Some(reader) => positions.push(Position::new(partition, reader, from_beginning)),
-            None => unused.push(partition),
-        }
-    }
+    let mut positions = Positions { topic: topics.open(name).await.doing("consume")?, only, open: Vec::new() };
+    positions.open_others(from_beginning).await.doing("consume")?;
     if !from_beginning && output::stderr_is_terminal() {
         output::note("waiting for new records; --from-beginning prints the earlier ones");
     }
-    loop {
-        for position in &mut positions {
+
+    for round in (0..ROUNDS_PER_CHECK).cycle() {
+        for position in &mut positions.open {
             let doing = format!("read partition {}", position.partition);
             while let Some(mut batches) = position.read().await.doing(&doing)? {
                 while let Some(batch) = Batch::take(&mut batches).doing(&doing)? {
@@ -54,25 +59,51 @@ pub(super) async fn run(
             }
         }
         if !follow {
-            return Ok(());
-        }
-        tokio::time::sleep(POLL).await;
-        for position in &positions {
-            position.reader.refresh().await.doing(format!("follow topic {}", topic.name))?;
+            break;
         }
 
-        // Partitions may be added meanwhile.
-        if only.is_none() {
-            let now = topics.open(&topic.name).await.doing(format!("follow topic {}", topic.name))?;
-            unused.extend(topic.config.partitions..now.config.partitions);
-            topic = now;
+        tokio::time::sleep(POLL).await;
+        if positions.refresh().await.is_err() || round == 0 {
+            positions.follow_name(topics, from_beginning).await.doing(format!("follow topic {name}"))?;
         }
-        for partition in std::mem::take(&mut unused) {
-            match topic.reader(partition).await {
-                Ok(Some(reader)) => positions.push(Position::new(partition, reader, true)),
-                _ => unused.push(partition),
-            }
+    }
+    Ok(())
+}
+
+impl Positions {
+    async fn open_others(&mut self, from_beginning: bool) -> weft_kafka::Result<()> {
+        let open: BTreeSet<i32> = self.open.iter().map(|position| position.partition).collect();
+        let wanted = self.only.map_or(0..=self.topic.config.partitions - 1, |only| only..=only);
+        for partition in wanted.filter(|partition| !open.contains(partition)) {
+            let reader = self.topic.reader(partition).await?;
+            self.open.extend(reader.map(|reader| Position::new(partition, reader, from_beginning)));
         }
+        Ok(())
+    }
+
+    async fn refresh(&self) -> weft_kafka::Result<()> {
+        for position in &self.open {
+            position.reader.refresh().await?;
+        }
+        Ok(())
+    }
+
+    /// Notices new partitions, a rollback, and a new topic of the same name.
+    async fn follow_name(&mut self, topics: &Topics, from_beginning: bool) -> weft_kafka::Result<()> {
+        let now = topics.open_latest(&self.topic.name).await?;
+        let before = std::mem::replace(&mut self.topic, now);
+        if self.topic.continues(&before) {
+            return self.refresh().await.and(self.open_others(true).await);
+        }
+
+        let is_same = self.topic.is_same_as(&before);
+        output::note(format!(
+            "topic {} was {}: starting again",
+            before.name,
+            if is_same { "rolled back" } else { "replaced" }
+        ));
+        self.open.clear();
+        self.open_others(from_beginning || !is_same).await
     }
 }
 
@@ -101,7 +132,7 @@ impl Position {
                 continue;
             }
             output::note(format!(
-                "retention deleted the offsets {} to {} of partition {}",
+                "the offsets {} to {} of partition {} were deleted before they were read",
                 self.offset,
                 start - 1,
                 self.partition

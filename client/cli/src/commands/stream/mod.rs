@@ -73,6 +73,10 @@ async fn dispatch(topics: &Topics, command: StreamCommand, json: bool) -> Result
             shown.print(json, format!("created topic {topic} at {path}; retention: {}", shown.retention))
         }
         StreamCommand::Alter { topic, partitions, settings, unset } => {
+            if settings.retention.is_some_and(|limit| limit.lacks_unit) {
+                return Err(Failure::usage("--retention needs a unit, such as 7d or 12h"));
+            }
+
             let alteration = |old: &Settings| {
                 let given = settings::apply(old.given().clone(), &settings, &unset)?;
                 Settings::new(partitions.unwrap_or(old.config().partitions), given)
@@ -100,8 +104,7 @@ async fn dispatch(topics: &Topics, command: StreamCommand, json: bool) -> Result
         }
         StreamCommand::Groups => groups(topics, json).await,
         StreamCommand::Consume { topic, from_beginning, follow, partition } => {
-            let topic = topics.open(&topic).await.doing("consume")?;
-            consume::run(topics, topic, partition, from_beginning, follow || !from_beginning, json).await
+            consume::run(topics, &topic, partition, from_beginning, follow || !from_beginning, json).await
         }
         StreamCommand::Produce { .. } => unreachable!("it handles interrupts itself"),
     }

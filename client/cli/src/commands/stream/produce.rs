@@ -18,10 +18,11 @@ const MAX_LINE_BYTES: usize = 4 << 20;
 pub(super) async fn run(
     topics: Topics,
     topic: &str,
-    partition: i32,
+    chosen: Option<i32>,
     separator: Option<String>,
     json: bool,
 ) -> Result<(), Failure> {
+    let partition = chosen.unwrap_or(0);
     let producer = async { Producer::new(topics, topic, partition).await.doing("produce") };
     let (mut producer, mut lines) = (until_interrupted(producer).await?, Lines::new(tokio::io::stdin()));
     let mut records = 0;
@@ -29,6 +30,15 @@ pub(super) async fn run(
         if separator.is_none() && producer.topic().settings().is_compacted() {
             let failure = Failure::usage(format!("topic {topic} is compacted, so each record needs a key"));
             return Err(failure.hint("give lines such as KEY=VALUE, and --key-separator ="));
+        }
+
+        if separator.is_some() && chosen.is_none() && producer.topic().config.partitions > 1 {
+            let failure = Failure::usage(format!(
+                "topic {topic} has several partitions, and clients differ in which one a key has"
+            ));
+            return Err(
+                failure.hint("give --partition; `weft stream consume --from-beginning --json` shows where a key is")
+            );
         }
 
         while let Some(values) = lines.next_batch().await? {

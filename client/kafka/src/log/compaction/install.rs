@@ -1,10 +1,11 @@
 //! The steps of compaction that change the partition. The writer takes them, between appends.
 
-use weft_client::{Attr, Expect, SetAttr, SetTime, Timestamp};
+use weft_client::{Attr, Expect, Refusal, Revision, SetAttr, SetTime, Timestamp};
 use weft_core::broken::Bug;
 
 use super::output::Content;
 use crate::Code;
+use crate::dir::Dir;
 use crate::error::{Error, Result};
 use crate::log::marks::Marks;
 use crate::log::producers::Producers;
@@ -34,6 +35,19 @@ pub(super) struct Replacement {
     pub(super) content: Content,
 }
 
+impl Content {
+    async fn replace(&self, dir: &Dir, name: &str, old: &Attr) -> Result<Revision> {
+        let switched = match self.source.clone() {
+            Some(source) => dir.switch(name, Expect::Entry(old.into()), source).await,
+            None => Err(Refusal::QuotaExceeded.into()),
+        };
+        match (switched, self.small.clone()) {
+            (Err(error), Some(small)) if error.is_full() => dir.write_in_place(old.ino, small).await,
+            (switched, _) => switched,
+        }
+    }
+}
+
 impl Writer {
     /// Applies a step of compaction. After an error the writer may go on, unless it [is in doubt](Writer::is_in_doubt).
     pub async fn install(&mut self, change: Change) -> Result<()> {
@@ -59,10 +73,9 @@ impl Writer {
         }
 
         // The old checkpoint must never be found beside the new file.
-        let log = file_name(bases[0], LOG);
         let index = file_name(bases[0], INDEX);
         self.fenced(reader.dir.remove(&index, Expect::Any)).await?;
-        let new = self.fenced(reader.dir.switch(&log, Expect::Entry((&first).into()), content.source.clone())).await?;
+        let new = self.fenced(content.replace(&reader.dir, &file_name(bases[0], LOG), &first)).await?;
         {
             let mut state = reader.state.lock();
             bases.iter().for_each(|base| state.forget(*base));

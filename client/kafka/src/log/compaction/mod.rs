@@ -104,20 +104,17 @@ impl<'a> Compactor<'a> {
         let delete_retention_ms = compacting.delete_retention_ms;
         let mut filter =
             Filter { latest, start, now_ms: 0, delete_retention_ms, is_complete: true, next_horizon_ms: None };
+        let mut refusal = None;
         for group in plan::groups(&parts, self.settings.config()) {
             filter.now_ms = millis((self.now)());
+            filter.is_complete = refusal.is_none();
             match self.rewrite(group, &mut filter).await {
                 // A later segment may keep so little that it needs no room.
-                Err(error) if error.is_full() => filter.is_complete = false,
+                Err(error) if error.is_full() => refusal = Some(error),
                 rewritten => rewritten?,
             }
         }
-        if !filter.is_complete {
-            return Err(Error::new(
-                Code::KafkaStorageError,
-                "the quota or the disks have no room to rewrite a segment",
-            ));
-        }
+        refusal.map_or(Ok(()), Err)?;
 
         let cleaned = filter.latest.until;
         (self.install)(Change(Kind::Finish { cleaned, horizon_ms: filter.next_horizon_ms })).await?;
@@ -138,7 +135,9 @@ impl<'a> Compactor<'a> {
     }
 
     async fn rewrite(&self, group: &[Part], filter: &mut Filter) -> Result<()> {
+        // An empty file has its batches in an attribute, and gets them back.
         if let [only] = group
+            && only.size > 0
             && !self.would_change(only, filter).await?
         {
             return Ok(());
@@ -196,8 +195,7 @@ impl Batches {
         const READ_BYTES: u64 = 1 << 20;
         if self.read.is_empty() {
             let Some(range) = self.segment.index.range(self.next, READ_BYTES) else { return Ok(None) };
-            self.read = self.segment.file.read_at(range.start, (range.end - range.start) as usize).await?;
-            self.segment.file.drop_cache();
+            self.read = self.segment.read(range).await?;
         }
         tokio::task::consume_budget().await;
 

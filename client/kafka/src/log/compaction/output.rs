@@ -1,8 +1,8 @@
 //! A segment that is being written by compaction. It has no name, so the cluster reclaims it after a kill.
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use weft_client::{File, FileMetadata, Source};
-use weft_core::limits::MAX_INLINE;
+use weft_core::limits::{MAX_INLINE, MAX_XATTR_VALUE};
 
 use crate::batch::Batch;
 use crate::dir::Dir;
@@ -21,7 +21,10 @@ pub(super) struct Output<'a> {
 
 /// A durable segment without a name.
 pub(super) struct Content {
-    pub(super) source: Source,
+    /// `None` if the quota had no room for it.
+    pub(super) source: Option<Source>,
+    /// Its bytes, if they are so few that they need no room.
+    pub(super) small: Option<Bytes>,
     pub(super) index: Index,
     /// Keeps the source alive.
     _file: Option<File>,
@@ -43,17 +46,24 @@ impl Output<'_> {
         Ok(())
     }
 
-    /// A small segment is created in the step that replaces the old one, by which time the old checkpoint has made room.
     pub(super) async fn finish(mut self) -> Result<Content> {
+        let small = (self.index.size <= MAX_XATTR_VALUE as u64).then(|| Bytes::copy_from_slice(&self.buffer));
+        let source = match self.source().await {
+            Err(error) if error.is_full() && small.is_some() => None,
+            source => Some(source?),
+        };
+        Ok(Content { source, small, index: self.index, _file: self.file })
+    }
+
+    async fn source(&mut self) -> Result<Source> {
         let metadata = FileMetadata::default();
         if self.index.size <= MAX_INLINE.into() {
-            let source = Source::Inline { data: self.buffer.freeze(), mode: self.mode, metadata };
-            return Ok(Content { source, index: self.index, _file: None });
+            return Ok(Source::Inline { data: self.buffer.split().freeze(), mode: self.mode, metadata });
         }
 
         let file = self.flush().await?;
         file.sync().await?;
-        Ok(Content { source: Source::Unnamed { ino: file.ino(), metadata }, index: self.index, _file: Some(file) })
+        Ok(Source::Unnamed { ino: file.ino(), metadata })
     }
 
     async fn flush(&mut self) -> Result<File> {
