@@ -124,12 +124,12 @@ const CASES: &[Case] = &[
     // The release workload runs in one seed of every ten.
     case(Variant::SwitchUnchecked, FoundBy::Cluster("crash", 6), 2, 21),
     case(Variant::FileUnsealed, FoundBy::Cluster("crash", 6), 2, 21),
-    // The stream workload runs in one of every twenty, and so does that of compaction.
-    case(Variant::ProducersForgotten, FoundBy::Cluster("crash", 20), 9, 41),
+    // So does the stream workload. That of compaction runs in one of every forty.
+    case(Variant::ProducersForgotten, FoundBy::Cluster("crash", 20), 19, 21),
     Case {
         variant: SeededBug::Recovery(Bug::MergedRemovedFirst),
         by: FoundBy::Cluster("crash", 20),
-        first: 39,
+        first: 77,
         max_seeds: 41,
     },
     case(Variant::WipedVotes, FoundBy::Cluster("wipe", 6), 9, 10),

@@ -35,7 +35,7 @@ pub(crate) fn start(sim: &mut turmoil::Sim<'_>, names: &[String], seed: u64, unt
         let shared = shared.clone();
         match id % 2 {
             0 => sim.client(name.as_str(), files::client(id, seed, until, shared)),
-            _ if seed % 20 == 19 => sim.client(name.as_str(), compaction::client(id, seed, until, shared)),
+            _ if seed % 40 == 37 => sim.client(name.as_str(), compaction::client(id, seed, until, shared)),
             _ if seed % 10 == 9 => sim.client(name.as_str(), streams::client(id, seed, until, shared)),
             // Only for some seeds, so that most runs have several clients with leases.
             _ if id % 4 == 3 && seed % 5 == 3 => sim.client(name.as_str(), snapshots::client(id, seed, until, shared)),
