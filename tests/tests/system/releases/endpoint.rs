@@ -110,7 +110,8 @@ impl Endpoint {
 
     /// Runs `change` under 50 requests a second, all of which must succeed. Returns the bodies by version.
     pub(super) fn under_load(&self, (path, body): (&str, &str), change: impl FnOnce() + Send) -> BTreeMap<u64, String> {
-        let (loading, mut bodies) = (AtomicBool::new(true), BTreeMap::new());
+        let loading = AtomicBool::new(true);
+        let mut bodies = BTreeMap::new();
         std::thread::scope(|scope| {
             let changing = scope.spawn(|| (change(), loading.store(false, Ordering::Relaxed)));
             let mut requests = Vec::new();

@@ -160,7 +160,10 @@ fn annotations_from_many_authors_count_in_listings_and_end_with_their_version() 
     let table = shell.run("weft model list /m --tag best");
     assert!(table.lines().count() == 2 && table.contains("depth") && table.contains("two…"), "{table}");
 
-    shell.run("weft user add reader --uids 1234 --out reader");
+    shell.run(
+        "weft user add reader --uids '*' --out reader
+        weft policy create models --read 'u:admin | u:reader' --write u:admin; weft policy attach models /m",
+    );
     assert_eq!(shell.json("weft --credential reader model show /m@1 --json"), first);
     shell.fails("weft --credential reader model annotate /m@1 --metric loss=0", "permission denied");
     shell.fails("weft --credential reader model publish f /m --dry-run", "permission denied");

@@ -232,6 +232,7 @@ fn streams(survey: &mut Survey, shell: &Shell) {
     shell.run("weft mkdir -p /streams/.@kafka/groups; weft put etl.json /streams/.@kafka/groups/");
 
     let commands = [
+        ("stream alter", "events --retention 7d"),
         ("stream list", ""),
         ("stream show", "events"),
         ("stream consume", "events --from-beginning"),
