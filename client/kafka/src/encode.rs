@@ -127,7 +127,8 @@ impl Batch {
     /// Some of its records, whose tombstones may be removed from `horizon_ms` on. They take several batches if the
     /// producer compressed them better than this does.
     pub(crate) fn with_only(&self, records: &[Record], horizon_ms: Option<i64>) -> Result<Vec<Batch>> {
-        let (Some(first), Some(last)) = (records.first(), records.last()) else { return Ok(Vec::new()) };
+        let Some(first) = records.first() else { return Ok(Vec::new()) };
+        let last = &records[records.len() - 1];
         let skipped = (first.offset - self.base_offset) as i32;
         let shift =
             |sequence: Sequence| Sequence { first: sequence.first.wrapping_add(skipped) & i32::MAX, ..sequence };

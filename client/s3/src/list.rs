@@ -312,35 +312,36 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(3000))]
-        #[test]
-        fn pages_agree_with_a_sorted_map(
-            mut keys in proptest::collection::btree_set("[a0 -]{1,2}(/[aé-]{1,2}){0,2}/?", 0..40),
-            (prefix, delimiter, start) in ("[a/-]{0,3}", "(|/|/|a|-|/a)", "[a0/ é-]{0,4}"),
-            limit in 1..7usize,
-        ) {
-            let all = keys.clone();
-            keys.retain(|key| !all.iter().any(|other| other.starts_with(&format!("{key}/"))));
-            let shown = |key: &String| match key[prefix.len()..].find(&delimiter).filter(|_| !delimiter.is_empty()) {
-                Some(at) => (key[..prefix.len() + at + delimiter.len()].to_string(), None),
-                None => (key.clone(), Some(())),
-            };
-            let left: BTreeSet<_> = keys.iter().filter(|key| key.ends_with('/') && key.len() % 2 == 0).cloned().collect();
-            let expected = keys.difference(&left).filter(|key| key.starts_with(&prefix)).map(shown).filter(|(key, _)| *key > start);
-            let expected: Vec<_> = expected.collect::<BTreeSet<_>>().into_iter().collect();
-            let (tree, mut listed) = (Keys(keys, left), Vec::<(String, Option<()>)>::new());
-            loop {
-                let after = listed.last().map_or(start.clone(), |(key, _)| key.clone());
-                let query = Query { prefix: &prefix, delimiter: &delimiter, after: &after, limit };
-                let page = futures::FutureExt::now_or_never(list(&tree, &query)).unwrap().unwrap();
-                prop_assert!(!page.truncated || page.items.len() == limit);
-                listed.extend(page.items);
-                prop_assert_eq!(page.truncated, listed.len() < expected.len());
-                if !page.truncated {
-                    break;
-                }
-            }
-            prop_assert_eq!(listed, expected);
-        }
-    }
+           #![proptest_config(ProptestConfig::with_cases(3000))]
+           #[test]
+           fn pages_agree_with_a_sorted_map(
+               mut keys in proptest::collection::btree_set("[a0 -]{1,2}(/[aé-]{1,2}){0,2}/?", 0..40),
+               (prefix, delimiter, start) in ("[a/-]{0,3}", "(|/|/|a|-|/a)", "[a0/ é-]{0,4}"),
+               limit in 1..7usize,
+           ) {
+               let all = keys.clone();
+               keys.retain(|key| !all.iter().any(|other| other.starts_with(&format!("{key}/"))));
+               let shown = |key: &String| match key[prefix.len()..].find(&delimiter).filter(|_| !delimiter.is_empty()) {
+                   Some(at) => (key[..prefix.len() + at + delimiter.len()].to_string(), None),
+                   None => (key.clone(), Some(())),
+               };
+               let left: BTreeSet<_> = keys.iter().filter(|key| key.ends_with('/') && key.len() % 2 == 0).cloned().collect();
+               let expected = keys.difference(&left).filter(|key| key.starts_with(&prefix)).map(shown).filter(|(key, _)| *key > start);
+               let expected: Vec<_> = expected.collect::<BTreeSet<_>>().into_iter().collect();
+               let tree = Keys(keys, left);
+    let mut listed = Vec::<(String, Option<()>)>::new();
+               loop {
+                   let after = listed.last().map_or(start.clone(), |(key, _)| key.clone());
+                   let query = Query { prefix: &prefix, delimiter: &delimiter, after: &after, limit };
+                   let page = futures::FutureExt::now_or_never(list(&tree, &query)).unwrap().unwrap();
+                   prop_assert!(!page.truncated || page.items.len() == limit);
+                   listed.extend(page.items);
+                   prop_assert_eq!(page.truncated, listed.len() < expected.len());
+                   if !page.truncated {
+                       break;
+                   }
+               }
+               prop_assert_eq!(listed, expected);
+           }
+       }
 }

@@ -38,7 +38,8 @@ struct Survey {
 pub(super) fn describe<'a>(fs: &'a Fs, path: &'a str, newest: u64) -> BoxFuture<'a, Result<(Entry, Vec<String>)>> {
     Box::pin(async move {
         let mut entry = Entry { path: path.into(), title: path::split(path).1.into(), ..Entry::default() };
-        let (mut warnings, mut dir) = (Vec::new(), Some(path.to_string()));
+        let mut warnings = Vec::new();
+        let mut dir = Some(path.to_string());
         let ledger = optional(Ledger::open(fs, path).await)?;
         if let Some(ledger) = &ledger {
             let mut versions = ledger.versions().await?;

@@ -136,7 +136,8 @@ impl Ledger {
     /// The number of an existing version.
     pub(crate) fn resolve<'a>(&'a self, at: &'a Ref) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
-            let (path, kind) = (&self.path, self.kind);
+            let path = &self.path;
+            let kind = self.kind;
             let missing = match at {
                 Ref::Version(version) if self.lookup(&version.to_string()).await?.is_some() => return Ok(*version),
                 Ref::Version(version) if self.was_published(*version).await? => {

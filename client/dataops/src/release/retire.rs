@@ -114,7 +114,8 @@ impl Ledger {
 /// Takes one step. Returns whether the version is retired.
 fn try_retire<'a>(ledger: &'a Ledger, version: u64, note: &'a str) -> BoxFuture<'a, Result<bool>> {
     Box::pin(async move {
-        let (path, kind) = (&ledger.path, ledger.kind);
+        let path = &ledger.path;
+        let kind = ledger.kind;
         let expect = Expect::Directory(ledger.revision().await?);
         ledger.resolve(&Ref::Version(version)).await?;
         let names = ledger.names().await?;

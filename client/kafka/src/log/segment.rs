@@ -86,7 +86,8 @@ impl Segment {
             .and_then(|(_, json)| serde_json::from_slice::<Checkpoint>(&json).ok())
             .filter(|saved| saved.index.fits(base_offset, size))
             .unwrap_or_else(|| Checkpoint { index: Index::empty(base_offset), producers: Producers::default() });
-        let (checkpointed, mut segment) = (index.size, Segment { base_offset, file, index, overflow });
+        let checkpointed = index.size;
+        let mut segment = Segment { base_offset, file, index, overflow };
         segment.scan(&mut producers).await?;
         Ok((segment, producers, checkpointed))
     }

@@ -250,7 +250,8 @@ impl S3 for Api {
 
     async fn put_object(&self, mut request: S3Request<PutObjectInput>) -> Reply<PutObjectOutput> {
         let (body, key) = (request.input.body.take(), Key::parse(&request.input.key)?);
-        let (content, headers) = (Content::of_request(&request, body)?, &request.headers);
+        let content = Content::of_request(&request, body)?;
+        let headers = &request.headers;
         let bucket = self.bucket(caller(&request), &request.input.bucket).await?;
         let (attr, checksums) =
             bucket.put(&key, content, Metadata::of_request(headers)?, &Precondition::of(headers)?).await?;
@@ -538,7 +539,8 @@ impl S3 for Api {
 
     async fn upload_part(&self, mut request: S3Request<UploadPartInput>) -> Reply<UploadPartOutput> {
         let body = request.input.body.take();
-        let (mut content, input) = (Content::of_request(&request, body)?, &request.input);
+        let mut content = Content::of_request(&request, body)?;
+        let input = &request.input;
         check_part_number(input.part_number)?;
         let bucket = self.bucket(caller(&request), &input.bucket).await?;
         let upload = bucket.upload(&input.key, &input.upload_id).await?;
