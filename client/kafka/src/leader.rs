@@ -1,6 +1,7 @@
 //! The task that owns a partition's [`Writer`]. It commits all waiting batches together, and keeps up the segments.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -15,6 +16,7 @@ use crate::batch::Batch;
 use crate::error::Result;
 use crate::log::{Change, Compactor, Reader, Writer};
 use crate::metrics::METRICS;
+use crate::pace::Pace;
 use crate::settings::Settings;
 use crate::topic::Topic;
 
@@ -24,6 +26,8 @@ const COMPACTION_RETRY: Duration = Duration::from_secs(15);
 
 /// One partition is compacted at a time, which bounds the memory.
 static COMPACTING: Semaphore = Semaphore::const_new(1);
+/// The bytes appended to all partitions, which set the pace of compaction.
+static APPENDED: AtomicU64 = AtomicU64::new(0);
 
 /// A channel that is dropped tells its receiver that the partition has another leader.
 pub(crate) type Answer<T> = oneshot::Sender<Result<T>>;
@@ -121,6 +125,7 @@ impl Leader {
             let _ = answer.send(offsets.as_ref().map_err(Clone::clone).and_then(|offsets| Ok(offsets[nth]?)));
         }
         self.appended_since_upkeep += bytes as u64;
+        APPENDED.fetch_add(bytes as u64, Ordering::Relaxed);
         offsets.map(drop)
     }
 
@@ -179,8 +184,9 @@ fn compact(
     Box::pin(async move {
         let turn = COMPACTING.acquire().await;
         let started = Instant::now();
-        let compacted =
-            Compactor::new(&reader, &topic.settings, memory_bytes, &|| SystemClock.now(), &install).run().await;
+        let now = || SystemClock.now();
+        let pace = Pace::new(&APPENDED);
+        let compacted = Compactor::new(&reader, &topic.settings, memory_bytes, &now, &install).paced(&pace).run().await;
         drop(turn);
 
         match compacted {

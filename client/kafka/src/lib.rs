@@ -17,6 +17,7 @@ mod leader;
 pub mod log;
 mod membership;
 mod metrics;
+mod pace;
 mod partition;
 mod place;
 mod producer;

@@ -73,18 +73,24 @@ pub fn decode(batch: &Batch) -> Result<impl Iterator<Item = Result<Record>> + us
 
 /// Appends a record to a batch with this base offset and base timestamp.
 pub(crate) fn encode(out: &mut Vec<u8>, record: &Record, base_offset: i64, base_timestamp: i64) {
-    let mut body = vec![0];
-    put_varint(&mut body, record.timestamp_ms.wrapping_sub(base_timestamp));
-    put_varint(&mut body, record.offset - base_offset);
-    for field in [&record.key, &record.value] {
-        put_varint(&mut body, field.as_ref().map_or(-1, |bytes| bytes.len() as i64));
-        body.extend_from_slice(field.as_deref().unwrap_or_default());
-    }
-    put_varint(&mut body, record.header_count.into());
-    body.extend_from_slice(&record.headers);
+    let len = |field: &Option<Bytes>| field.as_ref().map_or(-1, |bytes| bytes.len() as i64);
+    // Each number of the record, with the bytes that follow it.
+    let fields: [(i64, &[u8]); 5] = [
+        (record.timestamp_ms.wrapping_sub(base_timestamp), &[]),
+        (record.offset - base_offset, &[]),
+        (len(&record.key), record.key.as_deref().unwrap_or_default()),
+        (len(&record.value), record.value.as_deref().unwrap_or_default()),
+        (record.header_count.into(), &record.headers),
+    ];
+    let fields_len: usize = fields.iter().map(|(number, bytes)| varint_len(*number) + bytes.len()).sum();
 
-    put_varint(out, body.len() as i64);
-    out.extend_from_slice(&body);
+    let attributes = 0;
+    put_varint(out, 1 + fields_len as i64);
+    out.push(attributes);
+    for (number, bytes) in fields {
+        put_varint(out, number);
+        out.extend_from_slice(bytes);
+    }
 }
 
 /// Offsets must ascend within the batch's own. `min_delta` is the lowest that is left.
@@ -130,8 +136,16 @@ fn take_varint(rest: &mut Bytes) -> Option<i64> {
     None
 }
 
+fn zigzag(value: i64) -> u64 {
+    ((value << 1) ^ (value >> 63)) as u64
+}
+
+fn varint_len(value: i64) -> usize {
+    (zigzag(value) | 1).ilog2() as usize / 7 + 1
+}
+
 fn put_varint(out: &mut Vec<u8>, value: i64) {
-    let mut zigzag = ((value << 1) ^ (value >> 63)) as u64;
+    let mut zigzag = zigzag(value);
     while zigzag >= 0x80 {
         out.push(zigzag as u8 | 0x80);
         zigzag >>= 7;

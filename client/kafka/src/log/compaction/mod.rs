@@ -27,6 +27,7 @@ use super::segment::{self, Segment};
 use crate::Code;
 use crate::batch::Batch;
 use crate::error::{Error, Result};
+use crate::pace::Pace;
 use crate::records::millis;
 use crate::settings::{Compacting, Settings};
 
@@ -38,6 +39,7 @@ pub struct Compactor<'a> {
     memory_bytes: u64,
     now: &'a (dyn Fn() -> Timestamp + Sync),
     install: &'a Install<'a>,
+    pace: Option<&'a Pace<'a>>,
 }
 
 /// Passes a change to [`Writer::install`].
@@ -52,7 +54,11 @@ impl<'a> Compactor<'a> {
         now: &'a (dyn Fn() -> Timestamp + Sync),
         install: &'a Install<'a>,
     ) -> Compactor<'a> {
-        Compactor { reader, settings, memory_bytes, now, install }
+        Compactor { reader, settings, memory_bytes, now, install, pace: None }
+    }
+
+    pub(crate) fn paced(self, pace: &'a Pace<'a>) -> Compactor<'a> {
+        Compactor { pace: Some(pace), ..self }
     }
 
     /// Returns whether compaction was due. It may be cancelled at any time.
@@ -176,24 +182,28 @@ impl<'a> Compactor<'a> {
         Ok(false)
     }
 
-    async fn batches(&self, part: &Part) -> Result<Batches> {
+    async fn batches(&self, part: &Part) -> Result<Batches<'a>> {
         let (segment, ..) = Segment::open(&self.reader.dir, part.base, false).await?;
-        let batches = Batches { next: part.base, segment, read: bytes::Bytes::new() };
+        let batches = Batches { next: part.base, segment, read: bytes::Bytes::new(), pace: self.pace };
         if batches.segment.index.next_offset == part.end { Ok(batches) } else { Err(batches.damaged()) }
     }
 }
 
 /// Reads a segment from its start. Rewriting a damaged batch would give it a valid checksum, so each is verified.
-struct Batches {
+struct Batches<'a> {
     segment: Segment,
     next: i64,
     read: bytes::Bytes,
+    pace: Option<&'a Pace<'a>>,
 }
 
-impl Batches {
+impl Batches<'_> {
     async fn next(&mut self) -> Result<Option<Batch>> {
         const READ_BYTES: u64 = 1 << 20;
         if self.read.is_empty() {
+            if let Some(pace) = self.pace {
+                pace.give_way().await;
+            }
             let Some(range) = self.segment.index.range(self.next, READ_BYTES) else { return Ok(None) };
             self.read = self.segment.read(range).await?;
         }
