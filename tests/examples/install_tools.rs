@@ -7,7 +7,6 @@ use weft_tests::tools;
 
 fn main() {
     tools::pjdfstest();
-    tools::fsx();
     tools::grpcio();
 
     for list in std::env::args_os().skip(1) {

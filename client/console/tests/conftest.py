@@ -16,6 +16,8 @@ OFFLINE = [
     "--disable-sync",
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
 ]
+# Emulating a graphics card would take a third of these tests' processor time.
+NO_GPU = ["--disable-gpu", "--disable-software-rasterizer"]
 
 
 def sh(script, **variables):
@@ -45,7 +47,7 @@ def console():
 @pytest.fixture(scope="session")
 def browser():
     with sync_playwright() as playwright:
-        yield playwright.chromium.launch(executable_path=shutil.which("chromium"), args=OFFLINE)
+        yield playwright.chromium.launch(executable_path=shutil.which("chromium"), args=OFFLINE + NO_GPU)
 
 
 def new_key(user):

@@ -32,7 +32,9 @@ fn run_guide(shell: &Shell, guide: &str, mount: &Path) {
 #[test]
 #[ignore = "system tier: needs Python"]
 fn the_file_system_passes_the_fsspec_suite_and_its_own_tests() {
-    pytest(&python(&Cluster::start(1), None), "test_filesystem.py");
+    // Two thirds of the suite are variants of glob patterns, which fsspec matches itself.
+    let options = if weft_tests::OPTIMISED { "" } else { "-k 'not glob_edge_cases'" };
+    pytest(&python(&Cluster::start(1), None).with("PYTEST_ADDOPTS", options), "test_filesystem.py");
 }
 
 #[test]

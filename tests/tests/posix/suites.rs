@@ -86,7 +86,7 @@ fn pjdfstest_passes() {
 /// Odd seeds run in the mount's root, where each change waits for a quorum. Even seeds run in a leased directory, where
 /// reads merge the write-back batch with stored data.
 #[test]
-#[ignore = "system tier: needs a mount"]
+#[ignore = "long tier: builds fsx"]
 fn fsx_passes() {
     fsx(Cluster::start(3), 300);
 }
