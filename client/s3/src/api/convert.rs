@@ -118,7 +118,9 @@ pub(super) fn checksum_type(checksums: &Checksums) -> Option<ChecksumType> {
 /// The source of a copy as the client named it.
 pub(super) fn named_source(parsed: &CopySource, extensions: &http::Extensions) -> CopySource {
     let mut source = parsed.clone();
-    if let (CopySource::Bucket { bucket, .. }, Some(SourceBucket(name))) = (&mut source, extensions.get()) {
+    if let CopySource::Bucket { bucket, .. } = &mut source
+        && let Some(SourceBucket(name)) = extensions.get()
+    {
         *bucket = name.as_str().into();
     }
     source
