@@ -28,7 +28,7 @@ use crate::locks::Locks;
 use crate::options::ConnectOptions;
 use crate::releases::HeldReleases;
 use crate::retry::Retry;
-use crate::servers::{Call, NewVolume, Servers};
+use crate::servers::{Call, Deletion, NewVolume, Servers};
 use crate::session::Sessions;
 use crate::snapshot::VolumeState;
 use crate::snapshot_cache::SnapshotCache;
@@ -215,6 +215,10 @@ impl Client {
     /// # Errors
     /// Also EBUSY for releases that are to be kept.
     pub async fn delete_volume_with(&self, name: &str, held: HeldReleases) -> Result<()> {
+        self.remove_volume(name, held, false).await
+    }
+
+    pub(crate) async fn remove_volume(&self, name: &str, held: HeldReleases, retain: bool) -> Result<()> {
         if name == site::ROOT_VOLUME {
             return Err(Error::Refused(Refusal::Invalid { why: "the root volume cannot be deleted".into() }));
         }
@@ -228,9 +232,10 @@ impl Client {
         let slot = SlotRef { space: volume.info.space, slot: volume.info.slot };
         let detached = self.detach_volume(name, slot).await?;
         let id = volume.id();
+        let how = Deletion { held, retain, had_junction: detached.is_some() };
         let deleted = self
             .shared
-            .at_any_node(|addr, call| async move { self.shared.servers.delete_volume(&addr, call, id, held).await });
+            .at_any_node(|addr, call| async move { self.shared.servers.delete_volume(&addr, call, id, how).await });
         let deleted = deleted.await;
         // The junction goes first, so that a deletion that was interrupted can be repeated.
         if let Err(Error::Refused(refusal)) = &deleted

@@ -114,7 +114,10 @@ impl Client {
 
     /// Fails if clones depend on the volume. The error names one of them.
     pub(crate) async fn check_no_clones(&self, volume: &Volume) -> Result<()> {
-        match volume.usage().await?.clones.first() {
+        let clones = volume.usage().await?.clones;
+        let map = if clones.is_empty() { self.cluster_map() } else { self.refresh_map().await? };
+        // The cluster waits for deleted clones, and flattens those that it keeps.
+        match clones.iter().find(|(clone, _)| map.volume(*clone).is_none_or(|clone| !clone.deleting)) {
             Some((clone, _)) => Err(self.with_clone_name(Error::Refused(Refusal::Cloned { clone: *clone }))),
             None => Ok(()),
         }

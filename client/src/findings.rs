@@ -25,6 +25,21 @@ pub(crate) struct Findings {
     pub(crate) volumes_without_records: Vec<VolumeId>,
     pub(crate) mirrors: Vec<MirrorTrouble>,
     pub(crate) relocations: Vec<Relocation>,
+    /// In Unix seconds.
+    pub(crate) last_backup: Option<i64>,
+    pub(crate) import: Option<ImportReport>,
+}
+
+/// The progress of a cluster that is a standby, or is being restored.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ImportReport {
+    /// The source of a standby; `None` for a restore.
+    pub site: Option<weft_core::ids::SiteId>,
+    /// The time of the copy that a standby has, in Unix seconds.
+    pub current: Option<i64>,
+    /// Why its last attempt to catch up failed.
+    pub trouble: Option<String>,
 }
 
 /// The last error of a mirror.
@@ -65,7 +80,15 @@ impl From<pb::NodeFindings> for Findings {
             error: Some(wire.error).filter(|error| !error.is_empty()),
         };
 
+        let import = |wire: pb::ImportReport| ImportReport {
+            site: (wire.site != 0).then_some(weft_core::ids::SiteId(wire.site)),
+            current: Some(wire.current).filter(|time| *time != 0),
+            trouble: Some(wire.trouble).filter(|why| !why.is_empty()),
+        };
+
         Findings {
+            last_backup: Some(wire.last_backup).filter(|time| *time != 0),
+            import: wire.import.map(import),
             is_reverted: wire.reverted,
             reverts: wire.reverts,
             replicas_set_aside: wire.replicas_set_aside,

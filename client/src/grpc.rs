@@ -38,7 +38,9 @@ use weft_proto::trust::Name;
 use crate::findings::Findings;
 use crate::read_stream::ReadStream;
 use crate::releases::HeldReleases;
-use crate::servers::{Call, GetChunk, Located, NewVolume, NodeCommand, Piece, PutChunk, Quota, Recalls, Servers};
+use crate::servers::{
+    Call, Deletion, GetChunk, Located, NewVolume, NodeCommand, Piece, PutChunk, Quota, Recalls, Servers,
+};
 use crate::status::{CatchUp, ChunkHealth, GroupReport, NodeReport};
 use crate::tickets::Tickets;
 
@@ -229,12 +231,52 @@ impl Servers for Grpc {
         Ok(VolumeId(reply.volume))
     }
 
-    async fn delete_volume(&self, addr: &str, call: Call, volume: VolumeId, held: HeldReleases) -> Result<(), Refusal> {
+    async fn delete_volume(&self, addr: &str, call: Call, volume: VolumeId, how: Deletion) -> Result<(), Refusal> {
         let wait = call.wait;
-        let keep_releases = held == HeldReleases::Keep;
-        let request =
-            pb::DeleteVolumeRequest { envelope: Some(envelope(call).to_wire()), volume: volume.0, keep_releases };
+        let request = pb::DeleteVolumeRequest {
+            envelope: Some(envelope(call).to_wire()),
+            volume: volume.0,
+            keep_releases: how.held == HeldReleases::Keep,
+            retain: how.retain,
+            had_junction: how.had_junction,
+        };
         answer(addr, wait, self.site(addr)?.delete_volume(request)).await.map(drop)
+    }
+
+    async fn trash(
+        &self,
+        addr: &str,
+        call: Call,
+        ask: Option<pb::trash_request::Ask>,
+    ) -> Result<pb::TrashReply, Refusal> {
+        let wait = call.wait;
+        let is_listing = ask.is_none();
+        let request = pb::TrashRequest { envelope: Some(envelope(call).to_wire()), ask };
+        let mut upkeep = UpkeepClient::new(self.node(addr)?.calls.clone());
+        let ask = async {
+            match upkeep.trash(request).await {
+                Err(status) if is_unknown_call(&status) && is_listing => Ok(Response::new(Default::default())),
+                reply => reply,
+            }
+        };
+        answer(addr, wait, ask).await
+    }
+
+    async fn image(
+        &self,
+        addr: &str,
+        call: Call,
+        group: GroupId,
+        ask: Bytes,
+    ) -> Result<weft_core::image::ImageReply, Refusal> {
+        let node = self.node(addr)?;
+        let channel = node.data[node.turn.fetch_add(1, Ordering::Relaxed) % node.data.len()].clone();
+        match weft_proto::image::send(channel, envelope(call), group, ask).await {
+            Err(refusal) if refusal.to_string().contains("may be called only by nodes") => {
+                Err(Refusal::Unsupported { what: "backups and standbys, by the nodes' older weft".into() })
+            }
+            reply => reply,
+        }
     }
 
     async fn promote_volume(

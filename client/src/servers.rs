@@ -18,6 +18,7 @@ use weft_core::refusal::Refusal;
 use weft_core::site::SiteMap;
 use weft_core::site::numbers::NumberSkip;
 use weft_proto::convert::Watching;
+use weft_proto::pb;
 
 use crate::findings::Findings;
 use crate::releases::HeldReleases;
@@ -80,6 +81,16 @@ pub(crate) struct Located {
     pub(crate) at: u64,
     /// Checksums of all the chunk's blocks.
     pub(crate) sums: Vec<u32>,
+}
+
+/// How a volume is deleted.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Deletion {
+    pub(crate) held: HeldReleases,
+    /// Whether it is kept for the cluster's retention period.
+    pub(crate) retain: bool,
+    /// Whether its junction at `/NAME` has been removed.
+    pub(crate) had_junction: bool,
 }
 
 /// A volume to create.
@@ -152,7 +163,15 @@ pub(crate) trait Servers: Send + Sync + 'static {
     async fn client_id(&self, addr: &str, call: Call) -> Result<ClientId, Refusal>;
     async fn create_volume(&self, addr: &str, call: Call, new: NewVolume) -> Result<VolumeId, Refusal>;
     /// Starts deleting a volume.
-    async fn delete_volume(&self, addr: &str, call: Call, volume: VolumeId, held: HeldReleases) -> Result<(), Refusal>;
+    async fn delete_volume(&self, addr: &str, call: Call, volume: VolumeId, how: Deletion) -> Result<(), Refusal>;
+    /// Lists the deleted volumes that are kept, after a change.
+    async fn trash(&self, _: &str, _: Call, _: Option<pb::trash_request::Ask>) -> Result<pb::TrashReply, Refusal> {
+        Ok(pb::TrashReply::default())
+    }
+    /// Sends an encoded request about images.
+    async fn image(&self, _: &str, _: Call, _: GroupId, _: Bytes) -> Result<weft_core::image::ImageReply, Refusal> {
+        Err(Refusal::Unsupported { what: "backups".into() })
+    }
     /// Swaps the names and slots of two volumes.
     async fn promote_volume(
         &self,

@@ -12,6 +12,7 @@ mod governance;
 mod health;
 pub mod http;
 pub mod identity;
+mod image;
 mod level;
 pub mod map;
 pub mod meta;

@@ -872,7 +872,9 @@ mod tests {
             listed
                 .extend([name, deprecated].iter().filter(|name| !name.is_empty()).map(|name| (name.to_string(), kind)));
         }
-        let page = full_page() + &crate::site::findings::metrics(&Default::default(), &Default::default(), Some(1));
+        let import = Some(weft_proto::pb::ImportReport { current: 1, ..Default::default() });
+        let findings = weft_proto::pb::NodeFindings { last_backup: 1, import, ..Default::default() };
+        let page = full_page() + &crate::site::findings::metrics(&findings, &Default::default(), Some(1), 2);
         let exported = exported(&page);
         for metric in &exported {
             assert!(listed.contains(metric), "{metric:?} is missing from docs/reference/metrics.md");

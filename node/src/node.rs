@@ -12,7 +12,9 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
 use weft_core::codec;
 use weft_core::ids::GroupId;
+use weft_core::level::FeatureLevel;
 use weft_core::refusal::Refusal;
+use weft_core::site::trash::{DEFAULT_RETENTION_S, TrashCommand};
 use weft_core::site::{NodeJoin, SiteCommand};
 use weft_proto::link;
 use weft_proto::pb::cluster_server::ClusterServer;
@@ -25,6 +27,7 @@ use crate::governance::{self, Enforcer};
 use crate::health::HealthService;
 use crate::http;
 use crate::identity::{Bootstrap, DataDir, DataDirError, Identity};
+use crate::image::{self, Images};
 use crate::level::LevelFence;
 use crate::map::MapCell;
 use crate::meta::compact::{self, NewClient};
@@ -237,6 +240,15 @@ impl Node {
             .add_service(reflection().build_v1alpha().expect("the schema was compiled"))
             .add_service(FsckService::new(identity.replica(), groups.clone(), chunk.clone()).server());
         let enforcer = Enforcer::new(site.clone(), parts.clock.clone());
+        let copier = Copier {
+            map: map.clone(),
+            peers: peers.clone(),
+            chunks: node_state.chunk.as_ref().map(|chunk| chunk.own_service()),
+            rng: parts.dice.clone(),
+            site: site.clone(),
+        };
+        let images = groups.as_ref().map(|groups| Images::new(groups.clone(), copier.clone()));
+        router = router.add_optional_service(images.clone().map(Images::server));
         if let Some(groups) = &groups {
             let meta = MetaService::new(groups.clone()).guarded(key_store.clone(), map.clone(), audit.clone());
             router = router
@@ -283,7 +295,7 @@ impl Node {
             tasks.spawn(http::serve(accept, node_state.clone(), stop_seen.clone()));
             bound
         });
-        if let Some(groups) = &groups {
+        if let Some((groups, images)) = groups.as_ref().zip(images) {
             tasks.spawn(heartbeat::follow_group(groups.clone(), map.clone(), stop_seen.clone()));
             tasks.spawn(control::run_groups(groups.clone(), node_state.clone(), stop_seen.clone()));
             tasks.spawn(governance::run(enforcer, groups.clone(), stop_seen.clone()));
@@ -293,19 +305,13 @@ impl Node {
                 Box::pin(async move { asked.client_id().await })
             });
             tasks.spawn(compact::run(groups.clone(), peers.clone(), client, stop_seen.clone()));
-            let copier = Copier {
-                map: map.clone(),
-                peers: peers.clone(),
-                chunks: node_state.chunk.as_ref().map(|chunk| chunk.own_service()),
-                rng: parts.dice.clone(),
-                site: site.clone(),
-            };
             let bytes_per_s = settings.chunks.catch_up_mib_s << 20;
             tasks.spawn(relocate::run(groups.clone(), copier.clone(), bytes_per_s, stop_seen.clone()));
             let mirrors = Mirrors {
                 groups: groups.clone(),
                 map: map.clone(),
                 copier,
+                images,
                 site: site.clone(),
                 audit: audit.clone(),
                 clock: parts.clock.clone(),
@@ -316,7 +322,9 @@ impl Node {
                 site_endpoint: Mutex::default(),
                 callers: Mutex::default(),
             };
-            tasks.spawn(mirror::run(Arc::new(mirrors), stop_seen.clone()));
+            let mirrors = Arc::new(mirrors);
+            tasks.spawn(image::driver::run(mirrors.clone(), stop_seen.clone()));
+            tasks.spawn(mirror::run(mirrors, stop_seen.clone()));
             tasks.spawn(control::run_system(route, leader.clone(), node_state.clone(), stop_seen.clone()));
         }
         tasks.spawn(recovery::run(site.clone(), stop_seen.clone()));
@@ -421,6 +429,11 @@ impl Node {
         if let Some(founding) = bootstrap::pending_command(disk).await.map_err(data_dir)? {
             leader.propose(&system, founding).await?;
             bootstrap::finish(disk).await.map_err(data_dir)?;
+        }
+        if system.cluster_level() >= FeatureLevel::BACKUP {
+            crate::site::upgrade::catch_up(&system).await?;
+            let retention = TrashCommand::SetRetention { seconds: DEFAULT_RETENTION_S };
+            leader.propose(&system, SiteCommand::Trash(retention)).await?;
         }
         for group in 1..=mark.groups {
             groups.bootstrap(GroupId(group)).await?;

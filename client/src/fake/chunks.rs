@@ -78,7 +78,13 @@ impl Servers for Fake {
         self.state.lock().answer(made)
     }
 
-    async fn delete_volume(&self, _: &str, _: Call, volume: VolumeId, _: HeldReleases) -> Result<(), Refusal> {
+    async fn delete_volume(
+        &self,
+        _: &str,
+        _: Call,
+        volume: VolumeId,
+        _: crate::servers::Deletion,
+    ) -> Result<(), Refusal> {
         let known = self.state.lock().map.volumes.iter().any(|known| known.id == volume);
         Err(if known {
             Refusal::Invalid { why: "the fake does not delete volumes".into() }

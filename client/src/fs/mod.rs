@@ -26,6 +26,7 @@ mod error;
 mod file;
 mod open;
 mod resolve;
+mod restore;
 mod walk;
 
 use std::ffi::OsString;
@@ -49,6 +50,7 @@ use error::at;
 pub use error::{Error, Result};
 pub use file::File;
 pub use open::OpenOptions;
+pub use restore::{RestoreOptions, Restored};
 pub use walk::WalkOptions;
 
 /// Bytes read or written per call to the layer below.

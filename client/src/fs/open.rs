@@ -179,10 +179,11 @@ impl Fs {
 }
 
 /// Where an atomic file appears when it is closed.
+#[derive(Clone)]
 pub(super) struct Destination {
-    fs: Fs,
-    entry: ResolvedParent,
-    replace: bool,
+    pub(super) fs: Fs,
+    pub(super) entry: ResolvedParent,
+    pub(super) replace: bool,
 }
 
 impl Destination {

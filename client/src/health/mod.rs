@@ -16,6 +16,7 @@
 //! ```
 
 mod backfill;
+mod copies;
 mod expiry;
 mod findings;
 mod groups;
@@ -29,6 +30,7 @@ mod tests;
 #[doc(hidden)]
 pub mod units;
 
+pub use crate::findings::ImportReport;
 pub use backfill::BackfillEstimate;
 pub use problem::{Problem, Severity};
 pub use state::{ClusterState, MetadataLoad, gather, observe};
@@ -66,9 +68,10 @@ pub fn judge(state: &ClusterState) -> Health {
     if problems.iter().any(|problem| matches!(problem, Problem::ReplicationChanging { .. })) {
         placement::check_former_factors(&state.map, &mut problems);
     }
+    copies::check(state, &mut problems);
     risks::check(&state.map, &mut problems);
 
-    let unready = state.map.volumes.iter().filter(|volume| !volume.ready);
+    let unready = state.map.volumes.iter().filter(|volume| !volume.ready && !volume.deleting);
     problems.extend(unready.map(|volume| Problem::VolumeNotReady { volume: volume.name.clone() }));
     if state.map.volumes.is_empty() {
         problems.push(Problem::NoVolumes);

@@ -126,6 +126,12 @@ pub enum Problem {
     ChunksUnavailable { replication: u8, pgs: usize },
     /// No placement group with this replication factor has enough running members to accept a write.
     WritesUnavailable { replication: u8 },
+    /// The cluster has had a backup, but none for two days.
+    BackupOverdue { days: u64 },
+    /// The cluster is a standby, and its last attempt to catch up failed.
+    StandbyStalled { site: String, why: String },
+    /// A restore into the cluster is running, or was interrupted.
+    RestoreUnfinished,
 }
 
 impl Problem {
@@ -190,6 +196,11 @@ impl Problem {
             ReplicationChanging { .. } => "wait, and do not stop a node meanwhile",
             LastAdminExpiring { .. } => "run `weft user renew NAME`; after the expiry, `weft cluster recover-admin`",
             MirrorStalled { .. } | MirrorWaiting { .. } | MirrorDiverged { .. } => "see `weft mirror status VOLUME`",
+            BackupOverdue { .. } => "run `weft backup create`, and see `systemctl status weft-backup`",
+            StandbyStalled { .. } => "it keeps trying; if the source is lost, run `weft site failover SITE`",
+            RestoreUnfinished => {
+                "if it was interrupted, run `weft backup restore` again, or `weft site standby --cancel`"
+            }
             SitesReadEverything { .. } => "import their bundles again with --none, or with --only VOLUME",
         }
     }
@@ -241,6 +252,9 @@ impl Problem {
             ReplicationChanging { .. } => ("replication_changing", Degraded),
             LastAdminExpiring { .. } => ("last_admin_expiring", Warning),
             MirrorStalled { .. } => ("mirror_stalled", Degraded),
+            BackupOverdue { .. } => ("backup_overdue", Warning),
+            StandbyStalled { .. } => ("standby_stalled", Degraded),
+            RestoreUnfinished => ("restore_unfinished", Warning),
             MirrorWaiting { .. } => ("mirror_waiting", Warning),
             MirrorDiverged { .. } => ("mirror_diverged", Warning),
             SitesReadEverything { .. } => ("sites_read_everything", Warning),
@@ -347,6 +361,9 @@ impl fmt::Display for Problem {
             WritesUnavailable { replication } => {
                 write!(f, "no placement group with replication {replication} accepts writes")
             }
+            BackupOverdue { days } => write!(f, "the last backup is {days} days old"),
+            StandbyStalled { site, why } => write!(f, "this standby cannot catch up with site {site}: {why}"),
+            RestoreUnfinished => write!(f, "a restore into this cluster has not finished"),
             MirrorStalled { volume, why } => write!(f, "mirror {volume} is stalled: {why}"),
             MirrorWaiting { volume, why } => write!(f, "mirror {volume} has been waiting for over an hour: {why}"),
             MirrorDiverged { volume, why } => write!(f, "mirror {volume} has diverged: {why}"),

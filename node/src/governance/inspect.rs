@@ -31,6 +31,11 @@ impl Request<'_> {
                 let all = |judge: &mut Judge<'_>| inos.iter().map(|ino| judge.inspect(*ino)).collect();
                 group.read(|view| self.judging(view, cred, all)).await.map(GovernAnswer::Inspections)
             }
+            VolumeAsk::InspectAt { epoch, inos } => {
+                Refusal::check_size("the list of inodes", inos.len() as u64, MAX_INSPECTED as u64)?;
+                let all = |judge: &mut Judge<'_>| inos.iter().map(|ino| judge.inspect_at(Some(epoch), *ino)).collect();
+                group.read(|view| self.judging(view, cred, all)).await.map(GovernAnswer::Inspections)
+            }
             VolumeAsk::Attachments => {
                 let list = |view: &dyn View| {
                     let Some((_, record)) = Guard::of_volume(view, self.volume)? else { return Ok(None) };

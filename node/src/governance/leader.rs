@@ -92,6 +92,12 @@ pub(crate) async fn propose_and_distribute(
     Ok(())
 }
 
+/// Waits until the running nodes have the present rules.
+pub(crate) async fn distribute(leader: &ClusterLeader, group: &Group) -> Result<(), Refusal> {
+    leader.distribution.wait_for(group.read_local(Rules::stored_version)?).await;
+    Ok(())
+}
+
 async fn read(leader: &ClusterLeader, group: &Group, by: PrincipalId, ask: GovernAsk) -> Result<GovernAnswer, Refusal> {
     let view = linear(group).await?;
     let (view, now) = (&*view, leader.trust_admin.clock.now());

@@ -90,7 +90,7 @@ pub(crate) async fn run(groups: Arc<Groups>, peers: Peers, client: NewClient, mu
     let work = async {
         loop {
             tokio::time::sleep(PASS_INTERVAL).await;
-            let led: Vec<_> = groups.all().into_iter().filter(|group| group.leading()).collect();
+            let led = groups.at_work();
             for group in &led {
                 let table = tables.entry(group.id()).or_default();
                 let mut leader = Compactor { groups: &groups, peers: &peers, client: &client, group, table };

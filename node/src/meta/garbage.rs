@@ -27,11 +27,13 @@ use futures::future::join_all;
 use tokio::time::Instant;
 use weft_core::entry::Command;
 use weft_core::ids::{ChunkId, ClientId, GroupId, PgId, ReplicaId, SpaceId};
+use weft_core::image::hold;
 use weft_core::limits::STEP_RECORDS;
 use weft_core::namespace::garbage::{self, Freed};
 use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
 use weft_core::site::{MemberState, PgMember};
+use weft_core::view::View;
 
 use super::group::Group;
 use super::groups::Groups;
@@ -68,6 +70,9 @@ pub(crate) struct GarbageTable {
     cursor: Option<Key>,
     /// When each client's watermark was last proposed.
     watermark_proposed: BTreeMap<(SpaceId, ClientId), Instant>,
+    /// The holds in force, and when each was first seen. Only a chunk that was seen freed before all of them is in none
+    /// of their images.
+    holds: BTreeMap<u64, Instant>,
 }
 
 /// The actions due for a page of freed chunks.
@@ -82,8 +87,14 @@ pub(crate) struct Due {
 }
 
 impl GarbageTable {
+    /// Notes the holds that were read together with the next page.
+    pub(crate) fn hold(&mut self, ids: &[u64], now: Instant) {
+        self.holds = ids.iter().map(|id| (*id, self.holds.get(id).copied().unwrap_or(now))).collect();
+    }
+
     /// The actions due for a page. A chunk is deleted only once this leader has seen it freed for at least `keep`.
     pub(crate) fn due(&mut self, page: &[Freed], now: Instant, keep: Duration) -> Due {
+        let held_from = self.holds.values().min().copied();
         let mut due = Due::default();
         for freed in page {
             if self.is_deleted(freed) {
@@ -102,7 +113,7 @@ impl GarbageTable {
                 None if self.waits.len() >= MAX_TRACKED => continue,
                 None => *self.waits.entry(key).or_insert((now, keep)),
             };
-            if now.saturating_duration_since(since) >= wait {
+            if now.saturating_duration_since(since) >= wait && held_from.is_none_or(|held_from| since < held_from) {
                 due.delete.entry(freed.pg).or_default().push(*freed);
             }
         }
@@ -210,7 +221,10 @@ pub(super) async fn run(node: Weak<Groups>) {
 async fn run_pass(groups: &Groups, group: &Group, table: &mut GarbageTable) -> Result<(), Refusal> {
     let mut all = Due::default();
     for _ in 0..MAX_PAGES_PER_PASS {
-        let page = group.read_local(|view| garbage::freed(view, table.cursor, PAGE))?;
+        let read =
+            |view: &dyn View| Ok((garbage::freed(view, table.cursor, PAGE)?, hold::active(view, group.stamp())?));
+        let (page, holds) = group.read_local(read)?;
+        table.hold(&holds, Instant::now());
         table.cursor = page.last().filter(|_| page.len() == PAGE).map(|last| (last.space, last.chunk));
         let due = table.due(&page, Instant::now(), groups.keep_freed());
         due.delete.into_iter().for_each(|(pg, chunks)| all.delete.entry(pg).or_default().extend(chunks));
@@ -319,6 +333,25 @@ mod tests {
         let due = table.due(&ended, start + 2 * KEEP, KEEP);
         let all_but_one: Vec<ChunkId> = ended.iter().map(|freed| freed.chunk).filter(|c| c.counter != 4).collect();
         assert_eq!(due.expired, BTreeMap::from([(SpaceId(1), all_but_one)]));
+    }
+
+    #[test]
+    fn a_hold_keeps_only_the_chunks_that_were_freed_after_it() {
+        let start = Instant::now();
+        let mut table = GarbageTable::default();
+        let page = [freed(0, true), freed(2, true)];
+        table.due(&page[..1], start, KEEP);
+        table.hold(&[7], start + KEEP / 2);
+        table.due(&page, start + KEEP / 2, KEEP);
+
+        table.hold(&[7], start + 2 * KEEP);
+        assert_eq!(table.due(&page, start + 2 * KEEP, KEEP).delete[&PgId(0)], page[..1]);
+        table.hold(&[8], start + 3 * KEEP);
+        assert_eq!(
+            table.due(&page, start + 3 * KEEP, KEEP).delete[&PgId(0)],
+            page,
+            "holds that follow on starve nothing"
+        );
     }
 
     #[test]

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use weft_core::codec;
 use weft_core::entry::{Caller, Command, Entry};
 use weft_core::ids::{GroupId, NodeId, ReplicaId, VolumeId};
+use weft_core::image::intake::Mode;
 use weft_core::level::FeatureLevel;
 use weft_core::limits::MAX_COMMAND;
 use weft_core::machine;
@@ -41,6 +42,7 @@ use crate::parts::Clock;
 const MAX_IN_FLIGHT: usize = 8192;
 /// The retry delay sent with `Busy`.
 pub(super) const RETRY_AFTER_MS: u32 = 20;
+const APPLYING: Refusal = Refusal::Busy { retry_after_ms: RETRY_AFTER_MS };
 /// Default timeout of a proposal.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a background step waits for read leases to be released. A mount needs at most a second.
@@ -361,7 +363,7 @@ impl Group {
     /// # Errors
     /// `DiskFailed`.
     pub fn level(&self) -> Result<FeatureLevel, Refusal> {
-        self.read_local(machine::feature_level).map(FeatureLevel)
+        self.read_any(machine::feature_level).map(FeatureLevel)
     }
 
     /// The cluster's feature level as far as this node knows; never below [`Group::level`].
@@ -399,8 +401,32 @@ impl Group {
     /// Like [`Group::read`], but on the local records, which may be stale.
     ///
     /// # Errors
-    /// `DiskFailed`.
+    /// `DiskFailed`; `Busy` while the group applies an image.
     pub fn read_local<T>(&self, ask: impl FnOnce(&dyn View) -> Result<T, ViewError>) -> Result<T, Refusal> {
+        self.read_any(|view| if self.is_applying() { Ok(None) } else { ask(view).map(Some) })?.ok_or(APPLYING)
+    }
+
+    /// Whether its records are only partly those of an image. The system group's are used even then.
+    fn is_applying(&self) -> bool {
+        self.id != GroupId::SYSTEM && self.machine.mode() == Mode::Applying
+    }
+
+    /// Whether only an import changes the group's volumes, so that there is no background work on them.
+    pub(crate) fn is_frozen(&self) -> bool {
+        self.machine.mode() != Mode::Open
+    }
+
+    /// As [`Machine::changed_at`].
+    pub(crate) fn changed_at(&self) -> u64 {
+        self.machine.changed_at()
+    }
+
+    /// The time that the next entry would get.
+    pub(crate) fn now(&self) -> Timestamp {
+        self.stamp()
+    }
+
+    fn read_any<T>(&self, ask: impl FnOnce(&dyn View) -> Result<T, ViewError>) -> Result<T, Refusal> {
         self.machine.read(ask).map_err(|error| {
             tracing::error!(group = %self.id, %error, "failed to read a record");
             if self.opened.elapsed() >= REOPEN_HOLDOFF {
@@ -441,6 +467,9 @@ impl Group {
     /// # Errors
     /// `DiskFailed`.
     pub fn local_view(&self) -> Result<Arc<dyn View + Send + Sync>, Refusal> {
+        if self.is_applying() {
+            return Err(APPLYING);
+        }
         self.machine.snapshot().map_err(|error| Refusal::DiskFailed { why: error.to_string() })
     }
 

@@ -157,6 +157,11 @@ impl Groups {
         self.open.lock().values().filter(|group| group.leading()).cloned().collect()
     }
 
+    /// Those of [`Groups::led`] that do background work on their volumes.
+    pub(crate) fn at_work(&self) -> Vec<Arc<Group>> {
+        self.led().into_iter().filter(|group| !group.is_frozen()).collect()
+    }
+
     /// Initialises an added group, if this replica is one of its initial members and has no state of it. A node that
     /// has lost its log is a different replica, so it never initialises a group twice.
     pub(crate) async fn initialise(self: &Arc<Self>, new: &NewGroup) -> Result<(), Refusal> {

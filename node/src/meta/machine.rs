@@ -9,7 +9,7 @@ use std::io;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
@@ -18,6 +18,7 @@ use weft_core::broken::{self, Variant};
 use weft_core::codec;
 use weft_core::entry::Command;
 use weft_core::ids::{GroupId, PgId, SpaceId};
+use weft_core::image::intake::{self, Mode};
 use weft_core::keys;
 use weft_core::level::FeatureLevel;
 use weft_core::machine;
@@ -67,6 +68,10 @@ pub(crate) struct Machine {
     sessions: Mutex<Option<BTreeMap<SessionKey, bool>>>,
     /// The placement groups in which each space has referenced chunks since this was last taken.
     referenced_pgs: Mutex<BTreeSet<(SpaceId, PgId)>>,
+    /// What the records allow the group to serve. It changes only while the store is locked for writing, or replaced.
+    mode: Mutex<Mode>,
+    /// No later entry has changed a record that images carry; 0 until an entry is applied.
+    changed_at: AtomicU64,
 }
 
 impl Machine {
@@ -101,7 +106,10 @@ impl Machine {
         if let Ok(level) = machine::feature_level(&*store) {
             fence.raise(FeatureLevel(level)).await.map_err(|error| OpenError::Unavailable(error.to_string()))?;
         }
+        let mode = Mutex::new(intake::mode(&*store).unwrap_or_default());
         let machine = Machine {
+            mode,
+            changed_at: AtomicU64::new(0),
             group,
             stores,
             dir,
@@ -228,6 +236,12 @@ impl Machine {
                     let store = self.store.write();
                     store.write(&changes).map_err(|error| self.write_failed(error))?;
                     self.note_sessions(&changes);
+                    if intake::changes_mode(&changes) {
+                        *self.mode.lock() = intake::mode(&**store).map_err(failed)?;
+                    }
+                    if self.changed_at() == 0 || changes.keys().any(|key| keys::is_carried(key)) {
+                        self.changed_at.store(index, Ordering::Release);
+                    }
                 }
                 self.referenced_pgs.lock().extend(relocate::referenced_pgs(&changes));
                 self.dirty.store(true, Ordering::Release);
@@ -244,6 +258,16 @@ impl Machine {
     /// The placement groups in which each space has referenced chunks since the last call.
     pub(crate) fn take_referenced_pgs(&self) -> BTreeSet<(SpaceId, PgId)> {
         std::mem::take(&mut *self.referenced_pgs.lock())
+    }
+
+    /// What the group serves.
+    pub(crate) fn mode(&self) -> Mode {
+        *self.mode.lock()
+    }
+
+    /// A log index after which no carried record has changed; 0 if none is known.
+    pub(crate) fn changed_at(&self) -> u64 {
+        self.changed_at.load(Ordering::Acquire)
     }
 
     fn note_sessions(&self, changes: &Changes) {
@@ -360,6 +384,8 @@ impl Machine {
         }
         store.write(&Changes::from([(Bytes::from_static(POSITION), Some(position))])).map_err(failed)?;
         *self.sessions.lock() = None;
+        *self.mode.lock() = intake::mode(&*store).map_err(failed)?;
+        self.changed_at.store(index, Ordering::Release);
         self.persist().await?;
         self.applied.send_replace(index);
         spool.remove().await;

@@ -84,7 +84,7 @@ pub(super) async fn run(node: Weak<Groups>) {
                 continue;
             }
             match run_pass(&group).await {
-                Ok(()) | Err(Refusal::NotLeader { .. }) => {}
+                Ok(()) | Err(Refusal::NotLeader { .. } | Refusal::Busy { .. }) => {}
                 Err(refusal) => tracing::warn!(group = %group.id(), %refusal, "group maintenance failed"),
             }
         }
@@ -111,6 +111,9 @@ async fn run_pass(group: &Arc<Group>) -> Result<(), Refusal> {
         ended.truncate(MAX_REMOVALS_PER_PASS);
         let steps = ended.chunks(STEP_RECORDS).map(|sessions| Step::RemoveSessions { sessions: sessions.to_vec() });
         run_concurrently(group, steps.collect::<Vec<_>>().into_iter(), 1).await?;
+    }
+    if group.is_frozen() {
+        return Ok(());
     }
     let cuts = pending.cuts.into_iter().map(|(volume, ino)| Step::FinishCut { volume, ino });
     run_concurrently(group, cuts, CONCURRENCY).await?;

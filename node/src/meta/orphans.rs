@@ -4,8 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weft_core::ids::{ChunkId, SpaceId};
+use weft_core::image::hold;
+use weft_core::machine::{self, ChunkState};
 use weft_core::namespace::garbage;
 use weft_core::refusal::Refusal;
+use weft_core::time::Timestamp;
+use weft_core::view::{View, ViewError};
 use weft_proto::convert;
 use weft_proto::pb;
 
@@ -25,11 +29,23 @@ pub(super) async fn answer(group: Arc<Group>, wire: pb::GarbageRequest) -> Resul
     }
     let chunks: Vec<ChunkId> =
         wire.chunks.into_iter().map(|chunk| convert::parse_chunk_ref(Some(chunk))).collect::<Result<_, _>>()?;
-    let ask = group.read(|view| garbage::garbage(view, SpaceId(wire.space), &chunks));
+    let ask = group.read(|view| deletable(view, SpaceId(wire.space), &chunks, group.stamp()));
     let found = match tokio::time::timeout(TIMEOUT, ask).await {
         Ok(found) => found?,
         Err(_) => return Err(Refusal::Unknown { why: "the query timed out".into() }),
     };
     let garbage = found.iter().map(|chunk| pb::ChunkRef { client: chunk.client.0, counter: chunk.counter });
     Ok(pb::GarbageReply { garbage: garbage.collect() })
+}
+
+/// Under a hold, a freed chunk may be in an image that is being read.
+fn deletable(view: &dyn View, space: SpaceId, chunks: &[ChunkId], now: Timestamp) -> Result<Vec<ChunkId>, ViewError> {
+    let is_held = !hold::active(view, now)?.is_empty();
+    let mut found = Vec::new();
+    for chunk in garbage::garbage(view, space, chunks)? {
+        if !is_held || !matches!(machine::chunk_state(view, space, chunk)?, ChunkState::Freed { .. }) {
+            found.push(chunk);
+        }
+    }
+    Ok(found)
 }

@@ -250,6 +250,10 @@ impl Group {
 /// conflicting leases together; one at a time, they would be reacquired behind it.
 fn recall_scope(command: &Command, volume: VolumeId, dir: Ino) -> ClaimScope {
     match command {
+        Command::Step(Step::Image(step)) => match **step {
+            weft_core::image::intake::ImageStep::Flush { .. } => ClaimScope::Writers(volume),
+            _ => ClaimScope::Volume(volume),
+        },
         // These replace or remove the volume's contents for every client.
         Command::Step(Step::DropVolume { .. } | Step::Mirror { .. } | Step::Rebind { .. })
         | Command::Op { op: Op::Mirror(_) | Op::Label { .. }, .. } => ClaimScope::Volume(volume),

@@ -101,7 +101,7 @@ pub(crate) async fn run(groups: Arc<Groups>, copier: Copier, bytes_per_s: u64, m
             let mut pause = PASS_INTERVAL;
             for group in groups.all() {
                 let committed = group.machine().take_referenced_pgs();
-                let Some(term) = group.led_term() else { continue };
+                let Some(term) = group.led_term().filter(|_| !group.is_frozen()) else { continue };
                 let relocator = Relocator { group: &group, term, copier: &copier, pace: &pace };
                 match relocator.run_pass(committed).await {
                     Ok(()) | Err(Refusal::NotLeader { .. } | Refusal::Busy { .. }) => {}

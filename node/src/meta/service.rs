@@ -39,7 +39,9 @@ use super::sessions::{InodeKey, SessionKey};
 use super::write_back::{admit_held, with_denied};
 use crate::governance::{self, Enforcer};
 use crate::map::MapCell;
+use crate::site::trash;
 use crate::trust::{Audit, KeyStore, auth};
+use weft_core::namespace::snapshot;
 
 /// Default and maximum timeout of a request.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -48,6 +50,9 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long creating a junction waits for the cluster map to list its target, and thus the target's tenant. Usually it
 /// already does.
 const MAP_WAIT: Duration = Duration::from_secs(2);
+
+/// About one heartbeat.
+const UNDELETE_WAIT: Duration = Duration::from_millis(600);
 
 /// A client id that is never allocated.
 const NO_CLIENT: ClientId = ClientId(u64::MAX);
@@ -102,6 +107,16 @@ impl MetaService {
     /// Rejects access to another tenant's volume as if the volume did not exist.
     fn check_visible(&self, who: &Who, volume: VolumeId) -> Result<(), Refusal> {
         self.check_tenant(who, |map| map.volume(volume), volume)
+    }
+
+    /// A deleted volume that is kept still has its records. This node may not know yet that it was brought back.
+    async fn check_not_deleted(&self, volume: VolumeId) -> Result<(), Refusal> {
+        let map = self.groups.map();
+        let is_kept = || map.index().volume(volume).is_some_and(Volume::is_retained);
+        if is_kept() && !Box::pin(map.watch_until(UNDELETE_WAIT, |_| !is_kept())).await {
+            return Err(Refusal::NoVolume { what: volume.to_string() });
+        }
+        Ok(())
     }
 
     fn check_tenant(
@@ -168,6 +183,10 @@ impl MetaService {
         require_session(&parsed.envelope)?;
         let mut taken_out = admit_held(&who, &mut parsed.op);
         self.check_visible(&who, parsed.volume)?;
+        // Its clients still have to write back and return their leases.
+        if !matches!(parsed.op, Op::Held { .. }) {
+            self.check_not_deleted(parsed.volume).await?;
+        }
         if let (Op::Mirror(MirrorOp::Follow { .. }), Some(user)) = (&parsed.op, who.user())
             && !user.principal.is_cluster_admin()
         {
@@ -229,6 +248,12 @@ impl MetaService {
                 group.before_leases(key, parsed.volume, &mut parsed.op, Instant::now() + limit).await?;
             }
             Op::Lock { .. } => renew_session(&group, group.lockers(), key, caller.cred.principal)?,
+            Op::DropSnapshot { ref name } => {
+                let volumes = [parsed.volume].into();
+                if group.read_local(|view| snapshot::may_take(view, &caller.cred, &volumes))? {
+                    Box::pin(trash::release_snapshot(&group, &self.groups.map().get(), parsed.volume, name)).await?;
+                }
+            }
             _ => {}
         }
         let (by, follows) = (caller.cred.principal, followed(&parsed.op));
@@ -259,6 +284,7 @@ impl MetaService {
         let request = self.request(&who, &wire.envelope, wire.volume);
         let mut parsed = convert::parse_query(wire)?;
         self.check_visible(&who, parsed.volume)?;
+        self.check_not_deleted(parsed.volume).await?;
         request.iter().for_each(|request| request.confine(&mut parsed.envelope.cred));
         let group = self.group(parsed.group)?;
         // A caller without a session holds no leases.

@@ -20,7 +20,6 @@ use weft_core::refusal::Refusal;
 use super::claims::{Claim, ClaimScope};
 use super::group::Group;
 use super::groups::Groups;
-use crate::parts::Rng;
 
 /// The retry delay for a write lease requested while a snapshot is being taken.
 const RETRY_AFTER_MS: u32 = 20;
@@ -84,7 +83,7 @@ pub(super) async fn run(node: Weak<Groups>) {
             tokio::time::sleep(PASS_INTERVAL).await;
         }
         let Some(groups) = node.upgrade() else { return };
-        for group in groups.all().into_iter().filter(|group| group.leading()) {
+        for group in groups.at_work() {
             match work(&group, !groups.is_packed()).await {
                 Ok(unfinished) => more |= unfinished,
                 Err(Refusal::NotLeader { .. } | Refusal::Busy { .. }) => {}
@@ -126,8 +125,8 @@ pub(super) async fn run_schedules(node: Weak<Groups>) {
     loop {
         tokio::time::sleep(SCHEDULE_INTERVAL).await;
         let Some(groups) = node.upgrade() else { return };
-        for group in groups.all().into_iter().filter(|group| group.leading()) {
-            match run_due(&group, groups.rng(), !groups.is_packed()).await {
+        for group in groups.at_work() {
+            match run_due(&group, &groups, !groups.is_packed()).await {
                 Ok(()) | Err(Refusal::NotLeader { .. }) => {}
                 Err(refusal) => tracing::warn!(group = %group.id(), %refusal, "failed to run snapshot schedules"),
             }
@@ -137,11 +136,15 @@ pub(super) async fn run_schedules(node: Weak<Groups>) {
 
 /// Runs one group's schedules. A failure in one volume does not block the others. No snapshots are taken on a
 /// critically full disk, because they would pin the data that users delete to free space.
-async fn run_due(group: &Group, rng: &dyn Rng, has_room: bool) -> Result<(), Refusal> {
+async fn run_due(group: &Group, groups: &Groups, has_room: bool) -> Result<(), Refusal> {
     let now = group.stamp();
     for (volume, due) in group.read_local(|view| snapshot::due(view, now))? {
+        if groups.map().index().volume(volume).is_some_and(|volume| volume.is_retained()) {
+            continue;
+        }
+
         let take = due.take.filter(|_| has_room);
-        let take = take.map(|name| Op::TakeSnapshot { name, id: rng.roll(), also: Vec::new() });
+        let take = take.map(|name| Op::TakeSnapshot { name, id: groups.rng().roll(), also: Vec::new() });
         let delete = due.delete.into_iter().map(|name| Op::DropSnapshot { name });
         for op in take.into_iter().chain(delete) {
             match group.propose(None, Command::Op { volume, op }).await {

@@ -79,6 +79,11 @@ impl Link {
         handshake.and_then(|data| data.protocol).map_or(FeatureLevel::BASE, |name| alpn_level(&name))
     }
 
+    /// Whether the other end is on this LAN, where compression costs more than it saves.
+    pub(super) fn is_near(&self) -> bool {
+        self.conn.min_rtt() < LAN_RTT
+    }
+
     /// Whether the connection is closed.
     pub(super) fn is_closed(&self) -> bool {
         self.conn.close_reason().is_some()
@@ -182,8 +187,7 @@ impl Link {
         sums: &mut Vec<u32>,
     ) -> Result<(), Refusal> {
         let RemoteChunk { volume, chunk, pg, len } = there;
-        // On a fast local link, compression costs more than it saves.
-        let packs = pace.is_limited() || self.conn.min_rtt() >= LAN_RTT;
+        let packs = pace.is_limited() || !self.is_near();
         let mut receive = self.put(&Ask::Chunk { volume, chunk, pg, len, from: got.len() as u32, packs }).await?;
         let (mut head, mut known, mut unpacker) = (BytesMut::new(), false, None);
         while got.len() < len as usize {

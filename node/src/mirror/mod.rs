@@ -15,6 +15,7 @@
 mod chunks;
 mod compress;
 mod congestion;
+mod connect;
 mod endpoint;
 pub mod fuzzing;
 pub(crate) mod link;
@@ -23,6 +24,7 @@ mod prefetch;
 mod quic;
 mod replicate;
 mod serve;
+pub(crate) mod standby;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -60,6 +62,7 @@ pub(crate) struct Mirrors {
     pub(crate) groups: Arc<Groups>,
     pub(crate) map: MapCell,
     pub(crate) copier: Copier,
+    pub(crate) images: crate::image::Images,
     pub(crate) site: SiteService,
     pub(crate) audit: Audit,
     pub(crate) clock: Arc<dyn Clock>,
@@ -163,10 +166,12 @@ async fn call(mirrors: Arc<Mirrors>, site: SiteId, addr: String) {
 /// The mirrors and promoted former mirrors in the groups that this node leads.
 fn followed(groups: &Groups) -> Vec<(VolumeId, Arc<Group>, Target)> {
     let mut found = Vec::new();
-    for group in groups.all().into_iter().filter(|group| group.leading()) {
+    let map = groups.map().index();
+    for group in groups.at_work() {
         // Read errors are reported elsewhere.
         for (volume, state) in group.read_local(mirror::books).unwrap_or_default() {
-            found.extend(state.target.map(|target| (volume, group.clone(), target)));
+            let is_kept = map.volume(volume).is_some_and(|volume| volume.is_retained());
+            found.extend(state.target.filter(|_| !is_kept).map(|target| (volume, group.clone(), target)));
         }
     }
     found

@@ -1,6 +1,7 @@
 //! Replicates one mirror from its source. The leader of the volume's group runs this driver, which carries out the
 //! decisions of `weft_core::mirror`.
 
+mod named;
 mod verify;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -78,7 +79,8 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, group: Arc<Group>, volume: Volume
         partial: BTreeMap::new(),
     };
     let (mut pause, mut last) = (INITIAL_BACKOFF, None::<Target>);
-    while follow.group.leading() {
+    let is_kept = |follow: &Replicator| follow.mirrors.map.index().volume(volume).is_some_and(|own| own.is_retained());
+    while follow.group.leading() && !is_kept(&follow) {
         let ordered = follow.group.mirror_ordered();
         let target = match follow.target() {
             Ok(Some(target)) => target,
@@ -348,7 +350,8 @@ impl Replicator {
         let points: Vec<Point> = if target.known.is_empty() { vec![target.base] } else { target.known.clone() };
         let have = points.iter().map(|point| point.id).filter(|id| *id != 0).collect();
         let follower = self.name().ok_or_else(|| Refusal::NoVolume { what: self.volume.to_string() })?;
-        let ask = Ask::Offer(Offer { volume: target.volume.clone(), token: target.token, follower, have });
+        let offer = Offer { volume: target.volume.clone(), token: target.token, follower, have };
+        let ask = if self.update_named(target).await? { Ask::OfferNamed(offer) } else { Ask::Offer(offer) };
         match self.ask(target, &ask).await? {
             Told::Offered(offered) => Ok((offered, Governance::default())),
             Told::Governed { offered, policies, tenant } => {
@@ -371,7 +374,9 @@ impl Replicator {
         for _ in 0..MAX_REDIRECTS {
             let link = match self.link.take().filter(|link| !link.is_closed()) {
                 Some(link) => link,
-                None => connect(&self.mirrors, target, self.leader.as_ref()).await?,
+                None => {
+                    self.mirrors.connect(target.site, &target.site_name, target.terms, self.leader.as_ref()).await?
+                }
             };
             match link.ask_at(ask, pace).await {
                 Ok(Told::Elsewhere { node, addr }) => {
@@ -563,7 +568,7 @@ impl Replicator {
         let (mirrors, target, leader) = (self.mirrors.clone(), target.clone(), self.leader.clone());
         Box::pin(async move {
             tokio::time::sleep(pause).await;
-            Event::Link(connect(&mirrors, &target, leader.as_ref()).await)
+            Event::Link(mirrors.connect(target.site, &target.site_name, target.terms, leader.as_ref()).await)
         })
     }
 
@@ -774,7 +779,7 @@ fn gone() -> Refusal {
 }
 
 /// Whether an error persists until an operator acts.
-fn needs_operator(refusal: &Refusal) -> bool {
+pub(super) fn needs_operator(refusal: &Refusal) -> bool {
     matches!(
         refusal,
         Refusal::Invalid { .. }
@@ -822,33 +827,4 @@ async fn apply_entries(group: &Group, volume: VolumeId, entries: Vec<Laid>) -> R
         while step(group, volume, MirrorStep::Lay(laid.clone())).await? == (Outcome::Stepped { more: true }) {}
     }
     Ok(())
-}
-
-/// Connects to a node of the source site, preferring the leader if it is known and reachable.
-async fn connect(mirrors: &Arc<Mirrors>, target: &Target, leader: Option<&(NodeId, String)>) -> Result<Link, Refusal> {
-    let name = &target.site_name;
-    let strange =
-        || Refusal::NotTrusted { why: format!("site {name} is no longer trusted; run `weft site trust import`") };
-    let peer = mirrors.peer(target.site).ok_or_else(strange)?;
-    // Compare node ids, because the node may have a different address here than in its own site.
-    let leads = |link: &Link| leader.is_none_or(|(node, _)| link.node == *node);
-    let mut last =
-        Refusal::Unknown { why: format!("waiting for site {name} to connect; this mirror does not connect outbound") };
-    let mut other = None;
-    if !target.terms.waits {
-        let first = leader.map(|(_, addr)| addr.as_str());
-        let addrs = first.into_iter().chain(peer.addrs.iter().map(String::as_str).filter(|addr| Some(*addr) != first));
-        for addr in addrs {
-            match mirrors.dial(target.site, addr, target.terms.bytes_per_s(), false).await {
-                Ok(link) if leads(&link) => return Ok(link),
-                Ok(link) => other = Some(link),
-                Err(refusal) => last = refusal,
-            }
-        }
-    }
-    let callers = mirrors.callers.lock();
-    let called = callers.iter().filter(|((site, _), link)| *site == target.site && !link.is_closed());
-    let called: Vec<Link> = called.map(|(_, link)| link.clone()).collect();
-    let leading = called.iter().find(|link| leads(link)).cloned();
-    leading.or(other).or_else(|| called.first().cloned()).ok_or(last)
 }

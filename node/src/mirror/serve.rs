@@ -10,12 +10,13 @@ use quinn::{RecvStream, SendStream, VarInt, WriteError};
 use tokio::sync::Semaphore;
 use weft_core::entry::Command;
 use weft_core::ids::VolumeId;
+use weft_core::level::FeatureLevel;
 use weft_core::limits::{BLOCK, MAX_CHUNK, MAX_COMMIT_EXTENTS};
 use weft_core::machine::{self, ChunkState};
 use weft_core::mirror::delta::{self, Page, Place};
 use weft_core::mirror::frame::{Ask, MAX_ASK, Offer, Offered, PROTOCOL, Told, decode_ask, encode_told};
 use weft_core::mirror::step::{SourceStatus, changed, id_at, source_status};
-use weft_core::mirror::{Follower, MirrorStep, Point, snapshot_name};
+use weft_core::mirror::{Follower, MirrorStep, Point, named, snapshot_name};
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::snapshot::Snapshot;
@@ -135,6 +136,7 @@ async fn answer(
         Ok(Ask::Digest { len, .. }) => (i32::MAX, (*len).min(MAX_CHUNK)),
         Ok(Ask::Later { .. }) => (i32::MAX - 1 - place, PAGE),
         Ok(Ask::Page { .. }) => (i32::MAX, PAGE),
+        Ok(Ask::Image { .. }) => (-place, MAX_CHUNK),
         _ => (i32::MAX, 0),
     };
     if send.set_priority(priority).is_err() {
@@ -152,9 +154,12 @@ async fn answer(
     let (response, data) = (response.0.for_level(link.level()), response.1);
     let mut head = encode_told(&response);
     // Names and attributes compress well, and they make up most of the traffic for a volume of many small files.
-    if let Told::Page(_) | Told::Later { .. } = response
-        && let Some(pieces) = pack(head.clone())
-    {
+    let is_worth_packing = match response {
+        Told::Page(_) | Told::Later { .. } => true,
+        Told::Image(_) => !link.is_near() && compress::is_compressible(&head),
+        _ => false,
+    };
+    if is_worth_packing && let Some(pieces) = pack(head.clone()) {
         head = encode_told(&Told::Packed { len: head.len() as u32, pieces });
     }
     let packed = matches!(response, Told::Chunk { packed: true, .. });
@@ -193,6 +198,7 @@ impl Mirrors {
     async fn answer(&self, link: &Link, ends: &PageEnds, ask: Ask) -> Result<(Told, Bytes), Refusal> {
         let strange = || Refusal::NotTrusted { why: "this site no longer trusts yours".into() };
         let peer = self.peer(link.site).ok_or_else(strange)?;
+        let wants_named = matches!(ask, Ask::OfferNamed(_));
         let response = match ask {
             Ask::Hello(hello) if hello.protocol != PROTOCOL => {
                 return Err(Refusal::WrongVersion { theirs: hello.protocol, ours: PROTOCOL });
@@ -203,11 +209,23 @@ impl Mirrors {
                 }
                 Told::Hello(self.hello(true))
             }
-            Ask::Offer(offer) => {
+            Ask::Image { group, ask } => Box::pin(self.serve_image(&peer, group, &ask)).await?,
+            Ask::ListNamed { volume } => {
+                let volume = self.named(&peer, &volume)?;
+                match self.group_if_leader(&volume) {
+                    Ok(group) => {
+                        group.cluster_level().require(FeatureLevel::BACKUP)?;
+                        let all = group.read(|view| named::all(view, volume.id)).await?;
+                        Told::Named(all.iter().map(|snapshot| (snapshot.id, snapshot.protected)).collect())
+                    }
+                    Err(elsewhere) => elsewhere?,
+                }
+            }
+            Ask::Offer(offer) | Ask::OfferNamed(offer) => {
                 let volume = self.named(&peer, &offer.volume)?;
                 match self.group_if_leader(&volume) {
                     Ok(group) => {
-                        let offered = self.offer(&peer, &volume, &group, offer).await?;
+                        let offered = self.offer(&peer, &volume, &group, offer, wants_named).await?;
                         self.with_governance(&group, &volume, offered, link.level()).await?
                     }
                     Err(elsewhere) => elsewhere?,
@@ -343,7 +361,14 @@ impl Mirrors {
     }
 
     /// Takes a snapshot if the volume has changed, and holds it for the requesting mirror.
-    async fn offer(&self, peer: &PeerSite, volume: &Volume, group: &Group, offer: Offer) -> Result<Offered, Refusal> {
+    async fn offer(
+        &self,
+        peer: &PeerSite,
+        volume: &Volume,
+        group: &Group,
+        offer: Offer,
+        wants_named: bool,
+    ) -> Result<Offered, Refusal> {
         let SourceStatus { base, mut latest, quiet, follows, held } =
             group.read(|view| source_status(view, volume.id, offer.token, &offer.have)).await??;
         if let Some(target) = &follows {
@@ -357,7 +382,15 @@ impl Mirrors {
                 });
             }
         }
-        if !quiet {
+        let after = base.as_ref().map(|base| base.epoch).unwrap_or_default();
+        let mut named = if wants_named { group.read_local(|view| named::all(view, volume.id))? } else { Vec::new() };
+        named.retain(|snapshot| {
+            snapshot.epoch > after
+                && (follows.is_none() || Some(snapshot.epoch) <= latest.as_ref().map(|latest| latest.epoch))
+        });
+        if let Some(next) = named.into_iter().next() {
+            latest = Some(next);
+        } else if !quiet {
             let id = self.rng.roll().max(1);
             let name = snapshot_name(self.clock.now(), id);
             let op = Op::TakeSnapshot { name, id, also: Vec::new() };

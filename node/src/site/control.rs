@@ -17,13 +17,14 @@ use weft_core::namespace::step::Step;
 use weft_core::namespace::volume::AttachVolume;
 use weft_core::refusal::Refusal;
 use weft_core::site::plan::{self, plan_at};
-use weft_core::site::{SiteCommand, SiteMap};
+use weft_core::site::{SiteCommand, SiteMap, Volume};
 
 use super::failure_detector::{Heartbeat, Liveness};
 use super::heartbeat::NodeState;
 use super::lead::{ClusterLeader, PROPOSE_TIMEOUT};
 use super::preferred_leader::{Transfers, successor};
 use super::route::Route;
+use super::trash;
 use crate::meta::{Group, Groups};
 
 /// Interval between passes.
@@ -64,7 +65,13 @@ async fn run_system_pass(leader: &ClusterLeader, group: &Group, node_state: &Nod
         // The cluster's first entry has not been applied yet.
         return Ok(());
     }
-    for command in wanted(leader, &map, group.level()?) {
+    let mut commands = wanted(leader, &map, group.level()?);
+    if group.is_frozen() {
+        commands.retain(|command| !matches!(command, SiteCommand::VolumeReady { .. } | SiteCommand::VolumeGone { .. }));
+    } else {
+        commands.extend(trash::expired(group, &map)?);
+    }
+    for command in commands {
         if !leader.beats.lock().try_evict(Instant::now(), &map, &command) {
             continue;
         }
@@ -134,7 +141,7 @@ pub async fn run_groups(groups: Arc<Groups>, node_state: Arc<NodeState>, mut sto
                 steps.insert(id, tokio::spawn(async move { run_group_pass(&group, &map, &node_state).await }));
             }
         }
-        let is_news = |new: &SiteMap| new.version > map.version && new.volumes.iter().any(|volume| !volume.ready);
+        let is_news = |new: &SiteMap| new.version > map.version && new.volumes.iter().any(is_new);
         let goes_on = tokio::select! {
             biased;
             goes_on = next_pass(began, &mut stop) => goes_on,
@@ -155,7 +162,27 @@ async fn run_group_pass(group: &Group, map: &SiteMap, node_state: &NodeState) {
     if let Err(refusal) = group.advance_ids().await {
         return tracing::debug!(group = %group.id(), %refusal, "failed to advance the group's ids");
     }
-    for volume in map.volumes.iter().filter(|volume| volume.group == group.id() && !volume.ready) {
+    if !group.is_frozen() {
+        create_volumes(group, map, node_state).await;
+        delete_volumes(group, map, node_state).await;
+    }
+
+    let Some(record) = map.group(group.id()) else { return };
+    match tokio::time::timeout(MEMBERSHIP_TIMEOUT, group.reconcile_members(&record.replicas)).await {
+        Ok(Ok(_)) => {}
+        Ok(Err(refusal)) => {
+            tracing::debug!(group = %group.id(), %refusal, "failed to reconcile the group's membership")
+        }
+        Err(_) => tracing::warn!(group = %group.id(), "timed out reconciling the group's membership"),
+    }
+}
+
+fn is_new(volume: &Volume) -> bool {
+    !volume.ready && !volume.deleting
+}
+
+async fn create_volumes(group: &Group, map: &SiteMap, node_state: &NodeState) {
+    for volume in map.volumes.iter().filter(|volume| volume.group == group.id() && is_new(volume)) {
         if node_state.has_attached(volume.id) || node_state.has_dropped(volume.id) {
             continue;
         }
@@ -184,18 +211,19 @@ async fn run_group_pass(group: &Group, map: &SiteMap, node_state: &NodeState) {
             Err(_) => tracing::debug!(volume = %volume.id, "timed out creating the volume's records"),
         }
     }
-    for volume in map.volumes.iter().filter(|volume| volume.group == group.id() && volume.deleting) {
-        if !node_state.has_dropped(volume.id) && drop_records(group, volume.id).await {
+}
+
+async fn delete_volumes(group: &Group, map: &SiteMap, node_state: &NodeState) {
+    if let Err(refusal) = trash::evict(group, map).await {
+        tracing::debug!(group = %group.id(), %refusal, "failed to recall the leases of a deleted volume");
+    }
+
+    let purged = map.volumes.iter().filter(|volume| volume.group == group.id() && volume.deleting && volume.ready);
+    for volume in purged.filter(|volume| !node_state.has_dropped(volume.id)) {
+        let waits = trash::flatten_kept_clones(group, map, volume.id, None).await == Ok(true);
+        if !waits && drop_records(group, volume.id).await {
             node_state.dropped(volume.id);
         }
-    }
-    let Some(record) = map.group(group.id()) else { return };
-    match tokio::time::timeout(MEMBERSHIP_TIMEOUT, group.reconcile_members(&record.replicas)).await {
-        Ok(Ok(_)) => {}
-        Ok(Err(refusal)) => {
-            tracing::debug!(group = %group.id(), %refusal, "failed to reconcile the group's membership")
-        }
-        Err(_) => tracing::warn!(group = %group.id(), "timed out reconciling the group's membership"),
     }
 }
 

@@ -6,6 +6,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use weft_core::access::principal::Principal;
 use weft_core::ids::{GroupId, VolumeId};
+use weft_core::image::import::{self, Import, Supplier};
 use weft_core::machine;
 use weft_core::site::{SiteMap, tolerance, trust};
 use weft_proto::pb;
@@ -24,15 +25,28 @@ pub(crate) fn gather(groups: Option<&Groups>, generations: &Generations, map: &S
     findings.awaited_groups =
         groups.guard().markers.get().request.and_then(|request| request.groups).unwrap_or_default();
     findings.mirrors = mirror::troubles(groups, map);
+    if let Some(system) = groups.group(GroupId::SYSTEM) {
+        findings.last_backup = system.read_local(import::last_backup).ok().flatten().map_or(0, |began| began.secs);
+        findings.import = system.read_local(import::state).ok().flatten().filter(Import::is_active).map(import_report);
+    }
     for group in groups.led() {
         let stalled = group.consensus().stalled_voters().into_iter();
         findings.stalled_replicas.extend(stalled.map(|node| pb::StalledReplica { group: group.id().0, node: node.0 }));
+        if group.is_frozen() {
+            continue;
+        }
         findings.relocations.extend(group.relocations().report(map, group.id()));
         if group.consensus().has_applied_own_term() {
             findings.volumes_without_records.extend(volumes_without_records(&group, map).iter().map(|id| id.0));
         }
     }
     findings
+}
+
+fn import_report(import: Import) -> pb::ImportReport {
+    let site = if let Supplier::Site(site) = import.supplier { site.0 } else { 0 };
+    let current = import.current.map_or(0, |current| current.secs);
+    pb::ImportReport { site, current, trouble: import.trouble.unwrap_or_default() }
 }
 
 /// The volumes that the map places in a group, and that the group's records know nothing of.
@@ -54,7 +68,7 @@ pub(crate) fn confine(findings: &mut pb::NodeFindings, user: &Principal, map: &S
 }
 
 /// The findings, and the risks that the map shows, as a page of metrics.
-pub(crate) fn metrics(findings: &pb::NodeFindings, map: &SiteMap, admin_left_s: Option<i64>) -> String {
+pub(crate) fn metrics(findings: &pb::NodeFindings, map: &SiteMap, admin_left_s: Option<i64>, now_s: i64) -> String {
     let mut registry = Registry::with_prefix("weft");
     let mut gauge = |name: &str, help: &str, value: u64| {
         registry.register(name, help, ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX)));
@@ -70,6 +84,14 @@ pub(crate) fn metrics(findings: &pb::NodeFindings, map: &SiteMap, admin_left_s: 
     gauge("mirrors_stalled", "Mirrors that cannot go on by themselves", stalled);
     let left = findings.relocations.iter().map(|relocation| relocation.left_bytes).sum();
     gauge("replication_left_bytes", "Data that does not have its volume's replication factor yet", left);
+
+    let age = |since: i64| u64::try_from(now_s - since).unwrap_or(0);
+    if findings.last_backup != 0 {
+        gauge("backup_age_seconds", "Time since the last complete backup began", age(findings.last_backup));
+    }
+    if let Some(standby) = findings.import.as_ref().filter(|import| import.current != 0) {
+        gauge("standby_lag_seconds", "Age of the copy that this standby has", age(standby.current));
+    }
 
     let may_fail = count(tolerance::hosts_may_fail(map, |_, _| true));
     gauge("cluster_hosts_may_fail", "Hosts that may fail without an outage, by the cluster map", may_fail);

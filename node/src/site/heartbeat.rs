@@ -314,7 +314,7 @@ impl crate::http::Pages for NodeState {
 
             let admin_until = self.groups.as_deref().and_then(findings::last_admin_until);
             let admin_left_s = admin_until.map(|until| until - trust_admin.clock.now().secs);
-            let more = findings::metrics(&found, &self.map.get(), admin_left_s);
+            let more = findings::metrics(&found, &self.map.get(), admin_left_s, trust_admin.clock.now().secs);
             format!("{}{more}", page.trim_end_matches("# EOF\n"))
         })
     }

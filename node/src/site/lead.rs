@@ -334,7 +334,7 @@ impl ClusterLeader {
         let said: BTreeSet<_> = heartbeats.flat_map(|beat| beat.dropped).collect();
         map.volumes
             .iter()
-            .filter(|volume| (volume.deleting || !volume.ready) && said.contains(&volume.id))
+            .filter(|volume| volume.deleting == volume.ready && said.contains(&volume.id))
             .map(|volume| SiteCommand::VolumeGone { volume: volume.id })
             .collect()
     }
@@ -344,7 +344,7 @@ impl ClusterLeader {
         let said: BTreeSet<_> = heartbeats.flat_map(|beat| beat.attached).collect();
         map.volumes
             .iter()
-            .filter(|volume| !volume.ready && said.contains(&volume.id))
+            .filter(|volume| !volume.ready && !volume.deleting && said.contains(&volume.id))
             .map(|volume| SiteCommand::VolumeReady { volume: volume.id })
             .collect()
     }

@@ -18,7 +18,8 @@ mod replication;
 pub mod route;
 pub mod service;
 pub mod setup;
-mod upgrade;
+pub(crate) mod trash;
+pub(crate) mod upgrade;
 mod upkeep;
 
 use weft_core::refusal::Refusal;

@@ -13,6 +13,7 @@ use weft_core::level::FeatureLevel;
 use weft_core::limits::MAX_NAME;
 use weft_core::namespace::clone::Origin;
 use weft_core::refusal::Refusal;
+use weft_core::site::trash::TrashCommand;
 use weft_core::site::{Labels, NodeJoin, SiteCommand, SiteMap, Volume, map_version, tenant, trust};
 use weft_proto::convert::{Envelope, parse_envelope};
 use weft_proto::link::MESSAGE_LIMIT;
@@ -107,7 +108,8 @@ enveloped!(
     ReassignRequest,
     ReinstateRequest,
     AcceptChunkLossRequest,
-    NumberingRequest
+    NumberingRequest,
+    TrashRequest
 );
 
 /// The leader's handler for a request.
@@ -499,9 +501,15 @@ fn delete_volume<'a>(
     Box::pin(async move {
         let volume = ruled(leader, group, &envelope, VolumeId(request.volume))?;
         let lost = releases::check(leader, &volume, Fate::Deleted, request.keep_releases).await?;
-        leader.propose(group, SiteCommand::DeleteVolume { volume: volume.id }).await?;
+        let command = match request.retain && group.level()? >= FeatureLevel::BACKUP {
+            true => SiteCommand::Trash(TrashCommand::Retain { volume: volume.id, had_junction: request.had_junction }),
+            false => SiteCommand::DeleteVolume { volume: volume.id },
+        };
+        leader.propose(group, command).await?;
 
-        let what = format!("volume {} ({}){lost}", volume.name, volume.id);
+        let is_kept = leader.map().volume(volume.id).is_some_and(Volume::is_retained);
+        let kept = if is_kept { "; it can be undeleted" } else { "" };
+        let what = format!("volume {} ({}){lost}{kept}", volume.name, volume.id);
         let act = Act::new("volume deleted", what).in_tenant(volume.tenant);
         leader.note(group, envelope.cred.principal, act).await;
         Ok(pb::DeleteVolumeReply {})
@@ -550,7 +558,7 @@ pub(super) fn ruled(
 }
 
 /// A volume name is one printable word, so that it is safe on a command line.
-fn check_volume_name(name: &str) -> Result<(), Refusal> {
+pub(super) fn check_volume_name(name: &str) -> Result<(), Refusal> {
     if name.len() > MAX_NAME {
         return Err(Refusal::TooLarge { what: "volume name".into(), size: name.len() as u64, limit: MAX_NAME as u64 });
     }

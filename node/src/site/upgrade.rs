@@ -62,7 +62,7 @@ pub(super) fn admit_node(cluster: FeatureLevel, max_level: FeatureLevel) -> Resu
 }
 
 /// Raises a group that this node leads to the cluster's level.
-pub(super) async fn catch_up(group: &Group) -> Result<(), Refusal> {
+pub(crate) async fn catch_up(group: &Group) -> Result<(), Refusal> {
     let level = group.cluster_level();
     if group.level()? < level {
         group.propose_within(None, Command::RaiseFeatureLevel(level.0), PROPOSE_TIMEOUT).await?;

@@ -77,6 +77,18 @@ impl Upkeep for SiteService {
         .await
     }
 
+    async fn trash(&self, request: Request<pb::TrashRequest>) -> Result<Response<pb::TrashReply>, Status> {
+        if request.get_ref().ask.is_none() && self.fence.level() < FeatureLevel::BACKUP {
+            return Ok(Response::new(pb::TrashReply::default()));
+        }
+
+        self.fence.level().require(FeatureLevel::BACKUP).map_err(|refusal| weft_proto::status::to_status(&refusal))?;
+        self.at_leader_over(request, super::trash::trash, &|to, request| {
+            Box::pin(async move { UpkeepClient::new(to).trash(request).await })
+        })
+        .await
+    }
+
     async fn skip_numbers(
         &self,
         request: Request<pb::NumberingRequest>,

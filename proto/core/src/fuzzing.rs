@@ -9,6 +9,7 @@ use crate::codec;
 use crate::codec::wire::Code;
 use crate::entry::Entry;
 use crate::ids::Epoch;
+use crate::image::{Description, ImageAsk, ImageReply};
 use crate::keys;
 use crate::mirror::Book;
 use crate::mirror::frame::{Ask, Told};
@@ -41,6 +42,9 @@ pub fn again(bytes: &[u8]) -> Vec<(&'static str, Bytes)> {
         one::<Book>("mirror", bytes),
         one::<Ask>("mirror request", bytes),
         one::<Told>("mirror response", bytes),
+        one::<ImageAsk>("image request", bytes),
+        one::<ImageReply>("image response", bytes),
+        one::<Description>("image description", bytes),
         one::<PeerSite>("peer site", bytes),
         one::<Inode>("inode, bare", bytes),
         one::<Dirent>("name, bare", bytes),

@@ -9,12 +9,15 @@
 //! scan.
 
 mod audit;
+mod image;
 mod mirrors;
 mod snapshots;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 pub(crate) use self::audit::*;
+pub use self::image::is_carried;
+pub(crate) use self::image::*;
 pub(crate) use self::mirrors::*;
 pub(crate) use self::snapshots::*;
 use crate::codec::CodecError;

@@ -42,8 +42,10 @@ impl FeatureLevel {
     pub const SCALE: FeatureLevel = FeatureLevel(5);
     /// Ids that do not repeat after a restore, changes of replication, and deep verification of mirrors.
     pub const RECOVERY: FeatureLevel = FeatureLevel(6);
+    /// Backups, standbys, mirrors of named snapshots, and the undoing of deletions.
+    pub const BACKUP: FeatureLevel = FeatureLevel(7);
     /// The highest level that this build supports.
-    pub const MAX: FeatureLevel = FeatureLevel::RECOVERY;
+    pub const MAX: FeatureLevel = FeatureLevel::BACKUP;
 
     /// Checks that a cluster at this level may use a feature of level `needed`.
     ///
@@ -108,6 +110,7 @@ impl Op {
     pub fn level(&self) -> FeatureLevel {
         match self {
             Op::Held { items, .. } => highest(items.iter().map(Held::level)),
+            Op::Mirror(MirrorOp::CarrySnapshots { .. }) | Op::CopyFromSnapshot { .. } => FeatureLevel::BACKUP,
             Op::Mirror(MirrorOp::VerifyDeep) => FeatureLevel::RECOVERY,
             Op::Label { .. } | Op::Reserve { .. } => FeatureLevel::GOVERNANCE,
             Op::Switch(_)
@@ -169,6 +172,7 @@ impl Step {
     fn level(&self) -> FeatureLevel {
         match self {
             Step::Mirror { step, .. } => step.level(),
+            Step::Image(_) => FeatureLevel::BACKUP,
             Step::SkipInodes { .. } | Step::Relocate { .. } | Step::Rebind { .. } => FeatureLevel::RECOVERY,
             Step::RemoveSessions { .. } => FeatureLevel::SCALE,
             Step::ReapOrphans { .. }
@@ -186,6 +190,7 @@ impl MirrorStep {
     fn level(&self) -> FeatureLevel {
         match self {
             MirrorStep::Lay(laid) => highest(laid.deltas.iter().map(Delta::level)),
+            MirrorStep::UpdateNamed { .. } => FeatureLevel::BACKUP,
             MirrorStep::Hold(_)
             | MirrorStep::Release { .. }
             | MirrorStep::Agree { .. }
@@ -223,6 +228,7 @@ impl Delta {
 impl SiteCommand {
     fn level(&self) -> FeatureLevel {
         match self {
+            SiteCommand::Trash(_) => FeatureLevel::BACKUP,
             SiteCommand::AdvanceIds { .. }
             | SiteCommand::SkipLostChanges
             | SiteCommand::SkipNumbers { .. }
@@ -378,6 +384,8 @@ impl Told {
             | Told::Changed(_)
             | Told::Elsewhere { .. }
             | Told::Digest(_)
+            | Told::Image(_)
+            | Told::Named(_)
             | Told::Packed { .. } => return self,
         };
         let needed = highest(deltas.iter().map(Delta::level));

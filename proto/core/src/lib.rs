@@ -14,6 +14,7 @@ pub mod entry;
 pub mod fuzzing;
 pub mod governance;
 pub mod ids;
+pub mod image;
 pub mod keys;
 pub mod level;
 pub mod limits;

@@ -5,6 +5,7 @@ use std::ops::ControlFlow;
 use crate::codec;
 use crate::entry::{Caller, Command, Cred, Entry};
 use crate::ids::{ChunkId, ClientId, GroupId, Ino, PgId, PrincipalId, Seq, SpaceId, VolumeId};
+use crate::image::intake;
 use crate::keys;
 use crate::level::FeatureLevel;
 use crate::limits::{MAX_CHANGES, MAX_PENDING, MAX_SNAPSHOT_RECORDS};
@@ -44,7 +45,10 @@ pub struct Applied {
 pub fn apply(view: &dyn View, group: GroupId, entry: &Entry) -> Result<Applied, ViewError> {
     let last = records::get::<Timestamp>(view, &keys::clock())?;
     let now = entry.time.max(last.unwrap_or(entry.time));
+    let mut frozen = Overlay::new(view);
+    let intercepted = intake::intercept(&mut frozen, &entry.command)?;
     let (reply, mut out) = match (&entry.command, &entry.caller) {
+        _ if let Some(reply) = intercepted => (reply, frozen),
         (Command::Op { volume, op }, Some(caller)) => apply_called(view, now, *volume, op, caller)?,
         (Command::Announced { volume, op, notice, told: notified }, Some(caller)) => {
             let beside = lease::WithoutReadLeases { view, told: notified };
@@ -132,6 +136,7 @@ fn apply_own<'a>(
         Command::Step(Step::RemoveSessions { sessions }) => session::remove(&mut out, sessions),
         Command::Step(Step::SkipInodes { volumes, random }) => volume::skip_inodes(&mut out, volumes, *random),
         Command::Step(Step::Relocate { volume, moves }) => relocate::apply(&mut out, *volume, moves),
+        Command::Step(Step::Image(step)) => intake::apply(&mut out, group, now, step),
         Command::Step(Step::DropVolume { volume }) => step::drop_volume(&mut out, *volume),
         Command::Step(Step::FreePast { volume }) => snapshot::free(&mut out, *volume),
         Command::Step(Step::Settle { volume }) => clone::step(&mut out, *volume),

@@ -165,8 +165,11 @@ pub enum Refusal {
     /// EROFS: snapshots are read-only.
     #[error("snapshots are read-only")]
     ReadOnly,
-    /// EROFS: the volume is the destination of a mirror.
-    #[error("this volume is a read-only mirror: write to its source, or run `weft mirror promote` to make it writable")]
+    /// EROFS: the volume is the destination of a mirror, or its cluster is a standby.
+    #[error(
+        "this volume is a read-only mirror: write to its source, or run `weft mirror promote` to make it writable (on a \
+         standby, `weft site failover`)"
+    )]
     Mirrored,
     /// A partial mirror transfer is being rolled back. The leader runs the next step and retries.
     #[error("volume {volume} is being rolled back to its last published snapshot")]

@@ -1,10 +1,11 @@
 //! Weft's wire protocol: the protobuf schema, the generated gRPC code, conversions to and from core types, and
-//! connections tuned for both small calls and chunks. The only crate that uses prost directly.
+//! connections tuned for both small calls and chunks.
 
 pub mod convert;
 mod cork;
 #[doc(hidden)]
 pub mod fuzzing;
+pub mod image;
 pub mod link;
 mod put;
 pub mod status;

@@ -31,9 +31,9 @@ pub fn need(path: &str) -> Need {
         "Cluster/GetMap" | "Site/Map" | "Site/ClientIds" | "Site/NodeStatus" | "Site/Whoami" => Need::User,
         "Site/Keys" | "Site/Govern" | "Meta/Guard" | "Upkeep/Numbering" => Need::User,
         "Site/CreateVolume" | "Site/DeleteVolume" | "Site/PromoteVolume" | "Meta/Limit" => Need::TenantAdmin,
-        "Upkeep/SetReplication" | "Site/Trust" => Need::TenantAdmin,
+        "Upkeep/SetReplication" | "Upkeep/Trash" | "Site/Trust" => Need::TenantAdmin,
         "Site/DrainNode" | "Site/RemoveNode" | "Site/Upgrade" => Need::Admin,
-        "Upkeep/AcceptChunkLoss" | "Upkeep/SkipNumbers" => Need::Admin,
+        "Upkeep/AcceptChunkLoss" | "Upkeep/SkipNumbers" | "Image/Call" => Need::Admin,
         "Meta/Apply" | "Meta/Query" | "Meta/OpenSession" | "Meta/EndSession" | "Meta/KeepAlive" | "Meta/Recalls" => {
             Need::User
         }

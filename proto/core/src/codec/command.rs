@@ -125,6 +125,7 @@ code_enum!(Step {
     180 => SkipInodes { volumes, random },
     181 => Relocate { volume, moves },
     182 => Rebind { volume, change },
+    190 => Image(step),
     200 => Mirror { volume, step },
 });
 code_struct!(Piece { offset, len, sum });
@@ -169,6 +170,7 @@ code_enum!(Op {
     157 => PutFiles { dir, mode, files },
     160 => Label { dir, policy, attach },
     161 => Reserve { dir, numbers, room },
+    190 => CopyFromSnapshot { epoch, source, offset, target, len },
     200 => Mirror(op),
 });
 code_struct!(Switch { parent, name, expect, source, note });

@@ -35,7 +35,11 @@ use crate::governance::{
     Tenant, TenantUpdate, VolumeAsk,
 };
 use crate::ids::*;
+use crate::image::import::{Import, Phase, Supplier};
+use crate::image::intake::{ImageStep, Intake, Stage};
+use crate::image::{Description, ImageAsk, ImageReply, Layout, Page as ImagePage, Part as ImagePart};
 use crate::keys;
+use crate::machine::NamedChunk;
 use crate::mirror::delta::{Delta, Page, Part, Place};
 use crate::mirror::frame::{Ask, Hello, Offer, Offered, Told};
 use crate::mirror::step::{Laid, MirrorStep};
@@ -63,6 +67,7 @@ use crate::site::access_keys::{AccessKey, KeyCommand};
 use crate::site::numbers::NumberSkip;
 use crate::site::peers::{PeerCommand, PeerSite};
 use crate::site::records::SiteHead;
+use crate::site::trash::{Deleted, TrashCommand};
 use crate::site::trust::{
     Authority, ChunkKey, Secret, Token, TrustCommand, TrustNews, TrustOutcome, TrustRecord, User,
 };
@@ -113,6 +118,8 @@ fn formats() -> Vec<Format> {
         AccessRequest Attachment CatalogEntry Change Counters Event Expr Grant Guard Inspection Membership Policy
         PolicyUpdate RequestState Room Rules Tenant TenantUpdate VolumeAsk GovernAsk GovernAnswer NewGroup Move
         NumberSkip Bound Binding Bindings Rebinding RingIndex Protection ProtectionUpdate AliasMove Proposal Erasure
+        ImagePart Description ImagePage Layout NamedChunk Supplier Phase Import Stage Intake ImageStep ImageAsk
+        ImageReply TrashCommand Deleted
     }
 }
 
@@ -145,8 +152,13 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         bindings_source(space, volume) site_user_since(user) site_last_version(SlotId(7), ino)
         site_dependents(SlotId(7), ino) site_dependent(SlotId(7), ino, 8) site_protections(SlotId(7)) site_proposal(7)
         site_erasure(7, 8, 9) site_ring_index(true) site_user_event_count(true, 7) site_user_event(true, 7, 8)
-        site_busiest_user(true, 7, 8) site_former_slot(volume, 7)
+        site_busiest_user(true, 7, 8) site_former_slot(volume, 7) holds() intake() staged(7, &inode)
+        received(space, chunk) site_import() site_last_backup() site_retention() site_deleted(volume)
+        site_deferred_event(7) site_standby(SiteId(7)) carried(volume)
     };
+    for (name, key) in &all {
+        assert!(keys::class(key).is_some(), "`keys::class` does not say whether backups carry {name}");
+    }
     all.push(("versioned_record", encode_born(epoch, &Dirent::Inode { ino, kind: Kind::File })));
     all.push(("tombstone", encode_gone(epoch)));
     all.push(("capability", Bytes::copy_from_slice(&capability.encode())));

@@ -83,6 +83,7 @@ code_enum!(VolumeAsk {
     7 => UpdateCatalog { dir, document },
     8 => Protect { dir, alias, approvers },
     9 => Protections(dir),
+    20 => InspectAt { epoch, inos },
     10 => Erase { dir, erasure, reason },
 });
 code_enum!(GovernAnswer {

@@ -42,6 +42,7 @@ code_enum!(MirrorOp {
     6 => Verify,
     7 => Dismiss { site, volume },
     8 => VerifyDeep,
+    9 => CarrySnapshots { on },
 });
 code_enum!(MirrorStep {
     1 => Hold(follower),
@@ -53,6 +54,7 @@ code_enum!(MirrorStep {
     7 => Undo,
     8 => Say { current, trouble },
     9 => Checked(check),
+    10 => UpdateNamed { changes },
 });
 code_struct!(Laid { to, uploader, deltas, copies, place, complete, tally });
 
@@ -77,6 +79,9 @@ code_enum!(Ask {
     7 => Later { volume, from, to, place, skip },
     8 => Confirm { volume, epoch, id },
     9 => Digest { volume, chunk, pg, len },
+    10 => Image { group, ask },
+    11 => OfferNamed(offer),
+    12 => ListNamed { volume },
 });
 code_enum!(Told {
     1 => Hello(hello),
@@ -92,6 +97,8 @@ code_enum!(Told {
     11 => Digest(digest),
     12 => Governed { offered, policies, tenant },
     13 => Protected { offered, policies, tenant, protections },
+    14 => Image(reply),
+    15 => Named(listed),
 });
 code_struct!(Hello { protocol, site, name, node, addr, serves });
 code_struct!(Offer { volume, token, follower, have });

@@ -8,6 +8,7 @@
 
 mod command;
 mod governance;
+mod image;
 mod inode;
 mod mirror;
 mod record;

@@ -4,6 +4,7 @@ use super::wire::{code_enum, code_struct};
 use crate::site::numbers::NumberSkip;
 use crate::site::peers::{PeerCommand, PeerSite};
 use crate::site::records::SiteHead;
+use crate::site::trash::{Deleted, TrashCommand};
 use crate::site::{
     Group, Labels, MemberState, NewGroup, Node, NodeJoin, NodeStatus, Pg, PgMember, PgPast, SiteCommand, SiteMap,
     SiteOutcome, Volume,
@@ -35,8 +36,16 @@ code_enum!(SiteCommand {
     181 => SkipLostChanges,
     182 => SetReplication { volumes, replication },
     183 => SkipNumbers { random },
+    190 => Trash(command),
     200 => Peer(command),
 });
+code_enum!(TrashCommand {
+    1 => SetRetention { seconds },
+    2 => Retain { volume, had_junction },
+    3 => Undelete { volume, name },
+    4 => Expire { volume },
+});
+code_struct!(Deleted { volume, since, until, had_junction, allocation });
 code_enum!(SiteOutcome {
     1 => Done,
     2 => Joined { node, site },

@@ -65,6 +65,8 @@ pub enum VolumeAsk {
     /// `Erasing`. Removes a version from a directory of releases, and a part of its files. Governors only; needs
     /// feature level 6. The leader fills in the erasure's tenant, user and time.
     Erase { dir: Ino, erasure: Erasure, reason: String },
+    /// As `Inspect`, in a snapshot. Needs feature level 7.
+    InspectAt { epoch: crate::ids::Epoch, inos: Vec<Ino> },
 }
 
 /// The answer to an [`GovernAsk`] or a [`VolumeAsk`].

@@ -6,13 +6,19 @@ use super::{Key, SITE, prefixed};
 use crate::ids::{ChunkId, SiteId, SpaceId, VolumeId};
 
 /// Outside the per-volume tables, so that a leader finds all mirrors with one scan.
-const MIRRORS: u8 = 200;
-const ORIGINS: u8 = 201;
-const COPIES: u8 = 202;
+pub(super) const MIRRORS: u8 = 200;
+pub(super) const ORIGINS: u8 = 201;
+pub(super) const COPIES: u8 = 202;
+pub(super) const CARRIED: u8 = 203;
 
 /// A volume's mirror state: its source and its destinations.
 pub(crate) fn mirror(volume: VolumeId) -> Bytes {
     Key::of(MIRRORS).u64(volume.0).done()
+}
+
+/// The named snapshots that a mirror has from its source.
+pub(crate) fn carried(volume: VolumeId) -> Bytes {
+    Key::of(CARRIED).u64(volume.0).done()
 }
 
 /// The mirror state of all volumes in the group.

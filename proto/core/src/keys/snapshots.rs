@@ -12,10 +12,10 @@ use crate::ids::{Epoch, VolumeId};
 use crate::name::Name;
 
 /// Outside the per-volume tables, so that a leader finds all pending work with one scan.
-const DYING: u8 = 120;
-const SCHEDULES: u8 = 121;
-const CLONES: u8 = 122;
-const SETTLING: u8 = 123;
+pub(super) const DYING: u8 = 120;
+pub(super) const SCHEDULES: u8 = 121;
+pub(super) const CLONES: u8 = 122;
+pub(super) const SETTLING: u8 = 123;
 
 const PAST: u8 = 120;
 const CHANGED: u8 = 121;

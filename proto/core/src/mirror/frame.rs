@@ -9,7 +9,7 @@ use super::delta::{Page, Place};
 use crate::access::guard::Mirrored;
 use crate::codec::{self, CodecError};
 use crate::governance::protection::Protection;
-use crate::ids::{ChunkId, Epoch, NodeId, PgId, SiteId, VolumeId};
+use crate::ids::{ChunkId, Epoch, GroupId, NodeId, PgId, SiteId, VolumeId};
 use crate::level::FeatureLevel;
 use crate::name::Name;
 use crate::refusal::Refusal;
@@ -110,6 +110,20 @@ pub enum Ask {
         /// The length of the whole chunk.
         len: u32,
     },
+    /// A standby's request to a metadata group. The response is `Image`. Needs [`FeatureLevel::BACKUP`].
+    Image {
+        /// The group.
+        group: GroupId,
+        /// An encoded [`crate::image::ImageAsk`].
+        ask: Bytes,
+    },
+    /// As `Offer`, but offers the next [named snapshot](super::named) if there is one. Needs [`FeatureLevel::BACKUP`].
+    OfferNamed(Offer),
+    /// Asks for a volume's named snapshots. The response is `Named`. Needs [`FeatureLevel::BACKUP`].
+    ListNamed {
+        /// The volume's name.
+        volume: String,
+    },
 }
 
 /// A response from a mirror's source.
@@ -177,6 +191,10 @@ pub enum Told {
         /// All of them.
         protections: Vec<Protection>,
     },
+    /// An encoded [`crate::image::ImageReply`].
+    Image(Bytes),
+    /// A volume's named snapshots.
+    Named(Vec<super::named::Listed>),
 }
 
 /// The handshake message that identifies a peer.

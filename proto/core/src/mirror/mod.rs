@@ -20,6 +20,7 @@ pub mod check;
 pub mod copies;
 pub mod delta;
 pub mod frame;
+pub mod named;
 pub(crate) mod op;
 pub mod plan;
 pub mod step;

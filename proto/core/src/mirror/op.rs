@@ -70,6 +70,12 @@ pub enum MirrorOp {
     },
     /// Like `Verify`, and also compares the data of every chunk. Returns `Done`.
     VerifyDeep,
+    /// Sets whether a mirror also receives the source's named snapshots. Only those after its base are sent, so this
+    /// comes before `Follow`. Returns `Done`.
+    CarrySnapshots {
+        /// Whether it does.
+        on: bool,
+    },
 }
 
 /// Rejects operations that would modify a mirror's destination. Locks always succeed without being recorded:
@@ -157,6 +163,7 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &MirrorOp) -> Result<Outcome, Fail> {
             Some(target) => end(tx, target),
             None => Ok(()),
         },
+        MirrorOp::CarrySnapshots { on } => super::named::set_carrying(tx, *on),
         MirrorOp::Dismiss { site, volume } => {
             state.followers.retain(|follower| (follower.site, &follower.volume) != (*site, volume));
             Ok(())
@@ -165,6 +172,7 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &MirrorOp) -> Result<Outcome, Fail> {
     match &done {
         Ok(()) => {
             if *op == MirrorOp::Forget {
+                super::named::set_carrying(tx, false)?;
                 state = Book { made: state.made, ..Book::default() };
             }
             delete_unneeded_snapshots(tx, &mut state)?;

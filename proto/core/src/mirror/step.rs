@@ -6,7 +6,7 @@ use super::delta::{Delta, Differ, Place};
 use super::{
     Book, Check, Done, Follower, MAX_FOLLOWERS, PREFIX, Point, State, Tally, Target, Transfer, Trouble, copies,
 };
-use super::{apply, book};
+use super::{apply, book, named};
 use crate::broken::{self, Variant};
 use crate::codec;
 use crate::ids::{ChunkId, ClientId, Epoch, Ino, VolumeId};
@@ -84,6 +84,11 @@ pub enum MirrorStep {
         /// The current error; empty for none.
         trouble: String,
     },
+    /// Deletes or protects [named snapshots](super::named), as the source has. Returns `Done`.
+    UpdateNamed {
+        /// A result of [`super::named::outdated`].
+        changes: Vec<(Epoch, Option<bool>)>,
+    },
 }
 
 /// A batch of deltas whose chunks are all stored locally.
@@ -160,6 +165,9 @@ fn invalid(why: &str) -> Fail {
 fn hold(tx: &mut Tx<'_>, state: &mut Book, follower: &Follower) -> Result<Outcome, Fail> {
     for point in &follower.held {
         let snapshot = of_epoch(&tx.out, tx.volume, point.epoch)?;
+        if named::is_users(&tx.out, &snapshot)? {
+            continue;
+        }
         if snapshot.name.as_bytes().starts_with(PREFIX.as_bytes()) && !state.made.contains(&point.epoch) {
             state.made.push(point.epoch);
         }
@@ -295,8 +303,12 @@ fn follow(tx: &mut Tx<'_>, target: &mut Target, made: &mut Vec<Epoch>, step: &Mi
                 _ => return Err(invalid("the transfer is not complete")),
             };
             target.base = Point { id: *id, epoch: publish_head(tx, made, name, *id)?, made: to.made };
-            // The source had nothing newer at some time after `began`. Its own clock is not trusted.
-            target.current = target.current.max(began);
+            if named::adopt(tx, target.base.epoch, to.made)? {
+                made.retain(|epoch| *epoch != target.base.epoch);
+            } else {
+                // The source had nothing newer at some time after `began`. Its own clock is not trusted.
+                target.current = target.current.max(began);
+            }
             target.transfer = None;
             target.trouble = None;
             target.remember(Done { point: target.base, began, shown: tx.now, tally });
@@ -321,6 +333,7 @@ fn follow(tx: &mut Tx<'_>, target: &mut Target, made: &mut Vec<Epoch>, step: &Mi
             };
             Ok(Outcome::Done)
         }
+        MirrorStep::UpdateNamed { changes } => named::update(tx, target, changes).map(|()| Outcome::Done),
         MirrorStep::Hold(_) | MirrorStep::Release { .. } | MirrorStep::Undo => {
             unreachable!("`step` handles these itself")
         }
@@ -476,6 +489,10 @@ pub fn source_status(
         let follows = state.target.filter(Target::follows);
         if let Some(target) = &follows {
             latest = latest.filter(|latest| latest.epoch == target.base.epoch && target.base.id != 0);
+        }
+        // After a named snapshot, the mirror goes on to a later one.
+        if follows.is_none() && base.as_ref().is_some_and(|base| !super::is_for_mirrors(base)) {
+            latest = latest.filter(|latest| Some(latest.epoch) > base.as_ref().map(|base| base.epoch));
         }
         let quiet = match &latest {
             Some(_) if follows.is_some() => true,

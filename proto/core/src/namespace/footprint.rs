@@ -129,7 +129,7 @@ impl Op {
             Op::Truncate { ino, .. } | Op::Commit(Commit { ino, .. }) => {
                 Footprint { invalidates: true, ..attributes(ino, WriteBackIfMapped) }
             }
-            Op::Allocate { ino, .. } => attributes(ino, WriteThrough),
+            Op::Allocate { ino, .. } | Op::CopyFromSnapshot { target: ino, .. } => attributes(ino, WriteThrough),
             Op::CopyRange { source_volume, source, target, .. } => {
                 attributes(target, WriteLeaseRule::Copy { volume: *source_volume, source: *source })
             }

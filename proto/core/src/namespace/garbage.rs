@@ -7,6 +7,8 @@
 //! (`step/reclaim.rs`). The results here therefore stay true forever, even if read from a stale replica. An *unknown*
 //! session or space (such as one of another group) proves nothing, so its chunks are kept.
 //!
+//! A chunk from an [image](crate::image) has no session here. It can be referenced only until the import ends.
+//!
 //! A space stays known after all its volumes are deleted, and never gets another volume. None of its chunks can be
 //! referenced again, whatever the state of its sessions.
 
@@ -14,6 +16,7 @@ use std::ops::ControlFlow;
 
 use crate::codec;
 use crate::ids::{ChunkId, ClientId, PgId, SpaceId};
+use crate::image::intake::Imported;
 use crate::keys;
 use crate::machine::{ChunkState, chunk_state};
 use crate::namespace::records::{self, damaged};
@@ -45,6 +48,7 @@ pub fn freed(view: &dyn View, after: Option<(SpaceId, ChunkId)>, limit: usize) -
         from = [&keys::freed(space, chunk)[..], &[0]].concat().into();
     }
     let mut found: Vec<Freed> = Vec::new();
+    let imported = Imported::read(view)?;
     let mut known: Option<((SpaceId, ClientId), u64)> = None;
     records::scan(view, (from, to), |key, value| {
         if found.len() >= limit {
@@ -54,7 +58,7 @@ pub fn freed(view: &dyn View, after: Option<(SpaceId, ChunkId)>, limit: usize) -
         let ChunkRef { pg, .. } = codec::decode(value).map_err(|err| damaged(key, &err))?;
         let from = match known {
             Some((of, from)) if of == (space, chunk.client) => from,
-            _ if is_gone(view, space)? => u64::MAX,
+            _ if imported.includes(chunk.client) || is_gone(view, space)? => u64::MAX,
             _ => session::reference_watermark(view, chunk.client, space)?.unwrap_or(0),
         };
         known = Some(((space, chunk.client), from));
@@ -72,9 +76,15 @@ pub fn freed(view: &dyn View, after: Option<(SpaceId, ChunkId)>, limit: usize) -
 /// The store failed.
 pub fn garbage(view: &dyn View, space: SpaceId, chunks: &[ChunkId]) -> Result<Vec<ChunkId>, ViewError> {
     let gone = is_gone(view, space)?;
+    let imported = Imported::read(view)?;
+    let is_here = view.get(&keys::space(space))?.is_some();
+
     let mut found = Vec::new();
     for chunk in chunks {
         match chunk_state(view, space, *chunk)? {
+            ChunkState::Unknown if imported.includes(chunk.client) => {
+                found.extend(Some(*chunk).filter(|_| is_here && !imported.may_arrive));
+            }
             ChunkState::Freed { .. } | ChunkState::Abandoned => found.push(*chunk),
             ChunkState::Open | ChunkState::Unknown if gone => found.push(*chunk),
             ChunkState::Named { .. } | ChunkState::Open | ChunkState::Unknown => {}

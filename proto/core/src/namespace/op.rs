@@ -109,6 +109,8 @@ pub enum Op {
     /// As [`Op::Lease`], in a volume with a quota: also adds up to `room` to the lease's reservation. Asking for no room
     /// gives the reservation back. `Reserved`.
     Reserve { dir: Ino, numbers: u32, room: Room },
+    /// As [`Op::CopyRange`], from a file in one of the volume's snapshots to the same offset of `target`. `Copied`.
+    CopyFromSnapshot { epoch: crate::ids::Epoch, source: Ino, offset: u64, target: Ino, len: u64 },
 }
 
 impl Op {
@@ -124,6 +126,7 @@ impl Op {
             | Op::Link { .. }
             | Op::Accessed { .. }
             | Op::CopyRange { .. }
+            | Op::CopyFromSnapshot { .. }
             | Op::SetXattr { .. }
             | Op::MakeJunction { .. }
             | Op::Lease { .. }

@@ -114,6 +114,9 @@ pub(crate) fn open(
         Some(_) => return Ok(Outcome::Done),
         None => {}
     }
+    if crate::image::intake::Imported::read(out)?.includes(client) {
+        return Err(Refusal::SessionEnded { client, space }.into());
+    }
     if records::get::<bool>(out, &keys::space(space))?.is_none() {
         return Err(Refusal::NotServed { what: format!("space {space}") }.into());
     }

@@ -102,6 +102,8 @@ pub enum Step {
         /// The change.
         change: Box<Rebinding>,
     },
+    /// One step of a backup or an import ([`crate::image`]).
+    Image(Box<crate::image::intake::ImageStep>),
 }
 
 /// Background work queued in a group's records.

@@ -62,6 +62,7 @@ pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, command: &SiteCommand
         SiteCommand::SkipLostChanges => loss::skip_lost_changes(out, &mut next)?,
         SiteCommand::SkipNumbers { random } => super::numbers::skip(out, now, *random)?,
         SiteCommand::SetReplication { volumes, replication } => set_replication(out, &mut next, volumes, *replication)?,
+        SiteCommand::Trash(command) => super::trash::apply(out, &mut next, now, command)?,
         SiteCommand::DrainNode { node, on } => removal::drain(out, &mut next, *node, *on)?,
         SiteCommand::RemoveNode { node, force } => removal::remove(out, &mut next, *node, *force)?,
         SiteCommand::AcceptLoss { survivor, lost_logs } => loss::accept(out, &mut next, *survivor, *lost_logs)?,
@@ -332,7 +333,7 @@ fn volume_ready(out: &mut Overlay<'_>, head: &mut SiteHead, id: VolumeId) -> Res
     let Some(mut volume) = records::volume(out, id)? else {
         return Err(Refusal::NoVolume { what: id.to_string() }.into());
     };
-    if !volume.ready {
+    if !volume.ready && !volume.deleting {
         volume.ready = true;
         out.put(keys::site_volume(id), codec::encode(&volume));
         head.version += 1;
@@ -367,6 +368,10 @@ fn delete_volume(out: &mut Overlay<'_>, head: &mut SiteHead, id: VolumeId) -> Re
     if volume.name == ROOT_VOLUME && !volume.deleting {
         return Err(invalid("the root volume cannot be deleted").into());
     }
+    if volume.is_retained() {
+        super::trash::purge(out, head, volume);
+        return Ok(SiteOutcome::Done);
+    }
     if !volume.ready {
         // Its group may still be creating its records.
         return Err(Refusal::Busy { retry_after_ms: 200 }.into());
@@ -381,7 +386,8 @@ fn delete_volume(out: &mut Overlay<'_>, head: &mut SiteHead, id: VolumeId) -> Re
 
 fn volume_gone(out: &mut Overlay<'_>, head: &mut SiteHead, id: VolumeId) -> Result<SiteOutcome, Fail> {
     // A clone whose snapshot was deleted before the clone was created never becomes ready.
-    let is_gone = |volume: &Volume| volume.deleting || !volume.ready && volume.origin.is_some();
+    let is_gone =
+        |volume: &Volume| !volume.is_retained() && (volume.deleting || !volume.ready && volume.origin.is_some());
     if let Some(volume) = records::volume(out, id)?.filter(is_gone) {
         crate::governance::releases::forget(out, volume.slot)?;
         out.remove(keys::site_volume(id));

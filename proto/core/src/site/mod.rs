@@ -16,6 +16,7 @@ pub(crate) mod records;
 mod removal;
 pub mod tenant;
 pub mod tolerance;
+pub mod trash;
 pub mod trust;
 
 pub(crate) use apply::apply;
@@ -192,6 +193,8 @@ pub enum SiteCommand {
         /// A random number.
         random: u64,
     },
+    /// Keeps a deleted volume, or brings it back. Returns `Done`.
+    Trash(trash::TrashCommand),
 }
 
 /// The result of a [`SiteCommand`].
@@ -333,7 +336,7 @@ pub struct Volume {
     pub tenant: TenantId,
     /// When it was registered.
     pub created: Timestamp,
-    /// Whether its group has created its records.
+    /// Whether its group has created its records. See also [`Volume::is_retained`].
     pub ready: bool,
     /// The idempotency token of the request that created it.
     pub token: u64,

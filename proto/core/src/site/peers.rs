@@ -129,6 +129,7 @@ pub(super) fn apply(out: &mut Overlay<'_>, head: &mut SiteHead, command: &PeerCo
                 return Err(invalid("that site is not trusted").into());
             }
             out.remove(keys::site_peer(*site));
+            out.remove(keys::site_standby(*site));
         }
     }
     head.version += 1;

@@ -191,6 +191,13 @@ fn wire_op(op: &Op) -> WireOp {
                 len: *len,
             })
         }
+        Op::CopyFromSnapshot { epoch, source, offset, target, len } => WireOp::CopyFromSnapshot(pb::CopyFromSnapshot {
+            epoch: epoch.0,
+            source: source.0,
+            offset: *offset,
+            target: target.0,
+            len: *len,
+        }),
         Op::SetXattr { ino, name, value, mode } => WireOp::SetXattr(pb::SetXattr {
             ino: ino.0,
             name: name.to_bytes(),
@@ -299,6 +306,10 @@ fn parse_op(wire: WireOp) -> Result<Op, Refusal> {
                 target_offset,
                 len,
             }
+        }
+        WireOp::CopyFromSnapshot(pb::CopyFromSnapshot { epoch, source, offset, target, len }) => {
+            let epoch = weft_core::ids::Epoch(epoch);
+            Op::CopyFromSnapshot { epoch, source: parse_ino(source)?, offset, target: parse_ino(target)?, len }
         }
         WireOp::SetXattr(pb::SetXattr { ino, name, value, mode }) => {
             let (ino, name) = (parse_ino(ino)?, XattrName::parse(name)?);

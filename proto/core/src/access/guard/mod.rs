@@ -149,7 +149,15 @@ impl<'a> Judge<'a> {
     /// # Errors
     /// The store failed.
     pub fn inspect(&self, ino: Ino) -> Result<Option<Inspection>, ViewError> {
-        let place = split(self.place(None, ino))?.ok().filter(|place| place.inode().nlink > 0);
+        self.inspect_at(None, ino)
+    }
+
+    /// As [`Judge::inspect`], in a snapshot if `epoch` is given.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub fn inspect_at(&self, epoch: Option<crate::ids::Epoch>, ino: Ino) -> Result<Option<Inspection>, ViewError> {
+        let place = split(self.place(epoch, ino))?.ok().filter(|place| place.inode().nlink > 0);
         Ok(place.map(|place| {
             let (Subject { user, cred, tenant, .. }, inode) = (self.subject, place.inode());
             let mask = if inode.kind == Kind::Directory { READ | EXECUTE } else { READ };

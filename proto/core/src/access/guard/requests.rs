@@ -177,6 +177,10 @@ impl<'a> Judge<'a> {
             Op::Commit(commit) => check_chunks(client, op).map_err(Fail::from).and(self.write(commit.ino).map(drop)),
             Op::Truncate { ino, .. } | Op::Allocate { ino, .. } => self.write(*ino).map(drop),
             Op::CopyRange { source_volume, source, target, .. } => self.copy((*source_volume, *source), *target),
+            Op::CopyFromSnapshot { epoch, source, target, .. } => {
+                let source = self.place(Some(*epoch), *source)?;
+                self.share(&source, *target)
+            }
             Op::Link { ino, parent, name } => self.link(*ino, *parent, name),
             Op::Rename { parent, name, new_parent, new_name, mode } => {
                 self.move_entry((*parent, name), (*new_parent, new_name))?;
@@ -276,12 +280,18 @@ impl<'a> Judge<'a> {
         {
             return Err(Refusal::CrossVolume.into());
         }
-        let (target, source) = (self.write(target)?, self.place_in(volume, None, source)?);
+        let source = self.place_in(volume, None, source)?;
+        self.share(&source, target)
+    }
+
+    /// Lets `target` reference the chunks of `source`.
+    fn share(&mut self, source: &Place, target: Ino) -> Result<(), Fail> {
+        let target = self.write(target)?;
         if !source.is_reachable(self.subject.cred) {
-            return Err(self.deny(&source, Read, ""));
+            return Err(self.deny(source, Read, ""));
         }
-        self.require_open(&source, Read)?;
-        self.check_stays_governed(&source, &target)
+        self.require_open(source, Read)?;
+        self.check_stays_governed(source, &target)
     }
 
     fn link(&mut self, ino: Ino, parent: Ino, name: &Name) -> Result<(), Fail> {

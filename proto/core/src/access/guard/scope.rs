@@ -18,8 +18,10 @@ pub(super) struct Scope<'a> {
 impl<'a> Scope<'a> {
     pub(super) fn of(volumes: &'a [Volume], id: VolumeId) -> Option<Scope<'a>> {
         let volume = volumes.iter().find(|volume| volume.id == id && !volume.deleting)?;
+        // A volume that can be undeleted keeps its policies.
+        let is_there = |other: &Volume| !other.deleting || other.is_retained();
         let mut related: Vec<_> =
-            volumes.iter().filter(|other| other.space == volume.space && !other.deleting).collect();
+            volumes.iter().filter(|other| other.space == volume.space && is_there(other)).collect();
         related.sort_by_key(|other| other.slot);
         Some(Scope { volume, related })
     }

@@ -121,6 +121,24 @@ pub(crate) fn resting(
     Ok(found)
 }
 
+/// The first clones that depend on a volume, or on its unprotected snapshot of a name.
+///
+/// # Errors
+/// The store failed.
+pub fn dependents(
+    view: &dyn View,
+    on: VolumeId,
+    snapshot: Option<&crate::name::Name>,
+) -> Result<Vec<VolumeId>, ViewError> {
+    let epoch = match snapshot.map(|name| snapshot::named(view, on, name)) {
+        None => None,
+        Some(Ok((holder, found))) if holder == on && !found.protected => Some(found.epoch),
+        Some(Err(Fail::View(error))) => return Err(error),
+        Some(_) => return Ok(Vec::new()),
+    };
+    Ok(resting(view, on, epoch, crate::limits::MAX_CLONES_LISTED)?.into_iter().map(|(_, clone)| clone).collect())
+}
+
 /// Fails if a clone depends on the volume, or on the given snapshot of it.
 pub(crate) fn guard(view: &dyn View, on: VolumeId, epoch: Option<Epoch>) -> Result<(), Fail> {
     match resting(view, on, epoch, 1)?.first() {

@@ -8,13 +8,15 @@ use std::ops::ControlFlow;
 
 use super::xattr;
 use crate::access;
-use crate::ids::{Ino, VolumeId};
+use crate::ids::{Epoch, Ino, VolumeId};
 use crate::limits::{MAX_COPY_PIECES, MAX_FILE};
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Extent, Inode, Kind};
+use crate::namespace::layers::Layers;
 use crate::namespace::map::{self, Progress};
 use crate::namespace::outcome::Outcome;
 use crate::namespace::records;
+use crate::namespace::snapshot;
 use crate::namespace::tx::Tx;
 use crate::refusal::Refusal;
 use crate::span::Span;
@@ -22,8 +24,18 @@ use crate::span::Span;
 /// The source of a copy.
 pub(super) struct Source {
     pub(super) volume: VolumeId,
+    /// The snapshot, if it is in one.
+    pub(super) epoch: Option<Epoch>,
     pub(super) ino: Ino,
     pub(super) offset: u64,
+}
+
+impl Source {
+    fn seen<'a>(&self, tx: &'a Tx<'_>) -> Result<Layers<'a>, Fail> {
+        let Some(epoch) = self.epoch else { return tx.seen(self.volume) };
+        snapshot::of_epoch(tx.group, self.volume, epoch)?;
+        Layers::at(tx.group, self.volume, epoch)
+    }
 }
 
 pub(super) fn copy_range(
@@ -43,7 +55,7 @@ pub(super) fn copy_range(
     let Some(written) = Span::new(target_offset, len).filter(|span| span.end <= MAX_FILE) else {
         return Err(Refusal::FileTooBig { size: target_offset.saturating_add(len) }.into());
     };
-    if from.volume == tx.volume && from.ino == target && read.overlap(written).is_some() {
+    if from.epoch.is_none() && from.volume == tx.volume && from.ino == target && read.overlap(written).is_some() {
         return Err(Refusal::Invalid { why: "a file's span can't be copied over itself".into() }.into());
     }
     if inode.cut_at.is_some_and(|cut| written.end > cut) {
@@ -76,7 +88,7 @@ fn source(tx: &Tx<'_>, from: &Source) -> Result<Inode, Fail> {
             return Err(Refusal::CrossVolume.into());
         }
     }
-    let inode = records::inode(&tx.seen(from.volume)?, from.volume, from.ino)?;
+    let inode = records::inode(&from.seen(tx)?, from.volume, from.ino)?;
     match inode.kind {
         Kind::File => Ok(inode),
         Kind::Directory => Err(Refusal::IsDirectory { ino: from.ino }.into()),
@@ -87,7 +99,7 @@ fn source(tx: &Tx<'_>, from: &Source) -> Result<Inode, Fail> {
 /// The source's extents within `read`, and the offset up to which that list is complete.
 fn pieces(tx: &Tx<'_>, from: &Source, source: &Inode, read: Span) -> Result<(Vec<Extent>, u64), Fail> {
     let (mut pieces, mut read_to) = (Vec::<Extent>::new(), read.end);
-    let seen = tx.seen(from.volume)?;
+    let seen = from.seen(tx)?;
     records::extents(&seen, from.volume, from.ino, source.generation, read.start, |extent| {
         if extent.offset >= read.end {
             return ControlFlow::Break(());

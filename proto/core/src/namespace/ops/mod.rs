@@ -55,8 +55,12 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &Op) -> Result<Outcome, Fail> {
         Op::Commit(commit) => commit::commit(tx, commit),
         Op::Allocate { ino, mode, offset, len } => allocate::allocate(tx, *ino, *mode, *offset, *len),
         Op::CopyRange { source_volume, source, source_offset, target, target_offset, len } => {
-            let from = copy_range::Source { volume: *source_volume, ino: *source, offset: *source_offset };
+            let from = copy_range::Source { volume: *source_volume, epoch: None, ino: *source, offset: *source_offset };
             copy_range::copy_range(tx, from, *target, *target_offset, *len)
+        }
+        Op::CopyFromSnapshot { epoch, source, offset, target, len } => {
+            let from = copy_range::Source { volume: tx.volume, epoch: Some(*epoch), ino: *source, offset: *offset };
+            copy_range::copy_range(tx, from, *target, *offset, *len)
         }
         Op::SetXattr { ino, name, value, mode } => xattr::set(tx, *ino, name, value, *mode),
         Op::RemoveXattr { ino, name } => xattr::remove(tx, *ino, name),

@@ -205,6 +205,7 @@ pub(crate) fn remove(tx: &mut Tx<'_>, name: &Name) -> Result<Outcome, Fail> {
 fn delete(tx: &mut Tx<'_>, gone: &Snapshot) -> Result<Outcome, Fail> {
     let (volume, name) = (tx.volume, &gone.name);
     clone::guard(&tx.out, volume, Some(gone.epoch))?;
+    crate::mirror::named::require_not_held(&tx.out, volume, gone)?;
     let mut kept: Kept = records::get(&tx.out, &keys::kept(volume))?.unwrap_or_default();
     kept.snapshots -= 1;
     match above(&tx.out, volume, gone.epoch)? {

@@ -35,6 +35,7 @@ pub(crate) fn drop_volume(out: &mut Overlay<'_>, volume: VolumeId) -> Result<Out
         out.remove(keys::settling(volume));
         out.remove(keys::schedule(volume));
         out.remove(keys::mirror(volume));
+        out.remove(keys::carried(volume));
         out.put(keys::dropped(volume), codec::encode(&Some(head)));
         return Ok(Outcome::Stepped { more: true });
     }

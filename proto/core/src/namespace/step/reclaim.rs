@@ -135,6 +135,7 @@ fn drop_extents(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, extents: &[(u32, E
 /// Removes from the freed list the chunks that cannot be referenced again.
 pub(crate) fn forget(out: &mut Overlay<'_>, space: SpaceId, chunks: &[ChunkId]) -> Result<Outcome, Fail> {
     let gone = garbage::is_gone(out, space)?;
+    let imported = crate::image::intake::Imported::read(out)?;
     for chunk in chunks.iter().take(STEP_RECORDS) {
         let key = keys::freed(space, *chunk);
         if records::get::<ChunkRef>(out, &key)?.is_none() {
@@ -142,7 +143,10 @@ pub(crate) fn forget(out: &mut Overlay<'_>, space: SpaceId, chunks: &[ChunkId]) 
         }
         // Only the uploader could reference it, and cannot if its session has ended, its watermark has passed the
         // chunk, or the space is deleted.
-        if gone || session::reference_watermark(out, chunk.client, space)?.is_some_and(|from| chunk.counter < from) {
+        if gone
+            || imported.includes(chunk.client)
+            || session::reference_watermark(out, chunk.client, space)?.is_some_and(|from| chunk.counter < from)
+        {
             out.remove(key);
             copies::forget(out, space, *chunk)?;
         }

@@ -1,0 +1,177 @@
+//! Makes a backup. The records go first, so that the nodes can drop their views before the chunks are copied.
+
+use std::collections::BTreeMap;
+
+use futures::{StreamExt, TryStreamExt};
+use weft_client::Client;
+use weft_core::ids::{ChunkId, GroupId, SpaceId};
+use weft_core::image::{self, END, ImageAsk, Part, START};
+use weft_proto::image::{Export, ImageCalls, batches};
+
+use crate::error::{Error, Result, damage};
+use crate::format::{BACKUPS, Manifest, PAGES, PartPages};
+use crate::index::Index;
+use crate::lock::{Lock, Sharing};
+use crate::pack::{Sealed, label};
+use crate::pages::{Cutter, Draft, size_of};
+use crate::repository::{Backup, Repository, new_id};
+use crate::seal::random;
+use crate::store::Listed;
+use crate::transfer::{Transfer, compute};
+
+/// A node that fails takes its view with it, and the backup starts again.
+const ATTEMPTS: u32 = 3;
+const PAGES_AT_ONCE: usize = 8;
+const FETCHES: usize = 4;
+
+impl Repository {
+    /// Backs up a cluster, which stays in use. The chunks that an interrupted backup has stored are not sent again.
+    ///
+    /// # Errors
+    /// The caller is not a cluster administrator, the store is full, or data cannot be read.
+    pub async fn create(&self, client: &Client, transfer: &Transfer) -> Result<Backup> {
+        let backup = Lock::during(&self.store, Sharing::Shared, transfer, async |lock| {
+            let mut attempt = 1;
+            loop {
+                match self.attempt(client, lock, transfer).await {
+                    Err(Error::Cluster(error @ weft_client::Error::Unknown { .. })) if attempt < ATTEMPTS => {
+                        transfer.note(&format!("starting again: {error}"));
+                        attempt += 1;
+                    }
+                    result => return result,
+                }
+            }
+        })
+        .await?;
+
+        let note = ImageAsk::NoteBackup { backup: backup.id.clone(), began: backup.time };
+        if let Err(error) = client.call(GroupId::SYSTEM, note).await {
+            transfer.note(&format!("the backup is complete, but the cluster's status does not show it: {error}"));
+        }
+        Ok(backup)
+    }
+
+    async fn attempt(&self, client: &Client, lock: &Lock, transfer: &Transfer) -> Result<Backup> {
+        let index = Index::load(self).await?;
+        let previous = self.previous().await?;
+        let stored = self.store.list(PAGES).await?;
+
+        let export = Export::open(client, u64::from_be_bytes(random()), true).await?;
+        let job = Job { repository: self, export: &export, index, previous, stored, transfer };
+        let manifest = export.during(job.run()).await;
+        export.close(true).await;
+        let manifest = manifest?;
+
+        let id = new_id(export.survey().time);
+        let backup = manifest.backup(&id)?;
+        let name = format!("{BACKUPS}/{id}");
+        lock.check()?;
+        self.write(&name, manifest, &Transfer::default()).await?;
+        if let Err(lost) = lock.check() {
+            return self.store.delete(&name).await.and(Err(lost));
+        }
+        Ok(backup)
+    }
+
+    /// The latest manifest that can be read. It only saves space, so any will do.
+    async fn previous(&self) -> Result<Manifest> {
+        for id in self.ids().await?.iter().rev() {
+            if let Ok(manifest) = damage(self.manifest(id).await)? {
+                return Ok(manifest);
+            }
+        }
+        Ok(Manifest::default())
+    }
+}
+
+struct Job<'a> {
+    repository: &'a Repository,
+    export: &'a Export<'a, Client>,
+    index: Index,
+    previous: Manifest,
+    /// The objects of pages.
+    stored: BTreeMap<String, Listed>,
+    transfer: &'a Transfer,
+}
+
+/// The chunks of a space that the repository lacks.
+struct Missing {
+    group: GroupId,
+    space: SpaceId,
+    chunks: Vec<(ChunkId, u32)>,
+}
+
+impl Job<'_> {
+    async fn run(&self) -> Result<Manifest> {
+        let survey = self.export.survey();
+        let time_ns = survey.time.secs as u64 * 1_000_000_000 + u64::from(survey.time.nanos);
+        let mut manifest = Manifest { time_ns, cluster: survey.cluster.encode(), ..Manifest::default() };
+
+        let mut missing = Vec::new();
+        for (group, part) in survey.cluster.parts() {
+            missing.push(self.copy_records(group, &part, &mut manifest).await?);
+        }
+        self.export.close(false).await;
+
+        let wanted = missing.iter().flat_map(|of| batches(&of.chunks).into_iter().map(move |batch| (of, batch)));
+        let chunks = futures::stream::iter(wanted).map(|(of, batch)| self.fetch(of, batch)).buffered(FETCHES);
+        manifest.added_bytes += self.repository.write_packs(chunks, self.transfer).await?;
+        Ok(manifest)
+    }
+
+    async fn copy_records(&self, group: GroupId, part: &Part, manifest: &mut Manifest) -> Result<Missing> {
+        let space = part.space();
+        let read = futures::stream::try_unfold(START, |from| async move {
+            if from == END {
+                return Ok::<_, Error>(None);
+            }
+            let page = self.export.read(group, part, &from, &END).await?;
+            let next = page.end.clone();
+            Ok(Some((page, next)))
+        });
+        let mut cutter = Cutter::new(self.previous.pages(space));
+        let drafts =
+            read.map_ok(|page| futures::stream::iter(cutter.push(page.records, &page.end)).map(Ok)).try_flatten();
+
+        let write = |draft: Draft| async move {
+            let chunks = image::chunks_in(&draft.records);
+            let bytes = size_of(&draft.records);
+            self.transfer.expect(bytes);
+            let (page, added) = self.repository.write_page(draft, &self.stored, self.transfer).await?;
+            self.transfer.advance(bytes);
+            Ok::<_, Error>((page, chunks, bytes, added))
+        };
+        let mut written = std::pin::pin!(drafts.map_ok(write).try_buffered(PAGES_AT_ONCE));
+
+        let mut pages = Vec::new();
+        let mut missing = Missing { group, space, chunks: Vec::new() };
+        while let Some((page, mut chunks, bytes, added)) = written.try_next().await? {
+            pages.push(page);
+            manifest.bytes += bytes + length(&chunks);
+            manifest.added_bytes += added;
+
+            chunks.retain(|(chunk, _)| self.index.position(*chunk).is_err());
+            self.transfer.expect(length(&chunks));
+            missing.chunks.extend(chunks);
+        }
+        manifest.parts.push(PartPages { space: space.0, pages });
+        Ok(missing)
+    }
+
+    async fn fetch(&self, of: &Missing, batch: Vec<(ChunkId, u32)>) -> Result<Vec<Sealed>> {
+        let chunks = self.export.fetch(of.group, of.space, &batch).await?;
+        let sealer = self.repository.sealer.clone();
+        let sealed = compute(move || {
+            chunks.into_iter().map(|(chunk, data)| (chunk, sealer.seal(&label(chunk), &data))).collect()
+        })
+        .await;
+
+        self.transfer.advance(length(&batch));
+        Ok(sealed)
+    }
+}
+
+/// The total length of chunks.
+pub(crate) fn length(chunks: &[(ChunkId, u32)]) -> u64 {
+    chunks.iter().map(|(_, len)| u64::from(*len)).sum()
+}

@@ -1,0 +1,123 @@
+//! The messages that a repository stores, as protobuf. A field may be added; a change of meaning needs a new format.
+
+use bytes::Bytes;
+use prost::Message;
+use serde::{Deserialize, Serialize};
+
+/// The repository format that this build reads and writes.
+pub(crate) const FORMAT: u32 = 1;
+
+pub(crate) const CONFIG: &str = "config";
+pub(crate) const BACKUPS: &str = "backups";
+pub(crate) const PAGES: &str = "pages";
+pub(crate) const PACKS: &str = "packs";
+pub(crate) const INDEX: &str = "index";
+pub(crate) const LOCKS: &str = "locks";
+
+/// The only object in clear, as JSON.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Config {
+    pub(crate) format: u32,
+    /// Of PBKDF2, which turns the key file into the key that seals `key`. Hexadecimal.
+    pub(crate) salt: String,
+    pub(crate) rounds: u32,
+    /// The repository's own key. Hexadecimal.
+    pub(crate) key: String,
+    /// Tells a damaged configuration from a wrong key.
+    pub(crate) checksum: String,
+}
+
+impl Config {
+    pub(crate) fn sum(&self) -> String {
+        let text = format!("{} {} {} {}", self.format, self.salt, self.rounds, self.key);
+        format!("{:016x}", xxhash_rust::xxh3::xxh3_64(text.as_bytes()))
+    }
+}
+
+/// One backup.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Manifest {
+    /// When it began, in Unix nanoseconds.
+    #[prost(uint64, tag = "1")]
+    pub(crate) time_ns: u64,
+    /// An encoded [`weft_core::image::Description`].
+    #[prost(bytes = "bytes", tag = "2")]
+    pub(crate) cluster: Bytes,
+    #[prost(message, repeated, tag = "3")]
+    pub(crate) parts: Vec<PartPages>,
+    /// The size of its records and chunks.
+    #[prost(uint64, tag = "4")]
+    pub(crate) bytes: u64,
+    /// The size of the objects that it added.
+    #[prost(uint64, tag = "5")]
+    pub(crate) added_bytes: u64,
+}
+
+/// The records of one space, or with space 0 of the cluster state.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct PartPages {
+    #[prost(uint64, tag = "1")]
+    pub(crate) space: u64,
+    /// In key order. There are no records between them.
+    #[prost(message, repeated, tag = "2")]
+    pub(crate) pages: Vec<Page>,
+}
+
+/// The records in `start..end` that result from applying layers in order.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Page {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub(crate) start: Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub(crate) end: Bytes,
+    /// Their [`weft_core::image::Digest`].
+    #[prost(bytes = "bytes", tag = "3")]
+    pub(crate) digest: Bytes,
+    #[prost(message, repeated, tag = "4")]
+    pub(crate) layers: Vec<LayerRef>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct LayerRef {
+    /// Of the object, in [`PAGES`].
+    #[prost(string, tag = "1")]
+    pub(crate) name: String,
+    #[prost(uint64, tag = "2")]
+    pub(crate) stored_bytes: u64,
+    /// The size of its keys and values.
+    #[prost(uint64, tag = "3")]
+    pub(crate) bytes: u64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Layer {
+    #[prost(message, repeated, tag = "1")]
+    pub(crate) changes: Vec<Change>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Change {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub(crate) key: Bytes,
+    /// Absent if the record is removed.
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    pub(crate) value: Option<Bytes>,
+}
+
+/// The chunks of the pack of the same name, in their order there.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct PackIndex {
+    #[prost(message, repeated, tag = "1")]
+    pub(crate) chunks: Vec<PackedChunk>,
+}
+
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(crate) struct PackedChunk {
+    #[prost(fixed64, tag = "1")]
+    pub(crate) client: u64,
+    #[prost(fixed64, tag = "2")]
+    pub(crate) counter: u64,
+    /// Its size once sealed.
+    #[prost(uint32, tag = "3")]
+    pub(crate) stored_bytes: u32,
+}

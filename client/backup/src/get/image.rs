@@ -1,0 +1,206 @@
+//! The namespace of a backup. Pages are fetched when they are needed, and the latest few are kept.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::ops::ControlFlow;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::runtime::Handle;
+use weft_core::ids::{Ino, SpaceId};
+use weft_core::image::Record;
+use weft_core::image::browse::Tree;
+use weft_core::name::Name;
+use weft_core::namespace::inode::{Dirent, Extent, Inode, Kind};
+use weft_core::namespace::snapshot::DIRECTORY;
+use weft_core::site::{ROOT_VOLUME, Volume};
+use weft_core::view::{View, ViewError};
+
+use crate::error::{Error, Result};
+use crate::format::{Manifest, Page};
+use crate::repository::Repository;
+
+const CACHED_PAGES: usize = 64;
+const MAX_SYMLINKS: usize = 40;
+
+/// An inode, and where it is.
+#[derive(Clone)]
+pub(super) struct Node {
+    pub(super) space: SpaceId,
+    pub(super) tree: Tree,
+    pub(super) ino: Ino,
+    pub(super) inode: Inode,
+}
+
+type Children = Vec<(Name, Node)>;
+/// A page's digest and records.
+type Cached = (Bytes, Arc<Vec<Record>>);
+
+pub(super) struct Image {
+    repository: Repository,
+    id: String,
+    manifest: Manifest,
+    volumes: Vec<Volume>,
+    /// The most recently used first.
+    cache: RefCell<VecDeque<Cached>>,
+    /// The cause of the last failure of a view, which can only pass on a text.
+    failure: RefCell<Option<Error>>,
+}
+
+impl Image {
+    pub(super) fn new(repository: Repository, id: &str, manifest: Manifest) -> Result<Image> {
+        let volumes = manifest.backup(id)?.cluster.volumes.into_iter().filter(|volume| !volume.deleting).collect();
+        Ok(Image {
+            repository,
+            id: id.into(),
+            manifest,
+            volumes,
+            cache: RefCell::default(),
+            failure: RefCell::default(),
+        })
+    }
+
+    /// Follows a path, and the symbolic links in it. A volume that has no junction is at `/NAME`.
+    pub(super) fn resolve(&self, path: &Path) -> Result<Node> {
+        let absent = || Error::Invalid(format!("backup {} has no {}", self.id, path.display()));
+        let mut trail = vec![self.root_of(|volume| volume.name == ROOT_VOLUME)?.ok_or_else(absent)?];
+        let mut left = components(path.as_os_str().as_bytes());
+        let mut links = 0;
+
+        while let Some(part) = left.pop() {
+            let dir = &trail[trail.len() - 1];
+            if part == ".." {
+                trail.truncate((trail.len() - 1).max(1));
+                continue;
+            }
+
+            let name = Name::parse(part).ok().filter(|_| dir.inode.kind == Kind::Directory).ok_or_else(absent)?;
+            let next = match self.ask(dir.space, |view| dir.tree.lookup(view, dir.ino, &name))? {
+                _ if dir.ino == Ino::ROOT && name.as_bytes() == DIRECTORY => self.snapshot(dir, left.pop())?,
+                Some(dirent) => self.follow(dir, dirent)?,
+                None if trail.len() == 1 => self.root_of(|volume| volume.name.as_bytes() == name.as_bytes())?,
+                None => None,
+            };
+            let next = next.ok_or_else(absent)?;
+            if next.inode.kind != Kind::Symlink {
+                trail.push(next);
+                continue;
+            }
+
+            links += 1;
+            if links > MAX_SYMLINKS {
+                return Err(Error::Invalid(format!("{} has too many symbolic links", path.display())));
+            }
+            if next.inode.target.starts_with(b"/") {
+                trail.truncate(1);
+            }
+            left.extend(components(&next.inode.target));
+        }
+        trail.pop().ok_or_else(absent)
+    }
+
+    /// The next entries of a directory, and the last name read; `None` at its end.
+    pub(super) fn children(&self, dir: &Node, after: Option<&Name>) -> Result<Option<(Name, Children)>> {
+        let entries = self.ask(dir.space, |view| dir.tree.entries(view, dir.ino, after))?;
+        let Some((last, _)) = entries.last().cloned() else { return Ok(None) };
+
+        let mut children = Vec::new();
+        for (name, dirent) in entries {
+            children.extend(self.follow(dir, dirent)?.map(|child| (name, child)));
+        }
+        Ok(Some((last, children)))
+    }
+
+    pub(super) fn extents(&self, file: &Node, offset: u64) -> Result<Vec<Extent>> {
+        self.ask(file.space, |view| file.tree.extents(view, file.ino, &file.inode, offset))
+    }
+
+    fn snapshot(&self, root: &Node, name: Option<Bytes>) -> Result<Option<Node>> {
+        let unnamed = || Error::Invalid("name one snapshot, as in /VOLUME/.snapshot/NAME".into());
+        let name = Name::parse(name.ok_or_else(unnamed)?).map_err(|_| unnamed())?;
+        let tree = self.ask(root.space, |view| root.tree.snapshot(view, &name))?;
+        tree.map(|tree| self.node(root.space, tree, Ino::ROOT)).transpose()
+    }
+
+    /// `None` for a junction that leads nowhere.
+    fn follow(&self, dir: &Node, dirent: Dirent) -> Result<Option<Node>> {
+        match dirent {
+            Dirent::Inode { ino, .. } => self.node(dir.space, dir.tree, ino).map(Some),
+            Dirent::Junction(to) => self.root_of(|volume| volume.space == to.space && volume.slot == to.slot),
+        }
+    }
+
+    fn root_of(&self, is_it: impl Fn(&Volume) -> bool) -> Result<Option<Node>> {
+        let Some(volume) = self.volumes.iter().find(|volume| is_it(volume)) else { return Ok(None) };
+        let tree = self.ask(volume.space, |view| Tree::of(view, volume.id))?;
+        tree.map(|tree| self.node(volume.space, tree, Ino::ROOT)).transpose()
+    }
+
+    fn node(&self, space: SpaceId, tree: Tree, ino: Ino) -> Result<Node> {
+        Ok(Node { space, tree, ino, inode: self.ask(space, |view| tree.inode(view, ino))? })
+    }
+
+    fn ask<T>(&self, space: SpaceId, ask: impl FnOnce(&dyn View) -> Result<T, ViewError>) -> Result<T> {
+        let view = Records { image: self, pages: self.manifest.pages(space) };
+        ask(&view).map_err(|error| {
+            self.failure.take().unwrap_or_else(|| Error::Damaged(format!("backup {} ({error})", self.id)))
+        })
+    }
+
+    fn load(&self, page: &Page) -> Result<Arc<Vec<Record>>, ViewError> {
+        let mut cache = self.cache.borrow_mut();
+        let cached = cache.iter().position(|(digest, _)| *digest == page.digest).and_then(|at| cache.remove(at));
+        let records = match cached {
+            Some((_, records)) => records,
+            None => Handle::current().block_on(self.repository.read_page(page)).map(Arc::new).map_err(|error| {
+                self.failure.replace(Some(error));
+                ViewError("a page cannot be read".into())
+            })?,
+        };
+
+        cache.push_front((page.digest.clone(), records.clone()));
+        cache.truncate(CACHED_PAGES);
+        Ok(records)
+    }
+}
+
+/// The parts of a path, the last first.
+fn components(path: &[u8]) -> Vec<Bytes> {
+    path.rsplit(|byte| *byte == b'/').filter(|part| !matches!(*part, b"" | b".")).map(Bytes::copy_from_slice).collect()
+}
+
+/// The records of one space.
+struct Records<'a> {
+    image: &'a Image,
+    pages: &'a [Page],
+}
+
+impl View for Records<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
+        let mut found = None;
+        self.scan(key, &[key, &[0]].concat(), &mut |_, value| {
+            found = Some(value.clone());
+            ControlFlow::Break(())
+        })?;
+        Ok(found)
+    }
+
+    fn scan(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        each: &mut dyn FnMut(&[u8], &Bytes) -> ControlFlow<()>,
+    ) -> Result<(), ViewError> {
+        let later = &self.pages[self.pages.partition_point(|page| page.end[..] <= *from)..];
+        for page in later.iter().take_while(|page| page.start[..] < *to) {
+            let records = self.image.load(page)?;
+            let later = &records[records.partition_point(|(key, _)| key[..] < *from)..];
+            if later.iter().take_while(|(key, _)| key[..] < *to).any(|(key, value)| each(key, value).is_break()) {
+                break;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,217 @@
+//! Copies a path out of a backup into a local directory, with no cluster.
+//!
+//! It runs on a blocking thread, since records are read through a synchronous view.
+
+mod image;
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::fs::{File, Permissions};
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use tokio::runtime::Handle;
+use weft_core::ids::{ChunkId, Ino, SpaceId};
+use weft_core::image::browse::Tree;
+use weft_core::namespace::inode::{ExtentBody, Inode, Kind};
+
+use self::image::{Image, Node};
+use crate::error::{Error, Result};
+use crate::index::Index;
+use crate::lock::Lock;
+use crate::repository::Repository;
+use crate::transfer::{Transfer, compute};
+
+/// What [`Repository::get`] wrote.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Extracted {
+    /// The backup's id.
+    pub backup: String,
+    /// The copy.
+    pub path: PathBuf,
+    /// Files and symbolic links.
+    pub files: u64,
+    /// The size of the files.
+    pub bytes: u64,
+    /// The devices, sockets and pipes, which are left out.
+    pub skipped: Vec<PathBuf>,
+}
+
+impl Repository {
+    /// Copies a file or a tree of a backup into `dir`, with its modes and times. The path may lead through junctions,
+    /// aliases and `.snapshot`. Files of the same size and time are taken for those of an earlier attempt.
+    ///
+    /// # Errors
+    /// The backup lacks the path or is damaged, or another file is in the way. No file is replaced.
+    pub async fn get(&self, id: &str, path: &Path, dir: &Path, transfer: &Arc<Transfer>) -> Result<Extracted> {
+        Lock::reading(&self.store, transfer, async || {
+            let id = self.resolve(id).await?;
+            let image = Image::new(self.clone(), &id, self.manifest(&id).await?)?;
+            let extracted =
+                Extracted { path: dir.join(path.file_name().unwrap_or_default()), backup: id, ..Extracted::default() };
+            let job = Job {
+                repository: self.clone(),
+                index: Index::load(self).await?,
+                image,
+                transfer: transfer.clone(),
+                last_chunk: None,
+                extracted,
+            };
+
+            let path = path.to_path_buf();
+            let dir = dir.to_path_buf();
+            compute(move || job.run(&path, &dir)).await
+        })
+        .await
+    }
+}
+
+struct Job {
+    repository: Repository,
+    index: Index,
+    image: Image,
+    transfer: Arc<Transfer>,
+    last_chunk: Option<(ChunkId, Bytes)>,
+    extracted: Extracted,
+}
+
+impl Job {
+    fn run(mut self, path: &Path, dir: &Path) -> Result<Extracted> {
+        let top = self.image.resolve(path)?;
+        std::fs::create_dir_all(dir).map_err(Error::at(dir))?;
+
+        let mut left = vec![(top, self.extracted.path.clone())];
+        let mut made = Vec::new();
+        // A junction may lead to a volume above it.
+        let mut roots: BTreeSet<(SpaceId, Tree)> = BTreeSet::new();
+        while let Some((node, to)) = left.pop() {
+            if node.inode.kind != Kind::Directory {
+                self.write_entry(&node, &to)?;
+                continue;
+            }
+            if make_directory(&to).map_err(Error::at(&to))? {
+                made.push((to.clone(), node.inode.clone()));
+            }
+            if node.ino == Ino::ROOT && !roots.insert((node.space, node.tree)) {
+                continue;
+            }
+
+            let mut after = None;
+            while let Some((last, children)) = self.image.children(&node, after.as_ref())? {
+                for (name, child) in children {
+                    let to = to.join(OsStr::from_bytes(name.as_bytes()));
+                    match child.inode.kind {
+                        Kind::Directory => left.push((child, to)),
+                        _ => self.write_entry(&child, &to)?,
+                    }
+                }
+                after = Some(last);
+            }
+        }
+
+        for (to, inode) in made.iter().rev() {
+            File::open(to).and_then(|dir| set_attributes(&dir, inode)).map_err(Error::at(to))?;
+        }
+        Ok(self.extracted)
+    }
+
+    fn write_entry(&mut self, node: &Node, to: &Path) -> Result<()> {
+        let inode = &node.inode;
+        match inode.kind {
+            Kind::File => {
+                let is_there = |found: std::fs::Metadata| {
+                    found.is_file() && found.len() == inode.size && found.modified().ok() == Some(mtime(inode))
+                };
+                match std::fs::symlink_metadata(to) {
+                    Ok(found) if is_there(found.clone()) => {}
+                    Ok(_) => return Err(in_the_way(to)),
+                    Err(_) => self.write_file(node, to)?,
+                }
+                self.extracted.bytes += inode.size;
+            }
+            Kind::Symlink => {
+                let target = Path::new(OsStr::from_bytes(&inode.target));
+                if std::fs::read_link(to).ok().as_deref() != Some(target) {
+                    std::os::unix::fs::symlink(target, to).map_err(Error::at(to))?;
+                }
+            }
+            _ => {
+                self.extracted.skipped.push(to.into());
+                return Ok(());
+            }
+        }
+        self.extracted.files += 1;
+        Ok(())
+    }
+
+    /// The file gets its name once it is complete.
+    fn write_file(&mut self, node: &Node, to: &Path) -> Result<()> {
+        let dir = to.parent().unwrap_or(to);
+        let temporary = tempfile::Builder::new().prefix(".weft-get-").tempfile_in(dir).map_err(Error::at(dir))?;
+        let file = temporary.as_file();
+        self.transfer.expect(node.inode.allocated);
+
+        let mut offset = 0;
+        while let extents @ [.., last] = &self.image.extents(node, offset)?[..] {
+            for extent in extents {
+                let data = match &extent.body {
+                    ExtentBody::Chunk { chunk, at, .. } => self.read_chunk(*chunk, *at, extent.len)?,
+                    ExtentBody::Inline(data) => data.clone(),
+                    ExtentBody::Zero => Bytes::new(),
+                };
+                file.write_all_at(&data, extent.offset).map_err(Error::at(to))?;
+                self.transfer.advance(extent.len.into());
+            }
+            offset = last.span().end;
+        }
+
+        file.set_len(node.inode.size).and_then(|()| set_attributes(file, &node.inode)).map_err(Error::at(to))?;
+        temporary.persist_noclobber(to).map(drop).map_err(|failed| Error::at(to)(failed.error))
+    }
+
+    fn read_chunk(&mut self, chunk: ChunkId, at: u32, len: u32) -> Result<Bytes> {
+        if self.last_chunk.as_ref().is_none_or(|(last, _)| *last != chunk) {
+            self.last_chunk =
+                Handle::current().block_on(self.index.read(&self.repository, &[chunk], &self.transfer))?.pop();
+        }
+
+        let range = at as usize..at as usize + len as usize;
+        let data = self.last_chunk.as_ref().map(|(_, data)| data).filter(|data| range.end <= data.len());
+        data.map(|data| data.slice(range)).ok_or_else(|| Error::Damaged(format!("chunk {chunk}")))
+    }
+}
+
+fn in_the_way(path: &Path) -> Error {
+    Error::Invalid(format!("{} exists and differs: nothing is replaced, so choose another directory", path.display()))
+}
+
+/// Returns whether it is new. A symbolic link does not count as a directory, so nothing is written through one.
+fn make_directory(path: &Path) -> io::Result<bool> {
+    match std::fs::create_dir(path) {
+        Err(_) if std::fs::symlink_metadata(path).is_ok_and(|found| found.is_dir()) => Ok(false),
+        made => made.map(|()| true),
+    }
+}
+
+fn mtime(inode: &Inode) -> SystemTime {
+    let seconds = Duration::from_secs(inode.mtime.secs.unsigned_abs());
+    let whole = match inode.mtime.secs {
+        0.. => SystemTime::UNIX_EPOCH.checked_add(seconds),
+        _ => SystemTime::UNIX_EPOCH.checked_sub(seconds),
+    };
+    whole
+        .and_then(|whole| whole.checked_add(Duration::from_nanos(inode.mtime.nanos.into())))
+        .unwrap_or(SystemTime::UNIX_EPOCH)
+}
+
+/// The copy belongs to the caller, so it gets no set-id bit.
+fn set_attributes(file: &File, inode: &Inode) -> io::Result<()> {
+    file.set_modified(mtime(inode))?;
+    file.set_permissions(Permissions::from_mode(u32::from(inode.mode) & 0o1777))
+}

@@ -1,0 +1,51 @@
+//! Encrypted, incremental backups of a whole Weft cluster, in a directory or an object store.
+//!
+//! A backup is an [image](weft_core::image) of the cluster's records, and the chunks that they reference. Each is
+//! complete by itself, and shares pages and chunks with the others. `docs/internals/backup.md` specifies the format.
+//!
+//! ```no_run
+//! # async fn example(client: &weft_client::Client) -> weft_backup::Result<()> {
+//! use weft_backup::{Key, Repository, Store, Transfer};
+//!
+//! let store = Store::open("/backups/weft", false)?;
+//! let repository = Repository::open(store, &Key::read("backup.key".as_ref())?).await?;
+//! let backup = repository.create(client, &Transfer::default()).await?;
+//! assert_eq!(repository.find("latest").await?.id, backup.id);
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! Invariants:
+//! - An object never changes. A pack is written before its index, and a manifest after all that it names.
+//! - Only `prune` deletes, in the opposite order, and only while no other command runs.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "backups do not run in the simulator")]
+
+mod cloud;
+mod create;
+mod error;
+mod format;
+mod get;
+mod index;
+mod key;
+mod lock;
+mod pack;
+mod pages;
+mod prune;
+mod repository;
+mod restore;
+mod retention;
+mod seal;
+mod store;
+mod transfer;
+mod verify;
+
+pub use error::{Error, Result};
+pub use get::Extracted;
+pub use key::Key;
+pub use prune::Pruned;
+pub use repository::{Backup, Repository};
+pub use restore::Restored;
+pub use retention::Retention;
+pub use store::Store;
+pub use transfer::{Progress, Transfer};
+pub use verify::Verified;

@@ -1,0 +1,159 @@
+//! Restores a backup into an empty cluster. The cluster stages all of it, and changes only once it has arrived.
+
+use std::time::Duration;
+
+use futures::{StreamExt, TryStreamExt};
+use weft_client::Client;
+use weft_core::ids::{ChunkId, GroupId};
+use weft_core::image::import::Phase;
+use weft_core::image::{self, ImageAsk, ImageReply, Part};
+use weft_proto::image::{Delivery, ImageCalls, batches, unexpected};
+
+use crate::create::length;
+use crate::error::{Error, Result};
+use crate::format::{Manifest, Page};
+use crate::index::Index;
+use crate::lock::Lock;
+use crate::pages::size_of;
+use crate::repository::{Backup, Repository};
+use crate::transfer::Transfer;
+use crate::verify::Checker;
+
+const PAGES_AT_ONCE: usize = 3;
+const STORES: usize = 3;
+const TOUCH_INTERVAL: Duration = Duration::from_secs(600);
+/// The most chunks in one question.
+const ASKED_AT_ONCE: usize = 2048;
+
+/// The result of a restore.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Restored {
+    /// The backup.
+    pub backup: Backup,
+    /// The volumes that have fewer replicas than they had, each with the numbers before and now.
+    pub fewer_replicas: Vec<(String, u8, u8)>,
+}
+
+impl Repository {
+    /// Restores a backup, by id or `latest`, into an empty cluster. The chunks that an interrupted restore has sent are
+    /// not sent again.
+    ///
+    /// # Errors
+    /// The cluster is not empty, the caller is not its administrator, or the backup is damaged.
+    pub async fn restore(&self, client: &Client, id: &str, transfer: &Transfer) -> Result<Restored> {
+        let (backup, round) =
+            Lock::reading(&self.store, transfer, async || self.send(client, id, transfer).await).await?;
+
+        let outcome = client.wait_for_import().await?;
+        let volumes = client.volumes().await?;
+        client.call(GroupId::SYSTEM, ImageAsk::Dismiss { round }).await?;
+        outcome.map_err(Error::Invalid)?;
+
+        let before =
+            |id| backup.cluster.volumes.iter().find(|volume| volume.id == id).map_or(0, |volume| volume.replication);
+        let fewer = volumes.into_iter().filter(|volume| !volume.deleting && volume.replication < before(volume.id));
+        let fewer_replicas = fewer.map(|volume| (volume.name, before(volume.id), volume.replication)).collect();
+        Ok(Restored { backup, fewer_replicas })
+    }
+
+    /// A timer may have backed up the empty cluster already, and that backup is not meant by `latest`.
+    async fn resolve_for(&self, client: &Client, wanted: &str) -> Result<String> {
+        if wanted.trim().eq_ignore_ascii_case("latest") {
+            for id in self.ids().await?.into_iter().rev() {
+                if self.find(&id).await?.cluster.site != client.cluster_map().site {
+                    return Ok(id);
+                }
+            }
+        }
+        self.resolve(wanted).await
+    }
+
+    /// Returns once the cluster has all of the backup, and will apply it by itself. Also returns the round.
+    async fn send(&self, client: &Client, id: &str, transfer: &Transfer) -> Result<(Backup, u64)> {
+        let id = self.resolve_for(client, id).await?;
+        let manifest = self.manifest(&id).await?;
+        let backup = manifest.backup(&id)?;
+        let index = Index::load(self).await?;
+        let mut checker = Checker::new(self, &index, false).await?;
+        if let Some(fault) = checker.check(&manifest).await?.into_iter().next() {
+            return Err(fault);
+        }
+
+        let start = ImageAsk::Restore { backup: id, image: backup.cluster.clone() };
+        let ImageReply::Started { import, layout } = client.call(GroupId::SYSTEM, start).await? else {
+            return Err(unexpected().into());
+        };
+        let round = import.round;
+        if import.phase != Phase::Receiving {
+            return Ok((backup, round));
+        }
+
+        transfer.expect(manifest.bytes);
+        let job = Job { repository: self, index: &index, delivery: Delivery::new(client, round, layout), transfer };
+        let touch = async {
+            loop {
+                tokio::time::sleep(TOUCH_INTERVAL).await;
+                // If the restore was given up, the next page fails.
+                let _ = client.call(GroupId::SYSTEM, ImageAsk::Touch { round }).await;
+            }
+        };
+        let sent = tokio::select! {
+            biased;
+            sent = job.run(&backup, &manifest) => sent,
+            never = touch => never,
+        };
+        if let Err(Error::Cluster(weft_client::Error::Refused(_))) = sent {
+            // The groups know only that the round is over. This says why.
+            client.call(GroupId::SYSTEM, ImageAsk::Touch { round }).await?;
+        }
+        sent?;
+
+        client.call(GroupId::SYSTEM, ImageAsk::Commit { round, as_of: backup.time }).await?;
+        Ok((backup, round))
+    }
+}
+
+struct Job<'a> {
+    repository: &'a Repository,
+    index: &'a Index,
+    delivery: Delivery<'a, Client>,
+    transfer: &'a Transfer,
+}
+
+impl Job<'_> {
+    async fn run(&self, backup: &Backup, manifest: &Manifest) -> Result<()> {
+        let parts = backup.cluster.parts();
+        let pages =
+            parts.iter().flat_map(|(_, part)| manifest.pages(part.space()).iter().map(move |page| (part, page)));
+        futures::stream::iter(pages)
+            .map(|(part, page)| self.send_page(part, page))
+            .buffer_unordered(PAGES_AT_ONCE)
+            .try_collect()
+            .await
+    }
+
+    async fn send_page(&self, part: &Part, page: &Page) -> Result<()> {
+        let space = part.space();
+        self.transfer.pace(page.layers.iter().map(|layer| layer.stored_bytes).sum()).await;
+        let records = self.repository.read_page(page).await?;
+
+        for chunks in image::chunks_in(&records).chunks(ASKED_AT_ONCE) {
+            let missing = self.delivery.missing(space, chunks.to_vec()).await?;
+            self.transfer.advance(length(chunks) - length(&missing));
+
+            let store = |batch: Vec<(ChunkId, u32)>| async move {
+                let ids: Vec<ChunkId> = batch.iter().map(|(chunk, _)| *chunk).collect();
+                self.delivery.store(space, self.index.read(self.repository, &ids, self.transfer).await?).await?;
+                self.transfer.advance(length(&batch));
+                Ok::<_, Error>(())
+            };
+            futures::stream::iter(batches(&missing)).map(store).buffer_unordered(STORES).try_collect::<()>().await?;
+        }
+
+        let bytes = size_of(&records);
+        self.delivery.stage(part, page.start.clone(), page.end.clone(), records).await?;
+        self.transfer.advance(bytes);
+        Ok(())
+    }
+}

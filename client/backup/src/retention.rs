@@ -1,0 +1,88 @@
+//! Which backups a prune keeps.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weft_core::ids::SiteId;
+use weft_core::time::Timestamp;
+
+/// A backup is kept if any rule selects it. Each rule counts only the periods that have a backup, in UTC, and counts
+/// those of each cluster apart. Without any rule, all are kept.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Retention {
+    /// The latest backups.
+    pub last: u32,
+    /// The last backup of each of the latest days.
+    pub daily: u32,
+    /// Likewise of weeks, which start on Monday.
+    pub weekly: u32,
+    /// Likewise of months.
+    pub monthly: u32,
+    /// The ids of backups that are removed whatever the rules say.
+    pub remove: Vec<String>,
+}
+
+impl Retention {
+    /// Whether there is a rule.
+    pub fn has_rules(&self) -> bool {
+        [self.last, self.daily, self.weekly, self.monthly] != [0; 4]
+    }
+
+    /// The positions of the backups to keep, which are given oldest first.
+    pub(crate) fn select(&self, backups: &[(SiteId, Timestamp)]) -> BTreeSet<usize> {
+        if !self.has_rules() {
+            return (0..backups.len()).collect();
+        }
+
+        type Period = fn(usize, Timestamp) -> i64;
+        let rules: [(u32, Period); 4] = [
+            (self.last, |at, _| at as i64),
+            (self.daily, |_, time| time.days()),
+            // The first of January 1970 was a Thursday.
+            (self.weekly, |_, time| (time.days() + 3).div_euclid(7)),
+            (self.monthly, |_, time| time.date().0 * 12 + time.date().1),
+        ];
+
+        let mut kept = BTreeSet::new();
+        for (count, period) in rules {
+            let mut seen: BTreeMap<SiteId, BTreeSet<i64>> = BTreeMap::new();
+            for (at, (site, time)) in backups.iter().enumerate().rev() {
+                let periods = seen.entry(*site).or_default();
+                if periods.len() < count as usize && periods.insert(period(at, *time)) {
+                    kept.insert(at);
+                }
+            }
+        }
+        kept
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// 28 December 2026, a Monday.
+    const MONDAY: i64 = 20_815;
+
+    fn kept(retention: &Retention, backups: &[(u32, i64, i64)]) -> Vec<usize> {
+        let at = |(site, day, hour): &(u32, i64, i64)| {
+            (SiteId(*site), Timestamp { secs: (MONDAY + day) * 86_400 + hour * 3600, nanos: 0 })
+        };
+        retention.select(&backups.iter().map(at).collect::<Vec<_>>()).into_iter().collect()
+    }
+
+    #[test]
+    fn each_rule_keeps_the_last_backup_of_its_periods() {
+        let backups = [(1, -40, 0), (1, -8, 0), (1, -2, 0), (1, -1, 23), (1, 0, 0), (1, 2, 1), (1, 2, 2)];
+        assert_eq!(kept(&Retention { daily: 2, ..Retention::default() }, &backups), [4, 6]);
+        assert_eq!(kept(&Retention { weekly: 3, ..Retention::default() }, &backups), [1, 3, 6]);
+        assert_eq!(kept(&Retention { last: 2, monthly: 9, ..Retention::default() }, &backups), [0, 5, 6]);
+        assert_eq!(kept(&Retention::default(), &backups).len(), backups.len());
+    }
+
+    #[test]
+    fn a_new_cluster_does_not_displace_the_backups_of_the_lost_one() {
+        let retention = Retention { daily: 1, ..Retention::default() };
+        assert_eq!(kept(&retention, &[(1, 0, 0), (1, 1, 0), (2, 2, 0), (2, 3, 0)]), [1, 3]);
+    }
+}

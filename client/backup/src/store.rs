@@ -1,0 +1,186 @@
+//! Where a repository is: named objects in a directory or a bucket.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::TryStreamExt;
+use object_store::local::LocalFileSystem;
+use object_store::path::Path;
+use object_store::prefix::PrefixStore;
+use object_store::{ObjectStore, ObjectStoreExt, PutMode, PutPayload};
+
+use crate::cloud;
+use crate::error::{Error, Result};
+
+/// The location of a repository.
+#[derive(Clone)]
+pub struct Store {
+    objects: Arc<dyn ObjectStore>,
+    location: String,
+    dir: Option<PathBuf>,
+}
+
+/// What a listing says of an object.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Listed {
+    pub(crate) bytes: u64,
+    /// By the store's clock, in Unix seconds.
+    pub(crate) modified: i64,
+}
+
+impl Store {
+    /// A directory, or `s3://`, `gs://` or `az://` with a bucket and a prefix. Credentials come from the environment or,
+    /// with `may_ask_metadata`, from the machine's metadata service.
+    ///
+    /// # Errors
+    /// The directory does not exist, or there are no credentials.
+    pub fn open(location: &str, may_ask_metadata: bool) -> Result<Store> {
+        let Some(dir) = Store::directory_of(location) else { return Store::open_bucket(location, may_ask_metadata) };
+        let dir = match std::fs::canonicalize(dir) {
+            Ok(dir) if dir.is_dir() => dir,
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(Error::at(dir)(error)),
+            _ => return Err(Error::NoRepository(location.into())),
+        };
+
+        let files = LocalFileSystem::new_with_prefix(&dir).map_err(|error| Error::Invalid(error.to_string()))?;
+        Ok(Store { objects: Arc::new(files.with_fsync(true)), location: location.into(), dir: Some(dir) })
+    }
+
+    /// As [`Store::open`], but makes the directory.
+    ///
+    /// # Errors
+    /// It cannot be made, or there are no credentials.
+    pub fn create(location: &str, may_ask_metadata: bool) -> Result<Store> {
+        if let Some(dir) = Store::directory_of(location) {
+            std::fs::create_dir_all(dir).map_err(Error::at(dir))?;
+        }
+        Store::open(location, may_ask_metadata)
+    }
+
+    /// The directory that a location names, unless it is a bucket.
+    pub fn directory_of(location: &str) -> Option<&std::path::Path> {
+        // A mistyped URL must not become a local directory.
+        let is_url = location.split_once(':').is_some_and(|(scheme, rest)| {
+            !scheme.contains('/') && (rest.starts_with('/') || ["s3", "gs", "az"].contains(&scheme))
+        });
+        location.strip_prefix("file://").or((!is_url).then_some(location)).map(std::path::Path::new)
+    }
+
+    fn open_bucket(location: &str, may_ask_metadata: bool) -> Result<Store> {
+        let invalid =
+            || Error::Invalid(format!("{location} is not a location such as s3://BUCKET/PREFIX, or a directory"));
+        let (scheme, rest) = location.trim().split_once("://").ok_or_else(invalid)?;
+        let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
+        let prefix = Path::parse(prefix).ok().filter(|_| !bucket.is_empty()).ok_or_else(invalid)?;
+
+        let scheme = scheme.to_ascii_lowercase();
+        let objects = cloud::connect(&scheme, &format!("{scheme}://{bucket}"), may_ask_metadata)?;
+        Ok(Store { objects: Arc::new(PrefixStore::new(objects, prefix)), location: location.into(), dir: None })
+    }
+
+    #[cfg(test)]
+    pub(crate) fn in_memory() -> Store {
+        Store { objects: Arc::new(object_store::memory::InMemory::new()), location: "memory".into(), dir: None }
+    }
+
+    /// As it was given.
+    pub fn location(&self) -> &str {
+        &self.location
+    }
+
+    fn failed(&self, verb: &'static str, name: &str, error: object_store::Error) -> Error {
+        if matches!(error, object_store::Error::NotFound { .. }) && verb == "read" {
+            return Error::Missing(name.into());
+        }
+
+        // The outer messages repeat the URL, and the innermost one may not say what failed.
+        let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
+        let last = causes.last().map(ToString::to_string).unwrap_or_default();
+        let cause = match error.to_string() {
+            _ if self.dir.is_some() => last,
+            outer if outer.contains(&last) => outer,
+            outer => format!("{outer}: {last}"),
+        };
+        Error::Store { verb, object: format!("{}/{name}", self.location.trim_end_matches('/')), cause }
+    }
+
+    pub(crate) async fn get(&self, name: &str) -> Result<Bytes> {
+        let get = async { self.objects.get(&name.into()).await?.bytes().await };
+        get.await.map_err(|error| self.failed("read", name, error))
+    }
+
+    pub(crate) async fn get_ranges(&self, name: &str, ranges: &[Range<u64>]) -> Result<Vec<Bytes>> {
+        self.objects.get_ranges(&name.into(), ranges).await.map_err(|error| self.failed("read", name, error))
+    }
+
+    /// The object appears whole and durable, or not at all.
+    pub(crate) async fn put(&self, name: &str, parts: Vec<Bytes>) -> Result<()> {
+        let put = self.objects.put(&name.into(), PutPayload::from_iter(parts)).await;
+        put.map(drop).map_err(|error| self.failed("write", name, error))
+    }
+
+    /// Returns `false` if the object exists.
+    pub(crate) async fn put_new(&self, name: &str, data: Bytes) -> Result<bool> {
+        match self.objects.put_opts(&name.into(), data.into(), PutMode::Create.into()).await {
+            Ok(_) => Ok(true),
+            Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
+            Err(error) => Err(self.failed("write", name, error)),
+        }
+    }
+
+    pub(crate) async fn delete(&self, name: &str) -> Result<()> {
+        match self.objects.delete(&name.into()).await {
+            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
+            Err(error) => Err(self.failed("delete", name, error)),
+        }
+    }
+
+    /// The objects of a directory whose names could be ours. Other programs leave files such as `.DS_Store`.
+    pub(crate) async fn list(&self, dir: &str) -> Result<BTreeMap<String, Listed>> {
+        let mut found = BTreeMap::new();
+        let mut objects = self.objects.list(Some(&dir.into()));
+        while let Some(object) = objects.try_next().await.map_err(|error| self.failed("list", dir, error))? {
+            let name = object.location.as_ref().strip_prefix(dir).and_then(|rest| rest.strip_prefix('/'));
+            if let Some(name) = name.filter(|name| is_ours(name)) {
+                found.insert(
+                    name.to_string(),
+                    Listed { bytes: object.size, modified: object.last_modified.timestamp() },
+                );
+            }
+        }
+        Ok(found)
+    }
+
+    /// Removes the temporary files of writers that were killed, which no listing shows. Returns their size.
+    pub(crate) fn remove_partial_files(&self, dir: &str) -> u64 {
+        let entries = self.dir.iter().flat_map(|root| std::fs::read_dir(root.join(dir))).flatten().flatten();
+        let is_partial = |name: &str| name.split_once('#').is_some_and(|(name, _)| is_ours(name));
+        let partial = entries.filter(|entry| entry.file_name().to_str().is_some_and(is_partial));
+        partial
+            .filter_map(|entry| entry.metadata().ok().filter(|_| std::fs::remove_file(entry.path()).is_ok()))
+            .map(|file| file.len())
+            .sum()
+    }
+}
+
+fn is_ours(name: &str) -> bool {
+    name.len() >= 24 && name.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mistyped_url_is_no_directory() {
+        for url in ["s3://b/p", "s3:/b", "s3:b", "S3://b", "https://host/b"] {
+            assert_eq!(Store::directory_of(url), None, "{url}");
+        }
+        for (dir, path) in [("repo", "repo"), ("/a/b:c", "/a/b:c"), ("12:30", "12:30"), ("file:///a", "/a")] {
+            assert_eq!(Store::directory_of(dir), Some(path.as_ref()));
+        }
+    }
+}

@@ -1,0 +1,72 @@
+//! The progress and the rate limit of a command.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// Is told how a command gets on.
+pub trait Progress: Send + Sync {
+    /// There are `bytes` more to do.
+    fn expect(&self, bytes: u64);
+    /// So many have been done.
+    fn advance(&self, bytes: u64);
+    /// Something that the user should know, such as why the command waits.
+    fn note(&self, text: &str);
+}
+
+/// How a command moves data. By default it is silent, and has no limit.
+#[derive(Default)]
+pub struct Transfer {
+    progress: Option<Arc<dyn Progress>>,
+    bytes_per_s: Option<u64>,
+    /// When all bytes so far are paid for: a leaky bucket.
+    free_at: Mutex<Option<Instant>>,
+}
+
+impl Transfer {
+    /// Reports to `progress`.
+    #[must_use]
+    pub fn reporting(self, progress: Arc<dyn Progress>) -> Transfer {
+        Transfer { progress: Some(progress), ..self }
+    }
+
+    /// Limits the average rate of what is written to the repository, and of the chunks read from it; 0 is no limit.
+    #[must_use]
+    pub fn limited(self, bytes_per_s: u64) -> Transfer {
+        Transfer { bytes_per_s: Some(bytes_per_s).filter(|rate| *rate > 0), ..self }
+    }
+
+    pub(crate) fn bytes_per_s(&self) -> Option<u64> {
+        self.bytes_per_s
+    }
+
+    pub(crate) fn expect(&self, bytes: u64) {
+        self.progress.iter().for_each(|progress| progress.expect(bytes));
+    }
+
+    pub(crate) fn advance(&self, bytes: u64) {
+        self.progress.iter().for_each(|progress| progress.advance(bytes));
+    }
+
+    pub(crate) fn note(&self, text: &str) {
+        self.progress.iter().for_each(|progress| progress.note(text));
+    }
+
+    /// Waits until the limit allows `bytes` more.
+    pub(crate) async fn pace(&self, bytes: u64) {
+        let Some(rate) = self.bytes_per_s else { return };
+        let until = {
+            let mut free_at = self.free_at.lock();
+            let from = free_at.map_or(Instant::now(), |free_at| free_at.max(Instant::now()));
+            *free_at.insert(from + Duration::from_secs_f64(bytes as f64 / rate as f64))
+        };
+        tokio::time::sleep_until(until).await;
+    }
+}
+
+/// Runs work that takes the processor for a while on another thread.
+pub(crate) async fn compute<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+}

@@ -1,0 +1,476 @@
+//! Bringing a file or a tree back from a snapshot.
+//!
+//! Each file appears complete or not at all, and what exists is kept unless it is to be overwritten, so an interrupted
+//! restore can be repeated. The tree is built in place: a policy may govern its path, and no other.
+
+use std::collections::BTreeMap;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use futures::{StreamExt, TryStreamExt};
+use parking_lot::Mutex;
+use weft_core::governance::{GovernAnswer, VolumeAsk};
+use weft_core::ids::Ino;
+use weft_core::limits::MAX_READDIR;
+use weft_core::name::{Name, XattrName};
+use weft_core::namespace::flags::Flags;
+use weft_core::namespace::inode::{Attr, Dirent, Kind};
+use weft_core::namespace::op::{Op, SetAttr, SetTime, XattrMode};
+use weft_core::namespace::outcome::Outcome;
+use weft_core::namespace::query::Found;
+use weft_core::namespace::snapshot::{DIRECTORY, Snapshot};
+use weft_core::refusal::Refusal;
+
+use super::error::at;
+use super::open::Destination;
+use super::{Error, Fs, Result, path_of};
+use crate::{ResolvedParent, Volume};
+
+/// Files that are restored at the same time.
+const CONCURRENCY: usize = 16;
+
+/// What to restore, and where.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct RestoreOptions {
+    /// The snapshot's name. By default, the latest that has the path.
+    pub from: Option<Name>,
+    /// Another path for it, in the same volume.
+    pub to: Option<PathBuf>,
+    /// Replace the files that exist and differ. Nothing is ever removed.
+    pub overwrite: bool,
+}
+
+/// What [`Fs::restore`] did.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Restored {
+    /// The snapshot's name.
+    pub snapshot: String,
+    /// The files, links and special files that were made.
+    pub files: u64,
+    /// The directories that were made.
+    pub directories: u64,
+    /// The size of those files.
+    pub bytes: u64,
+    /// The paths at which something else exists, and was kept.
+    pub kept: Vec<PathBuf>,
+    /// The directories of releases that were left out: a copy would not be sealed.
+    pub releases: Vec<PathBuf>,
+}
+
+impl Fs {
+    /// Brings a file or a tree back from a snapshot of its volume, with its modes, times, attributes, hard links and
+    /// policies, and for root its owners. The files share the snapshot's chunks.
+    ///
+    /// # Errors
+    /// No snapshot has the path; another file is at it (EEXIST); the copy would lose a policy that the caller cannot
+    /// attach.
+    pub async fn restore(&self, path: impl AsRef<Path>, options: &RestoreOptions) -> Result<Restored> {
+        let path = path.as_ref();
+        let (live, names, shown) = self.split_at_volume(path).await?;
+        let from = shown.or(options.from.clone());
+        let (snapshot, chain) = self.find_in_snapshots(&live.0, &names, from).await.map_err(at(path))?;
+
+        let own_path = names.iter().fold(live.1.clone(), |path, name| path.join(path_of(name.as_bytes())));
+        let target = options.to.clone().unwrap_or(own_path);
+        let restored = Restored { snapshot: snapshot.name.to_string(), ..Restored::default() };
+        let job = Job {
+            fs: self,
+            then: live.0.at(&snapshot),
+            now: live.0,
+            options,
+            links: Mutex::default(),
+            restored: Mutex::new(restored),
+        };
+
+        let mut parents = Vec::new();
+        let top = chain[chain.len() - 1].clone();
+        let entry = match &options.to {
+            Some(to) => Some(self.resolve_parent(to).await.map_err(at(to))?),
+            None => job.make_parents(&names, &chain, &mut parents).await.map_err(at(&target))?,
+        };
+        match entry {
+            Some(entry) if entry.volume.id() != job.now.id() || !entry.volume.is_live() => {
+                let why =
+                    "it is in another volume, which shares neither chunks nor policies: use `weft cp` from .snapshot";
+                return Err(Error::new(target, Refusal::Invalid { why: why.into() }));
+            }
+            Some(entry) => {
+                job.run(Item { source: top, parent: entry.parent, name: entry.name, path: target.clone() }).await?
+            }
+            None => job.fill(Dir { source: top, ino: Ino::ROOT, path: target.clone(), is_new: false }).await?,
+        }
+        for (source, ino) in parents.iter().rev() {
+            job.set_attributes(source, *ino).await.map_err(at(&target))?;
+        }
+
+        let restored = job.restored.into_inner();
+        if restored.kept.contains(&target) {
+            return Err(Error::new(target, Refusal::Exists { ino: Ino(0) }));
+        }
+        Ok(restored)
+    }
+
+    /// The volume that a path is in, with the path of its root, the names below that, and the snapshot if the path
+    /// leads into one. The path need not exist.
+    async fn split_at_volume(&self, path: &Path) -> Result<((Volume, PathBuf), Vec<Name>, Option<Name>)> {
+        let mut here = PathBuf::from("/");
+        let mut root = (self.locate(&here).await?.volume, here.clone());
+        let mut names: Vec<Name> = Vec::new();
+        for component in path
+            .components()
+            .filter(|part| !matches!(part, std::path::Component::RootDir | std::path::Component::CurDir))
+        {
+            here.push(component);
+            names.push(Name::parse(component.as_os_str().as_bytes().to_vec()).map_err(at(path))?);
+            if let Ok(found) = self.resolve(&here, false).await
+                && found.found.ino == Ino::ROOT
+                && found.volume.is_live()
+            {
+                root = (found.volume, here.clone());
+                names.clear();
+            }
+        }
+
+        let is_in_snapshot = names.len() > 1 && names[0].as_bytes() == DIRECTORY;
+        let snapshot = is_in_snapshot.then(|| names.drain(..2).next_back()).flatten();
+        Ok((root, names, snapshot))
+    }
+
+    /// A snapshot that has a path, and the attributes there of the volume's root and of each name.
+    async fn find_in_snapshots(
+        &self,
+        live: &Volume,
+        names: &[Name],
+        from: Option<Name>,
+    ) -> crate::Result<(Snapshot, Vec<Attr>)> {
+        let mut snapshots = match &from {
+            Some(name) => vec![live.snapshot(&self.cred, name.clone()).await?],
+            None => live.snapshots(&self.cred).await?,
+        };
+        snapshots.sort_by_key(|snapshot| std::cmp::Reverse(snapshot.epoch));
+
+        'snapshots: for snapshot in snapshots {
+            let then = live.at(&snapshot);
+            let mut chain = vec![then.getattr(&self.cred, Ino::ROOT).await?];
+            for name in names {
+                match then.lookup(&self.cred, chain[chain.len() - 1].ino, name.clone()).await {
+                    Ok(Found::Inode(attr)) => chain.push(attr),
+                    Ok(Found::Junction(_)) => {
+                        let why = "it was a volume: `weft volume undelete` brings one back";
+                        return Err(Refusal::Invalid { why: why.into() }.into());
+                    }
+                    Err(error) if matches!(error.refusal(), Some(Refusal::NoEntry | Refusal::NotDirectory { .. })) => {
+                        continue 'snapshots;
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+            return Ok((snapshot, chain));
+        }
+
+        let why = match from {
+            Some(name) => format!("snapshot {name} does not have it"),
+            None => format!("no snapshot of volume {} has it", live.info().name),
+        };
+        Err(Refusal::Invalid { why }.into())
+    }
+}
+
+/// An entry of the snapshot, and where it goes.
+struct Item {
+    source: Attr,
+    parent: Ino,
+    name: Name,
+    path: PathBuf,
+}
+
+/// A directory of the snapshot, and the one that it is restored into.
+struct Dir {
+    source: Attr,
+    ino: Ino,
+    path: PathBuf,
+    is_new: bool,
+}
+
+struct Job<'a> {
+    fs: &'a Fs,
+    then: Volume,
+    now: Volume,
+    options: &'a RestoreOptions,
+    /// The copies of files with several names.
+    links: Mutex<BTreeMap<Ino, Ino>>,
+    restored: Mutex<Restored>,
+}
+
+impl Job<'_> {
+    /// Makes the missing directories above the path, and returns its entry; `None` for the volume's root.
+    async fn make_parents(
+        &self,
+        names: &[Name],
+        chain: &[Attr],
+        made: &mut Vec<(Attr, Ino)>,
+    ) -> crate::Result<Option<ResolvedParent>> {
+        let Some((last, above)) = names.split_last() else { return Ok(None) };
+        let mut parent = Ino::ROOT;
+        for (name, source) in above.iter().zip(&chain[1..]) {
+            parent = match self.existing(parent, name).await? {
+                Some(Found::Inode(attr)) if attr.kind == Kind::Directory => attr.ino,
+                Some(_) => return Err(Refusal::NotDirectory { ino: parent }.into()),
+                None if source.flags().has(Flags::LEDGER) => {
+                    let why = "it was part of a release that is gone; restore it to another path";
+                    return Err(Refusal::Invalid { why: why.into() }.into());
+                }
+                None => {
+                    let ino = self.make_directory(source, parent, name).await?;
+                    made.push((source.clone(), ino));
+                    ino
+                }
+            };
+        }
+        Ok(Some(ResolvedParent { volume: self.now.clone(), parent, name: last.clone() }))
+    }
+
+    async fn run(&self, item: Item) -> Result<()> {
+        match self.restore(item).await? {
+            Some(dir) => self.fill(dir).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Restores all that is below a directory. Each gets its attributes last, since they may forbid changes.
+    async fn fill(&self, top: Dir) -> Result<()> {
+        let mut left = vec![top];
+        let mut made = Vec::new();
+        while let Some(dir) = left.pop() {
+            let mut after = None;
+            loop {
+                let page = self.then.readdir(&self.fs.cred, dir.source.ino, after, MAX_READDIR, true).await;
+                let page = page.map_err(at(&dir.path))?;
+                after = page.entries.last().map(|last| last.name.clone());
+
+                let inodes = page.entries.into_iter().filter(|entry| matches!(entry.dirent, Dirent::Inode { .. }));
+                let items = inodes.filter_map(|entry| {
+                    let path = dir.path.join(path_of(entry.name.as_bytes()));
+                    Some(Item { source: entry.attr?, parent: dir.ino, name: entry.name, path })
+                });
+                let (linked, single): (Vec<Item>, Vec<Item>) = items.partition(|item| is_linked(&item.source));
+                for (items, concurrency) in [(single, CONCURRENCY), (linked, 1)] {
+                    let restored =
+                        futures::stream::iter(items).map(|item| self.restore(item)).buffer_unordered(concurrency);
+                    left.extend(restored.try_collect::<Vec<_>>().await?.into_iter().flatten());
+                }
+                if page.end || after.is_none() {
+                    break;
+                }
+            }
+            if dir.is_new {
+                made.push(dir);
+            }
+        }
+
+        for dir in made.iter().rev() {
+            self.set_attributes(&dir.source, dir.ino).await.map_err(at(&dir.path))?;
+        }
+        Ok(())
+    }
+
+    /// Restores one entry. Returns a directory that has yet to be filled.
+    async fn restore(&self, item: Item) -> Result<Option<Dir>> {
+        let path = item.path.clone();
+        self.restore_entry(item).await.map_err(at(&path))
+    }
+
+    async fn restore_entry(&self, item: Item) -> crate::Result<Option<Dir>> {
+        let Item { source, parent, name, path } = item;
+        let existing = self.existing(parent, &name).await?;
+        if source.flags().has(Flags::LEDGER) && self.options.to.is_none() {
+            if existing.is_none() {
+                self.restored.lock().releases.push(path);
+            }
+            return Ok(None);
+        }
+
+        let is_dir = source.kind == Kind::Directory;
+        match &existing {
+            Some(Found::Inode(attr)) if is_dir && attr.kind == Kind::Directory => {
+                self.keep_policies(&source, attr.ino).await?;
+                return Ok(Some(Dir { source, ino: attr.ino, path, is_new: false }));
+            }
+            None if is_dir => {
+                let ino = self.make_directory(&source, parent, &name).await?;
+                return Ok(Some(Dir { source, ino, path, is_new: true }));
+            }
+            Some(Found::Inode(attr)) if is_same(&source, attr) => {
+                if is_linked(&source) {
+                    self.links.lock().entry(source.ino).or_insert(attr.ino);
+                }
+                return Ok(None);
+            }
+            Some(Found::Inode(attr)) if self.options.overwrite && !is_dir && attr.kind != Kind::Directory => {}
+            Some(_) => {
+                self.restored.lock().kept.push(path);
+                return Ok(None);
+            }
+            None => {}
+        }
+
+        let entry = ResolvedParent { volume: self.now.clone(), parent, name };
+        self.make_file(&source, entry, existing.is_some()).await?;
+        let mut restored = self.restored.lock();
+        restored.files += 1;
+        restored.bytes += source.size;
+        Ok(None)
+    }
+
+    async fn existing(&self, parent: Ino, name: &Name) -> crate::Result<Option<Found>> {
+        match self.now.lookup(&self.fs.cred, parent, name.clone()).await {
+            Err(error) if error.refusal() == Some(&Refusal::NoEntry) => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
+    async fn make_directory(&self, source: &Attr, parent: Ino, name: &Name) -> crate::Result<Ino> {
+        let cred = weft_core::entry::Cred { umask: 0, ..self.fs.cred.clone() };
+        let made = self.now.mkdir(&cred, parent, name.clone(), source.mode | 0o700).await?;
+        if let Err(error) = self.keep_policies(source, made.ino).await {
+            self.now.rmdir(&cred, parent, name.clone()).await?;
+            return Err(error);
+        }
+
+        // Now too, or an interrupted restore would leave them behind: a repeated one keeps the directory as it is.
+        self.set_attributes(&Attr { mode: source.mode | 0o700, ..source.clone() }, made.ino).await?;
+        self.restored.lock().directories += 1;
+        Ok(made.ino)
+    }
+
+    /// Attaches the policies that govern a directory of the snapshot, unless they govern its copy already.
+    async fn keep_policies(&self, source: &Attr, copy: Ino) -> crate::Result<()> {
+        for policy in self.lost_policies(source.ino, copy).await? {
+            if let Err(error) = self.now.set_policy(copy, &policy, true).await {
+                let why = format!("it would leave policy {policy}, which cannot be attached there: {error}");
+                return Err(Refusal::Invalid { why }.into());
+            }
+        }
+        Ok(())
+    }
+
+    async fn lost_policies(&self, source: Ino, copy: Ino) -> crate::Result<Vec<String>> {
+        if !self.fs.client.is_authenticated() {
+            return Ok(Vec::new());
+        }
+
+        let cred = &self.fs.cred;
+        let ask = VolumeAsk::InspectAt { epoch: self.then.epoch(), inos: vec![source] };
+        let GovernAnswer::Inspections(then) = self.now.ask(cred, ask).await? else {
+            return Err(crate::governance::unexpected());
+        };
+        let mut lost: Vec<String> = then.into_iter().flatten().flat_map(|found| found.policies).collect();
+        if !lost.is_empty() {
+            let now = self.now.inspect(cred, vec![copy]).await?;
+            lost.retain(|policy| now.iter().flatten().all(|found| !found.policies.contains(policy)));
+        }
+        Ok(lost)
+    }
+
+    async fn make_file(&self, source: &Attr, entry: ResolvedParent, replace: bool) -> crate::Result<()> {
+        let cred = &self.fs.cred;
+        let ResolvedParent { parent, name, .. } = entry.clone();
+        let destination = Destination { fs: self.fs.clone(), entry, replace };
+
+        let first_name = self.links.lock().get(&source.ino).copied();
+        if let Some(ino) = first_name {
+            match destination.clone().publish(ino).await {
+                // Under a policy, all names of a file are in one directory.
+                Err(error) if error.refusal() == Some(&Refusal::CrossVolume) => {}
+                linked => return linked,
+            }
+        }
+
+        if source.kind != Kind::File {
+            if replace {
+                self.now.unlink(cred, parent, name.clone()).await?;
+            }
+            let made = match source.kind {
+                Kind::Symlink => {
+                    self.now.symlink(cred, parent, name, self.then.readlink(cred, source.ino).await?).await?
+                }
+                kind => self.now.mknod(cred, parent, name, kind, source.mode, source.rdev).await?,
+            };
+            return self.set_attributes(source, made.ino).await;
+        }
+
+        // The servers check the right to read when a file is opened.
+        self.then.open(cred, source.ino, true, false).await?.close().await?;
+        let (file, made) = self.now.create_tmpfile(cred, parent, 0o600).await?;
+        self.share_chunks(source, made.ino, parent).await?;
+        self.set_attributes(source, made.ino).await?;
+        destination.publish(made.ino).await?;
+        if is_linked(source) {
+            self.links.lock().insert(source.ino, made.ino);
+        }
+        file.close().await
+    }
+
+    async fn share_chunks(&self, source: &Attr, target: Ino, parent: Ino) -> crate::Result<()> {
+        let mut offset = 0;
+        while offset < source.size {
+            let len = source.size - offset;
+            let op = Op::CopyFromSnapshot { epoch: self.then.epoch(), source: source.ino, offset, target, len };
+            match self.now.apply(&self.fs.cred, op).await {
+                Ok(Outcome::Copied { len: 1.., attr }) if attr.size > offset => offset = attr.size,
+                Ok(_) => return Err(crate::Error::unexpected("a copy from a snapshot")),
+                Err(error) if error.refusal() == Some(&Refusal::CrossVolume) => {
+                    let lost = self.lost_policies(source.ino, parent).await?.join(", ");
+                    let why = format!("it would leave policy {lost}: restore it into a directory under that policy");
+                    return Err(Refusal::Invalid { why }.into());
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    async fn set_attributes(&self, source: &Attr, ino: Ino) -> crate::Result<()> {
+        let cred = &self.fs.cred;
+        let is_root = cred.uid == 0;
+        let owner = SetAttr {
+            uid: Some(source.uid).filter(|_| is_root),
+            gid: Some(source.gid).filter(|gid| is_root || *gid == cred.gid || cred.gids.contains(gid)),
+            ..SetAttr::default()
+        };
+        // First, because a new owner clears set-id bits and capabilities.
+        self.now.setattr(cred, ino, owner).await?;
+
+        if source.xattr_list > 0 || source.acl.is_some() || source.default_acl.is_some() {
+            for name in self.then.list_xattr(cred, source.ino).await? {
+                if is_root || name.starts_with(b"user.") || name.starts_with(b"system.") {
+                    let name = XattrName::parse(name)?;
+                    let value = self.then.get_xattr(cred, source.ino, name.clone()).await?;
+                    self.now.set_xattr(cred, ino, name, value, XattrMode::Set).await?;
+                }
+            }
+        }
+
+        let keeps_set_id = is_root || source.uid == cred.uid || source.kind == Kind::Directory;
+        let rest = SetAttr {
+            mode: Some(source.mode & if keeps_set_id { 0o7777 } else { 0o1777 })
+                .filter(|_| source.kind != Kind::Symlink),
+            atime: Some(SetTime::To(source.atime)),
+            mtime: Some(SetTime::To(source.mtime)),
+            ..SetAttr::default()
+        };
+        self.now.setattr(cred, ino, rest).await.map(drop)
+    }
+}
+
+fn is_linked(source: &Attr) -> bool {
+    source.kind == Kind::File && source.nlink > 1
+}
+
+/// Whether a file is unchanged since the snapshot, or has been restored from it.
+fn is_same(source: &Attr, now: &Attr) -> bool {
+    let is_rewritten = source.ino == now.ino && source.version != now.version;
+    (source.kind, source.size, source.mtime) == (now.kind, now.size, now.mtime) && !is_rewritten
+}

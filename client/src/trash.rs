@@ -1,0 +1,130 @@
+//! Deleted volumes that the cluster keeps for a while, and bringing them back.
+
+use std::time::Duration;
+
+use weft_core::entry::Cred;
+use weft_core::ids::VolumeId;
+use weft_core::namespace::inode::SlotRef;
+use weft_core::namespace::query::Found;
+use weft_core::refusal::Refusal;
+use weft_core::site;
+use weft_proto::pb::{self, trash_request::Ask};
+
+use crate::client::Client;
+use crate::error::Result;
+use crate::releases::HeldReleases;
+use crate::servers::Deletion;
+use crate::volume::Volume;
+
+/// The deleted volumes that a cluster keeps.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Trash {
+    /// How long a volume is kept that is deleted now.
+    pub retention: Duration,
+    /// Those that the caller administers, in the order of their deletion.
+    pub volumes: Vec<DeletedVolume>,
+}
+
+/// A deleted volume that can be brought back.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DeletedVolume {
+    /// The volume, with the name that it had.
+    pub volume: site::Volume,
+    /// When it is removed, in Unix seconds.
+    pub until: i64,
+    /// Whether it was attached at `/NAME`.
+    pub had_junction: bool,
+}
+
+/// All of these need an administrator.
+impl Client {
+    /// As [`Client::delete_volume_with`], but the cluster keeps the volume for its retention period.
+    pub async fn trash_volume(&self, name: &str, held: HeldReleases) -> Result<()> {
+        self.remove_volume(name, held, true).await
+    }
+
+    /// The deleted volumes that are kept.
+    pub async fn trash(&self) -> Result<Trash> {
+        self.ask_trash(None).await
+    }
+
+    /// Sets how long deleted volumes are kept, in whole seconds. Those that are deleted already keep their time.
+    pub async fn set_retention(&self, retention: Duration) -> Result<Trash> {
+        self.ask_trash(Some(Ask::SetRetentionS(u32::try_from(retention.as_secs()).unwrap_or(u32::MAX)))).await
+    }
+
+    /// Removes a kept volume now.
+    pub async fn purge_volume(&self, deleted: &DeletedVolume) -> Result<()> {
+        let id = deleted.volume.id;
+        let how = Deletion { held: HeldReleases::Discard, retain: false, had_junction: false };
+        let shared = &self.shared;
+        shared.at_any_node(|addr, call| async move { shared.servers.delete_volume(&addr, call, id, how).await }).await
+    }
+
+    /// Brings a kept volume back under `name`, and attaches it at `at`. Junctions to it that were left work again.
+    ///
+    /// # Errors
+    /// The name or the path is in use, or the volume's quota does not fit into its tenant's any more.
+    pub async fn undelete_volume(&self, deleted: &DeletedVolume, name: &str, at: Option<&[u8]>) -> Result<Volume> {
+        let site::Volume { id, space, slot, .. } = deleted.volume;
+        let slot = SlotRef { space, slot };
+        if self.volumes().await?.iter().any(|other| other.name == name && !other.deleting && other.id != id) {
+            return Err(Refusal::VolumeExists { name: name.into() }.into());
+        }
+
+        // The junction goes first, so that an interrupted call can be repeated.
+        let root = Cred::root();
+        let place = match at {
+            Some(path) => Some(self.resolve_parent(&root, path).await?),
+            None => None,
+        };
+        if let Some(place) = &place
+            && place.volume.lookup(&root, place.parent, place.name.clone()).await != Ok(Found::Junction(slot))
+        {
+            place.volume.create_junction(&root, place.parent, place.name.clone(), slot).await?;
+        }
+
+        let undeleted = self.ask_trash(Some(Ask::Undelete(pb::Undelete { volume: id.0, name: name.into() }))).await;
+        if let Some(place) = place.filter(|_| undeleted.as_ref().is_err_and(|error| error.refusal().is_some())) {
+            place.volume.remove_junction(&root, place.parent, place.name).await?;
+        }
+        undeleted?;
+
+        self.wait_for_same_map().await?;
+        let volume = self.volume_by_id(id).await?;
+        self.free_from_deleted_origin(&volume).await?;
+        Ok(volume)
+    }
+
+    /// A deleted origin could otherwise never be removed.
+    async fn free_from_deleted_origin(&self, volume: &Volume) -> Result<()> {
+        let map = self.cluster_map();
+        let is_deleted = |id: VolumeId| map.volume(id).is_some_and(|origin| origin.deleting);
+        match volume.info().origin.filter(|origin| is_deleted(origin.volume)) {
+            None => Ok(()),
+            Some(_) => match volume.flatten_clone(&Cred::root()).await {
+                Err(error) if matches!(error.refusal(), Some(Refusal::Invalid { .. })) => Ok(()),
+                flattened => flattened,
+            },
+        }
+    }
+
+    async fn ask_trash(&self, ask: Option<Ask>) -> Result<Trash> {
+        let shared = &self.shared;
+        let send = |addr: String, call| {
+            let ask = ask.clone();
+            async move { shared.servers.trash(&addr, call, ask).await }
+        };
+        let mut reply = shared.at_any_node(send).await?;
+        reply.deleted.sort_by_key(|deleted| deleted.since_ms);
+
+        let map = self.refresh_map().await?;
+        let volumes = reply.deleted.iter().filter_map(|deleted| {
+            let volume = map.volume(VolumeId(deleted.volume))?.clone();
+            Some(DeletedVolume { volume, until: deleted.until, had_junction: deleted.had_junction })
+        });
+        Ok(Trash { retention: Duration::from_secs(reply.retention_s.into()), volumes: volumes.collect() })
+    }
+}

@@ -1,0 +1,201 @@
+//! The requests that start and end an import, on the leader of the system group.
+
+use weft_core::ids::{GroupId, SiteId};
+use weft_core::image::import::{self, Import, Phase, Supplier};
+use weft_core::image::intake::{self, ImageStep};
+use weft_core::image::{Description, ImageAsk, ImageReply, Layout};
+use weft_core::refusal::Refusal;
+use weft_core::time::Timestamp;
+use weft_proto::image::{ImageCalls, unexpected};
+
+use super::{Images, Sender, step};
+use crate::meta::Group;
+use crate::site::lead::Act;
+
+/// The longest id of a backup.
+const MAX_ID: u64 = 128;
+
+impl Images {
+    pub(super) async fn control(&self, sender: Sender, system: &Group, ask: ImageAsk) -> Result<ImageReply, Refusal> {
+        let now = system.now();
+        let note = async |event, what| self.copier.site.leader.note(system, sender.user, Act::new(event, what)).await;
+        match ask {
+            ImageAsk::Status => {}
+            ImageAsk::NoteBackup { backup, began } => {
+                Refusal::check_size("the backup's id", backup.len() as u64, MAX_ID)?;
+                step(system, ImageStep::NoteBackup { began }).await?;
+                note("backup created", format!("backup {backup}")).await;
+                return Ok(ImageReply::Done);
+            }
+            ImageAsk::AllowStandby { site, on } => {
+                let name = self.site_name(site)?;
+                if system.read(import::standbys).await?.contains(&site) != on {
+                    step(system, ImageStep::AllowStandby { site, on }).await?;
+                    note(if on { "standby allowed" } else { "standby disallowed" }, format!("site {name}")).await;
+                }
+                return Ok(ImageReply::Done);
+            }
+            ImageAsk::Restore { backup, image } => {
+                Refusal::check_size("the backup's id", backup.len() as u64, MAX_ID)?;
+                return self.restore(sender, system, backup, &image).await;
+            }
+            ImageAsk::Touch { round } => {
+                change(system, |known| known.require_receiving(round).map(|()| wanted_at(known, now))).await?;
+            }
+            ImageAsk::Commit { round, as_of } => drop(change(system, |known| known.commit(round, as_of)).await?),
+            ImageAsk::Dismiss { round } => {
+                update(system, |known| Ok(known.filter(|known| known.round != round || known.is_active()))).await?;
+            }
+            ImageAsk::Standby { site } => {
+                let name = self.site_name(site)?;
+                let (_, is_new) = self.start(system, Supplier::Site(site)).await?;
+                if is_new {
+                    note("standby started", format!("of site {name}")).await;
+                }
+            }
+            ImageAsk::Cancel => drop(change(system, |known| known.cancel("it was cancelled")).await?),
+            ImageAsk::FailOver { site } => {
+                let was_ending = system.read(import::state).await?.is_some_and(|known| known.ends);
+                change(system, |known| known.fail_over(site)).await?;
+                if !was_ending {
+                    note("site failed over", format!("from site {}", self.site_name(site).unwrap_or(site.to_string())))
+                        .await;
+                }
+            }
+            _ => return Err(unexpected()),
+        }
+
+        system
+            .read(|view| {
+                Ok(ImageReply::Status { import: import::state(view)?, standbys: import::standbys(view)?, now })
+            })
+            .await
+    }
+
+    fn site_name(&self, site: SiteId) -> Result<String, Refusal> {
+        let map = self.copier.map.get();
+        let peer = map.peers.iter().find(|peer| peer.site == site);
+        peer.map(|peer| peer.name.clone()).ok_or_else(|| Refusal::Invalid { why: "that site is not trusted".into() })
+    }
+
+    async fn restore(
+        &self,
+        sender: Sender,
+        system: &Group,
+        backup: String,
+        image: &Description,
+    ) -> Result<ImageReply, Refusal> {
+        let what = format!("backup {backup} of cluster {}", image.name);
+        let known = system.read(import::state).await?;
+        if known.is_none_or(|known| known.current.is_none() && known.phase == Phase::Receiving) {
+            // An image that does not fit must not displace a restore that is under way.
+            self.check_empty().await?;
+            self.plan(system, image, &[]).await?;
+        }
+
+        let (import, is_new) = self.start(system, Supplier::Backup(backup)).await?;
+        if !is_new {
+            return Ok(ImageReply::Started { import, layout: Layout::default() });
+        }
+
+        let layout = self.begin(system, import.round, image).await?;
+        self.copier.site.leader.note(system, sender.user, Act::new("restore started", what)).await;
+        Ok(ImageReply::Started { import, layout })
+    }
+
+    /// Starts an import, unless the same one is too far along. Returns it, and whether it is new.
+    async fn start(&self, system: &Group, supplier: Supplier) -> Result<(Import, bool), Refusal> {
+        let now = system.now();
+        let known = system.read(import::state).await?;
+        let round = next_round(system, known.as_ref())?;
+
+        let import = Import::start(known.clone(), supplier, round, now)?;
+        let is_new = import.round == round;
+        if is_new {
+            self.check_empty().await?;
+        }
+        match step(system, ImageStep::SetImport { expected: known.map(Box::new), new: Some(Box::new(import.clone())) })
+            .await
+        {
+            Err(Refusal::Changed) => Err(Refusal::Busy { retry_after_ms: 0 }),
+            swapped => swapped.map(|_| (import, is_new)),
+        }
+    }
+
+    async fn check_empty(&self) -> Result<(), Refusal> {
+        for group in self.all_groups() {
+            self.call(group, ImageAsk::CheckEmpty).await?;
+        }
+        Ok(())
+    }
+
+    /// The system group is first.
+    pub(super) fn all_groups(&self) -> Vec<GroupId> {
+        self.copier.map.get().groups.iter().map(|group| group.id).collect()
+    }
+
+    async fn plan(
+        &self,
+        system: &Group,
+        image: &Description,
+        pending: &[(weft_core::ids::SpaceId, GroupId)],
+    ) -> Result<Layout, Refusal> {
+        let here = system.read(Description::read).await?;
+        crate::site::refresh(system, &self.copier.map)?;
+        Layout::plan(image, &here, &self.copier.map.get(), pending)
+    }
+
+    /// Fixes where the spaces of an image go, and has all groups begin a round.
+    pub(crate) async fn begin(&self, system: &Group, round: u64, image: &Description) -> Result<Layout, Refusal> {
+        let pending = system.read(import::state).await?.map(|known| known.groups).unwrap_or_default();
+        let layout = self.plan(system, image, &pending).await?;
+        let map = self.copier.map.get();
+        change(system, |mut known| {
+            known.require_receiving(round)?;
+            known.groups = layout.pending(&map, &pending);
+            Ok(known)
+        })
+        .await?;
+
+        for group in self.all_groups() {
+            self.finish(group, &ImageStep::Begin { round, site: map.site }).await?;
+        }
+        Ok(layout)
+    }
+}
+
+fn wanted_at(mut import: Import, now: Timestamp) -> Import {
+    import.wanted = now;
+    import
+}
+
+/// A round above all that any group has seen.
+pub(crate) fn next_round(system: &Group, known: Option<&Import>) -> Result<u64, Refusal> {
+    let (begun, _) = system.read_local(intake::progress)?;
+    Ok(begun.max(known.map_or(0, |known| known.round)) + 1)
+}
+
+/// Changes the cluster's import, and returns the result.
+pub(crate) async fn change(system: &Group, how: impl Fn(Import) -> Result<Import, Refusal>) -> Result<Import, Refusal> {
+    let none = || Refusal::Invalid { why: "the cluster is not a standby, and is not being restored".into() };
+    update(system, |known| how(known.ok_or_else(none)?).map(Some)).await?.ok_or_else(none)
+}
+
+async fn update(
+    system: &Group,
+    how: impl Fn(Option<Import>) -> Result<Option<Import>, Refusal>,
+) -> Result<Option<Import>, Refusal> {
+    loop {
+        let expected = system.read(import::state).await?;
+        let new = how(expected.clone())?;
+        if new == expected {
+            return Ok(new);
+        }
+        match step(system, ImageStep::SetImport { expected: expected.map(Box::new), new: new.clone().map(Box::new) })
+            .await
+        {
+            Err(Refusal::Changed) => {}
+            swapped => return swapped.map(|_| new),
+        }
+    }
+}

@@ -1,0 +1,155 @@
+//! Takes the cluster's import through its phases. The leader of the system group does it, and the next one resumes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use tokio::sync::watch;
+use weft_core::ids::GroupId;
+use weft_core::image::import::{self, Import, Phase, RESUMABLE_S, Supplier};
+use weft_core::image::intake::{self, ImageStep};
+use weft_core::refusal::Refusal;
+
+use super::Images;
+use super::control::change;
+use crate::meta::Group;
+use crate::mirror::Mirrors;
+use crate::mirror::standby::Standby;
+use crate::shutdown::stopped;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A node that has no import polls less often.
+const IDLE_INTERVAL: Duration = Duration::from_millis(500);
+const ERROR_DELAY: Duration = Duration::from_secs(1);
+
+/// Runs until the node stops.
+pub(crate) async fn run(mirrors: Arc<Mirrors>, mut stop: watch::Receiver<bool>) {
+    let images = &mirrors.images;
+    let work = async {
+        let mut standby = Standby::default();
+        loop {
+            images.views.expire(|id| images.groups.group(id).is_some());
+            let system = images.copier.site.route.led();
+            let import =
+                system.as_ref().and_then(|system| system.read_local(import::state).ok()?).filter(Import::is_active);
+            let Some((system, import)) = system.zip(import) else {
+                standby = Standby::default();
+                tokio::time::sleep(IDLE_INTERVAL).await;
+                continue;
+            };
+
+            let turn = async {
+                match (import.phase, &import.supplier) {
+                    (Phase::Receiving, Supplier::Site(site)) => {
+                        Box::pin(standby.turn(&mirrors, &system, *site, &import)).await
+                    }
+                    _ => Box::pin(images.advance(&system, &import)).await,
+                }
+            };
+            let result = tokio::select! {
+                biased;
+                result = turn => result,
+                () = until_abandoned(&system, &import) => Ok(()),
+            };
+            if let Err(refusal) = result {
+                tracing::info!(%refusal, phase = ?import.phase, "the import failed; will retry");
+                tokio::time::sleep(ERROR_DELAY).await;
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        () = stopped(&mut stop) => {}
+        () = work => {}
+    }
+}
+
+/// Returns when this node stops leading, or a client ends the import while it receives.
+async fn until_abandoned(system: &Group, import: &Import) {
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let is_ended = |now: Import| {
+            now.supplier != import.supplier || now.phase == Phase::Ending && import.phase == Phase::Receiving
+        };
+        if !system.leading() || system.read_local(import::state).is_ok_and(|now| now.is_none_or(is_ended)) {
+            return;
+        }
+    }
+}
+
+impl Images {
+    /// Does the work of one phase.
+    async fn advance(&self, system: &Group, import: &Import) -> Result<(), Refusal> {
+        let round = import.round;
+        let next = async |how: &(dyn Fn(Import) -> Result<Import, Refusal> + Sync)| {
+            let is_current = |known: &Import| known.round == round && known.phase == import.phase;
+            change(system, |known| if is_current(&known) { how(known) } else { Ok(known) }).await.map(drop)
+        };
+
+        match import.phase {
+            Phase::Receiving => match self.reason_to_give_up(system, import)? {
+                Some(why) => next(&|known| known.cancel(&why)).await,
+                None => {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                    Ok(())
+                }
+            },
+            Phase::Freezing => match self.freeze(round).await {
+                Err(Refusal::Invalid { why }) if import.current.is_none() => next(&|known| known.cancel(&why)).await,
+                Err(refusal) => Err(refusal),
+                Ok(()) => next(&|known| Ok(in_phase(known, Phase::Applying))).await,
+            },
+            Phase::Applying => {
+                self.system_last(system, &ImageStep::Apply { round }).await?;
+                next(&|known| Ok(known.applied())).await
+            }
+            Phase::Ending => {
+                // The image has only the time of the backup before it.
+                if let Some(began) = import.current.filter(|_| !import.is_standby()) {
+                    self.finish(GroupId::SYSTEM, &ImageStep::NoteBackup { began }).await?;
+                }
+                let site = self.copier.map.get().site;
+                self.system_last(system, &ImageStep::End { round, site, random: self.copier.rng.roll() }).await?;
+                next(&|known| Ok(in_phase(known, Phase::Done))).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// An interrupted restore keeps chunks that nothing counts.
+    fn reason_to_give_up(&self, system: &Group, import: &Import) -> Result<Option<String>, Refusal> {
+        if system.now().secs > import.wanted.secs + RESUMABLE_S {
+            return Ok(Some("the restore was interrupted for more than a day".into()));
+        }
+        Ok(system
+            .read_local(|view| intake::check_empty(view, GroupId::SYSTEM))?
+            .err()
+            .map(|refusal| refusal.to_string()))
+    }
+
+    /// The system group is first, so that no volume is created meanwhile. A group that was added during the round has
+    /// not begun it.
+    async fn freeze(&self, round: u64) -> Result<(), Refusal> {
+        let site = self.copier.map.get().site;
+        for group in self.all_groups() {
+            self.finish(group, &ImageStep::Begin { round, site }).await?;
+            self.finish(group, &ImageStep::Freeze { round }).await?;
+        }
+        Ok(())
+    }
+
+    /// Has all groups finish a step. The map then shows no volume before its records exist.
+    async fn system_last(&self, system: &Group, step: &ImageStep) -> Result<(), Refusal> {
+        let others = self.all_groups().into_iter().filter(|group| *group != GroupId::SYSTEM);
+        try_join_all(others.map(|group| self.finish(group, step))).await?;
+        self.finish(GroupId::SYSTEM, step).await?;
+
+        crate::site::refresh(system, &self.copier.map)?;
+        crate::governance::leader::distribute(&self.copier.site.leader, system).await
+    }
+}
+
+fn in_phase(mut import: Import, phase: Phase) -> Import {
+    import.phase = phase;
+    import
+}

@@ -1,0 +1,174 @@
+//! Backups and standbys, on a metadata node. `weft_core::image` decides; this module does the I/O.
+//!
+//! - `export`: serves this cluster's image. `receive`: stages another cluster's.
+//! - `control`: the requests that start and end an import. `driver`: takes it through its phases.
+//! - `crate::mirror::standby` fetches a standby's images from its source.
+
+pub(crate) mod control;
+pub(crate) mod driver;
+mod export;
+mod receive;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tonic::{Request, Response, Status};
+use weft_core::entry::Command;
+use weft_core::ids::{GroupId, NodeId, PrincipalId};
+use weft_core::image::intake::{self, ImageStep};
+use weft_core::image::{ImageAsk, ImageReply};
+use weft_core::level::FeatureLevel;
+use weft_core::namespace::outcome::Outcome;
+use weft_core::namespace::step::Step;
+use weft_core::refusal::Refusal;
+use weft_proto::convert::{Envelope, parse_envelope};
+use weft_proto::image::{self, ImageCalls};
+use weft_proto::link::MESSAGE_LIMIT;
+use weft_proto::pb::image_server::{self, ImageServer};
+use weft_proto::{pb, status};
+
+use self::export::Views;
+use crate::meta::copier::Copier;
+use crate::meta::{Group, Groups};
+use crate::trust::auth;
+
+/// How long a node looks for a group's leader, and waits for its reply.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(15);
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How long one request repeats a step.
+const STEP_SLICE: Duration = Duration::from_secs(2);
+
+/// Serves requests about images, and sends them to other nodes. Clones share their state.
+#[derive(Clone)]
+pub(crate) struct Images {
+    groups: Arc<Groups>,
+    copier: Copier,
+    views: Arc<Views>,
+}
+
+/// The sender of a request.
+#[derive(Clone, Copy, Default)]
+struct Sender {
+    /// 0 for a node, and in a plaintext cluster.
+    user: PrincipalId,
+}
+
+impl Images {
+    pub(crate) fn new(groups: Arc<Groups>, copier: Copier) -> Images {
+        Images { groups, copier, views: Arc::default() }
+    }
+
+    /// The gRPC service.
+    pub(crate) fn server(self) -> ImageServer<Images> {
+        ImageServer::new(self).max_decoding_message_size(MESSAGE_LIMIT).max_encoding_message_size(MESSAGE_LIMIT)
+    }
+
+    async fn answer(&self, sender: Sender, id: GroupId, ask: ImageAsk) -> Result<ImageReply, Refusal> {
+        let group = self.groups.group(id).ok_or_else(|| Refusal::NotServed { what: format!("group {id}") })?;
+        group.cluster_level().require(FeatureLevel::BACKUP)?;
+        let is_reading = matches!(ask, ImageAsk::Read { .. } | ImageAsk::Summarise { .. });
+        if !is_reading && !group.leading() {
+            return Err(Refusal::NotLeader { group: id, leader: group.leader() });
+        }
+
+        match ask {
+            ask if ask.is_export() => self.export(sender, &group, ask).await,
+            ImageAsk::CheckEmpty | ImageAsk::Step(_) if sender.user != PrincipalId(0) => {
+                Err(Refusal::NotTrusted { why: "only nodes take the steps of an import".into() })
+            }
+            ImageAsk::CheckEmpty => group.read(|view| intake::check_empty(view, id)).await?.map(|()| ImageReply::Done),
+            ImageAsk::Step(step) => self.repeat(&group, step).await,
+            ImageAsk::Compare { .. } | ImageAsk::Missing { .. } | ImageAsk::Store { .. } | ImageAsk::Stage { .. } => {
+                self.receive(&group, ask).await
+            }
+            ask if id == GroupId::SYSTEM => Box::pin(self.control(sender, &group, ask)).await,
+            _ => Err(Refusal::Invalid { why: "that request is for the system group".into() }),
+        }
+    }
+
+    async fn repeat(&self, group: &Group, image_step: ImageStep) -> Result<ImageReply, Refusal> {
+        let until = Instant::now() + STEP_SLICE;
+        let mut more = step(group, image_step.clone()).await?;
+        while more && Instant::now() < until {
+            more = step(group, image_step.clone()).await?;
+        }
+        Ok(ImageReply::Stepped { more })
+    }
+
+    /// Has a group take a step until it is finished.
+    async fn finish(&self, group: GroupId, step: &ImageStep) -> Result<(), Refusal> {
+        while self.call(group, ImageAsk::Step(step.clone())).await? == (ImageReply::Stepped { more: true }) {}
+        Ok(())
+    }
+
+    /// The nodes that may answer for a group, the likeliest first.
+    fn candidates(&self, id: GroupId) -> Vec<NodeId> {
+        let leader = self.groups.group(id).and_then(|group| group.leader());
+        let map = self.copier.map.get();
+        let replicas = map.group(id).into_iter().flat_map(|group| &group.replicas).map(|replica| replica.node);
+        leader.into_iter().chain(replicas.filter(|node| Some(*node) != leader)).collect()
+    }
+
+    async fn call_node(&self, node: NodeId, group: GroupId, ask: &ImageAsk) -> Result<ImageReply, Refusal> {
+        if node == self.copier.site.node_state.identity.node {
+            return self.answer(Sender::default(), group, ask.clone()).await;
+        }
+
+        let sent = image::send(self.copier.peers.node(node)?, Envelope::default(), group, ask.encode());
+        let late = || Refusal::Unknown { why: format!("node {node} did not answer in time") };
+        tokio::time::timeout(CALL_TIMEOUT, sent).await.unwrap_or_else(|_| Err(late()))
+    }
+}
+
+#[async_trait::async_trait]
+impl ImageCalls for Images {
+    type Error = Refusal;
+
+    async fn call(&self, group: GroupId, ask: ImageAsk) -> Result<ImageReply, Refusal> {
+        let until = Instant::now() + SEARCH_TIMEOUT;
+        let mut last = Refusal::NotLeader { group, leader: None };
+        while Instant::now() < until {
+            for node in self.candidates(group) {
+                match self.call_node(node, group, &ask).await {
+                    Err(Refusal::NotLeader { .. }) => {}
+                    Err(refusal @ (Refusal::NotServed { .. } | Refusal::Unknown { .. } | Refusal::Busy { .. })) => {
+                        last = refusal;
+                    }
+                    reply => return reply,
+                }
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        Err(last)
+    }
+}
+
+#[tonic::async_trait]
+impl image_server::Image for Images {
+    async fn call(&self, request: Request<pb::ImageRequest>) -> Result<Response<pb::ImageResponse>, Status> {
+        let who = auth::who(&request);
+        let request = request.into_inner();
+        let answer = async {
+            parse_envelope(request.envelope)?;
+            if crc32fast::hash(&request.ask) != request.sum {
+                return Err(Refusal::Unknown { why: "the request was damaged on its way".into() });
+            }
+
+            let malformed = |error| Refusal::Invalid { why: format!("invalid request: {error}") };
+            let ask = ImageAsk::decode(&request.ask).map_err(malformed)?;
+            let sender = Sender { user: who.user().map(|user| user.principal.id).unwrap_or_default() };
+            self.answer(sender, GroupId(request.group), ask).await
+        };
+
+        let reply = answer.await.map_err(|refusal| status::to_status(&refusal))?.encode();
+        Ok(Response::new(pb::ImageResponse { sum: crc32fast::hash(&reply), reply }))
+    }
+}
+
+/// Proposes one step. Returns whether it must be proposed again.
+pub(crate) async fn step(group: &Group, step: ImageStep) -> Result<bool, Refusal> {
+    let outcome = group.propose(None, Command::Step(Step::Image(Box::new(step)))).await?;
+    Ok(outcome == Outcome::Stepped { more: true })
+}

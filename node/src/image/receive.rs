@@ -1,0 +1,140 @@
+//! Stages another cluster's image in a group.
+
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt};
+use weft_core::ids::{ChunkId, PgId, SpaceId};
+use weft_core::image::intake::{self, ImageStep};
+use weft_core::image::{self, Difference, Digest, ImageAsk, ImageReply, Page, PageSize, Part, Record};
+use weft_core::limits::MAX_CHANGES;
+use weft_core::machine::NamedChunk;
+use weft_core::refusal::Refusal;
+use weft_proto::image::{MAX_BATCH, unexpected};
+
+use super::{Images, step};
+use crate::meta::Group;
+use crate::meta::upload::{Upload, upload};
+use crate::parts::Rng;
+
+/// Concurrent uploads of one request.
+const UPLOADS: usize = 64;
+
+/// Picks the same placement group for a chunk each time, so that an upload that is repeated leaves no second copy.
+struct ByChunk(ChunkId);
+
+impl Rng for ByChunk {
+    fn roll(&self) -> u64 {
+        xxhash_rust::xxh3::xxh3_64_with_seed(&self.0.counter.to_be_bytes(), self.0.client.0)
+    }
+}
+
+impl Images {
+    pub(super) async fn receive(&self, group: &Group, ask: ImageAsk) -> Result<ImageReply, Refusal> {
+        // Also a barrier: this leader has applied the rounds of earlier ones.
+        let (_, has_image) = group.read(intake::progress).await?;
+        let here = Here { group, has_image };
+
+        match ask {
+            ImageAsk::Compare { part, from, summaries } => here.compare(&part, from, summaries).await,
+            ImageAsk::Missing { space, chunks } => {
+                Refusal::check_size("the list of chunks", chunks.len() as u64, MAX_CHANGES as u64)?;
+                group.read_local(|view| intake::missing(view, space, &chunks))?.map(ImageReply::Chunks)
+            }
+            ImageAsk::Store { round, space, factor, chunks } => {
+                Refusal::check_size("the list of chunks", chunks.len() as u64, MAX_BATCH as u64)?;
+                let stored = futures::stream::iter(chunks).map(|(chunk, data)| self.store(space, factor, chunk, data));
+                let chunks = stored.buffer_unordered(UPLOADS).try_collect().await?;
+                step(group, ImageStep::Receive { round, space, chunks }).await.map(|_| ImageReply::Done)
+            }
+            ImageAsk::Stage { .. } if self.groups.is_packed() => {
+                Err(Refusal::NoSpace { why: "the metadata disk is full".into() })
+            }
+            ImageAsk::Stage { round, part, from, until, records } => {
+                here.stage(round, &part, from..until, &records).await.map(|()| ImageReply::Done)
+            }
+            _ => Err(unexpected()),
+        }
+    }
+
+    async fn store(&self, space: SpaceId, factor: u8, chunk: ChunkId, data: Bytes) -> Result<NamedChunk, Refusal> {
+        let copier = &self.copier;
+        let map = copier.map.get();
+        let len = data.len() as u32;
+
+        let what = Upload { space, chunk, factor, data };
+        match upload(&copier.peers, copier.chunks.as_ref(), &map, &ByChunk(chunk), what).await {
+            Ok(pg) => Ok(NamedChunk { chunk, pg: PgId(pg), len }),
+            Err(refusal) => Err(map.no_room(factor).unwrap_or(Refusal::Unknown { why: refusal.to_string() })),
+        }
+    }
+}
+
+/// The records that an image is compared with.
+struct Here<'a> {
+    group: &'a Group,
+    /// If not, the image replaces them all.
+    has_image: bool,
+}
+
+impl Here<'_> {
+    /// Reading blocks the state machine, so it yields after each page.
+    async fn read(&self, part: &Part, from: &Bytes, until: &Bytes) -> Result<Page, Refusal> {
+        tokio::task::yield_now().await;
+        let from = if self.has_image { from } else { until };
+        self.group.read_local(|view| image::read(view, part, from, until, PageSize::LARGE))
+    }
+
+    async fn compare(
+        &self,
+        part: &Part,
+        mut from: Bytes,
+        summaries: Vec<(Bytes, [u8; 16])>,
+    ) -> Result<ImageReply, Refusal> {
+        let mut differing = Vec::new();
+        for (end, theirs) in summaries {
+            // Theirs is a small page, so a large one that does not reach its end has more records.
+            let page = self.read(part, &from, &end).await?;
+            differing.push(page.end != end || Digest::of(&page.records) != theirs);
+            from = end;
+        }
+        Ok(ImageReply::Differing(differing))
+    }
+
+    async fn stage(
+        &self,
+        round: u64,
+        part: &Part,
+        range: std::ops::Range<Bytes>,
+        mut wanted: &[Record],
+    ) -> Result<(), Refusal> {
+        let mut from = range.start;
+        while from < range.end {
+            let page = self.read(part, &from, &range.end).await?;
+            let (now, later) = wanted.split_at(wanted.partition_point(|(key, _)| *key < page.end));
+
+            for changes in entries(image::differences(&page.records, now)) {
+                step(self.group, ImageStep::Stage { round, changes }).await?;
+            }
+            from = page.end;
+            wanted = later;
+        }
+        Ok(())
+    }
+}
+
+/// Divides changes into log entries.
+fn entries(changes: Vec<Difference>) -> Vec<Vec<Difference>> {
+    let mut all: Vec<Vec<Difference>> = Vec::new();
+    let mut bytes = 0;
+    for change in changes {
+        let size = change.0.len() + change.1.as_ref().map_or(0, Bytes::len);
+        match all.last_mut().filter(|last| !PageSize::LARGE.is_reached(last.len(), bytes)) {
+            Some(last) => last.push(change),
+            None => {
+                all.push(vec![change]);
+                bytes = 0;
+            }
+        }
+        bytes += size;
+    }
+    all
+}

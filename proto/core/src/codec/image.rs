@@ -1,0 +1,73 @@
+//! Encoding of the records and messages of backups and standbys.
+
+use super::wire::{code_enum, code_struct};
+use crate::image::import::{Import, Phase, Supplier};
+use crate::image::intake::{ImageStep, Intake, Stage};
+use crate::image::{Description, ImageAsk, ImageReply, Layout, Page, Part};
+use crate::machine::NamedChunk;
+
+code_enum!(Part { 1 => Cluster, 2 => Space { space, volumes } });
+code_struct!(Description { site, name, level, has_users, volumes });
+code_struct!(Page { records, end });
+code_struct!(Layout { spaces });
+code_struct!(NamedChunk { chunk, pg, len });
+
+code_enum!(Supplier { 1 => Backup(id), 2 => Site(site) });
+code_enum!(Phase { 1 => Receiving, 2 => Freezing, 3 => Applying, 4 => Ending, 5 => Done });
+code_struct!(Import { supplier, round, phase, as_of, current, wanted, ends, trouble, is_stalled, groups });
+code_enum!(Stage { 1 => Receiving, 2 => Wiping, 3 => Applying, 4 => Applied, 5 => Ending, 6 => Ended });
+code_struct!(Intake { site, round, stage, is_frozen, has_image, cursor, deferred });
+
+code_enum!(ImageStep {
+    1 => Hold { id },
+    2 => Release { id },
+    3 => Flush { volume },
+    4 => Evict { volume },
+    5 => Begin { round, site },
+    6 => Receive { round, space, chunks },
+    7 => Stage { round, changes },
+    8 => Freeze { round },
+    9 => Apply { round },
+    10 => End { round, site, random },
+    11 => SetImport { expected, new },
+    12 => NoteBackup { began },
+    13 => AllowStandby { site, on },
+});
+
+code_enum!(ImageAsk {
+    1 => Probe,
+    2 => Open { id, flush },
+    3 => Renew { id },
+    4 => Close { id, release },
+    5 => Read { id, part, from, until },
+    6 => Summarise { id, part, from },
+    7 => Fetch { space, chunks },
+    20 => Compare { part, from, summaries },
+    21 => Missing { space, chunks },
+    22 => Store { round, space, factor, chunks },
+    23 => Stage { round, part, from, until, records },
+    24 => CheckEmpty,
+    25 => Step(step),
+    40 => Status,
+    41 => NoteBackup { backup, began },
+    42 => Restore { backup, image },
+    43 => Touch { round },
+    44 => Commit { round, as_of },
+    45 => Dismiss { round },
+    46 => AllowStandby { site, on },
+    47 => Standby { site },
+    48 => Cancel,
+    49 => FailOver { site },
+});
+code_enum!(ImageReply {
+    1 => Done,
+    2 => Found { stamp, cluster, now },
+    3 => Page(page),
+    4 => Summaries(summaries),
+    5 => Data(data),
+    6 => Differing(pages),
+    7 => Chunks(chunks),
+    8 => Stepped { more },
+    9 => Status { import, standbys, now },
+    10 => Started { import, layout },
+});

@@ -1,0 +1,126 @@
+//! The requests of backups and standbys. Each goes to the leader of one group, and is safe to repeat.
+
+use bytes::Bytes;
+
+use super::import::Import;
+use super::{Description, Layout, Page, Part, Record};
+use crate::codec::{self, CodecError};
+use crate::ids::{ChunkId, SiteId, SpaceId};
+use crate::image::intake::ImageStep;
+use crate::time::Timestamp;
+
+/// A request about images.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ImageAsk {
+    /// `Found`.
+    Probe,
+    /// Takes a hold and a view of the records, both under `id`. With `flush`, mounts write back first. `Found`.
+    Open { id: u64, flush: bool },
+    /// Renews the hold, and the view if there is one. `Done`.
+    Renew { id: u64 },
+    /// Drops the view, and with `release` the hold too. `Done`.
+    Close { id: u64, release: bool },
+    /// The first page of a view's records in `from..until`. `Page`.
+    Read { id: u64, part: Part, from: Bytes, until: Bytes },
+    /// The ends and digests of some small pages of a view, the first of which starts at `from`. `Summaries`.
+    Summarise { id: u64, part: Part, from: Bytes },
+    /// The data of held chunks, at most [`crate::limits::MAX_CHUNK`] bytes in all. `Data`.
+    Fetch { space: SpaceId, chunks: Vec<ChunkId> },
+
+    /// Which of these pages differ here. `Differing`.
+    Compare { part: Part, from: Bytes, summaries: Vec<(Bytes, [u8; 16])> },
+    /// Which of these chunks are not here. `Chunks`.
+    Missing { space: SpaceId, chunks: Vec<ChunkId> },
+    /// Stores chunks with a replication factor. `Done`.
+    Store { round: u64, space: SpaceId, factor: u8, chunks: Vec<(ChunkId, Bytes)> },
+    /// Stages what makes a part's records in `from..until` equal to `records`. `Done`.
+    Stage { round: u64, part: Part, from: Bytes, until: Bytes, records: Vec<Record> },
+    /// Checks that the group is empty. Nodes only. `Done`.
+    CheckEmpty,
+    /// Proposes a step a few times. Nodes only. `Stepped`.
+    Step(ImageStep),
+
+    /// `Status`. This and the following ones are for the system group.
+    Status,
+    /// Notes a complete backup. `Done`.
+    NoteBackup { backup: String, began: Timestamp },
+    /// Starts or resumes a restore. `Started`.
+    Restore { backup: String, image: Description },
+    /// Says that a restore goes on. `Status`.
+    Touch { round: u64 },
+    /// Has the cluster apply the image of a restore. `Status`.
+    Commit { round: u64, as_of: Timestamp },
+    /// Forgets an import that has ended. `Status`.
+    Dismiss { round: u64 },
+    /// Lets a trusted site be this cluster's standby, or ends that. `Done`.
+    AllowStandby { site: SiteId, on: bool },
+    /// Makes the cluster a standby, or has one catch up now. `Status`.
+    Standby { site: SiteId },
+    /// Gives up an import that has no image yet. `Status`.
+    Cancel,
+    /// Makes a standby writable. `Status`.
+    FailOver { site: SiteId },
+}
+
+/// The reply to an [`ImageAsk`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ImageReply {
+    /// Success, with no data.
+    Done,
+    /// A number that changes with the group's carried records, or 0 if it is unknown. The system group also describes
+    /// the cluster, and gives its time.
+    Found { stamp: u64, cluster: Option<Description>, now: Timestamp },
+    /// Records.
+    Page(Page),
+    /// Each page's end and digest.
+    Summaries(Vec<(Bytes, [u8; 16])>),
+    /// For each chunk, its data.
+    Data(Vec<Bytes>),
+    /// For each page, whether it differs.
+    Differing(Vec<bool>),
+    /// Chunks.
+    Chunks(Vec<ChunkId>),
+    /// Whether the step must be proposed again.
+    Stepped { more: bool },
+    /// The cluster's import, the sites that may be its standby, and its time.
+    Status { import: Option<Import>, standbys: Vec<SiteId>, now: Timestamp },
+    /// The import, and where its spaces go.
+    Started { import: Import, layout: Layout },
+}
+
+impl ImageAsk {
+    /// Whether it only reads an image, as a standby may.
+    pub fn is_export(&self) -> bool {
+        use ImageAsk::{Close, Fetch, Open, Probe, Read, Renew, Summarise};
+        matches!(
+            self,
+            Probe | Open { .. } | Renew { .. } | Close { .. } | Read { .. } | Summarise { .. } | Fetch { .. }
+        )
+    }
+
+    /// Its form on the wire.
+    pub fn encode(&self) -> Bytes {
+        codec::encode(self)
+    }
+
+    /// # Errors
+    /// The bytes are not an output of [`ImageAsk::encode`].
+    pub fn decode(bytes: &[u8]) -> Result<ImageAsk, CodecError> {
+        codec::decode(bytes)
+    }
+}
+
+impl ImageReply {
+    /// Its form on the wire.
+    pub fn encode(&self) -> Bytes {
+        codec::encode(self)
+    }
+
+    /// # Errors
+    /// The bytes are not an output of [`ImageReply::encode`].
+    pub fn decode(bytes: &[u8]) -> Result<ImageReply, CodecError> {
+        codec::decode(bytes)
+    }
+}

@@ -1,0 +1,170 @@
+//! The keys of backups and standbys, and the tables that an [image](crate::image) carries.
+
+use bytes::Bytes;
+
+use super::mirrors::{CARRIED, COPIES, MIRRORS, ORIGINS};
+use super::snapshots::{CLONES, DYING, SCHEDULES, SETTLING};
+use super::{
+    ATIMES, CHUNKS, CUTS, DROPPED, ENDED, FREED, GROUP, GUARDS, HEADS, HELD_LEASES, HOLDINGS, Key, LEASES, LOCKS,
+    ORPHANS, REPLIES, RESERVED, SESSIONS, SITE, SMALL, SPACES, VOLUME, WRITE_LEASES, prefixed,
+};
+use crate::ids::{ChunkId, SiteId, SpaceId, VolumeId};
+
+const STAGED: u8 = 0x27;
+const RECEIVED: u8 = 0x28;
+
+/// Whose records a table holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Class {
+    /// Those of a volume, whose id follows the table byte.
+    Volume,
+    /// Those of a space, whose id follows the table byte.
+    Space,
+    /// The cluster state.
+    Cluster,
+    /// Those of one installation: its nodes, placement, keys, sessions and leases. No image has them.
+    Local,
+}
+
+/// The class of a key; `None` for an unknown table. A test fails if a key of this crate has none.
+pub(crate) fn class(key: &[u8]) -> Option<Class> {
+    Some(match *key.first()? {
+        SITE => return site_class(*key.get(1)?),
+        HEADS | ORPHANS | CUTS | DROPPED | SMALL | VOLUME | ATIMES => Class::Volume,
+        DYING | SCHEDULES | CLONES | SETTLING | MIRRORS | CARRIED => Class::Volume,
+        CHUNKS | SPACES | GUARDS | ORIGINS | COPIES => Class::Space,
+        GROUP | SESSIONS | REPLIES | ENDED | FREED | STAGED | RECEIVED => Class::Local,
+        LEASES | HOLDINGS | WRITE_LEASES | HELD_LEASES | RESERVED | LOCKS => Class::Local,
+        _ => return None,
+    })
+}
+
+fn site_class(table: u8) -> Option<Class> {
+    match table {
+        // Id counters, volumes, the next tenant, the skip of numbers, the last backup, and deleted volumes.
+        1 | 4 | 10 | 11 | 13..=15 => Some(Class::Cluster),
+        // The revocation list, users and access keys.
+        80 | 81 | 83 => Some(Class::Cluster),
+        // Governance: rules, requests, the audit trail, the catalog, releases, proposals and erasures.
+        160..=170 => Some(Class::Cluster),
+        // Nodes, groups, placement, client ids and the import.
+        2 | 3 | 5..=9 | 12 => Some(Class::Local),
+        // Join tokens, deferred audit events, and other sites.
+        82 | 171 | 200..=202 => Some(Class::Local),
+        _ => None,
+    }
+}
+
+/// Whether an image carries a key.
+pub fn is_carried(key: &[u8]) -> bool {
+    class(key).is_some_and(|class| class != Class::Local)
+}
+
+fn tables(wanted: Class) -> impl Iterator<Item = u8> {
+    (0..=u8::MAX).filter(move |table| class(&[*table]) == Some(wanted))
+}
+
+/// The ranges of the cluster state, in key order.
+pub(crate) fn cluster_state() -> Vec<(Bytes, Bytes)> {
+    let carried = (0..=u8::MAX).filter(|table| site_class(*table) == Some(Class::Cluster));
+    carried.map(|table| prefixed(&[SITE, table])).collect()
+}
+
+/// The ranges of a space and its volumes, in key order.
+pub(crate) fn of_space(space: SpaceId, volumes: &[VolumeId]) -> Vec<(Bytes, Bytes)> {
+    let of_space = tables(Class::Space).map(|table| Key::of(table).u64(space.0));
+    let of_volumes = tables(Class::Volume).flat_map(|table| volumes.iter().map(move |id| Key::of(table).u64(id.0)));
+
+    let mut ranges: Vec<_> = of_space.chain(of_volumes).map(|key| prefixed(&key.done())).collect();
+    ranges.sort();
+    ranges.dedup();
+    ranges
+}
+
+/// The ranges of all spaces and volumes, in key order.
+pub(crate) fn of_all_spaces() -> Vec<(Bytes, Bytes)> {
+    let mut ranges: Vec<_> =
+        tables(Class::Space).chain(tables(Class::Volume)).map(|table| prefixed(&[table])).collect();
+    ranges.sort();
+    ranges
+}
+
+/// The holds on a group's garbage collection.
+pub(crate) fn holds() -> Bytes {
+    Key::of(GROUP).u8(3).done()
+}
+
+/// A group's share of an import.
+pub(crate) fn intake() -> Bytes {
+    Key::of(GROUP).u8(4).done()
+}
+
+/// A change that a round of an import will make to the record `key`.
+pub(crate) fn staged(round: u64, key: &[u8]) -> Bytes {
+    [&Key::of(STAGED).u64(round).done()[..], key].concat().into()
+}
+
+/// The staged changes of the rounds `from..until`.
+pub(crate) fn staged_in(from: u64, until: u64) -> (Bytes, Bytes) {
+    (staged(from, &[]), staged(until, &[]))
+}
+
+/// The key that a [`staged`] change is for; `None` for a key of another table.
+pub(crate) fn staged_target(key: &[u8]) -> Option<&[u8]> {
+    key.strip_prefix(&[STAGED])?.get(8..)
+}
+
+/// A chunk that an import has stored, and that no record references yet.
+pub(crate) fn received(space: SpaceId, chunk: ChunkId) -> Bytes {
+    Key::of(RECEIVED).u64(space.0).u64(chunk.client.0).u64(chunk.counter).done()
+}
+
+/// All [`received`] chunks.
+pub(crate) fn all_received() -> (Bytes, Bytes) {
+    prefixed(&[RECEIVED])
+}
+
+/// The cluster's import.
+pub(crate) fn site_import() -> Bytes {
+    Key::of(SITE).u8(12).done()
+}
+
+/// When the cluster's last backup began.
+pub(crate) fn site_last_backup() -> Bytes {
+    Key::of(SITE).u8(13).done()
+}
+
+/// How long deleted volumes are kept.
+pub(crate) fn site_retention() -> Bytes {
+    Key::of(SITE).u8(14).done()
+}
+
+/// A deleted volume that is kept.
+pub(crate) fn site_deleted(volume: VolumeId) -> Bytes {
+    Key::of(SITE).u8(15).u64(volume.0).done()
+}
+
+/// An audit event that joins the trail when the import has ended.
+pub(crate) fn site_deferred_event(position: u64) -> Bytes {
+    Key::of(SITE).u8(171).u64(position).done()
+}
+
+/// A site that may be this cluster's standby.
+pub(crate) fn site_standby(site: SiteId) -> Bytes {
+    Key::of(SITE).u8(202).u32(site.0).done()
+}
+
+/// Whether `key` is in the same table of the system group as `sample`.
+pub(crate) fn is_site_table(key: &[u8], sample: &[u8]) -> bool {
+    key.starts_with(&sample[..2])
+}
+
+/// Whether `key` is a volume's head.
+pub(crate) fn is_head(key: &[u8]) -> bool {
+    key.first() == Some(&HEADS)
+}
+
+/// Whether `key` is a volume's mirror state.
+pub(crate) fn is_mirror(key: &[u8]) -> bool {
+    key.first() == Some(&MIRRORS)
+}
