@@ -71,7 +71,7 @@ def main() -> None:
         finally:
             gateway.terminate()
             weft("key", "revoke", key["access_key"])
-    weft("volume", "delete", bucket, "--yes")
+    weft("volume", "delete", bucket, "--yes", "--now")
 
 
 if __name__ == "__main__":

@@ -82,7 +82,7 @@ def main() -> None:
     os.environ["WEFT_STREAMS"] = f"/{volume}"
     memory()
     take_over()
-    weft("volume", "delete", volume, "--yes")
+    weft("volume", "delete", volume, "--yes", "--now")
 
 
 if __name__ == "__main__":

@@ -127,3 +127,14 @@ groups:
         labels: { severity: info }
         annotations:
           summary: "{{ $value }} sites may read every volume. See `weft site trust import --help`."
+      - alert: WeftBackupOverdue
+        expr: min by (job) (weft_backup_age_seconds) > 2 * 86400
+        labels: { severity: warning }
+        annotations:
+          summary: "The last backup is more than two days old. See `systemctl status weft-backup`."
+      - alert: WeftStandbyBehind
+        expr: min by (job) (weft_standby_lag_seconds) > 900
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "The standby is more than 15 minutes behind its source. See `weft cluster status` there."

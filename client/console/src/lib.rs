@@ -89,7 +89,7 @@ fn router(app: App) -> Router {
         .route("/streams", get(streams::list))
         .route("/streams/{topic}", get(streams::show))
         .route("/files/", get(files::browse))
-        .route("/files/{*path}", get(files::browse))
+        .route("/files/{*path}", get(files::browse).post(files::restore))
         .route("/raw/{*path}", get(files::raw))
         .route("/catalog", get(catalog::search))
         .route("/catalog/", get(catalog::show).post(catalog::request))

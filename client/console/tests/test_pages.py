@@ -129,6 +129,15 @@ def test_a_snapshot_is_taken_and_long_directories_are_paged(sign_in):
     expect(page.locator("tbody tr")).to_have_count(50)
 
 
+def test_a_deleted_file_is_restored_from_its_page_in_a_snapshot(sign_in):
+    sh("echo draft | weft put - /experiments/notes; weft snapshot create experiments@kept; weft rm /experiments/notes")
+    page = sign_in("admin")
+    page.goto("/files/experiments/.snapshot/kept/notes")
+    page.get_by_role("button", name="Restore this file").click()
+    expect(page.get_by_role("status")).to_contain_text("Restored from the snapshot kept")
+    assert sh("weft cat /experiments/notes").strip() == "draft"
+
+
 def test_weft_ui_needs_its_token(browser):
     with Server("ui", "--listen", ":0") as server, browser.new_context() as context:
         assert "/sign-in" in urllib.request.urlopen(server.url + "0").url

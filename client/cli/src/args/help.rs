@@ -9,10 +9,10 @@ const TASKS: [(&str, &[&str]); 8] = [
     ("Get started", &["dev", "context", "ui"]),
     ("Publish and deploy", &["model", "dataset", "env", "report", "lineage", "watch"]),
     ("Store data", &["stream", "table", "volume", "snapshot"]),
-    ("Work with files", &["ls", "stat", "cat", "put", "get", "cp", "mv", "du", "rm", "mkdir"]),
+    ("Work with files", &["ls", "stat", "cat", "put", "get", "cp", "mv", "du", "rm", "mkdir", "restore"]),
     ("Mount", &["mount", "unmount", "sync", "warm", "bench"]),
     ("Find and govern", &["catalog", "access", "policy", "audit", "user", "key", "tenant"]),
-    ("Operate", &["cluster", "node", "gateway", "site", "mirror", "fsck"]),
+    ("Operate", &["cluster", "node", "gateway", "backup", "site", "mirror", "fsck"]),
     ("Set up your shell", &["completions", "man"]),
 ];
 

@@ -26,6 +26,9 @@ once that has arrived completely. The sites must trust each other first: see `we
         /// Replicas of each chunk, if the volume is created. Default: that of the root volume
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=3))]
         replication: Option<u8>,
+        /// Also carry the source's named snapshots and pins, and delete them when it does
+        #[arg(long)]
+        snapshots: bool,
         /// Wait until the mirror has caught up with the source's current state
         #[arg(long)]
         wait: bool,
@@ -112,6 +115,9 @@ Nothing is merged.")]
         /// Create a writable clone with the unreplicated changes, if there are any
         #[arg(long, value_name = "NAME")]
         clone: Option<String>,
+        /// Also carry the named snapshots that the new source has taken since they last agreed
+        #[arg(long)]
+        snapshots: bool,
         #[command(flatten)]
         terms: PolicyArgs,
         /// Wait until the mirror has caught up with the source's current state
@@ -189,7 +195,7 @@ fn seconds(text: &str) -> Result<u32, String> {
 }
 
 /// Parses a rate into kbit/s; 0 means unlimited. A rate in bytes requires `/s`, so that it is never mistaken for bits.
-fn rate(text: &str) -> Result<u64, String> {
+pub(super) fn rate(text: &str) -> Result<u64, String> {
     if text == "none" {
         return Ok(0);
     }

@@ -1,5 +1,6 @@
 //! The command line and its help, one file per group of commands. This module only parses and validates.
 
+mod backup;
 mod context;
 mod files;
 mod gateway;
@@ -27,6 +28,7 @@ use clap::parser::ValueSource;
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 
+pub(crate) use self::backup::{BackupCommand, KeepArgs, PaceArgs, RepositoryArgs, RestoreArgs};
 pub(crate) use self::context::ContextCommand;
 pub(crate) use self::files::{
     BenchArgs, CatArgs, CpArgs, DuArgs, Durability, GetArgs, LsArgs, MkdirArgs, MountArgs, MvArgs, PutArgs, RmArgs,
@@ -47,7 +49,9 @@ pub(crate) use self::stream::Limit;
 pub(crate) use self::stream::{DEFAULT_STREAMS, StreamArgs, StreamCommand, TopicArgs};
 pub(crate) use self::table::TableCommand;
 pub(crate) use self::tenant::{TenantCommand, TenantLimits};
+pub(crate) use self::trust::StandbyArgs;
 pub(crate) use self::trust::{SiteCommand, Squash, TrustCommand, UserCommand};
+pub(crate) use self::volume::UndeleteArgs;
 pub(crate) use self::volume::{ReplicationArgs, VolumeCommand};
 pub(crate) use self::watch::{EventKind, WatchArgs};
 
@@ -269,7 +273,20 @@ Examples:
     /// Replicate volumes asynchronously between sites
     #[command(arg_required_else_help = true)]
     Mirror(WithJson<MirrorCommand>),
-    /// Manage trust between sites, which mirrors require
+    /// Back up the whole cluster to a directory or an object store, and restore it
+    #[command(arg_required_else_help = true)]
+    Backup(WithJson<BackupCommand>),
+    /// Bring back a file or a tree from a snapshot
+    ///
+    /// The files share the snapshot's chunks, and keep their modes, times, attributes and policies. In a directory that
+    /// exists, only what is missing is restored. Nothing is removed.
+    #[command(after_help = "\
+Examples:
+  weft restore /team/report.csv
+  weft restore /team/raw --from monday --to /team/raw-monday
+  weft restore /team/config.json --overwrite")]
+    Restore(RestoreArgs),
+    /// Trust other sites, keep a standby of one, and fail over to it
     #[command(arg_required_else_help = true)]
     Site(WithJson<SiteCommand>),
     /// Manage users and their credentials
@@ -374,6 +391,14 @@ impl Command {
                 | Command::Node(NodeArgs { subcommand: None, .. })
                 | Command::Cluster(WithJson {
                     command: Init { .. } | Join { .. } | AcceptLoss { .. } | RecoverAdmin { .. },
+                    ..
+                })
+                | Command::Backup(WithJson {
+                    command: BackupCommand::Init(_)
+                        | BackupCommand::List(_)
+                        | BackupCommand::Verify { .. }
+                        | BackupCommand::Prune { .. }
+                        | BackupCommand::Get { .. },
                     ..
                 })
                 | Command::Unmount { .. }

@@ -211,6 +211,19 @@ Example, after a cluster has grown from one node to three:
 New volumes get the factor of the root volume. To change a single volume, use `weft volume replication`.
 The data stays usable while it is copied. Ctrl-C only stops waiting.")]
     Replication(ReplicationArgs),
+    /// Show or set how long deleted volumes are kept, for `weft volume undelete`
+    #[command(after_help = "\
+Examples:
+  weft cluster retention
+  weft cluster retention 7d
+  weft cluster retention none
+
+A new cluster keeps them for 24 hours. One that an earlier release made keeps none until this is set.")]
+    Retention {
+        /// For volumes that are deleted from now on: 12h, 7d, or `none`
+        #[arg(value_name = "TIME", value_parser = ValueParser::new(values::seconds_or_none))]
+        time: Option<u32>,
+    },
     /// Last resort: recover from permanent loss of the metadata quorum
     #[command(after_help = "\
 Example, on one surviving metadata node, while it is stopped and the other survivors run:

@@ -142,6 +142,40 @@ pub(crate) enum SiteCommand {
     /// Export this site's trust bundle, and manage the sites that it trusts
     #[command(subcommand, arg_required_else_help = true)]
     Trust(TrustCommand),
+    /// Make this empty cluster a read-only copy of another site: all volumes, snapshots, users, keys and policies
+    #[command(after_help = "\
+Examples:
+  weft site trust import --standby branch.site     on the source, first; and its bundle must be imported here
+  weft site standby --from centre --wait
+
+The standby follows its source within seconds. Run the command again with --wait to have it catch up now.
+`weft cluster status` shows its lag.")]
+    Standby(StandbyArgs),
+    /// Make this standby writable, in place of its source
+    #[command(after_help = "\
+Example:
+  weft site failover centre
+
+The cluster goes on from the last copy that has arrived whole. Access keys keep working; users need a new
+credential: `weft user renew NAME`. This cannot be undone, and does not stop the source.")]
+    Failover {
+        /// The source
+        site: String,
+    },
+}
+
+/// `weft site standby`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct StandbyArgs {
+    /// The source
+    #[arg(long, value_name = "SITE", required_unless_present = "cancel")]
+    pub(crate) from: Option<String>,
+    /// Wait until this cluster has all that the source has now
+    #[arg(long)]
+    pub(crate) wait: bool,
+    /// Give up a standby or a restore that has no complete copy yet
+    #[arg(long, conflicts_with_all = ["from", "wait"])]
+    pub(crate) cancel: bool,
 }
 
 /// `weft site trust`.
@@ -159,13 +193,14 @@ The bundle contains no secrets, but it must reach the other site unmodified.")]
 Examples:
   weft site trust import edge.site --none                  mirror its volumes here; it may read nothing
   weft site trust import centre.site --only photos         allow it to read only that volume
-  weft site trust import standby.site                      allow it to read every volume
+  weft site trust import branch.site                       allow it to read every volume
+  weft site trust import branch.site --standby             also users and secrets, for `weft site standby`
   weft site trust import edge.site --at 203.0.113.7:7400   override the address in the bundle
   weft site trust import centre.site --outbound            this site accepts no inbound connections
 
 Each site must import the other's bundle. Importing again, for example after `weft cluster rotate --ca` on the
-other site, replaces the bundle. --as, --outbound, --only and --none persist until you give new values or
-remove the site; --at must be given each time.")]
+other site, replaces the bundle. --as, --outbound, --only, --none and --standby persist until you give new
+values or remove the site; --at must be given each time.")]
     Import {
         /// The other site's trust bundle, from `weft site trust export`; `-` reads standard input
         #[arg(value_name = "FILE")]
@@ -188,6 +223,9 @@ remove the site; --at must be given each time.")]
         /// It may mirror every volume again, after --only or --none
         #[arg(long, conflicts_with_all = ["only", "none"])]
         all: bool,
+        /// It may be this site's standby, which copies every volume, and all users, access keys and policies
+        #[arg(long, conflicts_with_all = ["only", "none", "all"])]
+        standby: bool,
     },
     /// List the trusted sites
     List,

@@ -39,6 +39,11 @@ pub(super) fn seconds(range: RangeInclusive<u32>) -> impl Fn(&str) -> Result<u32
     move |text| count(text, (Duration::from_secs(1), "seconds"), &range)
 }
 
+/// Up to ten years, in seconds; 0 for `none`.
+pub(super) fn seconds_or_none(text: &str) -> Result<u32, String> {
+    if text.trim().eq_ignore_ascii_case("none") { Ok(0) } else { seconds(0..=3650 * 86_400)(text) }
+}
+
 /// The lifetime of a credential in whole days.
 pub(super) fn days(text: &str) -> Result<u32, String> {
     count(text, (Duration::from_secs(86_400), "days"), &(1..=3650))

@@ -21,6 +21,19 @@ pub(crate) struct ReplicationArgs {
     pub(crate) yes: bool,
 }
 
+/// `weft volume undelete`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct UndeleteArgs {
+    /// The volume's name, or its id. Of several with one name, the last that was deleted
+    pub(crate) name: String,
+    /// Give it this name
+    #[arg(long = "as", value_name = "NAME")]
+    pub(crate) rename: Option<String>,
+    /// Attach it at this path. Default: /NAME, if it was attached there
+    #[arg(long, value_name = "PATH", value_parser = clap::builder::TypedValueParser::try_map(clap::builder::OsStringValueParser::new(), ClusterPath::parse))]
+    pub(crate) at: Option<ClusterPath>,
+}
+
 /// `weft volume`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum VolumeCommand {
@@ -121,11 +134,13 @@ stays usable while it is copied. To change all volumes, use `weft cluster replic
     },
     /// List the volumes
     List,
-    /// Permanently delete a volume and its contents
+    /// Delete a volume and its contents
     #[command(after_help = "\
-Example:
+Examples:
   weft volume delete scratch --yes
+  weft volume delete scratch --yes --now      free its space at once; also for one that is deleted and still kept
 
+The cluster keeps the volume for the time that `weft cluster retention` shows, for `weft volume undelete`.
 Its snapshots are deleted too, including protected ones. A volume cannot be deleted while clones depend on it:
 flatten or delete them first. `weft volume info NAME` lists them.")]
     Delete {
@@ -137,7 +152,18 @@ flatten or delete them first. `weft volume info NAME` lists them.")]
         /// Go ahead although the volume holds published releases, or their pinned inputs
         #[arg(long)]
         discard_releases: bool,
+        /// Do not keep it: the deletion cannot be undone
+        #[arg(long)]
+        now: bool,
     },
+    /// Bring back a deleted volume, with its snapshots, policies and releases
+    #[command(after_help = "\
+Examples:
+  weft volume undelete scratch
+  weft volume undelete scratch --as scratch-old      its name is in use again
+
+`weft volume list` shows the deleted volumes that are kept, and until when.")]
+    Undelete(UndeleteArgs),
     /// Set a volume's quotas
     #[command(after_help = "\
 Examples:

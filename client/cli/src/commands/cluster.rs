@@ -29,6 +29,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: ClusterCommand, json: bool) -
             recover::recover_admin(to, &config, &name, out, json).await
         }
         ClusterCommand::Replication(args) => replication::run(to, None, args, json).await,
+        ClusterCommand::Retention { time } => super::undo::retention(to, time, json).await,
         ClusterCommand::Token { expires } => token(to, expires, json).await,
         ClusterCommand::Rotate { ca, drop, now } => rotate(to, ca, drop, now, json).await,
         ClusterCommand::Status => status::run(to, json).await,

@@ -204,8 +204,8 @@ pub(crate) async fn run(to: &ConnectArgs, command: MirrorCommand, json: bool) ->
     let client = connect(to).await?;
     let asked = now();
     match command {
-        MirrorCommand::Create { from, to, terms: policy, replication, wait } => {
-            create(&client, &from, &to, policy, replication).await?;
+        MirrorCommand::Create { from, to, terms: policy, replication, snapshots, wait } => {
+            create(&client, &from, &to, Wanted { policy, snapshots }, replication).await?;
             if wait {
                 wait_until_caught_up(&client, &to, asked).await?;
             }
@@ -243,8 +243,8 @@ pub(crate) async fn run(to: &ConnectArgs, command: MirrorCommand, json: bool) ->
             output::done(json, json!({ "volume": volume }), format!("updated mirror {volume}"))?;
         }
         MirrorCommand::Promote { volume } => promote(&client, &volume, json).await?,
-        MirrorCommand::Reverse { volume, from, clone, terms: policy, wait } => {
-            reverse(&client, &volume, from, policy, clone.as_deref(), json).await?;
+        MirrorCommand::Reverse { volume, from, clone, snapshots, terms: policy, wait } => {
+            reverse(&client, &volume, from, Wanted { policy, snapshots }, clone.as_deref(), json).await?;
             if wait {
                 wait_until_caught_up(&client, &volume, asked).await?;
             }
@@ -291,16 +291,26 @@ fn kept_snapshot_name(what: &str, token: u64) -> Result<Name, Failure> {
     Name::parse(text.into_bytes()).map_err(|refusal| Failure::new(refusal.to_string()))
 }
 
+/// How a new mirror works.
+#[derive(Clone, Copy)]
+struct Wanted {
+    policy: PolicyArgs,
+    snapshots: bool,
+}
+
 /// Makes `volume` a mirror of `source`. Returns the name of the snapshot that preserves unreplicated changes, which
 /// exists only if there are any.
-async fn follow(
-    volume: &Volume,
-    peer: &PeerSite,
-    source: String,
-    policy: PolicyArgs,
-    what: &str,
-) -> Result<Name, Failure> {
+async fn follow(volume: &Volume, peer: &PeerSite, source: String, wanted: Wanted, what: &str) -> Result<Name, Failure> {
     let name = &volume.info().name;
+    let state = volume.mirror_state(&system::cred()).await.doing(format!("look up volume {name}"))?;
+    if state.target.is_none_or(|target| !target.follows()) {
+        match volume.configure_mirror(MirrorOp::CarrySnapshots { on: wanted.snapshots }).await {
+            // An older cluster carries none.
+            Err(Error::Refused(_)) if !wanted.snapshots => {}
+            set => set.doing(format!("have volume {name} carry snapshots"))?,
+        }
+    }
+
     let token = volume.new_mirror_token();
     let kept = kept_snapshot_name(what, token)?;
     let op = MirrorOp::Follow {
@@ -308,7 +318,7 @@ async fn follow(
         site: peer.site,
         site_name: peer.name.clone(),
         volume: source.clone(),
-        terms: updated_policy(policy, DEFAULT_POLICY),
+        terms: updated_policy(wanted.policy, DEFAULT_POLICY),
         keep: kept.clone(),
     };
     volume.configure_mirror(op).await.doing(format!("make volume {name} a mirror of {}:{source}", peer.name))?;
@@ -319,11 +329,11 @@ async fn create(
     client: &Client,
     from: &RemoteVolume,
     to: &str,
-    policy: PolicyArgs,
+    wanted: Wanted,
     replication: Option<u8>,
 ) -> Result<(), Failure> {
     let peer = peer(client, &from.site).await?;
-    if !policy.push && peer.addrs.is_empty() {
+    if !wanted.policy.push && peer.addrs.is_empty() {
         return Err(Failure::new(format!("no address is known for site {}", from.site))
             .hint("use --push to have it connect, or import it again with --at HOST:PORT"));
     }
@@ -347,22 +357,22 @@ async fn create(
         }
         Err(error) => return Err(error).doing(&doing),
     };
-    follow(&volume, &peer, from.volume.clone(), policy, keep).await.map(drop)
+    follow(&volume, &peer, from.volume.clone(), wanted, keep).await.map(drop)
 }
 
 async fn reverse(
     client: &Client,
     name: &str,
-    wanted: Option<RemoteVolume>,
-    policy: PolicyArgs,
+    from: Option<RemoteVolume>,
+    wanted: Wanted,
     clone: Option<&str>,
     json: bool,
 ) -> Result<(), Failure> {
     // Validate the clone's name before changing anything.
     let clone = clone.map(|clone| default_junction(clone).map(|at| (clone, at))).transpose()?;
     let (volume, state) = mirror_state(client, name).await?;
-    let source = reverse_source(name, &state, wanted)?;
-    let kept = follow(&volume, &peer(client, &source.site).await?, source.volume.clone(), policy, "unsent").await?;
+    let source = reverse_source(name, &state, from)?;
+    let kept = follow(&volume, &peer(client, &source.site).await?, source.volume.clone(), wanted, "unsent").await?;
     let say = |text: String| if json { Ok(()) } else { output::line(text) };
     say(format!(
         "volume {name} now mirrors {source}; any unreplicated changes are in its snapshot unsent-..: weft \

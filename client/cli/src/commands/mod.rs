@@ -1,5 +1,6 @@
 //! One file per command.
 
+mod backup;
 mod bench;
 mod cat;
 mod clone;
@@ -28,6 +29,7 @@ mod replication;
 mod rm;
 mod site;
 mod snapshot;
+mod standby;
 mod stat;
 mod status;
 mod stream;
@@ -35,6 +37,7 @@ mod swap_settings;
 mod sync;
 mod table;
 mod ui;
+mod undo;
 mod upgrade;
 mod usage;
 mod user;
@@ -133,9 +136,15 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
             until_interrupted(snapshot::run(&connect, command, json)).await
         }
         Command::Mirror(WithJson { command, json }) => until_interrupted(mirror::run(&connect, command, json)).await,
-        Command::Site(WithJson { command: SiteCommand::Trust(command), json }) => {
-            until_interrupted(site::run(&connect, command, json)).await
+        Command::Site(WithJson { command, json }) => match command {
+            SiteCommand::Trust(command) => until_interrupted(site::run(&connect, command, json)).await,
+            SiteCommand::Standby(args) => until_interrupted(standby::standby(&connect, args, json)).await,
+            SiteCommand::Failover { site } => until_interrupted(standby::failover(&connect, &site, json)).await,
+        },
+        Command::Backup(WithJson { command, json }) => {
+            until_interrupted(Box::pin(backup::run(&connect, command, json))).await
         }
+        Command::Restore(args) => until_interrupted(undo::restore(&connect, args)).await,
         Command::Key(WithJson { command, json }) => until_interrupted(key::run(&connect, command, json)).await,
         Command::Gateway(args) => gateway::run(&connect, args).await,
         Command::Ui(args) => ui::run(&connect, args).await,

@@ -6,6 +6,7 @@ use std::path::Path;
 use serde::Serialize;
 use serde_json::json;
 use weft_client::site::peers::PeerSite;
+use weft_core::ids::SiteId;
 use weft_proto::trust::{parse_bundle, print_bundle};
 
 use crate::args::{ConnectArgs, TrustCommand};
@@ -17,6 +18,8 @@ use crate::table::{Align, Table};
 /// Maximum size of a trust bundle.
 const MAX_BUNDLE_BYTES: u64 = 1 << 20;
 
+const STANDBYS_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
+
 /// JSON output for a trusted site.
 #[derive(Serialize)]
 struct SiteJson {
@@ -27,6 +30,8 @@ struct SiteJson {
     calls: bool,
     /// Volumes that it may mirror; empty means all, and `["/"]` none.
     only: Vec<String>,
+    /// Whether it may be this site's standby.
+    standby: bool,
 }
 
 /// Runs a `weft site trust` subcommand.
@@ -43,18 +48,32 @@ pub(crate) async fn run(to: &ConnectArgs, command: TrustCommand, json: bool) -> 
             let bundle = print_bundle(&site);
             output::done(json, json!({ "bundle": bundle }), bundle.trim_end())?;
         }
-        TrustCommand::Import { name, at, outbound, only, none, all, .. } => {
+        TrustCommand::Import { name, at, outbound, only, none, all, standby, .. } => {
             let known = client.refresh_map().await.doing("list trusted sites")?;
             let mut site = keep_local_settings(bundle.unwrap_or_default(), &known.peers);
             site.name = name.unwrap_or(site.name);
             site.addrs = if at.is_empty() { site.addrs } else { at };
             site.call |= outbound;
+            let is_limited = none || all || !only.is_empty();
             if none {
                 site.only = vec![PeerSite::NO_VOLUME.into()];
-            } else if all || !only.is_empty() {
+            } else if all || standby || !only.is_empty() {
                 site.only = only;
             }
             client.trust_site(&site).await.doing(format!("trust site {}", site.name))?;
+            if standby || is_limited && standbys(&client).await.contains(&site.site) {
+                client.allow_standby(site.site, standby).await.doing(format!("let site {} be a standby", site.name))?;
+            }
+            if standby {
+                let text = format!(
+                    "site {} is trusted, and may be this site's standby. On it, import this site's bundle and run\n  \
+                     weft site standby --from {}",
+                    site.name, known.name
+                );
+                output::done(json, json!({ "name": site.name }), text)?;
+                return close(&client).await;
+            }
+
             warn_if_several_read_everything(&site, &known.peers);
             let may = if site.reads_everything() { "any volume".into() } else { readable(&site) };
             output::done(
@@ -67,7 +86,9 @@ pub(crate) async fn run(to: &ConnectArgs, command: TrustCommand, json: bool) -> 
                 ),
             )?;
         }
-        TrustCommand::List => list(&client.refresh_map().await.doing("list trusted sites")?.peers, json)?,
+        TrustCommand::List => {
+            list(&client.refresh_map().await.doing("list trusted sites")?.peers, &standbys(&client).await, json)?;
+        }
         TrustCommand::Remove { name } => {
             let map = client.refresh_map().await.doing("list trusted sites")?;
             let known = map.peers.iter().find(|peer| peer.name == name);
@@ -81,6 +102,15 @@ pub(crate) async fn run(to: &ConnectArgs, command: TrustCommand, json: bool) -> 
         }
     }
     close(&client).await
+}
+
+/// The sites that may be this one's standby. Only a cluster administrator is told, and only with a quorum.
+async fn standbys(client: &weft_client::Client) -> Vec<SiteId> {
+    let ask = async {
+        let is_user = matches!(client.whoami().await?, weft_client::Whoami::User(user) if !user.is_cluster_admin());
+        Ok::<_, weft_client::Error>(if is_user { Vec::new() } else { client.import_status().await?.standbys })
+    };
+    tokio::time::timeout(STANDBYS_TIMEOUT, ask).await.ok().and_then(Result::ok).unwrap_or_default()
 }
 
 /// The volumes that a site may mirror, in words.
@@ -133,13 +163,14 @@ fn read(path: &Path) -> Result<PeerSite, Failure> {
     })
 }
 
-fn list(peers: &[PeerSite], json: bool) -> Result<(), Failure> {
+fn list(peers: &[PeerSite], standbys: &[SiteId], json: bool) -> Result<(), Failure> {
     let shown = |peer: &PeerSite| SiteJson {
         name: peer.name.clone(),
         site: peer.site.0,
         addresses: peer.addrs.clone(),
         calls: peer.call,
         only: peer.only.clone(),
+        standby: standbys.contains(&peer.site),
     };
     if json {
         return output::json(&peers.iter().map(shown).collect::<Vec<_>>());
@@ -147,16 +178,15 @@ fn list(peers: &[PeerSite], json: bool) -> Result<(), Failure> {
     use Align::{Left, Right};
     let mut table = Table::new([("SITE", Left), ("ID", Right), ("ADDRESSES", Left), ("MAY MIRROR", Left), ("", Left)]);
     for (peer, only) in peers.iter().map(|peer| (shown(peer), readable(peer))) {
-        let calls = if peer.calls { "outbound" } else { "" };
-        table.row([peer.name, peer.site.to_string(), peer.addresses.join(", "), only, calls.into()]);
+        let marks = [(peer.calls, "outbound"), (peer.standby, "standby")].into_iter().filter(|(is_set, _)| *is_set);
+        let marks = marks.map(|(_, mark)| mark).collect::<Vec<_>>().join(", ");
+        table.row([peer.name, peer.site.to_string(), peer.addresses.join(", "), only, marks]);
     }
     output::bytes(table.render().as_bytes())
 }
 
 #[cfg(test)]
 mod tests {
-    use weft_core::ids::SiteId;
-
     use super::*;
 
     #[test]

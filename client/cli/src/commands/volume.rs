@@ -8,6 +8,7 @@ use weft_dataops::governance::tenants;
 use weft_proto::convert::parse_volume_name;
 
 use super::governance::tenant::allocate;
+use super::undo;
 use super::usage::{self, UsageJson};
 use super::{clone, replication};
 use crate::args::{ConnectArgs, VolumeCommand};
@@ -32,6 +33,9 @@ pub(crate) struct VolumeJson {
     pub(crate) created: i64,
     pub(crate) ready: bool,
     pub(crate) deleting: bool,
+    /// Until when a deleted volume can be undeleted, in Unix seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) expires_at: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) junction: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -52,6 +56,7 @@ impl From<&site::Volume> for VolumeJson {
             created: volume.created.secs,
             ready: volume.ready,
             deleting: volume.deleting,
+            expires_at: None,
             junction: None,
             used: None,
         }
@@ -80,7 +85,10 @@ pub(crate) async fn run(to: &ConnectArgs, command: VolumeCommand, json: bool) ->
             clone::promote(to, &name, of, discard_releases, json).await
         }
         VolumeCommand::Flatten { name, no_wait } => clone::flatten(to, &name, no_wait, json).await,
-        VolumeCommand::Delete { name, yes, discard_releases } => delete(to, &name, yes, discard_releases, json).await,
+        VolumeCommand::Delete { name, yes, discard_releases, now } => {
+            delete(to, &name, Deletion { yes, discard_releases, now }, json).await
+        }
+        VolumeCommand::Undelete(args) => undo::undelete(to, args, json).await,
         VolumeCommand::List => list(to, json).await,
         VolumeCommand::Quota { name, bytes, files, soft_bytes, soft_files } => {
             quota(to, &name, (bytes, files), (soft_bytes, soft_files), json).await
@@ -182,8 +190,17 @@ async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
     use Align::{Left, Right};
     let client = connect(to).await?;
     let volumes = client.volumes().await.doing("list volumes")?;
+    // Only administrators learn until when.
+    let is_admin = async || !matches!(client.whoami().await, Ok(weft_client::Whoami::User(user)) if !user.is_admin());
+    let trash = match volumes.iter().any(site::Volume::is_retained) && is_admin().await {
+        true => client.trash().await.map(|trash| trash.volumes).unwrap_or_default(),
+        false => Vec::new(),
+    };
+    let kept = |volume: &site::Volume| trash.iter().find(|deleted| deleted.volume.id == volume.id);
+
     if json {
-        output::json(&volumes.iter().map(VolumeJson::from).collect::<Vec<_>>())?;
+        let shown = |volume| VolumeJson { expires_at: kept(volume).map(|kept| kept.until), ..VolumeJson::from(volume) };
+        output::json(&volumes.iter().map(shown).collect::<Vec<_>>())?;
     } else {
         let head = [
             ("NAME", Left),
@@ -205,7 +222,9 @@ async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
                 volume.group.to_string(),
                 human::time(volume.created),
                 match (volume.deleting, volume.ready) {
-                    (true, _) => "deleting".into(),
+                    (true, true) => "deleting".into(),
+                    (true, false) => kept(volume)
+                        .map_or("deleted".into(), |kept| format!("deleted, kept until {}", undo::until(kept))),
                     (false, true) => String::new(),
                     (false, false) => "creating".into(),
                 },
@@ -232,29 +251,77 @@ pub(super) async fn guard_releases(volume: &weft_client::Volume, discard: bool, 
     Err(failure.hint(DISCARD_HINT))
 }
 
-async fn delete(to: &ConnectArgs, name: &str, yes: bool, discard_releases: bool, json: bool) -> Result<(), Failure> {
+/// The options of `weft volume delete`.
+#[derive(Clone, Copy)]
+struct Deletion {
+    yes: bool,
+    discard_releases: bool,
+    now: bool,
+}
+
+async fn delete(to: &ConnectArgs, name: &str, how: Deletion, json: bool) -> Result<(), Failure> {
+    let Deletion { yes, discard_releases, now } = how;
     let client = connect(to).await?;
     let doing = format!("delete volume {name}");
-    let volume = client.volume(name).await.doing(&doing)?;
-    let (means, held) = tokio::select! {
-        means = check_deletion(&volume, discard_releases, !yes, &doing) => (means?, held_releases(discard_releases)),
-        () = client.wait_for_lost_records(volume.id()) => ("its records are lost already".into(), HeldReleases::Discard),
+    let volume = match client.volume(name).await {
+        Err(missing @ Error::Refused(Refusal::NoVolume { .. })) if now => {
+            return purge(&client, name, missing, yes, json).await;
+        }
+        volume => volume.doing(&doing)?,
     };
+
+    let (means, held, is_lost) = tokio::select! {
+        means = check_deletion(&volume, discard_releases, !yes, &doing) => (means?, held_releases(discard_releases), false),
+        () = client.wait_for_lost_records(volume.id()) => ("its records are lost already".into(), HeldReleases::Discard, true),
+    };
+    // If it cannot be asked, the deletion fails for the same reason.
+    let retains = !now && !is_lost && client.trash().await.map_or(true, |trash| !trash.retention.is_zero());
     if !yes {
-        confirm::typed(&doing, &means, name).await?;
+        let undo = if retains { "`weft volume undelete` can undo it for a while" } else { "this is permanent" };
+        confirm::typed(&doing, &format!("{means}; {undo}"), name).await?;
     }
 
     let find_hint = async {
         let usage = client.volume(name).await.ok()?.usage().await.ok()?;
         Some(if usage.clones.is_empty() { DISCARD_HINT } else { FLATTEN_HINT })
     };
-    deletion(client.delete_volume_with(name, held).await, &doing, find_hint).await?;
-    output::done(
-        json,
-        json!({ "name": name, "deleting": true }),
-        format!("volume {name} is being deleted: its name is free, and its space is reclaimed in the background"),
-    )?;
+    let deleted =
+        if retains { client.trash_volume(name, held).await } else { client.delete_volume_with(name, held).await };
+    deletion(deleted, &doing, find_hint).await?;
+
+    let kept = if retains { undo::kept(&client, name).await.doing(&doing)?.pop() } else { None };
+    let text = match &kept {
+        Some(kept) => format!(
+            "volume {name} is deleted, and its name is free. Until {} it keeps its space, and\n  weft volume undelete \
+             {name}\nbrings it back; `weft volume delete {} --now` frees the space",
+            undo::until(kept),
+            kept.volume.id
+        ),
+        None => {
+            format!("volume {name} is being deleted: its name is free, and its space is reclaimed in the background")
+        }
+    };
+    output::done(json, json!({ "name": name, "deleting": true, "expires_at": kept.map(|kept| kept.until) }), text)?;
     close(&client).await
+}
+
+/// Removes the deleted volumes of a name that are still kept.
+async fn purge(client: &weft_client::Client, name: &str, missing: Error, yes: bool, json: bool) -> Result<(), Failure> {
+    let doing = format!("delete volume {name}");
+    let kept = undo::kept(client, name).await.doing(&doing)?;
+    if kept.is_empty() {
+        return Err(missing).doing(&doing);
+    }
+    if !yes {
+        confirm::typed(&doing, "it is deleted already, and then cannot be undeleted any more", name).await?;
+    }
+
+    for deleted in &kept {
+        client.purge_volume(deleted).await.doing(&doing)?;
+    }
+    let text = format!("volume {name} is not kept any more: its space is reclaimed in the background");
+    output::done(json, json!({ "name": name, "deleting": true, "expires_at": null }), text)?;
+    close(client).await
 }
 
 /// Checks for releases and, with `describe`, says what a deletion would destroy.
@@ -277,7 +344,7 @@ async fn check_deletion(
         count => format!(", along with its snapshots ({count}), even protected ones"),
     };
     let bytes = human::bytes(used.bytes);
-    Ok(format!("{bytes} (files and directories: {}) will be deleted permanently{snapshots}", used.inodes))
+    Ok(format!("{bytes} (files and directories: {}) will be deleted{snapshots}", used.inodes))
 }
 
 /// Byte and inode quotas; `None` keeps the current value.

@@ -63,6 +63,14 @@ pub(crate) async fn overview(State(app): State<App>, Extension(user): Extension<
             h2 { (verdict) }
             p { "Cluster " b { (state.map.name) } ": " (up) " of " (all) " nodes answer." }
             p { "Hosts that may fail without an outage: " b { (hosts_may_fail) } }
+            @if let Some(age_s) = state.backup_age_s() { p { "Last backup: " b { (millis(age_s * 1000)) " ago" } } }
+            @if let Some(site) = state.standby_of() {
+                p {
+                    "A read-only standby of site " b { (site) } ": "
+                    @if let Some(lag_s) = state.standby_lag_s() { "at most " (millis((lag_s + 1) * 1000)) " behind." }
+                    @else { "no complete copy yet." }
+                }
+            }
             @for problems in health.problems.chunk_by(|a, b| a.remedy() == b.remedy()) {
                 div.problem {
                     @for problem in problems {

@@ -4,11 +4,11 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use axum::Extension;
 use axum::body::Body;
 use axum::http::Uri;
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_LENGTH, CONTENT_SECURITY_POLICY, CONTENT_TYPE};
-use axum::response::{IntoResponse, Response};
+use axum::response::{IntoResponse, Redirect, Response};
+use axum::{Extension, Form};
 use maud::{Markup, html};
 use weft_client::fs::{self, Fs};
 use weft_client::{Dirent, Flags, Ino, Kind, Name, Resolved};
@@ -16,7 +16,7 @@ use weft_client::{Dirent, Flags, Ino, Kind, Name, Resolved};
 use super::{path_of, preview};
 use crate::auth::User;
 use crate::error::Result;
-use crate::layout::{Page, bytes, empty, table, tag, time, url};
+use crate::layout::{Page, bytes, csrf, empty, table, tag, time, url};
 
 const PAGE_ENTRIES: u32 = 200;
 const PIECE_BYTES: u64 = 1 << 20;
@@ -35,7 +35,7 @@ fn breadcrumbs(path: &Path) -> Markup {
     }
 }
 
-pub(crate) async fn browse(Extension(fs): Extension<Fs>, uri: Uri) -> Result {
+pub(crate) async fn browse(Extension(user): Extension<User>, Extension(fs): Extension<Fs>, uri: Uri) -> Result {
     let path = path_of(&uri);
     let found = fs.locate(&path).await?;
     let content = match found.found.kind {
@@ -51,7 +51,53 @@ pub(crate) async fn browse(Extension(fs): Extension<Fs>, uri: Uri) -> Result {
         },
     };
     let title = path.file_name().map_or("Files".into(), OsStr::to_string_lossy);
-    Ok(Page::new("/files/", title, html! { (breadcrumbs(&path)) (content) }))
+    let is_in_snapshot = !found.volume.is_live() && !found.volume.is_snapshot_dir();
+    let body = html! { (breadcrumbs(&path)) @if is_in_snapshot { (restore_form(&user, &found)) } (content) };
+    Ok(Page::new("/files/", title, body))
+}
+
+fn restore_form(user: &User, found: &Resolved) -> Markup {
+    html! {
+        form.row method="post" {
+            (csrf(&user.session))
+            label { "Restore to" input name="to" placeholder="its own path"; }
+            label { input type="checkbox" name="overwrite"; " Replace changed files" }
+            button.primary { "Restore this " @if found.found.kind == Kind::Directory { "directory" } @else { "file" } }
+        }
+    }
+}
+
+#[derive(serde::Deserialize)]
+pub(crate) struct RestoreForm {
+    #[serde(default)]
+    to: String,
+    overwrite: Option<String>,
+}
+
+/// Brings back the file or directory of a snapshot that the page shows.
+pub(crate) async fn restore(
+    Extension(user): Extension<User>,
+    Extension(fs): Extension<Fs>,
+    uri: Uri,
+    Form(form): Form<RestoreForm>,
+) -> Redirect {
+    let path = path_of(&uri);
+    let mut options = fs::RestoreOptions::default();
+    options.to = super::filled(&form.to).map(Into::into);
+    options.overwrite = form.overwrite.is_some();
+
+    let notice = fs.restore(&path, &options).await.map(|restored| {
+        let fs::Restored { snapshot, files, directories, kept, releases, .. } = restored;
+        let mut notice = format!("Restored from the snapshot {snapshot}. Files: {files}, directories: {directories}.");
+        if !kept.is_empty() {
+            notice += &format!(" Changed since then, and kept: {}.", kept.len());
+        }
+        if !releases.is_empty() {
+            notice += &format!(" Directories of releases, which were left out: {}.", releases.len());
+        }
+        notice
+    });
+    user.after(notice, &url("/files", &path))
 }
 
 async fn listing(fs: &Fs, path: &Path, dir: &Resolved, after: Option<&str>) -> Result<Markup> {

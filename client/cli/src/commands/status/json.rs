@@ -22,6 +22,12 @@ pub(super) struct StatusJson {
     healthy: bool,
     /// How many hosts may fail now, with every volume staying readable and writable.
     hosts_may_fail: usize,
+    /// `null` if the cluster has had no backup.
+    backup_age_s: Option<u64>,
+    /// The source, if the cluster is a standby.
+    standby_of: Option<String>,
+    /// `null` unless it is one, and has a complete copy.
+    standby_lag_s: Option<u64>,
     /// Messages of the problems that make the cluster unhealthy.
     problems: Vec<String>,
     /// Messages about damage that has been repaired.
@@ -53,6 +59,9 @@ impl StatusJson {
             upgrade_to: state.available_upgrade().map(|level| level.0),
             healthy: health.is_healthy(),
             hosts_may_fail: state.hosts_may_fail(),
+            backup_age_s: state.backup_age_s(),
+            standby_of: state.standby_of(),
+            standby_lag_s: state.standby_lag_s(),
             problems: health.blocking().map(Problem::to_string).collect(),
             notes: messages(Severity::Info),
             soon: messages(Severity::Warning),

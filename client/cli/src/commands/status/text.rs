@@ -23,6 +23,13 @@ pub(super) fn render(state: &ClusterState, health: &Health) -> String {
         out += &format!("feature level {}{}\n", level.0, offer.unwrap_or_default());
     }
     out += &format!("hosts that may fail without an outage: {}\n", state.hosts_may_fail());
+    if let Some(age_s) = state.backup_age_s() {
+        out += &format!("last backup: {} ago\n", human::millis(age_s * 1000));
+    }
+    if let Some(site) = state.standby_of() {
+        let lag = state.standby_lag_s().map(|lag_s| format!("at most {} behind", human::millis((lag_s + 1) * 1000)));
+        out += &format!("read-only standby of site {site}: {}\n", lag.as_deref().unwrap_or("no complete copy yet"));
+    }
     for table in [node_table(state), group_table(state), balance_table(state), placement_table(state)] {
         out += &format!("\n{}", table.render());
     }

@@ -1,0 +1,287 @@
+//! `weft backup init|create|list|verify|prune|restore|get`.
+
+use std::ffi::OsStr;
+use std::fmt::Display;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+use weft_backup::{Backup, Error, Key, Repository, Retention, Store, Transfer};
+
+use crate::args::{BackupCommand, ConnectArgs, KeepArgs, PaceArgs, RepositoryArgs};
+use crate::connect::{close, connect};
+use crate::failure::{Doing, Failure};
+use crate::path::{ClusterPath, escape_path};
+use crate::progress::Progress;
+use crate::table::{Align, Table};
+use crate::{human, output};
+
+const REPAIR_HINT: &str = "put back a copy of it. Or delete it and run `weft backup create`, which stores again what the \
+                           cluster still has";
+
+/// Runs a `weft backup` subcommand.
+pub(crate) async fn run(to: &ConnectArgs, command: BackupCommand, json: bool) -> Result<(), Failure> {
+    match command {
+        BackupCommand::Init(at) => init(&at, json).await,
+        BackupCommand::Create { repository, pace } => create(to, &open(&repository).await?, &pace, json).await,
+        BackupCommand::List(at) => list(&open(&at).await?, json).await,
+        BackupCommand::Verify { repository, deep, pace } => verify(&open(&repository).await?, deep, &pace, json).await,
+        BackupCommand::Prune { repository, keep, dry_run, pace } => {
+            let retention = retention(keep)?;
+            prune(&open(&repository).await?, &retention, dry_run, &pace, json).await
+        }
+        BackupCommand::Restore { repository, id, pace } => {
+            restore(to, &open(&repository).await?, &id, &pace, json).await
+        }
+        BackupCommand::Get { repository, id, path, dir, pace } => {
+            get(&open(&repository).await?, &id, &path, &dir, &pace, json).await
+        }
+    }
+}
+
+impl<T> Doing<T> for weft_backup::Result<T> {
+    fn doing(self, what: impl Display) -> Result<T, Failure> {
+        self.or_else(|error| {
+            let failure = Failure::new(format!("{what}: {error}"));
+            match error {
+                Error::Cluster(error) => Err(error).doing(what),
+                Error::NoRepository(_) => Err(failure.hint("check the location, or make one with `weft backup init`")),
+                Error::Missing(name) | Error::Damaged(name) if name == "config" => {
+                    Err(failure.hint("put back a copy of it, which is the same for all backups"))
+                }
+                error if error.is_damage() => {
+                    Err(failure.hint("`weft backup verify --deep` shows which backups are intact"))
+                }
+                _ => Err(failure),
+            }
+        })
+    }
+}
+
+impl weft_backup::Progress for Progress {
+    fn expect(&self, bytes: u64) {
+        weft_dataops::Progress::expect(self, bytes);
+    }
+
+    fn advance(&self, bytes: u64) {
+        Progress::advance(self, bytes);
+    }
+
+    fn note(&self, text: &str) {
+        self.suspend(|| output::note(text));
+    }
+}
+
+/// The bar is cleared when the result is dropped.
+fn transfer(pace: &PaceArgs) -> Transfer {
+    let bytes_per_s = pace.limit.unwrap_or(0).saturating_mul(125);
+    Transfer::default().reporting(Arc::new(Progress::new(pace.quiet))).limited(bytes_per_s)
+}
+
+async fn open(at: &RepositoryArgs) -> Result<Repository, Failure> {
+    let key = Key::read(&at.key_file).doing("read the key")?;
+    let open = async { Repository::open(Store::open(&at.location, at.instance_credentials)?, &key).await };
+    open.await.doing("open the repository")
+}
+
+async fn init(at: &RepositoryArgs, json: bool) -> Result<(), Failure> {
+    let doing = "make the repository";
+    let store = Store::create(&at.location, at.instance_credentials).doing(doing)?;
+    Repository::check_absent(&store).await.doing(doing)?;
+
+    let is_new_key = at.key_file.symlink_metadata().is_err();
+    let key = if is_new_key {
+        Key::generate(&at.key_file).doing("make the key")?
+    } else {
+        Key::read(&at.key_file).doing("read the key")?
+    };
+    Repository::init(store, &key).await.doing(doing)?;
+
+    let file = escape_path(&at.key_file);
+    let key = if is_new_key { format!("its new key is in {file}") } else { format!("its key is the one in {file}") };
+    output::done(
+        json,
+        json!({ "repository": at.location, "key_file": file, "key_created": is_new_key }),
+        format!(
+            "made a repository at {}; {key}\nkeep a copy of the key away from the cluster: without it, no backup can be read",
+            at.location
+        ),
+    )
+}
+
+fn volume_names(backup: &Backup) -> Vec<&str> {
+    backup.cluster.volumes.iter().filter(|volume| !volume.deleting).map(|volume| volume.name.as_str()).collect()
+}
+
+fn backup_json(backup: &Backup) -> Value {
+    json!({
+        "id": backup.id,
+        "created_at": backup.time.secs,
+        "cluster": backup.cluster.name,
+        "cluster_id": format!("{:06x}", backup.cluster.site.0),
+        "volumes": volume_names(backup),
+        "bytes": backup.bytes,
+        "added_bytes": backup.added_bytes,
+    })
+}
+
+async fn create(to: &ConnectArgs, repository: &Repository, pace: &PaceArgs, json: bool) -> Result<(), Failure> {
+    let client = connect(to).await?;
+    let backup = repository.create(&client, &transfer(pace)).await.doing("back up the cluster")?;
+
+    let text = format!(
+        "backup {} is complete: {} (volumes: {}), of which {} were added to the repository",
+        backup.id,
+        human::bytes(backup.bytes),
+        volume_names(&backup).len(),
+        human::bytes(backup.added_bytes)
+    );
+    output::done(json, backup_json(&backup), text)?;
+    close(&client).await
+}
+
+async fn list(repository: &Repository, json: bool) -> Result<(), Failure> {
+    use Align::{Left, Right};
+    let mut backups = Vec::new();
+    let mut outcome = Ok(());
+    for (id, backup) in repository.list().await.doing("list the backups")? {
+        match backup.doing(format!("backup {id}")) {
+            Ok(backup) => backups.push(backup),
+            Err(failure) => {
+                output::failure(&failure);
+                outcome = Err(Failure::damaged());
+            }
+        }
+    }
+    if json {
+        return output::exact_json(&backups.iter().map(backup_json).collect::<Vec<_>>()).and(outcome);
+    }
+
+    let mut table = Table::new([
+        ("ID", Left),
+        ("TIME", Left),
+        ("CLUSTER", Left),
+        ("VOLUMES", Right),
+        ("SIZE", Right),
+        ("ADDED", Right),
+    ]);
+    for backup in &backups {
+        table.row([
+            backup.id.clone(),
+            human::time(backup.time),
+            format!("{} ({:06x})", backup.cluster.name, backup.cluster.site.0),
+            volume_names(backup).len().to_string(),
+            human::bytes(backup.bytes),
+            human::bytes(backup.added_bytes),
+        ]);
+    }
+    output::bytes(table.render().as_bytes()).and(outcome)
+}
+
+async fn verify(repository: &Repository, deep: bool, pace: &PaceArgs, json: bool) -> Result<(), Failure> {
+    let verified = repository.verify(deep, &transfer(pace)).await.doing("verify the backups")?;
+
+    let all = verified.intact.len() + verified.damaged.len();
+    let mut text = format!("{} of {all} backups are intact", verified.intact.len());
+    if !deep {
+        text += ", by the names and sizes of their objects; --deep reads them";
+    }
+    text.extend(verified.damaged.iter().map(|id| format!("\nbackup {id} cannot be restored")));
+    let value =
+        json!({ "intact": verified.intact, "damaged": verified.damaged, "faults": verified.faults, "deep": deep });
+    output::done(json, value, text)?;
+
+    let Some(last) = verified.faults.last() else { return Ok(()) };
+    for fault in &verified.faults {
+        output::failure(&if fault == last { Failure::new(fault).hint(REPAIR_HINT) } else { Failure::new(fault) });
+    }
+    Err(Failure::damaged())
+}
+
+fn retention(keep: KeepArgs) -> Result<Retention, Failure> {
+    let counts = [keep.keep_last, keep.keep_daily, keep.keep_weekly, keep.keep_monthly];
+    let mut retention = Retention::default();
+    [retention.last, retention.daily, retention.weekly, retention.monthly] = counts.map(Option::unwrap_or_default);
+    retention.remove = keep.remove;
+
+    if !retention.has_rules() && counts.iter().any(Option::is_some) {
+        return Err(Failure::usage("these options would keep no backup: give one of them a number above 0"));
+    }
+    Ok(retention)
+}
+
+async fn prune(
+    repository: &Repository,
+    retention: &Retention,
+    dry_run: bool,
+    pace: &PaceArgs,
+    json: bool,
+) -> Result<(), Failure> {
+    let pruned = repository.prune(retention, dry_run, &transfer(pace)).await.doing("prune the backups")?;
+
+    let verb = if dry_run { "would remove" } else { "removed" };
+    let mut text: String = pruned.removed.iter().map(|id| format!("{verb} backup {id}\n")).collect();
+    text += &format!("backups kept: {}", pruned.kept.len());
+    if !dry_run {
+        text += &format!("; {} freed", human::bytes(pruned.freed_bytes));
+    }
+    let value = json!({ "kept": pruned.kept, "removed": pruned.removed, "freed_bytes": pruned.freed_bytes, "dry_run": dry_run });
+    output::done(json, value, text)
+}
+
+async fn restore(
+    to: &ConnectArgs,
+    repository: &Repository,
+    id: &str,
+    pace: &PaceArgs,
+    json: bool,
+) -> Result<(), Failure> {
+    let client = connect(to).await?;
+    let restored = repository.restore(&client, id, &transfer(pace)).await.doing("restore the backup")?;
+    let backup = &restored.backup;
+
+    if let Some((name, before, now)) = restored.fewer_replicas.first() {
+        let count = restored.fewer_replicas.len();
+        let failure = Failure::new(format!(
+            "volumes have fewer replicas than they had ({count}): {name} has {now}, not {before}"
+        ));
+        output::warning(&failure.hint(format!("once there are enough nodes, run `weft cluster replication {before}`")));
+    }
+    let mut text = format!(
+        "restored backup {} of cluster {}, as of {}: {} (volumes: {})",
+        backup.id,
+        backup.cluster.name,
+        human::time(backup.time),
+        human::bytes(backup.bytes),
+        volume_names(backup).len()
+    );
+    if backup.cluster.has_users {
+        text += &format!("\n{}", super::standby::AFTERWARDS);
+    }
+    output::done(json, backup_json(backup), text)?;
+    close(&client).await
+}
+
+async fn get(
+    repository: &Repository,
+    id: &str,
+    path: &ClusterPath,
+    dir: &Path,
+    pace: &PaceArgs,
+    json: bool,
+) -> Result<(), Failure> {
+    let from = Path::new(OsStr::from_bytes(path.as_bytes()));
+    let got = repository.get(id, from, dir, &Arc::new(transfer(pace))).await.doing(format!("get {path}"))?;
+    for skipped in &got.skipped {
+        output::warning(&Failure::new(format!(
+            "{} is a device, socket or pipe, and was left out",
+            escape_path(skipped)
+        )));
+    }
+
+    let copy = escape_path(&got.path);
+    let text =
+        format!("copied {path} of backup {} to {copy}: {} (files: {})", got.backup, human::bytes(got.bytes), got.files);
+    output::done(json, json!({ "id": got.backup, "path": copy, "files": got.files, "bytes": got.bytes }), text)
+}
