@@ -208,6 +208,13 @@ impl Ledger {
             }
         }
 
+        // A deleted volume cannot be examined.
+        let volumes = self.fs.client().volumes().await?;
+        for kept in volumes.iter().filter(|other| other.space == self.volume.info().space && other.is_retained()) {
+            let remedy = format!("`weft volume delete {} --now` removes it", kept.id);
+            plan.warnings.push(format!("the deleted volume {} is still kept, and may have it: {remedy}", kept.name));
+        }
+
         match manifest {
             Some(manifest) => plan.holders.extend(self.holders_by_content(manifest).await?),
             None => {
