@@ -79,4 +79,6 @@ fn the_tutorial_runs() {
     }
     // The three varieties have 59, 71 and 48 samples.
     shell.run("grep -q '<td>71</td>' report.html; grep -q Weft console.html");
+
+    crate::backup::tutorial::survives_a_disaster(&cluster, &shell);
 }

@@ -74,7 +74,7 @@ fn removing_everything_reclaims_all_space() {
         assert!(fs::read(&file).expect("read") == vec![1; 70 << 20], "{}", file.display());
     }
     mount.unmount();
-    cluster.weft(&["volume", "delete", "fork", "--yes"]);
+    cluster.weft(&["volume", "delete", "fork", "--yes", "--now"]);
     // Refused until the clone is gone.
     wait_for("the snapshot to be deleted", || cluster.try_weft(&["snapshot", "delete", "root@full"]).status.success());
     let begun = Instant::now();

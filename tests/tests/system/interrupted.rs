@@ -124,7 +124,7 @@ fn snapshot_and_clone_work_resumes_after_all_nodes_are_killed() {
         // The two volumes have swapped names.
         let as_promoted = || is_as_written(&data, files, nth, true) && is_as_written(&fork, files, nth + 5, false);
         wait_for("the clone and its origin to be swapped", as_promoted);
-        interrupt(&mut cluster, &mut rng, &["volume", "delete", draft_name, "--yes"], |cluster| {
+        interrupt(&mut cluster, &mut rng, &["volume", "delete", draft_name, "--yes", "--now"], |cluster| {
             !has_volume(cluster, draft_name)
         });
         interrupt(&mut cluster, &mut rng, &["volume", "flatten", "data", "--no-wait"], |cluster| {
@@ -137,10 +137,10 @@ fn snapshot_and_clone_work_resumes_after_all_nodes_are_killed() {
         evict(&data);
         evict(&fork);
         assert!(as_promoted(), "no file has changed");
-        cluster.weft(&["volume", "delete", fork_name, "--yes"]);
+        cluster.weft(&["volume", "delete", fork_name, "--yes", "--now"]);
         wait_for("the origin to be deleted", || !has_volume(&cluster, fork_name));
     }
     mount.unmount();
-    cluster.weft(&["volume", "delete", "data", "--yes"]);
+    cluster.weft(&["volume", "delete", "data", "--yes", "--now"]);
     wait_for("all chunks to be deleted", || (0..3).all(|node| cluster.metric(node, "weft_chunks") == Some(0)));
 }

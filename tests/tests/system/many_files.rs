@@ -94,7 +94,7 @@ fn many_files_are_deleted_in_bounded_memory() {
     let volumes = || -> Value { serde_json::from_str(&cluster.weft(&["volume", "list", "--json"])).expect("JSON") };
     assert_eq!(volumes().as_array().map(Vec::len), Some(2));
     measure(&cluster, "the other half deleted with its volume", || {
-        assert!(cluster.weft(&["volume", "delete", "many", "--yes"]).contains("its name is free"));
+        assert!(cluster.weft(&["volume", "delete", "many", "--yes", "--now"]).contains("its name is free"));
         wait_for("the volume to be deleted", || volumes().as_array().map(Vec::len) == Some(1));
     });
     mount.unmount();

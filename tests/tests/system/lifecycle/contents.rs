@@ -28,6 +28,8 @@ pub(super) struct Ledger {
     pub(super) annotations: BTreeMap<u64, u64>,
     /// Even if it is retired.
     highest: u64,
+    /// How often numbers had skipped at its last publication.
+    skips: usize,
 }
 
 /// What a model was made from, by the number that it holds.
@@ -48,6 +50,8 @@ pub(super) struct Facts {
     pub(super) erased: BTreeSet<u64>,
     /// The highest version that each path in the cluster has had.
     pub(super) highest: BTreeMap<String, u64>,
+    /// How many numbers each restore or failover has left out.
+    skips: Vec<u64>,
     pub(super) is_protected: bool,
     /// The one user, beside the administrator, that may read the topic.
     pub(super) stream_policy: Option<&'static str>,
@@ -73,10 +77,17 @@ impl Model {
         let highest = self.facts.highest.entry(format!("/{volume}/{path}")).or_default();
         let ledger = self.volumes.get_mut(volume).unwrap().contents.ledger(path);
 
-        *highest = ledger.highest.max(*highest) + 1;
+        let skipped = self.facts.skips.get(ledger.skips..).and_then(<[u64]>::last).unwrap_or(&0);
+        ledger.skips = self.facts.skips.len();
+
+        *highest = ledger.highest.max(*highest) + skipped + 1;
         ledger.highest = *highest;
         ledger.versions.insert(*highest, number);
         (*highest, number)
+    }
+
+    pub(super) fn skip_numbers(&mut self, count: u64) {
+        self.facts.skips.push(count);
     }
 
     pub(super) fn has_model(&self, number: u64) -> bool {
@@ -102,6 +113,7 @@ impl Model {
         self.volumes.retain(|other, _| other == name);
         self.volume(name).snapshots.clear();
         self.facts.highest.clear();
+        self.facts.skips.clear();
 
         let is_there = |input: &Input| matches!(input, Input::Dataset(number) if self.copies_of_dataset(*number) > 0);
         let without: Vec<u64> =

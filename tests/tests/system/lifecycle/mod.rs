@@ -5,6 +5,7 @@
 mod checks;
 mod contents;
 mod model;
+mod moves;
 mod protocols;
 mod release_steps;
 mod site;
@@ -20,10 +21,9 @@ use self::model::{MAIN, Model, TENANT};
 use self::site::{Script, Site};
 use self::steps::Step;
 use self::watcher::Told;
-use crate::mirrors::trust_by;
 
-const STEPS: usize = 42;
-const STEPS_AFTER_FAILOVER: usize = 8;
+const STEPS: usize = 32;
+const STEPS_AFTER_MOVE: usize = 3;
 
 /// One seed.
 struct Run {
@@ -32,6 +32,7 @@ struct Run {
     model: Model,
     told: Told,
     has_mounts: bool,
+    published_in_main: usize,
 }
 
 impl Run {
@@ -41,17 +42,20 @@ impl Run {
         home.serve(&mut self.script, self.has_mounts);
         home.check_recorded(&Step::default()).await;
 
-        let mut published_in_main = 2;
-        for _ in 0..STEPS {
-            let step = self.step(&mut home).await;
-            home.check_catalog(&self.model).await;
-            home.check_quotas(&self.model).await;
+        self.steps(&mut home, STEPS).await;
+        home
+    }
+
+    async fn steps(&mut self, site: &mut Site, count: usize) {
+        for _ in 0..count {
+            let step = self.step(site).await;
+            site.check_catalog(&self.model).await;
+            site.check_quotas(&self.model).await;
 
             let is_in_main = step.command.contains(&format!("answer /{MAIN}/"));
-            published_in_main += usize::from(step.recorded == Some("release-published") && is_in_main);
+            self.published_in_main += usize::from(step.recorded == Some("release-published") && is_in_main);
         }
-        home.check_history(published_in_main).await;
-        home
+        site.check_history(self.published_in_main).await;
     }
 
     /// Makes the main volume, with what the gateway and the endpoint need.
@@ -60,6 +64,7 @@ impl Run {
         let (version, champion) = self.model.publish(MAIN, MODELS);
         self.model.volume(MAIN).contents.champion = version;
         self.model.facts.quota_gib = 1;
+        self.published_in_main = 2;
 
         for command in [
             format!("weft volume create {MAIN} --tenant {TENANT}; weft volume quota {MAIN} --bytes 1GiB"),
@@ -79,41 +84,16 @@ impl Run {
     async fn step(&mut self, site: &mut Site) -> Step {
         let step = steps::next(&mut self.model, &mut self.rng);
         site.take(&mut self.script, &step);
+        self.check(site, &step).await;
+        step
+    }
 
-        site.check_recorded(&step).await;
+    async fn check(&mut self, site: &mut Site, step: &Step) {
+        site.check_recorded(step).await;
         site.check_files(&self.model, self.script.0.len()).await;
         site.check_releases(&self.model).await;
         site.check_topic(&self.model, true);
         self.told.check(&site.admin, &self.model).await;
-        step
-    }
-
-    /// A mirror is readable by the same people, and after a failover everything goes on there.
-    async fn fail_over(&mut self, home: Site) {
-        if self.model.volumes.values().any(|volume| volume.is_kept) {
-            home.run(&mut self.script, format!("weft volume flatten {MAIN}"));
-            home.check_releases(&self.model).await;
-        }
-
-        self.script.0.push("# at another site".into());
-        let mut away = Site::new(home.cluster.start_beside(), &mut self.script).await;
-        trust_by(&home.cluster, &away.cluster, "away", &[]);
-        trust_by(&away.cluster, &home.cluster, "home", &["--none"]);
-        away.run(&mut self.script, format!("timeout 120 weft mirror create --from home:{MAIN} --to {MAIN} --wait"));
-        self.model.keep_only(MAIN);
-
-        away.serve(&mut self.script, self.has_mounts);
-        away.check_files(&self.model, self.script.0.len()).await;
-        away.check_releases(&self.model).await;
-        away.check_topic(&self.model, false);
-
-        drop(home);
-        let promote = Step { command: format!("weft mirror promote {MAIN}"), swaps: true, ..Step::default() };
-        away.take(&mut self.script, &promote);
-        away.check_recorded(&promote).await;
-        for _ in 0..STEPS_AFTER_FAILOVER {
-            self.step(&mut away).await;
-        }
     }
 }
 
@@ -121,10 +101,15 @@ async fn run_seeds(has_mounts: bool) {
     let first = number("WEFT_SEED", 9100);
     for seed in first..first + number("WEFT_LIFECYCLE_SEEDS", 1) {
         let script = Script(vec![format!("# WEFT_SEED={seed}")]);
-        let mut run =
-            Run { script, rng: SmallRng::seed_from_u64(seed), model: Model::new(), told: Told::new(), has_mounts };
+        let rng = SmallRng::seed_from_u64(seed);
+        let mut run = Run { script, rng, model: Model::new(), told: Told::new(), has_mounts, published_in_main: 0 };
         let home = run.at_home().await;
-        run.fail_over(home).await;
+
+        let mut restored = run.restore(home).await;
+        run.steps(&mut restored, STEPS_AFTER_MOVE).await;
+        let mut standby = run.stand_by(restored).await;
+        run.steps(&mut standby, STEPS_AFTER_MOVE).await;
+        run.fail_over(standby).await;
     }
 }
 

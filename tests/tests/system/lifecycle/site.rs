@@ -37,6 +37,9 @@ impl Drop for Script {
     }
 }
 
+/// By user.
+pub(super) type Keys = BTreeMap<&'static str, Key>;
+
 pub(super) struct Site {
     processes: Vec<Process>,
     /// By user.
@@ -45,7 +48,7 @@ pub(super) struct Site {
     pub(super) shell: Shell,
     pub(super) admin: Fs,
     pub(super) trail: Follower,
-    pub(super) keys: BTreeMap<&'static str, Key>,
+    pub(super) keys: Keys,
     pub(super) s3_port: u16,
     pub(super) kafka_port: u16,
     pub(super) endpoint_port: u16,
@@ -62,22 +65,39 @@ impl Drop for Process {
 }
 
 impl Site {
-    pub(super) async fn new(cluster: Cluster, script: &mut Script) -> Site {
+    async fn around(cluster: Cluster, keys: Keys) -> Site {
         let connector = Connector::from_env_or(Some(&cluster.connect()), cluster.credential()).unwrap();
         let admin = Fs::new(connector.connect().await.unwrap(), process_cred());
-        let mut site = Site {
+        Site {
             processes: Vec::new(),
             mounts: BTreeMap::new(),
             shell: cluster.shell(),
             cluster,
             trail: Follower::new(admin.clone(), &Filter::default(), Cursor::default()).unwrap(),
             admin,
-            keys: BTreeMap::new(),
+            keys,
             s3_port: free_port(),
             kafka_port: free_port(),
             endpoint_port: free_port(),
-        };
+        }
+    }
 
+    /// A cluster that has all of another one's state. Its users keep their keys, and renew their credentials.
+    pub(super) async fn taking_over(cluster: Cluster, keys: Keys, script: &mut Script) -> Site {
+        let site = Site::around(cluster, keys).await;
+        for user in [USERS[0], USERS[1], OUTSIDER] {
+            site.run(script, format!("weft user renew {user} --out {user}"));
+        }
+        site
+    }
+
+    /// Stops everything, and removes the data.
+    pub(super) fn destroy(mut self) -> Keys {
+        std::mem::take(&mut self.keys)
+    }
+
+    pub(super) async fn new(cluster: Cluster, script: &mut Script) -> Site {
+        let mut site = Site::around(cluster, Keys::new()).await;
         site.run(script, format!("weft tenant create {TENANT}; weft tenant create other"));
         site.run(script, format!("weft user add {OUTSIDER} --tenant other --role admin --uids '*' --out {OUTSIDER}"));
         site.run(script, "weft policy create sets --read p --write u:admin".into());

@@ -54,7 +54,7 @@ pub(super) fn next(model: &mut Model, rng: &mut SmallRng) -> Step {
     loop {
         let writable = model.volumes.iter().filter(|(_, volume)| !volume.is_kept).map(|(name, _)| name.clone());
         let volume = writable.choose(rng).unwrap();
-        let kind = rng.random_range(0..54);
+        let kind = rng.random_range(0..58);
         let mut chooser = Chooser { model, rng, volume };
         let step = match kind {
             0..4 => chooser.mkdir(),
@@ -80,6 +80,8 @@ pub(super) fn next(model: &mut Model, rng: &mut SmallRng) -> Step {
             48 => chooser.govern_topic(),
             49..52 => chooser.annotate(),
             52 => chooser.prune_models(),
+            53..55 => chooser.undelete_clone(),
+            55..57 => chooser.restore_file(),
             _ => chooser.set_quota(),
         };
         if let Some(step) = step {
@@ -230,5 +232,27 @@ impl Chooser<'_> {
 
         self.model.volumes.remove(name);
         Step::by_admin(format!("{command} --discard-releases"), Some("volume-deleted"))
+    }
+
+    /// It changes nothing.
+    fn undelete_clone(&mut self) -> Option<Step> {
+        let name = Some(&self.volume).filter(|name| *name != MAIN)?;
+        let command = format!("weft volume delete {name} --yes --discard-releases; weft volume undelete {name}");
+        Step::by_admin(command, Some("volume-undeleted"))
+    }
+
+    /// The model knows a file by its content, so the copy goes again once it has been read.
+    fn restore_file(&mut self) -> Option<Step> {
+        let main = &self.model.volumes[MAIN];
+        let snapshot = main.snapshots.choose(self.rng)?;
+        let is_removed = |(path, number): &(&PathBuf, &u64)| {
+            let has_parent = path.parent().is_some_and(|dir| main.tree.get(dir) == snapshot.tree.get(dir));
+            is_file(path) && has_parent && !main.tree.values().any(|other| other == *number)
+        };
+        let (path, number) = snapshot.tree.iter().filter(is_removed).choose(self.rng)?;
+
+        let path = format!("/{MAIN}/{}", path.display());
+        let restore = format!("weft restore {path} --from {}", snapshot.name);
+        Step::by_admin(format!("{restore}; weft cat {path} | grep -x {number}; weft rm {path}"), None)
     }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use weft_tests::{Cluster, Shell, free_port, wait_for};
 
 use super::survey::{Server, Survey};
+use crate::backup::{follow, with_repository};
 use crate::mirrors::trust;
 
 /// Stand-ins for `git` and `uv`, which only have to succeed.
@@ -43,6 +44,7 @@ pub(super) fn survey_output(home: &Cluster) -> BTreeSet<String> {
     approvals(&mut survey, &shell);
     tenants(&mut survey, &shell);
     contexts(&mut survey, &shell);
+    backups(&mut survey, &shell, home);
     nodes(&mut survey, &shell, home);
     survey.metrics(&home.metrics(0).expect("the metrics"));
 
@@ -91,6 +93,10 @@ fn files(survey: &mut Survey, shell: &Shell) {
         ("volume guard", "spare"),
         ("volume replication", "spare 1"),
         ("volume delete", "spare --yes"),
+        ("volume undelete", "spare"),
+        ("volume delete", "spare --yes --now"),
+        ("cluster retention", ""),
+        ("restore", "/fork/.snapshot/three/file --to /fork/restored"),
         ("bench", ". --duration 1 --size 1M"),
     ];
     survey.run_all(shell, &commands);
@@ -287,6 +293,26 @@ fn tenants(survey: &mut Survey, shell: &Shell) {
         ("tenant delete", "spare"),
     ];
     survey.run_all(shell, &commands);
+}
+
+fn backups(survey: &mut Survey, shell: &Shell, home: &Cluster) {
+    let commands = [
+        ("backup init", "$REPO"),
+        ("backup create", "$REPO"),
+        ("backup list", "$REPO"),
+        ("backup verify", "$REPO"),
+        ("backup prune", "$REPO --keep-last 1"),
+        ("backup get", "$REPO latest /inputs got"),
+    ];
+    survey.run_all(&with_repository(shell.clone(), home.directory()), &commands);
+
+    let restored = home.start_beside();
+    survey.run(&with_repository(restored.shell(), home.directory()), "backup restore", "$REPO");
+    let standby = home.start_beside();
+    follow(&standby, home, "home");
+    survey.metrics(&standby.metrics(0).expect("the metrics"));
+    let commands = [("site standby", "--from home --wait"), ("cluster status", ""), ("site failover", "home")];
+    survey.run_all(&standby.shell(), &commands);
 }
 
 fn contexts(survey: &mut Survey, shell: &Shell) {

@@ -1,0 +1,87 @@
+//! A standby follows everything at its source, and takes over from it.
+
+use weft_tests::{Cluster, Shell, wait_for};
+
+use super::{Inventory, PLATFORM, check_load, check_platform_goes_on, follow, on, under_load};
+use crate::mirrors::trust_by;
+
+const CATCH_UP: &str = "weft site standby --from home --wait";
+
+#[test]
+fn a_standby_follows_its_source_takes_over_and_hands_back() {
+    let home = Cluster::start_secure(1);
+    let away = home.start_beside();
+    let here = home.shell();
+    let there = away.shell();
+    here.run("weft volume create gone; seq 50000 | weft put - /gone/file");
+
+    trust_by(&home, &away, "standby", &[]);
+    trust_by(&away, &home, "home", &["--none"]);
+    there.fails(CATCH_UP, "site trust import --standby");
+    there.fails("weft site failover home", "standby");
+    here.fails("weft site standby --from standby", "the cluster is not empty");
+    follow(&away, &home, "home");
+    there.fails("weft mkdir /own", "standby");
+    there.fails("weft user add own --uids 1", "standby");
+
+    here.run(&format!("{PLATFORM}\nweft volume create load; weft volume delete gone --yes --now"));
+    wait_for("a round that nobody asked for", || {
+        there.command("weft cat /trial/own").output().unwrap().status.success()
+    });
+    here.run(
+        "weft snapshot create laboratory@good; echo bad | weft put - /laboratory/bad
+        weft snapshot rollback laboratory@good --keep before",
+    );
+    let before = Inventory::of(&here);
+    let acknowledged = under_load(&here, &on(&away, CATCH_UP));
+    assert!(away.status().unwrap()["standby_lag_s"].is_u64());
+
+    drop(home);
+    there.run("weft site failover home");
+    before.assert_kept_in(&there);
+    check_load(&there, acknowledged);
+    check_platform_goes_on(&there);
+    fail_back(away, &there);
+}
+
+fn fail_back(away: Cluster, there: &Shell) {
+    let home = away.start_beside();
+    let here = home.shell();
+    there.run("weft site trust remove home");
+    let before = Inventory::of(there);
+    follow(&home, &away, "away");
+
+    drop(away);
+    here.run("weft site failover away");
+    before.assert_kept_in(&here);
+    here.run("echo back | weft put - /later/back; weft fsck --deep");
+}
+
+#[test]
+fn a_mirror_carries_snapshots_on_request() {
+    let home = Cluster::start_secure(1);
+    let away = home.start_beside();
+    trust_by(&home, &away, "away", &[]);
+    trust_by(&away, &home, "home", &["--none"]);
+    let here = home.shell();
+    let there = away.shell();
+
+    let snapshot = |name: &str| format!("echo {name} | weft put - /v/file; weft snapshot create v@{name}");
+    here.run(&format!(
+        "weft volume create v; {} --protect; {}; echo now | weft put - /v/file",
+        snapshot("one"),
+        snapshot("two")
+    ));
+    there.run("weft mirror create --from home:v --to v --snapshots --continuous --wait");
+    assert_eq!(there.run("weft cat /v/.snapshot/one/file /v/.snapshot/two/file /v/file"), "one\ntwo\nnow");
+
+    here.run(&format!("weft snapshot delete v@two; {}; {}", snapshot("three"), snapshot("four")));
+    let names = || there.run("weft ls /v/.snapshot | grep -x '[a-z]*' | sort | xargs");
+    wait_for("the snapshots", || names() == "four one three");
+
+    drop(home);
+    there.run("weft mirror promote v");
+    assert_eq!(there.run("weft cat /v/.snapshot/three/file /v/file"), "three\nfour");
+    there.fails("weft snapshot delete v@one", "protected");
+    there.run("weft snapshot delete v@three; weft fsck --deep");
+}
