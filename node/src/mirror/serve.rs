@@ -215,8 +215,7 @@ impl Mirrors {
                 match self.group_if_leader(&volume) {
                     Ok(group) => {
                         group.cluster_level().require(FeatureLevel::BACKUP)?;
-                        let all = group.read(|view| named::all(view, volume.id)).await?;
-                        Told::Named(all.iter().map(|snapshot| (snapshot.id, snapshot.protected)).collect())
+                        Told::Named(group.read(|view| named::listed(view, volume.id)).await?)
                     }
                     Err(elsewhere) => elsewhere?,
                 }

@@ -119,7 +119,7 @@ pub enum Ask {
     },
     /// As `Offer`, but offers the next [named snapshot](super::named) if there is one. Needs [`FeatureLevel::BACKUP`].
     OfferNamed(Offer),
-    /// Asks for a volume's named snapshots. The response is `Named`. Needs [`FeatureLevel::BACKUP`].
+    /// Asks for a volume's snapshots. The response is `Named`. Needs [`FeatureLevel::BACKUP`].
     ListNamed {
         /// The volume's name.
         volume: String,
@@ -193,7 +193,7 @@ pub enum Told {
     },
     /// An encoded [`crate::image::ImageReply`].
     Image(Bytes),
-    /// A volume's named snapshots.
+    /// See [`named::listed`](super::named::listed).
     Named(Vec<super::named::Listed>),
 }
 

@@ -34,11 +34,25 @@ pub fn carried(view: &dyn View, volume: VolumeId) -> Result<Option<Vec<Epoch>>, 
 /// # Errors
 /// The store failed.
 pub fn all(view: &dyn View, volume: VolumeId) -> Result<Vec<Snapshot>, ViewError> {
+    let mut found = with_ids(view, volume)?;
+    found.retain(|snapshot| !is_for_mirrors(snapshot));
+    Ok(found)
+}
+
+/// What a source tells its mirrors. It includes their own snapshots, by which they recognise the volume.
+///
+/// # Errors
+/// The store failed.
+pub fn listed(view: &dyn View, volume: VolumeId) -> Result<Vec<Listed>, ViewError> {
+    Ok(with_ids(view, volume)?.iter().map(|snapshot| (snapshot.id, snapshot.protected)).collect())
+}
+
+fn with_ids(view: &dyn View, volume: VolumeId) -> Result<Vec<Snapshot>, ViewError> {
     let mut found = Vec::new();
     let mut after = NONE;
     while let Some(snapshot) = snapshot::above(view, volume, after)? {
         after = snapshot.epoch;
-        if snapshot.id != 0 && !is_for_mirrors(&snapshot) {
+        if snapshot.id != 0 {
             found.push(snapshot);
         }
     }
@@ -52,6 +66,10 @@ pub fn all(view: &dyn View, volume: VolumeId) -> Result<Vec<Snapshot>, ViewError
 pub fn outdated(view: &dyn View, volume: VolumeId, listed: &[Listed]) -> Result<Vec<(Epoch, Option<bool>)>, ViewError> {
     let listed: std::collections::BTreeMap<u64, bool> = listed.iter().copied().collect();
     let state = book(view, volume)?;
+    // Another volume may have taken the source's name, and these snapshots may be all that is left of the first.
+    if state.target.as_ref().is_none_or(|target| !listed.contains_key(&target.base.id)) {
+        return Ok(Vec::new());
+    }
 
     let mut found = Vec::new();
     for epoch in carried(view, volume)?.unwrap_or_default() {

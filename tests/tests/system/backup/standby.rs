@@ -2,6 +2,7 @@
 
 use weft_tests::{Cluster, Shell, wait_for};
 
+use super::inventory::{assert_same, files};
 use super::{Inventory, PLATFORM, check_load, check_platform_goes_on, follow, on, under_load};
 use crate::mirrors::trust_by;
 
@@ -48,12 +49,15 @@ fn fail_back(away: Cluster, there: &Shell) {
     let home = away.start_beside();
     let here = home.shell();
     there.run("weft site trust remove home");
-    let before = Inventory::of(there);
+    let before = files(there);
     follow(&home, &away, "away");
 
     drop(away);
     here.run("weft site failover away");
-    before.assert_kept_in(&here);
+    assert_same(&before, &files(&here));
+    here.run(
+        "weft user renew benedict; weft --credential benedict.credential cat /accounts/raw/salaries/confidential.csv",
+    );
     here.run("echo back | weft put - /later/back; weft fsck --deep");
 }
 
@@ -78,6 +82,10 @@ fn a_mirror_carries_snapshots_on_request() {
     here.run(&format!("weft snapshot delete v@two; {}; {}", snapshot("three"), snapshot("four")));
     let names = || there.run("weft ls /v/.snapshot | grep -x '[a-z]*' | sort | xargs");
     wait_for("the snapshots", || names() == "four one three");
+
+    here.run("weft volume delete v --yes; weft volume create v");
+    wait_for("the mirror to stop", || there.run("weft mirror status v").contains("no snapshot in common"));
+    assert_eq!(names(), "four one three");
 
     drop(home);
     there.run("weft mirror promote v");
