@@ -35,6 +35,8 @@ const CONCURRENCY: usize = 16;
 pub struct RestoreOptions {
     /// The snapshot's name. By default, the latest that has the path.
     pub from: Option<Name>,
+    /// The name of the volume that the path must be in.
+    pub volume: Option<String>,
     /// Another path for it, in the same volume.
     pub to: Option<PathBuf>,
     /// Replace the files that exist and differ. Nothing is ever removed.
@@ -55,6 +57,8 @@ pub struct Restored {
     pub bytes: u64,
     /// The paths at which something else exists, and was kept.
     pub kept: Vec<PathBuf>,
+    /// The hard links that became files of their own: in a guarded volume, no link leads to another directory.
+    pub unlinked: Vec<PathBuf>,
     /// The directories of releases that were left out: a copy would not be sealed.
     pub releases: Vec<PathBuf>,
 }
@@ -69,6 +73,11 @@ impl Fs {
     pub async fn restore(&self, path: impl AsRef<Path>, options: &RestoreOptions) -> Result<Restored> {
         let path = path.as_ref();
         let (live, names, shown) = self.split_at_volume(path).await?;
+        if let Some(named) = options.volume.as_ref().filter(|named| **named != live.0.info().name) {
+            let why = format!("it is in volume {}, not in {named}", live.0.info().name);
+            return Err(Error::new(path, Refusal::Invalid { why }));
+        }
+
         let from = shown.or(options.from.clone());
         let (snapshot, chain) = self.find_in_snapshots(&live.0, &names, from).await.map_err(at(path))?;
 
@@ -317,8 +326,13 @@ impl Job<'_> {
         }
 
         let entry = ResolvedParent { volume: self.now.clone(), parent, name };
+        let first_name = self.links.lock().get(&source.ino).copied();
         self.make_file(&source, entry, existing.is_some()).await?;
+
         let mut restored = self.restored.lock();
+        if first_name.is_some() && first_name != self.links.lock().get(&source.ino).copied() {
+            restored.unlinked.push(path);
+        }
         restored.files += 1;
         restored.bytes += source.size;
         Ok(None)
@@ -382,7 +396,7 @@ impl Job<'_> {
         let first_name = self.links.lock().get(&source.ino).copied();
         if let Some(ino) = first_name {
             match destination.clone().publish(ino).await {
-                // Under a policy, all names of a file are in one directory.
+                // In a guarded volume, all names of a file are in one directory.
                 Err(error) if error.refusal() == Some(&Refusal::CrossVolume) => {}
                 linked => return linked,
             }
@@ -441,7 +455,17 @@ impl Job<'_> {
             ..SetAttr::default()
         };
         // First, because a new owner clears set-id bits and capabilities.
-        self.now.setattr(cred, ino, owner).await?;
+        let made = self.now.setattr(cred, ino, owner).await?;
+
+        // The directory's default ACL would open the copy to users who cannot read the original.
+        for (name, is_inherited) in [
+            ("system.posix_acl_access", made.acl.is_some() && source.acl.is_none()),
+            ("system.posix_acl_default", made.default_acl.is_some() && source.default_acl.is_none()),
+        ] {
+            if is_inherited {
+                self.now.remove_xattr(cred, ino, XattrName::parse(name)?).await?;
+            }
+        }
 
         if source.xattr_list > 0 || source.acl.is_some() || source.default_acl.is_some() {
             for name in self.then.list_xattr(cred, source.ino).await? {

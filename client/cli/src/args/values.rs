@@ -41,7 +41,11 @@ pub(super) fn seconds(range: RangeInclusive<u32>) -> impl Fn(&str) -> Result<u32
 
 /// Up to ten years, in seconds; 0 for `none`.
 pub(super) fn seconds_or_none(text: &str) -> Result<u32, String> {
-    if text.trim().eq_ignore_ascii_case("none") { Ok(0) } else { seconds(0..=3650 * 86_400)(text) }
+    match text.trim().to_ascii_lowercase().as_str() {
+        "none" | "0" => Ok(0),
+        number if number.parse::<f64>().is_ok() => Err(format!("give a unit, as in {number}h or {number}d")),
+        _ => seconds(1..=3650 * 86_400)(text),
+    }
 }
 
 /// The lifetime of a credential in whole days.

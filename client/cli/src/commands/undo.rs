@@ -18,6 +18,7 @@ use crate::{human, output, system};
 
 /// The most paths that a warning lists.
 const LISTED: usize = 5;
+const OTHER_KIND: &str = "a file and a directory never replace each other: remove it, or give --to a new path";
 
 /// `weft restore`.
 pub(super) async fn restore(to: &ConnectArgs, args: RestoreArgs) -> Result<(), Failure> {
@@ -27,18 +28,31 @@ pub(super) async fn restore(to: &ConnectArgs, args: RestoreArgs) -> Result<(), F
     options.overwrite = args.overwrite;
 
     let client = connect(to).await?;
-    options.from = args.from.as_deref().map(|given| snapshot_name(&client, given)).transpose()?;
+    if let Some(given) = &args.from {
+        let (volume, name) = snapshot_name(&client, given)?;
+        options.volume = volume;
+        options.from = Some(name);
+    }
+
     let result = Fs::new(client.clone(), system::cred()).restore(local(&args.path), &options).await;
     let is_taken = result.as_ref().is_err_and(|error| matches!(error.cause.refusal(), Some(Refusal::Exists { .. })));
     let restored = result.doing("restore").map_err(|failure| match is_taken {
+        true if args.overwrite => failure.hint(OTHER_KIND),
         true => failure.hint("restore it beside that with --to PATH, or replace a file with --overwrite"),
         false => failure,
     })?;
 
-    warn(&restored.kept, "changed since the snapshot, and kept", "--overwrite replaces files");
+    let hint = if args.overwrite { OTHER_KIND } else { "--overwrite replaces files" };
+    warn(&restored.kept, "changed since the snapshot, and kept", hint);
+    warn(
+        &restored.unlinked,
+        "hard links that became separate files",
+        "a guarded volume has no links between directories",
+    );
     warn(&restored.releases, "directories of releases, which were left out", "--to PATH restores them as plain files");
     let target = args.to.as_ref().unwrap_or(&args.path);
     let text = match restored.files + restored.directories {
+        0 if !restored.kept.is_empty() || !restored.releases.is_empty() => "nothing was restored".into(),
         0 => format!("{target} lacks nothing that snapshot {} has", restored.snapshot),
         _ => format!(
             "restored {target} from snapshot {}: {} (files: {}, directories: {})",
@@ -56,6 +70,7 @@ pub(super) async fn restore(to: &ConnectArgs, args: RestoreArgs) -> Result<(), F
         "directories": restored.directories,
         "bytes": restored.bytes,
         "kept": shown(&restored.kept),
+        "unlinked": shown(&restored.unlinked),
         "releases": shown(&restored.releases),
     });
     output::done(args.json, value, text)?;
@@ -63,11 +78,14 @@ pub(super) async fn restore(to: &ConnectArgs, args: RestoreArgs) -> Result<(), F
 }
 
 /// Other commands name a snapshot as `VOLUME@NAME`.
-fn snapshot_name(client: &Client, given: &str) -> Result<Name, Failure> {
+fn snapshot_name(client: &Client, given: &str) -> Result<(Option<String>, Name), Failure> {
     let is_volume =
         |name: &str| name.is_empty() || client.cluster_map().volumes.iter().any(|volume| volume.name == name);
-    let name = given.split_once('@').filter(|(volume, _)| is_volume(volume)).map_or(given, |(_, name)| name);
-    Name::parse(name.trim().as_bytes().to_vec()).map_err(|refusal| Failure::usage(format!("--from {given}: {refusal}")))
+    let (volume, name) = given.trim().split_once('@').filter(|(volume, _)| is_volume(volume)).unwrap_or(("", given));
+
+    let name = Name::parse(name.trim().as_bytes().to_vec());
+    let name = name.map_err(|refusal| Failure::usage(format!("--from {given}: {refusal}")))?;
+    Ok((Some(volume.to_string()).filter(|volume| !volume.is_empty()), name))
 }
 
 fn warn(paths: &[PathBuf], what: &str, hint: &str) {

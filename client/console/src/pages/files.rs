@@ -87,10 +87,13 @@ pub(crate) async fn restore(
     options.overwrite = form.overwrite.is_some();
 
     let notice = fs.restore(&path, &options).await.map(|restored| {
-        let fs::Restored { snapshot, files, directories, kept, releases, .. } = restored;
+        let fs::Restored { snapshot, files, directories, kept, unlinked, releases, .. } = restored;
         let mut notice = format!("Restored from the snapshot {snapshot}. Files: {files}, directories: {directories}.");
         if !kept.is_empty() {
             notice += &format!(" Changed since then, and kept: {}.", kept.len());
+        }
+        if !unlinked.is_empty() {
+            notice += &format!(" Hard links that became separate files: {}.", unlinked.len());
         }
         if !releases.is_empty() {
             notice += &format!(" Directories of releases, which were left out: {}.", releases.len());

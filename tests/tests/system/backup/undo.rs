@@ -27,6 +27,7 @@ fn assert_closed(shell: &Shell, path: &str) {
 fn a_deleted_volume_comes_back_until_its_retention_ends() {
     let (_cluster, shell) = start();
     assert_eq!(shell.json("weft cluster retention --json")["retention_s"], 24 * 3600);
+    shell.fails("weft cluster retention 7", "unit");
     let before = files(&shell);
 
     shell.run("weft volume delete v --yes");
@@ -66,6 +67,7 @@ fn a_tree_comes_back_from_a_snapshot_with_its_policy() {
     let (cluster, shell) = start();
     shell.run("weft rm -r /v/tree; weft snapshot create v@without");
     shell.fails("weft restore /v/never", "no snapshot of volume v has it");
+    shell.fails("weft restore /v/tree --from root@old", "it is in volume v, not in root");
     shell.fails("weft restore /v/tree --from without", "snapshot without does not have it");
     shell.fails("weft --credential ben.credential restore /v/tree/secret/file --to /v/mine", "denied");
 
@@ -87,4 +89,25 @@ fn a_tree_comes_back_from_a_snapshot_with_its_policy() {
         "weft restore /v/tree/open/large --from v@old --overwrite; weft snapshot delete v@old
         weft cat /v/tree/open/large | cmp - tree/open/large; weft fsck --deep",
     );
+}
+
+#[test]
+#[ignore = "system tier: needs a mount"]
+fn a_restored_tree_inherits_no_acl_and_names_the_links_that_it_splits() {
+    let (mut cluster, shell) = start();
+    let mount = cluster.mount();
+    let shell = shell.with("V", mount.path.join("v"));
+    shell.run(
+        "cd $V; mkdir -p d/t/sub; echo private >d/t/f; chmod 640 d/t/f; setfacl -d -m u:1234:rwx d
+        weft snapshot create v@acls",
+    );
+    let acls = "cd $V; getfacl d/t d/t/f d/t/sub";
+    let before = shell.run(acls);
+    shell.run("rm -r $V/d/t; weft restore /v/d/t");
+    assert_eq!(shell.run(acls), before);
+
+    shell.run("weft volume create w; cd $V/../w; mkdir -p t/d; echo a >t/f; ln t/f t/f2; ln t/f t/d/g; weft snapshot create w@s");
+    assert_eq!(shell.run("weft restore /w/t --to /w/u >&2; stat -c %h $V/../w/u/f"), "3");
+    shell.run("weft volume guard w");
+    assert_eq!(shell.json("weft restore /w/t --to /w/x --json")["unlinked"], serde_json::json!(["/w/x/d/g"]));
 }
