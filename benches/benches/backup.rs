@@ -7,6 +7,8 @@ use weft_benches::{median, write_files};
 use weft_tests::{Cluster, Shell, measure, number, resident, say, used};
 
 const RESTIC: &str = "restic --quiet --repo restic --password-file key --cache-dir cache";
+/// restic is stopped after this many times as long as Weft took, so a ratio of that size is a lower bound.
+const RESTORE_LIMIT: f64 = 5.0;
 
 fn main() {
     let named: Vec<String> = std::env::args().skip(1).filter(|arg| !arg.starts_with('-')).collect();
@@ -72,7 +74,9 @@ fn restore(cluster: &Cluster, shell: &Shell) -> (f64, f64) {
 
     let mut empty = cluster.start_beside();
     let mount = empty.mount();
-    let theirs = measure(shell, &format!("{RESTIC} restore latest --target {:?}", mount.path));
+    let limit = ours.seconds * RESTORE_LIMIT;
+    let command = format!("timeout {limit:.0} {RESTIC} restore latest --target {}", mount.path.display());
+    let theirs = measure(shell, &format!("sh -c '{command} || [ $? = 124 ]'"));
     (ours.seconds, theirs.seconds)
 }
 

@@ -87,6 +87,7 @@ async fn open(at: &RepositoryArgs) -> Result<Repository, Failure> {
 
 async fn init(at: &RepositoryArgs, json: bool) -> Result<(), Failure> {
     let doing = "make the repository";
+    check_places(at)?;
     let store = Store::create(&at.location, at.instance_credentials).doing(doing)?;
     Repository::check_absent(&store).await.doing(doing)?;
 
@@ -108,6 +109,19 @@ async fn init(at: &RepositoryArgs, json: bool) -> Result<(), Failure> {
             at.location
         ),
     )
+}
+
+fn check_places(at: &RepositoryArgs) -> Result<(), Failure> {
+    let Some(dir) = Store::directory_of(&at.location) else { return Ok(()) };
+    if dir.starts_with("~") {
+        return Err(Failure::usage(format!("{} would be a directory named `~`: give its full path", at.location)));
+    }
+
+    let absolute = |path| std::path::absolute(path).ok();
+    if absolute(dir).zip(absolute(&at.key_file)).is_some_and(|(dir, key)| key.starts_with(dir)) {
+        return Err(Failure::usage("the key file is inside the repository, so whoever has that could read it all"));
+    }
+    Ok(())
 }
 
 fn volume_names(backup: &Backup) -> Vec<&str> {

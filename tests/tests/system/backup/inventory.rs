@@ -23,6 +23,9 @@ const LISTS: [&str; 8] = [
     "stream groups",
 ];
 
+/// These fall while deleted files are reclaimed. `weft fsck` checks them.
+const TOTALS: [&str; 5] = ["bytes", "inodes", "kept_bytes", "snapshot_bytes", "clone"];
+
 /// These depend on the cluster's size, or on its certificates.
 const LOCAL_KEYS: [&str; 4] = ["group", "replication", "until", "expires_at"];
 
@@ -79,6 +82,9 @@ fn described(shell: &Shell, command: &str) -> Vec<String> {
     let line = |mut item: Value| {
         if command.starts_with("volume") || command.starts_with("user") {
             item.as_object_mut().unwrap().retain(|key, _| !LOCAL_KEYS.contains(&key.as_str()));
+        }
+        if let Some(Value::Object(used)) = item.get_mut("used") {
+            used.retain(|key, _| !TOTALS.contains(&key.as_str()));
         }
         format!("{command}: {item}")
     };

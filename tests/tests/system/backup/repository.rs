@@ -57,6 +57,7 @@ fn a_wrong_key_or_a_damaged_object_is_named_and_changes_nothing() {
     let there = with_repository(empty.shell(), cluster.directory());
 
     shell.fails("weft backup init $REPO", "already");
+    shell.fails("weft backup init new --key-file new/key", "inside the repository");
     shell.fails("weft backup list $REPO/none", "there is no backup repository");
     shell.fails("weft backup list $REPO --key-file none", "none");
     shell.fails("echo 'the key of another repository' >other; weft backup create $REPO --key-file other", "wrong key");
