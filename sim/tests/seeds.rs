@@ -124,6 +124,7 @@ fn regression_seeds_keep_the_invariants() {
 }
 
 #[test]
+#[ignore = "long tier: simulates a saturated cluster"]
 fn saturating_tenants_get_their_shares() {
     let (passed, said) = weft_sim(&["run", "--tenants", "--seeds=2", "--seconds=2", "--from", &first_seed()]);
     assert!(passed && !said.contains(" light=0"), "{said}");

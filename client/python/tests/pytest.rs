@@ -50,7 +50,7 @@ fn the_released_api_is_still_there() {
 }
 
 #[test]
-#[ignore = "system tier: needs a mount and Python"]
+#[ignore = "long tier: imports several large engines"]
 fn engines_read_and_write() {
     let mut cluster = Cluster::start(1);
     let mount = cluster.mount();
@@ -58,7 +58,7 @@ fn engines_read_and_write() {
 }
 
 #[test]
-#[ignore = "system tier: needs Python"]
+#[ignore = "long tier: loads three nodes from many Python processes"]
 fn forks_interrupts_and_a_killed_node_do_no_harm() {
     let cluster = Cluster::start(3);
     let leader = cluster.nodes[cluster.leader(1).expect("a leader")].pid().unwrap();

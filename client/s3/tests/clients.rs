@@ -34,7 +34,7 @@ fn a_key_has_the_rights_of_its_user() {
 }
 
 #[test]
-#[ignore = "system tier: needs a mount and Python"]
+#[ignore = "long tier: loads three nodes and two mounts"]
 fn races_and_kills_lose_nothing() {
     pytest(Cluster::start(3), QUICK, "test_faults.py", |cluster, shell| {
         let leader = &cluster.nodes[cluster.leader(1).expect("a leader")];

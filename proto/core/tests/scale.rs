@@ -122,6 +122,7 @@ fn thousand_nodes(chunk: bool) -> Cluster {
 }
 
 #[test]
+#[ignore = "long tier: plans for a large cluster"]
 fn a_thousand_nodes_and_ten_thousand_volumes_are_balanced() {
     thousand_nodes(false);
 }

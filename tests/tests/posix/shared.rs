@@ -45,7 +45,7 @@ fn git_commits_alternate_between_two_mounts() {
 }
 
 #[test]
-#[ignore = "system tier: needs a mount"]
+#[ignore = "long tier: runs a compiler"]
 fn cargo_builds_on_one_mount_while_the_tree_is_searched_on_the_other() {
     let mut cluster = Cluster::start(3);
     let (mut a, mut b) = (cluster.mount(), cluster.mount());

@@ -83,7 +83,7 @@ async fn clients(addrs: Vec<String>, count: usize) -> Vec<(Arc<Client>, weft_cli
 }
 
 #[test]
-#[ignore = "system tier: needs a mount"]
+#[ignore = "long tier: starts many clients"]
 fn memory_is_bounded_under_many_open_files_and_clients() {
     let (files, count) = (load("WEFT_FILES", 500), load("WEFT_CLIENTS", 16));
     raise_open_file_limit();

@@ -258,7 +258,7 @@ fn ctime_stays_as_fstat_showed_it() {
 }
 
 #[test]
-#[ignore = "system tier: needs a mount"]
+#[ignore = "long tier: makes thousands of files"]
 fn a_large_directory_is_changed_in_batches() {
     let (a, b, cluster) = two_mounts();
     let files = number("WEFT_FILES", 5000);
