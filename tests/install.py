@@ -143,7 +143,8 @@ def check(machines, share):
     machines["node2"].sh("systemctl kill --kill-whom main -s KILL weft-node@1")
     machines["node2"].sh("sleep 5; systemctl is-active weft-node@1")
     node1.sh("weft cluster wait; weft fsck")
-    assert node1.sh("systemd-analyze verify weft-{node@1,gateway,mount@mnt-weft,backup}.service weft-backup.timer 2>&1") == ""
+    units = "weft-{node@1,gateway,mount@mnt-weft,backup}.service weft-backup.timer"
+    assert node1.sh(f"systemd-analyze verify {units} 2>&1") == ""
     node1.sh(f"promtool check rules {share}/alerts.yml; man weft-model-publish | grep -e --alias")
 
 
