@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use futures::TryStreamExt;
 use serde_json::Value;
 use weft_client::fs::{Fs, WalkOptions};
-use weft_client::{Connector, Kind, process_cred};
+use weft_client::{Connector, Cred, Kind};
 use weft_tests::Shell;
 
 /// It changes while the copy is made.
@@ -98,7 +98,7 @@ pub(super) fn files(shell: &Shell) -> BTreeSet<String> {
 
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
         let connector = Connector::from_env_or(Some(&nodes), credential).unwrap();
-        let fs = Fs::new(connector.connect().await.unwrap(), process_cred());
+        let fs = Fs::new(connector.connect().await.unwrap(), Cred::root());
         let mut lines = BTreeSet::new();
         let mut roots = vec![PathBuf::from("/")];
         while let Some(root) = roots.pop() {
