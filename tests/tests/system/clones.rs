@@ -100,7 +100,7 @@ fn a_volume_is_cloned_diffed_promoted_reverted_and_flattened() {
     // Promote for good: flatten the clone and delete its origin.
     cluster.weft(&["volume", "promote", "clean"]);
     cluster.weft(&["volume", "flatten", "photos"]);
-    cluster.weft(&["volume", "delete", "clean", "--yes"]);
+    cluster.weft(&["volume", "delete", "clean", "--yes", "--now"]);
     wait_for("the origin to be gone", || {
         let volumes = json(&cluster.weft(&["volume", "list", "--json"]));
         !volumes.as_array().expect("a list").iter().any(|volume| volume["name"] == "clean")
