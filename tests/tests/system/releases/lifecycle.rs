@@ -30,8 +30,9 @@ fn the_guide_leads_from_a_dataset_to_a_rollback() {
 fn eight_concurrent_publishers_get_the_versions_1_to_8() {
     let Site { shell, .. } = &Site::start();
     let versions = shell.run(
-        "for n in {1..8}; do mkdir $n; echo $n >$n/id; weft model publish $n /models/m --param id=$n --json >$n.json & done
-         for n in {1..8}; do wait -n; done; grep -h '\"version\"' ?.json | tr -dc '0-9\\n' | sort | xargs",
+        "for n in {1..8}; do mkdir $n; echo $n >$n/id; done
+         seq 8 | xargs -P 8 -I N sh -c 'weft model publish N /models/m --param id=N --json >N.json'
+         grep -h '\"version\"' ?.json | tr -dc '0-9\\n' | sort | xargs",
     );
     assert_eq!(versions, "1 2 3 4 5 6 7 8");
     for release in shell.json("weft model list /models/m --json").as_array().unwrap() {

@@ -146,7 +146,7 @@ fn annotations_from_many_authors_count_in_listings_and_end_with_their_version() 
     let cluster = Cluster::start_secure(1);
     let shell = cluster.shell();
     shell.run("echo 1 >f; for n in 3 10 5; do weft model publish f /m --param depth=$n --metric loss=0.$n; done");
-    shell.run("for n in {1..6}; do weft model annotate /m@1 -m $n & done; for n in {1..6}; do wait -n; done");
+    shell.run("seq 6 | xargs -P 6 -n 1 weft model annotate /m@1 -m");
     shell.run("weft model annotate /m --metric loss=0.01 --tag best -m $'two\\nlines'");
 
     let first = shell.json("weft model show /m@1 --json");
