@@ -231,8 +231,9 @@ settings! {
         /// them sooner but sends more queries to the metadata groups.
         #[serde(rename = "orphan_scan_s", alias = "walk_s")]
         walk_s: u64 = 14_400,
-        /// Rate limit of the scrub, which verifies the checksums of all chunks in the background, in MiB/s. Default: 8.
-        /// 0 disables scrubbing. Lower it if the disk is busy. One pass takes the stored bytes divided by this rate.
+        /// Rate limit of the scrub, which verifies the checksums of all chunks in the background, in MiB/s. Default: 8,
+        /// which on a disk above 5 TB means the rate that reads the whole disk in a week. Any other value is kept as it is,
+        /// and 0 disables scrubbing. Lower it if the disk is busy. One pass takes the stored bytes divided by the rate.
         scrub_mib_s: u64 = 8,
         /// Pause between two scrub passes, in seconds. Default: 21600.
         scrub_pause_s: u64 = 21_600,

@@ -17,6 +17,7 @@ use super::digest::SortKey;
 use super::fetch::RateLimiter;
 use super::server::Shared;
 use crate::parts::Disk;
+use crate::settings::ChunkSettings;
 
 /// Chunks listed from the index at a time.
 const PAGE: usize = 64;
@@ -25,6 +26,8 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 /// Retry interval before the first cluster map arrives, and after a failed listing.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const VERSION: u8 = 1;
+/// With the default setting, the time in which a full disk is scrubbed.
+const MAX_PASS: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Scrub counters since startup.
 #[derive(Debug, Default)]
@@ -72,15 +75,29 @@ fn file() -> PathBuf {
     PathBuf::from("chunks").join("reread")
 }
 
-/// Scrubs until shutdown. `bytes_per_s` must not be zero.
-pub(crate) async fn run(shared: Arc<Shared>, disk: Arc<dyn Disk>, bytes_per_s: u64, pause: Duration) {
-    let pace = RateLimiter::new(bytes_per_s);
+/// The rate in bytes per second. The default setting is a minimum that grows with the disk; any other is exact.
+fn rate(setting_mib_s: u64, disk_bytes: u64) -> u64 {
+    let set = setting_mib_s.saturating_mul(1 << 20);
+    let is_default = setting_mib_s == ChunkSettings::default().scrub_mib_s;
+    if is_default { set.max(disk_bytes.div_ceil(MAX_PASS.as_secs())) } else { set }
+}
+
+/// Scrubs until shutdown. `setting_mib_s` must not be zero.
+pub(crate) async fn run(shared: Arc<Shared>, disk: Arc<dyn Disk>, setting_mib_s: u64, pause: Duration) {
     let mut place = match disk.read_small(&file()).await {
         Ok(bytes) => ScrubCursor::decode(&bytes).unwrap_or_default(),
         Err(_) => ScrubCursor::default(),
     };
     let mut remembered = Instant::now();
+    let mut bytes_per_s = 0;
+    let mut pace = RateLimiter::new(bytes_per_s);
     loop {
+        // The file system can grow while the node runs.
+        let wanted = rate(setting_mib_s, shared.store.facts().space.total_bytes);
+        if std::mem::replace(&mut bytes_per_s, wanted) != wanted {
+            pace = RateLimiter::new(wanted);
+        }
+
         let wait = match page(&shared, &pace, &mut place).await {
             Ok(true) => None,
             Ok(false) if shared.map.get().version > 0 => {
@@ -140,6 +157,16 @@ async fn page(shared: &Shared, pace: &RateLimiter, place: &mut ScrubCursor) -> R
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_default_rate_scrubs_any_disk_in_a_week_and_a_chosen_one_is_kept() {
+        const TB: u64 = 1_000_000_000_000;
+        let default = ChunkSettings::default().scrub_mib_s;
+
+        assert_eq!(rate(default, TB), default << 20);
+        assert_eq!((20 * TB / rate(default, 20 * TB)).div_ceil(24 * 3600), 7);
+        assert_eq!([rate(2, 20 * TB), rate(100, TB)], [2 << 20, 100 << 20]);
+    }
 
     #[test]
     fn cursor_round_trips_and_corruption_is_detected() {

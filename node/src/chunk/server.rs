@@ -159,8 +159,8 @@ impl ChunkServer {
             tokio::spawn(orphans::run(shared.clone(), seconds(settings.walk_s))),
         ];
         if settings.scrub_mib_s > 0 {
-            let (rate, pause) = (settings.scrub_mib_s << 20, seconds(settings.scrub_pause_s));
-            tasks.push(tokio::spawn(scrub::run(shared.clone(), parts.disk.clone(), rate, pause)));
+            let pause = seconds(settings.scrub_pause_s);
+            tasks.push(tokio::spawn(scrub::run(shared.clone(), parts.disk.clone(), settings.scrub_mib_s, pause)));
         }
         Ok(Arc::new(ChunkServer { shared, tasks: Mutex::new(tasks) }))
     }
