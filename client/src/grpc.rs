@@ -497,23 +497,16 @@ impl Servers for Grpc {
             len: get.len,
         };
         let node = self.node(addr)?;
+        let piece = |piece: pb::GetPiece| Piece { offset: piece.offset, data: piece.data, sums: piece.sums };
         let all = async {
             if get.len <= MAX_STREAMED_READ
-                && let Some(piece) = node.small_reads.get(&node.data[0], request.clone()).await
+                && let Some(only) = node.small_reads.get(&node.data[0], request.clone()).await
             {
-                return Ok(vec![Piece { offset: piece.offset, data: piece.data, sums: piece.sums }]);
+                return Ok(vec![piece(only)]);
             }
-            let mut client = self.chunk(addr)?;
-            let mut stream = client.get(request).await.map_err(|status| from_status(&status))?.into_inner();
-            let (mut pieces, mut bytes) = (Vec::new(), 0usize);
-            while let Some(piece) = stream.message().await.map_err(|status| from_status(&status))? {
-                bytes += piece.data.len();
-                pieces.push(Piece { offset: piece.offset, data: piece.data, sums: piece.sums });
-                if bytes > get.len as usize {
-                    return Err(Refusal::BadSum { what: "more bytes than requested".into() });
-                }
-            }
-            Ok(pieces)
+            let pieces =
+                weft_proto::get::get(self.data(addr)?, request).await.map_err(|status| from_status(&status))?;
+            Ok(pieces.into_iter().map(piece).collect())
         };
         match tokio::time::timeout(wait, all).await {
             Ok(result) => result,

@@ -16,6 +16,7 @@ use weft_core::level::FeatureLevel;
 use weft_core::refusal::Refusal;
 use weft_core::site::trash::{DEFAULT_RETENTION_S, TrashCommand};
 use weft_core::site::{NodeJoin, SiteCommand};
+use weft_proto::get::ZeroCopy;
 use weft_proto::link;
 use weft_proto::pb::cluster_server::ClusterServer;
 use weft_proto::pb::upkeep_server::UpkeepServer;
@@ -261,7 +262,7 @@ impl Node {
         }
         if let Some(chunk) = &chunk {
             chunk.watch_reverts(site.generations.clone());
-            router = router.add_service(chunk.service());
+            router = router.add_service(ZeroCopy::new(chunk.service()));
         }
         let mut until = stop_seen.clone();
         let (ending, ended) = watch::channel(false);

@@ -185,6 +185,10 @@ pub trait DiskFile: Send + Sync + 'static {
     }
     /// Exactly `len` bytes from `offset`; `UnexpectedEof` beyond the end.
     async fn read(&self, offset: u64, len: usize) -> io::Result<Bytes>;
+    /// As [`DiskFile::read`], past the page cache where that is possible.
+    async fn read_direct(&self, offset: u64, len: usize) -> io::Result<Bytes> {
+        self.read(offset, len).await
+    }
     /// A read-ahead hint for a range. Never blocks and never fails.
     fn will_read(&self, _offset: u64, _len: u64) {}
     /// How other processes on this machine can open the file; `None` if they cannot.

@@ -8,23 +8,21 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::fs::{File, Metadata};
-use std::io::{self, IoSliceMut};
-use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use parking_lot::Mutex;
-use rustix::io::{Errno, ReadWriteFlags, pread, preadv2};
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 use weft_core::checksum::first_bad_block;
 use weft_core::ids::{ChunkId, NodeId, SpaceId};
 use weft_core::limits::BLOCK;
+use weft_core::recent_reads::RecentReads;
 use weft_core::refusal::Refusal;
 
+use super::local_file::LocalFile;
 use crate::client::Shared;
 use crate::servers::{GetChunk, Located};
 
@@ -34,6 +32,8 @@ const LOCATION_TTL: Duration = Duration::from_secs(30);
 const MAX_LOCATIONS: usize = 4096;
 /// Longer reads go to the blocking thread pool.
 const MAX_INLINE_READ: usize = 64 << 10;
+/// A read of this length enters the page cache only when it is repeated, as on the chunk server.
+const MIN_DIRECT_READ: usize = 256 << 10;
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
 thread_local! {
@@ -70,7 +70,7 @@ struct Locations {
     /// Nodes whose files this process cannot open.
     remote: BTreeMap<NodeId, Instant>,
     /// Open files by device and inode number.
-    files: BTreeMap<(u64, u64), Weak<File>>,
+    files: BTreeMap<(u64, u64), Weak<LocalFile>>,
 }
 
 impl Locations {
@@ -125,12 +125,12 @@ impl LocalReads {
         let file = match open {
             Some(file) => file,
             None => {
-                let file = blocking(move || open_file(&path, id)).await?;
+                let file = Arc::new(blocking(move || LocalFile::open(&path, id)).await?);
                 self.known.lock().files.insert(id, Arc::downgrade(&file));
                 file
             }
         };
-        Ok(LocalChunk { addr, file, at, sums })
+        Ok(LocalChunk { addr, file, at, sums, long_reads: RecentReads::default() })
     }
 }
 
@@ -138,41 +138,30 @@ impl LocalReads {
 struct LocalChunk {
     /// Address of the chunk server that owns the file.
     addr: String,
-    file: Arc<File>,
+    file: Arc<LocalFile>,
     /// File offset of the chunk.
     at: u64,
     /// Checksums of all the chunk's blocks.
     sums: Vec<u32>,
+    long_reads: RecentReads,
 }
 
 impl LocalChunk {
     /// Reads full blocks of the chunk. Fails with `InvalidData` on a checksum mismatch.
     async fn read(self: &Arc<Self>, get: GetChunk) -> io::Result<Bytes> {
+        let at = self.at + u64::from(get.offset);
         let len = get.len as usize;
-        if len <= MAX_INLINE_READ {
-            let mut buffer = BytesMut::zeroed(len);
-            let how = if BLOCKING_ALLOWED.get() { ReadWriteFlags::empty() } else { ReadWriteFlags::NOWAIT };
-            match preadv2(&self.file, &mut [IoSliceMut::new(&mut buffer)], self.at + u64::from(get.offset), how) {
-                Ok(read) if read == len => return self.verify(get, buffer.freeze()),
-                // The range is not fully in the page cache, or the file system does not support `RWF_NOWAIT`.
-                Ok(_) | Err(Errno::AGAIN | Errno::INTR | Errno::OPNOTSUPP) => {}
-                Err(error) => return Err(error.into()),
-            }
+        if len <= MAX_INLINE_READ
+            && let Some(bytes) = self.file.read_at_once(at, len, may_block())?
+        {
+            return self.verify(get, bytes);
         }
+
+        let is_direct = len >= MIN_DIRECT_READ && !self.long_reads.note(get.offset);
         let found = self.clone();
         blocking(move || {
-            let at = found.at + u64::from(get.offset);
-            let mut buffer = Vec::with_capacity(len);
-            while buffer.len() < len {
-                let next = at + buffer.len() as u64;
-                match pread(&found.file, rustix::buffer::spare_capacity(&mut buffer), next) {
-                    Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
-                    Ok(_) | Err(Errno::INTR) => {}
-                    Err(error) => return Err(error.into()),
-                }
-            }
-            buffer.truncate(len);
-            found.verify(get, buffer.into())
+            let bytes = if is_direct { found.file.read_direct(at, len) } else { found.file.read(at, len) };
+            found.verify(get, bytes?)
         })
         .await
     }
@@ -187,19 +176,6 @@ impl LocalChunk {
             None => Ok(bytes),
         }
     }
-}
-
-/// Opens a regular file, provided that it has the expected device and inode number.
-fn open_file(path: &Path, id: (u64, u64)) -> io::Result<Arc<File>> {
-    let check = |about: Metadata| match about.is_file() && (about.dev(), about.ino()) == id {
-        true => Ok(()),
-        false => Err(io::Error::new(io::ErrorKind::NotFound, "the path refers to a different file")),
-    };
-    // Check before opening too: the path is untrusted, and opening a device or FIFO can have side effects.
-    check(std::fs::symlink_metadata(path)?)?;
-    let file = File::open(path)?;
-    check(file.metadata()?)?;
-    Ok(Arc::new(file))
 }
 
 /// Bounds disk I/O by the same time as a request to a replica. After that, the read falls back to the chunk server.

@@ -5,6 +5,7 @@ mod cache;
 mod disk_cache;
 mod get;
 mod local;
+mod local_file;
 mod put;
 mod uncommitted;
 

@@ -6,17 +6,26 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use weft_core::ids::ClientId;
+use weft_core::recent_reads::RecentReads;
 
 use super::index::{ChunkKey, ChunkLocation};
 
 /// The metadata needed to read a chunk.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(crate) struct ChunkHeader {
     pub(crate) place: ChunkLocation,
     /// The client whose session uploaded the chunk.
     pub(crate) uploader: ClientId,
     /// Checksum of each block.
     pub(crate) sums: Vec<u32>,
+    /// The reads since the header was cached.
+    pub(crate) reads: RecentReads,
+}
+
+impl ChunkHeader {
+    pub(crate) fn new(place: ChunkLocation, uploader: ClientId, sums: Vec<u32>) -> ChunkHeader {
+        ChunkHeader { place, uploader, sums, reads: RecentReads::default() }
+    }
 }
 
 /// A two-generation approximate LRU cache, bounded in bytes. When the young generation is full it becomes the old one,

@@ -17,6 +17,7 @@ use weft_core::limits::{BLOCK, MAX_CHUNK};
 use weft_core::refusal::Refusal;
 use weft_core::site::fencing::ChunkOp;
 use weft_core::site::{NodeStatus, Pg, min_write_copies};
+use weft_proto::get::Bypass;
 use weft_proto::status::to_status;
 use weft_proto::trust::Who;
 use weft_proto::{PROTOCOL, pb};
@@ -118,8 +119,14 @@ impl pb::chunk_server::Chunk for ChunkService {
 
     async fn get(&self, request: Request<pb::GetRequest>) -> Result<Response<Pieces>, Status> {
         let who = auth::who(&request);
-        let pieces = authorised_get(&self.0, &who, request.into_inner()).await;
-        pieces.map(Response::new).map_err(|refusal| to_status(&refusal))
+        let bypass = Bypass::of(&request);
+        let pieces =
+            authorised_get(&self.0, &who, request.into_inner()).await.map_err(|refusal| to_status(&refusal))?;
+
+        Ok(Response::new(match bypass {
+            Some(bypass) => bypass.send(pieces),
+            None => pieces,
+        }))
     }
 
     async fn get_many(&self, request: Request<Streaming<pb::GetManyRequest>>) -> Result<Response<Replies>, Status> {
@@ -343,10 +350,6 @@ async fn get(shared: &Arc<Shared>, request: pb::GetRequest) -> Result<Pieces, Re
     };
     let turn = shared.admission.read((end - start).min(PIECE * (READ_AHEAD_PIECES as u32 + 1))).await?;
     shared.counters.gets.fetch_add(1, Ordering::Relaxed);
-    if end - start > PIECE {
-        // Read ahead, so that the disk fetches the rest while the first pieces are verified and sent.
-        reader.will_read(start, end);
-    }
     // Read the first piece before the response starts, so that most errors fail the call instead of the stream.
     let first = piece(shared.clone(), reader.clone(), start, end).await?;
     let next = start.saturating_add(PIECE);

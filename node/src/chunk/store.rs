@@ -4,6 +4,8 @@
 //! and indexed. An acknowledged chunk therefore survives a crash, is visible to `get` and `list`, and precedes
 //! everything acknowledged later in the same segment.
 
+mod reader;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,11 +17,11 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use weft_core::broken::{self, Variant};
-use weft_core::checksum::first_bad_block;
 use weft_core::ids::{ChunkId, ClientId, PgId, SpaceId};
 use weft_core::limits::{BLOCK, MAX_CHUNK};
 use weft_core::refusal::Refusal;
 
+pub use self::reader::{Blocks, ChunkReader};
 use super::completion::{self, CompletedWrite};
 use super::format::{
     Body, Decoded, MAX_HEAD, MAX_TOMBSTONES, PAGE, Record, SegmentHeader, SegmentInstance, Target, Tombstone, head_len,
@@ -31,7 +33,7 @@ use super::lifecycle;
 use super::recover::{self, RecoveryReport};
 use super::segment::{self, UnsealedSegment};
 use super::usage::Usage;
-use crate::parts::{Disk, DiskFile, FileLocation, OpenMode, Rng, Space, WriteDone};
+use crate::parts::{Disk, DiskFile, OpenMode, Rng, Space, WriteDone};
 
 /// Configuration of a [`Store`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -333,7 +335,7 @@ impl Store {
         Ok(true)
     }
 
-    /// Reads and verifies a whole chunk, bypassing the header cache. Returns its length.
+    /// Reads and verifies a whole chunk, bypassing the header cache and, if it is large, the page cache. Returns its length.
     ///
     /// # Errors
     /// The chunk is absent or corrupt, or the disk fails.
@@ -344,7 +346,7 @@ impl Store {
         let mut at = 0;
         while at < len {
             let end = at.saturating_add(VERIFY_READ_BYTES).min(len);
-            reader.read(at, end).await?;
+            reader.read_stored(at, end).await?;
             at = end;
         }
         Ok(len)
@@ -760,7 +762,7 @@ impl Inner {
             Decoded::Valid(Record { key: found, body: Body::Put { uploader, len, sums, .. } })
                 if found == key && len == place.len =>
             {
-                let head = Arc::new(ChunkHeader { place, uploader, sums });
+                let head = Arc::new(ChunkHeader::new(place, uploader, sums));
                 self.heads.insert(key, head.clone());
                 Ok(head)
             }
@@ -781,77 +783,6 @@ impl Inner {
         tracing::debug!(chunk = %key.chunk, space = %key.space, segment = place.segment, offset = place.offset, what,
             "chunk is corrupt on disk");
         Refusal::BadSum { what: format!("chunk {}: {what}", key.chunk) }
-    }
-}
-
-/// An open chunk.
-pub struct ChunkReader {
-    inner: Arc<Inner>,
-    key: ChunkKey,
-    head: Arc<ChunkHeader>,
-    file: Arc<dyn DiskFile>,
-}
-
-/// Whole blocks of a chunk.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Blocks {
-    /// Offset within the chunk.
-    pub offset: u32,
-    /// The data.
-    pub data: Bytes,
-    /// Checksum of each block.
-    pub sums: Vec<u32>,
-}
-
-impl ChunkReader {
-    /// Chunk length in bytes.
-    pub fn chunk_len(&self) -> u32 {
-        self.head.place.len
-    }
-
-    /// The chunk's key.
-    pub fn key(&self) -> ChunkKey {
-        self.key
-    }
-
-    /// The client whose session uploaded the chunk.
-    pub fn uploader(&self) -> ClientId {
-        self.head.uploader
-    }
-
-    /// For short-circuit reads by other local processes: the segment file, the offset of the chunk's data in it, and
-    /// all block checksums.
-    pub fn outside(&self) -> Option<(FileLocation, u64, Vec<u32>)> {
-        let at = self.head.place.offset + head_len(self.head.place.len) as u64;
-        Some((self.file.outside()?, at, self.head.sums.clone()))
-    }
-
-    /// Read-ahead hint for bytes `start..end`.
-    pub fn will_read(&self, start: u32, end: u32) {
-        let at = self.head.place.offset + head_len(self.head.place.len) as u64 + u64::from(start);
-        self.file.will_read(at, u64::from(end.saturating_sub(start)));
-    }
-
-    /// Reads and verifies the whole blocks that cover bytes `start..end`. `end` is clamped to the chunk's length.
-    ///
-    /// # Errors
-    /// The data is corrupt, or the disk fails.
-    pub async fn read(&self, start: u32, end: u32) -> Result<Blocks, Refusal> {
-        let place = self.head.place;
-        let end = end.min(place.len);
-        if start >= end {
-            return Ok(Blocks { offset: start.min(place.len), data: Bytes::new(), sums: Vec::new() });
-        }
-        let (first, last) = (start / BLOCK, end.div_ceil(BLOCK));
-        let (offset, end) = (first * BLOCK, (last * BLOCK).min(place.len));
-        let at = place.offset + head_len(place.len) as u64 + u64::from(offset);
-        let data = self.file.read(at, (end - offset) as usize).await;
-        let data = data.map_err(|error| disk_failed(&format!("read segment {}", place.segment), &error))?;
-        let sums = self.head.sums.get(first as usize..last as usize).unwrap_or_default().to_vec();
-        match first_bad_block(self.key.chunk, first, &data, &sums) {
-            Some(block) => Err(self.inner.checksum_error(self.key, place, &format!("block {block}"))),
-            None => Ok(Blocks { offset, data, sums }),
-        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Direct I/O (`O_DIRECT`) for large writes and for all writes to a log.
+//! Direct I/O (`O_DIRECT`) for large reads and writes, and for all writes to a log.
 //!
 //! A multi-megabyte chunk goes from the network to the disk and is rarely read right away. Buffered I/O would allocate,
 //! fill and write back each of its pages, which costs several times as much as all the node's other work on the chunk.
@@ -14,6 +14,8 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, IoSlice};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
+
+use bytes::Bytes;
 
 use super::sys;
 
@@ -84,7 +86,7 @@ impl Direct {
         }
         match write_through(direct, (room, before), parts, at, durable) {
             Ok(end) => self.end = Some(end),
-            Err(error) if matches!(error.raw_os_error(), Some(libc::EINVAL | libc::EOPNOTSUPP | libc::ENOSYS)) => {
+            Err(error) if is_unsupported(&error) => {
                 tracing::debug!(%error, "direct I/O is unavailable");
                 self.handle = Handle::Unsupported;
             }
@@ -125,9 +127,7 @@ fn write_through<'a>(
 
 impl Handle {
     fn open(file: &File) -> Handle {
-        // Reopen by descriptor, because the file may have been renamed.
-        let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-        match OpenOptions::new().write(true).custom_flags(libc::O_DIRECT).open(path) {
+        match reopen(file, OpenOptions::new().write(true)) {
             Ok(file) => {
                 let buffer = vec![0; BUFFER_BYTES + ALIGN];
                 let start = buffer.as_ptr().align_offset(ALIGN);
@@ -139,6 +139,39 @@ impl Handle {
             }
         }
     }
+}
+
+/// Opens a file again for direct I/O: by its descriptor, because it may have been renamed.
+pub(super) fn reopen(file: &File, options: &mut OpenOptions) -> io::Result<File> {
+    options.custom_flags(libc::O_DIRECT).open(format!("/proc/self/fd/{}", file.as_raw_fd()))
+}
+
+/// Whether an error means that the file system or the device rejects direct I/O.
+pub(super) fn is_unsupported(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::EINVAL | libc::EOPNOTSUPP | libc::ENOSYS))
+}
+
+/// Reads exactly `len` bytes from a file that is open for direct I/O. The range need not be aligned.
+pub(super) fn read(direct: &File, offset: u64, len: usize) -> io::Result<Bytes> {
+    let before = (offset % ALIGN as u64) as usize;
+    let blocks = (before + len).next_multiple_of(ALIGN);
+
+    let mut buffer: Vec<u8> = Vec::with_capacity(blocks + ALIGN);
+    let start = buffer.as_ptr().align_offset(ALIGN).min(ALIGN);
+    buffer.resize(start, 0);
+
+    while buffer.len() < start + before + len {
+        let have = buffer.len() - start;
+        let room = &mut buffer.spare_capacity_mut()[..blocks - have];
+        match sys::read_once(direct, room, offset - before as u64 + have as u64) {
+            Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+            // SAFETY: the call initialised `count` bytes after the existing ones.
+            Ok(count) => unsafe { buffer.set_len(start + have + count) },
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(Bytes::from(buffer).slice(start + before..start + before + len))
 }
 
 #[cfg(test)]

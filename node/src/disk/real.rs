@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::direct::Direct;
+use super::direct::{self, Direct};
 use super::ring::{self, Ring};
 use super::writer::{Job, Writer};
 use super::{sys, within};
@@ -73,8 +73,9 @@ impl Disk for RealDisk {
             let name = path.display().to_string();
             let writer = Writer::new(file.clone(), name, len.clone(), mode == OpenMode::Append);
             let readonly = mode == OpenMode::Read;
-            Ok(Arc::new(RealFile { file, len, writer, ring, readonly, cached_reads: AtomicBool::new(true) })
-                as Arc<dyn DiskFile>)
+            let cached_reads = AtomicBool::new(true);
+            let direct = Arc::default();
+            Ok(Arc::new(RealFile { file, len, writer, ring, readonly, cached_reads, direct }) as Arc<dyn DiskFile>)
         })
         .await
     }
@@ -271,6 +272,8 @@ struct RealFile {
     readonly: bool,
     /// Whether the file system supports non-blocking reads from the page cache (`RWF_NOWAIT`).
     cached_reads: AtomicBool,
+    /// Opened by the first direct read; `None` if the file system does not support that.
+    direct: Arc<OnceLock<Option<File>>>,
 }
 
 impl RealFile {
@@ -344,6 +347,23 @@ impl DiskFile for RealFile {
             Ok(buffer.freeze())
         })
         .await
+    }
+
+    async fn read_direct(&self, offset: u64, len: usize) -> io::Result<Bytes> {
+        let is_inside = offset.checked_add(len as u64).is_some_and(|end| end <= self.len());
+        if !is_inside || (len as u64) < direct::MIN_DIRECT_BYTES {
+            return self.read(offset, len).await;
+        }
+
+        let (file, handle) = (self.file.clone(), self.direct.clone());
+        let read = blocking(move || {
+            let handle = handle.get_or_init(|| direct::reopen(&file, OpenOptions::new().read(true)).ok());
+            direct::read(handle.as_ref().ok_or(io::Error::from_raw_os_error(libc::EOPNOTSUPP))?, offset, len)
+        });
+        match read.await {
+            Err(error) if direct::is_unsupported(&error) => self.read(offset, len).await,
+            result => result,
+        }
     }
 
     fn outside(&self) -> Option<FileLocation> {

@@ -14,6 +14,21 @@ fn real() -> (tempfile::TempDir, Arc<dyn Disk>) {
     (dir, disk)
 }
 
+#[tokio::test]
+async fn a_direct_read_of_any_range_returns_what_was_written() {
+    const LEN: usize = (1 << 20) + 1234;
+    let (_dir, disk) = real();
+    let file = disk.open(Path::new("file"), OpenMode::Create { len: LEN as u64 }).await.unwrap();
+    let data: Bytes = (0..LEN).map(|at| (at % 251) as u8).collect();
+    // Not yet on the disk, as far as the page cache is concerned.
+    crate::parts::write(&*file, 0, vec![data.clone()]).await.unwrap();
+
+    for range in [0..1 << 20, 64..(512 << 10) + 64, 4095..300_001, 700_000..LEN, 5..10] {
+        assert!(file.read_direct(range.start as u64, range.len()).await.unwrap() == data[range.clone()], "{range:?}");
+    }
+    assert_eq!(file.read_direct(700_000, LEN).await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
+}
+
 /// The contract that both disks must meet.
 async fn check_contract(disk: Arc<dyn Disk>) {
     let path = Path::new("log/one");

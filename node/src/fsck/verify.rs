@@ -39,7 +39,7 @@ async fn reread(store: &Store, key: ChunkKey, len: u32) -> Result<u32, Refusal> 
     let reader = store.reader(key).await?;
     if reader.chunk_len() == len {
         for at in (0..len).step_by(PIECE as usize) {
-            reader.read(at, len.min(at.saturating_add(PIECE))).await?;
+            reader.read_stored(at, len.min(at.saturating_add(PIECE))).await?;
         }
     }
     Ok(reader.chunk_len())

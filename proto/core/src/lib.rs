@@ -22,6 +22,8 @@ pub mod machine;
 pub mod mirror;
 pub mod name;
 pub mod namespace;
+#[doc(hidden)]
+pub mod recent_reads;
 mod record;
 pub mod refusal;
 pub mod site;

@@ -3,8 +3,10 @@
 
 pub mod convert;
 mod cork;
+mod frames;
 #[doc(hidden)]
 pub mod fuzzing;
+pub mod get;
 pub mod image;
 pub mod link;
 mod put;

@@ -170,6 +170,7 @@ impl Listen for Tcp {
 
 const STREAM_WINDOW: u32 = 8 << 20;
 const CONNECTION_WINDOW: u32 = 32 << 20;
+/// The largest frame that a side accepts. The receiver sets the limit, which is 16 KiB by default.
 const FRAME: u32 = 1 << 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(2);
@@ -181,8 +182,8 @@ const MAX_PENDING_RESETS: usize = 4096;
 /// The maximum size of a request's headers in bytes. Weft's own take a few hundred.
 const MAX_HEADERS: u32 = 16 << 10;
 
-/// A lazily connected, self-reconnecting gRPC channel to `addr` (`host:port`). Its flow control windows are tuned for
-/// chunk transfers, and keep-alives detect an unresponsive peer.
+/// A lazily connected, self-reconnecting gRPC channel to `addr` (`host:port`). Its frame size and flow control windows
+/// are tuned for chunk transfers, and keep-alives detect an unresponsive peer.
 pub fn channel(dial: Arc<dyn Dial>, addr: &str) -> Result<Channel, tonic::transport::Error> {
     channel_to(dial, addr, ExpectedPeer::AnyNode)
 }
@@ -194,6 +195,7 @@ pub fn channel_to(dial: Arc<dyn Dial>, addr: &str, expected: ExpectedPeer) -> Re
         .connect_timeout(CONNECT_TIMEOUT)
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
+        .max_frame_size(FRAME)
         .http2_keep_alive_interval(KEEPALIVE_EVERY)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .keep_alive_while_idle(true)
@@ -205,7 +207,7 @@ pub fn channel_to(dial: Arc<dyn Dial>, addr: &str, expected: ExpectedPeer) -> Re
         })))
 }
 
-/// A gRPC server with the same windows and keep-alive settings, and a frame size tuned for chunks.
+/// A gRPC server with the same frame size, windows and keep-alive settings.
 pub fn server() -> Server {
     Server::builder()
         .initial_stream_window_size(STREAM_WINDOW)

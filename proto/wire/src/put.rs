@@ -1,20 +1,16 @@
 //! Zero-copy chunk uploads.
-//!
-//! tonic copies a message into one buffer to encode it. Protobuf fields may come in any order, so this module encodes
-//! all other fields and sends the chunk's data as the last field, directly from its own buffer.
 
 use std::convert::Infallible;
 
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
-use prost::Message;
-use prost::encoding::{WireType, encode_key, encode_varint};
 use tonic::body::Body;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 use tower::ServiceExt;
 
+use crate::frames;
 use crate::pb::chunk_client::ChunkClient;
 use crate::pb::{PutReply, PutRequest};
 
@@ -39,19 +35,13 @@ pub async fn put(channel: Channel, request: Request<PutRequest>) -> Result<Respo
 /// The request body in two parts: everything before the chunk's data, and the data.
 fn parts(mut message: PutRequest) -> [Bytes; 2] {
     let data = std::mem::take(&mut message.data);
-    let mut fields = message.encode_to_vec();
-    encode_key(DATA, WireType::LengthDelimited, &mut fields);
-    encode_varint(data.len() as u64, &mut fields);
-    // The gRPC message prefix: the compression flag (off) and the length.
-    let mut head = vec![0];
-    head.put_u32((fields.len() + data.len()) as u32);
-    head.extend(fields);
-    [head.into(), data]
+    frames::with_data(&message, DATA, data)
 }
 
 #[cfg(test)]
 mod tests {
     use bytes::Buf;
+    use prost::Message;
 
     use super::*;
 
