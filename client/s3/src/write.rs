@@ -112,14 +112,18 @@ impl Bucket {
         let (mut buffer, mut file, mut offset) = (BytesMut::new(), None, 0);
         loop {
             let piece = content.next().await?;
-            buffer.extend_from_slice(piece.as_deref().unwrap_or_default());
+            let large = piece.clone().filter(|piece| buffer.is_empty() && piece.len() >= WRITE_BYTES);
+            if large.is_none() {
+                buffer.extend_from_slice(piece.as_deref().unwrap_or_default());
+            }
+
             let target = match (&file, &piece) {
-                (_, Some(_)) if buffer.len() < WRITE_BYTES => continue,
+                (_, Some(_)) if large.is_none() && buffer.len() < WRITE_BYTES => continue,
                 (None, None) if buffer.len() <= MAX_INLINE as usize => return Ok(Unnamed::Inline(buffer.freeze())),
                 (None, _) => file.insert(self.new_file(key).await?).clone(),
                 (Some(file), _) => file.clone(),
             };
-            let data = std::mem::take(&mut buffer).freeze();
+            let data = large.unwrap_or_else(|| std::mem::take(&mut buffer).freeze());
             let len = data.len() as u64;
             target.write_at(offset, data).await.s3()?;
             offset += len;
