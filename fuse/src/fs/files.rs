@@ -19,12 +19,25 @@ use crate::request::{Created, Errno, HandleId, NodeId, Opened, Process};
 const FMODE_EXEC: i32 = 0x20;
 /// The most bytes that one copy reports, because the reply's count has 32 bits.
 const MAX_COPY: u64 = 1 << 30;
+/// A smaller file is read again in about the time that a lease takes to acquire.
+const MIN_KEPT_BYTES: u64 = 256 << 10;
 
 /// A position in an open file.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FilePosition {
     pub(super) handle: HandleId,
     pub(super) offset: u64,
+}
+
+async fn open_as(cred: &Cred, place: &InodeRef<weft_client::Volume>, flags: i32) -> FsResult<File> {
+    let (read, write) = access_mode(flags);
+    match place.volume.open(cred, place.ino, read, write).await {
+        Err(error) if error.refusal() == Some(&Refusal::Denied) && flags & FMODE_EXEC != 0 => {
+            place.volume.access(cred, place.ino, 1).await?;
+            Ok(place.volume.open(&Cred::root(), place.ino, read, write).await?)
+        }
+        opened => Ok(opened?),
+    }
 }
 
 impl State {
@@ -39,15 +52,16 @@ impl State {
 
     async fn open_node(&self, process: Process, node: NodeId, flags: i32, looked_again: bool) -> FsResult<Opened> {
         let place = self.inode_ref(node)?;
-        let (cred, asked) = (self.cred(process), Instant::now());
-        let (read, write) = access_mode(flags);
-        let file = match place.volume.open(&cred, place.ino, read, write).await {
-            Err(error) if error.refusal() == Some(&Refusal::Denied) && flags & FMODE_EXEC != 0 => {
-                place.volume.access(&cred, place.ino, 1).await?;
-                place.volume.open(&Cred::root(), place.ino, read, write).await?
-            }
-            opened => opened?,
-        };
+        let cred = self.cred(process);
+
+        let mut asked = Instant::now();
+        let mut file = open_as(&cred, &place, flags).await?;
+        if self.lease_would_keep_pages(node, &file, flags, asked) && file.acquire_read_lease().await {
+            // Only a version that was read under the lease shows that the pages are current.
+            asked = Instant::now();
+            file = open_as(&cred, &place, flags).await?;
+        }
+
         let attr = file.cached_attr().ok_or(Errno(libc::EIO))?;
         if attr.nlink == 0 && !looked_again && self.handles.of_node(node).is_none() {
             // The kernel used a stale dentry; `ESTALE` makes it repeat the lookup. A process that holds a lock must not
@@ -55,6 +69,17 @@ impl State {
             return Err(Errno(libc::ESTALE));
         }
         Ok(self.opened(node, file, &attr, (cred, flags), asked).await)
+    }
+
+    /// Whether the kernel would drop current pages of a large file, only because its lease has ended.
+    fn lease_would_keep_pages(&self, node: NodeId, file: &File, flags: i32, asked: Instant) -> bool {
+        let (_, writable) = access_mode(flags);
+        let Some(attr) = file.cached_attr().filter(|attr| !writable && attr.size >= MIN_KEPT_BYTES) else {
+            return false;
+        };
+
+        let are_current = self.inodes.had_pages(node) && self.inodes.cache_validity(node, attr.version).pages;
+        are_current && file.volume().attr_cache_ttl(&attr, asked).is_zero()
     }
 
     /// Creates the handle of an open file, with close-to-open consistency.

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Read, Write};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::process::Command;
@@ -109,6 +110,41 @@ async fn open_without_a_lease_drops_cached_pages() {
     fs::write(&here, b"after!").unwrap();
     assert_eq!(read(&open, 6), b"after!");
     drop(open);
+    rig.stop().await;
+}
+
+/// How many bytes of a file are in the page cache after it has been opened.
+fn cached_bytes(path: &Path) -> usize {
+    let file = File::open(path).unwrap();
+    let len = file.metadata().unwrap().len() as usize;
+    let mut pages = vec![0u8; len / 4096];
+
+    // SAFETY: the mapping is never accessed, and `pages` has a byte for each of its pages.
+    unsafe {
+        let mapping = libc::mmap(std::ptr::null_mut(), len, libc::PROT_READ, libc::MAP_SHARED, file.as_raw_fd(), 0);
+        assert_eq!(libc::mincore(mapping, len, pages.as_mut_ptr()), 0);
+        libc::munmap(mapping, len);
+    }
+    pages.iter().filter(|page| **page & 1 == 1).count() * len / pages.len()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
+async fn pages_of_a_large_file_outlast_its_lease_unless_it_changes() {
+    const LEN: usize = 1 << 20;
+    let rig = Rig::start(2).await;
+    let here = rig.path(0).join("file");
+    let there = rig.path(1).join("file");
+    fs::write(&here, vec![1; LEN]).unwrap();
+    assert!(fs::read(&there).unwrap() == vec![1; LEN]);
+
+    // The kernel releases a closed file in the background, and a recall drops the pages of open ones.
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    recall_leases(&rig, &rig.path(0));
+    assert_eq!(cached_bytes(&there), LEN);
+
+    fs::write(&here, vec![2; LEN]).unwrap();
+    assert!(fs::read(&there).unwrap() == vec![2; LEN]);
     rig.stop().await;
 }
 
