@@ -25,6 +25,7 @@ use weft_core::refusal::Refusal;
 use weft_core::time::Timestamp;
 use weft_core::view::{View, ViewError};
 
+use super::activity::Activity;
 use super::advance::Advance;
 use super::claims::{Claim, Claims};
 use super::invalidation::Invalidations;
@@ -83,6 +84,7 @@ pub struct Group {
     stalled_mirrors: Mutex<BTreeMap<VolumeId, String>>,
     advance: Advance,
     relocations: Relocations,
+    activity: Activity,
     /// Whether it was stopped on purpose, and must not be reopened by its supervisor.
     retired: AtomicBool,
 }
@@ -129,6 +131,7 @@ impl Group {
             stalled_mirrors: Mutex::default(),
             advance,
             relocations: Relocations::default(),
+            activity: Activity::default(),
             retired: AtomicBool::new(false),
         }
     }
@@ -260,6 +263,8 @@ impl Group {
     /// # Errors
     /// `Busy`: conflicting read leases have not been released yet; retry later. Otherwise as [`Group::propose`].
     pub(super) async fn background_step(&self, claim: &mut Claim<'_>, step: Step) -> Result<Outcome, Refusal> {
+        self.activity.yield_to_clients().await;
+
         let now = Instant::now();
         self.step(claim, step, now + PROPOSE_TIMEOUT, now + BACKGROUND_RECALL_TIMEOUT).await
     }
@@ -542,6 +547,10 @@ impl Group {
 
     pub(crate) fn relocations(&self) -> &Relocations {
         &self.relocations
+    }
+
+    pub(crate) fn activity(&self) -> &Activity {
+        &self.activity
     }
 
     pub(super) fn is_retired(&self) -> bool {

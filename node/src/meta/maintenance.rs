@@ -24,6 +24,8 @@ use super::groups::Groups;
 const PERSIST_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between a leader's maintenance passes.
 const PASS_INTERVAL: Duration = Duration::from_secs(1);
+/// After this long a pass starts no more steps of one kind, so that steps which yield to clients delay nothing else.
+const MAX_RUN: Duration = Duration::from_secs(3);
 /// Maximum consecutive steps for one inode, for fairness.
 const MAX_STEPS_PER_INODE: usize = 16;
 /// Maximum inodes handled per pass.
@@ -121,6 +123,9 @@ async fn run_pass(group: &Arc<Group>) -> Result<(), Refusal> {
 }
 
 async fn run_concurrently(group: &Group, steps: impl Iterator<Item = Step>, limit: usize) -> Result<(), Refusal> {
+    let deadline = Instant::now() + MAX_RUN;
+    let steps = steps.take_while(|_| Instant::now() < deadline);
+
     let mut steps = futures::stream::iter(steps.map(|step| take(group, step))).buffer_unordered(limit);
     while let Some(taken) = steps.next().await {
         taken?;

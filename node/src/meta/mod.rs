@@ -13,6 +13,7 @@
 //!
 //! [`crate::recovery`] deals with nodes that return from an older copy, and with quorums that are lost for good.
 
+mod activity;
 mod advance;
 mod claims;
 pub(crate) mod compact;

@@ -259,6 +259,7 @@ impl MetaService {
         let (by, follows) = (caller.cred.principal, followed(&parsed.op));
         let target = guard::target_of(Err(&parsed.op));
         let published = event.as_ref().and_then(|event| governance::published(event, &parsed.op));
+        group.activity().note_mutation(&parsed.op);
         let command = Command::Op { volume: parsed.volume, op: parsed.op };
         let outcome = group.propose_within(Some(caller), command, limit).await;
         note(&outcome);
@@ -287,6 +288,7 @@ impl MetaService {
         self.check_not_deleted(parsed.volume).await?;
         request.iter().for_each(|request| request.confine(&mut parsed.envelope.cred));
         let group = self.group(parsed.group)?;
+        group.activity().note_query();
         // A caller without a session holds no leases.
         let client = if parsed.envelope.client.0 == 0 { NO_CLIENT } else { parsed.envelope.client };
         let (volume, cred) = (parsed.volume, parsed.envelope.cred());

@@ -16,7 +16,7 @@ use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::step::Step;
 use weft_core::namespace::volume::AttachVolume;
 use weft_core::refusal::Refusal;
-use weft_core::site::plan::{self, plan_at};
+use weft_core::site::plan::{self, plan_with_loads};
 use weft_core::site::{SiteCommand, SiteMap, Volume};
 
 use super::failure_detector::{Heartbeat, Liveness};
@@ -120,7 +120,12 @@ fn wanted(leader: &ClusterLeader, map: &SiteMap, level: FeatureLevel) -> Vec<Sit
     commands.extend(leader.attached(map, alive.values().map(|beat| (*beat).clone())));
     commands.extend(leader.dropped(map, alive.values().map(|beat| (*beat).clone())));
     commands.extend(leader.new_groups.take_ready());
-    commands.extend(plan_at(level, map, &seen(&liveness, leader.repair_after)));
+    commands.extend(plan_with_loads(
+        level,
+        map,
+        &seen(&liveness, leader.repair_after),
+        &leader.group_loads.of(map, now),
+    ));
     commands
 }
 

@@ -440,9 +440,12 @@ async fn send_heartbeat(service: &SiteService, sent: Instant, have_generations: 
         have_generations: *have_generations,
         have_users: service.key_store.as_ref().map_or(0, |key_store| key_store.users.version()),
         max_level: FeatureLevel::MAX.0,
-        leading: node_state.groups.iter().flat_map(|groups| groups.led()).map(|group| group.id().0).collect(),
         ..pb::HeartbeatRequest::default()
     };
+    for group in node_state.groups.iter().flat_map(|groups| groups.led()) {
+        request.leading.push(group.id().0);
+        request.leading_loads.push(group.activity().requests_per_s());
+    }
     if let Some(chunk) = &node_state.chunk {
         let facts = chunk.heartbeat_facts();
         request.total_bytes = facts.total_bytes;

@@ -62,6 +62,7 @@ pub struct Granted {
 pub struct ClusterLeader {
     pub(crate) distribution: crate::governance::leader::Distribution,
     pub(super) new_groups: super::new_groups::NewGroups,
+    pub(super) group_loads: super::group_loads::GroupLoads,
     pub(crate) map: MapCell,
     /// The generations of the nodes, once this node has opened them.
     pub(crate) generations: OnceLock<Arc<Generations>>,
@@ -81,6 +82,7 @@ impl ClusterLeader {
         ClusterLeader {
             distribution: Default::default(),
             new_groups: Default::default(),
+            group_loads: Default::default(),
             map,
             generations: OnceLock::new(),
             peers: OnceLock::new(),

@@ -8,6 +8,7 @@
 pub mod control;
 pub mod failure_detector;
 pub(crate) mod findings;
+mod group_loads;
 pub mod heartbeat;
 pub mod lead;
 mod new_groups;

@@ -8,7 +8,9 @@ use futures::future::BoxFuture;
 use tonic::{Request, Response, Status};
 use weft_core::codec;
 use weft_core::governance::Rules;
-use weft_core::ids::{ClientId, Epoch, Incarnation, NodeId, PgEpoch, PgId, ReplicaId, SiteId, TenantId, VolumeId};
+use weft_core::ids::{
+    ClientId, Epoch, GroupId, Incarnation, NodeId, PgEpoch, PgId, ReplicaId, SiteId, TenantId, VolumeId,
+};
 use weft_core::level::FeatureLevel;
 use weft_core::limits::MAX_NAME;
 use weft_core::namespace::clone::Origin;
@@ -435,6 +437,9 @@ fn heartbeat<'a>(
         let rules = group.read_local(|view| leader.distribution.for_node(view, from.node, request.have_rules))?;
         let level = group.cluster_level().0;
         let new_groups = leader.new_groups.on_heartbeat(group, from.node, &request.leading)?;
+        for (led, load) in request.leading.iter().zip(&request.leading_loads) {
+            leader.group_loads.report(GroupId(*led), *load, tokio::time::Instant::now());
+        }
         let map = newer(&granted.map, request.have_map);
         let mut reply = pb::HeartbeatReply {
             lease_ms,

@@ -4,18 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weft_core::ids::{GroupId, Incarnation, NodeId, VolumeId};
 use weft_core::level::FeatureLevel;
-use weft_core::site::plan::{Liveness, Presence, Report, plan, plan_at};
+use weft_core::site::plan::{Liveness, Presence, Report, plan, plan_with_loads};
 use weft_core::site::{Group, Labels, MemberState, Node, PgPast, SiteCommand, SiteMap, Volume};
 
 /// A cluster map whose nodes carry out every command at once.
 struct Cluster {
     map: SiteMap,
     disks_gib: Vec<u64>,
+    loads: BTreeMap<GroupId, u64>,
 }
 
 impl Cluster {
     fn new() -> Cluster {
-        let mut cluster = Cluster { map: SiteMap::default(), disks_gib: Vec::new() };
+        let mut cluster = Cluster { map: SiteMap::default(), disks_gib: Vec::new(), loads: BTreeMap::new() };
         cluster.join(1, |node| node.chunk = false);
         let replicas = vec![cluster.map.nodes[0].replica()];
         cluster.map.groups = (0..=2).map(|id| Group { id: GroupId(id), replicas: replicas.clone() }).collect();
@@ -59,7 +60,7 @@ impl Cluster {
 
     fn converge(&mut self) {
         for _ in 0..5000 {
-            let commands = plan_at(FeatureLevel::SCALE, &self.map, &self.liveness());
+            let commands = plan_with_loads(FeatureLevel::SCALE, &self.map, &self.liveness(), &self.loads);
             if commands.is_empty() {
                 return;
             }
@@ -158,6 +159,55 @@ fn leaders_spread_from_one_node() {
     cluster.join(11, |node| node.chunk = false);
     cluster.converge();
     assert_eq!(cluster.range(cluster.map.groups[1..].iter().map(|group| (group.replicas[0].node, 1))), (2, 2));
+}
+
+/// The cluster has held more volumes before, so each node leads two groups.
+fn six_nodes_with_eighteen_volumes() -> Cluster {
+    let mut cluster = Cluster::new();
+    cluster.join(5, |node| node.chunk = false);
+    cluster.create_volumes(60);
+    cluster.converge();
+
+    cluster.map.volumes.clear();
+    cluster.create_volumes(18);
+    cluster.converge();
+    cluster
+}
+
+fn leaders(cluster: &Cluster) -> Vec<NodeId> {
+    cluster.map.groups.iter().map(|group| group.replicas[0].node).collect()
+}
+
+#[test]
+fn two_busy_groups_get_different_leaders_whatever_their_loads() {
+    let before = leaders(&six_nodes_with_eighteen_volumes());
+    let pairs = (1..before.len()).flat_map(|one| (1..one).map(move |other| (one, other)));
+    let together: Vec<_> = pairs.filter(|(one, other)| before[*one] == before[*other]).collect();
+    assert!(!together.is_empty());
+
+    for (one, other) in together {
+        for loads in [[1000, 1000], [20_000, 10], [u64::MAX, u64::MAX]] {
+            let mut cluster = six_nodes_with_eighteen_volumes();
+            cluster.loads = [one, other].map(|group| GroupId(group as u32)).into_iter().zip(loads).collect();
+            cluster.converge();
+
+            let after = leaders(&cluster);
+            assert_ne!(after[one], after[other], "{loads:?}");
+        }
+    }
+}
+
+#[test]
+fn fluctuating_loads_move_no_leader() {
+    let mut cluster = six_nodes_with_eighteen_volumes();
+    let before = leaders(&cluster);
+
+    for round in 0..50 {
+        let load = |group: &Group| (group.id, 900 + (u64::from(group.id.0) + 1) * (round * 37 + 11) % 200);
+        cluster.loads = cluster.map.groups.iter().map(load).collect();
+        cluster.converge();
+        assert_eq!(leaders(&cluster), before, "{:?}", cluster.loads);
+    }
 }
 
 #[test]

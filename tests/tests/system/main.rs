@@ -22,6 +22,7 @@ mod grpc;
 mod guide;
 mod interrupted;
 mod kills;
+mod leaders;
 mod lifecycle;
 mod locks;
 mod many_files;

@@ -26,7 +26,7 @@ use std::collections::BTreeMap;
 use self::choice::Loads;
 pub(super) use self::members::is_complete;
 use super::{MemberState, Node, NodeStatus, Pg, PgMember, SiteCommand, SiteMap, min_write_copies};
-use crate::ids::{NodeId, PgEpoch, PgId, ReplicaId};
+use crate::ids::{GroupId, NodeId, PgEpoch, PgId, ReplicaId};
 use crate::level::FeatureLevel;
 use crate::limits::MAX_REPLICATION;
 
@@ -87,6 +87,16 @@ pub fn plan(map: &SiteMap, seen: &Liveness) -> Vec<SiteCommand> {
 
 /// [`plan`] for a cluster at a feature level. From [`FeatureLevel::SCALE`] on it adds groups and spreads their leaders.
 pub fn plan_at(level: FeatureLevel, map: &SiteMap, seen: &Liveness) -> Vec<SiteCommand> {
+    plan_with_loads(level, map, seen, &BTreeMap::new())
+}
+
+/// [`plan_at`], which spreads the leaders by the groups' `loads`, in requests per second.
+pub fn plan_with_loads(
+    level: FeatureLevel,
+    map: &SiteMap,
+    seen: &Liveness,
+    loads: &BTreeMap<GroupId, u64>,
+) -> Vec<SiteCommand> {
     let roomy = map.nodes.iter().filter(|node| node.chunk && !node.draining && has_space(node, seen)).count();
     let spare = roomy >= min_write_copies(MAX_REPLICATION);
     let nodes = map.nodes.iter().map(|node| Node { status: status(node, seen, spare), ..node.clone() });
@@ -105,7 +115,7 @@ pub fn plan_at(level: FeatureLevel, map: &SiteMap, seen: &Liveness) -> Vec<SiteC
     let mut of_groups = groups::plan(&round);
     if level >= FeatureLevel::SCALE {
         if of_groups.is_empty() {
-            of_groups = leaders::plan(&round);
+            of_groups = leaders::plan(&round, loads);
         }
         of_groups.extend(groups::add(&round));
     }
