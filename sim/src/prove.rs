@@ -119,6 +119,12 @@ const CASES: &[Case] = &[
     case(Variant::NoticeUnheeded, FoundBy::Cluster("crash", 12), 205, 600),
     case(Variant::LeaseRemembered, FoundBy::Cluster("crash", 6), 5, 30),
     case(Variant::HeldReordered, FoundBy::Cluster("crash", 6), 7, 30),
+    Case {
+        variant: SeededBug::Recovery(Bug::RemovedTooSoon),
+        by: FoundBy::Cluster("crash", 6),
+        first: 1,
+        max_seeds: 30,
+    },
     // The lock workload runs in the first of these seeds, and in two of every ten after it.
     case(Variant::LocksKept, FoundBy::Cluster("crash", 6), 4, 13),
     // The release workload runs in one seed of every ten.

@@ -165,6 +165,8 @@ counters! {
         lost_leases,
         /// Mutations applied locally under write leases.
         held,
+        /// Those of them that removed a part of a tree.
+        queued_removals,
         /// Clusters with TLS.
         secured,
         /// Durable increments under a lock.

@@ -6,7 +6,7 @@ use common::{first_seed, weft_sim};
 
 /// Counters that must be nonzero after a hundred seeds, or the seeds prove nothing. Omits events that need a rare
 /// coincidence.
-const FIRED: [&str; 41] = [
+const FIRED: [&str; 42] = [
     "crashes",
     "start_crashes",
     "kills",
@@ -45,6 +45,7 @@ const FIRED: [&str; 41] = [
     "recalls",
     "notices",
     "held",
+    "queued_removals",
     "secured",
     "turns",
     "snapshots",

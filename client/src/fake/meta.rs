@@ -218,7 +218,7 @@ impl Fake {
         }
         let reply = match op {
             // A conflicting lease request does not trigger a recall; the client continues without the lease.
-            Op::Lease { .. } | Op::Share { .. } => reply,
+            Op::Lease { .. } | Op::Share { .. } | Op::LeaseForRemoval { .. } => reply,
             _ => state.recall(volume, asker, reply),
         };
         state.background();

@@ -15,3 +15,4 @@ mod nodes;
 mod quotas;
 mod readers;
 mod snapshots;
+mod tree_removal;

@@ -32,7 +32,7 @@ const REFILL_INODES: u32 = 8192;
 const INITIAL_ROOM: Room = Room { bytes: 128 << 20, inodes: 2048 };
 const REFILL_ROOM: Room = Room { bytes: 1 << 30, inodes: 16_384 };
 /// How long leasing an existing directory waits for the direct mutations in flight to finish.
-const QUIESCE_WAIT: Duration = Duration::from_millis(50);
+pub(super) const QUIESCE_WAIT: Duration = Duration::from_millis(50);
 
 impl VolumeLeases {
     /// Reserves more inode numbers and more quota in the background, before they run out.
@@ -41,7 +41,7 @@ impl VolumeLeases {
             let inner = self.inner.lock();
             let short = inner.few_numbers().then(|| inner.local.roots()).into_iter().flatten();
             let root = inner.local.short_of_room().chain(short).find(|root| !inner.is_ending(*root));
-            root.filter(|_| inner.writes.acquiring.is_none())
+            root.filter(|_| inner.writes.acquiring.is_empty())
         };
         if let Some(root) = root {
             let (leases, shared, cred) = (self.clone(), shared.clone(), cred.clone());
@@ -83,7 +83,7 @@ impl VolumeLeases {
                 inner.contention.back_off(dir, Instant::now());
                 return;
             }
-            inner.writes.acquiring = Some(dir);
+            inner.writes.acquiring.insert(dir);
             let numbers = match (more, inner.few_numbers()) {
                 (true, true) => REFILL_INODES,
                 (false, true) => INITIAL_INODES,
@@ -102,12 +102,14 @@ impl VolumeLeases {
         };
         let entries = match &taken {
             _ if premature => None,
-            Ok(Outcome::Leased { dir: attr, .. }) if adopts && attr.size > 0 => self.entries(shared, cred, dir).await,
+            Ok(Outcome::Leased { dir: attr, .. }) if adopts && attr.size > 0 => {
+                self.list_leased(shared, cred, dir).await.map(|(_, entries)| entries)
+            }
             _ => Some(Vec::new()),
         };
         {
             let mut inner = self.inner.lock();
-            inner.writes.acquiring = None;
+            inner.writes.acquiring.remove(&dir);
             inner.writes.fresh.retain(|(fresh, _)| *fresh != dir);
             match taken {
                 Ok(Outcome::Leased { first, dir: attr, now }) => {
@@ -116,13 +118,7 @@ impl VolumeLeases {
                     let known = inner.local.root_of(dir) == Some(dir);
                     // If the lease is already recalled, the cache would outlive it.
                     if !known && !inner.states.get(dir).is_closed() {
-                        // Data cached under a read lease is valid only if that lease has not expired.
-                        if inner.reads.seen.has(dir) && !inner.reads.are_held(now_here) {
-                            inner.reads.give_up(dir);
-                            inner.unchanged_since.remove(&dir);
-                            inner.to_invalidate.push(dir);
-                        }
-                        inner.start_caching(dir, now_here);
+                        inner.cache_under_write_lease(dir, now_here);
                     }
                     inner.local.lease(&attr, first, numbers);
                     room.into_iter().for_each(|room| inner.local.reserve(dir, room));
@@ -198,8 +194,9 @@ impl VolumeLeases {
         Ok(())
     }
 
-    /// Lists a directory that was just leased, from the cache if it had a read lease. Returns `None` on failure.
-    async fn entries(&self, shared: &Shared, cred: &Cred, dir: Ino) -> Option<Vec<ListedEntry>> {
+    /// The attributes and entries of a directory that was just leased, from the cache if it had a read lease. Returns
+    /// `None` on failure.
+    pub(super) async fn list_leased(&self, shared: &Shared, cred: &Cred, dir: Ino) -> Option<(Attr, Vec<ListedEntry>)> {
         let mut all: Vec<ListedEntry> = Vec::new();
         loop {
             let after = all.last().map(|entry| entry.name.clone());
@@ -215,17 +212,27 @@ impl VolumeLeases {
             let answer = answer.inspect_err(
                 |error| tracing::debug!(volume = %self.volume, %dir, %error, "could not list a newly leased directory"),
             );
-            let Ok(Answer::Entries { entries, end, .. }) = answer else { return None };
+            let Ok(Answer::Entries { entries, end, dir: attr }) = answer else { return None };
             let last = end || entries.is_empty();
             all.extend(entries);
             if last {
-                return Some(all);
+                return Some((attr, all));
             }
         }
     }
 }
 
 impl Inner {
+    /// Starts caching under a new write lease. Data cached under a read lease stays valid only if that has not expired.
+    pub(super) fn cache_under_write_lease(&mut self, dir: Ino, now: Instant) {
+        if self.reads.seen.has(dir) && !self.reads.are_held(now) {
+            self.reads.give_up(dir);
+            self.unchanged_since.remove(&dir);
+            self.to_invalidate.push(dir);
+        }
+        self.start_caching(dir, now);
+    }
+
     pub(super) fn is_fresh(&self, dir: Ino) -> bool {
         self.writes.fresh.iter().any(|(fresh, _)| *fresh == dir)
     }
@@ -239,8 +246,12 @@ impl Inner {
     }
 
     /// Whether an existing directory is worth a write lease. It is at once if the cache has its listing and shows that
-    /// it is eligible.
+    /// it is eligible, and never if the cache shows a subdirectory.
     pub(super) fn is_worth_leasing(&self, dir: Ino, full: bool, now: Instant) -> bool {
+        if self.reads.seen.is_listed(dir) && self.reads.seen.below(dir, dir).next().is_some() {
+            return false;
+        }
+
         let known = !full && self.reads.are_held(now) && self.reads.seen.qualifies_for_write_lease(dir);
         known && !self.contention.is_backing_off(dir, now) || self.contention.is_worth_leasing(dir, full, now)
     }
@@ -251,6 +262,7 @@ impl Inner {
 
     /// Updates the lease heuristics and the clock after a mutation at the server.
     pub(super) fn observe_mutation(&mut self, op: &Op, outcome: &Outcome, now: Instant) {
+        self.removal.note_direct(op, now);
         if let Some(dir) = changed_in(op) {
             self.contention.local_mutation(dir, now);
         }

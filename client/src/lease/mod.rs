@@ -7,7 +7,7 @@
 //!
 //! A write lease is acquired with the first create in a directory that this client made. In an existing directory that
 //! has only files it is acquired after a few mutations ([`contention`]), or at once if the client has the read lease
-//! and a full listing.
+//! and a full listing. While a tree is being removed, its directories are leased ahead ([`tree_removal`]).
 //!
 //! Invariants:
 //! - No request is served locally after the lease has expired by the client's clock, or once it is closed ([`state`]).
@@ -29,6 +29,7 @@ mod request;
 mod state;
 #[cfg(test)]
 mod tests;
+mod tree_removal;
 mod uploads;
 mod walk;
 mod watch;
@@ -138,6 +139,7 @@ struct Inner {
     unchanged_since: BTreeMap<Ino, Instant>,
     reads: Reads,
     walk: walk::Walk,
+    removal: tree_removal::Progress,
     writes: Writes,
     /// The metadata under the write leases, with all queued mutations applied.
     local: WriteBackCache,
@@ -157,8 +159,12 @@ struct Writes {
     enabled: bool,
     /// When each lease expires unless it is renewed.
     expiry: BTreeMap<Ino, Instant>,
-    /// The directory for which a lease, or more inode numbers, are being acquired.
-    acquiring: Option<Ino>,
+    /// The directories for which a lease, or more inode numbers, are being acquired.
+    acquiring: BTreeSet<Ino>,
+    /// The removal leases, until their release is complete.
+    for_removal: BTreeSet<Ino>,
+    /// Leased directories whose rmdir is queued under their parent's lease, each with the queue's barrier after it.
+    rmdir_queued: BTreeMap<Ino, u64>,
     /// Whether the volume was found to have a quota, so that a lease has to reserve part of it.
     has_quota: bool,
     /// Leases under which a request is at the server, so that the local state may be out of date.
@@ -512,6 +518,7 @@ impl Inner {
             unchanged_since: BTreeMap::new(),
             reads: Reads::new(reads, volume, space),
             walk: walk::Walk::default(),
+            removal: tree_removal::Progress::default(),
             writes: Writes { enabled: writes, ..Writes::default() },
             local: WriteBackCache::new(volume, client, space),
             queue: WriteBackQueue::default(),

@@ -79,6 +79,11 @@ impl WriteBackQueue {
         Some(self.next)
     }
 
+    /// The barrier after all mutations so far.
+    pub(super) fn barrier(&self) -> u64 {
+        self.next
+    }
+
     /// Whether all mutations before `barrier` are applied or lost.
     pub(super) fn has_passed(&self, barrier: u64) -> bool {
         self.done_below >= barrier

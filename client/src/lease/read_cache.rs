@@ -417,7 +417,7 @@ impl Inner {
     /// Whether a read lease can be requested: the directory has no lease, and none is being acquired or released.
     fn can_acquire_read(&self, dir: Ino) -> bool {
         let has = self.reads.seen.has(dir) || self.local.root_of(dir).is_some();
-        let comes = self.reads.acquiring.contains(&dir) || self.writes.acquiring == Some(dir);
+        let comes = self.reads.acquiring.contains(&dir) || self.writes.acquiring.contains(&dir);
         self.reads.enabled && !has && !comes && !self.is_ending(dir)
     }
 

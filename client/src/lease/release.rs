@@ -50,6 +50,8 @@ impl Inner {
         self.stats.recalled += 1;
         if self.local.root_of(dir).is_none() {
             self.contention.remote_mutation(dir, now);
+        } else if self.local.is_for_removal(dir) {
+            self.contention.back_off(dir, now);
         }
         self.begin_release(dir);
     }
@@ -83,6 +85,9 @@ impl Inner {
     pub(super) fn begin_downgrade(&mut self, root: Ino) {
         if self.local.root_of(root) != Some(root) || self.is_ending(root) {
             return;
+        }
+        if self.local.is_for_removal(root) {
+            self.contention.back_off(root, Instant::now());
         }
         if self.reads.has_room(self.local.dirs_under(root).len()) {
             self.states.apply(root, LeaseState::begin_downgrade);
@@ -151,6 +156,7 @@ impl Inner {
         self.writes.expiry.remove(&dir);
         self.unchanged_since.remove(&dir);
         self.writes.removed.remove(&dir);
+        self.writes.for_removal.remove(&dir);
         self.states.apply(dir, LeaseState::finish_release);
     }
 }

@@ -1,4 +1,4 @@
-//! Removal of a write-leased directory, as `rm -rf` does for each directory it has emptied.
+//! Removal of a write-leased directory whose parent has no write lease.
 //!
 //! The removal modifies the parent, which other clients may read, so it cannot be acknowledged locally. But the lease
 //! need not be released or downgraded first: the removal is queued under the lease, goes in the same log entry as the
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use weft_core::entry::Cred;
 use weft_core::ids::Ino;
 use weft_core::namespace::inode::Attr;
-use weft_core::namespace::lease::Held;
+use weft_core::namespace::lease::{Held, Route};
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 
@@ -52,7 +52,9 @@ impl VolumeLeases {
         let Some(_busy) = self.mark_busy(&[dir]) else { return Ok(None) };
         let (attr, change, receiver) = {
             let (mut inner, now) = (self.inner.lock(), Instant::now());
-            let Some(attr) = inner.local.empty(dir) else { return Ok(None) };
+            // The parent may have been leased while this waited for the lock.
+            let is_away = inner.local.route(&op) == Route::Away;
+            let Some(attr) = inner.local.empty(dir).filter(|_| is_away) else { return Ok(None) };
             let (change, time) = (inner.reads.seen.begin(&op), inner.clock.time(now));
             let (waiter, receiver) = oneshot::channel();
             inner.queue.push(Held { root: dir, new_ino: None, time, cred, op: op.clone() }, WEIGHT, Some(waiter), now);
@@ -66,6 +68,7 @@ impl VolumeLeases {
             Ok(None) => {
                 inner.reads.seen.removed(change, dir);
                 inner.removed(dir, Instant::now());
+                inner.removal.note_direct(&op, Instant::now());
                 Ok(Some(Outcome::Removed { attr }))
             }
             Ok(Some(refusal)) => {

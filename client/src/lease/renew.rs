@@ -89,7 +89,7 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
             let has_any = !watching.dirs.is_empty();
             let watches = std::mem::replace(&mut watched, has_any) || has_any || !watching.open.is_empty();
             if roots.is_empty()
-                && inner.writes.acquiring.is_none()
+                && inner.writes.acquiring.is_empty()
                 && !inner.reads.any()
                 && inner.writes.removed.is_empty()
                 && !watches

@@ -27,6 +27,8 @@ const MAX_UNLINKS_WITHOUT_LEASE: u64 = 2;
 /// How many times a query waits for other callers' requests: for a release, an acquisition and a listing. The limit is
 /// needed because their results may be incomplete, or not usable with this caller's credentials.
 const MAX_JOINS: usize = 3;
+/// How many times a request waits for removal leases. A listing may have more subdirectories than can be leased.
+const MAX_REMOVAL_ROUNDS: usize = 2;
 
 /// The next step for a request.
 pub(super) enum Step<T> {
@@ -41,6 +43,8 @@ pub(super) enum Step<T> {
     AcquireWrite(Ino),
     /// Acquire read leases on these directories first.
     AcquireRead(Vec<Ino>),
+    /// Acquire a removal lease on this directory first, and on those that are expected next.
+    AcquireForRemoval(Ino),
     /// Wait for another caller's request on this directory.
     Join(Ino),
     /// Remove this write-leased directory, after the mutations queued under it.
@@ -80,6 +84,8 @@ impl VolumeLeases {
                     }
                     if parent_of_new(op).is_some() || matches!(op, Op::Commit(_)) {
                         self.refill(shared, cred);
+                    } else if matches!(op, Op::Rmdir { .. }) {
+                        self.lease_ahead(shared, cred);
                     }
                     return answer.map_err(|refusal| sure(Error::Refused(refusal)));
                 }
@@ -132,6 +138,7 @@ impl VolumeLeases {
                 Step::Break(roots) => self.downgrade_or_release(shared, roots).await.map_err(sure)?,
                 Step::AcquireWrite(dir) => self.acquire_write(shared, cred, dir).await,
                 Step::AcquireRead(dirs) => self.acquire_reads(shared, cred, dirs).await,
+                Step::AcquireForRemoval(dir) => self.acquire_for_removal(shared, cred, dir).await,
                 Step::Join(dir) => self.join(shared, dir).await,
                 Step::Wait => self.wait(&retry, changed).await.map_err(sure)?,
             }
@@ -147,6 +154,7 @@ impl VolumeLeases {
     ) -> Result<Answer> {
         let retry = Retry::new(&shared.options);
         let (mut shared_some, mut joined) = (false, 0);
+        let mut removal_rounds = 0;
         // In a guarded volume, a read lease vouches only for the right to read.
         let writes = matches!(query, Query::Open { write: true, .. })
             || matches!(query, Query::Access { mask, .. } if mask & WRITE != 0);
@@ -172,6 +180,14 @@ impl VolumeLeases {
                 }
                 Step::PassThrough(roots) => {
                     let Some(_busy) = self.mark_busy(&roots) else { continue };
+                    self.flush(shared).await?;
+                    return self.query_server(shared, cred, query).await;
+                }
+                Step::AcquireForRemoval(dir) if removal_rounds < MAX_REMOVAL_ROUNDS => {
+                    removal_rounds += 1;
+                    self.acquire_for_removal(shared, cred, dir).await;
+                }
+                Step::AcquireForRemoval(_) => {
                     self.flush(shared).await?;
                     return self.query_server(shared, cred, query).await;
                 }
@@ -280,12 +296,14 @@ impl Inner {
             Route::Here(root) if parent_of_new(op).is_some() && self.local.numbers_left() == 0 => {
                 Step::AcquireWrite(root)
             }
+            Route::Here(root) if let Some(step) = self.before_rmdir(root, op, now) => step,
             Route::Here(root) => {
                 let time = self.clock.time(now);
                 match self.local.apply(root, time, cred, op) {
                     LocalResult::Done(outcome, item, weight) => {
                         self.stats.held += 1;
                         self.queue.push(*item, weight, None, now);
+                        self.note_queued(root, &outcome, now);
                         Step::Answer(Ok(outcome))
                     }
                     LocalResult::Refused(refusal) => Step::Answer(Err(refusal)),
@@ -301,6 +319,9 @@ impl Inner {
 
     /// Routes a mutation that is not under a write lease, and decides whether to acquire one.
     fn route_unleased(&self, op: &Op, now: Instant) -> Step<Outcome> {
+        if let Some(dir) = op.removes_from().filter(|dir| self.is_removal_due(*dir, now)) {
+            return Step::AcquireForRemoval(dir);
+        }
         if let Op::Rmdir { parent, name } = op {
             let (meant, empty) = (self.directory(*parent, name, now), self.local.empty_in(*parent));
             return match meant {
@@ -320,8 +341,9 @@ impl Inner {
         {
             return Step::Server;
         }
-        let roots = self.local.roots();
-        let full = roots.len() + self.writes.removed.len() >= MAX_LEASES;
+        let is_ordinary = |dir: &Ino| !self.writes.for_removal.contains(dir);
+        let roots: Vec<Ino> = self.local.roots().into_iter().filter(is_ordinary).collect();
+        let full = roots.len() + self.writes.removed.keys().copied().filter(is_ordinary).count() >= MAX_LEASES;
         let is_fresh = |dir: &Ino| self.is_fresh(*dir) && parent_of_new(op).is_some();
         let is_free = |dir: &Ino| !self.reads.acquiring.contains(dir) && !self.is_ending(*dir);
         match changed_in(op).filter(|dir| is_free(dir) && (is_fresh(dir) || self.is_worth_leasing(*dir, full, now))) {
@@ -343,14 +365,18 @@ impl Inner {
 
     fn route_query(&mut self, cred: &Cred, query: &Query, now: Instant) -> Step<Answer> {
         match self.local.route_query(query) {
+            Route::Away if let Some(dir) = self.listed_for_removal(query, now) => Step::AcquireForRemoval(dir),
             Route::Away => self.query_cache(cred, query, now),
             Route::Here(root) if !self.is_open(root, now) => Step::Wait,
             Route::Through(roots) if roots.iter().any(|root| !self.is_open(*root, now)) => Step::Wait,
+            Route::Here(root) if let Some(step) = self.before_query(root, query, now) => step,
             Route::Here(root) => match self.local.query(cred, query) {
                 Ok(answer) => {
                     self.stats.answered += 1;
                     Step::Answer(answer)
                 }
+                // A file with several links is not cached.
+                Err(_) if self.local.is_for_removal(root) => Step::PassThrough(Vec::new()),
                 Err(error) => {
                     tracing::warn!(%error, "the local state under a write lease is incomplete; querying the server");
                     Step::PassThrough(vec![root])
@@ -361,7 +387,7 @@ impl Inner {
     }
 
     /// Whether requests under a write lease may be served locally now.
-    fn is_open(&self, root: Ino, now: Instant) -> bool {
+    pub(super) fn is_open(&self, root: Ino, now: Instant) -> bool {
         self.is_held(root, now) && !self.states.get(root).is_closed()
     }
 

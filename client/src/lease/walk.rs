@@ -85,7 +85,8 @@ impl VolumeLeases {
         {
             let inner = &mut *self.inner.lock();
             let (walk, seen) = (&mut inner.walk, &inner.reads.seen);
-            if seen.above(dir).is_none() {
+            // A removal leases and lists the directories itself.
+            if seen.above(dir).is_none() || inner.removal.is_active(Instant::now()) {
                 return;
             }
             walk.visit(dir, seen.below(dir, Ino(0)), Instant::now());

@@ -15,7 +15,7 @@ use weft_core::refusal::Refusal;
 
 use super::queue::{Batch, file_of};
 use super::state::{LeaseState, LeaseStates};
-use super::{CACHE_BUDGET_BYTES, Inner, VolumeLeases};
+use super::{CACHE_BUDGET_BYTES, Inner, VolumeLeases, tree_removal};
 use crate::client::Shared;
 use crate::error::Error;
 use crate::meta::Failed;
@@ -31,6 +31,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Runs until the session or the client ends.
 pub(super) async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
     loop {
+        leases.inner.lock().settle_tree_removal(Instant::now());
         leases.inner.lock().release_removed(Instant::now());
         leases.send_invalidations();
         let due = leases.inner.lock().due(Instant::now());
@@ -153,6 +154,8 @@ impl VolumeLeases {
         let to_invalidate = std::mem::take(&mut inner.to_invalidate);
         inner.states = LeaseStates::default();
         inner.writes.removed.clear();
+        inner.writes.for_removal.clear();
+        inner.writes.rmdir_queued.clear();
         drop(inner);
         // Do not wait for the acknowledgements.
         drop(self.listeners.invalidate_dirs(self.volume, &to_invalidate, &[]));
@@ -163,7 +166,8 @@ impl VolumeLeases {
 impl Inner {
     fn due(&self, now: Instant) -> Due {
         let Some(age) = self.queue.age(now) else {
-            let wait = self.removed_due_in(now).unwrap_or(IDLE_INTERVAL);
+            let idle = if self.writes.for_removal.is_empty() { IDLE_INTERVAL } else { tree_removal::MAX_GAP };
+            let wait = self.removed_due_in(now).unwrap_or(idle);
             return if self.releasable().is_empty() { Due::In(wait) } else { Due::Now };
         };
         let urgent = self.queue.is_flush_requested() || self.states.any_closed();
@@ -191,7 +195,8 @@ impl Inner {
             waiting.contains(root)
                 || self.states.get(*root).awaits_invalidation()
                 || self.writes.busy.contains(root)
-                || self.writes.acquiring == Some(*root)
+                || self.writes.acquiring.contains(root)
+                || self.writes.rmdir_queued.contains_key(root)
                 || self.reads.acquiring.contains(root)
                 // Once the lease has expired, an upload would commit too late anyway.
                 || self.uploads.any_under(*root) && self.is_held(*root, Instant::now())

@@ -57,7 +57,7 @@ impl Request<'_> {
             Op::Lease { .. } | Op::Reserve { .. } => {
                 return Err(Refusal::Unsupported { what: "a lease outside the tenant's volumes".into() });
             }
-            Op::Share { dirs } => dirs.clear(),
+            Op::Share { dirs } | Op::LeaseForRemoval { dirs } => dirs.clear(),
             Op::Held { items, .. } => items.iter_mut().for_each(|item| squash(&mut item.cred)),
             _ => {}
         }

@@ -266,14 +266,15 @@ impl Request<'_> {
     /// A volume of a tenant with a quota grows only while its own quota is within its share. Changes under a write lease
     /// would escape a limit on operations.
     fn check_tenant(&self, view: &dyn View, op: &Op) -> Result<Result<(), Refusal>, ViewError> {
-        if self.rules.tenants.is_empty() || !op.grows() {
-            return Ok(Ok(()));
-        }
-        let is_lease = matches!(op, Op::Lease { .. } | Op::Reserve { .. });
+        let is_lease = match op {
+            Op::Lease { .. } | Op::Reserve { .. } => op.grows(),
+            _ => matches!(op, Op::LeaseForRemoval { .. }),
+        };
         if is_lease && self.rules.tenant(self.user.tenant).is_some_and(|tenant| tenant.max_ops > 0) {
             return Ok(Err(Refusal::Denied));
         }
-        if self.rules.tenant(self.tenant()).is_some_and(|tenant| tenant.bytes > 0) {
+
+        if op.grows() && self.rules.tenant(self.tenant()).is_some_and(|tenant| tenant.bytes > 0) {
             let (_, quota) = guard::byte_quota(view, self.volume)?;
             if !(1..=self.rules.allocation(self.volume).unwrap_or(0)).contains(&quota) {
                 return Ok(Err(Refusal::QuotaExceeded));

@@ -224,6 +224,12 @@ impl Group {
                 }
                 self.remove_claimed(key, volume, dirs)
             }
+            Op::LeaseForRemoval { dirs } if dirs.len() <= MAX_LEASES_AT_ONCE => {
+                let claims = self.claims();
+                let is_claimed = |dir| claims.blocks_write_leases(volume) || claims.blocks_read_leases(volume, dir);
+                dirs.retain(|dir| !revoking.contains(&(volume, *dir)) && !is_claimed(*dir));
+                Ok(())
+            }
             Op::Lease { dir, .. } | Op::Reserve { dir, .. } if revoking.contains(&(volume, *dir)) => {
                 Err(Refusal::Leased { volume, dir: *dir })
             }

@@ -12,7 +12,7 @@ use tonic::{Request, Response, Status};
 use weft_core::access::guard;
 use weft_core::entry::Command;
 use weft_core::ids::{ClientId, GroupId, Ino, PrincipalId, VolumeId};
-use weft_core::limits::{LEASE_MS, MAX_LEASES};
+use weft_core::limits::{LEASE_MS, MAX_WRITE_LEASES};
 use weft_core::machine;
 use weft_core::mirror::MirrorOp;
 use weft_core::namespace::labels;
@@ -243,7 +243,7 @@ impl MetaService {
         }
         // Renew before proposing, so that a new lease or lock does not look expired.
         match parsed.op {
-            Op::Lease { .. } | Op::Reserve { .. } | Op::Share { .. } => {
+            Op::Lease { .. } | Op::Reserve { .. } | Op::Share { .. } | Op::LeaseForRemoval { .. } => {
                 renew_session(&group, group.leases(), key, caller.cred.principal)?;
                 group.before_leases(key, parsed.volume, &mut parsed.op, Instant::now() + limit).await?;
             }
@@ -275,7 +275,9 @@ impl MetaService {
         }
         match &outcome {
             Ok(Outcome::Leased { .. } | Outcome::Reserved { .. }) => group.lease_counts().given(1),
-            Ok(Outcome::Shared { dirs, .. }) => group.lease_counts().given(dirs.len()),
+            Ok(Outcome::Shared { dirs, .. } | Outcome::LeasedForRemoval { dirs, .. }) => {
+                group.lease_counts().given(dirs.len())
+            }
             _ => {}
         }
         Ok(convert::apply_reply(&with_denied(outcome?, taken_out).for_level(client_level)))
@@ -361,8 +363,8 @@ impl MetaService {
         let group = self.group(GroupId(wire.group))?;
         let key = (envelope.client, envelope.space);
         let held: Vec<_> = wire.held.into_iter().map(convert::parse_inode_ref).collect::<Result<_, _>>()?;
-        if held.len() > MAX_LEASES {
-            let (size, limit) = (held.len() as u64, MAX_LEASES as u64);
+        if held.len() > MAX_WRITE_LEASES {
+            let (size, limit) = (held.len() as u64, MAX_WRITE_LEASES as u64);
             return Err(Refusal::TooLarge { what: "the list of leases".into(), size, limit });
         }
         let limit = limit(&envelope);

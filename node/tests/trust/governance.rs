@@ -161,6 +161,55 @@ async fn a_write_back_batch_does_not_reach_outside_its_lease() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_removal_lease_does_not_reach_a_governed_directory_below_it() {
+    let (_machines, nodes, admin, _) = two().await;
+    let (_, intern) = admin.add_user(user("intern", "1000")).await.unwrap();
+    let volume = admin.volume("root").await.unwrap();
+    let root = Cred { umask: 0, ..Cred::root() };
+    let mkdir = async |parent, dir| volume.mkdir(&root, parent, name(dir), 0o777).await.unwrap().ino;
+
+    // They move after their policy is attached, so that `top` is not on the way to an attached path.
+    let top = mkdir(Ino::ROOT, "top").await;
+    let risk = mkdir(Ino::ROOT, "risk").await;
+    let empty = mkdir(Ino::ROOT, "empty").await;
+    for dir in [top, risk] {
+        write(&volume, dir, "f", 10).await.unwrap();
+    }
+    let only_others = "!u:intern".parse().ok();
+    let update = PolicyUpdate { read: only_others.clone(), write: only_others, ..PolicyUpdate::default() };
+    admin.govern(Change::SetPolicy { name: "risk".into(), create: true, update }).await.unwrap();
+    for (dir, called) in [(risk, "risk"), (empty, "empty")] {
+        volume.set_policy(dir, "risk", true).await.unwrap();
+        volume.rename(&root, Ino::ROOT, name(called), top, name(called), RenameMode::NoReplace).await.unwrap();
+    }
+
+    let info = volume.info();
+    let cred = as_uid(1000);
+    let hand = RawSession::open(&nodes, &intern, info.space, info.group).await;
+    let apply = async |seq, op: Op| {
+        let envelope = Envelope { seq: Seq(seq), cred: cred.clone(), ..hand.envelope() };
+        let reply = hand.meta().apply(apply_request(envelope, info.group, info.id, &op)).await.unwrap();
+        parse_apply_reply(reply.into_inner())
+    };
+    let Ok(Outcome::LeasedForRemoval { dirs, now }) =
+        apply(1, Op::LeaseForRemoval { dirs: vec![top, risk, empty] }).await
+    else {
+        panic!("no lease")
+    };
+    assert_eq!(dirs, [top]);
+
+    let ops = [
+        Op::Unlink { parent: risk, name: name("f") },
+        Op::Rename { parent: risk, name: name("f"), new_parent: top, new_name: name("g"), mode: RenameMode::NoReplace },
+        Op::Rmdir { parent: top, name: name("empty") },
+        Op::Unlink { parent: top, name: name("f") },
+    ];
+    let items = ops.map(|op| Held { root: top, new_ino: None, time: now, cred: cred.clone(), op }).into();
+    let refused = (0..3).map(|nth| (nth, Refusal::Denied)).collect();
+    assert_eq!(apply(2, Op::Held { items, give_up: vec![top] }).await, Ok(Outcome::Held { refused }));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_link_within_a_directory_keeps_the_write_lease() {
     let (_machines, nodes, admin, _) = two().await;
     admin.volume("root").await.unwrap().guard().await.unwrap();

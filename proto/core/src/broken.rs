@@ -131,6 +131,8 @@ variants! {
     VotersCrowded = "voters-crowded",
     /// Compaction removes the segments that it has merged before their replacement has its name.
     MergedRemovedFirst = "merged-removed-first",
+    /// A client forgets a directory as soon as its rmdir is queued, and answers for it from the group's older state.
+    RemovedTooSoon = "removed-too-soon",
 }
 
 #[cfg(not(feature = "broken"))]

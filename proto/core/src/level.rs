@@ -44,8 +44,10 @@ impl FeatureLevel {
     pub const RECOVERY: FeatureLevel = FeatureLevel(6);
     /// Backups, standbys, mirrors of named snapshots, and the undoing of deletions.
     pub const BACKUP: FeatureLevel = FeatureLevel(7);
+    /// Removal leases, and up to [`crate::limits::MAX_WRITE_LEASES`] write leases in a session.
+    pub const TREE_REMOVAL: FeatureLevel = FeatureLevel(8);
     /// The highest level that this build supports.
-    pub const MAX: FeatureLevel = FeatureLevel::BACKUP;
+    pub const MAX: FeatureLevel = FeatureLevel::TREE_REMOVAL;
 
     /// Checks that a cluster at this level may use a feature of level `needed`.
     ///
@@ -110,6 +112,7 @@ impl Op {
     pub fn level(&self) -> FeatureLevel {
         match self {
             Op::Held { items, .. } => highest(items.iter().map(Held::level)),
+            Op::LeaseForRemoval { .. } => FeatureLevel::TREE_REMOVAL,
             Op::Mirror(MirrorOp::CarrySnapshots { .. }) | Op::CopyFromSnapshot { .. } => FeatureLevel::BACKUP,
             Op::Mirror(MirrorOp::VerifyDeep) => FeatureLevel::RECOVERY,
             Op::Label { .. } | Op::Reserve { .. } => FeatureLevel::GOVERNANCE,

@@ -118,6 +118,10 @@ pub const MAX_LEASED_ENTRIES: u32 = MAX_READDIR;
 pub const MAX_LARGE_LEASED_ENTRIES: u32 = 128 << 10;
 /// Maximum write leases per session. Further requests are rejected, and the client proceeds without a lease.
 pub const MAX_LEASES: usize = 64;
+/// Replaces [`MAX_LEASES`] from [`crate::level::FeatureLevel::TREE_REMOVAL`] on, and includes removal leases.
+pub const MAX_WRITE_LEASES: usize = 640;
+/// Maximum entries in all directories of one request for removal leases. Directories beyond it get no lease.
+pub const MAX_REMOVAL_ENTRIES: u64 = 32 << 10;
 /// Maximum read leases per session. No more are granted, and the client queries the leader each time.
 pub const MAX_READ_LEASES: u32 = 2048;
 /// Maximum sessions that share a read lease. Further clients query the leader each time.

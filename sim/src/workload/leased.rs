@@ -16,7 +16,7 @@ use weft_core::refusal::Refusal;
 
 use super::files::Worker;
 use super::shared::Peer;
-use super::{Shared, connect, connect_as, contend};
+use super::{Shared, connect, connect_as, contend, trees};
 use crate::world;
 
 /// Offset of these clients' worker ids; each new private directory uses a further multiple.
@@ -94,6 +94,7 @@ impl Leased {
             14..22 => self.peer.step().await,
             22..56 => self.contend().await,
             56..58 => self.watch().await,
+            58..60 if self.writes => self.remove_tree().await,
             _ => {
                 if self.worker.dir != Ino::ROOT {
                     self.worker.on_files().await;
@@ -167,6 +168,24 @@ impl Leased {
             }
         };
         futures::future::join(works, looks).await;
+        if let Err(error) = other.close().await {
+            tracing::info!(%error, "close client");
+        }
+    }
+
+    async fn remove_tree(&mut self) {
+        let (Some(top), Ok((other, volume))) = (self.mkdir("tree").await, connect().await) else { return };
+        let queued_before = self.client.lease_stats().held;
+
+        let removed = trees::remove(&mut self.rng, top, &self.volume, &volume).await;
+        self.shared.borrow_mut().faults.queued_removals += self.client.lease_stats().held - queued_before;
+
+        // It is no violation if a removal was lost with a lease, in which case `sync` fails.
+        if self.settle().await
+            && let Ok(Some(violation)) = removed
+        {
+            self.shared.borrow_mut().broken.get_or_insert(violation);
+        }
         if let Err(error) = other.close().await {
             tracing::info!(%error, "close client");
         }

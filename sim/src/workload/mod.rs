@@ -11,6 +11,7 @@ pub mod releases;
 pub mod shared;
 pub mod snapshots;
 pub mod streams;
+mod trees;
 pub mod volumes;
 
 use std::cell::RefCell;

@@ -171,7 +171,7 @@ async fn read(volume: &Volume, ino: Ino) -> Result<String> {
 }
 
 /// A summary of every inode, by path.
-async fn tree(volume: &Volume) -> BTreeMap<String, String> {
+pub(super) async fn tree(volume: &Volume) -> BTreeMap<String, String> {
     let mut seen = BTreeMap::new();
     let mut dirs = vec![(String::new(), Ino::ROOT)];
     while let Some((path, dir)) = dirs.pop() {

@@ -505,7 +505,7 @@ async fn remove(volume: &Volume, top: Ino, called: &str, files: usize) {
 }
 
 #[test]
-fn removing_a_tree_takes_two_log_entries_per_directory() {
+fn removing_a_cached_tree_takes_fewer_log_entries_than_it_has_directories() {
     run(async {
         let (fake, cred) = (Fake::new(84), Cred::root());
         let maker = fake.client().await.volume("root").await.expect("there");
@@ -523,19 +523,17 @@ fn removing_a_tree_takes_two_log_entries_per_directory() {
             tokio::time::sleep(Duration::from_secs(2)).await;
         }
         let before = fake.counts().applies;
-        let mut expected = 0;
         for (n, files) in dirs.iter().enumerate() {
             remove(&volume, top, &format!("{n}"), *files).await;
-            expected += if *files > 2 { 2 } else { *files as u64 + 1 };
         }
-        let asked = fake.counts().applies - before;
-        assert!((expected..expected + 5).contains(&asked), "{asked} instead of {expected}");
-        let stats = client.lease_stats();
-        assert_eq!((stats.taken, stats.recalled, stats.lost), (40, 0, 0));
-        assert_eq!(fake.stat(volume.id(), top).size, 0);
-        // The remaining leases are released by the timer.
+
+        // The timer writes back the rest, and releases the remaining leases.
         tokio::time::sleep(Duration::from_secs(2)).await;
-        assert!(fake.counts().applies - before <= asked + 1);
+        let asked = fake.counts().applies - before;
+        assert!(asked < dirs.len() as u64 / 4, "{asked} entries");
+        let stats = client.lease_stats();
+        assert_eq!((stats.recalled, stats.lost), (0, 0));
+        assert_eq!(fake.stat(volume.id(), top).size, 0);
         client.close().await.expect("closed");
         fake.check();
     });

@@ -172,6 +172,7 @@ code_enum!(Op {
     161 => Reserve { dir, numbers, room },
     190 => CopyFromSnapshot { epoch, source, offset, target, len },
     200 => Mirror(op),
+    210 => LeaseForRemoval { dirs },
 });
 code_struct!(Switch { parent, name, expect, source, note });
 code_enum!(Expect { 1 => Any, 2 => Absent, 3 => Entry(revision), 4 => Directory(revision) });

@@ -49,6 +49,7 @@ code_enum!(Outcome {
     100 => Locked { attr, alone },
     120 => Snapshot(taken),
     160 => Reserved { first, dir, now, room },
+    210 => LeasedForRemoval { dirs, now },
 });
 
 code_enum!(Refusal {

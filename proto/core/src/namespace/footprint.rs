@@ -141,6 +141,7 @@ impl Op {
             Op::Accessed { .. }
             | Op::Lease { .. }
             | Op::Reserve { .. }
+            | Op::LeaseForRemoval { .. }
             | Op::Label { .. }
             | Op::Share { .. }
             | Op::Held { .. }

@@ -111,6 +111,9 @@ pub enum Op {
     Reserve { dir: Ino, numbers: u32, room: Room },
     /// As [`Op::CopyRange`], from a file in one of the volume's snapshots to the same offset of `target`. `Copied`.
     CopyFromSnapshot { epoch: crate::ids::Epoch, source: Ino, offset: u64, target: Ino, len: u64 },
+    /// Acquires removal leases on those of up to [`crate::limits::MAX_LEASES_AT_ONCE`] directories that can have one.
+    /// `LeasedForRemoval`.
+    LeaseForRemoval { dirs: Vec<Ino> },
 }
 
 impl Op {
@@ -147,6 +150,7 @@ impl Op {
             | Op::RemoveXattr { .. }
             | Op::RemoveJunction { .. }
             | Op::Share { .. }
+            | Op::LeaseForRemoval { .. }
             | Op::Held { .. }
             | Op::Lock { .. }
             | Op::DropSnapshot { .. }
@@ -158,6 +162,14 @@ impl Op {
             | Op::Unpin { .. }
             | Op::Label { .. }
             | Op::Mirror(_) => false,
+        }
+    }
+
+    /// The directory of an unlink or rmdir.
+    pub fn removes_from(&self) -> Option<Ino> {
+        match self {
+            Op::Unlink { parent, .. } | Op::Rmdir { parent, .. } => Some(*parent),
+            _ => None,
         }
     }
 

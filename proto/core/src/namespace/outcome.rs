@@ -80,4 +80,11 @@ pub enum Outcome {
     },
     /// An outcome of the system group.
     Site(SiteOutcome),
+    /// Removal leases were granted.
+    LeasedForRemoval {
+        /// The requested directories that the session has leased with this request.
+        dirs: Vec<Ino>,
+        /// The time of the log entry.
+        now: Timestamp,
+    },
 }

@@ -14,6 +14,7 @@ mod mirrors;
 mod posix;
 mod read_leases;
 mod releases;
+mod removal_leases;
 mod search;
 mod sessions;
 mod snapshots;

@@ -18,7 +18,7 @@ use weft_core::time::Timestamp;
 
 use super::group::{CLIENT, Group, SPACE, VOLUME, commit, inline, name};
 
-const OTHER: ClientId = ClientId(78);
+pub(crate) const OTHER: ClientId = ClientId(78);
 
 pub(crate) fn mkdir(parent: Ino, of: &str) -> Op {
     Op::Mkdir { parent, name: name(of), mode: 0o755 }
@@ -46,7 +46,7 @@ fn take(group: &mut Group, local: &mut WriteBackCache, dir: Ino, numbers: u32) {
 }
 
 /// Applies an operation as another client.
-fn other(group: &mut Group, seq: u64, op: Op) -> Result<Outcome, Refusal> {
+pub(crate) fn other(group: &mut Group, seq: u64, op: Op) -> Result<Outcome, Refusal> {
     let caller = Caller { client: OTHER, space: SPACE, seq: Seq(seq), acked_below: Seq(0), cred: Cred::root() };
     let entry = group.request(caller, op);
     group.apply(&entry).reply
@@ -56,7 +56,7 @@ fn other_asks(group: &Group, query: &Query) -> Result<Answer, Refusal> {
     machine::query(&group.records, VOLUME, OTHER, &Cred::root(), query).expect("in-memory store")
 }
 
-fn held(local: &mut WriteBackCache, root: Ino, time: u64, op: &Op) -> (Outcome, Held) {
+pub(crate) fn held(local: &mut WriteBackCache, root: Ino, time: u64, op: &Op) -> (Outcome, Held) {
     match local.apply(root, Timestamp::from_nanos(time), &Cred::root(), op) {
         LocalResult::Done(outcome, item, _) => (outcome, *item),
         other => panic!("{op:?}: {other:?}"),

@@ -202,6 +202,7 @@ impl Tree {
             Op::Switch(_)
             | Op::Label { .. }
             | Op::Reserve { .. }
+            | Op::LeaseForRemoval { .. }
             | Op::CopyFromSnapshot { .. }
             | Op::PutFiles { .. }
             | Op::Seal { .. }

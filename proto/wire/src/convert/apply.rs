@@ -82,6 +82,10 @@ pub fn apply_reply(outcome: &Outcome) -> pb::ApplyReply {
         Outcome::Shared { dirs, lost } => {
             Some(WireOutcome::Shared(pb::Shared { dirs: dirs.iter().map(|dir| dir.0).collect(), lost: *lost }))
         }
+        Outcome::LeasedForRemoval { dirs, now } => {
+            let dirs = dirs.iter().map(|dir| dir.0).collect();
+            Some(WireOutcome::LeasedForRemoval(pb::LeasedForRemoval { dirs, now: Some(time(*now)) }))
+        }
         Outcome::Held { refused } => Some(WireOutcome::Held(pb::HeldMade { refused: codec::encode_refused(refused) })),
         Outcome::Locked { attr: file, alone } => {
             Some(WireOutcome::Locked(pb::Locked { attr: Some(attr(file)), alone: *alone }))
@@ -125,6 +129,10 @@ fn parse_outcome(wire: pb::ApplyReply) -> Result<Outcome, Refusal> {
         WireOutcome::Shared(pb::Shared { dirs, lost }) => {
             Outcome::Shared { dirs: dirs.into_iter().map(parse_ino).collect::<Result<_, _>>()?, lost }
         }
+        WireOutcome::LeasedForRemoval(pb::LeasedForRemoval { dirs, now }) => Outcome::LeasedForRemoval {
+            dirs: dirs.into_iter().map(parse_ino).collect::<Result<_, _>>()?,
+            now: parse_time(need(now, "a time")?)?,
+        },
         WireOutcome::Held(made) => Outcome::Held {
             refused: codec::decode_refused(&made.refused)
                 .map_err(|error| invalid(format!("malformed list of rejected operations: {error}")))?,
@@ -219,6 +227,9 @@ fn wire_op(op: &Op) -> WireOp {
             WireOp::Locks(pb::StateLocks { ino: ino.0, held: held.iter().map(lock).collect(), alone: *alone })
         }
         Op::Share { dirs } => WireOp::Share(pb::Share { dirs: dirs.iter().map(|dir| dir.0).collect() }),
+        Op::LeaseForRemoval { dirs } => {
+            WireOp::LeaseForRemoval(pb::LeaseForRemoval { dirs: dirs.iter().map(|dir| dir.0).collect() })
+        }
         Op::Held { items, give_up } => WireOp::Held(pb::Held {
             items: codec::encode_held(items),
             give_up: give_up.iter().map(|dir| dir.0).collect(),
@@ -336,6 +347,9 @@ fn parse_op(wire: WireOp) -> Result<Op, Refusal> {
         }
         WireOp::Share(pb::Share { dirs }) => {
             Op::Share { dirs: dirs.into_iter().map(parse_ino).collect::<Result<_, _>>()? }
+        }
+        WireOp::LeaseForRemoval(pb::LeaseForRemoval { dirs }) => {
+            Op::LeaseForRemoval { dirs: dirs.into_iter().map(parse_ino).collect::<Result<_, _>>()? }
         }
         WireOp::Held(pb::Held { items, give_up }) => Op::Held {
             items: codec::decode_held(&items)

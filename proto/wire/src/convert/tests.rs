@@ -226,6 +226,7 @@ fn op() -> impl Strategy<Value = Op> {
         vec((ino(), timestamp(), timestamp()).prop_map(|(ino, was, time)| Access { ino, was, time }), 0..3)
             .prop_map(|reads| Op::Accessed { reads }),
         vec(ino(), 0..4).prop_map(|dirs| Op::Share { dirs }),
+        vec(ino(), 0..4).prop_map(|dirs| Op::LeaseForRemoval { dirs }),
     ]
 }
 
@@ -278,6 +279,7 @@ fn outcome() -> impl Strategy<Value = Outcome> {
         (attr_value(), any::<bool>()).prop_map(|(attr, alone)| Outcome::Locked { attr, alone }),
         snapshot_value().prop_map(|taken| Outcome::Snapshot(Box::new(taken))),
         (vec(ino(), 0..4), any::<u64>()).prop_map(|(dirs, lost)| Outcome::Shared { dirs, lost }),
+        (vec(ino(), 0..4), timestamp()).prop_map(|(dirs, now)| Outcome::LeasedForRemoval { dirs, now }),
     ]
 }
 

@@ -8,6 +8,7 @@ mod model;
 mod moves;
 mod protocols;
 mod release_steps;
+mod removal;
 mod site;
 mod steps;
 mod watcher;
@@ -18,6 +19,7 @@ use weft_tests::{Cluster, number};
 
 use self::contents::{DATASETS, MODELS, STREAMS};
 use self::model::{MAIN, Model, TENANT};
+use self::removal::Removal;
 use self::site::{Script, Site};
 use self::steps::Step;
 use self::watcher::Told;
@@ -83,7 +85,12 @@ impl Run {
 
     async fn step(&mut self, site: &mut Site) -> Step {
         let step = steps::next(&mut self.model, &mut self.rng);
+        let removal = Removal::begin(site, &mut self.script);
         site.take(&mut self.script, &step);
+
+        if let Some(removal) = removal {
+            removal.check(site, &step).await;
+        }
         self.check(site, &step).await;
         step
     }

@@ -12,8 +12,8 @@ use crate::namespace::inode::{Dirent, ExtentBody, Kind};
 use crate::namespace::labels::ancestry;
 use crate::namespace::op::{Held, Op, RenameMode};
 use crate::namespace::query::{Answer, Query};
-use crate::namespace::records;
 use crate::namespace::switch::Source;
+use crate::namespace::{lease, records};
 use crate::refusal::Refusal;
 use crate::view::{View, ViewError};
 
@@ -62,13 +62,17 @@ impl<'a> Judge<'a> {
         Ok(())
     }
 
-    /// Decides a mutation. A request for read leases loses the directories that the caller may not cache.
+    /// Decides a mutation. A request for several leases loses the directories on which the caller may have none.
     ///
     /// # Errors
     /// The store failed.
     pub fn op(&mut self, client: ClientId, op: &mut Op) -> Result<Result<(), Refusal>, ViewError> {
-        if let Op::Share { dirs } = op {
-            dirs.retain(|dir| self.place(None, *dir).is_ok_and(|place| self.allows_strictly(&place, Read)));
+        match op {
+            Op::Share { dirs } => {
+                dirs.retain(|dir| self.place(None, *dir).is_ok_and(|place| self.allows_strictly(&place, Read)));
+            }
+            Op::LeaseForRemoval { dirs } => dirs.retain(|dir| self.write_lease(*dir).is_ok()),
+            _ => {}
         }
         split(self.mutation(client, op))
     }
@@ -84,7 +88,16 @@ impl<'a> Judge<'a> {
                 self.subject = Subject { cred: &item.cred, ..self.subject };
                 last = Some((item, split(self.change_all(item.root))?));
             }
-            all.extend(last.iter().map(|(_, decided)| decided.clone().and(check_chunks(client, &item.op))));
+            let mut decided = last.as_ref().map_or(Ok(()), |(_, decided)| decided.clone());
+
+            // An existing subdirectory may have policies of its own.
+            if let Op::Rmdir { parent, name } = &item.op
+                && decided.is_ok()
+                && lease::is_for_removal(self.view, self.volume, item.root)?
+            {
+                decided = split(self.change_entry(*parent, name).map(drop))?;
+            }
+            all.push(decided.and(check_chunks(client, &item.op)));
         }
         Ok(all)
     }
@@ -197,22 +210,13 @@ impl<'a> Judge<'a> {
                     self.change_entry(switch.parent, &switch.name).map(drop)
                 }
             },
-            // Its holder serves reads and writes itself. Without the lease, each of them is decided and audited.
-            Op::Lease { dir, .. } | Op::Reserve { dir, .. } => {
-                let dir = self.place(None, *dir)?;
-                if !dir.ways.is_empty() {
-                    return Err(
-                        Refusal::Unsupported { what: "a lease on the way to a path with a policy".into() }.into()
-                    );
-                }
-                let allowed = self.allows_strictly(&dir, Read) && self.allows_strictly(&dir, Write);
-                if allowed { Ok(()) } else { Err(Refusal::Denied.into()) }
-            }
+            Op::Lease { dir, .. } | Op::Reserve { dir, .. } => self.write_lease(*dir),
             Op::Lock { ino, held, .. } if !held.is_empty() => self.require_search(&self.place(None, *ino)?),
             Op::DropSnapshot { .. } => self.change(Ino::ROOT).map(drop),
             Op::Lock { .. }
             | Op::Accessed { .. }
             | Op::Share { .. }
+            | Op::LeaseForRemoval { .. }
             | Op::Held { .. }
             | Op::Label { .. }
             | Op::TakeSnapshot { .. }
@@ -223,6 +227,17 @@ impl<'a> Judge<'a> {
             | Op::Pin { .. }
             | Op::Unpin { .. } => Ok(()),
         }
+    }
+
+    /// A lease's holder serves reads and writes itself. Without the lease, each of them is decided and audited.
+    fn write_lease(&mut self, dir: Ino) -> Result<(), Fail> {
+        let dir = self.place(None, dir)?;
+        if !dir.ways.is_empty() {
+            return Err(Refusal::Unsupported { what: "a lease on the way to a path with a policy".into() }.into());
+        }
+
+        let allowed = self.allows_strictly(&dir, Read) && self.allows_strictly(&dir, Write);
+        if allowed { Ok(()) } else { Err(Refusal::Denied.into()) }
     }
 
     /// A change whose permissions the state machine checks.
@@ -355,8 +370,13 @@ fn check_chunks(client: ClientId, op: &Op) -> Result<(), Refusal> {
 }
 
 /// The state machine's part for a write-back item, which may name inodes that the leader has not seen yet: it stays below
-/// its leased directory, and writes only to files that its caller may write.
+/// its leased directory, and writes only to files that its caller may write. Under a removal lease it only removes an entry
+/// of that directory, since what lies below may have other policies.
 pub(crate) fn check_write_back(view: &dyn View, volume: VolumeId, item: &Held) -> Result<(), Fail> {
+    if lease::is_for_removal(view, volume, item.root)? {
+        return if item.op.removes_from() == Some(item.root) { Ok(()) } else { Err(Refusal::Denied.into()) };
+    }
+
     let footprint = item.op.footprint();
     for ino in footprint.dirs().chain(footprint.inode()) {
         let chain = ancestry(view, volume, ino)?;

@@ -9,7 +9,9 @@
 //!   directory, and everything that it creates under it, locally, and writes the changes back in batches. It is granted
 //!   only on a directory without subdirectories, so the holder created the whole subtree and other clients can reach it
 //!   only through the leased directory. The holder's cache is [`WriteBackCache`]. It runs the same code as the group
-//!   does later, with inode numbers reserved with the lease, so both reach the same result.
+//!   does later, with inode numbers reserved with the lease, so both reach the same result. A *removal
+//!   lease* is a write lease under which the holder only removes entries. Its directory may have subdirectories, and
+//!   the holder needs their leases to remove them.
 //! - A *read lease* is shared. Its holders may cache the directory, its entries and its files ([`ReadCache`]). It
 //!   conflicts only with mutations by other clients, and not even with those if the holder has acknowledged an
 //!   invalidation ([`Notice`]).
@@ -35,7 +37,9 @@ pub use self::table::{
     NO_LEASES_XATTR, conflicting_leases, declines_leases, has, lease_list, leases_in, leases_on, revocation_count,
     write_leases,
 };
-pub(crate) use self::table::{add_holder, first_leased, first_write_leased, holding, remove_holder, writes};
+pub(crate) use self::table::{
+    add_holder, add_remover, first_leased, first_write_leased, holding, is_for_removal, remove_holder, writes,
+};
 pub use self::write_back::{LocalResult, Route, WriteBackCache};
 use crate::entry::Cred;
 use crate::ids::{ClientId, Epoch, Ino, SpaceId, VolumeId};

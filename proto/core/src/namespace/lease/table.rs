@@ -61,7 +61,7 @@ pub fn write_leases(view: &dyn View, volume: Option<VolumeId>) -> Result<Vec<Lea
     let mut found = Vec::new();
     records::scan(view, keys::write_leases(volume), |key, value| {
         let (volume, dir) = parse_key(key)?;
-        let Holder { client, space } = codec::decode(value).map_err(|err| damaged(key, &err))?;
+        let (Holder { client, space }, _) = parse_writer(key, value)?;
         found.push(LeaseInfo { volume, dir, client, space, shared: false });
         Ok(ControlFlow::Continue(()))
     })?;
@@ -116,6 +116,12 @@ pub(crate) fn writes(view: &dyn View, volume: VolumeId, dir: Ino, client: Client
     Ok(leases_on(view, volume, dir)?.iter().any(|lease| !lease.shared && lease.client == client))
 }
 
+/// Whether a directory has a removal lease.
+pub(crate) fn is_for_removal(view: &dyn View, volume: VolumeId, dir: Ino) -> Result<bool, ViewError> {
+    let key = keys::write_lease(volume, dir);
+    view.get(&key)?.map_or(Ok(false), |value| Ok(parse_writer(&key, &value)?.1))
+}
+
 /// A session's lease counts.
 pub(crate) fn holding(view: &dyn View, client: ClientId, space: SpaceId) -> Result<Holding, ViewError> {
     Ok(records::get(view, &keys::holding(space, client))?.unwrap_or_default())
@@ -162,6 +168,13 @@ pub(crate) fn add_holder(
     let mut holding = holding(out, client, space)?;
     *count(&mut holding, alone) += 1;
     put_holding(out, client, space, holding);
+    Ok(())
+}
+
+/// Grants a removal lease: a write lease whose index record has a flag after the holder.
+pub(crate) fn add_remover(out: &mut Overlay<'_>, volume: VolumeId, dir: Ino, holder: Holder) -> Result<(), ViewError> {
+    add_holder(out, volume, dir, holder, true)?;
+    out.put(keys::write_lease(volume, dir), codec::encode(&(holder, true)));
     Ok(())
 }
 
@@ -227,6 +240,12 @@ fn first(view: &dyn View, bounds: (Bytes, Bytes)) -> Result<Option<Ino>, ViewErr
         Ok(ControlFlow::Break(()))
     })?;
     Ok(found)
+}
+
+/// The holder in the index record of a write lease, and whether it is a removal lease.
+fn parse_writer(key: &[u8], value: &[u8]) -> Result<(Holder, bool), ViewError> {
+    let ordinary = codec::decode(value).map(|holder| (holder, false));
+    ordinary.or_else(|_| codec::decode(value)).map_err(|err| damaged(key, &err))
 }
 
 fn parse_key(key: &[u8]) -> Result<(VolumeId, Ino), ViewError> {

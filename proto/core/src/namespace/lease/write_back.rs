@@ -2,6 +2,8 @@
 //! I/O. It decides which requests it can serve ([`WriteBackCache::route`]), serves them, and returns the mutations to
 //! write back.
 
+mod removal;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::memory::Memory;
@@ -62,6 +64,8 @@ pub struct WriteBackCache {
     roots: BTreeMap<Ino, Ino>,
     /// The leased directories that were not empty when leased.
     adopted: BTreeSet<Ino>,
+    /// The directories with a removal lease.
+    for_removal: BTreeSet<Ino>,
     under: BTreeMap<Ino, CachedInode>,
     /// The inodes under each leased directory, itself first, so that releasing one lease does not scan the others.
     members: BTreeMap<Ino, Vec<Ino>>,
@@ -94,6 +98,7 @@ impl WriteBackCache {
             memory: Memory::default(),
             roots: BTreeMap::new(),
             adopted: BTreeSet::new(),
+            for_removal: BTreeSet::new(),
             under: BTreeMap::new(),
             members: BTreeMap::new(),
             numbers: Vec::new(),
@@ -107,9 +112,12 @@ impl WriteBackCache {
     /// entries.
     pub fn lease(&mut self, dir: &Attr, first: Ino, numbers: u32) {
         self.numbers.push((first, Ino(first.0 + u64::from(numbers))));
-        if self.roots.contains_key(&dir.ino) {
-            return;
+        if !self.roots.contains_key(&dir.ino) {
+            self.add_root(dir);
         }
+    }
+
+    fn add_root(&mut self, dir: &Attr) {
         self.roots.insert(dir.ino, dir.parent);
         self.add_member(dir.ino, CachedInode { root: dir.ino, map: false, old: false, changed: false });
         // Make it look like a child of the root, so that the loop check of a rename stops here.
@@ -120,19 +128,25 @@ impl WriteBackCache {
     /// Caches the complete listing of a newly leased directory. Returns false, and the lease is useless, if the cache
     /// cannot cover an entry, such as one that other clients could change without going through the directory.
     pub fn adopt(&mut self, dir: Ino, entries: &[ListedEntry]) -> bool {
-        let own =
-            |attr: &Attr| attr.kind != Kind::Directory && attr.nlink == 1 && attr.parent == dir && attr.xattr_list == 0;
+        let own = |attr: &Attr| is_covered(dir, attr) && attr.xattr_list == 0;
         if !entries.iter().all(|entry| entry.attr.as_ref().is_some_and(own)) {
             return false;
         }
-        for ListedEntry { name, dirent, attr } in entries {
-            let Some(attr) = attr else { continue };
-            self.memory.put(keys::dirent(self.volume, dir, name), Some(codec::encode_born(self.head.epoch, dirent)));
-            self.put_inode(attr.ino, &from_attr(attr));
-            self.add_member(attr.ino, CachedInode { root: dir, map: false, old: true, changed: false });
-        }
+        self.add_entries(dir, entries);
         self.adopted.insert(dir);
         true
+    }
+
+    /// Caches existing entries, and the inodes of those that the lease covers.
+    fn add_entries(&mut self, dir: Ino, entries: &[ListedEntry]) {
+        for ListedEntry { name, dirent, attr } in entries {
+            self.memory.put(keys::dirent(self.volume, dir, name), Some(codec::encode_born(self.head.epoch, dirent)));
+
+            if let Some(attr) = attr.as_ref().filter(|attr| is_covered(dir, attr)) {
+                self.put_inode(attr.ino, &from_attr(attr));
+                self.add_member(attr.ino, CachedInode { root: dir, map: false, old: true, changed: false });
+            }
+        }
     }
 
     /// Adds to a lease's reservation. From then on, only mutations that fit into it are applied locally.
@@ -201,6 +215,7 @@ impl WriteBackCache {
     pub fn release(&mut self, root: Ino) {
         self.roots.remove(&root);
         self.adopted.remove(&root);
+        self.for_removal.remove(&root);
         self.budgets.remove(&root);
         for ino in self.members.remove(&root).unwrap_or_default() {
             self.invalidate_map(ino);
@@ -238,6 +253,9 @@ impl WriteBackCache {
             (Some(root), None) => root,
             (one, other) => return Route::Break(one.into_iter().chain(other.flatten()).collect()),
         };
+        if self.is_for_removal(root) && op.removes_from().is_none() {
+            return Route::Break(vec![root]);
+        }
         // Other clients may have inodes of an adopted directory open, so those stay in it, and their data is written
         // through the group.
         if footprint.crosses_directories() && self.is_adopted(root) {
@@ -273,6 +291,7 @@ impl WriteBackCache {
             Query::Readdir { dir, .. } => (*dir, false),
             Query::Open { ino, .. } | Query::Map { ino, .. } => (*ino, true),
             Query::Readlink { ino } => (*ino, true),
+            Query::GetXattr { ino, .. } | Query::ListXattr { ino } if self.lacks_xattrs(*ino) => return Route::Away,
             Query::Getattr { ino }
             | Query::GetXattr { ino, .. }
             | Query::ListXattr { ino }
@@ -355,6 +374,7 @@ impl WriteBackCache {
         }
         let outcome = match made.outcome {
             Outcome::Attr(attr) => Outcome::Attr(self.with_real_parent(attr)),
+            Outcome::Removed { attr } => Outcome::Removed { attr: self.with_real_parent(attr) },
             outcome => outcome,
         };
         LocalResult::Done(outcome, Box::new(item), weight)
@@ -420,7 +440,13 @@ impl WriteBackCache {
     fn restore_parents(&self, answer: Answer) -> Answer {
         match answer {
             Answer::Attr(attr) => Answer::Attr(self.with_real_parent(attr)),
-            Answer::Entries { entries, end, dir } => Answer::Entries { entries, end, dir: self.with_real_parent(dir) },
+            Answer::Found(Found::Inode(attr)) => Answer::Found(Found::Inode(self.with_real_parent(attr))),
+            Answer::Entries { mut entries, end, dir } => {
+                for entry in &mut entries {
+                    entry.attr = entry.attr.take().map(|attr| self.with_real_parent(attr));
+                }
+                Answer::Entries { entries, end, dir: self.with_real_parent(dir) }
+            }
             answer => answer,
         }
     }
@@ -469,4 +495,9 @@ impl WriteBackCache {
     fn put_inode(&mut self, ino: Ino, inode: &Inode) {
         self.memory.put(keys::inode(self.volume, ino), Some(codec::encode_born(self.head.epoch, inode)));
     }
+}
+
+/// Whether other clients can change an entry of `dir` only after a recall of the lease on `dir`.
+fn is_covered(dir: Ino, attr: &Attr) -> bool {
+    attr.kind != Kind::Directory && attr.nlink == 1 && attr.parent == dir
 }

@@ -1,15 +1,15 @@
 //! Acquires and releases leases, and applies write-back batches.
 
 use crate::access::guard::check_write_back;
-use crate::ids::Ino;
+use crate::ids::{ClientId, Ino};
 use crate::level::FeatureLevel;
 use crate::limits::{
     MAX_LARGE_LEASED_ENTRIES, MAX_LEASE_NUMBERS, MAX_LEASED_ENTRIES, MAX_LEASES, MAX_LEASES_AT_ONCE,
-    MAX_READ_LEASE_HOLDERS, MAX_READ_LEASES, MAX_WRITE_BACK_OPS,
+    MAX_READ_LEASE_HOLDERS, MAX_READ_LEASES, MAX_REMOVAL_ENTRIES, MAX_WRITE_BACK_OPS, MAX_WRITE_LEASES,
 };
 use crate::machine;
 use crate::namespace::fail::Fail;
-use crate::namespace::inode::Kind;
+use crate::namespace::inode::{Inode, Kind};
 use crate::namespace::labels::Guard;
 use crate::namespace::layers::Layers;
 use crate::namespace::lease::{self, Held, Reservations, Room, WriteBackContext};
@@ -37,19 +37,19 @@ pub(super) fn acquire_write(tx: &mut Tx<'_>, dir: Ino, numbers: u32, room: Optio
     }
     let has_quota = tx.head.max_bytes > 0 || tx.head.max_inodes > 0;
     if before.iter().all(|lease| lease.shared) {
-        let leasable = inode.kind == Kind::Directory && inode.nlink == 2 && dir != Ino::ROOT;
         // The feature level is a replicated record, so every replica and every log replay decides the same.
-        let large = FeatureLevel(machine::feature_level(tx.group)?) >= FeatureLevel::LARGE_LEASES;
-        let max_entries = if large { MAX_LARGE_LEASED_ENTRIES } else { MAX_LEASED_ENTRIES };
-        let leasable = leasable && inode.size <= max_entries.into();
-        // The holder runs the operations itself, and an old client would ignore the rules of an extension.
-        let leasable = leasable && inode.extension.is_none();
-        if !leasable || inode.xattr_list > 0 || has_quota != room.is_some_and(|room| room != Room::default()) {
+        let level = FeatureLevel(machine::feature_level(tx.group)?);
+        let max_entries =
+            if level >= FeatureLevel::LARGE_LEASES { MAX_LARGE_LEASED_ENTRIES } else { MAX_LEASED_ENTRIES };
+        let max_leases = if level >= FeatureLevel::TREE_REMOVAL { MAX_WRITE_LEASES } else { MAX_LEASES };
+
+        let leasable = is_plain_directory(dir, &inode) && inode.nlink == 2 && inode.size <= max_entries.into();
+        if !leasable || has_quota != room.is_some_and(|room| room != Room::default()) {
             let what = "a lease on what is no directory of files alone, or in a volume with limits";
             return Err(Refusal::Unsupported { what: what.into() }.into());
         }
         let space = tx.head.space;
-        if lease::holding(&tx.out, client, space)?.alone as usize >= MAX_LEASES {
+        if lease::holding(&tx.out, client, space)?.alone as usize >= max_leases {
             return Err(Refusal::Unsupported { what: "more leases".into() }.into());
         }
         lease::remove_holder(&mut tx.out, tx.volume, dir, client)?;
@@ -63,16 +63,55 @@ pub(super) fn acquire_write(tx: &mut Tx<'_>, dir: Ino, numbers: u32, room: Optio
     Ok(Outcome::Reserved { first, dir: tx.attr(dir, &inode), now: tx.now, room: Box::new(room) })
 }
 
+/// Acquires removal leases, skipping directories that cannot be leased. The caller's own read lease is upgraded.
+///
+/// A removal uses no inode number and no quota, so nothing is reserved. Subdirectories are not covered: each needs a
+/// lease of its own.
+pub(super) fn acquire_for_removal(tx: &mut Tx<'_>, dirs: &[Ino]) -> Result<Outcome, Fail> {
+    let client = requester_of(tx, dirs)?;
+    let holder = Holder { client, space: tx.head.space };
+
+    let mut taken = Vec::new();
+    let mut room = MAX_REMOVAL_ENTRIES;
+    for &dir in dirs {
+        let Some(inode) = records::inode_if(&tx.out, tx.volume, dir)? else { continue };
+        let leases = lease::leases_on(&tx.out, tx.volume, dir)?;
+        let is_free = leases.iter().all(|lease| lease.shared && lease.client == client);
+        if !is_free || !is_plain_directory(dir, &inode) || inode.nlink == 0 || inode.size > room {
+            continue;
+        }
+        if lease::holding(&tx.out, client, holder.space)?.alone as usize >= MAX_WRITE_LEASES {
+            break;
+        }
+
+        lease::remove_holder(&mut tx.out, tx.volume, dir, client)?;
+        lease::add_remover(&mut tx.out, tx.volume, dir, holder)?;
+        room -= inode.size;
+        taken.push(dir);
+    }
+    Ok(Outcome::LeasedForRemoval { dirs: taken, now: tx.now })
+}
+
+/// Whether a lease's holder can run the operations on a directory itself. It caches no extended attributes, and an old
+/// client would ignore the rules of an extension.
+fn is_plain_directory(ino: Ino, inode: &Inode) -> bool {
+    inode.kind == Kind::Directory && ino != Ino::ROOT && inode.extension.is_none() && inode.xattr_list == 0
+}
+
+/// Checks a request for several leases, and returns the client that makes it.
+fn requester_of(tx: &Tx<'_>, dirs: &[Ino]) -> Result<ClientId, Refusal> {
+    let client = tx.client.ok_or_else(|| Refusal::Unsupported { what: "a lease outside a session".into() })?;
+    if dirs.len() > MAX_LEASES_AT_ONCE {
+        let what = "the list of directories".into();
+        return Err(Refusal::TooLarge { what, size: dirs.len() as u64, limit: MAX_LEASES_AT_ONCE as u64 });
+    }
+    Ok(client)
+}
+
 /// Acquires read leases, skipping directories that cannot be leased. The caller's own write lease is downgraded: other
 /// clients see it as released, and the holder's cache stays valid.
 pub(super) fn acquire_read(tx: &mut Tx<'_>, dirs: &[Ino]) -> Result<Outcome, Fail> {
-    let Some(client) = tx.client else {
-        return Err(Refusal::Unsupported { what: "a lease outside a session".into() }.into());
-    };
-    if dirs.len() > MAX_LEASES_AT_ONCE {
-        let (size, limit) = (dirs.len() as u64, MAX_LEASES_AT_ONCE as u64);
-        return Err(Refusal::TooLarge { what: "the list of directories".into(), size, limit }.into());
-    }
+    let client = requester_of(tx, dirs)?;
     let space = tx.head.space;
     let mut taken = Vec::new();
     for dir in linked_dirs(tx, dirs)? {

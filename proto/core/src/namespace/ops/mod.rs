@@ -68,6 +68,7 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &Op) -> Result<Outcome, Fail> {
         Op::RemoveJunction { parent, name } => junction::remove(tx, *parent, name),
         Op::Lease { dir, numbers } => lease::acquire_write(tx, *dir, *numbers, None),
         Op::Reserve { dir, numbers, room } => lease::acquire_write(tx, *dir, *numbers, Some(*room)),
+        Op::LeaseForRemoval { dirs } => lease::acquire_for_removal(tx, dirs),
         Op::Label { dir, policy, attach } => labels::label(tx, *dir, policy.as_deref(), *attach),
         Op::Share { dirs } => lease::acquire_read(tx, dirs),
         Op::Held { items, give_up } => lease::apply_batch(tx, items, give_up),
