@@ -381,13 +381,17 @@ async fn a_put_over_the_admission_limit_gets_busy_before_its_body_is_read() {
     // This put holds the budget while it waits for a map that never arrives.
     let mut waits = three.put(1, 100);
     waits.pg_epoch += 1;
+
+    // It gives up after a second, of which building the other requests must take nothing.
+    let over_budget = [three.put(2, 100), three.put(2, 4 << 20)];
+    let forwarded = three.put(3, 4 << 20);
+
     let others = async {
         tokio::time::sleep(Duration::from_millis(200)).await;
-        for len in [100, 4 << 20] {
-            let refused = three.send(0, three.put(2, len)).await;
+        for refused in futures::future::join_all(over_budget.map(|put| three.send(0, put))).await {
             assert!(matches!(refused, Err(Refusal::Busy { .. })), "{refused:?}");
         }
-        assert_eq!(three.send(1, three.put(3, 4 << 20)).await, Ok(3), "forwarded puts have their own budget");
+        assert_eq!(three.send(1, forwarded).await, Ok(3), "forwarded puts have their own budget");
     };
     let (waited, ()) = tokio::join!(three.send(0, waits), others);
     assert!(matches!(waited, Err(Refusal::StalePlacement { .. })), "{waited:?}");
