@@ -708,7 +708,7 @@ impl VolumeLeases {
                 if inner.reads.is_denied(dir, Instant::now()) {
                     return false;
                 }
-                if inner.can_acquire_read(dir) {
+                if inner.can_acquire_read(dir) || inner.reads.acquiring.contains(&dir) {
                     break;
                 }
             }
@@ -716,7 +716,13 @@ impl VolumeLeases {
                 return false;
             }
         }
-        self.acquire_reads(shared, cred, vec![dir]).await;
+
+        // Of concurrent callers only one sends the request, and all wait for it.
+        let acquired = async {
+            self.acquire_reads(shared, cred, vec![dir]).await;
+            self.until(shared, |inner| !inner.reads.acquiring.contains(&dir)).await
+        };
+        let _ = tokio::time::timeout(ACQUIRE_WAIT, acquired).await;
         is_held()
     }
 

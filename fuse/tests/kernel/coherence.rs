@@ -138,6 +138,9 @@ async fn pages_of_a_large_file_outlast_its_lease_unless_it_changes() {
     fs::write(&here, vec![1; LEN]).unwrap();
     assert!(fs::read(&there).unwrap() == vec![1; LEN]);
 
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    assert_eq!(cached_bytes(&there), LEN, "the first reads were concurrent, and all waited for the lease");
+
     // The kernel releases a closed file in the background, and a recall drops the pages of open ones.
     tokio::time::sleep(Duration::from_millis(200)).await;
     recall_leases(&rig, &rig.path(0));

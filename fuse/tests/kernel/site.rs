@@ -157,6 +157,9 @@ impl Site {
         while self.shared.recall_leases(VolumeId(1), dir, Requester::GROUP) {
             std::thread::sleep(Duration::from_millis(2));
         }
+        // A client without leases stops polling, and would find this recall with its next lease.
+        self.shared.recalled.lock().retain(|(_, _, recalled)| *recalled != dir);
+
         self.shared.apply(None, Command::Op { volume: VolumeId(1), op }).expect("a mutation of the root volume");
     }
 
