@@ -128,7 +128,8 @@ impl TestCluster {
             let server = ChunkServer::open(&parts, &settings, &identity(node), map.clone(), peers).await.unwrap();
             let accept = tcp.listen("127.0.0.1:0").await.unwrap();
             let addr = accept.local_addr().unwrap();
-            let (service, meta) = (weft_proto::get::ZeroCopy::new(server.service()), MetaServer::new(names.clone()));
+            let service = weft_proto::get::ZeroCopy::new(server.service());
+            let meta = MetaServer::new(names.clone());
             let serving = tokio::spawn(async move {
                 let both = link::server().add_service(service).add_service(meta);
                 both.serve_with_incoming(link::incoming(accept)).await.unwrap();

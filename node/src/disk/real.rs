@@ -355,7 +355,8 @@ impl DiskFile for RealFile {
             return self.read(offset, len).await;
         }
 
-        let (file, handle) = (self.file.clone(), self.direct.clone());
+        let file = self.file.clone();
+        let handle = self.direct.clone();
         let read = blocking(move || {
             let handle = handle.get_or_init(|| direct::reopen(&file, OpenOptions::new().read(true)).ok());
             direct::read(handle.as_ref().ok_or(io::Error::from_raw_os_error(libc::EOPNOTSUPP))?, offset, len)

@@ -364,7 +364,8 @@ impl MetaService {
         let key = (envelope.client, envelope.space);
         let held: Vec<_> = wire.held.into_iter().map(convert::parse_inode_ref).collect::<Result<_, _>>()?;
         if held.len() > MAX_WRITE_LEASES {
-            let (size, limit) = (held.len() as u64, MAX_WRITE_LEASES as u64);
+            let size = held.len() as u64;
+            let limit = MAX_WRITE_LEASES as u64;
             return Err(Refusal::TooLarge { what: "the list of leases".into(), size, limit });
         }
         let limit = limit(&envelope);

@@ -39,7 +39,8 @@ pub async fn get(channel: Channel, request: GetRequest) -> Result<Vec<GetPiece>,
 
     // The generated client gets only the headers and trailers, from which it takes the status.
     let send = tower::service_fn(move |request: http::Request<Body>| {
-        let (channel, slot) = (channel.clone(), slot.clone());
+        let channel = channel.clone();
+        let slot = slot.clone();
         async move {
             let response = channel.oneshot(request).await.map_err(|error| Status::from_error(error.into()))?;
             let (head, body) = response.into_parts();

@@ -33,7 +33,9 @@ type Listed = (Ino, Option<(Attr, Vec<ListedEntry>)>);
 impl VolumeLeases {
     /// Leases a directory for a request that waits. Afterwards it is leased, or cannot be for a while.
     pub(in crate::lease) async fn acquire_for_removal(self: &Arc<Self>, shared: &Arc<Shared>, cred: &Cred, dir: Ino) {
-        let (leases, shared, cred) = (self.clone(), shared.clone(), cred.clone());
+        let leases = self.clone();
+        let shared = shared.clone();
+        let cred = cred.clone();
         // Spawned so that it cannot be cancelled: the directories are blocked until it finishes.
         let _ = tokio::spawn(async move {
             leases.lease_batch(&shared, &cred, Some(dir)).await;
@@ -51,7 +53,9 @@ impl VolumeLeases {
             }
         }
 
-        let (leases, shared, cred) = (self.clone(), shared.clone(), cred.clone());
+        let leases = self.clone();
+        let shared = shared.clone();
+        let cred = cred.clone();
         tokio::spawn(async move {
             loop {
                 leases.lease_batch(&shared, &cred, None).await;

@@ -92,8 +92,10 @@ impl ChunkReader {
         if start >= end {
             return Ok(Blocks { offset: start.min(place.len), data: Bytes::new(), sums: Vec::new() });
         }
-        let (first, last) = (start / BLOCK, end.div_ceil(BLOCK));
-        let (offset, end) = (first * BLOCK, (last * BLOCK).min(place.len));
+        let first = start / BLOCK;
+        let last = end.div_ceil(BLOCK);
+        let offset = first * BLOCK;
+        let end = (last * BLOCK).min(place.len);
         let at = place.offset + head_len(place.len) as u64 + u64::from(offset);
 
         let data = match caching {
