@@ -42,7 +42,8 @@ fn check_model_serves(shell: &Shell) {
     shell.run("rm -f ben.credential; weft user renew ben; weft --credential ben.credential dataset verify /lab/wine@1");
 
     let port = free_port();
-    let _endpoint = Server::start(shell, &format!("exec weft model serve /models/variety --listen :{port}"));
+    let serve = format!("exec weft env run /envs/wine@1 -- weft model serve /models/variety --listen :{port}");
+    let _endpoint = Server::start(shell, &serve);
     let ask = format!(r#"curl -si 127.0.0.1:{port}/invocations --json '{{"inputs": [[13.2, 0.6, 7.5]]}}' || :"#);
     wait_for("a prediction", || shell.run(&ask).contains("predictions"));
     assert!(shell.run(&ask).to_lowercase().contains("weft-model-version: 1"));
