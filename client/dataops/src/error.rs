@@ -30,6 +30,9 @@ pub enum Error {
     /// No such release, version or alias.
     #[error("{0}")]
     NotFound(String),
+    /// The name is taken.
+    #[error("{0}")]
+    Exists(String),
     /// A condition does not hold, or something still depends on the object.
     #[error("{0}")]
     Conflict(String),
@@ -53,6 +56,7 @@ impl Error {
             Error::Local { source, .. } => Errno::from_io_error(source).unwrap_or(Errno::IO),
             Error::Invalid(_) => Errno::INVAL,
             Error::NotFound(_) => Errno::NOENT,
+            Error::Exists(_) => Errno::EXIST,
             Error::Conflict(_) => Errno::BUSY,
             Error::Corrupt(_) | Error::Program(_) => Errno::IO,
         };
@@ -65,6 +69,28 @@ impl Error {
             Error::Request(error) => error.refusal(),
             _ => None,
         }
+    }
+
+    /// Whether the cluster did not answer, or was busy. The same call may succeed later, and may have taken effect.
+    pub fn is_transient(&self) -> bool {
+        matches!(self, Error::Cluster(_) | Error::Request(_)) && self.is_any(&[Errno::IO, Errno::AGAIN])
+    }
+
+    pub(crate) fn is_denied(&self) -> bool {
+        self.is_any(&[Errno::ACCESS, Errno::PERM])
+    }
+
+    pub(crate) fn is_unwritable(&self) -> bool {
+        self.is_denied() || self.is_any(&[Errno::ROFS])
+    }
+
+    /// Whether a text cannot be followed as a path.
+    pub(crate) fn is_bad_path(&self) -> bool {
+        self.is_any(&[Errno::NOTDIR, Errno::NAMETOOLONG, Errno::INVAL, Errno::LOOP])
+    }
+
+    fn is_any(&self, all: &[Errno]) -> bool {
+        all.contains(&Errno::from_raw_os_error(self.errno()))
     }
 
     /// Whether the object does not exist, or was removed after it had been looked up.
@@ -94,6 +120,20 @@ impl<T> At<T> for io::Result<T> {
 pub(crate) fn optional<T>(result: Result<T, impl Into<Error>>) -> Result<Option<T>> {
     match result.map_err(Into::into) {
         Err(error) if error.is_gone() => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// For searches: `None` if the object does not exist, if this user may not read it, or if it is damaged. Any writer can
+/// damage its own object, which must not hide the others.
+pub(crate) fn visible<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(Error::Corrupt(why)) => {
+            tracing::warn!("left out of a search: {why}");
+            Ok(None)
+        }
+        Err(error) if error.is_denied() || error.is_gone() || error.is_bad_path() => Ok(None),
+        Err(error) if matches!(error.refusal(), Some(Refusal::NoSlot { .. } | Refusal::NoVolume { .. })) => Ok(None),
         result => result.map(Some),
     }
 }

@@ -15,6 +15,7 @@
 
 mod cache;
 pub mod catalog;
+mod dir;
 pub mod env;
 mod error;
 pub mod governance;
@@ -25,8 +26,12 @@ mod progress;
 mod random;
 pub mod release;
 pub mod report;
+mod revision_cache;
 pub mod serve;
 pub mod table;
+mod task;
+pub mod tracking;
 
 pub use error::{Error, Result};
 pub use progress::Progress;
+pub use revision_cache::RevisionCache;

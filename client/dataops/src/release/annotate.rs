@@ -39,6 +39,33 @@ pub struct Annotation {
     pub tags: Vec<String>,
     /// Free text.
     pub comment: String,
+    /// MLflow's tags, which have values. `None` removes one.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, Option<String>>,
+    /// It takes the place of the message in MLflow and in the console.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub description: Option<String>,
+    /// MLflow's stage.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stage: Option<String>,
+}
+
+impl Annotation {
+    /// What it says beside its metrics and tags, as phrases.
+    pub fn remarks(&self) -> Vec<String> {
+        let label = |(key, value): (&String, &Option<String>)| match value {
+            Some(value) => format!("tag {key}={value}"),
+            None => format!("removed tag {key}"),
+        };
+        let mut remarks: Vec<String> = self.labels.iter().map(label).collect();
+        remarks.extend(self.description.as_ref().map(|text| format!("description: {text}")));
+        remarks.extend(self.stage.as_ref().map(|stage| format!("stage {stage}")));
+
+        if !self.comment.trim().is_empty() {
+            remarks.push(self.comment.clone());
+        }
+        remarks
+    }
 }
 
 /// All that is known about a version. Its JSON is that of [`Details::annotated`], with the other fields added.
@@ -113,7 +140,7 @@ impl Releases {
         manifest::check_metrics(&annotation.metrics)?;
         annotation.tags = annotation.tags.iter().map(|tag| tag.trim().into()).collect();
         annotation.tags.retain(|tag| !tag.is_empty());
-        if annotation.metrics.is_empty() && annotation.tags.is_empty() && annotation.comment.trim().is_empty() {
+        if annotation.metrics.is_empty() && annotation.tags.is_empty() && annotation.remarks().is_empty() {
             return Err(Error::Invalid("the annotation is empty: give a metric, a tag or a comment".into()));
         }
 

@@ -89,6 +89,7 @@ impl Releases {
             if let Some(origin) = &origin {
                 self.inherit(&mut draft, origin).await?;
             }
+            draft.provenance.registration = self.registration.as_deref().cloned();
             if self.kind == Kind::Env {
                 let python = self.packaging.python.as_deref();
                 let warnings = env::record(&self.fs, &mut draft.listing, python, &mut draft.provenance).await?;
@@ -135,7 +136,8 @@ impl Releases {
             Source::Cluster(path) => Source::Cluster(self.directory_of(path).await?),
             Source::Local(_) => source.clone(),
         };
-        let listing = Listing::of(&self.fs, &source, Scope::Tree(self.packaging.clone())).await?;
+        let scope = if self.registration.is_some() { Scope::Everything } else { Scope::Tree(self.packaging.clone()) };
+        let listing = Listing::of(&self.fs, &source, scope).await?;
 
         let shown = source.shown("");
         if listing.entries.is_empty() {
@@ -156,7 +158,7 @@ impl Releases {
         Ok(path::join(&ledger.path, ledger.resolve(&at).await?))
     }
 
-    fn describe<'a>(&'a self, options: &'a PublishOptions) -> BoxFuture<'a, Result<(Info, Provenance)>> {
+    pub(super) fn describe<'a>(&'a self, options: &'a PublishOptions) -> BoxFuture<'a, Result<(Info, Provenance)>> {
         Box::pin(async move {
             options.alias.as_deref().map(alias::check_name).transpose()?;
             manifest::check_metrics(&options.metrics)?;
@@ -261,7 +263,7 @@ impl Releases {
     }
 
     /// Whether this user finds the release at its path, in a live volume.
-    async fn can_depend_on(&self, id: &ReleaseId) -> Result<bool> {
+    pub(super) async fn can_depend_on(&self, id: &ReleaseId) -> Result<bool> {
         let check = async {
             let ledger = Ledger::open(&self.fs, &id.path).await?;
             Ok(ledger.volume.is_live() && ledger.release(&Ref::Version(id.version)).await?.id() == *id)
@@ -277,7 +279,7 @@ pub(super) fn add_new<T: PartialEq>(list: &mut Vec<T>, item: T) {
     }
 }
 
-fn check_path(given: &str) -> Result<String> {
+pub(super) fn check_path(given: &str) -> Result<String> {
     let path = path::normalize(given)?;
     if path == "/" || path::split(&path).1.contains('@') {
         let why = "publish to a path such as /models/churn, without `@`: versions are numbered automatically";

@@ -316,7 +316,7 @@ pub(super) fn lost_race<T>(result: &Result<T>) -> bool {
 }
 
 /// An exclusive lock on a file. It is released when dropped.
-pub(super) struct FileLock {
+pub(crate) struct FileLock {
     file: weft_client::File,
     owner: u64,
 }
@@ -325,12 +325,12 @@ const WHOLE_FILE: Span = Span { start: 0, end: u64::MAX };
 
 impl FileLock {
     /// Not acquired yet.
-    pub(super) fn new(file: weft_client::File) -> FileLock {
+    pub(crate) fn new(file: weft_client::File) -> FileLock {
         FileLock { file, owner: random::unique() }
     }
 
     /// Without `wait`, fails with EAGAIN if it is held.
-    pub(super) async fn acquire(&self, wait: bool) -> weft_client::Result<()> {
+    pub(crate) async fn acquire(&self, wait: bool) -> weft_client::Result<()> {
         let lock =
             Lock { kind: LockKind::Whole, owner: self.owner, span: WHOLE_FILE, write: true, pid: std::process::id() };
         self.file.lock(lock, wait).await.map(drop)

@@ -79,6 +79,30 @@ pub struct Provenance {
     pub lock_file: Option<String>,
     /// An environment's Python version.
     pub python: Option<String>,
+    /// Where a version that was registered through MLflow came from.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub registration: Option<Registration>,
+}
+
+/// What MLflow's registry records with a version. A text is empty if it is unknown.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Registration {
+    /// The URI of the files that were sealed.
+    pub source: String,
+    /// The run that made them.
+    pub run_id: String,
+    /// A link to that run on another server.
+    pub run_link: String,
+    /// The logged model that they belong to.
+    pub model_id: String,
+    /// The first tags, with their values.
+    pub labels: BTreeMap<String, String>,
+    /// When, in Unix milliseconds.
+    pub time_ms: i64,
+    /// Identifies the request, so that its retry makes no second version.
+    pub request: String,
 }
 
 /// The user that published a version.

@@ -2,6 +2,7 @@
 
 mod alias;
 mod annotate;
+mod commit;
 pub(crate) mod content;
 pub(crate) mod copies;
 mod dependents;
@@ -27,6 +28,7 @@ mod source;
 mod staging;
 mod tree;
 mod upload;
+mod uploads;
 mod watch;
 
 use std::fmt;
@@ -37,18 +39,21 @@ use weft_client::fs::Fs;
 
 pub use self::alias::AliasChange;
 pub use self::annotate::{Annotation, Details};
+pub(crate) use self::commit::version_of_commit;
+pub use self::commit::{Change, Commit, Tree};
 pub use self::diff::{Diff, FileChange, ValueChange};
 pub use self::draft::{Packaging, PublishPlan};
 pub use self::erase::{ErasePlan, Erasure, Holder, HolderKind};
 pub use self::history::{Action, Event};
 pub use self::inputs::{Input, ReleaseId};
-pub(crate) use self::ledger::{Ledger, user_name};
+pub(crate) use self::ledger::{FileLock, Ledger, user_name};
 pub use self::list::Summary;
 pub use self::local::Mismatch;
-pub use self::manifest::{Content, Entry, Git, Info, MANIFEST, Manifest, Provenance, Publisher};
+pub use self::manifest::{Content, Entry, Git, Info, MANIFEST, Manifest, Provenance, Publisher, Registration};
 pub use self::prune::{Needed, PruneOptions, Pruned};
 pub use self::publish::{PublishOptions, Published};
 pub use self::query::{Filter, Query};
+pub(crate) use self::reference::LATEST;
 pub use self::reference::{Ref, Reference};
 pub use self::source::Source;
 pub use self::watch::{Notice, Watcher};
@@ -135,12 +140,13 @@ pub struct Releases {
     kind: Kind,
     progress: Arc<dyn Progress>,
     packaging: Packaging,
+    registration: Option<Box<Registration>>,
 }
 
 impl Releases {
     /// The releases of `kind` in a namespace.
     pub fn new(fs: Fs, kind: Kind) -> Releases {
-        Releases { fs, kind, progress: Arc::new(()), packaging: Packaging::default() }
+        Releases { fs, kind, progress: Arc::new(()), packaging: Packaging::default(), registration: None }
     }
 
     /// The releases of the kind that a path holds.
@@ -159,6 +165,11 @@ impl Releases {
     #[must_use]
     pub fn with_packaging(self, packaging: Packaging) -> Releases {
         Releases { packaging, ..self }
+    }
+
+    /// Records this with what is published. The source is taken as it is, even if it has a `.weftignore`.
+    pub(crate) fn registering(self, registration: Registration) -> Releases {
+        Releases { registration: Some(Box::new(registration)), ..self }
     }
 
     /// The namespace.

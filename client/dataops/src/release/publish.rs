@@ -1,10 +1,10 @@
 //! Publishing: check the arguments, stage the files, seal them, and switch the tree to the next number.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use futures::future::LocalBoxFuture;
 use serde::Serialize;
-use weft_client::Expect;
+use weft_client::{Expect, Refusal};
 
 use super::draft::Draft;
 use super::history::note;
@@ -13,7 +13,7 @@ use super::listing::Listing;
 use super::reference::LATEST;
 use super::staging::Staged;
 use super::upload::{Previous, Upload, Written};
-use super::{Git, Info, MANIFEST, Manifest, Reference, Release, Releases, Source};
+use super::{Entry, Git, Info, MANIFEST, Manifest, Provenance, Reference, Release, Releases, Source};
 use super::{dependents, inputs, manifest};
 use crate::catalog::Catalog;
 use crate::error::{Error, Result};
@@ -65,15 +65,9 @@ impl Releases {
 
         let ledger = Ledger::create(&self.fs, &path, self.kind, &draft.info.publisher.name).await?;
         let staged = Staged::begin(&ledger, manifest::encode(&draft.info, &draft.provenance, &[])).await?;
-        let mut published = match self.fill(&staged, draft, !options.unlisted).await {
-            Ok(published) => published,
-            Err(error) => {
-                if let Err(error) = staged.abandon().await {
-                    tracing::warn!(%error, "the staged files remain until the next publish");
-                }
-                return Err(error);
-            }
-        };
+        let filled = self.fill(&staged, draft, !options.unlisted).await;
+        let mut published = staged.abandon_if_failed(filled).await?;
+
         if !options.unlisted {
             published.warnings.extend(match Catalog::new(self.fs.clone()).add(&path).await {
                 Ok((_, warnings)) => warnings,
@@ -113,35 +107,64 @@ impl Releases {
 
             let root = listing.root.clone();
             let previous = previous(ledger).await?;
-            let upload = Upload { staged, root: &root, previous, progress: &*self.progress, uploaded: 0.into() };
-            let mut top = self.upload(&upload, &mut listing).await?;
+            let progress = &*self.progress;
+            let upload = Upload { staged, root: &root, previous, blobs: HashMap::new(), progress, uploaded: 0.into() };
+            let top = self.upload(&upload, &mut listing).await?;
 
-            let entries = listing.entries;
-            staged.set_listed(is_listed).await?;
-            let info = manifest::completed(info, &entries);
-
-            // The manifest holds the number and is sealed with the tree, so the number cannot be found by retrying.
-            let _lock = ledger.lock().await?;
-            let (last, version) = ledger.last_and_next().await?;
-            if version > last + 1 {
-                let why = "the cluster was restored or recovered, and may have lost versions with such numbers";
-                warnings.push(format!("the numbers {} to {} were skipped: {why}", last + 1, version - 1));
-            }
-
-            let info = Info { version, time: manifest::now(), ..info };
-            top.push((name(MANIFEST)?, staged.write_manifest(manifest::encode(&info, &provenance, &entries)).await?));
-            upload.seal(staged.ino, top).await?;
-            warnings.extend(dependents::register(ledger, &info).await?);
-            let note = note("publish", &info.publisher.name);
-            staged.publish(version, note.clone()).await?;
-
-            let mut release = Release { path: ledger.path.clone(), aliases: Vec::new(), info };
-            match ledger.set_alias(LATEST, Some(version), Expect::Any, note).await {
-                Ok(()) => release.aliases.push(LATEST.into()),
-                Err(error) => warnings.push(format!("@{LATEST} was not moved to {release}: {error}")),
-            }
+            let filled = Filled { info, provenance, entries: listing.entries, top, is_listed, base: None };
+            let release = filled.conclude(&upload, &mut warnings).await?;
             Ok(Published { release, uploaded_bytes: upload.uploaded.into_inner(), warnings })
         })
+    }
+}
+
+/// A staged tree that has all its files.
+pub(super) struct Filled {
+    pub(super) info: Info,
+    pub(super) provenance: Provenance,
+    pub(super) entries: Vec<Entry>,
+    /// The entries of its root.
+    pub(super) top: Written,
+    pub(super) is_listed: bool,
+    /// The version that must still be the newest, or 0. Otherwise publishing loses a race.
+    pub(super) base: Option<u64>,
+}
+
+impl Filled {
+    /// Numbers the tree, seals it, and moves it into the ledger.
+    pub(super) async fn conclude(self, upload: &Upload<'_>, warnings: &mut Vec<String>) -> Result<Release> {
+        let Filled { info, provenance, entries, mut top, is_listed, base } = self;
+        let staged = upload.staged;
+        let ledger = &staged.ledger;
+        staged.set_listed(is_listed).await?;
+        let info = manifest::completed(info, &entries);
+
+        // The manifest holds the number and is sealed with the tree, so the number cannot be found by retrying.
+        let _lock = ledger.lock().await?;
+        if let Some(base) = base
+            && ledger.names().await?.versions.pop_last().unwrap_or(0) != base
+        {
+            return Err(weft_client::Error::from(Refusal::Changed).into());
+        }
+        let (last, version) = ledger.last_and_next().await?;
+        if version > last + 1 {
+            let why = "the cluster was restored or recovered, and may have lost versions with such numbers";
+            warnings.push(format!("the numbers {} to {} were skipped: {why}", last + 1, version - 1));
+        }
+
+        let info = Info { version, time: manifest::now(), ..info };
+        top.push((name(MANIFEST)?, staged.write_manifest(manifest::encode(&info, &provenance, &entries)).await?));
+        upload.seal(staged.ino, top).await?;
+        warnings.extend(dependents::register(ledger, &info).await?);
+        let note = note("publish", &info.publisher.name);
+        staged.publish(version, note.clone()).await?;
+
+        let mut release = Release { path: ledger.path.clone(), aliases: Vec::new(), info };
+        match ledger.set_alias(LATEST, Some(version), Expect::Any, note).await {
+            Ok(()) => release.aliases.push(LATEST.into()),
+            Err(error) => warnings.push(format!("@{LATEST} was not moved to {release}: {error}")),
+        }
+        Ok(release)
     }
 }
 

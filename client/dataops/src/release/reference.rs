@@ -7,7 +7,7 @@ use crate::error::{Error, Result};
 use crate::path;
 
 /// The alias that `publish` maintains.
-pub(super) const LATEST: &str = "latest";
+pub(crate) const LATEST: &str = "latest";
 const MAX_ALIAS: usize = 64;
 
 /// A version, or an alias such as `latest`.

@@ -1,17 +1,19 @@
 //! Retiring versions, and deleting a path.
 
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use weft_client::{Expect, Flags, Refusal};
 use weft_core::namespace::flags::HISTORY;
 
 use super::history::note;
-use super::ledger::{DEPENDENTS, Ledger, STAGING, lost_race, user_name};
+use super::ledger::{DEPENDENTS, Ledger, Names, STAGING, lost_race, user_name};
 use super::reference::LATEST;
 use super::staging::remove_tree;
-use super::{Ref, Releases};
+use super::{Ref, Reference, Releases};
 use crate::catalog::Catalog;
 use crate::error::{At, Error, Result, optional};
 use crate::path::{self, join};
+use crate::task::detached;
 
 const RETIRE: &str = "retire";
 
@@ -84,6 +86,25 @@ impl Releases {
         Ok(warnings)
     }
 
+    /// Retires all versions of a path, and deletes it. Nothing is retired if an alias or another path needs one.
+    pub async fn retire_and_delete(&self, path: &str) -> Result<()> {
+        let ledger = self.ledger(path).await?;
+        let releases = self.clone();
+        let work = move || async move {
+            let names = ledger.names().await?;
+            for version in &names.versions {
+                check_unneeded(&ledger, &names, *version, |dependent| dependent.path != ledger.path).await?;
+            }
+
+            // A version can only depend on earlier ones.
+            for version in names.versions.iter().rev() {
+                releases.retire(&ledger.path, *version).await?;
+            }
+            releases.delete(&ledger.path).await.map(drop)
+        };
+        detached(move || work().boxed_local()).await
+    }
+
     async fn end_ledger(&self, path: &str) -> Result<Vec<String>> {
         let ledger = self.ledger(path).await?;
         let versions = ledger.names().await?.versions;
@@ -114,22 +135,11 @@ impl Ledger {
 /// Takes one step. Returns whether the version is retired.
 fn try_retire<'a>(ledger: &'a Ledger, version: u64, note: &'a str) -> BoxFuture<'a, Result<bool>> {
     Box::pin(async move {
-        let path = &ledger.path;
-        let kind = ledger.kind;
         let expect = Expect::Directory(ledger.revision().await?);
         ledger.resolve(&Ref::Version(version)).await?;
         let names = ledger.names().await?;
-        let aliases = names.aliases_of(version);
-        if let Some(alias) = aliases.iter().find(|alias| *alias != LATEST) {
-            let remedy = format!("move it, or remove it with `weft {kind} alias {path} {alias} --remove`");
-            return Err(Error::Conflict(format!("the alias {alias} points to {path}@{version}: {remedy}")));
-        }
-        let dependents: Vec<String> = ledger.dependents(version).await?.iter().map(ToString::to_string).collect();
-        if !dependents.is_empty() {
-            let dependents = dependents.join(", ");
-            return Err(Error::Conflict(format!("{path}@{version} is used by {dependents}: retire those first")));
-        }
-        if aliases.is_empty() {
+        check_unneeded(ledger, &names, version, |_| true).await?;
+        if names.aliases_of(version).is_empty() {
             return ledger.trash((ledger.ino, &version.to_string()), expect, note.into()).await.map(|()| true);
         }
         let newest = names.versions.iter().rev().copied().find(|other| *other != version);
@@ -142,4 +152,26 @@ fn try_retire<'a>(ledger: &'a Ledger, version: u64, note: &'a str) -> BoxFuture<
         }
         Ok(false)
     })
+}
+
+/// Fails if an alias other than `latest` points to a version, or if it has a dependent that `counts`.
+async fn check_unneeded(
+    ledger: &Ledger,
+    names: &Names,
+    version: u64,
+    counts: impl Fn(&Reference) -> bool,
+) -> Result<()> {
+    let path = &ledger.path;
+    if let Some(alias) = names.aliases_of(version).iter().find(|alias| *alias != LATEST) {
+        let remedy = format!("move it, or remove it with `weft {} alias {path} {alias} --remove`", ledger.kind);
+        return Err(Error::Conflict(format!("the alias {alias} points to {path}@{version}: {remedy}")));
+    }
+
+    let dependents = ledger.dependents(version).await?;
+    let dependents: Vec<String> = dependents.iter().filter(|each| counts(each)).map(ToString::to_string).collect();
+    if !dependents.is_empty() {
+        let dependents = dependents.join(", ");
+        return Err(Error::Conflict(format!("{path}@{version} is used by {dependents}: retire those first")));
+    }
+    Ok(())
 }

@@ -76,15 +76,25 @@ impl Staged {
         volume.switch(fs.cred(), switch).await.at(path).map(drop)
     }
 
+    /// Passes on the result of filling the tree.
+    pub(super) async fn abandon_if_failed<T>(self, filled: Result<T>) -> Result<T> {
+        if filled.is_err()
+            && let Err(error) = self.abandon().await
+        {
+            tracing::warn!(%error, "the staged files remain until the next publish");
+        }
+        filled
+    }
+
     /// Gives up the tree, unless it has been published.
-    pub(super) async fn abandon(self) -> Result<()> {
+    async fn abandon(self) -> Result<()> {
         optional(self.ledger.trash((self.staging, &self.name), Expect::Absent, String::new()).await)?;
         self.ledger.empty_trash().await.map(drop)
     }
 }
 
 impl Ledger {
-    pub(super) fn staging_path(&self) -> String {
+    pub(crate) fn staging_path(&self) -> String {
         join(&self.path, STAGING)
     }
 

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use weft_client::fs::{self, Fs};
 use weft_client::{Attr, Expect, FileMetadata, Ino, Name, Revision, Switch, Volume};
@@ -37,11 +38,20 @@ impl Previous {
     }
 }
 
+/// The content of a file whose hash is known.
+pub(super) enum Blob {
+    Bytes(Bytes),
+    /// The path of a file in the same volume.
+    Stored(String),
+}
+
 /// One upload.
 pub(super) struct Upload<'a> {
     pub(super) staged: &'a Staged,
     pub(super) root: &'a Source,
     pub(super) previous: Previous,
+    /// By path, the files that are not read from the root.
+    pub(super) blobs: HashMap<String, Blob>,
     pub(super) progress: &'a dyn Progress,
     /// The bytes that were sent, as opposed to shared.
     pub(super) uploaded: AtomicU64,
@@ -118,9 +128,10 @@ impl Upload<'_> {
                     size: *size,
                     mode: if *executable { 0o777 } else { 0o666 },
                 };
-                let (attr, hash) = match *size <= MAX_INLINE.into() {
-                    true => self.write_inline(file).await?,
-                    false => self.write_chunks(file).await?,
+                let (attr, hash) = match self.blobs.get(path) {
+                    Some(blob) => (self.write_blob(file, blob).await?, sha256.clone()),
+                    None if *size <= MAX_INLINE.into() => self.write_inline(file).await?,
+                    None => self.write_chunks(file).await?,
                 };
                 *sha256 = hash;
                 attr
@@ -141,16 +152,42 @@ impl Upload<'_> {
         }
     }
 
-    /// One log entry.
+    async fn write_blob(&self, file: NewFile<'_>, blob: &Blob) -> Result<Attr> {
+        if file.size <= MAX_INLINE.into() {
+            let data = match blob {
+                Blob::Bytes(data) => data.clone(),
+                Blob::Stored(path) => self.fs().read(path).await?,
+            };
+            return self.put_inline(file, data).await;
+        }
+
+        let shown = self.shown(file.path);
+        let created = self.volume().create_file(self.fs().cred(), file.dir, file.name.clone(), file.mode, true);
+        let target = created.await.at(&shown)?.0;
+        match blob {
+            Blob::Stored(path) => self.reflink(&self.fs().open(path).await?, &file, &target).await,
+            Blob::Bytes(data) => {
+                target.write_at(0, data.clone()).await.at(&shown)?;
+                target.flush().await.at(&shown)?;
+                target.attr().await.at(&shown)
+            }
+        }
+    }
+
     async fn write_inline(&self, file: NewFile<'_>) -> Result<(Attr, String)> {
         let mut reader = self.read(&file).await?;
         let (_, data) = reader.next().await?.unwrap_or_default();
         let hash = reader.finish_source().await?;
+        Ok((self.put_inline(file, data).await?, hash))
+    }
+
+    /// One log entry.
+    async fn put_inline(&self, file: NewFile<'_>, data: Bytes) -> Result<Attr> {
         let source = weft_client::Source::Inline { data, mode: file.mode, metadata: FileMetadata::default() };
         let switch = Switch { parent: file.dir, name: file.name, expect: Expect::Absent, source, note: String::new() };
         let attr = self.volume().switch(self.fs().cred(), switch).await.at(self.shown(file.path))?;
         self.sent(file.size);
-        Ok((attr, hash))
+        Ok(attr)
     }
 
     async fn write_chunks(&self, file: NewFile<'_>) -> Result<(Attr, String)> {

@@ -1,0 +1,242 @@
+//! An open directory, whose JSON documents change by compare-and-swap.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use weft_client::fs::Fs;
+use weft_client::{Attr, Cred, Expect, File, FileMetadata, Found, Kind, Refusal, Source, Switch, Volume};
+use weft_core::limits::{MAX_INLINE, MAX_READDIR};
+
+use crate::error::{At, Error, Result, optional};
+use crate::path::{join, name, split};
+use crate::random;
+use crate::release::FileLock;
+
+const MAX_DOCUMENT_BYTES: usize = 8 << 20;
+const MAX_BACKOFF_MS: u64 = 64;
+
+/// A directory as one user found it. Calls on its entries resolve no path again.
+#[derive(Clone)]
+pub(crate) struct Dir {
+    pub(crate) fs: Fs,
+    pub(crate) path: String,
+    pub(crate) volume: Volume,
+    /// From when it was found.
+    pub(crate) attr: Attr,
+}
+
+/// A file's content, and its attributes from before it was read.
+struct Stored {
+    bytes: Bytes,
+    attr: Attr,
+}
+
+impl Dir {
+    pub(crate) fn open<'a>(fs: &'a Fs, path: &'a str) -> BoxFuture<'a, Result<Dir>> {
+        Box::pin(async move {
+            let found = fs.locate(path).await?;
+            Ok(Dir { fs: fs.clone(), path: path.into(), volume: found.volume, attr: found.found })
+        })
+    }
+
+    /// Opens a directory. Missing ones get the mode of the one above, so that all who could have made them can use them.
+    pub(crate) fn open_shared<'a>(fs: &'a Fs, path: &'a str) -> BoxFuture<'a, Result<Dir>> {
+        Box::pin(async move {
+            if let Some(dir) = optional(Dir::open(fs, path).await)? {
+                return Ok(dir);
+            }
+            let parent = Dir::open_shared(fs, &join(split(path).0, "")).await?;
+            parent.make_shared(split(path).1, parent.attr.mode).await
+        })
+    }
+
+    pub(crate) fn child<'a>(&'a self, entry: &'a str) -> BoxFuture<'a, Result<Dir>> {
+        Box::pin(async move {
+            let path = join(&self.path, entry);
+            match self.volume.lookup(self.fs.cred(), self.attr.ino, name(entry)?).await.at(&path)? {
+                Found::Inode(attr) if attr.kind == Kind::Directory => Ok(self.listed(entry, attr)),
+                _ => Dir::open(&self.fs, &path).await,
+            }
+        })
+    }
+
+    /// A subdirectory from [`Dir::subdirectories`].
+    pub(crate) fn listed(&self, entry: &str, attr: Attr) -> Dir {
+        Dir { fs: self.fs.clone(), path: join(&self.path, entry), volume: self.volume.clone(), attr }
+    }
+
+    /// Creates a subdirectory with the user's umask, unless it exists.
+    pub(crate) async fn make(&self, entry: &str) -> Result<Dir> {
+        self.make_as(self.fs.cred(), entry, 0o777).await
+    }
+
+    /// Creates a subdirectory that gives the group and others what `mode` does, unless it exists.
+    pub(crate) async fn make_shared(&self, entry: &str, mode: u16) -> Result<Dir> {
+        self.make_as(&Cred { umask: 0, ..self.fs.cred().clone() }, entry, mode & 0o1777 | 0o700).await
+    }
+
+    fn make_as<'a>(&'a self, cred: &'a Cred, entry: &'a str, mode: u16) -> BoxFuture<'a, Result<Dir>> {
+        Box::pin(async move {
+            match self.volume.mkdir(cred, self.attr.ino, name(entry)?, mode).await {
+                Err(weft_client::Error::Refused(Refusal::Exists { .. })) => self.child(entry).await,
+                made => Ok(self.listed(entry, made.at(join(&self.path, entry))?)),
+            }
+        })
+    }
+
+    /// With their names. Symlinks and junctions are left out.
+    pub(crate) async fn subdirectories(&self) -> Result<Vec<(String, Attr)>> {
+        let mut found = Vec::new();
+        let mut after = None;
+        loop {
+            let page = self.volume.readdir(self.fs.cred(), self.attr.ino, after, MAX_READDIR, true).await;
+            let page = page.at(&self.path)?;
+            after = page.entries.last().map(|last| last.name.clone());
+
+            let entries = page.entries.into_iter().filter_map(|entry| Some((entry.name.to_string(), entry.attr?)));
+            found.extend(entries.filter(|(_, attr)| attr.kind == Kind::Directory));
+            if page.end || after.is_none() {
+                return Ok(found);
+            }
+        }
+    }
+
+    pub(crate) fn entry<'a>(&'a self, entry: &'a str) -> BoxFuture<'a, Result<Option<Attr>>> {
+        Box::pin(async move {
+            let found = self.volume.lookup(self.fs.cred(), self.attr.ino, name(entry)?).await;
+            match optional(found.at(&self.path))? {
+                Some(Found::Inode(attr)) => Ok(Some(attr)),
+                Some(Found::Junction(_)) | None => Ok(None),
+            }
+        })
+    }
+
+    /// Opens a file for reading, with its attributes from just before.
+    pub(crate) fn open_file<'a>(&'a self, entry: &'a str) -> BoxFuture<'a, Result<Option<(File, Attr)>>> {
+        Box::pin(async move {
+            while let Some(attr) = self.entry(entry).await? {
+                // A file that has been replaced may be reclaimed between the two requests.
+                let opened = self.volume.open(self.fs.cred(), attr.ino, true, false).await;
+                if let Some(file) = optional(opened.at(join(&self.path, entry)))? {
+                    return Ok(Some((file, attr)));
+                }
+            }
+            Ok(None)
+        })
+    }
+
+    /// Creates empty files with one log entry.
+    pub(crate) async fn put_empty(&self, entries: &[&str]) -> Result<()> {
+        let files = entries.iter().map(|entry| Ok((name(entry)?, Bytes::new()))).collect::<Result<_>>()?;
+        self.volume.put_files(self.fs.cred(), self.attr.ino, 0o666, files).await.at(&self.path)
+    }
+
+    /// Succeeds if the file is already gone.
+    pub(crate) async fn remove(&self, entry: &str) -> Result<()> {
+        let removed = self.volume.unlink(self.fs.cred(), self.attr.ino, name(entry)?).await;
+        optional(removed.at(&self.path)).map(drop)
+    }
+
+    /// Waits for the lock on a file, which is created if necessary. Also returns the file's attributes.
+    pub(crate) fn lock<'a>(&'a self, entry: &'a str) -> BoxFuture<'a, Result<(FileLock, Attr)>> {
+        Box::pin(async move {
+            let path = join(&self.path, entry);
+            let (file, attr) = loop {
+                match self.volume.create_file(self.fs.cred(), self.attr.ino, name(entry)?, 0o666, true).await {
+                    Ok((file, attr, _)) => break (file, attr),
+                    Err(weft_client::Error::Refused(Refusal::Exists { .. })) => {}
+                    Err(error) => return Err(error).at(&self.path),
+                }
+                if let Some(opened) = self.open_file(entry).await? {
+                    break opened;
+                }
+            };
+
+            let lock = FileLock::new(file);
+            lock.acquire(true).await.at(&path)?;
+            Ok((lock, attr))
+        })
+    }
+
+    pub(crate) async fn read<T: DeserializeOwned>(&self, entry: &str) -> Result<Option<T>> {
+        self.read_bytes(entry).await?.map(|stored| self.decode(entry, &stored.bytes)).transpose()
+    }
+
+    /// Replaces a document with what `change` makes of it, unless that is the same. It may be called several times.
+    pub(crate) async fn update<T>(&self, entry: &str, change: impl Fn(Option<T>) -> Result<T>) -> Result<T>
+    where
+        T: Serialize + DeserializeOwned,
+    {
+        let mut backoff_ms = 1;
+        loop {
+            let stored = self.read_bytes(entry).await?;
+            let value = change(stored.as_ref().map(|stored| self.decode(entry, &stored.bytes)).transpose()?)?;
+            let bytes = encode(&value);
+            let is_same = stored.as_ref().is_some_and(|stored| stored.bytes == bytes);
+            if is_same || self.swap(entry, bytes, stored.map(|stored| stored.attr)).await? {
+                return Ok(value);
+            }
+
+            tokio::time::sleep(Duration::from_millis(random::unique() % backoff_ms)).await;
+            backoff_ms = MAX_BACKOFF_MS.min(backoff_ms * 2);
+        }
+    }
+
+    fn decode<T: DeserializeOwned>(&self, entry: &str, bytes: &[u8]) -> Result<T> {
+        let decoded = serde_json::from_slice(bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes));
+        decoded.map_err(|error| Error::Corrupt(format!("{} is damaged: {error}", join(&self.path, entry))))
+    }
+
+    fn read_bytes<'a>(&'a self, entry: &'a str) -> BoxFuture<'a, Result<Option<Stored>>> {
+        Box::pin(async move {
+            while let Some((file, attr)) = self.open_file(entry).await? {
+                let read = file.read_at(0, MAX_DOCUMENT_BYTES.min(attr.size as usize)).await;
+                if let Some(bytes) = optional(read.at(join(&self.path, entry)))? {
+                    return Ok(Some(Stored { bytes, attr }));
+                }
+            }
+            Ok(None)
+        })
+    }
+
+    /// Returns false if the file is not as `previous` says.
+    fn swap<'a>(&'a self, entry: &'a str, bytes: Bytes, previous: Option<Attr>) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            let path = join(&self.path, entry);
+            if bytes.len() > MAX_DOCUMENT_BYTES {
+                let limit = MAX_DOCUMENT_BYTES >> 20;
+                return Err(Error::Invalid(format!("{path} would exceed {limit} MiB: log large values as artifacts")));
+            }
+
+            // A replacement keeps the mode, whatever the umask of its author.
+            let own = self.fs.cred();
+            let cred = Cred { umask: if previous.is_some() { 0 } else { own.umask }, ..own.clone() };
+            let mode = previous.as_ref().map_or(0o666, |attr| attr.mode & 0o666);
+            let metadata = FileMetadata::default();
+            let mut unnamed = None;
+            let source = if bytes.len() <= MAX_INLINE as usize {
+                Source::Inline { data: bytes, mode, metadata }
+            } else {
+                let file = unnamed.insert(self.volume.create_tmpfile(&cred, self.attr.ino, mode).await.at(&path)?.0);
+                file.write_at(0, bytes).await.at(&path)?;
+                Source::Unnamed { ino: file.ino(), metadata }
+            };
+
+            let expect = previous.map_or(Expect::Absent, |attr| Expect::Entry((&attr).into()));
+            let switch = Switch { parent: self.attr.ino, name: name(entry)?, expect, source, note: String::new() };
+            match self.volume.switch(&cred, switch).await {
+                Err(weft_client::Error::Refused(Refusal::Changed | Refusal::Exists { .. })) => Ok(false),
+                switched => switched.map(|_| true).at(&path),
+            }
+        })
+    }
+}
+
+pub(crate) fn encode(value: &impl Serialize) -> Bytes {
+    let mut bytes = serde_json::to_vec(value).expect("the keys are strings");
+    bytes.push(b'\n');
+    bytes.into()
+}

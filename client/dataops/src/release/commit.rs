@@ -1,0 +1,400 @@
+//! Commits, as the Hugging Face Hub has them: the next version is the newest one plus changes, and shares its chunks.
+//!
+//! Commits to one path take turns. One that is overtaken by an ordinary publication starts again from that version.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+
+use super::content::sha256;
+use super::history::note;
+use super::ledger::{Ledger, lost_race, user_name};
+use super::publish::Filled;
+use super::reference::LATEST;
+use super::staging::Staged;
+use super::upload::{Blob, Previous, Upload};
+use super::{Content, Entry, Info, Manifest, PublishOptions, Ref, Releases, Source, manifest, tree};
+use crate::RevisionCache;
+use crate::catalog::Catalog;
+use crate::dir::Dir;
+use crate::error::{At, Error, Result, optional};
+use crate::path::{self, join, split};
+use crate::task::detached;
+
+const LOCK: &str = "commit.lock";
+
+/// The changes of one commit.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Commit {
+    /// It becomes the version's message.
+    pub message: String,
+    /// The id of the commit that must be the newest.
+    pub parent: Option<String>,
+    /// In order, each with its path in the version.
+    pub changes: Vec<(String, Change)>,
+}
+
+/// What a commit does to a path.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Change {
+    /// Puts a file with this content there.
+    Write(Bytes),
+    /// Puts the file with this SHA-256 there: an upload, or a file of any version.
+    Link(String),
+    /// Removes a file.
+    Delete,
+    /// Removes a directory with all that is in it.
+    DeleteDirectory,
+}
+
+/// A version as a commit. A path without versions has an empty one, with the number 0.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct Tree {
+    /// 40 hexadecimal digits: 8 of the version's number, and 32 of its digest.
+    pub commit_id: String,
+    /// Its directory in the cluster.
+    pub directory: String,
+    /// `None` for the empty commit.
+    pub manifest: Option<Arc<Manifest>>,
+}
+
+impl Info {
+    /// See [`Tree::commit_id`].
+    pub fn commit_id(&self) -> String {
+        commit_id(self.version, &self.digest)
+    }
+}
+
+fn commit_id(version: u64, digest: &str) -> String {
+    format!("{version:08x}{}", &digest.trim_start_matches("sha256:")[..32])
+}
+
+/// The number in what has the form of a commit's id.
+pub(crate) fn version_of_commit(id: &str) -> Option<u64> {
+    let is_id = id.len() == 40 && id.bytes().all(|digit| digit.is_ascii_hexdigit());
+    u64::from_str_radix(id.get(..8).filter(|_| is_id)?, 16).ok()
+}
+
+impl Tree {
+    fn empty(ledger: &Ledger) -> Tree {
+        Tree { commit_id: commit_id(0, &manifest::digest(&[])), directory: join(&ledger.path, 0), manifest: None }
+    }
+
+    /// The number of the version.
+    pub fn version(&self) -> u64 {
+        self.manifest.as_ref().map_or(0, |manifest| manifest.info.version)
+    }
+
+    /// In order of their paths.
+    pub fn entries(&self) -> &[Entry] {
+        self.manifest.as_ref().map_or(&[], |manifest| &manifest.files)
+    }
+
+    fn files_by_hash(&self) -> impl Iterator<Item = (&String, &Entry)> {
+        self.entries().iter().filter_map(|entry| match &entry.content {
+            Content::File { sha256, .. } => Some((sha256, entry)),
+            _ => None,
+        })
+    }
+}
+
+impl Releases {
+    /// Creates a path without versions, and returns whether it is new. Only its owner can enter a private one.
+    pub fn create<'a>(&'a self, path: &'a str, is_private: bool) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            if optional(self.ledger(path).await)?.is_some() {
+                return Ok(false);
+            }
+            let path = super::draft::check_path(path)?;
+            let parent = Dir::open_shared(&self.fs, &join(split(&path).0, "")).await?;
+            if is_private {
+                parent.make_shared(split(&path).1, 0o700).await?;
+            }
+            Ledger::create(&self.fs, &path, self.kind, &user_name(&self.fs).await?).await.map(|_| true)
+        })
+    }
+
+    /// The version that a revision names: `main`, an alias, a number or the id of a commit. `None` if there is none.
+    pub fn tree<'a>(
+        &'a self,
+        path: &'a str,
+        revision: &'a str,
+        cache: &'a RevisionCache,
+    ) -> BoxFuture<'a, Result<Option<Tree>>> {
+        Box::pin(async move {
+            let ledger = self.ledger(path).await?;
+            let by_commit = version_of_commit(revision);
+            let version = match (by_commit, revision.parse()) {
+                (Some(version), _) => Some(version),
+                _ if revision == "main" => Some(ledger.newest().await?),
+                (None, Ok(at)) => optional(ledger.resolve(&at).await)?,
+                (None, Err(_)) => None,
+            };
+
+            let Some(version) = version else { return Ok(None) };
+            let tree = optional(ledger.as_commit(version, cache).await)?;
+            Ok(tree.filter(|tree| by_commit.is_none() || tree.commit_id.eq_ignore_ascii_case(revision)))
+        })
+    }
+
+    /// Publishes the newest version with these changes, unless they change nothing, and returns the commit's id.
+    /// `None` if the newest is not [`Commit::parent`].
+    pub async fn commit(&self, path: &str, commit: Commit, cache: Arc<RevisionCache>) -> Result<Option<String>> {
+        let ledger = self.ledger(path).await?;
+        let lock = Dir::open(&self.fs, &ledger.staging_path()).await?.lock(LOCK).await?.0;
+
+        let releases = self.clone();
+        let work = move || async move {
+            let _lock = lock;
+            loop {
+                let committed = releases.try_commit(&ledger, &commit, &cache).await;
+                if !lost_race(&committed) {
+                    return committed;
+                }
+            }
+        };
+        detached(move || work().boxed_local()).await
+    }
+
+    async fn try_commit(&self, ledger: &Ledger, commit: &Commit, cache: &RevisionCache) -> Result<Option<String>> {
+        let newest = ledger.names().await?.versions.pop_last().unwrap_or(0);
+        let base = ledger.as_commit(newest, cache).await?;
+        if commit.parent.as_ref().is_some_and(|parent| !base.commit_id.starts_with(&parent.to_ascii_lowercase())) {
+            return Ok(None);
+        }
+
+        let blobs = Blobs::find(ledger, &base, commit, cache).await?;
+        let (entries, sources) = apply(&base, commit, &blobs.by_hash)?;
+        let id = if entries == base.entries() {
+            // The commit that this one repeats may have stopped before its last step.
+            if newest > 0 && ledger.alias(LATEST).await? != Some(newest) {
+                let note = note("publish", &user_name(&self.fs).await?);
+                ledger.set_alias(LATEST, Some(newest), weft_client::Expect::Any, note).await?;
+            }
+            base.commit_id
+        } else {
+            self.publish_entries(ledger, &base, &commit.message, entries, sources).await?.commit_id()
+        };
+
+        for upload in blobs.uploads {
+            // What stays expires.
+            let _ = self.fs.remove_file(upload).await;
+        }
+        Ok(Some(id))
+    }
+
+    /// The new version keeps the environment, but not the metrics: it may have other weights.
+    async fn publish_entries(
+        &self,
+        ledger: &Ledger,
+        base: &Tree,
+        message: &str,
+        mut entries: Vec<Entry>,
+        blobs: HashMap<String, Blob>,
+    ) -> Result<Info> {
+        let options = PublishOptions { message: message.into(), ..PublishOptions::default() };
+        let (mut info, provenance) = self.describe(&options).await?;
+        if let Some(env) = base.manifest.as_ref().and_then(|manifest| manifest.info.environment.clone())
+            && self.can_depend_on(&env).await?
+        {
+            info.environment = Some(env);
+        }
+        let is_private = ledger.volume.getattr(self.fs.cred(), ledger.ino).await.at(&ledger.path)?.mode & 0o077 == 0;
+        let is_listed = !is_private && (base.version() == 0 || ledger.is_listed(base.version()).await? != Some(false));
+
+        let staged = Staged::begin(ledger, manifest::encode(&info, &provenance, &[])).await?;
+        let fill = async {
+            let mut warnings = ledger.empty_trash().await?;
+            let root = &Source::Cluster(base.directory.clone());
+            let previous = Previous::default();
+            let upload = Upload { staged: &staged, root, previous, blobs, progress: &(), uploaded: 0.into() };
+            let top = upload.run(&mut entries).await?;
+
+            let filled = Filled { info, provenance, entries, top, is_listed, base: Some(base.version()) };
+            filled.conclude(&upload, &mut warnings).await
+        };
+        let filled = fill.await;
+        let release = staged.abandon_if_failed(filled).await?;
+
+        if is_listed && let Err(error) = Catalog::new(self.fs.clone()).add(&ledger.path).await {
+            tracing::warn!(%error, path = ledger.path, "the catalog entry is out of date");
+        }
+        Ok(release.info)
+    }
+
+    /// The path that a symlink in a version leads to, relative to the version.
+    pub async fn follow(&self, tree: &Tree, path: &str) -> Result<Option<String>> {
+        let target = optional(path::canonicalize(&self.fs, &join(&tree.directory, path)).await)?;
+        Ok(target.and_then(|target| Some(target.strip_prefix(&join(&tree.directory, ""))?.to_string())))
+    }
+}
+
+impl Ledger {
+    /// The version of `@latest`, or 0.
+    async fn newest(&self) -> Result<u64> {
+        match optional(self.resolve(&Ref::latest()).await)? {
+            Some(version) => Ok(version),
+            None => Ok(self.names().await?.versions.pop_last().unwrap_or(0)),
+        }
+    }
+
+    pub(super) async fn as_commit(&self, version: u64, cache: &RevisionCache) -> Result<Tree> {
+        if version == 0 {
+            return Ok(Tree::empty(self));
+        }
+        let directory = join(&self.path, version);
+        // Opening it checks the caller's access.
+        let attr = self.fs.open(join(&directory, super::MANIFEST)).await?.metadata().await?;
+
+        let manifest = match cache.get(&attr, "") {
+            Some(manifest) => manifest,
+            None => {
+                let mut manifest = Manifest::read(&self.fs, &directory).await?;
+                manifest.info.version = version;
+                let manifest = Arc::new(manifest);
+                cache.put(&attr, "", manifest.clone(), 2 * attr.size as usize);
+                manifest
+            }
+        };
+        Ok(Tree { commit_id: manifest.info.commit_id(), directory, manifest: Some(manifest) })
+    }
+}
+
+/// The files that a commit names by their hashes.
+struct Blobs {
+    /// The path in the cluster, and the size.
+    by_hash: HashMap<String, (String, u64)>,
+    uploads: Vec<String>,
+}
+
+impl Blobs {
+    async fn find(ledger: &Ledger, base: &Tree, commit: &Commit, cache: &RevisionCache) -> Result<Blobs> {
+        let mut blobs = Blobs { by_hash: HashMap::new(), uploads: Vec::new() };
+        blobs.add(base);
+
+        let mut older = ledger.names().await?.versions;
+        for (path, change) in &commit.changes {
+            let Change::Link(hash) = change else { continue };
+            let upload = ledger.upload_path(hash)?;
+            if let Some(found) = optional(ledger.fs.metadata(&upload).await)? {
+                blobs.by_hash.insert(hash.clone(), (upload.clone(), found.size));
+                blobs.uploads.push(upload);
+            }
+
+            while !blobs.by_hash.contains_key(hash) {
+                let missing = || Error::Invalid(format!("the content of {path} was not uploaded, or has expired"));
+                let version = older.pop_last().ok_or_else(missing)?;
+                optional(ledger.as_commit(version, cache).await)?.iter().for_each(|tree| blobs.add(tree));
+            }
+        }
+        Ok(blobs)
+    }
+
+    fn add(&mut self, tree: &Tree) {
+        for (hash, entry) in tree.files_by_hash() {
+            self.by_hash.entry(hash.clone()).or_insert_with(|| (join(&tree.directory, &entry.path), entry.size()));
+        }
+    }
+}
+
+/// The entries after a commit, and the content of each file by its path. Pure.
+fn apply(
+    base: &Tree,
+    commit: &Commit,
+    by_hash: &HashMap<String, (String, u64)>,
+) -> Result<(Vec<Entry>, HashMap<String, Blob>)> {
+    let mut all: BTreeMap<_, _> = base.entries().iter().map(|each| (each.path.clone(), each.content.clone())).collect();
+    // As in git, a directory goes with its last file.
+    for entry in base.entries() {
+        all.remove(split(&entry.path).0);
+    }
+
+    let mut written = HashMap::new();
+    for (path, change) in &commit.changes {
+        let path = path.trim_end_matches('/');
+        let executable = matches!(all.get(path), Some(Content::File { executable: true, .. }));
+        match change {
+            Change::Write(bytes) => {
+                let hash = sha256(bytes);
+                written.insert(hash.clone(), bytes.clone());
+                all.insert(path.into(), Content::File { size: bytes.len() as u64, sha256: hash, executable });
+            }
+            Change::Link(hash) => {
+                all.insert(path.into(), Content::File { size: by_hash[hash].1, sha256: hash.clone(), executable });
+            }
+            Change::Delete | Change::DeleteDirectory => remove(&mut all, path, *change == Change::DeleteDirectory)?,
+        }
+    }
+
+    for path in all.keys().cloned().collect::<Vec<_>>() {
+        for (end, _) in path.match_indices('/') {
+            all.entry(path[..end].into()).or_insert(Content::Directory);
+        }
+    }
+    let entries: Vec<Entry> = all.into_iter().map(|(path, content)| Entry { path, content }).collect();
+    if entries.len() > tree::MAX_ENTRIES {
+        return Err(Error::Invalid(format!("a version has at most {} entries", tree::MAX_ENTRIES)));
+    }
+    tree::check(&entries).map_err(Error::Invalid)?;
+
+    let blob = |entry: &Entry| {
+        let Content::File { sha256, .. } = &entry.content else { return None };
+        let stored = || Blob::Stored(by_hash[sha256].0.clone());
+        Some((entry.path.clone(), written.get(sha256).cloned().map_or_else(stored, Blob::Bytes)))
+    };
+    let blobs = entries.iter().filter_map(blob).collect();
+    Ok((entries, blobs))
+}
+
+fn remove(all: &mut BTreeMap<String, Content>, path: &str, is_directory: bool) -> Result<()> {
+    // `0` follows `/`.
+    let below = all.range(format!("{path}/")..format!("{path}0")).filter(|_| is_directory);
+    let below: Vec<String> = below.map(|(path, _)| path.clone()).collect();
+    if all.remove(path).is_none() && below.is_empty() {
+        return Err(Error::NotFound(format!("A file with this name doesn't exist: {path}")));
+    }
+
+    below.iter().for_each(|path| drop(all.remove(path)));
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::manifest::tests::{file, manifest};
+    use super::*;
+
+    fn after(changes: &[(&str, Change)]) -> Result<Vec<String>> {
+        let dir = |path: &str| Entry { path: path.into(), content: Content::Directory };
+        let manifest = manifest(vec![dir("d"), file("d.txt", "01"), file("d/f", "00"), dir("empty")]);
+        let base = Tree { commit_id: String::new(), directory: "/m/1".into(), manifest: Some(Arc::new(manifest)) };
+        let mut blobs = Blobs { by_hash: HashMap::new(), uploads: Vec::new() };
+        blobs.add(&base);
+
+        let changes = changes.iter().map(|(path, change)| (path.to_string(), change.clone())).collect();
+        let entries = apply(&base, &Commit { changes, ..Commit::default() }, &blobs.by_hash)?.0;
+        Ok(entries.into_iter().map(|entry| entry.path).collect())
+    }
+
+    #[test]
+    fn directories_come_and_go_with_their_files() {
+        assert_eq!(after(&[]).unwrap(), ["d", "d.txt", "d/f", "empty"]);
+        assert_eq!(after(&[("d/", Change::DeleteDirectory)]).unwrap(), ["d.txt", "empty"]);
+
+        let moved = [("a/b/c", Change::Link("00".into())), ("d/f", Change::Delete)];
+        assert_eq!(after(&moved).unwrap(), ["a", "a/b", "a/b/c", "d.txt", "empty"]);
+    }
+
+    #[test]
+    fn a_path_must_be_a_place_in_the_tree() {
+        for path in ["../a", "/a", "a//b", "", "d", "d.txt/a", super::super::MANIFEST] {
+            assert!(matches!(after(&[(path, Change::Write("x".into()))]), Err(Error::Invalid(_))), "{path}");
+        }
+        assert!(matches!(after(&[("d", Change::Delete)]), Err(Error::NotFound(_))));
+    }
+}

@@ -1,0 +1,67 @@
+//! Large files that wait in `.staging` for their commit. Each is named after its verified SHA-256.
+
+use std::collections::HashSet;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use futures::TryStreamExt;
+use weft_client::fs::File;
+
+use super::ledger::Ledger;
+use super::{Content, Releases};
+use crate::RevisionCache;
+use crate::error::{Error, Result, optional};
+use crate::path::join;
+
+const PREFIX: &str = "upload-";
+
+impl Releases {
+    /// Those of the hashes that a commit cannot name yet. It needs the right to publish.
+    pub async fn missing_uploads(&self, path: &str, hashes: &[String], cache: &RevisionCache) -> Result<Vec<String>> {
+        let ledger = self.ledger(path).await?;
+        self.check_writable(&ledger.path).await?;
+
+        let newest = ledger.as_commit(ledger.names().await?.versions.pop_last().unwrap_or(0), cache).await?;
+        let mut known = HashSet::new();
+        for entry in newest.entries() {
+            if let Content::File { sha256, .. } = &entry.content {
+                known.insert(sha256);
+            }
+        }
+
+        let mut missing = Vec::new();
+        for hash in hashes {
+            if !known.contains(hash) && !self.fs.try_exists(ledger.upload_path(hash)?).await? {
+                missing.push(hash.clone());
+            }
+        }
+        Ok(missing)
+    }
+
+    /// The file for an upload. It appears when it is closed, which the caller does only if the content has this hash.
+    pub async fn begin_upload(&self, path: &str, hash: &str) -> Result<File> {
+        Ok(self.fs.create_atomic(self.ledger(path).await?.upload_path(hash)?).await?)
+    }
+
+    /// Removes the uploads of a path that no commit has taken for this long.
+    pub async fn expire_uploads(&self, path: &str, age: Duration) -> Result<()> {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let oldest_s = now.saturating_sub(age).as_secs() as i64;
+
+        let mut entries = self.fs.read_dir(self.ledger(path).await?.staging_path()).await?;
+        while let Some(entry) = entries.try_next().await? {
+            if entry.name().as_bytes().starts_with(PREFIX.as_bytes()) && entry.metadata().await?.ctime.secs < oldest_s {
+                optional(entry.remove().await)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Ledger {
+    pub(super) fn upload_path(&self, hash: &str) -> Result<String> {
+        if hash.len() != 64 || !hash.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f')) {
+            return Err(Error::Invalid("the id of an upload is its SHA-256, in lowercase hexadecimal".into()));
+        }
+        Ok(join(&self.staging_path(), format!("{PREFIX}{hash}")))
+    }
+}

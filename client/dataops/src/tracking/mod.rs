@@ -1,0 +1,115 @@
+//! Experiment tracking with MLflow's data model: experiments, runs, logged models, and a registry of releases.
+//!
+//! All state is in files, so policies, snapshots and mirrors apply, and any number of processes can serve one run.
+//! `docs/internals/tracking.md` describes the layout.
+
+mod artifacts;
+mod claim;
+mod datasets;
+mod experiment;
+pub mod filter;
+mod logged_model;
+mod metrics;
+mod names;
+mod register;
+mod registry;
+mod run;
+mod runs;
+mod search;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use weft_client::fs::Fs;
+
+pub use self::datasets::Dataset;
+pub use self::experiment::Experiment;
+pub use self::logged_model::{LoggedModel, ModelStatus};
+pub use self::metrics::{Metric, Number, Point, Subject};
+pub use self::names::{ExperimentId, ModelId, RunId};
+pub use self::register::NewVersion;
+pub use self::registry::{RegisteredModel, Stage, Version};
+pub use self::run::{Batch, NAME_TAG, NOTE_TAG, PARENT_TAG, Run, Status};
+pub use self::search::{DatasetFilter, Order, Page, Search, View};
+use crate::RevisionCache;
+use crate::error::Result;
+use crate::path;
+
+/// Parameters or tags.
+pub type Pairs = BTreeMap<String, String>;
+
+/// The version of the documents' layout.
+const FORMAT: u32 = 1;
+/// An empty file in the directory of an experiment, run or logged model. Deleting removes it, which needs no quota.
+const ACTIVE: &str = "active";
+/// Requests in flight in one search.
+const CONCURRENCY: usize = 32;
+
+/// The directories that hold experiments, registered models and datasets.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Roots {
+    /// `/experiments` by default.
+    pub experiments: String,
+    /// `/models` by default.
+    pub models: String,
+    /// `/datasets` by default.
+    pub datasets: String,
+}
+
+impl Roots {
+    /// Fails unless the paths are absolute.
+    pub fn new(experiments: &str, models: &str, datasets: &str) -> Result<Roots> {
+        Ok(Roots {
+            experiments: path::normalize(experiments)?,
+            models: path::normalize(models)?,
+            datasets: path::normalize(datasets)?,
+        })
+    }
+}
+
+impl Default for Roots {
+    fn default() -> Roots {
+        Roots { experiments: "/experiments".into(), models: "/models".into(), datasets: "/datasets".into() }
+    }
+}
+
+/// Experiments and registered models, as one user sees them. Cloning is cheap.
+#[derive(Clone)]
+pub struct Tracking {
+    fs: Fs,
+    roots: Arc<Roots>,
+    cache: Arc<RevisionCache>,
+}
+
+impl Tracking {
+    /// Different users can share one cache.
+    pub fn new(fs: Fs, roots: Arc<Roots>, cache: Arc<RevisionCache>) -> Tracking {
+        Tracking { fs, roots, cache }
+    }
+
+    /// The namespace.
+    pub fn fs(&self) -> &Fs {
+        &self.fs
+    }
+
+    /// Where things are.
+    pub fn roots(&self) -> &Roots {
+        &self.roots
+    }
+}
+
+/// Unix milliseconds, as MLflow counts time.
+pub fn now_ms() -> i64 {
+    ms_of(SystemTime::now())
+}
+
+fn ms_of(time: SystemTime) -> i64 {
+    time.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as i64)
+}
+
+/// About the memory that they take.
+fn footprint(pairs: &Pairs) -> usize {
+    pairs.iter().map(|(key, value)| key.len() + value.len() + 112).sum()
+}

@@ -1,0 +1,230 @@
+//! Registering a version: a release of a run's or a logged model's files, with the run as its lineage.
+
+use futures::future::BoxFuture;
+use futures::{FutureExt, TryStreamExt};
+use serde::Serialize;
+use weft_client::Kind;
+
+use super::artifacts::{self, Owner};
+use super::claim::{Claim, Overlap};
+use super::names::check_length;
+use super::registry::{MAX_TEXT_CHARS, check_texts};
+use super::{Dataset, LoggedModel, ModelId, Pairs, Run, Stage, Tracking, Version, now_ms};
+use crate::dir::{Dir, encode};
+use crate::error::{Error, Result, optional, visible};
+use crate::release::content::Hasher;
+use crate::release::{Git, LATEST, Ledger, PublishOptions, Ref, Registration, Source};
+use crate::task::detached;
+
+const COMMIT_TAG: &str = "mlflow.source.git.commit";
+const DIRTY_TAG: &str = "mlflow.source.git.dirty";
+
+/// What to register. Texts may be empty, except for the source.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct NewVersion {
+    /// `models:/m-ID`, `models:/NAME/VERSION`, `runs:/RUN/PATH` or `mlflow-artifacts:/PATH`.
+    pub source: String,
+    /// The run that made it. By default that of the source.
+    pub run_id: String,
+    /// A link to that run on another server.
+    pub run_link: String,
+    /// The logged model. By default that of the source.
+    pub model_id: String,
+    /// It becomes the release's message.
+    pub description: String,
+    /// Its first tags.
+    pub tags: Pairs,
+}
+
+impl Tracking {
+    /// Publishes the next version of a registered model. A retry joins the request that it repeats.
+    pub fn register<'a>(&'a self, name: &'a str, new: NewVersion) -> BoxFuture<'a, Result<Version>> {
+        Box::pin(async move {
+            check_texts(&new.description, &new.tags)?;
+            for text in [&new.source, &new.run_id, &new.run_link, &new.model_id] {
+                check_length("a source, id or link", text, MAX_TEXT_CHARS)?;
+            }
+            let ledger = self.registered(name).await?;
+            let (owner, rest) = self.find_source(&new.source).await?;
+            let source = self.path_below(&owner, &rest)?;
+
+            // With other files, it is another request.
+            let files = optional(self.fingerprint(&source).await)?.flatten();
+            let missing = || Error::NotFound(format!("the source {} has no files: log the model first", new.source));
+            let request = (&new, files.ok_or_else(missing)?);
+            let claim =
+                Claim::take(Dir::open(&self.fs, &ledger.staging_path()).await?, &request, Overlap::Join).await?;
+
+            let nonce = format!("{:032x}", claim.nonce);
+            let is_ours = |version: &Version| version.registration.request == nonce;
+            if let Some(version) = self.registered_model(name).await?.versions.into_iter().find(is_ours) {
+                claim.settle();
+                return Ok(version);
+            }
+
+            let (options, registration) = self.lineage(&owner, new).await?;
+            let models = self.models().registering(Registration { request: nonce, ..registration });
+            let publish = move || {
+                async move { Ok((models.publish(&Source::Cluster(source), &ledger.path, &options).await, claim)) }
+                    .boxed_local()
+            };
+            let (published, claim) = detached(publish).await?;
+
+            let version = match published {
+                Ok(published) => self.version(name, Ref::Version(published.release.info.version)).await?,
+                // The version may exist, and the client will retry.
+                Err(error) if error.is_transient() => return Err(error),
+                Err(error) => {
+                    claim.settle();
+                    return Err(error);
+                }
+            };
+            claim.settle();
+            Ok(version)
+        })
+    }
+
+    /// The owner of a source, and its path there. Nothing outside the cluster is ever fetched.
+    async fn find_source(&self, source: &str) -> Result<(Owner, String)> {
+        let (scheme, path) = source.split_once(':').unwrap_or_default();
+        // A host can only be a gateway of this cluster.
+        let path = path.strip_prefix("//").map_or(path, |rest| rest.find('/').map_or("", |at| &rest[at..]));
+        let (first, rest) = path.trim_matches('/').split_once('/').unwrap_or((path.trim_matches('/'), ""));
+
+        match (scheme, first.parse::<ModelId>()) {
+            ("mlflow-artifacts", _) => artifacts::parse(path),
+            ("runs", _) => self.find_in_run(self.run(first.parse()?).await?, rest).await,
+            ("models", Ok(id)) => {
+                check_inside(self.logged_model(id).await?.artifact_location)?;
+                Ok((Owner::LoggedModel(id), artifacts::inside(rest)?))
+            }
+            ("models", Err(_)) => Ok((self.find_version(path.trim_matches('/')).await?, String::new())),
+            _ => {
+                let known = "log the model to a run, and register its models:/, runs:/ or mlflow-artifacts:/ URI";
+                Err(Error::Invalid(format!("Invalid model version source {source:?}: {known}")))
+            }
+        }
+    }
+
+    /// As in MLflow 3, a path that the run lacks may be the name of a model that it has logged.
+    async fn find_in_run(&self, run: Run, path: &str) -> Result<(Owner, String)> {
+        check_inside(run.artifact_location)?;
+        let path = artifacts::inside(path)?;
+        if !self.fs.try_exists(self.path_below(&Owner::Run(run.id), &path)?).await? {
+            let mut outputs = run.model_outputs;
+            outputs.sort_by_key(|(_, step)| *step);
+
+            while let Some((id, _)) = outputs.pop() {
+                let model = self.readable_model(&id).await?;
+                if let Some(model) = model.filter(|model| model.name == path) {
+                    return Ok((Owner::LoggedModel(model.id), String::new()));
+                }
+            }
+        }
+        Ok((Owner::Run(run.id), path))
+    }
+
+    /// `NAME/VERSION`, `NAME/STAGE`, `NAME/latest` or `NAME@ALIAS`.
+    async fn find_version(&self, path: &str) -> Result<Owner> {
+        let invalid = || Error::Invalid(format!("models:/{path} names no version: add /VERSION or @ALIAS"));
+        let (name, at) = path.rsplit_once('/').or_else(|| path.rsplit_once('@')).ok_or_else(invalid)?;
+
+        let version = match at.parse::<Stage>() {
+            Ok(stage) if path.contains('/') => {
+                let newest = self.registered_model(name).await?.versions.into_iter().rfind(|each| each.stage == stage);
+                newest.ok_or_else(|| Error::NotFound(format!("{name} has no version in the stage {at}")))?
+            }
+            _ if at.eq_ignore_ascii_case(LATEST) => self.version(name, Ref::latest()).await?,
+            _ => self.version(name, at.parse()?).await?,
+        };
+        Ok(Owner::Version { name: name.into(), version: version.number() })
+    }
+
+    /// A hash of the revisions of the files at a path; `None` if there are none.
+    async fn fingerprint(&self, path: &str) -> Result<Option<String>> {
+        let top = self.fs.metadata(path).await?;
+        if top.kind != Kind::Directory {
+            return Ok(Some(format!("{} {}", top.ino.0, top.version)));
+        }
+
+        let mut hasher = None;
+        let mut entries = self.fs.walk(path);
+        while let Some(entry) = entries.try_next().await? {
+            let attr = entry.metadata().await?;
+            hasher.get_or_insert_with(Hasher::new).update(&encode(&(attr.ino.0, attr.version)));
+        }
+        Ok(hasher.map(Hasher::finish))
+    }
+
+    /// A copy of a version inherits its lineage when it is published.
+    async fn lineage(&self, owner: &Owner, new: NewVersion) -> Result<(PublishOptions, Registration)> {
+        let NewVersion { source, mut run_id, run_link, mut model_id, description, tags } = new;
+        let mut options = PublishOptions { message: description, ..PublishOptions::default() };
+        match owner {
+            Owner::Run(id) => fill(&mut run_id, id),
+            Owner::LoggedModel(id) => model_id = id.to_string(),
+            Owner::Version { name, version } => {
+                let origin = self.version(name, Ref::Version(*version)).await?.registration;
+                fill(&mut run_id, origin.run_id);
+                fill(&mut model_id, origin.model_id);
+            }
+        }
+
+        if !matches!(owner, Owner::Version { .. }) {
+            let model = self.readable_model(&model_id).await?.unwrap_or_default();
+            fill(&mut run_id, &model.run_id);
+            let run = match run_id.parse() {
+                Ok(id) => visible(self.run(id).await)?,
+                Err(_) => None,
+            };
+
+            options.inputs.extend(run.as_ref().map(|run| format!("runs:/{}", run.id)));
+            let run = run.unwrap_or_default();
+            for dataset in &run.datasets {
+                options.inputs.push(self.input(dataset).await?);
+            }
+            describe(&mut options, run, model);
+        }
+
+        let registration = Registration { source, run_id, run_link, model_id, labels: tags, ..Registration::default() };
+        Ok((options, Registration { time_ms: now_ms(), ..registration }))
+    }
+
+    /// The release that a dataset was read from, while that is there and readable. Otherwise its URI.
+    async fn input(&self, dataset: &Dataset) -> Result<String> {
+        let Some(id) = &dataset.release else { return Ok(dataset.uri()) };
+        let read = async { Ledger::open(&self.fs, &id.path).await?.release(&Ref::Version(id.version)).await };
+        let is_there = visible(read.await)?.is_some_and(|release| release.id() == *id);
+        Ok(if is_there { format!("weft:{}/{}", id.path, id.version) } else { dataset.uri() })
+    }
+
+    async fn readable_model(&self, id: &str) -> Result<Option<LoggedModel>> {
+        let Ok(id) = id.parse() else { return Ok(None) };
+        visible(self.logged_model(id).await)
+    }
+}
+
+/// The logged model's values count before the run's. A manifest holds only finite numbers.
+fn describe(options: &mut PublishOptions, run: Run, model: LoggedModel) {
+    let tag = |key: &str| run.tags.get(key).or(model.tags.get(key));
+    let dirty = tag(DIRTY_TAG).is_some_and(|value| value.eq_ignore_ascii_case("true"));
+    options.git = tag(COMMIT_TAG).map(|commit| Git { commit: commit.clone(), dirty });
+
+    options.params = run.params.into_iter().chain(model.params).collect();
+    let points = run.metrics.into_iter().chain(model.metrics.into_iter().map(|metric| (metric.key, metric.point)));
+    options.metrics = points.map(|(key, point)| (key, point.value.0)).collect();
+    options.metrics.retain(|_, value| value.is_finite());
+}
+
+fn fill(text: &mut String, default: impl ToString) {
+    if text.is_empty() {
+        *text = default.to_string();
+    }
+}
+
+fn check_inside(location: Option<String>) -> Result<()> {
+    let Some(uri) = location else { return Ok(()) };
+    let remedy = "log the model in an experiment without an artifact_location";
+    Err(Error::Invalid(format!("the files are at {uri}, outside the cluster, and cannot be sealed: {remedy}")))
+}

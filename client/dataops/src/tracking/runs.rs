@@ -1,0 +1,367 @@
+//! Creating, changing, reading and searching runs.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use futures::{StreamExt, TryStreamExt, stream};
+use weft_client::Attr;
+
+use super::claim::{Claim, Overlap};
+use super::experiment::{self, REQUESTS, check_active, check_format, set_deleted, set_tag};
+use super::filter::RUNS;
+use super::metrics::{self, LOG, keep_latest};
+use super::names::{check_length, check_pairs, no_such};
+use super::run::{MAX_TAG_CHARS, add_params};
+use super::search::{Plan, Ranked};
+use super::{ACTIVE, Batch, CONCURRENCY, Dataset, ExperimentId, FORMAT, Metric, NAME_TAG, Page, Pairs, Point, Run};
+use super::{RunId, Search, Status, Tracking};
+use crate::dir::Dir;
+use crate::error::{Error, Result, optional, visible};
+use crate::path::join;
+
+pub(super) const ARTIFACTS: &str = "artifacts";
+const DOCUMENT: &str = "run.json";
+/// The batch that takes the log past a multiple of this writes a checkpoint.
+const CHECKPOINT_BYTES: u64 = 64 << 10;
+/// MLflow 2 lists the models of a run in this tag.
+const MODELS_TAG: &str = "mlflow.log-model.history";
+
+/// A run that matches a search, and its directory.
+type Match = Ranked<(Arc<Run>, Dir)>;
+
+impl Tracking {
+    /// Starts a run. Its name is the tag [`NAME_TAG`], and is invented if that is missing.
+    pub async fn create_run(&self, experiment: ExperimentId, user: &str, start_ms: i64, tags: Pairs) -> Result<Run> {
+        check_pairs("tag", &tags, MAX_TAG_CHARS)?;
+        check_length("the user", user, MAX_TAG_CHARS)?;
+        let parent = self.writable_experiment(experiment).await?;
+        let location = experiment::read(&parent, experiment).await?.artifact_location;
+
+        let request = ("run", user, start_ms, &tags);
+        let claim = Claim::take(parent.child(REQUESTS).await?, &request, Overlap::Separate).await?;
+        let id = RunId::new(experiment, claim.nonce);
+        let artifact_location = location.map(|uri| format!("{uri}/{id}/{ARTIFACTS}"));
+        let mut run = Run { format: FORMAT, user: user.into(), start_ms, artifact_location, tags, ..Run::default() };
+        if run.name().is_empty() {
+            run.tags.insert(NAME_TAG.into(), id.nickname());
+        }
+
+        let dir = prepare(&parent.child(experiment::RUNS).await?, &id.to_string(), DOCUMENT).await?;
+        let run = dir.update(DOCUMENT, |earlier| Ok(earlier.unwrap_or_else(|| run.clone()))).await?;
+        claim.settle();
+        Ok(Run { id, ..run })
+    }
+
+    /// A run, which may be deleted.
+    pub async fn run(&self, id: RunId) -> Result<Run> {
+        let (parent, dir) = self.run_dirs(id).await?;
+        let (run, active) = tokio::try_join!(load(&dir, id), parent.entry(ACTIVE))?;
+        Ok(Run { is_deleted: run.is_deleted || active.is_none(), ..run })
+    }
+
+    /// Adds to a run, durably. If a parameter would change, nothing is added.
+    pub async fn log(&self, id: RunId, mut batch: Batch) -> Result<()> {
+        batch.check()?;
+        let dir = self.writable_run(id).await?;
+        if !batch.params.is_empty() || !batch.tags.is_empty() {
+            let add = |run: &mut Run| {
+                run.tags.extend(batch.tags.clone());
+                add_params(&mut run.params, &batch.params)
+            };
+            update(&dir, id, &add).await?;
+        }
+        if batch.metrics.is_empty() {
+            return Ok(());
+        }
+
+        let of_models = take_model_points(id, &mut batch.metrics);
+        let written = metrics::append(&dir, &batch.metrics).await?;
+        for (model, points) in of_models {
+            self.log_model_points(&model, &points).await?;
+        }
+
+        if written.start / CHECKPOINT_BYTES != written.end / CHECKPOINT_BYTES
+            && let Err(error) = Box::pin(checkpoint(&dir, id, written.end)).await
+        {
+            tracing::debug!(%error, "readers scan more of the log until the next checkpoint");
+        }
+        Ok(())
+    }
+
+    /// Sets those of the status, the end and the name that are given. The result lacks recent metrics.
+    pub async fn update_run(&self, id: RunId, status: Option<Status>, end_ms: Option<i64>, name: &str) -> Result<Run> {
+        check_length("the name of the run", name, MAX_TAG_CHARS)?;
+        let change = |run: &mut Run| {
+            run.status = status.unwrap_or(run.status);
+            run.end_ms = end_ms.or(run.end_ms);
+            if name.is_empty() { Ok(()) } else { set_tag(&mut run.tags, NAME_TAG, Some(name)) }
+        };
+        update(&self.writable_run(id).await?, id, &change).await
+    }
+
+    /// Removes a tag, which must exist.
+    pub async fn untag_run(&self, id: RunId, key: &str) -> Result<()> {
+        update(&self.writable_run(id).await?, id, &|run| set_tag(&mut run.tags, key, None)).await.map(drop)
+    }
+
+    /// Records what a run has read. A dataset with a known name and digest counts once.
+    pub async fn log_inputs(&self, id: RunId, mut datasets: Vec<Dataset>, models: &[String]) -> Result<()> {
+        let dir = self.writable_run(id).await?;
+        Dataset::check_all(&datasets)?;
+        for dataset in &mut datasets {
+            dataset.release = self.release_of(dataset).await?;
+        }
+
+        let add = |run: &mut Run| {
+            for dataset in &datasets {
+                if !run.datasets.iter().any(|known| known.name == dataset.name && known.digest == dataset.digest) {
+                    run.datasets.push(dataset.clone());
+                }
+            }
+            run.model_inputs.extend(models.iter().cloned());
+            Ok(())
+        };
+        update(&dir, id, &add).await.map(drop)
+    }
+
+    /// Records the logged models that a run has made, each with its step.
+    pub async fn log_outputs(&self, id: RunId, models: &[(String, i64)]) -> Result<()> {
+        let add = |run: &mut Run| {
+            for model in models {
+                if !run.model_outputs.contains(model) {
+                    run.model_outputs.push(model.clone());
+                }
+            }
+            Ok(())
+        };
+        update(&self.writable_run(id).await?, id, &add).await.map(drop)
+    }
+
+    /// Records the description of a model among the run's artifacts, as MLflow 2 and R do.
+    pub async fn log_model_description(&self, id: RunId, description: &serde_json::Value) -> Result<()> {
+        let add = |run: &mut Run| {
+            let known = run.tags.get(MODELS_TAG).and_then(|json| serde_json::from_str(json).ok());
+            let mut all: Vec<serde_json::Value> = known.unwrap_or_default();
+            if !all.contains(description) {
+                all.push(description.clone());
+            }
+            set_tag(&mut run.tags, MODELS_TAG, Some(&serde_json::Value::from(all).to_string()))
+        };
+        update(&self.writable_run(id).await?, id, &add).await.map(drop)
+    }
+
+    /// Deletes a run or restores it. Its files stay.
+    pub async fn set_run_deleted(&self, id: RunId, is_deleted: bool) -> Result<()> {
+        set_deleted(&self.run_dirs(id).await?.1, is_deleted).await
+    }
+
+    /// All points of a metric, each once, by time and then by step.
+    pub async fn history(&self, id: RunId, key: &str) -> Result<Arc<Vec<Point>>> {
+        Ok(self.histories(id, &[key]).await?.swap_remove(0))
+    }
+
+    /// As [`Tracking::history`] for each key, with one pass over the log.
+    pub async fn histories(&self, id: RunId, keys: &[&str]) -> Result<Vec<Arc<Vec<Point>>>> {
+        let dir = self.run_dirs(id).await?.1;
+        let Some((log, attr)) = dir.open_file(LOG).await? else { return Ok(vec![Arc::default(); keys.len()]) };
+        // A client asks for a long history in pages.
+        if let Some(all) = keys.iter().map(|key| self.cache.get(&attr, key)).collect() {
+            return Ok(all);
+        }
+
+        let mut found: BTreeMap<&str, Vec<Point>> = keys.iter().map(|key| (*key, Vec::new())).collect();
+        let mut add = |metric: Metric| found.get_mut(&*metric.key).into_iter().for_each(|all| all.push(metric.point));
+        metrics::scan(&dir, &log, 0..attr.size, &mut add).await?;
+
+        let mut sorted = BTreeMap::new();
+        for (key, mut points) in found {
+            points.sort_unstable_by(|a, b| a.time_ms.cmp(&b.time_ms).then(a.cmp(b)));
+            points.dedup();
+            points.shrink_to_fit();
+
+            let points = Arc::new(points);
+            self.cache.put(&attr, key, points.clone(), 512 + points.len() * size_of::<Point>());
+            sorted.insert(key, points);
+        }
+        Ok(keys.iter().map(|key| sorted[key].clone()).collect())
+    }
+
+    /// The runs of these experiments that match, among those that this user may read. The newest come first by default.
+    pub async fn search_runs(&self, experiments: &[ExperimentId], search: &Search) -> Result<Page<Arc<Run>>> {
+        let plan = Plan::new(search, &RUNS, &[])?;
+        let mut experiments = experiments.to_vec();
+        experiments.sort();
+        experiments.dedup();
+
+        let mut matches = Vec::new();
+        for experiment in experiments {
+            matches.extend(visible(self.matching_runs(experiment, &plan, search).await)?.unwrap_or_default());
+        }
+        plan.readable_page(matches, DOCUMENT).await
+    }
+
+    /// The directory of a run in the cluster.
+    pub fn run_path(&self, id: RunId) -> String {
+        join(&join(&self.experiment_path(id.experiment()), experiment::RUNS), id)
+    }
+
+    fn matching_runs<'a>(
+        &'a self,
+        experiment: ExperimentId,
+        plan: &'a Plan,
+        search: &'a Search,
+    ) -> BoxFuture<'a, Result<Vec<Match>>> {
+        Box::pin(async move {
+            let parent = self.experiment_dir(experiment).await?;
+            let is_deleted = parent.entry(ACTIVE).await?.is_none();
+            let runs = &parent.child(experiment::RUNS).await?;
+
+            let mut matches = Vec::new();
+            let mut consider = |mut run: Arc<Run>, attr: Attr| {
+                if is_deleted {
+                    Arc::make_mut(&mut run).is_deleted = true;
+                }
+                if search.view.shows(run.is_deleted) {
+                    matches.extend(plan.rank(&*run, || (run.clone(), runs.listed(&run.id.to_string(), attr))));
+                }
+            };
+
+            let mut unknown = Vec::new();
+            for (name, attr) in runs.subdirectories().await? {
+                let Some(id) = name.parse().ok().filter(|id: &RunId| id.experiment() == experiment) else { continue };
+                match self.cache.get(&attr, "") {
+                    Some(run) => consider(run, attr),
+                    None => unknown.push((id, attr)),
+                }
+            }
+
+            let loads = stream::iter(unknown).map(|(id, attr)| async move {
+                let dir = runs.listed(&id.to_string(), attr);
+                Ok::<_, Error>(visible(load(&dir, id).await)?.map(|run| (Arc::new(run), dir.attr)))
+            });
+            let mut loads = loads.buffer_unordered(CONCURRENCY);
+            while let Some(loaded) = loads.try_next().await? {
+                let Some((run, attr)) = loaded else { continue };
+                self.cache.put(&attr, "", run.clone(), run.footprint());
+                consider(run, attr);
+            }
+            Ok(matches)
+        })
+    }
+
+    /// The directories of the experiment and of the run.
+    async fn run_dirs(&self, id: RunId) -> Result<(Dir, Dir)> {
+        let open = async {
+            let parent = self.experiment_dir(id.experiment()).await?;
+            let dir = parent.child(experiment::RUNS).await?.child(&id.to_string()).await?;
+            Ok::<_, Error>((parent, dir))
+        };
+        optional(open.await)?.ok_or_else(|| no_such("run", id))
+    }
+
+    pub(super) fn writable_run(&self, id: RunId) -> BoxFuture<'_, Result<Dir>> {
+        Box::pin(async move {
+            let (parent, dir) = self.run_dirs(id).await?;
+            tokio::try_join!(check_active(&parent, "experiment", id.experiment()), check_active(&dir, "run", id))?;
+            Ok(dir)
+        })
+    }
+}
+
+/// Makes the directory of a run or logged model, but for its document. The creator thus owns all of its files.
+pub(super) async fn prepare(parent: &Dir, name: &str, document: &str) -> Result<Dir> {
+    let dir = parent.make(name).await?;
+    if dir.entry(document).await?.is_none() {
+        tokio::try_join!(dir.put_empty(&[ACTIVE, LOG]), dir.make(ARTIFACTS))?;
+    }
+    Ok(dir)
+}
+
+impl Plan {
+    /// The page among the matches whose files this user can open. The cache also has what only other users may read.
+    pub(super) async fn readable_page<T: Send + Sync>(
+        &self,
+        mut matches: Vec<Ranked<(T, Dir)>>,
+        document: &'static str,
+    ) -> Result<Page<T>> {
+        self.sort(&mut matches);
+        let checks = stream::iter(matches).map(|found| async move {
+            let dir = &found.item.1;
+            let opened = tokio::try_join!(dir.open_file(document), dir.open_file(LOG));
+            Ok::<_, Error>(visible(opened)?.and_then(|(document, _)| document).map(|_| found))
+        });
+        let readable = checks.buffered(CONCURRENCY).try_filter_map(|found| std::future::ready(Ok(found)));
+
+        // One more than the page shows whether another follows.
+        let Page { items, next } = self.page(readable.take(self.limit.saturating_add(1)).try_collect().await?);
+        Ok(Page { items: items.into_iter().map(|(item, _)| item).collect(), next })
+    }
+}
+
+fn load(dir: &Dir, id: RunId) -> BoxFuture<'_, Result<Run>> {
+    Box::pin(async move {
+        let (stored, active) = tokio::try_join!(dir.read::<Run>(DOCUMENT), dir.entry(ACTIVE))?;
+        let mut run = Run { id, is_deleted: active.is_none(), ..stored.ok_or_else(|| no_such("run", id))? };
+        check_format(dir, run.format)?;
+
+        replay(dir, &mut run, u64::MAX).await?;
+        Ok(run)
+    })
+}
+
+/// Brings the latest points from the checkpoint up to `end` in the log.
+async fn replay(dir: &Dir, run: &mut Run, end: u64) -> Result<()> {
+    let Some((log, attr)) = dir.open_file(LOG).await? else { return Ok(()) };
+    // The log has been replaced by a shorter one.
+    if attr.size < run.log_offset {
+        run.metrics.clear();
+        run.log_offset = 0;
+    }
+
+    let part = run.log_offset..end.min(attr.size).max(run.log_offset);
+    run.log_offset = part.end;
+    metrics::scan(dir, &log, part, &mut |metric| keep_latest(&mut run.metrics, metric.key, metric.point)).await
+}
+
+/// `durable` bytes of the log are committed. This client also reads its own uncommitted appends, which may yet be lost.
+async fn checkpoint(dir: &Dir, id: RunId, durable: u64) -> Result<()> {
+    let mut replayed: Run = dir.read(DOCUMENT).await?.ok_or_else(|| no_such("run", id))?;
+    let earlier = replayed.log_offset;
+    replay(dir, &mut replayed, durable).await?;
+
+    let store = |run: &mut Run| {
+        if run.log_offset == earlier || run.log_offset < replayed.log_offset {
+            run.metrics = replayed.metrics.clone();
+            run.log_offset = replayed.log_offset;
+        }
+        Ok(())
+    };
+    update(dir, id, &store).await.map(drop)
+}
+
+fn update<'a>(
+    dir: &'a Dir,
+    id: RunId,
+    change: &'a (dyn Fn(&mut Run) -> Result<(), Error> + Sync),
+) -> BoxFuture<'a, Result<Run>> {
+    Box::pin(dir.update(DOCUMENT, move |stored: Option<Run>| {
+        let mut run = Run { id, ..stored.ok_or_else(|| no_such("run", id))? };
+        check_format(dir, run.format)?;
+        change(&mut run)?;
+        Ok(run)
+    }))
+}
+
+/// Copies the points that also belong to logged models, by their ids. The run's own keep no subject.
+fn take_model_points(run: RunId, all: &mut [Metric]) -> BTreeMap<String, Vec<Metric>> {
+    let mut by_model = BTreeMap::<_, Vec<_>>::new();
+    for metric in all {
+        if let Some(mut subject) = metric.subject.take().filter(|subject| !subject.model_id.is_empty()) {
+            subject.run_id = run.to_string();
+            let points = by_model.entry(std::mem::take(&mut subject.model_id)).or_default();
+            points.push(Metric { subject: Some(subject), ..metric.clone() });
+        }
+    }
+    by_model
+}
