@@ -17,8 +17,10 @@ use crate::{AccessKey, Client, ClientEnv, ConnectOptions, Cred, Error, Refusal, 
 const KEY_TTL: Duration = Duration::from_secs(3);
 /// Half the lifetime of a user's certificate, so that requests in flight can finish.
 const SESSION_TTL: Duration = Duration::from_secs(3600);
-/// Users with an open connection. The least recently used one is closed.
+/// Users with an open connection, by default. The least recently used one is closed.
 const MAX_SESSIONS: usize = 64;
+/// Connections that are opened at once. Each user has one of these locks, and so never opens two.
+const CONNECT_LOCKS: usize = 8;
 /// Unknown keys are not cached, so their lookups must not flood the cluster.
 const MAX_LOOKUPS: usize = 8;
 const UMASK: u16 = 0o022;
@@ -62,14 +64,28 @@ pub struct Identities {
     lookups: Semaphore,
     /// By user id, with the time of last use.
     sessions: Mutex<BTreeMap<u64, (Arc<Session>, Instant)>>,
-    connecting: tokio::sync::Mutex<()>,
+    max_sessions: usize,
+    connecting: [tokio::sync::Mutex<()>; CONNECT_LOCKS],
 }
 
 impl Identities {
     /// `own` is the gateway's identity, and `options` are for the users' connections.
     pub fn new(own: Fs, options: ConnectOptions) -> Identities {
-        let (keys, sessions, connecting) = Default::default();
-        Identities { own, options, keys, lookups: Semaphore::new(MAX_LOOKUPS), sessions, connecting }
+        Identities {
+            own,
+            options,
+            keys: Mutex::default(),
+            lookups: Semaphore::new(MAX_LOOKUPS),
+            sessions: Mutex::default(),
+            max_sessions: MAX_SESSIONS,
+            connecting: Default::default(),
+        }
+    }
+
+    /// Keeps this many users connected, instead of 64. Each connection has the buffers that the options allow.
+    #[must_use]
+    pub fn with_capacity(self, max_sessions: usize) -> Identities {
+        Identities { max_sessions, ..self }
     }
 
     /// A key's secret, to verify a signature.
@@ -125,7 +141,7 @@ impl Identities {
             if let Some(session) = cached() {
                 return Ok(session);
             }
-            let _alone = self.connecting.lock().await;
+            let _alone = self.connecting[user as usize % CONNECT_LOCKS].lock().await;
             if let Some(session) = cached() {
                 return Ok(session);
             }
@@ -136,7 +152,7 @@ impl Identities {
                 Arc::new(Session { client: Client::connect(self.options.clone(), env).await?, opened: Instant::now() });
             let mut sessions = self.sessions.lock();
             sessions.retain(|_, (session, _)| session.opened.elapsed() < SESSION_TTL);
-            if sessions.len() >= MAX_SESSIONS
+            if sessions.len() >= self.max_sessions
                 && let Some(oldest) = sessions.iter().min_by_key(|(_, (_, used))| *used).map(|(user, _)| *user)
             {
                 sessions.remove(&oldest);
