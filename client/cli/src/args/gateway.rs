@@ -4,9 +4,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args, Subcommand};
+use weft_dataops::tracking::Roots;
 
 use super::DEFAULT_STREAMS;
 use super::values::{duration, listen_address};
+use crate::failure::Failure;
 
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("protocol").required(true).multiple(true)))]
@@ -39,14 +41,42 @@ pub(crate) struct GatewayArgs {
     /// A host name by which browsers reach the console, beside that of --ui. Others are refused
     #[arg(long = "ui-host", value_name = "NAME", requires = "ui")]
     pub(crate) ui_hosts: Vec<String>,
+    /// Serve MLflow's API below /mlflow and the Hugging Face Hub's below /hub, at HOST:PORT, or :PORT for loopback
+    #[arg(long, value_name = "ADDR", value_parser = listen_address, group = "protocol")]
+    pub(crate) api: Option<String>,
+    #[command(flatten)]
+    pub(crate) roots: RootArgs,
     /// The directory of the topics. It is created if it is missing
     #[arg(long, value_name = "PATH", env = "WEFT_STREAMS", default_value = DEFAULT_STREAMS)]
     pub(crate) streams: String,
     #[command(flatten)]
     pub(crate) tls: TlsArgs,
-    /// Remove a multipart upload that got no part for this long
+    /// Remove a multipart upload that got no part for this long, and an upload to the Hub that was not committed
     #[arg(long, value_name = "DURATION", default_value = "7days", value_parser = duration)]
     pub(crate) upload_expiry: Duration,
+}
+
+#[derive(Debug, Default, Args)]
+pub(crate) struct RootArgs {
+    /// The directory of the experiments [default: /experiments]
+    #[arg(long, value_name = "PATH")]
+    experiments: Option<String>,
+    /// The directory of the registered models and the Hub's models [default: /models]
+    #[arg(long, value_name = "PATH")]
+    models: Option<String>,
+    /// The directory of the Hub's datasets [default: /datasets]
+    #[arg(long, value_name = "PATH")]
+    datasets: Option<String>,
+}
+
+impl RootArgs {
+    pub(crate) fn roots(&self) -> Result<Roots, Failure> {
+        let usual = Roots::default();
+        let experiments = self.experiments.as_ref().unwrap_or(&usual.experiments);
+        let models = self.models.as_ref().unwrap_or(&usual.models);
+        let datasets = self.datasets.as_ref().unwrap_or(&usual.datasets);
+        Roots::new(experiments, models, datasets).map_err(|error| Failure::usage(error.to_string()))
+    }
 }
 
 #[derive(Debug, Default, Args)]
@@ -70,6 +100,8 @@ pub(crate) struct UiArgs {
     /// The directory of the topics
     #[arg(long, value_name = "PATH", env = "WEFT_STREAMS", default_value = DEFAULT_STREAMS)]
     pub(crate) streams: String,
+    #[command(flatten)]
+    pub(crate) roots: RootArgs,
 }
 
 #[derive(Debug, Subcommand)]

@@ -295,17 +295,20 @@ Examples:
     /// Manage access keys, with which users log in to a gateway
     #[command(arg_required_else_help = true)]
     Key(WithJson<KeyCommand>),
-    /// Serve the cluster's files over S3, its event streams to Kafka clients, and the web console
+    /// Serve the cluster's files over S3, its event streams to Kafka clients, MLflow, the Hub and the web console
     ///
     /// Each request runs as the user of its access key. The gateway's own credential needs the role `gateway` or
     /// `admin`. It keeps no state, so any number can run.
     #[command(after_help = "\
 Examples:
-  weft gateway --s3 :7480 --kafka :9092 --ui :7490
+  weft gateway --s3 :7480 --kafka :9092 --api :7470 --ui :7490
   weft gateway --kafka 0.0.0.0:9093 --kafka-advertise gw1.example:9093 --tls-cert chain.pem --tls-key key.pem
   weft gateway --s3 0.0.0.0:443 --buckets /lake --tls-cert chain.pem --tls-key key.pem
 
-On the S3 port, /.weft/health and /.weft/metrics need no key. SIGTERM or Ctrl-C finishes the requests in flight.")]
+MLflow's clients need MLFLOW_TRACKING_URI=http://ADDR/mlflow, with the key and its secret in MLFLOW_TRACKING_USERNAME
+and MLFLOW_TRACKING_PASSWORD. The Hub's need HF_ENDPOINT=http://ADDR/hub, HF_TOKEN=KEY:SECRET and HF_HUB_DISABLE_XET=1.
+
+On each port, /.weft/health and /.weft/metrics need no key. SIGTERM or Ctrl-C finishes the requests in flight.")]
     Gateway(GatewayArgs),
     /// Open the web console on this machine, as you. It prints a link with a token
     #[command(

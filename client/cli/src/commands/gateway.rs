@@ -5,6 +5,7 @@ use futures::future::OptionFuture;
 use tokio::net::TcpListener;
 use weft_client::fs::Fs;
 use weft_client::{ConnectOptions, Connector, CredentialFile, Kind, process_cred};
+use weft_console::Platform;
 use weft_kafka::{Tls, Tuning};
 use weft_listener::Certificate;
 
@@ -21,6 +22,16 @@ pub(crate) struct Gateway {
     pub(crate) s3: Option<Service<(weft_s3::Options, Fs)>>,
     pub(crate) kafka: Option<Service<weft_kafka::Gateway>>,
     pub(crate) ui: Option<Service<weft_console::Options>>,
+    pub(crate) api: Option<Service<Api>>,
+    platform: Platform,
+}
+
+/// MLflow and the Hub. They have connections of their own, which cache nothing.
+pub(crate) struct Api {
+    options: weft_api::Options,
+    fs: Fs,
+    /// For its own work.
+    own: Fs,
 }
 
 /// One protocol of a gateway.
@@ -37,6 +48,7 @@ pub(crate) async fn run(to: &ConnectArgs, args: GatewayArgs) -> Result<(), Failu
     gateway.s3.iter().try_for_each(|s3| output::line(format!("serving S3 at {}", s3.address)))?;
     gateway.kafka.iter().try_for_each(|kafka| output::line(format!("serving Kafka at {}", kafka.address)))?;
     gateway.ui.iter().try_for_each(|ui| output::line(format!("serving the console at {}", ui.address)))?;
+    gateway.api.iter().try_for_each(|api| output::line(format!("serving MLflow and the Hub at {}", api.address)))?;
     gateway.serve(interrupts.next()).await
 }
 
@@ -51,14 +63,27 @@ impl Gateway {
         let s3 = OptionFuture::from(args.s3.as_ref().map(bind)).await.transpose()?;
         let kafka = OptionFuture::from(args.kafka.as_ref().map(bind)).await.transpose()?;
         let ui = OptionFuture::from(args.ui.as_ref().map(bind)).await.transpose()?;
+        let api = OptionFuture::from(args.api.as_ref().map(bind)).await.transpose()?;
+        let port = |listener: &Option<TcpListener>| Some(listener.as_ref()?.local_addr().ok()?.port());
+
+        let mut platform = Platform::default();
+        platform.roots = args.roots.roots()?;
+        platform.api_port = port(&api);
+        let mut options = weft_api::Options::new(weft_api::client_options(connect.clone()));
+        options.roots = platform.roots.clone();
+        options.tls = tls.as_ref().map(Certificate::server_config);
+        options.upload_expiry = args.upload_expiry;
+        options.console_port = port(&ui);
+
         let ui = ui.map(|listener| start_ui(listener, &args, tls.clone(), connect.clone())).transpose()?;
         let connector = Connector::new(weft_s3::client_options(connect), credential.map(CredentialFile::reloading));
         let fs = Fs::new(connect_with(connector.options.clone(), connector.credential.as_ref()).await?, process_cred());
+        let api = OptionFuture::from(api.map(|listener| start_api(listener, options, &connector))).await.transpose()?;
         let s3 = s3.map(|listener| start_s3(listener, &fs, &args, tls.clone(), &connector));
         let s3 = OptionFuture::from(s3).await.transpose()?;
         let kafka =
             OptionFuture::from(kafka.map(|listener| start_kafka(listener, &args, tls, connector))).await.transpose()?;
-        Ok(Gateway { fs, s3, kafka, ui })
+        Ok(Gateway { fs, s3, kafka, ui, api, platform })
     }
 
     /// Serves until `stop` completes, and finishes the requests in flight.
@@ -69,12 +94,42 @@ impl Gateway {
             weft_s3::serve_with(self.fs.clone(), own, listener, options, stop.clone())
         });
         let kafka = self.kafka.map(|kafka| kafka.server.serve(kafka.listener, stop.clone()));
-        let ui = self.ui.map(|ui| weft_console::serve(self.fs.clone(), ui.listener, ui.server, stop.clone()));
-        tokio::join!(OptionFuture::from(s3), OptionFuture::from(kafka), OptionFuture::from(ui));
+        let ui = self
+            .ui
+            .map(|ui| weft_console::serve_with(self.fs.clone(), ui.listener, ui.server, self.platform, stop.clone()));
+        let api = self.api.map(|api| api.server.serve(api.listener, stop.clone()));
+        let (.., api) = tokio::join!(
+            OptionFuture::from(s3),
+            OptionFuture::from(kafka),
+            OptionFuture::from(ui),
+            OptionFuture::from(api)
+        );
 
         let closed = OptionFuture::from(own.as_ref().map(|own| close(own.client()))).await;
-        close(self.fs.client()).await.and(closed.unwrap_or(Ok(())))
+        close(self.fs.client()).await.and(closed.unwrap_or(Ok(()))).and(api.unwrap_or(Ok(())))
     }
+}
+
+impl Api {
+    async fn serve(self, listener: TcpListener, stop: impl Future<Output = ()>) -> Result<(), Failure> {
+        weft_api::serve(self.fs.clone(), self.own.clone(), listener, self.options, stop).await;
+        close(self.fs.client()).await.and(close(self.own.client()).await)
+    }
+}
+
+async fn start_api(
+    listener: TcpListener,
+    options: weft_api::Options,
+    connector: &Connector,
+) -> Result<Service<Api>, Failure> {
+    let scheme = if options.tls.is_some() { "https" } else { "http" };
+    let address = format!("{scheme}://{}", listener.local_addr().doing("listen")?);
+    let connect = async || connect_with(options.connect.clone(), connector.credential.as_ref()).await;
+
+    let fs = Fs::new(connect().await?, process_cred());
+    let own = Fs::new(connect().await?, process_cred());
+    own.client().act_as_gateway();
+    Ok(Service { address, listener, server: Api { options, fs, own } })
 }
 
 async fn start_s3(

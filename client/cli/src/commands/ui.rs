@@ -2,7 +2,7 @@
 
 use weft_client::fs::Fs;
 use weft_client::{CredentialFile, process_cred};
-use weft_console::{Options, SignIn};
+use weft_console::{Options, Platform, SignIn};
 
 use crate::args::{ConnectArgs, UiArgs};
 use crate::connect::{self, connect_with};
@@ -10,7 +10,10 @@ use crate::failure::{Doing, Failure};
 use crate::interrupt::{Interrupts, until_interrupted};
 use crate::output;
 
-pub(crate) async fn run(to: &ConnectArgs, UiArgs { listen, streams }: UiArgs) -> Result<(), Failure> {
+pub(crate) async fn run(to: &ConnectArgs, UiArgs { listen, streams, roots }: UiArgs) -> Result<(), Failure> {
+    let mut platform = Platform::default();
+    platform.roots = roots.roots()?;
+
     let addrs: Vec<_> = tokio::net::lookup_host(&listen).await.doing(format!("resolve {listen}"))?.collect();
     if addrs.iter().any(|addr| !addr.ip().is_loopback()) {
         let failure = Failure::usage(format!("{listen} is not loopback, and this console acts as you"));
@@ -23,6 +26,6 @@ pub(crate) async fn run(to: &ConnectArgs, UiArgs { listen, streams }: UiArgs) ->
     let (token, mut interrupts) = (weft_console::new_token(), Interrupts::take()?);
     output::line(format!("the console is at http://{}/?token={token}", listener.local_addr().doing("listen")?))?;
     let options = Options { sign_in: SignIn::Token(token), streams, hosts: Vec::new(), tls: None };
-    weft_console::serve(fs.clone(), listener, options, interrupts.next()).await;
+    weft_console::serve_with(fs.clone(), listener, options, platform, interrupts.next()).await;
     connect::close(fs.client()).await
 }

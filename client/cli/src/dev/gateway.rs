@@ -7,6 +7,7 @@ use crate::args::{DEFAULT_STREAMS, GatewayArgs, TlsArgs};
 use crate::commands::gateway::{Gateway, Service};
 use crate::failure::{Doing, Failure};
 
+const API_PORT: u16 = 7470;
 const S3_PORT: u16 = 7480;
 const KAFKA_PORT: u16 = 9092;
 const UI_PORT: u16 = 7490;
@@ -26,6 +27,8 @@ pub(super) async fn start(site: &DevCluster) -> Result<(Gateway, String), Failur
         kafka_metric_names: false,
         ui: address(UI_PORT),
         ui_hosts: Vec::new(),
+        api: address(API_PORT),
+        roots: Default::default(),
         streams: DEFAULT_STREAMS.into(),
         buckets: "/".into(),
         s3_domain: None,
@@ -52,6 +55,11 @@ pub(super) async fn start(site: &DevCluster) -> Result<(Gateway, String), Failur
                 "\n  security.protocol=SASL_PLAINTEXT sasl.mechanism=PLAIN sasl.username={id} sasl.password={secret}"
             );
         }
+    }
+    if let Some(Service { address, .. }) = &gateway.api {
+        lines += &format!("\nMLflow and the Hub are at {address}:\n  export MLFLOW_TRACKING_URI={address}/mlflow");
+        lines += &format!(" MLFLOW_TRACKING_USERNAME={id} MLFLOW_TRACKING_PASSWORD={secret}\n");
+        lines += &format!("  export HF_ENDPOINT={address}/hub HF_TOKEN={id}:{secret} HF_HUB_DISABLE_XET=1");
     }
     if let Some(Service { address, .. }) = &gateway.ui {
         lines += &format!("\nThe console is at {address}:\n  sign in with the key {id} and the secret {secret}");

@@ -47,7 +47,13 @@ impl Releases {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let oldest_s = now.saturating_sub(age).as_secs() as i64;
 
-        let mut entries = self.fs.read_dir(self.ledger(path).await?.staging_path()).await?;
+        // A gateway runs this with its own rights, so it must not follow a user's symlink.
+        let staging = self.ledger(path).await?.staging_path();
+        if self.fs.symlink_metadata(&staging).await?.kind != weft_client::Kind::Directory {
+            return Ok(());
+        }
+
+        let mut entries = self.fs.read_dir(staging).await?;
         while let Some(entry) = entries.try_next().await? {
             if entry.name().as_bytes().starts_with(PREFIX.as_bytes()) && entry.metadata().await?.ctime.secs < oldest_s {
                 optional(entry.remove().await)?;

@@ -62,7 +62,9 @@ fn provenance_rows(provenance: &Provenance) -> impl Iterator<Item = (&'static st
         ("lock file", provenance.lock_file.clone().unwrap_or_default()),
         ("python", provenance.python.clone().unwrap_or_default()),
     ];
-    head.into_iter().chain(provenance.external_inputs.iter().map(|uri| ("input", uri.clone())))
+    let labels = provenance.registration.iter().flat_map(|registration| &registration.labels);
+    let labels = labels.map(|(key, value)| ("tag", format!("{key}={value}")));
+    head.into_iter().chain(labels).chain(provenance.external_inputs.iter().map(|uri| ("input", uri.clone())))
 }
 
 pub(super) fn details(details: &Details) -> String {
@@ -96,9 +98,9 @@ pub(super) fn details(details: &Details) -> String {
     fields(rows.chain(details.annotations.iter().map(|each| ("annotation", annotation(each)))))
 }
 
-fn annotation(Annotation { time, author, metrics, tags, comment, .. }: &Annotation) -> String {
+fn annotation(annotation @ Annotation { time, author, metrics, tags, .. }: &Annotation) -> String {
     let metrics = metrics.iter().map(|(name, value)| format!("{name}={value}"));
-    let parts = metrics.chain(tags.iter().map(|tag| format!("tag {tag}"))).chain([comment.clone()]);
+    let parts = metrics.chain(tags.iter().map(|tag| format!("tag {tag}"))).chain(annotation.remarks());
     format!("{time} by {author}: {}", parts.filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", "))
 }
 

@@ -1,0 +1,132 @@
+//! The Hugging Face Hub's API. A repository is a path with releases, and a commit is a version.
+
+mod lfs;
+mod read;
+mod route;
+mod write;
+
+use futures::future::BoxFuture;
+use http::StatusCode;
+use serde_json::{Value, json};
+use weft_client::Caller;
+use weft_dataops::release::{Kind, Releases, Tree};
+
+pub(crate) use self::lfs::expire_forever;
+use self::route::{Route, check_id};
+use crate::call::{Call, json_response, ok};
+use crate::error::{Cause, Error, Result};
+use crate::server::Server;
+
+/// A repository, as one user sees it. It need not exist.
+struct Repo<'a> {
+    server: &'a Server,
+    caller: Caller,
+    kind: Kind,
+    id: String,
+    path: String,
+    releases: Releases,
+}
+
+impl<'a> Repo<'a> {
+    fn new(server: &'a Server, caller: Caller, kind: Kind, id: String) -> Result<Repo<'a>> {
+        check_id(&id)?;
+        let path = format!("{}/{id}", root(server, kind).trim_end_matches('/'));
+        Ok(Repo { server, releases: Releases::new(caller.fs.clone(), kind), caller, kind, id, path })
+    }
+
+    async fn tree(&self, revision: &str) -> Result<Tree> {
+        let tree = self.releases.tree(&self.path, revision, &self.server.cache).await.map_err(no_repository)?;
+        tree.ok_or_else(|| Cause::NoRevision.with(format!("{} has no alias, version or commit {revision}", self.path)))
+    }
+
+    fn url(&self, call: &Call) -> Result<String> {
+        let (scheme, host) = self.server.origin(call)?;
+        Ok(format!("{scheme}://{host}/hub/{}{}", if self.kind == Kind::Dataset { "datasets/" } else { "" }, self.id))
+    }
+}
+
+fn root(server: &Server, kind: Kind) -> &str {
+    if kind == Kind::Dataset { &server.roots.datasets } else { &server.roots.models }
+}
+
+fn no_repository(error: weft_dataops::Error) -> Error {
+    match Error::from(error) {
+        error if error.cause == Cause::Missing => Error { cause: Cause::NoRepository, ..error },
+        error => error,
+    }
+}
+
+pub(crate) fn answer<'a>(server: &'a Server, call: &'a mut Call, path: &'a [&str]) -> BoxFuture<'a, Result> {
+    Box::pin(async move {
+        let method = call.head.method.clone();
+        let route = Route::parse(path);
+        if let ("PUT", Some(route @ Route { action: "upload", .. })) = (method.as_str(), &route) {
+            return lfs::receive(server, call, route).await;
+        }
+
+        let (caller, key) = server.authenticate(call, "set HF_TOKEN to KEY:SECRET").await?;
+        match (method.as_str(), path) {
+            ("GET", ["api", "whoami-v2"]) => {
+                let auth = json!({ "type": "access_token", "accessToken": { "displayName": key, "role": "write" } });
+                return ok(&json!({ "type": "user", "name": caller.name, "orgs": [], "auth": auth }));
+            }
+            ("POST", ["api", "validate-yaml"]) => return ok(&json!({})),
+            ("POST", ["api", "repos", "create"]) => return create_or_delete(server, caller, call, true).await,
+            ("DELETE", ["api", "repos", "delete"]) => return create_or_delete(server, caller, call, false).await,
+            ("GET", ["api", "models"]) => return read::list(server, caller, call, Kind::Model).await,
+            ("GET", ["api", "datasets"]) => return read::list(server, caller, call, Kind::Dataset).await,
+            _ => {}
+        }
+
+        let Route { kind, id, action, rest } = route.ok_or_else(|| unsupported(path))?;
+        let repo = &Repo::new(server, caller, kind, id)?;
+        match (method.as_str(), action, rest) {
+            ("GET", "" | "auth-check", _) => read::info(repo, "main").await,
+            ("GET", "revision", [revision]) => read::info(repo, revision).await,
+            ("GET", "tree", [revision, dir @ ..]) => read::tree(repo, call, revision, &dir.join("/")).await,
+            ("POST", "paths-info", [revision]) => read::paths(repo, call, revision).await,
+            ("GET" | "HEAD", "resolve", [revision, file @ ..]) => {
+                read::file(repo, call, revision, &file.join("/")).await
+            }
+            ("GET", "refs", []) => read::refs(repo).await,
+            ("GET", "commits", [revision]) => read::commits(repo, revision).await,
+            ("POST", "preupload", [revision]) => write::preupload(repo, call, revision).await,
+            ("POST", "info", ["lfs", "objects", "batch"]) => lfs::batch(repo, call, &key).await,
+            ("POST", "commit", [revision]) => write::commit(repo, call, revision).await,
+            ("POST", "tag", [revision]) => write::tag(repo, call, revision).await,
+            ("DELETE", "tag", [alias]) => write::untag(repo, alias).await,
+            (_, "xet-write-token" | "xet-read-token", _) => {
+                Err(Cause::Invalid.with("Weft does not support Xet: set HF_HUB_DISABLE_XET=1"))
+            }
+            _ => Err(unsupported(path)),
+        }
+    })
+}
+
+fn unsupported(path: &[&str]) -> Error {
+    let scope = "it serves the files, commits and tags of models and datasets, without branches, pull requests or git";
+    Cause::Unsupported.with(format!("Weft does not support /{}: {scope}", path.join("/")))
+}
+
+async fn create_or_delete(server: &Server, caller: Caller, call: &mut Call, creates: bool) -> Result {
+    let request: Value = call.json().await?;
+    let kind = match request["type"].as_str() {
+        None | Some("model") => Kind::Model,
+        Some("dataset") => Kind::Dataset,
+        Some(other) => return Err(Cause::Invalid.with(format!("Weft holds models and datasets, and no {other}"))),
+    };
+    let owner = request["organization"].as_str().unwrap_or(&caller.name);
+    let id = format!("{owner}/{}", request["name"].as_str().unwrap_or_default());
+    let repo = Repo::new(server, caller, kind, id)?;
+
+    if !creates {
+        repo.releases.retire_and_delete(&repo.path).await.map_err(no_repository)?;
+        return ok(&json!({}));
+    }
+    let is_private = request["private"] == true || request["visibility"] == "private";
+    let url = repo.url(call)?;
+    if repo.releases.create(&repo.path, is_private).await? {
+        return ok(&json!({ "url": url, "name": repo.id }));
+    }
+    Ok(json_response(StatusCode::CONFLICT, &json!({ "url": url, "error": format!("{} already exists", repo.path) })))
+}

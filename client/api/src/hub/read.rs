@@ -1,0 +1,189 @@
+//! Describing repositories, listing their files, and downloading them.
+
+use serde_json::{Value, json};
+use weft_client::Caller;
+use weft_dataops::release::{Content, Entry, Kind, Releases, Tree};
+
+use super::write::MAX_REGULAR_BYTES;
+use super::{Repo, no_repository, root};
+use crate::call::{Call, MAX_JSON_BYTES, ok};
+use crate::error::{Cause, Error, Result};
+use crate::server::Server;
+use crate::transfer;
+
+/// The size of a pointer file of git-lfs.
+const POINTER_BYTES: u64 = 134;
+
+pub(super) fn find<'a>(tree: &'a Tree, path: &str) -> Option<&'a Entry> {
+    let entries = tree.entries();
+    entries.get(entries.binary_search_by(|entry| entry.path.as_str().cmp(path)).ok()?)
+}
+
+fn below<'a>(tree: &'a Tree, dir: &str) -> &'a [Entry] {
+    let entries = tree.entries();
+    let start_of = |bound: String| entries.partition_point(|entry| entry.path < bound);
+    // `0` follows `/`.
+    if dir.is_empty() { entries } else { &entries[start_of(format!("{dir}/"))..start_of(format!("{dir}0"))] }
+}
+
+/// The file or directory that a path leads to. Clients know no symlinks.
+async fn follow<'a>(repo: &Repo<'_>, tree: &'a Tree, path: &str) -> Result<Option<&'a Entry>> {
+    let is_link = |path: &str| find(tree, path).is_some_and(|entry| matches!(entry.content, Content::Symlink { .. }));
+    if !is_link(path) && !path.match_indices('/').any(|(end, _)| is_link(&path[..end])) {
+        return Ok(find(tree, path));
+    }
+    Ok(repo.releases.follow(tree, path).await?.and_then(|target| find(tree, &target)))
+}
+
+/// The entries below a directory, with symlinks replaced. Those inside a linked directory are left out, which ends loops.
+async fn entries(repo: &Repo<'_>, tree: &Tree, dir: &str) -> Result<Vec<Entry>> {
+    let mut all = Vec::new();
+    for entry in below(tree, dir) {
+        let Some(target) = follow(repo, tree, &entry.path).await? else { continue };
+        all.push(Entry { path: entry.path.clone(), content: target.content.clone() });
+
+        let linked = if target.path == entry.path { &[] } else { below(tree, &target.path) };
+        for each in linked.iter().filter(|each| !matches!(each.content, Content::Symlink { .. })) {
+            let path = format!("{}{}", entry.path, &each.path[target.path.len()..]);
+            all.push(Entry { path, content: each.content.clone() });
+        }
+    }
+    Ok(all)
+}
+
+fn describe(tree: &Tree, path: &str, content: &Content, is_expanded: bool) -> Value {
+    let mut described = match content {
+        Content::File { size, sha256, .. } => json!({ "type": "file", "path": path, "size": size, "oid": sha256 }),
+        _ => json!({ "type": "directory", "path": path, "size": 0, "oid": tree.commit_id }),
+    };
+    if let Content::File { size, sha256, .. } = content
+        && *size > MAX_REGULAR_BYTES
+    {
+        described["lfs"] = json!({ "oid": sha256, "sha256": sha256, "size": size, "pointerSize": POINTER_BYTES });
+    }
+    if let Some(manifest) = tree.manifest.as_ref().filter(|_| is_expanded) {
+        let title = manifest.info.message.lines().next().unwrap_or_default();
+        described["lastCommit"] = json!({ "id": tree.commit_id, "title": title, "date": manifest.info.time });
+    }
+    described
+}
+
+pub(super) async fn info(repo: &Repo<'_>, revision: &str) -> Result {
+    let tree = repo.tree(revision).await?;
+    let mut siblings = Vec::new();
+    for Entry { path, content } in
+        entries(repo, &tree, "").await?.iter().filter(|each| each.content != Content::Directory)
+    {
+        let file = describe(&tree, path, content, false);
+        siblings.push(json!({ "rfilename": path, "size": file["size"], "blobId": file["oid"], "lfs": file["lfs"] }));
+    }
+
+    let info = tree.manifest.as_ref().map(|manifest| &manifest.info);
+    ok(&json!({
+        "id": repo.id,
+        "sha": tree.commit_id,
+        "author": repo.id.split_once('/').map(|(team, _)| team),
+        "private": repo.caller.fs.metadata(&repo.path).await?.mode & 0o077 == 0,
+        "lastModified": info.map(|info| &info.time),
+        "tags": info.map_or(&[][..], |info| &info.tags),
+        "siblings": siblings,
+    }))
+}
+
+pub(super) async fn tree(repo: &Repo<'_>, call: &mut Call, revision: &str, dir: &str) -> Result {
+    let tree = repo.tree(revision).await?;
+    let dir = dir.trim_matches('/');
+    let real = match follow(repo, &tree, dir).await? {
+        _ if dir.is_empty() => "",
+        Some(Entry { path, content: Content::Directory }) => path,
+        _ => return Err(missing(repo, dir)),
+    };
+
+    let is_recursive = call.flag("recursive");
+    let is_expanded = call.flag("expand");
+    let mut listed = Vec::new();
+    for entry in entries(repo, &tree, real).await? {
+        let rest = &entry.path[real.len()..];
+        if is_recursive || !rest.trim_start_matches('/').contains('/') {
+            listed.push(describe(&tree, &format!("{dir}{rest}"), &entry.content, is_expanded));
+        }
+    }
+    ok(&listed)
+}
+
+pub(super) async fn paths(repo: &Repo<'_>, call: &mut Call, revision: &str) -> Result {
+    let tree = repo.tree(revision).await?;
+    let body = call.whole(MAX_JSON_BYTES).await?.bytes;
+    let form: Vec<(String, String)> = form_urlencoded::parse(&body).into_owned().collect();
+    let is_expanded = form.iter().any(|(key, value)| key == "expand" && value.eq_ignore_ascii_case("true"));
+
+    let mut found = Vec::new();
+    for (_, path) in form.iter().filter(|(key, _)| key == "paths") {
+        let path = path.trim_matches('/');
+        found.extend(follow(repo, &tree, path).await?.map(|entry| describe(&tree, path, &entry.content, is_expanded)));
+    }
+    ok(&found)
+}
+
+pub(super) async fn file(repo: &Repo<'_>, call: &mut Call, revision: &str, path: &str) -> Result {
+    let tree = repo.tree(revision).await?;
+    let mut response = match follow(repo, &tree, path).await? {
+        Some(Entry { path, content: Content::File { sha256, .. } }) => {
+            let etag =
+                format!("\"{sha256}\"").try_into().map_err(|_| Cause::Conflict.with("the manifest is damaged"))?;
+            let mut response = transfer::send(call, &repo.caller, &format!("{}/{path}", tree.directory)).await?;
+            response.headers_mut().insert(http::header::ETAG, etag);
+            response
+        }
+        _ => missing(repo, path).for_hub(),
+    };
+
+    // With it, clients also remember that a file is missing.
+    response.headers_mut().insert("x-repo-commit", tree.commit_id.try_into().expect("it is hexadecimal"));
+    Ok(response)
+}
+
+fn missing(repo: &Repo<'_>, path: &str) -> Error {
+    Cause::Missing.with(format!("{} has no {path} in this revision", repo.path))
+}
+
+pub(super) async fn refs(repo: &Repo<'_>) -> Result {
+    let main = repo.tree("main").await?.commit_id;
+    let mut tags = Vec::new();
+    for release in repo.releases.versions(&repo.path).await.map_err(no_repository)? {
+        let id = release.info.commit_id();
+        let tag = |name: &String| json!({ "name": name, "ref": format!("refs/tags/{name}"), "targetCommit": id });
+        tags.extend(release.aliases.iter().filter(|alias| *alias != "latest").map(tag));
+    }
+
+    let branches = [json!({ "name": "main", "ref": "refs/heads/main", "targetCommit": main })];
+    ok(&json!({ "branches": branches, "tags": tags, "converts": [], "pullRequests": [] }))
+}
+
+pub(super) async fn commits(repo: &Repo<'_>, revision: &str) -> Result {
+    let newest = repo.tree(revision).await?.version();
+    let mut commits = Vec::new();
+    for release in repo.releases.versions(&repo.path).await?.iter().rev().filter(|each| each.info.version <= newest) {
+        let info = &release.info;
+        let (title, message) = info.message.split_once('\n').unwrap_or((&info.message, ""));
+        let authors = [json!({ "user": info.publisher.name })];
+        let id = info.commit_id();
+        commits.push(
+            json!({ "id": id, "authors": authors, "date": info.time, "title": title, "message": message.trim() }),
+        );
+    }
+    ok(&commits)
+}
+
+/// The repositories that this user may read, by `author` and `search`.
+pub(super) async fn list(server: &Server, caller: Caller, call: &mut Call, kind: Kind) -> Result {
+    let root = root(server, kind);
+    let exists = caller.fs.try_exists(root).await?;
+    let found = if exists { Releases::new(caller.fs.clone(), kind).find(root).await? } else { Vec::new() };
+
+    let author = call.argument("author");
+    let words = call.argument("search").to_lowercase();
+    let ids = found.iter().filter_map(|each| each.path.strip_prefix(root.trim_end_matches('/'))?.strip_prefix('/'));
+    let ids = ids.filter(|id| author.is_empty() || id.split('/').next() == Some(&author));
+    ok(&ids.filter(|id| id.to_lowercase().contains(&words)).map(|id| json!({ "id": id })).collect::<Vec<_>>())
+}

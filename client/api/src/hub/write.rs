@@ -1,0 +1,129 @@
+//! Commits and tags.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use http::StatusCode;
+use ignore::gitignore::GitignoreBuilder;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use weft_dataops::release::{Change, Commit};
+
+use super::{Repo, read};
+use crate::call::{Call, json_response, ok, parse_json};
+use crate::error::{Cause, Result};
+
+/// A larger file is uploaded by itself. Smaller ones are part of the commit, which is held in memory.
+pub(super) const MAX_REGULAR_BYTES: u64 = 1 << 10;
+const MAX_COMMIT_BYTES: usize = 32 << 20;
+const MAX_IGNORE_BYTES: u64 = 1 << 20;
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Preupload {
+    files: Vec<Planned>,
+    git_ignore: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct Planned {
+    path: String,
+    size: u64,
+}
+
+/// One line of a commit.
+#[derive(Deserialize)]
+#[serde(tag = "key", content = "value", rename_all = "camelCase", rename_all_fields = "camelCase")]
+enum Line {
+    Header { summary: String, description: Option<String>, parent_commit: Option<String> },
+    File { path: String, content: String, encoding: Option<String> },
+    LfsFile { path: String, oid: String },
+    DeletedFile { path: String },
+    DeletedFolder { path: String },
+}
+
+fn check_target(call: &Call, revision: &str) -> Result<()> {
+    if revision == "main" && !call.flag("create_pr") {
+        return Ok(());
+    }
+    Err(Cause::Invalid.with("Weft has no branches or pull requests: commit to main, and name the version with a tag"))
+}
+
+/// Tells the client how to send each file, and which ones `.gitignore` leaves out.
+pub(super) async fn preupload(repo: &Repo<'_>, call: &mut Call, revision: &str) -> Result {
+    check_target(call, revision)?;
+    let tree = repo.tree(revision).await?;
+    let Preupload { files, mut git_ignore } = call.json().await?;
+    if git_ignore.is_none() && read::find(&tree, ".gitignore").is_some_and(|file| file.size() <= MAX_IGNORE_BYTES) {
+        let stored = repo.caller.fs.read(format!("{}/.gitignore", tree.directory)).await?;
+        git_ignore = Some(String::from_utf8_lossy(&stored).into_owned());
+    }
+
+    let invalid = |error| Cause::Invalid.with(format!(".gitignore has a bad pattern: {error}"));
+    let mut rules = GitignoreBuilder::new("");
+    for line in git_ignore.iter().flat_map(|text| text.trim_start_matches('\u{feff}').lines()) {
+        rules.add_line(None, line).map_err(invalid)?;
+    }
+    let rules = rules.build().map_err(invalid)?;
+
+    let plan = |Planned { path, size }: &Planned| {
+        let is_new = read::find(&tree, path).is_none();
+        let is_ignored = is_new && rules.matched_path_or_any_parents(path.trim_start_matches('/'), false).is_ignore();
+        let mode = if *size > MAX_REGULAR_BYTES { "lfs" } else { "regular" };
+        json!({ "path": path, "uploadMode": mode, "shouldIgnore": is_ignored })
+    };
+    ok(&json!({ "files": files.iter().map(plan).collect::<Vec<_>>() }))
+}
+
+pub(super) async fn commit(repo: &Repo<'_>, call: &mut Call, revision: &str) -> Result {
+    check_target(call, revision)?;
+    repo.tree(revision).await?;
+    let commit = parse_commit(&call.whole(MAX_COMMIT_BYTES).await?.bytes)?;
+
+    let id = repo.releases.commit(&repo.path, commit, repo.server.cache.clone()).await?;
+    let id = id.ok_or_else(|| Cause::Stale.with("A commit has happened since. Please refresh and try again."))?;
+    ok(&json!({ "success": true, "commitOid": id, "commitUrl": format!("{}/commit/{id}", repo.url(call)?) }))
+}
+
+fn parse_commit(lines: &[u8]) -> Result<Commit> {
+    let mut commit = Commit::default();
+    for line in lines.split(|byte| *byte == b'\n').filter(|line| !line.trim_ascii().is_empty()) {
+        let change = match parse_json(line)? {
+            Line::Header { summary, description, parent_commit } => {
+                commit.message = format!("{summary}\n\n{}", description.unwrap_or_default()).trim().into();
+                commit.parent = parent_commit;
+                continue;
+            }
+            Line::File { path, content, encoding } if encoding.as_deref() == Some("base64") => {
+                let bytes =
+                    STANDARD.decode(content).map_err(|error| Cause::Invalid.with(format!("{path}: {error}")))?;
+                (path, Change::Write(bytes.into()))
+            }
+            Line::File { path, content, .. } => (path, Change::Write(content.into())),
+            Line::LfsFile { path, oid } => (path, Change::Link(oid)),
+            Line::DeletedFile { path } => (path, Change::Delete),
+            Line::DeletedFolder { path } => (path, Change::DeleteDirectory),
+        };
+        commit.changes.push(change);
+    }
+    Ok(commit)
+}
+
+/// As on the Hub, a tag that exists does not move.
+pub(super) async fn tag(repo: &Repo<'_>, call: &mut Call, revision: &str) -> Result {
+    let version = repo.tree(revision).await?.version();
+    let request: Value = call.json().await?;
+    let alias = request["tag"].as_str().unwrap_or_default();
+    if alias == "main" {
+        return Err(Cause::Invalid.with("`main` is always the newest version: choose another name"));
+    }
+
+    match repo.releases.alias(&repo.path, alias, Some(version), Some(0)).await {
+        Err(weft_dataops::Error::Conflict(why)) => Ok(json_response(StatusCode::CONFLICT, &json!({ "error": why }))),
+        moved => ok(&moved?),
+    }
+}
+
+pub(super) async fn untag(repo: &Repo<'_>, alias: &str) -> Result {
+    repo.tree(alias).await?;
+    ok(&repo.releases.alias(&repo.path, alias, None, None).await?)
+}

@@ -1,0 +1,63 @@
+//! MLflow's REST API and the Hugging Face Hub's, as fronts on [`weft_dataops`]. See `docs/guide/mlflow.md` and `hub.md`.
+//!
+//! A gateway keeps no state of its own, and runs each request as the user of its access key.
+
+mod call;
+mod error;
+mod hub;
+mod mlflow;
+mod server;
+mod transfer;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::net::TcpListener;
+use weft_client::ConnectOptions;
+use weft_client::fs::Fs;
+use weft_dataops::tracking::Roots;
+use weft_listener::{Limits, Listener};
+
+/// How to run a gateway.
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct Options {
+    /// Where experiments, models and datasets are.
+    pub roots: Roots,
+    /// `None` serves plain HTTP.
+    pub tls: Option<Arc<rustls::ServerConfig>>,
+    /// How long a file that was uploaded to the Hub waits for its commit.
+    pub upload_expiry: Duration,
+    /// The port of the console on the same host, to which the links that MLflow prints lead.
+    pub console_port: Option<u16>,
+    /// How to connect as a user; see [`client_options`].
+    pub connect: ConnectOptions,
+}
+
+impl Options {
+    /// The default directories, without TLS.
+    pub fn new(connect: ConnectOptions) -> Options {
+        let upload_expiry = Duration::from_secs(7 * 86_400);
+        Options { roots: Roots::default(), tls: None, upload_expiry, console_port: None, connect }
+    }
+}
+
+/// Adapts a client's options to a gateway with hundreds of users: a connection caches nothing, so it needs little
+/// memory, and holds no lease that others would wait for if the gateway died.
+pub fn client_options(options: ConnectOptions) -> ConnectOptions {
+    ConnectOptions { read_leases: false, write_leases: false, read_cache_bytes: 0, readahead_bytes: 0, ..options }
+}
+
+/// Serves until `stop` completes, and then until the requests in flight are answered.
+///
+/// Both connections have the gateway's identity. `fs` looks up access keys. `own` removes expired uploads, also under
+/// a policy if it [acts as a gateway](weft_client::Client::act_as_gateway).
+pub async fn serve(fs: Fs, own: Fs, listener: TcpListener, options: Options, stop: impl Future<Output = ()>) {
+    let listener = Listener::new("api", listener, options.tls.clone(), Limits::default());
+    let server = Arc::new(server::Server::new(fs, own, options));
+    tokio::select! {
+        () = listener.serve_http(server.clone(), stop) => {}
+        () = hub::expire_forever(&server) => {}
+    }
+    server.identities.close().await;
+}

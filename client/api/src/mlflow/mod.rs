@@ -1,0 +1,54 @@
+//! MLflow's REST API.
+
+mod artifacts;
+mod fields;
+mod registry;
+mod reply;
+mod tracking;
+
+use futures::future::BoxFuture;
+use weft_dataops::tracking::Tracking;
+
+use self::fields::Fields;
+use crate::call::Call;
+use crate::error::{Cause, Error, Result};
+use crate::server::Server;
+
+const HOW_TO_LOG_IN: &str = "set MLFLOW_TRACKING_USERNAME to the key, and MLFLOW_TRACKING_PASSWORD to its secret";
+
+pub(crate) fn answer<'a>(server: &'a Server, call: &'a mut Call, path: &'a [&str]) -> BoxFuture<'a, Result> {
+    Box::pin(async move {
+        let caller = server.authenticate(call, HOW_TO_LOG_IN).await?.0;
+        let store = &Tracking::new(caller.fs.clone(), server.roots.clone(), server.cache.clone());
+        let method = call.head.method.clone();
+
+        let route = match path {
+            ["api", "2.0", "mlflow-artifacts", "artifacts", rest @ ..] => {
+                return artifacts::answer(store, &caller, call, &rest.join("/")).await;
+            }
+            ["api", "2.0", "mlflow", route @ ..] | ["api", "2.0", "preview", "mlflow", route @ ..] => route,
+            _ => return Err(unsupported(path)),
+        };
+        let fields = Fields::of(call).await?;
+        let answer = match route {
+            ["experiments", action] => tracking::experiments(store, action, fields),
+            ["runs", action] => tracking::runs(store, &caller, action, fields),
+            ["metrics", "get-history"] => return tracking::history(store, fields).await,
+            ["artifacts", "list"] => return artifacts::list_of_run(store, fields).await,
+            ["logged-models", rest @ ..] => tracking::logged_models(store, method.as_str(), rest, fields),
+            ["registered-models", action] => registry::models(store, method.as_str(), action, fields),
+            ["model-versions", action] => registry::versions(store, action, fields),
+            _ => return Err(unsupported(route)),
+        };
+
+        // A link or a crawler must not change anything.
+        let action = route.last().unwrap_or(&"");
+        let reads = action.starts_with("get") || ["search", "alias"].contains(action) || route[0] == "logged-models";
+        if method.is_safe() && !reads { Err(unsupported(route)) } else { answer.await }
+    })
+}
+
+fn unsupported(route: &[&str]) -> Error {
+    let scope = "it serves tracking, artifacts and the registry, without traces, prompts or renaming a model";
+    Cause::Unsupported.with(format!("Weft does not support the call {}: {scope}", route.join("/")))
+}

@@ -1,0 +1,143 @@
+//! What the two APIs share: routing, access keys and metrics.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use http::uri::Authority;
+use http::{Request, Response, StatusCode, header};
+use hyper::body::Incoming;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::registry::Registry;
+use weft_client::fs::Fs;
+use weft_client::{Caller, Identities, Refusal};
+use weft_dataops::RevisionCache;
+use weft_dataops::tracking::Roots;
+use weft_listener::{Body, Service, Status, text};
+
+use crate::call::Call;
+use crate::error::{Cause, Error, Result};
+use crate::{Options, hub, mlflow};
+
+const CACHE_BYTES: usize = 128 << 20;
+const MAX_USERS: usize = 512;
+
+pub(crate) struct Server {
+    /// For the gateway's own work.
+    pub(crate) own: Fs,
+    pub(crate) options: Options,
+    pub(crate) roots: Arc<Roots>,
+    pub(crate) cache: Arc<RevisionCache>,
+    pub(crate) identities: Identities,
+    requests: Family<[(&'static str, String); 2], Counter>,
+    registry: Registry,
+}
+
+impl Server {
+    pub(crate) fn new(fs: Fs, own: Fs, options: Options) -> Server {
+        let requests = Family::default();
+        let mut registry = Registry::with_prefix("weft_api");
+        registry.register("requests", "Requests, by API and HTTP status", requests.clone());
+
+        Server {
+            identities: Identities::new(fs, options.connect.clone()).with_capacity(MAX_USERS),
+            roots: Arc::new(options.roots.clone()),
+            cache: Arc::new(RevisionCache::new(CACHE_BYTES)),
+            own,
+            options,
+            requests,
+            registry,
+        }
+    }
+
+    /// The user of a request, and the id of its key. `remedy` says how to give one.
+    pub(crate) async fn authenticate(&self, call: &mut Call, remedy: &str) -> Result<(Caller, String)> {
+        let missing = || Cause::Unauthenticated.with(format!("this needs a key from `weft key create`: {remedy}"));
+        let pair = call.header("authorization").and_then(credentials).ok_or_else(missing)?;
+        let (id, secret) = pair.split_once(':').ok_or_else(missing)?;
+
+        self.identities.verify(id.trim(), secret.trim().as_bytes()).await.map_err(rejection)?;
+        let caller = self.identities.caller(id.trim()).await.map_err(rejection)?;
+        call.is_known = true;
+        Ok((caller, id.trim().into()))
+    }
+
+    /// The scheme, and the host with its port, by which the client has reached this gateway.
+    pub(crate) fn origin(&self, call: &Call) -> Result<(&'static str, Authority)> {
+        let is_secure = self.options.tls.is_some() || call.header("x-forwarded-proto") == Some("https");
+        let host = call.header("host").and_then(|host| host.parse().ok());
+        Ok((if is_secure { "https" } else { "http" }, host.ok_or_else(|| Cause::Invalid.with("Host is missing"))?))
+    }
+
+    /// MLflow's client prints links to `/mlflow/#/..`. The browser keeps the fragment, which the console reads.
+    fn front_page(&self, call: &Call) -> Response<Body> {
+        let (Some(port), Ok((scheme, host))) = (self.options.console_port, self.origin(call)) else {
+            return text(
+                StatusCode::OK,
+                "Weft serves MLflow at /mlflow and the Hub at /hub. Its console shows the runs.",
+            );
+        };
+        let mut response = text(StatusCode::SEE_OTHER, "see the console");
+        let location = format!("{scheme}://{}:{port}/experiments", host.host());
+        response.headers_mut().insert(header::LOCATION, location.try_into().expect("a host is printable"));
+        response
+    }
+}
+
+/// `ID:SECRET`.
+fn credentials(header: &str) -> Option<String> {
+    let (scheme, value) = header.split_once(' ')?;
+    match scheme.to_ascii_lowercase().as_str() {
+        "basic" => String::from_utf8(STANDARD.decode(value.trim()).ok()?).ok(),
+        "bearer" => Some(value.into()),
+        _ => None,
+    }
+}
+
+pub(crate) fn rejection(error: weft_client::Error) -> Error {
+    match error.refusal() {
+        Some(Refusal::NoEntry | Refusal::Invalid { .. }) => {
+            Cause::Unauthenticated.with("the access key or its secret is wrong, or has been revoked")
+        }
+        _ => error.into(),
+    }
+}
+
+#[async_trait]
+impl Status for Server {
+    async fn health(&self) -> Result<(), String> {
+        weft_listener::check_cluster(&self.own).await
+    }
+
+    fn registry(&self) -> Option<&Registry> {
+        Some(&self.registry)
+    }
+}
+
+#[async_trait]
+impl Service for Server {
+    async fn answer(&self, request: Request<Incoming>, _: SocketAddr) -> Response<Body> {
+        let mut call = Call::new(request);
+        let path = std::mem::take(&mut call.path);
+        let path: Vec<&str> = path.iter().map(String::as_str).collect();
+
+        let (api, response) = match &path[..] {
+            [] | ["mlflow"] => return self.front_page(&call),
+            ["mlflow", "health"] => return text(StatusCode::OK, "OK"),
+            ["mlflow", rest @ ..] => {
+                ("mlflow", mlflow::answer(self, &mut call, rest).await.unwrap_or_else(Error::for_mlflow))
+            }
+            ["hub", rest @ ..] => ("hub", hub::answer(self, &mut call, rest).await.unwrap_or_else(Error::for_hub)),
+            _ => {
+                let remedy = "MLFLOW_TRACKING_URI must end in /mlflow, and HF_ENDPOINT in /hub";
+                return text(StatusCode::NOT_FOUND, remedy);
+            }
+        };
+        call.drain().await;
+        self.requests.get_or_create(&[("api", api.into()), ("status", response.status().as_str().into())]).inc();
+        response
+    }
+}

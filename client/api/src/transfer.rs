@@ -1,0 +1,104 @@
+//! Files as the bodies of requests and responses, a piece at a time.
+
+use std::ops::Range;
+
+use futures::{StreamExt, TryStreamExt, stream};
+use http::{Method, Response, StatusCode, header};
+use http_body_util::{BodyExt, StreamBody};
+use hyper::body::Frame;
+use weft_client::Caller;
+use weft_client::fs;
+use weft_listener::BoxError;
+
+use crate::call::Call;
+use crate::error::{Error, Result};
+
+/// One chunk.
+const UPLOAD_PIECE_BYTES: usize = 4 << 20;
+const DOWNLOAD_PIECE_BYTES: u64 = 256 << 10;
+const PIECES_IN_FLIGHT: usize = 3;
+
+/// Writes the body to a file, shows it to `inspect` in order, and returns its size. The caller closes the file.
+pub(crate) async fn receive(call: &mut Call, file: &weft_client::File, inspect: &mut (dyn FnMut(&[u8]) + Send)) -> Result<u64> {
+    let mut size = 0;
+    let pieces = stream::try_unfold(call, |call| async move {
+        let piece = call.piece(UPLOAD_PIECE_BYTES).await?;
+        Ok::<_, Error>((!piece.bytes.is_empty()).then_some((piece, call)))
+    });
+
+    // A piece keeps its share of the memory until it is stored.
+    let stored = pieces.try_for_each_concurrent(PIECES_IN_FLIGHT, |piece| {
+        let offset = size;
+        size += piece.bytes.len() as u64;
+        inspect(&piece.bytes);
+        async move {
+            file.write_at(offset, piece.bytes.clone()).await?;
+            file.flush().await?;
+            drop(piece);
+            Ok(())
+        }
+    });
+    stored.await?;
+    Ok(size)
+}
+
+/// Answers a GET or HEAD with a file, or with one range of it.
+pub(crate) async fn send(call: &mut Call, caller: &Caller, path: &str) -> Result {
+    let mut file = caller.fs.open(path).await?;
+    let size = file.metadata().await?.size;
+
+    // These are users' bytes, which a browser must never run.
+    let mut response = Response::builder()
+        .header(header::CONTENT_TYPE, "application/octet-stream")
+        .header(header::X_CONTENT_TYPE_OPTIONS, "nosniff")
+        .header(header::ACCEPT_RANGES, "bytes");
+    let range = call.header("range").and_then(|text| parse_range(text, size));
+    if let Some(Range { start, end }) = range {
+        let status = if start < end { StatusCode::PARTIAL_CONTENT } else { StatusCode::RANGE_NOT_SATISFIABLE };
+        let part = if start < end { format!("{start}-{}", end - 1) } else { "*".into() };
+        response = response.status(status).header(header::CONTENT_RANGE, format!("bytes {part}/{size}"));
+    }
+    let Range { start, end } = range.unwrap_or(0..size);
+
+    // The user's connection must outlive the download.
+    let source = (file.handle().clone(), caller.clone(), path.to_string());
+    let read = move |offset: u64| {
+        let (file, _caller, path) = source.clone();
+        async move {
+            let len = DOWNLOAD_PIECE_BYTES.min(end - offset) as usize;
+            match file.read_at(offset, len).await {
+                Ok(piece) if piece.len() == len => Ok(Frame::data(piece)),
+                Ok(_) => Err(BoxError::from(format!("{path} was truncated"))),
+                Err(cause) => Err(fs::Error::new(path, cause).into()),
+            }
+        }
+    };
+    let sent = if call.head.method == Method::HEAD { 0..0 } else { start..end };
+    let pieces = stream::iter(sent.step_by(DOWNLOAD_PIECE_BYTES as usize)).map(read).buffered(PIECES_IN_FLIGHT);
+
+    let response = response.header(header::CONTENT_LENGTH, end - start);
+    Ok(response.body(BodyExt::boxed_unsync(StreamBody::new(pieces))).expect("the headers are valid"))
+}
+
+/// `None` unless it is one range, which means the whole file. An empty range cannot be satisfied.
+fn parse_range(text: &str, size: u64) -> Option<Range<u64>> {
+    match text.strip_prefix("bytes=")?.trim().split_once('-')? {
+        ("", suffix) => Some(size.saturating_sub(suffix.parse().ok()?)..size),
+        (first, last) => {
+            let first: u64 = first.parse().ok()?;
+            let last = if last.is_empty() { u64::MAX } else { last.parse().ok()? };
+            (first <= last).then(|| first.min(size)..last.saturating_add(1).min(size))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn ranges_are_clipped_to_the_file() {
+        let cases = [("2-4", Some(2..5)), ("2-", Some(2..10)), ("-30", Some(0..10)), ("10-", Some(10..10))];
+        for (text, expected) in cases.into_iter().chain([("4-2", None), ("0-1,3-4", None)]) {
+            assert_eq!(super::parse_range(&format!("bytes={text}"), 10), expected, "{text}");
+        }
+    }
+}
