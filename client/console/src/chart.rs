@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use maud::{Markup, html};
 use weft_dataops::lineage::{Graph, Node};
+use weft_dataops::tracking::RunId;
 
 use crate::layout::url;
 
@@ -113,13 +114,23 @@ pub(crate) fn lineage(graphs: &[Graph]) -> Markup {
 
 /// A URI outside the cluster is a publisher's text, and is never a link.
 fn link(node: &Node) -> Option<String> {
+    if let Some(run) = run_of(node) {
+        return Some(format!("/runs/{run}"));
+    }
     match node.version {
         Some(version) => Some(format!("{}?v={version}", url("/releases", &node.path))),
         None => (!node.is_external()).then(|| url("/files", &node.location)),
     }
 }
 
+fn run_of(node: &Node) -> Option<RunId> {
+    node.path.strip_prefix("runs:/")?.parse().ok()
+}
+
 fn caption(node: &Node) -> String {
+    if run_of(node).is_some() {
+        return "run".into();
+    }
     if node.is_external() {
         return "outside the cluster".into();
     }

@@ -12,8 +12,9 @@ use crate::session::Session;
 
 pub(crate) const PAGE_ROWS: usize = 50;
 
-const NAVIGATION: [(&str, &[(&str, &str)]); 3] = [
+const NAVIGATION: [(&str, &[(&str, &str)]); 4] = [
     ("Data", &[("/catalog", "Catalog"), ("/files/", "Files"), ("/streams", "Streams")]),
+    ("Machine learning", &[("/experiments", "Experiments"), ("/models", "Models")]),
     ("Governance", &[("/requests", "Requests"), ("/policies", "Policies"), ("/audit", "Audit")]),
     (
         "Cluster",
@@ -35,16 +36,22 @@ pub(crate) struct Page {
     title: String,
     body: Markup,
     is_live: bool,
+    is_wide: bool,
 }
 
 impl Page {
     pub(crate) fn new(section: &'static str, title: impl Into<String>, body: Markup) -> Page {
-        Page { section, title: title.into(), body, is_live: false }
+        Page { section, title: title.into(), body, is_live: false, is_wide: false }
     }
 
     /// The browser keeps it up to date.
     pub(crate) fn live(self) -> Page {
         Page { is_live: true, ..self }
+    }
+
+    /// It takes the whole width of the window.
+    pub(crate) fn wide(self) -> Page {
+        Page { is_wide: true, ..self }
     }
 }
 
@@ -85,7 +92,7 @@ pub(crate) fn frame(page: &Page, session: &Session, notice: Option<Result<String
             }
             form.user method="post" action="/sign-out" { span { (session.user) } (csrf(session)) button { "Sign out" } }
         }
-        main #content {
+        main #content .wide[page.is_wide] {
             h1 { (page.title) }
             @if let Some(notice) = notice { (banner(&notice)) }
             p.banner.bad #offline role="alert" hidden { "The console does not answer. This page is out of date." }
@@ -125,6 +132,20 @@ pub(crate) fn table(head: &[impl AsRef<str>], rows: Markup) -> Markup {
     }
 }
 
+/// Names with their values, under a heading. Without any, nothing.
+pub(crate) fn pairs(title: &str, all: impl IntoIterator<Item = (impl Render, impl Render)>) -> Markup {
+    let rows = html! { @for (name, value) in all { tr { th scope="row" { (name) } td { (value) } } } };
+    html! {
+        @if !rows.0.is_empty() {
+            section { h2 { (title) } div.table.pairs tabindex="0" { table { tbody { (rows) } } } }
+        }
+    }
+}
+
+pub(crate) fn copyable(text: &str) -> Markup {
+    html! { div.copyable { pre { (text) } button type="button" data-copy { "Copy" } } }
+}
+
 /// What a page shows in place of an empty list.
 pub(crate) fn empty(what: &str, command: &str) -> Markup {
     html! { div.empty { p { (what) } code { (command) } } }
@@ -132,6 +153,14 @@ pub(crate) fn empty(what: &str, command: &str) -> Markup {
 
 pub(crate) fn tag(tone: &str, text: impl Render) -> Markup {
     html! { span class={ "tag " (tone) } { (text) } }
+}
+
+pub(crate) fn number(value: f64) -> String {
+    if value != 0.0 && !(0.001..1e9).contains(&value.abs()) {
+        format!("{value:.2e}")
+    } else {
+        ((value * 1e4).round() / 1e4).to_string()
+    }
 }
 
 pub(crate) fn bytes(count: u64) -> String {

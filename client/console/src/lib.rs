@@ -8,7 +8,9 @@ mod layout;
 mod markdown;
 mod monitor;
 mod pages;
+mod params;
 pub mod parquet;
+mod plot;
 mod server;
 mod session;
 
@@ -21,11 +23,15 @@ use axum::routing::{get, post};
 use tokio::net::TcpListener;
 use weft_client::fs::Fs;
 use weft_client::{ConnectOptions, Identities};
+use weft_dataops::RevisionCache;
+use weft_dataops::tracking::{Roots, Tracking};
 
-use crate::pages::{catalog, cluster, files, governance, release, streams, volumes};
+use crate::pages::tracking::{compare, experiments, run, runs};
+use crate::pages::{catalog, cluster, files, governance, models, release, streams, volumes};
 pub use crate::session::new_token;
 
 const MAX_FORM_BYTES: usize = 16 << 10;
+const CACHE_BYTES: usize = 64 << 20;
 
 /// How people sign in.
 pub enum SignIn {
@@ -47,6 +53,16 @@ pub struct Options {
     pub tls: Option<Arc<rustls::ServerConfig>>,
 }
 
+/// Where experiments and models are, and how their clients reach them.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Platform {
+    /// The directories of experiments, registered models and datasets.
+    pub roots: Roots,
+    /// The port of `weft gateway --api` on the same host, with the same TLS setting.
+    pub api_port: Option<u16>,
+}
+
 /// What all requests share.
 struct Console {
     own: Fs,
@@ -56,19 +72,49 @@ struct Console {
     identities: Option<Identities>,
     sessions: session::Sessions,
     monitor: monitor::Monitor,
+    roots: Arc<Roots>,
+    api_port: Option<u16>,
+    cache: Arc<RevisionCache>,
+}
+
+impl Console {
+    fn tracking(&self, fs: Fs) -> Tracking {
+        Tracking::new(fs, self.roots.clone(), self.cache.clone())
+    }
 }
 
 type App = Arc<Console>;
 
 /// Serves until `stop` completes. The program must call [`parquet::decode_if_asked`] first in its `main`.
 pub async fn serve(own: Fs, listener: TcpListener, options: Options, stop: impl Future<Output = ()>) {
+    serve_with(own, listener, options, Platform::default(), stop).await;
+}
+
+/// As [`serve`], with other directories or beside the API.
+pub async fn serve_with(
+    own: Fs,
+    listener: TcpListener,
+    options: Options,
+    platform: Platform,
+    stop: impl Future<Output = ()>,
+) {
     let identities = match &options.sign_in {
         SignIn::Keys(connect) => Some(Identities::new(own.clone(), connect.clone())),
         SignIn::Token(_) => None,
     };
     let cookie = format!("weft-{}", listener.local_addr().map_or(0, |addr| addr.port()));
-    let (sessions, monitor) = Default::default();
-    let app = Arc::new(Console { own, options, cookie, identities, sessions, monitor });
+    let app = Arc::new(Console {
+        own,
+        options,
+        cookie,
+        identities,
+        sessions: Default::default(),
+        monitor: Default::default(),
+        roots: Arc::new(platform.roots),
+        api_port: platform.api_port,
+        cache: Arc::new(RevisionCache::new(CACHE_BYTES)),
+    });
+
     tokio::select! {
         () = server::run(listener, &app, router(app.clone()), stop) => {}
         () = app.monitor.run(app.own.client()) => {}
@@ -96,6 +142,12 @@ fn router(app: App) -> Router {
         .route("/catalog/{*path}", get(catalog::show).post(catalog::request))
         .route("/releases/{*path}", get(release::show).post(release::move_alias))
         .route("/comments/{*path}", post(release::comment))
+        .route("/models", get(models::list))
+        .route("/experiments", get(experiments::list))
+        .route("/experiments/{id}", get(runs::of_experiment))
+        .route("/runs", get(runs::of_all))
+        .route("/runs/{id}", get(run::show).post(run::set_deleted))
+        .route("/compare", get(compare::show))
         .route("/requests", get(governance::requests).post(governance::decide))
         .route("/policies", get(governance::policies))
         .route("/audit", get(governance::audit))

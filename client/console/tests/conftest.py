@@ -1,9 +1,11 @@
 """`browser.rs` starts a cluster. The fixtures add a console, users and a browser."""
 
+import base64
 import json
 import os
 import shutil
 import subprocess
+import urllib.request
 
 import pytest
 from playwright.sync_api import expect, sync_playwright
@@ -39,9 +41,19 @@ class Server:
 
 
 @pytest.fixture(scope="session")
-def console():
-    with Server("gateway", "--ui", ":0") as server:
-        yield server.url
+def gateway():
+    with Server("gateway", "--ui", ":0", "--api", ":0") as server:
+        yield server
+
+
+@pytest.fixture(scope="session")
+def console(gateway):
+    return gateway.url
+
+
+@pytest.fixture(scope="session")
+def api(gateway):
+    return gateway.process.stdout.readline().split()[-1].rstrip("/")
 
 
 @pytest.fixture(scope="session")
@@ -52,6 +64,39 @@ def browser():
 
 def new_key(user):
     return json.loads(sh("weft key create --json --user $U", U=user))
+
+
+class Mlflow:
+    """Logs runs as the administrator."""
+
+    def __init__(self, api):
+        key = new_key("admin")
+        self.api = f"{api}/mlflow/api/2.0"
+        self.authorization = "Basic " + base64.b64encode(f"{key['access_key']}:{key['secret_key']}".encode()).decode()
+
+    def send(self, method, path, data):
+        headers = {"Authorization": self.authorization, "Content-Type": "application/json"}
+        with urllib.request.urlopen(urllib.request.Request(f"{self.api}/{path}", data, headers, method=method)) as reply:
+            return json.load(reply)
+
+    def post(self, call, /, **fields):
+        return self.send("POST", f"mlflow/{call}", json.dumps(fields).encode())
+
+    def run(self, experiment, name, params, losses, tags=None):
+        def pairs(values):
+            return [{"key": key, "value": value} for key, value in (values or {}).items()]
+
+        created = self.post("runs/create", experiment_id=experiment, run_name=name, start_time=1, tags=pairs(tags))
+        run = created["run"]["info"]["run_id"]
+        metrics = [{"key": "loss", "value": loss, "timestamp": 1, "step": step} for step, loss in enumerate(losses)]
+        self.post("runs/log-batch", run_id=run, params=pairs(params), metrics=metrics)
+        self.post("runs/update", run_id=run, status="FINISHED", end_time=2)
+        return run
+
+
+@pytest.fixture(scope="session")
+def mlflow(api):
+    return Mlflow(api)
 
 
 @pytest.fixture

@@ -1,5 +1,6 @@
 """What people do with the console. With `$WEFT_SCREENSHOTS`, a picture of each page is saved in that directory."""
 
+import json
 import os
 import urllib.request
 from pathlib import Path
@@ -24,7 +25,15 @@ PAGES = {
     "/files/datasets/sales/1/march.csv": "1200,50",
     "/catalog": "Daily sales",
     "/catalog/risk/loans": "core banking",
-    "/releases/models/churn": "log_loss",
+    "/catalog/datasets/sales": "1200,50",
+    "/experiments": "forecast",
+    "/experiments/{experiment}": "shallow",
+    "/runs?dataset=/datasets/sales": "deep",
+    "/runs/{deep}": "MLmodel",
+    "/compare?run={deep}&run={shallow}": "Curves",
+    "/models": "@champion",
+    "/releases/models/unborn": "no versions",
+    "/catalog/models/churn": "log_loss",
     "/releases/reports/churn": "model, version 2",
     "/requests": "Requests",
     "/policies": "can be read by admin",
@@ -40,6 +49,62 @@ def data(console):
     sh('. "$TESTS/data.sh"')
 
 
+@pytest.fixture(scope="module")
+def ids(data, mlflow):
+    experiment = mlflow.post("experiments/create", name="forecast")["experiment_id"]
+    nested = {"mlflow.parentRunId": mlflow.run(experiment, "sweep", {}, [])}
+    shallow = mlflow.run(experiment, "shallow", {"depth": "2", "seed": "7"}, [0.9, "NaN", 0.6], nested)
+    deep = mlflow.run(experiment, "<i>deep</i>", {"depth": "8", "seed": "7"}, [0.8, 0.5, 0.3], nested)
+
+    source = json.dumps({"uri": "s3://datasets/sales/1/march.csv"})
+    dataset = {"name": "sales", "digest": "1", "source_type": "s3", "source": source}
+    mlflow.post("runs/log-inputs", run_id=deep, datasets=[{"dataset": dataset}])
+    mlflow.send("PUT", f"mlflow-artifacts/artifacts/{experiment}/runs/{deep}/artifacts/model/MLmodel", b"flavors: {}")
+    for name in ("forecast", "unborn"):
+        mlflow.post("registered-models/create", name=name)
+    mlflow.post("model-versions/create", name="forecast", source=f"runs:/{deep}/model", run_id=deep)
+    mlflow.post("registered-models/alias", name="forecast", alias="champion", version="1")
+    return {"experiment": experiment, "shallow": shallow, "deep": deep}
+
+
+def test_runs_are_filtered_sorted_and_compared(sign_in, ids):
+    page = sign_in("admin")
+    page.goto(f"/experiments#/experiments/{ids['experiment']}")
+    names = page.locator(".runs tbody th")
+    expect(names.first).to_have_text("sweep")
+
+    page.get_by_label("Filter").fill("metrics.loss <")
+    page.keyboard.press("Enter")
+    expect(page.get_by_role("alert")).to_contain_text("expected")
+    page.get_by_label("Filter").fill("metrics.loss < 1")
+    page.keyboard.press("Enter")
+    page.get_by_role("link", name="loss").click()
+    expect(page.locator("[aria-sort]")).to_contain_text("loss")
+    expect(names).to_have_text(["shallow", "<i>deep</i>"])
+
+    page.wait_for_load_state()
+    page.get_by_label("Select all").check()
+    page.get_by_role("button", name="Compare 2").click()
+    expect(page.locator(".differs th")).to_have_text(["depth"])
+    expect(page.locator("[data-across=step] polyline")).to_have_count(2)
+
+
+def test_links_lead_from_data_to_run_to_model_and_back(sign_in, ids, api):
+    page = sign_in("admin")
+    page.goto("/catalog/datasets/sales")
+    for name in ("Runs that read it", "<i>deep</i>", "forecast, version 1"):
+        page.get_by_role("link", name=name).click()
+    for text in ('load_model("models:/forecast@champion")', f"MLFLOW_TRACKING_URI={api}/mlflow"):
+        expect(page.locator(".snippets")).to_contain_text(text)
+
+    page.locator(".graph a", has_text="runs:/").click()
+    for button, notice in (("Delete this run", "deleted"), ("Restore this run", "restored")):
+        page.get_by_role("button", name=button).click()
+        expect(page.get_by_role("status")).to_contain_text(notice)
+    page.get_by_role("link", name="/datasets/sales@1").click()
+    expect(page.locator("h1")).to_have_text("/datasets/sales")
+
+
 def test_a_user_asks_for_data_and_previews_it(sign_in):
     ben, maria = sign_in("ben"), sign_in("maria")
     ben.get_by_role("link", name="Catalog").click()
@@ -50,7 +115,7 @@ def test_a_user_asks_for_data_and_previews_it(sign_in):
         assert ben.goto(path).status == 403
     ben.goto("/catalog?q=loans")
     ben.get_by_role("link", name="Consumer loans").click()
-    assert "core banking" not in ben.content()
+    assert "core banking" not in ben.content() and "debtor 42" not in ben.content()
     ben.get_by_label("Reason").fill("A model of defaults")
     ben.get_by_role("button", name="Request access").click()
     expect(ben.get_by_text("waits for the approvers")).to_be_visible()
@@ -107,10 +172,10 @@ def test_a_preview_shows_nanosecond_times_from_a_brotli_file(sign_in, tmp_path):
 
 
 @pytest.mark.parametrize(("width", "scheme"), [(1280, "light"), (390, "dark")])
-def test_every_page_fits(sign_in, width, scheme):
+def test_every_page_fits(sign_in, ids, width, scheme):
     page = sign_in("admin", viewport={"width": width, "height": 800}, color_scheme=scheme)
     for nth, (path, text) in enumerate(PAGES.items()):
-        page.goto(path)
+        page.goto(path.format(**ids))
         if directory := os.environ.get("WEFT_SCREENSHOTS"):
             page.screenshot(path=Path(directory, f"{width}-{nth:02}.png"), full_page=True)
         expect(page.locator("main")).to_contain_text(text)

@@ -5,15 +5,16 @@ use std::time::Duration;
 use axum::Extension;
 use axum::extract::{Form, Query};
 use axum::http::Uri;
-use axum::response::Redirect;
+use axum::response::{IntoResponse, Redirect, Response};
 use maud::{Markup, html};
 use serde::Deserialize;
 use weft_client::fs::Fs;
 use weft_dataops::catalog::{Catalog, Entry, KINDS, Listed, Search};
 use weft_dataops::governance::requests;
-use weft_dataops::release::Kind;
+use weft_dataops::release::{Kind, Reference, Releases};
 
-use super::{filled, preview, text_path_of};
+use super::tracking::runs_url;
+use super::{LATEST, filled, preview, text_path_of};
 use crate::auth::User;
 use crate::error::Result;
 use crate::layout::{Page, Paging, bytes, csrf, empty, table, tag, url};
@@ -30,9 +31,29 @@ fn labels(Listed { entry, access, .. }: &Listed) -> Markup {
     html! {
         p.labels {
             (tag("kind", &entry.kind)) (if *access { tag("good", "you have access") } else { tag("warn", "no access") })
-            @for name in &entry.tags { a.tag href={ "/catalog?tag=" (urlencoding::encode(name)) } { (name) } }
+            (tag_links(entry))
         }
     }
+}
+
+pub(super) fn tag_links(entry: &Entry) -> Markup {
+    html! { @for name in &entry.tags { a.tag href={ "/catalog?tag=" (urlencoding::encode(name)) } { (name) } } }
+}
+
+pub(super) fn summary(Listed { entry, policies, .. }: &Listed) -> Markup {
+    html! { (entry.owner) " · " (bytes(entry.size)) @for policy in policies { " · policy " (policy) } }
+}
+
+/// The start of the first table in the latest version.
+async fn first_rows(fs: &Fs, path: &str) -> Result<Markup> {
+    let releases = Releases::new(fs.clone(), Kind::Dataset);
+    let release = releases.show(&format!("{path}@{LATEST}").parse::<Reference>()?).await?;
+    let files = releases.files(&release).await?;
+    let Some(file) = files.iter().find(|file| preview::is_table(file.path.as_ref())) else { return Ok(html! {}) };
+
+    let location = format!("{}/{}", release.directory(), file.path);
+    let rows = preview::render(fs, location.as_ref()).await?;
+    Ok(html! { h2 { "First rows of " a href=(url("/files", &location)) { (file.path) } } div.sample { (rows) } })
 }
 
 pub(crate) async fn search(
@@ -98,34 +119,39 @@ async fn request_form(user: &User, fs: &Fs, path: &str) -> Result<Markup> {
     })
 }
 
-pub(crate) async fn show(Extension(user): Extension<User>, Extension(fs): Extension<Fs>, uri: Uri) -> Result {
+pub(crate) async fn show(Extension(user): Extension<User>, Extension(fs): Extension<Fs>, uri: Uri) -> Result<Response> {
     let path = text_path_of(&uri);
     let listed = match Catalog::new(fs.clone()).show(&path).await {
         Err(weft_dataops::Error::NotFound(_)) => {
             let body =
                 html! { p.muted { "This path is not in the catalog." } (request_form(&user, &fs, &path).await?) };
-            return Ok(Page::new("/catalog", &path, body));
+            return Ok(Page::new("/catalog", &path, body).into_response());
         }
         listed => listed?,
     };
-    let Entry { kind, title, description, owner, size, versions, columns, .. } = &listed.entry;
+    let Entry { kind, title, description, owner, versions, columns, .. } = &listed.entry;
+    if listed.access && Kind::parse(kind) == Some(Kind::Model) {
+        return Ok(Redirect::to(&url("/releases", &path)).into_response());
+    }
+
+    let is_dataset = Kind::parse(kind) == Some(Kind::Dataset);
+    let rows = if listed.access && is_dataset { first_rows(&fs, &path).await.ok() } else { None };
     let is_release = Kind::parse(kind).is_some();
     let dir = if is_release { format!("{path}/@latest") } else { path.clone() };
     let card = if listed.access { preview::render(&fs, format!("{dir}/README.md").as_ref()).await.ok() } else { None };
     let body = html! {
-        p.muted {
-            (path) " · " (owner) " · " (bytes(*size))
-            @for policy in &listed.policies { " · policy " (policy) }
-        }
+        p.muted { (path) " · " (summary(&listed)) }
         (labels(&listed))
         @if listed.access {
             p.row {
                 a.button.primary href=(url("/files", &dir)) { "Browse the files" }
                 @if is_release { a.button href=(url("/releases", &path)) { "Versions and lineage" } }
+                @if is_dataset { a.button href=(runs_url(&path)) { "Runs that read it" } }
             }
         } @else if listed.policies.is_empty() { p { "Its file permissions keep you out. Ask " (owner) "." } }
         @else { (request_form(&user, &fs, &path).await?) }
         @if let Some(card) = card { (card) } @else if !description.is_empty() { p.card { (description) } }
+        @if let Some(rows) = rows { (rows) }
         @if !columns.is_empty() {
             h2 { "Columns" }
             (table(&["Name", "Type"], html! { @for column in columns {
@@ -141,7 +167,7 @@ pub(crate) async fn show(Extension(user): Extension<User>, Extension(fs): Extens
             }
         }
     };
-    Ok(Page::new("/catalog", title, body))
+    Ok(Page::new("/catalog", title, body).into_response())
 }
 
 #[derive(Deserialize)]

@@ -4,10 +4,13 @@ pub(crate) mod catalog;
 pub(crate) mod cluster;
 pub(crate) mod files;
 pub(crate) mod governance;
+pub(crate) mod models;
 pub(crate) mod preview;
 mod proposal;
 pub(crate) mod release;
+mod snippets;
 pub(crate) mod streams;
+pub(crate) mod tracking;
 pub(crate) mod volumes;
 
 use std::ffi::OsString;
@@ -15,6 +18,9 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
 use axum::http::Uri;
+
+/// The alias of the newest version.
+const LATEST: &str = "latest";
 
 /// The cluster path in a URL, after its first component. Names need not be UTF-8.
 fn path_of(uri: &Uri) -> PathBuf {

@@ -42,6 +42,10 @@ pub(crate) fn cell(text: &str) -> String {
     }
 }
 
+pub(super) fn is_table(path: &Path) -> bool {
+    matches!(extension(path).as_str(), "parquet" | "pq" | "csv" | "tsv")
+}
+
 pub(super) async fn render(fs: &Fs, path: &Path) -> Result<Markup> {
     let mut file = fs.open(path).await?;
     let (size, raw) = (file.metadata().await?.size, url("/raw", path));

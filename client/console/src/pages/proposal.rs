@@ -7,7 +7,7 @@ use weft_client::fs::Fs;
 use weft_dataops::governance::proposals::{Comparison, Proposal};
 use weft_dataops::release::Release;
 
-use super::release::number;
+use crate::layout::number;
 use crate::layout::url;
 
 const MAX_METRICS: usize = 20;

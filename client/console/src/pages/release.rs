@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use axum::Extension;
-use axum::extract::{Form, Query};
-use axum::http::Uri;
+use axum::extract::{Form, Query, State};
+use axum::http::{HeaderMap, Uri};
 use axum::response::Redirect;
 use maud::{Markup, html};
 use serde::Deserialize;
@@ -12,11 +12,14 @@ use weft_client::fs::Fs;
 use weft_dataops::lineage::{lineage, trace};
 use weft_dataops::release::{Action, Annotation, Details, Event, Kind, Ref, Reference, Release, Releases};
 
-use super::{filled, preview, text_path_of};
+use super::snippets::Api;
+use super::tracking::runs_url;
+use super::{LATEST, filled, models, preview, text_path_of};
+use crate::App;
 use crate::auth::User;
 use crate::chart::{self, Series};
 use crate::error::{Error, Result};
-use crate::layout::{PAGE_ROWS, Page, Paging, bytes, csrf, empty, hidden, stamp, table, tag, url};
+use crate::layout::{PAGE_ROWS, Page, Paging, bytes, csrf, empty, hidden, number, pairs, stamp, table, tag, url};
 
 const MAX_METRICS: usize = 6;
 /// Such a comment fits a form in any script.
@@ -31,19 +34,17 @@ pub(crate) struct Selection {
     alias: String,
 }
 
-pub(super) fn number(value: f64) -> String {
-    if value != 0.0 && !(0.001..1e9).contains(&value.abs()) {
-        format!("{value:.2e}")
-    } else {
-        ((value * 1e4).round() / 1e4).to_string()
-    }
+pub(super) fn version_url(path: &str, version: u64) -> String {
+    format!("{}?v={version}", url("/releases", path))
 }
 
 pub(crate) async fn show(
+    State(app): State<App>,
     Extension(user): Extension<User>,
     Extension(fs): Extension<Fs>,
     Query(selection): Query<Selection>,
     Query(paging): Query<Paging>,
+    headers: HeaderMap,
     uri: Uri,
 ) -> Result {
     let path = text_path_of(&uri);
@@ -53,14 +54,28 @@ pub(crate) async fn show(
     let history = releases.history(&path).await?;
     let protections = releases.protections(&path).await?;
     all.reverse();
+
+    let tracking = app.tracking(fs.clone());
+    let is_model = match all.first() {
+        Some(newest) => newest.info.kind == Kind::Model,
+        None => Releases::new(fs.clone(), Kind::Model).versions(&path).await.is_ok(),
+    };
+    let section = if is_model { models::SECTION } else { "/catalog" };
+    let about = if is_model {
+        models::about(&tracking, &path).await
+    } else {
+        html! {}
+    };
+
     let Some(shown) = all.iter().find(|release| selection.v.is_none_or(|version| version == release.info.version))
     else {
-        let none = selection.v.map(|version| Error::not_found(format!("{path} has no version {version}")));
-        return none.map_or_else(
-            || Ok(Page::new("/catalog", &path, empty("All versions are retired.", "weft model publish DIR PATH"))),
-            Err,
-        );
+        if let Some(version) = selection.v {
+            return Err(Error::not_found(format!("{path} has no version {version}")));
+        }
+        let command = if is_model { "weft model publish DIR PATH" } else { "weft dataset publish DIR PATH" };
+        return Ok(Page::new(section, &path, html! { (about) (empty("There are no versions.", command)) }));
     };
+    let kind = shown.info.kind;
     let shown_details = all_details.iter().find(|each| each.release.info.version == shown.info.version);
     let aliases: BTreeMap<_, _> =
         all.iter().flat_map(|each| each.aliases.iter().map(|alias| (alias.as_str(), each.info.version))).collect();
@@ -98,14 +113,19 @@ pub(crate) async fn show(
         .chain(["Published", "By", "Message", ""])
         .collect();
     let body = html! {
-        p.labels {
-            (tag("kind", shown.info.kind.name())) a href=(url("/files", shown.directory())) {
-                "Files of version " (shown.info.version)
+        @if let Some(shown) = shown_details.filter(|_| is_model) {
+            (about) (models::version(&tracking, &Api::of(&app, &headers), shown).await)
+        } @else {
+            p.labels {
+                (tag("kind", kind.name()))
+                a href=(url("/files", shown.directory())) { "Files of version " (shown.info.version) }
+                @if kind == Kind::Dataset { "·" a href=(runs_url(&path)) { "Runs that read this dataset" } }
             }
         }
         @if shown.info.kind == Kind::Report { (report(&releases, shown).await?) }
+        h2 { "Versions" }
         div.grid {
-            @for (name, version) in aliases.iter().filter(|(name, _)| **name != "latest") {
+            @for (name, version) in aliases.iter().filter(|(name, _)| **name != LATEST) {
                 div.card.figure.alias {
                     h3 { "@" (name) } b { "Version " (version) }
                     @if let Some(approvers) = protections.get(*name) { p.muted { "Approvers: " code { (approvers) } } }
@@ -114,19 +134,24 @@ pub(crate) async fn show(
             }
             @for name in &metrics { (metric_chart(name, &all)) }
         }
-        h2 { "Versions" }
         form.row { label { "Alias that Promote moves" input name="alias" value=(alias); } button { "Choose" } }
         (table(&head, rows)) (paging.links(all.len(), uri.query()))
         @if let Some(shown) = shown_details { (details(&fs, shown).await?) (annotations(&user, shown)) }
+        (changes(&history, kind, &path))
+    };
+    Ok(Page::new(section, &path, body))
+}
+
+fn changes(history: &[Event], kind: Kind, path: &str) -> Markup {
+    html! {
         h2 { "History" }
         (table(&["Time", "User", "Change"], html! { @for event in history.iter().rev().take(PAGE_ROWS) {
             tr { td { (stamp(&event.time)) } td { (event.user) } td { (change(event)) } }
         } }))
         @if history.len() > PAGE_ROWS {
-            p.muted { "The rest is in " code { "weft " (shown.info.kind.name()) " history " (path) } "." }
+            p.muted { "The rest is in " code { "weft " (kind.name()) " history " (path) } "." }
         }
-    };
-    Ok(Page::new("/catalog", &path, body))
+    }
 }
 
 fn metric_chart(name: &str, newest_first: &[Release]) -> Markup {
@@ -174,9 +199,8 @@ async fn details(fs: &Fs, details: &Details) -> Result<Markup> {
             }
             @if let Some(origin) = &details.provenance.origin { dt { "Copy of" } dd { (origin) } }
             @if let Some(python) = &details.provenance.python { dt { "Python" } dd { (python) } }
-            @for (name, value) in &info.params { dt { (name) } dd { (value) } }
-            @for (name, value) in &info.metrics { dt { (name) } dd { (value) } }
         }
+        div.halves { (pairs("Metrics", &info.metrics)) (pairs("Parameters", &info.params)) }
     })
 }
 
@@ -187,7 +211,7 @@ fn annotations(user: &User, Details { release, annotations, .. }: &Details) -> M
             td.wrap {
                 @for (name, value) in &each.metrics { code { (name) "=" (value) } " " }
                 @for name in &each.tags { (tag("", name)) " " }
-                (each.comment)
+                (each.remarks().join("; "))
             }
         } }
     };
@@ -265,5 +289,5 @@ pub(crate) async fn comment(
         }
         releases.annotate(&reference, annotation).await.map(|_| "The comment was added.".to_string())
     };
-    user.after(add.await, &format!("{}?v={}", url("/releases", &reference.path), form.version))
+    user.after(add.await, &version_url(&reference.path, form.version))
 }

@@ -1,0 +1,166 @@
+//! One run, with links to the data that it read and the models that it made.
+
+use std::sync::Arc;
+
+use axum::Extension;
+use axum::extract::{Form, Path, Query, State};
+use axum::response::Redirect;
+use maud::{Markup, html};
+use serde::Deserialize;
+use weft_client::fs::Fs;
+use weft_dataops::tracking::{NAME_TAG, NOTE_TAG, PARENT_TAG, Run, RunId, Status, Tracking};
+
+use super::{
+    SECTION, artifacts, curves, dataset_link, description, duration, experiment_link, matching, run_link, run_name,
+    started, status,
+};
+use crate::App;
+use crate::auth::User;
+use crate::error::Result;
+use crate::layout::{PAGE_ROWS, Page, copyable, csrf, hidden, number, pairs, table, tag, url};
+use crate::pages::{preview, release};
+use crate::params::Params;
+
+pub(crate) async fn show(
+    State(app): State<App>,
+    Extension(user): Extension<User>,
+    Extension(fs): Extension<Fs>,
+    Path(id): Path<String>,
+    Query(params): Query<Params>,
+) -> Result {
+    let tracking = app.tracking(fs);
+    let run = Arc::new(tracking.run(id.parse()?).await?);
+    let experiment = tracking.experiment(run.id.experiment()).await?;
+    let parent = match run.parent() {
+        Some(parent) => tracking.run(parent).await.ok(),
+        None => None,
+    };
+
+    let models = models(&tracking, run.id).await?;
+    let curves = curves::render(&tracking, std::slice::from_ref(&run), &params).await?;
+    let children = children(&tracking, run.id).await?;
+    let artifacts =
+        artifacts::render(tracking.fs(), format!("{}/artifacts", tracking.run_path(run.id)).as_ref()).await?;
+
+    let tags = run.tags.iter().filter(|(key, _)| ![NAME_TAG, NOTE_TAG, PARENT_TAG].contains(&key.as_str()));
+    let body = html! {
+        p.crumbs {
+            a href=(SECTION) { "Experiments" } " / " (experiment_link(&experiment))
+            @if let Some(parent) = &parent { " / " (run_link(parent)) }
+        }
+        div.halves { (overview(&run)) (models) }
+        (description(&run.tags))
+        div.halves {
+            (pairs("Metrics", run.metrics.iter().map(|(key, point)| (key, number(point.value.0)))))
+            (pairs("Parameters", &run.params))
+        }
+        (curves) (children) (artifacts)
+        (pairs("Tags", tags))
+        form.row method="post" {
+            (csrf(&user.session)) (hidden("deleted", (!run.is_deleted).to_string()))
+            button { @if run.is_deleted { "Restore this run" } @else { "Delete this run" } }
+        }
+    };
+
+    let page = Page::new(SECTION, run_name(&run), body);
+    Ok(if run.status == Status::Running && !run.is_deleted { page.live() } else { page })
+}
+
+fn overview(run: &Run) -> Markup {
+    html! {
+        dl.card {
+            dt { "Status" } dd { (status(run)) " " (duration(run)) }
+            dt { "Started" } dd { (started(run)) " by " (run.user) }
+            dt { "Run ID" } dd { (copyable(&run.id.to_string())) }
+            @if let Some(source) = run.tags.get("mlflow.source.name") { dt { "Source" } dd { (preview::cell(source)) } }
+            @if let Some(commit) = run.tags.get("mlflow.source.git.commit") { dt { "Commit" } dd { code { (commit) } } }
+            @if let Some(location) = &run.artifact_location { dt { "Artifacts" } dd { code { (location) } } }
+            @for dataset in &run.datasets {
+                dt { "Data" }
+                dd {
+                    (dataset_link(dataset)) " "
+                    @if let Some(context) = dataset.context() { (tag("", context)) " " }
+                    code.muted { (dataset.digest) }
+                }
+            }
+        }
+    }
+}
+
+/// The models that the run logged, and the versions that were registered from it.
+async fn models(tracking: &Tracking, id: RunId) -> Result<Markup> {
+    let logged =
+        tracking.search_logged_models(&[id.experiment()], &[], &matching(format!("source_run_id = '{id}'"))).await?;
+    let versions = tracking.search_versions(&matching(format!("run_id = '{id}'"))).await?;
+
+    Ok(html! {
+        @if !logged.items.is_empty() || !versions.items.is_empty() { dl.card {
+            @for version in &versions.items {
+                dt { "Registered as" }
+                dd {
+                    a href=(release::version_url(&version.details.release.path, version.number())) {
+                        (version.name) ", version " (version.number())
+                    }
+                    @for alias in version.aliases() { " " (tag("kind", alias)) }
+                }
+            }
+            @for model in &logged.items {
+                dt { "Logged model" }
+                dd {
+                    @if model.artifact_location.is_some() { (model.name) } @else {
+                        a href=(url("/files", format!("{}/artifacts", tracking.logged_model_path(model.id)))) {
+                            (model.name)
+                        }
+                    }
+                    " " (tag("", model.status.name().to_lowercase()))
+                    (copyable(&format!("models:/{}", model.id)))
+                }
+            }
+        } }
+    })
+}
+
+async fn children(tracking: &Tracking, id: RunId) -> Result<Markup> {
+    let mut search = matching(format!("tags.`{PARENT_TAG}` = '{id}'"));
+    search.limit = PAGE_ROWS;
+    let runs = tracking.search_runs(&[id.experiment()], &search).await?.items;
+
+    let compared: Vec<_> = runs.iter().map(|run| format!("run={}", run.id)).collect();
+    Ok(html! {
+        @if !runs.is_empty() {
+            h2 { "Child runs" }
+            p.row {
+                a.button href={ "/compare?" (compared.join("&")) } { "Compare" }
+                a.button href={ "/experiments/" (id.experiment()) "?q=" (urlencoding::encode(&search.filter)) } {
+                    "Filter and sort"
+                }
+            }
+            (table(&["Run", "Status", "Started", "Duration"], html! { @for run in &runs { tr {
+                th scope="row" { (run_link(run)) } td { (status(run)) } td { (started(run)) } td { (duration(run)) }
+            } } }))
+        }
+    })
+}
+
+#[derive(Deserialize)]
+pub(crate) struct Deletion {
+    deleted: bool,
+}
+
+pub(crate) async fn set_deleted(
+    State(app): State<App>,
+    Extension(user): Extension<User>,
+    Extension(fs): Extension<Fs>,
+    Path(id): Path<String>,
+    Form(form): Form<Deletion>,
+) -> Result<Redirect> {
+    let id: RunId = id.parse()?;
+    let done = app.tracking(fs).set_run_deleted(id, form.deleted).await;
+
+    let notice = if form.deleted {
+        "The run was deleted. Its files stay, and it can be restored."
+    } else {
+        "The run was restored."
+    };
+    Ok(user.after(done.map(|()| notice.into()), &format!("/runs/{id}")))
+}
