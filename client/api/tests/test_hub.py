@@ -1,0 +1,242 @@
+"""huggingface_hub against the gateway: a repository is a path with releases, and a commit is a version."""
+
+import hashlib
+import os
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import httpx2
+import pytest
+from conftest import Gateway, new_key, unique, weft
+from huggingface_hub import (
+    CommitOperationAdd,
+    CommitOperationCopy,
+    CommitOperationDelete,
+    HfApi,
+    HfFileSystem,
+    get_hf_file_metadata,
+    hf_hub_url,
+)
+from huggingface_hub.errors import (
+    HfHubHTTPError,
+    RemoteEntryNotFoundError,
+    RepositoryNotFoundError,
+    RevisionNotFoundError,
+)
+
+LARGE = os.urandom(11 << 20)
+
+
+def connect(gateway, key):
+    return HfApi(f"{gateway.url}/hub", token=f"{key['access_key']}:{key['secret_key']}")
+
+
+def put(api, repo, path, content, **options):
+    return api.upload_file(repo_id=repo, path_in_repo=path, path_or_fileobj=content, **options)
+
+
+def read(api, repo, path, **options):
+    return Path(api.hf_hub_download(repo, path, **options)).read_bytes()
+
+
+def tree(top):
+    return {str(path.relative_to(top)): path.read_bytes() for path in Path(top).rglob("*") if path.is_file()}
+
+
+def status(call, *args, **options):
+    with pytest.raises(HfHubHTTPError) as caught:
+        call(*args, **options)
+    return caught.value.response.status_code
+
+
+@pytest.fixture(scope="module")
+def api(gateway, key):
+    return connect(gateway, key)
+
+
+@pytest.fixture(scope="module")
+def http(api):
+    with httpx2.Client(timeout=60) as client:
+        yield client
+
+
+@pytest.fixture
+def repo(api):
+    return api.create_repo(f"team/{unique()}").repo_id
+
+
+@pytest.mark.parametrize("kind", ["model", "dataset"])
+def test_a_folder_comes_back_as_it_was_uploaded(api, kind, tmp_path):
+    repo = f"team/{unique()}"
+    assert api.create_repo(repo, repo_type=kind).repo_id == repo
+    assert api.create_repo(repo, repo_type=kind, exist_ok=True).repo_id == repo
+    assert status(api.create_repo, repo, repo_type=kind) == 409
+    assert api.list_repo_files(repo, repo_type=kind) == []
+
+    files = {".gitignore": b"*.log\n", "README.md": b"# A card\n", "a b/\u00fc+%.json": b"{}", "empty": b""}
+    files["weights/large.bin"] = LARGE
+    for name, content in {**files, "weights/train.log": b"ignored"}.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_bytes(content)
+    commit = api.upload_folder(repo_id=repo, repo_type=kind, folder_path=tmp_path)
+
+    assert tree(api.snapshot_download(repo, repo_type=kind)) == files
+    assert api.repo_info(repo, repo_type=kind).sha == commit.oid
+    assert weft("cat", f"/{kind}s/{repo}/1/README.md") == "# A card\n"
+    weft(kind, "verify", f"/{kind}s/{repo}@1")
+
+    assert api.upload_folder(repo_id=repo, repo_type=kind, folder_path=tmp_path).oid == commit.oid
+
+
+def test_a_file_has_its_hash_and_ranges(api, http, repo):
+    commit = put(api, repo, "large.bin", LARGE)
+    url = hf_hub_url(repo, "large.bin", endpoint=api.endpoint)
+
+    found = get_hf_file_metadata(url, token=api.token, endpoint=api.endpoint)
+    assert (found.etag, found.size, found.commit_hash) == (hashlib.sha256(LARGE).hexdigest(), len(LARGE), commit.oid)
+
+    def get(span):
+        return http.get(url, headers={"Authorization": f"Bearer {api.token}", "Range": f"bytes={span}"})
+
+    for span, expected in [("5-9", LARGE[5:10]), ("-3", LARGE[-3:]), (f"{len(LARGE) - 7}-", LARGE[-7:])]:
+        reply = get(span)
+        assert (reply.status_code, reply.content) == (206, expected)
+    assert get(f"{len(LARGE)}-").status_code == 416
+
+    with HfFileSystem(endpoint=api.endpoint, token=api.token).open(f"{repo}/large.bin") as file:
+        file.seek(10 << 20)
+        assert file.read(100) == LARGE[10 << 20 :][:100]
+
+
+def test_a_revision_is_an_alias_a_number_or_a_commit(api, repo):
+    first = put(api, repo, "file", b"one", commit_message="First")
+    second = put(api, repo, "file", b"two", commit_message="Second")
+    api.create_tag(repo, tag="stable", revision=first.oid)
+    weft("model", "alias", f"/models/{repo}", "champion", 2)
+
+    for revisions, content in [(["stable", "1", first.oid], b"one"), (["main", "champion", "2", second.oid], b"two")]:
+        for revision in revisions:
+            assert read(api, repo, "file", revision=revision) == content, revision
+    assert weft("cat", f"/models/{repo}/@stable/file") == "one"
+
+    tags = {tag.name: tag.target_commit for tag in api.list_repo_refs(repo).tags}
+    assert (tags["stable"], tags["champion"]) == (first.oid, second.oid)
+    commits = [(commit.commit_id, commit.title) for commit in api.list_repo_commits(repo)]
+    assert commits[:2] == [(second.oid, "Second"), (first.oid, "First")]
+
+
+def test_a_commit_copies_and_deletes(api, repo):
+    files = {"keep": b"k", "gone": b"g", "dir/a": b"a", "dir/b": b"b", "large.bin": LARGE}
+    api.create_commit(repo, [CommitOperationAdd(*file) for file in files.items()], commit_message="Add")
+
+    changes = [CommitOperationCopy("keep", "copy/keep"), CommitOperationCopy("large.bin", "copy/large.bin")]
+    changes += [CommitOperationDelete("gone"), CommitOperationDelete("dir/")]
+    api.create_commit(repo, changes, commit_message="Change")
+
+    assert tree(api.snapshot_download(repo)) == {
+        "keep": b"k",
+        "large.bin": LARGE,
+        "copy/keep": b"k",
+        "copy/large.bin": LARGE,
+    }
+    assert sorted(api.list_repo_files(repo, revision="1")) == sorted(files)
+
+
+def test_a_stale_parent_is_refused(api, repo):
+    empty = api.repo_info(repo).sha
+    first = put(api, repo, "a", b"a", parent_commit=empty)
+
+    assert status(put, api, repo, "b", b"b", parent_commit=empty) == 412
+    assert api.repo_info(repo).sha == first.oid
+
+
+def test_what_is_missing_has_its_own_error(api, repo):
+    commit = put(api, repo, "file", b"x")
+
+    with pytest.raises(RepositoryNotFoundError):
+        read(api, "team/absent", "file")
+    with pytest.raises(RepositoryNotFoundError):
+        api.dataset_info(repo)
+    for revision in ["absent", "7", commit.oid[:8] + "0" * 32]:
+        with pytest.raises(RevisionNotFoundError):
+            read(api, repo, "file", revision=revision)
+    for path in ["absent", "file/below", "weft-release.json"]:
+        with pytest.raises(RemoteEntryNotFoundError):
+            read(api, repo, path)
+
+
+def test_a_published_version_is_a_commit(api, tmp_path):
+    repo = unique()
+    (tmp_path / "config.json").write_text("{}")
+    weft("model", "publish", tmp_path, f"/models/{repo}", "--alias", "champion")
+    put(api, repo, "more", b"x")
+
+    assert tree(api.snapshot_download(repo, revision="champion")) == {"config.json": b"{}"}
+    assert tree(api.snapshot_download(repo)) == {"config.json": b"{}", "more": b"x"}
+
+
+def test_a_key_has_the_rights_of_its_user(api, gateway, repo):
+    put(api, repo, "file", b"secret")
+    weft("user", "add", "ben", "--uids", "*", "--out", "ben")
+    ben = connect(gateway, new_key(env={**os.environ, "WEFT_CREDENTIAL": "ben"}))
+    assert ben.whoami()["name"] == "ben"
+
+    readable = api.create_repo(f"team/{unique()}").repo_id
+    put(api, readable, "file", b"open")
+    for name, path, readers in [("closed", repo, "u:admin"), ("open", readable, "p")]:
+        weft("policy", "create", name, "--read", readers, "--write", "u:admin")
+        weft("policy", "attach", name, f"/models/{path}")
+
+    assert read(ben, readable, "file") == b"open"
+    assert status(put, ben, readable, "file", b"changed") == 403
+    assert status(ben.create_tag, readable, tag="mine") == 403
+    assert status(ben.list_repo_files, repo) == 403
+    url = hf_hub_url(repo, "file", endpoint=api.endpoint)
+    assert status(get_hf_file_metadata, url, token=ben.token, endpoint=api.endpoint) == 403
+
+    for token in [False, api.token + "x"]:
+        assert status(api.repo_info, readable, token=token) == 401
+
+
+def test_an_upload_with_xet_says_what_to_set(api, repo):
+    env = {**os.environ, "HF_ENDPOINT": api.endpoint, "HF_TOKEN": api.token}
+    del env["HF_HUB_DISABLE_XET"]
+    Path("large.bin").write_bytes(LARGE)
+
+    call = f"HfApi().upload_file(repo_id='{repo}', path_in_repo='large.bin', path_or_fileobj='large.bin')"
+    command = [sys.executable, "-c", f"from huggingface_hub import HfApi; {call}"]
+    result = subprocess.run(command, env=env, capture_output=True, text=True, timeout=60, check=False)
+    assert result.returncode != 0
+    assert "HF_HUB_DISABLE_XET" in result.stderr, result.stderr
+
+
+def test_an_upload_needs_its_signature_and_its_hash(api, http, repo):
+    content = b"weights"
+    oid = hashlib.sha256(content).hexdigest()
+
+    def upload_url():
+        batch = {"operation": "upload", "transfers": ["basic"], "objects": [{"oid": oid, "size": len(content)}]}
+        url = f"{api.endpoint}/{repo}.git/info/lfs/objects/batch"
+        reply = http.post(url, json=batch, headers={"Authorization": f"Bearer {api.token}"})
+        return reply.json()["objects"][0].get("actions", {}).get("upload", {}).get("href")
+
+    url = upload_url()
+    wrong = url[:-3] + ("1" if url[-3] == "0" else "0") + url[-2:]
+    assert http.put(wrong, content=content).status_code in (401, 403)
+    for other in [b"WEIGHTS", b"weight", b"weights!"]:
+        assert http.put(url, content=other).status_code in (400, 413, 422), other
+    assert upload_url()
+
+    assert http.put(url, content=content).status_code == 200
+
+
+def test_concurrent_commits_lose_no_file(api, key, repo):
+    names = [f"file-{number}" for number in range(8)]
+    with Gateway() as second, ThreadPoolExecutor(len(names)) as pool:
+        clients = [api, connect(second, key)] * (len(names) // 2)
+        commits = list(pool.map(lambda client, name: put(client, repo, name, name.encode()), clients, names))
+
+    assert len({commit.oid for commit in commits}) == len(names)
+    assert tree(api.snapshot_download(repo)) == {name: name.encode() for name in names}

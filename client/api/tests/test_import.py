@@ -1,0 +1,136 @@
+"""The example `import_mlflow.py` copies a stock server."""
+
+import http.server
+import math
+import os
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+import mlflow
+from conftest import unique
+from mlflow.entities import Dataset, DatasetInput, InputTag, LoggedModelOutput, Metric
+
+COMMAND = [sys.executable, Path(__file__).parents[1] / "examples/import_mlflow.py"]
+
+
+def fill(client, name, directory):
+    experiment = client.create_experiment(name, tags={"team": "risk"})
+    parent = client.create_run(experiment, 1000, run_name="parent").info.run_id
+    child = client.create_run(experiment, 2000, {"mlflow.parentRunId": parent}, "child").info.run_id
+    client.create_run(experiment, 3000, run_name="empty")
+    client.log_batch(child, [Metric("loss", 1 / (n + 1), 5000 + n, n) for n in range(1500)])
+    client.log_metric(child, "nan", math.nan)
+    client.log_param(child, "depth", 3)
+    client.log_inputs(child, [DatasetInput(Dataset("iris", "d1", "local", "{}"), [InputTag("use", "train")])])
+    client.log_text(parent, "of a run", "model/a b/é.txt")
+    client.log_text(parent, "", "empty")
+    client.set_terminated(child, "FAILED", 9000)
+
+    model = client.create_logged_model(experiment, "tree", child, {"a": "1"}, {"seed": "7"})
+    (directory / "weights").write_text("logged")
+    client.log_model_artifacts(model.model_id, directory)
+    client.log_metric(child, "auc", 0.5, model_id=model.model_id)
+    client.log_outputs(child, [LoggedModelOutput(model.model_id, 2)])
+    client.finalize_logged_model(model.model_id, "READY")
+
+    deleted = client.create_run(experiment).info.run_id
+    client.log_text(deleted, "of a deleted run", "model/weights")
+    client.delete_run(deleted)
+
+    client.create_registered_model(name, {"b": "2"}, "a model")
+    sources = [(model.model_uri, child)] * 2 + [(f"runs:/{parent}/model", parent)] * 3
+    for n, (source, run) in enumerate([*sources, (f"runs:/{deleted}/model", deleted)]):
+        model_id = model.model_id if source == model.model_uri else None
+        client.create_model_version(name, source, run, {"n": str(n)}, description=f"number {n}", model_id=model_id)
+    for gap in "134":
+        client.delete_model_version(name, gap)
+    client.transition_model_version_stage(name, "2", "Production")
+    client.set_registered_model_alias(name, "champion", "5")
+
+
+def files(uri):
+    if not mlflow.artifacts.list_artifacts(uri):
+        return {}
+    top = Path(mlflow.artifacts.download_artifacts(uri))
+    return {str(each.relative_to(top)): each.read_text() for each in top.rglob("*") if each.is_file()}
+
+
+def contents(client, name):
+    """All that is to be copied, with names in place of ids."""
+    experiment = client.get_experiment_by_name(name)
+    runs = [client.get_run(each.info.run_id) for each in client.search_runs([experiment.experiment_id])]
+    models = client.search_logged_models([experiment.experiment_id])
+    names = {run.info.run_id: run.info.run_name for run in runs} | {model.model_id: model.name for model in models}
+
+    def tags(values):
+        return {key: names.get(value, value) for key, value in values.items() if not key.startswith("import.")}
+
+    def of_run(run):
+        info = run.info
+        points = [point for key in run.data.metrics for point in client.get_metric_history(info.run_id, key)]
+        return [
+            (info.run_name, info.user_id, info.status, info.start_time, info.end_time),
+            (run.data.params, tags(run.data.tags), run.inputs.dataset_inputs, files(info.artifact_uri)),
+            sorted((point.key, point.step, point.timestamp, str(point.value)) for point in points),
+            [(names[each.model_id], each.step) for each in run.outputs.model_outputs],
+        ]
+
+    def of_model(m):
+        metrics = [(each.key, each.value, names[each.run_id]) for each in m.metrics]
+        return m.name, m.status, names[m.source_run_id], m.params, tags(m.tags), metrics, files(m.artifact_location)
+
+    def of_version(v):
+        data = files(client.get_model_version_download_uri(name, v.version))
+        run = names.get(v.run_id) if v.version != "6" else None
+        return v.description, v.current_stage, tags(v.tags), run, data
+
+    registered = client.get_registered_model(name)
+    return {
+        "experiment": experiment.tags,
+        "runs": [of_run(run) for run in runs],
+        "models": [of_model(model) for model in models],
+        "registered": (registered.description, registered.tags, registered.aliases),
+        "versions": {each.version: of_version(each) for each in client.search_model_versions(f"name = '{name}'")},
+    }
+
+
+def test_an_interrupted_import_is_completed_without_duplicates(stock, ours, tmp_path):
+    name = unique()
+    fill(stock.use(), name, tmp_path)
+    expected = contents(stock.use(), name)
+    assert set(expected["versions"]) == {"2", "5", "6"}
+
+    client = ours.use()
+    for step in "run ", "version ":
+        with subprocess.Popen([*COMMAND, stock.uri], stdout=subprocess.PIPE, text=True) as importing:
+            assert any(line.startswith(step) for line in importing.stdout)
+            importing.kill()
+
+    subprocess.run([*COMMAND, stock.uri], check=True)
+    assert subprocess.check_output([*COMMAND, stock.uri]) == b""
+    assert contents(client, name) == expected
+
+
+def test_the_old_server_does_not_get_the_key(ours):
+    logins = []
+
+    class Empty(http.server.BaseHTTPRequestHandler):
+        def do_GET(self):
+            logins.append(self.headers["Authorization"])
+            self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            self.send_response(200)
+            self.end_headers()
+            self.wfile.write(b"{}")
+
+        do_POST = do_GET
+
+    with http.server.HTTPServer(("127.0.0.1", 0), Empty) as old:
+        threading.Thread(target=old.serve_forever, daemon=True).start()
+        for login, header in ("", None), ("a:b@", "Basic YTpi"):
+            logins.clear()
+            uri = f"http://{login}127.0.0.1:{old.server_port}"
+            subprocess.run([*COMMAND, uri], env=os.environ | ours.env, check=True)
+            assert set(logins) == {header}
+        old.shutdown()

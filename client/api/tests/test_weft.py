@@ -1,0 +1,252 @@
+"""What Weft adds to MLflow: sealed versions, lineage, policies, and retries that count once."""
+
+import contextlib
+import json
+import math
+import os
+import re
+import socket
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from urllib.parse import urlsplit
+
+import pytest
+import requests
+from conftest import new_key, read, refused, unique, wait_until, weft
+from mlflow.entities import Dataset, DatasetInput
+
+INVALID = "INVALID_PARAMETER_VALUE"
+DENIED = "PERMISSION_DENIED"
+
+
+@pytest.fixture(scope="module")
+def ada(gateway, tmp_path_factory):
+    """A user with our uid, so that only policies tell us apart."""
+    name = unique()
+    credential = tmp_path_factory.mktemp("ada") / "credential"
+    weft("user", "add", name, "--uids", os.getuid(), "--gids", os.getgid(), "--out", credential)
+    return gateway.mlflow(new_key("--user", name))
+
+
+def show(reference):
+    return json.loads(weft("model", "show", "--json", f"/models/{reference}"))
+
+
+def versions(client, name):
+    return [each.version for each in client.search_model_versions(f"name = '{name}'")]
+
+
+def error(reply):
+    return reply.status_code, reply.json()["error_code"]
+
+
+def test_overwriting_a_logged_model_leaves_its_version(client, experiment, name, tmp_path):
+    model = client.create_logged_model(experiment)
+    for text in "first", "second":
+        (tmp_path / "weights").write_text(text)
+        client.log_model_artifacts(model.model_id, tmp_path)
+        client.create_model_version(name, model.model_uri)
+
+    sealed = client.get_model_version_download_uri(name, "1") + "/weights"
+    url = f"{client.tracking_uri}/api/2.0/mlflow-artifacts/artifacts{urlsplit(sealed).path}"
+    auth = os.environ["MLFLOW_TRACKING_USERNAME"], os.environ["MLFLOW_TRACKING_PASSWORD"]
+    assert requests.get(url, auth=auth).text == "first"
+    for method in "PUT", "DELETE":
+        assert requests.request(method, url, data="third", auth=auth).status_code in (400, 403)
+
+    client.delete_logged_model(model.model_id)
+    assert read(sealed) == "first"
+    assert weft("cat", f"/models/{name}/2/weights") == "second"
+    weft("model", "verify", f"/models/{name}@1")
+
+
+def test_a_version_is_a_release_in_both_directions(client, source, tmp_path):
+    name = unique()
+    (tmp_path / "weights").write_text("published")
+    weft("model", "publish", tmp_path, f"/models/{name}", "--alias", "champion", "-m", "by hand")
+    assert [each.name for each in client.search_registered_models(f"name = '{name}'")] == [name]
+    assert client.get_model_version_by_alias(name, "champion").description == "by hand"
+    assert read(client.get_model_version_download_uri(name, "1") + "/weights") == "published"
+
+    client.create_model_version(name, source, description="registered")
+    client.set_registered_model_alias(name, "champion", "2")
+    release = show(f"{name}@champion")
+    assert (release["version"], release["message"]) == (2, "registered")
+
+    weft("model", "alias", f"/models/{name}", "challenger", 2)
+    weft("model", "retire", f"/models/{name}@1")
+    assert client.get_registered_model(name).aliases == {"champion": "2", "challenger": "2"}
+    assert versions(client, name) == ["2"]
+
+
+def test_a_run_becomes_lineage(client, name, run, source, tmp_path):
+    data = f"/datasets/{unique()}"
+    (tmp_path / "rows.csv").write_text("a\n1\n")
+    weft("dataset", "publish", tmp_path, data)
+    client.log_inputs(run, [DatasetInput(Dataset("rows", "d1", "local", json.dumps({"uri": f"{data}@1"})))])
+    client.log_param(run, "depth", 3)
+    client.log_metric(run, "auc", 0.5)
+    client.log_metric(run, "loss", math.inf)
+    client.create_model_version(name, source)
+
+    release = show(f"{name}@1")
+    assert (release["params"], release["metrics"]) == ({"depth": "3"}, {"auc": 0.5})
+    assert client.get_run(run).data.metrics["loss"] == math.inf
+    lineage = weft("lineage", f"/models/{name}@1")
+    assert f"runs:/{run}" in lineage and f"{data}@1" in lineage
+    assert f"/models/{name}@1" in weft("lineage", "--downstream", f"{data}@1")
+
+
+def test_aliases_hold_versions_and_numbers_are_not_reused(client, name, source):
+    client.create_model_version(name, source)
+    client.set_registered_model_alias(name, "champion", "1")
+    with refused(INVALID, "INVALID_STATE"):
+        client.delete_model_version(name, "1")
+    with refused(INVALID, "INVALID_STATE"):
+        client.delete_registered_model(name)
+    with refused(INVALID):
+        client.set_registered_model_alias(name, "1st", "1")
+
+    client.delete_registered_model_alias(name, "champion")
+    client.delete_model_version(name, "1")
+    assert client.create_model_version(name, source).version == "2"
+
+
+def test_a_source_is_in_the_cluster_and_has_files(ours, client, name, run, tmp_path):
+    for source in str(tmp_path), tmp_path.as_uri(), ours.uri, f"runs:/{run}/absent", f"runs:/{run}/..":
+        with refused(INVALID, "RESOURCE_DOES_NOT_EXIST"):
+            client.create_model_version(name, source)
+    assert versions(client, name) == []
+
+
+def test_a_protected_alias_is_refused(ada, client, name, source):
+    for _ in range(2):
+        client.create_model_version(name, source)
+    client.set_registered_model_alias(name, "champion", "1")
+    weft("model", "protect", f"/models/{name}", "champion", "--approvers", "u:admin")
+
+    ada.use()
+    client.set_registered_model_alias(name, "challenger", "2")
+    with refused(DENIED):
+        client.set_registered_model_alias(name, "champion", "2")
+    with refused(DENIED):
+        client.delete_registered_model_alias(name, "champion")
+    assert show(f"{name}@champion")["version"] == 1
+
+
+def test_an_alias_moves_a_served_model(client, name, run, source):
+    client.create_model_version(name, source)
+    client.log_text(run, "second", "model/weights")
+    client.create_model_version(name, source)
+    client.set_registered_model_alias(name, "champion", "1")
+
+    files = [sys.executable, "-m", "http.server", "--bind", "127.0.0.1", "--directory", "{dir}", "{port}"]
+    command = ["weft", "model", "serve", f"/models/{name}", "--listen", ":0", "--", *files]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as serving:
+        try:
+            url = next(found[0] for line in serving.stdout if (found := re.search(r"http://[\d.:]+", line)))
+            wait_until(lambda: requests.get(f"{url}/weights").text == "first")
+            client.set_registered_model_alias(name, "champion", "2")
+            wait_until(lambda: requests.get(f"{url}/weights").text == "second")
+        finally:
+            serving.terminate()
+
+
+def test_a_policy_hides_runs_from_searches(ours, ada, client):
+    experiments = [client.create_experiment(unique()) for _ in range(2)]
+    in_hidden, hidden, shown = (client.create_run(experiments[n]).info.run_id for n in (0, 1, 1))
+    client.log_text(hidden, "secret", "note.txt")
+
+    def seen(user):
+        return {each.info.run_id for each in user.use().search_runs(experiments)}
+
+    assert seen(ada) == {in_hidden, hidden, shown}
+    weft("policy", "create", policy := unique(), "--read", "u:admin", "--write", "u:admin")
+    weft("policy", "attach", policy, f"/experiments/{experiments[0]}")
+    weft("policy", "attach", policy, f"/experiments/{experiments[1]}/runs/{hidden}")
+    wait_until(lambda: seen(ada) == {shown}, 15)
+
+    # Another user's search fills the gateway's cache.
+    assert seen(ours) == {in_hidden, hidden, shown}
+    assert {each.experiment_id for each in client.search_experiments()} >= set(experiments)
+    assert seen(ada) == {shown}
+    assert {each.experiment_id for each in client.search_experiments()} & set(experiments) == {experiments[1]}
+
+    for run in in_hidden, hidden:
+        with refused(DENIED):
+            client.get_run(run)
+        with refused(DENIED):
+            client.get_metric_history(run, "m")
+        with refused(DENIED):
+            client.log_metric(run, "m", 1)
+    with refused(DENIED):
+        client.create_model_version(client.create_registered_model(unique()).name, f"runs:/{hidden}/note.txt")
+
+
+def test_a_key_is_needed(ours):
+    for auth in None, (ours.auth[0], "wrong"):
+        reply = requests.get(f"{ours.uri}/api/2.0/mlflow/experiments/get?experiment_id=0", auth=auth)
+        assert error(reply) == (401, "UNAUTHENTICATED")
+
+
+@pytest.fixture
+def slow_source(client, run, source):
+    """Hashing it takes long enough for requests to overlap."""
+    client.log_text(run, "x" * (32 << 20), "model/large")
+    return source
+
+
+def test_concurrent_equal_registrations_make_one_version(ours, client, name, slow_source):
+    with ThreadPoolExecutor(4) as pool:
+        replies = pool.map(lambda _: ours.post("model-versions/create", name=name, source=slow_source), range(4))
+    assert {each["model_version"]["version"] for each in replies} == {"1"}
+    assert versions(client, name) == ["1"]
+
+
+def test_a_retry_after_a_hang_up_makes_one_version(ours, client, name, slow_source):
+    body = {"name": name, "source": slow_source}
+    url = urlsplit(f"{ours.uri}/api/2.0/mlflow/model-versions/create")
+    request = requests.Request("POST", url.geturl(), {"Host": url.netloc}, json=body, auth=ours.auth).prepare()
+    head = "".join(f"{header}: {value}\r\n" for header, value in request.headers.items())
+
+    with contextlib.closing(socket.create_connection((url.hostname, url.port))) as connection:
+        connection.sendall(f"POST {url.path} HTTP/1.1\r\n{head}\r\n".encode() + request.body)
+        wait_until(lambda: "request-" in weft("ls", f"/models/{name}/.staging"), 10)
+
+    # The retry comes late: the first request has done its work, but could not say so.
+    wait_until(lambda: versions(client, name) == ["1"], 20)
+    assert ours.post("model-versions/create", **body)["model_version"]["version"] == "1"
+    assert versions(client, name) == ["1"]
+
+
+def test_limits(ours, client, experiment, run):
+    point = {"key": "m", "value": 1, "timestamp": 1}
+    for call, body in [
+        ("runs/log-batch", {"metrics": [point | {"step": step} for step in range(1001)]}),
+        ("runs/log-metric", point | {"key": "k" * 251}),
+        ("runs/log-metric", point | {"value": "many"}),
+        ("runs/log-parameter", {"key": "p", "value": "v" * 6001}),
+        ("runs/set-tag", {"key": "t", "value": "v" * 8001}),
+        ("experiments/create", {"name": "n" * 501}),
+        ("runs/search", {"filter": " AND ".join(["metrics.m > 0"] * 101)}),
+        ("runs/search", {"filter": f"tags.t = '{'v' * (64 << 10)}'"}),
+        ("runs/search", {"max_results": 50_001}),
+        ("runs/search", {"page_token": "?"}),
+    ]:
+        reply = ours.request("POST", call, json={"run_id": run, "experiment_ids": [experiment]} | body)
+        assert not reply.ok and error(reply) == (400, INVALID), (call, str(body)[:80])
+    assert error(ours.request("POST", "runs/log-batch", data="{")) == (400, INVALID)
+
+    # The gateway may hang up before the body is sent.
+    with contextlib.suppress(requests.ConnectionError):
+        reply = ours.request("POST", "runs/log-batch", json={"run_id": run, "metrics": [point], "x": "x" * (32 << 20)})
+        assert reply.status_code in (400, 413)
+    assert client.get_run(run).data.metrics == {}
+
+
+def test_unsupported_calls_say_so(ours, client, name):
+    with refused("ENDPOINT_NOT_FOUND"):
+        client.rename_registered_model(name, unique())
+    for method, path in ("GET", "3.0/mlflow/server-info"), ("POST", "3.0/mlflow/traces"), ("GET", "2.0/mlflow/traces"):
+        assert error(requests.request(method, f"{ours.uri}/api/{path}", auth=ours.auth)) == (404, "ENDPOINT_NOT_FOUND")
