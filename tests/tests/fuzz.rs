@@ -26,7 +26,7 @@ use weft_proto::fuzzing::encode;
 use weft_tests::fuzz::alloc_limit::{Counting, peak_allocation};
 use weft_tests::fuzz::mutate::mutate;
 use weft_tests::fuzz::{
-    BODIES, Body, access, chunk, codec, folder, kafka, log, machine, pieces, raft, settings, trust, wire,
+    BODIES, Body, access, chunk, codec, filter, folder, kafka, log, machine, pieces, raft, settings, trust, wire,
 };
 
 #[global_allocator]
@@ -120,6 +120,11 @@ fn mirror_decompression_survives_arbitrary_bytes() {
 #[test]
 fn settings_survive_arbitrary_text() {
     run("settings", settings::body);
+}
+
+#[test]
+fn search_filters_survive_arbitrary_text() {
+    run("filter", filter::body);
 }
 
 #[test]
@@ -241,6 +246,9 @@ fn write_corpus() {
     }
     for (nth, text) in TRUST_SAMPLES.iter().enumerate() {
         write("trust", format!("text-{nth}"), text.as_bytes());
+    }
+    for (nth, text) in FILTER_SAMPLES.iter().enumerate() {
+        write("filter", format!("text-{nth}"), text.as_bytes());
     }
     for (nth, text) in FOLDER_SAMPLES.iter().enumerate() {
         write("folder", format!("file-{nth}"), text.as_bytes());
@@ -430,6 +438,17 @@ const TRUST_SAMPLES: [&str; 7] = [
     "weft://1/node/2/3",
     "weft://1/user/2/anna?uids=0-9",
     "# site 7 north sea\n# address a.example:7400\n-----BEGIN CERTIFICATE-----\nAQID\n-----END CERTIFICATE-----\n",
+];
+
+const FILTER_SAMPLES: [&str; 8] = [
+    "metrics.auc > 0.9 AND params.depth = '3' and metrics.\"val loss\" <= -1e-3",
+    "tags.`a b` LIKE 'x%_' AND tags.\u{fc} ILIKE \"%\u{df}\" AND params.p IS NOT NULL",
+    "attributes.run_id IN ('a', 'b') AND datasets.name NOT IN ('d') AND created >= 17",
+    "name != 'it\\'s' AND tag.mlflow.prompt.is_prompt != 'true'",
+    "name = 'm' AND version_number < 3 AND source_path LIKE '%'",
+    "status = 'FAILED' OR (metrics.a = 1)",
+    "metrics.`val loss` DESC",
+    "start_time asc",
 ];
 
 const FOLDER_SAMPLES: [&str; 6] = [

@@ -7,6 +7,7 @@ pub mod access;
 pub mod alloc_limit;
 pub mod chunk;
 pub mod codec;
+pub mod filter;
 pub mod folder;
 pub mod kafka;
 pub mod log;
@@ -22,10 +23,11 @@ pub mod wire;
 pub type Body = fn(&[u8]);
 
 /// The bodies, by the name of their fuzz target and corpus directory.
-pub const BODIES: [(&str, Body); 12] = [
+pub const BODIES: [(&str, Body); 13] = [
     ("access", access::body),
     ("chunk", chunk::body),
     ("codec", codec::body),
+    ("filter", filter::body),
     ("folder", folder::body),
     ("kafka", kafka::body),
     ("log", log::body),

@@ -42,7 +42,7 @@ impl From<std::io::Result<String>> for Read {
     }
 }
 
-fn becomes<T: Debug + PartialEq>(what: &str, expected: &T, mut look: impl FnMut() -> T) {
+pub(super) fn becomes<T: Debug + PartialEq>(what: &str, expected: &T, mut look: impl FnMut() -> T) {
     let deadline = Instant::now() + FOLLOW_TIMEOUT;
     loop {
         let found = look();

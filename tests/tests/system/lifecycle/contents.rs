@@ -1,12 +1,13 @@
-//! The releases and the topic of a volume in the model. Each version and each record holds a number of its own.
+//! The releases, runs and topic of a volume in the model. Each version, run and record holds a number of its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::model::Model;
+use super::model::{MAIN, Model};
 
 /// Paths in each volume.
 pub(super) const MODELS: &str = "models/m";
 pub(super) const DATASETS: &str = "sets/d";
+pub(super) const EXPERIMENTS: &str = "experiments";
 pub(super) const STREAMS: &str = "streams";
 
 /// What a snapshot keeps, beside the files.
@@ -15,6 +16,8 @@ pub(super) struct Contents {
     pub(super) models: Ledger,
     pub(super) datasets: Ledger,
     pub(super) champion: u64,
+    /// Whether each run is active, by its number.
+    pub(super) runs: BTreeMap<u64, bool>,
     pub(super) records: Vec<u64>,
     /// The committed offset of the one consumer group.
     pub(super) offset: usize,
@@ -44,6 +47,8 @@ pub(super) enum Input {
 pub(super) struct Facts {
     /// By the model's number.
     pub(super) inputs: BTreeMap<u64, Input>,
+    /// The run of each model that was registered from one, by their numbers.
+    pub(super) runs: BTreeMap<u64, u64>,
     /// The models that no volume had at some time. A rollback may bring one back, but not its inputs.
     pub(super) ended: BTreeSet<u64>,
     /// The datasets that were erased somewhere.
@@ -84,6 +89,13 @@ impl Model {
         ledger.highest = *highest;
         ledger.versions.insert(*highest, number);
         (*highest, number)
+    }
+
+    /// Returns the number of the new run.
+    pub(super) fn log_run(&mut self) -> u64 {
+        let number = self.next_number();
+        self.volume(MAIN).contents.runs.insert(number, true);
+        number
     }
 
     pub(super) fn skip_numbers(&mut self, count: u64) {

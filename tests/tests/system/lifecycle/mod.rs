@@ -11,6 +11,7 @@ mod release_steps;
 mod removal;
 mod site;
 mod steps;
+mod tracking;
 mod watcher;
 
 use rand::SeedableRng;
@@ -18,10 +19,11 @@ use rand::rngs::SmallRng;
 use weft_tests::{Cluster, number};
 
 use self::contents::{DATASETS, MODELS, STREAMS};
-use self::model::{MAIN, Model, TENANT};
+use self::model::{MAIN, Model, TENANT, USERS};
 use self::removal::Removal;
 use self::site::{Script, Site};
 use self::steps::Step;
+use self::tracking::Call;
 use self::watcher::Told;
 
 const STEPS: usize = 32;
@@ -42,6 +44,8 @@ impl Run {
         let mut home = Site::new(Cluster::start_secure(1), &mut self.script).await;
         self.fill(&home);
         home.serve(&mut self.script, self.has_mounts);
+        let number = self.model.log_run();
+        home.take(&mut self.script, &Call::LogRun(number).by(USERS[0]));
         home.check_recorded(&Step::default()).await;
 
         self.steps(&mut home, STEPS).await;
@@ -99,6 +103,7 @@ impl Run {
         site.check_recorded(step).await;
         site.check_files(&self.model, self.script.0.len()).await;
         site.check_releases(&self.model).await;
+        site.check_tracking(&self.model);
         site.check_topic(&self.model, true);
         self.told.check(&site.admin, &self.model).await;
     }

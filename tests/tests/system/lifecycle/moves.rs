@@ -69,6 +69,7 @@ impl Run {
         away.serve(&mut self.script, self.has_mounts);
         away.check_files(&self.model, self.script.0.len()).await;
         away.check_releases(&self.model).await;
+        away.check_tracking(&self.model);
         away.check_topic(&self.model, false);
 
         drop(home);

@@ -24,8 +24,19 @@ fn connect(port: u16) -> io::Result<TcpStream> {
 
 /// The status and the body of a GET.
 pub(super) fn get(port: u16, path: &str, headers: &str) -> io::Result<(u16, String)> {
+    request(port, &format!("GET {path}"), headers, "")
+}
+
+/// A call of MLflow's REST API. `path` follows `/api/2.0/`.
+pub(super) fn call_mlflow(port: u16, key: &Key, method: &str, path: &str, body: &str) -> io::Result<(u16, String)> {
+    let authorization = format!("authorization: Bearer {}:{}\r\n", key.id, key.secret);
+    let headers = format!("{authorization}content-type: application/json\r\ncontent-length: {}\r\n", body.len());
+    request(port, &format!("{method} /mlflow/api/2.0/{path}"), &headers, body)
+}
+
+fn request(port: u16, line: &str, headers: &str, body: &str) -> io::Result<(u16, String)> {
     let mut stream = connect(port)?;
-    stream.write_all(format!("GET {path} HTTP/1.0\r\nhost: localhost\r\n{headers}\r\n").as_bytes())?;
+    stream.write_all(format!("{line} HTTP/1.0\r\nhost: localhost\r\n{headers}\r\n{body}").as_bytes())?;
     let mut text = String::new();
     stream.read_to_string(&mut text)?;
 

@@ -1,4 +1,4 @@
-//! The random steps with releases, the topic and the quota.
+//! The random steps with releases, runs, the topic and the quota.
 
 use rand::Rng;
 use rand::seq::{IndexedRandom, IteratorRandom};
@@ -6,6 +6,7 @@ use rand::seq::{IndexedRandom, IteratorRandom};
 use super::contents::{Contents, DATASETS, Input, MODELS, STREAMS};
 use super::model::{MAIN, USERS, is_file};
 use super::steps::{Chooser, Step};
+use super::tracking::Call;
 
 const MAX_VERSIONS: usize = 3;
 /// The user that may move a protected champion.
@@ -127,6 +128,32 @@ impl Chooser<'_> {
         }
         self.contents().champion = version;
         Some(Step { user, command, recorded: Some("alias-set"), ..Step::default() })
+    }
+
+    pub(super) fn log_run(&mut self) -> Option<Step> {
+        Some(Call::LogRun(self.model.log_run()).by(USERS.choose(self.rng)?))
+    }
+
+    /// The gateway serves only the main volume.
+    fn active_run(&mut self) -> Option<u64> {
+        let runs = &self.model.volumes[MAIN].contents.runs;
+        runs.iter().filter(|(_, is_active)| **is_active).map(|(number, _)| *number).choose(self.rng)
+    }
+
+    pub(super) fn delete_run(&mut self) -> Option<Step> {
+        let run = self.active_run()?;
+        self.model.volume(MAIN).contents.runs.insert(run, false);
+        Some(Call::DeleteRun(run).by(USERS.choose(self.rng)?))
+    }
+
+    pub(super) fn register(&mut self) -> Option<Step> {
+        if self.model.volumes[MAIN].contents.models.versions.len() > MAX_VERSIONS {
+            return None;
+        }
+        let run = self.active_run()?;
+        let (version, number) = self.model.publish(MAIN, MODELS);
+        self.model.facts.runs.insert(number, run);
+        Some(Call::Register { run, version, number }.by(USERS.choose(self.rng)?))
     }
 
     pub(super) fn produce(&mut self) -> Option<Step> {

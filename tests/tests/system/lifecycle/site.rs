@@ -8,7 +8,7 @@ use weft_client::{Connector, process_cred};
 use weft_dataops::governance::audit::{Cursor, Filter, Follower};
 use weft_tests::{Cluster, Mount, Shell, ends, free_port, signal, wait_for};
 
-use super::contents::{MODELS, STREAMS};
+use super::contents::{EXPERIMENTS, MODELS, STREAMS};
 use super::model::{MAIN, OUTSIDER, TENANT, USERS};
 use super::protocols::{Kafka, Key};
 use super::steps::Step;
@@ -51,6 +51,7 @@ pub(super) struct Site {
     pub(super) keys: Keys,
     pub(super) s3_port: u16,
     pub(super) kafka_port: u16,
+    pub(super) api_port: u16,
     pub(super) endpoint_port: u16,
 }
 
@@ -78,6 +79,7 @@ impl Site {
             keys,
             s3_port: free_port(),
             kafka_port: free_port(),
+            api_port: free_port(),
             endpoint_port: free_port(),
         }
     }
@@ -118,9 +120,10 @@ impl Site {
     /// Starts the gateway, the endpoint and, if asked, a mount for each user.
     pub(super) fn serve(&mut self, script: &mut Script, mounts: bool) {
         std::fs::write(self.shell.directory.join("server.pl"), SERVER).unwrap();
-        let Site { s3_port, kafka_port, endpoint_port, .. } = *self;
+        let Site { s3_port, kafka_port, api_port, endpoint_port, .. } = *self;
+        let api = format!("--api :{api_port} --experiments /{MAIN}/{EXPERIMENTS} --models /{MAIN}/models");
         for command in [
-            format!("weft gateway --s3 :{s3_port} --kafka :{kafka_port} --streams /{MAIN}/{STREAMS}"),
+            format!("weft gateway --s3 :{s3_port} --kafka :{kafka_port} --streams /{MAIN}/{STREAMS} {api}"),
             format!(
                 "weft model serve /{MAIN}/{MODELS} --listen :{endpoint_port} -- perl $PWD/server.pl {{dir}} {{port}}"
             ),
@@ -146,6 +149,9 @@ impl Site {
         match step.error {
             Some(cause) => self.shell.fails(&command, cause),
             None => drop(self.shell.run(&command)),
+        }
+        if let Some(call) = step.call {
+            self.make_call(step.user, call);
         }
         if let Some(offset) = step.commit {
             wait_for("the commit", || self.kafka().commit(offset).is_ok_and(|committed| committed.is_ok()));

@@ -7,6 +7,7 @@ use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 
 use super::model::{MAIN, Model, Policies, Snapshot, USERS, allows, is_file};
+use super::tracking::Call;
 
 const MAX_VOLUMES: usize = 3;
 const MAX_SNAPSHOTS: usize = 2;
@@ -22,13 +23,23 @@ pub(super) struct Step {
     pub(super) recorded: Option<&'static str>,
     /// The offset that the consumer group commits afterwards.
     pub(super) commit: Option<usize>,
+    /// What the user does afterwards through MLflow's API.
+    pub(super) call: Option<Call>,
     /// Whether the path of the main volume then leads elsewhere, or becomes writable.
     pub(super) swaps: bool,
 }
 
 impl Default for Step {
     fn default() -> Step {
-        Step { user: "admin", command: String::new(), error: None, recorded: None, commit: None, swaps: false }
+        Step {
+            user: "admin",
+            command: String::new(),
+            error: None,
+            recorded: None,
+            commit: None,
+            call: None,
+            swaps: false,
+        }
     }
 }
 
@@ -54,7 +65,7 @@ pub(super) fn next(model: &mut Model, rng: &mut SmallRng) -> Step {
     loop {
         let writable = model.volumes.iter().filter(|(_, volume)| !volume.is_kept).map(|(name, _)| name.clone());
         let volume = writable.choose(rng).unwrap();
-        let kind = rng.random_range(0..58);
+        let kind = rng.random_range(0..66);
         let mut chooser = Chooser { model, rng, volume };
         let step = match kind {
             0..4 => chooser.mkdir(),
@@ -82,6 +93,9 @@ pub(super) fn next(model: &mut Model, rng: &mut SmallRng) -> Step {
             52 => chooser.prune_models(),
             53..55 => chooser.undelete_clone(),
             55..57 => chooser.restore_file(),
+            57..60 => chooser.log_run(),
+            60..62 => chooser.delete_run(),
+            62..65 => chooser.register(),
             _ => chooser.set_quota(),
         };
         if let Some(step) = step {

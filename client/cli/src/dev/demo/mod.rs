@@ -3,6 +3,7 @@
 mod plant;
 mod story;
 mod terminal;
+mod training;
 
 use std::path::Path;
 

@@ -16,19 +16,25 @@ pub(super) fn events(count: usize) -> String {
 }
 
 /// Predicts a failure above a temperature.
+#[derive(Clone, Copy)]
 pub(super) struct Model {
     pub(super) threshold: u32,
     pub(super) accuracy: f64,
 }
 
-/// The most accurate of these thresholds.
-pub(super) fn train(csv: &str, thresholds: impl Iterator<Item = u32>) -> Option<Model> {
+/// The most accurate model so far, after each of these thresholds. `None` if the data is malformed.
+pub(super) fn train(csv: &str, thresholds: impl Iterator<Item = u32>) -> Option<Vec<Model>> {
     let row = |line: &str| {
         let (celsius, failed) = line.split_once(',')?;
         Some((celsius.parse().ok()?, failed.parse().ok()?))
     };
     let rows: Vec<(u32, bool)> = csv.lines().skip(1).map(row).collect::<Option<_>>()?;
-    let correct = |threshold: &u32| rows.iter().filter(|(celsius, failed)| (celsius > threshold) == *failed).count();
-    let threshold = thresholds.max_by_key(correct)?;
-    Some(Model { threshold, accuracy: correct(&threshold) as f64 / rows.len() as f64 })
+
+    let mut curve: Vec<Model> = Vec::new();
+    for threshold in thresholds {
+        let correct = rows.iter().filter(|(celsius, failed)| (*celsius > threshold) == *failed).count();
+        let tried = Model { threshold, accuracy: correct as f64 / rows.len() as f64 };
+        curve.push(curve.last().copied().filter(|best| best.accuracy > tried.accuracy).unwrap_or(tried));
+    }
+    Some(curve)
 }

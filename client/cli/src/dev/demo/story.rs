@@ -4,12 +4,13 @@ use std::path::Path;
 
 use super::plant;
 use super::terminal::{Terminal, check, detail, step};
+use super::training::Trainer;
 use crate::dev::cluster::DevCluster;
 use crate::failure::{Doing, Failure};
 use crate::system;
 
 const EVENTS: usize = 1000;
-const DATASET: &str = "/plant/readings";
+pub(super) const DATASET: &str = "/plant/readings";
 const MODEL: &str = "/models/overheating";
 
 pub(super) async fn tell(
@@ -26,14 +27,17 @@ pub(super) async fn tell(
     let read = ask_for_access(sh).await?;
     check(read == csv, "Ben reads what Maria published")?;
 
-    step("Ben trains a model and publishes it as the champion")?;
-    let first = publish_model(sh, &read, 10, " --alias champion").await?;
+    step("Ben tracks his training runs, registers the best model, and makes it the champion")?;
+    let trainer = Trainer::start(cloud, &sh.path("ben.credential"), read).await?;
+    let first = trainer.register_best(&[25, 20, 10]).await?;
+    sh.weft(&format!("--context ben model alias {MODEL} champion 1")).await?;
 
     step("The node that leads the model's metadata is killed with SIGKILL. Nothing stops")?;
     let victim = cloud.root_leader().await?;
     cloud.kill(victim).await?;
     detail(format!("node {victim} is dead; Ben trains again, with a finer search"))?;
-    let second = publish_model(sh, &read, 1, "").await?;
+    let second = trainer.register_best(&[4, 1]).await?;
+    trainer.finish().await?;
     check(first != second, "the versions differ")?;
     sh.shows(&format!("--context ben lineage {MODEL}@2"), &format!("{DATASET}@1")).await?;
 
@@ -101,17 +105,6 @@ async fn ask_for_access(sh: &Terminal) -> Result<String, Failure> {
         .await?;
     sh.shows("--context maria access approve 1", "approved").await?;
     sh.weft(&read).await
-}
-
-/// Trains with thresholds that are `spacing` degrees apart, and returns the model's file.
-async fn publish_model(sh: &Terminal, csv: &str, spacing: usize, options: &str) -> Result<String, Failure> {
-    let model =
-        plant::train(csv, (40..100).step_by(spacing)).ok_or_else(|| Failure::new("the dataset is malformed"))?;
-    let file = format!("failure above {} degrees\n", model.threshold);
-    sh.write("model.txt", &file)?;
-    let provenance = format!("--input {DATASET}@1 --param spacing={spacing} --metric accuracy={:.3}", model.accuracy);
-    sh.shows(&format!("--context ben model publish model.txt {MODEL} {provenance}{options}"), "sha256:").await?;
-    Ok(file)
 }
 
 /// Reads the champion as any program would: by its path on the mount, if there is one.

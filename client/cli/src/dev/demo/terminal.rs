@@ -26,9 +26,14 @@ impl Terminal {
         self.dir.join("config")
     }
 
+    /// A file in the working directory.
+    pub(super) fn path(&self, name: &str) -> PathBuf {
+        self.dir.join(name)
+    }
+
     /// Creates a file in the working directory.
     pub(super) fn write(&self, name: &str, text: &str) -> Result<(), Failure> {
-        std::fs::write(self.dir.join(name), text).doing(format!("write {name}"))
+        std::fs::write(self.path(name), text).doing(format!("write {name}"))
     }
 
     /// Runs a `weft` command that must succeed, and returns its standard output.
