@@ -19,7 +19,11 @@ const DOWNLOAD_PIECE_BYTES: u64 = 256 << 10;
 const PIECES_IN_FLIGHT: usize = 3;
 
 /// Writes the body to a file, shows it to `inspect` in order, and returns its size. The caller closes the file.
-pub(crate) async fn receive(call: &mut Call, file: &weft_client::File, inspect: &mut (dyn FnMut(&[u8]) + Send)) -> Result<u64> {
+pub(crate) async fn receive(
+    call: &mut Call,
+    file: &weft_client::File,
+    inspect: &mut (dyn FnMut(&[u8]) + Send),
+) -> Result<u64> {
     let mut size = 0;
     let pieces = stream::try_unfold(call, |call| async move {
         let piece = call.piece(UPLOAD_PIECE_BYTES).await?;

@@ -48,9 +48,17 @@ impl Dir {
             if let Some(dir) = optional(Dir::open(fs, path).await)? {
                 return Ok(dir);
             }
-            let parent = Dir::open_shared(fs, &join(split(path).0, "")).await?;
+            let parent = Dir::open_shared_parent(fs, path).await?;
             parent.make_shared(split(path).1, parent.attr.mode).await
         })
+    }
+
+    /// As [`Dir::open_shared`], for the directory above a normalized path.
+    pub(crate) async fn open_shared_parent(fs: &Fs, path: &str) -> Result<Dir> {
+        match split(path).0 {
+            "" => Dir::open(fs, "/").await,
+            parent => Dir::open_shared(fs, parent).await,
+        }
     }
 
     pub(crate) fn child<'a>(&'a self, entry: &'a str) -> BoxFuture<'a, Result<Dir>> {

@@ -112,7 +112,7 @@ impl Releases {
                 return Ok(false);
             }
             let path = super::draft::check_path(path)?;
-            let parent = Dir::open_shared(&self.fs, &join(split(&path).0, "")).await?;
+            let parent = Dir::open_shared_parent(&self.fs, &path).await?;
             if is_private {
                 parent.make_shared(split(&path).1, 0o700).await?;
             }
