@@ -76,7 +76,8 @@ class Mlflow:
 
     def send(self, method, path, data):
         headers = {"Authorization": self.authorization, "Content-Type": "application/json"}
-        with urllib.request.urlopen(urllib.request.Request(f"{self.api}/{path}", data, headers, method=method)) as reply:
+        request = urllib.request.Request(f"{self.api}/{path}", data, headers, method=method)
+        with urllib.request.urlopen(request) as reply:
             return json.load(reply)
 
     def post(self, call, /, **fields):

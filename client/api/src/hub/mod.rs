@@ -6,16 +6,21 @@ mod route;
 mod write;
 
 use futures::future::BoxFuture;
-use http::StatusCode;
+use http::{Response, StatusCode};
+use hyper::ext::ReasonPhrase;
 use serde_json::{Value, json};
 use weft_client::Caller;
 use weft_dataops::release::{Kind, Releases, Tree};
+use weft_listener::Body;
 
 pub(crate) use self::lfs::expire_forever;
 use self::route::{Route, check_id};
 use crate::call::{Call, json_response, ok};
 use crate::error::{Cause, Error, Result};
 use crate::server::Server;
+
+/// The team of a repository that has none, since the client cannot parse a URL without one.
+const NO_TEAM: &str = "_/";
 
 /// A repository, as one user sees it. It need not exist.
 struct Repo<'a> {
@@ -30,7 +35,7 @@ struct Repo<'a> {
 impl<'a> Repo<'a> {
     fn new(server: &'a Server, caller: Caller, kind: Kind, id: String) -> Result<Repo<'a>> {
         check_id(&id)?;
-        let path = format!("{}/{id}", root(server, kind).trim_end_matches('/'));
+        let path = format!("{}/{}", root(server, kind).trim_end_matches('/'), id.strip_prefix(NO_TEAM).unwrap_or(&id));
         Ok(Repo { server, releases: Releases::new(caller.fs.clone(), kind), caller, kind, id, path })
     }
 
@@ -41,7 +46,9 @@ impl<'a> Repo<'a> {
 
     fn url(&self, call: &Call) -> Result<String> {
         let (scheme, host) = self.server.origin(call)?;
-        Ok(format!("{scheme}://{host}/hub/{}{}", if self.kind == Kind::Dataset { "datasets/" } else { "" }, self.id))
+        let kind = if self.kind == Kind::Dataset { "datasets/" } else { "" };
+        let team = if self.id.contains('/') { "" } else { NO_TEAM };
+        Ok(format!("{scheme}://{host}/hub/{kind}{team}{}", self.id))
     }
 }
 
@@ -95,12 +102,18 @@ pub(crate) fn answer<'a>(server: &'a Server, call: &'a mut Call, path: &'a [&str
             ("POST", "commit", [revision]) => write::commit(repo, call, revision).await,
             ("POST", "tag", [revision]) => write::tag(repo, call, revision).await,
             ("DELETE", "tag", [alias]) => write::untag(repo, alias).await,
-            (_, "xet-write-token" | "xet-read-token", _) => {
-                Err(Cause::Invalid.with("Weft does not support Xet: set HF_HUB_DISABLE_XET=1"))
-            }
+            (_, "xet-write-token" | "xet-read-token", _) => Ok(refuse_xet()),
             _ => Err(unsupported(path)),
         }
     })
+}
+
+/// Xet's client shows only the status line.
+fn refuse_xet() -> Response<Body> {
+    let remedy = "Weft does not support Xet: set HF_HUB_DISABLE_XET=1";
+    let mut response = Cause::Invalid.with(remedy).for_hub();
+    response.extensions_mut().insert(ReasonPhrase::from_static(remedy.as_bytes()));
+    response
 }
 
 fn unsupported(path: &[&str]) -> Error {
