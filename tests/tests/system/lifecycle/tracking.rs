@@ -56,7 +56,7 @@ impl Site {
         wait_for("the gateway", || self.search_runs(user, "").is_ok());
         let post = |path: &str, body: Value| self.mlflow(user, "POST", &format!("mlflow/{path}"), body).unwrap();
         let id_of = |run: u64| {
-            let found = self.search_runs(user, &format!("metrics.n = {run}")).unwrap();
+            let found = self.search_runs(user, &format!("metrics.score = {run}")).unwrap();
             assert_eq!(found.len(), 1, "run {run}: {found:?}");
             text(&found[0]["info"]["run_id"])
         };
@@ -65,7 +65,7 @@ impl Site {
             Call::LogRun(run) => {
                 let new = json!({"experiment_id": EXPERIMENT, "run_name": run.to_string(), "start_time": run});
                 let id = text(&post("runs/create", new)["run"]["info"]["run_id"]);
-                post("runs/log-metric", json!({"run_id": id, "key": "n", "value": run, "timestamp": run}));
+                post("runs/log-metric", json!({"run_id": id, "key": "score", "value": run, "timestamp": run}));
             }
             Call::DeleteRun(run) => drop(post("runs/delete", json!({"run_id": id_of(run)}))),
             Call::Register { run, version, number } => {
