@@ -25,6 +25,7 @@ ID_TAG = "import.id"
 COMPLETE_TAG = "import.complete"
 PLACEHOLDER_TAG = "import.placeholder"
 PARENT_TAG = "mlflow.parentRunId"
+USER_TAG = "mlflow.user"
 BATCH = 1000
 
 
@@ -186,6 +187,8 @@ class Importer:
                 post("log-batch", **{field: values[start : start + BATCH]})
 
         tags = {key: value for key, value in run.data.tags.items() if key not in (ID_TAG, COMPLETE_TAG)}
+        # A cluster with users records the importer as the run's user.
+        tags.setdefault(USER_TAG, run.info.user_id)
         if parent := self.new_id(tags.get(PARENT_TAG), "run_id"):
             tags[PARENT_TAG] = parent
         log("tags", pairs(tags))

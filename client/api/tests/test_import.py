@@ -71,8 +71,9 @@ def contents(client, name):
         info = run.info
         points = [point for key in run.data.metrics for point in client.get_metric_history(info.run_id, key)]
         return [
-            (info.run_name, info.user_id, info.status, info.start_time, info.end_time),
-            (run.data.params, tags(run.data.tags), run.inputs.dataset_inputs, files(info.artifact_uri)),
+            (info.run_name, info.status, info.start_time, info.end_time),
+            {"mlflow.user": info.user_id} | tags(run.data.tags),
+            (run.data.params, run.inputs.dataset_inputs, files(info.artifact_uri)),
             sorted((point.key, point.step, point.timestamp, str(point.value)) for point in points),
             [(names[each.model_id], each.step) for each in run.outputs.model_outputs],
         ]
