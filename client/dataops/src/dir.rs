@@ -1,13 +1,18 @@
 //! An open directory, whose JSON documents change by compare-and-swap.
 
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::sync::Mutex;
 use weft_client::fs::Fs;
-use weft_client::{Attr, Cred, Expect, File, FileMetadata, Found, Kind, Refusal, Source, Switch, Volume};
+use weft_client::{
+    Attr, Cred, Expect, File, FileMetadata, Found, Ino, Kind, Refusal, Source, Switch, Volume, VolumeId,
+};
 use weft_core::limits::{MAX_INLINE, MAX_READDIR};
 
 use crate::error::{At, Error, Result, optional};
@@ -17,6 +22,11 @@ use crate::release::FileLock;
 
 const MAX_DOCUMENT_BYTES: usize = 8 << 20;
 const MAX_BACKOFF_MS: u64 = 64;
+
+type Queues = BTreeMap<(VolumeId, Ino), Weak<Mutex<()>>>;
+
+/// The updates of one process take turns in each directory. Racing, all but one would do their work in vain.
+static QUEUES: parking_lot::Mutex<Queues> = parking_lot::Mutex::new(BTreeMap::new());
 
 /// A directory as one user found it. Calls on its entries resolve no path again.
 #[derive(Clone)]
@@ -178,6 +188,7 @@ impl Dir {
     where
         T: Serialize + DeserializeOwned,
     {
+        let _turn = self.queue().lock_owned().await;
         let mut backoff_ms = 1;
         loop {
             let stored = self.read_bytes(entry).await?;
@@ -191,6 +202,16 @@ impl Dir {
             tokio::time::sleep(Duration::from_millis(random::unique() % backoff_ms)).await;
             backoff_ms = MAX_BACKOFF_MS.min(backoff_ms * 2);
         }
+    }
+
+    fn queue(&self) -> Arc<Mutex<()>> {
+        let key = (self.attr.volume, self.attr.ino);
+        let mut queues = QUEUES.lock();
+        queues.retain(|_, queue| queue.strong_count() > 0);
+
+        let queue = queues.get(&key).and_then(Weak::upgrade).unwrap_or_default();
+        queues.insert(key, Arc::downgrade(&queue));
+        queue
     }
 
     fn decode<T: DeserializeOwned>(&self, entry: &str, bytes: &[u8]) -> Result<T> {
