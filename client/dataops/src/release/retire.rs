@@ -86,9 +86,17 @@ impl Releases {
         Ok(warnings)
     }
 
-    /// Retires all versions of a path, and deletes it. Nothing is retired if an alias or another path needs one.
+    /// Retires all versions of a path, and deletes it. Nothing is retired if an alias or another path needs one, or if
+    /// this user may not remove the path.
     pub async fn retire_and_delete(&self, path: &str) -> Result<()> {
         let ledger = self.ledger(path).await?;
+        let uid = self.fs.client().effective_cred(self.fs.cred())?.uid;
+        if ![0, self.fs.metadata(&ledger.path).await?.uid].contains(&uid) {
+            let why = "only its owner can delete it; others may retire its versions".into();
+            return Err(weft_client::Error::from(Refusal::NotTrusted { why })).at(&ledger.path);
+        }
+        self.check_writable(&join(path::split(&ledger.path).0, "")).await?;
+
         let releases = self.clone();
         let work = move || async move {
             let names = ledger.names().await?;
