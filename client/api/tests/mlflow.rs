@@ -14,7 +14,7 @@ fn shell(cluster: &Cluster, requirements: &str) -> Shell {
 }
 
 #[test]
-#[ignore = "system tier: needs Python"]
+#[ignore = "system tier: needs Python and a mount"]
 fn runs_are_tracked_and_versions_are_releases() {
     shell(&Cluster::start_secure(1), QUICK).pytest(TESTS, "test_{tracking,registry,weft}.py");
 }

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import mlflow
 import pytest
+import requests
 from conftest import pages, read, refused, unique
 from mlflow.entities import Dataset, DatasetInput, InputTag, LoggedModelInput, LoggedModelOutput, Metric, Param, RunTag
 from mlflow.entities import ViewType as View
@@ -234,3 +235,13 @@ def test_logged_models_are_searched(client, experiment, run):
     assert search("params.odd = '1' AND metrics.auc > 0.3") == search("tags.t = '3'") == ["m3"]
     assert search(f"name IN ('m0', 'm2') AND source_run_id = '{run}'") == ["m0", "m2"]
     assert search("metrics.auc >= 0", datasets=[{"dataset_name": "d0", "dataset_digest": "x"}]) == ["m0", "m1"]
+
+
+def test_an_odd_name_leaves_the_artifacts_readable(client, run, tmp_path):
+    client.log_text(run, "x", "a%20b.txt")
+    with pytest.raises(requests.HTTPError):
+        client.log_text(run, "x", "c#d.txt")
+
+    client.download_artifacts(run, "", tmp_path)
+    assert [each.name for each in tmp_path.iterdir()] == ["a b.txt"]
+    assert read(f"runs:/{run}/a%20b.txt") == "x"

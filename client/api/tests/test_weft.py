@@ -1,19 +1,20 @@
 """What Weft adds to MLflow: sealed versions, lineage, policies, and retries that count once."""
 
 import contextlib
+import fcntl
+import http.client
 import json
 import math
 import os
 import re
-import socket
 import subprocess
 import sys
-from concurrent.futures import ThreadPoolExecutor
+import time
 from urllib.parse import urlsplit
 
 import pytest
 import requests
-from conftest import new_key, read, refused, unique, wait_until, weft
+from conftest import Gateway, new_key, read, refused, unique, wait_until, weft
 from mlflow.entities import Dataset, DatasetInput
 
 INVALID = "INVALID_PARAMETER_VALUE"
@@ -113,6 +114,19 @@ def test_aliases_hold_versions_and_numbers_are_not_reused(client, name, source):
     assert client.create_model_version(name, source).version == "2"
 
 
+def test_a_refused_deletion_retires_nothing(gateway, client, source, tmp_path):
+    name = unique()
+    weft("mkdir", "-p", "-m", "777", f"/models/{name}", f"/models/{name}/.staging")
+    client.create_registered_model(name)
+    client.create_model_version(name, source)
+
+    weft("user", "add", "bob", "--uids", 4321, "--gids", 4321, "--out", tmp_path / "bob")
+    gateway.mlflow(new_key("--user", "bob")).use()
+    with refused(DENIED):
+        client.delete_registered_model(name)
+    assert versions(client, name) == ["1"]
+
+
 def test_a_source_is_in_the_cluster_and_has_files(ours, client, name, run, tmp_path):
     for source in str(tmp_path), tmp_path.as_uri(), ours.uri, f"runs:/{run}/absent", f"runs:/{run}/..":
         with refused(INVALID, "RESOURCE_DOES_NOT_EXIST"):
@@ -165,7 +179,7 @@ def test_a_policy_hides_runs_from_searches(ours, ada, client):
     weft("policy", "create", policy := unique(), "--read", "u:admin", "--write", "u:admin")
     weft("policy", "attach", policy, f"/experiments/{experiments[0]}")
     weft("policy", "attach", policy, f"/experiments/{experiments[1]}/runs/{hidden}")
-    wait_until(lambda: seen(ada) == {shown}, 15)
+    wait_until(lambda: seen(ada) == {shown})
 
     # Another user's search fills the gateway's cache.
     assert seen(ours) == {in_hidden, hidden, shown}
@@ -184,6 +198,19 @@ def test_a_policy_hides_runs_from_searches(ours, ada, client):
         client.create_model_version(client.create_registered_model(unique()).name, f"runs:/{hidden}/note.txt")
 
 
+def test_a_governed_run_is_not_copied_into_an_open_version(client, experiment, name, run, source):
+    hidden = client.create_run(experiment).info.run_id
+    client.log_param(hidden, "p", "secret")
+    weft("policy", "create", policy := unique(), "--read", "u:admin", "--write", "u:admin")
+    weft("policy", "attach", policy, f"/experiments/{experiment}/runs/{hidden}")
+
+    with refused("INVALID_STATE"):
+        client.create_model_version(name, source, run_id=hidden)
+    weft("policy", "attach", policy, f"/models/{name}")
+    client.create_model_version(name, source, run_id=hidden)
+    assert show(f"{name}@1")["params"] == {"p": "secret"}
+
+
 def test_a_key_is_needed(ours):
     for auth in None, (ours.auth[0], "wrong"):
         reply = requests.get(f"{ours.uri}/api/2.0/mlflow/experiments/get?experiment_id=0", auth=auth)
@@ -191,32 +218,47 @@ def test_a_key_is_needed(ours):
 
 
 @pytest.fixture
-def slow_source(client, run, source):
-    """Hashing it takes long enough for requests to overlap."""
-    client.log_text(run, "x" * (32 << 20), "model/large")
-    return source
+def mounted(name, tmp_path):
+    """The directory of the registered model."""
+    weft("mount", "--background", "--log", os.devnull, tmp_path)
+    yield tmp_path / "models" / name
+    subprocess.run(["umount", tmp_path], check=True)
 
 
-def test_concurrent_equal_registrations_make_one_version(ours, client, name, slow_source):
-    with ThreadPoolExecutor(4) as pool:
-        replies = pool.map(lambda _: ours.post("model-versions/create", name=name, source=slow_source), range(4))
-    assert {each["model_version"]["version"] for each in replies} == {"1"}
+@contextlib.contextmanager
+def locked(path):
+    with path.open() as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        yield
+
+
+def start_registration(server, name, source):
+    url = urlsplit(f"{server.uri}/api/2.0/mlflow/model-versions/create")
+    request = requests.Request("POST", url.geturl(), json={"name": name, "source": source}, auth=server.auth).prepare()
+    connection = http.client.HTTPConnection(url.netloc)
+    connection.request("POST", url.path, request.body, request.headers)
+    return connection
+
+
+def test_concurrent_equal_registrations_make_one_version(ours, client, name, source, mounted):
+    # A publication waits for this lock.
+    with locked(mounted / ".history/0000000001"):
+        connections = [start_registration(ours, name, source) for _ in range(4)]
+        wait_until(lambda: any(mounted.glob(".staging/request-*")))
+
+    assert {json.load(each.getresponse())["model_version"]["version"] for each in connections} == {"1"}
     assert versions(client, name) == ["1"]
 
 
-def test_a_retry_after_a_hang_up_makes_one_version(ours, client, name, slow_source):
-    body = {"name": name, "source": slow_source}
-    url = urlsplit(f"{ours.uri}/api/2.0/mlflow/model-versions/create")
-    request = requests.Request("POST", url.geturl(), {"Host": url.netloc}, json=body, auth=ours.auth).prepare()
-    head = "".join(f"{header}: {value}\r\n" for header, value in request.headers.items())
+def test_a_retry_after_a_hang_up_makes_one_version(ours, client, name, source, mounted):
+    with locked(mounted / ".history/0000000001"), contextlib.closing(start_registration(ours, name, source)):
+        wait_until(lambda: any(mounted.glob(".staging/request-*")))
+        time.sleep(0.5)
 
-    with contextlib.closing(socket.create_connection((url.hostname, url.port))) as connection:
-        connection.sendall(f"POST {url.path} HTTP/1.1\r\n{head}\r\n".encode() + request.body)
-        wait_until(lambda: "request-" in weft("ls", f"/models/{name}/.staging"), 10)
-
-    # The retry comes late: the first request has done its work, but could not say so.
-    wait_until(lambda: versions(client, name) == ["1"], 20)
-    assert ours.post("model-versions/create", **body)["model_version"]["version"] == "1"
+    # The retry comes late: the first request has ended, but could not say so.
+    with locked(next(mounted.glob(".staging/request-*"))):
+        pass
+    assert ours.post("model-versions/create", name=name, source=source)["model_version"]["version"] == "1"
     assert versions(client, name) == ["1"]
 
 
@@ -250,3 +292,25 @@ def test_unsupported_calls_say_so(ours, client, name):
         client.rename_registered_model(name, unique())
     for method, path in ("GET", "3.0/mlflow/server-info"), ("POST", "3.0/mlflow/traces"), ("GET", "2.0/mlflow/traces"):
         assert error(requests.request(method, f"{ours.uri}/api/{path}", auth=ours.auth)) == (404, "ENDPOINT_NOT_FOUND")
+
+
+def test_a_full_quota_refuses_writes_until_there_is_room(key):
+    weft("volume", "create", volume := unique())
+    with Gateway("--experiments", f"/{volume}/experiments") as gateway:
+        server = gateway.mlflow(key)
+        client = server.use()
+        run, other = (client.create_run("0").info.run_id for _ in range(2))
+        client.log_metric(run, "m", 1, step=1)
+
+        weft("volume", "quota", volume, "--bytes", 1)
+        point = {"run_id": run, "key": "m", "value": 2, "timestamp": 2, "step": 2}
+        reply = server.request("POST", "runs/log-metric", json=point)
+        assert error(reply) == (507, "RESOURCE_EXHAUSTED") and "quota" in reply.text
+        assert error(server.request("POST", "runs/create", json={"experiment_id": "0"}))[0] == 507
+        assert sorted(weft("ls", f"/{volume}/experiments/0/runs").replace("/", "").split()) == sorted([run, other])
+        client.delete_run(other)
+        assert [each.data.metrics for each in client.search_runs(["0"])] == [{"m": 1}]
+
+        weft("volume", "quota", volume, "--bytes", "1G")
+        client.log_metric(run, "m", 3, step=3)
+        assert [each.value for each in client.get_metric_history(run, "m")] == [1, 3]

@@ -11,22 +11,30 @@ use crate::call::{Call, ok};
 use crate::error::{Cause, Error, Result};
 use crate::transfer;
 
+const MAX_DECODINGS: usize = 10;
+
 pub(super) async fn answer(store: &Tracking, caller: &Caller, call: &mut Call, path: &str) -> Result {
     let fs = store.fs();
     match call.head.method.clone().as_str() {
         "GET" if path.is_empty() => return ok(&json!({ "files": list(store, &call.argument("path"), "").await? })),
-        "GET" | "HEAD" => return transfer::send(call, caller, &store.artifact_path(path)?).await,
+        "GET" | "HEAD" => return transfer::send(call, caller, &find(store, path).await?).await,
         "PUT" => {
-            let target = store.writable_artifact_path(path).await?;
+            let path = decoded(path);
+            if path.contains(|letter: char| letter == '#' || letter.is_ascii_control()) {
+                let why = "MLflow's clients cannot list a name with `#` or a control character";
+                return Err(Cause::Invalid.with(format!("Invalid path {path:?}: {why}")));
+            }
+            let target = store.writable_artifact_path(&path).await?;
             fs.create_dir_all(target.rsplit_once('/').map_or("/", |(dir, _)| dir)).await?;
 
             let file = fs.create_atomic(&target).await?;
-            let handle = file.handle().clone();
-            transfer::receive(call, &handle, &mut |_| {}).await?;
+            let received = transfer::receive(call, &file.handle().clone(), &mut |_| {}).await;
+            received.map_err(|error| error.cause.with(format!("{target}: {}", error.message)))?;
             file.close().await?;
         }
         "DELETE" => {
-            let target = store.writable_artifact_path(path).await?;
+            store.writable_artifact_path(path).await?;
+            let target = find(store, path).await?;
             match absent(fs.symlink_metadata(&target).await.map_err(Error::from))? {
                 Some(found) if found.kind == Kind::Directory => fs.remove_dir_all(&target).await?,
                 Some(_) => fs.remove_file(&target).await?,
@@ -36,6 +44,22 @@ pub(super) async fn answer(store: &Tracking, caller: &Caller, call: &mut Call, p
         method => return Err(unsupported(&[method, "artifacts"])),
     }
     reply::done()
+}
+
+/// MLflow's clients decode the names that they list until no escape is left, so names are stored that way.
+fn decoded(path: &str) -> String {
+    let decode = |path: String| String::from_utf8_lossy(&urlencoding::decode_binary(path.as_bytes())).into_owned();
+    (0..MAX_DECODINGS).fold(path.into(), |path, _| decode(path))
+}
+
+/// A file that was written in another way may have an escape in its name.
+async fn find(store: &Tracking, path: &str) -> Result<String> {
+    let exact = store.artifact_path(path)?;
+    let Some((owner, rest)) = path.split_once("/artifacts/").filter(|_| path.contains('%')) else { return Ok(exact) };
+    if store.fs().try_exists(&exact).await? {
+        return Ok(exact);
+    }
+    Ok(store.artifact_path(&format!("{owner}/artifacts/{}", decoded(rest)))?)
 }
 
 /// For MLflow 2 and R. Its paths are relative to the run's artifacts.
@@ -51,7 +75,7 @@ pub(super) async fn list_of_run(store: &Tracking, fields: Fields) -> Result {
 
 /// A file or a missing path has no entries: that is how clients tell a file from a directory.
 async fn list(store: &Tracking, path: &str, prefix: &str) -> Result<Vec<Value>> {
-    let open = async { Ok(store.fs().read_dir(store.artifact_path(path)?).await?) };
+    let open = async { Ok(store.fs().read_dir(find(store, path).await?).await?) };
     let Some(mut entries) = absent(open.await)? else { return Ok(Vec::new()) };
 
     let mut files = Vec::new();

@@ -7,7 +7,7 @@
 use serde::Serialize;
 
 use crate::dir::{Dir, encode};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::release::FileLock;
 use crate::release::content::sha256;
 
@@ -47,8 +47,12 @@ impl Claim {
         }
     }
 
-    /// Call it with no further step before the reply. The marker goes in the background, while the reply is sent.
-    pub(super) fn settle(self) {
+    /// Call it with no further step before the reply. The marker goes in the background, while the reply is sent. After
+    /// a passing failure it stays: the object may exist, and the client will retry.
+    pub(super) fn conclude<T>(self, result: Result<T>) -> Result<T> {
+        if result.as_ref().is_err_and(Error::is_transient) {
+            return result;
+        }
         tokio::spawn(async move {
             let claim = self;
             if let Some(marker) = &claim.marker
@@ -57,5 +61,6 @@ impl Claim {
                 tracing::warn!(%error, "an equal request will be taken for a retry");
             }
         });
+        result
     }
 }

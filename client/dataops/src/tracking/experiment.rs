@@ -7,16 +7,16 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
-use weft_client::RenameMode;
+use weft_client::{Refusal, RenameMode};
+use weft_core::access::WRITE;
 
 use super::filter::{Attribute, Entity, Key, Schema, Value};
 use super::names::{check_length, check_name, check_pairs, link_name, no_such};
 use super::search::{Plan, Searchable};
 use super::{ACTIVE, CONCURRENCY, ExperimentId, FORMAT, Page, Pairs, Search, Tracking, now_ms};
 use crate::dir::Dir;
-use crate::error::{Error, Result, optional, visible};
+use crate::error::{At, Error, Result, optional, visible};
 use crate::path::join;
-use crate::random;
 use crate::release::FileLock;
 
 pub(super) const RUNS: &str = "runs";
@@ -78,6 +78,7 @@ impl Tracking {
         let artifact_location = location.map(|uri| check_location(&uri)).transpose()?;
 
         let root = Dir::open_shared(&self.fs, &self.roots.experiments).await?;
+        root.volume.access(self.fs.cred(), root.attr.ino, WRITE).await.at(&root.path)?;
         let _lock = lock_names(&root).await?;
         self.check_unused(name).await?;
 
@@ -200,7 +201,11 @@ impl Tracking {
     async fn store_experiment(&self, root: &Dir, experiment: Experiment) -> Result<()> {
         let now = now_ms();
         let experiment = Experiment { format: FORMAT, created_ms: now, updated_ms: now, ..experiment };
-        let dir = root.make(&format!(".new-{:016x}", random::unique())).await?;
+
+        // An attempt that was killed may have left it.
+        let unfinished = format!(".new-{}", self.fs.client().effective_cred(self.fs.cred())?.uid);
+        optional(Box::pin(self.fs.remove_dir_all(join(&root.path, &unfinished))).await)?;
+        let dir = root.make(&unfinished).await?;
 
         let store = async {
             for shared in [RUNS, MODELS, REQUESTS] {
@@ -233,7 +238,13 @@ impl Tracking {
 
     async fn link(&self, name: &str, id: ExperimentId) -> Result<()> {
         let path = self.link_path(name);
-        optional(self.fs.remove_file(&path).await)?;
+        match optional(self.fs.remove_file(&path).await) {
+            Err(error) if error.refusal() == Some(&Refusal::NotPermitted) => {
+                let remedy = format!("its creator or an administrator frees it with `weft rm {path}`");
+                return Err(Error::Exists(format!("the name {name:?} is left from a removed experiment: {remedy}")));
+            }
+            removed => removed?,
+        };
         Ok(self.fs.symlink(format!("../{id}"), &path).await?)
     }
 

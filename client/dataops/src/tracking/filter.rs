@@ -163,7 +163,10 @@ fn is_like(text: &str, pattern: &[char], ignores_case: bool) -> bool {
     while let Some(letter) = rest.clone().next() {
         match pattern.get(at) {
             Some('%') => retry = Some((at, rest.clone())),
-            Some(wanted) if ['_', letter].contains(wanted) || ignores_case && wanted.eq_ignore_ascii_case(&letter) => {
+            Some(wanted)
+                if ['_', letter].contains(wanted)
+                    || ignores_case && wanted.to_lowercase().eq(letter.to_lowercase()) =>
+            {
                 rest.next();
             }
             _ => {
@@ -432,6 +435,7 @@ mod tests {
         let mut run: Run = serde_json::from_str(include_str!("../../fixtures/run.json")).unwrap();
         run.metrics.insert("val/auc".into(), super::super::Metric::new("", 0.9, 0, 0).point);
         run.params.insert("a b".into(), "C:\\".into());
+        run.params.insert("city".into(), "Malmö".into());
         run
     }
 
@@ -444,6 +448,7 @@ mod tests {
             ("tags.mlflow.runName ILIKE 'CALM%7' AND run_name LIKE 'calm_loom%'", true),
             ("tags.mlflow.runName LIKE 'CALM%'", false),
             ("params.`a b` = 'C:\\'", true),
+            ("params.city ILIKE '%MÖ'", true),
             ("params.missing != 'x'", false),
             ("tag.`mlflow.prompt.is_prompt` != 'true'", true),
             ("params.missing IS NULL AND params.depth is not null", true),

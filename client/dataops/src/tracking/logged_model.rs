@@ -12,7 +12,7 @@ use super::filter::{Attribute, Entity, Key, Schema, Value};
 use super::metrics::{self, LOG};
 use super::names::{check_length, check_name, check_pairs, no_such};
 use super::run::{MAX_PARAM_CHARS, MAX_TAG_CHARS, add_params};
-use super::runs::{ARTIFACTS, prepare};
+use super::runs::{ARTIFACTS, store_new};
 use super::search::{Plan, Searchable};
 use super::{ACTIVE, CONCURRENCY, DatasetFilter, ExperimentId, FORMAT, Metric, ModelId, Page, Pairs, Point, RunId};
 use super::{Search, Tracking, footprint, now_ms};
@@ -114,10 +114,8 @@ impl Tracking {
             ..new
         };
 
-        let dir = prepare(&parent.child(MODELS).await?, &id.to_string(), DOCUMENT).await?;
-        let model = dir.update(DOCUMENT, |earlier| Ok(earlier.unwrap_or_else(|| model.clone()))).await?;
-        claim.settle();
-        Ok(LoggedModel { id, ..model })
+        let stored = store_new(&parent.child(MODELS).await?, &id.to_string(), DOCUMENT, model).await;
+        Ok(LoggedModel { id, ..claim.conclude(stored)? })
     }
 
     /// A logged model that is not deleted.

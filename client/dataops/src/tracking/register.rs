@@ -12,6 +12,7 @@ use super::registry::{MAX_TEXT_CHARS, check_texts};
 use super::{Dataset, LoggedModel, ModelId, Pairs, Run, Stage, Tracking, Version, now_ms};
 use crate::dir::{Dir, encode};
 use crate::error::{Error, Result, optional, visible};
+use crate::governance::policies;
 use crate::release::content::Hasher;
 use crate::release::{Git, LATEST, Ledger, PublishOptions, Ref, Registration, Source};
 use crate::task::detached;
@@ -59,11 +60,13 @@ impl Tracking {
             let nonce = format!("{:032x}", claim.nonce);
             let is_ours = |version: &Version| version.registration.request == nonce;
             if let Some(version) = self.registered_model(name).await?.versions.into_iter().find(is_ours) {
-                claim.settle();
-                return Ok(version);
+                return claim.conclude(Ok(version));
             }
 
-            let (options, registration) = self.lineage(&owner, new).await?;
+            let (options, registration) = match self.lineage(&owner, new, &ledger.path).await {
+                Ok(lineage) => lineage,
+                Err(error) => return claim.conclude(Err(error)),
+            };
             let models = self.models().registering(Registration { request: nonce, ..registration });
             let publish = move || {
                 async move { Ok((models.publish(&Source::Cluster(source), &ledger.path, &options).await, claim)) }
@@ -71,17 +74,12 @@ impl Tracking {
             };
             let (published, claim) = detached(publish).await?;
 
-            let version = match published {
-                Ok(published) => self.version(name, Ref::Version(published.release.info.version)).await?,
-                // The version may exist, and the client will retry.
-                Err(error) if error.is_transient() => return Err(error),
-                Err(error) => {
-                    claim.settle();
-                    return Err(error);
+            match published {
+                Ok(published) => {
+                    claim.conclude(Ok(self.version(name, Ref::Version(published.release.info.version)).await?))
                 }
-            };
-            claim.settle();
-            Ok(version)
+                Err(error) => claim.conclude(Err(error)),
+            }
         })
     }
 
@@ -158,7 +156,7 @@ impl Tracking {
     }
 
     /// A copy of a version inherits its lineage when it is published.
-    async fn lineage(&self, owner: &Owner, new: NewVersion) -> Result<(PublishOptions, Registration)> {
+    async fn lineage(&self, owner: &Owner, new: NewVersion, target: &str) -> Result<(PublishOptions, Registration)> {
         let NewVersion { source, mut run_id, run_link, mut model_id, description, tags } = new;
         let mut options = PublishOptions { message: description, ..PublishOptions::default() };
         match owner {
@@ -172,23 +170,35 @@ impl Tracking {
         }
 
         if !matches!(owner, Owner::Version { .. }) {
-            let model = self.readable_model(&model_id).await?.unwrap_or_default();
-            fill(&mut run_id, &model.run_id);
+            let model = self.readable_model(&model_id).await?;
+            if let Some(model) = &model {
+                self.check_policies(&self.logged_model_path(model.id), target).await?;
+                fill(&mut run_id, &model.run_id);
+            }
             let run = match run_id.parse() {
                 Ok(id) => visible(self.run(id).await)?,
                 Err(_) => None,
             };
 
-            options.inputs.extend(run.as_ref().map(|run| format!("runs:/{}", run.id)));
+            if let Some(run) = &run {
+                self.check_policies(&self.run_path(run.id), target).await?;
+                options.inputs.push(format!("runs:/{}", run.id));
+            }
             let run = run.unwrap_or_default();
             for dataset in &run.datasets {
                 options.inputs.push(self.input(dataset).await?);
             }
-            describe(&mut options, run, model);
+            describe(&mut options, run, model.unwrap_or_default());
         }
 
         let registration = Registration { source, run_id, run_link, model_id, labels: tags, ..Registration::default() };
         Ok((options, Registration { time_ms: now_ms(), ..registration }))
+    }
+
+    /// A manifest copies the parameters and metrics of a run or logged model, so their policies must hold for it too.
+    async fn check_policies(&self, dir: &str, target: &str) -> Result<()> {
+        let attr = self.fs.metadata(dir).await?;
+        Box::pin(policies::check_copy(&self.fs, &[(attr.volume, attr.ino)], target)).await
     }
 
     /// The release that a dataset was read from, while that is there and readable. Otherwise its URI.

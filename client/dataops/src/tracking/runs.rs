@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use weft_client::Attr;
 
 use super::claim::{Claim, Overlap};
@@ -47,10 +49,8 @@ impl Tracking {
             run.tags.insert(NAME_TAG.into(), id.nickname());
         }
 
-        let dir = prepare(&parent.child(experiment::RUNS).await?, &id.to_string(), DOCUMENT).await?;
-        let run = dir.update(DOCUMENT, |earlier| Ok(earlier.unwrap_or_else(|| run.clone()))).await?;
-        claim.settle();
-        Ok(Run { id, ..run })
+        let stored = store_new(&parent.child(experiment::RUNS).await?, &id.to_string(), DOCUMENT, run).await;
+        Ok(Run { id, ..claim.conclude(stored)? })
     }
 
     /// A run, which may be deleted.
@@ -269,13 +269,27 @@ impl Tracking {
     }
 }
 
-/// Makes the directory of a run or logged model, but for its document. The creator thus owns all of its files.
-pub(super) async fn prepare(parent: &Dir, name: &str, document: &str) -> Result<Dir> {
+/// Makes the directory of a run or logged model, unless an earlier attempt has. The creator owns all of its files.
+pub(super) async fn store_new<T>(parent: &Dir, name: &str, document: &str, value: T) -> Result<T>
+where
+    T: Clone + Serialize + DeserializeOwned,
+{
     let dir = parent.make(name).await?;
-    if dir.entry(document).await?.is_none() {
-        tokio::try_join!(dir.put_empty(&[ACTIVE, LOG]), dir.make(ARTIFACTS))?;
+    if let Some(earlier) = dir.read(document).await? {
+        return Ok(earlier);
     }
-    Ok(dir)
+
+    let store = async {
+        let (files, artifacts) = tokio::join!(dir.put_empty(&[ACTIVE, LOG]), dir.make(ARTIFACTS));
+        files.and(artifacts)?;
+        dir.update(document, |earlier| Ok(earlier.unwrap_or_else(|| value.clone()))).await
+    };
+    let stored = store.await;
+    if stored.as_ref().is_err_and(|error| !error.is_transient()) {
+        // Without its document, what stays is never listed.
+        let _ = Box::pin(dir.fs.remove_dir_all(&dir.path)).await;
+    }
+    stored
 }
 
 impl Plan {
