@@ -27,6 +27,8 @@ pub(crate) enum Cause {
     TooLarge,
     Unauthenticated,
     Denied,
+    /// A repository that the user may not read.
+    Gated,
     Missing,
     NoRepository,
     NoRevision,
@@ -48,7 +50,7 @@ impl Error {
             Cause::Exists => "RESOURCE_ALREADY_EXISTS",
             Cause::Conflict | Cause::Stale => "INVALID_STATE",
             Cause::Unauthenticated => "UNAUTHENTICATED",
-            Cause::Denied => "PERMISSION_DENIED",
+            Cause::Denied | Cause::Gated => "PERMISSION_DENIED",
             Cause::Missing | Cause::NoRepository | Cause::NoRevision => "RESOURCE_DOES_NOT_EXIST",
             Cause::Unsupported => "ENDPOINT_NOT_FOUND",
             Cause::Full => "RESOURCE_EXHAUSTED",
@@ -65,6 +67,7 @@ impl Error {
 
         let code = match self.cause {
             Cause::Missing => "EntryNotFound",
+            Cause::Gated => "GatedRepo",
             Cause::NoRepository => "RepoNotFound",
             Cause::NoRevision => "RevisionNotFound",
             _ => return response,
@@ -79,7 +82,7 @@ impl Error {
             Cause::Stale => StatusCode::PRECONDITION_FAILED,
             Cause::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             Cause::Unauthenticated => StatusCode::UNAUTHORIZED,
-            Cause::Denied => StatusCode::FORBIDDEN,
+            Cause::Denied | Cause::Gated => StatusCode::FORBIDDEN,
             Cause::Missing | Cause::NoRepository | Cause::NoRevision | Cause::Unsupported => StatusCode::NOT_FOUND,
             Cause::Full => StatusCode::INSUFFICIENT_STORAGE,
             Cause::Unavailable => StatusCode::SERVICE_UNAVAILABLE,

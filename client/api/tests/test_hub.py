@@ -192,7 +192,9 @@ def test_a_key_has_the_rights_of_its_user(api, gateway, repo):
     assert read(ben, readable, "file") == b"open"
     assert status(put, ben, readable, "file", b"changed") == 403
     assert status(ben.create_tag, readable, tag="mine") == 403
+    assert status(ben.auth_check, readable, write=True) == 403
     assert status(ben.list_repo_files, repo) == 403
+    assert ben.repo_exists(repo)
     url = hf_hub_url(repo, "file", endpoint=api.endpoint)
     assert status(get_hf_file_metadata, url, token=ben.token, endpoint=api.endpoint) == 403
 
@@ -240,3 +242,38 @@ def test_concurrent_commits_lose_no_file(api, key, repo):
 
     assert len({commit.oid for commit in commits}) == len(names)
     assert tree(api.snapshot_download(repo)) == {name: name.encode() for name in names}
+
+
+def test_a_card_is_pushed(api, repo):
+    script = f"from huggingface_hub import ModelCard; ModelCard('---\\nlicense: mit\\n---').push_to_hub('{repo}')"
+    env = {**os.environ, "HF_ENDPOINT": api.endpoint, "HF_TOKEN": api.token}
+    subprocess.run([sys.executable, "-c", script], env=env, check=True)
+    assert b"license: mit" in read(api, repo, "README.md")
+
+
+def test_a_list_ignores_no_filter(api, repo):
+    assert [each.id for each in api.list_models(author="team", search=repo[5:])] == [repo]
+    assert status(lambda: list(api.list_models(filter="nonesuch"))) == 400
+
+
+def test_a_fetched_version_is_uploaded_again(api, repo, tmp_path):
+    put(api, repo, "file", b"x")
+    weft("model", "get", f"/models/{repo}", tmp_path / "copy")
+    other = api.create_repo(unique()).repo_id
+    api.upload_folder(repo_id=other, folder_path=tmp_path / "copy")
+    assert api.list_repo_files(other) == ["file"]
+
+
+def test_a_private_repository_is_private_in_an_empty_directory(api):
+    repo = f"{unique()}/m"
+    weft("mkdir", "-p", f"/models/{repo}")
+    api.create_repo(repo, private=True)
+    assert api.model_info(repo).private
+
+
+def test_the_client_verifies_what_it_has_downloaded(api, repo, tmp_path):
+    put(api, repo, "small", b"x")
+    put(api, repo, "large", LARGE)
+    api.snapshot_download(repo, local_dir=tmp_path)
+    verified = api.verify_repo_checksums(repo, local_dir=tmp_path)
+    assert (verified.checked_count, verified.mismatches) == (2, [])

@@ -59,6 +59,7 @@ fn root(server: &Server, kind: Kind) -> &str {
 fn no_repository(error: weft_dataops::Error) -> Error {
     match Error::from(error) {
         error if error.cause == Cause::Missing => Error { cause: Cause::NoRepository, ..error },
+        error if error.cause == Cause::Denied => Error { cause: Cause::Gated, ..error },
         error => error,
     }
 }
@@ -71,13 +72,17 @@ pub(crate) fn answer<'a>(server: &'a Server, call: &'a mut Call, path: &'a [&str
             return lfs::receive(server, call, route).await;
         }
 
+        // The client checks a card without its token.
+        if path == ["api", "validate-yaml"] {
+            return ok(&json!({}));
+        }
+
         let (caller, key) = server.authenticate(call, "set HF_TOKEN to KEY:SECRET").await?;
         match (method.as_str(), path) {
             ("GET", ["api", "whoami-v2"]) => {
                 let auth = json!({ "type": "access_token", "accessToken": { "displayName": key, "role": "write" } });
                 return ok(&json!({ "type": "user", "name": caller.name, "orgs": [], "auth": auth }));
             }
-            ("POST", ["api", "validate-yaml"]) => return ok(&json!({})),
             ("POST", ["api", "repos", "create"]) => return create_or_delete(server, caller, call, true).await,
             ("DELETE", ["api", "repos", "delete"]) => return create_or_delete(server, caller, call, false).await,
             ("GET", ["api", "models"]) => return read::list(server, caller, call, Kind::Model).await,
@@ -88,6 +93,7 @@ pub(crate) fn answer<'a>(server: &'a Server, call: &'a mut Call, path: &'a [&str
         let Route { kind, id, action, rest } = route.ok_or_else(|| unsupported(path))?;
         let repo = &Repo::new(server, caller, kind, id)?;
         match (method.as_str(), action, rest) {
+            ("GET", "auth-check", ["write"]) => write::check(repo).await,
             ("GET", "" | "auth-check", _) => read::info(repo, "main").await,
             ("GET", "revision", [revision]) => read::info(repo, revision).await,
             ("GET", "tree", [revision, dir @ ..]) => read::tree(repo, call, revision, &dir.join("/")).await,
@@ -133,7 +139,8 @@ async fn create_or_delete(server: &Server, caller: Caller, call: &mut Call, crea
     let repo = Repo::new(server, caller, kind, id)?;
 
     if !creates {
-        repo.releases.retire_and_delete(&repo.path).await.map_err(no_repository)?;
+        repo.tree("main").await?;
+        repo.releases.retire_and_delete(&repo.path).await?;
         return ok(&json!({}));
     }
     let is_private = request["private"] == true || request["visibility"] == "private";

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use weft_client::Caller;
 use weft_dataops::release::{Content, Entry, Kind, Releases, Tree};
 
-use super::write::MAX_REGULAR_BYTES;
+use super::route::check_id;
 use super::{Repo, no_repository, root};
 use crate::call::{Call, MAX_JSON_BYTES, ok};
 use crate::error::{Cause, Error, Result};
@@ -56,9 +56,8 @@ fn describe(tree: &Tree, path: &str, content: &Content, is_expanded: bool) -> Va
         Content::File { size, sha256, .. } => json!({ "type": "file", "path": path, "size": size, "oid": sha256 }),
         _ => json!({ "type": "directory", "path": path, "size": 0, "oid": tree.commit_id }),
     };
-    if let Content::File { size, sha256, .. } = content
-        && *size > MAX_REGULAR_BYTES
-    {
+    // For any other file, a client would check git's hash, which a manifest does not have.
+    if let Content::File { size, sha256, .. } = content {
         described["lfs"] = json!({ "oid": sha256, "sha256": sha256, "size": size, "pointerSize": POINTER_BYTES });
     }
     if let Some(manifest) = tree.manifest.as_ref().filter(|_| is_expanded) {
@@ -177,13 +176,20 @@ pub(super) async fn commits(repo: &Repo<'_>, revision: &str) -> Result {
 
 /// The repositories that this user may read, by `author` and `search`.
 pub(super) async fn list(server: &Server, caller: Caller, call: &mut Call, kind: Kind) -> Result {
+    let known = ["author", "search", "limit", "expand", "full", "config", "cardData"];
+    if let Some((name, _)) = call.query().find(|(name, _)| !known.contains(&&**name)) {
+        return Err(Cause::Invalid.with(format!("Weft lists repositories by `author` and `search`, not by `{name}`")));
+    }
+    let author = call.argument("author");
+    let words: Vec<_> =
+        call.query().filter(|(name, _)| name == "search").map(|(_, word)| word.to_lowercase()).collect();
+
     let root = root(server, kind);
     let exists = caller.fs.try_exists(root).await?;
     let found = if exists { Releases::new(caller.fs.clone(), kind).find(root).await? } else { Vec::new() };
 
-    let author = call.argument("author");
-    let words = call.argument("search").to_lowercase();
     let ids = found.iter().filter_map(|each| each.path.strip_prefix(root.trim_end_matches('/'))?.strip_prefix('/'));
-    let ids = ids.filter(|id| author.is_empty() || id.split('/').next() == Some(&author));
-    ok(&ids.filter(|id| id.to_lowercase().contains(&words)).map(|id| json!({ "id": id })).collect::<Vec<_>>())
+    let ids = ids.filter(|id| check_id(id).is_ok() && words.iter().all(|word| id.to_lowercase().contains(word)));
+    let ids = ids.filter(|id| author.is_empty() || id.split_once('/').is_some_and(|(team, _)| team == author));
+    ok(&ids.map(|id| json!({ "id": id })).collect::<Vec<_>>())
 }

@@ -6,14 +6,14 @@ use http::StatusCode;
 use ignore::gitignore::GitignoreBuilder;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use weft_dataops::release::{Change, Commit};
+use weft_dataops::release::{Change, Commit, MANIFEST};
 
 use super::{Repo, read};
 use crate::call::{Call, json_response, ok, parse_json};
 use crate::error::{Cause, Result};
 
 /// A larger file is uploaded by itself. Smaller ones are part of the commit, which is held in memory.
-pub(super) const MAX_REGULAR_BYTES: u64 = 1 << 10;
+const MAX_REGULAR_BYTES: u64 = 1 << 10;
 const MAX_COMMIT_BYTES: usize = 32 << 20;
 const MAX_IGNORE_BYTES: u64 = 1 << 20;
 
@@ -48,6 +48,11 @@ fn check_target(call: &Call, revision: &str) -> Result<()> {
     Err(Cause::Invalid.with("Weft has no branches or pull requests: commit to main, and name the version with a tag"))
 }
 
+pub(super) async fn check(repo: &Repo<'_>) -> Result {
+    repo.tree("main").await?;
+    ok(&repo.releases.check_can_commit(&repo.path).await?)
+}
+
 /// Tells the client how to send each file, and which ones `.gitignore` leaves out.
 pub(super) async fn preupload(repo: &Repo<'_>, call: &mut Call, revision: &str) -> Result {
     check_target(call, revision)?;
@@ -69,7 +74,8 @@ pub(super) async fn preupload(repo: &Repo<'_>, call: &mut Call, revision: &str) 
         let is_new = read::find(&tree, path).is_none();
         let is_ignored = is_new && rules.matched_path_or_any_parents(path.trim_start_matches('/'), false).is_ignore();
         let mode = if *size > MAX_REGULAR_BYTES { "lfs" } else { "regular" };
-        json!({ "path": path, "uploadMode": mode, "shouldIgnore": is_ignored })
+        // A folder from `weft model get` has its manifest, and the new version gets its own.
+        json!({ "path": path, "uploadMode": mode, "shouldIgnore": is_ignored || path == MANIFEST })
     };
     ok(&json!({ "files": files.iter().map(plan).collect::<Vec<_>>() }))
 }

@@ -6,8 +6,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::FutureExt;
 use futures::future::BoxFuture;
+use futures::{FutureExt, TryStreamExt};
+use weft_client::{Flags, SetAttr};
 
 use super::content::sha256;
 use super::history::note;
@@ -112,12 +113,37 @@ impl Releases {
                 return Ok(false);
             }
             let path = super::draft::check_path(path)?;
-            let parent = Dir::open_shared_parent(&self.fs, &path).await?;
+            let user = user_name(&self.fs).await?;
+            let parent = self.make_team(split(&path).0, &user).await?;
+            let is_new = parent.entry(split(&path).1).await?.is_none();
             if is_private {
-                parent.make_shared(split(&path).1, 0o700).await?;
+                make_private(&parent, split(&path).1).await?;
             }
-            Ledger::create(&self.fs, &path, self.kind, &user_name(&self.fs).await?).await.map(|_| true)
+
+            let created = Ledger::create(&self.fs, &path, self.kind, &user).await;
+            if created.is_err() && is_new {
+                // It would keep other users from the name.
+                let _ = self.fs.remove_dir(&path).await;
+            }
+            created.map(|_| true)
         })
+    }
+
+    /// Opens the directory for a new path. A missing one is shared, unless it has the user's name.
+    async fn make_team(&self, path: &str, user: &str) -> Result<Dir> {
+        let above = Dir::open_shared_parent(&self.fs, path).await?;
+        let dir = match (optional(Dir::open(&self.fs, &join(path, "")).await)?, split(path).1) {
+            (Some(dir), _) => dir,
+            (None, team) if team == user => above.make(team).await?,
+            (None, team) => above.make_shared(team, above.attr.mode).await?,
+        };
+
+        if dir.attr.flags().has(Flags::LEDGER) {
+            return Err(Error::Invalid(format!(
+                "{path} has versions of its own, and cannot be a team: use another name"
+            )));
+        }
+        Ok(dir)
     }
 
     /// The version that a revision names: `main`, an alias, a number or the id of a commit. `None` if there is none.
@@ -235,6 +261,24 @@ impl Releases {
     }
 }
 
+/// An empty directory may be there already.
+async fn make_private(parent: &Dir, name: &str) -> Result<()> {
+    let dir = parent.make_shared(name, 0o700).await?;
+    if dir.attr.mode & 0o077 != 0 && dir.fs.read_dir(&dir.path).await?.try_next().await?.is_none() {
+        dir.fs.set_metadata(&dir.path, SetAttr { mode: Some(0o700), ..SetAttr::default() }).await?;
+    }
+
+    let uid = dir.fs.client().effective_cred(dir.fs.cred())?.uid;
+    let attr = dir.fs.metadata(&dir.path).await?;
+    if attr.mode & 0o077 != 0 || attr.uid != uid {
+        return Err(Error::Invalid(format!(
+            "{} exists, and others can read it: remove it, or use another name",
+            dir.path
+        )));
+    }
+    Ok(())
+}
+
 impl Ledger {
     /// The version of `@latest`, or 0.
     async fn newest(&self) -> Result<u64> {
@@ -333,8 +377,10 @@ fn apply(
     }
 
     for path in all.keys().cloned().collect::<Vec<_>>() {
-        for (end, _) in path.match_indices('/') {
-            all.entry(path[..end].into()).or_insert(Content::Directory);
+        for dir in path.match_indices('/').map(|(end, _)| &path[..end]) {
+            if *all.entry(dir.into()).or_insert(Content::Directory) != Content::Directory {
+                return Err(Error::Invalid(format!("{dir:?} cannot be both a file and the directory of {path:?}")));
+            }
         }
     }
     let entries: Vec<Entry> = all.into_iter().map(|(path, content)| Entry { path, content }).collect();

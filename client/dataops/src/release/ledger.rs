@@ -1,6 +1,7 @@
 //! The directory that holds the versions, aliases and history of one path.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
 
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt, TryStreamExt, future, stream};
@@ -62,7 +63,10 @@ impl Ledger {
             if !dir.found.flags().has(Flags::LEDGER) {
                 return Err(nothing());
             }
-            let mut file = fs.open(record_path(&path, 1)).await?;
+            let mut file = match fs.open(record_path(&path, 1)).await {
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => return Err(error.cause).at(&path),
+                opened => opened?,
+            };
             let created = file.metadata().await?.btime;
             let first = parse_record(&path, 1, &file.read_at(0, MAX_INLINE as usize).await?)?;
             let kind = Kind::parse(first.note().0).ok_or_else(nothing)?;

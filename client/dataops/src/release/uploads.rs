@@ -15,6 +15,11 @@ use crate::path::join;
 const PREFIX: &str = "upload-";
 
 impl Releases {
+    /// Fails unless this user may publish at a path that has been created.
+    pub async fn check_can_commit(&self, path: &str) -> Result<()> {
+        self.check_writable(&self.ledger(path).await?.path).await
+    }
+
     /// Those of the hashes that a commit cannot name yet. It needs the right to publish.
     pub async fn missing_uploads(&self, path: &str, hashes: &[String], cache: &RevisionCache) -> Result<Vec<String>> {
         let ledger = self.ledger(path).await?;
