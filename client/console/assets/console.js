@@ -36,13 +36,25 @@ function countSelected({ target }) {
   if (target.matches?.("[data-all]")) boxes.forEach((box) => (box.checked = target.checked));
 
   const count = boxes.filter((box) => box.checked).length;
-  compare.disabled = count === 0;
+  document.querySelectorAll("[data-selected]").forEach((button) => (button.disabled = count === 0));
   compare.textContent = count ? `Compare ${count}` : "Compare";
   compare.classList.toggle("primary", count > 0);
 }
 
 document.addEventListener("change", countSelected);
 addEventListener("pageshow", countSelected);
+
+document.addEventListener("change", ({ target }) => {
+  if (target.matches("[data-eager] :is(select, [type=checkbox])")) target.form.requestSubmit();
+});
+
+// Pointing at a run in a legend fades the other runs in all plots.
+document.addEventListener("pointerover", ({ target }) => {
+  const nth = target.closest?.(".keys [data-nth]")?.dataset.nth;
+  for (const line of document.querySelectorAll("polyline[data-nth]")) {
+    line.classList.toggle("faded", nth !== undefined && line.dataset.nth !== nth);
+  }
+});
 
 const tooltip = Object.assign(document.createElement("div"), { className: "tooltip", hidden: true });
 document.body.append(tooltip);
@@ -82,22 +94,26 @@ const FOCUSABLE = "a, button, [tabindex]";
 
 function replace(live, fresh) {
   const focused = [...live.querySelectorAll(FOCUSABLE)].indexOf(document.activeElement);
-  const scrolled = [...live.querySelectorAll(".table")].map((table) => table.scrollLeft);
+  const scrolled = [...live.querySelectorAll(".table")].map((table) => [table.scrollLeft, table.scrollTop]);
   live.replaceChildren(...fresh.childNodes);
-  live.querySelectorAll(".table").forEach((table, nth) => (table.scrollLeft = scrolled[nth] ?? 0));
+  live.querySelectorAll(".table").forEach((table, nth) => table.scrollTo(...(scrolled[nth] ?? [0, 0])));
   live.querySelectorAll(FOCUSABLE)[focused]?.focus({ preventScroll: true });
+}
+
+function isInUse(live) {
+  return !getSelection().isCollapsed || live.querySelector("input:focus, select:focus, details[open], .keys:hover");
 }
 
 async function follow(live) {
   for (;;) {
     await new Promise((done) => setTimeout(done, 2000));
-    if (document.hidden || !getSelection().isCollapsed || live.querySelector("input:focus")) continue;
+    if (document.hidden || isInUse(live)) continue;
     const response = await fetch(location.href, { headers: { "X-Refresh": "1" } }).catch(() => null);
     if (response?.redirected) return location.reload();
     const text = response?.ok ? await response.text().catch(() => "") : "";
     const fresh = new DOMParser().parseFromString(text, "text/html").querySelector("[data-live]");
     document.getElementById("offline").hidden = Boolean(fresh);
-    if (fresh && fresh.innerHTML !== live.innerHTML) replace(live, fresh);
+    if (fresh && !isInUse(live) && fresh.innerHTML !== live.innerHTML) replace(live, fresh);
   }
 }
 

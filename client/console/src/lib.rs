@@ -2,6 +2,7 @@
 //! the user that is signed in. See `docs/guide/console.md`.
 
 mod auth;
+mod axis;
 mod chart;
 mod error;
 mod layout;
@@ -26,7 +27,7 @@ use weft_client::{ConnectOptions, Identities};
 use weft_dataops::RevisionCache;
 use weft_dataops::tracking::{Roots, Tracking};
 
-use crate::pages::tracking::{compare, experiments, run, runs};
+use crate::pages::tracking::{compare, edit, experiments, run, runs};
 use crate::pages::{catalog, cluster, files, governance, models, release, streams, volumes};
 pub use crate::session::new_token;
 
@@ -144,9 +145,10 @@ fn router(app: App) -> Router {
         .route("/comments/{*path}", post(release::comment))
         .route("/models", get(models::list))
         .route("/experiments", get(experiments::list))
-        .route("/experiments/{id}", get(runs::of_experiment))
-        .route("/runs", get(runs::of_all))
-        .route("/runs/{id}", get(run::show).post(run::set_deleted))
+        .route("/experiments/{id}", get(runs::of_experiment).post(edit::set_deleted))
+        .route("/runs", get(runs::of_all).post(edit::set_deleted))
+        .route("/runs/{id}", get(run::show).post(edit::set_deleted))
+        .route("/runs/{id}/text", post(edit::set_text))
         .route("/compare", get(compare::show))
         .route("/requests", get(governance::requests).post(governance::decide))
         .route("/policies", get(governance::policies))

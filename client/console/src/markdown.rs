@@ -26,6 +26,19 @@ pub(crate) fn render(text: &str) -> Markup {
     html! { article.card.prose { (PreEscaped(rendered)) } }
 }
 
+/// The words of the first paragraph, for a list.
+pub(crate) fn plain(text: &str) -> String {
+    let mut words = String::new();
+    for event in Parser::new(text).take_while(|event| *event != Event::End(TagEnd::Paragraph)) {
+        match event {
+            Event::Text(text) | Event::Code(text) | Event::Html(text) | Event::InlineHtml(text) => words += &text,
+            Event::SoftBreak | Event::HardBreak | Event::End(TagEnd::Heading(_) | TagEnd::Item) => words += " ",
+            _ => {}
+        }
+    }
+    words
+}
+
 #[cfg(test)]
 mod tests {
     #[test]

@@ -2,6 +2,7 @@
 
 use maud::{Markup, html};
 
+use crate::axis::{Axis, Scale};
 use crate::layout::number;
 
 /// A longer curve is downsampled to the lowest and the highest point of this many buckets, which keeps its spikes.
@@ -16,19 +17,15 @@ pub(crate) struct Curve<'a> {
     pub(crate) nth: usize,
     /// Horizontal and vertical values, from left to right.
     pub(crate) points: Vec<(f64, f64)>,
+    /// For the legend: as it was logged, even if it cannot be drawn.
+    pub(crate) last: f64,
 }
 
-/// Of the vertical axis.
-#[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Scale {
-    Linear,
-    Log,
-}
-
-struct Axis {
-    low: f64,
-    high: f64,
-    scale: Scale,
+pub(crate) struct Axes<'a> {
+    /// Names the horizontal axis.
+    pub(crate) across: &'a str,
+    pub(crate) horizontal: Scale,
+    pub(crate) vertical: Scale,
 }
 
 /// The classes that give the `nth` curve its color.
@@ -36,19 +33,34 @@ pub(crate) fn color(nth: usize) -> String {
     format!("c{}{}", nth % COLORS, if nth < COLORS { "" } else { " dashed" })
 }
 
-/// Leaves out the points that the scale has no place for. `across` names the horizontal axis.
-pub(crate) fn plot(title: &str, across: &str, mut curves: Vec<Curve<'_>>, scale: Scale) -> Markup {
+/// Leaves out the points that the scales have no place for.
+pub(crate) fn plot(title: &str, axes: &Axes<'_>, mut curves: Vec<Curve<'_>>) -> Markup {
+    let legend = html! {
+        p.keys { @for Curve { name, nth, last, .. } in &curves {
+            span.key.(color(*nth)) data-nth=(nth) { span title=(name) { (name) } b { (number(*last)) } }
+        } }
+    };
+
     for curve in &mut curves {
-        curve.points.retain(|point| scale.admits(point));
+        curve.points.retain(|(x, y)| axes.horizontal.admits(*x) && axes.vertical.admits(*y));
     }
     curves.retain(|curve| !curve.points.is_empty());
-    if curves.is_empty() {
-        return html! { figure.card { figcaption { h3 { (title) } } p.muted { "No value can be drawn." } } };
-    }
 
+    html! {
+        figure.card.curves {
+            figcaption { h3 title=(title) { (title) } }
+            @if curves.is_empty() { p.muted { "No value can be drawn." } } @else { (drawing(title, axes, &curves)) }
+            (legend)
+        }
+    }
+}
+
+fn drawing(title: &str, axes: &Axes<'_>, curves: &[Curve<'_>]) -> Markup {
     let all = || curves.iter().flat_map(|curve| &curve.points);
-    let horizontal = Axis::over(all().map(|point| point.0), Scale::Linear);
-    let vertical = Axis::over(all().map(|point| point.1), scale);
+    let horizontal = Axis::over(all().map(|point| point.0), axes.horizontal);
+    let vertical = Axis::over(all().map(|point| point.1), axes.vertical);
+    let grid: String = vertical.ticks().map(|(share, _)| format!("M0 {:.1}H300", 100.0 * share)).collect();
+
     let place =
         |(x, y): &(f64, f64)| format!("{:.1},{:.1} ", 300.0 * horizontal.share(*x), 100.0 - 100.0 * vertical.share(*y));
     // A line of no length is drawn as a dot.
@@ -60,32 +72,36 @@ pub(crate) fn plot(title: &str, across: &str, mut curves: Vec<Curve<'_>>, scale:
     };
 
     html! {
-        figure.card.curves {
-            figcaption { h3 { (title) } }
-            div.plot {
-                div.axis { @for share in [1.0, 0.75, 0.5, 0.25, 0.0] { span { (number(vertical.value(share))) } } }
-                svg viewBox="0 0 300 100" preserveAspectRatio="none" role="img" aria-label=(title)
-                    data-across=(across) {
-                    path d="M0 0H300M0 25H300M0 50H300M0 75H300M0 100H300" {}
-                    @for Curve { name, nth, points } in &curves {
-                        polyline.(color(*nth)).dot[points.len() == 1] points=(line(points))
-                            data-name=(name) data-labels=(labels(points)) {}
-                    }
-                }
-                div.ends { span { (number(horizontal.low)) } span { (across) } span { (number(horizontal.high)) } }
-            }
-            p.keys {
-                @for Curve { name, nth, points } in &curves {
-                    span.key.(color(*nth)) { (name) " " b { (number(points[points.len() - 1].1)) } }
+        div.plot {
+            div.axis { @for (_, value) in vertical.ticks().rev() { span { (number(value)) } } }
+            svg viewBox="0 0 300 100" preserveAspectRatio="none" role="img" aria-label=(title)
+                data-across=(axes.across) {
+                path d=(grid) {}
+                @for Curve { name, nth, points, .. } in curves {
+                    polyline.(color(*nth)).dot[points.len() == 1] points=(line(points))
+                        data-nth=(nth) data-name=(name) data-labels=(labels(points)) {}
                 }
             }
+            div.ends { @for (_, value) in horizontal.ticks() { span { (number(value)) } } }
+            div.across { (axes.across) }
         }
+    }
+}
+
+/// A debiased exponential moving average, as in TensorBoard. A `weight` of 0 changes nothing.
+pub(crate) fn smooth(points: &mut [(f64, f64)], weight: f64) {
+    let mut sum = 0.0;
+    let mut total = 0.0;
+    for (_, value) in points.iter_mut().filter(|(_, value)| value.is_finite()) {
+        sum = sum * weight + *value * (1.0 - weight);
+        total = total * weight + (1.0 - weight);
+        *value = sum / total;
     }
 }
 
 /// The points of a long curve that are worth drawing.
 pub(crate) fn downsample(mut points: Vec<(f64, f64)>, scale: Scale) -> Vec<(f64, f64)> {
-    points.retain(|point| scale.admits(point));
+    points.retain(|(_, value)| scale.admits(*value));
     if points.len() <= 2 * BUCKETS {
         return points;
     }
@@ -102,34 +118,6 @@ pub(crate) fn downsample(mut points: Vec<(f64, f64)>, scale: Scale) -> Vec<(f64,
     kept
 }
 
-impl Scale {
-    fn admits(self, (x, y): &(f64, f64)) -> bool {
-        x.is_finite() && self.apply(*y).is_finite()
-    }
-
-    fn apply(self, value: f64) -> f64 {
-        if self == Scale::Log { value.ln() } else { value }
-    }
-}
-
-impl Axis {
-    fn over(values: impl Iterator<Item = f64> + Clone, scale: Scale) -> Axis {
-        let values = values.map(|value| scale.apply(value));
-        Axis { low: values.clone().fold(f64::MAX, f64::min), high: values.fold(f64::MIN, f64::max), scale }
-    }
-
-    /// From 0 to 1. The halves keep the differences finite.
-    fn share(&self, value: f64) -> f64 {
-        let span = self.high / 2.0 - self.low / 2.0;
-        if span > 0.0 { (self.scale.apply(value) / 2.0 - self.low / 2.0) / span } else { 0.5 }
-    }
-
-    fn value(&self, share: f64) -> f64 {
-        let scaled = self.low * (1.0 - share) + self.high * share;
-        if self.scale == Scale::Log { scaled.exp() } else { scaled }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -144,10 +132,19 @@ mod tests {
     }
 
     #[test]
+    fn smoothing_starts_at_the_first_value_and_skips_nan() {
+        let mut points = [(0.0, 3.0), (1.0, f64::NAN), (2.0, 0.0)];
+        smooth(&mut points, 0.5);
+
+        assert_eq!(points.map(|(_, value)| number(value)), ["3", "NaN", "1"]);
+    }
+
+    #[test]
     fn every_coordinate_is_finite() {
         for scale in [Scale::Linear, Scale::Log] {
             let points = [f64::NAN, f64::MIN, 0.0, f64::INFINITY, f64::MAX].map(|value| (1.0, value)).to_vec();
-            let svg = plot("m", "step", vec![Curve { name: "r", nth: 0, points }], scale).0;
+            let axes = Axes { across: "step", horizontal: Scale::Linear, vertical: scale };
+            let svg = plot("m", &axes, vec![Curve { name: "r", nth: 0, points, last: 0.0 }]).0;
 
             assert!(svg.contains("polyline") && !svg.contains("NaN"), "{svg}");
         }

@@ -10,15 +10,20 @@ use weft_client::fs::Fs;
 use weft_dataops::tracking::Run;
 
 use super::columns::{Column, Columns, Group};
-use super::{SECTION, curves, dataset_link, duration, experiment_link, run_link, run_name, started, status};
+use super::{
+    SECTION, curves, dataset_link, duration, experiment_link, is_running, run_link, run_name, started, status,
+};
 use crate::App;
+use crate::axis::Scale;
 use crate::error::{Error, Result};
 use crate::layout::Page;
 use crate::params::Params;
-use crate::plot::{Curve, Scale, color, plot};
+use crate::plot::{Axes, Curve, color, plot};
 
 /// A page of the table of runs.
 const MAX_RUNS: usize = crate::layout::PAGE_ROWS;
+/// A parameter whose values differ by this factor, such as a learning rate, gets a log scale.
+const LOG_RATIO: f64 = 30.0;
 
 pub(crate) async fn show(State(app): State<App>, Extension(fs): Extension<Fs>, Query(params): Query<Params>) -> Result {
     let ids = params.all("run");
@@ -65,7 +70,9 @@ pub(crate) async fn show(State(app): State<App>, Extension(fs): Extension<Fs>, Q
         (curves)
         (scatter(&columns, &runs, &params))
     };
-    Ok(Page::new(SECTION, "Compare runs", body).wide())
+
+    let page = Page::new(SECTION, "Compare runs", body).wide();
+    Ok(if runs.iter().any(|run| is_running(run)) { page.live() } else { page })
 }
 
 /// The rows that differ come first. Equal parameters and tags are left out unless `shows_all`.
@@ -78,9 +85,10 @@ fn section(group: Group, columns: &Columns<'_>, runs: &[Arc<Run>], shows_all: bo
         let values = || runs.iter().filter_map(|run| bar(run));
         let low = values().fold(0.0, f64::min);
         let high = values().fold(0.0, f64::max);
+
         html! {
             tr.differs[differs && group != Group::Metrics] {
-                th scope="row" { (column.name) }
+                th scope="row" title=(column.name) { (column.name) }
                 @for run in runs { td {
                     (column.text(run).as_deref().unwrap_or("–"))
                     @if let Some(value) = bar(run) {
@@ -117,11 +125,17 @@ fn scatter(columns: &Columns<'_>, runs: &[Arc<Run>], params: &Params) -> Markup 
     };
 
     let names: Vec<String> = runs.iter().map(|run| run_name(run)).collect();
-    let dot = |(nth, run): (usize, &Arc<Run>)| Curve {
-        name: &names[nth],
-        nth,
-        points: x.number(run).zip(y.number(run)).into_iter().collect(),
+    let dot = |(nth, run): (usize, &Arc<Run>)| {
+        let last = y.number(run)?;
+        Some(Curve { name: &names[nth], nth, points: vec![(x.number(run)?, last)], last })
     };
+    let dots: Vec<_> = runs.iter().enumerate().filter_map(dot).collect();
+
+    let low = dots.iter().map(|dot| dot.points[0].0).fold(f64::MAX, f64::min);
+    let is_spread = low > 0.0 && dots.iter().any(|dot| dot.points[0].0 >= low * LOG_RATIO);
+    let horizontal = if is_spread { Scale::Log } else { Scale::Linear };
+    let axes = Axes { across: x.name, horizontal, vertical: Scale::Linear };
+
     let select = |name: &str, all: &[Column<'_>], chosen: Column<'_>| {
         html! {
             select name=(name) {
@@ -131,12 +145,12 @@ fn scatter(columns: &Columns<'_>, runs: &[Arc<Run>], params: &Params) -> Markup 
     };
     html! {
         h2 #scatter { "Metric by parameter" }
-        form.row action="#scatter" {
+        form.row action="#scatter" data-eager {
             (params.carry(&["x", "y"]))
             label { "Metric" (select("y", &metrics, y)) } label { "Parameter" (select("x", &parameters, x)) }
             button { "Draw" }
         }
-        div.grid.plots { (plot(y.name, x.name, runs.iter().enumerate().map(dot).collect(), Scale::Linear)) }
+        div.grid.plots { (plot(y.name, &axes, dots)) }
     }
 }
 

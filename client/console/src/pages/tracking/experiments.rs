@@ -11,6 +11,7 @@ use super::{SECTION, experiment_link, filter_of, matching, mistake, tags};
 use crate::App;
 use crate::error::Result;
 use crate::layout::{Page, Paging, banner, table, tag, time};
+use crate::markdown;
 use crate::pages::preview;
 use crate::pages::snippets::Api;
 use crate::params::Params;
@@ -43,8 +44,12 @@ pub(crate) async fn list(
             Ok(page) => {
                 div.stacked { (table(&["Experiment", "Description", "Tags", "Created"], html! {
                     @for each in paging.of(&page.items) { tr {
-                        th scope="row" { (experiment_link(each)) @if each.is_deleted { " " (tag("warn", "deleted")) } }
-                        td.wrap { @if let Some(text) = each.tags.get(NOTE_TAG) { (preview::cell(text)) } }
+                        th.wrap scope="row" {
+                            (experiment_link(each)) @if each.is_deleted { " " (tag("warn", "deleted")) }
+                        }
+                        td.wrap {
+                            @if let Some(text) = each.tags.get(NOTE_TAG) { (preview::cell(&markdown::plain(text))) }
+                        }
                         td.wrap { (tags(&each.tags)) }
                         td.muted { @if each.created_ms > 0 { (time(each.created_ms / 1000)) } }
                     } }
@@ -52,6 +57,7 @@ pub(crate) async fn list(
                 (paging.links(page.items.len(), uri.query()))
             }
         }
+        p { a href="/runs" { "Search the runs of all experiments" } }
         h2 { "Log runs with MLflow" }
         (Api::of(&app, &headers).tracking())
     };

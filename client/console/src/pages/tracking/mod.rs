@@ -4,6 +4,7 @@ mod artifacts;
 mod columns;
 pub(crate) mod compare;
 mod curves;
+pub(crate) mod edit;
 pub(crate) mod experiments;
 pub(crate) mod run;
 pub(crate) mod runs;
@@ -18,6 +19,8 @@ use crate::layout::{tag, time};
 use crate::markdown;
 
 const SECTION: &str = "/experiments";
+/// The `state` in a query that lists the deleted runs.
+const DELETED: &str = "deleted";
 
 fn matching(filter: String) -> Search {
     let mut search = Search::default();
@@ -78,6 +81,10 @@ fn status(run: &Run) -> Markup {
         _ => "kind",
     };
     html! { (tag(tone, run.status.name().to_lowercase())) @if run.is_deleted { " " (tag("warn", "deleted")) } }
+}
+
+fn is_running(run: &Run) -> bool {
+    run.status == Status::Running && !run.is_deleted
 }
 
 fn started(run: &Run) -> Markup {

@@ -3,21 +3,20 @@
 use std::sync::Arc;
 
 use axum::Extension;
-use axum::extract::{Form, Path, Query, State};
-use axum::response::Redirect;
+use axum::extract::{Path, Query, State};
 use maud::{Markup, html};
-use serde::Deserialize;
 use weft_client::fs::Fs;
-use weft_dataops::tracking::{NAME_TAG, NOTE_TAG, PARENT_TAG, Run, RunId, Status, Tracking};
+use weft_dataops::tracking::{NAME_TAG, NOTE_TAG, PARENT_TAG, Run, RunId, Tracking};
 
+use super::columns::Columns;
 use super::{
-    SECTION, artifacts, curves, dataset_link, description, duration, experiment_link, matching, run_link, run_name,
-    started, status,
+    SECTION, artifacts, curves, dataset_link, description, duration, edit, experiment_link, is_running, matching,
+    run_link, run_name, started, status,
 };
 use crate::App;
 use crate::auth::User;
 use crate::error::Result;
-use crate::layout::{PAGE_ROWS, Page, copyable, csrf, hidden, number, pairs, table, tag, url};
+use crate::layout::{PAGE_ROWS, Page, copyable, number, pairs, table, tag, url};
 use crate::pages::{preview, release};
 use crate::params::Params;
 
@@ -38,7 +37,7 @@ pub(crate) async fn show(
 
     let models = models(&tracking, run.id).await?;
     let curves = curves::render(&tracking, std::slice::from_ref(&run), &params).await?;
-    let children = children(&tracking, run.id).await?;
+    let children = children(&tracking, run.id, &params).await?;
     let artifacts =
         artifacts::render(tracking.fs(), format!("{}/artifacts", tracking.run_path(run.id)).as_ref()).await?;
 
@@ -48,6 +47,7 @@ pub(crate) async fn show(
             a href=(SECTION) { "Experiments" } " / " (experiment_link(&experiment))
             @if let Some(parent) = &parent { " / " (run_link(parent)) }
         }
+        (edit::forms(&user, &run))
         div.halves { (overview(&run)) (models) }
         (description(&run.tags))
         div.halves {
@@ -56,14 +56,10 @@ pub(crate) async fn show(
         }
         (curves) (children) (artifacts)
         (pairs("Tags", tags))
-        form.row method="post" {
-            (csrf(&user.session)) (hidden("deleted", (!run.is_deleted).to_string()))
-            button { @if run.is_deleted { "Restore this run" } @else { "Delete this run" } }
-        }
     };
 
     let page = Page::new(SECTION, run_name(&run), body);
-    Ok(if run.status == Status::Running && !run.is_deleted { page.live() } else { page })
+    Ok(if is_running(&run) { page.live() } else { page })
 }
 
 fn overview(run: &Run) -> Markup {
@@ -120,11 +116,13 @@ async fn models(tracking: &Tracking, id: RunId) -> Result<Markup> {
     })
 }
 
-async fn children(tracking: &Tracking, id: RunId) -> Result<Markup> {
+async fn children(tracking: &Tracking, id: RunId, params: &Params) -> Result<Markup> {
     let mut search = matching(format!("tags.`{PARENT_TAG}` = '{id}'"));
     search.limit = PAGE_ROWS;
     let runs = tracking.search_runs(&[id.experiment()], &search).await?.items;
 
+    let columns = Columns::of(&runs).shown(params);
+    let head: Vec<_> = ["Run", "Status"].into_iter().chain(columns.iter().map(|column| column.name)).collect();
     let compared: Vec<_> = runs.iter().map(|run| format!("run={}", run.id)).collect();
     Ok(html! {
         @if !runs.is_empty() {
@@ -135,32 +133,10 @@ async fn children(tracking: &Tracking, id: RunId) -> Result<Markup> {
                     "Filter and sort"
                 }
             }
-            (table(&["Run", "Status", "Started", "Duration"], html! { @for run in &runs { tr {
-                th scope="row" { (run_link(run)) } td { (status(run)) } td { (started(run)) } td { (duration(run)) }
+            (table(&head, html! { @for run in &runs { tr {
+                th scope="row" { (run_link(run)) } td { (status(run)) }
+                @for column in &columns { td { (column.text(run).unwrap_or_default()) } }
             } } }))
         }
     })
-}
-
-#[derive(Deserialize)]
-pub(crate) struct Deletion {
-    deleted: bool,
-}
-
-pub(crate) async fn set_deleted(
-    State(app): State<App>,
-    Extension(user): Extension<User>,
-    Extension(fs): Extension<Fs>,
-    Path(id): Path<String>,
-    Form(form): Form<Deletion>,
-) -> Result<Redirect> {
-    let id: RunId = id.parse()?;
-    let done = app.tracking(fs).set_run_deleted(id, form.deleted).await;
-
-    let notice = if form.deleted {
-        "The run was deleted. Its files stay, and it can be restored."
-    } else {
-        "The run was restored."
-    };
-    Ok(user.after(done.map(|()| notice.into()), &format!("/runs/{id}")))
 }

@@ -12,10 +12,11 @@ use weft_dataops::tracking::{Experiment, Order, Run, RunId, Search, Status, Trac
 
 use super::columns::{Column, Columns, Group};
 use super::{
-    SECTION, dataset_link, description, duration, experiment_link, filter_of, matching, mistake, quoted, run_link,
-    run_name, started, status, tags,
+    DELETED, SECTION, dataset_link, description, duration, experiment_link, filter_of, matching, mistake, quoted,
+    run_link, run_name, started, status, tags,
 };
 use crate::App;
+use crate::auth::User;
 use crate::error::Result;
 use crate::layout::{Page, Paging, banner, tag, url};
 use crate::params::Params;
@@ -24,7 +25,6 @@ use crate::params::Params;
 const MAX_RUNS: usize = 2000;
 const MAX_INDENT: usize = 3;
 const STATES: [Status; 5] = [Status::Running, Status::Scheduled, Status::Finished, Status::Failed, Status::Killed];
-const DELETED: &str = "deleted";
 
 /// The runs that a page is about, and how its user wants to see them.
 struct Listing<'a> {
@@ -32,6 +32,7 @@ struct Listing<'a> {
     params: &'a Params,
     paging: Paging,
     uri: &'a Uri,
+    user: &'a User,
 }
 
 struct Row<'a> {
@@ -41,6 +42,7 @@ struct Row<'a> {
 
 pub(crate) async fn of_experiment(
     State(app): State<App>,
+    Extension(user): Extension<User>,
     Extension(fs): Extension<Fs>,
     Path(id): Path<String>,
     Query(params): Query<Params>,
@@ -49,7 +51,8 @@ pub(crate) async fn of_experiment(
 ) -> Result {
     let tracking = app.tracking(fs);
     let experiments = [tracking.experiment(id.parse()?).await?];
-    let runs = Listing { experiments: &experiments, params: &params, paging, uri: &uri }.render(&tracking).await?;
+    let listing = Listing { experiments: &experiments, params: &params, paging, uri: &uri, user: &user };
+    let runs = listing.render(&tracking).await?;
 
     let [experiment] = &experiments;
     let body = html! {
@@ -65,6 +68,7 @@ pub(crate) async fn of_experiment(
 
 pub(crate) async fn of_all(
     State(app): State<App>,
+    Extension(user): Extension<User>,
     Extension(fs): Extension<Fs>,
     Query(params): Query<Params>,
     Query(paging): Query<Paging>,
@@ -72,7 +76,8 @@ pub(crate) async fn of_all(
 ) -> Result {
     let tracking = app.tracking(fs);
     let experiments = tracking.search_experiments(&Search::default()).await?.items;
-    let runs = Listing { experiments: &experiments, params: &params, paging, uri: &uri }.render(&tracking).await?;
+    let listing = Listing { experiments: &experiments, params: &params, paging, uri: &uri, user: &user };
+    let runs = listing.render(&tracking).await?;
 
     let dataset = params.get("dataset");
     let body = html! {
@@ -126,7 +131,7 @@ impl Listing<'_> {
     fn form(&self) -> Markup {
         let chosen = self.params.get("state");
         html! {
-            form.row role="search" {
+            form.row role="search" data-eager {
                 (self.params.carry(&["q", "state"]))
                 label.wide {
                     "Filter" input type="search" name="q" value=(self.params.get("q")) spellcheck="false"
@@ -146,15 +151,25 @@ impl Listing<'_> {
     fn table(&self, runs: &[Arc<Run>], is_cut: bool) -> Markup {
         let columns = Columns::of(runs);
         let shown = columns.shown(self.params);
+        let sort = self.params.get("sort");
+        let is_sorted = !sort.is_empty();
+
         // Nesting would hide the order that the user asked for.
-        let is_sorted = !self.params.get("sort").is_empty();
-        let rows = if is_sorted { runs.iter().map(|run| Row { run, depth: 0 }).collect() } else { nest(runs) };
+        let mut rows = if is_sorted { runs.iter().map(|run| Row { run, depth: 0 }).collect() } else { nest(runs) };
+        if !is_cut {
+            sort_numerically(&mut rows, sort);
+        }
+
+        let is_trash = self.params.get("state") == DELETED;
         let has_data = runs.iter().any(|run| !run.datasets.is_empty());
         let is_mixed = self.experiments.len() > 1;
 
         html! {
             div.row {
-                button form="runs" data-compare { "Compare" }
+                button form="runs" data-compare data-selected { "Compare" }
+                // As the button's own value, the token stays out of the URL of a comparison.
+                button form="runs" formmethod="post" formaction=(self.uri) name="csrf" value=(self.user.session.csrf)
+                    data-selected { @if is_trash { "Restore" } @else { "Delete" } }
                 span.muted {
                     @if is_cut { "The first " } (runs.len()) @if runs.len() == 1 { " run" } @else { " runs" }
                     @if is_sorted { " · " a href=(self.params.with("sort", "")) { "Show nested, newest first" } }
@@ -206,6 +221,18 @@ impl Listing<'_> {
             }
         }
     }
+}
+
+/// The search orders a parameter as text, which puts 128 before 32. Other values than numbers go last.
+fn sort_numerically(rows: &mut [Row<'_>], sort: &str) {
+    let Some(column) = Column::parse(sort.trim_start_matches('-')).filter(|column| column.group == Group::Params)
+    else {
+        return;
+    };
+
+    let sign = if sort.starts_with('-') { -1.0 } else { 1.0 };
+    let key = |row: &Row<'_>| column.number(row.run).filter(|value| !value.is_nan()).map(|value| sign * value);
+    rows.sort_by(|a, b| key(a).unwrap_or(f64::INFINITY).total_cmp(&key(b).unwrap_or(f64::INFINITY)));
 }
 
 fn data(run: &Run) -> Markup {
