@@ -100,7 +100,7 @@ pub(crate) fn lineage(graphs: &[Graph]) -> Markup {
                     a href=[link(node)] class=[graphs.iter().any(|graph| graph.root == node.id).then_some("root")] {
                         title { (node.id) }
                         rect x=(x) y=(y) width=(NODE.0) height=(NODE.1) rx="8" {}
-                        text x=(x + 12) y=(y + 20) { (tail(&node.path, 26)) }
+                        text x=(x + 12) y=(y + 20) { (label(node)) }
                         text.muted x=(x + 12) y=(y + 38) { (caption(node)) }
                     }
                 }
@@ -127,9 +127,13 @@ fn run_of(node: &Node) -> Option<RunId> {
     node.path.strip_prefix("runs:/")?.parse().ok()
 }
 
+fn label(node: &Node) -> String {
+    if run_of(node).is_some() { "Run".into() } else { tail(&node.path, 26) }
+}
+
 fn caption(node: &Node) -> String {
     if run_of(node).is_some() {
-        return "run".into();
+        return tail(&node.path, 13);
     }
     if node.is_external() {
         return "outside the cluster".into();

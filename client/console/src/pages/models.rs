@@ -1,5 +1,7 @@
 //! The list of models, and the parts that the page of a release has only for a model.
 
+use std::collections::BTreeMap;
+
 use axum::Extension;
 use axum::extract::Query;
 use axum::http::Uri;
@@ -39,18 +41,13 @@ pub(crate) async fn list(
         // One model that cannot be read must not hide the others.
         let latest = releases.details(&reference).await.ok().map(|details| details.annotated().info);
         rows.push(html! { tr {
-            th scope="row" { a href=(url("/releases", &model.path)) { (model.path) } }
+            th.wrap scope="row" { a href=(url("/releases", &model.path)) { (model.path) } }
             td.wrap { @for (alias, version) in model.aliases.iter().filter(|(alias, _)| *alias != LATEST) {
-                a.tag.kind href=(version_url(&model.path, *version)) { "@" (alias) " " (version) } " "
+                a.tag.kind href=(version_url(&model.path, *version)) { "@" (alias) " → " (version) } " "
             } }
             @if let Some(info) = latest {
                 td { "Version " (info.version) }
-                td.wrap {
-                    @for (name, value) in info.metrics.iter().take(MAX_METRICS) {
-                        div { span.muted { (name) } " " (number(*value)) }
-                    }
-                    @if info.metrics.len() > MAX_METRICS { div.muted { (info.metrics.len() - MAX_METRICS) " more" } }
-                }
+                td.wrap { (first_metrics(&info.metrics)) }
                 td.muted { (stamp(&info.time)) } td { (info.publisher.name) }
             } @else { td.muted colspan="4" { @if model.versions.is_empty() { "No versions" } } }
         } });
@@ -73,6 +70,13 @@ pub(crate) async fn list(
         (paging.links(found.len(), uri.query()))
     };
     Ok(Page::new(SECTION, "Models", body))
+}
+
+fn first_metrics(metrics: &BTreeMap<String, f64>) -> Markup {
+    html! {
+        @for (name, value) in metrics.iter().take(MAX_METRICS) { div { span.muted { (name) } " " (number(*value)) } }
+        @if metrics.len() > MAX_METRICS { div.muted { (metrics.len() - MAX_METRICS) " more" } }
+    }
 }
 
 /// What the catalog and the registry say about all versions.
@@ -102,6 +106,7 @@ pub(super) async fn version(tracking: &Tracking, api: &Api, details: &Details) -
     let release = &details.release;
     let name = tracking.registered_name(&release.path);
     let version = Version::new(name.as_deref().unwrap_or_default(), details.clone());
+    let metrics = details.annotated().info.metrics;
     let file = |name: &str| format!("{}/{name}", release.directory());
 
     let has_mlmodel = fs.metadata(file("MLmodel")).await.is_ok();
@@ -125,11 +130,12 @@ pub(super) async fn version(tracking: &Tracking, api: &Api, details: &Details) -
                     @if !version.description.is_empty() { dt { "Description" } dd { (version.description) } }
                     @if version.stage != Stage::None { dt { "Stage" } dd { (version.stage.name()) } }
                     @if !version.tags.is_empty() { dt { "Tags" } dd { (tags(&version.tags)) } }
+                    @if !metrics.is_empty() { dt { "Metrics" } dd { (first_metrics(&metrics)) } }
                     dt { "Files" } dd {
                         a href=(url("/files", release.directory())) { "Files of version " (version.number()) }
                     }
                 }
-                @if let Some(card) = card { (card) }
+                @if let Some(card) = card { div.model-card tabindex="0" { (card) } }
             }
             (api.loading(&Loadable { release, name: name.as_deref(), has_mlmodel, has_config }))
         }

@@ -102,15 +102,15 @@ pub(crate) async fn show(
                 @for name in aliases { " " (tag("kind", name)) }
                 @for name in &info.tags { " " (tag("", preview::cell(name))) }
             }
+            td { @if !aliases.contains(&alias) { (form(&alias, Some(info.version), "Promote")) } }
             @for name in &metrics { td { @if let Some(value) = info.metrics.get(*name) { (number(*value)) } } }
             td { (stamp(&info.time)) } td { (info.publisher.name) } td.wrap { (preview::cell(&info.message)) }
-            td { @if !aliases.contains(&alias) { (form(&alias, Some(info.version), "Promote")) } }
         } }
     };
-    let head: Vec<_> = ["Version"]
+    let head: Vec<_> = ["Version", ""]
         .into_iter()
         .chain(metrics.iter().map(|name| name.as_str()))
-        .chain(["Published", "By", "Message", ""])
+        .chain(["Published", "By", "Message"])
         .collect();
     let body = html! {
         @if let Some(shown) = shown_details.filter(|_| is_model) {
@@ -124,18 +124,22 @@ pub(crate) async fn show(
         }
         @if shown.info.kind == Kind::Report { (report(&releases, shown).await?) }
         h2 { "Versions" }
-        div.grid {
+        div.aliases {
             @for (name, version) in aliases.iter().filter(|(name, _)| **name != LATEST) {
-                div.card.figure.alias {
-                    h3 { "@" (name) } b { "Version " (version) }
-                    @if let Some(approvers) = protections.get(*name) { p.muted { "Approvers: " code { (approvers) } } }
+                div.card.alias {
+                    div {
+                        h3 { "@" (name) } a href={ "?v=" (version) } { b { "Version " (version) } }
+                        @if let Some(approvers) = protections.get(*name) {
+                            p.muted { "Approvers: " code { (approvers) } }
+                        }
+                    }
                     (form(name, None, "Roll back"))
                 }
             }
-            @for name in &metrics { (metric_chart(name, &all)) }
+            form.row { label { "Alias that Promote moves" input name="alias" value=(alias); } button { "Choose" } }
         }
-        form.row { label { "Alias that Promote moves" input name="alias" value=(alias); } button { "Choose" } }
-        (table(&head, rows)) (paging.links(all.len(), uri.query()))
+        div.versions { (table(&head, rows)) } (paging.links(all.len(), uri.query()))
+        div.grid { @for name in &metrics { (metric_chart(name, &all)) } }
         @if let Some(shown) = shown_details { (details(&fs, shown).await?) (annotations(&user, shown)) }
         (changes(&history, kind, &path))
     };
@@ -154,6 +158,7 @@ fn changes(history: &[Event], kind: Kind, path: &str) -> Markup {
     }
 }
 
+/// Nothing if all versions have the same value.
 fn metric_chart(name: &str, newest_first: &[Release]) -> Markup {
     let (versions, values): (Vec<_>, Vec<_>) = newest_first
         .iter()
@@ -161,7 +166,7 @@ fn metric_chart(name: &str, newest_first: &[Release]) -> Markup {
         .filter_map(|each| Some((format!("version {}", each.info.version), *each.info.metrics.get(name)?)))
         .unzip();
     match &versions[..] {
-        [first, .., last] => {
+        [first, .., last] if values.iter().any(|value| *value != values[0]) => {
             chart::lines(name, &[Series { name: "in the newest", values }], None, [first, last], number)
         }
         _ => html! {},

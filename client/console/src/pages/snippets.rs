@@ -60,7 +60,7 @@ impl Api {
                         "from huggingface_hub import snapshot_download\npath = snapshot_download"
                     };
                     h3 { "Hugging Face" }
-                    (copyable(&format!("export HF_ENDPOINT={}/hub HF_TOKEN=KEY:SECRET", self.base())))
+                    (copyable(&format!("export HF_ENDPOINT={}/hub\nexport HF_TOKEN=KEY:SECRET", self.base())))
                     (copyable(&format!("{call}({}, revision={})", python(name), python(&at))))
                 }
                 @if for_mlflow.or(for_hub).is_some() { (self.hint()) }
@@ -75,8 +75,8 @@ impl Api {
     }
 
     fn mlflow_variables(&self) -> String {
-        let key = "MLFLOW_TRACKING_USERNAME=KEY MLFLOW_TRACKING_PASSWORD=SECRET";
-        format!("export MLFLOW_TRACKING_URI={}/mlflow\nexport {key}", self.base())
+        let key = "export MLFLOW_TRACKING_USERNAME=KEY\nexport MLFLOW_TRACKING_PASSWORD=SECRET";
+        format!("export MLFLOW_TRACKING_URI={}/mlflow\n{key}", self.base())
     }
 
     fn hint(&self) -> Markup {
