@@ -54,7 +54,7 @@ def ids(data, mlflow):
     experiment = mlflow.post("experiments/create", name="forecast")["experiment_id"]
     nested = {"mlflow.parentRunId": mlflow.run(experiment, "sweep", {}, [])}
     shallow = mlflow.run(experiment, "shallow", {"depth": "2", "seed": "7"}, [0.9, "NaN", 0.6], nested)
-    deep = mlflow.run(experiment, "<i>deep</i>", {"depth": "8", "seed": "7"}, [0.8, 0.5, 0.3], nested)
+    deep = mlflow.run(experiment, "<i>deep</i>", {"depth": "16", "seed": "7"}, [0.8, 0.5, 0.3], nested)
 
     source = json.dumps({"uri": "s3://datasets/sales/1/march.csv"})
     dataset = {"name": "sales", "digest": "1", "source_type": "s3", "source": source}
@@ -81,12 +81,41 @@ def test_runs_are_filtered_sorted_and_compared(sign_in, ids):
     page.get_by_role("link", name="loss").click()
     expect(page.locator("[aria-sort]")).to_contain_text("loss")
     expect(names).to_have_text(["shallow", "<i>deep</i>"])
+    page.get_by_role("link", name="depth").click()
+    expect(page.locator("[aria-sort]")).to_contain_text("depth")
+    expect(names).to_have_text(["shallow", "<i>deep</i>"])
 
     page.wait_for_load_state()
     page.get_by_label("Select all").check()
     page.get_by_role("button", name="Compare 2").click()
     expect(page.locator(".differs th")).to_have_text(["depth"])
     expect(page.locator("[data-across=step] polyline")).to_have_count(2)
+    assert "csrf" not in page.url
+
+    page.wait_for_load_state()
+    page.get_by_label("Smoothing").select_option("0.9")
+    page.wait_for_url("**smooth=0.9*")
+    page.locator("[data-across=step]").hover(position={"x": 1, "y": 50})
+    expect(page.locator(".tooltip div")).to_have_text(["0.9 at step 0 · shallow", "0.8 at step 0 · <i>deep</i>"])
+
+
+def test_runs_are_edited_deleted_and_restored(sign_in, mlflow):
+    experiment = mlflow.post("experiments/create", name="scratch")["experiment_id"]
+    runs = [mlflow.run(experiment, name, {}, []) for name in ("first", "second")]
+    page = sign_in("admin")
+    page.goto(f"/runs/{runs[0]}")
+    page.get_by_text("Edit", exact=True).click()
+    page.get_by_label("Name").fill("baseline")
+    page.get_by_label("Description").fill("**Keep** it")
+    page.get_by_role("button", name="Save").click()
+    expect(page.locator("h1, .prose strong")).to_have_text(["baseline", "Keep"])
+
+    for query, button, notice in (("", "Delete", "deleted"), ("?state=deleted", "Restore", "restored")):
+        page.goto(f"/experiments/{experiment}{query}")
+        page.get_by_label("Select all").check()
+        page.get_by_role("button", name=button).click()
+        expect(page.get_by_role("status")).to_contain_text(f"2 runs were {notice}")
+        expect(page.get_by_text("No run matches")).to_be_visible()
 
 
 def test_links_lead_from_data_to_run_to_model_and_back(sign_in, ids, api):

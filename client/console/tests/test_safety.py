@@ -42,6 +42,40 @@ def test_markup_runs_nothing(sign_in):
         assert page.locator("main img, main a[href^=javascript]").count() == 0 and not page.evaluate("window.ran")
 
 
+def test_a_run_stays_text_and_is_hidden_by_a_policy(sign_in, mlflow):
+    experiment = mlflow.post("experiments/create", name=f"covert{MARKUP}")["experiment_id"]
+    tags = {"mlflow.note.content": f"</textarea>{MARKUP}", "long": MARKUP * 200}
+    run = mlflow.run(experiment, f"covert{MARKUP}", {"p": MARKUP}, [1, "NaN", "Infinity"], tags)
+    listings = ["/experiments", "/runs", "/models"]
+    pages = [f"/experiments/{experiment}", f"/runs/{run}", f"/compare?run={run}&all=1", "/releases/models/covert"]
+    script = """
+        mkdir covert; echo "$M" >covert/README.md; weft model publish covert /models/covert --metric auc=1
+        weft user add ida --uids 0; weft policy create covert --read r:admin --write r:admin
+        weft policy attach covert /experiments/$E; weft policy attach covert /models/covert
+    """
+    sh(script, M=MARKUP, E=experiment)
+
+    page = sign_in("admin")
+    for path in [*listings[:2], *pages]:
+        page.goto(path)
+        expect(page.locator("main")).to_contain_text("<img src=x")
+        assert page.locator("main img").count() == 0 and not page.evaluate("window.ran")
+        assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), path
+
+    denied = sign_in("ida")
+    csrf = denied.locator("[name=csrf]").first.input_value()
+    for path in listings:
+        reply = denied.request.get(path)
+        assert reply.ok and "covert" not in reply.text(), path
+    for path in pages:
+        reply = denied.request.get(path)
+        assert reply.status == 403 and "onerror" not in reply.text(), path
+    for path in ("/runs", f"/runs/{run}/text"):
+        form = {"csrf": csrf, "run": run, "name": "mine", "description": ""}
+        assert "banner good" not in denied.request.post(path, form=form).text()
+    assert "covert" in page.request.get("/runs").text()
+
+
 def test_published_pages_have_no_origin(sign_in):
     sh("""echo '<p id=p></p><script>p.textContent = origin</script>' | weft put - /page.html
           echo '<svg xmlns="http://www.w3.org/2000/svg"/>' | weft put - /image.svg""")
