@@ -60,9 +60,8 @@ class Client:
         return str(self.post("experiments/create", name=uuid.uuid4().hex)["experiment_id"])
 
     def new_run(self, experiment: str, number: int = 0) -> Any:
-        return self.post("runs/create", experiment_id=experiment, run_name=f"r{number}", start_time=number)["run"][
-            "info"
-        ]
+        created = self.post("runs/create", experiment_id=experiment, run_name=f"r{number}", start_time=number)
+        return created["run"]["info"]
 
 
 def points(number: int) -> list[dict[str, Any]]:
@@ -195,7 +194,7 @@ class Weft:
 
         def report(what: str) -> None:
             peak_kib = re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{process.pid}/status").read_text())[0]
-            print(f"gateway, {what}: at most {int(peak_kib) >> 10} MiB (target: below 400)")
+            print(f"gateway, {what}: at most {int(peak_kib) >> 10} MiB")
 
         return Server(f"{process.stdout.readline().split()[-1]}/mlflow", self.admin), report
 
@@ -227,7 +226,7 @@ def compare(weft: Weft, database: Path, seconds: float, runs: int) -> None:
 
     rate = log_rate(ours, seconds)
     figures = f"{rate:.0f}/s, stock {stock_rate:.0f}/s: {rate / stock_rate:.1f} times"
-    print(f"log-batch of 10 points from {CLIENTS} clients: {figures} (target: 5)")
+    print(f"log-batch of 10 points from {CLIENTS} clients: {figures}")
     experiment = fill_weft(ours, runs)
     report("logging")
 
@@ -236,7 +235,7 @@ def compare(weft: Weft, database: Path, seconds: float, runs: int) -> None:
     assert found[2] == expected[2]
     for what, own, other in ("first", found[0], expected[0]), ("repeated", found[1], expected[1]):
         figures = f"{own * 1000:.0f} ms, stock {other * 1000:.0f} ms: {other / own:.1f} times"
-        print(f"{what} search in {runs} runs: {figures} (target: 2)")
+        print(f"{what} search in {runs} runs: {figures}")
     report("searching")
 
 

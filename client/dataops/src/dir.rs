@@ -21,6 +21,7 @@ use crate::random;
 use crate::release::FileLock;
 
 const MAX_DOCUMENT_BYTES: usize = 8 << 20;
+const SMALL_DIRECTORY: u32 = 16;
 const MAX_BACKOFF_MS: u64 = 64;
 
 type Queues = BTreeMap<(VolumeId, Ino), Weak<Mutex<()>>>;
@@ -122,6 +123,25 @@ impl Dir {
         }
     }
 
+    /// Some of the entries, with one request where the directory is small and may be listed.
+    pub(crate) async fn entries<const N: usize>(&self, wanted: [&str; N]) -> Result<[Option<Attr>; N]> {
+        let page = self.volume.readdir(self.fs.cred(), self.attr.ino, None, SMALL_DIRECTORY, true).await;
+        let listed = page.ok().filter(|page| page.end && page.entries.iter().all(|each| each.attr.is_some()));
+
+        let mut found = [const { None }; N];
+        for (attr, entry) in found.iter_mut().zip(wanted) {
+            *attr = match &listed {
+                Some(page) => page
+                    .entries
+                    .iter()
+                    .find(|each| each.name.as_bytes() == entry.as_bytes())
+                    .and_then(|each| each.attr.clone()),
+                None => self.entry(entry).await?,
+            };
+        }
+        Ok(found)
+    }
+
     pub(crate) fn entry<'a>(&'a self, entry: &'a str) -> BoxFuture<'a, Result<Option<Attr>>> {
         Box::pin(async move {
             let found = self.volume.lookup(self.fs.cred(), self.attr.ino, name(entry)?).await;
@@ -134,13 +154,23 @@ impl Dir {
 
     /// Opens a file for reading, with its attributes from just before.
     pub(crate) fn open_file<'a>(&'a self, entry: &'a str) -> BoxFuture<'a, Result<Option<(File, Attr)>>> {
+        Box::pin(async move { self.open_found(entry, self.entry(entry).await?).await })
+    }
+
+    /// As [`Dir::open_file`], for an entry that has just been looked up.
+    pub(crate) fn open_found<'a>(
+        &'a self,
+        entry: &'a str,
+        mut found: Option<Attr>,
+    ) -> BoxFuture<'a, Result<Option<(File, Attr)>>> {
         Box::pin(async move {
-            while let Some(attr) = self.entry(entry).await? {
+            while let Some(attr) = found {
                 // A file that has been replaced may be reclaimed between the two requests.
                 let opened = self.volume.open(self.fs.cred(), attr.ino, true, false).await;
                 if let Some(file) = optional(opened.at(join(&self.path, entry)))? {
                     return Ok(Some((file, attr)));
                 }
+                found = self.entry(entry).await?;
             }
             Ok(None)
         })
@@ -180,7 +210,12 @@ impl Dir {
     }
 
     pub(crate) async fn read<T: DeserializeOwned>(&self, entry: &str) -> Result<Option<T>> {
-        self.read_bytes(entry).await?.map(|stored| self.decode(entry, &stored.bytes)).transpose()
+        self.read_found(entry, self.entry(entry).await?).await
+    }
+
+    /// As [`Dir::read`], for an entry that has just been looked up.
+    pub(crate) async fn read_found<T: DeserializeOwned>(&self, entry: &str, found: Option<Attr>) -> Result<Option<T>> {
+        self.read_bytes(entry, found).await?.map(|stored| self.decode(entry, &stored.bytes)).transpose()
     }
 
     /// Replaces a document with what `change` makes of it, unless that is the same. It may be called several times.
@@ -191,7 +226,7 @@ impl Dir {
         let _turn = self.queue().lock_owned().await;
         let mut backoff_ms = 1;
         loop {
-            let stored = self.read_bytes(entry).await?;
+            let stored = self.read_bytes(entry, self.entry(entry).await?).await?;
             let value = change(stored.as_ref().map(|stored| self.decode(entry, &stored.bytes)).transpose()?)?;
             let bytes = encode(&value);
             let is_same = stored.as_ref().is_some_and(|stored| stored.bytes == bytes);
@@ -219,13 +254,14 @@ impl Dir {
         decoded.map_err(|error| Error::Corrupt(format!("{} is damaged: {error}", join(&self.path, entry))))
     }
 
-    fn read_bytes<'a>(&'a self, entry: &'a str) -> BoxFuture<'a, Result<Option<Stored>>> {
+    fn read_bytes<'a>(&'a self, entry: &'a str, mut found: Option<Attr>) -> BoxFuture<'a, Result<Option<Stored>>> {
         Box::pin(async move {
-            while let Some((file, attr)) = self.open_file(entry).await? {
+            while let Some((file, attr)) = self.open_found(entry, found).await? {
                 let read = file.read_at(0, MAX_DOCUMENT_BYTES.min(attr.size as usize)).await;
                 if let Some(bytes) = optional(read.at(join(&self.path, entry)))? {
                     return Ok(Some(Stored { bytes, attr }));
                 }
+                found = self.entry(entry).await?;
             }
             Ok(None)
         })

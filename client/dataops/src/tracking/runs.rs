@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use weft_client::Attr;
+use weft_client::{Attr, File};
 
 use super::claim::{Claim, Overlap};
 use super::experiment::{self, REQUESTS, check_active, check_format, set_deleted, set_tag};
@@ -315,18 +315,19 @@ impl Plan {
 
 fn load(dir: &Dir, id: RunId) -> BoxFuture<'_, Result<Run>> {
     Box::pin(async move {
-        let (stored, active) = tokio::try_join!(dir.read::<Run>(DOCUMENT), dir.entry(ACTIVE))?;
+        let [document, log, active] = dir.entries([DOCUMENT, LOG, ACTIVE]).await?;
+        let (stored, log) = tokio::try_join!(dir.read_found::<Run>(DOCUMENT, document), dir.open_found(LOG, log))?;
         let mut run = Run { id, is_deleted: active.is_none(), ..stored.ok_or_else(|| no_such("run", id))? };
         check_format(dir, run.format)?;
 
-        replay(dir, &mut run, u64::MAX).await?;
+        replay(dir, log, &mut run, u64::MAX).await?;
         Ok(run)
     })
 }
 
 /// Brings the latest points from the checkpoint up to `end` in the log.
-async fn replay(dir: &Dir, run: &mut Run, end: u64) -> Result<()> {
-    let Some((log, attr)) = dir.open_file(LOG).await? else { return Ok(()) };
+async fn replay(dir: &Dir, log: Option<(File, Attr)>, run: &mut Run, end: u64) -> Result<()> {
+    let Some((log, attr)) = log else { return Ok(()) };
     // The log has been replaced by a shorter one.
     if attr.size < run.log_offset {
         run.metrics.clear();
@@ -342,7 +343,7 @@ async fn replay(dir: &Dir, run: &mut Run, end: u64) -> Result<()> {
 async fn checkpoint(dir: &Dir, id: RunId, durable: u64) -> Result<()> {
     let mut replayed: Run = dir.read(DOCUMENT).await?.ok_or_else(|| no_such("run", id))?;
     let earlier = replayed.log_offset;
-    replay(dir, &mut replayed, durable).await?;
+    replay(dir, dir.open_file(LOG).await?, &mut replayed, durable).await?;
 
     let store = |run: &mut Run| {
         if run.log_offset == earlier || run.log_offset < replayed.log_offset {
