@@ -19,7 +19,13 @@ fn pytest(nodes: usize, files: &str) {
 #[test]
 #[ignore = "system tier: needs Python and Chromium"]
 fn the_console_serves_its_users_and_nobody_else() {
-    pytest(1, "test_{pages,safety}.py");
+    pytest(1, "test_{pages,safety}.py -k 'not every_page_fits'");
+}
+
+#[test]
+#[ignore = "long tier: opens every page at several widths"]
+fn every_page_fits() {
+    pytest(1, "test_pages.py -k every_page_fits");
 }
 
 #[test]

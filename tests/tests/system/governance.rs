@@ -111,6 +111,7 @@ fn expression(rng: &mut SmallRng, depth: u32) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long tier: tries twenty users under many policies"]
 async fn who_can_equals_real_attempts_and_audit_only_denies_nothing() {
     let (cluster, mut rng, mut users) = (Cluster::start_secure(1), SmallRng::seed_from_u64(1), Vec::new());
     let admin = cluster.shell();

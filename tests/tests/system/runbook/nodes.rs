@@ -35,6 +35,7 @@ impl Site {
 }
 
 #[test]
+#[ignore = "long tier: waits for several restarts"]
 fn a_node_returns_after_an_outage_a_move_and_a_change_of_disk() {
     let mut site = Site::new(Cluster::start_secure(3));
     site.cluster.nodes[2].kill();
@@ -126,6 +127,7 @@ fn a_cluster_that_has_grown_keeps_more_replicas_of_its_old_data() {
 }
 
 #[test]
+#[ignore = "long tier: waits for several restarts"]
 fn the_only_replica_returns_with_its_old_directory() {
     let mut site = Site::new(Cluster::start_secure(3));
     let single = site.add_volume("--replication 1");

@@ -138,6 +138,7 @@ fn a_restored_cluster_mistakes_nothing_from_its_lost_future() {
 }
 
 #[test]
+#[ignore = "long tier: recovers a cluster of four nodes"]
 fn two_survivors_of_four_recover_every_volume() {
     let mut site = Site::new(Cluster::start_secure(4));
     for _ in 0..3 {
