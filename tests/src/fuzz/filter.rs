@@ -19,7 +19,9 @@ pub fn body(data: &[u8]) {
         // Twice such a text stays within the limits on bytes and comparisons.
         if text.len() < 400 {
             assert_eq!(accepted(Filter::parse(&padded, &schema)), filter);
-            if filter.is_some_and(|filter| filter != Filter::default()) {
+
+            // As in MLflow, a quote after a backslash ends a string only if no other follows.
+            if filter.is_some_and(|filter| filter != Filter::default()) && !text.contains('\\') {
                 assert!(Filter::parse(&format!("{text} AND {text}"), &schema).is_ok());
             }
         }
