@@ -382,12 +382,14 @@ impl Mirrors {
             }
         }
         let after = base.as_ref().map(|base| base.epoch).unwrap_or_default();
-        let mut named = if wants_named { group.read_local(|view| named::all(view, volume.id))? } else { Vec::new() };
-        named.retain(|snapshot| {
-            snapshot.epoch > after
-                && (follows.is_none() || Some(snapshot.epoch) <= latest.as_ref().map(|latest| latest.epoch))
-        });
-        if let Some(next) = named.into_iter().next() {
+        let first_named = || -> Result<Option<Snapshot>, Refusal> {
+            let named = if wants_named { group.read_local(|view| named::all(view, volume.id))? } else { Vec::new() };
+            Ok(named.into_iter().find(|snapshot| snapshot.epoch > after))
+        };
+
+        let shown = latest.as_ref().map(|latest| latest.epoch);
+        let mut overtaken = None;
+        if let Some(next) = first_named()?.filter(|next| follows.is_none() || Some(next.epoch) <= shown) {
             latest = Some(next);
         } else if !quiet {
             let id = self.rng.roll().max(1);
@@ -397,11 +399,17 @@ impl Mirrors {
                 Outcome::Snapshot(taken) => latest = Some(*taken),
                 _ => return Err(Refusal::Unknown { why: "unexpected result from the metadata group".into() }),
             }
+
+            // A user's snapshot may have been committed just before. The mirror would never come back to it.
+            if let Some(next) = first_named()?.filter(|next| Some(next.epoch) < latest.as_ref().map(|own| own.epoch)) {
+                overtaken = latest.replace(next);
+            }
         }
+
         let Some(latest) = latest else { return Err(Refusal::Busy { retry_after_ms: 500 }) };
         let point = |of: &Snapshot| Point { id: of.id, epoch: of.epoch, made: of.made };
         let (newest, base) = (point(&latest), base.as_ref().map(point));
-        let mut needs: Vec<Point> = base.into_iter().chain([newest]).collect();
+        let mut needs: Vec<Point> = base.into_iter().chain([newest]).chain(overtaken.as_ref().map(point)).collect();
         needs.dedup_by_key(|point| point.id);
         if !needs.iter().all(|point| held.contains(point)) {
             let follower = Follower {
