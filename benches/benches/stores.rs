@@ -266,6 +266,7 @@ fn grpc(bench: &mut Criterion) {
                     pg: pg.id.0,
                     offset: 0,
                     len: len as u32,
+                    reach: pb::Reach::Any.into(),
                 };
                 runtime.block_on(async {
                     let mut pieces = client.clone().get(request).await.expect("there").into_inner();

@@ -25,6 +25,7 @@ pub(crate) struct Findings {
     pub(crate) volumes_without_records: Vec<VolumeId>,
     pub(crate) mirrors: Vec<MirrorTrouble>,
     pub(crate) relocations: Vec<Relocation>,
+    pub(crate) tiers: Vec<TierTrouble>,
     /// In Unix seconds.
     pub(crate) last_backup: Option<i64>,
     pub(crate) import: Option<ImportReport>,
@@ -63,6 +64,22 @@ pub(crate) struct Relocation {
     pub(crate) error: Option<String>,
 }
 
+/// A tier that a node cannot use, or one that has lost objects of a space.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum TierTrouble {
+    Unavailable { tier: String, why: String },
+    Lost { tier: String, space: SpaceId, objects: u64 },
+}
+
+impl From<pb::TierTrouble> for TierTrouble {
+    fn from(wire: pb::TierTrouble) -> TierTrouble {
+        match wire.lost_objects {
+            0 => TierTrouble::Unavailable { tier: wire.tier, why: wire.why },
+            objects => TierTrouble::Lost { tier: wire.tier, space: SpaceId(wire.space), objects },
+        }
+    }
+}
+
 impl From<pb::NodeFindings> for Findings {
     fn from(wire: pb::NodeFindings) -> Findings {
         let mirror = |wire: pb::MirrorTrouble| MirrorTrouble {
@@ -96,6 +113,7 @@ impl From<pb::NodeFindings> for Findings {
             stalled_replicas: wire.stalled_replicas.iter().map(|of| (GroupId(of.group), NodeId(of.node))).collect(),
             volumes_without_records: wire.volumes_without_records.into_iter().map(VolumeId).collect(),
             mirrors: wire.mirrors.into_iter().map(mirror).collect(),
+            tiers: wire.tiers.into_iter().map(TierTrouble::from).collect(),
             relocations: wire.relocations.into_iter().map(relocation).collect(),
         }
     }

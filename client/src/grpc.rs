@@ -24,6 +24,7 @@ use weft_core::namespace::query::{Answer, Query};
 use weft_core::refusal::Refusal;
 use weft_core::site::SiteMap;
 use weft_core::site::numbers::NumberSkip;
+use weft_core::storage::{StorageAsk, StorageReply};
 use weft_core::time::Timestamp;
 use weft_proto::convert::{self, Envelope, Watching};
 use weft_proto::link::{self, Dial, MESSAGE_LIMIT};
@@ -314,6 +315,10 @@ impl Servers for Grpc {
         Ok((report(reply), findings))
     }
 
+    async fn storage(&self, addr: &str, call: Call, group: GroupId, ask: &StorageAsk) -> Result<StorageReply, Refusal> {
+        weft_proto::storage::send(self.node(addr)?.calls.clone(), envelope(call), group, ask).await
+    }
+
     async fn set_replication(&self, addr: &str, call: Call, volume: VolumeId, replication: u8) -> Result<u64, Refusal> {
         let wait = call.wait;
         let envelope = Some(envelope(call).to_wire());
@@ -495,6 +500,7 @@ impl Servers for Grpc {
             pg: get.pg.0,
             offset: get.offset,
             len: get.len,
+            reach: pb::Reach::Any.into(),
         };
         let node = self.node(addr)?;
         let piece = |piece: pb::GetPiece| Piece { offset: piece.offset, data: piece.data, sums: piece.sums };

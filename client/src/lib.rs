@@ -81,6 +81,7 @@ mod session;
 mod snapshot;
 mod snapshot_cache;
 mod status;
+pub mod storage;
 mod switch;
 mod tickets;
 mod topology;

@@ -17,6 +17,7 @@ use weft_core::namespace::query::{Answer, Query};
 use weft_core::refusal::Refusal;
 use weft_core::site::SiteMap;
 use weft_core::site::numbers::NumberSkip;
+use weft_core::storage::{StorageAsk, StorageReply};
 use weft_proto::convert::Watching;
 use weft_proto::pb;
 
@@ -171,6 +172,9 @@ pub(crate) trait Servers: Send + Sync + 'static {
     /// Sends an encoded request about images.
     async fn image(&self, _: &str, _: Call, _: GroupId, _: Bytes) -> Result<weft_core::image::ImageReply, Refusal> {
         Err(Refusal::Unsupported { what: "backups".into() })
+    }
+    async fn storage(&self, _: &str, _: Call, _: GroupId, _: &StorageAsk) -> Result<StorageReply, Refusal> {
+        Err(Refusal::Unsupported { what: "tiers and lazy mirrors".into() })
     }
     /// Swaps the names and slots of two volumes.
     async fn promote_volume(

@@ -27,4 +27,5 @@ pub mod recovery;
 pub mod settings;
 mod shutdown;
 pub mod site;
+pub mod storage;
 pub mod trust;

@@ -1,7 +1,6 @@
 //! Assembles, starts and stops a node.
 
 use std::io;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,12 +39,15 @@ use crate::parts::Parts;
 use crate::peers::Peers;
 use crate::recovery::{self, Generations, RecoveryService};
 use crate::settings::{Settings, SettingsError};
-use crate::shutdown::stopped;
+use crate::shutdown::{stopped, until_stopped};
 use crate::site::control;
 use crate::site::heartbeat::{self, NodeState};
 use crate::site::lead::ClusterLeader;
 use crate::site::route::Route;
 use crate::site::service::SiteService;
+use crate::storage::keeper::Keepers;
+use crate::storage::reader::Reader;
+use crate::storage::{self, NoStores, Storage, StorageService, TierStores};
 use crate::trust::admin::TrustAdmin;
 use crate::trust::auth::AuthLayer;
 use crate::trust::expired::ExpiredRenewal;
@@ -114,12 +116,28 @@ impl Node {
     /// # Errors
     /// The settings, data directory, port or a component are unusable. No background task is left running.
     pub fn start(settings: Settings, parts: Parts) -> BoxFuture<'static, Result<Node, StartError>> {
-        // An `async fn` is compiled in the crate that awaits it. Boxing keeps each program and test from compiling the
-        // whole node again.
-        Box::pin(Node::start_unboxed(settings, parts))
+        Node::start_with_tiers(settings, parts, Arc::new(NoStores))
     }
 
-    async fn start_unboxed(mut settings: Settings, mut parts: Parts) -> Result<Node, StartError> {
+    /// As [`Node::start`], for a node that can use tiers.
+    ///
+    /// # Errors
+    /// As [`Node::start`].
+    pub fn start_with_tiers(
+        settings: Settings,
+        parts: Parts,
+        stores: Arc<dyn TierStores>,
+    ) -> BoxFuture<'static, Result<Node, StartError>> {
+        // An `async fn` is compiled in the crate that awaits it. Boxing keeps each program and test from compiling the
+        // whole node again.
+        Box::pin(Node::start_unboxed(settings, parts, stores))
+    }
+
+    async fn start_unboxed(
+        mut settings: Settings,
+        mut parts: Parts,
+        stores: Arc<dyn TierStores>,
+    ) -> Result<Node, StartError> {
         settings.check("settings")?;
         let data_dir = DataDir(&*parts.disk);
         let identity = data_dir.identity().await?.ok_or(DataDirError::Fresh)?;
@@ -216,6 +234,16 @@ impl Node {
         node_state.set_generations(generations.clone());
         leader.generations.get_or_init(|| generations.clone());
         leader.peers.get_or_init(|| peers.clone());
+        let storage = Storage::new(storage::NodeParts {
+            identity: identity.clone(),
+            map: map.clone(),
+            peers: peers.clone(),
+            groups: groups.clone(),
+            fence: fence.clone(),
+            rng: parts.dice.clone(),
+            stores,
+        });
+        node_state.storage.get_or_init(|| storage.clone());
         let site = SiteService {
             route: route.clone(),
             leader: leader.clone(),
@@ -236,6 +264,7 @@ impl Node {
             .add_service(site.clone().server())
             .add_service(ClusterServer::new(site.clone()))
             .add_service(UpkeepServer::new(site.clone()))
+            .add_service(StorageService { storage: storage.clone(), leader: leader.clone() }.server())
             .add_service(HealthService::server(node_state.clone(), settings.meta, settings.chunk))
             .add_service(reflection().build_v1().expect("the schema was compiled"))
             .add_service(reflection().build_v1alpha().expect("the schema was compiled"))
@@ -247,6 +276,7 @@ impl Node {
             chunks: node_state.chunk.as_ref().map(|chunk| chunk.own_service()),
             rng: parts.dice.clone(),
             site: site.clone(),
+            storage: storage.clone(),
         };
         let images = groups.as_ref().map(|groups| Images::new(groups.clone(), copier.clone()));
         router = router.add_optional_service(images.clone().map(Images::server));
@@ -260,7 +290,12 @@ impl Node {
         if let (Some(chunk), Some(key_store)) = (&chunk, &key_store) {
             chunk.guard(key_store.clone());
         }
+        let mut tasks = JoinSet::new();
+        tasks.spawn(until_stopped(storage.clone().run(), stop_seen.clone()));
         if let Some(chunk) = &chunk {
+            let reader = Reader::open(storage.clone(), parts.disk.clone(), &settings.chunks).await;
+            chunk.read_through(reader.clone());
+            tasks.spawn(until_stopped(reader.run(), stop_seen.clone()));
             chunk.watch_reverts(site.generations.clone());
             router = router.add_service(ZeroCopy::new(chunk.service()));
         }
@@ -281,16 +316,12 @@ impl Node {
             }
         });
 
-        let mut tasks = JoinSet::new();
         if let Some(writer) = audit_writer {
             // Runs until the server has ended, so that the last requests are logged too.
             tasks.spawn(writer.run(ended.clone()));
         }
         if let Some(key_store) = &key_store {
-            let (serve, mut stop) = (renew::serve_stock_clients(site.clone(), key_store.clone()), stop_seen.clone());
-            tasks.spawn(async move {
-                futures::future::select(pin!(stopped(&mut stop)), pin!(serve)).await;
-            });
+            tasks.spawn(until_stopped(renew::serve_stock_clients(site.clone(), key_store.clone()), stop_seen.clone()));
         }
         let http_addr = web.map(|(accept, bound)| {
             tasks.spawn(http::serve(accept, node_state.clone(), stop_seen.clone()));
@@ -308,6 +339,7 @@ impl Node {
             tasks.spawn(compact::run(groups.clone(), peers.clone(), client, stop_seen.clone()));
             let bytes_per_s = settings.chunks.catch_up_mib_s << 20;
             tasks.spawn(relocate::run(groups.clone(), copier.clone(), bytes_per_s, stop_seen.clone()));
+            tasks.spawn(until_stopped(Keepers::new(copier.clone(), &settings.chunks).run(), stop_seen.clone()));
             let mirrors = Mirrors {
                 groups: groups.clone(),
                 map: map.clone(),

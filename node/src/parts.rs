@@ -150,6 +150,15 @@ pub trait Disk: Send + Sync + 'static {
     async fn read_small(&self, path: &Path) -> io::Result<Bytes>;
     /// Atomically and durably replaces a small file: a crash leaves either the old or the new contents.
     async fn write_small(&self, path: &Path, bytes: &[u8]) -> io::Result<()>;
+    /// Writes a file and its directory. A crash may lose the file, or leave any part of it.
+    async fn write_scratch(&self, path: &Path, parts: Vec<Bytes>) -> io::Result<()> {
+        self.make_folder(path.parent().unwrap_or(Path::new(""))).await?;
+        self.write_small(path, &parts.concat()).await
+    }
+    /// Removes a file. A crash may bring it back.
+    async fn remove_scratch(&self, path: &Path) -> io::Result<()> {
+        self.remove(path).await
+    }
     /// The size and free space of the underlying file system.
     async fn space(&self) -> io::Result<Space>;
     /// Text that tells a file from its copies, and that renaming or changing it keeps; `None` if there is none.

@@ -3,6 +3,8 @@
 //! A backup is an [image](weft_core::image) of the cluster's records, and the chunks that they reference. Each is
 //! complete by itself, and shares pages and chunks with the others. `docs/internals/backup.md` specifies the format.
 //!
+//! The store of a tier is reached and encrypted in the same way, through a [`Vault`].
+//!
 //! ```no_run
 //! # async fn example(client: &weft_client::Client) -> weft_backup::Result<()> {
 //! use weft_backup::{Key, Repository, Store, Transfer};
@@ -37,6 +39,7 @@ mod retention;
 mod seal;
 mod store;
 mod transfer;
+mod vault;
 mod verify;
 
 pub use error::{Error, Result};
@@ -48,4 +51,5 @@ pub use restore::Restored;
 pub use retention::Retention;
 pub use store::Store;
 pub use transfer::{Progress, Transfer};
+pub use vault::Vault;
 pub use verify::Verified;

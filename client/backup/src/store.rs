@@ -7,12 +7,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::TryStreamExt;
+use futures::stream::BoxStream;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{ObjectStore, ObjectStoreExt, PutMode, PutPayload};
 
-use crate::cloud;
+use crate::cloud::{self, Access};
 use crate::error::{Error, Result};
 
 /// The location of a repository.
@@ -38,7 +39,11 @@ impl Store {
     /// # Errors
     /// The directory does not exist, or there are no credentials.
     pub fn open(location: &str, may_ask_metadata: bool) -> Result<Store> {
-        let Some(dir) = Store::directory_of(location) else { return Store::open_bucket(location, may_ask_metadata) };
+        Store::open_with(location, &Access { may_ask_metadata, ..Access::default() })
+    }
+
+    pub(crate) fn open_with(location: &str, access: &Access) -> Result<Store> {
+        let Some(dir) = Store::directory_of(location) else { return Store::open_bucket(location, access) };
         let dir = match std::fs::canonicalize(dir) {
             Ok(dir) if dir.is_dir() => dir,
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(Error::at(dir)(error)),
@@ -69,7 +74,7 @@ impl Store {
         location.strip_prefix("file://").or((!is_url).then_some(location)).map(std::path::Path::new)
     }
 
-    fn open_bucket(location: &str, may_ask_metadata: bool) -> Result<Store> {
+    fn open_bucket(location: &str, access: &Access) -> Result<Store> {
         let invalid =
             || Error::Invalid(format!("{location} is not a location such as s3://BUCKET/PREFIX, or a directory"));
         let (scheme, rest) = location.trim().split_once("://").ok_or_else(invalid)?;
@@ -77,7 +82,7 @@ impl Store {
         let prefix = Path::parse(prefix).ok().filter(|_| !bucket.is_empty()).ok_or_else(invalid)?;
 
         let scheme = scheme.to_ascii_lowercase();
-        let objects = cloud::connect(&scheme, &format!("{scheme}://{bucket}"), may_ask_metadata)?;
+        let objects = cloud::connect(&scheme, &format!("{scheme}://{bucket}"), access)?;
         Ok(Store { objects: Arc::new(PrefixStore::new(objects, prefix)), location: location.into(), dir: None })
     }
 
@@ -110,6 +115,25 @@ impl Store {
     pub(crate) async fn get(&self, name: &str) -> Result<Bytes> {
         let get = async { self.objects.get(&name.into()).await?.bytes().await };
         get.await.map_err(|error| self.failed("read", name, error))
+    }
+
+    /// Fails with `Missing` unless the object exists.
+    pub(crate) async fn find(&self, name: &str) -> Result<()> {
+        self.objects.head(&name.into()).await.map(drop).map_err(|error| self.failed("read", name, error))
+    }
+
+    /// The last parts of the names in a directory, in any order.
+    pub(crate) fn names(&self, dir: &str) -> BoxStream<'static, Result<String>> {
+        let names =
+            self.objects.list(Some(&dir.into())).map_ok(|object| object.location.filename().unwrap_or_default().into());
+        let store = self.clone();
+        let dir = dir.to_string();
+        Box::pin(names.map_err(move |error| store.failed("list", &dir, error)))
+    }
+
+    /// Whether it is a directory that is gone. Writing would make it again.
+    pub(crate) fn is_gone(&self) -> bool {
+        self.dir.as_ref().is_some_and(|dir| !dir.is_dir())
     }
 
     pub(crate) async fn get_ranges(&self, name: &str, ranges: &[Range<u64>]) -> Result<Vec<Bytes>> {

@@ -55,7 +55,7 @@ pub(crate) async fn start(settings: Settings) -> Result<Running, Failure> {
         require_loopback(&settings)?;
         parts.dial = Arc::new(Loopback);
     }
-    let node = Node::start(settings, parts).await;
+    let node = Node::start_with_tiers(settings, parts, Arc::new(crate::tier_stores::Vaults)).await;
     let node = node.map_err(|error| Failure::new(format!("start the node in {data_dir}: {error}")))?;
     Ok(Running { node, _lock: lock })
 }

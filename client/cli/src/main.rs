@@ -18,6 +18,7 @@ mod path;
 mod progress;
 mod system;
 mod table;
+mod tier_stores;
 mod transfer;
 
 use std::ops::ControlFlow;

@@ -80,3 +80,38 @@ impl Drop for Progress {
         self.bar.finish_and_clear();
     }
 }
+
+/// Shows how much of some work in the cluster is left, as a bar or in occasional lines.
+pub(crate) struct Countdown {
+    verb: &'static str,
+    bar: Progress,
+    left_bytes: u64,
+    trouble: Option<String>,
+    last_line: tokio::time::Instant,
+}
+
+impl Countdown {
+    /// The interval between lines where there is no terminal for a bar.
+    const LINE_INTERVAL: std::time::Duration = std::time::Duration::from_secs(10);
+
+    pub(crate) fn new(verb: &'static str) -> Countdown {
+        let last_line = tokio::time::Instant::now();
+        Countdown { verb, bar: Progress::new(false), left_bytes: 0, trouble: None, last_line }
+    }
+
+    pub(crate) fn show(&mut self, left_bytes: u64, trouble: Option<&str>) {
+        // The amount grows while the groups' leaders are still counting.
+        self.bar.begin(self.verb, left_bytes.saturating_sub(self.left_bytes));
+        self.bar.advance(self.left_bytes.saturating_sub(left_bytes));
+        self.left_bytes = left_bytes;
+        if !crate::output::stderr_is_terminal() && self.last_line.elapsed() >= Countdown::LINE_INTERVAL {
+            crate::output::note(format!("{} left to {}", crate::human::bytes(left_bytes), self.verb));
+            self.last_line = tokio::time::Instant::now();
+        }
+
+        if let Some(why) = trouble.filter(|_| trouble != self.trouble.as_deref()) {
+            self.bar.suspend(|| crate::output::note(format!("cannot {} some data yet: {why}", self.verb)));
+        }
+        self.trouble = trouble.map(str::to_string);
+    }
+}

@@ -19,7 +19,8 @@ use crate::error::{Error, Result};
 use crate::retry::Retry;
 use crate::servers::{GetChunk, Piece};
 
-/// The read fails after this many rounds over all replicas have ended in a checksum mismatch.
+/// The read fails after this many rounds over all replicas have ended in a checksum mismatch, or in an outage of the
+/// place where the chunk is.
 const MAX_CORRUPT_ROUNDS: u32 = 3;
 /// How long a read distrusts a map that shows its chunk as lost. The node that served the map may lag.
 const LOST_AFTER: Duration = Duration::from_secs(5);
@@ -75,7 +76,7 @@ impl Shared {
                 };
                 match &refusal {
                     Refusal::NoChunk if !must_exist => return Err(Error::Refused(refusal)),
-                    Refusal::BadSum { .. } => {
+                    Refusal::BadSum { .. } | Refusal::Offline { .. } => {
                         bad_rounds += 1;
                         if bad_rounds == MAX_CORRUPT_ROUNDS {
                             return Err(Error::Refused(refusal));
@@ -231,12 +232,13 @@ fn is_lost(map: &SiteMap, pg: PgId) -> bool {
 }
 
 /// The more informative of two replica errors. From most to least: checksum mismatch, rejected capability, busy (the
-/// replica may have the chunk), not found, no reply.
+/// replica may have the chunk), an outage, not found, no reply.
 fn more_informative(a: Refusal, b: Refusal) -> Refusal {
     let rank = |refusal: &Refusal| match refusal {
-        Refusal::BadSum { .. } => 4,
-        Refusal::NotTrusted { .. } => 3,
-        Refusal::Busy { .. } => 2,
+        Refusal::BadSum { .. } => 5,
+        Refusal::NotTrusted { .. } => 4,
+        Refusal::Busy { .. } => 3,
+        Refusal::Offline { .. } => 2,
         Refusal::NoChunk => 1,
         _ => 0,
     };

@@ -272,8 +272,8 @@ impl Comparison<'_> {
 
 fn count(surplus: &mut Surplus, status: pb::Standing) {
     match status {
-        // Referenced since it was listed.
-        pb::Standing::Named => {}
+        // Referenced since it was listed, or about to lose its replicas.
+        pb::Standing::Named | pb::Standing::Located => {}
         pb::Standing::Freed => surplus.freed += 1,
         pb::Standing::Open => surplus.open += 1,
         pb::Standing::Abandoned => surplus.abandoned += 1,

@@ -8,6 +8,7 @@
 mod chunks;
 mod cursor;
 mod groups;
+mod objects;
 mod report;
 mod rpc;
 mod suspects;
@@ -106,6 +107,14 @@ impl Client {
             }
             let suspects = chunks::check(&rpc, &scope, options, &mut report, watch).await?;
             suspects::recheck(&rpc, &scope, suspects, &mut report, watch).await?;
+            for (space, group) in &scope.spaces {
+                match objects::check(&rpc, *group, *space, options, &mut report, watch).await {
+                    Ok(()) => {}
+                    Err(_) if self.predates_locators().await => break,
+                    Err(error) => report.unseen(format!("the tiered chunks of space {space}: {error}")),
+                }
+            }
+            suspects::find_files(&rpc, &scope, &mut report, watch).await;
             Ok(report)
         })
     }

@@ -110,7 +110,7 @@ pub struct DamagedChunk {
     pub pg: PgId,
     /// Its length in bytes.
     pub len: u32,
-    /// The node with the damaged replica.
+    /// The node with the damaged replica; 0 for an object of a tier, which `why` names.
     pub node: NodeId,
     /// The kind of damage.
     pub what: DamageKind,

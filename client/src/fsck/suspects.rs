@@ -45,7 +45,7 @@ impl Suspects {
     }
 }
 
-/// Rechecks the suspects. Confirmed damage goes into the report, with the affected files.
+/// Rechecks the suspects. Confirmed damage goes into the report.
 pub(super) async fn recheck(
     rpc: &Rpc,
     scope: &Scope,
@@ -78,7 +78,6 @@ pub(super) async fn recheck(
             recheck_replicas(rpc, pg, on, &members, chunks, report).await;
         }
     }
-    find_files(rpc, scope, report, watch).await;
     Ok(())
 }
 
@@ -175,7 +174,7 @@ async fn recheck_replicas(
 }
 
 /// Finds the files that reference damaged chunks.
-async fn find_files(rpc: &Rpc, scope: &Scope, report: &mut FsckReport, watch: ProgressCallback<'_>) {
+pub(super) async fn find_files(rpc: &Rpc, scope: &Scope, report: &mut FsckReport, watch: ProgressCallback<'_>) {
     let mut by_space: BTreeMap<SpaceId, BTreeSet<ChunkId>> = BTreeMap::new();
     for damaged in &report.damage {
         by_space.entry(damaged.space).or_default().insert(damaged.chunk);

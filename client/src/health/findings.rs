@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{ClusterState, Problem};
-use crate::findings::{Findings, MirrorTrouble};
+use crate::findings::{Findings, MirrorTrouble, TierTrouble};
 use crate::{NodeId, SpaceId, VolumeId};
 
 /// A mirror's error that may pass by itself is reported once it is this old. Links come and go.
@@ -15,6 +15,7 @@ pub(super) fn check(state: &ClusterState, problems: &mut Vec<Problem>) {
     let spaces: BTreeMap<SpaceId, _> = volumes.map(|volume| (volume.space, volume)).collect();
     let name = |id: VolumeId| state.map.volume(id).filter(|volume| !volume.deleting).map(|volume| volume.name.clone());
 
+    let mut outages: BTreeMap<(String, String), Vec<NodeId>> = BTreeMap::new();
     for (node, findings) in &state.findings {
         check_node(state, *node, findings, problems);
 
@@ -33,7 +34,18 @@ pub(super) fn check(state: &ClusterState, problems: &mut Vec<Problem>) {
                 error: relocation.error.clone(),
             }));
         }
+
+        for trouble in &findings.tiers {
+            match trouble.clone() {
+                TierTrouble::Unavailable { tier, why } => outages.entry((tier, why)).or_default().push(*node),
+                TierTrouble::Lost { tier, space, objects } => {
+                    let volume = spaces.get(&space).map(|volume| volume.name.clone());
+                    problems.extend(volume.map(|volume| Problem::TierObjectsLost { tier, volume, objects }));
+                }
+            }
+        }
     }
+    problems.extend(outages.into_iter().map(|((tier, why), nodes)| Problem::TierUnavailable { tier, nodes, why }));
 }
 
 fn check_node(state: &ClusterState, node: NodeId, findings: &Findings, problems: &mut Vec<Problem>) {

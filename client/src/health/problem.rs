@@ -114,6 +114,10 @@ pub enum Problem {
     ReplicationChanging { volume: String, replication: u8, left_bytes: u64, total_bytes: u64, error: Option<String> },
     /// No cluster administrator's credential lasts longer than this one, which expires soon.
     LastAdminExpiring { user: String, days: i64 },
+    /// These nodes cannot use a tier's store, or would not after a restart.
+    TierUnavailable { tier: String, nodes: Vec<NodeId>, why: String },
+    /// Objects that hold a volume's data are missing or damaged.
+    TierObjectsLost { tier: String, volume: String, objects: u64 },
     /// The mirror cannot go on until an operator acts.
     MirrorStalled { volume: String, why: String },
     /// The mirror has been retrying for an hour or more.
@@ -196,6 +200,12 @@ impl Problem {
             ReplicationChanging { .. } => "wait, and do not stop a node meanwhile",
             LastAdminExpiring { .. } => "run `weft user renew NAME`; after the expiry, `weft cluster recover-admin`",
             MirrorStalled { .. } | MirrorWaiting { .. } | MirrorDiverged { .. } => "see `weft mirror status VOLUME`",
+            TierUnavailable { .. } => {
+                "restore the store or the key file; `weft tier update NAME` renews the credentials"
+            }
+            TierObjectsLost { .. } => {
+                "`weft fsck --deep` names the files; restore the objects, or the files from a backup"
+            }
             BackupOverdue { .. } => "run `weft backup create`, and see `systemctl status weft-backup`",
             StandbyStalled { .. } => "it keeps trying; if the source is lost, run `weft site failover SITE`",
             RestoreUnfinished => {
@@ -251,6 +261,8 @@ impl Problem {
             SingleReplica { .. } => ("single_replica", Warning),
             ReplicationChanging { .. } => ("replication_changing", Degraded),
             LastAdminExpiring { .. } => ("last_admin_expiring", Warning),
+            TierUnavailable { .. } => ("tier_unavailable", Degraded),
+            TierObjectsLost { .. } => ("tier_objects_lost", Critical),
             MirrorStalled { .. } => ("mirror_stalled", Degraded),
             BackupOverdue { .. } => ("backup_overdue", Warning),
             StandbyStalled { .. } => ("standby_stalled", Degraded),
@@ -364,6 +376,10 @@ impl fmt::Display for Problem {
             BackupOverdue { days } => write!(f, "the last backup is {days} days old"),
             StandbyStalled { site, why } => write!(f, "this standby cannot catch up with site {site}: {why}"),
             RestoreUnfinished => write!(f, "a restore into this cluster has not finished"),
+            TierUnavailable { nodes, why, .. } => write!(f, "{why} (on node {})", list(nodes)),
+            TierObjectsLost { tier, volume, objects } => {
+                write!(f, "tier {tier} has missing or damaged objects of volume {volume}: {objects}")
+            }
             MirrorStalled { volume, why } => write!(f, "mirror {volume} is stalled: {why}"),
             MirrorWaiting { volume, why } => write!(f, "mirror {volume} has been waiting for over an hour: {why}"),
             MirrorDiverged { volume, why } => write!(f, "mirror {volume} has diverged: {why}"),

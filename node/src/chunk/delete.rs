@@ -46,6 +46,9 @@ pub(super) async fn delete(shared: &Shared, request: pb::DeleteRequest) -> Resul
         Ok(deleted) => deleted?,
         Err(_) => return Err(Refusal::Unknown { why: "disk write timed out".into() }),
     };
+    if let Some(reader) = shared.located.get() {
+        reader.forget(&keys).await;
+    }
     shared.fence.check(pg, epoch, ChunkOp::Delete)?;
     Ok(deleted)
 }

@@ -90,7 +90,7 @@ pub(crate) async fn fetch(shared: &Shared, pg: &Pg, key: ChunkKey, len: u32) -> 
 
 async fn fetch_from(shared: &Shared, key: ChunkKey, len: u32, source: ReplicaId) -> Result<NewChunk, Refusal> {
     shared.pace.wait(len.into()).await;
-    let chunk = read_from_member(&shared.peers, key, len, source).await?;
+    let chunk = read_from_member(&shared.peers, key, len, source, pb::Reach::Replica).await?;
     shared.counters.fetched.fetch_add(1, Ordering::Relaxed);
     Ok(chunk)
 }
@@ -104,6 +104,7 @@ pub(crate) async fn read_from_member(
     key: ChunkKey,
     len: u32,
     source: ReplicaId,
+    reach: pb::Reach,
 ) -> Result<NewChunk, Refusal> {
     let request = pb::GetRequest {
         envelope: Some(envelope()),
@@ -112,6 +113,7 @@ pub(crate) async fn read_from_member(
         pg: key.pg.0,
         offset: 0,
         len,
+        reach: reach.into(),
     };
     let mut client = peer(peers, source)?;
     let mut pieces = answered(client.get(request)).await?.into_inner();

@@ -28,6 +28,7 @@ mod header_cache;
 mod heal;
 pub mod index;
 mod lifecycle;
+mod located;
 mod low_space;
 mod orphans;
 mod reclaim;

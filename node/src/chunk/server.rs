@@ -33,6 +33,7 @@ use crate::parts::Parts;
 use crate::peers::Peers;
 use crate::recovery::Generations;
 use crate::settings::ChunkSettings;
+use crate::storage::reader::Reader;
 use crate::trust::KeyStore;
 
 /// Stores and serves chunks, backfills missed ones, and repairs corrupt ones.
@@ -63,6 +64,8 @@ pub(crate) struct Shared {
     pub(crate) pace: RateLimiter,
     /// Verifies user capabilities. Unset in a cluster without TLS.
     pub(crate) key_store: OnceLock<Arc<KeyStore>>,
+    /// Serves the chunks that have a locator.
+    pub(crate) located: OnceLock<Arc<Reader>>,
 }
 
 /// Scrub, repair and backfill statistics since startup.
@@ -149,6 +152,7 @@ impl ChunkServer {
             reread: ScrubCounters::default(),
             pace: RateLimiter::new(settings.catch_up_mib_s << 20),
             key_store: OnceLock::new(),
+            located: OnceLock::new(),
         });
         let seconds = Duration::from_secs;
         let compare = compare::run(shared.clone(), seconds(settings.compare_s), seconds(settings.missing_s));
@@ -175,6 +179,12 @@ impl ChunkServer {
     pub(crate) fn watch_reverts(&self, generations: Arc<Generations>) {
         // Set once, at node startup.
         let _ = self.shared.generations.set(generations);
+    }
+
+    /// Follows locators from now on.
+    pub(crate) fn read_through(&self, reader: Arc<Reader>) {
+        // Set once, at node startup.
+        let _ = self.shared.located.set(reader);
     }
 
     /// The gRPC service.

@@ -28,6 +28,7 @@ use super::fencing;
 use super::forward::forward;
 use super::get_many::{self, Replies};
 use super::index::ChunkKey;
+use super::located;
 use super::repair_queue::Defect;
 use super::server::Shared;
 use super::store::{ChunkReader, NewChunk};
@@ -338,16 +339,11 @@ pub(super) async fn authorised_get(
 async fn get(shared: &Arc<Shared>, request: pb::GetRequest) -> Result<Pieces, Refusal> {
     envelope(&request.envelope)?;
     let key = chunk_key(request.pg, request.space, &request.chunk)?;
-    let reader = shared.store.reader(key).await.inspect_err(|refusal| shared.healer.on_read_error(key, refusal))?;
-    let reader = Arc::new(reader);
-    let (start, end) = match request.offset.checked_add(request.len) {
-        Some(end) if request.len > 0 && end <= reader.chunk_len() => (request.offset / BLOCK * BLOCK, end),
-        _ => {
-            let (offset, len) = (request.offset, request.len);
-            let why = format!("requested {len} bytes at offset {offset} of a chunk of {} bytes", reader.chunk_len());
-            return Err(Refusal::Invalid { why });
-        }
+    let reader = match shared.store.reader(key).await {
+        Err(Refusal::NoChunk) => return Box::pin(located::get(shared, key, &request)).await,
+        reader => Arc::new(reader.inspect_err(|refusal| shared.healer.on_read_error(key, refusal))?),
     };
+    let (start, end) = range(&request, reader.chunk_len())?;
     let turn = shared.admission.read((end - start).min(PIECE * (READ_AHEAD_PIECES as u32 + 1))).await?;
     shared.counters.gets.fetch_add(1, Ordering::Relaxed);
     // Read the first piece before the response starts, so that most errors fail the call instead of the stream.
@@ -365,8 +361,20 @@ async fn get(shared: &Arc<Shared>, request: pb::GetRequest) -> Result<Pieces, Re
     Ok(holding(turn, stream::once(std::future::ready(Ok(first))).chain(rest.buffered(READ_AHEAD_PIECES))))
 }
 
+/// The start of the first requested block, and the end of the requested bytes.
+pub(super) fn range(request: &pb::GetRequest, chunk_len: u32) -> Result<(u32, u32), Refusal> {
+    let pb::GetRequest { offset, len, .. } = *request;
+    match offset.checked_add(len) {
+        Some(end) if len > 0 && end <= chunk_len => Ok((offset / BLOCK * BLOCK, end)),
+        _ => {
+            let why = format!("requested {len} bytes at offset {offset} of a chunk of {chunk_len} bytes");
+            Err(Refusal::Invalid { why })
+        }
+    }
+}
+
 /// Wraps a response stream so that it holds a permit until it is dropped.
-fn holding(
+pub(super) fn holding(
     turn: impl Send + 'static,
     pieces: impl Stream<Item = Result<pb::GetPiece, Status>> + Send + 'static,
 ) -> Pieces {

@@ -206,6 +206,7 @@ impl TestCluster {
             pg: PG.0,
             offset,
             len,
+            reach: pb::Reach::Any.into(),
         };
         let pieces = self.nodes[from].client.clone().get(request).await;
         let mut pieces = pieces.map_err(|status| from_status(&status))?.into_inner();

@@ -142,6 +142,21 @@ impl Disk for RealDisk {
         .await
     }
 
+    async fn write_scratch(&self, path: &Path, parts: Vec<Bytes>) -> io::Result<()> {
+        let path = within(&self.root, path)?;
+        blocking(move || {
+            path.parent().map(std::fs::create_dir_all).transpose()?;
+            let mut file = std::fs::File::create(&path)?;
+            parts.iter().try_for_each(|part| file.write_all(part))
+        })
+        .await
+    }
+
+    async fn remove_scratch(&self, path: &Path) -> io::Result<()> {
+        let path = within(&self.root, path)?;
+        blocking(move || std::fs::remove_file(path)).await
+    }
+
     async fn space(&self) -> io::Result<Space> {
         let root = self.root.clone();
         blocking(move || sys::space(&root)).await

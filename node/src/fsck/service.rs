@@ -10,8 +10,10 @@ use tonic::{Request, Response, Status};
 use weft_core::entry::Command;
 use weft_core::ids::{ChunkId, GroupId, Incarnation, NodeId, PgId, ReplicaId, SpaceId};
 use weft_core::limits::MAX_CHUNK;
-use weft_core::machine::{self, ChunkState};
+use weft_core::machine::{self, ChunkState, NamedChunk};
 use weft_core::refusal::Refusal;
+use weft_core::storage::locator;
+use weft_core::view::{View, ViewError};
 use weft_proto::convert::{self, Envelope};
 use weft_proto::link::MESSAGE_LIMIT;
 use weft_proto::pb::fsck_server::{Fsck, FsckServer};
@@ -98,8 +100,7 @@ impl FsckService {
             limit => limit.min(MAX_CHUNKS),
         };
         let group = self.group(request.group)?;
-        let named = group.read(|view| machine::named_chunks(view, SpaceId(request.space), after, limit)).await?;
-        let end = named.len() < limit;
+        let (named, end) = replicated(&group, SpaceId(request.space), after, limit).await?;
         let chunks = named.into_iter().map(|named| pb::NamedChunk {
             chunk: Some(convert::chunk_ref(named.chunk)),
             pg: named.pg.0,
@@ -112,10 +113,8 @@ impl FsckService {
         convert::parse_envelope(request.envelope)?;
         let (space, chunks) = (SpaceId(request.space), parse_chunks(request.chunks)?);
         let group = self.group(request.group)?;
-        let states = group.read(|view| {
-            chunks.iter().map(|chunk| machine::chunk_state(view, space, *chunk)).collect::<Result<Vec<_>, _>>()
-        });
-        Ok(pb::ChunkStatesReply { chunks: states.await?.into_iter().map(standing).collect() })
+        let states = group.read(|view| chunks.iter().map(|chunk| standing(view, space, *chunk)).collect());
+        Ok(pb::ChunkStatesReply { chunks: states.await? })
     }
 
     async fn start_search(&self, request: pb::FilesOfRequest) -> Result<Pieces<pb::FilesOfPiece>, Refusal> {
@@ -195,8 +194,35 @@ fn parse_chunks(chunks: Vec<pb::ChunkRef>) -> Result<Vec<ChunkId>, Refusal> {
     chunks.into_iter().map(|chunk| convert::parse_chunk_ref(Some(chunk))).collect()
 }
 
-fn standing(state: ChunkState) -> pb::ChunkStanding {
-    let (standing, place) = match state {
+/// The next referenced chunks that have no locator, and whether they are the last. Only the last page is empty.
+async fn replicated(
+    group: &Group,
+    space: SpaceId,
+    mut after: Option<ChunkId>,
+    limit: usize,
+) -> Result<(Vec<NamedChunk>, bool), Refusal> {
+    loop {
+        let page = group.read(|view| machine::named_chunks(view, space, after, limit)).await?;
+        let is_last = page.len() < limit;
+        after = page.last().map(|last| last.chunk);
+
+        let mut found = Vec::new();
+        for named in page {
+            if group.read_local(|view| locator::get(view, space, named.chunk))?.is_none() {
+                found.push(named);
+            }
+        }
+        if is_last || !found.is_empty() {
+            return Ok((found, is_last));
+        }
+    }
+}
+
+fn standing(view: &dyn View, space: SpaceId, chunk: ChunkId) -> Result<pb::ChunkStanding, ViewError> {
+    let (standing, place) = match machine::chunk_state(view, space, chunk)? {
+        ChunkState::Named { pg, len, .. } if locator::get(view, space, chunk)?.is_some() => {
+            (pb::Standing::Located, Some((pg, len)))
+        }
         ChunkState::Named { pg, len, .. } => (pb::Standing::Named, Some((pg, len))),
         ChunkState::Freed { pg, len } => (pb::Standing::Freed, Some((pg, len))),
         ChunkState::Open => (pb::Standing::Open, None),
@@ -204,7 +230,7 @@ fn standing(state: ChunkState) -> pb::ChunkStanding {
         ChunkState::Unknown => (pb::Standing::Unknown, None),
     };
     let (pg, len) = place.map_or((0, 0), |(pg, len)| (pg.0, len));
-    pb::ChunkStanding { standing: standing.into(), pg, len }
+    Ok(pb::ChunkStanding { standing: standing.into(), pg, len })
 }
 
 fn answer<T>(result: Result<T, Refusal>) -> Result<Response<T>, Status> {

@@ -6,21 +6,27 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use weft_core::checksum::block_sums;
 use weft_core::entry::Command;
 use weft_core::ids::{ChunkId, ClientId, PgId, SpaceId};
+use weft_core::machine::NamedChunk;
 use weft_core::mirror::copies::Copy;
+use weft_core::namespace::relocate;
 use weft_core::refusal::Refusal;
 use weft_core::site::MemberState;
+use weft_core::storage::locator;
+use weft_proto::pb::Reach;
 
 use super::Group;
 use super::upload::{Upload, upload};
 use crate::chunk::index::ChunkKey;
-use crate::chunk::read_from_member;
 use crate::chunk::service::ChunkService;
+use crate::chunk::{RateLimiter, read_from_member};
 use crate::map::MapCell;
 use crate::parts::Rng;
 use crate::peers::Peers;
 use crate::site::service::SiteService;
+use crate::storage::Storage;
 
 /// Attempts to store a chunk, each under a new id, before the error is returned.
 const TRIES: u32 = 6;
@@ -69,7 +75,13 @@ impl Uploader {
         self.numbers.lock().1 = stored;
     }
 
-    fn next(&self) -> ChunkId {
+    /// Ends the session. If that fails, the next leader does, because it did not open it.
+    pub(crate) async fn end(&self, group: &Group) -> Result<(), Refusal> {
+        group.propose(None, Command::EndSession { client: self.client, space: self.space }).await.map(drop)
+    }
+
+    /// A new id, which stays open until it is settled.
+    pub(crate) fn next(&self) -> ChunkId {
         let mut numbers = self.numbers.lock();
         numbers.0 += 1;
         let counter = numbers.0;
@@ -95,6 +107,7 @@ pub(crate) struct Copier {
     pub(crate) rng: Arc<dyn Rng>,
     /// Allocates client ids.
     pub(crate) site: SiteService,
+    pub(crate) storage: Arc<Storage>,
 }
 
 /// The chunk counter before a client's first. It is random, so that chunk ids stay distinct even if a client id repeats.
@@ -137,8 +150,50 @@ impl Copier {
         }
     }
 
-    /// Reads a chunk of this cluster, with its checksums, from any member that has it.
+    /// Opens a session with the present replication factor of a space.
+    pub(crate) async fn open_session(&self, group: &Group, space: SpaceId) -> Result<Uploader, Refusal> {
+        Uploader::open(self, group, space, self.factor_of(space).unwrap_or(1)).await
+    }
+
+    /// A replicated copy of a chunk that has a locator. An earlier step may have made one for other records.
+    pub(crate) async fn recall(
+        &self,
+        group: &Group,
+        old: NamedChunk,
+        uploader: &Uploader,
+        pace: &RateLimiter,
+    ) -> Result<Copy, Refusal> {
+        let space = uploader.space;
+        if let Some(copy) = group.read_local(|view| relocate::newest_copy(view, space, old.chunk))?
+            && group.read_local(|view| locator::get(view, space, copy.chunk))?.is_none()
+        {
+            return Ok(copy);
+        }
+        if let Some(refusal) = self.map.get().no_room(uploader.factor) {
+            return Err(refusal);
+        }
+
+        pace.wait(old.len.into()).await;
+        self.copy(ChunkKey { pg: old.pg, space, chunk: old.chunk }, old.len, uploader).await
+    }
+
+    /// Reads a chunk of this cluster, with its checksums, wherever it is. This node must have a replica of its group.
     pub(crate) async fn read(&self, key: ChunkKey, len: u32) -> Result<(Bytes, Vec<u32>), Refusal> {
+        let locate = || self.storage.locate_here(key.space, key.chunk);
+        let located = match locate().filter(|located| !located.locator.has_replicas) {
+            Some(located) => located,
+            None => match self.read_replica(key, len).await {
+                Ok(read) => return Ok(read),
+                Err(refusal) => locate().ok_or(refusal)?,
+            },
+        };
+
+        let data = Box::pin(self.storage.fetch(key.space, key.chunk, &located)).await?;
+        let sums = block_sums(key.chunk, 0, &data);
+        Ok((data, sums))
+    }
+
+    async fn read_replica(&self, key: ChunkKey, len: u32) -> Result<(Bytes, Vec<u32>), Refusal> {
         let unknown = || Refusal::Unknown { why: format!("placement group {} is not known", key.pg) };
         let pg = self.map.pg(key.pg).ok_or_else(unknown)?;
         let mut last = Refusal::Unknown { why: format!("placement group {} has no member", key.pg) };
@@ -149,7 +204,7 @@ impl Copier {
         }
         for state in [MemberState::Serving, MemberState::Leaving, MemberState::Behind, MemberState::Away] {
             for member in pg.members.iter().filter(|member| member.state == state) {
-                match read_from_member(&self.peers, key, len, member.replica).await {
+                match read_from_member(&self.peers, key, len, member.replica, Reach::Replica).await {
                     Ok(chunk) => return Ok((chunk.data, chunk.sums)),
                     Err(refusal) => last = refusal,
                 }

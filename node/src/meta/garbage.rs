@@ -276,15 +276,15 @@ async fn run_pass(groups: &Groups, group: &Group, table: &mut GarbageTable) -> R
     Ok(())
 }
 
-/// Deletes chunks on each member of a placement group independently. Returns `Ok` only if all members are serving or
-/// leaving and confirmed at the same epoch, and that epoch is still the latest known here.
 async fn delete_all(groups: &Groups, id: PgId, chunks: Vec<Freed>) -> (PgId, Vec<Freed>, Result<(), Refusal>) {
     let keys: Vec<Key> = chunks.iter().map(|freed| (freed.space, freed.chunk)).collect();
-    let result = confirmed(groups, id, &keys).await;
+    let result = delete_replicas(groups, id, &keys).await;
     (id, chunks, result)
 }
 
-async fn confirmed(groups: &Groups, id: PgId, keys: &[Key]) -> Result<(), Refusal> {
+/// Deletes chunks on each member of a placement group independently. Returns `Ok` only if all members are serving or
+/// leaving and confirmed at the same epoch, and that epoch is still the latest known here.
+pub(crate) async fn delete_replicas(groups: &Groups, id: PgId, keys: &[Key]) -> Result<(), Refusal> {
     let unknown = || Refusal::Unknown { why: format!("placement group {id} is not in the cluster map") };
     let pg = groups.map().pg(id).ok_or_else(unknown)?;
     // A full server stays in state `Leaving` until it has free space, which it gets only by deleting.

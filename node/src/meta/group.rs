@@ -377,7 +377,7 @@ impl Group {
     }
 
     /// The wall-clock time, made monotonic.
-    pub(super) fn stamp(&self) -> Timestamp {
+    pub(crate) fn stamp(&self) -> Timestamp {
         let mut last_timestamp = self.last_timestamp.lock();
         *last_timestamp = (*last_timestamp).max(self.clock.now());
         *last_timestamp

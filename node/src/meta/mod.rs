@@ -20,7 +20,7 @@ pub(crate) mod compact;
 pub(crate) mod copier;
 mod disk_space;
 pub mod force_recovery;
-mod garbage;
+pub(crate) mod garbage;
 mod group;
 mod groups;
 mod history;

@@ -8,6 +8,7 @@ use weft_core::image::hold;
 use weft_core::machine::{self, ChunkState};
 use weft_core::namespace::garbage;
 use weft_core::refusal::Refusal;
+use weft_core::storage::locator;
 use weft_core::time::Timestamp;
 use weft_core::view::{View, ViewError};
 use weft_proto::convert;
@@ -21,7 +22,11 @@ const MAX_CHUNKS: usize = 1024;
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns those of the given chunks that may be deleted, using a linearizable read.
-pub(super) async fn answer(group: Arc<Group>, wire: pb::GarbageRequest) -> Result<pb::GarbageReply, Refusal> {
+pub(super) async fn answer(
+    group: Arc<Group>,
+    wire: pb::GarbageRequest,
+    grace: Duration,
+) -> Result<pb::GarbageReply, Refusal> {
     convert::parse_envelope(wire.envelope)?;
     if wire.chunks.len() > MAX_CHUNKS {
         let (size, limit) = (wire.chunks.len() as u64, MAX_CHUNKS as u64);
@@ -29,7 +34,7 @@ pub(super) async fn answer(group: Arc<Group>, wire: pb::GarbageRequest) -> Resul
     }
     let chunks: Vec<ChunkId> =
         wire.chunks.into_iter().map(|chunk| convert::parse_chunk_ref(Some(chunk))).collect::<Result<_, _>>()?;
-    let ask = group.read(|view| deletable(view, SpaceId(wire.space), &chunks, group.stamp()));
+    let ask = group.read(|view| deletable(view, SpaceId(wire.space), &chunks, group.stamp(), grace));
     let found = match tokio::time::timeout(TIMEOUT, ask).await {
         Ok(found) => found?,
         Err(_) => return Err(Refusal::Unknown { why: "the query timed out".into() }),
@@ -38,13 +43,26 @@ pub(super) async fn answer(group: Arc<Group>, wire: pb::GarbageRequest) -> Resul
     Ok(pb::GarbageReply { garbage: garbage.collect() })
 }
 
-/// Under a hold, a freed chunk may be in an image that is being read.
-fn deletable(view: &dyn View, space: SpaceId, chunks: &[ChunkId], now: Timestamp) -> Result<Vec<ChunkId>, ViewError> {
+/// Under a hold, a freed chunk may be in an image that is being read. A chunk with a locator needs no replicas, and
+/// replica comparison must not bring them back.
+fn deletable(
+    view: &dyn View,
+    space: SpaceId,
+    chunks: &[ChunkId],
+    now: Timestamp,
+    grace: Duration,
+) -> Result<Vec<ChunkId>, ViewError> {
     let is_held = !hold::active(view, now)?.is_empty();
     let mut found = Vec::new();
     for chunk in garbage::garbage(view, space, chunks)? {
         if !is_held || !matches!(machine::chunk_state(view, space, chunk)?, ChunkState::Freed { .. }) {
             found.push(chunk);
+        }
+    }
+
+    for chunk in chunks {
+        if locator::locate(view, space, *chunk)?.is_some_and(|at| !at.is_freed && at.locator.is_due(now, grace)) {
+            found.push(*chunk);
         }
     }
     Ok(found)

@@ -12,7 +12,6 @@ use bytes::Bytes;
 use futures::StreamExt;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use weft_core::entry::Command;
 use weft_core::ids::{ChunkId, GroupId, PgId, SpaceId, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::machine::{self, NamedChunk};
@@ -21,6 +20,7 @@ use weft_core::namespace::relocate::{self, Move};
 use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
 use weft_core::site::SiteMap;
+use weft_core::storage::locator;
 use weft_proto::pb;
 
 use super::copier::{Copier, Uploader};
@@ -180,7 +180,8 @@ impl Relocator<'_> {
             for chunk in &page {
                 let pg = map.pg(chunk.pg).ok_or(Refusal::Busy { retry_after_ms: 0 })?;
                 state.total_bytes += u64::from(chunk.len);
-                state.left_bytes += if pg.factor == factor { 0 } else { u64::from(chunk.len) };
+                state.left_bytes +=
+                    if pg.factor == factor || self.may_stay(space, chunk) { 0 } else { u64::from(chunk.len) };
             }
 
             let Some(last) = page.get(CHECK_PAGE - 1) else { break };
@@ -206,8 +207,7 @@ impl Relocator<'_> {
             result = result.and(self.move_volume(volume, &uploader).await);
         }
 
-        let ended = self.group.propose(None, Command::EndSession { client: uploader.client, space }).await;
-        result.and(ended.map(drop))
+        result.and(uploader.end(self.group).await)
     }
 
     async fn move_volume(&self, volume: VolumeId, uploader: &Uploader) -> Result<(), Refusal> {
@@ -220,50 +220,30 @@ impl Relocator<'_> {
             }
             let page = self.group.read_local(|view| relocate::scan(view, volume, &from, is_misplaced))?;
             cursor = page.next;
-            if page.misplaced.is_empty() {
+            let mut misplaced = page.misplaced;
+            misplaced.retain(|(_, chunk)| !self.may_stay(uploader.space, chunk));
+            if misplaced.is_empty() {
                 tokio::time::sleep(CHECK_PAUSE).await;
                 continue;
             }
 
-            let (copies, failure) = self.copy_all(&page.misplaced, uploader).await;
-            let moves = page
-                .misplaced
-                .into_iter()
-                .filter_map(|(record, old)| copies.get(&old.chunk).map(|copy| Move::new(record, old.chunk, *copy)));
-            let step = Step::Relocate { volume, moves: moves.collect() };
-            let stepped = self.group.background_step(&mut self.group.claims().begin(), step).await;
-            copies.values().for_each(|copy| uploader.settle(copy.chunk));
-            uploader.keep_alive(self.group);
-
-            match stepped {
+            match move_records(self.group, uploader, volume, misplaced, |old| self.copy(old, uploader)).await {
+                Ok(failure) => result = result.and(failure.map_or(Ok(()), Err)),
                 Err(Refusal::NoVolume { .. }) => break,
-                Ok(_) | Err(Refusal::Busy { .. }) => result = result.and(failure.map_or(Ok(()), Err)),
                 Err(refusal) => return Err(refusal),
             }
         }
         result
     }
 
-    /// Copies the chunks of some records. Returns the copies that were made, and the last error.
-    async fn copy_all(
-        &self,
-        records: &[(Bytes, NamedChunk)],
-        uploader: &Uploader,
-    ) -> (BTreeMap<ChunkId, Copy>, Option<Refusal>) {
-        let chunks: BTreeMap<ChunkId, NamedChunk> = records.iter().map(|(_, old)| (old.chunk, *old)).collect();
-        let copy = |old: NamedChunk| async move { (old.chunk, self.copy(old, uploader).await) };
-        let copying: Vec<_> = chunks.into_values().map(copy).collect();
-        let mut results = futures::stream::iter(copying).buffered(CONCURRENCY);
-
-        let mut copies = BTreeMap::new();
-        let mut failure = None;
-        while let Some((chunk, result)) = results.next().await {
-            match result {
-                Ok(copy) => _ = copies.insert(chunk, copy),
-                Err(refusal) => failure = Some(refusal),
-            }
-        }
-        (copies, failure)
+    /// Whether a chunk with another factor needs no copy, because it has no replicas. One in a tier leaves a placement
+    /// group of one member all the same: reads pass through that.
+    fn may_stay(&self, space: SpaceId, chunk: &NamedChunk) -> bool {
+        let locator = self.group.read_local(|view| locator::get(view, space, chunk.chunk));
+        locator
+            .ok()
+            .flatten()
+            .is_some_and(|found| found.location.tier().is_none() || self.factor_of(chunk.pg) != Some(1))
     }
 
     async fn copy(&self, old: NamedChunk, uploader: &Uploader) -> Result<Copy, Refusal> {
@@ -296,5 +276,43 @@ impl Relocator<'_> {
 
     fn factor_of(&self, pg: PgId) -> Option<u8> {
         self.copier.map.get().pg(pg).map(|pg| pg.factor)
+    }
+}
+
+/// Copies the chunks of some extent records, and points the records at the copies. Returns the error of a chunk that could
+/// not be copied, or of a step that must be tried again.
+pub(crate) async fn move_records<F: Future<Output = Result<Copy, Refusal>>>(
+    group: &Group,
+    uploader: &Uploader,
+    volume: VolumeId,
+    records: Vec<(Bytes, NamedChunk)>,
+    copy: impl Fn(NamedChunk) -> F,
+) -> Result<Option<Refusal>, Refusal> {
+    let chunks: BTreeMap<ChunkId, NamedChunk> = records.iter().map(|(_, old)| (old.chunk, *old)).collect();
+    let copying: Vec<F> = chunks.values().copied().map(copy).collect();
+    let results: Vec<_> = futures::stream::iter(copying).buffered(CONCURRENCY).collect().await;
+
+    let mut copies = BTreeMap::new();
+    let mut failure = None;
+    for (chunk, result) in chunks.into_keys().zip(results) {
+        match result {
+            Ok(copy) => _ = copies.insert(chunk, copy),
+            Err(refusal) => failure = Some(refusal),
+        }
+    }
+    if copies.is_empty() {
+        return Ok(failure);
+    }
+
+    let to_move = |(record, old): (Bytes, NamedChunk)| Some(Move::new(record, old.chunk, *copies.get(&old.chunk)?));
+    let step = Step::Relocate { volume, moves: records.into_iter().filter_map(to_move).collect() };
+    let stepped = group.background_step(&mut group.claims().begin(), step).await;
+    copies.values().for_each(|copy| uploader.settle(copy.chunk));
+    uploader.keep_alive(group);
+
+    match stepped {
+        Ok(_) => Ok(failure),
+        Err(busy @ Refusal::Busy { .. }) => Ok(failure.or(Some(busy))),
+        Err(refusal) => Err(refusal),
     }
 }

@@ -65,6 +65,7 @@ pub(crate) fn confine(findings: &mut pb::NodeFindings, user: &Principal, map: &S
     let own = map.volumes.iter().filter(|volume| user.sees(volume.tenant));
     let spaces: std::collections::BTreeSet<u64> = own.map(|volume| volume.space.0).collect();
     findings.relocations.retain(|relocation| spaces.contains(&relocation.space));
+    findings.tiers.retain(|trouble| spaces.contains(&trouble.space));
 }
 
 /// The findings, and the risks that the map shows, as a page of metrics.
@@ -84,6 +85,10 @@ pub(crate) fn metrics(findings: &pb::NodeFindings, map: &SiteMap, admin_left_s: 
     gauge("mirrors_stalled", "Mirrors that cannot go on by themselves", stalled);
     let left = findings.relocations.iter().map(|relocation| relocation.left_bytes).sum();
     gauge("replication_left_bytes", "Data that does not have its volume's replication factor yet", left);
+    let unavailable = count(findings.tiers.iter().filter(|trouble| !trouble.why.is_empty()).count());
+    gauge("tiers_unavailable", "Tiers that this node cannot use", unavailable);
+    let lost = findings.tiers.iter().map(|trouble| trouble.lost_objects).sum();
+    gauge("tier_objects_lost", "Objects of the groups led here that are known to be missing or damaged", lost);
 
     let age = |since: i64| u64::try_from(now_s - since).unwrap_or(0);
     if findings.last_backup != 0 {

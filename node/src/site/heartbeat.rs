@@ -28,6 +28,7 @@ use crate::metrics::{GroupMetrics, Metrics, NodeMetrics};
 use crate::mirror;
 use crate::parts::Disk;
 use crate::recovery::Generations;
+use crate::storage::Storage;
 use crate::trust::admin::TrustAdmin;
 
 /// Twice the default lease.
@@ -61,6 +62,7 @@ pub struct NodeState {
     send_now: Notify,
     trust: OnceLock<TrustAdmin>,
     generations: OnceLock<Arc<Generations>>,
+    pub(crate) storage: OnceLock<Arc<Storage>>,
 }
 
 impl NodeState {
@@ -89,6 +91,7 @@ impl NodeState {
             send_now: Notify::new(),
             trust: OnceLock::new(),
             generations: OnceLock::new(),
+            storage: OnceLock::new(),
         }
     }
 
@@ -105,7 +108,11 @@ impl NodeState {
     }
 
     fn findings(&self) -> Option<pb::NodeFindings> {
-        Some(findings::gather(self.groups.as_deref(), self.generations.get()?, &self.map.get()))
+        let found = findings::gather(self.groups.as_deref(), self.generations.get()?, &self.map.get());
+        Some(pb::NodeFindings {
+            tiers: self.storage.get().map(|storage| storage.findings()).unwrap_or_default(),
+            ..found
+        })
     }
 
     /// A counter that changes whenever the node stores data.

@@ -38,6 +38,7 @@ impl ChunkRequester<'_> {
             pg: self.pg.0,
             offset: 0,
             len: 10,
+            reach: pb::Reach::Any.into(),
         };
         let refused = |status| weft_proto::status::from_status(&status);
         let mut pieces = self.client().get(request).await.map_err(refused)?.into_inner();

@@ -133,6 +133,10 @@ variants! {
     MergedRemovedFirst = "merged-removed-first",
     /// A client forgets a directory as soon as its rmdir is queued, and answers for it from the group's older state.
     RemovedTooSoon = "removed-too-soon",
+    /// A chunk gets its locator although the store did not confirm the object.
+    UploadAssumed = "upload-assumed",
+    /// The scrub of a tier deletes an object whose locator is about to be committed.
+    ObjectSweptEarly = "object-swept-early",
 }
 
 #[cfg(not(feature = "broken"))]

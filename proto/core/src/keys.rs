@@ -12,6 +12,7 @@ mod audit;
 mod image;
 mod mirrors;
 mod snapshots;
+mod storage;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -20,6 +21,7 @@ pub use self::image::is_carried;
 pub(crate) use self::image::*;
 pub(crate) use self::mirrors::*;
 pub(crate) use self::snapshots::*;
+pub(crate) use self::storage::*;
 use crate::codec::CodecError;
 use crate::codec::wire::{Code, Reader};
 use crate::ids::{ChunkId, ClientId, GroupId, Ino, NodeId, PgId, PrincipalId, SlotId, SpaceId, VolumeId};

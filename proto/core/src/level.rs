@@ -46,8 +46,10 @@ impl FeatureLevel {
     pub const BACKUP: FeatureLevel = FeatureLevel(7);
     /// Removal leases, and up to [`crate::limits::MAX_WRITE_LEASES`] write leases in a session.
     pub const TREE_REMOVAL: FeatureLevel = FeatureLevel(8);
+    /// Locators, tiers, lazy mirrors, subscriptions and enrolment.
+    pub const LOCATORS: FeatureLevel = FeatureLevel(9);
     /// The highest level that this build supports.
-    pub const MAX: FeatureLevel = FeatureLevel::TREE_REMOVAL;
+    pub const MAX: FeatureLevel = FeatureLevel::LOCATORS;
 
     /// Checks that a cluster at this level may use a feature of level `needed`.
     ///
@@ -175,6 +177,7 @@ impl Step {
     fn level(&self) -> FeatureLevel {
         match self {
             Step::Mirror { step, .. } => step.level(),
+            Step::Locate { .. } => FeatureLevel::LOCATORS,
             Step::Image(_) => FeatureLevel::BACKUP,
             Step::SkipInodes { .. } | Step::Relocate { .. } | Step::Rebind { .. } => FeatureLevel::RECOVERY,
             Step::RemoveSessions { .. } => FeatureLevel::SCALE,
@@ -231,6 +234,7 @@ impl Delta {
 impl SiteCommand {
     fn level(&self) -> FeatureLevel {
         match self {
+            SiteCommand::Storage(_) => FeatureLevel::LOCATORS,
             SiteCommand::Trash(_) => FeatureLevel::BACKUP,
             SiteCommand::AdvanceIds { .. }
             | SiteCommand::SkipLostChanges
@@ -296,7 +300,9 @@ impl Refusal {
             }
             Refusal::Sealed if peer < FeatureLevel::RELEASES => Refusal::NotPermitted,
             Refusal::Changed if peer < FeatureLevel::RELEASES => Refusal::InUse { why: self.to_string() },
+            Refusal::Offline { why } if peer < FeatureLevel::LOCATORS => Refusal::DiskFailed { why },
             Refusal::UpgradeRequired { .. }
+            | Refusal::Offline { .. }
             | Refusal::Sealed
             | Refusal::Changed
             | Refusal::NoEntry

@@ -28,5 +28,6 @@ mod record;
 pub mod refusal;
 pub mod site;
 pub mod span;
+pub mod storage;
 pub mod time;
 pub mod view;

@@ -25,6 +25,7 @@ use crate::namespace::{clone, compact, lease, ops, relocate, snapshot, volume};
 use crate::record::{ChunkRef, Head, Session};
 use crate::refusal::Refusal;
 use crate::site;
+use crate::storage::locator;
 use crate::time::Timestamp;
 use crate::view::{Changes, Overlay, View, ViewError};
 
@@ -136,6 +137,7 @@ fn apply_own<'a>(
         Command::Step(Step::RemoveSessions { sessions }) => session::remove(&mut out, sessions),
         Command::Step(Step::SkipInodes { volumes, random }) => volume::skip_inodes(&mut out, volumes, *random),
         Command::Step(Step::Relocate { volume, moves }) => relocate::apply(&mut out, *volume, moves),
+        Command::Step(Step::Locate { space, step }) => locator::apply(&mut out, now, *space, step),
         Command::Step(Step::Image(step)) => intake::apply(&mut out, group, now, step),
         Command::Step(Step::DropVolume { volume }) => step::drop_volume(&mut out, *volume),
         Command::Step(Step::FreePast { volume }) => snapshot::free(&mut out, *volume),

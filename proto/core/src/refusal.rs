@@ -372,6 +372,12 @@ pub enum Refusal {
         /// The cause.
         why: String,
     },
+    /// EIO: the data is in a tier or at another site, which does not supply it.
+    #[error("{why}")]
+    Offline {
+        /// The place and the cause.
+        why: String,
+    },
 }
 
 /// Errno values of Linux, so that the crate needs no libc.
@@ -463,6 +469,7 @@ impl Refusal {
             | Refusal::MayNotAcknowledge { .. }
             | Refusal::NoChunk
             | Refusal::BadSum { .. }
+            | Refusal::Offline { .. }
             | Refusal::DiskFailed { .. } => EIO,
         }
     }

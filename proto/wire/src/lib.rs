@@ -11,6 +11,7 @@ pub mod image;
 pub mod link;
 mod put;
 pub mod status;
+pub mod storage;
 pub mod trust;
 
 pub use put::put;

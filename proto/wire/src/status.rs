@@ -141,6 +141,7 @@ fn code(refusal: &Refusal) -> Code {
         | Refusal::Deadlock
         | Refusal::StalePlacement { .. } => Code::Aborted,
         Refusal::NotLeader { .. } | Refusal::NotServed { .. } | Refusal::MayNotAcknowledge { .. } => Code::Unavailable,
+        Refusal::Offline { .. } => Code::Unavailable,
         Refusal::Unknown { .. } => Code::Unknown,
         Refusal::BadSum { .. } => Code::DataLoss,
         Refusal::DiskFailed { .. } => Code::Internal,

@@ -15,6 +15,7 @@ mod stream;
 mod synonyms;
 mod table;
 mod tenant;
+mod tier;
 mod trust;
 mod values;
 mod volume;
@@ -49,6 +50,7 @@ pub(crate) use self::stream::Limit;
 pub(crate) use self::stream::{DEFAULT_STREAMS, StreamArgs, StreamCommand, TopicArgs};
 pub(crate) use self::table::TableCommand;
 pub(crate) use self::tenant::{TenantCommand, TenantLimits};
+pub(crate) use self::tier::{NewTierArgs, TierCommand, VolumeTierArgs};
 pub(crate) use self::trust::StandbyArgs;
 pub(crate) use self::trust::{SiteCommand, Squash, TrustCommand, UserCommand};
 pub(crate) use self::volume::UndeleteArgs;
@@ -276,6 +278,9 @@ Examples:
     /// Back up the whole cluster to a directory or an object store, and restore it
     #[command(arg_required_else_help = true)]
     Backup(WithJson<BackupCommand>),
+    /// Manage the object stores that hold cold data
+    #[command(arg_required_else_help = true)]
+    Tier(WithJson<TierCommand>),
     /// Bring back a file or a tree from a snapshot
     ///
     /// The files share the snapshot's chunks, and keep their modes, times, attributes and policies. In a directory that

@@ -65,6 +65,20 @@ pub(super) fn size(text: &str) -> Result<u64, String> {
         .ok_or_else(|| "must be at least 1MiB; give a unit, as in 20G".into())
 }
 
+/// As [`size`], or 0.
+pub(super) fn size_or_zero(text: &str) -> Result<u64, String> {
+    if text.trim() == "0" { Ok(0) } else { size(text) }
+}
+
+/// From 0 to ten years, in seconds.
+pub(super) fn age(text: &str) -> Result<u32, String> {
+    match text.trim() {
+        "0" => Ok(0),
+        number if number.parse::<f64>().is_ok() => Err(format!("give a unit, as in {number}h or {number}d")),
+        _ => seconds(0..=3650 * 86_400)(text),
+    }
+}
+
 /// A rate in MiB/s, which is also the unit of a bare number.
 pub(super) fn mib_per_second(text: &str) -> Result<u64, String> {
     let text = text.trim().trim_end_matches("/s");

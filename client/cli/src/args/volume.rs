@@ -132,6 +132,15 @@ stays usable while it is copied. To change all volumes, use `weft cluster replic
         #[command(flatten)]
         args: ReplicationArgs,
     },
+    /// Move a volume's cold data to a tier, or bring it back
+    #[command(after_help = "\
+Examples:
+  weft volume tier team cold --after 30d          from now on; `weft volume info team` shows where the data is
+  weft volume tier archive cold --after 0 --wait  all of it; Ctrl-C only stops waiting
+  weft volume tier team none --wait               bring it back
+
+Paths, snapshots and releases work as before. It also applies to the volumes that share the data as clones or origin.")]
+    Tier(super::VolumeTierArgs),
     /// List the volumes
     List,
     /// Delete a volume and its contents

@@ -236,8 +236,10 @@ fn damage(damaged: &DamagedChunk) -> Vec<String> {
         None => "NO INTACT REPLICA on any serving node".into(),
     };
     let why = if damaged.why.is_empty() { String::new() } else { format!(" ({})", damaged.why) };
-    let mut lines =
-        vec![format!("chunk {} on node {}: {}{why}; {help}", damaged.chunk, damaged.node, kind(damaged.what))];
+    let mut lines = vec![match damaged.node.0 {
+        0 => format!("chunk {}: {} is {}", damaged.chunk, damaged.why, kind(damaged.what)),
+        node => format!("chunk {} on node {node}: {}{why}; {help}", damaged.chunk, kind(damaged.what)),
+    }];
     for file in &damaged.files {
         match file.paths.is_empty() {
             true => lines.push(format!("  in an unlinked file: volume {}, inode {}", file.volume, file.ino)),

@@ -36,6 +36,7 @@ mod stream;
 mod swap_settings;
 mod sync;
 mod table;
+mod tier;
 mod ui;
 mod undo;
 mod upgrade;
@@ -141,6 +142,9 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
             SiteCommand::Standby(args) => until_interrupted(standby::standby(&connect, args, json)).await,
             SiteCommand::Failover { site } => until_interrupted(standby::failover(&connect, &site, json)).await,
         },
+        Command::Tier(WithJson { command, json }) => {
+            until_interrupted(Box::pin(tier::run(&connect, command, json))).await
+        }
         Command::Backup(WithJson { command, json }) => {
             until_interrupted(Box::pin(backup::run(&connect, command, json))).await
         }

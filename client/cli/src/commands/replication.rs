@@ -3,18 +3,15 @@
 use std::time::Duration;
 
 use serde_json::json;
-use tokio::time::Instant;
 use weft_client::{Client, ReplicationChange};
 
 use crate::args::{ConnectArgs, ReplicationArgs};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
-use crate::progress::Progress;
-use crate::{confirm, human, output};
+use crate::progress::Countdown;
+use crate::{confirm, output};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// The interval between progress lines where there is no terminal for a bar.
-const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Sets the replication factor of one volume or of all, and waits for their data.
 pub(crate) async fn run(
@@ -67,29 +64,14 @@ async fn confirm_for_relatives(client: &Client, name: &str, replicas: u8, doing:
 }
 
 async fn wait(client: &Client, change: &ReplicationChange) -> weft_client::Result<()> {
-    let bar = Progress::new(false);
-    let mut left_bytes = 0;
-    let mut last_error = None;
-    let mut last_line = Instant::now();
+    let mut countdown = Countdown::new("copy");
     loop {
         let progress = client.replication_progress(change).await?;
         if progress.is_done {
             return Ok(());
         }
 
-        // The amount grows while the groups' leaders are still counting.
-        bar.begin("copying", progress.left_bytes.saturating_sub(left_bytes));
-        bar.advance(left_bytes.saturating_sub(progress.left_bytes));
-        left_bytes = progress.left_bytes;
-        if !output::stderr_is_terminal() && last_line.elapsed() >= LINE_INTERVAL {
-            output::note(format!("{} left to copy", human::bytes(left_bytes)));
-            last_line = Instant::now();
-        }
-
-        if let Some(why) = progress.error.as_ref().filter(|_| progress.error != last_error) {
-            bar.suspend(|| output::note(format!("some data cannot be copied yet: {why}")));
-        }
-        last_error = progress.error;
+        countdown.show(progress.left_bytes, progress.error.as_deref());
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -1,9 +1,11 @@
 //! The output of `weft volume info`: usage, quotas and clone relationships.
 
 use serde::Serialize;
+use weft_client::storage::StorageUsage;
 use weft_client::{Client, Name, Usage, Volume, VolumeId};
 use weft_dataops::governance::tenants;
 
+use super::tier;
 use super::volume::VolumeJson;
 use crate::failure::{Doing, Failure};
 use crate::path::escape;
@@ -30,6 +32,33 @@ pub(crate) struct UsageJson {
     clones: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     without: Option<UniqueJson>,
+    /// `null` if all data is on the cluster's disks.
+    storage: Option<StorageJson>,
+}
+
+/// Where the chunks of a volume, its snapshots and its clones are.
+#[derive(Serialize)]
+struct StorageJson {
+    tier: Option<String>,
+    after_s: Option<u32>,
+    local_bytes: u64,
+    external_bytes: u64,
+    left_bytes: u64,
+    error: Option<String>,
+}
+
+impl From<StorageUsage> for StorageJson {
+    fn from(usage: StorageUsage) -> StorageJson {
+        let StorageUsage { rule, tier, local_bytes, external_bytes, left_bytes, trouble, .. } = usage;
+        StorageJson {
+            tier,
+            after_s: rule.map(|rule| rule.after_s),
+            local_bytes,
+            external_bytes,
+            left_bytes,
+            error: trouble,
+        }
+    }
 }
 
 /// A clone's origin, and how much it shares with it.
@@ -70,6 +99,7 @@ impl UsageJson {
             }),
             clones: usage.clones.iter().map(|(clone, _)| name_of(client, *clone)).collect(),
             without: None,
+            storage: None,
         }
     }
 }
@@ -90,6 +120,9 @@ pub(crate) async fn show(volume: &Volume, without: Option<Name>, json: bool) -> 
         let freed_bytes = volume.snapshot_unique_bytes(&cred, &snapshot).await.doing(&doing)?;
         used.without = Some(UniqueJson { snapshot: escape(snapshot.name.as_bytes()), freed_bytes });
     }
+    let storage = volume.storage_usage().await.doing(&doing)?;
+    used.storage = storage.clone().map(StorageJson::from);
+
     let mut all = VolumeJson::from(volume.info());
     if json {
         all.used = Some(used);
@@ -112,6 +145,16 @@ pub(crate) async fn show(volume: &Volume, without: Option<Name>, json: bool) -> 
             count => format!("{count}, holding {} of deleted or overwritten data", human::bytes(used.kept_bytes)),
         },
     );
+    if let Some(storage) = &storage {
+        if let Some((rule, name)) = storage.rule.zip(storage.tier.as_ref()) {
+            row("tier", format!("{name}, for {}", tier::selection(rule.after_s)));
+        }
+        row("stored", tier::usage_in_words(storage));
+        if storage.left_bytes > 0 {
+            let trouble = storage.trouble.as_ref().map(|why| format!("; {why}")).unwrap_or_default();
+            row("left to move", format!("{}{trouble}", human::bytes(storage.left_bytes)));
+        }
+    }
     if let Some(without) = &used.without {
         row(
             &format!("unique to {}", without.snapshot),

@@ -71,6 +71,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: VolumeCommand, json: bool) ->
             create(to, &name, &tenant, replication, at, guarded, json).await
         }
         VolumeCommand::Replication { name, args } => replication::run(to, Some(&name), args, json).await,
+        VolumeCommand::Tier(args) => super::tier::set_rule(to, args, json).await,
         VolumeCommand::Guard { name } => {
             let client = connect(to).await?;
             async { client.volume(&name).await?.guard().await }.await.doing(format!("guard volume {name}"))?;

@@ -50,6 +50,7 @@ pub(crate) async fn show(
     let (volume, all) = (fs.client().volume(&name).await?, usable(&fs).await?);
     let (used, mut snapshots) = (volume.usage().await?, volume.snapshots(fs.cred()).await?);
     snapshots.reverse();
+    let storage = volume.storage_usage().await?;
     let root =
         junctions::prefixes(&fs, [volume.id()].into()).await?.remove(&volume.id()).filter(|root| !root.ends_with(':'));
     let origin = used.cloned.as_ref().and_then(|of| Some((of, all.iter().find(|origin| origin.id == of.volume)?)));
@@ -84,6 +85,16 @@ pub(crate) async fn show(
                 b { (used.live.inodes) @if used.live.max_inodes > 0 { span.muted { " of " (used.live.max_inodes) } } }
             }
             div.card.figure { h3 { "Kept by snapshots" } b { (bytes(used.kept_bytes)) } }
+            @if let Some(storage) = &storage {
+                div.card.figure { h3 { "On the cluster's disks" } b { (bytes(storage.local_bytes)) } }
+                div.card.figure {
+                    h3 { @if let Some(tier) = &storage.tier { "In tier " (tier) } @else { "At the source" } }
+                    b { (bytes(storage.external_bytes)) }
+                }
+            }
+        }
+        @if let Some(storage) = storage.as_ref().filter(|storage| storage.left_bytes > 0) {
+            p { (bytes(storage.left_bytes)) " left to move" @if let Some(why) = &storage.trouble { ": " (why) } }
         }
         h2 { "Snapshots" }
         form.row method="post" {

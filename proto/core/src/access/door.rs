@@ -38,7 +38,8 @@ pub fn need(path: &str) -> Need {
             Need::User
         }
         "Chunk/Put" | "Chunk/Get" | "Chunk/GetMany" | "Chunk/Locate" | "Chunk/Suspect" => Need::User,
-        "Chunk/List" => Need::Admin,
+        "Storage/Describe" => Need::User,
+        "Chunk/List" | "Storage/Call" => Need::Admin,
         call if call.starts_with("Fsck/") => Need::Admin,
         // Site/Heartbeat, Site/Renew, Upkeep/Reassign, Meta/Garbage, Chunk/Delete, Chunk/Digest, Raft and Recovery.
         _ => Need::Node,

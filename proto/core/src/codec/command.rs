@@ -127,6 +127,7 @@ code_enum!(Step {
     182 => Rebind { volume, change },
     190 => Image(step),
     200 => Mirror { volume, step },
+    210 => Locate { space, step },
 });
 code_struct!(Piece { offset, len, sum });
 code_struct!(Move { record, from, to, pg });

@@ -15,6 +15,7 @@ mod record;
 mod reply;
 mod site;
 mod snapshot;
+mod storage;
 mod trust;
 pub(crate) mod wire;
 

@@ -114,4 +114,5 @@ code_enum!(Refusal {
     151 => Changed,
     200 => Mirrored,
     201 => Undoing { volume },
+    210 => Offline { why },
 });

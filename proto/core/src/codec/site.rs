@@ -38,6 +38,7 @@ code_enum!(SiteCommand {
     183 => SkipNumbers { random },
     190 => Trash(command),
     200 => Peer(command),
+    210 => Storage(command),
 });
 code_enum!(TrashCommand {
     1 => SetRetention { seconds },

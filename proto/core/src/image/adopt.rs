@@ -94,6 +94,10 @@ fn reference_count(out: &mut Overlay<'_>, key: Bytes, value: Option<Bytes>) -> R
     };
     let Some(stored) = stored else { return Ok(()) };
 
+    if out.get(&keys::received(space, chunk))?.is_some() {
+        // A locator from an earlier life of this chunk would have its new replicas deleted.
+        out.remove(keys::locator(space, chunk));
+    }
     out.remove(keys::received(space, chunk));
     match decoded::<ChunkRef>(value) {
         Some(ChunkRef { count, .. }) => out.put(key, codec::encode(&ChunkRef { count, ..stored })),

@@ -291,6 +291,7 @@ fn changes_cluster_state(command: &SiteCommand) -> bool {
         | SiteCommand::VolumeReady { .. }
         | SiteCommand::SetReplication { .. }
         | SiteCommand::Trash(_)
+        | SiteCommand::Storage(_)
         | SiteCommand::Key(_)
         | SiteCommand::Govern { .. }
         | SiteCommand::Trust(TrustCommand::AddUser { .. } | TrustCommand::RevokeUser { .. }) => true,

@@ -159,11 +159,11 @@ fn apply_one(out: &mut Overlay<'_>, volume: VolumeId, head: &Head, one: &Move) -
 }
 
 /// Whether a chunk may get its first reference: garbage collection cannot have deleted it.
-fn may_be_referenced(view: &dyn View, space: SpaceId, chunk: ChunkId) -> Result<bool, ViewError> {
+pub(crate) fn may_be_referenced(view: &dyn View, space: SpaceId, chunk: ChunkId) -> Result<bool, ViewError> {
     let is_open = session::reference_watermark(view, chunk.client, space)?.is_some_and(|from| chunk.counter >= from);
     Ok(is_open && view.get(&keys::freed(space, chunk))?.is_none())
 }
 
-fn origin(view: &dyn View, space: SpaceId, chunk: ChunkId) -> Result<ChunkId, ViewError> {
+pub(crate) fn origin(view: &dyn View, space: SpaceId, chunk: ChunkId) -> Result<ChunkId, ViewError> {
     Ok(records::get(view, &keys::origin(space, chunk))?.unwrap_or(chunk))
 }

@@ -104,6 +104,13 @@ pub enum Step {
     },
     /// One step of a backup or an import ([`crate::image`]).
     Image(Box<crate::image::intake::ImageStep>),
+    /// Changes the [locators](crate::storage::locator) of some chunks.
+    Locate {
+        /// The chunks' space.
+        space: SpaceId,
+        /// The change.
+        step: crate::storage::locator::LocatorStep,
+    },
 }
 
 /// Background work queued in a group's records.

@@ -63,6 +63,7 @@ pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, command: &SiteCommand
         SiteCommand::SkipNumbers { random } => super::numbers::skip(out, now, *random)?,
         SiteCommand::SetReplication { volumes, replication } => set_replication(out, &mut next, volumes, *replication)?,
         SiteCommand::Trash(command) => super::trash::apply(out, &mut next, now, command)?,
+        SiteCommand::Storage(command) => crate::storage::apply(out, &mut next, now, command)?,
         SiteCommand::DrainNode { node, on } => removal::drain(out, &mut next, *node, *on)?,
         SiteCommand::RemoveNode { node, force } => removal::remove(out, &mut next, *node, *force)?,
         SiteCommand::AcceptLoss { survivor, lost_logs } => loss::accept(out, &mut next, *survivor, *lost_logs)?,
@@ -391,6 +392,7 @@ fn volume_gone(out: &mut Overlay<'_>, head: &mut SiteHead, id: VolumeId) -> Resu
     if let Some(volume) = records::volume(out, id)?.filter(is_gone) {
         crate::governance::releases::forget(out, volume.slot)?;
         out.remove(keys::site_volume(id));
+        crate::storage::forget(out, &volume)?;
         head.version += 1;
     }
     Ok(SiteOutcome::Done)

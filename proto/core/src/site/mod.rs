@@ -195,6 +195,8 @@ pub enum SiteCommand {
     },
     /// Keeps a deleted volume, or brings it back. Returns `Done`.
     Trash(trash::TrashCommand),
+    /// Changes the [directory](crate::storage::Directory) of tiers and lazy mirrors.
+    Storage(Box<crate::storage::StorageCommand>),
 }
 
 /// The result of a [`SiteCommand`].

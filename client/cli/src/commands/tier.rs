@@ -1,0 +1,228 @@
+//! `weft tier` and `weft volume tier`.
+
+use std::path::Path;
+use std::time::Duration;
+
+use serde_json::json;
+use weft_backup::{Key, Store, Vault};
+use weft_client::storage::{Directory, StorageCommand, StorageUsage, Tier, TierRule};
+use weft_client::{Client, Refusal, Volume};
+
+use crate::args::{ConnectArgs, NewTierArgs, TierCommand, VolumeTierArgs};
+use crate::connect::{close, connect};
+use crate::failure::{Doing, Failure};
+use crate::progress::Countdown;
+use crate::table::{Align, Table};
+use crate::{confirm, human, output};
+
+const DEFAULT_AFTER_S: u32 = 30 * 86_400;
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+pub(crate) async fn run(to: &ConnectArgs, command: TierCommand, json: bool) -> Result<(), Failure> {
+    let client = connect(to).await?;
+    let directory = client.storage_directory().await.doing("list the tiers")?;
+
+    match command {
+        TierCommand::Create(args) => create(&client, &directory, args, json).await?,
+        TierCommand::List => list(&client, &directory, json).await?,
+        TierCommand::Update { name, key_file, url, cache_size } => {
+            let doing = format!("update tier {name}");
+            let mut tier = find(&directory, &name)?.clone();
+            let old = Key::read(tier.key_file.as_ref()).doing(&doing)?;
+            let new = key_file.as_deref().map(|path| read_or_make_key(path, &doing)).transpose()?;
+            tier.url = url.map_or(Ok(tier.url), |url| absolute_url(&url))?;
+            tier.cache_bytes = cache_size.unwrap_or(tier.cache_bytes);
+            Vault::reseal(&mut tier, &old, new.as_ref().unwrap_or(&old)).doing(&doing)?;
+            tier.key_file = key_file.map_or(Ok(tier.key_file), |path| absolute(&path))?;
+
+            put(&client, &tier, false, &doing).await?;
+            output::done(json, json!({ "name": name }), format!("updated tier {name}"))?;
+        }
+        TierCommand::Delete { name } => {
+            let deleted = client.change_storage(StorageCommand::DeleteTier { tier: find(&directory, &name)?.id }).await;
+            let is_used = deleted.as_ref().is_err_and(|error| matches!(error.refusal(), Some(Refusal::InUse { .. })));
+            let hint =
+                "run `weft volume tier VOLUME none --wait`, or `weft volume delete VOLUME --now` for a deleted one";
+            deleted
+                .doing(format!("delete tier {name}"))
+                .map_err(|failure| if is_used { failure.hint(hint) } else { failure })?;
+            output::done(json, json!({ "name": name }), format!("deleted tier {name}"))?;
+        }
+    }
+    close(&client).await
+}
+
+async fn create(client: &Client, directory: &Directory, args: NewTierArgs, json: bool) -> Result<(), Failure> {
+    let name = args.name;
+    let doing = format!("create tier {name}");
+    Tier::check_name(&name).map_err(weft_client::Error::from).doing(&doing)?;
+    if find(directory, &name).is_ok() {
+        return Err(Failure::new(format!("tier {name} exists already")).hint("`weft tier update` changes it"));
+    }
+
+    let url = absolute_url(&args.url)?;
+    let mut tier = Vault::new_tier(&url, &read_or_make_key(&args.key_file, &doing)?).doing(&doing)?;
+    tier.name = name.clone();
+    tier.key_file = absolute(&args.key_file)?;
+    tier.cache_bytes = args.cache_size;
+    tier.may_ask_metadata = args.instance_credentials;
+    if let Some(dir) = Store::directory_of(&url) {
+        // The nodes may see it although this machine does not. They say so if it is missing.
+        let _ = std::fs::create_dir_all(dir);
+    }
+
+    put(client, &tier, true, &doing).await?;
+    let said =
+        format!("created tier {name} at {url}; send data there with `weft volume tier VOLUME {name} --after 30d`");
+    output::done(json, json!({ "name": name, "url": url, "key_file": tier.key_file }), said)
+}
+
+/// Stores a tier, if every running node can use it.
+async fn put(client: &Client, tier: &Tier, is_new: bool, doing: &str) -> Result<(), Failure> {
+    if let Some((node, why)) = client.probe_tier(tier, is_new).await.doing(doing)?.first() {
+        let failure = Failure::new(format!("{doing}: node {node}: {why}"));
+        let hint = format!("every node must be able to read {}, and to write to {}", tier.key_file, tier.url);
+        return Err(if matches!(why, Refusal::Offline { .. }) { failure.hint(hint) } else { failure });
+    }
+    client.change_storage(StorageCommand::PutTier(tier.clone())).await.map(drop).doing(doing)
+}
+
+fn read_or_make_key(path: &Path, doing: &str) -> Result<Key, Failure> {
+    if path.symlink_metadata().is_ok() {
+        return Key::read(path).doing(doing);
+    }
+
+    let key = Key::generate(path).doing(doing)?;
+    output::note(format!("made the key {}: keep a copy of it away from the cluster", path.display()));
+    Ok(key)
+}
+
+/// Nodes have other working directories.
+fn absolute(path: &Path) -> Result<String, Failure> {
+    let whole = std::path::absolute(path).doing(format!("find {}", path.display()))?;
+    whole.into_os_string().into_string().map_err(|_| Failure::usage(format!("{} is not UTF-8", path.display())))
+}
+
+fn absolute_url(url: &str) -> Result<String, Failure> {
+    Store::directory_of(url.trim()).map_or_else(|| Ok(url.trim().into()), absolute)
+}
+
+fn find<'a>(directory: &'a Directory, name: &str) -> Result<&'a Tier, Failure> {
+    let unknown =
+        || Failure::new(format!("there is no tier {name}")).hint("see `weft tier list` and `weft tier create`");
+    directory.live_tiers().find(|tier| tier.name == name).ok_or_else(unknown)
+}
+
+async fn list(client: &Client, directory: &Directory, json: bool) -> Result<(), Failure> {
+    let volumes = client.volumes().await.doing("list the tiers")?;
+    let users = |tier: &Tier| -> Vec<&str> {
+        let ruled =
+            volumes.iter().filter(|volume| directory.rule(volume.space).is_some_and(|rule| rule.tier == tier.id));
+        ruled.filter(|volume| !volume.deleting).map(|volume| volume.name.as_str()).collect()
+    };
+    let mut tiers: Vec<&Tier> = directory.live_tiers().collect();
+    tiers.sort_by_key(|tier| &tier.name);
+
+    if json {
+        let shown = |tier: &&Tier| {
+            let Tier { name, url, key_file, cache_bytes, .. } = tier;
+            json!({ "name": name, "url": url, "key_file": key_file, "cache_bytes": cache_bytes, "volumes": users(tier) })
+        };
+        return output::json(&tiers.iter().map(shown).collect::<Vec<_>>());
+    }
+
+    use Align::{Left, Right};
+    let mut table =
+        Table::new([("TIER", Left), ("URL", Left), ("KEY FILE", Left), ("CACHE", Right), ("VOLUMES", Left)]);
+    for tier in tiers {
+        let cache = human::bytes(tier.cache_bytes);
+        table.row([tier.name.clone(), tier.url.clone(), tier.key_file.clone(), cache, users(tier).join(", ")]);
+    }
+    output::bytes(table.render().as_bytes())
+}
+
+/// `weft volume tier`.
+pub(crate) async fn set_rule(to: &ConnectArgs, args: VolumeTierArgs, json: bool) -> Result<(), Failure> {
+    let VolumeTierArgs { volume: name, tier, after, wait, yes } = args;
+    let is_recall = tier.eq_ignore_ascii_case("none");
+    if is_recall && after.is_some() {
+        return Err(Failure::usage("--after needs a tier: `none` brings all data back"));
+    }
+
+    let client = connect(to).await?;
+    let doing = format!("set the tier of volume {name}");
+    let volume = client.volume(&name).await.doing(&doing)?;
+    let after_s = after.unwrap_or(DEFAULT_AFTER_S);
+    let command = match is_recall {
+        true => StorageCommand::ClearRule { volume: volume.id() },
+        false => {
+            let tier = find(&client.storage_directory().await.doing(&doing)?, &tier)?.id;
+            StorageCommand::SetRule { volume: volume.id(), tier, after_s }
+        }
+    };
+
+    let map = client.cluster_map();
+    let related = map.volumes.iter().filter(|other| other.space == volume.info().space && !other.deleting);
+    let related: Vec<&str> = related.map(|other| other.name.as_str()).collect();
+    if !yes && related.first().is_some_and(|oldest| *oldest != name) {
+        let means = format!("this applies to {}, which share data", related.join(", "));
+        confirm::typed(&doing, &means, &name).await?;
+    }
+
+    let rule = client.change_storage(command).await.doing(&doing)?.rule(volume.info().space);
+    let usage = if wait { wait_for(&volume, rule).await.doing(&doing)? } else { None };
+
+    let subject = format!("{} {}", if related.len() > 1 { "volumes" } else { "volume" }, related.join(", "));
+    let said = match &usage {
+        _ if is_recall && wait => format!("{subject}: all data is on the cluster's disks"),
+        _ if is_recall => format!("{subject}: the data is coming back; see `weft volume info {name}`"),
+        Some(usage) => format!("{subject}: {}", usage_in_words(usage)),
+        None => format!("{subject}: {} moves to tier {tier}; see `weft volume info {name}`", selection(after_s)),
+    };
+    let tier = rule.map(|_| tier);
+    output::done(
+        json,
+        json!({ "volumes": related, "tier": tier, "after_s": rule.map(|_| after_s), "done": wait }),
+        said,
+    )?;
+    close(&client).await
+}
+
+/// Waits until a count under `rule`, or under a later one, finds nothing left to do.
+async fn wait_for(volume: &Volume, rule: Option<TierRule>) -> weft_client::Result<Option<StorageUsage>> {
+    let mut countdown = Countdown::new("move");
+    loop {
+        let usage = volume.storage_usage().await?;
+        let counted = usage.as_ref().and_then(|usage| usage.rule);
+        let is_current =
+            rule.map_or(counted.is_none(), |rule| counted.is_some_and(|counted| counted.serial >= rule.serial));
+        match &usage {
+            _ if is_current && usage.as_ref().is_none_or(|usage| usage.left_bytes == 0) => return Ok(usage),
+            Some(usage) if is_current => countdown.show(usage.left_bytes, usage.trouble.as_deref()),
+            _ if volume.client().storage_directory().await?.rule(volume.info().space) != rule => {
+                return Err(Refusal::InUse { why: "its tier was changed again meanwhile".into() }.into());
+            }
+            _ => {}
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// The data that a rule selects.
+pub(super) fn selection(after_s: u32) -> String {
+    match after_s {
+        0 => "all data".into(),
+        _ if after_s.is_multiple_of(86_400) => format!("data unused for {}d", after_s / 86_400),
+        _ => format!("data unused for {}", humantime::format_duration(Duration::from_secs(after_s.into()))),
+    }
+}
+
+/// Such as `4 MiB on the cluster's disks, 1 GiB in tier cold`.
+pub(super) fn usage_in_words(usage: &StorageUsage) -> String {
+    let place = usage.tier.as_ref().map_or("at the source".into(), |tier| format!("in tier {tier}"));
+    format!(
+        "{} on the cluster's disks, {} {place}",
+        human::bytes(usage.local_bytes),
+        human::bytes(usage.external_bytes)
+    )
+}

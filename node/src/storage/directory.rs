@@ -1,0 +1,112 @@
+//! The node's copy of the system group's [`Directory`], and its requests to the leaders of groups.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use weft_core::ids::{GroupId, NodeId};
+use weft_core::refusal::Refusal;
+use weft_core::storage::{Directory, StorageAsk, StorageReply};
+use weft_proto::convert::Envelope;
+use weft_proto::storage::{send, unexpected};
+
+use super::Storage;
+
+/// The time that one node gets to answer a request that needs only its records.
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// The interval at which the copy is compared with the cluster map, even if that does not change.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The nodes that are tried for one request.
+const TRIES: usize = 5;
+
+impl Storage {
+    /// The copy. Its version is 0 until the first one has arrived.
+    pub(crate) fn directory(&self) -> Arc<Directory> {
+        self.directory.borrow().clone()
+    }
+
+    pub(super) async fn follow_directory(&self) {
+        let mut maps = self.map.watch();
+        loop {
+            if let Err(refusal) = self.refresh().await {
+                tracing::debug!(%refusal, "cannot read the directory of tiers");
+            }
+            // Either outcome is a reason to look again.
+            let _ = tokio::time::timeout(CHECK_INTERVAL, maps.changed()).await;
+        }
+    }
+
+    /// The directory, at least as new as this node's cluster map.
+    pub(crate) async fn refresh(&self) -> Result<Arc<Directory>, Refusal> {
+        let wanted = self.map.get().version;
+        if !self.is_enabled() || self.directory().version >= wanted {
+            return Ok(self.directory());
+        }
+
+        let replica = self.groups.as_ref().and_then(|groups| groups.group(GroupId::SYSTEM));
+        match replica.and_then(|replica| replica.read_local(Directory::read).ok()) {
+            Some(read) if read.version >= wanted => Ok(self.offer(read)),
+            _ => self.ask_directory(&StorageAsk::Directory).await,
+        }
+    }
+
+    /// Sends the system group a request whose reply is the present directory.
+    pub(crate) async fn ask_directory(&self, ask: &StorageAsk) -> Result<Arc<Directory>, Refusal> {
+        match self.ask_leader(GroupId::SYSTEM, ask, CALL_TIMEOUT).await? {
+            StorageReply::Directory(read) => Ok(self.offer(read)),
+            _ => Err(unexpected()),
+        }
+    }
+
+    fn offer(&self, read: Directory) -> Arc<Directory> {
+        self.directory.send_if_modified(|known| {
+            let is_newer = read.version > known.version;
+            if is_newer {
+                *known = Arc::new(read);
+            }
+            is_newer
+        });
+        self.directory()
+    }
+
+    /// Sends a request to the leader of a group. Each node that is tried gets `timeout`.
+    pub(crate) async fn ask_leader(
+        &self,
+        group: GroupId,
+        ask: &StorageAsk,
+        timeout: Duration,
+    ) -> Result<StorageReply, Refusal> {
+        let map = self.map.get();
+        let replicas = map.group(group).map(|known| known.replicas.clone()).unwrap_or_default();
+        let mut others = replicas.into_iter().map(|replica| replica.node);
+        let known = self.groups.as_ref().and_then(|groups| groups.group(group)?.leader());
+
+        let mut next = known.or_else(|| others.next());
+        let mut last = Refusal::NotLeader { group, leader: None };
+        for _ in 0..TRIES {
+            let Some(node) = next else { break };
+            last = match self.ask_node(node, group, ask, timeout).await {
+                Err(refusal @ (Refusal::NotLeader { .. } | Refusal::NotServed { .. } | Refusal::Unknown { .. })) => {
+                    refusal
+                }
+                answer => return answer,
+            };
+            next = match last {
+                Refusal::NotLeader { leader: Some(leader), .. } if leader != node => Some(leader),
+                _ => others.find(|other| *other != node),
+            };
+        }
+        Err(last)
+    }
+
+    async fn ask_node(
+        &self,
+        node: NodeId,
+        group: GroupId,
+        ask: &StorageAsk,
+        timeout: Duration,
+    ) -> Result<StorageReply, Refusal> {
+        let sent = send(self.peers.node(node)?, Envelope::default(), group, ask);
+        let late = || Refusal::Unknown { why: format!("node {node} did not answer in time") };
+        tokio::time::timeout(timeout, sent).await.unwrap_or_else(|_| Err(late()))
+    }
+}

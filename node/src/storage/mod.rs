@@ -1,0 +1,121 @@
+//! The driver of `weft_core::storage`: moves chunks to tiers and back, and reads those that have a locator.
+//!
+//! - On every node: `directory` keeps a copy of the system group's, and `tiers` the connections to the stores. `service`
+//!   answers requests.
+//! - On a chunk server: `reader` serves the chunks that it has no replica of, through the `cache`.
+//! - On a group's leader, `keeper` runs three tasks for each space: the `mover` uploads and recalls chunks, the
+//!   `janitor` deletes replicas and objects, and `scrub` compares the store with the locators.
+
+mod cache;
+mod directory;
+mod janitor;
+pub(crate) mod keeper;
+mod mover;
+pub(crate) mod reader;
+mod scrub;
+mod service;
+mod store;
+mod tiers;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::watch;
+use weft_core::ids::{ChunkId, GroupId, SpaceId};
+use weft_core::level::FeatureLevel;
+use weft_core::refusal::Refusal;
+use weft_core::storage::Directory;
+use weft_core::storage::locator::{self, Located};
+use weft_proto::pb;
+
+pub(crate) use self::service::StorageService;
+pub(crate) use self::store::NoStores;
+pub use self::store::{StoreError, TierStore, TierStores};
+use crate::identity::Identity;
+use crate::level::LevelFence;
+use crate::map::MapCell;
+use crate::meta::Groups;
+use crate::parts::Rng;
+use crate::peers::Peers;
+
+/// The longest that replicas outlive the commit of their locator. Readers do not need them, but a forced recovery may
+/// lose the last entries of a log.
+const MAX_GRACE: Duration = Duration::from_secs(10);
+
+/// A node's means to reach data outside the cluster.
+pub(crate) struct Storage {
+    identity: Identity,
+    map: MapCell,
+    peers: Peers,
+    groups: Option<Arc<Groups>>,
+    fence: Arc<LevelFence>,
+    rng: Arc<dyn Rng>,
+    directory: watch::Sender<Arc<Directory>>,
+    tiers: tiers::Connections,
+    spaces: keeper::Spaces,
+}
+
+/// The parts of a node that [`Storage`] uses.
+pub(crate) struct NodeParts {
+    pub(crate) identity: Identity,
+    pub(crate) map: MapCell,
+    pub(crate) peers: Peers,
+    pub(crate) groups: Option<Arc<Groups>>,
+    pub(crate) fence: Arc<LevelFence>,
+    pub(crate) rng: Arc<dyn Rng>,
+    pub(crate) stores: Arc<dyn TierStores>,
+}
+
+impl Storage {
+    pub(crate) fn new(parts: NodeParts) -> Arc<Storage> {
+        let NodeParts { identity, map, peers, groups, fence, rng, stores } = parts;
+        let directory = watch::Sender::default();
+        let tiers = tiers::Connections::new(stores);
+        Arc::new(Storage { identity, map, peers, groups, fence, rng, directory, tiers, spaces: Default::default() })
+    }
+
+    /// Keeps the directory current and watches the tiers, for ever.
+    pub(crate) async fn run(self: Arc<Self>) {
+        tokio::join!(biased; self.follow_directory(), self.watch_tiers());
+    }
+
+    /// Whether the cluster may have locators.
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.fence.level() >= FeatureLevel::LOCATORS
+    }
+
+    fn group_of(&self, space: SpaceId) -> Option<GroupId> {
+        self.map.index().volumes_of(space).next().map(|volume| volume.group)
+    }
+
+    /// A chunk's locator, according to this node's replica of its group.
+    pub(crate) fn locate_here(&self, space: SpaceId, chunk: ChunkId) -> Option<Located> {
+        let group = self.groups.as_ref()?.group(self.group_of(space)?)?;
+        group.read_local(|view| locator::locate(view, space, chunk)).ok()?
+    }
+
+    /// Reads a whole chunk from where its locator leads.
+    ///
+    /// # Errors
+    /// `Offline`.
+    pub(crate) async fn fetch(&self, space: SpaceId, chunk: ChunkId, located: &Located) -> Result<Bytes, Refusal> {
+        let location = &located.locator.location;
+        self.download(space, chunk, location).await?.map_err(|fault| {
+            let object = self.describe_object(space, chunk, location);
+            Refusal::Offline { why: format!("{object} is {}: run `weft fsck --deep`", scrub::in_words(fault)) }
+        })
+    }
+
+    /// What is wrong with the tiers, as far as this node knows.
+    pub(crate) fn findings(&self) -> Vec<pb::TierTrouble> {
+        let mut found = self.tier_troubles();
+        found.extend(self.spaces.losses());
+        found
+    }
+}
+
+/// How long replicas stay after their chunk has got a locator.
+pub(crate) fn grace(groups: &Groups) -> Duration {
+    groups.keep_freed().min(MAX_GRACE)
+}

@@ -1,0 +1,287 @@
+//! Uploads the cold chunks of a space, and recalls those that are in another tier than its rule says.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt;
+use weft_core::broken::Bug;
+use weft_core::ids::{ChunkId, VolumeId};
+use weft_core::machine::{self, NamedChunk};
+use weft_core::mirror::copies::Copy;
+use weft_core::namespace::relocate;
+use weft_core::refusal::Refusal;
+use weft_core::storage::cold::Search;
+use weft_core::storage::locator::{self, Location, LocatorStep};
+use weft_core::storage::{StorageUsage, TierRule};
+
+use super::keeper::{Keeper, PAGE_PAUSE, TRANSFERS, scan_pause, trouble_of};
+use super::tiers::Connection;
+use crate::chunk::index::ChunkKey;
+use crate::meta::copier::Uploader;
+use crate::meta::relocate::move_records;
+
+const RETRY_PAUSE: Duration = Duration::from_secs(2);
+/// Reference counts read at a time.
+const COUNT_PAGE: usize = 1024;
+/// Chunks that are moved for one log entry.
+const BATCH: usize = 32;
+
+/// The result of a count.
+#[derive(Default)]
+struct Count {
+    usage: StorageUsage,
+    chunks: u64,
+    cold_bytes: u64,
+    misplaced_bytes: u64,
+}
+
+impl Keeper {
+    /// Ends when the space has neither a rule nor locators.
+    pub(super) async fn run_mover(&self) {
+        let mut directories = self.storage.directory.subscribe();
+        while self.storage.needs_keeper(&self.group, self.space) != Ok(false) {
+            let rule = self.rule();
+            let result = self.run_pass(rule).await;
+            self.update(|state| state.mover_trouble = trouble_of(&result));
+
+            let changed = directories.wait_for(|directory| directory.rule(self.space) != rule);
+            // A new rule ends the pause.
+            let _ = tokio::time::timeout(result.unwrap_or(RETRY_PAUSE), async { changed.await.is_ok() }).await;
+        }
+    }
+
+    fn rule(&self) -> Option<TierRule> {
+        self.storage.directory().rule(self.space)
+    }
+
+    /// Returns the pause before the next.
+    async fn run_pass(&self, rule: Option<TierRule>) -> Result<Duration, Refusal> {
+        let count = self.count(rule).await?;
+        if count.misplaced_bytes + count.cold_bytes > 0 {
+            let uploader = self.node.copier.open_session(&self.group, self.space).await?;
+            let mut moved = Ok(());
+            if count.misplaced_bytes > 0 {
+                moved = self.recall_all(rule, &uploader).await;
+            }
+            if let Some(rule) = rule.filter(|_| count.cold_bytes > 0) {
+                moved = moved.and(self.upload_all(rule, &uploader).await);
+            }
+            moved.and(uploader.end(&self.group).await)?;
+        }
+        Ok(scan_pause(count.chunks, count.usage.left_bytes > 0))
+    }
+
+    /// Counts where the chunks are and what is left to do, and publishes that.
+    async fn count(&self, rule: Option<TierRule>) -> Result<Count, Refusal> {
+        // The records of a new leader may lag behind its log.
+        self.group.read(|_| Ok(())).await?;
+
+        let mut count = Count::default();
+        let mut tiers = Vec::from_iter(rule.map(|rule| rule.tier));
+        let mut after = None;
+        loop {
+            let page = self.group.read_local(|view| {
+                let chunks = machine::named_chunks(view, self.space, after, COUNT_PAGE)?;
+                let locate = |chunk: NamedChunk| Ok((chunk, locator::get(view, self.space, chunk.chunk)?));
+                chunks.into_iter().map(locate).collect::<Result<Vec<_>, _>>()
+            })?;
+            let Some((last, _)) = page.last() else { break };
+            after = Some(last.chunk);
+
+            for (chunk, locator) in page {
+                let bytes = u64::from(chunk.len);
+                count.chunks += 1;
+                let Some(locator) = locator else {
+                    count.usage.local_bytes += bytes;
+                    continue;
+                };
+
+                count.usage.external_bytes += bytes;
+                tiers.extend(locator.location.tier().filter(|tier| !tiers.contains(tier)));
+                if is_misplaced(&locator.location, rule) {
+                    count.misplaced_bytes += bytes;
+                } else if locator.has_replicas {
+                    count.usage.left_bytes += bytes;
+                }
+            }
+            tokio::time::sleep(PAGE_PAUSE).await;
+        }
+
+        if let Some(rule) = rule {
+            let mut search = self.search(rule)?;
+            while let Some(cold) = search.next(self).await? {
+                count.cold_bytes += cold.iter().map(|chunk| u64::from(chunk.len)).sum::<u64>();
+            }
+        }
+
+        count.usage.left_bytes += count.cold_bytes + count.misplaced_bytes;
+        count.usage.rule = rule;
+        count.usage.tier = tiers.first().map(|tier| self.storage.tier_name(*tier));
+        self.update(|state| {
+            state.usage = Some(count.usage.clone());
+            state.tiers.extend(tiers);
+        });
+        Ok(count)
+    }
+
+    fn volumes(&self) -> Result<Vec<VolumeId>, Refusal> {
+        let all = self.group.read_local(machine::volume_list)?;
+        Ok(all.into_iter().filter(|(_, space)| *space == self.space).map(|(volume, _)| volume).collect())
+    }
+
+    fn search(&self, rule: TierRule) -> Result<ColdChunks, Refusal> {
+        let search = Search::new(self.space, self.group.stamp(), rule.after_s);
+        Ok(ColdChunks { search, volumes: self.volumes()?, cursor: Bytes::new() })
+    }
+
+    /// A chunk that cannot be read is left for the next pass, and its error is returned at the end.
+    async fn upload_all(&self, rule: TierRule, uploader: &Uploader) -> Result<(), Refusal> {
+        let connection = self.storage.connect(rule.tier).await?;
+        connection.check_marker().await?;
+
+        let mut result = Ok(());
+        let mut search = self.search(rule)?;
+        while let Some(cold) = search.next(self).await? {
+            for batch in cold.chunks(BATCH) {
+                if self.rule() != Some(rule) || matches!(result, Err(Refusal::Offline { .. })) {
+                    return result;
+                }
+                result = self.upload_batch(batch, &connection, uploader).await?.and(result);
+            }
+        }
+        result
+    }
+
+    /// The inner error is that of a chunk which was left out.
+    async fn upload_batch(
+        &self,
+        batch: &[NamedChunk],
+        connection: &Connection,
+        uploader: &Uploader,
+    ) -> Result<Result<(), Refusal>, Refusal> {
+        let uploads: Vec<_> = batch.iter().map(|chunk| self.upload(*chunk, connection, uploader)).collect();
+        let uploads: Vec<_> = futures::stream::iter(uploads).buffered(TRANSFERS).collect().await;
+        connection.check_marker().await?;
+
+        let chunks: Vec<(ChunkId, Location)> = uploads.iter().flatten().copied().collect();
+        if !chunks.is_empty() {
+            self.commit(LocatorStep::Add { chunks }).await?;
+        }
+        uploader.only(std::iter::empty());
+        uploader.keep_alive(&self.group);
+
+        let moved = batch.iter().zip(&uploads).filter(|(_, upload)| upload.is_ok());
+        self.note_progress(moved.map(|(chunk, _)| i64::from(chunk.len)).sum());
+        Ok(uploads.into_iter().try_for_each(|upload| upload.map(drop)))
+    }
+
+    /// Writes a chunk's object, and reads it back.
+    async fn upload(
+        &self,
+        named: NamedChunk,
+        connection: &Connection,
+        uploader: &Uploader,
+    ) -> Result<(ChunkId, Location), Refusal> {
+        let NamedChunk { chunk, pg, len } = named;
+        let _turn = self.node.transfers.acquire().await;
+        let tier = connection.tier.id;
+        if let Some(why) = self.storage.tier_trouble(tier) {
+            return Err(Refusal::Offline { why });
+        }
+        self.node.pace.wait(len.into()).await;
+        let (data, _) = self.node.copier.read(ChunkKey { pg, space: self.space, chunk }, len).await?;
+
+        let copy = uploader.next();
+        let location = Location::Object { tier, copy, digest: locator::digest(&data) };
+        let name = tier.object(self.storage.identity.site, self.space, chunk, copy);
+        let stored = connection.require(connection.store.put(&name, data)).await;
+        if Bug::UploadAssumed.is_on() {
+            return Ok((chunk, location));
+        }
+        stored?;
+
+        let lost =
+            || Refusal::Offline { why: format!("tier {} does not return what was stored", connection.tier.name) };
+        self.storage.download(self.space, chunk, &location).await?.map_err(|_| lost())?;
+        Ok((chunk, location))
+    }
+
+    /// Points the extent records of misplaced chunks at new replicated ones.
+    async fn recall_all(&self, rule: Option<TierRule>, uploader: &Uploader) -> Result<(), Refusal> {
+        let mut result = Ok(());
+        for volume in self.volumes()? {
+            let mut cursor = Some(Bytes::new());
+            while let Some(from) = cursor.filter(|_| self.rule() == rule) {
+                tokio::time::sleep(PAGE_PAUSE).await;
+                let page = self.group.read_local(|view| relocate::scan(view, volume, &from, |_| true))?;
+                cursor = page.next;
+
+                let mut records = Vec::new();
+                for (record, chunk) in page.misplaced {
+                    let locator = self.group.read_local(|view| locator::get(view, self.space, chunk.chunk))?;
+                    if locator.is_some_and(|locator| is_misplaced(&locator.location, rule)) {
+                        records.push((record, chunk));
+                    }
+                }
+
+                for batch in records.chunks(BATCH) {
+                    let recall = |chunk| self.recall(chunk, uploader);
+                    match move_records(&self.group, uploader, volume, batch.to_vec(), recall).await {
+                        Ok(failure) => result = result.and(failure.map_or(Ok(()), Err)),
+                        Err(Refusal::NoVolume { .. }) => break,
+                        Err(refusal) => return Err(refusal),
+                    }
+                }
+            }
+        }
+        result
+    }
+
+    async fn recall(&self, old: NamedChunk, uploader: &Uploader) -> Result<Copy, Refusal> {
+        let _turn = self.node.transfers.acquire().await;
+        let tier = self.storage.locate_here(self.space, old.chunk).and_then(|at| at.locator.location.tier());
+        if let Some(why) = tier.and_then(|tier| self.storage.tier_trouble(tier)) {
+            return Err(Refusal::Offline { why });
+        }
+
+        let copy = self.node.copier.recall(&self.group, old, uploader, &self.node.pace).await?;
+        self.note_progress(-i64::from(old.len));
+        Ok(copy)
+    }
+
+    /// Notes bytes that have left the cluster, or come back if they are negative.
+    fn note_progress(&self, bytes: i64) {
+        self.update(|state| {
+            let Some(usage) = &mut state.usage else { return };
+            usage.local_bytes = usage.local_bytes.saturating_add_signed(-bytes);
+            usage.external_bytes = usage.external_bytes.saturating_add_signed(bytes);
+            // Only a count may say that nothing is left.
+            usage.left_bytes = usage.left_bytes.saturating_sub(bytes.unsigned_abs()).max(bytes.unsigned_abs());
+        });
+    }
+}
+
+fn is_misplaced(location: &Location, rule: Option<TierRule>) -> bool {
+    location.tier().is_some_and(|tier| rule.is_none_or(|rule| rule.tier != tier))
+}
+
+/// A search through all volumes of a space.
+struct ColdChunks {
+    search: Search,
+    volumes: Vec<VolumeId>,
+    cursor: Bytes,
+}
+
+impl ColdChunks {
+    async fn next(&mut self, keeper: &Keeper) -> Result<Option<Vec<NamedChunk>>, Refusal> {
+        let Some(volume) = self.volumes.last().copied() else { return Ok(None) };
+        tokio::time::sleep(PAGE_PAUSE).await;
+
+        let (cold, next) = keeper.group.read_local(|view| self.search.page(view, volume, &self.cursor))?;
+        if next.is_none() {
+            self.volumes.pop();
+        }
+        self.cursor = next.unwrap_or_default();
+        Ok(Some(cold))
+    }
+}

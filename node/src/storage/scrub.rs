@@ -1,0 +1,185 @@
+//! Compares a space's objects with its locators: deletes orphans, and finds missing and damaged objects.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::{StreamExt, TryStreamExt};
+use weft_core::ids::{ChunkId, SpaceId};
+use weft_core::machine::{self, ChunkState, NamedChunk};
+use weft_core::refusal::Refusal;
+use weft_core::storage::locator::{self, Listed, Location};
+use weft_core::storage::{Checked, Fault, TierId};
+
+use super::Storage;
+use super::keeper::Keeper;
+use super::tiers::Connection;
+use crate::chunk::index::ChunkKey;
+use crate::meta::Group;
+
+/// The pause before a new leader's first scrub, and after one that failed.
+const FIRST_PAUSE: Duration = Duration::from_secs(60);
+/// How many objects of a space one scrub reads, on average. Stores charge for downloads.
+const SAMPLES: u64 = 8;
+/// Objects in one request of fsck, if they are read and if not.
+const DEEP_PAGE: usize = 8;
+const PAGE: usize = 256;
+/// Concurrent requests to the store.
+const REQUESTS: usize = 8;
+/// The most lost objects that are remembered for one space.
+const MAX_LOST: usize = 10_000;
+
+pub(super) fn in_words(fault: Fault) -> &'static str {
+    if fault == Fault::Missing { "missing" } else { "damaged" }
+}
+
+impl Keeper {
+    pub(super) async fn run_scrub(&self) {
+        let Some(interval) = self.node.scrub_interval else { return std::future::pending().await };
+        let mut is_done = false;
+        loop {
+            let pause = if is_done { interval } else { interval.min(FIRST_PAUSE) };
+            tokio::time::sleep(pause.max(Duration::from_secs(1))).await;
+            is_done = self.scrub_tiers().await;
+        }
+    }
+
+    /// Returns whether all tiers answered.
+    pub(super) async fn scrub_tiers(&self) -> bool {
+        let mut is_done = true;
+        for tier in self.storage.spaces.with(self.space, |state| state.tiers.clone()).unwrap_or_default() {
+            if let Err(refusal) = self.scrub(tier).await {
+                tracing::info!(space = %self.space, %refusal, "cannot scrub a tier; will retry");
+                is_done = false;
+            }
+        }
+        is_done
+    }
+
+    async fn scrub(&self, tier: TierId) -> Result<(), Refusal> {
+        let connection = self.storage.connect(tier).await?;
+        connection.check_marker().await?;
+
+        // A listing is in no order, and may be larger than memory. Equal sums show that it has every object.
+        let mut difference = 0u64;
+        let mut objects = 1;
+        let mut names = connection.store.list(&tier.directory(self.storage.identity.site, self.space));
+        while let Some(name) = connection.require(names.try_next()).await? {
+            let Some((chunk, copy)) = TierId::parse_object(&name) else { continue };
+            let locator = self.group.read_local(|view| locator::get(view, self.space, chunk))?;
+            match locator.filter(|locator| locator::names(locator, copy)) {
+                Some(_) => difference = difference.wrapping_add(hash(chunk)),
+                None => self.delete_if_orphan(&connection, chunk, copy).await?,
+            }
+            objects += 1;
+        }
+
+        let is_in_tier = |listed: &Listed| listed.locator.location.tier() == Some(tier);
+        let mut after = None;
+        while let Some(page) = self.next_locators(&mut after).await? {
+            difference =
+                page.into_iter().filter(is_in_tier).fold(difference, |sum, one| sum.wrapping_sub(hash(one.chunk)));
+        }
+
+        let lost = self.storage.spaces.with(self.space, |state| state.lost.clone()).unwrap_or_default();
+        let is_sampled = |one: &Listed| lost.contains_key(&one.chunk) || self.storage.rng.roll() % objects < SAMPLES;
+        while let Some(page) = self.next_locators(&mut after).await? {
+            let (sampled, others): (Vec<_>, Vec<_>) = page.into_iter().filter(is_in_tier).partition(is_sampled);
+            self.storage.check(&self.group, self.space, &sampled, true).await?;
+            if difference != 0 {
+                self.storage.check(&self.group, self.space, &others, false).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn delete_if_orphan(&self, connection: &Connection, chunk: ChunkId, copy: ChunkId) -> Result<(), Refusal> {
+        let space = self.space;
+        if !self.group.read_local(|view| locator::is_orphan(view, space, chunk, copy))? {
+            return Ok(());
+        }
+
+        // If a forced recovery has lost the locator, the object may be all that is left.
+        if let ChunkState::Named { pg, len, .. } =
+            self.group.read_local(|view| machine::chunk_state(view, space, chunk))?
+            && self.node.copier.read(ChunkKey { pg, space, chunk }, len).await.is_err()
+        {
+            return Ok(());
+        }
+
+        let name = connection.tier.id.object(self.storage.identity.site, space, chunk, copy);
+        tracing::info!(name, "deleting an orphaned object");
+        connection.require(connection.store.delete(&name)).await
+    }
+}
+
+fn hash(chunk: ChunkId) -> u64 {
+    locator::digest(&[chunk.client.0.to_be_bytes(), chunk.counter.to_be_bytes()].concat())
+}
+
+impl Storage {
+    /// Checks a page of objects for fsck.
+    pub(super) async fn check_page(
+        &self,
+        group: &Group,
+        space: SpaceId,
+        after: Option<ChunkId>,
+        is_deep: bool,
+    ) -> Result<Checked, Refusal> {
+        let limit = if is_deep { DEEP_PAGE } else { PAGE };
+        let page = group.read(|view| locator::list(view, space, after, limit)).await?;
+
+        let mut checked = self.check(group, space, &page, is_deep).await?;
+        checked.next = page.get(limit - 1).map(|last| last.chunk);
+        Ok(checked)
+    }
+
+    /// Checks the objects of referenced chunks, and remembers the result for the cluster's status.
+    async fn check(&self, group: &Group, space: SpaceId, page: &[Listed], is_deep: bool) -> Result<Checked, Refusal> {
+        let objects = page.iter().filter(|listed| listed.locator.location.tier().is_some());
+        let objects: Vec<_> = objects.filter_map(|listed| Some((listed, listed.referenced()?))).collect();
+        let checks: Vec<_> = objects.iter().map(|(listed, _)| self.check_object(space, listed, is_deep)).collect();
+        let faults: Vec<Option<Fault>> = futures::stream::iter(checks).buffered(REQUESTS).try_collect().await?;
+
+        let mut checked = Checked::default();
+        for ((listed, (pg, len)), fault) in objects.into_iter().zip(faults) {
+            let Listed { chunk, locator, .. } = *listed;
+            checked.chunks += 1;
+            checked.bytes += u64::from(len);
+
+            let fault = fault.filter(|_| is_referenced(group, space, chunk));
+            let tier = locator.location.tier().map(|tier| self.tier_name(tier)).unwrap_or_default();
+            self.spaces.with(space, |state| note(&mut state.lost, chunk, fault.map(|_| tier), is_deep));
+            if let Some(fault) = fault {
+                let object = self.describe_object(space, chunk, &locator.location);
+                tracing::error!("{object} is {}", in_words(fault));
+                checked.faults.push((NamedChunk { chunk, pg, len }, (fault, object)));
+            }
+        }
+        Ok(checked)
+    }
+
+    async fn check_object(&self, space: SpaceId, listed: &Listed, is_deep: bool) -> Result<Option<Fault>, Refusal> {
+        let Location::Object { tier, copy, .. } = listed.locator.location else { return Ok(None) };
+        if !is_deep {
+            let connection = self.connect(tier).await?;
+            let name = tier.object(self.identity.site, space, listed.chunk, copy);
+            if connection.call(connection.store.find(&name)).await?.is_ok() {
+                return Ok(None);
+            }
+        }
+        Ok(self.download(space, listed.chunk, &listed.locator.location).await?.err())
+    }
+}
+
+pub(super) fn is_referenced(group: &Group, space: SpaceId, chunk: ChunkId) -> bool {
+    matches!(group.read_local(|view| machine::chunk_state(view, space, chunk)), Ok(ChunkState::Named { .. }) | Err(_))
+}
+
+/// Only reading an object shows that it is whole again.
+fn note(lost: &mut BTreeMap<ChunkId, String>, chunk: ChunkId, tier: Option<String>, was_read: bool) {
+    match tier {
+        Some(tier) if lost.len() < MAX_LOST => _ = lost.insert(chunk, tier),
+        None if was_read => _ = lost.remove(&chunk),
+        _ => {}
+    }
+}

@@ -1,0 +1,187 @@
+//! The gRPC service `Storage`.
+
+use std::sync::Arc;
+
+use tonic::{Request, Response, Status};
+use weft_core::ids::{GroupId, SpaceId, VolumeId};
+use weft_core::level::FeatureLevel;
+use weft_core::refusal::Refusal;
+use weft_core::site::SiteCommand;
+use weft_core::storage::{Directory, StorageAsk, StorageCommand, StorageReply, StorageUsage, TierId, locator};
+use weft_proto::convert::{Envelope, parse_envelope};
+use weft_proto::pb::storage_server::{self, StorageServer};
+use weft_proto::storage::unexpected;
+use weft_proto::{pb, status};
+
+use super::Storage;
+use super::directory::CALL_TIMEOUT;
+use crate::meta::Group;
+use crate::site::lead::{Act, ClusterLeader};
+use crate::trust::auth;
+
+/// Locators read at a time.
+const PAGE: usize = 1024;
+
+#[derive(Clone)]
+pub(crate) struct StorageService {
+    pub(crate) storage: Arc<Storage>,
+    pub(crate) leader: Arc<ClusterLeader>,
+}
+
+#[tonic::async_trait]
+impl storage_server::Storage for StorageService {
+    async fn call(&self, request: Request<pb::StorageRequest>) -> Result<Response<pb::StorageResponse>, Status> {
+        self.serve(request, |_| true).await
+    }
+
+    async fn describe(&self, request: Request<pb::StorageRequest>) -> Result<Response<pb::StorageResponse>, Status> {
+        self.serve(request, StorageAsk::is_public).await
+    }
+}
+
+impl StorageService {
+    pub(crate) fn server(self) -> StorageServer<StorageService> {
+        StorageServer::new(self)
+    }
+
+    async fn serve(
+        &self,
+        request: Request<pb::StorageRequest>,
+        is_allowed: fn(&StorageAsk) -> bool,
+    ) -> Result<Response<pb::StorageResponse>, Status> {
+        let who = auth::who(&request);
+        let mut request = request.into_inner();
+        let answer = async {
+            auth::admit(&who, &mut request.envelope)?;
+            let envelope = parse_envelope(request.envelope)?;
+            let ask = StorageAsk::decode(&request.ask).ok().filter(is_allowed);
+            let ask = ask.ok_or_else(|| Refusal::Invalid { why: "this node does not know the request".into() })?;
+
+            Box::pin(self.answer(&envelope, GroupId(request.group), ask)).await
+        };
+
+        let reply = answer.await.map_err(|refusal| status::to_status(&refusal))?;
+        Ok(Response::new(pb::StorageResponse { reply: reply.encode() }))
+    }
+
+    async fn answer(&self, envelope: &Envelope, id: GroupId, ask: StorageAsk) -> Result<StorageReply, Refusal> {
+        let storage = &self.storage;
+        if let StorageAsk::Probe { tier, is_new } = &ask {
+            storage.fence.level().require(FeatureLevel::LOCATORS)?;
+            return storage.probe(tier, *is_new).await.map(|()| StorageReply::Done);
+        }
+
+        let group = storage.groups.as_ref().and_then(|groups| groups.group(id));
+        let group = group.ok_or_else(|| Refusal::NotServed { what: format!("group {id}") })?;
+        if !group.leading() {
+            return Err(Refusal::NotLeader { group: id, leader: group.leader() });
+        }
+
+        Ok(match ask {
+            StorageAsk::Directory if id == GroupId::SYSTEM => {
+                StorageReply::Directory(group.read(Directory::read).await?)
+            }
+            StorageAsk::Change(command) if id == GroupId::SYSTEM => {
+                self.change(&group, envelope, command).await?;
+                StorageReply::Directory(group.read_local(Directory::read)?)
+            }
+            StorageAsk::Locate { space, chunk } => {
+                StorageReply::Located(group.read(|view| locator::locate(view, space, chunk)).await?)
+            }
+            StorageAsk::Usage { volume } => StorageReply::Usage(self.usage(&group, envelope, volume).await?),
+            StorageAsk::Uses { tier } => StorageReply::Spaces(spaces_in(&group, tier).await?),
+            StorageAsk::Check { space, after, is_deep } => {
+                StorageReply::Checked(storage.check_page(&group, space, after, is_deep).await?)
+            }
+            _ => return Err(unexpected()),
+        })
+    }
+
+    async fn usage(&self, group: &Group, envelope: &Envelope, id: VolumeId) -> Result<Option<StorageUsage>, Refusal> {
+        let map = self.storage.map.get();
+        let tenant = envelope.cred.tenant;
+        let volume = map.volume(id).filter(|volume| tenant.0 == 0 || volume.tenant.0 == 0 || volume.tenant == tenant);
+        let space = volume.ok_or_else(|| Refusal::NoVolume { what: id.to_string() })?.space;
+
+        // The records of a new leader may lag behind its log.
+        group.read(|_| Ok(())).await?;
+        if group.is_frozen() || !self.storage.needs_keeper(group, space)? {
+            return Ok(None);
+        }
+
+        let usage = self.storage.spaces.with(space, |state| {
+            let mut usage = state.usage.clone()?;
+            usage.trouble = state.mover_trouble.clone().or(state.janitor_trouble.clone());
+            Some(usage)
+        });
+        usage.flatten().map(Some).ok_or(Refusal::Busy { retry_after_ms: 100 })
+    }
+
+    async fn change(&self, group: &Group, envelope: &Envelope, command: StorageCommand) -> Result<(), Refusal> {
+        group.read(|_| Ok(group.cluster_level())).await?.require(FeatureLevel::LOCATORS)?;
+        if let StorageCommand::DeleteTier { tier } = command {
+            self.require_unused(tier).await?;
+        }
+
+        let act = self.act(&group.read_local(Directory::read)?, &command);
+        self.leader.propose(group, SiteCommand::Storage(Box::new(command))).await?;
+        if let Some(act) = act {
+            self.leader.note(group, envelope.cred.principal, act).await;
+        }
+        Ok(())
+    }
+
+    async fn require_unused(&self, tier: TierId) -> Result<(), Refusal> {
+        let map = self.storage.map.get();
+        for group in map.groups.iter().filter(|group| group.id != GroupId::SYSTEM) {
+            let reply = self.storage.ask_leader(group.id, &StorageAsk::Uses { tier }, 5 * CALL_TIMEOUT).await?;
+            let StorageReply::Spaces(spaces) = reply else { return Err(unexpected()) };
+
+            if let Some(volume) = map.volumes.iter().find(|volume| spaces.contains(&volume.space)) {
+                let deleted = if volume.deleting { "the deleted " } else { "" };
+                return Err(Refusal::InUse { why: format!("it holds data of {deleted}volume {}", volume.name) });
+            }
+        }
+        Ok(())
+    }
+
+    /// The entry in the audit trail.
+    fn act(&self, before: &Directory, command: &StorageCommand) -> Option<Act> {
+        let map = self.storage.map.get();
+        let volume = |id: &VolumeId| format!("volume {} ({id})", map.volume(*id).map_or("", |volume| &volume.name));
+        let tier = |id: &TierId| format!("tier {}", before.tier(*id).map_or("", |tier| &tier.name));
+
+        Some(match command {
+            StorageCommand::PutTier(new) => {
+                let event = if before.tier(new.id).is_some() { "tier changed" } else { "tier created" };
+                Act::new(event, format!("tier {} at {}", new.name, new.url))
+            }
+            StorageCommand::DeleteTier { tier: id } => Act::new("tier deleted", tier(id)),
+            StorageCommand::SetRule { volume: id, tier: to, after_s } => {
+                Act::new("tiering set", format!("{}: {} after {after_s} s", volume(id), tier(to)))
+            }
+            StorageCommand::ClearRule { volume: id } => Act::new("tiering ended", volume(id)),
+            _ => return None,
+        })
+    }
+}
+
+/// The spaces of a group that have referenced chunks in a tier.
+async fn spaces_in(group: &Group, tier: TierId) -> Result<Vec<SpaceId>, Refusal> {
+    let mut found = Vec::new();
+    for space in group.read(locator::spaces).await? {
+        let mut after = None;
+        loop {
+            let page = group.read_local(|view| locator::list(view, space, after, PAGE))?;
+            if page.iter().any(|listed| listed.referenced().is_some() && listed.locator.location.tier() == Some(tier)) {
+                found.push(space);
+                break;
+            }
+
+            let Some(last) = page.last() else { break };
+            after = Some(last.chunk);
+            tokio::task::yield_now().await;
+        }
+    }
+    Ok(found)
+}

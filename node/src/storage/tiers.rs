@@ -1,0 +1,208 @@
+//! This node's connections to the stores of tiers, and whether they work.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use weft_core::ids::{ChunkId, SpaceId};
+use weft_core::refusal::Refusal;
+use weft_core::storage::locator::{self, Location};
+use weft_core::storage::{Fault, StorageAsk, Tier, TierId};
+use weft_proto::pb;
+use weft_proto::storage::unexpected;
+
+use super::{Storage, StoreError, TierStore, TierStores};
+
+/// The interval between two checks of a tier, and the least one when a read asks for a check.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The time for a request without data, and for one with a chunk.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(8);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(120);
+const MARKER: Bytes = Bytes::from_static(b"weft tier 1");
+
+pub(super) struct Connections {
+    stores: Arc<dyn TierStores>,
+    /// Locked while a store is opened, which is slow by design.
+    open: tokio::sync::Mutex<BTreeMap<TierId, Connection>>,
+    /// Why the last check of a tier failed.
+    troubles: Mutex<BTreeMap<TierId, String>>,
+    doubted: Notify,
+}
+
+/// An open store.
+#[derive(Clone)]
+pub(super) struct Connection {
+    pub(super) tier: Arc<Tier>,
+    pub(super) store: Arc<dyn TierStore>,
+}
+
+impl Connections {
+    pub(super) fn new(stores: Arc<dyn TierStores>) -> Connections {
+        Connections { stores, open: Default::default(), troubles: Mutex::default(), doubted: Notify::new() }
+    }
+}
+
+impl Connection {
+    /// Makes a request with a timeout. The inner error is about the object, and the outer one about the store.
+    pub(super) async fn call<T>(
+        &self,
+        request: impl Future<Output = Result<T, StoreError>>,
+    ) -> Result<Result<T, Fault>, Refusal> {
+        self.call_within(TRANSFER_TIMEOUT, request).await
+    }
+
+    async fn call_within<T>(
+        &self,
+        timeout: Duration,
+        request: impl Future<Output = Result<T, StoreError>>,
+    ) -> Result<Result<T, Fault>, Refusal> {
+        match tokio::time::timeout(timeout, request).await {
+            Ok(Ok(value)) => Ok(Ok(value)),
+            Ok(Err(StoreError::Missing)) => Ok(Err(Fault::Missing)),
+            Ok(Err(StoreError::Damaged)) => Ok(Err(Fault::Damaged)),
+            Ok(Err(error)) => Err(unavailable(&self.tier, error)),
+            Err(_) => Err(unavailable(&self.tier, format!("{} does not answer", self.tier.url))),
+        }
+    }
+
+    /// Makes a request that has no object to be wrong about.
+    pub(super) async fn require<T>(&self, request: impl Future<Output = Result<T, StoreError>>) -> Result<T, Refusal> {
+        let why = || unavailable(&self.tier, format!("{} does not exist", self.tier.url));
+        self.call(request).await?.map_err(|_| why())
+    }
+
+    /// Checks that this is the tier's store. A directory that is not mounted would accept objects too.
+    pub(super) async fn check_marker(&self) -> Result<(), Refusal> {
+        let Tier { id, url, .. } = &*self.tier;
+        let marker = id.marker();
+        let why = match self.call_within(CHECK_TIMEOUT, self.store.get(&marker)).await? {
+            Ok(_) => return Ok(()),
+            Err(Fault::Missing) => format!("{url} has no object {marker}: every node must see the same store there"),
+            Err(_) => format!("the object {marker} in {url} is damaged"),
+        };
+        Err(unavailable(&self.tier, why))
+    }
+}
+
+fn unavailable(tier: &Tier, why: impl std::fmt::Display) -> Refusal {
+    Refusal::Offline { why: format!("tier {} is unavailable: {why}", tier.name) }
+}
+
+impl Storage {
+    pub(super) async fn connect(&self, id: TierId) -> Result<Connection, Refusal> {
+        let mut directory = self.directory();
+        if directory.tier(id).is_none() {
+            directory = self.ask_directory(&StorageAsk::Directory).await?;
+        }
+        let tier = directory.tier(id).ok_or_else(|| Refusal::Offline { why: format!("tier {id} is unknown") })?;
+
+        let mut open = self.tiers.open.lock().await;
+        if let Some(known) = open.get(&id).filter(|known| *known.tier == *tier) {
+            return Ok(known.clone());
+        }
+        let connection = self.open(tier).await?;
+        open.insert(id, connection.clone());
+        Ok(connection)
+    }
+
+    async fn open(&self, tier: &Tier) -> Result<Connection, Refusal> {
+        match tokio::time::timeout(CHECK_TIMEOUT, self.tiers.stores.open(tier)).await {
+            Ok(Ok(store)) => Ok(Connection { tier: Arc::new(tier.clone()), store }),
+            Ok(Err(error)) => Err(unavailable(tier, error)),
+            Err(_) => Err(unavailable(tier, "opening it timed out")),
+        }
+    }
+
+    /// Tries all that this node would do with a tier that is not in the directory yet.
+    pub(super) async fn probe(&self, tier: &Tier, is_new: bool) -> Result<(), Refusal> {
+        let connection = self.open(tier).await?;
+        let store = &connection.store;
+        if is_new {
+            connection.require(store.put(&tier.id.marker(), MARKER)).await?;
+        }
+        connection.check_marker().await?;
+
+        let name = format!("{}/probe-{:x}", tier.id, self.rng.roll());
+        connection.require(store.put(&name, MARKER)).await?;
+        connection.require(store.delete(&name)).await
+    }
+
+    /// Reads and verifies an object.
+    pub(super) async fn download(
+        &self,
+        space: SpaceId,
+        chunk: ChunkId,
+        location: &Location,
+    ) -> Result<Result<Bytes, Fault>, Refusal> {
+        let Location::Object { tier, copy, digest } = *location else { return Err(unexpected()) };
+        let connection = self.connect(tier).await?;
+
+        let name = tier.object(self.identity.site, space, chunk, copy);
+        let data = connection.call(connection.store.get(&name)).await.inspect_err(|_| self.doubt_tiers())?;
+        if data == Err(Fault::Missing) {
+            connection.check_marker().await.inspect_err(|_| self.doubt_tiers())?;
+        }
+        Ok(data.and_then(|data| if locator::digest(&data) == digest { Ok(data) } else { Err(Fault::Damaged) }))
+    }
+
+    /// An object and its tier, for a message.
+    pub(super) fn describe_object(&self, space: SpaceId, chunk: ChunkId, location: &Location) -> String {
+        let Location::Object { tier, copy, .. } = *location else { return format!("chunk {chunk}") };
+        let name = tier.object(self.identity.site, space, chunk, copy);
+        format!("object {name} of tier {}", self.tier_name(tier))
+    }
+
+    pub(super) fn tier_name(&self, id: TierId) -> String {
+        self.directory().tier(id).map_or_else(|| id.to_string(), |tier| tier.name.clone())
+    }
+
+    /// Has the tiers checked soon.
+    pub(super) fn doubt_tiers(&self) {
+        self.tiers.doubted.notify_one();
+    }
+
+    /// Why the last check of a tier failed.
+    pub(super) fn tier_trouble(&self, id: TierId) -> Option<String> {
+        self.tiers.troubles.lock().get(&id).cloned()
+    }
+
+    pub(super) fn tier_troubles(&self) -> Vec<pb::TierTrouble> {
+        let trouble = |tier: &Tier| {
+            Some(pb::TierTrouble { tier: tier.name.clone(), why: self.tier_trouble(tier.id)?, ..Default::default() })
+        };
+        self.directory().live_tiers().filter_map(trouble).collect()
+    }
+
+    pub(super) async fn watch_tiers(&self) {
+        loop {
+            let directory = self.directory();
+            self.tiers.troubles.lock().retain(|id, _| directory.live_tiers().any(|tier| tier.id == *id));
+            futures::future::join_all(directory.live_tiers().map(|tier| self.check_tier(tier.id))).await;
+
+            tokio::time::sleep(MIN_CHECK_INTERVAL).await;
+            // Either outcome is a reason to check.
+            let _ = tokio::time::timeout(CHECK_INTERVAL - MIN_CHECK_INTERVAL, self.tiers.doubted.notified()).await;
+        }
+    }
+
+    async fn check_tier(&self, id: TierId) {
+        let check = async {
+            let connection = self.connect(id).await?;
+            connection.check_marker().await?;
+            connection.require(connection.store.check_key()).await
+        };
+
+        match check.await {
+            Ok(()) => _ = self.tiers.troubles.lock().remove(&id),
+            Err(refusal) => {
+                if self.tiers.troubles.lock().insert(id, refusal.to_string()).is_none() {
+                    tracing::warn!(%refusal, "cannot use a tier");
+                }
+            }
+        }
+    }
+}

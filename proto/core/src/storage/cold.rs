@@ -1,0 +1,98 @@
+//! Finds the chunks that a tier rule selects.
+//!
+//! A chunk has no age, so it takes that of the extent records that reference it, and is cold only if all of them are.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::locator;
+use crate::codec;
+use crate::ids::{ChunkId, Epoch, SpaceId, VolumeId};
+use crate::keys;
+use crate::machine::NamedChunk;
+use crate::namespace::inode::{Extent, Inode};
+use crate::namespace::layers::Layers;
+use crate::namespace::records::{self, damaged};
+use crate::namespace::{atime, relocate, snapshot};
+use crate::time::Timestamp;
+use crate::view::{View, ViewError};
+
+/// Smaller chunks stay on their replicas: a store charges for each object and request.
+pub const MIN_BYTES: u32 = 64 << 10;
+/// The most chunks that are remembered until their other references turn up. Further ones wait for a later search.
+const MAX_SHARED: usize = 1 << 20;
+
+/// One search of the volumes of a space.
+#[derive(Debug)]
+pub struct Search {
+    space: SpaceId,
+    now: Timestamp,
+    after: Duration,
+    /// The cold references that were found to chunks that have more.
+    shared: BTreeMap<ChunkId, u64>,
+}
+
+impl Search {
+    /// Looks for chunks that have not been used for `after_s`.
+    pub fn new(space: SpaceId, now: Timestamp, after_s: u32) -> Search {
+        Search { space, now, after: Duration::from_secs(after_s.into()), shared: BTreeMap::new() }
+    }
+
+    /// The cold chunks without a locator in a page of a volume's extent records, and the cursor of the next page. The
+    /// first cursor is empty.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub fn page(
+        &mut self,
+        view: &dyn View,
+        volume: VolumeId,
+        from: &Bytes,
+    ) -> Result<(Vec<NamedChunk>, Option<Bytes>), ViewError> {
+        let page = relocate::scan(view, volume, from, |_| true)?;
+
+        let mut found = Vec::new();
+        for (record, chunk) in page.misplaced {
+            if chunk.len >= MIN_BYTES
+                && locator::get(view, self.space, chunk.chunk)?.is_none()
+                && self.last_use(view, volume, &record)?.is_some_and(|used| used.after(self.after) <= self.now)
+                && self.is_last_reference(view, chunk.chunk)?
+            {
+                found.push(chunk);
+            }
+        }
+        Ok((found, page.next))
+    }
+
+    /// `None` for an extent that is being deleted.
+    fn last_use(&self, view: &dyn View, volume: VolumeId, record: &Bytes) -> Result<Option<Timestamp>, ViewError> {
+        if keys::is_past_extent(record) {
+            // An old version was written before the first snapshot that sees it.
+            let Some(value) = view.get(record)? else { return Ok(None) };
+            let (born, _) = codec::decode_born::<Extent>(&value).map_err(|error| damaged(record, &error))?;
+            return Ok(snapshot::above(view, volume, Epoch(born.0.saturating_sub(1)))?.map(|first| first.made));
+        }
+
+        let (ino, _) = keys::ino_and_rest(record).map_err(|error| damaged(record, &error))?;
+        let Some(mut inode) = records::inode_if(&Layers::of(view, volume)?, volume, ino)? else { return Ok(None) };
+        atime::merge_into(view, volume, ino, &mut inode)?;
+        Ok(Some(last_use(&inode, self.now)))
+    }
+
+    fn is_last_reference(&mut self, view: &dyn View, chunk: ChunkId) -> Result<bool, ViewError> {
+        let Some(known) = records::chunk_ref(view, self.space, chunk)? else { return Ok(false) };
+        let seen = self.shared.remove(&chunk).unwrap_or(0) + 1;
+        if seen < known.count && self.shared.len() < MAX_SHARED {
+            self.shared.insert(chunk, seen);
+        }
+        Ok(seen == known.count)
+    }
+}
+
+/// A time in the future was set by hand or by a wrong clock, and counts as the time at which it was set.
+fn last_use(inode: &Inode, now: Timestamp) -> Timestamp {
+    let plausible = |time: Timestamp| if time > now { inode.ctime.min(now) } else { time };
+    plausible(inode.atime).max(plausible(inode.mtime))
+}

@@ -1,0 +1,115 @@
+//! The requests of the gRPC service `Storage`, and their replies.
+
+use bytes::Bytes;
+
+use super::locator::Located;
+use super::{Directory, StorageCommand, Tier, TierId, TierRule};
+use crate::codec::{self, CodecError};
+use crate::ids::{ChunkId, SpaceId, VolumeId};
+use crate::machine::NamedChunk;
+
+/// A request to the leader of a group, unless it says otherwise.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum StorageAsk {
+    /// To the system group. The reply is `Directory`.
+    Directory,
+    /// To the system group. The reply is the new `Directory`.
+    Change(StorageCommand),
+    /// To any node: whether it can read and write a tier. With `is_new` it first writes the marker. The reply is `Done`.
+    Probe { tier: Tier, is_new: bool },
+    /// The reply is `Located`.
+    Locate { space: SpaceId, chunk: ChunkId },
+    /// The reply is `Usage`.
+    Usage { volume: VolumeId },
+    /// The spaces that have objects in a tier. The reply is `Spaces`.
+    Uses { tier: TierId },
+    /// Checks that a page of a space's objects exist, and with `is_deep` reads them. The reply is `Checked`.
+    Check { space: SpaceId, after: Option<ChunkId>, is_deep: bool },
+}
+
+/// The reply to a [`StorageAsk`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+#[allow(missing_docs, reason = "the requests describe them")]
+pub enum StorageReply {
+    Done,
+    Directory(Directory),
+    Located(Option<Located>),
+    Usage(Option<StorageUsage>),
+    Spaces(Vec<SpaceId>),
+    Checked(Checked),
+}
+
+/// Where the chunks of a space are, as its leader last counted them. Each counts once, whatever its replication.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StorageUsage {
+    /// The rule that the count followed.
+    pub rule: Option<TierRule>,
+    /// The name of the rule's tier, or of the tier from which data is coming back.
+    pub tier: Option<String>,
+    /// On the cluster's disks.
+    pub local_bytes: u64,
+    /// In a tier, or at a lazy mirror's source.
+    pub external_bytes: u64,
+    /// Still to be moved in either direction, or to be freed.
+    pub left_bytes: u64,
+    /// Why that does not go on.
+    pub trouble: Option<String>,
+}
+
+/// What is wrong with an object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Fault {
+    /// It does not exist.
+    Missing,
+    /// It is not as it was written.
+    Damaged,
+}
+
+/// The result of checking a page of objects.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Checked {
+    /// How many were checked.
+    pub chunks: u64,
+    /// The size of their chunks.
+    pub bytes: u64,
+    /// The faulty ones, each with the object's location.
+    pub faults: Vec<(NamedChunk, (Fault, String))>,
+    /// The chunk after which the next page starts; `None` after the last page.
+    pub next: Option<ChunkId>,
+}
+
+impl StorageAsk {
+    /// Whether every user may ask it.
+    pub fn is_public(&self) -> bool {
+        matches!(self, StorageAsk::Usage { .. })
+    }
+
+    /// Its form on the wire.
+    pub fn encode(&self) -> Bytes {
+        codec::encode(self)
+    }
+
+    /// # Errors
+    /// The bytes are not an output of [`StorageAsk::encode`].
+    pub fn decode(bytes: &[u8]) -> Result<StorageAsk, CodecError> {
+        codec::decode(bytes)
+    }
+}
+
+impl StorageReply {
+    /// Its form on the wire.
+    pub fn encode(&self) -> Bytes {
+        codec::encode(self)
+    }
+
+    /// # Errors
+    /// The bytes are not an output of [`StorageReply::encode`].
+    pub fn decode(bytes: &[u8]) -> Result<StorageReply, CodecError> {
+        codec::decode(bytes)
+    }
+}
