@@ -364,7 +364,7 @@ impl Client {
     }
 
     /// Polls the cluster map until a volume appears and is ready.
-    async fn ready_volume(
+    pub(crate) async fn ready_volume(
         &self,
         find: impl Fn(&site::MapIndex) -> Option<&site::Volume>,
         what: &str,

@@ -56,6 +56,7 @@ mod error;
 mod fake;
 mod file;
 mod findings;
+pub mod fleet;
 pub mod fs;
 pub mod fsck;
 pub mod governance;

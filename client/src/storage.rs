@@ -1,18 +1,28 @@
-//! Tiers: object stores for cold data. All but [`Volume::storage_usage`] needs a cluster administrator.
+//! Tiers, lazy mirrors and subscriptions. All but [`Volume::storage_usage`] needs a cluster administrator.
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
-use weft_core::ids::{GroupId, NodeId};
+use weft_core::entry::Cred;
+use weft_core::ids::{GroupId, Ino, NodeId, SiteId};
 use weft_core::level::FeatureLevel;
+use weft_core::mirror::lazy::Reported;
+use weft_core::name::{Name, XattrName};
+use weft_core::namespace::inode::SlotRef;
+use weft_core::namespace::query::Found;
 use weft_core::refusal::Refusal;
-use weft_core::site::{Node, NodeStatus};
-pub use weft_core::storage::{Directory, StorageCommand, StorageUsage, Tier, TierId, TierRule};
+use weft_core::site::{Node, NodeStatus, ROOT_VOLUME};
+use weft_core::storage::junctions::MARK;
+pub use weft_core::storage::{
+    DEFAULT_DIRECTORY, Directory, Invitation, LazyMirror, LazyStatus, StorageCommand, StorageUsage, Subscription,
+    SubscriptionStatus, Tier, TierId, TierRule,
+};
 use weft_core::storage::{StorageAsk, StorageReply};
 use weft_proto::storage::unexpected;
 
 use crate::client::{Client, Shared};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::options::ConnectOptions;
 use crate::retry::Retry;
 use crate::volume::Volume;
@@ -23,8 +33,12 @@ const SLOW_ATTEMPT: Duration = Duration::from_secs(40);
 impl Shared {
     pub(crate) fn ask_storage(&self, group: GroupId, ask: StorageAsk) -> BoxFuture<'_, Result<StorageReply>> {
         Box::pin(async move {
-            let is_slow =
-                matches!(ask, StorageAsk::Check { .. } | StorageAsk::Change(StorageCommand::DeleteTier { .. }));
+            let is_slow = matches!(
+                ask,
+                StorageAsk::Check { .. }
+                    | StorageAsk::Enrol { .. }
+                    | StorageAsk::Change(StorageCommand::DeleteTier { .. })
+            );
             let attempt = if is_slow { SLOW_ATTEMPT } else { self.options.attempt };
             let mut retry = Retry::new(&ConnectOptions { attempt, ..self.options.clone() });
 
@@ -87,6 +101,78 @@ impl Client {
         Some((node.id, answer.err()?))
     }
 
+    /// Creates a volume that is a lazy mirror, with a junction at `at`. It starts to follow its source within moments.
+    ///
+    /// # Errors
+    /// As [`Client::change_storage`], or the name or the path is taken.
+    pub async fn create_lazy_mirror(
+        &self,
+        name: &str,
+        replication: u8,
+        mirror: LazyMirror,
+        at: &[u8],
+    ) -> Result<Volume> {
+        let place = self.resolve_parent(&Cred::root(), at).await?;
+        let token = self.shared.parts.dice.roll();
+        self.change_storage(StorageCommand::CreateLazy { name: name.into(), replication, token, mirror }).await?;
+
+        let volume = self.ready_volume(|map| map.volumes.iter().find(|volume| volume.token == token), name).await?;
+        let slot = SlotRef { space: volume.info().space, slot: volume.info().slot };
+        place.volume.create_junction(&Cred::root(), place.parent, place.name, slot).await?;
+        Ok(volume)
+    }
+
+    /// Whether sites can appear in the top-level directory `name`: it is Weft's own, or does not exist.
+    ///
+    /// # Errors
+    /// The name is invalid, or the root volume did not answer.
+    pub async fn may_hold_sites(&self, name: &str) -> Result<bool> {
+        let root = self.volume(ROOT_VOLUME).await?;
+        let found = match root.lookup(&Cred::root(), Ino::ROOT, Name::parse(name.to_string())?).await {
+            Ok(Found::Inode(found)) => found,
+            Ok(_) => return Ok(false),
+            Err(Error::Refused(Refusal::NoEntry)) => return Ok(true),
+            Err(error) => return Err(error),
+        };
+
+        match root.get_xattr(&Cred::root(), found.ino, XattrName::parse(MARK)?).await {
+            Ok(_) => Ok(found.uid == 0),
+            Err(Error::Refused(Refusal::NoXattr)) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// How the subscriptions are doing.
+    ///
+    /// # Errors
+    /// As [`Client::storage_directory`].
+    pub async fn subscription_statuses(&self) -> Result<Vec<SubscriptionStatus>> {
+        match self.shared.ask_storage(GroupId::SYSTEM, StorageAsk::Subscriptions).await? {
+            StorageReply::Subscriptions(statuses) => Ok(statuses),
+            _ => Err(unexpected().into()),
+        }
+    }
+
+    /// Presents a token to a site that this one trusts already. Returns the name that this site has there.
+    ///
+    /// # Errors
+    /// As [`Client::storage_directory`], or the other site refuses or cannot be reached.
+    pub async fn enrol(&self, site: SiteId, id: u64, secret: Bytes) -> Result<String> {
+        match self.shared.ask_storage(GroupId::SYSTEM, StorageAsk::Enrol { site, id, secret }).await? {
+            StorageReply::Enrolled(name) => Ok(name),
+            _ => Err(unexpected().into()),
+        }
+    }
+
+    /// Whether the caller may ask about lazy mirrors, and the cluster may have any.
+    ///
+    /// # Errors
+    /// No node answered.
+    pub async fn sees_lazy_mirrors(&self) -> Result<bool> {
+        let is_user = matches!(self.whoami().await?, crate::Whoami::User(user) if !user.is_cluster_admin());
+        Ok(!is_user && !self.predates_locators().await)
+    }
+
     /// Whether the cluster cannot have data outside it. Its nodes may then be too old to be asked.
     pub(crate) async fn predates_locators(&self) -> bool {
         let reports = self.node_reports(&self.cluster_map()).await;
@@ -95,6 +181,28 @@ impl Client {
 }
 
 impl Volume {
+    /// How far the volume has come with its kept paths; `None` unless it is a lazy mirror.
+    ///
+    /// # Errors
+    /// The volume's group did not answer, or the caller is no administrator.
+    pub async fn lazy_status(&self) -> Result<Option<LazyStatus>> {
+        match self.client().shared.ask_storage(self.info().group, StorageAsk::Lazy { volume: self.info().id }).await? {
+            StorageReply::Lazy(status) => Ok(status),
+            _ => Err(unexpected().into()),
+        }
+    }
+
+    /// What the volume's lazy mirrors on other sites have last reported.
+    ///
+    /// # Errors
+    /// As [`Volume::lazy_status`].
+    pub async fn mirror_reports(&self) -> Result<Vec<Reported>> {
+        match self.client().shared.ask_storage(self.info().group, StorageAsk::Fleet { volume: self.info().id }).await? {
+            StorageReply::Fleet(reports) => Ok(reports),
+            _ => Err(unexpected().into()),
+        }
+    }
+
     /// Where the data of the volume, its snapshots and the clones that share it is. `None` if all of it is on the
     /// cluster's disks, and is to stay there.
     ///

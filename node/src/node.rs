@@ -354,8 +354,12 @@ impl Node {
                 bound: bound.clone(),
                 site_endpoint: Mutex::default(),
                 callers: Mutex::default(),
+                fleet: mirror::Fleet::new(settings.role),
             };
             let mirrors = Arc::new(mirrors);
+            storage.mirrors.get_or_init(|| Arc::downgrade(&mirrors));
+            tasks.spawn(until_stopped(mirror::subscribe::run(mirrors.clone()), stop_seen.clone()));
+            tasks.spawn(until_stopped(mirror::junctions::run(mirrors.clone()), stop_seen.clone()));
             tasks.spawn(image::driver::run(mirrors.clone(), stop_seen.clone()));
             tasks.spawn(mirror::run(mirrors, stop_seen.clone()));
             tasks.spawn(control::run_system(route, leader.clone(), node_state.clone(), stop_seen.clone()));

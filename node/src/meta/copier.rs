@@ -193,7 +193,8 @@ impl Copier {
         Ok((data, sums))
     }
 
-    async fn read_replica(&self, key: ChunkKey, len: u32) -> Result<(Bytes, Vec<u32>), Refusal> {
+    /// Reads a chunk from any member that has a replica of it.
+    pub(crate) async fn read_replica(&self, key: ChunkKey, len: u32) -> Result<(Bytes, Vec<u32>), Refusal> {
         let unknown = || Refusal::Unknown { why: format!("placement group {} is not known", key.pg) };
         let pg = self.map.pg(key.pg).ok_or_else(unknown)?;
         let mut last = Refusal::Unknown { why: format!("placement group {} has no member", key.pg) };

@@ -128,14 +128,26 @@ impl Mirrors {
 
     /// Verifies the peer's certificate. On failure, writes an audit entry and closes the connection with the reason.
     pub(super) fn verify_peer(&self, conn: &Connection) -> Result<NodeName, VerifyError> {
-        let shown = conn.peer_identity().and_then(|shown| shown.downcast::<Vec<CertificateDer<'static>>>().ok());
-        let chain = shown.as_deref().map_or(&[][..], Vec::as_slice);
-        let known = |site: SiteId| self.peer(site).map(|peer| peer.authorities);
-        verify_site(chain, known, self.clock.now().secs.max(0).unsigned_abs()).inspect_err(|why| {
+        self.identify(conn).inspect_err(|why| {
             tracing::warn!(from = %conn.remote_address(), %why, "rejected an untrusted node of another site");
             self.audit.refused(Some(conn.remote_address()), why);
             distrust(conn, &why.to_string());
         })
+    }
+
+    /// The node of a trusted site at the other end.
+    pub(super) fn identify(&self, conn: &Connection) -> Result<NodeName, VerifyError> {
+        self.identify_by(conn, |site| self.peer(site).map(|peer| peer.authorities))
+    }
+
+    /// The node at the other end, if one of the CAs that are `known` for its site has certified it.
+    pub(super) fn identify_by(
+        &self,
+        conn: &Connection,
+        known: impl FnOnce(SiteId) -> Option<Vec<bytes::Bytes>>,
+    ) -> Result<NodeName, VerifyError> {
+        let shown = conn.peer_identity().and_then(|shown| shown.downcast::<Vec<CertificateDer<'static>>>().ok());
+        verify_site(shown.as_deref().map_or(&[][..], Vec::as_slice), known, self.clock.now().secs.max(0).unsigned_abs())
     }
 
     pub(super) fn hello(&self, serves: bool) -> Hello {
@@ -168,6 +180,17 @@ impl Mirrors {
         bytes_per_s: Option<u64>,
         serves: bool,
     ) -> Result<Link, Refusal> {
+        let link = self.handshake(site, addr, bytes_per_s).await?;
+        let Told::Hello(hello) = link.ask(&Ask::Hello(self.hello(serves))).await? else { return Err(unexpected()) };
+        if hello.protocol != PROTOCOL {
+            link.close();
+            return Err(Refusal::WrongVersion { theirs: hello.protocol, ours: PROTOCOL });
+        }
+        Ok(link)
+    }
+
+    /// Connects to a node of a trusted site, which may not trust this one.
+    pub(super) async fn handshake(&self, site: SiteId, addr: &str, bytes_per_s: Option<u64>) -> Result<Link, Refusal> {
         let unreachable = |why: &dyn std::fmt::Display| Refusal::Unknown { why: format!("connect to {addr}: {why}") };
         let site_endpoint = self
             .site_endpoint
@@ -188,12 +211,6 @@ impl Mirrors {
             distrust(&conn, &why.to_string());
             return Err(Refusal::from(&why));
         }
-        let link = Link { conn, site, node: node.replica.node };
-        let Told::Hello(hello) = link.ask(&Ask::Hello(self.hello(serves))).await? else { return Err(unexpected()) };
-        if hello.protocol != PROTOCOL {
-            link.close();
-            return Err(Refusal::WrongVersion { theirs: hello.protocol, ours: PROTOCOL });
-        }
-        Ok(link)
+        Ok(Link { conn, site, node: node.replica.node })
     }
 }

@@ -163,37 +163,67 @@ impl Link {
         got: &mut BytesMut,
         pace: &RateLimiter,
     ) -> Result<(), Refusal> {
+        let RemoteChunk { volume, chunk, pg, len } = there;
+        let ask = Ask::Chunk { volume, chunk, pg, len, from: got.len() as u32, packs: self.packs(pace) };
+        self.receive_chunk(&ask, chunk, len, got, pace).await
+    }
+
+    /// Fetches the whole chunk with this origin from a volume.
+    pub(super) async fn chunk_by_origin(
+        &self,
+        volume: &str,
+        origin: ChunkId,
+        len: u32,
+        pace: &RateLimiter,
+    ) -> Result<Bytes, Refusal> {
+        let ask = Ask::ChunkByOrigin { volume: volume.into(), origin, len, packs: self.packs(pace) };
+        let mut got = BytesMut::new();
+        self.receive_chunk(&ask, origin, len, &mut got, pace).await?;
+        Ok(got.freeze())
+    }
+
+    fn packs(&self, pace: &RateLimiter) -> bool {
+        pace.is_limited() || !self.is_near()
+    }
+
+    /// `chunk` is the id that seeds the checksums.
+    async fn receive_chunk(
+        &self,
+        ask: &Ask,
+        chunk: ChunkId,
+        len: u32,
+        got: &mut BytesMut,
+        pace: &RateLimiter,
+    ) -> Result<(), Refusal> {
         let from = got.len();
-        got.reserve((there.len.min(MAX_CHUNK) as usize).saturating_sub(from));
+        got.reserve((len.min(MAX_CHUNK) as usize).saturating_sub(from));
         let mut sums = Vec::new();
-        let came = self.stream(there, got, pace, &mut sums).await;
-        let whole =
-            if got.len() == there.len as usize { got.len() } else { got.len() / BLOCK as usize * BLOCK as usize };
+        let came = self.stream(ask, len, got, pace, &mut sums).await;
+        let whole = if got.len() == len as usize { got.len() } else { got.len() / BLOCK as usize * BLOCK as usize };
         got.truncate(whole);
         let blocks = (whole - from).div_ceil(BLOCK as usize);
         let first = from as u32 / BLOCK;
-        if sums.len() < blocks || first_bad_block(there.chunk, first, &got[from..], &sums[..blocks]).is_some() {
+        if sums.len() < blocks || first_bad_block(chunk, first, &got[from..], &sums[..blocks]).is_some() {
             got.truncate(from);
-            return came.and(Err(Refusal::BadSum { what: format!("chunk {} from the other site", there.chunk) }));
+            return came.and(Err(Refusal::BadSum { what: format!("chunk {chunk} from the other site") }));
         }
         came
     }
 
     async fn stream(
         &self,
-        there: RemoteChunk,
+        ask: &Ask,
+        len: u32,
         got: &mut BytesMut,
         pace: &RateLimiter,
         sums: &mut Vec<u32>,
     ) -> Result<(), Refusal> {
-        let RemoteChunk { volume, chunk, pg, len } = there;
-        let packs = pace.is_limited() || !self.is_near();
-        let mut receive = self.put(&Ask::Chunk { volume, chunk, pg, len, from: got.len() as u32, packs }).await?;
+        let mut receive = self.put(ask).await?;
         let (mut head, mut known, mut unpacker) = (BytesMut::new(), false, None);
         while got.len() < len as usize {
             let Some(mut piece) = self.next(&mut receive, pace, (CHUNK_IDLE_TIMEOUT, CHUNK_QUEUE_TIMEOUT)).await?
             else {
-                return Err(Refusal::BadSum { what: format!("chunk {chunk} from the other site: truncated") });
+                return Err(Refusal::BadSum { what: "a chunk from the other site: truncated".into() });
             };
             if !known {
                 head.extend_from_slice(&piece);
@@ -219,9 +249,7 @@ impl Link {
                 continue;
             }
             if got.len() + piece.len() > len as usize {
-                return Err(Refusal::BadSum {
-                    what: format!("chunk {chunk} from the other site: longer than expected"),
-                });
+                return Err(Refusal::BadSum { what: "a chunk from the other site: longer than expected".into() });
             }
             got.extend_from_slice(&piece);
         }

@@ -6,6 +6,9 @@
 //! - `quic`: QUIC over the injected datagram socket. `congestion`: its congestion controller.
 //! - `link`: one connection. `endpoint`: this node's TLS identity, and peer verification.
 //! - `serve`: the source side. `replicate`: the destination side, for one volume.
+//! - `offer`: the snapshots that a source offers. `share`: what else it tells and takes.
+//! - `lazy`: starts lazy mirrors, and fetches their chunks. `subscribe` creates them, and `junctions` shows them.
+//! - `fleet`: the connections and the memory that many mirrors share. `enrol`: trust by a token.
 //! - `prefetch`: keeps several delta pages in flight.
 //! - `chunks`: fetches chunks from another site. `compress`: compresses them in transit.
 //!
@@ -17,14 +20,21 @@ mod compress;
 mod congestion;
 mod connect;
 mod endpoint;
+mod enrol;
+mod fleet;
 pub mod fuzzing;
+pub(crate) mod junctions;
+mod lazy;
 pub(crate) mod link;
+mod offer;
 mod policies;
 mod prefetch;
 mod quic;
 mod replicate;
 mod serve;
+mod share;
 pub(crate) mod standby;
+pub(crate) mod subscribe;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,6 +52,7 @@ use weft_core::time::Timestamp;
 use weft_proto::pb;
 
 use self::endpoint::SiteEndpoint;
+pub(crate) use self::fleet::Fleet;
 use self::link::Link;
 use crate::map::MapCell;
 use crate::meta::copier::Copier;
@@ -75,6 +86,7 @@ pub(crate) struct Mirrors {
     pub(crate) site_endpoint: Mutex<Option<Arc<SiteEndpoint>>>,
     /// Inbound connections from nodes of other sites that serve requests over them.
     pub(crate) callers: Mutex<BTreeMap<(SiteId, NodeId), Link>>,
+    pub(crate) fleet: Fleet,
 }
 
 /// A task that is aborted on drop.
@@ -92,10 +104,11 @@ pub(crate) async fn run(mirrors: Arc<Mirrors>, mut stop: watch::Receiver<bool>) 
         let mut running: BTreeMap<VolumeId, Task> = BTreeMap::new();
         let mut called: BTreeMap<(SiteId, String), Task> = BTreeMap::new();
         let mut listeners = Vec::new();
+        let mut directories = mirrors.copier.storage.watch_directory();
         loop {
-            rest(&mirrors.groups).await;
+            rest(&mirrors.groups, &mut directories).await;
             let map = mirrors.map.get();
-            if map.peers.is_empty() {
+            if map.peers.is_empty() && !mirrors.is_inviting() {
                 (running, called, listeners) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
                 mirrors.shut();
                 continue;
@@ -110,6 +123,7 @@ pub(crate) async fn run(mirrors: Arc<Mirrors>, mut stop: watch::Receiver<bool>) 
                     continue;
                 }
             }
+            mirrors.start_lazy_mirrors().await;
             let wanted = followed(&mirrors.groups);
             // The task of a deleted mirror notifies its source and then ends by itself.
             running.retain(|_, task| !task.0.is_finished());
@@ -139,12 +153,13 @@ pub(crate) async fn run(mirrors: Arc<Mirrors>, mut stop: watch::Receiver<bool>) 
     mirrors.shut();
 }
 
-/// Waits for the next periodic check, or for an operator command to a mirror.
-async fn rest(groups: &Groups) {
+/// Waits for the next periodic check, for an operator command to a mirror, or for a new directory.
+async fn rest(groups: &Groups, directories: &mut watch::Receiver<Arc<weft_core::storage::Directory>>) {
     let mut orders: FuturesUnordered<_> = groups.all().iter().map(|group| group.mirror_ordered()).collect();
     tokio::select! {
         biased;
         Some(()) = orders.next() => {}
+        Ok(()) = directories.changed() => {}
         () = tokio::time::sleep(CHECK_INTERVAL) => {}
     }
 }

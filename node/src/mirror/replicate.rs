@@ -1,6 +1,8 @@
 //! Replicates one mirror from its source. The leader of the volume's group runs this driver, which carries out the
 //! decisions of `weft_core::mirror`.
 
+mod exchange;
+mod keep;
 mod named;
 mod verify;
 
@@ -13,6 +15,7 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use tokio::time::Instant;
+use weft_core::broken::Bug;
 use weft_core::entry::Command;
 use weft_core::ids::{ChunkId, NodeId, SlotId, SpaceId, VolumeId};
 use weft_core::level::FeatureLevel;
@@ -30,6 +33,7 @@ use weft_core::time::Timestamp;
 
 use super::Mirrors;
 use super::chunks::FetchError;
+use super::lazy::require_lazy;
 use super::link::{Link, RemoteChunk, unexpected};
 use super::policies::Governance;
 use super::prefetch::Prefetcher;
@@ -46,6 +50,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Initial and maximum backoff after an error.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
+/// Lazy mirrors share their attempts to connect, so they can retry sooner.
+const MAX_LAZY_BACKOFF: Duration = Duration::from_secs(4);
 /// Minimum interval between two records that the source has nothing new.
 const STATUS_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum redirects while looking for the source's leader.
@@ -77,11 +83,18 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, group: Arc<Group>, volume: Volume
         stored: BTreeMap::new(),
         copied: BTreeSet::new(),
         partial: BTreeMap::new(),
+        is_lazy: false,
+        keeping: keep::Keeping::default(),
+        exchange: exchange::Exchange::default(),
     };
+    follow.is_lazy = follow.group.read_local(|view| mirror::lazy::is_lazy(view, volume)).unwrap_or(true);
+
     let (mut pause, mut last) = (INITIAL_BACKOFF, None::<Target>);
     let is_kept = |follow: &Replicator| follow.mirrors.map.index().volume(volume).is_some_and(|own| own.is_retained());
+    let mut directories = follow.mirrors.copier.storage.watch_directory();
     while follow.group.leading() && !is_kept(&follow) {
         let ordered = follow.group.mirror_ordered();
+        let serial = follow.settings().map(|mirror| mirror.serial);
         let target = match follow.target() {
             Ok(Some(target)) => target,
             Ok(None) => {
@@ -108,10 +121,11 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, group: Arc<Group>, volume: Volume
         }
         let rest = match follow.turn(&target).await {
             Ok(rest) => {
+                follow.note(|status| status.stall = None);
                 pause = INITIAL_BACKOFF;
                 rest
             }
-            Err(Refusal::NotLeader { .. }) => return,
+            Err(Refusal::NotLeader { .. }) => break,
             Err(refusal) => {
                 if let Refusal::SessionEnded { .. } | Refusal::NoSession { .. } | Refusal::ChunkNotYours { .. } =
                     refusal
@@ -120,15 +134,26 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, group: Arc<Group>, volume: Volume
                 }
                 tracing::info!(%volume, source = %source(&target), %refusal, "mirror failed; will retry");
                 follow.record_error(&target, &refusal).await;
+                follow.report(&target, Some(&refusal)).await;
                 let rest = pause;
-                pause = (2 * pause).min(MAX_BACKOFF);
+                pause = (2 * pause).min(if needs_operator(&refusal) { MAX_BACKOFF } else { follow.max_backoff() });
+                follow.note(|status| status.stall = needs_operator(&refusal).then(|| refusal.to_string()));
                 rest
             }
         };
         last = Some(target);
         // An operator command cuts the pause short.
-        let _ = tokio::time::timeout(rest, ordered).await;
+        let changed =
+            directories.wait_for(|directory| directory.lazy_mirror(volume).map(|mirror| mirror.serial) != serial);
+        tokio::select! {
+            biased;
+            () = ordered => {}
+            true = async { changed.await.is_ok() } => {}
+            () = tokio::time::sleep(rest) => {}
+        }
     }
+    follow.mirrors.fleet.lazy.lock().remove(&volume);
+    follow.mirrors.fleet.sources.lock().remove(&volume);
     if let Some(uploader) = follow.uploader {
         let end = Command::EndSession { client: uploader.client, space: uploader.space };
         // If this fails, the next leader ends the session, because it did not open it.
@@ -165,11 +190,18 @@ struct Replicator {
     copied: BTreeSet<ChunkId>,
     /// Partly received chunks, by origin id.
     partial: BTreeMap<ChunkId, BytesMut>,
+    is_lazy: bool,
+    keeping: keep::Keeping,
+    exchange: exchange::Exchange,
 }
 
 impl Replicator {
     fn target(&self) -> Result<Option<Target>, Refusal> {
         Ok(self.group.read_local(|view| mirror::book(view, self.volume))?.target)
+    }
+
+    fn max_backoff(&self) -> Duration {
+        if self.is_lazy { MAX_LAZY_BACKOFF } else { MAX_BACKOFF }
     }
 
     /// Whether the former source now mirrors this volume, or might. It then releases its snapshots itself. A release
@@ -240,6 +272,8 @@ impl Replicator {
                 over => over.map(|()| Duration::ZERO),
             },
             None => {
+                // A path that cannot be kept must not hold back a snapshot in which it can.
+                let kept = self.keep_shown(target).await;
                 if let Some(check) = target.check.as_ref().filter(|check| check.done.is_none()) {
                     self.verify(target, check).await?;
                     return Ok(Duration::ZERO);
@@ -250,9 +284,11 @@ impl Replicator {
                 };
                 let left = self.polled_at.map_or(Duration::ZERO, |polled_at| every.saturating_sub(polled_at.elapsed()));
                 if !left.is_zero() {
+                    kept?;
+                    self.exchange(target).await?;
                     return Ok(left.min(CHECK_INTERVAL));
                 }
-                self.look(target, now).await?;
+                self.look(target, now, kept.err()).await?;
                 self.polled_at = Some(Instant::now());
                 Ok(Duration::ZERO)
             }
@@ -295,8 +331,8 @@ impl Replicator {
         }
     }
 
-    /// Polls the source, and begins a transfer if it has a new snapshot.
-    async fn look(&mut self, target: &Target, now: Timestamp) -> Result<(), Refusal> {
+    /// Polls the source, and begins a transfer if it has a new snapshot. `unkept` stays the mirror's error otherwise.
+    async fn look(&mut self, target: &Target, now: Timestamp, unkept: Option<Refusal>) -> Result<(), Refusal> {
         let (offered, governance) = self.offer(target).await?;
         let common = offered.base;
         if !target.known.is_empty() {
@@ -315,7 +351,7 @@ impl Replicator {
             let news = target.trouble.is_some() || target.history.is_empty();
             if news || self.reported_at.is_none_or(|reported_at| reported_at.elapsed() >= STATUS_INTERVAL) {
                 self.reported_at = Some(Instant::now());
-                self.record_status(Some(current), String::new()).await?;
+                self.record_status(Some(current), unkept.as_ref().map(Refusal::to_string).unwrap_or_default()).await?;
             }
             return Ok(());
         }
@@ -374,11 +410,13 @@ impl Replicator {
         for _ in 0..MAX_REDIRECTS {
             let link = match self.link.take().filter(|link| !link.is_closed()) {
                 Some(link) => link,
-                None => {
-                    self.mirrors.connect(target.site, &target.site_name, target.terms, self.leader.as_ref()).await?
-                }
+                None => self.connect(target).await?,
             };
-            match link.ask_at(ask, pace).await {
+            let response = match self.is_lazy {
+                true => self.mirrors.while_alive(&link, link.ask_at(ask, pace)).await,
+                false => link.ask_at(ask, pace).await,
+            };
+            match response {
                 Ok(Told::Elsewhere { node, addr }) => {
                     // If the source connects to this site, its leader may have an inbound connection too.
                     let called = self.mirrors.callers.lock().get(&(target.site, node)).cloned();
@@ -437,7 +475,9 @@ impl Replicator {
                         let Some(here) = pages.front() else { return Err(gone()) };
                         let work = self.prepare(transfer, here, &uploader)?;
                         let (group, volume) = (self.group.clone(), self.volume);
-                        under_way.push(Box::pin(async move { Event::Laid(apply_entries(&group, volume, work).await) }));
+                        let lay = if self.is_lazy { MirrorStep::LayLazily } else { MirrorStep::Lay };
+                        under_way
+                            .push(Box::pin(async move { Event::Laid(apply_entries(&group, volume, work, lay).await) }));
                     }
                     Action::Ask(place) => {
                         let Some(there) = there else { return Err(gone()) };
@@ -495,12 +535,16 @@ impl Replicator {
                 }
                 Event::Link(Err(refusal)) => {
                     self.record_error(target, &refusal).await;
-                    pause = (2 * pause).min(MAX_BACKOFF);
+                    pause = (2 * pause).min(self.max_backoff());
                     under_way.push(self.reconnect(target, pause));
                     None
                 }
                 Event::Page(Ok(Told::Page(page))) => {
-                    let (wanted, saved_bytes) = self.wanted(transfer, &page, &mut sources)?;
+                    let (mut wanted, saved_bytes) = self.wanted(transfer, &page, &mut sources)?;
+                    if self.is_lazy {
+                        sources.clear();
+                        self.leave_at_source(std::mem::take(&mut wanted), &uploader)?;
+                    }
                     tracing::debug!(volume = %self.volume, deltas = page.deltas.len(), chunks = wanted.len(), "received a page");
                     planner.page(page.next.clone(), wanted);
                     pages.push_back(ReceivedPage { page, saved_bytes });
@@ -564,11 +608,24 @@ impl Replicator {
         }
     }
 
+    fn connect(&self, target: &Target) -> BoxFuture<'static, Result<Link, Refusal>> {
+        let mirrors = self.mirrors.clone();
+        let leader = self.leader.clone();
+        let Target { site, site_name, terms, .. } = target.clone();
+        match self.is_lazy {
+            true => Box::pin(async move {
+                let link = mirrors.shared_link(site, terms.waits, leader.as_ref()).await?;
+                require_lazy(&link).map(|()| link)
+            }),
+            false => Box::pin(async move { mirrors.connect(site, &site_name, terms, leader.as_ref()).await }),
+        }
+    }
+
     fn reconnect(&self, target: &Target, pause: Duration) -> BoxFuture<'static, Event> {
-        let (mirrors, target, leader) = (self.mirrors.clone(), target.clone(), self.leader.clone());
+        let connect = self.connect(target);
         Box::pin(async move {
             tokio::time::sleep(pause).await;
-            Event::Link(mirrors.connect(target.site, &target.site_name, target.terms, leader.as_ref()).await)
+            Event::Link(connect.await)
         })
     }
 
@@ -705,6 +762,7 @@ impl Replicator {
         last.place = here.page.next.clone();
         last.complete = last.place.is_none();
         let size = |chunks: &BTreeMap<ChunkId, u32>| chunks.values().map(|len| u64::from(*len)).sum::<u64>();
+        sent.retain(|_, _| !self.is_lazy);
         let new_bytes = size(&sent);
         sent.retain(|chunk, _| !self.copied.contains(chunk));
         let sent_bytes = size(&sent);
@@ -732,6 +790,10 @@ impl Replicator {
                 format!("the deltas received from {} are inconsistent; run `weft fsck` on the source", source(target));
             return Err(Refusal::Invalid { why });
         }
+        if self.is_lazy && !Bug::KeptTooLate.is_on() {
+            self.fetch_kept(target).await?;
+        }
+
         let Point { id, .. } = transfer.to;
         let name = transfer.name.clone().ok_or_else(gone)?;
         step(&self.group, self.volume, MirrorStep::Publish { id, name }).await?;
@@ -740,6 +802,7 @@ impl Replicator {
         self.stored.clear();
         self.copied.clear();
         self.partial.clear();
+        self.exchange.hasten();
         // If the release fails, the next offer does it.
         self.release(target, id).await;
         Ok(())
@@ -821,10 +884,15 @@ fn origins_of(page: &Page) -> BTreeSet<ChunkId> {
     chunks(&page.deltas).into_iter().map(|chunk| origins.get(&chunk).copied().unwrap_or(chunk)).collect()
 }
 
-async fn apply_entries(group: &Group, volume: VolumeId, entries: Vec<Laid>) -> Result<(), Refusal> {
+async fn apply_entries(
+    group: &Group,
+    volume: VolumeId,
+    entries: Vec<Laid>,
+    lay: fn(Box<Laid>) -> MirrorStep,
+) -> Result<(), Refusal> {
     for laid in entries {
         let laid = Box::new(laid);
-        while step(group, volume, MirrorStep::Lay(laid.clone())).await? == (Outcome::Stepped { more: true }) {}
+        while step(group, volume, lay(laid.clone())).await? == (Outcome::Stepped { more: true }) {}
     }
     Ok(())
 }

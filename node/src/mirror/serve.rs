@@ -8,18 +8,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use quinn::{RecvStream, SendStream, VarInt, WriteError};
 use tokio::sync::Semaphore;
+use weft_core::checksum::block_sums;
 use weft_core::entry::Command;
 use weft_core::ids::VolumeId;
 use weft_core::level::FeatureLevel;
 use weft_core::limits::{BLOCK, MAX_CHUNK, MAX_COMMIT_EXTENTS};
 use weft_core::machine::{self, ChunkState};
 use weft_core::mirror::delta::{self, Page, Place};
-use weft_core::mirror::frame::{Ask, MAX_ASK, Offer, Offered, PROTOCOL, Told, decode_ask, encode_told};
-use weft_core::mirror::step::{SourceStatus, changed, id_at, source_status};
-use weft_core::mirror::{Follower, MirrorStep, Point, named, snapshot_name};
-use weft_core::namespace::op::Op;
+use weft_core::mirror::frame::{Ask, MAX_ASK, PROTOCOL, Told, decode_ask, encode_told};
+use weft_core::mirror::step::{changed, id_at};
+use weft_core::mirror::{MirrorStep, copies, named};
 use weft_core::namespace::outcome::Outcome;
-use weft_core::namespace::snapshot::Snapshot;
 use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
 use weft_core::site::Volume;
@@ -29,21 +28,21 @@ use weft_proto::trust::{HandshakeObserver, PendingHandshake, PendingHandshakes, 
 use super::chunks::digest_of;
 use super::compress::{self, pack};
 use super::endpoint::{HANDSHAKE_TIMEOUT, SiteEndpoint};
+use super::fleet::CONNECTION_BYTES;
 use super::link::{Link, RemoteChunk, distrust};
 use super::prefetch::{Difference, PageEnds};
 use super::{Mirrors, TaskSet};
 use crate::chunk::index::ChunkKey;
 use crate::meta::Group;
 
-/// Maximum inbound connections, in total and per site (each mirror uses one). Further ones are rejected.
-const MAX_CONNECTIONS: usize = 1024;
-const MAX_CONNECTIONS_PER_SITE: usize = MAX_CONNECTIONS / 2;
+/// Maximum inbound connections, in total and per site (each full mirror uses one). Further ones are rejected.
+const MAX_CONNECTIONS: usize = 4096;
+const MAX_CONNECTIONS_PER_SITE: usize = 512;
 /// Maximum concurrent handshakes, in total and from unvalidated addresses.
 const MAX_HANDSHAKES: usize = 256;
 const MAX_UNVALIDATED_HANDSHAKES: usize = 32;
-/// Maximum concurrent requests per connection, and the chunk and page bytes buffered for them. Further requests wait.
+/// Maximum concurrent requests per connection. Further requests wait.
 const MAX_REQUESTS: usize = 256;
-const MAX_BUFFERED_BYTES: usize = 32 << 20;
 /// Approximate size of a page.
 const PAGE: u32 = 1 << 20;
 /// Timeouts for receiving a request, and for the peer to read the response.
@@ -59,6 +58,7 @@ pub(super) async fn accept(mirrors: Arc<Mirrors>, site_endpoint: Arc<SiteEndpoin
     let (mut callers, places) = (TaskSet::default(), Permits::new(MAX_CONNECTIONS, MAX_CONNECTIONS_PER_SITE));
     let (mut crowd, doubtful) =
         (PendingHandshakes::new(MAX_HANDSHAKES), Permits::new(MAX_UNVALIDATED_HANDSHAKES, MAX_UNVALIDATED_HANDSHAKES));
+    let strangers = Permits::new(MAX_HANDSHAKES, MAX_HANDSHAKES);
     while let Some(incoming) = site_endpoint.endpoint.accept().await {
         let (from, is_there) = (incoming.remote_address(), incoming.remote_address_validated());
         let doubt = if is_there { None } else { doubtful.take(()) };
@@ -79,7 +79,9 @@ pub(super) async fn accept(mirrors: Arc<Mirrors>, site_endpoint: Arc<SiteEndpoin
         if let Some(gone) = crowd.add(young) {
             mirrors.audit.crowded(gone.from);
         }
-        let (mirrors, places) = (mirrors.clone(), places.clone());
+        let mirrors = mirrors.clone();
+        let places = places.clone();
+        let strangers = strangers.clone();
         callers.spawn(async move {
             let conn = match greeted.await {
                 Ok(Ok(Ok(conn))) => conn,
@@ -87,6 +89,12 @@ pub(super) async fn accept(mirrors: Arc<Mirrors>, site_endpoint: Arc<SiteEndpoin
                 Ok(Err(_)) => return tracing::debug!(%from, "inbound handshake timed out"),
                 Err(_) => return tracing::debug!(%from, "inbound handshake dropped: too many in progress"),
             };
+            if mirrors.is_inviting() && mirrors.identify(&conn).is_err() {
+                let Some(_place) = strangers.take(()) else { return conn.close(VarInt::from_u32(0), b"busy") };
+                if mirrors.serve_stranger(&conn).await {
+                    return;
+                }
+            }
             let Ok(name) = mirrors.verify_peer(&conn) else { return };
             let Some(_place) = places.take(name.site) else {
                 return distrust(&conn, "your site has too many connections to this node");
@@ -104,7 +112,7 @@ pub(super) async fn accept(mirrors: Arc<Mirrors>, site_endpoint: Arc<SiteEndpoin
 
 /// Serves requests on a connection until it closes.
 pub(super) async fn serve(mirrors: Arc<Mirrors>, link: Link) {
-    let (places, bytes) = (Arc::new(Semaphore::new(MAX_REQUESTS)), Arc::new(Semaphore::new(MAX_BUFFERED_BYTES)));
+    let (places, bytes) = (Arc::new(Semaphore::new(MAX_REQUESTS)), Arc::new(Semaphore::new(CONNECTION_BYTES)));
     let (mut answers, ends) = (TaskSet::default(), PageEnds::default());
     while let Ok((send, receive)) = link.conn.accept_bi().await {
         let Ok(place) = places.clone().acquire_owned().await else { return };
@@ -126,24 +134,26 @@ async fn answer(
 ) {
     let Ok(Ok(asked)) = tokio::time::timeout(REQUEST_TIMEOUT, receive.read_to_end(MAX_ASK)).await else { return };
     let asked = decode_ask(&asked);
-    let of_chunk = matches!(asked, Ok(Ask::Chunk { .. }));
+    let of_chunk = matches!(asked, Ok(Ask::Chunk { .. } | Ask::ChunkByOrigin { .. }));
     // Pages take priority over chunks, because they determine which chunks are needed next. Within each kind the order
     // is FIFO. With fair sharing, all responses would finish together, and the link would sit idle while they are
     // stored.
     let place = i32::try_from(send.id().index()).unwrap_or(i32::MAX);
     let (priority, weight) = match &asked {
         Ok(Ask::Chunk { len, .. }) => (-place, (*len).min(MAX_CHUNK)),
+        // Somebody is waiting for it.
+        Ok(Ask::ChunkByOrigin { len, .. }) => ((i32::MAX / 2).saturating_sub(place), (*len).min(MAX_CHUNK)),
         Ok(Ask::Digest { len, .. }) => (i32::MAX, (*len).min(MAX_CHUNK)),
         Ok(Ask::Later { .. }) => (i32::MAX - 1 - place, PAGE),
-        Ok(Ask::Page { .. }) => (i32::MAX, PAGE),
+        Ok(Ask::Page { .. } | Ask::Catalog { .. }) => (i32::MAX, PAGE),
         Ok(Ask::Image { .. }) => (-place, MAX_CHUNK),
         _ => (i32::MAX, 0),
     };
     if send.set_priority(priority).is_err() {
         return;
     }
-    // Held until the whole response is sent.
-    let Ok(_held) = bytes.acquire_many(weight).await else { return };
+    // Held until the peer has acknowledged the whole response.
+    let Some(mut held) = mirrors.fleet.admit(bytes, weight).await else { return };
     let response = match asked {
         Ok(ask) => match mirrors.answer(link, ends, ask).await {
             Ok(answer) => answer,
@@ -163,19 +173,23 @@ async fn answer(
         head = encode_told(&Told::Packed { len: head.len() as u32, pieces });
     }
     let packed = matches!(response, Told::Chunk { packed: true, .. });
+    // Most pages are far smaller than they may be.
+    let unused = (weight as usize).saturating_sub(head.len() + data.len());
+    held.iter_mut().for_each(|permit| drop(permit.split(unused)));
     let sent = async {
         // A chunk response always starts with a length-prefixed header, even for an error.
         if of_chunk {
             send.write_all(&(head.len() as u32).to_be_bytes()).await?;
         }
         send.write_chunk(head).await?;
-        mirrors.send_chunk_data(&mut send, data, packed).await
+        mirrors.send_chunk_data(&mut send, data, packed).await?;
+        send.finish()?;
+        Ok::<_, WriteError>(send.stopped().await.is_ok())
     };
-    // On failure the peer is gone, or will retry.
-    let _ = match tokio::time::timeout(SEND_TIMEOUT, sent).await {
-        Ok(sent) if sent.is_ok() => send.finish(),
-        _ => send.reset(VarInt::from_u32(0)),
-    };
+    if !matches!(tokio::time::timeout(SEND_TIMEOUT, sent).await, Ok(Ok(true))) {
+        // The peer is gone, or will retry.
+        let _ = send.reset(VarInt::from_u32(0));
+    }
 }
 
 impl Mirrors {
@@ -248,6 +262,20 @@ impl Mirrors {
                 let (sums, data) = (sums[(from / BLOCK) as usize..].to_vec(), data.slice(from as usize..));
                 return Ok((Told::Chunk { sums, packed: packs && compress::is_compressible(&data) }, data));
             }
+            Ask::ChunkByOrigin { volume, origin, len, packs } => {
+                let volume = self.named(&peer, &volume)?;
+                let copy = self.group(&volume)?.read_local(|view| copies::find(view, volume.space, origin))?;
+                let copy = copy.filter(|copy| copy.len == len).ok_or(Refusal::NoChunk)?;
+
+                let (data, sums) =
+                    self.copier.read(ChunkKey { pg: copy.pg, space: volume.space, chunk: copy.chunk }, len).await?;
+                let sums = if copy.chunk == origin { sums } else { block_sums(origin, 0, &data) };
+                return Ok((Told::Chunk { sums, packed: packs && compress::is_compressible(&data) }, data));
+            }
+            Ask::Volumes | Ask::Catalog { .. } | Ask::Policies { .. } | Ask::Depend { .. } | Ask::Report { .. } => {
+                Box::pin(self.share(&peer, ask)).await?
+            }
+            Ask::Enrol { id, secret, site } => self.redeem(&link.conn, id, &secret, *site).await?,
             Ask::Digest { volume, chunk, pg, len } => {
                 let key = self.referenced(&peer, RemoteChunk { volume, chunk, pg, len })?;
                 Told::Digest(digest_of(&self.copier.read(key, len).await?.0))
@@ -316,7 +344,7 @@ impl Mirrors {
         }
     }
 
-    fn named(&self, peer: &PeerSite, name: &str) -> Result<Volume, Refusal> {
+    pub(super) fn named(&self, peer: &PeerSite, name: &str) -> Result<Volume, Refusal> {
         self.open(peer, |volume| volume.name == name, name)
     }
 
@@ -327,8 +355,7 @@ impl Mirrors {
     /// Finds a volume that the peer may read. Other volumes are reported as nonexistent.
     fn open(&self, peer: &PeerSite, is_it: impl Fn(&Volume) -> bool, what: &str) -> Result<Volume, Refusal> {
         let map = self.map.get();
-        let found = map.volumes.iter().find(|volume| is_it(volume) && volume.ready && !volume.deleting);
-        let found = found.filter(|volume| peer.reads_everything() || peer.only.contains(&volume.name));
+        let found = map.volumes.iter().find(|volume| is_it(volume) && may_read(peer, volume));
         found.cloned().ok_or_else(|| Refusal::NoVolume { what: format!("{what} of site {}", map.name) })
     }
 
@@ -338,7 +365,7 @@ impl Mirrors {
     }
 
     /// The volume's group if this node leads it; otherwise a redirect or an error.
-    fn group_if_leader(&self, volume: &Volume) -> Result<Arc<Group>, Result<Told, Refusal>> {
+    pub(super) fn group_if_leader(&self, volume: &Volume) -> Result<Arc<Group>, Result<Told, Refusal>> {
         let busy = Err(Refusal::Busy { retry_after_ms: 500 });
         let group = self.group(volume);
         if let Ok(group) = &group
@@ -358,77 +385,10 @@ impl Mirrors {
             None => Err(busy),
         }
     }
+}
 
-    /// Takes a snapshot if the volume has changed, and holds it for the requesting mirror.
-    async fn offer(
-        &self,
-        peer: &PeerSite,
-        volume: &Volume,
-        group: &Group,
-        offer: Offer,
-        wants_named: bool,
-    ) -> Result<Offered, Refusal> {
-        let SourceStatus { base, mut latest, quiet, follows, held } =
-            group.read(|view| source_status(view, volume.id, offer.token, &offer.have)).await??;
-        if let Some(target) = &follows {
-            if (target.site, &target.volume) == (peer.site, &offer.follower) {
-                let why = format!("{} is itself a mirror of {}:{}", volume.name, peer.name, offer.follower);
-                return Err(Refusal::Invalid { why });
-            }
-            if latest.is_none() {
-                return Err(Refusal::Invalid {
-                    why: format!("{} is a mirror that has not received its first snapshot yet", volume.name),
-                });
-            }
-        }
-        let after = base.as_ref().map(|base| base.epoch).unwrap_or_default();
-        let first_named = || -> Result<Option<Snapshot>, Refusal> {
-            let named = if wants_named { group.read_local(|view| named::all(view, volume.id))? } else { Vec::new() };
-            Ok(named.into_iter().find(|snapshot| snapshot.epoch > after))
-        };
-
-        let shown = latest.as_ref().map(|latest| latest.epoch);
-        let mut overtaken = None;
-        if let Some(next) = first_named()?.filter(|next| follows.is_none() || Some(next.epoch) <= shown) {
-            latest = Some(next);
-        } else if !quiet {
-            let id = self.rng.roll().max(1);
-            let name = snapshot_name(self.clock.now(), id);
-            let op = Op::TakeSnapshot { name, id, also: Vec::new() };
-            match group.propose(None, Command::Op { volume: volume.id, op }).await? {
-                Outcome::Snapshot(taken) => latest = Some(*taken),
-                _ => return Err(Refusal::Unknown { why: "unexpected result from the metadata group".into() }),
-            }
-
-            // A user's snapshot may have been committed just before. The mirror would never come back to it.
-            if let Some(next) = first_named()?.filter(|next| Some(next.epoch) < latest.as_ref().map(|own| own.epoch)) {
-                overtaken = latest.replace(next);
-            }
-        }
-
-        let Some(latest) = latest else { return Err(Refusal::Busy { retry_after_ms: 500 }) };
-        let point = |of: &Snapshot| Point { id: of.id, epoch: of.epoch, made: of.made };
-        let (newest, base) = (point(&latest), base.as_ref().map(point));
-        let mut needs: Vec<Point> = base.into_iter().chain([newest]).chain(overtaken.as_ref().map(point)).collect();
-        needs.dedup_by_key(|point| point.id);
-        if !needs.iter().all(|point| held.contains(point)) {
-            let follower = Follower {
-                token: offer.token,
-                site: peer.site,
-                site_name: peer.name.clone(),
-                volume: offer.follower,
-                held: needs,
-                heard: self.clock.now(),
-            };
-            step(group, volume.id, MirrorStep::Hold(Box::new(follower))).await?;
-        }
-        if let Some(base) = base.filter(|base| held.iter().any(|point| point.epoch < base.epoch)) {
-            // The mirror failed to release older snapshots when it received this one.
-            step(group, volume.id, MirrorStep::Release { token: offer.token, keep: base.id }).await?;
-        }
-        let (name, bytes) = (latest.name, latest.bytes);
-        Ok(Offered { volume: volume.id, base: base.unwrap_or_default(), latest: newest, name, bytes })
-    }
+pub(super) fn may_read(peer: &PeerSite, volume: &Volume) -> bool {
+    volume.ready && !volume.deleting && (peer.reads_everything() || peer.only.contains(&volume.name))
 }
 
 /// Proposes one mirror step.

@@ -108,11 +108,16 @@ impl NodeState {
     }
 
     fn findings(&self) -> Option<pb::NodeFindings> {
-        let found = findings::gather(self.groups.as_deref(), self.generations.get()?, &self.map.get());
-        Some(pb::NodeFindings {
-            tiers: self.storage.get().map(|storage| storage.findings()).unwrap_or_default(),
-            ..found
-        })
+        let mut found = findings::gather(self.groups.as_deref(), self.generations.get()?, &self.map.get());
+        let storage = self.storage.get()?;
+        found.tiers = storage.findings();
+
+        // Nobody has asked for each of a site's volumes, and some, such as clones, cannot be mirrored.
+        let directory = storage.directory();
+        let is_awaited =
+            |id| directory.lazy_mirror(id).is_some_and(|lazy| lazy.subscribed.is_some() && !lazy.has_arrived);
+        found.mirrors.retain(|trouble| !is_awaited(VolumeId(trouble.volume)));
+        Some(found)
     }
 
     /// A counter that changes whenever the node stores data.

@@ -563,7 +563,7 @@ pub(super) fn ruled(
 }
 
 /// A volume name is one printable word, so that it is safe on a command line.
-pub(super) fn check_volume_name(name: &str) -> Result<(), Refusal> {
+pub(crate) fn check_volume_name(name: &str) -> Result<(), Refusal> {
     if name.len() > MAX_NAME {
         return Err(Refusal::TooLarge { what: "volume name".into(), size: name.len() as u64, limit: MAX_NAME as u64 });
     }

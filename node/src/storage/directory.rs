@@ -35,6 +35,11 @@ impl Storage {
         }
     }
 
+    /// Changes with the copy.
+    pub(crate) fn watch_directory(&self) -> tokio::sync::watch::Receiver<Arc<Directory>> {
+        self.directory.subscribe()
+    }
+
     /// The directory, at least as new as this node's cluster map.
     pub(crate) async fn refresh(&self) -> Result<Arc<Directory>, Refusal> {
         let wanted = self.map.get().version;

@@ -17,7 +17,7 @@ mod service;
 mod store;
 mod tiers;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -25,10 +25,11 @@ use tokio::sync::watch;
 use weft_core::ids::{ChunkId, GroupId, SpaceId};
 use weft_core::level::FeatureLevel;
 use weft_core::refusal::Refusal;
-use weft_core::storage::Directory;
-use weft_core::storage::locator::{self, Located};
+use weft_core::storage::locator::{self, Located, Location};
+use weft_core::storage::{Directory, StorageAsk, StorageReply};
 use weft_proto::pb;
 
+pub(crate) use self::directory::CALL_TIMEOUT;
 pub(crate) use self::service::StorageService;
 pub(crate) use self::store::NoStores;
 pub use self::store::{StoreError, TierStore, TierStores};
@@ -36,12 +37,15 @@ use crate::identity::Identity;
 use crate::level::LevelFence;
 use crate::map::MapCell;
 use crate::meta::Groups;
+use crate::mirror::Mirrors;
 use crate::parts::Rng;
 use crate::peers::Peers;
 
 /// The longest that replicas outlive the commit of their locator. Readers do not need them, but a forced recovery may
 /// lose the last entries of a log.
 const MAX_GRACE: Duration = Duration::from_secs(10);
+/// The time for a chunk to come from another site. The leader that fetches it gives up as soon as the link is silent.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A node's means to reach data outside the cluster.
 pub(crate) struct Storage {
@@ -54,6 +58,8 @@ pub(crate) struct Storage {
     directory: watch::Sender<Arc<Directory>>,
     tiers: tiers::Connections,
     spaces: keeper::Spaces,
+    /// Set on a metadata node. It has the connections to other sites.
+    pub(crate) mirrors: OnceLock<Weak<Mirrors>>,
 }
 
 /// The parts of a node that [`Storage`] uses.
@@ -72,7 +78,18 @@ impl Storage {
         let NodeParts { identity, map, peers, groups, fence, rng, stores } = parts;
         let directory = watch::Sender::default();
         let tiers = tiers::Connections::new(stores);
-        Arc::new(Storage { identity, map, peers, groups, fence, rng, directory, tiers, spaces: Default::default() })
+        Arc::new(Storage {
+            identity,
+            map,
+            peers,
+            groups,
+            fence,
+            rng,
+            directory,
+            tiers,
+            spaces: Default::default(),
+            mirrors: OnceLock::new(),
+        })
     }
 
     /// Keeps the directory current and watches the tiers, for ever.
@@ -101,10 +118,31 @@ impl Storage {
     /// `Offline`.
     pub(crate) async fn fetch(&self, space: SpaceId, chunk: ChunkId, located: &Located) -> Result<Bytes, Refusal> {
         let location = &located.locator.location;
+        if let Location::Source { .. } = location {
+            return self.fetch_through_leader(space, chunk).await;
+        }
+
         self.download(space, chunk, location).await?.map_err(|fault| {
             let object = self.describe_object(space, chunk, location);
             Refusal::Offline { why: format!("{object} is {}: run `weft fsck --deep`", scrub::in_words(fault)) }
         })
+    }
+
+    /// The connection that a site behind NAT has opened ends at one node, so the leader fetches for all.
+    async fn fetch_through_leader(&self, space: SpaceId, chunk: ChunkId) -> Result<Bytes, Refusal> {
+        let id = self.group_of(space).ok_or(Refusal::NoChunk)?;
+        if let Some(group) = self.groups.as_ref().and_then(|groups| groups.group(id)).filter(|group| group.leading()) {
+            return self.mirrors()?.fetch_lazily(&group, space, chunk).await;
+        }
+
+        match self.ask_leader(id, &StorageAsk::Fetch { space, chunk }, FETCH_TIMEOUT).await? {
+            StorageReply::Data(data) => Ok(data),
+            _ => Err(weft_proto::storage::unexpected()),
+        }
+    }
+
+    fn mirrors(&self) -> Result<Arc<Mirrors>, Refusal> {
+        self.mirrors.get().and_then(Weak::upgrade).ok_or(Refusal::Busy { retry_after_ms: 100 })
     }
 
     /// What is wrong with the tiers, as far as this node knows.

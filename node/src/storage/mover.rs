@@ -38,7 +38,7 @@ struct Count {
 impl Keeper {
     /// Ends when the space has neither a rule nor locators.
     pub(super) async fn run_mover(&self) {
-        let mut directories = self.storage.directory.subscribe();
+        let mut directories = self.storage.watch_directory();
         while self.storage.needs_keeper(&self.group, self.space) != Ok(false) {
             let rule = self.rule();
             let result = self.run_pass(rule).await;

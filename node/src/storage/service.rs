@@ -3,11 +3,14 @@
 use std::sync::Arc;
 
 use tonic::{Request, Response, Status};
-use weft_core::ids::{GroupId, SpaceId, VolumeId};
+use weft_core::ids::{GroupId, SiteId, SpaceId, VolumeId};
 use weft_core::level::FeatureLevel;
+use weft_core::mirror::lazy;
 use weft_core::refusal::Refusal;
 use weft_core::site::SiteCommand;
-use weft_core::storage::{Directory, StorageAsk, StorageCommand, StorageReply, StorageUsage, TierId, locator};
+use weft_core::storage::{
+    Directory, StorageAsk, StorageCommand, StorageReply, StorageUsage, TierId, listings, locator,
+};
 use weft_proto::convert::{Envelope, parse_envelope};
 use weft_proto::pb::storage_server::{self, StorageServer};
 use weft_proto::storage::unexpected;
@@ -93,6 +96,25 @@ impl StorageService {
             StorageAsk::Check { space, after, is_deep } => {
                 StorageReply::Checked(storage.check_page(&group, space, after, is_deep).await?)
             }
+            StorageAsk::Fetch { space, chunk } => {
+                StorageReply::Data(storage.mirrors()?.fetch_lazily(&group, space, chunk).await?)
+            }
+            StorageAsk::Lazy { volume } => {
+                let mirror = storage.refresh().await?.lazy_mirror(volume).cloned();
+                let mirrors = storage.mirrors()?;
+                StorageReply::Lazy(mirror.map(|mirror| mirrors.lazy_status(mirror)))
+            }
+            StorageAsk::Fleet { volume } => StorageReply::Fleet(group.read(|view| lazy::reports(view, volume)).await?),
+            StorageAsk::Subscriptions => StorageReply::Subscriptions(storage.mirrors()?.subscription_statuses()),
+            StorageAsk::Enrol { site, id, secret } => {
+                StorageReply::Enrolled(storage.mirrors()?.enrol(&group, site, id, secret).await?)
+            }
+            StorageAsk::Catalog { slot, after } => {
+                StorageReply::Catalog(group.read(|view| listings::catalog(view, slot, after)).await?)
+            }
+            StorageAsk::Dependents { slot, after } => {
+                StorageReply::Dependents(group.read(|view| listings::dependents(view, slot, after)).await?)
+            }
             _ => return Err(unexpected()),
         })
     }
@@ -119,8 +141,10 @@ impl StorageService {
 
     async fn change(&self, group: &Group, envelope: &Envelope, command: StorageCommand) -> Result<(), Refusal> {
         group.read(|_| Ok(group.cluster_level())).await?.require(FeatureLevel::LOCATORS)?;
-        if let StorageCommand::DeleteTier { tier } = command {
-            self.require_unused(tier).await?;
+        match &command {
+            StorageCommand::DeleteTier { tier } => self.require_unused(*tier).await?,
+            StorageCommand::CreateLazy { name, .. } => crate::site::service::check_volume_name(name)?,
+            _ => {}
         }
 
         let act = self.act(&group.read_local(Directory::read)?, &command);
@@ -150,6 +174,7 @@ impl StorageService {
         let map = self.storage.map.get();
         let volume = |id: &VolumeId| format!("volume {} ({id})", map.volume(*id).map_or("", |volume| &volume.name));
         let tier = |id: &TierId| format!("tier {}", before.tier(*id).map_or("", |tier| &tier.name));
+        let site = |id: &SiteId| map.peers.iter().find(|peer| peer.site == *id).map_or("", |peer| &peer.name);
 
         Some(match command {
             StorageCommand::PutTier(new) => {
@@ -161,6 +186,21 @@ impl StorageService {
                 Act::new("tiering set", format!("{}: {} after {after_s} s", volume(id), tier(to)))
             }
             StorageCommand::ClearRule { volume: id } => Act::new("tiering ended", volume(id)),
+            StorageCommand::CreateLazy { name, mirror, .. } => Act::new(
+                "volume created",
+                format!("volume {name}, a lazy mirror of {}:{}", site(&mirror.site), mirror.source),
+            ),
+            StorageCommand::Subscribe(new) => {
+                let policies = if new.takes_policies { ", with its policies" } else { "" };
+                Act::new("site subscribed", format!("site {}{policies}", site(&new.site)))
+            }
+            StorageCommand::Unsubscribe { site: id } => Act::new("site unsubscribed", format!("site {}", site(id))),
+            StorageCommand::Invite(new) => {
+                Act::new("site token made", format!("token {:x}, to read [{}]", new.id, new.volumes.join(", ")))
+            }
+            StorageCommand::Redeem { id, peer, .. } => {
+                Act::new("site trusted", format!("site {:?} ({}), with token {id:x}", peer.name, peer.site))
+            }
             _ => return None,
         })
     }

@@ -144,6 +144,9 @@ pub(crate) fn trust<'a>(
             Ask::TrustSite(peer) => {
                 let peer = codec::decode_peer(&peer)
                     .map_err(|error| invalid(&format!("malformed trust bundle of the other site: {error}")))?;
+                peer.check_distinct(
+                    &linear(group).await.and_then(|view| weft_core::site::map(&*view).map_err(failed))?.peers,
+                )?;
                 // Make sure that this site has a CA with which to authenticate itself to the other.
                 peer_ca(leader, group).await?;
                 let what = format!("site {} ({}) at {}", peer.name, peer.site, peer.addrs.join(", "));
@@ -220,7 +223,7 @@ async fn peer_ca(leader: &ClusterLeader, group: &Group) -> Result<Option<Authori
 }
 
 /// This site's trust bundle, which other sites import to trust it.
-async fn trust_bundle(leader: &ClusterLeader, group: &Group) -> Result<PeerSite, Refusal> {
+pub(crate) async fn trust_bundle(leader: &ClusterLeader, group: &Group) -> Result<PeerSite, Refusal> {
     let authorities = match peer_ca(leader, group).await? {
         Some(ca) => vec![ca.certificate],
         None => record(group).await?.news().authorities,

@@ -137,6 +137,8 @@ variants! {
     UploadAssumed = "upload-assumed",
     /// The scrub of a tier deletes an object whose locator is about to be committed.
     ObjectSweptEarly = "object-swept-early",
+    /// A lazy mirror publishes a snapshot before the data of its kept paths is local.
+    KeptTooLate = "kept-too-late",
 }
 
 #[cfg(not(feature = "broken"))]

@@ -316,8 +316,8 @@ pub(crate) fn all_dropped() -> (Bytes, Bytes) {
 
 /// The ranges of a volume's own tables and of its pending work. Leases are not included, because they are removed
 /// first.
-pub(crate) fn all_of_volume(volume: VolumeId) -> [(Bytes, Bytes); 6] {
-    [VOLUME, ORPHANS, CUTS, SMALL, LOCKS, ATIMES].map(|table| prefixed(&Key::of(table).u64(volume.0).done()))
+pub(crate) fn all_of_volume(volume: VolumeId) -> [(Bytes, Bytes); 7] {
+    [VOLUME, ORPHANS, CUTS, SMALL, LOCKS, ATIMES, LAZY].map(|table| prefixed(&Key::of(table).u64(volume.0).done()))
 }
 
 /// The atime of an inode that snapshots may see, if it was read after its last change.

@@ -196,6 +196,7 @@ impl MirrorStep {
     fn level(&self) -> FeatureLevel {
         match self {
             MirrorStep::Lay(laid) => highest(laid.deltas.iter().map(Delta::level)),
+            MirrorStep::MakeLazy | MirrorStep::LayLazily(_) | MirrorStep::Report(_) => FeatureLevel::LOCATORS,
             MirrorStep::UpdateNamed { .. } => FeatureLevel::BACKUP,
             MirrorStep::Hold(_)
             | MirrorStep::Release { .. }
@@ -234,7 +235,9 @@ impl Delta {
 impl SiteCommand {
     fn level(&self) -> FeatureLevel {
         match self {
-            SiteCommand::Storage(_) => FeatureLevel::LOCATORS,
+            SiteCommand::Storage(_) | SiteCommand::Govern { change: Change::TakePolicy { .. }, .. } => {
+                FeatureLevel::LOCATORS
+            }
             SiteCommand::Trash(_) => FeatureLevel::BACKUP,
             SiteCommand::AdvanceIds { .. }
             | SiteCommand::SkipLostChanges
@@ -395,6 +398,10 @@ impl Told {
             | Told::Digest(_)
             | Told::Image(_)
             | Told::Named(_)
+            | Told::Volumes(_)
+            | Told::Catalog(_)
+            | Told::Policies(_)
+            | Told::Enrolled(_)
             | Told::Packed { .. } => return self,
         };
         let needed = highest(deltas.iter().map(Delta::level));

@@ -2,6 +2,22 @@
 
 use clap::{Args, Subcommand, builder::ValueParser};
 
+/// `weft mirror keep`.
+#[derive(Debug, Args)]
+pub(crate) struct KeepPathsArgs {
+    /// The lazy mirror, or its source as SITE:VOLUME
+    pub(crate) volume: String,
+    /// Files, directories or aliases in it
+    #[arg(value_name = "PATH", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub(crate) paths: Vec<String>,
+    /// Stop keeping them
+    #[arg(long, requires = "paths")]
+    pub(crate) remove: bool,
+    /// Wait until their data is local
+    #[arg(long)]
+    pub(crate) wait: bool,
+}
+
 /// `weft mirror`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum MirrorCommand {
@@ -11,6 +27,7 @@ Examples:
   weft mirror create --from centre:models --to models
   weft mirror create --from edge:photos --to photos --continuous --limit 50Mbit
   weft mirror create --from edge:photos --to photos --window 22:00-06:00 --push
+  weft mirror create --from centre:models --to models --lazy --continuous      then see `weft mirror keep`
 
 The destination volume is created if it does not exist. It is read-only, and shows each snapshot of the source
 once that has arrived completely. The sites must trust each other first: see `weft site trust --help`.")]
@@ -29,10 +46,26 @@ once that has arrived completely. The sites must trust each other first: see `we
         /// Also carry the source's named snapshots and pins, and delete them when it does
         #[arg(long)]
         snapshots: bool,
+        /// Copy only the metadata, and fetch data when it is read. Such a mirror cannot replace its source
+        #[arg(long, conflicts_with = "snapshots")]
+        lazy: bool,
+        /// The most that each chunk node caches of a lazy mirror [default: 1GiB]
+        #[arg(long, value_name = "SIZE", requires = "lazy", value_parser = super::values::size_or_zero)]
+        cache_size: Option<u64>,
         /// Wait until the mirror has caught up with the source's current state
         #[arg(long)]
         wait: bool,
     },
+    /// Keep the data of some paths of a lazy mirror always local
+    #[command(after_help = "\
+Examples:
+  weft mirror keep models churn/@champion --wait     the alias moves here only once its new version has arrived
+  weft mirror keep centre:models churn/@champion     in a subscribed volume
+  weft mirror keep models churn/@champion --remove
+  weft mirror keep models                            list the kept paths
+
+Paths are relative to the volume's root. A kept directory includes all below it, now and later.")]
+    Keep(KeepPathsArgs),
     /// List the mirrors on this site, and the mirrors of its volumes on other sites
     List,
     /// Show a mirror's progress, lag and recent transfers
@@ -71,6 +104,9 @@ Examples:
         volume: String,
         #[command(flatten)]
         terms: PolicyArgs,
+        /// The most that each chunk node caches of a lazy mirror
+        #[arg(long, value_name = "SIZE", value_parser = super::values::size_or_zero)]
+        cache_size: Option<u64>,
     },
     /// Compare a mirror with its source: all names, attributes and extents. Fails if anything differs
     #[command(after_help = "\

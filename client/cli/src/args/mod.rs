@@ -12,6 +12,7 @@ mod node;
 mod release;
 mod snapshot;
 mod stream;
+mod subscribe;
 mod synonyms;
 mod table;
 mod tenant;
@@ -37,6 +38,7 @@ pub(crate) use self::files::{
 };
 pub(crate) use self::gateway::{GatewayArgs, KeyCommand, TlsArgs, UiArgs};
 pub(crate) use self::governance::{AccessCommand, AuditArgs, CatalogCommand, PolicyCommand};
+pub(crate) use self::mirror::KeepPathsArgs;
 pub(crate) use self::mirror::{MirrorCommand, PolicyArgs, RemoteVolume};
 pub(crate) use self::mount_helper::{Invocation, MountRequest, UnmountRequest};
 pub(crate) use self::node::{AcceptLossArgs, ClusterCommand, DevArgs, FsckArgs, NodeArgs, NodeCommand};
@@ -48,6 +50,7 @@ pub(crate) use self::snapshot::{Keep, SnapshotCommand, SnapshotName};
 #[cfg(test)]
 pub(crate) use self::stream::Limit;
 pub(crate) use self::stream::{DEFAULT_STREAMS, StreamArgs, StreamCommand, TopicArgs};
+pub(crate) use self::subscribe::{EnrolArgs, SiteTokenArgs, SubscribeArgs};
 pub(crate) use self::table::TableCommand;
 pub(crate) use self::tenant::{TenantCommand, TenantLimits};
 pub(crate) use self::tier::{NewTierArgs, TierCommand, VolumeTierArgs};

@@ -142,6 +142,45 @@ pub(crate) enum SiteCommand {
     /// Export this site's trust bundle, and manage the sites that it trusts
     #[command(subcommand, arg_required_else_help = true)]
     Trust(TrustCommand),
+    /// Show each volume that a site lets this one read at /sites/SITE/VOLUME, and fetch its data when it is read
+    #[command(after_help = "\
+Examples:
+  weft site subscribe centre --wait
+  weft site subscribe centre --policies --cache-size 20G
+  weft site subscribe centre --dir fleet          if /sites is yours already
+
+Volumes come and go as the site creates, shares and deletes them. Each is a lazy mirror named SITE.VOLUME that looks for
+changes every 5 s, unless you give a schedule. This site's own volumes appear there too.")]
+    Subscribe {
+        /// A trusted site
+        site: String,
+        #[command(flatten)]
+        options: super::SubscribeArgs,
+    },
+    /// End a subscription, and delete its lazy mirrors with their kept and cached data
+    Unsubscribe {
+        /// The site
+        site: String,
+    },
+    /// Make a single-use token with which another site enrols
+    #[command(after_help = "\
+Examples:
+  weft site token --read models,maps              then on the edge: weft site enrol TOKEN
+  weft site token --read models --name van-17 --for 1h --at hub.example.com:7400")]
+    Token(super::SiteTokenArgs),
+    /// Trust the site that made a token, be trusted by it, and subscribe to it
+    #[command(
+        alias = "enroll",
+        after_help = "\
+Examples:
+  weft site enrol TOKEN --wait
+  weft site enrol TOKEN --policies --share photos
+
+This site opens every connection, so it may be behind NAT. It can read only the volumes that the token names."
+    )]
+    Enrol(super::EnrolArgs),
+    /// Show the trusted sites: last contact, lag, and the versions that they keep
+    List,
     /// Make this empty cluster a read-only copy of another site: all volumes, snapshots, users, keys and policies
     #[command(after_help = "\
 Examples:

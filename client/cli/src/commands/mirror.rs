@@ -16,6 +16,7 @@ use crate::progress::Progress;
 use crate::table::{Align, Table};
 use crate::{human, output, system};
 
+use super::lazy;
 use super::site::unknown;
 use super::snapshot::show_differences;
 use super::volume::{default_junction, with_junction_hint};
@@ -50,6 +51,9 @@ struct MirrorJson {
     /// Whether the source opens the connection.
     push: bool,
     history: Vec<HistoryJson>,
+    /// Only in the status of a lazy mirror, and for an administrator.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lazy: Option<serde_json::Value>,
 }
 
 #[derive(Serialize)]
@@ -99,7 +103,7 @@ struct ListJson {
     followers: Vec<DestinationJson>,
 }
 
-fn now() -> Timestamp {
+pub(super) fn now() -> Timestamp {
     // A clock before 1970 counts as 1970.
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Timestamp { secs: since.as_secs() as i64, nanos: since.subsec_nanos() }
@@ -179,6 +183,7 @@ impl MirrorJson {
             window: window(&target.terms),
             push: target.terms.waits,
             history: target.history.iter().map(done).collect(),
+            lazy: None,
         }
     }
 }
@@ -204,8 +209,14 @@ pub(crate) async fn run(to: &ConnectArgs, command: MirrorCommand, json: bool) ->
     let client = connect(to).await?;
     let asked = now();
     match command {
-        MirrorCommand::Create { from, to, terms: policy, replication, snapshots, wait } => {
-            create(&client, &from, &to, Wanted { policy, snapshots }, replication).await?;
+        MirrorCommand::Create { from, to, terms: policy, replication, snapshots, lazy, cache_size, wait } => {
+            match lazy {
+                true => {
+                    lazy::create(&client, &from, &to, updated_policy(policy, DEFAULT_POLICY), replication, cache_size)
+                        .await?
+                }
+                false => create(&client, &from, &to, Wanted { policy, snapshots }, replication).await?,
+            }
             if wait {
                 wait_until_caught_up(&client, &to, asked).await?;
             }
@@ -215,6 +226,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: MirrorCommand, json: bool) ->
                 output::line(format!("volume {to} now mirrors {from}; to see its progress: weft mirror status {to}"))?;
             }
         }
+        MirrorCommand::Keep(args) => lazy::keep(&client, args, json).await?,
         MirrorCommand::List => list(&client, json).await?,
         MirrorCommand::Status { volume, wait } => {
             if wait {
@@ -237,7 +249,10 @@ pub(crate) async fn run(to: &ConnectArgs, command: MirrorCommand, json: bool) ->
                 wait_until_caught_up(&client, &volume, asked).await?;
             }
         }
-        MirrorCommand::Change { volume, terms: policy } => {
+        MirrorCommand::Change { volume, terms: policy, cache_size } => {
+            if let Some(bytes) = cache_size {
+                lazy::set_cache(&client, &volume, bytes).await?;
+            }
             let before = mirror_state(&client, &volume).await?.1.target.map_or(DEFAULT_POLICY, |target| target.terms);
             apply(&client, &volume, "change", MirrorOp::Change { terms: updated_policy(policy, before) }).await?;
             output::done(json, json!({ "volume": volume }), format!("updated mirror {volume}"))?;
@@ -256,7 +271,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: MirrorCommand, json: bool) ->
 }
 
 /// Applies the given options to a policy; omitted ones keep their values.
-fn updated_policy(args: PolicyArgs, before: Terms) -> Terms {
+pub(super) fn updated_policy(args: PolicyArgs, before: Terms) -> Terms {
     Terms {
         every_s: if args.continuous { 0 } else { args.every.unwrap_or(before.every_s) },
         limit_kbit: args.limit.unwrap_or(before.limit_kbit),
@@ -277,7 +292,7 @@ async fn apply(client: &Client, name: &str, what: &str, op: MirrorOp) -> Result<
     client.volume(name).await.doing(&doing)?.configure_mirror(op).await.doing(&doing)
 }
 
-async fn peer(client: &Client, name: &str) -> Result<PeerSite, Failure> {
+pub(super) async fn peer(client: &Client, name: &str) -> Result<PeerSite, Failure> {
     let map = client.refresh_map().await.doing("list trusted sites")?;
     map.peers.iter().find(|peer| peer.name == name).cloned().ok_or_else(|| unknown(name, &map.peers))
 }
@@ -325,6 +340,14 @@ async fn follow(volume: &Volume, peer: &PeerSite, source: String, wanted: Wanted
     Ok(kept)
 }
 
+pub(super) fn require_reachable(peer: &PeerSite, is_pushed: bool) -> Result<(), Failure> {
+    if is_pushed || !peer.addrs.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::new(format!("no address is known for site {}", peer.name))
+        .hint("use --push to have it connect, or import it again with --at HOST:PORT"))
+}
+
 async fn create(
     client: &Client,
     from: &RemoteVolume,
@@ -333,10 +356,7 @@ async fn create(
     replication: Option<u8>,
 ) -> Result<(), Failure> {
     let peer = peer(client, &from.site).await?;
-    if !wanted.policy.push && peer.addrs.is_empty() {
-        return Err(Failure::new(format!("no address is known for site {}", from.site))
-            .hint("use --push to have it connect, or import it again with --at HOST:PORT"));
-    }
+    require_reachable(&peer, wanted.policy.push)?;
     let doing = format!("create volume {to}");
     let mut keep = "mirror-empty";
     let volume = match client.volume(to).await {
@@ -441,7 +461,12 @@ async fn promote(client: &Client, name: &str, json: bool) -> Result<(), Failure>
 }
 
 async fn delete(client: &Client, name: &str, only: Option<RemoteVolume>, all: bool, json: bool) -> Result<(), Failure> {
-    let op = delete_op(name, &mirror_state(client, name).await?.1, only.as_ref(), all)?;
+    let (volume, state) = mirror_state(client, name).await?;
+    if let Some(status) = lazy::status(&volume).await?.filter(|_| only.is_none()) {
+        return lazy::delete(&volume, &status, json).await;
+    }
+
+    let op = delete_op(name, &state, only.as_ref(), all)?;
     apply(client, name, "delete", op).await?;
     let text = match only {
         Some(only) => format!("volume {name} no longer keeps snapshots for {only}"),
@@ -609,7 +634,8 @@ async fn status(client: &Client, name: &str, json: bool) -> Result<(), Failure> 
     let Some(target) = state.target else {
         return Err(Failure::new(format!("{name} is not a mirror")).hint("`weft mirror list` lists the mirrors"));
     };
-    let mirror = MirrorJson::new(name, &target);
+    let lazy = lazy::status(&volume).await?;
+    let mirror = MirrorJson { lazy: lazy.as_ref().map(lazy::json), ..MirrorJson::new(name, &target) };
     if json {
         return output::json(&mirror);
     }
@@ -620,6 +646,7 @@ async fn status(client: &Client, name: &str, json: bool) -> Result<(), Failure> 
     if target.follows() {
         row("policy", describe_policy(&target.terms));
     }
+    lazy.iter().flat_map(lazy::rows).for_each(|(name, value)| row(name, value));
     if mirror.whole {
         row("contents", format!("snapshot of {}", human::time(target.base.made)));
         if target.follows() {

@@ -9,11 +9,13 @@ pub(crate) mod completions;
 mod context;
 mod cp;
 mod du;
+mod enrol;
 mod fsck;
 pub(crate) mod gateway;
 mod get;
 mod governance;
 mod key;
+mod lazy;
 mod ls;
 mod mirror;
 mod mkdir;
@@ -33,6 +35,7 @@ mod standby;
 mod stat;
 mod status;
 mod stream;
+mod subscribe;
 mod swap_settings;
 mod sync;
 mod table;
@@ -139,6 +142,13 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Mirror(WithJson { command, json }) => until_interrupted(mirror::run(&connect, command, json)).await,
         Command::Site(WithJson { command, json }) => match command {
             SiteCommand::Trust(command) => until_interrupted(site::run(&connect, command, json)).await,
+            SiteCommand::Subscribe { site, options } => {
+                until_interrupted(Box::pin(subscribe::run(&connect, &site, options, json))).await
+            }
+            SiteCommand::Unsubscribe { site } => until_interrupted(subscribe::unsubscribe(&connect, &site, json)).await,
+            SiteCommand::Token(args) => until_interrupted(enrol::token(&connect, args, json)).await,
+            SiteCommand::Enrol(args) => until_interrupted(Box::pin(enrol::enrol(&connect, args, json))).await,
+            SiteCommand::List => until_interrupted(subscribe::list(&connect, json)).await,
             SiteCommand::Standby(args) => until_interrupted(standby::standby(&connect, args, json)).await,
             SiteCommand::Failover { site } => until_interrupted(standby::failover(&connect, &site, json)).await,
         },

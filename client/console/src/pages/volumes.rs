@@ -140,7 +140,25 @@ fn mirror_row(volume: &str, target: &Target) -> Markup {
     } }
 }
 
+fn site_row(site: &weft_client::fleet::Site) -> Markup {
+    html! { tr {
+        th scope="row" { (site.name) @if site.is_subscribed { " " (tag("", "subscribed")) } }
+        td { @if let Some(heard) = site.heard { (time(heard)) } @else { span.muted { "never" } } }
+        td { @if let Some(lag_s) = site.lag_s() { "at most " (millis(lag_s.saturating_mul(1000))) } }
+        td.wrap { @for kept in site.kept_in_words() { div { code { (kept) } } } }
+        td.wrap { @if let Some(why) = site.first_trouble() { (tag("warn", "waiting")) " " (why) } }
+    } }
+}
+
 pub(crate) async fn sites(Extension(fs): Extension<Fs>, Query(paging): Query<Paging>) -> Result {
+    let client = fs.client();
+    let has_fleet = !client.cluster_map().peers.is_empty() && client.sees_lazy_mirrors().await?;
+    let fleet = if has_fleet { client.fleet(Timestamp { secs: now_s(), nanos: 0 }).await? } else { Vec::new() };
+    let has_reported = |volume: &str, site| {
+        let mirrors = fleet.iter().filter(|known| known.id == site).flat_map(|known| &known.mirrors);
+        mirrors.filter(|mirror| mirror.lag_s.is_some()).any(|mirror| mirror.volume == volume)
+    };
+
     let mut rows = Vec::new();
     for volume in usable(&fs).await? {
         let book = match async { fs.client().volume_by_id(volume.id).await?.mirror_state(fs.cred()).await }.await {
@@ -148,19 +166,25 @@ pub(crate) async fn sites(Extension(fs): Extension<Fs>, Query(paging): Query<Pag
             book => book?,
         };
         rows.extend(book.target.iter().map(|target| mirror_row(&volume.name, target)));
-        rows.extend(book.followers.iter().map(|follower| {
-            html! { tr {
-                th scope="row" { (link(&volume.name)) }
-                td { "to " (follower.site_name) ":" (follower.volume) } td { (tag("", "mirrored")) }
-                td.muted { "known there" } td { "last heard " (time(follower.heard.secs)) }
-            } }
-        }));
+        rows.extend(book.followers.iter().filter(|follower| !has_reported(&volume.name, follower.site)).map(
+            |follower| {
+                html! { tr {
+                    th scope="row" { (link(&volume.name)) }
+                    td { "to " (follower.site_name) ":" (follower.volume) } td { (tag("", "mirrored")) }
+                    td.muted { "known there" } td { "last heard " (time(follower.heard.secs)) }
+                } }
+            },
+        ));
     }
     let body = html! {
-        @if rows.is_empty() {
+        @if !fleet.is_empty() {
+            (table(&["Site", "Last contact", "Lag", "Kept there", "Note"], html! { @for site in &fleet { (site_row(site)) } }))
+            @if !rows.is_empty() { h2 { "Mirrors" } }
+        }
+        @if rows.is_empty() && fleet.is_empty() {
             (empty("No volume is mirrored to or from another site.", "weft mirror create --from SITE:VOLUME --to NAME"))
         }
-        @else {
+        @else if !rows.is_empty() {
             (table(&["Volume", "Mirror", "State", "Lag", "Note"], html! { @for row in paging.of(&rows) { (row) } }))
             (paging.links(rows.len(), None))
         }

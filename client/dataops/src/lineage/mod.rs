@@ -179,7 +179,10 @@ impl Search<'_> {
     }
 
     async fn copies(&self, path: &str, user: &Release) -> Result<Vec<String>> {
-        Ok([copies::in_relatives(self.fs, path).await?, copies::near(self.fs, path, &user.path).await?].concat())
+        let mut found = copies::in_relatives(self.fs, path).await?;
+        found.extend(copies::at_site_of(self.fs, path, &user.path).await?);
+        found.extend(copies::near(self.fs, path, &user.path).await?);
+        Ok(found)
     }
 
     /// Reads the release that a node names, and returns the id of the node that it adds. `user` led to it.

@@ -28,6 +28,18 @@ pub(crate) async fn near(fs: &Fs, path: &str, near: &str) -> Result<Vec<String>>
     Ok(all.filter(|other| other != path).collect())
 }
 
+/// What a path of another site may be here, if `near` is in a volume of that site: `/sites/SITE/VOLUME`.
+pub(crate) async fn at_site_of(fs: &Fs, path: &str, near: &str) -> Result<Vec<String>> {
+    let top = volume_of(fs, near).await?.map_or("", |(top, _)| top);
+    Ok(if top.matches('/').count() == 3 { at_site(split(top).0, path) } else { Vec::new() })
+}
+
+/// What a path of the site that appears at `site` may be here: its volume is one of its directories, or the root volume.
+pub(crate) fn at_site(site: &str, path: &str) -> Vec<String> {
+    let ends = path.match_indices('/').map(|(at, _)| format!("{site}{}", &path[at..]));
+    ends.chain([format!("{site}/{}{path}", weft_client::site::ROOT_VOLUME)]).collect()
+}
+
 /// The live volume that a path is in or would be in, and the part of the path that leads to its root.
 async fn volume_of<'a>(fs: &Fs, path: &'a str) -> Result<Option<(&'a str, Volume)>> {
     let mut top = path.trim_end_matches('/');

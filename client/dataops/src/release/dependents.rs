@@ -24,6 +24,8 @@ use crate::path::join;
 const OF_TENANT: &str = "tenant:";
 /// What such a user is told in place of the path.
 const HIDDEN_PATH: &str = "/(another tenant)";
+/// Begins a hint `site:DIRECTORY:PATH@VERSION` for a dependent on the site that appears at `DIRECTORY`.
+const OF_SITE: &str = "site:";
 
 /// Tells each dependency that `info` is about to be published in `own`. Returns a warning for each that cannot know.
 pub(super) async fn register(own: &Ledger, info: &Info) -> Result<Vec<String>> {
@@ -83,6 +85,11 @@ impl Ledger {
         for hint in hints.iter().filter_map(|hint| hint.parse::<Reference>().ok()) {
             found.extend(wanted.confirm(hint).await?);
         }
+        for (site, hint) in hints.iter().filter_map(|hint| hint.strip_prefix(OF_SITE)?.split_once(':')) {
+            if let Ok(hint) = hint.parse::<Reference>() {
+                found.extend(wanted.first_needing(copies::at_site(site, &hint.path), &hint).await?);
+            }
+        }
         found.sort_by_key(Reference::to_string);
         found.dedup();
         Ok(found)
@@ -129,6 +136,11 @@ impl Wanted<'_> {
         if permitted(self.is_needed_by(&hint).await)?.unwrap_or(true) {
             return Ok(vec![hint]);
         }
+        if let Some(found) =
+            self.first_needing(copies::at_site_of(fs, &hint.path, &self.ledger.path).await?, &hint).await?
+        {
+            return Ok(vec![found]);
+        }
 
         let mut found = Vec::new();
         let known = copies::in_relatives(fs, &hint.path).await?.into_iter().map(|path| (path, true));
@@ -142,6 +154,17 @@ impl Wanted<'_> {
         Ok(found)
     }
 
+    /// The hinted version at the first of `paths` where it depends on this one, or may not be read.
+    async fn first_needing(&self, paths: Vec<String>, hint: &Reference) -> Result<Option<Reference>> {
+        for path in paths {
+            let release = Reference { path, at: hint.at.clone() };
+            if permitted(self.is_needed_by(&release).await)?.unwrap_or(true) {
+                return Ok(Some(release));
+            }
+        }
+        Ok(None)
+    }
+
     /// A release needs this copy of the version if it names its path, or another path that has lost it. After a
     /// promotion, it also needs the copy that has come with it.
     async fn is_needed_by(&self, release: &Reference) -> Result<bool> {
@@ -153,12 +176,19 @@ impl Wanted<'_> {
                 return Ok(true);
             }
             if self.read(&join(&id.path, id.version)).await?.is_none_or(|named| named.digest != id.digest)
+                || self.leads_here(&id.path).await?
                 || self.were_promoted_together(release, id).await?
             {
                 return Ok(true);
             }
         }
         Ok(false)
+    }
+
+    /// Another site names a release of this one by its path under `/sites`.
+    async fn leads_here(&self, path: &str) -> Result<bool> {
+        let named = self.ledger.fs.locate(path).await?;
+        Ok(named.volume.id() == self.ledger.volume.id() && named.found.ino == self.ledger.ino)
     }
 
     /// Whether a release is in this volume, and names a volume that this one has replaced.

@@ -132,6 +132,11 @@ impl Replicator {
         let Some(copy) = self.group.read_local(|view| copies::find(view, space, chunk.origin))? else {
             return Ok(false);
         };
+        let located = self.mirrors.copier.storage.locate_here(space, copy.chunk);
+        if located.is_some_and(|located| located.locator.location.tier().is_none()) {
+            return Ok(false);
+        }
+
         let key = ChunkKey { pg: copy.pg, space, chunk: copy.chunk };
 
         let (theirs, ours) =

@@ -42,6 +42,7 @@ use crate::keys;
 use crate::machine::NamedChunk;
 use crate::mirror::delta::{Delta, Page, Part, Place};
 use crate::mirror::frame::{Ask, Hello, Offer, Offered, Told};
+use crate::mirror::lazy::{KeptPath, Report, Reported};
 use crate::mirror::step::{Laid, MirrorStep};
 use crate::mirror::{Book, Check, Done, Follower, MirrorOp, Point, State, Tally, Target, Terms, Transfer, Trouble};
 use crate::name::{Name, XattrName};
@@ -76,6 +77,8 @@ use crate::site::{
     SiteOutcome, Volume,
 };
 use crate::span::Span;
+use crate::storage::locator::{Located, Location, Locator, LocatorStep};
+use crate::storage::*;
 use crate::time::Timestamp;
 
 type Reply = Result<Outcome, Refusal>;
@@ -119,7 +122,9 @@ fn formats() -> Vec<Format> {
         PolicyUpdate RequestState Room Rules Tenant TenantUpdate VolumeAsk GovernAsk GovernAnswer NewGroup Move
         NumberSkip Bound Binding Bindings Rebinding RingIndex Protection ProtectionUpdate AliasMove Proposal Erasure
         ImagePart Description ImagePage Layout NamedChunk Supplier Phase Import Stage Intake ImageStep ImageAsk
-        ImageReply TrashCommand Deleted
+        ImageReply TrashCommand Deleted TierId Tier TierRule LazyMirror Subscription Invitation Directory StorageCommand
+        Location Locator LocatorStep KeptPath Report Reported Located LazyStatus SubscriptionStatus StorageUsage Fault
+        Checked StorageAsk StorageReply
     }
 }
 
@@ -154,7 +159,9 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         site_erasure(7, 8, 9) site_ring_index(true) site_user_event_count(true, 7) site_user_event(true, 7, 8)
         site_busiest_user(true, 7, 8) site_former_slot(volume, 7) holds() intake() staged(7, &inode)
         received(space, chunk) site_import() site_last_backup() site_retention() site_deleted(volume)
-        site_deferred_event(7) site_standby(SiteId(7)) carried(volume)
+        site_deferred_event(7) site_standby(SiteId(7)) carried(volume) locator(space, chunk) site_tier(TierId(7))
+        site_tier_rule(space) lazy(volume) report(volume, 7) site_lazy(volume) site_subscription(SiteId(7))
+        site_directory_name() site_invitation(7) site_taken_policy("name")
     };
     for (name, key) in &all {
         assert!(keys::class(key).is_some(), "`keys::class` does not say whether backups carry {name}");

@@ -60,6 +60,7 @@ code_enum!(Change {
     17 => Propose(change),
     18 => DecideProposal { id, state },
     19 => Erased(erasure),
+    60 => TakePolicy { volume, site, policy },
 });
 code_enum!(GovernAsk {
     1 => Change(change),

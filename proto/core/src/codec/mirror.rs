@@ -55,6 +55,9 @@ code_enum!(MirrorStep {
     8 => Say { current, trouble },
     9 => Checked(check),
     10 => UpdateNamed { changes },
+    11 => MakeLazy,
+    12 => LayLazily(laid),
+    13 => Report(report),
 });
 code_struct!(Laid { to, uploader, deltas, copies, place, complete, tally });
 
@@ -82,6 +85,13 @@ code_enum!(Ask {
     10 => Image { group, ask },
     11 => OfferNamed(offer),
     12 => ListNamed { volume },
+    13 => ChunkByOrigin { volume, origin, len, packs },
+    14 => Volumes,
+    15 => Catalog { volume, after, have },
+    16 => Policies { volume },
+    17 => Depend { volume, dependents },
+    18 => Report { volume, report },
+    19 => Enrol { id, secret, site },
 });
 code_enum!(Told {
     1 => Hello(hello),
@@ -99,6 +109,10 @@ code_enum!(Told {
     13 => Protected { offered, policies, tenant, protections },
     14 => Image(reply),
     15 => Named(listed),
+    16 => Volumes(volumes),
+    17 => Catalog(entries),
+    18 => Policies(policies),
+    19 => Enrolled(name),
 });
 code_struct!(Hello { protocol, site, name, node, addr, serves });
 code_struct!(Offer { volume, token, follower, have });

@@ -1,23 +1,38 @@
-//! Encoding of locators, tiers, and the requests about them.
+//! Encoding of locators, tiers, lazy mirrors, and the requests about them.
 
 use super::wire::{code_enum, code_new, code_struct};
+use crate::mirror::lazy::{KeptPath, Report, Reported};
 use crate::storage::locator::{Located, Location, Locator, LocatorStep};
 use crate::storage::{
-    Checked, Directory, Fault, StorageAsk, StorageCommand, StorageReply, StorageUsage, Tier, TierId, TierRule,
+    Checked, Directory, Fault, Invitation, LazyMirror, LazyStatus, StorageAsk, StorageCommand, StorageReply,
+    StorageUsage, Subscription, SubscriptionStatus, Tier, TierId, TierRule,
 };
 
 code_new!(TierId);
 code_struct!(Tier { id, name, url, key_file, sealed, may_ask_metadata, cache_bytes, is_deleted });
 code_struct!(TierRule { space, tier, after_s, serial });
-code_struct!(Directory { version, tiers, rules });
+code_struct!(LazyMirror { volume, site, source, subscribed, terms, cache_bytes, kept, serial, has_arrived });
+code_struct!(Subscription { site, terms, cache_bytes, takes_policies, serial });
+code_struct!(Invitation { id, hash, until, volumes, name, used_by });
+code_struct!(Directory { version, tiers, rules, lazy_mirrors, subscriptions, sites_directory, invitations });
 code_enum!(StorageCommand {
     1 => PutTier(tier),
     2 => DeleteTier { tier },
     3 => SetRule { volume, tier, after_s },
     4 => ClearRule { volume },
+    5 => CreateLazy { name, replication, token, mirror },
+    6 => Keep { volume, add, remove },
+    7 => SetCache { volume, bytes },
+    8 => Arrived { volume },
+    9 => Subscribe(subscription),
+    10 => Unsubscribe { site },
+    11 => SetSitesDirectory { name },
+    12 => Invite(invitation),
+    13 => Redeem { id, hash, peer },
+    14 => Replace { old, new },
 });
 
-code_enum!(Location { 1 => Object { tier, copy, digest } });
+code_enum!(Location { 1 => Object { tier, copy, digest }, 2 => Source { volume } });
 code_struct!(Locator { location, since, has_replicas });
 code_enum!(LocatorStep {
     1 => Add { chunks },
@@ -25,6 +40,13 @@ code_enum!(LocatorStep {
     3 => Remove { chunks },
 });
 
+code_struct!(KeptPath { path, target });
+code_struct!(Report { token, lag_s, kept, trouble });
+code_struct!(Reported { heard, report });
+
+code_struct!(Located { locator, len, is_freed });
+code_struct!(LazyStatus { mirror, kept_serial, kept, left_bytes, exchanged_serial, stall, note });
+code_struct!(SubscriptionStatus { site, serial, heard, trouble });
 code_struct!(StorageUsage { rule, tier, local_bytes, external_bytes, left_bytes, trouble });
 code_enum!(Fault { 1 => Missing, 2 => Damaged });
 code_struct!(Checked { chunks, bytes, faults, next });
@@ -36,6 +58,13 @@ code_enum!(StorageAsk {
     5 => Usage { volume },
     6 => Uses { tier },
     7 => Check { space, after, is_deep },
+    8 => Fetch { space, chunk },
+    9 => Lazy { volume },
+    10 => Fleet { volume },
+    11 => Subscriptions,
+    12 => Enrol { site, id, secret },
+    13 => Catalog { slot, after },
+    14 => Dependents { slot, after },
 });
 code_enum!(StorageReply {
     1 => Done,
@@ -44,5 +73,11 @@ code_enum!(StorageReply {
     4 => Usage(usage),
     5 => Spaces(spaces),
     6 => Checked(checked),
+    7 => Data(data),
+    8 => Lazy(status),
+    9 => Fleet(reports),
+    10 => Subscriptions(statuses),
+    11 => Enrolled(name),
+    12 => Catalog(entries),
+    13 => Dependents(dependents),
 });
-code_struct!(Located { locator, len, is_freed });

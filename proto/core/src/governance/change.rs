@@ -67,6 +67,8 @@ pub enum Change {
     DecideProposal { id: u64, state: RequestState },
     /// Notes that a version is erased. Nodes only; needs feature level 6.
     Erased(Erasure),
+    /// Defines a policy as the source of a lazy mirror does. Nodes only; needs feature level 9.
+    TakePolicy { volume: VolumeId, site: String, policy: Box<Policy> },
 }
 
 impl Change {
@@ -158,6 +160,7 @@ pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, by: PrincipalId, chan
             protection::update(&mut cx, update)?;
         }
         Change::ProtectMirror { volume, protections } => protection::mirror(cx.out, *volume, protections)?,
+        Change::TakePolicy { volume, site, policy } => cx.take_policy(*volume, site, policy)?,
         Change::Erased(erasure) => erasures::store(cx.out, erasure)?,
     }
     if cx.rules != before {
@@ -369,6 +372,34 @@ impl Context<'_, '_> {
             self.out.put(keys::site_volume(volume.id), codec::encode(&Volume { tenant: id, ..volume }));
         }
         self.record(id, "volume-placed", format!("volume {} mirrors a volume of tenant {name}", mirror.name))
+    }
+
+    /// A policy that was written here, or taken from another site, is never replaced.
+    fn take_policy(&mut self, volume: VolumeId, site: &str, theirs: &Policy) -> Result<(), Fail> {
+        let name = &theirs.name;
+        check_name(name)?;
+        let mirror = records::volume(self.out, volume)?.filter(|_| theirs.tenant.0 != 0);
+        let policy = Policy { tenant: mirror.map_or(TenantId(0), |mirror| mirror.tenant), ..theirs.clone() };
+
+        let origin: Option<String> = records::get(self.out, &keys::site_taken_policy(name))?;
+        match self.rules.policies.binary_search_by(|other| other.name.cmp(name)) {
+            Ok(at) if self.rules.policies[at] == policy && origin.is_some() => return Ok(()),
+            Ok(at) if self.rules.policies[at] == policy || origin.as_deref() == Some(site) => {
+                self.rules.policies[at] = policy.clone();
+            }
+            Ok(_) => {
+                return Err(invalid(format!("this site has another policy {name}, which applies in place of {site}'s")));
+            }
+            Err(at) => self.rules.policies.insert(at, policy.clone()),
+        }
+
+        self.out.put(keys::site_taken_policy(name), codec::encode(&site.to_string()));
+        let Policy { read, write, .. } = &policy;
+        self.record(
+            policy.tenant,
+            "policy-taken",
+            format!("policy {name} of site {site}: read `{read}`, write `{write}`"),
+        )
     }
 
     fn delete_tenant(&mut self, name: &str) -> Result<(), Fail> {

@@ -108,7 +108,11 @@ impl Description {
         let map = site::map(view)?;
         let level = FeatureLevel(machine::feature_level(view)?);
         let has_users = site::trust::record(view)?.is_some();
-        Ok(Description { site: map.site, name: map.name, level, has_users, volumes: map.volumes })
+
+        // A lazy mirror has no data of its own.
+        let directory = crate::storage::Directory::read(view)?;
+        let volumes = map.volumes.into_iter().filter(|volume| directory.lazy_mirror(volume.id).is_none()).collect();
+        Ok(Description { site: map.site, name: map.name, level, has_users, volumes })
     }
 
     /// The parts of its image, each with the group that holds it. The cluster state is last.

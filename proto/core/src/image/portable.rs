@@ -6,7 +6,7 @@ use bytes::Bytes;
 use super::adopt::FIRST_ADMIN;
 use crate::codec::wire::Code;
 use crate::governance::{Counters, Rules};
-use crate::ids::PgId;
+use crate::ids::{PgId, VolumeId};
 use crate::mirror::{Book, State};
 use crate::namespace::inode::{Extent, ExtentBody};
 use crate::namespace::records::damaged;
@@ -40,7 +40,9 @@ pub(super) fn value(view: &dyn View, key: &Bytes, value: Bytes) -> Result<Option
         rewrite(key, &value, |rules: Rules| Rules { version: 0, ..rules })?
     } else if *key == keys::site_counters() {
         rewrite(key, &value, |counters: Counters| Counters { rules_version: 0, ..counters })?
-    } else if keys::is_site_table(key, &keys::site_access_key(0)) && is_revoked_admins(view, key, &value)? {
+    } else if keys::is_site_table(key, &keys::site_access_key(0)) && is_revoked_admins(view, key, &value)?
+        || is_of_lazy_mirror(view, key)?
+    {
         return Ok(None);
     } else {
         value
@@ -67,6 +69,14 @@ pub(super) fn with_pg(
 fn rewrite<T: Code>(key: &[u8], value: &[u8], change: impl FnOnce(T) -> T) -> Result<Bytes, ViewError> {
     let decoded = codec::decode(value).map_err(|error| damaged(key, &error))?;
     Ok(codec::encode(&change(decoded)))
+}
+
+fn is_of_lazy_mirror(view: &dyn View, key: &[u8]) -> Result<bool, ViewError> {
+    let tables = [keys::site_volume(VolumeId(0)), keys::site_deleted(VolumeId(0))];
+    match key.last_chunk().filter(|_| tables.iter().any(|sample| keys::is_site_table(key, sample))) {
+        Some(id) => Ok(view.get(&keys::site_lazy(VolumeId(u64::from_be_bytes(*id))))?.is_some()),
+        None => Ok(false),
+    }
 }
 
 /// A mirror's source does not trust the importing cluster yet.

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::mirrors::{CARRIED, COPIES, MIRRORS, ORIGINS};
 use super::snapshots::{CLONES, DYING, SCHEDULES, SETTLING};
-use super::storage::LOCATORS;
+use super::storage::{LAZY, LOCATORS};
 use super::{
     ATIMES, CHUNKS, CUTS, DROPPED, ENDED, FREED, GROUP, GUARDS, HEADS, HELD_LEASES, HOLDINGS, Key, LEASES, LOCKS,
     ORPHANS, REPLIES, RESERVED, SESSIONS, SITE, SMALL, SPACES, VOLUME, WRITE_LEASES, prefixed,
@@ -35,8 +35,8 @@ pub(crate) fn class(key: &[u8]) -> Option<Class> {
         DYING | SCHEDULES | CLONES | SETTLING | MIRRORS | CARRIED => Class::Volume,
         CHUNKS | SPACES | GUARDS | ORIGINS | COPIES => Class::Space,
         GROUP | SESSIONS | REPLIES | ENDED | FREED | STAGED | RECEIVED => Class::Local,
-        // An image has the data itself.
-        LOCATORS => Class::Local,
+        // An image has the data itself, and no lazy mirror.
+        LOCATORS | LAZY => Class::Local,
         LEASES | HOLDINGS | WRITE_LEASES | HELD_LEASES | RESERVED | LOCKS => Class::Local,
         _ => return None,
     })
@@ -50,8 +50,10 @@ fn site_class(table: u8) -> Option<Class> {
         80 | 81 | 83 => Some(Class::Cluster),
         // Governance: rules, requests, the audit trail, the catalog, releases, proposals and erasures.
         160..=170 => Some(Class::Cluster),
-        // Tiers and their rules.
-        210 | 211 => Some(Class::Cluster),
+        // Tiers and their rules, the directory of sites, and the origins of policies.
+        210 | 211 | 214 | 216 => Some(Class::Cluster),
+        // Lazy mirrors, subscriptions and invitations, which depend on the trust of other sites.
+        212 | 213 | 215 => Some(Class::Local),
         // Nodes, groups, placement, client ids and the import.
         2 | 3 | 5..=9 | 12 => Some(Class::Local),
         // Join tokens, deferred audit events, and other sites.

@@ -1,12 +1,13 @@
-//! Keys of locators and tiers.
+//! Keys of locators, tiers, lazy mirrors and subscriptions.
 
 use bytes::Bytes;
 
 use super::{Key, SITE, prefixed};
-use crate::ids::{ChunkId, SpaceId};
+use crate::ids::{ChunkId, SiteId, SpaceId, VolumeId};
 use crate::storage::TierId;
 
 pub(super) const LOCATORS: u8 = 0x29;
+pub(super) const LAZY: u8 = 0x2a;
 
 /// Where a chunk is, other than on its placement group.
 pub(crate) fn locator(space: SpaceId, chunk: ChunkId) -> Bytes {
@@ -31,4 +32,39 @@ pub(crate) fn site_tier(tier: TierId) -> Bytes {
 /// The rule that moves a space's cold chunks to a tier.
 pub(crate) fn site_tier_rule(space: SpaceId) -> Bytes {
     Key::of(SITE).u8(211).u64(space.0).done()
+}
+
+/// Marks a volume as a lazy mirror, in its group.
+pub(crate) fn lazy(volume: VolumeId) -> Bytes {
+    Key::of(LAZY).u64(volume.0).u8(1).done()
+}
+
+/// What a lazy mirror of a volume has reported. The reports follow the mark, and are deleted with it.
+pub(crate) fn report(volume: VolumeId, token: u64) -> Bytes {
+    Key::of(LAZY).u64(volume.0).u8(2).u64(token).done()
+}
+
+/// The settings of a lazy mirror.
+pub(crate) fn site_lazy(volume: VolumeId) -> Bytes {
+    Key::of(SITE).u8(212).u64(volume.0).done()
+}
+
+/// The subscription to a site.
+pub(crate) fn site_subscription(site: SiteId) -> Bytes {
+    Key::of(SITE).u8(213).u32(site.0).done()
+}
+
+/// The name of the directory in which sites appear.
+pub(crate) fn site_directory_name() -> Bytes {
+    Key::of(SITE).u8(214).done()
+}
+
+/// A token with which a site may enrol.
+pub(crate) fn site_invitation(id: u64) -> Bytes {
+    Key::of(SITE).u8(215).u64(id).done()
+}
+
+/// The site from which a policy was taken.
+pub(crate) fn site_taken_policy(name: &str) -> Bytes {
+    Key::of(SITE).u8(216).name(name.as_bytes()).done()
 }

@@ -8,11 +8,14 @@ use bytes::Bytes;
 use super::delta::{Page, Place};
 use crate::access::guard::Mirrored;
 use crate::codec::{self, CodecError};
+use crate::governance::Policy;
+use crate::governance::catalog::CatalogEntry;
 use crate::governance::protection::Protection;
-use crate::ids::{ChunkId, Epoch, GroupId, NodeId, PgId, SiteId, VolumeId};
+use crate::ids::{ChunkId, Epoch, GroupId, Ino, NodeId, PgId, SiteId, VolumeId};
 use crate::level::FeatureLevel;
 use crate::name::Name;
 use crate::refusal::Refusal;
+use crate::site::peers::PeerSite;
 use crate::time::Timestamp;
 
 /// The version in a [`Hello`]. Frozen: peers compare it for equality, and negotiate newer features by [`alpn_names`].
@@ -124,6 +127,23 @@ pub enum Ask {
         /// The volume's name.
         volume: String,
     },
+    /// As `Chunk`, for the chunk with this [origin](super::copies), which also seeds the checksums. The source's own id
+    /// changes when it moves the data. This and the following requests need [`FeatureLevel::LOCATORS`].
+    ChunkByOrigin { volume: String, origin: ChunkId, len: u32, packs: bool },
+    /// Asks for the volumes that the caller may read. The response is `Volumes`.
+    Volumes,
+    /// Asks for the catalog entries of a volume after a directory, unless the page has the digest `have`. The response is
+    /// `Catalog`, or else `Done`.
+    Catalog { volume: String, after: Ino, have: u64 },
+    /// Asks for the definitions of the policies that apply in a volume. The response is `Policies`.
+    Policies { volume: String },
+    /// Names the caller's releases that were made from the versions in these directories. The response is `Done`, or
+    /// `Changed(false)` if the source cannot use them yet.
+    Depend { volume: String, dependents: Vec<(Ino, String)> },
+    /// The state of a lazy mirror. The response is `Done`.
+    Report { volume: String, report: Box<super::lazy::Report> },
+    /// The only request of a site that is not trusted yet: a token, and the site's bundle. The response is `Enrolled`.
+    Enrol { id: u64, secret: Bytes, site: Box<PeerSite> },
 }
 
 /// A response from a mirror's source.
@@ -195,6 +215,14 @@ pub enum Told {
     Image(Bytes),
     /// See [`named::listed`](super::named::listed).
     Named(Vec<super::named::Listed>),
+    /// The names and ids of volumes.
+    Volumes(Vec<(String, VolumeId)>),
+    /// A page of [`crate::storage::listings::catalog`].
+    Catalog(Vec<CatalogEntry>),
+    /// Definitions of policies.
+    Policies(Vec<Policy>),
+    /// The name that the caller now has at this site.
+    Enrolled(String),
 }
 
 /// The handshake message that identifies a peer.

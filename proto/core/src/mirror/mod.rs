@@ -20,6 +20,7 @@ pub mod check;
 pub mod copies;
 pub mod delta;
 pub mod frame;
+pub mod lazy;
 pub mod named;
 pub(crate) mod op;
 pub mod plan;
@@ -48,7 +49,7 @@ use crate::view::{View, ViewError};
 
 /// The number of completed transfers that a mirror keeps in its history.
 pub const MAX_HISTORY: usize = 16;
-/// The maximum number of mirrors of one volume.
+/// The maximum number of mirrors of one volume, until [`crate::site::peers::MAX_FLEET`] replaces it.
 pub const MAX_FOLLOWERS: usize = 64;
 /// The name prefix of snapshots taken for mirrors.
 pub const PREFIX: &str = "mirror-";

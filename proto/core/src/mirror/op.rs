@@ -107,6 +107,10 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &MirrorOp) -> Result<Outcome, Fail> {
     if tx.cred.uid != 0 {
         return Err(Refusal::NotPermitted.into());
     }
+    if matches!(op, MirrorOp::Promote | MirrorOp::Forget | MirrorOp::CarrySnapshots { on: true }) {
+        super::lazy::refuse(&tx.out, tx.volume)?;
+    }
+
     let mut state = book(&tx.out, tx.volume)?;
     let before = state.clone();
     let done = match op {

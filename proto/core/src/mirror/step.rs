@@ -6,11 +6,12 @@ use super::delta::{Delta, Differ, Place};
 use super::{
     Book, Check, Done, Follower, MAX_FOLLOWERS, PREFIX, Point, State, Tally, Target, Transfer, Trouble, copies,
 };
-use super::{apply, book, named};
+use super::{apply, book, lazy, named};
 use crate::broken::{self, Variant};
 use crate::codec;
 use crate::ids::{ChunkId, ClientId, Epoch, Ino, VolumeId};
 use crate::keys;
+use crate::level::FeatureLevel;
 use crate::machine;
 use crate::name::Name;
 use crate::namespace::clone;
@@ -23,6 +24,8 @@ use crate::namespace::records::{self, damaged};
 use crate::namespace::snapshot::{NONE, Snapshot, of_epoch};
 use crate::namespace::tx::Tx;
 use crate::refusal::Refusal;
+use crate::site::peers::MAX_FLEET;
+use crate::storage::locator::{self, Location, Locator};
 use crate::time::Timestamp;
 use crate::view::{View, ViewError};
 
@@ -89,6 +92,12 @@ pub enum MirrorStep {
         /// A result of [`super::named::outdated`].
         changes: Vec<(Epoch, Option<bool>)>,
     },
+    /// Marks a new volume as a [lazy mirror](super::lazy), before it follows its source. Returns `Done`.
+    MakeLazy,
+    /// As `Lay`, for a lazy mirror: the new chunks are not stored, and get locators.
+    LayLazily(Box<Laid>),
+    /// Stores what a lazy mirror of this volume has reported. Returns `Done`.
+    Report(Box<lazy::Report>),
 }
 
 /// A batch of deltas whose chunks are all stored locally.
@@ -126,6 +135,11 @@ pub(crate) fn step(tx: &mut Tx<'_>, step: &MirrorStep) -> Result<Outcome, Fail> 
             Outcome::Done
         }
         MirrorStep::Undo => undo(tx, &mut state)?,
+        MirrorStep::MakeLazy => {
+            tx.out.put(keys::lazy(tx.volume), codec::encode(&true));
+            Outcome::Done
+        }
+        MirrorStep::Report(report) => return lazy::store_report(tx, &state, report).map(|()| Outcome::Done),
         _ => {
             // A promoted mirror still has a status.
             let says = matches!(step, MirrorStep::Say { .. });
@@ -150,6 +164,8 @@ pub(crate) fn write(tx: &mut Tx<'_>, before: &Book, state: &Book) {
     if state == before {
         return;
     }
+    lazy::drop_reports(tx, before, state);
+
     let key = keys::mirror(tx.volume);
     if *state == Book::default() {
         tx.out.remove(key);
@@ -196,10 +212,9 @@ fn hold(tx: &mut Tx<'_>, state: &mut Book, follower: &Follower) -> Result<Outcom
         held.drain(MAX_RETAINED / 2..held.len() - MAX_RETAINED / 2);
     }
     state.followers.retain(|known| !same(known));
-    if state.followers.len() >= MAX_FOLLOWERS {
-        return Err(
-            Refusal::NoSpace { why: format!("the volume already has the maximum of {MAX_FOLLOWERS} mirrors") }.into()
-        );
+    let limit = if machine::has_level(&tx.out, FeatureLevel::LOCATORS)? { MAX_FLEET } else { MAX_FOLLOWERS };
+    if state.followers.len() >= limit {
+        return Err(Refusal::NoSpace { why: format!("the volume already has the maximum of {limit} mirrors") }.into());
     }
     state.followers.push(Follower { held, heard: tx.now, ..follower.clone() });
     Ok(Outcome::Done)
@@ -275,17 +290,27 @@ fn follow(tx: &mut Tx<'_>, target: &mut Target, made: &mut Vec<Epoch>, step: &Mi
             target.transfer = Some(Transfer { undo: false, complete: false, ..(**transfer).clone() });
             Ok(Outcome::Done)
         }
-        MirrorStep::Lay(laid) => {
+        MirrorStep::Lay(laid) | MirrorStep::LayLazily(laid) => {
+            let is_lazy = matches!(step, MirrorStep::LayLazily(_));
             let transfer = active_transfer(target, laid.to)?;
             let space = tx.head.space;
             if !laid.copies.is_empty() {
                 machine::session(&tx.out, laid.uploader, space)??;
                 tx.client = Some(laid.uploader);
             }
-            let more = apply::apply(tx, &laid.deltas, 2 * laid.copies.len())?;
+            let more = apply::apply(tx, &laid.deltas, (2 + usize::from(is_lazy)) * laid.copies.len())?;
             for (copy, origin) in &laid.copies {
                 if records::chunk_ref(&tx.out, space, *copy)?.is_some() {
                     copies::remember(&mut tx.out, space, *copy, *origin);
+                    if is_lazy {
+                        let location = Location::Source { volume: tx.volume };
+                        locator::put(
+                            &mut tx.out,
+                            space,
+                            *copy,
+                            Locator { location, since: tx.now, has_replicas: false },
+                        );
+                    }
                 }
             }
             if !more || broken::is(Variant::CursorFirst) {
@@ -334,7 +359,11 @@ fn follow(tx: &mut Tx<'_>, target: &mut Target, made: &mut Vec<Epoch>, step: &Mi
             Ok(Outcome::Done)
         }
         MirrorStep::UpdateNamed { changes } => named::update(tx, target, changes).map(|()| Outcome::Done),
-        MirrorStep::Hold(_) | MirrorStep::Release { .. } | MirrorStep::Undo => {
+        MirrorStep::Hold(_)
+        | MirrorStep::Release { .. }
+        | MirrorStep::Undo
+        | MirrorStep::MakeLazy
+        | MirrorStep::Report(_) => {
             unreachable!("`step` handles these itself")
         }
     }
@@ -474,6 +503,7 @@ pub fn source_status(
     let found = (|| {
         let head = records::head(view, volume)?;
         super::require_flattened(&head)?;
+        lazy::refuse(view, volume)?;
         let state = book(view, volume)?;
         let (mut base, mut latest) = (None, None);
         let mut from = NONE;

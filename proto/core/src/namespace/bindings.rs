@@ -26,6 +26,13 @@ pub struct Bound {
     pub(crate) dir: Option<(Ino, Timestamp)>,
 }
 
+impl Bound {
+    /// The name of the policy.
+    pub fn policy(&self) -> &str {
+        &self.policy
+    }
+}
+
 /// A [`Bound`], and the volumes in which it holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Binding {

@@ -266,7 +266,7 @@ fn set_pgs(out: &mut Overlay<'_>, head: &mut SiteHead, pgs: &[Pg]) -> Result<Sit
     Ok(SiteOutcome::Done)
 }
 
-fn create_volume(
+pub(crate) fn create_volume(
     out: &mut Overlay<'_>,
     head: &mut SiteHead,
     now: Timestamp,

@@ -26,6 +26,11 @@ pub(super) fn clone(
         return Ok(SiteOutcome::Volume(known));
     }
     let of = usable(out, from.volume)?;
+    crate::storage::refuse_lazy(
+        out,
+        of.id,
+        "a clone would outlive the snapshot that its source holds: copy the files",
+    )?;
     let like = Volume { name: name.to_owned(), created: now, token, origin: Some(from), ..of };
     let made = add_volume(out, head, like)?;
     Ok(SiteOutcome::Volume(made))

@@ -19,6 +19,7 @@ pub mod tolerance;
 pub mod trash;
 pub mod trust;
 
+pub(crate) use self::apply::create_volume;
 pub(crate) use apply::apply;
 pub use groups::{NewGroup, new_groups};
 pub use index::MapIndex;

@@ -11,12 +11,16 @@ use super::trust::Authority;
 use crate::codec;
 use crate::ids::SiteId;
 use crate::keys;
+use crate::level::FeatureLevel;
+use crate::machine;
 use crate::namespace::fail::Fail;
 use crate::refusal::Refusal;
 use crate::view::{Overlay, View, ViewError};
 
 /// The maximum number of trusted sites.
 pub const MAX_PEERS: usize = 64;
+/// Replaces [`MAX_PEERS`] from [`FeatureLevel::LOCATORS`] on.
+pub const MAX_FLEET: usize = 1024;
 /// The maximum number of CAs, of addresses and of allowed volumes for one peer.
 const MAX_EACH: usize = 64;
 /// The maximum length in bytes of each of these.
@@ -50,6 +54,22 @@ impl PeerSite {
         self.only.is_empty()
     }
 
+    /// Checks that trusting this site would not replace another that has the same id. Ids have only 24 bits, so a large
+    /// fleet may have such a pair.
+    ///
+    /// # Errors
+    /// One of `known` has its id, and none of its CAs.
+    pub fn check_distinct(&self, known: &[PeerSite]) -> Result<(), Refusal> {
+        let is_other = |other: &&PeerSite| !other.authorities.iter().any(|ca| self.authorities.contains(ca));
+        let Some(other) = known.iter().filter(|other| other.site == self.site).find(is_other) else { return Ok(()) };
+
+        let PeerSite { name, site, .. } = other;
+        Err(invalid(&format!(
+            "the trusted site {name} has the same id, {site}, but another CA. If it is the same site, run `weft site trust \
+             remove {name}` first; otherwise create the new site's cluster again, to give it another id"
+        )))
+    }
+
     /// Whether the peer may mirror no volume.
     pub fn reads_nothing(&self) -> bool {
         self.only == [PeerSite::NO_VOLUME]
@@ -75,11 +95,11 @@ pub fn plaintext_ca(view: &dyn View) -> Result<Option<Authority>, ViewError> {
     get(view, &keys::site_face())
 }
 
-pub(super) fn all(view: &dyn View) -> Result<Vec<PeerSite>, ViewError> {
+pub(crate) fn all(view: &dyn View) -> Result<Vec<PeerSite>, ViewError> {
     table(view, &keys::site_peer(SiteId(0)))
 }
 
-pub(super) fn apply(out: &mut Overlay<'_>, head: &mut SiteHead, command: &PeerCommand) -> Result<(), Fail> {
+pub(crate) fn apply(out: &mut Overlay<'_>, head: &mut SiteHead, command: &PeerCommand) -> Result<(), Fail> {
     match command {
         PeerCommand::Face(authority) => {
             if plaintext_ca(out)?.is_none() {
@@ -117,10 +137,9 @@ pub(super) fn apply(out: &mut Overlay<'_>, head: &mut SiteHead, command: &PeerCo
                 .into());
             }
             let fresh = known.iter().all(|other| other.site != peer.site);
-            if fresh && known.len() >= MAX_PEERS {
-                return Err(
-                    Refusal::NoSpace { why: format!("the limit of {MAX_PEERS} trusted sites is reached") }.into()
-                );
+            let limit = if machine::has_level(out, FeatureLevel::LOCATORS)? { MAX_FLEET } else { MAX_PEERS };
+            if fresh && known.len() >= limit {
+                return Err(Refusal::NoSpace { why: format!("the limit of {limit} trusted sites is reached") }.into());
             }
             out.put(keys::site_peer(peer.site), codec::encode(peer));
         }
@@ -130,6 +149,9 @@ pub(super) fn apply(out: &mut Overlay<'_>, head: &mut SiteHead, command: &PeerCo
             }
             out.remove(keys::site_peer(*site));
             out.remove(keys::site_standby(*site));
+            if out.get(&keys::site_subscription(*site))?.is_some() {
+                out.remove(keys::site_subscription(*site));
+            }
         }
     }
     head.version += 1;

@@ -15,7 +15,7 @@ use bytes::Bytes;
 
 use super::TierId;
 use crate::broken::Bug;
-use crate::ids::{ChunkId, PgId, SpaceId};
+use crate::ids::{ChunkId, PgId, SpaceId, VolumeId};
 use crate::limits::STEP_RECORDS;
 use crate::machine::{ChunkState, chunk_state};
 use crate::namespace::fail::Fail;
@@ -33,6 +33,8 @@ use crate::{codec, keys};
 pub enum Location {
     /// In a tier, with this [`digest`].
     Object { tier: TierId, copy: ChunkId, digest: u64 },
+    /// At the source of this lazy mirror, which knows the chunk by its [origin](crate::mirror::copies).
+    Source { volume: VolumeId },
 }
 
 impl Location {
@@ -40,6 +42,7 @@ impl Location {
     pub fn pool(&self) -> u64 {
         match self {
             Location::Object { tier, .. } => tier.0,
+            Location::Source { volume } => volume.0,
         }
     }
 
@@ -47,6 +50,7 @@ impl Location {
     pub fn tier(&self) -> Option<TierId> {
         match self {
             Location::Object { tier, .. } => Some(*tier),
+            Location::Source { .. } => None,
         }
     }
 }
@@ -257,6 +261,9 @@ fn may_add(view: &dyn View, space: SpaceId, chunk: ChunkId, location: &Location)
 
     match location {
         Location::Object { copy, .. } => relocate::may_be_referenced(view, space, *copy),
+        Location::Source { volume } => {
+            Ok(crate::mirror::lazy::is_lazy(view, *volume)? && view.get(&keys::origin(space, chunk))?.is_some())
+        }
     }
 }
 

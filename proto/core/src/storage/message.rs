@@ -3,10 +3,12 @@
 use bytes::Bytes;
 
 use super::locator::Located;
-use super::{Directory, StorageCommand, Tier, TierId, TierRule};
+use super::{Directory, LazyMirror, StorageCommand, Tier, TierId, TierRule};
 use crate::codec::{self, CodecError};
-use crate::ids::{ChunkId, SpaceId, VolumeId};
+use crate::governance::catalog::CatalogEntry;
+use crate::ids::{ChunkId, Ino, SiteId, SlotId, SpaceId, VolumeId};
 use crate::machine::NamedChunk;
+use crate::mirror::lazy::{KeptPath, Reported};
 
 /// A request to the leader of a group, unless it says otherwise.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,6 +28,20 @@ pub enum StorageAsk {
     Uses { tier: TierId },
     /// Checks that a page of a space's objects exist, and with `is_deep` reads them. The reply is `Checked`.
     Check { space: SpaceId, after: Option<ChunkId>, is_deep: bool },
+    /// A chunk of a lazy mirror, from its source. The reply is `Data`.
+    Fetch { space: SpaceId, chunk: ChunkId },
+    /// The reply is `Lazy`.
+    Lazy { volume: VolumeId },
+    /// What the lazy mirrors of a volume have reported. The reply is `Fleet`.
+    Fleet { volume: VolumeId },
+    /// To the system group. The reply is `Subscriptions`.
+    Subscriptions,
+    /// To the system group: presents a token to a trusted site. The reply is `Enrolled`.
+    Enrol { site: SiteId, id: u64, secret: Bytes },
+    /// To the system group: a page of [`super::listings::catalog`]. The reply is `Catalog`.
+    Catalog { slot: SlotId, after: Ino },
+    /// To the system group: a page of [`super::listings::dependents`]. The reply is `Dependents`.
+    Dependents { slot: SlotId, after: Ino },
 }
 
 /// The reply to a [`StorageAsk`].
@@ -39,6 +55,48 @@ pub enum StorageReply {
     Usage(Option<StorageUsage>),
     Spaces(Vec<SpaceId>),
     Checked(Checked),
+    Data(Bytes),
+    Lazy(Option<LazyStatus>),
+    Fleet(Vec<Reported>),
+    Subscriptions(Vec<SubscriptionStatus>),
+    /// With the name that this site has at the other.
+    Enrolled(String),
+    Catalog(Vec<CatalogEntry>),
+    Dependents(Vec<(Ino, String)>),
+}
+
+/// How far a lazy mirror has come with its kept paths.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LazyStatus {
+    /// Its settings.
+    pub mirror: LazyMirror,
+    /// The [`LazyMirror::serial`] whose paths are all local; 0 if that is not known yet.
+    pub kept_serial: u64,
+    /// What those paths lead to.
+    pub kept: Vec<KeptPath>,
+    /// The bytes of kept paths that are being fetched.
+    pub left_bytes: u64,
+    /// The [`super::Subscription::serial`] under which it last took the source's catalog and policies.
+    pub exchanged_serial: u64,
+    /// Why the mirror cannot go on until an operator acts.
+    pub stall: Option<String>,
+    /// Why the source's catalog or policies were not taken.
+    pub note: Option<String>,
+}
+
+/// How a subscription is doing.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SubscriptionStatus {
+    /// The site.
+    pub site: SiteId,
+    /// The [`super::Subscription::serial`] under which each of its volumes last had a mirror.
+    pub serial: u64,
+    /// When it last answered, in Unix seconds; 0 if it has not since this leader began.
+    pub heard: i64,
+    /// Why it does not.
+    pub trouble: Option<String>,
 }
 
 /// Where the chunks of a space are, as its leader last counted them. Each counts once, whatever its replication.

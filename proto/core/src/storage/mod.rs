@@ -5,15 +5,27 @@
 //! in one. See `docs/internals/locators.md`.
 
 pub mod cold;
+mod enrolment;
+pub mod junctions;
+mod lazy;
+pub mod listings;
 pub mod locator;
 mod message;
+pub mod subscriptions;
 mod tiers;
 
-pub use self::message::{Checked, Fault, StorageAsk, StorageReply, StorageUsage};
+pub use self::enrolment::Invitation;
+pub(crate) use self::lazy::refuse as refuse_lazy;
+pub use self::lazy::{DEFAULT_DIRECTORY, LazyMirror, Subscription};
+pub use self::message::{Checked, Fault, LazyStatus, StorageAsk, StorageReply, StorageUsage, SubscriptionStatus};
 pub use self::tiers::{Tier, TierId, TierRule};
-use crate::ids::{SpaceId, VolumeId};
+use bytes::Bytes;
+
+use crate::ids::{SiteId, SpaceId, VolumeId};
 use crate::keys;
 use crate::namespace::fail::Fail;
+use crate::refusal::Refusal;
+use crate::site::peers::PeerSite;
 use crate::site::records::{self, SiteHead};
 use crate::site::{SiteOutcome, Volume};
 use crate::time::Timestamp;
@@ -30,6 +42,14 @@ pub struct Directory {
     pub tiers: Vec<Tier>,
     /// In the order of their spaces.
     pub rules: Vec<TierRule>,
+    /// In the order of their volumes.
+    pub lazy_mirrors: Vec<LazyMirror>,
+    /// The sites whose volumes appear here.
+    pub subscriptions: Vec<Subscription>,
+    /// The name of the top-level directory in which they do.
+    pub sites_directory: Option<String>,
+    /// The tokens with which sites may enrol.
+    pub invitations: Vec<Invitation>,
 }
 
 impl Directory {
@@ -42,6 +62,10 @@ impl Directory {
             version: records::map_version(view)?,
             tiers: records::table(view, &keys::site_tier(TierId(0)))?,
             rules: records::table(view, &keys::site_tier_rule(SpaceId(0)))?,
+            lazy_mirrors: records::table(view, &keys::site_lazy(VolumeId(0)))?,
+            subscriptions: records::table(view, &keys::site_subscription(SiteId(0)))?,
+            sites_directory: records::get(view, &keys::site_directory_name())?,
+            invitations: records::table(view, &keys::site_invitation(0))?,
         })
     }
 
@@ -57,7 +81,18 @@ impl Directory {
 
     /// The budget of a [pool](locator::Location::pool).
     pub fn cache_bytes(&self, pool: u64) -> u64 {
-        self.live_tiers().find(|tier| tier.id.0 == pool).map_or(0, |tier| tier.cache_bytes)
+        let of_tier = self.live_tiers().find(|tier| tier.id.0 == pool).map(|tier| tier.cache_bytes);
+        of_tier.or_else(|| self.lazy_mirror(VolumeId(pool)).map(|mirror| mirror.cache_bytes)).unwrap_or(0)
+    }
+
+    /// The settings of a volume, if it is a lazy mirror.
+    pub fn lazy_mirror(&self, volume: VolumeId) -> Option<&LazyMirror> {
+        self.lazy_mirrors.binary_search_by_key(&volume, |mirror| mirror.volume).ok().map(|at| &self.lazy_mirrors[at])
+    }
+
+    /// The subscription to a site.
+    pub fn subscription(&self, site: SiteId) -> Option<&Subscription> {
+        self.subscriptions.iter().find(|subscription| subscription.site == site)
     }
 
     /// The rule of a space.
@@ -78,12 +113,32 @@ pub enum StorageCommand {
     SetRule { volume: VolumeId, tier: TierId, after_s: u32 },
     /// Brings the chunks of a volume's space back.
     ClearRule { volume: VolumeId },
+    /// Creates a volume that is a lazy mirror for all its life. `token` makes that idempotent.
+    CreateLazy { name: String, replication: u8, token: u64, mirror: LazyMirror },
+    /// Adds paths to those that a lazy mirror keeps, and removes others.
+    Keep { volume: VolumeId, add: Vec<String>, remove: Vec<String> },
+    /// Changes the budget of a lazy mirror's cache.
+    SetCache { volume: VolumeId, bytes: u64 },
+    /// Notes that a lazy mirror has its first snapshot.
+    Arrived { volume: VolumeId },
+    /// Deletes a lazy mirror, and gives its name, kept paths and cache budget to another.
+    Replace { old: VolumeId, new: VolumeId },
+    /// Adds or changes a subscription.
+    Subscribe(Subscription),
+    /// Ends a subscription. Its mirrors are then deleted.
+    Unsubscribe { site: SiteId },
+    /// Names the directory in which sites appear.
+    SetSitesDirectory { name: String },
+    /// Adds a token.
+    Invite(Invitation),
+    /// Spends a token, whose secret has this hash, and trusts the site that presents it.
+    Redeem { id: u64, hash: Bytes, peer: PeerSite },
 }
 
 pub(crate) fn apply(
     out: &mut Overlay<'_>,
     head: &mut SiteHead,
-    _now: Timestamp,
+    now: Timestamp,
     command: &StorageCommand,
 ) -> Result<SiteOutcome, Fail> {
     head.version += 1;
@@ -91,21 +146,48 @@ pub(crate) fn apply(
         StorageCommand::PutTier(tier) => tiers::put(out, tier)?,
         StorageCommand::DeleteTier { tier } => tiers::delete(out, *tier)?,
         StorageCommand::SetRule { volume, tier, after_s } => {
+            lazy::refuse(out, *volume, "its data is at its source")?;
             let space = space_of(out, *volume)?;
             tiers::set_rule(out, TierRule { space, tier: *tier, after_s: *after_s, serial: head.version })?;
         }
         StorageCommand::ClearRule { volume } => out.remove(keys::site_tier_rule(space_of(out, *volume)?)),
+        StorageCommand::CreateLazy { name, replication, token, mirror } => {
+            let made = crate::site::create_volume(out, head, now, name, *replication, *token, Default::default())?;
+            if let SiteOutcome::Volume(volume) = &made {
+                lazy::create(out, LazyMirror { volume: volume.id, serial: head.version, ..mirror.clone() })?;
+            }
+            return Ok(made);
+        }
+        StorageCommand::Keep { volume, add, remove } => lazy::change(out, *volume, |mirror| {
+            mirror.kept.retain(|path| !remove.contains(path) && !add.contains(path));
+            mirror.kept.extend(add.iter().cloned());
+            mirror.serial = head.version;
+        })?,
+        StorageCommand::SetCache { volume, bytes } => lazy::change(out, *volume, |mirror| mirror.cache_bytes = *bytes)?,
+        StorageCommand::Arrived { volume } => lazy::change(out, *volume, |mirror| mirror.has_arrived = true)?,
+        StorageCommand::Subscribe(wanted) => {
+            lazy::subscribe(out, Subscription { serial: head.version, ..wanted.clone() })?
+        }
+        StorageCommand::Replace { old, new } => lazy::replace(out, *old, *new, head.version)?,
+        StorageCommand::Unsubscribe { site } => out.remove(keys::site_subscription(*site)),
+        StorageCommand::SetSitesDirectory { name } => lazy::set_directory(out, name)?,
+        StorageCommand::Invite(invitation) => enrolment::invite(out, now, invitation)?,
+        StorageCommand::Redeem { id, hash, peer } => enrolment::redeem(out, head, now, *id, hash, peer)?,
     }
     Ok(SiteOutcome::Done)
 }
 
 fn space_of(view: &dyn View, id: VolumeId) -> Result<SpaceId, Fail> {
     let volume = records::volume(view, id)?;
-    Ok(volume.ok_or_else(|| crate::refusal::Refusal::NoVolume { what: id.to_string() })?.space)
+    Ok(volume.ok_or_else(|| Refusal::NoVolume { what: id.to_string() })?.space)
 }
 
 /// Removes what the directory says of a volume that has just left the cluster map.
 pub(crate) fn forget(out: &mut Overlay<'_>, volume: &Volume) -> Result<(), ViewError> {
+    if out.get(&keys::site_lazy(volume.id))?.is_some() {
+        out.remove(keys::site_lazy(volume.id));
+    }
+
     let rule = keys::site_tier_rule(volume.space);
     if out.get(&rule)?.is_some() && records::volumes(out)?.iter().all(|other| other.space != volume.space) {
         out.remove(rule);

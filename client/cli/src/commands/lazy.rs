@@ -1,0 +1,241 @@
+//! What `weft mirror` does for lazy mirrors: `create --lazy`, `keep`, and their parts of the other commands.
+
+use std::time::Duration;
+
+use serde_json::json;
+use weft_client::fleet::kept_in_words;
+use weft_client::mirrors::lazy::KeptPath;
+use weft_client::mirrors::{State, Target, Terms};
+use weft_client::storage::{DEFAULT_DIRECTORY, Directory, LazyMirror, LazyStatus, StorageCommand};
+use weft_client::{Client, Error, Refusal, Volume, site};
+
+use super::mirror::{peer, require_reachable};
+use super::volume::{default_junction, with_junction_hint};
+use crate::args::{KeepPathsArgs, RemoteVolume};
+use crate::failure::{Doing, Failure};
+use crate::progress::Countdown;
+use crate::{human, output, system};
+
+pub(super) const DEFAULT_CACHE_BYTES: u64 = 1 << 30;
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long `keep` waits to learn whether its paths exist, without `--wait`.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) async fn create(
+    client: &Client,
+    from: &RemoteVolume,
+    name: &str,
+    terms: Terms,
+    replication: Option<u8>,
+    cache_bytes: Option<u64>,
+) -> Result<(), Failure> {
+    let peer = peer(client, &from.site).await?;
+    require_reachable(&peer, terms.waits)?;
+    let doing = format!("create volume {name}");
+    let at = default_junction(name)?;
+
+    let volume = match client.volume(name).await {
+        Ok(volume) => {
+            let is_same = |status: LazyStatus| status.mirror.site == peer.site && status.mirror.source == from.volume;
+            if !status(&volume).await?.is_some_and(is_same) {
+                return Err(Failure::new(format!("volume {name} exists")).hint("a lazy mirror needs a new volume"));
+            }
+            volume
+        }
+        Err(Error::Refused(Refusal::NoVolume { .. })) => {
+            let mut mirror = LazyMirror::default();
+            mirror.site = peer.site;
+            mirror.source = from.volume.clone();
+            mirror.terms = terms;
+            mirror.cache_bytes = cache_bytes.unwrap_or(DEFAULT_CACHE_BYTES);
+
+            let default = client.volume(site::ROOT_VOLUME).await.doing(&doing)?.info().replication;
+            let created = client.create_lazy_mirror(name, replication.unwrap_or(default), mirror, at.as_bytes()).await;
+            with_junction_hint(created, name, &doing)?
+        }
+        Err(error) => return Err(error).doing(&doing),
+    };
+
+    while target(&volume).await.doing(&doing)?.is_none() {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+pub(super) async fn target(volume: &Volume) -> weft_client::Result<Option<Target>> {
+    Ok(volume.mirror_state(&system::cred()).await?.target)
+}
+
+/// `None` unless the volume is a lazy mirror, and the caller may know.
+pub(super) async fn status(volume: &Volume) -> Result<Option<LazyStatus>, Failure> {
+    let status =
+        async { if volume.client().sees_lazy_mirrors().await? { volume.lazy_status().await } else { Ok(None) } };
+    status.await.doing(format!("look up mirror {}", volume.info().name))
+}
+
+pub(super) fn json(status: &LazyStatus) -> serde_json::Value {
+    let kept: Vec<_> =
+        kept_paths(status).iter().map(|kept| json!({ "path": kept.path, "target": kept.target })).collect();
+    json!({ "cache_bytes": status.mirror.cache_bytes, "kept": kept, "kept_whole": is_whole(status), "note": status.note })
+}
+
+/// Its rows in `weft mirror status`.
+pub(super) fn rows(status: &LazyStatus) -> Vec<(&'static str, String)> {
+    let cache = human::bytes(status.mirror.cache_bytes);
+    let mut rows = vec![("lazy", format!("caches up to {cache}; it is no copy for disaster recovery"))];
+    rows.extend(kept_paths(status).iter().map(|kept| ("kept", kept_in_words(kept))));
+    if status.left_bytes > 0 {
+        rows.push(("left to keep", human::bytes(status.left_bytes)));
+    }
+    rows.extend(status.note.clone().map(|note| ("warning", note)));
+    rows
+}
+
+/// A path that has not been looked up yet is shown as it was given.
+fn kept_paths(status: &LazyStatus) -> Vec<KeptPath> {
+    let given = |path: &String| {
+        let mut kept = KeptPath::default();
+        kept.path = path.clone();
+        kept.target = Some(path.clone());
+        kept
+    };
+    let found = |path: &String| status.kept.iter().find(|kept| kept.path == *path).cloned();
+    status.mirror.kept.iter().map(|path| found(path).unwrap_or_else(|| given(path))).collect()
+}
+
+fn is_whole(status: &LazyStatus) -> bool {
+    status.kept_serial >= status.mirror.serial
+}
+
+pub(super) async fn set_cache(client: &Client, name: &str, bytes: u64) -> Result<(), Failure> {
+    let change = async {
+        client.change_storage(StorageCommand::SetCache { volume: client.volume(name).await?.id(), bytes }).await
+    };
+    change.await.map(drop).doing(format!("change mirror {name}"))
+}
+
+/// A lazy mirror cannot become a volume of its own, so its volume goes with it.
+pub(super) async fn delete(volume: &Volume, status: &LazyStatus, json: bool) -> Result<(), Failure> {
+    let name = &volume.info().name;
+    volume.client().delete_volume(name).await.doing(format!("delete mirror {name}"))?;
+
+    let again = if status.mirror.subscribed.is_some() { "; its subscription makes a new one" } else { "" };
+    output::done(json, json!({ "volume": name }), format!("deleted the lazy mirror {name} and its volume{again}"))
+}
+
+/// `weft mirror keep`.
+pub(super) async fn keep(client: &Client, args: KeepPathsArgs, json: bool) -> Result<(), Failure> {
+    let doing = format!("keep paths of {}", args.volume);
+    let directory = client.storage_directory().await.doing(&doing)?;
+    let (volume, mirror) = find(client, &directory, &args.volume).await?;
+    let top = top(&directory, &volume, mirror);
+    let paths = args.paths.iter().map(|path| relative(path, &top)).collect::<Result<Vec<_>, _>>()?;
+
+    if let Some(path) = paths.iter().find(|path| args.remove && !mirror.kept.contains(path)) {
+        let hint = format!("`weft mirror keep {}` lists the kept paths", args.volume);
+        return Err(Failure::new(format!("{path} is not kept")).hint(hint));
+    }
+    if !paths.is_empty() {
+        let (add, remove) = if args.remove { (Vec::new(), paths) } else { (paths, Vec::new()) };
+        client.change_storage(StorageCommand::Keep { volume: volume.id(), add, remove }).await.doing(&doing)?;
+        let is_looked_up =
+            |status: &LazyStatus| status.mirror.kept.iter().eq(status.kept.iter().map(|kept| &kept.path));
+        let looked_up = wait(&volume, |status| status.mirror.serial > mirror.serial && is_looked_up(status));
+        // Without an answer, a path that does not exist gets no warning.
+        let _ = tokio::time::timeout(LOOKUP_TIMEOUT, looked_up).await;
+    }
+
+    let is_changed = !args.paths.is_empty();
+    let is_current = |status: &LazyStatus| !is_changed || status.mirror.serial > mirror.serial;
+    let status = wait(&volume, |status| is_current(status) && (!args.wait || is_whole(status))).await.doing(&doing)?;
+    if json {
+        return output::json(&self::json(&status));
+    }
+
+    let kept = kept_paths(&status);
+    for missing in kept.iter().filter(|kept| kept.target.is_none() && is_changed && !args.remove) {
+        let why = format!("{top}/{} does not exist", missing.path);
+        output::warning(&Failure::new(why).hint("it is kept as soon as it does; --remove takes it off the list"));
+    }
+    if kept.is_empty() {
+        return output::line(format!("no path of {} is kept", args.volume));
+    }
+    let state = if is_whole(&status) { "kept" } else { "being fetched" };
+    kept.iter().try_for_each(|kept| output::line(format!("{state}: {}", kept_in_words(kept))))
+}
+
+async fn wait(volume: &Volume, is_done: impl Fn(&LazyStatus) -> bool) -> weft_client::Result<LazyStatus> {
+    let mut countdown = Countdown::new("fetch");
+    loop {
+        let gone = || Refusal::NoVolume { what: volume.info().name.clone() };
+        let status = volume.lazy_status().await?.ok_or_else(gone)?;
+        if is_done(&status) {
+            return Ok(status);
+        }
+
+        let target = target(volume).await?;
+        if target.as_ref().is_some_and(|target| target.state == State::Paused) {
+            return Err(Refusal::InUse { why: "the mirror is paused: run `weft mirror resume`".into() }.into());
+        }
+        countdown
+            .show(status.left_bytes, target.and_then(|target| target.trouble).map(|trouble| trouble.why).as_deref());
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// A lazy mirror by its name, or by its source as `SITE:VOLUME`.
+async fn find<'a>(client: &Client, directory: &'a Directory, name: &str) -> Result<(Volume, &'a LazyMirror), Failure> {
+    let map = client.refresh_map().await.doing("list the volumes")?;
+    let is_named = |mirror: &&LazyMirror| {
+        let site = map.peers.iter().find(|peer| peer.site == mirror.site).map(|peer| peer.name.as_str());
+        let is_source = name.split_once(':') == site.map(|site| (site, mirror.source.as_str())) && site.is_some();
+        map.volume(mirror.volume).is_some_and(|volume| !volume.deleting && (volume.name == name || is_source))
+    };
+
+    let hint = "`weft mirror list` shows the mirrors; a full one has all its data here already";
+    let mirror = directory.lazy_mirrors.iter().find(is_named);
+    let mirror = mirror.ok_or_else(|| Failure::new(format!("{name} is not a lazy mirror")).hint(hint))?;
+    Ok((client.volume_by_id(mirror.volume).await.doing(format!("look up mirror {name}"))?, mirror))
+}
+
+/// Where a lazy mirror is attached.
+pub(super) fn top(directory: &Directory, volume: &Volume, mirror: &LazyMirror) -> String {
+    let map = volume.client().cluster_map();
+    match map.peers.iter().find(|peer| peer.site == mirror.site && mirror.subscribed.is_some()) {
+        Some(peer) => {
+            format!(
+                "/{}/{}/{}",
+                directory.sites_directory.as_deref().unwrap_or(DEFAULT_DIRECTORY),
+                peer.name,
+                mirror.source
+            )
+        }
+        None => format!("/{}", volume.info().name),
+    }
+}
+
+/// A path in the volume at `top`, however it was typed.
+fn relative(path: &str, top: &str) -> Result<String, Failure> {
+    let below = path.strip_prefix(top).filter(|below| below.is_empty() || below.starts_with('/')).unwrap_or(path);
+    let parts: Vec<&str> = below.split('/').filter(|part| !["", "."].contains(part)).collect();
+    if parts.contains(&"..") {
+        return Err(Failure::usage(format!("{path} has `..`: give a path from the volume's root")));
+    }
+    Ok(parts.join("/"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_kept_path_is_the_same_however_it_is_typed() {
+        for typed in ["churn/@live", "/churn/@live/", "./churn//@live", "/models/churn/@live"] {
+            assert_eq!(relative(typed, "/models").unwrap(), "churn/@live");
+        }
+        assert_eq!(relative("models/a", "/models").unwrap(), "models/a");
+        assert_eq!(relative("/models-2", "/models").unwrap(), "models-2");
+        assert_eq!(relative("/", "/models").unwrap(), "");
+        assert!(relative("a/../..", "/models").is_err());
+    }
+}

@@ -1,0 +1,111 @@
+//! Chooses the snapshot that a source offers to a mirror, and holds it.
+//!
+//! The offers of one volume take turns. Many mirrors that ask at once then share one snapshot, which matters because
+//! each recalls the volume's write leases.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use weft_core::entry::Command;
+use weft_core::ids::{Epoch, VolumeId};
+use weft_core::mirror::frame::{Offer, Offered};
+use weft_core::mirror::step::{SourceStatus, source_status};
+use weft_core::mirror::{Follower, MirrorStep, Point, named, snapshot_name};
+use weft_core::namespace::op::Op;
+use weft_core::namespace::outcome::Outcome;
+use weft_core::namespace::snapshot::Snapshot;
+use weft_core::refusal::Refusal;
+use weft_core::site::Volume;
+use weft_core::site::peers::PeerSite;
+
+use super::Mirrors;
+use super::serve::step;
+use crate::meta::Group;
+
+/// When this node began to take a volume's last snapshot for mirrors, and its epoch.
+type LastTaken = Option<(Instant, Epoch)>;
+
+#[derive(Default)]
+pub(super) struct Offers(Mutex<BTreeMap<VolumeId, Arc<tokio::sync::Mutex<LastTaken>>>>);
+
+impl Mirrors {
+    /// Takes a snapshot if the volume has changed, and holds it for the requesting mirror.
+    pub(super) async fn offer(
+        &self,
+        peer: &PeerSite,
+        volume: &Volume,
+        group: &Group,
+        offer: Offer,
+        wants_named: bool,
+    ) -> Result<Offered, Refusal> {
+        let asked = Instant::now();
+        let turn = self.fleet.offers.0.lock().entry(volume.id).or_default().clone();
+        let mut last_taken = turn.lock().await;
+
+        let SourceStatus { base, mut latest, quiet, follows, held } =
+            group.read(|view| source_status(view, volume.id, offer.token, &offer.have)).await??;
+        if let Some(target) = &follows {
+            if (target.site, &target.volume) == (peer.site, &offer.follower) {
+                let why = format!("{} is itself a mirror of {}:{}", volume.name, peer.name, offer.follower);
+                return Err(Refusal::Invalid { why });
+            }
+            if latest.is_none() {
+                return Err(Refusal::Invalid {
+                    why: format!("{} is a mirror that has not received its first snapshot yet", volume.name),
+                });
+            }
+        }
+        let after = base.as_ref().map(|base| base.epoch).unwrap_or_default();
+        let first_named = || -> Result<Option<Snapshot>, Refusal> {
+            let named = if wants_named { group.read_local(|view| named::all(view, volume.id))? } else { Vec::new() };
+            Ok(named.into_iter().find(|snapshot| snapshot.epoch > after))
+        };
+
+        let shown = latest.as_ref().map(|latest| latest.epoch);
+        let mut overtaken = None;
+        if let Some(next) = first_named()?.filter(|next| follows.is_none() || Some(next.epoch) <= shown) {
+            latest = Some(next);
+        } else if !quiet && !last_taken.is_some_and(|(began, epoch)| began > asked && Some(epoch) == shown) {
+            let began = Instant::now();
+            let id = self.rng.roll().max(1);
+            let name = snapshot_name(self.clock.now(), id);
+            let op = Op::TakeSnapshot { name, id, also: Vec::new() };
+            match group.propose(None, Command::Op { volume: volume.id, op }).await? {
+                Outcome::Snapshot(taken) => latest = Some(*taken),
+                _ => return Err(Refusal::Unknown { why: "unexpected result from the metadata group".into() }),
+            }
+
+            *last_taken = latest.as_ref().map(|taken| (began, taken.epoch));
+
+            // A user's snapshot may have been committed just before. The mirror would never come back to it.
+            if let Some(next) = first_named()?.filter(|next| Some(next.epoch) < latest.as_ref().map(|own| own.epoch)) {
+                overtaken = latest.replace(next);
+            }
+        }
+
+        let Some(latest) = latest else { return Err(Refusal::Busy { retry_after_ms: 500 }) };
+        let point = |of: &Snapshot| Point { id: of.id, epoch: of.epoch, made: of.made };
+        let (newest, base) = (point(&latest), base.as_ref().map(point));
+        let mut needs: Vec<Point> = base.into_iter().chain([newest]).chain(overtaken.as_ref().map(point)).collect();
+        needs.dedup_by_key(|point| point.id);
+        if !needs.iter().all(|point| held.contains(point)) {
+            let follower = Follower {
+                token: offer.token,
+                site: peer.site,
+                site_name: peer.name.clone(),
+                volume: offer.follower,
+                held: needs,
+                heard: self.clock.now(),
+            };
+            step(group, volume.id, MirrorStep::Hold(Box::new(follower))).await?;
+        }
+        if let Some(base) = base.filter(|base| held.iter().any(|point| point.epoch < base.epoch)) {
+            // The mirror failed to release older snapshots when it received this one.
+            step(group, volume.id, MirrorStep::Release { token: offer.token, keep: base.id }).await?;
+        }
+        let (name, bytes) = (latest.name, latest.bytes);
+        Ok(Offered { volume: volume.id, base: base.unwrap_or_default(), latest: newest, name, bytes })
+    }
+}

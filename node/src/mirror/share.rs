@@ -1,0 +1,129 @@
+//! What a source tells its subscribers besides snapshots, and what it takes from them: its volumes, their catalog entries
+//! and policies, the releases that were made from its own, and reports.
+
+use weft_core::access::guard;
+use weft_core::governance::{Change, GovernAsk, Policy};
+use weft_core::ids::{GroupId, Ino, SlotId};
+use weft_core::level::FeatureLevel;
+use weft_core::mirror::frame::{Ask, Told};
+use weft_core::mirror::{self, MirrorStep};
+use weft_core::refusal::Refusal;
+use weft_core::site::Volume;
+use weft_core::site::peers::PeerSite;
+use weft_core::storage::{DEFAULT_DIRECTORY, StorageAsk, StorageCommand, StorageReply, listings};
+
+use super::Mirrors;
+use super::link::unexpected;
+use super::serve::{may_read, step};
+use crate::governance::ask_as_node;
+use crate::meta::Group;
+use crate::storage::CALL_TIMEOUT;
+
+/// The most dependents in one request.
+pub(super) const MAX_DEPENDENTS: usize = 16;
+
+impl Mirrors {
+    pub(super) async fn share(&self, peer: &PeerSite, ask: Ask) -> Result<Told, Refusal> {
+        self.site.fence.level().require(FeatureLevel::LOCATORS)?;
+        let volume = match &ask {
+            Ask::Catalog { volume, .. }
+            | Ask::Policies { volume }
+            | Ask::Depend { volume, .. }
+            | Ask::Report { volume, .. } => self.named(peer, volume)?,
+            _ => return self.list_volumes(peer).await,
+        };
+        let group = match self.group_if_leader(&volume) {
+            Ok(group) => group,
+            Err(elsewhere) => return elsewhere,
+        };
+
+        match ask {
+            Ask::Catalog { after, have, .. } => {
+                let entries = self.catalog_page(volume.slot, after).await?;
+                Ok(if listings::digest(&entries) == have { Told::Done } else { Told::Catalog(entries) })
+            }
+            Ask::Policies { .. } => self.policies_in(&group, &volume).map(Told::Policies),
+            Ask::Depend { dependents, .. } => self.add_dependents(peer, volume.slot, dependents).await,
+            Ask::Report { report, .. } => {
+                let followers = group.read_local(|view| mirror::book(view, volume.id))?.followers;
+                if followers.iter().any(|follower| follower.token == report.token && follower.site == peer.site) {
+                    step(&group, volume.id, MirrorStep::Report(report)).await?;
+                }
+                Ok(Told::Done)
+            }
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// A subscriber deletes the mirrors of volumes that are missing here, so the map must be current.
+    async fn list_volumes(&self, peer: &PeerSite) -> Result<Told, Refusal> {
+        let storage = &self.copier.storage;
+        let system = self.groups.group(GroupId::SYSTEM).filter(|system| system.leading());
+        let directory = match system {
+            Some(system) => system.read(weft_core::storage::Directory::read).await?.into(),
+            None => storage.ask_directory(&StorageAsk::Directory).await?,
+        };
+        if !self.map.watch_until(CALL_TIMEOUT, |map| map.version >= directory.version).await {
+            return Err(Refusal::Busy { retry_after_ms: 500 });
+        }
+
+        if directory.sites_directory.is_none() {
+            // The subscriber's paths are to mean the same here. A standby refuses, and has its source's.
+            let name = DEFAULT_DIRECTORY.into();
+            let _ = storage.ask_directory(&StorageAsk::Change(StorageCommand::SetSitesDirectory { name })).await;
+        }
+
+        let peer = self.peer(peer.site).unwrap_or_else(|| peer.clone());
+        let map = self.map.get();
+        let readable = map.volumes.iter().filter(|volume| may_read(&peer, volume));
+        let own = readable.filter(|volume| directory.lazy_mirror(volume.id).is_none());
+        Ok(Told::Volumes(own.map(|volume| (volume.name.clone(), volume.id)).collect()))
+    }
+
+    pub(super) async fn catalog_page(
+        &self,
+        slot: SlotId,
+        after: Ino,
+    ) -> Result<Vec<weft_core::governance::catalog::CatalogEntry>, Refusal> {
+        match self
+            .copier
+            .storage
+            .ask_leader(GroupId::SYSTEM, &StorageAsk::Catalog { slot, after }, CALL_TIMEOUT)
+            .await?
+        {
+            StorageReply::Catalog(entries) => Ok(entries),
+            _ => Err(unexpected()),
+        }
+    }
+
+    fn policies_in(&self, group: &Group, volume: &Volume) -> Result<Vec<Policy>, Refusal> {
+        let Some(key_store) = &self.site.key_store else { return Ok(Vec::new()) };
+        let map = self.map.get();
+        let (bounds, _) =
+            group.read_local(|view| guard::for_mirror(view, &map.volumes, volume.id))??.unwrap_or_default();
+
+        let rules = key_store.rules.get();
+        let used = rules.policies.iter().filter(|policy| bounds.iter().any(|bound| bound.policy() == policy.name));
+        Ok(used.cloned().collect())
+    }
+
+    /// A dependent is only a hint, which its manifest must confirm. That can be read only if this site subscribes in turn.
+    async fn add_dependents(
+        &self,
+        peer: &PeerSite,
+        slot: SlotId,
+        dependents: Vec<(Ino, String)>,
+    ) -> Result<Told, Refusal> {
+        Refusal::check_size("the list of dependents", dependents.len() as u64, MAX_DEPENDENTS as u64)?;
+        let directory = self.copier.storage.directory();
+        let Some(top) = directory.subscription(peer.site).and(directory.sites_directory.as_ref()) else {
+            return Ok(Told::Changed(false));
+        };
+
+        for (version, dependent) in dependents {
+            let dependent = format!("site:/{top}/{}:{dependent}", peer.name);
+            ask_as_node(&self.site, GovernAsk::Change(Change::Depend { on: (slot, version), dependent })).await?;
+        }
+        Ok(Told::Done)
+    }
+}

@@ -1,0 +1,131 @@
+//! The settings of lazy mirrors, and the subscriptions that create them.
+
+use crate::ids::{SiteId, VolumeId};
+use crate::mirror::Terms;
+use crate::name::Name;
+use crate::namespace::fail::Fail;
+use crate::refusal::Refusal;
+use crate::site::{Volume, peers, records};
+use crate::view::{Overlay, View};
+use crate::{codec, keys};
+
+/// The name of the directory in which sites appear, unless another is chosen.
+pub const DEFAULT_DIRECTORY: &str = "sites";
+/// The most paths that one mirror keeps, and the most bytes in its record.
+const MAX_KEPT: u64 = 256;
+const MAX_BYTES: u64 = 32 << 10;
+
+/// A volume that has all the metadata of its source, and fetches data when it is read.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LazyMirror {
+    /// The local volume.
+    pub volume: VolumeId,
+    /// The source's site.
+    pub site: SiteId,
+    /// The source's name there.
+    pub source: String,
+    /// The source's id there, if a subscription made the mirror.
+    pub subscribed: Option<VolumeId>,
+    /// The schedule that it starts with.
+    pub terms: Terms,
+    /// The most that each chunk server caches.
+    pub cache_bytes: u64,
+    /// The paths, relative to the volume's root, whose data is always local.
+    pub kept: Vec<String>,
+    /// The version of the cluster map when they last changed.
+    pub serial: u64,
+    /// Whether it has its first snapshot.
+    pub has_arrived: bool,
+}
+
+/// Gives each volume that a site lets this one read a lazy mirror.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Subscription {
+    /// The site.
+    pub site: SiteId,
+    /// The schedule of new mirrors.
+    pub terms: Terms,
+    /// The budget of their caches.
+    pub cache_bytes: u64,
+    /// Whether the definitions of the policies on those volumes are taken too.
+    pub takes_policies: bool,
+    /// The version of the cluster map when it last changed.
+    pub serial: u64,
+}
+
+fn invalid(why: String) -> Fail {
+    Refusal::Invalid { why }.into()
+}
+
+/// Fails if a volume is a lazy mirror.
+pub(crate) fn refuse(view: &dyn View, volume: VolumeId, because: &str) -> Result<(), Fail> {
+    match view.get(&keys::site_lazy(volume))? {
+        Some(_) => Err(invalid(format!("the volume is a lazy mirror, and {because}"))),
+        None => Ok(()),
+    }
+}
+
+pub(super) fn create(out: &mut Overlay<'_>, mirror: LazyMirror) -> Result<(), Fail> {
+    require_trusted(out, mirror.site, mirror.terms)?;
+    if out.get(&keys::site_lazy(mirror.volume))?.is_some() { Ok(()) } else { store(out, &mirror) }
+}
+
+pub(super) fn change(
+    out: &mut Overlay<'_>,
+    volume: VolumeId,
+    change: impl FnOnce(&mut LazyMirror),
+) -> Result<(), Fail> {
+    let mirror: Option<LazyMirror> = records::get(out, &keys::site_lazy(volume))?;
+    let mut mirror = mirror.ok_or_else(|| invalid("the volume is no lazy mirror".into()))?;
+    change(&mut mirror);
+    store(out, &mirror)
+}
+
+pub(super) fn replace(out: &mut Overlay<'_>, old: VolumeId, new: VolumeId, serial: u64) -> Result<(), Fail> {
+    let live = |id| Ok::<_, Fail>(records::volume(out, id)?.filter(|volume| volume.ready && !volume.deleting));
+    let Some((former, successor)) = live(old)?.zip(live(new)?) else { return Ok(()) };
+    let Some(settings) = records::get::<LazyMirror>(out, &keys::site_lazy(old))? else { return Ok(()) };
+
+    change(out, new, |mirror| {
+        mirror.kept = settings.kept;
+        mirror.cache_bytes = settings.cache_bytes;
+        mirror.serial = serial;
+    })?;
+    out.put(keys::site_volume(new), codec::encode(&Volume { name: former.name.clone(), ..successor }));
+    out.put(keys::site_volume(old), codec::encode(&Volume { deleting: true, ..former }));
+    Ok(())
+}
+
+fn store(out: &mut Overlay<'_>, mirror: &LazyMirror) -> Result<(), Fail> {
+    let encoded = codec::encode(mirror);
+    Refusal::check_size("the number of kept paths", mirror.kept.len() as u64, MAX_KEPT)?;
+    Refusal::check_size("the list of kept paths", encoded.len() as u64, MAX_BYTES)?;
+
+    out.put(keys::site_lazy(mirror.volume), encoded);
+    Ok(())
+}
+
+pub(super) fn subscribe(out: &mut Overlay<'_>, subscription: Subscription) -> Result<(), Fail> {
+    require_trusted(out, subscription.site, subscription.terms)?;
+    out.put(keys::site_subscription(subscription.site), codec::encode(&subscription));
+    Ok(())
+}
+
+fn require_trusted(view: &dyn View, site: SiteId, terms: Terms) -> Result<(), Fail> {
+    if !terms.is_valid() {
+        return Err(invalid("a day has 24 hours".into()));
+    }
+    if peers::all(view)?.iter().any(|peer| peer.site == site) {
+        Ok(())
+    } else {
+        Err(invalid("that site is not trusted".into()))
+    }
+}
+
+pub(super) fn set_directory(out: &mut Overlay<'_>, name: &str) -> Result<(), Fail> {
+    Name::parse(name.to_string())?;
+    out.put(keys::site_directory_name(), codec::encode(&name.to_string()));
+    Ok(())
+}
