@@ -121,6 +121,17 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $value }} mirrors cannot go on by themselves. See `weft mirror list`."
+      - alert: WeftTierUnavailable
+        expr: weft_tiers_unavailable > 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "Cold data cannot be read. See `weft cluster status`."
+      - alert: WeftTierObjectsLost
+        expr: weft_tier_objects_lost > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value }} objects of a tier are missing or damaged. See `weft fsck --deep`."
       - alert: WeftSitesReadEverything
         expr: max by (job) (weft_cluster_sites_reading_all) > 1
         for: 1h
