@@ -388,7 +388,9 @@ impl Context<'_, '_> {
                 self.rules.policies[at] = policy.clone();
             }
             Ok(_) => {
-                return Err(invalid(format!("this site has another policy {name}, which applies in place of {site}'s")));
+                return Err(invalid(format!(
+                    "this site has another policy {name}, which applies in place of {site}'s"
+                )));
             }
             Err(at) => self.rules.policies.insert(at, policy.clone()),
         }
