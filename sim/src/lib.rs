@@ -17,6 +17,7 @@ pub mod scale;
 pub mod site;
 pub mod small;
 pub mod state;
+pub mod store;
 pub mod tenants;
 pub mod trace;
 pub mod trust;

@@ -99,6 +99,9 @@ const fn drill_case(bug: Bug, drill: &'static str, max_seeds: u64) -> Case {
 
 /// Slowest first, so that parallel jobs finish together.
 const CASES: &[Case] = &[
+    drill_case(Bug::UploadAssumed, "tier", 10),
+    drill_case(Bug::ObjectSweptEarly, "tier", 20),
+    drill_case(Bug::KeptTooLate, "lazy-mirror", 5),
     drill_case(Bug::VotersCrowded, "lose-host", 5),
     drill_case(Bug::StaleReplicaRevived, "lose-quorum", 20),
     drill_case(Bug::RevertIgnored, "revert-node", 10),

@@ -146,7 +146,7 @@ async fn life(site: &Site, node: usize, state: &NodeState, parts: &Parts) -> Out
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
-    let running = Node::start(settings, parts.clone()).await?;
+    let running = Node::start_with_tiers(settings, parts.clone(), Arc::new(crate::store::get())).await?;
     let mut orders = state.listen(&running);
     loop {
         tokio::select! {

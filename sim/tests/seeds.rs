@@ -100,6 +100,14 @@ fn a_node_that_is_reverted_loses_no_acknowledged_file() {
     assert!(ok && count(&said, "reverts") == 1 && count(&said, "reads") > 0, "{said}");
 }
 
+#[test]
+fn tiers_and_lazy_mirrors_keep_the_invariants() {
+    for drill in ["tier", "lazy-mirror"] {
+        let (ok, said) = weft_sim(&["run", "--seeds", "1", "--from", &first_seed(), "--drill", drill]);
+        assert!(ok && count(&said, "reads") > 0, "{said}");
+    }
+}
+
 fn repeats(seed: &str, seconds: &str) {
     let (same, said) = weft_sim(&["twice", seed, "--seconds", seconds]);
     assert!(same, "{said}");

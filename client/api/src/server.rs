@@ -74,7 +74,7 @@ impl Server {
 
     /// MLflow's client prints links to `/mlflow/#/..`. The browser keeps the fragment, which the console reads.
     fn front_page(&self, call: &Call) -> Response<Body> {
-        let (Some(port), Ok((scheme, host))) = (self.options.console_port, self.origin(call)) else {
+        let Some((port, (scheme, host))) = self.options.console_port.zip(self.origin(call).ok()) else {
             return text(
                 StatusCode::OK,
                 "Weft serves MLflow at /mlflow and the Hub at /hub. Its console shows the runs.",

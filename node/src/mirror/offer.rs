@@ -87,7 +87,8 @@ impl Mirrors {
 
         let Some(latest) = latest else { return Err(Refusal::Busy { retry_after_ms: 500 }) };
         let point = |of: &Snapshot| Point { id: of.id, epoch: of.epoch, made: of.made };
-        let (newest, base) = (point(&latest), base.as_ref().map(point));
+        let newest = point(&latest);
+        let base = base.as_ref().map(point);
         let mut needs: Vec<Point> = base.into_iter().chain([newest]).chain(overtaken.as_ref().map(point)).collect();
         needs.dedup_by_key(|point| point.id);
         if !needs.iter().all(|point| held.contains(point)) {
@@ -105,7 +106,8 @@ impl Mirrors {
             // The mirror failed to release older snapshots when it received this one.
             step(group, volume.id, MirrorStep::Release { token: offer.token, keep: base.id }).await?;
         }
-        let (name, bytes) = (latest.name, latest.bytes);
-        Ok(Offered { volume: volume.id, base: base.unwrap_or_default(), latest: newest, name, bytes })
+
+        let base = base.unwrap_or_default();
+        Ok(Offered { volume: volume.id, base, latest: newest, name: latest.name, bytes: latest.bytes })
     }
 }

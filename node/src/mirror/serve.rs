@@ -112,7 +112,8 @@ pub(super) async fn accept(mirrors: Arc<Mirrors>, site_endpoint: Arc<SiteEndpoin
 
 /// Serves requests on a connection until it closes.
 pub(super) async fn serve(mirrors: Arc<Mirrors>, link: Link) {
-    let (places, bytes) = (Arc::new(Semaphore::new(MAX_REQUESTS)), Arc::new(Semaphore::new(CONNECTION_BYTES)));
+    let places = Arc::new(Semaphore::new(MAX_REQUESTS));
+    let bytes = Arc::new(Semaphore::new(CONNECTION_BYTES));
     let (mut answers, ends) = (TaskSet::default(), PageEnds::default());
     while let Ok((send, receive)) = link.conn.accept_bi().await {
         let Ok(place) = places.clone().acquire_owned().await else { return };

@@ -18,7 +18,9 @@ use crate::world;
 pub(super) struct Machines {
     pub(super) site: Rc<Site>,
     pub(super) states: Vec<NodeState>,
-    datagrams: SimDatagrams,
+    /// Another site, of one node.
+    pub(super) remote: Option<Rc<Site>>,
+    pub(super) datagrams: SimDatagrams,
     /// The nodes that should run, and those that do. Only the simulation's main loop can change the latter.
     wanted: RefCell<BTreeSet<usize>>,
     running: RefCell<BTreeSet<usize>>,
@@ -26,7 +28,7 @@ pub(super) struct Machines {
 
 impl Machines {
     /// Adds the nodes to a simulation. Only the bootstrap nodes start.
-    pub(super) fn new(sim: &mut Sim<'_>, site: Site, rng: &mut SmallRng) -> Machines {
+    pub(super) fn new(sim: &mut Sim<'_>, site: Site, has_remote: bool, rng: &mut SmallRng) -> Machines {
         let site = Rc::new(site);
         let datagrams = SimDatagrams::new(rng.random(), DatagramFaults::default());
         let state = |_| NodeState::new(SimDisk::new(rng.random(), Behaviour::default()));
@@ -37,8 +39,15 @@ impl Machines {
             sim.host(host(node), move || world::machine(site.clone(), node, state.clone(), datagrams.clone()));
         }
 
+        let remote = site.others(2).pop().filter(|_| has_remote).map(Rc::new);
+        if let Some(remote) = remote.clone() {
+            let state = NodeState::new(SimDisk::new(rng.random(), Behaviour::default()));
+            let datagrams = datagrams.clone();
+            sim.host(remote.host(0), move || world::machine(remote.clone(), 0, state.clone(), datagrams.clone()));
+        }
+
         let running = RefCell::new((0..site.nodes()).collect());
-        Machines { site, states, datagrams, wanted: RefCell::new((0..FIRST).collect()), running }
+        Machines { site, states, remote, datagrams, wanted: RefCell::new((0..FIRST).collect()), running }
     }
 
     /// Called before each step of the simulation.

@@ -4,10 +4,12 @@
 //! be left afterwards.
 
 mod hosts;
+mod lazy;
 mod ledger;
 mod machines;
 mod quorum;
 mod restore;
+mod tier;
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -23,7 +25,7 @@ use self::machines::Machines;
 use crate::invariants::liveness;
 use crate::run::{Faults, Plan, Violation};
 use crate::site::Site;
-use crate::{det, final_checks, invariants, trust, world};
+use crate::{det, final_checks, invariants, store, trust, world};
 
 /// Simulated time allowed for a whole drill, and for the cluster to reach a state that the operator waits for.
 const DRILL_TIMEOUT: Duration = Duration::from_secs(400);
@@ -42,19 +44,30 @@ pub enum Drill {
     LoseQuorum,
     /// A host with several nodes fails as soon as the cluster says that it may.
     LoseHost,
+    /// Data moves to a tier and back, while nodes crash and the store fails.
+    Tier,
+    /// A lazy mirror follows promotions, while nodes crash and the link to its source fails.
+    LazyMirror,
 }
 
 impl Drill {
     /// The drill that a seed runs by default, if any. One seed in four has one.
     pub fn of_seed(seed: u64) -> Option<Drill> {
-        let all = [Drill::RevertNode, Drill::RevertCluster, Drill::LoseQuorum, Drill::LoseHost];
-        (seed % 4 == 3).then(|| all[(seed / 4 % 4) as usize])
+        let all = [
+            Drill::RevertNode,
+            Drill::RevertCluster,
+            Drill::LoseQuorum,
+            Drill::LoseHost,
+            Drill::Tier,
+            Drill::LazyMirror,
+        ];
+        (seed % 4 == 3).then(|| all[(seed / 4) as usize % all.len()])
     }
 
     fn site(self, rng: &mut SmallRng) -> Site {
         let nodes = match self {
             Drill::RevertNode => [3, 3, 3, 4, 5][rng.random_range(0..5)],
-            Drill::RevertCluster => rng.random_range(3..=4),
+            Drill::RevertCluster | Drill::Tier | Drill::LazyMirror => rng.random_range(3..=4),
             Drill::LoseQuorum => rng.random_range(3..=7),
             Drill::LoseHost => rng.random_range(4..=6),
         };
@@ -68,7 +81,12 @@ impl Drill {
             tick: Duration::from_millis(5),
             ..Site::draw(rng, Duration::from_secs(30))
         };
-        if self == Drill::LoseHost { hosts::share_hosts(site, rng) } else { site }
+        match self {
+            Drill::LoseHost => hosts::share_hosts(site, rng),
+            // The scrub of the tier is part of what is tested.
+            Drill::Tier => Site { heals: true, ..site },
+            _ => site,
+        }
     }
 }
 
@@ -98,7 +116,8 @@ pub fn run(plan: &Plan, drill: Drill) -> (Faults, Result<(), Violation>) {
         .tcp_capacity(1 << 16)
         .enable_random_order()
         .build();
-    let machines = Rc::new(Machines::new(&mut sim, site, &mut rng));
+    store::begin(plan.seed);
+    let machines = Rc::new(Machines::new(&mut sim, site, drill == Drill::LazyMirror, &mut rng));
 
     let outcome = Rc::new(RefCell::new((Faults::default(), Ok(()))));
     let reported = outcome.clone();
@@ -128,6 +147,8 @@ impl Operator {
             Drill::RevertCluster => restore::revert_cluster(self).await?,
             Drill::LoseQuorum => quorum::lose_quorum(self).await?,
             Drill::LoseHost => hosts::lose_host(self).await?,
+            Drill::Tier => Box::pin(tier::move_data(self)).await?,
+            Drill::LazyMirror => Box::pin(lazy::follow_promotions(self)).await?,
         }
 
         self.wait_healthy().await?;
@@ -184,6 +205,22 @@ impl Operator {
         let client = self.connect().await?;
         self.faults.reads += self.ledger.check(&client).await?;
         client.close().await.map_err(unavailable)
+    }
+
+    /// Cuts the power of a random node for a moment.
+    async fn crash_a_node(&mut self) {
+        let machines = self.machines.clone();
+        let node = [self.rng.random_range(0..machines.states.len())];
+        machines.stop(&node, &mut self.rng).await;
+        self.pause(1500).await;
+        machines.start(&node).await;
+    }
+
+    /// Random bytes that are large enough for a tier.
+    fn bulk(&mut self) -> bytes::Bytes {
+        let mut data = vec![0; self.rng.random_range(64 << 10..80 << 10)];
+        self.rng.fill(&mut data[..]);
+        data.into()
     }
 
     async fn pause(&mut self, max_ms: u64) {

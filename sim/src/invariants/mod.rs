@@ -21,6 +21,7 @@
 //! | a snapshot is immutable and point-in-time; a new clone and a rolled-back volume match it | `snapshots` |
 //! | a diff transforms the old state into the new one | `diffs`, in the state machine simulation; `workload/snapshots.rs`, for a clone and its origin |
 //! | mirrors match a snapshot of their source, never go backwards, and converge; promote and reverse lose no data | `mirrors` |
+//! | a referenced chunk whose replicas may be deleted has its object; no object outlives its chunk | `locators` |
 
 pub mod appends;
 pub mod copies;
@@ -31,6 +32,7 @@ pub mod garbage;
 pub mod ids;
 pub mod linearizable;
 pub mod liveness;
+pub mod locators;
 pub mod mirrors;
 pub mod namespace;
 pub mod placement;

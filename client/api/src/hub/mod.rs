@@ -68,7 +68,7 @@ pub(crate) fn answer<'a>(server: &'a Server, call: &'a mut Call, path: &'a [&str
     Box::pin(async move {
         let method = call.head.method.clone();
         let route = Route::parse(path);
-        if let ("PUT", Some(route @ Route { action: "upload", .. })) = (method.as_str(), &route) {
+        if let Some(route) = route.as_ref().filter(|route| method == "PUT" && route.action == "upload") {
             return lfs::receive(server, call, route).await;
         }
 

@@ -93,3 +93,28 @@ fn a_mirror_carries_snapshots_on_request() {
     there.fails("weft snapshot delete v@one", "protected");
     there.run("weft snapshot delete v@three; weft fsck --deep");
 }
+
+#[test]
+#[ignore = "long tier: waits for a lease to expire"]
+fn a_snapshot_that_is_taken_just_before_the_mirrors_own_is_carried() {
+    let mut home = Cluster::start(1);
+    let away = home.start_beside();
+    trust_by(&home, &away, "away", &[]);
+    trust_by(&away, &home, "home", &["--none"]);
+    home.weft(&["volume", "create", "v"]);
+    away.shell().run("weft mirror create --from home:v --to v --snapshots --continuous --wait; weft mirror pause v");
+
+    // Both snapshots wait for the lease of a mount that has stopped, and the user's has waited longer.
+    let mut mount = home.mount();
+    let pid = mount.child().unwrap().id();
+    let leased = format!("mkdir {0}/v/dir; touch {0}/v/dir/{{1..20}}; kill -STOP {pid}", mount.path.display());
+    home.shell().run(&leased);
+    let mut snapshot = home.shell().command("weft snapshot create v@close").spawn().unwrap();
+    // Nothing shows that a request is waiting.
+    std::thread::sleep(std::time::Duration::from_secs(1));
+
+    away.weft(&["mirror", "resume", "v", "--wait"]);
+    assert!(snapshot.wait().unwrap().success());
+    weft_tests::signal(pid, libc::SIGCONT);
+    wait_for("the snapshot", || away.weft(&["ls", "/v/.snapshot"]).contains("close"));
+}

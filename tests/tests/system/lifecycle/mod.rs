@@ -3,6 +3,7 @@
 //! `WEFT_SEED` chooses the first seed, and `WEFT_LIFECYCLE_SEEDS` how many run. A failure prints its steps as commands.
 
 mod checks;
+mod cold;
 mod contents;
 mod model;
 mod moves;
@@ -18,9 +19,11 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use weft_tests::{Cluster, number};
 
+use self::cold::Cold;
 use self::contents::{DATASETS, MODELS, STREAMS};
 use self::model::{MAIN, Model, TENANT, USERS};
 use self::removal::Removal;
+pub(crate) use self::site::SERVER;
 use self::site::{Script, Site};
 use self::steps::Step;
 use self::tracking::Call;
@@ -35,6 +38,7 @@ struct Run {
     rng: SmallRng,
     model: Model,
     told: Told,
+    cold: Cold,
     has_mounts: bool,
     published_in_main: usize,
 }
@@ -43,6 +47,7 @@ impl Run {
     async fn at_home(&mut self) -> Site {
         let mut home = Site::new(Cluster::start_secure(1), &mut self.script).await;
         self.fill(&home);
+        self.cold.fill(&home, &mut self.script);
         home.serve(&mut self.script, self.has_mounts);
         let number = self.model.log_run();
         home.take(&mut self.script, &Call::LogRun(number).by(USERS[0]));
@@ -54,6 +59,7 @@ impl Run {
 
     async fn steps(&mut self, site: &mut Site, count: usize) {
         for _ in 0..count {
+            self.cold.sometimes_move(site, &mut self.script);
             let step = self.step(site).await;
             site.check_catalog(&self.model).await;
             site.check_quotas(&self.model).await;
@@ -102,6 +108,7 @@ impl Run {
     async fn check(&mut self, site: &mut Site, step: &Step) {
         site.check_recorded(step).await;
         site.check_files(&self.model, self.script.0.len()).await;
+        self.cold.check(site).await;
         site.check_releases(&self.model).await;
         site.check_tracking(&self.model);
         site.check_topic(&self.model, true);
@@ -114,7 +121,15 @@ async fn run_seeds(has_mounts: bool) {
     for seed in first..first + number("WEFT_LIFECYCLE_SEEDS", 1) {
         let script = Script(vec![format!("# WEFT_SEED={seed}")]);
         let rng = SmallRng::seed_from_u64(seed);
-        let mut run = Run { script, rng, model: Model::new(), told: Told::new(), has_mounts, published_in_main: 0 };
+        let mut run = Run {
+            script,
+            rng,
+            model: Model::new(),
+            told: Told::new(),
+            cold: Cold::new(seed),
+            has_mounts,
+            published_in_main: 0,
+        };
         let home = run.at_home().await;
 
         let mut restored = run.restore(home).await;

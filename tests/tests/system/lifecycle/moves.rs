@@ -63,10 +63,15 @@ impl Run {
         let mut away = Site::new(home.cluster.start_beside(), &mut self.script).await;
         trust_by(&home.cluster, &away.cluster, "away", &[]);
         trust_by(&away.cluster, &home.cluster, "home", &["--none"]);
-        away.run(&mut self.script, format!("timeout 120 weft mirror create --from home:{MAIN} --to {MAIN} --wait"));
+        let mirror = format!("timeout 120 weft mirror create --from home:{MAIN} --to {MAIN} --wait");
+        away.run(&mut self.script, format!("{mirror} --lazy; weft mirror keep {MAIN} {MODELS}/@champion --wait"));
         self.model.keep_only(MAIN);
-
         away.serve(&mut self.script, self.has_mounts);
+        self.cold.check(&away).await;
+        away.check_files(&self.model, self.script.0.len()).await;
+        away.check_releases(&self.model).await;
+
+        away.run(&mut self.script, format!("weft mirror delete {MAIN}; {mirror}"));
         away.check_files(&self.model, self.script.0.len()).await;
         away.check_releases(&self.model).await;
         away.check_tracking(&self.model);

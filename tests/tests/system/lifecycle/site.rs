@@ -14,7 +14,7 @@ use super::protocols::{Kafka, Key};
 use super::steps::Step;
 
 /// A model server that answers with the model's one file. A minimal Debian system has Perl.
-const SERVER: &str = r#"use IO::Socket::INET;
+pub(crate) const SERVER: &str = r#"use IO::Socket::INET;
 my ($dir, $port) = @ARGV;
 my $listener = IO::Socket::INET->new(LocalAddr => "127.0.0.1:$port", Listen => 16, ReuseAddr => 1) or die;
 open my $file, "<", "$dir/answer" or die;

@@ -112,6 +112,23 @@ fn mirrors(survey: &mut Survey, home: &Shell, edge: &Shell) {
     ];
     survey.run_all(home, &commands);
     survey.run_all(edge, &[("mirror list", ""), ("volume info", "photos")]);
+
+    let token = edge.json("weft site token --json --read photos")["token"].as_str().unwrap().to_string();
+    survey.run(edge, "site token", "");
+    let commands = [
+        ("site enrol", &token[..]),
+        ("site subscribe", "edge --wait"),
+        ("mirror keep", "edge:photos / --wait"),
+        ("site list", ""),
+        ("site unsubscribe", "edge"),
+        ("tier create", "cold tier-store --key-file tier.key"),
+        ("tier update", "cold --cache-size 0"),
+        ("tier list", ""),
+        ("volume tier", "photos none"),
+        ("tier delete", "cold"),
+    ];
+    survey.run_all(home, &commands);
+    weft_tests::wait_for("the lazy mirror to go", || !edge.run("weft mirror list").contains("edge.photos"));
 }
 
 fn failover(survey: &mut Survey, home: &Shell, edge: &Shell) {
