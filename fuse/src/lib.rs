@@ -29,7 +29,7 @@ mod transport;
 
 pub use flags::MountFlags;
 pub use mount::{MountError, MountOptions, MountSource, Mounted, mount, mount_source};
-pub use mountpoint::{UnmountError, remount, sync_for_unmount, unmount};
+pub use mountpoint::{UnmountError, is_in_weft_mount, remount, sync_for_unmount, unmount};
 
 /// A virtual extended attribute of every file in a mount with a disk cache: the cache's used bytes and its limit, in
 /// decimal, separated by a space. It is never listed.

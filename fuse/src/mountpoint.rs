@@ -148,6 +148,12 @@ fn absolute(path: &Path) -> io::Result<PathBuf> {
     }
 }
 
+/// Whether an absolute path is in a Weft mount, or would be once it is made.
+pub fn is_in_weft_mount(path: &Path) -> bool {
+    let real = path.ancestors().find_map(|path| path.canonicalize().ok());
+    real.is_some_and(|real| real.ancestors().find(|path| mountinfo::top(path).is_some()).is_some_and(is_weft))
+}
+
 /// Whether the topmost mount at an absolute path is Weft's.
 fn is_weft(path: &Path) -> bool {
     mountinfo::top(path).is_some_and(|mount| mount.kind.strip_prefix("fuse.") == Some(NAME))

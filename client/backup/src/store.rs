@@ -104,11 +104,7 @@ impl Store {
         // The outer messages repeat the URL, and the innermost one may not say what failed.
         let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
         let last = causes.last().map(ToString::to_string).unwrap_or_default();
-        let cause = match error.to_string() {
-            _ if self.dir.is_some() => last,
-            outer if outer.contains(&last) => outer,
-            outer => format!("{outer}: {last}"),
-        };
+        let cause = if self.dir.is_some() { last } else { concise(&error.to_string(), &last) };
         Error::Store { verb, object: format!("{}/{name}", self.location.trim_end_matches('/')), cause }
     }
 
@@ -194,6 +190,22 @@ fn is_ours(name: &str) -> bool {
     name.len() >= 24 && name.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-')
 }
 
+/// The part of an HTTP store's error that a user can act on. It has no timings, so it is the same each time.
+fn concise(outer: &str, innermost: &str) -> String {
+    let tag = |name: &str| Some(outer.split_once(&format!("<{name}>"))?.1.split_once('<')?.0);
+    let url = outer.split(' ').find(|word| word.starts_with("http") && word.contains("://"));
+    let server = url.and_then(|url| url.split('/').nth(2));
+
+    match tag("Code").zip(tag("Message")) {
+        Some((code, message)) => format!("{code}: {message}"),
+        None if server.is_some() && !innermost.contains("://") => {
+            format!("{}: {innermost}", server.unwrap_or_default())
+        }
+        None if outer.contains(innermost) => outer.into(),
+        None => format!("{outer}: {innermost}"),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -206,5 +218,15 @@ mod tests {
         for (dir, path) in [("repo", "repo"), ("/a/b:c", "/a/b:c"), ("12:30", "12:30"), ("file:///a", "/a")] {
             assert_eq!(Store::directory_of(dir), Some(path.as_ref()));
         }
+    }
+
+    #[test]
+    fn errors_of_http_stores_are_short() {
+        let failed =
+            "Generic S3 error: Error performing GET http://store:9000/b/k in 1.2s, after 3 retries - HTTP error";
+        assert_eq!(concise(failed, "Connection refused"), "store:9000: Connection refused");
+
+        let refused = format!("{failed} <?xml?><Error><Code>NoSuchBucket</Code><Message>It is gone</Message></Error>");
+        assert_eq!(concise(&refused, "404"), "NoSuchBucket: It is gone");
     }
 }

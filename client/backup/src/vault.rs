@@ -71,6 +71,13 @@ impl Vault {
         Ok(tier)
     }
 
+    /// Whether this process's environment has credentials for `url`.
+    pub fn has_credentials(url: &str) -> bool {
+        let is_secret =
+            |name: &String| ["KEY", "CREDENTIALS", "TOKEN", "SECRET"].iter().any(|part| name.contains(part));
+        cloud::variables_for(url).keys().any(is_secret)
+    }
+
     /// Seals a tier's data key with `new` in place of `old`. Its credentials become those of this process's environment,
     /// if that has any.
     ///
@@ -81,8 +88,7 @@ impl Vault {
 
         let mut secrets = Secrets::open(tier, old)?;
         let variables = cloud::variables_for(&tier.url);
-        if variables.keys().any(|name| ["KEY", "CREDENTIALS", "TOKEN", "SECRET"].iter().any(|part| name.contains(part)))
-        {
+        if Vault::has_credentials(&tier.url) {
             secrets.variables.retain(|name, _| name.contains("ENDPOINT") || name.contains("REGION"));
         }
         secrets.variables.extend(variables);

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
-use weft_client::{Cred, Ino, Name, Volume};
+use weft_client::{Cred, Ino, Name, Refusal, Volume};
 
 use crate::args::TransferArgs;
 use crate::failure::Failure;
@@ -120,7 +120,11 @@ impl Transfer {
                     let removal = volume.unlink(&self.cred, parent, name.clone());
                     match tokio::time::timeout(CLEANUP_TIMEOUT, removal).await {
                         Ok(Ok(_)) => {}
-                        Ok(Err(error)) if error.refusal() == Some(&weft_client::Refusal::NoEntry) => {}
+                        Ok(Err(error))
+                            if matches!(
+                                error.refusal(),
+                                Some(Refusal::NoEntry | Refusal::ReadOnly | Refusal::Mirrored)
+                            ) => {}
                         Ok(Err(_)) | Err(_) => left.push(name.to_string()),
                     }
                 }

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use futures::{Stream, TryStreamExt, stream};
+use futures::{Stream, StreamExt, TryStreamExt, stream};
 use http::{HeaderMap, header};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
@@ -127,7 +127,11 @@ impl Object {
             let pieces: Vec<Bytes> = pieces(file, range).try_collect().await.s3()?;
             return Ok(Body::from(if pieces.len() == 1 { pieces[0].clone() } else { pieces.concat().into() }).into());
         }
-        let frames = pieces(file, range).map_ok(move |piece| {
+
+        // Until the response begins, a failure can still be told with its cause.
+        let mut rest = Box::pin(pieces(file, range));
+        let first = rest.try_next().await.s3()?;
+        let frames = stream::iter(first.map(Ok)).chain(rest).map_ok(move |piece| {
             let _ = &held;
             Frame::data(piece)
         });

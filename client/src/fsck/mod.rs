@@ -111,7 +111,11 @@ impl Client {
                 match objects::check(&rpc, *group, *space, options, &mut report, watch).await {
                     Ok(()) => {}
                     Err(_) if self.predates_locators().await => break,
-                    Err(error) => report.unseen(format!("the tiered chunks of space {space}: {error}")),
+                    Err(error) => {
+                        let name = map.volumes.iter().find(|volume| volume.space == *space).map(|volume| &volume.name);
+                        report
+                            .unseen(format!("the tiered chunks of volume {}: {error}", name.map_or("?", |name| name)));
+                    }
                 }
             }
             suspects::find_files(&rpc, &scope, &mut report, watch).await;

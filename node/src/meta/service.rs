@@ -137,10 +137,20 @@ impl MetaService {
 
     /// Filters junctions to other tenants' volumes out of an answer. `None` means that `query` was modified and must be
     /// run again.
-    fn shown(&self, who: &Who, query: &mut Query, answer: Answer) -> Result<Option<Answer>, Refusal> {
+    fn shown(
+        &self,
+        who: &Who,
+        group: &Group,
+        volume: VolumeId,
+        query: &mut Query,
+        answer: Answer,
+    ) -> Result<Option<Answer>, Refusal> {
         match (&self.guard, who.user()) {
             (Some(Guard { map, .. }), Some(user)) if user.principal.tenant.0 != 0 => {
-                tenant::shown_in(&map.index(), &user.principal, query, answer)
+                let map = map.index();
+                group.read_local(|view| {
+                    Ok(tenant::shown_with_links(view, volume, &map, &user.principal, query, answer))
+                })?
             }
             _ => Ok(Some(answer)),
         }
@@ -318,7 +328,7 @@ impl MetaService {
         if matches!(parsed.query, Query::At { .. })
             && group.leading()
             && let Ok((Ok(answer), verdict)) = group.read_local(|view| run(view, &parsed.query))
-            && let Some(answer) = self.shown(&who, &mut parsed.query, answer)?
+            && let Some(answer) = self.shown(&who, &group, volume, &mut parsed.query, answer)?
         {
             return reply(&parsed.query, Ok(answer), verdict);
         }
@@ -327,7 +337,7 @@ impl MetaService {
             let (found, verdict) = with_timeout(left, group.read(|view| run(view, &parsed.query))).await?;
             match found {
                 Ok(answer) => {
-                    if let Some(answer) = self.shown(&who, &mut parsed.query, answer)? {
+                    if let Some(answer) = self.shown(&who, &group, volume, &mut parsed.query, answer)? {
                         return reply(&parsed.query, Ok(answer), verdict);
                     }
                 }

@@ -12,7 +12,8 @@ use weft_core::entry::Command;
 use weft_core::ids::{Epoch, VolumeId};
 use weft_core::mirror::frame::{Offer, Offered};
 use weft_core::mirror::step::{SourceStatus, source_status};
-use weft_core::mirror::{Follower, MirrorStep, Point, named, snapshot_name};
+use weft_core::mirror::{self, Follower, MirrorStep, Point, named, snapshot_name};
+use weft_core::namespace::clone;
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::snapshot::Snapshot;
@@ -31,6 +32,48 @@ type LastTaken = Option<(Instant, Epoch)>;
 pub(super) struct Offers(Mutex<BTreeMap<VolumeId, Arc<tokio::sync::Mutex<LastTaken>>>>);
 
 impl Mirrors {
+    /// After a rollback or a promotion, the name belongs to a clone, which cannot be mirrored until it is flattened.
+    pub(super) async fn flatten_if_promoted(&self, volume: &Volume, group: &Group) -> Result<(), Refusal> {
+        // Slots are given out in the order of ids, and only a promotion swaps them.
+        let was_replaced = |other: &Volume| other.id < volume.id && other.slot > volume.slot;
+        if !self.map.index().volumes_of(volume.space).any(was_replaced)
+            || group.read_local(|view| mirror::is_flattened(view, volume.id))?
+        {
+            return Ok(());
+        }
+
+        if !group.read_local(|view| clone::settling(view, usize::MAX))?.contains(&volume.id) {
+            group.propose(None, Command::Op { volume: volume.id, op: Op::SettleClone }).await?;
+        }
+        Err(Refusal::Busy { retry_after_ms: 500 })
+    }
+
+    /// Mirrors name their source, so one that has ended, or has a snapshot of this volume, cannot itself release those of
+    /// the volumes that had the name before.
+    pub(super) async fn release_predecessors(
+        &self,
+        volume: &Volume,
+        group: &Group,
+        token: u64,
+        keep: u64,
+    ) -> Result<(), Refusal> {
+        let held = |volume: VolumeId| {
+            let followers = group.read_local(|view| mirror::book(view, volume))?.followers;
+            Ok::<_, Refusal>(followers.into_iter().find(|follower| follower.token == token).map(|one| one.held))
+        };
+        let relatives = Vec::from_iter(self.map.index().volumes_of(volume.space).map(|other| other.id));
+        if relatives.len() == 1 || keep != 0 && !held(volume.id)?.into_iter().flatten().any(|point| point.id == keep) {
+            return Ok(());
+        }
+
+        for other in relatives.into_iter().filter(|other| *other != volume.id) {
+            if held(other)?.is_some() {
+                step(group, other, MirrorStep::Release { token, keep: 0 }).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Takes a snapshot if the volume has changed, and holds it for the requesting mirror.
     pub(super) async fn offer(
         &self,

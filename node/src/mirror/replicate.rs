@@ -387,7 +387,8 @@ impl Replicator {
         let have = points.iter().map(|point| point.id).filter(|id| *id != 0).collect();
         let follower = self.name().ok_or_else(|| Refusal::NoVolume { what: self.volume.to_string() })?;
         let offer = Offer { volume: target.volume.clone(), token: target.token, follower, have };
-        let ask = if self.update_named(target).await? { Ask::OfferNamed(offer) } else { Ask::Offer(offer) };
+        let plain = if self.is_lazy { Ask::OfferLazy } else { Ask::Offer };
+        let ask = if self.update_named(target).await? { Ask::OfferNamed(offer) } else { plain(offer) };
         match self.ask(target, &ask).await? {
             Told::Offered(offered) => Ok((offered, Governance::default())),
             Told::Governed { offered, policies, tenant } => {

@@ -211,9 +211,11 @@ impl Mirrors {
     }
 
     async fn answer(&self, link: &Link, ends: &PageEnds, ask: Ask) -> Result<(Told, Bytes), Refusal> {
-        let strange = || Refusal::NotTrusted { why: "this site no longer trusts yours".into() };
+        let strange =
+            || Refusal::NotTrusted { why: format!("site {} no longer trusts the caller", self.map.get().name) };
         let peer = self.peer(link.site).ok_or_else(strange)?;
         let wants_named = matches!(ask, Ask::OfferNamed(_));
+        let is_lazy = matches!(ask, Ask::OfferLazy(_));
         let response = match ask {
             Ask::Hello(hello) if hello.protocol != PROTOCOL => {
                 return Err(Refusal::WrongVersion { theirs: hello.protocol, ours: PROTOCOL });
@@ -235,10 +237,13 @@ impl Mirrors {
                     Err(elsewhere) => elsewhere?,
                 }
             }
-            Ask::Offer(offer) | Ask::OfferNamed(offer) => {
+            Ask::Offer(offer) | Ask::OfferNamed(offer) | Ask::OfferLazy(offer) => {
                 let volume = self.named(&peer, &offer.volume)?;
                 match self.group_if_leader(&volume) {
                     Ok(group) => {
+                        if is_lazy {
+                            self.flatten_if_promoted(&volume, &group).await?;
+                        }
                         let offered = self.offer(&peer, &volume, &group, offer, wants_named).await?;
                         self.with_governance(&group, &volume, offered, link.level()).await?
                     }
@@ -295,10 +300,11 @@ impl Mirrors {
                 Told::Done
             }
             Ask::Release { volume, token, keep } => {
-                let volume = self.named(&peer, &volume)?;
+                let volume = self.followed(&peer, &volume, token).map_or_else(|| self.named(&peer, &volume), Ok)?;
                 match self.group_if_leader(&volume) {
                     Ok(group) => {
                         step(&group, volume.id, MirrorStep::Release { token, keep }).await?;
+                        self.release_predecessors(&volume, &group, token, keep).await?;
                         Told::Done
                     }
                     Err(elsewhere) => elsewhere?,
@@ -347,6 +353,16 @@ impl Mirrors {
 
     pub(super) fn named(&self, peer: &PeerSite, name: &str) -> Result<Volume, Refusal> {
         self.open(peer, |volume| volume.name == name, name)
+    }
+
+    /// A volume that has this mirror. It may have been deleted, or be shared no longer.
+    fn followed(&self, peer: &PeerSite, name: &str, token: u64) -> Option<Volume> {
+        let is_followed = |volume: &&Volume| {
+            let book =
+                self.group(volume).and_then(|group| group.read_local(|view| weft_core::mirror::book(view, volume.id)));
+            book.is_ok_and(|book| book.followers.iter().any(|one| one.token == token && one.site == peer.site))
+        };
+        self.map.get().volumes.iter().filter(|volume| volume.name == name).find(is_followed).cloned()
     }
 
     fn numbered(&self, peer: &PeerSite, id: VolumeId) -> Result<Volume, Refusal> {

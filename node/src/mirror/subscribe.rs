@@ -58,7 +58,10 @@ async fn follow(mirrors: Arc<Mirrors>, system: Arc<Group>, subscription: Subscri
             let mut statuses = mirrors.fleet.subscriptions.lock();
             let status = statuses.entry(subscription.site).or_default();
             status.site = subscription.site;
-            status.trouble = result.as_ref().err().filter(|_| !is_starting).map(Refusal::to_string);
+            status.trouble = result.as_ref().err().filter(|_| !is_starting).map(|refusal| match refusal {
+                Refusal::Unknown { why } => why.clone(),
+                _ => refusal.to_string(),
+            });
             if result.is_ok() {
                 status.serial = subscription.serial;
                 status.heard = mirrors.clock.now().secs;

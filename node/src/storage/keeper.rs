@@ -89,8 +89,13 @@ impl Keepers {
         })
     }
 
-    /// Starts a keeper for each space that needs one, for ever.
+    /// Runs for ever.
     pub(crate) async fn run(self: Arc<Self>) {
+        futures::future::join(self.clone().sweep(), self.start_keepers()).await;
+    }
+
+    /// Starts a keeper for each space that needs one.
+    async fn start_keepers(self: Arc<Self>) {
         let storage = self.copier.storage.clone();
         let mut keepers = JoinSet::new();
         loop {
@@ -148,7 +153,7 @@ impl Keeper {
                 () = self.run_janitor() => {}
                 () = self.run_scrub() => {}
             }
-            // No later scrub will look for the space's orphans.
+            // The next sweep may come after the space is gone.
             self.scrub_tiers().await;
         };
 

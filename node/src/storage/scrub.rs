@@ -1,6 +1,7 @@
 //! Compares a space's objects with its locators: deletes orphans, and finds missing and damaged objects.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt};
@@ -11,7 +12,7 @@ use weft_core::storage::locator::{self, Listed, Location};
 use weft_core::storage::{Checked, Fault, TierId};
 
 use super::Storage;
-use super::keeper::Keeper;
+use super::keeper::{Keeper, Keepers};
 use super::tiers::Connection;
 use crate::chunk::index::ChunkKey;
 use crate::meta::Group;
@@ -30,6 +31,35 @@ const MAX_LOST: usize = 10_000;
 
 pub(super) fn in_words(fault: Fault) -> &'static str {
     if fault == Fault::Missing { "missing" } else { "damaged" }
+}
+
+impl Keepers {
+    /// Deletes the orphans that no keeper finds: an upload can fail, or arrive late, as a space stops using a tier.
+    pub(super) async fn sweep(self: Arc<Self>) {
+        let Some(interval) = self.scrub_interval else { return std::future::pending().await };
+        let storage = &self.copier.storage;
+        loop {
+            tokio::time::sleep(interval.max(Duration::from_secs(1))).await;
+            for tier in storage.directory().live_tiers() {
+                for group in storage.groups.iter().flat_map(|groups| groups.at_work()) {
+                    self.sweep_group(group, tier.id).await;
+                }
+            }
+        }
+    }
+
+    async fn sweep_group(self: &Arc<Self>, group: Arc<Group>, tier: TierId) {
+        let storage = &self.copier.storage;
+        let volumes = group.read_local(machine::volume_list).unwrap_or_default();
+        for space in volumes.into_iter().map(|(_, space)| space).collect::<BTreeSet<_>>() {
+            let keeper = Keeper { node: self.clone(), storage: storage.clone(), group: group.clone(), space };
+            let is_kept = storage.spaces.with(space, |state| state.tiers.contains(&tier)) == Some(true);
+            if !is_kept && let Err(refusal) = keeper.scrub(tier).await {
+                tracing::info!(%space, %refusal, "cannot sweep a tier; will retry");
+                break;
+            }
+        }
+    }
 }
 
 impl Keeper {

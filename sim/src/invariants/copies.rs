@@ -8,6 +8,7 @@ use std::time::Duration;
 use weft_core::ids::ReplicaId;
 use weft_core::machine;
 use weft_core::site::{MemberState, Pg, SiteMap};
+use weft_core::storage::locator;
 use weft_node::chunk::ChunkServer;
 use weft_node::chunk::index::ChunkKey;
 
@@ -61,7 +62,7 @@ struct NamedChunk {
     len: u32,
 }
 
-/// Every chunk that the records reference, including those that no server holds.
+/// Every chunk without a locator that the records reference, including those that no server holds.
 fn named(nodes: &[NodeState], map: &SiteMap) -> Result<Vec<NamedChunk>, String> {
     let mut all = Vec::new();
     for group in map.volumes_per_group().into_keys() {
@@ -73,7 +74,9 @@ fn named(nodes: &[NodeState], map: &SiteMap) -> Result<Vec<NamedChunk>, String> 
                 key: ChunkKey { pg: found.pg, space, chunk: found.chunk },
                 len: found.len,
             };
-            all.extend(chunks.into_iter().map(named));
+            let is_replicated =
+                |found: &machine::NamedChunk| !matches!(locator::get(&*store, space, found.chunk), Ok(Some(_)));
+            all.extend(chunks.into_iter().filter(is_replicated).map(named));
         }
     }
     Ok(all)

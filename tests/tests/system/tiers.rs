@@ -45,6 +45,9 @@ fn cold_data_moves_to_a_tier_stays_usable_and_comes_back() {
     away.weft(&["mirror", "create", "--from", "home:v", "--to", "v", "--wait"]);
     assert_eq!(away.weft(&["cat", "/v/old"]).lines().count(), 1_000_000);
 
+    shell.run("cp -r store part; rm $(find part -type f -name '*-*-*-*' | sed -n 1p)");
+    shell.fails("weft tier update cold --url part", "lacks 1 of the objects");
+
     shell.run("mv store elsewhere");
     wait_for("the outage to show", || has_problem(&cluster, "tier_unavailable"));
     shell.fails("weft cat /v/gone", "tier cold is unavailable");
@@ -90,4 +93,16 @@ fn a_damaged_object_is_found_and_a_backup_has_the_data() {
 
     shell.run("cp whole $(cat name); weft fsck --deep");
     cluster.wait_healthy();
+}
+
+#[test]
+fn a_topic_takes_records_while_its_tail_is_in_a_tier_that_is_down() {
+    let cluster = Cluster::start_on(&[None], QUICK_GC);
+    let shell = cluster.shell();
+    shell.run(
+        "weft stream create t; head -c 400000 /dev/urandom | base64 -w 200000 | weft stream produce t
+        weft tier create cold store --key-file key --cache-size 0; weft volume tier root cold --after 0 --wait
+        mv store elsewhere; echo new | timeout 60 weft stream produce t; mv elsewhere store",
+    );
+    assert!(stored(&shell, "root", "external_bytes") > 0);
 }

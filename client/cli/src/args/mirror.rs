@@ -5,7 +5,7 @@ use clap::{Args, Subcommand, builder::ValueParser};
 /// `weft mirror keep`.
 #[derive(Debug, Args)]
 pub(crate) struct KeepPathsArgs {
-    /// The lazy mirror, or its source as SITE:VOLUME
+    /// The lazy mirror: its name, its source as SITE:VOLUME, or its path
     pub(crate) volume: String,
     /// Files, directories or aliases in it
     #[arg(value_name = "PATH", value_parser = clap::builder::NonEmptyStringValueParser::new())]

@@ -81,7 +81,7 @@ pub(crate) struct VolumeTierArgs {
     pub(crate) volume: String,
     /// The tier, or `none` to bring the data back
     pub(crate) tier: String,
-    /// How long a file must have been neither read nor written: 12h, 30d, or 0 for all data [default: 30d]
+    /// How long a file must have been neither read nor written: 7d, 30d, or 0 for all data [default: 30d]
     #[arg(long, value_name = "AGE", value_parser = values::age)]
     pub(crate) after: Option<u32>,
     /// Wait until the data has moved, and its space is freed

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde_json::json;
 use weft_client::site::peers::PeerSite;
 use weft_client::storage::{Invitation, StorageCommand};
-use weft_client::{Client, Timestamp};
+use weft_client::{Client, Refusal, Timestamp};
 use weft_core::codec;
 use weft_node::parts::Rng;
 use weft_node::real::SystemRng;
@@ -130,7 +130,9 @@ pub(crate) async fn enrol(to: &ConnectArgs, args: EnrolArgs, json: bool) -> Resu
             None => client.untrust_site(peer.site).await,
         };
     }
-    let name = enrolled.doing(&doing)?;
+    let is_refused = enrolled.as_ref().is_err_and(|error| matches!(error.refusal(), Some(Refusal::NotTrusted { .. })));
+    let hint = format!("`weft site token` on site {} makes a new token", peer.name);
+    let name = enrolled.doing(&doing).map_err(|failure| if is_refused { failure.hint(hint) } else { failure })?;
 
     let (mut shown, said) = subscribe::subscribe(&client, &peer, &top, &args.subscription).await?;
     shown["name"] = name.as_str().into();

@@ -129,14 +129,19 @@ pub(super) async fn keep(client: &Client, args: KeepPathsArgs, json: bool) -> Re
     let directory = client.storage_directory().await.doing(&doing)?;
     let (volume, mirror) = find(client, &directory, &args.volume).await?;
     let top = top(&directory, &volume, mirror);
-    let paths = args.paths.iter().map(|path| relative(path, &top)).collect::<Result<Vec<_>, _>>()?;
+    let relative = |path: &String| relative(path, &top, &mirror.source);
+    let mut paths = args.paths.iter().map(relative).collect::<Result<Vec<_>, _>>()?;
+    if args.volume.starts_with('/') && paths.is_empty() {
+        paths.extend(Some(relative(&args.volume)?).filter(|below| !below.is_empty()));
+    }
 
     if let Some(path) = paths.iter().find(|path| args.remove && !mirror.kept.contains(path)) {
         let hint = format!("`weft mirror keep {}` lists the kept paths", args.volume);
         return Err(Failure::new(format!("{path} is not kept")).hint(hint));
     }
-    if !paths.is_empty() {
-        let (add, remove) = if args.remove { (Vec::new(), paths) } else { (paths, Vec::new()) };
+    let is_changed = !paths.is_empty();
+    if is_changed {
+        let (add, remove) = if args.remove { (Vec::new(), paths.clone()) } else { (paths.clone(), Vec::new()) };
         client.change_storage(StorageCommand::Keep { volume: volume.id(), add, remove }).await.doing(&doing)?;
         let is_looked_up =
             |status: &LazyStatus| status.mirror.kept.iter().eq(status.kept.iter().map(|kept| &kept.path));
@@ -145,17 +150,20 @@ pub(super) async fn keep(client: &Client, args: KeepPathsArgs, json: bool) -> Re
         let _ = tokio::time::timeout(LOOKUP_TIMEOUT, looked_up).await;
     }
 
-    let is_changed = !args.paths.is_empty();
     let is_current = |status: &LazyStatus| !is_changed || status.mirror.serial > mirror.serial;
     let status = wait(&volume, |status| is_current(status) && (!args.wait || is_whole(status))).await.doing(&doing)?;
-    if json {
-        return output::json(&self::json(&status));
+    let kept = kept_paths(&status);
+    for missing in kept.iter().filter(|kept| kept.target.is_none() && paths.contains(&kept.path)) {
+        let why = format!("{top}/{} does not exist", missing.path);
+        let failure = Failure::new(why).hint("it is kept as soon as it does; --remove takes it off the list");
+        if args.wait {
+            return Err(failure);
+        }
+        output::warning(&failure);
     }
 
-    let kept = kept_paths(&status);
-    for missing in kept.iter().filter(|kept| kept.target.is_none() && is_changed && !args.remove) {
-        let why = format!("{top}/{} does not exist", missing.path);
-        output::warning(&Failure::new(why).hint("it is kept as soon as it does; --remove takes it off the list"));
+    if json {
+        return output::json(&self::json(&status));
     }
     if kept.is_empty() {
         return output::line(format!("no path of {} is kept", args.volume));
@@ -183,16 +191,27 @@ async fn wait(volume: &Volume, is_done: impl Fn(&LazyStatus) -> bool) -> weft_cl
     }
 }
 
-/// A lazy mirror by its name, or by its source as `SITE:VOLUME`.
+/// The name of a mirror that may be given as `SITE:VOLUME`.
+pub(super) async fn resolve(client: &Client, name: &mut String) -> Result<(), Failure> {
+    if name.contains(':') && client.sees_lazy_mirrors().await.doing("list the mirrors")? {
+        let directory = client.storage_directory().await.doing("list the mirrors")?;
+        *name = find(client, &directory, name).await?.0.info().name.clone();
+    }
+    Ok(())
+}
+
+/// A lazy mirror by its name, by its source as `SITE:VOLUME`, or by a path in it.
 async fn find<'a>(client: &Client, directory: &'a Directory, name: &str) -> Result<(Volume, &'a LazyMirror), Failure> {
     let map = client.refresh_map().await.doing("list the volumes")?;
     let is_named = |mirror: &&LazyMirror| {
         let site = map.peers.iter().find(|peer| peer.site == mirror.site).map(|peer| peer.name.as_str());
         let is_source = name.split_once(':') == site.map(|site| (site, mirror.source.as_str())) && site.is_some();
-        map.volume(mirror.volume).is_some_and(|volume| !volume.deleting && (volume.name == name || is_source))
+        let has_path = |volume: &str| below(name, &top_of(directory, &map, volume, mirror)).is_some();
+        let volume = map.volume(mirror.volume).filter(|volume| !volume.deleting);
+        volume.is_some_and(|volume| volume.name == name || is_source || has_path(&volume.name))
     };
 
-    let hint = "`weft mirror list` shows the mirrors; a full one has all its data here already";
+    let hint = "`weft mirror list` shows the mirrors";
     let mirror = directory.lazy_mirrors.iter().find(is_named);
     let mirror = mirror.ok_or_else(|| Failure::new(format!("{name} is not a lazy mirror")).hint(hint))?;
     Ok((client.volume_by_id(mirror.volume).await.doing(format!("look up mirror {name}"))?, mirror))
@@ -200,7 +219,10 @@ async fn find<'a>(client: &Client, directory: &'a Directory, name: &str) -> Resu
 
 /// Where a lazy mirror is attached.
 pub(super) fn top(directory: &Directory, volume: &Volume, mirror: &LazyMirror) -> String {
-    let map = volume.client().cluster_map();
+    top_of(directory, &volume.client().cluster_map(), &volume.info().name, mirror)
+}
+
+fn top_of(directory: &Directory, map: &site::SiteMap, volume: &str, mirror: &LazyMirror) -> String {
     match map.peers.iter().find(|peer| peer.site == mirror.site && mirror.subscribed.is_some()) {
         Some(peer) => {
             format!(
@@ -210,13 +232,20 @@ pub(super) fn top(directory: &Directory, volume: &Volume, mirror: &LazyMirror) -
                 mirror.source
             )
         }
-        None => format!("/{}", volume.info().name),
+        None => format!("/{volume}"),
     }
 }
 
-/// A path in the volume at `top`, however it was typed.
-fn relative(path: &str, top: &str) -> Result<String, Failure> {
-    let below = path.strip_prefix(top).filter(|below| below.is_empty() || below.starts_with('/')).unwrap_or(path);
+/// What follows `top` in a path of the cluster, or of a mount of it.
+fn below<'a>(path: &'a str, top: &str) -> Option<&'a str> {
+    let is_on_mount = |at: usize| path.starts_with('/') && weft_fuse::is_in_weft_mount(path[..at].as_ref());
+    let places = path.match_indices(top).filter(|(at, _)| *at == 0 || is_on_mount(*at));
+    places.map(|(at, _)| &path[at + top.len()..]).find(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+/// A path in the mirror of `source` at `top`, however it was typed.
+fn relative(path: &str, top: &str, source: &str) -> Result<String, Failure> {
+    let below = below(path, top).or_else(|| below(path, &format!("/{source}"))).unwrap_or(path);
     let parts: Vec<&str> = below.split('/').filter(|part| !["", "."].contains(part)).collect();
     if parts.contains(&"..") {
         return Err(Failure::usage(format!("{path} has `..`: give a path from the volume's root")));
@@ -230,12 +259,12 @@ mod tests {
 
     #[test]
     fn a_kept_path_is_the_same_however_it_is_typed() {
-        for typed in ["churn/@live", "/churn/@live/", "./churn//@live", "/models/churn/@live"] {
-            assert_eq!(relative(typed, "/models").unwrap(), "churn/@live");
+        for typed in ["churn/@live", "/churn/@live/", "./churn//@live", "/models/churn/@live", "/ml/churn/@live"] {
+            assert_eq!(relative(typed, "/models", "ml").unwrap(), "churn/@live");
         }
-        assert_eq!(relative("models/a", "/models").unwrap(), "models/a");
-        assert_eq!(relative("/models-2", "/models").unwrap(), "models-2");
-        assert_eq!(relative("/", "/models").unwrap(), "");
-        assert!(relative("a/../..", "/models").is_err());
+        assert_eq!(relative("models/a", "/models", "ml").unwrap(), "models/a");
+        assert_eq!(relative("/models-2", "/models", "ml").unwrap(), "models-2");
+        assert_eq!(relative("/", "/models", "ml").unwrap(), "");
+        assert!(relative("a/../..", "/models", "ml").is_err());
     }
 }

@@ -205,8 +205,17 @@ impl TransferJson {
 }
 
 /// Runs a `weft mirror` subcommand.
-pub(crate) async fn run(to: &ConnectArgs, command: MirrorCommand, json: bool) -> Result<(), Failure> {
+pub(crate) async fn run(to: &ConnectArgs, mut command: MirrorCommand, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
+    if let MirrorCommand::Status { volume, .. }
+    | MirrorCommand::Pause { volume }
+    | MirrorCommand::Resume { volume, .. }
+    | MirrorCommand::Change { volume, .. }
+    | MirrorCommand::Verify { volume, .. } = &mut command
+    {
+        lazy::resolve(&client, volume).await?;
+    }
+
     let asked = now();
     match command {
         MirrorCommand::Create { from, to, terms: policy, replication, snapshots, lazy, cache_size, wait } => {

@@ -192,8 +192,9 @@ async fn wait_for_mirror(
 pub(crate) async fn unsubscribe(to: &ConnectArgs, name: &str, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
     let doing = format!("unsubscribe from site {name}");
+    let directory = client.storage_directory().await.doing(&doing)?;
     let site = peer(&client, name).await?.site;
-    if client.storage_directory().await.doing(&doing)?.subscription(site).is_none() {
+    if directory.subscription(site).is_none() {
         return Err(Failure::new(format!("site {name} is not subscribed to")).hint("see `weft site list`"));
     }
 
@@ -214,8 +215,9 @@ pub(crate) async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
         return close(&client).await;
     }
 
-    let mut table =
-        Table::new(["SITE", "SUBSCRIBED", "LAST CONTACT", "LAG", "KEPT THERE", ""].map(|head| (head, Align::Left)));
+    let mut table = Table::new(
+        ["SITE", "SUBSCRIBED", "LAST CONTACT", "LAG", "KEPT THERE", "PROBLEM"].map(|head| (head, Align::Left)),
+    );
     for site in &sites {
         table.row([
             site.name.clone(),

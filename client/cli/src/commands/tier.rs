@@ -1,8 +1,10 @@
 //! `weft tier` and `weft volume tier`.
 
-use std::path::Path;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use futures::TryStreamExt;
 use serde_json::json;
 use weft_backup::{Key, Store, Vault};
 use weft_client::storage::{Directory, StorageCommand, StorageUsage, Tier, TierRule};
@@ -20,23 +22,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(crate) async fn run(to: &ConnectArgs, command: TierCommand, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
-    let directory = client.storage_directory().await.doing("list the tiers")?;
+    let directory = client.storage_directory().await.doing("look up the tiers")?;
 
     match command {
         TierCommand::Create(args) => create(&client, &directory, args, json).await?,
         TierCommand::List => list(&client, &directory, json).await?,
         TierCommand::Update { name, key_file, url, cache_size } => {
-            let doing = format!("update tier {name}");
-            let mut tier = find(&directory, &name)?.clone();
-            let old = Key::read(tier.key_file.as_ref()).doing(&doing)?;
-            let new = key_file.as_deref().map(|path| read_or_make_key(path, &doing)).transpose()?;
-            tier.url = url.map_or(Ok(tier.url), |url| absolute_url(&url))?;
-            tier.cache_bytes = cache_size.unwrap_or(tier.cache_bytes);
-            Vault::reseal(&mut tier, &old, new.as_ref().unwrap_or(&old)).doing(&doing)?;
-            tier.key_file = key_file.map_or(Ok(tier.key_file), |path| absolute(&path))?;
-
-            put(&client, &tier, false, &doing).await?;
-            output::done(json, json!({ "name": name }), format!("updated tier {name}"))?;
+            let changed = update(&client, find(&directory, &name)?, key_file, url, cache_size).await?;
+            output::done(json, json!({ "name": name }), format!("updated tier {name}: {changed}"))?;
         }
         TierCommand::Delete { name } => {
             let deleted = client.change_storage(StorageCommand::DeleteTier { tier: find(&directory, &name)?.id }).await;
@@ -46,7 +39,11 @@ pub(crate) async fn run(to: &ConnectArgs, command: TierCommand, json: bool) -> R
             deleted
                 .doing(format!("delete tier {name}"))
                 .map_err(|failure| if is_used { failure.hint(hint) } else { failure })?;
-            output::done(json, json!({ "name": name }), format!("deleted tier {name}"))?;
+            output::done(
+                json,
+                json!({ "name": name }),
+                format!("deleted tier {name}; leave its store and key in place until its last objects are gone"),
+            )?;
         }
     }
     close(&client).await
@@ -61,9 +58,10 @@ async fn create(client: &Client, directory: &Directory, args: NewTierArgs, json:
     }
 
     let url = absolute_url(&args.url)?;
+    let key_file = absolute(&args.key_file)?;
     let mut tier = Vault::new_tier(&url, &read_or_make_key(&args.key_file, &doing)?).doing(&doing)?;
     tier.name = name.clone();
-    tier.key_file = absolute(&args.key_file)?;
+    tier.key_file = key_file;
     tier.cache_bytes = args.cache_size;
     tier.may_ask_metadata = args.instance_credentials;
     if let Some(dir) = Store::directory_of(&url) {
@@ -75,6 +73,65 @@ async fn create(client: &Client, directory: &Directory, args: NewTierArgs, json:
     let said =
         format!("created tier {name} at {url}; send data there with `weft volume tier VOLUME {name} --after 30d`");
     output::done(json, json!({ "name": name, "url": url, "key_file": tier.key_file }), said)
+}
+
+/// Returns what has changed.
+async fn update(
+    client: &Client,
+    before: &Tier,
+    key_file: Option<PathBuf>,
+    url: Option<String>,
+    cache_size: Option<u64>,
+) -> Result<String, Failure> {
+    let doing = format!("update tier {}", before.name);
+    let mut tier = before.clone();
+    let changes = [("key", key_file.is_some()), ("location", url.is_some()), ("cache size", cache_size.is_some())];
+    let mut changed: Vec<&str> = changes.iter().filter(|(_, is_given)| *is_given).map(|(what, _)| *what).collect();
+    tier.url = url.map_or(Ok(tier.url), |url| absolute_url(&url))?;
+    tier.key_file = key_file.as_deref().map_or(Ok(tier.key_file), absolute)?;
+    tier.cache_bytes = cache_size.unwrap_or(tier.cache_bytes);
+    changed.extend(Vault::has_credentials(&tier.url).then_some("credentials, from the environment"));
+    if changed.is_empty() {
+        return Err(Failure::usage("nothing to update").hint("give an option, or new credentials in the environment"));
+    }
+
+    let old = Key::read(before.key_file.as_ref()).doing(&doing)?;
+    let new = key_file.as_deref().map(|path| read_or_make_key(path, &doing)).transpose()?;
+    Vault::reseal(&mut tier, &old, new.as_ref().unwrap_or(&old)).doing(&doing)?;
+    if tier.url != before.url {
+        match uncopied(client, before, &tier).await {
+            Ok(0) => {}
+            Ok(count) => {
+                let why = format!("{doing}: {} lacks {count} of the objects in {}", tier.url, before.url);
+                return Err(Failure::new(why).hint("copy them there, and run this again"));
+            }
+            Err(error) => {
+                let why = format!("cannot compare the two locations: {error}");
+                output::warning(&Failure::new(why).hint("run `weft fsck` before you delete the old one"));
+            }
+        }
+    }
+
+    put(client, &tier, false, &doing).await?;
+    Ok(changed.join(", "))
+}
+
+/// How many objects a tier's new location lacks.
+async fn uncopied(client: &Client, old: &Tier, new: &Tier) -> weft_backup::Result<u64> {
+    let old_store = Vault::open(old)?;
+    let new_store = Vault::open(new)?;
+    let map = client.refresh_map().await?;
+
+    let mut count = 0;
+    for space in map.volumes.iter().map(|volume| volume.space).collect::<BTreeSet<_>>() {
+        let directory = old.id.directory(map.site, space);
+        let copied: BTreeSet<String> = new_store.list(&directory).try_collect().await?;
+        let mut names = old_store.list(&directory);
+        while let Some(name) = names.try_next().await? {
+            count += u64::from(!copied.contains(&name));
+        }
+    }
+    Ok(count)
 }
 
 /// Stores a tier, if every running node can use it.
@@ -100,10 +157,18 @@ fn read_or_make_key(path: &Path, doing: &str) -> Result<Key, Failure> {
 /// Nodes have other working directories.
 fn absolute(path: &Path) -> Result<String, Failure> {
     let whole = std::path::absolute(path).doing(format!("find {}", path.display()))?;
+    if weft_fuse::is_in_weft_mount(&whole) {
+        let why = format!("{} is in a Weft mount, but a tier and its key must not depend on a cluster", path.display());
+        return Err(Failure::usage(why).hint("use a local disk for the key, and a NAS or an object store for the tier"));
+    }
     whole.into_os_string().into_string().map_err(|_| Failure::usage(format!("{} is not UTF-8", path.display())))
 }
 
 fn absolute_url(url: &str) -> Result<String, Failure> {
+    if url.trim().starts_with("http://") || url.trim().starts_with("https://") {
+        let hint = "use s3://BUCKET/PREFIX, with the server's address in AWS_ENDPOINT_URL";
+        return Err(Failure::usage(format!("{url} names no kind of store")).hint(hint));
+    }
     Store::directory_of(url.trim()).map_or_else(|| Ok(url.trim().into()), absolute)
 }
 
@@ -120,23 +185,44 @@ async fn list(client: &Client, directory: &Directory, json: bool) -> Result<(), 
             volumes.iter().filter(|volume| directory.rule(volume.space).is_some_and(|rule| rule.tier == tier.id));
         ruled.filter(|volume| !volume.deleting).map(|volume| volume.name.as_str()).collect()
     };
+    let prefix = |tier: &Tier| tier.id.prefix(client.cluster_map().site);
     let mut tiers: Vec<&Tier> = directory.live_tiers().collect();
     tiers.sort_by_key(|tier| &tier.name);
 
     if json {
         let shown = |tier: &&Tier| {
             let Tier { name, url, key_file, cache_bytes, .. } = tier;
-            json!({ "name": name, "url": url, "key_file": key_file, "cache_bytes": cache_bytes, "volumes": users(tier) })
+            json!({
+                "name": name,
+                "url": url,
+                "prefix": prefix(tier),
+                "key_file": key_file,
+                "cache_bytes": cache_bytes,
+                "volumes": users(tier),
+            })
         };
         return output::json(&tiers.iter().map(shown).collect::<Vec<_>>());
     }
 
     use Align::{Left, Right};
-    let mut table =
-        Table::new([("TIER", Left), ("URL", Left), ("KEY FILE", Left), ("CACHE", Right), ("VOLUMES", Left)]);
+    let mut table = Table::new([
+        ("TIER", Left),
+        ("URL", Left),
+        ("PREFIX", Left),
+        ("KEY FILE", Left),
+        ("CACHE", Right),
+        ("VOLUMES", Left),
+    ]);
     for tier in tiers {
         let cache = human::bytes(tier.cache_bytes);
-        table.row([tier.name.clone(), tier.url.clone(), tier.key_file.clone(), cache, users(tier).join(", ")]);
+        table.row([
+            tier.name.clone(),
+            tier.url.clone(),
+            prefix(tier),
+            tier.key_file.clone(),
+            cache,
+            users(tier).join(", "),
+        ]);
     }
     output::bytes(table.render().as_bytes())
 }
@@ -219,6 +305,10 @@ pub(super) fn selection(after_s: u32) -> String {
 
 /// Such as `4 MiB on the cluster's disks, 1 GiB in tier cold`.
 pub(super) fn usage_in_words(usage: &StorageUsage) -> String {
+    if usage.tier.is_none() && usage.external_bytes == 0 {
+        return format!("{} on the cluster's disks", human::bytes(usage.local_bytes));
+    }
+
     let place = usage.tier.as_ref().map_or("at the source".into(), |tier| format!("in tier {tier}"));
     format!(
         "{} on the cluster's disks, {} {place}",

@@ -149,7 +149,9 @@ pub(crate) async fn show(volume: &Volume, without: Option<Name>, json: bool) -> 
         if let Some((rule, name)) = storage.rule.zip(storage.tier.as_ref()) {
             row("tier", format!("{name}, for {}", tier::selection(rule.after_s)));
         }
-        row("stored", tier::usage_in_words(storage));
+        let map = volume.client().cluster_map();
+        let is_shared = map.volumes.iter().filter(|other| other.space == volume.info().space).count() > 1;
+        row(if is_shared { "stored, with its relatives" } else { "stored" }, tier::usage_in_words(storage));
         if storage.left_bytes > 0 {
             let trouble = storage.trouble.as_ref().map(|why| format!("; {why}")).unwrap_or_default();
             row("left to move", format!("{}{trouble}", human::bytes(storage.left_bytes)));

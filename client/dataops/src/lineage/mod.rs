@@ -14,6 +14,8 @@ use crate::release::{Erasure, Git, Info, Input, Kind, Ledger, Ref, Reference, Re
 /// The most nodes of a graph.
 pub const MAX_NODES: usize = 10_000;
 const MISSING: &str = "missing";
+/// Of files in a snapshot of another site, which a lazy mirror does not have.
+const REMOTE: &str = "remote";
 const DENIED: &str = "denied";
 
 /// Releases and pinned files, and how they depend on each other.
@@ -175,7 +177,7 @@ impl Search<'_> {
                 return Ok(Ok(copy));
             }
         }
-        Ok(Err(MISSING))
+        Ok(Err(if copies::is_subscribed(self.fs, &user.path).await? { REMOTE } else { MISSING }))
     }
 
     async fn copies(&self, path: &str, user: &Release) -> Result<Vec<String>> {

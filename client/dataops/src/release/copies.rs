@@ -34,6 +34,14 @@ pub(crate) async fn at_site_of(fs: &Fs, path: &str, near: &str) -> Result<Vec<St
     Ok(if top.matches('/').count() == 3 { at_site(split(top).0, path) } else { Vec::new() })
 }
 
+/// Whether a path is in a mirror at `/sites/SITE/VOLUME`.
+pub(crate) async fn is_subscribed(fs: &Fs, path: &str) -> Result<bool> {
+    let Some((_, volume)) = volume_of(fs, path).await?.filter(|(top, _)| top.matches('/').count() == 3) else {
+        return Ok(false);
+    };
+    Ok(volume.mirror_state(fs.cred()).await.is_ok_and(|state| state.target.is_some_and(|target| target.follows())))
+}
+
 /// What a path of the site that appears at `site` may be here: its volume is one of its directories, or the root volume.
 pub(crate) fn at_site(site: &str, path: &str) -> Vec<String> {
     let ends = path.match_indices('/').map(|(at, _)| format!("{site}{}", &path[at..]));

@@ -20,7 +20,8 @@ impl Writer {
 
     /// Enforces retention, and begins a segment if the last one has reached its age.
     pub async fn keep_up(&mut self, settings: &Settings, now: Timestamp) -> Result<()> {
-        self.retain(settings.config(), settings.segment_ms.map(i64::unsigned_abs), now).await
+        self.retain(settings.config(), settings.segment_ms.map(i64::unsigned_abs), now).await?;
+        self.checkpoint_if_idle().await
     }
 
     /// Deletes the records before `offset`, and returns the first offset that is kept. The segment that holds it stays.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use weft_client::{Expect, File, Lock, LockKind, NO_LEASES_XATTR};
+use weft_client::{Expect, File, Lock, LockKind, NO_LEASES_XATTR, Refusal};
 
 use super::index::Index;
 use super::marks::Marks;
@@ -27,6 +27,7 @@ const CHECKPOINT_BYTES: u64 = 8 << 20;
 
 /// No cluster is stopped, restored and started again within this time.
 const RESTORE_TAKES: Duration = Duration::from_millis(250);
+const IDLE: Duration = Duration::from_secs(60);
 const WITNESS_BYTES: u64 = 4 << 10;
 
 /// Each writer is its own lock owner, so that two in one client exclude each other.
@@ -54,6 +55,14 @@ struct Witness {
     seen: Instant,
 }
 
+/// `None` if the bytes are in a tier that is down. They are no hole then, and appends need not wait for it.
+async fn read_witness(file: &File, position: u64, len: u64) -> Result<Option<Bytes>> {
+    match file.read_at(position, len as usize).await {
+        Err(error) if matches!(error.refusal(), Some(Refusal::Offline { .. })) => Ok(None),
+        read => Ok(Some(read?)),
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Health {
     Good,
@@ -73,7 +82,7 @@ impl Writer {
     /// Takes the lock, cuts off a torn tail, and rebuilds the producers' state.
     ///
     /// # Errors
-    /// [`weft_client::Refusal::Locked`] while another writer is alive.
+    /// [`Refusal::Locked`] while another writer is alive.
     pub async fn open(dir: Dir) -> Result<Writer> {
         let lock = Lock { kind: LockKind::Whole, owner: OWNERS.fetch_add(1, Ordering::Relaxed), ..Lock::END };
         let file = dir.create(LOCK, LOCK_MODE).await?;
@@ -92,7 +101,7 @@ impl Writer {
             }
 
             let position = last.index.size.saturating_sub(WITNESS_BYTES);
-            let bytes = last.file.read_at(position, (last.index.size - position) as usize).await?;
+            let bytes = read_witness(&last.file, position, last.index.size - position).await?.unwrap_or_default();
             let witness = Witness { position, bytes, seen: Instant::now() };
             let marks = Marks::read(&dir).await?;
             let reader = Arc::new(Reader::new(dir, full, last, marks));
@@ -211,7 +220,7 @@ impl Writer {
 
         let (base, file) = self.last(|last| (last.base_offset, last.file.clone()));
         file.drop_cache();
-        if file.read_at(*position, bytes.len()).await? == *bytes {
+        if read_witness(&file, *position, bytes.len() as u64).await?.is_none_or(|stored| stored == *bytes) {
             self.witness.seen = Instant::now();
             return Ok(());
         }
@@ -219,6 +228,14 @@ impl Writer {
         self.health = Health::InDoubt;
         found(self.reader.dir.remove(&file_name(base, INDEX), Expect::Any).await)?;
         Err(Error::new(Code::NotLeaderOrFollower, "the partition has lost records, as after a restore of the cluster"))
+    }
+
+    /// The tail of an idle partition may move to a tier, which a take-over must not depend on.
+    pub(super) async fn checkpoint_if_idle(&mut self) -> Result<()> {
+        if self.witness.seen.elapsed() < IDLE || self.last(|last| last.index.size) == self.checkpointed {
+            return Ok(());
+        }
+        self.checkpoint().await.or_else(|error| if error.is_full() { Ok(()) } else { Err(error) })
     }
 
     async fn checkpoint(&mut self) -> Result<()> {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use weft_core::governance::catalog::CatalogEntry;
-use weft_core::governance::{Change, GovernAsk};
+use weft_core::governance::{Change, GovernAsk, Policy};
 use weft_core::ids::{GroupId, Ino, SlotId};
 use weft_core::mirror::Target;
 use weft_core::mirror::frame::{Ask, Told};
@@ -68,10 +68,10 @@ impl Replicator {
         }
 
         let Some(slot) = self.mirrors.map.index().volume(self.volume).map(|volume| volume.slot) else { return Ok(()) };
-        let mut result = Ok(());
-        if subscription.is_some_and(|subscription| subscription.takes_policies) {
-            result = self.take_policies(target).await;
-        }
+        let mut result = match subscription.is_some_and(|subscription| subscription.takes_policies) {
+            true => self.take_policies(target).await,
+            false => self.check_policies(target).await,
+        };
         result = result.and(self.take_catalog(target, slot).await);
         result = result.and(self.send_dependents(target, slot).await);
         self.report(target, None).await;
@@ -81,7 +81,10 @@ impl Replicator {
         self.exchange.next = Some(Instant::now() + every.max(INTERVAL + INTERVAL_PER_ENTRY * entries));
         let serial = self.exchange.settings.0;
         self.note(|status| {
-            status.note = result.err().map(|refusal| refusal.to_string());
+            status.note = result.err().map(|refusal| match refusal {
+                Refusal::InUse { why } => why,
+                _ => refusal.to_string(),
+            });
             status.exchanged_serial = serial;
         });
         Ok(())
@@ -114,18 +117,35 @@ impl Replicator {
         }
     }
 
+    async fn policies(&mut self, target: &Target) -> Result<Vec<Policy>, Refusal> {
+        match self.ask(target, &Ask::Policies { volume: target.volume.clone() }).await? {
+            Told::Policies(policies) => Ok(policies),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// Fails if some directories are closed, because this site lacks their policy.
+    async fn check_policies(&mut self, target: &Target) -> Result<(), Refusal> {
+        let policies = self.policies(target).await?;
+        let Some(key_store) = &self.mirrors.site.key_store else { return Ok(()) };
+
+        let rules = key_store.rules.get();
+        let lacking = policies.iter().find(|theirs| rules.policies.iter().all(|own| own.name != theirs.name));
+        lacking.map_or(Ok(()), |Policy { name, .. }| {
+            let why = format!("what policy {name} governs is closed here: create it, or subscribe with --policies");
+            Err(Refusal::InUse { why })
+        })
+    }
+
     async fn take_policies(&mut self, target: &Target) -> Result<(), Refusal> {
-        let Told::Policies(policies) = self.ask(target, &Ask::Policies { volume: target.volume.clone() }).await? else {
-            return Err(unexpected());
-        };
+        let policies = self.policies(target).await?;
         let Some(key_store) = &self.mirrors.site.key_store else { return Ok(()) };
 
         let rules = key_store.rules.get();
         let mut result = Ok(());
         for theirs in policies {
             let own = rules.policies.iter().find(|own| own.name == theirs.name);
-            let is_same =
-                own.is_some_and(|own| weft_core::governance::Policy { tenant: theirs.tenant, ..own.clone() } == theirs);
+            let is_same = own.is_some_and(|own| Policy { tenant: theirs.tenant, ..own.clone() } == theirs);
             // The first exchange also notes where an equal policy comes from.
             if !is_same || self.exchange.pages.is_empty() {
                 let take =

@@ -161,7 +161,7 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         received(space, chunk) site_import() site_last_backup() site_retention() site_deleted(volume)
         site_deferred_event(7) site_standby(SiteId(7)) carried(volume) locator(space, chunk) site_tier(TierId(7))
         site_tier_rule(space) lazy(volume) report(volume, 7) site_lazy(volume) site_subscription(SiteId(7))
-        site_directory_name() site_invitation(7) site_taken_policy("name")
+        site_directory_name() site_invitation(7) site_taken_policy("name") site_kept(SiteId(7), "name")
     };
     for (name, key) in &all {
         assert!(keys::class(key).is_some(), "`keys::class` does not say whether backups carry {name}");

@@ -92,6 +92,7 @@ code_enum!(Ask {
     17 => Depend { volume, dependents },
     18 => Report { volume, report },
     19 => Enrol { id, secret, site },
+    20 => OfferLazy(offer),
 });
 code_enum!(Told {
     1 => Hello(hello),

@@ -246,7 +246,10 @@ impl Context<'_, '_> {
         match self.rules.policies.binary_search_by(|other| other.name.cmp(&policy.name)) {
             Ok(at) if self.rules.policies[at] == policy => return Ok(()),
             Ok(_) if create => return Err(invalid(format!("policy {name} exists: `weft policy set` changes it"))),
-            Ok(at) => self.rules.policies[at] = policy.clone(),
+            Ok(at) => {
+                self.take_over(name)?;
+                self.rules.policies[at] = policy.clone();
+            }
             Err(at) => self.rules.policies.insert(at, policy.clone()),
         }
         let (Policy { read, write, approvers, .. }, mode) =
@@ -255,9 +258,25 @@ impl Context<'_, '_> {
         self.record(policy.tenant, if create { "policy-created" } else { "policy-changed" }, detail)
     }
 
+    /// Makes a policy this site's own, unless it follows another site, which would undo the change.
+    fn take_over(&mut self, name: &str) -> Result<(), Fail> {
+        if let Some(site) = crate::storage::owner_of_policy(self.out, name)? {
+            return Err(invalid(format!(
+                "policy {name} follows site {site}: change it there, or run `weft site subscribe {site} --no-policies`"
+            )));
+        }
+
+        let origin = keys::site_taken_policy(name);
+        if self.out.get(&origin)?.is_some() {
+            self.out.remove(origin);
+        }
+        Ok(())
+    }
+
     fn delete_policy(&mut self, name: &str) -> Result<(), Fail> {
         let tenant = self.policy(name)?.tenant;
         self.check_governs(tenant)?;
+        self.take_over(name)?;
         requests::revoke_all(self, name)?;
         self.rules.policies.retain(|policy| policy.name != name);
         self.record(tenant, "policy-deleted", format!("policy {name}"))

@@ -53,7 +53,7 @@ fn site_class(table: u8) -> Option<Class> {
         // Tiers and their rules, the directory of sites, and the origins of policies.
         210 | 211 | 214 | 216 => Some(Class::Cluster),
         // Lazy mirrors, subscriptions and invitations, which depend on the trust of other sites.
-        212 | 213 | 215 => Some(Class::Local),
+        212 | 213 | 215 | 217 => Some(Class::Local),
         // Nodes, groups, placement, client ids and the import.
         2 | 3 | 5..=9 | 12 => Some(Class::Local),
         // Join tokens, deferred audit events, and other sites.

@@ -68,3 +68,8 @@ pub(crate) fn site_invitation(id: u64) -> Bytes {
 pub(crate) fn site_taken_policy(name: &str) -> Bytes {
     Key::of(SITE).u8(216).name(name.as_bytes()).done()
 }
+
+/// The settings of a subscribed mirror with kept paths, which outlive it.
+pub(crate) fn site_kept(site: SiteId, source: &str) -> Bytes {
+    Key::of(SITE).u8(217).u32(site.0).name(source.as_bytes()).done()
+}

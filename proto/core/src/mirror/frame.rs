@@ -144,6 +144,8 @@ pub enum Ask {
     Report { volume: String, report: Box<super::lazy::Report> },
     /// The only request of a site that is not trusted yet: a token, and the site's bundle. The response is `Enrolled`.
     Enrol { id: u64, secret: Bytes, site: Box<PeerSite> },
+    /// `Offer` from a lazy mirror. A clone that has taken over its origin's name is flattened for it.
+    OfferLazy(Offer),
 }
 
 /// A response from a mirror's source.

@@ -291,6 +291,15 @@ pub(crate) fn require_flattened(head: &Head) -> Result<(), Refusal> {
     }
 }
 
+/// Whether a volume can take part in mirrors: it is no clone, or a flattened one.
+///
+/// # Errors
+/// The store failed.
+pub fn is_flattened(view: &dyn View, volume: VolumeId) -> Result<bool, ViewError> {
+    let head: Option<Head> = crate::namespace::records::get(view, &keys::head(volume))?;
+    Ok(head.is_none_or(|head| head.origin.is_none()))
+}
+
 /// A volume's mirror state; empty if it has no mirrors.
 ///
 /// # Errors

@@ -147,11 +147,12 @@ pub(crate) fn apply(out: &mut Overlay<'_>, head: &mut SiteHead, command: &PeerCo
             if !all(out)?.iter().any(|known| known.site == *site) {
                 return Err(invalid("that site is not trusted").into());
             }
+            if out.get(&keys::site_subscription(*site))?.is_some() {
+                let why = "it is subscribed to: first run `weft site unsubscribe`, which deletes its lazy mirrors";
+                return Err(invalid(why).into());
+            }
             out.remove(keys::site_peer(*site));
             out.remove(keys::site_standby(*site));
-            if out.get(&keys::site_subscription(*site))?.is_some() {
-                out.remove(keys::site_subscription(*site));
-            }
         }
     }
     head.version += 1;

@@ -1,13 +1,15 @@
 //! Tenant isolation: volume ownership, the permissions of a tenant's administrator, and the visibility of junctions.
 //! Tenant 0 means cluster-wide.
 
-use super::{MapIndex, SiteMap, Volume};
+use super::{MapIndex, ROOT_VOLUME, SiteMap, Volume};
 use crate::access::principal::Principal;
-use crate::ids::{SpaceId, TenantId};
+use crate::ids::{Ino, SpaceId, TenantId, VolumeId};
 use crate::name::Name;
-use crate::namespace::inode::Dirent;
+use crate::namespace::inode::{Dirent, Kind};
 use crate::namespace::query::{Answer, Found, Query};
 use crate::refusal::Refusal;
+use crate::storage::junctions;
+use crate::view::View;
 
 /// The owner of a volume that a user of tenant `asker` creates for tenant `wanted` (0 if unspecified).
 ///
@@ -57,20 +59,54 @@ pub fn shown(map: &SiteMap, to: &Principal, query: &mut Query, answer: Answer) -
 ///
 /// # Errors
 /// As [`shown`].
-pub fn shown_in(
+pub fn shown_in(map: &MapIndex, to: &Principal, query: &mut Query, answer: Answer) -> Result<Option<Answer>, Refusal> {
+    filter(map, to, query, answer, |_, _| false)
+}
+
+/// [`shown_in`], which also hides the links to other tenants' volumes in the directory of sites.
+///
+/// # Errors
+/// As [`shown`].
+pub fn shown_with_links(
+    view: &dyn View,
+    volume: VolumeId,
+    map: &MapIndex,
+    to: &Principal,
+    query: &mut Query,
+    answer: Answer,
+) -> Result<Option<Answer>, Refusal> {
+    let is_root = map.volume(volume).is_some_and(|volume| volume.name == ROOT_VOLUME);
+    let hides_link = |name: &Name, ino| {
+        let named = str::from_utf8(name.as_bytes()).ok().and_then(|name| map.volume_named(name));
+        is_root && named.is_some_and(|named| !to.sees(named.tenant)) && junctions::may_be_own_link(view, volume, ino)
+    };
+    filter(map, to, query, answer, hides_link)
+}
+
+fn filter(
     map: &MapIndex,
     to: &Principal,
     query: &mut Query,
     mut answer: Answer,
+    hides_link: impl Fn(&Name, Ino) -> bool,
 ) -> Result<Option<Answer>, Refusal> {
     // All volumes of a space belong to one tenant, so it does not matter which one is in the slot.
     let hidden = |space: SpaceId| map.volumes_of(space).next().is_some_and(|volume| !to.sees(volume.tenant));
-    let hides = |dirent: &Dirent| matches!(dirent, Dirent::Junction(slot) if hidden(slot.space));
+    let hides = |name: &Name, dirent: &Dirent| match dirent {
+        Dirent::Junction(slot) => hidden(slot.space),
+        Dirent::Inode { ino, kind } => *kind == Kind::Symlink && hides_link(name, *ino),
+    };
     match &mut answer {
         Answer::Found(Found::Junction(slot)) if hidden(slot.space) => return Err(Refusal::NoEntry),
+        Answer::Found(Found::Inode(attr)) => {
+            let dirent = Dirent::Inode { ino: attr.ino, kind: attr.kind };
+            if matches!(query, Query::Lookup { name, .. } if hides(name, &dirent)) {
+                return Err(Refusal::NoEntry);
+            }
+        }
         Answer::Entries { entries, end, .. } => {
             let last = entries.last().map(|last| last.name.clone());
-            entries.retain(|entry| !hides(&entry.dirent));
+            entries.retain(|entry| !hides(&entry.name, &entry.dirent));
             if let (true, false, Some(last)) = (entries.is_empty(), *end, last) {
                 advance_after(query, last);
                 return Ok(None);
@@ -78,7 +114,7 @@ pub fn shown_in(
         }
         Answer::Changes { changes, .. } => changes.names.retain_mut(|name| {
             for side in [&mut name.was, &mut name.is] {
-                *side = side.filter(|target| !hides(&target.dirent));
+                *side = side.filter(|target| !hides(&name.name, &target.dirent));
             }
             name.was != name.is
         }),
@@ -104,8 +140,8 @@ pub fn may_rule(asker: TenantId, volume: &Volume) -> Result<(), Refusal> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::{Epoch, GroupId, Ino, SlotId, ViewId, VolumeId};
-    use crate::namespace::inode::{Attr, Kind, SlotRef};
+    use crate::ids::{Epoch, GroupId, SlotId, ViewId};
+    use crate::namespace::inode::{Attr, SlotRef};
     use crate::namespace::query::ListedEntry;
     use crate::namespace::snapshot::{ChangedName, Changes, Target};
     use crate::time::Timestamp;

@@ -220,6 +220,11 @@ pub(crate) fn entries(
     Ok(found)
 }
 
+/// Whether a symbolic link looks like one to a volume of this site, or is gone.
+pub(crate) fn may_be_own_link(view: &dyn View, root: VolumeId, ino: Ino) -> bool {
+    link_target(view, root, ino).ok().flatten().is_none_or(|target| target.starts_with(b"../../"))
+}
+
 /// Where an inode leads, if it is a symbolic link.
 pub(crate) fn link_target(view: &dyn View, volume: VolumeId, ino: Ino) -> Result<Option<Bytes>, ViewError> {
     Ok(records::inode_if(view, volume, ino)?.filter(|inode| inode.kind == Kind::Symlink).map(|inode| inode.target))

@@ -67,9 +67,27 @@ pub(crate) fn refuse(view: &dyn View, volume: VolumeId, because: &str) -> Result
     }
 }
 
-pub(super) fn create(out: &mut Overlay<'_>, mirror: LazyMirror) -> Result<(), Fail> {
+pub(super) fn create(out: &mut Overlay<'_>, mut mirror: LazyMirror) -> Result<(), Fail> {
     require_trusted(out, mirror.site, mirror.terms)?;
-    if out.get(&keys::site_lazy(mirror.volume))?.is_some() { Ok(()) } else { store(out, &mirror) }
+    if out.get(&keys::site_lazy(mirror.volume))?.is_some() {
+        return Ok(());
+    }
+
+    let former: Option<LazyMirror> = records::get(out, &keys::site_kept(mirror.site, &mirror.source))?;
+    if let Some(former) = former.filter(|_| mirror.subscribed.is_some()) {
+        mirror.kept = former.kept;
+    }
+    store(out, &mirror)
+}
+
+/// The kept paths of a subscribed volume hold again when it returns after a deletion, or is shared again.
+pub(super) fn remember_kept(out: &mut Overlay<'_>, volume: VolumeId) -> Result<(), Fail> {
+    let mirror: Option<LazyMirror> = records::get(out, &keys::site_lazy(volume))?;
+    if let Some(mirror) = mirror.filter(|mirror| mirror.subscribed.is_some()) {
+        let key = keys::site_kept(mirror.site, &mirror.source);
+        if mirror.kept.is_empty() { out.remove(key) } else { out.put(key, codec::encode(&mirror)) }
+    }
+    Ok(())
 }
 
 pub(super) fn change(
@@ -111,6 +129,25 @@ pub(super) fn subscribe(out: &mut Overlay<'_>, subscription: Subscription) -> Re
     require_trusted(out, subscription.site, subscription.terms)?;
     out.put(keys::site_subscription(subscription.site), codec::encode(&subscription));
     Ok(())
+}
+
+pub(super) fn unsubscribe(out: &mut Overlay<'_>, site: SiteId) -> Result<(), Fail> {
+    let remembered: Vec<LazyMirror> = records::table(out, &keys::site_kept(site, ""))?;
+    for mirror in remembered.iter().filter(|mirror| mirror.site == site) {
+        out.remove(keys::site_kept(site, &mirror.source));
+    }
+
+    out.remove(keys::site_subscription(site));
+    Ok(())
+}
+
+/// The subscribed site whose definition of a policy is followed.
+pub(crate) fn owner_of_policy(view: &dyn View, policy: &str) -> Result<Option<String>, Fail> {
+    let Some(origin) = records::get::<String>(view, &keys::site_taken_policy(policy))? else { return Ok(None) };
+    let Some(peer) = peers::all(view)?.into_iter().find(|peer| peer.name == origin) else { return Ok(None) };
+
+    let subscription: Option<Subscription> = records::get(view, &keys::site_subscription(peer.site))?;
+    Ok(subscription.filter(|subscription| subscription.takes_policies).map(|_| origin))
 }
 
 fn require_trusted(view: &dyn View, site: SiteId, terms: Terms) -> Result<(), Fail> {

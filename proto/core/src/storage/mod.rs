@@ -15,8 +15,8 @@ pub mod subscriptions;
 mod tiers;
 
 pub use self::enrolment::Invitation;
-pub(crate) use self::lazy::refuse as refuse_lazy;
 pub use self::lazy::{DEFAULT_DIRECTORY, LazyMirror, Subscription};
+pub(crate) use self::lazy::{owner_of_policy, refuse as refuse_lazy};
 pub use self::message::{Checked, Fault, LazyStatus, StorageAsk, StorageReply, StorageUsage, SubscriptionStatus};
 pub use self::tiers::{Tier, TierId, TierRule};
 use bytes::Bytes;
@@ -158,18 +158,21 @@ pub(crate) fn apply(
             }
             return Ok(made);
         }
-        StorageCommand::Keep { volume, add, remove } => lazy::change(out, *volume, |mirror| {
-            mirror.kept.retain(|path| !remove.contains(path) && !add.contains(path));
-            mirror.kept.extend(add.iter().cloned());
-            mirror.serial = head.version;
-        })?,
+        StorageCommand::Keep { volume, add, remove } => {
+            lazy::change(out, *volume, |mirror| {
+                mirror.kept.retain(|path| !remove.contains(path) && !add.contains(path));
+                mirror.kept.extend(add.iter().cloned());
+                mirror.serial = head.version;
+            })?;
+            lazy::remember_kept(out, *volume)?;
+        }
         StorageCommand::SetCache { volume, bytes } => lazy::change(out, *volume, |mirror| mirror.cache_bytes = *bytes)?,
         StorageCommand::Arrived { volume } => lazy::change(out, *volume, |mirror| mirror.has_arrived = true)?,
         StorageCommand::Subscribe(wanted) => {
             lazy::subscribe(out, Subscription { serial: head.version, ..wanted.clone() })?
         }
         StorageCommand::Replace { old, new } => lazy::replace(out, *old, *new, head.version)?,
-        StorageCommand::Unsubscribe { site } => out.remove(keys::site_subscription(*site)),
+        StorageCommand::Unsubscribe { site } => lazy::unsubscribe(out, *site)?,
         StorageCommand::SetSitesDirectory { name } => lazy::set_directory(out, name)?,
         StorageCommand::Invite(invitation) => enrolment::invite(out, now, invitation)?,
         StorageCommand::Redeem { id, hash, peer } => enrolment::redeem(out, head, now, *id, hash, peer)?,

@@ -34,6 +34,11 @@ impl TierId {
         format!("{self}/marker")
     }
 
+    /// The directory of all objects of a cluster.
+    pub fn prefix(self, site: SiteId) -> String {
+        format!("{self}/{}", site.0)
+    }
+
     /// The directory of a space's objects. A restored cluster has another site id, so it never deletes its origin's.
     pub fn directory(self, site: SiteId, space: SpaceId) -> String {
         format!("{self}/{}/{}", site.0, space.0)

@@ -64,7 +64,7 @@ impl Run {
         trust_by(&home.cluster, &away.cluster, "away", &[]);
         trust_by(&away.cluster, &home.cluster, "home", &["--none"]);
         let mirror = format!("timeout 120 weft mirror create --from home:{MAIN} --to {MAIN} --wait");
-        away.run(&mut self.script, format!("{mirror} --lazy; weft mirror keep {MAIN} {MODELS}/@champion --wait"));
+        away.run(&mut self.script, format!("{mirror} --lazy; weft mirror keep {MAIN} {MODELS} --wait"));
         self.model.keep_only(MAIN);
         away.serve(&mut self.script, self.has_mounts);
         self.cold.check(&away).await;

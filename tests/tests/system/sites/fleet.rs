@@ -62,10 +62,8 @@ impl Edge {
         let Ok(Told::Offered(offered)) = decode_told(&ask(&link, Ask::Offer(offer)).await) else { panic!("no offer") };
         let page =
             Ask::Page { volume: offered.volume, from: Epoch(0), to: offered.latest.epoch, place: Default::default() };
-        let page = match decode_told(&ask(&link, page).await) {
-            Ok(Told::Page(page)) => page,
-            other => panic!("{other:?}"),
-        };
+        let Ok(Told::Packed { pieces, .. }) = decode_told(&ask(&link, page).await) else { panic!("no packed page") };
+        let Ok(Told::Page(page)) = decode_told(&zstd::decode_all(&pieces[4..]).unwrap()) else { panic!("no page") };
 
         let extents = page
             .deltas

@@ -74,7 +74,8 @@ fn an_enrolled_edge_shares_paths_catalog_policies_and_lineage_with_its_hub() {
     let here = hub.shell();
     here.run(
         "weft volume create data; weft volume create secret; seq 100000 > rows.csv
-        weft dataset publish rows.csv /data/raw; weft dataset publish rows.csv /data/sales --input /data/raw@1
+        weft put rows.csv /data/; weft dataset publish rows.csv /data/raw --input /data/rows.csv
+        weft dataset publish rows.csv /data/sales --input /data/raw@1
         weft policy create finance --read 'g:finance | r:admin' --write r:admin; weft policy attach finance /data/sales",
     );
     let token = here.run("weft site token --read data,later --name van");
@@ -87,6 +88,7 @@ fn an_enrolled_edge_shares_paths_catalog_policies_and_lineage_with_its_hub() {
     assert_eq!(there.run("weft ls /sites/hub"), "data");
     assert_eq!(there.run("weft --credential ann cat /sites/hub/data/sales/1/rows.csv | wc -l"), "100000");
     there.fails("weft --credential bob cat /sites/hub/data/sales/1/rows.csv", "permission denied");
+    there.fails("weft policy set finance --read p", "follows site hub");
     assert!(there.run("weft catalog search sales").contains("/sites/hub/data/sales"));
 
     let third = hub.start_beside();
@@ -94,7 +96,8 @@ fn an_enrolled_edge_shares_paths_catalog_policies_and_lineage_with_its_hub() {
     assert_eq!(third.weft(&["site", "trust", "list", "--json"]).trim(), "[]");
 
     there.run("echo 1 > model; weft model publish model /work/churn --input /sites/hub/data/sales@1");
-    assert!(there.run("weft lineage /work/churn@1").contains("/sites/hub/data/raw@1"));
+    let lineage = there.run("weft lineage /work/churn@1");
+    assert!(lineage.contains("/sites/hub/data/raw@1") && lineage.contains("REMOTE"), "{lineage}");
     assert!(there.run("weft lineage /sites/hub/data/raw@1 --downstream").contains("/work/churn@1"));
     here.run("weft site subscribe van --wait; weft volume create later; echo new | weft put - /later/file");
     wait_for("the new volume", || succeeds(&there, "weft cat /sites/hub/later/file"));
@@ -102,12 +105,24 @@ fn an_enrolled_edge_shares_paths_catalog_policies_and_lineage_with_its_hub() {
 
     let own = here.json("weft cluster status --json")["name"].as_str().unwrap().to_string();
     assert_eq!(here.run(&format!("weft cat /sites/{own}/later/file")), "new");
+    there.run("weft mirror keep /sites/hub/later/file --wait");
+    there.fails("weft mirror keep hub:data typo --wait", "does not exist");
     here.run("weft snapshot create later@good; echo bad | weft put - /later/file; weft snapshot rollback later@good --keep bad");
-    here.run("weft volume flatten later; echo again | weft put - /later/file");
-    wait_for("the rollback", || {
-        succeeds(&there, "weft cat /sites/hub/later/file | grep again; weft mirror keep hub.later file")
-    });
+    here.run("echo again | weft put - /later/file");
+    wait_for("the rollback", || succeeds(&there, "weft cat /sites/hub/later/file | grep again"));
+    wait_for("the old hold to end", || !here.run("weft mirror list").contains("bad"));
 
+    here.run("weft volume delete later --yes");
+    wait_for("the deletion", || there.run("weft ls /sites/hub") == "data");
+    here.run("weft volume undelete later");
+    wait_for("the kept path to return", || succeeds(&there, "weft mirror status hub:later | grep 'kept  *file'"));
+
+    here.run("weft tenant create a; weft tenant create b; weft volume create theirs --tenant a");
+    here.run("weft user add lena --tenant b --uids '*' --out lena");
+    wait_for("the link", || here.run(&format!("weft ls /sites/{own}")).contains("theirs"));
+    assert!(!here.run(&format!("weft --credential lena ls /sites/{own}")).contains("theirs"));
+
+    there.fails("weft site trust remove hub", "first run `weft site unsubscribe`");
     there.run("weft site unsubscribe hub");
     wait_for("the mirrors to go", || !there.run("weft ls /sites; weft volume list").contains("hub"));
 }
