@@ -60,7 +60,7 @@ fn check(file: &File, model: &[u8], after: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "system tier: needs a mount"]
+#[ignore = "long tier: slow, and needs a mount"]
 async fn random_file_operations_match_a_byte_array() {
     let rig = Rig::start(1).await;
     let path = rig.path(0).join("file");

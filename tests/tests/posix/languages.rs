@@ -29,7 +29,7 @@ pub(crate) fn make_workspace(root: &Path) {
 }
 
 #[test]
-#[ignore = "system tier: needs a mount"]
+#[ignore = "long tier: slow, and needs a mount"]
 fn cargo_builds_into_the_mount() {
     let mut cluster = Cluster::start(3);
     let mut mount = cluster.mount();

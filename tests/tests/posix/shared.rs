@@ -98,7 +98,7 @@ fn insert(base: &Path, who: usize, rows: usize, output: &Path) -> Child {
 
 /// `WEFT_TRANSACTIONS=200` for more of them.
 #[test]
-#[ignore = "system tier: needs a mount"]
+#[ignore = "long tier: slow, and needs a mount"]
 fn a_database_on_two_mounts_survives_a_kill_of_one() {
     let rows = number("WEFT_TRANSACTIONS", 12) as usize;
     let mut cluster = Cluster::start(3);

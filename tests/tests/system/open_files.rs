@@ -168,7 +168,7 @@ fn descriptors_on_two_mounts_follow_one_model() {
 }
 
 #[test]
-#[ignore = "system tier: needs a mount"]
+#[ignore = "long tier: slow, and needs a mount"]
 fn vectored_appends_of_two_mounts_are_not_torn() {
     let (a, b, _cluster) = two_mounts();
     for (parts, len, records) in [(600, 50, 400), (200, 5000, 8)] {

@@ -26,7 +26,7 @@ fn the_guide_leads_from_a_dataset_to_a_rollback() {
 }
 
 #[test]
-#[ignore = "system tier: needs a mount"]
+#[ignore = "long tier: slow, and needs a mount"]
 fn eight_concurrent_publishers_get_the_versions_1_to_8() {
     let Site { shell, .. } = &Site::start();
     let versions = shell.run(
@@ -70,7 +70,7 @@ fn a_killed_publisher_leaves_no_partial_version_and_its_staging_is_reclaimed() {
 }
 
 #[test]
-#[ignore = "system tier: needs a mount"]
+#[ignore = "long tier: slow, and needs a mount"]
 fn one_conditional_alias_wins_and_a_reader_never_misses_a_moving_alias() {
     let Site { shell, b, .. } = &Site::start();
     shell.run("for n in {1..9}; do echo -n $n >id; weft model publish id /m; done; weft model alias /m champion 1");
