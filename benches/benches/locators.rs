@@ -6,7 +6,7 @@
 //! - `local`: reads of replicas, beside the binary that `WEFT_BASELINE` names.
 
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use weft_benches::median;
@@ -14,7 +14,7 @@ use weft_tests::{Cluster, LinkProfile, Relay, ends, free_port, measure, number, 
 
 const MIB: u64 = 1 << 20;
 const LINK_BYTES_PER_S: u64 = 25_000_000;
-const PAIRS: usize = 5;
+const PAIRS: usize = 3;
 const CURL: &str =
     "curl -sSf --aws-sigv4 aws:amz:us-east-1:s3 -u yard:yard-secret -H x-amz-content-sha256:UNSIGNED-PAYLOAD";
 
@@ -33,6 +33,15 @@ fn main() {
     }
 }
 
+struct Server(Child);
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        signal(self.0.id(), libc::SIGTERM);
+        ends(&mut self.0);
+    }
+}
+
 /// All that a process has written, to sockets too.
 fn written(pid: u32) -> u64 {
     let counters = std::fs::read_to_string(format!("/proc/{pid}/io")).expect("read the counters");
@@ -48,13 +57,13 @@ fn tier(mib: u64) {
         export MINIO_ROOT_USER=yard MINIO_ROOT_PASSWORD=yard-secret MINIO_UPDATE=off MINIO_CALLHOME_ENABLE=off
         MINIO_BROWSER=off exec minio server --quiet --certs-dir certs --address {endpoint} minio"
     );
-    let mut minio = shell.command(&server).stdout(Stdio::null()).spawn().expect("start MinIO");
+    let minio = Server(shell.command(&server).stdout(Stdio::null()).spawn().expect("start MinIO"));
     wait_for("MinIO", || std::net::TcpStream::connect(&endpoint).is_ok());
 
     shell.run(&format!(
         "export AWS_ENDPOINT_URL=http://{endpoint} AWS_REGION=us-east-1 AWS_EC2_METADATA_DISABLED=true
         export AWS_ACCESS_KEY_ID=yard AWS_SECRET_ACCESS_KEY=yard-secret
-        head -c {mib}M /dev/urandom > file; {CURL} --retry 5 -T file http://{endpoint}/yard/file
+        head -c {mib}M /dev/urandom > file; {CURL} --retry 5 --retry-all-errors -T file http://{endpoint}/yard/file
         weft volume create v; weft put file /v/; rm file
         weft tier create cold s3://yard/tier --key-file key; weft volume tier v cold --after 0 --wait"
     ));
@@ -63,9 +72,9 @@ fn tier(mib: u64) {
         shell.run(
             "weft tier update cold --cache-size 0; sleep 6; weft tier update cold --cache-size 1GiB; sync; sleep 3",
         );
-        let before = written(minio.id());
+        let before = written(minio.0.id());
         let ours = measure(&shell, "weft cat /v/file").seconds;
-        let fetched = (written(minio.id()) - before) as f64 / (mib * MIB) as f64;
+        let fetched = (written(minio.0.id()) - before) as f64 / (mib * MIB) as f64;
 
         shell.run("sync");
         (ours, measure(&shell, &format!("{CURL} http://{endpoint}/yard/file")).seconds, fetched)
@@ -75,9 +84,6 @@ fn tier(mib: u64) {
     say(&format!(
         "{mib} MiB from a tier: {ratio:.2} times as fast as curl; seconds, and fetches per byte: {pairs:.2?}"
     ));
-
-    signal(minio.id(), libc::SIGTERM);
-    ends(&mut minio);
 }
 
 fn lazy() {
@@ -105,15 +111,14 @@ fn lazy() {
 }
 
 fn local(baseline: &Path, mib: u64) {
-    let clusters = [weft_tests::weft(), baseline].map(|binary| Cluster::start_secure_with(binary, 1));
-    let [ours, theirs] = clusters.each_ref().map(|cluster| {
-        let shell = cluster.shell().with("BINARY", &cluster.binary);
+    let read = |binary: &Path| {
+        let cluster = Cluster::start_secure_with(binary, 1);
+        let shell = cluster.shell().with("BINARY", binary);
         shell.run(&format!("head -c {mib}M /dev/urandom | $BINARY put - /file; sync"));
-        shell
-    });
+        median((0..3).map(|_| measure(&shell, "$BINARY cat /file").seconds).collect())
+    };
 
-    let pair = |_| [&ours, &theirs].map(|shell| measure(shell, "$BINARY cat /file").seconds);
-    let pairs: Vec<[f64; 2]> = (0..2 * PAIRS).map(pair).collect();
+    let pairs: Vec<[f64; 2]> = (0..PAIRS).map(|_| [weft_tests::weft(), baseline].map(read)).collect();
     let ratio = median(pairs.iter().map(|[ours, theirs]| theirs / ours).collect());
     say(&format!("{mib} MiB from replicas: {ratio:.2} times as fast as the baseline; seconds of each: {pairs:.2?}"));
 }

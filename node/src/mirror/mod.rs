@@ -228,6 +228,10 @@ impl Mirrors {
         if let Some(site_endpoint) = site_endpoint {
             site_endpoint.close();
         }
+
+        // A connection that is kept, even a closed one, keeps the port from being opened again.
+        self.callers.lock().clear();
+        self.fleet.forget_links();
     }
 
     fn peer(&self, site: SiteId) -> Option<PeerSite> {

@@ -13,6 +13,7 @@ use weft_client::{Client, Cred, Name, Refusal, Volume};
 use super::{Operator, POLL_INTERVAL, WAIT_TIMEOUT, unavailable};
 use crate::invariants::locators;
 use crate::run::Violation;
+use crate::state::NodeState;
 use crate::store::{self, StoreFaults};
 use crate::world;
 
@@ -60,7 +61,7 @@ pub(super) async fn move_data(operator: &mut Operator) -> Result<(), Violation> 
 
     set_rule(&volume, false).await?;
     settle(&volume, false).await?;
-    wait_for_empty_store().await?;
+    wait_for_empty_store(&machines.states, &volume).await?;
     operator.faults.reads += read(&fs, &files, false).await?;
     client.close().await.map_err(unavailable)
 }
@@ -152,11 +153,12 @@ async fn settle(volume: &Volume, is_cold: bool) -> Result<(), Violation> {
     }
 }
 
-async fn wait_for_empty_store() -> Result<(), Violation> {
+async fn wait_for_empty_store(nodes: &[NodeState], volume: &Volume) -> Result<(), Violation> {
+    let left = || locators::settled_objects(nodes, volume.info().group, volume.info().space);
     let started = world::now();
-    while store::get().names() != [TIER.marker()] {
+    while !left().is_empty() {
         if world::now() - started > WAIT_TIMEOUT {
-            let what = format!("objects outlive their chunks: {:?}", store::get().names());
+            let what = format!("objects outlive their chunks: {:?}", left());
             return Err(Violation { invariant: locators::INVARIANT, what });
         }
         tokio::time::sleep(POLL_INTERVAL).await;

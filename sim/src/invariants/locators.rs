@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use weft_core::ids::{GroupId, SpaceId};
+use weft_core::storage::TierId;
 use weft_core::storage::locator::{self, Location};
 
 use crate::run::Violation;
@@ -38,4 +40,18 @@ pub fn check(nodes: &[NodeState]) -> Result<usize, Violation> {
         }
     }
     Ok(stored)
+}
+
+/// The objects in the store, apart from the uploads of a crashed leader, which stay until its session expires.
+pub fn settled_objects(nodes: &[NodeState], group: GroupId, space: SpaceId) -> Vec<String> {
+    let records = super::records(nodes, &super::map(nodes), group);
+    let is_settled = |name: &String| {
+        let Some((chunk, copy)) = name.rsplit('/').next().and_then(TierId::parse_object) else { return false };
+        records.as_ref().is_none_or(|records| {
+            let is_named =
+                locator::get(&**records, space, chunk).ok().flatten().is_some_and(|one| locator::names(&one, copy));
+            is_named || locator::is_orphan(&**records, space, chunk, copy).unwrap_or(true)
+        })
+    };
+    store::get().names().into_iter().filter(is_settled).collect()
 }
