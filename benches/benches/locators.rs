@@ -29,7 +29,7 @@ fn main() {
         lazy();
     }
     if let Some(baseline) = std::env::var_os("WEFT_BASELINE").filter(|_| is_wanted("local")) {
-        local(baseline.as_ref(), number("WEFT_MIB", 1024));
+        local(baseline.as_ref(), number("WEFT_MIB", 512));
     }
 }
 
@@ -91,12 +91,11 @@ fn lazy() {
     let edge = hub.start_beside();
     let wan = LinkProfile { delay: Duration::from_millis(25), bytes_per_s: LINK_BYTES_PER_S, ..LinkProfile::default() };
     let relay = Relay::start(&hub.nodes[0].addr, wan);
-    let token = hub.shell().run(&format!(
+    hub.shell().run(
         "weft volume create v; head -c 256M /dev/urandom | weft put - /v/file
-        for file in $(seq 1000); do openssl rand $((8 << 20)) | weft put - /v/$file; done
-        weft site token --read v --at {}",
-        relay.addr
-    ));
+        for file in $(seq 1000); do openssl rand $((8 << 20)) | weft put - /v/$file; done",
+    );
+    let token = hub.shell().run(&format!("weft site token --read v --at {}", relay.addr));
 
     let shell = edge.shell().with("TOKEN", token);
     let seconds =
