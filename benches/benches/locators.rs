@@ -95,7 +95,7 @@ fn lazy() {
         "weft volume create v; head -c 256M /dev/urandom | weft put - /v/file
         for file in $(seq 1000); do openssl rand $((8 << 20)) | weft put - /v/$file; done",
     );
-    let token = hub.shell().run(&format!("weft site token --read v --at {}", relay.addr));
+    let token = hub.shell().run(&format!("weft site token --read v --name edge --at {}", relay.addr));
 
     let shell = edge.shell().with("TOKEN", token);
     let seconds =

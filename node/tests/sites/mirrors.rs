@@ -437,7 +437,8 @@ async fn an_untrusted_site_is_told_why() {
     wait_for_error("not signed by").await;
     assert_eq!(target(&mirror).await.base.id, 0, "nothing was transferred");
 
-    // Access is limited to other volumes.
+    // Access is limited to other volumes. A site with another CA counts as another site.
+    north.client.untrust_site(bundle.site).await.expect("remove the site");
     north.trust(&PeerSite { only: vec!["other".into()], ..bundle.clone() }).await;
     wait_for_error("data of site").await;
 
