@@ -80,11 +80,11 @@ fn an_enrolled_edge_shares_paths_catalog_policies_and_lineage_with_its_hub() {
     );
     let token = here.run("weft site token --read data,later --name van");
     let there = edge.shell().with("TOKEN", &token);
-    there.run("weft volume create work; weft mkdir /sites; weft user add ann --group finance --uids '*' --out ann");
+    there.run("weft volume create made; weft mkdir /sites; weft user add ann --group finance --uids '*' --out ann");
     there.run("weft user add bob --uids '*' --out bob");
 
     there.fails("weft site enrol $TOKEN --as hub", "/sites exists, and is left alone");
-    there.run("weft rm -r /sites; weft site enrol $TOKEN --as hub --policies --share work --continuous --wait");
+    there.run("weft rm -r /sites; weft site enrol $TOKEN --as hub --policies --share made --continuous --wait");
     assert_eq!(there.run("weft ls /sites/hub"), "data");
     assert_eq!(there.run("weft --credential ann cat /sites/hub/data/sales/1/rows.csv | wc -l"), "100000");
     there.fails("weft --credential bob cat /sites/hub/data/sales/1/rows.csv", "permission denied");
@@ -95,13 +95,13 @@ fn an_enrolled_edge_shares_paths_catalog_policies_and_lineage_with_its_hub() {
     third.shell().with("TOKEN", &token).fails("weft site enrol $TOKEN --as hub", "has been used already");
     assert_eq!(third.weft(&["site", "trust", "list", "--json"]).trim(), "[]");
 
-    there.run("echo 1 > model; weft model publish model /work/churn --input /sites/hub/data/sales@1");
-    let lineage = there.run("weft lineage /work/churn@1");
+    there.run("echo 1 > model; weft model publish model /made/churn --input /sites/hub/data/sales@1");
+    let lineage = there.run("weft lineage /made/churn@1");
     assert!(lineage.contains("/sites/hub/data/raw@1") && lineage.contains("REMOTE"), "{lineage}");
-    assert!(there.run("weft lineage /sites/hub/data/raw@1 --downstream").contains("/work/churn@1"));
+    assert!(there.run("weft lineage /sites/hub/data/raw@1 --downstream").contains("/made/churn@1"));
     here.run("weft site subscribe van --wait; weft volume create later; echo new | weft put - /later/file");
     wait_for("the new volume", || succeeds(&there, "weft cat /sites/hub/later/file"));
-    wait_for("the lineage", || here.run("weft lineage /data/raw@1 --downstream").contains("/sites/van/work/churn@1"));
+    wait_for("the lineage", || here.run("weft lineage /data/raw@1 --downstream").contains("/sites/van/made/churn@1"));
 
     let own = here.json("weft cluster status --json")["name"].as_str().unwrap().to_string();
     assert_eq!(here.run(&format!("weft cat /sites/{own}/later/file")), "new");
