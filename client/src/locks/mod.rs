@@ -405,8 +405,26 @@ impl FileLocks {
 
     /// Waits until the lock appears to be available.
     async fn until_free(&self, shared: &Arc<Shared>, lock: Lock) -> Result<()> {
-        while self.query_conflict(shared, lock, true).await?.is_some() {}
-        Ok(())
+        let at_group = async {
+            while self.query_conflict(shared, lock, true).await?.is_some() {}
+            Ok(())
+        };
+        tokio::select! {
+            biased;
+            free = at_group => free,
+            () = self.until_delegated() => Ok(()),
+        }
+    }
+
+    /// Another owner's lock update can bring the delegation back. The group then hears of no further release, so its
+    /// answers are out of date. Each renewal of the lock lease counts as a change, so a missed one only delays this.
+    async fn until_delegated(&self) {
+        loop {
+            self.changed.notified().await;
+            if self.inner.lock().delegated {
+                return;
+            }
+        }
     }
 
     /// Sends a lock update with the held locks plus `wanted`, and returns whether it was sent. If the future is
@@ -653,5 +671,29 @@ mod tests {
         tokio::join!(return_delegation, try_lock);
         assert!(!fake.has_delegation(session.client, volume.id(), file.ino()));
         file.lock(byte(5), false).await.expect("free");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_waiter_notices_a_release_under_a_later_delegation() {
+        let fake = Fake::new(80);
+        let client = fake.client_with(|_| {}).await;
+        let volume = client.volume("root").await.expect("exists");
+        let name = Name::parse("file").expect("a name");
+        let (file, ..) = volume.create_file(&Cred::root(), Ino::ROOT, name, 0o644, true).await.expect("created");
+        let byte = |owner, start| {
+            let span = Span { start, end: start + 1 };
+            Lock { kind: LockKind::Range, owner, span, write: true, pid: 7 }
+        };
+        file.lock(byte(1, 0), false).await.expect("free");
+
+        let waiter = tokio::time::timeout(Duration::from_secs(60), file.lock(byte(2, 0), true));
+        let holder = async {
+            // By now the waiter polls the group, and the next lock update brings the delegation back.
+            tokio::time::sleep(LOCAL_WAIT + 2 * CONTENTION_COOLDOWN).await;
+            file.lock(byte(1, 5), false).await.expect("free");
+            file.unlock(LockKind::Range, 1, byte(1, 0).span).await.expect("held");
+        };
+        let (granted, ()) = tokio::join!(waiter, holder);
+        granted.expect("the lock is free").expect("granted");
     }
 }
