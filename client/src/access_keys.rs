@@ -1,7 +1,10 @@
 //! Access keys, with which gateways authenticate users. They need [`crate::FeatureLevel::RELEASES`].
 
+use std::time::Duration;
+
 use weft_core::entry::Cred;
 use weft_core::ids::PrincipalId;
+use weft_core::level::FeatureLevel;
 use weft_core::refusal::Refusal;
 use weft_proto::convert::Envelope;
 use weft_proto::pb::{self, keys_request::Ask};
@@ -26,6 +29,41 @@ pub struct AccessKey {
     pub created: i64,
 }
 
+/// An access key with its terms.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KeyDetails {
+    /// The key.
+    pub key: AccessKey,
+    /// What its owner made it for.
+    pub label: String,
+    /// When it stops working, in Unix seconds.
+    pub expires: Option<i64>,
+    /// When a gateway last accepted it, in Unix seconds. It may be five minutes behind.
+    pub last_used: Option<i64>,
+    /// Whether it is a session of the console. No list shows those.
+    pub is_session: bool,
+    /// The latest expiry for keys that are made with this one: its own or, for a session, that of the key behind it.
+    pub sign_in_ends: Option<i64>,
+    /// The earlier of its own expiry and its user's.
+    pub(crate) valid_until: Option<i64>,
+    pub(crate) is_use_due: bool,
+}
+
+/// The settings of a new key. All but `user` need [`FeatureLevel::SIGN_IN`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KeyOptions {
+    /// Its user, if that is not the caller.
+    pub user: Option<String>,
+    /// What it is for.
+    pub label: String,
+    /// It expires after this long.
+    pub lifetime: Option<Duration>,
+    /// It expires no later than this, in Unix seconds.
+    pub not_after: Option<i64>,
+}
+
 impl Client {
     /// Creates a key and returns it with its secret. A key of the caller acts with the ids in `cred`, and one of
     /// another `user` with that user's first uid and gid.
@@ -34,6 +72,32 @@ impl Client {
     /// The user does not exist or has too many keys, or the caller is not its administrator.
     pub async fn create_access_key(&self, cred: &Cred, user: Option<&str>) -> Result<(AccessKey, String)> {
         first(self.call_keys(cred.clone(), Ask::Create(user.unwrap_or_default().into())).await?.keys)
+    }
+
+    /// As [`Client::create_access_key`], with a label or an expiry. The key of a user of an identity provider always
+    /// expires, with that user's latest sign-in at the latest.
+    ///
+    /// # Errors
+    /// As [`Client::create_access_key`].
+    pub async fn create_access_key_with(&self, cred: &Cred, options: KeyOptions) -> Result<(KeyDetails, String)> {
+        let KeyOptions { user, label, lifetime, not_after } = options;
+        let user = user.unwrap_or_default();
+        if label.is_empty() && lifetime.is_none() && not_after.is_none() {
+            return first_details(self.call_keys(cred.clone(), Ask::Create(user)).await?.keys);
+        }
+
+        let lifetime_s = lifetime.map(|lifetime| i64::try_from(lifetime.as_secs()).unwrap_or(i64::MAX));
+        let issue = pb::IssueKey { user, label, lifetime_s, not_after };
+        first_details(self.call_newer_keys(cred.clone(), Ask::Issue(issue)).await?.keys)
+    }
+
+    /// As [`Client::access_keys`], with their terms. Expired keys are left out of both.
+    ///
+    /// # Errors
+    /// No node replied within the deadline.
+    pub async fn access_key_details(&self) -> Result<Vec<KeyDetails>> {
+        let reply = self.call_keys(Cred::root(), Ask::List(true)).await?;
+        Ok(reply.keys.into_iter().map(|key| parse_details(key).0).collect())
     }
 
     /// The caller's keys or, for an administrator, those of all its users.
@@ -57,11 +121,30 @@ impl Client {
     /// # Errors
     /// ENOENT if there is no such key, its user is revoked or expired, or the caller may not act as that user.
     pub async fn access_key_secret(&self, id: &str) -> Result<(AccessKey, String)> {
-        let assume = pb::AssumeKey { id: parse_id(id)?, ..pb::AssumeKey::default() };
-        first(self.call_keys(Cred::root(), Ask::Assume(assume)).await?.keys)
+        self.look_up_key(id).await.map(|(details, secret)| (details.key, secret))
     }
 
-    /// For a gateway: a credential of the key's user, valid for two hours. `None` in a plaintext cluster.
+    pub(crate) async fn look_up_key(&self, id: &str) -> Result<(KeyDetails, String)> {
+        let assume = pb::AssumeKey { id: parse_id(id)?, ..pb::AssumeKey::default() };
+        first_details(self.call_keys(Cred::root(), Ask::Assume(assume)).await?.keys)
+    }
+
+    pub(crate) async fn note_key_use(&self, id: &str) -> Result<()> {
+        self.call_keys(Cred::root(), Ask::NoteUse(parse_id(id)?)).await.map(drop)
+    }
+
+    /// For a gateway that has checked a key's secret: a session, which is a key of the same user that ends with that
+    /// one. Returns it with its secret.
+    ///
+    /// # Errors
+    /// As [`Client::access_key_secret`], or the cluster is below [`FeatureLevel::SIGN_IN`] or is a standby.
+    pub async fn open_key_session(&self, id: &str, lifetime: Duration) -> Result<(KeyDetails, String)> {
+        let lifetime_s = u32::try_from(lifetime.as_secs()).unwrap_or(u32::MAX);
+        let open = pb::KeySession { key: parse_id(id)?, lifetime_s };
+        first_details(self.call_newer_keys(Cred::root(), Ask::OpenSession(open)).await?.keys)
+    }
+
+    /// For a gateway: a credential of the key's user, valid for up to two hours. `None` in a plaintext cluster.
     ///
     /// # Errors
     /// As [`Client::access_key_secret`].
@@ -72,6 +155,16 @@ impl Client {
         Ok(certificate.map(|pb::Certificate { own, authorities, until }| {
             Credential::of(own.to_vec(), key.private, authorities.iter().map(|der| der.to_vec()), until)
         }))
+    }
+
+    /// For the requests of [`FeatureLevel::SIGN_IN`], which an older node takes for empty ones.
+    pub(crate) async fn call_newer_keys(&self, cred: Cred, ask: Ask) -> Result<pb::KeysReply> {
+        let reply = self.call_keys(cred, ask).await;
+        if matches!(&reply, Err(Error::Refused(Refusal::Invalid { .. }))) {
+            let reports = self.node_reports(&self.cluster_map()).await;
+            crate::cluster_level(&reports).map_or(Ok(()), |level| level.require(FeatureLevel::SIGN_IN))?;
+        }
+        reply
     }
 
     async fn call_keys(&self, cred: Cred, ask: Ask) -> Result<pb::KeysReply> {
@@ -97,6 +190,17 @@ fn format_id(id: u64) -> String {
 
 fn first(keys: Vec<pb::AccessKey>) -> Result<(AccessKey, String)> {
     keys.into_iter().next().map(parse).ok_or_else(|| Error::unexpected("an access key request"))
+}
+
+pub(crate) fn first_details(keys: Vec<pb::AccessKey>) -> Result<(KeyDetails, String)> {
+    keys.into_iter().next().map(parse_details).ok_or_else(|| Error::unexpected("an access key request"))
+}
+
+fn parse_details(mut wire: pb::AccessKey) -> (KeyDetails, String) {
+    let pb::AccessKey { expires, last_used, is_session, sign_in_ends, valid_until, is_use_due, .. } = wire;
+    let label = std::mem::take(&mut wire.label);
+    let (key, secret) = parse(wire);
+    (KeyDetails { key, label, expires, last_used, is_session, sign_in_ends, valid_until, is_use_due }, secret)
 }
 
 fn parse(wire: pb::AccessKey) -> (AccessKey, String) {

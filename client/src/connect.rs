@@ -11,7 +11,7 @@ use weft_proto::trust::{Credential, CredentialError};
 use crate::address::{AddressError, parse_list};
 use crate::client::Client;
 use crate::context::{ContextError, Selection};
-use crate::credential::LoadCredential;
+use crate::credential::{LoadCredential, is_from_sign_in};
 use crate::env::ClientEnv;
 use crate::options::ConnectOptions;
 
@@ -108,12 +108,20 @@ impl CredentialFile {
         &self.credential
     }
 
+    /// Whether it comes from `weft login`, which is then also the way to renew it.
+    pub fn is_from_sign_in(&self) -> bool {
+        is_from_sign_in(&self.credential)
+    }
+
     fn parts(&self) -> Result<ClientEnv, ConnectError> {
         let parts = match self.reloading {
             true => ClientEnv::with_credential_loader(&self.credential, &self.path, self.load),
             false => ClientEnv::with_credential(&self.credential),
         };
-        parts.map_err(|why| ConnectError::Credential { path: self.path.clone(), why: why.to_string() })
+        parts.map_err(|why| {
+            let remedy = if self.is_from_sign_in() { ": sign in again with `weft login`" } else { "" };
+            ConnectError::Credential { path: self.path.clone(), why: format!("{why}{remedy}") }
+        })
     }
 }
 

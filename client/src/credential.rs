@@ -19,6 +19,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between expiry warnings.
 const WARN_INTERVAL: Duration = Duration::from_secs(86_400);
 const DAY_S: i64 = 86_400;
+/// How long before the end of a sign-in the warning comes.
+const SIGN_IN_WARNING_S: i64 = 600;
 
 /// Reads a credential file.
 pub type LoadCredential = fn(&Path) -> Result<Credential, CredentialError>;
@@ -51,9 +53,16 @@ impl ClientEnv {
 
 async fn watch_file(used: Weak<SecureDial>, trust: Trust, mut held: Credential, file: PathBuf, load: LoadCredential) {
     let (mut seen, mut last_warning) = (None, None::<Instant>);
+    let is_signed_in = is_from_sign_in(&held);
     while used.strong_count() > 0 {
         let now = SystemClock.now().secs;
-        if expires_soon(held.until, now)
+        if is_signed_in {
+            if held.until - now < SIGN_IN_WARNING_S && last_warning.is_none() {
+                last_warning = Some(Instant::now());
+                let minutes = (held.until - now) / 60;
+                tracing::warn!(minutes, "the sign-in ends soon: run `weft login` again");
+            }
+        } else if expires_soon(held.until, now)
             && last_warning.is_none_or(|last_warning| last_warning.elapsed() >= WARN_INTERVAL)
         {
             last_warning = Some(Instant::now());
@@ -78,6 +87,13 @@ async fn watch_file(used: Weak<SecureDial>, trust: Trust, mut held: Credential, 
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Whether a credential, which may have expired, is that of a user of an identity provider.
+pub(crate) fn is_from_sign_in(credential: &Credential) -> bool {
+    let while_valid = (credential.until - 1).max(0).unsigned_abs();
+    let name = Trust::new(&credential.held, Arc::new(move || while_valid)).ok().and_then(|trust| trust.own());
+    matches!(name.as_deref(), Some(Name::User(user)) if user.principal.is_federated())
 }
 
 /// Inode number, mtime (seconds, nanoseconds) and size, used to detect a change of the file.

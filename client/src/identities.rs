@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -11,7 +12,7 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::fs::Fs;
-use crate::{AccessKey, Client, ClientEnv, ConnectOptions, Cred, Error, Refusal, Result};
+use crate::{Client, ClientEnv, ConnectOptions, Cred, Error, KeyDetails, Refusal, Result};
 
 /// How long a key is trusted without asking the cluster, which bounds the delay of a revocation.
 const KEY_TTL: Duration = Duration::from_secs(3);
@@ -27,15 +28,27 @@ const UMASK: u16 = 0o022;
 
 /// A key with its secret.
 struct Known {
-    key: AccessKey,
+    details: KeyDetails,
     secret: String,
     asked: Instant,
+    /// Whether the cluster has been told that the key is in use.
+    is_use_noted: AtomicBool,
 }
 
 /// A user's connection. It is closed when the last request that uses it ends.
 struct Session {
     client: Client,
     opened: Instant,
+    /// The expiry of its certificate, which is no later than that of the key that opened it.
+    until: i64,
+}
+
+impl Session {
+    /// Whether requests that begin with this key have as long to finish as on a new connection.
+    fn suits(&self, key: &KeyDetails, now: i64) -> bool {
+        let needed = key.valid_until.map(|until| until.min(now + SESSION_TTL.as_secs() as i64 / 2));
+        self.opened.elapsed() < SESSION_TTL && needed.is_none_or(|needed| needed <= self.until)
+    }
 }
 
 impl Drop for Session {
@@ -110,31 +123,55 @@ impl Identities {
                 return Ok(known);
             }
             let asked = Instant::now();
-            let (key, secret) = self.own.client().access_key_secret(id).await?;
-            let (known, mut keys) = (Arc::new(Known { key, secret, asked }), self.keys.lock());
+            let (details, secret) = self.own.client().look_up_key(id).await?;
+            let known = Arc::new(Known { details, secret, asked, is_use_noted: AtomicBool::new(false) });
+
+            let mut keys = self.keys.lock();
             keys.retain(|_, known| known.asked.elapsed() < KEY_TTL);
             keys.insert(id.into(), known.clone());
             Ok(known)
         })
     }
 
+    /// A key's terms.
+    pub async fn details(&self, id: &str) -> Result<KeyDetails> {
+        Ok(self.key(id).await?.details.clone())
+    }
+
     /// The user of a key whose secret or signature has been verified.
     pub async fn caller(&self, id: &str) -> Result<Caller> {
-        let key = &self.key(id).await?.key;
+        let known = self.key(id).await?;
+        self.note_use(&known);
+
+        let key = &known.details.key;
         // A plaintext cluster has no users, only uids.
-        let session = if key.cred.principal.0 == 0 { None } else { Some(self.session(key).await?) };
+        let session = if key.cred.principal.0 == 0 { None } else { Some(self.session(&known.details).await?) };
         let client = session.as_ref().map_or(self.own.client(), |session| &session.client).clone();
         let name = if key.user.is_empty() { key.cred.uid.to_string() } else { key.user.clone() };
         Ok(Caller { fs: Fs::new(client, Cred { umask: UMASK, ..key.cred.clone() }), name, _session: session })
     }
 
-    fn session<'a>(&'a self, key: &'a AccessKey) -> BoxFuture<'a, Result<Arc<Session>>> {
+    /// No request waits for this. If it fails, the key's next lookup finds it due again.
+    fn note_use(&self, known: &Known) {
+        if known.details.is_use_due && !known.is_use_noted.swap(true, Ordering::Relaxed) {
+            let client = self.own.client().clone();
+            let id = known.details.key.id.clone();
+            tokio::spawn(async move {
+                if let Err(error) = client.note_key_use(&id).await {
+                    tracing::debug!(%error, id, "could not record the use of an access key");
+                }
+            });
+        }
+    }
+
+    fn session<'a>(&'a self, details: &'a KeyDetails) -> BoxFuture<'a, Result<Arc<Session>>> {
         Box::pin(async move {
+            let key = &details.key;
+            let now = self.own.client().shared.parts.clock.now().secs;
             let user = key.cred.principal.0;
             let cached = || {
                 let mut sessions = self.sessions.lock();
-                let (session, used) =
-                    sessions.get_mut(&user).filter(|(session, _)| session.opened.elapsed() < SESSION_TTL)?;
+                let (session, used) = sessions.get_mut(&user).filter(|(session, _)| session.suits(details, now))?;
                 *used = Instant::now();
                 Some(session.clone())
             };
@@ -148,10 +185,11 @@ impl Identities {
             let credential = self.own.client().assume_access_key(&key.id).await?.ok_or(Refusal::NoEntry)?;
             let env = ClientEnv::with_credential(&credential)
                 .map_err(|error| Error::Local { what: "use the user's certificate", why: error.to_string() })?;
-            let session =
-                Arc::new(Session { client: Client::connect(self.options.clone(), env).await?, opened: Instant::now() });
+            let client = Client::connect(self.options.clone(), env).await?;
+            let session = Arc::new(Session { client, opened: Instant::now(), until: credential.until });
+
             let mut sessions = self.sessions.lock();
-            sessions.retain(|_, (session, _)| session.opened.elapsed() < SESSION_TTL);
+            sessions.retain(|_, (session, _)| session.opened.elapsed() < SESSION_TTL && now < session.until);
             if sessions.len() >= self.max_sessions
                 && let Some(oldest) = sessions.iter().min_by_key(|(_, (_, used))| *used).map(|(user, _)| *user)
             {

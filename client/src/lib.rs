@@ -79,6 +79,7 @@ mod replication;
 mod retry;
 mod servers;
 mod session;
+pub mod sign_in;
 mod snapshot;
 mod snapshot_cache;
 mod status;
@@ -91,7 +92,7 @@ mod trust;
 mod upgrade;
 mod volume;
 
-pub use access_keys::AccessKey;
+pub use access_keys::{AccessKey, KeyDetails, KeyOptions};
 pub use address::{AddressError, parse_address};
 pub use chunks::DiskCacheUsage;
 pub use client::Client;

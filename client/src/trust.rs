@@ -281,7 +281,7 @@ fn parse(wire: pb::Principal) -> Result<Principal> {
     })
 }
 
-fn parse_user(wire: pb::User) -> Result<User> {
+pub(crate) fn parse_user(wire: pb::User) -> Result<User> {
     let principal = wire.principal.ok_or_else(|| Error::unexpected("a user query"))?;
     Ok(User { principal: parse(principal)?, until: wire.until, revoked: wire.revoked })
 }

@@ -27,11 +27,13 @@ pub(super) fn check(state: &ClusterState, problems: &mut Vec<Problem>) {
     }
 
     let days = |user: &User| (user.until - state.now_s).div_euclid(DAY_S);
-    for user in state.users.iter().filter(|user| !user.revoked && expires_soon(user.until, state.now_s)) {
+    // The users of an identity provider renew their own credentials.
+    let local = state.users.iter().filter(|user| !user.revoked && !user.principal.is_federated());
+    for user in local.clone().filter(|user| expires_soon(user.until, state.now_s)) {
         problems.push(Problem::CredentialExpiring { user: user.principal.name.clone(), days: days(user) });
     }
 
-    let admins = state.users.iter().filter(|user| !user.revoked && user.principal.is_cluster_admin());
+    let admins = local.filter(|user| user.principal.is_cluster_admin());
     if let Some(admin) =
         admins.max_by_key(|admin| admin.until).filter(|admin| admin.until - state.now_s < EXPIRY_WARNING_S)
     {

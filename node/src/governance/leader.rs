@@ -157,8 +157,9 @@ fn governs_slot(leader: &ClusterLeader, user: &Principal, slot: SlotId) -> bool 
 fn visible_rules(view: &dyn View, caller: Option<Principal>, now: i64) -> Result<GovernAnswer, ViewError> {
     let (mut rules, mut users) = (governance::rules(view)?, Vec::new());
     if let Some(caller) = &caller {
-        let live =
-            trust::users(view)?.into_iter().filter(|user| !user.revoked && now < user.until).map(|user| user.principal);
+        // A user of an identity provider can sign in again at any time.
+        let is_live = |user: &trust::User| !user.revoked && (now < user.until || user.principal.is_federated());
+        let live = trust::users(view)?.into_iter().filter(is_live).map(|user| user.principal);
         users.extend(
             live.filter(|user| user.id == caller.id || governs(caller, caller.tenant) && caller.sees(user.tenant)),
         );

@@ -205,7 +205,9 @@ impl NodeState {
     fn users_expiring(&self, now: i64) -> u64 {
         let system = self.groups.as_ref().and_then(|groups| groups.group(GroupId::SYSTEM));
         let users = system.and_then(|group| group.local_view().ok()).and_then(|view| trust::users(&*view).ok());
-        let ends = |user: &&trust::User| !user.revoked && trust::expires_soon(user.until, now);
+        let ends = |user: &&trust::User| {
+            !user.revoked && !user.principal.is_federated() && trust::expires_soon(user.until, now)
+        };
         users.map_or(0, |users| users.iter().filter(ends).count() as u64)
     }
 

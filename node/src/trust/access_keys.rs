@@ -1,12 +1,15 @@
-//! Requests about access keys, on the leader of the system group.
+//! Requests about access keys and sessions, on the leader of the system group.
 
 use futures::future::BoxFuture;
 use weft_core::access::principal::{IdRanges, NOBODY, Principal};
 use weft_core::entry::Cred;
 use weft_core::ids::PrincipalId;
+use weft_core::level::FeatureLevel;
 use weft_core::refusal::Refusal;
 use weft_core::site::SiteCommand;
 use weft_core::site::access_keys::{self, AccessKey, KeyCommand, may_assume, may_manage};
+use weft_core::site::accounts::MAX_LIFETIME_S;
+use weft_core::site::key_terms::{self, KeyTerms};
 use weft_core::site::trust::{self, User};
 use weft_core::view::View;
 use weft_proto::convert::Envelope;
@@ -21,13 +24,24 @@ use crate::site::lead::{Act, ClusterLeader};
 const CERTIFICATE_S: i64 = 2 * 3600;
 
 /// One request. `caller` is `None` for a node, and in a plaintext cluster.
-struct Keys<'a> {
-    leader: &'a ClusterLeader,
-    group: &'a Group,
+pub(super) struct Keys<'a> {
+    pub(super) leader: &'a ClusterLeader,
+    pub(super) group: &'a Group,
     view: &'a (dyn View + Send + Sync),
     cred: Cred,
-    caller: Option<Principal>,
+    pub(super) caller: Option<Principal>,
+    now: i64,
 }
+
+/// A key with what belongs to it.
+struct Entry {
+    key: AccessKey,
+    terms: KeyTerms,
+    /// `None` in a plaintext cluster.
+    owner: Option<User>,
+}
+
+type Rule = fn(&Principal, &Principal) -> bool;
 
 pub(crate) fn keys<'a>(
     leader: &'a ClusterLeader,
@@ -41,33 +55,87 @@ pub(crate) fn keys<'a>(
             PrincipalId(0) => None,
             id => Some(access_keys::user(&*view, id).map_err(failed)?.ok_or(Refusal::Denied)?.principal),
         };
-        let keys = Keys { leader, group, view: &*view, cred: envelope.cred, caller };
-        let one = |key| pb::KeysReply { keys: vec![key], certificate: None };
+        let now = leader.trust_admin.clock.now().secs;
+        let keys = Keys { leader, group, view: &*view, cred: envelope.cred, caller, now };
+
+        let one = |key| pb::KeysReply { keys: vec![key], ..pb::KeysReply::default() };
         match request.ask.ok_or_else(|| invalid("the request is empty"))? {
-            Ask::Create(user) => keys.create(&user).await.map(one),
-            Ask::List(_) => Ok(pb::KeysReply { keys: keys.list()?, certificate: None }),
+            Ask::Create(user) => keys.create(pb::IssueKey { user, ..pb::IssueKey::default() }).await.map(one),
+            Ask::List(_) => Ok(pb::KeysReply { keys: keys.list()?, ..pb::KeysReply::default() }),
             Ask::Revoke(id) => keys.revoke(id).await.map(one),
             Ask::Assume(assume) => keys.assume(assume).await,
+            _ if !keys.has_terms()? => {
+                Err(Refusal::UpgradeRequired { needed: FeatureLevel::SIGN_IN, current: group.level()? })
+            }
+            Ask::Issue(issue) => keys.create(issue).await.map(one),
+            Ask::NoteUse(id) => keys.note_use(id).await.map(|()| pb::KeysReply::default()),
+            Ask::OpenSession(open) => keys.open_session(open).await.map(one),
+            Ask::SignIn(person) => super::sign_in::sign_in(&keys, person).await,
         }
     })
 }
 
 impl Keys<'_> {
-    async fn create(&self, name: &str) -> Result<pb::AccessKey, Refusal> {
-        let mut cred = self.cred.clone();
-        if !name.is_empty() && self.caller.as_ref().is_none_or(|caller| caller.name != name) {
-            let users = trust::users(self.view).map_err(failed)?;
-            let found = users.into_iter().find(|user| user.principal.name == name && !user.revoked);
-            let Some(User { principal, .. }) = found.filter(|user| self.may(may_manage, Some(user))) else {
-                return Err(invalid(&format!("there is no user {name} whose keys you may create")));
-            };
-            let first = |ids: &IdRanges| ids.0.first().map_or(NOBODY, |range| range.0);
-            let listed = principal.gids.0.iter().filter(|(first, last)| first == last).map(|range| range.0);
-            let (uid, gid) = (first(&principal.uids), first(&principal.gids));
-            cred = Cred { uid, gid, gids: listed.collect(), principal: principal.id, ..Cred::default() };
+    async fn create(&self, ask: pb::IssueKey) -> Result<pb::AccessKey, Refusal> {
+        let is_own = ask.user.is_empty() || self.caller.as_ref().is_some_and(|caller| caller.name == ask.user);
+        let cred = if is_own { self.cred.clone() } else { usual_cred(&self.managed_user(&ask.user)?) };
+        let owner = access_keys::user(self.view, cred.principal).map_err(failed)?;
+        let sign_in_ends = owner.as_ref().filter(|user| user.principal.is_federated()).map(|user| user.until);
+        if sign_in_ends.is_some_and(|ends| ends <= self.now) {
+            return Err(invalid("the user's sign-in has ended, and a key cannot outlast it"));
         }
+
+        let key = self.new_key(cred);
+        let wanted = ask.lifetime_s.map(|lifetime_s| self.now.saturating_add(lifetime_s));
+        let mut terms = KeyTerms::new(key.id);
+        terms.label = ask.label;
+        terms.expires = [wanted, ask.not_after, sign_in_ends].into_iter().flatten().min();
+        if terms.has_expired(self.now) {
+            return Err(invalid("the key would have expired already"));
+        }
+
+        let entry = Entry { key, terms, owner };
+        self.store(&entry).await?;
+        self.note("access key created", &entry).await;
+        self.with_secret(&entry)
+    }
+
+    fn managed_user(&self, name: &str) -> Result<Principal, Refusal> {
+        let users = trust::users(self.view).map_err(failed)?;
+        let found = users.into_iter().find(|user| user.principal.name == name && !user.revoked);
+        let managed = found.filter(|user| self.may(may_manage, Some(user))).map(|user| user.principal);
+        managed.ok_or_else(|| invalid(&format!("there is no user {name} whose keys you may create")))
+    }
+
+    /// Opens a session with a key whose secret the gateway has checked.
+    async fn open_session(&self, ask: pb::KeySession) -> Result<pb::AccessKey, Refusal> {
+        let Entry { key: parent, terms: parent_terms, owner } = self.find_valid(ask.key)?;
+        if parent_terms.is_session {
+            return Err(Refusal::NoEntry);
+        }
+
+        let AccessKey { uid, gid, gids, user, .. } = parent;
+        let key = self.new_key(Cred { uid, gid, gids, principal: user, ..Cred::default() });
+        let wanted = self.now + i64::from(ask.lifetime_s.min(MAX_LIFETIME_S));
+        let mut terms = session_terms(&key, parent_terms.expires.map_or(wanted, |expires| expires.min(wanted)));
+        terms.parent = Some(parent.id);
+
+        let entry = Entry { key, terms, owner };
+        self.store(&entry).await?;
+        self.with_secret(&entry)
+    }
+
+    /// Opens a session for a person who has just signed in.
+    pub(super) async fn session_of(&self, user: User, expires: i64) -> Result<pb::AccessKey, Refusal> {
+        let key = self.new_key(usual_cred(&user.principal));
+        let entry = Entry { terms: session_terms(&key, expires), key, owner: Some(user) };
+        self.store(&entry).await?;
+        self.with_secret(&entry)
+    }
+
+    fn new_key(&self, cred: Cred) -> AccessKey {
         let admin = &self.leader.trust_admin;
-        let key = AccessKey {
+        AccessKey {
             id: admin.dice.roll(),
             secret: random_secret(&*admin.dice),
             user: cred.principal,
@@ -75,90 +143,148 @@ impl Keys<'_> {
             gid: cred.gid,
             gids: cred.gids,
             made: admin.clock.now(),
+        }
+    }
+
+    async fn store(&self, entry: &Entry) -> Result<(), Refusal> {
+        let command = match self.has_terms()? {
+            true => KeyCommand::Issue { key: entry.key.clone(), terms: entry.terms.clone() },
+            false => KeyCommand::Add(entry.key.clone()),
         };
-        self.leader.propose(self.group, SiteCommand::Key(KeyCommand::Add(key.clone()))).await?;
-        self.note("access key created", &key).await?;
-        Ok(with_secret(&key, self.owner(&key)?.as_ref()))
+        self.leader.propose(self.group, SiteCommand::Key(command)).await.map(drop)
     }
 
     fn list(&self) -> Result<Vec<pb::AccessKey>, Refusal> {
         let mut listed = Vec::new();
         for key in access_keys::all(self.view).map_err(failed)? {
-            let owner = self.owner(&key)?;
-            if self.may(may_manage, owner.as_ref()) && owner.as_ref().is_none_or(|owner| !owner.revoked) {
-                listed.push(describe(&key, owner.as_ref()));
+            let entry = self.complete(key)?;
+            let is_revoked = entry.owner.as_ref().is_some_and(|owner| owner.revoked);
+            let is_hidden = is_revoked || entry.terms.is_session || entry.terms.has_expired(self.now);
+            if !is_hidden && self.may(may_manage, entry.owner.as_ref()) {
+                listed.push(self.describe(&entry)?);
             }
         }
         Ok(listed)
     }
 
     async fn revoke(&self, id: u64) -> Result<pb::AccessKey, Refusal> {
-        let (key, owner) = self.find(id, may_manage)?;
+        let entry = self.find(id, may_manage)?;
         self.leader.propose(self.group, SiteCommand::Key(KeyCommand::Revoke { id })).await?;
-        self.note("access key revoked", &key).await?;
-        Ok(describe(&key, owner.as_ref()))
+        self.note(if entry.terms.is_session { "signed out" } else { "access key revoked" }, &entry).await;
+        self.describe(&entry)
     }
 
     async fn assume(&self, assume: pb::AssumeKey) -> Result<pb::KeysReply, Refusal> {
-        let ((key, owner), now) = (self.find(assume.id, may_assume)?, self.leader.trust_admin.clock.now().secs);
-        let mut reply = pb::KeysReply { keys: vec![with_secret(&key, owner.as_ref())], certificate: None };
-        let Some(User { principal, until, revoked }) = owner else { return Ok(reply) };
-        if revoked || until <= now {
-            return Err(Refusal::NoEntry);
-        }
-        if !assume.public_key.is_empty() {
-            check_key(&assume.public_key)?;
-            let (name, record) =
-                (Name::User(UserName { site: self.leader.site(), principal }), record(self.group).await?);
-            reply.certificate =
-                Some(sign(self.leader, &record, &name, &assume.public_key, until.min(now + CERTIFICATE_S))?);
-            // Gateways do this for each of their users every hour, which would flood the trail.
-            let what = format!("key WEFT{:016X} of user {}", key.id, key.user);
-            self.leader.trust_admin.audit.changed("access key assumed", self.cred.principal, what);
-        }
+        let entry = self.find_valid(assume.id)?;
+        let mut reply = pb::KeysReply { keys: vec![self.with_secret(&entry)?], ..pb::KeysReply::default() };
+        let Some(owner) = entry.owner.as_ref().filter(|_| !assume.public_key.is_empty()) else { return Ok(reply) };
+
+        check_key(&assume.public_key)?;
+        let until = entry.valid_until().unwrap_or(i64::MAX).min(self.now + CERTIFICATE_S);
+        reply.certificate = Some(self.certify(&owner.principal, &assume.public_key, until).await?);
+
+        // Gateways do this for each of their users every hour, which would flood the trail.
+        let what = format!("key WEFT{:016X} of user {}", entry.key.id, entry.key.user);
+        self.leader.trust_admin.audit.changed("access key assumed", self.cred.principal, what);
         Ok(reply)
     }
 
-    /// A key that the caller may not use does not exist for it.
-    fn find(&self, id: u64, rule: Rule) -> Result<(AccessKey, Option<User>), Refusal> {
-        let key = access_keys::key(self.view, id).map_err(failed)?.ok_or(Refusal::NoEntry)?;
-        let owner = self.owner(&key)?;
-        if self.may(rule, owner.as_ref()) { Ok((key, owner)) } else { Err(Refusal::NoEntry) }
+    pub(super) async fn certify(&self, user: &Principal, key: &[u8], until: i64) -> Result<pb::Certificate, Refusal> {
+        let name = Name::User(UserName { site: self.leader.site(), principal: user.clone() });
+        sign(self.leader, &record(self.group).await?, &name, key, until)
     }
 
-    fn owner(&self, key: &AccessKey) -> Result<Option<User>, Refusal> {
-        access_keys::user(self.view, key.user).map_err(failed)
+    async fn note_use(&self, id: u64) -> Result<(), Refusal> {
+        if self.find_valid(id)?.terms.is_use_due(self.now) {
+            self.leader.propose(self.group, SiteCommand::Key(KeyCommand::NoteUse { id })).await?;
+        }
+        Ok(())
+    }
+
+    /// A key that the caller may not use does not exist for it.
+    fn find(&self, id: u64, rule: Rule) -> Result<Entry, Refusal> {
+        let key = access_keys::key(self.view, id).map_err(failed)?.ok_or(Refusal::NoEntry)?;
+        let entry = self.complete(key)?;
+        if self.may(rule, entry.owner.as_ref()) { Ok(entry) } else { Err(Refusal::NoEntry) }
+    }
+
+    /// A key that works, and whose user the caller may act as.
+    fn find_valid(&self, id: u64) -> Result<Entry, Refusal> {
+        let entry = self.find(id, may_assume)?;
+        let is_revoked = entry.owner.as_ref().is_some_and(|owner| owner.revoked);
+        let has_expired = entry.valid_until().is_some_and(|until| until <= self.now);
+        if is_revoked || has_expired { Err(Refusal::NoEntry) } else { Ok(entry) }
+    }
+
+    fn complete(&self, key: AccessKey) -> Result<Entry, Refusal> {
+        let terms = key_terms::of(self.view, key.id).map_err(failed)?;
+        let owner = access_keys::user(self.view, key.user).map_err(failed)?;
+        Ok(Entry { key, terms, owner })
     }
 
     fn may(&self, rule: Rule, owner: Option<&User>) -> bool {
         self.caller.as_ref().is_none_or(|caller| owner.is_some_and(|owner| rule(caller, &owner.principal)))
     }
 
-    async fn note(&self, event: &'static str, key: &AccessKey) -> Result<(), Refusal> {
-        let owner = self.owner(key)?.map(|owner| owner.principal).unwrap_or_default();
-        let what = format!("key WEFT{:016X} of user {} ({})", key.id, owner.name, key.user);
+    fn has_terms(&self) -> Result<bool, Refusal> {
+        Ok(self.group.level()? >= FeatureLevel::SIGN_IN)
+    }
+
+    async fn note(&self, event: &'static str, entry: &Entry) {
+        let owner = entry.owner.as_ref().map(|owner| owner.principal.clone()).unwrap_or_default();
+        let kind = if entry.terms.is_session { "session" } else { "key" };
+        let what = format!("{kind} WEFT{:016X} of user {} ({})", entry.key.id, owner.name, entry.key.user);
         self.leader.note(self.group, self.cred.principal, Act::new(event, what).in_tenant(owner.tenant)).await;
-        Ok(())
+    }
+
+    fn describe(&self, entry: &Entry) -> Result<pb::AccessKey, Refusal> {
+        let Entry { key, terms, owner } = entry;
+        let sign_in_ends = match terms.parent {
+            Some(parent) => key_terms::of(self.view, parent).map_err(failed)?.expires,
+            None => terms.expires,
+        };
+        Ok(pb::AccessKey {
+            id: key.id,
+            user_id: key.user.0,
+            user: owner.as_ref().map(|owner| owner.principal.name.clone()).unwrap_or_default(),
+            uid: key.uid,
+            gid: key.gid,
+            gids: key.gids.clone(),
+            created: key.made.secs,
+            secret: String::new(),
+            label: terms.label.clone(),
+            expires: terms.expires,
+            last_used: terms.last_used,
+            is_session: terms.is_session,
+            sign_in_ends,
+            valid_until: entry.valid_until(),
+            is_use_due: terms.is_use_due(self.now) && self.has_terms()? && !self.group.is_frozen(),
+        })
+    }
+
+    /// The secret is in hexadecimal, which needs no quoting in a shell, a URL or a configuration file.
+    fn with_secret(&self, entry: &Entry) -> Result<pb::AccessKey, Refusal> {
+        let secret = entry.key.secret.bytes().iter().take(20).map(|byte| format!("{byte:02x}")).collect();
+        Ok(pb::AccessKey { secret, ..self.describe(entry)? })
     }
 }
 
-type Rule = fn(&Principal, &Principal) -> bool;
-
-fn describe(key: &AccessKey, owner: Option<&User>) -> pb::AccessKey {
-    pb::AccessKey {
-        id: key.id,
-        user_id: key.user.0,
-        user: owner.map(|owner| owner.principal.name.clone()).unwrap_or_default(),
-        uid: key.uid,
-        gid: key.gid,
-        gids: key.gids.clone(),
-        created: key.made.secs,
-        secret: String::new(),
+impl Entry {
+    fn valid_until(&self) -> Option<i64> {
+        self.terms.expires.into_iter().chain(self.owner.as_ref().map(|owner| owner.until)).min()
     }
 }
 
-/// In hexadecimal, which needs no quoting in a shell, a URL or a configuration file.
-fn with_secret(key: &AccessKey, owner: Option<&User>) -> pb::AccessKey {
-    let secret = key.secret.bytes().iter().take(20).map(|byte| format!("{byte:02x}")).collect();
-    pb::AccessKey { secret, ..describe(key, owner) }
+/// The ids of a key that its user did not make: the first uid and gid, and the groups that are listed singly.
+fn usual_cred(user: &Principal) -> Cred {
+    let first = |ids: &IdRanges| ids.0.first().map_or(NOBODY, |range| range.0);
+    let gids = user.gids.0.iter().filter(|(first, last)| first == last).map(|range| range.0).collect();
+    Cred { uid: first(&user.uids), gid: first(&user.gids), gids, principal: user.id, ..Cred::default() }
+}
+
+fn session_terms(key: &AccessKey, expires: i64) -> KeyTerms {
+    let mut terms = KeyTerms::new(key.id);
+    terms.is_session = true;
+    terms.expires = Some(expires);
+    terms
 }

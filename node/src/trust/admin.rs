@@ -1,15 +1,17 @@
 //! Security administration on the leader of the system group: users, join tokens, keys and certificates.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use weft_core::access::principal::{IdRanges, OWN_UIDS, Principal};
+use weft_core::access::principal::{FEDERATED, IdRanges, OWN_UIDS, Principal};
 use weft_core::codec;
 use weft_core::ids::{Incarnation, NodeId, PrincipalId, ReplicaId, SiteId, TenantId};
 use weft_core::refusal::Refusal;
 use weft_core::site::SiteCommand;
 use weft_core::site::SiteOutcome;
+use weft_core::site::accounts::{self, Account};
 use weft_core::site::peers::{self, PeerCommand, PeerSite};
 use weft_core::site::trust::{self, Authority, Secret, Token, TrustCommand, TrustOutcome, TrustRecord, User};
 use weft_core::view::{View, ViewError};
@@ -87,6 +89,7 @@ pub(crate) fn trust<'a>(
                 let name = add.principal.unwrap_or_default().name;
                 let until = until(trust_admin.now(), add.days);
                 check_key(&add.public_key)?;
+                check_is_local(group, &name).await?;
                 let command = TrustCommand::RenewUser { name, until };
                 let reply = certify_user(leader, group, command, &add.public_key, until).await?;
                 note_user("user renewed", &first_user(&reply)?).await;
@@ -105,10 +108,8 @@ pub(crate) fn trust<'a>(
                 Ok(pb::TrustReply { users: vec![user_to_wire(&user)], ..pb::TrustReply::default() })
             }
             Ask::ListUsers(_) => {
-                let view = linear(group).await?;
-                let mut users = trust::users(&*view).map_err(failed)?;
-                users.retain(|user| [TenantId(0), user.principal.tenant].contains(&envelope.cred.tenant));
-                Ok(pb::TrustReply { users: users.iter().map(user_to_wire).collect(), ..pb::TrustReply::default() })
+                let users = list_users(&*linear(group).await?, envelope.cred.tenant).map_err(failed)?;
+                Ok(pb::TrustReply { users, ..pb::TrustReply::default() })
             }
             Ask::AddTokenS(seconds) => {
                 let token = add_token(leader, group, seconds).await?;
@@ -181,10 +182,7 @@ fn first_user(reply: &pb::TrustReply) -> Result<Principal, Refusal> {
 }
 
 fn user_act(event: &'static str, user: &Principal) -> Act {
-    let Principal { name, id, groups, roles, uids, .. } = user;
-    let what =
-        format!("user {name} ({id}): groups [{}], roles [{}], uids [{uids}]", groups.join(", "), roles.join(", "));
-    Act::new(event, what).in_tenant(user.tenant)
+    Act::new(event, user.summary()).in_tenant(user.tenant)
 }
 
 /// Issues a renewed node certificate.
@@ -281,6 +279,9 @@ fn certify(
 
 async fn add_user(leader: &ClusterLeader, group: &Group, add: pb::AddUser) -> Result<pb::TrustReply, Refusal> {
     let mut principal = parse_principal(add.principal.unwrap_or_default())?;
+    if principal.is_federated() {
+        return Err(invalid(&format!("only a sign-in with an identity provider gives the role {FEDERATED}")));
+    }
     if principal.uids.0.is_empty() {
         let users = trust::users(&*linear(group).await?).map_err(failed)?;
         principal.uids = unused_uid(&users, &*leader.trust_admin.dice);
@@ -407,8 +408,35 @@ pub(crate) fn principal_to_wire(principal: &Principal) -> pb::Principal {
     }
 }
 
-fn user_to_wire(user: &User) -> pb::User {
-    pb::User { principal: Some(principal_to_wire(&user.principal)), until: user.until, revoked: user.revoked }
+pub(super) fn user_to_wire(user: &User) -> pb::User {
+    let principal = Some(principal_to_wire(&user.principal));
+    pb::User { principal, until: user.until, revoked: user.revoked, account: None }
+}
+
+/// The users that the caller's tenant sees, with their accounts.
+fn list_users(view: &dyn View, tenant: TenantId) -> Result<Vec<pb::User>, ViewError> {
+    let mut accounts: BTreeMap<PrincipalId, pb::Account> = BTreeMap::new();
+    for Account { user, issuer, subject, label, signed_in, is_readmitted, .. } in accounts::all(view)? {
+        accounts.insert(user, pb::Account { issuer, subject, label, signed_in, is_readmitted });
+    }
+
+    let mut users = trust::users(view)?;
+    users.retain(|user| [TenantId(0), user.principal.tenant].contains(&tenant));
+    Ok(users
+        .iter()
+        .map(|user| pb::User { account: accounts.remove(&user.principal.id), ..user_to_wire(user) })
+        .collect())
+}
+
+/// A credential from an administrator would outlast the person's place at the identity provider.
+async fn check_is_local(group: &Group, name: &str) -> Result<(), Refusal> {
+    let users = trust::users(&*linear(group).await?).map_err(failed)?;
+    match users.iter().any(|user| user.principal.name == name && !user.revoked && user.principal.is_federated()) {
+        true => {
+            Err(invalid(&format!("{name} is a user of an identity provider, and gets credentials with `weft login`")))
+        }
+        false => Ok(()),
+    }
 }
 
 pub(super) fn invalid(why: &str) -> Refusal {

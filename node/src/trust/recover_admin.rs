@@ -178,6 +178,9 @@ pub(super) async fn handle(
 /// The cluster administrator `name`; `None` if no user has that name.
 fn find_admin<'a>(users: &'a [User], name: &str) -> Result<Option<&'a User>, Refusal> {
     match users.iter().find(|user| !user.revoked && user.principal.name == name) {
+        Some(user) if user.principal.is_federated() => {
+            Err(invalid(&format!("{name} is a user of an identity provider: choose another name with --name")))
+        }
         Some(user) if !user.principal.is_cluster_admin() => {
             Err(invalid(&format!("user {name} is not a cluster administrator: choose another name with --name")))
         }

@@ -24,7 +24,7 @@ pub(crate) use self::snapshots::*;
 pub(crate) use self::storage::*;
 use crate::codec::CodecError;
 use crate::codec::wire::{Code, Reader};
-use crate::ids::{ChunkId, ClientId, GroupId, Ino, NodeId, PgId, PrincipalId, SlotId, SpaceId, VolumeId};
+use crate::ids::{ChunkId, ClientId, GroupId, Ino, NodeId, PgId, PrincipalId, SlotId, SpaceId, TenantId, VolumeId};
 use crate::name::{Name, XattrName};
 
 /// The first byte reserved for the record store's own keys, such as the applied log id. No key of this crate starts
@@ -197,6 +197,16 @@ pub(crate) fn site_token(id: u64) -> Bytes {
 /// An access key.
 pub(crate) fn site_access_key(id: u64) -> Bytes {
     Key::of(SITE).u8(83).u64(id).done()
+}
+
+/// The terms of an access key.
+pub(crate) fn site_key_terms(id: u64) -> Bytes {
+    Key::of(SITE).u8(84).u64(id).done()
+}
+
+/// A person at an identity provider, as the gateways of one tenant know them.
+pub(crate) fn site_account(scope: TenantId, issuer: &str, subject: &str) -> Bytes {
+    Key::of(SITE).u8(85).u32(scope.0).u64(issuer.len() as u64).name(issuer.as_bytes()).name(subject.as_bytes()).done()
 }
 
 /// The policies, grants, memberships and tenants.

@@ -20,6 +20,7 @@ use crate::namespace::outcome::Outcome;
 use crate::namespace::step::Step;
 use crate::refusal::Refusal;
 use crate::site::SiteCommand;
+use crate::site::access_keys::KeyCommand;
 use crate::site::peers::PeerCommand;
 use crate::site::trust::TrustCommand;
 
@@ -48,8 +49,10 @@ impl FeatureLevel {
     pub const TREE_REMOVAL: FeatureLevel = FeatureLevel(8);
     /// Locators, tiers, lazy mirrors, subscriptions and enrolment.
     pub const LOCATORS: FeatureLevel = FeatureLevel(9);
+    /// Users of an identity provider, access keys that expire, and stored sessions of the console.
+    pub const SIGN_IN: FeatureLevel = FeatureLevel(10);
     /// The highest level that this build supports.
-    pub const MAX: FeatureLevel = FeatureLevel::LOCATORS;
+    pub const MAX: FeatureLevel = FeatureLevel::SIGN_IN;
 
     /// Checks that a cluster at this level may use a feature of level `needed`.
     ///
@@ -235,6 +238,10 @@ impl Delta {
 impl SiteCommand {
     fn level(&self) -> FeatureLevel {
         match self {
+            SiteCommand::Key(KeyCommand::Issue { .. } | KeyCommand::NoteUse { .. })
+            | SiteCommand::Govern { change: Change::SignIn { .. } | Change::Readmit { .. }, .. } => {
+                FeatureLevel::SIGN_IN
+            }
             SiteCommand::Storage(_) | SiteCommand::Govern { change: Change::TakePolicy { .. }, .. } => {
                 FeatureLevel::LOCATORS
             }
@@ -257,7 +264,7 @@ impl SiteCommand {
                 ..
             } => FeatureLevel::RECOVERY,
             SiteCommand::Govern { .. } => FeatureLevel::GOVERNANCE,
-            SiteCommand::Key(_) => FeatureLevel::RELEASES,
+            SiteCommand::Key(KeyCommand::Add(_) | KeyCommand::Revoke { .. }) => FeatureLevel::RELEASES,
             SiteCommand::Init { .. }
             | SiteCommand::Join(_)
             | SiteCommand::UpdateNode { .. }

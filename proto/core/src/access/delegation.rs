@@ -1,7 +1,7 @@
 //! What a tenant's administrator may give to the users of that tenant: nothing that reaches further outside it than the
 //! administrator does. Names, groups, roles and uids mean the same in the whole cluster.
 
-use super::principal::{IdRanges, Principal};
+use super::principal::{ADMIN, FEDERATED, IdRanges, Principal};
 use crate::governance::{Expr, GOVERNANCE, protection, rules};
 use crate::refusal::Refusal;
 use crate::site::access_keys::GATEWAY;
@@ -22,6 +22,25 @@ pub fn check(view: &dyn View, admin: &Principal, user: &Principal) -> Result<Res
     Ok(objection(admin, user, &trust::users(view)?, &shared_rights(view)?).map(refuse).map_or(Ok(()), Err))
 }
 
+/// Checks that `gateway` may sign in a person as `user`. It needs the role `admin` to give that or its own, and a
+/// tenant's gateway is confined as the tenant's administrator is.
+pub(crate) fn check_sign_in(
+    view: &dyn View,
+    gateway: &Principal,
+    user: &Principal,
+) -> Result<Result<(), Refusal>, ViewError> {
+    let refuse = |what| Err(Refusal::NotTrusted { why: format!("the gateway's credential cannot give a user {what}") });
+    let privileged = user.roles.iter().find(|role| [ADMIN, GATEWAY].contains(&role.as_str()));
+    if let Some(role) = privileged.filter(|_| !gateway.is_admin()) {
+        return Ok(refuse(format!("the role {role}, without having the role admin")));
+    }
+    if gateway.tenant.0 == 0 {
+        return Ok(Ok(()));
+    }
+
+    Ok(excess(gateway, user, &trust::users(view)?, &shared_rights(view)?).map_or(Ok(()), refuse))
+}
+
 /// The expressions that hold in the volumes of tenant 0, each with what it belongs to.
 fn shared_rights(view: &dyn View) -> Result<Vec<(String, Expr)>, ViewError> {
     let mut all = Vec::new();
@@ -38,7 +57,15 @@ fn shared_rights(view: &dyn View) -> Result<Vec<(String, Expr)>, ViewError> {
 }
 
 fn objection(admin: &Principal, user: &Principal, users: &[User], rights: &[(String, Expr)]) -> Option<String> {
-    if !admin.is_admin() || user.tenant != admin.tenant {
+    match admin.is_admin() {
+        true => excess(admin, user, users, rights),
+        false => Some("a place in another tenant".into()),
+    }
+}
+
+/// What `user` has beyond the reach of `admin`.
+fn excess(admin: &Principal, user: &Principal, users: &[User], rights: &[(String, Expr)]) -> Option<String> {
+    if user.tenant != admin.tenant {
         return Some("a place in another tenant".into());
     }
     if ![0, admin.qos].contains(&user.qos) {
@@ -64,8 +91,10 @@ fn objection(admin: &Principal, user: &Principal, users: &[User], rights: &[(Str
     }
 
     // The built-in roles are confined to their tenant.
-    let mut new_roles =
-        user.roles.iter().filter(|role| !admin.roles.contains(role) && ![GOVERNANCE, GATEWAY].contains(&role.as_str()));
+    let mut new_roles = user
+        .roles
+        .iter()
+        .filter(|role| !admin.roles.contains(role) && ![GOVERNANCE, GATEWAY, FEDERATED].contains(&role.as_str()));
     if let Some(role) = new_roles.find(|role| outsiders.iter().any(|other| other.roles.contains(role))) {
         return Some(format!("the role {role}, which users outside your tenant have"));
     }

@@ -17,6 +17,8 @@ pub const NOBODY: u32 = 65_534;
 pub const OWN_UIDS: std::ops::Range<u32> = 2_000_000_000..2_100_000_000;
 /// The role that may administer the cluster: volumes, nodes and users.
 pub const ADMIN: &str = "admin";
+/// The role that marks the users of an identity provider. Only a sign-in gives it.
+pub const FEDERATED: &str = "weft.oidc";
 /// The maximum length of a user, group or role name.
 pub const MAX_NAME_LEN: usize = 64;
 /// The maximum length of each list in a credential: groups, roles, uid ranges and gid ranges.
@@ -54,6 +56,17 @@ impl Principal {
         self.is_admin() && self.tenant.0 == 0
     }
 
+    /// Whether the user signs in with an identity provider.
+    pub fn is_federated(&self) -> bool {
+        self.roles.iter().any(|role| role == FEDERATED)
+    }
+
+    /// The one uid and gid of a user that signs in with an identity provider.
+    pub fn federated_ids(&self) -> Option<(u32, u32)> {
+        let ids = (self.uids.0.first()?.0, self.gids.0.first()?.0);
+        self.is_federated().then_some(ids)
+    }
+
     /// The former name of [`Principal::is_cluster_admin`].
     #[deprecated(note = "use `is_cluster_admin`")]
     pub fn rules_site(&self) -> bool {
@@ -69,7 +82,9 @@ impl Principal {
     /// Maps the credentials that a client sent to those that this user may act with.
     ///
     /// Groups that the credential does not list are dropped. Unless uid 0 is listed, root is squashed to the user's
-    /// [own uid](Principal::own_uid) or else to [`NOBODY`]. Any user may act as [`NOBODY`].
+    /// [own uid](Principal::own_uid) or else to [`NOBODY`]. Any user may act as [`NOBODY`]. A
+    /// [federated](Principal::is_federated) user works on machines that the cluster knows nothing of, so every other
+    /// local uid stands for that user's own.
     ///
     /// # Errors
     /// [`Refusal::NotTrusted`] if the user may not act as that uid.
@@ -84,6 +99,9 @@ impl Principal {
             principal: self.id,
             tenant: self.tenant,
         };
+        if let Some((uid, gid)) = self.federated_ids().filter(|_| said.uid != NOBODY) {
+            return Ok(Cred { uid, gid, ..cred });
+        }
         if self.uids.contains(said.uid) {
             return Ok(cred);
         }
@@ -104,6 +122,12 @@ impl Principal {
             [(first, last)] if first == last && OWN_UIDS.contains(&first) => Some(first),
             _ => None,
         }
+    }
+
+    /// The user's name and rights, for the audit trail.
+    pub fn summary(&self) -> String {
+        let Principal { name, id, groups, roles, uids, .. } = self;
+        format!("user {name} ({id}): groups [{}], roles [{}], uids [{uids}]", groups.join(", "), roles.join(", "))
     }
 
     /// Checks that the names and lists are valid for a certificate.

@@ -65,6 +65,8 @@ use crate::namespace::volume::AttachVolume;
 use crate::record::{ChunkRef, Head, Holder, Holding, Lease, Locks, Nameless, Session, StoredReply};
 use crate::refusal::Refusal;
 use crate::site::access_keys::{AccessKey, KeyCommand};
+use crate::site::accounts::{Account, SignIn};
+use crate::site::key_terms::KeyTerms;
 use crate::site::numbers::NumberSkip;
 use crate::site::peers::{PeerCommand, PeerSite};
 use crate::site::records::SiteHead;
@@ -124,7 +126,7 @@ fn formats() -> Vec<Format> {
         ImagePart Description ImagePage Layout NamedChunk Supplier Phase Import Stage Intake ImageStep ImageAsk
         ImageReply TrashCommand Deleted TierId Tier TierRule LazyMirror Subscription Invitation Directory StorageCommand
         Location Locator LocatorStep KeptPath Report Reported Located LazyStatus SubscriptionStatus StorageUsage Fault
-        Checked StorageAsk StorageReply
+        Checked StorageAsk StorageReply KeyTerms Account SignIn
     }
 }
 
@@ -162,6 +164,7 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         site_deferred_event(7) site_standby(SiteId(7)) carried(volume) locator(space, chunk) site_tier(TierId(7))
         site_tier_rule(space) lazy(volume) report(volume, 7) site_lazy(volume) site_subscription(SiteId(7))
         site_directory_name() site_invitation(7) site_taken_policy("name") site_kept(SiteId(7), "name")
+        site_key_terms(7) site_account(tenant, "issuer", "subject")
     };
     for (name, key) in &all {
         assert!(keys::class(key).is_some(), "`keys::class` does not say whether backups carry {name}");

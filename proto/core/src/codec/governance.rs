@@ -61,6 +61,8 @@ code_enum!(Change {
     18 => DecideProposal { id, state },
     19 => Erased(erasure),
     60 => TakePolicy { volume, site, policy },
+    70 => SignIn { by, person },
+    71 => Readmit { name },
 });
 code_enum!(GovernAsk {
     1 => Change(change),

@@ -3,6 +3,8 @@
 use super::wire::{Code, CodecError, Reader, Writer, code_enum, code_new, code_struct};
 use crate::access::principal::{IdRanges, Principal};
 use crate::site::access_keys::{AccessKey, KeyCommand};
+use crate::site::accounts::{Account, SignIn};
+use crate::site::key_terms::KeyTerms;
 use crate::site::trust::{
     Authority, ChunkKey, Secret, Token, TrustCommand, TrustNews, TrustOutcome, TrustRecord, User,
 };
@@ -28,7 +30,10 @@ code_enum!(TrustCommand {
 });
 code_enum!(TrustOutcome { 1 => Done, 2 => User(user) });
 code_struct!(AccessKey { id, secret, user, uid, gid, gids, made });
-code_enum!(KeyCommand { 1 => Add(key), 2 => Revoke { id } });
+code_enum!(KeyCommand { 1 => Add(key), 2 => Revoke { id }, 3 => Issue { key, terms }, 4 => NoteUse { id } });
+code_struct!(KeyTerms { id, label, expires, last_used, is_session, parent });
+code_struct!(Account { scope, issuer, subject, label, user, signed_in, is_readmitted });
+code_struct!(SignIn { issuer, subject, label, names, groups, roles, tenant, uid, gid, uid_seed, lifetime_s });
 
 /// Encoded as a byte string. The decoded copy is zeroised on drop.
 impl Code for Secret {

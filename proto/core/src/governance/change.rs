@@ -8,13 +8,16 @@ use super::proposals::{self, AliasMove};
 use super::protection::{self, Protection, ProtectionUpdate};
 use super::releases;
 use super::requests::{self, RequestState};
+use super::sign_in;
 use super::{Counters, Expr, Membership, Policy, Rules, Tenant, governs, rules};
 use crate::access::delegation;
-use crate::access::principal::{Principal, check_name};
+use crate::access::principal::{FEDERATED, Principal, check_name};
 use crate::ids::{PrincipalId, TenantId, VolumeId};
 use crate::level::FeatureLevel;
 use crate::namespace::fail::Fail;
 use crate::refusal::Refusal;
+use crate::site::accounts::SignIn;
+use crate::site::trust::User;
 use crate::site::{Volume, access_keys, identities, records, trust};
 use crate::time::Timestamp;
 use crate::view::{Overlay, View};
@@ -69,6 +72,10 @@ pub enum Change {
     Erased(Erasure),
     /// Defines a policy as the source of a lazy mirror does. Nodes only; needs feature level 9.
     TakePolicy { volume: VolumeId, site: String, policy: Box<Policy> },
+    /// Creates or updates a person's user, for the gateway `by`. Nodes only; needs feature level 10.
+    SignIn { by: PrincipalId, person: Box<SignIn> },
+    /// Lets a revoked user of an identity provider sign in again. Administrators only; needs feature level 10.
+    Readmit { name: String },
 }
 
 impl Change {
@@ -127,7 +134,7 @@ pub(super) struct Context<'a, 'b> {
     pub(super) rules: Rules,
     pub(super) counters: Counters,
     /// `None` for a node, and in a plaintext cluster.
-    author: Option<Principal>,
+    pub(super) author: Option<Principal>,
 }
 
 pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, by: PrincipalId, change: &Change) -> Result<(), Fail> {
@@ -144,6 +151,7 @@ pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, by: PrincipalId, chan
         Change::DeleteTenant { name } => cx.delete_tenant(name)?,
         Change::Propose(change) => proposals::create(&mut cx, change)?,
         Change::DecideProposal { id, state } => proposals::decide(&mut cx, *id, *state)?,
+        Change::Readmit { name } => sign_in::readmit(&mut cx, name)?,
         _ if cx.author.is_some() => return Err(refused("only nodes make this change".into())),
         Change::Expire => requests::expire(&mut cx)?,
         Change::Record(events) => {
@@ -158,6 +166,10 @@ pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, by: PrincipalId, chan
         Change::Protect { by, update } => {
             cx.author = principal(cx.out, &before, *by)?;
             protection::update(&mut cx, update)?;
+        }
+        Change::SignIn { by, person } => {
+            cx.author = principal(cx.out, &before, *by)?;
+            sign_in::sign_in(&mut cx, person)?;
         }
         Change::ProtectMirror { volume, protections } => protection::mirror(cx.out, *volume, protections)?,
         Change::TakePolicy { volume, site, policy } => cx.take_policy(*volume, site, policy)?,
@@ -222,7 +234,7 @@ impl Context<'_, '_> {
         Event { time_ms: self.now.millis(), user, tenant, action: action.into(), detail, ..Event::default() }
     }
 
-    fn record(&mut self, tenant: TenantId, action: &str, detail: String) -> Result<(), Fail> {
+    pub(super) fn record(&mut self, tenant: TenantId, action: &str, detail: String) -> Result<(), Fail> {
         audit::append(self, self.event(tenant, action, detail))
     }
 
@@ -295,18 +307,30 @@ impl Context<'_, '_> {
         let mut user = found.cloned().ok_or_else(|| invalid(format!("no such user: {name}")))?;
         delegation::check(self.out, &admin, &user.principal)??;
 
+        let was_federated = user.principal.is_federated();
         let principal = &mut user.principal;
         principal.groups = groups.as_ref().unwrap_or(&principal.groups).clone();
         principal.roles = roles.as_ref().unwrap_or(&principal.roles).clone();
         principal.check()?;
+        if (was_federated || principal.is_federated()) && crate::machine::has_level(self.out, FeatureLevel::SIGN_IN)? {
+            return Err(invalid(format!(
+                "each sign-in sets the groups and roles of a user with the role {FEDERATED}: change them at the \
+                 identity provider, or in the gateway's mappings"
+            )));
+        }
         delegation::check(self.out, &admin, principal)??;
         if principal.id == admin.id && !principal.is_admin() {
             return Err(invalid(
                 "an administrator cannot give up its own role admin: let another one remove it".into(),
             ));
         }
-        let Principal { id, tenant, groups, roles, .. } = principal.clone();
-        self.out.put(keys::site_user(id), codec::encode(&user));
+        self.store_membership(&user)
+    }
+
+    /// Stores a user whose groups or roles have changed, and makes them override those of its certificates.
+    pub(super) fn store_membership(&mut self, user: &User) -> Result<(), Fail> {
+        let Principal { id, name, tenant, groups, roles, .. } = user.principal.clone();
+        self.out.put(keys::site_user(id), codec::encode(user));
         self.record(
             tenant,
             "user-changed",
@@ -318,7 +342,7 @@ impl Context<'_, '_> {
         Ok(())
     }
 
-    fn tenant(&self, name: &str) -> Result<Tenant, Fail> {
+    pub(super) fn tenant(&self, name: &str) -> Result<Tenant, Fail> {
         let found = self.rules.tenants.iter().find(|tenant| tenant.name == name || tenant.id.to_string() == name);
         found.cloned().ok_or_else(|| invalid(format!("there is no tenant {name}")))
     }

@@ -15,6 +15,7 @@ pub mod protection;
 pub mod releases;
 pub mod requests;
 mod rules;
+mod sign_in;
 #[cfg(test)]
 mod tests;
 

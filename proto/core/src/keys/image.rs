@@ -46,8 +46,8 @@ fn site_class(table: u8) -> Option<Class> {
     match table {
         // Id counters, volumes, the next tenant, the skip of numbers, the last backup, and deleted volumes.
         1 | 4 | 10 | 11 | 13..=15 => Some(Class::Cluster),
-        // The revocation list, users and access keys.
-        80 | 81 | 83 => Some(Class::Cluster),
+        // The revocation list, users, access keys with their terms, and accounts.
+        80 | 81 | 83..=85 => Some(Class::Cluster),
         // Governance: rules, requests, the audit trail, the catalog, releases, proposals and erasures.
         160..=170 => Some(Class::Cluster),
         // Tiers and their rules, the directory of sites, and the origins of policies.

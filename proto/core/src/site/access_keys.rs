@@ -3,6 +3,7 @@
 //! A request signature is an HMAC, so the secret itself is stored. A key is worthless once its user is revoked or expired.
 
 use super::apply::invalid;
+use super::key_terms::{self, KeyTerms};
 use super::records::{get, table};
 use super::trust::{Secret, User};
 use crate::access::principal::Principal;
@@ -44,6 +45,10 @@ pub enum KeyCommand {
     Add(AccessKey),
     /// Removes a key, if it exists.
     Revoke { id: u64 },
+    /// Adds a key or a session with its terms, and removes expired ones. Needs feature level 10.
+    Issue { key: AccessKey, terms: KeyTerms },
+    /// Notes that a key is in use. Needs feature level 10.
+    NoteUse { id: u64 },
 }
 
 /// The key with this id.
@@ -81,20 +86,31 @@ pub fn may_assume(caller: &Principal, owner: &Principal) -> bool {
     may_manage(caller, owner) || is_gateway && (caller.tenant.0 == 0 || caller.tenant == owner.tenant)
 }
 
-pub(super) fn apply(out: &mut Overlay<'_>, command: &KeyCommand) -> Result<(), Fail> {
+pub(super) fn apply(out: &mut Overlay<'_>, now: Timestamp, command: &KeyCommand) -> Result<(), Fail> {
     match command {
-        KeyCommand::Add(new) if key(out, new.id)?.is_some() => Err(invalid("the access key's id is taken").into()),
-        KeyCommand::Add(new) if all(out)?.iter().filter(|key| key.user == new.user).count() >= MAX_KEYS_PER_USER => {
-            Err(Refusal::NoSpace { why: format!("a user has at most {MAX_KEYS_PER_USER} access keys: revoke some") }
-                .into())
+        KeyCommand::Add(new) | KeyCommand::Issue { key: new, .. } if key(out, new.id)?.is_some() => {
+            Err(invalid("the access key's id is taken").into())
         }
         KeyCommand::Add(new) => {
+            check_room(all(out)?.iter().filter(|key| key.user == new.user).count())?;
             out.put(keys::site_access_key(new.id), codec::encode(new));
             Ok(())
         }
+        KeyCommand::Issue { key, terms } => key_terms::issue(out, now, key, terms),
+        KeyCommand::NoteUse { id } => key_terms::note_use(out, now, *id),
         KeyCommand::Revoke { id } => {
             out.remove(keys::site_access_key(*id));
-            Ok(())
+            key_terms::forget(out, *id)
+        }
+    }
+}
+
+/// Checks that a user with this many keys may have another.
+pub(super) fn check_room(count: usize) -> Result<(), Refusal> {
+    match count < MAX_KEYS_PER_USER {
+        true => Ok(()),
+        false => {
+            Err(Refusal::NoSpace { why: format!("a user has at most {MAX_KEYS_PER_USER} access keys: revoke some") })
         }
     }
 }

@@ -68,7 +68,7 @@ pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, command: &SiteCommand
         SiteCommand::RemoveNode { node, force } => removal::remove(out, &mut next, *node, *force)?,
         SiteCommand::AcceptLoss { survivor, lost_logs } => loss::accept(out, &mut next, *survivor, *lost_logs)?,
         SiteCommand::Trust(command) => SiteOutcome::Trust(trust::apply(out, now, command)?),
-        SiteCommand::Key(command) => super::access_keys::apply(out, command).map(|()| SiteOutcome::Done)?,
+        SiteCommand::Key(command) => super::access_keys::apply(out, now, command).map(|()| SiteOutcome::Done)?,
         SiteCommand::Govern { by, change } => {
             next.version += u64::from(matches!(change, crate::governance::Change::PlaceMirror { .. }));
             crate::governance::apply(out, now, *by, change).map(|()| SiteOutcome::Done)?

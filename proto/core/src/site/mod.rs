@@ -1,12 +1,14 @@
 //! The state of the system group: nodes, metadata groups, volumes, spaces, placement groups and client ids.
 
 pub mod access_keys;
+pub mod accounts;
 mod apply;
 mod clone;
 pub mod fencing;
 mod groups;
 pub(crate) mod identities;
 mod index;
+pub mod key_terms;
 mod loss;
 pub mod lost_chunks;
 pub mod numbers;

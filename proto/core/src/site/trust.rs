@@ -234,7 +234,12 @@ pub fn expires_soon(until: i64, now: i64) -> bool {
 
 /// The cluster administrator whose credential lasts longest, even if that has expired.
 pub fn last_admin(users: &[User]) -> Option<&User> {
-    users.iter().filter(|user| !user.revoked && user.principal.is_cluster_admin()).max_by_key(|user| user.until)
+    users.iter().filter(|user| is_local_admin(user)).max_by_key(|user| user.until)
+}
+
+/// The users of an identity provider do not count, because the cluster must stay manageable without it.
+fn is_local_admin(user: &User) -> bool {
+    !user.revoked && user.principal.is_cluster_admin() && !user.principal.is_federated()
 }
 
 /// Checks that revoking the user `name` leaves a cluster administrator with a valid credential.
@@ -242,7 +247,7 @@ pub fn last_admin(users: &[User]) -> Option<&User> {
 /// # Errors
 /// [`Refusal::Invalid`].
 pub fn check_admin_remains(users: &[User], name: &str, now: i64) -> Result<(), Refusal> {
-    let admins = users.iter().filter(|user| !user.revoked && user.principal.is_cluster_admin());
+    let admins = users.iter().filter(|user| is_local_admin(user));
     let (named, others): (Vec<&User>, Vec<&User>) = admins.partition(|user| user.principal.name == name);
     if named.is_empty() || others.iter().any(|user| user.until > now) {
         return Ok(());
@@ -321,7 +326,7 @@ impl TrustRecord {
 }
 
 /// Applies one command.
-pub(super) fn apply(out: &mut Overlay<'_>, now: Timestamp, command: &TrustCommand) -> Result<TrustOutcome, Fail> {
+pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, command: &TrustCommand) -> Result<TrustOutcome, Fail> {
     let known = record(out)?;
     let mut record = match (known, command) {
         (known, TrustCommand::Found { authority, key, admin, until }) => {

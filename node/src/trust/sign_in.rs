@@ -1,0 +1,53 @@
+//! Signs in a person whom a gateway has verified. Nodes never contact the identity provider.
+
+use weft_core::governance::Change;
+use weft_core::ids::PrincipalId;
+use weft_core::refusal::Refusal;
+use weft_core::site::accounts::{self, SignIn};
+use weft_core::site::{SiteCommand, access_keys};
+use weft_proto::pb;
+
+use super::access_keys::Keys;
+use super::admin::{check_key, invalid, user_to_wire};
+use crate::governance::leader::propose_and_distribute;
+
+pub(super) async fn sign_in(keys: &Keys<'_>, ask: pb::SignIn) -> Result<pb::KeysReply, Refusal> {
+    let Keys { leader, group, .. } = keys;
+    let gateway = keys.caller.as_ref().ok_or_else(|| invalid("a cluster without TLS has no users"))?;
+    if !ask.public_key.is_empty() {
+        check_key(&ask.public_key)?;
+    }
+
+    let change = Change::SignIn { by: gateway.id, person: Box::new(parse(ask.clone())) };
+    propose_and_distribute(leader, group, SiteCommand::Govern { by: PrincipalId(0), change }).await?;
+
+    let found = group.read_local(|view| {
+        let Some(account) = accounts::find(view, gateway.tenant, &ask.issuer, &ask.subject)? else { return Ok(None) };
+        Ok(access_keys::user(view, account.user)?.map(|user| (account, user)))
+    })?;
+    let (account, user) = found.ok_or_else(|| Refusal::Unknown { why: "the sign-in was not recorded".into() })?;
+
+    let ends = user.until.min(account.signed_in + i64::from(ask.lifetime_s));
+    let mut reply = pb::KeysReply { user: Some(user_to_wire(&user)), ..pb::KeysReply::default() };
+    match ask.public_key.is_empty() {
+        true => reply.keys.push(keys.session_of(user, ends).await?),
+        false => reply.certificate = Some(keys.certify(&user.principal, &ask.public_key, ends).await?),
+    }
+    Ok(reply)
+}
+
+fn parse(wire: pb::SignIn) -> SignIn {
+    let mut person = SignIn::default();
+    person.issuer = wire.issuer;
+    person.subject = wire.subject;
+    person.label = wire.label;
+    person.names = wire.names;
+    person.groups = wire.groups;
+    person.roles = wire.roles;
+    person.tenant = wire.tenant;
+    person.uid = wire.uid;
+    person.gid = wire.gid;
+    person.uid_seed = wire.uid_seed;
+    person.lifetime_s = wire.lifetime_s;
+    person
+}

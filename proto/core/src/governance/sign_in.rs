@@ -1,0 +1,184 @@
+//! Creates and updates the users of an identity provider.
+//!
+//! A sign-in changes groups and roles in place, so they apply to every credential and key at once. Another tenant or
+//! uid makes a new user of the same name instead, which has none of the old one's keys and grants.
+
+use std::collections::BTreeSet;
+
+use super::change::{Context, invalid, refused};
+use super::governs;
+use crate::access::delegation;
+use crate::access::principal::{FEDERATED, IdRanges, NOBODY, OWN_UIDS, Principal};
+use crate::namespace::fail::Fail;
+use crate::refusal::Refusal;
+use crate::site::access_keys::{self, GATEWAY};
+use crate::site::accounts::{self, Account, MAX_LIFETIME_S, MAX_TEXT_BYTES, SignIn};
+use crate::site::trust::{self, TrustCommand, TrustOutcome, User};
+use crate::{codec, keys};
+
+/// Signs a person in. The author is the gateway.
+pub(super) fn sign_in(cx: &mut Context<'_, '_>, ask: &SignIn) -> Result<(), Fail> {
+    let gateway = cx.user()?.clone();
+    check(&gateway, ask)?;
+
+    let account = accounts::find(cx.out, gateway.tenant, &ask.issuer, &ask.subject)?;
+    let known = match &account {
+        Some(account) => access_keys::user(cx.out, account.user)?,
+        None => None,
+    };
+    let is_readmitted = account.is_some_and(|account| account.is_readmitted);
+    if let Some(User { principal: Principal { name, .. }, .. }) = known.as_ref().filter(|user| user.revoked)
+        && !is_readmitted
+    {
+        return Err(refused(format!("an administrator has revoked user {name}: `weft user readmit {name}` ends that")));
+    }
+
+    let mut wanted = describe(cx, &gateway, ask, known.as_ref())?;
+    wanted.check()?;
+    delegation::check_sign_in(cx.out, &gateway, &wanted)??;
+    if wanted.uids.0.is_empty() {
+        let uid = free_uid(&trust::users(cx.out)?, ask.uid_seed);
+        wanted.uids = only(uid);
+        wanted.gids = only(ask.gid.unwrap_or(uid));
+    }
+
+    let until = cx.now.secs + i64::from(ask.lifetime_s);
+    let user = match known {
+        Some(known) if !known.revoked && has_same_place(&known.principal, &wanted) => update(cx, known, wanted, until)?,
+        known => replace(cx, known, wanted, until)?,
+    };
+
+    let account = Account {
+        scope: gateway.tenant,
+        issuer: ask.issuer.clone(),
+        subject: ask.subject.clone(),
+        label: ask.label.clone(),
+        user: user.id,
+        signed_in: cx.now.secs,
+        is_readmitted: false,
+    };
+    store(cx, &account);
+
+    let detail = format!("{}, subject {} of {}, through {}", ask.label, ask.subject, ask.issuer, gateway.name);
+    let tenant = user.tenant;
+    cx.author = Some(user);
+    cx.record(tenant, "signed-in", detail)
+}
+
+/// Lets a revoked person sign in again. The author is an administrator.
+pub(super) fn readmit(cx: &mut Context<'_, '_>, name: &str) -> Result<(), Fail> {
+    let admin = cx.user()?.clone();
+    if !admin.is_admin() {
+        return Err(refused("this needs the role admin".into()));
+    }
+
+    for account in accounts::all(cx.out)? {
+        let Some(user) = access_keys::user(cx.out, account.user)? else { continue };
+        if user.revoked && user.principal.name == name && governs(&admin, user.principal.tenant) {
+            store(cx, &Account { is_readmitted: true, ..account });
+            return cx.record(user.principal.tenant, "user-readmitted", format!("user {name}"));
+        }
+    }
+    Err(invalid(format!("{name} is not a revoked user of an identity provider")))
+}
+
+fn check(gateway: &Principal, ask: &SignIn) -> Result<(), Fail> {
+    if !gateway.is_admin() && !gateway.roles.iter().any(|role| role == GATEWAY) {
+        return Err(refused(format!("signing people in needs the role gateway, which {} does not have", gateway.name)));
+    }
+    for (what, text) in [("the issuer", &ask.issuer), ("the subject", &ask.subject), ("the label", &ask.label)] {
+        Refusal::check_size(what, text.len() as u64, MAX_TEXT_BYTES as u64)?;
+    }
+    if ask.issuer.is_empty() || ask.subject.is_empty() {
+        return Err(invalid("a sign-in needs an issuer and a subject".into()));
+    }
+    if !(1..=MAX_LIFETIME_S).contains(&ask.lifetime_s) {
+        return Err(invalid("a sign-in lasts between 1 second and 30 days".into()));
+    }
+
+    let is_reserved = |id: &u32| [0, NOBODY, u32::MAX].contains(id) || OWN_UIDS.contains(id);
+    match ask.uid.into_iter().chain(ask.gid).find(is_reserved) {
+        Some(id) => Err(invalid(format!("no claim may give the uid or gid {id}, which is reserved"))),
+        None => Ok(()),
+    }
+}
+
+/// The user that the claims ask for. It has no ids if they are still to be allocated.
+fn describe(cx: &Context<'_, '_>, gateway: &Principal, ask: &SignIn, known: Option<&User>) -> Result<Principal, Fail> {
+    let sorted = |names: &[String]| names.iter().cloned().collect::<BTreeSet<_>>();
+    let mut roles = sorted(&ask.roles);
+    roles.insert(FEDERATED.into());
+
+    let tenant = match &ask.tenant {
+        Some(name) if name != "0" => cx.tenant(name)?.id,
+        _ => gateway.tenant,
+    };
+    let uid = ask.uid.or_else(|| Some(known?.principal.federated_ids()?.0));
+    Ok(Principal {
+        id: known.map(|user| user.principal.id).unwrap_or_default(),
+        name: choose_name(cx, ask, known)?,
+        tenant,
+        groups: sorted(&ask.groups).into_iter().collect(),
+        roles: roles.into_iter().collect(),
+        uids: uid.map(only).unwrap_or_default(),
+        gids: uid.map(|uid| only(ask.gid.unwrap_or(uid))).unwrap_or_default(),
+        qos: 0,
+    })
+}
+
+/// Policies and histories name users, so a person never gets a name that was another's.
+fn choose_name(cx: &Context<'_, '_>, ask: &SignIn, known: Option<&User>) -> Result<String, Fail> {
+    if let Some(user) = known.filter(|user| !user.revoked) {
+        return Ok(user.principal.name.clone());
+    }
+
+    let users = trust::users(cx.out)?;
+    let has_live_user = |name: &String| users.iter().any(|user| user.principal.name == *name && !user.revoked);
+    let former = known.map(|user| &user.principal.name).filter(|name| !has_live_user(name));
+    let unused = ask.names.iter().find(|name| users.iter().all(|user| user.principal.name != **name));
+    former.or(unused).cloned().ok_or_else(|| invalid("all names for this person are taken".into()))
+}
+
+fn free_uid(users: &[User], seed: u64) -> u32 {
+    let taken: BTreeSet<u32> = users.iter().filter_map(|user| user.principal.own_uid()).collect();
+    let first = OWN_UIDS.start + (seed % OWN_UIDS.len() as u64) as u32;
+    let mut candidates = (first..OWN_UIDS.end).chain(OWN_UIDS);
+    candidates.find(|uid| !taken.contains(uid)).expect("there are fewer users than uids")
+}
+
+fn only(id: u32) -> IdRanges {
+    IdRanges(vec![(id, id)])
+}
+
+fn has_same_place(old: &Principal, new: &Principal) -> bool {
+    old.tenant == new.tenant && old.uids == new.uids && old.gids == new.gids
+}
+
+fn update(cx: &mut Context<'_, '_>, known: User, wanted: Principal, until: i64) -> Result<Principal, Fail> {
+    let is_changed = known.principal != wanted;
+    let user = User { principal: wanted, until: known.until.max(until), revoked: false };
+    match is_changed {
+        true => cx.store_membership(&user)?,
+        false => cx.out.put(keys::site_user(user.principal.id), codec::encode(&user)),
+    }
+    Ok(user.principal)
+}
+
+fn replace(cx: &mut Context<'_, '_>, known: Option<User>, wanted: Principal, until: i64) -> Result<Principal, Fail> {
+    if let Some(User { principal: old, .. }) = known.filter(|user| !user.revoked) {
+        trust::apply(cx.out, cx.now, &TrustCommand::RevokeUser { name: old.name.clone() })?;
+        cx.record(old.tenant, "user-revoked", format!("user {} ({}) has a new tenant, uid or gid", old.name, old.id))?;
+    }
+
+    let added = trust::apply(cx.out, cx.now, &TrustCommand::AddUser { principal: wanted, until })?;
+    let TrustOutcome::User(User { principal, .. }) = added else { unreachable!("`AddUser` returns the user") };
+    cx.record(principal.tenant, "user-added", principal.summary())?;
+    Ok(principal)
+}
+
+fn store(cx: &mut Context<'_, '_>, account: &Account) {
+    cx.out.put(keys::site_account(account.scope, &account.issuer, &account.subject), codec::encode(account));
+}
+
+#[cfg(test)]
+mod tests;

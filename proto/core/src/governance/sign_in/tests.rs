@@ -1,0 +1,255 @@
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::*;
+use crate::entry::Cred;
+use crate::governance::{self, Change, PolicyUpdate, TenantUpdate};
+use crate::ids::{Incarnation, PrincipalId, SiteId, TenantId};
+use crate::level::FeatureLevel;
+use crate::site::access_keys::{AccessKey, KeyCommand, MAX_KEYS_PER_USER};
+use crate::site::key_terms::{self, KeyTerms, MAX_SESSIONS};
+use crate::site::trust::{Authority, Secret};
+use crate::site::{self, NodeJoin, SiteCommand};
+use crate::time::Timestamp;
+use crate::view::Overlay;
+
+const ADMIN: PrincipalId = PrincipalId(1);
+const SHARED_GATEWAY: PrincipalId = PrincipalId(2);
+
+/// The records of a system group with an administrator and a gateway.
+struct Cluster {
+    records: BTreeMap<Bytes, Bytes>,
+    now: i64,
+}
+
+impl Cluster {
+    fn new() -> Cluster {
+        let records = [(keys::feature_level(), codec::encode(&FeatureLevel::MAX))].into();
+        let mut cluster = Cluster { records, now: 1000 };
+        let first = NodeJoin { addr: "node".into(), incarnation: Incarnation(1), meta: true, chunk: true };
+        let init = SiteCommand::Init { site: SiteId(1), name: "test".into(), groups: 1, replication: 1, first };
+        cluster.apply(init).unwrap();
+
+        let authority = Authority { number: 1, certificate: "ca".into(), cross: Bytes::new(), key: Secret::default() };
+        let admin = local("admin", "admin", 0);
+        let found = TrustCommand::Found { authority, key: Secret::new(&[1; 32]), admin, until: i64::MAX };
+        cluster.apply(SiteCommand::Trust(found)).unwrap();
+        cluster.add(local("gateway", "gateway", 0));
+        cluster
+    }
+
+    fn apply(&mut self, command: SiteCommand) -> Result<(), String> {
+        let mut out = Overlay::new(&self.records);
+        match site::apply(&mut out, Timestamp { secs: self.now, nanos: 0 }, &command) {
+            Err(Fail::Refused(refusal)) => return Err(refusal.to_string()),
+            done => drop(done.unwrap()),
+        }
+        for (key, value) in out.into_changes() {
+            match value {
+                Some(value) => self.records.insert(key, value),
+                None => self.records.remove(&key),
+            };
+        }
+        Ok(())
+    }
+
+    fn govern(&mut self, by: PrincipalId, change: Change) -> Result<(), String> {
+        self.apply(SiteCommand::Govern { by, change })
+    }
+
+    fn add(&mut self, principal: Principal) -> PrincipalId {
+        self.apply(SiteCommand::Trust(TrustCommand::AddUser { principal, until: i64::MAX })).unwrap();
+        trust::users(&self.records).unwrap().last().unwrap().principal.id
+    }
+
+    fn add_tenant(&mut self, name: &str) {
+        let create = Change::SetTenant { name: name.into(), create: true, update: TenantUpdate::default() };
+        self.govern(ADMIN, create).unwrap();
+    }
+
+    fn revoke(&mut self, name: &str) -> Result<(), String> {
+        self.apply(SiteCommand::Trust(TrustCommand::RevokeUser { name: name.into() }))
+    }
+
+    fn user(&self, id: PrincipalId) -> User {
+        access_keys::user(&self.records, id).unwrap().unwrap()
+    }
+
+    fn sign_in(&mut self, by: PrincipalId, person: &SignIn) -> Result<Principal, String> {
+        self.govern(PrincipalId(0), Change::SignIn { by, person: Box::new(person.clone()) })?;
+        let scope = self.user(by).principal.tenant;
+        let account = accounts::find(&self.records, scope, &person.issuer, &person.subject).unwrap().unwrap();
+        Ok(self.user(account.user).principal)
+    }
+
+    fn issue(&mut self, id: u64, terms: KeyTerms) -> Result<(), String> {
+        let made = Timestamp { secs: self.now, nanos: id as u32 };
+        let key = AccessKey { id, secret: Secret::default(), user: ADMIN, uid: 0, gid: 0, gids: Vec::new(), made };
+        self.apply(SiteCommand::Key(KeyCommand::Issue { key, terms }))
+    }
+
+    fn key_ids(&self) -> Vec<u64> {
+        access_keys::all(&self.records).unwrap().iter().map(|key| key.id).collect()
+    }
+}
+
+fn local(name: &str, role: &str, tenant: u32) -> Principal {
+    Principal { name: name.into(), roles: vec![role.into()], tenant: TenantId(tenant), ..Principal::default() }
+}
+
+fn person(subject: &str) -> SignIn {
+    SignIn {
+        issuer: "https://id.example".into(),
+        subject: subject.into(),
+        names: vec!["ada".into(), format!("ada-{subject}")],
+        lifetime_s: 100,
+        ..SignIn::default()
+    }
+}
+
+#[test]
+fn a_sign_in_updates_the_groups_of_earlier_certificates() {
+    let mut cluster = Cluster::new();
+    let first = cluster.sign_in(SHARED_GATEWAY, &SignIn { groups: vec!["risk".into()], ..person("1") }).unwrap();
+    assert_eq!((first.name.as_str(), first.groups.len()), ("ada", 1));
+
+    cluster.now += 50;
+    let second = cluster.sign_in(SHARED_GATEWAY, &SignIn { names: vec!["eve".into()], ..person("1") }).unwrap();
+    assert_eq!(second, Principal { groups: Vec::new(), ..first.clone() });
+    assert_eq!(*governance::rules(&cluster.records).unwrap().current(&first), second);
+    assert_eq!(cluster.user(first.id).until, 1150);
+}
+
+#[test]
+fn a_namesake_gets_another_name_and_uid() {
+    let mut cluster = Cluster::new();
+    cluster.add(local("ada", "analyst", 0));
+    let first = cluster.sign_in(SHARED_GATEWAY, &person("1")).unwrap();
+    cluster.revoke("ada").unwrap();
+    let second = cluster.sign_in(SHARED_GATEWAY, &person("2")).unwrap();
+    assert_eq!([&first.name, &second.name], ["ada-1", "ada-2"]);
+    assert_ne!(first.uids, second.uids);
+
+    let elsewhere = SignIn { issuer: "https://other.example".into(), ..person("1") };
+    assert!(cluster.sign_in(SHARED_GATEWAY, &elsewhere).unwrap_err().contains("taken"));
+}
+
+#[test]
+fn a_revoked_person_stays_out_until_readmitted_as_a_new_user() {
+    let mut cluster = Cluster::new();
+    let before = cluster.sign_in(SHARED_GATEWAY, &person("1")).unwrap();
+    cluster.revoke("ada").unwrap();
+    assert!(cluster.sign_in(SHARED_GATEWAY, &person("1")).unwrap_err().contains("weft user readmit ada"));
+
+    let readmit = Change::Readmit { name: "ada".into() };
+    cluster.govern(SHARED_GATEWAY, readmit.clone()).unwrap_err();
+    cluster.govern(ADMIN, readmit).unwrap();
+    let after = cluster.sign_in(SHARED_GATEWAY, &person("1")).unwrap();
+    assert_eq!((&after.name, &after.uids), (&before.name, &before.uids));
+    assert!(after.id != before.id && cluster.user(before.id).revoked);
+
+    cluster.revoke("ada").unwrap();
+    cluster.sign_in(SHARED_GATEWAY, &person("1")).unwrap_err();
+}
+
+#[test]
+fn another_tenant_makes_a_new_user() {
+    let mut cluster = Cluster::new();
+    cluster.add_tenant("sales");
+    let before = cluster.sign_in(SHARED_GATEWAY, &person("1")).unwrap();
+    let after = cluster.sign_in(SHARED_GATEWAY, &SignIn { tenant: Some("sales".into()), ..person("1") }).unwrap();
+    assert_eq!((after.tenant, &after.name), (TenantId(1), &before.name));
+    assert!(cluster.user(before.id).revoked);
+}
+
+#[test]
+fn a_gateway_gives_no_more_than_it_may() {
+    let mut cluster = Cluster::new();
+    let analyst = cluster.add(local("bob", "analyst", 0));
+    assert!(cluster.sign_in(analyst, &person("1")).unwrap_err().contains("role gateway"));
+    let forged = Change::SignIn { by: ADMIN, person: Box::new(person("1")) };
+    assert!(cluster.govern(analyst, forged).unwrap_err().contains("only nodes"));
+
+    for role in ["admin", "gateway"] {
+        let person = SignIn { roles: vec![role.into()], ..person("1") };
+        assert!(cluster.sign_in(SHARED_GATEWAY, &person).unwrap_err().contains(role));
+        cluster.sign_in(ADMIN, &person).unwrap();
+    }
+    for person in [SignIn { uid: Some(0), ..person("2") }, SignIn { gid: Some(0), ..person("2") }] {
+        assert!(cluster.sign_in(ADMIN, &person).unwrap_err().contains("reserved"));
+    }
+}
+
+#[test]
+fn a_tenants_gateway_stays_in_its_tenant() {
+    let mut cluster = Cluster::new();
+    cluster.add_tenant("sales");
+    cluster.add_tenant("risk");
+    let update = PolicyUpdate { read: Some("g:auditors".parse().unwrap()), ..PolicyUpdate::default() };
+    cluster.govern(ADMIN, Change::SetPolicy { name: "books".into(), create: true, update }).unwrap();
+    let gateway = cluster.add(local("sales-gateway", "gateway", 1));
+
+    let shared = cluster.sign_in(SHARED_GATEWAY, &person("1")).unwrap();
+    let own = cluster.sign_in(gateway, &person("1")).unwrap();
+    assert!(own.id != shared.id && own.tenant == TenantId(1));
+    assert_eq!(cluster.sign_in(gateway, &person("1")).unwrap(), own);
+    for beyond in [
+        SignIn { tenant: Some("risk".into()), ..person("1") },
+        SignIn { groups: vec!["auditors".into()], ..person("1") },
+        SignIn { uid: Some(1000), ..person("1") },
+    ] {
+        assert!(cluster.sign_in(gateway, &beyond).unwrap_err().contains("cannot give"), "{beyond:?}");
+    }
+}
+
+#[test]
+fn the_provider_alone_decides_and_is_never_the_last_way_in() {
+    let mut cluster = Cluster::new();
+    cluster.sign_in(ADMIN, &SignIn { roles: vec!["admin".into()], ..person("1") }).unwrap();
+    assert!(cluster.revoke("admin").unwrap_err().contains("last administrator"));
+
+    let set = Change::SetUser { name: "ada".into(), groups: None, roles: Some(Vec::new()) };
+    assert!(cluster.govern(ADMIN, set).unwrap_err().contains("identity provider"));
+}
+
+#[test]
+fn any_local_uid_but_nobody_stands_for_the_person() {
+    let user = Cluster::new().sign_in(SHARED_GATEWAY, &SignIn { uid: Some(5000), ..person("1") }).unwrap();
+    for (local, expected) in [(0, 5000), (1000, 5000), (5000, 5000), (NOBODY, NOBODY)] {
+        let cred = user.speak(&Cred { uid: local, gid: local, gids: vec![0], ..Cred::default() }).unwrap();
+        assert_eq!((cred.uid, cred.gid, cred.gids.len()), (expected, expected, 0));
+        assert_eq!(user.speak(&cred).unwrap(), cred);
+    }
+}
+
+#[test]
+fn expired_keys_make_room() {
+    let mut cluster = Cluster::new();
+    let expiring = KeyTerms { expires: Some(1100), ..KeyTerms::default() };
+    (0..MAX_KEYS_PER_USER as u64).for_each(|id| cluster.issue(id, expiring.clone()).unwrap());
+    assert!(cluster.issue(500, KeyTerms::default()).unwrap_err().contains("revoke some"));
+
+    cluster.now = 1100;
+    cluster.issue(500, KeyTerms::default()).unwrap();
+    assert_eq!(cluster.key_ids(), [500]);
+
+    cluster.apply(SiteCommand::Key(KeyCommand::NoteUse { id: 500 })).unwrap();
+    assert_eq!(key_terms::of(&cluster.records, 500).unwrap().last_used, Some(1100));
+}
+
+#[test]
+fn sessions_displace_only_those_of_their_key_and_end_with_it() {
+    let mut cluster = Cluster::new();
+    let session_of = |key| KeyTerms { is_session: true, parent: Some(key), ..KeyTerms::default() };
+    for (id, terms) in [(1, KeyTerms::default()), (2, KeyTerms::default()), (3, session_of(2))] {
+        cluster.issue(id, terms).unwrap();
+    }
+
+    (10..=10 + MAX_SESSIONS as u64).for_each(|id| cluster.issue(id, session_of(1)).unwrap());
+    assert_eq!(cluster.key_ids()[..4], [1, 2, 3, 11]);
+
+    cluster.apply(SiteCommand::Key(KeyCommand::Revoke { id: 1 })).unwrap();
+    assert_eq!(cluster.key_ids(), [2, 3]);
+    cluster.issue(4, session_of(1)).unwrap_err();
+}

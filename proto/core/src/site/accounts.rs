@@ -1,0 +1,77 @@
+//! Accounts: the links from the people of an identity provider to their users.
+//!
+//! Invariant: a person is identified only by issuer and subject, never by a name or an e-mail address.
+
+use super::records::{get, table};
+use crate::ids::{PrincipalId, TenantId};
+use crate::keys;
+use crate::view::{View, ViewError};
+
+/// The longest issuer, subject or label, in bytes.
+pub const MAX_TEXT_BYTES: usize = 512;
+/// The longest lifetime of a sign-in, in seconds.
+pub const MAX_LIFETIME_S: u32 = 30 * 86_400;
+
+/// A person's record.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Account {
+    /// The tenant of the gateways that sign the person in. One tenant's gateway cannot reach another's accounts.
+    pub scope: TenantId,
+    /// The provider's URL.
+    pub issuer: String,
+    /// The person's id at the provider.
+    pub subject: String,
+    /// The person's e-mail address or full name, for display only.
+    pub label: String,
+    /// The person's present user.
+    pub user: PrincipalId,
+    /// The last sign-in, in Unix seconds.
+    pub signed_in: i64,
+    /// Whether the next sign-in replaces a revoked user, instead of being refused.
+    pub is_readmitted: bool,
+}
+
+/// A person whom a gateway has verified, and what their claims map to.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SignIn {
+    /// As in [`Account`].
+    pub issuer: String,
+    /// As in [`Account`].
+    pub subject: String,
+    /// As in [`Account`].
+    pub label: String,
+    /// A new user gets the first of these names that no user has ever had.
+    pub names: Vec<String>,
+    /// The user's groups.
+    pub groups: Vec<String>,
+    /// The user's roles.
+    pub roles: Vec<String>,
+    /// The name or number of the user's tenant; `None` for the gateway's.
+    pub tenant: Option<String>,
+    /// The user's uid; `None` keeps the present one, or allocates one.
+    pub uid: Option<u32>,
+    /// The user's gid; `None` for the same number as the uid.
+    pub gid: Option<u32>,
+    /// Where the search for a free uid begins. A hash of issuer and subject gives a person one uid at all sites.
+    pub uid_seed: u64,
+    /// How long the sign-in lasts, in seconds.
+    pub lifetime_s: u32,
+}
+
+/// A person's account, if they have signed in before.
+///
+/// # Errors
+/// The store failed, or the record does not decode.
+pub fn find(view: &dyn View, scope: TenantId, issuer: &str, subject: &str) -> Result<Option<Account>, ViewError> {
+    get(view, &keys::site_account(scope, issuer, subject))
+}
+
+/// All accounts.
+///
+/// # Errors
+/// As [`find`].
+pub fn all(view: &dyn View) -> Result<Vec<Account>, ViewError> {
+    table(view, &keys::site_account(TenantId(0), "", ""))
+}
