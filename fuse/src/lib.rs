@@ -18,6 +18,7 @@ mod detach;
 mod flags;
 mod fs;
 mod handles;
+mod ids;
 mod inodes;
 mod invalidator;
 mod mount;

@@ -29,7 +29,8 @@ pub struct MountOptions {
     /// How long the kernel may cache dentries and attributes under a lease. A mutation on another mount waits for their
     /// invalidation, or at most this long. The default and maximum is 1 s.
     pub ttl: Duration,
-    /// Whether other users may access the mount. The default, `None`, means yes if root mounts it and no otherwise.
+    /// Whether other users may access the mount. The default, `None`, means yes if root mounts it, unless its
+    /// credential comes from `weft login`.
     pub allow_other: Option<bool>,
     /// Mount read-only. Default: false.
     pub read_only: bool,
@@ -185,9 +186,14 @@ pub fn mount_source(
     volume: Volume,
     source: &MountSource,
     path: &Path,
-    options: MountOptions,
+    mut options: MountOptions,
     runtime: Handle,
 ) -> Result<Mounted, MountError> {
+    // Policies admit the person, whichever local user asks.
+    if client.federated_ids().is_some() {
+        options.allow_other.get_or_insert(false);
+    }
+
     let (invalidator, waiting) = Invalidator::new();
     let atime_policy = MountFlags::of(&options, source).atime_policy();
     let fs = Arc::new(FileSystem::new(volume, source.root, &options, atime_policy, invalidator, runtime.clone()));

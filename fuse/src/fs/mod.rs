@@ -38,7 +38,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
-use weft_client::{Cred, Forget, Ino, Name, Volume};
+use weft_client::{Cred, Forget, Ino, Name, ViewId, Volume};
 use weft_core::namespace::inode::Attr;
 
 use self::atimes::Atimes;
@@ -50,6 +50,7 @@ use self::snapshots::SnapshotViews;
 use self::stale::StaleOpens;
 use crate::cred::Creds;
 use crate::handles::Handles;
+use crate::ids::IdMap;
 use crate::inodes::{InodeRef, InodeTable, st_ino};
 use crate::invalidator::Invalidator;
 use crate::mount::{MAX_TTL, MountOptions};
@@ -73,6 +74,7 @@ struct State {
     inodes: InodeTable<Volume>,
     handles: Handles,
     creds: Creds,
+    ids: Option<IdMap>,
     capacity: Capacity,
     invalidator: Invalidator,
     snapshots: SnapshotViews,
@@ -99,11 +101,13 @@ impl FileSystem {
         runtime: Handle,
     ) -> FileSystem {
         let view = volume.view();
+        let ids = IdMap::of(volume.client());
         FileSystem {
             state: Arc::new(State {
                 inodes: InodeTable::new(volume, view, root),
                 handles: Handles::default(),
                 creds: Creds::default(),
+                ids,
                 capacity: Capacity::default(),
                 invalidator,
                 snapshots: SnapshotViews::default(),
@@ -348,7 +352,20 @@ impl FileSystem {
 
 impl State {
     fn cred(&self, process: Process) -> Cred {
-        self.creds.of(process)
+        let cred = self.creds.of(process);
+        match self.ids {
+            Some(ids) => ids.cred(cred),
+            None => cred,
+        }
+    }
+
+    /// Attributes as the kernel gets them.
+    fn show(&self, view: ViewId, attr: Attr) -> Attr {
+        let attr = self.atimes.show(view, attr);
+        match self.ids {
+            Some(ids) => ids.show(attr),
+            None => attr,
+        }
     }
 
     /// The groups of a caller in another pid namespace cannot be read. The kernel has checked the request against them
@@ -392,7 +409,7 @@ impl State {
         self.inodes.looked_up(node, &place, above);
         self.reconcile(node, &attr).await;
         let ttl = Ttl { name: Duration::ZERO, attr: self.attr_ttl(node, volume, &attr, asked) };
-        Ok(Entry { node, attr: self.atimes.show(volume.view(), attr), ttl })
+        Ok(Entry { node, attr: self.show(volume.view(), attr), ttl })
     }
 
     /// Like [`Self::entry`], with a TTL for the name. The inode is in the same volume as its directory.
@@ -413,7 +430,7 @@ impl State {
 
     fn attributes(&self, place: &InodeRef<Volume>, attr: Attr, ttl: Duration) -> Attributes {
         let view = place.volume.view();
-        Attributes { st_ino: st_ino(view, place.ino), attr: self.atimes.show(view, attr), ttl }
+        Attributes { st_ino: st_ino(view, place.ino), attr: self.show(view, attr), ttl }
     }
 
     /// Whether reads through a handle opened with these flags update atime.

@@ -36,6 +36,10 @@ impl State {
                 self.made(node, &place.volume.setattr(&cred, place.ino, set).await?);
             }
         }
+        let value = match self.ids {
+            Some(ids) => ids.store_xattr(&name, value),
+            None => value,
+        };
         let result = place.volume.set_xattr(&cred, place.ino, parse(name)?, value, mode).await;
         self.inodes.changed(node);
         result?;
@@ -65,9 +69,11 @@ impl State {
         if name == IDENTITY_XATTR {
             return sized(identity(&place.volume, place.ino).into(), size);
         }
-        let name = parse(name)?;
-        let value = place.volume.get_xattr(&self.cred(process), place.ino, name).await?;
-        sized(value, size)
+        let value = place.volume.get_xattr(&self.cred(process), place.ino, parse(name.clone())?).await?;
+        match self.ids {
+            Some(ids) => sized(ids.show_xattr(&name, value), size),
+            None => sized(value, size),
+        }
     }
 
     pub(super) async fn list_xattr(&self, process: Process, node: NodeId, size: u32) -> FsResult<Xattr> {
