@@ -100,7 +100,7 @@ fn credentials(header: &str) -> Option<String> {
 pub(crate) fn rejection(error: weft_client::Error) -> Error {
     match error.refusal() {
         Some(Refusal::NoEntry | Refusal::Invalid { .. }) => {
-            Cause::Unauthenticated.with("the access key or its secret is wrong, or has been revoked")
+            Cause::Unauthenticated.with("the access key or its secret is wrong, or the key has expired or been revoked")
         }
         _ => error.into(),
     }

@@ -53,7 +53,7 @@ fn credential_failure(error: CredentialError) -> Failure {
 
 fn warn_if_expiring(file: &CredentialFile) {
     let (until, now) = (file.credential().until, system::now_s());
-    if until > now && expires_soon(until, now) {
+    if until > now && expires_soon(until, now) && !file.is_from_sign_in() {
         let (path, days) = (file.path().display(), (until - now) / 86_400);
         output::note(format!("credential {path} expires in {days} days: request a new one (weft user renew)"));
     }
@@ -103,7 +103,14 @@ pub(crate) async fn connect_with(
 ) -> Result<Client, Failure> {
     const NO_CLUSTER: &str = "start a cluster with `weft dev`, or name your nodes with --connect HOST:PORT,.., WEFT_CONNECT or `weft context`";
     Connector::new(options, credential_file.cloned()).connect().await.map_err(|error| {
+        if credential_file.is_some_and(|file| file.is_from_sign_in() && file.credential().until <= system::now_s()) {
+            return Failure::new("your sign-in has ended").hint("sign in again: weft login");
+        }
+
         Failure::new(error.to_string()).hint(match error {
+            ConnectError::Rejected { .. } if credential_file.is_some_and(CredentialFile::is_from_sign_in) => {
+                "sign in again: weft login"
+            }
             ConnectError::Credential { .. } => {
                 "ask an administrator for a new one: weft user renew; if none is left, see weft cluster recover-admin"
             }

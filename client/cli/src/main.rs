@@ -13,6 +13,7 @@ mod human;
 mod interrupt;
 mod json_keys;
 mod local_node;
+mod logins;
 mod output;
 mod path;
 mod progress;

@@ -12,7 +12,11 @@ if (printed) {
   const [fragment, experiment, run] = printed;
   const signIn = document.querySelector(".sign-in form");
   if (signIn) signIn.action = signIn.action.split("#")[0] + fragment;
-  if (document.querySelector("[data-mlflow-links]")) location.replace(run ? `/runs/${run}` : `/experiments/${experiment}`);
+
+  const page = run ? `/runs/${run}` : `/experiments/${experiment}`;
+  const provider = document.querySelector(".sign-in .provider");
+  if (provider) provider.search = new URLSearchParams({ next: page });
+  if (document.querySelector("[data-mlflow-links]")) location.replace(page);
 }
 
 document.addEventListener("click", async ({ target }) => {

@@ -3,35 +3,32 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::Extension;
 use axum::body::{Body, to_bytes};
 use axum::extract::{Form, FromRequest, Query, Request, State};
-use axum::http::header::{
-    CACHE_CONTROL, CONTENT_SECURITY_POLICY, COOKIE, HOST, REFERRER_POLICY, SET_COOKIE, X_CONTENT_TYPE_OPTIONS,
-};
+use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, HOST, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS};
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::middleware::Next;
-use axum::response::{IntoResponse, Redirect, Response};
-use maud::html;
-use serde::Deserialize;
+use axum::response::{AppendHeaders, IntoResponse, Redirect, Response};
+use parking_lot::Mutex;
 use tokio::time::timeout;
 use weft_client::fs::Fs;
-use weft_client::{Caller, Refusal, Whoami};
+use weft_client::{Caller, Identities, Refusal, Whoami};
 
+use crate::cookies::{Cookie, Notice};
 use crate::error::Error;
 use crate::layout::{self, Page};
-use crate::server::Peer;
-use crate::session::{Session, is_same, new_token};
+use crate::session::{Holder, Session, is_same, new_token, parse_stored_id};
 use crate::{App, MAX_FORM_BYTES, SignIn};
 
 const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; \
     frame-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'";
 /// How long a page that needs no quorum waits for the check of a key.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
-const PAGE_TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const PAGE_TIMEOUT: Duration = Duration::from_secs(20);
 
 type Fields = HashMap<String, String>;
 
@@ -41,6 +38,7 @@ pub(crate) struct User {
     pub(crate) session: Arc<Session>,
     /// `None` while the cluster cannot confirm its key.
     pub(crate) fs: Option<Fs>,
+    notice: Arc<Mutex<Option<Notice>>>,
     /// Keeps the user's connection open.
     _caller: Option<Caller>,
 }
@@ -48,7 +46,7 @@ pub(crate) struct User {
 impl User {
     /// Shows the result of a change on the page at `to`.
     pub(crate) fn after(&self, result: Result<String, impl Into<Error>>, to: &str) -> Redirect {
-        *self.session.notice.lock() = Some(result.map_err(|error| error.into().message));
+        *self.notice.lock() = Some(result.map_err(|error| error.into().message));
         Redirect::to(to)
     }
 }
@@ -82,9 +80,11 @@ pub(crate) async fn require_user(State(app): State<App>, request: Request, next:
     if let (SignIn::Token(token), Some(given)) = (&app.options.sign_in, query.get("token"))
         && is_same(token, given)
     {
-        let session = app.sessions.begin(None, own_name(&app.own).await);
-        return (cookie(&app, "", &session.id), Redirect::to(local(request.uri().path()))).into_response();
+        let session = app.sessions.begin(new_token(), holder(&app.own, None).await);
+        let cookie = app.cookies.set(Cookie::Session, &session.id);
+        return (cookie, Redirect::to(local(request.uri().path()))).into_response();
     }
+
     let patience = if matches!(request.uri().path(), "/" | "/nodes") { CHECK_TIMEOUT } else { PAGE_TIMEOUT };
     let Some(user) = find_user(&app, request.headers(), patience).await else {
         let wanted =
@@ -92,21 +92,23 @@ pub(crate) async fn require_user(State(app): State<App>, request: Request, next:
         let next = urlencoding::encode(wanted.map_or("/", |wanted| wanted.as_str()));
         return Redirect::to(&format!("/sign-in?next={next}")).into_response();
     };
-    let (session, is_refresh) = (user.session.clone(), request.headers().contains_key("x-refresh"));
-    let mut response = match check_csrf(request, &session.csrf).await {
+
+    let is_refresh = request.headers().contains_key("x-refresh");
+    let waiting = app.cookies.read_notice(request.headers()).filter(|_| !is_refresh);
+    let mut response = match check_csrf(request, &user.session.csrf).await {
         Ok(mut request) => {
-            request.extensions_mut().insert(user);
+            request.extensions_mut().insert(user.clone());
             next.run(request).await
         }
         Err(error) => error.into_response(),
     };
-    match response.extensions_mut().remove::<Page>() {
-        Some(page) => {
-            let notice = if is_refresh { None } else { session.notice.lock().take() };
-            (response.status(), layout::frame(&page, &session, notice)).into_response()
-        }
-        None => response,
+
+    if let Some(page) = response.extensions_mut().remove::<Page>() {
+        let shown = waiting.is_some().then(|| app.cookies.clear(Cookie::Notice));
+        return (response.status(), shown, layout::frame(&page, &user.session, waiting)).into_response();
     }
+    let notice = user.notice.lock().take().map(|notice| AppendHeaders(app.cookies.set_notice(notice)));
+    (notice, response).into_response()
 }
 
 /// For the pages that ask the cluster: gives them the user's [`Fs`], and a time limit.
@@ -120,31 +122,49 @@ pub(crate) async fn require_quorum(
 }
 
 async fn find_user(app: &App, headers: &HeaderMap, patience: Duration) -> Option<User> {
-    let session = app.sessions.find(read_cookie(headers, &app.cookie)?)?;
+    let id = app.cookies.read(headers, Cookie::Session)?;
+    let session = match app.sessions.find(&id) {
+        Some(session) => session,
+        None => timeout(patience, restore(app, app.identities.as_ref()?, id)).await.ok()??,
+    };
+    if session.has_ended() {
+        return None;
+    }
+
     let Some((identities, key)) = app.identities.as_ref().zip(session.key.as_ref()) else {
-        return Some(User { session, fs: Some(app.own.clone()), _caller: None });
+        return Some(User { session, fs: Some(app.own.clone()), notice: Arc::default(), _caller: None });
     };
     let caller = match timeout(patience, identities.caller(key)).await {
-        Ok(Err(error)) if is_rejection(&error) => {
-            app.sessions.end(&session);
-            return None;
-        }
+        Ok(Err(error)) if is_rejection(&error) => return None,
         caller => caller.ok().and_then(Result::ok),
     };
-    Some(User { session, fs: caller.as_ref().map(|caller| caller.fs.clone()), _caller: caller })
+    let fs = caller.as_ref().map(|caller| caller.fs.clone());
+    Some(User { session, fs, notice: Arc::default(), _caller: caller })
 }
 
-fn is_rejection(error: &weft_client::Error) -> bool {
+/// Takes up a session that began at another gateway, or before a restart.
+async fn restore(app: &App, identities: &Identities, id: String) -> Option<Arc<Session>> {
+    let (key, secret) = parse_stored_id(&id)?;
+    identities.verify(key, secret.as_bytes()).await.ok()?;
+    identities.details(key).await.ok().filter(|details| details.is_session)?;
+
+    let holder = holder(&identities.caller(key).await.ok()?.fs, Some(key.into())).await;
+    Some(app.sessions.begin(id, holder))
+}
+
+pub(crate) fn is_rejection(error: &weft_client::Error) -> bool {
     matches!(
         error.refusal(),
         Some(Refusal::NoEntry | Refusal::Denied | Refusal::NotTrusted { .. } | Refusal::Invalid { .. })
     )
 }
 
-async fn own_name(fs: &Fs) -> String {
+/// The user that `fs` acts as.
+pub(crate) async fn holder(fs: &Fs, key: Option<String>) -> Holder {
+    let uid = fs.cred().uid;
     match timeout(PAGE_TIMEOUT / 2, fs.client().whoami()).await {
-        Ok(Ok(Whoami::User(user))) => user.name,
-        _ => format!("uid {}", fs.cred().uid),
+        Ok(Ok(Whoami::User(user))) => Holder { key, is_admin: user.is_admin(), user: user.name },
+        _ => Holder { key, user: format!("uid {uid}"), is_admin: false },
     }
 }
 
@@ -166,104 +186,10 @@ async fn check_csrf(request: Request, token: &str) -> Result<Request, Error> {
     if fields.get("csrf").is_some_and(|given| is_same(token, given)) { Ok(copy()) } else { Err(refused()) }
 }
 
-fn read_cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
-    let all =
-        headers.get_all(COOKIE).iter().filter_map(|header| header.to_str().ok()).flat_map(|header| header.split(';'));
-    all.filter_map(|cookie| cookie.trim().split_once('=')).find(|(other, _)| *other == name).map(|(_, value)| value)
-}
-
-fn cookie(app: &App, suffix: &str, value: &str) -> [(axum::http::HeaderName, String); 1] {
-    let secure = if app.options.tls.is_some() { "; Secure" } else { "" };
-    [(SET_COOKIE, format!("{}{suffix}={value}; Path=/; HttpOnly; SameSite=Lax{secure}", app.cookie))]
-}
-
 /// A target that stays on this site.
-fn local(target: &str) -> &str {
+pub(crate) fn local(target: &str) -> &str {
     let is_plain = target.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'\\');
     if is_plain && target.starts_with('/') && !target.starts_with("//") { target } else { "/" }
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct SignInForm {
-    key: String,
-    secret: String,
-    next: String,
-    csrf: String,
-}
-
-pub(crate) async fn sign_in_page(
-    State(app): State<App>,
-    headers: HeaderMap,
-    Query(form): Query<SignInForm>,
-) -> Response {
-    form_page(&app, &headers, &form.next, None)
-}
-
-/// Before there is a session, the CSRF token is kept in a cookie of its own.
-fn form_page(app: &App, headers: &HeaderMap, next: &str, failure: Option<Error>) -> Response {
-    let known = read_cookie(headers, &format!("{}-csrf", app.cookie)).filter(|token| token.len() == new_token().len());
-    let (csrf, status) =
-        (known.map_or_else(new_token, String::from), failure.as_ref().map_or(StatusCode::OK, |error| error.status));
-    let body = html! {
-        h1 { "Sign in to Weft" }
-        @if let Some(error) = failure { (layout::banner(&Err(error.message))) }
-        @if app.identities.is_some() {
-            form.stack method="post" action="/sign-in" {
-                input type="hidden" name="csrf" value=(csrf);
-                input type="hidden" name="next" value=(next);
-                label { "Access key" input name="key" required autofocus autocomplete="username"; }
-                label { "Secret" input name="secret" type="password" required autocomplete="current-password"; }
-                button.primary { "Sign in" }
-            }
-            p.muted { "You get a key with " code { "weft key create" } "." }
-        } @else {
-            p { "Open the link that " code { "weft ui" } " printed. It has the token that signs you in." }
-        }
-    };
-    (status, cookie(app, "-csrf", &csrf), layout::document("Sign in", html! { main.sign-in { (body) } }))
-        .into_response()
-}
-
-pub(crate) async fn sign_in(
-    State(app): State<App>,
-    Extension(Peer(from)): Extension<Peer>,
-    headers: HeaderMap,
-    Form(form): Form<SignInForm>,
-) -> Response {
-    let (key, refused) = (form.key.trim(), |why| Error::new(StatusCode::FORBIDDEN, why));
-    let check = async {
-        let identities = app.identities.as_ref().ok_or_else(|| refused("this console takes no access keys"))?;
-        if !read_cookie(&headers, &format!("{}-csrf", app.cookie)).is_some_and(|token| is_same(token, &form.csrf)) {
-            return Err(refused("the form has expired, or cookies are off: try again"));
-        } else if !app.sessions.attempt(from, Instant::now()) {
-            return Err(Error::new(StatusCode::TOO_MANY_REQUESTS, "too many attempts: wait a minute"));
-        }
-        let caller = async {
-            identities.verify(key, form.secret.trim().as_bytes()).await?;
-            identities.caller(key).await
-        };
-        match timeout(PAGE_TIMEOUT / 2, caller).await {
-            Ok(Ok(caller)) => Ok(caller.name),
-            Ok(Err(error)) if is_rejection(&error) => {
-                Err(refused("the key or its secret is wrong, or the key was revoked"))
-            }
-            _ => Err(Error::unavailable()),
-        }
-    };
-    match check.await {
-        Ok(name) => {
-            app.sessions.forgive(from);
-            (cookie(&app, "", &app.sessions.begin(Some(key.into()), name).id), Redirect::to(local(&form.next)))
-                .into_response()
-        }
-        Err(error) => form_page(&app, &headers, &form.next, Some(error)),
-    }
-}
-
-pub(crate) async fn sign_out(State(app): State<App>, Extension(user): Extension<User>) -> Redirect {
-    app.sessions.end(&user.session);
-    Redirect::to("/sign-in")
 }
 
 #[cfg(test)]

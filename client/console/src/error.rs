@@ -65,6 +65,18 @@ impl From<weft_dataops::Error> for Error {
     }
 }
 
+impl From<weft_oidc::Error> for Error {
+    fn from(error: weft_oidc::Error) -> Error {
+        match error {
+            weft_oidc::Error::Denied(_) | weft_oidc::Error::Token(_) => Error::new(StatusCode::FORBIDDEN, error),
+            weft_oidc::Error::Unavailable { .. } => {
+                Error::new(StatusCode::BAD_GATEWAY, format!("the identity provider's {error}"))
+            }
+            _ => Error::new(StatusCode::BAD_GATEWAY, error),
+        }
+    }
+}
+
 impl From<weft_kafka::Error> for Error {
     fn from(error: weft_kafka::Error) -> Error {
         let status = match error.code() {

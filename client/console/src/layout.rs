@@ -12,10 +12,14 @@ use crate::session::Session;
 
 pub(crate) const PAGE_ROWS: usize = 50;
 
+/// Only administrators are shown this link.
+pub(crate) const USERS: &str = "/users";
+pub(crate) const ACCOUNT: &str = "/account";
+
 const NAVIGATION: [(&str, &[(&str, &str)]); 4] = [
     ("Data", &[("/catalog", "Catalog"), ("/files/", "Files"), ("/streams", "Streams")]),
     ("Machine learning", &[("/experiments", "Experiments"), ("/models", "Models")]),
-    ("Governance", &[("/requests", "Requests"), ("/policies", "Policies"), ("/audit", "Audit")]),
+    ("Governance", &[("/requests", "Requests"), ("/policies", "Policies"), ("/audit", "Audit"), (USERS, "Users")]),
     (
         "Cluster",
         &[
@@ -85,10 +89,12 @@ pub(crate) fn frame(page: &Page, session: &Session, notice: Option<Result<String
             nav aria-label="Main" {
                 @for (group, links) in NAVIGATION {
                     h2 { (group) }
-                    @for (href, name) in links {
+                    @for (href, name) in links.iter().filter(|(href, _)| *href != USERS || session.is_admin) {
                         a href=(href) aria-current=[(*href == page.section).then_some("page")] { (name) }
                     }
                 }
+                h2 { "You" }
+                a href=(ACCOUNT) aria-current=[(page.section == ACCOUNT).then_some("page")] { "Your account" }
             }
             form.user method="post" action="/sign-out" { span { (session.user) } (csrf(session)) button { "Sign out" } }
         }

@@ -4,6 +4,7 @@
 mod auth;
 mod axis;
 mod chart;
+mod cookies;
 mod error;
 mod layout;
 mod markdown;
@@ -14,25 +15,36 @@ pub mod parquet;
 mod plot;
 mod server;
 mod session;
+mod sign_in;
+mod sso;
 
 use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
-use axum::http::header::CONTENT_TYPE;
+use axum::http::HeaderMap;
+use axum::http::header::{CONTENT_TYPE, HOST};
+use axum::http::uri::Authority;
 use axum::routing::{get, post};
 use tokio::net::TcpListener;
 use weft_client::fs::Fs;
 use weft_client::{ConnectOptions, Identities};
 use weft_dataops::RevisionCache;
 use weft_dataops::tracking::{Roots, Tracking};
+use weft_oidc::{Endpoints, Provider, Url, login};
 
+use crate::cookies::Cookies;
 use crate::pages::tracking::{compare, edit, experiments, run, runs};
-use crate::pages::{catalog, cluster, files, governance, models, release, streams, volumes};
+use crate::pages::{account, catalog, cluster, files, governance, models, release, streams, users, volumes};
+use crate::session::Attempts;
 pub use crate::session::new_token;
+pub use crate::sso::CALLBACK;
 
 const MAX_FORM_BYTES: usize = 16 << 10;
 const CACHE_BYTES: usize = 64 << 20;
+/// For each address and minute: failed sign-ins with a key, and beginnings of `weft login`.
+const MAX_KEY_ATTEMPTS: u32 = 10;
+const MAX_LOGINS: u32 = 60;
 
 /// How people sign in.
 pub enum SignIn {
@@ -54,7 +66,7 @@ pub struct Options {
     pub tls: Option<Arc<rustls::ServerConfig>>,
 }
 
-/// Where experiments and models are, and how their clients reach them.
+/// What is around a console: the directories of experiments and models, the other protocols, and the identity provider.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Platform {
@@ -62,25 +74,60 @@ pub struct Platform {
     pub roots: Roots,
     /// The port of `weft gateway --api` on the same host, with the same TLS setting.
     pub api_port: Option<u16>,
+    /// The same for `--s3`.
+    pub s3_port: Option<u16>,
+    /// Addresses that take the place of those ports, and that of Kafka.
+    pub endpoints: Endpoints,
+    /// The console's own URL, if a proxy is in front of it.
+    pub url: Option<Url>,
+    /// The identity provider, for a console that also takes keys.
+    pub provider: Option<Arc<Provider>>,
 }
 
 /// What all requests share.
 struct Console {
     own: Fs,
     options: Options,
-    /// Browsers share cookies between ports, so the name has the port.
-    cookie: String,
+    cookies: Cookies,
     identities: Option<Identities>,
     sessions: session::Sessions,
+    key_attempts: Attempts,
+    login_attempts: Attempts,
     monitor: monitor::Monitor,
     roots: Arc<Roots>,
-    api_port: Option<u16>,
+    platform: Platform,
     cache: Arc<RevisionCache>,
 }
 
 impl Console {
     fn tracking(&self, fs: Fs) -> Tracking {
         Tracking::new(fs, self.roots.clone(), self.cache.clone())
+    }
+
+    /// That of the gateway's own ports.
+    fn scheme(&self) -> &'static str {
+        if self.options.tls.is_some() { "https" } else { "http" }
+    }
+
+    /// The console, as the machine that sent a request reaches it. The guard has checked the host.
+    fn url(&self, headers: &HeaderMap) -> String {
+        let host = headers.get(HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
+        let port = host.as_ref().and_then(Authority::port_u16).map(|port| format!(":{port}")).unwrap_or_default();
+        match &self.platform.url {
+            Some(url) => url.origin().ascii_serialization(),
+            None => format!("{}://{}{port}", self.scheme(), host.as_ref().map_or("localhost", Authority::host)),
+        }
+    }
+
+    /// The other protocols, as the machine that sent a request reaches them.
+    fn endpoints(&self, headers: &HeaderMap) -> Endpoints {
+        let host = headers.get(HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
+        let beside = |port: Option<u16>| Some(format!("{}://{}:{}", self.scheme(), host.as_ref()?.host(), port?));
+
+        let mut endpoints = self.platform.endpoints.clone();
+        endpoints.s3 = endpoints.s3.or_else(|| beside(self.platform.s3_port));
+        endpoints.api = endpoints.api.or_else(|| beside(self.platform.api_port));
+        endpoints
     }
 }
 
@@ -103,16 +150,24 @@ pub async fn serve_with(
         SignIn::Keys(connect) => Some(Identities::new(own.clone(), connect.clone())),
         SignIn::Token(_) => None,
     };
-    let cookie = format!("weft-{}", listener.local_addr().map_or(0, |addr| addr.port()));
+    // The gateways of one cluster share their sessions.
+    let prefix = match identities {
+        Some(_) => format!("weft-cluster-{}", own.client().cluster_map().site),
+        None => format!("weft-{}", listener.local_addr().map_or(0, |addr| addr.port())),
+    };
+    let is_secure = options.tls.is_some() || platform.url.as_ref().is_some_and(|url| url.scheme() == "https");
+
     let app = Arc::new(Console {
         own,
         options,
-        cookie,
+        cookies: Cookies { prefix, is_secure },
         identities,
         sessions: Default::default(),
+        key_attempts: Attempts::new(MAX_KEY_ATTEMPTS),
+        login_attempts: Attempts::new(MAX_LOGINS),
         monitor: Default::default(),
-        roots: Arc::new(platform.roots),
-        api_port: platform.api_port,
+        roots: Arc::new(platform.roots.clone()),
+        platform,
         cache: Arc::new(RevisionCache::new(CACHE_BYTES)),
     });
 
@@ -153,15 +208,22 @@ fn router(app: App) -> Router {
         .route("/requests", get(governance::requests).post(governance::decide))
         .route("/policies", get(governance::policies))
         .route("/audit", get(governance::audit))
+        .route("/account", get(account::show).post(account::create_key))
+        .route("/account/revoke", post(account::revoke_key))
+        .route("/users", get(users::list).post(users::change))
         .layer(axum::middleware::from_fn(auth::require_quorum));
     Router::new()
         .route("/", get(cluster::overview))
         .route("/nodes", get(cluster::nodes))
-        .route("/sign-out", post(auth::sign_out))
+        .route("/sign-out", post(sign_in::sign_out))
         .merge(needs_quorum)
         .fallback(async || error::Error::not_found("there is no such page"))
         .layer(axum::middleware::from_fn_with_state(app.clone(), auth::require_user))
-        .route("/sign-in", get(auth::sign_in_page).post(auth::sign_in))
+        .route("/sign-in", get(sign_in::show).post(sign_in::with_key))
+        .route(sso::BEGIN, get(sso::begin))
+        .route(sso::CALLBACK, get(sso::finish))
+        .route(login::BEGIN, post(sso::begin_login))
+        .route(login::POLL, post(sso::poll_login))
         .route("/static/console.css", asset("text/css", include_str!("../assets/console.css")))
         .route("/static/console.js", asset("text/javascript", include_str!("../assets/console.js")))
         .route("/favicon.ico", asset("image/svg+xml", include_str!("../assets/icon.svg")))

@@ -1,17 +1,21 @@
-//! In-memory sessions, and the rate limit for sign-in attempts.
+//! The sessions that this console knows of, and the rate limit for sign-in attempts.
+//!
+//! A session is a hidden access key in the cluster, so this is only a cache. The exceptions, which exist only here, are
+//! those of `weft ui`, of a standby, and of a cluster below feature level 10.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use ring::hmac;
 use subtle::ConstantTimeEq;
 
-const LIFETIME: Duration = Duration::from_secs(12 * 3600);
+pub(crate) const LIFETIME: Duration = Duration::from_secs(12 * 3600);
 const MAX_SESSIONS: usize = 10_000;
 const MAX_SESSIONS_PER_KEY: usize = 32;
-const MAX_ATTEMPTS: u32 = 10;
 const ATTEMPT_WINDOW: Duration = Duration::from_secs(60);
 const MAX_ADDRESSES: usize = 10_000;
 
@@ -24,64 +28,107 @@ pub(crate) fn is_same(secret: &str, given: &str) -> bool {
     secret.as_bytes().ct_eq(given.as_bytes()).into()
 }
 
-pub(crate) struct Session {
-    /// The value of its cookie.
-    pub(crate) id: String,
+/// Whose session it is.
+pub(crate) struct Holder {
     /// The access key; `None` for the console's own user.
     pub(crate) key: Option<String>,
     pub(crate) user: String,
+    /// Whether to offer the pages for administrators. The cluster decides what they show.
+    pub(crate) is_admin: bool,
+}
+
+pub(crate) struct Session {
+    /// The value of its cookie.
+    pub(crate) id: String,
+    pub(crate) key: Option<String>,
+    pub(crate) user: String,
+    pub(crate) is_admin: bool,
     pub(crate) csrf: String,
-    /// The result of the last change, for the next page.
-    pub(crate) notice: Mutex<Option<Result<String, String>>>,
+    /// It stays in the cache after its end, because its key may still be cached as valid.
+    has_ended: AtomicBool,
     began: Instant,
 }
 
-#[derive(Default)]
-pub(crate) struct Sessions {
-    open: Mutex<HashMap<String, Arc<Session>>>,
-    /// The failed attempts of each address, and the time of the first.
-    attempts: Mutex<HashMap<IpAddr, (u32, Instant)>>,
+impl Session {
+    pub(crate) fn has_ended(&self) -> bool {
+        self.has_ended.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn end(&self) {
+        self.has_ended.store(true, Ordering::Relaxed);
+    }
 }
 
+/// The cookie of a session that the cluster stores.
+pub(crate) fn stored_id(key: &str, secret: &str) -> String {
+    format!("{key}.{secret}")
+}
+
+/// The key and secret in a [`stored_id`].
+pub(crate) fn parse_stored_id(id: &str) -> Option<(&str, &str)> {
+    id.split_once('.')
+}
+
+#[derive(Default)]
+pub(crate) struct Sessions(Mutex<HashMap<String, Arc<Session>>>);
+
 impl Sessions {
-    pub(crate) fn begin(&self, key: Option<String>, user: String) -> Arc<Session> {
-        let mut open = self.open.lock();
+    pub(crate) fn begin(&self, id: String, holder: Holder) -> Arc<Session> {
+        let Holder { key, user, is_admin } = holder;
+        let mut open = self.0.lock();
         open.retain(|_, session| session.began.elapsed() < LIFETIME);
+
         // One key cannot sign the others out.
         let is_greedy = open.values().filter(|session| session.key == key).count() >= MAX_SESSIONS_PER_KEY;
         let evictable = open.values().filter(|old| if is_greedy { old.key == key } else { open.len() >= MAX_SESSIONS });
         if let Some(oldest) = evictable.min_by_key(|old| old.began).cloned() {
             open.remove(&oldest.id);
         }
-        let (id, csrf, notice) = (new_token(), new_token(), Mutex::default());
-        let session = Arc::new(Session { id: id.clone(), key, user, csrf, notice, began: Instant::now() });
-        open.insert(id, session.clone());
-        session
+
+        let csrf = csrf_token(&id);
+        let session = Session { id, key, user, is_admin, csrf, has_ended: false.into(), began: Instant::now() };
+        open.entry(session.id.clone()).or_insert(Arc::new(session)).clone()
     }
 
     pub(crate) fn find(&self, id: &str) -> Option<Arc<Session>> {
-        self.open.lock().get(id).filter(|session| session.began.elapsed() < LIFETIME).cloned()
+        self.0.lock().get(id).filter(|session| session.began.elapsed() < LIFETIME).cloned()
     }
+}
 
-    pub(crate) fn end(&self, session: &Session) {
-        self.open.lock().remove(&session.id);
+/// Every gateway derives the same token, and a page that shows it does not reveal the cookie.
+fn csrf_token(id: &str) -> String {
+    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, id.as_bytes()), b"csrf");
+    tag.as_ref().iter().take(16).map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// A limit on attempts for each address and minute.
+pub(crate) struct Attempts {
+    limit: u32,
+    /// The attempts of each address, and the time of the first.
+    counts: Mutex<HashMap<IpAddr, (u32, Instant)>>,
+}
+
+impl Attempts {
+    pub(crate) fn new(limit: u32) -> Attempts {
+        Attempts { limit, counts: Mutex::default() }
     }
 
     /// Counts an attempt before it is checked, so that parallel ones count too. Returns whether it may go on.
-    pub(crate) fn attempt(&self, from: IpAddr, now: Instant) -> bool {
-        let mut attempts = self.attempts.lock();
-        attempts.retain(|_, (_, first)| now - *first < ATTEMPT_WINDOW);
-        if attempts.len() >= MAX_ADDRESSES {
+    pub(crate) fn admit(&self, from: IpAddr, now: Instant) -> bool {
+        let mut counts = self.counts.lock();
+        counts.retain(|_, (_, first)| now - *first < ATTEMPT_WINDOW);
+        if counts.len() >= MAX_ADDRESSES {
             return false;
         }
-        let (count, _) = attempts.entry(network(from)).or_insert((0, now));
+
+        let (count, _) = counts.entry(network(from)).or_insert((0, now));
         *count = count.saturating_add(1);
-        *count <= MAX_ATTEMPTS
+        *count <= self.limit
     }
 
     /// Takes back an attempt that succeeded.
     pub(crate) fn forgive(&self, from: IpAddr) {
-        self.attempts.lock().entry(network(from)).and_modify(|(count, _)| *count = count.saturating_sub(1));
+        self.counts.lock().entry(network(from)).and_modify(|(count, _)| *count = count.saturating_sub(1));
     }
 }
 
@@ -99,8 +146,9 @@ mod tests {
 
     #[test]
     fn attempts_are_limited_for_each_network_and_minute() {
-        let (sessions, now) = (Sessions::default(), Instant::now());
-        let attempt = |from: &str, now| sessions.attempt(from.parse().unwrap(), now);
+        let attempts = Attempts::new(10);
+        let now = Instant::now();
+        let attempt = |from: &str, now| attempts.admit(from.parse().unwrap(), now);
         assert_eq!((0..20).filter(|nth| attempt(&format!("fd00::{nth}"), now)).count(), 10);
         assert!(attempt("fd01::1", now) && attempt("fd00::1", now + ATTEMPT_WINDOW));
     }
@@ -108,7 +156,9 @@ mod tests {
     #[test]
     fn a_key_displaces_only_its_own_sessions() {
         let sessions = Sessions::default();
-        let begin = |key: &str| sessions.begin(Some(key.into()), key.into());
+        let begin = |key: &str| {
+            sessions.begin(new_token(), Holder { key: Some(key.into()), user: key.into(), is_admin: false })
+        };
         let (other, first) = (begin("a"), begin("b"));
         (0..MAX_SESSIONS_PER_KEY).for_each(|_| drop(begin("b")));
         assert!(sessions.find(&other.id).is_some() && sessions.find(&first.id).is_none());

@@ -72,7 +72,9 @@ pub(crate) fn is_over_quota(error: &S3Error) -> bool {
 }
 
 pub(crate) fn of_valid_key<T>(result: weft_client::Result<T>) -> S3Result<T> {
-    result.found()?.ok_or_else(|| s3_error!(InvalidAccessKeyId, "no such access key: `weft key create` makes one"))
+    result.found()?.ok_or_else(|| {
+        s3_error!(InvalidAccessKeyId, "the access key is unknown, expired or revoked: `weft key create` makes one")
+    })
 }
 
 /// An unknown outcome is always 500, so that a client never takes it for a failed condition.

@@ -5,14 +5,22 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args, Subcommand};
 use weft_dataops::tracking::Roots;
+use weft_oidc::Url;
 
 use super::DEFAULT_STREAMS;
-use super::values::{duration, listen_address};
+use super::oidc::OidcArgs;
+use super::values::{duration, lifetime, listen_address};
 use crate::failure::Failure;
 
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 #[command(group(ArgGroup::new("protocol").required(true).multiple(true)))]
 pub(crate) struct GatewayArgs {
+    /// Take options from this TOML file. Those on the command line replace the file's
+    #[arg(long, value_name = "FILE")]
+    pub(crate) config: Option<PathBuf>,
+    /// Print a file for --config, with every option as a comment, and exit
+    #[arg(long, group = "protocol")]
+    pub(crate) print_config: bool,
     /// Serve S3 at HOST:PORT, or :PORT for loopback. Port 0 picks a free one
     #[arg(long, value_name = "ADDR", value_parser = listen_address, group = "protocol")]
     pub(crate) s3: Option<String>,
@@ -22,11 +30,14 @@ pub(crate) struct GatewayArgs {
     /// Also accept the bucket in the host, as BUCKET.NAME
     #[arg(long, value_name = "NAME")]
     pub(crate) s3_domain: Option<String>,
+    /// The URL of S3 that people are told with a new key, if it is not on the console's host
+    #[arg(long, value_name = "URL", value_parser = public_url, requires = "ui")]
+    pub(crate) s3_url: Option<String>,
     /// Serve Kafka at HOST:PORT, or :PORT for loopback. Port 0 picks a free one
     #[arg(long, value_name = "ADDR", value_parser = listen_address, group = "protocol")]
     pub(crate) kafka: Option<String>,
     /// The address that Kafka clients are told to use, if it is not the one of --kafka
-    #[arg(long, value_name = "HOST:PORT", value_parser = listen_address, requires = "kafka")]
+    #[arg(long, value_name = "HOST:PORT", value_parser = listen_address)]
     pub(crate) kafka_advertise: Option<String>,
     /// The memory for the keys of a partition while it is compacted, 86 bytes each. More keys take several passes
     /// [default: 128M]
@@ -35,15 +46,22 @@ pub(crate) struct GatewayArgs {
     /// Name topics and groups in the metrics, which need no login, also on a cluster with users
     #[arg(long, requires = "kafka")]
     pub(crate) kafka_metric_names: bool,
-    /// Serve the web console at HOST:PORT, or :PORT for loopback. People sign in with an access key
+    /// Serve the web console at HOST:PORT, or :PORT for loopback. People sign in with an access key, or through
+    /// --oidc-issuer
     #[arg(long, value_name = "ADDR", value_parser = listen_address, group = "protocol")]
     pub(crate) ui: Option<String>,
     /// A host name by which browsers reach the console, beside that of --ui. Others are refused
     #[arg(long = "ui-host", value_name = "NAME", requires = "ui")]
     pub(crate) ui_hosts: Vec<String>,
+    /// The console's URL behind a proxy or a load balancer, such as https://weft.example.org
+    #[arg(long, value_name = "URL", value_parser = console_url, requires = "ui")]
+    pub(crate) ui_url: Option<Url>,
     /// Serve MLflow's API below /mlflow and the Hugging Face Hub's below /hub, at HOST:PORT, or :PORT for loopback
     #[arg(long, value_name = "ADDR", value_parser = listen_address, group = "protocol")]
     pub(crate) api: Option<String>,
+    /// The URL of --api that people are told, if it is not on the console's host
+    #[arg(long, value_name = "URL", value_parser = public_url, requires = "ui")]
+    pub(crate) api_url: Option<String>,
     #[command(flatten)]
     pub(crate) roots: RootArgs,
     /// The directory of the topics. It is created if it is missing
@@ -54,6 +72,8 @@ pub(crate) struct GatewayArgs {
     /// Remove a multipart upload that got no part for this long, and an upload to the Hub that was not committed
     #[arg(long, value_name = "DURATION", default_value = "7days", value_parser = duration)]
     pub(crate) upload_expiry: Duration,
+    #[command(flatten)]
+    pub(crate) oidc: OidcArgs,
 }
 
 #[derive(Debug, Default, Args)]
@@ -109,14 +129,28 @@ pub(crate) enum KeyCommand {
     /// Create an access key, and print its secret once
     ///
     /// Your own key acts with the uid and groups of this process. A key for another user acts with that user's first
-    /// uid and gid.
-    #[command(after_help = "Examples:\n  weft key create\n  weft key create --user ada --json")]
+    /// uid and gid. After `weft login`, a key expires with the sign-in at the latest.
+    #[command(after_help = "\
+Examples:
+  weft key create
+  weft key create --for 12h --label notebook
+  eval \"$(weft key create --for 1h --env)\"
+  weft key create --user ada --json")]
     Create {
         /// For this user; administrators only
         #[arg(long, value_name = "NAME")]
         user: Option<String>,
+        /// Let it expire after this long, such as 12h or 90d
+        #[arg(long = "for", value_name = "DURATION", value_parser = lifetime)]
+        lifetime: Option<Duration>,
+        /// What it is for, as lists show it
+        #[arg(long, value_name = "TEXT")]
+        label: Option<String>,
+        /// Print the variables for S3, MLflow and the Hub, for a shell. After `weft login` they include the addresses
+        #[arg(long, conflicts_with = "json")]
+        env: bool,
     },
-    /// List your access keys or, as an administrator, those of all your users
+    /// List your access keys or, as an administrator, those of all your users. Expired keys are left out
     List,
     /// Revoke an access key. Gateways refuse it within 5 seconds
     #[command(after_help = "Example:\n  weft key revoke WEFT0123456789ABCDEF")]
@@ -127,5 +161,19 @@ fn compaction_memory(text: &str) -> Result<u64, String> {
     match weft_node::settings::values::size(text)? {
         bytes if bytes < 64 << 10 => Err("give at least 64K".into()),
         bytes => Ok(bytes),
+    }
+}
+
+fn public_url(text: &str) -> Result<String, String> {
+    let url = text.trim().parse::<Url>().ok().filter(|url| ["http", "https"].contains(&url.scheme()));
+    Ok(url.ok_or("expected a URL, such as https://weft.example.org")?.as_str().trim_end_matches('/').into())
+}
+
+fn console_url(text: &str) -> Result<Url, String> {
+    let url: Url = public_url(text)?.parse().map_err(|_| "expected a URL")?;
+    if url.path() == "/" {
+        Ok(url)
+    } else {
+        Err("the console needs a host or port of its own: leave out the path".into())
     }
 }

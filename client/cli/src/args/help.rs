@@ -6,7 +6,7 @@ use std::io::IsTerminal;
 use clap::Command;
 
 const TASKS: [(&str, &[&str]); 8] = [
-    ("Get started", &["dev", "context", "ui"]),
+    ("Get started", &["dev", "login", "logout", "context", "ui"]),
     ("Publish and deploy", &["model", "dataset", "env", "report", "lineage", "watch"]),
     ("Store data", &["stream", "table", "volume", "snapshot"]),
     ("Work with files", &["ls", "stat", "cat", "put", "get", "cp", "mv", "du", "rm", "mkdir", "restore"]),

@@ -1,6 +1,7 @@
 //! The command line and its help, one file per group of commands. This module only parses and validates.
 
 mod backup;
+mod config_file;
 mod context;
 mod files;
 mod gateway;
@@ -9,6 +10,7 @@ mod help;
 mod mirror;
 mod mount_helper;
 mod node;
+mod oidc;
 mod release;
 mod snapshot;
 mod stream;
@@ -31,6 +33,8 @@ use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 
 pub(crate) use self::backup::{BackupCommand, KeepArgs, PaceArgs, RepositoryArgs, RestoreArgs};
+use self::config_file::ConfigFile;
+pub(crate) use self::config_file::template as config_template;
 pub(crate) use self::context::ContextCommand;
 pub(crate) use self::files::{
     BenchArgs, CatArgs, CpArgs, DuArgs, Durability, GetArgs, LsArgs, MkdirArgs, MountArgs, MvArgs, PutArgs, RmArgs,
@@ -42,6 +46,7 @@ pub(crate) use self::mirror::KeepPathsArgs;
 pub(crate) use self::mirror::{MirrorCommand, PolicyArgs, RemoteVolume};
 pub(crate) use self::mount_helper::{Invocation, MountRequest, UnmountRequest};
 pub(crate) use self::node::{AcceptLossArgs, ClusterCommand, DevArgs, FsckArgs, NodeArgs, NodeCommand};
+pub(crate) use self::oidc::{LoginArgs, OidcArgs};
 pub(crate) use self::release::{
     DatasetCommand, EnvCommand, LineageArgs, LineageFormat, ListArgs, ModelCommand, PublishArgs, ReleaseCommand,
     ReportCommand, ServeArgs,
@@ -138,8 +143,15 @@ pub(crate) fn invocation() -> Invocation {
 impl Cli {
     /// Parses a command line and normalises its comma-separated lists.
     pub(crate) fn from_args(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Result<Cli, clap::Error> {
+        let mut args: Vec<OsString> = args.into_iter().map(Into::into).collect();
+        let file = ConfigFile::named_in(&args)?;
+        args.extend(file.iter().flat_map(ConfigFile::args));
+
         let mut command = command();
-        let matches = command.try_get_matches_from_mut(args)?;
+        let matches = command.try_get_matches_from_mut(args).map_err(|error| match &file {
+            Some(file) => file.locate(error),
+            None => error,
+        })?;
         let mut cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
         let typed = |option| matches.value_source(option) == Some(ValueSource::CommandLine);
         cli.connect.typed = Typed { connect: typed("connect"), credential: typed("credential") };
@@ -182,6 +194,23 @@ pub(crate) enum Command {
     /// Save connections to clusters under names, and choose the default one
     #[command(arg_required_else_help = true, after_help = context::EXAMPLES)]
     Context(WithJson<ContextCommand>),
+    /// Sign in with your company's identity provider, for this command, Python and mounts
+    ///
+    /// It prints a link to open in any browser, and then saves a credential and a context, which becomes the current
+    /// one. The credential lasts as long as the sign-in. Run it again to go on: mounts pick up the new credential.
+    #[command(after_help = "\
+Examples:
+  weft login https://weft.example.org
+  weft login                                              again, at the same address
+  weft login https://weft.example.org --context prod      choose the context's name")]
+    Login(LoginArgs),
+    /// Delete the credential of `weft login`, and its context
+    #[command(after_help = "Examples:\n  weft logout\n  weft logout --context prod")]
+    Logout {
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
     /// Run a node, or list, drain and remove nodes
     #[command(after_help = NODE_EXAMPLES, args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
     Node(NodeArgs),
@@ -312,12 +341,14 @@ Examples:
   weft gateway --s3 :7480 --kafka :9092 --api :7470 --ui :7490
   weft gateway --kafka 0.0.0.0:9093 --kafka-advertise gw1.example:9093 --tls-cert chain.pem --tls-key key.pem
   weft gateway --s3 0.0.0.0:443 --buckets /lake --tls-cert chain.pem --tls-key key.pem
+  weft gateway --ui :7490 --oidc-issuer https://id.example.org --oidc-client-id weft --oidc-group 'Data Science=ds'
+  weft gateway --config gateway.toml
 
 MLflow's clients need MLFLOW_TRACKING_URI=http://ADDR/mlflow, with the key and its secret in MLFLOW_TRACKING_USERNAME
 and MLFLOW_TRACKING_PASSWORD. The Hub's need HF_ENDPOINT=http://ADDR/hub, HF_TOKEN=KEY:SECRET and HF_HUB_DISABLE_XET=1.
 
 On each port, /.weft/health and /.weft/metrics need no key. SIGTERM or Ctrl-C finishes the requests in flight.")]
-    Gateway(GatewayArgs),
+    Gateway(Box<GatewayArgs>),
     /// Open the web console on this machine, as you. It prints a link with a token
     #[command(
         after_help = "Example:\n  weft ui --listen :8080\nFor a console that a team shares, see `weft gateway --ui`."
@@ -399,6 +430,8 @@ impl Command {
             self,
             Command::Dev(_)
                 | Command::Context(_)
+                | Command::Login(_)
+                | Command::Logout { .. }
                 | Command::Node(NodeArgs { subcommand: None, .. })
                 | Command::Cluster(WithJson {
                     command: Init { .. } | Join { .. } | AcceptLoss { .. } | RecoverAdmin { .. },

@@ -74,8 +74,8 @@ no copy: `weft user renew` issues another. If it was stolen, revoke the user.")]
         /// Root squashing. Default: root is squashed unless --uids includes 0
         #[arg(long, value_name = "RULE")]
         squash: Option<Squash>,
-        /// QoS class of the user's requests; 0 is the standard class
-        #[arg(long, value_name = "N", default_value_t = 0)]
+        /// Recorded in the credential, and without effect: tenants have weights instead
+        #[arg(long, value_name = "N", default_value_t = 0, hide = true)]
         qos: u32,
         /// Lifetime of the credential, in days
         #[arg(long, default_value_t = 365, value_parser = values::days)]
@@ -129,6 +129,12 @@ Mounts reload their credential file every two seconds, so replacing it with `mv`
     List,
     /// Revoke a user and all of its credentials
     Revoke {
+        /// The user name
+        name: String,
+    },
+    /// Let a revoked user of the identity provider sign in again. Old keys and grants stay void
+    #[command(after_help = "Example:\n  weft user readmit ada-3f9c")]
+    Readmit {
         /// The user name
         name: String,
     },

@@ -34,6 +34,14 @@ pub(super) fn duration(text: &str) -> Result<Duration, String> {
     seconds(1..=3650 * 86_400)(text).map(|seconds| Duration::from_secs(seconds.into()))
 }
 
+/// As [`duration`], where a bare number would be ambiguous.
+pub(super) fn lifetime(text: &str) -> Result<Duration, String> {
+    match text.trim() {
+        number if number.parse::<f64>().is_ok() => Err(format!("give a unit, as in {number}h or {number}d")),
+        _ => duration(text),
+    }
+}
+
 /// A duration in whole seconds.
 pub(super) fn seconds(range: RangeInclusive<u32>) -> impl Fn(&str) -> Result<u32, String> + Clone {
     move |text| count(text, (Duration::from_secs(1), "seconds"), &range)

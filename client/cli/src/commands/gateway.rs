@@ -9,7 +9,8 @@ use weft_console::Platform;
 use weft_kafka::{Tls, Tuning};
 use weft_listener::Certificate;
 
-use crate::args::{ConnectArgs, GatewayArgs, TlsArgs};
+use super::sso;
+use crate::args::{self, ConnectArgs, GatewayArgs, TlsArgs};
 use crate::connect::{self, close, connect_with};
 use crate::failure::{Doing, Failure};
 use crate::interrupt::{Interrupts, until_interrupted};
@@ -43,6 +44,10 @@ pub(crate) struct Service<T> {
 }
 
 pub(crate) async fn run(to: &ConnectArgs, args: GatewayArgs) -> Result<(), Failure> {
+    if args.print_config {
+        return output::bytes(args::config_template().as_bytes());
+    }
+
     let gateway = until_interrupted(Gateway::start(connect::options(to), connect::credential(to)?, args)).await?;
     let mut interrupts = Interrupts::take()?;
     gateway.s3.iter().try_for_each(|s3| output::line(format!("serving S3 at {}", s3.address)))?;
@@ -59,6 +64,7 @@ impl Gateway {
         args: GatewayArgs,
     ) -> Result<Gateway, Failure> {
         let tls = certificate(&args.tls)?;
+        let provider = sso::provider(&args.oidc)?;
         let bind = async |addr: &String| listen(addr, tls.is_some() || args.tls.allow_plaintext).await;
         let s3 = OptionFuture::from(args.s3.as_ref().map(bind)).await.transpose()?;
         let kafka = OptionFuture::from(args.kafka.as_ref().map(bind)).await.transpose()?;
@@ -69,6 +75,13 @@ impl Gateway {
         let mut platform = Platform::default();
         platform.roots = args.roots.roots()?;
         platform.api_port = port(&api);
+        platform.s3_port = port(&s3);
+        platform.endpoints.api.clone_from(&args.api_url);
+        platform.endpoints.s3.clone_from(&args.s3_url);
+        platform.endpoints.has_kafka_tls = tls.is_some();
+        platform.url.clone_from(&args.ui_url);
+        platform.provider = provider;
+
         let mut options = weft_api::Options::new(weft_api::client_options(connect.clone()));
         options.roots = platform.roots.clone();
         options.tls = tls.as_ref().map(Certificate::server_config);
@@ -78,11 +91,16 @@ impl Gateway {
         let ui = ui.map(|listener| start_ui(listener, &args, tls.clone(), connect.clone())).transpose()?;
         let connector = Connector::new(weft_s3::client_options(connect), credential.map(CredentialFile::reloading));
         let fs = Fs::new(connect_with(connector.options.clone(), connector.credential.as_ref()).await?, process_cred());
+        if let Some(provider) = &platform.provider {
+            sso::check(provider, fs.client()).await?;
+        }
+
         let api = OptionFuture::from(api.map(|listener| start_api(listener, options, &connector))).await.transpose()?;
         let s3 = s3.map(|listener| start_s3(listener, &fs, &args, tls.clone(), &connector));
         let s3 = OptionFuture::from(s3).await.transpose()?;
         let kafka =
             OptionFuture::from(kafka.map(|listener| start_kafka(listener, &args, tls, connector))).await.transpose()?;
+        platform.endpoints.kafka = kafka.as_ref().map(|kafka| kafka.address.clone()).or(args.kafka_advertise);
         Ok(Gateway { fs, s3, kafka, ui, api, platform })
     }
 
@@ -162,10 +180,11 @@ fn start_ui(
 ) -> Result<Service<weft_console::Options>, Failure> {
     let address = format!("http{}://{}", if tls.is_some() { "s" } else { "" }, listener.local_addr().doing("listen")?);
     let host = |name: &String| name.rsplit_once(':').map_or(name.as_str(), |(host, _)| host).to_string();
+    let public_host = args.ui_url.as_ref().and_then(|url| url.host_str()).map(String::from);
     let server = weft_console::Options {
         sign_in: weft_console::SignIn::Keys(connect),
         streams: args.streams.clone(),
-        hosts: args.ui.iter().chain(&args.ui_hosts).map(host).collect(),
+        hosts: args.ui.iter().chain(&args.ui_hosts).map(host).chain(public_host).collect(),
         tls: tls.map(|tls| tls.server_config()),
     };
     Ok(Service { address, listener, server })

@@ -16,6 +16,7 @@ mod get;
 mod governance;
 mod key;
 mod lazy;
+mod login;
 mod ls;
 mod mirror;
 mod mkdir;
@@ -31,6 +32,7 @@ mod replication;
 mod rm;
 mod site;
 mod snapshot;
+mod sso;
 mod standby;
 mod stat;
 mod status;
@@ -94,6 +96,8 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
     match cli.command {
         Command::Dev(args) => dev::run(args).await,
         Command::Context(WithJson { command, json }) => context::run(&connect, command, json),
+        Command::Login(args) => until_interrupted(login::login(&connect, args)).await,
+        Command::Logout { json } => login::logout(&connect, json),
         Command::Node(NodeArgs { subcommand: Some(subcommand), .. }) => node_admin::run(&connect, subcommand).await,
         Command::Node(args) => node::run(args).await,
         Command::Cluster(WithJson { command, json }) => until_interrupted(cluster::run(&connect, command, json)).await,
@@ -160,7 +164,7 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
         }
         Command::Restore(args) => until_interrupted(undo::restore(&connect, args)).await,
         Command::Key(WithJson { command, json }) => until_interrupted(key::run(&connect, command, json)).await,
-        Command::Gateway(args) => gateway::run(&connect, args).await,
+        Command::Gateway(args) => gateway::run(&connect, *args).await,
         Command::Ui(args) => ui::run(&connect, args).await,
         Command::Ls(args) => until_interrupted(ls::run(&connect, args)).await,
         Command::Stat(args) => until_interrupted(stat::run(&connect, args)).await,

@@ -1,10 +1,11 @@
-//! `weft user add|set|renew|list|revoke|whoami`.
+//! `weft user add|set|renew|list|revoke|readmit|whoami`.
 
 use std::path::PathBuf;
 
 use serde::Serialize;
 use serde_json::json;
 use weft_client::governance::{Change, Expr, Principal, TenantId};
+use weft_client::sign_in::Account;
 use weft_client::{Client, KeyType, NewUser, Refusal, Timestamp, User, Whoami};
 use weft_core::access::principal::IdRanges;
 use weft_dataops::governance::tenants;
@@ -31,6 +32,9 @@ struct UserJson {
     revoked: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     credential: Option<PathBuf>,
+    /// In a list, for a user of an identity provider.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    account: Option<serde_json::Value>,
 }
 
 impl From<&User> for UserJson {
@@ -48,6 +52,7 @@ impl From<&User> for UserJson {
             until: user.until,
             revoked: user.revoked,
             credential: None,
+            account: None,
         }
     }
 }
@@ -68,6 +73,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: UserCommand, json: bool) -> R
         }
         UserCommand::List => list(to, json).await,
         UserCommand::Revoke { name } => revoke(to, &name, json).await,
+        UserCommand::Readmit { name } => readmit(to, &name, json).await,
         UserCommand::Whoami => whoami(to, json).await,
     }
 }
@@ -205,7 +211,10 @@ async fn renew(
 
 async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
-    let users: Vec<UserJson> = client.users().await.doing("list the users")?.iter().map(UserJson::from).collect();
+    let describe = |Account { issuer, subject, label, signed_in, is_readmitted, .. }| json!({ "issuer": issuer, "subject": subject, "label": label, "signed_in_at": signed_in, "readmitted": is_readmitted });
+    let users = client.users_with_accounts().await.doing("list the users")?.into_iter();
+    let users: Vec<UserJson> =
+        users.map(|(user, account)| UserJson { account: account.map(describe), ..UserJson::from(&user) }).collect();
     if json {
         output::json(&users)?;
     } else {
@@ -248,6 +257,13 @@ async fn revoke(to: &ConnectArgs, name: &str, json: bool) -> Result<(), Failure>
         json!({ "name": name, "revoked": true }),
         format!("revoked user {name}; this takes effect on every node within a second"),
     )?;
+    close(&client).await
+}
+
+async fn readmit(to: &ConnectArgs, name: &str, json: bool) -> Result<(), Failure> {
+    let client = connect(to).await?;
+    client.readmit_user(name).await.doing(format!("readmit user {name}"))?;
+    output::done(json, json!({ "name": name, "readmitted": true }), format!("{name} may sign in again"))?;
     close(&client).await
 }
 

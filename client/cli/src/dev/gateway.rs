@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::cluster::DevCluster;
-use crate::args::{DEFAULT_STREAMS, GatewayArgs, TlsArgs};
+use crate::args::{DEFAULT_STREAMS, GatewayArgs};
 use crate::commands::gateway::{Gateway, Service};
 use crate::failure::{Doing, Failure};
 
@@ -22,18 +22,12 @@ pub(super) async fn start(site: &DevCluster) -> Result<(Gateway, String), Failur
     let args = GatewayArgs {
         s3: address(S3_PORT),
         kafka: address(KAFKA_PORT),
-        kafka_advertise: None,
-        compaction_memory: None,
-        kafka_metric_names: false,
         ui: address(UI_PORT),
-        ui_hosts: Vec::new(),
         api: address(API_PORT),
-        roots: Default::default(),
         streams: DEFAULT_STREAMS.into(),
         buckets: "/".into(),
-        s3_domain: None,
-        tls: TlsArgs::default(),
         upload_expiry: Duration::from_secs(7 * 86_400),
+        ..GatewayArgs::default()
     };
     let gateway = Gateway::start(site.connect_options(), site.credential()?, args).await?;
     // A restart prints the same key.

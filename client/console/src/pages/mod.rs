@@ -1,5 +1,6 @@
 //! One file for each group of pages.
 
+pub(crate) mod account;
 pub(crate) mod catalog;
 pub(crate) mod cluster;
 pub(crate) mod files;
@@ -11,6 +12,7 @@ pub(crate) mod release;
 mod snippets;
 pub(crate) mod streams;
 pub(crate) mod tracking;
+pub(crate) mod users;
 pub(crate) mod volumes;
 
 use std::ffi::OsString;

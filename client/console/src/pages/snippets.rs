@@ -1,8 +1,6 @@
 //! Lines to copy, which point a client at this cluster and load a model.
 
 use axum::http::HeaderMap;
-use axum::http::header::HOST;
-use axum::http::uri::Authority;
 use maud::{Markup, html};
 use weft_dataops::release::Release;
 
@@ -27,9 +25,7 @@ pub(super) struct Loadable<'a> {
 
 impl Api {
     pub(super) fn of(app: &Console, headers: &HeaderMap) -> Api {
-        let scheme = if app.options.tls.is_some() { "https" } else { "http" };
-        let host = headers.get(HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
-        Api { url: host.zip(app.api_port).map(|(host, port)| format!("{scheme}://{}:{port}", host.host())) }
+        Api { url: app.endpoints(headers).api }
     }
 
     pub(super) fn tracking(&self) -> Markup {
@@ -82,7 +78,7 @@ impl Api {
     fn hint(&self) -> Markup {
         html! {
             p.muted {
-                "KEY and SECRET are an access key from " code { "weft key create" } "."
+                "KEY and SECRET are an access key from " a href="/account" { "your account" } " or " code { "weft key create" } "."
                 @if self.url.is_none() { " ADDR is the address of " code { "weft gateway --api ADDR" } "." }
             }
         }

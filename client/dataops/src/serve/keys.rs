@@ -103,7 +103,9 @@ impl Rejection {
     pub(super) fn response(self) -> Response<Body> {
         let why = match self {
             Rejection::NoKey => "send an access key as `Authorization: Bearer KEY:SECRET`: `weft key create` makes one",
-            Rejection::BadKey => "the access key is unknown or revoked, or this endpoint may not act for its user",
+            Rejection::BadKey => {
+                "the access key is unknown, expired or revoked, or this endpoint may not act for its user"
+            }
             Rejection::Denied(why) => return text(StatusCode::FORBIDDEN, why + ": `weft access explain` says why"),
             Rejection::Replaced => return text(StatusCode::SERVICE_UNAVAILABLE, "the model is being replaced"),
             Rejection::Unknown => return text(StatusCode::SERVICE_UNAVAILABLE, "the cluster cannot check the key"),

@@ -1,0 +1,143 @@
+//! Arguments of single sign-on: those of `weft gateway`, `weft login` and `weft logout`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use weft_client::sign_in::MAX_LIFETIME_S;
+use weft_oidc::{Config, Mapping, Rule, Url};
+
+use super::trust::KeyType;
+use super::values;
+use crate::failure::{Doing, Failure};
+
+#[derive(Debug, Default, Args)]
+#[command(next_help_heading = "Single sign-on")]
+#[group(requires = "oidc_issuer")]
+pub(crate) struct OidcArgs {
+    /// Let people sign in with this OpenID Connect provider, in the console and with `weft login`
+    #[arg(long, value_name = "URL", value_parser = url, requires_all = ["ui", "oidc_client_id"])]
+    oidc_issuer: Option<Url>,
+    /// The gateway's id at the provider
+    #[arg(long, value_name = "ID")]
+    oidc_client_id: Option<String>,
+    /// A file with its secret there. A public client has none
+    #[arg(long, value_name = "FILE")]
+    oidc_client_secret_file: Option<PathBuf>,
+    /// The certificate of a private CA that signed the provider's, in PEM
+    #[arg(long, value_name = "FILE")]
+    oidc_ca_cert: Option<PathBuf>,
+    /// A further scope to ask for
+    #[arg(long, value_name = "SCOPE")]
+    oidc_scope: Vec<String>,
+    /// How long a sign-in lasts, with its keys. A change at the provider takes effect within this time [default: 12h]
+    #[arg(long, value_name = "DURATION", value_parser = sign_in_lifetime)]
+    oidc_lifetime: Option<Duration>,
+    /// Put people whose groups claim has VALUE into GROUP. Other values give nothing
+    #[arg(long, value_name = "VALUE=GROUP")]
+    oidc_group: Vec<Rule>,
+    /// Give ROLE to people whose roles claim has VALUE. To give `admin` or `gateway`, the gateway needs `admin`
+    #[arg(long, value_name = "VALUE=ROLE")]
+    oidc_role: Vec<Rule>,
+    /// Confine people whose tenant claim has VALUE to TENANT. Others are refused, unless there is a default
+    #[arg(long, value_name = "VALUE=TENANT")]
+    oidc_tenant: Vec<Rule>,
+    /// The tenant of people whom no --oidc-tenant matches; 0 for none, which sees all tenants
+    #[arg(long, value_name = "TENANT")]
+    oidc_default_tenant: Option<String>,
+    /// Admit only people whose groups claim has one of these values
+    #[arg(long, value_name = "VALUE")]
+    oidc_require: Vec<String>,
+    /// The groups claim. Dots lead into nested claims, as in realm_access.roles [default: groups]
+    #[arg(long, value_name = "CLAIM")]
+    oidc_groups_claim: Option<String>,
+    /// The roles claim [default: the groups claim]
+    #[arg(long, value_name = "CLAIM")]
+    oidc_roles_claim: Option<String>,
+    /// The tenant claim [default: the groups claim]
+    #[arg(long, value_name = "CLAIM")]
+    oidc_tenant_claim: Option<String>,
+    /// The claim from which a new user's name is made [default: preferred_username]
+    #[arg(long, value_name = "CLAIM")]
+    oidc_name_claim: Option<String>,
+    /// Call a new user `ada` and not `ada-3f9c`, if that name is free. Only if people cannot choose their names
+    #[arg(long)]
+    oidc_plain_names: bool,
+    /// The claim with the uid. Without it the cluster allocates one
+    #[arg(long, value_name = "CLAIM")]
+    oidc_uid_claim: Option<String>,
+    /// The claim with the gid. Without it the gid equals the uid
+    #[arg(long, value_name = "CLAIM")]
+    oidc_gid_claim: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct LoginArgs {
+    /// The address of the console. Default: that of the last login
+    #[arg(value_parser = url)]
+    pub(crate) url: Option<Url>,
+    /// The certificate of a private CA that signed the console's, in PEM
+    #[arg(long, value_name = "FILE")]
+    pub(crate) ca_cert: Option<PathBuf>,
+    /// The algorithm of the credential's key
+    #[arg(long, value_enum, value_name = "TYPE", default_value_t = KeyType::Ed25519, ignore_case = true)]
+    pub(crate) key_type: KeyType,
+    /// Print JSON
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+impl OidcArgs {
+    /// `None` without a provider.
+    pub(crate) fn config(&self) -> Result<Option<Config>, Failure> {
+        let Some((issuer, client_id)) = self.oidc_issuer.as_ref().zip(self.oidc_client_id.as_ref()) else {
+            return Ok(None);
+        };
+
+        let mut config = Config::default();
+        config.issuer = issuer.to_string();
+        config.client_id = client_id.trim().into();
+        config.client_secret = self.secret()?;
+        config.ca.clone_from(&self.oidc_ca_cert);
+        config.scopes.clone_from(&self.oidc_scope);
+        config.mapping = self.mapping();
+        Ok(Some(config))
+    }
+
+    fn secret(&self) -> Result<Option<String>, Failure> {
+        let Some(path) = &self.oidc_client_secret_file else { return Ok(None) };
+        let text = std::fs::read_to_string(path).doing(format!("read the client's secret in {}", path.display()))?;
+
+        match text.trim_start_matches('\u{feff}').trim() {
+            secret if secret.lines().count() == 1 => Ok(Some(secret.into())),
+            _ => Err(Failure::new(format!("{} must hold one line, with the client's secret", path.display()))),
+        }
+    }
+
+    fn mapping(&self) -> Mapping {
+        let mut mapping = Mapping::default();
+        mapping.name_claim = self.oidc_name_claim.clone().unwrap_or(mapping.name_claim);
+        mapping.has_plain_names = self.oidc_plain_names;
+        mapping.groups_claim = self.oidc_groups_claim.clone().unwrap_or(mapping.groups_claim);
+        mapping.roles_claim.clone_from(&self.oidc_roles_claim);
+        mapping.tenant_claim.clone_from(&self.oidc_tenant_claim);
+        mapping.uid_claim.clone_from(&self.oidc_uid_claim);
+        mapping.gid_claim.clone_from(&self.oidc_gid_claim);
+        mapping.groups.clone_from(&self.oidc_group);
+        mapping.roles.clone_from(&self.oidc_role);
+        mapping.tenants.clone_from(&self.oidc_tenant);
+        mapping.default_tenant.clone_from(&self.oidc_default_tenant);
+        mapping.required.clone_from(&self.oidc_require);
+        mapping.lifetime = self.oidc_lifetime.unwrap_or(mapping.lifetime);
+        mapping
+    }
+}
+
+fn url(text: &str) -> Result<Url, String> {
+    weft_oidc::parse_url(text).map_err(|error| error.to_string())
+}
+
+fn sign_in_lifetime(text: &str) -> Result<Duration, String> {
+    let lifetime = values::lifetime(text)?;
+    if lifetime.as_secs() <= MAX_LIFETIME_S.into() { Ok(lifetime) } else { Err("give at most 30 days".into()) }
+}

@@ -1,0 +1,136 @@
+//! `weft login` and `weft logout`.
+
+use serde_json::json;
+use weft_client::sign_in::CredentialRequest;
+use weft_client::{Context, Contexts, Selection, Timestamp};
+use weft_oidc::login::{Admission, Gateway};
+
+use crate::args::{ConnectArgs, LoginArgs};
+use crate::connect::{self, connect_with};
+use crate::failure::{Doing, Failure};
+use crate::logins::Login;
+use crate::{human, output};
+
+/// The longest name that a context gets from its cluster.
+const MAX_STEM_BYTES: usize = 48;
+
+impl From<weft_oidc::Error> for Failure {
+    fn from(error: weft_oidc::Error) -> Failure {
+        Failure::new(format!("sign in: {error}"))
+    }
+}
+
+pub(crate) async fn login(to: &ConnectArgs, args: LoginArgs) -> Result<(), Failure> {
+    let contexts = Contexts::load()?;
+    let (known, mut login) = plan(&contexts, to.context.as_deref(), &args)?;
+    let gateway = Gateway::new(weft_oidc::parse_url(&login.url)?, login.ca_cert.as_deref())?;
+    let request = CredentialRequest::new(args.key_type.into()).doing("generate a key")?;
+
+    let code = gateway.begin().await?;
+    output::note(format!("open {} and confirm the code {}", code.link(), code.user_code()));
+    let Admission { user, groups, certificate, cluster, nodes, endpoints, .. } =
+        gateway.wait(&code, request.public_key()).await?;
+
+    let credential = request.complete(certificate);
+    login.endpoints = endpoints;
+    let mut context = Context::default();
+    context.connect = if to.typed.connect { to.connect.clone() } else { nodes };
+    let mut name = String::new();
+    Contexts::update(|all| {
+        name = known.unwrap_or_else(|| unused_name(all, &cluster));
+        context.credential = Some(login.store(&name, &credential)?);
+        all.insert(&name, context.clone())?;
+        Ok::<_, Failure>(all.set_current(Some(&name))?)
+    })?;
+
+    let until = human::time(Timestamp { secs: credential.until, nanos: 0 });
+    output::done(
+        args.json,
+        json!({ "user": user, "groups": groups, "context": name, "credential": context.credential, "until": credential.until }),
+        format!("signed in as {user} until {until}; the current context is {name}"),
+    )?;
+    if Selection::from_env_or(None, false) != Selection::Current || std::env::var_os("WEFT_CREDENTIAL").is_some() {
+        output::note("WEFT_CONTEXT, WEFT_CONNECT or WEFT_CREDENTIAL is set, and takes precedence: unset it");
+    }
+    check_reachable(to, &context).await
+}
+
+pub(crate) fn logout(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
+    let mut name = String::new();
+    Contexts::update(|all| {
+        name = selected(all, to.context.as_deref()).ok_or_else(|| Failure::new("you are not signed in"))?;
+        let credential = all.get(&name)?.credential.clone().filter(|path| Login::of(path).is_some());
+        let credential = credential.ok_or_else(|| {
+            Failure::new(format!("context {name} does not come from `weft login`")).hint("name another with --context")
+        })?;
+
+        Login::remove(&credential)?;
+        Ok::<_, Failure>(all.remove(&name)?)
+    })?;
+
+    let text =
+        format!("deleted context {name} and its credential; running mounts and your keys last until the sign-in ends");
+    output::done(json, json!({ "context": name }), text)
+}
+
+/// The context that commands use now.
+fn selected(contexts: &Contexts, named: Option<&str>) -> Option<String> {
+    match Selection::from_env_or(named, false) {
+        Selection::Named(name) => Some(name),
+        Selection::Current | Selection::Addresses => contexts.current().map(String::from),
+    }
+}
+
+/// Where to sign in, and the context to write, unless a new one is to be named after the cluster.
+fn plan(contexts: &Contexts, named: Option<&str>, args: &LoginArgs) -> Result<(Option<String>, Login), Failure> {
+    let url = args.url.as_ref().map(|url| url.origin().ascii_serialization());
+    let is_same = |name: &&str| Login::of_context(contexts, name).is_some_and(|login| Some(login.url) == url);
+    let name = match (named, &url) {
+        (Some(name), _) => Some(name.trim().into()),
+        (None, Some(_)) => {
+            contexts.current().into_iter().chain(contexts.iter().map(|(name, _)| name)).find(is_same).map(String::from)
+        }
+        (None, None) => selected(contexts, None),
+    };
+
+    let former = name.as_ref().and_then(|name| Login::of_context(contexts, name));
+    let url = url.or_else(|| Some(former.as_ref()?.url.clone())).ok_or_else(|| {
+        Failure::usage("there is no earlier login to repeat").hint("give the console's address: weft login URL")
+    })?;
+    if let Some(name) = name.as_ref().filter(|_| former.is_none()) {
+        if contexts.get(name).is_ok() {
+            let failure = Failure::new(format!("context {name} exists, and does not come from `weft login`"));
+            return Err(failure.hint("choose another name with --context"));
+        }
+        // Refuse a bad name before the person signs in.
+        Contexts::default().insert(name, Context::default())?;
+    }
+
+    let given = args.ca_cert.as_ref().map(std::path::absolute).transpose().doing("find the CA certificate")?;
+    let ca_cert = given.or_else(|| former.filter(|former| former.url == url)?.ca_cert);
+    Ok((name, Login { url, ca_cert, endpoints: Default::default() }))
+}
+
+fn unused_name(contexts: &Contexts, cluster: &str) -> String {
+    let letters = cluster.to_ascii_lowercase().replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");
+    let mut stem = letters.trim_start_matches(|letter: char| !letter.is_ascii_lowercase()).to_string();
+    stem.truncate(MAX_STEM_BYTES);
+    if stem.is_empty() {
+        stem = "weft".into();
+    }
+
+    let mut names = [stem.clone()].into_iter().chain((2..).map(|nth| format!("{stem}-{nth}")));
+    names.find(|name| contexts.get(name).is_err()).expect("the names do not end")
+}
+
+/// A console behind a proxy can be reachable where the nodes are not.
+async fn check_reachable(to: &ConnectArgs, context: &Context) -> Result<(), Failure> {
+    let credential = context.credential.as_deref().map(connect::load_credential).transpose()?;
+    let mut options = connect::options(to);
+    options.addrs.clone_from(&context.connect);
+
+    match connect_with(options, credential.as_ref()).await {
+        Ok(client) => connect::close(&client).await,
+        Err(failure) => Err(failure.hint("you are signed in, but this machine must also reach the cluster's nodes")),
+    }
+}

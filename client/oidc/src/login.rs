@@ -1,0 +1,194 @@
+//! The protocol between `weft login` and a gateway's console, and its client.
+//!
+//! The gateway runs the device flow on the command's behalf. The command thus needs no settings of the provider, and
+//! never sees a token.
+
+use std::path::Path;
+use std::time::Duration;
+
+use openidconnect::url::Url;
+use reqwest::StatusCode;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use weft_client::sign_in::Certificate;
+
+use crate::endpoints::Endpoints;
+use crate::error::{Error, Result, quoted};
+use crate::http::Http;
+
+/// The route that begins a login. It answers with a [`DeviceCode`].
+pub const BEGIN: &str = "/login/begin";
+/// The route that takes a [`Poll`], and answers with a [`Progress`].
+pub const POLL: &str = "/login/poll";
+
+/// Longer than the gateway waits for the provider and the cluster.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// The interval of polls that RFC 8628 prescribes, and its increase.
+const INTERVAL_S: u64 = 5;
+const MAX_WAIT_S: u64 = 3600;
+/// How many polls in a row may fail, as they do while a gateway restarts.
+const MAX_FAILURES: u32 = 3;
+
+/// The beginning of a device flow, as in RFC 8628.
+#[derive(Clone, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct DeviceCode {
+    device_code: String,
+    user_code: String,
+    #[serde(alias = "verification_url")]
+    verification_uri: String,
+    verification_uri_complete: Option<String>,
+    expires_in: u64,
+    interval: Option<u64>,
+}
+
+impl DeviceCode {
+    /// The page at which the person signs in.
+    pub fn link(&self) -> String {
+        let link = self.verification_uri_complete.as_ref().unwrap_or(&self.verification_uri);
+        link.replace(char::is_control, "")
+    }
+
+    /// The code that the person enters or confirms there.
+    pub fn user_code(&self) -> String {
+        quoted(&self.user_code)
+    }
+}
+
+/// Asks whether the person has signed in.
+#[derive(Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Poll {
+    /// From the [`DeviceCode`].
+    pub device_code: String,
+    /// The key to certify.
+    pub public_key: Vec<u8>,
+}
+
+/// The answer to a [`Poll`].
+#[derive(Serialize, Deserialize)]
+#[serde(tag = "state", rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Progress {
+    /// Not yet.
+    Pending,
+    /// Not yet, and polls must come less often.
+    SlowDown,
+    /// The person has signed in.
+    Done(Box<Admission>),
+}
+
+/// What a person needs to use the cluster.
+#[derive(Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Admission {
+    /// The user's name.
+    pub user: String,
+    /// The user's groups.
+    pub groups: Vec<String>,
+    /// The certificate of the key in the [`Poll`].
+    pub certificate: Certificate,
+    /// The cluster's name.
+    pub cluster: String,
+    /// The addresses of its metadata nodes.
+    pub nodes: Vec<String>,
+    /// The gateway's other protocols.
+    pub endpoints: Endpoints,
+}
+
+impl Admission {
+    /// The admission of a user to the cluster that `map` describes.
+    pub fn new(user: weft_client::User, certificate: Certificate, map: &weft_client::ClusterMap) -> Admission {
+        Admission {
+            user: user.principal.name,
+            groups: user.principal.groups,
+            certificate,
+            cluster: map.name.clone(),
+            nodes: map.nodes.iter().filter(|node| node.meta).map(|node| node.addr.clone()).collect(),
+            endpoints: Endpoints::default(),
+        }
+    }
+}
+
+/// The body of an error.
+#[derive(Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Failure {
+    /// What went wrong, and what to do.
+    pub error: String,
+}
+
+impl Failure {
+    /// A failure with this message.
+    pub fn new(error: String) -> Failure {
+        Failure { error }
+    }
+}
+
+/// The console of a gateway, as `weft login` uses it.
+pub struct Gateway {
+    url: Url,
+    http: Http,
+}
+
+impl Gateway {
+    /// `url` is any page of the console, and `ca` a file with further CAs to trust.
+    ///
+    /// # Errors
+    /// The file is unusable.
+    pub fn new(url: Url, ca: Option<&Path>) -> Result<Gateway> {
+        Ok(Gateway { http: Http::new(&url, ca, TIMEOUT)?, url })
+    }
+
+    /// Begins a login.
+    ///
+    /// # Errors
+    /// The gateway or its provider is down or misconfigured.
+    pub async fn begin(&self) -> Result<DeviceCode> {
+        self.post(BEGIN, "{}".into()).await
+    }
+
+    /// Waits until the person has signed in, and returns the certificate of `public_key`.
+    ///
+    /// # Errors
+    /// As [`Gateway::begin`], or the person was refused or took too long.
+    pub async fn wait(&self, code: &DeviceCode, public_key: &[u8]) -> Result<Admission> {
+        let poll = Poll { device_code: code.device_code.clone(), public_key: public_key.into() };
+        let poll = serde_json::to_string(&poll).expect("it has only text and numbers");
+        let deadline = Instant::now() + Duration::from_secs(code.expires_in.min(MAX_WAIT_S));
+        let mut interval_s = code.interval.unwrap_or(INTERVAL_S).clamp(1, MAX_WAIT_S);
+        let mut failures = 0;
+
+        while Instant::now() < deadline {
+            tokio::time::sleep(Duration::from_secs(interval_s)).await;
+            let progress = self.post(POLL, poll.clone()).await;
+            failures = if progress.is_ok() { 0 } else { failures + 1 };
+            match progress {
+                Ok(Progress::Pending) => {}
+                Ok(Progress::SlowDown) => interval_s += INTERVAL_S,
+                Ok(Progress::Done(admission)) => return Ok(*admission),
+                Err(Error::Unavailable { .. }) if failures < MAX_FAILURES => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Err(Error::Denied("the code has expired: run `weft login` again".into()))
+    }
+
+    async fn post<T: DeserializeOwned>(&self, route: &str, body: String) -> Result<T> {
+        let url = self.url.join(route).map_err(|error| Error::Config(format!("{}: {error}", self.url)))?;
+        let reply = self.http.send(self.http.post(&url, "application/json", body)).await?;
+        if let Ok(Failure { error }) = serde_json::from_slice(&reply.body) {
+            return Err(Error::Denied(error.replace(char::is_control, " ")));
+        }
+
+        let why = match reply.status {
+            StatusCode::MISDIRECTED_REQUEST => "does not know that host name: start its gateway with --ui-host NAME",
+            status if status.is_redirection() || status.is_client_error() => {
+                "is not a console that offers `weft login`: give the address of `weft gateway --ui`"
+            }
+            _ => return reply.json(),
+        };
+        Err(Error::Config(format!("{} {why}", self.url)))
+    }
+}
