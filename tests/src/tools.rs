@@ -1,4 +1,4 @@
-//! Third-party tools from crates.io and PyPI, installed once into the target directory.
+//! Third-party tools from crates.io, PyPI and npm, installed once into the target directory.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -137,6 +137,34 @@ pub fn conda_package(package: &str) -> PathBuf {
         fs::write(complete, "").expect("mark the installation as complete");
     }
     prefix
+}
+
+/// The directory in which npm has installed the packages that `package-lock.json` in `project` lists.
+///
+/// # Panics
+/// They cannot be installed.
+pub fn node_packages(project: &Path) -> PathBuf {
+    let test = std::env::current_exe().expect("path of the test");
+    let tools = test.ancestors().nth(3).expect("the target directory").join("tools");
+    let lock = fs::read(project.join("package-lock.json")).expect("read the list");
+    let directory = tools.join(format!("node-packages-{:08x}", crc32fast::hash(&lock)));
+    let complete = directory.join("complete");
+
+    let _alone = alone(&tools);
+    if !complete.exists() {
+        say(&format!("installing the packages of {} into {}, once", project.display(), directory.display()));
+        fs::create_dir_all(&directory).expect("create their directory");
+        for name in ["package.json", "package-lock.json"] {
+            fs::copy(project.join(name), directory.join(name)).expect("copy the list");
+        }
+
+        let mut install = Command::new("npm");
+        install.args(["ci", "--ignore-scripts", "--no-audit", "--no-fund", "--no-update-notifier"]);
+        let output = install.current_dir(&directory).stdin(Stdio::null()).output().expect("run npm");
+        assert!(output.status.success(), "install from npm: {}", String::from_utf8_lossy(&output.stderr));
+        fs::write(complete, "").expect("mark the installation as complete");
+    }
+    directory
 }
 
 /// As [`python_packages`], for a file that lists them. uv installs a long list many times faster than pip.

@@ -7,6 +7,7 @@ mod cold;
 mod contents;
 mod model;
 mod moves;
+mod person;
 mod protocols;
 mod release_steps;
 mod removal;
@@ -22,6 +23,7 @@ use weft_tests::{Cluster, number};
 use self::cold::Cold;
 use self::contents::{DATASETS, MODELS, STREAMS};
 use self::model::{MAIN, Model, TENANT, USERS};
+use self::person::Person;
 use self::removal::Removal;
 pub(crate) use self::site::SERVER;
 use self::site::{Script, Site};
@@ -39,6 +41,7 @@ struct Run {
     model: Model,
     told: Told,
     cold: Cold,
+    person: Person,
     has_mounts: bool,
     published_in_main: usize,
 }
@@ -48,6 +51,8 @@ impl Run {
         let mut home = Site::new(Cluster::start_secure(1), &mut self.script).await;
         self.fill(&home);
         self.cold.fill(&home, &mut self.script);
+        self.person.fill(&home, &mut self.script);
+        self.person.arrive(&home, &mut self.script).await;
         home.serve(&mut self.script, self.has_mounts);
         let number = self.model.log_run();
         home.take(&mut self.script, &Call::LogRun(number).by(USERS[0]));
@@ -60,6 +65,7 @@ impl Run {
     async fn steps(&mut self, site: &mut Site, count: usize) {
         for _ in 0..count {
             self.cold.sometimes_move(site, &mut self.script);
+            self.person.sometimes_change(site, &mut self.script).await;
             let step = self.step(site).await;
             site.check_catalog(&self.model).await;
             site.check_quotas(&self.model).await;
@@ -109,6 +115,7 @@ impl Run {
         site.check_recorded(step).await;
         site.check_files(&self.model, self.script.0.len()).await;
         self.cold.check(site).await;
+        self.person.check(site).await;
         site.check_releases(&self.model).await;
         site.check_tracking(&self.model);
         site.check_topic(&self.model, true);
@@ -127,6 +134,7 @@ async fn run_seeds(has_mounts: bool) {
             model: Model::new(),
             told: Told::new(),
             cold: Cold::new(seed),
+            person: Person::new(seed),
             has_mounts,
             published_in_main: 0,
         };

@@ -45,6 +45,7 @@ impl Run {
         self.model.skip_numbers(skip.expect("the numbers skip").count);
 
         site.serve(&mut self.script, self.has_mounts);
+        self.person.arrive(&site, &mut self.script).await;
         self.check(&mut site, &Step::default()).await;
         site.check_catalog(&self.model).await;
         site.check_quotas(&self.model).await;
@@ -68,6 +69,8 @@ impl Run {
         self.model.keep_only(MAIN);
         away.serve(&mut self.script, self.has_mounts);
         self.cold.check(&away).await;
+        self.person.arrive(&away, &mut self.script).await;
+        self.person.check(&away).await;
         away.check_files(&self.model, self.script.0.len()).await;
         away.check_releases(&self.model).await;
 

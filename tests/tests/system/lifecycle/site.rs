@@ -10,6 +10,7 @@ use weft_tests::{Cluster, Mount, Shell, ends, free_port, signal, wait_for};
 
 use super::contents::{EXPERIMENTS, MODELS, STREAMS};
 use super::model::{MAIN, OUTSIDER, TENANT, USERS};
+use super::person::STAFF;
 use super::protocols::{Kafka, Key};
 use super::steps::Step;
 
@@ -103,6 +104,7 @@ impl Site {
         site.run(script, format!("weft tenant create {TENANT}; weft tenant create other"));
         site.run(script, format!("weft user add {OUTSIDER} --tenant other --role admin --uids '*' --out {OUTSIDER}"));
         site.run(script, "weft policy create sets --read p --write u:admin".into());
+        site.run(script, format!("weft policy create {STAFF} --read 'u:admin | g:{STAFF}' --write u:admin"));
         for user in USERS {
             let who = format!("'u:admin | u:{user}'");
             site.run(script, format!("weft user add {user} --tenant {TENANT} --uids '*' --out {user}"));
