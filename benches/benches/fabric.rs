@@ -77,13 +77,15 @@ fn compare(what: &str, places: &[(&str, &Path)], mut work: impl FnMut(&Path) -> 
     }
     times.iter_mut().for_each(|times| times.sort());
     for ((name, _), own) in places.iter().zip(&times) {
-        let (first, own) = (times[0][ROUNDS / 2], own[ROUNDS / 2]);
+        let first = times[0][ROUNDS / 2];
+        let own = own[ROUNDS / 2];
         say(&format!("{what}, {name}: {own:.1?}, {:.2}", first.div_duration_f64(own)));
     }
 }
 
 fn beside_bindfs(cluster: &mut Cluster) {
-    let (bindfs, mut mount) = (Bindfs::mount(cluster.directory()), cluster.mount());
+    let bindfs = Bindfs::mount(cluster.directory());
+    let mut mount = cluster.mount();
     let places = [("bindfs", &*bindfs.0), ("weft", &*mount.path)];
     let script = "CREATE TABLE t (n);".to_string() + &"INSERT INTO t VALUES (random());".repeat(TRANSACTIONS);
     compare(&format!("SQLite, {TRANSACTIONS} transactions"), &places, |root| {

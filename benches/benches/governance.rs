@@ -39,11 +39,14 @@ async fn connect(cluster: &Cluster, shell: &Shell, user: &str, options: &str) ->
 
 /// The seconds of each request of one phase: `stat`, or else a durable write of 64 KiB.
 async fn flood(fs: Fs, depth: usize, writes: Option<&'static str>) -> Vec<f64> {
-    let (volume, end) = (fs.locate("/").await.expect("the root").volume, Instant::now() + PHASE);
+    let volume = fs.locate("/").await.expect("the root").volume;
+    let end = Instant::now() + PHASE;
     let worker = |nth| {
-        let (fs, volume) = (fs.clone(), volume.clone());
+        let fs = fs.clone();
+        let volume = volume.clone();
         tokio::spawn(async move {
-            let (mut times, mut file) = (Vec::new(), None);
+            let mut times = Vec::new();
+            let mut file = None;
             if let Some(name) = writes {
                 file = Some(fs.create(format!("/{name}-{nth}")).await.expect("create a file"));
             }
@@ -101,7 +104,9 @@ async fn shares() {
         times.sort_by(f64::total_cmp);
         times[times.len() * 99 / 100] * 1000.0
     };
-    let (idle, flood, busy) = (p99(), apart(&cluster, &shell, "light", DEPTH, None), p99());
+    let idle = p99();
+    let flood = apart(&cluster, &shell, "light", DEPTH, None);
+    let busy = p99();
     let rate = flood.join().expect("a flood").len() as f64 / PHASE.as_secs_f64();
     say(&format!(
         "p99 of stat: {idle:.2} ms idle, {busy:.2} ms beside {rate:.0}/s: {:.1} (target: at most 3)",
@@ -161,11 +166,13 @@ async fn guarded() {
 }
 
 async fn catalog() {
-    let (cluster, count) = (Cluster::start_secure(3), number("WEFT_FILES", 10_000));
+    let cluster = Cluster::start_secure(3);
+    let count = number("WEFT_FILES", 10_000);
     let shell = cluster.shell();
     let fs = connect(&cluster, &shell, "owner", "").await;
     let add = async |nth: u64| {
-        let (dir, columns) = (format!("/data/{nth}"), (0..20).map(|column| format!("column_{}", nth % 97 + column)));
+        let dir = format!("/data/{nth}");
+        let columns = (0..20).map(|column| format!("column_{}", nth % 97 + column));
         fs.create_dir_all(&dir).await.expect("create a directory");
         let readme = format!("# Données {nth}\n\n{}", "Sales by shop and day, with returns. ".repeat(8));
         fs.write(format!("{dir}/README.md"), readme).await.expect("write");

@@ -45,7 +45,8 @@ impl Group {
 
     fn ask(&mut self, op: Op) -> Outcome {
         self.seq += 1;
-        let (seq, acked_below) = (Seq(self.seq), Seq(self.seq));
+        let seq = Seq(self.seq);
+        let acked_below = Seq(self.seq);
         let caller = Caller { client: CLIENT, space: SPACE, seq, acked_below, cred: Cred::root() };
         self.apply(Some(caller), Command::Op { volume: VOLUME, op })
     }

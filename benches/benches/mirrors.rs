@@ -91,7 +91,8 @@ impl Host {
 
     /// Creates the tunnel interface, whose packets go over a socket of the outer namespace.
     fn join(&mut self, socket: UdpSocket, to: Option<&str>) {
-        let (tunnel, own) = (concat!(env!("CARGO_MANIFEST_DIR"), "/tunnel.py"), format!("{}/30", self.addr));
+        let tunnel = concat!(env!("CARGO_MANIFEST_DIR"), "/tunnel.py");
+        let own = format!("{}/30", self.addr);
         let args: Vec<&str> = [tunnel, "weft0", &own].into_iter().chain(to).collect();
         self.start("python3", &args, Some(socket));
         wait_for("an interface", || self.try_run("ip", &["address"]).is_ok_and(|shown| shown.contains(self.addr)));
@@ -201,7 +202,8 @@ fn compare(files: u64, mib: u64) -> Vec<Row> {
     edge.trust(&centre);
     centre.trust(&edge);
 
-    let (plain, mount) = (centre.directory.join("plain"), centre.directory.join("mnt"));
+    let plain = centre.directory.join("plain");
+    let mount = centre.directory.join("mnt");
     fs::create_dir_all(&mount).expect("create the mount point");
     centre.start(weft(), &["mount", text_of(&mount)], None);
     wait_for("the mount", || is_mount(&mount));
@@ -233,7 +235,8 @@ fn compare(files: u64, mib: u64) -> Vec<Row> {
             timed(|| drop(edge.run("rsync", &["-aHAX", "--delete", &from, text_of(&to)])))
         };
         let mirror = |what: &str| {
-            let (from, to) = (format!("{}:{what}", centre.name), format!("{what}{round}"));
+            let from = format!("{}:{what}", centre.name);
+            let to = format!("{what}{round}");
             timed(|| {
                 edge.weft(&["mirror", "create", "--from", &from, "--to", &to, "--continuous", "--wait"]);
             })
@@ -294,7 +297,8 @@ fn beside(mib: u64) -> (f64, f64) {
 }
 
 fn main() -> io::Result<()> {
-    let (files, mib) = (number("WEFT_FILES", 2000), number("WEFT_MIB", 100));
+    let files = number("WEFT_FILES", 2000);
+    let mib = number("WEFT_MIB", 100);
     let rows = compare(files, mib);
     let (rate, cost) = beside(mib);
     let mut out = io::stdout().lock();

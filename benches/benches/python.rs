@@ -10,11 +10,14 @@ const READ: &str = "import fsspec, shutil, sys, weft
 shutil.copyfileobj(fsspec.open('weft:///big').open(), sys.stdout.buffer, 1 << 20)";
 
 fn main() {
-    let (mib, cluster) = (number("WEFT_MIB", 1024), Cluster::start(3));
+    let mib = number("WEFT_MIB", 1024);
+    let cluster = Cluster::start(3);
     let shell = cluster.shell().with("READ", READ);
     write_files(&shell.directory, 1, mib << 20, 1);
     shell.run("weft put 0/0 /big; rm 0/0");
-    let (mut get, mut python, mut peak_mib) = (Vec::new(), Vec::new(), 0);
+    let mut get = Vec::new();
+    let mut python = Vec::new();
+    let mut peak_mib = 0;
     for _ in 0..5 {
         get.push(measure(&shell, "weft get /big -").seconds);
         let read = measure(&shell, r#"python3 -c "$READ""#);

@@ -8,12 +8,14 @@ use weft_tests::{Cluster, Measured, measure, number, say};
 const ROUNDS: usize = 3;
 
 fn main() {
-    let (mib, many) = (number("WEFT_MIB", 1024), number("WEFT_FILES", 100_000));
+    let mib = number("WEFT_MIB", 1024);
+    let many = number("WEFT_FILES", 100_000);
     let cluster = Cluster::start(3);
     let shell = cluster.shell();
     let each = (mib << 20) / 1000;
     write_files(&shell.directory.join("big"), 1000, each, 1);
-    let (mut put, mut publish) = (Vec::new(), Vec::new());
+    let mut put = Vec::new();
+    let mut publish = Vec::new();
     for round in 0..ROUNDS {
         put.push(measure(&shell, &format!("weft put -r big /put{round}")).seconds);
         publish.push(measure(&shell, &format!("weft dataset publish big /big{round}")).seconds);

@@ -47,7 +47,8 @@ async fn cpu_percent(cluster: &Cluster, work: impl Future<Output = ()>) -> Vec<f
         stats.filter_map(|stat| stat.split(' ').next()?.parse::<f64>().ok()).sum()
     };
     let all = || cluster.nodes.iter().map(|node| used_ns(node.pid().expect("a running node"))).collect::<Vec<_>>();
-    let (before, started) = (all(), Instant::now());
+    let before = all();
+    let started = Instant::now();
     work.await;
     all().iter().zip(before).map(|(after, before)| (after - before) / started.elapsed().as_secs_f64() / 1e7).collect()
 }
@@ -74,9 +75,12 @@ async fn nodes(count: usize) {
         let balance = cluster.status().and_then(|status| status["balance"].as_array().cloned());
         balance.is_some_and(|nodes| nodes.iter().all(|node| node["volumes_led"].as_u64() >= Some(2)))
     });
-    let (end, root, mut done) = (Instant::now() + PHASE, Cred::root(), 0);
+    let end = Instant::now() + PHASE;
+    let root = Cred::root();
+    let mut done = 0;
     let work = async |volume: &weft_client::Volume| {
-        let (name, mut requests) = (Name::parse("d").expect("a name"), 0);
+        let name = Name::parse("d").expect("a name");
+        let mut requests = 0;
         while Instant::now() < end {
             volume.mkdir(&root, Ino::ROOT, name.clone(), 0o755).await.expect("mkdir");
             volume.lookup(&root, Ino::ROOT, name.clone()).await.expect("lookup");
@@ -111,7 +115,8 @@ async fn groups() {
 /// An idle cluster before and after many clients have each opened and ended a session.
 async fn clients(count: u64) {
     let cluster = Cluster::start(3);
-    let (before, mib_before) = (idle_percent(&cluster).await, node_mib(&cluster).0);
+    let before = idle_percent(&cluster).await;
+    let mib_before = node_mib(&cluster).0;
     let visit = |_| {
         let addrs = cluster.connect();
         tokio::spawn(async move {
@@ -122,7 +127,8 @@ async fn clients(count: u64) {
         })
     };
     stream::iter(0..count).map(visit).buffer_unordered(64).for_each(async |done| done.expect("a client")).await;
-    let (after, mib_after) = (idle_percent(&cluster).await, node_mib(&cluster).0);
+    let after = idle_percent(&cluster).await;
+    let mib_after = node_mib(&cluster).0;
     say(&format!(
         "idle node: {before:.2}% of a core and {mib_before} MiB; after {count} clients {after:.2}% and {mib_after} MiB"
     ));
@@ -136,7 +142,9 @@ fn node_mib(cluster: &Cluster) -> (u64, u64) {
 
 /// One volume at a tenth of `count` files and at `count`: microseconds for each operation through a new mount.
 fn files(count: u64) {
-    let (mut cluster, mut rng, mut made) = (Cluster::start(3), SmallRng::seed_from_u64(1), 0);
+    let mut cluster = Cluster::start(3);
+    let mut rng = SmallRng::seed_from_u64(1);
+    let mut made = 0;
     let path = |root: &Path, nth: u64| root.join(format!("{}/{nth}", nth / FILES_PER_DIR));
     let create = |root: &Path, nth: u64| {
         if nth.is_multiple_of(FILES_PER_DIR) {
@@ -151,7 +159,8 @@ fn files(count: u64) {
     };
     for size in [count / 10, count] {
         let mut mount = cluster.mount();
-        let (root, first) = (mount.path.clone(), size - SAMPLE);
+        let root = mount.path.clone();
+        let first = size - SAMPLE;
         (made..first).for_each(|nth| create(&root, nth));
         let create_us = timed(SAMPLE, &mut |nth| create(&root, first + nth));
         let mount_mib = resident(mount.child().expect("a mount").id()).1 >> 20;

@@ -73,7 +73,8 @@ impl Group {
 
     fn request(&mut self, volume: VolumeId, op: Op) -> Entry {
         self.seq += 1;
-        let (seq, acked_below) = (Seq(self.seq), Seq(self.seq));
+        let seq = Seq(self.seq);
+        let acked_below = Seq(self.seq);
         let caller = Caller { client: CLIENT, space: SPACE, seq, acked_below, cred: Cred::root() };
         Entry { caller: Some(caller), ..self.own(Command::Op { volume, op }) }
     }
@@ -94,7 +95,9 @@ impl Group {
     /// Applies the entry that `next` returns for the previous outcome, one per batch, until it returns `None`. Then
     /// undoes all changes. Returns the time taken, excluding the undo.
     fn time_and_undo(&self, mut next: impl FnMut(Option<&Outcome>) -> Option<Entry>) -> Duration {
-        let (mut took, mut before, mut last) = (Duration::ZERO, Changes::new(), None);
+        let mut took = Duration::ZERO;
+        let mut before = Changes::new();
+        let mut last = None;
         while let Some(entry) = next(last.as_ref()) {
             let began = Instant::now();
             let applied = machine::apply(&*self.store, GROUP, &entry).expect("the store does not fail");
@@ -238,7 +241,8 @@ fn diffing(bench: &mut Criterion, group: &mut Group, tree: &Tree, base: Epoch) {
     group.change(LARGE, different, chmod);
     bench.bench_function(&format!("{count} changes among all files"), |b| {
         b.iter(|| {
-            let (mut start, mut found) = (Bytes::new(), 0);
+            let mut start = Bytes::new();
+            let mut found = 0;
             loop {
                 let answer = group.ask(LARGE, &Query::Changes { from: base, to: Epoch(0), start });
                 let Answer::Changes { changes, next } = answer else { panic!("{answer:?}") };

@@ -80,7 +80,8 @@ fn apply(store: &dyn RecordStore, batch: &[Entry]) {
 }
 
 fn namespace(bench: &mut Criterion) {
-    let (runtime, directory) = (runtime(), directory());
+    let runtime = runtime();
+    let directory = directory();
     let stores = FjallRecords::new(64 << 20, 16 << 20);
     let store = runtime.block_on(stores.open(directory.path(), GROUP)).expect("a store");
     let entry = |seq: u64, caller: bool, command: Command| Entry {
@@ -131,7 +132,8 @@ async fn append(log: &GroupLog, index: u64) {
 }
 
 fn log(bench: &mut Criterion) {
-    let (runtime, directory) = (runtime(), directory());
+    let runtime = runtime();
+    let directory = directory();
     let disk = Arc::new(RealDisk::open(directory.path()).expect("a disk"));
     let opened = runtime.block_on(SegmentLog::open(disk, Path::new("raft"), Arc::new(SystemRng)));
     let (log, _) = opened.expect("a log");
@@ -167,7 +169,8 @@ fn chunk(counter: u64, len: usize) -> NewChunk {
 }
 
 fn chunks(bench: &mut Criterion) {
-    let (runtime, directory) = (runtime(), directory());
+    let runtime = runtime();
+    let directory = directory();
     let disk = Arc::new(RealDisk::open(directory.path()).expect("a disk"));
     let indexes = SledIndexes::new(disk.root(), 64 << 20);
     let settings = StoreSettings { reserve_bytes: 0, ..StoreSettings::default() };
@@ -222,7 +225,8 @@ async fn site(data: PathBuf) -> Node {
 }
 
 fn grpc(bench: &mut Criterion) {
-    let (runtime, directory) = (runtime(), directory());
+    let runtime = runtime();
+    let directory = directory();
     let node = runtime.block_on(site(directory.path().join("data")));
     let pg = node.map().get().pgs.iter().find(|pg| pg.factor == 1).cloned().expect("a placement group");
     let channel = runtime.block_on(async { link::channel(Arc::new(Tcp), node.addr()) }).expect("an address");

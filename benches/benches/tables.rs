@@ -10,14 +10,16 @@ use weft_tests::{Cluster, measure, number, say};
 fn main() {
     let many = number("WEFT_FILES", 100_000);
     let mut cluster = Cluster::start(3);
-    let (mount, shell) = (cluster.mount(), cluster.shell());
+    let mount = cluster.mount();
+    let shell = cluster.shell();
     let document = |n: u64| format!("{{\"id\":\"{n:08}\",\"text\":\"{:100}\"}}\n", "");
     let [_, import] = [many / 10, many].map(|count| {
         std::fs::write(shell.directory.join("docs"), (0..count).map(document).collect::<String>()).expect("write");
         shell.run(&format!("weft table create /t{count}"));
         count as f64 / measure(&shell, &format!("weft table import /t{count} docs --key id")).seconds
     });
-    let (started, dir) = (Instant::now(), mount.path.join("files"));
+    let started = Instant::now();
+    let dir = mount.path.join("files");
     std::fs::create_dir(&dir).expect("create a directory");
     (0..many).for_each(|n| std::fs::write(dir.join(format!("{n:08}.json")), document(n)).expect("create a file"));
     cluster.weft(&["sync", &dir.to_string_lossy()]);
@@ -27,6 +29,7 @@ fn main() {
 
     let scan = |count: u64| measure(&shell, &format!("weft table scan /t{count} --from {:08} --limit 100", count / 2));
     let (few, most): (Vec<f64>, Vec<f64>) = (0..31).map(|_| (scan(many / 10).seconds, scan(many).seconds)).unzip();
-    let (few, most) = (median(few) * 1000.0, median(most) * 1000.0);
+    let few = median(few) * 1000.0;
+    let most = median(most) * 1000.0;
     say(&format!("a scan of 100 keys: {few:.1} ms, and {most:.1} ms in ten times the documents: {:.2}", most / few));
 }

@@ -16,7 +16,8 @@ pub fn median(mut values: Vec<f64>) -> f64 {
 /// # Panics
 /// The disk fails.
 pub fn write_files(root: &Path, count: u64, size: u64, seed: u64) {
-    let (mut rng, mut bytes) = (SmallRng::seed_from_u64(seed), vec![0; size as usize]);
+    let mut rng = SmallRng::seed_from_u64(seed);
+    let mut bytes = vec![0; size as usize];
     for file in 0..count {
         let dir = root.join((file / 500).to_string());
         std::fs::create_dir_all(&dir).expect("create a directory");

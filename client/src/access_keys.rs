@@ -168,7 +168,9 @@ impl Client {
     }
 
     async fn call_keys(&self, cred: Cred, ask: Ask) -> Result<pb::KeysReply> {
-        let (shared, cred, ask) = (&self.shared, &cred, &ask);
+        let shared = &self.shared;
+        let cred = &cred;
+        let ask = &ask;
         let call = |addr: String, call: crate::servers::Call| async move {
             let deadline_ms = u32::try_from(call.wait.as_millis()).unwrap_or(u32::MAX);
             let envelope = Some(Envelope { deadline_ms, cred: cred.clone(), ..Envelope::default() }.to_wire());

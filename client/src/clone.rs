@@ -169,7 +169,8 @@ impl Volume {
     /// # Errors
     /// The snapshot does not exist, or `cred` lacks search permission on the root directory (EACCES).
     pub async fn snapshot_unique_bytes(&self, cred: &Cred, snapshot: &Snapshot) -> Result<u64> {
-        let (mut all, mut start) = (0, Bytes::new());
+        let mut all = 0;
+        let mut start = Bytes::new();
         loop {
             let query = Query::OnlyIn { epoch: snapshot.epoch, start };
             match self.client.shared.query(self.info.space, cred, self.info.id, &query).await? {

@@ -259,7 +259,8 @@ fn timed_out(after: Duration) -> io::Error {
 /// Succeeds if any address accepts a connection, including the TLS handshake if there is one.
 async fn probe_any(addrs: &[String], parts: &ClientEnv) -> io::Result<()> {
     let probe = |addr: &String| {
-        let (addr, dial) = (addr.clone(), parts.dial.clone());
+        let addr = addr.clone();
+        let dial = parts.dial.clone();
         Box::pin(async move {
             tokio::time::timeout(PROBE_TIMEOUT, dial.dial(&addr)).await.map_err(|_| timed_out(PROBE_TIMEOUT))?.map(drop)
         })

@@ -52,7 +52,8 @@ impl ClientEnv {
 }
 
 async fn watch_file(used: Weak<SecureDial>, trust: Trust, mut held: Credential, file: PathBuf, load: LoadCredential) {
-    let (mut seen, mut last_warning) = (None, None::<Instant>);
+    let mut seen = None;
+    let mut last_warning = None::<Instant>;
     let is_signed_in = is_from_sign_in(&held);
     while used.strong_count() > 0 {
         let now = SystemClock.now().secs;
@@ -66,7 +67,8 @@ async fn watch_file(used: Weak<SecureDial>, trust: Trust, mut held: Credential, 
             && last_warning.is_none_or(|last_warning| last_warning.elapsed() >= WARN_INTERVAL)
         {
             last_warning = Some(Instant::now());
-            let (file, days) = (file.display(), (held.until - now).div_euclid(DAY_S));
+            let file = file.display();
+            let days = (held.until - now).div_euclid(DAY_S);
             tracing::warn!(%file, days, "the credential expires soon: request a new one (weft user renew)");
         }
         match load_if_changed(file.clone(), seen, load).await {

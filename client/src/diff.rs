@@ -148,8 +148,10 @@ impl Differences {
     /// Fetches the next batch of changes from the server.
     fn fetch(&mut self, start: Bytes) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            let (was, is) = (&self.was.volume, &self.is.volume);
-            let (shared, info) = (&is.client.shared, &is.info);
+            let was = &self.was.volume;
+            let is = &self.is.volume;
+            let shared = &is.client.shared;
+            let info = &is.info;
             if is.is_live() && start.is_empty() {
                 shared.flush_leases(info.id).await?;
             }
@@ -159,7 +161,8 @@ impl Differences {
             };
             for ChangedName { dir, name, was, is } in changes.names {
                 let place = (dir, name);
-                let (was, is) = (Side::new(was), Side::new(is));
+                let was = Side::new(was);
+                let is = Side::new(is);
                 for (side, paths) in [(&was, &mut self.was), (&is, &mut self.is)] {
                     if let Some(side) = side.as_ref().filter(|side| side.kind == Kind::Directory) {
                         paths.known.insert(side.ino, place.clone());
@@ -297,7 +300,8 @@ impl RenameDetector {
         let is = self.open.get_mut(&to).and_then(|(_, is)| is.take());
         self.close(&from, found);
         self.close(&to, found);
-        let (size_before, size) = (was.and_then(|was| was.size), is.and_then(|is| is.size));
+        let size_before = was.and_then(|was| was.size);
+        let size = is.and_then(|is| is.size);
         found.push(Unresolved { what: Change::Renamed { from, to }, kind, size_before, size });
     }
 
@@ -382,7 +386,8 @@ impl Paths {
         }
         let mut seen = BTreeSet::from([Ino::ROOT]);
         while !climb.is_empty() {
-            let (mut above, mut unknown) = (Vec::new(), Vec::new());
+            let mut above = Vec::new();
+            let mut unknown = Vec::new();
             for dir in climb.into_iter().filter(|dir| seen.insert(*dir)) {
                 match self.known.get(&dir) {
                     Some((dir, _)) => above.push(*dir),
@@ -390,7 +395,8 @@ impl Paths {
                 }
             }
             let asked = unknown.into_iter().map(|dir| {
-                let (volume, cred) = (self.volume.clone(), cred.clone());
+                let volume = self.volume.clone();
+                let cred = cred.clone();
                 async move { (dir, volume.getattr(&cred, dir).await) }
             });
             let replies: Vec<_> = futures::stream::iter(asked).buffer_unordered(MAX_CONCURRENT_QUERIES).collect().await;
@@ -419,7 +425,8 @@ impl Paths {
     }
 
     fn within(&self, dir: Ino, name: &Name) -> Vec<u8> {
-        let (mut parts, mut dir) = (vec![name.to_bytes()], dir);
+        let mut parts = vec![name.to_bytes()];
+        let mut dir = dir;
         while dir != Ino::ROOT && parts.len() < MAX_DEPTH {
             let Some((above, name)) = self.known.get(&dir) else {
                 parts.push(format!("<directory {dir}>").into());
@@ -435,7 +442,8 @@ impl Paths {
 
 /// Finds the names of `inos` in a directory. Inodes without an entry there are omitted.
 async fn names(volume: Volume, cred: Cred, dir: Ino, mut inos: BTreeSet<Ino>) -> Result<Vec<(Ino, EntryKey)>> {
-    let (mut found, mut after) = (Vec::new(), None);
+    let mut found = Vec::new();
+    let mut after = None;
     while !inos.is_empty() {
         let Some(listing) = if_accessible(volume.readdir(&cred, dir, after, MAX_READDIR, false).await)? else { break };
         after = listing.entries.last().map(|last| last.name.clone());
@@ -468,7 +476,8 @@ mod tests {
     #[test]
     fn name_reported_as_removed_is_not_paired_into_a_later_rename() {
         let file = Some(Side { ino: Ino(7), kind: Kind::File, size: Some(1), in_both: true });
-        let (mut names, mut found) = (RenameDetector::default(), Vec::new());
+        let mut names = RenameDetector::default();
+        let mut found = Vec::new();
         for (name, was, is) in [("early", file, None), ("late", None, file)] {
             names.add((Ino::ROOT, Name::parse(name).expect("a name")), was, is, &mut found);
             names.end(&mut found);

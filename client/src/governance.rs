@@ -94,7 +94,8 @@ impl Client {
     }
 
     pub(crate) async fn ask(&self, ask: GovernAsk) -> Result<GovernAnswer> {
-        let (servers, ask) = (&self.shared.servers, &ask.encode());
+        let servers = &self.shared.servers;
+        let ask = &ask.encode();
         self.shared.at_any_node(|addr, call| async move { servers.govern(&addr, call, None, ask.clone()).await }).await
     }
 }
@@ -186,12 +187,15 @@ impl Volume {
     }
 
     pub(crate) async fn ask(&self, cred: &Cred, ask: VolumeAsk) -> Result<GovernAnswer> {
-        let (shared, at, ask) = (&self.client.shared, (self.info.group, self.info.id), ask.encode());
+        let shared = &self.client.shared;
+        let at = (self.info.group, self.info.id);
+        let ask = ask.encode();
         shared.flush_leases(at.1).await?;
         let mut retry = Retry::new(&shared.options);
         let answer = shared.at_leader(at.0, &mut retry, |addr, wait| {
-            let (servers, call, ask) =
-                (shared.servers.clone(), Call { cred: cred.clone(), ..shared.plain_call(wait) }, ask.clone());
+            let servers = shared.servers.clone();
+            let call = Call { cred: cred.clone(), ..shared.plain_call(wait) };
+            let ask = ask.clone();
             async move { servers.govern(&addr, call, Some(at), ask).await }
         });
         Ok(answer.await?)

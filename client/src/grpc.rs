@@ -185,7 +185,8 @@ impl Servers for Grpc {
         at: Option<(GroupId, VolumeId)>,
         ask: Bytes,
     ) -> Result<GovernAnswer, Refusal> {
-        let (wait, envelope) = (call.wait, Some(envelope(call).to_wire()));
+        let wait = call.wait;
+        let envelope = Some(envelope(call).to_wire());
         let reply = match at {
             None => answer(addr, wait, self.site(addr)?.govern(pb::GovernRequest { envelope, ask })).await?,
             Some((group, volume)) => {
@@ -288,7 +289,8 @@ impl Servers for Grpc {
         name: &str,
         held: HeldReleases,
     ) -> Result<(), Refusal> {
-        let (wait, envelope) = (call.wait, Some(envelope(call).to_wire()));
+        let wait = call.wait;
+        let envelope = Some(envelope(call).to_wire());
         let keep_releases = held == HeldReleases::Keep;
         let request = pb::PromoteVolumeRequest { envelope, volume: volume.0, name: name.to_string(), keep_releases };
         answer(addr, wait, self.site(addr)?.promote_volume(request)).await.map(drop)
@@ -302,7 +304,10 @@ impl Servers for Grpc {
         volume: VolumeId,
         Quota { bytes, inodes, soft }: Quota,
     ) -> Result<(), Refusal> {
-        let (wait, envelope, group, volume) = (call.wait, Some(envelope(call).to_wire()), group.0, volume.0);
+        let wait = call.wait;
+        let envelope = Some(envelope(call).to_wire());
+        let group = group.0;
+        let volume = volume.0;
         let request = pb::LimitRequest { envelope, group, volume, max_bytes: bytes, max_inodes: inodes, soft };
         answer(addr, wait, self.meta(addr)?.limit(request)).await.map(drop)
     }
@@ -369,7 +374,9 @@ impl Servers for Grpc {
     }
 
     async fn command_node(&self, addr: &str, call: Call, node: NodeId, order: NodeCommand) -> Result<SiteMap, Refusal> {
-        let (wait, envelope, node) = (call.wait, Some(envelope(call).to_wire()), node.0);
+        let wait = call.wait;
+        let envelope = Some(envelope(call).to_wire());
+        let node = node.0;
         let mut site = self.site(addr)?;
         let map = match order {
             NodeCommand::Drain { on } => {
@@ -404,7 +411,8 @@ impl Servers for Grpc {
         volume: VolumeId,
         query: &Query,
     ) -> Result<Answer, Refusal> {
-        let (wait, space) = (call.wait, call.space);
+        let wait = call.wait;
+        let space = call.space;
         let mut request = convert::query_request(envelope(call), group, volume, query);
         self.mark(&mut request.envelope);
         let reply = answer(addr, wait, self.meta(addr)?.query(request)).await?;
@@ -469,7 +477,8 @@ impl Servers for Grpc {
     }
 
     async fn lock_recalls(&self, addr: &str, call: Call, group: GroupId) -> Result<Recalls, Refusal> {
-        let (wait, envelope) = (call.wait, Some(envelope(call).to_wire()));
+        let wait = call.wait;
+        let envelope = Some(envelope(call).to_wire());
         let request = pb::RecallsRequest { envelope, group: group.0, held: Vec::new(), locks: true, watching: None };
         parse_recalls(answer(addr, wait, self.meta(addr)?.recalls(request)).await?)
     }
@@ -555,7 +564,8 @@ fn parse_recalls(reply: pb::RecallsReply) -> Result<Recalls, Refusal> {
         list.into_iter().map(convert::parse_inode_ref).collect()
     };
     let lease = Duration::from_millis(u64::from(reply.lease_ms));
-    let (recalled, lost) = (refs(reply.recalled)?, refs(reply.lost)?);
+    let recalled = refs(reply.recalled)?;
+    let lost = refs(reply.lost)?;
     let notices = reply.notices.into_iter().map(convert::parse_notice).collect::<Result<_, _>>()?;
     Ok(Recalls { lease, recalled, lost, lost_shared: reply.lost_shared, notices })
 }

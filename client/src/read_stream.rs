@@ -38,7 +38,8 @@ impl ReadStream {
     pub(crate) async fn get(&self, channel: &Channel, get: pb::GetRequest) -> Option<pb::GetPiece> {
         let (reply, replied) = oneshot::channel();
         {
-            let (mut current, now) = (self.0.lock(), Instant::now());
+            let mut current = self.0.lock();
+            let now = Instant::now();
             current.take_if(|open| open.until <= now);
             let open = current.get_or_insert_with(|| Open::new(channel.clone(), now + LIFETIME));
             open.next_id += 1;

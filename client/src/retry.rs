@@ -31,7 +31,8 @@ impl Retry {
     /// Starts now, with the given deadline.
     pub(crate) fn within(options: &ConnectOptions, deadline: Duration) -> Retry {
         let started = Instant::now();
-        let (within, attempt) = (deadline, options.attempt);
+        let within = deadline;
+        let attempt = options.attempt;
         Retry { started, within, deadline: started + within, attempt, pause: INITIAL_BACKOFF }
     }
 

@@ -492,7 +492,8 @@ async fn keep_alive(shared: Weak<Shared>, session: Arc<Session>, every: Duration
         let mut retry = Retry::within(&shared.options, every.max(shared.options.attempt));
         let answered = shared
             .at_leader(session.group, &mut retry, |addr, wait| {
-                let (call, not_open) = (shared.session_call(&session, wait), not_open.clone());
+                let call = shared.session_call(&session, wait);
+                let not_open = not_open.clone();
                 let servers = shared.servers.clone();
                 let group = session.group;
                 async move { servers.keep_alive(&addr, call, group, not_open, named_below).await }

@@ -64,7 +64,8 @@ impl Volume {
     /// (EPERM).
     pub async fn take_snapshot(&self, cred: &Cred, name: Name, also: &[Volume]) -> Result<Snapshot> {
         if let Some(far) = also.iter().find(|volume| volume.info.group != self.info.group) {
-            let (own, far) = (&self.info.name, &far.info.name);
+            let own = &self.info.name;
+            let far = &far.info.name;
             let why = format!("cannot snapshot {own} and {far} atomically: they are in different metadata groups");
             return Err(Error::Refused(Refusal::Invalid { why }));
         }
@@ -131,7 +132,8 @@ impl Volume {
     /// # Errors
     /// `cred` lacks read permission on the root directory (EACCES).
     pub async fn snapshots(&self, cred: &Cred) -> Result<Vec<Snapshot>> {
-        let (mut all, mut after) = (Vec::new(), None);
+        let mut all = Vec::new();
+        let mut after = None;
         loop {
             let (page, end) = self.query_snapshots(cred, Query::Snapshots { after, limit: PAGE_SIZE }).await?;
             after = page.last().map(|last| last.name.clone());
@@ -244,7 +246,8 @@ impl Volume {
                     let query = Query::Snapshots { after: after.clone(), limit: *limit };
                     let (snapshots, end) = self.query_snapshots(cred, query).await?;
                     let entry = |snapshot: Snapshot| {
-                        let (ino, made) = (Ino(snapshot.epoch.0), snapshot.made);
+                        let ino = Ino(snapshot.epoch.0);
+                        let made = snapshot.made;
                         let attr = Attr { ino, mtime: made, ctime: made, btime: made, ..dir.clone() };
                         let dirent = Dirent::Inode { ino, kind: Kind::Directory };
                         ListedEntry { name: snapshot.name, dirent, attr: with_attrs.then_some(attr) }
@@ -276,7 +279,8 @@ impl Volume {
     fn snapshot_dir_attr<'a>(&'a self, cred: &'a Cred) -> BoxFuture<'a, Result<Attr>> {
         Box::pin(async move {
             let shared = &self.client.shared;
-            let (session, spoken) = (shared.session(self.info.space).await?, shared.speak(cred)?);
+            let session = shared.session(self.info.space).await?;
+            let spoken = shared.speak(cred)?;
             // Every path into a snapshot passes through here, so cache the root under a read lease.
             shared.lease_on_revalidation(&session, &spoken, self.info.id, Ino::ROOT).await;
             let query = Query::Getattr { ino: Ino::ROOT };

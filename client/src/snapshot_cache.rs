@@ -225,7 +225,8 @@ impl Shared {
     }
 
     async fn fetch_and_cache(&self, session: &Session, cred: &Cred, key: Key, query: &Query) -> Result<Answer> {
-        let (asked, (volume, epoch)) = (Instant::now(), key);
+        let asked = Instant::now();
+        let (volume, epoch) = key;
         let at = Query::At { epoch, query: Box::new(query.clone()) };
         let answer = self.query_at_server(session, cred, volume, &at).await;
         match &answer {

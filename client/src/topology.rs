@@ -159,7 +159,8 @@ impl Shared {
             }
             let mut last = Refusal::Unknown { why: "no node address is known".into() };
             for addr in self.topology.addrs(&self.options.addrs) {
-                let (have, asked) = (self.topology.map().version, Instant::now());
+                let have = self.topology.map().version;
+                let asked = Instant::now();
                 match self.servers.map(&addr, self.plain_call(self.options.attempt), have).await {
                     Ok(map) => {
                         if let Some(map) = map {

@@ -190,10 +190,13 @@ impl Volume {
     }
 
     async fn send_quota(&self, limits: Quota) -> Result<()> {
-        let (shared, id, group) = (&self.client.shared, self.info.id, self.info.group);
+        let shared = &self.client.shared;
+        let id = self.info.id;
+        let group = self.info.group;
         let mut retry = Retry::new(&shared.options);
         let set = shared.at_leader(group, &mut retry, |addr, wait| {
-            let (servers, call) = (shared.servers.clone(), shared.plain_call(wait));
+            let servers = shared.servers.clone();
+            let call = shared.plain_call(wait);
             async move { servers.set_volume_quota(&addr, call, group, id, limits).await }
         });
         Ok(set.await?)
@@ -434,7 +437,8 @@ impl Volume {
 
     /// Like `query`, and sets `asked`: the reply was current at some point after it.
     async fn query_when(&self, cred: &Cred, query: &Query, asked: &mut Instant) -> Result<Answer> {
-        let (space, volume) = (self.info.space, self.info.id);
+        let space = self.info.space;
+        let volume = self.info.id;
         match self.state {
             VolumeState::Live => self.client.shared.query_when(space, cred, volume, query, asked).await,
             VolumeState::List => self.query_snapshot_dir(cred, query).await,

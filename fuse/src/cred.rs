@@ -65,7 +65,8 @@ impl Creds {
 
     /// Counts a hidden caller as a member of these groups, together with those assumed just before.
     pub(crate) fn assume(&self, process: Process, gids: impl Iterator<Item = u32>) {
-        let (mut known, now) = (self.known.lock(), Instant::now());
+        let mut known = self.known.lock();
+        let now = Instant::now();
         let groups = known.entry((0, process.uid, process.gid)).or_insert(Groups { read: now, gids: Vec::new() });
         if now.duration_since(groups.read) >= GROUPS_TTL {
             groups.gids.clear();

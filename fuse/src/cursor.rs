@@ -145,7 +145,8 @@ impl Cursor {
 
 impl Block {
     fn separator(&self, nth: u64) -> Vec<u8> {
-        let (mut separator, mut rest) = (Vec::new(), &self.separators[..]);
+        let mut separator = Vec::new();
+        let mut rest = &self.separators[..];
         for _ in 0..=nth {
             let [common, more, ..] = *rest else { break };
             let end = 2 + usize::from(more);
@@ -160,7 +161,8 @@ impl Block {
 /// The shortest name that sorts at or after `name` and before `next`. Returns `name` itself if `next` does not sort
 /// after it.
 fn separator(name: &Name, next: &Name) -> Name {
-    let (bytes, next) = (name.as_bytes(), next.as_bytes());
+    let bytes = name.as_bytes();
+    let next = next.as_bytes();
     if bytes < next {
         for (at, byte) in bytes.iter().enumerate().skip(common(bytes, next)) {
             let Some(higher) = byte.checked_add(1) else { continue };
@@ -233,7 +235,9 @@ mod tests {
             cursor.rewind();
             names.iter().map(|name| cursor.issue(name)).collect::<Vec<u64>>()
         };
-        let (gone, second, third) = (pass(), pass(), pass());
+        let gone = pass();
+        let second = pass();
+        let third = pass();
         for offsets in [second, third] {
             for (at, offset) in offsets.into_iter().enumerate() {
                 assert!(is_between(cursor.find(offset), &names, at + 1));

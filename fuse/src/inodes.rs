@@ -302,7 +302,8 @@ impl<V: Clone> InodeTable<V> {
     /// The inode's group, if its members have more rights than others.
     pub(crate) fn privileged_group(&self, node: NodeId) -> Option<u32> {
         let (_, gid, mode) = self.with(node, |found| found.permissions);
-        let (group, others) = (mode >> 3 & 0o7, mode & 0o7);
+        let group = mode >> 3 & 0o7;
+        let others = mode & 0o7;
         (group != others && group & others == others).then_some(gid)
     }
 

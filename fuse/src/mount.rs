@@ -535,7 +535,8 @@ mod tests {
 
     #[test]
     fn allow_other_is_the_default_only_for_root() {
-        let (options, source) = (MountOptions::default(), MountSource::default());
+        let options = MountOptions::default();
+        let source = MountSource::default();
         assert!(config(&options, &source, true).allow_other);
         assert!(!config(&options, &source, false).allow_other);
         let invalidation = MountOptions { allow_other: Some(true), ..options };

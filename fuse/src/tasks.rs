@@ -168,7 +168,8 @@ mod tests {
         let finished = Arc::new(AtomicUsize::new(0));
         let threads: Vec<_> = (0..2)
             .map(|_| {
-                let (tasks, finished) = (tasks.clone(), finished.clone());
+                let tasks = tasks.clone();
+                let finished = finished.clone();
                 std::thread::spawn(move || {
                     for _ in 0..2000 {
                         let (call, wait) = tokio::sync::oneshot::channel();

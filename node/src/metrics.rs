@@ -293,7 +293,8 @@ impl Metrics {
         let seconds = Family::new_with_constructor(latency as fn() -> Histogram);
         registry.register("request_seconds", "Request latency up to the response headers, by RPC", seconds.clone());
         registry.register("build", "Weft version of this node", Info::new([("version", env!("CARGO_PKG_VERSION"))]));
-        let (lease_left_s, lease_waited_s) = (Gauge::default(), Counter::default());
+        let lease_left_s = Gauge::default();
+        let lease_waited_s = Counter::default();
         registry.register(
             "lease_left_seconds",
             "Remaining time of the chunk server's lease, during which it may acknowledge writes",
@@ -638,7 +639,8 @@ where
 
     fn call(&mut self, request: http::Request<In>) -> Self::Future {
         let rpc = rpc_name(request.uri().path());
-        let (metrics, began) = (self.metrics.clone(), Instant::now());
+        let metrics = self.metrics.clone();
+        let began = Instant::now();
         let answer = self.inner.call(request);
         Box::pin(async move {
             let answer = answer.await;

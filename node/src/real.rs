@@ -40,7 +40,8 @@ pub fn open(settings: &Settings) -> Result<(Parts, DataDirLock), DataDirError> {
     })?;
     // The hot-record cache is split four ways: the system group, the two volume groups of a small cluster, and a
     // spare.
-    let (cache, hot) = (settings.records.cache_mib << 20, ((settings.records.hot_mib as usize) << 20) / 4);
+    let cache = settings.records.cache_mib << 20;
+    let hot = ((settings.records.hot_mib as usize) << 20) / 4;
     let records: Arc<dyn RecordStores> = match settings.record_store {
         RecordStoreKind::Fjall => {
             Arc::new(FjallRecords::new(cache, hot).with_memtable_bytes(settings.records.gather_mib << 20))
@@ -192,7 +193,8 @@ mod tests {
     async fn datagrams_arrive_with_their_sender_and_are_truncated_to_the_buffer() {
         let a = Udp.bind("127.0.0.1:0").await.unwrap();
         let b = Udp.bind("127.0.0.1:0").await.unwrap();
-        let (from, to) = (a.local_addr().unwrap(), b.local_addr().unwrap());
+        let from = a.local_addr().unwrap();
+        let to = b.local_addr().unwrap();
         for (datagram, room, expected) in [(&b"whole"[..], 16, &b"whole"[..]), (b"", 16, b""), (b"too long", 3, b"too")]
         {
             poll_fn(|cx| a.poll_send_ready(cx)).await.unwrap();
@@ -210,7 +212,8 @@ mod tests {
         let sent = &[vec![1; 1200], vec![2; 1200], vec![3; 70]][..a.at_once().0.min(3)];
         poll_fn(|cx| a.poll_send_ready(cx)).await.unwrap();
         a.try_send(b.local_addr().unwrap(), &sent.concat(), 1200).unwrap();
-        let (mut buf, mut came) = (vec![0; 4096], Vec::<Vec<u8>>::new());
+        let mut buf = vec![0; 4096];
+        let mut came = Vec::<Vec<u8>>::new();
         while came.concat().len() < sent.concat().len() {
             let Received { len, each, .. } = poll_fn(|cx| b.poll_recv(cx, &mut buf)).await.unwrap();
             came.extend(buf[..len].chunks(each).map(<[u8]>::to_vec));

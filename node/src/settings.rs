@@ -310,7 +310,8 @@ impl Settings {
     /// Switches to another role. Values that equal the old role's default are changed to the new role's default.
     #[must_use]
     pub fn for_role(mut self, role: Role) -> Settings {
-        let (former, new) = (Settings::of(self.role), Settings::of(role));
+        let former = Settings::of(self.role);
+        let new = Settings::of(role);
         adapt(&mut self.threads, former.threads, new.threads);
         adapt(&mut self.raft.cache_mib, former.raft.cache_mib, new.raft.cache_mib);
         adapt(&mut self.records.cache_mib, former.records.cache_mib, new.records.cache_mib);

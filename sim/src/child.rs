@@ -29,7 +29,8 @@ pub(crate) fn run(args: &[String]) -> std::io::Result<Finished> {
 /// Waits for a child, and kills it on timeout.
 fn finish(mut child: Child) -> std::io::Result<Finished> {
     let pid = child.id();
-    let (mut out, mut err) = (child.stdout.take(), child.stderr.take());
+    let mut out = child.stdout.take();
+    let mut err = child.stderr.take();
     let reader = std::thread::spawn(move || read_all(err.as_mut()));
     let (over, watch) = std::sync::mpsc::channel::<()>();
     let watchdog = std::thread::spawn(move || {

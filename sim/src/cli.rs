@@ -239,7 +239,8 @@ fn run_many(runs: &[Vec<String>], minutes: Option<u64>, jobs: Option<usize>) -> 
                     }
                     if started.elapsed() >= tally.last_report + PROGRESS {
                         tally.last_report = started.elapsed();
-                        let (done, failed) = (tally.done, tally.failed.len());
+                        let done = tally.done;
+                        let failed = tally.failed.len();
                         let of = runs.len();
                         println!("{done} of {of} seeds in {} s, {failed} failed", tally.last_report.as_secs());
                     }

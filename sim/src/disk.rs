@@ -171,7 +171,8 @@ impl File {
 
     /// Whether the range is known to be in the page cache, which holds recently written pages.
     fn is_cached(&self, offset: u64, len: usize) -> bool {
-        let (page, end) = (offset / PAGE as u64, (offset + len as u64).div_ceil(PAGE as u64));
+        let page = offset / PAGE as u64;
+        let end = (offset + len as u64).div_ceil(PAGE as u64);
         (page..end).all(|page| self.media.contains_key(&page))
     }
 
@@ -532,10 +533,13 @@ impl SimFile {
         if queue.len() > 1 {
             return;
         }
-        let (disk, file, queue) = (self.disk.clone(), self.file.clone(), self.queue.clone());
+        let disk = self.disk.clone();
+        let file = self.file.clone();
+        let queue = self.queue.clone();
         tokio::spawn(async move {
             loop {
-                let (served, below) = (locked(&queue).len(), locked(&file).next);
+                let served = locked(&queue).len();
+                let below = locked(&file).next;
                 let flushed = disk.turn(disk.flushes()).await;
                 match &flushed {
                     Ok(()) if disk.behaviour().lies => {}
@@ -624,7 +628,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn crash_loses_any_subset_of_unflushed_sectors() {
-        let (mut mixed, mut reordered) = (0, 0);
+        let mut mixed = 0;
+        let mut reordered = 0;
         for seed in 0..64 {
             let disk = SimDisk::new(seed, Behaviour::default());
             let open = file(&disk).await;
@@ -650,7 +655,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn pages_of_a_failed_flush_are_lost_at_a_crash_unless_rewritten() {
-        let (mut lost, mut kept) = (0, 0);
+        let mut lost = 0;
+        let mut kept = 0;
         for seed in 0..64 {
             let disk = SimDisk::new(seed, Behaviour::default());
             let open = file(&disk).await;
@@ -701,7 +707,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn slow_disk_latency_is_determined_by_the_seed() {
-        let (quick, slow, stalled) = (Duration::from_millis(5), Duration::from_millis(50), Duration::from_secs(1));
+        let quick = Duration::from_millis(5);
+        let slow = Duration::from_millis(50);
+        let stalled = Duration::from_secs(1);
         let flushes = async |seed| {
             let disk = SimDisk::new(seed, Behaviour::default());
             let open = file(&disk).await;

@@ -392,7 +392,8 @@ impl Nemesis {
                 );
             }
             Kind::Clock => {
-                let (nodes, far) = (&self.nodes, self.rng.random_bool(0.2));
+                let nodes = &self.nodes;
+                let far = self.rng.random_bool(0.2);
                 let max = if far { 600_000_000_000 } else { 3_000_000_000 };
                 // Sites authenticate to each other with certificates, even if they use plain text internally.
                 let trusts = self.site.secure || !self.outside.is_empty();

@@ -259,7 +259,8 @@ async fn receive(socket: Arc<UdpSocket>, inbox: Arc<Mutex<Inbox>>, sky: SimDatag
     let mut buf = vec![0; MAX_DATAGRAM];
     while let Ok((len, from)) = socket.recv_from(&mut buf).await {
         for wait in sky.fate() {
-            let (datagram, inbox) = (buf[..len].to_vec(), inbox.clone());
+            let datagram = buf[..len].to_vec();
+            let inbox = inbox.clone();
             if wait.is_zero() {
                 locked(&inbox).put(datagram, from);
                 continue;
@@ -339,9 +340,11 @@ mod tests {
             .build();
         let sky = SimDatagrams::new(seed, fault_rates);
         let got = Arc::new(Mutex::new(Vec::new()));
-        let (there, seen) = (sky.clone(), got.clone());
+        let there = sky.clone();
+        let seen = got.clone();
         sim.host("receiver", move || {
-            let (there, seen) = (there.clone(), seen.clone());
+            let there = there.clone();
+            let seen = seen.clone();
             async move {
                 let socket = there.bind("0.0.0.0:9000").await?;
                 let mut buf = [0; 16];

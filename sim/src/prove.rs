@@ -174,14 +174,17 @@ impl Case {
     /// Runs seeds with the bug until an invariant fails, and prints the result. Returns whether it was found, and the
     /// seeds tried.
     fn prove(&self) -> (bool, RangeInclusive<u64>) {
-        let (started, variant, max_seeds) = (Instant::now(), self.variant, self.max_seeds);
+        let started = Instant::now();
+        let variant = self.variant;
+        let max_seeds = self.max_seeds;
         let found =
             (self.first..self.first + max_seeds).find_map(|seed| Some((seed, passed(&self.broken_args(seed)).err()?)));
         let Some((seed, what)) = found else {
             println!("{variant}: NOT FOUND in {max_seeds} seeds from {}", self.first);
             return (false, self.first..=self.first + max_seeds - 1);
         };
-        let (tried, seconds) = (seed - self.first + 1, started.elapsed().as_secs_f64());
+        let tried = seed - self.first + 1;
+        let seconds = started.elapsed().as_secs_f64();
         let line = self.broken_args(seed).join(" ");
         println!(
             "{variant}: found after {tried} of at most {max_seeds} seeds, \
@@ -215,7 +218,8 @@ pub(crate) fn run(prove: &Prove) -> ExitCode {
         println!("FAILED without a seeded bug: {what}\n    weft-sim {line}");
     }
     if failures.is_empty() {
-        let (count, seconds) = (control.len(), started.elapsed().as_secs_f64());
+        let count = control.len();
+        let seconds = started.elapsed().as_secs_f64();
         println!("without seeded bugs, all {count} of these runs passed, in {seconds:.1} s");
     }
     if found && failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
@@ -223,7 +227,8 @@ pub(crate) fn run(prove: &Prove) -> ExitCode {
 
 /// Maps `work` over `all` on `jobs` threads, preserving order.
 fn each<T: Sync, R: Send>(all: &[T], jobs: usize, work: impl Fn(&T) -> R + Sync) -> Vec<R> {
-    let (next, done) = (AtomicUsize::new(0), Mutex::new(BTreeMap::new()));
+    let next = AtomicUsize::new(0);
+    let done = Mutex::new(BTreeMap::new());
     std::thread::scope(|scope| {
         for _ in 0..jobs {
             scope.spawn(|| {
@@ -255,7 +260,8 @@ fn passed(args: &[String]) -> Result<(), String> {
 fn verdict(finished: &Finished) -> String {
     const MAX_LEN: usize = 200;
     let violation = finished.line.split_once("VIOLATION ").map(|(_, what)| what.to_string());
-    let (mut errors, mut again) = (finished.errors.lines(), finished.errors.lines());
+    let mut errors = finished.errors.lines();
+    let mut again = finished.errors.lines();
     // A panic's first line has the location, its second the message.
     let panic = || Some([errors.find(|line| line.starts_with("PANIC "))?, errors.next().unwrap_or_default()].join(" "));
     let small = || Some(again.find(|line| line.starts_with("seed "))?.to_string());

@@ -20,7 +20,8 @@ const DIRS_PER_VOLUME: u64 = 50;
 /// Runs a plan on `nodes` nodes.
 pub fn run(plan: &Plan, nodes: usize) -> (Faults, Result<(), Violation>) {
     let mut rng = SmallRng::seed_from_u64(plan.seed);
-    let (latency, tick) = ((Duration::from_millis(1), Duration::from_millis(5)), Duration::from_millis(5));
+    let latency = (Duration::from_millis(1), Duration::from_millis(5));
+    let tick = Duration::from_millis(5);
     let drawn = Site::draw(&mut rng, Duration::from_secs(plan.seconds));
     let site = Site { meta: nodes, chunk: nodes, late: None, secure: false, latency, tick, ..drawn };
     let counts = Rc::new(Cell::new(Faults::default()));

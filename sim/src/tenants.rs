@@ -26,12 +26,14 @@ const WARM_UP: Duration = Duration::from_secs(1);
 
 /// Runs a plan, and returns the requests that each tenant completed.
 pub fn run(plan: &Plan) -> (Faults, Result<(), Violation>) {
-    let (mut rng, length) = (SmallRng::seed_from_u64(plan.seed), Duration::from_secs(plan.seconds));
+    let mut rng = SmallRng::seed_from_u64(plan.seed);
+    let length = Duration::from_secs(plan.seconds);
     let latency = (Duration::from_millis(1), Duration::from_millis(3));
     let tick = Duration::from_millis(1);
     let site = Site { meta: 3, chunk: 3, late: None, secure: true, latency, tick, ..Site::draw(&mut rng, length) };
     trust::begin();
-    let (done, writes) = (Rc::new(Cell::new([0; 2])), plan.seed % 2 == 1);
+    let done = Rc::new(Cell::new([0; 2]));
+    let writes = plan.seed % 2 == 1;
     let counted = done.clone();
     let client = async move { Ok(compete(writes, length).await.map(|counts| counted.set(counts))?) };
     let ended = run_without_faults(plan, site, rng.random(), client);
@@ -53,7 +55,8 @@ async fn compete(writes: bool, length: Duration) -> Result<[u64; 2], Error> {
     tokio::time::sleep(10 * WARM_UP).await;
     let mut volumes = Vec::new();
     for weight in WEIGHTS {
-        let (name, id) = (format!("weight{weight}"), Some(TenantId(weight)));
+        let name = format!("weight{weight}");
+        let id = Some(TenantId(weight));
         let update = TenantUpdate { id, weight: Some(weight), ..TenantUpdate::default() };
         admin.govern(Change::SetTenant { name: name.clone(), create: true, update }).await?;
         let user = NewUser { name, tenant: weight, uids: IdRanges::all(), gids: IdRanges::all(), ..NewUser::default() };
@@ -72,7 +75,8 @@ async fn compete(writes: bool, length: Duration) -> Result<[u64; 2], Error> {
 
 /// Overwrites a file, or else asks for attributes, until `end`. Counts the requests after `start`.
 async fn work(volume: &Volume, file: Option<String>, start: Duration, end: Duration) -> Result<u64, Error> {
-    let (root, mut count) = (Cred::root(), 0);
+    let root = Cred::root();
+    let mut count = 0;
     let file = match file {
         Some(name) => Some(volume.create_file(&root, Ino::ROOT, Name::parse(name.into_bytes())?, 0o600, true).await?.0),
         None => None,

@@ -202,7 +202,9 @@ fn begin_mirrors(
     shared: &Shared,
 ) {
     for RemoteSite { site, state } in others {
-        let (site, state, datagrams) = (site.clone(), state.clone(), datagrams.clone());
+        let site = site.clone();
+        let state = state.clone();
+        let datagrams = datagrams.clone();
         sim.host(site.host(0), move || machine(site.clone(), 0, state.clone(), datagrams.clone()));
     }
     let home = Endpoint { name: "home", site: site.clone(), nodes: nodes.to_vec(), parts: trust::admin };
@@ -223,7 +225,8 @@ pub(crate) fn run_without_faults(
     seed: u64,
     client: impl Future<Output = Outcome> + 'static,
 ) -> Result<(), String> {
-    let (site, mut rng) = (Rc::new(site), SmallRng::seed_from_u64(seed));
+    let site = Rc::new(site);
+    let mut rng = SmallRng::seed_from_u64(seed);
     let mut sim = turmoil::Builder::new()
         .rng_seed(plan.seed)
         .tick_duration(site.tick)
@@ -235,7 +238,8 @@ pub(crate) fn run_without_faults(
     let datagrams = SimDatagrams::new(rng.random(), DatagramFaults::default());
     for node in 0..site.nodes() {
         let state = NodeState::new(SimDisk::new(rng.random(), Behaviour::default()));
-        let (site, datagrams) = (site.clone(), datagrams.clone());
+        let site = site.clone();
+        let datagrams = datagrams.clone();
         sim.host(host(node), move || machine(site.clone(), node, state.clone(), datagrams.clone()));
     }
     sim.client("client", client);
@@ -277,7 +281,9 @@ pub fn run(plan: &Plan) -> (Faults, Result<(), Violation>) {
         })
         .collect();
     for (node, state) in nodes.iter().enumerate() {
-        let (site, state, datagrams) = (site.clone(), state.clone(), datagrams.clone());
+        let site = site.clone();
+        let state = state.clone();
+        let datagrams = datagrams.clone();
         sim.host(host(node), move || machine(site.clone(), node, state.clone(), datagrams.clone()));
     }
     let shared: Shared = Rc::new(RefCell::new(Observations::default()));

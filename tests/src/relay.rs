@@ -122,7 +122,8 @@ impl Relay {
             front,
             target: target.parse().expect("an address"),
         });
-        let (calls, waits) = (shared.clone(), shared.clone());
+        let calls = shared.clone();
+        let waits = shared.clone();
         let threads =
             vec![std::thread::spawn(move || calls.forward_requests()), std::thread::spawn(move || waits.deliver())];
         Relay { addr, shared, threads }
@@ -188,7 +189,8 @@ impl Shared {
             let seen_as = known.unwrap_or_else(|| {
                 let fresh = socket();
                 self.link().seen_as.insert(caller, fresh.clone());
-                let (shared, back) = (self.clone(), fresh.clone());
+                let shared = self.clone();
+                let back = fresh.clone();
                 answers.push(std::thread::spawn(move || shared.forward_replies(&back, caller)));
                 fresh
             });

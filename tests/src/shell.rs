@@ -74,7 +74,8 @@ impl Shell {
     /// It fails.
     pub fn run(&self, script: &str) -> String {
         let output = self.command(script).output().expect("run bash");
-        let (said, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        let said = String::from_utf8_lossy(&output.stdout);
+        let errors = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{script}\n{said}\n{errors}");
         said.trim_end().into()
     }

@@ -177,7 +177,8 @@ pub fn python_requirements(list: &Path) -> PathBuf {
     // dill pickles a module by value unless its path has this name.
     let directory =
         tools.join(format!("site-packages-{:08x}", crc32fast::hash(&fs::read(list).expect("read the list"))));
-    let (_alone, complete) = (alone(tools), directory.join("complete"));
+    let _alone = alone(tools);
+    let complete = directory.join("complete");
     if !complete.exists() {
         say(&format!("installing {} into {}, once", list.display(), directory.display()));
         let mut install = Command::new(uv.join("uv"));

@@ -198,7 +198,8 @@ fn write_corpus() {
         write("codec", format!("frame-{nth}"), frame);
     }
     // Exactly the expected length, shorter, longer, incompressible, and empty.
-    let (text, noise) = (b"weft and warp ".repeat(1000), (0..=255u8).collect::<Vec<u8>>());
+    let text = b"weft and warp ".repeat(1000);
+    let noise = (0..=255u8).collect::<Vec<u8>>();
     let expected =
         [(&text[..12_800], 200u16), (&text[..6400], 200), (&text[..], 100), (&noise[..], 4), (&text[..0], 0)];
     for (nth, (data, blocks)) in expected.into_iter().enumerate() {
@@ -273,7 +274,9 @@ fn requests() -> Vec<Vec<u8>> {
         Extent { offset: 5, len: 9, body: ExtentBody::Chunk { chunk, pg: PgId(3), at: 1, chunk_len: 10 } },
         Extent { offset: 4096, len: 4 << 20, body: ExtentBody::Zero },
     ];
-    let (root, dir, file) = (Ino::ROOT, Ino(2), Ino(3));
+    let root = Ino::ROOT;
+    let dir = Ino(2);
+    let file = Ino(3);
     let slot = weft_core::namespace::inode::SlotRef { space: SpaceId(1), slot: weft_core::ids::SlotId(4) };
     let ops = [
         Op::Mkdir { parent: root, name: name("new"), mode: 0o755 },

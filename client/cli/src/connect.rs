@@ -52,9 +52,11 @@ fn credential_failure(error: CredentialError) -> Failure {
 }
 
 fn warn_if_expiring(file: &CredentialFile) {
-    let (until, now) = (file.credential().until, system::now_s());
+    let until = file.credential().until;
+    let now = system::now_s();
     if until > now && expires_soon(until, now) && !file.is_from_sign_in() {
-        let (path, days) = (file.path().display(), (until - now) / 86_400);
+        let path = file.path().display();
+        let days = (until - now) / 86_400;
         output::note(format!("credential {path} expires in {days} days: request a new one (weft user renew)"));
     }
 }
@@ -160,7 +162,8 @@ mod tests {
     async fn plaintext_connections_to_remote_hosts_are_rejected() {
         // An address reserved for documentation. It is rejected before any packet is sent.
         let failure = connect_with(ConnectOptions::new(["192.0.2.7:7400"]), None).await.err().unwrap();
-        let (what, next) = (failure.what().unwrap(), failure.next().unwrap());
+        let what = failure.what().unwrap();
+        let next = failure.next().unwrap();
         assert!(what.contains("192.0.2.7") && what.contains("would be plaintext"), "{what}");
         assert!(next.contains("--credential"), "{next}");
     }

@@ -5,8 +5,11 @@ use weft_client::{Kind, Timestamp};
 
 /// `2026-11-22 20:13:07Z`. Always UTC, because readers and writers may be in different time zones.
 pub(crate) fn time(time: Timestamp) -> String {
-    let ((year, month, day), of_day) = (time.date(), time.secs.rem_euclid(86_400));
-    let (hours, minutes, seconds) = (of_day / 3600, of_day / 60 % 60, of_day % 60);
+    let (year, month, day) = time.date();
+    let of_day = time.secs.rem_euclid(86_400);
+    let hours = of_day / 3600;
+    let minutes = of_day / 60 % 60;
+    let seconds = of_day % 60;
     format!("{year:04}-{month:02}-{day:02} {hours:02}:{minutes:02}:{seconds:02}Z")
 }
 

@@ -205,7 +205,8 @@ mod tests {
         let settings = Settings { data: data_dir.path().join("data"), ..Settings::default() };
         // An address reserved for documentation. It is rejected before any packet is sent.
         let failure = join(&settings, "192.0.2.7:7400", None).await.err().unwrap();
-        let (what, next) = (failure.what().unwrap(), failure.next().unwrap());
+        let what = failure.what().unwrap();
+        let next = failure.next().unwrap();
         assert!(what.contains("192.0.2.7") && what.contains("plaintext"), "{what}");
         assert!(next.contains("--token"), "{next}");
         assert!(!settings.data.exists());

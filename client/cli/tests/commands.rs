@@ -376,7 +376,8 @@ fn a_paged_diff_prints_one_table_or_one_array() {
     for nth in 0..FILES {
         std::fs::write(tree.join(format!("{nth:04}")), b"").unwrap();
     }
-    let (table, array) = (["snapshot", "diff", "root@before"], ["snapshot", "diff", "root@before", "--json"]);
+    let table = ["snapshot", "diff", "root@before"];
+    let array = ["snapshot", "diff", "root@before", "--json"];
     cluster.ok(&["snapshot", "create", "root@before"]);
     assert_eq!((cluster.ok(&table).lines().count(), cluster.ok(&array).as_str()), (1, "[]\n"));
     cluster.ok(&["put", "-r", text(&tree), "/"]);

@@ -193,7 +193,8 @@ fn three_nodes_survive_a_kill_and_stop_together() {
 #[ignore = "system tier: needs a mount"]
 fn it_stops_cleanly_after_an_external_unmount() {
     let directory = tempfile::tempdir().unwrap();
-    let (dir, mount) = (directory.path().join("one"), directory.path().join("mnt"));
+    let dir = directory.path().join("one");
+    let mount = directory.path().join("mnt");
     std::fs::create_dir(&mount).unwrap();
     let mut dev = Dev::start(&dir, &["--port", "0", "--mount", mount.to_str().unwrap()]);
     std::fs::create_dir(mount.join("dir")).unwrap();

@@ -62,7 +62,8 @@ pub(crate) fn lines(
 pub(crate) fn lineage(graphs: &[Graph]) -> Markup {
     let (mut columns, mut nodes) = (BTreeMap::<&str, isize>::new(), BTreeMap::<&str, &Node>::new());
     for graph in graphs {
-        let (mut level, step) = (vec![graph.root.as_str()], if graph.downstream { 1 } else { -1 });
+        let mut level = vec![graph.root.as_str()];
+        let step = if graph.downstream { 1 } else { -1 };
         columns.insert(&graph.root, 0);
         nodes.extend(graph.nodes.iter().map(|node| (node.id.as_str(), node)));
         for column in (1..).map(|distance| distance * step) {

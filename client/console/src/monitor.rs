@@ -92,7 +92,8 @@ fn rates(before: &BTreeMap<NodeId, NodeReport>, after: &BTreeMap<NodeId, NodeRep
             after.iter().filter_map(|(id, now)| count(&now.activity).checked_sub(count(&before.get(id)?.activity)));
         each.sum::<u64>() as f64
     };
-    let (requests, seconds) = (sum(|of| of.requests), elapsed.as_secs_f64());
+    let requests = sum(|of| of.requests);
+    let seconds = elapsed.as_secs_f64();
     Rates {
         read_bytes: sum(|of| of.read_bytes) / seconds,
         written_bytes: sum(|of| of.written_bytes) / seconds,

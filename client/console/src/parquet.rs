@@ -40,7 +40,8 @@ pub(crate) async fn rows(file: &mut File, size: u64) -> Result<Vec<Vec<String>>,
         command.args([ARGUMENT, &size.to_string()]).env_clear().kill_on_drop(true);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
         let (mut input, output) = child.stdin.take().zip(child.stdout.take()).expect("both are piped");
-        let (mut lines, mut left) = (BufReader::new(output).lines(), MAX_READ_BYTES);
+        let mut lines = BufReader::new(output).lines();
+        let mut left = MAX_READ_BYTES;
         while let Some(line) = lines.next_line().await? {
             match serde_json::from_str(&line)? {
                 Message::Done(rows) => return Ok(rows),

@@ -159,7 +159,8 @@ mod tests {
         let begin = |key: &str| {
             sessions.begin(new_token(), Holder { key: Some(key.into()), user: key.into(), is_admin: false })
         };
-        let (other, first) = (begin("a"), begin("b"));
+        let other = begin("a");
+        let first = begin("b");
         (0..MAX_SESSIONS_PER_KEY).for_each(|_| drop(begin("b")));
         assert!(sessions.find(&other.id).is_some() && sessions.find(&first.id).is_none());
     }

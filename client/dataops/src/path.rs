@@ -43,7 +43,8 @@ pub(crate) fn name(text: &str) -> Result<Name> {
 /// The path without symlinks and `..`, as `realpath` gives it.
 pub(crate) async fn canonicalize(fs: &Fs, path: &str) -> Result<String> {
     let mut left: VecDeque<String> = components(path).map(String::from).collect();
-    let (mut done, mut followed) = (String::new(), 0);
+    let mut done = String::new();
+    let mut followed = 0;
     while let Some(part) = left.pop_front() {
         if part == ".." {
             done.truncate(split(&done).0.len());

@@ -64,10 +64,15 @@ impl Batch {
     /// The header is invalid.
     pub fn take(bytes: &mut Bytes) -> Result<Option<Batch>> {
         let Some(mut header) = bytes.get(..HEADER_BYTES) else { return Ok(None) };
-        let (base_offset, len) = (header.get_i64(), (header.get_u32() as usize).saturating_add(PREFIX_BYTES));
-        let (_leader_epoch, magic, crc) = (header.get_i32(), header.get_u8(), header.get_u32());
-        let (attributes, last_delta) = (header.get_u16(), header.get_i32());
-        let (base_timestamp, max_timestamp) = (header.get_i64(), header.get_i64());
+        let base_offset = header.get_i64();
+        let len = (header.get_u32() as usize).saturating_add(PREFIX_BYTES);
+        let _leader_epoch = header.get_i32();
+        let magic = header.get_u8();
+        let crc = header.get_u32();
+        let attributes = header.get_u16();
+        let last_delta = header.get_i32();
+        let base_timestamp = header.get_i64();
+        let max_timestamp = header.get_i64();
         let sequence = Sequence { producer: header.get_i64(), epoch: header.get_i16(), first: header.get_i32() };
         let count = header.get_i32();
         if magic != MAGIC {

@@ -86,7 +86,8 @@ impl Broker {
         let path = topics.state_path().await?;
         fs.create_dir_all(&path).await?;
         let state = Dir::open(&fs, &path).await?;
-        let (gateways, groups) = (state.make_child(GATEWAYS, 0o755).await?, state.make_child(GROUPS, 0o755).await?);
+        let gateways = state.make_child(GATEWAYS, 0o755).await?;
+        let groups = state.make_child(GROUPS, 0o755).await?;
         let alive = own.join(&gateways).await?;
         // The owner of these could announce a gateway of its own, and collect the users' keys.
         let uid = alive.attr().await?.uid;
@@ -154,7 +155,8 @@ impl Broker {
         if let Some((topic, _)) = self.known.lock().get(name).filter(|(_, read)| read.elapsed() < TICK) {
             return Ok(topic.clone());
         }
-        let (read, topic) = (Instant::now(), Arc::new(self.topics.open(name).await?));
+        let read = Instant::now();
+        let topic = Arc::new(self.topics.open(name).await?);
         self.known.lock().insert(name.into(), (topic.clone(), read));
         Ok(topic)
     }
@@ -170,7 +172,8 @@ impl Broker {
             return Err(Code::NotLeaderOrFollower.into());
         }
         let cell = {
-            let (mut partitions, identity) = (self.partitions.lock(), topic.identity());
+            let mut partitions = self.partitions.lock();
+            let identity = topic.identity();
             let slot = partitions.entry((topic.name.clone(), index)).or_insert_with(|| (identity, Arc::default()));
             if slot.0 != identity || slot.1.get().is_some_and(|open| open.has_failed()) {
                 *slot = (identity, Arc::default());
@@ -179,7 +182,8 @@ impl Broker {
         };
         let open = || async {
             let supervisor = self.supervisor.lock().clone().ok_or(Code::NotLeaderOrFollower)?;
-            let (topic, permit) = (topic.clone(), self.take_overs.clone().acquire_owned().await);
+            let topic = topic.clone();
+            let permit = self.take_overs.clone().acquire_owned().await;
             // In a task, because a take-over that is cancelled would keep its lock.
             let opening =
                 tokio::spawn(async move { (Partition::open(topic, index, supervisor).await, drop(permit)).0 });
@@ -243,7 +247,8 @@ impl Broker {
         let topics: HashMap<_, _> =
             self.topics.list().await?.into_iter().map(|topic| (topic.name.clone(), Arc::new(topic))).collect();
         for key in open_before {
-            let (mut partitions, identity) = (self.partitions.lock(), topics.get(&key.0).map(|topic| topic.identity()));
+            let mut partitions = self.partitions.lock();
+            let identity = topics.get(&key.0).map(|topic| topic.identity());
             if partitions.get(&key).is_some_and(|(open, _)| Some(*open) != identity) {
                 partitions.remove(&key);
             }

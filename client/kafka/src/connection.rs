@@ -66,8 +66,8 @@ impl Connection {
         stream: impl AsyncRead + AsyncWrite + Send,
         mut stop: watch::Receiver<()>,
     ) -> io::Result<()> {
-        let ((input, mut output), (pending, mut queue)) =
-            (tokio::io::split(stream), mpsc::channel::<Pending>(MAX_IN_FLIGHT));
+        let (input, mut output) = tokio::io::split(stream);
+        let (pending, mut queue) = mpsc::channel::<Pending>(MAX_IN_FLIGHT);
         let read = async move {
             tokio::select! {
                 read = self.read_requests(BufReader::new(input), &pending) => read,
@@ -199,7 +199,8 @@ impl Connection {
 }
 
 pub(crate) async fn read_frame(input: &mut (impl AsyncRead + Unpin), len: usize) -> io::Result<Bytes> {
-    let (mut frame, mut input) = (Vec::with_capacity(len), input.take(len as u64));
+    let mut frame = Vec::with_capacity(len);
+    let mut input = input.take(len as u64);
     while frame.len() < len {
         if input.read_buf(&mut frame).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());

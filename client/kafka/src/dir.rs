@@ -57,7 +57,8 @@ impl Dir {
 
     /// All entries with UTF-8 names, in name order. Junctions have no attributes.
     pub(crate) async fn list(&self, with_attrs: bool) -> Result<Vec<(String, Option<Attr>)>> {
-        let (mut all, mut after) = (Vec::new(), None);
+        let mut all = Vec::new();
+        let mut after = None;
         loop {
             let page = self.volume.readdir(&self.cred, self.ino(), after, MAX_READDIR, with_attrs).await?;
             after = page.entries.last().map(|last| last.name.clone());

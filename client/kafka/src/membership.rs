@@ -131,7 +131,8 @@ mod tests {
 
     #[test]
     fn partitions_are_spread_evenly_and_a_group_moves_only_with_its_gateway() {
-        let (three, two) = (members(1..4), members((1..3).rev()));
+        let three = members(1..4);
+        let two = members((1..3).rev());
         let mut ports: Vec<_> = (0..6).map(|partition| three.leader("t", partition).unwrap().1.port).collect();
         ports.sort_unstable();
         assert_eq!(ports, [1, 1, 2, 2, 3, 3]);

@@ -148,7 +148,8 @@ impl Producer {
             }
             Result::<_>::Ok(writer.append(std::slice::from_ref(batch), &self.topic.config).await?[0]?)
         };
-        let (offset, closed) = (appended.await, writer.close().await);
+        let offset = appended.await;
+        let closed = writer.close().await;
         offset.and_then(|offset| closed.map(|()| offset))
     }
 }

@@ -202,7 +202,8 @@ fn snappy(data: &[u8]) -> Result<Vec<u8>> {
 }
 
 fn snappy_block(block: &[u8], plain: &mut Vec<u8>) -> Result<()> {
-    let (start, len) = (plain.len(), snap::raw::decompress_len(block).map_err(undecodable)?);
+    let start = plain.len();
+    let len = snap::raw::decompress_len(block).map_err(undecodable)?;
     if len > block.len() * MAX_SNAPPY_RATIO {
         return Err(undecodable("a Snappy block is shorter than it claims"));
     }

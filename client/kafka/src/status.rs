@@ -132,7 +132,8 @@ pub(crate) async fn groups_among(
 ) -> Result<Vec<GroupStatus>> {
     let path = format!("{}/{GROUPS}", topics.state_path().await?);
     let Some(dir) = found(Dir::open(&topics.fs, &path).await)? else { return Ok(Vec::new()) };
-    let (mut groups, mut known) = (Vec::new(), BTreeMap::new());
+    let mut groups = Vec::new();
+    let mut known = BTreeMap::new();
     'groups: for name in Stored::names(&dir).await?.into_iter().filter(|name| is_wanted(name)) {
         let Some((_, mut stored)) = Stored::read(&dir, &name).await? else { continue };
         stored.settle_in(&home(&dir));
@@ -161,7 +162,8 @@ pub(crate) async fn groups_among(
                 },
             ));
         }
-        let (state, lag) = (format!("{:?}", group.phase), positions.iter().map(|position| position.lag).sum());
+        let state = format!("{:?}", group.phase);
+        let lag = positions.iter().map(|position| position.lag).sum();
         groups.push(GroupStatus { group: name, state, members: group.members.len(), lag, offsets: positions });
     }
     Ok(groups)

@@ -72,7 +72,8 @@ fn a_mirror_serves_every_record_after_a_cut() {
     let edge = Cluster::start(1);
     let cloud = edge.start_beside();
     let relay = Relay::start(&edge.nodes[0].addr, LinkProfile::default());
-    let (at_edge, in_cloud) = (edge.shell().with("RELAY", &relay.addr), cloud.shell().with("RELAY", &relay.addr));
+    let at_edge = edge.shell().with("RELAY", &relay.addr);
+    let in_cloud = cloud.shell().with("RELAY", &relay.addr);
     let bundles = [&at_edge, &in_cloud].map(|shell| shell.run("weft site trust export"));
     at_edge.clone().with("B", &bundles[1]).run(r#"echo "$B" >b; weft site trust import b --as cloud"#);
     in_cloud.clone().with("B", &bundles[0]).run(r#"echo "$B" >b; weft site trust import b --as edge --at $RELAY"#);

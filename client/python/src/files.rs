@@ -76,7 +76,8 @@ impl Files {
 
     fn read_dir(&self, py: Python<'_>, path: PathBuf) -> PyResult<Vec<(OsString, Stat)>> {
         self.0.run(py, async |fs| {
-            let (mut entries, mut found) = (fs.read_dir(path).await?, Vec::new());
+            let mut entries = fs.read_dir(path).await?;
+            let mut found = Vec::new();
             while let Some(entry) = entries.try_next().await? {
                 match entry.metadata().await {
                     // The junction of a deleted volume.
@@ -150,7 +151,8 @@ impl Reader {
         self.file.run(py, async |file| {
             let mut done = 0;
             while done < out.len() {
-                let (before, parts) = (done, file.read_parts(offset + done as u64, STEP.min(out.len() - done)).await);
+                let before = done;
+                let parts = file.read_parts(offset + done as u64, STEP.min(out.len() - done)).await;
                 for part in parts.map_err(|cause| fs::Error::new(&self.path, cause))? {
                     out[done..done + part.len()].copy_from_slice(&part);
                     done += part.len();

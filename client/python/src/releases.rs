@@ -104,8 +104,8 @@ impl Releases {
     fn verify(&self, py: Python<'_>, release: &str, dir: Option<PathBuf>, progress: Py<PyAny>) -> PyResult<String> {
         let progress = Progress::new(progress);
         self.0.run_with(py, Some(&progress), async |releases| {
-            let (release, releases) =
-                (releases.show(&release.parse()?).await?, releases.clone().with_progress(progress.counts.clone()));
+            let release = releases.show(&release.parse()?).await?;
+            let releases = releases.clone().with_progress(progress.counts.clone());
             Ok(json(&releases.verify(&release, dir.as_deref()).await?))
         })
     }

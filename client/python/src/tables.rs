@@ -83,7 +83,8 @@ impl Table {
     ) -> PyResult<Vec<Fields>> {
         self.0.run(py, async |table| {
             let mut documents = std::pin::pin!(table.scan(Range { prefix, from, to, limit: Some(limit) }));
-            let (mut page, mut bytes) = (Vec::new(), 0);
+            let mut page = Vec::new();
+            let mut bytes = 0;
             while bytes < PAGE_BYTES
                 && let Some(document) = documents.try_next().await?
             {

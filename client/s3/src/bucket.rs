@@ -23,7 +23,8 @@ pub(crate) fn is_name(name: &str) -> bool {
 
 /// The names and attributes of the buckets.
 pub(crate) async fn list(fs: &Fs, buckets: &str) -> S3Result<Vec<(String, Attr)>> {
-    let (mut entries, mut found) = (fs.read_dir(buckets).await.s3()?, Vec::new());
+    let mut entries = fs.read_dir(buckets).await.s3()?;
+    let mut found = Vec::new();
     while let Some(entry) = entries.try_next().await.s3()? {
         if let (Kind::Directory, Ok(name)) = (entry.kind(), str::from_utf8(entry.name().as_bytes()))
             && is_name(name)

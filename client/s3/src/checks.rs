@@ -116,7 +116,8 @@ pub(crate) fn bucket_of(uri: &Uri, headers: &HeaderMap, domain: Option<&str>) ->
 /// The bucket in `BUCKET.DOMAIN`, with or without a port.
 pub(crate) fn bucket_of_host<'a>(host: &'a str, domain: &str) -> Option<&'a str> {
     let without_port = |name: &str| name.rsplit_once(':').map_or(name.len(), |(name, _)| name.len());
-    let (host, domain) = (&host[..without_port(host)], &domain[..without_port(domain)]);
+    let host = &host[..without_port(host)];
+    let domain = &domain[..without_port(domain)];
     let (bucket, rest) = host.split_at_checked(host.len().checked_sub(domain.len())?)?;
     bucket.strip_suffix('.').filter(|_| rest.eq_ignore_ascii_case(domain))
 }

@@ -118,8 +118,10 @@ impl Query<'_> {
 
 /// One page of a listing. Its cost depends on the page, and not on the size of the tree.
 pub(crate) async fn list<T: Send + Sync>(tree: &impl Tree<Info = T>, query: &Query<'_>) -> S3Result<Listing<T>> {
-    let (from, top) = (query.prefix.max(query.after), &query.prefix[..query.prefix.rfind('/').map_or(0, |at| at + 1)]);
-    let (mut items, mut stack) = (Vec::<(String, Option<T>)>::new(), Vec::new());
+    let from = query.prefix.max(query.after);
+    let top = &query.prefix[..query.prefix.rfind('/').map_or(0, |at| at + 1)];
+    let mut items = Vec::<(String, Option<T>)>::new();
+    let mut stack = Vec::new();
     let mut next = match top {
         _ if query.limit == 0 || !from.starts_with(query.prefix) => None,
         "" => {

@@ -102,7 +102,8 @@ impl Bucket {
             return Ok(Vec::new());
         };
         while let Some(entry) = entries.try_next().await.s3()? {
-            let (id, attr) = (entry.name().to_string(), entry.metadata().await.s3()?);
+            let id = entry.name().to_string();
+            let attr = entry.metadata().await.s3()?;
             if is_id(&id) && weft_core::access::owns(self.fs.cred(), attr.uid) {
                 found.extend(self.description(&id).await?.map(|description| (description.key, id, attr.btime)));
             }
@@ -162,7 +163,8 @@ impl Upload<'_> {
 
     pub(crate) async fn parts(&self) -> S3Result<BTreeMap<i32, Attr>> {
         let entries = self.bucket.fs.read_dir(path_of(self.id)).await.found()?;
-        let (mut entries, mut parts) = (entries.ok_or_else(|| s3_error!(NoSuchUpload))?, BTreeMap::new());
+        let mut entries = entries.ok_or_else(|| s3_error!(NoSuchUpload))?;
+        let mut parts = BTreeMap::new();
         while let Some(entry) = entries.try_next().await.s3()? {
             if let (Ok(number), Kind::File) = (entry.name().to_string().parse(), entry.kind()) {
                 parts.insert(number, entry.metadata().await.s3()?);

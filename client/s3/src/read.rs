@@ -51,7 +51,8 @@ impl Bucket {
     pub(crate) async fn open_object(&self, key: &Key) -> S3Result<Object> {
         let cred = self.fs.cred();
         while let Some(found) = self.fs.locate(&key.path).await.found()? {
-            let (volume, attr) = (found.volume, found.found);
+            let volume = found.volume;
+            let attr = found.found;
             match attr.kind {
                 Kind::Directory if key.is_directory && self.is_object(&key.path, &attr).await? => {
                     return Ok(Object { file: None, attr: Attr { size: 0, ..attr }, metadata: Metadata::default() });
@@ -80,7 +81,8 @@ impl Object {
 
     /// In the order of RFC 9110, section 13.2.2. A copy fails with 412 where a read gets 304.
     pub(crate) fn check(&self, conditions: Conditions, for_copy: bool) -> S3Result<()> {
-        let (etag, modified) = (self.etag(), self.modified());
+        let etag = self.etag();
+        let modified = self.modified();
         let changed = match conditions.if_match {
             Some(condition) => !matches(&condition, &etag),
             None => conditions.if_unmodified_since.is_some_and(|since| modified > since),

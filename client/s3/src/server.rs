@@ -75,7 +75,8 @@ pub(crate) async fn run(
 
 impl Server {
     fn new(api: Api, identities: Arc<Identities>, options: &Options) -> Server {
-        let (own, mut config) = (api.own.clone(), S3Config::default());
+        let own = api.own.clone();
+        let mut config = S3Config::default();
         (config.xml_max_body_size, config.post_object_max_file_size) = (checks::MAX_XML_BYTES, 0);
         let mut builder = S3ServiceBuilder::new(api);
         builder.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
@@ -84,7 +85,8 @@ impl Server {
         builder.set_route(Repair);
         builder.set_validation(Names(None));
         builder.set_host(Names(options.domain.clone()));
-        let (requests, mut registry) = (Family::default(), Registry::with_prefix("weft_s3"));
+        let requests = Family::default();
+        let mut registry = Registry::with_prefix("weft_s3");
         let latency: Family<_, Histogram> =
             Family::new_with_constructor(|| Histogram::new(exponential_buckets(0.0005, 2.0, 18)));
         registry.register("requests", "Requests, by operation and status", requests.clone());

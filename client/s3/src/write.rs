@@ -109,7 +109,9 @@ impl Bucket {
 
     /// Reads a whole body.
     pub(crate) async fn receive(&self, key: &Key, content: &mut Content) -> S3Result<Unnamed> {
-        let (mut buffer, mut file, mut offset) = (BytesMut::new(), None, 0);
+        let mut buffer = BytesMut::new();
+        let mut file = None;
+        let mut offset = 0;
         loop {
             let piece = content.next().await?;
             let large = piece.clone().filter(|piece| buffer.is_empty() && piece.len() >= WRITE_BYTES);
@@ -253,7 +255,8 @@ impl Bucket {
         let target = self.new_file(key).await?;
         let is_near = from.volume().is_live() && from.volume().info().space == target.volume().info().space;
         if !(is_near && self.share(from.volume(), from.ino(), range.clone(), &target, 0).await?) {
-            let (mut pieces, mut offset) = (std::pin::pin!(pieces(from.clone(), range)), 0);
+            let mut pieces = std::pin::pin!(pieces(from.clone(), range));
+            let mut offset = 0;
             while let Some(piece) = pieces.try_next().await.s3()? {
                 let len = piece.len() as u64;
                 target.write_at(offset, piece).await.s3()?;

@@ -11,7 +11,8 @@ const QUICK: &[&str] = &["requirements.txt"];
 const LONG: &[&str] = &["requirements.txt", "requirements-long.txt"];
 
 fn pytest(mut cluster: Cluster, requirements: &[&str], file: &str, prepare: impl FnOnce(&Cluster, Shell) -> Shell) {
-    let (a, b) = (cluster.mount(), cluster.mount());
+    let a = cluster.mount();
+    let b = cluster.mount();
     let installed = requirements.iter().map(|list| python_requirements(&Path::new(TESTS).join(list)));
     let shell = cluster.shell().with("A", &a.path).with("B", &b.path);
     let shell = shell.with("PYTHONPATH", std::env::join_paths(installed).unwrap());

@@ -61,7 +61,8 @@ impl Shared {
             }
             let began = tokio::time::Instant::now();
             let mut retry = Retry::new(&self.options);
-            let (mut bad_rounds, mut renewals) = (0, 0);
+            let mut bad_rounds = 0;
+            let mut renewals = 0;
             loop {
                 self.open()?;
                 let capability = self.sessions.of(space).map(|session| session.capability()).unwrap_or_default();
@@ -189,7 +190,8 @@ impl Shared {
 
     /// Reports corrupt data that the server did not detect, so that it verifies its copy. Best effort.
     pub(super) fn suspect(&self, space: SpaceId, get: GetChunk, addr: String) {
-        let (servers, call) = (self.servers.clone(), self.chunk_call(space, self.options.attempt));
+        let servers = self.servers.clone();
+        let call = self.chunk_call(space, self.options.attempt);
         tokio::spawn(async move {
             if let Err(refusal) = servers.suspect(&addr, call, get).await {
                 tracing::debug!(%refusal, chunk = %get.chunk, "failed to report a corrupt replica");

@@ -167,7 +167,8 @@ impl LocalChunk {
     }
 
     fn verify(&self, get: GetChunk, bytes: Bytes) -> io::Result<Bytes> {
-        let (first, count) = (get.offset / BLOCK, get.len.div_ceil(BLOCK));
+        let first = get.offset / BLOCK;
+        let count = get.len.div_ceil(BLOCK);
         let sums = self.sums.get(first as usize..(first + count) as usize).unwrap_or_default();
         match first_bad_block(get.chunk, first, &bytes, sums) {
             Some(block) => {

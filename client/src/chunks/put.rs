@@ -58,7 +58,8 @@ impl Shared {
                     data: data.clone(),
                     sums: block_sums(chunk, 0, &data),
                 };
-                let (node, wait) = (to.node, retry.transfer_timeout());
+                let node = to.node;
+                let wait = retry.transfer_timeout();
                 let capability = session.capability();
                 let call = Call {
                     client: session.client,

@@ -103,7 +103,8 @@ impl Servers for Fake {
     ) -> Result<(), Refusal> {
         let mut state = self.state.lock();
         let at = |is_it: &dyn Fn(&site::Volume) -> bool| state.map.volumes.iter().position(is_it);
-        let (one, other) = (at(&|known| known.id == volume), at(&|known| known.name == name));
+        let one = at(&|known| known.id == volume);
+        let other = at(&|known| known.name == name);
         let (Some(one), Some(other)) = (one, other) else {
             return Err(Refusal::NoVolume { what: name.to_string() });
         };
@@ -281,7 +282,8 @@ impl Servers for Fake {
         let data = state.chunks.get(&(node_of(addr), get.chunk)).cloned().ok_or(Refusal::NoChunk)?;
         assert!(get.offset.is_multiple_of(BLOCK), "reads are block-aligned");
         let mut pieces = Vec::new();
-        let (mut at, end) = (get.offset, get.offset + get.len);
+        let mut at = get.offset;
+        let end = get.offset + get.len;
         while at < end {
             let to = (at + 16 * BLOCK).min(end);
             let bytes = data.slice(at as usize..to as usize);

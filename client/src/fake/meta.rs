@@ -40,7 +40,8 @@ impl State {
     /// The command to log for a client's mutation. Returns `None` if the client must retry after the watchers have
     /// acknowledged the invalidation.
     fn announce(&mut self, caller: &Caller, volume: VolumeId, op: &Op) -> Option<Command> {
-        let (command, key) = (Command::Op { volume, op: op.clone() }, (caller.client, caller.seq));
+        let command = Command::Op { volume, op: op.clone() };
+        let key = (caller.client, caller.seq);
         let entry = Entry { time: Timestamp::default(), caller: Some(caller.clone()), command };
         let watching = |lease: &LeaseInfo| self.watched.get(&(lease.client, volume));
         let watches = |lease: &LeaseInfo| watching(lease).is_some_and(|watching| watching.dirs.contains(&lease.dir));
@@ -287,7 +288,8 @@ impl Fake {
     pub(super) fn session(&self, addr: &str, call: Call, open: bool) -> Result<(), Refusal> {
         let mut state = self.state.lock();
         state.arrive(addr, GROUP)?;
-        let (client, space) = (call.client, call.space);
+        let client = call.client;
+        let space = call.space;
         let reply = match open {
             true => state.log(None, Command::OpenSession { client, space }),
             false => state.log(None, Command::EndSession { client, space }),

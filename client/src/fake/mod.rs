@@ -208,7 +208,8 @@ impl Fake {
             // Use a non-zero offset, as in a segment file.
             std::fs::write(&path, [&[7; 100], &bytes[..]].concat()).expect("written");
             let about = std::fs::metadata(&path).expect("exists");
-            let (file, sums) = ((about.dev(), about.ino()), block_sums(*chunk, 0, bytes));
+            let file = (about.dev(), about.ino());
+            let sums = block_sums(*chunk, 0, bytes);
             let located = Located { machine: machine.to_string(), path, file, at: 100, sums };
             state.files.insert((*node, *chunk), located);
         }

@@ -251,7 +251,8 @@ impl Dirty {
             .filter_map(|(start, segment)| {
                 let whole = Span { start: *start, end: start + segment.len };
                 let part = whole.overlap(span)?;
-                let (from, to) = (part.start - start, part.end - start);
+                let from = part.start - start;
+                let to = part.end - start;
                 let source = match &segment.body {
                     Body::Buffered { data, .. } => Source::Bytes(data.slice(from as usize, to as usize)),
                     Body::Uploading { data, .. } => Source::Bytes(data.slice(from as usize..to as usize)),

@@ -251,7 +251,8 @@ impl FileState {
         opened: bool,
     ) -> BoxFuture<'a, Result<Attr>> {
         Box::pin(async move {
-            let (state, cred) = (self.clone(), cred.clone());
+            let state = self.clone();
+            let cred = cred.clone();
             run_to_completion(async move {
                 let _alone = state.commit.lock().await;
                 state.session.check()?;
@@ -343,7 +344,8 @@ impl FileState {
             if let Some(attr) = rode {
                 return Ok(attr);
             }
-            let (state, cred) = (self.clone(), cred.clone());
+            let state = self.clone();
+            let cred = cred.clone();
             run_to_completion(async move {
                 let _alone = state.commit.lock().await;
                 if state.is_dirty() {

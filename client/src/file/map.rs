@@ -108,7 +108,8 @@ impl Map {
     }
 
     fn know(&mut self, span: Span) {
-        let (mut start, mut end) = (span.start, span.end);
+        let mut start = span.start;
+        let mut end = span.end;
         while let Some((from, to)) = self.known.range(..=end).next_back().map(|(from, to)| (*from, *to)) {
             if to < start {
                 break;

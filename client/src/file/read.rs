@@ -95,7 +95,8 @@ impl FileState {
         Box::pin(async move {
             self.session.check()?;
             self.revalidate(cred).await?;
-            let (mut must_exist, mut ticketed_to) = (false, offset);
+            let mut must_exist = false;
+            let mut ticketed_to = offset;
             let mut noted = None;
             for _ in 0..MAX_MAP_FETCHES {
                 let (span, size, planned) = {

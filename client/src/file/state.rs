@@ -237,7 +237,8 @@ impl Inner {
 impl FileState {
     /// Finds or creates the shared state of an inode.
     pub(super) fn of(shared: &Arc<Shared>, volume: &Volume, session: &Arc<Session>, ino: Ino) -> Arc<FileState> {
-        let (info, at) = (&volume.info, volume.epoch());
+        let info = &volume.info;
+        let at = volume.epoch();
         shared.files.find_or_make((info.id, at, ino), || {
             Arc::new(FileState {
                 shared: shared.clone(),
@@ -340,7 +341,8 @@ impl FileState {
     /// Sends a query about the file in its session.
     pub(super) async fn query(&self, cred: &Cred, query: &Query) -> Result<Answer> {
         self.session.check()?;
-        let (at, volume) = (self.at, self.volume.id);
+        let at = self.at;
+        let volume = self.volume.id;
         match at {
             Epoch(0) => self.shared.query_in(&self.session, cred, volume, query, &mut Instant::now()).await,
             epoch => {
@@ -437,7 +439,8 @@ impl FileState {
     /// Returns where the page ends.
     pub(super) async fn fetch_map(&self, cred: &Cred, offset: u64) -> Result<u64> {
         self.shared.flush_leases(self.volume.id).await?;
-        let (asked, query) = (Instant::now(), Query::Map { ino: self.ino, offset, limit: MAX_MAP });
+        let asked = Instant::now();
+        let query = Query::Map { ino: self.ino, offset, limit: MAX_MAP };
         let query = if self.is_in_snapshot() { Query::At { epoch: self.at, query: Box::new(query) } } else { query };
         match self.shared.query_at_server(&self.session, cred, self.volume.id, &query).await? {
             Answer::Map { attr, extents, more_from } => {

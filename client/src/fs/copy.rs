@@ -37,7 +37,8 @@ impl Fs {
         mode: CopyMode,
         progress: &mut (dyn FnMut(u64) + Send),
     ) -> Result<u64> {
-        let (from, to) = (from.as_ref(), to.as_ref());
+        let from = from.as_ref();
+        let to = to.as_ref();
         let mut source = self.open(from).await?;
         let attr = source.metadata().await?;
         let final_mode = match mode {
@@ -81,7 +82,8 @@ impl Fs {
         size: u64,
         progress: &mut (dyn FnMut(u64) + Send),
     ) -> crate::Result<()> {
-        let (from, to) = (source.volume(), target.volume());
+        let from = source.volume();
+        let to = target.volume();
         if from.info().space != to.info().space {
             return Err(Refusal::CrossVolume.into());
         }

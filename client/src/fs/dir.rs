@@ -73,7 +73,8 @@ impl DirEntry {
 
     /// Removes the entry, which must be empty if it is a directory. Succeeds if it is already gone.
     pub async fn remove(&self) -> Result<()> {
-        let (cred, name) = (&self.fs.cred, self.listed.name.clone());
+        let cred = &self.fs.cred;
+        let name = self.listed.name.clone();
         let removed = match self.kind() {
             Kind::Directory => self.volume.rmdir(cred, self.parent, name).await,
             _ => self.volume.unlink(cred, self.parent, name).await,
@@ -120,7 +121,9 @@ impl Fs {
         let fs = self.clone();
         // The state is the name to continue after, or `None` once the last page was fetched.
         let pages = stream::try_unfold(Some(None), move |cursor: Option<Option<Name>>| {
-            let (fs, volume, path) = (fs.clone(), volume.clone(), path.clone());
+            let fs = fs.clone();
+            let volume = volume.clone();
+            let path = path.clone();
             async move {
                 let Some(after) = cursor else { return Ok(None) };
                 let page = volume.readdir(&fs.cred, dir, after, PAGE, true).await.map_err(at(&path))?;

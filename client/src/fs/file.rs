@@ -121,7 +121,8 @@ impl File {
     fn poll_task(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Change>>> {
         let Some((change, task)) = &mut self.task else { return Poll::Ready(Ok(None)) };
         // A task is cancelled only when the runtime shuts down.
-        let (change, result) = (*change, ready!(task.poll_unpin(cx)).unwrap_or(Err(crate::Error::Closed)));
+        let change = *change;
+        let result = ready!(task.poll_unpin(cx)).unwrap_or(Err(crate::Error::Closed));
         self.task = None;
         if let Some(position) = result.map_err(|error| self.fail(error))? {
             self.position = position;
@@ -134,7 +135,8 @@ impl File {
             if let Some(failure) = &self.failure {
                 return Poll::Ready(Err(failure.clone()));
             }
-            let (inner, destination) = (self.inner.clone(), self.destination.take());
+            let inner = self.inner.clone();
+            let destination = self.destination.take();
             let close = async move {
                 inner.close().await?;
                 if let Some(destination) = destination {
@@ -154,7 +156,9 @@ impl AsyncRead for File {
         ready!(this.poll_task(cx))?;
         if this.unread.is_empty() && buf.remaining() > 0 {
             let reading = this.reading.get_or_insert_with(|| {
-                let (inner, offset, len) = (this.inner.clone(), this.position, buf.remaining().min(STEP));
+                let inner = this.inner.clone();
+                let offset = this.position;
+                let len = buf.remaining().min(STEP);
                 async move { inner.read_at(offset, len).await }.boxed()
             });
             let read = ready!(reading.poll_unpin(cx));
@@ -174,7 +178,10 @@ impl AsyncWrite for File {
         ready!(this.poll_task(cx))?;
         this.discard_read();
         let data = Bytes::copy_from_slice(&data[..data.len().min(STEP)]);
-        let (inner, position, append, len) = (this.inner.clone(), this.position, this.append, data.len());
+        let inner = this.inner.clone();
+        let position = this.position;
+        let append = this.append;
+        let len = data.len();
         let mut write = Box::pin(async move {
             let start = match append {
                 true => inner.append(data).await?,

@@ -162,7 +162,8 @@ impl Fs {
 
     /// Creates a symlink at `path` that points to `target`.
     pub async fn symlink(&self, target: impl AsRef<Path>, path: impl AsRef<Path>) -> Result<()> {
-        let (target, path) = (Bytes::copy_from_slice(bytes_of(target.as_ref())), path.as_ref());
+        let target = Bytes::copy_from_slice(bytes_of(target.as_ref()));
+        let path = path.as_ref();
         let entry = self.resolve_parent(path).await.map_err(at(path))?;
         entry.volume.symlink(&self.cred, entry.parent, entry.name, target).await.map(drop).map_err(at(path))
     }
@@ -182,7 +183,8 @@ impl Fs {
 
     /// As [`Fs::rename`], with the modes of `renameat2`.
     pub async fn rename_with(&self, from: impl AsRef<Path>, to: impl AsRef<Path>, mode: RenameMode) -> Result<()> {
-        let (from, to) = (from.as_ref(), to.as_ref());
+        let from = from.as_ref();
+        let to = to.as_ref();
         let old = self.resolve_parent(from).await.map_err(at(from))?;
         let new = self.resolve_parent(to).await.map_err(at(to))?;
         if has_trailing_slash(from) || has_trailing_slash(to) {

@@ -106,7 +106,8 @@ impl Fs {
     fn open_inode<'a>(&'a self, path: &'a Path, options: OpenOptions) -> BoxFuture<'a, crate::Result<crate::File>> {
         Box::pin(async move {
             options.check()?;
-            let (cred, mode) = (&self.cred, options.mode.unwrap_or(DEFAULT_MODE));
+            let cred = &self.cred;
+            let mode = options.mode.unwrap_or(DEFAULT_MODE);
             let (volume, existing) = if options.create_new && !has_trailing_slash(path) {
                 let entry = self.resolve_parent(path).await?;
                 return Ok(entry.volume.create_file(cred, entry.parent, entry.name, mode, true).await?.0);
@@ -189,7 +190,8 @@ pub(super) struct Destination {
 impl Destination {
     /// Links an unlinked file here.
     pub(super) async fn publish(self, ino: Ino) -> crate::Result<()> {
-        let (cred, ResolvedParent { volume, parent, name }) = (&self.fs.cred, self.entry);
+        let cred = &self.fs.cred;
+        let ResolvedParent { volume, parent, name } = self.entry;
         match volume.link(cred, ino, parent, name.clone()).await {
             Err(error) if self.replace && matches!(error.refusal(), Some(Refusal::Exists { .. })) => {}
             linked => return linked.map(drop),

@@ -47,7 +47,8 @@ impl Fs {
 
     /// As [`Fs::walk`], with options.
     pub fn walk_with(&self, path: impl AsRef<Path>, options: WalkOptions) -> Entries {
-        let (fs, path) = (self.clone(), path.as_ref().to_path_buf());
+        let fs = self.clone();
+        let path = path.as_ref().to_path_buf();
         let start = async move {
             let dir = fs.resolve(&path, !options.no_follow).await.map_err(at(&path))?;
             if dir.found.kind != Kind::Directory {

@@ -198,7 +198,8 @@ impl Rpc {
                     .collect(),
             };
             let ask = || {
-                let (mut client, request) = (self.fsck(&self.addr_of(to)?)?, request.clone());
+                let mut client = self.fsck(&self.addr_of(to)?)?;
+                let request = request.clone();
                 Ok(async move { client.verify(request).await })
             };
             let reply = self.server(LONG_TIMEOUT, ask).await?;
@@ -216,7 +217,8 @@ impl Rpc {
         let request =
             pb::SickRequest { envelope: self.envelope(wait), to_node: on.node.0, to_incarnation: on.incarnation.0 };
         let ask = || {
-            let (mut client, request) = (self.fsck(&self.addr_of(on)?)?, request.clone());
+            let mut client = self.fsck(&self.addr_of(on)?)?;
+            let request = request.clone();
             Ok(async move { client.sick(request).await })
         };
         let reply: pb::SickReply = self.server(wait, ask).await?;

@@ -24,7 +24,9 @@ pub(super) fn check(state: &ClusterState, problems: &mut Vec<Problem>) {
 /// The main reason why a node is not fully in service, if any.
 fn availability(node: &Node, report: Option<&NodeReport>) -> Option<Problem> {
     let cause = report.and_then(|report| report.disk_failed.clone());
-    let (status, addr, node) = (node.status, node.addr.clone(), node.id);
+    let status = node.status;
+    let addr = node.addr.clone();
+    let node = node.id;
     match status {
         // The node reports a failed disk before the cluster map shows it.
         _ if cause.is_some() => Some(Problem::DiskFailed { node, addr, cause }),
@@ -38,7 +40,8 @@ fn availability(node: &Node, report: Option<&NodeReport>) -> Option<Problem> {
 
 /// Repairs in progress, and damage that has already been repaired.
 fn check_data(node: &Node, report: &NodeReport, problems: &mut Vec<Problem>) {
-    let (node, chunks) = (node.id, &report.chunk_health);
+    let node = node.id;
+    let chunks = &report.chunk_health;
     if chunks.waiting > 0 {
         problems.push(Problem::ChunksAwaitingRepair { node, chunks: chunks.waiting, unrecoverable: chunks.unhealed });
     }

@@ -18,7 +18,10 @@ pub fn bytes(bytes: u64) -> String {
 /// A duration in its two largest units: `3d 4h`, `12m 5s`, `0s`.
 pub fn millis(ms: u64) -> String {
     let s = ms / 1000;
-    let (days, hours, minutes, seconds) = (s / 86_400, s / 3600 % 24, s / 60 % 60, s % 60);
+    let days = s / 86_400;
+    let hours = s / 3600 % 24;
+    let minutes = s / 60 % 60;
+    let seconds = s % 60;
     match (days, hours, minutes) {
         (0, 0, 0) => format!("{seconds}s"),
         (0, 0, _) => format!("{minutes}m {seconds}s"),

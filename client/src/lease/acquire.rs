@@ -44,7 +44,9 @@ impl VolumeLeases {
             root.filter(|_| inner.writes.acquiring.is_empty())
         };
         if let Some(root) = root {
-            let (leases, shared, cred) = (self.clone(), shared.clone(), cred.clone());
+            let leases = self.clone();
+            let shared = shared.clone();
+            let cred = cred.clone();
             tokio::spawn(async move { leases.acquire_write(&shared, &cred, root).await });
         }
     }
@@ -167,7 +169,8 @@ impl VolumeLeases {
         more: bool,
         reserves: bool,
     ) -> (Result<Outcome, Failed>, Option<Room>) {
-        let (cred, room) = (Cred::root(), if more { REFILL_ROOM } else { INITIAL_ROOM });
+        let cred = Cred::root();
+        let room = if more { REFILL_ROOM } else { INITIAL_ROOM };
         let op = |reserves| if reserves { Op::Reserve { dir, numbers, room } } else { Op::Lease { dir, numbers } };
         let mut taken = shared.apply_at_server(&self.session, &cred, self.volume, &op(reserves)).await;
         if !more && matches!(&taken, Err(Failed { error: Error::Refused(Refusal::Unsupported { .. }), .. })) {

@@ -188,7 +188,8 @@ mod tests {
 
     #[test]
     fn large_directory_is_listed_only_after_mutations_of_equal_cost() {
-        let (mut contention, now) = (Contention::default(), Instant::now());
+        let mut contention = Contention::default();
+        let now = Instant::now();
         assert!(contention.repays_listing(DIR, SMALL_DIR_ENTRIES, now));
         for _ in 0..100 {
             assert!(
@@ -205,7 +206,8 @@ mod tests {
 
     #[test]
     fn mutation_counts_as_recent_for_a_limited_time() {
-        let (mut contention, now) = (Contention::default(), Instant::now());
+        let mut contention = Contention::default();
+        let now = Instant::now();
         assert!(!contention.changed_recently(DIR, now));
         contention.local_mutation(DIR, now);
         assert!(contention.changed_recently(DIR, now) && !contention.changed_recently(DIR, now + RECENT));
@@ -213,7 +215,8 @@ mod tests {
 
     #[test]
     fn more_mutations_are_expected_after_one_remote_or_several_local() {
-        let (mut contention, mut now) = (Contention::default(), Instant::now());
+        let mut contention = Contention::default();
+        let mut now = Instant::now();
         for _ in 0..2 {
             for _ in 0..BURST_LEN {
                 assert!(!contention.is_changing(DIR, now));
@@ -229,7 +232,8 @@ mod tests {
 
     #[test]
     fn recall_during_backoff_does_not_double_it() {
-        let (mut contention, mut now) = (Contention::default(), Instant::now());
+        let mut contention = Contention::default();
+        let mut now = Instant::now();
         for _ in 0..100 {
             now += MIN_BACKOFF / 2;
             contention.remote_mutation(DIR, now);
@@ -243,7 +247,8 @@ mod tests {
 
     #[test]
     fn only_the_most_recent_directories_are_tracked() {
-        let (mut contention, start) = (Contention::default(), Instant::now());
+        let mut contention = Contention::default();
+        let start = Instant::now();
         for at in 0..2 * MAX_TRACKED_DIRS as u64 {
             (0..CHANGES_BEFORE_LEASE)
                 .for_each(|_| contention.local_mutation(Ino(at), start + Duration::from_millis(at)));

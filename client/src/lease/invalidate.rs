@@ -93,11 +93,12 @@ mod tests {
     async fn invalidation_completes_on_acknowledgement_or_ttl_expiry() {
         let listeners = Listeners::default();
         assert!(listeners.invalidate_dirs(VolumeId(1), &DIRS, &[]).is_none());
-        let (mut quick, mut slow) = (listeners.listen(), listeners.listen());
+        let mut quick = listeners.listen();
+        let mut slow = listeners.listen();
         let start = Instant::now();
         let acks = listeners.invalidate_dirs(VolumeId(1), &DIRS, &[]).expect("two subscribers");
-        let (first, second) =
-            (quick.recv().await.expect("an invalidation"), slow.recv().await.expect("an invalidation"));
+        let first = quick.recv().await.expect("an invalidation");
+        let second = slow.recv().await.expect("an invalidation");
         assert_eq!((first.volume, &first.dirs[..]), (VolumeId(1), &DIRS[..]));
         drop(first);
         tokio::spawn(async move {

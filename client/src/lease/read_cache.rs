@@ -562,7 +562,8 @@ impl VolumeLeases {
     pub(super) async fn query_server(&self, shared: &Shared, cred: &Cred, query: &Query) -> Result<Answer> {
         let mut asking = {
             let mut inner = self.inner.lock();
-            let (coalesces_on, reads) = (inner.coalesces_on(query, Instant::now()), &mut inner.reads);
+            let coalesces_on = inner.coalesces_on(query, Instant::now());
+            let reads = &mut inner.reads;
             // Far above the memory budget, the result would only be evicted again.
             let keeps = !reads.seen.is_empty() && reads.seen.bytes() <= 2 * CACHE_BUDGET_BYTES;
             let coalesces_on = coalesces_on.filter(|dir| keeps && reads.in_flight.insert(*dir));
@@ -601,7 +602,9 @@ impl VolumeLeases {
 
     /// Acquires those read leases that are available, and waits a bounded time for them.
     pub(super) async fn acquire_reads(self: &Arc<Self>, shared: &Arc<Shared>, cred: &Cred, dirs: Vec<Ino>) {
-        let (leases, shared, cred) = (self.clone(), shared.clone(), cred.clone());
+        let leases = self.clone();
+        let shared = shared.clone();
+        let cred = cred.clone();
         // Spawned so that it cannot be cancelled: these directories are blocked until it finishes.
         let taken = tokio::spawn(async move {
             let taken = leases.request_reads(&shared, dirs).await;
@@ -639,7 +642,8 @@ impl VolumeLeases {
             }
         }
         self.wake_write_back.notify_one();
-        let (sent, op) = (Instant::now(), Op::Share { dirs: dirs.clone() });
+        let sent = Instant::now();
+        let op = Op::Share { dirs: dirs.clone() };
         let outcome = shared.apply_at_server(&self.session, &Cred::root(), self.volume, &op).await;
         let is_rash = broken::is(Variant::GrantAfterRecall);
         if is_rash {
@@ -648,7 +652,8 @@ impl VolumeLeases {
         }
         let taken = {
             let mut inner = self.inner.lock();
-            let (now, until) = (Instant::now(), sent + Duration::from_millis(LEASE_MS.into()));
+            let now = Instant::now();
+            let until = sent + Duration::from_millis(LEASE_MS.into());
             let taken = match outcome {
                 Ok(Outcome::Shared { dirs, lost }) if inner.renew_reads(lost, until) => dirs,
                 Ok(_) => Vec::new(),
@@ -738,7 +743,8 @@ impl VolumeLeases {
                 reads.prefetch_tasks += 1;
                 next
             };
-            let (leases, shared) = (self.clone(), shared.clone());
+            let leases = self.clone();
+            let shared = shared.clone();
             tokio::spawn(async move { leases.run_prefetch(&shared, next).await });
         }
     }
@@ -866,7 +872,9 @@ mod tests {
 
     #[test]
     fn listing_is_not_prefetched_while_entries_are_being_created() {
-        let (mut inner, cred, mut now) = (inner(), Cred::root(), Instant::now());
+        let mut inner = inner();
+        let cred = Cred::root();
+        let mut now = Instant::now();
         let query = Query::Lookup { parent: DIR, name: Name::parse("new").expect("a name") };
         for _ in 0..10 {
             assert!(matches!(inner.query_cache(&cred, &query, now), Step::Server));

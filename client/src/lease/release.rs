@@ -222,7 +222,8 @@ impl VolumeLeases {
         dirs.push(root);
         let (mut taken, mut answered): (BTreeSet<Ino>, Option<(u64, Instant)>) = (BTreeSet::new(), None);
         for some in dirs.chunks(MAX_LEASES_AT_ONCE) {
-            let (sent, op) = (Instant::now(), Op::Share { dirs: some.to_vec() });
+            let sent = Instant::now();
+            let op = Op::Share { dirs: some.to_vec() };
             match shared.apply_with_retry(&self.session, &Cred::root(), self.volume, &op, retry).await {
                 // If the session's read leases were revoked between two requests, the earlier grants are void.
                 Ok(Outcome::Shared { dirs, lost }) if answered.is_none_or(|(before, _)| before == lost) => {
@@ -258,8 +259,10 @@ mod tests {
 
     #[test]
     fn read_lease_recalled_before_downgrade_completes_is_not_cached() {
-        let (mut inner, now) = (inner(), Instant::now());
-        let (kept, wanted) = (Ino(8), Ino(9));
+        let mut inner = inner();
+        let now = Instant::now();
+        let kept = Ino(8);
+        let wanted = Ino(9);
         // The recall of the new read lease overtook the reply that granted it.
         inner.close(wanted);
         inner.finish_downgrade(DIR, vec![kept, wanted, DIR], &BTreeSet::from([kept, wanted, DIR]), true, now);

@@ -36,7 +36,9 @@ impl VolumeLeases {
     ) -> Result<Option<Outcome>, Failed> {
         let unknown = |error| Failed { error, ambiguous: true };
         let retry = Retry::new(&shared.options);
-        let (leases, cred, op) = (self.clone(), cred.clone(), op.clone());
+        let leases = self.clone();
+        let cred = cred.clone();
+        let op = op.clone();
         // Spawned so that it cannot be cancelled: requests under the lease must wait until it finishes.
         let removed = tokio::spawn(async move { leases.remove_under_lease(cred, op, dir).await });
         match tokio::time::timeout(retry.left(), removed).await {
@@ -51,11 +53,13 @@ impl VolumeLeases {
         let _direct = self.direct.read().await;
         let Some(_busy) = self.mark_busy(&[dir]) else { return Ok(None) };
         let (attr, change, receiver) = {
-            let (mut inner, now) = (self.inner.lock(), Instant::now());
+            let mut inner = self.inner.lock();
+            let now = Instant::now();
             // The parent may have been leased while this waited for the lock.
             let is_away = inner.local.route(&op) == Route::Away;
             let Some(attr) = inner.local.empty(dir).filter(|_| is_away) else { return Ok(None) };
-            let (change, time) = (inner.reads.seen.begin(&op), inner.clock.time(now));
+            let change = inner.reads.seen.begin(&op);
+            let time = inner.clock.time(now);
             let (waiter, receiver) = oneshot::channel();
             inner.queue.push(Held { root: dir, new_ino: None, time, cred, op: op.clone() }, WEIGHT, Some(waiter), now);
             inner.queue.request_flush();

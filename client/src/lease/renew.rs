@@ -44,7 +44,8 @@ impl VolumeLeases {
             (new, differ)
         };
         for (id, notice) in new {
-            let (leases, invalidated) = (self.clone(), self.listeners.invalidate_inodes(self.volume, &notice));
+            let leases = self.clone();
+            let invalidated = self.listeners.invalidate_inodes(self.volume, &notice);
             tokio::spawn(async move {
                 if let Some(invalidated) = invalidated {
                     invalidated.await;
@@ -82,7 +83,8 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
         // Consume a pending wake-up: this poll carries its update.
         let _ = leases.wake_renewal.notified().now_or_never();
         let (roots, watching, end) = {
-            let (mut inner, now) = (leases.inner.lock(), Instant::now());
+            let mut inner = leases.inner.lock();
+            let now = Instant::now();
             let roots = inner.local.roots();
             let watching =
                 Watching { volume: leases.volume, dirs: inner.watches.dirs(now), open: inner.watches.open() };
@@ -103,8 +105,11 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
         let mut retry = Retry::within(&shared.options, POLL_DEADLINE);
         let sent = parking_lot::Mutex::new(Instant::now());
         let answered = shared.at_leader(leases.session.group, &mut retry, |addr, wait| {
-            let (call, held) = (shared.session_call(&leases.session, wait), held.clone());
-            let (servers, group, watching) = (shared.servers.clone(), leases.session.group, &watching);
+            let call = shared.session_call(&leases.session, wait);
+            let held = held.clone();
+            let servers = shared.servers.clone();
+            let group = leases.session.group;
+            let watching = &watching;
             // The lease term counts from the last attempt, which is the one that gets the reply.
             *sent.lock() = Instant::now();
             async move { servers.recalls(&addr, call, group, held, watching).await }
@@ -133,7 +138,8 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
                     }
                 }
                 {
-                    let (mut inner, now) = (leases.inner.lock(), Instant::now());
+                    let mut inner = leases.inner.lock();
+                    let now = Instant::now();
                     giving_up.iter().for_each(|dir| inner.recall(*dir, now));
                     for (_, dir) in &recalls.lost {
                         let was_held = inner.writes.expiry.remove(dir).is_some();

@@ -153,7 +153,8 @@ impl VolumeLeases {
         asked: &mut Instant,
     ) -> Result<Answer> {
         let retry = Retry::new(&shared.options);
-        let (mut shared_some, mut joined) = (false, 0);
+        let mut shared_some = false;
+        let mut joined = 0;
         let mut removal_rounds = 0;
         // In a guarded volume, a read lease vouches only for the right to read.
         let writes = matches!(query, Query::Open { write: true, .. })
@@ -323,7 +324,8 @@ impl Inner {
             return Step::AcquireForRemoval(dir);
         }
         if let Op::Rmdir { parent, name } = op {
-            let (meant, empty) = (self.directory(*parent, name, now), self.local.empty_in(*parent));
+            let meant = self.directory(*parent, name, now);
+            let empty = self.local.empty_in(*parent);
             return match meant {
                 Some(dir) if !empty.contains(&dir) => Step::Server,
                 Some(dir) if self.is_open(dir, now) && !self.queue.is_full(now) => Step::Remove(dir),
@@ -428,7 +430,9 @@ mod tests {
 
     #[test]
     fn mutation_goes_to_the_server_when_removed_directories_hold_all_leases() {
-        let (mut inner, cred, now) = (inner(), Cred::root(), Instant::now());
+        let mut inner = inner();
+        let cred = Cred::root();
+        let now = Instant::now();
         inner.writes.fresh.push_back((DIR, now));
         let op = Op::Mkdir { parent: DIR, name: Name::parse("new").expect("a name"), mode: 0o755 };
         assert!(matches!(inner.route_mutation(&cred, &op, now), Step::AcquireWrite(dir) if dir == DIR));

@@ -27,7 +27,8 @@ fn lease_of_many_failed_mutations_is_invalidated_once() {
 
 #[test]
 fn queued_mutation_is_not_stamped_before_an_earlier_direct_one() {
-    let (mut inner, now) = (inner(), Instant::now());
+    let mut inner = inner();
+    let now = Instant::now();
     let time = |secs| Timestamp { secs, nanos: 0 };
     // The reply took a second, which the client does not know.
     inner.clock.set(time(100), now, now);

@@ -84,7 +84,8 @@ impl VolumeLeases {
     pub(super) fn walk_on(self: &Arc<Self>, shared: &Arc<Shared>, cred: &Cred, dir: Ino, with_attrs: bool) {
         {
             let inner = &mut *self.inner.lock();
-            let (walk, seen) = (&mut inner.walk, &inner.reads.seen);
+            let walk = &mut inner.walk;
+            let seen = &inner.reads.seen;
             // A removal leases and lists the directories itself.
             if seen.above(dir).is_none() || inner.removal.is_active(Instant::now()) {
                 return;
@@ -94,14 +95,17 @@ impl VolumeLeases {
                 return;
             }
         }
-        let (leases, shared, cred) = (self.clone(), shared.clone(), cred.clone());
+        let leases = self.clone();
+        let shared = shared.clone();
+        let cred = cred.clone();
         tokio::spawn(async move { while leases.prefetch_batch(&shared, &cred, with_attrs).await {} });
     }
 
     /// Returns false, and ends the task, if there was nothing to do.
     async fn prefetch_batch(self: &Arc<Self>, shared: &Arc<Shared>, cred: &Cred, with_attrs: bool) -> bool {
         let (batch, unleased) = {
-            let (mut inner, now) = (self.inner.lock(), Instant::now());
+            let mut inner = self.inner.lock();
+            let now = Instant::now();
             inner.walk.running = inner.walk.allowed() > 0 && inner.reads.seen.bytes() < CACHE_BUDGET_BYTES / 2;
             if !inner.walk.running {
                 return false;
@@ -129,7 +133,9 @@ mod tests {
 
     /// Visits `count` directories that have 100 subdirectories each, `gap` apart. Returns the number prefetched.
     fn prefetched(count: u64, gap: Duration) -> usize {
-        let (mut walk, start, mut total) = (Walk::default(), Instant::now(), 0);
+        let mut walk = Walk::default();
+        let start = Instant::now();
+        let mut total = 0;
         for nth in 1..=count {
             walk.visit(Ino(nth), (0..100).map(|sub| Ino(nth * 1000 + sub)), start + gap * nth as u32);
             total += walk.next_batch().len();

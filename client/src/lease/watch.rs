@@ -161,7 +161,8 @@ mod tests {
     }
 
     fn watching() -> (Watches, ReadCache, Instant) {
-        let (mut watches, now) = (Watches::default(), Instant::now());
+        let mut watches = Watches::default();
+        let now = Instant::now();
         assert!(watches.begin(DIR, now));
         (watches, ReadCache::new(VolumeId(1), SpaceId(1)), now)
     }

@@ -80,7 +80,8 @@ async fn run(shared: Weak<Shared>, session: Arc<Session>) {
         let sent = parking_lot::Mutex::new(Instant::now());
         let answered = shared
             .at_leader(session.group, &mut retry, |addr, wait| {
-                let (call, group) = (shared.session_call(&session, wait), session.group);
+                let call = shared.session_call(&session, wait);
+                let group = session.group;
                 let servers = shared.servers.clone();
                 // The lease runs from the last attempt, which is the one that gets the reply.
                 *sent.lock() = Instant::now();

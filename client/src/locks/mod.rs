@@ -309,7 +309,8 @@ impl FileLocks {
     }
 
     pub(crate) async fn lock(self: &Arc<Self>, shared: &Arc<Shared>, lock: Lock, wait: bool) -> Result<bool> {
-        let (begun, mut unsure) = (Instant::now(), None);
+        let begun = Instant::now();
+        let mut unsure = None;
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
@@ -431,7 +432,8 @@ impl FileLocks {
     /// dropped, the update still completes but grants nothing.
     async fn update(self: &Arc<Self>, shared: &Arc<Shared>, wanted: Option<Lock>) -> Result<bool> {
         let (sender, granted) = oneshot::channel();
-        let (file, shared) = (self.clone(), shared.clone());
+        let file = self.clone();
+        let shared = shared.clone();
         tokio::spawn(async move { file.update_task(&shared, wanted, sender).await });
         let mut waiting = GrantGuard { file: self, wanted, granted };
         // The sender is dropped only with the runtime.
@@ -526,7 +528,8 @@ impl FileLocks {
     /// Returns the delegation and the append lock, and sends the held locks to the group. `wanted` means contention:
     /// another client is waiting, or the group needs the locks for deadlock detection.
     async fn return_delegation(self: &Arc<Self>, shared: &Arc<Shared>, wanted: bool) {
-        let (file, shared) = (self.clone(), shared.clone());
+        let file = self.clone();
+        let shared = shared.clone();
         // Spawned, so that it completes even if this future is dropped.
         let given = tokio::spawn(async move { file.return_delegation_task(&shared, wanted).await });
         let _ = given.await;
@@ -646,7 +649,8 @@ mod tests {
     async fn no_local_grant_during_the_second_of_two_concurrent_recalls() {
         let fake = Fake::new(79);
         let client = fake.client_with(|options| options.deadline = Duration::from_secs(2)).await;
-        let (shared, volume) = (&client.shared, client.volume("root").await.expect("exists"));
+        let shared = &client.shared;
+        let volume = client.volume("root").await.expect("exists");
         let name = Name::parse("file").expect("a name");
         let (file, ..) = volume.create_file(&Cred::root(), Ino::ROOT, name, 0o644, true).await.expect("created");
         let byte = |start| {

@@ -21,7 +21,8 @@ const MAX_INVALIDATION: Duration = Duration::from_millis(100);
 impl State {
     /// Appends `data`, which the kernel assumes to go to `offset`.
     pub(super) async fn append(&self, node: NodeId, open: &OpenFile, offset: u64, data: Bytes) -> FsResult<()> {
-        let (len, page) = (data.len() as u64, page_size());
+        let len = data.len() as u64;
+        let page = page_size();
         self.inodes.appends(node, open.direct.then_some(offset));
         let unlocked = unlocked_end(offset, len, page);
         self.inodes.set_locked_page(node, (!open.direct && unlocked < offset + len).then_some(unlocked));

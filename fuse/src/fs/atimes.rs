@@ -65,7 +65,8 @@ impl Atimes {
         if !read.moves(attr) {
             return false;
         }
-        let (view, mut inner) = (volume.view(), self.inner.lock());
+        let view = volume.view();
+        let mut inner = self.inner.lock();
         let atime = inner.overlay.time(view, attr);
         if !(Access { was: atime, ..read }).moves(&Attr { atime, ..attr.clone() })
             || inner.unsent.values().map(|unsent| unsent.waiting.len()).sum::<usize>() >= MAX_TRACKED
@@ -200,7 +201,9 @@ mod tests {
 
     #[test]
     fn overlay_keeps_only_the_most_recent_reads() {
-        let (mut overlay, view, all) = (Overlay::default(), ViewId(1), 3 * MAX_TRACKED as u64 + 1);
+        let mut overlay = Overlay::default();
+        let view = ViewId(1);
+        let all = 3 * MAX_TRACKED as u64 + 1;
         for ino in (0..all).map(Ino) {
             overlay.insert(view, Access { ino, was: Timestamp::default(), time: Timestamp::default() });
         }

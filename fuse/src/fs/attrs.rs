@@ -17,7 +17,8 @@ impl State {
         let mut left = MAX_ATTEMPTS;
         loop {
             left -= 1;
-            let (asked, at) = (self.inodes.now(), Instant::now());
+            let asked = self.inodes.now();
+            let at = Instant::now();
             let attr = place.volume.getattr(&cred, place.ino).await?;
             let unchanged = self.inodes.unchanged_since(node, asked);
             if unchanged || left == 0 {

@@ -57,7 +57,8 @@ impl Capacity {
         let map = volume.client().cluster_map();
         let mut asked = JoinSet::new();
         for node in map.nodes.iter().filter(|node| node.chunk && node.status != NodeStatus::Away) {
-            let (client, id) = (volume.client().clone(), node.id);
+            let client = volume.client().clone();
+            let id = node.id;
             asked.spawn(async move { timeout(NODE_TIMEOUT, client.node_status(id)).await });
         }
         let mut free = 0u64;

@@ -69,7 +69,8 @@ impl State {
     pub(super) async fn drop_pages_between_refreshes(self: Arc<Self>, node: NodeId, before: fn(&State, NodeId)) {
         let deadline = Instant::now() + MAX_DEFERRAL;
         loop {
-            let (fs, overdue) = (self.clone(), Instant::now() >= deadline);
+            let fs = self.clone();
+            let overdue = Instant::now() >= deadline;
             let dropped = self.invalidator.drop_pages_if(node, move |kernel| {
                 let now = overdue || !kernel.has_requests() && !fs.inodes.is_refreshing(node, MAX_DEFERRAL);
                 now.then(|| before(&fs, node)).is_some()

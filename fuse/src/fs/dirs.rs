@@ -241,7 +241,8 @@ impl State {
                     Err(errno) => {
                         // An unreachable volume must not make the parent directory unreadable.
                         tracing::debug!(?slot, ?errno, "could not follow a junction");
-                        let (st_ino, kind) = (broken_junction(slot.slot.0), Kind::Directory);
+                        let st_ino = broken_junction(slot.slot.0);
+                        let kind = Kind::Directory;
                         return Ok(Converted::plain(DirItem { name, next, st_ino, kind, attr: None }));
                     }
                 }

@@ -102,7 +102,8 @@ impl State {
         if !known.attributes {
             self.invalidator.drop_attributes(node).await;
         }
-        let (keep_cache, reader) = (known.pages && held, self.notes_reads(file.volume(), flags).then_some(cred));
+        let keep_cache = known.pages && held;
+        let reader = self.notes_reads(file.volume(), flags).then_some(cred);
         // The kernel does not report reads served from the page cache, so the open counts as one.
         if let Some(cred) = reader.as_ref().filter(|_| keep_cache && attr.size > 0 && self.inodes.had_pages(node))
             && self.atimes.note(file.volume(), cred, attr)
@@ -151,8 +152,10 @@ impl State {
         kill_suid: bool,
     ) -> FsResult<Created> {
         let place = self.inode_ref(parent)?;
-        let (cred, asked) = (Cred { umask, ..self.cred(process) }, Instant::now());
-        let (new, exclusive) = (parse_name(name.clone())?, flags & libc::O_EXCL != 0);
+        let cred = Cred { umask, ..self.cred(process) };
+        let asked = Instant::now();
+        let new = parse_name(name.clone())?;
+        let exclusive = flags & libc::O_EXCL != 0;
         let made = place.volume.create_file(&cred, place.ino, new.clone(), permissions(mode), exclusive).await;
         let (file, attr) = match made {
             Ok((file, attr, true)) => {
@@ -187,7 +190,8 @@ impl State {
         flags: i32,
     ) -> FsResult<Created> {
         let place = self.inode_ref(parent)?;
-        let (cred, asked) = (Cred { umask, ..self.cred(process) }, Instant::now());
+        let cred = Cred { umask, ..self.cred(process) };
+        let asked = Instant::now();
         let (file, attr) = place.volume.create_tmpfile(&cred, place.ino, permissions(mode)).await?;
         let entry = self.entry(&place.volume, attr.clone(), None, asked).await?;
         let opened = self.opened(entry.node, file, &attr, (cred, flags), asked).await;
@@ -378,7 +382,8 @@ impl State {
         let to = self.handles.file(target.handle).ok_or(Errno(libc::EBADF))?;
         let cred = self.cred(process);
         let len = len.min(MAX_COPY);
-        let (volume, ino) = (from.file.volume(), from.file.ino());
+        let volume = from.file.volume();
+        let ino = from.file.ino();
 
         self.clear_set_id(process, target_node, &to.file).await?;
         let (copied, attr) =

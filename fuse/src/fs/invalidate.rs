@@ -155,7 +155,8 @@ impl KernelCache {
         if ttl.is_zero() {
             return ttl;
         }
-        let (mut recent, now) = (self.recent.lock(), Instant::now());
+        let mut recent = self.recent.lock();
+        let now = Instant::now();
         while recent.front().is_some_and(|oldest| now.saturating_duration_since(oldest.at) > TRACKING_PERIOD) {
             recent.pop_front();
         }
@@ -376,8 +377,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn concurrent_invalidations_of_an_entry_both_wait_for_it() {
-        let (cache, now) = (KernelCache::default(), Instant::now());
-        let (name_of, all) = (Scope { unnamed: vec![HOME.ino], ..Scope::default() }, [HOME.home].into());
+        let cache = KernelCache::default();
+        let now = Instant::now();
+        let name_of = Scope { unnamed: vec![HOME.ino], ..Scope::default() };
+        let all = [HOME.home].into();
         let all = Scope { dirs: all, ..Scope::default() };
         cache.track(HOME, name("old"), TTL);
         let (_, generation) = cache.begin_invalidation(HOME.volume, &name_of);
@@ -395,7 +398,8 @@ mod tests {
         assert_eq!(cache.track(HOME, name("new"), TTL), TTL);
         assert_eq!(cache.track(HOME, name("unsure"), Duration::ZERO), Duration::ZERO);
         assert_eq!(cache.track(Subject { home: Ino(6), ..HOME }, CacheItem::Attributes(NodeId(6)), TTL), TTL);
-        let (early, dirs) = (cache.begin(), Scope { dirs: [Ino(5)].into(), ..Scope::default() });
+        let early = cache.begin();
+        let dirs = Scope { dirs: [Ino(5)].into(), ..Scope::default() };
         assert!(invalidate_now(&cache, VolumeId(2), &dirs).is_empty());
         assert_eq!(invalidate_now(&cache, VolumeId(1), &dirs), [(Instant::now(), name("new"))]);
         assert!(invalidate_now(&cache, VolumeId(1), &dirs).is_empty(), "once");
@@ -409,8 +413,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn dentries_of_a_removed_directory_are_not_invalidated() {
-        let (cache, dirs) =
-            (KernelCache::default(), Scope { dirs: [Ino(5)].into(), removed: vec![Ino(5)], ..Scope::default() });
+        let cache = KernelCache::default();
+        let dirs = Scope { dirs: [Ino(5)].into(), removed: vec![Ino(5)], ..Scope::default() };
         let attributes = CacheItem::Attributes(NodeId(6));
         for what in [name("a"), attributes.clone(), name("b")] {
             cache.track(HOME, what, TTL);
@@ -421,7 +425,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn inode_invalidation_affects_only_the_listed_inodes() {
-        let (cache, attributes, now) = (KernelCache::default(), CacheItem::Attributes(NodeId(7)), Instant::now());
+        let cache = KernelCache::default();
+        let attributes = CacheItem::Attributes(NodeId(7));
+        let now = Instant::now();
         cache.track(HOME, name("file"), TTL);
         cache.track(HOME, attributes.clone(), TTL);
         cache.track(Subject { ino: Ino(8), ..HOME }, name("other"), TTL);
@@ -470,7 +476,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn dentries_are_invalidated_last_and_recent_ones_twice() {
-        let (kernel, now) = (Kernel::default(), Instant::now());
+        let kernel = Kernel::default();
+        let now = Instant::now();
         let before = now.checked_sub(Duration::from_millis(500)).expect("the uptime exceeds 500 ms");
         let attributes = (now, CacheItem::Attributes(NodeId(7)));
         let items = [(before, name("old")), (now, name("new")), attributes.clone(), attributes];

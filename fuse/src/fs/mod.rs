@@ -183,7 +183,8 @@ impl FileSystem {
         F: Future<Output = FsResult<T>> + Send + 'static,
     {
         // The future takes kilobytes; boxing avoids copying it into each enclosing future.
-        let (fs, work) = (self.state.clone(), Box::pin(work));
+        let fs = self.state.clone();
+        let work = Box::pin(work);
         self.state.tasks.run(async move {
             let answer = work.await;
             reply.send(fs.pass_barrier().await.and(answer));
@@ -196,7 +197,8 @@ impl FileSystem {
         T: Cacheable + Send + 'static,
         F: Future<Output = FsResult<T>> + Send + 'static,
     {
-        let (fs, work) = (self.state.clone(), Box::pin(work));
+        let fs = self.state.clone();
+        let work = Box::pin(work);
         self.state.tasks.run(async move {
             let begun = fs.kernel_cache.begin();
             let mut answer = work.await;

@@ -19,7 +19,8 @@ impl State {
         let mut left = MAX_ATTEMPTS;
         loop {
             left -= 1;
-            let (asked, at) = (self.inodes.now(), Instant::now());
+            let asked = self.inodes.now();
+            let at = Instant::now();
             match place.volume.lookup(cred, place.ino, parsed.clone()).await? {
                 Found::Inode(attr) => {
                     if attr.kind != Kind::Directory {
@@ -66,7 +67,8 @@ impl State {
             libc::S_IFBLK => Kind::BlockDevice,
             _ => return Err(Errno(libc::EINVAL)),
         };
-        let (cred, asked) = (Cred { umask, ..self.cred(process) }, Instant::now());
+        let cred = Cred { umask, ..self.cred(process) };
+        let asked = Instant::now();
         let new = parse_name(name.clone())?;
         let attr = place.volume.mknod(&cred, place.ino, new, kind, permissions(mode), rdev).await?;
         self.inodes.renamed(parent);
@@ -81,7 +83,8 @@ impl State {
         (mode, umask): (u32, u16),
     ) -> FsResult<Entry> {
         let place = self.inode_ref(parent)?;
-        let (cred, asked) = (Cred { umask, ..self.cred(process) }, Instant::now());
+        let cred = Cred { umask, ..self.cred(process) };
+        let asked = Instant::now();
         let attr = place.volume.mkdir(&cred, place.ino, parse_name(name.clone())?, permissions(mode)).await?;
         self.inodes.renamed(parent);
         self.named((parent, &name), &place, attr, asked).await
@@ -102,7 +105,8 @@ impl State {
     }
 
     pub(super) async fn link(&self, process: Process, node: NodeId, parent: NodeId, name: Bytes) -> FsResult<Entry> {
-        let (source, place) = (self.inode_ref(node)?, self.inode_ref(parent)?);
+        let source = self.inode_ref(node)?;
+        let place = self.inode_ref(parent)?;
         if !source.volume.is_same(&place.volume) {
             return Err(Errno(libc::EXDEV));
         }
@@ -144,12 +148,15 @@ impl State {
             WHITEOUT_NO_REPLACE => RenameMode::WhiteoutNoReplace,
             _ => return Err(Errno(libc::EINVAL)),
         };
-        let (source, target) = (self.inode_ref(parent)?, self.inode_ref(new_parent)?);
+        let source = self.inode_ref(parent)?;
+        let target = self.inode_ref(new_parent)?;
         if !source.volume.is_same(&target.volume) {
             return Err(Errno(libc::EXDEV));
         }
-        let (name, new_name) = (parse_name(name)?, parse_name(new_name)?);
-        let (cred, asked) = (self.cred(process), Instant::now());
+        let name = parse_name(name)?;
+        let new_name = parse_name(new_name)?;
+        let cred = self.cred(process);
+        let asked = Instant::now();
         let renamed = source.volume.rename(&cred, source.ino, name.clone(), target.ino, new_name.clone(), mode).await?;
         // Do this first, so that a concurrent lookup of the old name gets no TTL.
         self.inodes.renamed(parent);
@@ -180,7 +187,8 @@ impl State {
 /// Follows a junction. Returns the target volume, the attributes of its root, and when they were requested.
 pub(super) async fn cross(cred: &Cred, from: &Volume, slot: SlotRef) -> FsResult<(Volume, Attr, Instant)> {
     let follow = async || -> weft_client::Result<_> {
-        let (volume, asked) = (from.follow_junction(slot).await?, Instant::now());
+        let volume = from.follow_junction(slot).await?;
+        let asked = Instant::now();
         let attr = volume.getattr(cred, Ino::ROOT).await?;
         Ok((volume, attr, asked))
     };

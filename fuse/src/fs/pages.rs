@@ -80,7 +80,8 @@ mod tests {
 
     /// Simulates `reads` successive reads, and returns for each invalidation round whether one was allowed to proceed.
     fn turns(read: NodeId, reads: usize) -> Vec<bool> {
-        let (pages, turns) = (Pages::default(), RefCell::new(Vec::new()));
+        let pages = Pages::default();
+        let turns = RefCell::new(Vec::new());
         let passes = || pin!(pages.bypass_lease(read)).poll(&mut Context::from_waker(Waker::noop())).is_ready();
         let kernel = || {
             let mut turns = turns.borrow_mut();

@@ -54,7 +54,9 @@ mod tests {
 
     #[test]
     fn large_directories_omit_attributes_until_a_lookup_needs_them() {
-        let (policy, now, [one, other]) = (ReaddirplusPolicy::default(), Instant::now(), [NodeId(7), NodeId(8)]);
+        let policy = ReaddirplusPolicy::default();
+        let now = Instant::now();
+        let [one, other] = [NodeId(7), NodeId(8)];
         assert!(
             !policy.omit_attributes(other, SMALL_DIR_ENTRIES, now)
                 && policy.omit_attributes(one, SMALL_DIR_ENTRIES + 1, now)

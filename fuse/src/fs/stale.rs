@@ -94,7 +94,9 @@ mod tests {
 
     #[test]
     fn only_the_retry_after_estale_may_open_an_unlinked_file() {
-        let (stale, file, other) = (StaleOpens::default(), NodeId(7), NodeId(8));
+        let stale = StaleOpens::default();
+        let file = NodeId(7);
+        let other = NodeId(8);
         stale.looked_up(1, Some(file));
         assert!(!stale.looked_again(1, file), "there was no ESTALE");
         stale.refused(1);

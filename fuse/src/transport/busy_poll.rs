@@ -109,7 +109,8 @@ mod tests {
 
     #[test]
     fn one_thread_polls_and_only_while_gaps_are_short() {
-        let (mut policy, mut now) = (PollPolicy::default(), Instant::now());
+        let mut policy = PollPolicy::default();
+        let mut now = Instant::now();
         for pause in [10 * POLL_WINDOW, POLL_WINDOW, POLL_WINDOW / 2] {
             assert!(!policy.begin(now), "a lightly used mount does not poll");
             now += pause;
@@ -125,7 +126,8 @@ mod tests {
 
     #[test]
     fn polling_is_suspended_while_the_cpu_is_busy() {
-        let (mut policy, begun) = (PollPolicy { tries: MAX_EMPTY_POLLS, ..PollPolicy::default() }, Instant::now());
+        let mut policy = PollPolicy { tries: MAX_EMPTY_POLLS, ..PollPolicy::default() };
+        let begun = Instant::now();
         assert!(policy.begin(begun));
         let now = begun + 3 * BUSY_THRESHOLD;
         policy.end(begun, now);

@@ -66,7 +66,8 @@ impl Calls {
     }
 
     pub(super) fn begin<R: Fail>(self: &Arc<Calls>, id: u64, caller: u32, reply: R) -> Arc<Call<R>> {
-        let (reply, registered) = (Mutex::new(Some(reply)), AtomicBool::new(false));
+        let reply = Mutex::new(Some(reply));
+        let registered = AtomicBool::new(false);
         Arc::new(Call { id, caller, reply, registered, calls: self.clone(), interrupted: OnceLock::new() })
     }
 
@@ -165,7 +166,8 @@ mod tests {
 
     /// A request whose caller has just got a signal.
     fn interrupted(caller: u32) -> (Arc<Call<Errors>>, Errors) {
-        let (calls, errors) = (Calls::new(Handle::current()), Errors::default());
+        let calls = Calls::new(Handle::current());
+        let errors = Errors::default();
         let call = calls.begin(7, caller, errors.clone());
         call.register();
         calls.interrupt(7);

@@ -175,7 +175,9 @@ impl Filesystem for Dispatcher {
             TimeOrNow::Now => SetTime::Now,
             TimeOrNow::SpecificTime(time) => SetTime::To(timestamp(time)),
         };
-        let (atime, mtime, ctime) = (atime.map(time), mtime.map(time), ctime.map(TimeOrNow::SpecificTime).map(time));
+        let atime = atime.map(time);
+        let mtime = mtime.map(time);
+        let ctime = ctime.map(TimeOrNow::SpecificTime).map(time);
         let mode = mode.map(|mode| (mode & 0o7777) as u16);
         let set = SetAttributes { mode, uid, gid, size, atime, mtime, ctime };
         let handle = fh.map(handle);
@@ -201,12 +203,14 @@ impl Filesystem for Dispatcher {
         _: Owner,
         reply: ReplyEntry,
     ) {
-        let (name, umask) = (bytes(name), mask(umask));
+        let name = bytes(name);
+        let umask = mask(umask);
         self.acquire((req, dir), reply, undo_entry, |reply| Operation::Mknod { name, mode, umask, rdev, reply });
     }
 
     fn mkdir(&self, req: &Header, dir: INodeNo, name: &OsStr, mode: u32, umask: u32, _: Owner, reply: ReplyEntry) {
-        let (name, umask) = (bytes(name), mask(umask));
+        let name = bytes(name);
+        let umask = mask(umask);
         self.acquire((req, dir), reply, undo_entry, |reply| Operation::Mkdir { name, mode, umask, reply });
     }
 
@@ -219,7 +223,8 @@ impl Filesystem for Dispatcher {
     }
 
     fn symlink(&self, req: &Header, dir: INodeNo, name: &OsStr, target: &Path, _: Owner, reply: ReplyEntry) {
-        let (name, target) = (bytes(name), bytes(target.as_os_str()));
+        let name = bytes(name);
+        let target = bytes(target.as_os_str());
         self.acquire((req, dir), reply, undo_entry, |reply| Operation::Symlink { name, target, reply });
     }
 
@@ -234,12 +239,16 @@ impl Filesystem for Dispatcher {
         _: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        let (name, new_parent, new_name, flags) = (bytes(name), NodeId(new_dir.0), bytes(new_name), flags.bits());
+        let name = bytes(name);
+        let new_parent = NodeId(new_dir.0);
+        let new_name = bytes(new_name);
+        let flags = flags.bits();
         self.ask(req, dir, reply, |reply| Operation::Rename { name, new_parent, new_name, flags, reply });
     }
 
     fn link(&self, req: &Header, node: INodeNo, dir: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let (parent, name) = (NodeId(dir.0), bytes(name));
+        let parent = NodeId(dir.0);
+        let name = bytes(name);
         self.acquire((req, node), reply, undo_entry, |reply| Operation::Link { parent, name, reply });
     }
 
@@ -260,7 +269,8 @@ impl Filesystem for Dispatcher {
         _: Owner,
         reply: ReplyCreate,
     ) {
-        let (name, umask) = (bytes(name), mask(umask));
+        let name = bytes(name);
+        let umask = mask(umask);
         let handler = self.handler.clone();
         self.dispatch_as(kill_suid, (req, dir), reply, |call| {
             let reply = reply_to(call, move |created| undo_create(&*handler, created));
@@ -309,7 +319,8 @@ impl Filesystem for Dispatcher {
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let (handle, data) = (handle(fh), Bytes::copy_from_slice(data));
+        let handle = handle(fh);
+        let data = Bytes::copy_from_slice(data);
         let kill_suid = how.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
         self.ask(req, node, reply, |reply| Operation::Write { handle, offset, data, flags, kill_suid, reply });
     }
@@ -361,7 +372,8 @@ impl Filesystem for Dispatcher {
     }
 
     fn setxattr(&self, req: &Header, node: INodeNo, name: &OsStr, value: &[u8], flags: i32, _: u32, reply: ReplyEmpty) {
-        let (name, value) = (bytes(name), Bytes::copy_from_slice(value));
+        let name = bytes(name);
+        let value = Bytes::copy_from_slice(value);
         self.ask(req, node, reply, |reply| Operation::Setxattr { name, value, flags, kill_sgid: false, reply });
     }
 

@@ -74,7 +74,8 @@ impl Respond<Opened> for ReplyOpen {
 
 impl Respond<Created> for ReplyCreate {
     fn respond(self, Created { entry: Entry { node, attr, ttl }, opened }: Created) {
-        let (attr, handle) = (file_attr(node.0, &attr), FileHandle(opened.handle.0));
+        let attr = file_attr(node.0, &attr);
+        let handle = FileHandle(opened.handle.0);
         self.created_with_ttls(&ttl.attr, &ttl.name, &attr, GENERATION, handle, open_flags(opened));
     }
 }
@@ -122,7 +123,8 @@ impl Respond<Option<FileLock>> for ReplyLock {
 
 impl Respond<Statfs> for ReplyStatfs {
     fn respond(self, found: Statfs) {
-        let (blocks, free) = (found.bytes.div_ceil(BLOCK_BYTES.into()), found.free_bytes / u64::from(BLOCK_BYTES));
+        let blocks = found.bytes.div_ceil(BLOCK_BYTES.into());
+        let free = found.free_bytes / u64::from(BLOCK_BYTES);
         self.statfs(blocks, free, free, found.inodes, found.free_inodes, BLOCK_BYTES, MAX_NAME as u32, BLOCK_BYTES);
     }
 }

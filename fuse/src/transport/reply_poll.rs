@@ -63,7 +63,8 @@ mod tests {
 
     #[test]
     fn one_task_polls_until_the_window_ends_or_the_cpu_is_busy() {
-        let (mut policy, start) = (Policy::default(), Instant::now());
+        let mut policy = Policy::default();
+        let start = Instant::now();
         let at = |micros| start + Duration::from_micros(micros);
         assert!(policy.begin(at(0)) && !policy.begin(at(150)));
         assert!(policy.continues(at(300), at(310)) && !policy.continues(at(350), at(360)));

@@ -109,7 +109,8 @@ impl Session {
 
 /// Answers the kernel's INIT.
 pub(super) fn negotiate(config: &mut KernelConfig) -> io::Result<()> {
-    let (protocol, offered) = (config.kernel_abi(), config.capabilities());
+    let protocol = config.kernel_abi();
+    let offered = config.capabilities();
     if protocol < OLDEST_PROTOCOL {
         let why = format!("the kernel speaks FUSE {protocol}; {OLDEST_PROTOCOL} or newer is needed (Linux 4.20)");
         return Err(io::Error::other(why));

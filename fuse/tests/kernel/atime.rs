@@ -22,12 +22,14 @@ fn set_atime(path: &Path, time: SystemTime) {
 
 /// Whether a call updates atime to the time of the call. Asserts that the other timestamps do not change.
 fn moves(path: &Path, call: impl FnOnce()) -> bool {
-    let (before, begun) = (fs::metadata(path).unwrap(), SystemTime::now());
+    let before = fs::metadata(path).unwrap();
+    let begun = SystemTime::now();
     call();
     let after = fs::metadata(path).unwrap();
     let others = |of: &fs::Metadata| (of.modified().unwrap(), of.ctime(), of.ctime_nsec());
     assert_eq!(others(&before), others(&after));
-    let (was, is) = (before.accessed().unwrap(), after.accessed().unwrap());
+    let was = before.accessed().unwrap();
+    let is = after.accessed().unwrap();
     assert!(is == was || (begun..=SystemTime::now()).contains(&is), "from {was:?} to {is:?}");
     is != was
 }
@@ -48,7 +50,8 @@ async fn stored(rig: &Rig, path: &str) -> SystemTime {
 #[ignore = "system tier: needs a mount"]
 async fn first_read_after_a_modification_updates_atime() {
     let rig = Rig::start(2).await;
-    let (root, path) = (rig.path(0), rig.path(0).join("file"));
+    let root = rig.path(0);
+    let path = rig.path(0).join("file");
     fs::write(rig.path(1).join("file"), [1; 8192]).unwrap();
     assert!(
         !moves(&path, || (0..3).for_each(|_| drop(File::open(&path).unwrap()))),
@@ -78,8 +81,8 @@ async fn explicit_atime_overrides_pending_reads_and_unmount_flushes_the_rest() {
     let rig = Rig::start(2).await;
     let names = ["read", "put-back", "set-elsewhere"];
     let [read, put_back, elsewhere] = names.map(|name| rig.path(0).join(name));
-    let (long_ago, other) =
-        (SystemTime::UNIX_EPOCH + Duration::new(1_000_000_000, 123_456_789), SystemTime::UNIX_EPOCH);
+    let long_ago = SystemTime::UNIX_EPOCH + Duration::new(1_000_000_000, 123_456_789);
+    let other = SystemTime::UNIX_EPOCH;
     for path in [&read, &put_back, &elsewhere] {
         fs::write(path, b"x").unwrap();
         set_atime(path, long_ago);
@@ -104,9 +107,11 @@ async fn noatime_and_read_only_mounts_do_not_update_atime() {
     fs::write(rig.path(0).join("file"), b"x").unwrap();
     let plain = MountOptions::default();
     for options in [MountOptions { no_atime: true, ..plain.clone() }, MountOptions { read_only: true, ..plain }] {
-        let (client, path) = (rig.site.client().await, rig.path(rig.mounted.len()));
+        let client = rig.site.client().await;
+        let path = rig.path(rig.mounted.len());
         fs::create_dir(&path).unwrap();
-        let (volume, says_so) = (client.volume("root").await.unwrap(), options.no_atime);
+        let volume = client.volume("root").await.unwrap();
+        let says_so = options.no_atime;
         rig.mounted.push(weft_fuse::mount(client.clone(), volume, &path, options, Handle::current()).unwrap());
         rig.clients.push(client);
         assert!(!read_moves(&path.join("file")));

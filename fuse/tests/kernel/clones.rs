@@ -27,8 +27,11 @@ async fn wait_for_contents(path: &Path, text: &str) {
 #[ignore = "system tier: needs a mount"]
 async fn clone_diverges_and_replaces_its_origin_on_promotion() {
     let rig = Rig::start(2).await;
-    let (here, there, cred) = (rig.path(0), rig.path(1), Cred::root());
-    let (root, other) = (rig.clients[0].volume("root").await.unwrap(), rig.clients[0].volume("other").await.unwrap());
+    let here = rig.path(0);
+    let there = rig.path(1);
+    let cred = Cred::root();
+    let root = rig.clients[0].volume("root").await.unwrap();
+    let other = rig.clients[0].volume("other").await.unwrap();
     let slot = SlotRef { space: other.info().space, slot: other.info().slot };
     root.create_junction(&cred, Ino::ROOT, name("other"), slot).await.unwrap();
     fs::create_dir(here.join("other/dir")).unwrap();
@@ -79,7 +82,8 @@ async fn clone_diverges_and_replaces_its_origin_on_promotion() {
 #[ignore = "system tier: needs a mount"]
 async fn junction_resolves_after_promotion_and_immediate_deletion_of_the_old_volume() {
     let rig = Rig::start(2).await;
-    let (client, cred) = (&rig.clients[0], Cred::root());
+    let client = &rig.clients[0];
+    let cred = Cred::root();
     let other = client.volume("other").await.unwrap();
     let taken = other.take_snapshot(&cred, name("v1"), &[]).await.unwrap();
     let former = client.clone_volume(&other, &taken, "former", Some(b"/data")).await.unwrap();

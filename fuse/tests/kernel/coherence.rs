@@ -35,7 +35,8 @@ async fn cache_is_invalidated_before_a_remote_mutation_returns() {
         fs::write(rig.path(0).join(name), name).unwrap();
     }
     for round in 0..40usize {
-        let (here, there) = (rig.path(round % 2), rig.path((round + 1) % 2));
+        let here = rig.path(round % 2);
+        let there = rig.path((round + 1) % 2);
         assert_eq!(shown(&here), shown(&there), "before round {round}");
         match round % 7 {
             0 => fs::set_permissions(here.join("a"), fs::Permissions::from_mode(0o600 + round as u32 % 64)).unwrap(),
@@ -72,7 +73,8 @@ async fn mapping_sees_remote_writes() {
 async fn open_after_remote_close_sees_the_writes() {
     let rig = Rig::start(2).await;
     for round in 0..60usize {
-        let (here, there) = (rig.path(round % 2), rig.path((round + 1) % 2));
+        let here = rig.path(round % 2);
+        let there = rig.path((round + 1) % 2);
         let len = [10, 100, 4096, 5000, 70_000, 0][(round * 7) % 6];
         let bytes = vec![round as u8; len];
         fs::write(here.join("file"), &bytes).unwrap();
@@ -102,7 +104,8 @@ fn recall_leases(rig: &Rig, dir: &Path) {
 #[ignore = "system tier: needs a mount"]
 async fn open_without_a_lease_drops_cached_pages() {
     let rig = Rig::start(2).await;
-    let (here, there) = (rig.path(0).join("file"), rig.path(1).join("file"));
+    let here = rig.path(0).join("file");
+    let there = rig.path(1).join("file");
     fs::write(&here, b"before").unwrap();
     assert_eq!(fs::read(&there).unwrap(), b"before");
     recall_leases(&rig, &rig.path(0));
@@ -155,7 +158,8 @@ async fn pages_of_a_large_file_outlast_its_lease_unless_it_changes() {
 #[ignore = "system tier: needs a mount"]
 async fn renamed_open_file_sees_remote_writes() {
     let rig = Rig::start(2).await;
-    let (here, there) = (rig.path(0), rig.path(1));
+    let here = rig.path(0);
+    let there = rig.path(1);
     ["old", "new"].iter().for_each(|dir| fs::create_dir(here.join(dir)).unwrap());
     fs::write(here.join("old/file"), b"before").unwrap();
     let open = File::open(there.join("old/file")).unwrap();
@@ -177,7 +181,8 @@ async fn tailing_a_file_never_returns_unwritten_bytes() {
     let path = rig.path(0).join("log");
     fs::write(&path, b"").unwrap();
     let mut follower = File::open(rig.path(1).join("log")).unwrap();
-    let (mut wanted, mut got) = (Vec::new(), Vec::new());
+    let mut wanted = Vec::new();
+    let mut got = Vec::new();
     for line in 0..8 {
         let text = format!("line {line}\n").repeat(1 + line * 3);
         OpenOptions::new().append(true).open(&path).unwrap().write_all(text.as_bytes()).unwrap();
@@ -252,7 +257,8 @@ async fn concurrent_appends_from_two_mounts_are_atomic() {
 #[ignore = "system tier: needs a mount"]
 async fn new_entries_are_immediately_visible_on_other_mounts() {
     let rig = Rig::start(2).await;
-    let (here, there) = (rig.path(0), rig.path(1));
+    let here = rig.path(0);
+    let there = rig.path(1);
     for number in 0..20 {
         let name = format!("file{number}");
         assert!(!there.join(&name).exists());
@@ -306,9 +312,11 @@ async fn open_never_fails_while_another_mount_replaces_the_file() {
         fs::rename(here.join("new"), here.join("file")).unwrap();
     };
     replace(0);
-    let (replaced, done) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
+    let replaced = Arc::new(AtomicUsize::new(0));
+    let done = Arc::new(AtomicBool::new(false));
     let writer = std::thread::spawn({
-        let (replaced, done) = (replaced.clone(), done.clone());
+        let replaced = replaced.clone();
+        let done = done.clone();
         move || {
             while !done.load(Ordering::Relaxed) {
                 replace(replaced.fetch_add(1, Ordering::Relaxed) + 1);

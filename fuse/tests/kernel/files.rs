@@ -41,7 +41,8 @@ async fn unlinked_file_stays_usable_while_open() {
 #[ignore = "system tier: needs a mount"]
 async fn open_file_keeps_its_contents_when_replaced_by_rename() {
     let rig = Rig::start(1).await;
-    let (old, new) = (rig.path(0).join("old"), rig.path(0).join("new"));
+    let old = rig.path(0).join("old");
+    let new = rig.path(0).join("new");
     fs::write(&old, b"old").unwrap();
     fs::write(&new, b"new").unwrap();
     let mut open = File::open(&old).unwrap();
@@ -135,7 +136,8 @@ async fn holes_can_be_punched_and_found_with_lseek() {
 async fn copy_within_the_mount_shares_chunks() {
     let rig = Rig::start(1).await;
     let bytes: Vec<u8> = (0..9_000_000u32).map(|n| (n / 7) as u8).collect();
-    let (source, target) = (rig.path(0).join("source"), rig.path(0).join("target"));
+    let source = rig.path(0).join("source");
+    let target = rig.path(0).join("target");
     fs::write(&source, &bytes).unwrap();
     let before = rig.site.chunks();
     // `fs::copy` goes through copy_file_range.

@@ -49,7 +49,8 @@ fn taken<T: std::fmt::Debug>(result: io::Result<T>) -> bool {
 async fn locks_are_exclusive_across_mounts_and_the_next_holder_sees_the_writes() {
     let rig = Rig::start(2).await;
     fs::write(rig.path(0).join("file"), b"0").unwrap();
-    let (a, b) = (open(&rig.path(0).join("file")), open(&rig.path(1).join("file")));
+    let a = open(&rig.path(0).join("file"));
+    let b = open(&rig.path(1).join("file"));
     let read = |file: &File| {
         let mut bytes = vec![0; 100];
         let len = file.read_at(&mut bytes, 0).unwrap();
@@ -89,7 +90,8 @@ async fn closing_a_read_only_descriptor_releases_its_lock() {
     let rig = Rig::start(2).await;
     fs::write(rig.path(0).join("file"), b"0").unwrap();
     for _ in 0..2 {
-        let (reader, other) = (File::open(rig.path(0).join("file")).unwrap(), open(&rig.path(1).join("file")));
+        let reader = File::open(rig.path(0).join("file")).unwrap();
+        let other = open(&rig.path(1).join("file"));
         fcntl(&reader, libc::F_SETLK, libc::F_RDLCK, 0, 0).unwrap();
         assert!(taken(fcntl(&other, libc::F_SETLK, libc::F_WRLCK, 0, 0)));
         drop(reader);
@@ -106,7 +108,8 @@ async fn signal_cancels_a_lock_wait_without_leaving_a_lock() {
     fs::write(rig.path(0).join("file"), b"0").unwrap();
     // The lock is held on the same mount, then on another.
     for mount in [0, 1] {
-        let (holder, path) = (open(&rig.path(0).join("file")), rig.path(mount).join("file"));
+        let holder = open(&rig.path(0).join("file"));
+        let path = rig.path(mount).join("file");
         fcntl(&holder, libc::F_SETLK, libc::F_WRLCK, 0, 0).unwrap();
         let script = "
 import fcntl, signal, sys
@@ -161,7 +164,8 @@ sys.stdin.read()
 #[ignore = "system tier: needs a mount"]
 async fn name_never_resolves_to_a_replaced_file() {
     let rig = Rig::start(2).await;
-    let (here, there) = (rig.path(0), rig.path(1));
+    let here = rig.path(0);
+    let there = rig.path(1);
     fs::write(here.join("state"), b"0").unwrap();
     for round in 1..20 {
         // Let the other mount's kernel cache the dentry.

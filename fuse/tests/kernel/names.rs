@@ -23,7 +23,8 @@ fn c(path: &Path) -> CString {
 }
 
 fn rename2(from: &Path, to: &Path, flags: u32) -> std::io::Result<()> {
-    let (from, to) = (c(from), c(to));
+    let from = c(from);
+    let to = c(to);
     // SAFETY: both are NUL-terminated strings that outlive the call.
     match unsafe { libc::renameat2(libc::AT_FDCWD, from.as_ptr(), libc::AT_FDCWD, to.as_ptr(), flags) } {
         0 => Ok(()),
@@ -222,7 +223,8 @@ async fn links_and_renames_follow_posix() {
 async fn a_junction_leads_to_another_volume() {
     let rig = Rig::start(1).await;
     let client = &rig.clients[0];
-    let (root, other) = (client.volume("root").await.unwrap(), client.volume("other").await.unwrap());
+    let root = client.volume("root").await.unwrap();
+    let other = client.volume("other").await.unwrap();
     fs::create_dir(rig.path(0).join("dir")).unwrap();
     let dir = client.resolve(&Cred::root(), b"/dir").await.unwrap().found.ino;
     let slot = SlotRef { space: other.info().space, slot: other.info().slot };

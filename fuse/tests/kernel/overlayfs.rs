@@ -12,8 +12,10 @@ use crate::Rig;
 async fn overlayfs_upper_layer_works_on_the_mount() {
     let rig = Rig::start(1).await;
     let outside = tempfile::tempdir().unwrap();
-    let (lower, union) = (outside.path().join("lower"), outside.path().join("union"));
-    let (upper, work) = (rig.path(0).join("upper"), rig.path(0).join("work"));
+    let lower = outside.path().join("lower");
+    let union = outside.path().join("union");
+    let upper = rig.path(0).join("upper");
+    let work = rig.path(0).join("work");
     for dir in [&lower.join("dir"), &union, &upper, &work] {
         fs::create_dir_all(dir).unwrap();
     }

@@ -95,7 +95,8 @@ async fn signal_interrupts_a_hung_read_fsync_or_close() {
         child.stdout.as_mut().unwrap().read_exact(&mut said).unwrap();
         child
     };
-    let (read, written) = (format!("<{}", file.display()), format!(">{}/written", rig.path(0).display()));
+    let read = format!("<{}", file.display());
+    let written = format!(">{}/written", rig.path(0).display());
     let mut children = [
         ready(&read, "<&3 >/dev/null"),
         ready(&format!("{written}1"), "if=/dev/zero conv=fsync >&3"),
@@ -172,13 +173,15 @@ fn acl(entries: &[(u16, u16, u32)]) -> Vec<u8> {
 }
 
 fn set_xattr(path: &Path, name: &str, value: &[u8]) -> io::Result<()> {
-    let (path, name) = (c(path), CString::new(name).unwrap());
+    let path = c(path);
+    let name = CString::new(name).unwrap();
     // SAFETY: the strings are NUL-terminated, the value has the given length, and all outlive the call.
     check(unsafe { libc::setxattr(path.as_ptr(), name.as_ptr(), value.as_ptr().cast(), value.len(), 0) })
 }
 
 fn get_xattr(path: &Path, name: &str) -> Option<Vec<u8>> {
-    let (path, name) = (c(path), CString::new(name).unwrap());
+    let path = c(path);
+    let name = CString::new(name).unwrap();
     let mut value = vec![0u8; 70_000];
     // SAFETY: the strings are NUL-terminated, the buffer has the given length, and all outlive the call.
     let len = unsafe { libc::getxattr(path.as_ptr(), name.as_ptr(), value.as_mut_ptr().cast(), value.len()) };
@@ -257,7 +260,8 @@ const CAPABILITY: [u8; 20] = [1, 0, 0, 2, 0, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0,
 #[ignore = "system tier: needs a mount"]
 async fn file_capabilities_are_cleared_by_write_and_chown() {
     let rig = Rig::start(1).await;
-    let (file, name) = (rig.path(0).join("file"), "security.capability");
+    let file = rig.path(0).join("file");
+    let name = "security.capability";
     let open = |how: &mut OpenOptions| how.open(&file).unwrap();
     let end = |what| match what {
         "write" => open(File::options().write(true)).write_all(b"x").unwrap(),
@@ -341,11 +345,13 @@ async fn fallocate_honours_its_modes() {
 #[ignore = "system tier: needs a mount"]
 async fn rename_honours_its_flags() {
     let rig = Rig::start(1).await;
-    let (a, b) = (rig.path(0).join("a"), rig.path(0).join("b"));
+    let a = rig.path(0).join("a");
+    let b = rig.path(0).join("b");
     fs::write(&a, b"a").unwrap();
     fs::write(&b, b"b").unwrap();
     let rename = |flags| {
-        let (from, to) = (c(&a), c(&b));
+        let from = c(&a);
+        let to = c(&b);
         // SAFETY: both are NUL-terminated strings that outlive the call.
         check(unsafe { libc::renameat2(libc::AT_FDCWD, from.as_ptr(), libc::AT_FDCWD, to.as_ptr(), flags) })
     };
@@ -440,7 +446,8 @@ async fn flock_and_fcntl_locks_exclude_others_and_are_released_on_close() {
     assert!(!fcntl().unwrap().success());
     // A waiting process can be terminated, and does not get the lock afterwards.
     let mut waiting = Command::new("flock").arg(&path).arg("true").spawn().unwrap();
-    let (call, waits) = (format!("/proc/{}/syscall", waiting.id()), format!("{} ", libc::SYS_flock));
+    let call = format!("/proc/{}/syscall", waiting.id());
+    let waits = format!("{} ", libc::SYS_flock);
     while !fs::read_to_string(&call).unwrap().starts_with(&waits) {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }

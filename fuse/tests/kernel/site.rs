@@ -541,8 +541,11 @@ impl site_server::Site for Node {
         let Some(of) = volumes.iter().find(|known| known.id == from.volume).cloned() else {
             return Err(Status::unimplemented("the test cluster can only create clones"));
         };
-        let (id, space) = (volumes.len() as u64 + 1, of.space);
-        let (volume, slot, view) = (VolumeId(id), SlotId(id), ViewId(id as u32));
+        let id = volumes.len() as u64 + 1;
+        let space = of.space;
+        let volume = VolumeId(id);
+        let slot = SlotId(id);
+        let view = ViewId(id as u32);
         self.0.apply(None, Command::CloneVolume { volume, from }).map_err(refuse)?;
         volumes.push(site::Volume { id: volume, name, slot, view, token, origin: Some(from), ..of });
         *version += 1;

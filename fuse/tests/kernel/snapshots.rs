@@ -43,7 +43,8 @@ async fn snapshots_show_old_contents_beside_the_live_volume() {
     assert_eq!(listed(&root), ["new"], "`.snapshot` is hidden from listings");
     let snapshots = root.join(".snapshot");
     assert_eq!(listed(&snapshots), ["one", "two"]);
-    let (one, two) = (snapshots.join("one"), snapshots.join("two"));
+    let one = snapshots.join("one");
+    let two = snapshots.join("two");
     assert_eq!((listed(&one), listed(&two.join("dir"))), (vec!["dir".into()], vec!["file".into(), "link".into()]));
     assert_eq!(fs::read_to_string(one.join("dir/file")).unwrap(), "first");
     assert_eq!(fs::read_to_string(two.join("dir/link")).unwrap(), "second, and longer");

@@ -385,7 +385,8 @@ async fn fetch_missing(shared: &Shared, pg: &Pg) -> Result<usize, Refusal> {
         Ok(0)
     });
     let mut fetches = stream::iter(fetches).buffer_unordered(CONCURRENT_FETCHES);
-    let (mut left, mut failed) = (0, None);
+    let mut left = 0;
+    let mut failed = None;
     while let Some(fetched) = fetches.next().await {
         match fetched {
             Ok(lacking) => left += lacking,
@@ -408,7 +409,8 @@ mod tests {
     #[test]
     fn a_backfill_ends_when_its_only_source_is_wiped_but_not_when_it_is_down() {
         let [own, source] = [1, 2].map(|id| Node { id: NodeId(id), incarnation: Incarnation(7), ..Node::default() });
-        let (replica, catch_up) = (own.replica(), CatchUp::default());
+        let replica = own.replica();
+        let catch_up = CatchUp::default();
         let members = vec![
             PgMember { replica: source.replica(), state: MemberState::Serving },
             PgMember { replica, state: MemberState::Behind },

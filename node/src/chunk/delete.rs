@@ -32,7 +32,8 @@ pub(super) async fn delete(shared: &Shared, request: pb::DeleteRequest) -> Resul
     }
     shared.fence.check_recipient(request.to_node, request.to_incarnation)?;
     if request.chunks.len() > MAX_CHUNKS {
-        let (size, limit) = (request.chunks.len() as u64, MAX_CHUNKS as u64);
+        let size = request.chunks.len() as u64;
+        let limit = MAX_CHUNKS as u64;
         return Err(Refusal::TooLarge { what: "the list of chunks".into(), size, limit });
     }
     let keys: Vec<ChunkKey> = request
@@ -40,7 +41,8 @@ pub(super) async fn delete(shared: &Shared, request: pb::DeleteRequest) -> Resul
         .iter()
         .map(|chunk| chunk_key(request.pg, chunk.space, &chunk.chunk))
         .collect::<Result<_, _>>()?;
-    let (pg, epoch) = (PgId(request.pg), PgEpoch(request.pg_epoch));
+    let pg = PgId(request.pg);
+    let epoch = PgEpoch(request.pg_epoch);
     shared.fence.admit(pg, epoch, ChunkOp::Delete).await?;
     let deleted = match tokio::time::timeout(TIMEOUT, shared.store.delete_many(&keys)).await {
         Ok(deleted) => deleted?,

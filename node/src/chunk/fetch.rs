@@ -207,7 +207,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn small_transfers_reach_the_configured_rate() {
-        let (pace, since) = (RateLimiter::new(25_000_000), Instant::now());
+        let pace = RateLimiter::new(25_000_000);
+        let since = Instant::now();
         for _ in 0..20_000 {
             pace.wait(1250).await;
         }

@@ -205,7 +205,8 @@ impl Tombstone {
 
     fn decode(bytes: &[u8; TOMBSTONE_LEN]) -> Tombstone {
         let mut at = Reader(bytes);
-        let (pg, len) = (PgId(at.u32()), at.u32());
+        let pg = PgId(at.u32());
+        let len = at.u32();
         let space = SpaceId(at.u64());
         let chunk = ChunkId { client: ClientId(at.u64()), counter: at.u64() };
         let target = Target { instance: SegmentInstance { segment: at.u64(), generation: at.u64() }, offset: at.u64() };
@@ -297,7 +298,9 @@ impl Record {
         }
         let version = at.u16();
         let kind = at.u8();
-        let (codec, key_id, scheme) = (at.u8(), at.u32(), at.u8());
+        let codec = at.u8();
+        let key_id = at.u32();
+        let scheme = at.u8();
         at.u8();
         at.u16();
         let pg = PgId(at.u32());
@@ -468,7 +471,8 @@ pub(crate) fn decode_table(bytes: &[u8], instance: SegmentInstance, offset: u64,
         let pg = PgId(at.u32());
         let space = SpaceId(at.u64());
         let chunk = ChunkId { client: ClientId(at.u64()), counter: at.u64() };
-        let (offset, len) = (at.u64(), at.u32());
+        let offset = at.u64();
+        let len = at.u32();
         at.u32();
         let target = Target { instance: SegmentInstance { segment: at.u64(), generation: at.u64() }, offset: at.u64() };
         let put = kind != u32::from(KIND_DELETE);

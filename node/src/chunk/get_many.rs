@@ -27,7 +27,8 @@ pub(super) type Replies = Pin<Box<dyn Stream<Item = Result<pb::GetManyReply, Sta
 pub(super) fn serve(shared: Arc<Shared>, who: Who, requests: Streaming<pb::GetManyRequest>) -> Replies {
     let requests = requests.take_until(tokio::time::sleep(LIFETIME)).scan((), |(), request| ready(request.ok()));
     let replies = requests.map(move |pb::GetManyRequest { id, get }| {
-        let (shared, who) = (shared.clone(), who.clone());
+        let shared = shared.clone();
+        let who = who.clone();
         async move { Ok(pb::GetManyReply { id, piece: read(&shared, &who, get).await }) }
     });
     Box::pin(replies.buffer_unordered(CONCURRENCY))

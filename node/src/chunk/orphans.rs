@@ -77,7 +77,8 @@ pub(super) async fn walk(shared: &Shared, round: Duration, left: &mut BTreeMap<P
                 }
             };
             let Some((last, _)) = page.last() else { break };
-            let (before, last) = (after, (last.space, last.chunk));
+            let before = after;
+            let last = (last.space, last.chunk);
             after = Some(last);
             let keys: Vec<ChunkKey> = page.iter().map(|(key, _)| *key).collect();
             let looked = match left.get(&pg).is_some_and(|since| since.elapsed() >= left_for) {

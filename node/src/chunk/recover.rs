@@ -283,7 +283,10 @@ async fn walk(
     const SEARCH_READ_BYTES: u64 = 1 << 20;
     let end = header.len.min(file.len());
     let mut out = Scan { end: FIRST_RECORD, ..Scan::default() };
-    let (mut at, mut window, mut window_at, mut searching) = (FIRST_RECORD, Bytes::new(), 0, false);
+    let mut at = FIRST_RECORD;
+    let mut window = Bytes::new();
+    let mut window_at = 0;
+    let mut searching = false;
     let mut written = known <= FIRST_RECORD;
     if written {
         write(file, 0, vec![header.encode()]).await.map_err(ScanError::Disk)?;
@@ -470,7 +473,8 @@ async fn count(segments: &[Segment], state: &mut State) -> io::Result<(Usage, De
             }
         };
         for (entry, target) in entries.iter().filter_map(|entry| Some((entry, entry.supersedes?))) {
-            let (number, generation) = (target.instance.segment, target.instance.generation);
+            let number = target.instance.segment;
+            let generation = target.instance.generation;
             known.tombstone_targets.insert((number, generation));
             // A tombstone for a record of an earlier generation is obsolete.
             let counted = walked.get(&number).is_none_or(|puts| puts.contains(&target.offset));
@@ -501,7 +505,8 @@ const BATCH: usize = 1024;
 
 impl<'a> Replay<'a> {
     fn new(opened: &'a Opened, deleted: &'a Deleted) -> Replay<'a> {
-        let (changes, covered) = (BTreeMap::new(), Vec::new());
+        let changes = BTreeMap::new();
+        let covered = Vec::new();
         Replay {
             index: &*opened.index,
             usage: opened.usage.clone(),

@@ -176,7 +176,8 @@ mod tests {
         assert_eq!((list.counts(), list.next_due()), ((1, 0), Some(s(1) + TRANSIENT_BACKOFF)));
         assert_eq!(list.take_due(9, s(2)), vec![(key(1), Defect::Damaged)]);
         assert!(list.failed(key(1), true, s(2)), "reported the first time");
-        let (mut now, mut waits) = (s(2), Vec::new());
+        let mut now = s(2);
+        let mut waits = Vec::new();
         for _ in 0..8 {
             let due = list.next_due().unwrap();
             waits.push(due - now);

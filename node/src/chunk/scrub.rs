@@ -64,7 +64,8 @@ impl ScrubCursor {
         if crc != crc32fast::hash(fields).to_be_bytes() || fields.get_u8() != VERSION {
             return None;
         }
-        let (pg, some) = (PgId(fields.get_u32()), fields.get_u8() != 0);
+        let pg = PgId(fields.get_u32());
+        let some = fields.get_u8() != 0;
         let space = SpaceId(fields.get_u64());
         let chunk = ChunkId { client: ClientId(fields.get_u64()), counter: fields.get_u64() };
         Some(ScrubCursor { pg, after: some.then_some((space, chunk)) })

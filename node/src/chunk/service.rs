@@ -196,7 +196,8 @@ fn authorise_read(
     let ticketed = claims.is_some_and(|(claims, ..)| claims.rights & TICKETED != 0);
     authorise(shared, who, envelope, space, if ticketed { TICKETED } else { READ })?;
     let (Some(key_store), Some(user), true) = (shared.key_store.get(), who.user(), ticketed) else { return Ok(()) };
-    let (envelope, chunk) = (self::envelope(envelope)?, chunk_key(0, space, chunk)?.chunk);
+    let envelope = self::envelope(envelope)?;
+    let chunk = chunk_key(0, space, chunk)?.chunk;
     let asked =
         Asked { user: user.principal.id, client: ClientId(envelope.client), space: SpaceId(space), right: READ };
     if chunk.client == asked.client { Ok(()) } else { key_store.check_ticket(&envelope.ticket, asked, chunk, range) }
@@ -355,7 +356,8 @@ async fn get(shared: &Arc<Shared>, request: pb::GetRequest) -> Result<Pieces, Re
     let shared = shared.clone();
     let rest = (next..end).step_by(PIECE as usize);
     let rest = stream::iter(rest).map(move |at| {
-        let (shared, reader) = (shared.clone(), reader.clone());
+        let shared = shared.clone();
+        let reader = reader.clone();
         async move { piece(shared, reader, at, end).await.map_err(|refusal| to_status(&refusal)) }
     });
     Ok(holding(turn, stream::once(std::future::ready(Ok(first))).chain(rest.buffered(READ_AHEAD_PIECES))))

@@ -637,7 +637,8 @@ impl Inner {
 
     /// Reserves space for a record. On `None` the caller must wait for `room` and retry.
     fn reserve_space(&self, record: &Record) -> Result<Option<Reservation<'_>>, Refusal> {
-        let (len, entries) = (record.len(), record.entries());
+        let len = record.len();
+        let entries = record.entries();
         let is_put = matches!(record.body, Body::Put { .. });
         let for_deletions = self.settings.for_deletions();
         // Tombstone-only segments take no puts.
@@ -718,7 +719,8 @@ impl Inner {
         const ZEROES: &[u8] = &[0; PAGE as usize];
         let (answer, wait) = oneshot::channel();
         let Some(active) = taken.state.active.as_ref() else { return wait };
-        let (instance, offset) = (active.header.instance, taken.offset);
+        let instance = active.header.instance;
+        let offset = taken.offset;
         let head = record.encode(instance, offset);
         let filled = head.len() + data.as_ref().map_or(0, Bytes::len);
         let padding = filled.next_multiple_of(PAGE as usize) - filled;

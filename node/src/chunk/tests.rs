@@ -123,8 +123,11 @@ impl TestCluster {
         let mut nodes = Vec::new();
         let mut addrs = Vec::new();
         for node in 1..=3u32 {
-            let (tcp, map, disk) = (Arc::new(Tcp), MapCell::default(), MemDisk::new());
-            let (parts, peers) = (parts(&disk, node.into()), Peers::new(tcp.clone(), map.clone()));
+            let tcp = Arc::new(Tcp);
+            let map = MapCell::default();
+            let disk = MemDisk::new();
+            let parts = parts(&disk, node.into());
+            let peers = Peers::new(tcp.clone(), map.clone());
             let server = ChunkServer::open(&parts, &settings, &identity(node), map.clone(), peers).await.unwrap();
             let accept = tcp.listen("127.0.0.1:0").await.unwrap();
             let addr = accept.local_addr().unwrap();
@@ -210,7 +213,9 @@ impl TestCluster {
         };
         let pieces = self.nodes[from].client.clone().get(request).await;
         let mut pieces = pieces.map_err(|status| from_status(&status))?.into_inner();
-        let (mut start, mut data, mut sums) = (None, BytesMut::new(), Vec::new());
+        let mut start = None;
+        let mut data = BytesMut::new();
+        let mut sums = Vec::new();
         while let Some(piece) = pieces.message().await.map_err(|status| from_status(&status))? {
             assert!(piece.data.len() <= 1 << 20);
             start.get_or_insert(piece.offset);

@@ -108,7 +108,8 @@ impl Disk for RealDisk {
     }
 
     async fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let (from, to) = (within(&self.root, from)?, within(&self.root, to)?);
+        let from = within(&self.root, from)?;
+        let to = within(&self.root, to)?;
         blocking(move || {
             std::fs::rename(&from, &to).map_err(|error| named(&from, error))?;
             sync_parent(&to)?;
@@ -133,7 +134,8 @@ impl Disk for RealDisk {
 
     async fn write_small(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         let path = within(&self.root, path)?;
-        let (bytes, replacing) = (bytes.to_vec(), self.replacing.clone());
+        let bytes = bytes.to_vec();
+        let replacing = self.replacing.clone();
         blocking(move || {
             let _one = replacing.lock();
             finish(&path, |file| file.write_all(&bytes))?;
@@ -260,7 +262,8 @@ fn reserve(file: &File, at: u64, end: u64) -> io::Result<()> {
 }
 
 fn fill_zeroes(file: &File, mut at: u64, end: u64) -> io::Result<()> {
-    let (zeroes, mut direct) = ([0; ZEROES], Direct::default());
+    let zeroes = [0; ZEROES];
+    let mut direct = Direct::default();
     while at < end {
         let flushed = end.min(at + FILL);
         let parts = std::iter::repeat_n(&zeroes[..], (flushed - at) as usize / ZEROES);
@@ -343,7 +346,8 @@ impl DiskFile for RealFile {
         if len - buffer.len() <= ring::MAX_READ_BYTES
             && let Some(ring) = self.ring.get_or_init(Ring::open)
         {
-            let (at, rest) = (offset + buffer.len() as u64, len - buffer.len());
+            let at = offset + buffer.len() as u64;
+            let rest = len - buffer.len();
             let result;
             (buffer, result) = ring.read(&self.file, buffer, at, rest).await;
             match result {

@@ -111,7 +111,8 @@ impl Ring {
     ) -> Result<oneshot::Receiver<Completion>, BytesMut> {
         let state = &mut *self.0.state.lock();
         let room = buffer.spare_capacity_mut();
-        let (to, len) = (room.as_mut_ptr().cast(), room.len().min(len).min(MAX_READ_BYTES) as u32);
+        let to = room.as_mut_ptr().cast();
+        let len = room.len().min(len).min(MAX_READ_BYTES) as u32;
         if state.broken || len == 0 {
             return Err(buffer);
         }
@@ -244,7 +245,8 @@ mod tests {
         let ring = Ring::open().expect("io_uring");
         for _ in 0..3 {
             let reads = (0..256u64).map(|block| {
-                let (ring, file) = (&ring, &file);
+                let ring = &ring;
+                let file = &file;
                 async move { (block, ring.read(file, BytesMut::with_capacity(4096), block * 4096, 4096).await) }
             });
             let mut elsewhere = 0;

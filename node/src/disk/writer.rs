@@ -137,7 +137,8 @@ impl Writer {
                     return;
                 }
             }
-            let (mut batch, mut bytes) = (Vec::new(), 0);
+            let mut batch = Vec::new();
+            let mut bytes = 0;
             while batch.len() < MAX_JOBS
                 && bytes < MAX_BYTES
                 && let Some(job) = queue.jobs.pop_front()
@@ -145,7 +146,8 @@ impl Writer {
                 bytes += job.bytes();
                 batch.push(job);
             }
-            let (mut dirty, mut failed) = (queue.dirty, queue.failed.clone());
+            let mut dirty = queue.dirty;
+            let mut failed = queue.failed.clone();
             drop(queue);
             let results = self.run_batch(&batch, &mut direct, &mut dirty, &mut failed);
             {

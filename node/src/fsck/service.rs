@@ -111,7 +111,8 @@ impl FsckService {
 
     async fn states(&self, request: pb::ChunkStatesRequest) -> Result<pb::ChunkStatesReply, Refusal> {
         convert::parse_envelope(request.envelope)?;
-        let (space, chunks) = (SpaceId(request.space), parse_chunks(request.chunks)?);
+        let space = SpaceId(request.space);
+        let chunks = parse_chunks(request.chunks)?;
         let group = self.group(request.group)?;
         let states = group.read(|view| chunks.iter().map(|chunk| standing(view, space, *chunk)).collect());
         Ok(pb::ChunkStatesReply { chunks: states.await? })

@@ -72,7 +72,9 @@ pub(crate) struct Verdict {
 
 impl Enforcer {
     pub(crate) fn new(site: SiteService, clock: Arc<dyn Clock>) -> Arc<Enforcer> {
-        let (key_store, map, anonymous) = (site.key_store.clone(), site.map.clone(), Principal::default());
+        let key_store = site.key_store.clone();
+        let map = site.map.clone();
+        let anonymous = Principal::default();
         Arc::new(Enforcer {
             key_store,
             map,
@@ -98,7 +100,8 @@ impl Enforcer {
         // Either role can act as any of its users anyway.
         let is_gateway = user.is_admin() || user.roles.iter().any(|role| role == weft_core::site::access_keys::GATEWAY);
         let gateway = is_gateway && envelope.is_some_and(|envelope| envelope.as_gateway);
-        let (level, volume) = (weft_proto::convert::sender_level(envelope), VolumeId(volume));
+        let level = weft_proto::convert::sender_level(envelope);
+        let volume = VolumeId(volume);
         let map_version = envelope.map_or(0, |envelope| envelope.map_version);
         let request = || Request { enforcer: self, user, volume, rules: self.rules(), level, gateway, map_version };
         who.node().is_none().then(request)
@@ -247,7 +250,8 @@ impl Request<'_> {
     /// Only governors label directories, each with the policies of its own tenant.
     pub(super) fn check_role(&self, op: &Op) -> Result<(), Refusal> {
         let Op::Label { policy, attach, .. } = op else { return Ok(()) };
-        let (tenant, known) = (self.tenant(), policy.as_ref().and_then(|name| self.rules.policy(name)));
+        let tenant = self.tenant();
+        let known = policy.as_ref().and_then(|name| self.rules.policy(name));
         let why = match (policy, known) {
             (None, _) if self.enforcer.key_store.is_none() => return Ok(()),
             _ if self.enforcer.key_store.is_none() => "policies need users, and a cluster without TLS has none".into(),
@@ -394,7 +398,8 @@ impl Request<'_> {
         group.level().ok().filter(|level| *level >= FeatureLevel::GOVERNANCE)?;
         let path = group.read_local(|view| guard::path_of(view, self.volume, target)).ok()?;
         let tenant = Some(self.tenant()).filter(|tenant| tenant.0 != 0).unwrap_or(self.user.tenant);
-        let (time_ms, user) = (self.enforcer.clock.now().millis(), self.user.name.clone());
+        let time_ms = self.enforcer.clock.now().millis();
+        let user = self.user.name.clone();
         Some(Event { time_ms, user, tenant, action: action.into(), volume: self.volume, path, detail })
     }
 
@@ -403,7 +408,8 @@ impl Request<'_> {
     }
 
     pub(super) fn subject<'a>(&'a self, cred: &'a Cred) -> Subject<'a> {
-        let (tenant, now) = (self.tenant(), self.enforcer.clock.now().secs);
+        let tenant = self.tenant();
+        let now = self.enforcer.clock.now().secs;
         // A tenant's gateway is not exempt in the volumes that all tenants share.
         let gateway = self.gateway && [TenantId(0), tenant].contains(&self.user.tenant);
         Subject { user: self.user, cred, rules: &self.rules, tenant, now, gateway }

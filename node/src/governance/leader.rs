@@ -61,7 +61,8 @@ pub(crate) fn govern<'a>(
 ) -> BoxFuture<'a, Result<pb::GovernReply, Refusal>> {
     Box::pin(async move {
         group.level()?.require(FeatureLevel::GOVERNANCE)?;
-        let (by, ask) = (envelope.cred.principal, GovernAsk::decode(&request.ask).map_err(malformed)?);
+        let by = envelope.cred.principal;
+        let ask = GovernAsk::decode(&request.ask).map_err(malformed)?;
         let answer = match ask {
             GovernAsk::Change(change) => self::change(leader, group, by, change).await.map(|()| GovernAnswer::Done)?,
             ask => read(leader, group, by, ask).await?,
@@ -100,7 +101,8 @@ pub(crate) async fn distribute(leader: &ClusterLeader, group: &Group) -> Result<
 
 async fn read(leader: &ClusterLeader, group: &Group, by: PrincipalId, ask: GovernAsk) -> Result<GovernAnswer, Refusal> {
     let view = linear(group).await?;
-    let (view, now) = (&*view, leader.trust_admin.clock.now());
+    let view = &*view;
+    let now = leader.trust_admin.clock.now();
     let caller = match by {
         PrincipalId(0) => None,
         id => Some(access_keys::user(view, id).map_err(failed)?.ok_or(Refusal::Denied)?.principal),
@@ -155,7 +157,8 @@ fn governs_slot(leader: &ClusterLeader, user: &Principal, slot: SlotId) -> bool 
 
 /// A user sees the policies and the tenant that concern it, and its own grants. A governor also sees its users.
 fn visible_rules(view: &dyn View, caller: Option<Principal>, now: i64) -> Result<GovernAnswer, ViewError> {
-    let (mut rules, mut users) = (governance::rules(view)?, Vec::new());
+    let mut rules = governance::rules(view)?;
+    let mut users = Vec::new();
     if let Some(caller) = &caller {
         // A user of an identity provider can sign in again at any time.
         let is_live = |user: &trust::User| !user.revoked && (now < user.until || user.principal.is_federated());

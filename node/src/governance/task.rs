@@ -39,7 +39,8 @@ pub(crate) async fn run(enforcer: Arc<Enforcer>, groups: Arc<Groups>, mut stop: 
         let mut done: BTreeMap<GroupId, (Epoch, u8)> = BTreeMap::new();
         loop {
             tokio::time::sleep(INTERVAL).await;
-            let (rules, now) = (enforcer.rules(), enforcer.clock.now().secs);
+            let rules = enforcer.rules();
+            let now = enforcer.clock.now().secs;
             let rules = (rules.version, rules.grants.iter().filter(|grant| grant.until <= now).count());
             let due = groups.all().into_iter().filter_map(|group| {
                 let epoch = (group.led_term().filter(|_| rules.0 > 0)?, rules);

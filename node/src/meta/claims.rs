@@ -85,7 +85,8 @@ mod tests {
     #[test]
     fn grants_are_blocked_until_the_last_claim_is_dropped() {
         let claims = Claims::default();
-        let (mut first, mut second) = (claims.begin(), claims.begin());
+        let mut first = claims.begin();
+        let mut second = claims.begin();
         VOLUMES.iter().for_each(|volume| first.add(ClaimScope::Writers(*volume)));
         [(); 2].iter().for_each(|()| second.add(ClaimScope::Writers(VOLUMES[1])));
         drop(first);

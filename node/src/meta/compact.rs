@@ -176,7 +176,8 @@ impl Compactor<'_> {
         let Some(known) = map.volume(volume) else {
             return Err(Refusal::NoVolume { what: volume.to_string() });
         };
-        let (space, factor) = (known.space, known.replication);
+        let space = known.space;
+        let factor = known.replication;
         let chunk = self.next_chunk(space).await?;
         let what = Upload { space, chunk, factor, data: gathered.bytes.clone() };
         let pg = upload(self.peers, None, &map, self.groups.rng(), what).await?;

@@ -124,7 +124,8 @@ fn successor(groups: &Groups, group: &Group) -> Option<NodeId> {
 }
 
 fn may_grow(groups: &Groups, group: &Group) -> bool {
-    let (own, packed) = (groups.identity().node, groups.disk_space().is_packed());
+    let own = groups.identity().node;
+    let packed = groups.disk_space().is_packed();
     let map = groups.map().index();
     // Fast path: this runs before every growing mutation, and hardly ever is a node critically full.
     if !packed && !map.any_packed() {

@@ -110,7 +110,8 @@ impl ForcedRecovery {
         let opened = log_reset::open_log(parts, &settings.raft).await;
         let (log, states) = opened.map_err(|error| RecoveryError::Log(error.to_string()))?;
         let records = settings.data.join(RECORDS_DIR);
-        let (mut groups, mut map) = (Vec::new(), SiteMap::default());
+        let mut groups = Vec::new();
+        let mut map = SiteMap::default();
         for group in states.into_keys() {
             let failed = |why| RecoveryError::Group { group, why };
             let store = parts.records.open(&records, group).await.map_err(|error| failed(io::Error::other(error)))?;
@@ -123,7 +124,8 @@ impl ForcedRecovery {
             }
         }
         let me = identity.replica();
-        let (now, next) = (me.after_lost_logs(life.lost), me.after_lost_logs(life.lost + 1));
+        let now = me.after_lost_logs(life.lost);
+        let next = me.after_lost_logs(life.lost + 1);
         // `next` is a voter if an earlier recovery was interrupted.
         groups.retain(|(_, stopped)| stopped.voters().contains(&now) || stopped.voters().contains(&next));
         // A replica that has moved away may still count itself as a voter.

@@ -144,7 +144,8 @@ impl GarbageTable {
         }
         let counter = freed.chunk.counter;
         let ranges = self.deleted.entry((freed.space, freed.chunk.client)).or_default();
-        let (mut first, mut last) = (counter, counter);
+        let mut first = counter;
+        let mut last = counter;
         let before = ranges.range(..counter).next_back().map(|(first, last)| (*first, *last));
         if let Some((its_first, _)) = before.filter(|(_, its_last)| its_last.checked_add(1) == Some(counter)) {
             first = its_first;

@@ -436,7 +436,8 @@ impl Groups {
 
     /// A group that could not be rebuilt if the record database were emptied: its log is purged, and no other node holds it.
     fn sole_copy(&self, opening: GroupId) -> io::Result<Option<GroupId>> {
-        let (map, log) = (self.map.get(), self.log.read().clone());
+        let map = self.map.get();
+        let log = self.log.read().clone();
         for id in map.groups.iter().map(|group| group.id).chain([opening]) {
             let Some(voters) = raft::voters_at_purge(&log.group(id))? else { continue };
             let listed = map.groups.iter().filter(|group| group.id == id).flat_map(|group| &group.replicas);

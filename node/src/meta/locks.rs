@@ -184,7 +184,8 @@ impl Group {
     /// `Ok` if a conflicting session has expired, otherwise the time at which it will. If it `yields`, also sends it a
     /// recall.
     fn check_expired(&self, key: SessionKey, at: InodeKey, yields: bool) -> Result<(), Instant> {
-        let (mut lockers, now) = (self.lockers().lock(), Instant::now());
+        let mut lockers = self.lockers().lock();
+        let now = Instant::now();
         let silent = if yields { lockers.recall(key, at, now) } else { lockers.silent(key, at, now) };
         if broken::is(Variant::LocksKept) { Err(now + RESERVATION) } else { silent }
     }
@@ -228,7 +229,8 @@ impl Group {
             if circle {
                 return Err(Refusal::Deadlock);
             }
-            let (now, mut wake) = (Instant::now(), until);
+            let now = Instant::now();
+            let mut wake = until;
             if in_the_way.is_empty() {
                 let reservations = self.locks().lock().reserve(&wait, now);
                 let Err((first, kept_until)) = reservations else { return Ok(None) };
@@ -291,8 +293,11 @@ mod tests {
 
     #[test]
     fn a_free_lock_is_reserved_for_its_waiter() {
-        let (mut line, now) = (LockQueue::default(), Instant::now());
-        let (first, second, reader) = (wait(1, 0, true), wait(2, 5, true), wait(3, 20, false));
+        let mut line = LockQueue::default();
+        let now = Instant::now();
+        let first = wait(1, 0, true);
+        let second = wait(2, 5, true);
+        let reader = wait(3, 20, false);
         assert_eq!(line.reserve(&first, now), Ok(()));
         assert_eq!(line.reserve(&first, now), Ok(()), "reserving is idempotent");
         assert_eq!(line.reserve(&second, now), Err((first, now + RESERVATION)));
@@ -312,8 +317,10 @@ mod tests {
     #[tokio::test]
     async fn waiters_are_woken_by_lock_changes_on_their_file() {
         let mut line = LockQueue::default();
-        let (one, other) = (wait(1, 0, true), wait(2, 5, true));
-        let (ticket, second) = (line.enter(one), line.enter(other));
+        let one = wait(1, 0, true);
+        let other = wait(2, 5, true);
+        let ticket = line.enter(one);
+        let second = line.enter(other);
         let (before, notify) = line.look(ticket, &one);
         assert!(before.is_empty());
         assert_eq!(line.look(second, &other).0, [one]);

@@ -150,7 +150,8 @@ async fn is_led_elsewhere(parts: &Parts, me: NodeId, map: &SiteMap, group: Group
 
 /// Empties the log directory by moving its files to quarantine, where they replace those of earlier generations.
 async fn quarantine(disk: &dyn Disk, lost: u32) -> io::Result<()> {
-    let (from, to) = (Path::new(LOG_DIR), Path::new(QUARANTINE_DIR));
+    let from = Path::new(LOG_DIR);
+    let to = Path::new(QUARANTINE_DIR);
     let names = disk.list(from).await?;
     if names.is_empty() {
         return Ok(());

@@ -99,7 +99,8 @@ async fn run_pass(group: &Arc<Group>) -> Result<(), Refusal> {
         Ok((machine::pending_behind(view, after, MAX_INODES_PER_PASS)?, group.machine().sessions(view)?))
     })?;
     let due = {
-        let (mut table, now) = (group.sessions().lock(), Instant::now());
+        let mut table = group.sessions().lock();
+        let now = Instant::now();
         table.rotate_pages(now, &pending.orphans, pending.orphans.len() < MAX_INODES_PER_PASS);
         table.due(now, &sessions, &pending.orphans)
     };

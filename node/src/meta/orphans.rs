@@ -29,7 +29,8 @@ pub(super) async fn answer(
 ) -> Result<pb::GarbageReply, Refusal> {
     convert::parse_envelope(wire.envelope)?;
     if wire.chunks.len() > MAX_CHUNKS {
-        let (size, limit) = (wire.chunks.len() as u64, MAX_CHUNKS as u64);
+        let size = wire.chunks.len() as u64;
+        let limit = MAX_CHUNKS as u64;
         return Err(Refusal::TooLarge { what: "the list of chunks".into(), size, limit });
     }
     let chunks: Vec<ChunkId> =

@@ -105,7 +105,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn concurrent_reads_share_a_round() {
-        let (reads, rounds) = (Reads::default(), Cell::new(0));
+        let reads = Reads::default();
+        let rounds = Cell::new(0);
         let one = || async {
             rounds.set(rounds.get() + 1);
             tokio::time::sleep(Duration::from_millis(10)).await;

@@ -51,7 +51,8 @@ impl Group {
     /// # Errors
     /// As [`Group::recall_dir`].
     pub(crate) async fn recall_guarded(&self, deadline: Instant) -> Result<(), Refusal> {
-        let (mut claim, mut leases) = (self.claims().begin(), Vec::new());
+        let mut claim = self.claims().begin();
+        let mut leases = Vec::new();
         for (volume, space) in self.read(weft_core::machine::volume_list).await? {
             if self.read_local(|view| weft_core::namespace::labels::Guard::exists(view, space))? {
                 claim.add(ClaimScope::Volume(volume));
@@ -118,9 +119,11 @@ impl Group {
             applied.borrow_and_update();
             let held = self.read_local(|view| lease::conflicting_leases(view, volume, dir, asker))?;
             let holders: BTreeSet<SessionKey> = held.iter().map(|lease| (lease.client, lease.space)).collect();
-            let (mut silent, mut next) = (Vec::new(), deadline);
+            let mut silent = Vec::new();
+            let mut next = deadline;
             {
-                let (mut leases, now) = (self.leases().lock(), Instant::now());
+                let mut leases = self.leases().lock();
+                let now = Instant::now();
                 asked.difference(&holders).for_each(|key| leases.gone(*key, (volume, dir)));
                 // Recall from all holders before waiting for any.
                 for key in &holders {

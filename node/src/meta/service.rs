@@ -227,7 +227,9 @@ impl MetaService {
                 group.sessions().lock().seen(key, Instant::now());
             }
         };
-        let (mut notes, mut event, mut _turn) = (Vec::new(), None, None);
+        let mut notes = Vec::new();
+        let mut event = None;
+        let mut _turn = None;
         if let Some(request) = &request {
             _turn = request.turn_for(&parsed.op).await?;
             let decided = with_timeout(limit, request.check_held(&group, &caller, &parsed.op)).await?;
@@ -266,7 +268,8 @@ impl MetaService {
             }
             _ => {}
         }
-        let (by, follows) = (caller.cred.principal, followed(&parsed.op));
+        let by = caller.cred.principal;
+        let follows = followed(&parsed.op);
         let target = guard::target_of(Err(&parsed.op));
         let published = event.as_ref().and_then(|event| governance::published(event, &parsed.op));
         group.activity().note_mutation(&parsed.op);
@@ -303,7 +306,8 @@ impl MetaService {
         group.activity().note_query();
         // A caller without a session holds no leases.
         let client = if parsed.envelope.client.0 == 0 { NO_CLIENT } else { parsed.envelope.client };
-        let (volume, cred) = (parsed.volume, parsed.envelope.cred());
+        let volume = parsed.volume;
+        let cred = parsed.envelope.cred();
         let deadline = Instant::now() + limit(&parsed.envelope);
         let run = |view: &dyn View, query: &Query| match &request {
             Some(request) => request.query(view, (client, cred), query),
@@ -359,7 +363,8 @@ impl MetaService {
         let mut envelope = convert::parse_envelope(wire.envelope)?;
         self.check_visible(&who, VolumeId(wire.volume))?;
         request.confine(&mut envelope.cred);
-        let (group, _turn) = (self.group(GroupId(wire.group))?, request.turn().await?);
+        let group = self.group(GroupId(wire.group))?;
+        let _turn = request.turn().await?;
         let answer = with_timeout(limit(&envelope), request.answer(&group, &envelope.cred, &wire.ask)).await?;
         Ok(pb::GovernReply { answer: answer.encode() })
     }
@@ -399,7 +404,8 @@ impl MetaService {
         };
         let ask = group.read(|view| {
             let open = machine::session_of(view, key.0, key.1, envelope.cred.principal)?;
-            let (own, times_lost) = (still(view, &held)?, lease::revocation_count(view, key.0, key.1)?);
+            let own = still(view, &held)?;
+            let times_lost = lease::revocation_count(view, key.0, key.1)?;
             Ok(open.map(|()| (own, times_lost)))
         });
         let (own, times_lost) = with_timeout(limit, ask).await??;
@@ -436,8 +442,9 @@ impl MetaService {
                 let refs = |list: Vec<InodeKey>| {
                     list.into_iter().map(|(volume, ino)| convert::inode_ref(volume, ino)).collect()
                 };
-                let (recalled, lost, notices) =
-                    (refs(recalled), refs(lost), notices.iter().map(convert::notice).collect());
+                let recalled = refs(recalled);
+                let lost = refs(lost);
+                let notices = notices.iter().map(convert::notice).collect();
                 return Ok(pb::RecallsReply { lease_ms: LEASE_MS, recalled, lost, lost_shared, notices });
             }
             let _ = tokio::time::timeout(left, rings).await;
@@ -448,7 +455,8 @@ impl MetaService {
         let envelope = convert::parse_envelope(wire.envelope)?;
         require_session(&envelope)?;
         let group = self.group(GroupId(wire.group))?;
-        let (client, space) = (envelope.client, envelope.space);
+        let client = envelope.client;
+        let space = envelope.space;
         self.check_tenant(&who, |map| map.volumes_of(space).next(), format!("of space {space}"))?;
         let command = match who.user() {
             Some(user) => Command::OwnSession { client, space, owner: user.principal.id },
@@ -467,7 +475,9 @@ impl MetaService {
         let group = self.group(GroupId(wire.group))?;
         if let Some(user) = who.user() {
             // A user can end only an existing session of their own.
-            let (client, space, user) = (envelope.client, envelope.space, user.principal.id);
+            let client = envelope.client;
+            let space = envelope.space;
+            let user = user.principal.id;
             let may = group.read(|view| machine::session_of(view, client, space, user));
             with_timeout(limit(&envelope), may).await??;
         }
@@ -489,7 +499,8 @@ impl MetaService {
             let group = self.group(GroupId(wire.group))?;
             request.allocate(&group, Some(wire.max_bytes).filter(|_| !wire.soft)).await?;
         }
-        let (max_bytes, max_inodes) = (wire.max_bytes, wire.max_inodes);
+        let max_bytes = wire.max_bytes;
+        let max_inodes = wire.max_inodes;
         let command = match wire.soft {
             true => Command::SetSoftLimits { volume, bytes: max_bytes, inodes: max_inodes },
             false => Command::SetQuota { volume, max_bytes, max_inodes },
@@ -557,7 +568,8 @@ async fn listen_for_locks(
         }
         let left = until.saturating_duration_since(Instant::now());
         if !wanted.is_empty() || left.is_zero() || !group.leading() {
-            let (lease_ms, recalled) = (LEASE_MS, wanted);
+            let lease_ms = LEASE_MS;
+            let recalled = wanted;
             return Ok(pb::RecallsReply { lease_ms, recalled, ..pb::RecallsReply::default() });
         }
         let _ = tokio::time::timeout(left, rings).await;

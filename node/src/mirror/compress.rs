@@ -58,7 +58,8 @@ pub(super) fn unpack(pieces: &[u8], len: u32) -> Result<Bytes, Refusal> {
     if len > MAX_TOLD {
         return Err(Refusal::TooLarge { what: "a response".into(), size: len as u64, limit: MAX_TOLD as u64 });
     }
-    let (mut got, mut unpacker) = (BytesMut::new(), Decompressor::default());
+    let mut got = BytesMut::new();
+    let mut unpacker = Decompressor::default();
     unpacker.take(pieces, &mut got, len)?;
     if got.len() == len && unpacker.0.is_empty() { Ok(got.freeze()) } else { Err(malformed()) }
 }
@@ -94,7 +95,8 @@ impl Decompressor {
     /// Decodes the first buffered block. Returns false if it is incomplete.
     fn next(&mut self, got: &mut BytesMut, len: usize) -> Result<bool, Refusal> {
         let Some(head) = self.0.first_chunk::<4>().map(|head| u32::from_be_bytes(*head)) else { return Ok(false) };
-        let (size, whole) = ((head & !COMPRESSED_FLAG) as usize, PIECE.min(len.saturating_sub(got.len())));
+        let size = (head & !COMPRESSED_FLAG) as usize;
+        let whole = PIECE.min(len.saturating_sub(got.len()));
         let is_packed = head & COMPRESSED_FLAG != 0;
         // A compressed block must be shorter than its output, and a raw block exactly as long.
         if size == 0 || size > whole || is_packed == (size == whole) {
@@ -167,7 +169,8 @@ mod tests {
         let data = mixed(PIECE + 100, PIECE + 100);
         let sent = pack(data.clone()).expect("partly compressible");
         for size in [1, 3, 4, 5, 999, PIECE - 1, PIECE, PIECE + 5, sent.len()] {
-            let (mut got, mut unpacker) = (BytesMut::new(), Decompressor::default());
+            let mut got = BytesMut::new();
+            let mut unpacker = Decompressor::default();
             for part in sent.chunks(size) {
                 unpacker.take(part, &mut got, data.len()).expect("valid input");
             }

@@ -192,7 +192,9 @@ mod tests {
         /// milliseconds.
         fn run(&mut self, secs: u64, mbit: f64, trip_ms: u64) -> (f64, u128) {
             let each = Duration::from_secs_f64(f64::from(MTU) * 8e-6 / mbit);
-            let (end, mut passed, mut longest) = (self.now + Duration::from_secs(secs), 0, 0);
+            let end = self.now + Duration::from_secs(secs);
+            let mut passed = 0;
+            let mut longest = 0;
             while self.now < end {
                 while (self.flying.len() as u64) < self.window.window() / u64::from(MTU) {
                     self.free = self.free.max(self.now) + each;

@@ -152,14 +152,16 @@ impl Mirrors {
 
     pub(super) fn hello(&self, serves: bool) -> Hello {
         let map = self.map.get();
-        let (node, addr) = (self.site.node_state.identity.node, self.site.node_state.addr.clone());
+        let node = self.site.node_state.identity.node;
+        let addr = self.site.node_state.addr.clone();
         Hello { protocol: PROTOCOL, site: map.site, name: map.name.clone(), node, addr, serves }
     }
 
     /// The endpoint and address for a connection to `addr`: the listening socket if that can reach one of its addresses,
     /// otherwise a new socket that lasts as long as the connection.
     async fn route_to(&self, site_endpoint: &SiteEndpoint, addr: &str) -> std::io::Result<(Endpoint, SocketAddr)> {
-        let (local, found) = (site_endpoint.endpoint.local_addr()?, self.datagrams.find_all(addr).await?);
+        let local = site_endpoint.endpoint.local_addr()?;
+        let found = self.datagrams.find_all(addr).await?;
         let reaches =
             |to: &&SocketAddr| to.is_ipv4() == local.is_ipv4() && (to.ip().is_loopback() || !local.ip().is_loopback());
         if let Some(to) = found.iter().find(reaches) {

@@ -10,7 +10,8 @@ pub const PIECE: usize = compress::PIECE;
 /// Decompresses `pieces`, fed in two parts split at `cut`, expecting `len` bytes. Returns the output and whether the
 /// input was valid.
 pub fn unpack(pieces: &[u8], cut: usize, len: usize) -> (Bytes, bool) {
-    let (mut got, mut unpacker) = (BytesMut::new(), Decompressor::default());
+    let mut got = BytesMut::new();
+    let mut unpacker = Decompressor::default();
     let (first, rest) = pieces.split_at(cut);
     let fits = [first, rest].into_iter().all(|part| unpacker.take(part, &mut got, len).is_ok());
     (got.freeze(), fits)

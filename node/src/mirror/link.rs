@@ -139,7 +139,8 @@ impl Link {
         pace: &RateLimiter,
         (within, longest): (Duration, Duration),
     ) -> Result<Option<Bytes>, Refusal> {
-        let (mut last_frames, mut waited) = (None, Duration::ZERO);
+        let mut last_frames = None;
+        let mut waited = Duration::ZERO;
         let piece = loop {
             if let Ok(piece) = tokio::time::timeout(within / 2, receive.read_chunk(PIECE, true)).await {
                 break piece.map_err(|error| self.lost(error))?;
@@ -219,7 +220,9 @@ impl Link {
         sums: &mut Vec<u32>,
     ) -> Result<(), Refusal> {
         let mut receive = self.put(ask).await?;
-        let (mut head, mut known, mut unpacker) = (BytesMut::new(), false, None);
+        let mut head = BytesMut::new();
+        let mut known = false;
+        let mut unpacker = None;
         while got.len() < len as usize {
             let Some(mut piece) = self.next(&mut receive, pace, (CHUNK_IDLE_TIMEOUT, CHUNK_QUEUE_TIMEOUT)).await?
             else {
@@ -301,7 +304,8 @@ mod tests {
     #[test]
     fn invalid_deltas_are_rejected_on_receipt() {
         let page = |ino| Told::Page(Page { deltas: vec![Delta::Gone { ino }], ..Page::default() });
-        let (good, bad) = (page(Ino(7)), page(Ino::ROOT));
+        let good = page(Ino(7));
+        let bad = page(Ino::ROOT);
         assert_eq!(decode_response(&encode_told(&good)), Ok(good));
         assert!(matches!(decode_response(&encode_told(&bad)), Err(Refusal::Invalid { .. })));
         let Told::Page(page) = bad else { unreachable!("it was built as a page") };

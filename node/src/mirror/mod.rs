@@ -198,7 +198,9 @@ pub(crate) fn levels(groups: &Groups, map: &SiteMap, now: Timestamp) -> Vec<Mirr
         let volume = map.volume(id)?.name.clone();
         let last = target.history.last().map(|done| done.tally);
         let tally = target.transfer.as_ref().map(|transfer| transfer.tally).or(last).unwrap_or_default();
-        let (lag_s, lag_snapshots, waiting) = (target.lag_s(now), target.lag_snapshots(), target.trouble.is_some());
+        let lag_s = target.lag_s(now);
+        let lag_snapshots = target.lag_snapshots();
+        let waiting = target.trouble.is_some();
         Some(MirrorMetrics { volume, lag_s, lag_snapshots, waiting, sent_bytes: tally.sent_bytes })
     };
     followed(groups).into_iter().filter(|(.., target)| target.follows()).filter_map(level).collect()

@@ -51,7 +51,8 @@ impl Prefetcher {
         A: Fn(Ask) -> F,
         F: Future<Output = Result<Told, Refusal>> + Send + 'static,
     {
-        let ((volume, from, to), early) = (self.of, self.asked.pop_front());
+        let (volume, from, to) = self.of;
+        let early = self.asked.pop_front();
         if std::mem::replace(&mut self.is_long, true) {
             for skip in self.asked.len() as u32 + 1..=self.max_ahead {
                 let (asking, answer) = ask(Ask::Later { volume, from, to, place: place.clone(), skip }).remote_handle();
@@ -151,7 +152,8 @@ mod tests {
     async fn get_all(len: fn(u32) -> u8, ends: impl Fn() -> PageEnds, knows_later: bool) -> (u32, u32) {
         let gathered = Arc::new(AtomicU32::new(0));
         let ask = |ask| {
-            let (ends, gathered) = (ends(), gathered.clone());
+            let ends = ends();
+            let gathered = gathered.clone();
             let gather = move |at: Place| {
                 let first = at.key.first().copied().unwrap_or(0);
                 let end = RECORDS.min(first + len(gathered.fetch_add(1, Ordering::Relaxed)));
@@ -174,8 +176,10 @@ mod tests {
                 Ok(response.unwrap_or(Told::Done))
             }
         };
-        let (mut ahead, began) = (Prefetcher::new(OF, u64::MAX), tokio::time::Instant::now());
-        let (mut all, mut next) = (Vec::new(), Some(Place::default()));
+        let mut ahead = Prefetcher::new(OF, u64::MAX);
+        let began = tokio::time::Instant::now();
+        let mut all = Vec::new();
+        let mut next = Some(Place::default());
         while let Some(place) = next {
             let Ok(Told::Page(page)) = ahead.page(place, ask).await else { panic!("no page") };
             all.extend(page.deltas);
@@ -187,7 +191,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn many_pages_share_a_round_trip_and_each_is_built_once() {
-        let (ends, pages) = (PageEnds::default(), u32::from(RECORDS));
+        let ends = PageEnds::default();
+        let pages = u32::from(RECORDS);
         assert_eq!(get_all(|_| 1, || ends.clone(), true).await, (pages.div_ceil(MAX_SKIP + 1), pages));
     }
 

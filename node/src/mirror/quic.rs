@@ -157,7 +157,8 @@ impl ConnectionIdGenerator for RandomConnectionIds {
 /// connections get a stateless reset derived from `key`. If the key is stable across restarts, peers learn of a restart
 /// without waiting for a timeout.
 pub(super) fn endpoint(socket: Arc<dyn DatagramSocket>, rng: &Arc<dyn Rng>, key: Key) -> io::Result<Endpoint> {
-    let (mut config, numbers) = (EndpointConfig::new(Arc::new(key)), rng.clone());
+    let mut config = EndpointConfig::new(Arc::new(key));
+    let numbers = rng.clone();
     config.cid_generator(move || -> Box<dyn ConnectionIdGenerator> { Box::new(RandomConnectionIds(numbers.clone())) });
     let mut seed = [0; 32];
     for part in seed.chunks_exact_mut(8) {
@@ -188,7 +189,8 @@ pub(super) fn client(crypto: rustls::ClientConfig, bytes_per_s: Option<u64>) -> 
 fn transport(bytes_per_s: Option<u64>) -> TransportConfig {
     let window = bytes_per_s.map_or(WINDOW, |rate| rate.saturating_mul(ASSUMED_RTT_MS * 3 / 2) / 1000);
     let window = window.clamp(MIN_WINDOW, WINDOW);
-    let (mut config, mut sizes) = (TransportConfig::default(), MtuDiscoveryConfig::default());
+    let mut config = TransportConfig::default();
+    let mut sizes = MtuDiscoveryConfig::default();
     sizes.upper_bound(LARGEST_DATAGRAM);
     config
         .mtu_discovery_config(Some(sizes))
@@ -280,7 +282,8 @@ mod tests {
 
     /// TLS settings for a node of a test site.
     fn tls_settings() -> SiteTls {
-        let (site, now) = (SiteId(1), RealClock.now().secs);
+        let site = SiteId(1);
+        let now = RealClock.now().secs;
         let signs = authority::make(site, now, None).expect("a CA");
         let key = new_key().expect("a key");
         let node = NodeName { site, replica: ReplicaId { node: NodeId(1), incarnation: Incarnation(1) } };
@@ -306,7 +309,8 @@ mod tests {
 
     #[test]
     fn a_peer_gets_a_stateless_reset_after_a_restart() {
-        let (other, before) = (process(), process());
+        let other = process();
+        let before = process();
         let there = before.block_on(open("127.0.0.1:0")).expect("a socket");
         there.set_server_config(Some(server(tls_settings().server).expect("a QUIC configuration")));
         let addr = there.local_addr().expect("an address");

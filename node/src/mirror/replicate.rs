@@ -89,7 +89,8 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, group: Arc<Group>, volume: Volume
     };
     follow.is_lazy = follow.group.read_local(|view| mirror::lazy::is_lazy(view, volume)).unwrap_or(true);
 
-    let (mut pause, mut last) = (INITIAL_BACKOFF, None::<Target>);
+    let mut pause = INITIAL_BACKOFF;
+    let mut last = None::<Target>;
     let is_kept = |follow: &Replicator| follow.mirrors.map.index().volume(volume).is_some_and(|own| own.is_retained());
     let mut directories = follow.mirrors.copier.storage.watch_directory();
     while follow.group.leading() && !is_kept(&follow) {
@@ -315,7 +316,8 @@ impl Replicator {
                 let common = self.group.read_local(|view| of_id(view, self.volume, since));
                 let called = |snapshot: Snapshot| String::from_utf8_lossy(snapshot.name.as_bytes()).into_owned();
                 let common = common.ok().flatten().map(called).unwrap_or_default();
-                let (own, theirs) = (self.name().unwrap_or_default(), &target.volume);
+                let own = self.name().unwrap_or_default();
+                let theirs = &target.volume;
                 format!(
                     "{source} has also changed since this volume was promoted. Compare `weft snapshot diff \
                      {own}@{common}` here with `weft snapshot diff {theirs}@{common}` there. Then run `weft mirror reverse \
@@ -466,7 +468,8 @@ impl Replicator {
         let mut look = tokio::time::interval(CHECK_INTERVAL);
         loop {
             while let Some(todo) = planner.todo() {
-                let (mirrors, there) = (self.mirrors.clone(), link.clone());
+                let mirrors = self.mirrors.clone();
+                let there = link.clone();
                 match todo {
                     Action::Publish => {
                         self.link = link;
@@ -475,7 +478,8 @@ impl Replicator {
                     Action::Lay => {
                         let Some(here) = pages.front() else { return Err(gone()) };
                         let work = self.prepare(transfer, here, &uploader)?;
-                        let (group, volume) = (self.group.clone(), self.volume);
+                        let group = self.group.clone();
+                        let volume = self.volume;
                         let lay = if self.is_lazy { MirrorStep::LayLazily } else { MirrorStep::Lay };
                         under_way
                             .push(Box::pin(async move { Event::Laid(apply_entries(&group, volume, work, lay).await) }));
@@ -484,7 +488,8 @@ impl Replicator {
                         let Some(there) = there else { return Err(gone()) };
                         let pace = pace.clone();
                         let page = ahead.page(place, move |ask| {
-                            let (there, pace) = (there.clone(), pace.clone());
+                            let there = there.clone();
+                            let pace = pace.clone();
                             async move { there.ask_at(&ask, &pace).await }
                         });
                         under_way.push(Box::pin(async move { Event::Page(page.await) }));
@@ -493,8 +498,10 @@ impl Replicator {
                         let (Some(there), Some(from)) = (there, sources.get(&origin).copied()) else {
                             return Err(gone());
                         };
-                        let (got, pace) = (self.partial.remove(&origin).unwrap_or_default(), pace.clone());
-                        let (uploader, near) = (uploader.clone(), find_near(&neighbours, origin, from.len));
+                        let got = self.partial.remove(&origin).unwrap_or_default();
+                        let pace = pace.clone();
+                        let uploader = uploader.clone();
+                        let near = find_near(&neighbours, origin, from.len);
                         under_way.push(Box::pin(async move {
                             if let Some(key) = near
                                 && let Ok(copy) = mirrors.copier.copy(key, from.len, &uploader).await
@@ -677,7 +684,9 @@ impl Replicator {
     ) -> Result<(Vec<MissingChunk>, u64), Refusal> {
         let space = self.uploader.as_ref().map(|uploader| uploader.space).unwrap_or_default();
         let origins: BTreeMap<ChunkId, ChunkId> = page.origins.iter().copied().collect();
-        let (mut wanted, mut saved, mut seen) = (Vec::new(), 0, BTreeSet::new());
+        let mut wanted = Vec::new();
+        let mut saved = 0;
+        let mut seen = BTreeSet::new();
         let extents = page.deltas.iter().flat_map(|delta| match delta {
             Delta::Stretch { extents, .. } => &extents[..],
             _ => &[],
@@ -718,8 +727,12 @@ impl Replicator {
             complete: false,
             tally: Tally::default(),
         };
-        let (mut entries, mut last) = (Vec::new(), entry());
-        let (mut records, mut bytes, mut inline_bytes, mut sent) = (0, 0, 0, BTreeMap::new());
+        let mut entries = Vec::new();
+        let mut last = entry();
+        let mut records = 0;
+        let mut bytes = 0;
+        let mut inline_bytes = 0;
+        let mut sent = BTreeMap::new();
         for delta in &here.page.deltas {
             let mut delta = delta.clone();
             let mut copies = BTreeMap::new();
@@ -779,7 +792,9 @@ impl Replicator {
 
     /// Checks the consistency of the applied records, then publishes the snapshot.
     async fn publish(&mut self, target: &Target, transfer: &Transfer) -> Result<(), Refusal> {
-        let (seed, mut sum, mut next) = (self.mirrors.rng.roll(), 0u64, Some(Bytes::new()));
+        let seed = self.mirrors.rng.roll();
+        let mut sum = 0u64;
+        let mut next = Some(Bytes::new());
         while let Some(after) = next {
             let (some, more) =
                 self.group.read_local(|view| check::consistency_sum(view, self.volume, seed, &after))??;

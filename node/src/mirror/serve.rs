@@ -55,12 +55,14 @@ const PASSES: usize = 8;
 
 /// Accepts connections from other sites until the endpoint is closed.
 pub(super) async fn accept(mirrors: Arc<Mirrors>, site_endpoint: Arc<SiteEndpoint>) {
-    let (mut callers, places) = (TaskSet::default(), Permits::new(MAX_CONNECTIONS, MAX_CONNECTIONS_PER_SITE));
-    let (mut crowd, doubtful) =
-        (PendingHandshakes::new(MAX_HANDSHAKES), Permits::new(MAX_UNVALIDATED_HANDSHAKES, MAX_UNVALIDATED_HANDSHAKES));
+    let mut callers = TaskSet::default();
+    let places = Permits::new(MAX_CONNECTIONS, MAX_CONNECTIONS_PER_SITE);
+    let mut crowd = PendingHandshakes::new(MAX_HANDSHAKES);
+    let doubtful = Permits::new(MAX_UNVALIDATED_HANDSHAKES, MAX_UNVALIDATED_HANDSHAKES);
     let strangers = Permits::new(MAX_HANDSHAKES, MAX_HANDSHAKES);
     while let Some(incoming) = site_endpoint.endpoint.accept().await {
-        let (from, is_there) = (incoming.remote_address(), incoming.remote_address_validated());
+        let from = incoming.remote_address();
+        let is_there = incoming.remote_address_validated();
         let doubt = if is_there { None } else { doubtful.take(()) };
         if !is_there && doubt.is_none() {
             // Validate the address with a stateless QUIC Retry.
@@ -114,10 +116,14 @@ pub(super) async fn accept(mirrors: Arc<Mirrors>, site_endpoint: Arc<SiteEndpoin
 pub(super) async fn serve(mirrors: Arc<Mirrors>, link: Link) {
     let places = Arc::new(Semaphore::new(MAX_REQUESTS));
     let bytes = Arc::new(Semaphore::new(CONNECTION_BYTES));
-    let (mut answers, ends) = (TaskSet::default(), PageEnds::default());
+    let mut answers = TaskSet::default();
+    let ends = PageEnds::default();
     while let Ok((send, receive)) = link.conn.accept_bi().await {
         let Ok(place) = places.clone().acquire_owned().await else { return };
-        let (mirrors, link, bytes, ends) = (mirrors.clone(), link.clone(), bytes.clone(), ends.clone());
+        let mirrors = mirrors.clone();
+        let link = link.clone();
+        let bytes = bytes.clone();
+        let ends = ends.clone();
         answers.spawn(async move {
             answer(&mirrors, &link, &ends, &bytes, send, receive).await;
             drop(place);
@@ -265,7 +271,8 @@ impl Mirrors {
                     return Err(Refusal::NoChunk);
                 }
                 let (data, sums) = self.copier.read(key, len).await?;
-                let (sums, data) = (sums[(from / BLOCK) as usize..].to_vec(), data.slice(from as usize..));
+                let sums = sums[(from / BLOCK) as usize..].to_vec();
+                let data = data.slice(from as usize..);
                 return Ok((Told::Chunk { sums, packed: packs && compress::is_compressible(&data) }, data));
             }
             Ask::ChunkByOrigin { volume, origin, len, packs } => {

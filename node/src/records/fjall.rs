@@ -168,7 +168,9 @@ impl RecordStores for FjallRecords {
     }
 
     async fn try_open(&self, dir: &Path, group: GroupId) -> Result<Arc<dyn RecordStore>, OpenError> {
-        let (path, open, cache_bytes) = (dir.to_path_buf(), self.open.clone(), self.cache_bytes);
+        let path = dir.to_path_buf();
+        let open = self.open.clone();
+        let cache_bytes = self.cache_bytes;
         let memtable_bytes = self.memtable_bytes;
         let open = move || {
             let db = database(&open, &path, cache_bytes)?;
@@ -182,12 +184,16 @@ impl RecordStores for FjallRecords {
     }
 
     async fn wipe(&self, dir: &Path, group: GroupId) -> Result<(), ViewError> {
-        let (path, open, cache_bytes) = (dir.to_path_buf(), self.open.clone(), self.cache_bytes);
+        let path = dir.to_path_buf();
+        let open = self.open.clone();
+        let cache_bytes = self.cache_bytes;
         blocking(move || delete_keyspace(&*database(&open, &path, cache_bytes)?, group)).await
     }
 
     async fn set_aside(&self, dir: &Path, group: GroupId) -> Result<(), ViewError> {
-        let (path, open, cache_bytes) = (dir.to_path_buf(), self.open.clone(), self.cache_bytes);
+        let path = dir.to_path_buf();
+        let open = self.open.clone();
+        let cache_bytes = self.cache_bytes;
         blocking(move || match database(&open, &path, cache_bytes) {
             Err(OpenError::Corrupt(_)) => quarantine::move_database(&path),
             db => {
@@ -239,7 +245,8 @@ impl FjallStore {
         if flush_thread.as_ref().is_some_and(|thread| !thread.is_finished()) {
             return;
         }
-        let (keyspace, db) = (self.keyspace.clone(), self.db.clone());
+        let keyspace = self.keyspace.clone();
+        let db = self.db.clone();
         let send = move || {
             if let Err(error) = write_table(&keyspace, &db) {
                 // The data on disk is unaffected, and the Raft log has the rest. fjall retries the flush.
@@ -329,7 +336,8 @@ impl RecordStore for FjallStore {
     }
 
     fn snapshot(&self) -> Result<Arc<dyn View + Send + Sync>, ViewError> {
-        let (snapshot, keyspace) = (self.db.database.snapshot(), self.keyspace.clone());
+        let snapshot = self.db.database.snapshot();
+        let keyspace = self.keyspace.clone();
         Ok(Arc::new(FjallSnapshot { snapshot, keyspace, _db: self.db.clone() }))
     }
 

@@ -40,7 +40,8 @@ fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
-        let (source, target) = (entry.path(), to.join(entry.file_name()));
+        let source = entry.path();
+        let target = to.join(entry.file_name());
         let copied = if entry.file_type()?.is_dir() {
             copy_tree(&source, &target)
         } else if from.ends_with("tables") && fs::hard_link(&source, &target).is_ok() {

@@ -73,7 +73,8 @@ impl Range {
     }
 
     fn put(&mut self, key: Bytes, value: Option<&Bytes>) {
-        let (records, beside) = (Arc::make_mut(&mut self.records), ENTRY_OVERHEAD + key.len());
+        let records = Arc::make_mut(&mut self.records);
+        let beside = ENTRY_OVERHEAD + key.len();
         self.bytes += value.map_or(0, |value| beside + value.len());
         let before = match value {
             Some(value) => records.insert(key, value.clone()),

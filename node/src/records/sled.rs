@@ -109,7 +109,9 @@ impl RecordStores for SledRecords {
     }
 
     async fn try_open(&self, dir: &Path, group: GroupId) -> Result<Arc<dyn RecordStore>, OpenError> {
-        let (path, open, cache_bytes) = (dir.to_path_buf(), self.open.clone(), self.cache_bytes);
+        let path = dir.to_path_buf();
+        let open = self.open.clone();
+        let cache_bytes = self.cache_bytes;
         let open = move || {
             let db = database(&open, &path, cache_bytes)?;
             let tree = open_step("open a tree", || db.0.open_tree(name(group)))?;
@@ -121,12 +123,16 @@ impl RecordStores for SledRecords {
     }
 
     async fn wipe(&self, dir: &Path, group: GroupId) -> Result<(), ViewError> {
-        let (path, open, cache_bytes) = (dir.to_path_buf(), self.open.clone(), self.cache_bytes);
+        let path = dir.to_path_buf();
+        let open = self.open.clone();
+        let cache_bytes = self.cache_bytes;
         blocking(move || drop_tree(&*database(&open, &path, cache_bytes)?, group)).await
     }
 
     async fn set_aside(&self, dir: &Path, group: GroupId) -> Result<(), ViewError> {
-        let (path, open, cache_bytes) = (dir.to_path_buf(), self.open.clone(), self.cache_bytes);
+        let path = dir.to_path_buf();
+        let open = self.open.clone();
+        let cache_bytes = self.cache_bytes;
         blocking(move || match database(&open, &path, cache_bytes) {
             Err(OpenError::Corrupt(_)) => quarantine::move_database(&path),
             db => {

@@ -165,7 +165,8 @@ async fn a_snapshot_is_unaffected_by_later_writes() {
 async fn wiping_a_group_leaves_other_groups_intact() {
     for kind in kinds() {
         let stores = kind.start();
-        let (store, other) = (stores.open(GROUP).await, stores.open(GroupId(2)).await);
+        let store = stores.open(GROUP).await;
+        let other = stores.open(GroupId(2)).await;
         store.write(&changes([("a", Some("1"))])).unwrap();
         other.write(&changes([("a", Some("2"))])).unwrap();
         stores.persist(&store).await;
@@ -201,7 +202,8 @@ async fn corrupt_files(kind: &Kind) -> (usize, usize) {
     let mut files = Vec::new();
     list_files(kind.dir.path(), &mut files);
     // Corrupt the values, which only their checksums protect.
-    let (mut good, mut bad) = (0, 0);
+    let mut good = 0;
+    let mut bad = 0;
     for round in 0..ROUNDS {
         std::fs::remove_dir_all(kind.dir.path()).unwrap();
         copy_dir(pristine.path(), kind.dir.path());
@@ -564,7 +566,8 @@ async fn the_space_of_deleted_records_is_reclaimed() {
 #[tokio::test]
 async fn a_locked_database_is_unavailable_and_left_unchanged() {
     for kind in kinds().into_iter().filter(|kind| kind.name != "memory") {
-        let (holder, other) = (kind.start(), kind.start());
+        let holder = kind.start();
+        let other = kind.start();
         let store = holder.open(GROUP).await;
         store.write(&changes([("a", Some("1"))])).unwrap();
         holder.persist(&store).await;

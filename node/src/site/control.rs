@@ -142,7 +142,8 @@ pub async fn run_groups(groups: Arc<Groups>, node_state: Arc<NodeState>, mut sto
                 let result = group.transfer_lead(to).await;
                 tracing::info!(group = %id, %to, ?result, "transferring leadership to the preferred node");
             } else if group.leading() && steps.get(&id).is_none_or(JoinHandle::is_finished) {
-                let (map, node_state) = (map.clone(), node_state.clone());
+                let map = map.clone();
+                let node_state = node_state.clone();
                 steps.insert(id, tokio::spawn(async move { run_group_pass(&group, &map, &node_state).await }));
             }
         }

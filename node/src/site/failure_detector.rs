@@ -353,7 +353,8 @@ mod tests {
         let both = map(pg(1, vec![serving, member(2, MemberState::Serving)]));
         assert!(!beats.try_evict(now, &both, &set(pg(2, vec![serving]))), "it is not marked as leaving");
         assert!(beats.try_evict(now, &both, &set(leaving.clone())), "marking it as leaving is not an eviction");
-        let (draining_map, gone) = (map(leaving), set(pg(3, vec![serving])));
+        let draining_map = map(leaving);
+        let gone = set(pg(3, vec![serving]));
         assert!(!beats.try_evict(now, &draining_map, &gone), "it has not reported the epoch");
         let beat = |epoch| Heartbeat { complete: vec![(PgId(1), PgEpoch(epoch))], ..Heartbeat::default() };
         beats.note(now, replica(2), beat(1));

@@ -162,7 +162,8 @@ impl NodeState {
 
     /// What `weft cluster status` shows of this node.
     pub async fn report(&self) -> pb::NodeStatusReply {
-        let (levels, (requests, request_micros)) = (self.levels().await, self.metrics.metadata_requests());
+        let levels = self.levels().await;
+        let (requests, request_micros) = self.metrics.metadata_requests();
         pb::NodeStatusReply {
             requests,
             request_micros,

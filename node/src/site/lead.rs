@@ -194,7 +194,9 @@ impl ClusterLeader {
 
     /// A node that is or may be up, and whose certificate would be rejected if only this CA were trusted.
     pub(crate) fn not_signed_by(&self, authority: Fingerprint) -> Option<NodeId> {
-        let (now, map, beats) = (Instant::now(), self.map.get(), self.beats.lock());
+        let now = Instant::now();
+        let map = self.map.get();
+        let beats = self.beats.lock();
         let lacks = |node: &&Node| match beats.heard(now, node.replica()) {
             Liveness::Alive(beat) => beat.authority[..] != authority.0[..],
             Liveness::Unsure => true,

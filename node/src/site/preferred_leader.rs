@@ -61,7 +61,8 @@ mod tests {
 
     /// The seconds at which a transfer is due, if the successor is ready at those for which `ready` holds.
     fn attempts(until: u64, ready: impl Fn(u64) -> bool) -> Vec<u64> {
-        let (mut transfers, start) = (Transfers::default(), Instant::now());
+        let mut transfers = Transfers::default();
+        let start = Instant::now();
         let due = |at: &u64| transfers.due(NODE.filter(|_| ready(*at)), start + Duration::from_secs(*at)).is_some();
         (0..until).filter(due).collect()
     }

@@ -471,7 +471,8 @@ fn create_volume<'a>(
 ) -> BoxFuture<'a, Result<pb::CreateVolumeReply, Refusal>> {
     Box::pin(async move {
         check_volume_name(&request.name)?;
-        let (name, token) = (request.name, request.token);
+        let name = request.name;
+        let token = request.token;
         let command = if request.from_volume == 0 {
             let replication = u8::try_from(request.replication).unwrap_or(u8::MAX);
             let tenant = tenant::of_new(envelope.cred.tenant, TenantId(request.tenant))?;

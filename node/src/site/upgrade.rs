@@ -24,7 +24,8 @@ pub(super) fn upgrade<'a>(
 ) -> BoxFuture<'a, Result<pb::UpgradeReply, Refusal>> {
     Box::pin(async move {
         // The read barrier brings in every raise and every join that was committed before.
-        let (current, target) = (group.read(|_| Ok(group.cluster_level())).await?, FeatureLevel(request.level));
+        let current = group.read(|_| Ok(group.cluster_level())).await?;
+        let target = FeatureLevel(request.level);
         if target <= current {
             return Ok(pb::UpgradeReply { level: current.0, blockers: Vec::new() });
         }

@@ -246,7 +246,8 @@ pub(crate) async fn check_token(
         let why = "this cluster requires a join token: `weft cluster token` prints one for `weft cluster join --token`";
         return Err(Refusal::NotTrusted { why: why.into() });
     }
-    let (id, hash) = (request.token, token::hash(&request.token_secret));
+    let id = request.token;
+    let hash = token::hash(&request.token_secret);
     trust::check_token(&*view, leader.trust_admin.now(), id, &hash, incarnation).map_err(failed)??;
     change(leader, group, TrustCommand::UseToken { id, hash, incarnation }).await?;
     Ok(true)

@@ -110,7 +110,8 @@ pub struct Tally {
 impl Audit {
     /// Creates a handle that counts events and queues them for the returned writer.
     pub fn new(clock: Arc<dyn Clock>, disk: Arc<dyn Disk>) -> (Audit, Writer) {
-        let ((log, log_lines), (changes, change_lines)) = (mpsc::channel(QUEUE_LINES), mpsc::channel(QUEUE_LINES));
+        let (log, log_lines) = mpsc::channel(QUEUE_LINES);
+        let (changes, change_lines) = mpsc::channel(QUEUE_LINES);
         let audit_file = |name, lines| AuditFile { name, disk: disk.clone(), lines, full: FILE_BYTES };
         let writer = Writer { log: audit_file("log", log_lines), changes: audit_file("changes", change_lines) };
         (Audit::with(clock, Some(Queues { log, changes })), writer)
@@ -195,7 +196,8 @@ impl Audit {
         let Some(queues) = &self.0.queues else { return };
         let time_s = self.0.clock.now().secs;
         let from = from.map(|from| from.to_string()).unwrap_or_default();
-        let (what, why) = (truncated(what), truncated(why));
+        let what = truncated(what);
+        let why = truncated(why);
         let left_out = self.0.left_out.swap(0, Ordering::Relaxed);
         if queues.log.try_send(Line { time_s, event, who, from, what, why, left_out }).is_err() {
             self.0.left_out.fetch_add(left_out + 1, Ordering::Relaxed);
@@ -254,7 +256,8 @@ impl AuditFile {
         let ended = stopped(&mut ended);
         tokio::pin!(ended);
         let (mut file, mut closed): (Option<Open>, bool) = (None, false);
-        let (mut second, mut written) = (Instant::now(), 0);
+        let mut second = Instant::now();
+        let mut written = 0;
         loop {
             let line = tokio::select! {
                 biased;

@@ -98,7 +98,8 @@ impl Authorizer {
                     Need::TenantAdmin if user.principal.is_admin() => Ok(()),
                     Need::Admin if user.principal.is_cluster_admin() => Ok(()),
                     Need::Admin if user.principal.is_admin() => {
-                        let (user_name, tenant) = (name.short(), user.principal.tenant);
+                        let user_name = name.short();
+                        let tenant = user.principal.tenant;
                         no(format!(
                             "{call} needs a cluster administrator, but {user_name} administers only tenant {tenant}"
                         ))
@@ -132,7 +133,8 @@ impl Authorizer {
 
     /// The sender with its present groups and roles, if they are not those of its certificate.
     fn changed(&self, who: &Who) -> Option<Who> {
-        let (user, rules) = (who.user()?, self.key_store.as_ref()?.rules.get());
+        let user = who.user()?;
+        let rules = self.key_store.as_ref()?.rules.get();
         let Cow::Owned(principal) = rules.current(&user.principal) else { return None };
         Some(Who::Known(Arc::new(Name::User(UserName { site: user.site, principal }))))
     }
@@ -250,7 +252,8 @@ impl<S> AuthService<S> {
         if matches!(peer.who, Who::Nobody(_)) {
             request = request.map(|body| Body::new(Limited::new(body, MAX_UNAUTHENTICATED_BYTES)));
         }
-        let (authorizer, path) = (self.authorizer.clone(), request.uri().path_and_query().cloned());
+        let authorizer = self.authorizer.clone();
+        let path = request.uri().path_and_query().cloned();
         let answer = match authorizer.upload(&peer.who, &request) {
             None => Either::Left(self.inner.call(request)),
             // A put waits for its turn before it takes a share of the chunk server's memory.
@@ -382,7 +385,8 @@ mod tests {
 
     #[tokio::test]
     async fn users_are_deferred_until_the_revocation_list_arrives() {
-        let (key_store, audit) = (fresh().await, Audit::silent(Arc::new(RealClock)));
+        let key_store = fresh().await;
+        let audit = Audit::silent(Arc::new(RealClock));
         let layer = AuthLayer::new(Some(key_store.clone()), MapCell::default(), audit.clone());
         let work = tower::service_fn(|_| ready(Ok::<_, ()>(http::Response::new(Body::empty()))));
         let mut service = layer.layer(work);

@@ -55,7 +55,8 @@ pub async fn create_ca(identity: &Identity, parts: &Parts) -> Result<Credential,
         gids: IdRanges::all(),
         qos: 0,
     };
-    let (node_until, user_until) = (now + NODE_S, now + USER_S);
+    let node_until = now + NODE_S;
+    let user_until = now + USER_S;
     let node = signed(&Name::Node(NodeName { site: identity.site, replica: identity.replica() }), node_until)?;
     let user = signed(&Name::User(UserName { site: identity.site, principal: admin.clone() }), user_until)?;
     let command = TrustCommand::Found { authority, key: random_secret(&*parts.dice), admin, until: user_until };

@@ -28,7 +28,8 @@ pub(super) fn mint_tickets(
     now: i64,
 ) -> Vec<Bytes> {
     let Some(key) = news.key_in_use(now) else { return Vec::new() };
-    let (secret, until) = (Key::new(HMAC_SHA256, key.secret.bytes()), (now + LIFETIME_S).max(0) as u64);
+    let secret = Key::new(HMAC_SHA256, key.secret.bytes());
+    let until = (now + LIFETIME_S).max(0) as u64;
     let tickets =
         ranges.map(|(chunk, Range { start, end })| Ticket { key: key.version, client, chunk, start, end, until });
     tickets

@@ -165,7 +165,8 @@ impl KeyStore {
         }
         self.trust.revoke(news.revoked.iter().copied().collect::<BTreeSet<_>>());
         let ders = |list: &[Bytes]| list.iter().map(|der| der.to_vec()).collect::<Vec<_>>();
-        let (mut authorities, crosses) = (ders(&news.authorities), ders(&news.crosses));
+        let mut authorities = ders(&news.authorities);
+        let crosses = ders(&news.crosses);
         let Credential { held, until } = self.now.lock().credential.clone();
         if !authorities.is_empty() {
             // Keep trusting the CA that signed this node's certificate until that is renewed, or the node could not

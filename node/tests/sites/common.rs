@@ -49,7 +49,8 @@ pub(crate) async fn machine_of_level(
 ) -> Machine {
     capture_logs();
     let port = free_port();
-    let (disk, records) = (MemDisk::new(), MemoryRecords::default());
+    let disk = MemDisk::new();
+    let records = MemoryRecords::default();
     let mut settings = Settings { listen: format!("127.0.0.1:{port}"), http: String::new(), ..Settings::default() };
     settings.chunks.reserve_mib = 0;
     settings.chunks.segment_mib = 8;

@@ -71,7 +71,8 @@ async fn fsck_finds_and_locates_injected_damage() {
     };
     assert_eq!(clean.chunks, 0);
 
-    let (volume, cred) = (client.volume("root").await.expect("the root volume"), Cred::root());
+    let volume = client.volume("root").await.expect("the root volume");
+    let cred = Cred::root();
     let name = |text: &str| Name::parse(text.as_bytes().to_vec()).expect("a name");
     let since = Instant::now();
     let dir = loop {
@@ -198,7 +199,8 @@ async fn a_shallow_fsck_reports_corruption_that_servers_already_know_of() {
     let second = machine_with(Some(first.node.addr()), no_scrub).await;
     let third = machine_with(Some(first.node.addr()), no_scrub).await;
     let client = Client::connect(ConnectOptions::new([first.node.addr()]), ClientEnv::real()).await.expect("connect");
-    let (volume, cred) = (client.volume("root").await.expect("the root volume"), Cred::root());
+    let volume = client.volume("root").await.expect("the root volume");
+    let cred = Cred::root();
     let mut inodes = Vec::new();
     for name in ["kept", "lost"] {
         let parsed = Name::parse(name.as_bytes().to_vec()).expect("a name");

@@ -28,7 +28,8 @@ async fn deletion_reclaims_space_while_a_node_is_down() {
         client.refresh_map().await.is_ok() && whole && factors && map.volumes.iter().any(|volume| volume.ready)
     })
     .await;
-    let (volume, cred) = (client.volume("root").await.expect("the root volume"), Cred::root());
+    let volume = client.volume("root").await.expect("the root volume");
+    let cred = Cred::root();
     let name = Name::parse(b"large".to_vec()).expect("a name");
     let (file, ..) = volume.create_file(&cred, Ino::ROOT, name.clone(), 0o644, true).await.expect("create");
     file.write_at(0, Bytes::from(vec![7; 3 << 20])).await.expect("write");

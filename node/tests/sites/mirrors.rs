@@ -122,7 +122,8 @@ impl Site {
 }
 
 async fn two_sites() -> (Site, Site) {
-    let (north, south) = (Site::new("north").await, Site::new("south").await);
+    let north = Site::new("north").await;
+    let south = Site::new("south").await;
     north.trust(&south.bundle().await).await;
     south.trust(&north.bundle().await).await;
     (north, south)
@@ -229,7 +230,8 @@ async fn write(volume: &Volume, dir: Ino, file: &str, parts: &[(u64, Bytes)]) ->
 async fn a_mirror_matches_its_source_and_transfers_only_differences() {
     let cred = Cred::root();
     let (north, south) = two_sites().await;
-    let (source, mirror) = (north.volume("data").await, south.volume("copy").await);
+    let source = north.volume("data").await;
+    let mirror = south.volume("copy").await;
     let dir = source.mkdir(&cred, Ino::ROOT, name("dir"), 0o2750).await.expect("mkdir").ino;
     let big = write(&source, dir, "big", &[(0, noise(1, 5 * MIB))]).await;
     let sparse = write(&source, dir, "sparse", &[(0, noise(2, 10)), (8 << 20, noise(3, 300_000))]).await;
@@ -290,7 +292,8 @@ async fn a_mirror_matches_its_source_and_transfers_only_differences() {
 async fn the_old_source_can_mirror_a_promoted_volume() {
     let cred = Cred::root();
     let (north, south) = two_sites().await;
-    let (source, mirror) = (north.volume("data").await, south.volume("data").await);
+    let source = north.volume("data").await;
+    let mirror = south.volume("data").await;
     write(&source, Ino::ROOT, "big", &[(0, noise(4, 3 * MIB))]).await;
     south.follow(&mirror, &north, "data", "empty").await;
     caught_up(&mirror).await;
@@ -339,7 +342,8 @@ async fn the_old_source_can_mirror_a_promoted_volume() {
 async fn a_reversed_mirror_rolls_back_even_if_its_source_has_nothing_new() {
     let cred = Cred::root();
     let (north, south) = two_sites().await;
-    let (source, mirror) = (north.volume("data").await, south.volume("data").await);
+    let source = north.volume("data").await;
+    let mirror = south.volume("data").await;
     write(&source, Ino::ROOT, "sent", &[(0, noise(10, 1000))]).await;
     south.follow(&mirror, &north, "data", "empty").await;
     caught_up(&mirror).await;
@@ -361,7 +365,9 @@ async fn switching_sources_queries_the_new_one_and_releases_the_old_one() {
     south.trust(&west.bundle().await).await;
     west.trust(&south.bundle().await).await;
     // All volumes have the same name, so that a request to the wrong site would also get an answer.
-    let (first, middle, last) = (north.volume("data").await, south.volume("data").await, west.volume("data").await);
+    let first = north.volume("data").await;
+    let middle = south.volume("data").await;
+    let last = west.volume("data").await;
     write(&first, Ino::ROOT, "file", &[(0, noise(12, 1000))]).await;
     south.follow(&middle, &north, "data", "empty").await;
     caught_up(&middle).await;
@@ -383,12 +389,14 @@ async fn switching_sources_queries_the_new_one_and_releases_the_old_one() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transfer_resumes_through_a_node_without_a_replica() {
-    let (north, south) = (Site::new("north").await, Site::new("south").await);
+    let north = Site::new("north").await;
+    let south = Site::new("south").await;
     let mut others = Vec::new();
     for _ in 0..3 {
         others.push(machine(Some(north.machine.node.addr())).await);
     }
-    let (source, mirror) = (north.volume("data").await, south.volume("copy").await);
+    let source = north.volume("data").await;
+    let mirror = south.volume("copy").await;
     write(&source, Ino::ROOT, "file", &[(0, noise(9, 3 * MIB))]).await;
     let mut without = Vec::new();
     until("three of four nodes to have the records", async || {
@@ -418,8 +426,11 @@ async fn a_transfer_resumes_through_a_node_without_a_replica() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_untrusted_site_is_told_why() {
-    let (north, south, west) = (Site::new("north").await, Site::new("south").await, Site::new("west").await);
-    let (source, mirror) = (north.volume("data").await, south.volume("copy").await);
+    let north = Site::new("north").await;
+    let south = Site::new("south").await;
+    let west = Site::new("west").await;
+    let source = north.volume("data").await;
+    let mirror = south.volume("copy").await;
     write(&source, Ino::ROOT, "file", &[(0, noise(8, 1000))]).await;
     // North listens for other sites, but does not trust south.
     north.trust(&west.bundle().await).await;
@@ -449,8 +460,10 @@ async fn an_untrusted_site_is_told_why() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unreachable_source_connects_outbound() {
-    let (north, south) = (Site::new("north").await, Site::new("south").await);
-    let (source, mirror) = (north.volume("data").await, south.volume("copy").await);
+    let north = Site::new("north").await;
+    let south = Site::new("south").await;
+    let source = north.volume("data").await;
+    let mirror = south.volume("copy").await;
     write(&source, Ino::ROOT, "file", &[(0, noise(20, MIB))]).await;
     // South trusts north, but has no address for it.
     south.trust(&PeerSite { addrs: Vec::new(), ..north.bundle().await }).await;
@@ -470,7 +483,8 @@ async fn an_unreachable_source_connects_outbound() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_rate_limit_covers_chunks_and_inline_data() {
     let (north, south) = two_sites().await;
-    let (source, mirror) = (north.volume("data").await, south.volume("copy").await);
+    let source = north.volume("data").await;
+    let mirror = south.volume("copy").await;
     write(&source, Ino::ROOT, "large", &[(0, noise(22, MIB))]).await;
     // These files travel inline in the deltas, not as chunks.
     for n in 0..250 {
@@ -480,7 +494,8 @@ async fn the_rate_limit_covers_chunks_and_inline_data() {
     caught_up(&mirror).await;
     assert_eq!(tree(&mirror).await, tree(&source).await);
     let done = since(&mirror, None).await;
-    let (began, shown) = (done[0].began, done[done.len() - 1].shown);
+    let began = done[0].began;
+    let shown = done[done.len() - 1].shown;
     let took = (shown.secs - began.secs) as f64 + (f64::from(shown.nanos) - f64::from(began.nanos)) / 1e9;
     // A lower bound on any machine. The last piece of each response need not be waited for.
     let least = (MIB + 250 * 4000 - (256 << 10)) as f64 / 750_000.0;
@@ -491,7 +506,8 @@ async fn the_rate_limit_covers_chunks_and_inline_data() {
 async fn a_mirror_waits_for_its_time_window_without_blocking_another() {
     let (north, south) = two_sites().await;
     let source = north.volume("data").await;
-    let (one, other) = (south.volume("one").await, south.volume("other").await);
+    let one = south.volume("one").await;
+    let other = south.volume("other").await;
     write(&source, Ino::ROOT, "file", &[(0, noise(23, 1000))]).await;
     let minute = (RealClock.now().secs / 60 % 1440) as u16;
     let window = ((minute + 720) % 1440, (minute + 721) % 1440);
@@ -517,7 +533,9 @@ async fn a_mirror_of_a_mirror_gets_the_same_snapshots() {
     let west = Site::new("west").await;
     south.trust(&west.bundle().await).await;
     west.trust(&south.bundle().await).await;
-    let (first, middle, last) = (north.volume("data").await, south.volume("relay").await, west.volume("copy").await);
+    let first = north.volume("data").await;
+    let middle = south.volume("relay").await;
+    let last = west.volume("copy").await;
     let file = write(&first, Ino::ROOT, "file", &[(0, noise(30, 3 * MIB))]).await;
     // West starts polling before the relay has any data.
     west.follow(&last, &south, "relay", "empty").await;
@@ -565,7 +583,8 @@ async fn a_mirror_of_a_mirror_gets_the_same_snapshots() {
 async fn chunks_shared_with_a_clone_are_not_sent_again() {
     let cred = Cred::root();
     let (north, south) = two_sites().await;
-    let (source, mirror) = (north.volume("data").await, south.volume("data").await);
+    let source = north.volume("data").await;
+    let mirror = south.volume("data").await;
     write(&source, Ino::ROOT, "file", &[(0, noise(60, 3 * MIB))]).await;
     south.follow(&mirror, &north, "data", "empty").await;
     caught_up(&mirror).await;
@@ -600,7 +619,8 @@ async fn a_site_that_was_disconnected_for_months_catches_up() {
     let south = Site::at("south", Arc::new(clock.clone())).await;
     north.trust(&south.bundle().await).await;
     south.trust(&north.bundle().await).await;
-    let (source, mirror) = (north.volume("data").await, south.volume("data").await);
+    let source = north.volume("data").await;
+    let mirror = south.volume("data").await;
     write(&source, Ino::ROOT, "before", &[(0, noise(40, 1000))]).await;
     south.follow(&mirror, &north, "data", "empty").await;
     caught_up(&mirror).await;
@@ -622,7 +642,8 @@ async fn a_site_that_was_disconnected_for_months_catches_up() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn text_is_compressed_on_a_rate_limited_link() {
     let (north, south) = two_sites().await;
-    let (source, mirror) = (north.volume("data").await, south.volume("copy").await);
+    let source = north.volume("data").await;
+    let mirror = south.volume("copy").await;
     let text: Bytes = b"weft and warp ".iter().copied().cycle().take(6 * MIB).collect();
     write(&source, Ino::ROOT, "text", &[(0, text)]).await;
     write(&source, Ino::ROOT, "noise", &[(0, noise(50, 2 * MIB))]).await;
@@ -701,8 +722,11 @@ async fn start_half_open_handshakes(to: SocketAddr, begun: Arc<AtomicUsize>) {
     let config = quinn::ClientConfig::new(Arc::new(crypto));
     let any: SocketAddr = "127.0.0.1:0".parse().expect("an address");
     let endpoint = quinn::Endpoint::client(any).expect("a port");
-    let (receiver, silent) = (UdpSocket::bind(any).await.expect("a port"), UdpSocket::bind(any).await.expect("a port"));
-    let (meant_for, mut seen, mut datagram) = (receiver.local_addr().expect("an address"), BTreeSet::new(), [0; 2048]);
+    let receiver = UdpSocket::bind(any).await.expect("a port");
+    let silent = UdpSocket::bind(any).await.expect("a port");
+    let meant_for = receiver.local_addr().expect("an address");
+    let mut seen = BTreeSet::new();
+    let mut datagram = [0; 2048];
     loop {
         let _call = endpoint.connect_with(config.clone(), meant_for, "weft.invalid").expect("start connecting");
         let first = loop {
@@ -721,7 +745,8 @@ async fn start_half_open_handshakes(to: SocketAddr, begun: Arc<AtomicUsize>) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn half_open_handshakes_do_not_lock_out_a_site() {
     let (north, south) = two_sites().await;
-    let (source, mirror) = (north.volume("data").await, south.volume("copy").await);
+    let source = north.volume("data").await;
+    let mirror = south.volume("copy").await;
     write(&source, Ino::ROOT, "file", &[(0, noise(60, 1000))]).await;
     let begun = Arc::new(AtomicUsize::new(0));
     let addr = north.machine.node.addr().parse().expect("an address");

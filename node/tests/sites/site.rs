@@ -146,11 +146,13 @@ async fn a_node_with_a_stale_map_or_none_finds_the_leader() {
         leader.is_some()
     })
     .await;
-    let (mut old, map) = (SiteMap { version: 1, ..SiteMap::clone(&nodes[0].map().get()) }, MapCell::default());
+    let mut old = SiteMap { version: 1, ..SiteMap::clone(&nodes[0].map().get()) };
+    let map = MapCell::default();
     old.nodes.retain(|node| Some(node.id) != leader);
     map.offer(old);
     let route = |map: MapCell, seeds| Route::new(NodeId(9), None, map.clone(), Peers::new(Arc::new(Tcp), map), seeds);
-    let (site, follower) = (map.get().site, map.get().nodes[0].addr.clone());
+    let site = map.get().site;
+    let follower = map.get().nodes[0].addr.clone();
     let ids = pb::ClientIdsRequest { envelope: Some(Envelope::default().to_wire()), count: 1 };
     for route in [route(map, Vec::new()), route(MapCell::default(), vec![follower]).in_cluster(site)] {
         let asked = route.ask(PATIENCE, &ids, |mut to, request| Box::pin(async move { to.client_ids(request).await }));

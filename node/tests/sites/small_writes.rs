@@ -47,7 +47,8 @@ async fn bytes_of_many_small_writes_move_into_chunks() {
     let first = node(None).await;
     let second = node(Some(first.node.addr())).await;
     let third = node(Some(first.node.addr())).await;
-    let (writer, reader) = (connect(&first).await, connect(&second).await);
+    let writer = connect(&first).await;
+    let reader = connect(&second).await;
     let cred = Cred::root();
     until("a volume on three nodes", async || {
         let map = writer.cluster_map();

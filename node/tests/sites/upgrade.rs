@@ -39,14 +39,17 @@ impl OldNode {
     }
 
     async fn join(&self, peer: &Machine) -> Result<u32, Refusal> {
-        let (addr, incarnation) = (self.addr.clone(), self.incarnation);
+        let addr = self.addr.clone();
+        let incarnation = self.incarnation;
         let join = pb::JoinRequest { envelope: envelope(), incarnation, addr, chunk: true, ..Default::default() };
         site(peer).join(join).await.map(|reply| reply.into_inner().node).map_err(|error| status::from_status(&error))
     }
 
     /// Reports a full disk, so that no placement group waits for this node.
     async fn beat(&self, peer: &Machine, node: u32) -> Result<(), Refusal> {
-        let (addr, incarnation, envelope) = (self.addr.clone(), self.incarnation, envelope());
+        let addr = self.addr.clone();
+        let incarnation = self.incarnation;
+        let envelope = envelope();
         let beat = pb::HeartbeatRequest { envelope, node, incarnation, addr, full: true, ..Default::default() };
         site(peer).heartbeat(beat).await.map(drop).map_err(|error| status::from_status(&error))
     }

@@ -92,7 +92,8 @@ async fn chunk_access_requires_a_capability_for_the_space() {
     let (_, anna) = admin.add_user(NewUser { qos: 3, ..user("anna", "1000") }).await.unwrap();
     let (_, bert) = admin.add_user(user("bert", "1000")).await.unwrap();
     let info = admin.volume("root").await.unwrap().info().clone();
-    let (space, group) = (info.space, info.group);
+    let space = info.space;
+    let group = info.group;
     let hand = RawSession::open(&nodes, &anna, space, group).await;
     let (pg, chunk) = stored(&admin, &hand).await;
     let asker = ChunkRequester { hand: &hand, node: &nodes[0], pg, chunk };
@@ -101,7 +102,8 @@ async fn chunk_access_requires_a_capability_for_the_space() {
         capability: Bytes::copy_from_slice(capability),
         ..hand.envelope()
     };
-    let (client, capability) = (hand.client, hand.capability.clone());
+    let client = hand.client;
+    let capability = hand.capability.clone();
     assert_eq!(Capability::decode(&capability).unwrap().0.qos, 3, "the QoS class reaches chunk servers");
     assert_eq!(asker.get(with(client, &capability), space).await, Ok(4096), "a block");
     let missing = ChunkRequester { chunk: ChunkId { counter: 1 << 40, ..chunk }, ..asker };
@@ -176,7 +178,8 @@ async fn chunk_access_requires_a_capability_for_the_space() {
 async fn capability_keys_rotate_without_errors_and_can_be_replaced_at_once() {
     let (_machines, nodes, admin, credential) = two().await;
     let volume = admin.volume("root").await.unwrap();
-    let (space, group) = (volume.info().space, volume.info().group);
+    let space = volume.info().space;
+    let group = volume.info().group;
     let write = async |n: u32| {
         // Use a new client, so that its session gets a fresh capability.
         let client = connect(&nodes[n as usize % 2], &credential).await.unwrap();

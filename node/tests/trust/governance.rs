@@ -35,18 +35,22 @@ async fn numbers_give_no_more_than_paths() {
     let (_machines, nodes, admin, _) = two().await;
     let (_, anna) = admin.add_user(user("anna", "1000")).await.unwrap();
     let (_, intern) = admin.add_user(user("intern", "1000")).await.unwrap();
-    let (volume, root, cred) = (admin.volume("root").await.unwrap(), Cred::root(), as_uid(1000));
+    let volume = admin.volume("root").await.unwrap();
+    let root = Cred::root();
+    let cred = as_uid(1000);
     let mkdir = async |dir, mode| volume.mkdir(&root, Ino::ROOT, name(dir), mode).await.unwrap().ino;
-    let (risk, private) = (mkdir("risk", 0o777).await, mkdir("private", 0o700).await);
+    let risk = mkdir("risk", 0o777).await;
+    let private = mkdir("private", 0o700).await;
     let secret = write(&volume, risk, "secret", 100_000).await.unwrap();
-    let (hidden, open) =
-        (write(&volume, private, "a", 10).await.unwrap(), write(&volume, Ino::ROOT, "b", 100_000).await.unwrap());
+    let hidden = write(&volume, private, "a", 10).await.unwrap();
+    let open = write(&volume, Ino::ROOT, "b", 100_000).await.unwrap();
     let before = volume.take_snapshot(&root, name("before"), &[]).await.unwrap();
     set_policy(&admin, true, "!u:intern").await;
     volume.set_policy(risk, "risk", true).await.unwrap();
     admin.clone_volume(&volume, &before, "clone", None).await.unwrap();
 
-    let (allowed, denied) = (connect(&nodes[0], &anna).await.unwrap(), connect(&nodes[0], &intern).await.unwrap());
+    let allowed = connect(&nodes[0], &anna).await.unwrap();
+    let denied = connect(&nodes[0], &intern).await.unwrap();
     for (client, expected) in [(&allowed, None), (&denied, Some(Refusal::Denied))] {
         let live = client.volume("root").await.unwrap();
         for volume in [live.at(&before), client.volume("clone").await.unwrap(), live] {
@@ -67,19 +71,21 @@ async fn numbers_give_no_more_than_paths() {
     assert_eq!(refused(own.link(&cred, secret, Ino::ROOT, name("out")).await), Some(Refusal::CrossVolume));
     assert!(refused(own.set_policy(risk, "risk", false).await).is_some());
 
-    let (space, group) = (volume.info().space, volume.info().group);
+    let space = volume.info().space;
+    let group = volume.info().group;
     let map = async |hand: &RawSession, ino| {
-        let (envelope, query) =
-            (Envelope { cred: cred.clone(), ..hand.envelope() }, Query::Map { ino, offset: 0, limit: 1 });
+        let envelope = Envelope { cred: cred.clone(), ..hand.envelope() };
+        let query = Query::Map { ino, offset: 0, limit: 1 };
         let reply = hand.meta().query(query_request(envelope, group, volume.id(), &query)).await.ok()?.into_inner();
         let ticket = reply.tickets[0].clone();
         let Ok(Answer::Map { extents, .. }) = parse_query_reply(reply) else { panic!("no map") };
         let ExtentBody::Chunk { chunk, pg, .. } = extents[0].body else { panic!("inline") };
         Some((pg, chunk, ticket))
     };
-    let (annas, interns) =
-        (RawSession::open(&nodes, &anna, space, group).await, RawSession::open(&nodes, &intern, space, group).await);
-    let ((pg, chunk, ticket), (.., other)) = (map(&annas, secret).await.unwrap(), map(&interns, open).await.unwrap());
+    let annas = RawSession::open(&nodes, &anna, space, group).await;
+    let interns = RawSession::open(&nodes, &intern, space, group).await;
+    let (pg, chunk, ticket) = map(&annas, secret).await.unwrap();
+    let (.., other) = map(&interns, open).await.unwrap();
     assert!(map(&interns, secret).await.is_none());
     let get = async |hand: &RawSession, ticket: &Bytes| {
         let envelope = Envelope { capability: hand.capability.clone(), ..hand.envelope() };
@@ -102,10 +108,12 @@ async fn a_quota_is_exact_under_write_leases() {
     let volume = admin.create_volume("limited", 1, None).await.unwrap();
     volume.set_quota(QUOTA, 0).await.unwrap();
     let fill = async |seed: u64| {
-        let (client, mut rng) = (connect_with(&nodes[0], &writer, true).await.unwrap(), SmallRng::seed_from_u64(seed));
+        let client = connect_with(&nodes[0], &writer, true).await.unwrap();
+        let mut rng = SmallRng::seed_from_u64(seed);
         let volume = client.volume("limited").await.unwrap();
         let dir = volume.mkdir(&Cred::root(), Ino::ROOT, name(&seed.to_string()), 0o777).await.unwrap().ino;
-        let (mut written, mut len) = (0, 0);
+        let mut written = 0;
+        let mut len = 0;
         for nth in 0.. {
             len = rng.random_range(1..20_000);
             match write(&volume, dir, &nth.to_string(), len).await {
@@ -131,16 +139,20 @@ async fn a_quota_is_exact_under_write_leases() {
 async fn a_write_back_batch_does_not_reach_outside_its_lease() {
     let (_machines, nodes, admin, _) = two().await;
     let (_, intern) = admin.add_user(user("intern", "1000")).await.unwrap();
-    let (volume, root) = (admin.volume("root").await.unwrap(), Cred { umask: 0, ..Cred::root() });
+    let volume = admin.volume("root").await.unwrap();
+    let root = Cred { umask: 0, ..Cred::root() };
     let mkdir = async |parent, dir, mode| volume.mkdir(&root, parent, name(dir), mode).await.unwrap().ino;
-    let (start, outer) = (mkdir(Ino::ROOT, "start", 0o777).await, mkdir(Ino::ROOT, "outer", 0o777).await);
-    let (risk, plain) = (mkdir(start, "risk", 0o777).await, mkdir(start, "plain", 0o777).await);
+    let start = mkdir(Ino::ROOT, "start", 0o777).await;
+    let outer = mkdir(Ino::ROOT, "outer", 0o777).await;
+    let risk = mkdir(start, "risk", 0o777).await;
+    let plain = mkdir(start, "plain", 0o777).await;
     for dir in [risk, plain] {
         write(&volume, dir, "f", 10).await.unwrap();
     }
     set_policy(&admin, true, "!u:intern").await;
     volume.set_policy(risk, "risk", true).await.unwrap();
-    let (info, cred) = (volume.info(), as_uid(1000));
+    let info = volume.info();
+    let cred = as_uid(1000);
     let hand = RawSession::open(&nodes, &intern, info.space, info.group).await;
     let apply = async |seq, op: Op| {
         let envelope = Envelope { seq: Seq(seq), cred: cred.clone(), ..hand.envelope() };
@@ -152,7 +164,8 @@ async fn a_write_back_batch_does_not_reach_outside_its_lease() {
         panic!("no lease")
     };
     let move_out = |parent: Ino| {
-        let (new_name, mode) = (name(&parent.to_string()), RenameMode::NoReplace);
+        let new_name = name(&parent.to_string());
+        let mode = RenameMode::NoReplace;
         let op = Op::Rename { parent, name: name("f"), new_parent: outer, new_name, mode };
         Held { root: outer, new_ino: None, time: now, cred: cred.clone(), op }
     };
@@ -214,10 +227,11 @@ async fn a_link_within_a_directory_keeps_the_write_lease() {
     let (_machines, nodes, admin, _) = two().await;
     admin.volume("root").await.unwrap().guard().await.unwrap();
     let client = connect_with(&nodes[0], &admin.add_user(user("writer", "*")).await.unwrap().1, true).await.unwrap();
-    let (volume, root) = (client.volume("root").await.unwrap(), Cred::root());
+    let volume = client.volume("root").await.unwrap();
+    let root = Cred::root();
     let dir = volume.mkdir(&root, Ino::ROOT, name("dir"), 0o777).await.unwrap().ino;
-    let (file, inner) =
-        (write(&volume, dir, "f", 10).await.unwrap(), volume.mkdir(&root, dir, name("inner"), 0o777).await);
+    let file = write(&volume, dir, "f", 10).await.unwrap();
+    let inner = volume.mkdir(&root, dir, name("inner"), 0o777).await;
     let held = client.lease_stats().held;
     volume.link(&root, file, dir, name("g")).await.unwrap();
     assert_eq!(client.lease_stats().held, held + 1);

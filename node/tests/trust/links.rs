@@ -228,7 +228,8 @@ async fn a_connection_ends_when_the_peers_certificate_expires() {
     tokio::pin!(links);
     let dial = SecureDial::new(Arc::new(Wire(send)), trust(&held(&ours, &user(3), NOW, &[&ours]), NOW));
     let (near, far) = tokio::join!(dial.dial("memory:1"), links.next());
-    let (_near, mut far) = (near.unwrap(), far.unwrap().unwrap());
+    let _near = near.unwrap();
+    let mut far = far.unwrap().unwrap();
     let began = tokio::time::Instant::now();
     let ended = far.read(&mut [0]).await.unwrap_err();
     assert_eq!((ended.kind(), began.elapsed().as_secs()), (io::ErrorKind::TimedOut, 86_400));
@@ -350,7 +351,8 @@ async fn a_recorded_connection_cannot_be_replayed() {
     let recorder = Arc::new(Recorder { wire: Wire(send), taken: Arc::default() });
     let dial = SecureDial::new(recorder.clone(), trust(&held(&ours, &user(3), NOW, &[&ours]), NOW));
     let (near, far) = tokio::join!(dial.dial("memory:1"), links.next());
-    let (mut near, mut far) = (near.unwrap(), far.unwrap().unwrap());
+    let mut near = near.unwrap();
+    let mut far = far.unwrap().unwrap();
     near.write_all(b"a request").await.unwrap();
     near.flush().await.unwrap();
     far.read_exact(&mut [0; 9]).await.unwrap();
@@ -517,7 +519,8 @@ async fn unauthenticated_connections_are_capped_and_time_out() {
     let links = secured(Box::new(Listener(receive)), server, limits, events.clone());
     tokio::pin!(links);
     let dial = SecureDial::new(Arc::new(Wire(send)), joiner);
-    let (mut near, mut far) = (Vec::new(), Vec::new());
+    let mut near = Vec::new();
+    let mut far = Vec::new();
     for _ in 0..2 {
         let (dialled, accepted) = tokio::join!(dial.dial("memory:1"), links.next());
         near.push(dialled.unwrap());

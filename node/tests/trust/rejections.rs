@@ -85,8 +85,10 @@ async fn asked(node: &Node, dial: &Arc<dyn Dial>) -> Result<(), Refusal> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rejected_peer_is_told_why_and_is_counted_and_audited() {
     let (machines, nodes, admin, _) = two().await;
-    let (node, site) = (&nodes[0], nodes[0].identity().site);
-    let (ours, theirs) = (authority_of(node), authority::make(site, now(), None).unwrap());
+    let node = &nodes[0];
+    let site = nodes[0].identity().site;
+    let ours = authority_of(node);
+    let theirs = authority::make(site, now(), None).unwrap();
     let principal = admin.users().await.unwrap().remove(0).principal;
     let name = Name::User(UserName { site, principal });
     let good = unverified_dial(&signed(&ours, &name, now(), now() + DAY_S));
@@ -128,7 +130,8 @@ async fn a_rejected_peer_is_told_why_and_is_counted_and_audited() {
     }
 
     // A peer that fails the handshake gets at most a TLS alert.
-    let (old, plain) = (older_hello(), b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec());
+    let old = older_hello();
+    let plain = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
     for (hello, why) in [(&old, "TLS configuration is incompatible"), (&plain, "does not use TLS")] {
         let before = counted("refused").await;
         let mut stream = TcpStream::connect(node.addr()).await.unwrap();

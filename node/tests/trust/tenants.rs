@@ -25,12 +25,15 @@ async fn a_tenant_administrator_manages_only_the_tenants_volumes() {
     let (machines, nodes, admin, _) = two().await;
     let (_, first) = admin.add_user(boss("first", 1)).await.unwrap();
     let (_, second) = admin.add_user(boss("second", 2)).await.unwrap();
-    let (one, two) = (connect(&nodes[0], &first).await.unwrap(), connect(&nodes[1], &second).await.unwrap());
+    let one = connect(&nodes[0], &first).await.unwrap();
+    let two = connect(&nodes[1], &second).await.unwrap();
     let theirs = one.create_volume("one", 1, None).await.unwrap();
     assert_eq!(theirs.info().tenant.0, 1, "a volume belongs to its creator's tenant");
 
     // A tenant cannot mirror the volumes that another site exposes to this one.
-    let (site, site_name, volume) = (SiteId(7), "other".into(), "data".into());
+    let site = SiteId(7);
+    let site_name = "other".into();
+    let volume = "data".into();
     let follow = MirrorOp::Follow { token: 1, site, site_name, volume, terms: Terms::default(), keep: name("kept") };
     assert!(not_trusted(theirs.configure_mirror(follow).await).contains("only a cluster administrator"));
 
@@ -39,7 +42,8 @@ async fn a_tenant_administrator_manages_only_the_tenants_volumes() {
     assert!(no_volume(two.volume("one").await) && no_volume(two.volume_by_id(theirs.id()).await));
     let root = two.volume("root").await.unwrap();
     let hand = RawSession::open(&nodes, &second, root.info().space, root.info().group).await;
-    let (id, space) = (theirs.id(), theirs.info().space);
+    let id = theirs.id();
+    let space = theirs.info().space;
     let envelope = || Envelope { cred: as_uid(0), ..hand.envelope() };
     let query = query_request(envelope(), hand.group, id, &Query::Statfs);
     let asked = [
@@ -118,7 +122,8 @@ async fn junctions_to_other_tenants_volumes_are_hidden() {
 
     let listed = async |client: &Client, limit: u32| {
         let root = client.volume("root").await.unwrap();
-        let (mut names, mut after) = (Vec::new(), None);
+        let mut names = Vec::new();
+        let mut after = None;
         loop {
             let page = root.readdir(&Cred::root(), Ino::ROOT, after, limit, false).await.unwrap();
             names.extend(page.entries.iter().map(|entry| entry.name.to_string()));

@@ -27,7 +27,8 @@ impl Span {
 
     /// The intersection, if it is not empty.
     pub fn overlap(self, other: Span) -> Option<Span> {
-        let (start, end) = (self.start.max(other.start), self.end.min(other.end));
+        let start = self.start.max(other.start);
+        let end = self.end.min(other.end);
         (start < end).then_some(Span { start, end })
     }
 }

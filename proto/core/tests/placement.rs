@@ -259,7 +259,8 @@ impl World {
                         || (server.takes() && pg.members.iter().any(|m| m.state == MemberState::Serving && there(m)))
                 };
                 let complete = map.pgs.iter().filter(served).map(|pg| (pg.id, pg.epoch)).collect();
-                let (full, failed) = (!server.takes(), server.disk == Disk::Failed);
+                let full = !server.takes();
+                let failed = server.disk == Disk::Failed;
                 Presence::Alive(Report { complete, full, failed, cramped_ms: server.cramped_ms, ..Report::default() })
             }
         };
@@ -269,7 +270,8 @@ impl World {
 
     /// Runs one planner round. Returns whether it issued any commands.
     fn plan_round(&mut self) -> bool {
-        let (before, seen) = (self.map(), self.seen());
+        let before = self.map();
+        let seen = self.seen();
         let commands = plan(&before, &seen);
         let idle = commands.is_empty();
         for command in commands {
@@ -284,7 +286,8 @@ impl World {
                 let closed = |id| map.nodes.iter().any(|node| node.id == id && node.status.is_closed());
                 servers.iter().map(|server| server.replica).filter(|replica| !closed(replica.node)).collect()
             };
-            let (was_serving, serving) = (open(self.serving(was)), open(self.serving(pg)));
+            let was_serving = open(self.serving(was));
+            let serving = open(self.serving(pg));
             assert!(
                 serving.len() >= was_serving.len().min(usize::from(pg.factor)),
                 "only {} of {} members still serve: {was:?} became {pg:?}",
@@ -360,7 +363,8 @@ impl World {
         let nobodys = map.pgs.iter().any(|pg| self.serving(pg).is_empty());
         for factor in 1..=MAX_REPLICATION {
             let of = |node: &&Node| held.get(&(factor, node.id)).copied().unwrap_or(0);
-            let (min, max) = (able.iter().map(of).min().unwrap_or(0), able.iter().map(of).max().unwrap_or(0));
+            let min = able.iter().map(of).min().unwrap_or(0);
+            let max = able.iter().map(of).max().unwrap_or(0);
             if self.racks == 0 && able.len() >= usize::from(MAX_REPLICATION) && !nobodys {
                 assert!(max <= min + 1, "factor {factor} is unbalanced: {min} to {max} groups per node");
             }

@@ -109,7 +109,8 @@ mod tests {
 
     #[test]
     fn writes_stay_in_order_and_shutdown_flushes_the_buffer() {
-        let (mut corked, long) = (Corked::new(Vec::new()), vec![7; MAX_BUFFERED]);
+        let mut corked = Corked::new(Vec::new());
+        let long = vec![7; MAX_BUFFERED];
         for part in [b"first", &long[..], b"last"] {
             done(corked.write_all(part));
         }

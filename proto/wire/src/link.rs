@@ -200,7 +200,8 @@ pub fn channel_to(dial: Arc<dyn Dial>, addr: &str, expected: ExpectedPeer) -> Re
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .keep_alive_while_idle(true)
         .connect_with_connector_lazy(tower::service_fn(move |_: http::Uri| {
-            let (dial, addr) = (dial.clone(), addr.clone());
+            let dial = dial.clone();
+            let addr = addr.clone();
             async move {
                 Ok::<_, io::Error>(hyper_util::rt::TokioIo::new(Corked::new(dial.dial_to(&addr, expected).await?)))
             }

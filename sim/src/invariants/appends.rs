@@ -37,7 +37,9 @@ fn records(log: &[u8]) -> Result<BTreeSet<Record>, String> {
         let start: String = text.chars().take(30).collect();
         let [who, nth, len, rest] = words[..] else { return Err(format!("a record is torn: {start:?}")) };
         let number = |word: &str| word.parse::<u64>().map_err(|_| format!("a record is torn: {start:?}"));
-        let (who, nth, len) = (number(who)?, number(nth)?, number(len)?);
+        let who = number(who)?;
+        let nth = number(nth)?;
+        let len = number(len)?;
         if rest.len() as u64 != len || !rest.bytes().all(|byte| byte == b'x') || !line.ends_with(b"\n") {
             return Err(format!("record {nth} of user {who} is torn"));
         }

@@ -36,8 +36,9 @@ pub fn check(view: &dyn View, volume: VolumeId) -> Result<usize, String> {
     };
     let epochs = || snapshots.iter().map(|snapshot| snapshot.epoch);
     let (Some(first), Some(last)) = (epochs().min(), epochs().max()) else { return Ok(0) };
-    let (was, then, is) =
-        (State::of(view, volume, Some(first))?, State::of(view, volume, Some(last))?, State::of(view, volume, None)?);
+    let was = State::of(view, volume, Some(first))?;
+    let then = State::of(view, volume, Some(last))?;
+    let is = State::of(view, volume, None)?;
     let mut reported = 0;
     for (from, was, to, is) in [(first, &was, last, &then), (first, &was, Epoch(0), &is), (last, &then, Epoch(0), &is)]
     {
@@ -54,7 +55,9 @@ fn check_diff(
     (from, was): (Epoch, &State),
     (to, is): (Epoch, &State),
 ) -> Result<usize, String> {
-    let (mut now, mut start, mut reported) = (was.clone(), Bytes::new(), 0);
+    let mut now = was.clone();
+    let mut start = Bytes::new();
+    let mut reported = 0;
     loop {
         let answer = ask(view, volume, None, Query::Changes { from, to, start })?;
         let Answer::Changes { changes, next } = answer else {
@@ -74,7 +77,8 @@ fn check_diff(
 
 impl State {
     fn of(view: &dyn View, volume: VolumeId, at: Option<Epoch>) -> Result<State, String> {
-        let (mut state, mut dirs) = (State::default(), vec![Ino::ROOT]);
+        let mut state = State::default();
+        let mut dirs = vec![Ino::ROOT];
         while let Some(ino) = dirs.pop() {
             let mut after = None;
             loop {
@@ -155,7 +159,8 @@ mod tests {
 
     #[test]
     fn incomplete_diff_is_detected() {
-        let (volume, parent) = (VolumeId(1), Ino::ROOT);
+        let volume = VolumeId(1);
+        let parent = Ino::ROOT;
         let (mut records, mut now) = (BTreeMap::<Bytes, Bytes>::new(), 1_000);
         let mut apply = |command: Command| {
             now += 1;

@@ -84,13 +84,15 @@ impl Events {
     }
 
     fn unlink(&mut self, at: usize) {
-        let (prev, next) = (self.prev[at], self.next[at]);
+        let prev = self.prev[at];
+        let next = self.next[at];
         self.next[prev] = next;
         self.prev[next] = prev;
     }
 
     fn relink(&mut self, at: usize) {
-        let (prev, next) = (self.prev[at], self.next[at]);
+        let prev = self.prev[at];
+        let next = self.next[at];
         self.next[prev] = at;
         self.prev[next] = at;
     }
@@ -122,7 +124,8 @@ pub fn check<M: Model>(calls: &[Call<M::Op, M::Answer>], effort: u64) -> Verdict
     let mut ordered = vec![0u64; calls.len().div_ceil(64)];
     let mut tried: BTreeSet<(Vec<u64>, M::State)> = BTreeSet::new();
     let mut stack: Vec<(usize, M::State)> = Vec::new();
-    let (mut steps, mut farthest) = (0, HEAD);
+    let mut steps = 0;
+    let mut farthest = HEAD;
     let mut at = events.next[HEAD];
     while open > 0 {
         assert!(at != HEAD, "the end of a completed call is in the event list");
@@ -269,7 +272,8 @@ mod tests {
             let mut rng = SmallRng::seed_from_u64(seed);
             let calls: Vec<Call<Op, u8>> = (0..rng.random_range(1..7))
                 .map(|_| {
-                    let (a, b) = (rng.random_range(0..3), rng.random_range(0..3));
+                    let a = rng.random_range(0..3);
+                    let b = rng.random_range(0..3);
                     let op = match rng.random_range(0..3) {
                         0 => Op::Write(a),
                         1 => Op::Swap(a, b),

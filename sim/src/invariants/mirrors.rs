@@ -113,7 +113,8 @@ pub type Tree = BTreeMap<String, InodeState>;
 /// The cluster timed out, or the volume changed concurrently.
 pub async fn tree(volume: &Volume) -> Result<Tree, Error> {
     let cred = Cred::root();
-    let (mut found, mut left) = (Tree::new(), vec![(String::new(), Ino::ROOT)]);
+    let mut found = Tree::new();
+    let mut left = vec![(String::new(), Ino::ROOT)];
     while let Some((above, dir)) = left.pop() {
         let mut after = None;
         loop {

@@ -63,7 +63,8 @@ mod tests {
 
     #[test]
     fn missing_backfilling_or_draining_member_is_detected() {
-        let (here, behind) = (MemberState::Serving, MemberState::Behind);
+        let here = MemberState::Serving;
+        let behind = MemberState::Behind;
         assert!(!is_short(&[(1, here), (2, here)], |_| ()));
         assert!(is_short(&[(1, here)], |_| ()));
         assert!(is_short(&[(1, here), (2, behind)], |_| ()));

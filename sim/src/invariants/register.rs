@@ -86,7 +86,8 @@ mod tests {
 
     #[test]
     fn stale_lost_and_torn_reads_are_detected() {
-        let (write, read) = (|value| (Op::Write(value), Some(value)), |value| (Op::Read, Some(value)));
+        let write = |value| (Op::Write(value), Some(value));
+        let read = |value| (Op::Read, Some(value));
         assert!(verdict(&[read(0), write(1), read(1), write(2), read(2), (Op::Read, None)]));
         assert!(!verdict(&[write(1), write(2), read(1)]), "stale");
         assert!(!verdict(&[write(1), read(0)]), "lost write");
@@ -95,7 +96,8 @@ mod tests {
 
     #[test]
     fn unknown_write_may_take_effect_late_and_repeatedly() {
-        let (write, read) = (|value| (Op::Write(value), Some(value)), |value| (Op::Read, Some(value)));
+        let write = |value| (Op::Write(value), Some(value));
+        let read = |value| (Op::Read, Some(value));
         assert!(verdict(&[(Op::Write(1), None), read(0), write(2), read(1), write(3), read(1), read(1)]));
         assert!(
             !verdict(&[(Op::Write(1), None), write(2), read(1), read(2)]),

@@ -54,7 +54,8 @@ fn compare(nodes: &[NodeState]) -> Result<Option<String>, Violation> {
                 continue;
             };
             if let Some(at) = (0..expected.len().max(found.len())).find(|at| expected.get(*at) != found.get(*at)) {
-                let (a, b) = (expected.get(at), found.get(at));
+                let a = expected.get(at);
+                let b = found.get(at);
                 let what = format!("group {group}, record {at}: node {other} has {a:?}, node {node} {b:?}");
                 return match position(expected).is_some() && position(expected) == position(&found) {
                     true => Err(Violation { invariant: INVARIANT, what }),

@@ -98,7 +98,8 @@ fn clear_volume_id(entry: &mut ListedEntry) {
 pub async fn fingerprint(volume: &Volume) -> Result<u32, Error> {
     let cred = Cred::root();
     let mut sum = crc32fast::Hasher::new();
-    let (mut dirs, mut files) = (VecDeque::from([Ino::ROOT]), Vec::new());
+    let mut dirs = VecDeque::from([Ino::ROOT]);
+    let mut files = Vec::new();
     while let Some(dir) = dirs.pop_front() {
         let mut after: Option<Name> = None;
         loop {
@@ -189,7 +190,8 @@ mod tests {
 
     #[test]
     fn fingerprint_covers_the_last_extent_of_a_long_file() {
-        let (volume, ino) = (VolumeId(1), Ino(Ino::ROOT.0 + 1));
+        let volume = VolumeId(1);
+        let ino = Ino(Ino::ROOT.0 + 1);
         let mut records: BTreeMap<Bytes, Bytes> = BTreeMap::new();
         let mut apply = |command: Command| {
             let entry = Entry { time: Timestamp::from_nanos(1_000), caller: None, command };
@@ -206,7 +208,8 @@ mod tests {
             Extent { offset: 10 * nth, len: 4, body: ExtentBody::Inline(bytes) }
         };
         for extents in (0..=last).map(extent).collect::<Vec<_>>().chunks(MAX_COMMIT_EXTENTS) {
-            let (extents, set) = (extents.to_vec(), SetAttr::default());
+            let extents = extents.to_vec();
+            let set = SetAttr::default();
             let commit = Commit { ino, extents, size_at_least: 0, mtime: None, set, clear_suid: false };
             apply(Command::Op { volume, op: Op::Commit(commit) });
         }

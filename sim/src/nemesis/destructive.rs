@@ -270,7 +270,8 @@ impl Nemesis {
         let wanted = map.groups.iter().find(|record| record.id == group).map(|record| record.replicas.clone());
         let mut wanted = wanted.unwrap_or_default();
         wanted.sort_unstable();
-        let (mut voters, learners) = (leader.voters.clone(), &leader.learners);
+        let mut voters = leader.voters.clone();
+        let learners = &leader.learners;
         voters.sort_unstable();
         if wanted.len() < FIRST || voters != wanted || !learners.is_empty() || leader.changing {
             let changing = if leader.changing { "membership changing" } else { "settled" };

@@ -83,7 +83,8 @@ pub(super) fn run(seed: u64, tally: &mut Tally) -> Result<(), Violation> {
     let seeded_rng = Arc::new(SeededRng(Mutex::new(SmallRng::seed_from_u64(rng.random()))));
     let settings = LogSettings { segment_bytes: SEGMENT, cache_bytes: 2 << 10, quiet: Duration::from_millis(20) };
     let mut history = vec![Content::new()];
-    let (mut acked, mut written) = (0, 0);
+    let mut acked = 0;
+    let mut written = 0;
     for life in 0..STARTS {
         // A runtime per start: dropping it cancels that run's tasks.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
@@ -99,8 +100,12 @@ pub(super) fn run(seed: u64, tally: &mut Tally) -> Result<(), Violation> {
                 return Err(broken(INVARIANT, what));
             }
             tally.fold(format!("{found:?}").as_bytes());
-            let (history, acked, written) = (vec![found], Arc::default(), &mut written);
-            let (rng, tally, disk) = (&mut rng, &mut *tally, disk.clone());
+            let history = vec![found];
+            let acked = Arc::default();
+            let written = &mut written;
+            let rng = &mut rng;
+            let tally = &mut *tally;
+            let disk = disk.clone();
             let mut life = LogRun { rng, tally, disk, log, history, acked, written, under_way: 0 };
             let acts = life.rng.random_range(0..60);
             let failure = life.rng.random_ratio(1, 4).then(|| life.rng.random_range(0..60));
@@ -180,7 +185,8 @@ impl LogRun<'_> {
 
     /// The callback that acknowledges the newest record and all before it.
     fn done(&self) -> WriteDone {
-        let (acked, at) = (self.acked.clone(), self.history.len() - 1);
+        let acked = self.acked.clone();
+        let at = self.history.len() - 1;
         // A failed write marks the log as broken, which is checked elsewhere.
         Box::new(move |result| drop(result.map(|()| acked.fetch_max(at, Ordering::Relaxed))))
     }
@@ -218,7 +224,8 @@ impl LogRun<'_> {
     fn purge(&mut self, group: u32) {
         let part = self.now(group);
         let first = part.entries.first_key_value().map_or(part.next(), |(index, _)| *index);
-        let (index, marker) = (first + self.rng.random_range(0..6), self.payload(20));
+        let index = first + self.rng.random_range(0..6);
+        let marker = self.payload(20);
         self.change(group, |part| {
             part.entries = part.entries.split_off(&(index + 1));
             part.purge = Some((index, marker.clone()));
@@ -248,8 +255,10 @@ fn damaged(error: LogError) -> Violation {
 /// A short description of a log's contents.
 fn sum_up(content: &Content) -> String {
     let part = |(group, part): (&u32, &Part)| {
-        let (first, last) = (part.entries.first_key_value(), part.entries.last_key_value());
-        let (first, last) = (first.map(|(index, _)| index), last.map(|(index, _)| index));
+        let first = part.entries.first_key_value();
+        let last = part.entries.last_key_value();
+        let first = first.map(|(index, _)| index);
+        let last = last.map(|(index, _)| index);
         format!("group {group}: entries {first:?} to {last:?}, purged {:?}", part.purge.as_ref().map(|(at, _)| at))
     };
     content.iter().map(part).collect::<Vec<_>>().join(", ")

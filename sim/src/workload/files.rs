@@ -217,7 +217,8 @@ impl Worker {
 
     /// Creates or truncates the file, then writes all of it. It may be seen empty in between.
     async fn write(&mut self, name: &str) {
-        let (before, content) = (self.possible(name), self.content());
+        let before = self.possible(name);
+        let content = self.content();
         let cut = self.rng.random_range(0..=content.len());
         let done = async {
             let parsed = Name::parse(name.as_bytes().to_vec())?;
@@ -349,7 +350,8 @@ impl Worker {
             false => (RenameMode::Replace, None),
         };
         let done = async {
-            let (from, to) = (Name::parse(name.as_bytes().to_vec())?, Name::parse(target.as_bytes().to_vec())?);
+            let from = Name::parse(name.as_bytes().to_vec())?;
+            let to = Name::parse(target.as_bytes().to_vec())?;
             self.volume.rename(&self.cred, self.dir, from, self.dir, to, mode).await
         };
         self.shared.borrow_mut().touch(&target);

@@ -153,8 +153,10 @@ impl Leased {
         self.settle().await;
         let newest = self.shared.borrow().arenas.iter().map(|arena| arena.dir).enumerate().next_back();
         let (Some((arena, dir)), Ok((other, volume))) = (newest, connect().await) else { return };
-        let (place, shared) = (contend::Location { dir, arena: Some(arena) }, &self.shared);
-        let (mut rng, is_over) = (SmallRng::seed_from_u64(self.rng.random()), Cell::new(false));
+        let place = contend::Location { dir, arena: Some(arena) };
+        let shared = &self.shared;
+        let mut rng = SmallRng::seed_from_u64(self.rng.random());
+        let is_over = Cell::new(false);
         let works = async {
             for _ in 0..WATCHED_STEPS {
                 contend::step(&mut rng, &volume, place, shared).await;

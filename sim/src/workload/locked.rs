@@ -160,7 +160,8 @@ impl User {
 
     async fn append(&mut self, log: &File, turns: &RefCell<Turns>) -> Result<(), Error> {
         self.appended += 1;
-        let (record, len) = ((self.name, self.appended), self.rng.random_range(0..9000));
+        let record = (self.name, self.appended);
+        let len = self.rng.random_range(0..9000);
         log.append(appends::line(record, len).into()).await?;
         if self.rng.random() {
             log.flush().await?;
@@ -202,7 +203,8 @@ async fn check_invariants(name: u64, shared: &Shared, turns: &RefCell<Turns>) ->
         let found = read_name(&volume, &Cred::root(), dir, &format!("{kind}-{}", name / 2)).await?;
         Ok::<_, Error>(found.unwrap_or_default())
     };
-    let (number, log) = (value(&read("number").await?), read("log").await?);
+    let number = value(&read("number").await?);
+    let log = read("log").await?;
     {
         let turns = turns.borrow();
         let mut verdict = appends::check(&log, &turns.durable);

@@ -86,7 +86,8 @@ pub async fn client(seed: u64, until: Duration, endpoints: Vec<Endpoint>, shared
     }
     let rng = SmallRng::seed_from_u64(seed.wrapping_mul(32_452_843));
     let writer = Writer { rng: SmallRng::seed_from_u64(!seed), files: BTreeMap::new(), made: 0 };
-    let (last, counted) = (BTreeMap::new(), BTreeMap::new());
+    let last = BTreeMap::new();
+    let counted = BTreeMap::new();
     let mut workload =
         MirrorWorkload { rng, places, source: 0, writer, last, counted, made: 0, shared: shared.clone() };
     if let Err(StepError::Broken(violation)) = workload.work(until).await {
@@ -207,8 +208,10 @@ impl MirrorWorkload {
     /// changes.
     async fn follow(&mut self, at: usize, of: usize) -> Result<Name, StepError> {
         self.made += 1;
-        let (keep, policy) = (name(&format!("unsent-{}", self.made)), self.random_policy());
-        let (mirror, source) = (&self.places[at].volume, &self.places[of]);
+        let keep = name(&format!("unsent-{}", self.made));
+        let policy = self.random_policy();
+        let mirror = &self.places[at].volume;
+        let source = &self.places[of];
         let follow = MirrorOp::Follow {
             token: mirror.new_mirror_token(),
             site: source.client.cluster_map().site,
@@ -234,7 +237,8 @@ impl MirrorWorkload {
         let mirrors = self.mirrors();
         let (at, of) = mirrors[self.rng.random_range(0..mirrors.len())];
         let changed = self.places[self.source].volume.clone();
-        let (mirror, source) = (&self.places[at].volume, &self.places[of].volume);
+        let mirror = &self.places[at].volume;
+        let source = &self.places[of].volume;
         let last = self.last.entry(at).or_default();
         let writer = &mut self.writer;
         let work = async {
@@ -270,7 +274,8 @@ impl MirrorWorkload {
 
     /// Promotes the mirror and reverses the direction. The old source may diverge in between.
     async fn promote_and_reverse(&mut self) -> Result<(), StepError> {
-        let (old, new) = (self.source, 1 - self.source);
+        let old = self.source;
+        let new = 1 - self.source;
         let mirror = self.places[new].volume.clone();
         // There is nothing to promote until a transfer has completed.
         let Some(before) = invariants::shown(&mirror).await?.filter(|shown| shown.target.base.id != 0) else {
@@ -336,7 +341,8 @@ impl MirrorWorkload {
             self.retry("read the source", async || -> Result<Tree, StepError> { Ok(invariants::tree(&source).await?) });
         agree(&self.writer.files, &tree.await?)?;
         for (at, _) in self.mirrors() {
-            let (mirror, policy) = (&self.places[at].volume, Terms::default());
+            let mirror = &self.places[at].volume;
+            let policy = Terms::default();
             let change = async || -> Result<(), StepError> {
                 Ok(mirror.configure_mirror(MirrorOp::Change { terms: policy }).await?)
             };
@@ -512,7 +518,8 @@ impl Writer {
     }
 
     async fn rename(&mut self, volume: &Volume, file: String) {
-        let (to, before) = (self.pick(), self.possible(&file));
+        let to = self.pick();
+        let before = self.possible(&file);
         if to == file || before.len() != 1 || before[0].is_none() {
             return;
         }
@@ -529,7 +536,8 @@ impl Writer {
     /// Makes an untracked change; mirrors must match the source whether or not it succeeded.
     async fn untracked_change(&mut self, volume: &Volume) {
         self.made += 1;
-        let (cred, nth) = (Cred::root(), self.rng.random_range(0..4));
+        let cred = Cred::root();
+        let nth = self.rng.random_range(0..4);
         let done = match self.rng.random_range(0..4) {
             0 => volume.mkdir(&cred, Ino::ROOT, name(&format!("dir-{nth}")), 0o750).await.map(drop),
             1 => volume.rmdir(&cred, Ino::ROOT, name(&format!("dir-{nth}"))).await.map(drop),

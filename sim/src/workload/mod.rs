@@ -165,7 +165,8 @@ async fn connect_with(
 /// # Errors
 /// The cluster timed out.
 pub async fn directory(volume: &Volume, name: &'static [u8]) -> Result<Ino, Error> {
-    let (cred, name) = (Cred::root(), Name::parse(name)?);
+    let cred = Cred::root();
+    let name = Name::parse(name)?;
     loop {
         match volume.lookup(&cred, Ino::ROOT, name.clone()).await {
             Ok(Found::Inode(attr)) => return Ok(attr.ino),

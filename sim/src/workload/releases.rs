@@ -91,7 +91,8 @@ async fn user(id: u64, seed: u64, until: Duration, shared: &Shared, known: &RefC
 
 /// A pair's ledger and staging directory.
 async fn open_ledger(volume: &Volume, pair: u64) -> Result<(Ino, Ino), Error> {
-    let (cred, top) = (Cred::root(), directory(volume, b"releases").await?);
+    let cred = Cred::root();
+    let top = directory(volume, b"releases").await?;
     let mut dirs = Vec::new();
     for dir in [format!("ledger-{pair}"), format!("staging-{pair}")] {
         dirs.push(match volume.mkdir(&cred, top, name(&dir), 0o755).await {
@@ -108,7 +109,9 @@ async fn open_ledger(volume: &Volume, pair: u64) -> Result<(Ino, Ino), Error> {
 impl User<'_> {
     async fn publish(&mut self) -> Result<(), Error> {
         self.staged += 1;
-        let (cred, volume, tree) = (Cred::root(), &self.volume, name(&format!("{}-{}", self.id, self.staged)));
+        let cred = Cred::root();
+        let volume = &self.volume;
+        let tree = name(&format!("{}-{}", self.id, self.staged));
         let content = Bytes::from(format!("{tree} ").repeat(self.rng.random_range(1..1500)));
         let dir = volume.mkdir(&cred, self.staging, tree.clone(), 0o755).await?.ino;
         let (file, ..) = volume.create_file(&cred, dir, name(FILE), 0o644, true).await?;
@@ -172,7 +175,8 @@ async fn read_counter(volume: &Volume, dir: Ino) -> Result<Option<(Attr, u64)>, 
 
 /// Checks the ledger and the counter after the users have finished.
 async fn check_ledger(pair: u64, shared: &Shared, known: &RefCell<Known>) -> Result<(), Error> {
-    let ((client, volume), cred) = (connect().await?, Cred::root());
+    let (client, volume) = connect().await?;
+    let cred = Cred::root();
     let (ledger, staging) = open_ledger(&volume, pair).await?;
     let counter = read_counter(&volume, staging).await?.map_or(0, |(_, value)| value);
     if let Some(highest) = known.borrow().counted.last().filter(|highest| **highest > counter) {

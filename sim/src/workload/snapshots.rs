@@ -80,8 +80,11 @@ impl Worker {
 
     async fn check_point_in_time(&mut self) -> Result<(), Error> {
         let cred = Cred::root();
-        let (place, first, second) = (self.name("place")?, self.name("first")?, self.name("second")?);
-        let (called, pause) = (self.name("moment")?, self.rng.random_range(0..30));
+        let place = self.name("place")?;
+        let first = self.name("first")?;
+        let second = self.name("second")?;
+        let called = self.name("moment")?;
+        let pause = self.rng.random_range(0..30);
         let place = self.leased.mkdir(&cred, Ino::ROOT, place, 0o755).await?.ino;
         let pair = async {
             self.leased.create(&cred, place, first.clone(), 0o644, true).await?;
@@ -138,8 +141,11 @@ impl Worker {
     async fn fork(&mut self) -> Result<(), Error> {
         let all = self.shared.borrow().snapshots.clone();
         let Some(seen) = all.get(self.rng.random_range(0..all.len().max(1))) else { return Ok(()) };
-        let (cred, client) = (Cred::root(), self.volume.client().clone());
-        let (fork, left, other) = (self.name("fork")?, self.name("left")?, self.name("other")?);
+        let cred = Cred::root();
+        let client = self.volume.client().clone();
+        let fork = self.name("fork")?;
+        let left = self.name("left")?;
+        let other = self.name("other")?;
         let made = client.clone_volume(&self.volume, &seen.snapshot, &fork.to_string(), None).await?;
         self.equals(&made, seen, "a new clone matches its snapshot").await?;
         let then = made.take_snapshot(&cred, other.clone(), &[]).await?;
@@ -168,7 +174,8 @@ impl Worker {
     }
 
     async fn equals(&self, volume: &Volume, seen: &SnapshotFingerprint, invariant: &'static str) -> Result<(), Error> {
-        let (now, before) = (fingerprint(volume).await?, seen.fingerprint);
+        let now = fingerprint(volume).await?;
+        let before = seen.fingerprint;
         if now != before {
             let what = format!(
                 "{} has fingerprint {now:08x}, snapshot {} has {before:08x}",

@@ -22,7 +22,8 @@ fn calls_blocked_on_a_hung_quorum_are_interruptible_and_resume() {
         command.arg(mount.path.join(name)).stdin(Stdio::null()).stderr(Stdio::null());
         command.spawn().expect("run mkdir")
     };
-    let (mut freed, mut patient) = (mkdir("one/freed"), mkdir("two/patient"));
+    let mut freed = mkdir("one/freed");
+    let mut patient = mkdir("two/patient");
     // `wchan` shows that a process is blocked in FUSE.
     wait_for("both to wait", || {
         [freed.id(), patient.id()].iter().all(|pid| {

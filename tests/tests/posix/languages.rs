@@ -33,7 +33,8 @@ pub(crate) fn make_workspace(root: &Path) {
 fn cargo_builds_into_the_mount() {
     let mut cluster = Cluster::start(3);
     let mut mount = cluster.mount();
-    let (sources, target) = (cluster.directory().join("workspace"), mount.path.join("target"));
+    let sources = cluster.directory().join("workspace");
+    let target = mount.path.join("target");
     make_workspace(&sources);
     let build = || {
         let output = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))

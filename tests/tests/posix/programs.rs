@@ -16,7 +16,8 @@ fn files() -> usize {
 
 /// Compares with rsync: checksums, times, modes, owners, hard links, ACLs and xattrs.
 fn assert_same(a: &Path, b: &Path) {
-    let (from, to) = (format!("{}/", a.display()), format!("{}/", b.display()));
+    let from = format!("{}/", a.display());
+    let to = format!("{}/", b.display());
     let differences = run("rsync", &["-aHAXn", "--checksum", "--delete", "--itemize-changes", &from, &to]);
     assert_eq!(differences, "", "{from} and {to} differ");
 }
@@ -43,7 +44,8 @@ fn rsync_cp_and_tar_preserve_everything() {
     run("setfattr", &["-n", "security.capability", "-v", capability, text(program)]);
     shell(&format!("mkfifo {0}/pipe; touch -d @1.000000005 {0}/pipe", source.display()));
     let inside = |name: &str| mount.path.join(name);
-    let (from, by_rsync) = (format!("{}/", source.display()), inside("rsync"));
+    let from = format!("{}/", source.display());
+    let by_rsync = inside("rsync");
     run("rsync", &["-aHAX", "--checksum", &from, text(&by_rsync)]);
     assert_same(&source, &by_rsync);
     let back = cluster.directory().join("back");
@@ -79,7 +81,8 @@ fn assert_listed_alike(a: &Path, b: &Path) {
         let blocks: Vec<u64> = taken.lines().map(|blocks| blocks.parse().expect("a number")).collect();
         (blocks.iter().sum(), blocks.len() as u64)
     };
-    let ((there, files), (here, _)) = (blocks(a), blocks(b));
+    let (there, files) = blocks(a);
+    let (here, _) = blocks(b);
     assert!(
         here <= there && there < here + files * 8,
         "{files} files take {here} blocks on the mount, {there} locally"
@@ -101,7 +104,8 @@ fn fio_verifies_mixed_block_sizes() {
     fs::create_dir(mount.path.join("own")).expect("a directory");
     for (directory, pattern, engine, blocks) in jobs {
         let directory = format!("--directory={}", mount.path.join(directory).display());
-        let (pattern, engine) = (format!("--rw={pattern}"), format!("--ioengine={engine}"));
+        let pattern = format!("--rw={pattern}");
+        let engine = format!("--ioengine={engine}");
         let check = ["--verify=crc32c", "--verify_fatal=1", "--do_verify=1", "--fsync=32", "--randseed=7"];
         // Otherwise fio saves its verification state in the test's working directory.
         let job = ["--name=mixed", "--verify_state_save=0", &directory, &size, &pattern, &engine, blocks];
@@ -115,7 +119,8 @@ fn fio_verifies_mixed_block_sizes() {
 fn git_works_on_the_mount() {
     let mut cluster = Cluster::start(3);
     let mut mount = cluster.mount();
-    let (origin, clone) = (cluster.directory().join("origin"), mount.path.join("clone"));
+    let origin = cluster.directory().join("origin");
+    let clone = mount.path.join("clone");
     make_tree(&origin, files(), 7).expect("make the tree");
     // Git does not track empty directories.
     run("find", &[text(&origin), "-type", "d", "-empty", "-delete"]);

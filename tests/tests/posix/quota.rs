@@ -60,7 +60,8 @@ fn fill(mounts: [&Path; 2], called: &str, write: impl Fn(&Path) -> io::Result<()
 fn concurrent_writers_fill_a_quota_exactly() {
     const LEN: u64 = 10_000;
     let mut cluster = Cluster::start(3);
-    let (mut a, mut b) = (cluster.mount(), cluster.mount());
+    let mut a = cluster.mount();
+    let mut b = cluster.mount();
     cluster.weft(&["volume", "create", "small"]);
     cluster.weft(&["volume", "quota", "small", "--bytes", "1M"]);
     let used = |what: &str| {

@@ -20,13 +20,15 @@ fn git(repository: &Path, args: &[&str]) -> String {
 #[ignore = "system tier: needs a mount"]
 fn git_commits_alternate_between_two_mounts() {
     let mut cluster = Cluster::start(3);
-    let (mut a, mut b) = (cluster.mount(), cluster.mount());
+    let mut a = cluster.mount();
+    let mut b = cluster.mount();
     let both = [&a, &b].map(|mount| mount.path.join("repository"));
     make_tree(&both[0], number("WEFT_FILES", 60) as usize, 17).expect("make a tree");
     git(&both[0], &["init", "-q"]);
     for round in 0..number("WEFT_ROUNDS", 4) {
         // The mounts alternate, each continuing from the other's commit.
-        let (here, there) = (&both[round as usize % 2], &both[(round as usize + 1) % 2]);
+        let here = &both[round as usize % 2];
+        let there = &both[(round as usize + 1) % 2];
         fs::write(here.join("changed"), format!("round {round}\n").repeat(round as usize + 1)).expect("write");
         fs::write(here.join(format!("new{round}")), format!("{round}")).expect("write");
         if round > 0 {
@@ -48,7 +50,8 @@ fn git_commits_alternate_between_two_mounts() {
 #[ignore = "long tier: runs a compiler"]
 fn cargo_builds_on_one_mount_while_the_tree_is_searched_on_the_other() {
     let mut cluster = Cluster::start(3);
-    let (mut a, mut b) = (cluster.mount(), cluster.mount());
+    let mut a = cluster.mount();
+    let mut b = cluster.mount();
     let [here, there] = [&a, &b].map(|mount| mount.path.join("workspace"));
     make_workspace(&here);
     let mut build = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
@@ -102,7 +105,8 @@ fn insert(base: &Path, who: usize, rows: usize, output: &Path) -> Child {
 fn a_database_on_two_mounts_survives_a_kill_of_one() {
     let rows = number("WEFT_TRANSACTIONS", 12) as usize;
     let mut cluster = Cluster::start(3);
-    let (mut a, mut b) = (cluster.mount(), cluster.mount());
+    let mut a = cluster.mount();
+    let mut b = cluster.mount();
     let [here, there] = [&a, &b].map(|mount| mount.path.join("base.db"));
     run("sqlite3", &[text(&here), "CREATE TABLE t (who INTEGER, n INTEGER, sum INTEGER);"]);
     let output: Vec<PathBuf> = (0..4).map(|who| cluster.directory().join(format!("told{who}"))).collect();

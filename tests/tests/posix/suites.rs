@@ -102,7 +102,8 @@ fn fsx(mut cluster: Cluster, ops: u64) {
     /// Seeds that run in parallel.
     const AT_ONCE: usize = 4;
     let program = tools::fsx();
-    let (seeds, ops) = (number("WEFT_FSX_SEEDS", 2), number("WEFT_FSX_OPS", ops).to_string());
+    let seeds = number("WEFT_FSX_SEEDS", 2);
+    let ops = number("WEFT_FSX_OPS", ops).to_string();
     let mut mount = cluster.mount();
     let config = cluster.directory().join("fsx.toml");
     fs::write(&config, FSX).expect("write the configuration");
@@ -116,7 +117,8 @@ fn fsx(mut cluster: Cluster, ops: u64) {
             .stdin(Stdio::null())
             .output()
             .expect("run fsx");
-        let (said, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        let said = String::from_utf8_lossy(&output.stdout);
+        let errors = String::from_utf8_lossy(&output.stderr);
         let log = cluster.mount_log();
         assert!(output.status.success(), "{}, {ops} operations:\n{said}\n{errors}\n{log}", file.display());
         say(&format!("fsx: seed {seed}, {ops} operations on {} passed", file.display()));

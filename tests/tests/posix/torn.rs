@@ -97,7 +97,8 @@ fn check_no_torn_files(nodes_too: bool) {
             continue;
         }
         let found = fs::read(&name).expect("a file under the name");
-        let (old_whole, new_whole) = (found == vec![b'o'; place.2], found == vec![b'n'; place.2]);
+        let old_whole = found == vec![b'o'; place.2];
+        let new_whole = found == vec![b'n'; place.2];
         assert!(new_whole || old_whole && place.0 == "own", "{place:?}: {} bytes, torn or old", found.len());
         if new_whole && matches!(place.1, Way::Exchange | Way::ExchangeBack) {
             assert!(fs::read(&new).expect("the other file") == vec![b'o'; place.2], "{place:?}: the old content");

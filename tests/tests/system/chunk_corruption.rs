@@ -42,7 +42,8 @@ fn corrupt_chunks_on_one_node_are_repaired() {
     wait_for("the node to be repaired", || {
         let Some((true, now)) = health(&cluster) else { return false };
         let number = |key: &str| now[key].as_u64().unwrap_or(0);
-        let (bad, reread) = (number("damaged") + number("missing"), number("reread"));
+        let bad = number("damaged") + number("missing");
+        let reread = number("reread");
         match calm {
             Some((seen, since)) if seen == bad => bad > 0 && reread > since + 200,
             _ => {

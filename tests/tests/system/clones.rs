@@ -44,7 +44,8 @@ fn json(text: &str) -> Value {
 #[ignore = "long tier: slow, and needs a mount"]
 fn a_volume_is_cloned_diffed_promoted_reverted_and_flattened() {
     let mut cluster = Cluster::start(3);
-    let (mut anna, mut colleague) = (cluster.mount(), cluster.mount());
+    let mut anna = cluster.mount();
+    let mut colleague = cluster.mount();
     cluster.weft(&["volume", "create", "photos"]);
     let photos = anna.path.join("photos");
     for class in 0..4 {
@@ -54,7 +55,8 @@ fn a_volume_is_cloned_diffed_promoted_reverted_and_flattened() {
     run("sync", &["-f", photos.to_str().expect("a UTF-8 path")]);
     cluster.weft(&["snapshot", "create", "photos@v1"]);
     cluster.weft(&["volume", "clone", "photos@v1", "clean"]);
-    let (first, clean) = (content(&photos), colleague.path.join("clean"));
+    let first = content(&photos);
+    let clean = colleague.path.join("clean");
     assert!(content(&clean) == first, "a new clone equals its origin");
 
     // One mount cleans the clone while the other adds to the origin, with a node down.

@@ -49,7 +49,8 @@ impl Worker {
     /// `work` makes some calls, and reports each to its argument first.
     fn start(stop: &Arc<AtomicBool>, mut work: impl FnMut(&dyn Fn(String)) + Send + 'static) -> Worker {
         let call: Call = Arc::new(Mutex::new((Instant::now(), String::new())));
-        let (current_call, stop) = (call.clone(), stop.clone());
+        let current_call = call.clone();
+        let stop = stop.clone();
         let thread = std::thread::spawn(move || {
             let record_call =
                 |what| *current_call.lock().unwrap_or_else(PoisonError::into_inner) = (Instant::now(), what);
@@ -76,7 +77,8 @@ impl Worker {
 fn rename_all(root: PathBuf, seed: u64) -> impl FnMut(&dyn Fn(String)) + Send + 'static {
     let mut rng = SmallRng::seed_from_u64(seed);
     move |record_call: &dyn Fn(String)| {
-        let (is_box, flags) = (rng.random_bool(0.2), [libc::RENAME_NOREPLACE, libc::RENAME_EXCHANGE]);
+        let is_box = rng.random_bool(0.2);
+        let flags = [libc::RENAME_NOREPLACE, libc::RENAME_EXCHANGE];
         let [source, target] = [(); 2].map(|()| place(&mut rng, is_box));
         let flags = flags[rng.random_range(0..flags.len())];
         let what = format!("rename {source} to {target} below {}", root.display());
@@ -92,7 +94,8 @@ fn replace_and_look(directories: [PathBuf; 2]) -> impl FnMut(&dyn Fn(String)) + 
     let mut round = 0usize;
     move |record_call: &dyn Fn(String)| {
         round += 1;
-        let (here, there) = (&directories[round % 2], &directories[(round + 1) % 2]);
+        let here = &directories[round % 2];
+        let there = &directories[(round + 1) % 2];
         let text = format!("round {round}");
         record_call(format!("write a new file below {}", here.display()));
         fs::write(here.join("new"), &text).expect("write");
@@ -127,7 +130,8 @@ pub(crate) fn rename(source: &Path, target: &Path, flags: libc::c_uint) -> io::R
 
 /// The sorted contents of all files below `root`, with one marker per directory.
 fn census(root: &Path) -> io::Result<Vec<String>> {
-    let (mut found, mut directories) = (Vec::new(), vec![root.to_path_buf()]);
+    let mut found = Vec::new();
+    let mut directories = vec![root.to_path_buf()];
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(directory)? {
             let path = entry?.path();
@@ -152,10 +156,12 @@ fn text(path: &Path) -> &str {
 fn contending_mounts_lose_and_duplicate_nothing_while_leaders_are_killed() {
     let length = Duration::from_secs(number("WEFT_SECONDS", 4));
     let mut cluster = Cluster::start(3);
-    let (source, archive) = (cluster.directory().join("source"), cluster.directory().join("archive.tar"));
+    let source = cluster.directory().join("source");
+    let archive = cluster.directory().join("archive.tar");
     make_tree(&source, number("WEFT_FILES", 30) as usize, 13).expect("make a tree");
     run("tar", &["-C", text(&source), "-cf", text(&archive), "."]);
-    let (mut a, mut b) = (cluster.mount(), cluster.mount());
+    let mut a = cluster.mount();
+    let mut b = cluster.mount();
     let mounts = [a.path.clone(), b.path.clone()];
     for directory in ["unpacked", "replaced", "renamed", "renamed/box0", "renamed/box1"] {
         fs::create_dir(a.path.join(directory)).expect("create a directory");
@@ -171,7 +177,8 @@ fn contending_mounts_lose_and_duplicate_nothing_while_leaders_are_killed() {
     let mut workers: Vec<Worker> = (0..2 * RENAMERS).map(renamer).collect();
     workers.push(Worker::start(&stop, replace_and_look(mounts.each_ref().map(|mount| mount.join("replaced")))));
     let unpack = |mount: &PathBuf| {
-        let (archive, target) = (archive.clone(), mount.join("unpacked"));
+        let archive = archive.clone();
+        let target = mount.join("unpacked");
         // Skip existing files, so that each is created by one of the two.
         std::thread::spawn(move || run("tar", &["-C", text(&target), "--skip-old-files", "-xf", text(&archive)]))
     };

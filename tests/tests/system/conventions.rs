@@ -102,7 +102,8 @@ fn detaching_a_policy_that_is_not_attached_fails() {
 fn a_recovery_keeps_its_report_apart_from_the_json() {
     let mut cluster = Cluster::start(3);
     cluster.nodes.iter_mut().for_each(|node| node.kill());
-    let (shell, config) = (cluster.shell(), cluster.nodes[0].config());
+    let shell = cluster.shell();
+    let config = cluster.nodes[0].config();
     let recovered =
         shell.json(&format!("weft cluster accept-loss --config {} --yes --json 2>report", config.display()));
     assert_eq!(recovered["node"], 1);

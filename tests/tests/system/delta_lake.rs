@@ -102,7 +102,8 @@ fn every_snapshot_holds_one_version_of_a_delta_table() {
     let commits = number("WEFT_COMMITS", 4);
     let python = Python(python_packages(&PACKAGES));
     let mut cluster = Cluster::start(3);
-    let (mut a, mut b) = (cluster.mount(), cluster.mount());
+    let mut a = cluster.mount();
+    let mut b = cluster.mount();
     if std::env::var_os("WEFT_TIMED").is_some() {
         let timed = |table: [&Path; 4]| {
             let began = Instant::now();
@@ -110,7 +111,8 @@ fn every_snapshot_holds_one_version_of_a_delta_table() {
             began.elapsed()
         };
         let disk = timed([&cluster.directory().join("table"); 4]);
-        let (here, there) = (a.path.join("timed"), b.path.join("timed"));
+        let here = a.path.join("timed");
+        let there = b.path.join("timed");
         let mounts = timed([&here, &there, &here, &there]);
         say(&format!("{} commits of four: {disk:.1?} on the disk, {mounts:.1?} on two mounts", 4 * commits));
         assert!(mounts <= SLOWER * disk, "more than {SLOWER} times as long");
@@ -119,7 +121,8 @@ fn every_snapshot_holds_one_version_of_a_delta_table() {
     cluster.weft(&["volume", "create", "data"]);
     let tables = [&a, &b].map(|mount| mount.path.join("data/table"));
     let [here, there] = &tables;
-    let (began, mut snapshots) = (Instant::now(), Vec::new());
+    let began = Instant::now();
+    let mut snapshots = Vec::new();
     let mut writers = python.begin([here, there, here, there], commits);
     let mut snapshot = || {
         let name = format!("s{}", snapshots.len());

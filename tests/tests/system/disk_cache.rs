@@ -25,7 +25,8 @@ fn a_second_pass_asks_the_nodes_for_no_bytes() {
     shell.fails("weft warm data", "not in a Weft mount with a disk cache");
     mount.unmount();
 
-    let (mut mount, filled) = (cluster.mount_with(None, &["--cache-dir", &cache]), sent(&cluster));
+    let mut mount = cluster.mount_with(None, &["--cache-dir", &cache]);
+    let filled = sent(&cluster);
     compare(&mount);
     assert!(filled > 5 * MIB && sent(&cluster) == filled, "{filled} bytes, then {}", sent(&cluster));
 

@@ -25,7 +25,8 @@ fn an_edge_node_works_offline_and_catches_up() {
     trust_by(&centre, &edge, "edge", &["--at", NOWHERE]);
     centre.weft(&["volume", "create", "models"]);
     edge.weft(&["volume", "create", "photos"]);
-    let (there, here) = (centre.mount(), edge.mount());
+    let there = centre.mount();
+    let here = edge.mount();
     for n in 0..4 {
         noise(there.path.join(format!("models/{n}")), n, 6 * MIB);
         noise(here.path.join(format!("photos/{n}")), 10 + n, 6 * MIB);

@@ -40,7 +40,8 @@ fn work(cluster: &Cluster, stop: &AtomicBool) -> usize {
         let tasks = (0..4u8).map(|task| {
             let volume = volume.clone();
             async move {
-                let (cred, mut done) = (Cred::root(), 0);
+                let cred = Cred::root();
+                let mut done = 0;
                 let name = Name::parse(format!("task{task}").into_bytes()).expect("a name");
                 while done == 0 || !stop.load(Ordering::Relaxed) {
                     let bytes = Bytes::from(vec![task; 50_000]);
@@ -63,7 +64,8 @@ fn work(cluster: &Cluster, stop: &AtomicBool) -> usize {
 
 /// Opens `senseless` connections that send garbage and `silent` idle ones, over the time `spread`.
 fn flood(addr: &str, senseless: usize, silent: usize, spread: Duration) -> Vec<TcpStream> {
-    let (began, mut idle) = (Instant::now(), Vec::new());
+    let began = Instant::now();
+    let mut idle = Vec::new();
     for n in 0..senseless.max(silent) {
         if n < silent {
             idle.push(TcpStream::connect(addr).expect("connect"));
@@ -86,7 +88,8 @@ fn a_connection_flood_blocks_no_client_and_uses_bounded_resources() {
     let (senseless, silent) = if full { (10_000, 2_000) } else { (1_000, 1_500) };
     raise_open_file_limit();
     let cluster = Cluster::start_secure(1);
-    let (addr, pid) = (cluster.nodes[0].addr.clone(), cluster.nodes[0].pid().expect("the process is running"));
+    let addr = cluster.nodes[0].addr.clone();
+    let pid = cluster.nodes[0].pid().expect("the process is running");
     let timed = |stop: &AtomicBool| {
         std::thread::sleep(MEASURED);
         stop.store(true, Ordering::Relaxed);
@@ -100,7 +103,8 @@ fn a_connection_flood_blocks_no_client_and_uses_bounded_resources() {
     });
 
     let spread = if full { MEASURED } else { Duration::ZERO };
-    let (stop, peak_open) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let stop = AtomicBool::new(false);
+    let peak_open = AtomicUsize::new(0);
     let done = std::thread::scope(|scope| {
         let working = scope.spawn(|| work(&cluster, &stop));
         let crowding = scope.spawn(|| flood(&addr, senseless, silent, spread));
@@ -119,7 +123,8 @@ fn a_connection_flood_blocks_no_client_and_uses_bounded_resources() {
         let count = |name: &str| cluster.metric(0, name).unwrap_or(0) as usize;
         count("weft_trust_refused_total") + count("weft_trust_crowded_total") > (senseless + silent) / 2
     });
-    let (open, (_, peak)) = (peak_open.load(Ordering::Relaxed), resident(pid));
+    let open = peak_open.load(Ordering::Relaxed);
+    let (_, peak) = resident(pid);
     say(&format!("peak: {open} open descriptors, {} MiB", peak >> 20));
     assert!(open < MAX_OPEN_FDS, "{open} descriptors were open");
     assert!(peak < MAX_NODE_MEMORY, "the node used {} MiB", peak >> 20);

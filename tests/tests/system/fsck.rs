@@ -81,7 +81,8 @@ fn fsck_is_clean_under_load() {
     const FILES: u64 = if OPTIMISED { 500 } else { 100 };
     let mut cluster = Cluster::start(3);
     let mut mount = cluster.mount();
-    let (done, written) = (AtomicBool::new(false), AtomicU64::new(0));
+    let done = AtomicBool::new(false);
+    let written = AtomicU64::new(0);
     let work = |root: &Path| {
         unshare_fd_table();
         fs::create_dir(root).expect("create a directory");

@@ -106,7 +106,8 @@ fn one_full_disk_of_three_blocks_no_writes() {
 fn files_can_be_removed_on_critically_full_disks() {
     let mut cluster = Cluster::start_on(&[SMALL; 3], SETTINGS);
     let mut mount = cluster.mount();
-    let (root, own) = (mount.path.clone(), mount.path.join("own"));
+    let root = mount.path.clone();
+    let own = mount.path.join("own");
     fs::create_dir(&own).expect("create a directory");
     for n in 0..200 {
         fs::write(own.join(n.to_string()), "few bytes lie in the records").expect("write a little");

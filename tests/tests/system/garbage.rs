@@ -79,7 +79,8 @@ fn removing_everything_reclaims_all_space() {
     wait_for("the snapshot to be deleted", || cluster.try_weft(&["snapshot", "delete", "root@full"]).status.success());
     let begun = Instant::now();
     loop {
-        let (left, now) = (chunks(&cluster), taken(&cluster));
+        let left = chunks(&cluster);
+        let now = taken(&cluster);
         let gone = left.iter().all(|left| *left == 0);
         if gone && at_first.iter().zip(&now).all(|(first, now)| *now <= first + first / 20) {
             say(&format!("{at_first:?} bytes at first, {full:?} then, {now:?} now"));

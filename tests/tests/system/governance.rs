@@ -35,9 +35,11 @@ fn within_5_s(what: &str, done: impl FnMut() -> bool) {
 fn a_policy_holds_on_mounts_and_in_snapshots_clones_mirrors_and_releases() {
     let mut cluster = Cluster::start_secure(1);
     let admin = cluster.shell();
-    let (anna, intern) = (user(&admin, "anna", "--group risk"), user(&admin, "intern", "--group risk"));
+    let anna = user(&admin, "anna", "--group risk");
+    let intern = user(&admin, "intern", "--group risk");
     let mounts = ["anna", "intern"].map(|name| cluster.mount_as(Some(&admin.directory.join(name))));
-    let (anna, intern) = (anna.with("M", &mounts[0].path), intern.with("M", &mounts[1].path));
+    let anna = anna.with("M", &mounts[0].path);
+    let intern = intern.with("M", &mounts[1].path);
     admin.run("weft volume create data");
     anna.run("mkdir $M/data/risk; seq 50000 >$M/data/risk/f; weft sync $M/data/risk");
     let reads = |shell: &Shell| shell.command("cat $M/data/risk/f").output().unwrap().status.success();
@@ -113,7 +115,9 @@ fn expression(rng: &mut SmallRng, depth: u32) -> String {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long tier: tries twenty users under many policies"]
 async fn who_can_equals_real_attempts_and_audit_only_denies_nothing() {
-    let (cluster, mut rng, mut users) = (Cluster::start_secure(1), SmallRng::seed_from_u64(1), Vec::new());
+    let cluster = Cluster::start_secure(1);
+    let mut rng = SmallRng::seed_from_u64(1);
+    let mut users = Vec::new();
     let admin = cluster.shell();
     for name in (0..20).map(|nth| format!("user{nth}")) {
         let mut some = |what, count| {
@@ -140,7 +144,8 @@ async fn who_can_equals_real_attempts_and_audit_only_denies_nothing() {
     };
     let mut sizes = BTreeSet::new();
     for _ in 0..50 {
-        let (read, write) = (expression(&mut rng, 3), expression(&mut rng, 3));
+        let read = expression(&mut rng, 3);
+        let write = expression(&mut rng, 3);
         admin.run(&format!("weft policy set x --read '{read}' --write '{write}'"));
         for (flag, expression) in [("", &read), ("--write", &write)] {
             let listed = each(&admin.json(&format!("weft access who-can /d/f {flag} --json")), "user");
@@ -162,7 +167,8 @@ async fn who_can_equals_real_attempts_and_audit_only_denies_nothing() {
 fn data_is_found_requested_read_and_lost_again_on_record() {
     let mut cluster = Cluster::start_secure(3);
     let admin = cluster.shell();
-    let (maria, ben) = (user(&admin, "maria", "--group risk"), user(&admin, "ben", ""));
+    let maria = user(&admin, "maria", "--group risk");
+    let ben = user(&admin, "ben", "");
     admin.run("weft mkdir /risk; weft policy create risk --read g:risk --write g:risk --approvers 'u:maria | u:ben'");
     admin.run("weft policy attach risk /risk; weft tenant create lab; weft volume create lab --tenant lab");
     maria.run(

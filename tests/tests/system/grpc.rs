@@ -45,8 +45,10 @@ fn text(path: &Path) -> &str {
 #[ignore = "system tier: needs Python"]
 fn python_writes_and_reads_a_file_over_tls() {
     let cluster = Cluster::start_secure(3);
-    let (dir, repository) = (cluster.directory(), Path::new(env!("CARGO_MANIFEST_DIR")).join(".."));
-    let (schema, examples) = (repository.join("proto/wire/schema"), repository.join("client/examples/grpc"));
+    let dir = cluster.directory();
+    let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let schema = repository.join("proto/wire/schema");
+    let examples = repository.join("client/examples/grpc");
     let path = std::env::join_paths([&grpcio(), dir, &examples]).expect("a search path");
     let try_python = |args: &[&str]| -> Output {
         let mut python = Command::new("python3");

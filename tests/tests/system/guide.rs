@@ -82,7 +82,10 @@ fn the_operating_guide_creates_a_cluster_with_a_user() {
         std::fs::write(seat.directory.join("node.toml"), text).expect("write the configuration");
     }
     seats.push(Shell::new(directory.path().join("anna")));
-    let (mut running, mut tokens, mut at, mut count) = (Running::default(), Vec::<String>::new(), vec![0], 0);
+    let mut running = Running::default();
+    let mut tokens = Vec::<String>::new();
+    let mut at = vec![0];
+    let mut count = 0;
     for line in block("## Create a three-node cluster").lines().filter(|line| !line.is_empty()) {
         if let Some(whose) = line.strip_prefix("# ") {
             at = match whose {
@@ -198,7 +201,8 @@ fn the_sites_guide_mirrors_the_files() {
     wait_for("two sites", || mounts.iter().all(|mount| is_mount(mount)));
     let script = format!("{}\nweft --context centre mirror verify photos", blocks[1..].join("\n"));
     let output = seat.shell(&script).output().expect("run the commands");
-    let (said, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let said = String::from_utf8_lossy(&output.stdout);
+    let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && said.contains("identical"), "{script}\n{said}\n{errors}");
     for mut child in running.0.drain(..) {
         signal(child.id(), libc::SIGTERM);
@@ -214,8 +218,10 @@ fn the_disaster_drill_fails_over_and_back() {
     trust(&branch, &centre, "centre", &centre.nodes[0].addr);
     trust(&centre, &branch, "branch", &branch.nodes[0].addr);
     centre.weft(&["volume", "create", "data"]);
-    let (there, here) = (centre.mount(), branch.mount());
-    let (source, mirror) = (there.path.join("data"), here.path.join("data"));
+    let there = centre.mount();
+    let here = branch.mount();
+    let source = there.path.join("data");
+    let mirror = here.path.join("data");
     std::fs::write(source.join("plan"), b"both have it").expect("write in the centre");
     branch.weft(&["mirror", "create", "--from", "centre:data", "--to", "data", "--continuous", "--wait"]);
 
@@ -226,7 +232,8 @@ fn the_disaster_drill_fails_over_and_back() {
     let contexts = site("centre", &centre) + &site("branch", &branch);
     let drill = |commands: &str| {
         let output = seat.shell(commands).output().expect("run the commands");
-        let (said, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        let said = String::from_utf8_lossy(&output.stdout);
+        let errors = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{commands}\n{said}\n{errors}");
         said.into_owned()
     };

@@ -93,7 +93,8 @@ fn interrupt(cluster: &mut Cluster, rng: &mut SmallRng, args: &[&str], done: imp
 #[test]
 #[ignore = "long tier: restarts a cluster many times"]
 fn snapshot_and_clone_work_resumes_after_all_nodes_are_killed() {
-    let (rounds, files) = (number("WEFT_ROUNDS", 1), number("WEFT_FILES", 40));
+    let rounds = number("WEFT_ROUNDS", 1);
+    let files = number("WEFT_FILES", 40);
     let mut rng = SmallRng::seed_from_u64(number("WEFT_SEED", 1));
     let mut cluster = Cluster::start_on(&[None; 3], SETTINGS);
     let mut mount = cluster.mount();

@@ -115,7 +115,8 @@ struct WorkerMounts {
 impl WorkerMounts {
     fn directory(&self, shared: &Shared, worker: u64, round: u64) -> (PathBuf, PathBuf) {
         let name = format!("names{worker}-{}", if self.is_shared { 0 } else { round });
-        let (own, other) = (self.own.join(&name), self.other.join(&name));
+        let own = self.own.join(&name);
+        let other = self.other.join(&name);
         shared.timed("make", &own, || fs::create_dir(&own));
         if self.is_shared {
             assert_eq!(shared.timed("list", &other, || fs::read_dir(&other)).count(), 0);
@@ -298,19 +299,23 @@ fn random_kills_lose_no_acknowledged_data() {
     let mut rng = SmallRng::seed_from_u64(number("WEFT_SEED").unwrap_or(1));
     let mut cluster = Cluster::start(3);
     // One mount does the work; the other verifies what the nodes have.
-    let (mut mount, mut other) = (cluster.mount(), cluster.mount());
+    let mut mount = cluster.mount();
+    let mut other = cluster.mount();
     let shared = Arc::new(Shared::default());
     let logs: Vec<(PathBuf, Arc<AtomicU64>)> =
         (0..APPENDERS).map(|n| (PathBuf::from(format!("log{n}")), Arc::default())).collect();
     let mut workers = Vec::new();
     for (writer, (name, acked)) in logs.iter().enumerate() {
-        let (shared, path, acked) = (shared.clone(), mount.path.join(name), acked.clone());
+        let shared = shared.clone();
+        let path = mount.path.join(name);
+        let acked = acked.clone();
         workers.push(std::thread::spawn(move || append(&shared, &path, writer as u64, &acked)));
     }
     let looked: Vec<Arc<AtomicU64>> = (0..NAMERS).map(|_| Arc::default()).collect();
     for (n, looked) in looked.iter().enumerate() {
         let place = WorkerMounts { own: mount.path.clone(), other: other.path.clone(), is_shared: n % 2 == 0 };
-        let (shared, looked) = (shared.clone(), looked.clone());
+        let shared = shared.clone();
+        let looked = looked.clone();
         workers.push(std::thread::spawn(move || change_names(&shared, &place, n as u64, &looked)));
     }
 

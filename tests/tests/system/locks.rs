@@ -105,9 +105,11 @@ fn text(path: &Path) -> &str {
 #[ignore = "system tier: needs a mount"]
 fn locks_survive_node_failures_and_are_released_with_their_mount() {
     let mut cluster = Cluster::start(3);
-    let (mut a, mut b) = (cluster.mount(), cluster.mount());
+    let mut a = cluster.mount();
+    let mut b = cluster.mount();
     fs::write(a.path.join("file"), b"x").expect("write");
-    let (here, there) = (a.path.join("file"), b.path.join("file"));
+    let here = a.path.join("file");
+    let there = b.path.join("file");
     let mut holder = Locker::start(&here, &["0"]);
     // One of them is the group's leader.
     for node in 0..3 {
@@ -153,7 +155,8 @@ fn uncontended_locks_need_few_requests() {
 #[ignore = "system tier: needs a mount"]
 fn a_stopped_mount_loses_its_locks_and_its_writes_are_fenced() {
     let mut cluster = Cluster::start(3);
-    let (mut a, mut b) = (cluster.mount(), cluster.mount());
+    let mut a = cluster.mount();
+    let mut b = cluster.mount();
     let [here, there] = [&a, &b].map(|mount| mount.path.join("file"));
     fs::write(&here, b"first").expect("write");
     let mut sleeper = Locker::run(WRITER, &here, &["sleep"]);
@@ -185,7 +188,8 @@ fn a_stopped_mount_loses_its_locks_and_its_writes_are_fenced() {
 fn a_database_is_shared_by_two_mounts() {
     let each = number("WEFT_TRANSACTIONS", 6);
     let mut cluster = Cluster::start(3);
-    let (mut a, mut b) = (cluster.mount(), cluster.mount());
+    let mut a = cluster.mount();
+    let mut b = cluster.mount();
     let base = |mount: &Mount| mount.path.join("base.db");
     run("sqlite3", &[text(&base(&a)), "CREATE TABLE t (who INTEGER, n INTEGER, sum INTEGER);"]);
     let writers: Vec<Child> = [&a, &b, &a, &b]

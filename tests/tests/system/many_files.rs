@@ -40,7 +40,8 @@ fn records(cluster: &Cluster) -> u64 {
 
 /// Runs `work` while probing the node's latency, and prints the duration and the node's memory use.
 fn measure(cluster: &Cluster, what: &str, work: impl FnOnce()) {
-    let (began, done) = (Instant::now(), AtomicBool::new(false));
+    let began = Instant::now();
+    let done = AtomicBool::new(false);
     let longest = std::thread::scope(|scope| {
         let asker = scope.spawn(|| {
             let mut longest = Duration::ZERO;

@@ -47,7 +47,8 @@ async fn all_at_once(sessions: &[(Arc<Client>, weft_client::File)]) {
         written.unwrap_or_else(|error| panic!("client {n} writes: {error}"));
     }
     let read = sessions.iter().enumerate().map(|(n, (client, _))| async move {
-        let (cred, of) = (Cred::root(), (n + 1) % sessions.len());
+        let cred = Cred::root();
+        let of = (n + 1) % sessions.len();
         let to = client.resolve(&cred, format!("/client{of}").as_bytes()).await?;
         let file = to.volume.open(&cred, to.found.ino, true, false).await?;
         let mut at = 0;
@@ -85,7 +86,8 @@ async fn clients(addrs: Vec<String>, count: usize) -> Vec<(Arc<Client>, weft_cli
 #[test]
 #[ignore = "long tier: starts many clients"]
 fn memory_is_bounded_under_many_open_files_and_clients() {
-    let (files, count) = (load("WEFT_FILES", 500), load("WEFT_CLIENTS", 16));
+    let files = load("WEFT_FILES", 500);
+    let count = load("WEFT_CLIENTS", 16);
     raise_open_file_limit();
     let mut cluster = Cluster::start(3);
     let mut mount = cluster.mount();

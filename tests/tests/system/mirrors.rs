@@ -81,8 +81,10 @@ fn a_mirror_survives_link_and_node_failures() {
     trust(&south, &north, "north", &relay.addr);
     trust(&north, &south, "south", &south.nodes[0].addr);
     north.weft(&["volume", "create", "data"]);
-    let (there, here) = (north.mount(), south.mount());
-    let (source, mirror) = (there.path.join("data"), here.path.join("copy"));
+    let there = north.mount();
+    let here = south.mount();
+    let source = there.path.join("data");
+    let mirror = here.path.join("copy");
     make_tree(&source.join("tree"), 120, 3).expect("make a tree");
     for n in 0..6 {
         noise(source.join(format!("big{n}")), n, 12 * MIB);
@@ -155,8 +157,10 @@ fn a_mistaken_reverse_or_promote_can_be_undone() {
     trust(&south, &north, "north", &north.nodes[0].addr);
     trust(&north, &south, "south", &south.nodes[0].addr);
     north.weft(&["volume", "create", "data"]);
-    let (there, here) = (north.mount(), south.mount());
-    let (source, mirror) = (there.path.join("data"), here.path.join("copy"));
+    let there = north.mount();
+    let here = south.mount();
+    let source = there.path.join("data");
+    let mirror = here.path.join("copy");
     fs::write(source.join("first"), b"both have it").expect("write");
     south.weft(&["mirror", "create", "--from", "north:data", "--to", "copy", "--continuous", "--wait"]);
     assert_eq!(status(&south, "copy")["history"][0]["sent_bytes"], 12, "small files count too");
@@ -210,7 +214,8 @@ fn a_tls_cluster_serves_only_trusted_sites() {
     north.weft(&["user", "add", "anna", "--uids", "1000", "--out", anna.to_str().expect("a UTF-8 path")]);
     wait_for("a listing that skips one volume", || {
         let listed = north.try_weft_as(Some(&anna), &["mirror", "list"]);
-        let (shown, stderr) = (String::from_utf8_lossy(&listed.stdout), String::from_utf8_lossy(&listed.stderr));
+        let shown = String::from_utf8_lossy(&listed.stdout);
+        let stderr = String::from_utf8_lossy(&listed.stderr);
         assert!(listed.status.success() && shown.contains("mirrored"), "{shown}{stderr}");
         stderr.contains("closed")
     });

@@ -111,10 +111,12 @@ fn unmount_fails_while_data_cannot_be_stored() {
 fn fstab_mounts_a_subdirectory_in_the_background_and_over_a_dead_mount() {
     let mut cluster = Cluster::start_secure(1);
     cluster.weft(&["volume", "create", "team", "--at", "/team"]);
-    let (whole, point) = (cluster.mount(), Point::new(&cluster));
+    let whole = cluster.mount();
+    let point = Point::new(&cluster);
     fs::create_dir_all(whole.path.join("team/models/churn")).unwrap();
     fs::write(whole.path.join("team/models/churn/weights"), "7").unwrap();
-    let (credential, fstab) = (cluster.directory().join("shared.credential"), cluster.directory().join("fstab"));
+    let credential = cluster.directory().join("shared.credential");
+    let fstab = cluster.directory().join("fstab");
     fs::copy(cluster.credential().unwrap(), &credential).unwrap();
     fs::set_permissions(&credential, fs::Permissions::from_mode(0o440)).unwrap();
     let mount =

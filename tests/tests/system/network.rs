@@ -41,7 +41,8 @@ fn proxy(to: String, slow: Arc<AtomicBool>) -> String {
     std::thread::spawn(move || {
         for (near, far) in listener.incoming().filter_map(|near| Some((near.ok()?, TcpStream::connect(&to).ok()?))) {
             for (mut from, mut to) in [(near.try_clone().unwrap(), far.try_clone().unwrap()), (far, near)] {
-                let (slow, mut buffer) = (slow.clone(), [0; 16 << 10]);
+                let slow = slow.clone();
+                let mut buffer = [0; 16 << 10];
                 to.set_nodelay(true).unwrap();
                 std::thread::spawn(move || {
                     while let Ok(len @ 1..) = from.read(&mut buffer)
@@ -62,7 +63,8 @@ fn proxy(to: String, slow: Arc<AtomicBool>) -> String {
 #[test]
 #[ignore = "system tier: needs a mount"]
 fn a_new_leader_commits_over_a_slow_link() {
-    let (mut cluster, slow) = (Cluster::start(3), Arc::new(AtomicBool::new(false)));
+    let mut cluster = Cluster::start(3);
+    let slow = Arc::new(AtomicBool::new(false));
     for node in 0..3 {
         let outside = proxy(cluster.nodes[node].addr.clone(), slow.clone());
         cluster.nodes[node].stop();
@@ -122,7 +124,8 @@ fn a_node_on_loopback_mirrors_from_a_second_address_of_a_wildcard_socket() {
     ip("address add 10.77.0.2/24 dev cloud");
     ip("link set cloud up");
     let node = &mut source.nodes[0];
-    let (loopback, outside) = (node.addr.clone(), node.addr.replace("127.0.0.1", "10.77.0.2"));
+    let loopback = node.addr.clone();
+    let outside = node.addr.replace("127.0.0.1", "10.77.0.2");
     node.stop();
     node.addr = loopback.replace("127.0.0.1", "0.0.0.0");
     node.configure(&format!("advertise = {outside:?}"));

@@ -88,7 +88,9 @@ const CALLS: [(&str, Call); 7] = [
         rustix::fs::seek(file, rustix::fs::SeekFrom::Hole(last)).map_or(model.is_empty(), |hole| hole >= last)
     }),
     ("fstat and sendfile", |file, model| {
-        let (len, mut copy, mut bytes) = (file.metadata().unwrap().len(), tempfile::tempfile().unwrap(), Vec::new());
+        let len = file.metadata().unwrap().len();
+        let mut copy = tempfile::tempfile().unwrap();
+        let mut bytes = Vec::new();
         rustix::fs::sendfile(&copy, file, Some(&mut 0), len as usize).unwrap();
         copy.rewind().and_then(|()| copy.read_to_end(&mut bytes)).unwrap();
         bytes == *model
@@ -110,9 +112,11 @@ fn the_first_call_after_a_remote_change_has_the_new_size() {
     for (change, make) in CHANGES {
         for ((call, check), cached) in CALLS.into_iter().flat_map(|call| [(call, false), (call, true)]) {
             let name = format!("{call} after {change}, cached: {cached}");
-            let (path, mut model) = (a.path.join(&name), b"aaaa".to_vec());
+            let path = a.path.join(&name);
+            let mut model = b"aaaa".to_vec();
             fs::write(&path, &model).unwrap();
-            let (here, there) = (open(&path), open(&b.path.join(&name)));
+            let here = open(&path);
+            let there = open(&b.path.join(&name));
             assert!(!cached || CALLS[0].1(&there, &mut model));
             let_unleased_cache_expire();
             make(&path, &here, &mut model, 3);
@@ -131,7 +135,8 @@ fn the_first_call_after_a_remote_change_has_the_new_size() {
 fn a_long_read_after_a_remote_truncate_ends_at_the_new_size() {
     let (a, b, _cluster) = two_mounts();
     for n in 0..20 {
-        let (here, mut bytes) = (open(&a.path.join(n.to_string())), vec![0; 900_000]);
+        let here = open(&a.path.join(n.to_string()));
+        let mut bytes = vec![0; 900_000];
         here.write_all_at(&vec![1; 1 << 20], 0).and_then(|()| here.sync_all()).unwrap();
         let there = open(&b.path.join(n.to_string()));
         here.set_len(10_000 + n).unwrap();
@@ -144,7 +149,8 @@ fn a_long_read_after_a_remote_truncate_ends_at_the_new_size() {
 fn descriptors_on_two_mounts_follow_one_model() {
     let (a, b, _cluster) = two_mounts();
     let seed = number("WEFT_SEED", 1);
-    let (mut rng, mut model) = (SmallRng::seed_from_u64(seed), Vec::new());
+    let mut rng = SmallRng::seed_from_u64(seed);
+    let mut model = Vec::new();
     fs::create_dir(a.path.join("dir")).unwrap();
     let paths = [&a, &b].map(|mount| mount.path.join("dir/file"));
     let files = [0, 1].map(|side| open(&paths[side]));
@@ -176,7 +182,8 @@ fn vectored_appends_of_two_mounts_are_not_torn() {
         File::create(a.path.join(&name)).unwrap();
         std::thread::scope(|scope| {
             for (mount, tag) in [(&a, b'a'), (&b, b'b')] {
-                let (mut file, part) = (appender(&mount.path.join(&name)), vec![tag; len]);
+                let mut file = appender(&mount.path.join(&name));
+                let part = vec![tag; len];
                 scope.spawn(move || {
                     for _ in 0..records {
                         assert_eq!(file.write_vectored(&vec![IoSlice::new(&part); parts]).unwrap(), parts * len);
@@ -210,9 +217,12 @@ fn a_large_direct_append_keeps_its_order() {
 #[ignore = "system tier: needs a mount"]
 fn a_reader_follows_a_writer_that_never_pauses_or_closes() {
     let (a, b, _cluster) = two_mounts();
-    let (mut writer, stop) = (appender(&a.path.join("log")), AtomicBool::new(false));
-    let (mut reader, start) = (File::open(b.path.join("log")).unwrap(), Instant::now());
-    let (mut text, mut lags) = (String::new(), Vec::new());
+    let mut writer = appender(&a.path.join("log"));
+    let stop = AtomicBool::new(false);
+    let mut reader = File::open(b.path.join("log")).unwrap();
+    let start = Instant::now();
+    let mut text = String::new();
+    let mut lags = Vec::new();
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !stop.load(Ordering::Relaxed) && start.elapsed() < weft_tests::PATIENCE {

@@ -67,7 +67,8 @@ impl Model {
             }
             Op::Unlink { parent, name } if *parent == dir => self.drop_name(&name.to_bytes()),
             Op::Rename { name, new_name, mode, .. } => {
-                let (from, to) = (name.to_bytes(), new_name.to_bytes());
+                let from = name.to_bytes();
+                let to = new_name.to_bytes();
                 let (Some(moved), target) = (self.names.get(&from).copied(), self.names.get(&to).copied()) else {
                     return;
                 };
@@ -106,7 +107,8 @@ async fn work(client: Client, dir: Ino, seed: u64) {
     let volume = client.volume("root").await.expect("the root volume");
     let cred = Cred::root();
     for _ in 0..OPS {
-        let (a, b) = (name(&mut rng), name(&mut rng));
+        let a = name(&mut rng);
+        let b = name(&mut rng);
         let result = match rng.random_range(0..10) {
             0..4 => volume.create(&cred, dir, a, 0o644, true).await.map(drop),
             4..6 => volume.unlink(&cred, dir, a).await.map(drop),

@@ -74,8 +74,10 @@ fn write(here: &WriterPaths<'_>, there: &WriterPaths<'_>, stop: &AtomicBool) {
 
 /// Checks that a snapshot has a prefix of a writer's operations. Returns its last finished round.
 fn check_snapshot(places: &WriterPaths<'_>) -> u64 {
-    let (root, writer) = (places.root.display(), places.writer);
-    let (begun, done) = (get(&places.first().join("number")), get(&places.last().join("number")));
+    let root = places.root.display();
+    let writer = places.writer;
+    let begun = get(&places.first().join("number"));
+    let done = get(&places.last().join("number"));
     let names = fs::read_dir(places.first()).unwrap_or_else(|error| panic!("list in {root}: {error}"));
     let names = names.map(|entry| entry.expect("an entry").file_name().into_string().expect("UTF-8"));
     let renamed: Vec<u64> =
@@ -96,7 +98,8 @@ fn frequent_snapshots_of_many_files_are_point_in_time() {
     let files = number("WEFT_FILES", 400).next_multiple_of(WRITERS).max(2 * WRITERS);
     let length = Duration::from_secs(number("WEFT_SECONDS", 2));
     let mut cluster = Cluster::start(3);
-    let (mut a, mut b) = (cluster.mount(), cluster.mount());
+    let mut a = cluster.mount();
+    let mut b = cluster.mount();
     let began = Instant::now();
     for nth in 0..files {
         let directory = a.path.join(format!("many/{}", nth / FILES_PER_DIR));
@@ -122,7 +125,9 @@ fn frequent_snapshots_of_many_files_are_point_in_time() {
         let root = [&a.path, &b.path][nth % 2].join(format!(".snapshot/s{nth}"));
         (0..WRITERS).map(|writer| check_snapshot(&WriterPaths { root: &root, writer, files })).collect()
     };
-    let (stop, mut seen, mut longest) = (&AtomicBool::new(false), Vec::new(), Duration::ZERO);
+    let stop = &AtomicBool::new(false);
+    let mut seen = Vec::new();
+    let mut longest = Duration::ZERO;
     std::thread::scope(|scope| {
         let _stops = StopOnDrop(stop);
         for [here, there] in &sides {

@@ -21,7 +21,8 @@ fn json(cluster: &Cluster, args: &[&str]) -> Value {
 #[test]
 fn put_and_get_preserve_holes() {
     let cluster = Cluster::start(1);
-    let (source, back) = (cluster.directory().join("sparse"), cluster.directory().join("back"));
+    let source = cluster.directory().join("sparse");
+    let back = cluster.directory().join("back");
     for data in [&[][..], &[0], &[5 << 20], &[4096, 9 << 20, (64 << 20) - 4096]] {
         let file = File::create(&source).unwrap();
         file.set_len(64 << 20).unwrap();

@@ -91,7 +91,8 @@ fn a_node_recovers_by_itself_after_its_records_had_no_space() {
     let mut cluster = Cluster::start(1);
     cluster.nodes[0].stop();
     // Only the records run out of space; the Raft log has recovery of its own.
-    let (records, moved) = (cluster.nodes[0].directory.join("data/records"), cluster.directory().join("moved"));
+    let records = cluster.nodes[0].directory.join("data/records");
+    let moved = cluster.directory().join("moved");
     fs::rename(&records, &moved).unwrap();
     fs::create_dir(&records).unwrap();
     let _disk = Tmpfs::on(&records);
@@ -99,7 +100,8 @@ fn a_node_recovers_by_itself_after_its_records_had_no_space() {
     cluster.nodes[0].start();
     cluster.wait_healthy();
 
-    let (ballast, mut made) = (Ballast::leave(&records, 0), Vec::new());
+    let ballast = Ballast::leave(&records, 0);
+    let mut made = Vec::new();
     let mut names = (0..).map(|n| format!("/{n:0>200}"));
     wait_for("the failure to be shown", || {
         let name = names.next().unwrap();

@@ -69,7 +69,8 @@ fn follow(cluster: &Cluster, node: usize, limit: Option<u64>) -> u32 {
 #[ignore = "system tier: needs a mount"]
 fn a_lost_copy_is_repaired_within_the_rate_limit() {
     let measured = std::env::var("WEFT_MIB").ok().map(|text| text.parse::<u64>().expect("a number"));
-    let (mib, limit) = (measured.unwrap_or(LITTLE), if measured.is_some() { 0 } else { LIMIT });
+    let mib = measured.unwrap_or(LITTLE);
+    let limit = if measured.is_some() { 0 } else { LIMIT };
     let mut cluster = Cluster::start_on(&[None, None, None], &format!("[chunks]\ncatch_up_mib_s = {limit}\n"));
     let mut mount = cluster.mount();
     for n in 0..mib.div_ceil(FILE_MIB) {
@@ -86,7 +87,8 @@ fn a_lost_copy_is_repaired_within_the_rate_limit() {
     }
     cluster.wait_healthy();
     cluster.wipe(2);
-    let (began, done) = (Instant::now(), AtomicBool::new(false));
+    let began = Instant::now();
+    let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let worker = scope.spawn(|| work(&path, || done.load(Ordering::Relaxed)));
         let looks = follow(&cluster, 2, (limit > 0).then_some(limit << 20));

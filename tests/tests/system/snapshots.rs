@@ -37,13 +37,15 @@ fn work(here: &Path, there: &Path, wanted: &AtomicUsize, stop: &AtomicBool) {
 /// Checks that both directories of a snapshot are from one point in time. Returns the number of file pairs.
 fn check_snapshot(root: &Path, name: &str) -> usize {
     let snapshot = root.join(".snapshot").join(name);
-    let (mut one, two) = (names(&snapshot.join("one")), names(&snapshot.join("two")));
+    let mut one = names(&snapshot.join("one"));
+    let two = names(&snapshot.join("two"));
     let chains = one.iter().filter(|name| name.starts_with("at-")).count();
     assert_eq!(chains, 1, "{name}: a renamed file has one name: {one:?}");
     one.retain(|name| !name.starts_with("at-"));
     assert!((two.len()..=two.len() + 1).contains(&one.len()), "{name}: {} and {} files", one.len(), two.len());
     for n in 0..two.len() {
-        let (file, content) = (format!("f{n}"), vec![n as u8; LEN]);
+        let file = format!("f{n}");
+        let content = vec![n as u8; LEN];
         // The last file may be incomplete, unless a later one exists.
         let whole = if n + 1 < one.len() { &["one", "two"][..] } else { &["one"] };
         for dir in whole {
@@ -66,12 +68,15 @@ impl Drop for StopOnDrop<'_> {
 #[ignore = "system tier: needs a mount"]
 fn snapshots_are_point_in_time_and_immutable() {
     let mut cluster = Cluster::start(3);
-    let (mut a, mut b) = (cluster.mount(), cluster.mount());
-    let (one, two) = (a.path.join("one"), b.path.join("two"));
+    let mut a = cluster.mount();
+    let mut b = cluster.mount();
+    let one = a.path.join("one");
+    let two = b.path.join("two");
     fs::create_dir(&one).expect("create a directory");
     fs::create_dir(&two).expect("create a directory");
     fs::write(one.join("at-0"), b"chain").expect("write");
-    let (wanted, stop) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let wanted = AtomicUsize::new(0);
+    let stop = AtomicBool::new(false);
     let mut seen = BTreeMap::new();
     std::thread::scope(|scope| {
         let stops = StopOnDrop(&stop);

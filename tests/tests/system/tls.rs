@@ -48,7 +48,8 @@ fn rate(amount: usize, began: Instant) -> f64 {
 
 /// Runs `work` on each small file, and returns the rate per second.
 async fn each<F: Future<Output = ()>>(files: usize, work: impl Fn(Name) -> F) -> f64 {
-    let (began, work) = (Instant::now(), &work);
+    let began = Instant::now();
+    let work = &work;
     let task = |task: usize| async move {
         for n in 0..files {
             work(name(&format!("{task}-{n}"))).await;

@@ -24,7 +24,8 @@ fn assert_equal_trees(expected: &Path, found: &Path) {
         lines.sort();
         lines
     };
-    let (expected, found) = (listing(expected), listing(found));
+    let expected = listing(expected);
+    let found = listing(found);
     for (a, b) in expected.iter().zip(&found) {
         assert_eq!(a, b);
     }
@@ -69,7 +70,9 @@ fn closed_and_fsynced_files_survive_kill_9_of_all_nodes() {
     let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..4)
         .map(|writer| {
-            let (root, promised, stop) = (mount.path.clone(), promised.clone(), stop.clone());
+            let root = mount.path.clone();
+            let promised = promised.clone();
+            let stop = stop.clone();
             std::thread::spawn(move || {
                 unshare_fd_table();
                 for n in 0.. {

@@ -98,7 +98,8 @@ fn check_root_squash(cluster: &mut Cluster, anna: &Path) {
 fn key_rotation_under_load_causes_no_error() {
     let mut cluster = Cluster::start_secure(3);
     let mut mount = cluster.mount();
-    let (stop, written) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let stop = AtomicBool::new(false);
+    let written = AtomicUsize::new(0);
     let write = |writer: usize| {
         for n in 0.. {
             if stop.load(Ordering::Relaxed) {

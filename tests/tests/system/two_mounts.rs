@@ -31,10 +31,12 @@ fn exclusive(path: &Path) -> std::io::Result<File> {
 #[ignore = "system tier: needs a mount"]
 fn write_back_changes_are_visible_on_the_other_mount() {
     let mut cluster = Cluster::start(3);
-    let (mut a, mut b) = (cluster.mount(), cluster.mount());
+    let mut a = cluster.mount();
+    let mut b = cluster.mount();
     for round in 0..25usize {
         let dir = format!("round {round}");
-        let (here, there) = (a.path.join(&dir), b.path.join(&dir));
+        let here = a.path.join(&dir);
+        let there = b.path.join(&dir);
         fs::create_dir(&here).expect("create a directory");
         fs::create_dir(here.join("below")).expect("make another below");
         let content = |n: usize| vec![(round + n) as u8; 100 + n * 1000];
@@ -81,14 +83,16 @@ const CLAIMS: [Claim; 4] = [
 #[ignore = "system tier: needs a mount"]
 fn exactly_one_of_two_racing_exclusive_creates_succeeds() {
     let mut cluster = Cluster::start(3);
-    let (mut a, mut b) = (cluster.mount(), cluster.mount());
+    let mut a = cluster.mount();
+    let mut b = cluster.mount();
     fs::create_dir(a.path.join("dir")).expect("create a directory");
     let dirs = [a.path.join("dir"), b.path.join("dir")];
     // Every pair of operations, twice.
     for round in 0..2 * CLAIMS.len() * CLAIMS.len() {
         let ways = [round % CLAIMS.len(), round / CLAIMS.len() % CLAIMS.len()];
         let places = [0, 1].map(|who| {
-            let (own, name) = (dirs[who].join(format!("own {who} {round}")), dirs[who].join(format!("name {round}")));
+            let own = dirs[who].join(format!("own {who} {round}"));
+            let name = dirs[who].join(format!("name {round}"));
             fs::write(&own, b"mine").expect("write");
             assert!(!name.exists(), "both mounts cache the negative lookup");
             (own, name)
@@ -163,7 +167,8 @@ fn is_public(dir: &Path, name: &str) -> bool {
 #[ignore = "system tier: needs a mount"]
 fn cached_state_is_coherent_across_mounts() {
     let mut cluster = Cluster::start(3);
-    let (mut a, mut b) = (cluster.mount(), cluster.mount());
+    let mut a = cluster.mount();
+    let mut b = cluster.mount();
     let mut strict = cluster.mount_with(None, &["--durability", "strict"]);
     let mounts = [a.path.clone(), b.path.clone(), strict.path.clone()];
     fs::create_dir(mounts[0].join("dir")).expect("create a directory");
@@ -178,7 +183,8 @@ fn cached_state_is_coherent_across_mounts() {
         if round.is_multiple_of(1000) {
             say(&format!("round {round} of {rounds}"));
         }
-        let (here, there) = (mounts[round % 3].join("dir"), mounts[(round + 1) % 3].join("dir"));
+        let here = mounts[round % 3].join("dir");
+        let there = mounts[(round + 1) % 3].join("dir");
         let bytes = vec![round as u8; 5000];
         let new = format!("new {round}");
         assert!(!there.join(&new).exists());
@@ -227,7 +233,8 @@ fn cached_state_is_coherent_across_mounts() {
 #[ignore = "system tier: needs a mount"]
 fn a_name_created_by_rename_is_invalidated_like_any_other() {
     let mut cluster = Cluster::start(3);
-    let (mut a, mut b) = (cluster.mount(), cluster.mount());
+    let mut a = cluster.mount();
+    let mut b = cluster.mount();
     for dir in ["dir/below", "elsewhere"] {
         fs::create_dir_all(b.path.join(dir)).expect("create a directory");
     }
@@ -252,8 +259,10 @@ fn a_name_created_by_rename_is_invalidated_like_any_other() {
 fn a_frequent_reader_keeps_its_lease_and_sees_each_change() {
     const FILES: usize = 90;
     let mut cluster = Cluster::start(3);
-    let (mut writer, mut reader) = (cluster.mount(), cluster.mount_with(None, &["--stats"]));
-    let (here, there) = (writer.path.join("dir"), reader.path.join("dir"));
+    let mut writer = cluster.mount();
+    let mut reader = cluster.mount_with(None, &["--stats"]);
+    let here = writer.path.join("dir");
+    let there = reader.path.join("dir");
     fs::create_dir(&here).expect("create a directory");
     (0..FILES).for_each(|file| fs::write(here.join(file.to_string()), "old").expect("write"));
     // Entries are cached only for files that have been unchanged for a while.
@@ -261,7 +270,8 @@ fn a_frequent_reader_keeps_its_lease_and_sees_each_change() {
     let mut open = Vec::new();
     for file in 0..FILES {
         (file..FILES).for_each(|left| assert_eq!(fs::metadata(there.join(left.to_string())).expect("there").len(), 3));
-        let (name, other) = (file.to_string(), format!("{file}.new"));
+        let name = file.to_string();
+        let other = format!("{file}.new");
         let read = File::open(there.join(&name)).expect("open");
         let mapped = Mapped::new(&read, 1);
         assert!(mapped.is_all(b'o') && !there.join(&other).exists());
@@ -283,7 +293,8 @@ fn a_frequent_reader_keeps_its_lease_and_sees_each_change() {
         open.push((mapped, read));
     }
     // An open file that moves out of the directory is no longer covered by its lease.
-    let (moved, away) = (open.pop().expect("the last one is there"), writer.path.join("away"));
+    let moved = open.pop().expect("the last one is there");
+    let away = writer.path.join("away");
     fs::rename(here.join((FILES - 1).to_string()), &away).expect("rename");
     assert!(moved.0.is_all(b'n'));
     OpenOptions::new().write(true).open(&away).and_then(|mut file| file.write_all(b"x")).expect("write");
@@ -312,7 +323,8 @@ fn a_warm_tree_needs_no_request() {
     let mut mount = cluster.mount_with(None, &["--stats"]);
     // Read names, attributes and data.
     let walk = || {
-        let (mut dirs, mut files) = (vec![mount.path.join("tree")], 0);
+        let mut dirs = vec![mount.path.join("tree")];
+        let mut files = 0;
         while let Some(dir) = dirs.pop() {
             for entry in fs::read_dir(&dir).expect("list") {
                 let path = entry.expect("an entry").path();
@@ -348,7 +360,8 @@ fn a_warm_tree_needs_no_request() {
 fn two_mounts_append_to_one_file() {
     const EACH: usize = 1_500;
     let mut cluster = Cluster::start(3);
-    let (mut a, mut b) = (cluster.mount(), cluster.mount());
+    let mut a = cluster.mount();
+    let mut b = cluster.mount();
     File::create(a.path.join("log")).expect("make the file");
     let writers: Vec<_> = [&a, &b]
         .iter()
@@ -373,7 +386,8 @@ fn two_mounts_append_to_one_file() {
         for line in text.lines() {
             let mut words = line.split(' ');
             let mut number = || words.next().expect("a word").parse::<usize>().expect("a number");
-            let (who, nth) = (number(), number());
+            let who = number();
+            let nth = number();
             assert_eq!(nth, next[who], "each line once, in its writer's order");
             assert_eq!(words.next().map(str::len), Some((nth * 37) % 3000));
             next[who] += 1;
@@ -388,7 +402,8 @@ fn two_mounts_append_to_one_file() {
 #[ignore = "system tier: needs a mount"]
 fn a_killed_mount_loses_only_a_suffix_of_unsynced_changes() {
     let mut cluster = Cluster::start(3);
-    let (mut a, mut b) = (cluster.mount(), cluster.mount());
+    let mut a = cluster.mount();
+    let mut b = cluster.mount();
     let dir = a.path.join("dir");
     fs::create_dir(&dir).expect("create a directory");
     for n in 0..200 {
@@ -456,8 +471,10 @@ fn durable_changes_survive_a_kill_of_the_mount() {
 #[ignore = "system tier: needs a mount"]
 fn a_stopped_writer_blocks_no_mount_and_serves_nothing_stale() {
     let mut cluster = Cluster::start(3);
-    let (mut a, mut b) = (cluster.mount(), cluster.mount());
-    let (here, there) = (a.path.join("dir"), b.path.join("dir"));
+    let mut a = cluster.mount();
+    let mut b = cluster.mount();
+    let here = a.path.join("dir");
+    let there = b.path.join("dir");
     fs::create_dir(&here).expect("create a directory");
     fs::write(here.join("one"), b"1").expect("write");
     let mut open = File::create(here.join("two")).expect("create");
@@ -486,8 +503,10 @@ fn a_stopped_writer_blocks_no_mount_and_serves_nothing_stale() {
 #[ignore = "system tier: needs a mount"]
 fn a_stopped_reader_blocks_no_mount_and_serves_nothing_stale() {
     let mut cluster = Cluster::start(3);
-    let (mut a, mut b) = (cluster.mount(), cluster.mount());
-    let (here, there) = (a.path.join("dir"), b.path.join("dir"));
+    let mut a = cluster.mount();
+    let mut b = cluster.mount();
+    let here = a.path.join("dir");
+    let there = b.path.join("dir");
     fs::create_dir(&there).expect("create a directory");
     ["named", "open"].iter().for_each(|name| fs::write(there.join(name), b"old").expect("write"));
     let open = File::open(here.join("open")).expect("open");

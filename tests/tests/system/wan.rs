@@ -46,7 +46,8 @@ fn text(path: &Path) -> &str {
 
 /// Compares with rsync: checksums, times, modes, owners, hard links, ACLs and xattrs.
 fn same_to_rsync(one: &Path, other: &Path) {
-    let (from, to) = (format!("{}/", text(one)), format!("{}/", text(other)));
+    let from = format!("{}/", text(one));
+    let to = format!("{}/", text(other));
     // A mount may serve cached state for a second.
     wait_for("rsync to find no differences", || {
         run("rsync", &["-aHAXn", "--checksum", "--delete", "--itemize-changes", &from, &to]).is_empty()
@@ -56,7 +57,8 @@ fn same_to_rsync(one: &Path, other: &Path) {
 #[test]
 #[ignore = "system tier: needs a mount"]
 fn a_mirror_fills_a_wan_link_and_sends_chunks_once() {
-    let (files, mib) = (number("WEFT_FILES", 200), number("WEFT_MIB", 24));
+    let files = number("WEFT_FILES", 200);
+    let mib = number("WEFT_MIB", 24);
     let is_full = mib >= 1024;
     let (mut north, south, relay) = apart(LOSSY_WAN, None, "");
     let there = north.mount();
@@ -82,7 +84,8 @@ fn a_mirror_fills_a_wan_link_and_sends_chunks_once() {
     let before = given();
     let (goes, gone) = if is_full { (5000, 1000) } else { (500, 200) };
     south.weft(&["mirror", "create", "--from", "north:data", "--to", "second", "--continuous"]);
-    let (mut cuts, mut whole) = (0, false);
+    let mut cuts = 0;
+    let mut whole = false;
     while !whole {
         std::thread::sleep(Duration::from_millis(goes));
         relay.set(LinkProfile { cut: true, ..LOSSY_WAN });
@@ -101,7 +104,8 @@ fn a_mirror_fills_a_wan_link_and_sends_chunks_once() {
 #[test]
 #[ignore = "system tier: needs a mount"]
 fn small_changes_send_small_deltas() {
-    let (files, mib) = (number("WEFT_FILES", 1000), number("WEFT_MIB", 16));
+    let files = number("WEFT_FILES", 1000);
+    let mib = number("WEFT_MIB", 16);
     let (mut north, south, _relay) = apart(LOSSY_WAN, None, "");
     let mount = north.mount();
     let root = mount.path.join("data");
@@ -192,14 +196,17 @@ fn a_mirror_stays_consistent_when_either_side_is_killed() {
     let rounds = number("WEFT_ROUNDS", 4);
     let mut rng = SmallRng::seed_from_u64(number("WEFT_SEED", 9));
     let (mut north, mut south, _relay) = apart(WAN_LINK, None, "");
-    let (there, here) = (north.mount(), south.mount());
-    let (source, mirror) = (there.path.join("data"), here.path.join("copy"));
+    let there = north.mount();
+    let here = south.mount();
+    let source = there.path.join("data");
+    let mirror = here.path.join("copy");
     write_kinds(&source.join("kinds"));
     write_turn(&source, 1).expect("write");
     south.weft(&["mirror", "create", "--from", "north:data", "--to", "copy", "--continuous", "--wait"]);
     let over = Arc::new(AtomicBool::new(false));
     let writer = {
-        let (over, source) = (over.clone(), source.clone());
+        let over = over.clone();
+        let source = source.clone();
         std::thread::spawn(move || {
             unshare_fd_table();
             for turn in 2.. {

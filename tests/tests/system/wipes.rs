@@ -10,7 +10,8 @@ fn a_tree_survives_wiping_every_node_in_turn() {
     std::fs::create_dir(&source).expect("create a directory");
     make_tree(&source, if OPTIMISED { 300 } else { 60 }, 5).expect("make a tree");
     let mut mount = cluster.mount();
-    let (from, to) = (source.display().to_string(), mount.path.join("tree").display().to_string());
+    let from = source.display().to_string();
+    let to = mount.path.join("tree").display().to_string();
     run("cp", &["-a", &from, &to]);
     cluster.weft(&["sync", &mount.path.display().to_string()]);
     for node in 0..3 {

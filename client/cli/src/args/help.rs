@@ -41,7 +41,8 @@ fn examples_of(group: Command, path: &str) -> Command {
 
 /// Replaces clap's single list of commands with one list for each task.
 fn by_task(command: Command) -> Command {
-    let (header, literal) = (*command.get_styles().get_header(), *command.get_styles().get_literal());
+    let header = *command.get_styles().get_header();
+    let literal = *command.get_styles().get_literal();
     let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
     // Writing to a string cannot fail.
     for (task, names) in TASKS {

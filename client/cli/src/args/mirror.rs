@@ -235,7 +235,8 @@ pub(super) fn rate(text: &str) -> Result<u64, String> {
     if text == "none" {
         return Ok(0);
     }
-    let (text, size) = (text.trim(), weft_node::settings::values::size);
+    let text = text.trim();
+    let size = weft_node::settings::values::size;
     let lower = text.to_lowercase();
     let in_bits =
         ["bit", "bit/s", "bits/s"].iter().find_map(|unit| lower.strip_suffix(unit)).or(text.strip_suffix("bps"));
@@ -255,7 +256,8 @@ fn window(text: &str) -> Result<(u16, u16), String> {
     }
     let minute = |text: &str| {
         let (hour, minute) = text.split_once(':')?;
-        let (hour, minute) = (hour.parse::<u16>().ok()?, minute.parse::<u16>().ok()?);
+        let hour = hour.parse::<u16>().ok()?;
+        let minute = minute.parse::<u16>().ok()?;
         (hour < 24 && minute < 60).then_some(hour * 60 + minute)
     };
     let found = text.split_once('-').and_then(|(from, until)| Some((minute(from)?, minute(until)?)));

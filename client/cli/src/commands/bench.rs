@@ -47,7 +47,8 @@ struct Bench {
 }
 
 pub(crate) async fn run(args: BenchArgs) -> Result<(), Failure> {
-    let (mut interrupts, interrupted) = (Interrupts::take()?, Arc::new(AtomicBool::new(false)));
+    let mut interrupts = Interrupts::take()?;
+    let interrupted = Arc::new(AtomicBool::new(false));
     let dir = args.path.join(format!("weft-bench-{:08x}", SmallRng::from_os_rng().next_u32()));
     let doing = format!("run the benchmark in {}", args.path.display());
     fs::create_dir(&dir).doing(&doing)?;
@@ -86,7 +87,8 @@ impl Bench {
         if output::stderr_is_terminal() {
             output::note(format!("{test} .."));
         }
-        let (started, next) = (Instant::now(), AtomicU64::new(0));
+        let started = Instant::now();
+        let next = AtomicU64::new(0);
         let work = || loop {
             if self.interrupted.load(Ordering::Relaxed) {
                 return Err(io::ErrorKind::Interrupted.into());
@@ -104,7 +106,8 @@ impl Bench {
             let workers: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
             workers.into_iter().try_for_each(|worker| worker.join().unwrap_or_else(|_| Err(io::Error::other("panic"))))
         })?;
-        let (count, seconds) = (next.into_inner().min(count), started.elapsed().as_secs_f64());
+        let count = next.into_inner().min(count);
+        let seconds = started.elapsed().as_secs_f64();
         self.rows.push(Row { test, rate: count as f64 / seconds, unit, count, seconds });
         Ok(count)
     }

@@ -89,7 +89,8 @@ pub(crate) async fn roll_back(
     discard_releases: bool,
     json: bool,
 ) -> Result<(), Failure> {
-    let (doing, name) = (format!("roll back to {snapshot}"), &snapshot.volume);
+    let doing = format!("roll back to {snapshot}");
+    let name = &snapshot.volume;
     let kept = keep.unwrap_or_else(|| kept_name(name, Timestamp { secs: system::now_s(), nanos: 0 }));
     let at = default_junction(&kept)?;
     let volume = client.volume(name).await.doing(&doing)?;

@@ -62,7 +62,8 @@ async fn init(
             (local_node::init_tls(&settings, &name, groups, replication, &path).await?, Some(path))
         }
     };
-    let (config, node) = (config.display(), identity.node);
+    let config = config.display();
+    let node = identity.node;
     if json {
         let credential = admin.map(|path| path.display().to_string());
         return output::exact_json(&json!({ "name": name, "node": node.0, "credential": credential }));
@@ -106,7 +107,8 @@ async fn join(
     };
     let token = token.as_ref().map(|token| token.as_str());
     let identity = local_node::join_or_reinstate(&settings, &peer, token, reinstate).await?;
-    let (site, node) = (&identity.site_name, identity.node);
+    let site = &identity.site_name;
+    let node = identity.node;
     if json {
         return output::exact_json(&json!({ "name": site, "node": node.0 }));
     }

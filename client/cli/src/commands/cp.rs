@@ -61,7 +61,8 @@ impl Target {
 /// Resolves a path for a safety check. `None` if the cluster says that it leads nowhere. Without a definite reply
 /// the check fails, so that a timeout cannot pass it.
 async fn probe(fs: &Fs, path: &Path, follow: bool) -> Result<Option<Resolved>, Failure> {
-    let (client, bytes) = (fs.client(), path.as_os_str().as_encoded_bytes());
+    let client = fs.client();
+    let bytes = path.as_os_str().as_encoded_bytes();
     let found =
         if follow { client.resolve_follow(fs.cred(), bytes).await } else { client.resolve(fs.cred(), bytes).await };
     match found {
@@ -234,7 +235,8 @@ impl Copier {
         if attr.kind != Kind::File {
             return Err(Failure::new(format!("copy {shown}: only files, directories and symlinks are copied")));
         }
-        let (fs, Transfer { progress, preserve, .. }) = (self.fs.clone(), self.transfer.clone());
+        let fs = self.fs.clone();
+        let Transfer { progress, preserve, .. } = self.transfer.clone();
         let copy = async move {
             progress.begin(&shown, attr.size);
             let mut before = 0;

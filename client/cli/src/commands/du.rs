@@ -43,7 +43,8 @@ impl Usage {
 /// Prints the usage of each path, after that of its subdirectories.
 pub(crate) async fn run(to: &ConnectArgs, args: DuArgs) -> Result<(), Failure> {
     let fs = connect_fs(to).await?;
-    let (failures, mut rows) = (FailureLog::default(), Vec::new());
+    let failures = FailureLog::default();
+    let mut rows = Vec::new();
     for path in &args.paths {
         if let Err(failure) = measure(&fs, path.as_ref(), &args, &failures, &mut rows).await {
             failures.report(&failure);

@@ -205,7 +205,8 @@ async fn start_kafka(
         let failure = Failure::usage(format!("Kafka clients cannot connect to {host}"));
         return Err(failure.hint("give the name by which they reach this machine: --kafka-advertise HOST:PORT"));
     }
-    let (streams, advertise) = (args.streams.clone(), (bare_host.into(), port));
+    let streams = args.streams.clone();
+    let advertise = (bare_host.into(), port);
     let first = tls.as_ref().map(|tls| Tls { config: tls.server_config(), certificate: tls.leaf() });
     let options = weft_kafka::Options { streams, advertise, tls: first, connector, cred: process_cred() };
     let mut tuning = Tuning::default();

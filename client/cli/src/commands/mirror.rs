@@ -309,8 +309,10 @@ pub(super) async fn peer(client: &Client, name: &str) -> Result<PeerSite, Failur
 /// A name for the snapshot that preserves the volume's previous contents. Random bits of the mirror's token make it
 /// unique.
 fn kept_snapshot_name(what: &str, token: u64) -> Result<Name, Failure> {
-    let ((year, month, day), of_day) = (now().date(), now().secs.rem_euclid(86_400));
-    let (hour, minute) = (of_day / 3600, of_day / 60 % 60);
+    let (year, month, day) = now().date();
+    let of_day = now().secs.rem_euclid(86_400);
+    let hour = of_day / 3600;
+    let minute = of_day / 60 % 60;
     let text = format!("{what}-{year:04}-{month:02}-{day:02}T{hour:02}{minute:02}Z-{:04x}", token as u16);
     Name::parse(text.into_bytes()).map_err(|refusal| Failure::new(refusal.to_string()))
 }
@@ -518,7 +520,8 @@ async fn salvage(client: &Client, volume: &Volume, kept: Name, clone: &str, at: 
 async fn verify(client: &Client, name: &str, deep: bool, json: bool) -> Result<(), Failure> {
     apply(client, name, "verify", if deep { MirrorOp::VerifyDeep } else { MirrorOp::Verify }).await?;
     let (volume, _) = mirror_state(client, name).await?;
-    let (mut last_reported, progress) = (None, Progress::new(false));
+    let mut last_reported = None;
+    let progress = Progress::new(false);
     let check = loop {
         let target = active_target(&volume, name).await?;
         match target.check {
@@ -567,7 +570,9 @@ fn report_stall(name: &str, error: Option<String>, last_reported: &mut Option<St
 async fn wait_until_caught_up(client: &Client, name: &str, asked: Timestamp) -> Result<(), Failure> {
     let (volume, _) = mirror_state(client, name).await?;
     let progress = Progress::new(false);
-    let (mut last_reported, mut shown, mut all) = (None, 0, 0);
+    let mut last_reported = None;
+    let mut shown = 0;
+    let mut all = 0;
     loop {
         let target = active_target(&volume, name).await?;
         if target.base.id != 0 && target.transfer.is_none() && target.current >= asked {
@@ -670,7 +675,8 @@ async fn status(client: &Client, name: &str, json: bool) -> Result<(), Failure> 
             0 => String::new(),
             left => format!(", {} left", human::bytes(left)),
         };
-        let (sent, saved) = (human::bytes(transfer.sent_bytes), human::bytes(transfer.saved_bytes));
+        let sent = human::bytes(transfer.sent_bytes);
+        let saved = human::bytes(transfer.saved_bytes);
         let rate = human::bytes(transfer.bytes_per_s);
         row("transfer", format!("{} changes, {sent} sent ({rate}/s), {saved} already present{left}", transfer.changes));
     }
@@ -680,7 +686,8 @@ async fn status(client: &Client, name: &str, json: bool) -> Result<(), Failure> 
         row(if target.follows() { "waiting" } else { "warning" }, format!("{since}{why}"));
     }
     for done in target.history.iter().rev().take(5) {
-        let (sent, saved) = (human::bytes(done.tally.sent_bytes), human::bytes(done.tally.saved_bytes));
+        let sent = human::bytes(done.tally.sent_bytes);
+        let saved = human::bytes(done.tally.saved_bytes);
         let took = u64::try_from(done.shown.secs - done.began.secs).unwrap_or(0);
         let changes = done.tally.deltas;
         let took = human::millis(took * 1000);
@@ -692,7 +699,8 @@ async fn status(client: &Client, name: &str, json: bool) -> Result<(), Failure> 
 
 /// Lists the changes in a promoted volume since the last common snapshot.
 async fn show_local_changes(volume: &Volume, target: &Target) -> Result<(), Failure> {
-    let (doing, cred) = ("compare the volume with the last common snapshot", system::cred());
+    let doing = "compare the volume with the last common snapshot";
+    let cred = system::cred();
     let snapshots = volume.snapshots(&cred).await.doing(doing)?;
     // A user may have unprotected and deleted it.
     let Some(common) = snapshots.iter().find(|snapshot| snapshot.epoch == target.base.epoch) else { return Ok(()) };
@@ -722,7 +730,8 @@ mod tests {
             held: Vec::new(),
             heard: Timestamp::default(),
         };
-        let (mut state, lost) = (Book { followers: vec![follower("lost")], ..Book::default() }, follower("lost"));
+        let mut state = Book { followers: vec![follower("lost")], ..Book::default() };
+        let lost = follower("lost");
         assert_eq!(delete_op("data", &state, None, false).ok(), Some(MirrorOp::Forget));
         assert_eq!(reverse_source("data", &state, None).ok(), Some(to(&lost)));
         state.followers.push(follower("alive"));

@@ -160,7 +160,8 @@ async fn mount_source(
 ) -> Result<(Client, Mounted), Failure> {
     let doing = format!("mount volume {} on {}", volume.info().name, path.display());
     let runtime = tokio::runtime::Handle::current();
-    let (own, path) = (client.clone(), path.to_path_buf());
+    let own = client.clone();
+    let path = path.to_path_buf();
     // Accessing the mount point may block, for instance on a hung mount.
     let mounted =
         tokio::task::spawn_blocking(move || weft_fuse::mount_source(own, volume, &source, &path, options, runtime))

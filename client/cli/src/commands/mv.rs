@@ -16,7 +16,8 @@ pub(crate) async fn run(to: &ConnectArgs, args: MvArgs) -> Result<(), Failure> {
     let fs = connect_fs(to).await?;
     let mut target = Target::find(&fs, "move", &args.target, args.sources.len()).await?;
     let mode = if args.no_clobber { RenameMode::NoReplace } else { RenameMode::Replace };
-    let (failures, mut moved) = (FailureLog::default(), Vec::new());
+    let failures = FailureLog::default();
+    let mut moved = Vec::new();
     for source in &args.sources {
         match rename(&fs, source, &mut target, mode).await {
             Ok(to) => moved.push(serde_json::json!({ "from": source.to_string(), "to": to.to_string() })),

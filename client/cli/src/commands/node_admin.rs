@@ -241,7 +241,8 @@ fn drain_status(map: &SiteMap, node: &Node, reports: &Reports) -> DrainStatus {
 /// Describes the node's placement groups that cannot be copied because all their serving members are down.
 fn unreachable_replicas(map: &SiteMap, id: NodeId) -> Option<String> {
     let is_away = |id: NodeId| map.nodes.iter().any(|node| node.id == id && node.status == NodeStatus::Away);
-    let (mut pgs, mut away) = (0, BTreeSet::new());
+    let mut pgs = 0;
+    let mut away = BTreeSet::new();
     for pg in map.pgs.iter().filter(|pg| pg.members.iter().any(|member| member.replica.node == id)) {
         let serving = pg.members.iter().filter(|member| member.state == MemberState::Serving);
         let serving: Vec<NodeId> = serving.map(|member| member.replica.node).collect();
@@ -285,7 +286,8 @@ impl DrainProgress {
 
     fn rate(&self, now: &DrainStatus) -> String {
         let (Some((since, all)), Some(bytes)) = (self.begun, now.bytes) else { return String::new() };
-        let (seconds, moved) = (since.elapsed().as_secs_f64(), all.saturating_sub(bytes));
+        let seconds = since.elapsed().as_secs_f64();
+        let moved = all.saturating_sub(bytes);
         if moved == 0 || seconds < 1.0 {
             return String::new();
         }

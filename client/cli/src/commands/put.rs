@@ -41,7 +41,8 @@ pub(crate) async fn run(to: &ConnectArgs, args: PutArgs) -> Result<(), Failure> 
     let transfer = Transfer::new(system::cred(), &args.how);
     let result = until_interrupted(async {
         let target = target(&client, &transfer.cred, &args).await?;
-        let (mut files, mut dirs) = (JoinSet::new(), Vec::new());
+        let mut files = JoinSet::new();
+        let mut dirs = Vec::new();
         for source in &args.sources {
             let put = async {
                 let place = target.place(source)?;
@@ -300,7 +301,8 @@ async fn put_content(
     times: Option<SetAttr>,
 ) -> Result<(), Failure> {
     let doing = || format!("write {}", place.shown);
-    let (cred, volume) = (&transfer.cred, &place.volume);
+    let cred = &transfer.cred;
+    let volume = &place.volume;
     let temporary = name(temporary("put"));
     // Register it before creating it, so that it is also cleaned up if the create is interrupted.
     let half = transfer.track_partial(PartialFile::Cluster(volume.clone(), place.parent, temporary.clone()));
@@ -356,7 +358,8 @@ async fn copy_sparse(
     mut source: tokio::fs::File,
     target: (&File, &ClusterPath),
 ) -> Result<u64, Failure> {
-    let (reading, mut offset) = ("read the local file", 0);
+    let reading = "read the local file";
+    let mut offset = 0;
     loop {
         let start = match rustix::fs::seek(&source, SeekFrom::Data(offset)) {
             Err(rustix::io::Errno::NXIO) => break,

@@ -15,7 +15,8 @@ use crate::path::{ClusterPath, escape_path};
 /// Removes each path, continuing after failures.
 pub(crate) async fn run(to: &ConnectArgs, args: RmArgs) -> Result<(), Failure> {
     let fs = connect_fs(to).await?;
-    let (client, cred) = (fs.client(), fs.cred());
+    let client = fs.client();
+    let cred = fs.cred();
     let failures = FailureLog::default();
     for path in &args.paths {
         let removed = async {

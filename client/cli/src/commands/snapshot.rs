@@ -119,7 +119,8 @@ async fn create(
     protect: bool,
     json: bool,
 ) -> Result<(), Failure> {
-    let (doing, cred) = (format!("create snapshot {snapshot}"), system::cred());
+    let doing = format!("create snapshot {snapshot}");
+    let cred = system::cred();
     let volume = client.volume(&snapshot.volume).await.doing(&doing)?;
     let mut also: Vec<Volume> = Vec::new();
     for other in with {
@@ -198,7 +199,8 @@ fn is_skipped(error: &Error) -> bool {
 
 async fn show(client: &Client, snapshot: &SnapshotName, json: bool) -> Result<(), Failure> {
     let doing = format!("show snapshot {snapshot}");
-    let (volume, cred) = (client.volume(&snapshot.volume).await.doing(&doing)?, system::cred());
+    let volume = client.volume(&snapshot.volume).await.doing(&doing)?;
+    let cred = system::cred();
     let found = volume.snapshot(&cred, snapshot.name.clone()).await.doing(&doing)?;
     let only = volume.snapshot_unique_bytes(&cred, &found).await.doing(&doing)?;
     let all = SnapshotJson { only_bytes: Some(only), ..SnapshotJson::new(&snapshot.volume, &found) };
@@ -228,7 +230,8 @@ struct ScheduleJson {
 }
 
 async fn schedule(client: &Client, name: &str, keep: &[Keep], off: bool, json: bool) -> Result<(), Failure> {
-    let (doing, cred) = (format!("schedule snapshots of {name}"), system::cred());
+    let doing = format!("schedule snapshots of {name}");
+    let cred = system::cred();
     let volume = client.volume(name).await.doing(&doing)?;
     if off || !keep.is_empty() {
         let mut schedule = Schedule::default();
@@ -293,7 +296,8 @@ impl DifferenceJson {
             Some(size) if self.kind == human::kind(Kind::File) => human::bytes(size),
             _ => String::new(),
         };
-        let (before, after) = (size(self.size_before), size(self.size));
+        let before = size(self.size_before);
+        let after = size(self.size);
         let slash = if self.kind == human::kind(Kind::Directory) { "/" } else { "" };
         let path = match self.renamed_from {
             Some(from) => format!("{}{slash} (was {from}{slash})", self.path),
@@ -311,7 +315,8 @@ async fn diff(client: &Client, from: &SnapshotName, to: Option<&SnapshotName>, j
             .hint(format!("a clone inherits its origin's earlier snapshots, so try: weft snapshot diff {same} {to}")));
     }
     let until = to.map_or_else(|| "now".into(), SnapshotName::to_string);
-    let (doing, cred) = (format!("compare {from} with {until}"), system::cred());
+    let doing = format!("compare {from} with {until}");
+    let cred = system::cred();
     let volume = client.volume(&from.volume).await.doing(&doing)?;
     let older = volume.snapshot(&cred, from.name.clone()).await.doing(&doing)?;
     let later = match to {

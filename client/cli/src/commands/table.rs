@@ -59,7 +59,8 @@ async fn dispatch(fs: &Fs, command: TableCommand, json: bool) -> Result<(), Fail
             let mut batches =
                 std::pin::pin!(table.scan(range).map_ok(|document| line(&document)).ready_chunks(PRINT_BATCH));
             while let Some(batch) = batches.next().await {
-                let (mut text, mut lines) = (String::new(), batch.into_iter());
+                let mut text = String::new();
+                let mut lines = batch.into_iter();
                 let read = lines.try_for_each(|line| line.map(|line| text += &line));
                 output::bytes(text.as_bytes())?;
                 read.doing("scan")?;

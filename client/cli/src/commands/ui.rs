@@ -23,7 +23,8 @@ pub(crate) async fn run(to: &ConnectArgs, UiArgs { listen, streams, roots }: UiA
     let listener = listener.map_err(|failure| failure.hint("`--listen :0` picks a free port"))?;
     let credential = connect::credential(to)?.map(CredentialFile::reloading);
     let fs = Fs::new(until_interrupted(connect_with(connect::options(to), credential.as_ref())).await?, process_cred());
-    let (token, mut interrupts) = (weft_console::new_token(), Interrupts::take()?);
+    let token = weft_console::new_token();
+    let mut interrupts = Interrupts::take()?;
     output::line(format!("the console is at http://{}/?token={token}", listener.local_addr().doing("listen")?))?;
     let options = Options { sign_in: SignIn::Token(token), streams, hosts: Vec::new(), tls: None };
     weft_console::serve_with(fs.clone(), listener, options, platform, interrupts.next()).await;

@@ -28,7 +28,9 @@ struct BlockerJson {
 pub(crate) async fn run(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
     let upgrade = client.upgrade().await.doing("upgrade the cluster")?;
-    let (previous, target, map) = (upgrade.previous.0, upgrade.target.0, client.cluster_map());
+    let previous = upgrade.previous.0;
+    let target = upgrade.target.0;
+    let map = client.cluster_map();
     close(&client).await?;
     let blockers: Vec<_> = upgrade.blockers.iter().map(|blocker| blocker_json(&map, blocker)).collect();
     let level = if blockers.is_empty() { target } else { previous };
@@ -56,7 +58,9 @@ fn blocked(upgrade: &UpgradeJson) -> Failure {
         Some(level) => format!("node {node} at {addr} supports only level {level}"),
         None => format!("node {node} at {addr} does not answer"),
     });
-    let (level, target, nodes) = (upgrade.level, upgrade.target_level, nodes.collect::<Vec<_>>().join("; "));
+    let level = upgrade.level;
+    let target = upgrade.target_level;
+    let nodes = nodes.collect::<Vec<_>>().join("; ");
     Failure::new(format!("cannot raise the feature level from {level} to {target}: {nodes}")).hint(
         "start these nodes with the new weft, one at a time, and run this again; `weft node remove` drops a node that \
          is gone for good",

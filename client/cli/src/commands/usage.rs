@@ -110,7 +110,8 @@ fn name_of(client: &Client, volume: VolumeId) -> String {
 
 /// Prints a volume's details and, if a snapshot is named, the bytes unique to it.
 pub(crate) async fn show(volume: &Volume, without: Option<Name>, json: bool) -> Result<(), Failure> {
-    let (doing, cred) = (format!("show volume {}", volume.info().name), system::cred());
+    let doing = format!("show volume {}", volume.info().name);
+    let cred = system::cred();
     // Volumes may have been renamed since the map was fetched.
     volume.client().refresh_map().await.doing(&doing)?;
     let usage = volume.usage().await.doing(&doing)?;

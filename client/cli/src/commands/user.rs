@@ -171,11 +171,13 @@ async fn set(
     roles: Option<Vec<String>>,
     json: bool,
 ) -> Result<(), Failure> {
-    let (client, doing) = (connect(to).await?, format!("change user {name}"));
+    let client = connect(to).await?;
+    let doing = format!("change user {name}");
     client.govern(Change::SetUser { name: name.clone(), groups, roles }).await.doing(&doing)?;
     let users = client.users().await.doing(&doing)?;
     for user in users.iter().filter(|user| user.principal.name == name && !user.revoked).map(UserJson::from) {
-        let (groups, roles) = (user.groups.join(","), user.roles.join(","));
+        let groups = user.groups.join(",");
+        let roles = user.roles.join(",");
         match json {
             true => output::json(&user)?,
             false => output::line(format!("user {name} has groups {} and roles {}", none(&groups), none(&roles)))?,

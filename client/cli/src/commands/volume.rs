@@ -176,7 +176,8 @@ async fn chown_root(volume: &Volume, maker: &Cred) {
     if maker.uid == 0 {
         return;
     }
-    let (name, uid) = (&volume.info().name, maker.uid);
+    let name = &volume.info().name;
+    let uid = maker.uid;
     if let Err(failure) =
         volume.set_root_owner(maker).await.doing(format!("change the owner of volume {name} to uid {uid}"))
     {
@@ -357,11 +358,13 @@ async fn quota(to: &ConnectArgs, name: &str, hard: Quotas, soft: Quotas, json: b
     let volume = client.volume(name).await.doing(&doing)?;
     let now = volume.usage().await.doing(&doing)?;
     if hard != (None, None) {
-        let (bytes, inodes) = (hard.0.unwrap_or(now.live.max_bytes), hard.1.unwrap_or(now.live.max_inodes));
+        let bytes = hard.0.unwrap_or(now.live.max_bytes);
+        let inodes = hard.1.unwrap_or(now.live.max_inodes);
         volume.set_quota(bytes, inodes).await.doing(&doing)?;
     }
     if soft != (None, None) {
-        let (bytes, inodes) = (soft.0.unwrap_or(now.soft_bytes), soft.1.unwrap_or(now.soft_inodes));
+        let bytes = soft.0.unwrap_or(now.soft_bytes);
+        let inodes = soft.1.unwrap_or(now.soft_inodes);
         volume.set_soft_quota(bytes, inodes).await.doing(&doing)?;
     }
     usage::show(&volume, None, json).await?;

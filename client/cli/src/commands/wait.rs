@@ -33,7 +33,8 @@ struct WaitJson<'a> {
 
 /// Waits for up to `--timeout`, and fails with the remaining problems after that.
 pub(crate) async fn run(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
-    let (started, limit) = (Instant::now(), Duration::from_secs(to.timeout));
+    let started = Instant::now();
+    let limit = Duration::from_secs(to.timeout);
     let connect = async || {
         let mut options = options(to);
         options.deadline = options.deadline.min(REQUEST_DEADLINE);
@@ -65,7 +66,8 @@ pub(crate) async fn run(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
 
 /// Describes the problems that remain at a timeout.
 pub(crate) fn still_unhealthy(after: Duration, health: &Health) -> String {
-    let (after, problems) = (human::millis(after.as_secs() * 1000), problem_lines(health.blocking()));
+    let after = human::millis(after.as_secs() * 1000);
+    let problems = problem_lines(health.blocking());
     format!("the cluster is still unhealthy after {after}:\n{}", problems.trim_end())
 }
 

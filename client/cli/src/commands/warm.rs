@@ -31,7 +31,8 @@ pub(crate) async fn run(args: WarmArgs) -> Result<(), Failure> {
 
 fn warm(args: &WarmArgs) -> Result<(), Failure> {
     args.paths.iter().try_for_each(|path| cache_usage(path).map(drop))?;
-    let (progress, failures) = (Progress::new(args.json), FailureLog::default());
+    let progress = Progress::new(args.json);
+    let failures = FailureLog::default();
     let entries = Mutex::new(args.paths.iter().flat_map(|path| walkdir::WalkDir::new(path).same_file_system(true)));
     let next = || entries.lock().ok()?.next();
     let work = || {
@@ -49,11 +50,14 @@ fn warm(args: &WarmArgs) -> Result<(), Failure> {
         }
     };
     std::thread::scope(|scope| (0..THREADS).for_each(|_| drop(scope.spawn(work))));
-    let (totals, (used, limit)) = (progress.totals(), cache_usage(&args.paths[0])?);
+    let totals = progress.totals();
+    let (used, limit) = cache_usage(&args.paths[0])?;
     drop(progress);
-    let (read, held) = (human::bytes(totals.bytes), human::bytes(used));
+    let read = human::bytes(totals.bytes);
+    let held = human::bytes(used);
     if args.json {
-        let (files, bytes) = (totals.files, totals.bytes);
+        let files = totals.files;
+        let bytes = totals.bytes;
         output::json(&Warmed { files, bytes, cache_used_bytes: used, cache_limit_bytes: limit })?;
     } else {
         output::line(format!(

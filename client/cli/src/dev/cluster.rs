@@ -122,7 +122,8 @@ impl DevCluster {
 
     async fn start_children(&mut self, nodes: &[NodeDir]) -> Result<(), Failure> {
         let copies = MAX_REPLICATION.min(nodes.len() as u8);
-        let (first, others) = (&nodes[0], &nodes[1..]);
+        let first = &nodes[0];
+        let others = &nodes[1..];
         if !local_node::is_member(&first.settings).await? {
             self.make(first, copies).await?;
             output::line(format!("created a cluster with {copies} replicas of each chunk"))?;
@@ -187,7 +188,8 @@ impl DevCluster {
     /// Waits until the cluster is healthy. After the timeout it prints the remaining problems and succeeds, provided
     /// that the cluster responds.
     pub(crate) async fn wait_healthy(&mut self) -> Result<(), Failure> {
-        let (options, credential) = (self.connect_options(), self.credential()?);
+        let options = self.connect_options();
+        let credential = self.credential()?;
         let connect = async || connect_with(options.clone(), credential.as_ref()).await;
         let health = self.unless_ended(wait::until_healthy(HEALTHY_TIMEOUT, connect)).await?;
         if !health.is_healthy() {
@@ -229,7 +231,8 @@ impl DevCluster {
         if let Err(failure) = self.write_record(State::Ready) {
             output::warning(&failure);
         }
-        let (number, how) = (ended.place.number, ended.how);
+        let number = ended.place.number;
+        let how = ended.how;
         format!(
             "node {number} {how}; the other nodes are still running. Its log: {}\n\
              to restart it, in another terminal: weft node --config {}",

@@ -31,13 +31,15 @@ pub(super) async fn start(site: &DevCluster) -> Result<(Gateway, String), Failur
     };
     let gateway = Gateway::start(site.connect_options(), site.credential()?, args).await?;
     // A restart prints the same key.
-    let (client, file) = (gateway.fs.client(), site.layout().dir.join("access-key"));
+    let client = gateway.fs.client();
+    let file = site.layout().dir.join("access-key");
     let (key, secret) = match client.access_key_secret(&std::fs::read_to_string(&file).unwrap_or_default()).await {
         Ok(known) => known,
         Err(_) => client.create_access_key(gateway.fs.cred(), None).await.doing("create an access key")?,
     };
     std::fs::write(&file, &key.id).doing(format!("write {}", file.display()))?;
-    let (id, mut lines) = (key.id, String::new());
+    let id = key.id;
+    let mut lines = String::new();
     if let Some(Service { address, .. }) = &gateway.s3 {
         lines += &format!("\nS3 is at {address}:\n  export AWS_ENDPOINT_URL={address} AWS_REGION=us-east-1\n");
         lines += &format!("  export AWS_ACCESS_KEY_ID={id} AWS_SECRET_ACCESS_KEY={secret}");

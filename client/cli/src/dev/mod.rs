@@ -152,7 +152,8 @@ fn what_to_try(layout: &Layout, mounted: Option<&Path>) -> String {
     out += "  weft volume create team && weft ls /\n";
     out += "  weft cluster status\n";
     if let [_, .., victim] = &layout.nodes[..] {
-        let (pid, config) = (victim.pid_file(), victim.config());
+        let pid = victim.pid_file();
+        let config = victim.config();
         out +=
             &format!("  kill -9 $(cat {})    kill a node; the cluster keeps serving. Restart it with\n", pid.display());
         out += &format!("  weft node --config {}\n", config.display());

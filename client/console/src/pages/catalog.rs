@@ -182,7 +182,8 @@ pub(crate) async fn request(
     uri: Uri,
     Form(wanted): Form<Wanted>,
 ) -> Redirect {
-    let (path, duration) = (text_path_of(&uri), Duration::from_secs(u64::from(wanted.days) * 86_400));
+    let path = text_path_of(&uri);
+    let duration = Duration::from_secs(u64::from(wanted.days) * 86_400);
     let made = requests::create(&fs, &path, &wanted.reason, duration).await;
     user.after(made.map(|made| format!("Request {} was sent to the approvers.", made[0].id)), &url("/catalog", &path))
 }

@@ -21,7 +21,9 @@ use crate::monitor::Rates;
 
 /// The monitor's state as this user may see it, and whether the user administers the cluster.
 async fn state_for(app: &App, user: &User) -> (ClusterState, bool) {
-    let (mut state, mut is_admin, mut seen) = (app.monitor.state().await, false, Vec::new());
+    let mut state = app.monitor.state().await;
+    let mut is_admin = false;
+    let mut seen = Vec::new();
     if let Some(client) = user.fs.as_ref().map(Fs::client) {
         let ask = async {
             seen = client.volumes().await?;
@@ -41,19 +43,22 @@ async fn state_for(app: &App, user: &User) -> (ClusterState, bool) {
 }
 
 pub(crate) async fn overview(State(app): State<App>, Extension(user): Extension<User>) -> Page {
-    let ((state, _), rates) = (state_for(&app, &user).await, app.monitor.rates());
+    let (state, _) = state_for(&app, &user).await;
+    let rates = app.monitor.rates();
     // Volumes that this user does not see count too.
     let hosts_may_fail = app.monitor.state().await.hosts_may_fail();
     let mut health = health::judge(&state);
     health.problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity()));
-    let (up, all) = (state.reports.len(), state.map.nodes.len());
+    let up = state.reports.len();
+    let all = state.map.nodes.len();
     let (tone, verdict) = match state.leader(GroupId::SYSTEM) {
         None => ("bad", "Unavailable: there is no quorum"),
         Some(_) if health.is_healthy() => ("good", "Healthy"),
         Some(_) => ("warn", "Unhealthy"),
     };
     let sum = |of: fn(&weft_client::NodeReport) -> u64| state.reports.values().map(of).sum::<u64>();
-    let (total, free) = (sum(|node| node.total_bytes), sum(|node| node.free_bytes));
+    let total = sum(|node| node.total_bytes);
+    let free = sum(|node| node.free_bytes);
     let series = |name, of: fn(&Rates) -> f64| Series { name, values: rates.iter().map(of).collect() };
     let throughput = [series("read", |at| at.read_bytes), series("written", |at| at.written_bytes)];
     let since = format!("{} ago", millis(rates.len() as u64 * 2000));

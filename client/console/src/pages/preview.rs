@@ -48,7 +48,8 @@ pub(super) fn is_table(path: &Path) -> bool {
 
 pub(super) async fn render(fs: &Fs, path: &Path) -> Result<Markup> {
     let mut file = fs.open(path).await?;
-    let (size, raw) = (file.metadata().await?.size, url("/raw", path));
+    let size = file.metadata().await?.size;
+    let raw = url("/raw", path);
     let shown = match (media_type(path), extension(path).as_str()) {
         _ if size == 0 => Err("it is empty".into()),
         (Some(_), _) if size > MAX_EMBEDDED_BYTES => Err(format!("it is larger than {}", bytes(MAX_EMBEDDED_BYTES))),

@@ -232,7 +232,8 @@ fn annotations(user: &User, Details { release, annotations, .. }: &Details) -> M
 }
 
 fn change(event: &Event) -> String {
-    let (version, alias) = (event.version.unwrap_or(0), event.alias.as_deref().unwrap_or_default());
+    let version = event.version.unwrap_or(0);
+    let alias = event.alias.as_deref().unwrap_or_default();
     match event.action {
         Action::Create => "created the path".into(),
         Action::Publish => format!("published version {version}"),
@@ -257,7 +258,8 @@ pub(crate) async fn move_alias(
     uri: Uri,
     Form(form): Form<Move>,
 ) -> Redirect {
-    let (path, Move { alias, version, expect }) = (text_path_of(&uri), form);
+    let path = text_path_of(&uri);
+    let Move { alias, version, expect } = form;
     let moved = async {
         let releases = Releases::at(fs, &path).await?;
         match version {

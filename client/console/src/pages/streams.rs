@@ -55,7 +55,8 @@ fn groups(all: &[GroupStatus], topic: Option<&str>) -> Markup {
 
 pub(crate) async fn list(State(app): State<App>, Extension(fs): Extension<Fs>, Query(paging): Query<Paging>) -> Result {
     let topics = Topics::new(fs, &app.options.streams);
-    let (all, mut shown) = (topics.list().await?, Vec::new());
+    let all = topics.list().await?;
+    let mut shown = Vec::new();
     if all.is_empty() {
         return Ok(Page::new(
             "/streams",
@@ -85,7 +86,8 @@ pub(crate) async fn list(State(app): State<App>, Extension(fs): Extension<Fs>, Q
 /// The time, and the cells of a row, for the last records of a partition.
 async fn latest(topic: &Topic, partition: i32) -> weft_kafka::Result<Vec<(i64, [String; 4])>> {
     let Some(reader) = topic.reader(partition).await? else { return Ok(Vec::new()) };
-    let (offsets, mut found) = (reader.offsets(), Vec::new());
+    let offsets = reader.offsets();
+    let mut found = Vec::new();
     let mut next = offsets.start.max(offsets.end - LATEST as i64);
     let text = |field: &Option<Bytes>| {
         field.as_ref().map_or(String::new(), |data| cell(&String::from_utf8_lossy(&data[..data.len().min(1024)])))
@@ -113,7 +115,8 @@ async fn latest(topic: &Topic, partition: i32) -> weft_kafka::Result<Vec<(i64, [
 
 pub(crate) async fn show(State(app): State<App>, Extension(fs): Extension<Fs>, Path(name): Path<String>) -> Result {
     let topics = Topics::new(fs, &app.options.streams);
-    let (topic, mut records) = (topics.open(&name).await?, Vec::new());
+    let topic = topics.open(&name).await?;
+    let mut records = Vec::new();
     for partition in 0..topic.config.partitions.min(MAX_PARTITIONS) {
         records.extend(latest(&topic, partition).await?);
     }

@@ -25,7 +25,8 @@ fn link(name: &str) -> Markup {
 }
 
 pub(crate) async fn list(Extension(fs): Extension<Fs>, Query(paging): Query<Paging>) -> Result {
-    let (all, mut rows) = (usable(&fs).await?, Vec::new());
+    let all = usable(&fs).await?;
+    let mut rows = Vec::new();
     let names = tenants::Names::fetch(fs.client(), &Vec::from_iter(all.iter().map(|volume| volume.tenant.0))).await;
     for volume in paging.of(&all) {
         let used = fs.client().volume_by_id(volume.id).await?.usage().await?;
@@ -47,8 +48,10 @@ pub(crate) async fn show(
     Path(name): Path<String>,
     Query(paging): Query<Paging>,
 ) -> Result {
-    let (volume, all) = (fs.client().volume(&name).await?, usable(&fs).await?);
-    let (used, mut snapshots) = (volume.usage().await?, volume.snapshots(fs.cred()).await?);
+    let volume = fs.client().volume(&name).await?;
+    let all = usable(&fs).await?;
+    let used = volume.usage().await?;
+    let mut snapshots = volume.snapshots(fs.cred()).await?;
     snapshots.reverse();
     let storage = volume.storage_usage().await?;
     let root =
@@ -193,7 +196,8 @@ pub(crate) async fn sites(Extension(fs): Extension<Fs>, Query(paging): Query<Pag
 }
 
 pub(crate) async fn tenants(Extension(fs): Extension<Fs>, Query(paging): Query<Paging>) -> Result {
-    let (all, mut shown) = (tenants::list(fs.client()).await?, Vec::new());
+    let all = tenants::list(fs.client()).await?;
+    let mut shown = Vec::new();
     for tenant in paging.of(&all) {
         shown.push(tenants::usage(fs.client(), tenant.clone()).await?);
     }

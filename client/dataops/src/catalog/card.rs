@@ -28,7 +28,8 @@ pub(super) fn parse(text: &str) -> Card {
         },
     };
     let warning = matter.as_ref().err().map(|why| format!("the front matter is ignored: {why}"));
-    let (matter, (heading, paragraph)) = (matter.unwrap_or_default(), prose(body));
+    let matter = matter.unwrap_or_default();
+    let (heading, paragraph) = prose(body);
     let all = |keys: &[&str]| keys.iter().filter_map(|key| matter.get(*key)).flatten().cloned().collect::<Vec<_>>();
     let tags = all(&["tags", "task_categories", "pipeline_tag"]);
     Card {
@@ -43,7 +44,8 @@ pub(super) fn parse(text: &str) -> Card {
 fn fields(yaml: &str) -> Result<BTreeMap<String, Vec<String>>, String> {
     let (mut parser, mut fields) = (Parser::new_from_str(yaml), BTreeMap::<_, Vec<_>>::new());
     // For each open collection, whether it is a list.
-    let (mut open, mut key) = (Vec::new(), None);
+    let mut open = Vec::new();
+    let mut key = None;
     loop {
         let (event, _) =
             parser.next_token().map_err(|error| format!("line {}: {}", error.marker().line() + 1, error.info()))?;
@@ -70,7 +72,9 @@ fn fields(yaml: &str) -> Result<BTreeMap<String, Vec<String>>, String> {
 
 /// The first heading, and the first paragraph of prose. Tables and code may hold data, and are left out.
 fn prose(lines: &[&str]) -> (String, String) {
-    let (mut heading, mut paragraph, mut skipping_to) = (None, Vec::new(), None);
+    let mut heading = None;
+    let mut paragraph = Vec::new();
+    let mut skipping_to = None;
     for raw in lines {
         let line = raw.trim();
         let is_underline = !line.is_empty() && (line.bytes().all(|c| c == b'=') || line.bytes().all(|c| c == b'-'));

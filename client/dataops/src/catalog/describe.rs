@@ -101,7 +101,8 @@ pub(super) fn describe<'a>(fs: &'a Fs, path: &'a str, newest: u64) -> BoxFuture<
 }
 
 async fn survey(fs: &Fs, dir: &str, most: usize) -> Result<Survey> {
-    let (mut found, mut left) = (Survey::default(), 0..most);
+    let mut found = Survey::default();
+    let mut left = 0..most;
     let mut walk = fs.walk_with(dir, WalkOptions::default().same_volume(true));
     while let Some(entry) = walk.try_next().await? {
         if left.next().is_none() {
@@ -110,7 +111,8 @@ async fn survey(fs: &Fs, dir: &str, most: usize) -> Result<Survey> {
         }
         let (Kind::File, Some(path)) = (entry.kind(), entry.path().to_str()) else { continue };
         found.size += optional(entry.metadata().await)?.map_or(0, |attr| attr.size);
-        let (parent, name) = (path::split(path).0, path::split(path).1.to_lowercase());
+        let parent = path::split(path).0;
+        let name = path::split(path).1.to_lowercase();
         match name.rsplit_once('.') {
             _ if name.starts_with('.') => {}
             Some((_, "json")) if parent.ends_with("/_delta_log") => drop(found.logs.insert(parent.into())),

@@ -125,8 +125,9 @@ impl Catalog {
     pub async fn search(&self, search: &Search) -> Result<Vec<Listed>> {
         search.check()?;
         let all = self.entries(Some(search.words.clone())).await?;
-        let (mut ranked, limit, mut found) =
-            (search.rank(all).into_iter(), search.limit.unwrap_or(usize::MAX), Vec::new());
+        let mut ranked = search.rank(all).into_iter();
+        let limit = search.limit.unwrap_or(usize::MAX);
+        let mut found = Vec::new();
         // Entries of deleted directories drop out, so one round may not fill the list.
         while found.len() < limit && ranked.len() > 0 {
             found.extend(self.listed(ranked.by_ref().take(limit - found.len()).collect()).await?);

@@ -32,7 +32,8 @@ impl Search {
 
     /// The entries that match, best first, and by path among equals.
     pub(super) fn rank<T>(&self, mut entries: Vec<(T, Entry)>) -> Vec<(T, Entry)> {
-        let (words, tags) = (fold(&self.words), self.tags.iter().map(|tag| fold(tag)).collect::<Vec<_>>());
+        let words = fold(&self.words);
+        let tags = self.tags.iter().map(|tag| fold(tag)).collect::<Vec<_>>();
         entries.retain(|(_, entry)| {
             self.kind.as_ref().is_none_or(|kind| *kind == entry.kind)
                 && tags.iter().all(|wanted| entry.tags.iter().any(|tag| fold(tag) == *wanted))
@@ -56,7 +57,8 @@ fn weights(entry: &Entry, words: &[[String; 2]]) -> Vec<f64> {
         return Vec::new();
     }
     let columns: Vec<_> = entry.columns.iter().map(|column| column.name.as_str()).collect();
-    let (tags, columns) = (entry.tags.join(" "), columns.join(" "));
+    let tags = entry.tags.join(" ");
+    let columns = columns.join(" ");
     let fields = [
         (&entry.title, 8.0),
         (&entry.path, 5.0),
@@ -82,7 +84,8 @@ fn fold(text: &str) -> String {
 
 /// `customerId` as `customer Id`; empty if that changes nothing.
 fn split_camel_case(text: &str) -> String {
-    let (mut split, mut after_lower) = (String::with_capacity(text.len()), false);
+    let mut split = String::with_capacity(text.len());
+    let mut after_lower = false;
     for c in text.chars() {
         split.extend((after_lower && c.is_uppercase()).then_some(' ').into_iter().chain([c]));
         after_lower = c.is_lowercase();

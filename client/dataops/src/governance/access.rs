@@ -37,7 +37,8 @@ pub struct Rule {
 
 /// Explains the access of a user, or of the caller. Only governors may ask about others.
 pub async fn explain(fs: &Fs, path: &str, user: Option<&str>, right: Right) -> Result<Explanation> {
-    let (path, known) = (path::normalize(path)?, governance(fs).await?);
+    let path = path::normalize(path)?;
+    let known = governance(fs).await?;
     let name = user.unwrap_or(&caller(&known)?.name);
     let (tenant, place) = match inspect(fs, &path).await {
         Ok((volume, place)) => (volume.info().tenant, place),
@@ -57,8 +58,10 @@ pub async fn explain(fs: &Fs, path: &str, user: Option<&str>, right: Right) -> R
 
 /// The users that may read or write a path, by name. Governors only.
 pub async fn who_can(fs: &Fs, path: &str, right: Right) -> Result<Vec<Explanation>> {
-    let ((volume, place), known) = (inspect(fs, &path::normalize(path)?).await?, governance(fs).await?);
-    let (tenant, now) = (volume.info().tenant, now_s());
+    let (volume, place) = inspect(fs, &path::normalize(path)?).await?;
+    let known = governance(fs).await?;
+    let tenant = volume.info().tenant;
+    let now = now_s();
     require_governor(&known, tenant)?;
     let mut all: Vec<_> = known.users.iter().map(|user| judge(&known, tenant, &place, user, right, now)).collect();
     all.retain(|each| each.allowed);
@@ -85,7 +88,8 @@ fn judge(
     right: Right,
     now: i64,
 ) -> Explanation {
-    let (who, verb) = (&user.name, if right == Right::Read { "read" } else { "write" });
+    let who = &user.name;
+    let verb = if right == Right::Read { "read" } else { "write" };
     let mut rules = Vec::new();
     if !user.sees(tenant) {
         rules.push(Rule { policy: None, allows: false, reason: format!("{who} is not of the volume's tenant") });
@@ -128,7 +132,8 @@ fn permissions(ancestry: &[Attr], user: &Principal, right: Right) -> Rule {
     let wanted =
         if right == Right::Read { READ } else { WRITE } | if target.kind == Kind::Directory { EXECUTE } else { 0 };
     // Only ids that own something on the way, or that an ACL names, can make a difference.
-    let (mut uids, mut gids) = (vec![0], Vec::new());
+    let mut uids = vec![0];
+    let mut gids = Vec::new();
     for attr in ancestry {
         uids.extend(attr.acl.iter().flat_map(|acl| acl.users()).chain([attr.uid]));
         gids.extend(attr.acl.iter().flat_map(|acl| acl.groups()).chain([attr.gid]));

@@ -52,7 +52,8 @@ pub struct DryRun {
 
 /// The policies that the caller sees, by name.
 pub async fn list(fs: &Fs) -> Result<Vec<PolicyInfo>> {
-    let (policies, mut paths) = (governance(fs).await?.rules.policies, attachments(fs).await?);
+    let policies = governance(fs).await?.rules.policies;
+    let mut paths = attachments(fs).await?;
     let info = |policy: Policy| PolicyInfo {
         paths: paths.remove(&policy.name).into_iter().flatten().map(|attached| attached.path).collect(),
         read: policy.read.to_string(),
@@ -144,7 +145,9 @@ pub async fn detach(fs: &Fs, name: &str, path: &str) -> Result<()> {
 
 /// The junctions below a directory, and its files that also have a name outside it.
 async fn uncovered(fs: &Fs, dir: &str) -> Result<Vec<String>> {
-    let (mut warnings, mut outside, mut left) = (Vec::new(), HashMap::new(), MAX_EXAMINED);
+    let mut warnings = Vec::new();
+    let mut outside = HashMap::new();
+    let mut left = MAX_EXAMINED;
     let mut walk = fs.walk_with(dir, WalkOptions::default().same_volume(true));
     while let Some(entry) = walk.try_next().await? {
         let path = entry.path().display().to_string();
@@ -208,7 +211,8 @@ pub(crate) async fn check_copy(fs: &Fs, origins: &[(VolumeId, Ino)], target: &st
     if needed.is_empty() {
         return Ok(());
     }
-    let (rules, present) = (governance(fs).await?.rules, nearest(fs, target, false).await?);
+    let rules = governance(fs).await?.rules;
+    let present = nearest(fs, target, false).await?;
     needed.retain(|name| !present.contains(name) && rules.policy(name).is_none_or(|policy| !policy.audit_only));
     match needed.first() {
         None => Ok(()),

@@ -47,7 +47,8 @@ impl From<AccessRequest> for Request {
     fn from(request: AccessRequest) -> Request {
         let AccessRequest { id, name: user, path, policy, reason, seconds, state, created, decided_by, until, .. } =
             request;
-        let (decided_by, expires_at) = (Some(decided_by).filter(|by| !by.is_empty()), (until > 0).then_some(until));
+        let decided_by = Some(decided_by).filter(|by| !by.is_empty());
+        let expires_at = (until > 0).then_some(until);
         Request {
             id,
             user,
@@ -67,8 +68,10 @@ impl From<AccessRequest> for Request {
 
 /// Asks to read a path. Makes one request for each policy that denies it, and at least one.
 pub async fn create(fs: &Fs, path: &str, reason: &str, duration: Duration) -> Result<Vec<Request>> {
-    let (path, known) = (path::normalize(path)?, governance(fs).await?);
-    let (caller, seconds) = (access::caller(&known)?, duration.as_secs().try_into().unwrap_or(u32::MAX));
+    let path = path::normalize(path)?;
+    let known = governance(fs).await?;
+    let caller = access::caller(&known)?;
+    let seconds = duration.as_secs().try_into().unwrap_or(u32::MAX);
     // The catalog knows policies below one that already hides the path.
     let mut denying = match Catalog::new(fs.clone()).find(&path).await? {
         Some(listed) => listed.policies,

@@ -108,7 +108,9 @@ pub async fn usage(client: &Client, tenant: TenantInfo) -> Result<TenantUsage> {
     for volume in client.volumes().await? {
         if volume.tenant.0 == tenant.id && volume.ready && !volume.deleting {
             let live = client.volume_by_id(volume.id).await?.usage().await?.live;
-            let (used_bytes, files, quota_bytes) = (live.bytes, live.inodes, limit(live.max_bytes));
+            let used_bytes = live.bytes;
+            let files = live.inodes;
+            let quota_bytes = limit(live.max_bytes);
             volumes.push(VolumeUsage { name: volume.name, used_bytes, files, quota_bytes });
         }
     }
@@ -122,7 +124,8 @@ pub async fn usage(client: &Client, tenant: TenantInfo) -> Result<TenantUsage> {
 pub async fn allocate(client: &Client, tenant: TenantId) -> Result<Vec<String>> {
     let rules = client.governance().await?.rules;
     let Some(total) = rules.tenant(tenant).and_then(|tenant| limit(tenant.bytes)) else { return Ok(Vec::new()) };
-    let (mut free, mut waiting) = (total, Vec::new());
+    let mut free = total;
+    let mut waiting = Vec::new();
     for volume in client.volumes().await?.iter().filter(|each| each.tenant == tenant && each.ready && !each.deleting) {
         match rules.allocation(volume.id) {
             Some(share) => free = free.saturating_sub(share),
@@ -136,7 +139,8 @@ pub async fn allocate(client: &Client, tenant: TenantId) -> Result<Vec<String>> 
     let part = spare / waiting.iter().filter(|(live, _)| live.max_bytes == 0).count().max(1) as u64;
     let mut notes = Vec::new();
     for (live, volume) in waiting {
-        let (name, share) = (&volume.info().name, limit(live.max_bytes).unwrap_or(live.bytes + part));
+        let name = &volume.info().name;
+        let share = limit(live.max_bytes).unwrap_or(live.bytes + part);
         notes.push(match volume.set_quota(share, live.max_inodes).await {
             Ok(()) => format!("volume {name} has {} of its tenant's quota", weft_client::health::units::bytes(share)),
             Err(error) if matches!(error.refusal(), Some(Refusal::Invalid { .. })) => format!(

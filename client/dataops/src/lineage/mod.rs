@@ -248,7 +248,8 @@ impl Node {
     }
 
     fn at(path: String, version: u64) -> Node {
-        let (id, location) = (format!("{path}@{version}"), crate::path::join(&path, version));
+        let id = format!("{path}@{version}");
+        let location = crate::path::join(&path, version);
         Node { id, path, location, version: Some(version), ..Node::default() }
     }
 
@@ -258,7 +259,8 @@ impl Node {
 
     fn of(release: &Release) -> Node {
         let info = &release.info;
-        let (time, publisher) = (Some(info.time.clone()), Some(info.publisher.name.clone()));
+        let time = Some(info.time.clone());
+        let publisher = Some(info.publisher.name.clone());
         Node { time, publisher, git: info.git.clone(), ..Node::named(&release.id()) }
     }
 }

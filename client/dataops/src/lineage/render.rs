@@ -50,9 +50,12 @@ impl Graph {
             let (parent, child) = if self.downstream { (&edge.from, &edge.to) } else { (&edge.to, &edge.from) };
             children.entry(parent).or_default().push(child);
         }
-        let (mut out, mut stack, mut shown) = (String::new(), vec![(self.root.as_str(), 0)], HashSet::new());
+        let mut out = String::new();
+        let mut stack = vec![(self.root.as_str(), 0)];
+        let mut shown = HashSet::new();
         while let Some((id, depth)) = stack.pop() {
-            let (indent, arrow) = ("  ".repeat(depth.min(MAX_INDENT)), if self.downstream { "-> " } else { "<- " });
+            let indent = "  ".repeat(depth.min(MAX_INDENT));
+            let arrow = if self.downstream { "-> " } else { "<- " };
             let first = shown.insert(id);
             let details = if first { nodes[id].details(erasures.get(id)) } else { "see above".into() };
             let line = format!("{indent}{}{} ({details})", if depth == 0 { "" } else { arrow }, nodes[id].title());

@@ -27,14 +27,16 @@ impl Releases {
     /// Points an alias to a version, or removes it. With `expect`, only if it points to that version now; 0 means that
     /// it must not exist.
     pub async fn alias(&self, path: &str, alias: &str, to: Option<u64>, expect: Option<u64>) -> Result<AliasChange> {
-        let (ledger, alias) = (self.ledger(path).await?, check_name(alias)?);
+        let ledger = self.ledger(path).await?;
+        let alias = check_name(alias)?;
         let note = note("alias", &user_name(&self.fs).await?);
         loop {
             let revision = ledger.revision().await?;
             let previous = ledger.alias(alias).await?;
             if let Some(expected) = expect.filter(|expected| *expected != previous.unwrap_or(0)) {
                 let state = |version| if version == 0 { "absent".into() } else { format!("at version {version}") };
-                let (now, expected) = (state(previous.unwrap_or(0)), state(expected));
+                let now = state(previous.unwrap_or(0));
+                let expected = state(expected);
                 return Err(Error::Conflict(format!("{path}@{alias} is {now}, not {expected}: it was left unchanged")));
             }
             ledger.resolve(&to.map_or_else(|| Ref::Alias(alias.into()), Ref::Version)).await?;
@@ -55,7 +57,8 @@ impl Releases {
 
     /// As [`Releases::rollback`], but only while the alias points to `expect`.
     pub async fn rollback_from(&self, path: &str, alias: &str, expect: Option<u64>) -> Result<AliasChange> {
-        let (ledger, alias) = (self.ledger(path).await?, check_name(alias)?);
+        let ledger = self.ledger(path).await?;
+        let alias = check_name(alias)?;
         let note = note(ROLLBACK, &user_name(&self.fs).await?);
         let mut seen = expect.map(Some);
         loop {

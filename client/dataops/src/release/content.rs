@@ -68,13 +68,15 @@ impl Reader {
     /// The next piece and its offset; `None` at the end.
     pub(super) async fn next(&mut self) -> Result<Option<(u64, Bytes)>> {
         let Some(mut file) = self.file.take() else { return Ok(None) };
-        let (offset, left) = (self.offset, self.size - self.offset);
+        let offset = self.offset;
+        let left = self.size - self.offset;
         let len = if left > PIECE_BYTES as u64 { PIECE_BYTES } else { left as usize + 1 };
         let fetched = match &mut file {
             File::Cluster(file) => file.read_at(offset, len).await?,
             File::Unopened | File::Local(..) => Bytes::new(),
         };
-        let (path, mut hasher) = (self.path.clone(), self.hasher.clone());
+        let path = self.path.clone();
+        let mut hasher = self.hasher.clone();
         let (file, piece, hasher) = blocking(move || {
             if matches!(file, File::Unopened) {
                 let opened = std::fs::File::open(&path).at(&path)?;

@@ -66,7 +66,8 @@ fn further_provenance(Details { provenance, .. }: &Details) -> BTreeMap<String, 
 }
 
 fn compare(a: Manifest, b: Manifest) -> Diff {
-    let (params, metrics) = (changes(&a.info.params, &b.info.params), changes(&a.info.metrics, &b.info.metrics));
+    let params = changes(&a.info.params, &b.info.params);
+    let metrics = changes(&a.info.metrics, &b.info.metrics);
     let provenance = changes(&provenance(&a.info), &provenance(&b.info));
     let [a, b]: [BTreeMap<String, Content>; 2] =
         [a, b].map(|manifest| manifest.files.into_iter().map(|entry| (entry.path, entry.content)).collect());

@@ -119,7 +119,8 @@ async fn resolve_in_cluster(fs: &Fs, given: &str, pin_name: &str) -> Result<Inpu
         return release(fs, &path, &at).await;
     };
     // Go up to the root of the volume, unless the path is in a release.
-    let (mut dir, mut below) = (path.as_str(), None);
+    let mut dir = path.as_str();
+    let mut below = None;
     let root = loop {
         let found = fs.locate(dir).await?;
         if found.found.flags().has(Flags::LEDGER) && found.volume.is_live() {
@@ -171,7 +172,8 @@ fn snapshots(inputs: &[Input]) -> BTreeSet<(&str, &str)> {
 pub(super) async fn pin(fs: &Fs, inputs: &[Input]) -> Result<Vec<String>> {
     for (volume, snapshot) in snapshots(inputs) {
         let what = format!("the snapshot of input volume {volume}");
-        let (handle, cred) = (fs.client().volume(volume).await.at(&what)?, fs.cred());
+        let handle = fs.client().volume(volume).await.at(&what)?;
+        let cred = fs.cred();
         let pinned = match parse_pin(snapshot) {
             Some((_, id)) => handle.pin(cred, id).await.map(drop),
             None if handle.snapshot(cred, name(snapshot)?).await.at(&what)?.protected => Ok(()),

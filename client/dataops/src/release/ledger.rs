@@ -75,7 +75,8 @@ impl Ledger {
     }
 
     pub(super) fn of_kind(self, kind: Kind) -> Result<Ledger> {
-        let (path, actual) = (&self.path, self.kind);
+        let path = &self.path;
+        let actual = self.kind;
         if actual == kind {
             return Ok(self);
         }
@@ -109,7 +110,8 @@ impl Ledger {
     }
 
     pub(super) async fn names(&self) -> Result<Names> {
-        let (mut names, mut entries) = (Names::default(), self.fs.read_dir(&self.path).await?);
+        let mut names = Names::default();
+        let mut entries = self.fs.read_dir(&self.path).await?;
         while let Some(entry) = entries.try_next().await? {
             names.versions.extend(parse_version(entry.name().as_bytes()));
             if let Some(alias) = entry.name().to_string().strip_prefix('@')
@@ -343,7 +345,8 @@ impl FileLock {
 
 impl Drop for FileLock {
     fn drop(&mut self) {
-        let (file, owner) = (self.file.clone(), self.owner);
+        let file = self.file.clone();
+        let owner = self.owner;
         // Unlocking fails only if the session has ended, which releases the lock too.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move { file.unlock(LockKind::Whole, owner, WHOLE_FILE).await });

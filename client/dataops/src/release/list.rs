@@ -45,8 +45,11 @@ impl Releases {
         let top = self.fs.metadata(&dir).await?;
         // Directories know whether there is a ledger below them, but not whether there is a junction.
         let mut unreached = self.volumes_with_releases().await?;
-        let (mut marked, mut plain) = (vec![(dir, top)], VecDeque::new());
-        let (mut found, mut visited, mut budget) = (Vec::new(), HashSet::new(), 0..MAX_SEARCHED_DIRS);
+        let mut marked = vec![(dir, top)];
+        let mut plain = VecDeque::new();
+        let mut found = Vec::new();
+        let mut visited = HashSet::new();
+        let mut budget = 0..MAX_SEARCHED_DIRS;
         while let Some((dir, attr)) =
             marked.pop().or_else(|| budget.next().filter(|_| !unreached.is_empty()).and_then(|_| plain.pop_front()))
         {
@@ -70,7 +73,8 @@ impl Releases {
     }
 
     async fn volumes_with_releases(&self) -> Result<HashSet<VolumeId>> {
-        let (client, mut found) = (self.fs.client(), HashSet::new());
+        let client = self.fs.client();
+        let mut found = HashSet::new();
         for volume in client.volumes().await.at("/")?.iter().filter(|volume| volume.ready && !volume.deleting) {
             let holds = async { client.volume_by_id(volume.id).await?.holds_releases(self.fs.cred()).await };
             found.extend(visible(holds.await.at(&volume.name))?.filter(|holds| *holds).map(|_| volume.id));
@@ -79,7 +83,8 @@ impl Releases {
     }
 
     async fn subdirectories(&self, dir: &str) -> Result<Vec<(String, Attr)>> {
-        let (mut entries, mut found) = (self.fs.read_dir(dir).await?, Vec::new());
+        let mut entries = self.fs.read_dir(dir).await?;
+        let mut found = Vec::new();
         while let Some(entry) = entries.try_next().await? {
             if let (Kind::Directory, Some(path)) = (entry.kind(), entry.path().to_str()) {
                 found

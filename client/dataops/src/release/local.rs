@@ -175,7 +175,8 @@ impl Releases {
 
     async fn download_file(&self, release: &Release, entry: &Entry, dir: &Path) -> Result<()> {
         let Content::File { size, sha256, executable } = &entry.content else { return Ok(()) };
-        let (remote, local) = (join(&release.directory(), &entry.path), dir.join(&entry.path));
+        let remote = join(&release.directory(), &entry.path);
+        let local = dir.join(&entry.path);
         let mut reader = Reader::cluster(&self.fs, &remote, *size).await?;
         let mode = if *executable { 0o777 } else { 0o666 };
         let mut file =

@@ -117,7 +117,8 @@ impl Releases {
         let ledger = self.ledger(path).await?;
         let versions = ledger.names().await?.versions;
         if let Some(oldest) = versions.first() {
-            let (count, kind) = (versions.len(), self.kind);
+            let count = versions.len();
+            let kind = self.kind;
             let why = format!("retire them first, for example with `weft {kind} retire {path}@{oldest}`");
             return Err(Error::Conflict(format!("{path} still has versions ({count}): {why}")));
         }

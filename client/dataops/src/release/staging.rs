@@ -31,11 +31,13 @@ pub(super) struct Staged {
 impl Staged {
     /// Creates a tree that holds only a manifest. Also turns abandoned trees into trash.
     pub(super) async fn begin(ledger: &Ledger, draft: Vec<u8>) -> Result<Staged> {
-        let (Ledger { fs, volume, .. }, _ledger_lock) = (ledger, ledger.lock().await?);
+        let Ledger { fs, volume, .. } = ledger;
+        let _ledger_lock = ledger.lock().await?;
         ledger.trash_abandoned().await?;
         // Model servers take a directory whose name begins with a digit for a version.
         let tree = format!("new-{:016x}", random::unique());
-        let (staging, path) = (ledger.staging().await?, join(&ledger.staging_path(), &tree));
+        let staging = ledger.staging().await?;
+        let path = join(&ledger.staging_path(), &tree);
         let ino = volume.mkdir(fs.cred(), staging, name(&tree)?, 0o777).await.at(&ledger.path)?.ino;
         let (manifest, ..) = volume.create_file(fs.cred(), ino, name(MANIFEST)?, 0o666, true).await.at(&ledger.path)?;
         let lock = FileLock::new(manifest.clone());
@@ -112,8 +114,8 @@ impl Ledger {
 
     /// Turns a staged tree or a version into trash.
     pub(super) async fn trash(&self, (parent, tree): (Ino, &str), expect: Expect, note: String) -> Result<()> {
-        let (source, trash) =
-            (Source::Entry { parent, name: name(tree)? }, format!("{TRASH}{:016x}", random::unique()));
+        let source = Source::Entry { parent, name: name(tree)? };
+        let trash = format!("{TRASH}{:016x}", random::unique());
         let switch = Switch { parent: self.staging().await?, name: name(&trash)?, expect, source, note };
         self.volume.switch(self.fs.cred(), switch).await.at(&self.path).map(drop)
     }

@@ -32,7 +32,9 @@ pub(super) fn check(entries: &[Entry]) -> Result<(), String> {
 /// Resolves a path as the kernel would. Counting `..` is not enough, since it may follow another symlink.
 fn follow<'a>(known: &HashMap<&str, &'a Content>, start: &'a str) -> Result<(), &'static str> {
     const LEAVES: &str = "leads out of the tree: --follow-symlinks publishes what it leads to";
-    let (mut left, mut done, mut followed) = (start.split('/').collect::<VecDeque<_>>(), Vec::new(), 0);
+    let mut left = start.split('/').collect::<VecDeque<_>>();
+    let mut done = Vec::new();
+    let mut followed = 0;
     while let Some(part) = left.pop_front() {
         match part {
             "" | "." => continue,

@@ -118,7 +118,8 @@ impl Upload<'_> {
     }
 
     async fn write(&self, dir: Ino, entry: &mut Entry) -> Result<(Ino, (Name, Revision))> {
-        let (path, last) = (entry.path.as_str(), name(split(&entry.path).1)?);
+        let path = entry.path.as_str();
+        let last = name(split(&entry.path).1)?;
         let attr = match &mut entry.content {
             Content::File { size, sha256, executable } => {
                 let file = NewFile {
@@ -233,7 +234,9 @@ impl Upload<'_> {
     }
 
     async fn reflink(&self, source: &fs::File, file: &NewFile<'_>, target: &weft_client::File) -> Result<Attr> {
-        let (source, cred, mut offset) = (source.handle(), self.fs().cred(), 0);
+        let source = source.handle();
+        let cred = self.fs().cred();
+        let mut offset = 0;
         loop {
             // Asking for one more byte shows whether the source has grown.
             let left = file.size - offset + 1;

@@ -20,7 +20,8 @@ impl FromStr for Routes {
         let mut routes: Vec<(Ref, u32)> = Vec::new();
         for route in text.split(',').filter(|route| !route.trim().is_empty()) {
             let (at, weight) = route.split_once('=').unwrap_or((route, "100"));
-            let (at, weight) = (at.parse()?, weight.trim().trim_end_matches('%').trim_end());
+            let at = at.parse()?;
+            let weight = weight.trim().trim_end_matches('%').trim_end();
             if routes.iter().any(|(other, _)| *other == at) || routes.len() == MAX_ROUTES {
                 return Err(invalid(&format!("{at} is repeated, or there are more than {MAX_ROUTES} routes")));
             }

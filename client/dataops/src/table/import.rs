@@ -177,7 +177,8 @@ fn is_csv(input: &mut BufReader<File>, name: &str) -> std::io::Result<bool> {
 }
 
 fn next_batch(records: &mut Records<BufReader<File>>) -> Result<(BTreeMap<String, Json>, u64), String> {
-    let (mut batch, mut bytes) = (BTreeMap::new(), 0);
+    let mut batch = BTreeMap::new();
+    let mut bytes = 0;
     while batch.len() < MAX_PUT_FILES
         && bytes < BATCH_BYTES as u64
         && let Some(Record { key, value, read }) = records.next().transpose()?

@@ -50,7 +50,8 @@ impl Json {
             str::from_utf8(text).map_err(|_| "it is not UTF-8: save it as UTF-8")?.trim_start_matches('\u{feff}');
         let invalid = |error| format!("it is not valid JSON: {error} of the document");
         serde_json::from_str::<&RawValue>(text).map_err(invalid)?;
-        let (mut nesting, mut compact) = (Nesting::default(), String::with_capacity(text.len()));
+        let mut nesting = Nesting::default();
+        let mut compact = String::with_capacity(text.len());
         for letter in text.chars() {
             // Only ASCII has a meaning in the syntax.
             if nesting.take(u8::try_from(letter).unwrap_or(u8::MAX)) {

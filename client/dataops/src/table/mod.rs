@@ -73,7 +73,8 @@ impl Table {
     pub async fn create(fs: &Fs, path: &str) -> Result<Table> {
         let path = path::normalize(path)?;
         fs.create_dir_all(&path).await?;
-        let (marker, first) = (join(&path, MARKER), fs.read_dir(&path).await?.try_next().await?);
+        let marker = join(&path, MARKER);
+        let first = fs.read_dir(&path).await?.try_next().await?;
         if !fs.try_exists(&marker).await? {
             if let Some(entry) = first {
                 return Err(Error::Invalid(format!("{path} already holds other files, such as {}", entry.name())));
@@ -127,7 +128,8 @@ impl Table {
 
     /// Writes a document atomically and durably. Up to 4 KiB take one log entry.
     pub async fn put(&self, key: &str, value: &Json, condition: Condition) -> Result<Version> {
-        let (data, metadata) = (Bytes::from(value.as_str().to_string()), FileMetadata::default());
+        let data = Bytes::from(value.as_str().to_string());
+        let metadata = FileMetadata::default();
         if data.len() <= MAX_INLINE as usize {
             return self.switch(key, Source::Inline { data, mode: MODE, metadata }, condition).await;
         }

@@ -108,7 +108,8 @@ impl<R: BufRead> Records<R> {
     }
 
     fn read_record(&mut self) -> Result<Record, String> {
-        let (mut text, mut nesting) = (vec![b'{'], Nesting::default());
+        let mut text = vec![b'{'];
+        let mut nesting = Nesting::default();
         nesting.take(b'{');
         while nesting.depth > 0
             && text.len() <= MAX_DOCUMENT_BYTES
@@ -129,7 +130,8 @@ impl<R: BufRead> Iterator for Records<R> {
     type Item = Result<Record, String>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let (found, line) = (self.find_record(), self.line);
+        let found = self.find_record();
+        let line = self.line;
         let record = found.and_then(|found| found.then(|| self.read_record()).transpose());
         record.map_err(|why| format!("line {line}: {why}")).transpose()
     }

@@ -44,7 +44,8 @@ impl Cursor {
     /// `found` holds the keys of a page, and those that exist of [`key::sorted_later`] for its last name.
     fn advance<T>(&mut self, found: BTreeMap<String, T>, next: Option<Name>) -> Vec<(String, T)> {
         (self.done, self.after) = (next.is_none(), next);
-        let (Range { prefix, from, to, .. }, mut keys) = (&self.range, Vec::new());
+        let Range { prefix, from, to, .. } = &self.range;
+        let mut keys = Vec::new();
         for (key, item) in found {
             if key < *from || self.last.as_ref().is_some_and(|last| key <= *last) {
                 continue;
@@ -126,7 +127,8 @@ mod tests {
             let names: BTreeSet<Name> = keys.iter().map(|key| key::file_name(key).unwrap()).collect();
             let wanted = |key: &&String| key.starts_with(&prefix) && **key >= from && to.as_ref().is_none_or(|to| *key < to);
             let expected: Vec<String> = keys.iter().filter(wanted).cloned().collect();
-            let (mut cursor, mut scanned) = (Cursor::new(Range { prefix, from, to, limit: None }), Vec::new());
+            let mut cursor = Cursor::new(Range { prefix, from, to, limit: None });
+            let mut scanned = Vec::new();
             while !cursor.done {
                 let page: Vec<&Name> = names.iter().filter(|name| Some(*name) > cursor.after.as_ref()).take(size).collect();
                 let next = page.get(size - 1).copied().cloned();

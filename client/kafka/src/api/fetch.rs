@@ -154,7 +154,8 @@ fn stored_ranges(
 
 /// One result for each partition of the request, and the means to wait for appends after them.
 async fn locate(cx: &Context, request: &FetchRequest) -> (Vec<Result<Found>>, Vec<watch::Receiver<()>>) {
-    let (mut all, mut growing) = (Vec::new(), Vec::new());
+    let mut all = Vec::new();
+    let mut growing = Vec::new();
     let mut left = size(request.max_bytes).clamp(1, MAX_FETCH_BYTES);
     for asked in &request.topics {
         let topic = cx.topic(&asked.topic, READ).await;
@@ -205,7 +206,8 @@ async fn read(found: Result<Found>) -> Result<Read> {
 
 /// The batches that fit into `limit`. The first one of a response is sent even if it does not.
 fn whole_batches(all: Bytes, limit: usize, at_least_one: bool) -> Bytes {
-    let (mut rest, mut len) = (all.clone(), 0);
+    let mut rest = all.clone();
+    let mut len = 0;
     while let Ok(Some(batch)) = Batch::take(&mut rest)
         && (len + batch.bytes().len() <= limit || len == 0 && at_least_one)
     {
@@ -225,7 +227,8 @@ pub(super) async fn list_offsets(cx: &Context, request: ListOffsetsRequest) -> L
             let topic = cx.topic(&asked.name, READ).await?;
             cx.broker.confirm(&topic).await.map(|()| topic)
         };
-        let (topic, mut partitions) = (topic.await, Vec::new());
+        let topic = topic.await;
+        let mut partitions = Vec::new();
         let open = join_all(asked.partitions.iter().map(|asked| open(cx, &topic, asked.partition_index))).await;
         for (asked, open) in asked.partitions.iter().zip(open) {
             let found = async { find_offset(&open?.1, asked.timestamp).await }.await;

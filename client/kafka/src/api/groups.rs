@@ -106,7 +106,8 @@ pub(super) async fn join(cx: &Context, request: JoinGroupRequest) -> JoinGroupRe
         takes_id: cx.version() >= 4,
     };
     let joined = async {
-        let (slot, sender) = (group(cx, &request.group_id).await?, Sender { id: &id, ..join.sender });
+        let slot = group(cx, &request.group_id).await?;
+        let sender = Sender { id: &id, ..join.sender };
         let (since, at_once) = slot.with(|group, now| Ok((group.generation, group.join(join, &id, now)?)))?;
         let Some(joined) = at_once else { return Ok(slot.until(|group, _| group.joined(sender, since)).await?) };
         slot.save_members().await;
@@ -131,8 +132,8 @@ pub(super) async fn sync(cx: &Context, request: SyncGroupRequest) -> SyncGroupRe
     let given: Vec<_> =
         request.assignments.into_iter().map(|each| (each.member_id.to_string(), each.assignment)).collect();
     let synced = async {
-        let (slot, sender) =
-            (group(cx, &request.group_id).await?, sender(&request.member_id, &request.group_instance_id));
+        let slot = group(cx, &request.group_id).await?;
+        let sender = sender(&request.member_id, &request.group_instance_id);
         let assignment = slot.until(|group, now| group.sync(sender, request.generation_id, &given, now)).await?;
         slot.save_members().await;
         Ok(assignment)

@@ -20,14 +20,16 @@ use crate::topic::READ;
 const MAX_NOTE_BYTES: usize = 4096;
 
 pub(super) async fn commit(cx: &Context, request: OffsetCommitRequest) -> OffsetCommitResponse {
-    let (mut response, mut offsets) = (OffsetCommitResponse::default(), Offsets::new());
+    let mut response = OffsetCommitResponse::default();
+    let mut offsets = Offsets::new();
     for asked in request.topics {
         let topic = cx.topic(&asked.name, READ).await.map_err(|error| match error.code() {
             Code::TopicAuthorizationFailed => Code::TopicAuthorizationFailed.into(),
             _ => error,
         });
         let partitions = asked.partitions.into_iter().map(|partition| {
-            let (index, note) = (partition.partition_index, partition.committed_metadata.unwrap_or_default());
+            let index = partition.partition_index;
+            let note = partition.committed_metadata.unwrap_or_default();
             let accepted = topic.clone().and_then(|topic| {
                 topic.check_partition(index)?;
                 if note.len() > MAX_NOTE_BYTES {
@@ -42,8 +44,8 @@ pub(super) async fn commit(cx: &Context, request: OffsetCommitRequest) -> Offset
         let partitions = partitions.collect();
         response.topics.push(OffsetCommitResponseTopic::default().with_name(asked.name).with_partitions(partitions));
     }
-    let (sender, generation) =
-        (sender(&request.member_id, &request.group_instance_id), request.generation_id_or_member_epoch);
+    let sender = sender(&request.member_id, &request.group_instance_id);
+    let generation = request.generation_id_or_member_epoch;
     let stored = async { group(cx, &request.group_id).await?.commit(sender, generation, offsets).await }.await;
     let partitions = response.topics.iter_mut().flat_map(|topic| &mut topic.partitions);
     partitions
@@ -54,7 +56,8 @@ pub(super) async fn commit(cx: &Context, request: OffsetCommitRequest) -> Offset
 
 pub(super) async fn fetch(cx: &Context, request: OffsetFetchRequest) -> OffsetFetchResponse {
     let offsets = current(cx, &request.group_id).await;
-    let (code, offsets) = (code_of(&offsets), offsets.unwrap_or_default());
+    let code = code_of(&offsets);
+    let offsets = offsets.unwrap_or_default();
     let mut wanted = BTreeMap::<String, BTreeSet<i32>>::new();
     match request.topics {
         Some(topics) => topics

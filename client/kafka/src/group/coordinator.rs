@@ -192,7 +192,8 @@ impl Slot {
         let revision = self.revision.lock().await;
         self.with(|group, _| if group.phase == Phase::Empty { Ok(()) } else { Err(Code::NonEmptyGroup) })?;
         let expect = Expect::Entry(revision.ok_or(Code::GroupIdNotFound)?);
-        let (removed, dropped) = (self.dir.remove(&self.file, expect).await, self.drop_group());
+        let removed = self.dir.remove(&self.file, expect).await;
+        let dropped = self.drop_group();
         removed.map_err(|_| dropped)
     }
 

@@ -179,7 +179,8 @@ impl Group {
             }
             self.enter(Phase::Stable, now);
         }
-        let (stable, member) = (self.phase == Phase::Stable, self.member(sender)?);
+        let stable = self.phase == Phase::Stable;
+        let member = self.member(sender)?;
         member.waiting = !stable;
         Ok(stable.then(|| member.assignment.0.clone()))
     }
@@ -213,7 +214,8 @@ impl Group {
     /// Removes silent members, and ends a phase that is complete or overdue.
     pub(crate) fn tick(&mut self, now: u64) {
         self.pending.retain(|_, until| now < *until);
-        let (before, overdue) = (self.members.len(), now >= self.window.1 && self.phase != Phase::Stable);
+        let before = self.members.len();
+        let overdue = now >= self.window.1 && self.phase != Phase::Stable;
         self.members.retain(|_, member| member.waiting || !overdue && now < member.seen_ms + member.session_ms);
         if self.members.len() < before {
             self.rebalance(now);
@@ -269,7 +271,8 @@ impl Group {
             seen_ms: now,
             ..Member::default()
         };
-        let (count, bytes) = (others().count(), others().map(Member::size).sum::<usize>() + member.size());
+        let count = others().count();
+        let bytes = others().map(Member::size).sum::<usize>() + member.size();
         let pending = if join.sender.id.is_empty() { self.pending.len() } else { 0 };
         if count + pending >= MAX_MEMBERS || bytes > MAX_GROUP_BYTES {
             Err(Code::GroupMaxSizeReached)
@@ -327,7 +330,8 @@ impl Group {
         let members = self.members.iter().filter(|_| self.leader == id).map(|(id, member)| {
             (id.clone(), member.instance.clone(), member.subscription(&self.protocol).unwrap_or_default())
         });
-        let (protocol, leader) = (self.protocol.clone(), self.leader.clone());
+        let protocol = self.protocol.clone();
+        let leader = self.leader.clone();
         Joined { generation: self.generation, protocol, leader, members: members.collect() }
     }
 }

@@ -70,7 +70,8 @@ fn a_member_that_only_heartbeats_does_not_hold_up_a_rebalance_for_ever() {
 
 #[test]
 fn a_restarted_static_member_keeps_its_assignment_and_fences_its_predecessor() {
-    let (mut group, sender) = (stable(), |id| Sender { id, instance: Some("i") });
+    let mut group = stable();
+    let sender = |id| Sender { id, instance: Some("i") };
     let joined = group.join(join(sender(""), &["range"]), "a2", 600).unwrap().unwrap();
     assert_eq!((joined.generation, &*joined.leader, joined.members.len()), (1, "a", 0));
     assert_eq!(group.sync(sender("a2"), 1, &[], 600), Ok(Some("0".into())));

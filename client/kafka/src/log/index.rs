@@ -99,7 +99,8 @@ mod tests {
 
         #[test]
         fn ranges_are_whole_batches_around_the_offset(batches in prop::collection::vec((0..50_000usize, 0..99i64), 1..30), max in 0..300_000u64) {
-            let (mut index, mut starts) = (Index::empty(5), vec![0]);
+            let mut index = Index::empty(5);
+            let mut starts = vec![0];
             for (len, time) in &batches {
                 index.push(&Batch::of_values(&[vec![0; *len].into()], *time, None).unwrap());
                 starts.push(index.size);

@@ -134,7 +134,8 @@ impl Writer {
             self.checkpoint().await?;
         }
         let (file, size, mut next) = self.last(|last| (last.file.clone(), last.index.size, last.index.next_offset));
-        let (mut results, mut accepted) = (Vec::new(), Vec::new());
+        let mut results = Vec::new();
+        let mut accepted = Vec::new();
         for batch in batches {
             let repeat = self.producers.check(batch);
             results.push(repeat.map(|repeat| repeat.unwrap_or(next)));

@@ -114,7 +114,8 @@ impl Api {
 #[async_trait::async_trait]
 impl S3 for Api {
     async fn list_buckets(&self, request: S3Request<ListBucketsInput>) -> Reply<ListBucketsOutput> {
-        let (caller, input) = (caller(&request)?, request.input);
+        let caller = caller(&request)?;
+        let input = request.input;
         let mut found = bucket::list(&caller.fs, &self.buckets).await?;
         found.retain(|(name, _)| {
             name.starts_with(input.prefix.as_deref().unwrap_or_default())
@@ -249,7 +250,8 @@ impl S3 for Api {
     }
 
     async fn put_object(&self, mut request: S3Request<PutObjectInput>) -> Reply<PutObjectOutput> {
-        let (body, key) = (request.input.body.take(), Key::parse(&request.input.key)?);
+        let body = request.input.body.take();
+        let key = Key::parse(&request.input.key)?;
         let content = Content::of_request(&request, body)?;
         let headers = &request.headers;
         let bucket = self.bucket(caller(&request), &request.input.bucket).await?;
@@ -262,7 +264,8 @@ impl S3 for Api {
     }
 
     async fn get_object(&self, request: S3Request<GetObjectInput>) -> Reply<GetObjectOutput> {
-        let (bucket, input) = (self.bucket(caller(&request), &request.input.bucket).await?, request.input);
+        let bucket = self.bucket(caller(&request), &request.input.bucket).await?;
+        let input = request.input;
         check_version(input.version_id.as_deref())?;
         let object = bucket.open_object(&Key::parse(&input.key)?).await?;
         object.check(conditions!(input), false)?;
@@ -295,7 +298,8 @@ impl S3 for Api {
     }
 
     async fn head_object(&self, request: S3Request<HeadObjectInput>) -> Reply<HeadObjectOutput> {
-        let (bucket, input) = (self.bucket(caller(&request), &request.input.bucket).await?, request.input);
+        let bucket = self.bucket(caller(&request), &request.input.bucket).await?;
+        let input = request.input;
         check_version(input.version_id.as_deref())?;
         let object = bucket.open_object(&Key::parse(&input.key)?).await?;
         object.check(conditions!(input), false)?;
@@ -317,11 +321,13 @@ impl S3 for Api {
         &self,
         request: S3Request<GetObjectAttributesInput>,
     ) -> Reply<GetObjectAttributesOutput> {
-        let (bucket, input) = (self.bucket(caller(&request), &request.input.bucket).await?, request.input);
+        let bucket = self.bucket(caller(&request), &request.input.bucket).await?;
+        let input = request.input;
         check_version(input.version_id.as_deref())?;
         let object = bucket.open_object(&Key::parse(&input.key)?).await?;
-        let (sizes, after, max) =
-            (object.metadata.part_sizes(), input.part_number_marker.unwrap_or(0), limit(input.max_parts)?);
+        let sizes = object.metadata.part_sizes();
+        let after = input.part_number_marker.unwrap_or(0);
+        let max = limit(input.max_parts)?;
         let listed = (1..).zip(&sizes).filter(|(number, _)| *number > after).take(max);
         let parts: Vec<_> = listed
             .map(|(number, size)| ObjectPart {
@@ -357,8 +363,10 @@ impl S3 for Api {
     }
 
     async fn copy_object(&self, request: S3Request<CopyObjectInput>) -> Reply<CopyObjectOutput> {
-        let (input, headers) = (&request.input, &request.headers);
-        let (bucket, key) = (self.bucket(caller(&request), &input.bucket).await?, Key::parse(&input.key)?);
+        let input = &request.input;
+        let headers = &request.headers;
+        let bucket = self.bucket(caller(&request), &input.bucket).await?;
+        let key = Key::parse(&input.key)?;
         let named = named_source(&input.copy_source, &request.extensions);
         let source = self.copy_source(&bucket, &named, conditions!(source input)).await?;
 
@@ -392,7 +400,8 @@ impl S3 for Api {
     }
 
     async fn delete_object(&self, request: S3Request<DeleteObjectInput>) -> Reply<DeleteObjectOutput> {
-        let (bucket, input) = (self.bucket(caller(&request), &request.input.bucket).await?, request.input);
+        let bucket = self.bucket(caller(&request), &request.input.bucket).await?;
+        let input = request.input;
         check_version(input.version_id.as_deref())?;
         let condition = Precondition {
             if_match: input.if_match,
@@ -405,8 +414,8 @@ impl S3 for Api {
     }
 
     async fn delete_objects(&self, request: S3Request<DeleteObjectsInput>) -> Reply<DeleteObjectsOutput> {
-        let (bucket, Delete { objects, quiet }) =
-            (&self.bucket(caller(&request), &request.input.bucket).await?, request.input.delete);
+        let bucket = &self.bucket(caller(&request), &request.input.bucket).await?;
+        let Delete { objects, quiet } = request.input.delete;
         if objects.len() > MAX_KEYS {
             return Err(s3_error!(MalformedXML, "one request deletes at most {MAX_KEYS} keys"));
         }
@@ -420,8 +429,9 @@ impl S3 for Api {
             };
             (removed.await, Some(key), version_id)
         };
-        let (mut results, mut deleted, mut errors) =
-            (stream::iter(objects).map(remove).buffered(DELETE_CONCURRENCY), Vec::new(), Vec::new());
+        let mut results = stream::iter(objects).map(remove).buffered(DELETE_CONCURRENCY);
+        let mut deleted = Vec::new();
+        let mut errors = Vec::new();
         while let Some((removed, key, version_id)) = results.next().await {
             match removed {
                 Ok(()) if quiet == Some(true) => {}
@@ -438,7 +448,8 @@ impl S3 for Api {
     }
 
     async fn list_objects(&self, request: S3Request<ListObjectsInput>) -> Reply<ListObjectsOutput> {
-        let (bucket, input) = (self.bucket(caller(&request), &request.input.bucket).await?, request.input);
+        let bucket = self.bucket(caller(&request), &request.input.bucket).await?;
+        let input = request.input;
         let encoding = input.encoding_type.as_ref();
         let Entries { objects, prefixes, next } =
             entries(&bucket, [&input.prefix, &input.delimiter, &input.marker], input.max_keys, encoding, true).await?;
@@ -458,13 +469,15 @@ impl S3 for Api {
     }
 
     async fn list_objects_v2(&self, request: S3Request<ListObjectsV2Input>) -> Reply<ListObjectsV2Output> {
-        let (bucket, input) = (self.bucket(caller(&request), &request.input.bucket).await?, request.input);
+        let bucket = self.bucket(caller(&request), &request.input.bucket).await?;
+        let input = request.input;
         let decode = |token: &String| {
             let key = URL_SAFE_NO_PAD.decode(token).ok().and_then(|key| String::from_utf8(key).ok());
             key.ok_or_else(|| s3_error!(InvalidArgument, "the continuation token is not one of this server"))
         };
         let after = input.continuation_token.as_ref().map(decode).transpose()?.max(input.start_after.clone());
-        let (encoding, owners) = (input.encoding_type.as_ref(), input.fetch_owner == Some(true));
+        let encoding = input.encoding_type.as_ref();
+        let owners = input.fetch_owner == Some(true);
         let Entries { objects, prefixes, next } =
             entries(&bucket, [&input.prefix, &input.delimiter, &after], input.max_keys, encoding, owners).await?;
         reply(ListObjectsV2Output {
@@ -488,7 +501,8 @@ impl S3 for Api {
         &self,
         request: S3Request<ListObjectVersionsInput>,
     ) -> Reply<ListObjectVersionsOutput> {
-        let (bucket, input) = (self.bucket(caller(&request), &request.input.bucket).await?, request.input);
+        let bucket = self.bucket(caller(&request), &request.input.bucket).await?;
+        let input = request.input;
         let encoding = input.encoding_type.as_ref();
         let Entries { objects, prefixes, next } =
             entries(&bucket, [&input.prefix, &input.delimiter, &input.key_marker], input.max_keys, encoding, true)
@@ -523,7 +537,8 @@ impl S3 for Api {
         &self,
         request: S3Request<CreateMultipartUploadInput>,
     ) -> Reply<CreateMultipartUploadOutput> {
-        let (bucket, input) = (self.bucket(caller(&request), &request.input.bucket).await?, request.input);
+        let bucket = self.bucket(caller(&request), &request.input.bucket).await?;
+        let input = request.input;
         let declared = Declared::of(&request.headers)?;
         let metadata = Metadata::of_request(&request.headers)?;
         let id = bucket.begin_upload(&self.own, &Key::parse(&input.key)?, metadata, declared).await?;
@@ -560,7 +575,8 @@ impl S3 for Api {
     }
 
     async fn upload_part_copy(&self, request: S3Request<UploadPartCopyInput>) -> Reply<UploadPartCopyOutput> {
-        let (bucket, input) = (self.bucket(caller(&request), &request.input.bucket).await?, request.input);
+        let bucket = self.bucket(caller(&request), &request.input.bucket).await?;
+        let input = request.input;
         check_part_number(input.part_number)?;
         let upload = bucket.upload(&input.key, &input.upload_id).await?;
         let named = named_source(&input.copy_source, &request.extensions);
@@ -586,7 +602,8 @@ impl S3 for Api {
         &self,
         request: S3Request<CompleteMultipartUploadInput>,
     ) -> Reply<CompleteMultipartUploadOutput> {
-        let (bucket, input) = (self.bucket(caller(&request), &request.input.bucket).await?, request.input);
+        let bucket = self.bucket(caller(&request), &request.input.bucket).await?;
+        let input = request.input;
         let listed = input.multipart_upload.and_then(|upload| upload.parts).unwrap_or_default();
         let completed =
             async { bucket.upload(&input.key, &input.upload_id).await?.complete(&listed, &request.headers).await };
@@ -616,14 +633,17 @@ impl S3 for Api {
         &self,
         request: S3Request<AbortMultipartUploadInput>,
     ) -> Reply<AbortMultipartUploadOutput> {
-        let (bucket, input) = (self.bucket(caller(&request), &request.input.bucket).await?, request.input);
+        let bucket = self.bucket(caller(&request), &request.input.bucket).await?;
+        let input = request.input;
         bucket.upload(&input.key, &input.upload_id).await?.abort().await?;
         reply(AbortMultipartUploadOutput::default())
     }
 
     async fn list_parts(&self, request: S3Request<ListPartsInput>) -> Reply<ListPartsOutput> {
-        let (bucket, input) = (self.bucket(caller(&request), &request.input.bucket).await?, request.input);
-        let (after, max) = (input.part_number_marker.unwrap_or(0), limit(input.max_parts)?);
+        let bucket = self.bucket(caller(&request), &request.input.bucket).await?;
+        let input = request.input;
+        let after = input.part_number_marker.unwrap_or(0);
+        let max = limit(input.max_parts)?;
         let id = input.upload_id.clone();
         let upload = bucket.upload(&input.key, &id).await?;
         let mut stored = upload.parts().await?;
@@ -663,11 +683,12 @@ impl S3 for Api {
         &self,
         request: S3Request<ListMultipartUploadsInput>,
     ) -> Reply<ListMultipartUploadsOutput> {
-        let (bucket, input) = (self.bucket(caller(&request), &request.input.bucket).await?, request.input);
+        let bucket = self.bucket(caller(&request), &request.input.bucket).await?;
+        let input = request.input;
         let [prefix, delimiter, after] =
             [&input.prefix, &input.delimiter, &input.key_marker].map(|text| text.as_deref().unwrap_or_default());
-        let (query, encoding) =
-            (Query { prefix, delimiter, after, limit: limit(input.max_uploads)? }, input.encoding_type.as_ref());
+        let query = Query { prefix, delimiter, after, limit: limit(input.max_uploads)? };
+        let encoding = input.encoding_type.as_ref();
         let mut items = Vec::new();
         for (key, id, began) in bucket.uploads().await?.into_iter().filter(|(key, ..)| key.starts_with(prefix)) {
             items.push(query.group(&key).map_or((key, Some((id, began))), |group| (group, None)));
@@ -686,7 +707,8 @@ impl S3 for Api {
             match upload {
                 None => output.common_prefixes.get_or_insert_default().push(CommonPrefix { prefix: key }),
                 Some((id, began)) => {
-                    let (upload_id, initiated) = (Some(id), Some(metadata::time(began)));
+                    let upload_id = Some(id);
+                    let initiated = Some(metadata::time(began));
                     output.uploads.get_or_insert_default().push(MultipartUpload {
                         key,
                         upload_id,

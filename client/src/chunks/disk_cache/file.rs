@@ -21,7 +21,8 @@ const TABLE_BYTES: u64 = (MAX_CHUNK / BLOCK * SUM_BYTES) as u64;
 
 /// Reads and verifies whole blocks. `None` if one of them is absent or corrupt.
 pub(super) fn read(path: &Path, get: GetChunk) -> io::Result<Option<Bytes>> {
-    let (file, first) = (File::open(path)?, get.offset / BLOCK);
+    let file = File::open(path)?;
+    let first = get.offset / BLOCK;
     let table = read_at(&file, (first * SUM_BYTES).into(), get.len.div_ceil(BLOCK) * SUM_BYTES)?;
     let sums: Vec<u32> = table.as_chunks().0.iter().map(|sum| u32::from_le_bytes(*sum)).collect();
     if sums.contains(&0) {
@@ -48,7 +49,8 @@ fn read_at(file: &File, at: u64, len: u32) -> io::Result<Vec<u8>> {
 /// Stores verified blocks, and returns the file's size on disk.
 pub(super) fn write(path: &Path, get: GetChunk, parts: &[Bytes]) -> io::Result<u64> {
     let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)?;
-    let (mut offset, mut table) = (get.offset, Vec::new());
+    let mut offset = get.offset;
+    let mut table = Vec::new();
     for part in parts {
         file.write_all_at(part, TABLE_BYTES + u64::from(offset))?;
         table.extend(block_sums(get.chunk, offset / BLOCK, part).into_iter().flat_map(u32::to_le_bytes));

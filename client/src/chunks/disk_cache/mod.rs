@@ -67,7 +67,8 @@ impl Client {
     /// # Errors
     /// The directory cannot be used, another process uses it for this cluster, or this client has a cache already.
     pub async fn use_disk_cache(&self, dir: &Path, limit_bytes: u64) -> io::Result<()> {
-        let (dir, site) = (dir.to_path_buf(), self.cluster_map().site);
+        let dir = dir.to_path_buf();
+        let site = self.cluster_map().site;
         let cache = blocking(move || DiskCache::open(&dir, site, limit_bytes)).await?;
         self.shared.disk_cache.set(Arc::new(cache)).map_err(|_| io::Error::other("the client has a cache already"))
     }
@@ -130,7 +131,8 @@ impl DiskCache {
         if self.state.lock().no_writes_until > Some(Instant::now()) {
             return;
         }
-        let (cache, key) = (self.clone(), (space, get.chunk));
+        let cache = self.clone();
+        let key = (space, get.chunk);
         if let Err(error) = with_timeout(TIMEOUT, blocking(move || cache.store(key, get, &parts))).await {
             self.state.lock().no_writes_until = Some(Instant::now() + PAUSE);
             self.failed(key, &error);
@@ -188,7 +190,8 @@ impl DiskCache {
     }
 
     fn path(&self, (space, chunk): Key) -> PathBuf {
-        let (shard, client) = (chunk.counter % SHARDS, chunk.client.0);
+        let shard = chunk.counter % SHARDS;
+        let client = chunk.client.0;
         self.dir.join(format!("{shard:02x}/{:x}-{client:x}-{:x}.chunk", space.0, chunk.counter))
     }
 }

@@ -42,7 +42,9 @@ async fn only_the_fetched_blocks_hit_and_they_survive_a_restart() {
 #[tokio::test]
 async fn damage_is_a_miss_and_the_next_fetch_repairs_it() {
     let dir = tempfile::tempdir().unwrap();
-    let (cache, wanted, other) = (open(dir.path(), 1 << 20), get(1, 0, 20_000), get(2, 0, 20_000));
+    let cache = open(dir.path(), 1 << 20);
+    let wanted = get(1, 0, 20_000);
+    let other = get(2, 0, 20_000);
     put(&cache, other).await;
     let path = cache.path((SPACE, wanted.chunk));
     let file = || File::options().write(true).open(&path).unwrap();
@@ -65,7 +67,8 @@ async fn damage_is_a_miss_and_the_next_fetch_repairs_it() {
 #[tokio::test]
 async fn the_least_recently_used_chunks_are_evicted_and_other_files_stay() {
     let dir = tempfile::tempdir().unwrap();
-    let (cache, chunk) = (open(dir.path(), 350 << 10), |counter| get(counter, 0, 100 << 10));
+    let cache = open(dir.path(), 350 << 10);
+    let chunk = |counter| get(counter, 0, 100 << 10);
     for counter in [1, 2, 3] {
         put(&cache, chunk(counter)).await;
     }

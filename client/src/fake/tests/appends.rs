@@ -33,7 +33,8 @@ fn records(mut bytes: &[u8]) -> BTreeMap<u8, Vec<u16>> {
 }
 
 async fn open_in(fake: &Fake, clients: usize) -> (Vec<Client>, Vec<File>) {
-    let (mut all, mut files) = (Vec::new(), Vec::<File>::new());
+    let mut all = Vec::new();
+    let mut files = Vec::<File>::new();
     for _ in 0..clients {
         let client = fake.client().await;
         let volume = client.volume("root").await.expect("exists");

@@ -38,7 +38,8 @@ fn clone_is_isolated_diffed_promoted_and_demoted() {
             if seed > 0 {
                 fake.faults(Faults { elections: 20, lost_requests: 20, lost_answers: 60, ..Faults::default() });
             }
-            let (client, cred) = (fake.client().await, Cred::root());
+            let client = fake.client().await;
+            let cred = Cred::root();
             let train = client.create_volume("train", 2, Some(b"/train")).await.expect("created");
             write(&train, "same", "same").await;
             write(&train, "bad", "bad row").await;
@@ -84,7 +85,8 @@ fn clone_is_isolated_diffed_promoted_and_demoted() {
 fn rollback_can_be_undone() {
     run(async {
         let fake = Fake::new(135);
-        let (client, cred) = (fake.client().await, Cred::root());
+        let client = fake.client().await;
+        let cred = Cred::root();
         let team = client.create_volume("team", 2, Some(b"/team")).await.expect("created");
         write(&team, "plan", "first").await;
         let monday = team.take_snapshot(&cred, name("monday"), &[]).await.expect("taken");
@@ -110,7 +112,8 @@ fn rollback_can_be_undone() {
 fn origin_cannot_be_deleted_until_the_clone_is_flattened() {
     run(async {
         let fake = Fake::new(136);
-        let (client, cred) = (fake.client().await, Cred::root());
+        let client = fake.client().await;
+        let cred = Cred::root();
         let origin = client.create_volume("origin", 2, None).await.expect("created");
         write(&origin, "file", "shared").await;
         let taken = origin.take_snapshot(&cred, name("s"), &[]).await.expect("taken");

@@ -64,7 +64,8 @@ async fn entries(volume: &Volume) -> Vec<Entry> {
 }
 
 async fn change(volume: &Volume, step: &Step) -> crate::Result<()> {
-    let (cred, all) = (Cred::root(), entries(volume).await);
+    let cred = Cred::root();
+    let all = entries(volume).await;
     let dirs: Vec<Ino> = std::iter::once(Ino::ROOT)
         .chain(all.iter().filter(|entry| entry.attr.kind == Kind::Directory).map(|entry| entry.attr.ino))
         .collect();
@@ -88,12 +89,14 @@ async fn change(volume: &Volume, step: &Step) -> crate::Result<()> {
         },
         Step::Move(at, to, as_what) => {
             let Some(from) = entry(at) else { return Ok(()) };
-            let (to, as_what) = (dir(to), called(as_what));
+            let to = dir(to);
+            let as_what = called(as_what);
             volume.rename(&cred, from.dir, from.name.clone(), to, as_what, RenameMode::Replace).await.map(drop)
         }
         Step::Swap(at, with) => {
             let (Some(one), Some(other)) = (entry(at), entry(with)) else { return Ok(()) };
-            let (from, to) = (one.name.clone(), other.name.clone());
+            let from = one.name.clone();
+            let to = other.name.clone();
             volume.rename(&cred, one.dir, from, other.dir, to, RenameMode::Exchange).await.map(drop)
         }
         Step::Set(at, mode) => {
@@ -166,7 +169,8 @@ proptest! {
     ) {
         run(async {
             let client = Fake::new(7).client().await;
-            let (volume, cred) = (client.volume("root").await.expect("exists"), Cred::root());
+            let volume = client.volume("root").await.expect("exists");
+            let cred = Cred::root();
             let mut states = Vec::new();
             // Take an extra snapshot in the middle of the second sequence.
             let (early, late) = then.split_at(then.len() / 2);

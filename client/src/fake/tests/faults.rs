@@ -27,9 +27,11 @@ fn mutations_apply_once_when_replies_are_lost() {
             let cred = Cred::root();
             // Each of these would fail if it were applied twice.
             let tasks = (0..12).map(|n| {
-                let (volume, cred) = (volume.clone(), cred.clone());
+                let volume = volume.clone();
+                let cred = cred.clone();
                 async move {
-                    let (a, b) = (name(&format!("a{n}")), name(&format!("b{n}")));
+                    let a = name(&format!("a{n}"));
+                    let b = name(&format!("b{n}"));
                     let dir = volume.mkdir(&cred, Ino::ROOT, a.clone(), 0o755).await?;
                     volume.rename(&cred, Ino::ROOT, a, Ino::ROOT, b.clone(), RenameMode::NoReplace).await?;
                     let (file, ..) = volume.create_file(&cred, dir.ino, name("x"), 0o644, true).await?;
@@ -91,7 +93,8 @@ fn ended_session_fails_only_its_open_files() {
 #[test]
 fn a_client_that_forbids_new_sessions_changes_nothing_after_the_first() {
     run(async {
-        let (fake, cred) = (Fake::new(41), Cred::root());
+        let fake = Fake::new(41);
+        let cred = Cred::root();
         let client = fake.client().await;
         client.forbid_new_sessions();
         let volume = client.volume("root").await.expect("exists");

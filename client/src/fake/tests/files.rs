@@ -54,7 +54,8 @@ fn small_sync_goes_inline_but_close_uploads_a_chunk() {
         let (_other, theirs) = root(&fake).await;
         for (len, syncs, puts) in [(16 << 10, true, 0), ((16 << 10) + 1, true, 1), (5000, false, 1)] {
             let file = new_file(&volume, &len.to_string()).await;
-            let (before, data) = (fake.counts(), (0..len).map(|at| (at % 251) as u8).collect::<Bytes>());
+            let before = fake.counts();
+            let data = (0..len).map(|at| (at % 251) as u8).collect::<Bytes>();
             file.write_at(100, data.clone()).await.expect("written");
             if syncs { file.sync().await } else { file.close().await }.expect("durable");
             let after = fake.counts();
@@ -269,7 +270,8 @@ fn new_owner_has_access_immediately_after_chown() {
     run(async {
         let fake = Fake::new(75);
         let (_client, volume) = root(&fake).await;
-        let (root, user) = (Cred::root(), Cred { uid: 1000, gid: 1000, ..Cred::default() });
+        let root = Cred::root();
+        let user = Cred { uid: 1000, gid: 1000, ..Cred::default() };
         // Use a new file for each operation, because the first permission check commits the change.
         for way in ["open", "ask", "cut"] {
             let (file, ..) = volume.create_file(&root, Ino::ROOT, name(way), 0o600, true).await.expect("created");
@@ -308,8 +310,10 @@ fn continuously_written_file_is_flushed_periodically() {
         let fake = Fake::new(17);
         let client = fake.client_with(|options| options.flush_after = Duration::from_millis(100)).await;
         let volume = client.volume("root").await.expect("exists");
-        let (file, bytes) = (new_file(&volume, "busy").await, Bytes::from(vec![7; 5_000]));
-        let (before, begun) = (fake.counts().commits, tokio::time::Instant::now());
+        let file = new_file(&volume, "busy").await;
+        let bytes = Bytes::from(vec![7; 5_000]);
+        let before = fake.counts().commits;
+        let begun = tokio::time::Instant::now();
         while begun.elapsed() < Duration::from_secs(5) {
             // Keep writing during the commits too.
             file.write_at(0, bytes.clone()).await.expect("written");
@@ -356,7 +360,8 @@ fn exchange_flushes_both_files_first() {
         let fake = Fake::new(71);
         let (_client, volume) = root(&fake).await;
         let cred = Cred::root();
-        let (one, other) = (new_file(&volume, "one").await, new_file(&volume, "other").await);
+        let one = new_file(&volume, "one").await;
+        let other = new_file(&volume, "other").await;
         for file in [&one, &other] {
             file.write_at(0, Bytes::from(vec![1; 100_000])).await.expect("written");
         }
@@ -598,7 +603,8 @@ fn stale_reply_does_not_roll_back_committed_attributes() {
 fn a_truncate_does_not_hide_the_write_of_another_client() {
     run(async {
         let fake = Fake::new(1);
-        let ((_one, here), (_other, there)) = (root(&fake).await, root(&fake).await);
+        let (_one, here) = root(&fake).await;
+        let (_other, there) = root(&fake).await;
         let writer = new_file(&here, "file").await;
         writer.write_at(0, Bytes::from("old")).await.unwrap();
         writer.flush().await.unwrap();

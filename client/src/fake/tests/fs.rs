@@ -89,7 +89,8 @@ fn a_file_reads_writes_and_seeks_like_a_cursor() {
                     model.write_all(&data).await.unwrap();
                 }
                 2 => {
-                    let (mut got, mut want) = (Vec::new(), Vec::new());
+                    let mut got = Vec::new();
+                    let mut want = Vec::new();
                     (&mut file).take(len as u64).read_to_end(&mut got).await.unwrap();
                     (&mut model).take(len as u64).read_to_end(&mut want).await.unwrap();
                     assert!(got == want, "step {step}");

@@ -107,13 +107,14 @@ async fn tried(volume: &Volume, call: &Call, nth: u8) -> Result<String> {
         }
         Call::Read(path) => read(volume, at(volume, PATHS[path]).await?).await,
         Call::Rename(from, to) => {
-            let ((dir, part), (new_dir, new_part)) =
-                (above(volume, PATHS[from]).await?, above(volume, PATHS[to]).await?);
+            let (dir, part) = above(volume, PATHS[from]).await?;
+            let (new_dir, new_part) = above(volume, PATHS[to]).await?;
             volume.rename(&cred, dir, part, new_dir, new_part, RenameMode::Replace).await?;
             done
         }
         Call::Link(from, to) => {
-            let (ino, (dir, part)) = (at(volume, PATHS[from]).await?, above(volume, PATHS[to]).await?);
+            let ino = at(volume, PATHS[from]).await?;
+            let (dir, part) = above(volume, PATHS[to]).await?;
             Ok(volume.link(&cred, ino, dir, part).await?.nlink.to_string())
         }
         Call::Unlink(path) => {
@@ -134,7 +135,8 @@ async fn tried(volume: &Volume, call: &Call, nth: u8) -> Result<String> {
             Ok(volume.truncate(&cred, ino, size, SetAttr::default()).await?.size.to_string())
         }
         Call::CopyRange(from, to) => {
-            let (from, to) = (at(volume, PATHS[from]).await?, at(volume, PATHS[to]).await?);
+            let from = at(volume, PATHS[from]).await?;
+            let to = at(volume, PATHS[to]).await?;
             if from == to {
                 return done;
             }
@@ -201,7 +203,8 @@ async fn leasing(fake: &Fake) -> Client {
 
 fn try_all(seed: u64, faults: Faults, calls: Vec<(bool, Call)>) {
     run(async {
-        let (fake, plain) = (Fake::new(seed), Fake::new(seed));
+        let fake = Fake::new(seed);
+        let plain = Fake::new(seed);
         // Write leases, read leases, or both.
         let with = async |(writes, reads)| {
             fake.client_with(|options| (options.write_leases, options.read_leases) = (writes, reads)).await
@@ -287,9 +290,10 @@ fn many_small_files_are_sent_in_few_requests() {
 fn existing_directory_is_leased_after_repeated_mutations() {
     run(async {
         let fake = Fake::new(62);
-        let (maker, client) = (fake.client().await, leasing(&fake).await);
-        let (theirs, volume) =
-            (maker.volume("root").await.expect("there"), client.volume("root").await.expect("there"));
+        let maker = fake.client().await;
+        let client = leasing(&fake).await;
+        let theirs = maker.volume("root").await.expect("there");
+        let volume = client.volume("root").await.expect("there");
         let dir = new_dir(&theirs).await;
         let mut kept = Ino::ROOT;
         for n in 0..500 {
@@ -297,7 +301,8 @@ fn existing_directory_is_leased_after_repeated_mutations() {
         }
         let before = fake.counts();
         for n in 0..400 {
-            let (old, new) = (name(&format!("{n:03}")), name(&format!("moved {n:03}")));
+            let old = name(&format!("{n:03}"));
+            let new = name(&format!("moved {n:03}"));
             volume.rename(&Cred::root(), dir, old, dir, new.clone(), RenameMode::Replace).await.expect("moved");
             volume.unlink(&Cred::root(), dir, new).await.expect("removed");
         }
@@ -320,9 +325,10 @@ fn existing_directory_is_leased_after_repeated_mutations() {
 fn directory_is_not_leased_if_the_user_may_not_list_it() {
     run(async {
         let fake = Fake::new(63);
-        let (maker, client) = (fake.client().await, leasing(&fake).await);
-        let (theirs, volume) =
-            (maker.volume("root").await.expect("there"), client.volume("root").await.expect("there"));
+        let maker = fake.client().await;
+        let client = leasing(&fake).await;
+        let theirs = maker.volume("root").await.expect("there");
+        let volume = client.volume("root").await.expect("there");
         let user = Cred { uid: 1000, gid: 1000, ..Cred::default() };
         let dir = theirs.mkdir(&user, Ino::ROOT, name("dir"), 0o300).await.expect("made").ino;
         for n in 0..20 {
@@ -348,10 +354,12 @@ fn directory_is_not_leased_if_the_user_may_not_list_it() {
 fn directory_is_not_leased_while_a_copy_into_it_is_in_flight() {
     run(async {
         let fake = Fake::new(64);
-        let (maker, client) = (fake.client().await, leasing(&fake).await);
-        let (theirs, volume) =
-            (maker.volume("root").await.expect("there"), client.volume("root").await.expect("there"));
-        let (root, dir) = (Cred::root(), new_dir(&theirs).await);
+        let maker = fake.client().await;
+        let client = leasing(&fake).await;
+        let theirs = maker.volume("root").await.expect("there");
+        let volume = client.volume("root").await.expect("there");
+        let root = Cred::root();
+        let dir = new_dir(&theirs).await;
         let mut target = Ino::ROOT;
         for n in 0..9 {
             target = put(&theirs, dir, &format!("{n}"), 10).await.expect("made");
@@ -487,7 +495,8 @@ fn write_back_error_is_reported_only_for_the_affected_file() {
             let volume = volume.clone();
             async move { volume.create_file(&Cred::root(), dir, name(called), 0o644, true).await.expect("made").0 }
         };
-        let (lost, other) = (create(dir, "lost").await, create(Ino::ROOT, "other").await);
+        let lost = create(dir, "lost").await;
+        let other = create(Ino::ROOT, "other").await;
         lost.flush().await.expect("durable");
         lost.write_at(0, Bytes::from_static(b"lost")).await.expect("written");
         lost.close().await.expect("queued");
@@ -561,7 +570,8 @@ fn rename_and_link_wait_for_uploads_of_closed_files() {
                 .await
                 .expect("closed before the upload completes");
             let uncommitted = async {
-                let (root, new) = (Cred::root(), name(way));
+                let root = Cred::root();
+                let new = name(way);
                 let named = match way {
                     "renamed" => {
                         let moved = volume.rename(&root, dir, name("marker"), dir, new, RenameMode::Replace);
@@ -686,7 +696,8 @@ fn rename_fails_if_the_upload_of_the_source_failed() {
         let fake = Fake::new(61);
         let client = leasing(&fake).await;
         let volume = client.volume("root").await.expect("there");
-        let (root, dir) = (Cred::root(), new_dir(&volume).await);
+        let root = Cred::root();
+        let dir = new_dir(&volume).await;
         let rename = || volume.rename(&root, dir, name("new"), dir, name("good"), RenameMode::Replace);
         put(&volume, dir, "good", 70_000).await.expect("closed");
         volume.sync().await.expect("stored");

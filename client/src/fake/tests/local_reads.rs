@@ -20,7 +20,8 @@ fn byte(at: usize) -> u8 {
 
 /// Writes a file, lets `prepare` export its chunks to a directory, and opens the file with another client.
 async fn open_after(prepare: impl FnOnce(&Fake, &Path)) -> (Fake, TempDir, File) {
-    let (fake, dir) = (Fake::new(5), tempfile::tempdir().expect("a temporary directory"));
+    let fake = Fake::new(5);
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let client = fake.client().await;
     let file = new_file(&client.volume("root").await.expect("exists"), "file").await;
     file.write_at(0, (0..LEN).map(byte).collect::<Vec<u8>>().into()).await.expect("written");

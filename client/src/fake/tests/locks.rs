@@ -74,7 +74,8 @@ fn idle_delegation_is_returned() {
         files[0].lock(whole(1, true), false).await.expect("free");
         files[0].unlock(LockKind::Whole, 1, ALL).await.expect("unlocked");
         let (client, volume) = &clients[0];
-        let (ino, session) = (files[0].ino(), client.shared.session(volume.info().space).await.expect("open"));
+        let ino = files[0].ino();
+        let session = client.shared.session(volume.info().space).await.expect("open");
         files.clear();
         assert!(fake.has_delegation(session.client, volume.id(), ino));
         tokio::time::sleep(Duration::from_secs(30)).await;
@@ -162,7 +163,8 @@ fn lock_released_during_an_update_is_held_until_its_data_is_committed() {
             let fake = Fake::new(77);
             let clients = clients(&fake, 2).await;
             let files = shared_file(&clients).await;
-            let (mine, theirs) = (&files[0], &files[1]);
+            let mine = &files[0];
+            let theirs = &files[1];
             mine.lock(range(1, 0, 8, true), false).await.expect("free");
             mine.lock(range(2, 10, 20, true), false).await.expect("free");
             if !comes {
@@ -215,7 +217,8 @@ fn data_is_committed_when_a_piggybacked_chmod_is_denied() {
     run(async {
         let fake = Fake::new(78);
         let clients = clients(&fake, 2).await;
-        let (volume, user) = (&clients[0].1, Cred { uid: 1000, gid: 1000, ..Cred::default() });
+        let volume = &clients[0].1;
+        let user = Cred { uid: 1000, gid: 1000, ..Cred::default() };
         let (mine, ..) = volume.create_file(&user, Ino::ROOT, name("file"), 0o666, true).await.expect("created");
         let theirs = clients[1].1.open(&Cred::root(), mine.ino(), true, true).await.expect("opened");
         mine.lock(range(1, 0, 8, true), false).await.expect("free");

@@ -24,7 +24,9 @@ async fn reading(fake: &Fake, writes: bool) -> (Client, Volume) {
 
 /// Stats and reads everything in the volume, and returns the number of entries.
 async fn walk(volume: &Volume) -> usize {
-    let (cred, mut found, mut dirs) = (Cred::root(), 0, vec![Ino::ROOT]);
+    let cred = Cred::root();
+    let mut found = 0;
+    let mut dirs = vec![Ino::ROOT];
     while let Some(dir) = dirs.pop() {
         for entry in volume.readdir(&cred, dir, None, 100, true).await.expect("listed").entries {
             let ino = at_name(volume, dir, entry.name).await;
@@ -147,10 +149,12 @@ fn only_frequent_readers_reacquire_the_lease_on_a_changing_directory() {
 #[test]
 fn watcher_invalidates_only_the_affected_inodes_before_the_mutation() {
     run(async {
-        let (fake, root) = (Fake::new(90), Cred::root());
+        let fake = Fake::new(90);
+        let root = Cred::root();
         let other = fake.client().await.volume("root").await.expect("there");
         let dir = new_dir(&other).await;
-        let (goes, stays) = (put(&other, dir, "goes", 10).await, put(&other, dir, "stays", 10).await);
+        let goes = put(&other, dir, "goes", 10).await;
+        let stays = put(&other, dir, "stays", 10).await;
         let [goes, stays] = [goes, stays].map(|ino| fake.stat(other.id(), ino.expect("made")));
         let (client, volume) = reading(&fake, false).await;
         volume.readdir(&root, dir, None, 100, true).await.expect("listed");
@@ -159,7 +163,8 @@ fn watcher_invalidates_only_the_affected_inodes_before_the_mutation() {
             volume.readdir(&root, dir, None, 100, true).await.expect("listed");
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        let (mut invalidations, asked) = (client.invalidations(), Instant::now());
+        let mut invalidations = client.invalidations();
+        let asked = Instant::now();
         let is_sure = |attr| !volume.attr_cache_ttl(attr, asked).is_zero();
         assert!(is_sure(&goes) && is_sure(&stays));
 
@@ -184,7 +189,9 @@ fn watcher_invalidates_only_the_affected_inodes_before_the_mutation() {
 #[test]
 fn lookups_stay_cached_after_a_rename_until_permissions_change() {
     run(async {
-        let (fake, root, user) = (Fake::new(89), Cred::root(), Cred { uid: 7, gid: 7, ..Cred::default() });
+        let fake = Fake::new(89);
+        let root = Cred::root();
+        let user = Cred { uid: 7, gid: 7, ..Cred::default() };
         let maker = fake.client().await.volume("root").await.expect("there");
         let dir = new_dir(&maker).await;
         for file in ["stays", "goes"] {
@@ -240,9 +247,11 @@ fn query_waits_for_at_most_one_lease_request() {
 fn traversal_prefetches_each_directory_once() {
     run(async {
         const DIRS: u64 = 3 * MAX_LEASES_AT_ONCE as u64;
-        let (fake, cred) = (Fake::new(87), Cred::root());
+        let fake = Fake::new(87);
+        let cred = Cred::root();
         let maker = fake.client().await.volume("root").await.expect("there");
-        let (top, mut dirs) = (new_dir(&maker).await, Vec::new());
+        let top = new_dir(&maker).await;
+        let mut dirs = Vec::new();
         for n in 0..DIRS {
             dirs.push(maker.mkdir(&cred, top, name(&format!("{n}")), 0o755).await.expect("made").ino);
         }
@@ -273,7 +282,8 @@ fn traversal_prefetches_each_directory_once() {
 #[test]
 fn plain_listing_is_cached_and_attribute_misses_fetch_a_full_one() {
     run(async {
-        let (fake, cred) = (Fake::new(88), Cred::root());
+        let fake = Fake::new(88);
+        let cred = Cred::root();
         let (maker, made) = reading(&fake, false).await;
         let dir = new_dir(&made).await;
         for n in 0..40 {
@@ -309,7 +319,8 @@ fn plain_listing_is_cached_and_attribute_misses_fetch_a_full_one() {
 #[test]
 fn new_directory_gets_no_read_lease_before_its_write_lease() {
     run(async {
-        let (fake, cred) = (Fake::new(77), Cred::root());
+        let fake = Fake::new(77);
+        let cred = Cred::root();
         let maker = fake.client().await.volume("root").await.expect("there");
         let top = new_dir(&maker).await;
         maker.mkdir(&cred, top, name("there before"), 0o755).await.expect("made");
@@ -363,7 +374,8 @@ fn denied_read_lease_is_requested_once_a_second() {
 #[test]
 fn durable_write_by_the_sole_user_takes_one_request() {
     run(async {
-        let (fake, cred) = (Fake::new(79), Cred::root());
+        let fake = Fake::new(79);
+        let cred = Cred::root();
         let maker = fake.client().await.volume("root").await.expect("there");
         let dir = new_dir(&maker).await;
         let ino = put(&maker, dir, "log", 8192).await.expect("made");
@@ -376,7 +388,8 @@ fn durable_write_by_the_sole_user_takes_one_request() {
                     _ => file.write_at(4096, Bytes::from(vec![2; 4096])).await.expect("written"),
                 }
                 file.flush().await.expect("durable");
-                let (found, known) = (volume.getattr(&cred, ino).await, file.attr().await);
+                let found = volume.getattr(&cred, ino).await;
+                let known = file.attr().await;
                 assert_eq!(found.expect("there").size, known.expect("known").size);
             };
             for nth in 0..6 {
@@ -474,7 +487,8 @@ fn downgrade_of_a_large_tree_keeps_the_cache() {
     run(async {
         let fake = Fake::new(78);
         let (client, volume) = reading(&fake, true).await;
-        let (cred, dir) = (Cred::root(), new_dir(&volume).await);
+        let cred = Cred::root();
+        let dir = new_dir(&volume).await;
         let mut dirs = vec![dir];
         for n in 0..3 * MAX_LEASES_AT_ONCE {
             dirs.push(volume.mkdir(&cred, dir, name(&format!("{n}")), 0o755).await.expect("made").ino);
@@ -497,7 +511,8 @@ fn downgrade_of_a_large_tree_keeps_the_cache() {
 
 /// Removes a directory and its files.
 async fn remove(volume: &Volume, top: Ino, called: &str, files: usize) {
-    let (cred, dir) = (Cred::root(), at_name(volume, top, name(called)).await);
+    let cred = Cred::root();
+    let dir = at_name(volume, top, name(called)).await;
     for file in 0..files {
         volume.unlink(&cred, dir, name(&format!("{file}"))).await.expect("removed");
     }
@@ -507,7 +522,8 @@ async fn remove(volume: &Volume, top: Ino, called: &str, files: usize) {
 #[test]
 fn removing_a_cached_tree_takes_fewer_log_entries_than_it_has_directories() {
     run(async {
-        let (fake, cred) = (Fake::new(84), Cred::root());
+        let fake = Fake::new(84);
+        let cred = Cred::root();
         let maker = fake.client().await.volume("root").await.expect("there");
         let top = new_dir(&maker).await;
         let dirs: Vec<usize> = (0..100).map(|n| [0, 1, 2, 3, 10][n % 5]).collect();
@@ -542,14 +558,16 @@ fn removing_a_cached_tree_takes_fewer_log_entries_than_it_has_directories() {
 #[test]
 fn rmdir_under_a_write_lease_is_visible_to_readers_of_the_parent() {
     run(async {
-        let (fake, cred) = (Fake::new(85), Cred::root());
+        let fake = Fake::new(85);
+        let cred = Cred::root();
         let maker = fake.client().await.volume("root").await.expect("there");
         let top = new_dir(&maker).await;
         let dir = maker.mkdir(&cred, top, name("below"), 0o755).await.expect("made").ino;
         for file in 0..5 {
             put(&maker, dir, &format!("{file}"), 10).await.expect("made");
         }
-        let ((client, volume), (_other, other)) = (reading(&fake, true).await, reading(&fake, false).await);
+        let (client, volume) = reading(&fake, true).await;
+        let (_other, other) = reading(&fake, false).await;
         for (volume, dir) in [(&volume, top), (&volume, dir), (&other, top)] {
             volume.readdir(&cred, dir, None, 100, true).await.expect("listed");
         }
@@ -613,7 +631,8 @@ fn partition_during_lease_upgrade_drops_the_cache() {
             volume.readdir(&Cred::root(), dir, None, 100, true).await.expect("listed");
             volume.open(&Cred::root(), file, true, false).await.expect("opened");
             tokio::time::sleep(Duration::from_millis(100)).await;
-            let (cred, early) = (Cred::root(), Instant::now());
+            let cred = Cred::root();
+            let early = Instant::now();
             let moved = volume.rename(&cred, dir, name("a"), dir, name("c"), RenameMode::Replace);
             tokio::join!(moved, cut_off(&fake, &volume, dir, ms)).0.expect("moved");
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -633,7 +652,8 @@ fn partition_during_lease_downgrade_drops_the_cache() {
         for ms in (5_500..8_000).step_by(50) {
             let fake = Fake::new(ms);
             let (_client, volume) = reading(&fake, true).await;
-            let (cred, dir) = (Cred::root(), new_dir(&volume).await);
+            let cred = Cred::root();
+            let dir = new_dir(&volume).await;
             put(&volume, dir, "a", 10).await.expect("made");
             put(&volume, dir, "b", 10).await.expect("made");
             volume.sync().await.expect("durable");

@@ -33,7 +33,8 @@ async fn names(volume: &Volume, dir: Ino) -> Vec<String> {
 fn live_and_snapshot_versions_of_a_file_are_read_concurrently() {
     run(async {
         let fake = Fake::new(120);
-        let (client, cred) = (fake.client().await, Cred::root());
+        let client = fake.client().await;
+        let cred = Cred::root();
         let volume = client.volume("root").await.expect("exists");
         let file = new_file(&volume, "file").await;
         let mut snapshots = Vec::new();
@@ -79,7 +80,8 @@ fn live_and_snapshot_versions_of_a_file_are_read_concurrently() {
 #[test]
 fn snapshot_metadata_is_prefetched_and_cached() {
     run(async {
-        let (fake, cred) = (Fake::new(126), Cred::root());
+        let fake = Fake::new(126);
+        let cred = Cred::root();
         let maker = fake.client().await.volume("root").await.expect("exists");
         let dir = maker.mkdir(&cred, Ino::ROOT, name("dir"), 0o755).await.expect("created").ino;
         for file in 0..50 {
@@ -121,8 +123,10 @@ fn snapshots_are_reachable_by_path_and_read_only() {
     run(async {
         let fake = Fake::new(121);
         fake.add_volume("team", 2);
-        let (client, cred) = (fake.client().await, Cred::root());
-        let (root, team) = (client.volume("root").await.expect("exists"), client.volume("team").await.expect("exists"));
+        let client = fake.client().await;
+        let cred = Cred::root();
+        let root = client.volume("root").await.expect("exists");
+        let team = client.volume("team").await.expect("exists");
         let slot = crate::SlotRef { space: team.info().space, slot: team.info().slot };
         root.create_junction(&cred, Ino::ROOT, name("team"), slot).await.expect("created");
         let dir = team.mkdir(&cred, Ino::ROOT, name("dir"), 0o755).await.expect("created").ino;
@@ -143,7 +147,8 @@ fn snapshots_are_reachable_by_path_and_read_only() {
         }
         // `.snapshot` is hidden from listings, and snapshots omit junctions.
         let shown = |path: &'static [u8]| {
-            let (client, cred) = (client.clone(), cred.clone());
+            let client = client.clone();
+            let cred = cred.clone();
             async move {
                 let Resolved { volume, found } = client.resolve(&cred, path).await.expect("exists");
                 assert_eq!(found.kind, Kind::Directory);
@@ -190,7 +195,8 @@ fn snapshot_includes_changes_buffered_under_write_leases() {
                 fake.faults(Faults::everywhere());
             }
             let client = fake.client_with(|options| options.write_leases = true).await;
-            let (volume, cred) = (client.volume("root").await.expect("exists"), Cred::root());
+            let volume = client.volume("root").await.expect("exists");
+            let cred = Cred::root();
             let dir = volume.mkdir(&cred, Ino::ROOT, name("dir"), 0o755).await.expect("created").ino;
             for nth in 0..20 {
                 let file =
@@ -222,11 +228,12 @@ fn diff_reports_paths() {
         let fake = Fake::new(123);
         // Changes buffered under a write lease count as part of the live volume.
         let client = fake.client_with(|options| options.write_leases = true).await;
-        let (volume, cred) = (client.volume("root").await.expect("exists"), Cred::root());
+        let volume = client.volume("root").await.expect("exists");
+        let cred = Cred::root();
         let dir = |parent, called| volume.mkdir(&cred, parent, name(called), 0o755);
         let data = dir(Ino::ROOT, "data").await.expect("created").ino;
-        let (old, still) =
-            (dir(data, "old").await.expect("created").ino, dir(data, "still").await.expect("created").ino);
+        let old = dir(data, "old").await.expect("created").ino;
+        let still = dir(data, "still").await.expect("created").ino;
         for (parent, called) in
             [(old, "in"), (still, "grows"), (still, "same"), (data, "moves"), (data, "goes"), (data, "saved")]
         {
@@ -287,7 +294,8 @@ fn diff_is_streamed_in_pages() {
     const NEW: usize = 2500;
     run(async {
         let fake = Fake::new(125);
-        let (client, cred) = (fake.client().await, Cred::root());
+        let client = fake.client().await;
+        let cred = Cred::root();
         let volume = client.volume("root").await.expect("exists");
         // Its old and new names sort first and last in the root, so the server reports them in different replies.
         let moved = volume.create_file(&cred, Ino::ROOT, name("aa"), 0o644, true).await.expect("created").0;
@@ -306,7 +314,8 @@ fn diff_is_streamed_in_pages() {
             volume.mkdir(&cred, Ino::ROOT, name(&format!("new{nth:04}")), 0o755).await.expect("created");
         }
 
-        let (mut diff, mut pages) = (volume.diff(&cred, &before, None), Vec::new());
+        let mut diff = volume.diff(&cred, &before, None);
+        let mut pages = Vec::new();
         while let Some(page) = diff.page().await.expect("compared") {
             assert!(page.is_sorted_by_key(|one| &one.path));
             pages.push(page);
@@ -335,7 +344,8 @@ fn diff_is_streamed_in_pages() {
 fn root_directory_owner_can_manage_snapshots() {
     run(async {
         let fake = Fake::new(124);
-        let (client, anna) = (fake.client().await, Cred { uid: 1000, gid: 100, ..Cred::default() });
+        let client = fake.client().await;
+        let anna = Cred { uid: 1000, gid: 100, ..Cred::default() };
         let volume = client.create_volume("team", 2, None).await.expect("created");
         let refused = volume.take_snapshot(&anna, name("monday"), &[]).await;
         assert_eq!(refused.expect_err("the superuser owns the volume").errno(), EPERM);
@@ -353,7 +363,8 @@ fn root_directory_owner_can_manage_snapshots() {
 fn snapshot_errors_have_the_right_errno() {
     run(async {
         let fake = Fake::new(122);
-        let (client, cred) = (fake.client().await, Cred::root());
+        let client = fake.client().await;
+        let cred = Cred::root();
         let volume = client.volume("root").await.expect("exists");
         volume.take_snapshot(&cred, name("a"), &[]).await.expect("taken");
         let again = volume.take_snapshot(&cred, name("a"), &[]).await;

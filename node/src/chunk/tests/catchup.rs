@@ -22,7 +22,8 @@ impl TestCluster {
         let TestNode { server, map, disk, .. } = &mut self.nodes[at];
         server.shutdown().await;
         let node = at as u32 + 1;
-        let (parts, peers) = (parts(disk, u64::from(node) << 32), Peers::new(Arc::new(Tcp), map.clone()));
+        let parts = parts(disk, u64::from(node) << 32);
+        let peers = Peers::new(Arc::new(Tcp), map.clone());
         *server = ChunkServer::open(&parts, settings, &identity(node), map.clone(), peers).await.unwrap();
     }
 }

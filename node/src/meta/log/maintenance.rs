@@ -26,7 +26,9 @@ const NO_SEGMENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Spawns the task. It ends, dropping `tending`, when the log is dropped or fails.
 pub(super) fn start(shared: &Arc<Shared>, tending: watch::Sender<()>) {
-    let (weak, work, quiet) = (Arc::downgrade(shared), shared.work.clone(), shared.settings.quiet);
+    let weak = Arc::downgrade(shared);
+    let work = shared.work.clone();
+    let quiet = shared.settings.quiet;
     tokio::spawn(async move {
         let _tending = tending;
         let mut upkeep = Maintainer { log: weak, failing: None };
@@ -199,7 +201,8 @@ fn oldest(state: &SharedState) -> Cleaning {
     if first.live == 0 {
         return Cleaning::Empty { number, next: second.segment.number };
     }
-    let (full, all) = (u64::from(state.segment_bytes - FIRST_RECORD), state.chain.len() as u64);
+    let full = u64::from(state.segment_bytes - FIRST_RECORD);
+    let all = state.chain.len() as u64;
     let needed: u64 = state.chain.iter().map(|link| link.live).sum();
     let little = all > 2 && first.live <= full / 4;
     // Relocated records fill segments at least half, so cleaning terminates.

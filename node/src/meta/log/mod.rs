@@ -405,7 +405,8 @@ impl Shared {
             drop(state);
             let shared = self.clone();
             let done = Box::new(move |result| shared.write_completed(frame.flight, result));
-            let (file, offset) = (&frame.segment.file, u64::from(frame.at.offset()));
+            let file = &frame.segment.file;
+            let offset = u64::from(frame.at.offset());
             match broken::is(Variant::LogUnflushed) {
                 false => file.write_durable(offset, vec![frame.bytes], done),
                 true => file.write(offset, vec![frame.bytes], done),

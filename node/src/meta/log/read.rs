@@ -64,7 +64,9 @@ impl Shared {
     /// Returns the entries of the range, with cached payloads filled in, and the locations of the rest.
     fn look_up(&self, group: u32, range: &Range<u64>, max_bytes: usize) -> (Vec<(u64, Bytes)>, Vec<Stored>) {
         let state = self.state.lock();
-        let (mut entries, mut stored, mut bytes) = (Vec::new(), Vec::new(), 0usize);
+        let mut entries = Vec::new();
+        let mut stored = Vec::new();
+        let mut bytes = 0usize;
         let Some(found) = state.groups.get(&group) else { return (entries, stored) };
         let Some(last) = found.last() else { return (entries, stored) };
         for index in range.start.max(found.first)..range.end.min(last.saturating_add(1)) {

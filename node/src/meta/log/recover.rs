@@ -99,7 +99,8 @@ pub(super) async fn recover(disk: &dyn Disk, dir: &Path) -> Result<Recovered, Lo
         // Close the file before renaming it.
         drop(scan);
         if number >= tail {
-            let (from, to) = (Name::Segment(number).path(dir), Name::Free(number).path(dir));
+            let from = Name::Segment(number).path(dir);
+            let to = Name::Free(number).path(dir);
             disk.rename(&from, &to).await.map_err(disk_error("free a segment"))?;
             free.push(Name::Free(number));
         } else {

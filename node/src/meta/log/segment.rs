@@ -127,7 +127,8 @@ impl Segment {
 
     /// Reads a range and durably writes it back in place.
     pub(super) async fn rewrite(&self, from: u32, end: u32) -> io::Result<()> {
-        let (mut at, end) = (u64::from(from), u64::from(end));
+        let mut at = u64::from(from);
+        let end = u64::from(end);
         while at < end {
             let len = IO_BYTES.min(end - at);
             let bytes = self.file.read(at, len as usize).await?;

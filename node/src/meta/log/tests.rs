@@ -79,10 +79,12 @@ async fn newest(disk: &MemDisk) -> PathBuf {
 
 #[tokio::test(start_paused = true)]
 async fn appended_entries_survive_a_restart() {
-    let (disk, rng) = (MemDisk::new(), Arc::default());
+    let disk = MemDisk::new();
+    let rng = Arc::default();
     let (log, groups) = open(&disk, &rng).await.unwrap();
     assert!(groups.is_empty());
-    let (one, two) = (log.group(GroupId(1)), log.group(GroupId(2)));
+    let one = log.group(GroupId(1));
+    let two = log.group(GroupId(2));
     append(&one, 0..10, 100).await;
     append(&two, 5..8, 3000).await;
     vote(&one, "mine").await;
@@ -117,9 +119,11 @@ async fn appended_entries_survive_a_restart() {
 
 #[tokio::test(start_paused = true)]
 async fn segments_are_recycled_and_an_idle_groups_records_are_relocated() {
-    let (disk, rng) = (MemDisk::new(), Arc::default());
+    let disk = MemDisk::new();
+    let rng = Arc::default();
     let (log, _) = open(&disk, &rng).await.unwrap();
-    let (busy, quiet) = (log.group(GroupId(1)), log.group(GroupId(9)));
+    let busy = log.group(GroupId(1));
+    let quiet = log.group(GroupId(9));
     append(&quiet, 0..5, 50).await;
     purge(&quiet, 1).await;
     vote(&quiet, "kept").await;
@@ -145,7 +149,8 @@ async fn segments_are_recycled_and_an_idle_groups_records_are_relocated() {
 
 #[tokio::test(start_paused = true)]
 async fn a_torn_tail_is_truncated_identically_on_every_recovery() {
-    let (disk, rng) = (MemDisk::new(), Arc::default());
+    let disk = MemDisk::new();
+    let rng = Arc::default();
     for seed in 0..40 {
         let (log, _) = open(&disk, &rng).await.unwrap();
         let group = log.group(GroupId(1));
@@ -172,7 +177,8 @@ async fn a_torn_tail_is_truncated_identically_on_every_recovery() {
 
 #[tokio::test(start_paused = true)]
 async fn corruption_before_the_durability_mark_is_reported_with_its_position() {
-    let (disk, rng) = (MemDisk::new(), Arc::default());
+    let disk = MemDisk::new();
+    let rng = Arc::default();
     let (log, _) = open(&disk, &rng).await.unwrap();
     let group = log.group(GroupId(1));
     append(&group, 0..3, 100).await;
@@ -199,7 +205,8 @@ async fn corruption_before_the_durability_mark_is_reported_with_its_position() {
 
 #[tokio::test(start_paused = true)]
 async fn an_idle_log_marks_its_last_records_durable() {
-    let (disk, rng) = (MemDisk::new(), Arc::default());
+    let disk = MemDisk::new();
+    let rng = Arc::default();
     let (log, _) = open(&disk, &rng).await.unwrap();
     append(&log.group(GroupId(1)), 0..1, 100).await;
     let path = newest(&disk).await;
@@ -215,7 +222,8 @@ async fn an_idle_log_marks_its_last_records_durable() {
 
 #[tokio::test(start_paused = true)]
 async fn a_missing_segment_is_corruption() {
-    let (disk, rng) = (MemDisk::new(), Arc::default());
+    let disk = MemDisk::new();
+    let rng = Arc::default();
     let (log, _) = open(&disk, &rng).await.unwrap();
     append(&log.group(GroupId(1)), 0..80, 300).await;
     assert!(log.status().segments > 3);
@@ -227,7 +235,8 @@ async fn a_missing_segment_is_corruption() {
 
 #[tokio::test(start_paused = true)]
 async fn corruption_of_an_open_log_is_detected_on_read() {
-    let (disk, rng) = (MemDisk::new(), Arc::default());
+    let disk = MemDisk::new();
+    let rng = Arc::default();
     let (log, _) = open(&disk, &rng).await.unwrap();
     let path = newest(&disk).await;
     append(&log.group(GroupId(1)), 0..100, 300).await;
@@ -238,7 +247,8 @@ async fn corruption_of_an_open_log_is_detected_on_read() {
 
 #[tokio::test(start_paused = true)]
 async fn all_writes_fail_after_a_write_error() {
-    let (disk, rng) = (MemDisk::new(), Arc::default());
+    let disk = MemDisk::new();
+    let rng = Arc::default();
     let (log, _) = open(&disk, &rng).await.unwrap();
     let group = log.group(GroupId(1));
     append(&group, 0..1, 10).await;
@@ -261,7 +271,8 @@ async fn all_writes_fail_after_a_write_error() {
 #[tokio::test(start_paused = true)]
 async fn recovered_data_survives_the_next_crash() {
     for seed in 0..20 {
-        let (disk, rng) = (MemDisk::new(), Arc::default());
+        let disk = MemDisk::new();
+        let rng = Arc::default();
         let (log, _) = open(&disk, &rng).await.unwrap();
         let group = log.group(GroupId(1));
         append(&group, 0..3, 700).await;
@@ -298,7 +309,8 @@ async fn concurrent_appends_on_a_real_disk_complete_in_order() {
     let mut waits = Vec::new();
     for index in 0..500 {
         for id in 0..4 {
-            let (sent, order) = (done(), order.clone());
+            let sent = done();
+            let order = order.clone();
             log.group(GroupId(id)).append(
                 vec![(index, payload(index, 100))],
                 Box::new(move |result| {
@@ -432,7 +444,8 @@ impl Run {
     }
 
     fn done(&self) -> WriteDone {
-        let (acked, at) = (self.acked.clone(), self.history.len() as u64 - 1);
+        let acked = self.acked.clone();
+        let at = self.history.len() as u64 - 1;
         Box::new(move |result| {
             result.unwrap();
             let before = acked.fetch_max(at, Ordering::Relaxed);
@@ -471,7 +484,8 @@ impl Run {
             Act::Purge { group, ahead } => {
                 let found = self.group_now(group);
                 let first = found.entries.first_key_value().map_or(found.next(), |(index, _)| *index);
-                let (index, marker) = (first + ahead, Bytes::from(format!("marker {ahead}")));
+                let index = first + ahead;
+                let marker = Bytes::from(format!("marker {ahead}"));
                 self.change(group, |group| {
                     group.entries = group.entries.split_off(&(index + 1));
                     group.purge = Some((index, marker.clone()));
@@ -507,7 +521,8 @@ impl Run {
 }
 
 fn run(acts: &[Act]) {
-    let (disk, rng) = (MemDisk::new(), Arc::new(Counting::default()));
+    let disk = MemDisk::new();
+    let rng = Arc::new(Counting::default());
     let mut acts = acts.iter();
     let mut history = vec![Model::default()];
     let mut acked = 0;
@@ -547,7 +562,8 @@ fn run(acts: &[Act]) {
 /// Flips bits in one byte of a cleanly closed log, which must then open with all its contents or fail to open.
 /// Corruption in two places could hit both the last record and its mark, which is indistinguishable from a crash.
 fn corrupt_and_reopen(acts: &[Act], (roll, mask): (u64, u8)) -> bool {
-    let (disk, rng) = (MemDisk::new(), Arc::new(Counting::default()));
+    let disk = MemDisk::new();
+    let rng = Arc::new(Counting::default());
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     let expected = runtime().block_on(async {
         let (log, _) = open(&disk, &rng).await.unwrap();

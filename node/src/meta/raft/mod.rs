@@ -142,7 +142,8 @@ impl Consensus {
         machine: Arc<Machine>,
         position: Option<Bytes>,
     ) -> io::Result<Consensus> {
-        let (group, me) = (network.group, network.me);
+        let group = network.group;
+        let me = network.me;
         let mut log = LogStore::new(log)?;
         let mut position = match position.map(codec::decode::<Position>).transpose() {
             Ok(position) => position.unwrap_or_default(),
@@ -205,7 +206,8 @@ impl Consensus {
         let states = StateMachine::new(machine.clone(), log.clone(), network.pace.clone(), position, rebuilt);
         let raft =
             Raft::new(me, Arc::new(config), network.clone(), log.clone(), states).await.map_err(io::Error::other)?;
-        let (rebuild, closed) = (parking_lot::Mutex::new(rebuild), watch::Sender::new(false));
+        let rebuild = parking_lot::Mutex::new(rebuild);
+        let closed = watch::Sender::new(false);
         Ok(Consensus { group, me, raft, log, network, machine, rebuild, closed })
     }
 
@@ -253,7 +255,8 @@ impl Consensus {
         term: u64,
         entry: Bytes,
     ) -> impl Future<Output = Result<Result<Outcome, Refusal>, Refusal>> + use<> {
-        let (raft, leader) = (self.raft.clone(), LeaderId::new(term, self.me));
+        let raft = self.raft.clone();
+        let leader = LeaderId::new(term, self.me);
         async move {
             let unknown = |why: String| Refusal::Unknown { why };
             let (responder, written) = ProgressResponder::complete_only();

@@ -207,7 +207,8 @@ impl Link {
         let mut client = self.client()?;
         let before = self.network.followers.acknowledged(self.to, vote);
         let sent = Arc::new(AtomicU64::new(0));
-        let (link, count) = (self.clone(), sent.clone());
+        let link = self.clone();
+        let count = sent.clone();
         // The connection may keep the request stream after the replies are dropped, and openraft requires it to end.
         let (answered, dropped) = oneshot::channel::<()>();
         let fed = pace::feed(input.take_until(dropped), self.to, self.network.pace.clone());
@@ -250,7 +251,9 @@ impl Link {
         let failed = Arc::new(parking_lot::Mutex::new(None));
         let head = self.message(kind::SNAPSHOT_HEAD, codec::encode(&head));
         let pieces = {
-            let (link, moved, failed) = (self.clone(), moved.clone(), failed.clone());
+            let link = self.clone();
+            let moved = moved.clone();
+            let failed = failed.clone();
             futures::stream::unfold(Some(Cursor::new(view)), move |cursor| {
                 moved.fetch_add(1, Ordering::Relaxed);
                 let next = cursor.and_then(|mut cursor| match cursor.next() {
@@ -265,7 +268,8 @@ impl Link {
         };
         let call = client.snapshot(futures::stream::once(async move { head }).chain(pieces));
         let mut call = std::pin::pin!(call);
-        let (mut last, mut still) = (0, Duration::ZERO);
+        let mut last = 0;
+        let mut still = Duration::ZERO;
         let reply = loop {
             match tokio::time::timeout(SNAPSHOT_CHECK_INTERVAL, &mut call).await {
                 Ok(Ok(reply)) => break reply.into_inner().body,

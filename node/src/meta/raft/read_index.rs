@@ -48,14 +48,16 @@ impl Consensus {
         let body = codec::encode(&round.leader);
         let ask = |nth: usize| {
             let (to, addr) = &round.others[nth % count];
-            let (link, body) = (self.network.link(*to, addr), body.clone());
+            let link = self.network.link(*to, addr);
+            let body = body.clone();
             async move { link.call(kind::CONFIRM, body, TIMEOUT).await.map(codec::decode::<bool>) }
         };
         // Ask first the followers that get entries without delay: they are already awake.
         let pace = &self.network.pace;
         let first = pace.first();
         let mut answers: FuturesUnordered<_> = (first..first + round.needed).map(ask).collect();
-        let (mut asked, mut confirmed) = (round.needed, 0);
+        let mut asked = round.needed;
+        let mut confirmed = 0;
         let due = Instant::now() + HEDGE_DELAY;
         while confirmed < round.needed {
             let answer = tokio::select! { biased;

@@ -384,7 +384,8 @@ fn byte(at: u64) -> Lock {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn locks_survive_a_leader_change_and_expire_with_an_unresponsive_client() {
     let mut cluster = with_volume().await;
-    let (holder, other) = (TestClient::open(&cluster, 1).await, TestClient::open(&cluster, 2).await);
+    let holder = TestClient::open(&cluster, 1).await;
+    let other = TestClient::open(&cluster, 2).await;
     let ino = holder.create("locked").await.expect("a new file").ino;
     assert_eq!(holder.lock(ino, &[byte(0)], true).await, Ok(true));
     let gives_way = async {
@@ -409,7 +410,8 @@ async fn locks_survive_a_leader_change_and_expire_with_an_unresponsive_client() 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_of_two_deadlocked_waiters_gets_an_error() {
     let cluster = with_volume().await;
-    let (one, other) = (TestClient::open(&cluster, 1).await, TestClient::open(&cluster, 2).await);
+    let one = TestClient::open(&cluster, 1).await;
+    let other = TestClient::open(&cluster, 2).await;
     let ino = one.create("locked").await.expect("a new file").ino;
     for (client, at) in [(&one, 0), (&other, 1)] {
         client.lock(ino, &[byte(at)], false).await.expect("free");
@@ -435,7 +437,8 @@ async fn one_of_two_deadlocked_waiters_gets_an_error() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lease_request_does_not_recall_another_clients_lease() {
     let cluster = with_volume().await;
-    let (holder, other) = (TestClient::open(&cluster, 1).await, TestClient::open(&cluster, 2).await);
+    let holder = TestClient::open(&cluster, 1).await;
+    let other = TestClient::open(&cluster, 2).await;
     let dir = holder.lease("dir").await;
     let refused = other.apply(Op::Lease { dir, numbers: 8 }).await;
     assert!(matches!(refused, Err(Refusal::Leased { .. })), "{refused:?}");
@@ -453,7 +456,8 @@ async fn another_user_cannot_renew_a_session() {
         cred: Cred { principal: PrincipalId(user), ..Cred::root() },
         seq: AtomicU64::new(1),
     };
-    let (holder, unknown_client) = (of_user(7), of_user(8));
+    let holder = of_user(7);
+    let unknown_client = of_user(8);
     let own = Command::OwnSession { client: holder.client, space: SPACE, owner: holder.cred.principal };
     cluster.group(cluster.leader().await).propose(None, own).await.expect("a session opens");
     let dir = holder.lease("dir").await;
@@ -478,7 +482,9 @@ async fn another_user_cannot_renew_a_session() {
 async fn a_mutation_waits_for_read_leases_to_be_released_or_to_expire() {
     let cluster = with_volume().await;
     let [reader, silent, writer] = [1, 2, 3].map(|id| TestClient::open(&cluster, id));
-    let (reader, silent, writer) = (reader.await, silent.await, writer.await);
+    let reader = reader.await;
+    let silent = silent.await;
+    let writer = writer.await;
     let mkdir = Op::Mkdir { parent: Ino::ROOT, name: name_of("dir"), mode: 0o755 };
     let Ok(Outcome::Created { attr: dir, .. }) = writer.apply(mkdir).await else { panic!("no directory") };
     let shared = Outcome::Shared { dirs: vec![dir.ino], lost: 0 };

@@ -32,7 +32,8 @@ async fn the_survivor_continues_alone_and_returning_nodes_rejoin_as_new_members(
         last = cluster.take(1).await;
     }
     cluster.settle().await;
-    let (before, version) = (cluster.replica(0), cluster.group(0).read_local(site::map).expect("a map").version);
+    let before = cluster.replica(0);
+    let version = cluster.group(0).read_local(site::map).expect("a map").version;
     cluster.stop(0).await;
     let answered =
         inspect(&cluster, 0).await.expect("a node").check_others_unreachable(&cluster.nodes[0].parts()).await;

@@ -54,7 +54,8 @@ async fn expired_read_leases_are_revoked_before_new_ones_are_granted() {
     let [old, new] = [reader.mkdir("old").await, reader.mkdir("new").await];
     assert_eq!(reader.apply(share(&[old])).await, shared(&[old], 0));
     // Recall at a time when the lease has expired, so that its revocation is pending.
-    let (key, late) = ((reader.client, SPACE), Instant::now() + TIMEOUT);
+    let key = (reader.client, SPACE);
+    let late = Instant::now() + TIMEOUT;
     assert_eq!(group.leases().lock().recall(key, (VOLUME, old), late), Ok(()));
     assert_eq!(reader.apply(share(&[new])).await, shared(&[new], 1));
     group.revoke(key, (VOLUME, old), late).await.expect("there is nothing left to revoke");
@@ -81,8 +82,10 @@ async fn a_directory_can_decline_leases() {
 async fn revoking_a_write_lease_keeps_the_sessions_read_leases() {
     let (cluster, group) = alone().await;
     let holder = TestClient::open(&cluster, 1).await;
-    let (dir, read) = (holder.lease("dir").await, holder.mkdir("read").await);
-    let (key, late) = ((holder.client, SPACE), Instant::now() + TIMEOUT);
+    let dir = holder.lease("dir").await;
+    let read = holder.mkdir("read").await;
+    let key = (holder.client, SPACE);
+    let late = Instant::now() + TIMEOUT;
     assert_eq!(group.leases().lock().recall(key, (VOLUME, dir), late), Ok(()));
     let more = holder.apply(Op::Lease { dir, numbers: 8 }).await;
     assert_eq!(more, Err(Refusal::Leased { volume: VOLUME, dir }));
@@ -140,7 +143,9 @@ async fn quiescing_a_volume_keeps_the_recalls_of_other_requests() {
 async fn no_read_lease_is_granted_while_a_mutation_waits() {
     let (cluster, _group) = alone().await;
     let [reader, other, writer] = [1, 2, 3].map(|id| TestClient::open(&cluster, id));
-    let (reader, other, writer) = (reader.await, other.await, writer.await);
+    let reader = reader.await;
+    let other = other.await;
+    let writer = writer.await;
     let dir = writer.mkdir("dir").await;
     assert_eq!(reader.apply(share(&[dir])).await, shared(&[dir], 0));
     let meanwhile = async {
@@ -158,7 +163,8 @@ async fn no_read_lease_is_granted_while_a_mutation_waits() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watcher_keeps_its_lease_only_if_it_acknowledges_the_invalidation() {
     let (cluster, group) = alone().await;
-    let (reader, writer) = (TestClient::open(&cluster, 1).await, TestClient::open(&cluster, 2).await);
+    let reader = TestClient::open(&cluster, 1).await;
+    let writer = TestClient::open(&cluster, 2).await;
     let dir = writer.mkdir("dir").await;
     let names = || match group
         .read_local(|view| machine::query(view, VOLUME, ClientId(0), &Cred::root(), &Query::Getattr { ino: dir }))
@@ -170,7 +176,8 @@ async fn a_watcher_keeps_its_lease_only_if_it_acknowledges_the_invalidation() {
     let is_kept = async |name: &str, heeds: bool| {
         assert_eq!(reader.apply(share(&[dir])).await, shared(&[dir], 0));
         assert_eq!(reader.watch(dir, &[]).await, (Vec::new(), Vec::new()));
-        let (before, mut open) = (names(), Vec::new());
+        let before = names();
+        let mut open = Vec::new();
         let watches = async {
             loop {
                 let (notices, recalled) = reader.watch(dir, &open).await;
@@ -242,7 +249,8 @@ async fn a_busy_reader_cannot_starve_a_volume_deletion() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unreleased_lease_does_not_block_other_background_work() {
     let (cluster, group) = alone().await;
-    let (holder, other) = (TestClient::open(&cluster, 1).await, TestClient::open(&cluster, 2).await);
+    let holder = TestClient::open(&cluster, 1).await;
+    let other = TestClient::open(&cluster, 2).await;
     let dir = holder.mkdir("dir").await;
     let create = Op::Create { parent: dir, name: name_of("long"), mode: 0o644, exclusive: true };
     let Ok(Outcome::Created { attr: long, .. }) = holder.apply(create).await else { panic!("a new file") };
@@ -253,7 +261,9 @@ async fn an_unreleased_lease_does_not_block_other_background_work() {
             len: 1,
             body: ExtentBody::Inline(Bytes::from_static(b"x")),
         });
-        let (ino, extents, set) = (long.ino, extents.collect(), SetAttr::default());
+        let ino = long.ino;
+        let extents = extents.collect();
+        let set = SetAttr::default();
         let commit = Commit { ino, extents, size_at_least: 0, mtime: None, set, clear_suid: false };
         holder.apply(Op::Commit(commit)).await.expect("written");
     }

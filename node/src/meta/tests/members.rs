@@ -91,7 +91,8 @@ async fn leadership_changes_are_observed() {
 async fn leadership_transfers_only_to_a_voter() {
     let cluster = Cluster::three(quick()).await;
     cluster.take(1).await;
-    let (leader, next) = (cluster.leader().await, (cluster.leader().await + 1) % 3);
+    let leader = cluster.leader().await;
+    let next = (cluster.leader().await + 1) % 3;
     let to = cluster.replica(next).node;
     let elsewhere = cluster.group(next).transfer_lead(to).await;
     assert!(matches!(elsewhere, Err(Refusal::NotLeader { .. })), "{elsewhere:?}");

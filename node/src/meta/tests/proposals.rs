@@ -131,7 +131,8 @@ async fn a_log_with_few_large_entries_is_purged() {
     let cluster = Cluster::new(1, RaftSettings { segment_mib: 8, ..RaftSettings::default() }).await;
     cluster.begin().await;
     let group = cluster.group(cluster.leader().await);
-    let (name, value) = (XattrName::parse("user.large").expect("a name"), vec![7; 64 << 10].into());
+    let name = XattrName::parse("user.large").expect("a name");
+    let value = vec![7; 64 << 10].into();
     let op = Op::SetXattr { ino: Ino::ROOT, name, value, mode: XattrMode::Set };
     for _ in 0..1100 {
         // The entry is logged although it fails.

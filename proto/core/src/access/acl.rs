@@ -58,7 +58,8 @@ impl Acl {
         let mut list = entries
             .iter()
             .map(|[t0, t1, r0, r1, id @ ..]| {
-                let (tag, id) = (u16::from_le_bytes([*t0, *t1]), u32::from_le_bytes(*id));
+                let tag = u16::from_le_bytes([*t0, *t1]);
+                let id = u32::from_le_bytes(*id);
                 let rights = u8::try_from(u16::from_le_bytes([*r0, *r1])).ok().filter(|rights| *rights <= 7)?;
                 Some((who(tag, id)?, rights))
             })

@@ -132,12 +132,17 @@ fn formats() -> Vec<Format> {
 
 /// Every key, built from distinct ids, and the record framings that are not a type of their own.
 fn keys() -> Vec<(&'static str, Bytes)> {
-    let (volume, ino, space, client, epoch) = (VolumeId(1), Ino(2), SpaceId(3), ClientId(4), Epoch(5));
+    let volume = VolumeId(1);
+    let ino = Ino(2);
+    let space = SpaceId(3);
+    let client = ClientId(4);
+    let epoch = Epoch(5);
     let chunk = ChunkId { client, counter: 6 };
     let name = Name::parse("name").expect("a valid name");
     let xattr = XattrName::parse("user.name").expect("a valid name");
     let inode = keys::inode(volume, ino);
-    let (user, tenant) = (PrincipalId(7), TenantId(8));
+    let user = PrincipalId(7);
+    let tenant = TenantId(8);
     let capability = Capability { key: 9, user, client, space, tenant, rights: 1, qos: 10, until: 11 };
     macro_rules! built {
         ($($key:ident($($arg:expr),*))*) => { vec![$((stringify!($key), keys::$key($($arg),*))),*] };

@@ -37,7 +37,9 @@ impl Code for Head {
     }
 
     fn take(from: &mut Reader<'_>) -> Result<Self, CodecError> {
-        let (space, epoch, next_ino) = (Code::take(from)?, Code::take(from)?, Code::take(from)?);
+        let space = Code::take(from)?;
+        let epoch = Code::take(from)?;
+        let next_ino = Code::take(from)?;
         let (bytes, inodes) = Code::take(from)?;
         let (max_bytes, max_inodes) = Code::take(from)?;
         let rare: Option<Rare> = Code::take(from)?;

@@ -47,8 +47,12 @@ mod tests {
     fn records_round_trip() {
         for seed in 0..100 {
             let rng = &mut Rng::new(seed);
-            let (snapshot, kept, dying) = (Snapshot::any(rng), Kept::any(rng), Dying::any(rng));
-            let (schedule, origin, settling) = (Schedule::any(rng), Origin::any(rng), Settling::any(rng));
+            let snapshot = Snapshot::any(rng);
+            let kept = Kept::any(rng);
+            let dying = Dying::any(rng);
+            let schedule = Schedule::any(rng);
+            let origin = Origin::any(rng);
+            let settling = Settling::any(rng);
             assert_eq!(decode(&encode(&origin)), Ok(origin));
             assert_eq!(decode(&encode(&settling)), Ok(settling));
             assert_eq!(decode(&encode(&schedule)), Ok(schedule));

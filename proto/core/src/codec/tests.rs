@@ -115,7 +115,8 @@ proptest! {
         round_trips(&[Inode::any(rng)]);
         round_trips(&Dirent::each(rng));
         round_trips(&[Extent::any(rng)]);
-        let (epoch, inode) = (Epoch::any(rng), Inode::any(rng));
+        let epoch = Epoch::any(rng);
+        let inode = Inode::any(rng);
         prop_assert_eq!(decode_born(&encode_born(epoch, &inode)), Ok((epoch, inode)));
     }
 

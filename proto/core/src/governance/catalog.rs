@@ -69,7 +69,9 @@ pub fn page(
         map.volumes.iter().filter(|volume| !volume.deleting && caller.is_none_or(|user| user.sees(volume.tenant)));
     let slots: BTreeSet<SlotId> = seen.map(|volume| volume.slot).collect();
     let first = keys::site_catalog(after.0, Ino(after.1.0.saturating_add(1)));
-    let (end, mut entries, mut bytes) = (keys::site_table(&first).1, Vec::new(), 0);
+    let end = keys::site_table(&first).1;
+    let mut entries = Vec::new();
+    let mut bytes = 0;
     records::scan(view, (first, end), |key, value| {
         let entry: CatalogEntry = codec::decode(value).map_err(|err| damaged(key, &err))?;
         if slots.contains(&entry.id.0) {

@@ -225,7 +225,8 @@ impl Context<'_, '_> {
 
     /// A policy that the author sees.
     pub(super) fn policy(&self, name: &str) -> Result<&Policy, Fail> {
-        let (user, policy) = (self.user()?, self.rules.policy(name));
+        let user = self.user()?;
+        let policy = self.rules.policy(name);
         policy.filter(|policy| user.sees(policy.tenant)).ok_or_else(|| invalid(format!("there is no policy {name}")))
     }
 
@@ -264,8 +265,8 @@ impl Context<'_, '_> {
             }
             Err(at) => self.rules.policies.insert(at, policy.clone()),
         }
-        let (Policy { read, write, approvers, .. }, mode) =
-            (&policy, if policy.audit_only { "audit only" } else { "enforced" });
+        let Policy { read, write, approvers, .. } = &policy;
+        let mode = if policy.audit_only { "audit only" } else { "enforced" };
         let detail = format!("policy {name}, {mode}: read `{read}`, write `{write}`, approvers `{approvers}`");
         self.record(policy.tenant, if create { "policy-created" } else { "policy-changed" }, detail)
     }
@@ -462,7 +463,8 @@ impl Context<'_, '_> {
 
     /// The sum of a tenant's allocations. Drops those of deleted volumes, and the tenant's own unless it is `limited`.
     fn allocated(&mut self, tenant: TenantId, limited: bool) -> Result<u64, Fail> {
-        let (mut sum, mut kept) = (0u64, Vec::new());
+        let mut sum = 0u64;
+        let mut kept = Vec::new();
         for (id, bytes) in std::mem::take(&mut self.rules.allocations) {
             let volume = records::volume(self.out, id)?.filter(|volume| !volume.deleting);
             if let Some(volume) = volume.filter(|volume| limited || volume.tenant != tenant) {
@@ -480,7 +482,8 @@ impl Context<'_, '_> {
         self.rules.allocations.retain(|(id, _)| *id != volume);
         let free = tenant.bytes.saturating_sub(self.allocated(tenant.id, true)?);
         if !(1..=free).contains(&bytes) {
-            let (name, total) = (tenant.name, tenant.bytes);
+            let name = tenant.name;
+            let total = tenant.bytes;
             return Err(invalid(format!(
                 "the quota of tenant {name} is {total} bytes, and its other volumes leave {free}: this volume needs a quota within that"
             )));

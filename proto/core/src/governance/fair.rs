@@ -139,7 +139,9 @@ mod tests {
 
     /// Clients with a fixed number of requests in flight, each of which takes 1 ms. Returns the counts after a second.
     fn served(clients: &[(Share, usize)]) -> Vec<u64> {
-        let (mut queue, mut counts, mut owners) = (FairQueue::new(8, 20_000), vec![0; clients.len()], BTreeMap::new());
+        let mut queue = FairQueue::new(8, 20_000);
+        let mut counts = vec![0; clients.len()];
+        let mut owners = BTreeMap::new();
         let mut free: Vec<usize> = clients.iter().enumerate().flat_map(|(nth, (_, depth))| vec![nth; *depth]).collect();
         for now in (0..1_000_000).step_by(1000) {
             owners.extend(free.drain(..).map(|nth| (queue.push(clients[nth].0, 1, now), nth)));

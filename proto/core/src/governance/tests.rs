@@ -30,7 +30,8 @@ fn an_expression_names_the_facts_that_decide() {
 
 #[test]
 fn a_syntax_error_has_its_position() {
-    let (deep, long) = ("!".repeat(MAX_EXPR_DEPTH + 1) + "p", "p|".repeat(MAX_EXPR_BYTES / 3) + "p");
+    let deep = "!".repeat(MAX_EXPR_DEPTH + 1) + "p";
+    let long = "p|".repeat(MAX_EXPR_BYTES / 3) + "p";
     for (text, position) in [
         ("g:a & g:b | g:c", 11),
         ("g:a && g:b", 6),

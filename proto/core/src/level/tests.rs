@@ -45,7 +45,8 @@ fn old_and_unreachable_nodes_block_an_upgrade() {
 #[test]
 fn a_batch_carries_any_operation_but_a_batch_and_high_tags_need_level_1() {
     for op in Op::each(&mut Rng::new(1)) {
-        let (tag, nested) = (codec::op_tag(&op), matches!(op, Op::Held { .. }));
+        let tag = codec::op_tag(&op);
+        let nested = matches!(op, Op::Held { .. });
         let batch = batch(op);
         assert_eq!(batch.level() > BASE, tag > 17, "{batch:?}");
         assert_eq!(codec::decode::<Op>(&codec::encode(&batch)).ok(), (!nested).then_some(batch));
@@ -110,7 +111,10 @@ fn a_raise_is_recognised_without_decoding_other_commands() {
 
 #[test]
 fn an_extension_survives_mutations_and_snapshots_and_prevents_write_leases() {
-    let (volume, space, client, dir) = (VolumeId(1), SpaceId(1), ClientId(1), Ino(2));
+    let volume = VolumeId(1);
+    let space = SpaceId(1);
+    let client = ClientId(1);
+    let dir = Ino(2);
     let name = |text: &'static str| Name::parse(text).unwrap();
     let mut seq = 0;
     let mut apply = |records: &mut BTreeMap<Bytes, Bytes>, command: Command| {

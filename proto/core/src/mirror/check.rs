@@ -81,7 +81,8 @@ fn scan_batch(
     after: &Bytes,
     mut look: impl FnMut(&[u8], &Bytes) -> Result<(), ViewError>,
 ) -> Result<Option<Bytes>, ViewError> {
-    let (mut left, mut next) = (MAX_DIFF_MARKERS, None);
+    let mut left = MAX_DIFF_MARKERS;
+    let mut next = None;
     records::scan(view, (from.max([&after[..], &[0]].concat().into()), to), |key, record| {
         look(key, record)?;
         left -= 1;

@@ -134,7 +134,8 @@ pub fn page(
         if from > NONE {
             snapshot::of_epoch(view, volume, from)?;
         }
-        let (was, is) = (Layers::at(view, volume, from)?, Layers::at(view, volume, to)?);
+        let was = Layers::at(view, volume, from)?;
+        let is = Layers::at(view, volume, to)?;
         let was = (from > NONE).then_some((&was as &dyn View, from));
         let between = Differ { volume, view, was, is: &is, until: Some(to) };
         let (deltas, next) = between.next_page(place, limit)?;
@@ -337,7 +338,8 @@ impl Differ<'_> {
         if !place.is_empty() {
             from = from.max([&place[..], &[0]].concat().into());
         }
-        let (mut found, mut more) = (Vec::new(), false);
+        let mut found = Vec::new();
+        let mut more = false;
         if from >= to {
             return Ok((found, more));
         }
@@ -495,7 +497,8 @@ impl Differ<'_> {
             return Ok(None);
         }
         let within = Span { start: span.start, end: is.cut_at.map_or(span.end, |cut| cut.clamp(span.start, span.end)) };
-        let (mut extents, mut next) = (Vec::<Extent>::new(), None);
+        let mut extents = Vec::<Extent>::new();
+        let mut next = None;
         records::extents(self.is, self.volume, ino, is.generation, span.start, |extent| {
             if within.is_empty() || extent.offset >= within.end {
                 return ControlFlow::Break(());
@@ -518,7 +521,8 @@ impl Differ<'_> {
         if !after.is_empty() {
             from = from.max([&after[..], &[0]].concat().into());
         }
-        let (mut last, mut more) = (after.clone(), false);
+        let mut last = after.clone();
+        let mut more = false;
         records::scan(self.is, (from, to), |key, value| {
             if page.is_full() && last != *after {
                 more = true;

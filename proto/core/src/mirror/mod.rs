@@ -259,8 +259,11 @@ impl Book {
 /// The name of a snapshot taken for mirrors, such as `mirror-2026-12-17T064030Z-1a2b3c4d`. It is the same on every
 /// site.
 pub fn snapshot_name(time: Timestamp, id: u64) -> Name {
-    let ((year, month, day), of_day) = (time.date(), time.secs.rem_euclid(86_400));
-    let (hour, minute, second) = (of_day / 3600, of_day / 60 % 60, of_day % 60);
+    let (year, month, day) = time.date();
+    let of_day = time.secs.rem_euclid(86_400);
+    let hour = of_day / 3600;
+    let minute = of_day / 60 % 60;
+    let second = of_day % 60;
     let text = format!("{PREFIX}{year:04}-{month:02}-{day:02}T{hour:02}{minute:02}{second:02}Z{}", name_suffix(id));
     Name::parse(text).expect("a generated snapshot name is valid")
 }

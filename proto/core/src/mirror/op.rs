@@ -284,7 +284,8 @@ fn follow(tx: &mut Tx<'_>, state: &mut Book, mut target: Target, keep: &Name) ->
         known = shared(tx, state, None)?;
     }
     if known.is_empty() && !empty {
-        let (site, volume) = (&target.site_name, &target.volume);
+        let site = &target.site_name;
+        let volume = &target.volume;
         let why = format!(
             "there are files in it, and it has no snapshot in common with {site}:{volume}: a mirror begins with an empty volume"
         );

@@ -505,7 +505,8 @@ pub fn source_status(
         super::require_flattened(&head)?;
         lazy::refuse(view, volume)?;
         let state = book(view, volume)?;
-        let (mut base, mut latest) = (None, None);
+        let mut base = None;
+        let mut latest = None;
         let mut from = NONE;
         while let Some(snapshot) = crate::namespace::snapshot::above(view, volume, from)? {
             from = snapshot.epoch;
@@ -561,7 +562,8 @@ pub fn id_at(view: &dyn View, volume: VolumeId, epoch: Epoch) -> Result<Option<u
 /// # Errors
 /// The store failed.
 pub fn of_id(view: &dyn View, volume: VolumeId, id: u64) -> Result<Option<Snapshot>, ViewError> {
-    let (mut from, mut found) = (NONE, None);
+    let mut from = NONE;
+    let mut found = None;
     while let Some(snapshot) = crate::namespace::snapshot::above(view, volume, from)? {
         from = snapshot.epoch;
         // A destination may have taken it more than once.

@@ -166,8 +166,10 @@ impl Compare<'_> {
 
     /// Whether two extent lists hold the same data, regardless of where each is split.
     fn same(&mut self, ino: Ino, theirs: Vec<Extent>, ours: Vec<Extent>) -> bool {
-        let (mut theirs, mut ours) = (theirs.into_iter(), ours.into_iter());
-        let (mut one, mut other) = (theirs.next(), ours.next());
+        let mut theirs = theirs.into_iter();
+        let mut ours = ours.into_iter();
+        let mut one = theirs.next();
+        let mut other = ours.next();
         loop {
             match (one, other) {
                 (None, None) => return true,

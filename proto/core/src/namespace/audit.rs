@@ -245,8 +245,10 @@ impl Audit {
 
     fn end_volume(&mut self, view: &dyn View) -> Result<(), ViewError> {
         let (volume, head) = self.volumes[self.at].clone();
-        let (inodes, bytes) = (head.inodes, head.bytes);
-        let (found, found_bytes) = (self.inode_count, self.byte_count);
+        let inodes = head.inodes;
+        let bytes = head.bytes;
+        let found = self.inode_count;
+        let found_bytes = self.byte_count;
         if let Some(known) = &head.nameless {
             let found = Nameless { below: known.below, ..self.nameless };
             if let Some(what) = check_orphan_totals(known, &found) {
@@ -480,7 +482,8 @@ impl Audit {
             }
             // An orphan's xattrs are removed in steps, and the total is only reset with the last of them.
             if whole && inode.nlink > 0 && inode.xattr_list != inode.attribute_names {
-                let (known, found) = (inode.xattr_list, inode.attribute_names);
+                let known = inode.xattr_list;
+                let found = inode.attribute_names;
                 self.report(format!("inode {ino}: {known} bytes of xattr names, but {found} found"));
             }
         }

@@ -97,7 +97,9 @@ pub fn gather(view: &dyn View, volume: VolumeId, ino: Ino, offset: u64) -> Resul
     let until = end_of(&inode);
     let mut all = BytesMut::new();
     let mut sums: Vec<(Piece, Xxh3)> = Vec::new();
-    let (mut looked_at, mut extents, mut more_from) = (0, 0, None);
+    let mut looked_at = 0;
+    let mut extents = 0;
+    let mut more_from = None;
     records::extents(view, volume, ino, inode.generation, offset, |extent| {
         if extent.offset >= until {
             return ControlFlow::Break(());
@@ -146,7 +148,8 @@ pub(crate) fn swap(tx: &mut Tx<'_>, ino: Ino, chunk: ChunkId, pg: PgId, pieces: 
         // Only the uploader may make the first reference to a chunk.
         tx.client = Some(chunk.client);
     }
-    let (mut at, mut swapped) = (0, false);
+    let mut at = 0;
+    let mut swapped = false;
     for piece in pieces {
         let body = ExtentBody::Chunk { chunk, pg, at, chunk_len };
         at += piece.len;
@@ -211,7 +214,8 @@ fn is_unchanged(tx: &Tx<'_>, ino: Ino, inode: &Inode, piece: &Piece) -> Result<b
     if span.end > end_of(inode) {
         return Ok(false);
     }
-    let (mut at, mut sum) = (span.start, Xxh3::new());
+    let mut at = span.start;
+    let mut sum = Xxh3::new();
     records::extents(&tx.out, tx.volume, ino, inode.generation, span.start, |extent| {
         let Some(part) = extent.span().overlap(span).filter(|part| part.start == at) else {
             return ControlFlow::Break(());

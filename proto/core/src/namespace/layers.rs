@@ -89,10 +89,12 @@ impl<'a> Layers<'a> {
 
     /// Merges a range of versioned records. Reads about `limit` records at most from each layer.
     pub(crate) fn read_range(&self, from: &[u8], to: &[u8], limit: usize) -> Result<RangePage, ViewError> {
-        let (mut all, mut next) = (BTreeMap::new(), None::<Bytes>);
+        let mut all = BTreeMap::new();
+        let mut next = None::<Bytes>;
         for layer in &self.layers {
             let until = next.as_deref().unwrap_or(to);
-            let (from, until) = (keys::moved(from, layer.volume), keys::moved(until, layer.volume));
+            let from = keys::moved(from, layer.volume);
+            let until = keys::moved(until, layer.volume);
             let (found, more) = layer.read_range(self.view, &from, &until, limit)?;
             for (key, value) in found {
                 if let Entry::Vacant(place) = all.entry(keys::moved(&key, self.volume)) {
@@ -131,7 +133,8 @@ impl View for Layers<'_> {
         if self.plain || from >= to || !keys::is_versioned(self.volume, from) {
             return self.view.scan(from, to, each);
         }
-        let (mut from, mut limit) = (Bytes::copy_from_slice(from), MIN_SCAN_BATCH);
+        let mut from = Bytes::copy_from_slice(from);
+        let mut limit = MIN_SCAN_BATCH;
         loop {
             let (found, next) = self.read_range(&from, to, limit)?;
             for (key, value) in &found {
@@ -175,7 +178,8 @@ impl Layer {
         to: &Bytes,
         limit: usize,
     ) -> Result<(BTreeMap<Bytes, Bytes>, Option<Bytes>), ViewError> {
-        let (mut found, mut next) = (BTreeMap::new(), None);
+        let mut found = BTreeMap::new();
+        let mut next = None;
         let mut left = limit;
         records::scan(view, (from.clone(), to.clone()), |key, value| {
             if left == 0 {
@@ -197,7 +201,9 @@ impl Layer {
         let mut left = limit;
         // The last key scanned, whether its version for this snapshot is resolved, and how many of its versions were
         // skipped.
-        let (mut last, mut settled, mut passed) = (Bytes::new(), false, 0);
+        let mut last = Bytes::new();
+        let mut settled = false;
+        let mut passed = 0;
         let (start, end) = keys::past_between(self.volume, from, &to);
         let mut go_on = Some(start);
         while let Some(start) = go_on.take() {
@@ -253,7 +259,8 @@ impl Layer {
 
 /// The layers that a clone inherits.
 fn below(view: &dyn View, origin: Option<Origin>) -> Result<Vec<Layer>, ViewError> {
-    let (mut layers, mut next) = (Vec::new(), origin);
+    let mut layers = Vec::new();
+    let mut next = origin;
     while let Some(Origin { volume, epoch }) = next.filter(Origin::is_below) {
         layers.push(Layer { volume, at: Some(epoch) });
         let head: Option<Head> = records::get(view, &keys::head(volume))?;

@@ -314,7 +314,8 @@ pub fn would_deadlock(view: &dyn View, new: &LockRequest, waiting: &[LockRequest
     if new.lock.kind != LockKind::Range {
         return Ok(false);
     }
-    let (mut seen, mut next) = (BTreeSet::new(), vec![*new]);
+    let mut seen = BTreeSet::new();
+    let mut next = vec![*new];
     while let Some(wait) = next.pop() {
         for LockConflict { client, lock } in conflicting_locks(view, &wait)?.unwrap_or_default() {
             let owner = (client, lock.owner);

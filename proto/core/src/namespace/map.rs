@@ -127,7 +127,9 @@ fn replace(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, span: Span, laid: Optio
         return Ok(Progress::UpTo(span.start));
     }
     let mut olds: Vec<Extent> = Vec::new();
-    let (mut start, mut end, mut full) = (span.start, span.end, false);
+    let mut start = span.start;
+    let mut end = span.end;
+    let mut full = false;
     let mut look = |old: Extent| {
         if old.offset >= span.end {
             return ControlFlow::Break(());

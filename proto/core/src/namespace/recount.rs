@@ -79,7 +79,8 @@ fn for_each_reference(view: &dyn View, volume: VolumeId, mut each: impl FnMut(Ch
 /// Checks the visible state of a volume, including a clone's inherited records.
 fn recount_volume(view: &dyn View, volume: VolumeId, head: &Head, findings: &mut Vec<String>) -> Result<(), ViewError> {
     let mut report = |what: String| findings.push(format!("volume {volume}: {what}"));
-    let (own, view) = (view, &Layers::now(view, volume, head)?);
+    let own = view;
+    let view = &Layers::now(view, volume, head)?;
     let inodes: BTreeMap<Ino, Inode> = by_ino(all(view, keys::inodes(volume), true)?)?.into_iter().collect();
     let dirents: Vec<(Ino, Dirent)> = by_ino(all(view, keys::all_dirents(volume), true)?)?;
 
@@ -163,7 +164,9 @@ fn recount_volume(view: &dyn View, volume: VolumeId, head: &Head, findings: &mut
 }
 
 pub(crate) fn check_orphan_totals(known: &Nameless, found: &Nameless) -> Option<String> {
-    let (Nameless { inodes, bytes, .. }, found_inodes, found_bytes) = (known, found.inodes, found.bytes);
+    let Nameless { inodes, bytes, .. } = known;
+    let found_inodes = found.inodes;
+    let found_bytes = found.bytes;
     let what = || format!("{inodes} unlinked inodes with {bytes} bytes, but {found_inodes} with {found_bytes} found");
     (known != found).then(what)
 }

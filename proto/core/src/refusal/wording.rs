@@ -79,7 +79,8 @@ pub(super) fn displayed(reason: &str) -> Cow<'_, str> {
 
 /// Matches all of `reason` against the pattern `stored`, and fills the values into `displayed`.
 fn translate(reason: &str, stored: &str, displayed: &str) -> Option<String> {
-    let (mut literals, mut replacements) = (stored.split("{}").peekable(), displayed.split("{}"));
+    let mut literals = stored.split("{}").peekable();
+    let mut replacements = displayed.split("{}");
     let mut rest = reason.strip_prefix(literals.next()?)?;
     let mut out = replacements.next()?.to_owned();
     while let Some(literal) = literals.next() {

@@ -60,7 +60,8 @@ fn removal_blocker(view: &dyn View, id: NodeId, force: bool) -> Result<Option<St
     let is_strict = crate::machine::has_level(view, FeatureLevel::RECOVERY)?;
     let exists = |member: &PgMember| !is_strict || nodes.iter().any(|node| node.replica() == member.replica);
 
-    let (mut held, mut needed) = (0, 0);
+    let mut held = 0;
+    let mut needed = 0;
     for pg in records::pgs(view)? {
         let member = pg.members.iter().any(|member| member.replica.node == id);
         let past = records::past(view, pg.id)?.unwrap_or_default();

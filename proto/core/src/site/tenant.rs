@@ -184,7 +184,8 @@ mod tests {
     }
 
     fn root() -> Attr {
-        let (now, ino) = (Timestamp::default(), Ino::ROOT);
+        let now = Timestamp::default();
+        let ino = Ino::ROOT;
         Attr {
             volume: VolumeId(1),
             ino,

@@ -103,7 +103,8 @@ fn late_report_applies_unless_atime_was_set_since() {
         assert!(group.ask(chmod(file, 0o600)).is_ok());
         assert!(moves(&mut group, late));
 
-        let (late, then) = (read(&mut group, file), Timestamp::from_nanos(5));
+        let late = read(&mut group, file);
+        let then = Timestamp::from_nanos(5);
         assert!(group.ask(set(file, SetAttr { atime: Some(SetTime::To(then)), ..SetAttr::default() })).is_ok());
         assert!(!moves(&mut group, late));
         assert_eq!(group.attr(file).atime, then);
@@ -113,7 +114,8 @@ fn late_report_applies_unless_atime_was_set_since() {
         assert!(moves(&mut group, unaware));
 
         // Simulate a clock that has not advanced.
-        let (atime, ctime) = (Some(SetTime::To(Timestamp::default())), Some(SetTime::To(group.attr(file).ctime)));
+        let atime = Some(SetTime::To(Timestamp::default()));
+        let ctime = Some(SetTime::To(group.attr(file).ctime));
         assert!(group.ask(set(file, SetAttr { atime, ctime, ..SetAttr::default() })).is_ok());
         assert_eq!(group.attr(file).atime, Timestamp::default());
     }
@@ -138,7 +140,8 @@ fn atime_update_needs_read_permission_and_cannot_go_back_or_into_the_future() {
 
 #[test]
 fn leases_do_not_block_atime_updates() {
-    let (mut group, other) = (Group::new(), ClientId(78));
+    let mut group = Group::new();
+    let other = ClientId(78);
     let made = group.ask(Op::Mkdir { parent: Ino::ROOT, name: name("d"), mode: 0o755 });
     let Ok(Outcome::Created { attr: Attr { ino: dir, .. }, .. }) = made else { panic!("{made:?}") };
     group.open(other);
@@ -156,7 +159,8 @@ fn atime_updates_do_not_affect_snapshots_clones_or_mirrors() {
     const CLONE: VolumeId = VolumeId(2);
     let mut group = Group::new();
     let made = group.create("f");
-    let (file, getattr) = (made.ino, Query::Getattr { ino: made.ino });
+    let file = made.ino;
+    let getattr = Query::Getattr { ino: made.ino };
     let snapshot = take(&mut group, VOLUME, "then");
     assert!(clone_of(&mut group, VOLUME, &snapshot, CLONE).reply.is_ok());
     let of_volumes = |group: &Group| -> Vec<(Bytes, Bytes)> {

@@ -140,10 +140,13 @@ fn fallocate_over_many_extents_continues_on_retry() {
 #[test]
 fn copying_many_extents_returns_a_short_count() {
     let mut group = Group::new();
-    let (source, target) = (group.create("a").ino, group.create("b").ino);
+    let source = group.create("a").ino;
+    let target = group.create("b").ino;
     group.scatter(source, 0, 1500, 10);
     group.scatter(target, 3, 3000, 5);
-    let (mut at, len, mut turns) = (0, 1500 * 10 - 9, 0);
+    let mut at = 0;
+    let len = 1500 * 10 - 9;
+    let mut turns = 0;
     while at < len {
         let op = Op::CopyRange {
             source_volume: VOLUME,

@@ -85,7 +85,8 @@ fn map(group: &Group, volume: VolumeId, ino: Ino) -> Vec<Extent> {
 }
 
 fn copy(source_volume: VolumeId, from: (Ino, u64), to: (Ino, u64), len: u64) -> Op {
-    let ((source, source_offset), (target, target_offset)) = (from, to);
+    let (source, source_offset) = from;
+    let (target, target_offset) = to;
     Op::CopyRange { source_volume, source, source_offset, target, target_offset, len }
 }
 
@@ -120,7 +121,8 @@ fn cloning_has_constant_cost_and_the_clone_is_writable_at_once() {
     assert_eq!(clone_of(&mut group, VOLUME, &much, CLONE).changes.len(), 0, "cloning is idempotent");
     assert_consistent(&group);
 
-    let (file, other) = (find(&group, CLONE, "7").expect("it exists"), find(&group, CLONE, "8").expect("it exists"));
+    let file = find(&group, CLONE, "7").expect("it exists");
+    let other = find(&group, CLONE, "8").expect("it exists");
     // Chunk 7 has one reference from the origin, and two from the remainders in the clone.
     assert!(on(&mut group, CLONE, commit(file, vec![piece(40, chunk(CLIENT, 900), 10)])).reply.is_ok());
     assert_eq!((count(&group, 7), count(&group, 900)), (3, 1));
@@ -143,7 +145,8 @@ fn origin_cannot_be_deleted_before_its_clone() {
     let mut group = Group::new();
     let file = group.create("a").ino;
     assert!(group.ask(commit(file, vec![piece(0, chunk(CLIENT, 1), 100)])).is_ok());
-    let (base, later) = (take(&mut group, VOLUME, "base"), take(&mut group, VOLUME, "later"));
+    let base = take(&mut group, VOLUME, "base");
+    let later = take(&mut group, VOLUME, "later");
     assert_eq!(clone_of(&mut group, VOLUME, &base, CLONE).reply, Ok(Outcome::Done));
     let drop_snapshot = |text| Op::DropSnapshot { name: name(text) };
     let refused = Err(Refusal::Cloned { clone: CLONE });
@@ -232,7 +235,8 @@ fn clone_depth_is_limited() {
     let file = group.create("a").ino;
     assert!(group.ask(commit(file, vec![piece(0, chunk(CLIENT, 0), 100)])).is_ok());
     for depth in 1..=MAX_CLONE_DEPTH as u64 {
-        let (last, next) = (VolumeId(depth), VolumeId(depth + 1));
+        let last = VolumeId(depth);
+        let next = VolumeId(depth + 1);
         let taken = take(&mut group, last, &depth.to_string());
         assert_eq!(clone_of(&mut group, last, &taken, next).reply, Ok(Outcome::Done), "{depth}");
         assert!(on(&mut group, next, commit(file, vec![piece(depth * 100, chunk(CLIENT, depth), 100)])).reply.is_ok());
@@ -321,7 +325,8 @@ fn bytes_unique_to_a_snapshot_are_reported() {
 #[test]
 fn copy_range_reads_through_the_layers_of_the_source_volume() {
     let mut group = Group::new();
-    let (file, target) = (group.create("a").ino, group.create("b").ino);
+    let file = group.create("a").ino;
+    let target = group.create("b").ino;
     assert!(group.ask(commit(file, vec![piece(0, chunk(CLIENT, 1), 100)])).is_ok());
     let base = take(&mut group, VOLUME, "base");
     assert!(clone_of(&mut group, VOLUME, &base, CLONE).reply.is_ok());

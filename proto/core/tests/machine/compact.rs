@@ -61,8 +61,11 @@ fn many_small_writes_compact_into_few_records() {
     let bytes = append(&mut group, ino, 3000);
     assert_eq!(waiting(&group), [ino]);
     group.check();
-    let (before, attr) = (size_of(&group), group.attr(ino));
-    let (mut counter, mut from, mut stored) = (0, Some(0), Vec::new());
+    let before = size_of(&group);
+    let attr = group.attr(ino);
+    let mut counter = 0;
+    let mut from = Some(0);
+    let mut stored = Vec::new();
     while let Some(offset) = from {
         let gathered = gather(&group, ino, offset);
         assert!(gathered.extents <= STEP_RECORDS);

@@ -54,7 +54,8 @@ fn freed_chunks_are_listed_page_by_page() {
         let volume = crate::group::VOLUME;
         group.own(Command::Step(Step::ReapOrphans { volume, inos: vec![file] })).reply.expect("reaped");
     }
-    let (mut after, mut seen) = (None, Vec::new());
+    let mut after = None;
+    let mut seen = Vec::new();
     loop {
         let page = freed(&group.records, after, 7).expect("in-memory store");
         let Some(last) = page.last() else { break };

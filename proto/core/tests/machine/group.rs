@@ -127,7 +127,8 @@ impl Group {
 
     /// All extents of a file up to its end.
     pub(crate) fn map(&self, ino: Ino) -> Vec<Extent> {
-        let (mut all, mut from) = (Vec::new(), Some(0));
+        let mut all = Vec::new();
+        let mut from = Some(0);
         while let Some(offset) = from {
             let Ok(Answer::Map { extents, more_from, .. }) = self.query(Query::Map { ino, offset, limit: 4096 }) else {
                 panic!("no map")

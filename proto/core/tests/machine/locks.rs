@@ -200,8 +200,10 @@ fn adjacent_locks_of_one_owner_merge() {
 #[test]
 fn delegation_is_recalled_when_another_client_locks() {
     let (mut group, ino) = group();
-    let (a, b) = (CLIENTS[0], CLIENTS[1]);
-    let (low, high) = (set(&[range(1, 0, 5, true)]), set(&[range(1, 5, 10, true)]));
+    let a = CLIENTS[0];
+    let b = CLIENTS[1];
+    let low = set(&[range(1, 0, 5, true)]);
+    let high = set(&[range(1, 5, 10, true)]);
     assert_eq!(send_locks(&mut group, a, ino, &low, true), Ok(true));
     assert_eq!(
         send_locks(&mut group, b, ino, &high, true),
@@ -227,8 +229,10 @@ fn delegation_is_recalled_when_another_client_locks() {
 #[test]
 fn append_lock_is_recallable() {
     let (mut group, ino) = group();
-    let (a, b) = (CLIENTS[0], CLIENTS[1]);
-    let (end, other) = (set(&[Lock::END]), set(&[range(1, 0, 5, true)]));
+    let a = CLIENTS[0];
+    let b = CLIENTS[1];
+    let end = set(&[Lock::END]);
+    let other = set(&[range(1, 0, 5, true)]);
     assert_eq!(send_locks(&mut group, a, ino, &end, false), Ok(false));
     assert_eq!(
         send_locks(&mut group, b, ino, &other, false),
@@ -249,7 +253,8 @@ fn append_lock_is_recallable() {
 #[test]
 fn ending_a_session_releases_its_locks() {
     let (mut group, ino) = group();
-    let (a, b) = (CLIENTS[0], CLIENTS[1]);
+    let a = CLIENTS[0];
+    let b = CLIENTS[1];
     let all = set(&[range(1, 0, 10, true)]);
     let before = group.records.len();
     for alone in [false, true] {
@@ -291,7 +296,9 @@ fn deadlock_is_detected_across_clients_and_files() {
     assert_eq!(send_locks(&mut group, c, other, &held(5, 1), false), Ok(false));
     let wait =
         |client, owner, ino, at| LockRequest { volume: VOLUME, ino, client, lock: range(owner, at, at + 1, true) };
-    let (first, second, third) = (wait(a, 1, other, 0), wait(b, 1, other, 1), wait(c, 5, ino, 0));
+    let first = wait(a, 1, other, 0);
+    let second = wait(b, 1, other, 1);
+    let third = wait(c, 5, ino, 0);
     let circle =
         |new: &LockRequest, waiting: &[LockRequest]| lock::would_deadlock(&group.records, new, waiting).unwrap();
     assert!(!circle(&first, &[]) && !circle(&second, &[first]));

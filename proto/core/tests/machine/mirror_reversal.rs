@@ -46,7 +46,8 @@ fn keeps(group: &mut Group) -> bool {
 
 #[test]
 fn changes_in_transfer_are_kept_on_reversal() {
-    let (mut group, mut held) = (Group::new(), Vec::new());
+    let mut group = Group::new();
+    let mut held = Vec::new();
     group.create("early");
     offer(&mut group, 1, &mut held);
     group.create("late");
@@ -56,7 +57,8 @@ fn changes_in_transfer_are_kept_on_reversal() {
 
 #[test]
 fn no_snapshot_is_kept_if_the_destination_has_everything() {
-    let (mut group, mut held) = (Group::new(), Vec::new());
+    let mut group = Group::new();
+    let mut held = Vec::new();
     group.create("early");
     offer(&mut group, 1, &mut held);
     assert!(!keeps(&mut group));

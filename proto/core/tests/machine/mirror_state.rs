@@ -53,7 +53,9 @@ fn ask(group: &mut Group, op: &MirrorOp) -> Result<Outcome, Refusal> {
 
 /// Makes the volume a mirror of the volume `data` on the other site.
 fn follow(group: &mut Group) -> Result<Outcome, Refusal> {
-    let (site_name, volume, policy) = ("other".into(), "data".into(), Terms::default());
+    let site_name = "other".into();
+    let volume = "data".into();
+    let policy = Terms::default();
     ask(group, &MirrorOp::Follow { token: 7, site: OTHER, site_name, volume, terms: policy, keep: name("unsent") })
 }
 
@@ -73,7 +75,9 @@ fn snapshots(group: &Group) -> Vec<String> {
 
 /// Holds these snapshots for a destination on the other site.
 fn hold(group: &mut Group, token: u64, volume: &str, held: &[Point]) {
-    let (site_name, volume, last_seen) = ("other".into(), volume.into(), Timestamp::default());
+    let site_name = "other".into();
+    let volume = volume.into();
+    let last_seen = Timestamp::default();
     let follower = Follower { token, site: OTHER, site_name, volume, held: held.to_vec(), heard: last_seen };
     assert_eq!(step(group, MirrorStep::Hold(Box::new(follower))), Ok(Outcome::Done));
 }
@@ -98,7 +102,8 @@ fn begin(group: &mut Group, to: Point, began: Timestamp) {
 
 /// Applies the complete delta of a transfer.
 fn lay(group: &mut Group, to: Point, deltas: Vec<Delta>) {
-    let (copies, tally) = (Vec::new(), Tally::default());
+    let copies = Vec::new();
+    let tally = Tally::default();
     let laid = Laid { to: to.id, uploader: CLIENT, deltas, copies, place: None, complete: true, tally };
     assert_eq!(step(group, MirrorStep::Lay(Box::new(laid))), Ok(Outcome::Stepped { more: false }));
 }
@@ -134,7 +139,8 @@ fn delayed_request_of_a_former_mirror_keeps_the_current_mirrors_base() {
 #[test]
 fn reversed_source_drops_its_destination_once_the_base_is_agreed() {
     let mut group = Group::new();
-    let (common, later) = (take(&mut group, "mirror-1", 1), take(&mut group, "mirror-2", 2));
+    let common = take(&mut group, "mirror-1", 1);
+    let later = take(&mut group, "mirror-2", 2);
     hold(&mut group, 1, "data", &[common, later]);
     assert_eq!(follow(&mut group), Ok(Outcome::Done));
     assert_eq!(step(&mut group, MirrorStep::Agree { id: common.id }), Ok(Outcome::Done));
@@ -228,7 +234,8 @@ fn promoting_a_prematurely_reversed_source_restores_it() {
     let mut group = Group::new();
     let common = take(&mut group, "mirror-1", 1);
     hold(&mut group, 1, "data", &[common]);
-    let (late, before) = (group.create("late").ino, book(&group));
+    let late = group.create("late").ino;
+    let before = book(&group);
     assert_eq!(follow(&mut group), Ok(Outcome::Done));
     assert_eq!(ask(&mut group, &MirrorOp::Promote), Ok(Outcome::Done));
     assert_eq!((book(&group), group.attr(late).nlink), (before, 1));
@@ -247,7 +254,9 @@ fn promoting_again_after_a_resync_attempt_keeps_the_common_base() {
     publish(&mut group, common, "mirror-5");
     assert_eq!(ask(&mut group, &MirrorOp::Promote), Ok(Outcome::Done));
     let base = target(&group).base;
-    let (site_name, volume, policy) = ("other".into(), "data".into(), Terms::default());
+    let site_name = "other".into();
+    let volume = "data".into();
+    let policy = Terms::default();
     let again = MirrorOp::Follow { token: 8, site: OTHER, site_name, volume, terms: policy, keep: name("unsent") };
     assert_eq!(ask(&mut group, &again), Ok(Outcome::Done));
     assert_eq!(ask(&mut group, &MirrorOp::Promote), Ok(Outcome::Done));

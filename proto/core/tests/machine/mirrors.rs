@@ -161,7 +161,8 @@ fn attributes(group: &Group, ino: Ino) -> Vec<Bytes> {
 #[test]
 fn unpublished_state_cannot_be_copied_or_snapshotted() {
     let mut group = Group::new();
-    let (file, target) = (group.create("file").ino, group.create("target").ino);
+    let file = group.create("file").ino;
+    let target = group.create("target").ino;
     assert!(group.ask(commit(file, vec![inline(0, b"some")])).is_ok());
     let source = taken(&mut group, 1);
     group.attach(MIRROR, SPACE);
@@ -194,7 +195,8 @@ fn listing_skips_any_number_of_junctions() {
     let both = taken(&mut group, 1);
     reverse(&mut group, &both);
 
-    let (mut found, mut after) = (Vec::new(), None);
+    let mut found = Vec::new();
+    let mut after = None;
     loop {
         let query = Query::Readdir { dir: Ino::ROOT, after, limit: 1, with_attrs: false };
         let Ok(Answer::Entries { entries, end, .. }) = group.query(query) else { panic!("no listing") };
@@ -323,7 +325,8 @@ fn file_restored_by_rollback_loses_its_newer_xattrs() {
     let mut group = Group::new();
     let file = group.create("file").ino;
     let set = |group: &mut Group, text: &'static str| {
-        let (name, value) = (XattrName::parse(text).expect("a valid name"), Bytes::from_static(b"1"));
+        let name = XattrName::parse(text).expect("a valid name");
+        let value = Bytes::from_static(b"1");
         assert_eq!(group.ask(Op::SetXattr { ino: file, name, value, mode: XattrMode::Set }), Ok(Outcome::Done));
     };
     set(&mut group, "user.old");

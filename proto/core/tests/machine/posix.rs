@@ -126,7 +126,8 @@ fn unprivileged_write_clears_set_id_bits() {
 #[test]
 fn unprivileged_fallocate_and_copy_range_clear_set_id_bits() {
     let mut group = Group::new();
-    let (file, source) = (group.create("f").ino, group.create("source").ino);
+    let file = group.create("f").ino;
+    let source = group.create("source").ino;
     assert!(group.ask(commit(source, vec![inline(0, b"more")])).is_ok());
     let changes = [
         Op::Allocate { ino: file, mode: AllocateMode::Reserve, offset: 0, len: 100 },

@@ -52,7 +52,8 @@ impl Reader {
 
     fn next(&mut self, group: &Group, op: &Op) -> Entry {
         self.seq += 1;
-        let (seq, acked_below) = (Seq(self.seq), Seq(self.seq.saturating_sub(8)));
+        let seq = Seq(self.seq);
+        let acked_below = Seq(self.seq.saturating_sub(8));
         let caller = Caller { client: self.client, space: SPACE, seq, acked_below, cred: Cred::root() };
         group.request(caller, op.clone())
     }
@@ -128,7 +129,8 @@ fn made(reply: Result<Outcome, Refusal>) -> Ino {
 
 /// A group with three readers, and a directory that contains a file and a subdirectory.
 fn shared() -> (Group, Vec<Reader>, [Ino; 3]) {
-    let (mut group, mut readers) = (Group::new(), Reader::all());
+    let mut group = Group::new();
+    let mut readers = Reader::all();
     READERS[1..].iter().for_each(|client| group.open(*client));
     let dir = made(readers[0].once(&mut group, &mkdir(Ino::ROOT, "dir")));
     let file = made(readers[0].once(&mut group, &create(dir, "file")));
@@ -213,8 +215,8 @@ fn invalidation_keeps_the_lease_and_the_unaffected_cache_entries() {
 fn invalidation_covers_only_the_announced_change_and_holders() {
     let (mut group, mut readers, [dir, _, below]) = shared();
     readers[1].share(&mut group, &[dir]);
-    let (unlink, refused) =
-        (Op::Unlink { parent: dir, name: name("file") }, Err(Refusal::Leased { volume: VOLUME, dir }));
+    let unlink = Op::Unlink { parent: dir, name: name("file") };
+    let refused = Err(Refusal::Leased { volume: VOLUME, dir });
     let plan = readers[0].plan(&group, &unlink).expect("an invalidation suffices");
     let entry = readers[0].next(&group, &unlink);
     assert_eq!(lease::announce(&group.records, GROUP, &entry, |_| false), Ok(None), "no holder watches the directory");
@@ -424,7 +426,9 @@ fn mutation_outcome_is_cached_unless_another_was_in_flight() {
         assert_eq!(readers[0].ask(&group, &stat), (group.query(stat.clone()), true), "{op:?}");
     }
     // The replies arrive out of order.
-    let (first, second, reader) = (chmod(0o640), chmod(0o644), &mut readers[0]);
+    let first = chmod(0o640);
+    let second = chmod(0o644);
+    let reader = &mut readers[0];
     let begun = (reader.cache.begin(&first), reader.cache.begin(&second));
     let made = (reader.once(&mut group, &first), reader.once(&mut group, &second));
     reader.cache.end(begun.1, &second, made.1.as_ref().ok());
@@ -462,7 +466,8 @@ fn rmdir_at_an_unknown_time_keeps_the_parents_listing_cached() {
 fn answer_from_before_the_lease_is_not_cached() {
     let (mut group, mut readers, [dir, file, _]) = shared();
     let stat = Query::Getattr { ino: file };
-    let (asked, old) = (readers[0].cache.begin_query(), group.query(stat.clone()).expect("it exists"));
+    let asked = readers[0].cache.begin_query();
+    let old = group.query(stat.clone()).expect("it exists");
     let set = Op::Setattr { ino: file, set: SetAttr { mode: Some(0), ..SetAttr::default() } };
     readers[1].once(&mut group, &set).expect("set");
     readers[0].share(&mut group, &[dir]);
@@ -525,7 +530,8 @@ proptest! {
     ) {
         let (mut group, mut readers, [dir, file, below]) = shared();
         let (mut plain, mut others, _) = shared();
-        let (mut dirs, mut files) = (vec![Ino::ROOT, dir, below], vec![file]);
+        let mut dirs = vec![Ino::ROOT, dir, below];
+        let mut files = vec![file];
         let (mut from_memory, mut late): (usize, Vec<DelayedReply>) = (0, Vec::new());
         for (at, (seed, who, looks, choice)) in seeds.iter().enumerate() {
             let time = 1_000_000 + 1_000 * at as u64;
@@ -549,7 +555,9 @@ proptest! {
                 None => make(&mut group, &mut readers, *who, &asked),
             };
             prop_assert_eq!(&reply, &expected, "{:?}", asked);
-            let (who, made, outcome) = (*who, asked.clone(), reply.clone().ok());
+            let who = *who;
+            let made = asked.clone();
+            let outcome = reply.clone().ok();
             late.push(Box::new(move |readers| readers[who].cache.end(begun, &made, outcome.as_ref())));
             if choice & 8 == 0 {
                 late.drain(..).for_each(|arrive| arrive(&mut readers));

@@ -105,7 +105,8 @@ fn published() -> Published {
 fn a_switch_happens_only_if_its_condition_holds() {
     let mut group = Group::new();
     let first = attr(group.ask(switch(ROOT, "a", Expect::Absent, content("1"))));
-    let (entry, dir) = (Expect::Entry((&first).into()), Expect::Directory((&group.attr(ROOT)).into()));
+    let entry = Expect::Entry((&first).into());
+    let dir = Expect::Directory((&group.attr(ROOT)).into());
     assert_eq!(group.ask(switch(ROOT, "a", Expect::Absent, content("x"))), Err(Refusal::Exists { ino: first.ino }));
     let second = attr(group.ask(switch(ROOT, "a", entry, content("2"))));
     for stale in [entry, dir] {
@@ -202,7 +203,8 @@ fn root_cannot_change_a_version_its_history_or_the_path_to_them() {
         assert_eq!(group.query(Query::Open { ino, read: true, write: true }), Err(Refusal::Sealed));
     }
     for ino in [file, record, sub, version, history] {
-        let (name, value) = (XattrName::parse("user.a").unwrap(), Bytes::new());
+        let name = XattrName::parse("user.a").unwrap();
+        let value = Bytes::new();
         ops.push(Op::Setattr { ino, set: SetAttr { mode: Some(0), ..SetAttr::default() } });
         ops.push(Op::SetXattr { ino, name, value, mode: XattrMode::Set });
     }
@@ -231,7 +233,8 @@ fn root_cannot_change_a_version_its_history_or_the_path_to_them() {
 fn a_ledger_takes_only_trees_that_are_sealed_throughout() {
     let Published { mut group, ledger, .. } = published();
     let tree = group.directory(ROOT, "tree");
-    let (a, b) = (group.put(tree, "a", "a"), group.put(tree, "b", "b"));
+    let a = group.put(tree, "a", "a");
+    let b = group.put(tree, "b", "b");
     let publish = switch(ledger, "2", Expect::Absent, moved(ROOT, "tree"));
     // Sealing one entry twice must not count for the other.
     for _ in 0..2 {
@@ -281,7 +284,9 @@ fn each_switch_in_a_ledger_appends_one_record() {
     let named = |name: &str, old: &str, new: &str| {
         change(format!(r#""name":"{name}","old":{old},"new":{new},"note":"a \"note\"\u000a""#))
     };
-    let (tree, one, two) = (format!(r#"{{"directory":{}}}"#, version.0), r#"{"symlink":"1"}"#, r#"{"symlink":"2"}"#);
+    let tree = format!(r#"{{"directory":{}}}"#, version.0);
+    let one = r#"{"symlink":"1"}"#;
+    let two = r#"{"symlink":"2"}"#;
     let expected = [
         change(r#""note":"begin""#.into()),
         named("1", "null", &tree),

@@ -31,7 +31,9 @@ fn search_finds_every_path_of_every_file_that_references_a_chunk() {
     }
     let deep = Op::Create { parent: dir, name: name("deep"), mode: 0o644, exclusive: true };
     let Ok(Outcome::Created { attr: deep, .. }) = group.ask(deep) else { panic!("no file") };
-    let (top, gone, other) = (group.create("top").ino, group.create("gone").ino, group.create("other").ino);
+    let top = group.create("top").ino;
+    let gone = group.create("gone").ino;
+    let other = group.create("other").ino;
     assert!(group.ask(Op::Link { ino: deep.ino, parent: Ino::ROOT, name: name("second") }).is_ok());
     for (ino, counter) in [(deep.ino, 1), (top, 2), (gone, 3), (other, 4)] {
         assert!(group.ask(commit(ino, vec![piece(0, chunk(CLIENT, counter), 100)])).is_ok());

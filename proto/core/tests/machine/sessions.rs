@@ -21,7 +21,8 @@ fn retry_gets_the_cached_reply_even_if_it_is_an_error() {
     let mut group = Group::new();
     let first = group.request(group.caller(1), create("a"));
     let second = group.request(group.caller(2), create("a"));
-    let (made, refused) = (group.apply(&first), group.apply(&second));
+    let made = group.apply(&first);
+    let refused = group.apply(&second);
     assert!(made.reply.is_ok());
     assert!(matches!(refused.reply, Err(Refusal::Exists { .. })));
     let unlink = group.request(group.caller(3), Op::Unlink { parent: Ino::ROOT, name: name("a") });
@@ -141,7 +142,9 @@ fn common_operations_change_few_records() {
 #[test]
 fn session_cannot_be_used_by_another_user() {
     let mut group = Group::new();
-    let (client, anna, bert) = (ClientId(99), PrincipalId(5), PrincipalId(6));
+    let client = ClientId(99);
+    let anna = PrincipalId(5);
+    let bert = PrincipalId(6);
     let own = |owner| Command::OwnSession { client, space: SPACE, owner };
     assert_eq!(group.own(own(anna)).reply, Ok(Outcome::Done));
     assert_eq!(group.own(own(anna)).reply, Ok(Outcome::Done), "opening is idempotent");

@@ -302,7 +302,8 @@ fn snapshot_deletion_reclaims_many_changes_in_bounded_steps() {
 #[test]
 fn snapshot_does_not_retain_data_deleted_before_it() {
     let mut group = Group::new();
-    let (gone, cut) = (group.create("gone").ino, group.create("cut").ino);
+    let gone = group.create("gone").ino;
+    let cut = group.create("cut").ino;
     assert!(group.ask(commit(gone, vec![piece(0, chunk(CLIENT, 9000), 100)])).is_ok());
     for first in [0, 500] {
         let extents = (first..first + 500).map(|nth| piece(nth * 100, chunk(CLIENT, nth), 100)).collect();
@@ -328,7 +329,8 @@ fn snapshot_does_not_retain_data_deleted_before_it() {
 #[test]
 fn snapshot_does_not_retain_data_that_is_reclaimed_in_several_steps() {
     let mut group = Group::new();
-    let (gone, cut) = (group.create("gone").ino, group.create("cut").ino);
+    let gone = group.create("gone").ino;
+    let cut = group.create("cut").ino;
     taken(&mut group, "old");
     for (file, first) in [(gone, 0), (gone, 500), (gone, 1000), (cut, 1500), (cut, 2000), (cut, 2500)] {
         let extents = (first..first + 500).map(|nth| piece(nth * 100, chunk(CLIENT, nth), 100)).collect();
@@ -349,7 +351,8 @@ fn snapshot_does_not_retain_data_that_is_reclaimed_in_several_steps() {
 
 #[test]
 fn multi_volume_snapshot_is_atomic() {
-    let (other, elsewhere) = (VolumeId(2), VolumeId(3));
+    let other = VolumeId(2);
+    let elsewhere = VolumeId(3);
     let mut group = Group::new();
     group.attach(other, SPACE);
     group.attach(elsewhere, SpaceId(9));
@@ -369,7 +372,8 @@ fn multi_volume_snapshot_is_atomic() {
 }
 
 fn list(group: &Group) -> Vec<String> {
-    let (mut found, mut after) = (Vec::new(), None);
+    let mut found = Vec::new();
+    let mut after = None;
     loop {
         let Ok(Answer::Snapshots { snapshots, end }) = group.query(Query::Snapshots { after, limit: 2 }) else {
             panic!("no list")
@@ -487,7 +491,9 @@ fn schedule_takes_and_expires_only_scheduled_snapshots() {
 /// A complete diff: the changed names, the changed inodes, the number of pages, and the number of records read.
 fn changes(group: &Group, from: &Snapshot, to: Epoch) -> (Vec<String>, Vec<Ino>, usize, usize) {
     let records = CountingView::new(&group.records);
-    let (mut names, mut inodes, mut start) = (Vec::new(), Vec::new(), Bytes::new());
+    let mut names = Vec::new();
+    let mut inodes = Vec::new();
+    let mut start = Bytes::new();
     for answers in 1.. {
         let query = Query::Changes { from: from.epoch, to, start };
         let answer = machine::query(&records, VOLUME, ClientId(0), &Cred::root(), &query);
@@ -557,7 +563,8 @@ fn file_replaced_during_a_paginated_diff_is_reported() {
     for nth in 0..1500 {
         group.create(&format!("more{nth}"));
     }
-    let (mut reported, mut start) = (false, Bytes::new());
+    let mut reported = false;
+    let mut start = Bytes::new();
     for answers in 0.. {
         let answer = group.query(Query::Changes { from: snapshot.epoch, to: Epoch(0), start });
         let Ok(Answer::Changes { changes, next }) = answer else { panic!("{answer:?}") };

@@ -30,7 +30,8 @@ fn volume_deletion_is_consistent_after_every_step_and_permanent() {
     let mut group = Group::new();
     group.attach(OTHER, SPACE);
     let empty = group.records.len();
-    let (file, gone) = (group.create("file").ino, group.create("gone").ino);
+    let file = group.create("file").ino;
+    let gone = group.create("gone").ino;
     for nth in 0..3000u64 {
         let extent = piece(nth * 100, chunk(CLIENT, nth / 2), 100);
         assert!(group.ask(commit(file, vec![extent])).is_ok());
@@ -83,7 +84,9 @@ fn drop_volume(group: &mut Group, volume: VolumeId) -> usize {
 fn chunks_of_a_deleted_space_are_garbage_even_with_an_open_session() {
     let mut group = Group::new();
     let file = group.create("a").ino;
-    let (named, stored, foreign) = (chunk(CLIENT, 1), chunk(CLIENT, 2), chunk(ClientId(4711), 1));
+    let named = chunk(CLIENT, 1);
+    let stored = chunk(CLIENT, 2);
+    let foreign = chunk(ClientId(4711), 1);
     assert!(group.ask(commit(file, vec![piece(0, named, 100)])).is_ok());
     let all = [named, stored, foreign];
     let found = |group: &Group| garbage(&group.records, SPACE, &all).expect("in-memory store");

@@ -149,7 +149,8 @@ fn releasing_one_lease_leaves_the_cache_of_another() {
         Outcome::Created { attr, .. } => attr.ino,
         made => panic!("{made:?}"),
     };
-    let (mine, theirs) = (below(dir), below(other));
+    let mine = below(dir);
+    let theirs = below(other);
     assert_eq!((local.dirs_under(dir), local.dirs_under(other)), (vec![dir, mine], vec![other, theirs]));
     local.release(dir);
     assert_eq!((local.dirs_under(dir), local.dirs_under(other)), (Vec::new(), vec![other, theirs]));
@@ -372,7 +373,8 @@ fn lease_releases_count_towards_the_change_limit() {
             set: SetAttr::default(),
             clear_suid: false,
         };
-        let (time, cred) = (Timestamp::from_nanos(5_000), Cred::root());
+        let time = Timestamp::from_nanos(5_000);
+        let cred = Cred::root();
         items.push(Held { root: dir, new_ino: None, time, cred, op: Op::Commit(commit) });
     }
     // The entry must stay within its limit, or applying it would crash every replica.
@@ -453,7 +455,8 @@ pub(crate) fn seed() -> impl Strategy<Value = OpSeed> {
 pub(crate) fn op(seed: &OpSeed, dirs: &[Ino], files: &[Ino], chunk: u64) -> Op {
     let of = |list: &[Ino], choice: u8| list[usize::from(choice) % list.len()];
     let called = |choice: u8| name(["a", "b", "c", "d"][usize::from(choice) % 4]);
-    let (parent, other_parent) = (of(dirs, seed.at[0]), of(dirs, seed.at[1]));
+    let parent = of(dirs, seed.at[0]);
+    let other_parent = of(dirs, seed.at[1]);
     let ino = if files.is_empty() || seed.bits & 64 != 0 { parent } else { of(files, seed.at[1]) };
     let file = if files.is_empty() { parent } else { of(files, seed.at[1]) };
     let set = SetAttr { mode: Some(0o600 + u16::from(seed.bits & 7)), mtime: Some(SetTime::Now), ..SetAttr::default() };
@@ -514,7 +517,9 @@ proptest! {
         let mut plain = Group::new();
         plain.open(OTHER);
         prop_assert!(plain.ask(mkdir(Ino::ROOT, "dir")).is_ok());
-        let (mut dirs, mut files, mut queue) = (vec![dir], Vec::new(), Vec::new());
+        let mut dirs = vec![dir];
+        let mut files = Vec::new();
+        let mut queue = Vec::new();
         for (at, seed) in seeds.iter().enumerate() {
             let op = op(seed, &dirs, &files, at as u64);
             // Use the time of the reference group's entry for both.
@@ -572,7 +577,8 @@ proptest! {
     /// reacquired.
     #[test]
     fn write_back_in_an_adopted_directory_is_equivalent_to_direct_execution(seeds in prop::collection::vec(seed(), 1..60)) {
-        let (mut group, mut plain) = (Group::new(), Group::new());
+        let mut group = Group::new();
+        let mut plain = Group::new();
         let (dir, mut files) = populated_dir(&mut group, false);
         prop_assert_eq!(populated_dir(&mut plain, false), (dir, files.clone()));
         let mut local = WriteBackCache::new(VOLUME, CLIENT, SPACE);

@@ -155,7 +155,8 @@ impl World {
             // Cloning is idempotent.
             assert_eq!(self.pair.own(Command::CloneVolume { volume, from }), Ok(Outcome::Done));
         }
-        let (named, holder) = (&self.volumes[&of], &self.volumes[&taken.0]);
+        let named = &self.volumes[&of];
+        let holder = &self.volumes[&taken.0];
         let mut tree = self.snapshots[&taken].1.without_orphans();
         (tree.volume, tree.next) = (volume, holder.tree.next);
         (tree.max_bytes, tree.max_inodes) = (named.tree.max_bytes, named.tree.max_inodes);
@@ -200,7 +201,8 @@ impl World {
     /// A flattened volume loses its inherited snapshots, and so do its clones.
     fn drop_inherited_snapshots(&mut self) {
         for volume in self.volumes.keys().copied().collect::<Vec<_>>() {
-            let (mut line, mut next) = (BTreeSet::new(), Some(volume));
+            let mut line = BTreeSet::new();
+            let mut next = Some(volume);
             while let Some(volume) = next {
                 line.insert(volume);
                 next = self.volumes[&volume].on.map(|on| on.0);

@@ -129,7 +129,9 @@ fn listing(reader: &Reader<'_>, dir: Ino) -> BTreeMap<Vec<u8>, u64> {
 
 /// Compares a file's contents, fetching its map two extents at a time.
 fn compare_bytes(reader: &Reader<'_>, ino: u64, node: &Node, compacted: &BTreeMap<ChunkId, Bytes>) {
-    let (mut found, mut from, mut end) = (BTreeMap::new(), Some(0), 0);
+    let mut found = BTreeMap::new();
+    let mut from = Some(0);
+    let mut end = 0;
     while let Some(offset) = from {
         let query = Query::Map { ino: Ino(ino), offset, limit: 2 };
         let Ok(Answer::Map { extents, more_from, .. }) = reader.ask(query) else { panic!("no map") };

@@ -180,7 +180,8 @@ impl Harness {
     /// Alternates between gathering a file's inline data and, possibly many operations later, compacting it.
     fn compaction(&mut self, seed: &OpSeed) {
         let Some((ino, gathered)) = self.gathered.take() else {
-            let (ino, from) = (self.file(seed.inodes[0]), u64::from(seed.spans[0].0) / 4);
+            let ino = self.file(seed.inodes[0]);
+            let from = u64::from(seed.spans[0].0) / 4;
             let volume = self.tree.volume;
             let gathered = compact::gather(&self.records, volume, ino, from).expect("in-memory store");
             self.gathered = gathered.map(|gathered| (ino, gathered));
@@ -189,7 +190,8 @@ impl Harness {
             }
             return;
         };
-        let (volume, chunk) = (self.tree.volume, ChunkId { client: COMPACTOR, counter: self.compacted });
+        let volume = self.tree.volume;
+        let chunk = ChunkId { client: COMPACTOR, counter: self.compacted };
         self.compacted += 1;
         std::rc::Rc::make_mut(&mut self.tree.compacted).insert(chunk, gathered.bytes.clone());
         let pieces = gathered.pieces;
@@ -254,8 +256,10 @@ impl Harness {
             |choice: u8| Name::parse(vec![b'a' + choice % 4; 1 + usize::from(choice / 64)]).expect("a valid name");
         let (parent, name, new_name) = (self.dir(seed.inodes[0]), name(seed.names[0]), name(seed.names[1]));
         let mode = seed.mode & 0o7777 | if seed.bits & 0x8000 == 0 { 0o700 } else { 0 };
-        let (ino, file) = (self.known(seed.inodes[1]), self.file(seed.inodes[1]));
-        let (offset, len) = (u64::from(seed.spans[0].0) / 2, u64::from(seed.spans[0].1) / 4);
+        let ino = self.known(seed.inodes[1]);
+        let file = self.file(seed.inodes[1]);
+        let offset = u64::from(seed.spans[0].0) / 2;
+        let len = u64::from(seed.spans[0].1) / 4;
         match seed.what % 25 {
             0 | 1 => Op::Mkdir { parent, name, mode },
             2 | 3 => Op::Create { parent, name, mode, exclusive: seed.bits & 1 == 0 },

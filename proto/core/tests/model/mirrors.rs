@@ -163,7 +163,8 @@ impl Destination {
 
     /// The consistency checksum of all changes since the published snapshot; 0 if they are consistent.
     fn weight(&self) -> u64 {
-        let (mut sum, mut next) = (0u64, Some(Bytes::new()));
+        let mut sum = 0u64;
+        let mut next = Some(Bytes::new());
         while let Some(after) = next {
             let weighed = check::consistency_sum(&self.records, VOLUME, self.clock, &after).expect("in-memory store");
             let (some, more) = weighed.expect("the volume exists");
@@ -176,7 +177,8 @@ impl Destination {
     fn verify(&self, source: &Harness, to: Epoch) {
         let state = mirror::book(&self.records, VOLUME).expect("in-memory store");
         let own = (VOLUME, state.target.expect("it is a mirror destination").base.epoch);
-        let (mut check, mut next) = (Check::default(), Some(Place::default()));
+        let mut check = Check::default();
+        let mut next = Some(Place::default());
         while let Some(place) = next {
             let response = page(&source.records, VOLUME, (Epoch(0), to), &place, 40).expect("in-memory store");
             let mut page = response.expect("the snapshot exists");
@@ -212,7 +214,8 @@ impl Destination {
 
 fn follow(site: u32, keep: &str) -> MirrorOp {
     let keep = Name::parse(keep.as_bytes().to_vec()).expect("a valid name");
-    let (site, volume) = (SiteId(site), "source".to_string());
+    let site = SiteId(site);
+    let volume = "source".to_string();
     MirrorOp::Follow { token: TOKEN, site, site_name: "other".into(), volume, terms: Terms::default(), keep }
 }
 

@@ -105,7 +105,9 @@ impl World {
             );
         }
         if let (Some(first), Some(last)) = (self.copies.first(), self.copies.last()) {
-            let ((first, last), now) = ((first.state(), last.state()), (Epoch(0), &self.pair.tree));
+            let first = first.state();
+            let last = last.state();
+            let now = (Epoch(0), &self.pair.tree);
             for (from, to) in [(first, last), (first, now), (last, now)] {
                 compare_changes(records, VOLUME, from, to);
             }

@@ -435,7 +435,8 @@ impl Tree {
 
     fn may_remove(&self, cred: &Cred, dir: u64, ino: u64) -> Result<(), Refusal> {
         self.may(cred, dir, 3)?;
-        let (dir, victim) = (&self.nodes[&dir], &self.nodes[&ino]);
+        let dir = &self.nodes[&dir];
+        let victim = &self.nodes[&ino];
         let owner = [0, dir.uid, victim.uid].contains(&cred.uid);
         if dir.mode & 0o1000 != 0 && !owner { Err(Refusal::NotPermitted) } else { Ok(()) }
     }

@@ -122,7 +122,9 @@ fn parse_outcome(wire: pb::ApplyReply) -> Result<Outcome, Refusal> {
         },
         WireOutcome::ReservedRoom(pb::Reserved { lease, bytes, inodes }) => {
             let pb::Leased { first, dir, now } = need(lease, "a lease")?;
-            let (first, dir, now) = (parse_ino(first)?, parse_attr(dir)?, parse_time(need(now, "a time")?)?);
+            let first = parse_ino(first)?;
+            let dir = parse_attr(dir)?;
+            let now = parse_time(need(now, "a time")?)?;
             Outcome::Reserved { first, dir, now, room: Box::new(Room { bytes, inodes }) }
         }
         WireOutcome::Snapshot(taken) => Outcome::Snapshot(Box::new(parse_snapshot(taken)?)),
@@ -323,7 +325,8 @@ fn parse_op(wire: WireOp) -> Result<Op, Refusal> {
             Op::CopyFromSnapshot { epoch, source: parse_ino(source)?, offset, target: parse_ino(target)?, len }
         }
         WireOp::SetXattr(pb::SetXattr { ino, name, value, mode }) => {
-            let (ino, name) = (parse_ino(ino)?, XattrName::parse(name)?);
+            let ino = parse_ino(ino)?;
+            let name = XattrName::parse(name)?;
             if value.len() > MAX_XATTR_VALUE {
                 return Err(Refusal::XattrTooBig { len: value.len() as u64 });
             }

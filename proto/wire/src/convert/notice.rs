@@ -53,7 +53,8 @@ pub fn notice((of, notice): &(NoticeId, Notice)) -> pb::Notice {
 /// `Unknown` if it is malformed.
 pub fn parse_notice(wire: pb::Notice) -> Result<(NoticeId, Notice), Refusal> {
     let parse = || {
-        let (dirs, files) = (parse_numbers(wire.dirs)?, parse_numbers(wire.files)?);
+        let dirs = parse_numbers(wire.dirs)?;
+        let files = parse_numbers(wire.files)?;
         Ok((parse_id(wire.id)?, Notice { dirs, files }))
     };
     parse().map_err(garbled)

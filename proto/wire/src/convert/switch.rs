@@ -32,7 +32,8 @@ pub(super) fn switch(switch: &Switch) -> pb::Switch {
         }),
         Source::Symlink { target } => WireSource::Symlink(target.clone()),
     };
-    let (parent, name) = (switch.parent.0, switch.name.to_bytes());
+    let parent = switch.parent.0;
+    let name = switch.name.to_bytes();
     pb::Switch { parent, name, note: switch.note.clone(), expect: Some(expect), source: Some(source) }
 }
 
@@ -55,7 +56,8 @@ pub(super) fn parse_switch(wire: pb::Switch) -> Result<Switch, Refusal> {
         }
         WireSource::Symlink(target) => Source::Symlink { target: parse_target(target)? },
     };
-    let (parent, name) = (parse_ino(wire.parent)?, Name::parse(wire.name)?);
+    let parent = parse_ino(wire.parent)?;
+    let name = Name::parse(wire.name)?;
     Ok(Switch { parent, name, expect, source, note: parse_note(wire.note)? })
 }
 

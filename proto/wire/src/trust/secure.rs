@@ -249,7 +249,9 @@ async fn accept_all(mut accept: Box<dyn Accept>, listener: Arc<Listener>) {
             // Let new handshakes read their first message, so that they are not evicted as idle.
             tokio::task::yield_now().await;
         }
-        let (greeter, from, spoke) = (listener.clone(), link.peer().from, Arc::new(AtomicBool::new(false)));
+        let greeter = listener.clone();
+        let from = link.peer().from;
+        let spoke = Arc::new(AtomicBool::new(false));
         let has_spoken = spoke.clone();
         let handshake = tokio::spawn(async move { greeter.authenticate(link, &has_spoken).await }).abort_handle();
         if let Some(gone) = handshakes.add(PendingHandshake { handshake, from, spoke }) {

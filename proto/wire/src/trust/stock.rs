@@ -28,7 +28,8 @@ const ISSUE_WAIT: Duration = Duration::from_secs(3);
 /// # Errors
 /// The system's random number generator failed.
 pub fn new_p256_key() -> Result<NewKey, VerifyError> {
-    let (algorithm, random) = (&ECDSA_P256_SHA256_ASN1_SIGNING, SystemRandom::new());
+    let algorithm = &ECDSA_P256_SHA256_ASN1_SIGNING;
+    let random = SystemRandom::new();
     let failed = |why: String| VerifyError::Handshake(format!("failed to generate a key: {why}"));
     let pkcs8 = EcdsaKeyPair::generate_pkcs8(algorithm, &random).map_err(|error| failed(error.to_string()))?;
     let pair =

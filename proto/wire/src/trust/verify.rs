@@ -113,7 +113,8 @@ impl fmt::Debug for Fingerprint {
 
 /// Whether a certificate names this CA as its issuer. The signature is not verified.
 pub fn issued_by(certificate: &[u8], authority: &[u8]) -> bool {
-    let (certificate, authority) = (CertificateDer::from(certificate), CertificateDer::from(authority));
+    let certificate = CertificateDer::from(certificate);
+    let authority = CertificateDer::from(authority);
     match (webpki::EndEntityCert::try_from(&certificate), webpki::EndEntityCert::try_from(&authority)) {
         (Ok(certificate), Ok(authority)) => certificate.issuer() == authority.subject(),
         _ => false,

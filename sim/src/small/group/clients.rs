@@ -91,7 +91,8 @@ impl Client {
             2 => self.next + rng.random_range(0..3 * MAX_WINDOW),
             _ => self.next.saturating_sub(rng.random_range(0..20)),
         };
-        let (seq, acked) = (about(rng), about(rng));
+        let seq = about(rng);
+        let acked = about(rng);
         // A watermark far ahead would lock the real client out, and nothing more would be tested.
         let acked_below = acked.min(*self.open.keys().next().unwrap_or(&self.next));
         let Request { volume, op, cred } = request;

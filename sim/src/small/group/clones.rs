@@ -84,7 +84,8 @@ impl World<'_> {
             (Command::CloneVolume { volume, from }, Ok(_))
                 if !self.volumes.iter().any(|(known, _)| known == volume) =>
             {
-                let (began, now) = (fingerprint(from.volume, Some(from.epoch))?, fingerprint(*volume, None)?);
+                let began = fingerprint(from.volume, Some(from.epoch))?;
+                let now = fingerprint(*volume, None)?;
                 if began != now {
                     let what =
                         format!("clone {volume} of {from:?} has fingerprint {now:08x}, the snapshot {began:08x}");

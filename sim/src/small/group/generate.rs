@@ -157,7 +157,8 @@ fn set_attr(rng: &mut SmallRng) -> SetAttr {
 
 /// A random client operation.
 pub(super) fn op(rng: &mut SmallRng, scope: &mut OpScope<'_>, client: &mut Client) -> Op {
-    let (volume, wide) = (scope.volume, scope.wide);
+    let volume = scope.volume;
+    let wide = scope.wide;
     if wide && rng.random_range(0..7u32) == 0 {
         return large(rng, scope, client);
     }
@@ -189,7 +190,8 @@ pub(super) fn op(rng: &mut SmallRng, scope: &mut OpScope<'_>, client: &mut Clien
         37..=45 => {
             let modes = [RenameMode::Replace, RenameMode::Replace, RenameMode::NoReplace, RenameMode::Exchange];
             let new_parent = if rng.random() { parent } else { scope.known.directory(rng, volume) };
-            let (from, to) = (name(rng), name(rng));
+            let from = name(rng);
+            let to = name(rng);
             let mode = *modes.choose(rng).expect("not empty");
             Op::Rename { parent, name: from, new_parent, new_name: to, mode }
         }
@@ -216,7 +218,8 @@ pub(super) fn op(rng: &mut SmallRng, scope: &mut OpScope<'_>, client: &mut Clien
             Op::Allocate { ino: scope.known.file(rng, volume), mode: allocate_mode(rng), offset, len }
         }
         85..=89 => {
-            let ((source_offset, _), (target_offset, len)) = (span(rng), span(rng));
+            let (source_offset, _) = span(rng);
+            let (target_offset, len) = span(rng);
             let source_volume = scope.other;
             Op::CopyRange {
                 source_volume,
@@ -344,7 +347,8 @@ fn large(rng: &mut SmallRng, scope: &mut OpScope<'_>, client: &mut Client) -> Op
             Op::Allocate { ino, mode: allocate_mode(rng), offset, len }
         }
         8 => {
-            let ((source_offset, len), (target_offset, _)) = (span(rng), span(rng));
+            let (source_offset, len) = span(rng);
+            let (target_offset, _) = span(rng);
             Op::CopyRange {
                 source_volume: scope.volume,
                 source: file(rng),

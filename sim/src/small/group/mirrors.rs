@@ -249,7 +249,8 @@ impl World<'_> {
 
     /// Polls the source for a new snapshot and places a hold on it. Returns true if there is nothing new.
     fn look(&mut self, target: &Target) -> Result<bool, Violation> {
-        let (at, from) = (1 - self.source, self.source);
+        let at = 1 - self.source;
+        let from = self.source;
         let known = if target.known.is_empty() { slice::from_ref(&target.base) } else { &target.known[..] };
         let have: Vec<u64> = known.iter().map(|point| point.id).filter(|id| *id != 0).collect();
         let found =
@@ -344,7 +345,8 @@ impl World<'_> {
 
     /// Promotes the mirror, writes some more to the old source, then reverses the mirror.
     fn promote_and_reverse(&mut self) -> Result<(), Violation> {
-        let (old, new) = (self.source, 1 - self.source);
+        let old = self.source;
+        let new = 1 - self.source;
         if self.target(new)?.is_none_or(|target| target.base.id == 0) {
             return Ok(());
         }

@@ -185,7 +185,8 @@ impl World<'_> {
             36..=57 => self.deliver(),
             58..=77 => return self.take_proposals(),
             78..=88 => {
-                let (at, max) = (self.rng.random_range(0..REPLICAS), self.rng.random_range(1..40));
+                let at = self.rng.random_range(0..REPLICAS);
+                let max = self.rng.random_range(1..40);
                 self.tally.steps += self.replicas[at].advance(&self.log, max)?;
             }
             89..=93 => return self.answer(),
@@ -207,7 +208,8 @@ impl World<'_> {
         if !self.clients[at].may_ask() {
             return;
         }
-        let (rng, client) = (&mut self.rng, &mut self.clients[at]);
+        let rng = &mut self.rng;
+        let client = &mut self.clients[at];
         let volumes = &self.volumes;
         let pick = |rng: &mut SmallRng, wide: bool| {
             if !wide {
@@ -219,7 +221,8 @@ impl World<'_> {
             let stray = rng.random_range(0..40u32) == 0;
             if stray { VOLUMES[rng.random_range(0..3)].0 } else { *mine.choose(rng).expect("every space has a volume") }
         };
-        let (volume, other) = (pick(rng, self.wide), pick(rng, self.wide));
+        let volume = pick(rng, self.wide);
+        let other = pick(rng, self.wide);
         let mut scope = OpScope { known: &mut self.known, volume, other, wide: self.wide };
         let op = generate::op(rng, &mut scope, client);
         let request = Request { volume, op, cred: generate::cred(rng) };
@@ -474,11 +477,13 @@ impl World<'_> {
             _ => None,
         };
         let group_time = machine::group_time(&self.truth).map_err(|error| damaged(&error))?;
-        let (before, shown) = (self.uses()?, self.fingerprint_before(&entry.command));
+        let before = self.uses()?;
+        let shown = self.fingerprint_before(&entry.command);
         let machine::Applied { reply, changes } =
             machine::apply(&self.truth, GROUP, &entry).map_err(|error| damaged(&error))?;
         self.tally.steps += 1;
-        let (count, fingerprint) = (changes.len(), entry_fingerprint(&reply, &changes));
+        let count = changes.len();
+        let fingerprint = entry_fingerprint(&reply, &changes);
         self.tally.fold(&fingerprint.to_be_bytes());
         write(&mut self.truth, changes);
         self.log.push(Logged { bytes, fingerprint });
@@ -507,7 +512,8 @@ impl World<'_> {
                 if let Some(tree) = &mut self.tree {
                     let now = group_time.map_or(entry.time, |last| last.max(entry.time));
                     let wanted = tree.run(now, caller.client, &caller.cred, op);
-                    let (found, wanted) = (compare::plain(reply.clone()), compare::plain(wanted));
+                    let found = compare::plain(reply.clone());
+                    let wanted = compare::plain(wanted);
                     if found != wanted {
                         let what = format!("{op:?} by {}: {found:?}, expected {wanted:?}", caller.cred.uid);
                         return Err(broken("replies match the reference model", what));

@@ -36,7 +36,9 @@ impl World<'_> {
 
     pub(super) fn put_at(&mut self, to: usize, chunk: u64, tries: u32) {
         let Some(put) = self.puts.get(&chunk) else { return };
-        let (pg, epoch, first) = (put.pg, put.epoch, put.first);
+        let pg = put.pg;
+        let epoch = put.epoch;
+        let first = put.first;
         if !self.reachable(to) || put.until < self.now || self.processes[to].full {
             self.puts.remove(&chunk);
             return;
@@ -83,7 +85,9 @@ impl World<'_> {
         let Some(put) = self.puts.get_mut(&chunk).filter(|_| self.processes[at.process].boot == at.boot) else {
             return Ok(());
         };
-        let (pg, epoch, first) = (put.pg, put.epoch, put.first);
+        let pg = put.pg;
+        let epoch = put.epoch;
+        let first = put.first;
         let process = &mut self.processes[at.process];
         if !process.alive {
             return Ok(());
@@ -97,7 +101,8 @@ impl World<'_> {
             return Ok(());
         }
         self.check_not_fenced(at.process, pg)?;
-        let (to, delay) = (self.who(first), self.delay());
+        let to = self.who(first);
+        let delay = self.delay();
         self.at(delay, Event::Forwarded { to, put: chunk, by: at.process });
         Ok(())
     }
@@ -108,7 +113,9 @@ impl World<'_> {
         if !put.begun || !put.stored || !put.others.is_empty() || put.until < self.now {
             return Ok(());
         }
-        let (pg, epoch, first) = (put.pg, put.epoch, put.first);
+        let pg = put.pg;
+        let epoch = put.epoch;
+        let first = put.first;
         self.puts.remove(&chunk);
         if self.processes[first].may_acknowledge(self.now, pg, epoch).is_err() {
             self.tally.count("refused_at_the_end");
@@ -150,7 +157,8 @@ impl World<'_> {
             let sources: Vec<ReplicaId> = pg.members.iter().filter(serving).map(|member| member.replica).collect();
             let Some(source) = sources.choose(&mut self.rng) else { continue };
             let Some(to) = self.processes.iter().position(|process| process.replica == *source) else { continue };
-            let (version, delay) = (map.version, self.delay());
+            let version = map.version;
+            let delay = self.delay();
             self.at(delay, Event::List { from, to, pg: pg.id, epoch: pg.epoch, version, after });
         }
     }

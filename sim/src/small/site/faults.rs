@@ -33,7 +33,8 @@ impl World<'_> {
                 return Ok(());
             }
             13 | 21 => {
-                let (full, little) = (!self.processes[at].full, self.rng.random());
+                let full = !self.processes[at].full;
+                let little = self.rng.random();
                 self.tally.count(if full { "filled" } else { "emptied" });
                 self.processes[at].fill(self.now, full, little);
                 return Ok(());
@@ -70,7 +71,8 @@ impl World<'_> {
                 return Ok(());
             }
             _ => {
-                let (back, all) = (self.rng.random_range(0..self.maps.len().max(1)), self.maps.len());
+                let back = self.rng.random_range(0..self.maps.len().max(1));
+                let all = self.maps.len();
                 if let Some(map) = self.maps.get(all.saturating_sub(1 + back)).cloned() {
                     self.processes[at].offer(&map);
                 }
@@ -98,7 +100,8 @@ impl World<'_> {
         let command = SiteCommand::RemoveNode { node, force: self.rng.random_range(0..3u32) > 0 };
         let Some(leader) = self.leader.filter(|leader| self.reachable(*leader)) else { return };
         let leading = &mut self.processes[leader];
-        let (now, map) = (leading.clock(self.now), leading.map.clone());
+        let now = leading.clock(self.now);
+        let map = leading.map.clone();
         if leading.leads == Some(self.term) && leading.detector.try_evict(now, &map, &command) {
             self.tally.count("removals");
             self.order(command);

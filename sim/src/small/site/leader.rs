@@ -84,7 +84,8 @@ impl World<'_> {
 
     /// Proposes the leader's next planned command.
     pub(super) fn go_on(&mut self, at: usize) {
-        let (who, limit) = (self.who(at), self.now + PROPOSE_LIMIT);
+        let who = self.who(at);
+        let limit = self.now + PROPOSE_LIMIT;
         let process = &mut self.processes[at];
         let (now, Some(term), Some(duty)) = (process.clock(self.now), process.leads, &mut process.duty) else {
             return;
@@ -170,7 +171,9 @@ impl World<'_> {
         if free {
             self.tally.count("joins");
             self.next += 1;
-            let (id, term, waiter) = (self.next, self.term, Waiter::Join(self.who(at)));
+            let id = self.next;
+            let term = self.term;
+            let waiter = Waiter::Join(self.who(at));
             self.proposals.push_back(Proposal { id, term, command: SiteCommand::Join(join), waiter });
         }
     }

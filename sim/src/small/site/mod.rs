@@ -259,13 +259,15 @@ impl World<'_> {
         match event {
             Event::Beat(process) => self.beat(process),
             Event::BeatAt { from, to, sent, beat } => {
-                let (replica, reachable) = (self.replica(from), self.reachable(to));
+                let replica = self.replica(from);
+                let reachable = self.reachable(to);
                 let by = &mut self.processes[to];
                 if !reachable || by.leads.is_none() || !knows(&by.map, replica) {
                     return Ok(());
                 }
                 by.detector.note(by.clock(self.now), replica, beat);
-                let (by, delay) = (self.who(to), self.delay());
+                let by = self.who(to);
+                let delay = self.delay();
                 self.at(delay, Event::Confirmed { from, by, sent });
             }
             Event::Confirmed { from, by, sent } => {
@@ -354,12 +356,14 @@ impl World<'_> {
                 let chunks = source.store.get(&pg);
                 let page: Vec<u64> =
                     chunks.into_iter().flat_map(|chunks| chunks.range(after + 1..)).take(PAGE).copied().collect();
-                let (end, delay) = (page.len() < PAGE, self.delay());
+                let end = page.len() < PAGE;
+                let delay = self.delay();
                 self.at(delay, Event::Listed { to: from, source: to, pg, epoch, page, end });
             }
             Event::Listed { to, source, pg, epoch, page, end } => {
                 if self.is(to) && self.reachable(to.process) {
-                    let (source, delay) = (self.who(source), self.delay());
+                    let source = self.who(source);
+                    let delay = self.delay();
                     self.at(delay, Event::Fetched { at: to, source, pg, epoch, page, end });
                 }
             }
@@ -399,7 +403,9 @@ impl World<'_> {
         if !self.reachable(process) || sender.replica.node.0 == 0 {
             return;
         }
-        let (sent, beat, from) = (sender.clock(self.now), sender.beat(self.now), self.who(process));
+        let sent = sender.clock(self.now);
+        let beat = sender.beat(self.now);
+        let from = self.who(process);
         // Usually the leader; occasionally the sender guesses wrong.
         let to = match self.leader {
             Some(leader) if self.calm || self.rng.random_range(0..8u32) > 0 => leader,

@@ -16,7 +16,8 @@ python3 -m zipfile -c ../wheels/greeting-1.0-py3-none-any.whl *
 fn each_kind_of_lock_file_is_built_once_and_runs_a_command() {
     let cluster = Cluster::start(1);
     let shell = cluster.shell().with_programs(&uv());
-    let (wheels, cache) = (shell.directory.join("wheels"), shell.directory.join("uv"));
+    let wheels = shell.directory.join("wheels");
+    let cache = shell.directory.join("uv");
     let shell = shell.with("UV_OFFLINE", "1").with("UV_FIND_LINKS", wheels).with("UV_CACHE_DIR", cache);
     shell.run(WHEEL);
     shell.run(

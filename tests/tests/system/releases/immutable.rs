@@ -58,7 +58,8 @@ fn descriptors_opened_before_the_seal_cannot_write() {
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let client =
             Client::connect(ConnectOptions::new(cluster.connect().split(',')), ClientEnv::real()).await.unwrap();
-        let (fs, cred) = (Fs::new(client, Cred::root()), Cred::root());
+        let fs = Fs::new(client, Cred::root());
+        let cred = Cred::root();
         let (tree, file) = (fs.locate("/tree").await.unwrap(), fs.metadata("/tree/f").await.unwrap());
         let handle = tree.volume.open(&cred, file.ino, true, true).await.unwrap();
         tree.volume.seal(&cred, tree.found.ino, &[(Name::parse("f").unwrap(), (&file).into())]).await.unwrap();

@@ -50,7 +50,8 @@ fn a_killed_publisher_leaves_no_partial_version_and_its_staging_is_reclaimed() {
     let publish = "exec weft model publish tree /models/m --input /data/input";
     let started = Instant::now();
     shell.run(publish);
-    let (whole, mut abandoned) = (started.elapsed(), 0);
+    let whole = started.elapsed();
+    let mut abandoned = 0;
     let kills = weft_tests::number("WEFT_ROUNDS", 6) as u32;
     for kill in 1..=kills {
         let mut publisher = shell.command(publish).stdout(Stdio::null()).spawn().unwrap();

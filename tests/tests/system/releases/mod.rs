@@ -24,7 +24,8 @@ struct Site {
 impl Site {
     fn start() -> Site {
         let mut cluster = Cluster::start(3);
-        let (a, b) = (cluster.mount(), cluster.mount());
+        let a = cluster.mount();
+        let b = cluster.mount();
         let shell = cluster.shell().with("A", &a.path).with("B", &b.path);
         Site { a, b, shell, cluster }
     }

@@ -91,7 +91,8 @@ fn a_mirror_has_sealed_releases_and_serves_them_while_the_link_is_down() {
     trust(&edge, &cloud, "cloud", &relay.addr);
     trust(&cloud, &edge, "edge", &edge.nodes[0].addr);
     let mount = edge.mount();
-    let (there, here) = (cloud.shell(), edge.shell().with("A", &mount.path));
+    let there = cloud.shell();
+    let here = edge.shell().with("A", &mount.path);
     there.run("weft volume create models");
     publish(&there, "/models/m", 2);
     here.run("weft mirror create --from cloud:models --to models --continuous --wait");

@@ -20,7 +20,8 @@ pub(crate) async fn run(fs: &Fs, command: AccessCommand, json: bool) -> Result<(
         AccessCommand::Explain { path, user, write } => {
             let found = access::explain(fs, &path, user.as_deref(), right(write)).await.doing("explain")?;
             show(json, &found, |found| {
-                let (may, verb) = (if found.allowed { "may" } else { "may not" }, if write { "write" } else { "read" });
+                let may = if found.allowed { "may" } else { "may not" };
+                let verb = if write { "write" } else { "read" };
                 let first = format!("{} {may} {verb} {}: {}", found.user, safe(&path), found.deciding.reason);
                 let others = found.rules.iter().filter(|rule| **rule != found.deciding);
                 others.fold(first, |text, rule| format!("{text}\n  also: {}", rule.reason))

@@ -44,7 +44,8 @@ fn safe(text: &str) -> String {
 }
 
 fn table<const N: usize>(head: [&str; N], rows: impl IntoIterator<Item = [String; N]>, if_empty: &str) -> String {
-    let (mut table, mut rows) = (Table::new(head.map(|name| (name, Align::Left))), rows.into_iter().peekable());
+    let mut table = Table::new(head.map(|name| (name, Align::Left)));
+    let mut rows = rows.into_iter().peekable();
     if rows.peek().is_none() {
         output::note(if_empty);
         return String::new();

@@ -70,10 +70,8 @@ fn limit(value: Option<u64>, text: fn(u64) -> String) -> String {
 
 fn list(all: &[TenantInfo]) -> String {
     let row = |each: &TenantInfo| {
-        let (rate, ops) = (
-            limit(each.max_bandwidth, |rate| human::bytes(rate) + "/s"),
-            limit(each.max_ops, |ops| format!("{ops}/s")),
-        );
+        let rate = limit(each.max_bandwidth, |rate| human::bytes(rate) + "/s");
+        let ops = limit(each.max_ops, |ops| format!("{ops}/s"));
         [each.name.clone(), each.id.to_string(), limit(each.bytes, human::bytes), each.weight.to_string(), rate, ops]
     };
     table(["NAME", "ID", "QUOTA", "WEIGHT", "MAX BANDWIDTH", "MAX OPS"], all.iter().map(row), NO_TENANTS)

@@ -174,7 +174,9 @@ pub(super) fn summaries(paths: &[Summary]) -> String {
 pub(super) fn history(events: &[Event]) -> String {
     let mut table = Table::new([("TIME", Align::Left), ("USER", Align::Left), ("CHANGE", Align::Left)]);
     for Event { time, user, action, alias, version, previous, .. } in events {
-        let (alias, version, previous) = (or_dash(alias.as_ref()), or_dash(*version), or_dash(*previous));
+        let alias = or_dash(alias.as_ref());
+        let version = or_dash(*version);
+        let previous = or_dash(*previous);
         let change = match action {
             Action::Create => "create".into(),
             Action::Publish => format!("publish {version}"),

@@ -106,7 +106,8 @@ pub(crate) struct FindingJson {
 
 impl From<&Problem> for FindingJson {
     fn from(problem: &Problem) -> FindingJson {
-        let (severity, message) = (problem.severity().to_string(), problem.to_string());
+        let severity = problem.severity().to_string();
+        let message = problem.to_string();
         FindingJson { kind: problem.kind(), severity, message, remedy: problem.remedy() }
     }
 }

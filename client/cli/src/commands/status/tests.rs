@@ -24,9 +24,11 @@ fn cluster() -> ClusterState {
         ..SiteMap::default()
     };
     let report = |n: u32| {
-        let (applied, voters) = (if n == 3 { 10 } else { 1000 }, (1..=3).map(NodeId).collect());
+        let applied = if n == 3 { 10 } else { 1000 };
+        let voters = (1..=3).map(NodeId).collect();
         let group = GroupReport { leader: n == 1, term: 2, committed: 1000, applied, voters, ..GroupReport::default() };
-        let (version, groups) = ("0.1.0".into(), vec![group]);
+        let version = "0.1.0".into();
+        let groups = vec![group];
         (NodeId(n), NodeReport { version, groups, uptime_ms: 61_000, ..NodeReport::default() })
     };
     ClusterState::new(map, (1..=3).map(report).collect(), 0)
@@ -58,8 +60,8 @@ fn prints_problems_by_severity_with_their_remedies() {
     state.map.nodes[1].status = NodeStatus::Away;
     let (text, json) = outputs(&state);
 
-    let (down, remedy) =
-        ("node 2 at n2:7400 is down", "check the machine and restart `weft node`, or replace the node");
+    let down = "node 2 at n2:7400 is down";
+    let remedy = "check the machine and restart `weft node`, or replace the node";
     let rebuilt = "node 1 rebuilt a corrupt or missing chunk index at startup";
     let head = format!("cluster lab (abcdef): unhealthy\n  degraded: {down}\n    next: {remedy}\n  info: {rebuilt}\n");
     assert!(text.starts_with(&head), "{text}");

@@ -166,7 +166,8 @@ fn placement_table(state: &ClusterState) -> Table {
     let map = &state.map;
     for factor in map.pgs.iter().map(|pg| pg.factor).collect::<BTreeSet<u8>>() {
         let count = |test: fn(&Pg) -> bool| map.pgs.iter().filter(|pg| pg.factor == factor && test(pg)).count();
-        let (all, healthy) = (count(|_| true), count(is_fully_replicated));
+        let all = count(|_| true);
+        let healthy = count(is_fully_replicated);
         let volumes = map.volumes.iter().filter(|volume| volume.replication == factor).count();
         let cells = [usize::from(factor), all, healthy, all - healthy, count(is_backfilling), volumes];
         table.row(cells.map(|cell| cell.to_string()));

@@ -167,7 +167,8 @@ fn describe(Shown { status: topic, settings, retention, .. }: &Shown, path: &str
         let numbers = [each.partition.into(), each.start_offset, each.end_offset, each.segments as i64];
         table.row(numbers.iter().map(i64::to_string).chain([units::bytes(each.bytes)]));
     }
-    let (mode, size) = (if topic.read_only { " (read-only)" } else { "" }, units::bytes(topic.bytes));
+    let mode = if topic.read_only { " (read-only)" } else { "" };
+    let size = units::bytes(topic.bytes);
     let settings: String =
         settings.iter().map(|(name, value)| format!("  {name}={}\n", escape(value.as_bytes()))).collect();
     format!(

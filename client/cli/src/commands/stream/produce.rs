@@ -24,7 +24,8 @@ pub(super) async fn run(
 ) -> Result<(), Failure> {
     let partition = chosen.unwrap_or(0);
     let producer = async { Producer::new(topics, topic, partition).await.doing("produce") };
-    let (mut producer, mut lines) = (until_interrupted(producer).await?, Lines::new(tokio::io::stdin()));
+    let mut producer = until_interrupted(producer).await?;
+    let mut lines = Lines::new(tokio::io::stdin());
     let mut records = 0;
     let sent = until_interrupted(async {
         if separator.is_none() && producer.topic().settings().is_compacted() {
@@ -56,7 +57,8 @@ pub(super) async fn run(
         }
         Ok(())
     });
-    let (sent, closed) = (sent.await, producer.close().await.doing("revoke the temporary access key"));
+    let sent = sent.await;
+    let closed = producer.close().await.doing("revoke the temporary access key");
     output::line(match json {
         true => json!({ "topic": topic, "partition": partition, "records": records }).to_string(),
         false => format!("produced {records} records to {topic}"),
@@ -93,7 +95,8 @@ impl<R: AsyncRead + Unpin> Lines<R> {
     }
 
     async fn next_line(&mut self) -> Result<Option<Bytes>, Failure> {
-        let (mut line, mut limited) = (Vec::new(), (&mut self.input).take(MAX_LINE_BYTES as u64 + 1));
+        let mut line = Vec::new();
+        let mut limited = (&mut self.input).take(MAX_LINE_BYTES as u64 + 1);
         self.number += 1;
         let mut text = match limited.read_until(b'\n', &mut line).await.doing("read standard input")? {
             0 => return Ok(None),

@@ -60,7 +60,8 @@ async fn the_new_copy_is_read_immediately_and_after_restarts() {
 /// or corrupt and repairable.
 #[tokio::test(start_paused = true)]
 async fn a_crash_during_replacement_leaves_one_of_the_two_copies() {
-    let (mut new, mut old) = (0, 0);
+    let mut new = 0;
+    let mut old = 0;
     for seed in 0..60 {
         let (mem, disk) = mem();
         let indexes = RollbackIndexes::default();

@@ -36,7 +36,8 @@ fn only_a_quorum_of_followers_is_needed() {
 
 #[tokio::test(start_paused = true)]
 async fn an_unresponsive_follower_is_replaced() {
-    let (mut followers, now) = (Followers::default(), Instant::now());
+    let mut followers = Followers::default();
+    let now = Instant::now();
     followers.note_members(replica(1), &[voters(1..=3)]);
     followers.outstanding.insert(replica(3), now);
     followers.rotate_if_unresponsive(now + REPLY_TIMEOUT);
@@ -102,7 +103,8 @@ type Got = (Duration, u64, usize, u64);
 async fn play(follower: u32, steps: Vec<(Duration, u64, bool)>) -> Vec<Got> {
     let pace = Pacer::new(replica(1));
     pace.followers.lock().note_members(replica(1), &[voters(1..=3)]);
-    let (log, start) = (Arc::new(Mutex::new(Log::default())), Instant::now());
+    let log = Arc::new(Mutex::new(Log::default()));
+    let start = Instant::now();
     let grower = log.clone();
     let growing = async move {
         for (after, entries, committed) in steps {
@@ -156,7 +158,8 @@ proptest! {
         steps.push((MS, 1, true));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
         let got = runtime.block_on(play(follower, steps.clone()));
-        let (mut at, mut last) = (Duration::ZERO, 0);
+        let mut at = Duration::ZERO;
+        let mut last = 0;
         // Timers have a resolution of one millisecond.
         let late = if follower == 2 { MS } else { BATCH_INTERVAL + MS };
         for (after, entries, _) in steps {

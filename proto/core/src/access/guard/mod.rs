@@ -159,7 +159,8 @@ impl<'a> Judge<'a> {
     pub fn inspect_at(&self, epoch: Option<crate::ids::Epoch>, ino: Ino) -> Result<Option<Inspection>, ViewError> {
         let place = split(self.place(epoch, ino))?.ok().filter(|place| place.inode().nlink > 0);
         Ok(place.map(|place| {
-            let (Subject { user, cred, tenant, .. }, inode) = (self.subject, place.inode());
+            let Subject { user, cred, tenant, .. } = self.subject;
+            let inode = place.inode();
             let mask = if inode.kind == Kind::Directory { READ | EXECUTE } else { READ };
             let permitted = place.is_reachable(cred) && verdict(cred, inode.into(), mask).is_allowed();
             let shown = place.chain.iter().filter(|_| governs(user, tenant));

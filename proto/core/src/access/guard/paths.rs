@@ -28,7 +28,8 @@ const MAX_SEARCHED: usize = 20_000;
 /// The store failed.
 pub fn path_of(view: &dyn View, volume: VolumeId, target: &Target) -> Result<String, ViewError> {
     let find = || {
-        let (layers, mut path) = (seen(view, volume, target.epoch)?, String::new());
+        let layers = seen(view, volume, target.epoch)?;
+        let mut path = String::new();
         if let Some(epoch) = target.epoch {
             path = format!("/.snapshot/{}", snapshot::of_epoch(view, volume, epoch)?.name);
         }

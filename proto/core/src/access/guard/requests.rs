@@ -82,7 +82,8 @@ impl<'a> Judge<'a> {
     /// # Errors
     /// The store failed.
     pub fn held(&mut self, client: ClientId, items: &'a [Held]) -> Result<Vec<Result<(), Refusal>>, ViewError> {
-        let (mut all, mut last) = (Vec::new(), None::<(&Held, Result<(), Refusal>)>);
+        let mut all = Vec::new();
+        let mut last = None::<(&Held, Result<(), Refusal>)>;
         for item in items {
             if last.as_ref().is_none_or(|(last, _)| (last.root, &last.cred) != (item.root, &item.cred)) {
                 self.subject = Subject { cred: &item.cred, ..self.subject };

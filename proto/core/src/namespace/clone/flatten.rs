@@ -133,7 +133,8 @@ fn select_batch(
     head: &Head,
     (from, end): (&Bytes, &Bytes),
 ) -> Result<CopyBatch, Fail> {
-    let (mut copies, mut small) = (Vec::new(), BTreeSet::new());
+    let mut copies = Vec::new();
+    let mut small = BTreeSet::new();
     let Some(below) = Layers::now(view, volume, head)?.inherited() else { return Ok((copies, small, None)) };
     let (found, next) = below.read_range(from, end, (FLATTEN_STEP_RECORDS / below.count()).max(1))?;
     let mut last: Option<(Ino, Option<Inode>)> = None;
@@ -168,7 +169,9 @@ fn select_batch(
 
 /// Removes a batch of tombstones. Returns the key to resume at.
 fn remove_tombstones(out: &mut Overlay<'_>, bounds: (Bytes, Bytes)) -> Result<Option<Bytes>, ViewError> {
-    let (mut gone, mut looked, mut next) = (Vec::new(), 0, None);
+    let mut gone = Vec::new();
+    let mut looked = 0;
+    let mut next = None;
     records::scan(out, bounds, |key, value| {
         if looked == STEP_RECORDS {
             next = Some(Bytes::copy_from_slice(key));

@@ -66,7 +66,8 @@ mod tests {
 
     #[test]
     fn a_pledge_is_kept_for_its_file() {
-        let (mut budget, bytes) = (Budget::default(), |bytes| Room { bytes, inodes: 0 });
+        let mut budget = Budget::default();
+        let bytes = |bytes| Room { bytes, inodes: 0 };
         budget.add(bytes(100));
         assert!(budget.pledge(Ino(2), 70) && !budget.pledge(Ino(3), 31) && budget.is_short());
         assert!(!budget.spend(Some(Ino(3)), bytes(31)) && budget.spend(Some(Ino(2)), bytes(60)));

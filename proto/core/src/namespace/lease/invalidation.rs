@@ -131,7 +131,8 @@ pub fn announce(
     if !op.footprint().invalidates {
         return Ok(None);
     }
-    let (mut leases, mut notified) = (Vec::new(), Vec::new());
+    let mut leases = Vec::new();
+    let mut notified = Vec::new();
     loop {
         let reply = machine::apply(&WithoutReadLeases { view, told: &notified }, group, entry)?.reply;
         let Err(Refusal::Leased { volume, dir }) = reply else {

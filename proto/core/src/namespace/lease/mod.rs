@@ -251,7 +251,8 @@ impl WriteBackContext<'_> {
             unlimited: false,
         };
         if tx.room() < max {
-            let (size, limit) = (self.used as u64, MAX_CHANGES as u64);
+            let size = self.used as u64;
+            let limit = MAX_CHANGES as u64;
             return Err(Refusal::TooLarge { what: "the list of changes".into(), size, limit }.into());
         }
         let outcome = ops::run(&mut tx, &item.op)?;

@@ -256,7 +256,8 @@ impl ReadCache {
             _ => return None,
         };
         let covering_dir = self.covering_dir(ino)?;
-        let (mut known, key) = (Overlay::new(&self.memory.records), keys::inode(self.volume, ino));
+        let mut known = Overlay::new(&self.memory.records);
+        let key = keys::inode(self.volume, ino);
         match query {
             _ if self.memory.records.contains_key(&key) => {}
             // Path resolution can continue through a directory while other entries in it change.

@@ -14,7 +14,8 @@ use crate::refusal::Refusal;
 /// showing the cached atime.
 pub(super) fn accessed(tx: &mut Tx<'_>, reads: &[Access]) -> Result<Outcome, Fail> {
     if reads.len() > MAX_ACCESSES {
-        let (size, limit) = (reads.len() as u64, MAX_ACCESSES as u64);
+        let size = reads.len() as u64;
+        let limit = MAX_ACCESSES as u64;
         return Err(Refusal::TooLarge { what: "the list of accesses".into(), size, limit }.into());
     }
     for read in reads {

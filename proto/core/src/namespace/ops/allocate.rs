@@ -75,7 +75,8 @@ fn zero(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, span: Span) -> Result<Prog
 fn fill_holes(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, span: Span) -> Result<Progress, Fail> {
     // Stop scanning once there are more holes than one command can fill.
     let limit = tx.room();
-    let (mut holes, mut at) = (Vec::new(), span.start);
+    let mut holes = Vec::new();
+    let mut at = span.start;
     records::extents(&tx.out, tx.volume, ino, inode.generation, span.start, |extent| {
         let there = extent.span();
         if there.start > at {

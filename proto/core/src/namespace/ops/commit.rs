@@ -17,7 +17,8 @@ pub(super) fn commit(tx: &mut Tx<'_>, commit: &Commit) -> Result<Outcome, Fail> 
     let ino = commit.ino;
     let mut inode = tx.file(ino)?;
     if commit.extents.len() > MAX_COMMIT_EXTENTS {
-        let (size, limit) = (commit.extents.len() as u64, MAX_COMMIT_EXTENTS as u64);
+        let size = commit.extents.len() as u64;
+        let limit = MAX_COMMIT_EXTENTS as u64;
         return Err(Refusal::TooLarge { what: "the list of extents".into(), size, limit }.into());
     }
     commit.extents.iter().try_for_each(|extent| extent.check())?;

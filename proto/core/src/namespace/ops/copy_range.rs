@@ -98,7 +98,8 @@ fn source(tx: &Tx<'_>, from: &Source) -> Result<Inode, Fail> {
 
 /// The source's extents within `read`, and the offset up to which that list is complete.
 fn pieces(tx: &Tx<'_>, from: &Source, source: &Inode, read: Span) -> Result<(Vec<Extent>, u64), Fail> {
-    let (mut pieces, mut read_to) = (Vec::<Extent>::new(), read.end);
+    let mut pieces = Vec::<Extent>::new();
+    let mut read_to = read.end;
     let seen = from.seen(tx)?;
     records::extents(&seen, from.volume, from.ino, source.generation, read.start, |extent| {
         if extent.offset >= read.end {

@@ -162,7 +162,8 @@ pub(super) fn apply_batch(tx: &mut Tx<'_>, items: &[Held], give_up: &[Ino]) -> R
             Refusal::TooLarge { what: "the list of changes".into(), size, limit: MAX_WRITE_BACK_OPS as u64 }.into()
         );
     }
-    let (mut refused, mut reservations) = (Vec::new(), Reservations::read(&tx.out, tx.volume)?);
+    let mut refused = Vec::new();
+    let mut reservations = Reservations::read(&tx.out, tx.volume)?;
     let guarded = Guard::exists(&tx.out, tx.head.space)?;
     // Each item is checked against the quota by itself.
     tx.unlimited = true;

@@ -138,8 +138,11 @@ fn sealed(inode: Inode, mode: u16) -> Inode {
 
 /// One line of JSON. Every replica must write the same bytes, so this text is part of the format.
 fn record(now: Timestamp, (uid, user): (u32, u64), change: Option<Change<'_>>, note: &str) -> String {
-    let ((year, month, day), of_day) = (now.date(), now.secs.rem_euclid(86_400));
-    let (hour, minute, second) = (of_day / 3600, of_day / 60 % 60, of_day % 60);
+    let (year, month, day) = now.date();
+    let of_day = now.secs.rem_euclid(86_400);
+    let hour = of_day / 3600;
+    let minute = of_day / 60 % 60;
+    let second = of_day % 60;
     let time = format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z");
     let target = |entry: Option<(Ino, &Inode)>| match entry {
         None => "null".to_string(),

@@ -28,7 +28,8 @@ const TRUNCATION_RETRY_MS: u32 = 200;
 /// Writes a constant number of records per volume, regardless of its size.
 pub(super) fn take(tx: &mut Tx<'_>, name: &Name, id: u64, also: &[VolumeId]) -> Result<Outcome, Fail> {
     if also.len() >= MAX_SNAPSHOT_VOLUMES {
-        let (size, limit) = (also.len() as u64 + 1, MAX_SNAPSHOT_VOLUMES as u64);
+        let size = also.len() as u64 + 1;
+        let limit = MAX_SNAPSHOT_VOLUMES as u64;
         return Err(Refusal::TooLarge { what: "the list of volumes".into(), size, limit }.into());
     }
     let others: BTreeSet<VolumeId> = also.iter().copied().filter(|volume| *volume != tx.volume).collect();
@@ -52,7 +53,8 @@ pub(crate) fn take_one(tx: &mut Tx<'_>, name: &Name, id: u64) -> Result<Snapshot
 
 /// Takes a protected snapshot for a user who need not own the volume.
 pub(super) fn pin(tx: &mut Tx<'_>, id: u64) -> Result<Outcome, Fail> {
-    let (name, mut left) = (pin_name(tx.cred.uid, id), ORPHAN_COUNT_BATCH);
+    let name = pin_name(tx.cred.uid, id);
+    let mut left = ORPHAN_COUNT_BATCH;
     prepare(tx, tx.volume, &name, &mut left, |view, volume, cred| {
         Ok(access::may(cred, &records::inode(view, volume, Ino::ROOT)?, READ | EXECUTE)?)
     })?;
@@ -203,7 +205,8 @@ pub(crate) fn remove(tx: &mut Tx<'_>, name: &Name) -> Result<Outcome, Fail> {
 
 /// Makes the snapshot unreadable and frees its name immediately. Its unique records are reclaimed in the background.
 fn delete(tx: &mut Tx<'_>, gone: &Snapshot) -> Result<Outcome, Fail> {
-    let (volume, name) = (tx.volume, &gone.name);
+    let volume = tx.volume;
+    let name = &gone.name;
     clone::guard(&tx.out, volume, Some(gone.epoch))?;
     crate::mirror::named::require_not_held(&tx.out, volume, gone)?;
     let mut kept: Kept = records::get(&tx.out, &keys::kept(volume))?.unwrap_or_default();

@@ -91,7 +91,8 @@ fn truncate_to(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, size: u64) -> Resul
 
 /// The first extents of the current generation that end after `offset`, and whether there are more.
 fn first_extents_after(tx: &Tx<'_>, ino: Ino, inode: &Inode, offset: u64) -> Result<(Vec<Extent>, bool), Fail> {
-    let (mut some, mut more) = (Vec::new(), false);
+    let mut some = Vec::new();
+    let mut more = false;
     records::extents(&tx.out, tx.volume, ino, inode.generation, offset, |extent| {
         if some.len() == MAX_TRUNCATE_EXTENTS {
             more = true;

@@ -175,7 +175,8 @@ impl QueryContext<'_> {
     fn map(&self, ino: Ino, inode: &Inode, offset: u64, limit: u32) -> Result<Answer, Fail> {
         let limit = limit.clamp(1, MAX_MAP) as usize;
         let whole = Span { start: 0, end: inode.size };
-        let (mut extents, mut more_from) = (Vec::new(), None);
+        let mut extents = Vec::new();
+        let mut more_from = None;
         if inode.kind == Kind::File && offset < inode.size {
             records::extents(self.view, self.volume, ino, inode.generation, offset, |extent| {
                 if extent.offset >= whole.end {
@@ -196,7 +197,8 @@ impl QueryContext<'_> {
         let dir = self.directory(dir_ino)?;
         access::may(self.cred, &dir, READ)?;
         let limit = limit.clamp(1, MAX_READDIR) as usize;
-        let (mut entries, mut end) = (Vec::new(), true);
+        let mut entries = Vec::new();
+        let mut end = true;
         records::scan(self.view, keys::dirents(self.volume, dir_ino, after), |key, value| {
             if entries.len() == limit {
                 end = false;
@@ -236,7 +238,9 @@ impl QueryContext<'_> {
             Ok(if full { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
         })?;
         let mut more = names.len() == MAX_CONTENTS_NAMES;
-        let (mut files, mut next, mut room) = (Vec::new(), None, MAX_CONTENTS);
+        let mut files = Vec::new();
+        let mut next = None;
+        let mut room = MAX_CONTENTS;
         for (name, dirent) in names {
             let name =
                 Name::parse(name).map_err(|err| ViewError(format!("invalid name in directory {dir_ino}: {err}")))?;

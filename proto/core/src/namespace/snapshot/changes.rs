@@ -144,7 +144,8 @@ fn changed_records(
     may_move: bool,
     start: &Bytes,
 ) -> Result<(Vec<Bytes>, Bytes), Fail> {
-    let (mut found, mut looked) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut looked = 0;
     let stretches = marker_ranges(view, volume, from, until)?;
     let parts = [Phase::Names, Phase::Inodes, Phase::NamesSince];
     let begun = parts.into_iter().find(|part| start.first() == Some(&(*part as u8))).unwrap_or(Phase::Names);
@@ -192,7 +193,8 @@ pub(super) fn scan_markers(
     mut each: impl FnMut(&[u8], Epoch, Bytes) -> Result<Option<Bytes>, ViewError>,
 ) -> Result<Bytes, ViewError> {
     while start < end {
-        let (mut over, mut next) = (None, Bytes::new());
+        let mut over = None;
+        let mut next = Bytes::new();
         records::scan(view, (start, end.clone()), |mark, _| {
             if *looked == MAX_DIFF_MARKERS {
                 next = Bytes::copy_from_slice(mark);
@@ -218,7 +220,8 @@ fn compare(
 ) -> Result<(), ViewError> {
     let (ino, rest) = keys::ino_and_rest(key).map_err(|err| damaged(key, &err))?;
     if keys::is_dirent(key) {
-        let (before, after) = (records::get_born::<Dirent>(was, key)?, records::get_born::<Dirent>(is, key)?);
+        let before = records::get_born::<Dirent>(was, key)?;
+        let after = records::get_born::<Dirent>(is, key)?;
         if before != after {
             let name = keys::name_rest(rest).map_err(|err| damaged(key, &err))?;
             let name = Name::parse(Bytes::copy_from_slice(name));
@@ -231,7 +234,8 @@ fn compare(
     let Some(was) = named(was, volume, ino)? else { return Ok(()) };
     let Some(is) = named(is, volume, ino)? else { return Ok(()) };
     let dir = is.parent;
-    let (was, is) = (attr(volume, ino, &was), attr(volume, ino, &is));
+    let was = attr(volume, ino, &was);
+    let is = attr(volume, ino, &is);
     if was != is {
         found.inodes.push(ChangedInode { was, is, dir });
     }

@@ -27,7 +27,9 @@ impl SnapshotCheck {
         report: &mut dyn FnMut(String),
     ) -> Result<SnapshotCheck, ViewError> {
         let kept: Kept = records::get(view, &keys::kept(volume))?.unwrap_or_default();
-        let (mut epochs, mut before, mut count) = (Vec::new(), NONE, 0);
+        let mut epochs = Vec::new();
+        let mut before = NONE;
+        let mut count = 0;
         records::scan(view, keys::snapshots(volume, NONE), |key, value| {
             let snapshot: Snapshot = codec::decode(value).map_err(|err| damaged(key, &err))?;
             let Snapshot { epoch, name, before: its_before, .. } = snapshot;
@@ -42,7 +44,8 @@ impl SnapshotCheck {
             Ok(ControlFlow::Continue(()))
         })?;
         if (kept.newest, kept.snapshots) != (before, count) {
-            let (newest, snapshots) = (kept.newest, kept.snapshots);
+            let newest = kept.newest;
+            let snapshots = kept.snapshots;
             report(format!("{snapshots} snapshots up to epoch {newest}, but {count} up to epoch {before} found"));
         }
         records::scan(view, keys::dying_of(volume, NONE), |key, _| {

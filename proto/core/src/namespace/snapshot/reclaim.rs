@@ -55,7 +55,8 @@ pub(crate) fn free(out: &mut Overlay<'_>, volume: VolumeId) -> Result<Outcome, F
     if !after.is_empty() {
         from = [&after[..], &[0]].concat().into();
     }
-    let (mut marks, mut more) = (Vec::new(), false);
+    let mut marks = Vec::new();
+    let mut more = false;
     records::scan(out, (from, to), |mark, _| {
         if marks.len() == FREE_STEP_MARKERS {
             more = true;

@@ -41,7 +41,8 @@ pub(crate) fn keep(before: &dyn View, out: &mut Overlay<'_>, volume: VolumeId, h
     let changed: Vec<(Bytes, Option<Bytes>)> =
         out.changes().range::<[u8], _>(range).map(|(key, change)| (key.clone(), change.clone())).collect();
     let mut visibility = Visibility { before: &seen_before, volume, newest: kept.newest, clone, inode: None };
-    let (held, mut own) = (kept.bytes, UnsharedDelta::default());
+    let held = kept.bytes;
+    let mut own = UnsharedDelta::default();
     for (key, change) in changed {
         let there = before.get(&key)?;
         let gone = there.as_ref().is_some_and(|there| codec::is_gone(there));

@@ -76,8 +76,10 @@ impl Schedule {
 
 /// `auto-2026-12-17T0640Z`.
 fn name(time: Timestamp) -> Name {
-    let ((year, month, day), minutes) = (time.date(), time.secs.rem_euclid(86_400) / 60);
-    let (hour, minute) = (minutes / 60, minutes % 60);
+    let (year, month, day) = time.date();
+    let minutes = time.secs.rem_euclid(86_400) / 60;
+    let hour = minutes / 60;
+    let minute = minutes % 60;
     let text = format!("{PREFIX}{year:04}-{month:02}-{day:02}T{hour:02}{minute:02}Z");
     Name::parse(text).expect("a formatted timestamp is a valid name")
 }
@@ -173,7 +175,8 @@ mod tests {
     #[test]
     fn retention_keeps_the_first_snapshot_of_each_period() {
         let schedule = Schedule { hourly: 3, daily: 2, weekly: 0, monthly: 1 };
-        let (mut taken, mut epoch) = (Vec::new(), 0);
+        let mut taken = Vec::new();
+        let mut epoch = 0;
         // Every 15 minutes for 40 days from 2025-11-20, with occasional outages of several hours.
         let start = 1_763_596_800;
         for quarter in (0..40 * 96).filter(|quarter| quarter % 300 > 20) {

@@ -42,7 +42,8 @@ pub(crate) fn reap_one(tx: &mut Tx<'_>, ino: Ino, room: &mut usize) -> Result<bo
     let (extents, more) = extent_batch(tx, keys::file_extents(tx.volume, ino), *room)?;
     *room -= extents.len();
     drop_extents(tx, ino, &mut inode, &extents)?;
-    let (mut others, mut more_others) = (Vec::new(), false);
+    let mut others = Vec::new();
+    let mut more_others = false;
     for bounds in [keys::xattrs(tx.volume, ino), keys::locks_of(tx.volume, ino)] {
         records::scan(&tx.out, bounds, |key, _| {
             if others.len() >= *room {
@@ -114,7 +115,8 @@ type ExtentBatch = Vec<(u32, Extent)>;
 
 /// Up to `limit` extents in a key range, with their generations, and whether there are more.
 fn extent_batch(tx: &Tx<'_>, bounds: (Bytes, Bytes), limit: usize) -> Result<(ExtentBatch, bool), ViewError> {
-    let (mut found, mut more) = (ExtentBatch::new(), false);
+    let mut found = ExtentBatch::new();
+    let mut more = false;
     records::scan(&tx.out, bounds, |key, value| {
         if found.len() >= limit {
             more = true;

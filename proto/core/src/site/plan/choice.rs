@@ -128,7 +128,8 @@ fn weights(round: &Round<'_>) -> BTreeMap<NodeId, u64> {
     let servers = || round.nodes.iter().filter(|node| node.chunk).map(|node| node.id);
     let size_gib = |node: NodeId| round.report(node).map(|report| report.total_bytes >> 30);
     let sizes: Vec<u64> = servers().filter_map(size_gib).collect();
-    let (min, max) = (sizes.iter().min().copied().unwrap_or(0), sizes.iter().max().copied().unwrap_or(0));
+    let min = sizes.iter().min().copied().unwrap_or(0);
+    let max = sizes.iter().max().copied().unwrap_or(0);
     if min == 0 || max - min <= min / SIZE_TOLERANCE {
         return BTreeMap::new();
     }

@@ -131,7 +131,8 @@ fn groups_get_an_odd_number_of_voters_and_each_factor_gets_placement_groups() {
         }
         for factor in 1..=factors {
             let held: Vec<usize> = (1..=nodes).map(|node| states(&map, factor, node).len()).collect();
-            let (min, max) = (held.iter().min().copied(), held.iter().max().copied());
+            let min = held.iter().min().copied();
+            let max = held.iter().max().copied();
             assert!(min.zip(max).is_some_and(|(min, max)| max <= min + 1), "{nodes} nodes: {held:?}");
         }
     }
@@ -373,7 +374,8 @@ fn a_node_with_an_unwritable_log_loses_its_metadata_replicas_and_keeps_its_chunk
         let all = map.groups.iter().flat_map(|group| &group.replicas);
         all.filter(|replica| replica.node == NodeId(1)).count()
     };
-    let (before, chunks) = (replicas(&map), held(&map, 1));
+    let before = replicas(&map);
+    let chunks = held(&map, 1);
     converge(&mut map, &mute(999));
     assert_eq!(replicas(&map), before, "it may recover soon");
     converge(&mut map, &mute(1000));
@@ -567,7 +569,8 @@ fn a_possibly_incomplete_member_does_not_serve_even_if_all_others_are_lost() {
 
 #[test]
 fn groups_without_a_serving_member_do_not_cause_oscillation() {
-    let (mut map, seen) = (site(3), all_alive(3));
+    let mut map = site(3);
+    let seen = all_alive(3);
     let serving = |replica| PgMember { replica, state: MemberState::Serving };
     // Node 3 holds all single-copy groups, so some should move to nodes 1 and 2.
     for id in 1..=PGS_PER_FACTOR {

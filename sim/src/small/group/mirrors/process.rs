@@ -218,9 +218,12 @@ impl World<'_> {
             complete: false,
             tally: Tally::default(),
         };
-        let (mut entries, mut last, mut records) = (VecDeque::new(), entry(), 0);
+        let mut entries = VecDeque::new();
+        let mut last = entry();
+        let mut records = 0;
         for delta in &came.page.deltas {
-            let (mut delta, mut copies) = (delta.clone(), BTreeMap::new());
+            let mut delta = delta.clone();
+            let mut copies = BTreeMap::new();
             match &mut delta {
                 Delta::Name { is: Some(Dirent::Junction(slot)), .. } => *slot = NOWHERE,
                 Delta::Stretch { extents, .. } => {
@@ -248,7 +251,8 @@ impl World<'_> {
         last.place = came.page.next.clone();
         last.complete = last.place.is_none();
         if weft_core::broken::is(Variant::CursorFirst) {
-            let (place, complete) = (last.place.take(), std::mem::take(&mut last.complete));
+            let place = last.place.take();
+            let complete = std::mem::take(&mut last.complete);
             entries.push_front(Laid { place, complete, ..entry() });
         }
         entries.push_back(last);
@@ -283,12 +287,14 @@ impl World<'_> {
 
     /// Publishes the transferred snapshot, and checks it against the source.
     fn publish(&mut self, process: &Process) -> Result<(), Violation> {
-        let (at, from) = (1 - self.source, self.source);
+        let at = 1 - self.source;
+        let from = self.source;
         let Transfer { to, name, .. } = &process.transfer;
         let Some(name) = name.clone() else { return Err(broken(MATCHES_SOURCE, "a snapshot without a name")) };
         self.apply(at, step(MirrorStep::Publish { id: to.id, name }))?.map_err(unexpected)?;
         self.tally.count("mirrored");
-        let (there, here) = (self.fingerprint(from, Some(to.epoch))?, self.fingerprint(at, None)?);
+        let there = self.fingerprint(from, Some(to.epoch))?;
+        let here = self.fingerprint(at, None)?;
         if there != here {
             let what =
                 format!("the mirror has fingerprint {here:08x}, the source {there:08x} in snapshot {}", to.epoch);
