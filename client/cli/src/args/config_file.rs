@@ -50,6 +50,7 @@ impl ConfigFile {
         if !args.iter().any(|arg| arg == SUBCOMMAND) {
             return Ok(None);
         }
+
         let Ok(matches) = super::command().ignore_errors(true).try_get_matches_from(args) else { return Ok(None) };
         let Some(matches) = matches.subcommand_matches(SUBCOMMAND) else { return Ok(None) };
         let Some(path) = matches.get_one::<PathBuf>("config") else { return Ok(None) };
@@ -66,6 +67,7 @@ impl ConfigFile {
         {
             settings.retain(|setting| option.get_long() != Some(&setting.option));
         }
+
         Ok(Some(ConfigFile { path: path.clone(), settings }))
     }
 

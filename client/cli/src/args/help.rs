@@ -44,6 +44,7 @@ fn by_task(command: Command) -> Command {
     let header = *command.get_styles().get_header();
     let literal = *command.get_styles().get_literal();
     let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
+
     // Writing to a string cannot fail.
     for (task, names) in TASKS {
         let _ = write!(template, "\n{header}{task}:{header:#}\n");
@@ -52,6 +53,7 @@ fn by_task(command: Command) -> Command {
             let _ = writeln!(template, "  {literal}{name:<12}{literal:#} {about}");
         }
     }
+
     let _ = write!(template, "\n{header}Options:{header:#}\n{{options}}{{after-help}}");
     command.help_template(template)
 }

@@ -235,6 +235,7 @@ pub(super) fn rate(text: &str) -> Result<u64, String> {
     if text == "none" {
         return Ok(0);
     }
+
     let text = text.trim();
     let size = weft_node::settings::values::size;
     let lower = text.to_lowercase();
@@ -245,6 +246,7 @@ pub(super) fn rate(text: &str) -> Result<u64, String> {
         (None, Some(number)) => size(&format!("{number}B")).ok().and_then(|bytes| bytes.checked_mul(8)),
         (None, None) => None,
     };
+
     let kbit = bits.map(|bits| bits / 1000).filter(|kbit| (1..1_000_000_000_000).contains(kbit));
     kbit.ok_or_else(|| "expected a rate in bits or bytes per second, such as 50Mbit, 50Mbps or 6MB/s, or `none`".into())
 }
@@ -254,12 +256,14 @@ fn window(text: &str) -> Result<(u16, u16), String> {
     if text == "none" {
         return Ok((0, 0));
     }
+
     let minute = |text: &str| {
         let (hour, minute) = text.split_once(':')?;
         let hour = hour.parse::<u16>().ok()?;
         let minute = minute.parse::<u16>().ok()?;
         (hour < 24 && minute < 60).then_some(hour * 60 + minute)
     };
+
     let found = text.split_once('-').and_then(|(from, until)| Some((minute(from)?, minute(until)?)));
     found.ok_or_else(|| "expected HH:MM-HH:MM, such as 22:00-06:00, or `none`".into())
 }

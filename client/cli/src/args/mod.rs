@@ -153,8 +153,10 @@ impl Cli {
             None => error,
         })?;
         let mut cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
+
         let typed = |option| matches.value_source(option) == Some(ValueSource::CommandLine);
         cli.connect.typed = Typed { connect: typed("connect"), credential: typed("credential") };
+
         let mut lists = vec![("--connect", &mut cli.connect.connect)];
         match &mut cli.command {
             Command::Snapshot(WithJson { command: SnapshotCommand::Create { with, .. }, .. }) => {
@@ -175,6 +177,7 @@ impl Cli {
             }
             _ => {}
         }
+
         for (option, list) in lists {
             // An empty `--only` would allow all volumes to be mirrored.
             if values::tidy(list) && ["--connect", "--only"].contains(&option) {
@@ -182,6 +185,7 @@ impl Cli {
                 return Err(Cli::command().error(clap::error::ErrorKind::InvalidValue, why));
             }
         }
+
         Ok(cli)
     }
 }

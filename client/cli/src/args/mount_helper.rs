@@ -195,6 +195,7 @@ fn mount_request(helper: Helper) -> Result<MountRequest, clap::Error> {
             return Err(Helper::command().error(clap::error::ErrorKind::InvalidValue, why));
         }
     }
+
     if options.dirsync {
         options.settings.insert("durability", Some("strict"));
     }

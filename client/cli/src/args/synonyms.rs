@@ -9,6 +9,7 @@ const SYNONYMS: [&[&str]; 5] =
 pub(super) fn add(group: Command) -> Command {
     let names = |command: &Command| command.get_all_aliases().chain([command.get_name()]).map(String::from).collect();
     let mut taken: Vec<String> = group.get_subcommands().flat_map::<Vec<_>, _>(names).collect();
+
     group.mut_subcommands(|command| {
         let same = SYNONYMS.iter().filter(|same| same.contains(&command.get_name())).flat_map(|same| same.iter());
         let free: Vec<&str> = same.copied().filter(|name| !taken.iter().any(|used| used == name)).collect();

@@ -168,6 +168,7 @@ async fn list(repository: &Repository, json: bool) -> Result<(), Failure> {
             }
         }
     }
+
     if json {
         return output::exact_json(&backups.iter().map(backup_json).collect::<Vec<_>>()).and(outcome);
     }
@@ -190,6 +191,7 @@ async fn list(repository: &Repository, json: bool) -> Result<(), Failure> {
             human::bytes(backup.added_bytes),
         ]);
     }
+
     output::bytes(table.render().as_bytes()).and(outcome)
 }
 
@@ -202,6 +204,7 @@ async fn verify(repository: &Repository, deep: bool, pace: &PaceArgs, json: bool
         text += ", by the names and sizes of their objects; --deep reads them";
     }
     text.extend(verified.damaged.iter().map(|id| format!("\nbackup {id} cannot be restored")));
+
     let value =
         json!({ "intact": verified.intact, "damaged": verified.damaged, "faults": verified.faults, "deep": deep });
     output::done(json, value, text)?;
@@ -240,6 +243,7 @@ async fn prune(
     if !dry_run {
         text += &format!("; {} freed", human::bytes(pruned.freed_bytes));
     }
+
     let value = json!({ "kept": pruned.kept, "removed": pruned.removed, "freed_bytes": pruned.freed_bytes, "dry_run": dry_run });
     output::done(json, value, text)
 }
@@ -262,6 +266,7 @@ async fn restore(
         ));
         output::warning(&failure.hint(format!("once there are enough nodes, run `weft cluster replication {before}`")));
     }
+
     let mut text = format!(
         "restored backup {} of cluster {}, as of {}: {} (volumes: {})",
         backup.id,
@@ -273,6 +278,7 @@ async fn restore(
     if backup.cluster.has_users {
         text += &format!("\n{}", super::standby::AFTERWARDS);
     }
+
     output::done(json, backup_json(backup), text)?;
     close(&client).await
 }

@@ -52,14 +52,17 @@ pub(crate) async fn run(args: BenchArgs) -> Result<(), Failure> {
     let dir = args.path.join(format!("weft-bench-{:08x}", SmallRng::from_os_rng().next_u32()));
     let doing = format!("run the benchmark in {}", args.path.display());
     fs::create_dir(&dir).doing(&doing)?;
+
     let mut data = vec![0; MIB as usize];
     SmallRng::seed_from_u64(1).fill_bytes(&mut data);
     let limit = Duration::from_secs(args.duration.into()) / SHARES;
     let mut bench = Bench { dir, limit, data, interrupted: interrupted.clone(), rows: Vec::new() };
+
     tokio::spawn(async move {
         interrupts.next().await;
         interrupted.store(true, Ordering::Relaxed);
     });
+
     let ran = tokio::task::spawn_blocking(move || {
         let ran = bench.large_file(args.size / MIB).and_then(|()| bench.small_files()).and_then(|()| bench.syncs());
         ran.and(fs::remove_dir_all(&bench.dir)).map(|()| bench.rows)
@@ -68,9 +71,11 @@ pub(crate) async fn run(args: BenchArgs) -> Result<(), Failure> {
         Err(error) if error.kind() == io::ErrorKind::Interrupted => return Err(Failure::interrupted()),
         rows => rows.doing(doing)?,
     };
+
     if args.json {
         return output::json(&rows);
     }
+
     let mut table = Table::new([("TEST", Left), ("RATE", Right), ("UNIT", Left)]);
     rows.iter().for_each(|row| table.row([row.test.into(), format!("{:.0}", row.rate), row.unit.into()]));
     output::bytes(table.render().as_bytes())
@@ -87,6 +92,7 @@ impl Bench {
         if output::stderr_is_terminal() {
             output::note(format!("{test} .."));
         }
+
         let started = Instant::now();
         let next = AtomicU64::new(0);
         let work = || loop {
@@ -102,10 +108,12 @@ impl Bench {
                 return Ok(());
             }
         };
+
         std::thread::scope(|scope| {
             let workers: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
             workers.into_iter().try_for_each(|worker| worker.join().unwrap_or_else(|_| Err(io::Error::other("panic"))))
         })?;
+
         let count = next.into_inner().min(count);
         let seconds = started.elapsed().as_secs_f64();
         self.rows.push(Row { test, rate: count as f64 / seconds, unit, count, seconds });
@@ -146,6 +154,7 @@ impl Bench {
             let read = |nth, _: &[u8]| reader.read_exact_at(&mut [0; BLOCK as usize], blocks[nth as usize] * BLOCK);
             self.test((test, "ops/s"), (count, threads), read)?;
         }
+
         self.test(("random write of 4 KiB, with fsync", "ops/s"), (count, 1), |nth, data| {
             file.write_all_at(&data[..BLOCK as usize], blocks[nth as usize] * BLOCK).and_then(|()| file.sync_all())
         })?;
@@ -156,17 +165,20 @@ impl Bench {
         let root = self.dir.clone();
         let dir = |nth: u64| root.join((nth / FILES_PER_DIR).to_string());
         let path = |nth: u64| dir(nth).join(nth.to_string());
+
         let files = self.test(("small files: create", "ops/s"), (MAX_FILES, 1), |nth, data| {
             if nth.is_multiple_of(FILES_PER_DIR) {
                 fs::create_dir(dir(nth))?;
             }
             fs::write(path(nth), &data[..BLOCK as usize])
         })?;
+
         self.test(("small files: read", "ops/s"), (files, 1), |nth, _| fs::read(path(nth)).map(drop))?;
         self.test(("small files: stat", "ops/s"), (files, 1), |nth, _| path(nth).metadata().map(drop))?;
         self.test(("small files: list", "dirs/s"), (files.div_ceil(FILES_PER_DIR), 1), |nth, _| {
             fs::read_dir(dir(nth * FILES_PER_DIR))?.try_for_each(|entry| entry.map(drop))
         })?;
+
         let renamed = |nth: u64| path(nth).with_extension("new");
         let moved =
             self.test(("small files: rename", "ops/s"), (files, 1), |nth, _| fs::rename(path(nth), renamed(nth)))?;
@@ -180,6 +192,7 @@ impl Bench {
             let mut file = File::create(dir.join(nth.to_string()))?;
             file.write_all(&data[..BLOCK as usize]).and_then(|()| file.sync_all())
         })?;
+
         let log = File::options().create(true).append(true).open(self.dir.join("log"))?;
         let append = |_, data: &[u8]| (&log).write_all(&data[..1024]).and_then(|()| log.sync_all());
         self.test(("append of 1 KiB, with fsync", "ops/s"), (MAX_FILES, 1), append).map(drop)

@@ -23,10 +23,12 @@ pub(crate) async fn run(to: &ConnectArgs, args: CatArgs) -> Result<(), Failure> 
             if piece.is_empty() {
                 break;
             }
+
             output::bytes(&piece)?;
             offset += piece.len() as u64;
         }
     }
+
     close(fs.client()).await
 }
 

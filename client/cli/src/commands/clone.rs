@@ -30,9 +30,11 @@ pub(crate) async fn clone(
     let doing = format!("clone {snapshot}");
     let source = client.volume(&snapshot.volume).await.doing(&doing)?;
     let from = source.snapshot(&system::cred(), snapshot.name.clone()).await.doing(&doing)?;
+
     let made = client.clone_volume(&source, &from, name, at.as_ref().map(ClusterPath::as_bytes)).await;
     let made = with_junction_hint(made, name, &doing)?;
     super::governance::tenant::allocate(&client, made.info().tenant).await;
+
     let mut shown = VolumeJson::from(made.info());
     shown.junction = at.as_ref().map(ClusterPath::to_string);
     if json {
@@ -41,6 +43,7 @@ pub(crate) async fn clone(
         let place = shown.junction.map(|at| format!(" at {at}")).unwrap_or_default();
         output::line(format!("created volume {name}{place}, a writable clone of {snapshot}"))?;
     }
+
     close(&client).await
 }
 
@@ -72,6 +75,7 @@ pub(crate) async fn promote(
             return Err(failure.hint(format!("name the volume to swap with: weft volume promote {name} --as OTHER")));
         }
     };
+
     let former = client.volume(&of).await.doing(&doing)?;
     guard_releases(&former, discard_releases, &doing).await?;
 
@@ -93,9 +97,11 @@ pub(crate) async fn roll_back(
     let name = &snapshot.volume;
     let kept = keep.unwrap_or_else(|| kept_name(name, Timestamp { secs: system::now_s(), nanos: 0 }));
     let at = default_junction(&kept)?;
+
     let volume = client.volume(name).await.doing(&doing)?;
     let then = volume.snapshot(&system::cred(), snapshot.name.clone()).await.doing(&doing)?;
     guard_releases(&volume, discard_releases, &doing).await?;
+
     let rolled_back =
         client.roll_back_with(&volume, &then, &kept, Some(at.as_bytes()), held_releases(discard_releases));
     with_junction_hint(rolled_back.await, &kept, &doing)?;
@@ -111,6 +117,7 @@ fn kept_name(volume: &str, now: Timestamp) -> String {
 /// Prints the result of a swap, and how to undo it.
 async fn report_swap(client: &Client, now: &str, before: &str, json: bool) -> Result<(), Failure> {
     update_catalog(client, now).await;
+
     if json {
         let known = async |name: &str| -> Result<VolumeJson, Failure> {
             let volume = client.volume(name).await.doing(format!("show volume {name}"))?;
@@ -118,6 +125,7 @@ async fn report_swap(client: &Client, now: &str, before: &str, json: bool) -> Re
         };
         return output::json(&SwapJson { now: known(now).await?, before: known(before).await? });
     }
+
     output::line(format!("{now} now has the new contents; its previous contents are in volume {before}"))?;
     output::line(format!("to undo: weft volume promote {before} --as {now}"))
 }
@@ -144,6 +152,7 @@ pub(crate) async fn flatten(to: &ConnectArgs, name: &str, no_wait: bool, json: b
     let doing = format!("flatten volume {name}");
     let volume = client.volume(name).await.doing(&doing)?;
     volume.flatten_clone(&system::cred()).await.doing(&doing)?;
+
     let mut last_reported = None;
     let alone = loop {
         let Some(cloned) = volume.usage().await.doing(&doing)?.cloned else { break true };
@@ -156,6 +165,7 @@ pub(crate) async fn flatten(to: &ConnectArgs, name: &str, no_wait: bool, json: b
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };
+
     if json {
         usage::show(&volume, None, true).await?;
     } else if alone {
@@ -163,6 +173,7 @@ pub(crate) async fn flatten(to: &ConnectArgs, name: &str, no_wait: bool, json: b
     } else {
         output::line(format!("volume {name} is being flattened: `weft volume info {name}` shows when it is done"))?;
     }
+
     close(&client).await
 }
 

@@ -62,17 +62,20 @@ async fn init(
             (local_node::init_tls(&settings, &name, groups, replication, &path).await?, Some(path))
         }
     };
+
     let config = config.display();
     let node = identity.node;
     if json {
         let credential = admin.map(|path| path.display().to_string());
         return output::exact_json(&json!({ "name": name, "node": node.0, "credential": credential }));
     }
+
     output::line(format!("created cluster {name}, with node {node} in {}", settings.data.display()))?;
     if let Some(path) = &admin {
         output::line(format!("the administrator's credential is {}: keep it safe", path.display()))?;
     }
     output::line(format!("start it:        weft node --config {config}"))?;
+
     let addr = advertised_addr(&settings);
     match admin {
         Some(_) => {
@@ -82,6 +85,7 @@ async fn init(
         }
         None => output::line(format!("add other nodes: weft cluster join --config FILE --peer {addr}"))?,
     }
+
     if replication > 1 {
         output::line(format!("files have {replication} replicas: writing them requires at least two running nodes"))?;
     }
@@ -106,12 +110,15 @@ async fn join(
         _ => token.map(Zeroizing::new),
     };
     let token = token.as_ref().map(|token| token.as_str());
+
     let identity = local_node::join_or_reinstate(&settings, &peer, token, reinstate).await?;
     let site = &identity.site_name;
     let node = identity.node;
+
     if json {
         return output::exact_json(&json!({ "name": site, "node": node.0 }));
     }
+
     output::line(format!("joined cluster {site} as node {node}, with data in {}", settings.data.display()))?;
     output::line(format!("start it: weft node --config {}", config.display()))
 }
@@ -127,6 +134,7 @@ async fn token(to: &ConnectArgs, expires: u32, json: bool) -> Result<(), Failure
 /// Rotates the capability key or the CA, or drops old CAs.
 async fn rotate(to: &ConnectArgs, ca: bool, drop: bool, now: bool, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
+
     let said = match (ca, drop) {
         (true, _) => {
             client.rotate_ca().await.doing("rotate the CA")?;
@@ -142,6 +150,7 @@ async fn rotate(to: &ConnectArgs, ca: bool, drop: bool, now: bool, json: bool) -
                     return Err(Failure::new(why).hint("renew it first: weft user renew NAME --out FILE --replace"));
                 }
             }
+
             client.drop_old_cas().await.doing("drop the old CAs")?;
             "only the newest CA is trusted now"
         }
@@ -154,6 +163,7 @@ async fn rotate(to: &ConnectArgs, ca: bool, drop: bool, now: bool, json: bool) -
             "rotated the capability key"
         }
     };
+
     output::done(json, json!({ "ca": ca, "drop": drop, "now": now }), said)?;
     close(&client).await
 }

@@ -42,6 +42,7 @@ fn add(to: &ConnectArgs, name: &str, replace: bool) -> Result<String, Failure> {
     if !to.typed.connect {
         return Err(Failure::usage("a context needs the addresses of its nodes").hint("add --connect HOST:PORT,.."));
     }
+
     let mut context = Context::default();
     context.connect.clone_from(&to.connect);
     if let Some(path) = to.credential.as_ref().filter(|_| to.typed.credential) {
@@ -50,6 +51,7 @@ fn add(to: &ConnectArgs, name: &str, replace: bool) -> Result<String, Failure> {
         context.credential = Some(std::path::absolute(path).doing(format!("find {}", path.display()))?);
     }
     context.credential_group_readable = to.credential_group_readable;
+
     Contexts::update(|all| match all.get(name) {
         Ok(_) if !replace => Err(Failure::new(format!("context {name} exists")).hint("add --replace to change it")),
         _ => Ok(all.insert(name, context)?),
@@ -60,6 +62,7 @@ fn add(to: &ConnectArgs, name: &str, replace: bool) -> Result<String, Failure> {
 fn list(json: bool) -> Result<(), Failure> {
     let all = Contexts::load()?;
     let is_current = |name| all.current() == Some(name);
+
     if json {
         let object = |(name, Context { connect, credential, .. }): (_, &Context)| json!({ "name": name, "current": is_current(name), "connect": connect, "credential": credential });
         return output::exact_json(&all.iter().map(object).collect::<Vec<_>>());
@@ -68,6 +71,7 @@ fn list(json: bool) -> Result<(), Failure> {
         output::note("no contexts; create one with `weft context add NAME --connect HOST:PORT`");
         return Ok(());
     }
+
     let mut table = Table::new(["NAME", "CURRENT", "NODES", "CREDENTIAL"].map(|name| (name, Align::Left)));
     for (name, context) in all.iter() {
         let credential = context.credential.as_ref().map_or("(default)".into(), |path| path.display().to_string());

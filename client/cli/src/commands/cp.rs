@@ -100,6 +100,7 @@ pub(super) async fn check_link_target(fs: &Fs, verb: &str, link: &Path, to: &Pat
 pub(crate) async fn run(to: &ConnectArgs, args: CpArgs) -> Result<(), Failure> {
     let fs = until_interrupted(connect_fs(to)).await?;
     let transfer = Transfer::new(fs.cred().clone(), &args.how);
+
     let result = until_interrupted(async {
         let mut target = Target::find(&fs, "copy", &args.target, args.sources.len()).await?;
         let mut copy = Copier { fs: fs.clone(), transfer: transfer.clone(), files: JoinSet::new(), dirs: Vec::new() };
@@ -112,6 +113,7 @@ pub(crate) async fn run(to: &ConnectArgs, args: CpArgs) -> Result<(), Failure> {
                 while copy.files.join_next().await.is_some() {}
             }
         }
+
         while copy.files.join_next().await.is_some() {}
         for (dir, set) in copy.dirs.into_iter().rev() {
             if let Err(failure) = fs.set_metadata(dir, set).await.doing("set the mode and times of") {
@@ -120,6 +122,7 @@ pub(crate) async fn run(to: &ConnectArgs, args: CpArgs) -> Result<(), Failure> {
         }
         Ok(())
     });
+
     let result = transfer.finish(args.how.json, result.await).await;
     result.and(close(fs.client()).await)
 }
@@ -140,18 +143,22 @@ impl Copier {
         if attr.kind == Kind::Directory && !self.transfer.recursive {
             return Err(Failure::new(format!("copy {source}: it is a directory")).hint("-r copies it recursively"));
         }
+
         let to = target.path_for(source, attr.kind == Kind::Directory)?;
         if self.is_within(&to, &resolved).await? {
             return Err(Failure::new(format!("copy {source} to {to}: the target is the source, or inside it")));
         }
+
         if !source.ends_in_name() {
             while self.files.join_next().await.is_some() {}
         }
+
         let is_named_target = to == target.path;
         let (from, to): (&Path, &Path) = (source.as_ref(), to.as_ref());
         if attr.kind != Kind::Directory {
             return self.file(from.into(), to.into(), attr).await;
         }
+
         self.dir(to, &attr, is_named_target).await?;
         let mut entries = self.fs.walk(from);
         // A directory that could not be created. Its contents are skipped.
@@ -179,6 +186,7 @@ impl Copier {
         if at.is_none() && path.pop() {
             at = probe(&self.fs, &path, true).await?;
         }
+
         while let Some(here) = at {
             if is_same(&here, source) {
                 return Ok(true);
@@ -220,12 +228,14 @@ impl Copier {
                 return created.doing("create directory");
             }
         }
+
         if self.transfer.preserve {
             self.dirs.push((to.into(), SetAttr { mode: Some(attr.mode), ..times(attr) }));
         } else if is_new && attr.mode & 0o700 != 0o700 {
             self.dirs
                 .push((to.into(), SetAttr { mode: Some(attr.mode & !self.fs.cred().umask), ..SetAttr::default() }));
         }
+
         self.transfer.progress.count(|totals| totals.directories += 1);
         Ok(())
     }
@@ -235,6 +245,7 @@ impl Copier {
         if attr.kind != Kind::File {
             return Err(Failure::new(format!("copy {shown}: only files, directories and symlinks are copied")));
         }
+
         let fs = self.fs.clone();
         let Transfer { progress, preserve, .. } = self.transfer.clone();
         let copy = async move {
@@ -246,12 +257,14 @@ impl Copier {
             if preserve {
                 fs.set_metadata(&to, times(&attr)).await.doing("set the times of")?;
             }
+
             progress.count(|totals| {
                 totals.files += 1;
                 totals.bytes += size;
             });
             Ok(())
         };
+
         self.transfer.spawn(&mut self.files, copy).await;
         Ok(())
     }
@@ -262,6 +275,7 @@ async fn replace_with_symlink(fs: &Fs, target: &Path, path: &Path) -> fs::Result
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
         created => return created,
     }
+
     let temporary = path.with_file_name(temporary("cp"));
     fs.symlink(target, &temporary).await?;
     let Err(mut error) = fs.rename(&temporary, path).await else { return Ok(()) };

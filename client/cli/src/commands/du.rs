@@ -43,6 +43,7 @@ impl Usage {
 /// Prints the usage of each path, after that of its subdirectories.
 pub(crate) async fn run(to: &ConnectArgs, args: DuArgs) -> Result<(), Failure> {
     let fs = connect_fs(to).await?;
+
     let failures = FailureLog::default();
     let mut rows = Vec::new();
     for path in &args.paths {
@@ -50,6 +51,7 @@ pub(crate) async fn run(to: &ConnectArgs, args: DuArgs) -> Result<(), Failure> {
             failures.report(&failure);
         }
     }
+
     if args.json {
         output::json(&rows)?;
     } else if !rows.is_empty() {
@@ -60,6 +62,7 @@ pub(crate) async fn run(to: &ConnectArgs, args: DuArgs) -> Result<(), Failure> {
         }
         output::bytes(table.render().as_bytes())?;
     }
+
     close(fs.client()).await?;
     failures.outcome()
 }
@@ -73,9 +76,11 @@ async fn measure(
 ) -> Result<(), Failure> {
     let level = |path: &Path| (path.to_path_buf(), Usage { path: escape_path(path), ..Usage::default() });
     let max_depth = if args.summarize { 0 } else { args.max_depth };
+
     // The directories that are shown and contain the current entry, outermost first.
     let mut open: Vec<(PathBuf, Usage)> = vec![level(top)];
     let attr = fs.metadata(top).await.doing("measure")?;
+
     if attr.kind == Kind::Directory {
         let mut linked = HashSet::new();
         let mut entries = fs.walk_with(top, WalkOptions::default().same_volume(args.one_volume));
@@ -88,6 +93,7 @@ async fn measure(
             let Ok((entry, attr)) = found.doing("measure").inspect_err(|failure| failures.report(failure)) else {
                 continue;
             };
+
             while let Some((_, done)) = open.pop_if(|(dir, _)| !entry.path().starts_with(dir)) {
                 rows.push(done);
             }
@@ -101,6 +107,7 @@ async fn measure(
     } else {
         open[0].1.add(&attr);
     }
+
     rows.extend(open.into_iter().rev().map(|(_, usage)| usage));
     Ok(())
 }

@@ -58,6 +58,7 @@ pub(crate) async fn token(to: &ConnectArgs, args: SiteTokenArgs, json: bool) -> 
     if !args.at.is_empty() {
         site.addrs = args.at;
     }
+
     if args.name.as_ref().is_some_and(|name| !(1..=64).contains(&name.len()) || name.contains([':', '/'])) {
         return Err(Failure::usage("a site's name has 1 to 64 bytes, without `:` or `/`"));
     }
@@ -85,6 +86,7 @@ pub(crate) async fn token(to: &ConnectArgs, args: SiteTokenArgs, json: bool) -> 
 /// Tidies a list of names, and warns of those that no volume has yet.
 async fn volume_names(client: &Client, given: &[String]) -> Result<Vec<String>, Failure> {
     let volumes = client.volumes().await.doing("list the volumes")?;
+
     let mut names = Vec::new();
     for name in given.iter().map(|name| name.trim()).filter(|name| !name.is_empty()) {
         let name = weft_proto::convert::parse_volume_name(name.into())
@@ -130,6 +132,7 @@ pub(crate) async fn enrol(to: &ConnectArgs, args: EnrolArgs, json: bool) -> Resu
             None => client.untrust_site(peer.site).await,
         };
     }
+
     let is_refused = enrolled.as_ref().is_err_and(|error| matches!(error.refusal(), Some(Refusal::NotTrusted { .. })));
     let hint = format!("`weft site token` on site {} makes a new token", peer.name);
     let name = enrolled.doing(&doing).map_err(|failure| if is_refused { failure.hint(hint) } else { failure })?;

@@ -99,20 +99,24 @@ pub(crate) async fn run(to: &ConnectArgs, args: FsckArgs) -> Result<(), Failure>
         return Err(Failure::new("check the cluster: permission denied: this needs the role admin")
             .hint("--credential selects another credential"));
     }
+
     let bar = bar(args.json);
     let watch = |progress: FsckProgress| {
         let bytes = if progress.bytes > 0 { format!(", {}", human::bytes(progress.bytes)) } else { String::new() };
         bar.set_message(format!("{}: {}{bytes}", progress.what, progress.done));
     };
+
     let bytes_per_s = args.rate.unwrap_or(0).saturating_mul(1 << 20);
     let options = FsckOptions { volumes: args.volumes, deep: args.deep, bytes_per_s };
     let report = client.fsck(&options, &watch).await.doing("check the cluster");
     bar.finish_and_clear();
     let report = report?;
+
     match args.json {
         true => output::json(&report_json(&report))?,
         false => output::line(report_lines(&report).join("\n"))?,
     }
+
     close(&client).await?;
     match report.verdict() {
         Verdict::Clean => Ok(()),
@@ -126,6 +130,7 @@ fn bar(quiet: bool) -> ProgressBar {
         true => ProgressDrawTarget::hidden(),
         false => ProgressDrawTarget::stderr_with_hz(8),
     };
+
     let bar = ProgressBar::with_draw_target(None, target);
     let style = ProgressStyle::with_template("{spinner} {elapsed} {wide_msg}");
     bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_spinner()));
@@ -165,6 +170,7 @@ fn report_lines(report: &FsckReport) -> Vec<String> {
         let wrong = audit.wrong.iter().map(|wrong| format!("group {}: wrong count: {wrong}", audit.group));
         append_truncated(&mut lines, wrong.collect());
     }
+
     for digest in report.digests.iter().filter(|digest| !digest.agree()) {
         let of = |replica: &weft_client::fsck::ReplicaDigest| {
             format!("node {} has checksum {:08x} over {} records", replica.node, replica.sum, replica.records)
@@ -172,10 +178,12 @@ fn report_lines(report: &FsckReport) -> Vec<String> {
         let all: Vec<String> = digest.replicas.iter().map(of).collect();
         lines.push(format!("group {}: the replicas differ: {}", digest.group, all.join(", ")));
     }
+
     append_truncated(&mut lines, report.damage.iter().flat_map(damage).collect());
     if report.more_damage > 0 {
         lines.push(format!("{} more replicas appear damaged and were not rechecked", report.more_damage));
     }
+
     for degraded in &report.degraded {
         let nodes = |nodes: &[weft_client::NodeId]| {
             let names: Vec<String> = nodes.iter().map(ToString::to_string).collect();
@@ -190,6 +198,7 @@ fn report_lines(report: &FsckReport) -> Vec<String> {
             nodes(&degraded.lacking)
         ));
     }
+
     append_truncated(&mut lines, report.unseen.iter().map(|unseen| format!("not checked: {unseen}")).collect());
     let surplus = &report.surplus;
     let extra = surplus.freed + surplus.open + surplus.abandoned + surplus.unknown;
@@ -200,6 +209,7 @@ fn report_lines(report: &FsckReport) -> Vec<String> {
             surplus.freed, surplus.open, surplus.abandoned, surplus.unknown
         ));
     }
+
     let records: u64 = report.audits.iter().map(|audit| audit.records).sum();
     let reread = match report.deep {
         true => format!(", {} verified", human::bytes(report.reread)),
@@ -212,6 +222,7 @@ fn report_lines(report: &FsckReport) -> Vec<String> {
         human::bytes(report.bytes),
         report.copies
     ));
+
     lines.push(match report.verdict() {
         Verdict::Clean => "clean".into(),
         Verdict::Incomplete => "no damage found, but some replicas are unavailable or could not be checked".into(),
@@ -254,6 +265,7 @@ fn report_json(report: &FsckReport) -> ReportJson {
     let mut groups: Vec<_> = groups.chain(report.digests.iter().map(|digest| digest.group)).collect();
     groups.sort_unstable();
     groups.dedup();
+
     let group = |group| {
         let audit = report.audits.iter().find(|audit| audit.group == group);
         let digest = report.digests.iter().find(|digest| digest.group == group);
@@ -275,6 +287,7 @@ fn report_json(report: &FsckReport) -> ReportJson {
                 .collect(),
         }
     };
+
     let damage = |damaged: &DamagedChunk| DamageJson {
         what: released_kind(damaged.what),
         kind: kind(damaged.what),
@@ -295,6 +308,7 @@ fn report_json(report: &FsckReport) -> ReportJson {
             })
             .collect(),
     };
+
     let nodes = |nodes: &[weft_client::NodeId]| nodes.iter().map(|node| node.0).collect();
     ReportJson {
         verdict: match report.verdict() {

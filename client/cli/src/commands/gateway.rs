@@ -50,10 +50,12 @@ pub(crate) async fn run(to: &ConnectArgs, args: GatewayArgs) -> Result<(), Failu
 
     let gateway = until_interrupted(Gateway::start(connect::options(to), connect::credential(to)?, args)).await?;
     let mut interrupts = Interrupts::take()?;
+
     gateway.s3.iter().try_for_each(|s3| output::line(format!("serving S3 at {}", s3.address)))?;
     gateway.kafka.iter().try_for_each(|kafka| output::line(format!("serving Kafka at {}", kafka.address)))?;
     gateway.ui.iter().try_for_each(|ui| output::line(format!("serving the console at {}", ui.address)))?;
     gateway.api.iter().try_for_each(|api| output::line(format!("serving MLflow and the Hub at {}", api.address)))?;
+
     gateway.serve(interrupts.next()).await
 }
 
@@ -65,6 +67,7 @@ impl Gateway {
     ) -> Result<Gateway, Failure> {
         let tls = certificate(&args.tls)?;
         let provider = sso::provider(&args.oidc)?;
+
         let bind = async |addr: &String| listen(addr, tls.is_some() || args.tls.allow_plaintext).await;
         let s3 = OptionFuture::from(args.s3.as_ref().map(bind)).await.transpose()?;
         let kafka = OptionFuture::from(args.kafka.as_ref().map(bind)).await.transpose()?;
@@ -111,11 +114,15 @@ impl Gateway {
         let s3 = self.s3.map(|Service { listener, server: (options, own), .. }| {
             weft_s3::serve_with(self.fs.clone(), own, listener, options, stop.clone())
         });
+
         let kafka = self.kafka.map(|kafka| kafka.server.serve(kafka.listener, stop.clone()));
+
         let ui = self
             .ui
             .map(|ui| weft_console::serve_with(self.fs.clone(), ui.listener, ui.server, self.platform, stop.clone()));
+
         let api = self.api.map(|api| api.server.serve(api.listener, stop.clone()));
+
         let (.., api) = tokio::join!(
             OptionFuture::from(s3),
             OptionFuture::from(kafka),
@@ -163,6 +170,7 @@ async fn start_s3(
     if fs.metadata(&buckets).await.doing("find the buckets in")?.kind != Kind::Directory {
         return Err(Failure::usage(format!("--buckets {buckets} is not a directory")));
     }
+
     let address = format!("http{}://{}", if tls.is_some() { "s" } else { "" }, listener.local_addr().doing("listen")?);
     let connect = connector.options.clone();
     let own = connect_with(connect.clone(), connector.credential.as_ref()).await?;
@@ -205,10 +213,12 @@ async fn start_kafka(
         let failure = Failure::usage(format!("Kafka clients cannot connect to {host}"));
         return Err(failure.hint("give the name by which they reach this machine: --kafka-advertise HOST:PORT"));
     }
+
     let streams = args.streams.clone();
     let advertise = (bare_host.into(), port);
     let first = tls.as_ref().map(|tls| Tls { config: tls.server_config(), certificate: tls.leaf() });
     let options = weft_kafka::Options { streams, advertise, tls: first, connector, cred: process_cred() };
+
     let mut tuning = Tuning::default();
     tuning.compaction_memory = args.compaction_memory.unwrap_or(tuning.compaction_memory);
     tuning.names_in_metrics = args.kafka_metric_names;

@@ -37,6 +37,7 @@ pub(crate) async fn run(to: &ConnectArgs, args: GetArgs) -> Result<(), Failure> 
     if args.how.json && args.target == Path::new("-") {
         return Err(Failure::usage("--json would mix with the file on standard output").hint("name a local file"));
     }
+
     let client = until_interrupted(connect(to)).await?;
     let transfer = Transfer::new(system::cred(), &args.how);
     let result = until_interrupted(async {
@@ -45,6 +46,7 @@ pub(crate) async fn run(to: &ConnectArgs, args: GetArgs) -> Result<(), Failure> 
         if args.target == Path::new("-") {
             let size = client.resolve_follow(cred, path.as_bytes()).await.doing(format!("read {path}"))?.found.size;
             transfer.progress.begin(&path.to_string(), size);
+
             let mut before = 0;
             let mut progress = |so_far: u64| {
                 transfer.progress.advance(so_far - before);
@@ -53,13 +55,16 @@ pub(crate) async fn run(to: &ConnectArgs, args: GetArgs) -> Result<(), Failure> 
             client.copy_out(cred, path.as_bytes(), &mut Stdout, &mut progress).await.doing(format!("read {path}"))?;
             return Ok(());
         }
+
         let at = client.resolve_follow(cred, path.as_bytes()).await.doing(format!("get {path}"))?;
         if at.found.kind == Kind::Directory && !args.how.recursive {
             return Err(Failure::new(format!("get {path}: it is a directory")).hint("-r copies it recursively"));
         }
+
         let local = local_destination(&args.target, path)?;
         get(&transfer, Item { volume: at.volume, attr: at.found, shown: path.clone(), local }).await
     });
+
     let result = result.await;
     let result = transfer.finish(args.how.json, result).await;
     result.and(close(&client).await)
@@ -92,6 +97,7 @@ async fn get(transfer: &Transfer, first: Item) -> Result<(), Failure> {
     let mut waiting = vec![first];
     // Directories get their modes and times after their contents are copied.
     let mut dirs = Vec::new();
+
     while let Some(item) = waiting.pop() {
         match item.attr.kind {
             Kind::Directory => match get_dir(transfer, &item, &mut waiting).await {
@@ -108,6 +114,7 @@ async fn get(transfer: &Transfer, first: Item) -> Result<(), Failure> {
             }
         }
     }
+
     while files.join_next().await.is_some() {}
     for (dir, attr) in dirs.into_iter().rev() {
         let finished = finish_local(transfer, &dir, &attr);
@@ -125,11 +132,13 @@ async fn get_dir(transfer: &Transfer, item: &Item, waiting: &mut Vec<Item>) -> R
         made => made.doing(format!("create directory {}", item.local.display()))?,
     }
     transfer.progress.count(|totals| totals.directories += 1);
+
     let mut after: Option<Name> = None;
     loop {
         let page = item.volume.readdir(&transfer.cred, item.attr.ino, after.take(), PAGE, true).await;
         let page = page.doing(format!("list {}", item.shown))?;
         after = page.entries.last().map(|entry| entry.name.clone());
+
         for entry in page.entries {
             let shown = item.shown.join(entry.name.as_bytes());
             let local = item.local.join(std::ffi::OsString::from_vec(entry.name.as_bytes().to_vec()));
@@ -139,6 +148,7 @@ async fn get_dir(transfer: &Transfer, item: &Item, waiting: &mut Vec<Item>) -> R
                 Err(failure) => transfer.report(&failure),
             }
         }
+
         if page.end || after.is_none() {
             return Ok(());
         }
@@ -171,6 +181,7 @@ async fn get_file(transfer: &Transfer, item: Item) -> Result<(), Failure> {
     if item.local.is_dir() && !item.local.is_symlink() {
         return Err(Failure::new(format!("{}: it is a directory", writing())));
     }
+
     let cred = &transfer.cred;
     if item.attr.kind == Kind::Symlink {
         let target = item.volume.readlink(cred, item.attr.ino).await.doing(format!("read {}", item.shown))?;
@@ -192,6 +203,7 @@ async fn get_file(transfer: &Transfer, item: Item) -> Result<(), Failure> {
             totals.bytes += bytes;
         });
     }
+
     half.complete();
     Ok(())
 }
@@ -202,26 +214,31 @@ async fn get_bytes(transfer: &Transfer, item: &Item, half_path: &Path) -> Result
     let source = item.volume.open(&transfer.cred, item.attr.ino, true, false).await.doing(reading())?;
     let mut target = tokio::fs::File::create_new(half_path).await.doing(writing())?;
     target.set_max_buf_size(BUFFER_BYTES);
+
     let mut offset = 0;
     while let Some(start) = source.seek_data(offset).await.doing(reading())? {
         let end = source.seek_hole(start).await.doing(reading())?.unwrap_or(start);
         target.seek(io::SeekFrom::Start(start)).await.doing(writing())?;
         transfer.progress.advance(start - offset);
         offset = start;
+
         while offset < end {
             let piece =
                 source.read_at(offset, (end - offset).min(BUFFER_BYTES as u64) as usize).await.doing(reading())?;
             if piece.is_empty() {
                 break;
             }
+
             target.write_all(&piece).await.doing(writing())?;
             offset += piece.len() as u64;
             transfer.progress.advance(piece.len() as u64);
         }
     }
+
     // The file may end in a hole.
     let size = source.attr().await.doing(reading())?.size.max(offset);
     transfer.progress.advance(size - offset);
+
     target.flush().await.doing(writing())?;
     target.set_len(size).await.doing(writing())?;
     source.close().await.doing(reading())?;

@@ -25,6 +25,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: KeyCommand, json: bool) -> Re
             options.user = user;
             options.lifetime = lifetime;
             options.label = label.unwrap_or_default().trim().into();
+
             let format = match (json, env) {
                 (true, _) => Format::Json,
                 (false, true) => Format::Variables,
@@ -42,6 +43,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: KeyCommand, json: bool) -> Re
             revoked => output::line(format!("revoked {}", revoked.doing("revoke the key")?.id))?,
         },
     }
+
     close(&client).await
 }
 
@@ -103,6 +105,7 @@ async fn list(client: &Client, json: bool) -> Result<(), Failure> {
         let label = label.replace(char::is_control, " ");
         table.row([key.id, key.user, uid, time(key.created), or_never(expires), or_never(last_used), label]);
     }
+
     output::bytes(table.render().as_bytes())
 }
 

@@ -31,6 +31,7 @@ pub(super) async fn create(
 ) -> Result<(), Failure> {
     let peer = peer(client, &from.site).await?;
     require_reachable(&peer, terms.waits)?;
+
     let doing = format!("create volume {name}");
     let at = default_junction(name)?;
 
@@ -99,6 +100,7 @@ fn kept_paths(status: &LazyStatus) -> Vec<KeptPath> {
         kept.target = Some(path.clone());
         kept
     };
+
     let found = |path: &String| status.kept.iter().find(|kept| kept.path == *path).cloned();
     status.mirror.kept.iter().map(|path| found(path).unwrap_or_else(|| given(path))).collect()
 }
@@ -129,6 +131,7 @@ pub(super) async fn keep(client: &Client, args: KeepPathsArgs, json: bool) -> Re
     let directory = client.storage_directory().await.doing(&doing)?;
     let (volume, mirror) = find(client, &directory, &args.volume).await?;
     let top = top(&directory, &volume, mirror);
+
     let relative = |path: &String| relative(path, &top, &mirror.source);
     let mut paths = args.paths.iter().map(relative).collect::<Result<Vec<_>, _>>()?;
     if args.volume.starts_with('/') && paths.is_empty() {
@@ -139,10 +142,12 @@ pub(super) async fn keep(client: &Client, args: KeepPathsArgs, json: bool) -> Re
         let hint = format!("`weft mirror keep {}` lists the kept paths", args.volume);
         return Err(Failure::new(format!("{path} is not kept")).hint(hint));
     }
+
     let is_changed = !paths.is_empty();
     if is_changed {
         let (add, remove) = if args.remove { (Vec::new(), paths.clone()) } else { (paths.clone(), Vec::new()) };
         client.change_storage(StorageCommand::Keep { volume: volume.id(), add, remove }).await.doing(&doing)?;
+
         let is_looked_up =
             |status: &LazyStatus| status.mirror.kept.iter().eq(status.kept.iter().map(|kept| &kept.path));
         let looked_up = wait(&volume, |status| status.mirror.serial > mirror.serial && is_looked_up(status));
@@ -168,6 +173,7 @@ pub(super) async fn keep(client: &Client, args: KeepPathsArgs, json: bool) -> Re
     if kept.is_empty() {
         return output::line(format!("no path of {} is kept", args.volume));
     }
+
     let state = if is_whole(&status) { "kept" } else { "being fetched" };
     kept.iter().try_for_each(|kept| output::line(format!("{state}: {}", kept_in_words(kept))))
 }

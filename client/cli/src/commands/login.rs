@@ -35,6 +35,7 @@ pub(crate) async fn login(to: &ConnectArgs, args: LoginArgs) -> Result<(), Failu
     login.endpoints = endpoints;
     let mut context = Context::default();
     context.connect = if to.typed.connect { to.connect.clone() } else { nodes };
+
     let mut name = String::new();
     Contexts::update(|all| {
         name = known.unwrap_or_else(|| unused_name(all, &cluster));
@@ -49,6 +50,7 @@ pub(crate) async fn login(to: &ConnectArgs, args: LoginArgs) -> Result<(), Failu
         json!({ "user": user, "groups": groups, "context": name, "credential": context.credential, "until": credential.until }),
         format!("signed in as {user} until {until}; the current context is {name}"),
     )?;
+
     if Selection::from_env_or(None, false) != Selection::Current || std::env::var_os("WEFT_CREDENTIAL").is_some() {
         output::note("WEFT_CONTEXT, WEFT_CONNECT or WEFT_CREDENTIAL is set, and takes precedence: unset it");
     }
@@ -97,6 +99,7 @@ fn plan(contexts: &Contexts, named: Option<&str>, args: &LoginArgs) -> Result<(O
     let url = url.or_else(|| Some(former.as_ref()?.url.clone())).ok_or_else(|| {
         Failure::usage("there is no earlier login to repeat").hint("give the console's address: weft login URL")
     })?;
+
     if let Some(name) = name.as_ref().filter(|_| former.is_none()) {
         if contexts.get(name).is_ok() {
             let failure = Failure::new(format!("context {name} exists, and does not come from `weft login`"));

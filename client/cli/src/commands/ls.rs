@@ -68,6 +68,7 @@ pub(crate) async fn run(to: &ConnectArgs, args: LsArgs) -> Result<(), Failure> {
     let follow = !args.long && !args.directory || args.path.must_be_directory();
     let attr = if follow { fs.metadata(&args.path).await } else { fs.symlink_metadata(&args.path).await };
     let attr = attr.doing("list")?;
+
     if attr.kind == Kind::Directory && !args.directory {
         let entries = fs.read_dir(&args.path).await.doing("list")?;
         if args.long || args.json {
@@ -82,6 +83,7 @@ pub(crate) async fn run(to: &ConnectArgs, args: LsArgs) -> Result<(), Failure> {
         };
         show(&args, vec![Line { name: args.path.as_bytes().to_vec(), attr: Some(attr), target, junction: None }])?;
     }
+
     close(fs.client()).await
 }
 
@@ -143,12 +145,14 @@ fn long(lines: &[Line]) -> Table {
         if let Some(volume) = junction {
             name += &format!(" => volume {volume}");
         }
+
         let Some(attr) = attr else {
             let unknown = || "?".to_string();
             name += " => unreachable volume";
             table.row(["d?????????".into(), unknown(), unknown(), unknown(), unknown(), unknown(), name]);
             continue;
         };
+
         let size = match attr.kind {
             Kind::CharDevice | Kind::BlockDevice => {
                 format!("{},{}", libc::major(attr.rdev.into()), libc::minor(attr.rdev.into()))

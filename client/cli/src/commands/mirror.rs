@@ -226,6 +226,7 @@ pub(crate) async fn run(to: &ConnectArgs, mut command: MirrorCommand, json: bool
                 }
                 false => create(&client, &from, &to, Wanted { policy, snapshots }, replication).await?,
             }
+
             if wait {
                 wait_until_caught_up(&client, &to, asked).await?;
             }
@@ -262,6 +263,7 @@ pub(crate) async fn run(to: &ConnectArgs, mut command: MirrorCommand, json: bool
             if let Some(bytes) = cache_size {
                 lazy::set_cache(&client, &volume, bytes).await?;
             }
+
             let before = mirror_state(&client, &volume).await?.1.target.map_or(DEFAULT_POLICY, |target| target.terms);
             apply(&client, &volume, "change", MirrorOp::Change { terms: updated_policy(policy, before) }).await?;
             output::done(json, json!({ "volume": volume }), format!("updated mirror {volume}"))?;
@@ -276,6 +278,7 @@ pub(crate) async fn run(to: &ConnectArgs, mut command: MirrorCommand, json: bool
         MirrorCommand::Verify { volume, deep } => verify(&client, &volume, deep, json).await?,
         MirrorCommand::Delete { volume, to, all } => delete(&client, &volume, to, all, json).await?,
     }
+
     close(&client).await
 }
 
@@ -368,6 +371,7 @@ async fn create(
 ) -> Result<(), Failure> {
     let peer = peer(client, &from.site).await?;
     require_reachable(&peer, wanted.policy.push)?;
+
     let doing = format!("create volume {to}");
     let mut keep = "mirror-empty";
     let volume = match client.volume(to).await {
@@ -388,6 +392,7 @@ async fn create(
         }
         Err(error) => return Err(error).doing(&doing),
     };
+
     follow(&volume, &peer, from.volume.clone(), wanted, keep).await.map(drop)
 }
 
@@ -403,12 +408,14 @@ async fn reverse(
     let clone = clone.map(|clone| default_junction(clone).map(|at| (clone, at))).transpose()?;
     let (volume, state) = mirror_state(client, name).await?;
     let source = reverse_source(name, &state, from)?;
+
     let kept = follow(&volume, &peer(client, &source.site).await?, source.volume.clone(), wanted, "unsent").await?;
     let say = |text: String| if json { Ok(()) } else { output::line(text) };
     say(format!(
         "volume {name} now mirrors {source}; any unreplicated changes are in its snapshot unsent-..: weft \
          snapshot list {name}"
     ))?;
+
     let mut created = None;
     if let Some((clone, at)) = clone {
         created = salvage(client, &volume, kept, clone, &at).await?.then_some(clone);
@@ -417,6 +424,7 @@ async fn reverse(
             None => format!("there are no unreplicated changes, so volume {clone} was not created"),
         })?;
     }
+
     if json { output::exact_json(&json!({ "volume": name, "clone": created })) } else { Ok(()) }
 }
 
@@ -520,6 +528,7 @@ async fn salvage(client: &Client, volume: &Volume, kept: Name, clone: &str, at: 
 async fn verify(client: &Client, name: &str, deep: bool, json: bool) -> Result<(), Failure> {
     apply(client, name, "verify", if deep { MirrorOp::VerifyDeep } else { MirrorOp::Verify }).await?;
     let (volume, _) = mirror_state(client, name).await?;
+
     let mut last_reported = None;
     let progress = Progress::new(false);
     let check = loop {
@@ -530,6 +539,7 @@ async fn verify(client: &Client, name: &str, deep: bool, json: bool) -> Result<(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };
+
     if json {
         output::json(&VerifyJson { compared: check.compared, differ: check.differ, first: check.first.clone() })?;
     }
@@ -573,11 +583,13 @@ async fn wait_until_caught_up(client: &Client, name: &str, asked: Timestamp) -> 
     let mut last_reported = None;
     let mut shown = 0;
     let mut all = 0;
+
     loop {
         let target = active_target(&volume, name).await?;
         if target.base.id != 0 && target.transfer.is_none() && target.current >= asked {
             return Ok(());
         }
+
         if let Some(transfer) = &target.transfer {
             let came = transfer.tally.sent_bytes + transfer.tally.saved_bytes;
             let whole = came + TransferJson::new(transfer).left_bytes;
@@ -590,6 +602,7 @@ async fn wait_until_caught_up(client: &Client, name: &str, asked: Timestamp) -> 
                 shown = came;
             }
         }
+
         report_stall(name, stall_reason(&target), &mut last_reported, &progress);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -622,9 +635,11 @@ async fn list(client: &Client, json: bool) -> Result<(), Failure> {
             heard: follower.heard.secs,
         }));
     }
+
     if json {
         return output::json(&all);
     }
+
     use Align::{Left, Right};
     let mut table =
         Table::new([("VOLUME", Left), ("", Left), ("REMOTE VOLUME", Left), ("STATE", Left), ("LAG", Right)]);
@@ -640,6 +655,7 @@ async fn list(client: &Client, json: bool) -> Result<(), Failure> {
     for follower in all.followers {
         table.row([follower.volume, "->".into(), follower.to, "mirrored".into(), String::new()]);
     }
+
     output::bytes(table.render().as_bytes())
 }
 
@@ -648,11 +664,13 @@ async fn status(client: &Client, name: &str, json: bool) -> Result<(), Failure> 
     let Some(target) = state.target else {
         return Err(Failure::new(format!("{name} is not a mirror")).hint("`weft mirror list` lists the mirrors"));
     };
+
     let lazy = lazy::status(&volume).await?;
     let mirror = MirrorJson { lazy: lazy.as_ref().map(lazy::json), ..MirrorJson::new(name, &target) };
     if json {
         return output::json(&mirror);
     }
+
     let mut table = Table::new([("", Align::Left), ("", Align::Left)]);
     let mut row = |name: &str, value: String| table.row([name.to_string(), value]);
     row("source", mirror.from);
@@ -661,6 +679,7 @@ async fn status(client: &Client, name: &str, json: bool) -> Result<(), Failure> 
         row("policy", describe_policy(&target.terms));
     }
     lazy.iter().flat_map(lazy::rows).for_each(|(name, value)| row(name, value));
+
     if mirror.whole {
         row("contents", format!("snapshot of {}", human::time(target.base.made)));
         if target.follows() {
@@ -670,6 +689,7 @@ async fn status(client: &Client, name: &str, json: bool) -> Result<(), Failure> 
     } else {
         row("contents", "none yet".into());
     }
+
     if let Some(transfer) = mirror.transfer {
         let left = match transfer.left_bytes {
             0 => String::new(),
@@ -680,11 +700,13 @@ async fn status(client: &Client, name: &str, json: bool) -> Result<(), Failure> 
         let rate = human::bytes(transfer.bytes_per_s);
         row("transfer", format!("{} changes, {sent} sent ({rate}/s), {saved} already present{left}", transfer.changes));
     }
+
     if let Some(why) = mirror.trouble {
         let since = target.trouble.as_ref().filter(|error| error.why == why).map(|error| error.since);
         let since = since.map(|since| format!("since {}: ", human::time(since))).unwrap_or_default();
         row(if target.follows() { "waiting" } else { "warning" }, format!("{since}{why}"));
     }
+
     for done in target.history.iter().rev().take(5) {
         let sent = human::bytes(done.tally.sent_bytes);
         let saved = human::bytes(done.tally.saved_bytes);
@@ -693,6 +715,7 @@ async fn status(client: &Client, name: &str, json: bool) -> Result<(), Failure> 
         let took = human::millis(took * 1000);
         row(&human::time(done.shown), format!("{changes} changes, {sent} sent, {saved} already present, in {took}"));
     }
+
     output::bytes(table.render().as_bytes())?;
     if !target.follows() && target.trouble.is_some() { show_local_changes(&volume, &target).await } else { Ok(()) }
 }

@@ -14,6 +14,7 @@ use crate::system;
 /// Creates each directory, continuing after failures.
 pub(crate) async fn run(to: &ConnectArgs, args: MkdirArgs) -> Result<(), Failure> {
     let fs = connect_fs(to).await?;
+
     let failures = FailureLog::default();
     for path in &args.paths {
         let created = create(&fs, path.as_ref(), &args).await;
@@ -26,6 +27,7 @@ pub(crate) async fn run(to: &ConnectArgs, args: MkdirArgs) -> Result<(), Failure
             });
         }
     }
+
     close(fs.client()).await?;
     failures.outcome()
 }

@@ -29,9 +29,11 @@ pub(crate) async fn run(to: &ConnectArgs, args: MountArgs) -> Result<(), Failure
     if args.background && !notify_parent {
         return in_background(&args).await;
     }
+
     if notify_parent {
         system::leave_session();
     }
+
     let result = in_foreground(to, &args, notify_parent).await;
     if let (true, Err(failure)) = (notify_parent, &result) {
         // If the mount was already up, the parent has exited. The log has the error too.
@@ -53,6 +55,7 @@ async fn in_foreground(to: &ConnectArgs, args: &MountArgs, notify_parent: bool) 
         if let Some(dir) = &args.cache_dir {
             use_cache(&client, dir, args).await?;
         }
+
         let options = MountOptions {
             read_only: args.read_only,
             no_atime: args.noatime,
@@ -62,11 +65,13 @@ async fn in_foreground(to: &ConnectArgs, args: &MountArgs, notify_parent: bool) 
         let (volume, source) = source(&client, args).await?;
         mount_source(client, volume, source, &args.path, options).await
     };
+
     let (client, mounted) = tokio::select! {
         biased;
         () = interrupts.next() => return Err(Failure::interrupted()),
         mounted = ready => mounted?,
     };
+
     if notify_parent {
         output::line(READY)?;
         // Do not keep the working directory busy.
@@ -75,6 +80,7 @@ async fn in_foreground(to: &ConnectArgs, args: &MountArgs, notify_parent: bool) 
         let path = mounted.path().display();
         output::note(format!("volume {} is mounted on {path}; Ctrl-C or `weft unmount {path}` unmounts", args.volume));
     }
+
     let ended = tokio::select! {
         biased;
         () = interrupts.next() => None,
@@ -89,6 +95,7 @@ async fn in_foreground(to: &ConnectArgs, args: &MountArgs, notify_parent: bool) 
             unmounted = mounted.unmount() => unmounted,
         },
     };
+
     if args.stats {
         output::note(format_lease_stats(&client.lease_stats()));
     }
@@ -104,6 +111,7 @@ async fn use_cache(client: &Client, dir: &Path, args: &MountArgs) -> Result<(), 
     if existing.zip(args.path.canonicalize().ok()).is_some_and(|(dir, mount_point)| dir.starts_with(mount_point)) {
         return Err(Failure::usage(format!("{doing}: it is inside the mount point")));
     }
+
     let used = client.use_disk_cache(&dir, args.cache_size).await.doing(doing);
     used.map_err(|failure| failure.hint("give each mount a --cache-dir of its own, on a local disk"))
 }
@@ -134,6 +142,7 @@ pub(crate) async fn mount(
 async fn source(client: &Client, args: &MountArgs) -> Result<(Volume, MountSource), Failure> {
     let doing = format!("mount volume {} on {}", args.volume, args.path.display());
     let volume = client.volume(&args.volume).await.doing(doing)?;
+
     let mut source = MountSource::default();
     source.name = args.source_name.clone();
     source.no_exec = args.noexec;
@@ -147,6 +156,7 @@ async fn source(client: &Client, args: &MountArgs) -> Result<(Volume, MountSourc
     if at.found.kind != Kind::Directory {
         return Err(Failure::new(format!("{doing}: it is not a directory")));
     }
+
     source.root = at.found.ino;
     Ok((at.volume, source))
 }
@@ -162,6 +172,7 @@ async fn mount_source(
     let runtime = tokio::runtime::Handle::current();
     let own = client.clone();
     let path = path.to_path_buf();
+
     // Accessing the mount point may block, for instance on a hung mount.
     let mounted =
         tokio::task::spawn_blocking(move || weft_fuse::mount_source(own, volume, &source, &path, options, runtime))
@@ -184,9 +195,11 @@ async fn in_background(args: &MountArgs) -> Result<(), Failure> {
         Some(log) => log.clone(),
         None => default_log(&args.path)?,
     };
+
     let starting = "start the mount process";
     let file = std::fs::File::options().create(true).append(true).open(&log);
     let file = file.doing(format!("open the log {}", log.display()))?;
+
     let mut child = Command::new(std::env::current_exe().doing(starting)?)
         .args(crate::args::invocation().command_line().into_iter().skip(1))
         .env(NOTIFY_PARENT, "1")
@@ -195,10 +208,12 @@ async fn in_background(args: &MountArgs) -> Result<(), Failure> {
         .stderr(file)
         .spawn()
         .doing(starting)?;
+
     let mut said = String::new();
     if let Some(stdout) = child.stdout.take() {
         BufReader::new(stdout).read_line(&mut said).await.doing("read from the mount process")?;
     }
+
     let path = args.path.display();
     let said = said.trim_end();
     if said == READY {
@@ -209,6 +224,7 @@ async fn in_background(args: &MountArgs) -> Result<(), Failure> {
         ));
         return Ok(());
     }
+
     let (what, next) = said.split_once('\t').unwrap_or((said, ""));
     let what = if what.is_empty() {
         format!("mount on {path}: the mount process exited; see {}", log.display())
@@ -224,9 +240,11 @@ fn default_log(path: &Path) -> Result<PathBuf, Failure> {
     let state = std::env::var_os("XDG_STATE_HOME").filter(|dir| !dir.is_empty()).map(PathBuf::from);
     let home = || std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".local/state"));
     let dir = state.or_else(home).unwrap_or_else(std::env::temp_dir).join("weft");
+
     std::fs::create_dir_all(&dir)
         .doing(format!("create the log directory {}", dir.display()))
         .map_err(|failure| failure.hint("choose another location with --log FILE"))?;
+
     let absolute = std::path::absolute(path).doing("find the mount point")?;
     Ok(dir.join(log_name(&absolute)))
 }

@@ -16,6 +16,7 @@ pub(crate) async fn run(to: &ConnectArgs, args: MvArgs) -> Result<(), Failure> {
     let fs = connect_fs(to).await?;
     let mut target = Target::find(&fs, "move", &args.target, args.sources.len()).await?;
     let mode = if args.no_clobber { RenameMode::NoReplace } else { RenameMode::Replace };
+
     let failures = FailureLog::default();
     let mut moved = Vec::new();
     for source in &args.sources {
@@ -24,9 +25,11 @@ pub(crate) async fn run(to: &ConnectArgs, args: MvArgs) -> Result<(), Failure> {
             Err(failure) => failures.report(&failure),
         }
     }
+
     if args.json {
         output::json(&moved)?;
     }
+
     close(fs.client()).await?;
     failures.outcome()
 }
@@ -35,11 +38,13 @@ async fn rename(fs: &Fs, from: &ClusterPath, target: &mut Target, mode: RenameMo
     if !from.ends_in_name() {
         return Err(Failure::new(format!("move {from}: the path must end in a name, not in `.`, `..` or the root")));
     }
+
     let kind = fs.symlink_metadata(from).await.doing("move")?.kind;
     let to = target.path_for(from, kind == Kind::Directory)?;
     if kind == Kind::Symlink {
         check_link_target(fs, "move", from.as_ref(), to.as_ref()).await?;
     }
+
     let Err(error) = fs.rename_with(from, &to, mode).await else { return Ok(to) };
     let doing = format!("move {from} to {to}");
     match error.cause.refusal() {

@@ -16,6 +16,7 @@ pub(crate) async fn run(args: NodeArgs) -> Result<(), Failure> {
     if args.print_config {
         return output::bytes(settings.documented_toml().as_bytes());
     }
+
     // Install the handlers first, so that a node can be stopped while it starts.
     let mut interrupts = Interrupts::take()?;
     let started = tokio::select! {
@@ -24,12 +25,14 @@ pub(crate) async fn run(args: NodeArgs) -> Result<(), Failure> {
         () = stdin_closed(args.end_with_stdin) => return Ok(()),
         started = local_node::start(settings) => started?,
     };
+
     let ended = tokio::select! {
         biased;
         () = interrupts.next() => Ok(()),
         () = stdin_closed(args.end_with_stdin) => Ok(()),
         () = started.ended() => Err(Failure::new("the node stopped serving").hint("see its log for the cause")),
     };
+
     // A second signal exits immediately. That is safe: acknowledged writes are durable.
     tokio::select! {
         biased;

@@ -75,6 +75,7 @@ async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
     let map = client.refresh_map().await.doing("list nodes")?;
     let reports = client.node_reports(&map).await;
     let shown: Vec<NodeJson> = map.nodes.iter().map(|node| node_json(&map, node, reports.get(&node.id))).collect();
+
     if json {
         output::json(&shown)?;
     } else {
@@ -119,6 +120,7 @@ fn table(nodes: &[NodeJson]) -> Table {
         ("CAPACITY", Right),
     ];
     let mut table = Table::new(head);
+
     let bytes = |bytes: Option<u64>| bytes.map_or_else(|| "?".into(), human::bytes);
     let label = |label: &String| if label.is_empty() { "-".into() } else { label.clone() };
     for node in nodes {
@@ -152,11 +154,13 @@ async fn drain(to: &ConnectArgs, node: NodeId, no_wait: bool, json: bool) -> Res
         () = interrupts.next() => return Err(Failure::interrupted()),
         client = connect(to) => client?,
     };
+
     tokio::select! {
         biased;
         () = interrupts.next() => return Err(Failure::interrupted().hint(drain_continues(node))),
         ordered = client.drain_node(node, true) => drop(ordered.doing(format!("drain node {node}"))?),
     }
+
     let mut pace = DrainProgress::default();
     let mut was_safe = false;
     loop {
@@ -165,14 +169,17 @@ async fn drain(to: &ConnectArgs, node: NodeId, no_wait: bool, json: bool) -> Res
             () = interrupts.next() => return Err(Failure::interrupted().hint(drain_continues(node))),
             now = poll_drain(&client, node) => now?,
         };
+
         // Require two safe polls in a row: a placement planned before the drain began may be applied just after it.
         if (now.safe && was_safe) || no_wait {
             return finish(&client, &now, json).await;
         }
         was_safe = now.safe;
+
         if !now.draining {
             return Err(Failure::new(format!("the drain of node {node} was cancelled")));
         }
+
         if !json && !now.safe {
             pace.print(&now)?;
         }
@@ -201,6 +208,7 @@ async fn finish(client: &Client, now: &DrainStatus, json: bool) -> Result<(), Fa
             output::line(format!("  stalled: {stall}"))?;
         }
     }
+
     close(client).await
 }
 
@@ -232,6 +240,7 @@ fn drain_status(map: &SiteMap, node: &Node, reports: &Reports) -> DrainStatus {
     }
     groups.sort_unstable();
     groups.dedup();
+
     stalls.extend(unreachable_replicas(map, node.id));
     let safe = node.draining && pgs == 0 && groups.is_empty();
     let bytes = reports.get(&node.id).map(|report| report.member_bytes);
@@ -241,6 +250,7 @@ fn drain_status(map: &SiteMap, node: &Node, reports: &Reports) -> DrainStatus {
 /// Describes the node's placement groups that cannot be copied because all their serving members are down.
 fn unreachable_replicas(map: &SiteMap, id: NodeId) -> Option<String> {
     let is_away = |id: NodeId| map.nodes.iter().any(|node| node.id == id && node.status == NodeStatus::Away);
+
     let mut pgs = 0;
     let mut away = BTreeSet::new();
     for pg in map.pgs.iter().filter(|pg| pg.members.iter().any(|member| member.replica.node == id)) {
@@ -251,6 +261,7 @@ fn unreachable_replicas(map: &SiteMap, id: NodeId) -> Option<String> {
             away.extend(serving);
         }
     }
+
     let away: Vec<String> = away.iter().map(ToString::to_string).collect();
     (pgs > 0).then(|| {
         format!(
@@ -275,11 +286,13 @@ impl DrainProgress {
         if self.printed.as_ref().is_some_and(same) {
             return Ok(());
         }
+
         output::line(format!("{}{}", left(now), self.rate(now)))?;
         let known = |stall: &String| self.printed.as_ref().is_some_and(|printed| printed.stalls.contains(stall));
         for stall in now.stalls.iter().filter(|stall| !known(stall)) {
             output::line(format!("  stalled: {stall}"))?;
         }
+
         self.printed = Some(now.clone());
         Ok(())
     }
@@ -291,6 +304,7 @@ impl DrainProgress {
         if moved == 0 || seconds < 1.0 {
             return String::new();
         }
+
         let rate = moved as f64 / seconds;
         let left = (bytes as f64 / rate * 1000.0) as u64;
         format!("; {}/s, about {} left", human::bytes(rate as u64), human::millis(left))

@@ -39,6 +39,7 @@ struct PendingDir {
 pub(crate) async fn run(to: &ConnectArgs, args: PutArgs) -> Result<(), Failure> {
     let client = until_interrupted(connect(to)).await?;
     let transfer = Transfer::new(system::cred(), &args.how);
+
     let result = until_interrupted(async {
         let target = target(&client, &transfer.cred, &args).await?;
         let mut files = JoinSet::new();
@@ -52,6 +53,7 @@ pub(crate) async fn run(to: &ConnectArgs, args: PutArgs) -> Result<(), Failure> 
                 transfer.report(&failure);
             }
         }
+
         while files.join_next().await.is_some() {}
         for PendingDir { volume, dir, shown, set } in dirs.into_iter().rev() {
             if let Err(failure) =
@@ -62,6 +64,7 @@ pub(crate) async fn run(to: &ConnectArgs, args: PutArgs) -> Result<(), Failure> 
         }
         Ok(())
     });
+
     let result = result.await;
     let result = transfer.finish(args.how.json, result).await;
     result.and(close(&client).await)
@@ -87,6 +90,7 @@ impl Target {
                     Failure::new(format!("put {}: the destination needs a file name", source.display()))
                         .hint("give the destination as PATH/NAME")
                 })?;
+
                 let name = name.into_vec();
                 let place = shown.join(&name);
                 let name = Name::parse(name).map_err(|refusal| Failure::new(format!("put {place}: {refusal}")))?;
@@ -115,6 +119,7 @@ async fn target(client: &weft_client::Client, cred: &Cred, args: &PutArgs) -> Re
         }
         Err(error) => return Err(error).doing(doing()),
     }
+
     let at = client.resolve_parent(cred, path.as_bytes()).await.doing(doing())?;
     Ok(Target::As(Destination { volume: at.volume, parent: at.parent, name: at.name, shown: path.clone() }))
 }
@@ -132,6 +137,7 @@ async fn put(
         let mode = 0o666 & !system::umask();
         return put_content(transfer, Content::Stdin, place, mode, None).await;
     }
+
     // Follow a symbolic link that is named on the command line.
     let found = std::fs::metadata(source).doing(format!("read {}", source.display()))?;
     if found.is_dir() && !transfer.recursive {
@@ -139,6 +145,7 @@ async fn put(
             Failure::new(format!("put {}: it is a directory", source.display())).hint("-r copies it recursively")
         );
     }
+
     let mut waiting = vec![(source.to_path_buf(), found, place)];
     while let Some((source, found, place)) = waiting.pop() {
         if found.is_dir() {
@@ -170,6 +177,7 @@ async fn put_dir(
 ) -> Result<Vec<Waiting>, Failure> {
     let doing = || format!("create directory {}", place.shown);
     let Destination { volume, parent, name, .. } = place;
+
     // Keep it writable by its owner until it is filled, whatever its final mode.
     let mode = (found.mode() & 0o7777) as u16;
     let made = volume.mkdir(&transfer.cred, *parent, name.clone(), mode | 0o700).await;
@@ -178,6 +186,7 @@ async fn put_dir(
         Ok(made) if mode & 0o700 != 0o700 => SetAttr { mode: Some(made.mode & (mode | !0o700)), ..SetAttr::default() },
         _ => SetAttr::default(),
     };
+
     let (volume, dir) = match made {
         Ok(made) => (volume.clone(), made.ino),
         Err(error) if matches!(error.refusal(), Some(Refusal::Exists { .. })) => {
@@ -189,16 +198,19 @@ async fn put_dir(
         }
         Err(error) => return Err(error).doing(doing()),
     };
+
     if set != SetAttr::default() {
         dirs.push(PendingDir { volume: volume.clone(), dir, shown: place.shown.clone(), set });
     }
     transfer.progress.count(|totals| totals.directories += 1);
+
     let mut names = Vec::new();
     let reading = || format!("list {}", source.display());
     for entry in std::fs::read_dir(source).doing(reading())? {
         names.push(entry.doing(reading())?.file_name());
     }
     names.sort();
+
     let mut inside = Vec::with_capacity(names.len());
     for name in names {
         let local = source.join(&name);
@@ -304,21 +316,26 @@ async fn put_content(
     let cred = &transfer.cred;
     let volume = &place.volume;
     let temporary = name(temporary("put"));
+
     // Register it before creating it, so that it is also cleaned up if the create is interrupted.
     let half = transfer.track_partial(PartialFile::Cluster(volume.clone(), place.parent, temporary.clone()));
     let (file, ..) = volume.create_file(cred, place.parent, temporary.clone(), mode, true).await.doing(doing())?;
+
     let size = match content {
         Content::Stdin => copy(transfer, tokio::io::stdin(), (&file, &place.shown), 0).await?,
         Content::Dense(source) => copy(transfer, source, (&file, &place.shown), 0).await?,
         Content::Sparse(source) => copy_sparse(transfer, source, (&file, &place.shown)).await?,
     };
+
     if let Some(times) = times {
         file.setattr(cred, times).await.doing(doing())?;
     }
     file.close().await.doing(doing())?;
+
     let named = place.name.clone();
     volume.rename(cred, place.parent, temporary, place.parent, named, RenameMode::Replace).await.doing(doing())?;
     half.complete();
+
     transfer.progress.count(|totals| {
         totals.files += 1;
         totals.bytes += size;
@@ -343,6 +360,7 @@ async fn copy(
         if piece.is_empty() {
             return Ok(offset);
         }
+
         let len = piece.len() as u64;
         // A short piece must not keep its whole buffer until the commit.
         let piece = if piece.len() < BUFFER_BYTES / 2 { bytes::Bytes::copy_from_slice(&piece) } else { piece.freeze() };
@@ -367,6 +385,7 @@ async fn copy_sparse(
             start => start.map_err(std::io::Error::from).doing(reading)?,
         };
         let end = rustix::fs::seek(&source, SeekFrom::Hole(start)).map_err(std::io::Error::from).doing(reading)?;
+
         source.seek(std::io::SeekFrom::Start(start)).await.doing(reading)?;
         transfer.progress.advance(start - offset);
         offset = copy(transfer, (&mut source).take(end - start), target, start).await?;
@@ -375,6 +394,7 @@ async fn copy_sparse(
             return Ok(offset);
         }
     }
+
     let size = source.metadata().await.doing(reading)?.len().max(offset);
     transfer.progress.advance(size - offset);
     target.0.truncate(size).await.doing(format!("write {}", target.1))?;

@@ -111,6 +111,7 @@ pub(super) async fn accept_loss(args: AcceptLossArgs, json: bool) -> Result<(), 
             )
         }
     };
+
     output::done(json, json!({ "name": name, "node": node.0, "dry_run": args.dry_run, "groups": groups }), said)
 }
 
@@ -162,6 +163,7 @@ pub(super) async fn accept_chunk_loss(
             format!("{found}, and go on with the chunks that remain; `weft fsck` lists the files that lack some")
         }
     };
+
     output::done(json, json!({ "placement_groups": pgs, "dry_run": dry_run }), said)?;
     close(&client).await
 }
@@ -193,6 +195,7 @@ pub(super) async fn recover_admin(
 
     let credential =
         local_node::recover_admin(&local_node::load(config)?, name, Duration::from_secs(to.timeout)).await?;
+
     // The file may belong to another cluster.
     let kept = path.symlink_metadata().is_ok().then(|| unused_name(&path));
     if let Some(kept) = &kept {
@@ -205,6 +208,7 @@ pub(super) async fn recover_admin(
     if let Some(kept) = &kept {
         said += &format!("\nthe previous file is now {}", kept.display());
     }
+
     let shown = |path: &PathBuf| path.display().to_string();
     let previous = kept.as_ref().map(shown);
     let value = json!({ "name": name, "credential": shown(&path), "until": credential.until, "previous": previous });

@@ -50,6 +50,7 @@ pub(crate) async fn run(
 /// Asks before a change to one volume leaves its origin or its clones with fewer replicas.
 async fn confirm_for_relatives(client: &Client, name: &str, replicas: u8, doing: &str) -> Result<(), Failure> {
     let space = client.volume(name).await.doing(doing)?.info().space;
+
     let map = client.cluster_map();
     let relatives =
         map.volumes.iter().filter(|volume| volume.space == space && volume.name != name && !volume.deleting);

@@ -17,6 +17,7 @@ pub(crate) async fn run(to: &ConnectArgs, args: RmArgs) -> Result<(), Failure> {
     let fs = connect_fs(to).await?;
     let client = fs.client();
     let cred = fs.cred();
+
     let failures = FailureLog::default();
     for path in &args.paths {
         let removed = async {
@@ -25,6 +26,7 @@ pub(crate) async fn run(to: &ConnectArgs, args: RmArgs) -> Result<(), Failure> {
                     "remove {path}: the path must end in a name, not in `.`, `..` or the root"
                 )));
             }
+
             let at = client.resolve_parent(cred, path.as_bytes()).await;
             let found = match at {
                 Ok(at) if at.volume.is_snapshot_dir() => {
@@ -38,12 +40,14 @@ pub(crate) async fn run(to: &ConnectArgs, args: RmArgs) -> Result<(), Failure> {
                 Err(error) if args.force && error.refusal() == Some(&Refusal::NoEntry) => return Ok(()),
                 found => found.doing(format!("remove {path}"))?,
             };
+
             remove(&fs, at, found, path, &args, &failures).await
         };
         if let Err(failure) = removed.await {
             failures.report(&failure);
         }
     }
+
     close(client).await?;
     failures.outcome()
 }
@@ -62,15 +66,18 @@ async fn remove(
         Found::Junction(slot) => return remove_junction(&volume, parent, name, slot, &doing()).await,
         Found::Inode(attr) => attr,
     };
+
     if attr.kind != Kind::Directory {
         if path.must_be_directory() {
             return Err(Failure::new(format!("{}: it is not a directory", doing())));
         }
         return ignore_missing(volume.unlink(cred, parent, name).await.map(drop)).doing(doing());
     }
+
     if !args.recursive {
         return Err(Failure::new(format!("{}: it is a directory", doing())).hint("-r removes it recursively"));
     }
+
     if !empty(fs, path, failures).await {
         return Err(Failure::reported());
     }
@@ -104,6 +111,7 @@ async fn empty(fs: &Fs, path: &ClusterPath, failures: &FailureLog) -> bool {
     // The last entry that had to stay. Its ancestors are not empty, which needs no further report.
     let mut kept: Option<PathBuf> = None;
     let mut met_release = false;
+
     while let Some(entry) = entries.next().await {
         let (at, removed) = match entry {
             Err(error) => (error.path.clone(), Err(error).doing("list")),
@@ -120,6 +128,7 @@ async fn empty(fs: &Fs, path: &ClusterPath, failures: &FailureLog) -> bool {
                 (entry.path().to_path_buf(), if repeated { Err(Failure::reported()) } else { removed.doing("remove") })
             }
         };
+
         if let Err(failure) = removed {
             failures.report(&failure);
             kept = Some(at);

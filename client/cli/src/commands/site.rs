@@ -41,6 +41,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: TrustCommand, json: bool) -> 
         TrustCommand::Import { bundle, .. } => Some(read(bundle)?),
         _ => None,
     };
+
     let client = connect(to).await?;
     match command {
         TrustCommand::Export => {
@@ -54,16 +55,19 @@ pub(crate) async fn run(to: &ConnectArgs, command: TrustCommand, json: bool) -> 
             site.name = name.unwrap_or(site.name);
             site.addrs = if at.is_empty() { site.addrs } else { at };
             site.call |= outbound;
+
             let is_limited = none || all || !only.is_empty();
             if none {
                 site.only = vec![PeerSite::NO_VOLUME.into()];
             } else if all || standby || !only.is_empty() {
                 site.only = only;
             }
+
             client.trust_site(&site).await.doing(format!("trust site {}", site.name))?;
             if standby || is_limited && standbys(&client).await.contains(&site.site) {
                 client.allow_standby(site.site, standby).await.doing(format!("let site {} be a standby", site.name))?;
             }
+
             if standby {
                 let text = format!(
                     "site {} is trusted, and may be this site's standby. On it, import this site's bundle and run\n  \
@@ -93,6 +97,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: TrustCommand, json: bool) -> 
             let map = client.refresh_map().await.doing("list trusted sites")?;
             let known = map.peers.iter().find(|peer| peer.name == name);
             let known = known.ok_or_else(|| unknown(&name, &map.peers))?;
+
             client.untrust_site(known.site).await.doing(format!("remove site {name}"))?;
             output::done(
                 json,
@@ -101,6 +106,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: TrustCommand, json: bool) -> 
             )?;
         }
     }
+
     close(&client).await
 }
 
@@ -172,9 +178,11 @@ fn list(peers: &[PeerSite], standbys: &[SiteId], json: bool) -> Result<(), Failu
         only: peer.only.clone(),
         standby: standbys.contains(&peer.site),
     };
+
     if json {
         return output::json(&peers.iter().map(shown).collect::<Vec<_>>());
     }
+
     use Align::{Left, Right};
     let mut table = Table::new([("SITE", Left), ("ID", Right), ("ADDRESSES", Left), ("MAY MIRROR", Left), ("", Left)]);
     for (peer, only) in peers.iter().map(|peer| (shown(peer), readable(peer))) {

@@ -72,6 +72,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: SnapshotCommand, json: bool) 
                     output::line(format!("deleted snapshot {snapshot}; its space is reclaimed in the background"))?;
                 }
             }
+
             if json {
                 let named = |each: &SnapshotName| json!({ "volume": each.volume, "name": each.name.to_string() });
                 output::exact_json(&snapshots.iter().map(named).collect::<Vec<_>>())?;
@@ -81,11 +82,13 @@ pub(crate) async fn run(to: &ConnectArgs, command: SnapshotCommand, json: bool) 
             let doing = format!("protect snapshot {snapshot}");
             let volume = client.volume(&snapshot.volume).await.doing(&doing)?;
             volume.protect_snapshot(&system::cred(), snapshot.name.clone(), !off).await.doing(&doing)?;
+
             let now = if off { "is no longer protected" } else { "is protected from deletion" };
             let value = json!({ "volume": snapshot.volume, "name": snapshot.name.to_string(), "protected": !off });
             output::done(json, value, format!("snapshot {snapshot} {now}"))?;
         }
     }
+
     close(&client).await
 }
 
@@ -93,6 +96,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: SnapshotCommand, json: bool) 
 async fn in_use_hint(volume: &Volume, name: &Name) -> Option<&'static str> {
     let cred = system::cred();
     let snapshot = volume.snapshot(&cred, name.clone()).await.ok()?;
+
     if let Ok(mirrors) = volume.mirror_state(&cred).await {
         let as_source = mirrors.followers.iter().flat_map(|follower| &follower.held);
         let as_destination = mirrors.target.iter().flat_map(|target| target.known.iter().chain([&target.base]));
@@ -100,12 +104,14 @@ async fn in_use_hint(volume: &Volume, name: &Name) -> Option<&'static str> {
             return Some("a mirror needs this snapshot: see `weft mirror list`");
         }
     }
+
     let usage = volume.usage().await.ok()?;
     if let Some(origin) = usage.cloned
         && volume.snapshot(&cred, origin.snapshot).await.is_ok_and(|base| snapshot.epoch <= base.epoch)
     {
         return Some("the snapshot belongs to this clone's origin, which `weft volume info VOLUME` shows");
     }
+
     if snapshot.protected {
         return Some("remove the protection first: `weft snapshot protect --off VOLUME@NAME`");
     }
@@ -126,6 +132,7 @@ async fn create(
     for other in with {
         also.push(client.volume(other).await.doing(&doing)?);
     }
+
     let mut taken = volume.take_snapshot(&cred, snapshot.name.clone(), &also).await.doing(&doing)?;
     if protect {
         for volume in also.iter().chain([&volume]) {
@@ -133,6 +140,7 @@ async fn create(
         }
         taken.protected = true;
     }
+
     if json {
         return output::json(&SnapshotJson::new(&snapshot.volume, &taken));
     }
@@ -156,10 +164,12 @@ async fn list(client: &Client, volume: Option<String>, json: bool) -> Result<(),
         }
         None => of_all_volumes(client, &cred).await?,
     };
+
     if json {
         let all: Vec<_> = found.iter().map(|(volume, snapshot)| SnapshotJson::new(volume, snapshot)).collect();
         return output::json(&all);
     }
+
     let mut table = Table::new([("SNAPSHOT", Left), ("CREATED", Left), ("SIZE", Right), ("INODES", Right), ("", Left)]);
     for (volume, snapshot) in &found {
         table.row([
@@ -170,6 +180,7 @@ async fn list(client: &Client, volume: Option<String>, json: bool) -> Result<(),
             if snapshot.protected { "protected".into() } else { String::new() },
         ]);
     }
+
     output::bytes(table.render().as_bytes())
 }
 
@@ -203,10 +214,12 @@ async fn show(client: &Client, snapshot: &SnapshotName, json: bool) -> Result<()
     let cred = system::cred();
     let found = volume.snapshot(&cred, snapshot.name.clone()).await.doing(&doing)?;
     let only = volume.snapshot_unique_bytes(&cred, &found).await.doing(&doing)?;
+
     let all = SnapshotJson { only_bytes: Some(only), ..SnapshotJson::new(&snapshot.volume, &found) };
     if json {
         return output::json(&all);
     }
+
     let mut table = Table::new([("", Align::Left), ("", Align::Left)]);
     let mut row = |name: &str, value: String| table.row([name.to_string(), value]);
     row("volume", all.volume);
@@ -217,6 +230,7 @@ async fn show(client: &Client, snapshot: &SnapshotName, json: bool) -> Result<()
     row("protected", if all.protected { "yes" } else { "no" }.into());
     row("id", all.id);
     row("path", format!(".snapshot/{} in the volume's root", all.name));
+
     output::bytes(table.render().as_bytes())
 }
 
@@ -233,6 +247,7 @@ async fn schedule(client: &Client, name: &str, keep: &[Keep], off: bool, json: b
     let doing = format!("schedule snapshots of {name}");
     let cred = system::cred();
     let volume = client.volume(name).await.doing(&doing)?;
+
     if off || !keep.is_empty() {
         let mut schedule = Schedule::default();
         for keep in keep {
@@ -243,8 +258,10 @@ async fn schedule(client: &Client, name: &str, keep: &[Keep], off: bool, json: b
                 Keep::Monthly(count) => schedule.monthly = count,
             }
         }
+
         volume.schedule_snapshots(&cred, schedule).await.doing(&doing)?;
     }
+
     let schedule = volume.snapshot_schedule(&cred).await.doing(&doing)?;
     let Schedule { hourly, daily, weekly, monthly } = schedule;
     if json {
@@ -253,6 +270,7 @@ async fn schedule(client: &Client, name: &str, keep: &[Keep], off: bool, json: b
     if schedule.is_none() {
         return output::line(format!("volume {name} has no snapshot schedule"));
     }
+
     let all = [("hourly", hourly), ("daily", daily), ("weekly", weekly), ("monthly", monthly)];
     let kept: Vec<String> =
         all.iter().filter(|(_, count)| *count > 0).map(|(period, count)| format!("{period}:{count}")).collect();
@@ -298,6 +316,7 @@ impl DifferenceJson {
         };
         let before = size(self.size_before);
         let after = size(self.size);
+
         let slash = if self.kind == human::kind(Kind::Directory) { "/" } else { "" };
         let path = match self.renamed_from {
             Some(from) => format!("{}{slash} (was {from}{slash})", self.path),
@@ -314,6 +333,7 @@ async fn diff(client: &Client, from: &SnapshotName, to: Option<&SnapshotName>, j
         return Err(failure
             .hint(format!("a clone inherits its origin's earlier snapshots, so try: weft snapshot diff {same} {to}")));
     }
+
     let until = to.map_or_else(|| "now".into(), SnapshotName::to_string);
     let doing = format!("compare {from} with {until}");
     let cred = system::cred();
@@ -323,6 +343,7 @@ async fn diff(client: &Client, from: &SnapshotName, to: Option<&SnapshotName>, j
         Some(to) => Some(volume.snapshot(&cred, to.name.clone()).await.doing(&doing)?),
         None => None,
     };
+
     show_differences(volume.diff(&cred, &older, later.as_ref()), &doing, json).await
 }
 
@@ -331,6 +352,7 @@ pub(super) async fn show_differences(mut diff: Differences, doing: &str, json: b
     let mut array = output::JsonArray::new();
     let mut table =
         Table::new([("CHANGE", Align::Left), ("BEFORE", Align::Right), ("SIZE", Align::Right), ("PATH", Align::Left)]);
+
     while let Some(page) = diff.page().await.doing(doing)? {
         let page: Vec<_> = page.iter().map(DifferenceJson::new).collect();
         if json {
@@ -340,6 +362,7 @@ pub(super) async fn show_differences(mut diff: Differences, doing: &str, json: b
             output::bytes(table.take().as_bytes())?;
         }
     }
+
     // Print the header, or an empty array, even if nothing differs.
     if json { array.end() } else { output::bytes(table.render().as_bytes()) }
 }

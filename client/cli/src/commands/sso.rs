@@ -23,6 +23,7 @@ pub(super) async fn check(provider: &Arc<Provider>, client: &Client) -> Result<(
         let failure = Failure::usage("--oidc-issuer needs users, and a cluster without TLS has none");
         return Err(failure.hint("to try it, start the cluster with `weft dev --tls`"));
     };
+
     let mapping = provider.mapping();
     let name = &gateway.name;
     let warn = |why: String, hint: &str| output::warning(&Failure::new(why).hint(hint));
@@ -30,16 +31,19 @@ pub(super) async fn check(provider: &Arc<Provider>, client: &Client) -> Result<(
     if !gateway.is_admin() && !gateway.roles.iter().any(|role| role == GATEWAY) {
         warn(format!("sign-ins will fail: user {name} lacks the role gateway"), "weft user set NAME --role gateway");
     }
+
     let mut roles = mapping.roles.iter().map(Rule::name);
     if let Some(role) = roles.find(|role| [ADMIN, GATEWAY].contains(role)).filter(|_| !gateway.is_admin()) {
         let why = format!("sign-ins that give the role {role} will fail: user {name} lacks the role admin");
         warn(why, "remove that --oidc-role, or run the gateway as an administrator");
     }
+
     for tenant in mapping.tenants.iter().map(Rule::name).chain(mapping.default_tenant.as_deref()) {
         if let Err(error) = tenants::number(client, tenant).await {
             warn(format!("sign-ins to tenant {tenant} will fail: {error}"), "weft tenant create NAME");
         }
     }
+
     let reports = client.node_reports(&client.cluster_map()).await;
     if let Some(Err(error)) = cluster_level(&reports).map(|level| level.require(FeatureLevel::SIGN_IN)) {
         output::warning(&Failure::new(format!("sign-ins will fail: {error}")));

@@ -64,6 +64,7 @@ async fn watch(client: &Client, asked: Timestamp, within: Duration, patience: Du
     let progress = Progress::new(within != Duration::MAX);
     let began = Instant::now();
     let mut untroubled = began;
+
     loop {
         let ended = || weft_client::Refusal::Invalid { why: "another command has ended the standby".into() };
         let import = client.import_status().await?.import.ok_or_else(ended)?;
@@ -72,6 +73,7 @@ async fn watch(client: &Client, asked: Timestamp, within: Duration, patience: Du
             Some(why) => progress.begin(why, 0),
             None => untroubled = Instant::now(),
         }
+
         if import.current >= Some(asked) || !import.is_active() || began.elapsed() >= within {
             return Ok(import);
         }
@@ -105,6 +107,7 @@ pub(super) async fn failover(to: &ConnectArgs, from: &str, json: bool) -> Result
             Failure::new(format!("site {from} is still up and writable, and the two sites diverge from now on"));
         output::warning(&failure.hint("stop its nodes, so that no client writes there"));
     }
+
     let mut text = format!("this cluster is writable, and goes on from what {from} had at {}", human::time(current));
     if !is_source_up {
         text += &format!("\nif {from} runs or comes back, it accepts writes: keep all clients away from it");
@@ -112,6 +115,7 @@ pub(super) async fn failover(to: &ConnectArgs, from: &str, json: bool) -> Result
     if client.is_authenticated() {
         text += &format!("\n{AFTERWARDS}");
     }
+
     output::done(json, json!({ "site": from, "copied_at": current.secs }), text)?;
     close(&client).await
 }

@@ -67,11 +67,13 @@ pub(crate) async fn run(to: &ConnectArgs, args: StatArgs) -> Result<(), Failure>
     let doing = format!("show {}", args.path);
     let follow = args.follow || args.path.must_be_directory();
     let at = resolve(&client, &cred, &args.path, follow).await.doing(&doing)?;
+
     let attr = &at.found;
     let target = match attr.kind {
         Kind::Symlink => Some(at.volume.readlink(&cred, attr.ino).await.doing(&doing)?),
         _ => None,
     };
+
     if args.json {
         output::json(&AttrJson::new(args.path.as_bytes(), attr, target.as_deref()))?;
     } else {
@@ -91,6 +93,7 @@ fn table(path: &ClusterPath, at: &Resolved, target: Option<&[u8]>) -> Table {
     let attr = &at.found;
     let mut table = Table::new([("", Align::Left), ("", Align::Left)]);
     let mut row = |name: &str, value: String| table.row([name.to_string(), value]);
+
     row("path", path.to_string());
     row("type", human::kind(attr.kind).to_string());
     if let Some(target) = target {
@@ -103,11 +106,13 @@ fn table(path: &ClusterPath, at: &Resolved, target: Option<&[u8]>) -> Table {
     if attr.kind == Kind::File {
         row("allocated", format!("{} ({})", attr.allocated, human::bytes(attr.allocated)));
     }
+
     row("mode", format!("{:04o} ({})", attr.mode, human::mode(attr.kind, attr.mode)));
     row("owner", format!("uid {}, gid {}", attr.uid, attr.gid));
     row("links", attr.nlink.to_string());
     row("volume", format!("{} ({})", at.volume.info().name, attr.volume));
     row("inode", attr.ino.to_string());
+
     row("mtime", human::time(attr.mtime));
     row("ctime", human::time(attr.ctime));
     row("atime", human::time(attr.atime));

@@ -17,6 +17,7 @@ pub(crate) async fn run(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
     let state = health::gather(&client).await.doing("fetch the cluster map")?;
     let health = health::judge(&state);
+
     if json {
         output::json(&json::StatusJson::new(&state, &health))?;
     } else {

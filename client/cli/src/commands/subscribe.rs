@@ -43,6 +43,7 @@ pub(super) async fn check(client: &Client, site: &str, options: &SubscribeArgs) 
     if top.is_empty() || top.contains(['/', ':']) {
         return Err(Failure::usage("--dir takes the name of a top-level directory, such as `fleet`"));
     }
+
     if !client.may_hold_sites(top).await.doing(&doing)? {
         let why = format!("{doing}: /{top} exists, and is left alone");
         return Err(Failure::new(why).hint("choose another directory for the sites, with --dir NAME"));
@@ -52,6 +53,7 @@ pub(super) async fn check(client: &Client, site: &str, options: &SubscribeArgs) 
     {
         return Err(Failure::new(format!("{doing}: all sites appear in one directory, which is /{current}")));
     }
+
     Ok(top.into())
 }
 
@@ -74,6 +76,7 @@ pub(super) async fn subscribe(
         options.cache_size.or(known.map(|known| known.cache_bytes)).unwrap_or(DEFAULT_CACHE_BYTES);
     subscription.takes_policies =
         options.policies || !options.no_policies && known.is_some_and(|known| known.takes_policies);
+
     let directory = client.change_storage(StorageCommand::Subscribe(subscription.clone())).await.doing(&doing)?;
     if let Some(known) = known {
         update_mirrors(client, &directory, known, &subscription).await.doing(&doing)?;
@@ -151,6 +154,7 @@ async fn wait(client: &Client, peer: &PeerSite, serial: u64) -> weft_client::Res
             Err(error) => return Err(error),
         }
     }
+
     readable.sort();
     readable.dedup();
     Ok(readable)
@@ -166,9 +170,11 @@ async fn wait_for_mirror(
     let volume = client.volume_by_id(mirror.volume).await?;
     let top = lazy::top(directory, &volume, mirror);
     let fs = weft_client::fs::Fs::new(client.clone(), weft_client::Cred::root());
+
     loop {
         let Some(status) = volume.lazy_status().await? else { return Ok(false) };
         let target = lazy::target(&volume).await?;
+
         let is_held_up = |target: &weft_client::mirrors::Target| {
             target.state == weft_client::mirrors::State::Paused || !target.terms.open(now())
         };

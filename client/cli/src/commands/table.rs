@@ -25,6 +25,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: TableCommand, json: bool) -> 
 async fn dispatch(fs: &Fs, command: TableCommand, json: bool) -> Result<(), Failure> {
     let open = async |path: &str| Table::open(fs, path).await.doing("open the table");
     let print = |value: serde_json::Value, text: String| output::line(if json { value.to_string() } else { text });
+
     match command {
         TableCommand::Create { path } => {
             let table = Table::create(fs, &path).await.doing("create the table")?;
@@ -34,6 +35,7 @@ async fn dispatch(fs: &Fs, command: TableCommand, json: bool) -> Result<(), Fail
             let table = open(&path).await?;
             let text = if value == "-" { read_stdin().await? } else { value.into_bytes() };
             let value = Json::parse(&text).map_err(|why| Failure::new(format!("put {key:?}: {why}")))?;
+
             let condition =
                 if if_absent { Condition::Absent } else { if_version.map_or(Condition::Any, Condition::Version) };
             let version = table.put(&key, &value, condition).await.doing("put")?;

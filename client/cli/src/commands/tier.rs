@@ -46,6 +46,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: TierCommand, json: bool) -> R
             )?;
         }
     }
+
     close(&client).await
 }
 
@@ -64,6 +65,7 @@ async fn create(client: &Client, directory: &Directory, args: NewTierArgs, json:
     tier.key_file = key_file;
     tier.cache_bytes = args.cache_size;
     tier.may_ask_metadata = args.instance_credentials;
+
     if let Some(dir) = Store::directory_of(&url) {
         // The nodes may see it although this machine does not. They say so if it is missing.
         let _ = std::fs::create_dir_all(dir);
@@ -85,6 +87,7 @@ async fn update(
 ) -> Result<String, Failure> {
     let doing = format!("update tier {}", before.name);
     let mut tier = before.clone();
+
     let changes = [("key", key_file.is_some()), ("location", url.is_some()), ("cache size", cache_size.is_some())];
     let mut changed: Vec<&str> = changes.iter().filter(|(_, is_given)| *is_given).map(|(what, _)| *what).collect();
     tier.url = url.map_or(Ok(tier.url), |url| absolute_url(&url))?;
@@ -98,6 +101,7 @@ async fn update(
     let old = Key::read(before.key_file.as_ref()).doing(&doing)?;
     let new = key_file.as_deref().map(|path| read_or_make_key(path, &doing)).transpose()?;
     Vault::reseal(&mut tier, &old, new.as_ref().unwrap_or(&old)).doing(&doing)?;
+
     if tier.url != before.url {
         match uncopied(client, before, &tier).await {
             Ok(0) => {}
@@ -185,6 +189,7 @@ async fn list(client: &Client, directory: &Directory, json: bool) -> Result<(), 
             volumes.iter().filter(|volume| directory.rule(volume.space).is_some_and(|rule| rule.tier == tier.id));
         ruled.filter(|volume| !volume.deleting).map(|volume| volume.name.as_str()).collect()
     };
+
     let prefix = |tier: &Tier| tier.id.prefix(client.cluster_map().site);
     let mut tiers: Vec<&Tier> = directory.live_tiers().collect();
     tiers.sort_by_key(|tier| &tier.name);
@@ -224,6 +229,7 @@ async fn list(client: &Client, directory: &Directory, json: bool) -> Result<(), 
             users(tier).join(", "),
         ]);
     }
+
     output::bytes(table.render().as_bytes())
 }
 
@@ -238,6 +244,7 @@ pub(crate) async fn set_rule(to: &ConnectArgs, args: VolumeTierArgs, json: bool)
     let client = connect(to).await?;
     let doing = format!("set the tier of volume {name}");
     let volume = client.volume(&name).await.doing(&doing)?;
+
     let after_s = after.unwrap_or(DEFAULT_AFTER_S);
     let command = match is_recall {
         true => StorageCommand::ClearRule { volume: volume.id() },
@@ -265,6 +272,7 @@ pub(crate) async fn set_rule(to: &ConnectArgs, args: VolumeTierArgs, json: bool)
         Some(usage) => format!("{subject}: {}", usage_in_words(usage)),
         None => format!("{subject}: {} moves to tier {tier}; see `weft volume info {name}`", selection(after_s)),
     };
+
     let tier = rule.map(|_| tier);
     output::done(
         json,
@@ -282,6 +290,7 @@ async fn wait_for(volume: &Volume, rule: Option<TierRule>) -> weft_client::Resul
         let counted = usage.as_ref().and_then(|usage| usage.rule);
         let is_current =
             rule.map_or(counted.is_none(), |rule| counted.is_some_and(|counted| counted.serial >= rule.serial));
+
         match &usage {
             _ if is_current && usage.as_ref().is_none_or(|usage| usage.left_bytes == 0) => return Ok(usage),
             Some(usage) if is_current => countdown.show(usage.left_bytes, usage.trouble.as_deref()),

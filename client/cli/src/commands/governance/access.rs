@@ -40,6 +40,7 @@ pub(crate) async fn run(fs: &Fs, command: AccessCommand, json: bool) -> Result<(
             let made = requests::create(fs, &path, &reason, duration.unwrap_or(DEFAULT_GRANT))
                 .await
                 .doing("request access")?;
+
             // Almost always there is one.
             let mut first = json!(made[0]);
             first["others"] = json!(made[1..]);

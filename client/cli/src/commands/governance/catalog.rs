@@ -19,6 +19,7 @@ pub(crate) async fn run(fs: &Fs, command: CatalogCommand, json: bool) -> Result<
                 found.pop();
                 output::note(format!("more than {limit} entries match: add words, or raise --limit"));
             }
+
             show(json, &found, |found| {
                 let row = |Listed { entry, access, .. }: &Listed| {
                     let Entry { path, kind, title, owner, size, .. } = entry.clone();

@@ -50,6 +50,7 @@ fn table<const N: usize>(head: [&str; N], rows: impl IntoIterator<Item = [String
         output::note(if_empty);
         return String::new();
     }
+
     rows.for_each(|row| table.row(row.map(|cell| safe(&cell))));
     table.render().trim_end().into()
 }

@@ -56,9 +56,11 @@ async fn set(
     let TenantLimits { bytes, weight, max_bandwidth, max_ops } = limits;
     let update = TenantUpdate { id: id.map(TenantId), bytes, weight, max_bandwidth, max_ops };
     let doing = if create { "create the tenant" } else { "change the tenant" };
+
     client.govern(Change::SetTenant { name: name.clone(), create, update }).await.doing(doing)?;
     let tenant = tenants::find(client, &name).await.doing(doing)?;
     allocate(client, TenantId(tenant.id)).await;
+
     show(json, &tenant, |one| list(std::slice::from_ref(one)))
 }
 
@@ -86,5 +88,6 @@ fn usage_table(all: &[TenantUsage]) -> String {
         row("(all)", *used_bytes, tenant.bytes);
         volumes.iter().for_each(|volume| row(&volume.name, volume.used_bytes, volume.quota_bytes));
     }
+
     table(["TENANT", "VOLUME", "USED", "QUOTA"], rows, NO_TENANTS)
 }

@@ -88,6 +88,7 @@ async fn dispatch(releases: &Releases, command: ReleaseCommand, json: bool) -> R
             let release = releases.show(&release).await.doing("get")?;
             let with_manifest = manifest || release.info.kind.copies_manifest();
             with_bar().get_with(&release, &dir, with_manifest).await.doing("get")?;
+
             let shown = json!({ "path": release.path, "version": release.info.version, "digest": release.info.digest, "dir": dir.to_string_lossy() });
             print(json, &shown, || format!("copied {release} to {}: {}\n", dir.display(), text::size(&release)))
         }
@@ -96,6 +97,7 @@ async fn dispatch(releases: &Releases, command: ReleaseCommand, json: bool) -> R
             let found = with_bar().verify(&release, dir.as_deref()).await.doing("verify")?;
             let shown = json!({ "path": release.path, "version": release.info.version, "ok": found.is_empty(), "mismatches": found });
             print(json, &shown, || text::verified(&release, &found))?;
+
             let what = dir.map_or_else(|| release.directory(), |dir| dir.display().to_string());
             if found.is_empty() {
                 Ok(())
@@ -111,6 +113,7 @@ async fn dispatch(releases: &Releases, command: ReleaseCommand, json: bool) -> R
                     releases.show(&Reference { path: path.clone(), at }).await.doing("set the alias")?.info.version,
                 ),
             };
+
             let change = releases.alias(&path, &name, version, expect).await.doing("change the alias")?;
             print(json, &change, || text::alias(&change))
         }

@@ -44,6 +44,7 @@ pub(crate) async fn publish(
         git: Git::of(".".as_ref()).await,
         unlisted: args.unlisted,
     };
+
     let mut packaging = Packaging::default();
     packaging.exclude = args.exclude;
     packaging.follow_symlinks = args.follow_symlinks;
@@ -87,6 +88,7 @@ impl Job<'_> {
 
         let published = published?;
         warn(&published.warnings);
+
         // The version exists, so the command has succeeded even if this cannot be read.
         let provenance = self.releases.provenance(&published.release).await.unwrap_or_default();
         let shown = Shown { published, provenance };

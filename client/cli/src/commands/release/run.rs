@@ -26,9 +26,11 @@ pub(crate) async fn env_run(to: &ConnectArgs, env: &Reference, command: &[OsStri
         close(fs.client()).await.map(|()| built)
     });
     let environment = environment.await?;
+
     let Some((program, args)) = command.split_first() else {
         return output::exact_json(&json!({ "venv": environment.venv().map(|venv| venv.to_string_lossy()) }));
     };
+
     if let Err(error) = environment.check_program(program) {
         output::warning(&Failure::new(error.to_string()));
     }
@@ -58,6 +60,7 @@ pub(crate) async fn serve(to: &ConnectArgs, args: ServeArgs, json: bool) -> Resu
         // A closed output must not end the service.
         let _ = std::io::Write::write_all(&mut std::io::stdout(), format!("{line}\n").as_bytes());
     };
+
     serve::serve_with(&models, &path, listener, &options, settings, &report, interrupts.next()).await.doing("serve")?;
     until_interrupted(close(models.fs().client())).await
 }

@@ -84,6 +84,7 @@ pub(super) fn details(details: &Details) -> String {
         ("git", git.unwrap_or_default()),
         ("environment", info.environment.as_ref().map(ToString::to_string).unwrap_or_default()),
     ];
+
     let inputs = info.inputs.iter().map(|input| match input {
         Input::Release(id) => ("input", id.to_string()),
         Input::Snapshot { path, snapshot_path, .. } => ("input", format!("{path}, kept at {snapshot_path}")),
@@ -135,6 +136,7 @@ pub(super) fn versions(all: &[Details]) -> String {
         if has_comments {
             row.push(plain(last_comment(details).map(brief).unwrap_or_default()));
         }
+
         table.row(row);
     }
     table.render()

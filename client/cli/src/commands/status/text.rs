@@ -17,6 +17,7 @@ pub(super) fn render(state: &ClusterState, health: &Health) -> String {
     let verdict = if health.is_healthy() { "healthy" } else { "unhealthy" };
     let mut out = format!("cluster {} ({:06x}): {verdict}\n", state.map.name, state.map.site.0);
     out += &problem_lines(&health.problems);
+
     if let Some(level) = state.feature_level() {
         let offer = state.available_upgrade();
         let offer = offer.map(|to| format!(" (every node supports {}: run `weft cluster upgrade`)", to.0));
@@ -30,6 +31,7 @@ pub(super) fn render(state: &ClusterState, health: &Health) -> String {
         let lag = state.standby_lag_s().map(|lag_s| format!("at most {} behind", human::millis((lag_s + 1) * 1000)));
         out += &format!("read-only standby of site {site}: {}\n", lag.as_deref().unwrap_or("no complete copy yet"));
     }
+
     for table in [node_table(state), group_table(state), balance_table(state), placement_table(state)] {
         out += &format!("\n{}", table.render());
     }
@@ -40,6 +42,7 @@ pub(super) fn render(state: &ClusterState, health: &Health) -> String {
 pub(crate) fn problem_lines<'a>(problems: impl IntoIterator<Item = &'a Problem>) -> String {
     let mut problems: Vec<&Problem> = problems.into_iter().collect();
     problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity()));
+
     let mut out = String::new();
     for run in problems.chunk_by(|a, b| a.remedy() == b.remedy()) {
         for problem in run {
@@ -77,6 +80,7 @@ fn node_table(state: &ClusterState) -> Table {
         ("REPAIRED", Right),
         ("DAMAGED", Right),
     ]);
+
     for node in &state.map.nodes {
         let roles = match (node.meta, node.chunk) {
             (true, true) => "meta, chunk",
@@ -86,6 +90,7 @@ fn node_table(state: &ClusterState) -> Table {
         };
         let report = state.reports.get(&node.id);
         let reported = |cell: fn(&NodeReport) -> String| report.map_or_else(|| "?".into(), cell);
+
         table.row([
             node.id.to_string(),
             node.addr.clone(),
@@ -119,6 +124,7 @@ fn group_table(state: &ClusterState) -> Table {
         ("COMMITTED", Right),
         ("LAGGING", Left),
     ]);
+
     for group in &state.map.groups {
         let leader = state.leader(group.id);
         let committed = leader.map_or(0, |(_, leader)| leader.committed);
@@ -129,6 +135,7 @@ fn group_table(state: &ClusterState) -> Table {
             .filter(|(node, replica)| assigned.contains(node) && committed.saturating_sub(replica.applied) > NORMAL_LAG)
             .map(|(node, replica)| format!("{node} by {}", committed - replica.applied))
             .collect();
+
         table.row([
             if group.id == GroupId::SYSTEM { "0 (system)".into() } else { group.id.to_string() },
             leader.map_or_else(|| "none".into(), |(node, _)| node.to_string()),
@@ -163,6 +170,7 @@ pub(super) fn is_backfilling(pg: &Pg) -> bool {
 fn placement_table(state: &ClusterState) -> Table {
     let head = ["REPLICATION", "PLACEMENT GROUPS", "HEALTHY", "DEGRADED", "BACKFILLING", "VOLUMES"];
     let mut table = Table::new(head.map(|name| (name, Right)));
+
     let map = &state.map;
     for factor in map.pgs.iter().map(|pg| pg.factor).collect::<BTreeSet<u8>>() {
         let count = |test: fn(&Pg) -> bool| map.pgs.iter().filter(|pg| pg.factor == factor && test(pg)).count();

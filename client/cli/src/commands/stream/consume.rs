@@ -125,12 +125,14 @@ impl Position {
                 },
                 Err(error) => error,
             };
+
             self.reader.refresh().await?;
             let start = self.reader.offsets().start;
             if self.offset >= start {
                 attempts.next().ok_or(error)?;
                 continue;
             }
+
             output::note(format!(
                 "the offsets {} to {} of partition {} were deleted before they were read",
                 self.offset,

@@ -99,6 +99,7 @@ async fn dispatch(topics: &Topics, command: StreamCommand, json: bool) -> Result
                 topics.open(&topic).await.doing("delete the topic")?;
                 confirm::typed("delete the topic", "all its records will be deleted permanently", &topic).await?;
             }
+
             topics.delete(&topic).await.doing("delete the topic")?;
             output::done(json, json!({ "topic": topic }), format!("deleted topic {topic}"))
         }
@@ -122,12 +123,14 @@ async fn list(topics: &Topics, json: bool) -> Result<(), Failure> {
             failed => failed.doing(format!("read topic {}", topic.name)).err().iter().for_each(output::warning),
         }
     }
+
     if json {
         return output::exact_json(&all);
     } else if all.is_empty() {
         output::note(format!("no topics in {}: `weft stream create TOPIC` makes one", topics.path("")));
         return Ok(());
     }
+
     let mut table =
         Table::new([("TOPIC", Left), ("PARTITIONS", Right), ("RECORDS", Right), ("SIZE", Right), ("RETENTION", Left)]);
     for Shown { status: topic, retention, .. } in all {
@@ -139,12 +142,14 @@ async fn list(topics: &Topics, json: bool) -> Result<(), Failure> {
 
 async fn groups(topics: &Topics, json: bool) -> Result<(), Failure> {
     let groups = status::groups(topics).await.doing("list the groups")?;
+
     if json {
         return output::exact_json(&groups);
     } else if groups.is_empty() {
         output::note("no consumer groups: a Kafka consumer with a group.id makes one");
         return Ok(());
     }
+
     let mut table =
         Table::new([("GROUP", Left), ("STATE", Left), ("MEMBERS", Right), ("LAG", Right), ("TOPICS", Left)]);
     for group in groups {
@@ -158,6 +163,7 @@ async fn groups(topics: &Topics, json: bool) -> Result<(), Failure> {
             topics.join(", "),
         ]);
     }
+
     output::line(table.render().trim_end())
 }
 
@@ -167,6 +173,7 @@ fn describe(Shown { status: topic, settings, retention, .. }: &Shown, path: &str
         let numbers = [each.partition.into(), each.start_offset, each.end_offset, each.segments as i64];
         table.row(numbers.iter().map(i64::to_string).chain([units::bytes(each.bytes)]));
     }
+
     let mode = if topic.read_only { " (read-only)" } else { "" };
     let size = units::bytes(topic.bytes);
     let settings: String =

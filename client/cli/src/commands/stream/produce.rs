@@ -25,6 +25,7 @@ pub(super) async fn run(
     let partition = chosen.unwrap_or(0);
     let producer = async { Producer::new(topics, topic, partition).await.doing("produce") };
     let mut producer = until_interrupted(producer).await?;
+
     let mut lines = Lines::new(tokio::io::stdin());
     let mut records = 0;
     let sent = until_interrupted(async {
@@ -48,6 +49,7 @@ pub(super) async fn run(
                 producer.send_pairs(&pairs).await.doing("produce")?;
             }
             records += pairs.len();
+
             if pairs.len() < values.len() {
                 return Err(Failure::new(format!(
                     "record {} lacks the key separator, and the rest was not sent",
@@ -57,8 +59,10 @@ pub(super) async fn run(
         }
         Ok(())
     });
+
     let sent = sent.await;
     let closed = producer.close().await.doing("revoke the temporary access key");
+
     output::line(match json {
         true => json!({ "topic": topic, "partition": partition, "records": records }).to_string(),
         false => format!("produced {records} records to {topic}"),
@@ -103,12 +107,14 @@ impl<R: AsyncRead + Unpin> Lines<R> {
             1..=MAX_LINE_BYTES => &line[..],
             _ => return Err(Failure::new(format!("line {} is longer than {} MiB", self.number, MAX_LINE_BYTES >> 20))),
         };
+
         if self.number == 1 {
             if text.starts_with(b"\xff\xfe") || text.starts_with(b"\xfe\xff") {
                 return Err(Failure::new("the input is UTF-16").hint("convert it with `iconv -f UTF-16 -t UTF-8`"));
             }
             text = text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text);
         }
+
         let text = text.strip_suffix(b"\n").unwrap_or(text);
         Ok(Some(Bytes::copy_from_slice(text.strip_suffix(b"\r").unwrap_or(text))))
     }
