@@ -177,6 +177,7 @@ impl Client {
             let request = pb::KeysRequest { envelope, ask: Some(ask.clone()) };
             shared.call_site_service(&addr, &call, |mut site| async move { site.keys(request).await }).await
         };
+
         self.shared.at_any_node(call).await
     }
 }

@@ -35,6 +35,7 @@ pub(crate) fn slice(parts: &[Bytes], mut at: usize, mut len: usize) -> Vec<Bytes
             at -= part.len();
             continue;
         }
+
         let end = part.len().min(at + len);
         found.push(part.slice(at..end));
         len -= end - at;

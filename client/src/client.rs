@@ -190,9 +190,11 @@ impl Client {
             Some(path) => Some(self.resolve_parent(&Cred::root(), path).await?),
             None => None,
         };
+
         let name = new.name.clone();
         let id = self.shared.create_volume(new).await?;
         let volume = self.ready_volume(|map| map.volume(id), &name).await?;
+
         if let Some(place) = place {
             let slot = SlotRef { space: volume.info.space, slot: volume.info.slot };
             place.volume.create_junction(&Cred::root(), place.parent, place.name, slot).await?;
@@ -343,6 +345,7 @@ impl Client {
             }
         }
         result = result.and(self.shared.release_leases().await);
+
         self.shared.end_sessions().await;
         self.shared.closed.store(true, Ordering::Release);
         self.shared.cache.clear();
@@ -375,6 +378,7 @@ impl Client {
             if let Some(found) = find(&self.shared.topology.index()).filter(|volume| volume.ready) {
                 return Ok(self.make_volume(found));
             }
+
             let why = format!("volume {what} is not ready");
             retry.pause(&*self.shared.parts.dice, Duration::ZERO, &why).await?;
         }
@@ -429,12 +433,14 @@ async fn maintain(shared: Weak<Shared>) {
         if shared.open().is_err() {
             return;
         }
+
         for file in shared.files.all() {
             file.flush_if_idle();
         }
         if let Some(local) = &shared.local {
             local.expire();
         }
+
         if Instant::now() >= map_at {
             if let Err(refusal) = shared.refresh().await {
                 tracing::debug!(%refusal, "failed to refresh the cluster map");

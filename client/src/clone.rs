@@ -63,6 +63,7 @@ impl Client {
             self.shared.servers.promote_volume(&addr, call, id, name, held).await
         });
         promoted.await?;
+
         let mut retry = Retry::new(&self.shared.options);
         while !self.refresh_map().await?.volumes.iter().any(|volume| volume.id == id && volume.name == name) {
             // The node that served the map has not seen the promotion yet.
@@ -103,6 +104,7 @@ impl Client {
             let why = "the root volume cannot be rolled back: copy the files you need from its snapshots";
             return Err(Error::Refused(Refusal::Invalid { why: why.into() }));
         }
+
         let clone = self.clone_volume(volume, snapshot, kept, at).await?;
         let promoted = self.promote_with(&clone, &volume.info.name, held).await;
         if let Err(Error::Refused(Refusal::InUse { .. })) = promoted {

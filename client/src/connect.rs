@@ -167,9 +167,11 @@ impl Connector {
         let text = |name| variable(name).map(|value| value.to_string_lossy().into_owned());
         let selection = Selection::from_env_or(context, addrs.is_some());
         let context = selection.load()?;
+
         let saved = context.as_ref().map(|context| context.connect.join(","));
         let addrs =
             parse_addresses(addrs.or(saved.or_else(|| text("WEFT_CONNECT")).as_deref()).unwrap_or("127.0.0.1"))?;
+
         let context = context.unwrap_or_default();
         let group_readable = context.credential_group_readable
             || text("WEFT_CREDENTIAL_GROUP_READABLE")
@@ -177,6 +179,7 @@ impl Connector {
         let from_env = variable("WEFT_CREDENTIAL").filter(|_| !matches!(selection, Selection::Named(_)));
         let credential = credential.or(from_env.as_deref()).or(context.credential.as_deref());
         let credential = CredentialFile::find(credential, group_readable)?;
+
         Ok(Connector::new(ConnectOptions::new(addrs), credential.map(CredentialFile::reloading)))
     }
 
@@ -193,6 +196,7 @@ impl Connector {
             },
             Err(error) => Err(error),
         };
+
         let parts = match reachable {
             Ok(parts) => parts,
             Err(error) => {
@@ -208,6 +212,7 @@ impl Connector {
                 return Err(error);
             }
         };
+
         let timeout = options.deadline.min(CONNECT_TIMEOUT);
         match tokio::time::timeout(timeout, Client::connect(options, parts)).await {
             Ok(Ok(client)) => Ok(client),

@@ -135,8 +135,10 @@ impl Contexts {
         let dir = path.with_file_name("");
         let lock = fs::create_dir_all(&dir).and_then(|()| File::open(&dir)).map_err(failed)?;
         lock.lock().map_err(failed)?;
+
         let mut all = Contexts::load()?;
         change(&mut all)?;
+
         let store = || {
             // Users often link such a file to a repository of their own.
             let path = path.canonicalize().unwrap_or_else(|_| path.clone());

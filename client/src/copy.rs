@@ -35,6 +35,7 @@ impl Client {
         if !fresh && attr.size > 0 {
             file.truncate_with(cred, 0, SetAttr::default()).await?;
         }
+
         let mut at = 0u64;
         loop {
             let mut step = BytesMut::with_capacity(BUFFER_BYTES);
@@ -48,11 +49,13 @@ impl Client {
             if step.is_empty() {
                 break;
             }
+
             let len = step.len() as u64;
             file.write_at(at, step.freeze()).await?;
             at += len;
             progress(at);
         }
+
         file.close().await?;
         file.attr().await
     }
@@ -76,6 +79,7 @@ impl Client {
         if from.found.kind == Kind::Directory {
             return Err(Error::Refused(Refusal::IsDirectory { ino: from.found.ino }));
         }
+
         let file = from.volume.open(cred, from.found.ino, true, false).await?;
         let mut at = 0u64;
         loop {
@@ -83,10 +87,12 @@ impl Client {
             if bytes.is_empty() {
                 break;
             }
+
             target.write_all(&bytes).await.map_err(|error| local("cannot write the target", &error))?;
             at += bytes.len() as u64;
             progress(at);
         }
+
         target.flush().await.map_err(|error| local("cannot write the target", &error))?;
         file.close().await?;
         Ok(at)

@@ -71,6 +71,7 @@ async fn watch_file(used: Weak<SecureDial>, trust: Trust, mut held: Credential, 
             let days = (held.until - now).div_euclid(DAY_S);
             tracing::warn!(%file, days, "the credential expires soon: request a new one (weft user renew)");
         }
+
         match load_if_changed(file.clone(), seen, load).await {
             Ok(None) => {}
             Ok(Some((mark, read))) => {
@@ -87,6 +88,7 @@ async fn watch_file(used: Weak<SecureDial>, trust: Trust, mut held: Credential, 
             // The file may be in the middle of being replaced.
             Err(error) => tracing::debug!(file = %file.display(), %error, "cannot check the credential file"),
         }
+
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -123,6 +125,7 @@ fn switch_to(trust: &Trust, held: &Credential, read: Credential) -> Result<Optio
     if read.held.certificate == held.held.certificate {
         return Ok(None);
     }
+
     let user = |trust: &Trust| match trust.own().as_deref() {
         Some(Name::User(UserName { site, principal })) => Some((*site, principal.id)),
         _ => None,
@@ -131,6 +134,7 @@ fn switch_to(trust: &Trust, held: &Credential, read: Credential) -> Result<Optio
     if user(&new.map_err(|why| why.to_string())?) != user(trust) {
         return Err("it belongs to a different user: restart to switch users".into());
     }
+
     trust.replace(&read.held).map_err(|why| why.to_string())?;
     Ok(Some(read))
 }

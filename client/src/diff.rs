@@ -109,9 +109,11 @@ impl Differences {
                 break;
             }
         }
+
         if self.found.is_empty() {
             return Ok(None);
         }
+
         let (mut old, mut new, mut files) = (Vec::new(), Vec::new(), Vec::new());
         for found in &self.found {
             match &found.what {
@@ -124,8 +126,10 @@ impl Differences {
                 Change::Written { ino, dir } => files.push((*ino, *dir)),
             }
         }
+
         self.was.find(&self.cred, old, &[]).await?;
         self.is.find(&self.cred, new, &files).await?;
+
         let mut page: Vec<Difference> = self.found.drain(..).map(|found| found.resolve(&self.was, &self.is)).collect();
         page.sort_by(in_order);
         self.returned += page.len();
@@ -155,10 +159,12 @@ impl Differences {
             if is.is_live() && start.is_empty() {
                 shared.flush_leases(info.id).await?;
             }
+
             let query = Query::Changes { from: was.epoch(), to: is.epoch(), start };
             let Answer::Changes { changes, next } = shared.query(info.space, &self.cred, info.id, &query).await? else {
                 return Err(Error::unexpected("a diff query"));
             };
+
             for ChangedName { dir, name, was, is } in changes.names {
                 let place = (dir, name);
                 let was = Side::new(was);
@@ -170,9 +176,11 @@ impl Differences {
                 }
                 self.names.add(place, was, is, &mut self.found);
             }
+
             if next.is_empty() || !changes.inodes.is_empty() {
                 self.names.end(&mut self.found);
             }
+
             for ChangedInode { was, is, dir } in changes.inodes {
                 let moved = self.names.moved.get(&is.ino);
                 if differs(&was, &is, moved.is_none()) && self.changed.insert(is.ino) {
@@ -182,6 +190,7 @@ impl Differences {
                     self.found.push(Unresolved { what, kind: is.kind, size_before: size(&was), size: size(&is) });
                 }
             }
+
             self.start = Some(next).filter(|next| !next.is_empty());
             Ok(())
         })
@@ -276,6 +285,7 @@ impl RenameDetector {
         if !self.known.insert(place.clone()) {
             return;
         }
+
         self.open.insert(place.clone(), (was, is));
         for (side, is_new) in [(was, false), (is, true)] {
             let Some(side) = side.filter(|side| side.in_both) else { continue };
@@ -286,12 +296,14 @@ impl RenameDetector {
             } else {
                 moved.removed.push(place.clone());
             }
+
             if let (Some(from), Some(to)) = (moved.removed.last().cloned(), moved.added.last().cloned()) {
                 moved.removed.pop();
                 moved.added.pop();
                 self.rename(from, to, side.kind, found);
             }
         }
+
         self.close(&place, found);
     }
 
@@ -384,6 +396,7 @@ impl Paths {
             }
             climb.push(known.map_or(*dir, |(dir, _)| *dir));
         }
+
         let mut seen = BTreeSet::from([Ino::ROOT]);
         while !climb.is_empty() {
             let mut above = Vec::new();
@@ -394,6 +407,7 @@ impl Paths {
                     None => unknown.push(dir),
                 }
             }
+
             let asked = unknown.into_iter().map(|dir| {
                 let volume = self.volume.clone();
                 let cred = cred.clone();
@@ -408,6 +422,7 @@ impl Paths {
             }
             climb = above;
         }
+
         let asked = wanted.into_iter().map(|(dir, inos)| names(self.volume.clone(), cred.clone(), dir, inos));
         let replies: Vec<_> = futures::stream::iter(asked).buffer_unordered(MAX_CONCURRENT_QUERIES).collect().await;
         for names in replies {
@@ -435,6 +450,7 @@ impl Paths {
             parts.push(name.to_bytes());
             dir = *above;
         }
+
         parts.reverse();
         parts.join(&b'/')
     }
@@ -454,6 +470,7 @@ async fn names(volume: Volume, cred: Cred, dir: Ino, mut inos: BTreeSet<Ino>) ->
                 found.push((ino, (dir, entry.name)));
             }
         }
+
         if listing.end || after.is_none() {
             break;
         }

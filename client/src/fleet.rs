@@ -114,6 +114,7 @@ impl Client {
                 Err(Error::Refused(Refusal::NoVolume { .. })) => continue,
                 found => found?,
             };
+
             if let Some(target) = state.target {
                 sites.entry(target.site).and_modify(|site| site.note_contact(target.current.secs));
             }

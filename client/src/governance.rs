@@ -191,6 +191,7 @@ impl Volume {
         let at = (self.info.group, self.info.id);
         let ask = ask.encode();
         shared.flush_leases(at.1).await?;
+
         let mut retry = Retry::new(&shared.options);
         let answer = shared.at_leader(at.0, &mut retry, |addr, wait| {
             let servers = shared.servers.clone();

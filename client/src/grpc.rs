@@ -86,6 +86,7 @@ impl Grpc {
         if let Some(channels) = nodes.get(addr).filter(|channels| same(&channels.shown, &shown)) {
             return Ok(channels.clone());
         }
+
         let open = || {
             link::channel(self.dial.clone(), addr)
                 .map_err(|error| Refusal::Invalid { why: format!("invalid address {addr}: {error}") })
@@ -98,6 +99,7 @@ impl Grpc {
             turn: AtomicUsize::new(0),
             small_reads: ReadStream::default(),
         });
+
         nodes.insert(addr.to_string(), channels.clone());
         Ok(channels)
     }
@@ -254,6 +256,7 @@ impl Servers for Grpc {
         let wait = call.wait;
         let is_listing = ask.is_none();
         let request = pb::TrashRequest { envelope: Some(envelope(call).to_wire()), ask };
+
         let mut upkeep = UpkeepClient::new(self.node(addr)?.calls.clone());
         let ask = async {
             match upkeep.trash(request).await {
@@ -308,6 +311,7 @@ impl Servers for Grpc {
         let envelope = Some(envelope(call).to_wire());
         let group = group.0;
         let volume = volume.0;
+
         let request = pb::LimitRequest { envelope, group, volume, max_bytes: bytes, max_inodes: inodes, soft };
         answer(addr, wait, self.meta(addr)?.limit(request)).await.map(drop)
     }
@@ -354,6 +358,7 @@ impl Servers for Grpc {
     ) -> Result<(u64, Option<NumberSkip>), Refusal> {
         let wait = call.wait;
         let request = pb::NumberingRequest { envelope: Some(envelope(call).to_wire()), slot: slot.0, dir: dir.0 };
+
         let mut upkeep = UpkeepClient::new(self.node(addr)?.calls.clone());
         let ask = async {
             match upkeep.numbering(request).await {
@@ -362,6 +367,7 @@ impl Servers for Grpc {
                 reply => reply,
             }
         };
+
         let reply = answer(addr, wait, ask).await?;
         Ok((reply.last_version, (reply.skipped > 0).then(|| number_skip(reply))))
     }
@@ -377,6 +383,7 @@ impl Servers for Grpc {
         let wait = call.wait;
         let envelope = Some(envelope(call).to_wire());
         let node = node.0;
+
         let mut site = self.site(addr)?;
         let map = match order {
             NodeCommand::Drain { on } => {
@@ -415,6 +422,7 @@ impl Servers for Grpc {
         let space = call.space;
         let mut request = convert::query_request(envelope(call), group, volume, query);
         self.mark(&mut request.envelope);
+
         let reply = answer(addr, wait, self.meta(addr)?.query(request)).await?;
         if reply.guarded {
             self.tickets.lock().add(space, &reply.tickets);
@@ -451,8 +459,10 @@ impl Servers for Grpc {
             not_open: not_open.into_iter().map(|(volume, ino)| convert::inode_ref(volume, ino)).collect(),
             named_below,
         };
+
         let reply = answer(addr, wait, self.meta(addr)?.keep_alive(request)).await?;
         self.tickets.lock().note_capability(&reply.capability);
+
         let asked = reply.asked.into_iter().map(convert::parse_inode_ref).collect::<Result<_, _>>()?;
         Ok((asked, reply.capability))
     }
@@ -511,6 +521,7 @@ impl Servers for Grpc {
             len: get.len,
             reach: pb::Reach::Any.into(),
         };
+
         let node = self.node(addr)?;
         let piece = |piece: pb::GetPiece| Piece { offset: piece.offset, data: piece.data, sums: piece.sums };
         let all = async {
@@ -523,6 +534,7 @@ impl Servers for Grpc {
                 weft_proto::get::get(self.data(addr)?, request).await.map_err(|status| from_status(&status))?;
             Ok(pieces.into_iter().map(piece).collect())
         };
+
         match tokio::time::timeout(wait, all).await {
             Ok(result) => result,
             Err(_) => Err(Refusal::Unknown { why: format!("{addr} did not answer in {} ms", wait.as_millis()) }),

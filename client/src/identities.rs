@@ -118,10 +118,12 @@ impl Identities {
             if let Some(known) = cached() {
                 return Ok(known);
             }
+
             let _permit = self.lookups.acquire().await;
             if let Some(known) = cached() {
                 return Ok(known);
             }
+
             let asked = Instant::now();
             let (details, secret) = self.own.client().look_up_key(id).await?;
             let known = Arc::new(Known { details, secret, asked, is_use_noted: AtomicBool::new(false) });
@@ -169,6 +171,7 @@ impl Identities {
             let key = &details.key;
             let now = self.own.client().shared.parts.clock.now().secs;
             let user = key.cred.principal.0;
+
             let cached = || {
                 let mut sessions = self.sessions.lock();
                 let (session, used) = sessions.get_mut(&user).filter(|(session, _)| session.suits(details, now))?;
@@ -178,10 +181,12 @@ impl Identities {
             if let Some(session) = cached() {
                 return Ok(session);
             }
+
             let _alone = self.connecting[user as usize % CONNECT_LOCKS].lock().await;
             if let Some(session) = cached() {
                 return Ok(session);
             }
+
             let credential = self.own.client().assume_access_key(&key.id).await?.ok_or(Refusal::NoEntry)?;
             let env = ClientEnv::with_credential(&credential)
                 .map_err(|error| Error::Local { what: "use the user's certificate", why: error.to_string() })?;

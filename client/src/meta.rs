@@ -71,8 +71,10 @@ impl Shared {
         let mut ambiguous = false;
         let mut hops = 0;
         let mut last = format!("no replica of group {group} is known");
+
         loop {
             self.open().map_err(|error| Failed { error, ambiguous })?;
+
             let leader = self.topology.leader(group).filter(|node| !tried.contains(node));
             let target = leader.or_else(|| self.pick_replica(group, &tried));
             let Some((node, addr)) = target.and_then(|id| self.topology.node(id)).map(|node| (node.id, node.addr))
@@ -81,6 +83,7 @@ impl Shared {
                     self.topology.drop_leader(group, unknown);
                     tried.insert(unknown);
                 }
+
                 // Every replica has been tried. The map may be stale, or an election may be in progress.
                 retry
                     .pause(&*self.parts.dice, Duration::ZERO, &last)
@@ -89,10 +92,12 @@ impl Shared {
                 if let Err(refusal) = self.refresh().await {
                     last = refusal.to_string();
                 }
+
                 tried.clear();
                 hops = 0;
                 continue;
             };
+
             let refusal = match tokio::time::timeout(retry.wait() + TIMEOUT_SLACK, attempt(addr, retry.wait())).await {
                 Ok(Ok(answer)) => {
                     self.topology.set_leader(group, node);
@@ -102,6 +107,7 @@ impl Shared {
                 Ok(Err(refusal)) => refusal,
                 Err(_) => Refusal::Unknown { why: format!("node {node} did not answer in time") },
             };
+
             match next(&refusal, &mut ambiguous) {
                 Next::Follow(to) if to != node && hops < MAX_REDIRECTS => {
                     hops += 1;

@@ -193,6 +193,7 @@ impl File {
         if self.writable().is_err() || !state.is_dirty() {
             return;
         }
+
         let (volume, ino) = state.key();
         let _uploading = self.shared().begin_upload(volume, ino, 0);
         if let Err(error) = state.settle().await {

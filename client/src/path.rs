@@ -105,11 +105,13 @@ impl Client {
             let mut trail = vec![Resolved { found: volume.getattr(cred, root).await?, volume }];
             let mut left: VecDeque<Bytes> = components(path);
             let mut followed = 0;
+
             while let Some(component) = left.pop_front() {
                 let here = trail[trail.len() - 1].clone();
                 if here.found.kind != Kind::Directory {
                     return Err(Error::Refused(Refusal::NotDirectory { ino: here.found.ino }));
                 }
+
                 match &component[..] {
                     b"" | b"." => continue,
                     b".." => {
@@ -120,11 +122,13 @@ impl Client {
                     }
                     _ => {}
                 }
+
                 let name = Name::parse(component)?;
                 if let Some(volume) = here.volume.lookup_virtual(cred, here.found.ino, &name).await? {
                     trail.push(self.root_of(cred, volume).await?);
                     continue;
                 }
+
                 let found = match here.volume.lookup(cred, here.found.ino, name).await? {
                     Found::Inode(found) => found,
                     Found::Junction(_) if junctions == Junctions::Refuse => return Err(Refusal::CrossVolume.into()),
@@ -137,10 +141,12 @@ impl Client {
                     trail.push(Resolved { volume: here.volume, found });
                     continue;
                 }
+
                 followed += 1;
                 if followed > MAX_SYMLINKS {
                     return Err(Error::Refused(Refusal::TooDeep));
                 }
+
                 let target = here.volume.readlink(cred, found.ino).await?;
                 if target.first() == Some(&b'/') {
                     trail.truncate(1);
@@ -149,6 +155,7 @@ impl Client {
                     left.push_front(component);
                 }
             }
+
             Ok(trail.swap_remove(trail.len() - 1))
         })
     }

@@ -42,6 +42,7 @@ impl ReadStream {
             let now = Instant::now();
             current.take_if(|open| open.until <= now);
             let open = current.get_or_insert_with(|| Open::new(channel.clone(), now + LIFETIME));
+
             open.next_id += 1;
             open.waiting.lock().as_mut()?.insert(open.next_id, reply);
             open.requests.send(pb::GetManyRequest { id: open.next_id, get: Some(get) }).ok()?;
@@ -54,6 +55,7 @@ impl Open {
     fn new(channel: Channel, until: Instant) -> Open {
         let (requests, queued) = mpsc::unbounded_channel();
         let waiting: Waiting = Arc::new(Mutex::new(Some(BTreeMap::new())));
+
         let own = waiting.clone();
         tokio::spawn(async move {
             // A little longer than reads are queued, so that the last ones are sent.
@@ -70,6 +72,7 @@ impl Open {
             }
             *own.lock() = None;
         });
+
         Open { until, next_id: 0, requests, waiting }
     }
 }

@@ -65,6 +65,7 @@ impl Retry {
         if self.left().is_zero() {
             return Err(self.over(why));
         }
+
         let half = self.pause / 2;
         let jitter = Duration::from_micros(rng.roll() % (half.as_micros() as u64 + 1));
         tokio::time::sleep((half + jitter).max(min_delay).min(self.left())).await;

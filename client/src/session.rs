@@ -110,6 +110,7 @@ impl Session {
             let moved = self.moved.notified();
             tokio::pin!(moved);
             moved.as_mut().enable();
+
             self.check()?;
             {
                 let mut window = self.window.lock();
@@ -120,6 +121,7 @@ impl Session {
                     return Ok(SeqGuard { session: self, seq });
                 }
             }
+
             if tokio::time::timeout(retry.left(), moved).await.is_err() {
                 return Err(retry.over("the request window is full: earlier requests have no reply"));
             }
@@ -225,6 +227,7 @@ impl Shared {
             if let Some(session) = self.sessions.live(space) {
                 return Ok(session);
             }
+
             let client = match self.sessions.of(space) {
                 Some(ended) if self.sessions.single.load(Ordering::Acquire) => return Err(ended.end_error()),
                 // Use a new id, so that outstanding requests of the ended session cannot be confused with new ones.
@@ -234,6 +237,7 @@ impl Shared {
             let Some(group) = self.topology.group_of(space) else {
                 return Err(Error::Refused(Refusal::NoVolume { what: format!("of space {space}") }));
             };
+
             let session = Arc::new(Session::new(client, space, group));
             let mut retry = Retry::new(&self.options);
             let (every, capability) = self
@@ -242,6 +246,7 @@ impl Shared {
                     async move { self.servers.open_session(&addr, call, group).await }
                 })
                 .await?;
+
             *session.capability.lock() = capability;
             self.sessions.table.lock().insert(space, session.clone());
             tokio::spawn(keep_alive(Arc::downgrade(self), session.clone(), every));
@@ -254,6 +259,7 @@ impl Shared {
         let mut retry = Retry::new(&self.options);
         loop {
             self.open()?;
+
             let mut last = Refusal::Unknown { why: "no node address is known".into() };
             for addr in self.topology.addrs(&self.options.addrs) {
                 match self.servers.client_id(&addr, self.plain_call(retry.wait())).await {
@@ -293,12 +299,14 @@ impl Shared {
         if session.capability() != *refused {
             return Ok(());
         }
+
         let mut retry = Retry::new(&self.options);
         // An empty keep-alive. The next periodic one carries the session's actual state.
         let fresh = self.at_leader(session.group, &mut retry, |addr, wait| {
             let call = self.session_call(session, wait);
             async move { self.servers.keep_alive(&addr, call, session.group, Vec::new(), 0).await }
         });
+
         match fresh.await {
             Ok((_, capability)) => {
                 *session.capability.lock() = capability;
@@ -350,6 +358,7 @@ impl Shared {
                 })
                 .await;
             drop(numbered);
+
             if let Err(failed) = &result {
                 note_session_end(session, &failed.error);
             }
@@ -476,12 +485,14 @@ async fn keep_alive(shared: Weak<Shared>, session: Arc<Session>, every: Duration
     let mut asked: Vec<(VolumeId, Ino)> = Vec::new();
     let mut mark = 0;
     let mut soon = false;
+
     loop {
         tokio::time::sleep(if soon { Duration::from_millis(1) } else { every }).await;
         let Some(shared) = shared.upgrade() else { return };
         if session.ended() || shared.open().is_err() {
             return;
         }
+
         // A create or open that started before that reply may yet open one of its inodes.
         let settled = session.creations_done_up_to(mark);
         let not_open: Vec<(VolumeId, Ino)> = match settled {
@@ -489,6 +500,7 @@ async fn keep_alive(shared: Weak<Shared>, session: Arc<Session>, every: Duration
             false => Vec::new(),
         };
         let named_below = shared.named_below(&session);
+
         let mut retry = Retry::within(&shared.options, every.max(shared.options.attempt));
         let answered = shared
             .at_leader(session.group, &mut retry, |addr, wait| {
@@ -499,6 +511,7 @@ async fn keep_alive(shared: Weak<Shared>, session: Arc<Session>, every: Duration
                 async move { servers.keep_alive(&addr, call, group, not_open, named_below).await }
             })
             .await;
+
         match answered {
             Ok((now_asked, capability)) => {
                 *session.capability.lock() = capability;

@@ -69,9 +69,11 @@ impl Volume {
             let why = format!("cannot snapshot {own} and {far} atomically: they are in different metadata groups");
             return Err(Error::Refused(Refusal::Invalid { why }));
         }
+
         for volume in also {
             self.client.shared.flush_leases(volume.info.id).await?;
         }
+
         let also = also.iter().map(|volume| volume.info.id).collect();
         let op = Op::TakeSnapshot { name, id: self.client.shared.parts.dice.roll(), also };
         match self.apply(cred, op).await? {
@@ -245,6 +247,7 @@ impl Volume {
                     let dir = self.snapshot_dir_attr(cred).await?;
                     let query = Query::Snapshots { after: after.clone(), limit: *limit };
                     let (snapshots, end) = self.query_snapshots(cred, query).await?;
+
                     let entry = |snapshot: Snapshot| {
                         let ino = Ino(snapshot.epoch.0);
                         let made = snapshot.made;
@@ -281,8 +284,10 @@ impl Volume {
             let shared = &self.client.shared;
             let session = shared.session(self.info.space).await?;
             let spoken = shared.speak(cred)?;
+
             // Every path into a snapshot passes through here, so cache the root under a read lease.
             shared.lease_on_revalidation(&session, &spoken, self.info.id, Ino::ROOT).await;
+
             let query = Query::Getattr { ino: Ino::ROOT };
             match shared.query(self.info.space, cred, self.info.id, &query).await? {
                 Answer::Attr(root) => Ok(Attr {

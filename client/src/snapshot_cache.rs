@@ -113,8 +113,10 @@ impl CachedSnapshot {
         for dir in dirs(query, answer) {
             self.seen.lease(dir);
         }
+
         let asked = self.seen.begin_query();
         self.seen.learn(asked, query, answer);
+
         match (query, answer) {
             (Query::Readdir { dir, .. }, Answer::Entries { entries, end, dir: attr }) => {
                 let goes_on = !end && attr.size <= MAX_PREFETCH_ENTRIES;
@@ -126,6 +128,7 @@ impl CachedSnapshot {
             }
             _ => {}
         }
+
         while self.bytes() > MAX_CACHE_BYTES && !self.seen.is_empty() {
             for dir in self.seen.oldest(self.seen.len().div_ceil(4)) {
                 self.seen.release(dir);
@@ -182,6 +185,7 @@ impl SnapshotCache {
                 snapshot_cache.remove(&oldest);
             }
         }
+
         let past = snapshot_cache.entry(key).or_insert_with(|| CachedSnapshot {
             seen: ReadCache::new(key.0, space),
             confirmed: asked,

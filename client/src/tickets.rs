@@ -45,6 +45,7 @@ impl Tickets {
             self.generations = [Generation::new(), std::mem::take(&mut self.generations[0])];
             self.began = Some(Instant::now());
         }
+
         for token in tokens {
             // A slice would keep the whole reply in memory.
             let entry = Ticket::decode(token).map(|(ticket, _)| (ticket, Bytes::copy_from_slice(token)));

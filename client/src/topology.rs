@@ -120,12 +120,14 @@ impl Topology {
     pub(crate) fn addrs(&self, given: &[String]) -> Vec<String> {
         let map = self.map();
         let turn = self.turn.fetch_add(1, Ordering::Relaxed) as usize;
+
         let mut nodes: Vec<&Node> = map.nodes.iter().collect();
         if !nodes.is_empty() {
             let by = turn % nodes.len();
             nodes.rotate_left(by);
         }
         nodes.sort_by_key(|node| !self.appears_up(node));
+
         let mut addrs: Vec<String> = nodes.into_iter().map(|node| node.addr.clone()).collect();
         for at in 0..given.len() {
             let addr = &given[(at + turn) % given.len()];
@@ -157,6 +159,7 @@ impl Shared {
             if self.topology.rounds.load(Ordering::Relaxed) != round {
                 return Ok(());
             }
+
             let mut last = Refusal::Unknown { why: "no node address is known".into() };
             for addr in self.topology.addrs(&self.options.addrs) {
                 let have = self.topology.map().version;

@@ -52,12 +52,14 @@ impl Client {
         if upgrade.blockers.iter().any(|blocker| blocker.max_level.is_some()) {
             return Ok(upgrade);
         }
+
         let level = upgrade.target.0;
         let reply = self.shared.at_any_node(|addr, call| async move {
             let request = pb::UpgradeRequest { envelope: envelope(&call), level };
             self.shared.call_site_service(&addr, &call, |mut site| async move { site.upgrade(request).await }).await
         });
         upgrade.blockers = reply.await?.blockers.into_iter().map(Blocker::from).collect();
+
         if upgrade.blockers.is_empty() {
             let mut retry = Retry::new(&self.shared.options);
             while let Some(lagging) = lagging(&map, &self.node_reports(&map).await, upgrade.target) {

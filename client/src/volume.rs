@@ -111,6 +111,7 @@ impl Volume {
             match self.query_when(cred, &Query::Readdir { dir, after, limit, with_attrs }, &mut asked).await? {
                 Answer::Entries { mut entries, end, dir } => {
                     after = entries.last().map(|last| last.name.clone());
+
                     if !self.is_live() {
                         entries.retain(|entry| !matches!(entry.dirent, Dirent::Junction(_)));
                     }
@@ -120,6 +121,7 @@ impl Volume {
                     for entry in &mut entries {
                         entry.attr = entry.attr.take().map(|attr| self.merged(attr));
                     }
+
                     if !entries.is_empty() || end || after.is_none() {
                         return Ok(Listing { entries, end, dir, asked });
                     }
@@ -193,6 +195,7 @@ impl Volume {
         let shared = &self.client.shared;
         let id = self.info.id;
         let group = self.info.group;
+
         let mut retry = Retry::new(&shared.options);
         let set = shared.at_leader(group, &mut retry, |addr, wait| {
             let servers = shared.servers.clone();
@@ -364,12 +367,14 @@ impl Volume {
         if !self.is_live() {
             return Err(Error::Refused(Refusal::CrossVolume));
         }
+
         self.settle(source).await?;
         target_volume.settle(target).await?;
         if self.info.id != target_volume.info.id {
             // The metadata group reads the source from its own records, so send the buffered changes first.
             self.client.shared.flush_leases(self.info.id).await?;
         }
+
         let op = Op::CopyRange { source_volume: self.info.id, source, source_offset, target, target_offset, len };
         match target_volume.apply(cred, op).await? {
             Outcome::Copied { len, attr } => Ok((len, target_volume.merged(attr))),

@@ -47,9 +47,11 @@ impl Member {
                 Err(error) if error.is_full() => inherit(dir, &name).await?.ok_or(error)?,
                 file => file?,
             };
+
             let taken = format!("another gateway is running as {}:{}", self.host, self.port);
             let locked = tokio::time::timeout(JOIN_TIMEOUT, file.lock(ALIVE, true)).await;
             locked.map_err(|_| Error::new(Code::DuplicateBrokerRegistration, taken))??;
+
             // The write changes the revision, so a gateway that saw the file unlocked cannot remove it afterwards.
             file.truncate(0).await?;
             dir.overwrite(&file, serde_json::to_vec(self).expect("a member is JSON").into()).await?;

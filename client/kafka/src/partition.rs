@@ -70,6 +70,7 @@ impl Partition {
                 let _ = supervisor.failures.try_send(error);
             }
         });
+
         Ok(Partition { reader, grown, role: Role::Leader(jobs) })
     }
 

@@ -148,6 +148,7 @@ impl Producer {
             }
             Result::<_>::Ok(writer.append(std::slice::from_ref(batch), &self.topic.config).await?[0]?)
         };
+
         let offset = appended.await;
         let closed = writer.close().await;
         offset.and_then(|offset| closed.map(|()| offset))

@@ -194,6 +194,7 @@ fn snappy(data: &[u8]) -> Result<Vec<u8>> {
     let Some(mut rest) = data.get(XERIAL_HEADER_BYTES..).filter(|_| data.starts_with(XERIAL_MAGIC)) else {
         return snappy_block(data, &mut plain).map(|()| plain);
     };
+
     while !rest.is_empty() {
         let len = rest.try_get_u32().map_err(undecodable)? as usize;
         snappy_block(rest.split_off(..len).ok_or_else(|| undecodable("a Snappy block is cut short"))?, &mut plain)?;
@@ -208,6 +209,7 @@ fn snappy_block(block: &[u8], plain: &mut Vec<u8>) -> Result<()> {
         return Err(undecodable("a Snappy block is shorter than it claims"));
     }
     check_size(start + len)?;
+
     plain.resize(start + len, 0);
     snap::raw::Decoder::new().decompress(block, &mut plain[start..]).map(drop).map_err(undecodable)
 }

@@ -104,6 +104,7 @@ impl Gateway {
     pub async fn serve(self, listener: TcpListener, stop: impl Future<Output = ()>) {
         let Gateway { options, tuning, mut term, certificate } = self;
         let mut stop = std::pin::pin!(stop);
+
         let mut limits = Limits::default();
         limits.drain = DRAIN_TIMEOUT;
         let listener = Listener::new("kafka", listener, options.tls.as_ref().map(|tls| tls.config.clone()), limits);
@@ -112,6 +113,7 @@ impl Gateway {
             let Err(error) = term.serve(&listener, &options, certificate.clone(), stop.as_mut()).await else {
                 return drop(timeout(2 * DRAIN_TIMEOUT, term.end()).await);
             };
+
             tracing::warn!(%error, "the Kafka gateway gives up its partitions, and joins again");
             let before = term.broker.place;
             // The next term waits for this one's lock.
@@ -132,9 +134,11 @@ impl Term {
             // Leases would make other clients wait for this one, and write-back would acknowledge too early.
             (connector.options.read_leases, connector.options.write_leases) = (false, false);
             (connector.options.read_near, connector.options.readahead_bytes) = (true, READAHEAD_BYTES);
+
             let connected = connector.connect().await;
             let client =
                 connected.map_err(|error| weft_client::Error::Local { what: "connect", why: error.to_string() })?;
+
             let own = member(options, options.tls.as_ref().map(|tls| &tls.certificate[..]));
             match Broker::start(Fs::new(client.clone(), options.cred.clone()), options, tuning, &own, before).await {
                 Ok((broker, failed)) => Ok(Term { broker: Arc::new(broker), failed }),

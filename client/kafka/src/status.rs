@@ -132,6 +132,7 @@ pub(crate) async fn groups_among(
 ) -> Result<Vec<GroupStatus>> {
     let path = format!("{}/{GROUPS}", topics.state_path().await?);
     let Some(dir) = found(Dir::open(&topics.fs, &path).await)? else { return Ok(Vec::new()) };
+
     let mut groups = Vec::new();
     let mut known = BTreeMap::new();
     'groups: for name in Stored::names(&dir).await?.into_iter().filter(|name| is_wanted(name)) {
@@ -150,6 +151,7 @@ pub(crate) async fn groups_among(
                 Err(error) if error.code() != Code::UnknownTopicOrPartition => return Err(error.clone()),
                 _ => continue,
             };
+
             positions.extend(partitions.iter().filter_map(
                 |&PartitionStatus { partition, start_offset, end_offset, .. }| {
                     let committed = committed.get(&partition)?.0;
@@ -162,6 +164,7 @@ pub(crate) async fn groups_among(
                 },
             ));
         }
+
         let state = format!("{:?}", group.phase);
         let lag = positions.iter().map(|position| position.lag).sum();
         groups.push(GroupStatus { group: name, state, members: group.members.len(), lag, offsets: positions });

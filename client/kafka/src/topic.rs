@@ -194,6 +194,7 @@ impl Topics {
         let unknown = || Error::new(Code::UnknownTopicOrPartition, format!("there is no topic {path}"));
         let dir = found(Dir::open(&self.fs, &path).await)?.ok_or_else(unknown)?;
         let (revision, json) = dir.read(CONFIG).await?.ok_or_else(unknown)?;
+
         let invalid = |why: String| Error::new(Code::InvalidConfig, format!("{path}/{CONFIG} is invalid: {why}"));
         let json = json.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&json);
         let stored: Stored = serde_json::from_slice(json).map_err(|error| invalid(error.to_string()))?;
@@ -254,6 +255,7 @@ impl Topics {
         let path = self.path(name);
         self.fs.create_dir_all(&path).await.map_err(|error| in_mirror(error.into(), name))?;
         let dir = Dir::open(&self.fs, &path).await?;
+
         let exists = |why: &str| Error::new(Code::TopicAlreadyExists, format!("{path} {why}"));
         let entries = dir.list(false).await?;
         // Partitions alone are what an interrupted creation leaves.
@@ -262,6 +264,7 @@ impl Topics {
             Some(_) => return Err(exists("is a directory with other files")),
             None => {}
         }
+
         let dir = &dir;
         let make = |index: i32| async move { Writer::create(&dir.make_child(&index.to_string(), 0o777).await?).await };
         stream::iter(0..settings.config().partitions)
@@ -269,6 +272,7 @@ impl Topics {
             .buffer_unordered(CONCURRENCY)
             .try_collect::<()>()
             .await?;
+
         match dir.write_json(CONFIG, Expect::Absent, &Stored::new(rand::random(), settings, false)).await {
             Err(error) if matches!(error.refusal(), Some(Refusal::Exists { .. })) => Err(exists("already exists")),
             Err(error) => Err(error),
@@ -343,6 +347,7 @@ impl Topics {
             let why = format!("topic {name} is a volume: use `weft volume delete {}`", topic.dir.volume.info().name);
             return Err(Error::new(Code::PolicyViolation, why));
         }
+
         let deleted = self.path(&format!("{DELETED}{}", topic.id));
         self.fs.rename(self.path(name), &deleted).await?;
         if let Err(error) = self.fs.remove_dir_all(&deleted).await {

@@ -41,6 +41,7 @@ impl Connection {
         if !(timeout > 0.0 && timeout <= 86_400.0) {
             return Err(PyValueError::new_err("timeout must be a number of seconds, above 0 and at most 86400"));
         }
+
         let process = Process::current(py)?;
         let fs = process.run(py, None, async || {
             let mut connector = Connector::from_context_or_env(context, nodes, credential.as_deref())?;

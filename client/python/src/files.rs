@@ -157,6 +157,7 @@ impl Reader {
                     out[done..done + part.len()].copy_from_slice(&part);
                     done += part.len();
                 }
+
                 if done == before {
                     break;
                 }

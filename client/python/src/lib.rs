@@ -21,6 +21,7 @@ fn native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     exit::install(module.py())?;
     module.add("__version__", env!("CARGO_PKG_VERSION"))?;
     module.add_function(wrap_pyfunction!(connection::is_context, module)?)?;
+
     module.add_class::<connection::Connection>()?;
     module.add_class::<files::Files>()?;
     module.add_class::<files::Reader>()?;

@@ -129,6 +129,7 @@ impl Releases {
             query.tags = tags;
             query.sort = sort;
             query.ascending = ascending;
+
             Ok(json(&query.apply(releases.all_details(path).await?)?))
         })
     }

@@ -30,6 +30,7 @@ impl Process {
         if let Some(process) = current.filter(|process| process.is_this()) {
             return Ok(process);
         }
+
         let threads = std::thread::available_parallelism().map_or(1, |cpus| cpus.get().min(MAX_THREADS));
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(threads)
@@ -53,6 +54,7 @@ impl Process {
         if !self.is_this() {
             return Err(PyRuntimeError::new_err("this object belongs to the parent process: open it again"));
         }
+
         let result = py.detach(|| {
             // Destructors of a cancelled call spawn tasks.
             let _context = self.runtime.enter();
@@ -61,12 +63,14 @@ impl Process {
                 if let Ok(result) = self.runtime.block_on(tokio::time::timeout(TICK, &mut work)) {
                     return PyResult::Ok(result);
                 }
+
                 let tick = |py: Python<'_>| {
                     py.check_signals().and_then(|()| progress.map_or(Ok(()), |progress| progress.report(py)))
                 };
                 Python::try_attach(tick).transpose()?;
             }
         })??;
+
         progress.map(|progress| progress.report(py)).transpose()?;
         Ok(result)
     }

@@ -171,6 +171,7 @@ impl Content {
         let piece = piece.map_err(|error| {
             s3_error!(IncompleteBody, "the body is incomplete or does not match its signature: {error}")
         })?;
+
         self.progress.buffered().store(0, Ordering::Relaxed);
         self.len += piece.len() as u64;
         if self.len > MAX_BODY_BYTES {

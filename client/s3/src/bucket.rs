@@ -69,6 +69,7 @@ impl Bucket {
             let why = "the bucket is a volume: delete it with `weft volume delete`";
             return Err(custom(http::StatusCode::CONFLICT, "BucketIsVolume", why.into()));
         }
+
         let mut entries = self.fs.walk_with("/", WalkOptions::default().contents_first(true));
         let mut empty = Vec::new();
         while let Some(entry) = entries.try_next().await.s3()? {
@@ -80,6 +81,7 @@ impl Bucket {
             }
             empty.push(entry);
         }
+
         self.fs.remove_dir_all(UPLOADS).await.found()?;
         let removed = async {
             for dir in empty {

@@ -90,6 +90,7 @@ pub(crate) fn before_operation(operation: &str, uri: &Uri, headers: &HeaderMap) 
     if length > Some(MAX_XML_BYTES as u64) && !["PutObject", "UploadPart"].contains(&operation) {
         return Err(s3_error!(MaxMessageLengthExceeded, "an XML body is at most 4 MiB"));
     }
+
     // An unknown subresource is routed like none, and would replace or delete the object itself.
     if ["PutObject", "CopyObject", "DeleteObject", "CreateBucket", "DeleteBucket"].contains(&operation) {
         let is_subresource = |(name, value): &(String, String)| {

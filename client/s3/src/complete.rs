@@ -34,6 +34,7 @@ impl Upload<'_> {
         let condition = Precondition::of(headers)?;
         let parts = stream::iter(select(listed, self.parts().await?)?).map(|attr| self.part(attr));
         let mut parts: Vec<Part> = parts.buffered(CONCURRENCY).try_collect().await?;
+
         let sizes: Vec<u64> = parts.iter().map(|part| part.attr.size).collect();
         let size: u64 = sizes.iter().sum();
         if text(headers, "x-amz-mp-object-size").is_some_and(|given| given.parse() != Ok(size)) {
@@ -176,6 +177,7 @@ impl Upload<'_> {
     /// ETag, so after a failure no request takes it for the part that was uploaded.
     async fn move_parts(&self, parts: &[Attr], target: &File) -> S3Result<()> {
         target.truncate(0).await.s3()?;
+
         let mut offset = 0;
         for part in parts {
             let file = self.open(part, true).await?;
@@ -186,6 +188,7 @@ impl Upload<'_> {
                 }
                 shared => shared?,
             }
+
             file.truncate(0).await.s3()?;
             offset += part.size;
         }
@@ -217,6 +220,7 @@ fn select(listed: &[CompletedPart], mut stored: BTreeMap<i32, Attr>) -> S3Result
     } else if listed.windows(2).any(|pair| pair[0].part_number >= pair[1].part_number) {
         return Err(s3_error!(InvalidPartOrder));
     }
+
     let find = |part: &CompletedPart| {
         let found = part.part_number.and_then(|number| stored.remove(&number));
         let same = |attr: &Attr| {
@@ -227,6 +231,7 @@ fn select(listed: &[CompletedPart], mut stored: BTreeMap<i32, Attr>) -> S3Result
         })
     };
     let parts = listed.iter().map(find).collect::<S3Result<Vec<Attr>>>()?;
+
     if parts[..parts.len() - 1].iter().any(|part| part.size < MIN_PART_BYTES) {
         return Err(s3_error!(EntityTooSmall, "every part but the last must have at least 5 MiB"));
     }

@@ -78,6 +78,7 @@ impl<T: Send + Sync> Cursor<T> {
             after: Some(start.into()).filter(|_| !start.is_empty()),
             end: false,
         };
+
         // The name itself is not in a page that begins after it, and neither are directories with a shorter name.
         let shorter = start.char_indices().filter(|(_, letter)| *letter < '/').map(|(at, _)| &start[..at]);
         let names: Vec<&str> = shorter.chain([start]).filter(|name| !name.is_empty()).collect();
@@ -101,6 +102,7 @@ impl<T: Send + Sync> Cursor<T> {
             if self.end || self.pending.keys().next().is_some_and(passed) {
                 return Ok(self.pending.pop_first());
             }
+
             let Page { entries, next } = tree.page(&self.dir, self.after.as_deref(), limit).await?;
             entries.into_iter().for_each(|(name, node)| self.add(&name, node));
             (self.end, self.after) = (next.is_none(), next);
@@ -130,6 +132,7 @@ pub(crate) async fn list<T: Send + Sync>(tree: &impl Tree<Info = T>, query: &Que
         }
         top => tree.lookup(top, true).await?.map(|node| (top.to_string(), node)),
     };
+
     while items.len() <= query.limit {
         let Some((key, node)) = next.take() else {
             let Some(cursor) = stack.last_mut() else { break };
@@ -142,6 +145,7 @@ pub(crate) async fn list<T: Send + Sync>(tree: &impl Tree<Info = T>, query: &Que
             }
             continue;
         };
+
         let group = query.group(&key);
         let shown = group.as_ref().unwrap_or(&key);
         let wanted = shown.starts_with(query.prefix)
@@ -162,6 +166,7 @@ pub(crate) async fn list<T: Send + Sync>(tree: &impl Tree<Info = T>, query: &Que
             (Node::Link, None) => {}
         }
     }
+
     let truncated = items.len() > query.limit;
     items.truncate(query.limit);
     Ok(Listing { items, truncated })
@@ -210,6 +215,7 @@ impl Tree for Bucket {
         let listed =
             found.volume.readdir(self.fs.cred(), found.found.ino, after.and_then(name_not_after), limit as u32, true);
         let Some(listing) = listed.await.found()? else { return Ok(nothing) };
+
         let next = listing.entries.last().filter(|_| !listing.end).map(|last| last.name.as_bytes().to_vec());
         let mut entries = Vec::with_capacity(listing.entries.len());
         for entry in listing.entries {
@@ -217,6 +223,7 @@ impl Tree for Bucket {
                 continue;
             };
             let attr = entry.attr.ok_or_else(|| s3_error!(AccessDenied))?;
+
             let node = match attr.kind {
                 _ if name == UPLOADS || Some(name.as_bytes()) <= after => None,
                 Kind::Symlink => self.lookup(&format!("{dir}{name}"), false).await?,

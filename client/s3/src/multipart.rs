@@ -63,15 +63,18 @@ impl Bucket {
         if key.is_directory {
             return Err(s3_error!(InvalidArgument, "a key that ends in `/` is a directory, and has no content"));
         }
+
         let (dir, _) = self.nearest_parent(key).await?;
         dir.volume.access(self.fs.cred(), dir.found.ino, WRITE_AND_SEARCH).await.found()?;
         if self.fs.symlink_metadata(UPLOADS).await.found()?.is_none() && make_uploads(&self.fs).await.is_err() {
             make_uploads(&own.confine(&self.path).await.s3()?).await?;
         }
+
         // Ids sort by age.
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let id = format!("{:016x}{:016x}", now.as_nanos() as u64, rand::random::<u64>());
         self.fs.create_dir_with(path_of(&id), 0o700).await.s3()?;
+
         let description = Description { key: key.path.clone(), tags: metadata.tags.clone(), metadata, checksum };
         let description = serde_json::to_vec(&description).expect("the keys are strings");
         self.fs.write(format!("{}/{DESCRIPTION}", path_of(&id)), description).await.s3()?;
@@ -101,6 +104,7 @@ impl Bucket {
         let (mut found, Some(mut entries)) = (Vec::new(), self.fs.read_dir(UPLOADS).await.found()?) else {
             return Ok(Vec::new());
         };
+
         while let Some(entry) = entries.try_next().await.s3()? {
             let id = entry.name().to_string();
             let attr = entry.metadata().await.s3()?;
@@ -108,6 +112,7 @@ impl Bucket {
                 found.extend(self.description(&id).await?.map(|description| (description.key, id, attr.btime)));
             }
         }
+
         found.sort();
         Ok(found)
     }
@@ -218,6 +223,7 @@ async fn expire(fs: &Fs, bucket: &str, before: i64) -> weft_client::fs::Result<(
     if (seen.volume, seen.ino) != (actual.volume, actual.ino) {
         return Ok(());
     }
+
     let mut entries = uploads.read_dir("/").await?;
     while let Some(entry) = entries.try_next().await? {
         if is_id(&entry.name().to_string())

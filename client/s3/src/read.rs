@@ -60,6 +60,7 @@ impl Bucket {
                 Kind::File if !key.is_directory => {}
                 _ => break,
             }
+
             // The file may have been replaced and reclaimed since the lookup.
             if let Some(file) = volume.open(cred, attr.ino, true, false).await.found()? {
                 let attr = file.attr().await.s3()?;
@@ -91,6 +92,7 @@ impl Object {
             Some(condition) => matches(&condition, &etag),
             None => conditions.if_modified_since.is_some_and(|since| modified <= since),
         };
+
         if changed || same && for_copy {
             return Err(s3_error!(PreconditionFailed));
         } else if same {
@@ -160,6 +162,7 @@ pub(crate) fn pieces(file: File, range: Range<u64>) -> impl Stream<Item = Result
         if len == 0 {
             return Ok(None);
         }
+
         let parts = file.read_parts(left.start, len as usize).await?;
         if parts.iter().map(|part| part.len() as u64).sum::<u64>() < len {
             return Err(Error::Local { what: "cannot read the object", why: "it was truncated meanwhile".into() });

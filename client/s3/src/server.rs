@@ -78,6 +78,7 @@ impl Server {
         let own = api.own.clone();
         let mut config = S3Config::default();
         (config.xml_max_body_size, config.post_object_max_file_size) = (checks::MAX_XML_BYTES, 0);
+
         let mut builder = S3ServiceBuilder::new(api);
         builder.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
         builder.set_auth(Gate(identities.clone()));
@@ -85,6 +86,7 @@ impl Server {
         builder.set_route(Repair);
         builder.set_validation(Names(None));
         builder.set_host(Names(options.domain.clone()));
+
         let requests = Family::default();
         let mut registry = Registry::with_prefix("weft_s3");
         let latency: Family<_, Histogram> =
@@ -255,6 +257,7 @@ impl S3Access for Gate {
         let verified = cx.extensions_mut().get::<Verified>().map(|verified| verified.0.clone());
         let key = verified.or(cx.credentials().map(|credentials| credentials.access_key.clone()));
         let key = key.ok_or_else(|| s3_error!(AccessDenied, "requests must be signed"))?;
+
         checks::before_operation(&name, cx.uri(), cx.headers())?;
         let caller = of_valid_key(self.0.caller(&key).await)?;
         cx.extensions_mut().insert(caller);

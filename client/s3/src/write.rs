@@ -125,6 +125,7 @@ impl Bucket {
                 (None, _) => file.insert(self.new_file(key).await?).clone(),
                 (Some(file), _) => file.clone(),
             };
+
             let data = large.unwrap_or_else(|| std::mem::take(&mut buffer).freeze());
             let len = data.len() as u64;
             target.write_at(offset, data).await.s3()?;
@@ -140,6 +141,7 @@ impl Bucket {
         if key.is_directory {
             return self.put_directory(key, &source, condition).await;
         }
+
         for _ in 0..MAX_ATTEMPTS {
             let expect = self.expect(key, condition).await?.ok_or_else(|| s3_error!(NoSuchKey))?;
             let Some(dir) = self.make_parent(key).await? else { continue };
@@ -226,6 +228,7 @@ impl Bucket {
         if key.is_directory {
             return self.remove_marker(key).await;
         }
+
         for _ in 0..MAX_ATTEMPTS {
             let Some(expect) = self.expect(key, condition).await? else { return Ok(()) };
             let Some(dir) = self.fs.locate(key.parent()).await.found()? else { return Ok(()) };
@@ -252,6 +255,7 @@ impl Bucket {
         let Some(from) = source.file.as_ref().filter(|_| !range.is_empty()) else {
             return Ok(Unnamed::Inline(Bytes::new()));
         };
+
         let target = self.new_file(key).await?;
         let is_near = from.volume().is_live() && from.volume().info().space == target.volume().info().space;
         if !(is_near && self.share(from.volume(), from.ino(), range.clone(), &target, 0).await?) {
@@ -263,6 +267,7 @@ impl Bucket {
                 offset += len;
             }
         }
+
         if from.volume().getattr(self.fs.cred(), from.ino()).await.s3()?.version != source.attr.version {
             return Err(s3_error!(OperationAborted, "the source was written to during the copy"));
         }

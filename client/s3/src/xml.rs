@@ -37,6 +37,7 @@ pub(crate) fn without_cdata(mut xml: &[u8]) -> Vec<u8> {
         }
         xml = rest;
     }
+
     plain.extend_from_slice(xml);
     plain
 }

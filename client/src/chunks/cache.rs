@@ -137,6 +137,7 @@ impl Shared {
         if let Some(cell) = entries.find(place.chunk, at) {
             return Some(cell);
         }
+
         let mut start = (at / PIECE_BYTES * PIECE_BYTES).max(lo);
         // A piece fetched for another file may overlap this one.
         if let Some((_, before)) = entries.cells.range((place.chunk, 0)..=(place.chunk, at)).next_back() {
@@ -146,10 +147,12 @@ impl Shared {
         if let Some(((_, next), _)) = entries.cells.range((place.chunk, at + 1)..=(place.chunk, u32::MAX)).next() {
             end = end.min(*next);
         }
+
         let len = end - start;
         if !entries.evict_for(u64::from(len), self.cache.limit) {
             return None;
         }
+
         let (done, bytes) = watch::channel(None);
         // The task must not keep a dropped client alive.
         let shared = Arc::downgrade(self);
@@ -163,6 +166,7 @@ impl Shared {
             // There may be no receiver.
             let _ = done.send(Some(fetched));
         });
+
         let cell = Arc::new(CachedPiece {
             lo: start,
             hi: end,
@@ -171,6 +175,7 @@ impl Shared {
             bytes,
             task: task.abort_handle(),
         });
+
         entries.cells.insert((place.chunk, start), cell.clone());
         entries.order.push_back((place.chunk, start));
         entries.bytes += u64::from(len);

@@ -46,10 +46,12 @@ impl Shared {
                 let why = format!("range {at}+{len} is invalid for chunk {} of {} bytes", place.chunk, place.len);
                 return Err(Error::Refused(Refusal::Invalid { why }));
             }
+
             let start = at / BLOCK * BLOCK;
             let end = (at + len).next_multiple_of(BLOCK).min(place.len);
             let get = GetChunk { chunk: place.chunk, pg: place.pg, offset: start, len: end - start };
             let wanted = (at - start) as usize..(at - start + len) as usize;
+
             let local = match self.disk_cache.get() {
                 Some(cache) => cache.read(space, get).await,
                 // A full-chunk read happens only once, so locating the chunk would cost as much as fetching it.
@@ -59,6 +61,7 @@ impl Shared {
             if let Some(bytes) = local {
                 return Ok(vec![bytes.slice(wanted)]);
             }
+
             let began = tokio::time::Instant::now();
             let mut retry = Retry::new(&self.options);
             let mut bad_rounds = 0;
@@ -75,6 +78,7 @@ impl Shared {
                     }
                     Err(failed) => failed,
                 };
+
                 match &refusal {
                     Refusal::NoChunk if !must_exist => return Err(Error::Refused(refusal)),
                     Refusal::BadSum { .. } | Refusal::Offline { .. } => {
@@ -103,12 +107,14 @@ impl Shared {
                     }
                     _ => {}
                 }
+
                 let mut least = Duration::ZERO;
                 if let Refusal::Busy { retry_after_ms } = &refusal {
                     retry.extend_for_busy();
                     least = Duration::from_millis(u64::from(*retry_after_ms));
                 }
                 retry.pause(&*self.parts.dice, least, &refusal.to_string()).await?;
+
                 match self.refresh().await {
                     Ok(()) if began.elapsed() > LOST_AFTER && is_lost(&self.topology.map(), get.pg) => {
                         let why = format!("every complete replica of placement group {} is lost", get.pg);
@@ -128,8 +134,10 @@ impl Shared {
         let mut asked = FuturesUnordered::new();
         let mut worst = Refusal::Unknown { why: format!("no known chunk server for placement group {}", get.pg) };
         let mut all_answered = true;
+
         let Some(first) = replicas.next() else { return Err((worst, false)) };
         asked.push(self.get_once(space, get, first, retry));
+
         loop {
             let hedge = tokio::time::sleep(self.options.hedge_after);
             tokio::select! {
@@ -171,6 +179,7 @@ impl Shared {
         };
         let answer = answer
             .and_then(|pieces| verify_pieces(get, pieces).inspect_err(|_| self.suspect(space, get, addr.clone())));
+
         match answer {
             Ok(bytes) => {
                 self.topology.clear_failed(node);
@@ -218,6 +227,7 @@ impl Shared {
                 Some((rank, node.id, node.addr.clone()))
             })
             .collect();
+
         if !found.is_empty() {
             let by = (get.chunk.counter % found.len() as u64) as usize;
             found.rotate_left(by);
@@ -257,11 +267,13 @@ fn verify_pieces(get: GetChunk, pieces: Vec<Piece>) -> Result<Vec<Bytes>, Refusa
         if let Some(block) = first_bad_block(get.chunk, piece.offset / BLOCK, &piece.data, &piece.sums) {
             return Err(Refusal::BadSum { what: format!("block {block} of chunk {}", get.chunk) });
         }
+
         expected = match u32::try_from(piece.data.len()).ok().and_then(|len| expected.checked_add(len)) {
             Some(next) if next <= get.offset + get.len => next,
             _ => return Err(Refusal::BadSum { what: "more bytes than requested".into() }),
         };
     }
+
     if expected != get.offset + get.len {
         return Err(Refusal::BadSum { what: format!("received {} of {} bytes", expected - get.offset, get.len) });
     }

@@ -100,12 +100,14 @@ impl LocalReads {
         {
             return place.clone();
         }
+
         if known.places.len() >= MAX_LOCATIONS {
             known.expire();
             if known.places.len() >= MAX_LOCATIONS {
                 known.places.clear();
             }
         }
+
         let place = LocationCell::default();
         known.places.insert(chunk, (Instant::now(), place.clone()));
         place
@@ -121,6 +123,7 @@ impl LocalReads {
         if machine != self.machine {
             return Err(io::Error::new(io::ErrorKind::NotFound, "the file is on another machine"));
         }
+
         let open = self.known.lock().files.get(&id).and_then(Weak::upgrade);
         let file = match open {
             Some(file) => file,
@@ -196,6 +199,7 @@ impl Shared {
         let local = self.local.as_ref()?;
         let place = local.place(get.chunk);
         let found = place.get_or_init(|| self.locate(local, space, get)).await.as_ref()?;
+
         match with_timeout(self.options.hedge_after, found.read(get)).await {
             Ok(bytes) => Some(bytes),
             Err(error) => {
@@ -203,6 +207,7 @@ impl Shared {
                 if error.kind() == io::ErrorKind::InvalidData {
                     self.suspect(space, get, found.addr.clone());
                 }
+
                 // Use the chunk server until this entry expires.
                 let nowhere = LocationCell::new(OnceCell::new_with(Some(None)));
                 local.known.lock().places.insert(get.chunk, (Instant::now(), nowhere));
@@ -216,6 +221,7 @@ impl Shared {
             if local.is_remote(node) {
                 continue;
             }
+
             // Use a short timeout: the chunk server can always serve the read instead.
             let call = self.chunk_call(space, self.options.hedge_after);
             let why = match self.servers.locate(&addr, call, get).await {
@@ -226,6 +232,7 @@ impl Shared {
                 Err(Refusal::NoChunk) => continue,
                 Err(refusal) => refusal.to_string(),
             };
+
             tracing::debug!(%node, why, "short-circuit local reads are unavailable for this node");
             local.known.lock().remote.insert(node, Instant::now());
         }

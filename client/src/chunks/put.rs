@@ -29,11 +29,13 @@ impl Shared {
     ) -> BoxFuture<'a, Result<StoredChunk>> {
         Box::pin(async move {
             assert!(!data.is_empty(), "the flush planner never produces empty chunks");
+
             let mut retry = Retry::new(&self.options);
             let mut avoid = BTreeSet::new();
             let mut last =
                 Refusal::Unknown { why: format!("no usable placement group with replication factor {factor}") };
             let mut renewals = 0;
+
             loop {
                 self.open()?;
                 session.check()?;
@@ -43,6 +45,7 @@ impl Shared {
                     avoid.clear();
                     continue;
                 };
+
                 // Each attempt gets a new id, because the outcome of the previous one is unknown.
                 let ticket = self.uncommitted.begin();
                 let chunk = ChunkId { client: session.client, counter: ticket.counter() };
@@ -58,6 +61,7 @@ impl Shared {
                     data: data.clone(),
                     sums: block_sums(chunk, 0, &data),
                 };
+
                 let node = to.node;
                 let wait = retry.transfer_timeout();
                 let capability = session.capability();
@@ -69,11 +73,13 @@ impl Shared {
                     wait,
                     ..Call::default()
                 };
+
                 if broken::is(Variant::ExtentFirst) {
                     let servers = self.servers.clone();
                     tokio::spawn(async move { servers.put(&addr, call, put).await });
                     return Ok(stored(data.len()));
                 }
+
                 let refusal = match tokio::time::timeout(wait + TIMEOUT_SLACK, self.servers.put(&addr, call, put)).await
                 {
                     Ok(Ok(_copies)) => {
@@ -83,6 +89,7 @@ impl Shared {
                     Ok(Err(refusal)) => refusal,
                     Err(_) => Refusal::Unknown { why: format!("chunk upload to node {node} timed out") },
                 };
+
                 tracing::debug!(%chunk, pg = %pg.id, %node, %refusal, "chunk upload attempt failed");
                 match &refusal {
                     Refusal::StalePlacement { .. } => {
@@ -133,6 +140,7 @@ impl Shared {
                     }
                     _ => return Err(Error::Refused(refusal)),
                 }
+
                 last = refusal;
                 if retry.left().is_zero() {
                     return Err(deadline_error(retry.over(&last.to_string()), &last));
@@ -167,10 +175,12 @@ impl Shared {
                 if serving.len() < usize::from(factor.min(2)) {
                     return None;
                 }
+
                 let first = serving.first()?;
                 let node = map.node(first.replica.node)?;
                 let failing =
                     serving.iter().filter(|member| self.topology.failed_recently(member.replica.node)).count();
+
                 // Penalties, worst first: a full disk (the upload fails), an unresponsive first member (a timeout), a
                 // missing replica (less redundancy), another unresponsive member (a delay).
                 let closed = usize::from(map.closed_member(pg).is_some());
@@ -180,6 +190,7 @@ impl Shared {
                 Some((rank, pg, first.replica, &node.addr))
             })
             .collect();
+
         let best = usable.iter().map(|(rank, ..)| *rank).min()?;
         let best: Vec<_> = usable.into_iter().filter(|(rank, ..)| *rank == best).collect();
         let (_, pg, to, addr) = best[(self.parts.dice.roll() % best.len() as u64) as usize];

@@ -164,6 +164,7 @@ impl Dirty {
         let len = data.len() as u64;
         self.drop_span(Span { start: offset, end: offset + len });
         self.held += len;
+
         if data.len() <= MAX_COALESCED_WRITE
             && !offset.is_multiple_of(u64::from(MAX_CHUNK))
             && let Some((start, before)) = self.segments.range_mut(..offset).next_back()
@@ -188,6 +189,7 @@ impl Dirty {
                 Data::Shared(_) => {}
             }
         }
+
         let body = Body::Buffered { data: Data::Shared(data), sealed: false };
         self.segments.insert(offset, Segment { len, body });
     }
@@ -229,6 +231,7 @@ impl Dirty {
     fn take_span(&mut self, span: Span) -> Dirty {
         self.split(span.start);
         self.split(span.end);
+
         let mut taken = Dirty::default();
         while let Some(start) = self.segments.range(span.start..span.end).next().map(|(start, _)| *start) {
             let Some(segment) = self.segments.remove(&start) else { break };
@@ -245,6 +248,7 @@ impl Dirty {
     pub(super) fn sources(&self, span: Span) -> Vec<(Span, Source)> {
         let before = self.segments.range(..span.start).next_back();
         let within = self.segments.range(span.start..span.end);
+
         before
             .into_iter()
             .chain(within)
@@ -300,9 +304,11 @@ impl Dirty {
     pub(super) fn upload(&mut self, spans: &[Span]) -> Upload {
         let len: u64 = spans.iter().map(|span| span.len()).sum();
         assert!(len > 0 && len <= u64::from(MAX_CHUNK), "an upload must fit one non-empty chunk");
+
         self.next_upload += 1;
         let id = self.next_upload;
         let data = self.gather(spans, len);
+
         let mut at = 0u32;
         for span in spans {
             let held = self.held;
@@ -313,6 +319,7 @@ impl Dirty {
                 .insert(span.start, Segment { len: span.len(), body: Body::Uploading { upload: id, at, data: part } });
             at += span.len() as u32;
         }
+
         self.uploads.insert(id, spans.to_vec());
         Upload { id, data }
     }
@@ -325,6 +332,7 @@ impl Dirty {
         {
             return bytes.clone();
         }
+
         let mut all = BytesMut::with_capacity(len as usize);
         for span in spans {
             let mut at = span.start;
@@ -454,6 +462,7 @@ fn push_inline(extents: &mut Vec<Extent>, offset: u64, bytes: Bytes) {
         *before = both.freeze();
         return;
     }
+
     extents.push(Extent { offset, len: bytes.len() as u32, body: ExtentBody::Inline(bytes) });
 }
 
@@ -467,6 +476,7 @@ pub(super) fn gaps(whole: Span, covered: &[Span]) -> Vec<Span> {
         }
         at = at.max(span.end);
     }
+
     if at < whole.end {
         gaps.push(Span { start: at, end: whole.end });
     }

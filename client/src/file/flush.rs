@@ -83,12 +83,14 @@ impl FileState {
             if self.lock().is_clean() && self.commit.try_lock().is_ok() {
                 return true;
             }
+
             let state = self.clone();
             let flushed = run_to_completion(async move {
                 let _alone = state.commit.lock().await;
                 if state.lock().is_clean() {
                     return Ok(());
                 }
+
                 let mut flushed = state.flush_locked(plan::at_flush).await;
                 if let Err(error) = &flushed
                     && is_attr_change_denied(error)
@@ -98,6 +100,7 @@ impl FileState {
                     state.change(|inner| inner.fail(error.clone()));
                     flushed = state.flush_locked(plan::at_flush).await;
                 }
+
                 if let Err(error) = &flushed
                     && error.refusal().is_some()
                 {
@@ -109,6 +112,7 @@ impl FileState {
                 }
                 flushed
             });
+
             let Err(error) = flushed.await else { return true };
             tracing::warn!(volume = %self.volume.id, ino = %self.ino, %error, "flush before a lock handover failed");
             self.shared.record_write_back_error(self.volume.id, self.ino, &error);
@@ -145,6 +149,7 @@ impl FileState {
                 }
                 return Ok(());
             }
+
             // Freeze the buffer. New writes go into a fresh one for the next flush, so that a concurrent overwrite cannot
             // remove data from this commit.
             let uploads = self.change(|inner| {
@@ -157,6 +162,7 @@ impl FileState {
                 uploads
             });
             self.start(uploads);
+
             loop {
                 let changed = self.changed.notified();
                 tokio::pin!(changed);
@@ -166,6 +172,7 @@ impl FileState {
                 }
                 changed.await;
             }
+
             let (extents, pending, writer) = self.change(|inner| {
                 if !inner.committing.is_ready() {
                     let left = std::mem::take(&mut inner.committing);
@@ -175,6 +182,7 @@ impl FileState {
                 inner.committing_pending = std::mem::take(&mut inner.pending);
                 Ok((inner.committing.extents(), inner.committing_pending.clone(), inner.writer.clone()))
             })?;
+
             let result = self.commit_all(&writer, extents, pending).await;
             self.change(|inner| match &result {
                 Ok(()) => {
@@ -194,6 +202,7 @@ impl FileState {
                         inner.committing_pending.set = SetAttr::default();
                         inner.committing_pending.ctime = None;
                     }
+
                     let left = std::mem::take(&mut inner.committing);
                     inner.dirty.restore(left);
                     let newer = std::mem::take(&mut inner.pending);
@@ -210,6 +219,7 @@ impl FileState {
         let parts = plan::commits(extents);
         let last = parts.len() - 1;
         let ctime = self.change_time(writer, &pending);
+
         for (at, extents) in parts.into_iter().enumerate() {
             let end = extents.iter().map(|extent| extent.offset + u64::from(extent.len)).max().unwrap_or(0);
             let set = if at == last { pending.set.clone() } else { SetAttr::default() };
@@ -221,6 +231,7 @@ impl FileState {
                 set: SetAttr { ctime: set.ctime.or(ctime), ..set },
                 clear_suid: pending.clear_suid,
             };
+
             let asked = Instant::now();
             match self.apply(writer, &Op::Commit(commit)).await? {
                 Outcome::Attr(attr) => self.change(|inner| committed(inner, asked, attr, extents)),
@@ -256,6 +267,7 @@ impl FileState {
             run_to_completion(async move {
                 let _alone = state.commit.lock().await;
                 state.session.check()?;
+
                 let (cut, losses) = state.change(|inner| (inner.dirty.cut(size), inner.errors.losses));
                 // If the truncation fails, restore the buffered data beyond `size`.
                 let put_back = |cut| {
@@ -265,12 +277,14 @@ impl FileState {
                         }
                     });
                 };
+
                 if (size > 0 || !opened && state.has_pending_permissions())
                     && let Err(error) = state.flush_locked(plan::at_flush).await
                 {
                     put_back(cut);
                     return Err(error);
                 }
+
                 // If no dirty data remains, send the pending attribute changes with the truncation.
                 let pending = state.change(|inner| match inner.dirty.is_empty() {
                     true => std::mem::take(&mut inner.pending),
@@ -280,23 +294,27 @@ impl FileState {
                 let op = Op::Truncate { ino: state.ino, size, set, opened };
                 let asked = Instant::now();
                 let applied = state.apply(&cred, &op).await;
+
                 if size == 0 && applied.is_ok() {
                     // Any data lost earlier would have been truncated anyway.
                     state.shared.take_write_back_error(state.volume.id, state.ino);
                     state.change(|inner| inner.errors.last = None);
                 }
+
                 match applied {
                     Ok(Outcome::Attr(attr)) => Ok(state.change(|inner| {
                         let known = inner.attr.as_ref().map_or(0, |known| known.version);
                         if attr.version > known + 1 {
                             inner.sole_writer_since = attr.version;
                         }
+
                         match attr.version {
                             version if version < known => inner.map.invalidate(),
                             _ if size == 0 => inner.map = Map::empty(),
                             version if version == known + 1 => inner.map.cut(size),
                             _ => inner.map.invalidate(),
                         }
+
                         inner.checked = Some(asked);
                         newest(inner, attr.clone());
                         inner.with_uncommitted(attr)
@@ -323,6 +341,7 @@ impl FileState {
             let spoken = self.shared.speak(cred)?;
             let cred = &*spoken;
             let now = self.shared.write_time(self.volume.id, self.ino);
+
             let rode = self.change(|inner| {
                 let (owner, size) = inner.attr.as_ref().map(|attr| (attr.uid, attr.size))?;
                 let granted = cred.uid == 0 || cred.uid == owner && set.uid.is_none() && set.gid.is_none();
@@ -331,11 +350,13 @@ impl FileState {
                 if !commits || inner.writer.uid != cred.uid || !granted || urgent || inner.attrs_stale {
                     return None;
                 }
+
                 for time in [&mut set.atime, &mut set.mtime, &mut set.ctime] {
                     if *time == Some(SetTime::Now) {
                         *time = Some(SetTime::To(now));
                     }
                 }
+
                 let older = std::mem::take(&mut inner.pending.set);
                 inner.pending.set = merge_setattr(older, set.clone());
                 inner.pending.ctime = inner.pending.ctime.max(Some(now));
@@ -344,6 +365,7 @@ impl FileState {
             if let Some(attr) = rode {
                 return Ok(attr);
             }
+
             let state = self.clone();
             let cred = cred.clone();
             run_to_completion(async move {
@@ -406,6 +428,7 @@ fn committed(inner: &mut Inner, asked: Instant, attr: Attr, extents: Vec<Extent>
     for extent in &extents {
         inner.committing.drop_span(Span { start: extent.offset, end: extent.offset + u64::from(extent.len) });
     }
+
     let known = inner.attr.as_ref().map_or(0, |known| known.version);
     // If this version or a newer one is already cached, the cache includes this commit.
     if attr.version > known {
@@ -417,6 +440,7 @@ fn committed(inner: &mut Inner, asked: Instant, attr: Attr, extents: Vec<Extent>
         extents.into_iter().for_each(|extent| inner.map.overlay(extent));
         inner.checked = inner.checked.max(Some(asked));
     }
+
     newest(inner, attr);
 }
 

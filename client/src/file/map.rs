@@ -36,6 +36,7 @@ impl Map {
         if self.extents.len() > MAX_CACHED_EXTENTS {
             self.invalidate();
         }
+
         self.clear(span);
         self.know(span);
         for extent in extents {
@@ -70,6 +71,7 @@ impl Map {
         if known < span.end {
             return Err(known);
         }
+
         let mut sources = Vec::new();
         let mut at = span.start;
         let before = self.extents.range(..span.start).next_back();
@@ -81,6 +83,7 @@ impl Map {
             sources.push((part, source(extent, part)));
             at = part.end;
         }
+
         if at < span.end {
             sources.push((Span { start: at, end: span.end }, Source::Zero));
         }
@@ -118,6 +121,7 @@ impl Map {
             end = end.max(to);
             self.known.remove(&from);
         }
+
         self.known.insert(start, end);
     }
 }

@@ -84,9 +84,11 @@ impl File {
             if write {
                 volume.check_writable()?;
             }
+
             let shared = &volume.client.shared;
             let spoken = shared.speak(cred)?;
             let cred = &*spoken;
+
             let session = shared.session(volume.info.space).await?;
             match File::open_in(&session, volume, cred, ino, read, write).await {
                 Err(error) if is_session_end(&error) => {
@@ -141,9 +143,11 @@ impl File {
     fn make<'a>(volume: &'a Volume, cred: &'a Cred, op: &'a Op) -> BoxFuture<'a, Result<(File, Attr, bool)>> {
         Box::pin(async move {
             volume.check_writable()?;
+
             let shared = &volume.client.shared;
             let spoken = shared.speak(cred)?;
             let cred = &*spoken;
+
             let mut session = shared.session(volume.info.space).await?;
             let mut created = File::create_in(&session, volume, cred, op).await;
             if let Err(Failed { error, ambiguous: false }) = &created
@@ -152,11 +156,13 @@ impl File {
                 session = shared.session(volume.info.space).await?;
                 created = File::create_in(&session, volume, cred, op).await;
             }
+
             let (state, attr, fresh) = created?;
             if fresh {
                 let file = File::new(volume, state, cred, true, true);
                 return Ok((file, attr, true));
             }
+
             // The file already existed, so check permissions as for any open.
             let file = File::open_in(&session, volume, cred, attr.ino, true, true).await?;
             let attr = file.handle.state.observe(attr);
@@ -342,6 +348,7 @@ impl File {
             }
             inner.errors.clone()
         };
+
         let mut reported = self.handle.reported.lock();
         let lost = errors.losses > reported.losses;
         *reported = Reported { failures: errors.failures, losses: errors.losses };
@@ -388,12 +395,14 @@ impl File {
         if !self.handle.write {
             return Ok(());
         }
+
         // A commit that needs no upload is made before this returns, and checks the quota itself.
         let is_immediate = self.handle.state.flushes_without_waiting();
         let size = if is_immediate { 0 } else { self.handle.state.cached_attr().map_or(u64::MAX, |attr| attr.size) };
         let Some(uploading) = self.handle.volume.client.shared.begin_upload(volume, ino, size) else {
             return self.flush().await;
         };
+
         self.report_failures()?;
         let lost = self.handle.volume.client.shared.check_write_back_error(volume, ino);
         match is_immediate {

@@ -26,6 +26,7 @@ pub(super) struct FlushPlan {
 pub(super) fn at_flush(runs: &[Span]) -> FlushPlan {
     let is_small = |run: &&Span| run.len() <= u64::from(MAX_INLINE);
     let small: Vec<Span> = runs.iter().filter(is_small).copied().collect();
+
     let mut plan = FlushPlan::default();
     plan.chunks.extend(runs.iter().filter(|run| !is_small(run)).map(|run| vec![*run]));
     if small.iter().map(|run| run.len()).sum::<u64>() <= MAX_INLINE_PER_FLUSH {
@@ -73,6 +74,7 @@ pub(super) fn commits(extents: Vec<Extent>) -> Vec<Vec<Extent>> {
             ExtentBody::Inline(data) => data.len(),
             ExtentBody::Chunk { .. } | ExtentBody::Zero => 0,
         };
+
         let last = commits.len() - 1;
         if commits[last].len() == MAX_COMMIT_EXTENTS || (bytes + len > COMMIT_BYTES && !commits[last].is_empty()) {
             commits.push(vec![extent]);

@@ -44,11 +44,13 @@ impl Reader {
             *self = Reader { expect: span.end, sequential_reads: 0, window: 0 };
             return (false, 0);
         }
+
         self.expect = self.expect.max(span.end);
         self.sequential_reads += 1;
         if self.sequential_reads == 1 {
             return (span.len() >= MIN_SEQUENTIAL_READ || size <= u64::from(PIECE_BYTES), 0);
         }
+
         self.window = (self.window * 2).max(u64::from(PIECE_BYTES)).min(limit);
         (true, self.window)
     }
@@ -70,6 +72,7 @@ impl Inner {
             all.extend(self.committing.sources(gap));
         }
         all.sort_by_key(|(part, _)| part.start);
+
         for gap in uncovered(span, &all) {
             all.extend(self.map.sources(gap)?);
         }
@@ -95,6 +98,7 @@ impl FileState {
         Box::pin(async move {
             self.session.check()?;
             self.revalidate(cred).await?;
+
             let mut must_exist = false;
             let mut ticketed_to = offset;
             let mut noted = None;
@@ -109,6 +113,7 @@ impl FileState {
                     let span = Span { start: offset, end };
                     (span, size, inner.sources(span))
                 };
+
                 let sources = match planned {
                     Ok(sources) => sources,
                     // A change of the replication factor moves chunks under leases and snapshots too.
@@ -121,10 +126,12 @@ impl FileState {
                         continue;
                     }
                 };
+
                 let (whole_pieces, ahead) =
                     *noted.get_or_insert_with(|| reader.lock().note(span, size, self.shared.options.readahead_bytes));
                 let parts = self.parts(sources, whole_pieces);
                 self.read_ahead(span.end, ahead);
+
                 match self.gather(parts, must_exist).await {
                     Err(Error::Refused(Refusal::NoChunk)) if !must_exist => {
                         // The cached map is stale and its chunk was deleted. The chunks of a fresh map must exist.
@@ -162,6 +169,7 @@ impl FileState {
                 }
                 Source::Chunk { place, at, lo, hi } => (place, at, lo, hi),
             };
+
             let (mut at, end) = (at, at + span.len() as u32);
             while at < end {
                 let cell = match whole_pieces && !self.is_on_disk(place) {
@@ -172,6 +180,7 @@ impl FileState {
                     parts.push(Part::Fetch(place, at, end - at));
                     break;
                 };
+
                 let to = end.min(cell.hi());
                 parts.push(Part::Cached(cell, place, at, to - at));
                 at = to;
@@ -190,6 +199,7 @@ impl FileState {
         if window == 0 {
             return;
         }
+
         let sources = {
             let inner = self.lock();
             let end = (from + window).min(inner.size());
@@ -202,11 +212,13 @@ impl FileState {
                 Err(_) => return,
             }
         };
+
         for (span, source) in sources {
             let Source::Chunk { place, at, lo, hi } = source else { continue };
             if self.is_on_disk(place) {
                 continue;
             }
+
             let (mut at, end) = (at, at + span.len() as u32);
             while at < end {
                 match self.shared.piece(self.volume.space, place, (lo, hi), at) {

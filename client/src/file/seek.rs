@@ -17,6 +17,7 @@ impl FileState {
     pub(super) async fn seek(self: &Arc<Self>, cred: &Cred, offset: u64, hole: bool) -> Result<Option<u64>> {
         self.session.check()?;
         self.revalidate(cred).await?;
+
         let mut at = offset;
         let mut loads = 0;
         loop {
@@ -28,6 +29,7 @@ impl FileState {
                 }
                 inner.step(Span { start: at, end: size }, hole)
             };
+
             match step {
                 Step::Found(found) => return Ok(Some(found)),
                 Step::Passed(end) => {

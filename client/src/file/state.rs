@@ -114,12 +114,14 @@ impl Pending {
     fn with_uncommitted(&self, attr: &mut Attr) {
         attr.mtime = self.mtime.unwrap_or(attr.mtime);
         attr.ctime = self.ctime.unwrap_or(attr.ctime).max(attr.ctime);
+
         if self.clear_suid || self.set.uid.is_some() || self.set.gid.is_some() {
             attr.mode = without_suid(attr.mode);
         }
         attr.mode = self.set.mode.unwrap_or(attr.mode);
         attr.uid = self.set.uid.unwrap_or(attr.uid);
         attr.gid = self.set.gid.unwrap_or(attr.gid);
+
         if let Some(SetTime::To(time)) = self.set.atime {
             attr.atime = time;
         }
@@ -174,6 +176,7 @@ impl Inner {
         // file for one hole. The cap keeps overwrites from inflating the count.
         let written = self.dirty.bytes() + self.committing.bytes();
         attr.allocated = (attr.allocated + written).min(attr.allocated.max(attr.size));
+
         self.committing_pending.with_uncommitted(&mut attr);
         self.pending.with_uncommitted(&mut attr);
         attr
@@ -199,6 +202,7 @@ impl Inner {
         } else {
             self.sole_writer_since = attr.version;
         }
+
         self.learn(attr);
         if let Some((span, extents)) = page {
             self.map.learn(span, extents);
@@ -278,6 +282,7 @@ impl FileState {
     pub(super) fn change<T>(&self, change: impl FnOnce(&mut Inner) -> T) -> T {
         let mut inner = self.inner.lock();
         let result = change(&mut inner);
+
         let held = inner.dirty.held() + inner.committing.held();
         if inner.dirty.is_empty() && inner.committing.is_empty() {
             inner.dirty_since = None;
@@ -357,13 +362,16 @@ impl FileState {
         if self.is_current() {
             return Ok(());
         }
+
         let _alone = self.revalidating.lock().await;
         if self.is_current() {
             return Ok(());
         }
+
         if let Some(parent) = self.parent() {
             self.shared.lease_on_revalidation(&self.session, cred, self.volume.id, parent).await;
         }
+
         let asked = Instant::now();
         match self.query(cred, &Query::Getattr { ino: self.ino }).await? {
             Answer::Attr(attr) => {
@@ -464,6 +472,7 @@ impl FileState {
             let why = format!("the server returned an extent map page for inode {} that makes no progress", self.ino);
             return Err(Error::Refused(Refusal::Invalid { why }));
         }
+
         let mut inner = self.lock();
         inner.adopt(attr, Some((Span { start: offset, end }, extents)));
         inner.checked = inner.checked.max(Some(asked));
@@ -509,6 +518,7 @@ impl Drop for FileState {
                 self.shared.record_write_back_error(self.volume.id, self.ino, &error);
             }
         }
+
         self.shared.budget.changed(inner.accounted, 0);
         self.shared.files.gone((self.volume.id, self.at, self.ino));
     }

@@ -44,6 +44,7 @@ impl FileTable {
                 (made, replaced)
             }
         };
+
         drop(states);
         // This may be the last reference, and its destructor locks the table.
         drop(replaced);

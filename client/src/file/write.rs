@@ -51,6 +51,7 @@ impl FileState {
             if data.is_empty() {
                 return Ok(self.lock().size());
             }
+
             self.wait_for_space(data.len() as u64).await?;
             let locks = self.shared.locks.of(&self.session, self.volume.id, self.ino)?;
             loop {
@@ -77,6 +78,7 @@ impl FileState {
             if data.is_empty() {
                 return Ok((offset, Vec::new(), false));
             }
+
             inner.dirty.write(offset, data);
             inner.pending.mtime = Some(now);
             inner.pending.ctime = inner.pending.ctime.max(Some(now));
@@ -84,12 +86,15 @@ impl FileState {
             if cred.uid != 0 {
                 clear_suid_on_commit(inner);
             }
+
             inner.writer = cred.clone();
             let instant = Instant::now();
             inner.last_write = Some(instant);
             inner.dirty_since.get_or_insert(instant);
+
             Ok((offset, full_chunks(inner, Span { start: offset, end }), inner.dirty.len() > MAX_SEGMENTS))
         })?;
+
         self.start(uploads);
         if many && self.commit.try_lock().is_ok() {
             self.flush_in_background();
@@ -107,10 +112,12 @@ impl FileState {
         let options = &self.shared.options;
         let budget = &self.shared.budget;
         let mut entered: Option<(Retry, u64)> = None;
+
         loop {
             let shrunk = budget.shrunk().notified();
             tokio::pin!(shrunk);
             shrunk.as_mut().enable();
+
             let (mine, failures, last) = {
                 let inner = self.lock();
                 let held = inner.dirty.held() + inner.committing.held();
@@ -121,18 +128,21 @@ impl FileState {
             if fits(mine, options.file_dirty_bytes) && fits(all, options.client_dirty_bytes) {
                 return Ok(());
             }
+
             let (retry, failures_then) = entered.get_or_insert_with(|| (Retry::new(options), failures));
             if failures > *failures_then
                 && let Some(error) = last
             {
                 return Err(error);
             }
+
             self.relieve_pressure();
             if !fits(all, options.client_dirty_bytes) {
                 for other in self.shared.files.all() {
                     other.relieve_pressure();
                 }
             }
+
             if tokio::time::timeout(retry.left(), shrunk).await.is_err() {
                 return Err(retry.over("the write buffer is full and earlier data is still not uploaded"));
             }
@@ -145,6 +155,7 @@ impl FileState {
             if inner.dirty.is_uploading() || inner.committing.is_uploading() {
                 return Vec::new();
             }
+
             let runs = inner.dirty.runs();
             let large: Vec<Vec<Span>> =
                 runs.iter().filter(|run| run.len() >= MIN_OWN_CHUNK).map(|run| vec![*run]).collect();
@@ -164,6 +175,7 @@ impl FileState {
                     state.shared.topology.replication_of(state.volume.space).unwrap_or(state.volume.replication);
                 let stored = state.shared.put_chunk(&state.session, factor, upload.data).await;
                 drop(permit);
+
                 state.change(|inner| match stored {
                     Ok(stored) => inner.uploaded(upload.id, Some(stored)),
                     Err(error) => {
@@ -172,6 +184,7 @@ impl FileState {
                         inner.fail(error);
                     }
                 });
+
                 state.changed.notify_waiters();
                 state.shared.budget.shrunk().notify_waiters();
             });

@@ -41,6 +41,7 @@ impl Fs {
         let to = to.as_ref();
         let mut source = self.open(from).await?;
         let attr = source.metadata().await?;
+
         let final_mode = match mode {
             CopyMode::Source => attr.mode,
             CopyMode::Target => match self.metadata(to).await {
@@ -48,16 +49,19 @@ impl Fs {
                 replaced => replaced?.mode,
             },
         };
+
         let mut target = self.create_atomic(to).await?;
         let mode = |mode| SetAttr { mode: Some(mode), ..SetAttr::default() };
         // Sharing chunks checks the target's mode, which the umask or a replaced file may have restricted.
         target.handle().setattr(&self.cred, mode(0o600)).await.map_err(at(to))?;
+
         match self.share_chunks(source.handle(), target.handle(), attr.size, progress).await {
             Err(error) if error.refusal() == Some(&Refusal::CrossVolume) => {
                 copy_data((&mut source, from), &mut target, attr.size, progress).await?;
             }
             shared => shared.map_err(at(to))?,
         }
+
         // Either the source ends in a hole, or it was truncated meanwhile.
         if target.metadata().await?.size < attr.size {
             let now = source.handle().volume().getattr(&self.cred, attr.ino).await.map_err(at(from))?;
@@ -69,6 +73,7 @@ impl Fs {
             }
             target.set_len(attr.size).await?;
         }
+
         target.handle().setattr(&self.cred, mode(final_mode & 0o777)).await.map_err(at(to))?;
         target.close().await?;
         progress(attr.size);
@@ -87,6 +92,7 @@ impl Fs {
         if from.info().space != to.info().space {
             return Err(Refusal::CrossVolume.into());
         }
+
         let mut offset = 0;
         while offset < size {
             match from.copy_range(&self.cred, source.ino(), offset, to, target.ino(), offset, size - offset).await? {
@@ -115,6 +121,7 @@ async fn copy_data(
                 // Truncated meanwhile.
                 return Ok(());
             }
+
             let len = piece.len() as u64;
             target.write_at(offset, piece).await?;
             offset += len;

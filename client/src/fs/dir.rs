@@ -128,6 +128,7 @@ impl Fs {
                 let Some(after) = cursor else { return Ok(None) };
                 let page = volume.readdir(&fs.cred, dir, after, PAGE, true).await.map_err(at(&path))?;
                 let next = page.entries.last().filter(|_| !page.end).map(|last| Some(last.name.clone()));
+
                 let entries = page.entries.into_iter().map(move |listed| {
                     let path = path.join(path_of(listed.name.as_bytes()));
                     Ok(DirEntry { fs: fs.clone(), volume: volume.clone(), parent: dir, path, listed })
@@ -185,6 +186,7 @@ impl Fs {
     pub async fn remove_dir_all(&self, path: impl AsRef<Path>) -> Result<()> {
         let path = path.as_ref();
         let entry = self.resolve_parent(path).await.map_err(at(path))?;
+
         match entry.volume.lookup(&self.cred, entry.parent, entry.name.clone()).await.map_err(at(path))? {
             Found::Inode(attr) if attr.kind == Kind::Directory => {
                 let options = WalkOptions::default().contents_first(true).same_volume(true);
@@ -195,6 +197,7 @@ impl Fs {
             // `rmdir` has the right error for these.
             Found::Inode(_) | Found::Junction(_) => {}
         }
+
         entry.volume.rmdir(&self.cred, entry.parent, entry.name).await.map(drop).map_err(at(path))
     }
 }

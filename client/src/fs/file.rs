@@ -124,6 +124,7 @@ impl File {
         let change = *change;
         let result = ready!(task.poll_unpin(cx)).unwrap_or(Err(crate::Error::Closed));
         self.task = None;
+
         if let Some(position) = result.map_err(|error| self.fail(error))? {
             self.position = position;
         }
@@ -135,6 +136,7 @@ impl File {
             if let Some(failure) = &self.failure {
                 return Poll::Ready(Err(failure.clone()));
             }
+
             let inner = self.inner.clone();
             let destination = self.destination.take();
             let close = async move {
@@ -154,6 +156,7 @@ impl AsyncRead for File {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         ready!(this.poll_task(cx))?;
+
         if this.unread.is_empty() && buf.remaining() > 0 {
             let reading = this.reading.get_or_insert_with(|| {
                 let inner = this.inner.clone();
@@ -165,6 +168,7 @@ impl AsyncRead for File {
             this.reading = None;
             this.unread = read.map_err(at(&this.path))?;
         }
+
         let piece = this.unread.split_to(this.unread.len().min(buf.remaining()));
         buf.put_slice(&piece);
         this.position += piece.len() as u64;
@@ -177,6 +181,7 @@ impl AsyncWrite for File {
         let this = self.get_mut();
         ready!(this.poll_task(cx))?;
         this.discard_read();
+
         let data = Bytes::copy_from_slice(&data[..data.len().min(STEP)]);
         let inner = this.inner.clone();
         let position = this.position;
@@ -189,6 +194,7 @@ impl AsyncWrite for File {
             };
             Ok(start + len as u64)
         });
+
         // A write completes at once unless the write buffer is full.
         match write.poll_unpin(cx) {
             Poll::Ready(end) => this.position = end.map_err(|error| this.fail(error))?,
@@ -222,6 +228,7 @@ impl AsyncSeek for File {
     fn poll_complete(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<u64>> {
         let this = self.get_mut();
         ready!(this.poll_task(cx))?;
+
         let target = match &mut this.seeking {
             None => Ok(Some(this.position)),
             Some((SeekFrom::Start(offset), _)) => Ok(Some(*offset)),
@@ -232,9 +239,11 @@ impl AsyncSeek for File {
                 ready!(lookup.poll_unpin(cx)).map(|attr| attr.size.checked_add_signed(*delta))
             }
         };
+
         if this.seeking.take().is_some() {
             this.discard_read();
         }
+
         let out_of_range = || io::Error::new(io::ErrorKind::InvalidInput, "seek to a negative or overflowing offset");
         this.position = target.map_err(at(&this.path))?.ok_or_else(out_of_range)?;
         Poll::Ready(Ok(this.position))

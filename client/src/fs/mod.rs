@@ -187,12 +187,14 @@ impl Fs {
         let to = to.as_ref();
         let old = self.resolve_parent(from).await.map_err(at(from))?;
         let new = self.resolve_parent(to).await.map_err(at(to))?;
+
         if has_trailing_slash(from) || has_trailing_slash(to) {
             self.require_directory(&old).await.map_err(at(from))?;
         }
         if !old.volume.is_same(&new.volume) {
             return Err(at(from)(Refusal::CrossVolume));
         }
+
         let renamed = old.volume.rename(&self.cred, old.parent, old.name, new.parent, new.name, mode).await;
         renamed.map(drop).map_err(at(from))
     }

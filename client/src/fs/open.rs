@@ -106,6 +106,7 @@ impl Fs {
     fn open_inode<'a>(&'a self, path: &'a Path, options: OpenOptions) -> BoxFuture<'a, crate::Result<crate::File>> {
         Box::pin(async move {
             options.check()?;
+
             let cred = &self.cred;
             let mode = options.mode.unwrap_or(DEFAULT_MODE);
             let (volume, existing) = if options.create_new && !has_trailing_slash(path) {
@@ -125,6 +126,7 @@ impl Fs {
                 let inode = self.resolve(path, true).await?;
                 (inode.volume, inode.found)
             };
+
             let file = volume.open(cred, existing.ino, options.read, options.writes()).await?;
             if options.truncate {
                 file.truncate(0).await?;
@@ -145,10 +147,12 @@ impl Fs {
             if let Some(replaced) = &replaced {
                 entry.volume.access(&self.cred, replaced.ino, WRITE_ACCESS).await?;
             }
+
             let (inner, _) = entry.volume.create_tmpfile(&self.cred, entry.parent, DEFAULT_MODE).await?;
             if let Some(replaced) = replaced {
                 inner.setattr(&self.cred, SetAttr { mode: Some(replaced.mode & 0o777), ..SetAttr::default() }).await?;
             }
+
             Ok::<_, crate::Error>(File::new(
                 inner,
                 path,
@@ -167,6 +171,7 @@ impl Fs {
             if let Some(existing) = existing {
                 return Err(Refusal::Exists { ino: existing.ino }.into());
             }
+
             let (inner, _) = entry.volume.create_tmpfile(&self.cred, entry.parent, DEFAULT_MODE).await?;
             Ok::<_, crate::Error>(File::new(
                 inner,
@@ -196,10 +201,12 @@ impl Destination {
             Err(error) if self.replace && matches!(error.refusal(), Some(Refusal::Exists { .. })) => {}
             linked => return linked.map(drop),
         }
+
         // `link` cannot replace, so go through a temporary name. A crash between the two steps leaves that name behind.
         let temporary =
             Name::parse(format!(".weft-write-{:016x}", self.fs.client.shared.parts.dice.roll()).into_bytes())?;
         volume.link(cred, ino, parent, temporary.clone()).await?;
+
         let renamed = volume.rename(cred, parent, temporary.clone(), parent, name, RenameMode::Replace).await;
         if renamed.is_err()
             && let Err(error) = volume.unlink(cred, parent, temporary.clone()).await

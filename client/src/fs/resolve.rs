@@ -45,6 +45,7 @@ impl Fs {
             if has_trailing_slash(&path) || split_last(bytes_of(&path)).is_err_and(|error| error == Refusal::BadName) {
                 return Err(Refusal::IsDirectory { ino: self.resolve_dir(&path).await?.found.ino }.into());
             }
+
             let entry = self.resolve_parent(&path).await?;
             let attr = match entry.volume.lookup(&self.cred, entry.parent, entry.name.clone()).await {
                 Ok(Found::Inode(attr)) => attr,
@@ -52,6 +53,7 @@ impl Fs {
                 Err(error) if error.refusal() == Some(&Refusal::NoEntry) => return Ok((entry, None)),
                 Err(error) => return Err(error),
             };
+
             match attr.kind {
                 Kind::File => return Ok((entry, Some(attr))),
                 Kind::Directory => return Err(Refusal::IsDirectory { ino: attr.ino }.into()),

@@ -110,6 +110,7 @@ impl Fs {
             }
             None => job.fill(Dir { source: top, ino: Ino::ROOT, path: target.clone(), is_new: false }).await?,
         }
+
         for (source, ino) in parents.iter().rev() {
             job.set_attributes(source, *ino).await.map_err(at(&target))?;
         }
@@ -270,6 +271,7 @@ impl Job<'_> {
                         futures::stream::iter(items).map(|item| self.restore(item)).buffer_unordered(concurrency);
                     left.extend(restored.try_collect::<Vec<_>>().await?.into_iter().flatten());
                 }
+
                 if page.end || after.is_none() {
                     break;
                 }
@@ -380,6 +382,7 @@ impl Job<'_> {
         let GovernAnswer::Inspections(then) = self.now.ask(cred, ask).await? else {
             return Err(crate::governance::unexpected());
         };
+
         let mut lost: Vec<String> = then.into_iter().flatten().flat_map(|found| found.policies).collect();
         if !lost.is_empty() {
             let now = self.now.inspect(cred, vec![copy]).await?;
@@ -417,9 +420,11 @@ impl Job<'_> {
 
         // The servers check the right to read when a file is opened.
         self.then.open(cred, source.ino, true, false).await?.close().await?;
+
         let (file, made) = self.now.create_tmpfile(cred, parent, 0o600).await?;
         self.share_chunks(source, made.ino, parent).await?;
         self.set_attributes(source, made.ino).await?;
+
         destination.publish(made.ino).await?;
         if is_linked(source) {
             self.links.lock().insert(source.ino, made.ino);

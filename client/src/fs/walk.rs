@@ -91,6 +91,7 @@ impl Walk {
                     None => continue,
                 },
             };
+
             let (volume, dir) = match entry.inode().await {
                 Ok(inode) => inode,
                 Err(error) => return Some(Err(error)),
@@ -99,6 +100,7 @@ impl Walk {
             if entry.is_junction() && self.levels.iter().any(|level| level.volume == volume.id()) {
                 return Some(Ok(entry));
             }
+
             let deferred = self.options.contents_first.then(|| entry.clone());
             let id = volume.id();
             self.levels.push(Level { volume: id, entries: self.fs.list(volume, dir, entry.path().into()), deferred });

@@ -70,6 +70,7 @@ pub(super) async fn check(
         suspects: Suspects::default(),
         pace,
     };
+
     for (space, group) in &scope.spaces {
         let mut after = None;
         loop {
@@ -80,11 +81,13 @@ pub(super) async fn check(
                     break;
                 }
             };
+
             for named in &named {
                 walk.check_chunk(*space, named).await;
             }
             let what = if options.deep { "verifying chunks" } else { "chunks" };
             watch(FsckProgress { what: what.into(), done: walk.report.chunks, bytes: walk.report.bytes });
+
             after = named.last().map(|named| named.chunk).or(after);
             if end {
                 break;
@@ -95,6 +98,7 @@ pub(super) async fn check(
             walk.cursors.clear();
         }
     }
+
     walk.finish().await;
     Ok(walk.suspects)
 }
@@ -104,20 +108,24 @@ impl Comparison<'_> {
         let key = (space, named.chunk);
         self.report.chunks += 1;
         self.report.bytes += u64::from(named.len);
+
         let Some(pg) = self.pgs.get(&named.pg) else {
             self.report.unseen(format!("placement group {}, which is not in the cluster map", named.pg));
             return;
         };
         self.used.insert(pg.id);
+
         let members: Vec<ReplicaId> = serving(pg).collect();
         if !members.iter().any(|member| self.rpc.is_in_map(*member)) {
             return members.into_iter().for_each(|on| self.suspects.add(Suspect { key, pg: named.pg, on }));
         }
+
         for member in members {
             let place = (named.pg, member);
             if self.gone.contains(&place) {
                 continue;
             }
+
             let start = self.scope.partial.then(|| before(space));
             let listing = || Listing { rpc: self.rpc.clone(), pg: named.pg, of: member };
             let cursor = self.cursors.entry(place).or_insert_with(|| Cursor::new(listing(), start.flatten()));
@@ -134,6 +142,7 @@ impl Comparison<'_> {
                 }
             }
         }
+
         self.classify_unreferenced(STATE_QUERY_CHUNKS).await;
         if self.options.deep {
             let batch = self.batches.entry(named.pg).or_default();
@@ -151,6 +160,7 @@ impl Comparison<'_> {
         let members: Vec<ReplicaId> = serving(members).filter(|at| !self.gone.contains(&(pg, *at))).collect();
         let asked = members.iter().map(|member| self.rpc.verify(*member, pg, &batch));
         let answers = join_all(asked).await;
+
         let bytes: u64 = batch.iter().map(|(_, len)| u64::from(*len)).sum();
         for (member, answer) in members.iter().zip(answers) {
             let verified = match answer {
@@ -161,6 +171,7 @@ impl Comparison<'_> {
                     continue;
                 }
             };
+
             self.report.reread += bytes;
             for ((key, _), verified) in batch.iter().zip(verified) {
                 match verified.copy() {
@@ -172,6 +183,7 @@ impl Comparison<'_> {
                 }
             }
         }
+
         self.pace.wait(bytes).await;
     }
 
@@ -183,8 +195,10 @@ impl Comparison<'_> {
         if !self.scope.partial {
             self.drain().await;
         }
+
         self.classify_unreferenced(1).await;
         self.collect_known_damage().await;
+
         for pg in self.used.iter().filter_map(|pg| self.pgs.get(pg)) {
             let held: Vec<_> = serving(pg).map(|member| member.node).collect();
             if held.len() < usize::from(pg.factor) || held.len() < pg.members.len() {
@@ -224,11 +238,13 @@ impl Comparison<'_> {
         let rpc = self.rpc.clone();
         let places = places.into_iter().filter(|(pg, member)| self.used.contains(pg) || rpc.is_in_map(*member));
         let places: Vec<Member> = places.collect();
+
         for place in places {
             loop {
                 if self.gone.contains(&place) {
                     break;
                 }
+
                 let listing = || Listing { rpc: self.rpc.clone(), pg: place.0, of: place.1 };
                 let cursor = self.cursors.entry(place).or_insert_with(|| Cursor::new(listing(), None));
                 match cursor.rest().await {
@@ -249,10 +265,12 @@ impl Comparison<'_> {
         if self.others.len() < enough {
             return;
         }
+
         let mut by_space: BTreeMap<SpaceId, Vec<ChunkId>> = BTreeMap::new();
         for (space, chunk) in std::mem::take(&mut self.others) {
             by_space.entry(space).or_default().push(chunk);
         }
+
         for (space, chunks) in by_space {
             let Some(group) = self.scope.spaces.get(&space) else {
                 if !self.scope.partial {

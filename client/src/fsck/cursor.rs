@@ -66,6 +66,7 @@ impl<P: Pages> Cursor<P> {
                 self.last = Some(key);
                 self.ahead.push_back((key, len));
             }
+
             if self.ahead.is_empty() && !end {
                 return Err(Refusal::Invalid { why: "the server's list has an empty page".into() });
             }

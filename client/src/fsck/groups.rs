@@ -47,12 +47,14 @@ async fn audit_once(rpc: &Rpc, group: GroupId, scope: &Scope, watch: ProgressCal
             async move { client.audit(request).await }
         })
         .await?;
+
     let mut audit = GroupAudit { group, ..GroupAudit::default() };
     loop {
         let piece = piece(&mut pieces).await?;
         audit.records = piece.records;
         audit.wrong.extend(piece.wrong);
         audit.wrong.truncate(MAX_FINDINGS);
+
         watch(FsckProgress { what: format!("records of group {group}"), done: audit.records, bytes: 0 });
         if piece.end {
             return Ok(audit);
@@ -88,9 +90,11 @@ async fn compare_once(rpc: &Rpc, group: GroupId, watch: ProgressCallback<'_>) ->
         async move { client.mark(request).await }
     })
     .await?;
+
     watch(FsckProgress { what: format!("replicas of group {group}"), done: 0, bytes: 0 });
     let nodes = rpc.shared.topology.replicas(group);
     let digests = join_all(nodes.iter().map(|node| digest(rpc, group, mark, *node))).await;
+
     let mut silent = Vec::new();
     let mut replicas = Vec::new();
     for (node, digest) in nodes.iter().zip(digests) {
@@ -105,9 +109,11 @@ async fn compare_once(rpc: &Rpc, group: GroupId, watch: ProgressCallback<'_>) ->
 async fn digest(rpc: &Rpc, group: GroupId, mark: u64, node: NodeId) -> Result<ReplicaDigest> {
     let none = || Error::Refused(Refusal::NotServed { what: format!("node {node}") });
     let mut client = rpc.fsck(&rpc.node(node).ok_or_else(none)?)?;
+
     let wait = LONG_TIMEOUT / 3;
     let request = pb::ReplicaDigestRequest { envelope: rpc.envelope(wait), group: group.0, mark };
     let mut pieces = reply_within(wait * 2, client.digest(request)).await?;
+
     loop {
         let piece = piece(&mut pieces).await?;
         if piece.end {

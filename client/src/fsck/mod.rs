@@ -87,6 +87,7 @@ impl Client {
             if let Some(missing) = options.volumes.iter().find(|name| !map.volumes.iter().any(|v| v.name == **name)) {
                 return Err(Error::Refused(Refusal::NoVolume { what: missing.clone() }));
             }
+
             let mut scope = Scope { spaces: BTreeMap::new(), groups: BTreeSet::new(), partial };
             for volume in map.volumes.iter().filter(|volume| volume.ready) {
                 if !partial || options.volumes.contains(&volume.name) {
@@ -97,6 +98,7 @@ impl Client {
             if !partial {
                 scope.groups.extend(map.groups.iter().map(|group| group.id));
             }
+
             let rpc = Rpc::new(Arc::clone(&self.shared));
             let mut report = FsckReport { deep: options.deep, ..FsckReport::default() };
             for group in &scope.groups {
@@ -105,8 +107,10 @@ impl Client {
                     groups::compare(&rpc, *group, &mut report, watch).await;
                 }
             }
+
             let suspects = chunks::check(&rpc, &scope, options, &mut report, watch).await?;
             suspects::recheck(&rpc, &scope, suspects, &mut report, watch).await?;
+
             for (space, group) in &scope.spaces {
                 match objects::check(&rpc, *group, *space, options, &mut report, watch).await {
                     Ok(()) => {}
@@ -118,6 +122,7 @@ impl Client {
                     }
                 }
             }
+
             suspects::find_files(&rpc, &scope, &mut report, watch).await;
             Ok(report)
         })

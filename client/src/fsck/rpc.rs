@@ -143,6 +143,7 @@ impl Rpc {
             async move { client.named_chunks(request).await }
         });
         let reply = reply.await?;
+
         let named = reply.chunks.into_iter().map(|named| {
             let chunk = convert::parse_chunk_ref(named.chunk)?;
             Ok(NamedChunk { chunk, pg: PgId(named.pg), len: named.len })
@@ -167,6 +168,7 @@ impl Rpc {
             async move { client.chunk_states(request).await }
         });
         let reply = reply.await?;
+
         if reply.chunks.len() != chunks.len() {
             return Err(Error::unexpected("a chunk state query"));
         }
@@ -197,12 +199,14 @@ impl Rpc {
                     })
                     .collect(),
             };
+
             let ask = || {
                 let mut client = self.fsck(&self.addr_of(to)?)?;
                 let request = request.clone();
                 Ok(async move { client.verify(request).await })
             };
             let reply = self.server(LONG_TIMEOUT, ask).await?;
+
             if reply.chunks.is_empty() || reply.chunks.len() > left.len() {
                 return Err(Refusal::Invalid { why: "the server's reply does not match the requested chunks".into() });
             }
@@ -216,12 +220,14 @@ impl Rpc {
         let wait = self.shared.options.attempt;
         let request =
             pb::SickRequest { envelope: self.envelope(wait), to_node: on.node.0, to_incarnation: on.incarnation.0 };
+
         let ask = || {
             let mut client = self.fsck(&self.addr_of(on)?)?;
             let request = request.clone();
             Ok(async move { client.sick(request).await })
         };
         let reply: pb::SickReply = self.server(wait, ask).await?;
+
         let damaged = reply.chunks.into_iter();
         damaged
             .map(|damaged| Ok(((SpaceId(damaged.space), convert::parse_chunk_ref(damaged.chunk)?), PgId(damaged.pg))))
@@ -275,6 +281,7 @@ impl Pages for Listing {
             to_node: self.of.node.0,
             to_incarnation: self.of.incarnation.0,
         };
+
         let ask = || {
             let channel = self.rpc.channel(&self.rpc.addr_of(self.of)?)?;
             let mut client = ChunkClient::new(channel).max_decoding_message_size(MESSAGE_LIMIT);
@@ -282,6 +289,7 @@ impl Pages for Listing {
             Ok(async move { client.list(request).await })
         };
         let reply = self.rpc.server(wait, ask).await?;
+
         let listed = reply.chunks.into_iter().map(|listed| {
             let chunk = convert::parse_chunk_ref(listed.chunk)?;
             Ok(((SpaceId(listed.space), chunk), listed.len))

@@ -57,9 +57,11 @@ pub(super) async fn recheck(
     if suspects.found.is_empty() {
         return Ok(());
     }
+
     tokio::time::sleep(RECHECK_DELAY).await;
     rpc.refresh().await;
     watch(FsckProgress { what: "rechecking suspect chunks".into(), done: suspects.found.len() as u64, bytes: 0 });
+
     let named = still_referenced(rpc, scope, &suspects, report).await;
     let mut by_place: BTreeMap<(PgId, ReplicaId), Vec<(Key, u32)>> = BTreeMap::new();
     for suspect in suspects.found.values() {
@@ -67,6 +69,7 @@ pub(super) async fn recheck(
             by_place.entry((suspect.pg, suspect.on)).or_default().push((suspect.key, *len));
         }
     }
+
     for ((pg, on), chunks) in by_place {
         let map = rpc.map();
         let members: Vec<ReplicaId> = map.pgs.iter().filter(|known| known.id == pg).flat_map(serving).collect();
@@ -92,6 +95,7 @@ async fn still_referenced(
     for suspect in suspects.found.values() {
         by_space.entry(suspect.key.0).or_default().insert(suspect.key.1);
     }
+
     let mut named = BTreeMap::new();
     for (space, chunks) in by_space {
         let Some(group) = scope.spaces.get(&space) else { continue };
@@ -132,6 +136,7 @@ async fn recheck_replicas(
             return;
         }
     };
+
     let mut damaged = Vec::new();
     for (((space, chunk), len), verified) in chunks.iter().copied().zip(verified) {
         let what = match verified.copy() {
@@ -145,6 +150,7 @@ async fn recheck_replicas(
                 continue;
             }
         };
+
         damaged.push(DamagedChunk {
             space,
             chunk,
@@ -157,6 +163,7 @@ async fn recheck_replicas(
             files: Vec::new(),
         });
     }
+
     let chunks: Vec<_> = damaged.iter().map(|damaged| ((damaged.space, damaged.chunk), damaged.len)).collect();
     for other in members.iter().filter(|other| **other != on && rpc.is_in_map(**other) && !chunks.is_empty()) {
         match rpc.verify(*other, pg, &chunks).await {
@@ -170,6 +177,7 @@ async fn recheck_replicas(
             Err(refusal) => report.unseen(format!("other replicas on node {}: {refusal}", other.node)),
         }
     }
+
     report.damage.extend(damaged);
 }
 
@@ -179,6 +187,7 @@ pub(super) async fn find_files(rpc: &Rpc, scope: &Scope, report: &mut FsckReport
     for damaged in &report.damage {
         by_space.entry(damaged.space).or_default().insert(damaged.chunk);
     }
+
     for (space, chunks) in by_space {
         let Some(group) = scope.spaces.get(&space) else { continue };
         watch(FsckProgress { what: "files of damaged chunks".into(), done: chunks.len() as u64, bytes: 0 });
@@ -210,6 +219,7 @@ async fn files_of(
             async move { client.files_of(request).await }
         })
         .await?;
+
     let map = rpc.map();
     let mut found = Vec::new();
     loop {
@@ -226,6 +236,7 @@ async fn files_of(
                 found.push((convert::parse_chunk_ref(Some(chunk))?, named.clone()));
             }
         }
+
         if piece.end {
             return Ok(found);
         }

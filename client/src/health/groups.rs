@@ -23,6 +23,7 @@ fn check_group(state: &ClusterState, record: &Group, wanted: usize, problems: &m
         problems.push(Problem::NoLeader { group });
         return;
     };
+
     let mut assigned = record.replicas.clone();
     assigned.sort_unstable();
     if assigned.len() < wanted {
@@ -31,6 +32,7 @@ fn check_group(state: &ClusterState, record: &Group, wanted: usize, problems: &m
     if leader.changing || voters(leader, &assigned) != assigned {
         problems.push(Problem::MembershipChanging { group });
     }
+
     for replica in &assigned {
         if !state.map.nodes.iter().any(|node| node.meta_replica() == *replica) {
             problems.push(Problem::ReplicaLost { group, node: replica.node });
@@ -56,6 +58,7 @@ fn voters(leader: &GroupReport, assigned: &[ReplicaId]) -> Vec<ReplicaId> {
         // Older versions do not report incarnations: assume the assigned one.
         assigned.iter().find(|replica| replica.node == node).map_or(Incarnation(0), |replica| replica.incarnation)
     };
+
     let voters = leader.voters.iter().enumerate();
     let mut voters: Vec<_> = voters.map(|(at, &node)| ReplicaId { node, incarnation: incarnation(at, node) }).collect();
     voters.sort_unstable();

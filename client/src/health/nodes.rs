@@ -13,6 +13,7 @@ pub(super) fn check(state: &ClusterState, problems: &mut Vec<Problem>) {
         if !node.draining || state.assignments(node.id) > 0 {
             problems.extend(availability(node, report));
         }
+
         let Some(report) = report else { continue };
         if Some(report.max_level) < feature_level {
             problems.push(Problem::NodeTooOld { node: node.id });
@@ -48,6 +49,7 @@ fn check_data(node: &Node, report: &NodeReport, problems: &mut Vec<Problem>) {
     if chunks.catch_up.groups > 0 {
         problems.push(Problem::Backfilling { node, progress: chunks.catch_up });
     }
+
     if report.lost_logs > 0 {
         problems.push(Problem::RaftLogDiscarded { node, times: report.lost_logs.into() });
     }

@@ -20,6 +20,7 @@ pub(super) fn check(map: &SiteMap, problems: &mut Vec<Problem>) {
             problems.push(Problem::PlacementDegraded { replication, degraded, total: pgs.len() });
         }
         problems.extend(pgs.iter().filter(|pg| serving(map, pg) == 0).map(|pg| data_lost(map, pg)));
+
         if chunk_nodes < 2 && replication > 1 {
             problems.push(Problem::TooFewChunkNodes { replication, chunk_nodes });
         } else if !pgs.is_empty()

@@ -75,6 +75,7 @@ impl ClusterState {
             let runs = self.replicas(group).any(|(running, replica)| running == node && !replica.rebuilding);
             is_settled && runs && leader.voters.contains(&node) && !is_stalled((group, node))
         };
+
         let works = |group: Option<GroupId>, node: NodeId| {
             let Some(report) = self.reports.get(&node).filter(|report| report.disk_failed.is_none()) else {
                 return false;
@@ -105,6 +106,7 @@ impl ClusterState {
     pub fn metadata_loads(&self) -> BTreeMap<NodeId, MetadataLoad> {
         let nodes = self.map.nodes.iter().filter(|node| node.meta);
         let mut loads: BTreeMap<_, _> = nodes.map(|node| (node.id, MetadataLoad::default())).collect();
+
         let volumes = self.map.volumes_per_group();
         for group in &self.map.groups {
             for replica in &group.replicas {

@@ -43,6 +43,7 @@ impl VolumeLeases {
             let root = inner.local.short_of_room().chain(short).find(|root| !inner.is_ending(*root));
             root.filter(|_| inner.writes.acquiring.is_empty())
         };
+
         if let Some(root) = root {
             let leases = self.clone();
             let shared = shared.clone();
@@ -63,6 +64,7 @@ impl VolumeLeases {
             true => tokio::time::timeout(QUIESCE_WAIT, self.direct.write()).await.map(Some),
             false => Ok(None),
         };
+
         let (sent, numbers, more, reserves) = {
             let mut inner = self.inner.lock();
             let more = inner.local.root_of(dir) == Some(dir);
@@ -73,6 +75,7 @@ impl VolumeLeases {
                 true => inner.is_worth_leasing(dir, false, Instant::now()),
                 false => inner.is_fresh(dir),
             };
+
             let ends = match more {
                 true => inner.states.get(dir).is_closed(),
                 // A read lease in flight would replace this one.
@@ -85,6 +88,7 @@ impl VolumeLeases {
                 inner.contention.back_off(dir, Instant::now());
                 return;
             }
+
             inner.writes.acquiring.insert(dir);
             let numbers = match (more, inner.few_numbers()) {
                 (true, true) => REFILL_INODES,
@@ -94,6 +98,7 @@ impl VolumeLeases {
             let reserves = if more { inner.local.budget(dir).is_some() } else { inner.writes.has_quota };
             (Instant::now(), numbers, more, reserves)
         };
+
         let (taken, room) = self.ask_for_lease(shared, dir, numbers, more, reserves).await;
         // The size of a directory may not have been known before.
         let premature = match &taken {
@@ -102,6 +107,7 @@ impl VolumeLeases {
             }
             _ => false,
         };
+
         let entries = match &taken {
             _ if premature => None,
             Ok(Outcome::Leased { dir: attr, .. }) if adopts && attr.size > 0 => {
@@ -109,6 +115,7 @@ impl VolumeLeases {
             }
             _ => Some(Vec::new()),
         };
+
         {
             let mut inner = self.inner.lock();
             inner.writes.acquiring.remove(&dir);
@@ -117,14 +124,17 @@ impl VolumeLeases {
                 Ok(Outcome::Leased { first, dir: attr, now }) => {
                     let now_here = Instant::now();
                     inner.writes.expiry.entry(dir).or_insert(sent + Duration::from_millis(LEASE_MS.into()));
+
                     let known = inner.local.root_of(dir) == Some(dir);
                     // If the lease is already recalled, the cache would outlive it.
                     if !known && !inner.states.get(dir).is_closed() {
                         inner.cache_under_write_lease(dir, now_here);
                     }
+
                     inner.local.lease(&attr, first, numbers);
                     room.into_iter().for_each(|room| inner.local.reserve(dir, room));
                     inner.writes.has_quota = room.is_some();
+
                     let all = |entries: &Vec<ListedEntry>| entries.len() as u64 == attr.size;
                     let adopted = match entries.filter(all) {
                         _ if known || attr.size == 0 => true,
@@ -139,6 +149,7 @@ impl VolumeLeases {
                         // The local listing is incomplete, so stop serving even if the lease cannot be downgraded.
                         inner.states.apply(dir, LeaseState::close);
                     }
+
                     // The estimate lags the group's time by the reply's latency, and never precedes a timestamp already
                     // issued.
                     inner.clock.set(now, sent, now_here);
@@ -153,6 +164,7 @@ impl VolumeLeases {
                 }
             }
         }
+
         self.start_renewal(shared);
         self.changed.notify_waiters();
         // The lease may already be recalled.
@@ -172,10 +184,12 @@ impl VolumeLeases {
         let cred = Cred::root();
         let room = if more { REFILL_ROOM } else { INITIAL_ROOM };
         let op = |reserves| if reserves { Op::Reserve { dir, numbers, room } } else { Op::Lease { dir, numbers } };
+
         let mut taken = shared.apply_at_server(&self.session, &cred, self.volume, &op(reserves)).await;
         if !more && matches!(&taken, Err(Failed { error: Error::Refused(Refusal::Unsupported { .. }), .. })) {
             taken = shared.apply_at_server(&self.session, &cred, self.volume, &op(!reserves)).await;
         }
+
         match taken {
             Ok(Outcome::Reserved { first, dir, now, room }) => (Ok(Outcome::Leased { first, dir, now }), Some(*room)),
             taken => (taken, None),
@@ -204,6 +218,7 @@ impl VolumeLeases {
         loop {
             let after = all.last().map(|entry| entry.name.clone());
             let page = Query::Readdir { dir, after, limit: MAX_READDIR, with_attrs: true };
+
             let cached = {
                 let mut inner = self.inner.lock();
                 inner.reads.are_held(Instant::now()).then(|| inner.reads.seen.answer(cred, &page)).flatten()
@@ -212,10 +227,12 @@ impl VolumeLeases {
                 Some(Ok(answer)) => Ok(answer),
                 _ => shared.query_at_server(&self.session, cred, self.volume, &page).await,
             };
+
             let answer = answer.inspect_err(
                 |error| tracing::debug!(volume = %self.volume, %dir, %error, "could not list a newly leased directory"),
             );
             let Ok(Answer::Entries { entries, end, dir: attr }) = answer else { return None };
+
             let last = end || entries.is_empty();
             all.extend(entries);
             if last {
@@ -274,6 +291,7 @@ impl Inner {
             // modify the same directory.
             self.clock.observe(attr.ctime);
         }
+
         match (op, outcome) {
             (Op::Mkdir { .. }, Outcome::Created { attr: Attr { ino, kind: Kind::Directory, .. }, .. }) => {
                 if self.writes.fresh.len() == MAX_FRESH_DIRS {

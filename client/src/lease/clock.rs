@@ -33,6 +33,7 @@ impl GroupClock {
     /// mutations do not all get this same time until it has caught up.
     pub(super) fn reconcile(&mut self, local: Timestamp, now: Instant) -> Timestamp {
         let Some((time, at)) = self.base else { return local };
+
         let running = time.after(now.saturating_duration_since(at));
         let latest = running.after(self.error);
         if local > running {

@@ -127,6 +127,7 @@ impl Contention {
             dir.backoff_until = dir.backoff_until.max(now + MIN_BACKOFF);
             return;
         }
+
         if now.saturating_duration_since(dir.backoff_until) > dir.backoff * BACKOFF_RESET_PERIODS {
             dir.backoff = MIN_BACKOFF;
         }

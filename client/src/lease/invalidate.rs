@@ -75,6 +75,7 @@ impl Listeners {
             }
             listens
         });
+
         (!acks.is_empty()).then_some(async move {
             let _ = tokio::time::timeout(MAX_TTL + SLACK, join_all(acks)).await;
         })

@@ -194,6 +194,7 @@ impl Leases {
             }
             None => Arc::default(),
         };
+
         let made = Arc::new(VolumeLeases {
             session: session.clone(),
             volume,
@@ -211,8 +212,10 @@ impl Leases {
             wake_write_back: Notify::new(),
             wake_renewal: Notify::new(),
         });
+
         volumes.insert(volume, made.clone());
         drop(volumes);
+
         tokio::spawn(write_back::run(Arc::downgrade(shared), made.clone()));
         Ok(made)
     }
@@ -388,11 +391,13 @@ impl Shared {
         let mut inner = leases.inner.lock();
         let root =
             inner.local.root_of(ino).filter(|root| !inner.states.get(*root).is_closed() && inner.local.is_new(ino))?;
+
         let is_busy = inner.writes.busy.contains(&root);
         let pledged = match inner.local.budget(root).filter(|_| size > 0) {
             Some(budget) => Some((!is_busy && budget.pledge(ino, size)).then_some(ino)?),
             None => None,
         };
+
         let number = inner.uploads.begin(root);
         drop(inner);
         Some(Uploading { leases, root, number, pledged })
@@ -403,10 +408,12 @@ impl Shared {
     pub(crate) async fn wait_for_closed_files(&self, volume: VolumeId) -> Result<()> {
         let Some(leases) = self.leases.find(volume) else { return Ok(()) };
         let Some(barrier) = leases.inner.lock().uploads.barrier() else { return Ok(()) };
+
         loop {
             let changed = leases.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
+
             if leases.inner.lock().uploads.has_passed(barrier) {
                 return Ok(());
             }
@@ -450,6 +457,7 @@ impl Drop for Uploading {
         }
         let awaited = inner.states.get(self.root).is_closed();
         drop(inner);
+
         self.leases.changed.notify_waiters();
         if awaited {
             self.leases.wake_write_back.notify_one();
@@ -489,6 +497,7 @@ impl VolumeLeases {
             let changed = self.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
+
             if is_so(&self.inner.lock()) {
                 return Ok(());
             }

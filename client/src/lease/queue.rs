@@ -130,6 +130,7 @@ impl WriteBackQueue {
             if full && !items.is_empty() {
                 break;
             }
+
             let Some(Queued { item, weight: more, bytes, waiter, .. }) = self.queued.pop_front() else { break };
             weight += more;
             size += bytes;
@@ -137,12 +138,14 @@ impl WriteBackQueue {
             awaited.extend(waiter.map(|waiter| (items.len() as u32, waiter)));
             items.push(item);
         }
+
         if broken::is(Variant::HeldReordered)
             && let [.., one, last] = &mut items[..]
             && [&*one, &*last].iter().all(|item| matches!(item.op, Op::Commit(_) | Op::Truncate { .. }))
         {
             std::mem::swap(one, last);
         }
+
         self.in_flight = items.iter().filter_map(file_of).collect();
         self.in_flight_chunk = items.iter().filter_map(|item| lowest_chunk(item, client)).min();
         Batch { items, awaited }

@@ -218,6 +218,7 @@ impl Inner {
         if !self.reads.enabled {
             return Step::Server;
         }
+
         let within = match query {
             Query::Lookup { parent: dir, .. }
             | Query::Getattr { ino: dir }
@@ -226,6 +227,7 @@ impl Inner {
             _ => None,
         };
         within.into_iter().for_each(|dir| self.watches.used(dir));
+
         if self.reads.are_held(now)
             && let Some(answer) = self.reads.seen.answer(cred, query)
         {
@@ -237,11 +239,13 @@ impl Inner {
             }
             return Step::Answer(answer.map(|answer| self.local.correct(answer)));
         }
+
         match within {
             Some(dir) if self.is_pending(dir, now) => return Step::Join(dir),
             Some(dir) if self.is_lease_due(dir, now) => return Step::AcquireRead(vec![dir]),
             _ => {}
         }
+
         let wanted = match query {
             Query::Lookup { parent, name } => match self.reads.seen.named(*parent, name) {
                 Some(Dirent::Inode { ino, kind: Kind::Directory }) => self.on_subdir_miss(ino, now),
@@ -261,6 +265,7 @@ impl Inner {
             }
             _ => Vec::new(),
         };
+
         if wanted.is_empty() { Step::Server } else { Step::AcquireRead(wanted) }
     }
 
@@ -277,6 +282,7 @@ impl Inner {
             }
             true => false,
         };
+
         if lists {
             self.contention.reset_misses(dir);
             self.reads.queue_listing(cred, dir);
@@ -334,6 +340,7 @@ impl Inner {
         self.reads.next.remove(&dir);
         let above =
             self.reads.seen.above(dir).filter(|above| self.reads.is_repeat_miss(*above, MissKind::SubdirListings));
+
         if !self.reads.seen.has(dir) {
             return match above {
                 Some(above) => self.unleased(above, dir, now),
@@ -346,12 +353,14 @@ impl Inner {
                 None => Vec::new(),
             };
         }
+
         if let Some(above) = above {
             let others =
                 self.reads.seen.below(above, dir).filter(|next| *next != dir && self.is_unlisted(*next, with_attrs));
             let next: Vec<Ino> = others.take(PREFETCH_WINDOW).collect();
             next.into_iter().for_each(|next| self.reads.queue_next_listing(cred, next, with_attrs));
         }
+
         // The names are cached, but not the attributes of all subdirectories.
         match with_attrs
             && self.reads.seen.is_listed_with(dir, true)
@@ -374,6 +383,7 @@ impl Inner {
             .filter(|next| self.is_unlisted(*next, with_attrs));
         let near: Vec<Ino> = near.collect();
         near.into_iter().for_each(|next| self.reads.queue_next_listing(cred, next, with_attrs));
+
         let far = self.reads.seen.below(above, dir).nth(2 * PREFETCH_WINDOW);
         let is_queued = self.reads.prefetch.iter().any(|(_, prefetch)| matches!(prefetch, Prefetch::Leases(_)));
         if !is_queued && far.is_some_and(|far| far > dir && self.is_unleased(far, now)) {
@@ -569,8 +579,10 @@ impl VolumeLeases {
             let coalesces_on = coalesces_on.filter(|dir| keeps && reads.in_flight.insert(*dir));
             QueryGuard { leases: self, asked: keeps.then(|| reads.seen.begin_query()), coalesces_on }
         };
+
         let answer = shared.query_at_server(&self.session, cred, self.volume, query).await?;
         let mut inner = self.inner.lock();
+
         let is_bare = matches!(query, Query::Readdir { with_attrs: false, .. });
         let is_too_much = is_bare && matches!(&answer, Answer::Entries { dir, .. } if dir.size > MAX_PREFETCH_ENTRIES);
         if let Some(asked) = asking.asked.take_if(|_| !is_too_much) {
@@ -590,6 +602,7 @@ impl VolumeLeases {
             inner.reads.enabled.then(|| inner.reads.seen.begin(op))
         };
         let mut changing = MutationGuard { leases: self, change };
+
         let made = shared.apply_at_server(&self.session, cred, self.volume, op).await;
         // After an ambiguous failure, the mutation may have been applied or may still be.
         if !matches!(made, Err(Failed { ambiguous: true, .. }))
@@ -605,6 +618,7 @@ impl VolumeLeases {
         let leases = self.clone();
         let shared = shared.clone();
         let cred = cred.clone();
+
         // Spawned so that it cannot be cancelled: these directories are blocked until it finishes.
         let taken = tokio::spawn(async move {
             let taken = leases.request_reads(&shared, dirs).await;
@@ -628,8 +642,10 @@ impl VolumeLeases {
             if dirs.is_empty() {
                 return dirs;
             }
+
             inner.make_room(dirs.len());
             inner.reads.acquiring.extend(&dirs);
+
             let now = Instant::now();
             for dir in &dirs {
                 inner.contention.reset_misses(*dir);
@@ -641,15 +657,18 @@ impl VolumeLeases {
                 }
             }
         }
+
         self.wake_write_back.notify_one();
         let sent = Instant::now();
         let op = Op::Share { dirs: dirs.clone() };
         let outcome = shared.apply_at_server(&self.session, &Cred::root(), self.volume, &op).await;
+
         let is_rash = broken::is(Variant::GrantAfterRecall);
         if is_rash {
             // A recall sometimes overtakes the grant. In this injected bug it always does.
             tokio::time::sleep(ACQUIRE_WAIT / 3).await;
         }
+
         let taken = {
             let mut inner = self.inner.lock();
             let now = Instant::now();
@@ -662,6 +681,7 @@ impl VolumeLeases {
                     Vec::new()
                 }
             };
+
             for dir in &dirs {
                 inner.reads.acquiring.remove(dir);
                 if !taken.contains(dir) {
@@ -675,9 +695,11 @@ impl VolumeLeases {
                     inner.start_caching(*dir, now);
                 }
             }
+
             inner.stats.shared += taken.len() as u64;
             taken
         };
+
         self.start_renewal(shared);
         self.changed.notify_waiters();
         // Some of them may already be recalled.
@@ -700,11 +722,13 @@ impl VolumeLeases {
         if !shared.options.read_leases {
             return is_held();
         }
+
         let deadline = Instant::now() + REACQUIRE_WAIT;
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
+
             if is_held() {
                 return true;
             }
@@ -743,6 +767,7 @@ impl VolumeLeases {
                 reads.prefetch_tasks += 1;
                 next
             };
+
             let leases = self.clone();
             let shared = shared.clone();
             tokio::spawn(async move { leases.run_prefetch(&shared, next).await });
@@ -762,6 +787,7 @@ impl VolumeLeases {
                 }
                 (cred, Prefetch::Files(dir, after)) => self.prefetch_files(shared, &cred, dir, after).await,
             }
+
             let reads = &mut self.inner.lock().reads;
             match reads.prefetch.pop_front() {
                 Some(more) => next = more,
@@ -784,6 +810,7 @@ impl VolumeLeases {
         if !self.inner.lock().reads.seen.has(dir) {
             self.acquire_reads(shared, cred, vec![dir]).await;
         }
+
         let mut after = None;
         while self.inner.lock().reads.seen.has(dir) {
             let page = Query::Readdir { dir, after, limit: MAX_READDIR, with_attrs };
@@ -796,6 +823,7 @@ impl VolumeLeases {
                 _ => return,
             }
         }
+
         self.inner.lock().reads.listing.remove(&dir);
     }
 
@@ -839,6 +867,7 @@ impl Shared {
         if !self.options.read_leases {
             return;
         }
+
         let Ok(leases) = self.leases.of(self, session, volume) else { return };
         let pays = {
             let mut inner = leases.inner.lock();

@@ -47,6 +47,7 @@ impl Inner {
         if self.is_ending(dir) {
             return;
         }
+
         self.stats.recalled += 1;
         if self.local.root_of(dir).is_none() {
             self.contention.remote_mutation(dir, now);
@@ -101,6 +102,7 @@ impl Inner {
     fn finish_downgrade(&mut self, root: Ino, dirs: Vec<Ino>, taken: &BTreeSet<Ino>, was_held: bool, now: Instant) {
         let since = self.unchanged_since.get(&root).copied().filter(|_| was_held).unwrap_or(now);
         self.finish_release(root);
+
         for dir in dirs {
             self.reads.give_up(dir);
             self.unchanged_since.remove(&dir);
@@ -153,6 +155,7 @@ impl Inner {
         if self.local.root_of(dir) == Some(dir) {
             self.local.release(dir);
         }
+
         self.writes.expiry.remove(&dir);
         self.unchanged_since.remove(&dir);
         self.writes.removed.remove(&dir);
@@ -170,12 +173,14 @@ impl VolumeLeases {
             if dirs.is_empty() {
                 return;
             }
+
             let below = dirs.iter().flat_map(|dir| inner.local.dirs_under(*dir));
             let to_invalidate: BTreeSet<Ino> = below.chain(dirs.iter().copied()).collect();
             let removed: Vec<Ino> =
                 to_invalidate.iter().copied().filter(|dir| inner.writes.removed.contains_key(dir)).collect();
             (dirs, to_invalidate.into_iter().collect::<Vec<Ino>>(), removed)
         };
+
         match self.listeners.invalidate_dirs(self.volume, &to_invalidate, &removed) {
             Some(invalidated) => {
                 let leases = self.clone();
@@ -195,6 +200,7 @@ impl VolumeLeases {
                 inner.close(*dir);
             }
         }
+
         drop(inner);
         self.changed.notify_waiters();
         self.wake_write_back.notify_one();
@@ -217,9 +223,11 @@ impl VolumeLeases {
             let inner = self.inner.lock();
             (inner.local.dirs_under(root), inner.writes.expiry.get(&root).copied())
         };
+
         // The root comes last: until then its write lease keeps other clients out of the subdirectories.
         dirs.retain(|dir| *dir != root);
         dirs.push(root);
+
         let (mut taken, mut answered): (BTreeSet<Ino>, Option<(u64, Instant)>) = (BTreeSet::new(), None);
         for some in dirs.chunks(MAX_LEASES_AT_ONCE) {
             let sent = Instant::now();
@@ -233,6 +241,7 @@ impl VolumeLeases {
                 _ => break,
             }
         }
+
         let mut inner = self.inner.lock();
         let is_shared = taken.contains(&root) && answered.is_some_and(|(lost, until)| inner.renew_reads(lost, until));
         if is_shared {
@@ -247,6 +256,7 @@ impl VolumeLeases {
             inner.states.apply(root, LeaseState::fail_downgrade);
             taken.into_iter().for_each(|dir| inner.begin_release(dir));
         }
+
         drop(inner);
         self.changed.notify_waiters();
     }

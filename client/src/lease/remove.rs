@@ -36,9 +36,11 @@ impl VolumeLeases {
     ) -> Result<Option<Outcome>, Failed> {
         let unknown = |error| Failed { error, ambiguous: true };
         let retry = Retry::new(&shared.options);
+
         let leases = self.clone();
         let cred = cred.clone();
         let op = op.clone();
+
         // Spawned so that it cannot be cancelled: requests under the lease must wait until it finishes.
         let removed = tokio::spawn(async move { leases.remove_under_lease(cred, op, dir).await });
         match tokio::time::timeout(retry.left(), removed).await {
@@ -52,12 +54,14 @@ impl VolumeLeases {
     async fn remove_under_lease(self: Arc<Self>, cred: Cred, op: Op, dir: Ino) -> Result<Option<Outcome>, Failed> {
         let _direct = self.direct.read().await;
         let Some(_busy) = self.mark_busy(&[dir]) else { return Ok(None) };
+
         let (attr, change, receiver) = {
             let mut inner = self.inner.lock();
             let now = Instant::now();
             // The parent may have been leased while this waited for the lock.
             let is_away = inner.local.route(&op) == Route::Away;
             let Some(attr) = inner.local.empty(dir).filter(|_| is_away) else { return Ok(None) };
+
             let change = inner.reads.seen.begin(&op);
             let time = inner.clock.time(now);
             let (waiter, receiver) = oneshot::channel();
@@ -65,8 +69,10 @@ impl VolumeLeases {
             inner.queue.request_flush();
             (Attr { nlink: 0, ctime: time, ..attr }, change, receiver)
         };
+
         self.wake_write_back.notify_one();
         let verdict = receiver.await.unwrap_or_else(|_| Err(self.session.end_error()));
+
         let mut inner = self.inner.lock();
         match verdict {
             Ok(None) => {

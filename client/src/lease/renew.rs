@@ -43,6 +43,7 @@ impl VolumeLeases {
             inner.stats.noticed += new.len() as u64;
             (new, differ)
         };
+
         for (id, notice) in new {
             let leases = self.clone();
             let invalidated = self.listeners.invalidate_inodes(self.volume, &notice);
@@ -80,6 +81,7 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
             leases.inner.lock().renewing = false;
             return;
         }
+
         // Consume a pending wake-up: this poll carries its update.
         let _ = leases.wake_renewal.notified().now_or_never();
         let (roots, watching, end) = {
@@ -90,6 +92,7 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
                 Watching { volume: leases.volume, dirs: inner.watches.dirs(now), open: inner.watches.open() };
             let has_any = !watching.dirs.is_empty();
             let watches = std::mem::replace(&mut watched, has_any) || has_any || !watching.open.is_empty();
+
             if roots.is_empty()
                 && inner.writes.acquiring.is_empty()
                 && !inner.reads.any()
@@ -101,6 +104,7 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
             }
             (roots, watching, inner.next_expiry(now).unwrap_or(now + 2 * POLL_DEADLINE))
         };
+
         let held: Vec<_> = roots.iter().map(|root| (leases.volume, *root)).collect();
         let mut retry = Retry::within(&shared.options, POLL_DEADLINE);
         let sent = parking_lot::Mutex::new(Instant::now());
@@ -114,6 +118,7 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
             *sent.lock() = Instant::now();
             async move { servers.recalls(&addr, call, group, held, watching).await }
         });
+
         let answered = tokio::select! {
             biased;
             answered = tokio::time::timeout_at(end, answered) => answered,
@@ -123,6 +128,7 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
             Err(Failed { error: retry.over("a lease expired before it could be renewed"), ambiguous: true })
         });
         let sent = sent.into_inner();
+
         match answered {
             Ok(recalls) => {
                 let mut giving_up = Vec::new();
@@ -137,6 +143,7 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
                         }
                     }
                 }
+
                 {
                     let mut inner = leases.inner.lock();
                     let now = Instant::now();
@@ -147,6 +154,7 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
                         inner.abandon(*dir);
                         giving_up.push(*dir);
                     }
+
                     for root in roots.iter().filter(|root| !recalls.lost.contains(&(leases.volume, **root))) {
                         // Unless it was released during the poll.
                         if inner.local.root_of(*root) == Some(*root) {
@@ -156,11 +164,13 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
                     }
                     inner.renew_reads(recalls.lost_shared, sent + recalls.lease);
                 }
+
                 let has_notices = leases.apply_notices(recalls.notices);
                 leases.changed.notify_waiters();
                 // Invalidate from here too: the write-back task may be busy with a batch.
                 leases.send_invalidations();
                 leases.wake_write_back.notify_one();
+
                 if has_notices && giving_up.is_empty() {
                     // Another client is waiting for the acknowledgement in the next poll.
                     if leases.inner.lock().watches.open().iter().any(|(_, acknowledged)| !acknowledged) {
@@ -168,6 +178,7 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
                     }
                     continue;
                 }
+
                 if !giving_up.is_empty() {
                     let given_up = leases.until(&shared, |inner| !giving_up.iter().any(|dir| inner.is_ending(*dir)));
                     tokio::select! {
@@ -176,6 +187,7 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
                         () = leases.wake_renewal.notified() => continue,
                     }
                 }
+
                 let pause = if giving_up.is_empty() { MIN_POLL_INTERVAL } else { POLL_INTERVAL_AFTER_RELEASE };
                 let _ = tokio::time::timeout_at(sent + pause, leases.wake_renewal.notified()).await;
             }

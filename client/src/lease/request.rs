@@ -60,14 +60,17 @@ impl VolumeLeases {
             self.flush(shared).await.map_err(sure)?;
             return shared.apply_at_server(&self.session, cred, self.volume, op).await;
         }
+
         let retry = Retry::new(&shared.options);
         let mut refused = false;
         // In a guarded volume, only the server decides a link into another directory.
         let is_guarded_link = matches!(op, Op::Link { .. }) && shared.servers.is_guarded(self.session.space);
+
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
+
             self.session.check().map_err(sure)?;
             let (step, sooner) = {
                 let mut inner = self.inner.lock();
@@ -77,6 +80,7 @@ impl VolumeLeases {
                 };
                 (step, inner.queue.is_sooner_due())
             };
+
             match step {
                 Step::Answer(answer) => {
                     if sooner {
@@ -94,6 +98,7 @@ impl VolumeLeases {
                     if self.inner.lock().local.route(op) != Route::Away {
                         continue;
                     }
+
                     self.flush(shared).await.map_err(sure)?;
                     let outcome = self.write_through(shared, cred, op).await?;
                     self.inner.lock().observe_mutation(op, &outcome, Instant::now());
@@ -107,6 +112,7 @@ impl VolumeLeases {
                         Op::CopyRange { .. } => Some(self.direct.read().await),
                         _ => None,
                     };
+
                     if matches!(self.inner.lock().local.route(op), Route::Break(_)) {
                         continue;
                     }
@@ -115,17 +121,20 @@ impl VolumeLeases {
                         self.wait(&retry, changed).await.map_err(sure)?;
                         continue;
                     }
+
                     let Some(busy) = self.mark_busy(&roots) else { continue };
                     // A busy lease takes no pledges, but one may have come just before.
                     if self.inner.lock().awaits_pledges(&roots, op) {
                         continue;
                     }
+
                     self.flush(shared).await.map_err(sure)?;
                     self.give_back_room(shared, &roots).await.map_err(sure)?;
                     let outcome = self.write_through(shared, cred, op).await?;
                     if let Outcome::Attr(attr) | Outcome::Copied { attr, .. } = &outcome {
                         self.inner.lock().local.learn(attr);
                     }
+
                     drop(busy);
                     self.refill(shared, cred);
                     return Ok(outcome);
@@ -156,14 +165,17 @@ impl VolumeLeases {
         let mut shared_some = false;
         let mut joined = 0;
         let mut removal_rounds = 0;
+
         // In a guarded volume, a read lease vouches only for the right to read.
         let writes = matches!(query, Query::Open { write: true, .. })
             || matches!(query, Query::Access { mask, .. } if mask & WRITE != 0);
         let asks_to_write = writes && shared.servers.is_guarded(self.session.space);
+
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
+
             *asked = Instant::now();
             let step = {
                 let mut inner = self.inner.lock();
@@ -172,6 +184,7 @@ impl VolumeLeases {
                     false => inner.route_query(cred, query, *asked),
                 }
             };
+
             match step {
                 Step::Answer(answer) => {
                     if matches!(query, Query::Readdir { .. }) {
@@ -244,6 +257,7 @@ impl VolumeLeases {
         if roots.iter().any(shut) {
             return None;
         }
+
         inner.writes.busy.extend(roots);
         Some(BusyGuard { leases: self.clone(), roots: roots.to_vec() })
     }
@@ -323,6 +337,7 @@ impl Inner {
         if let Some(dir) = op.removes_from().filter(|dir| self.is_removal_due(*dir, now)) {
             return Step::AcquireForRemoval(dir);
         }
+
         if let Op::Rmdir { parent, name } = op {
             let meant = self.directory(*parent, name, now);
             let empty = self.local.empty_in(*parent);
@@ -334,6 +349,7 @@ impl Inner {
                 _ => Step::Break(empty),
             };
         }
+
         if !self.writes.enabled {
             return Step::Server;
         }
@@ -343,6 +359,7 @@ impl Inner {
         {
             return Step::Server;
         }
+
         let is_ordinary = |dir: &Ino| !self.writes.for_removal.contains(dir);
         let roots: Vec<Ino> = self.local.roots().into_iter().filter(is_ordinary).collect();
         let full = roots.len() + self.writes.removed.keys().copied().filter(is_ordinary).count() >= MAX_LEASES;

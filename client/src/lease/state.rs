@@ -150,6 +150,7 @@ impl LeaseStates {
         if after == before {
             return false;
         }
+
         match after {
             Active => self.ending.remove(&dir),
             _ => self.ending.insert(dir, after),

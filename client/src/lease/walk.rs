@@ -46,9 +46,11 @@ impl Walk {
             Some((_, at)) if now < at + MAX_GAP => {}
             _ => *self = Walk { running: self.running, ..Walk::default() },
         }
+
         self.last = Some((dir, now));
         self.listings += 1;
         self.credit = (self.credit + CREDIT_PER_LISTING).min(MAX_AHEAD);
+
         if !self.ahead.remove(&dir) {
             if self.ahead.len() >= MAX_AHEAD {
                 // The walk has skipped these.
@@ -90,11 +92,13 @@ impl VolumeLeases {
             if seen.above(dir).is_none() || inner.removal.is_active(Instant::now()) {
                 return;
             }
+
             walk.visit(dir, seen.below(dir, Ino(0)), Instant::now());
             if walk.allowed() == 0 || std::mem::replace(&mut walk.running, true) {
                 return;
             }
         }
+
         let leases = self.clone();
         let shared = shared.clone();
         let cred = cred.clone();
@@ -110,10 +114,12 @@ impl VolumeLeases {
             if !inner.walk.running {
                 return false;
             }
+
             let batch = inner.walk.next_batch();
             let unleased = batch.iter().copied().filter(|dir| inner.is_unleased(*dir, now)).collect();
             (batch, unleased)
         };
+
         self.request_reads(shared, unleased).await;
         let list = |dir| async move {
             if self.inner.lock().needs_listing(dir, with_attrs) {
@@ -121,6 +127,7 @@ impl VolumeLeases {
             }
         };
         stream::iter(batch.clone()).for_each_concurrent(CONCURRENCY, list).await;
+
         let inner = &mut *self.inner.lock();
         batch.into_iter().rev().for_each(|dir| inner.walk.push(inner.reads.seen.below(dir, Ino(0))));
         true

@@ -97,15 +97,18 @@ impl Watches {
             seen.end_invalidation(open.change);
             self.finished.push_back((now, open.notice));
         }
+
         while self.finished.len() > MAX_FINISHED {
             self.evicted_at = self.finished.pop_front().map(|(at, _)| at);
         }
+
         let new: Vec<_> = notices.into_iter().filter(|(id, _)| !self.open.contains_key(id)).collect();
         let mut affected = Vec::new();
         for (id, notice) in &new {
             let homes: Vec<Ino> = notice.files.iter().filter_map(|file| seen.covering_dir(*file)).collect();
             // If the file's directory is unknown, charge every watch.
             let unknown = notice.dirs.is_empty() && homes.is_empty();
+
             let mut watched = Vec::new();
             for (dir, watch) in self.dirs.iter_mut().filter(|(_, watch)| watch.credit > 0) {
                 if unknown || notice.dirs.contains(dir) || homes.contains(dir) {
@@ -113,6 +116,7 @@ impl Watches {
                     watched.push(*dir);
                 }
             }
+
             affected.extend(&watched);
             self.open.insert(
                 *id,

@@ -34,6 +34,7 @@ pub(super) async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
         leases.inner.lock().settle_tree_removal(Instant::now());
         leases.inner.lock().release_removed(Instant::now());
         leases.send_invalidations();
+
         let due = leases.inner.lock().due(Instant::now());
         match due {
             Due::Now => {
@@ -44,6 +45,7 @@ pub(super) async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
                 let _ = tokio::time::timeout(wait, leases.wake_write_back.notified()).await;
             }
         }
+
         match shared.upgrade() {
             Some(shared) if shared.open().is_ok() && !leases.session.ended() => {}
             _ => {
@@ -66,9 +68,11 @@ impl VolumeLeases {
             let inner = self.inner.lock();
             sent.into_iter().partition(|root| inner.states.get(*root).is_downgrade())
         };
+
         let count = items.len();
         let files: Vec<Option<Ino>> = items.iter().map(file_of).collect();
         let roots: Vec<Ino> = items.iter().map(|item| item.root).collect();
+
         let mut made = Ok(Outcome::Held { refused: Vec::new() });
         if count > 0 || !give_up.is_empty() {
             tracing::trace!(volume = %self.volume, count, ?give_up, "sending a write-back batch");
@@ -76,6 +80,7 @@ impl VolumeLeases {
             let mut retry = Retry::within(&shared.options, BATCH_DEADLINE);
             made = shared.apply_with_retry(&self.session, &Cred::root(), self.volume, &op, &mut retry).await;
         }
+
         let (own, distrusted) = {
             let mut inner = self.inner.lock();
             inner.stats.batches += u64::from(count > 0);
@@ -84,6 +89,7 @@ impl VolumeLeases {
                 Ok(_) => Err(Error::unexpected("a write-back batch")),
                 Err(Failed { error, .. }) => Err(error),
             };
+
             let mut lost: Vec<(Option<Ino>, Error)> = Vec::new();
             match &refused {
                 Ok(refused) => {
@@ -111,15 +117,18 @@ impl VolumeLeases {
                     inner.abandon_each(&roots);
                 }
             }
+
             for sender in awaited.into_values() {
                 let _ = sender.send(refused.as_ref().map(|_| None).map_err(Error::clone));
             }
+
             if let Some((_, error)) = lost.first() {
                 tracing::error!(volume = %self.volume, lost = lost.len(), %error, "write-back failed; mutations queued under a write lease are lost");
                 let mut noted = self.lost.lock();
                 lost.iter().for_each(|(file, error)| noted.note(*file, error));
             }
             let files: Vec<Ino> = lost.iter().filter_map(|(file, _)| *file).collect();
+
             // Only after the errors are recorded: a woken caller checks them next.
             inner.queue.finish_batch(count);
             give_up.into_iter().for_each(|root| inner.finish_release(root));
@@ -127,6 +136,7 @@ impl VolumeLeases {
             let own: Vec<Ino> = own.into_iter().filter(|root| inner.states.get(*root).is_downgrade()).collect();
             (own, (!lost.is_empty()).then_some(files))
         };
+
         if let Some(files) = distrusted {
             shared.distrust(self.volume, &files);
         }
@@ -145,18 +155,21 @@ impl VolumeLeases {
             let error = self.session.end_error();
             self.lost.lock().note(files, &error);
         }
+
         inner.queue.discard();
         for root in inner.local.roots() {
             inner.abandon(root);
             inner.finish_release(root);
         }
         inner.abandon_reads();
+
         let to_invalidate = std::mem::take(&mut inner.to_invalidate);
         inner.states = LeaseStates::default();
         inner.writes.removed.clear();
         inner.writes.for_removal.clear();
         inner.writes.rmdir_queued.clear();
         drop(inner);
+
         // Do not wait for the acknowledgements.
         drop(self.listeners.invalidate_dirs(self.volume, &to_invalidate, &[]));
         self.changed.notify_waiters();
@@ -170,6 +183,7 @@ impl Inner {
             let wait = self.removed_due_in(now).unwrap_or(idle);
             return if self.releasable().is_empty() { Due::In(wait) } else { Due::Now };
         };
+
         let urgent = self.queue.is_flush_requested() || self.states.any_closed();
         if urgent || self.queue.has_full_batch() || age >= COALESCE_DELAY {
             Due::Now

@@ -69,6 +69,7 @@ async fn run(shared: Weak<Shared>, session: Arc<Session>) {
                 return;
             }
         }
+
         let wrong = shared
             .locks
             .all(&session)
@@ -76,6 +77,7 @@ async fn run(shared: Weak<Shared>, session: Arc<Session>) {
             .filter(|file| file.needs_reconciling(&shared))
             .take(MAX_FILES_PER_ROUND);
         return_delegation(&shared, wrong, false).await;
+
         let mut retry = Retry::new(&shared.options);
         let sent = parking_lot::Mutex::new(Instant::now());
         let answered = shared
@@ -89,11 +91,13 @@ async fn run(shared: Weak<Shared>, session: Arc<Session>) {
             })
             .await;
         let sent = sent.into_inner();
+
         match answered {
             Ok(recalls) => {
                 session.locks.lock().extend(sent + recalls.lease);
                 let files = shared.locks.all(&session);
                 files.iter().for_each(|file| file.changed.notify_waiters());
+
                 let wanted = recalls.recalled.into_iter();
                 let wanted = wanted.filter_map(|(volume, ino)| shared.locks.recalled_file(&session, volume, ino));
                 return_delegation(&shared, wanted, true).await;

@@ -180,11 +180,13 @@ impl Inner {
         if self.recalling || self.delegated && until.is_none_or(|until| now >= until) {
             return LocalGrant::Later;
         }
+
         let mut next = self.held.clone();
         next.set(*lock);
         if next.len() > MAX_LOCKS {
             return LocalGrant::TooMany;
         }
+
         if self.delegated || next == self.held && self.is_in_sync() {
             self.grant(lock);
             return LocalGrant::Granted;
@@ -268,6 +270,7 @@ impl Shared {
     ) -> Result<Option<LockConflict>> {
         let file = self.locks.of(session, volume, ino)?;
         let until = session.locks.lock().until;
+
         {
             let inner = file.inner.lock();
             if let Some(held) = inner.held.first_conflict(&lock) {
@@ -277,6 +280,7 @@ impl Shared {
                 return Ok(None);
             }
         }
+
         match file.query_conflict(self, lock, false).await {
             // The file's creation is still in the write-back batch, so no other client can have locked it.
             Err(Error::Refused(Refusal::NoInode { .. })) => Ok(None),
@@ -299,10 +303,12 @@ impl FileLocks {
         if !inner.may_append() || inner.recalling && inner.granted_appends == 0 && !inner.unfinished {
             return None;
         }
+
         inner.used = Instant::now();
         inner.granted_appends = inner.granted_appends.saturating_sub(1);
         inner.unfinished = more;
         let written = write();
+
         drop(inner);
         self.changed.notify_waiters();
         Some(written)
@@ -315,9 +321,11 @@ impl FileLocks {
             let changed = self.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
+
             self.session.check()?;
             let until = self.session.locks.lock().until;
             let here = self.inner.lock().try_lock(&lock, Instant::now(), until);
+
             match here {
                 LocalGrant::Granted => return Ok(false),
                 LocalGrant::TooMany => return Err(Error::Refused(Refusal::TooManyLocks { ino: self.ino })),
@@ -386,6 +394,7 @@ impl FileLocks {
             inner.held.clear(kind, owner, span);
             inner.is_in_sync() && !inner.recalling
         };
+
         self.changed.notify_waiters();
         if !recorded && let Err(error) = self.update(shared, None).await {
             // The background task retries the update, which then wakes the waiters.
@@ -447,6 +456,7 @@ impl FileLocks {
         sender: oneshot::Sender<Result<PreviousLocks>>,
     ) {
         let _alone = self.updating.lock().await;
+
         // Capture the lock set before the flush. If data is written and its lock released meanwhile, both the data and
         // the release wait for the next update.
         let (next, alone) = {
@@ -457,18 +467,22 @@ impl FileLocks {
                 let _ = sender.send(Ok(None));
                 return;
             }
+
             wanted.into_iter().for_each(|lock| next.set(lock));
             (next, inner.contended.is_none_or(|came| came.elapsed() >= CONTENTION_COOLDOWN))
         };
+
         if !self.write_back(shared).await {
             let _ = sender.send(Err(Error::Refused(self.locked())));
             return;
         }
+
         let asked = Instant::now();
         let at_group = self.send_update(shared, &next, alone && !next.is_empty()).await;
         if let (Ok((attr, _)), Some(lock)) = (&at_group, wanted) {
             self.revalidate_files(shared, attr, asked, lock.kind);
         }
+
         let mut inner = self.inner.lock();
         match at_group {
             Ok((_, alone)) => {
@@ -488,6 +502,7 @@ impl FileLocks {
                 let _ = sender.send(Err(failed.error));
             }
         }
+
         drop(inner);
         self.changed.notify_waiters();
         listen::begin(shared, &self.session);
@@ -540,16 +555,19 @@ impl FileLocks {
         if let Some(since) = since {
             tokio::time::sleep_until(since + MIN_HOLD).await;
         }
+
         self.inner.lock().recalling = true;
         let _alone = self.updating.lock().await;
         // Set it again, because a preceding recall may have cleared it. No lock is granted from here on.
         self.inner.lock().recalling = true;
         self.finish_appends().await;
+
         // Capture the lock set before the flush, as for any lock update.
         let (due, held) = {
             let inner = self.inner.lock();
             (inner.may_append() || !inner.is_in_sync(), inner.kept())
         };
+
         if due && self.write_back(shared).await {
             let result = self.send_update(shared, &held, false).await;
             let mut inner = self.inner.lock();
@@ -557,6 +575,7 @@ impl FileLocks {
             if !matches!(&result, Err(failed) if !is_ambiguous(failed)) {
                 inner.held = inner.kept();
             }
+
             match result {
                 Ok((_, alone)) => (inner.delegated, inner.at_group) = (alone, Some(held)),
                 Err(failed) => {
@@ -575,6 +594,7 @@ impl FileLocks {
                 }
             }
         }
+
         self.inner.lock().recalling = false;
         self.changed.notify_waiters();
     }
@@ -587,6 +607,7 @@ impl FileLocks {
             let changed = self.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
+
             {
                 let mut inner = self.inner.lock();
                 if inner.granted_appends == 0 && !inner.unfinished || Instant::now() >= until {

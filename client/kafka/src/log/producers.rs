@@ -78,6 +78,7 @@ impl Producers {
             producer.recent.pop_front();
         }
         producer.recent.push_back(Appended(sequence.first, batch.count, offset));
+
         if self.known.len() > MAX_PRODUCERS
             && let Some((&oldest, _)) =
                 self.known.iter().min_by_key(|(_, known)| known.recent.back().map(|last| last.2))

@@ -192,11 +192,13 @@ impl Reader {
         let start = self.offsets().start;
         let Some(slice) = self.locate(offset.max(start), 0).await? else { return Ok(Vec::new()) };
         let mut bytes = slice.read().await?;
+
         let mut found = Vec::new();
         while let Some(batch) = Batch::take(&mut bytes)? {
             if batch.max_timestamp < time_ms && batch.max_timestamp != UNKNOWN_TIME {
                 continue;
             }
+
             let kept = records::decode(&batch)?.flatten().filter(|record| record.offset >= start);
             let mut late = kept.filter(|record| record.timestamp_ms >= time_ms);
             found.extend(late.next());

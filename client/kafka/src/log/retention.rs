@@ -103,6 +103,7 @@ impl Writer {
         self.fenced(reader.dir.rename(&file_name(last.base_offset, LOG), &file_name(next, LOG))).await?;
         self.begin_segment(segment::Segment::empty(next, last.file.clone()));
         self.fenced(async { Ok(last.file.truncate(0).await?) }).await?;
+
         self.fenced(reader.dir.remove(&file_name(last.base_offset, INDEX), Expect::Any)).await?;
         self.save_if_room(next).await
     }

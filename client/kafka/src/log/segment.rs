@@ -87,6 +87,7 @@ impl Segment {
             .filter(|saved| saved.index.fits(base_offset, size))
             .unwrap_or_else(|| Checkpoint { index: Index::empty(base_offset), producers: Producers::default() });
         let checkpointed = index.size;
+
         let mut segment = Segment { base_offset, file, index, overflow };
         segment.scan(&mut producers).await?;
         Ok((segment, producers, checkpointed))
@@ -99,6 +100,7 @@ impl Segment {
             let start = self.index.size;
             let mut bytes = self.read(start..start + len as u64).await?;
             let at_end = bytes.len() < len;
+
             loop {
                 match Batch::take(&mut bytes) {
                     Ok(Some(batch)) if batch.base_offset == self.index.next_offset && batch.is_intact() => {
@@ -111,6 +113,7 @@ impl Segment {
                     _ => return Ok(()),
                 }
             }
+
             if self.index.size == start {
                 len = MAX_BATCH_BYTES;
             }

@@ -87,6 +87,7 @@ impl Writer {
         let lock = Lock { kind: LockKind::Whole, owner: OWNERS.fetch_add(1, Ordering::Relaxed), ..Lock::END };
         let file = dir.create(LOCK, LOCK_MODE).await?;
         file.lock(lock, false).await?;
+
         let recover = async {
             let (full, last) = reader::list(&dir).await?;
             let (last, producers, checkpointed) = Segment::open(&dir, last, true).await?;
@@ -103,10 +104,12 @@ impl Writer {
             let position = last.index.size.saturating_sub(WITNESS_BYTES);
             let bytes = read_witness(&last.file, position, last.index.size - position).await?.unwrap_or_default();
             let witness = Witness { position, bytes, seen: Instant::now() };
+
             let marks = Marks::read(&dir).await?;
             let reader = Arc::new(Reader::new(dir, full, last, marks));
             Ok(Writer { reader, lock: (file.clone(), lock), producers, checkpointed, health: Health::Good, witness })
         };
+
         let recovered = recover.await;
         if recovered.is_err() {
             file.unlock(lock.kind, lock.owner, lock.span).await?;
@@ -133,6 +136,7 @@ impl Writer {
         } else if size - self.checkpointed >= CHECKPOINT_BYTES {
             self.checkpoint().await?;
         }
+
         let (file, size, mut next) = self.last(|last| (last.file.clone(), last.index.size, last.index.next_offset));
         let mut results = Vec::new();
         let mut accepted = Vec::new();
@@ -145,6 +149,7 @@ impl Writer {
                 next = next.saturating_add(batch.width());
             }
         }
+
         self.health = Health::InDoubt;
         if let Err(error) = write(&file, size, &accepted).await {
             // A full disk or quota concerns this partition alone, and must not cost the client its other locks.
@@ -154,6 +159,7 @@ impl Writer {
             }
             return Err(error);
         }
+
         self.check_witness().await?;
         self.health = Health::Good;
 

@@ -32,11 +32,13 @@ impl Link {
         let stream = TcpStream::connect((gateway.host.as_str(), gateway.port)).await?;
         stream.set_nodelay(true)?;
         let Some(certificate) = &gateway.certificate else { return Ok(Link(Box::new(stream))) };
+
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let pinned = Pinned(BASE64_STANDARD.decode(certificate).map_err(io::Error::other)?, provider.clone());
         let builder =
             rustls::ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&rustls::version::TLS13]);
         let config = builder.map_err(io::Error::other)?.dangerous().with_custom_certificate_verifier(Arc::new(pinned));
+
         let name = ServerName::try_from(gateway.host.clone()).map_err(io::Error::other)?;
         let connector = tokio_rustls::TlsConnector::from(Arc::new(config.with_no_client_auth()));
         Ok(Link(Box::new(connector.connect(name, stream).await?)))
@@ -61,6 +63,7 @@ impl Link {
         body.put_slice(topic.as_bytes());
         [1, partition, batch.bytes().len() as i32].into_iter().for_each(|field| body.put_i32(field));
         body.put_slice(batch.bytes());
+
         let response = self.call(ApiKey::Produce, 3, &body).await?;
         // The response repeats the two counts, the topic and the partition.
         let mut result = response.get(14 + topic.len()..).unwrap_or_default();

@@ -59,11 +59,13 @@ pub(crate) fn describe_configs(response: &DescribeConfigsResponse) -> Vec<u8> {
     let mut out = Vec::new();
     out.put_i32(response.throttle_time_ms);
     out.put_i32(response.results.len() as i32);
+
     for result in &response.results {
         out.put_i16(result.error_code);
         put_string(&mut out, result.error_message.as_ref());
         out.put_i8(result.resource_type);
         put_string(&mut out, Some(&result.resource_name));
+
         out.put_i32(result.configs.len() as i32);
         for setting in &result.configs {
             put_string(&mut out, Some(&setting.name));

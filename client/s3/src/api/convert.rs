@@ -78,6 +78,7 @@ pub(super) async fn entries(
     let [prefix, delimiter, after] = [prefix, delimiter, after].map(|text| text.as_deref().unwrap_or_default());
     let Listing { items, truncated } = list(bucket, &Query { prefix, delimiter, after, limit: limit(max)? }).await?;
     let next = items.last().filter(|_| truncated).map(|(key, _)| key.clone());
+
     let mut objects = Vec::with_capacity(items.len());
     let mut prefixes = Vec::new();
     for (key, attr) in items {

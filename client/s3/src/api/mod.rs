@@ -121,8 +121,10 @@ impl S3 for Api {
             name.starts_with(input.prefix.as_deref().unwrap_or_default())
                 && Some(name) > input.continuation_token.as_ref()
         });
+
         let max = input.max_buckets.map_or(usize::MAX, |max| max.max(1) as usize);
         let continuation_token = (found.len() > max).then(|| found[max - 1].0.clone());
+
         let describe = |(name, attr): (String, Attr)| dto::Bucket {
             name: Some(name),
             creation_date: Some(metadata::time(attr.btime)),
@@ -254,6 +256,7 @@ impl S3 for Api {
         let key = Key::parse(&request.input.key)?;
         let content = Content::of_request(&request, body)?;
         let headers = &request.headers;
+
         let bucket = self.bucket(caller(&request), &request.input.bucket).await?;
         let (attr, checksums) =
             bucket.put(&key, content, Metadata::of_request(headers)?, &Precondition::of(headers)?).await?;
@@ -267,10 +270,12 @@ impl S3 for Api {
         let bucket = self.bucket(caller(&request), &request.input.bucket).await?;
         let input = request.input;
         check_version(input.version_id.as_deref())?;
+
         let object = bucket.open_object(&Key::parse(&input.key)?).await?;
         object.check(conditions!(input), false)?;
         let Selection { bytes, content_range, parts_count, mut headers } =
             select(&object, input.range, input.part_number, input.checksum_mode.is_some())?;
+
         let overrides = [
             ("cache-control", input.response_cache_control),
             ("content-disposition", input.response_content_disposition),
@@ -284,6 +289,7 @@ impl S3 for Api {
                 value.try_into().map_err(|_| s3_error!(InvalidArgument, "response-{name} is not a header value"))?,
             );
         }
+
         let output = GetObjectOutput {
             accept_ranges: Some("bytes".into()),
             content_length: Some((bytes.end - bytes.start) as i64),
@@ -301,10 +307,12 @@ impl S3 for Api {
         let bucket = self.bucket(caller(&request), &request.input.bucket).await?;
         let input = request.input;
         check_version(input.version_id.as_deref())?;
+
         let object = bucket.open_object(&Key::parse(&input.key)?).await?;
         object.check(conditions!(input), false)?;
         let Selection { bytes, content_range, parts_count, headers } =
             select(&object, input.range, input.part_number, input.checksum_mode.is_some())?;
+
         let output = HeadObjectOutput {
             accept_ranges: Some("bytes".into()),
             content_length: Some((bytes.end - bytes.start) as i64),
@@ -325,6 +333,7 @@ impl S3 for Api {
         let input = request.input;
         check_version(input.version_id.as_deref())?;
         let object = bucket.open_object(&Key::parse(&input.key)?).await?;
+
         let sizes = object.metadata.part_sizes();
         let after = input.part_number_marker.unwrap_or(0);
         let max = limit(input.max_parts)?;
@@ -340,6 +349,7 @@ impl S3 for Api {
                 with_checksums!(part, checksums)
             })
             .collect();
+
         let last = parts.last().and_then(|part| part.part_number);
         let parts = GetObjectAttributesParts {
             is_truncated: Some(last.is_some_and(|last| (last as usize) < sizes.len())),
@@ -349,6 +359,7 @@ impl S3 for Api {
             parts: Some(parts),
             total_parts_count: Some(sizes.len() as i32),
         };
+
         let checksums = &object.metadata.checksums;
         reply(GetObjectAttributesOutput {
             checksum: checksum_type(checksums)
@@ -385,10 +396,12 @@ impl S3 for Api {
         {
             return Err(s3_error!(InvalidRequest, "a copy of an object to itself must replace its metadata"));
         }
+
         let copy = bucket.copy_of(&key, &source, 0..source.attr.size).await?;
         let attr = bucket
             .publish(&key, copy.source(metadata.for_file(digest(&source.attr))), &Precondition::of(headers)?)
             .await?;
+
         let result = CopyObjectResult {
             e_tag: Some(etag_of(&attr)),
             last_modified: Some(metadata::time(attr.mtime)),
@@ -403,6 +416,7 @@ impl S3 for Api {
         let bucket = self.bucket(caller(&request), &request.input.bucket).await?;
         let input = request.input;
         check_version(input.version_id.as_deref())?;
+
         let condition = Precondition {
             if_match: input.if_match,
             size: input.if_match_size,
@@ -419,6 +433,7 @@ impl S3 for Api {
         if objects.len() > MAX_KEYS {
             return Err(s3_error!(MalformedXML, "one request deletes at most {MAX_KEYS} keys"));
         }
+
         let remove = |object: ObjectIdentifier| async move {
             let ObjectIdentifier { key, version_id, e_tag, size, last_modified_time: modified } = object;
             let if_match =
@@ -429,6 +444,7 @@ impl S3 for Api {
             };
             (removed.await, Some(key), version_id)
         };
+
         let mut results = stream::iter(objects).map(remove).buffered(DELETE_CONCURRENCY);
         let mut deleted = Vec::new();
         let mut errors = Vec::new();
@@ -444,6 +460,7 @@ impl S3 for Api {
                 }),
             }
         }
+
         reply(DeleteObjectsOutput { deleted: Some(deleted), errors: Some(errors), ..Default::default() })
     }
 
@@ -471,15 +488,18 @@ impl S3 for Api {
     async fn list_objects_v2(&self, request: S3Request<ListObjectsV2Input>) -> Reply<ListObjectsV2Output> {
         let bucket = self.bucket(caller(&request), &request.input.bucket).await?;
         let input = request.input;
+
         let decode = |token: &String| {
             let key = URL_SAFE_NO_PAD.decode(token).ok().and_then(|key| String::from_utf8(key).ok());
             key.ok_or_else(|| s3_error!(InvalidArgument, "the continuation token is not one of this server"))
         };
         let after = input.continuation_token.as_ref().map(decode).transpose()?.max(input.start_after.clone());
+
         let encoding = input.encoding_type.as_ref();
         let owners = input.fetch_owner == Some(true);
         let Entries { objects, prefixes, next } =
             entries(&bucket, [&input.prefix, &input.delimiter, &after], input.max_keys, encoding, owners).await?;
+
         reply(ListObjectsV2Output {
             name: Some(input.bucket),
             prefix: Some(encode(&input.prefix.unwrap_or_default(), encoding)),
@@ -507,6 +527,7 @@ impl S3 for Api {
         let Entries { objects, prefixes, next } =
             entries(&bucket, [&input.prefix, &input.delimiter, &input.key_marker], input.max_keys, encoding, true)
                 .await?;
+
         let version = |dto::Object { key, size, e_tag, last_modified, owner, .. }| ObjectVersion {
             key,
             size,
@@ -539,9 +560,11 @@ impl S3 for Api {
     ) -> Reply<CreateMultipartUploadOutput> {
         let bucket = self.bucket(caller(&request), &request.input.bucket).await?;
         let input = request.input;
+
         let declared = Declared::of(&request.headers)?;
         let metadata = Metadata::of_request(&request.headers)?;
         let id = bucket.begin_upload(&self.own, &Key::parse(&input.key)?, metadata, declared).await?;
+
         reply(CreateMultipartUploadOutput {
             bucket: Some(input.bucket),
             key: Some(input.key),
@@ -557,6 +580,7 @@ impl S3 for Api {
         let mut content = Content::of_request(&request, body)?;
         let input = &request.input;
         check_part_number(input.part_number)?;
+
         let bucket = self.bucket(caller(&request), &input.bucket).await?;
         let upload = bucket.upload(&input.key, &input.upload_id).await?;
         if let Some(declared) = upload.declared {
@@ -568,6 +592,7 @@ impl S3 for Api {
         let attr = upload
             .put_part(input.part_number, &unnamed, Some(Digest::Md5 { sum, parts: 0 }), checksums.clone())
             .await?;
+
         Ok(S3Response::with_headers(
             UploadPartOutput { e_tag: Some(etag(&attr)), ..Default::default() },
             header_map(&checksums),
@@ -579,8 +604,10 @@ impl S3 for Api {
         let input = request.input;
         check_part_number(input.part_number)?;
         let upload = bucket.upload(&input.key, &input.upload_id).await?;
+
         let named = named_source(&input.copy_source, &request.extensions);
         let source = self.copy_source(&bucket, &named, conditions!(source input)).await?;
+
         let range = copy_range(input.copy_source_range.as_deref(), source.attr.size)?;
         let whole = digest(&source.attr).filter(|_| range == (0..source.attr.size));
         let checksums = match upload.declared {
@@ -590,6 +617,7 @@ impl S3 for Api {
 
         let copy = bucket.copy_of(&upload.scratch_key(), &source, range).await?;
         let attr = upload.put_part(input.part_number, &copy, whole, checksums.clone()).await?;
+
         let result = CopyPartResult {
             e_tag: Some(etag(&attr)),
             last_modified: Some(metadata::time(attr.mtime)),
@@ -605,6 +633,7 @@ impl S3 for Api {
         let bucket = self.bucket(caller(&request), &request.input.bucket).await?;
         let input = request.input;
         let listed = input.multipart_upload.and_then(|upload| upload.parts).unwrap_or_default();
+
         let completed =
             async { bucket.upload(&input.key, &input.upload_id).await?.complete(&listed, &request.headers).await };
         let (attr, checksums) = match completed.await {
@@ -618,6 +647,7 @@ impl S3 for Api {
                 _ => return Err(error),
             },
         };
+
         let output = CompleteMultipartUploadOutput {
             checksum_type: checksum_type(&checksums),
             location: Some(request.uri.path().into()),
@@ -644,6 +674,7 @@ impl S3 for Api {
         let input = request.input;
         let after = input.part_number_marker.unwrap_or(0);
         let max = limit(input.max_parts)?;
+
         let id = input.upload_id.clone();
         let upload = bucket.upload(&input.key, &id).await?;
         let mut stored = upload.parts().await?;
@@ -662,6 +693,7 @@ impl S3 for Api {
             };
             parts.push(with_checksums!(part, checksums));
         }
+
         reply(ListPartsOutput {
             checksum_algorithm: upload
                 .declared
@@ -685,19 +717,23 @@ impl S3 for Api {
     ) -> Reply<ListMultipartUploadsOutput> {
         let bucket = self.bucket(caller(&request), &request.input.bucket).await?;
         let input = request.input;
+
         let [prefix, delimiter, after] =
             [&input.prefix, &input.delimiter, &input.key_marker].map(|text| text.as_deref().unwrap_or_default());
         let query = Query { prefix, delimiter, after, limit: limit(input.max_uploads)? };
         let encoding = input.encoding_type.as_ref();
+
         let mut items = Vec::new();
         for (key, id, began) in bucket.uploads().await?.into_iter().filter(|(key, ..)| key.starts_with(prefix)) {
             items.push(query.group(&key).map_or((key, Some((id, began))), |group| (group, None)));
         }
         items.dedup();
+
         let later_id = |upload: &Option<(String, _)>| {
             upload.as_ref().zip(input.upload_id_marker.as_ref()).is_some_and(|((id, _), marker)| id > marker)
         };
         items.retain(|(key, upload)| key.as_str() > after || key == after && later_id(upload));
+
         let mut output =
             ListMultipartUploadsOutput { is_truncated: Some(items.len() > query.limit), ..Default::default() };
         for (key, upload) in items.into_iter().take(query.limit) {
@@ -718,6 +754,7 @@ impl S3 for Api {
                 }
             }
         }
+
         reply(ListMultipartUploadsOutput {
             max_uploads: Some(query.limit as i32),
             prefix: Some(encode(prefix, encoding)),

@@ -50,6 +50,7 @@ pub(crate) async fn upload(
     let key = required(&fields, "key")?.replace("${filename}", base_name(file.file_name().unwrap_or_default()));
     fields.insert("key".into(), key.clone());
     fields.insert("bucket".into(), name.into());
+
     let access_key = policy::access_key(&fields)?;
     policy::verify_signature(&fields, &of_valid_key(identities.secret(access_key).await)?)?;
     let sizes = policy::check(&fields, SystemTime::now().into())?;
@@ -103,6 +104,7 @@ async fn read_fields(form: &mut Multipart<'static>) -> S3Result<(Fields, Field<'
         if bytes > MAX_FIELD_BYTES {
             return Err(s3_error!(MaxPostPreDataLengthExceededError, "the fields before the file have at most 64 KiB"));
         }
+
         let value =
             String::from_utf8(value.into()).map_err(|_| s3_error!(InvalidArgument, "the field {name} is not UTF-8"))?;
         if fields.insert(name, value).is_some() {

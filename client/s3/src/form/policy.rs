@@ -42,6 +42,7 @@ pub(super) fn verify_signature(fields: &Fields, secret: &str) -> S3Result<()> {
             if !matches!(scope[..], [_, _, "s3", "aws4_request"]) {
                 return Err(s3_error!(InvalidArgument, "x-amz-credential must be KEY/DATE/REGION/s3/aws4_request"));
             }
+
             let key = scope.into_iter().fold(format!("AWS4{secret}").into_bytes(), sign);
             (hmac::Key::new(hmac::HMAC_SHA256, &key), from_hex(required(fields, "x-amz-signature")?))
         }
@@ -50,6 +51,7 @@ pub(super) fn verify_signature(fields: &Fields, secret: &str) -> S3Result<()> {
             (key, STANDARD.decode(required(fields, "signature")?).ok())
         }
     };
+
     hmac::verify(&key, policy.as_bytes(), &signature.unwrap_or_default()).map_err(|_| s3_error!(SignatureDoesNotMatch))
 }
 

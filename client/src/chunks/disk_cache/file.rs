@@ -28,6 +28,7 @@ pub(super) fn read(path: &Path, get: GetChunk) -> io::Result<Option<Bytes>> {
     if sums.contains(&0) {
         return Ok(None);
     }
+
     let data = read_at(&file, TABLE_BYTES + u64::from(get.offset), get.len)?;
     let intact = data.len() == get.len as usize && first_bad_block(get.chunk, first, &data, &sums).is_none();
     Ok(intact.then(|| data.into()))
@@ -49,6 +50,7 @@ fn read_at(file: &File, at: u64, len: u32) -> io::Result<Vec<u8>> {
 /// Stores verified blocks, and returns the file's size on disk.
 pub(super) fn write(path: &Path, get: GetChunk, parts: &[Bytes]) -> io::Result<u64> {
     let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)?;
+
     let mut offset = get.offset;
     let mut table = Vec::new();
     for part in parts {
@@ -56,6 +58,7 @@ pub(super) fn write(path: &Path, get: GetChunk, parts: &[Bytes]) -> io::Result<u
         table.extend(block_sums(get.chunk, offset / BLOCK, part).into_iter().flat_map(u32::to_le_bytes));
         offset += part.len() as u32;
     }
+
     file.write_all_at(&table, (get.offset / BLOCK * SUM_BYTES).into())?;
     Ok(size_on_disk(&file.metadata()?))
 }

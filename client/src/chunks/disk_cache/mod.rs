@@ -90,6 +90,7 @@ impl DiskCache {
             TryLockError::WouldBlock => io::Error::new(io::ErrorKind::ResourceBusy, "another mount is using it"),
             TryLockError::Error(error) => error,
         })?;
+
         let shards = (0..SHARDS).filter_map(|shard| fs::read_dir(dir.join(format!("{shard:02x}"))).ok());
         let cached = |entry: fs::DirEntry| {
             let about = entry.metadata().ok().filter(fs::Metadata::is_file)?;
@@ -97,6 +98,7 @@ impl DiskCache {
         };
         let mut found: Vec<_> = shards.flatten().flatten().filter_map(cached).collect();
         found.sort_unstable();
+
         let mut state = State { limit_bytes, ..State::default() };
         found.into_iter().for_each(|(_, key, bytes)| state.lru.insert(key, bytes));
         let cache = DiskCache { dir, state: Mutex::new(state), _lock: lock };
@@ -118,6 +120,7 @@ impl DiskCache {
                 return None;
             }
         }
+
         let path = self.path(key);
         let read = match may_block() {
             true => file::read(&path, get),
@@ -131,6 +134,7 @@ impl DiskCache {
         if self.state.lock().no_writes_until > Some(Instant::now()) {
             return;
         }
+
         let cache = self.clone();
         let key = (space, get.chunk);
         if let Err(error) = with_timeout(TIMEOUT, blocking(move || cache.store(key, get, &parts))).await {
@@ -148,6 +152,7 @@ impl DiskCache {
             }
             _ => Err(error),
         });
+
         match &written {
             Ok(bytes) => self.state.lock().lru.insert(key, *bytes),
             Err(error) => {
@@ -161,6 +166,7 @@ impl DiskCache {
                 }
             }
         }
+
         self.evict();
         written.map(drop)
     }

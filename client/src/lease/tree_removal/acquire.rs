@@ -86,6 +86,7 @@ impl VolumeLeases {
                 // In reverse, so that the first directory's subdirectories are expected first.
                 listed.into_iter().rev().for_each(|listed| inner.adopt_for_removal(listed, sent, now));
             }
+
             for dir in dirs.iter().copied().chain(needed) {
                 inner.writes.acquiring.remove(&dir);
                 if inner.local.root_of(dir).is_none() {

@@ -38,6 +38,7 @@ pub(super) fn due(parts: &[Part], marks: Marks, settings: Compacting, now_ms: i6
 /// different their ages may be.
 pub(super) fn groups<'a>(mut parts: &'a [Part], config: &Config) -> Vec<&'a [Part]> {
     let period = |part: &Part| config.retention_ms.map(|limit| part.last_append_ms.unsigned_abs() / (limit / 4).max(1));
+
     let mut groups = Vec::new();
     while let [first, others @ ..] = parts {
         let mut size = first.size;
@@ -45,6 +46,7 @@ pub(super) fn groups<'a>(mut parts: &'a [Part], config: &Config) -> Vec<&'a [Par
             size += part.size;
             size <= config.segment_bytes && period(part) == period(first)
         };
+
         let (group, rest) = parts.split_at(1 + others.iter().take(MAX_MERGED - 1).take_while(joins).count());
         groups.push(group);
         parts = rest;
