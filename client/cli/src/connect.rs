@@ -20,6 +20,7 @@ use crate::{output, system};
 pub(crate) fn apply_context(args: &mut ConnectArgs) -> Result<(), Failure> {
     let selection = Selection::from_env_or(args.context.as_deref(), args.typed.connect);
     let Some(context) = selection.load()? else { return Ok(()) };
+
     if !args.typed.connect {
         let saved = parse_addresses(&context.connect.join(","));
         args.connect = saved.map_err(|error| Failure::new(format!("use the context: {error}")))?;

@@ -25,6 +25,7 @@ pub(crate) fn mode(kind: Kind, mode: u16) -> String {
         Kind::CharDevice => 'c',
         Kind::BlockDevice => 'b',
     });
+
     for (shift, special, set, bare) in [(6, 0o4000, 's', 'S'), (3, 0o2000, 's', 'S'), (0, 0o1000, 't', 'T')] {
         let bits = mode >> shift;
         out.push(if bits & 4 != 0 { 'r' } else { '-' });

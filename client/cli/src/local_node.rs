@@ -55,6 +55,7 @@ pub(crate) async fn start(settings: Settings) -> Result<Running, Failure> {
         require_loopback(&settings)?;
         parts.dial = Arc::new(Loopback);
     }
+
     let node = Node::start_with_tiers(settings, parts, Arc::new(crate::tier_stores::Vaults)).await;
     let node = node.map_err(|error| Failure::new(format!("start the node in {data_dir}: {error}")))?;
     Ok(Running { node, _lock: lock })
@@ -95,10 +96,12 @@ pub(crate) async fn init_tls(
         return Err(Failure::new(format!("{} already exists and may belong to another cluster", credential.display()))
             .hint("choose another file for the administrator's credential with --credential FILE"));
     }
+
     let (parts, _lock) = parts(settings)?;
     let made = setup::init_with_tls(settings, name, groups, replication, &parts).await;
     let (identity, admin) =
         made.map_err(|error| Failure::new(format!("create a cluster in {}: {error}", settings.data.display())))?;
+
     admin.store(credential).map_err(|error| {
         Failure::new(format!("the cluster was created, but the administrator's credential could not be saved: {error}"))
             .hint(format!("remove {} and create the cluster again", settings.data.display()))
@@ -135,10 +138,12 @@ pub(crate) async fn join_or_reinstate(
             None
         }
     };
+
     let (mut parts, _lock) = parts(settings)?;
     if token.is_none() {
         parts.dial = Arc::new(Loopback);
     }
+
     let joined = match reinstate {
         true => setup::reinstate(settings, peer, token.as_ref(), &parts).await,
         false => setup::join_with(settings, peer, token.as_ref(), &parts).await,

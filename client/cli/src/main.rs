@@ -55,6 +55,7 @@ fn run(cli: Cli) -> Result<(), Failure> {
     if let Command::Completions { shell } = cli.command {
         return commands::completions::run(shell);
     }
+
     let mut runtime = match commands::threads(&cli.command)? {
         Some(1) => tokio::runtime::Builder::new_current_thread(),
         threads => {
@@ -64,6 +65,7 @@ fn run(cli: Cli) -> Result<(), Failure> {
         }
     };
     let runtime = runtime.enable_all().build().map_err(|error| Failure::new(format!("start the runtime: {error}")))?;
+
     let result = runtime.block_on(commands::run(cli));
     // Do not wait long for leftover tasks: the command has already finished everything that matters.
     runtime.shutdown_timeout(std::time::Duration::from_secs(1));

@@ -25,12 +25,14 @@ impl ClusterPath {
         if given.starts_with(b"weft:/") && !given.starts_with(b"weft://") {
             given.drain(.."weft:".len());
         }
+
         let shown = String::from_utf8_lossy(&given).into_owned();
         if given.first() != Some(&b'/') {
             return Err(format!(
                 "{shown:?} does not begin with `/`: paths in the cluster are absolute, like /dir/file"
             ));
         }
+
         let mut bytes = Vec::with_capacity(given.len());
         for part in given.split(|byte| *byte == b'/').filter(|part| !part.is_empty() && *part != b".") {
             bytes.push(b'/');
@@ -40,6 +42,7 @@ impl ClusterPath {
         if bytes.is_empty() {
             bytes.push(b'/');
         }
+
         let dotted = given.rsplit(|byte| *byte == b'/').find(|part| !part.is_empty()) == Some(b".");
         Ok(ClusterPath { bytes, directory, dotted })
     }
@@ -105,6 +108,7 @@ pub(crate) fn escape(bytes: &[u8]) -> String {
         out.push_str(text);
         after_backslash = text == "\\";
     };
+
     for piece in bytes.utf8_chunks() {
         for c in piece.valid().chars() {
             if c.is_control() { push(&c.escape_default().to_string()) } else { push(c.encode_utf8(&mut [0; 4])) }

@@ -30,6 +30,7 @@ impl Progress {
         } else {
             ProgressDrawTarget::stderr_with_hz(8)
         };
+
         let bar = ProgressBar::with_draw_target(Some(0), target);
         let style = ProgressStyle::with_template("{bar:30} {bytes}/{total_bytes} {bytes_per_sec} {eta} {wide_msg}")
             .unwrap_or_else(|_| ProgressStyle::default_bar());
@@ -104,6 +105,7 @@ impl Countdown {
         self.bar.begin(self.verb, left_bytes.saturating_sub(self.left_bytes));
         self.bar.advance(self.left_bytes.saturating_sub(left_bytes));
         self.left_bytes = left_bytes;
+
         if !crate::output::stderr_is_terminal() && self.last_line.elapsed() >= Countdown::LINE_INTERVAL {
             crate::output::note(format!("{} left to {}", crate::human::bytes(left_bytes), self.verb));
             self.last_line = tokio::time::Instant::now();

@@ -23,6 +23,7 @@ pub(crate) fn tune_buffers(small: bool) {
         /// Address space reserved whenever a heap grows. Without it, secondary arenas make one system call per page.
         const TOP_PAD: i32 = 64 << 20;
         const ARENAS: i32 = 2;
+
         // SAFETY: mallopt only sets allocator parameters, and no other thread is running yet.
         unsafe {
             if libc::mallopt(libc::M_MMAP_THRESHOLD, if small { SMALL_THRESHOLD } else { MMAP_THRESHOLD }) == 0 {

@@ -48,8 +48,10 @@ impl Table {
             cells.chain([before]).max().unwrap_or(0)
         };
         let widths: Vec<usize> = (0..self.head.len()).map(width).collect();
+
         let names: Vec<String> = self.head.iter().map(|(name, _)| name.to_string()).collect();
         let named = self.taken.is_none() && names.iter().any(|name| !name.is_empty());
+
         let mut out = String::new();
         for row in named.then_some(&names).into_iter().chain(&rows) {
             let mut line = String::new();
@@ -63,6 +65,7 @@ impl Table {
             out.push_str(line.trim_end());
             out.push('\n');
         }
+
         self.taken = Some(widths);
         out
     }

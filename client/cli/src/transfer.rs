@@ -96,6 +96,7 @@ impl Transfer {
         // The semaphore is never closed.
         let Ok(slot) = self.slots.clone().acquire_owned().await else { return };
         while tasks.try_join_next().is_some() {}
+
         let transfer = self.clone();
         tasks.spawn(async move {
             if let Err(failure) = copy.await {

@@ -58,11 +58,13 @@ pub(crate) async fn guard(State(app): State<App>, request: Request, next: Next) 
         let mut names = app.options.hosts.iter().map(String::as_str).chain(["localhost"]);
         host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() || names.any(|name| name.eq_ignore_ascii_case(host))
     };
+
     let mut response = match host.is_some_and(|host| is_known(host.host())) {
         true => next.run(request).await,
         false => (StatusCode::MISDIRECTED_REQUEST, "unknown host name: start the gateway with --ui-host NAME\n")
             .into_response(),
     };
+
     for (name, value) in [
         (CONTENT_SECURITY_POLICY, POLICY),
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),
@@ -107,6 +109,7 @@ pub(crate) async fn require_user(State(app): State<App>, request: Request, next:
         let shown = waiting.is_some().then(|| app.cookies.clear(Cookie::Notice));
         return (response.status(), shown, layout::frame(&page, &user.session, waiting)).into_response();
     }
+
     let notice = user.notice.lock().take().map(|notice| AppendHeaders(app.cookies.set_notice(notice)));
     (notice, response).into_response()
 }
@@ -172,6 +175,7 @@ async fn check_csrf(request: Request, token: &str) -> Result<Request, Error> {
     if request.method().is_safe() {
         return Ok(request);
     }
+
     let refused = || {
         Error::new(
             StatusCode::FORBIDDEN,
@@ -181,6 +185,7 @@ async fn check_csrf(request: Request, token: &str) -> Result<Request, Error> {
     let (parts, body) = request.into_parts();
     let body =
         timeout(PAGE_TIMEOUT, to_bytes(body, MAX_FORM_BYTES)).await.ok().and_then(Result::ok).ok_or_else(refused)?;
+
     let copy = || Request::from_parts(parts.clone(), Body::from(body.clone()));
     let Form(fields) = Form::<Fields>::from_request(copy(), &()).await.map_err(|_| refused())?;
     if fields.get("csrf").is_some_and(|given| is_same(token, given)) { Ok(copy()) } else { Err(refused()) }

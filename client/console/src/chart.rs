@@ -34,6 +34,7 @@ pub(crate) fn lines(
         let x = |at: usize| 300.0 * at as f64 / (values.len() - 1).max(1) as f64;
         values.iter().enumerate().map(|(at, value)| format!("{:.1},{:.1} ", x(at), y(*value))).collect::<String>()
     };
+
     html! {
         figure.card.chart {
             figcaption {
@@ -66,6 +67,7 @@ pub(crate) fn lineage(graphs: &[Graph]) -> Markup {
         let step = if graph.downstream { 1 } else { -1 };
         columns.insert(&graph.root, 0);
         nodes.extend(graph.nodes.iter().map(|node| (node.id.as_str(), node)));
+
         for column in (1..).map(|distance| distance * step) {
             let ends = graph
                 .edges
@@ -80,6 +82,7 @@ pub(crate) fn lineage(graphs: &[Graph]) -> Markup {
             }
         }
     }
+
     let (first, mut rows) = (columns.values().copied().min().unwrap_or(0), BTreeMap::<isize, usize>::new());
     let mut place = |column: isize| {
         let row = rows.entry(column).or_default();
@@ -88,8 +91,10 @@ pub(crate) fn lineage(graphs: &[Graph]) -> Markup {
     };
     let places: BTreeMap<_, _> = columns.iter().map(|(id, column)| (*id, place(*column))).collect();
     let size = places.values().fold((0, 0), |size, at| (size.0.max(at.0 + NODE.0 + 2), size.1.max(at.1 + NODE.1 + 2)));
+
     let edges = graphs.iter().flat_map(|graph| &graph.edges);
     let edges = edges.filter_map(|edge| places.get(edge.from.as_str()).zip(places.get(edge.to.as_str())));
+
     html! {
         div.card.graph {
             svg width=(size.0) height=(size.1) aria-label="Lineage" {

@@ -21,6 +21,7 @@ pub(crate) fn render(text: &str) -> Markup {
         Event::End(TagEnd::Link) => is_link_kept.then_some(event),
         event => Some(event),
     });
+
     let mut rendered = String::new();
     pulldown_cmark::html::push_html(&mut rendered, safe);
     html! { article.card.prose { (PreEscaped(rendered)) } }

@@ -40,6 +40,7 @@ impl Monitor {
                 let map = tokio::time::timeout(INTERVAL / 2, client.refresh_map()).await.ok().and_then(Result::ok);
                 let map = map.unwrap_or_else(|| client.cluster_map());
                 let state = health::observe(client, &map).await;
+
                 if let Some(before) = &*self.state.borrow() {
                     let mut all = self.rates.lock();
                     all.push_back(rates(&before.reports, &state.reports, last.elapsed()));
@@ -47,6 +48,7 @@ impl Monitor {
                         all.pop_front();
                     }
                 }
+
                 self.state.send_replace(Some(state));
                 last = Instant::now();
                 tokio::time::sleep(INTERVAL).await;
@@ -72,6 +74,7 @@ impl Monitor {
         if topics.len() > MAX_TOPICS {
             topics.clear();
         }
+
         let (before, then, rate) = topics.entry(topic.into()).or_insert((records, Instant::now(), None));
         if then.elapsed() >= INTERVAL / 2 {
             *rate = Some((records - *before).max(0) as f64 / then.elapsed().as_secs_f64());

@@ -40,6 +40,7 @@ pub(crate) async fn rows(file: &mut File, size: u64) -> Result<Vec<Vec<String>>,
         command.args([ARGUMENT, &size.to_string()]).env_clear().kill_on_drop(true);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
         let (mut input, output) = child.stdin.take().zip(child.stdout.take()).expect("both are piped");
+
         let mut lines = BufReader::new(output).lines();
         let mut left = MAX_READ_BYTES;
         while let Some(line) = lines.next_line().await? {
@@ -65,9 +66,11 @@ pub(crate) async fn rows(file: &mut File, size: u64) -> Result<Vec<Vec<String>>,
 pub fn decode_if_asked() -> Option<ExitCode> {
     let mut args = std::env::args_os().skip(1);
     let size = args.next().filter(|first| first == ARGUMENT).and(args.next())?.to_str()?.parse().ok()?;
+
     let limit = |resource, most| setrlimit(resource, Rlimit { current: Some(most), maximum: Some(most) });
     let limited =
         limit(Resource::Data, MAX_MEMORY_BYTES).and(limit(Resource::Cpu, MAX_CPU_S)).and(limit(Resource::Core, 0));
+
     let rows =
         limited.map_err(|error| error.to_string()).and_then(|()| decode(size).map_err(|error| error.to_string()));
     Some(if send(&Message::Done(rows)).is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
@@ -77,6 +80,7 @@ fn decode(size: u64) -> Result<Vec<Vec<String>>, ParquetError> {
     let reader = SerializedFileReader::new(Remote { offset: 0, size })?;
     let schema = reader.metadata().file_metadata().schema();
     let fields: Vec<_> = schema.get_fields().iter().take(MAX_COLUMNS).cloned().collect();
+
     let mut rows = vec![fields.iter().map(|field| cell(field.name())).collect()];
     let shown = Type::group_type_builder(schema.name()).with_fields(fields.clone()).build()?;
     for row in reader.get_row_iter(Some(shown))?.with_batch_size(MAX_ROWS).take(MAX_ROWS) {

@@ -113,6 +113,7 @@ pub(crate) fn downsample(mut points: Vec<(f64, f64)>, scale: Scale) -> Vec<(f64,
         let highest = (0..bucket.len()).max_by(by_value).unwrap_or_default();
         kept.extend([bucket[lowest.min(highest)], bucket[lowest.max(highest)]]);
     }
+
     kept.extend(points.last());
     kept.dedup();
     kept

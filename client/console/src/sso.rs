@@ -42,6 +42,7 @@ pub(crate) async fn begin(State(app): State<App>, headers: HeaderMap, Query(form
         let pending = serde_json::to_string(&Pending { attempt, next: next.into() }).expect("it has only text");
         Ok((app.cookies.set(Cookie::Attempt(&state), &pending), Redirect::to(url.as_str())))
     };
+
     match begin.await {
         Ok(redirect) => redirect.into_response(),
         Err(error) => sign_in::page(&app, &headers, next, Some(logged(error))),

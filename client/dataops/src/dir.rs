@@ -228,6 +228,7 @@ impl Dir {
         loop {
             let stored = self.read_bytes(entry, self.entry(entry).await?).await?;
             let value = change(stored.as_ref().map(|stored| self.decode(entry, &stored.bytes)).transpose()?)?;
+
             let bytes = encode(&value);
             let is_same = stored.as_ref().is_some_and(|stored| stored.bytes == bytes);
             if is_same || self.swap(entry, bytes, stored.map(|stored| stored.attr)).await? {

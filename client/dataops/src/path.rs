@@ -45,20 +45,24 @@ pub(crate) async fn canonicalize(fs: &Fs, path: &str) -> Result<String> {
     let mut left: VecDeque<String> = components(path).map(String::from).collect();
     let mut done = String::new();
     let mut followed = 0;
+
     while let Some(part) = left.pop_front() {
         if part == ".." {
             done.truncate(split(&done).0.len());
             continue;
         }
+
         let next = join(&done, part);
         if fs.symlink_metadata(&next).await.map_err(|error| error.cause).at(path)?.kind != Kind::Symlink {
             done = next;
             continue;
         }
+
         followed += 1;
         if followed > MAX_SYMLINKS {
             return Err(weft_client::Error::from(Refusal::TooDeep)).at(path);
         }
+
         let target = fs.read_link(&next).await?;
         let target = target.to_str().ok_or_else(|| Error::Invalid(format!("the target of {next} is not UTF-8")))?;
         if target.starts_with('/') {

@@ -15,6 +15,7 @@ use crate::release::{Kind, PublishOptions, Published, Ref, Releases, Source};
 /// `index.html`. A notebook that fails publishes nothing.
 pub async fn execute(reports: &Releases, notebook: &Source, path: &str, options: &PublishOptions) -> Result<Published> {
     reports.check_publish(path, options).await?;
+
     let work = tempfile::tempdir().at(std::env::temp_dir())?;
     let input = match notebook {
         Source::Local(file) => std::path::absolute(file).at(file)?,
@@ -24,6 +25,7 @@ pub async fn execute(reports: &Releases, notebook: &Source, path: &str, options:
             copy
         }
     };
+
     let parsed = read_notebook(&input)?;
     let parameters = parameters(&parsed, &options.params).map_err(|why| invalid(&input, &why))?;
 
@@ -134,6 +136,7 @@ fn parameters(notebook: &Value, params: &BTreeMap<String, String>) -> Result<Vec
         if !name.starts_with(|first: char| first.is_alphabetic() || first == '_') || !name.chars().all(is_allowed) {
             return Err(format!("cannot take the parameter {name:?}, which is not the name of a variable"));
         }
+
         let (option, value) = literal(value).map_or(("--parameters_raw", value.as_str()), |it| ("--parameters", it));
         arguments.extend([option, name, value].map(String::from));
     }

@@ -75,6 +75,7 @@ impl Batch {
         let max_timestamp = header.get_i64();
         let sequence = Sequence { producer: header.get_i64(), epoch: header.get_i16(), first: header.get_i32() };
         let count = header.get_i32();
+
         if magic != MAGIC {
             return Err(Error::new(Code::UnsupportedForMessageFormat, "only record batches of magic 2 are supported"));
         }
@@ -84,6 +85,7 @@ impl Batch {
         if len < HEADER_BYTES || count < 0 || last_delta < 0 || count - 1 > last_delta {
             return Err(Error::new(Code::InvalidRecord, "the batch's length or record count is invalid"));
         }
+
         let sequence = Some(sequence).filter(|sequence| sequence.producer >= 0);
         let bytes = (len <= bytes.len()).then(|| bytes.split_to(len));
         Ok(bytes.map(|bytes| Batch {

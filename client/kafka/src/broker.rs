@@ -74,6 +74,7 @@ impl Broker {
     ) -> Result<(Broker, mpsc::Receiver<Error>)> {
         fs.client().forbid_new_sessions();
         fs.client().act_as_gateway();
+
         let topics = Topics::new(fs.clone(), &options.streams);
         fs.create_dir_all(topics.path("")).await?;
         let place = topics.place().await?;
@@ -89,6 +90,7 @@ impl Broker {
         let gateways = state.make_child(GATEWAYS, 0o755).await?;
         let groups = state.make_child(GROUPS, 0o755).await?;
         let alive = own.join(&gateways).await?;
+
         // The owner of these could announce a gateway of its own, and collect the users' keys.
         let uid = alive.attr().await?.uid;
         if [&state, &gateways].iter().any(|dir| ![0, uid].contains(&dir.attr.uid)) {
@@ -138,6 +140,7 @@ impl Broker {
                 let _ = self.members.subscribe().wait_for(is_complete).await;
             }
         };
+
         let _ = timeout(NEW_MEMBER_TIMEOUT, catch_up).await;
         self.members()
     }
@@ -171,6 +174,7 @@ impl Broker {
         if !self.leads(&topic.name, index) {
             return Err(Code::NotLeaderOrFollower.into());
         }
+
         let cell = {
             let mut partitions = self.partitions.lock();
             let identity = topic.identity();
@@ -180,6 +184,7 @@ impl Broker {
             }
             slot.1.clone()
         };
+
         let open = || async {
             let supervisor = self.supervisor.lock().clone().ok_or(Code::NotLeaderOrFollower)?;
             let topic = topic.clone();
@@ -189,6 +194,7 @@ impl Broker {
                 tokio::spawn(async move { (Partition::open(topic, index, supervisor).await, drop(permit)).0 });
             opening.await.map_err(|_| Code::NotLeaderOrFollower)?.map(Arc::new)
         };
+
         let partition = cell.get_or_try_init(open).await?.clone();
         partition.catch_up(topic).await?;
         Ok(partition)
@@ -212,6 +218,7 @@ impl Broker {
                     Ok(_) => return Error::new(Code::NotLeaderOrFollower, "its entry was removed"),
                     Err(error) => return error,
                 }
+
                 match self.topics.place().await {
                     Ok(place) if place == self.place => {}
                     Ok(_) => {
@@ -219,6 +226,7 @@ impl Broker {
                     }
                     Err(error) => return error,
                 }
+
                 self.known.lock().retain(|_, (_, read)| read.elapsed() < TICK);
                 self.partitions.lock().retain(|(topic, index), (_, cell)| {
                     cell.get().inspect(|open| open.reader.drop_cache());
@@ -246,6 +254,7 @@ impl Broker {
         let open_before: Vec<_> = self.partitions.lock().keys().cloned().collect();
         let topics: HashMap<_, _> =
             self.topics.list().await?.into_iter().map(|topic| (topic.name.clone(), Arc::new(topic))).collect();
+
         for key in open_before {
             let mut partitions = self.partitions.lock();
             let identity = topics.get(&key.0).map(|topic| topic.identity());

@@ -68,6 +68,7 @@ impl Connection {
     ) -> io::Result<()> {
         let (input, mut output) = tokio::io::split(stream);
         let (pending, mut queue) = mpsc::channel::<Pending>(MAX_IN_FLIGHT);
+
         let read = async move {
             tokio::select! {
                 read = self.read_requests(BufReader::new(input), &pending) => read,
@@ -75,6 +76,7 @@ impl Connection {
                 _ = stop.changed() => Ok(()),
             }
         };
+
         let write = async move {
             while let Some((reply, memory)) = queue.recv().await {
                 let reply = reply.await;
@@ -92,6 +94,7 @@ impl Connection {
             }
             Ok(())
         };
+
         let (read, written) = tokio::join!(read, write);
         written.and(read)
     }
@@ -113,6 +116,7 @@ impl Connection {
                     "a request of {len} bytes exceeds {limit}, or the client speaks another protocol"
                 )));
             }
+
             let memory = match len > SMALL_REQUEST_BYTES {
                 true => self.budget.clone().acquire_many_owned(len as u32).await.ok(),
                 false => None,

@@ -62,6 +62,7 @@ impl Dir {
         loop {
             let page = self.volume.readdir(&self.cred, self.ino(), after, MAX_READDIR, with_attrs).await?;
             after = page.entries.last().map(|last| last.name.clone());
+
             let entries = page.entries.into_iter();
             all.extend(
                 entries.filter_map(|entry| Some((str::from_utf8(entry.name.as_bytes()).ok()?.into(), entry.attr))),
@@ -151,6 +152,7 @@ impl Dir {
         if data.len() <= MAX_INLINE as usize {
             return self.switch(name, expect, Source::Inline { data, mode: FILE_MODE, metadata }).await;
         }
+
         let (file, attr) = self.volume.create_tmpfile(&self.cred, self.ino(), FILE_MODE).await?;
         file.write_at(0, data).await?;
         file.sync().await?;

@@ -113,6 +113,7 @@ impl Leader {
             }
             next = if bytes < GROUP_BYTES { queue.try_recv().ok().map(|(_, job)| job) } else { None };
         }
+
         if appends.is_empty() {
             return Ok(());
         }
@@ -124,6 +125,7 @@ impl Leader {
             // The producer may be gone.
             let _ = answer.send(offsets.as_ref().map_err(Clone::clone).and_then(|offsets| Ok(offsets[nth]?)));
         }
+
         self.appended_since_upkeep += bytes as u64;
         APPENDED.fetch_add(bytes as u64, Ordering::Relaxed);
         offsets.map(drop)

@@ -19,13 +19,17 @@ pub(crate) async fn run(to: &ConnectArgs, UiArgs { listen, streams, roots }: UiA
         let failure = Failure::usage(format!("{listen} is not loopback, and this console acts as you"));
         return Err(failure.hint("for a console that others share, run `weft gateway --ui ADDR`"));
     }
+
     let listener = tokio::net::TcpListener::bind(&addrs[..]).await.doing(format!("listen on {listen}"));
     let listener = listener.map_err(|failure| failure.hint("`--listen :0` picks a free port"))?;
+
     let credential = connect::credential(to)?.map(CredentialFile::reloading);
     let fs = Fs::new(until_interrupted(connect_with(connect::options(to), credential.as_ref())).await?, process_cred());
+
     let token = weft_console::new_token();
     let mut interrupts = Interrupts::take()?;
     output::line(format!("the console is at http://{}/?token={token}", listener.local_addr().doing("listen")?))?;
+
     let options = Options { sign_in: SignIn::Token(token), streams, hosts: Vec::new(), tls: None };
     weft_console::serve_with(fs.clone(), listener, options, platform, interrupts.next()).await;
     connect::close(fs.client()).await

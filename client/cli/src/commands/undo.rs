@@ -50,6 +50,7 @@ pub(super) async fn restore(to: &ConnectArgs, args: RestoreArgs) -> Result<(), F
         "a guarded volume has no links between directories",
     );
     warn(&restored.releases, "directories of releases, which were left out", "--to PATH restores them as plain files");
+
     let target = args.to.as_ref().unwrap_or(&args.path);
     let text = match restored.files + restored.directories {
         0 if !restored.kept.is_empty() || !restored.releases.is_empty() => "nothing was restored".into(),
@@ -62,6 +63,7 @@ pub(super) async fn restore(to: &ConnectArgs, args: RestoreArgs) -> Result<(), F
             restored.directories
         ),
     };
+
     let shown = |paths: &[PathBuf]| paths.iter().map(|path| escape_path(path)).collect::<Vec<_>>();
     let value = json!({
         "path": target.to_string(),
@@ -73,6 +75,7 @@ pub(super) async fn restore(to: &ConnectArgs, args: RestoreArgs) -> Result<(), F
         "unlinked": shown(&restored.unlinked),
         "releases": shown(&restored.releases),
     });
+
     output::done(args.json, value, text)?;
     close(&client).await
 }
@@ -125,6 +128,7 @@ pub(super) async fn undelete(to: &ConnectArgs, args: UndeleteArgs, json: bool) -
     let name = args.rename.unwrap_or_else(|| deleted.volume.name.clone());
     let default = default_junction(&name)?;
     let at = args.at.or(deleted.had_junction.then_some(default));
+
     let result = client.undelete_volume(&deleted, &name, at.as_ref().map(ClusterPath::as_bytes)).await;
     let hint = match result.as_ref().err().and_then(weft_client::Error::refusal) {
         Some(Refusal::VolumeExists { .. }) => Some("another volume has its name now: add --as NAME"),
@@ -140,6 +144,7 @@ pub(super) async fn undelete(to: &ConnectArgs, args: UndeleteArgs, json: bool) -
         "volume {name} is back{}",
         junction.as_ref().map(|at| format!(", attached at {at}")).unwrap_or_default()
     );
+
     match json {
         true => output::json(&VolumeJson { junction, ..VolumeJson::from(volume.info()) })?,
         false => output::line(text)?,

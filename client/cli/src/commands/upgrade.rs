@@ -32,15 +32,18 @@ pub(crate) async fn run(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
     let target = upgrade.target.0;
     let map = client.cluster_map();
     close(&client).await?;
+
     let blockers: Vec<_> = upgrade.blockers.iter().map(|blocker| blocker_json(&map, blocker)).collect();
     let level = if blockers.is_empty() { target } else { previous };
     let shown = UpgradeJson { previous_level: previous, level, target_level: target, blockers };
+
     if json {
         output::json(&shown)?;
     }
     if !shown.blockers.is_empty() {
         return Err(blocked(&shown));
     }
+
     match (json, level > previous) {
         (true, _) => Ok(()),
         (false, true) => output::bytes(format!("raised the feature level from {previous} to {level}\n").as_bytes()),

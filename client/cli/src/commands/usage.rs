@@ -112,6 +112,7 @@ fn name_of(client: &Client, volume: VolumeId) -> String {
 pub(crate) async fn show(volume: &Volume, without: Option<Name>, json: bool) -> Result<(), Failure> {
     let doing = format!("show volume {}", volume.info().name);
     let cred = system::cred();
+
     // Volumes may have been renamed since the map was fetched.
     volume.client().refresh_map().await.doing(&doing)?;
     let usage = volume.usage().await.doing(&doing)?;
@@ -121,6 +122,7 @@ pub(crate) async fn show(volume: &Volume, without: Option<Name>, json: bool) -> 
         let freed_bytes = volume.snapshot_unique_bytes(&cred, &snapshot).await.doing(&doing)?;
         used.without = Some(UniqueJson { snapshot: escape(snapshot.name.as_bytes()), freed_bytes });
     }
+
     let storage = volume.storage_usage().await.doing(&doing)?;
     used.storage = storage.clone().map(StorageJson::from);
 
@@ -129,6 +131,7 @@ pub(crate) async fn show(volume: &Volume, without: Option<Name>, json: bool) -> 
         all.used = Some(used);
         return output::json(&all);
     }
+
     let mut table = Table::new([("", Align::Left), ("", Align::Left)]);
     let mut row = |name: &str, value: String| table.row([name.to_string(), value]);
     row("name", all.name);
@@ -146,6 +149,7 @@ pub(crate) async fn show(volume: &Volume, without: Option<Name>, json: bool) -> 
             count => format!("{count}, holding {} of deleted or overwritten data", human::bytes(used.kept_bytes)),
         },
     );
+
     if let Some(storage) = &storage {
         if let Some((rule, name)) = storage.rule.zip(storage.tier.as_ref()) {
             row("tier", format!("{name}, for {}", tier::selection(rule.after_s)));
@@ -158,6 +162,7 @@ pub(crate) async fn show(volume: &Volume, without: Option<Name>, json: bool) -> 
             row("left to move", format!("{}{trouble}", human::bytes(storage.left_bytes)));
         }
     }
+
     if let Some(without) = &used.without {
         row(
             &format!("unique to {}", without.snapshot),
@@ -173,6 +178,7 @@ pub(crate) async fn show(volume: &Volume, without: Option<Name>, json: bool) -> 
     if !used.clones.is_empty() {
         row("dependent clones", used.clones.join(", "));
     }
+
     output::bytes(table.render().as_bytes())
 }
 

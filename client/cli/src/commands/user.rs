@@ -105,6 +105,7 @@ async fn add(
     if path.symlink_metadata().is_ok() {
         return Err(Failure::new(format!("{} already exists", path.display())).hint("choose another file with --out"));
     }
+
     let client = connect(to).await?;
     let name = new.name.clone();
     new.tenant = tenants::number(&client, tenant).await.doing(format!("create user {name}"))?;
@@ -117,6 +118,7 @@ async fn add(
         let lost = Failure::new(format!("user {name} was created, but its credential could not be saved: {error}"));
         return Err(lost.hint(format!("issue another: weft user renew {name} --out FILE")));
     }
+
     if json {
         output::json(&UserJson { credential: Some(path), ..UserJson::from(&user) })?;
     } else {
@@ -160,6 +162,7 @@ async fn check_namesake(client: &Client, new: &NewUser) -> Result<(), Failure> {
     if naming.is_empty() {
         return Ok(());
     }
+
     let why = format!("{doing}: a revoked user had that name, and these policies still name it: {}", naming.join(", "));
     Err(Failure::new(why).hint("add --inherit if it is the same person; otherwise change the policies, or the name"))
 }
@@ -174,6 +177,7 @@ async fn set(
     let client = connect(to).await?;
     let doing = format!("change user {name}");
     client.govern(Change::SetUser { name: name.clone(), groups, roles }).await.doing(&doing)?;
+
     let users = client.users().await.doing(&doing)?;
     for user in users.iter().filter(|user| user.principal.name == name && !user.revoked).map(UserJson::from) {
         let groups = user.groups.join(",");
@@ -198,11 +202,13 @@ async fn renew(
     let path = out.unwrap_or_else(|| PathBuf::from(format!("{name}.credential")));
     let client = connect(to).await?;
     let (_, credential) = client.renew_user_with_key(name, days, key).await.doing(format!("renew user {name}"))?;
+
     let stored = if replace { credential.replace(&path) } else { credential.store(&path) };
     stored.map_err(|error| {
         let hint = "choose another file with --out, or add --replace; the old credential is still valid";
         Failure::new(error.to_string()).hint(hint)
     })?;
+
     output::done(
         json,
         json!({ "name": name, "credential": path.to_string_lossy() }),
@@ -217,6 +223,7 @@ async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
     let users = client.users_with_accounts().await.doing("list the users")?.into_iter();
     let users: Vec<UserJson> =
         users.map(|(user, account)| UserJson { account: account.map(describe), ..UserJson::from(&user) }).collect();
+
     if json {
         output::json(&users)?;
     } else {
@@ -231,6 +238,7 @@ async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
             ("GIDS", Left),
             ("EXPIRES", Left),
         ]);
+
         let names = tenants::Names::fetch(&client, &Vec::from_iter(users.iter().map(|user| user.tenant))).await;
         for user in &users {
             let until =
@@ -248,6 +256,7 @@ async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
         }
         output::line(table.render().trim_end())?;
     }
+
     close(&client).await
 }
 

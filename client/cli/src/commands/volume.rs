@@ -134,17 +134,21 @@ async fn create(
         None => client.volume(site::ROOT_VOLUME).await.doing(&doing)?.info().replication,
     };
     let tenant = tenants::number(&client, tenant).await.doing(&doing)?;
+
     let made = client.create_tenant_volume(tenant, name, replication, at.as_ref().map(ClusterPath::as_bytes)).await;
     let volume = with_junction_hint(made, name, &doing)?;
     if guarded {
         volume.guard().await.doing(format!("volume {name} was created, but is not guarded"))?;
     }
+
     if replication > 1 && client.cluster_map().nodes.iter().filter(|node| node.chunk).count() < 2 {
         let failure = Failure::new(format!("volume {name} cannot store data until a second node holds chunks"));
         output::warning(&failure.hint("add a node, or delete the volume and create it with --replication 1"));
     }
+
     allocate(&client, volume.info().tenant).await;
     chown_root(&volume, &system::cred()).await;
+
     let mut shown = VolumeJson::from(volume.info());
     shown.junction = at.as_ref().map(ClusterPath::to_string);
     if json {
@@ -176,6 +180,7 @@ async fn chown_root(volume: &Volume, maker: &Cred) {
     if maker.uid == 0 {
         return;
     }
+
     let name = &volume.info().name;
     let uid = maker.uid;
     if let Err(failure) =
@@ -192,6 +197,7 @@ async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
     use Align::{Left, Right};
     let client = connect(to).await?;
     let volumes = client.volumes().await.doing("list volumes")?;
+
     // Only administrators learn until when.
     let is_admin = async || !matches!(client.whoami().await, Ok(weft_client::Whoami::User(user)) if !user.is_admin());
     let trash = match volumes.iter().any(site::Volume::is_retained) && is_admin().await {
@@ -214,6 +220,7 @@ async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
             ("", Left),
         ];
         let mut table = Table::new(head);
+
         let names = tenants::Names::fetch(&client, &Vec::from_iter(volumes.iter().map(|volume| volume.tenant.0))).await;
         for volume in &volumes {
             table.row([
@@ -234,6 +241,7 @@ async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
         }
         output::bytes(table.render().as_bytes())?;
     }
+
     close(&client).await
 }
 
@@ -276,6 +284,7 @@ async fn delete(to: &ConnectArgs, name: &str, how: Deletion, json: bool) -> Resu
         means = check_deletion(&volume, discard_releases, !yes, &doing) => (means?, held_releases(discard_releases), false),
         () = client.wait_for_lost_records(volume.id()) => ("its records are lost already".into(), HeldReleases::Discard, true),
     };
+
     // If it cannot be asked, the deletion fails for the same reason.
     let retains = !now && !is_lost && client.trash().await.map_or(true, |trash| !trash.retention.is_zero());
     if !yes {
@@ -357,6 +366,7 @@ async fn quota(to: &ConnectArgs, name: &str, hard: Quotas, soft: Quotas, json: b
     let doing = format!("set the quota of volume {name}");
     let volume = client.volume(name).await.doing(&doing)?;
     let now = volume.usage().await.doing(&doing)?;
+
     if hard != (None, None) {
         let bytes = hard.0.unwrap_or(now.live.max_bytes);
         let inodes = hard.1.unwrap_or(now.live.max_inodes);
@@ -367,6 +377,7 @@ async fn quota(to: &ConnectArgs, name: &str, hard: Quotas, soft: Quotas, json: b
         let inodes = soft.1.unwrap_or(now.soft_inodes);
         volume.set_soft_quota(bytes, inodes).await.doing(&doing)?;
     }
+
     usage::show(&volume, None, json).await?;
     close(&client).await
 }

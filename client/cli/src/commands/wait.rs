@@ -53,6 +53,7 @@ pub(crate) async fn run(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
             findings: health.into_iter().flat_map(|health| &health.problems).map(FindingJson::from).collect(),
         })?;
     }
+
     match last {
         Ok(health) if health.is_healthy() && json => Ok(()),
         Ok(health) if health.is_healthy() => output::line("the cluster is healthy"),
@@ -90,6 +91,7 @@ pub(crate) async fn until_healthy(
             }
         }
     };
+
     if let Ok(closed) = timeout(limit, poll).await {
         closed?;
     }

@@ -31,10 +31,12 @@ pub(crate) async fn run(args: WarmArgs) -> Result<(), Failure> {
 
 fn warm(args: &WarmArgs) -> Result<(), Failure> {
     args.paths.iter().try_for_each(|path| cache_usage(path).map(drop))?;
+
     let progress = Progress::new(args.json);
     let failures = FailureLog::default();
     let entries = Mutex::new(args.paths.iter().flat_map(|path| walkdir::WalkDir::new(path).same_file_system(true)));
     let next = || entries.lock().ok()?.next();
+
     let work = || {
         let mut buffer = vec![0; 1 << 20];
         while let Some(entry) = next() {
@@ -50,9 +52,11 @@ fn warm(args: &WarmArgs) -> Result<(), Failure> {
         }
     };
     std::thread::scope(|scope| (0..THREADS).for_each(|_| drop(scope.spawn(work))));
+
     let totals = progress.totals();
     let (used, limit) = cache_usage(&args.paths[0])?;
     drop(progress);
+
     let read = human::bytes(totals.bytes);
     let held = human::bytes(used);
     if args.json {
@@ -66,6 +70,7 @@ fn warm(args: &WarmArgs) -> Result<(), Failure> {
             human::bytes(limit)
         ))?;
     }
+
     if totals.bytes > limit {
         let failure = Failure::new(format!("only {held} of the {read} are cached"));
         return Err(failure.hint("mount with a larger --cache-size, and check the free space of the cache disk"));
@@ -77,11 +82,13 @@ fn read(path: &Path, buffer: &mut [u8], progress: &Progress) -> io::Result<()> {
     let mut file = File::open(path)?;
     let bytes = file.metadata()?.len();
     progress.begin(&path.to_string_lossy(), bytes);
+
     // Pages that the kernel kept from a write would never reach the disk cache.
     fadvise(&file, 0, None, Advice::DontNeed)?;
     while let read @ 1.. = file.read(buffer)? {
         progress.advance(read as u64);
     }
+
     progress.count(|totals| (totals.files, totals.bytes) = (totals.files + 1, totals.bytes + bytes));
     Ok(())
 }

@@ -64,6 +64,7 @@ async fn follow(fs: &Fs, args: &WatchArgs, mut feed: Option<&mut Feed>) -> Resul
             run_command(args, &notice, &line).await?;
             output::line(line)?;
         }
+
         watcher.advance().doing("store the cursor")?;
     }
 }
@@ -116,6 +117,7 @@ async fn persist<T>(args: &WatchArgs, mut step: impl AsyncFnMut() -> Result<T, F
             }
             result => return result,
         }
+
         sleep(pause).await;
         pause = (pause * 2).min(LONGEST_RETRY);
     }

@@ -37,6 +37,7 @@ impl Children {
         let doing = format!("start node {}", place.number);
         let log = File::options().create(true).append(true).open(place.log());
         let log = log.doing(format!("open {}", place.log().display()))?;
+
         let mut process = Command::new(std::env::current_exe().doing(&doing)?)
             .arg("node")
             .arg("--config")
@@ -49,9 +50,11 @@ impl Children {
             .process_group(0)
             .spawn()
             .doing(&doing)?;
+
         if let Some(pid) = process.id() {
             std::fs::write(place.pid_file(), format!("{pid}\n")).doing(&doing)?;
         }
+
         let alive = process.stdin.take();
         self.0.push(NodeChild { place: place.clone(), process, _alive: alive });
         Ok(())
@@ -92,6 +95,7 @@ impl Children {
                 tracing::warn!(node = child.place.number, "node did not stop within {STOP_TIMEOUT:?}; killing it");
             }
         });
+
         join_all(waits).await;
         self.kill_all().await;
     }

@@ -69,6 +69,7 @@ impl DevCluster {
     async fn token(&self) -> Result<Option<String>, Failure> {
         let Some(credential) = self.credential()? else { return Ok(None) };
         let end = Instant::now() + HEALTHY_TIMEOUT;
+
         loop {
             let asked = async {
                 let client = connect_with(self.connect_options(), Some(&credential)).await?;
@@ -98,6 +99,7 @@ impl DevCluster {
             failure.hint("stop that process (perhaps a node from an earlier run), or choose another --dir and --port")
         })?;
         self.layout.record().write(&self.layout.dir)?;
+
         match &nodes[..] {
             [only] => {
                 output::line(format!("starting one node in {} ...", only.folder.display()))?;
@@ -108,6 +110,7 @@ impl DevCluster {
                 self.start_children(nodes).await?;
             }
         }
+
         self.wait_healthy().await
     }
 
@@ -124,11 +127,13 @@ impl DevCluster {
         let copies = MAX_REPLICATION.min(nodes.len() as u8);
         let first = &nodes[0];
         let others = &nodes[1..];
+
         if !local_node::is_member(&first.settings).await? {
             self.make(first, copies).await?;
             output::line(format!("created a cluster with {copies} replicas of each chunk"))?;
         }
         self.children.start(first)?;
+
         let mut fresh = Vec::new();
         for node in others {
             match local_node::is_member(&node.settings).await? {
@@ -136,6 +141,7 @@ impl DevCluster {
                 false => fresh.push(node),
             }
         }
+
         for node in fresh {
             let peer = first.addr();
             let token = self.token().await?;
@@ -191,6 +197,7 @@ impl DevCluster {
         let options = self.connect_options();
         let credential = self.credential()?;
         let connect = async || connect_with(options.clone(), credential.as_ref()).await;
+
         let health = self.unless_ended(wait::until_healthy(HEALTHY_TIMEOUT, connect)).await?;
         if !health.is_healthy() {
             output::note(wait::still_unhealthy(HEALTHY_TIMEOUT, &health));
@@ -208,6 +215,7 @@ impl DevCluster {
         let mut record = self.layout.record();
         record.state = state;
         record.mount.clone_from(&self.mount);
+
         for node in &mut record.nodes {
             node.pid = match &self.in_process {
                 Some(_) => Some(std::process::id()),
@@ -217,6 +225,7 @@ impl DevCluster {
         if state == State::Stopped {
             record.pid = None;
         }
+
         record.write(&self.layout.dir)
     }
 
@@ -227,10 +236,12 @@ impl DevCluster {
             self.in_process = None;
             return "the node stopped serving: press Ctrl-C and start again".into();
         }
+
         let ended = self.children.ended().await;
         if let Err(failure) = self.write_record(State::Ready) {
             output::warning(&failure);
         }
+
         let number = ended.place.number;
         let how = ended.how;
         format!(

@@ -30,6 +30,7 @@ pub(super) async fn start(site: &DevCluster) -> Result<(Gateway, String), Failur
         ..GatewayArgs::default()
     };
     let gateway = Gateway::start(site.connect_options(), site.credential()?, args).await?;
+
     // A restart prints the same key.
     let client = gateway.fs.client();
     let file = site.layout().dir.join("access-key");
@@ -38,12 +39,14 @@ pub(super) async fn start(site: &DevCluster) -> Result<(Gateway, String), Failur
         Err(_) => client.create_access_key(gateway.fs.cred(), None).await.doing("create an access key")?,
     };
     std::fs::write(&file, &key.id).doing(format!("write {}", file.display()))?;
+
     let id = key.id;
     let mut lines = String::new();
     if let Some(Service { address, .. }) = &gateway.s3 {
         lines += &format!("\nS3 is at {address}:\n  export AWS_ENDPOINT_URL={address} AWS_REGION=us-east-1\n");
         lines += &format!("  export AWS_ACCESS_KEY_ID={id} AWS_SECRET_ACCESS_KEY={secret}");
     }
+
     if let Some(Service { address, .. }) = &gateway.kafka {
         lines += &format!("\nKafka is at {address}:\n  bootstrap.servers={address}");
         if client.is_authenticated() {
@@ -52,13 +55,16 @@ pub(super) async fn start(site: &DevCluster) -> Result<(Gateway, String), Failur
             );
         }
     }
+
     if let Some(Service { address, .. }) = &gateway.api {
         lines += &format!("\nMLflow and the Hub are at {address}:\n  export MLFLOW_TRACKING_URI={address}/mlflow");
         lines += &format!(" MLFLOW_TRACKING_USERNAME={id} MLFLOW_TRACKING_PASSWORD={secret}\n");
         lines += &format!("  export HF_ENDPOINT={address}/hub HF_TOKEN={id}:{secret} HF_HUB_DISABLE_XET=1");
     }
+
     if let Some(Service { address, .. }) = &gateway.ui {
         lines += &format!("\nThe console is at {address}:\n  sign in with the key {id} and the secret {secret}");
     }
+
     Ok((gateway, lines))
 }

@@ -67,6 +67,7 @@ impl Layout {
         std::fs::create_dir_all(dir).doing(format!("create directory {}", dir.display()))?;
         let dir = dir.canonicalize().doing(format!("resolve directory {}", dir.display()))?;
         let lock = lock(&dir)?;
+
         let record = match Record::read(&dir)? {
             Some(record) => {
                 check_options(&dir, &record, nodes, port)?;
@@ -78,12 +79,14 @@ impl Layout {
                 check_free(nodes.iter().flat_map(|node| [&node.addr, &node.http])).map_err(|failure| {
                     failure.hint("choose other ports, for instance with --port 7500, or free ones with --port 0")
                 })?;
+
                 let record = Record::new(nodes);
                 // Write the record first, so that an interrupted start can be resumed.
                 record.write(&dir)?;
                 record
             }
         };
+
         let nodes: Vec<NodeDir> =
             record.nodes.iter().map(|node| place(&dir, node, &record)).collect::<Result<_, _>>()?;
         if nodes.is_empty() {
@@ -172,6 +175,7 @@ fn fresh(dir: &Path, nodes: u32, port: u16) -> Result<Vec<NodeRecord>, Failure> 
             (first..=last).collect()
         }
     };
+
     let node = |(ports, number): (&[u16], u32)| {
         let node_dir = dir.join(format!("n{number}"));
         NodeRecord {
@@ -217,6 +221,7 @@ fn place(dir: &Path, node: &NodeRecord, record: &Record) -> Result<NodeDir, Fail
     let node_dir = dir.join(format!("n{}", node.number));
     let config = node_dir.join("node.toml");
     let data = node_dir.join("data");
+
     let known = config.exists();
     let mut settings = match known {
         true => local_node::load(&config)?,
@@ -228,6 +233,7 @@ fn place(dir: &Path, node: &NodeRecord, record: &Record) -> Result<NodeDir, Fail
             ..Settings::default()
         },
     };
+
     if settings.data != data || !known {
         settings.data = data;
         std::fs::create_dir_all(&node_dir).doing(format!("create directory {}", node_dir.display()))?;

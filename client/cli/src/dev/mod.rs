@@ -29,6 +29,7 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
     if args.demo {
         return demo::run(&mut interrupts, args.keep).await;
     }
+
     let layout = Layout::open(&args.dir, args.nodes, args.port)?;
     let mut site = DevCluster::new(layout, &args.name, args.tls);
     let started = tokio::select! {
@@ -40,6 +41,7 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
         Ok(()) => serve_all(&mut site, &mut interrupts, &args).await,
         Err(failure) => Err(failure),
     };
+
     let stopped = site.stop(&mut interrupts).await;
     let stopped =
         stopped.and_then(|()| output::line(format!("stopped; the data is kept in {}", site.layout().dir.display())));
@@ -55,8 +57,10 @@ async fn serve_all(site: &mut DevCluster, interrupts: &mut Interrupts, args: &De
     if !args.gateway {
         return serve(site, interrupts, args.mount.as_deref()).await;
     }
+
     let (gateway, set_up) = gateway::start(site).await?;
     output::line(set_up)?;
+
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let cluster = async { (serve(site, interrupts, args.mount.as_deref()).await, drop(stop)).0 };
     let (served, closed) = tokio::join!(cluster, gateway.serve(async { drop(stopped.await) }));
@@ -72,9 +76,11 @@ async fn serve(site: &mut DevCluster, interrupts: &mut Interrupts, at: Option<&P
         }),
         None => None,
     };
+
     let path = mounted.as_ref().map(|(_, mounted)| mounted.path().to_path_buf());
     site.ready(path.as_deref())?;
     output::line(what_to_try(site.layout(), path.as_deref()))?;
+
     let mut standing = mounted.is_some();
     loop {
         tokio::select! {
@@ -89,6 +95,7 @@ async fn serve(site: &mut DevCluster, interrupts: &mut Interrupts, at: Option<&P
             }
         }
     }
+
     output::note("stopping ...");
     let Some((client, mounted)) = mounted else { return Ok(()) };
     let unmounted = match standing {
@@ -100,6 +107,7 @@ async fn serve(site: &mut DevCluster, interrupts: &mut Interrupts, at: Option<&P
         },
         false => Ok(()),
     };
+
     let unmounted = unmounted.map_err(|error| Failure::new(format!("unmount: {error}")));
     unmounted.and(close(&client).await)
 }
@@ -117,6 +125,7 @@ async fn mount_root(site: &DevCluster, path: &Path) -> Result<(Client, Mounted),
     if path.symlink_metadata().is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound) {
         std::fs::create_dir_all(path).doing(format!("create the mount point {}", path.display()))?;
     }
+
     let mut options = site.connect_options();
     options.write_leases = true;
     options.read_leases = true;
@@ -135,6 +144,7 @@ fn what_to_try(layout: &Layout, mounted: Option<&Path>) -> String {
     if let Some(path) = mounted {
         out += &format!("  mounted  {}\n", path.display());
     }
+
     out += "\nTry, in another terminal:\n";
     if layout.credential().exists() {
         out += &format!("  export WEFT_CREDENTIAL={}\n", layout.credential().display());
@@ -144,6 +154,7 @@ fn what_to_try(layout: &Layout, mounted: Option<&Path>) -> String {
     if layout.nodes[0].addr() != "127.0.0.1:7400" || has_context {
         out += &format!("  export WEFT_CONNECT={}\n", layout.addrs().join(","));
     }
+
     if let Some(path) = mounted {
         let path = path.display();
         out += &format!("  cp -a SOME/TREE {path}/ && diff -r SOME/TREE {path}/TREE\n");
@@ -151,6 +162,7 @@ fn what_to_try(layout: &Layout, mounted: Option<&Path>) -> String {
     out += "  weft put -r SOME/TREE / && weft ls -l /\n";
     out += "  weft volume create team && weft ls /\n";
     out += "  weft cluster status\n";
+
     if let [_, .., victim] = &layout.nodes[..] {
         let pid = victim.pid_file();
         let config = victim.config();
@@ -158,6 +170,7 @@ fn what_to_try(layout: &Layout, mounted: Option<&Path>) -> String {
             &format!("  kill -9 $(cat {})    kill a node; the cluster keeps serving. Restart it with\n", pid.display());
         out += &format!("  weft node --config {}\n", config.display());
     }
+
     out += "\nCtrl-C stops the cluster; the same command restarts it with its data.";
     out
 }

@@ -60,6 +60,7 @@ impl Record {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             text => text.doing(format!("read {}", path.display()))?,
         };
+
         let bad = |why: String| {
             Failure::new(format!("read {}: {why}", path.display()))
                 .hint("choose another directory with --dir, or repair the file")

@@ -87,6 +87,7 @@ pub(crate) async fn create_key(
     options.label = form.label.trim().into();
     options.lifetime = (form.seconds > 0).then(|| Duration::from_secs(form.seconds));
     options.not_after = sign_in_ends(&app, &user).await?;
+
     let (details, secret) = match fs.client().create_access_key_with(fs.cred(), options).await {
         Ok(created) => created,
         Err(error) => return Ok(user.after(Err(error), ACCOUNT).into_response()),

@@ -65,6 +65,7 @@ pub(crate) async fn search(
     let tags = filled(&filters.tag).into_iter().collect();
     let search = Search { words: filters.q.clone(), kind: filled(&filters.kind), tags, limit: Some(paging.needed()) };
     let found = Catalog::new(fs).search(&search).await?;
+
     let body = html! {
         form.row role="search" {
             label.wide {
@@ -129,6 +130,7 @@ pub(crate) async fn show(Extension(user): Extension<User>, Extension(fs): Extens
         }
         listed => listed?,
     };
+
     let Entry { kind, title, description, owner, versions, columns, .. } = &listed.entry;
     if listed.access && Kind::parse(kind) == Some(Kind::Model) {
         return Ok(Redirect::to(&url("/releases", &path)).into_response());
@@ -139,6 +141,7 @@ pub(crate) async fn show(Extension(user): Extension<User>, Extension(fs): Extens
     let is_release = Kind::parse(kind).is_some();
     let dir = if is_release { format!("{path}/@latest") } else { path.clone() };
     let card = if listed.access { preview::render(&fs, format!("{dir}/README.md").as_ref()).await.ok() } else { None };
+
     let body = html! {
         p.muted { (path) " · " (summary(&listed)) }
         (labels(&listed))

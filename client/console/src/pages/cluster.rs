@@ -24,6 +24,7 @@ async fn state_for(app: &App, user: &User) -> (ClusterState, bool) {
     let mut state = app.monitor.state().await;
     let mut is_admin = false;
     let mut seen = Vec::new();
+
     if let Some(client) = user.fs.as_ref().map(Fs::client) {
         let ask = async {
             seen = client.volumes().await?;
@@ -38,6 +39,7 @@ async fn state_for(app: &App, user: &User) -> (ClusterState, bool) {
         // Without a quorum the rest is all the more wanted.
         let _ = tokio::time::timeout(Duration::from_secs(1), ask).await;
     }
+
     state.map.volumes = seen;
     (state, is_admin)
 }
@@ -47,8 +49,10 @@ pub(crate) async fn overview(State(app): State<App>, Extension(user): Extension<
     let rates = app.monitor.rates();
     // Volumes that this user does not see count too.
     let hosts_may_fail = app.monitor.state().await.hosts_may_fail();
+
     let mut health = health::judge(&state);
     health.problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity()));
+
     let up = state.reports.len();
     let all = state.map.nodes.len();
     let (tone, verdict) = match state.leader(GroupId::SYSTEM) {
@@ -56,13 +60,16 @@ pub(crate) async fn overview(State(app): State<App>, Extension(user): Extension<
         Some(_) if health.is_healthy() => ("good", "Healthy"),
         Some(_) => ("warn", "Unhealthy"),
     };
+
     let sum = |of: fn(&weft_client::NodeReport) -> u64| state.reports.values().map(of).sum::<u64>();
     let total = sum(|node| node.total_bytes);
     let free = sum(|node| node.free_bytes);
+
     let series = |name, of: fn(&Rates) -> f64| Series { name, values: rates.iter().map(of).collect() };
     let throughput = [series("read", |at| at.read_bytes), series("written", |at| at.written_bytes)];
     let since = format!("{} ago", millis(rates.len() as u64 * 2000));
     let chart = |title, series: &[Series<'_>], unit| lines(title, series, Some(0.0), [&since, "now"], unit);
+
     let body = html! {
         section class={ "card verdict " (tone) } {
             h2 { (verdict) }

@@ -50,6 +50,7 @@ pub(crate) async fn browse(Extension(user): Extension<User>, Extension(fs): Exte
             (preview::render(&fs, &path).await?)
         },
     };
+
     let title = path.file_name().map_or("Files".into(), OsStr::to_string_lossy);
     let is_in_snapshot = !found.volume.is_live() && !found.volume.is_snapshot_dir();
     let body = html! { (breadcrumbs(&path)) @if is_in_snapshot { (restore_form(&user, &found)) } (content) };
@@ -107,6 +108,7 @@ async fn listing(fs: &Fs, path: &Path, dir: &Resolved, after: Option<&str>) -> R
     let after = after.and_then(|name| Name::parse(urlencoding::decode_binary(name.as_bytes()).into_owned()).ok());
     let page = dir.volume.readdir(fs.cred(), dir.found.ino, after.clone(), PAGE_ENTRIES, true).await;
     let page = page.map_err(|cause| fs::Error::new(path, cause))?;
+
     let rows = html! {
         @for entry in &page.entries { tr {
             @let kind = entry.attr.as_ref().map_or(Kind::Directory, |attr| attr.kind);
@@ -121,6 +123,7 @@ async fn listing(fs: &Fs, path: &Path, dir: &Resolved, after: Option<&str>) -> R
             td { @if let Some(attr) = &entry.attr { (time(attr.mtime.secs)) } }
         } }
     };
+
     Ok(html! {
         p.row {
             @if dir.found.flags().has(Flags::LEDGER) { a.button href=(url("/releases", path)) { "Versions" } }
@@ -147,6 +150,7 @@ pub(crate) async fn raw(Extension(user): Extension<User>, Extension(fs): Extensi
     let path = path_of(&uri);
     let mut file = fs.open(&path).await?;
     let size = file.metadata().await?.size;
+
     let kind = preview::media_type(&path).filter(|_| uri.query() != Some("download"));
     let name = urlencoding::encode_binary(path.file_name().unwrap_or_default().as_bytes());
     let headers = [
@@ -158,6 +162,7 @@ pub(crate) async fn raw(Extension(user): Extension<User>, Extension(fs): Extensi
         (CONTENT_SECURITY_POLICY, SANDBOX.into()),
         (CONTENT_LENGTH, size.to_string()),
     ];
+
     // The user's connection must outlive the download.
     let pieces = futures::stream::try_unfold((file, 0, user), move |(mut file, offset, user)| async move {
         let piece = file.read_at(offset, PIECE_BYTES.min(size - offset) as usize).await?;

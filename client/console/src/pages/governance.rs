@@ -29,6 +29,7 @@ pub(crate) async fn requests(
 ) -> Result {
     let mut all = inbox::list(&fs).await?;
     all.sort_by_key(|item| (item.request().state != "pending", std::cmp::Reverse(item.request().id)));
+
     let rows = html! {
         @for item in paging.of(&all) { tr {
             @let request = item.request();
@@ -66,6 +67,7 @@ pub(crate) async fn requests(
             } }
         } }
     };
+
     let body = html! {
         @if all.is_empty() {
             (empty("You have made no request, and have none to decide.", "weft access request PATH --reason TEXT"))
@@ -179,6 +181,7 @@ pub(crate) async fn audit(
         audit::Filter { user: filled(&user), path: filled(&path), since, denied, limit: Some(paging.needed()) };
     let mut records = audit::read(&fs, &filter).await?;
     records.reverse();
+
     let rows = html! {
         @for record in paging.of(&records) { tr {
             td { (stamp(&record.time)) } td { (record.user) }
@@ -189,6 +192,7 @@ pub(crate) async fn audit(
             td.wrap { (record.path) } td.wrap { (record.detail) }
         } }
     };
+
     let body = html! {
         form.row {
             label { "User" input name="user" value=(user) size="12"; }

@@ -49,6 +49,7 @@ pub(super) fn is_table(path: &Path) -> bool {
 pub(super) async fn render(fs: &Fs, path: &Path) -> Result<Markup> {
     let mut file = fs.open(path).await?;
     let size = file.metadata().await?.size;
+
     let raw = url("/raw", path);
     let shown = match (media_type(path), extension(path).as_str()) {
         _ if size == 0 => Err("it is empty".into()),
@@ -70,6 +71,7 @@ pub(super) async fn render(fs: &Fs, path: &Path) -> Result<Markup> {
             }
         }
     };
+
     Ok(shown.unwrap_or_else(|why| html! { div.empty { p { "There is no preview: " (why) "." } } }))
 }
 

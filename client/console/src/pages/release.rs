@@ -75,6 +75,7 @@ pub(crate) async fn show(
         let command = if is_model { "weft model publish DIR PATH" } else { "weft dataset publish DIR PATH" };
         return Ok(Page::new(section, &path, html! { (about) (empty("There are no versions.", command)) }));
     };
+
     let kind = shown.info.kind;
     let shown_details = all_details.iter().find(|each| each.release.info.version == shown.info.version);
     let aliases: BTreeMap<_, _> =
@@ -84,6 +85,7 @@ pub(crate) async fn show(
         .into_iter()
         .take(MAX_METRICS)
         .collect();
+
     // Each form carries the state that the page showed, so that a stale one changes nothing.
     let form = |alias: &str, version: Option<u64>, label: &str| {
         html! {
@@ -94,6 +96,7 @@ pub(crate) async fn show(
             }
         }
     };
+
     let current = |version| (version == shown.info.version).then_some("true");
     let rows = html! {
         @for Release { info, aliases, .. } in paging.of(&all) { tr aria-current=[current(info.version)] {
@@ -107,11 +110,13 @@ pub(crate) async fn show(
             td { (stamp(&info.time)) } td { (info.publisher.name) } td.wrap { (preview::cell(&info.message)) }
         } }
     };
+
     let head: Vec<_> = ["Version", ""]
         .into_iter()
         .chain(metrics.iter().map(|name| name.as_str()))
         .chain(["Published", "By", "Message"])
         .collect();
+
     let body = html! {
         @if let Some(shown) = shown_details.filter(|_| is_model) {
             (about) (models::version(&tracking, &Api::of(&app, &headers), shown).await)
@@ -267,6 +272,7 @@ pub(crate) async fn move_alias(
             None => releases.rollback_from(&path, &alias, Some(expect)).await,
         }
     };
+
     let said = moved.await.map(|moved| format!("@{} is now version {}.", moved.alias, moved.version.unwrap_or(0)));
     user.after(said, &format!("{}?alias={}", url("/releases", &path), urlencoding::encode(&alias)))
 }

@@ -65,10 +65,12 @@ pub(crate) async fn list(State(app): State<App>, Extension(fs): Extension<Fs>, Q
         )
         .live());
     }
+
     for topic in paging.of(&all) {
         // A topic may be listed for a user who can only write to it.
         shown.extend(status::topic(topic).await.ok());
     }
+
     let rows = html! {
         @for topic in &shown { tr {
             th scope="row" { a href=(url("/streams", &topic.topic)) { (topic.topic) } }
@@ -76,6 +78,7 @@ pub(crate) async fn list(State(app): State<App>, Extension(fs): Extension<Fs>, Q
             td { (topic.records) } td { (bytes(topic.bytes)) } td { (rate(&app, topic)) }
         } }
     };
+
     let groups = groups(&status::groups(&topics).await?, None);
     let body = html! {
         (table(&["Topic", "Partitions", "Records", "Size", "Rate"], rows)) (paging.links(all.len(), None)) (groups)
@@ -92,6 +95,7 @@ async fn latest(topic: &Topic, partition: i32) -> weft_kafka::Result<Vec<(i64, [
     let text = |field: &Option<Bytes>| {
         field.as_ref().map_or(String::new(), |data| cell(&String::from_utf8_lossy(&data[..data.len().min(1024)])))
     };
+
     while let Some(slice) = reader.locate(next, READ_BYTES).await?.filter(|_| next < offsets.end) {
         let (mut batches, first) = (slice.read().await?, next);
         while let Some(batch) = Batch::take(&mut batches)? {
@@ -106,6 +110,7 @@ async fn latest(topic: &Topic, partition: i32) -> weft_kafka::Result<Vec<(i64, [
             }
             next = batch.next_offset();
         }
+
         if next <= first {
             break;
         }
@@ -116,11 +121,13 @@ async fn latest(topic: &Topic, partition: i32) -> weft_kafka::Result<Vec<(i64, [
 pub(crate) async fn show(State(app): State<App>, Extension(fs): Extension<Fs>, Path(name): Path<String>) -> Result {
     let topics = Topics::new(fs, &app.options.streams);
     let topic = topics.open(&name).await?;
+
     let mut records = Vec::new();
     for partition in 0..topic.config.partitions.min(MAX_PARTITIONS) {
         records.extend(latest(&topic, partition).await?);
     }
     records.sort_by_key(|(time_ms, _)| *time_ms);
+
     let (status, groups) = (status::topic(&topic).await?, groups(&status::groups(&topics).await?, Some(&name)));
     let rows = html! {
         @for (time_ms, [partition, offset, key, value]) in records.iter().rev().take(LATEST) {
@@ -130,6 +137,7 @@ pub(crate) async fn show(State(app): State<App>, Extension(fs): Extension<Fs>, P
             }
         }
     };
+
     let body = html! {
         div.grid {
             div.card.figure {

@@ -49,6 +49,7 @@ pub(crate) async fn list(
         Some(Refusal::NotTrusted { .. }) => Error::new(StatusCode::FORBIDDEN, "only administrators see the users"),
         _ => error.into(),
     })?;
+
     let wanted = search.q.trim().to_lowercase();
     all.retain(|(user, account)| matches(&wanted, user, account.as_ref()));
     all.sort_by_key(|(user, _)| (user.revoked, user.principal.name.clone()));
@@ -77,6 +78,7 @@ pub(crate) async fn list(
             td { (action(&viewer, user, account.as_ref())) }
         } }
     };
+
     let body = html! {
         form.row {
             label { "Name, e-mail address, group or role" input type="search" name="q" value=(search.q); }

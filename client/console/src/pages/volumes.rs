@@ -28,6 +28,7 @@ pub(crate) async fn list(Extension(fs): Extension<Fs>, Query(paging): Query<Pagi
     let all = usable(&fs).await?;
     let mut rows = Vec::new();
     let names = tenants::Names::fetch(fs.client(), &Vec::from_iter(all.iter().map(|volume| volume.tenant.0))).await;
+
     for volume in paging.of(&all) {
         let used = fs.client().volume_by_id(volume.id).await?.usage().await?;
         rows.push(html! { tr {
@@ -37,6 +38,7 @@ pub(crate) async fn list(Extension(fs): Extension<Fs>, Query(paging): Query<Pagi
             td { (used.live.inodes) } td { (volume.replication) } td { (used.snapshots) } td { (used.clones.len()) }
         } });
     }
+
     let head = ["Volume", "Tenant", "Used", "Files", "Replicas", "Snapshots", "Clones"];
     let body = html! { (table(&head, html! { @for row in rows { (row) } })) (paging.links(all.len(), None)) };
     Ok(Page::new("/volumes", "Volumes", body))
@@ -54,9 +56,11 @@ pub(crate) async fn show(
     let mut snapshots = volume.snapshots(fs.cred()).await?;
     snapshots.reverse();
     let storage = volume.storage_usage().await?;
+
     let root =
         junctions::prefixes(&fs, [volume.id()].into()).await?.remove(&volume.id()).filter(|root| !root.ends_with(':'));
     let origin = used.cloned.as_ref().and_then(|of| Some((of, all.iter().find(|origin| origin.id == of.volume)?)));
+
     let rows = html! {
         @for snapshot in paging.of(&snapshots) { tr {
             @let name = snapshot.name.to_string();
@@ -76,6 +80,7 @@ pub(crate) async fn show(
             }
         } }
     };
+
     let body = html! {
         @if let Some(root) = &root { p { a href=(url("/files", root)) { "Browse its files" } } }
         @if let Some((of, origin)) = origin {
@@ -169,6 +174,7 @@ pub(crate) async fn sites(Extension(fs): Extension<Fs>, Query(paging): Query<Pag
             book => book?,
         };
         rows.extend(book.target.iter().map(|target| mirror_row(&volume.name, target)));
+
         rows.extend(book.followers.iter().filter(|follower| !has_reported(&volume.name, follower.site)).map(
             |follower| {
                 html! { tr {
@@ -179,6 +185,7 @@ pub(crate) async fn sites(Extension(fs): Extension<Fs>, Query(paging): Query<Pag
             },
         ));
     }
+
     let body = html! {
         @if !fleet.is_empty() {
             (table(&["Site", "Last contact", "Lag", "Kept there", "Note"], html! { @for site in &fleet { (site_row(site)) } }))
@@ -201,6 +208,7 @@ pub(crate) async fn tenants(Extension(fs): Extension<Fs>, Query(paging): Query<P
     for tenant in paging.of(&all) {
         shown.push(tenants::usage(fs.client(), tenant.clone()).await?);
     }
+
     let weights: u32 = all.iter().map(|tenant| tenant.weight).sum();
     let rows = html! {
         @for each in &shown { tr {
@@ -219,6 +227,7 @@ pub(crate) async fn tenants(Extension(fs): Extension<Fs>, Query(paging): Query<P
             td.wrap { @for volume in &each.volumes { (link(&volume.name)) " " } }
         } }
     };
+
     let body = html! {
         @if all.is_empty() { (empty("There are no tenants.", "weft tenant create NAME --bytes 1T --weight 2")) }
         @else { (table(&["Tenant", "Used", "Weight", "Limits", "Volumes"], rows)) (paging.links(all.len(), None)) }

@@ -27,9 +27,11 @@ pub(super) fn parse(text: &str) -> Card {
             ),
         },
     };
+
     let warning = matter.as_ref().err().map(|why| format!("the front matter is ignored: {why}"));
     let matter = matter.unwrap_or_default();
     let (heading, paragraph) = prose(body);
+
     let all = |keys: &[&str]| keys.iter().filter_map(|key| matter.get(*key)).flatten().cloned().collect::<Vec<_>>();
     let tags = all(&["tags", "task_categories", "pipeline_tag"]);
     Card {
@@ -46,6 +48,7 @@ fn fields(yaml: &str) -> Result<BTreeMap<String, Vec<String>>, String> {
     // For each open collection, whether it is a list.
     let mut open = Vec::new();
     let mut key = None;
+
     loop {
         let (event, _) =
             parser.next_token().map_err(|error| format!("line {}: {}", error.marker().line() + 1, error.info()))?;
@@ -97,6 +100,7 @@ fn prose(lines: &[&str]) -> (String, String) {
             paragraph.push(line);
             continue;
         }
+
         if !paragraph.is_empty() {
             break;
         }

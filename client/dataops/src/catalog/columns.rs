@@ -41,6 +41,7 @@ pub fn csv_rows(start: &[u8], most: usize) -> Result<Vec<Vec<String>>, String> {
         Some((named, rest)) if named.len() == 1 => (rest, named.as_bytes()),
         _ => (text, &b",;\t|"[..]),
     };
+
     let rows = |delimiter: &u8| {
         let mut reader = csv::ReaderBuilder::new();
         reader.has_headers(false).flexible(true).trim(csv::Trim::All).delimiter(*delimiter);
@@ -51,6 +52,7 @@ pub fn csv_rows(start: &[u8], most: usize) -> Result<Vec<Vec<String>>, String> {
         let widths = || rows.iter().map(csv::StringRecord::len).filter(|width| *width > 1);
         widths().map(|width| (widths().filter(|other| *other == width).count(), width)).max()
     };
+
     let rows = delimiters.iter().rev().map(rows).max_by_key(fit).unwrap_or_default();
     Ok(rows.iter().map(|row| row.iter().map(String::from).collect()).collect())
 }
@@ -64,6 +66,7 @@ pub(super) fn of_csv(start: &[u8]) -> Result<Vec<Column>, String> {
         filled == 0 || filled == 1 && (width > 2 || row.len() < width)
     };
     let (header, rows) = rows[rows.iter().take_while(is_title).count()..].split_first().ok_or("it has no header")?;
+
     let is_used = |at: usize| rows.iter().any(|row| row.get(at).is_some_and(|cell| !cell.is_empty()));
     if rows.len() > 1 && rows.iter().all(|row| row.len() > header.len() + 1) {
         return Err("its first line has fewer fields than the others, so it is not a header".into());

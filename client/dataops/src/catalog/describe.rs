@@ -40,6 +40,7 @@ pub(super) fn describe<'a>(fs: &'a Fs, path: &'a str, newest: u64) -> BoxFuture<
         let mut entry = Entry { path: path.into(), title: path::split(path).1.into(), ..Entry::default() };
         let mut warnings = Vec::new();
         let mut dir = Some(path.to_string());
+
         let ledger = optional(Ledger::open(fs, path).await)?;
         if let Some(ledger) = &ledger {
             let mut versions = ledger.versions().await?;
@@ -63,6 +64,7 @@ pub(super) fn describe<'a>(fs: &'a Fs, path: &'a str, newest: u64) -> BoxFuture<
             };
             (entry.kind, entry.owner) = (kind.into(), crate::release::user_name(fs).await?);
         }
+
         let found = match &dir {
             Some(dir) => survey(fs, dir, MAX_EXAMINED[usize::from(ledger.is_none())]).await?,
             None => Survey::default(),
@@ -73,6 +75,7 @@ pub(super) fn describe<'a>(fs: &'a Fs, path: &'a str, newest: u64) -> BoxFuture<
                 found.is_partial.then(|| format!("the size counts only the first {} entries", MAX_EXAMINED[1])),
             );
         }
+
         if let Some(readme) = &found.readme {
             let card = read(fs, readme, 0, START_BYTES)
                 .await
@@ -85,8 +88,10 @@ pub(super) fn describe<'a>(fs: &'a Fs, path: &'a str, newest: u64) -> BoxFuture<
                 *field = Some(said).filter(|said| !said.is_empty()).unwrap_or(std::mem::take(field));
             }
         }
+
         entry.columns =
             all_columns(fs, dir.as_deref().unwrap_or_default().trim_end_matches('/'), &found, &mut warnings).await;
+
         (entry.title, entry.description) = (text::line(&entry.title, 200), text::line(&entry.description, 2000));
         let mut seen = BTreeSet::from([String::new()]);
         entry.tags = entry
@@ -104,13 +109,16 @@ async fn survey(fs: &Fs, dir: &str, most: usize) -> Result<Survey> {
     let mut found = Survey::default();
     let mut left = 0..most;
     let mut walk = fs.walk_with(dir, WalkOptions::default().same_volume(true));
+
     while let Some(entry) = walk.try_next().await? {
         if left.next().is_none() {
             found.is_partial = true;
             break;
         }
+
         let (Kind::File, Some(path)) = (entry.kind(), entry.path().to_str()) else { continue };
         found.size += optional(entry.metadata().await)?.map_or(0, |attr| attr.size);
+
         let parent = path::split(path).0;
         let name = path::split(path).1.to_lowercase();
         match name.rsplit_once('.') {
@@ -122,6 +130,7 @@ async fn survey(fs: &Fs, dir: &str, most: usize) -> Result<Survey> {
             _ => {}
         }
     }
+
     // By name, since the walk may have ended early.
     for name in ["README.md", "readme.md", "Readme.md", "README.MD"] {
         if found.readme.is_none()
@@ -130,6 +139,7 @@ async fn survey(fs: &Fs, dir: &str, most: usize) -> Result<Survey> {
             found.readme = Some(join(dir, name));
         }
     }
+
     found.data.sort();
     Ok(found)
 }
@@ -159,6 +169,7 @@ async fn all_columns(fs: &Fs, top: &str, found: &Survey, warnings: &mut Vec<Stri
             all.extend(columns::of_partitions(&file[top.len()..]));
         }
     }
+
     columns::deduplicate(&mut all);
     all
 }

@@ -87,6 +87,7 @@ impl Catalog {
         if dir.found.kind != Kind::Directory || !dir.volume.is_live() {
             return Err(Error::Invalid(format!("{path} is a file or in a snapshot: only directories are listed")));
         }
+
         let (mut entry, mut warnings) = describe::describe(&self.fs, &path, newest.unwrap_or(u64::MAX)).await?;
         let encode = |entry: &Entry| serde_json::to_string(entry).expect("the keys are strings");
         let all = entry.columns.len();
@@ -96,6 +97,7 @@ impl Catalog {
         if entry.columns.len() < all {
             warnings.push(format!("the catalog lists the first {} of {all} columns", entry.columns.len()));
         }
+
         let stored = match newest {
             Some(_) => dir.volume.update_catalog_entry(self.fs.cred(), dir.found.ino, encode(&entry)).await,
             None => dir.volume.set_catalog_entry(self.fs.cred(), dir.found.ino, Some(encode(&entry))).await,
@@ -127,6 +129,7 @@ impl Catalog {
         let all = self.entries(Some(search.words.clone())).await?;
         let mut ranked = search.rank(all).into_iter();
         let limit = search.limit.unwrap_or(usize::MAX);
+
         let mut found = Vec::new();
         // Entries of deleted directories drop out, so one round may not fill the list.
         while found.len() < limit && ranked.len() > 0 {
@@ -239,10 +242,12 @@ impl Catalog {
     async fn listed(&self, entries: Vec<(EntryId, Entry)>) -> Result<Vec<Listed>> {
         let (mut slots, mut found) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
         entries.iter().for_each(|((slot, ino), _)| slots.entry(*slot).or_default().push(*ino));
+
         for (slot, inos) in slots {
             let Some(volume) = self.volume(slot).await? else { continue };
             found.extend(inos.iter().map(|ino| (slot, *ino)).zip(inspect_all(&self.fs, &volume, &inos).await?));
         }
+
         let listed = |(id, entry)| {
             found.remove(&id).flatten().map(|dir| Listed { entry, access: dir.readable, policies: dir.policies })
         };

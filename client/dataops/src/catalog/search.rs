@@ -38,11 +38,13 @@ impl Search {
             self.kind.as_ref().is_none_or(|kind| *kind == entry.kind)
                 && tags.iter().all(|wanted| entry.tags.iter().any(|tag| fold(tag) == *wanted))
         });
+
         let words: Vec<_> = words.split_whitespace().map(|word| [format!(" {word} "), format!(" {word}")]).collect();
         let weights: Vec<_> = entries.iter().map(|(_, entry)| weights(entry, &words)).collect();
         let rarity =
             |at: usize| (1.0 + weights.len() as f64 / weights.iter().filter(|each| each[at] > 0.0).count() as f64).ln();
         let rarities: Vec<f64> = (0..words.len()).map(rarity).collect();
+
         let score = |each: &[f64]| each.iter().zip(&rarities).map(|(weight, rarity)| weight * rarity).sum::<f64>();
         let matching = entries.into_iter().zip(&weights).filter(|(_, each)| each.iter().all(|weight| *weight > 0.0));
         let mut scored: Vec<_> = matching.map(|(entry, each)| (score(each), entry)).collect();
@@ -56,6 +58,7 @@ fn weights(entry: &Entry, words: &[[String; 2]]) -> Vec<f64> {
     if words.is_empty() {
         return Vec::new();
     }
+
     let columns: Vec<_> = entry.columns.iter().map(|column| column.name.as_str()).collect();
     let tags = entry.tags.join(" ");
     let columns = columns.join(" ");
@@ -68,6 +71,7 @@ fn weights(entry: &Entry, words: &[[String; 2]]) -> Vec<f64> {
         (&entry.owner, 1.0),
     ];
     let fields = fields.map(|(text, weight)| (fold(text) + &fold(&split_camel_case(text)), weight));
+
     let weight = |[whole, start]: &[String; 2]| {
         let found = fields.iter().filter(|(text, _)| text.contains(start));
         found.map(|(text, weight)| if text.contains(whole) { *weight } else { weight / 3.0 }).sum()

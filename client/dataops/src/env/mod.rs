@@ -97,6 +97,7 @@ impl Environment {
         if let Some(inherited) = std::env::var_os("PATH") {
             path.extend([OsStr::new(":"), &inherited]);
         }
+
         command.env("PATH", path).env_remove("PYTHONHOME");
         if self.variables.is_empty() {
             command.env("VIRTUAL_ENV", venv);

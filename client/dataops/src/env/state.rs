@@ -59,6 +59,7 @@ pub(super) fn find(entry: &Path, name: &str) -> Result<Result<Built, PathBuf>> {
             intact = Some(Built::open(dir, marker.variables)?);
             continue;
         }
+
         if was_complete {
             tracing::warn!("a program has changed the cached copy of {name}, so that copy is not used again");
             std::fs::remove_file(dir.join(COMPLETE)).at(&dir)?;

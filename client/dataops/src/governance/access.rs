@@ -48,9 +48,11 @@ pub async fn explain(fs: &Fs, path: &str, user: Option<&str>, right: Right) -> R
         }
         Err(error) => return Err(error),
     };
+
     if name != caller(&known)?.name {
         require_governor(&known, tenant)?;
     }
+
     let user = known.users.iter().find(|user| user.name == name);
     let user = user.ok_or_else(|| Error::NotFound(format!("there is no user {name}: `weft user list` shows them")))?;
     Ok(judge(&known, tenant, &place, user, right, now_s()))
@@ -63,6 +65,7 @@ pub async fn who_can(fs: &Fs, path: &str, right: Right) -> Result<Vec<Explanatio
     let tenant = volume.info().tenant;
     let now = now_s();
     require_governor(&known, tenant)?;
+
     let mut all: Vec<_> = known.users.iter().map(|user| judge(&known, tenant, &place, user, right, now)).collect();
     all.retain(|each| each.allowed);
     all.sort_by(|a, b| a.user.cmp(&b.user));
@@ -94,6 +97,7 @@ fn judge(
     if !user.sees(tenant) {
         rules.push(Rule { policy: None, allows: false, reason: format!("{who} is not of the volume's tenant") });
     }
+
     for name in &place.policies {
         // A user that cannot look at the volume does not know its tenant.
         let owner =
@@ -115,12 +119,14 @@ fn judge(
         };
         rules.push(Rule { policy: Some(name.clone()), allows: decision.allows(), reason });
     }
+
     if !place.ancestry.is_empty() {
         rules.push(permissions(&place.ancestry, user, right));
     } else if right == Right::Read && rules.iter().all(|rule| rule.allows) {
         let reason = format!("file permissions {} it", if place.readable { "allow" } else { "deny" });
         rules.push(Rule { policy: None, allows: place.readable, reason });
     }
+
     let none = Rule { policy: None, allows: true, reason: "no policy applies, so file permissions decide".into() };
     let deciding = rules.iter().find(|rule| !rule.allows).or(rules.first()).cloned().unwrap_or(none);
     Explanation { user: who.clone(), allowed: deciding.allows, deciding, rules }
@@ -131,6 +137,7 @@ fn permissions(ancestry: &[Attr], user: &Principal, right: Right) -> Rule {
     let target = &ancestry[0];
     let wanted =
         if right == Right::Read { READ } else { WRITE } | if target.kind == Kind::Directory { EXECUTE } else { 0 };
+
     // Only ids that own something on the way, or that an ACL names, can make a difference.
     let mut uids = vec![0];
     let mut gids = Vec::new();
@@ -141,6 +148,7 @@ fn permissions(ancestry: &[Attr], user: &Principal, right: Right) -> Rule {
     uids.extend(user.uids.0.iter().flat_map(|(first, last)| [*first, *last]));
     uids.retain(|uid| user.uids.contains(*uid));
     gids.retain(|gid| user.gids.contains(*gid));
+
     let blocker = |uid, gids: &[u32]| {
         let cred = Cred { uid, gid: NOBODY, gids: gids.to_vec(), ..Cred::root() };
         ancestry.iter().rev().find(|attr| {
@@ -149,12 +157,14 @@ fn permissions(ancestry: &[Attr], user: &Principal, right: Right) -> Rule {
             !verdict(&cred, Object { kind, mode, uid, gid, acl: attr.acl.as_ref() }, mask).is_allowed()
         })
     };
+
     let tries = uids.iter().flat_map(|uid| [blocker(*uid, &gids), blocker(*uid, &[])]).chain([blocker(NOBODY, &[])]);
     let reason = tries.collect::<Option<Vec<_>>>().map(|blockers| {
         let Attr { mode, uid, gid, ino, .. } = blockers[0];
         let what = if *ino == target.ino { "it" } else { "a directory above it" };
         format!("file permissions deny it: {what} has mode {mode:04o}, owner {uid} and group {gid}")
     });
+
     Rule {
         policy: None,
         allows: reason.is_none(),

@@ -16,10 +16,12 @@ pub async fn prefixes(fs: &Fs, mut wanted: BTreeSet<VolumeId>) -> Result<BTreeMa
     let name = |id: VolumeId| volumes.iter().find(|volume| volume.id == id).map(|volume| volume.name.clone());
     let mut found: BTreeMap<_, _> =
         wanted.iter().map(|id| (*id, format!("{}:", name(*id).unwrap_or_else(|| format!("#{id}"))))).collect();
+
     wanted.retain(|id| name(*id).is_some());
     if let Some(root) = fs.metadata("/").await.ok().filter(|root| wanted.remove(&root.volume)) {
         found.insert(root.volume, String::new());
     }
+
     let mut dirs = VecDeque::from([String::from("/")]);
     for _ in 0..MAX_SEARCHED_DIRS {
         let Some(dir) = dirs.pop_front().filter(|_| !wanted.is_empty()) else { break };
@@ -27,6 +29,7 @@ pub async fn prefixes(fs: &Fs, mut wanted: BTreeSet<VolumeId>) -> Result<BTreeMa
         if !super::inspect(fs, &dir).await.is_ok_and(|(_, dir)| dir.readable && dir.policies.is_empty()) {
             continue;
         }
+
         let mut entries = fs.read_dir(&dir).await?;
         while let Some(entry) = entries.try_next().await? {
             let (Kind::Directory, Some(path)) = (entry.kind(), entry.path().to_str()) else { continue };

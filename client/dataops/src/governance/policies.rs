@@ -88,6 +88,7 @@ async fn attachments(fs: &Fs) -> Result<BTreeMap<String, Vec<Attached>>> {
         let attached = fs.client().volume_by_id(volume.id).await?.attachments(fs.cred()).await.at(&volume.name)?;
         found.extend(attached.into_iter().flatten().map(|(path, policies)| (volume.id, path, policies)));
     }
+
     let prefixes = junctions::prefixes(fs, found.iter().map(|(volume, ..)| *volume).collect()).await?;
     let mut paths = BTreeMap::<_, Vec<_>>::new();
     for (volume, path, policies) in found {
@@ -132,6 +133,7 @@ pub async fn detach(fs: &Fs, name: &str, path: &str) -> Result<()> {
 
     let volume = fs.client().volume_by_id(found.volume).await?;
     let detached = volume.detach_policy(&found.path_in_volume, name).await.at(&path);
+
     // Below feature level 6, policies are attached only to directories, and older nodes cannot decode the request.
     let refusal = detached.as_ref().err().and_then(Error::refusal);
     if matches!(refusal, Some(Refusal::UpgradeRequired { .. } | Refusal::Invalid { .. }))
@@ -149,6 +151,7 @@ async fn uncovered(fs: &Fs, dir: &str) -> Result<Vec<String>> {
     let mut outside = HashMap::new();
     let mut left = MAX_EXAMINED;
     let mut walk = fs.walk_with(dir, WalkOptions::default().same_volume(true));
+
     while let Some(entry) = walk.try_next().await? {
         let path = entry.path().display().to_string();
         if entry.is_junction() {
@@ -158,12 +161,14 @@ async fn uncovered(fs: &Fs, dir: &str) -> Result<Vec<String>> {
         {
             outside.entry(attr.ino).or_insert((attr.nlink, path)).0 -= 1;
         }
+
         left -= 1;
         if left == 0 {
             warnings.push(format!("only the first {MAX_EXAMINED} entries were checked for hard links"));
             return Ok(warnings);
         }
     }
+
     let linked = outside.into_values().filter(|(names, _)| *names > 0);
     warnings.extend(linked.map(|(_, path)| format!("{path} has a hard link outside {dir}: replace it with a copy")));
     warnings.sort();
@@ -181,6 +186,7 @@ fn compare(now: &Governance, name: &str, update: &PolicyUpdate, time: i64) -> Re
     *policy = update.applied_to(policy);
     let tenant = policy.tenant;
     super::access::require_governor(now, tenant)?;
+
     let difference = |right| {
         let mut difference = Difference::default();
         for user in now.users.iter().filter(|user| user.sees(tenant)) {
@@ -208,9 +214,11 @@ pub(crate) async fn check_copy(fs: &Fs, origins: &[(VolumeId, Ino)], target: &st
             needed.extend(found.map_or_else(any, |found| found.policies));
         }
     }
+
     if needed.is_empty() {
         return Ok(());
     }
+
     let rules = governance(fs).await?.rules;
     let present = nearest(fs, target, false).await?;
     needed.retain(|name| !present.contains(name) && rules.policy(name).is_none_or(|policy| !policy.audit_only));

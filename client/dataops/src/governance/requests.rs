@@ -72,6 +72,7 @@ pub async fn create(fs: &Fs, path: &str, reason: &str, duration: Duration) -> Re
     let known = governance(fs).await?;
     let caller = access::caller(&known)?;
     let seconds = duration.as_secs().try_into().unwrap_or(u32::MAX);
+
     // The catalog knows policies below one that already hides the path.
     let mut denying = match Catalog::new(fs.clone()).find(&path).await? {
         Some(listed) => listed.policies,
@@ -85,9 +86,11 @@ pub async fn create(fs: &Fs, path: &str, reason: &str, duration: Duration) -> Re
         let next = "if you cannot read it, its file permissions deny that: ask its owner";
         return Err(Error::Invalid(format!("no policy keeps you from reading {path}; {next}")));
     }
+
     for policy in denying.iter().cloned() {
         fs.client().govern(Change::Request { policy, path: path.clone(), reason: reason.into(), seconds }).await?;
     }
+
     let mut all = fs.client().access_requests().await?;
     let mut newest = |policy| {
         let at = all.iter().rposition(|request| request.user == caller.id && request.policy == policy);

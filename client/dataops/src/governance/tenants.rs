@@ -114,6 +114,7 @@ pub async fn usage(client: &Client, tenant: TenantInfo) -> Result<TenantUsage> {
             volumes.push(VolumeUsage { name: volume.name, used_bytes, files, quota_bytes });
         }
     }
+
     let used_bytes = volumes.iter().map(|volume| volume.used_bytes).sum();
     let allocated_bytes = volumes.iter().filter_map(|volume| volume.quota_bytes).fold(0, u64::saturating_add);
     Ok(TenantUsage { tenant, used_bytes, allocated_bytes, volumes })
@@ -124,6 +125,7 @@ pub async fn usage(client: &Client, tenant: TenantInfo) -> Result<TenantUsage> {
 pub async fn allocate(client: &Client, tenant: TenantId) -> Result<Vec<String>> {
     let rules = client.governance().await?.rules;
     let Some(total) = rules.tenant(tenant).and_then(|tenant| limit(tenant.bytes)) else { return Ok(Vec::new()) };
+
     let mut free = total;
     let mut waiting = Vec::new();
     for volume in client.volumes().await?.iter().filter(|each| each.tenant == tenant && each.ready && !each.deleting) {
@@ -135,8 +137,10 @@ pub async fn allocate(client: &Client, tenant: TenantId) -> Result<Vec<String>> 
             }
         }
     }
+
     let spare = waiting.iter().fold(free, |free, (live, _)| free.saturating_sub(live.max_bytes.max(live.bytes)));
     let part = spare / waiting.iter().filter(|(live, _)| live.max_bytes == 0).count().max(1) as u64;
+
     let mut notes = Vec::new();
     for (live, volume) in waiting {
         let name = &volume.info().name;

@@ -203,6 +203,7 @@ impl Search<'_> {
             let is_newer = node.digest.is_some() && found.info.time > user.info.time;
             Result::<_>::Ok(is_newer && find_erasure(&node.path).await?.is_some_and(|it| it.time <= found.info.time))
         };
+
         let problem = match read(node.path.clone()).await? {
             Ok(found) if is_it(&found) && !is_successor(&found).await? => {
                 return self.add(Node::of(&found), Some(found));

@@ -50,6 +50,7 @@ impl Graph {
             let (parent, child) = if self.downstream { (&edge.from, &edge.to) } else { (&edge.to, &edge.from) };
             children.entry(parent).or_default().push(child);
         }
+
         let mut out = String::new();
         let mut stack = vec![(self.root.as_str(), 0)];
         let mut shown = HashSet::new();
@@ -60,6 +61,7 @@ impl Graph {
             let details = if first { nodes[id].details(erasures.get(id)) } else { "see above".into() };
             let line = format!("{indent}{}{} ({details})", if depth == 0 { "" } else { arrow }, nodes[id].title());
             out.extend(line.chars().map(|letter| if letter.is_control() { '?' } else { letter }).chain(['\n']));
+
             let below = children.get(id).filter(|_| first).into_iter().flatten();
             stack.extend(below.rev().map(|child| (*child, depth + 1)));
         }
@@ -70,6 +72,7 @@ impl Graph {
     pub fn dot(&self) -> String {
         let quoted =
             |text: &str| format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"));
+
         let mut out = String::from("digraph lineage {\n  rankdir=LR;\n  node [shape=box];\n");
         for node in &self.nodes {
             let label = quoted(&format!("{}\n{}", node.title(), node.kind.map_or("files", |kind| kind.name())));

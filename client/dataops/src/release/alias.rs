@@ -30,6 +30,7 @@ impl Releases {
         let ledger = self.ledger(path).await?;
         let alias = check_name(alias)?;
         let note = note("alias", &user_name(&self.fs).await?);
+
         loop {
             let revision = ledger.revision().await?;
             let previous = ledger.alias(alias).await?;
@@ -40,6 +41,7 @@ impl Releases {
                 return Err(Error::Conflict(format!("{path}@{alias} is {now}, not {expected}: it was left unchanged")));
             }
             ledger.resolve(&to.map_or_else(|| Ref::Alias(alias.into()), Ref::Version)).await?;
+
             let moved = match to == previous {
                 true => Ok(()),
                 false => ledger.set_alias(alias, to, Expect::Directory(revision), note.clone()).await,
@@ -61,6 +63,7 @@ impl Releases {
         let alias = check_name(alias)?;
         let note = note(ROLLBACK, &user_name(&self.fs).await?);
         let mut seen = expect.map(Some);
+
         loop {
             let revision = ledger.revision().await?;
             let previous = ledger.alias(alias).await?;
@@ -68,11 +71,13 @@ impl Releases {
             if *seen.get_or_insert(previous) != previous {
                 return Err(Error::Conflict(format!("{path}@{alias} was moved meanwhile: check its history first")));
             }
+
             let Some(to) = undo_target(&ledger, alias, previous).await? else {
                 ledger.resolve(&Ref::Alias(alias.into())).await?;
                 let remedy = format!("`weft {} alias {path} {alias} VERSION` sets it", self.kind);
                 return Err(Error::NotFound(format!("{path}@{alias} has no earlier version to return to: {remedy}")));
             };
+
             let moved = ledger.set_alias(alias, Some(to), Expect::Directory(revision), note.clone()).await;
             if !lost_race(&moved) {
                 return moved.map(|()| AliasChange {

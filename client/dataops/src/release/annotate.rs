@@ -147,6 +147,7 @@ impl Releases {
         let ledger = self.ledger(&reference.path).await?;
         let version = ledger.resolve(&reference.at).await?;
         annotation.author = user_name(&self.fs).await?;
+
         loop {
             annotation.time = manifest::now();
             let appended = ledger.append_annotation(version, &annotation).await;
@@ -205,6 +206,7 @@ impl Ledger {
                 let file = self.volume.open(self.fs.cred(), found.ino, true, false).await?;
                 file.read_at(0, MAX_BYTES.min(found.size as usize)).await
             };
+
             // A file that has been replaced may be reclaimed between the two requests.
             if let Some(text) = optional(read.await.at(&path))? {
                 return Ok((text, Expect::Entry((&found).into())));
@@ -225,6 +227,7 @@ impl Ledger {
         let mode = self.version_dir(version).await?.mode & 0o666;
         let cred = Cred { umask: 0, ..self.fs.cred().clone() };
         let parent = self.staging().await?;
+
         let metadata = FileMetadata::default();
         let mut unnamed = None;
         let source = if text.len() <= MAX_INLINE as usize {

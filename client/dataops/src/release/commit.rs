@@ -112,6 +112,7 @@ impl Releases {
             if optional(self.ledger(path).await)?.is_some() {
                 return Ok(false);
             }
+
             let path = super::draft::check_path(path)?;
             let user = user_name(&self.fs).await?;
             let parent = self.make_team(split(&path).0, &user).await?;
@@ -231,6 +232,7 @@ impl Releases {
         {
             info.environment = Some(env);
         }
+
         let is_private = ledger.volume.getattr(self.fs.cred(), ledger.ino).await.at(&ledger.path)?.mode & 0o077 == 0;
         let is_listed = !is_private && (base.version() == 0 || ledger.is_listed(base.version()).await? != Some(false));
 
@@ -383,6 +385,7 @@ fn apply(
             }
         }
     }
+
     let entries: Vec<Entry> = all.into_iter().map(|(path, content)| Entry { path, content }).collect();
     if entries.len() > tree::MAX_ENTRIES {
         return Err(Error::Invalid(format!("a version has at most {} entries", tree::MAX_ENTRIES)));

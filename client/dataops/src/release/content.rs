@@ -68,6 +68,7 @@ impl Reader {
     /// The next piece and its offset; `None` at the end.
     pub(super) async fn next(&mut self) -> Result<Option<(u64, Bytes)>> {
         let Some(mut file) = self.file.take() else { return Ok(None) };
+
         let offset = self.offset;
         let left = self.size - self.offset;
         let len = if left > PIECE_BYTES as u64 { PIECE_BYTES } else { left as usize + 1 };
@@ -75,6 +76,7 @@ impl Reader {
             File::Cluster(file) => file.read_at(offset, len).await?,
             File::Unopened | File::Local(..) => Bytes::new(),
         };
+
         let path = self.path.clone();
         let mut hasher = self.hasher.clone();
         let (file, piece, hasher) = blocking(move || {
@@ -83,6 +85,7 @@ impl Reader {
                 let modified = modified(&opened).at(&path)?;
                 file = File::Local(opened, modified);
             }
+
             let mut piece = fetched;
             if let File::Local(file, at_open) = &file {
                 let mut read = Vec::with_capacity(len);
@@ -92,10 +95,12 @@ impl Reader {
                 }
                 piece = read.into();
             }
+
             hasher.update(&piece);
             Ok((file, piece, hasher))
         })
         .await?;
+
         self.hasher = hasher;
         self.offset += piece.len() as u64;
         self.file = (piece.len() == len && self.offset < self.size).then_some(file);

@@ -32,6 +32,7 @@ pub(super) async fn register(own: &Ledger, info: &Info) -> Result<Vec<String>> {
     let Ledger { fs, path, .. } = own;
     let tenant = own.volume.info().tenant;
     let dependent = format!("{path}@{}", info.version);
+
     let mut warnings = Vec::new();
     for id in info.dependencies() {
         let ledger = Ledger::open(fs, &id.path).await?;
@@ -90,6 +91,7 @@ impl Ledger {
                 found.extend(wanted.first_needing(copies::at_site(site, &hint.path), &hint).await?);
             }
         }
+
         found.sort_by_key(Reference::to_string);
         found.dedup();
         Ok(found)
@@ -102,6 +104,7 @@ impl Ledger {
             Some((TenantId(tenant.parse().ok()?), dependent.parse::<Reference>().ok()?.at))
         };
         let mut found: Vec<_> = hints.iter().filter_map(parse).collect();
+
         if !found.is_empty() {
             let caller = self.fs.client().governance().await?.caller;
             found.retain(|(tenant, _)| caller.as_ref().is_some_and(|caller| !caller.sees(*tenant)));

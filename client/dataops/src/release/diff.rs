@@ -69,6 +69,7 @@ fn compare(a: Manifest, b: Manifest) -> Diff {
     let params = changes(&a.info.params, &b.info.params);
     let metrics = changes(&a.info.metrics, &b.info.metrics);
     let provenance = changes(&provenance(&a.info), &provenance(&b.info));
+
     let [a, b]: [BTreeMap<String, Content>; 2] =
         [a, b].map(|manifest| manifest.files.into_iter().map(|entry| (entry.path, entry.content)).collect());
     let files = changes(&a, &b).into_iter().map(|ValueChange { name, from, to }| {
@@ -79,6 +80,7 @@ fn compare(a: Manifest, b: Manifest) -> Diff {
         };
         FileChange { path: name, change }
     });
+
     Diff { from: String::new(), to: String::new(), files: files.collect(), params, metrics, provenance }
 }
 

@@ -89,6 +89,7 @@ impl Releases {
             if let Some(origin) = &origin {
                 self.inherit(&mut draft, origin).await?;
             }
+
             draft.provenance.registration = self.registration.as_deref().cloned();
             if self.kind == Kind::Env {
                 let python = self.packaging.python.as_deref();
@@ -98,6 +99,7 @@ impl Releases {
 
             check_size(&draft.info, &draft.provenance)?;
             policies::check_copy(&self.fs, &draft.listing.origins, &draft.path).await?;
+
             draft
                 .warnings
                 .extend(draft.provenance.external_inputs.iter().filter_map(|uri| inputs::password_warning(uri)));

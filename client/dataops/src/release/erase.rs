@@ -136,6 +136,7 @@ impl Releases {
         if let Err(error) = ledger.sweep_annotations().await {
             plan.warnings.push(format!("annotations of the version stay until the path's next retire: {error}"));
         }
+
         // An entry may describe the erased version, so it must not stay as it is.
         let catalog = Catalog::new(self.fs.clone());
         if !catalog.refresh(path).await.is_empty() && optional(catalog.remove(path).await)?.is_some() {
@@ -244,6 +245,7 @@ impl Ledger {
             };
             found.extend(further.into_iter().flatten().filter(|each| known.insert(each.to_string())));
         }
+
         plan.affected = found.iter().map(Reference::to_string).collect();
         Ok(())
     }

@@ -118,6 +118,7 @@ async fn resolve_in_cluster(fs: &Fs, given: &str, pin_name: &str) -> Result<Inpu
         let Reference { path, at } = given.parse()?;
         return release(fs, &path, &at).await;
     };
+
     // Go up to the root of the volume, unless the path is in a release.
     let mut dir = path.as_str();
     let mut below = None;
@@ -132,11 +133,13 @@ async fn resolve_in_cluster(fs: &Fs, given: &str, pin_name: &str) -> Result<Inpu
         let (above, last) = split(dir);
         (dir, below) = (above, Some(last));
     };
+
     let volume = root.info().name.clone();
     if root.is_live() {
         let snapshot_path = path::normalize(&format!("{dir}/.snapshot/{pin_name}/{}", &path[dir.len()..]))?;
         return Ok(Input::Snapshot { path, snapshot_path, volume, snapshot: pin_name.into() });
     }
+
     match split(dir).1 {
         snapshot if root.is_snapshot_dir() || parse_pin(snapshot).is_some() => Err(Error::Invalid(format!(
             "{path} cannot be an input, because its snapshot may be deleted: publish it as a dataset, with the source weft:{path}"
@@ -179,6 +182,7 @@ pub(super) async fn pin(fs: &Fs, inputs: &[Input]) -> Result<Vec<String>> {
             None if handle.snapshot(cred, name(snapshot)?).await.at(&what)?.protected => Ok(()),
             None => handle.protect_snapshot(cred, name(snapshot)?, true).await,
         };
+
         if pinned.as_ref().is_err_and(|error| error.refusal() == Some(&Refusal::Mirrored)) {
             return Err(Error::Invalid(format!(
                 "volume {volume} is a mirror, so its files cannot be pinned: publish them as a dataset, and name that as the input"
@@ -186,6 +190,7 @@ pub(super) async fn pin(fs: &Fs, inputs: &[Input]) -> Result<Vec<String>> {
         }
         pinned.at(&what)?;
     }
+
     let mut warnings = Vec::new();
     for input in inputs {
         if let Input::Snapshot { path, snapshot_path, .. } = input

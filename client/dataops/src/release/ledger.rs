@@ -63,6 +63,7 @@ impl Ledger {
             if !dir.found.flags().has(Flags::LEDGER) {
                 return Err(nothing());
             }
+
             let mut file = match fs.open(record_path(&path, 1)).await {
                 Err(error) if error.kind() == ErrorKind::PermissionDenied => return Err(error.cause).at(&path),
                 opened => opened?,
@@ -70,6 +71,7 @@ impl Ledger {
             let created = file.metadata().await?.btime;
             let first = parse_record(&path, 1, &file.read_at(0, MAX_INLINE as usize).await?)?;
             let kind = Kind::parse(first.note().0).ok_or_else(nothing)?;
+
             Ok(Ledger { fs: fs.clone(), path, volume: dir.volume, ino: dir.found.ino, kind, created })
         })
     }
@@ -277,10 +279,12 @@ async fn begin(fs: &Fs, path: &str, note: String) -> Result<()> {
             return Err(Error::Invalid(why));
         }
     }
+
     for hidden in [STAGING, DEPENDENTS] {
         fs.create_dir_all(join(path, hidden)).await?;
     }
     fs.set_metadata(join(path, DEPENDENTS), SetAttr { mode: Some(0o1777), ..SetAttr::default() }).await?;
+
     let dir = fs.locate(path).await?;
     let begun = dir.volume.begin_ledger(fs.cred(), dir.found.ino, note).await.at(path).map(drop);
     if begun.is_err() && !fs.metadata(path).await?.flags().has(Flags::LEDGER) {

@@ -45,11 +45,13 @@ impl Releases {
         let top = self.fs.metadata(&dir).await?;
         // Directories know whether there is a ledger below them, but not whether there is a junction.
         let mut unreached = self.volumes_with_releases().await?;
+
         let mut marked = vec![(dir, top)];
         let mut plain = VecDeque::new();
         let mut found = Vec::new();
         let mut visited = HashSet::new();
         let mut budget = 0..MAX_SEARCHED_DIRS;
+
         while let Some((dir, attr)) =
             marked.pop().or_else(|| budget.next().filter(|_| !unreached.is_empty()).and_then(|_| plain.pop_front()))
         {
@@ -60,6 +62,7 @@ impl Releases {
                 found.extend(visible(self.summary(&dir).await)?.flatten());
                 continue;
             }
+
             for (dir, attr) in visible(self.subdirectories(&dir).await)?.unwrap_or_default() {
                 if attr.flags().holds_ledger() {
                     marked.push((dir, attr));
@@ -68,6 +71,7 @@ impl Releases {
                 }
             }
         }
+
         found.sort_by(|a, b| a.path.cmp(&b.path));
         Ok(found)
     }

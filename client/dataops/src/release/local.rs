@@ -109,19 +109,23 @@ impl Releases {
     /// Reads every file of a version, in the cluster or in a local copy, and compares it with the manifest.
     pub async fn verify(&self, release: &Release, copy: Option<&Path>) -> Result<Vec<Mismatch>> {
         let manifest = Manifest::read(&self.fs, &release.directory()).await?;
+
         // A copy need not have the manifest, but one that it has must be right.
         let copied = copy.and_then(|dir| std::fs::read(dir.join(MANIFEST)).ok());
         let stored =
             if copied.is_some() { Some(self.fs.read(join(&release.directory(), MANIFEST)).await?) } else { None };
         let altered =
             (copied.as_deref() != stored.as_deref()).then(|| Mismatch { path: MANIFEST.into(), problem: "changed" });
+
         let source = copy.map_or_else(|| Source::Cluster(release.directory()), |dir| Source::Local(dir.into()));
         let Listing { root, entries, .. } = Listing::of(&self.fs, &source, Scope::Everything).await?;
         let mut found: BTreeMap<String, Content> =
             entries.into_iter().map(|entry| (entry.path, entry.content)).collect();
+
         self.progress.expect(release.info.size);
         let checks = stream::iter(manifest.files).map(|entry| self.check(&root, found.remove(&entry.path), entry));
         let checked: Vec<Option<Mismatch>> = checks.buffered(CONCURRENT_READS).try_collect().await?;
+
         let unexpected = found.into_keys().map(|path| Mismatch { path, problem: UNEXPECTED });
         Ok(checked.into_iter().flatten().chain(altered).chain(unexpected).collect())
     }
@@ -177,15 +181,18 @@ impl Releases {
         let Content::File { size, sha256, executable } = &entry.content else { return Ok(()) };
         let remote = join(&release.directory(), &entry.path);
         let local = dir.join(&entry.path);
+
         let mut reader = Reader::cluster(&self.fs, &remote, *size).await?;
         let mode = if *executable { 0o777 } else { 0o666 };
         let mut file =
             tokio::fs::File::options().write(true).create_new(true).mode(mode).open(&local).await.at(&local)?;
+
         while let Some((_, piece)) = reader.next().await? {
             file.write_all(&piece).await.at(&local)?;
             self.progress.advance(piece.len() as u64);
         }
         file.flush().await.at(&local)?;
+
         if reader.finish().await?.as_ref() != Some(sha256) {
             return Err(Error::Corrupt(format!("{remote} does not match the SHA-256 in its manifest")));
         }

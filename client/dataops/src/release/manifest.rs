@@ -173,6 +173,7 @@ impl Git {
             let output = git.args(args).current_dir(dir).stdin(Stdio::null()).output().await.ok()?;
             output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_string())
         };
+
         let commit = git(&["rev-parse", "HEAD"]).await?;
         let changes = git(&["--no-optional-locks", "status", "--porcelain", "--untracked-files=no"]).await?;
         Some(Git { commit, dirty: !changes.is_empty() })

@@ -58,6 +58,7 @@ impl Releases {
         change.version = version;
         change.digest = release.info.digest;
         change.message = message.into();
+
         self.fs.client().govern(Change::Propose(change.clone())).await?;
         proposals::newest_own(&self.fs, &change).await
     }

@@ -74,6 +74,7 @@ impl Releases {
                 Err(error) => vec![format!("{path} was not listed in the catalog: {error}")],
             });
         }
+
         if let Some(alias) = &options.alias {
             let release = &mut published.release;
             let set = self.alias(&path, alias, Some(release.info.version), None).await;
@@ -146,6 +147,7 @@ impl Filled {
         {
             return Err(weft_client::Error::from(Refusal::Changed).into());
         }
+
         let (last, version) = ledger.last_and_next().await?;
         if version > last + 1 {
             let why = "the cluster was restored or recovered, and may have lost versions with such numbers";
@@ -156,6 +158,7 @@ impl Filled {
         top.push((name(MANIFEST)?, staged.write_manifest(manifest::encode(&info, &provenance, &entries)).await?));
         upload.seal(staged.ino, top).await?;
         warnings.extend(dependents::register(ledger, &info).await?);
+
         let note = note("publish", &info.publisher.name);
         staged.publish(version, note.clone()).await?;
 

@@ -60,6 +60,7 @@ impl Releases {
         {
             warnings.push(format!("@{LATEST} is missing until the next publish: {error}"));
         }
+
         warnings.extend(Catalog::new(self.fs.clone()).refresh(&ledger.path).await);
         Ok(warnings)
     }
@@ -75,6 +76,7 @@ impl Releases {
         let history = optional(self.fs.metadata(join(&path, HISTORY)).await)?;
         let interrupted = history.is_some_and(|history| history.flags().has(Flags::DISCARDED));
         let mut warnings = if interrupted { Vec::new() } else { self.end_ledger(&path).await? };
+
         // The history goes last, since it marks an interrupted deletion.
         for hidden in [STAGING, DEPENDENTS, HISTORY] {
             optional(remove_tree(&self.fs, &join(&path, hidden)).await)?;
@@ -82,6 +84,7 @@ impl Releases {
         if self.fs.metadata(&path).await?.ino != weft_client::Ino::ROOT {
             self.fs.remove_dir(path::canonicalize(&self.fs, &path).await?).await?;
         }
+
         warnings.extend(Catalog::new(self.fs.clone()).refresh(&path).await);
         Ok(warnings)
     }
@@ -122,6 +125,7 @@ impl Releases {
             let why = format!("retire them first, for example with `weft {kind} retire {path}@{oldest}`");
             return Err(Error::Conflict(format!("{path} still has versions ({count}): {why}")));
         }
+
         let warnings = self.reclaim(path).await?;
         let _lock = ledger.lock().await?;
         if !ledger.staged(false).await?.is_empty() {
@@ -148,9 +152,11 @@ fn try_retire<'a>(ledger: &'a Ledger, version: u64, note: &'a str) -> BoxFuture<
         ledger.resolve(&Ref::Version(version)).await?;
         let names = ledger.names().await?;
         check_unneeded(ledger, &names, version, |_| true).await?;
+
         if names.aliases_of(version).is_empty() {
             return ledger.trash((ledger.ino, &version.to_string()), expect, note.into()).await.map(|()| true);
         }
+
         let newest = names.versions.iter().rev().copied().find(|other| *other != version);
         match ledger.set_alias(LATEST, newest, expect, note.into()).await {
             // Only removals are exempt from the quota. The caller sets the alias again once there is room.

@@ -34,14 +34,17 @@ impl Staged {
         let Ledger { fs, volume, .. } = ledger;
         let _ledger_lock = ledger.lock().await?;
         ledger.trash_abandoned().await?;
+
         // Model servers take a directory whose name begins with a digit for a version.
         let tree = format!("new-{:016x}", random::unique());
         let staging = ledger.staging().await?;
         let path = join(&ledger.staging_path(), &tree);
         let ino = volume.mkdir(fs.cred(), staging, name(&tree)?, 0o777).await.at(&ledger.path)?.ino;
+
         let (manifest, ..) = volume.create_file(fs.cred(), ino, name(MANIFEST)?, 0o666, true).await.at(&ledger.path)?;
         let lock = FileLock::new(manifest.clone());
         lock.acquire(false).await.at(&path)?;
+
         let staged = Staged { ledger: ledger.clone(), path, ino, staging, name: tree, manifest, _lock: lock };
         staged.write_manifest(draft).await?;
         Ok(staged)
@@ -53,6 +56,7 @@ impl Staged {
         if bytes.len() as u64 > manifest::MAX_BYTES {
             return Err(Error::Invalid("the list of files is too long: pack them into archives".into()));
         }
+
         let write = async {
             for start in (0..bytes.len()).step_by(1 << 20) {
                 self.manifest.write_at(start as u64, bytes.slice(start..bytes.len().min(start + (1 << 20)))).await?;
@@ -199,6 +203,7 @@ pub(super) async fn remove_tree(fs: &Fs, path: &str) -> Result<()> {
         if locked { volume.discard(fs.cred(), dir.ino).await.at(path) } else { Ok(()) }
     };
     discard(top.found.clone()).await?;
+
     let files = fs.walk(path).err_into().try_filter_map(|entry| async move {
         match entry.kind() {
             Kind::Directory => discard(entry.metadata().await?).await.map(|()| None),

@@ -14,6 +14,7 @@ pub(super) fn check(entries: &[Entry]) -> Result<(), String> {
     if let Some(pair) = entries.windows(2).find(|pair| pair[0].path >= pair[1].path) {
         return Err(format!("{:?} is repeated or out of order", pair[1].path));
     }
+
     let others = entries.iter().filter(|entry| !matches!(entry.content, Content::File { .. }));
     let known: HashMap<&str, &Content> = others.map(|entry| (entry.path.as_str(), &entry.content)).collect();
     for Entry { path, content } in entries {
@@ -32,6 +33,7 @@ pub(super) fn check(entries: &[Entry]) -> Result<(), String> {
 /// Resolves a path as the kernel would. Counting `..` is not enough, since it may follow another symlink.
 fn follow<'a>(known: &HashMap<&str, &'a Content>, start: &'a str) -> Result<(), &'static str> {
     const LEAVES: &str = "leads out of the tree: --follow-symlinks publishes what it leads to";
+
     let mut left = start.split('/').collect::<VecDeque<_>>();
     let mut done = Vec::new();
     let mut followed = 0;
@@ -44,6 +46,7 @@ fn follow<'a>(known: &HashMap<&str, &'a Content>, start: &'a str) -> Result<(), 
             }
             name => done.push(name),
         }
+
         if let Some(Content::Symlink { target }) = known.get(done.join("/").as_str()) {
             followed += 1;
             if target.starts_with('/') {

@@ -64,16 +64,19 @@ impl Upload<'_> {
     /// Writes the entries and fills in their hashes. Returns the entries of the root, which is not sealed yet.
     pub(super) async fn run(&self, entries: &mut [Entry]) -> Result<Written> {
         self.progress.expect(entries.iter().map(Entry::size).sum());
+
         let mut levels: BTreeMap<usize, Vec<String>> = BTreeMap::new();
         for entry in entries.iter().filter(|entry| entry.content == Content::Directory) {
             levels.entry(entry.path.matches('/').count()).or_default().push(entry.path.clone());
         }
+
         let mut dirs = HashMap::from([("", self.staged.ino)]);
         for level in levels.values() {
             let made = stream::iter(level).map(|dir| self.make_dir(dirs[split(dir).0], dir));
             let made: Vec<Ino> = made.buffered(CONCURRENCY).try_collect().await?;
             dirs.extend(level.iter().map(String::as_str).zip(made));
         }
+
         let mut written: HashMap<Ino, Written> = HashMap::new();
         let mut files = stream::iter(entries.iter_mut().filter(|entry| entry.content != Content::Directory))
             .map(|entry| self.write(dirs[split(&entry.path).0], entry))
@@ -81,6 +84,7 @@ impl Upload<'_> {
         while let Some((dir, entry)) = files.try_next().await? {
             written.entry(dir).or_default().push(entry);
         }
+
         for level in levels.values().rev() {
             let sealed = stream::iter(level).map(|dir| {
                 let ino = dirs[dir.as_str()];
@@ -199,12 +203,14 @@ impl Upload<'_> {
             self.progress.advance(file.size);
             return Ok(shared);
         }
+
         let mut reader = self.read(&file).await?;
         while let Some((offset, piece)) = reader.next().await? {
             let len = piece.len() as u64;
             target.write_at(offset, piece).await.at(&shown)?;
             self.sent(len);
         }
+
         let hash = reader.finish_source().await?;
         target.flush().await.at(&shown)?;
         Ok((target.attr().await.at(&shown)?, hash))
@@ -222,10 +228,12 @@ impl Upload<'_> {
                 return Ok(Some((attr, copy.finish_source().await?)));
             }
         }
+
         // Only a file of a known size is read twice.
         if !self.previous.sizes.contains(&file.size) {
             return Ok(None);
         }
+
         let hash = self.read(file).await?.finish_source().await?;
         let Some(same) = self.previous.paths_by_hash.get(&hash) else { return Ok(None) };
         // That version may have been retired meanwhile.
@@ -243,6 +251,7 @@ impl Upload<'_> {
             let copied =
                 source.volume().copy_range(cred, source.ino(), offset, self.volume(), target.ino(), offset, left);
             let (len, attr) = copied.await.at(self.shown(file.path))?;
+
             offset += len;
             if offset == file.size {
                 return Ok(attr);

@@ -63,6 +63,7 @@ impl Health {
             self.failing_since = None;
             return Ok(Condition::Healthy);
         }
+
         let Some(since) = self.failing_since else {
             self.failing_since = Some(seen.began);
             return Ok(Condition::Healthy);

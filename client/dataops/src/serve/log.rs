@@ -166,6 +166,7 @@ impl Writer {
             if queue.is_empty() {
                 sleep(LINGER).await;
             }
+
             let mut batch = vec![first.encode(&self.model)];
             let mut bytes = batch[0].len();
             while bytes < BATCH_BYTES

@@ -135,6 +135,7 @@ pub async fn serve_with(
         Some(routes) => routes.clone(),
         None => default_route(&ledger).await?,
     };
+
     let refs: Vec<Ref> = routes.iter().map(|(at, _)| at.clone()).chain(settings.shadow.clone()).collect();
     let mut arms = Vec::new();
     for (nth, at) in refs.iter().enumerate() {

@@ -77,6 +77,7 @@ impl Pool {
 
         let rotated = replicas[turn..].iter().chain(&replicas[..turn]);
         let (_, replica) = rotated.filter_map(|it| Some((rank(it)?, it))).min_by_key(|(rank, _)| *rank)?;
+
         let mut activity = replica.activity.lock();
         activity.requests += 1;
         let request = activity.requests;

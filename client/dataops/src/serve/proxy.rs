@@ -187,6 +187,7 @@ impl Proxy {
         let status = response.status();
         let traffic = if request.is_shadow { &self.metrics.shadow } else { &self.metrics.callers };
         traffic.count(of(version), status.is_server_error(), started.elapsed());
+
         let outcome = Outcome { version, is_shadow: request.is_shadow, status: status.as_u16(), started };
         let record = self.log.as_ref().map(|log| log.record(request.call.take(), outcome));
         response.map(|body| Answer::new(body, lease, record, self.request_timeout).boxed_unsync())

@@ -18,6 +18,7 @@ impl FromStr for Routes {
     fn from_str(text: &str) -> Result<Routes> {
         let invalid = |why: &str| Error::Invalid(format!("{why}: routes look like champion=90,challenger=10"));
         let mut routes: Vec<(Ref, u32)> = Vec::new();
+
         for route in text.split(',').filter(|route| !route.trim().is_empty()) {
             let (at, weight) = route.split_once('=').unwrap_or((route, "100"));
             let at = at.parse()?;
@@ -27,6 +28,7 @@ impl FromStr for Routes {
             }
             routes.push((at, weight.parse().map_err(|_| invalid(&format!("{weight:?} is not a whole number")))?));
         }
+
         routes.retain(|(_, weight)| *weight > 0);
         if routes.is_empty() { Err(invalid("no route has a weight above 0")) } else { Ok(Routes(routes)) }
     }

@@ -57,6 +57,7 @@ impl Launch<'_> {
             // SAFETY: the closure only makes system calls, which are async-signal-safe.
             unsafe { command.pre_exec(|| Ok(rustix::process::nice(SHADOW_NICENESS).map(drop)?)) };
         }
+
         let program = command.as_std().get_program().to_string_lossy().into_owned();
         let mut processes = Processes::spawn(&mut command).map_err(|error| start_error(&program, &error))?;
 

@@ -168,6 +168,7 @@ impl<'a> Supervisor<'a> {
 
         let keys = |arm: &Arm| [arm.wanted, arm.serving].map(|version| Some(arm.key(version?)));
         let needed: Vec<Key> = self.arms.iter().flat_map(keys).flatten().collect();
+
         let metrics = &self.context.launch.proxy.metrics;
         for (key, (pool, _)) in self.pools.iter().filter(|(key, _)| !key.is_shadow) {
             let is_routed = self.arms.iter().any(|arm| !arm.is_shadow && arm.serving == Some(key.version));

@@ -94,6 +94,7 @@ impl Notation {
         {
             return Err(not_a_number());
         }
+
         if self.decimal.is_none()
             && self.may_group_with_points
             && leads_groups

@@ -97,6 +97,7 @@ impl Layout {
                 found.extend(key_at.map(|key_at| Layout { delimiter, skipped, header, key_at, is_padded }));
             }
         }
+
         // A title may be the key's name alone. A file with one column has nothing to split at commas.
         let rank = |it: &Layout| (it.width() == 1, it.skipped, std::cmp::Reverse(it.width()), it.delimiter != b',');
         found.into_iter().min_by_key(rank).ok_or_else(|| {

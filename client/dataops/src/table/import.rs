@@ -99,6 +99,7 @@ impl Table {
             if batch.is_empty() {
                 return Ok((imported, warnings));
             }
+
             self.write_batch(batch).await?;
             progress.advance(read);
         }
@@ -107,11 +108,13 @@ impl Table {
     async fn write_batch(&self, batch: BTreeMap<String, Json>) -> Result<()> {
         let (small, large): (Vec<_>, Vec<_>) =
             batch.iter().partition(|(_, value)| value.as_str().len() <= MAX_INLINE as usize);
+
         let file = |(key, value): (&String, &Json)| Ok((key::file_name(key)?, Bytes::from(value.as_str().to_string())));
         let files = small.into_iter().map(file).collect::<Result<Vec<_>>>()?;
         if !files.is_empty() {
             self.volume.put_files(self.fs.cred(), self.dir, MODE, files).await.at(&self.path)?;
         }
+
         let put =
             |(key, value): (_, _)| async move { self.put(String::as_str(key), value, Condition::Any).await.map(drop) };
         stream::iter(large).map(Ok).try_for_each_concurrent(CONCURRENCY, put).await

@@ -46,10 +46,12 @@ impl Json {
         if text.len() > MAX_DOCUMENT_BYTES {
             return Err(too_large());
         }
+
         let text =
             str::from_utf8(text).map_err(|_| "it is not UTF-8: save it as UTF-8")?.trim_start_matches('\u{feff}');
         let invalid = |error| format!("it is not valid JSON: {error} of the document");
         serde_json::from_str::<&RawValue>(text).map_err(invalid)?;
+
         let mut nesting = Nesting::default();
         let mut compact = String::with_capacity(text.len());
         for letter in text.chars() {
@@ -61,6 +63,7 @@ impl Json {
                 return Err(format!("it is nested more than {MAX_DEPTH} levels deep"));
             }
         }
+
         RawValue::from_string(compact).map(Json).map_err(invalid)
     }
 

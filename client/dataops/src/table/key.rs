@@ -50,12 +50,14 @@ pub(super) fn file_name(key: &str) -> Result<Name> {
 pub(super) fn key_of(name: &[u8]) -> Option<String> {
     let encoded = str::from_utf8(name).ok()?.strip_suffix(SUFFIX)?;
     let plain = encoded.replace("0%+", ".").replace("0%-", "/");
+
     let mut parts = plain.split('%');
     let mut key = parts.next()?.to_string();
     for part in parts {
         key.push(u8::from_str_radix(part.get(..2)?, 16).ok()?.into());
         key += &part[2..];
     }
+
     (!key.is_empty() && encode(&key) == encoded).then_some(key)
 }
 

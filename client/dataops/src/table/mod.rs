@@ -73,6 +73,7 @@ impl Table {
     pub async fn create(fs: &Fs, path: &str) -> Result<Table> {
         let path = path::normalize(path)?;
         fs.create_dir_all(&path).await?;
+
         let marker = join(&path, MARKER);
         let first = fs.read_dir(&path).await?.try_next().await?;
         if !fs.try_exists(&marker).await? {
@@ -81,6 +82,7 @@ impl Table {
             }
             fs.open_with(marker, OpenOptions::new().write(true).create(true)).await?;
         }
+
         Table::open(fs, &path).await
     }
 
@@ -120,6 +122,7 @@ impl Table {
             Ok((file.read_at(0, (attr.size as usize).min(MAX_DOCUMENT_BYTES + 1)).await?, attr))
         };
         let read: weft_client::Result<_> = read.await;
+
         let shown = join(&self.path, key::file_name(key)?);
         let Some((text, attr)) = optional(read.at(&shown))?.filter(|(_, attr)| attr.nlink > 0) else { return Ok(None) };
         let value = Json::parse(&text).map_err(|why| Error::Corrupt(format!("{shown} is not a document: {why}")))?;
@@ -133,6 +136,7 @@ impl Table {
         if data.len() <= MAX_INLINE as usize {
             return self.switch(key, Source::Inline { data, mode: MODE, metadata }, condition).await;
         }
+
         let (file, _) = self.volume.create_tmpfile(self.fs.cred(), self.dir, MODE).await.at(&self.path)?;
         file.write_at(0, data).await.at(&self.path)?;
         self.switch(key, Source::Unnamed { ino: file.ino(), metadata }, condition).await

@@ -14,6 +14,7 @@ type ByteOrder = fn([u8; 2]) -> u16;
 pub(super) fn copy_as_utf8(mut input: impl Read, output: &mut impl Write) -> io::Result<()> {
     let mut head = Vec::new();
     input.by_ref().take(4).read_to_end(&mut head)?;
+
     let invalid = |why| io::Error::new(io::ErrorKind::InvalidData, why);
     // JSON, and most CSV, begins with an ASCII character, so a zero byte gives UTF-16 away.
     let (mark, unit): (usize, Option<ByteOrder>) = match head[..] {
@@ -26,8 +27,10 @@ pub(super) fn copy_as_utf8(mut input: impl Read, output: &mut impl Write) -> io:
         [0, ..] => (0, Some(u16::from_be_bytes)),
         _ => (0, None),
     };
+
     let mut input = BufReader::new(head[mark..].chain(input));
     let Some(unit) = unit else { return io::copy(&mut input, output).map(drop) };
+
     let mut failed = Ok(());
     let units = std::iter::from_fn(|| {
         let mut pair = [0; 2];
@@ -37,6 +40,7 @@ pub(super) fn copy_as_utf8(mut input: impl Read, output: &mut impl Write) -> io:
         failed = input.read_exact(&mut pair);
         failed.is_ok().then(|| unit(pair))
     });
+
     for letter in char::decode_utf16(units) {
         let letter = letter.map_err(|_| invalid("it is not valid UTF-16"))?;
         output.write_all(letter.encode_utf8(&mut [0; 4]).as_bytes())?;
@@ -111,6 +115,7 @@ impl<R: BufRead> Records<R> {
         let mut text = vec![b'{'];
         let mut nesting = Nesting::default();
         nesting.take(b'{');
+
         while nesting.depth > 0
             && text.len() <= MAX_DOCUMENT_BYTES
             && let Some(byte) = self.byte()?
@@ -118,6 +123,7 @@ impl<R: BufRead> Records<R> {
             nesting.take(byte);
             text.push(byte);
         }
+
         if text.len() > MAX_DOCUMENT_BYTES {
             return Err(format!("{}, or lacks its closing brace", too_large()));
         }
@@ -145,6 +151,7 @@ fn key_of(value: &Json, field: &str) -> Result<String, String> {
         let known: Vec<&String> = fields.keys().take(10).collect();
         return Err(format!("the record has no field {field:?}; it has {known:?}"));
     };
+
     let key = match raw.as_bytes()[0] {
         b'"' => serde_json::from_str(raw).map_err(|error| format!("the field {field:?} is not valid text: {error}"))?,
         b'-' | b'0'..=b'9' => raw.to_string(),

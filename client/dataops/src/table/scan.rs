@@ -44,6 +44,7 @@ impl Cursor {
     /// `found` holds the keys of a page, and those that exist of [`key::sorted_later`] for its last name.
     fn advance<T>(&mut self, found: BTreeMap<String, T>, next: Option<Name>) -> Vec<(String, T)> {
         (self.done, self.after) = (next.is_none(), next);
+
         let Range { prefix, from, to, .. } = &self.range;
         let mut keys = Vec::new();
         for (key, item) in found {
@@ -73,6 +74,7 @@ impl Table {
             let keys = self.next_page(&mut cursor, limit.saturating_add(1).clamp(MIN_PAGE, PAGE)).await?;
             Ok(Some((stream::iter(keys).map(Ok::<_, Error>), cursor)))
         });
+
         let read = move |(key, ino): (String, Ino)| async move {
             // The document may have been replaced since it was listed.
             match self.read(&key, ino).await? {
@@ -80,6 +82,7 @@ impl Table {
                 found => Ok(found),
             }
         };
+
         let documents = pages.try_flatten().map_ok(read).try_buffered(CONCURRENCY.min(limit).max(1));
         documents.try_filter_map(async |found| Ok(found)).take(limit)
     }

@@ -86,6 +86,7 @@ impl Dataset {
         if all.len() > MAX_PER_CALL {
             return Err(Error::Invalid(format!("one call logs at most {MAX_PER_CALL} datasets")));
         }
+
         for dataset in all {
             if dataset.name.is_empty() || dataset.digest.is_empty() {
                 return Err(Error::Invalid("a dataset needs a name and a digest".into()));

@@ -131,6 +131,7 @@ impl Tracking {
     pub async fn rename_experiment(&self, id: ExperimentId, name: &str) -> Result<()> {
         check_name("experiment", name)?;
         let dir = self.writable_experiment(id).await?;
+
         let _lock = lock_names(&Dir::open(&self.fs, &self.roots.experiments).await?).await?;
         let old = read(&dir, id).await?.name;
         if old == name {
@@ -144,6 +145,7 @@ impl Tracking {
             Ok(())
         });
         let renamed = renamed.await;
+
         // A symlink that stays is replaced when its name is used again.
         match &renamed {
             Ok(()) => drop(self.fs.remove_file(self.link_path(&old)).await),

@@ -115,6 +115,7 @@ impl Filter {
             if !clauses.is_empty() && !input.word("AND") {
                 return Err(input.expected("AND, which is the only way to join comparisons"));
             }
+
             let (key, kind) = schema.resolve(input.key()?)?;
             let test = input.test(&key, kind, schema)?;
             clauses.push((key, test));
@@ -160,6 +161,7 @@ fn is_like(text: &str, pattern: &[char], ignores_case: bool) -> bool {
     let mut rest = text.chars();
     let mut at = 0;
     let mut retry = None;
+
     while let Some(letter) = rest.clone().next() {
         match pattern.get(at) {
             Some('%') => retry = Some((at, rest.clone())),
@@ -178,6 +180,7 @@ fn is_like(text: &str, pattern: &[char], ignores_case: bool) -> bool {
         }
         at += 1;
     }
+
     pattern[at..].iter().all(|wanted| *wanted == '%')
 }
 
@@ -318,11 +321,13 @@ impl<'a> Input<'a> {
         if self.rest.starts_with(['`', '"', '\'']) {
             return self.quoted();
         }
+
         let ends = |letter: char| letter.is_whitespace() || ".<>=!(),;`\"'".contains(letter);
         let (part, rest) = self.rest.split_at(self.rest.find(ends).unwrap_or(self.rest.len()));
         if part.is_empty() {
             return Err(self.expected("a key such as metrics.auc"));
         }
+
         self.rest = rest;
         Ok(part)
     }
@@ -333,6 +338,7 @@ impl<'a> Input<'a> {
         let quote = bytes[0];
         let mut end = None;
         let mut at = 1;
+
         while at < bytes.len() {
             if [quote, b'\\'].contains(&bytes[at]) && bytes.get(at + 1) == Some(&quote) {
                 // It does end the text if no other quote does.

@@ -230,6 +230,7 @@ impl Tracking {
                 self.cache.put(&dir.attr, "", model.clone(), bytes);
                 Ok::<_, Error>(Some((model, dir)))
             });
+
             let all: Vec<_> = reads.buffer_unordered(CONCURRENCY).try_collect().await?;
             Ok(all.into_iter().flatten().collect())
         })

@@ -46,6 +46,7 @@ impl Tracking {
             for text in [&new.source, &new.run_id, &new.run_link, &new.model_id] {
                 check_length("a source, id or link", text, MAX_TEXT_CHARS)?;
             }
+
             let ledger = self.registered(name).await?;
             let (owner, rest) = self.find_source(&new.source).await?;
             let source = self.path_below(&owner, &rest)?;

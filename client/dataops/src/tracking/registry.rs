@@ -139,6 +139,7 @@ impl Version {
             registration,
             details,
         };
+
         for Annotation { time, labels, description, stage, .. } in &version.details.annotations {
             version.updated_ms = version.updated_ms.max(time_ms(time));
             version.description = description.clone().unwrap_or(version.description);
@@ -194,6 +195,7 @@ impl Tracking {
         if !self.models().create(&self.registered_path(name)?, false).await? {
             return Err(Error::Exists(format!("Registered Model (name={name}) already exists")));
         }
+
         if description.is_empty() && tags.is_empty() {
             return Ok(());
         }

@@ -71,6 +71,7 @@ impl Tracking {
             };
             update(&dir, id, &add).await?;
         }
+
         if batch.metrics.is_empty() {
             return Ok(());
         }
@@ -285,6 +286,7 @@ where
         dir.update(document, |earlier| Ok(earlier.unwrap_or_else(|| value.clone()))).await
     };
     let stored = store.await;
+
     if stored.as_ref().is_err_and(|error| !error.is_transient()) {
         // Without its document, what stays is never listed.
         let _ = Box::pin(dir.fs.remove_dir_all(&dir.path)).await;

@@ -144,6 +144,7 @@ fn apply(mut given: Given, change: &AlterableConfig) -> Result<Given> {
             ));
         }
     };
+
     given.insert(name.into(), value);
     Ok(given)
 }

@@ -81,10 +81,12 @@ pub(super) async fn fetch(cx: &Context, request: FetchRequest) -> Reply {
         if enough || growing.is_empty() || Instant::now() >= deadline {
             break (found, bytes);
         }
+
         // A mirror, a change of leader and a change of rights wake no one.
         let grown = select_all(growing.iter_mut().map(|grown| Box::pin(grown.changed())));
         let _ = timeout_at(deadline.min(Instant::now() + TICK), grown).await;
     };
+
     let memory = match bytes {
         0 => None,
         _ => cx.broker.fetch_budget.clone().acquire_many_owned(bytes as u32).await.ok(),
@@ -107,6 +109,7 @@ fn respond(cx: &Context, request: FetchRequest, read: Vec<Result<Read>>) -> (Fet
     let mut response = FetchResponse::default();
     let mut places = Vec::new();
     let mut used = 0;
+
     for topic in request.topics {
         let partitions = topic.partitions.iter().zip(&mut read).map(|(asked, read)| {
             let data = PartitionData::default().with_partition_index(asked.partition).with_error_code(code_of(&read));
@@ -148,6 +151,7 @@ fn stored_ranges(
         }
         end = topic_start;
     }
+
     stored.reverse();
     stored
 }
@@ -157,6 +161,7 @@ async fn locate(cx: &Context, request: &FetchRequest) -> (Vec<Result<Found>>, Ve
     let mut all = Vec::new();
     let mut growing = Vec::new();
     let mut left = size(request.max_bytes).clamp(1, MAX_FETCH_BYTES);
+
     for asked in &request.topics {
         let topic = cx.topic(&asked.topic, READ).await;
         let open = join_all(asked.partitions.iter().map(|asked| open(cx, &topic, asked.partition))).await;
@@ -178,6 +183,7 @@ async fn locate(cx: &Context, request: &FetchRequest) -> (Vec<Result<Found>>, Ve
                     // The consumer may have seen a newer leader, and would lose its position.
                     cx.broker.confirm(topic).await?;
                 }
+
                 let slice =
                     partition.reader.locate(asked.fetch_offset, size(asked.partition_max_bytes).min(left)).await?;
                 let has_more = slice.as_ref().is_some_and(|slice| slice.is_cut || left == 0);
@@ -228,6 +234,7 @@ pub(super) async fn list_offsets(cx: &Context, request: ListOffsetsRequest) -> L
             cx.broker.confirm(&topic).await.map(|()| topic)
         };
         let topic = topic.await;
+
         let mut partitions = Vec::new();
         let open = join_all(asked.partitions.iter().map(|asked| open(cx, &topic, asked.partition_index))).await;
         for (asked, open) in asked.partitions.iter().zip(open) {
@@ -238,6 +245,7 @@ pub(super) async fn list_offsets(cx: &Context, request: ListOffsetsRequest) -> L
                 partition.with_partition_index(asked.partition_index).with_offset(offset).with_timestamp(timestamp),
             );
         }
+
         response.topics.push(ListOffsetsTopicResponse::default().with_name(asked.name).with_partitions(partitions));
     }
     response

@@ -105,6 +105,7 @@ pub(super) async fn join(cx: &Context, request: JoinGroupRequest) -> JoinGroupRe
             .collect(),
         takes_id: cx.version() >= 4,
     };
+
     let joined = async {
         let slot = group(cx, &request.group_id).await?;
         let sender = Sender { id: &id, ..join.sender };
@@ -114,12 +115,14 @@ pub(super) async fn join(cx: &Context, request: JoinGroupRequest) -> JoinGroupRe
         Ok(joined)
     };
     let joined = joined.await;
+
     let response = JoinGroupResponse::default().with_error_code(code_of(&joined));
     let Joined { generation, protocol, leader, members } = match joined {
         Ok(joined) => joined,
         Err(error) if error.code() == Code::MemberIdRequired => return response.with_member_id(text(id)),
         Err(_) => return response.with_member_id(request.member_id),
     };
+
     let members = members.into_iter().map(|(id, instance, subscription)| {
         let member = JoinGroupResponseMember::default().with_member_id(text(id)).with_metadata(subscription);
         member.with_group_instance_id(instance.filter(|_| cx.version() >= 5).map(text))
@@ -154,6 +157,7 @@ pub(super) async fn leave(cx: &Context, request: LeaveGroupRequest) -> LeaveGrou
         Ok(slot) => slot,
         failed => return LeaveGroupResponse::default().with_error_code(code_of(&failed)),
     };
+
     let leave = |id: &StrBytes, instance: &Option<StrBytes>| {
         slot.with(|group, now| group.leave(sender(id, instance), now)).err().map_or(0, |code| code.code())
     };
@@ -163,6 +167,7 @@ pub(super) async fn leave(cx: &Context, request: LeaveGroupRequest) -> LeaveGrou
     });
     let response = LeaveGroupResponse::default().with_members(members.collect());
     let code = if cx.version() < 3 { leave(&request.member_id, &None) } else { 0 };
+
     slot.save_members().await;
     response.with_error_code(code)
 }
@@ -180,6 +185,7 @@ pub(super) async fn describe(cx: &Context, request: DescribeGroupsRequest) -> De
 async fn describe_one(cx: &Context, name: &str) -> Result<DescribedGroup> {
     let slot = group(cx, name).await?;
     let exists = slot.offsets().await?.is_some();
+
     Ok(slot.with(|group, _| {
         let members = group.members.iter().map(|(id, member)| {
             let described =
@@ -190,6 +196,7 @@ async fn describe_one(cx: &Context, name: &str) -> Result<DescribedGroup> {
                 .with_member_metadata(member.subscription(&group.protocol).unwrap_or_default())
                 .with_member_assignment(member.assignment.0.clone())
         });
+
         let state = if exists || !group.members.is_empty() { format!("{:?}", group.phase) } else { "Dead".into() };
         let described = DescribedGroup::default().with_group_state(text(state)).with_members(members.collect());
         Ok(described.with_protocol_type(text(&group.protocol_type)).with_protocol_data(text(&group.protocol)))

@@ -27,6 +27,7 @@ pub(super) async fn commit(cx: &Context, request: OffsetCommitRequest) -> Offset
             Code::TopicAuthorizationFailed => Code::TopicAuthorizationFailed.into(),
             _ => error,
         });
+
         let partitions = asked.partitions.into_iter().map(|partition| {
             let index = partition.partition_index;
             let note = partition.committed_metadata.unwrap_or_default();
@@ -35,6 +36,7 @@ pub(super) async fn commit(cx: &Context, request: OffsetCommitRequest) -> Offset
                 if note.len() > MAX_NOTE_BYTES {
                     return Err(Code::OffsetMetadataTooLarge.into());
                 }
+
                 let (_, committed) = offsets.entry(topic.name.clone()).or_insert_with(|| (topic.id, BTreeMap::new()));
                 committed.insert(index, Committed(partition.committed_offset, note.to_string()));
                 Ok(())
@@ -44,9 +46,11 @@ pub(super) async fn commit(cx: &Context, request: OffsetCommitRequest) -> Offset
         let partitions = partitions.collect();
         response.topics.push(OffsetCommitResponseTopic::default().with_name(asked.name).with_partitions(partitions));
     }
+
     let sender = sender(&request.member_id, &request.group_instance_id);
     let generation = request.generation_id_or_member_epoch;
     let stored = async { group(cx, &request.group_id).await?.commit(sender, generation, offsets).await }.await;
+
     let partitions = response.topics.iter_mut().flat_map(|topic| &mut topic.partitions);
     partitions
         .filter(|partition| partition.error_code == 0)
@@ -58,6 +62,7 @@ pub(super) async fn fetch(cx: &Context, request: OffsetFetchRequest) -> OffsetFe
     let offsets = current(cx, &request.group_id).await;
     let code = code_of(&offsets);
     let offsets = offsets.unwrap_or_default();
+
     let mut wanted = BTreeMap::<String, BTreeSet<i32>>::new();
     match request.topics {
         Some(topics) => topics
@@ -66,6 +71,7 @@ pub(super) async fn fetch(cx: &Context, request: OffsetFetchRequest) -> OffsetFe
         None => wanted
             .extend(offsets.iter().map(|(topic, (_, committed))| (topic.clone(), committed.keys().copied().collect()))),
     }
+
     let topics = wanted.into_iter().map(|(topic, indexes)| {
         let partitions = indexes.into_iter().map(|index| {
             let committed = offsets.get(&topic).and_then(|(_, committed)| committed.get(&index));

@@ -94,6 +94,7 @@ pub(super) async fn begin(cx: Context, request: ProduceRequest) -> impl Future<O
                 partitions.push(partition.with_index(index).with_error_code(code_of(&result)));
                 failure = failure.or(result.err());
             }
+
             if failure.is_some() {
                 cx.broker.forget(&name);
             }

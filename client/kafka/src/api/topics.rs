@@ -46,10 +46,12 @@ pub(super) async fn metadata(cx: &Context, request: MetadataRequest) -> Reply {
     let find = |name: String| async move { (visible(cx, &name, create).await, name) };
     let topics: Vec<_> = stream::iter(names).map(find).buffered(CONCURRENCY).collect().await;
     let members = cx.broker.latest_members().await;
+
     let mut response = MetadataResponse::default();
     for (topic, name) in topics.into_iter().filter(|(topic, _)| topic.is_ok() || !all) {
         response.topics.push(describe(&topic, &members).with_name(Some(text(name).into())));
     }
+
     for id in BTreeSet::from_iter(by_id.iter().map(|topic| topic.topic_id)) {
         let topic = with_id(cx, &existing, id).await;
         let name = topic.as_ref().map(|topic| text(&topic.name).into()).ok();

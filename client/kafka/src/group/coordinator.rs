@@ -59,10 +59,12 @@ impl Coordinator {
         if let Some(slot) = live(&self.slots.lock()) {
             return Ok(slot);
         }
+
         let (revision, stored) = Stored::read(&self.dir, group).await?.unzip();
         let mut stored = stored.unwrap_or_default();
         stored.settle_in(&home(&self.dir));
         stored.group.resume(0);
+
         let mut slots = self.slots.lock();
         if let Some(slot) = live(&slots) {
             return Ok(slot);
@@ -70,6 +72,7 @@ impl Coordinator {
         if slots.len() >= MAX_GROUPS {
             return Err(Code::CoordinatorNotAvailable.into());
         }
+
         let slot = Arc::new(Slot {
             dir: self.dir.clone(),
             file: file_name(group)?,
@@ -94,6 +97,7 @@ impl Coordinator {
             slots.extend((!slot.is_dropped()).then(|| slot.clone()));
             !slot.is_dropped()
         });
+
         futures::future::join_all(slots.iter().map(|slot| slot.save_members())).await;
     }
 }
@@ -104,11 +108,13 @@ impl Slot {
         if self.is_dropped() {
             return Err(Code::NotCoordinator);
         }
+
         let (group, now) = (&mut self.stored.lock().group, self.loaded.elapsed().as_millis() as u64);
         let before = (group.phase, group.generation);
         group.tick(now);
         let result = step(group, now);
         group.tick(now);
+
         if (group.phase, group.generation) != before {
             self.changed.notify_waiters();
         }
@@ -144,11 +150,13 @@ impl Slot {
     pub(crate) async fn commit(&self, sender: Sender<'_>, generation: i32, new: Offsets) -> Result<()> {
         let mut revision = self.revision.lock().await;
         self.with(|group, now| group.may_commit(sender, generation, now))?;
+
         let mut offsets = self.stored.lock().offsets.clone();
         for (topic, (id, partitions)) in new {
             let old = offsets.remove(&topic).filter(|(old, _)| *old == id).unwrap_or_default().1;
             offsets.insert(topic, (id, old.into_iter().chain(partitions).collect()));
         }
+
         if offsets == self.stored.lock().offsets
             && self.dir.lookup(&self.file).await.ok().as_ref().map(Revision::from) == *revision
         {
@@ -157,6 +165,7 @@ impl Slot {
         if serde_json::to_vec(&offsets).map_or(0, |json| json.len()) > MAX_OFFSET_BYTES {
             return Err(Code::InvalidCommitOffsetSize.into());
         }
+
         self.save(&mut revision, offsets).await
     }
 
@@ -203,6 +212,7 @@ impl Slot {
             Ok(group.clone())
         })?;
         let stored = Stored { group, offsets, home: home(&self.dir) };
+
         match self.dir.write_vital(&self.file, revision.map_or(Expect::Absent, Expect::Entry), &stored).await {
             Ok(written) => (*revision, self.stored.lock().offsets) = (Some(written), stored.offsets),
             // Nothing has changed, and the members can go on reading.

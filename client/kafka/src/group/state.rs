@@ -121,6 +121,7 @@ impl Group {
         let Join { sender, protocol_type, .. } = join.clone();
         let replaced = sender.instance.and_then(|instance| self.id_of(instance)).filter(|_| sender.id.is_empty());
         let member = self.admit(join.clone(), replaced.as_deref().unwrap_or(id), now)?;
+
         if sender.id.is_empty() && sender.instance.is_none() && join.takes_id {
             // A client that gives up on this request then leaves no member behind.
             self.pending.insert(id.into(), now + member.session_ms);
@@ -129,6 +130,7 @@ impl Group {
         if !sender.id.is_empty() && (sender.instance.is_some() || self.pending.remove(id).is_none()) {
             self.member(sender)?;
         }
+
         let old = self.members.remove(replaced.as_deref().unwrap_or(id));
         let unchanged = match &old {
             Some(_) if replaced.is_some() => {
@@ -138,8 +140,10 @@ impl Group {
             Some(old) => old.protocols == member.protocols && (self.phase != Phase::Stable || self.leader != id),
             None => false,
         };
+
         self.members.insert(id.into(), Member { assignment: old.unwrap_or_default().assignment, ..member });
         self.protocol_type = protocol_type;
+
         if unchanged && self.phase != Phase::PreparingRebalance {
             // A restarted leader is told its former id as the leader's, so that it does not assign again.
             let joined = self.answer(id);
@@ -149,6 +153,7 @@ impl Group {
             }
             return Ok(Some(joined));
         }
+
         self.rebalance(now);
         self.member(Sender { id, ..sender })?.waiting = true;
         Ok(None)
@@ -179,6 +184,7 @@ impl Group {
             }
             self.enter(Phase::Stable, now);
         }
+
         let stable = self.phase == Phase::Stable;
         let member = self.member(sender)?;
         member.waiting = !stable;
@@ -214,12 +220,14 @@ impl Group {
     /// Removes silent members, and ends a phase that is complete or overdue.
     pub(crate) fn tick(&mut self, now: u64) {
         self.pending.retain(|_, until| now < *until);
+
         let before = self.members.len();
         let overdue = now >= self.window.1 && self.phase != Phase::Stable;
         self.members.retain(|_, member| member.waiting || !overdue && now < member.seen_ms + member.session_ms);
         if self.members.len() < before {
             self.rebalance(now);
         }
+
         let all_joined = self.members.values().all(|member| member.waiting);
         if self.phase == Phase::PreparingRebalance && all_joined && now >= self.window.0 {
             self.generation = self.generation.wrapping_add(1) & i32::MAX;
@@ -255,12 +263,14 @@ impl Group {
         if !SESSION_MS.contains(&join.session_ms) {
             return Err(Code::InvalidSessionTimeout);
         }
+
         let shared = |(name, _): &(String, Bytes)| others().all(|other| other.subscription(name).is_some());
         let same_type =
             !join.protocol_type.is_empty() && (others().count() == 0 || join.protocol_type == self.protocol_type);
         if !same_type || join.protocols.len() > MAX_PROTOCOLS || !join.protocols.iter().any(shared) {
             return Err(Code::InconsistentGroupProtocol);
         }
+
         let member = Member {
             instance: join.sender.instance.map(Into::into),
             client_id: join.client_id,
@@ -271,6 +281,7 @@ impl Group {
             seen_ms: now,
             ..Member::default()
         };
+
         let count = others().count();
         let bytes = others().map(Member::size).sum::<usize>() + member.size();
         let pending = if join.sender.id.is_empty() { self.pending.len() } else { 0 };
@@ -319,6 +330,7 @@ impl Group {
         let first = self.members.values().next()?.protocols.iter().map(|(name, _)| name);
         let shared = first.filter(|name| self.members.values().all(|member| member.subscription(name).is_some()));
         let mut votes: BTreeMap<&String, usize> = shared.map(|name| (name, 0)).collect();
+
         for member in self.members.values() {
             let (choice, _) = member.protocols.iter().find(|(name, _)| votes.contains_key(name))?;
             *votes.get_mut(choice)? += 1;

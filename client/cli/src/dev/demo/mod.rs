@@ -34,6 +34,7 @@ pub(crate) async fn run(interrupts: &mut Interrupts, keep: bool) -> Result<(), F
         Layout::open(&dir.path().join(name), Some(nodes), Some(0)).map(|at| DevCluster::new(at, name, true))
     };
     let mut sites = Sites { cloud: site("cloud", 3)?, edge: site("edge", 1)?, mount: None };
+
     let mut shown = tokio::select! {
         biased;
         () = interrupts.next() => Err(Failure::interrupted()),
@@ -42,6 +43,7 @@ pub(crate) async fn run(interrupts: &mut Interrupts, keep: bool) -> Result<(), F
     if keep && shown.is_ok() {
         shown = serve(&sites, dir.path(), interrupts).await;
     }
+
     let unmounted = match sites.mount.take() {
         Some((client, mounted)) => {
             let unmounted = mounted.unmount().await.map_err(|error| Failure::new(format!("unmount: {error}")));
@@ -52,6 +54,7 @@ pub(crate) async fn run(interrupts: &mut Interrupts, keep: bool) -> Result<(), F
     let stopped = sites.edge.stop(interrupts).await.and(sites.cloud.stop(interrupts).await);
     let removed = dir.close().doing("remove the temporary directory");
     shown.and(unmounted).and(stopped).and(removed)?;
+
     output::line("\nThe demonstration succeeded and has been cleaned up.")?;
     if keep { Ok(()) } else { output::line("To explore its data in the console: weft dev --demo --keep") }
 }
@@ -71,17 +74,20 @@ async fn show(sites: &mut Sites, dir: &Path) -> Result<(), Failure> {
 
 async fn serve(sites: &Sites, dir: &Path, interrupts: &mut Interrupts) -> Result<(), Failure> {
     let (gateway, settings) = gateway::start(&sites.cloud).await?;
+
     step("Both sites stay up")?;
     output::line(settings)?;
     output::line("The topic `sensors` is a mirror there: Kafka clients can consume it, and only the edge produces.")?;
     if let Some((_, mounted)) = &sites.mount {
         output::line(format!("The cloud site is mounted at {}", mounted.path().display()))?;
     }
+
     let config = Terminal::new(dir).config();
     output::line(format!(
         "To use the contexts above:\n  XDG_CONFIG_HOME={} weft --context cloud ls /",
         config.display()
     ))?;
+
     output::line("\nCtrl-C stops both sites and deletes their data.")?;
     gateway.serve(interrupts.next()).await
 }

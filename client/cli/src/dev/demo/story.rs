@@ -21,6 +21,7 @@ pub(super) async fn tell(
 ) -> Result<(), Failure> {
     add_context(sh, "cloud", cloud, "cloud/credential").await?;
     add_context(sh, "edge", edge, "edge/credential").await?;
+
     let events = record_and_mirror(sh).await?;
     let csv = format!("{}\n{events}", plant::HEADER);
     publish_dataset(sh, cloud, &csv).await?;
@@ -72,6 +73,7 @@ async fn record_and_mirror(sh: &Terminal) -> Result<String, Failure> {
         sh.weft(&format!("--context {from} site trust export > {from}.site")).await?;
         sh.weft(&format!("--context {to} site trust import {from}.site{may_read}")).await?;
     }
+
     sh.weft("--context cloud mirror create --from edge:streams --to streams --continuous --wait").await?;
     let mirrored = sh.weft("--context cloud stream consume sensors --from-beginning").await?;
     check(mirrored == events, "the cloud has every event, in order")?;
@@ -87,10 +89,12 @@ async fn publish_dataset(sh: &Terminal, cloud: &DevCluster, csv: &str) -> Result
             .await?;
         add_context(sh, user, cloud, &format!("{user}.credential")).await?;
     }
+
     sh.weft("--context maria mkdir /plant").await?;
     sh.weft("--context maria policy create plant --read 'g:plant | r:admin' --write g:plant --approvers u:maria")
         .await?;
     sh.weft("--context maria policy attach plant /plant").await?;
+
     sh.write("readings.csv", csv)?;
     sh.shows(&format!("--context maria dataset publish readings.csv {DATASET}"), "sha256:").await
 }
@@ -101,6 +105,7 @@ async fn ask_for_access(sh: &Terminal) -> Result<String, Failure> {
     let read = format!("--context ben cat {DATASET}/@latest/readings.csv");
     sh.shows("--context ben catalog search celsius", DATASET).await?;
     sh.denied(&read).await?;
+
     sh.shows(&format!("--context ben access request {DATASET} --reason 'to predict failures' --for 14d"), "id 1")
         .await?;
     sh.shows("--context maria access approve 1", "approved").await?;

@@ -56,6 +56,7 @@ impl Terminal {
 
     async fn run(&self, line: &str) -> Result<(bool, String, String), Failure> {
         detail(format!("$ weft {line}"))?;
+
         let mut command = Command::new("sh");
         // The shell is for quoting and redirection. No line contains text from outside this program.
         command.arg("-c").arg(format!("exec \"$0\" {line}")).arg(std::env::current_exe().doing("find this program")?);
@@ -63,14 +64,17 @@ impl Terminal {
             command.env_remove(name);
         }
         command.env("XDG_CONFIG_HOME", self.config()).current_dir(&self.dir).stdin(Stdio::null()).kill_on_drop(true);
+
         let Output { status, stdout, stderr } = command.output().await.doing("run weft")?;
         let [said, errors] = [stdout, stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+
         let lines: Vec<&str> = said.lines().chain(errors.lines()).collect();
         let shown = if lines.len() > SHOWN_LINES { SHOWN_LINES / 2 } else { lines.len() };
         lines[..shown].iter().try_for_each(|line| detail(format!("  {line}")))?;
         if shown < lines.len() {
             detail(format!("  ... {} more lines", lines.len() - shown))?;
         }
+
         Ok((status.success(), said, errors))
     }
 }

@@ -49,6 +49,7 @@ impl Trainer {
         for (run, model) in &runs {
             detail(format!("run {} has an accuracy of {:.3}", run.name(), model.accuracy))?;
         }
+
         let best = runs.iter().max_by(|(_, one), (_, other)| one.accuracy.total_cmp(&other.accuracy));
         let (run, model) = best.ok_or_else(|| Failure::new("there is no run to register"))?;
 

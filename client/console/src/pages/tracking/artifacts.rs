@@ -42,6 +42,7 @@ pub(super) async fn render(fs: &Fs, root: &Path) -> Result<Markup> {
             }
         }
     }
+
     if files.is_empty() && budget > 0 {
         return Ok(html! {});
     }

@@ -49,6 +49,7 @@ pub(crate) async fn show(State(app): State<App>, Extension(fs): Extension<Fs>, Q
             tr { th scope="row" { (name) } @for run in &runs { td { (cell(run)) } } }
         }
     };
+
     let body = html! {
         p.crumbs { a href=(SECTION) { "Experiments" } " / " (experiment_link(&experiment)) }
         div.table.compare tabindex="0" { table {

@@ -130,6 +130,7 @@ impl Watcher {
             version: actual.get(alias).copied(),
             previous: told.get(alias).copied(),
         };
+
         let id = format!("{}-{:x}-{alias}", history.count, self.cursor.newest_stamp);
         let mut after = self.cursor.clone();
         after.note_alias(&event);

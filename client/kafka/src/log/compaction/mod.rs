@@ -110,6 +110,7 @@ impl<'a> Compactor<'a> {
         let delete_retention_ms = compacting.delete_retention_ms;
         let mut filter =
             Filter { latest, start, now_ms: 0, delete_retention_ms, is_complete: true, next_horizon_ms: None };
+
         let mut refusal = None;
         for group in plan::groups(&parts, self.settings.config()) {
             filter.now_ms = millis((self.now)());
