@@ -45,6 +45,8 @@ pub struct KeyDetails {
     pub is_session: bool,
     /// The latest expiry for keys that are made with this one: its own or, for a session, that of the key behind it.
     pub sign_in_ends: Option<i64>,
+    /// The key with which it was obtained. Revoking that one revokes this one too.
+    pub parent: Option<String>,
     /// The earlier of its own expiry and its user's.
     pub(crate) valid_until: Option<i64>,
     pub(crate) is_use_due: bool,
@@ -62,6 +64,8 @@ pub struct KeyOptions {
     pub lifetime: Option<Duration>,
     /// It expires no later than this, in Unix seconds.
     pub not_after: Option<i64>,
+    /// For a gateway: the session or key with which the user asks. The new key ends with the key behind that.
+    pub made_with: Option<String>,
 }
 
 impl Client {
@@ -80,14 +84,15 @@ impl Client {
     /// # Errors
     /// As [`Client::create_access_key`].
     pub async fn create_access_key_with(&self, cred: &Cred, options: KeyOptions) -> Result<(KeyDetails, String)> {
-        let KeyOptions { user, label, lifetime, not_after } = options;
+        let KeyOptions { user, label, lifetime, not_after, made_with } = options;
         let user = user.unwrap_or_default();
-        if label.is_empty() && lifetime.is_none() && not_after.is_none() {
+        if label.is_empty() && lifetime.is_none() && not_after.is_none() && made_with.is_none() {
             return first_details(self.call_keys(cred.clone(), Ask::Create(user)).await?.keys);
         }
 
         let lifetime_s = lifetime.map(|lifetime| i64::try_from(lifetime.as_secs()).unwrap_or(i64::MAX));
-        let issue = pb::IssueKey { user, label, lifetime_s, not_after };
+        let made_with = made_with.as_deref().map(parse_id).transpose()?;
+        let issue = pb::IssueKey { user, label, lifetime_s, not_after, made_with };
         first_details(self.call_newer_keys(cred.clone(), Ask::Issue(issue)).await?.keys)
     }
 
@@ -108,7 +113,7 @@ impl Client {
         Ok(self.call_keys(Cred::root(), Ask::List(true)).await?.keys.into_iter().map(|key| parse(key).0).collect())
     }
 
-    /// Deletes a key.
+    /// Deletes a key, with the sessions and keys that were obtained with it.
     ///
     /// # Errors
     /// ENOENT if there is no such key, or the caller may not revoke it.
@@ -202,8 +207,9 @@ pub(crate) fn first_details(keys: Vec<pb::AccessKey>) -> Result<(KeyDetails, Str
 fn parse_details(mut wire: pb::AccessKey) -> (KeyDetails, String) {
     let pb::AccessKey { expires, last_used, is_session, sign_in_ends, valid_until, is_use_due, .. } = wire;
     let label = std::mem::take(&mut wire.label);
+    let parent = wire.parent.map(format_id);
     let (key, secret) = parse(wire);
-    (KeyDetails { key, label, expires, last_used, is_session, sign_in_ends, valid_until, is_use_due }, secret)
+    (KeyDetails { key, label, expires, last_used, is_session, sign_in_ends, parent, valid_until, is_use_due }, secret)
 }
 
 fn parse(wire: pb::AccessKey) -> (AccessKey, String) {

@@ -115,7 +115,11 @@ impl CredentialFile {
 
     fn parts(&self) -> Result<ClientEnv, ConnectError> {
         let parts = match self.reloading {
-            true => ClientEnv::with_credential_loader(&self.credential, &self.path, self.load),
+            // A program that connects again may do so long after it read the file.
+            true => ClientEnv::with_credential_loader(&self.credential, &self.path, self.load).or_else(|why| {
+                let renewed = (self.load)(&self.path).map_err(|_| why)?;
+                ClientEnv::with_credential_loader(&renewed, &self.path, self.load)
+            }),
             false => ClientEnv::with_credential(&self.credential),
         };
         parts.map_err(|why| {

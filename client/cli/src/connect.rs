@@ -64,7 +64,8 @@ fn warn_if_expiring(file: &CredentialFile) {
 
 /// Connects to the cluster that the command line or the environment names.
 pub(crate) async fn connect(args: &ConnectArgs) -> Result<Client, Failure> {
-    let credential_file = credential(args)?;
+    // A sign-in is short enough for a command to outlast it.
+    let credential_file = credential(args)?.map(|file| if file.is_from_sign_in() { file.reloading() } else { file });
     credential_file.iter().for_each(warn_if_expiring);
     connect_with(options(args), credential_file.as_ref()).await
 }

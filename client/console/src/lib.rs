@@ -42,9 +42,10 @@ pub use crate::sso::CALLBACK;
 
 const MAX_FORM_BYTES: usize = 16 << 10;
 const CACHE_BYTES: usize = 64 << 20;
-/// For each address and minute: failed sign-ins with a key, and beginnings of `weft login`.
+/// For each address and minute: failed sign-ins with a key, and the beginnings and polls of `weft login`.
 const MAX_KEY_ATTEMPTS: u32 = 10;
 const MAX_LOGINS: u32 = 60;
+const MAX_POLLS: u32 = 1200;
 
 /// How people sign in.
 pub enum SignIn {
@@ -93,6 +94,7 @@ struct Console {
     sessions: session::Sessions,
     key_attempts: Attempts,
     login_attempts: Attempts,
+    login_polls: Attempts,
     monitor: monitor::Monitor,
     roots: Arc<Roots>,
     platform: Platform,
@@ -165,6 +167,7 @@ pub async fn serve_with(
         sessions: Default::default(),
         key_attempts: Attempts::new(MAX_KEY_ATTEMPTS),
         login_attempts: Attempts::new(MAX_LOGINS),
+        login_polls: Attempts::new(MAX_POLLS),
         monitor: Default::default(),
         roots: Arc::new(platform.roots.clone()),
         platform,

@@ -39,13 +39,12 @@ pub(crate) fn page(app: &App, headers: &HeaderMap, next: &str, failure: Option<E
 
     // The provider returns to the console's public address, which must therefore hold the attempt's cookie.
     let base = if app.platform.url.is_some() { app.url(headers) } else { String::new() };
+    let link = format!("{base}{}?next={}", sso::BEGIN, urlencoding::encode(local(next)));
     let body = html! {
         h1 { "Sign in to Weft" }
         @if let Some(error) = failure { (layout::banner(&Err(error.message))) }
         @if let Some(provider) = &app.platform.provider {
-            a.button.primary.provider href={ (base) (sso::BEGIN) "?next=" (urlencoding::encode(local(next))) } autofocus {
-                "Sign in with " (provider.name())
-            }
+            a.button.primary.provider href=(link) autofocus { "Sign in with " (provider.name()) }
             p.muted.or { "or with a key" }
         }
         @if app.identities.is_some() {

@@ -79,8 +79,17 @@ pub(crate) async fn begin_login(State(app): State<App>, Extension(Peer(from)): E
     json(begin.await)
 }
 
-pub(crate) async fn poll_login(State(app): State<App>, headers: HeaderMap, body: Bytes) -> Response {
+pub(crate) async fn poll_login(
+    State(app): State<App>,
+    Extension(Peer(from)): Extension<Peer>,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Response {
     let poll = async {
+        if !app.login_polls.admit(from, Instant::now()) {
+            return Ok(Progress::SlowDown);
+        }
+
         let poll = serde_json::from_slice(&body).ok().filter(|poll: &Poll| !poll.public_key.is_empty());
         let poll = poll.ok_or_else(|| Error::new(StatusCode::BAD_REQUEST, "the request is malformed"))?;
         let person = match provider(&app)?.poll_device(&poll.device_code).await? {

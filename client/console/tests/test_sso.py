@@ -377,6 +377,9 @@ def test_a_key_that_expires_cannot_be_traded_for_a_longer_one(gateway, new_page)
     assert keys[made]["expires_at"] == key["expires_at"] and keys[made]["last_used_at"] is None
     assert keys[key["access_key"]]["last_used_at"] >= key["created"]
 
+    sh("weft key revoke $K", K=key["access_key"])
+    assert made not in sh("weft key list")
+
 
 def test_a_misconfiguration_is_named(provider):
     sh("""

@@ -97,10 +97,11 @@ impl Producer {
 
     /// Revokes the access key, if one was needed.
     pub async fn close(self) -> Result<()> {
-        if let Some((key, _)) = self.key {
-            self.topics.fs.client().revoke_access_key(&key).await?;
+        let Some((key, _)) = self.key else { return Ok(()) };
+        match self.topics.fs.client().revoke_access_key(&key).await {
+            Err(error) if error.refusal() != Some(&Refusal::NoEntry) => Err(error.into()),
+            _ => Ok(()),
         }
-        Ok(())
     }
 
     /// Whether the topic's name still leads to the topic that was opened.
@@ -128,15 +129,24 @@ impl Producer {
     }
 
     async fn connect(&mut self, leader: &Member) -> Result<Link> {
-        let fs = &self.topics.fs;
-        if fs.client().is_authenticated() && self.key.is_none() {
-            self.key =
-                Some(fs.client().create_access_key(fs.cred(), None).await.map(|(key, secret)| (key.id, secret))?);
-        }
         let mut link = within(Link::connect(leader)).await?;
-        if let Some((key, secret)) = &self.key {
-            within(link.log_in(key, secret)).await??;
+        let fs = &self.topics.fs;
+        if !fs.client().is_authenticated() {
+            return Ok(link);
         }
+
+        if let Some((key, secret)) = &self.key {
+            match within(link.log_in(key, secret)).await? {
+                Ok(()) => return Ok(link),
+                // The key has ended with the sign-in that made it.
+                Err(_) if fs.client().federated_ids().is_some() => link = within(Link::connect(leader)).await?,
+                Err(error) => return Err(error),
+            }
+        }
+
+        let (key, secret) = fs.client().create_access_key(fs.cred(), None).await?;
+        let (key, secret) = self.key.insert((key.id, secret));
+        within(link.log_in(key, secret)).await??;
         Ok(link)
     }
 

@@ -72,7 +72,10 @@ impl Fs {
     }
 
     /// The whole namespace, on behalf of `cred`. New files get mode 666 and new directories 777, less `cred.umask`.
+    /// With a credential from `weft login`, the person's ids take the place of those in `cred`.
     pub fn new(client: Client, cred: Cred) -> Fs {
+        let mapped = client.federated_ids().and_then(|_| client.effective_cred(&cred).ok());
+        let cred = mapped.unwrap_or(cred);
         Fs { client, cred, confined: None }
     }
 

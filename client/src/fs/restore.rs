@@ -452,7 +452,7 @@ impl Job<'_> {
     }
 
     async fn set_attributes(&self, source: &Attr, ino: Ino) -> crate::Result<()> {
-        let cred = &self.fs.cred;
+        let cred = &self.fs.client().effective_cred(&self.fs.cred)?;
         let is_root = cred.uid == 0;
         let owner = SetAttr {
             uid: Some(source.uid).filter(|_| is_root),

@@ -89,7 +89,13 @@ impl Keys<'_> {
         let wanted = ask.lifetime_s.map(|lifetime_s| self.now.saturating_add(lifetime_s));
         let mut terms = KeyTerms::new(key.id);
         terms.label = ask.label;
-        terms.expires = [wanted, ask.not_after, sign_in_ends].into_iter().flatten().min();
+        let mut inherited = None;
+        if let Some(id) = ask.made_with {
+            let origin = self.find_valid(id)?.terms;
+            inherited = self.sign_in_ends(&origin)?;
+            terms.parent = if origin.is_session { origin.parent } else { Some(id) };
+        }
+        terms.expires = [wanted, ask.not_after, sign_in_ends, inherited].into_iter().flatten().min();
         if terms.has_expired(self.now) {
             return Err(invalid("the key would have expired already"));
         }
@@ -213,7 +219,8 @@ impl Keys<'_> {
         let entry = self.find(id, may_assume)?;
         let is_revoked = entry.owner.as_ref().is_some_and(|owner| owner.revoked);
         let has_expired = entry.valid_until().is_some_and(|until| until <= self.now);
-        if is_revoked || has_expired { Err(Refusal::NoEntry) } else { Ok(entry) }
+        let is_orphan = key_terms::is_orphan(self.view, &entry.terms).map_err(failed)?;
+        if is_revoked || has_expired || is_orphan { Err(Refusal::NoEntry) } else { Ok(entry) }
     }
 
     fn complete(&self, key: AccessKey) -> Result<Entry, Refusal> {
@@ -224,6 +231,14 @@ impl Keys<'_> {
 
     fn may(&self, rule: Rule, owner: Option<&User>) -> bool {
         self.caller.as_ref().is_none_or(|caller| owner.is_some_and(|owner| rule(caller, &owner.principal)))
+    }
+
+    /// A session that a key opened can be opened again for as long as that key lasts.
+    fn sign_in_ends(&self, terms: &KeyTerms) -> Result<Option<i64>, Refusal> {
+        match terms.parent.filter(|_| terms.is_session) {
+            Some(parent) => Ok(key_terms::of(self.view, parent).map_err(failed)?.expires),
+            None => Ok(terms.expires),
+        }
     }
 
     fn has_terms(&self) -> Result<bool, Refusal> {
@@ -239,10 +254,6 @@ impl Keys<'_> {
 
     fn describe(&self, entry: &Entry) -> Result<pb::AccessKey, Refusal> {
         let Entry { key, terms, owner } = entry;
-        let sign_in_ends = match terms.parent {
-            Some(parent) => key_terms::of(self.view, parent).map_err(failed)?.expires,
-            None => terms.expires,
-        };
         Ok(pb::AccessKey {
             id: key.id,
             user_id: key.user.0,
@@ -256,7 +267,8 @@ impl Keys<'_> {
             expires: terms.expires,
             last_used: terms.last_used,
             is_session: terms.is_session,
-            sign_in_ends,
+            sign_in_ends: self.sign_in_ends(terms)?,
+            parent: terms.parent,
             valid_until: entry.valid_until(),
             is_use_due: terms.is_use_due(self.now) && self.has_terms()? && !self.group.is_frozen(),
         })

@@ -1,7 +1,7 @@
 //! The file of `weft gateway --config`. Its keys are the command's options, so both have one definition and one check.
 //!
-//! `ui_host = ["a", "b"]` stands for `--ui-host a --ui-host b`, `issuer` in `[oidc]` for `--oidc-issuer`, and `"a" = "b"`
-//! in `[oidc.group]` for `--oidc-group a=b`.
+//! `ui_host = ["a", "b"]` stands for `--ui-host a --ui-host b`, `issuer` in `[oidc]` for `--oidc-issuer`, and
+//! `"a" = "b"` in `[oidc.group]` for `--oidc-group a=b`.
 
 use std::ffi::OsString;
 use std::fmt::Write;

@@ -152,7 +152,7 @@ Examples:
     },
     /// List your access keys or, as an administrator, those of all your users. Expired keys are left out
     List,
-    /// Revoke an access key. Gateways refuse it within 5 seconds
+    /// Revoke an access key, and those made with it in the console. Gateways refuse them within 5 seconds
     #[command(after_help = "Example:\n  weft key revoke WEFT0123456789ABCDEF")]
     Revoke { key: String },
 }

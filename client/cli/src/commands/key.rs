@@ -53,7 +53,7 @@ async fn create(
     mut options: KeyOptions,
     format: Format,
 ) -> Result<(), Failure> {
-    let sign_in = credential.filter(CredentialFile::is_from_sign_in);
+    let sign_in = credential.filter(|file| file.is_from_sign_in() && options.user.is_none());
     options.not_after = sign_in.as_ref().map(|file| file.credential().until);
     let (details, secret) = client.create_access_key_with(&system::cred(), options).await.doing("create a key")?;
 
@@ -121,6 +121,7 @@ fn describe_details(details: &KeyDetails) -> serde_json::Value {
     let mut shown = describe(&details.key);
     shown["label"] = details.label.clone().into();
     shown["expires_at"] = details.expires.into();
+    shown["made_with"] = details.parent.clone().into();
     shown["last_used_at"] = details.last_used.into();
     shown
 }

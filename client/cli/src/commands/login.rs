@@ -47,7 +47,13 @@ pub(crate) async fn login(to: &ConnectArgs, args: LoginArgs) -> Result<(), Failu
     let until = human::time(Timestamp { secs: credential.until, nanos: 0 });
     output::done(
         args.json,
-        json!({ "user": user, "groups": groups, "context": name, "credential": context.credential, "until": credential.until }),
+        json!({
+            "user": user,
+            "groups": groups,
+            "context": name,
+            "credential": context.credential,
+            "expires_at": credential.until,
+        }),
         format!("signed in as {user} until {until}; the current context is {name}"),
     )?;
 

@@ -219,10 +219,10 @@ async fn renew(
 
 async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
-    let describe = |Account { issuer, subject, label, signed_in, is_readmitted, .. }| json!({ "issuer": issuer, "subject": subject, "label": label, "signed_in_at": signed_in, "readmitted": is_readmitted });
     let users = client.users_with_accounts().await.doing("list the users")?.into_iter();
-    let users: Vec<UserJson> =
-        users.map(|(user, account)| UserJson { account: account.map(describe), ..UserJson::from(&user) }).collect();
+    let users: Vec<UserJson> = users
+        .map(|(user, account)| UserJson { account: account.map(describe_account), ..UserJson::from(&user) })
+        .collect();
 
     if json {
         output::json(&users)?;
@@ -258,6 +258,16 @@ async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
     }
 
     close(&client).await
+}
+
+fn describe_account(account: Account) -> serde_json::Value {
+    json!({
+        "issuer": account.issuer,
+        "subject": account.subject,
+        "label": account.label,
+        "signed_in_at": account.signed_in,
+        "readmitted": account.is_readmitted,
+    })
 }
 
 async fn revoke(to: &ConnectArgs, name: &str, json: bool) -> Result<(), Failure> {

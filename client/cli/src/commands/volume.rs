@@ -147,7 +147,9 @@ async fn create(
     }
 
     allocate(&client, volume.info().tenant).await;
-    chown_root(&volume, &system::cred()).await;
+    let maker = system::cred();
+    let signed_in = client.federated_ids().map(|(uid, gid)| Cred { uid, gid, ..maker.clone() });
+    chown_root(&volume, &signed_in.unwrap_or(maker)).await;
 
     let mut shown = VolumeJson::from(volume.info());
     shown.junction = at.as_ref().map(ClusterPath::to_string);

@@ -67,7 +67,8 @@ pub(crate) async fn show(
         h2 { "Access keys" }
         p.muted { "With a key, the clients of S3, Kafka, MLflow and Hugging Face act as you." }
         (new_key_form(&user, ends))
-        @if keys.is_empty() { (empty("You have no access key.", "weft key create")) } @else { (key_table(&user, &keys)) }
+        @if keys.is_empty() { (empty("You have no access key.", "weft key create")) }
+        @else { (key_table(&user, &keys)) }
         @if principal.as_ref().is_some_and(Principal::is_federated) {
             h2 { "The command, Python and mounts" }
             div.card.snippets { (copyable(&format!("weft login {}", app.url(&headers)))) }
@@ -86,7 +87,7 @@ pub(crate) async fn create_key(
     let mut options = KeyOptions::default();
     options.label = form.label.trim().into();
     options.lifetime = (form.seconds > 0).then(|| Duration::from_secs(form.seconds));
-    options.not_after = sign_in_ends(&app, &user).await?;
+    options.made_with.clone_from(&user.session.key);
 
     let (details, secret) = match fs.client().create_access_key_with(fs.cred(), options).await {
         Ok(created) => created,
@@ -99,13 +100,21 @@ pub(crate) async fn create_key(
         div.card.snippets {
             h3 { "Access key" } (copyable(id))
             h3 { "Secret" } (copyable(&secret))
-            p.muted { @match details.expires { Some(end) => { "It expires at " (time(end)) " UTC." }, None => "It does not expire." } }
+            p.muted {
+                @match details.expires {
+                    Some(end) => { "It expires at " (time(end)) " UTC." },
+                    None => "It does not expire.",
+                }
+                @if let Some(parent) = &details.parent {
+                    " Revoking " (parent) ", with which you signed in, revokes it too."
+                }
+            }
         }
         @for settings in app.endpoints(&headers).settings(id, &secret) {
             h2 { (settings.title) }
             div.card.snippets {
                 (copyable(&settings.text))
-                @if !settings.has_address { p.muted { "This gateway does not know the address. Ask your administrator." } }
+                @if !settings.has_address { p.muted { "Ask your administrator for the address." } }
             }
         }
         p { a.button href=(ACCOUNT) { "Done" } }
@@ -125,7 +134,7 @@ pub(crate) async fn revoke_key(
     user.after(revoked.map(|key| format!("Key {} is revoked.", key.id)), ACCOUNT)
 }
 
-/// No key may outlast this, or a key that expires could be traded for one that does not.
+/// No key that is made in this session outlasts this.
 async fn sign_in_ends(app: &Console, user: &User) -> Result<Option<i64>> {
     match app.identities.as_ref().zip(user.session.key.as_ref()) {
         Some((identities, key)) => Ok(identities.details(key).await?.sign_in_ends),
@@ -174,13 +183,14 @@ fn new_key_form(user: &User, ends: Option<i64>) -> Markup {
 fn key_table(user: &User, keys: &[KeyDetails]) -> Markup {
     let or_never = |secs: Option<i64>| secs.map_or(html! { span.muted { "never" } }, time);
     let rows = html! {
-        @for KeyDetails { key, label, expires, last_used, .. } in keys { tr {
+        @for KeyDetails { key, label, expires, last_used, parent, .. } in keys { tr {
             th scope="row" { code { (key.id) } }
-            td.wrap { (label) }
+            td.wrap { (label) @if let Some(parent) = parent { br; span.muted { "ends with " (parent) } } }
             td { (time(key.created)) }
             td { (or_never(*expires)) }
             td { (or_never(*last_used)) }
-            td { form method="post" action="/account/revoke" data-confirm={ "Revoke " (key.id) "? Programs that use it will fail." } {
+            @let question = format!("Revoke {}, and any keys that were made with it?", key.id);
+            td { form method="post" action="/account/revoke" data-confirm=(question) {
                 (csrf(&user.session)) (hidden("key", &key.id))
                 button { "Revoke" }
             } }

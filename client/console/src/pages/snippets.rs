@@ -78,7 +78,8 @@ impl Api {
     fn hint(&self) -> Markup {
         html! {
             p.muted {
-                "KEY and SECRET are an access key from " a href="/account" { "your account" } " or " code { "weft key create" } "."
+                "KEY and SECRET are an access key from " a href="/account" { "your account" }
+                " or " code { "weft key create" } "."
                 @if self.url.is_none() { " ADDR is the address of " code { "weft gateway --api ADDR" } "." }
             }
         }

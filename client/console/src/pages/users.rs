@@ -74,7 +74,11 @@ pub(crate) async fn list(
             td.wrap { (names(&principal.roles)) }
             td { @if principal.tenant.0 != 0 { (tenants.of(principal.tenant.0)) } }
             td { (keys.get(&principal.id).unwrap_or(&0)) }
-            td { @if user.revoked { (tag("bad", "revoked")) } @else { (time(user.until)) } }
+            td {
+                @if account.as_ref().is_some_and(|account| account.is_readmitted) { (tag("warn", "readmitted")) }
+                @else if user.revoked { (tag("bad", "revoked")) }
+                @else { (time(user.until)) }
+            }
             td { (action(&viewer, user, account.as_ref())) }
         } }
     };
@@ -118,7 +122,7 @@ fn action(viewer: &User, user: &weft_client::User, account: Option<&Account>) ->
             (csrf(&viewer.session)) (hidden("name", name))
             @match account {
                 _ if !user.revoked => button name="action" value="Revoke" { "Revoke" },
-                Some(account) if account.is_readmitted => span.muted { "may sign in again" },
+                Some(account) if account.is_readmitted => button name="action" value="Revoke" { "Revoke" },
                 Some(_) => button name="action" value="Readmit" { "Readmit" },
                 None => {}
             }

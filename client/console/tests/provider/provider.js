@@ -55,7 +55,7 @@ const provider = new Provider(issuer, {
   ],
   jwks: { keys: [{ ...key.privateKey.export({ format: "jwk" }), ...key.header }] },
   cookies: { keys: [randomUUID()] },
-  claims: { openid: ["sub"], profile: ["preferred_username", "name", "uidNumber"], email: ["email"], groups: ["groups"] },
+  claims: { profile: ["preferred_username", "name", "uidNumber"], email: ["email"], groups: ["groups"] },
   pkce: { required: () => true },
   ttl: { AccessToken: 600, DeviceCode: 600, Grant: 600, IdToken: 600, Interaction: 600, Session: 600 },
   findAccount: (_, sub) => state.people[sub] && { accountId: sub, claims: () => ({ ...state.people[sub], sub }) },
@@ -112,14 +112,15 @@ async function interact(request, response) {
   const { params } = await provider.interactionDetails(request, response);
   const grant = new provider.Grant({ accountId, clientId: params.client_id });
   grant.addOIDCScope(params.scope);
-  return provider.interactionFinished(request, response, { login: { accountId }, consent: { grantId: await grant.save() } });
+  const consent = { grantId: await grant.save() };
+  return provider.interactionFinished(request, response, { login: { accountId }, consent });
 }
 
 const serve = provider.callback();
 server.on("request", (request, response) => {
   if (request.url === "/control") return control(request, response);
   if (state.is_down) return request.socket.destroy();
-  if (request.url.startsWith("/interaction/")) return interact(request, response).catch((error) => response.end(`${error}`));
-  return serve(request, response);
+  if (!request.url.startsWith("/interaction/")) return serve(request, response);
+  return interact(request, response).catch((error) => response.end(`${error}`));
 });
 console.log(issuer);

@@ -38,7 +38,10 @@ pub(crate) fn check_sign_in(
         return Ok(Ok(()));
     }
 
-    Ok(excess(gateway, user, &trust::users(view)?, &shared_rights(view)?).map_or(Ok(()), refuse))
+    // Every sign-in gives this role.
+    let mut gateway = gateway.clone();
+    gateway.roles.push(FEDERATED.into());
+    Ok(excess(&gateway, user, &trust::users(view)?, &shared_rights(view)?).map_or(Ok(()), refuse))
 }
 
 /// The expressions that hold in the volumes of tenant 0, each with what it belongs to.
@@ -91,10 +94,8 @@ fn excess(admin: &Principal, user: &Principal, users: &[User], rights: &[(String
     }
 
     // The built-in roles are confined to their tenant.
-    let mut new_roles = user
-        .roles
-        .iter()
-        .filter(|role| !admin.roles.contains(role) && ![GOVERNANCE, GATEWAY, FEDERATED].contains(&role.as_str()));
+    let mut new_roles =
+        user.roles.iter().filter(|role| !admin.roles.contains(role) && ![GOVERNANCE, GATEWAY].contains(&role.as_str()));
     if let Some(role) = new_roles.find(|role| outsiders.iter().any(|other| other.roles.contains(role))) {
         return Some(format!("the role {role}, which users outside your tenant have"));
     }

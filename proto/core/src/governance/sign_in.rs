@@ -57,7 +57,7 @@ pub(super) fn sign_in(cx: &mut Context<'_, '_>, ask: &SignIn) -> Result<(), Fail
         signed_in: cx.now.secs,
         is_readmitted: false,
     };
-    store(cx, &account);
+    accounts::store(cx.out, &account);
 
     let detail = format!("{}, subject {} of {}, through {}", ask.label, ask.subject, ask.issuer, gateway.name);
     let tenant = user.tenant;
@@ -75,7 +75,7 @@ pub(super) fn readmit(cx: &mut Context<'_, '_>, name: &str) -> Result<(), Fail> 
     for account in accounts::all(cx.out)? {
         let Some(user) = access_keys::user(cx.out, account.user)? else { continue };
         if user.revoked && user.principal.name == name && governs(&admin, user.principal.tenant) {
-            store(cx, &Account { is_readmitted: true, ..account });
+            accounts::store(cx.out, &Account { is_readmitted: true, ..account });
             return cx.record(user.principal.tenant, "user-readmitted", format!("user {name}"));
         }
     }
@@ -157,9 +157,11 @@ fn has_same_place(old: &Principal, new: &Principal) -> bool {
 fn update(cx: &mut Context<'_, '_>, known: User, wanted: Principal, until: i64) -> Result<Principal, Fail> {
     let is_changed = known.principal != wanted;
     let user = User { principal: wanted, until: known.until.max(until), revoked: false };
-    match is_changed {
-        true => cx.store_membership(&user)?,
-        false => cx.out.put(keys::site_user(user.principal.id), codec::encode(&user)),
+    if is_changed {
+        drop_idle_memberships(cx)?;
+        cx.store_membership(&user)?;
+    } else {
+        cx.out.put(keys::site_user(user.principal.id), codec::encode(&user));
     }
     Ok(user.principal)
 }
@@ -176,8 +178,16 @@ fn replace(cx: &mut Context<'_, '_>, known: Option<User>, wanted: Principal, unt
     Ok(principal)
 }
 
-fn store(cx: &mut Context<'_, '_>, account: &Account) {
-    cx.out.put(keys::site_account(account.scope, &account.issuer, &account.subject), codec::encode(account));
+/// The rules have a limited size, and need no override for a user who has no valid certificate.
+fn drop_idle_memberships(cx: &mut Context<'_, '_>) -> Result<(), Fail> {
+    for membership in std::mem::take(&mut cx.rules.users) {
+        let user = access_keys::user(cx.out, membership.user)?;
+        let is_idle = |user: User| user.principal.is_federated() && (user.revoked || user.until < cx.now.secs);
+        if !user.is_some_and(is_idle) {
+            cx.rules.users.push(membership);
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -4,8 +4,8 @@
 
 use super::records::{get, table};
 use crate::ids::{PrincipalId, TenantId};
-use crate::keys;
-use crate::view::{View, ViewError};
+use crate::view::{Overlay, View, ViewError};
+use crate::{codec, keys};
 
 /// The longest issuer, subject or label, in bytes.
 pub const MAX_TEXT_BYTES: usize = 512;
@@ -74,4 +74,16 @@ pub fn find(view: &dyn View, scope: TenantId, issuer: &str, subject: &str) -> Re
 /// As [`find`].
 pub fn all(view: &dyn View) -> Result<Vec<Account>, ViewError> {
     table(view, &keys::site_account(TenantId(0), "", ""))
+}
+
+pub(crate) fn store(out: &mut Overlay<'_>, account: &Account) {
+    out.put(keys::site_account(account.scope, &account.issuer, &account.subject), codec::encode(account));
+}
+
+/// Keeps out a person who was readmitted and has not signed in since.
+pub(super) fn cancel_readmission(out: &mut Overlay<'_>, user: PrincipalId) -> Result<(), ViewError> {
+    if let Some(account) = all(out)?.into_iter().find(|account| account.user == user && account.is_readmitted) {
+        store(out, &Account { is_readmitted: false, ..account });
+    }
+    Ok(())
 }

@@ -1,6 +1,6 @@
 //! The terms of access keys: expiry, last use, and the sessions of the console, which are keys that no list shows.
 //!
-//! Invariants: a key without terms never expires. A session ends no later than the key that opened it.
+//! Invariants: a key without terms never expires. Nothing that was obtained with a key outlasts it.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +35,7 @@ pub struct KeyTerms {
     pub last_used: Option<i64>,
     /// Whether it is a session of the console.
     pub is_session: bool,
-    /// The key that opened this session; `None` after a sign-in with an identity provider.
+    /// The key that opened this session, or that opened the session in which this key was made.
     pub parent: Option<u64>,
 }
 
@@ -64,14 +64,22 @@ pub fn of(view: &dyn View, id: u64) -> Result<KeyTerms, ViewError> {
     Ok(get(view, &keys::site_key_terms(id))?.unwrap_or_else(|| KeyTerms::new(id)))
 }
 
+/// Whether the key that this one was obtained with is gone.
+///
+/// # Errors
+/// As [`of`].
+pub fn is_orphan(view: &dyn View, terms: &KeyTerms) -> Result<bool, ViewError> {
+    terms.parent.map_or(Ok(false), |parent| Ok(access_keys::key(view, parent)?.is_none()))
+}
+
 fn all(view: &dyn View) -> Result<Vec<KeyTerms>, ViewError> {
     table(view, &keys::site_key_terms(0))
 }
 
 pub(super) fn issue(out: &mut Overlay<'_>, now: Timestamp, key: &AccessKey, terms: &KeyTerms) -> Result<(), Fail> {
     Refusal::check_size("the key's label", terms.label.len() as u64, MAX_LABEL_BYTES as u64)?;
-    if let Some(parent) = terms.parent {
-        access_keys::key(out, parent)?.ok_or(Refusal::NoEntry)?;
+    if is_orphan(out, terms)? {
+        return Err(Refusal::NoEntry.into());
     }
 
     let known: BTreeMap<u64, KeyTerms> = all(out)?.into_iter().map(|terms| (terms.id, terms)).collect();
@@ -81,8 +89,9 @@ pub(super) fn issue(out: &mut Overlay<'_>, now: Timestamp, key: &AccessKey, term
 
     // The keys or sessions that count against the same limit.
     let is_alike = |other: &AccessKey| match known.get(&other.id) {
-        Some(its) => !its.has_expired(now.secs) && its.is_session == terms.is_session && its.parent == terms.parent,
-        None => !terms.is_session,
+        Some(its) if its.has_expired(now.secs) => false,
+        Some(its) if its.is_session => terms.is_session && its.parent == terms.parent,
+        _ => !terms.is_session,
     };
     let mut alike = access_keys::all(out)?;
     alike.retain(|other| other.user == key.user && is_alike(other));
@@ -105,10 +114,21 @@ pub(super) fn note_use(out: &mut Overlay<'_>, now: Timestamp, id: u64) -> Result
     Ok(())
 }
 
-/// Removes the terms of a revoked key, and ends its sessions.
+/// Removes the terms of a revoked key, its sessions, and the keys that descend from it.
+///
+/// The sessions of those keys could be too many for one command. They stay as orphans until they expire.
 pub(super) fn forget(out: &mut Overlay<'_>, id: u64) -> Result<(), Fail> {
-    for terms in all(out)?.iter().filter(|terms| terms.id == id || terms.parent == Some(id)) {
+    let known = all(out)?;
+    for terms in known.iter().filter(|terms| terms.id == id || terms.is_session && terms.parent == Some(id)) {
         remove(out, terms.id);
+    }
+
+    let mut revoked = vec![id];
+    while let Some(parent) = revoked.pop() {
+        for child in known.iter().filter(|terms| !terms.is_session && terms.parent == Some(parent)) {
+            remove(out, child.id);
+            revoked.push(child.id);
+        }
     }
     Ok(())
 }

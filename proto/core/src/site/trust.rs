@@ -234,12 +234,8 @@ pub fn expires_soon(until: i64, now: i64) -> bool {
 
 /// The cluster administrator whose credential lasts longest, even if that has expired.
 pub fn last_admin(users: &[User]) -> Option<&User> {
-    users.iter().filter(|user| is_local_admin(user)).max_by_key(|user| user.until)
-}
-
-/// The users of an identity provider do not count, because the cluster must stay manageable without it.
-fn is_local_admin(user: &User) -> bool {
-    !user.revoked && user.principal.is_cluster_admin() && !user.principal.is_federated()
+    let local = users.iter().filter(|user| !user.principal.is_federated());
+    local.filter(|user| !user.revoked && user.principal.is_cluster_admin()).max_by_key(|user| user.until)
 }
 
 /// Checks that revoking the user `name` leaves a cluster administrator with a valid credential.
@@ -247,7 +243,7 @@ fn is_local_admin(user: &User) -> bool {
 /// # Errors
 /// [`Refusal::Invalid`].
 pub fn check_admin_remains(users: &[User], name: &str, now: i64) -> Result<(), Refusal> {
-    let admins = users.iter().filter(|user| is_local_admin(user));
+    let admins = users.iter().filter(|user| !user.revoked && user.principal.is_cluster_admin());
     let (named, others): (Vec<&User>, Vec<&User>) = admins.partition(|user| user.principal.name == name);
     if named.is_empty() || others.iter().any(|user| user.until > now) {
         return Ok(());
@@ -450,14 +446,19 @@ fn revoke_user(
     let all = users(out)?;
     // Earlier entries must be replayed as the release that wrote them applied them.
     let is_guarded = crate::machine::has_level(out, FeatureLevel::RECOVERY)?;
+    let has_accounts = crate::machine::has_level(out, FeatureLevel::SIGN_IN)?;
     if is_guarded {
-        check_admin_remains(&all, name, now.secs)?;
+        // The cluster must stay manageable without the identity provider.
+        let mut local = all.clone();
+        local.retain(|user| !(has_accounts && user.principal.is_federated()));
+        check_admin_remains(&local, name, now.secs)?;
     }
 
     let named: Vec<&User> = all.iter().filter(|user| user.principal.name == name).collect();
     let live = named.iter().find(|user| !user.revoked);
     let Some(user) = live.or(named.last()) else { return Err(invalid(&format!("no such user: {name}")).into()) };
     let user = User { revoked: true, ..User::clone(user) };
+    super::accounts::cancel_readmission(out, user.principal.id)?;
     if !record.revoked.contains(&user.principal.id) {
         record.revoked.push(user.principal.id);
         let excess = record.revoked.len().saturating_sub(MAX_REVOKED);

@@ -144,6 +144,10 @@ fn a_revoked_person_stays_out_until_readmitted_as_a_new_user() {
 
     let readmit = Change::Readmit { name: "ada".into() };
     cluster.govern(SHARED_GATEWAY, readmit.clone()).unwrap_err();
+    cluster.govern(ADMIN, readmit.clone()).unwrap();
+    cluster.revoke("ada").unwrap();
+    cluster.sign_in(SHARED_GATEWAY, &person("1")).unwrap_err();
+
     cluster.govern(ADMIN, readmit).unwrap();
     let after = cluster.sign_in(SHARED_GATEWAY, &person("1")).unwrap();
     assert_eq!((&after.name, &after.uids), (&before.name, &before.uids));
@@ -252,4 +256,28 @@ fn sessions_displace_only_those_of_their_key_and_end_with_it() {
     cluster.apply(SiteCommand::Key(KeyCommand::Revoke { id: 1 })).unwrap();
     assert_eq!(cluster.key_ids(), [2, 3]);
     cluster.issue(4, session_of(1)).unwrap_err();
+}
+
+#[test]
+fn a_revocation_reaches_the_keys_that_were_made_with_the_key() {
+    let mut cluster = Cluster::new();
+    for (id, parent) in [(1, None), (2, Some(1)), (3, Some(2)), (4, Some(3)), (5, Some(1))] {
+        cluster.issue(id, KeyTerms { parent, ..KeyTerms::default() }).unwrap();
+    }
+    cluster.issue(6, KeyTerms { is_session: true, parent: Some(4), ..KeyTerms::default() }).unwrap();
+
+    cluster.apply(SiteCommand::Key(KeyCommand::Revoke { id: 2 })).unwrap();
+    assert_eq!(cluster.key_ids(), [1, 5, 6]);
+    assert!(key_terms::is_orphan(&cluster.records, &key_terms::of(&cluster.records, 6).unwrap()).unwrap());
+}
+
+#[test]
+fn the_rules_hold_only_people_who_are_signed_in() {
+    let mut cluster = Cluster::new();
+    for subject in ["1", "2", "3"] {
+        cluster.sign_in(SHARED_GATEWAY, &person(subject)).unwrap();
+        cluster.sign_in(SHARED_GATEWAY, &SignIn { groups: vec!["risk".into()], ..person(subject) }).unwrap();
+        cluster.now += 60;
+    }
+    assert_eq!(governance::rules(&cluster.records).unwrap().users.len(), 2);
 }
