@@ -140,7 +140,7 @@ impl Producer {
                 Ok(()) => return Ok(link),
                 // The key has ended with the sign-in that made it.
                 Err(_) if fs.client().federated_ids().is_some() => link = within(Link::connect(leader)).await?,
-                Err(error) => return Err(error),
+                Err(code) => return Err(code.into()),
             }
         }
 
