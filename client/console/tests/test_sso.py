@@ -177,7 +177,7 @@ def ways_in(key):
     kafka = "-X security.protocol=$security_protocol -X sasl.mechanism=PLAIN -X sasl.username=$sasl_username"
     scripts = {
         "S3": f"curl -f {login} --aws-sigv4 aws:amz:us-east-1:s3 -H x-amz-content-sha256:UNSIGNED-PAYLOAD"
-        " $AWS_ENDPOINT_URL/risk/loans/@1/all.csv",
+        " $AWS_ENDPOINT_URL/risk/loans/1/all.csv",
         "Kafka": f"kcat -L -m 3 -b $bootstrap_servers {kafka} -X sasl.password=$sasl_password",
         "MLflow": f"curl -f {login} $MLFLOW_TRACKING_URI/api/2.0/mlflow/experiments/search?max_results=1",
         "Hub": 'curl -f -H "Authorization: Bearer $HF_TOKEN" $HF_ENDPOINT/api/whoami-v2',
@@ -194,10 +194,10 @@ def wait_until(condition):
 
 def test_a_newcomer_gets_to_work_alone(provider, gateway, new_page):
     page = attempt(new_page(), f"{gateway.url}/catalog?q=loans", provider.hire("ada", groups=RISK))
-    page.get_by_role("link", name="/risk/loans").first.click()
+    page.get_by_role("link", name="Consumer loans").click()
     name = page.locator("form.user span").inner_text()
     assert re.fullmatch("ada-[0-9a-f]{4}", name)
-    assert "id,amount" in page.request.get(f"{gateway.url}/raw/risk/loans/@1/all.csv").text()
+    assert "id,amount" in page.request.get(f"{gateway.url}/raw/risk/loans/1/all.csv").text()
     expect(page.get_by_role("link", name="Users")).to_have_count(0)
     assert page.request.get(f"{gateway.url}/users").status == 403
 
@@ -228,29 +228,28 @@ def test_a_laptop_logs_in_and_follows_the_groups(provider, gateway, new_page):
     subject = provider.hire("bob", groups=RISK)
     laptop = Laptop()
     assert "signed in as bob-" in laptop.log_in(new_page(), gateway.url, subject)
-    assert laptop.run("weft cat /risk/loans/@1/all.csv") == "id,amount\n"
+    assert laptop.run("weft cat /risk/loans/1/all.csv") == "id,amount\n"
     key = dict(re.findall(r"export (\w+)=(.*)", laptop.run("weft key create --for 30d --env")))
     assert ways_in(key) == {"S3", "MLflow", "Hub"}
     assert json.loads(laptop.run("weft key list --json"))[0]["expires_at"] <= time.time() + 12 * 3600
 
     mount = laptop.start("""
-        mkdir m; weft mount --background m; trap 'weft unmount m' EXIT
+        mkdir m; weft mount --background m >/dev/null 2>&1; trap 'weft unmount m' EXIT
         (umask 077; mkdir m/scratch/bob; echo mine >m/scratch/bob/file; git init -q m/scratch/bob)
         git -C m/scratch/bob status --short >/dev/null; setfacl -m u:5:r m/scratch/bob/file
         cp -a m/scratch/bob/file m/scratch/bob/copy
-        echo ready $(stat -c %u:%g m/scratch/bob/copy) $(cat m/risk/loans/@1/all.csv)
+        echo ready $(stat -c %u:%g m/scratch/bob/copy) $(cat m/risk/loans/1/all.csv)
         read
-        while cat m/risk/loans/@1/README.md >/dev/null 2>&1; do sleep 0.2; done
+        while cat m/risk/loans/1/README.md >/dev/null 2>&1; do sleep 0.2; done
         cat m/scratch/bob/copy
     """)
-    line = next(line for line in mount.stdout if not line.startswith(("mounted", "note")))
-    assert line == "ready 5:60 id,amount\n"
+    assert mount.stdout.readline() == "ready 5:60 id,amount\n"
     assert json.loads(sh("weft stat --json /scratch/bob/copy"))["uid"] >= 2_000_000_000
 
     provider.set(people={subject: {"groups": []}})
     laptop.log_in(new_page(), "", subject)
     assert "mine" in mount.communicate("\n", timeout=60)[0]
-    assert "policy" in laptop.run("weft cat /risk/loans/@1/all.csv", succeeds=False)
+    assert "policy" in laptop.run("weft cat /risk/loans/1/all.csv", succeeds=False)
     assert "S3" not in ways_in(key)
 
     laptop.run("weft logout")
@@ -265,8 +264,8 @@ def test_a_person_who_leaves_loses_every_way_in(provider, gateway, new_page):
         laptop.log_in(new_page(), brief.url, subject)
         mount = laptop.start("""
             mkdir m; weft mount --background m >/dev/null 2>&1; trap 'fusermount3 -uz m' EXIT
-            cat m/risk/loans/@1/all.csv; read
-            timeout 10 cat m/risk/loans/@1/all.csv || echo refused
+            cat m/risk/loans/1/all.csv; read
+            timeout 10 cat m/risk/loans/1/all.csv || echo refused
         """)
         assert mount.stdout.readline() == "id,amount\n"
         sign_in(page, brief.url, subject)
@@ -285,6 +284,30 @@ def test_a_person_who_leaves_loses_every_way_in(provider, gateway, new_page):
     assert "/sign-in" in page.goto(f"{gateway.url}/account").url
     assert "weft login" in laptop.run("weft ls /", succeeds=False)
     assert "refused" in mount.communicate(timeout=60)[0]
+
+
+def test_programs_go_on_after_another_login(provider, gateway, new_page):
+    subject = provider.hire("pat")
+    laptop = Laptop()
+    sh("weft stream create readings; weft mkdir -m 777 /scratch/pat")
+    sh("mkdir m; weft mount --background m; chmod -R a+rwX m/streams/readings; weft unmount m")
+    with as_gateway("--oidc-lifetime", "20s") as brief:
+        laptop.log_in(new_page(), brief.url, subject)
+        ended = time.monotonic() + 20
+        program = laptop.start("""
+            mkdir m; weft mount --background m >/dev/null 2>&1; trap 'weft unmount m' EXIT
+            exec 3>m/scratch/pat/log
+            { echo before; echo before >&3; read; echo after; echo after >&3; } |
+                weft stream produce readings
+            exec 3>&-
+        """)
+        wait_until(lambda: "before" in sh("weft stream consume readings --from-beginning"))
+
+    laptop.log_in(new_page(), f"{gateway.url} --context test", subject)
+    time.sleep(max(0, ended + DELAY_S - time.monotonic()))
+    said = program.communicate("\n", timeout=120)[0]
+    assert program.returncode == 0, said
+    assert sh("weft stream consume readings --from-beginning; weft cat /scratch/pat/log") == "before\nafter\n" * 2
 
 
 def test_a_wrong_token_is_refused_and_keys_rotate(provider, gateway, new_page):
@@ -438,4 +461,4 @@ def test_moved_cluster(cluster, provider, gateway, new_page):
             sign_in(new_page(), moved.url, provider.hire("new"))
 
             laptop.log_in(new_page(), moved.url, subject)
-            assert laptop.run(f"weft cat /scratch/{name} /risk/loans/@1/all.csv") == "mine\nid,amount\n"
+            assert laptop.run(f"weft cat /scratch/{name} /risk/loans/1/all.csv") == "mine\nid,amount\n"
