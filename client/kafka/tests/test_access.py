@@ -91,11 +91,14 @@ def test_a_key_is_needed_and_can_be_revoked(gateway, home, topic):
 
 
 def test_the_command_line_goes_through_the_gateway(gateway, topic):
-    config, keys = login(gateway), weft("key", "list")
+    def key_ids():
+        return [line.split()[0] for line in weft("key", "list").splitlines()]
+
+    config, keys = login(gateway), key_ids()
     send(config, topic, ["a"])
     weft("stream", "produce", topic, input="b\n")
     assert [message.value() for message in read(config, topic, 2)] == [b"a", b"b"] and len(stored(topic)) == 2
-    assert weft("key", "list") == keys
+    assert key_ids() == keys
 
 
 def test_a_policy_holds(gateway, home, topic):

@@ -88,7 +88,8 @@ fn nodes_repair_corrupt_logs_records_and_chunks() {
     assert_eq!(fs::read(fresh.path.join("after")).expect("read"), b"the log");
     fresh.unmount();
 
-    // A lost chunk index is rebuilt without fetching anything.
+    // A lost chunk index is rebuilt without fetching anything, once the scrub has reached all the damage.
+    wait_for("a deep check to be clean", || cluster.try_weft(&["fsck", "--deep"]).status.success());
     cluster.nodes[hurt].stop();
     fs::remove_dir_all(cluster.nodes[hurt].directory.join("data/chunks/index")).expect("remove the index");
     cluster.nodes[hurt].start();
