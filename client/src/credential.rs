@@ -19,8 +19,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between expiry warnings.
 const WARN_INTERVAL: Duration = Duration::from_secs(86_400);
 const DAY_S: i64 = 86_400;
-/// How long before the end of a sign-in the warning comes.
-const SIGN_IN_WARNING_S: i64 = 600;
 
 /// Reads a credential file.
 pub type LoadCredential = fn(&Path) -> Result<Credential, CredentialError>;
@@ -55,14 +53,15 @@ async fn watch_file(used: Weak<SecureDial>, trust: Trust, mut held: Credential, 
     let mut seen = None;
     let mut last_warning = None::<Instant>;
     let is_signed_in = is_from_sign_in(&held);
+    let mut sign_in_warned = None;
     while used.strong_count() > 0 {
         let now = SystemClock.now().secs;
         if is_signed_in {
-            if held.until - now < SIGN_IN_WARNING_S && last_warning.is_none() {
-                last_warning = Some(Instant::now());
-                let minutes = (held.until - now) / 60;
-                tracing::warn!(minutes, "the sign-in ends soon: run `weft login` again");
+            let due = sign_in_warning(held.until - now);
+            if let Some(warning) = due.filter(|_| due != sign_in_warned) {
+                tracing::warn!("{warning}: run `weft login`");
             }
+            sign_in_warned = due;
         } else if expires_soon(held.until, now)
             && last_warning.is_none_or(|last_warning| last_warning.elapsed() >= WARN_INTERVAL)
         {
@@ -90,6 +89,14 @@ async fn watch_file(used: Weak<SecureDial>, trust: Trust, mut held: Credential, 
         }
 
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn sign_in_warning(left_s: i64) -> Option<&'static str> {
+    match left_s {
+        ..=0 => Some("the sign-in has ended"),
+        1..=600 => Some("the sign-in ends within ten minutes"),
+        _ => None,
     }
 }
 

@@ -113,7 +113,7 @@ pub(crate) async fn connect_with(
 
         Failure::new(error.to_string()).hint(match error {
             ConnectError::Rejected { .. } if credential_file.is_some_and(CredentialFile::is_from_sign_in) => {
-                "sign in again: weft login"
+                "sign in again with `weft login`, or ask an administrator if you were revoked"
             }
             ConnectError::Credential { .. } => {
                 "ask an administrator for a new one: weft user renew; if none is left, see weft cluster recover-admin"

@@ -199,8 +199,8 @@ fn hint_for(error: &Error) -> Option<String> {
             Refusal::Cloned { .. } => FLATTEN_HINT,
             Refusal::VolumeExists { .. } => "choose another name; `weft volume list` shows the names in use",
             Refusal::Denied => {
-                "`weft stat PATH` shows owner and mode; requests use the uid and gids of this process. Under a policy, \
-                 ask with `weft access request PATH`"
+                "`weft stat PATH` shows owner and mode; requests use the uid and gids of this process, or those of \
+                 `weft login`. Under a policy, ask with `weft access request PATH`"
             }
             Refusal::NotPermitted => {
                 "only root and the owner may do this (see `weft stat PATH`); for snapshots, the owner of the \

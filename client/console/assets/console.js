@@ -19,6 +19,9 @@ if (printed) {
   if (document.querySelector("[data-mlflow-links]")) location.replace(page);
 }
 
+// Reloading the result of a form would send the form again.
+if (document.querySelector("[data-once]")) history.replaceState(null, "", location.href);
+
 document.addEventListener("click", async ({ target }) => {
   if (!target.matches("[data-copy]")) return;
   const source = target.previousElementSibling;

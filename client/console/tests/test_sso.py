@@ -203,6 +203,9 @@ def test_a_newcomer_gets_to_work_alone(provider, gateway, new_page):
 
     key = create_key(page)
     assert ways_in(key) == {"S3", "Kafka", "MLflow", "Hub"}
+    page.reload()
+    expect(page.get_by_role("button", name="Revoke")).to_have_count(1)
+
     log = "import mlflow; mlflow.set_experiment('first'); mlflow.log_metric('auc', 0.9); mlflow.end_run()"
     sh('python3 -c "$LOG"', LOG=log, PYTHONPATH=os.environ["MLFLOW_PACKAGES"], **key)
     page.goto(f"{gateway.url}/runs")
@@ -351,6 +354,7 @@ def test_a_namesake_is_another_user_and_administrators_decide(provider, new_page
         page.get_by_role("row", name=names[1]).get_by_role("button", name="Revoke").click()
         expect(page.get_by_role("status")).to_contain_text("is revoked")
         expect(attempt(new_page(), gateway.url, other).get_by_role("alert")).to_contain_text("has revoked")
+        assert "identity provider" in sh("! weft user add $U 2>&1", U=names[1])
 
         page.get_by_role("button", name="Readmit").click()
         expect(page.get_by_role("status")).to_contain_text("may sign in again")

@@ -165,7 +165,7 @@ impl Connection {
                 if !self.authenticate(&request.auth_bytes).await? {
                     response.error_code = METRICS.error(Code::SaslAuthenticationFailed);
                     response.error_message = Some(
-                        "the user name and password must be an access key and its secret: see `weft key create`".into(),
+                        "the user name and password must be an unexpired access key and its secret: see `weft key create`".into(),
                     );
                 }
                 context.reply(&response)

@@ -2,6 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+/// It cannot be resolved.
+const NO_ADDRESS: &str = "http://address.invalid";
+
 /// The addresses that clients are given. `None` for a protocol that the gateway does not know of.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -23,7 +26,7 @@ pub struct Endpoints {
 pub struct Settings {
     /// The protocol's name.
     pub title: &'static str,
-    /// The lines. That of the address is missing if the address is unknown.
+    /// The lines. An unknown address leaves a variable as it is, or leads nowhere.
     pub text: String,
     /// Whether they are for a shell. Kafka's are properties.
     pub is_shell: bool,
@@ -57,8 +60,10 @@ impl Endpoints {
 }
 
 fn exports(title: &'static str, variable: &str, address: Option<String>, others: &[(&str, &str)]) -> Settings {
-    let all = address.iter().map(|address| (variable, address.as_str())).chain(others.iter().copied());
-    let lines: Vec<String> = all.map(|(name, value)| format!("export {name}={}", shell_word(value))).collect();
+    // Without an address, a client would send the key to its maker's service.
+    let first = address.as_deref().map_or_else(|| format!("\"${{{variable}:-{NO_ADDRESS}}}\""), shell_word);
+    let mut lines = vec![format!("export {variable}={first}")];
+    lines.extend(others.iter().map(|(name, value)| format!("export {name}={}", shell_word(value))));
     Settings { title, text: lines.join("\n"), is_shell: true, has_address: address.is_some() }
 }
 
@@ -79,6 +84,6 @@ mod tests {
         let endpoints = Endpoints { s3: Some("http://a/$(b)'c".into()), ..Endpoints::default() };
         let [s3, mlflow, ..] = endpoints.settings("KEY", "SECRET");
         assert_eq!(s3.text.lines().next().unwrap(), r"export AWS_ENDPOINT_URL='http://a/$(b)'\''c'");
-        assert!(!mlflow.has_address && !mlflow.text.contains("URI"));
+        assert!(!mlflow.has_address && mlflow.text.contains("${MLFLOW_TRACKING_URI:-http://address.invalid}"));
     }
 }

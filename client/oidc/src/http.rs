@@ -103,7 +103,9 @@ impl Http {
         let chain = std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());
         let root = chain.last().map(causes).unwrap_or_default();
         if is_untrusted(error) {
-            format!("{root}; if a private CA signed it, give that CA's certificate")
+            format!(
+                "{root}; if a private CA signed it, give its certificate with --ca-cert, or --oidc-ca-cert on a gateway"
+            )
         } else {
             root
         }

@@ -116,12 +116,22 @@ impl Mapping {
         self.deciding_claims().chain([self.name_claim.as_str()]).any(|claim| find(claims, claim).is_none())
     }
 
+    /// The claims that name a person and decide their rights, for an operator.
+    pub(crate) fn describe(&self, claims: &Claims) -> String {
+        let names: BTreeSet<&str> = self.deciding_claims().chain(["sub", "email"]).collect();
+        let shown = |name| format!("{name}={}", quoted(&find(claims, name).unwrap_or(&Value::Null).to_string()));
+        names.into_iter().map(shown).collect::<Vec<_>>().join(" ")
+    }
+
     pub(crate) fn apply(&self, issuer: &str, claims: &Claims) -> Result<SignIn> {
         let subject = text(claims, "sub").ok_or_else(|| Error::Token("it has no subject".into()))?;
         let groups = values(claims, &self.groups_claim);
         self.check_complete(claims)?;
         if !self.required.is_empty() && !self.required.iter().any(|value| groups.contains(value)) {
-            let why = format!("your claim `{}` has none of the values that admit to Weft", self.groups_claim);
+            let why = match find(claims, &self.groups_claim) {
+                Some(_) => format!("your claim `{}` has none of the values that admit to Weft", self.groups_claim),
+                None => format!("the identity provider sent no claim `{}` for you", self.groups_claim),
+            };
             return Err(Error::Denied(format!("{why}: ask to be added at the identity provider")));
         }
 

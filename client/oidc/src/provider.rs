@@ -289,7 +289,9 @@ impl Provider {
                 claims.entry(name).or_insert(value);
             }
         }
-        mapping.apply(known.issuer.as_str(), &claims)
+        mapping.apply(known.issuer.as_str(), &claims).inspect_err(|_| {
+            tracing::warn!(claims = mapping.describe(&claims), "the mapping does not admit a person");
+        })
     }
 }
 

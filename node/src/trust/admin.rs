@@ -283,8 +283,13 @@ async fn add_user(leader: &ClusterLeader, group: &Group, add: pb::AddUser) -> Re
     if principal.is_federated() {
         return Err(invalid(&format!("only a sign-in with an identity provider gives the role {FEDERATED}")));
     }
+
+    let users = trust::users(&*linear(group).await?).map_err(failed)?;
+    if users.iter().any(|user| user.principal.name == principal.name && user.principal.is_federated()) {
+        let name = &principal.name;
+        return Err(invalid(&format!("the name {name} belongs to a user of an identity provider: choose another")));
+    }
     if principal.uids.0.is_empty() {
-        let users = trust::users(&*linear(group).await?).map_err(failed)?;
         principal.uids = unused_uid(&users, &*leader.trust_admin.dice);
         if principal.gids.0.is_empty() {
             principal.gids = principal.uids.clone();

@@ -11,7 +11,7 @@ use clap::error::{ContextKind, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, Command};
 use toml::Spanned;
-use toml::de::{DeTable, DeValue};
+use toml::de::{DeString, DeTable, DeValue};
 
 const SUBCOMMAND: &str = "gateway";
 /// Options that mean nothing in a file.
@@ -86,10 +86,20 @@ impl ConfigFile {
         let value = error.get(ContextKind::InvalidValue).map(|value| OsString::from(value.to_string()));
 
         let of_option = self.settings.iter().filter(|setting| setting.option == option);
-        let Some(setting) = of_option.min_by_key(|setting| setting.value != value) else { return error };
+        let Some(setting) = of_option.min_by_key(|setting| setting.value != value) else {
+            return self.name_missing(error, &named);
+        };
         let text = error.to_string();
         let why = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
         clap::Error::raw(error.kind(), format!("{}, line {}: {why}\n", self.path.display(), setting.line))
+    }
+
+    fn name_missing(&self, error: clap::Error, named: &str) -> clap::Error {
+        if error.kind() != ErrorKind::MissingRequiredArgument {
+            return error;
+        }
+        let why = format!("these are missing from both {} and the command line: {named}\n", self.path.display());
+        clap::Error::raw(error.kind(), why)
     }
 }
 
@@ -150,7 +160,13 @@ impl Parser<'_> {
             let option = self.options.iter().find(|option| option.get_long() == Some(&long));
             match (option, value.get_ref()) {
                 (Some(option), DeValue::Table(pairs)) if takes_pairs(option) => self.pairs(option, pairs)?,
-                (_, DeValue::Table(inner)) => self.table(&format!("{long}-"), inner)?,
+                (_, DeValue::Table(inner)) if self.has_options_below(&long) => {
+                    self.table(&format!("{long}-"), inner)?
+                }
+                // Without any value, the option would admit everyone.
+                (Some(_), DeValue::Array(items)) if items.is_empty() && long == "oidc-require" => {
+                    return Err((self.line(key.span().start), "give at least one value, or leave the line out".into()));
+                }
                 (Some(option), DeValue::Array(items)) if matches!(option.get_action(), ArgAction::Append) => {
                     items.iter().try_for_each(|item| self.value(option, "", item))?;
                 }
@@ -163,6 +179,15 @@ impl Parser<'_> {
 
     fn pairs(&mut self, option: &Arg, pairs: &DeTable<'_>) -> Result<(), Fault> {
         for (key, value) in pairs {
+            if self.is_misplaced(key) {
+                let why = format!(
+                    "{} is a setting, but stands among the values of a claim: move it above that table, or put it \
+                     into quotes",
+                    key.get_ref()
+                );
+                return Err((self.line(key.span().start), why));
+            }
+
             let prefix = format!("{}=", key.get_ref());
             match value.get_ref() {
                 DeValue::Array(items) => items.iter().try_for_each(|item| self.value(option, &prefix, item))?,
@@ -188,10 +213,24 @@ impl Parser<'_> {
             DeValue::String(text) if is_file => Some(self.dir.join(text.as_ref()).into()),
             DeValue::String(text) => Some(format!("{prefix}{text}").into()),
             DeValue::Integer(number) => Some(format!("{prefix}{number}").into()),
-            _ => return Err((line, format!("{} must be one text in quotes", long.replace('-', "_")))),
+            _ => return Err((line, format!("{} needs a text in quotes here", long.replace('-', "_")))),
         };
         self.settings.push(Setting { option: long.into(), value, line });
         Ok(())
+    }
+
+    /// One option is not enough, or the misspelt `[oidc.groups]` would pass as the start of `oidc_groups_claim`.
+    fn has_options_below(&self, long: &str) -> bool {
+        let below = self.options.iter().filter_map(|option| option.get_long()?.strip_prefix(long)?.strip_prefix('-'));
+        below.count() > 1
+    }
+
+    /// A line that is added at the end of a file lands in its last table. A lost `require` would admit everyone.
+    fn is_misplaced(&self, key: &Spanned<DeString<'_>>) -> bool {
+        let is_quoted = self.text[key.span()].starts_with(['"', '\'']);
+        let long = key.get_ref().replace('_', "-");
+        let is_named = |option: &str| option == long || option.split_once('-').is_some_and(|(_, rest)| rest == long);
+        !is_quoted && self.options.iter().filter_map(Arg::get_long).any(is_named)
     }
 
     fn line(&self, at: usize) -> usize {
@@ -256,9 +295,12 @@ mod tests {
             ("ui = ':1'\n[oidc]\nisuer = 'x'", "line 3: unknown setting oidc_isuer: did you mean oidc_issuer?"),
             ("\nui = 'x'", "line 2: invalid value 'x'"),
             ("ui = ':1'\noidc_group = [\n'a=b',\n'c=d e']", "line 4: invalid value 'c=d e'"),
-            ("ui = [':1']", "line 1: ui must be one text"),
+            ("ui = [':1']", "line 1: ui needs a text"),
             ("ui = ':1'\nallow_plaintext = 'no'", "line 2: allow_plaintext must be true or false"),
             ("ui = ':1'\n[oidc.group]\na.b = 'c'", "line 3: put a key with dots into quotes"),
+            ("ui = ':1'\n[oidc.role]\na = 'b'\nrequire = ['Staff']", "line 4: require is a setting"),
+            ("ui = ':1'\n[oidc]\nrequire = []", "line 3: give at least one value"),
+            ("ui = ':1'\n[oidc.groups]\na = 'b'", "line 2: unknown setting oidc_groups"),
             ("ui = :1", "line 1: "),
             ("ui = ':1'\noidc_group = 'a=b'", "--oidc-issuer"),
         ] {

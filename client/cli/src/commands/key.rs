@@ -67,7 +67,12 @@ async fn create(
         Format::Variables => {
             let login = sign_in.as_ref().and_then(|file| Login::of(file.path()));
             let settings = login.map(|login| login.endpoints).unwrap_or_default().settings(&key.id, &secret);
-            settings.iter().filter(|each| each.is_shell).try_for_each(|each| output::line(&each.text))?;
+            for each in settings.iter().filter(|each| each.is_shell) {
+                output::line(&each.text)?;
+                if !each.has_address {
+                    output::note(format!("the address of {} is not known here: set its variable yourself", each.title));
+                }
+            }
         }
         Format::Text => {
             output::line(format!("access_key  {}\nsecret_key  {secret}", key.id))?;

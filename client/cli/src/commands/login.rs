@@ -26,7 +26,12 @@ pub(crate) async fn login(to: &ConnectArgs, args: LoginArgs) -> Result<(), Failu
     let gateway = Gateway::new(weft_oidc::parse_url(&login.url)?, login.ca_cert.as_deref())?;
     let request = CredentialRequest::new(args.key_type.into()).doing("generate a key")?;
 
-    let code = gateway.begin().await?;
+    let code = gateway.begin().await.map_err(|error| match error {
+        weft_oidc::Error::Unavailable { .. } => {
+            Failure::from(error).hint("give the address of the console, as a browser that has it open shows it")
+        }
+        _ => error.into(),
+    })?;
     output::note(format!("open {} and confirm the code {}", code.link(), code.user_code()));
     let Admission { user, groups, certificate, cluster, nodes, endpoints, .. } =
         gateway.wait(&code, request.public_key()).await?;

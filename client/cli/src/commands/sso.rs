@@ -44,6 +44,15 @@ pub(super) async fn check(provider: &Arc<Provider>, client: &Client) -> Result<(
         }
     }
 
+    let is_confined = gateway.tenant.0 != 0 || !mapping.tenants.is_empty() || mapping.default_tenant.is_some();
+    if !is_confined && tenants::list(client).await.is_ok_and(|tenants| !tenants.is_empty()) {
+        warn("newcomers will see the volumes of all tenants".into(), "set --oidc-tenant or --oidc-default-tenant");
+    }
+    output::note(match mapping.required.is_empty() {
+        true => format!("everyone whom {} admits may sign in; --oidc-require narrows that", provider.name()),
+        false => format!("people with one of these values may sign in: {}", mapping.required.join("; ")),
+    });
+
     let reports = client.node_reports(&client.cluster_map()).await;
     if let Some(Err(error)) = cluster_level(&reports).map(|level| level.require(FeatureLevel::SIGN_IN)) {
         output::warning(&Failure::new(format!("sign-ins will fail: {error}")));

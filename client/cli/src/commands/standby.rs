@@ -16,7 +16,7 @@ use crate::{human, output};
 
 /// What an operator has to do and know once a cluster goes on from a copy.
 pub(super) const AFTERWARDS: &str = "\
-access keys work as before; each user needs a new credential: weft user renew NAME --out FILE
+access keys work as before; each user needs a new credential: weft user renew NAME --out FILE, or weft login
 users, keys and rights that were revoked after that time are valid again, and mirrors are paused";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

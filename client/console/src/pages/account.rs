@@ -97,7 +97,7 @@ pub(crate) async fn create_key(
     let id = &details.key.id;
     let body = html! {
         (banner(&Ok("Copy what you need now. The secret is not shown again.".into())))
-        div.card.snippets {
+        div.card.snippets data-once {
             h3 { "Access key" } (copyable(id))
             h3 { "Secret" } (copyable(&secret))
             p.muted {
@@ -151,13 +151,13 @@ async fn identity(fs: &Fs, user: &Principal, ends: Option<i64>) -> Markup {
             dt { "Roles" } dd { (names(&user.roles)) }
             @if user.tenant.0 != 0 { dt { "Tenant" } dd { (tenants.of(user.tenant.0)) } }
             dt { "Uids" } dd { (user.uids.to_string()) }
-            @if let Some(end) = ends { dt { "Signed in until" } dd { (time(end)) } }
+            @if let Some(end) = ends { dt { "Signed in until" } dd { (time(end)) " UTC" } }
         }
     }
 }
 
 /// Groups or roles.
-pub(super) fn names(all: &[String]) -> Markup {
+fn names(all: &[String]) -> Markup {
     let shown: Vec<&String> = all.iter().filter(|name| *name != FEDERATED).collect();
     html! { @for name in &shown { (tag("", name)) " " } @if shown.is_empty() { span.muted { "none" } } }
 }
@@ -186,9 +186,9 @@ fn key_table(user: &User, keys: &[KeyDetails]) -> Markup {
         @for KeyDetails { key, label, expires, last_used, parent, .. } in keys { tr {
             th scope="row" { code { (key.id) } }
             td.wrap { (label) @if let Some(parent) = parent { br; span.muted { "ends with " (parent) } } }
-            td { (time(key.created)) }
-            td { (or_never(*expires)) }
-            td { (or_never(*last_used)) }
+            td data-label="created" { (time(key.created)) }
+            td data-label="expires" { (or_never(*expires)) }
+            td data-label="last used" { (or_never(*last_used)) }
             @let question = format!("Revoke {}, and any keys that were made with it?", key.id);
             td { form method="post" action="/account/revoke" data-confirm=(question) {
                 (csrf(&user.session)) (hidden("key", &key.id))
@@ -196,5 +196,5 @@ fn key_table(user: &User, keys: &[KeyDetails]) -> Markup {
             } }
         } }
     };
-    table(&["Key", "Purpose", "Created", "Expires", "Last used", ""], rows)
+    html! { div.stacked { (table(&["Key", "Purpose", "Created (UTC)", "Expires", "Last used", ""], rows)) } }
 }

@@ -10,10 +10,9 @@ use maud::{Markup, html};
 use serde::Deserialize;
 use weft_client::Refusal;
 use weft_client::fs::Fs;
-use weft_client::sign_in::Account;
+use weft_client::sign_in::{Account, FEDERATED};
 use weft_dataops::governance::tenants;
 
-use super::account::names;
 use crate::auth::User;
 use crate::error::{Error, Result};
 use crate::layout::{Page, Paging, USERS, csrf, empty, hidden, table, tag, time};
@@ -66,15 +65,17 @@ pub(crate) async fn list(
         @for (user, account) in shown { tr {
             @let principal = &user.principal;
             th scope="row" { (principal.name) @if let Some(account) = account { br; span.muted { (account.label) } } }
-            td { @match account {
+            td data-label=[account.as_ref().map(|_| "signed in")] { @match account {
                 Some(account) => span title={ (account.subject) " at " (account.issuer) } { (time(account.signed_in)) },
                 None => span.muted { @if principal.is_federated() { "replaced" } @else { "local user" } },
             } }
-            td.wrap { (names(&principal.groups)) }
-            td.wrap { (names(&principal.roles)) }
-            td { @if principal.tenant.0 != 0 { (tenants.of(principal.tenant.0)) } }
-            td { (keys.get(&principal.id).unwrap_or(&0)) }
-            td {
+            td.wrap {
+                @if principal.tenant.0 != 0 { (tag("", format!("tenant {}", tenants.of(principal.tenant.0)))) " " }
+                @for group in &principal.groups { (tag("", group)) " " }
+                @for role in principal.roles.iter().filter(|role| *role != FEDERATED) { (tag("kind", role)) " " }
+            }
+            td data-label="keys" { (keys.get(&principal.id).unwrap_or(&0)) }
+            td data-label="access until" {
                 @if account.as_ref().is_some_and(|account| account.is_readmitted) { (tag("warn", "readmitted")) }
                 @else if user.revoked { (tag("bad", "revoked")) }
                 @else { (time(user.until)) }
@@ -89,7 +90,9 @@ pub(crate) async fn list(
             button { "Search" }
         }
         @if all.is_empty() { (empty("No user matches.", "weft user list")) } @else {
-            (table(&["User", "Last sign-in", "Groups", "Roles", "Tenant", "Keys", "Access until", ""], rows))
+            div.stacked {
+                (table(&["User", "Last sign-in (UTC)", "Tenant, groups and roles", "Keys", "Access until", ""], rows))
+            }
             (paging.links(all.len(), uri.query()))
         }
     };

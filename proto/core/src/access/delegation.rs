@@ -29,7 +29,11 @@ pub(crate) fn check_sign_in(
     gateway: &Principal,
     user: &Principal,
 ) -> Result<Result<(), Refusal>, ViewError> {
-    let refuse = |what| Err(Refusal::NotTrusted { why: format!("the gateway's credential cannot give a user {what}") });
+    let refuse = |what| {
+        let why =
+            format!("the gateway's credential cannot give a user {what}: an administrator must change its mapping");
+        Err(Refusal::NotTrusted { why })
+    };
     let privileged = user.roles.iter().find(|role| [ADMIN, GATEWAY].contains(&role.as_str()));
     if let Some(role) = privileged.filter(|_| !gateway.is_admin()) {
         return Ok(refuse(format!("the role {role}, without having the role admin")));

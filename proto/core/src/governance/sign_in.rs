@@ -9,6 +9,7 @@ use super::change::{Context, invalid, refused};
 use super::governs;
 use crate::access::delegation;
 use crate::access::principal::{FEDERATED, IdRanges, NOBODY, OWN_UIDS, Principal};
+use crate::ids::TenantId;
 use crate::namespace::fail::Fail;
 use crate::refusal::Refusal;
 use crate::site::access_keys::{self, GATEWAY};
@@ -21,17 +22,9 @@ pub(super) fn sign_in(cx: &mut Context<'_, '_>, ask: &SignIn) -> Result<(), Fail
     let gateway = cx.user()?.clone();
     check(&gateway, ask)?;
 
-    let account = accounts::find(cx.out, gateway.tenant, &ask.issuer, &ask.subject)?;
-    let known = match &account {
-        Some(account) => access_keys::user(cx.out, account.user)?,
-        None => None,
-    };
-    let is_readmitted = account.is_some_and(|account| account.is_readmitted);
-    if let Some(User { principal: Principal { name, .. }, .. }) = known.as_ref().filter(|user| user.revoked)
-        && !is_readmitted
-    {
-        return Err(refused(format!("an administrator has revoked user {name}: `weft user readmit {name}` ends that")));
-    }
+    // A revocation at the shared gateways holds at a tenant's too.
+    admitted_user(cx, TenantId(0), ask)?;
+    let known = admitted_user(cx, gateway.tenant, ask)?;
 
     let mut wanted = describe(cx, &gateway, ask, known.as_ref())?;
     wanted.check()?;
@@ -45,7 +38,11 @@ pub(super) fn sign_in(cx: &mut Context<'_, '_>, ask: &SignIn) -> Result<(), Fail
     let until = cx.now.secs + i64::from(ask.lifetime_s);
     let user = match known {
         Some(known) if !known.revoked && has_same_place(&known.principal, &wanted) => update(cx, known, wanted, until)?,
-        known => replace(cx, known, wanted, until)?,
+        known => {
+            // Without its account, the old user's revocation does not reach the person's other users.
+            cx.out.remove(keys::site_account(gateway.tenant, &ask.issuer, &ask.subject));
+            replace(cx, known, wanted, until)?
+        }
     };
 
     let account = Account {
@@ -59,7 +56,8 @@ pub(super) fn sign_in(cx: &mut Context<'_, '_>, ask: &SignIn) -> Result<(), Fail
     };
     accounts::store(cx.out, &account);
 
-    let detail = format!("{}, subject {} of {}, through {}", ask.label, ask.subject, ask.issuer, gateway.name);
+    let detail = format!("subject {} of {}, through {}", ask.subject, ask.issuer, gateway.name);
+    let detail = if ask.label.is_empty() { detail } else { format!("{}, {detail}", ask.label) };
     let tenant = user.tenant;
     cx.author = Some(user);
     cx.record(tenant, "signed-in", detail)
@@ -103,6 +101,17 @@ fn check(gateway: &Principal, ask: &SignIn) -> Result<(), Fail> {
     }
 }
 
+/// The person's user at the gateways of `scope`, if there is one. Fails if it is revoked, and not readmitted.
+fn admitted_user(cx: &Context<'_, '_>, scope: TenantId, ask: &SignIn) -> Result<Option<User>, Fail> {
+    let Some(account) = accounts::find(cx.out, scope, &ask.issuer, &ask.subject)? else { return Ok(None) };
+    match access_keys::user(cx.out, account.user)? {
+        Some(User { principal: Principal { name, .. }, revoked: true, .. }) if !account.is_readmitted => {
+            Err(refused(format!("an administrator has revoked user {name}: `weft user readmit {name}` ends that")))
+        }
+        user => Ok(user),
+    }
+}
+
 /// The user that the claims ask for. It has no ids if they are still to be allocated.
 fn describe(cx: &Context<'_, '_>, gateway: &Principal, ask: &SignIn, known: Option<&User>) -> Result<Principal, Fail> {
     let sorted = |names: &[String]| names.iter().cloned().collect::<BTreeSet<_>>();
@@ -110,8 +119,10 @@ fn describe(cx: &Context<'_, '_>, gateway: &Principal, ask: &SignIn, known: Opti
     roles.insert(FEDERATED.into());
 
     let tenant = match &ask.tenant {
-        Some(name) if name != "0" => cx.tenant(name)?.id,
-        _ => gateway.tenant,
+        Some(name) if name == "0" => gateway.tenant,
+        Some(name) => cx.tenant(name)?.id,
+        // A gateway that says nothing of tenants must not free a person from theirs.
+        None => known.map_or(gateway.tenant, |user| user.principal.tenant),
     };
     let uid = ask.uid.or_else(|| Some(known?.principal.federated_ids()?.0));
     Ok(Principal {

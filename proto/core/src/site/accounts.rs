@@ -48,7 +48,7 @@ pub struct SignIn {
     pub groups: Vec<String>,
     /// The user's roles.
     pub roles: Vec<String>,
-    /// The name or number of the user's tenant; `None` for the gateway's.
+    /// The name or number of the user's tenant; `None` keeps the present one, or takes the gateway's.
     pub tenant: Option<String>,
     /// The user's uid; `None` keeps the present one, or allocates one.
     pub uid: Option<u32>,
@@ -86,4 +86,15 @@ pub(super) fn cancel_readmission(out: &mut Overlay<'_>, user: PrincipalId) -> Re
         store(out, &Account { is_readmitted: false, ..account });
     }
     Ok(())
+}
+
+/// The other accounts of the person whose user at the shared gateways this is.
+///
+/// The reverse must not count: a tenant's gateway can claim any issuer and subject.
+pub(super) fn at_tenants_gateways(view: &dyn View, user: PrincipalId) -> Result<Vec<Account>, ViewError> {
+    let (shared, mut others): (Vec<_>, Vec<_>) = all(view)?.into_iter().partition(|account| account.scope.0 == 0);
+    let Some(shared) = shared.iter().find(|account| account.user == user) else { return Ok(Vec::new()) };
+
+    others.retain(|other| other.issuer == shared.issuer && other.subject == shared.subject);
+    Ok(others)
 }

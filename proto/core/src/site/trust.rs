@@ -8,6 +8,7 @@ use std::fmt;
 use bytes::Bytes;
 use zeroize::Zeroizing;
 
+use super::accounts::{self, Account};
 use super::apply::invalid;
 use super::records::{get, table};
 use crate::access::capability::LIFETIME_S;
@@ -458,7 +459,7 @@ fn revoke_user(
     let live = named.iter().find(|user| !user.revoked);
     let Some(user) = live.or(named.last()) else { return Err(invalid(&format!("no such user: {name}")).into()) };
     let user = User { revoked: true, ..User::clone(user) };
-    super::accounts::cancel_readmission(out, user.principal.id)?;
+    accounts::cancel_readmission(out, user.principal.id)?;
     if !record.revoked.contains(&user.principal.id) {
         record.revoked.push(user.principal.id);
         let excess = record.revoked.len().saturating_sub(MAX_REVOKED);
@@ -471,6 +472,14 @@ fn revoke_user(
             record.revoked.retain(is_valid);
         }
         out.put(keys::site_user(user.principal.id), codec::encode(&user));
+    }
+
+    // These come back once the shared account is readmitted.
+    for account in accounts::at_tenants_gateways(out, user.principal.id)? {
+        if let Some(other) = all.iter().find(|other| other.principal.id == account.user && !other.revoked) {
+            revoke_user(out, record, now, &other.principal.name)?;
+            accounts::store(out, &Account { is_readmitted: true, ..account });
+        }
     }
     Ok(TrustOutcome::User(user))
 }

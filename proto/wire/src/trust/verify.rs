@@ -186,7 +186,9 @@ pub(super) fn verify_chain(
     match checked {
         Ok(()) => {}
         Err(webpki::Error::CertExpired { not_after, .. }) => {
-            return Err(VerifyError::Expired { whom: subject(), ago_s: since(not_after) });
+            let is_federated = matches!(&name, Some(Name::User(user)) if user.principal.is_federated());
+            let whom = if is_federated { format!("{}, which `weft login` renews,", subject()) } else { subject() };
+            return Err(VerifyError::Expired { whom, ago_s: since(not_after) });
         }
         Err(webpki::Error::CertNotValidYet { not_before, .. }) => {
             return Err(VerifyError::NotYet { whom: subject(), in_s: since(not_before) });

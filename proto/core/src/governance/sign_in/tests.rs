@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::*;
 use crate::entry::Cred;
 use crate::governance::{self, Change, PolicyUpdate, TenantUpdate};
-use crate::ids::{Incarnation, PrincipalId, SiteId, TenantId};
+use crate::ids::{Incarnation, PrincipalId, SiteId};
 use crate::level::FeatureLevel;
 use crate::site::access_keys::{AccessKey, KeyCommand, MAX_KEYS_PER_USER};
 use crate::site::key_terms::{self, KeyTerms, MAX_SESSIONS};
@@ -165,6 +165,10 @@ fn another_tenant_makes_a_new_user() {
     let after = cluster.sign_in(SHARED_GATEWAY, &SignIn { tenant: Some("sales".into()), ..person("1") }).unwrap();
     assert_eq!((after.tenant, &after.name), (TenantId(1), &before.name));
     assert!(cluster.user(before.id).revoked);
+
+    assert_eq!(cluster.sign_in(SHARED_GATEWAY, &person("1")).unwrap(), after);
+    let freed = cluster.sign_in(SHARED_GATEWAY, &SignIn { tenant: Some("0".into()), ..person("1") }).unwrap();
+    assert_eq!(freed.tenant, TenantId(0));
 }
 
 #[test]
@@ -205,6 +209,26 @@ fn a_tenants_gateway_stays_in_its_tenant() {
     ] {
         assert!(cluster.sign_in(gateway, &beyond).unwrap_err().contains("cannot give"), "{beyond:?}");
     }
+}
+
+#[test]
+fn a_revocation_at_the_shared_gateways_holds_at_a_tenants_but_not_the_reverse() {
+    let mut cluster = Cluster::new();
+    cluster.add_tenant("sales");
+    let gateway = cluster.add(local("sales-gateway", "gateway", 1));
+    cluster.sign_in(SHARED_GATEWAY, &person("1")).unwrap();
+    let own = cluster.sign_in(gateway, &person("1")).unwrap();
+    cluster.sign_in(SHARED_GATEWAY, &SignIn { uid: Some(5000), ..person("1") }).unwrap();
+    assert!(!cluster.user(own.id).revoked);
+
+    cluster.revoke("ada").unwrap();
+    assert!(cluster.user(own.id).revoked);
+    assert!(cluster.sign_in(gateway, &person("1")).unwrap_err().contains("revoked user ada:"));
+
+    cluster.govern(ADMIN, Change::Readmit { name: "ada".into() }).unwrap();
+    assert_eq!(cluster.sign_in(gateway, &person("1")).unwrap().name, own.name);
+    cluster.revoke(&own.name).unwrap();
+    cluster.sign_in(SHARED_GATEWAY, &person("1")).unwrap();
 }
 
 #[test]
