@@ -5,6 +5,7 @@
 #[path = "../../../fuse/tests/kernel/site.rs"]
 mod site;
 
+use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
@@ -578,4 +579,53 @@ fn symlinks_and_modes_do_not_make_cp_mv_or_rm_destroy_or_expose_data() {
     cluster.ok(&["cp", "/src/a", "/src/sub/b"]);
     assert_eq!(cluster.json(&["stat", "--json", "/src/sub/b"])["mode"], "0750");
     assert!(cluster.fails(&["rm", "-rf", "/.snapshot/empty"]).1.contains("weft snapshot delete"));
+}
+
+/// The keys that `weft COMMAND --print-config` prints, each behind its table, as in `[raft]heartbeat_ms`.
+fn template_keys(command: &str) -> BTreeSet<String> {
+    let output = Command::new(env!("CARGO_BIN_EXE_weft")).args([command, "--print-config"]).output().expect("run weft");
+    assert!(output.status.success(), "{output:?}");
+    let template = String::from_utf8(output.stdout).expect("UTF-8");
+
+    let mut keys = BTreeSet::new();
+    let mut table = "";
+    for line in template.lines() {
+        if line.starts_with('[') {
+            table = line;
+        }
+
+        // The gateway's keys are commented out.
+        let Some((key, _)) = line.trim_start_matches("# ").split_once(" = ") else { continue };
+        if !key.contains(' ') {
+            keys.insert(format!("{table}{key}"));
+        }
+    }
+    keys
+}
+
+/// The keys in the first column of a page's tables, each behind the TOML table that its heading names.
+fn documented_keys(page: &str) -> BTreeSet<String> {
+    let mut keys = BTreeSet::new();
+    let mut table = "";
+    for line in page.lines() {
+        if line.starts_with('#') {
+            table = line.split('`').nth(1).unwrap_or("");
+        }
+
+        let Some(row) = line.strip_prefix('|') else { continue };
+        let cell = row.split('|').next().unwrap_or("");
+        for key in cell.split('`').skip(1).step_by(2) {
+            keys.insert(format!("{table}{key}"));
+        }
+    }
+    keys
+}
+
+#[test]
+fn the_settings_reference_has_exactly_the_keys_of_the_templates() {
+    let page = include_str!("../../../docs/reference/settings.md");
+    let (node, gateway) = page.split_once("\n## Gateway\n").expect("a section on the gateway");
+
+    assert_eq!(documented_keys(node), template_keys("node"));
+    assert_eq!(documented_keys(gateway), template_keys("gateway"));
 }

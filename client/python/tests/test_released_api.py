@@ -5,20 +5,25 @@ file with `WEFT_ADD_FIXTURES=1`. A function has one line for each signature that
 """
 
 import ast
+import builtins
 import dataclasses
 import functools
 import inspect
 import os
 import pkgutil
+import re
 import textwrap
+from datetime import timedelta
 from inspect import Parameter, Signature
 from pathlib import Path
 
 import pytest
+from fsspec.callbacks import DEFAULT_CALLBACK
 
 import weft
 
 RELEASED = Path(__file__).parents[3] / "tests/fixtures/released/python.txt"
+REFERENCE = Path(__file__).parents[3] / "docs/reference/python.md"
 PROTOCOLS = {"__bool__", "__contains__", "__enter__", "__exit__", "__getitem__", "__iter__", "__len__"}
 POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 KEYWORD = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
@@ -235,3 +240,42 @@ def test_a_missing_or_changed_item_is_noticed(line):
 )
 def test_a_signature_may_only_accept_more_calls(old, new, compatible):
     assert accepts_calls_of(parse_signature(new), parse_signature(old)) == compatible
+
+
+def documented(page):
+    """The name and signature, if any, of each item in the reference: its classes, and its tables' first columns."""
+    owner = "weft"
+    for line in page.splitlines():
+        if line.startswith("#") and (heading := re.search(r"`(weft\.\w+)`", line)):
+            owner = heading[1]
+            yield owner, ""
+        elif line.startswith("|"):
+            for name, signature in re.findall(r"`([^`(]+)([^`]*)`", line.split("|")[1]):
+                if owner != "weft" or not hasattr(builtins, name):
+                    yield f"{owner}.{name}", signature
+
+
+def test_the_reference_has_exactly_the_public_api():
+    public = set()
+    for line in survey():
+        kind, _, rest = line.partition(" ")
+        # The reference names `weft.tables.Table` only as `weft.Table`.
+        in_module = re.match(r"weft\.[a-z_]+\.(\w+)", rest)
+        if kind != "base" and not (in_module and in_module[1] in weft.__all__):
+            public.add(rest)
+
+    found = set()
+    for path, text in documented(REFERENCE.read_text(encoding="utf-8")):
+        if not text:
+            found.add(path)
+            continue
+
+        scope = {"timedelta": timedelta, "DEFAULT_CALLBACK": DEFAULT_CALLBACK}
+        parameters = inspect.signature(eval(f"lambda {text[1:-1]}: None", scope)).parameters.values()
+        found.add(f"{path}{Signature(list(map(bare, parameters)))}".replace("=Ellipsis", "=..."))
+
+        item = pkgutil.resolve_name(path)
+        actual = inspect.signature(item.__init__ if inspect.isclass(item) else item).parameters
+        assert [each.default for each in parameters] == [actual[each.name].default for each in parameters], path
+
+    assert found == public
