@@ -50,8 +50,7 @@ pub struct Slice {
 impl Reader {
     /// Opens a partition without locking it.
     pub async fn open(dir: Dir) -> Result<Reader> {
-        let (full, last) = list(&dir).await?;
-        let (last, ..) = Segment::open(&dir, last, false).await?;
+        let (full, (last, ..)) = with_last(&dir, |base| Segment::open(&dir, base, false)).await?;
         let marks = Marks::read(&dir).await?;
         Ok(Reader::new(dir, full, last, marks))
     }
@@ -62,7 +61,15 @@ impl Reader {
 
     /// Catches up with another client's appends, deletions and compaction.
     pub async fn refresh(&self) -> Result<()> {
-        let (full, base) = list(&self.dir).await?;
+        let (full, last) = with_last(&self.dir, |base| self.newest(base)).await?;
+        let marks = Marks::read(&self.dir).await?;
+        let mut state = self.state.lock();
+        *state = State { full, last, open: VecDeque::new(), marks, generation: state.generation + 1 };
+        Ok(())
+    }
+
+    /// The last segment as it is now, given its base offset.
+    async fn newest(&self, base: i64) -> Result<Segment> {
         let mut last = self.state.lock().last.clone();
         let attr = self.dir.lookup(&super::segment::file_name(base, LOG)).await?;
         if base != last.base_offset || attr.ino != last.file.ino() || attr.size < last.index.size {
@@ -72,11 +79,7 @@ impl Reader {
             last.file = self.dir.volume.open(&self.dir.cred, attr.ino, true, false).await?;
             last.scan(&mut Producers::default()).await?;
         }
-
-        let marks = Marks::read(&self.dir).await?;
-        let mut state = self.state.lock();
-        *state = State { full, last, open: VecDeque::new(), marks, generation: state.generation + 1 };
-        Ok(())
+        Ok(last)
     }
 
     /// From the first offset that is kept to the one that the next record gets.
@@ -292,6 +295,26 @@ impl Slice {
                 Ok(Some(batch)) if batch.base_offset <= self.offset => return Ok(rest),
                 _ => return Err(Error::new(Code::CorruptMessage, format!("offset {} was overwritten", self.offset))),
             }
+        }
+    }
+}
+
+/// The full segments, and the result of opening the last one. Retention may replace that one after the listing.
+async fn with_last<T, F: Future<Output = Result<T>>>(
+    dir: &Dir,
+    open: impl Fn(i64) -> F,
+) -> Result<(BTreeMap<i64, Option<i64>>, T)> {
+    let (mut full, mut base) = list(dir).await?;
+    loop {
+        let error = match open(base).await {
+            Ok(last) => return Ok((full, last)),
+            Err(error) => error,
+        };
+
+        let tried = base;
+        (full, base) = list(dir).await?;
+        if base == tried {
+            return Err(error);
         }
     }
 }
