@@ -408,14 +408,35 @@ def test_a_key_that_expires_cannot_be_traded_for_a_longer_one(gateway, new_page)
     assert made not in sh("weft key list")
 
 
-def test_a_misconfiguration_is_named(provider):
+@pytest.fixture(scope="session")
+def certificates():
     sh("""
         new='openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 1'
         $new -subj /CN=ca -keyout ca.key -out ca.pem 2>/dev/null
         $new -subj /CN=id -keyout id.key -out id.pem -CA ca.pem -CAkey ca.key \\
             -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE 2>/dev/null
-        echo wrong >wrong
     """)
+
+
+def test_a_gateway_with_tls_a_public_url_and_the_companys_uids(provider, certificates, new_page):
+    options = ["--tls-cert", "id.pem", "--tls-key", "id.key", "--ui-url", "https://weft.example"]
+    laptop = Laptop()
+    sh(f"install -m 644 ca.pem {laptop.home}")
+    with as_gateway(*options, "--oidc-uid-claim", "uidNumber", "--oidc-plain-names") as gateway:
+        headers = sh("curl -si --cacert ca.pem -H 'Host: weft.example' $URL/sign-in/oidc", URL=gateway.url)
+        assert "redirect_uri=https%3A%2F%2Fweft.example%2Fsign-in%2Foidc%2Fcallback" in headers
+        assert "; Secure" in headers
+
+        assert "--ca-cert" in laptop.run(f"weft login {gateway.url}", succeeds=False)
+        subject = provider.hire("noor", uidNumber=4321)
+        laptop.log_in(new_page(), f"{gateway.url} --ca-cert ca.pem", subject)
+        assert "signed in as noor " in laptop.log_in(new_page(), "", subject)
+        laptop.run("echo mine | weft put - /scratch/noor")
+        assert json.loads(sh("weft stat --json /scratch/noor"))["uid"] == 4321
+
+
+def test_a_misconfiguration_is_named(provider, certificates):
+    pathlib.Path("wrong").write_text("wrong")
     with Provider("0", "id.pem", "id.key") as private:
         for options, expected in [
             (["--oidc-client-secret-file", "wrong"], "client id and secret"),

@@ -16,8 +16,8 @@ use self::help::{is_accepted, survey_help};
 use self::output::survey_output;
 use super::fixture;
 
-/// Commands with `--json` that the survey cannot run. `warm` needs a mount.
-const UNSURVEYED: [&str; 1] = ["warm"];
+/// Commands with `--json` that the survey cannot run. `warm` needs a mount, and the others an identity provider.
+const UNSURVEYED: [&str; 4] = ["login", "logout", "user readmit", "warm"];
 
 /// The commands that take `--json`, and of which no key was found.
 fn without_keys(found: &BTreeSet<String>) -> Vec<&str> {
