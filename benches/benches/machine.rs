@@ -11,7 +11,7 @@ use weft_core::ids::{ClientId, GroupId, Ino, Seq, SpaceId, VolumeId};
 use weft_core::machine;
 use weft_core::name::Name;
 use weft_core::namespace::inode::{Extent, ExtentBody};
-use weft_core::namespace::lease::{Held, LocalResult, WriteBackCache};
+use weft_core::namespace::lease::{LocalResult, WriteBackCache, WriteBackItem};
 use weft_core::namespace::op::{Commit, Op, SetAttr};
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::volume::AttachVolume;
@@ -78,7 +78,7 @@ fn leased() -> (Group, WriteBackCache, Ino) {
 }
 
 /// Creates and writes files in the lease holder. Returns its write-back batch.
-fn hold(local: &mut WriteBackCache, dir: Ino) -> Vec<Held> {
+fn hold(local: &mut WriteBackCache, dir: Ino) -> Vec<WriteBackItem> {
     let mut items = Vec::new();
     for nth in 0..FILES {
         let mut ino = None;

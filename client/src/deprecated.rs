@@ -29,6 +29,15 @@ pub mod parts {
 #[deprecated(note = "use `ClientEnv`")]
 pub type ClientParts = ClientEnv;
 
+#[deprecated(note = "use `ClusterMap`")]
+pub type SiteMap = ClusterMap;
+
+#[deprecated(note = "use `MirrorState`")]
+pub type Book = MirrorState;
+
+#[deprecated(note = "use `Invalidation`")]
+pub type Forget = Invalidation;
+
 #[deprecated(note = "use `SystemRng`")]
 pub type SystemDice = SystemRng;
 

@@ -3,7 +3,7 @@
 use weft_core::entry::Cred;
 use weft_core::ids::SiteId;
 use weft_core::mirror::lazy::{KeptPath, Reported};
-use weft_core::mirror::{Book, Follower};
+use weft_core::mirror::{MirrorDestination, MirrorState};
 use weft_core::refusal::Refusal;
 use weft_core::time::Timestamp;
 
@@ -64,7 +64,7 @@ impl Site {
         self.heard = self.heard.max(Some(at).filter(|at| *at > 0));
     }
 
-    fn add_mirror(&mut self, volume: &str, follower: &Follower, reported: Option<&Reported>, now: Timestamp) {
+    fn add_mirror(&mut self, volume: &str, follower: &MirrorDestination, reported: Option<&Reported>, now: Timestamp) {
         self.note_contact(follower.heard.secs);
         let mut mirror = RemoteMirror { volume: volume.into(), ..RemoteMirror::default() };
         if let Some(Reported { heard, report, .. }) = reported {
@@ -129,7 +129,7 @@ impl Client {
         Ok(sites)
     }
 
-    async fn mirrors_of(&self, id: crate::VolumeId) -> Result<(Book, Vec<Reported>)> {
+    async fn mirrors_of(&self, id: crate::VolumeId) -> Result<(MirrorState, Vec<Reported>)> {
         let volume = self.volume_by_id(id).await?;
         let state = volume.mirror_state(&Cred::root()).await?;
         let reports = if state.followers.is_empty() { Vec::new() } else { volume.mirror_reports().await? };

@@ -22,7 +22,7 @@ use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
 use weft_core::refusal::Refusal;
-use weft_core::site::SiteMap;
+use weft_core::site::ClusterMap;
 use weft_core::site::numbers::NumberSkip;
 use weft_core::storage::{StorageAsk, StorageReply};
 use weft_core::time::Timestamp;
@@ -200,7 +200,7 @@ impl Servers for Grpc {
             .map_err(|error| Refusal::Invalid { why: format!("malformed reply: {error}") })
     }
 
-    async fn map(&self, addr: &str, call: Call, have: u64) -> Result<Option<SiteMap>, Refusal> {
+    async fn map(&self, addr: &str, call: Call, have: u64) -> Result<Option<ClusterMap>, Refusal> {
         let wait = call.wait;
         let request = pb::MapRequest { envelope: Some(envelope(call).to_wire()), have_version: have };
         let reply = answer(addr, wait, self.site(addr)?.map(request)).await?;
@@ -379,7 +379,13 @@ impl Servers for Grpc {
         answer(addr, wait, upkeep.skip_numbers(request)).await.map(number_skip)
     }
 
-    async fn command_node(&self, addr: &str, call: Call, node: NodeId, order: NodeCommand) -> Result<SiteMap, Refusal> {
+    async fn command_node(
+        &self,
+        addr: &str,
+        call: Call,
+        node: NodeId,
+        order: NodeCommand,
+    ) -> Result<ClusterMap, Refusal> {
         let wait = call.wait;
         let envelope = Some(envelope(call).to_wire());
         let node = node.0;
@@ -582,7 +588,7 @@ fn parse_recalls(reply: pb::RecallsReply) -> Result<Recalls, Refusal> {
     Ok(Recalls { lease, recalled, lost, lost_shared: reply.lost_shared, notices })
 }
 
-fn parse_map(bytes: &[u8]) -> Result<SiteMap, Refusal> {
+fn parse_map(bytes: &[u8]) -> Result<ClusterMap, Refusal> {
     codec::decode_sitemap(bytes)
         .map_err(|error| Refusal::Unknown { why: format!("cannot decode the cluster map: {error}") })
 }

@@ -101,7 +101,7 @@ pub use context::{Context, ContextError, Contexts, Selection};
 pub use credential::LoadCredential;
 #[doc(hidden)]
 #[allow(deprecated)]
-pub use deprecated::{ClientParts, Distrust, How, may_wait, parts};
+pub use deprecated::{Book, ClientParts, Distrust, Forget, How, SiteMap, may_wait, parts};
 pub use diff::{ChangeKind, Difference, Differences};
 pub use env::{ClientEnv, Credential, CredentialError, VerifyError};
 pub use error::{Error, Result};
@@ -109,7 +109,7 @@ pub use file::File;
 pub use identities::{Caller, Identities};
 pub use image::ImportStatus;
 #[doc(hidden)]
-pub use mount::{Access, Forget, Invalidation, LeaseStats, allow_blocking};
+pub use mount::{Access, Invalidation, LeaseStats, allow_blocking};
 pub use options::ConnectOptions;
 pub use path::{Resolved, ResolvedParent};
 pub use replication::{ReplicationChange, ReplicationProgress};
@@ -122,7 +122,7 @@ pub use volume::{Listing, Renamed, Volume};
 pub use weft_core::entry::Cred;
 pub use weft_core::ids::{Epoch, GroupId, Incarnation, Ino, NodeId, ReplicaId, SlotId, SpaceId, ViewId, VolumeId};
 pub use weft_core::level::{Blocker, FeatureLevel};
-pub use weft_core::mirror::{self as mirrors, Book, MirrorOp};
+pub use weft_core::mirror::{DestinationState, MirrorDestination, MirrorOp, MirrorPolicy, MirrorState};
 pub use weft_core::name::{Name, XattrName};
 pub use weft_core::namespace::flags::Flags;
 pub use weft_core::namespace::inode::{Attr, Digest, Dirent, Extension, Extent, ExtentBody, Kind, SlotRef};
@@ -134,18 +134,12 @@ pub use weft_core::namespace::snapshot::{DIRECTORY as SNAPSHOT_DIRECTORY, Schedu
 pub use weft_core::namespace::switch::{Expect, FileMetadata, Revision, Source, Switch};
 pub use weft_core::namespace::usage::{Cloned, Usage};
 pub use weft_core::refusal::Refusal;
-pub use weft_core::site::{self, SiteMap};
+pub use weft_core::site::ClusterMap;
 pub use weft_core::span::Span;
 pub use weft_core::time::Timestamp;
-
-/// The cluster map: a versioned description of the cluster's nodes, metadata groups, volumes and placement groups.
-pub type ClusterMap = weft_core::site::SiteMap;
-
-/// The mirror state of a volume: its source, if it is a mirror, and its destinations.
-pub type MirrorState = weft_core::mirror::Book;
-
-/// The policy of a mirror: its schedule, its bandwidth limit, and which site connects.
-pub type MirrorPolicy = weft_core::mirror::Terms;
+// These are mostly the servers' own logic.
+#[doc(hidden)]
+pub use weft_core::{mirror as mirrors, site};
 
 /// The reason a request was rejected. [`Error::Refused`] carries it.
 pub type RequestError = weft_core::refusal::Refusal;

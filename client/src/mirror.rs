@@ -61,7 +61,7 @@ impl Volume {
     /// `cred` lacks search permission on the root directory (EACCES).
     pub async fn mirror_state(&self, cred: &Cred) -> Result<MirrorState> {
         match self.client.shared.query(self.info.space, cred, self.info.id, &Query::Mirrors).await? {
-            Answer::Mirrors(book) => Ok(*book),
+            Answer::Mirrors(state) => Ok(*state),
             _ => Err(Error::unexpected("a mirror state query")),
         }
     }

@@ -43,12 +43,13 @@ use weft_core::namespace::op::Op;
 
 pub use crate::chunks::allow_blocking;
 use crate::client::{Client, Shared};
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::deprecated::Forget;
 use crate::error::Result;
 use crate::file::File;
-#[doc(hidden)]
-pub use crate::lease::Forget;
 use crate::lease::MAX_TTL;
-pub use crate::lease::{Forget as Invalidation, LeaseStats};
+pub use crate::lease::{Invalidation, LeaseStats};
 use crate::snapshot::VolumeState;
 use crate::volume::Volume;
 

@@ -10,12 +10,12 @@ use weft_core::governance::GovernAnswer;
 use weft_core::governance::catalog::EntryId;
 use weft_core::ids::{ChunkId, ClientId, GroupId, Ino, NodeId, PgEpoch, PgId, ReplicaId, Seq, SpaceId, VolumeId};
 use weft_core::namespace::clone::Origin;
-use weft_core::namespace::lease::{Notice, NoticeId};
+use weft_core::namespace::lease::{InvalidationId, LeaseInvalidation};
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
 use weft_core::refusal::Refusal;
-use weft_core::site::SiteMap;
+use weft_core::site::ClusterMap;
 use weft_core::site::numbers::NumberSkip;
 use weft_core::storage::{StorageAsk, StorageReply};
 use weft_proto::convert::Watching;
@@ -136,7 +136,7 @@ pub(crate) struct Recalls {
     /// How many times the session has lost all its read leases.
     pub(crate) lost_shared: u64,
     /// All outstanding invalidations for the watched volume.
-    pub(crate) notices: Vec<(NoticeId, Notice)>,
+    pub(crate) notices: Vec<(InvalidationId, LeaseInvalidation)>,
 }
 
 /// One attempt at the node with the given address. A transport failure or timeout is [`Refusal::Unknown`].
@@ -159,7 +159,7 @@ pub(crate) trait Servers: Send + Sync + 'static {
         Err(Refusal::Unsupported { what: "governance".into() })
     }
     /// The cluster map, or `None` if version `have` is current.
-    async fn map(&self, addr: &str, call: Call, have: u64) -> Result<Option<SiteMap>, Refusal>;
+    async fn map(&self, addr: &str, call: Call, have: u64) -> Result<Option<ClusterMap>, Refusal>;
     /// Allocates a client id.
     async fn client_id(&self, addr: &str, call: Call) -> Result<ClientId, Refusal>;
     async fn create_volume(&self, addr: &str, call: Call, new: NewVolume) -> Result<VolumeId, Refusal>;
@@ -210,7 +210,13 @@ pub(crate) trait Servers: Send + Sync + 'static {
         Err(Refusal::Unsupported { what: "skipping numbers".into() })
     }
     /// Applies a node command and returns the resulting cluster map.
-    async fn command_node(&self, addr: &str, call: Call, node: NodeId, order: NodeCommand) -> Result<SiteMap, Refusal>;
+    async fn command_node(
+        &self,
+        addr: &str,
+        call: Call,
+        node: NodeId,
+        order: NodeCommand,
+    ) -> Result<ClusterMap, Refusal>;
     async fn apply(
         &self,
         addr: &str,

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use weft_core::entry::Cred;
 use weft_core::ids::{ClientId, GroupId, NodeId, PgId, SpaceId};
 use weft_core::refusal::Refusal;
-use weft_core::site::{MapIndex, Node, NodeStatus, Pg, SiteMap};
+use weft_core::site::{ClusterMap, MapIndex, Node, NodeStatus, Pg};
 
 use crate::client::Shared;
 use crate::error::{Error, Result};
@@ -35,7 +35,7 @@ pub(crate) struct Topology {
 }
 
 impl Topology {
-    pub(crate) fn map(&self) -> Arc<SiteMap> {
+    pub(crate) fn map(&self) -> Arc<ClusterMap> {
         self.map.lock().map().clone()
     }
 
@@ -44,7 +44,7 @@ impl Topology {
     }
 
     /// Caches a map if it is newer than the current one.
-    pub(crate) fn offer(&self, map: SiteMap) {
+    pub(crate) fn offer(&self, map: ClusterMap) {
         let mut held = self.map.lock();
         if map.version > held.version {
             *held = Arc::new(MapIndex::new(map));

@@ -11,7 +11,8 @@ use serde::de::DeserializeOwned;
 use weft_core::ids::{Incarnation, NodeId, ReplicaId, SiteId};
 use weft_core::level::FeatureLevel;
 
-use crate::parts::Disk;
+pub use crate::deprecated::identity::*;
+use crate::env::Disk;
 use crate::trust::bootstrap::FOUNDING_FILE;
 use crate::trust::key_store::TRUST_FILE;
 
@@ -429,16 +430,6 @@ impl Fields {
         DataDirError::Damaged { file: self.file, why }
     }
 }
-
-#[deprecated(note = "use `DataDirError`")]
-pub type FolderError = DataDirError;
-#[deprecated(note = "use `DataDirLock`")]
-pub type FolderLock = DataDirLock;
-#[deprecated(note = "use `LogGeneration`")]
-pub type LogLife = LogGeneration;
-
-#[doc(hidden)]
-pub use DataDir as Folder;
 
 #[cfg(test)]
 mod tests;

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use weft_core::level::FeatureLevel;
 
+use crate::env::Disk;
 use crate::identity::{DataDir, DataDirError};
-use crate::parts::Disk;
 
 /// The highest level that this node knows its cluster to have reached, durable in the `format` file. Shared by all
 /// parts of a node.

@@ -2,11 +2,13 @@
 //!
 //! `meta/` replicates metadata groups with Raft, `chunk/` stores file data, `records/` and `disk/` are the storage
 //! layers below them, and `site/` handles cluster membership. Clock, disk, network and randomness are injected through
-//! [`parts`], which `clippy.toml` enforces.
+//! [`env`](mod@env), which `clippy.toml` enforces.
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests may use the real environment"))]
 
 pub mod chunk;
+mod deprecated;
 pub mod disk;
+pub mod env;
 pub mod fsck;
 mod governance;
 mod health;
@@ -19,7 +21,6 @@ pub mod meta;
 pub mod metrics;
 pub mod mirror;
 pub mod node;
-pub mod parts;
 pub mod peers;
 pub mod real;
 pub mod records;
@@ -29,3 +30,7 @@ mod shutdown;
 pub mod site;
 pub mod storage;
 pub mod trust;
+
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use deprecated::parts;

@@ -4,15 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use crate::deprecated::map::*;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use weft_core::ids::{NodeId, PgId, ReplicaId};
-use weft_core::site::{MapIndex, Node, Pg, SiteMap};
+use weft_core::site::{ClusterMap, MapIndex, Node, Pg};
 
 /// Holds the latest cluster map. Clones share it.
 #[derive(Clone, Default)]
-pub struct MapCell {
-    latest: Arc<watch::Sender<Arc<SiteMap>>>,
+pub struct SharedMap {
+    latest: Arc<watch::Sender<Arc<ClusterMap>>>,
     index: Arc<Mutex<Arc<MapIndex>>>,
     moved: Arc<Mutex<BTreeMap<NodeId, Moved>>>,
 }
@@ -24,9 +25,9 @@ struct Moved {
     to: String,
 }
 
-impl MapCell {
+impl SharedMap {
     /// The latest map; version 0 until the first is seen.
-    pub fn get(&self) -> Arc<SiteMap> {
+    pub fn get(&self) -> Arc<ClusterMap> {
         self.latest.borrow().clone()
     }
 
@@ -36,7 +37,7 @@ impl MapCell {
     }
 
     /// Stores a map if it is newer than the current one.
-    pub fn offer(&self, map: SiteMap) {
+    pub fn offer(&self, map: ClusterMap) {
         self.latest.send_if_modified(|held| {
             let newer = map.version > held.version;
             if newer {
@@ -49,12 +50,12 @@ impl MapCell {
     }
 
     /// Subscribes to map updates.
-    pub fn watch(&self) -> watch::Receiver<Arc<SiteMap>> {
+    pub fn watch(&self) -> watch::Receiver<Arc<ClusterMap>> {
         self.latest.subscribe()
     }
 
     /// Waits up to `within` for a map that satisfies `wanted`. Returns whether one arrived.
-    pub async fn watch_until(&self, within: Duration, wanted: impl FnMut(&SiteMap) -> bool) -> bool {
+    pub async fn watch_until(&self, within: Duration, wanted: impl FnMut(&ClusterMap) -> bool) -> bool {
         let mut wanted = wanted;
         let mut maps = self.watch();
         let came = tokio::time::timeout(within, maps.wait_for(|map| wanted(map))).await;

@@ -17,6 +17,7 @@ use prometheus_client::registry::{Metric, Registry};
 use tokio::time::Instant;
 
 use crate::chunk::ChunkHealth;
+pub use crate::deprecated::metrics::*;
 
 /// Labels of the request counter.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -748,15 +749,6 @@ fn outcome(headers: &http::HeaderMap) -> &'static str {
         },
     }
 }
-
-#[deprecated(note = "use `GroupMetrics`")]
-pub type GroupLevels = GroupMetrics;
-#[deprecated(note = "use `MirrorMetrics`")]
-pub type MirrorLevels = MirrorMetrics;
-#[deprecated(note = "use `LeaseMetrics`")]
-pub type LeaseLevels = LeaseMetrics;
-#[deprecated(note = "use `NodeMetrics`")]
-pub type NodeLevels = NodeMetrics;
 
 #[cfg(test)]
 mod tests {

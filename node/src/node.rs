@@ -22,6 +22,7 @@ use weft_proto::pb::upkeep_server::UpkeepServer;
 use weft_proto::trust::{self, SecureDial};
 
 use crate::chunk::ChunkServer;
+use crate::env::NodeEnv;
 use crate::fsck::FsckService;
 use crate::governance::{self, Enforcer};
 use crate::health::HealthService;
@@ -29,13 +30,12 @@ use crate::http;
 use crate::identity::{Bootstrap, DataDir, DataDirError, Identity};
 use crate::image::{self, Images};
 use crate::level::LevelFence;
-use crate::map::MapCell;
+use crate::map::SharedMap;
 use crate::meta::compact::{self, NewClient};
 use crate::meta::copier::Copier;
 use crate::meta::{Groups, MetaService, RaftService, relocate};
 use crate::metrics::Metrics;
 use crate::mirror::{self, Mirrors};
-use crate::parts::Parts;
 use crate::peers::Peers;
 use crate::recovery::{self, Generations, RecoveryService};
 use crate::settings::{Settings, SettingsError};
@@ -102,7 +102,7 @@ pub struct Node {
     identity: Identity,
     addr: String,
     http_addr: Option<String>,
-    map: MapCell,
+    map: SharedMap,
     node_state: Arc<NodeState>,
     stop: watch::Sender<bool>,
     server: JoinHandle<()>,
@@ -115,7 +115,7 @@ impl Node {
     ///
     /// # Errors
     /// The settings, data directory, port or a component are unusable. No background task is left running.
-    pub fn start(settings: Settings, parts: Parts) -> BoxFuture<'static, Result<Node, StartError>> {
+    pub fn start(settings: Settings, parts: NodeEnv) -> BoxFuture<'static, Result<Node, StartError>> {
         Node::start_with_tiers(settings, parts, Arc::new(NoStores))
     }
 
@@ -125,7 +125,7 @@ impl Node {
     /// As [`Node::start`].
     pub fn start_with_tiers(
         settings: Settings,
-        parts: Parts,
+        parts: NodeEnv,
         stores: Arc<dyn TierStores>,
     ) -> BoxFuture<'static, Result<Node, StartError>> {
         // An `async fn` is compiled in the crate that awaits it. Boxing keeps each program and test from compiling the
@@ -135,14 +135,14 @@ impl Node {
 
     async fn start_unboxed(
         mut settings: Settings,
-        mut parts: Parts,
+        mut parts: NodeEnv,
         stores: Arc<dyn TierStores>,
     ) -> Result<Node, StartError> {
         settings.check("settings")?;
         let data_dir = DataDir(&*parts.disk);
         let identity = data_dir.identity().await?.ok_or(DataDirError::Fresh)?;
         let bootstrap = data_dir.bootstrap().await?;
-        let map = MapCell::default();
+        let map = SharedMap::default();
         if let Some(last) = data_dir.last_map().await.and_then(|bytes| codec::decode_sitemap(&bytes).ok()) {
             map.offer(last);
         }
@@ -397,7 +397,7 @@ impl Node {
     }
 
     /// The node's copy of the cluster map, for programs that embed a node.
-    pub fn map(&self) -> &MapCell {
+    pub fn map(&self) -> &SharedMap {
         &self.map
     }
 
@@ -492,7 +492,7 @@ fn reflection() -> tonic_reflection::server::Builder<'static> {
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
 }
 
-async fn listen(parts: &Parts, addr: &str) -> Result<(Box<dyn link::Accept>, String), StartError> {
+async fn listen(parts: &NodeEnv, addr: &str) -> Result<(Box<dyn link::Accept>, String), StartError> {
     let failed = |source| StartError::Listen { addr: addr.to_string(), source };
     let accept = parts.listen.listen(addr).await.map_err(failed)?;
     let bound = accept.local_addr().map_err(failed)?;

@@ -11,7 +11,7 @@ use weft_proto::link::{self, Dial};
 use weft_proto::pb::site_client::SiteClient;
 use weft_proto::trust::ExpectedPeer;
 
-use crate::map::MapCell;
+use crate::map::SharedMap;
 
 /// Keyed by address and expected node.
 type Channels = BTreeMap<(String, Option<NodeId>), Channel>;
@@ -20,13 +20,13 @@ type Channels = BTreeMap<(String, Option<NodeId>), Channel>;
 #[derive(Clone)]
 pub struct Peers {
     dial: Arc<dyn Dial>,
-    map: MapCell,
+    map: SharedMap,
     channels: Arc<Mutex<Channels>>,
 }
 
 impl Peers {
     /// Creates an empty pool.
-    pub fn new(dial: Arc<dyn Dial>, map: MapCell) -> Peers {
+    pub fn new(dial: Arc<dyn Dial>, map: SharedMap) -> Peers {
         Peers { dial, map, channels: Arc::default() }
     }
 

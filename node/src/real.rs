@@ -18,9 +18,10 @@ use weft_core::time::Timestamp;
 use weft_proto::link::Tcp;
 
 use crate::chunk::index::SledIndexes;
+pub use crate::deprecated::real::*;
 use crate::disk::RealDisk;
+use crate::env::{Clock, DatagramSocket, Datagrams, NodeEnv, Received, Rng};
 use crate::identity::{DataDirError, DataDirLock};
-use crate::parts::{Clock, DatagramSocket, Datagrams, Parts, Received, Rng};
 use crate::records::RecordStores;
 use crate::records::fjall::FjallRecords;
 use crate::records::memory::MemoryRecords;
@@ -32,7 +33,7 @@ use crate::settings::{RecordStoreKind, Settings};
 ///
 /// # Errors
 /// Another process holds the lock, or the directory cannot be created.
-pub fn open(settings: &Settings) -> Result<(Parts, DataDirLock), DataDirError> {
+pub fn open(settings: &Settings) -> Result<(NodeEnv, DataDirLock), DataDirError> {
     let lock = DataDirLock::take(&settings.data)?;
     let disk = RealDisk::open(&settings.data).map_err(|source| DataDirError::Disk {
         doing: format!("open data directory {}", settings.data.display()),
@@ -50,7 +51,7 @@ pub fn open(settings: &Settings) -> Result<(Parts, DataDirLock), DataDirError> {
         RecordStoreKind::Memory => Arc::new(MemoryRecords::new()),
     };
     let indexes = Arc::new(SledIndexes::new(disk.root(), settings.chunks.index_cache_mib << 20));
-    let parts = Parts {
+    let parts = NodeEnv {
         clock: Arc::new(RealClock),
         dice: Arc::new(SystemRng),
         disk: Arc::new(disk),
@@ -179,9 +180,6 @@ impl DatagramSocket for UdpDatagrams {
         }
     }
 }
-
-#[doc(hidden)]
-pub use SystemRng as OsDice;
 
 #[cfg(test)]
 mod tests {

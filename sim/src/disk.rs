@@ -22,7 +22,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use weft_node::parts::{Disk, DiskFile, OpenMode, Space, WriteDone};
+use weft_node::env::{Disk, DiskFile, OpenMode, Space, WriteDone};
 
 const PAGE: usize = 4096;
 const SECTOR: usize = 512;
@@ -633,7 +633,7 @@ mod tests {
         for seed in 0..64 {
             let disk = SimDisk::new(seed, Behaviour::default());
             let open = file(&disk).await;
-            weft_node::parts::write_durable(&*open, 100, filled(1, 5000)).await.unwrap();
+            weft_node::env::write_durable(&*open, 100, filled(1, 5000)).await.unwrap();
             open.write(100, filled(2, 5000), Box::new(|done| done.unwrap()));
             open.write(20_000, filled(3, 700), Box::new(|done| done.unwrap()));
             assert_eq!(open.read(100, 5000).await.unwrap(), vec![2; 5000], "a write is visible immediately");
@@ -661,13 +661,13 @@ mod tests {
             let disk = SimDisk::new(seed, Behaviour::default());
             let open = file(&disk).await;
             disk.behave(Behaviour { fails: true, ..Behaviour::default() });
-            let failed = weft_node::parts::write_durable(&*open, 0, filled(7, 8192)).await;
+            let failed = weft_node::env::write_durable(&*open, 0, filled(7, 8192)).await;
             assert_eq!(failed.unwrap_err().to_string(), io::Error::from_raw_os_error(libc::EIO).to_string());
             assert!(open.read(9000, 1).await.is_err() && disk.space().await.is_err());
             disk.behave(Behaviour::default());
             open.sync().await.unwrap();
             let mut seen = open.read(0, 8192).await.unwrap().to_vec();
-            weft_node::parts::write_durable(&*open, 5000, filled(8, 1)).await.unwrap();
+            weft_node::env::write_durable(&*open, 5000, filled(8, 1)).await.unwrap();
             seen[5000] = 8;
             disk.crash();
             let left = file(&disk).await.read(0, 8192).await.unwrap();
@@ -689,7 +689,7 @@ mod tests {
         assert_eq!(refused.and_then(|error| error.raw_os_error()), Some(libc::ENOSPC));
         assert!(disk.write_small(Path::new("map"), b"x").await.is_err());
         assert_eq!(disk.space().await.unwrap().free_bytes, 0);
-        weft_node::parts::write_durable(&*open, 0, filled(7, 4096)).await.unwrap();
+        weft_node::env::write_durable(&*open, 0, filled(7, 4096)).await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]
@@ -698,7 +698,7 @@ mod tests {
         for seed in 0..64 {
             let disk = SimDisk::new(seed, Behaviour { lies: true, ..Behaviour::default() });
             let open = file(&disk).await;
-            weft_node::parts::write_durable(&*open, 0, filled(7, 4096)).await.unwrap();
+            weft_node::env::write_durable(&*open, 0, filled(7, 4096)).await.unwrap();
             disk.crash();
             lost += usize::from(file(&disk).await.read(0, 4096).await.unwrap() != vec![7; 4096]);
         }
@@ -723,7 +723,7 @@ mod tests {
             let mut took = Vec::new();
             for _ in 0..200 {
                 let began = tokio::time::Instant::now();
-                weft_node::parts::write_durable(&*open, 0, filled(7, 1)).await.unwrap();
+                weft_node::env::write_durable(&*open, 0, filled(7, 1)).await.unwrap();
                 took.push(began.elapsed());
             }
             assert!(took.iter().all(|time| (quick..stalled + quick).contains(time)), "{took:?}");
@@ -741,7 +741,7 @@ mod tests {
         let disk = SimDisk::new(1, Behaviour::default());
         let open = file(&disk).await;
         disk.behave(Behaviour { frozen: true, ..Behaviour::default() });
-        let write = weft_node::parts::write_durable(&*open, 0, filled(7, 4096));
+        let write = weft_node::env::write_durable(&*open, 0, filled(7, 4096));
         tokio::pin!(write);
         assert!(tokio::time::timeout(Duration::from_secs(60), &mut write).await.is_err());
         disk.behave(Behaviour::default());

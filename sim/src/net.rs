@@ -14,7 +14,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use turmoil::net::{TcpListener, TcpStream, UdpSocket};
-use weft_node::parts::{DatagramSocket, Datagrams, Received};
+use weft_node::env::{DatagramSocket, Datagrams, Received};
 use weft_proto::link::{Accept, Dial, Link, Listen};
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -7,12 +7,12 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 use tokio::sync::mpsc;
 use weft_core::ids::{GroupId, NodeId};
-use weft_core::site::SiteMap;
+use weft_core::site::ClusterMap;
 use weft_core::time::Timestamp;
 use weft_node::chunk::ChunkServer;
+use weft_node::env::Clock;
 use weft_node::meta::{GroupStatus, Groups};
 use weft_node::node::Node;
-use weft_node::parts::Clock;
 use weft_node::records::memory::MemoryRecords;
 use weft_node::trust::token::JoinToken;
 
@@ -184,7 +184,7 @@ impl NodeState {
     }
 
     /// The cluster map in the node's records; empty if it holds none.
-    pub fn map(&self) -> SiteMap {
+    pub fn map(&self) -> ClusterMap {
         let store = self.records.group(GroupId::SYSTEM);
         store.and_then(|store| weft_core::site::map(&*store).ok()).unwrap_or_default()
     }

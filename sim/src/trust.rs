@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use weft_client::{Client, ClientEnv, ConnectOptions, Credential, Error, NewUser};
 use weft_core::access::principal::IdRanges;
-use weft_node::parts::Clock;
+use weft_node::env::Clock;
 use weft_node::trust::token::JoinToken;
 use weft_proto::link::Dial;
 use weft_proto::trust::{SecureDial, Trust};

@@ -13,8 +13,8 @@ use weft_client::ClientEnv;
 use weft_core::entry::Command;
 use weft_core::ids::GroupId;
 use weft_core::site::SiteCommand;
+use weft_node::env::{self, NodeEnv};
 use weft_node::node::Node;
-use weft_node::parts::{self, Parts};
 use weft_node::settings::Settings;
 use weft_node::site::setup;
 
@@ -58,7 +58,7 @@ pub fn sum(bytes: &[u8]) -> u32 {
 /// An RNG backed by the thread's seeded generator, so that its sequence continues across node restarts.
 pub struct SimRng;
 
-impl parts::Rng for SimRng {
+impl env::Rng for SimRng {
     fn roll(&self) -> u64 {
         let mut bytes = [0; 8];
         // SAFETY: the buffer has eight bytes. The interposed call never fails.
@@ -69,7 +69,7 @@ impl parts::Rng for SimRng {
 
 impl weft_client::env::Rng for SimRng {
     fn roll(&self) -> u64 {
-        parts::Rng::roll(self)
+        env::Rng::roll(self)
     }
 }
 
@@ -84,8 +84,8 @@ pub fn client_parts() -> ClientEnv {
 }
 
 /// The environment of a node.
-pub(crate) fn node_parts(state: &NodeState, datagrams: SimDatagrams) -> Parts {
-    Parts {
+pub(crate) fn node_parts(state: &NodeState, datagrams: SimDatagrams) -> NodeEnv {
+    NodeEnv {
         clock: Arc::new(state.clock.clone()),
         dice: Arc::new(SimRng),
         disk: Arc::new(state.disk.clone()),
@@ -111,7 +111,7 @@ pub(crate) async fn machine(site: Rc<Site>, node: usize, state: NodeState, datag
 }
 
 /// Initialises the cluster.
-async fn found(site: &Site, settings: &Settings, parts: &Parts) -> Outcome {
+async fn found(site: &Site, settings: &Settings, parts: &NodeEnv) -> Outcome {
     let Site { secure, replication, .. } = *site;
     if secure {
         let (_, admin) = setup::init_with_tls(settings, "sim", site::GROUPS, replication, parts).await?;
@@ -123,7 +123,7 @@ async fn found(site: &Site, settings: &Settings, parts: &Parts) -> Outcome {
 }
 
 /// Joins the cluster, through a different bootstrap node at each attempt.
-async fn join(settings: &Settings, turn: usize, state: &NodeState, parts: &Parts) -> Outcome {
+async fn join(settings: &Settings, turn: usize, state: &NodeState, parts: &NodeEnv) -> Outcome {
     let peers: Vec<String> = addrs().into_iter().filter(|peer| *peer != settings.advertise).collect();
     let token = state.join_token().await?;
     setup::join_with(settings, &peers[turn % peers.len()], token.as_ref(), parts).await?;
@@ -131,7 +131,7 @@ async fn join(settings: &Settings, turn: usize, state: &NodeState, parts: &Parts
 }
 
 /// Runs a node's process once. Returns only after a failure.
-async fn life(site: &Site, node: usize, state: &NodeState, parts: &Parts) -> Outcome {
+async fn life(site: &Site, node: usize, state: &NodeState, parts: &NodeEnv) -> Outcome {
     let settings = site.settings(node);
     let mut turn = node;
     while !setup::is_member(&settings, parts).await? {

@@ -11,8 +11,8 @@ use rand::seq::IndexedRandom;
 use weft_core::access::capability::Capability;
 use weft_core::entry::{Command, Entry};
 use weft_core::ids::{ChunkId, ClientId, Epoch, GroupId, Ino, PgId, Seq, SpaceId, VolumeId};
-use weft_core::mirror::delta::{Delta, Page, Part, Place};
-use weft_core::mirror::frame::{Ask, Offer, Told, encode_ask, encode_told};
+use weft_core::mirror::delta::{Delta, DeltaCursor, Page, PartialRecord};
+use weft_core::mirror::frame::{MirrorRequest, MirrorResponse, Offer, encode_ask, encode_told};
 use weft_core::name::{Name, XattrName};
 use weft_core::namespace::inode::{Attr, Dirent, Extent, ExtentBody, Kind};
 use weft_core::namespace::op::{AllocateMode, Commit, Op, RenameMode, SetAttr, SetTime, XattrMode};
@@ -328,7 +328,7 @@ fn requests() -> Vec<Vec<u8>> {
 /// Mirror protocol frames about a new file.
 fn frames() -> Vec<Bytes> {
     let id = ChunkId { client: ClientId(7), counter: 3 };
-    let place = Place { key: Bytes::from_static(b"key"), part: Part::Map { from: 5, to: 9 } };
+    let place = DeltaCursor { key: Bytes::from_static(b"key"), part: PartialRecord::Map { from: 5, to: 9 } };
     let offer = Offer { volume: "data".into(), token: 5, follower: "copy".into(), have: vec![1, 2] };
     let chunk = ExtentBody::Chunk { chunk: id, pg: PgId(3), at: 0, chunk_len: 9 };
     let extents = vec![Extent { offset: 0, len: 9, body: chunk }];
@@ -339,13 +339,19 @@ fn frames() -> Vec<Bytes> {
     ];
     let page = Page { deltas, origins: vec![(id, id)], next: Some(place.clone()) };
     vec![
-        encode_ask(&Ask::Offer(offer)),
-        encode_ask(&Ask::Page { volume: VolumeId(1), from: Epoch(1), to: Epoch(2), place: place.clone() }),
-        encode_ask(&Ask::Chunk { volume: VolumeId(1), chunk: id, pg: PgId(3), len: 9, from: 0, packs: true }),
-        encode_told(&Told::Page(page.clone())),
-        encode_told(&Told::Chunk { sums: vec![1, 2, 3], packed: true }),
-        encode_ask(&Ask::Later { volume: VolumeId(1), from: Epoch(1), to: Epoch(2), place: place.clone(), skip: 3 }),
-        encode_told(&Told::Later { at: place, page: page.into() }),
+        encode_ask(&MirrorRequest::Offer(offer)),
+        encode_ask(&MirrorRequest::Page { volume: VolumeId(1), from: Epoch(1), to: Epoch(2), place: place.clone() }),
+        encode_ask(&MirrorRequest::Chunk { volume: VolumeId(1), chunk: id, pg: PgId(3), len: 9, from: 0, packs: true }),
+        encode_told(&MirrorResponse::Page(page.clone())),
+        encode_told(&MirrorResponse::Chunk { sums: vec![1, 2, 3], packed: true }),
+        encode_ask(&MirrorRequest::Later {
+            volume: VolumeId(1),
+            from: Epoch(1),
+            to: Epoch(2),
+            place: place.clone(),
+            skip: 3,
+        }),
+        encode_told(&MirrorResponse::Later { at: place, page: page.into() }),
     ]
 }
 

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use weft_node::disk::RealDisk;
+use weft_node::env::NodeEnv;
 use weft_node::identity::{DataDirLock, Identity};
 use weft_node::node::Node;
-use weft_node::parts::Parts;
 use weft_node::real;
 use weft_node::settings::Settings;
 use weft_node::site::setup;
@@ -196,7 +196,7 @@ pub(crate) async fn recover_admin(settings: &Settings, name: &str, timeout: Dura
 }
 
 /// Locks the data directory, and opens the machine's disk, clock and network.
-pub(crate) fn parts(settings: &Settings) -> Result<(Parts, DataDirLock), Failure> {
+pub(crate) fn parts(settings: &Settings) -> Result<(NodeEnv, DataDirLock), Failure> {
     real::open(settings).map_err(|error| Failure::new(error.to_string()))
 }
 

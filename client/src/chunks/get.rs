@@ -10,7 +10,7 @@ use weft_core::checksum::first_bad_block;
 use weft_core::ids::{NodeId, PgId, SpaceId};
 use weft_core::limits::BLOCK;
 use weft_core::refusal::Refusal;
-use weft_core::site::{MemberState, PgMember, SiteMap};
+use weft_core::site::{ClusterMap, MemberState, PgMember};
 
 use super::{ChunkLocation, MAX_RENEWALS, RENEWAL_DELAY};
 use crate::buffers;
@@ -238,7 +238,7 @@ impl Shared {
 }
 
 /// Whether the nodes with all chunks of a placement group have been replaced or removed, so that waiting cannot help.
-fn is_lost(map: &SiteMap, pg: PgId) -> bool {
+fn is_lost(map: &ClusterMap, pg: PgId) -> bool {
     let is_there = |member: &PgMember| member.state == MemberState::Serving && map.node_of(member.replica).is_some();
     map.pg(pg).is_some_and(|pg| !pg.members.iter().any(is_there))
 }

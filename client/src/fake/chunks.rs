@@ -12,7 +12,7 @@ use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
 use weft_core::refusal::Refusal;
-use weft_core::site::{self, SiteMap};
+use weft_core::site::{self, ClusterMap};
 use weft_proto::convert::Watching;
 
 use super::{Fake, State};
@@ -58,7 +58,7 @@ impl State {
 
 #[async_trait::async_trait]
 impl Servers for Fake {
-    async fn map(&self, _addr: &str, _call: Call, have: u64) -> Result<Option<SiteMap>, Refusal> {
+    async fn map(&self, _addr: &str, _call: Call, have: u64) -> Result<Option<ClusterMap>, Refusal> {
         let mut state = self.state.lock();
         if state.happens(|faults| faults.lost_requests) {
             return Err(Refusal::Unknown { why: "the request was lost".into() });
@@ -146,7 +146,7 @@ impl Servers for Fake {
         _call: Call,
         node: NodeId,
         order: NodeCommand,
-    ) -> Result<SiteMap, Refusal> {
+    ) -> Result<ClusterMap, Refusal> {
         let mut state = self.state.lock();
         if !state.map.nodes.iter().any(|known| known.id == node) {
             return Err(Refusal::Invalid { why: format!("the cluster has no node {node}") });

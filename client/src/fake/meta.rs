@@ -10,7 +10,7 @@ use weft_core::limits::LEASE_MS;
 use weft_core::machine;
 use weft_core::namespace::clone::{self, Origin};
 use weft_core::namespace::inode::Attr;
-use weft_core::namespace::lease::{self, Announcement, LeaseInfo, NoticeId, Requester};
+use weft_core::namespace::lease::{self, Announcement, InvalidationId, LeaseInfo, Requester};
 use weft_core::namespace::lock;
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
@@ -30,7 +30,7 @@ const MAX_INVALIDATION_RETRIES: u32 = 8;
 
 /// A mutation that is waiting for its invalidation to be acknowledged.
 pub(super) struct Announced {
-    id: NoticeId,
+    id: InvalidationId,
     volume: VolumeId,
     plan: Announcement,
     tries: u32,
@@ -49,7 +49,7 @@ impl State {
         let before = self.announced.remove(&key);
         let tries = before.as_ref().map_or(0, |before| before.tries + 1);
         let Some(plan) = plan.filter(|_| tries < MAX_INVALIDATION_RETRIES) else { return Some(entry.command) };
-        let new = NoticeId { term: 1, leader: NodeId(1), number: self.counts.applies };
+        let new = InvalidationId { term: 1, leader: NodeId(1), number: self.counts.applies };
         let id = before.filter(|before| before.plan == plan).map_or(new, |before| before.id);
         let heeds = |lease| watching(lease).is_some_and(|watching| watching.open.contains(&(id, true)));
         if plan.notice.is_empty() || plan.leases.iter().all(heeds) {

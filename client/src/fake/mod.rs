@@ -20,7 +20,7 @@ use weft_core::ids::{
     ChunkId, ClientId, GroupId, Incarnation, Ino, NodeId, PgEpoch, PgId, ReplicaId, Seq, SiteId, SlotId, SpaceId,
     TenantId, ViewId, VolumeId,
 };
-use weft_core::site::{Group, MemberState, Node, NodeStatus, Pg, PgMember, SiteMap, Volume};
+use weft_core::site::{ClusterMap, Group, MemberState, Node, NodeStatus, Pg, PgMember, Volume};
 use weft_core::time::Timestamp;
 use weft_proto::convert::Watching;
 
@@ -41,7 +41,7 @@ pub(crate) struct Fake {
 struct State {
     faults: Faults,
     rng_state: u64,
-    map: SiteMap,
+    map: ClusterMap,
     leader: u32,
     records: BTreeMap<Bytes, Bytes>,
     /// Chunk replicas, by node and chunk id.
@@ -140,7 +140,7 @@ impl Fake {
                     .collect(),
             })
         });
-        let map = SiteMap {
+        let map = ClusterMap {
             version: 1,
             site: SiteId(77),
             name: "fake".into(),

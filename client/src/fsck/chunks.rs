@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::Instant;
 use weft_core::ids::{ChunkId, ClientId, PgId, ReplicaId, SpaceId};
-use weft_core::machine::NamedChunk;
+use weft_core::machine::ReferencedChunk;
 use weft_core::site::{MemberState, Pg};
 use weft_proto::pb;
 
@@ -104,7 +104,7 @@ pub(super) async fn check(
 }
 
 impl Comparison<'_> {
-    async fn check_chunk(&mut self, space: SpaceId, named: &NamedChunk) {
+    async fn check_chunk(&mut self, space: SpaceId, named: &ReferencedChunk) {
         let key = (space, named.chunk);
         self.report.chunks += 1;
         self.report.bytes += u64::from(named.len);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use weft_core::ids::{GroupId, NodeId, SpaceId};
-use weft_core::machine::NamedChunk;
+use weft_core::machine::ReferencedChunk;
 use weft_core::storage::{Checked, Fault, StorageAsk, StorageReply};
 
 use super::report::{DamageKind, DamagedChunk, FsckReport, MAX_FINDINGS};
@@ -45,7 +45,7 @@ fn add(report: &mut FsckReport, space: SpaceId, page: Checked) {
     report.copies += page.chunks;
     report.bytes += page.bytes;
 
-    for (NamedChunk { chunk, pg, len }, (fault, why)) in page.faults {
+    for (ReferencedChunk { chunk, pg, len }, (fault, why)) in page.faults {
         if report.damage.len() >= MAX_FINDINGS {
             report.more_damage += 1;
             continue;

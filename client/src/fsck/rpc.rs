@@ -9,9 +9,9 @@ use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
 use weft_core::entry::Cred;
 use weft_core::ids::{ChunkId, GroupId, NodeId, PgId, ReplicaId, SpaceId};
-use weft_core::machine::NamedChunk;
+use weft_core::machine::ReferencedChunk;
 use weft_core::refusal::Refusal;
-use weft_core::site::SiteMap;
+use weft_core::site::ClusterMap;
 use weft_proto::convert::{self, Envelope};
 use weft_proto::link::{self, MESSAGE_LIMIT};
 use weft_proto::pb;
@@ -46,7 +46,7 @@ impl Rpc {
         Rpc { shared, channels: Arc::default() }
     }
 
-    pub(super) fn map(&self) -> Arc<SiteMap> {
+    pub(super) fn map(&self) -> Arc<ClusterMap> {
         self.shared.topology.map()
     }
 
@@ -136,7 +136,7 @@ impl Rpc {
         group: GroupId,
         space: SpaceId,
         after: Option<ChunkId>,
-    ) -> Result<(Vec<NamedChunk>, bool)> {
+    ) -> Result<(Vec<ReferencedChunk>, bool)> {
         let reply = self.leader(group, |mut client, envelope| {
             let after = after.map(convert::chunk_ref);
             let request = pb::NamedChunksRequest { envelope, group: group.0, space: space.0, after, limit: PAGE_SIZE };
@@ -146,7 +146,7 @@ impl Rpc {
 
         let named = reply.chunks.into_iter().map(|named| {
             let chunk = convert::parse_chunk_ref(named.chunk)?;
-            Ok(NamedChunk { chunk, pg: PgId(named.pg), len: named.len })
+            Ok(ReferencedChunk { chunk, pg: PgId(named.pg), len: named.len })
         });
         let named: Vec<_> = named.collect::<Result<_, Refusal>>()?;
         if named.is_empty() && !reply.end {

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use weft_core::site::{MemberState, NodeStatus, Pg, min_write_copies};
 
 use super::Problem;
-use crate::SiteMap;
+use crate::ClusterMap;
 
-pub(super) fn check(map: &SiteMap, problems: &mut Vec<Problem>) {
+pub(super) fn check(map: &ClusterMap, problems: &mut Vec<Problem>) {
     let chunk_nodes = map.nodes.iter().filter(|node| node.chunk && !node.draining).count();
     let factors: BTreeSet<u8> = map.volumes.iter().map(|volume| volume.replication).collect();
     for replication in factors {
@@ -38,25 +38,25 @@ pub(super) fn check(map: &SiteMap, problems: &mut Vec<Problem>) {
 }
 
 /// Reports lost placement groups of the factors that no volume has. Call it while data is moving out of them.
-pub(super) fn check_former_factors(map: &SiteMap, problems: &mut Vec<Problem>) {
+pub(super) fn check_former_factors(map: &ClusterMap, problems: &mut Vec<Problem>) {
     let former = map.pgs.iter().filter(|pg| map.volumes.iter().all(|volume| volume.replication != pg.factor));
     problems.extend(former.filter(|pg| serving(map, pg) == 0).map(|pg| data_lost(map, pg)));
 }
 
 /// Counts the serving members whose nodes still have the same incarnation, and hence the data.
-fn serving(map: &SiteMap, pg: &Pg) -> usize {
+fn serving(map: &ClusterMap, pg: &Pg) -> usize {
     let serving = pg.members.iter().filter(|member| member.state == MemberState::Serving);
     serving.filter(|member| map.nodes.iter().any(|node| node.replica() == member.replica)).count()
 }
 
 /// Counts the members in some state whose nodes are up.
-fn running(map: &SiteMap, pg: &Pg, is_counted: impl Fn(MemberState) -> bool) -> usize {
+fn running(map: &ClusterMap, pg: &Pg, is_counted: impl Fn(MemberState) -> bool) -> usize {
     let nodes =
         pg.members.iter().filter(|member| is_counted(member.state)).filter_map(|member| map.node_of(member.replica));
     nodes.filter(|node| node.status != NodeStatus::Away).count()
 }
 
-fn data_lost(map: &SiteMap, pg: &Pg) -> Problem {
+fn data_lost(map: &ClusterMap, pg: &Pg) -> Problem {
     let nodes = |serving: bool| {
         let members = pg.members.iter().filter(move |member| (member.state == MemberState::Serving) == serving);
         members.map(|member| member.replica.node)

@@ -3,9 +3,9 @@
 use weft_core::site::tolerance::{self, MIN_HOSTS};
 
 use super::Problem;
-use crate::SiteMap;
+use crate::ClusterMap;
 
-pub(super) fn check(map: &SiteMap, problems: &mut Vec<Problem>) {
+pub(super) fn check(map: &ClusterMap, problems: &mut Vec<Problem>) {
     problems.extend(tolerance::crowded_groups(map).into_iter().map(|group| Problem::VotersShareHost { group }));
 
     let pgs = tolerance::crowded_pgs(map);

@@ -6,14 +6,14 @@ use weft_core::site::plan::drain::remaining;
 use weft_core::site::tolerance;
 
 use crate::findings::Findings;
-use crate::{Client, FeatureLevel, GroupId, GroupReport, NodeId, NodeReport, Result, SiteMap, User, Whoami};
+use crate::{Client, ClusterMap, FeatureLevel, GroupId, GroupReport, NodeId, NodeReport, Result, User, Whoami};
 
 /// What a cluster and its nodes report at one time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ClusterState {
     /// The cluster map.
-    pub map: SiteMap,
+    pub map: ClusterMap,
     /// The reports of the reachable nodes.
     pub reports: BTreeMap<NodeId, NodeReport>,
     /// The cluster's users; empty unless the client is a cluster administrator.
@@ -51,7 +51,7 @@ pub async fn gather(client: &Client) -> Result<ClusterState> {
 }
 
 /// Asks the nodes of a known map for their reports. Unlike [`gather`] it needs no quorum, and lists no users.
-pub async fn observe(client: &Client, map: &SiteMap) -> ClusterState {
+pub async fn observe(client: &Client, map: &ClusterMap) -> ClusterState {
     let answers = client.survey_nodes(map).await.into_iter();
     let (reports, findings) = answers.map(|(node, (report, findings))| ((node, report), (node, findings))).unzip();
     ClusterState { findings, ..ClusterState::new(map.clone(), reports, client.shared.parts.clock.now().secs) }
@@ -59,7 +59,7 @@ pub async fn observe(client: &Client, map: &SiteMap) -> ClusterState {
 
 impl ClusterState {
     /// A state without users.
-    pub fn new(map: SiteMap, reports: BTreeMap<NodeId, NodeReport>, now_s: i64) -> ClusterState {
+    pub fn new(map: ClusterMap, reports: BTreeMap<NodeId, NodeReport>, now_s: i64) -> ClusterState {
         ClusterState { map, reports, users: Vec::new(), now_s, findings: BTreeMap::new() }
     }
 

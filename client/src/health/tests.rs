@@ -8,7 +8,9 @@ use weft_core::site::{Group, MemberState, Node, NodeStatus, Pg, PgMember, Volume
 use super::*;
 use crate::VolumeId;
 use crate::findings::{Findings, MirrorTrouble, Relocation};
-use crate::{CatchUp, FeatureLevel, GroupId, GroupReport, Incarnation, NodeId, NodeReport, ReplicaId, SiteMap, User};
+use crate::{
+    CatchUp, ClusterMap, FeatureLevel, GroupId, GroupReport, Incarnation, NodeId, NodeReport, ReplicaId, User,
+};
 
 const NOW_S: i64 = 1_000_000_000;
 
@@ -31,12 +33,12 @@ fn cluster() -> ClusterState {
         ..Node::default()
     };
     let members = (1..=3).map(|n| PgMember { replica: replica(n), state: MemberState::Serving }).collect();
-    let map = SiteMap {
+    let map = ClusterMap {
         nodes: (1..=3).map(node).collect(),
         groups: (0..2).map(|id| Group { id: GroupId(id), replicas: (1..=3).map(replica).collect() }).collect(),
         volumes: vec![Volume { name: "root".into(), replication: 3, ready: true, ..Volume::default() }],
         pgs: vec![Pg { id: PgId(1), factor: 3, epoch: PgEpoch(1), members }],
-        ..SiteMap::default()
+        ..ClusterMap::default()
     };
     let report = |n: u32| {
         let voters = || (1..=3).map(NodeId).collect();

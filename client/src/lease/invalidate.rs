@@ -7,7 +7,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use weft_core::ids::{Ino, VolumeId};
-use weft_core::namespace::lease::Notice;
+use weft_core::namespace::lease::LeaseInvalidation;
 
 /// The longest TTL given to a downstream cache.
 pub(crate) const MAX_TTL: Duration = Duration::from_secs(1);
@@ -17,7 +17,7 @@ const SLACK: Duration = Duration::from_millis(20);
 /// An invalidation request for a cache of this client's results; see [`crate::Client::invalidations`]. Drop it to
 /// acknowledge. After a second it counts as acknowledged, because every TTL has expired by then.
 #[derive(Debug)]
-pub struct Forget {
+pub struct Invalidation {
     /// The volume that the inodes belong to.
     pub volume: VolumeId,
     /// Directories to invalidate entirely: their attributes, their entries, and the files that were last linked into
@@ -34,11 +34,11 @@ pub struct Forget {
 
 /// The subscribers to invalidations.
 #[derive(Default)]
-pub(crate) struct Listeners(Mutex<Vec<mpsc::UnboundedSender<Forget>>>);
+pub(crate) struct Listeners(Mutex<Vec<mpsc::UnboundedSender<Invalidation>>>);
 
 impl Listeners {
     /// Adds a subscriber.
-    pub(crate) fn listen(&self) -> mpsc::UnboundedReceiver<Forget> {
+    pub(crate) fn listen(&self) -> mpsc::UnboundedReceiver<Invalidation> {
         let (send, receive) = mpsc::unbounded_channel();
         self.0.lock().push(send);
         receive
@@ -59,7 +59,7 @@ impl Listeners {
     pub(super) fn invalidate_inodes(
         &self,
         volume: VolumeId,
-        notice: &Notice,
+        notice: &LeaseInvalidation,
     ) -> Option<impl Future<Output = ()> + Send + use<>> {
         self.send(volume, [&[], &[], &[&notice.dirs[..], &notice.files].concat(), notice.unnamed()])
     }
@@ -69,7 +69,8 @@ impl Listeners {
         self.0.lock().retain(|listener| {
             let (invalidated, wait) = oneshot::channel();
             let [dirs, removed, changed, unnamed] = lists.map(<[Ino]>::to_vec);
-            let listens = listener.send(Forget { volume, dirs, removed, changed, unnamed, _ack: invalidated }).is_ok();
+            let listens =
+                listener.send(Invalidation { volume, dirs, removed, changed, unnamed, _ack: invalidated }).is_ok();
             if listens {
                 acks.push(wait);
             }

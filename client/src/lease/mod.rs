@@ -53,7 +53,7 @@ use weft_core::time::Timestamp;
 
 use self::clock::GroupClock;
 use self::contention::Contention;
-pub use self::invalidate::Forget;
+pub use self::invalidate::Invalidation;
 pub(crate) use self::invalidate::{Listeners, MAX_TTL};
 use self::queue::WriteBackQueue;
 use self::read_cache::Reads;

@@ -9,7 +9,7 @@ use weft_core::broken::{self, Variant};
 use weft_core::ids::{ClientId, Ino};
 use weft_core::limits::MAX_WRITE_BACK_RECORDS;
 use weft_core::namespace::inode::ExtentBody;
-use weft_core::namespace::lease::Held;
+use weft_core::namespace::lease::WriteBackItem;
 use weft_core::namespace::op::Op;
 use weft_core::refusal::Refusal;
 
@@ -46,7 +46,7 @@ pub(super) struct WriteBackQueue {
 }
 
 struct Queued {
-    item: Held,
+    item: WriteBackItem,
     weight: usize,
     bytes: usize,
     since: Instant,
@@ -56,13 +56,13 @@ struct Queued {
 
 /// Mutations that are sent in one log entry, in order.
 pub(super) struct Batch {
-    pub(super) items: Vec<Held>,
+    pub(super) items: Vec<WriteBackItem>,
     /// The callers waiting for a result, by index in `items`.
     pub(super) awaited: BTreeMap<u32, Waiter>,
 }
 
 impl WriteBackQueue {
-    pub(super) fn push(&mut self, item: Held, weight: usize, waiter: Option<Waiter>, now: Instant) {
+    pub(super) fn push(&mut self, item: WriteBackItem, weight: usize, waiter: Option<Waiter>, now: Instant) {
         let bytes = 256 + bytes_of(&item.op);
         self.bytes += bytes;
         self.queued.push_back(Queued { item, weight, bytes, since: now, waiter });
@@ -94,7 +94,7 @@ impl WriteBackQueue {
     }
 
     /// The queued mutations in order, without the batch in flight.
-    pub(super) fn items(&self) -> impl ExactSizeIterator<Item = &Held> {
+    pub(super) fn items(&self) -> impl ExactSizeIterator<Item = &WriteBackItem> {
         self.queued.iter().map(|queued| &queued.item)
     }
 
@@ -121,7 +121,7 @@ impl WriteBackQueue {
 
     /// Takes the next batch, which is in flight until [`Self::finish_batch`].
     pub(super) fn begin_batch(&mut self, client: ClientId) -> Batch {
-        let (mut items, mut weight, mut size): (Vec<Held>, usize, usize) = (Vec::new(), 0, 0);
+        let (mut items, mut weight, mut size): (Vec<WriteBackItem>, usize, usize) = (Vec::new(), 0, 0);
         let mut awaited = BTreeMap::new();
         while let Some(next) = self.queued.front() {
             let full = items.len() >= BATCH_MUTATIONS
@@ -178,7 +178,7 @@ impl WriteBackQueue {
 }
 
 /// The file that a mutation creates or modifies.
-pub(super) fn file_of(item: &Held) -> Option<Ino> {
+pub(super) fn file_of(item: &WriteBackItem) -> Option<Ino> {
     item.new_ino.or(match &item.op {
         Op::Commit(commit) => Some(commit.ino),
         Op::Truncate { ino, .. } | Op::Setattr { ino, .. } | Op::SetXattr { ino, .. } | Op::RemoveXattr { ino, .. } => {
@@ -189,7 +189,7 @@ pub(super) fn file_of(item: &Held) -> Option<Ino> {
 }
 
 /// The lowest counter among the chunks of `client` that a mutation references.
-fn lowest_chunk(item: &Held, client: ClientId) -> Option<u64> {
+fn lowest_chunk(item: &WriteBackItem, client: ClientId) -> Option<u64> {
     let Op::Commit(commit) = &item.op else { return None };
     let own = commit.extents.iter().filter_map(|extent| match extent.body {
         ExtentBody::Chunk { chunk, .. } => (chunk.client == client).then_some(chunk.counter),

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use weft_core::entry::Cred;
 use weft_core::ids::Ino;
 use weft_core::namespace::inode::Attr;
-use weft_core::namespace::lease::{Held, Route};
+use weft_core::namespace::lease::{Route, WriteBackItem};
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 
@@ -65,7 +65,12 @@ impl VolumeLeases {
             let change = inner.reads.seen.begin(&op);
             let time = inner.clock.time(now);
             let (waiter, receiver) = oneshot::channel();
-            inner.queue.push(Held { root: dir, new_ino: None, time, cred, op: op.clone() }, WEIGHT, Some(waiter), now);
+            inner.queue.push(
+                WriteBackItem { root: dir, new_ino: None, time, cred, op: op.clone() },
+                WEIGHT,
+                Some(waiter),
+                now,
+            );
             inner.queue.request_flush();
             (Attr { nlink: 0, ctime: time, ..attr }, change, receiver)
         };

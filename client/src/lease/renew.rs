@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use tokio::time::Instant;
 use weft_core::ids::Ino;
-use weft_core::namespace::lease::{Notice, NoticeId};
+use weft_core::namespace::lease::{InvalidationId, LeaseInvalidation};
 use weft_proto::convert::Watching;
 
 use super::VolumeLeases;
@@ -34,7 +34,7 @@ impl VolumeLeases {
 
     /// Applies the leader's list of open invalidations: suspends caching for the new ones and resumes it for the
     /// finished ones. Returns whether the list has changed.
-    fn apply_notices(self: &Arc<Self>, notices: Vec<(NoticeId, Notice)>) -> bool {
+    fn apply_notices(self: &Arc<Self>, notices: Vec<(InvalidationId, LeaseInvalidation)>) -> bool {
         let (new, differ) = {
             let (inner, now) = (&mut *self.inner.lock(), Instant::now());
             let differ = !inner.watches.open().iter().map(|(id, _)| id).eq(notices.iter().map(|(id, _)| id));

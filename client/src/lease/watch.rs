@@ -1,6 +1,6 @@
 //! Watches on directories that other clients keep changing while this client keeps reading them.
 //!
-//! For a watched directory the leader sends an invalidation (a [`Notice`]) before each mutation instead of recalling
+//! For a watched directory the leader sends an invalidation (a [`LeaseInvalidation`]) before each mutation instead of recalling
 //! the read lease. Only the affected inodes are uncached, until the mutation has finished. The caller supplies the
 //! time.
 //!
@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use weft_core::ids::Ino;
 use weft_core::limits::MAX_WATCHED;
-use weft_core::namespace::lease::{Notice, NoticeId, PendingMutation, ReadCache};
+use weft_core::namespace::lease::{InvalidationId, LeaseInvalidation, PendingMutation, ReadCache};
 
 /// A watch ends after this many invalidations without a query.
 const CREDIT: u32 = 64;
@@ -26,9 +26,9 @@ const MAX_FINISHED: usize = 64;
 #[derive(Default)]
 pub(super) struct Watches {
     dirs: BTreeMap<Ino, Watch>,
-    open: BTreeMap<NoticeId, OpenNotice>,
+    open: BTreeMap<InvalidationId, OpenNotice>,
     /// The most recently finished invalidations, each with the time at which the client learnt that.
-    finished: VecDeque<(Instant, Notice)>,
+    finished: VecDeque<(Instant, LeaseInvalidation)>,
     evicted_at: Option<Instant>,
 }
 
@@ -39,7 +39,7 @@ struct Watch {
 }
 
 struct OpenNotice {
-    notice: Notice,
+    notice: LeaseInvalidation,
     change: PendingMutation,
     /// Whether all downstream caches have acknowledged it.
     acknowledged: bool,
@@ -77,7 +77,7 @@ impl Watches {
     }
 
     /// The invalidations not known to be finished, in order, and whether each is acknowledged.
-    pub(super) fn open(&self) -> Vec<(NoticeId, bool)> {
+    pub(super) fn open(&self) -> Vec<(InvalidationId, bool)> {
         self.open.iter().map(|(id, open)| (*id, open.acknowledged)).collect()
     }
 
@@ -86,9 +86,9 @@ impl Watches {
     pub(super) fn apply_notices(
         &mut self,
         seen: &mut ReadCache,
-        notices: Vec<(NoticeId, Notice)>,
+        notices: Vec<(InvalidationId, LeaseInvalidation)>,
         now: Instant,
-    ) -> (Vec<(NoticeId, Notice)>, Vec<Ino>) {
+    ) -> (Vec<(InvalidationId, LeaseInvalidation)>, Vec<Ino>) {
         for (_, open) in self.open.extract_if(.., |id, _| !notices.iter().any(|(still, _)| still == id)) {
             if !open.acknowledged {
                 // The acknowledgement was too slow, and later ones would be too.
@@ -127,7 +127,7 @@ impl Watches {
     }
 
     /// Records that all downstream caches have acknowledged an invalidation.
-    pub(super) fn acknowledge(&mut self, id: NoticeId) {
+    pub(super) fn acknowledge(&mut self, id: InvalidationId) {
         self.open.entry(id).and_modify(|open| open.acknowledged = true);
     }
 
@@ -155,8 +155,11 @@ mod tests {
     const FILE: Ino = Ino(8);
     const MS: Duration = Duration::from_millis(1);
 
-    fn notice(number: u64, files: &[Ino]) -> Vec<(NoticeId, Notice)> {
-        vec![(NoticeId { term: 1, leader: NodeId(1), number }, Notice { dirs: vec![DIR], files: files.into() })]
+    fn notice(number: u64, files: &[Ino]) -> Vec<(InvalidationId, LeaseInvalidation)> {
+        vec![(
+            InvalidationId { term: 1, leader: NodeId(1), number },
+            LeaseInvalidation { dirs: vec![DIR], files: files.into() },
+        )]
     }
 
     fn receive_and_ack(watches: &mut Watches, seen: &mut ReadCache, number: u64, now: Instant) {

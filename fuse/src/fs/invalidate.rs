@@ -2,7 +2,7 @@
 //! it.
 //!
 //! Replies get a TTL only under a lease; otherwise the kernel asks every time. Before the client releases a lease it
-//! sends a [`Forget`], and the mount invalidates the attributes, the pages of open files and the dentries cached under
+//! sends a [`Invalidation`], and the mount invalidates the attributes, the pages of open files and the dentries cached under
 //! it. Invalidations run on their own threads, because the kernel may block them until a request that holds a lock is
 //! answered.
 
@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
-use weft_client::{Attr, Forget, Ino, Kind, Volume, VolumeId};
+use weft_client::{Attr, Ino, Invalidation, Kind, Volume, VolumeId};
 
 use super::State;
 use super::pages::Pages;
@@ -63,7 +63,7 @@ struct Subject {
     ino: Ino,
 }
 
-/// The scope of an invalidation in a volume: the lists of a [`Forget`].
+/// The scope of an invalidation in a volume: the lists of a [`Invalidation`].
 #[derive(Default)]
 struct Scope {
     dirs: BTreeSet<Ino>,
@@ -269,7 +269,7 @@ impl State {
     }
 
     /// Invalidates the kernel's cache of the inodes that another client is about to change.
-    pub(super) async fn invalidate(self: Arc<Self>, invalidation: Forget, kernel: Arc<dyn Invalidate>) {
+    pub(super) async fn invalidate(self: Arc<Self>, invalidation: Invalidation, kernel: Arc<dyn Invalidate>) {
         let wanted = Scope {
             dirs: invalidation.dirs.iter().copied().collect(),
             removed: invalidation.removed.clone(),

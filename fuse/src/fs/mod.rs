@@ -38,7 +38,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
-use weft_client::{Cred, Forget, Ino, Name, ViewId, Volume};
+use weft_client::{Cred, Ino, Invalidation, Name, ViewId, Volume};
 use weft_core::namespace::inode::Attr;
 
 use self::atimes::Atimes;
@@ -128,7 +128,7 @@ impl FileSystem {
     /// Starts forwarding the client's invalidations to the kernel.
     pub(crate) fn forward_invalidations(
         &self,
-        mut invalidations: UnboundedReceiver<Forget>,
+        mut invalidations: UnboundedReceiver<Invalidation>,
         kernel: Arc<dyn Invalidate>,
         runtime: &Handle,
     ) {

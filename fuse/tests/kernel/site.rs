@@ -29,7 +29,7 @@ use weft_core::namespace::query::{Answer, Query};
 use weft_core::namespace::step::Step;
 use weft_core::namespace::volume::AttachVolume;
 use weft_core::refusal::Refusal;
-use weft_core::site::{self, MemberState, Pg, PgMember, SiteMap};
+use weft_core::site::{self, ClusterMap, MemberState, Pg, PgMember};
 use weft_core::time::Timestamp;
 use weft_proto::link::{Listen, MESSAGE_LIMIT, Tcp, incoming, server};
 use weft_proto::pb::{self, chunk_server, meta_server, site_server};
@@ -326,11 +326,11 @@ impl Shared {
         own.map(|(_, volume, dir)| convert::inode_ref(*volume, *dir)).collect()
     }
 
-    fn map(&self) -> SiteMap {
+    fn map(&self) -> ClusterMap {
         let replica = ReplicaId { node: NodeId(1), incarnation: Incarnation(5) };
         let members = vec![PgMember { replica, state: MemberState::Serving }];
         let (version, volumes) = self.volumes.lock().clone();
-        SiteMap {
+        ClusterMap {
             version,
             site: SITE,
             name: "memory".into(),

@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use weft_core::ids::{PgEpoch, PgId, ReplicaId};
 use weft_core::refusal::Refusal;
-use weft_core::site::{MemberState, Pg, PgMember, SiteMap};
+use weft_core::site::{ClusterMap, MemberState, Pg, PgMember};
 
 use super::compare::{self, Page};
 use super::digest::SortKey;
@@ -234,7 +234,7 @@ pub(crate) async fn run(shared: Arc<Shared>) {
 /// The groups that `replica` must backfill. A group whose serving members have all lost their data has no source, so its
 /// backfill could never end; `weft cluster status` reports that loss instead. One that is complete already stays, because
 /// the server must go on reporting that it has the only copy.
-fn to_backfill<'a>(map: &'a SiteMap, replica: ReplicaId, catch_up: &CatchUp) -> Vec<&'a Pg> {
+fn to_backfill<'a>(map: &'a ClusterMap, replica: ReplicaId, catch_up: &CatchUp) -> Vec<&'a Pg> {
     let is_behind = |member: &PgMember| member.replica == replica && member.state == MemberState::Behind;
     let is_source = |member: &PgMember| {
         member.state == MemberState::Serving && map.nodes.iter().any(|node| node.replica() == member.replica)
@@ -245,7 +245,7 @@ fn to_backfill<'a>(map: &'a SiteMap, replica: ReplicaId, catch_up: &CatchUp) -> 
 
 /// Compares all groups, then fetches their missing chunks group by group. Returns true if all are complete. Returns
 /// early on a newer map, which may list more groups; the progress is kept.
-async fn backfill_all(shared: &Shared, map: &SiteMap, behind: &[&Pg]) -> bool {
+async fn backfill_all(shared: &Shared, map: &ClusterMap, behind: &[&Pg]) -> bool {
     let is_newest = || shared.map.get().version == map.version;
     // Skip groups whose old chunks are being deleted: a comparison would count those as present.
     let is_left = |pg: &&&Pg| shared.leaving.lock().contains(&pg.id);
@@ -416,7 +416,7 @@ mod tests {
             PgMember { replica, state: MemberState::Behind },
         ];
         let pg = Pg { id: PgId(1), factor: 1, epoch: PgEpoch(5), members };
-        let mut map = SiteMap { nodes: vec![own, source], pgs: vec![pg], ..SiteMap::default() };
+        let mut map = ClusterMap { nodes: vec![own, source], pgs: vec![pg], ..ClusterMap::default() };
         assert_eq!(to_backfill(&map, replica, &catch_up).len(), 1);
         map.nodes[1].status = NodeStatus::Away;
         assert_eq!(to_backfill(&map, replica, &catch_up).len(), 1, "a node that is down may return");

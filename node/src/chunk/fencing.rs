@@ -14,14 +14,14 @@ use weft_core::refusal::Refusal;
 use weft_core::site::fencing::{ChunkOp, LeaseState, may_acknowledge};
 use weft_core::site::{Pg, PgMember};
 
-use crate::map::MapCell;
+use crate::map::SharedMap;
 
 /// How long a request waits for this node to receive a cluster map that the sender already has.
 const MAP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The lease and cluster map that decide whether this server may acknowledge.
 pub(crate) struct Fence {
-    map: MapCell,
+    map: SharedMap,
     replica: ReplicaId,
     lease: Mutex<Lease>,
 }
@@ -34,7 +34,7 @@ struct Lease {
 
 impl Fence {
     /// Starts without a lease.
-    pub(crate) fn new(map: MapCell, replica: ReplicaId) -> Fence {
+    pub(crate) fn new(map: SharedMap, replica: ReplicaId) -> Fence {
         Fence { map, replica, lease: Mutex::default() }
     }
 

@@ -15,7 +15,7 @@ use super::reclaim::{self, Idle};
 use super::segment;
 use super::store::{Inner, SegmentState, Spare, State};
 use super::usage::chunk_hash;
-use crate::parts::{DiskFile, OpenMode, write_durable};
+use crate::env::{DiskFile, OpenMode, write_durable};
 
 const TICK: Duration = Duration::from_secs(1);
 /// Free segments kept for reuse. Further ones are removed.

@@ -33,7 +33,7 @@ impl LowSpace {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::parts::Space;
+    use crate::env::Space;
 
     #[test]
     fn a_full_store_recovers_only_above_the_free_space_threshold() {

@@ -41,19 +41,12 @@ pub mod service;
 pub mod store;
 mod usage;
 
+pub use crate::deprecated::chunk::*;
 pub use admission::Admission;
 pub use catchup::BackfillProgress;
 pub(crate) use fetch::{RateLimiter, read_from_member};
 pub use recover::RecoveryReport;
 pub use server::{ChunkHealth, ChunkServer, HeartbeatFacts};
-
-/// Former name of [`BackfillProgress`].
-#[deprecated(note = "use `BackfillProgress`")]
-pub type Tally = BackfillProgress;
-
-/// Former name of [`RecoveryReport`].
-#[deprecated(note = "use `RecoveryReport`")]
-pub type Mended = RecoveryReport;
 
 #[cfg(test)]
 mod tests;

@@ -16,7 +16,7 @@ use super::index::ChunkLocation;
 use super::lifecycle::{is_obsolete, next_len, read_table};
 use super::segment;
 use super::store::{Inner, SegmentState, State};
-use crate::parts::OpenMode;
+use crate::env::OpenMode;
 
 /// A store is idle after this long without a write.
 const IDLE_AFTER: Duration = Duration::from_secs(10);

@@ -22,7 +22,7 @@ use super::lifecycle::{read_table, read_trailer};
 use super::segment::{self, UnsealedSegment};
 use super::store::{OpenError, SegmentState, Spare, State, index_dir};
 use super::usage::{Usage, chunk_hash};
-use crate::parts::{Disk, DiskFile, OpenMode, write, write_durable};
+use crate::env::{Disk, DiskFile, OpenMode, write, write_durable};
 
 /// The result of recovery.
 pub(crate) struct Recovered {

@@ -16,7 +16,7 @@ use weft_core::refusal::Refusal;
 use super::digest::SortKey;
 use super::fetch::RateLimiter;
 use super::server::Shared;
-use crate::parts::Disk;
+use crate::env::Disk;
 use crate::settings::ChunkSettings;
 
 /// Chunks listed from the index at a time.

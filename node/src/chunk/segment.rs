@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::format::{Entry, FIRST_RECORD, SegmentHeader, table_len};
-use crate::parts::DiskFile;
+use crate::env::DiskFile;
 
 /// An unsealed segment: the active one, or a retired one that waits to be sealed.
 pub(crate) struct UnsealedSegment {

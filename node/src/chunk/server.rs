@@ -27,9 +27,9 @@ use super::orphans;
 use super::scrub::{self, ScrubCounters};
 use super::service::{ChunkService, Counters};
 use super::store::{OpenError, Store, StoreSettings};
+use crate::env::NodeEnv;
 use crate::identity::Identity;
-use crate::map::MapCell;
-use crate::parts::Parts;
+use crate::map::SharedMap;
 use crate::peers::Peers;
 use crate::recovery::Generations;
 use crate::settings::ChunkSettings;
@@ -45,7 +45,7 @@ pub struct ChunkServer {
 /// State shared by the tasks and the service of a chunk server.
 pub(crate) struct Shared {
     pub(crate) replica: ReplicaId,
-    pub(crate) map: MapCell,
+    pub(crate) map: SharedMap,
     pub(crate) peers: Peers,
     pub(crate) store: Store,
     pub(crate) fence: Fence,
@@ -122,10 +122,10 @@ impl ChunkServer {
     /// # Errors
     /// The disk fails, or a newer version wrote the directory.
     pub async fn open(
-        parts: &Parts,
+        parts: &NodeEnv,
         settings: &ChunkSettings,
         identity: &Identity,
-        map: MapCell,
+        map: SharedMap,
         peers: Peers,
     ) -> Result<Arc<ChunkServer>, OpenError> {
         let store = StoreSettings {
@@ -250,12 +250,6 @@ impl ChunkServer {
         self.shared.store.checksum_errors()
     }
 
-    /// Former name of [`Self::checksum_errors`].
-    #[deprecated(note = "use `checksum_errors`")]
-    pub fn bad_sums(&self) -> u64 {
-        self.checksum_errors()
-    }
-
     /// Scrub, repair and backfill statistics since startup.
     pub fn health(&self) -> ChunkHealth {
         let Shared { healer, reread, catch_up, .. } = &*self.shared;
@@ -284,12 +278,6 @@ impl ChunkServer {
     /// Chunks that are suspected or known to be corrupt or missing, and are not repaired yet.
     pub fn pending_repairs(&self) -> Vec<ChunkKey> {
         self.shared.healer.pending_repairs()
-    }
-
-    /// Former name of [`Self::pending_repairs`].
-    #[deprecated(note = "use `pending_repairs`")]
-    pub fn sick(&self) -> Vec<ChunkKey> {
-        self.pending_repairs()
     }
 
     /// The underlying store, for tools and tests.

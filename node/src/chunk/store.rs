@@ -33,7 +33,7 @@ use super::lifecycle;
 use super::recover::{self, RecoveryReport};
 use super::segment::{self, UnsealedSegment};
 use super::usage::Usage;
-use crate::parts::{Disk, DiskFile, OpenMode, Rng, Space, WriteDone};
+use crate::env::{Disk, DiskFile, OpenMode, Rng, Space, WriteDone};
 
 /// Configuration of a [`Store`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -352,12 +352,6 @@ impl Store {
         Ok(len)
     }
 
-    /// Former name of [`Self::verify`].
-    #[deprecated(note = "use `verify`")]
-    pub async fn reread(&self, key: ChunkKey) -> Result<u32, Refusal> {
-        self.verify(key).await
-    }
-
     /// A chunk's location, and the checksums from its header. The checksums are `None` if the header is corrupt.
     ///
     /// # Errors
@@ -494,32 +488,14 @@ impl Store {
         self.inner.recovery
     }
 
-    /// Former name of [`Self::recovery_report`].
-    #[deprecated(note = "use `recovery_report`")]
-    pub fn mended(&self) -> RecoveryReport {
-        self.recovery_report()
-    }
-
     /// Blocks that failed checksum verification since startup.
     pub fn checksum_errors(&self) -> u64 {
         self.inner.bad_sums.load(Ordering::Relaxed)
     }
 
-    /// Former name of [`Self::checksum_errors`].
-    #[deprecated(note = "use `checksum_errors`")]
-    pub fn bad_sums(&self) -> u64 {
-        self.checksum_errors()
-    }
-
     /// Chunks deleted and bytes returned to the file system since startup.
     pub fn reclaimed(&self) -> (u64, u64) {
         (self.inner.deleted.load(Ordering::Relaxed), self.inner.given_back.load(Ordering::Relaxed))
-    }
-
-    /// Former name of [`Self::reclaimed`].
-    #[deprecated(note = "use `reclaimed`")]
-    pub fn given_back(&self) -> (u64, u64) {
-        self.reclaimed()
     }
 
     /// Stops accepting chunks, waits for writes in flight and persists the index. Idempotent.

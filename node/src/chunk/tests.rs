@@ -12,7 +12,7 @@ use weft_core::checksum::{block_sums, first_bad_block};
 use weft_core::ids::{ChunkId, ClientId, GroupId, Incarnation, NodeId, PgEpoch, PgId, ReplicaId, SiteId, SpaceId};
 use weft_core::refusal::Refusal;
 use weft_core::site::MemberState::{Away, Behind, Leaving, Serving};
-use weft_core::site::{MemberState, Node, NodeStatus, Pg, PgMember, SiteMap};
+use weft_core::site::{ClusterMap, MemberState, Node, NodeStatus, Pg, PgMember};
 use weft_core::time::Timestamp;
 use weft_core::view::ViewError;
 use weft_proto::link::{self, Listen, MESSAGE_LIMIT, Tcp};
@@ -24,9 +24,9 @@ use weft_proto::{PROTOCOL, pb};
 use super::index::{ChunkKey, MemoryIndexes};
 use super::server::ChunkServer;
 use crate::disk::MemDisk;
+use crate::env::{Clock, NodeEnv, Rng};
 use crate::identity::Identity;
-use crate::map::MapCell;
-use crate::parts::{Clock, Parts, Rng};
+use crate::map::SharedMap;
 use crate::peers::Peers;
 use crate::real::Udp;
 use crate::records::{RecordStore, RecordStores};
@@ -77,8 +77,8 @@ fn identity(node: u32) -> Identity {
 }
 
 /// The injected environment of a server. `seed` must differ for each start.
-fn parts(disk: &MemDisk, seed: u64) -> Parts {
-    Parts {
+fn parts(disk: &MemDisk, seed: u64) -> NodeEnv {
+    NodeEnv {
         clock: Arc::new(FixedClock),
         dice: Arc::new(TestRng(AtomicU64::new(seed))),
         disk: Arc::new(disk.clone()),
@@ -92,7 +92,7 @@ fn parts(disk: &MemDisk, seed: u64) -> Parts {
 
 struct TestNode {
     server: Arc<ChunkServer>,
-    map: MapCell,
+    map: SharedMap,
     disk: MemDisk,
     channel: tonic::transport::Channel,
     client: ChunkClient<tonic::transport::Channel>,
@@ -124,7 +124,7 @@ impl TestCluster {
         let mut addrs = Vec::new();
         for node in 1..=3u32 {
             let tcp = Arc::new(Tcp);
-            let map = MapCell::default();
+            let map = SharedMap::default();
             let disk = MemDisk::new();
             let parts = parts(&disk, node.into());
             let peers = Peers::new(tcp.clone(), map.clone());
@@ -149,7 +149,7 @@ impl TestCluster {
         three
     }
 
-    fn map(&self, states: [MemberState; 3]) -> SiteMap {
+    fn map(&self, states: [MemberState; 3]) -> ClusterMap {
         let node = |(n, addr): (u32, &String)| Node {
             id: NodeId(n),
             incarnation: replica(n).incarnation,
@@ -161,7 +161,7 @@ impl TestCluster {
         let members = states.iter().zip(1..).map(|(state, n)| PgMember { replica: replica(n), state: *state });
         let pg = Pg { id: PG, factor: 3, epoch: PgEpoch(self.epoch), members: members.collect() };
         let nodes = (1..).zip(&self.addrs).map(node).collect();
-        SiteMap { version: self.version, site: SiteId(1), nodes, pgs: vec![pg], ..SiteMap::default() }
+        ClusterMap { version: self.version, site: SiteId(1), nodes, pgs: vec![pg], ..ClusterMap::default() }
     }
 
     /// Starts a new epoch with these member states and sends the map to all three servers.

@@ -30,7 +30,7 @@ pub(super) const MIN_DIRECT_BYTES: u64 = 256 << 10;
 #[derive(Default)]
 pub(super) struct Direct {
     handle: Handle,
-    /// The file's length if it is a log ([`crate::parts::OpenMode::Append`]). Padding never extends a log.
+    /// The file's length if it is a log ([`crate::env::OpenMode::Append`]). Padding never extends a log.
     log_len: Option<u64>,
     /// End of the last run. The buffer starts with that run's partial last block.
     end: Option<u64>,

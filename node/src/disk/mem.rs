@@ -11,7 +11,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::within;
-use crate::parts::{Disk, DiskFile, OpenMode, Space, WriteDone};
+use crate::env::{Disk, DiskFile, OpenMode, Space, WriteDone};
 
 /// Unit in which a crash tears a write.
 const SECTOR: usize = 512;
@@ -178,12 +178,6 @@ impl MemDisk {
         let file = inner.files.get_mut(path).expect("the file exists");
         file.bytes[offset] ^= mask;
         file.flushed[offset] ^= mask;
-    }
-
-    /// Former name of [`Self::corrupt`].
-    #[deprecated(note = "use `corrupt`")]
-    pub fn rot(&self, path: &Path, offset: usize, mask: u8) {
-        self.corrupt(path, offset, mask)
     }
 
     /// A file's bytes as reads see them.

@@ -17,7 +17,7 @@ use super::direct::{self, Direct};
 use super::ring::{self, Ring};
 use super::writer::{Job, Writer};
 use super::{sys, within};
-use crate::parts::{Disk, DiskFile, FileLocation, OpenMode, Space, WriteDone};
+use crate::env::{Disk, DiskFile, FileLocation, OpenMode, Space, WriteDone};
 
 /// Suffix of a temporary file that is being created. Only a crash leaves one behind, and `list` hides it.
 const TEMP_SUFFIX: &str = ".weft-tmp";

@@ -7,7 +7,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use crate::parts::Space;
+use crate::env::Space;
 
 /// Maximum slices per vectored call (`IOV_MAX` on Linux).
 const MAX_SLICES: usize = 1024;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::{MemDisk, RealDisk};
-use crate::parts::{Disk, OpenMode, write_durable};
+use crate::env::{Disk, OpenMode, write_durable};
 
 fn real() -> (tempfile::TempDir, Arc<dyn Disk>) {
     let dir = tempfile::tempdir().unwrap();
@@ -21,7 +21,7 @@ async fn a_direct_read_of_any_range_returns_what_was_written() {
     let file = disk.open(Path::new("file"), OpenMode::Create { len: LEN as u64 }).await.unwrap();
     let data: Bytes = (0..LEN).map(|at| (at % 251) as u8).collect();
     // Not yet on the disk, as far as the page cache is concerned.
-    crate::parts::write(&*file, 0, vec![data.clone()]).await.unwrap();
+    crate::env::write(&*file, 0, vec![data.clone()]).await.unwrap();
 
     for range in [0..1 << 20, 64..(512 << 10) + 64, 4095..300_001, 700_000..LEN, 5..10] {
         assert!(file.read_direct(range.start as u64, range.len()).await.unwrap() == data[range.clone()], "{range:?}");

@@ -17,7 +17,7 @@ use parking_lot::{Condvar, Mutex};
 
 use super::direct::{Direct, MIN_DIRECT_BYTES};
 use super::sys;
-use crate::parts::WriteDone;
+use crate::env::WriteDone;
 
 /// The thread exits after this long without work; the next job starts another.
 const IDLE: Duration = Duration::from_secs(5);

@@ -10,7 +10,7 @@ use tonic::{Request, Response, Status};
 use weft_core::entry::Command;
 use weft_core::ids::{ChunkId, GroupId, Incarnation, NodeId, PgId, ReplicaId, SpaceId};
 use weft_core::limits::MAX_CHUNK;
-use weft_core::machine::{self, ChunkState, NamedChunk};
+use weft_core::machine::{self, ChunkState, ReferencedChunk};
 use weft_core::refusal::Refusal;
 use weft_core::storage::locator;
 use weft_core::view::{View, ViewError};
@@ -201,7 +201,7 @@ async fn replicated(
     space: SpaceId,
     mut after: Option<ChunkId>,
     limit: usize,
-) -> Result<(Vec<NamedChunk>, bool), Refusal> {
+) -> Result<(Vec<ReferencedChunk>, bool), Refusal> {
     loop {
         let page = group.read(|view| machine::named_chunks(view, space, after, limit)).await?;
         let is_last = page.len() < limit;

@@ -13,14 +13,14 @@ use weft_core::refusal::Refusal;
 use weft_core::view::View;
 
 use super::Request;
-use crate::map::MapCell;
+use crate::map::SharedMap;
 use crate::meta::Group;
 
 /// How long a request waits for this node's cluster map to be as new as its client's.
 const MAP_WAIT: Duration = Duration::from_secs(2);
 
 /// Changes where the policies of a volume apply. Idempotent.
-pub(crate) async fn rebind(group: &Group, map: &MapCell, volume: VolumeId, edit: &Edit) -> Result<(), Refusal> {
+pub(crate) async fn rebind(group: &Group, map: &SharedMap, volume: VolumeId, edit: &Edit) -> Result<(), Refusal> {
     group.level()?.require(FeatureLevel::RECOVERY)?;
     loop {
         let map = map.get();

@@ -26,9 +26,9 @@ use weft_proto::trust::Who;
 
 use super::report::Reporter;
 use super::{Resource, Turn};
-use crate::map::MapCell;
+use crate::env::Clock;
+use crate::map::SharedMap;
 use crate::meta::Group;
-use crate::parts::Clock;
 use crate::site::service::SiteService;
 use crate::trust::KeyStore;
 
@@ -43,7 +43,7 @@ pub(crate) fn published(event: &Event, op: &Op) -> Option<(Ino, u64)> {
 
 pub(crate) struct Enforcer {
     pub(super) key_store: Option<Arc<KeyStore>>,
-    pub(super) map: MapCell,
+    pub(super) map: SharedMap,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) reporter: Reporter,
     bindings: BindingCache,

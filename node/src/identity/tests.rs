@@ -6,7 +6,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::*;
-use crate::parts::{DiskFile, OpenMode, Space};
+use crate::env::{DiskFile, OpenMode, Space};
 
 /// An in-memory disk that supports only small files.
 #[derive(Default)]

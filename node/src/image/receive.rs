@@ -6,14 +6,14 @@ use weft_core::ids::{ChunkId, PgId, SpaceId};
 use weft_core::image::intake::{self, ImageStep};
 use weft_core::image::{self, Difference, Digest, ImageAsk, ImageReply, Page, PageSize, Part, Record};
 use weft_core::limits::MAX_CHANGES;
-use weft_core::machine::NamedChunk;
+use weft_core::machine::ReferencedChunk;
 use weft_core::refusal::Refusal;
 use weft_proto::image::{MAX_BATCH, unexpected};
 
 use super::{Images, step};
+use crate::env::Rng;
 use crate::meta::Group;
 use crate::meta::upload::{Upload, upload};
-use crate::parts::Rng;
 
 /// Concurrent uploads of one request.
 const UPLOADS: usize = 64;
@@ -55,14 +55,14 @@ impl Images {
         }
     }
 
-    async fn store(&self, space: SpaceId, factor: u8, chunk: ChunkId, data: Bytes) -> Result<NamedChunk, Refusal> {
+    async fn store(&self, space: SpaceId, factor: u8, chunk: ChunkId, data: Bytes) -> Result<ReferencedChunk, Refusal> {
         let copier = &self.copier;
         let map = copier.map.get();
         let len = data.len() as u32;
 
         let what = Upload { space, chunk, factor, data };
         match upload(&copier.peers, copier.chunks.as_ref(), &map, &ByChunk(chunk), what).await {
-            Ok(pg) => Ok(NamedChunk { chunk, pg: PgId(pg), len }),
+            Ok(pg) => Ok(ReferencedChunk { chunk, pg: PgId(pg), len }),
             Err(refusal) => Err(map.no_room(factor).unwrap_or(Refusal::Unknown { why: refusal.to_string() })),
         }
     }

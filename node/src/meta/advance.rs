@@ -20,7 +20,7 @@ use weft_core::site::SiteCommand;
 use weft_core::time::Timestamp;
 
 use super::group::{Group, RETRY_AFTER_MS};
-use crate::parts::Rng;
+use crate::env::Rng;
 use crate::recovery::ReplicaGuard;
 
 /// A step of the wall clock by more than this suggests a machine that was resumed from a snapshot of its memory.

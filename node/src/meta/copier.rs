@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use weft_core::checksum::block_sums;
 use weft_core::entry::Command;
 use weft_core::ids::{ChunkId, ClientId, PgId, SpaceId};
-use weft_core::machine::NamedChunk;
+use weft_core::machine::ReferencedChunk;
 use weft_core::mirror::copies::Copy;
 use weft_core::namespace::relocate;
 use weft_core::refusal::Refusal;
@@ -22,8 +22,8 @@ use super::upload::{Upload, upload};
 use crate::chunk::index::ChunkKey;
 use crate::chunk::service::ChunkService;
 use crate::chunk::{RateLimiter, read_from_member};
-use crate::map::MapCell;
-use crate::parts::Rng;
+use crate::env::Rng;
+use crate::map::SharedMap;
 use crate::peers::Peers;
 use crate::site::service::SiteService;
 use crate::storage::Storage;
@@ -100,7 +100,7 @@ impl Uploader {
 /// Reads and stores chunks for the leaders of this node.
 #[derive(Clone)]
 pub(crate) struct Copier {
-    pub(crate) map: MapCell,
+    pub(crate) map: SharedMap,
     pub(crate) peers: Peers,
     /// The chunk server of this node, if it has one.
     pub(crate) chunks: Option<ChunkService>,
@@ -159,7 +159,7 @@ impl Copier {
     pub(crate) async fn recall(
         &self,
         group: &Group,
-        old: NamedChunk,
+        old: ReferencedChunk,
         uploader: &Uploader,
         pace: &RateLimiter,
     ) -> Result<Copy, Refusal> {

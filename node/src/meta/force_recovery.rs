@@ -21,7 +21,7 @@ use futures::future::join_all;
 use weft_core::codec;
 use weft_core::entry::{Command, Entry};
 use weft_core::ids::{GroupId, NodeId, ReplicaId};
-use weft_core::site::{self, SiteCommand, SiteMap};
+use weft_core::site::{self, ClusterMap, SiteCommand};
 use weft_core::time::Timestamp;
 
 use super::groups::RECORDS_DIR;
@@ -29,8 +29,9 @@ use super::log::SegmentLog;
 use super::log_reset;
 use super::machine::POSITION;
 use super::raft::OfflineReplica;
+pub use crate::deprecated::meta_force_recovery::*;
+use crate::env::{Disk, NodeEnv};
 use crate::identity::{DataDir, DataDirError, Identity, LogGeneration};
-use crate::parts::{Disk, Parts};
 use crate::settings::Settings;
 
 /// A node that does not accept a connection within this time counts as unreachable.
@@ -92,7 +93,7 @@ pub struct ForcedRecovery {
     identity: Identity,
     addr: String,
     clock: Timestamp,
-    map: SiteMap,
+    map: ClusterMap,
     life: LogGeneration,
     groups: Vec<(GroupId, OfflineReplica)>,
     log: Arc<SegmentLog>,
@@ -103,7 +104,7 @@ impl ForcedRecovery {
     ///
     /// # Errors
     /// Recovery is not possible, or not needed.
-    pub async fn inspect(settings: &Settings, parts: &Parts) -> Result<ForcedRecovery, RecoveryError> {
+    pub async fn inspect(settings: &Settings, parts: &NodeEnv) -> Result<ForcedRecovery, RecoveryError> {
         let data_dir = DataDir(&*parts.disk);
         let identity = data_dir.identity().await?.ok_or(DataDirError::Fresh)?;
         let life = data_dir.log_life().await?.filter(|life| life.begun).ok_or(RecoveryError::NoSite)?;
@@ -111,7 +112,7 @@ impl ForcedRecovery {
         let (log, states) = opened.map_err(|error| RecoveryError::Log(error.to_string()))?;
         let records = settings.data.join(RECORDS_DIR);
         let mut groups = Vec::new();
-        let mut map = SiteMap::default();
+        let mut map = ClusterMap::default();
         for group in states.into_keys() {
             let failed = |why| RecoveryError::Group { group, why };
             let store = parts.records.open(&records, group).await.map_err(|error| failed(io::Error::other(error)))?;
@@ -148,7 +149,7 @@ impl ForcedRecovery {
     }
 
     /// The cluster map in this node's records.
-    pub fn map(&self) -> &SiteMap {
+    pub fn map(&self) -> &ClusterMap {
         &self.map
     }
 
@@ -167,7 +168,7 @@ impl ForcedRecovery {
     ///
     /// # Errors
     /// One of them accepts a connection.
-    pub async fn check_others_unreachable(&self, parts: &Parts) -> Result<(), RecoveryError> {
+    pub async fn check_others_unreachable(&self, parts: &NodeEnv) -> Result<(), RecoveryError> {
         let others = self.map.nodes.iter().filter(|node| node.meta && node.id != self.identity.node);
         let asked = others.map(|node| async move {
             let answer = tokio::time::timeout(CONNECT_TIMEOUT, parts.dial.dial(&node.addr)).await;
@@ -204,27 +205,3 @@ impl ForcedRecovery {
         Ok(())
     }
 }
-
-impl ForcedRecovery {
-    #[deprecated(note = "use `inspect`")]
-    pub async fn look(settings: &Settings, parts: &Parts) -> Result<ForcedRecovery, RecoveryError> {
-        ForcedRecovery::inspect(settings, parts).await
-    }
-
-    #[deprecated(note = "use `check_others_unreachable`")]
-    pub async fn nobody_answers(&self, parts: &Parts) -> Result<(), RecoveryError> {
-        self.check_others_unreachable(parts).await
-    }
-
-    #[deprecated(note = "use `execute`")]
-    pub async fn go_on(self) -> Result<(), RecoveryError> {
-        self.execute().await
-    }
-}
-
-#[deprecated(note = "use `ForcedRecovery`")]
-pub type Alone = ForcedRecovery;
-#[deprecated(note = "use `RecoveryError`")]
-pub type AloneError = RecoveryError;
-#[deprecated(note = "use `SurvivingGroup`")]
-pub type Left = SurvivingGroup;

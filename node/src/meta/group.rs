@@ -36,8 +36,8 @@ use super::raft::{Consensus, GroupStatus};
 use super::reads::Reads;
 use super::relocate::Relocations;
 use super::sessions::{InodeKey, SessionTable};
-use crate::map::MapCell;
-use crate::parts::Clock;
+use crate::env::Clock;
+use crate::map::SharedMap;
 
 /// Maximum proposals in flight. Beyond it callers get `Busy` (backpressure).
 const MAX_IN_FLIGHT: usize = 8192;
@@ -61,7 +61,7 @@ pub struct Group {
     consensus: Consensus,
     machine: Arc<Machine>,
     clock: Arc<dyn Clock>,
-    map: MapCell,
+    map: SharedMap,
     /// The latest timestamp assigned to an entry.
     last_timestamp: Mutex<Timestamp>,
     slots: Semaphore,
@@ -105,7 +105,7 @@ impl Group {
         consensus: Consensus,
         machine: Arc<Machine>,
         clock: Arc<dyn Clock>,
-        map: MapCell,
+        map: SharedMap,
         advance: Advance,
     ) -> Group {
         Group {

@@ -32,10 +32,10 @@ use super::machine::Machine;
 use super::maintenance;
 use super::raft::{self, Consensus, Network, Pacer};
 use super::{snapshots, spool};
+use crate::env::{Disk, NodeEnv, Rng};
 use crate::identity::Identity;
 use crate::level::LevelFence;
-use crate::map::MapCell;
-use crate::parts::{Disk, Parts, Rng};
+use crate::map::SharedMap;
 use crate::peers::Peers;
 use crate::records::OpenError;
 use crate::recovery::ReplicaGuard;
@@ -53,7 +53,7 @@ const MAX_REOPEN_BACKOFF: Duration = Duration::from_secs(8);
 
 /// All metadata groups of a node.
 pub struct Groups {
-    parts: Parts,
+    parts: NodeEnv,
     settings: RaftSettings,
     keep_freed: Duration,
     disk_space: DiskSpace,
@@ -63,7 +63,7 @@ pub struct Groups {
     guard: Arc<ReplicaGuard>,
     addr: String,
     records: PathBuf,
-    map: MapCell,
+    map: SharedMap,
     /// Dedicated connections, so that Raft heartbeats do not queue behind chunk transfers.
     peers: Peers,
     log: RwLock<Arc<SegmentLog>>,
@@ -91,10 +91,10 @@ impl Groups {
     /// # Errors
     /// The log or a record store cannot be opened.
     pub async fn open(
-        parts: &Parts,
+        parts: &NodeEnv,
         settings: &Settings,
         identity: &Identity,
-        map: MapCell,
+        map: SharedMap,
         _peers: Peers,
     ) -> io::Result<Arc<Groups>> {
         let fence = LevelFence::open(parts.disk.clone()).await.map_err(io::Error::other)?;
@@ -342,7 +342,7 @@ impl Groups {
         &*self.parts.dice
     }
 
-    pub(crate) fn map(&self) -> &MapCell {
+    pub(crate) fn map(&self) -> &SharedMap {
         &self.map
     }
 

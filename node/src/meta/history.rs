@@ -11,7 +11,7 @@ use weft_core::ids::GroupId;
 use super::log::SegmentLog;
 use super::log_reset::LOG_DIR;
 use super::raft::logged_command;
-use crate::parts::{Disk, Rng};
+use crate::env::{Disk, Rng};
 
 /// Bytes per read.
 const READ_BYTES: usize = 4 << 20;

@@ -1,5 +1,5 @@
 //! Invalidations (*notices*): holders of read leases are told what a mutation will change and keep their leases,
-//! instead of having them recalled ([`weft_core::namespace::lease::Notice`]).
+//! instead of having them recalled ([`weft_core::namespace::lease::LeaseInvalidation`]).
 //!
 //! # Invariants
 //! - A mutation bypasses a lease only after the holder has acknowledged the invalidation, and only in the term in which
@@ -20,7 +20,7 @@ use weft_core::broken::{self, Variant};
 use weft_core::entry::{Command, Entry};
 use weft_core::ids::{ClientId, NodeId, VolumeId};
 use weft_core::limits::MAX_NOTICES;
-use weft_core::namespace::lease::{self, Announcement, LeaseInfo, Notice, NoticeId};
+use weft_core::namespace::lease::{self, Announcement, InvalidationId, LeaseInfo, LeaseInvalidation};
 use weft_core::namespace::outcome::Outcome;
 use weft_core::refusal::Refusal;
 
@@ -42,12 +42,12 @@ pub(crate) struct Invalidations {
 #[derive(Default)]
 struct Table {
     given: u64,
-    open: BTreeMap<NoticeId, OpenInvalidation>,
+    open: BTreeMap<InvalidationId, OpenInvalidation>,
 }
 
 struct OpenInvalidation {
     volume: VolumeId,
-    notice: Notice,
+    notice: LeaseInvalidation,
     recipients: BTreeMap<ClientId, Recipient>,
     /// Its mutation was proposed, and the outcome is unknown.
     failed: bool,
@@ -62,7 +62,7 @@ struct Recipient {
 /// An open invalidation, closed on drop.
 struct InvalidationGuard {
     notices: Arc<Invalidations>,
-    id: NoticeId,
+    id: InvalidationId,
 }
 
 impl Invalidations {
@@ -70,7 +70,7 @@ impl Invalidations {
     fn send(
         self: &Arc<Self>,
         (term, leader): (u64, NodeId),
-        (volume, notice): (VolumeId, Notice),
+        (volume, notice): (VolumeId, LeaseInvalidation),
         notifiers: BTreeMap<ClientId, Arc<Notify>>,
     ) -> Option<InvalidationGuard> {
         let mut table = self.table.lock();
@@ -78,7 +78,7 @@ impl Invalidations {
             return None;
         }
         table.given += 1;
-        let id = NoticeId { term, leader, number: table.given };
+        let id = InvalidationId { term, leader, number: table.given };
         notifiers.values().for_each(|notify| notify.notify_waiters());
         let recipients =
             notifiers.into_iter().map(|(client, notify)| (client, Recipient { acknowledged: false, notify })).collect();
@@ -87,14 +87,14 @@ impl Invalidations {
     }
 
     /// The open invalidations for a client in a volume, in order.
-    pub(crate) fn open(&self, client: ClientId, volume: VolumeId) -> Vec<(NoticeId, Notice)> {
+    pub(crate) fn open(&self, client: ClientId, volume: VolumeId) -> Vec<(InvalidationId, LeaseInvalidation)> {
         let table = self.table.lock();
         let own = table.open.iter().filter(|(_, open)| open.volume == volume && open.recipients.contains_key(&client));
         own.map(|(id, open)| (*id, open.notice.clone())).collect()
     }
 
     /// Records a client's acknowledgements.
-    pub(crate) fn acknowledge(&self, client: ClientId, ids: &[NoticeId]) {
+    pub(crate) fn acknowledge(&self, client: ClientId, ids: &[InvalidationId]) {
         let mut table = self.table.lock();
         for id in ids {
             if let Some(recipients) = table.open.get_mut(id).and_then(|open| open.recipients.get_mut(&client)) {
@@ -106,18 +106,18 @@ impl Invalidations {
 
     /// The invalidations whose mutations have an unknown outcome: either they never entered the log, or leadership was
     /// lost. They can be closed once a read barrier that starts after this call succeeds.
-    pub(crate) fn failed(&self) -> Vec<NoticeId> {
+    pub(crate) fn failed(&self) -> Vec<InvalidationId> {
         self.table.lock().open.iter().filter(|(_, open)| open.failed).map(|(id, _)| *id).collect()
     }
 
     /// Closes an invalidation: its mutation was applied, or never will be.
-    pub(crate) fn end(&self, id: NoticeId) {
+    pub(crate) fn end(&self, id: InvalidationId) {
         if let Some(open) = self.table.lock().open.remove(&id) {
             open.recipients.values().for_each(|recipients| recipients.notify.notify_waiters());
         }
     }
 
-    async fn until_acknowledged(&self, id: NoticeId) {
+    async fn until_acknowledged(&self, id: InvalidationId) {
         loop {
             let mut acknowledged = std::pin::pin!(self.acknowledged.notified());
             acknowledged.as_mut().enable();
@@ -240,7 +240,7 @@ mod tests {
     const CLIENTS: [ClientId; 2] = [ClientId(1), ClientId(2)];
 
     fn send(notices: &Arc<Invalidations>) -> Option<InvalidationGuard> {
-        let notice = Notice { dirs: vec![Ino(7)], files: Vec::new() };
+        let notice = LeaseInvalidation { dirs: vec![Ino(7)], files: Vec::new() };
         notices.send((1, NodeId(1)), (VOLUME, notice), CLIENTS.map(|client| (client, Arc::default())).into())
     }
 
@@ -252,7 +252,7 @@ mod tests {
         assert!(notices.open(ClientId(3), VOLUME).is_empty() && notices.open(CLIENTS[0], VolumeId(2)).is_empty());
         notices.acknowledge(CLIENTS[0], &[given.id]);
         notices.acknowledge(ClientId(3), &[given.id]);
-        notices.acknowledge(CLIENTS[1], &[NoticeId { leader: NodeId(2), ..given.id }]);
+        notices.acknowledge(CLIENTS[1], &[InvalidationId { leader: NodeId(2), ..given.id }]);
         assert!(notices.until_acknowledged(given.id).now_or_never().is_none());
         notices.acknowledge(CLIENTS[1], &[given.id]);
         assert!(notices.until_acknowledged(given.id).now_or_never().is_some());

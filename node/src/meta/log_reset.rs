@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use weft_core::ids::{GroupId, NodeId, ReplicaId};
-use weft_core::site::SiteMap;
+use weft_core::site::ClusterMap;
 use weft_proto::convert::Envelope;
 use weft_proto::trust::ExpectedPeer;
 use weft_proto::{link, pb};
@@ -29,8 +29,8 @@ use weft_proto::{link, pb};
 use super::log::{LogError, LogSettings, LogState, SegmentLog};
 use super::machine::POSITION;
 use super::raft;
+use crate::env::{Disk, NodeEnv};
 use crate::identity::{DataDir, DataDirError, LogGeneration};
-use crate::parts::{Disk, Parts};
 use crate::peers::client;
 use crate::records::OpenError;
 use crate::settings::RaftSettings;
@@ -52,7 +52,7 @@ pub(super) struct Opened {
 }
 
 /// The number of logs that a node has lost, according to the cluster map.
-pub(super) fn lost_by(map: &SiteMap, me: ReplicaId) -> u32 {
+pub(super) fn lost_by(map: &ClusterMap, me: ReplicaId) -> u32 {
     map.nodes.iter().find(|known| known.replica() == me).map_or(0, |known| known.lost_logs)
 }
 
@@ -62,11 +62,11 @@ pub(super) fn lost_by(map: &SiteMap, me: ReplicaId) -> u32 {
 /// # Errors
 /// The disk failed, or the log is corrupt and cannot be discarded.
 pub(super) async fn open(
-    parts: &Parts,
+    parts: &NodeEnv,
     settings: &RaftSettings,
     records: &Path,
     me: ReplicaId,
-    map: &SiteMap,
+    map: &ClusterMap,
 ) -> io::Result<Opened> {
     let data_dir = DataDir(&*parts.disk);
     let there = parts.disk.list(Path::new(LOG_DIR)).await?.iter().any(|name| name.starts_with("segment-"));
@@ -113,7 +113,7 @@ pub(super) async fn open(
 
 /// Returns a reason if the log must not be discarded because it may be the only copy of a group. The voters in intact
 /// records take precedence over the map, whose replicas may not have joined yet.
-async fn sole_holder(parts: &Parts, records: &Path, node: NodeId, map: &SiteMap) -> io::Result<Option<String>> {
+async fn sole_holder(parts: &NodeEnv, records: &Path, node: NodeId, map: &ClusterMap) -> io::Result<Option<String>> {
     if map.version == 0 {
         return Ok(Some("this node does not know which other nodes hold its metadata groups".into()));
     }
@@ -137,7 +137,7 @@ async fn sole_holder(parts: &Parts, records: &Path, node: NodeId, map: &SiteMap)
 
 /// Whether another node reports that it leads a group. The local map and records lag by a few seconds, so they may
 /// predate the addition of other replicas.
-async fn is_led_elsewhere(parts: &Parts, me: NodeId, map: &SiteMap, group: GroupId) -> bool {
+async fn is_led_elsewhere(parts: &NodeEnv, me: NodeId, map: &ClusterMap, group: GroupId) -> bool {
     let asked = map.nodes.iter().filter(|node| node.meta && node.id != me).map(|node| async move {
         let mut site = client(link::channel_to(parts.dial.clone(), &node.addr, ExpectedPeer::Node(node.id)).ok()?);
         let question = pb::NodeStatusRequest { envelope: Some(Envelope::default().to_wire()) };
@@ -172,7 +172,7 @@ async fn quarantine(disk: &dyn Disk, lost: u32) -> io::Result<()> {
 /// # Errors
 /// The log is corrupt, or the disk failed.
 pub(super) async fn open_log(
-    parts: &Parts,
+    parts: &NodeEnv,
     settings: &RaftSettings,
 ) -> Result<(Arc<SegmentLog>, BTreeMap<GroupId, LogState>), LogError> {
     let cache_bytes = usize::try_from(settings.cache_mib << 20).unwrap_or(usize::MAX);

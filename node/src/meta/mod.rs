@@ -45,6 +45,7 @@ mod spool;
 pub(crate) mod upload;
 mod write_back;
 
+pub use crate::deprecated::meta::*;
 pub use group::Group;
 pub use groups::Groups;
 pub(crate) use groups::{RECORDS_DIR, stopped_replicas};
@@ -57,11 +58,6 @@ pub use raft::GroupStatus;
 pub use raft::codec::fuzzing as raft_fuzzing;
 pub use raft_service::RaftService;
 pub use service::MetaService;
-
-#[deprecated(note = "use `force_recovery`")]
-pub mod alone {
-    pub use super::force_recovery::*;
-}
 
 #[cfg(test)]
 mod tests;

@@ -14,12 +14,12 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use weft_core::ids::{ChunkId, GroupId, PgId, SpaceId, VolumeId};
 use weft_core::level::FeatureLevel;
-use weft_core::machine::{self, NamedChunk};
+use weft_core::machine::{self, ReferencedChunk};
 use weft_core::mirror::copies::Copy;
 use weft_core::namespace::relocate::{self, Move};
 use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
-use weft_core::site::SiteMap;
+use weft_core::site::ClusterMap;
 use weft_core::storage::locator;
 use weft_proto::pb;
 
@@ -60,7 +60,7 @@ impl Relocations {
     }
 
     /// The spaces of a group that are not known to have their factor in `map`.
-    pub(crate) fn report(&self, map: &SiteMap, group: GroupId) -> Vec<pb::Relocation> {
+    pub(crate) fn report(&self, map: &ClusterMap, group: GroupId) -> Vec<pb::Relocation> {
         let states = self.0.lock();
         let report = |(space, factor): (SpaceId, u8)| match states.get(&space) {
             None => Some(pb::Relocation { space: space.0, unchecked: true, ..pb::Relocation::default() }),
@@ -88,7 +88,7 @@ impl Relocations {
 }
 
 /// The replication factor of each space of a group.
-fn factors(map: &SiteMap, group: GroupId) -> BTreeMap<SpaceId, u8> {
+fn factors(map: &ClusterMap, group: GroupId) -> BTreeMap<SpaceId, u8> {
     let volumes = map.volumes.iter().filter(|volume| volume.group == group && !volume.deleting);
     volumes.map(|volume| (volume.space, volume.replication)).collect()
 }
@@ -238,7 +238,7 @@ impl Relocator<'_> {
 
     /// Whether a chunk with another factor needs no copy, because it has no replicas. One in a tier leaves a placement
     /// group of one member all the same: reads pass through that.
-    fn may_stay(&self, space: SpaceId, chunk: &NamedChunk) -> bool {
+    fn may_stay(&self, space: SpaceId, chunk: &ReferencedChunk) -> bool {
         let locator = self.group.read_local(|view| locator::get(view, space, chunk.chunk));
         locator
             .ok()
@@ -246,7 +246,7 @@ impl Relocator<'_> {
             .is_some_and(|found| found.location.tier().is_none() || self.factor_of(chunk.pg) != Some(1))
     }
 
-    async fn copy(&self, old: NamedChunk, uploader: &Uploader) -> Result<Copy, Refusal> {
+    async fn copy(&self, old: ReferencedChunk, uploader: &Uploader) -> Result<Copy, Refusal> {
         let space = uploader.space;
         let known = self.group.read_local(|view| relocate::newest_copy(view, space, old.chunk))?;
         if let Some(copy) = known.filter(|copy| self.factor_of(copy.pg) == Some(uploader.factor)) {
@@ -285,10 +285,10 @@ pub(crate) async fn move_records<F: Future<Output = Result<Copy, Refusal>>>(
     group: &Group,
     uploader: &Uploader,
     volume: VolumeId,
-    records: Vec<(Bytes, NamedChunk)>,
-    copy: impl Fn(NamedChunk) -> F,
+    records: Vec<(Bytes, ReferencedChunk)>,
+    copy: impl Fn(ReferencedChunk) -> F,
 ) -> Result<Option<Refusal>, Refusal> {
-    let chunks: BTreeMap<ChunkId, NamedChunk> = records.iter().map(|(_, old)| (old.chunk, *old)).collect();
+    let chunks: BTreeMap<ChunkId, ReferencedChunk> = records.iter().map(|(_, old)| (old.chunk, *old)).collect();
     let copying: Vec<F> = chunks.values().copied().map(copy).collect();
     let results: Vec<_> = futures::stream::iter(copying).buffered(CONCURRENCY).collect().await;
 
@@ -304,7 +304,8 @@ pub(crate) async fn move_records<F: Future<Output = Result<Copy, Refusal>>>(
         return Ok(failure);
     }
 
-    let to_move = |(record, old): (Bytes, NamedChunk)| Some(Move::new(record, old.chunk, *copies.get(&old.chunk)?));
+    let to_move =
+        |(record, old): (Bytes, ReferencedChunk)| Some(Move::new(record, old.chunk, *copies.get(&old.chunk)?));
     let step = Step::Relocate { volume, moves: records.into_iter().filter_map(to_move).collect() };
     let stepped = group.background_step(&mut group.claims().begin(), step).await;
     copies.values().for_each(|copy| uploader.settle(copy.chunk));

@@ -38,7 +38,7 @@ use super::orphans;
 use super::sessions::{InodeKey, SessionKey};
 use super::write_back::{admit_held, with_denied};
 use crate::governance::{self, Enforcer};
-use crate::map::MapCell;
+use crate::map::SharedMap;
 use crate::site::trash;
 use crate::trust::{Audit, KeyStore, auth};
 use weft_core::namespace::snapshot;
@@ -72,7 +72,7 @@ pub struct MetaService {
 struct Guard {
     key_store: Arc<KeyStore>,
     /// Maps volumes to tenants.
-    map: MapCell,
+    map: SharedMap,
     audit: Audit,
 }
 
@@ -85,7 +85,7 @@ impl MetaService {
     /// Enables authorisation in a cluster with TLS: users see only their tenant's volumes, and get capabilities for
     /// their chunks.
     #[must_use]
-    pub fn guarded(self, key_store: Option<Arc<KeyStore>>, map: MapCell, audit: Audit) -> MetaService {
+    pub fn guarded(self, key_store: Option<Arc<KeyStore>>, map: SharedMap, audit: Audit) -> MetaService {
         MetaService { guard: key_store.map(|key_store| Guard { key_store, map, audit }), ..self }
     }
 

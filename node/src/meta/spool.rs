@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::raft::codec::{self, SnapshotEnd, SnapshotPiece};
-use crate::parts::Disk;
+use crate::env::Disk;
 
 /// A snapshot being received.
 pub(crate) struct SpoolWriter {

@@ -6,12 +6,12 @@ use bytes::Bytes;
 use weft_core::checksum::block_sums;
 use weft_core::ids::{ChunkId, ReplicaId, SpaceId};
 use weft_core::refusal::Refusal;
-use weft_core::site::{MemberState, Pg, SiteMap, min_write_copies};
+use weft_core::site::{ClusterMap, MemberState, Pg, min_write_copies};
 use weft_proto::status::from_status;
 use weft_proto::{PROTOCOL, pb};
 
 use crate::chunk::service::ChunkService;
-use crate::parts::Rng;
+use crate::env::Rng;
 use crate::peers::Peers;
 
 /// Timeout of an upload.
@@ -34,7 +34,7 @@ pub(crate) struct Upload {
 pub(crate) async fn upload(
     peers: &Peers,
     own: Option<&ChunkService>,
-    map: &SiteMap,
+    map: &ClusterMap,
     rng: &dyn Rng,
     what: Upload,
 ) -> Result<u32, Refusal> {
@@ -80,7 +80,7 @@ pub(crate) async fn upload(
 
 /// The writable placement groups of a replication factor that have the most serving members, each with the member to
 /// send to.
-fn healthiest(map: &SiteMap, factor: u8) -> Vec<(&Pg, ReplicaId)> {
+fn healthiest(map: &ClusterMap, factor: u8) -> Vec<(&Pg, ReplicaId)> {
     let open = map.pgs.iter().filter(|pg| pg.factor == factor && map.closed_member(pg).is_none());
     let able = open.filter_map(|pg| {
         let serving = || pg.members.iter().filter(|member| member.state == MemberState::Serving);
@@ -115,7 +115,7 @@ mod tests {
         let few = pg(3, 3, &[Away, Serving, Away]);
         let other = pg(4, 2, &[Serving, Serving]);
         let found = |pgs: &[&Pg]| {
-            let map = SiteMap { pgs: pgs.iter().copied().cloned().collect(), ..SiteMap::default() };
+            let map = ClusterMap { pgs: pgs.iter().copied().cloned().collect(), ..ClusterMap::default() };
             healthiest(&map, 3).iter().map(|(pg, to)| (pg.id.0, to.node.0)).collect::<Vec<_>>()
         };
         assert_eq!(found(&[&one, &two, &few, &other]), [(2, 1)]);

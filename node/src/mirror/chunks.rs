@@ -4,7 +4,7 @@ use bytes::{Bytes, BytesMut};
 use ring::digest::{SHA256, digest};
 use weft_core::level::FeatureLevel;
 use weft_core::mirror::copies::Copy;
-use weft_core::mirror::frame::{Ask, Told};
+use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
 use weft_core::refusal::Refusal;
 
 use super::Mirrors;
@@ -46,8 +46,8 @@ pub(super) async fn remote_digest(link: &Link, there: RemoteChunk, pace: &RateLi
     }
 
     let RemoteChunk { volume, chunk, pg, len } = there;
-    match link.ask(&Ask::Digest { volume, chunk, pg, len }).await? {
-        Told::Digest(digest) => Ok(digest),
+    match link.ask(&MirrorRequest::Digest { volume, chunk, pg, len }).await? {
+        MirrorResponse::Digest(digest) => Ok(digest),
         _ => Err(unexpected()),
     }
 }

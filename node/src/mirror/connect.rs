@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use weft_core::ids::{NodeId, SiteId};
-use weft_core::mirror::Terms;
+use weft_core::mirror::MirrorPolicy;
 use weft_core::refusal::Refusal;
 
 use super::Mirrors;
@@ -15,7 +15,7 @@ impl Mirrors {
         self: &Arc<Self>,
         site: SiteId,
         name: &str,
-        terms: Terms,
+        terms: MirrorPolicy,
         leader: Option<&(NodeId, String)>,
     ) -> Result<Link, Refusal> {
         let strange =

@@ -12,7 +12,7 @@ use ring::hmac::{HMAC_SHA256, Key, sign};
 use rustls::pki_types::CertificateDer;
 use tonic::Request;
 use weft_core::ids::SiteId;
-use weft_core::mirror::frame::{ALPN, Ask, Hello, PROTOCOL, Told, alpn_names};
+use weft_core::mirror::frame::{ALPN, Hello, MirrorRequest, MirrorResponse, PROTOCOL, alpn_names};
 use weft_core::refusal::Refusal;
 use weft_proto::convert::Envelope;
 use weft_proto::pb;
@@ -183,7 +183,9 @@ impl Mirrors {
         serves: bool,
     ) -> Result<Link, Refusal> {
         let link = self.handshake(site, addr, bytes_per_s).await?;
-        let Told::Hello(hello) = link.ask(&Ask::Hello(self.hello(serves))).await? else { return Err(unexpected()) };
+        let MirrorResponse::Hello(hello) = link.ask(&MirrorRequest::Hello(self.hello(serves))).await? else {
+            return Err(unexpected());
+        };
         if hello.protocol != PROTOCOL {
             link.close();
             return Err(Refusal::WrongVersion { theirs: hello.protocol, ours: PROTOCOL });

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quinn::{Connection, VarInt};
 use weft_core::ids::SiteId;
-use weft_core::mirror::frame::{Ask, MAX_ASK, Told, decode_ask, encode_told};
+use weft_core::mirror::frame::{MAX_ASK, MirrorRequest, MirrorResponse, decode_ask, encode_told};
 use weft_core::refusal::Refusal;
 use weft_core::site::peers::PeerSite;
 use weft_core::storage::{StorageAsk, StorageCommand};
@@ -39,12 +39,12 @@ impl Mirrors {
         };
         let request = tokio::time::timeout(STRANGER_TIMEOUT, request).await.ok().flatten();
         let Some((mut send, ask)) = request else { return false };
-        let Ask::Enrol { id, secret, site } = ask else {
+        let MirrorRequest::Enrol { id, secret, site } = ask else {
             // Before the stream is dropped, so that the caller learns why.
             return self.verify_peer(conn).map(|_| conn.close(VarInt::from_u32(0), b"again")).is_err();
         };
 
-        let response = self.redeem(conn, id, &secret, *site).await.unwrap_or_else(Told::Refused);
+        let response = self.redeem(conn, id, &secret, *site).await.unwrap_or_else(MirrorResponse::Refused);
         let sent = async {
             send.write_chunk(encode_told(&response)).await.ok()?;
             send.finish().ok()?;
@@ -61,7 +61,7 @@ impl Mirrors {
         id: u64,
         secret: &[u8],
         site: PeerSite,
-    ) -> Result<Told, Refusal> {
+    ) -> Result<MirrorResponse, Refusal> {
         let own = |named| (named == site.site).then(|| site.authorities.clone());
         self.identify_by(conn, own).map_err(|why| Refusal::from(&why))?;
 
@@ -76,7 +76,7 @@ impl Mirrors {
         let redeem = StorageAsk::Change(StorageCommand::Redeem { id, hash, peer: site });
         let version = storage.ask_directory(&redeem).await?.version;
         self.map.watch_until(ENDPOINT_WAIT, |map| map.version >= version).await;
-        self.peer(enrolled).map(|peer| Told::Enrolled(peer.name)).ok_or(Refusal::Busy { retry_after_ms: 200 })
+        self.peer(enrolled).map(|peer| MirrorResponse::Enrolled(peer.name)).ok_or(Refusal::Busy { retry_after_ms: 200 })
     }
 
     /// Presents a token to a site. Returns the name that this one has there.
@@ -84,7 +84,7 @@ impl Mirrors {
         let bundle = Box::new(trust_bundle(&self.site.leader, system).await?);
         let peer = self.peer(site).filter(|_| self.site_endpoint.lock().is_some());
         let peer = peer.ok_or(Refusal::Busy { retry_after_ms: 100 })?;
-        let ask = Ask::Enrol { id, secret, site: bundle };
+        let ask = MirrorRequest::Enrol { id, secret, site: bundle };
 
         let mut last = Refusal::Unknown { why: "the token has no address".into() };
         for addr in &peer.addrs {
@@ -95,7 +95,7 @@ impl Mirrors {
                 response
             };
             match asked.await {
-                Ok(Told::Enrolled(name)) => return Ok(name),
+                Ok(MirrorResponse::Enrolled(name)) => return Ok(name),
                 Ok(_) => return Err(unexpected()),
                 Err(refusal @ Refusal::Unknown { .. }) => last = refusal,
                 Err(refusal) => return Err(refusal),

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 use weft_core::ids::{NodeId, SiteId, VolumeId};
-use weft_core::mirror::frame::Ask;
+use weft_core::mirror::frame::MirrorRequest;
 use weft_core::refusal::Refusal;
 use weft_core::storage::{LazyStatus, SubscriptionStatus};
 
@@ -141,7 +141,7 @@ impl Mirrors {
                 tokio::time::sleep(SILENCE).await;
                 if received() == before {
                     // Any datagram will do as an answer.
-                    let _ = tokio::time::timeout(SILENCE, link.ask(&Ask::Hello(self.hello(false)))).await;
+                    let _ = tokio::time::timeout(SILENCE, link.ask(&MirrorRequest::Hello(self.hello(false)))).await;
                 }
                 if received() == before {
                     return link.close();

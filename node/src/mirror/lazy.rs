@@ -4,7 +4,7 @@ use bytes::Bytes;
 use weft_core::entry::Command;
 use weft_core::ids::{ChunkId, SpaceId, VolumeId};
 use weft_core::level::FeatureLevel;
-use weft_core::mirror::frame::{Ask, Told};
+use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
 use weft_core::mirror::{self, MirrorOp, MirrorStep, lazy};
 use weft_core::name::Name;
 use weft_core::namespace::op::Op;
@@ -32,8 +32,9 @@ impl Mirrors {
             let volume = map.volume(mirror.volume).filter(|volume| !volume.deleting);
             let Some(group) = volume.and_then(|volume| self.groups.group(volume.group)) else { continue };
 
-            let is_new =
-                group.read_local(|view| mirror::book(view, mirror.volume)).is_ok_and(|book| book.target.is_none());
+            let is_new = group
+                .read_local(|view| mirror::read_state(view, mirror.volume))
+                .is_ok_and(|state| state.target.is_none());
             if is_new
                 && group.leading()
                 && let Err(refusal) = self.start(&group, mirror).await
@@ -95,7 +96,7 @@ impl Mirrors {
         len: u32,
         pace: &RateLimiter,
     ) -> Result<Bytes, Refusal> {
-        let target = group.read_local(|view| mirror::book(view, volume))?.target.ok_or(Refusal::NoChunk)?;
+        let target = group.read_local(|view| mirror::read_state(view, volume))?.target.ok_or(Refusal::NoChunk)?;
         let offline = |why: &Refusal| {
             let site = &target.site_name;
             let why = match why {
@@ -123,8 +124,9 @@ impl Mirrors {
                 Refusal::Unknown { .. } | Refusal::BadSum { .. } => {}
                 // The node has no replica of the volume's group, or one that lags.
                 Refusal::NotServed { .. } | Refusal::NoChunk => {
-                    let ask = Ask::Changed { volume: target.volume.clone(), since: 0 };
-                    let Ok(Told::Elsewhere { node, addr }) = self.while_alive(&link, link.ask(&ask)).await else {
+                    let ask = MirrorRequest::Changed { volume: target.volume.clone(), since: 0 };
+                    let Ok(MirrorResponse::Elsewhere { node, addr }) = self.while_alive(&link, link.ask(&ask)).await
+                    else {
                         break;
                     };
                     self.fleet.sources.lock().insert(volume, (node, addr));

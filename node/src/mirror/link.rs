@@ -11,7 +11,7 @@ use weft_core::ids::{ChunkId, NodeId, PgId, SiteId, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::limits::{BLOCK, MAX_CHUNK};
 use weft_core::mirror::Delta;
-use weft_core::mirror::frame::{Ask, MAX_TOLD, Told, alpn_level, decode_told, encode_ask};
+use weft_core::mirror::frame::{MAX_TOLD, MirrorRequest, MirrorResponse, alpn_level, decode_told, encode_ask};
 use weft_core::refusal::Refusal;
 
 use super::compress::{Decompressor, unpack};
@@ -103,12 +103,12 @@ impl Link {
     }
 
     /// Sends a request and returns the response. An error response becomes `Err`.
-    pub(super) async fn ask(&self, ask: &Ask) -> Result<Told, Refusal> {
+    pub(super) async fn ask(&self, ask: &MirrorRequest) -> Result<MirrorResponse, Refusal> {
         self.ask_at(ask, &RateLimiter::new(0)).await
     }
 
     /// Like `ask`, with a rate limit on the response.
-    pub(super) async fn ask_at(&self, ask: &Ask, pace: &RateLimiter) -> Result<Told, Refusal> {
+    pub(super) async fn ask_at(&self, ask: &MirrorRequest, pace: &RateLimiter) -> Result<MirrorResponse, Refusal> {
         let mut receive = match tokio::time::timeout(RESPONSE_TIMEOUT, self.put(ask)).await {
             Ok(put) => put?,
             Err(_) => return Err(timed_out()),
@@ -124,7 +124,7 @@ impl Link {
     }
 
     /// Sends a request on a new stream, and returns the response side.
-    async fn put(&self, ask: &Ask) -> Result<RecvStream, Refusal> {
+    async fn put(&self, ask: &MirrorRequest) -> Result<RecvStream, Refusal> {
         let (mut send, receive) = self.conn.open_bi().await.map_err(|error| broken(&error))?;
         send.write_all(&encode_ask(ask)).await.map_err(|error| self.lost(error))?;
         send.finish().map_err(|error| self.lost(error))?;
@@ -165,7 +165,7 @@ impl Link {
         pace: &RateLimiter,
     ) -> Result<(), Refusal> {
         let RemoteChunk { volume, chunk, pg, len } = there;
-        let ask = Ask::Chunk { volume, chunk, pg, len, from: got.len() as u32, packs: self.packs(pace) };
+        let ask = MirrorRequest::Chunk { volume, chunk, pg, len, from: got.len() as u32, packs: self.packs(pace) };
         self.receive_chunk(&ask, chunk, len, got, pace).await
     }
 
@@ -177,7 +177,7 @@ impl Link {
         len: u32,
         pace: &RateLimiter,
     ) -> Result<Bytes, Refusal> {
-        let ask = Ask::ChunkByOrigin { volume: volume.into(), origin, len, packs: self.packs(pace) };
+        let ask = MirrorRequest::ChunkByOrigin { volume: volume.into(), origin, len, packs: self.packs(pace) };
         let mut got = BytesMut::new();
         self.receive_chunk(&ask, origin, len, &mut got, pace).await?;
         Ok(got.freeze())
@@ -190,7 +190,7 @@ impl Link {
     /// `chunk` is the id that seeds the checksums.
     async fn receive_chunk(
         &self,
-        ask: &Ask,
+        ask: &MirrorRequest,
         chunk: ChunkId,
         len: u32,
         got: &mut BytesMut,
@@ -213,7 +213,7 @@ impl Link {
 
     async fn stream(
         &self,
-        ask: &Ask,
+        ask: &MirrorRequest,
         len: u32,
         got: &mut BytesMut,
         pace: &RateLimiter,
@@ -238,7 +238,7 @@ impl Link {
                 if head.len() < end {
                     continue;
                 }
-                let Told::Chunk { sums: said, packed } = decode_response(&head[4..end])? else {
+                let MirrorResponse::Chunk { sums: said, packed } = decode_response(&head[4..end])? else {
                     return Err(unexpected());
                 };
                 *sums = said;
@@ -268,21 +268,21 @@ fn too_large(size: usize, limit: usize) -> Refusal {
     Refusal::TooLarge { what: "a response".into(), size: size as u64, limit: limit as u64 }
 }
 
-fn decode_response(bytes: &[u8]) -> Result<Told, Refusal> {
+fn decode_response(bytes: &[u8]) -> Result<MirrorResponse, Refusal> {
     let parse = |bytes: &[u8]| {
         decode_told(bytes)
             .map_err(|error| Refusal::Invalid { why: format!("invalid response from the other site: {error}") })
     };
     let response = match parse(bytes)? {
-        Told::Packed { len, pieces } => parse(&unpack(&pieces, len)?)?,
+        MirrorResponse::Packed { len, pieces } => parse(&unpack(&pieces, len)?)?,
         response => response,
     };
     match response {
-        Told::Refused(refusal) => Err(refusal),
+        MirrorResponse::Refused(refusal) => Err(refusal),
         // Nested compression is not allowed.
-        Told::Packed { .. } => Err(unexpected()),
-        Told::Page(ref page) => page.deltas.iter().try_for_each(Delta::check).and(Ok(response)),
-        Told::Later { ref page, .. } => page.deltas.iter().try_for_each(Delta::check).and(Ok(response)),
+        MirrorResponse::Packed { .. } => Err(unexpected()),
+        MirrorResponse::Page(ref page) => page.deltas.iter().try_for_each(Delta::check).and(Ok(response)),
+        MirrorResponse::Later { ref page, .. } => page.deltas.iter().try_for_each(Delta::check).and(Ok(response)),
         response => Ok(response),
     }
 }
@@ -303,28 +303,28 @@ mod tests {
 
     #[test]
     fn invalid_deltas_are_rejected_on_receipt() {
-        let page = |ino| Told::Page(Page { deltas: vec![Delta::Gone { ino }], ..Page::default() });
+        let page = |ino| MirrorResponse::Page(Page { deltas: vec![Delta::Gone { ino }], ..Page::default() });
         let good = page(Ino(7));
         let bad = page(Ino::ROOT);
         assert_eq!(decode_response(&encode_told(&good)), Ok(good));
         assert!(matches!(decode_response(&encode_told(&bad)), Err(Refusal::Invalid { .. })));
-        let Told::Page(page) = bad else { unreachable!("it was built as a page") };
-        let later = Told::Later { at: Default::default(), page: page.into() };
+        let MirrorResponse::Page(page) = bad else { unreachable!("it was built as a page") };
+        let later = MirrorResponse::Later { at: Default::default(), page: page.into() };
         assert!(matches!(decode_response(&encode_told(&later)), Err(Refusal::Invalid { .. })));
     }
 
     #[test]
     fn nested_compression_is_rejected() {
         let deltas = (100..2000).map(|ino| Delta::Gone { ino: Ino(ino) }).collect();
-        let page = Told::Page(Page { deltas, ..Page::default() });
-        let packed = |response: &Told| {
+        let page = MirrorResponse::Page(Page { deltas, ..Page::default() });
+        let packed = |response: &MirrorResponse| {
             let bytes = encode_told(response);
-            Told::Packed { len: bytes.len() as u32, pieces: pack(bytes).expect("compressible") }
+            MirrorResponse::Packed { len: bytes.len() as u32, pieces: pack(bytes).expect("compressible") }
         };
         let once = packed(&page);
         assert_eq!(decode_response(&encode_told(&once)), Ok(page));
-        let sums = Told::Chunk { sums: vec![7; 10_000], packed: false };
-        let twice = packed(&Told::Packed { len: 7, pieces: encode_told(&sums) });
+        let sums = MirrorResponse::Chunk { sums: vec![7; 10_000], packed: false };
+        let twice = packed(&MirrorResponse::Packed { len: 7, pieces: encode_told(&sums) });
         assert!(matches!(decode_response(&encode_told(&twice)), Err(Refusal::Invalid { .. })));
     }
 }

@@ -45,8 +45,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 use weft_core::ids::{NodeId, SiteId, VolumeId};
-use weft_core::mirror::{self, Target};
-use weft_core::site::SiteMap;
+use weft_core::mirror::{self, DestinationState};
+use weft_core::site::ClusterMap;
 use weft_core::site::peers::PeerSite;
 use weft_core::time::Timestamp;
 use weft_proto::pb;
@@ -54,11 +54,11 @@ use weft_proto::pb;
 use self::endpoint::SiteEndpoint;
 pub(crate) use self::fleet::Fleet;
 use self::link::Link;
-use crate::map::MapCell;
+use crate::env::{Clock, Datagrams, Rng};
+use crate::map::SharedMap;
 use crate::meta::copier::Copier;
 use crate::meta::{Group, Groups};
 use crate::metrics::{Metrics, MirrorMetrics};
-use crate::parts::{Clock, Datagrams, Rng};
 use crate::shutdown::stopped;
 use crate::site::service::SiteService;
 use crate::trust::Audit;
@@ -71,7 +71,7 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(5);
 /// State shared by all mirrors of a node.
 pub(crate) struct Mirrors {
     pub(crate) groups: Arc<Groups>,
-    pub(crate) map: MapCell,
+    pub(crate) map: SharedMap,
     pub(crate) copier: Copier,
     pub(crate) images: crate::image::Images,
     pub(crate) site: SiteService,
@@ -179,12 +179,12 @@ async fn call(mirrors: Arc<Mirrors>, site: SiteId, addr: String) {
 }
 
 /// The mirrors and promoted former mirrors in the groups that this node leads.
-fn followed(groups: &Groups) -> Vec<(VolumeId, Arc<Group>, Target)> {
+fn followed(groups: &Groups) -> Vec<(VolumeId, Arc<Group>, DestinationState)> {
     let mut found = Vec::new();
     let map = groups.map().index();
     for group in groups.at_work() {
         // Read errors are reported elsewhere.
-        for (volume, state) in group.read_local(mirror::books).unwrap_or_default() {
+        for (volume, state) in group.read_local(mirror::read_states).unwrap_or_default() {
             let is_kept = map.volume(volume).is_some_and(|volume| volume.is_retained());
             found.extend(state.target.filter(|_| !is_kept).map(|target| (volume, group.clone(), target)));
         }
@@ -193,8 +193,8 @@ fn followed(groups: &Groups) -> Vec<(VolumeId, Arc<Group>, Target)> {
 }
 
 /// Progress metrics of the mirrors that this node drives.
-pub(crate) fn levels(groups: &Groups, map: &SiteMap, now: Timestamp) -> Vec<MirrorMetrics> {
-    let level = |(id, _, target): (VolumeId, Arc<Group>, Target)| {
+pub(crate) fn levels(groups: &Groups, map: &ClusterMap, now: Timestamp) -> Vec<MirrorMetrics> {
+    let level = |(id, _, target): (VolumeId, Arc<Group>, DestinationState)| {
         let volume = map.volume(id)?.name.clone();
         let last = target.history.last().map(|done| done.tally);
         let tally = target.transfer.as_ref().map(|transfer| transfer.tally).or(last).unwrap_or_default();
@@ -207,8 +207,8 @@ pub(crate) fn levels(groups: &Groups, map: &SiteMap, now: Timestamp) -> Vec<Mirr
 }
 
 /// The errors of the mirrors that this node drives.
-pub(crate) fn troubles(groups: &Groups, map: &SiteMap) -> Vec<pb::MirrorTrouble> {
-    let trouble = |(volume, group, target): (VolumeId, Arc<Group>, Target)| {
+pub(crate) fn troubles(groups: &Groups, map: &ClusterMap) -> Vec<pb::MirrorTrouble> {
+    let trouble = |(volume, group, target): (VolumeId, Arc<Group>, DestinationState)| {
         let found = pb::MirrorTrouble { volume: volume.0, promoted: !target.follows(), ..Default::default() };
         // Without any trusted site no driver runs, so none records this.
         if target.state == mirror::State::Running && map.peers.iter().all(|peer| peer.site != target.site) {
@@ -216,7 +216,7 @@ pub(crate) fn troubles(groups: &Groups, map: &SiteMap) -> Vec<pb::MirrorTrouble>
             return Some(pb::MirrorTrouble { why, stalled: true, ..found });
         }
 
-        let mirror::Trouble { since, why } = target.trouble?;
+        let mirror::MirrorFailure { since, why } = target.trouble?;
         let stalled = !found.promoted && group.stalled_mirrors().lock().get(&volume) == Some(&why);
         Some(pb::MirrorTrouble { why, since: since.secs, stalled, ..found })
     };

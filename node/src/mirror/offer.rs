@@ -12,7 +12,7 @@ use weft_core::entry::Command;
 use weft_core::ids::{Epoch, VolumeId};
 use weft_core::mirror::frame::{Offer, Offered};
 use weft_core::mirror::step::{SourceStatus, source_status};
-use weft_core::mirror::{self, Follower, MirrorStep, Point, named, snapshot_name};
+use weft_core::mirror::{self, CommonSnapshot, MirrorDestination, MirrorStep, named, snapshot_name};
 use weft_core::namespace::clone;
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
@@ -58,7 +58,7 @@ impl Mirrors {
         keep: u64,
     ) -> Result<(), Refusal> {
         let held = |volume: VolumeId| {
-            let followers = group.read_local(|view| mirror::book(view, volume))?.followers;
+            let followers = group.read_local(|view| mirror::read_state(view, volume))?.followers;
             Ok::<_, Refusal>(followers.into_iter().find(|follower| follower.token == token).map(|one| one.held))
         };
         let relatives = Vec::from_iter(self.map.index().volumes_of(volume.space).map(|other| other.id));
@@ -129,13 +129,14 @@ impl Mirrors {
         }
 
         let Some(latest) = latest else { return Err(Refusal::Busy { retry_after_ms: 500 }) };
-        let point = |of: &Snapshot| Point { id: of.id, epoch: of.epoch, made: of.made };
+        let point = |of: &Snapshot| CommonSnapshot { id: of.id, epoch: of.epoch, made: of.made };
         let newest = point(&latest);
         let base = base.as_ref().map(point);
-        let mut needs: Vec<Point> = base.into_iter().chain([newest]).chain(overtaken.as_ref().map(point)).collect();
+        let mut needs: Vec<CommonSnapshot> =
+            base.into_iter().chain([newest]).chain(overtaken.as_ref().map(point)).collect();
         needs.dedup_by_key(|point| point.id);
         if !needs.iter().all(|point| held.contains(point)) {
-            let follower = Follower {
+            let follower = MirrorDestination {
                 token: offer.token,
                 site: peer.site,
                 site_name: peer.name.clone(),

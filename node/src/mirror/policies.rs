@@ -7,9 +7,9 @@ use weft_core::governance::protection::Protection;
 use weft_core::governance::{Change, GovernAsk};
 use weft_core::ids::VolumeId;
 use weft_core::level::FeatureLevel;
-use weft_core::mirror::frame::{Offered, Told};
+use weft_core::mirror::frame::{MirrorResponse, Offered};
 use weft_core::refusal::Refusal;
-use weft_core::site::{SiteMap, Volume};
+use weft_core::site::{ClusterMap, Volume};
 
 use super::Mirrors;
 use crate::governance::{ask_as_node, protections, rebind};
@@ -18,7 +18,7 @@ use crate::meta::Group;
 /// How long a new mirror waits for this node's map to show its tenant, before it asks again.
 const MAP_WAIT: Duration = Duration::from_secs(2);
 
-/// As in [`Told::Protected`].
+/// As in [`MirrorResponse::Protected`].
 #[derive(Default)]
 pub(super) struct Governance {
     pub(super) policies: Option<Mirrored>,
@@ -35,7 +35,7 @@ impl Mirrors {
         volume: &Volume,
         offered: Offered,
         peer: FeatureLevel,
-    ) -> Result<Told, Refusal> {
+    ) -> Result<MirrorResponse, Refusal> {
         let map = self.map.get();
         let policies = group.read_local(|view| guard::for_mirror(view, &map.volumes, volume.id))??;
         let tenant = self.site.key_store.as_ref().filter(|_| volume.tenant.0 != 0).map(|key_store| {
@@ -48,15 +48,15 @@ impl Mirrors {
             && peer.min(group.level()?) >= FeatureLevel::RECOVERY
             && let Ok(protections) = protections(&self.site, volume.slot, None).await
         {
-            return Ok(Told::Protected { offered: Box::new(offered), policies, tenant, protections });
+            return Ok(MirrorResponse::Protected { offered: Box::new(offered), policies, tenant, protections });
         }
 
         match policies {
             _ if peer >= FeatureLevel::RECOVERY && (policies.is_some() || tenant.is_some()) => {
-                Ok(Told::Governed { offered: Box::new(offered), policies, tenant })
+                Ok(MirrorResponse::Governed { offered: Box::new(offered), policies, tenant })
             }
             Some((_, false)) => Err(too_old()),
-            Some((_, true)) | None => Ok(Told::Offered(offered)),
+            Some((_, true)) | None => Ok(MirrorResponse::Offered(offered)),
         }
     }
 
@@ -72,7 +72,7 @@ impl Mirrors {
             return if matches!(source.policies, Some((_, false))) { Err(too_old()) } else { Ok(()) };
         }
 
-        let has_tenant = |map: &SiteMap| map.volume(volume).is_some_and(|volume| volume.tenant.0 != 0);
+        let has_tenant = |map: &ClusterMap| map.volume(volume).is_some_and(|volume| volume.tenant.0 != 0);
         if let Some(tenant) = source.tenant
             && is_new
             && self.site.key_store.is_some()

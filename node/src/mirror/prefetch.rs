@@ -13,8 +13,8 @@ use futures::FutureExt;
 use futures::future::RemoteHandle;
 use tokio::sync::Mutex;
 use weft_core::ids::{Epoch, VolumeId};
-use weft_core::mirror::delta::{Page, Part, Place};
-use weft_core::mirror::frame::{Ask, MAX_SKIP, Told};
+use weft_core::mirror::delta::{DeltaCursor, Page, PartialRecord};
+use weft_core::mirror::frame::{MAX_SKIP, MirrorRequest, MirrorResponse};
 use weft_core::refusal::Refusal;
 
 /// Page ends cached per connection, and the maximum size of a cached cursor. No valid key is longer, but a peer may
@@ -31,7 +31,7 @@ pub(super) struct Prefetcher {
     max_ahead: u32,
     /// Whether several pages are expected. Most diffs fit in one.
     is_long: bool,
-    asked: VecDeque<RemoteHandle<Result<Told, Refusal>>>,
+    asked: VecDeque<RemoteHandle<Result<MirrorResponse, Refusal>>>,
 }
 
 impl Prefetcher {
@@ -46,16 +46,21 @@ impl Prefetcher {
     }
 
     /// Returns the page at a cursor: the prefetched one if it matches, otherwise through `ask`.
-    pub(super) fn page<A, F>(&mut self, place: Place, ask: A) -> impl Future<Output = Result<Told, Refusal>> + use<A, F>
+    pub(super) fn page<A, F>(
+        &mut self,
+        place: DeltaCursor,
+        ask: A,
+    ) -> impl Future<Output = Result<MirrorResponse, Refusal>> + use<A, F>
     where
-        A: Fn(Ask) -> F,
-        F: Future<Output = Result<Told, Refusal>> + Send + 'static,
+        A: Fn(MirrorRequest) -> F,
+        F: Future<Output = Result<MirrorResponse, Refusal>> + Send + 'static,
     {
         let (volume, from, to) = self.of;
         let early = self.asked.pop_front();
         if std::mem::replace(&mut self.is_long, true) {
             for skip in self.asked.len() as u32 + 1..=self.max_ahead {
-                let (asking, answer) = ask(Ask::Later { volume, from, to, place: place.clone(), skip }).remote_handle();
+                let (asking, answer) =
+                    ask(MirrorRequest::Later { volume, from, to, place: place.clone(), skip }).remote_handle();
                 // Read the response as it arrives. Left unread, it would use up the flow control window of the awaited
                 // page.
                 tokio::spawn(asking);
@@ -64,12 +69,12 @@ impl Prefetcher {
         }
         async move {
             if let Some(early) = early
-                && let Ok(Told::Later { at, page }) = early.await
+                && let Ok(MirrorResponse::Later { at, page }) = early.await
                 && at == place
             {
-                return Ok(Told::Page(*page));
+                return Ok(MirrorResponse::Page(*page));
             }
-            ask(Ask::Page { volume, from, to, place }).await
+            ask(MirrorRequest::Page { volume, from, to, place }).await
         }
     }
 
@@ -85,8 +90,8 @@ pub(super) struct PageEnds(Arc<Mutex<VecDeque<End>>>);
 
 struct End {
     of: Difference,
-    at: Place,
-    next: Option<Place>,
+    at: DeltaCursor,
+    next: Option<DeltaCursor>,
 }
 
 impl PageEnds {
@@ -98,9 +103,9 @@ impl PageEnds {
     pub(super) async fn page<F: Future<Output = Result<Page, Refusal>>>(
         &self,
         of: Difference,
-        (mut at, mut skip): (Place, u32),
-        gather: impl Fn(Place) -> F,
-    ) -> Result<Option<(Place, Page)>, Refusal> {
+        (mut at, mut skip): (DeltaCursor, u32),
+        gather: impl Fn(DeltaCursor) -> F,
+    ) -> Result<Option<(DeltaCursor, Page)>, Refusal> {
         if skip > MAX_SKIP {
             return Err(Refusal::TooLarge { what: "pages to skip".into(), size: skip.into(), limit: MAX_SKIP.into() });
         }
@@ -126,10 +131,10 @@ impl PageEnds {
     }
 }
 
-fn size(place: &Place) -> usize {
+fn size(place: &DeltaCursor) -> usize {
     match &place.part {
-        Part::Attributes { after } => place.key.len() + after.len(),
-        Part::Nothing | Part::Map { .. } => place.key.len(),
+        PartialRecord::Attributes { after } => place.key.len() + after.len(),
+        PartialRecord::Nothing | PartialRecord::Map { .. } => place.key.len(),
     }
 }
 
@@ -154,34 +159,34 @@ mod tests {
         let ask = |ask| {
             let ends = ends();
             let gathered = gathered.clone();
-            let gather = move |at: Place| {
+            let gather = move |at: DeltaCursor| {
                 let first = at.key.first().copied().unwrap_or(0);
                 let end = RECORDS.min(first + len(gathered.fetch_add(1, Ordering::Relaxed)));
                 let deltas = (first..end).map(|n| Delta::Gone { ino: Ino(n.into()) }).collect();
-                let next = (end < RECORDS).then(|| Place { key: vec![end].into(), ..Place::default() });
+                let next = (end < RECORDS).then(|| DeltaCursor { key: vec![end].into(), ..DeltaCursor::default() });
                 std::future::ready(Ok(Page { deltas, next, ..Page::default() }))
             };
             async move {
                 let response = match ask {
-                    Ask::Page { place, .. } => {
-                        ends.page(OF, (place, 0), gather).await?.map(|(_, page)| Told::Page(page))
+                    MirrorRequest::Page { place, .. } => {
+                        ends.page(OF, (place, 0), gather).await?.map(|(_, page)| MirrorResponse::Page(page))
                     }
-                    Ask::Later { place, skip, .. } if knows_later => ends
+                    MirrorRequest::Later { place, skip, .. } if knows_later => ends
                         .page(OF, (place, skip), gather)
                         .await?
-                        .map(|(at, page)| Told::Later { at, page: page.into() }),
+                        .map(|(at, page)| MirrorResponse::Later { at, page: page.into() }),
                     _ => return Err(Refusal::Invalid { why: "unknown request".into() }),
                 };
                 tokio::time::sleep(TRIP).await;
-                Ok(response.unwrap_or(Told::Done))
+                Ok(response.unwrap_or(MirrorResponse::Done))
             }
         };
         let mut ahead = Prefetcher::new(OF, u64::MAX);
         let began = tokio::time::Instant::now();
         let mut all = Vec::new();
-        let mut next = Some(Place::default());
+        let mut next = Some(DeltaCursor::default());
         while let Some(place) = next {
-            let Ok(Told::Page(page)) = ahead.page(place, ask).await else { panic!("no page") };
+            let Ok(MirrorResponse::Page(page)) = ahead.page(place, ask).await else { panic!("no page") };
             all.extend(page.deltas);
             next = page.next;
         }
@@ -208,7 +213,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_number_of_skipped_pages_is_bounded() {
-        let far = PageEnds::default().page(OF, (Place::default(), MAX_SKIP + 1), async |_| Ok(Page::default())).await;
+        let far =
+            PageEnds::default().page(OF, (DeltaCursor::default(), MAX_SKIP + 1), async |_| Ok(Page::default())).await;
         assert!(matches!(far, Err(Refusal::TooLarge { .. })));
     }
 }

@@ -17,7 +17,7 @@ use quinn::{
 use ring::hmac::Key;
 
 use super::congestion::Bbr;
-use crate::parts::{DatagramSocket, Received, Rng};
+use crate::env::{DatagramSocket, Received, Rng};
 
 /// Idle timeout of a connection.
 const IDLE: Duration = Duration::from_secs(30);
@@ -219,7 +219,7 @@ mod tests {
     use weft_proto::trust::{Identity, Name, NodeName, SiteTls, new_key};
 
     use super::*;
-    use crate::parts::{Clock, Datagrams};
+    use crate::env::{Clock, Datagrams};
     use crate::real::{RealClock, SystemRng, Udp};
     use crate::trust::authority;
 

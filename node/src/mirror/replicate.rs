@@ -21,10 +21,12 @@ use weft_core::ids::{ChunkId, NodeId, SlotId, SpaceId, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::mirror::copies::{self, Copy};
 use weft_core::mirror::delta::{Delta, Page, chunks};
-use weft_core::mirror::frame::{Ask, Offer, Offered, Told};
+use weft_core::mirror::frame::{MirrorRequest, MirrorResponse, Offer, Offered};
 use weft_core::mirror::plan::{Action, MissingChunk, Planner};
-use weft_core::mirror::step::{Laid, changed, of_id};
-use weft_core::mirror::{self, Book, MirrorStep, Place, Point, State, Tally, Target, Transfer, check};
+use weft_core::mirror::step::{DeltaBatch, changed, of_id};
+use weft_core::mirror::{
+    self, CommonSnapshot, DeltaCursor, DestinationState, MirrorState, MirrorStep, State, Transfer, TransferStats, check,
+};
 use weft_core::namespace::inode::{Dirent, ExtentBody, SlotRef};
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::snapshot::Snapshot;
@@ -90,7 +92,7 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, group: Arc<Group>, volume: Volume
     follow.is_lazy = follow.group.read_local(|view| mirror::lazy::is_lazy(view, volume)).unwrap_or(true);
 
     let mut pause = INITIAL_BACKOFF;
-    let mut last = None::<Target>;
+    let mut last = None::<DestinationState>;
     let is_kept = |follow: &Replicator| follow.mirrors.map.index().volume(volume).is_some_and(|own| own.is_retained());
     let mut directories = follow.mirrors.copier.storage.watch_directory();
     while follow.group.leading() && !is_kept(&follow) {
@@ -162,11 +164,11 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, group: Arc<Group>, volume: Volume
     }
 }
 
-fn source(target: &Target) -> String {
+fn source(target: &DestinationState) -> String {
     format!("{}:{}", target.site_name, target.volume)
 }
 
-fn no_common(target: &Target) -> Refusal {
+fn no_common(target: &DestinationState) -> Refusal {
     let why = format!(
         "{} has no snapshot in common with this volume; run `weft mirror delete` and mirror into a new volume",
         source(target)
@@ -197,8 +199,8 @@ struct Replicator {
 }
 
 impl Replicator {
-    fn target(&self) -> Result<Option<Target>, Refusal> {
-        Ok(self.group.read_local(|view| mirror::book(view, self.volume))?.target)
+    fn target(&self) -> Result<Option<DestinationState>, Refusal> {
+        Ok(self.group.read_local(|view| mirror::read_state(view, self.volume))?.target)
     }
 
     fn max_backoff(&self) -> Duration {
@@ -207,13 +209,13 @@ impl Replicator {
 
     /// Whether the former source now mirrors this volume, or might. It then releases its snapshots itself. A release
     /// that arrived after the two had swapped roles again would drop their common snapshot.
-    fn is_followed_by(&self, former: &Target) -> bool {
-        let state = self.group.read_local(|view| mirror::book(view, self.volume));
+    fn is_followed_by(&self, former: &DestinationState) -> bool {
+        let state = self.group.read_local(|view| mirror::read_state(view, self.volume));
         state.map_or(true, |state| state.followers.iter().any(|follower| former.is(follower)))
     }
 
     /// Handles a switch to another source, or a new mirror of the same source. Discards all state about the former one.
-    async fn leave(&mut self, former: &Target, target: &Target) {
+    async fn leave(&mut self, former: &DestinationState, target: &DestinationState) {
         // If the source is the same, it moves the hold on the common snapshot to the new mirror.
         if (former.site, &former.volume) != (target.site, &target.volume) {
             // If the source is unreachable, the operator can run `weft mirror delete` there.
@@ -227,7 +229,7 @@ impl Replicator {
     }
 
     /// Records an error in the mirror's state, unless it is already there.
-    async fn record_error(&self, target: &Target, refusal: &Refusal) {
+    async fn record_error(&self, target: &DestinationState, refusal: &Refusal) {
         let why = refusal.to_string();
         if !self.target().is_ok_and(|now| now.is_some_and(|now| now.follows())) {
             return;
@@ -242,7 +244,7 @@ impl Replicator {
     }
 
     /// Does the next piece of work, and returns how long to sleep.
-    async fn turn(&mut self, target: &Target) -> Result<Duration, Refusal> {
+    async fn turn(&mut self, target: &DestinationState) -> Result<Duration, Refusal> {
         let now = self.mirrors.clock.now();
         match &target.transfer {
             _ if !target.follows() => {
@@ -298,7 +300,7 @@ impl Replicator {
 
     /// Checks whether a promoted volume and its former source have both changed since the promotion. Diverged volumes
     /// are never merged, so the operator must be told.
-    async fn check_divergence(&mut self, target: &Target) {
+    async fn check_divergence(&mut self, target: &DestinationState) {
         if self.polled_at.is_some_and(|polled_at| polled_at.elapsed() < DIVERGENCE_CHECK_INTERVAL) {
             return;
         }
@@ -307,9 +309,9 @@ impl Replicator {
         if !self.group.read_local(|view| changed(view, self.volume, since)).unwrap_or(false) {
             return;
         }
-        let ask = Ask::Changed { volume: target.volume.clone(), since };
+        let ask = MirrorRequest::Changed { volume: target.volume.clone(), since };
         // If the other site is unreachable, there is nothing to report.
-        let Ok(Told::Changed(both)) = self.ask(target, &ask).await else { return };
+        let Ok(MirrorResponse::Changed(both)) = self.ask(target, &ask).await else { return };
         let source = source(target);
         let why = match both {
             true => {
@@ -334,7 +336,12 @@ impl Replicator {
     }
 
     /// Polls the source, and begins a transfer if it has a new snapshot. `unkept` stays the mirror's error otherwise.
-    async fn look(&mut self, target: &Target, now: Timestamp, unkept: Option<Refusal>) -> Result<(), Refusal> {
+    async fn look(
+        &mut self,
+        target: &DestinationState,
+        now: Timestamp,
+        unkept: Option<Refusal>,
+    ) -> Result<(), Refusal> {
         let (offered, governance) = self.offer(target).await?;
         let common = offered.base;
         if !target.known.is_empty() {
@@ -367,12 +374,12 @@ impl Replicator {
             name: Some(name),
             from: common.epoch,
             volume,
-            place: Place::default(),
+            place: DeltaCursor::default(),
             complete: false,
             undo: false,
             began: now,
             bytes: bytes.saturating_sub(here.map_or(0, |here| here.bytes)),
-            tally: Tally::default(),
+            tally: TransferStats::default(),
         };
         let begin = MirrorStep::Begin { base: target.base.id, transfer: Box::new(transfer) };
         step(&self.group, self.volume, begin).await.map(drop)
@@ -384,19 +391,20 @@ impl Replicator {
         map.volume(self.volume).map(|volume| volume.name.clone())
     }
 
-    async fn offer(&mut self, target: &Target) -> Result<(Offered, Governance), Refusal> {
-        let points: Vec<Point> = if target.known.is_empty() { vec![target.base] } else { target.known.clone() };
+    async fn offer(&mut self, target: &DestinationState) -> Result<(Offered, Governance), Refusal> {
+        let points: Vec<CommonSnapshot> =
+            if target.known.is_empty() { vec![target.base] } else { target.known.clone() };
         let have = points.iter().map(|point| point.id).filter(|id| *id != 0).collect();
         let follower = self.name().ok_or_else(|| Refusal::NoVolume { what: self.volume.to_string() })?;
         let offer = Offer { volume: target.volume.clone(), token: target.token, follower, have };
-        let plain = if self.is_lazy { Ask::OfferLazy } else { Ask::Offer };
-        let ask = if self.update_named(target).await? { Ask::OfferNamed(offer) } else { plain(offer) };
+        let plain = if self.is_lazy { MirrorRequest::OfferLazy } else { MirrorRequest::Offer };
+        let ask = if self.update_named(target).await? { MirrorRequest::OfferNamed(offer) } else { plain(offer) };
         match self.ask(target, &ask).await? {
-            Told::Offered(offered) => Ok((offered, Governance::default())),
-            Told::Governed { offered, policies, tenant } => {
+            MirrorResponse::Offered(offered) => Ok((offered, Governance::default())),
+            MirrorResponse::Governed { offered, policies, tenant } => {
                 Ok((*offered, Governance { policies, tenant, protections: None }))
             }
-            Told::Protected { offered, policies, tenant, protections } => {
+            MirrorResponse::Protected { offered, policies, tenant, protections } => {
                 Ok((*offered, Governance { policies, tenant, protections: Some(protections) }))
             }
             _ => Err(unexpected()),
@@ -404,12 +412,17 @@ impl Replicator {
     }
 
     /// Sends a request to the leader of the source's group.
-    async fn ask(&mut self, target: &Target, ask: &Ask) -> Result<Told, Refusal> {
+    async fn ask(&mut self, target: &DestinationState, ask: &MirrorRequest) -> Result<MirrorResponse, Refusal> {
         self.ask_at(target, ask, &RateLimiter::new(0)).await
     }
 
     /// Like `ask`, with a rate limit on the response.
-    async fn ask_at(&mut self, target: &Target, ask: &Ask, pace: &RateLimiter) -> Result<Told, Refusal> {
+    async fn ask_at(
+        &mut self,
+        target: &DestinationState,
+        ask: &MirrorRequest,
+        pace: &RateLimiter,
+    ) -> Result<MirrorResponse, Refusal> {
         for _ in 0..MAX_REDIRECTS {
             let link = match self.link.take().filter(|link| !link.is_closed()) {
                 Some(link) => link,
@@ -420,7 +433,7 @@ impl Replicator {
                 false => link.ask_at(ask, pace).await,
             };
             match response {
-                Ok(Told::Elsewhere { node, addr }) => {
+                Ok(MirrorResponse::Elsewhere { node, addr }) => {
                     // If the source connects to this site, its leader may have an inbound connection too.
                     let called = self.mirrors.callers.lock().get(&(target.site, node)).cloned();
                     self.link = called.filter(|link| !link.is_closed());
@@ -440,7 +453,7 @@ impl Replicator {
     }
 
     /// Transfers all deltas and chunks of a snapshot, then publishes it.
-    async fn transfer(&mut self, target: &Target, transfer: &Transfer) -> Result<(), Refusal> {
+    async fn transfer(&mut self, target: &DestinationState, transfer: &Transfer) -> Result<(), Refusal> {
         let uploader = self.uploader().await?;
         uploader.only(self.stored.values().map(|copy| copy.chunk));
         let pace = Arc::new(RateLimiter::new(target.terms.bytes_per_s().unwrap_or(0)));
@@ -547,7 +560,7 @@ impl Replicator {
                     under_way.push(self.reconnect(target, pause));
                     None
                 }
-                Event::Page(Ok(Told::Page(page))) => {
+                Event::Page(Ok(MirrorResponse::Page(page))) => {
                     let (mut wanted, saved_bytes) = self.wanted(transfer, &page, &mut sources)?;
                     if self.is_lazy {
                         sources.clear();
@@ -558,7 +571,7 @@ impl Replicator {
                     pages.push_back(ReceivedPage { page, saved_bytes });
                     None
                 }
-                Event::Page(Ok(Told::Elsewhere { node, addr })) => {
+                Event::Page(Ok(MirrorResponse::Elsewhere { node, addr })) => {
                     planner.no_page();
                     ahead.clear();
                     self.leader = Some((node, addr));
@@ -616,10 +629,10 @@ impl Replicator {
         }
     }
 
-    fn connect(&self, target: &Target) -> BoxFuture<'static, Result<Link, Refusal>> {
+    fn connect(&self, target: &DestinationState) -> BoxFuture<'static, Result<Link, Refusal>> {
         let mirrors = self.mirrors.clone();
         let leader = self.leader.clone();
-        let Target { site, site_name, terms, .. } = target.clone();
+        let DestinationState { site, site_name, terms, .. } = target.clone();
         match self.is_lazy {
             true => Box::pin(async move {
                 let link = mirrors.shared_link(site, terms.waits, leader.as_ref()).await?;
@@ -629,7 +642,7 @@ impl Replicator {
         }
     }
 
-    fn reconnect(&self, target: &Target, pause: Duration) -> BoxFuture<'static, Event> {
+    fn reconnect(&self, target: &DestinationState, pause: Duration) -> BoxFuture<'static, Event> {
         let connect = self.connect(target);
         Box::pin(async move {
             tokio::time::sleep(pause).await;
@@ -652,15 +665,18 @@ impl Replicator {
 
     /// The spaces of other volumes that mirror the same site. They have the same chunks if a volume was cloned there or
     /// is mirrored twice. Other tenants' volumes are excluded, or their data could be obtained by chunk id.
-    fn neighbours(&self, target: &Target) -> Vec<(Arc<Group>, SpaceId)> {
+    fn neighbours(&self, target: &DestinationState) -> Vec<(Arc<Group>, SpaceId)> {
         let map = self.mirrors.map.get();
         let Some(own) = map.volume(self.volume) else { return Vec::new() };
-        let is_near = |state: Book| state.target.is_some_and(|other| other.follows() && other.site == target.site);
+        let is_near =
+            |state: MirrorState| state.target.is_some_and(|other| other.follows() && other.site == target.site);
         let mut found: BTreeMap<SpaceId, Arc<Group>> = BTreeMap::new();
         for volume in map.volumes.iter().filter(|volume| volume.space != own.space && volume.tenant == own.tenant) {
             // Skip groups without a local replica; their chunks are transferred instead.
             let Some(group) = self.mirrors.groups.group(volume.group) else { continue };
-            if found.len() < NEIGHBOURS && group.read_local(|view| mirror::book(view, volume.id)).is_ok_and(is_near) {
+            if found.len() < NEIGHBOURS
+                && group.read_local(|view| mirror::read_state(view, volume.id)).is_ok_and(is_near)
+            {
                 found.insert(volume.space, group);
             }
         }
@@ -716,16 +732,21 @@ impl Replicator {
     }
 
     /// Splits a page into log entries, and translates the source's ids to local ones.
-    fn prepare(&self, transfer: &Transfer, here: &ReceivedPage, uploader: &Uploader) -> Result<Vec<Laid>, Refusal> {
+    fn prepare(
+        &self,
+        transfer: &Transfer,
+        here: &ReceivedPage,
+        uploader: &Uploader,
+    ) -> Result<Vec<DeltaBatch>, Refusal> {
         let origins: BTreeMap<ChunkId, ChunkId> = here.page.origins.iter().copied().collect();
-        let entry = || Laid {
+        let entry = || DeltaBatch {
             to: transfer.to.id,
             uploader: uploader.client,
             deltas: Vec::new(),
             copies: Vec::new(),
             place: None,
             complete: false,
-            tally: Tally::default(),
+            tally: TransferStats::default(),
         };
         let mut entries = Vec::new();
         let mut last = entry();
@@ -780,7 +801,7 @@ impl Replicator {
         let new_bytes = size(&sent);
         sent.retain(|chunk, _| !self.copied.contains(chunk));
         let sent_bytes = size(&sent);
-        last.tally = Tally {
+        last.tally = TransferStats {
             deltas: here.page.deltas.len() as u64,
             chunks: sent.len() as u64,
             sent_bytes: sent_bytes + inline_bytes,
@@ -791,7 +812,7 @@ impl Replicator {
     }
 
     /// Checks the consistency of the applied records, then publishes the snapshot.
-    async fn publish(&mut self, target: &Target, transfer: &Transfer) -> Result<(), Refusal> {
+    async fn publish(&mut self, target: &DestinationState, transfer: &Transfer) -> Result<(), Refusal> {
         let seed = self.mirrors.rng.roll();
         let mut sum = 0u64;
         let mut next = Some(Bytes::new());
@@ -810,7 +831,7 @@ impl Replicator {
             self.fetch_kept(target).await?;
         }
 
-        let Point { id, .. } = transfer.to;
+        let CommonSnapshot { id, .. } = transfer.to;
         let name = transfer.name.clone().ok_or_else(gone)?;
         step(&self.group, self.volume, MirrorStep::Publish { id, name }).await?;
         tracing::debug!(volume = %self.volume, "published a transfer");
@@ -825,8 +846,8 @@ impl Replicator {
     }
 
     /// Tells the source which snapshot to keep for this mirror; 0 releases all.
-    async fn release(&mut self, target: &Target, keep: u64) {
-        let release = Ask::Release { volume: target.volume.clone(), token: target.token, keep };
+    async fn release(&mut self, target: &DestinationState, keep: u64) {
+        let release = MirrorRequest::Release { volume: target.volume.clone(), token: target.token, keep };
         if let Err(refusal) = self.ask(target, &release).await {
             tracing::debug!(volume = %self.volume, %refusal, "cannot release a snapshot on the source");
         }
@@ -843,7 +864,7 @@ struct ReceivedPage {
 /// The result of a concurrent part of a transfer.
 enum Event {
     Link(Result<Link, Refusal>),
-    Page(Result<Told, Refusal>),
+    Page(Result<MirrorResponse, Refusal>),
     Chunk(ChunkId, Result<Copy, FetchError>),
     /// A chunk copied from another local space.
     Copied(ChunkId, Copy),
@@ -878,7 +899,9 @@ async fn confirm(link: &Link, transfer: &Transfer) -> Result<(), Refusal> {
     if link.level() < FeatureLevel::RECOVERY {
         return Ok(());
     }
-    link.ask(&Ask::Confirm { volume: transfer.volume, epoch: transfer.to.epoch, id: transfer.to.id }).await.map(drop)
+    link.ask(&MirrorRequest::Confirm { volume: transfer.volume, epoch: transfer.to.epoch, id: transfer.to.id })
+        .await
+        .map(drop)
 }
 
 /// Treats `Busy` as success: the rollback needs more than one turn.
@@ -903,8 +926,8 @@ fn origins_of(page: &Page) -> BTreeSet<ChunkId> {
 async fn apply_entries(
     group: &Group,
     volume: VolumeId,
-    entries: Vec<Laid>,
-    lay: fn(Box<Laid>) -> MirrorStep,
+    entries: Vec<DeltaBatch>,
+    lay: fn(Box<DeltaBatch>) -> MirrorStep,
 ) -> Result<(), Refusal> {
     for laid in entries {
         let laid = Box::new(laid);

@@ -14,8 +14,8 @@ use weft_core::ids::VolumeId;
 use weft_core::level::FeatureLevel;
 use weft_core::limits::{BLOCK, MAX_CHUNK, MAX_COMMIT_EXTENTS};
 use weft_core::machine::{self, ChunkState};
-use weft_core::mirror::delta::{self, Page, Place};
-use weft_core::mirror::frame::{Ask, MAX_ASK, PROTOCOL, Told, decode_ask, encode_told};
+use weft_core::mirror::delta::{self, DeltaCursor, Page};
+use weft_core::mirror::frame::{MAX_ASK, MirrorRequest, MirrorResponse, PROTOCOL, decode_ask, encode_told};
 use weft_core::mirror::step::{changed, id_at};
 use weft_core::mirror::{MirrorStep, copies, named};
 use weft_core::namespace::outcome::Outcome;
@@ -141,19 +141,19 @@ async fn answer(
 ) {
     let Ok(Ok(asked)) = tokio::time::timeout(REQUEST_TIMEOUT, receive.read_to_end(MAX_ASK)).await else { return };
     let asked = decode_ask(&asked);
-    let of_chunk = matches!(asked, Ok(Ask::Chunk { .. } | Ask::ChunkByOrigin { .. }));
+    let of_chunk = matches!(asked, Ok(MirrorRequest::Chunk { .. } | MirrorRequest::ChunkByOrigin { .. }));
     // Pages take priority over chunks, because they determine which chunks are needed next. Within each kind the order
     // is FIFO. With fair sharing, all responses would finish together, and the link would sit idle while they are
     // stored.
     let place = i32::try_from(send.id().index()).unwrap_or(i32::MAX);
     let (priority, weight) = match &asked {
-        Ok(Ask::Chunk { len, .. }) => (-place, (*len).min(MAX_CHUNK)),
+        Ok(MirrorRequest::Chunk { len, .. }) => (-place, (*len).min(MAX_CHUNK)),
         // Somebody is waiting for it.
-        Ok(Ask::ChunkByOrigin { len, .. }) => ((i32::MAX / 2).saturating_sub(place), (*len).min(MAX_CHUNK)),
-        Ok(Ask::Digest { len, .. }) => (i32::MAX, (*len).min(MAX_CHUNK)),
-        Ok(Ask::Later { .. }) => (i32::MAX - 1 - place, PAGE),
-        Ok(Ask::Page { .. } | Ask::Catalog { .. }) => (i32::MAX, PAGE),
-        Ok(Ask::Image { .. }) => (-place, MAX_CHUNK),
+        Ok(MirrorRequest::ChunkByOrigin { len, .. }) => ((i32::MAX / 2).saturating_sub(place), (*len).min(MAX_CHUNK)),
+        Ok(MirrorRequest::Digest { len, .. }) => (i32::MAX, (*len).min(MAX_CHUNK)),
+        Ok(MirrorRequest::Later { .. }) => (i32::MAX - 1 - place, PAGE),
+        Ok(MirrorRequest::Page { .. } | MirrorRequest::Catalog { .. }) => (i32::MAX, PAGE),
+        Ok(MirrorRequest::Image { .. }) => (-place, MAX_CHUNK),
         _ => (i32::MAX, 0),
     };
     if send.set_priority(priority).is_err() {
@@ -164,22 +164,24 @@ async fn answer(
     let response = match asked {
         Ok(ask) => match mirrors.answer(link, ends, ask).await {
             Ok(answer) => answer,
-            Err(refusal) => (Told::Refused(refusal), Bytes::new()),
+            Err(refusal) => (MirrorResponse::Refused(refusal), Bytes::new()),
         },
-        Err(error) => (Told::Refused(Refusal::Invalid { why: format!("invalid request: {error}") }), Bytes::new()),
+        Err(error) => {
+            (MirrorResponse::Refused(Refusal::Invalid { why: format!("invalid request: {error}") }), Bytes::new())
+        }
     };
     let (response, data) = (response.0.for_level(link.level()), response.1);
     let mut head = encode_told(&response);
     // Names and attributes compress well, and they make up most of the traffic for a volume of many small files.
     let is_worth_packing = match response {
-        Told::Page(_) | Told::Later { .. } => true,
-        Told::Image(_) => !link.is_near() && compress::is_compressible(&head),
+        MirrorResponse::Page(_) | MirrorResponse::Later { .. } => true,
+        MirrorResponse::Image(_) => !link.is_near() && compress::is_compressible(&head),
         _ => false,
     };
     if is_worth_packing && let Some(pieces) = pack(head.clone()) {
-        head = encode_told(&Told::Packed { len: head.len() as u32, pieces });
+        head = encode_told(&MirrorResponse::Packed { len: head.len() as u32, pieces });
     }
-    let packed = matches!(response, Told::Chunk { packed: true, .. });
+    let packed = matches!(response, MirrorResponse::Chunk { packed: true, .. });
     // Most pages are far smaller than they may be.
     let unused = (weight as usize).saturating_sub(head.len() + data.len());
     held.iter_mut().for_each(|permit| drop(permit.split(unused)));
@@ -216,34 +218,39 @@ impl Mirrors {
         Ok(())
     }
 
-    async fn answer(&self, link: &Link, ends: &PageEnds, ask: Ask) -> Result<(Told, Bytes), Refusal> {
+    async fn answer(
+        &self,
+        link: &Link,
+        ends: &PageEnds,
+        ask: MirrorRequest,
+    ) -> Result<(MirrorResponse, Bytes), Refusal> {
         let strange =
             || Refusal::NotTrusted { why: format!("site {} no longer trusts the caller", self.map.get().name) };
         let peer = self.peer(link.site).ok_or_else(strange)?;
-        let wants_named = matches!(ask, Ask::OfferNamed(_));
-        let is_lazy = matches!(ask, Ask::OfferLazy(_));
+        let wants_named = matches!(ask, MirrorRequest::OfferNamed(_));
+        let is_lazy = matches!(ask, MirrorRequest::OfferLazy(_));
         let response = match ask {
-            Ask::Hello(hello) if hello.protocol != PROTOCOL => {
+            MirrorRequest::Hello(hello) if hello.protocol != PROTOCOL => {
                 return Err(Refusal::WrongVersion { theirs: hello.protocol, ours: PROTOCOL });
             }
-            Ask::Hello(hello) => {
+            MirrorRequest::Hello(hello) => {
                 if hello.serves {
                     self.callers.lock().insert((link.site, link.node), link.clone());
                 }
-                Told::Hello(self.hello(true))
+                MirrorResponse::Hello(self.hello(true))
             }
-            Ask::Image { group, ask } => Box::pin(self.serve_image(&peer, group, &ask)).await?,
-            Ask::ListNamed { volume } => {
+            MirrorRequest::Image { group, ask } => Box::pin(self.serve_image(&peer, group, &ask)).await?,
+            MirrorRequest::ListNamed { volume } => {
                 let volume = self.named(&peer, &volume)?;
                 match self.group_if_leader(&volume) {
                     Ok(group) => {
                         group.cluster_level().require(FeatureLevel::BACKUP)?;
-                        Told::Named(group.read(|view| named::listed(view, volume.id)).await?)
+                        MirrorResponse::Named(group.read(|view| named::listed(view, volume.id)).await?)
                     }
                     Err(elsewhere) => elsewhere?,
                 }
             }
-            Ask::Offer(offer) | Ask::OfferNamed(offer) | Ask::OfferLazy(offer) => {
+            MirrorRequest::Offer(offer) | MirrorRequest::OfferNamed(offer) | MirrorRequest::OfferLazy(offer) => {
                 let volume = self.named(&peer, &offer.volume)?;
                 match self.group_if_leader(&volume) {
                     Ok(group) => {
@@ -256,16 +263,16 @@ impl Mirrors {
                     Err(elsewhere) => elsewhere?,
                 }
             }
-            Ask::Page { volume, from, to, place } => {
+            MirrorRequest::Page { volume, from, to, place } => {
                 match self.page(&peer, ends, (volume, from, to), (place, 0)).await? {
-                    Told::Later { page, .. } => Told::Page(*page),
+                    MirrorResponse::Later { page, .. } => MirrorResponse::Page(*page),
                     elsewhere => elsewhere,
                 }
             }
-            Ask::Later { volume, from, to, place, skip } => {
+            MirrorRequest::Later { volume, from, to, place, skip } => {
                 self.page(&peer, ends, (volume, from, to), (place, skip)).await?
             }
-            Ask::Chunk { volume, chunk, pg, len, from, packs } => {
+            MirrorRequest::Chunk { volume, chunk, pg, len, from, packs } => {
                 let key = self.referenced(&peer, RemoteChunk { volume, chunk, pg, len })?;
                 if from % BLOCK != 0 || from >= len {
                     return Err(Refusal::NoChunk);
@@ -273,9 +280,9 @@ impl Mirrors {
                 let (data, sums) = self.copier.read(key, len).await?;
                 let sums = sums[(from / BLOCK) as usize..].to_vec();
                 let data = data.slice(from as usize..);
-                return Ok((Told::Chunk { sums, packed: packs && compress::is_compressible(&data) }, data));
+                return Ok((MirrorResponse::Chunk { sums, packed: packs && compress::is_compressible(&data) }, data));
             }
-            Ask::ChunkByOrigin { volume, origin, len, packs } => {
+            MirrorRequest::ChunkByOrigin { volume, origin, len, packs } => {
                 let volume = self.named(&peer, &volume)?;
                 let copy = self.group(&volume)?.read_local(|view| copies::find(view, volume.space, origin))?;
                 let copy = copy.filter(|copy| copy.len == len).ok_or(Refusal::NoChunk)?;
@@ -283,17 +290,19 @@ impl Mirrors {
                 let (data, sums) =
                     self.copier.read(ChunkKey { pg: copy.pg, space: volume.space, chunk: copy.chunk }, len).await?;
                 let sums = if copy.chunk == origin { sums } else { block_sums(origin, 0, &data) };
-                return Ok((Told::Chunk { sums, packed: packs && compress::is_compressible(&data) }, data));
+                return Ok((MirrorResponse::Chunk { sums, packed: packs && compress::is_compressible(&data) }, data));
             }
-            Ask::Volumes | Ask::Catalog { .. } | Ask::Policies { .. } | Ask::Depend { .. } | Ask::Report { .. } => {
-                Box::pin(self.share(&peer, ask)).await?
-            }
-            Ask::Enrol { id, secret, site } => self.redeem(&link.conn, id, &secret, *site).await?,
-            Ask::Digest { volume, chunk, pg, len } => {
+            MirrorRequest::Volumes
+            | MirrorRequest::Catalog { .. }
+            | MirrorRequest::Policies { .. }
+            | MirrorRequest::Depend { .. }
+            | MirrorRequest::Report { .. } => Box::pin(self.share(&peer, ask)).await?,
+            MirrorRequest::Enrol { id, secret, site } => self.redeem(&link.conn, id, &secret, *site).await?,
+            MirrorRequest::Digest { volume, chunk, pg, len } => {
                 let key = self.referenced(&peer, RemoteChunk { volume, chunk, pg, len })?;
-                Told::Digest(digest_of(&self.copier.read(key, len).await?.0))
+                MirrorResponse::Digest(digest_of(&self.copier.read(key, len).await?.0))
             }
-            Ask::Confirm { volume, epoch, id } => {
+            MirrorRequest::Confirm { volume, epoch, id } => {
                 let volume = self.numbered(&peer, volume)?;
                 // A node without a replica redirects the requests for pages, and the next link is checked again.
                 if let Ok(group) = self.group(&volume) {
@@ -304,23 +313,23 @@ impl Mirrors {
                         });
                     }
                 }
-                Told::Done
+                MirrorResponse::Done
             }
-            Ask::Release { volume, token, keep } => {
+            MirrorRequest::Release { volume, token, keep } => {
                 let volume = self.followed(&peer, &volume, token).map_or_else(|| self.named(&peer, &volume), Ok)?;
                 match self.group_if_leader(&volume) {
                     Ok(group) => {
                         step(&group, volume.id, MirrorStep::Release { token, keep }).await?;
                         self.release_predecessors(&volume, &group, token, keep).await?;
-                        Told::Done
+                        MirrorResponse::Done
                     }
                     Err(elsewhere) => elsewhere?,
                 }
             }
-            Ask::Changed { volume, since } => {
+            MirrorRequest::Changed { volume, since } => {
                 let volume = self.named(&peer, &volume)?;
                 match self.group_if_leader(&volume) {
-                    Ok(group) => Told::Changed(group.read(|view| changed(view, volume.id, since)).await?),
+                    Ok(group) => MirrorResponse::Changed(group.read(|view| changed(view, volume.id, since)).await?),
                     Err(elsewhere) => elsewhere?,
                 }
             }
@@ -334,8 +343,8 @@ impl Mirrors {
         peer: &PeerSite,
         ends: &PageEnds,
         of: Difference,
-        which: (Place, u32),
-    ) -> Result<Told, Refusal> {
+        which: (DeltaCursor, u32),
+    ) -> Result<MirrorResponse, Refusal> {
         let volume = self.numbered(peer, of.0)?;
         // Any replica can serve a page. A node without one redirects.
         let group = match self.group(&volume).or_else(|_| self.group_if_leader(&volume)) {
@@ -343,7 +352,7 @@ impl Mirrors {
             Err(elsewhere) => return elsewhere,
         };
         let found = ends.page(of, which, |place| build_page(&group, of, place)).await?;
-        Ok(found.map_or(Told::Done, |(at, page)| Told::Later { at, page: page.into() }))
+        Ok(found.map_or(MirrorResponse::Done, |(at, page)| MirrorResponse::Later { at, page: page.into() }))
     }
 
     /// Finds a chunk that a volume which the peer may read references.
@@ -365,9 +374,10 @@ impl Mirrors {
     /// A volume that has this mirror. It may have been deleted, or be shared no longer.
     fn followed(&self, peer: &PeerSite, name: &str, token: u64) -> Option<Volume> {
         let is_followed = |volume: &&Volume| {
-            let book =
-                self.group(volume).and_then(|group| group.read_local(|view| weft_core::mirror::book(view, volume.id)));
-            book.is_ok_and(|book| book.followers.iter().any(|one| one.token == token && one.site == peer.site))
+            let state = self
+                .group(volume)
+                .and_then(|group| group.read_local(|view| weft_core::mirror::read_state(view, volume.id)));
+            state.is_ok_and(|state| state.followers.iter().any(|one| one.token == token && one.site == peer.site))
         };
         self.map.get().volumes.iter().filter(|volume| volume.name == name).find(is_followed).cloned()
     }
@@ -389,7 +399,7 @@ impl Mirrors {
     }
 
     /// The volume's group if this node leads it; otherwise a redirect or an error.
-    pub(super) fn group_if_leader(&self, volume: &Volume) -> Result<Arc<Group>, Result<Told, Refusal>> {
+    pub(super) fn group_if_leader(&self, volume: &Volume) -> Result<Arc<Group>, Result<MirrorResponse, Refusal>> {
         let busy = Err(Refusal::Busy { retry_after_ms: 500 });
         let group = self.group(volume);
         if let Ok(group) = &group
@@ -405,7 +415,7 @@ impl Mirrors {
         let other =
             known.or_else(|| replicas.unwrap_or_default().iter().map(|replica| replica.node).find(|node| *node != own));
         match other.filter(|node| *node != own).and_then(|node| self.map.node(node)) {
-            Some(node) => Err(Ok(Told::Elsewhere { node: node.id, addr: node.addr })),
+            Some(node) => Err(Ok(MirrorResponse::Elsewhere { node: node.id, addr: node.addr })),
             None => Err(busy),
         }
     }
@@ -421,7 +431,7 @@ pub(super) async fn step(group: &Group, volume: VolumeId, step: MirrorStep) -> R
 }
 
 /// Builds a page of a diff in short passes, because each pass blocks the state machine.
-async fn build_page(group: &Group, (volume, from, to): Difference, mut place: Place) -> Result<Page, Refusal> {
+async fn build_page(group: &Group, (volume, from, to): Difference, mut place: DeltaCursor) -> Result<Page, Refusal> {
     let mut all = Page::default();
     for _ in 0..PASSES {
         let page = group.read_local(|view| delta::page(view, volume, (from, to), &place, RECORDS))??;

@@ -5,7 +5,7 @@ use weft_core::access::guard;
 use weft_core::governance::{Change, GovernAsk, Policy};
 use weft_core::ids::{GroupId, Ino, SlotId};
 use weft_core::level::FeatureLevel;
-use weft_core::mirror::frame::{Ask, Told};
+use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
 use weft_core::mirror::{self, MirrorStep};
 use weft_core::refusal::Refusal;
 use weft_core::site::Volume;
@@ -23,13 +23,13 @@ use crate::storage::CALL_TIMEOUT;
 pub(super) const MAX_DEPENDENTS: usize = 16;
 
 impl Mirrors {
-    pub(super) async fn share(&self, peer: &PeerSite, ask: Ask) -> Result<Told, Refusal> {
+    pub(super) async fn share(&self, peer: &PeerSite, ask: MirrorRequest) -> Result<MirrorResponse, Refusal> {
         self.site.fence.level().require(FeatureLevel::LOCATORS)?;
         let volume = match &ask {
-            Ask::Catalog { volume, .. }
-            | Ask::Policies { volume }
-            | Ask::Depend { volume, .. }
-            | Ask::Report { volume, .. } => self.named(peer, volume)?,
+            MirrorRequest::Catalog { volume, .. }
+            | MirrorRequest::Policies { volume }
+            | MirrorRequest::Depend { volume, .. }
+            | MirrorRequest::Report { volume, .. } => self.named(peer, volume)?,
             _ => return self.list_volumes(peer).await,
         };
         let group = match self.group_if_leader(&volume) {
@@ -38,25 +38,29 @@ impl Mirrors {
         };
 
         match ask {
-            Ask::Catalog { after, have, .. } => {
+            MirrorRequest::Catalog { after, have, .. } => {
                 let entries = self.catalog_page(volume.slot, after).await?;
-                Ok(if listings::digest(&entries) == have { Told::Done } else { Told::Catalog(entries) })
+                Ok(if listings::digest(&entries) == have {
+                    MirrorResponse::Done
+                } else {
+                    MirrorResponse::Catalog(entries)
+                })
             }
-            Ask::Policies { .. } => self.policies_in(&group, &volume).map(Told::Policies),
-            Ask::Depend { dependents, .. } => self.add_dependents(peer, volume.slot, dependents).await,
-            Ask::Report { report, .. } => {
-                let followers = group.read_local(|view| mirror::book(view, volume.id))?.followers;
+            MirrorRequest::Policies { .. } => self.policies_in(&group, &volume).map(MirrorResponse::Policies),
+            MirrorRequest::Depend { dependents, .. } => self.add_dependents(peer, volume.slot, dependents).await,
+            MirrorRequest::Report { report, .. } => {
+                let followers = group.read_local(|view| mirror::read_state(view, volume.id))?.followers;
                 if followers.iter().any(|follower| follower.token == report.token && follower.site == peer.site) {
                     step(&group, volume.id, MirrorStep::Report(report)).await?;
                 }
-                Ok(Told::Done)
+                Ok(MirrorResponse::Done)
             }
             _ => Err(unexpected()),
         }
     }
 
     /// A subscriber deletes the mirrors of volumes that are missing here, so the map must be current.
-    async fn list_volumes(&self, peer: &PeerSite) -> Result<Told, Refusal> {
+    async fn list_volumes(&self, peer: &PeerSite) -> Result<MirrorResponse, Refusal> {
         let storage = &self.copier.storage;
         let system = self.groups.group(GroupId::SYSTEM).filter(|system| system.leading());
         let directory = match system {
@@ -77,7 +81,7 @@ impl Mirrors {
         let map = self.map.get();
         let readable = map.volumes.iter().filter(|volume| may_read(&peer, volume));
         let own = readable.filter(|volume| directory.lazy_mirror(volume.id).is_none());
-        Ok(Told::Volumes(own.map(|volume| (volume.name.clone(), volume.id)).collect()))
+        Ok(MirrorResponse::Volumes(own.map(|volume| (volume.name.clone(), volume.id)).collect()))
     }
 
     pub(super) async fn catalog_page(
@@ -113,17 +117,17 @@ impl Mirrors {
         peer: &PeerSite,
         slot: SlotId,
         dependents: Vec<(Ino, String)>,
-    ) -> Result<Told, Refusal> {
+    ) -> Result<MirrorResponse, Refusal> {
         Refusal::check_size("the list of dependents", dependents.len() as u64, MAX_DEPENDENTS as u64)?;
         let directory = self.copier.storage.directory();
         let Some(top) = directory.subscription(peer.site).and(directory.sites_directory.as_ref()) else {
-            return Ok(Told::Changed(false));
+            return Ok(MirrorResponse::Changed(false));
         };
 
         for (version, dependent) in dependents {
             let dependent = format!("site:/{top}/{}:{dependent}", peer.name);
             ask_as_node(&self.site, GovernAsk::Change(Change::Depend { on: (slot, version), dependent })).await?;
         }
-        Ok(Told::Done)
+        Ok(MirrorResponse::Done)
     }
 }

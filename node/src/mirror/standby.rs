@@ -13,8 +13,8 @@ use weft_core::ids::{GroupId, SiteId};
 use weft_core::image::import::{self, Import};
 use weft_core::image::{self, END, ImageAsk, ImageReply, Part, START};
 use weft_core::level::FeatureLevel;
-use weft_core::mirror::Terms;
-use weft_core::mirror::frame::{Ask, Told};
+use weft_core::mirror::MirrorPolicy;
+use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
 use weft_core::refusal::Refusal;
 use weft_core::site::peers::PeerSite;
 use weft_core::time::Timestamp;
@@ -59,8 +59,8 @@ impl ImageCalls for Source {
     type Error = Refusal;
 
     async fn call(&self, group: GroupId, ask: ImageAsk) -> Result<ImageReply, Refusal> {
-        match self.0.ask(&Ask::Image { group, ask: ask.encode() }).await? {
-            Told::Image(reply) => ImageReply::decode(&reply).map_err(|_| unexpected()),
+        match self.0.ask(&MirrorRequest::Image { group, ask: ask.encode() }).await? {
+            MirrorResponse::Image(reply) => ImageReply::decode(&reply).map_err(|_| unexpected()),
             _ => Err(unexpected()),
         }
     }
@@ -148,7 +148,7 @@ impl Standby {
             Some(link) => link,
             None => {
                 let name = mirrors.peer(site).map_or_else(|| site.to_string(), |peer| peer.name);
-                mirrors.connect(site, &name, Terms::default(), None).await?
+                mirrors.connect(site, &name, MirrorPolicy::default(), None).await?
             }
         };
         if link.level() < FeatureLevel::BACKUP {
@@ -252,7 +252,12 @@ impl Transfer<'_> {
 
 impl Mirrors {
     /// Answers a standby's request, on the source.
-    pub(super) async fn serve_image(&self, peer: &PeerSite, group: GroupId, ask: &[u8]) -> Result<Told, Refusal> {
+    pub(super) async fn serve_image(
+        &self,
+        peer: &PeerSite,
+        group: GroupId,
+        ask: &[u8],
+    ) -> Result<MirrorResponse, Refusal> {
         let standbys = match self.site.route.group() {
             Some(system) => system.read_local(import::standbys)?,
             None => Vec::new(),
@@ -270,6 +275,6 @@ impl Mirrors {
         }
 
         let ask = ImageAsk::decode(ask).ok().filter(ImageAsk::is_export).ok_or_else(unexpected)?;
-        Ok(Told::Image(self.images.call(group, ask).await?.encode()))
+        Ok(MirrorResponse::Image(self.images.call(group, ask).await?.encode()))
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weft_core::ids::{GroupId, SiteId, VolumeId};
-use weft_core::mirror::frame::{Ask, Told};
+use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
 use weft_core::refusal::Refusal;
 use weft_core::site::{self, ROOT_VOLUME, SiteCommand};
 use weft_core::storage::subscriptions::{self, Action};
@@ -79,7 +79,7 @@ impl Mirrors {
     async fn poll(&self, system: &Group, subscription: &Subscription) -> Result<(), Refusal> {
         let link = self.shared_link(subscription.site, subscription.terms.waits, None).await?;
         require_lazy(&link)?;
-        let Told::Volumes(offered) = self.while_alive(&link, link.ask(&Ask::Volumes)).await? else {
+        let MirrorResponse::Volumes(offered) = self.while_alive(&link, link.ask(&MirrorRequest::Volumes)).await? else {
             return Err(unexpected());
         };
 

@@ -87,13 +87,6 @@ impl FjallRecords {
     pub fn with_memtable_bytes(self, memtable_bytes: u64) -> FjallRecords {
         FjallRecords { memtable_bytes, ..self }
     }
-
-    /// Former name of [`Self::with_memtable_bytes`].
-    #[deprecated(note = "use `with_memtable_bytes`")]
-    #[must_use]
-    pub fn gathering(self, memtable_bytes: u64) -> FjallRecords {
-        self.with_memtable_bytes(memtable_bytes)
-    }
 }
 
 fn error(doing: &str) -> impl FnOnce(fjall::Error) -> ViewError {

@@ -20,8 +20,8 @@ use weft_proto::pb;
 use weft_proto::pb::upkeep_server::Upkeep;
 
 use super::markers::Markers;
+use crate::env::Disk;
 use crate::meta::Groups;
-use crate::parts::Disk;
 use crate::site::service::SiteService;
 
 const STAMP: &str = "stamp";

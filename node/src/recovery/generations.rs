@@ -19,8 +19,8 @@ use weft_core::broken::Bug;
 use weft_core::ids::{GroupId, ReplicaId};
 use weft_proto::pb;
 
+use crate::env::Disk;
 use crate::identity::{DataDir, DataDirError};
-use crate::parts::Disk;
 
 const FILE: &str = "generation";
 /// How often the generation of a busy node rises. A copy that is younger than this may be noticed only by the leaders

@@ -14,8 +14,8 @@ use super::Generations;
 use super::copies::Copied;
 use super::markers::Markers;
 use super::survey::LogPosition;
+use crate::env::Disk;
 use crate::identity::DataDirError;
-use crate::parts::Disk;
 
 /// The delay after which a sender may try a fenced replica again.
 const RETRY_AFTER_MS: u32 = 100;

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use weft_core::ids::GroupId;
 
 use super::survey::LogPosition;
+use crate::env::Disk;
 use crate::identity::{DataDir, DataDirError};
-use crate::parts::Disk;
 
 const FILE: &str = "recovery";
 

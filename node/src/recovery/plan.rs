@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use weft_core::broken::Bug;
 use weft_core::ids::{GroupId, ReplicaId};
 use weft_core::refusal::Refusal;
-use weft_core::site::{Group, SiteMap};
+use weft_core::site::{ClusterMap, Group};
 
 use super::markers::Floor;
 use super::survey::{ReplicaState, Survey};
@@ -24,7 +24,7 @@ pub(super) enum Verdict<'a> {
 }
 
 /// Decides for one group. With `others_lost`, no further node will answer.
-pub(super) fn decide<'a>(map: &SiteMap, group: &Group, survey: &'a Survey, others_lost: bool) -> Verdict<'a> {
+pub(super) fn decide<'a>(map: &ClusterMap, group: &Group, survey: &'a Survey, others_lost: bool) -> Verdict<'a> {
     let replicas = survey.of(group.id).filter(|state| state.last.is_some());
     // A learner may have any part of the log, and a replica that has moved away may not know it.
     let is_current = |state: &ReplicaState| {
@@ -55,7 +55,7 @@ pub(super) fn decide<'a>(map: &SiteMap, group: &Group, survey: &'a Survey, other
 ///
 /// Every quorum that `me` was part of also contains one of these voters, as in the recovery protocol of Viewstamped
 /// Replication. Voters that were reverted themselves prove nothing, but once all have answered no more can be learned.
-pub(super) fn floor_after_revert(map: &SiteMap, group: GroupId, me: ReplicaId, survey: &Survey) -> Option<Floor> {
+pub(super) fn floor_after_revert(map: &ClusterMap, group: GroupId, me: ReplicaId, survey: &Survey) -> Option<Floor> {
     let replicas = survey.of(group);
     let voters = match replicas.clone().filter(|state| !state.voters.is_empty()).max_by_key(|state| state.last) {
         Some(newest) => newest.voters.clone(),
@@ -114,11 +114,11 @@ mod tests {
         Survey { answered, replicas: replicas.to_vec(), ..Survey::default() }
     }
 
-    fn map(assigned: &[u32]) -> SiteMap {
-        SiteMap {
+    fn map(assigned: &[u32]) -> ClusterMap {
+        ClusterMap {
             groups: vec![Group { id: GROUP, replicas: assigned.iter().copied().map(id).collect() }],
             volumes: vec![Volume { group: GROUP, ..Volume::default() }],
-            ..SiteMap::default()
+            ..ClusterMap::default()
         }
     }
 
@@ -159,7 +159,7 @@ mod tests {
     #[test]
     fn a_group_with_volumes_restarts_empty_only_if_its_nodes_are_declared_lost() {
         let used = map(&[2, 3, 4]);
-        let unused = SiteMap { volumes: Vec::new(), ..used.clone() };
+        let unused = ClusterMap { volumes: Vec::new(), ..used.clone() };
         let nothing = Survey::default();
         assert_eq!(decide(&used, &used.groups[0], &nothing, false), Verdict::Wait);
         assert_eq!(decide(&used, &used.groups[0], &nothing, true), Verdict::Restart);

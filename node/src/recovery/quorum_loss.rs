@@ -11,7 +11,7 @@ use std::time::Duration;
 use weft_core::codec;
 use weft_core::ids::{GroupId, NodeId};
 use weft_core::refusal::Refusal;
-use weft_core::site::SiteMap;
+use weft_core::site::ClusterMap;
 use weft_core::time::Timestamp;
 use weft_proto::convert::Envelope;
 use weft_proto::pb;
@@ -21,10 +21,10 @@ use super::ReplicaGuard;
 use super::markers::RecoveryRequest;
 use super::plan::{Verdict, decide};
 use super::survey::{Survey, metadata_nodes};
+use crate::env::NodeEnv;
 use crate::identity::{DataDir, DataDirError, Identity};
-use crate::map::MapCell;
+use crate::map::SharedMap;
 use crate::meta::stopped_replicas;
-use crate::parts::Parts;
 use crate::peers::Peers;
 use crate::settings::Settings;
 use crate::trust::KeyStore;
@@ -73,7 +73,7 @@ pub enum Outlook {
 /// A stopped metadata node, and the answers of the nodes that run.
 pub struct QuorumLoss {
     identity: Identity,
-    map: Arc<SiteMap>,
+    map: Arc<ClusterMap>,
     survey: Survey,
     lost: BTreeSet<NodeId>,
     guard: Arc<ReplicaGuard>,
@@ -86,14 +86,14 @@ impl QuorumLoss {
     ///
     /// # Errors
     /// The directory is unusable, or `lost` is wrong.
-    pub async fn inspect(settings: &Settings, parts: &Parts, lost: &[NodeId]) -> Result<QuorumLoss, QuorumLossError> {
+    pub async fn inspect(settings: &Settings, parts: &NodeEnv, lost: &[NodeId]) -> Result<QuorumLoss, QuorumLossError> {
         let data_dir = DataDir(&*parts.disk);
         let identity = data_dir.identity().await?.ok_or(DataDirError::Fresh)?;
         if !settings.meta {
             return Err(QuorumLossError::NoMetadata);
         }
 
-        let map = MapCell::default();
+        let map = SharedMap::default();
         if let Some(last) = data_dir.last_map().await.and_then(|bytes| codec::decode_sitemap(&bytes).ok()) {
             map.offer(last);
         }
@@ -133,7 +133,7 @@ impl QuorumLoss {
     }
 
     /// The newest cluster map that any of the nodes has.
-    pub fn map(&self) -> &SiteMap {
+    pub fn map(&self) -> &ClusterMap {
         &self.map
     }
 
@@ -181,7 +181,7 @@ impl QuorumLoss {
     }
 }
 
-async fn ask_others(parts: &Parts, identity: &Identity, map: &MapCell) -> Survey {
+async fn ask_others(parts: &NodeEnv, identity: &Identity, map: &SharedMap) -> Survey {
     let dial = match KeyStore::open(parts.disk.clone(), parts.clock.clone()).await {
         Ok(Some(key_store)) => Arc::new(SecureDial::new(parts.dial.clone(), key_store.trust.clone())),
         Ok(None) => parts.dial.clone(),

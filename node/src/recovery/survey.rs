@@ -16,7 +16,7 @@ use weft_proto::{pb, status};
 
 use super::copies;
 use super::markers::Floor;
-use crate::map::MapCell;
+use crate::map::SharedMap;
 use crate::meta::Groups;
 use crate::peers::Peers;
 
@@ -138,7 +138,7 @@ impl Survey {
     /// Sends `request` to `nodes`, and offers their maps to `map`. `heard` sees each reply.
     pub(super) async fn ask(
         peers: &Peers,
-        map: &MapCell,
+        map: &SharedMap,
         nodes: &BTreeSet<NodeId>,
         request: &pb::SurveyRequest,
         heard: impl Fn(&pb::SurveyReply) + Sync,
@@ -206,7 +206,7 @@ impl Survey {
 }
 
 /// All metadata nodes of the cluster.
-pub(super) fn metadata_nodes(map: &MapCell) -> BTreeSet<NodeId> {
+pub(super) fn metadata_nodes(map: &SharedMap) -> BTreeSet<NodeId> {
     map.get().nodes.iter().filter(|node| node.meta).map(|node| node.id).collect()
 }
 

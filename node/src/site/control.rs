@@ -17,7 +17,7 @@ use weft_core::namespace::step::Step;
 use weft_core::namespace::volume::AttachVolume;
 use weft_core::refusal::Refusal;
 use weft_core::site::plan::{self, plan_with_loads};
-use weft_core::site::{SiteCommand, SiteMap, Volume};
+use weft_core::site::{ClusterMap, SiteCommand, Volume};
 
 use super::failure_detector::{Heartbeat, Liveness};
 use super::heartbeat::NodeState;
@@ -88,7 +88,7 @@ async fn run_system_pass(leader: &ClusterLeader, group: &Group, node_state: &Nod
 }
 
 /// The commands to propose, given the liveness of the nodes.
-fn wanted(leader: &ClusterLeader, map: &SiteMap, level: FeatureLevel) -> Vec<SiteCommand> {
+fn wanted(leader: &ClusterLeader, map: &ClusterMap, level: FeatureLevel) -> Vec<SiteCommand> {
     let now = Instant::now();
     let liveness: BTreeMap<_, Liveness> = {
         let beats = leader.beats.lock();
@@ -147,7 +147,7 @@ pub async fn run_groups(groups: Arc<Groups>, node_state: Arc<NodeState>, mut sto
                 steps.insert(id, tokio::spawn(async move { run_group_pass(&group, &map, &node_state).await }));
             }
         }
-        let is_news = |new: &SiteMap| new.version > map.version && new.volumes.iter().any(is_new);
+        let is_news = |new: &ClusterMap| new.version > map.version && new.volumes.iter().any(is_new);
         let goes_on = tokio::select! {
             biased;
             goes_on = next_pass(began, &mut stop) => goes_on,
@@ -160,7 +160,7 @@ pub async fn run_groups(groups: Arc<Groups>, node_state: Arc<NodeState>, mut sto
     }
 }
 
-async fn run_group_pass(group: &Group, map: &SiteMap, node_state: &NodeState) {
+async fn run_group_pass(group: &Group, map: &ClusterMap, node_state: &NodeState) {
     if let Err(refusal) = super::upgrade::catch_up(group).await {
         tracing::debug!(group = %group.id(), %refusal, "failed to raise the group's feature level");
     }
@@ -187,7 +187,7 @@ fn is_new(volume: &Volume) -> bool {
     !volume.ready && !volume.deleting
 }
 
-async fn create_volumes(group: &Group, map: &SiteMap, node_state: &NodeState) {
+async fn create_volumes(group: &Group, map: &ClusterMap, node_state: &NodeState) {
     for volume in map.volumes.iter().filter(|volume| volume.group == group.id() && is_new(volume)) {
         if node_state.has_attached(volume.id) || node_state.has_dropped(volume.id) {
             continue;
@@ -219,7 +219,7 @@ async fn create_volumes(group: &Group, map: &SiteMap, node_state: &NodeState) {
     }
 }
 
-async fn delete_volumes(group: &Group, map: &SiteMap, node_state: &NodeState) {
+async fn delete_volumes(group: &Group, map: &ClusterMap, node_state: &NodeState) {
     if let Err(refusal) = trash::evict(group, map).await {
         tracing::debug!(group = %group.id(), %refusal, "failed to recall the leases of a deleted volume");
     }

@@ -16,12 +16,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+pub use crate::deprecated::site_failure_detector::*;
 use bytes::Bytes;
 use tokio::time::Instant;
 use weft_core::ids::{PgEpoch, PgId, ReplicaId, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::site::plan::{Presence, Report};
-use weft_core::site::{Labels, MemberState, NodeStatus, PgMember, SiteCommand, SiteMap};
+use weft_core::site::{ClusterMap, Labels, MemberState, NodeStatus, PgMember, SiteCommand};
 
 /// The contents of a node's heartbeat.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -168,7 +169,7 @@ impl FailureDetector {
 
     /// Registers the evictions of a command that is about to be proposed. Returns `false` if it would evict a node that
     /// may hold a lease, in which case it must wait.
-    pub fn try_evict(&mut self, now: Instant, map: &SiteMap, command: &SiteCommand) -> bool {
+    pub fn try_evict(&mut self, now: Instant, map: &ClusterMap, command: &SiteCommand) -> bool {
         let mut evicting = BTreeSet::new();
         for (node, left) in evicted_by(map, command) {
             match (self.heard(now, node), left) {
@@ -195,7 +196,7 @@ impl FailureDetector {
 
 /// The replicas that a command evicts. For a leaving member, also the placement group and epoch that it must have
 /// reported.
-fn evicted_by(map: &SiteMap, command: &SiteCommand) -> Vec<(ReplicaId, Option<(PgId, PgEpoch)>)> {
+fn evicted_by(map: &ClusterMap, command: &SiteCommand) -> Vec<(ReplicaId, Option<(PgId, PgEpoch)>)> {
     match command {
         SiteCommand::NodeStatus { changes } => {
             let away = |id| changes.contains(&(id, NodeStatus::Away));
@@ -222,25 +223,6 @@ fn evicted_by(map: &SiteMap, command: &SiteCommand) -> Vec<(ReplicaId, Option<(P
         _ => Vec::new(),
     }
 }
-
-impl FailureDetector {
-    #[deprecated(note = "use `tick`")]
-    pub fn look(&mut self, now: Instant, leads: Option<u64>) {
-        self.tick(now, leads);
-    }
-
-    #[deprecated(note = "use `try_evict`")]
-    pub fn condemn(&mut self, now: Instant, map: &SiteMap, command: &SiteCommand) -> bool {
-        self.try_evict(now, map, command)
-    }
-}
-
-#[deprecated(note = "use `Heartbeat`")]
-pub type Beat = Heartbeat;
-#[deprecated(note = "use `FailureDetector`")]
-pub type Beats = FailureDetector;
-#[deprecated(note = "use `Liveness`")]
-pub type Heard = Liveness;
 
 #[cfg(test)]
 mod tests {
@@ -318,7 +300,7 @@ mod tests {
             chunk: true,
             ..Node::default()
         };
-        let map = SiteMap { pgs: vec![pg(serving)], nodes: vec![node], ..SiteMap::default() };
+        let map = ClusterMap { pgs: vec![pg(serving)], nodes: vec![node], ..ClusterMap::default() };
         let out = |node| SiteCommand::SetPgs {
             pgs: vec![pg((1..=2)
                 .map(|id| member(id, if id == node { MemberState::Away } else { MemberState::Serving }))
@@ -345,7 +327,7 @@ mod tests {
         let member = |node, state| PgMember { replica: replica(node), state };
         let pg = |epoch, members| Pg { id: PgId(1), factor: 1, epoch: PgEpoch(epoch), members };
         let serving = member(1, MemberState::Serving);
-        let map = |pg| SiteMap { pgs: vec![pg], ..SiteMap::default() };
+        let map = |pg| ClusterMap { pgs: vec![pg], ..ClusterMap::default() };
         let set = |pg| SiteCommand::SetPgs { pgs: vec![pg] };
         let leaving = pg(2, vec![serving, member(2, MemberState::Leaving)]);
         let now = at(start, 4000);
@@ -381,7 +363,7 @@ mod tests {
             chunk: true,
             ..Node::default()
         };
-        let map = SiteMap { nodes: vec![node], ..SiteMap::default() };
+        let map = ClusterMap { nodes: vec![node], ..ClusterMap::default() };
         let away = SiteCommand::NodeStatus { changes: vec![(NodeId(1), NodeStatus::Away)] };
         assert!(beats.try_evict(at(start, 4000), &map, &away));
         // The proposal blocks for so long that the detector sees a gap.

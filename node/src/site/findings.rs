@@ -8,7 +8,7 @@ use weft_core::access::principal::Principal;
 use weft_core::ids::{GroupId, VolumeId};
 use weft_core::image::import::{self, Import, Supplier};
 use weft_core::machine;
-use weft_core::site::{SiteMap, tolerance, trust};
+use weft_core::site::{ClusterMap, tolerance, trust};
 use weft_proto::pb;
 
 use crate::meta::{Group, Groups};
@@ -16,7 +16,7 @@ use crate::mirror;
 use crate::recovery::Generations;
 
 /// The findings of a node.
-pub(crate) fn gather(groups: Option<&Groups>, generations: &Generations, map: &SiteMap) -> pb::NodeFindings {
+pub(crate) fn gather(groups: Option<&Groups>, generations: &Generations, map: &ClusterMap) -> pb::NodeFindings {
     let mut findings =
         pb::NodeFindings { reverted: generations.is_reverted(), reverts: generations.reverts(), ..Default::default() };
     let Some(groups) = groups else { return findings };
@@ -50,14 +50,14 @@ fn import_report(import: Import) -> pb::ImportReport {
 }
 
 /// The volumes that the map places in a group, and that the group's records know nothing of.
-pub(crate) fn volumes_without_records(group: &Group, map: &SiteMap) -> Vec<VolumeId> {
+pub(crate) fn volumes_without_records(group: &Group, map: &ClusterMap) -> Vec<VolumeId> {
     let placed = map.volumes.iter().filter(|volume| volume.group == group.id() && volume.ready && !volume.deleting);
     let is_missing = |id: &VolumeId| group.read_local(|view| machine::knows_volume(view, *id)) == Ok(false);
     placed.map(|volume| volume.id).filter(is_missing).collect()
 }
 
 /// Removes what concerns the volumes of other tenants.
-pub(crate) fn confine(findings: &mut pb::NodeFindings, user: &Principal, map: &SiteMap) {
+pub(crate) fn confine(findings: &mut pb::NodeFindings, user: &Principal, map: &ClusterMap) {
     let sees = |id: u64| map.volume(VolumeId(id)).is_some_and(|volume| user.sees(volume.tenant));
     findings.volumes_without_records.retain(|id| sees(*id));
     findings.mirrors.retain(|mirror| sees(mirror.volume));
@@ -69,7 +69,7 @@ pub(crate) fn confine(findings: &mut pb::NodeFindings, user: &Principal, map: &S
 }
 
 /// The findings, and the risks that the map shows, as a page of metrics.
-pub(crate) fn metrics(findings: &pb::NodeFindings, map: &SiteMap, admin_left_s: Option<i64>, now_s: i64) -> String {
+pub(crate) fn metrics(findings: &pb::NodeFindings, map: &ClusterMap, admin_left_s: Option<i64>, now_s: i64) -> String {
     let mut registry = Registry::with_prefix("weft");
     let mut gauge = |name: &str, help: &str, value: u64| {
         registry.register(name, help, ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX)));

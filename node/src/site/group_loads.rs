@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use weft_core::ids::GroupId;
-use weft_core::site::SiteMap;
+use weft_core::site::ClusterMap;
 
 /// The time in which a load falls from its last peak to what is reported.
 const DECAY: Duration = Duration::from_secs(100);
@@ -39,7 +39,7 @@ impl GroupLoads {
     }
 
     /// The requests per second of the groups in the map.
-    pub(super) fn of(&self, map: &SiteMap, now: Instant) -> BTreeMap<GroupId, u64> {
+    pub(super) fn of(&self, map: &ClusterMap, now: Instant) -> BTreeMap<GroupId, u64> {
         let mut peaks = self.0.lock();
         peaks.retain(|group, _| map.group(*group).is_some());
         peaks.iter().map(|(group, peak)| (*group, peak.remaining(now))).collect()

@@ -21,12 +21,13 @@ use weft_proto::status;
 use super::findings;
 use super::service::SiteService;
 use crate::chunk::{ChunkHealth, ChunkServer};
+pub use crate::deprecated::site_heartbeat::*;
+use crate::env::Disk;
 use crate::identity::{DataDir, Identity};
-use crate::map::MapCell;
+use crate::map::SharedMap;
 use crate::meta::Groups;
 use crate::metrics::{GroupMetrics, Metrics, NodeMetrics};
 use crate::mirror;
-use crate::parts::Disk;
 use crate::recovery::Generations;
 use crate::storage::Storage;
 use crate::trust::admin::TrustAdmin;
@@ -51,7 +52,7 @@ pub struct NodeState {
     /// Its chunk server.
     pub chunk: Option<Arc<ChunkServer>>,
     /// Its copy of the cluster map.
-    pub map: MapCell,
+    pub map: SharedMap,
     /// Its disk.
     pub disk: Arc<dyn Disk>,
     /// Its metrics.
@@ -72,7 +73,7 @@ impl NodeState {
         (addr, labels): (String, Labels),
         groups: Option<Arc<Groups>>,
         chunk: Option<Arc<ChunkServer>>,
-        map: MapCell,
+        map: SharedMap,
         disk: Arc<dyn Disk>,
         metrics: Metrics,
     ) -> NodeState {
@@ -524,7 +525,7 @@ async fn send_heartbeat(service: &SiteService, sent: Instant, have_generations: 
 }
 
 /// Keeps the cluster map up to date with this node's replica of the system group, while it has one.
-pub async fn follow_group(groups: Arc<Groups>, map: MapCell, mut stop: watch::Receiver<bool>) {
+pub async fn follow_group(groups: Arc<Groups>, map: SharedMap, mut stop: watch::Receiver<bool>) {
     loop {
         let Some(group) = groups.group(GroupId::SYSTEM) else {
             tokio::select! {
@@ -554,6 +555,3 @@ pub async fn follow_group(groups: Arc<Groups>, map: MapCell, mut stop: watch::Re
         }
     }
 }
-
-#[deprecated(note = "use `NodeState`")]
-pub type Standing = NodeState;

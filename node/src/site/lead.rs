@@ -15,11 +15,12 @@ use weft_core::level::FeatureLevel;
 use weft_core::limits::{MAX_CLIENT_IDS, MAX_CLONE_DEPTH};
 use weft_core::namespace::outcome::Outcome;
 use weft_core::refusal::Refusal;
-use weft_core::site::{Node, NodeJoin, SiteCommand, SiteMap, SiteOutcome, Volume, access_keys};
+use weft_core::site::{ClusterMap, Node, NodeJoin, SiteCommand, SiteOutcome, Volume, access_keys};
 use weft_proto::trust::Fingerprint;
 
 use super::failure_detector::{FailureDetector, Heartbeat, Liveness};
-use crate::map::MapCell;
+pub use crate::deprecated::site_lead::*;
+use crate::map::SharedMap;
 use crate::meta::Group;
 use crate::peers::Peers;
 use crate::recovery::Generations;
@@ -55,7 +56,7 @@ pub struct Granted {
     /// The lease term, counted from when the heartbeat was sent. Zero means no lease.
     pub lease: Duration,
     /// The latest cluster map.
-    pub map: Arc<SiteMap>,
+    pub map: Arc<ClusterMap>,
 }
 
 /// The state and request handlers of the system group's leader.
@@ -63,7 +64,7 @@ pub struct ClusterLeader {
     pub(crate) distribution: crate::governance::leader::Distribution,
     pub(super) new_groups: super::new_groups::NewGroups,
     pub(super) group_loads: super::group_loads::GroupLoads,
-    pub(crate) map: MapCell,
+    pub(crate) map: SharedMap,
     /// The generations of the nodes, once this node has opened them.
     pub(crate) generations: OnceLock<Arc<Generations>>,
     /// Connections to the other nodes, once this node has them.
@@ -78,7 +79,7 @@ pub struct ClusterLeader {
 
 impl ClusterLeader {
     /// Creates the state, with an empty failure detector.
-    pub fn new(map: MapCell, lease: Duration, repair_after: Duration, trust_admin: TrustAdmin) -> ClusterLeader {
+    pub fn new(map: SharedMap, lease: Duration, repair_after: Duration, trust_admin: TrustAdmin) -> ClusterLeader {
         ClusterLeader {
             distribution: Default::default(),
             new_groups: Default::default(),
@@ -183,7 +184,7 @@ impl ClusterLeader {
     }
 
     /// The latest cluster map.
-    pub(crate) fn map(&self) -> Arc<SiteMap> {
+    pub(crate) fn map(&self) -> Arc<ClusterMap> {
         self.map.get()
     }
 
@@ -225,7 +226,7 @@ impl ClusterLeader {
     ///
     /// # Errors
     /// As [`ClusterLeader::propose`]; there is no such node.
-    pub async fn drain_node(&self, group: &Group, node: NodeId, on: bool) -> Result<Arc<SiteMap>, Refusal> {
+    pub async fn drain_node(&self, group: &Group, node: NodeId, on: bool) -> Result<Arc<ClusterMap>, Refusal> {
         self.propose(group, SiteCommand::DrainNode { node, on }).await?;
         Ok(self.map.get())
     }
@@ -234,7 +235,7 @@ impl ClusterLeader {
     ///
     /// # Errors
     /// As [`ClusterLeader::propose`]; the node still holds data, or may hold a lease.
-    pub async fn remove_node(&self, group: &Group, node: NodeId, force: bool) -> Result<Arc<SiteMap>, Refusal> {
+    pub async fn remove_node(&self, group: &Group, node: NodeId, force: bool) -> Result<Arc<ClusterMap>, Refusal> {
         super::refresh(group, &self.map)?;
         let command = SiteCommand::RemoveNode { node, force };
         if !self.beats.lock().try_evict(Instant::now(), &self.map.get(), &command) {
@@ -305,7 +306,7 @@ impl ClusterLeader {
             other => return Err(unexpected(&other)),
         };
         let mut maps = self.map.watch();
-        let find = |map: &SiteMap| map.volume(volume.id).map(|known| known.ready);
+        let find = |map: &ClusterMap| map.volume(volume.id).map(|known| known.ready);
         let ready = maps.wait_for(|map| find(map) != Some(false));
         match tokio::time::timeout(VOLUME_READY_TIMEOUT, ready).await {
             Ok(Ok(map)) if find(&map).is_none() => {
@@ -334,7 +335,7 @@ impl ClusterLeader {
 
     /// The commands that remove volumes from the map whose records are reported as deleted: volumes being deleted, and
     /// clones whose snapshot is gone.
-    pub(super) fn dropped(&self, map: &SiteMap, heartbeats: impl Iterator<Item = Heartbeat>) -> Vec<SiteCommand> {
+    pub(super) fn dropped(&self, map: &ClusterMap, heartbeats: impl Iterator<Item = Heartbeat>) -> Vec<SiteCommand> {
         let said: BTreeSet<_> = heartbeats.flat_map(|beat| beat.dropped).collect();
         map.volumes
             .iter()
@@ -344,7 +345,7 @@ impl ClusterLeader {
     }
 
     /// The commands that mark volumes as ready whose records are reported as created.
-    pub(super) fn attached(&self, map: &SiteMap, heartbeats: impl Iterator<Item = Heartbeat>) -> Vec<SiteCommand> {
+    pub(super) fn attached(&self, map: &ClusterMap, heartbeats: impl Iterator<Item = Heartbeat>) -> Vec<SiteCommand> {
         let said: BTreeSet<_> = heartbeats.flat_map(|beat| beat.attached).collect();
         map.volumes
             .iter()
@@ -357,6 +358,3 @@ impl ClusterLeader {
 fn unexpected(outcome: &SiteOutcome) -> Refusal {
     Refusal::Unknown { why: format!("unexpected reply from the system group: {outcome:?}") }
 }
-
-#[deprecated(note = "use `ClusterLeader`")]
-pub type Lead = ClusterLeader;

@@ -25,7 +25,8 @@ mod upkeep;
 
 use weft_core::refusal::Refusal;
 
-use crate::map::MapCell;
+pub use crate::deprecated::site::*;
+use crate::map::SharedMap;
 use crate::meta::Group;
 #[doc(hidden)]
 pub use crate::{map, peers};
@@ -34,25 +35,10 @@ pub use crate::{map, peers};
 ///
 /// # Errors
 /// The replica cannot be read.
-pub(crate) fn refresh(group: &Group, map: &MapCell) -> Result<(), Refusal> {
+pub(crate) fn refresh(group: &Group, map: &SharedMap) -> Result<(), Refusal> {
     let failed = |error: weft_core::view::ViewError| Refusal::DiskFailed { why: error.to_string() };
     let view = group.local_view()?;
     let newest = weft_core::site::map(&*view).map_err(failed)?;
     map.offer(newest);
     Ok(())
-}
-
-#[deprecated(note = "use `failure_detector`")]
-pub mod beats {
-    pub use super::failure_detector::*;
-}
-
-#[deprecated(note = "use `control`")]
-pub mod duties {
-    pub use super::control::*;
-}
-
-#[deprecated(note = "use `heartbeat`")]
-pub mod heart {
-    pub use super::heartbeat::*;
 }

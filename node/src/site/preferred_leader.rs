@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use weft_core::ids::{GroupId, NodeId};
 use weft_core::level::FeatureLevel;
-use weft_core::site::{NodeStatus, SiteMap};
+use weft_core::site::{ClusterMap, NodeStatus};
 
 use crate::meta::Group;
 
@@ -43,7 +43,7 @@ impl Transfers {
 }
 
 /// The preferred leader of a group that this node leads, if it is another node and could take over now.
-pub(super) fn successor(group: &Group, map: &SiteMap) -> Option<NodeId> {
+pub(super) fn successor(group: &Group, map: &ClusterMap) -> Option<NodeId> {
     if group.id() == GroupId::SYSTEM || group.cluster_level() < FeatureLevel::SCALE {
         return None;
     }

@@ -17,7 +17,7 @@ use weft_proto::pb::MapRequest;
 use weft_proto::pb::site_client::SiteClient;
 use weft_proto::status;
 
-use crate::map::MapCell;
+use crate::map::SharedMap;
 use crate::meta::{Group, Groups};
 use crate::peers::Peers;
 pub use crate::peers::client;
@@ -43,7 +43,7 @@ pub struct Route {
     /// This node's cluster; `None` means that of the map.
     site: Option<SiteId>,
     groups: Option<Arc<Groups>>,
-    map: MapCell,
+    map: SharedMap,
     peers: Peers,
     /// Seed addresses, tried when no node in the map responds.
     known: Vec<String>,
@@ -55,7 +55,7 @@ pub struct Route {
 
 impl Route {
     /// Creates the router of node `own`. `groups` is set if it holds metadata replicas.
-    pub fn new(own: NodeId, groups: Option<Arc<Groups>>, map: MapCell, peers: Peers, known: Vec<String>) -> Route {
+    pub fn new(own: NodeId, groups: Option<Arc<Groups>>, map: SharedMap, peers: Peers, known: Vec<String>) -> Route {
         Route { own, site: None, groups, map, peers, known, hint: Mutex::new(None), misses: AtomicUsize::new(0) }
     }
 

@@ -16,7 +16,7 @@ use weft_core::limits::MAX_NAME;
 use weft_core::namespace::clone::Origin;
 use weft_core::refusal::Refusal;
 use weft_core::site::trash::TrashCommand;
-use weft_core::site::{Labels, NodeJoin, SiteCommand, SiteMap, Volume, map_version, tenant, trust};
+use weft_core::site::{ClusterMap, Labels, NodeJoin, SiteCommand, Volume, map_version, tenant, trust};
 use weft_proto::convert::{Envelope, parse_envelope};
 use weft_proto::link::MESSAGE_LIMIT;
 use weft_proto::pb;
@@ -30,7 +30,7 @@ use super::releases::{self, Fate};
 use super::route::{Ask, AskOver, PASSED, Route, client};
 use super::{findings, upgrade};
 use crate::level::LevelFence;
-use crate::map::MapCell;
+use crate::map::SharedMap;
 use crate::meta::Group;
 use crate::recovery::Generations;
 use crate::settings::{check_addr, check_label};
@@ -46,7 +46,7 @@ const LONGEST_DEADLINE: Duration = Duration::from_secs(30);
 pub struct SiteService {
     pub(crate) route: Arc<Route>,
     pub(crate) leader: Arc<ClusterLeader>,
-    pub(crate) map: MapCell,
+    pub(crate) map: SharedMap,
     pub(crate) node_state: Arc<NodeState>,
     pub(crate) fence: Arc<LevelFence>,
     pub(crate) generations: Arc<Generations>,
@@ -185,18 +185,18 @@ fn speaks_for_itself<T>(request: &Request<T>, node: u32, incarnation: u64) -> Re
 }
 
 /// The encoded map if it is newer than `have`, else no bytes.
-pub(crate) fn newer(map: &SiteMap, have: u64) -> bytes::Bytes {
+pub(crate) fn newer(map: &ClusterMap, have: u64) -> bytes::Bytes {
     if map.version > have { codec::encode_sitemap(map) } else { bytes::Bytes::new() }
 }
 
 impl SiteService {
     /// The map as the caller may see it: a tenant's user sees only that tenant's volumes, and no other clusters.
-    fn visible_map(&self, request: Request<pb::MapRequest>) -> Result<Arc<SiteMap>, Status> {
+    fn visible_map(&self, request: Request<pb::MapRequest>) -> Result<Arc<ClusterMap>, Status> {
         let who = auth::who(&request);
         parse_envelope(request.into_inner().envelope).map_err(|refusal| status::to_status(&refusal))?;
         let mut map = self.map.get();
         if let Some(user) = who.user().filter(|user| user.principal.tenant.0 != 0) {
-            let mut seen = SiteMap::clone(&map);
+            let mut seen = ClusterMap::clone(&map);
             seen.volumes.retain(|volume| user.principal.sees(volume.tenant));
             seen.peers.clear();
             map = Arc::new(seen);

@@ -18,8 +18,9 @@ use weft_proto::trust::{Credential, SecureDial, Trust, new_key};
 use weft_proto::{link, pb, status};
 
 use super::route::client;
+pub use crate::deprecated::site_setup::*;
+use crate::env::{NodeEnv, Rng};
 use crate::identity::{Bootstrap, DataDir, DataDirError, Identity, MAX_SITE_NAME};
-use crate::parts::{Parts, Rng};
 use crate::settings::Settings;
 use crate::trust::authority::SignError;
 use crate::trust::bootstrap::{self, BootstrapError};
@@ -58,7 +59,7 @@ pub enum SetupError {
 ///
 /// # Errors
 /// The directory is unusable.
-pub async fn is_member(_: &Settings, parts: &Parts) -> Result<bool, SetupError> {
+pub async fn is_member(_: &Settings, parts: &NodeEnv) -> Result<bool, SetupError> {
     Ok(DataDir(&*parts.disk).identity().await?.is_some())
 }
 
@@ -72,7 +73,7 @@ pub async fn init(
     name: &str,
     groups: u32,
     replication: u8,
-    parts: &Parts,
+    parts: &NodeEnv,
 ) -> Result<Identity, SetupError> {
     let identity = prepare(settings, name, groups, replication, parts).await?;
     DataDir(&*parts.disk).set_identity(&identity).await?;
@@ -85,7 +86,7 @@ async fn prepare(
     name: &str,
     groups: u32,
     replication: u8,
-    parts: &Parts,
+    parts: &NodeEnv,
 ) -> Result<Identity, SetupError> {
     if name.is_empty() || name.len() > MAX_SITE_NAME || name.contains(char::is_control) {
         return Err(SetupError::Invalid(format!(
@@ -127,7 +128,7 @@ pub async fn init_with_tls(
     name: &str,
     groups: u32,
     replication: u8,
-    parts: &Parts,
+    parts: &NodeEnv,
 ) -> Result<(Identity, Credential), SetupError> {
     let identity = prepare(settings, name, groups, replication, parts).await?;
     let admin = bootstrap::create_ca(&identity, parts).await?;
@@ -136,7 +137,7 @@ pub async fn init_with_tls(
 }
 
 /// A new incarnation. It is random, so that a wiped data directory is never mistaken for its predecessor.
-fn new_incarnation(addr: &str, parts: &Parts) -> u64 {
+fn new_incarnation(addr: &str, parts: &NodeEnv) -> u64 {
     match broken::is(Variant::WipedVotes) {
         false => parts.dice.roll(),
         true => u64::from(crc32fast::hash(addr.as_bytes())),
@@ -156,7 +157,7 @@ fn site_id(rng: &dyn Rng) -> u32 {
 ///
 /// # Errors
 /// The directory is not empty, the cluster is unreachable or rejects the request, or the disk failed.
-pub async fn join(settings: &Settings, peer: &str, parts: &Parts) -> Result<Identity, SetupError> {
+pub async fn join(settings: &Settings, peer: &str, parts: &NodeEnv) -> Result<Identity, SetupError> {
     join_with(settings, peer, None, parts).await
 }
 
@@ -168,7 +169,7 @@ pub async fn join_with(
     settings: &Settings,
     peer: &str,
     token: Option<&JoinToken>,
-    parts: &Parts,
+    parts: &NodeEnv,
 ) -> Result<Identity, SetupError> {
     DataDir(&*parts.disk).must_be_fresh().await?;
     join_as(settings, peer, token, parts, None).await
@@ -183,7 +184,7 @@ pub async fn reinstate(
     settings: &Settings,
     peer: &str,
     token: Option<&JoinToken>,
-    parts: &Parts,
+    parts: &NodeEnv,
 ) -> Result<Identity, SetupError> {
     let former = DataDir(&*parts.disk).identity().await?.ok_or(DataDirError::Fresh)?;
     join_as(settings, peer, token, parts, Some(former)).await
@@ -193,7 +194,7 @@ async fn join_as(
     settings: &Settings,
     peer: &str,
     token: Option<&JoinToken>,
-    parts: &Parts,
+    parts: &NodeEnv,
     former: Option<Identity>,
 ) -> Result<Identity, SetupError> {
     let addr = settings.advertised(&settings.listen);
@@ -315,15 +316,4 @@ async fn join_as(
         data_dir.set_identity_at(&identity, FeatureLevel(reply.level)).await?;
     }
     Ok(identity)
-}
-
-#[deprecated(note = "use `init_with_tls`")]
-pub async fn found(
-    settings: &Settings,
-    name: &str,
-    groups: u32,
-    replication: u8,
-    parts: &Parts,
-) -> Result<(Identity, Credential), SetupError> {
-    init_with_tls(settings, name, groups, replication, parts).await
 }

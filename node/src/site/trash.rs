@@ -15,7 +15,7 @@ use weft_core::namespace::lease;
 use weft_core::namespace::op::Op;
 use weft_core::refusal::Refusal;
 use weft_core::site::trash::{self, TrashCommand};
-use weft_core::site::{SiteCommand, SiteMap, Volume, tenant};
+use weft_core::site::{ClusterMap, SiteCommand, Volume, tenant};
 use weft_proto::convert::Envelope;
 use weft_proto::pb::{self, trash_request::Ask};
 
@@ -77,7 +77,7 @@ pub(super) fn trash<'a>(
 }
 
 /// The commands that remove the kept volumes whose time is up.
-pub(super) fn expired(system: &Group, map: &SiteMap) -> Result<Vec<SiteCommand>, Refusal> {
+pub(super) fn expired(system: &Group, map: &ClusterMap) -> Result<Vec<SiteCommand>, Refusal> {
     if !map.volumes.iter().any(Volume::is_retained) {
         return Ok(Vec::new());
     }
@@ -88,7 +88,7 @@ pub(super) fn expired(system: &Group, map: &SiteMap) -> Result<Vec<SiteCommand>,
 }
 
 /// Recalls the leases in a group's kept volumes, so that no client goes on serving them from its cache.
-pub(super) async fn evict(group: &Group, map: &SiteMap) -> Result<(), Refusal> {
+pub(super) async fn evict(group: &Group, map: &ClusterMap) -> Result<(), Refusal> {
     for volume in map.volumes.iter().filter(|volume| volume.group == group.id() && volume.is_retained()) {
         if !group.read_local(|view| lease::leases_in(view, volume.id))?.is_empty() {
             crate::image::step(group, ImageStep::Evict { volume: volume.id }).await?;
@@ -101,7 +101,7 @@ pub(super) async fn evict(group: &Group, map: &SiteMap) -> Result<(), Refusal> {
 /// then still be brought back. Returns whether the deletion only has to wait for deleted clones.
 pub(super) async fn flatten_kept_clones(
     group: &Group,
-    map: &SiteMap,
+    map: &ClusterMap,
     volume: VolumeId,
     snapshot: Option<&Name>,
 ) -> Result<bool, Refusal> {
@@ -127,7 +127,7 @@ pub(super) async fn flatten_kept_clones(
 /// `Busy` if one still does.
 pub(crate) async fn release_snapshot(
     group: &Group,
-    map: &SiteMap,
+    map: &ClusterMap,
     volume: VolumeId,
     snapshot: &Name,
 ) -> Result<(), Refusal> {

@@ -14,7 +14,7 @@ use weft_core::checksum::first_bad_block;
 use weft_core::ids::{ChunkId, ClientId, SpaceId};
 use weft_core::limits::BLOCK;
 
-use crate::parts::{Disk, OpenMode};
+use crate::env::{Disk, OpenMode};
 
 const DIRECTORY: &str = "cache";
 

@@ -33,12 +33,12 @@ pub(crate) use self::directory::CALL_TIMEOUT;
 pub(crate) use self::service::StorageService;
 pub(crate) use self::store::NoStores;
 pub use self::store::{StoreError, TierStore, TierStores};
+use crate::env::Rng;
 use crate::identity::Identity;
 use crate::level::LevelFence;
-use crate::map::MapCell;
+use crate::map::SharedMap;
 use crate::meta::Groups;
 use crate::mirror::Mirrors;
-use crate::parts::Rng;
 use crate::peers::Peers;
 
 /// The longest that replicas outlive the commit of their locator. Readers do not need them, but a forced recovery may
@@ -50,7 +50,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(600);
 /// A node's means to reach data outside the cluster.
 pub(crate) struct Storage {
     identity: Identity,
-    map: MapCell,
+    map: SharedMap,
     peers: Peers,
     groups: Option<Arc<Groups>>,
     fence: Arc<LevelFence>,
@@ -65,7 +65,7 @@ pub(crate) struct Storage {
 /// The parts of a node that [`Storage`] uses.
 pub(crate) struct NodeParts {
     pub(crate) identity: Identity,
-    pub(crate) map: MapCell,
+    pub(crate) map: SharedMap,
     pub(crate) peers: Peers,
     pub(crate) groups: Option<Arc<Groups>>,
     pub(crate) fence: Arc<LevelFence>,

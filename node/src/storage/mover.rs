@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use weft_core::broken::Bug;
 use weft_core::ids::{ChunkId, VolumeId};
-use weft_core::machine::{self, NamedChunk};
+use weft_core::machine::{self, ReferencedChunk};
 use weft_core::mirror::copies::Copy;
 use weft_core::namespace::relocate;
 use weft_core::refusal::Refusal;
@@ -82,7 +82,7 @@ impl Keeper {
         loop {
             let page = self.group.read_local(|view| {
                 let chunks = machine::named_chunks(view, self.space, after, COUNT_PAGE)?;
-                let locate = |chunk: NamedChunk| Ok((chunk, locator::get(view, self.space, chunk.chunk)?));
+                let locate = |chunk: ReferencedChunk| Ok((chunk, locator::get(view, self.space, chunk.chunk)?));
                 chunks.into_iter().map(locate).collect::<Result<Vec<_>, _>>()
             })?;
             let Some((last, _)) = page.last() else { break };
@@ -155,7 +155,7 @@ impl Keeper {
     /// The inner error is that of a chunk which was left out.
     async fn upload_batch(
         &self,
-        batch: &[NamedChunk],
+        batch: &[ReferencedChunk],
         connection: &Connection,
         uploader: &Uploader,
     ) -> Result<Result<(), Refusal>, Refusal> {
@@ -178,11 +178,11 @@ impl Keeper {
     /// Writes a chunk's object, and reads it back.
     async fn upload(
         &self,
-        named: NamedChunk,
+        named: ReferencedChunk,
         connection: &Connection,
         uploader: &Uploader,
     ) -> Result<(ChunkId, Location), Refusal> {
-        let NamedChunk { chunk, pg, len } = named;
+        let ReferencedChunk { chunk, pg, len } = named;
         let _turn = self.node.transfers.acquire().await;
         let tier = connection.tier.id;
         if let Some(why) = self.storage.tier_trouble(tier) {
@@ -237,7 +237,7 @@ impl Keeper {
         result
     }
 
-    async fn recall(&self, old: NamedChunk, uploader: &Uploader) -> Result<Copy, Refusal> {
+    async fn recall(&self, old: ReferencedChunk, uploader: &Uploader) -> Result<Copy, Refusal> {
         let _turn = self.node.transfers.acquire().await;
         let tier = self.storage.locate_here(self.space, old.chunk).and_then(|at| at.locator.location.tier());
         if let Some(why) = tier.and_then(|tier| self.storage.tier_trouble(tier)) {
@@ -273,7 +273,7 @@ struct ColdChunks {
 }
 
 impl ColdChunks {
-    async fn next(&mut self, keeper: &Keeper) -> Result<Option<Vec<NamedChunk>>, Refusal> {
+    async fn next(&mut self, keeper: &Keeper) -> Result<Option<Vec<ReferencedChunk>>, Refusal> {
         let Some(volume) = self.volumes.last().copied() else { return Ok(None) };
         tokio::time::sleep(PAGE_PAUSE).await;
 

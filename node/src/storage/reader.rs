@@ -22,7 +22,7 @@ use super::cache::{Blocks, Cache, Key};
 use super::directory::CALL_TIMEOUT;
 use crate::chunk::index::ChunkKey;
 use crate::chunk::read_from_member;
-use crate::parts::Disk;
+use crate::env::Disk;
 use crate::settings::ChunkSettings;
 
 /// How long a read waits for a fetch. Callers time out after more than twice that.

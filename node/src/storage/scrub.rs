@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt};
 use weft_core::ids::{ChunkId, SpaceId};
-use weft_core::machine::{self, ChunkState, NamedChunk};
+use weft_core::machine::{self, ChunkState, ReferencedChunk};
 use weft_core::refusal::Refusal;
 use weft_core::storage::locator::{self, Listed, Location};
 use weft_core::storage::{Checked, Fault, TierId};
@@ -182,7 +182,7 @@ impl Storage {
             if let Some(fault) = fault {
                 let object = self.describe_object(space, chunk, &locator.location);
                 tracing::error!("{object} is {}", in_words(fault));
-                checked.faults.push((NamedChunk { chunk, pg, len }, (fault, object)));
+                checked.faults.push((ReferencedChunk { chunk, pg, len }, (fault, object)));
             }
         }
         Ok(checked)

@@ -23,8 +23,9 @@ use zeroize::Zeroizing;
 use super::authority::{self, NODE_S, USER_S};
 use super::token::{self, JoinToken};
 use super::{Audit, KeyStore};
+pub use crate::deprecated::trust_admin::*;
+use crate::env::{Clock, Rng};
 use crate::meta::Group;
-use crate::parts::{Clock, Rng};
 use crate::site::lead::{Act, ClusterLeader};
 
 /// Maximum lifetime of a join token, in seconds.
@@ -460,6 +461,3 @@ pub(crate) fn failed(error: ViewError) -> Refusal {
 fn unsigned(error: authority::SignError) -> Refusal {
     Refusal::Unknown { why: error.to_string() }
 }
-
-#[deprecated(note = "use `TrustAdmin`")]
-pub type Desk = TrustAdmin;

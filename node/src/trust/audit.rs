@@ -20,7 +20,7 @@ use weft_core::ids::PrincipalId;
 use weft_core::refusal::Refusal;
 use weft_proto::trust::{HandshakeObserver, Name, VerifyError, Who};
 
-use crate::parts::{Clock, Disk, DiskFile, OpenMode, write_durable};
+use crate::env::{Clock, Disk, DiskFile, OpenMode, write_durable};
 use crate::shutdown::stopped;
 
 /// Capacity of each log's write queue, in lines.

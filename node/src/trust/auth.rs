@@ -23,8 +23,9 @@ use weft_proto::{pb, status};
 
 use super::known_users::Standing;
 use super::{Audit, KeyStore};
+pub use crate::deprecated::trust_auth::*;
 use crate::governance::Resource;
-use crate::map::MapCell;
+use crate::map::SharedMap;
 
 /// Maximum concurrent requests of one user, over all of its connections to this node.
 const MAX_USER_REQUESTS: usize = 4096;
@@ -45,7 +46,7 @@ pub struct AuthLayer(Arc<Authorizer>);
 
 struct Authorizer {
     key_store: Option<Arc<KeyStore>>,
-    map: MapCell,
+    map: SharedMap,
     audit: Audit,
     users: Permits<PrincipalId>,
     unauthenticated: Permits<PrincipalId>,
@@ -53,7 +54,7 @@ struct Authorizer {
 
 impl AuthLayer {
     /// Without a key store the cluster is plaintext, and every call is allowed.
-    pub fn new(key_store: Option<Arc<KeyStore>>, map: MapCell, audit: Audit) -> AuthLayer {
+    pub fn new(key_store: Option<Arc<KeyStore>>, map: SharedMap, audit: Audit) -> AuthLayer {
         let users = Permits::new(usize::MAX, MAX_USER_REQUESTS);
         let unauthenticated = Permits::new(MAX_UNAUTHENTICATED_REQUESTS, MAX_UNAUTHENTICATED_REQUESTS);
         AuthLayer(Arc::new(Authorizer { key_store, map, audit, users, unauthenticated }))
@@ -308,24 +309,18 @@ pub fn admit(who: &Who, envelope: &mut Option<pb::Envelope>) -> Result<(), Refus
     Ok(())
 }
 
-#[deprecated(note = "use `AuthLayer`")]
-pub type GateLayer = AuthLayer;
-
-#[deprecated(note = "use `AuthService`")]
-pub type Gate<S> = AuthService<S>;
-
 #[cfg(test)]
 mod tests {
     use futures::FutureExt;
     use tower::{Layer, Service};
     use weft_core::access::principal::Principal;
     use weft_core::ids::{Incarnation, NodeId, ReplicaId, SiteId};
-    use weft_core::site::trust::TrustNews;
+    use weft_core::site::trust::TrustConfig;
     use weft_proto::trust::{Credential, NodeName, UserName, new_key};
 
     use super::*;
     use crate::disk::MemDisk;
-    use crate::parts::Clock;
+    use crate::env::Clock;
     use crate::real::RealClock;
     use crate::trust::{authority, key_store};
 
@@ -354,7 +349,7 @@ mod tests {
     #[tokio::test]
     async fn concurrent_requests_are_limited_per_user() {
         let audit = Audit::silent(Arc::new(RealClock));
-        let layer = AuthLayer::new(None, MapCell::default(), audit.clone());
+        let layer = AuthLayer::new(None, SharedMap::default(), audit.clone());
         let busy = tower::service_fn(|_| std::future::pending::<Result<http::Response<Body>, ()>>());
         let mut service = layer.layer(busy);
         let mut under_way: Vec<_> = (0..MAX_USER_REQUESTS).map(|_| service.call(request(user(1)))).collect();
@@ -387,7 +382,7 @@ mod tests {
     async fn users_are_deferred_until_the_revocation_list_arrives() {
         let key_store = fresh().await;
         let audit = Audit::silent(Arc::new(RealClock));
-        let layer = AuthLayer::new(Some(key_store.clone()), MapCell::default(), audit.clone());
+        let layer = AuthLayer::new(Some(key_store.clone()), SharedMap::default(), audit.clone());
         let work = tower::service_fn(|_| ready(Ok::<_, ()>(http::Response::new(Body::empty()))));
         let mut service = layer.layer(work);
         let mut asks = async |name: Name| {
@@ -396,7 +391,7 @@ mod tests {
         };
         assert_eq!(asks(user(1)).await.as_deref(), Some(&b"8"[..]), "the user is told to retry");
         assert_eq!(asks(node()).await, None, "nodes are admitted");
-        let news = TrustNews { version: 1, revoked: vec![PrincipalId(2)], ..TrustNews::default() };
+        let news = TrustConfig { version: 1, revoked: vec![PrincipalId(2)], ..TrustConfig::default() };
         key_store.apply_update(news).await.expect("heard");
         assert_eq!(asks(user(1)).await, None);
         assert!(asks(user(2)).await.is_some());
@@ -406,7 +401,7 @@ mod tests {
     #[tokio::test]
     async fn service_denials_are_audited_for_users_but_not_for_nodes() {
         let audit = Audit::silent(Arc::new(RealClock));
-        let layer = AuthLayer::new(None, MapCell::default(), audit.clone());
+        let layer = AuthLayer::new(None, SharedMap::default(), audit.clone());
         let answer = |refusal: Refusal| {
             tower::service_fn(move |_| ready(Ok::<_, ()>(status::to_status(&refusal).into_http::<Body>())))
         };

@@ -17,8 +17,9 @@ use zeroize::Zeroize;
 use super::admin::random_secret;
 use super::authority::{self, NODE_S, SignError, USER_S};
 use super::key_store;
+pub use crate::deprecated::trust_bootstrap::*;
+use crate::env::{Disk, NodeEnv};
 use crate::identity::{DataDirError, Identity, disk_error};
-use crate::parts::{Disk, Parts};
 
 /// The file that holds the system group's first trust command until it is committed.
 pub const FOUNDING_FILE: &str = "founding";
@@ -28,7 +29,7 @@ pub const FOUNDING_FILE: &str = "founding";
 ///
 /// # Errors
 /// The disk failed, or a certificate cannot be created.
-pub async fn create_ca(identity: &Identity, parts: &Parts) -> Result<Credential, BootstrapError> {
+pub async fn create_ca(identity: &Identity, parts: &NodeEnv) -> Result<Credential, BootstrapError> {
     let now = parts.clock.now().secs;
     let authority = authority::make(identity.site, now, None)?;
     let authorities = vec![authority.certificate.to_vec()];
@@ -117,21 +118,3 @@ pub async fn finish(disk: &dyn Disk) -> Result<(), DataDirError> {
         _ => Ok(()),
     }
 }
-
-#[deprecated(note = "use `create_ca`")]
-pub async fn found(identity: &Identity, parts: &Parts) -> Result<Credential, BootstrapError> {
-    create_ca(identity, parts).await
-}
-
-#[deprecated(note = "use `pending_command`")]
-pub async fn founding(disk: &dyn Disk) -> Result<Option<SiteCommand>, DataDirError> {
-    pending_command(disk).await
-}
-
-#[deprecated(note = "use `finish`")]
-pub async fn founded(disk: &dyn Disk) -> Result<(), DataDirError> {
-    finish(disk).await
-}
-
-#[deprecated(note = "use `BootstrapError`")]
-pub type FoundError = BootstrapError;

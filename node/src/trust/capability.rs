@@ -8,10 +8,10 @@ use weft_core::access::capability::{Asked, Capability, LIFETIME_S};
 use weft_core::access::ticket::Ticket;
 use weft_core::ids::{ChunkId, ClientId, SpaceId};
 use weft_core::refusal::Refusal;
-use weft_core::site::trust::TrustNews;
+use weft_core::site::trust::TrustConfig;
 
 /// Issues a capability under the active key; `None` while the node has not received a key.
-pub fn mint(news: &TrustNews, says: Capability, now: i64) -> Option<Bytes> {
+pub fn mint(news: &TrustConfig, says: Capability, now: i64) -> Option<Bytes> {
     let key = news.key_in_use(now)?;
     let mut bytes = Capability { key: key.version, until: now + LIFETIME_S, ..says }.encode();
     let sum = sign(&Key::new(HMAC_SHA256, key.secret.bytes()), &bytes);
@@ -21,7 +21,7 @@ pub fn mint(news: &TrustNews, says: Capability, now: i64) -> Option<Bytes> {
 
 /// Issues a ticket for each range under the active key; none while the node has not received a key.
 pub(super) fn mint_tickets(
-    news: &TrustNews,
+    news: &TrustConfig,
     client: ClientId,
     space: SpaceId,
     ranges: impl Iterator<Item = (ChunkId, Range<u32>)>,
@@ -38,7 +38,7 @@ pub(super) fn mint_tickets(
 }
 
 /// The claims of a ticket that is authentic and has not expired.
-pub(super) fn verify_ticket(news: &TrustNews, shown: &[u8], space: SpaceId, now: i64) -> Option<Ticket> {
+pub(super) fn verify_ticket(news: &TrustConfig, shown: &[u8], space: SpaceId, now: i64) -> Option<Ticket> {
     let (ticket, sum) = Ticket::decode(shown)?;
     let key = news.keys.iter().find(|key| key.version == ticket.key)?;
     verify(&Key::new(HMAC_SHA256, key.secret.bytes()), &ticket.signed_bytes(space), sum).ok()?;
@@ -49,7 +49,7 @@ pub(super) fn verify_ticket(news: &TrustNews, shown: &[u8], space: SpaceId, now:
 ///
 /// # Errors
 /// [`Refusal::NotTrusted`], with the reason; [`Refusal::Busy`] while the node has not received a key.
-pub fn check(news: &TrustNews, shown: &[u8], asked: Asked, now: i64) -> Result<(), Refusal> {
+pub fn check(news: &TrustConfig, shown: &[u8], asked: Asked, now: i64) -> Result<(), Refusal> {
     let no = |why: &str| Err(Refusal::NotTrusted { why: why.into() });
     if news.keys.is_empty() {
         return Err(Refusal::Busy { retry_after_ms: 200 });
@@ -78,13 +78,13 @@ mod tests {
 
     const ASKED: Asked = Asked { user: PrincipalId(5), client: ClientId(9), space: SpaceId(3), right: READ };
 
-    fn news(versions: &[u32]) -> TrustNews {
+    fn news(versions: &[u32]) -> TrustConfig {
         let key = |version: &u32| ChunkKey {
             version: *version,
             secret: Secret::new(&[*version as u8; 32]),
             made: Timestamp::default(),
         };
-        TrustNews { version: 1, keys: versions.iter().map(key).collect(), ..TrustNews::default() }
+        TrustConfig { version: 1, keys: versions.iter().map(key).collect(), ..TrustConfig::default() }
     }
 
     fn says(rights: u8) -> Capability {
@@ -92,7 +92,7 @@ mod tests {
         Capability { user, client, space, rights, ..Capability::default() }
     }
 
-    fn minted(news: &TrustNews, rights: u8) -> Bytes {
+    fn minted(news: &TrustConfig, rights: u8) -> Bytes {
         mint(news, says(rights), 1000).unwrap()
     }
 

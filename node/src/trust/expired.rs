@@ -11,7 +11,7 @@ use futures::future::{BoxFuture, join_all};
 use weft_core::ids::{GroupId, PrincipalId};
 use weft_core::refusal::Refusal;
 use weft_core::site::trust::{self, TrustRecord};
-use weft_core::site::{self, SiteMap};
+use weft_core::site::{self, ClusterMap};
 use weft_core::view::View;
 use weft_proto::convert::Envelope;
 use weft_proto::link::{self, Dial};
@@ -25,9 +25,9 @@ use weft_proto::{pb, status};
 use super::admin::{self, record};
 use super::authority::{self, NODE_S};
 use super::key_store::{self, KeyStoreError};
+use crate::env::{Clock, NodeEnv};
 use crate::identity::Identity;
 use crate::meta::{Group, RECORDS_DIR};
-use crate::parts::{Clock, Parts};
 use crate::settings::Settings;
 use crate::site::lead::ClusterLeader;
 
@@ -55,8 +55,8 @@ impl ExpiredRenewal {
     pub(crate) async fn at_start(
         &self,
         settings: &Settings,
-        parts: &Parts,
-        map: &SiteMap,
+        parts: &NodeEnv,
+        map: &ClusterMap,
     ) -> Result<(), KeyStoreError> {
         let expired = key_store::read(&*parts.disk).await?.filter(|credential| self.has_expired(credential));
         let Some(expired) = expired else { return Ok(()) };
@@ -100,7 +100,7 @@ impl ExpiredRenewal {
     pub(crate) async fn obtain(
         &self,
         expired: &Credential,
-        map: &SiteMap,
+        map: &ClusterMap,
         ca: Option<&TrustRecord>,
     ) -> Result<Credential, Refusal> {
         let now = self.clock.now().secs;
@@ -123,7 +123,12 @@ impl ExpiredRenewal {
         authority::certify(ca, &name, &key.public, now, now + NODE_S, None)
     }
 
-    async fn ask_cluster(&self, expired: &Credential, key: &NewKey, map: &SiteMap) -> Result<pb::Certificate, Refusal> {
+    async fn ask_cluster(
+        &self,
+        expired: &Credential,
+        key: &NewKey,
+        map: &ClusterMap,
+    ) -> Result<pb::Certificate, Refusal> {
         let held = &expired.held;
         let envelope = Envelope { deadline_ms: ASK_TIMEOUT.as_millis() as u32, ..Envelope::default() };
         let request = pb::RenewExpiredRequest {

@@ -13,13 +13,14 @@ use weft_core::access::principal::Principal;
 use weft_core::access::ticket::Ticket;
 use weft_core::ids::{ChunkId, ClientId, SpaceId};
 use weft_core::refusal::Refusal;
-use weft_core::site::trust::TrustNews;
+use weft_core::site::trust::TrustConfig;
 use weft_proto::trust::{Credential, Fingerprint, Identity, Trust, VerifyError, good_until, issued_by};
 
 use super::known_users::KnownUsers;
+pub use crate::deprecated::trust_key_store::*;
+use crate::env::{Clock, Disk};
 use crate::governance::LiveRules;
 use crate::identity::{DataDirError, disk_error};
-use crate::parts::{Clock, Disk};
 
 /// The file in the data directory that holds the node's certificate, its private key and the trusted CAs.
 pub const TRUST_FILE: &str = "trust";
@@ -39,7 +40,7 @@ pub struct KeyStore {
 
 struct State {
     credential: Credential,
-    news: Arc<TrustNews>,
+    news: Arc<TrustConfig>,
 }
 
 /// An error in loading or updating the key store.
@@ -75,7 +76,7 @@ impl KeyStore {
     }
 
     /// The latest trust update from the cluster; version 0 until the first.
-    pub fn news(&self) -> Arc<TrustNews> {
+    pub fn news(&self) -> Arc<TrustConfig> {
         self.now.lock().news.clone()
     }
 
@@ -159,7 +160,7 @@ impl KeyStore {
     ///
     /// # Errors
     /// The disk failed; the previous certificates stay in use.
-    pub async fn apply_update(&self, news: TrustNews) -> Result<(), KeyStoreError> {
+    pub async fn apply_update(&self, news: TrustConfig) -> Result<(), KeyStoreError> {
         if news.version <= self.news().version {
             return Ok(());
         }
@@ -238,15 +239,3 @@ pub async fn write(disk: &dyn Disk, credential: &Credential) -> Result<(), DataD
     let written = disk.write_small(Path::new(TRUST_FILE), text.as_bytes()).await;
     written.map_err(|source| disk_error("write trust in the data directory", source))
 }
-
-impl KeyStore {
-    #[deprecated(note = "use `apply_update`")]
-    pub async fn hear(&self, news: TrustNews) -> Result<(), KeyStoreError> {
-        self.apply_update(news).await
-    }
-}
-
-#[deprecated(note = "use `KeyStore`")]
-pub type Keeper = KeyStore;
-#[deprecated(note = "use `KeyStoreError`")]
-pub type KeeperError = KeyStoreError;

@@ -23,28 +23,6 @@ mod sign_in;
 mod tenant_admin;
 pub mod token;
 
+pub use crate::deprecated::trust::*;
 pub use audit::Audit;
 pub use key_store::KeyStore;
-
-#[deprecated(note = "use `KeyStore`")]
-pub type Keeper = KeyStore;
-
-#[deprecated(note = "use `admin`")]
-pub mod desk {
-    pub use super::admin::*;
-}
-
-#[deprecated(note = "use `bootstrap`")]
-pub mod found {
-    pub use super::bootstrap::*;
-}
-
-#[deprecated(note = "use `auth`")]
-pub mod gate {
-    pub use super::auth::*;
-}
-
-#[deprecated(note = "use `key_store`")]
-pub mod keeper {
-    pub use super::key_store::*;
-}

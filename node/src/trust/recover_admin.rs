@@ -22,9 +22,9 @@ use weft_proto::{pb, status};
 use super::admin::{certify_user, change, check_key, failed, invalid, linear};
 use super::authority::{self, USER_S};
 use super::{KeyStore, key_store};
+use crate::env::{Clock, Disk, NodeEnv};
 use crate::identity::{DataDir, DataDirError, Identity};
 use crate::meta::{Group, Groups, RECORDS_DIR};
-use crate::parts::{Clock, Disk, Parts};
 use crate::peers::client;
 use crate::recovery::markers::{IssuedCredential, Markers};
 use crate::settings::Settings;
@@ -101,7 +101,7 @@ pub async fn request(
 ///
 /// # Errors
 /// The node has no replica of the system group, or that has no such administrator.
-pub async fn issue(settings: &Settings, parts: &Parts, name: &str) -> Result<Credential, RecoverAdminError> {
+pub async fn issue(settings: &Settings, parts: &NodeEnv, name: &str) -> Result<Credential, RecoverAdminError> {
     let identity = check_node(settings, &*parts.disk).await?;
     let store = parts.records.open(&settings.data.join(RECORDS_DIR), GroupId::SYSTEM).await.map_err(failed)?;
     let record = trust::record(&*store).map_err(failed)?;

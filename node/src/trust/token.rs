@@ -9,7 +9,7 @@ use ring::digest::{SHA256, digest};
 use weft_proto::trust::Fingerprint;
 use zeroize::Zeroizing;
 
-use crate::parts::Rng;
+use crate::env::Rng;
 
 const PREFIX: &str = "weft-join-";
 
@@ -44,11 +44,6 @@ impl JoinToken {
         text.push('-');
         hex(&mut text, &self.authority.0);
         text
-    }
-
-    #[deprecated(note = "use `encode`")]
-    pub fn word(&self) -> Zeroizing<String> {
-        self.encode()
     }
 }
 

@@ -6,9 +6,9 @@ use weft_core::ids::GroupId;
 use weft_core::level::FeatureLevel;
 use weft_node::chunk::index::MemoryIndexes;
 use weft_node::disk::MemDisk;
+use weft_node::env::{Clock, NodeEnv};
 use weft_node::identity::DataDir;
 use weft_node::node::Node;
-use weft_node::parts::{Clock, Parts};
 use weft_node::real::{RealClock, SystemRng, Udp};
 use weft_node::records::RecordStore;
 use weft_node::records::memory::MemoryRecords;
@@ -55,7 +55,7 @@ pub(crate) async fn machine_of_level(
     settings.chunks.reserve_mib = 0;
     settings.chunks.segment_mib = 8;
     change(&mut settings);
-    let parts = Parts {
+    let parts = NodeEnv {
         clock,
         dice: Arc::new(SystemRng),
         disk: Arc::new(disk.clone()),

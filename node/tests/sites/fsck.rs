@@ -11,7 +11,7 @@ use weft_client::{Client, ClientEnv, ConnectOptions, Cred, Ino, Name};
 use weft_core::ids::{GroupId, SpaceId};
 use weft_core::view::Changes;
 use weft_node::chunk::index::ChunkKey;
-use weft_node::parts::Disk;
+use weft_node::env::Disk;
 
 use crate::common::{Machine, PATIENCE, machine_with, store_of};
 

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
-use weft_client::mirrors::{Done, State, Target, Terms};
+use weft_client::mirrors::{DestinationState, Done, MirrorPolicy, State};
 use weft_client::site::peers::PeerSite;
 use weft_client::{
     Client, ClientEnv, ConnectOptions, Cred, Dirent, Error, Ino, Kind, MirrorOp, Name, Refusal, RenameMode, SetAttr,
@@ -19,7 +19,7 @@ use weft_client::{
 
 use weft_core::ids::{Incarnation, NodeId, ReplicaId, SiteId};
 use weft_core::mirror::frame::ALPN;
-use weft_node::parts::Clock;
+use weft_node::env::Clock;
 use weft_node::real::RealClock;
 use weft_node::trust::authority;
 use weft_proto::trust::{Identity, Name as Named, NodeName, SiteTls, new_key};
@@ -105,10 +105,10 @@ impl Site {
 
     /// Makes a volume a continuous mirror of a volume of another site.
     async fn follow(&self, volume: &Volume, source: &Site, of: &str, keep: &str) {
-        self.follow_by(Terms::default(), volume, source, of, keep).await;
+        self.follow_by(MirrorPolicy::default(), volume, source, of, keep).await;
     }
 
-    async fn follow_by(&self, policy: Terms, volume: &Volume, source: &Site, of: &str, keep: &str) {
+    async fn follow_by(&self, policy: MirrorPolicy, volume: &Volume, source: &Site, of: &str, keep: &str) {
         let follow = MirrorOp::Follow {
             token: volume.new_mirror_token(),
             site: source.client.cluster_map().site,
@@ -129,7 +129,7 @@ async fn two_sites() -> (Site, Site) {
     (north, south)
 }
 
-async fn target(volume: &Volume) -> Target {
+async fn target(volume: &Volume) -> DestinationState {
     volume.mirror_state(&Cred::root()).await.expect("the mirror state").target.expect("a mirror")
 }
 
@@ -411,13 +411,15 @@ async fn a_transfer_resumes_through_a_node_without_a_replica() {
     let bundle = north.client.trust_bundle().await.expect("the site's trust bundle");
     let bundle = PeerSite { name: "north".into(), addrs: without, ..bundle };
     south.trust(&bundle).await;
-    south.follow_by(Terms { limit_kbit: 400, ..Terms::default() }, &mirror, &north, "data", "empty").await;
+    south
+        .follow_by(MirrorPolicy { limit_kbit: 400, ..MirrorPolicy::default() }, &mirror, &north, "data", "empty")
+        .await;
     until("a transfer", async || target(&mirror).await.transfer.is_some()).await;
 
     // This drops all state about the other site, but not the transfer.
     south.client.untrust_site(bundle.site).await.expect("stop trusting the site");
     tokio::time::sleep(Duration::from_secs(2)).await;
-    mirror.configure_mirror(MirrorOp::Change { terms: Terms::default() }).await.expect("change the policy");
+    mirror.configure_mirror(MirrorOp::Change { terms: MirrorPolicy::default() }).await.expect("change the policy");
     assert!(target(&mirror).await.transfer.is_some());
     south.trust(&bundle).await;
     caught_up(&mirror).await;
@@ -468,7 +470,7 @@ async fn an_unreachable_source_connects_outbound() {
     // South trusts north, but has no address for it.
     south.trust(&PeerSite { addrs: Vec::new(), ..north.bundle().await }).await;
     north.trust(&PeerSite { call: true, ..south.bundle().await }).await;
-    let policy = Terms { waits: true, ..Terms::default() };
+    let policy = MirrorPolicy { waits: true, ..MirrorPolicy::default() };
     south.follow_by(policy, &mirror, &north, "data", "empty").await;
     caught_up(&mirror).await;
     assert_eq!(tree(&mirror).await, tree(&source).await);
@@ -490,7 +492,9 @@ async fn the_rate_limit_covers_chunks_and_inline_data() {
     for n in 0..250 {
         write(&source, Ino::ROOT, &format!("small{n}"), &[(0, noise(100 + n, 4000))]).await;
     }
-    south.follow_by(Terms { limit_kbit: 6000, ..Terms::default() }, &mirror, &north, "data", "empty").await;
+    south
+        .follow_by(MirrorPolicy { limit_kbit: 6000, ..MirrorPolicy::default() }, &mirror, &north, "data", "empty")
+        .await;
     caught_up(&mirror).await;
     assert_eq!(tree(&mirror).await, tree(&source).await);
     let done = since(&mirror, None).await;
@@ -511,7 +515,7 @@ async fn a_mirror_waits_for_its_time_window_without_blocking_another() {
     write(&source, Ino::ROOT, "file", &[(0, noise(23, 1000))]).await;
     let minute = (RealClock.now().secs / 60 % 1440) as u16;
     let window = ((minute + 720) % 1440, (minute + 721) % 1440);
-    south.follow_by(Terms { window, ..Terms::default() }, &other, &north, "data", "empty").await;
+    south.follow_by(MirrorPolicy { window, ..MirrorPolicy::default() }, &other, &north, "data", "empty").await;
     south.follow(&one, &north, "data", "empty").await;
     for n in 0..3 {
         caught_up(&one).await;
@@ -520,7 +524,7 @@ async fn a_mirror_waits_for_its_time_window_without_blocking_another() {
     caught_up(&one).await;
     let waiting = target(&other).await;
     assert!(waiting.base.id == 0 && waiting.transfer.is_none(), "{waiting:?}");
-    other.configure_mirror(MirrorOp::Change { terms: Terms::default() }).await.expect("change the policy");
+    other.configure_mirror(MirrorOp::Change { terms: MirrorPolicy::default() }).await.expect("change the policy");
     caught_up(&other).await;
     assert_eq!(tree(&other).await, tree(&source).await);
     assert_eq!(source.mirror_state(&Cred::root()).await.expect("the source's mirror state").followers.len(), 2);
@@ -647,7 +651,9 @@ async fn text_is_compressed_on_a_rate_limited_link() {
     let text: Bytes = b"weft and warp ".iter().copied().cycle().take(6 * MIB).collect();
     write(&source, Ino::ROOT, "text", &[(0, text)]).await;
     write(&source, Ino::ROOT, "noise", &[(0, noise(50, 2 * MIB))]).await;
-    south.follow_by(Terms { limit_kbit: 80_000, ..Terms::default() }, &mirror, &north, "data", "empty").await;
+    south
+        .follow_by(MirrorPolicy { limit_kbit: 80_000, ..MirrorPolicy::default() }, &mirror, &north, "data", "empty")
+        .await;
     caught_up(&mirror).await;
     assert_eq!(tree(&mirror).await, tree(&source).await);
     let given = north.metric("weft_mirror_given_bytes_total").await;
@@ -692,7 +698,7 @@ async fn expect_mirror_error(here: &Site, there: &PeerSite, what: &str) {
         site: there.site,
         site_name: there.name.clone(),
         volume: "data".into(),
-        terms: Terms::default(),
+        terms: MirrorPolicy::default(),
         keep: name("empty"),
     };
     mirror.configure_mirror(follow).await.expect("follow");

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use weft_core::ids::{GroupId, NodeId};
-use weft_core::site::{MemberState, NodeStatus, Pg, SiteMap};
+use weft_core::site::{ClusterMap, MemberState, NodeStatus, Pg};
 use weft_node::chunk::index::MemoryIndexes;
 use weft_node::disk::MemDisk;
-use weft_node::map::MapCell;
+use weft_node::env::NodeEnv;
+use weft_node::map::SharedMap;
 use weft_node::node::{Node, StartError};
-use weft_node::parts::Parts;
 use weft_node::peers::Peers;
 use weft_node::real::{RealClock, SystemRng, Udp};
 use weft_node::records::memory::MemoryRecords;
@@ -27,7 +27,7 @@ use crate::support::{PATIENCE, capture_logs, free_port, until};
 /// A node's machine: the state that survives a restart of its process.
 struct Machine {
     settings: Settings,
-    parts: Parts,
+    parts: NodeEnv,
 }
 
 impl Machine {
@@ -42,7 +42,7 @@ impl Machine {
         };
         settings.chunks.reserve_mib = 0;
         settings.chunks.segment_mib = 8;
-        let parts = Parts {
+        let parts = NodeEnv {
             clock: Arc::new(RealClock),
             dice: Arc::new(SystemRng),
             disk: Arc::new(MemDisk::new()),
@@ -62,7 +62,7 @@ impl Machine {
 }
 
 /// A short summary of the cluster map.
-fn summary(map: &SiteMap) -> String {
+fn summary(map: &ClusterMap) -> String {
     let nodes: Vec<_> = map.nodes.iter().map(|node| (node.id.0, &node.addr, node.status)).collect();
     let groups: Vec<_> = map.groups.iter().map(|group| (group.id.0, group.replicas.len())).collect();
     let volumes: Vec<_> = map.volumes.iter().map(|volume| (&volume.name, volume.ready, volume.replication)).collect();
@@ -71,7 +71,7 @@ fn summary(map: &SiteMap) -> String {
     format!("version {} nodes {nodes:?} groups {groups:?} volumes {volumes:?} placement groups {pgs:?}", map.version)
 }
 
-async fn wait_for(what: &str, node: &Node, mut done: impl FnMut(&SiteMap) -> bool) {
+async fn wait_for(what: &str, node: &Node, mut done: impl FnMut(&ClusterMap) -> bool) {
     let mut maps = node.map().watch();
     let seen = tokio::time::timeout(PATIENCE, maps.wait_for(|map| done(map))).await;
     assert!(seen.is_ok(), "waited {PATIENCE:?} for {what}; the map is {}", summary(&node.map().get()));
@@ -96,11 +96,11 @@ async fn page(addr: &str, path: &str) -> String {
     text
 }
 
-fn factor(map: &SiteMap, factor: u8) -> Vec<&Pg> {
+fn factor(map: &ClusterMap, factor: u8) -> Vec<&Pg> {
     map.pgs.iter().filter(|pg| pg.factor == factor).collect()
 }
 
-fn states(map: &SiteMap, pgs: u8, node: NodeId) -> Vec<MemberState> {
+fn states(map: &ClusterMap, pgs: u8, node: NodeId) -> Vec<MemberState> {
     let members = factor(map, pgs).into_iter().flat_map(|pg| &pg.members);
     members.filter(|member| member.replica.node == node).map(|member| member.state).collect()
 }
@@ -146,15 +146,15 @@ async fn a_node_with_a_stale_map_or_none_finds_the_leader() {
         leader.is_some()
     })
     .await;
-    let mut old = SiteMap { version: 1, ..SiteMap::clone(&nodes[0].map().get()) };
-    let map = MapCell::default();
+    let mut old = ClusterMap { version: 1, ..ClusterMap::clone(&nodes[0].map().get()) };
+    let map = SharedMap::default();
     old.nodes.retain(|node| Some(node.id) != leader);
     map.offer(old);
-    let route = |map: MapCell, seeds| Route::new(NodeId(9), None, map.clone(), Peers::new(Arc::new(Tcp), map), seeds);
+    let route = |map: SharedMap, seeds| Route::new(NodeId(9), None, map.clone(), Peers::new(Arc::new(Tcp), map), seeds);
     let site = map.get().site;
     let follower = map.get().nodes[0].addr.clone();
     let ids = pb::ClientIdsRequest { envelope: Some(Envelope::default().to_wire()), count: 1 };
-    for route in [route(map, Vec::new()), route(MapCell::default(), vec![follower]).in_cluster(site)] {
+    for route in [route(map, Vec::new()), route(SharedMap::default(), vec![follower]).in_cluster(site)] {
         let asked = route.ask(PATIENCE, &ids, |mut to, request| Box::pin(async move { to.client_ids(request).await }));
         assert_eq!(asked.await.map(|reply| reply.count), Ok(1));
     }

@@ -11,8 +11,8 @@ use weft_core::ids::{ClientId, GroupId, SiteId, SpaceId};
 use weft_core::time::Timestamp;
 use weft_node::chunk::index::MemoryIndexes;
 use weft_node::disk::MemDisk;
+use weft_node::env::{Clock, Disk, NodeEnv};
 use weft_node::node::Node;
-use weft_node::parts::{Clock, Disk, Parts};
 use weft_node::real::{RealClock, SystemRng, Udp};
 use weft_node::records::memory::MemoryRecords;
 use weft_node::settings::Settings;
@@ -47,7 +47,7 @@ impl Clock for OffsetClock {
 /// A node's machine: the state that survives a restart of its process.
 pub(crate) struct Machine {
     pub(crate) settings: Settings,
-    pub(crate) parts: Parts,
+    pub(crate) parts: NodeEnv,
     pub(crate) clock: OffsetClock,
 }
 
@@ -65,7 +65,7 @@ impl Machine {
         settings.chunks.reserve_mib = 0;
         settings.chunks.segment_mib = 8;
         let clock = OffsetClock::default();
-        let parts = Parts {
+        let parts = NodeEnv {
             clock: Arc::new(clock.clone()),
             dice: Arc::new(SystemRng),
             disk: Arc::new(MemDisk::new()),

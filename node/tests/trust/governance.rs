@@ -7,7 +7,7 @@ use weft_client::governance::{Change, PolicyUpdate};
 use weft_client::{Client, Cred, Error, Ino, Refusal, RenameMode, Volume};
 use weft_core::ids::Seq;
 use weft_core::namespace::inode::ExtentBody;
-use weft_core::namespace::op::{Held, Op};
+use weft_core::namespace::op::{Op, WriteBackItem};
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
 use weft_proto::convert::{Envelope, apply_request, parse_apply_reply, parse_query_reply, query_request};
@@ -167,7 +167,7 @@ async fn a_write_back_batch_does_not_reach_outside_its_lease() {
         let new_name = name(&parent.to_string());
         let mode = RenameMode::NoReplace;
         let op = Op::Rename { parent, name: name("f"), new_parent: outer, new_name, mode };
-        Held { root: outer, new_ino: None, time: now, cred: cred.clone(), op }
+        WriteBackItem { root: outer, new_ino: None, time: now, cred: cred.clone(), op }
     };
     let outcome = apply(2, Op::Held { items: [risk, plain].map(move_out).into(), give_up: vec![outer] }).await;
     assert_eq!(outcome, Ok(Outcome::Held { refused: vec![(0, Refusal::Denied), (1, Refusal::Denied)] }));
@@ -217,7 +217,7 @@ async fn a_removal_lease_does_not_reach_a_governed_directory_below_it() {
         Op::Rmdir { parent: top, name: name("empty") },
         Op::Unlink { parent: top, name: name("f") },
     ];
-    let items = ops.map(|op| Held { root: top, new_ino: None, time: now, cred: cred.clone(), op }).into();
+    let items = ops.map(|op| WriteBackItem { root: top, new_ino: None, time: now, cred: cred.clone(), op }).into();
     let refused = (0..3).map(|nth| (nth, Refusal::Denied)).collect();
     assert_eq!(apply(2, Op::Held { items, give_up: vec![top] }).await, Ok(Outcome::Held { refused }));
 }

@@ -4,7 +4,7 @@
 use weft_client::{Cred, Ino, Refusal};
 use weft_core::access::principal::NOBODY;
 use weft_core::ids::Seq;
-use weft_core::namespace::lease::Held;
+use weft_core::namespace::lease::WriteBackItem;
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_proto::convert::{apply_request, parse_apply_reply};
@@ -56,7 +56,7 @@ async fn an_unauthorised_operation_in_a_write_back_batch_fails_alone() {
     let Outcome::Leased { first, now, .. } = apply(2, Op::Lease { dir: dir.ino, numbers: 8 }).await else {
         panic!("no lease")
     };
-    let held = |nth: u64, uid: u32| Held {
+    let held = |nth: u64, uid: u32| WriteBackItem {
         root: dir.ino,
         new_ino: Some(Ino(first.0 + nth)),
         time: now,

@@ -1,7 +1,7 @@
 //! Tenant isolation: other tenants' volumes are invisible, and a tenant administrator manages only that tenant's
 //! volumes.
 
-use weft_client::mirrors::Terms;
+use weft_client::mirrors::MirrorPolicy;
 use weft_client::{Client, Cred, Error, Found, Ino, MirrorOp, NewUser, Refusal};
 use weft_core::ids::SiteId;
 use weft_core::namespace::op::Op;
@@ -34,7 +34,8 @@ async fn a_tenant_administrator_manages_only_the_tenants_volumes() {
     let site = SiteId(7);
     let site_name = "other".into();
     let volume = "data".into();
-    let follow = MirrorOp::Follow { token: 1, site, site_name, volume, terms: Terms::default(), keep: name("kept") };
+    let follow =
+        MirrorOp::Follow { token: 1, site, site_name, volume, terms: MirrorPolicy::default(), keep: name("kept") };
     assert!(not_trusted(theirs.configure_mirror(follow).await).contains("only a cluster administrator"));
 
     // Another tenant finds the volume neither by name nor by id.

@@ -2,7 +2,7 @@
 
 use crate::ids::{ClientId, Ino, PrincipalId, Seq, SpaceId, TenantId, VolumeId};
 use crate::namespace::clone::Origin;
-use crate::namespace::lease::Notice;
+use crate::namespace::lease::LeaseInvalidation;
 use crate::namespace::op::Op;
 use crate::namespace::step::Step;
 use crate::namespace::volume::AttachVolume;
@@ -142,7 +142,7 @@ pub enum Command {
         /// The mutation.
         op: Box<Op>,
         /// The invalidation.
-        notice: Notice,
+        notice: LeaseInvalidation,
         /// The clients that acknowledged it.
         told: Vec<ClientId>,
     },

@@ -11,8 +11,8 @@ use crate::entry::Entry;
 use crate::ids::Epoch;
 use crate::image::{Description, ImageAsk, ImageReply};
 use crate::keys;
-use crate::mirror::Book;
-use crate::mirror::frame::{Ask, Told};
+use crate::mirror::MirrorState;
+use crate::mirror::frame::{MirrorRequest, MirrorResponse};
 use crate::namespace::inode::{Dirent, Extent, Inode};
 use crate::namespace::outcome::Outcome;
 use crate::namespace::snapshot::Snapshot;
@@ -20,7 +20,7 @@ use crate::record::{ChunkRef, Head, Session, StoredReply};
 use crate::refusal::Refusal;
 use crate::site::peers::PeerSite;
 use crate::site::records::SiteHead;
-use crate::site::{Group, Node, Pg, SiteMap, Volume};
+use crate::site::{ClusterMap, Group, Node, Pg, Volume};
 
 /// Tries to decode `bytes` as each type, and returns the name and re-encoding of every type that succeeds.
 pub fn again(bytes: &[u8]) -> Vec<(&'static str, Bytes)> {
@@ -28,7 +28,7 @@ pub fn again(bytes: &[u8]) -> Vec<(&'static str, Bytes)> {
         one::<Entry>("entry", bytes),
         one::<Result<Outcome, Refusal>>("reply", bytes),
         one::<Refusal>("refusal", bytes),
-        one::<SiteMap>("cluster map", bytes),
+        one::<ClusterMap>("cluster map", bytes),
         one::<Head>("head", bytes),
         one::<Session>("session", bytes),
         one::<StoredReply>("stored reply", bytes),
@@ -39,9 +39,9 @@ pub fn again(bytes: &[u8]) -> Vec<(&'static str, Bytes)> {
         one::<Volume>("volume", bytes),
         one::<Pg>("placement group", bytes),
         one::<Snapshot>("snapshot", bytes),
-        one::<Book>("mirror", bytes),
-        one::<Ask>("mirror request", bytes),
-        one::<Told>("mirror response", bytes),
+        one::<MirrorState>("mirror", bytes),
+        one::<MirrorRequest>("mirror request", bytes),
+        one::<MirrorResponse>("mirror response", bytes),
         one::<ImageAsk>("image request", bytes),
         one::<ImageReply>("image response", bytes),
         one::<Description>("image description", bytes),

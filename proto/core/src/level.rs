@@ -12,10 +12,10 @@ use crate::entry::Command;
 use crate::governance::Change;
 use crate::ids::NodeId;
 use crate::mirror::delta::Delta;
-use crate::mirror::frame::Told;
+use crate::mirror::frame::MirrorResponse;
 use crate::mirror::{MirrorOp, MirrorStep};
 use crate::namespace::flags::Flags;
-use crate::namespace::op::{Held, Op};
+use crate::namespace::op::{Op, WriteBackItem};
 use crate::namespace::outcome::Outcome;
 use crate::namespace::step::Step;
 use crate::refusal::Refusal;
@@ -116,7 +116,7 @@ impl Op {
     /// The level that a group must have before this operation is proposed.
     pub fn level(&self) -> FeatureLevel {
         match self {
-            Op::Held { items, .. } => highest(items.iter().map(Held::level)),
+            Op::Held { items, .. } => highest(items.iter().map(WriteBackItem::level)),
             Op::LeaseForRemoval { .. } => FeatureLevel::TREE_REMOVAL,
             Op::Mirror(MirrorOp::CarrySnapshots { .. }) | Op::CopyFromSnapshot { .. } => FeatureLevel::BACKUP,
             Op::Mirror(MirrorOp::VerifyDeep) => FeatureLevel::RECOVERY,
@@ -169,7 +169,7 @@ impl Op {
     }
 }
 
-impl Held {
+impl WriteBackItem {
     fn level(&self) -> FeatureLevel {
         let nesting = if codec::op_tag(&self.op) > MAX_BASE_HELD_TAG { FeatureLevel::EXTENSIONS } else { BASE };
         nesting.max(self.op.level())
@@ -386,30 +386,30 @@ impl Outcome {
     }
 }
 
-impl Told {
+impl MirrorResponse {
     /// The response to send to a mirror of level `peer`: an error in place of a page that it could not decode.
     #[must_use]
-    pub fn for_level(self, peer: FeatureLevel) -> Told {
+    pub fn for_level(self, peer: FeatureLevel) -> MirrorResponse {
         let deltas = match self {
-            Told::Refused(refusal) => return Told::Refused(refusal.for_level(peer)),
-            Told::Page(ref page) => &page.deltas,
-            Told::Later { ref page, .. } => &page.deltas,
-            Told::Hello(_)
-            | Told::Offered(_)
-            | Told::Governed { .. }
-            | Told::Protected { .. }
-            | Told::Chunk { .. }
-            | Told::Done
-            | Told::Changed(_)
-            | Told::Elsewhere { .. }
-            | Told::Digest(_)
-            | Told::Image(_)
-            | Told::Named(_)
-            | Told::Volumes(_)
-            | Told::Catalog(_)
-            | Told::Policies(_)
-            | Told::Enrolled(_)
-            | Told::Packed { .. } => return self,
+            MirrorResponse::Refused(refusal) => return MirrorResponse::Refused(refusal.for_level(peer)),
+            MirrorResponse::Page(ref page) => &page.deltas,
+            MirrorResponse::Later { ref page, .. } => &page.deltas,
+            MirrorResponse::Hello(_)
+            | MirrorResponse::Offered(_)
+            | MirrorResponse::Governed { .. }
+            | MirrorResponse::Protected { .. }
+            | MirrorResponse::Chunk { .. }
+            | MirrorResponse::Done
+            | MirrorResponse::Changed(_)
+            | MirrorResponse::Elsewhere { .. }
+            | MirrorResponse::Digest(_)
+            | MirrorResponse::Image(_)
+            | MirrorResponse::Named(_)
+            | MirrorResponse::Volumes(_)
+            | MirrorResponse::Catalog(_)
+            | MirrorResponse::Policies(_)
+            | MirrorResponse::Enrolled(_)
+            | MirrorResponse::Packed { .. } => return self,
         };
         let needed = highest(deltas.iter().map(Delta::level));
         if needed <= peer {
@@ -419,7 +419,7 @@ impl Told {
             "the source volume uses feature level {needed}, and this site's nodes support level {peer}: install a newer \
              weft on them and run `weft cluster upgrade`"
         );
-        Told::Refused(Refusal::Unsupported { what })
+        MirrorResponse::Refused(Refusal::Unsupported { what })
     }
 }
 

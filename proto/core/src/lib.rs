@@ -9,6 +9,7 @@ pub mod access;
 pub mod broken;
 pub mod checksum;
 pub mod codec;
+mod deprecated;
 pub mod entry;
 #[doc(hidden)]
 pub mod fuzzing;

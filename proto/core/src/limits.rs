@@ -1,5 +1,7 @@
 //! All limits, and what happens when each is reached.
 
+pub use crate::deprecated::limits::*;
+
 /// Maximum bytes of file data in a chunk. Longer writes are split into several chunks.
 pub const MAX_CHUNK: u32 = 4 << 20;
 /// Maximum length of a read on a `GetMany` stream. Longer ones need a call of their own.
@@ -153,46 +155,3 @@ pub const MAX_PENDING: usize = 8192;
 pub const MAX_WATCHED: usize = 64;
 /// Maximum outstanding invalidations per group. Beyond it, read leases are recalled instead.
 pub const MAX_NOTICES: usize = 256;
-
-/// The former name of [`MAX_CLONE_DEPTH`].
-#[deprecated(note = "use `MAX_CLONE_DEPTH`")]
-pub const MAX_CLONED: usize = MAX_CLONE_DEPTH;
-/// The former name of [`FLATTEN_STEP_RECORDS`].
-#[deprecated(note = "use `FLATTEN_STEP_RECORDS`")]
-pub const SETTLED_AT_ONCE: usize = FLATTEN_STEP_RECORDS;
-/// The former name of [`FREE_STEP_MARKERS`].
-#[deprecated(note = "use `FREE_STEP_MARKERS`")]
-pub const FREED_AT_ONCE: usize = FREE_STEP_MARKERS;
-/// The former name of [`MAX_CLONES_LISTED`].
-#[deprecated(note = "use `MAX_CLONES_LISTED`")]
-pub const MAX_CLONES_TOLD: usize = MAX_CLONES_LISTED;
-/// The former name of [`MAX_DIFF_MARKERS`].
-#[deprecated(note = "use `MAX_DIFF_MARKERS`")]
-pub const MAX_CHANGES_TOLD: usize = MAX_DIFF_MARKERS;
-/// The former name of [`MAX_SNAPSHOT_VOLUMES`].
-#[deprecated(note = "use `MAX_SNAPSHOT_VOLUMES`")]
-pub const MAX_SNAPPED: usize = MAX_SNAPSHOT_VOLUMES;
-/// The former name of [`ORPHAN_COUNT_BATCH`].
-#[deprecated(note = "use `ORPHAN_COUNT_BATCH`")]
-pub const COUNTED_AT_ONCE: usize = ORPHAN_COUNT_BATCH;
-/// The former name of [`MAX_WRITE_BACK_OPS`].
-#[deprecated(note = "use `MAX_WRITE_BACK_OPS`")]
-pub const MAX_HELD: usize = MAX_WRITE_BACK_OPS;
-/// The former name of [`MAX_WRITE_BACK_RECORDS`].
-#[deprecated(note = "use `MAX_WRITE_BACK_RECORDS`")]
-pub const MAX_HELD_WEIGHT: usize = MAX_WRITE_BACK_RECORDS;
-/// The former name of [`MAX_TRUNCATE_EXTENTS`].
-#[deprecated(note = "use `MAX_TRUNCATE_EXTENTS`")]
-pub const MAX_CUT_NOW: usize = MAX_TRUNCATE_EXTENTS;
-/// The former name of [`MAX_SNAPSHOT_RECORDS`].
-#[deprecated(note = "use `MAX_SNAPSHOT_RECORDS`")]
-pub const MAX_KEPT: usize = MAX_SNAPSHOT_RECORDS;
-/// The former name of [`MAX_REBALANCE_MOVES`].
-#[deprecated(note = "use `MAX_REBALANCE_MOVES`")]
-pub const SPREADS_AT_ONCE: usize = MAX_REBALANCE_MOVES;
-/// The former name of [`MAX_READ_LEASES`].
-#[deprecated(note = "use `MAX_READ_LEASES`")]
-pub const MAX_SHARED: u32 = MAX_READ_LEASES;
-/// The former name of [`MAX_READ_LEASE_HOLDERS`].
-#[deprecated(note = "use `MAX_READ_LEASE_HOLDERS`")]
-pub const MAX_SHARERS: usize = MAX_READ_LEASE_HOLDERS;

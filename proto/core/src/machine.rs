@@ -3,6 +3,7 @@
 use std::ops::ControlFlow;
 
 use crate::codec;
+pub use crate::deprecated::machine::*;
 use crate::entry::{Caller, Command, Cred, Entry};
 use crate::ids::{ChunkId, ClientId, GroupId, Ino, PgId, PrincipalId, Seq, SpaceId, VolumeId};
 use crate::image::intake;
@@ -491,7 +492,7 @@ pub fn chunk_state(view: &dyn View, space: SpaceId, chunk: ChunkId) -> Result<Ch
 
 /// A chunk that extent records reference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NamedChunk {
+pub struct ReferencedChunk {
     /// The chunk's id.
     pub chunk: ChunkId,
     /// The placement group that stores it.
@@ -509,7 +510,7 @@ pub fn named_chunks(
     space: SpaceId,
     after: Option<ChunkId>,
     limit: usize,
-) -> Result<Vec<NamedChunk>, ViewError> {
+) -> Result<Vec<ReferencedChunk>, ViewError> {
     let (mut from, to) = keys::chunks_of(space);
     if let Some(after) = after {
         from = [&keys::chunk(space, after)[..], &[0]].concat().into();
@@ -521,7 +522,7 @@ pub fn named_chunks(
         }
         let (_, chunk) = keys::space_chunk(key).map_err(|err| damaged(key, &err))?;
         let ChunkRef { pg, len, .. } = codec::decode(value).map_err(|err| damaged(key, &err))?;
-        found.push(NamedChunk { chunk, pg, len });
+        found.push(ReferencedChunk { chunk, pg, len });
         Ok(ControlFlow::Continue(()))
     })?;
     Ok(found)

@@ -92,7 +92,7 @@ pub(crate) struct Holder {
 
 /// The lease counts of a session.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Holding {
+pub(crate) struct HeldLeases {
     /// Write leases.
     pub(crate) alone: u32,
     /// Read leases.

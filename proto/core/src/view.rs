@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
 
+pub use crate::deprecated::view::*;
 use bytes::Bytes;
 
 /// A failure of the record store. The replica must stop using the store; this is never returned to a client as a
@@ -183,7 +184,3 @@ impl View for BTreeMap<Bytes, Bytes> {
         Ok(())
     }
 }
-
-/// The former name of [`BorrowedOverlay`].
-#[deprecated(note = "use `BorrowedOverlay`")]
-pub type Laid<'a> = BorrowedOverlay<'a>;

@@ -14,7 +14,7 @@ use weft_core::refusal::Refusal;
 use weft_core::site::plan::{Liveness, Presence, Report, plan};
 use weft_core::site::trust::{self, Authority, Secret, TrustCommand};
 use weft_core::site::{
-    self, Labels, MemberState, NodeJoin, NodeStatus, Pg, PgMember, ROOT_VOLUME, SiteCommand, SiteMap, SiteOutcome,
+    self, ClusterMap, Labels, MemberState, NodeJoin, NodeStatus, Pg, PgMember, ROOT_VOLUME, SiteCommand, SiteOutcome,
     Volume,
 };
 use weft_core::time::Timestamp;
@@ -55,7 +55,7 @@ impl System {
         applied.reply
     }
 
-    fn map(&self) -> SiteMap {
+    fn map(&self) -> ClusterMap {
         let map = site::map(&self.records).expect("in-memory store");
         assert_eq!(codec::decode_sitemap(&codec::encode_sitemap(&map)).as_ref(), Ok(&map));
         map
@@ -98,7 +98,7 @@ fn new_cluster_has_one_node_its_groups_and_a_pending_root_volume() {
 #[test]
 fn invalid_cluster_parameters_are_rejected() {
     let mut system = System::default();
-    assert_eq!(system.map(), SiteMap::default());
+    assert_eq!(system.map(), ClusterMap::default());
     assert!(matches!(system.ask(SiteCommand::Join(join(2))), Err(Refusal::NotServed { .. })));
     for command in [init(0, 1), init(1, 0), init(1, 4)] {
         assert!(matches!(system.ask(command), Err(Refusal::Invalid { .. })));

@@ -16,7 +16,7 @@ use weft_core::limits::MAX_REPLICATION;
 use weft_core::machine;
 use weft_core::site::plan::{Liveness, Presence, Report, plan};
 use weft_core::site::{
-    self, Labels, MemberState, Node, NodeJoin, Pg, PgMember, SiteCommand, SiteMap, min_write_copies,
+    self, ClusterMap, Labels, MemberState, Node, NodeJoin, Pg, PgMember, SiteCommand, min_write_copies,
 };
 use weft_core::time::Timestamp;
 
@@ -131,7 +131,7 @@ impl World {
         }
     }
 
-    fn map(&self) -> SiteMap {
+    fn map(&self) -> ClusterMap {
         site::map(&self.records).expect("in-memory store")
     }
 
@@ -372,7 +372,7 @@ impl World {
     }
 }
 
-fn shared_domains(map: &SiteMap, nodes: &[NodeId]) -> [usize; 3] {
+fn shared_domains(map: &ClusterMap, nodes: &[NodeId]) -> [usize; 3] {
     let labels: Vec<&Labels> =
         map.nodes.iter().filter(|node| nodes.contains(&node.id)).map(|node| &node.labels).collect();
     let same = |label: fn(&Labels) -> &String| {

@@ -5,18 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use weft_core::ids::{GroupId, Incarnation, NodeId, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::site::plan::{Liveness, Presence, Report, plan, plan_with_loads};
-use weft_core::site::{Group, Labels, MemberState, Node, PgPast, SiteCommand, SiteMap, Volume};
+use weft_core::site::{ClusterMap, Group, Labels, MemberState, Node, PgHistory, SiteCommand, Volume};
 
 /// A cluster map whose nodes carry out every command at once.
 struct Cluster {
-    map: SiteMap,
+    map: ClusterMap,
     disks_gib: Vec<u64>,
     loads: BTreeMap<GroupId, u64>,
 }
 
 impl Cluster {
     fn new() -> Cluster {
-        let mut cluster = Cluster { map: SiteMap::default(), disks_gib: Vec::new(), loads: BTreeMap::new() };
+        let mut cluster = Cluster { map: ClusterMap::default(), disks_gib: Vec::new(), loads: BTreeMap::new() };
         cluster.join(1, |node| node.chunk = false);
         let replicas = vec![cluster.map.nodes[0].replica()];
         cluster.map.groups = (0..=2).map(|id| Group { id: GroupId(id), replicas: replicas.clone() }).collect();
@@ -91,7 +91,7 @@ impl Cluster {
     }
 }
 
-fn apply(map: &mut SiteMap, command: SiteCommand) {
+fn apply(map: &mut ClusterMap, command: SiteCommand) {
     match command {
         SiteCommand::AddGroup { existing, replicas } => map.groups.push(Group { id: GroupId(existing), replicas }),
         SiteCommand::SetGroup { group, replicas } => map.groups[group.0 as usize].replicas = replicas,
@@ -99,7 +99,7 @@ fn apply(map: &mut SiteMap, command: SiteCommand) {
             for pg in pgs {
                 let at = pg.id.0 as usize - 1;
                 if at == map.pgs.len() {
-                    map.pasts.push(PgPast::default());
+                    map.pasts.push(PgHistory::default());
                     map.pgs.push(pg.clone());
                 }
                 (map.pasts[at], map.pgs[at]) = (map.pasts[at].then(&pg), pg);

@@ -3,6 +3,7 @@
 
 pub mod convert;
 mod cork;
+mod deprecated;
 mod frames;
 #[doc(hidden)]
 pub mod fuzzing;

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use rand::Rng;
 use rand::rngs::SmallRng;
 use turmoil::Sim;
-use weft_node::parts::Parts;
+use weft_node::env::NodeEnv;
 
 use crate::disk::{Behaviour, SimDisk};
 use crate::net::{DatagramFaults, SimDatagrams};
@@ -72,7 +72,7 @@ impl Machines {
     }
 
     /// What a command on a node's machine uses.
-    pub(super) fn parts(&self, node: usize) -> Parts {
+    pub(super) fn parts(&self, node: usize) -> NodeEnv {
         world::node_parts(&self.states[node], self.datagrams.clone())
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use rand::Rng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use weft_client::health::{self, ClusterState};
-use weft_client::{NodeId, SiteMap};
+use weft_client::{ClusterMap, NodeId};
 use weft_core::site::MemberState;
 use weft_node::recovery::quorum_loss::QuorumLoss;
 
@@ -104,7 +104,7 @@ async fn choose_lost(operator: &mut Operator) -> Result<(Vec<usize>, Vec<NodeId>
     }
 }
 
-fn node_ids(map: &SiteMap, nodes: &[usize]) -> Vec<NodeId> {
+fn node_ids(map: &ClusterMap, nodes: &[usize]) -> Vec<NodeId> {
     let chosen = map.nodes.iter().filter(|node| node_at(&node.addr).is_some_and(|node| nodes.contains(&node)));
     chosen.map(|node| node.id).collect()
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use weft_core::ids::ReplicaId;
 use weft_core::machine;
-use weft_core::site::{MemberState, Pg, SiteMap};
+use weft_core::site::{ClusterMap, MemberState, Pg};
 use weft_core::storage::locator;
 use weft_node::chunk::ChunkServer;
 use weft_node::chunk::index::ChunkKey;
@@ -39,7 +39,7 @@ pub async fn check(nodes: &[NodeState]) -> Result<(), Violation> {
 /// Reports the first copy that is missing or corrupt.
 async fn compare(nodes: &[NodeState]) -> Result<(), String> {
     let map = super::map(nodes);
-    for NamedChunk { key, len } in named(nodes, &map)? {
+    for Referenced { key, len } in named(nodes, &map)? {
         let pg = map.pgs.iter().find(|pg| pg.id == key.pg);
         let pg = pg.ok_or_else(|| format!("chunk {} is referenced in {}, which does not exist", key.chunk, key.pg))?;
         if is_lost(&map, pg) {
@@ -57,25 +57,25 @@ async fn compare(nodes: &[NodeState]) -> Result<(), String> {
     Ok(())
 }
 
-struct NamedChunk {
+struct Referenced {
     key: ChunkKey,
     len: u32,
 }
 
 /// Every chunk without a locator that the records reference, including those that no server holds.
-fn named(nodes: &[NodeState], map: &SiteMap) -> Result<Vec<NamedChunk>, String> {
+fn named(nodes: &[NodeState], map: &ClusterMap) -> Result<Vec<Referenced>, String> {
     let mut all = Vec::new();
     for group in map.volumes_per_group().into_keys() {
         let Some(store) = super::records(nodes, map, group) else { return Err(format!("no node holds group {group}")) };
         let volumes = machine::volume_list(&*store).map_err(|error| error.to_string())?;
         for space in volumes.into_iter().map(|(_, space)| space).collect::<BTreeSet<_>>() {
             let chunks = machine::named_chunks(&*store, space, None, usize::MAX).map_err(|error| error.to_string())?;
-            let named = |found: machine::NamedChunk| NamedChunk {
+            let named = |found: machine::ReferencedChunk| Referenced {
                 key: ChunkKey { pg: found.pg, space, chunk: found.chunk },
                 len: found.len,
             };
             let is_replicated =
-                |found: &machine::NamedChunk| !matches!(locator::get(&*store, space, found.chunk), Ok(Some(_)));
+                |found: &machine::ReferencedChunk| !matches!(locator::get(&*store, space, found.chunk), Ok(Some(_)));
             all.extend(chunks.into_iter().filter(is_replicated).map(named));
         }
     }
@@ -83,13 +83,13 @@ fn named(nodes: &[NodeState], map: &SiteMap) -> Result<Vec<NamedChunk>, String> 
 }
 
 /// Whether a serving member lost its data directory. If no other member serves, only an operator can resolve that.
-fn is_lost(map: &SiteMap, pg: &Pg) -> bool {
+fn is_lost(map: &ClusterMap, pg: &Pg) -> bool {
     let here = |replica: ReplicaId| map.nodes.iter().any(|node| node.replica() == replica);
     pg.members.iter().any(|member| member.state == MemberState::Serving && !here(member.replica))
 }
 
 /// The harness's nodes that serve a placement group.
-fn servers(nodes: &[NodeState], map: &SiteMap, pg: &Pg) -> Result<Vec<(usize, Arc<ChunkServer>)>, String> {
+fn servers(nodes: &[NodeState], map: &ClusterMap, pg: &Pg) -> Result<Vec<(usize, Arc<ChunkServer>)>, String> {
     let find = |replica: ReplicaId| {
         let node = node_at(&map.nodes.iter().find(|node| node.replica() == replica)?.addr)?;
         Some((node, nodes[node].chunks()?))

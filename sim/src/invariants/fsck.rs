@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use weft_client::fsck::{FsckOptions, FsckReport};
-use weft_client::{Client, ConnectOptions, SiteMap};
+use weft_client::{Client, ClusterMap, ConnectOptions};
 use weft_core::site::MemberState;
 
 use crate::run::Violation;
@@ -41,7 +41,7 @@ async fn once() -> Result<(), String> {
 }
 
 /// Returns the report's first finding as an error.
-fn check_report(report: &FsckReport, map: &SiteMap) -> Result<(), String> {
+fn check_report(report: &FsckReport, map: &ClusterMap) -> Result<(), String> {
     if let Some(wrong) = report.audits.iter().find_map(|audit| audit.wrong.first()) {
         return Err(wrong.clone());
     }
@@ -75,7 +75,7 @@ mod tests {
 
     #[test]
     fn every_kind_of_finding_is_a_violation() {
-        let check_report = |report: FsckReport| check_report(&report, &SiteMap::default());
+        let check_report = |report: FsckReport| check_report(&report, &ClusterMap::default());
         assert_eq!(check_report(FsckReport::default()), Ok(()));
         let audit = GroupAudit { group: GroupId(1), records: 1, wrong: vec!["a count".into()] };
         assert!(check_report(FsckReport { audits: vec![audit], ..FsckReport::default() }).is_err());

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use weft_core::ids::{ReplicaId, SpaceId};
 use weft_core::machine::{self, ChunkState};
-use weft_core::site::{MemberState, SiteMap};
+use weft_core::site::{ClusterMap, MemberState};
 use weft_node::chunk::ChunkServer;
 use weft_node::chunk::index::ChunkKey;
 
@@ -70,7 +70,7 @@ fn chunks(server: &ChunkServer, pg: weft_core::ids::PgId) -> Result<Vec<ChunkKey
     }
 }
 
-fn is_garbage(nodes: &[NodeState], map: &SiteMap, key: ChunkKey) -> Option<ChunkState> {
+fn is_garbage(nodes: &[NodeState], map: &ClusterMap, key: ChunkKey) -> Option<ChunkState> {
     map.groups.iter().map(|group| group.id).find_map(|group| {
         let store = super::records(nodes, map, group)?;
         let state = machine::chunk_state(&*store, key.space, key.chunk).ok()?;

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use weft_client::mirrors::Target;
+use weft_client::mirrors::DestinationState;
 use weft_client::{Attr, Cred, Epoch, Error, Ino, Kind, Snapshot, Timestamp, Volume};
 use weft_core::ids::{ChunkId, ClientId};
 use weft_core::machine;
@@ -159,12 +159,12 @@ fn differ(there: &Tree, here: &Tree) -> Option<String> {
 #[derive(Clone, Debug)]
 pub struct MirrorContents {
     /// The mirror's state, which identifies the snapshot.
-    pub target: Target,
+    pub target: DestinationState,
     /// The contents.
     pub tree: Tree,
 }
 
-async fn target(mirror: &Volume) -> Result<Option<Target>, Error> {
+async fn target(mirror: &Volume) -> Result<Option<DestinationState>, Error> {
     Ok(mirror.mirror_state(&Cred::root()).await?.target)
 }
 
@@ -173,9 +173,10 @@ async fn target(mirror: &Volume) -> Result<Option<Target>, Error> {
 /// # Errors
 /// The cluster timed out.
 pub async fn shown(mirror: &Volume) -> Result<Option<MirrorContents>, Error> {
-    let Some(before) = target(mirror).await?.filter(Target::follows) else { return Ok(None) };
+    let Some(before) = target(mirror).await?.filter(DestinationState::follows) else { return Ok(None) };
     let tree = tree(mirror).await?;
-    let same = |now: &Target| (now.token, now.base, &now.history) == (before.token, before.base, &before.history);
+    let same =
+        |now: &DestinationState| (now.token, now.base, &now.history) == (before.token, before.base, &before.history);
     Ok(target(mirror).await?.filter(same).map(|target| MirrorContents { target, tree }))
 }
 

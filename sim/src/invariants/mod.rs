@@ -46,24 +46,24 @@ pub mod stale;
 use std::sync::Arc;
 
 use weft_core::ids::{GroupId, ReplicaId};
-use weft_core::site::SiteMap;
+use weft_core::site::ClusterMap;
 use weft_node::records::RecordStore;
 
 use crate::site::node_at;
 use crate::state::NodeState;
 
 /// The newest cluster map on any node.
-fn map(nodes: &[NodeState]) -> SiteMap {
+fn map(nodes: &[NodeState]) -> ClusterMap {
     nodes.iter().map(NodeState::map).max_by_key(|map| map.version).unwrap_or_default()
 }
 
 /// The harness's index of the node that holds a metadata replica, if the cluster map lists it.
-fn at(map: &SiteMap, replica: ReplicaId) -> Option<usize> {
+fn at(map: &ClusterMap, replica: ReplicaId) -> Option<usize> {
     node_at(&map.nodes.iter().find(|node| node.meta_replica() == replica)?.addr)
 }
 
 /// A group's records on a current member. Former members have stale records.
-fn records(nodes: &[NodeState], map: &SiteMap, group: GroupId) -> Option<Arc<dyn RecordStore>> {
+fn records(nodes: &[NodeState], map: &ClusterMap, group: GroupId) -> Option<Arc<dyn RecordStore>> {
     let members = map.groups.iter().filter(|record| record.id == group).flat_map(|record| &record.replicas);
     members.filter_map(|replica| at(map, *replica)).find_map(|node| nodes[node].records.group(group))
 }

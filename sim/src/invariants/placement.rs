@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use weft_core::site::{MemberState, Node, NodeStatus, Pg, PgMember, SiteMap};
+use weft_core::site::{ClusterMap, MemberState, Node, NodeStatus, Pg, PgMember};
 
 use crate::run::Violation;
 use crate::state::NodeState;
@@ -29,7 +29,7 @@ pub async fn check(nodes: &[NodeState]) -> Result<(), Violation> {
     }
 }
 
-fn lacks(map: &SiteMap, pg: &Pg) -> Option<String> {
+fn lacks(map: &ClusterMap, pg: &Pg) -> Option<String> {
     let able: Vec<&Node> =
         map.nodes.iter().filter(|node| node.chunk && node.status == NodeStatus::Up && !node.draining).collect();
     let known = |member: &PgMember| map.nodes.iter().any(|node| node.replica() == member.replica);
@@ -58,7 +58,7 @@ mod tests {
         let member = |(id, state): &(u32, MemberState)| PgMember { replica: node(*id).replica(), state: *state };
         let pg = Pg { id: PgId(1), factor: 2, epoch: PgEpoch(1), members: members.iter().map(member).collect() };
         change(&mut nodes);
-        lacks(&SiteMap { nodes, ..SiteMap::default() }, &pg).is_some()
+        lacks(&ClusterMap { nodes, ..ClusterMap::default() }, &pg).is_some()
     }
 
     #[test]

@@ -8,7 +8,7 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 use turmoil::Sim;
 use weft_core::ids::GroupId;
-use weft_core::site::{MemberState, NodeStatus, SiteMap};
+use weft_core::site::{ClusterMap, MemberState, NodeStatus};
 
 use super::{Kind, Nemesis, is_at};
 use crate::operator::Removal;
@@ -231,7 +231,7 @@ impl Nemesis {
     }
 
     /// The newest cluster map on any node.
-    pub(super) fn map(&self) -> SiteMap {
+    pub(super) fn map(&self) -> ClusterMap {
         self.nodes.iter().map(NodeState::map).max_by_key(|map| map.version).unwrap_or_default()
     }
 
@@ -262,7 +262,7 @@ impl Nemesis {
         map.groups.iter().find_map(|group| self.why_group_is_degraded(&map, group.id))
     }
 
-    fn why_group_is_degraded(&self, map: &SiteMap, group: GroupId) -> Option<String> {
+    fn why_group_is_degraded(&self, map: &ClusterMap, group: GroupId) -> Option<String> {
         let statuses: Vec<_> = self.nodes.iter().filter_map(|node| node.group(group)).collect();
         let Some(leader) = statuses.iter().filter(|status| status.leading).max_by_key(|status| status.term) else {
             return Some(format!("group {group} has no leader"));

@@ -15,8 +15,8 @@ use bytes::Bytes;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use weft_core::ids::GroupId;
+use weft_node::env::{self, WriteDone};
 use weft_node::meta::log::{LogError, LogSettings, SegmentLog};
-use weft_node::parts::{self, WriteDone};
 
 use super::{Tally, broken};
 use crate::disk::{Behaviour, SimDisk};
@@ -36,7 +36,7 @@ const MAX_IN_FLIGHT_BYTES: usize = 80 << 10;
 /// A seeded RNG.
 struct SeededRng(Mutex<SmallRng>);
 
-impl parts::Rng for SeededRng {
+impl env::Rng for SeededRng {
     fn roll(&self) -> u64 {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).random()
     }

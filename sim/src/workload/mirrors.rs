@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use weft_client::mirrors::Terms;
+use weft_client::mirrors::MirrorPolicy;
 use weft_client::site::peers::PeerSite;
 use weft_client::{
     Client, ClientEnv, ConnectOptions, Cred, Epoch, Error, Ino, MirrorOp, Name, Refusal, RenameMode, Volume,
@@ -199,9 +199,9 @@ impl MirrorWorkload {
         Ok(())
     }
 
-    fn random_policy(&mut self) -> Terms {
+    fn random_policy(&mut self) -> MirrorPolicy {
         let limit_kbit = [0, 0, 1000, 8000][self.rng.random_range(0..4)];
-        Terms { limit_kbit, every_s: self.rng.random_range(0..2), ..Terms::default() }
+        MirrorPolicy { limit_kbit, every_s: self.rng.random_range(0..2), ..MirrorPolicy::default() }
     }
 
     /// Makes the volume at `at` a mirror of the one at `of`. Returns the name of the snapshot that preserves its unsent
@@ -342,7 +342,7 @@ impl MirrorWorkload {
         agree(&self.writer.files, &tree.await?)?;
         for (at, _) in self.mirrors() {
             let mirror = &self.places[at].volume;
-            let policy = Terms::default();
+            let policy = MirrorPolicy::default();
             let change = async || -> Result<(), StepError> {
                 Ok(mirror.configure_mirror(MirrorOp::Change { terms: policy }).await?)
             };

@@ -5,8 +5,8 @@ use std::path::Path;
 use tokio::runtime::{Builder, Runtime};
 use weft_core::ids::{Incarnation, NodeId, SiteId};
 use weft_node::disk::MemDisk;
+use weft_node::env::Disk;
 use weft_node::identity::{DataDir, Identity};
-use weft_node::parts::Disk;
 
 thread_local! {
     static RUNTIME: Runtime = Builder::new_current_thread().build().expect("a runtime");

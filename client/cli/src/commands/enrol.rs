@@ -10,7 +10,7 @@ use weft_client::site::peers::PeerSite;
 use weft_client::storage::{Invitation, StorageCommand};
 use weft_client::{Client, Refusal, Timestamp};
 use weft_core::codec;
-use weft_node::parts::Rng;
+use weft_node::env::Rng;
 use weft_node::real::SystemRng;
 use weft_node::trust::token;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::json;
 use weft_client::fleet::kept_in_words;
 use weft_client::mirrors::lazy::KeptPath;
-use weft_client::mirrors::{State, Target, Terms};
+use weft_client::mirrors::{DestinationState, MirrorPolicy, State};
 use weft_client::storage::{DEFAULT_DIRECTORY, Directory, LazyMirror, LazyStatus, StorageCommand};
 use weft_client::{Client, Error, Refusal, Volume, site};
 
@@ -25,7 +25,7 @@ pub(super) async fn create(
     client: &Client,
     from: &RemoteVolume,
     name: &str,
-    terms: Terms,
+    terms: MirrorPolicy,
     replication: Option<u8>,
     cache_bytes: Option<u64>,
 ) -> Result<(), Failure> {
@@ -63,7 +63,7 @@ pub(super) async fn create(
     Ok(())
 }
 
-pub(super) async fn target(volume: &Volume) -> weft_client::Result<Option<Target>> {
+pub(super) async fn target(volume: &Volume) -> weft_client::Result<Option<DestinationState>> {
     Ok(volume.mirror_state(&system::cred()).await?.target)
 }
 
@@ -228,7 +228,7 @@ pub(super) fn top(directory: &Directory, volume: &Volume, mirror: &LazyMirror) -
     top_of(directory, &volume.client().cluster_map(), &volume.info().name, mirror)
 }
 
-fn top_of(directory: &Directory, map: &site::SiteMap, volume: &str, mirror: &LazyMirror) -> String {
+fn top_of(directory: &Directory, map: &site::ClusterMap, volume: &str, mirror: &LazyMirror) -> String {
     match map.peers.iter().find(|peer| peer.site == mirror.site && mirror.subscribed.is_some()) {
         Some(peer) => {
             format!(

@@ -4,9 +4,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde::Serialize;
 use serde_json::json;
-use weft_client::mirrors::{Follower, State, Target, Terms, Transfer};
+use weft_client::mirrors::{DestinationState, MirrorDestination, MirrorPolicy, State, Transfer};
 use weft_client::site::peers::PeerSite;
-use weft_client::{Book, Client, Error, MirrorOp, Name, Refusal, Timestamp, Volume, site};
+use weft_client::{Client, Error, MirrorOp, MirrorState, Name, Refusal, Timestamp, Volume, site};
 
 use crate::args::{ConnectArgs, MirrorCommand, PolicyArgs, RemoteVolume};
 use crate::connect::{close, connect};
@@ -24,7 +24,7 @@ use super::volume::{default_junction, with_junction_hint};
 /// Polling interval while waiting for a mirror.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The default mirror policy.
-const DEFAULT_POLICY: Terms = Terms { every_s: 300, limit_kbit: 0, window: (0, 0), waits: false };
+const DEFAULT_POLICY: MirrorPolicy = MirrorPolicy { every_s: 300, limit_kbit: 0, window: (0, 0), waits: false };
 
 /// JSON output for a mirror on this site.
 #[derive(Serialize)]
@@ -110,14 +110,14 @@ pub(super) fn now() -> Timestamp {
 }
 
 /// The daily transfer window, if the mirror has one.
-fn window(policy: &Terms) -> Option<String> {
+fn window(policy: &MirrorPolicy) -> Option<String> {
     let (from, until) = policy.window;
     let clock = |minute: u16| format!("{:02}:{:02}", minute / 60, minute % 60);
     (from != until).then(|| format!("{}-{}", clock(from), clock(until)))
 }
 
 /// Describes a mirror's policy.
-fn describe_policy(policy: &Terms) -> String {
+fn describe_policy(policy: &MirrorPolicy) -> String {
     let mut words = match policy.every_s {
         0 => "continuously".to_string(),
         every => format!("every {}", human::millis(u64::from(every) * 1000)),
@@ -135,7 +135,7 @@ fn describe_policy(policy: &Terms) -> String {
 }
 
 /// Why an active mirror is stalled, or a warning about a promoted one.
-fn stall_reason(target: &Target) -> Option<String> {
+fn stall_reason(target: &DestinationState) -> Option<String> {
     let closed = target.follows() && target.state == State::Running && !target.terms.open(now());
     match window(&target.terms) {
         Some(window) if closed => Some(format!("outside the transfer window {window} UTC")),
@@ -143,16 +143,16 @@ fn stall_reason(target: &Target) -> Option<String> {
     }
 }
 
-fn from(target: &Target) -> RemoteVolume {
+fn from(target: &DestinationState) -> RemoteVolume {
     RemoteVolume { site: target.site_name.clone(), volume: target.volume.clone() }
 }
 
-fn to(follower: &Follower) -> RemoteVolume {
+fn to(follower: &MirrorDestination) -> RemoteVolume {
     RemoteVolume { site: follower.site_name.clone(), volume: follower.volume.clone() }
 }
 
 impl MirrorJson {
-    fn new(volume: &str, target: &Target) -> MirrorJson {
+    fn new(volume: &str, target: &DestinationState) -> MirrorJson {
         let state = match target.state {
             State::Running => "running",
             State::Paused => "paused",
@@ -283,8 +283,8 @@ pub(crate) async fn run(to: &ConnectArgs, mut command: MirrorCommand, json: bool
 }
 
 /// Applies the given options to a policy; omitted ones keep their values.
-pub(super) fn updated_policy(args: PolicyArgs, before: Terms) -> Terms {
-    Terms {
+pub(super) fn updated_policy(args: PolicyArgs, before: MirrorPolicy) -> MirrorPolicy {
+    MirrorPolicy {
         every_s: if args.continuous { 0 } else { args.every.unwrap_or(before.every_s) },
         limit_kbit: args.limit.unwrap_or(before.limit_kbit),
         window: args.window.unwrap_or(before.window),
@@ -292,7 +292,7 @@ pub(super) fn updated_policy(args: PolicyArgs, before: Terms) -> Terms {
     }
 }
 
-async fn mirror_state(client: &Client, name: &str) -> Result<(Volume, Book), Failure> {
+async fn mirror_state(client: &Client, name: &str) -> Result<(Volume, MirrorState), Failure> {
     let doing = format!("look up mirror {name}");
     let volume = client.volume(name).await.doing(&doing)?;
     let state = volume.mirror_state(&system::cred()).await.doing(&doing)?;
@@ -377,7 +377,7 @@ async fn create(
     let volume = match client.volume(to).await {
         Ok(volume) => {
             // A volume that was a mirror, or has mirrors, is not empty.
-            if volume.mirror_state(&system::cred()).await.doing(&doing)? != Book::default() {
+            if volume.mirror_state(&system::cred()).await.doing(&doing)? != MirrorState::default() {
                 keep = "unsent";
             }
             volume
@@ -430,7 +430,7 @@ async fn reverse(
 
 /// The new source of a reversed volume: its former destination. A promoted volume is reversed only if `wanted` names
 /// its source, because the command may have been meant for the other site.
-fn reverse_source(name: &str, state: &Book, wanted: Option<RemoteVolume>) -> Result<RemoteVolume, Failure> {
+fn reverse_source(name: &str, state: &MirrorState, wanted: Option<RemoteVolume>) -> Result<RemoteVolume, Failure> {
     match state.target.as_ref().map(|target| (target.follows(), from(target))) {
         Some((true, source)) => return Err(Failure::new(format!("{name} already mirrors {source}"))),
         Some((false, source)) if wanted.as_ref() == Some(&source) => return Ok(source),
@@ -454,7 +454,7 @@ fn reverse_source(name: &str, state: &Book, wanted: Option<RemoteVolume>) -> Res
 }
 
 /// Describes a volume's destinations.
-fn followers(state: &Book) -> String {
+fn followers(state: &MirrorState) -> String {
     let names: Vec<String> = state.followers.iter().map(|follower| to(follower).to_string()).collect();
     if names.is_empty() {
         "no other site has a mirror of it".into()
@@ -496,14 +496,14 @@ async fn delete(client: &Client, name: &str, only: Option<RemoteVolume>, all: bo
 
 /// The operation for `delete`. A mirror that its source has forgotten cannot resume, so removing several relationships
 /// requires `--all`.
-fn delete_op(name: &str, state: &Book, only: Option<&RemoteVolume>, all: bool) -> Result<MirrorOp, Failure> {
+fn delete_op(name: &str, state: &MirrorState, only: Option<&RemoteVolume>, all: bool) -> Result<MirrorOp, Failure> {
     if let Some(only) = only {
         return match state.followers.iter().find(|follower| to(follower) == *only) {
             Some(follower) => Ok(MirrorOp::Dismiss { site: follower.site, volume: follower.volume.clone() }),
             None => Err(Failure::new(format!("{only} is not a mirror of {name}: {}", followers(state)))),
         };
     }
-    let follows = state.target.as_ref().is_some_and(Target::follows);
+    let follows = state.target.as_ref().is_some_and(DestinationState::follows);
     if all || state.followers.len() + usize::from(follows) <= 1 {
         return Ok(MirrorOp::Forget);
     }
@@ -556,9 +556,9 @@ async fn verify(client: &Client, name: &str, deep: bool, json: bool) -> Result<(
 }
 
 /// The volume's mirror state. Fails if it is paused or not a mirror, because waiting would never end.
-async fn active_target(volume: &Volume, name: &str) -> Result<Target, Failure> {
+async fn active_target(volume: &Volume, name: &str) -> Result<DestinationState, Failure> {
     let state = volume.mirror_state(&system::cred()).await.doing(format!("look up mirror {name}"))?;
-    let Some(target) = state.target.filter(Target::follows) else {
+    let Some(target) = state.target.filter(DestinationState::follows) else {
         return Err(Failure::new(format!("{name} is not a mirror")).hint("`weft mirror list` lists the mirrors"));
     };
     if target.state == State::Paused {
@@ -610,8 +610,8 @@ async fn wait_until_caught_up(client: &Client, name: &str, asked: Timestamp) -> 
 
 /// A volume's mirror state, for the listing. A volume that was just deleted or is inaccessible is skipped with a
 /// warning.
-async fn accessible_state(client: &Client, name: &str) -> Result<Option<Book>, Failure> {
-    let asked: weft_client::Result<Book> =
+async fn accessible_state(client: &Client, name: &str) -> Result<Option<MirrorState>, Failure> {
+    let asked: weft_client::Result<MirrorState> =
         async { client.volume(name).await?.mirror_state(&system::cred()).await }.await;
     let is_hidden = matches!(asked, Err(Error::Refused(Refusal::Denied | Refusal::NoVolume { .. })));
     match asked.doing(format!("look up mirror {name}")) {
@@ -721,7 +721,7 @@ async fn status(client: &Client, name: &str, json: bool) -> Result<(), Failure> 
 }
 
 /// Lists the changes in a promoted volume since the last common snapshot.
-async fn show_local_changes(volume: &Volume, target: &Target) -> Result<(), Failure> {
+async fn show_local_changes(volume: &Volume, target: &DestinationState) -> Result<(), Failure> {
     let doing = "compare the volume with the last common snapshot";
     let cred = system::cred();
     let snapshots = volume.snapshots(&cred).await.doing(doing)?;
@@ -738,14 +738,14 @@ mod tests {
     #[test]
     fn describes_the_policy() {
         assert_eq!(describe_policy(&DEFAULT_POLICY), "every 5m 0s");
-        let night = Terms { every_s: 0, limit_kbit: 50_000, window: (1320, 365), waits: true };
+        let night = MirrorPolicy { every_s: 0, limit_kbit: 50_000, window: (1320, 365), waits: true };
         let words = "continuously, during 22:00-06:05 UTC, limited to 50000 kbit/s, when the source has connected";
         assert_eq!(describe_policy(&night), words);
     }
 
     #[test]
     fn delete_and_reverse_require_a_choice_among_several_mirrors() {
-        let follower = |volume: &str| Follower {
+        let follower = |volume: &str| MirrorDestination {
             token: 1,
             site: weft_core::ids::SiteId(2),
             site_name: "edge".into(),
@@ -753,7 +753,7 @@ mod tests {
             held: Vec::new(),
             heard: Timestamp::default(),
         };
-        let mut state = Book { followers: vec![follower("lost")], ..Book::default() };
+        let mut state = MirrorState { followers: vec![follower("lost")], ..MirrorState::default() };
         let lost = follower("lost");
         assert_eq!(delete_op("data", &state, None, false).ok(), Some(MirrorOp::Forget));
         assert_eq!(reverse_source("data", &state, None).ok(), Some(to(&lost)));
@@ -769,12 +769,12 @@ mod tests {
     #[test]
     fn omitted_options_keep_their_values() {
         let none = PolicyArgs { every: None, continuous: false, limit: None, window: None, pull: false, push: false };
-        let before = Terms { every_s: 60, limit_kbit: 50_000, window: (1320, 360), waits: true };
+        let before = MirrorPolicy { every_s: 60, limit_kbit: 50_000, window: (1320, 360), waits: true };
         assert_eq!(updated_policy(none, before), before);
         let slower = PolicyArgs { limit: Some(1000), ..none };
-        assert_eq!(updated_policy(slower, before), Terms { limit_kbit: 1000, ..before });
+        assert_eq!(updated_policy(slower, before), MirrorPolicy { limit_kbit: 1000, ..before });
         let other = PolicyArgs { continuous: true, limit: Some(0), window: Some((0, 0)), pull: true, ..none };
-        assert_eq!(updated_policy(other, before), Terms::default());
+        assert_eq!(updated_policy(other, before), MirrorPolicy::default());
         assert_eq!(updated_policy(none, DEFAULT_POLICY).every_s, 300);
     }
 }

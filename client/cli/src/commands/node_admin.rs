@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 use weft_client::site::plan::drain::{Remaining, remaining};
-use weft_client::site::{MemberState, Node, NodeStatus, SiteMap};
+use weft_client::site::{ClusterMap, MemberState, Node, NodeStatus};
 use weft_client::{Client, NodeId, NodeReport};
 
 use super::status::json::NodeStatusJson;
@@ -84,7 +84,7 @@ async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
     close(&client).await
 }
 
-fn node_json(map: &SiteMap, node: &Node, report: Option<&NodeReport>) -> NodeJson {
+fn node_json(map: &ClusterMap, node: &Node, report: Option<&NodeReport>) -> NodeJson {
     let held = remaining(map, node.id);
     NodeJson {
         id: node.id.0,
@@ -222,7 +222,7 @@ async fn poll_drain(client: &Client, node: NodeId) -> Result<DrainStatus, Failur
 }
 
 /// Computes what remains on a node. Removal is safe only once every group's leader confirms that it is not a member.
-fn drain_status(map: &SiteMap, node: &Node, reports: &Reports) -> DrainStatus {
+fn drain_status(map: &ClusterMap, node: &Node, reports: &Reports) -> DrainStatus {
     let Remaining { pgs, moving, groups, mut stalls } = remaining(map, node.id);
     let mut groups: Vec<u32> = groups.iter().map(|group| group.0).collect();
     for group in &map.groups {
@@ -248,7 +248,7 @@ fn drain_status(map: &SiteMap, node: &Node, reports: &Reports) -> DrainStatus {
 }
 
 /// Describes the node's placement groups that cannot be copied because all their serving members are down.
-fn unreachable_replicas(map: &SiteMap, id: NodeId) -> Option<String> {
+fn unreachable_replicas(map: &ClusterMap, id: NodeId) -> Option<String> {
     let is_away = |id: NodeId| map.nodes.iter().any(|node| node.id == id && node.status == NodeStatus::Away);
 
     let mut pgs = 0;
@@ -360,16 +360,16 @@ mod tests {
     use super::*;
 
     /// Four nodes, the last one draining; a group led by node 1; one placement group.
-    fn site(members: &[(u32, MemberState)], voters: &[u32]) -> (SiteMap, Reports) {
+    fn site(members: &[(u32, MemberState)], voters: &[u32]) -> (ClusterMap, Reports) {
         let node = |id| Node { id: NodeId(id), meta: true, chunk: true, draining: id == 4, ..Node::default() };
         let nodes: Vec<Node> = (1..=4).map(node).collect();
         let member = |(id, state): &(u32, MemberState)| PgMember { replica: node(*id).replica(), state: *state };
         let members = members.iter().map(member).collect();
-        let map = SiteMap {
+        let map = ClusterMap {
             nodes: nodes.clone(),
             groups: vec![Group { id: GroupId(0), replicas: nodes[..3].iter().map(Node::replica).collect() }],
             pgs: vec![Pg { id: PgId(1), factor: 2, epoch: PgEpoch(1), members }],
-            ..SiteMap::default()
+            ..ClusterMap::default()
         };
         let voters = voters.iter().copied().map(NodeId).collect();
         let group = GroupReport { leader: true, term: 1, voters, ..GroupReport::default() };

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use serde_json::json;
-use weft_client::site::SiteMap;
+use weft_client::site::ClusterMap;
 use weft_client::{CredentialFile, GroupId, NodeId, Timestamp};
 use weft_node::recovery::quorum_loss::{Outlook, QuorumLoss, QuorumLossError};
 
@@ -29,7 +29,7 @@ struct GroupJson {
 }
 
 impl GroupJson {
-    fn new(map: &SiteMap, group: GroupId, outlook: Outlook) -> GroupJson {
+    fn new(map: &ClusterMap, group: GroupId, outlook: Outlook) -> GroupJson {
         let volumes = map.volumes.iter().filter(|volume| volume.group == group).map(|volume| volume.name.clone());
         let shown = |outlook| GroupJson {
             group: group.0,
@@ -235,7 +235,7 @@ mod tests {
     #[test]
     fn accept_loss_reports_what_will_be_lost() {
         let volumes = vec![Volume { name: "models".into(), group: GroupId(1), ..Volume::default() }];
-        let map = SiteMap { volumes, ..SiteMap::default() };
+        let map = ClusterMap { volumes, ..ClusterMap::default() };
         let line = |group, outlook| GroupJson::new(&map, GroupId(group), outlook).line(outlook);
 
         let changed = Some(Timestamp { secs: 1_000_000_000, nanos: 0 });

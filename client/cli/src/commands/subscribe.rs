@@ -2,7 +2,7 @@
 
 use serde_json::json;
 use weft_client::fleet::{RemoteMirror, Site};
-use weft_client::mirrors::{MirrorOp, Terms};
+use weft_client::mirrors::{MirrorOp, MirrorPolicy};
 use weft_client::site::peers::PeerSite;
 use weft_client::storage::{DEFAULT_DIRECTORY, Directory, LazyMirror, StorageCommand, Subscription};
 use weft_client::{Client, Error, Refusal, Timestamp};
@@ -16,7 +16,7 @@ use crate::failure::{Doing, Failure};
 use crate::table::{Align, Table};
 use crate::{human, output};
 
-const DEFAULT_TERMS: Terms = Terms { every_s: 5, limit_kbit: 0, window: (0, 0), waits: false };
+const DEFAULT_TERMS: MirrorPolicy = MirrorPolicy { every_s: 5, limit_kbit: 0, window: (0, 0), waits: false };
 
 pub(crate) async fn run(to: &ConnectArgs, site: &str, options: SubscribeArgs, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
@@ -175,7 +175,7 @@ async fn wait_for_mirror(
         let Some(status) = volume.lazy_status().await? else { return Ok(false) };
         let target = lazy::target(&volume).await?;
 
-        let is_held_up = |target: &weft_client::mirrors::Target| {
+        let is_held_up = |target: &weft_client::mirrors::DestinationState| {
             target.state == weft_client::mirrors::State::Paused || !target.terms.open(now())
         };
         let held_up =

@@ -1,7 +1,7 @@
 //! `weft cluster upgrade`: raises the cluster's feature level.
 
 use serde::Serialize;
-use weft_client::{Blocker, SiteMap};
+use weft_client::{Blocker, ClusterMap};
 
 use crate::args::ConnectArgs;
 use crate::connect::{close, connect};
@@ -51,7 +51,7 @@ pub(crate) async fn run(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
     }
 }
 
-fn blocker_json(map: &SiteMap, blocker: &Blocker) -> BlockerJson {
+fn blocker_json(map: &ClusterMap, blocker: &Blocker) -> BlockerJson {
     let addr = map.nodes.iter().find(|node| node.id == blocker.node).map_or("?", |node| &node.addr).to_string();
     BlockerJson { node: blocker.node.0, addr, max_level: blocker.max_level.map(|level| level.0) }
 }

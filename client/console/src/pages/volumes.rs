@@ -7,7 +7,7 @@ use maud::{Markup, html};
 use serde::Deserialize;
 use weft_client::fs::Fs;
 use weft_client::health::units::millis;
-use weft_client::mirrors::{State, Target};
+use weft_client::mirrors::{DestinationState, State};
 use weft_client::{Name, Refusal, Timestamp, site};
 use weft_dataops::governance::{junctions, tenants};
 
@@ -132,7 +132,7 @@ pub(crate) async fn snapshot(
     user.after(take.await.map(|taken| format!("Took the snapshot {}.", taken.name)), &url("/volumes", &volume))
 }
 
-fn mirror_row(volume: &str, target: &Target) -> Markup {
+fn mirror_row(volume: &str, target: &DestinationState) -> Markup {
     let state = match target.state {
         State::Running if target.trouble.is_some() => tag("warn", "waiting"),
         State::Running => tag("good", "running"),
@@ -169,13 +169,13 @@ pub(crate) async fn sites(Extension(fs): Extension<Fs>, Query(paging): Query<Pag
 
     let mut rows = Vec::new();
     for volume in usable(&fs).await? {
-        let book = match async { fs.client().volume_by_id(volume.id).await?.mirror_state(fs.cred()).await }.await {
+        let state = match async { fs.client().volume_by_id(volume.id).await?.mirror_state(fs.cred()).await }.await {
             Err(error) if matches!(error.refusal(), Some(Refusal::Denied | Refusal::NoVolume { .. })) => continue,
-            book => book?,
+            state => state?,
         };
-        rows.extend(book.target.iter().map(|target| mirror_row(&volume.name, target)));
+        rows.extend(state.target.iter().map(|target| mirror_row(&volume.name, target)));
 
-        rows.extend(book.followers.iter().filter(|follower| !has_reported(&volume.name, follower.site)).map(
+        rows.extend(state.followers.iter().filter(|follower| !has_reported(&volume.name, follower.site)).map(
             |follower| {
                 html! { tr {
                     th scope="row" { (link(&volume.name)) }

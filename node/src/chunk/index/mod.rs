@@ -10,6 +10,7 @@ use weft_core::ids::{ChunkId, PgId, SpaceId};
 
 pub use self::memory::MemoryIndexes;
 pub use self::sled::SledIndexes;
+pub use crate::deprecated::chunk_index::*;
 
 /// Key of a chunk on a server. Ordered by placement group first, so that a group's chunks are adjacent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -119,14 +120,6 @@ pub trait ChunkIndexes: Send + Sync + 'static {
     /// The disk failed.
     async fn wipe(&self, dir: &Path) -> Result<(), IndexError>;
 }
-
-/// Former name of [`ChunkLocation`].
-#[deprecated(note = "use `ChunkLocation`")]
-pub type Place = ChunkLocation;
-
-/// Former name of [`SegmentCheckpoint`].
-#[deprecated(note = "use `SegmentCheckpoint`")]
-pub type Covered = SegmentCheckpoint;
 
 #[cfg(test)]
 mod tests;

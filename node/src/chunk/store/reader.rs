@@ -15,7 +15,7 @@ use super::{Inner, disk_failed};
 use crate::chunk::format::head_len;
 use crate::chunk::header_cache::ChunkHeader;
 use crate::chunk::index::ChunkKey;
-use crate::parts::{DiskFile, FileLocation};
+use crate::env::{DiskFile, FileLocation};
 
 /// An open chunk.
 pub struct ChunkReader {

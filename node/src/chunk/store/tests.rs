@@ -17,7 +17,7 @@ const SEGMENT: u64 = 128 << 10;
 /// A deterministic RNG, seeded differently each time a store is opened.
 struct TestRng(AtomicU64);
 
-impl crate::parts::Rng for TestRng {
+impl crate::env::Rng for TestRng {
     fn roll(&self) -> u64 {
         self.0.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed)
     }
@@ -432,7 +432,7 @@ async fn a_segment_of_a_newer_version_fails_the_open() {
     let crc = crc32fast::hash(&block[..44]);
     block[44..].copy_from_slice(&crc.to_be_bytes());
     let file = disk.open(&path, OpenMode::Write).await.unwrap();
-    crate::parts::write_durable(&*file, 0, vec![block.into()]).await.unwrap();
+    crate::env::write_durable(&*file, 0, vec![block.into()]).await.unwrap();
     let refused = open(&disk, &MemoryIndexes).await.err();
     assert!(matches!(refused, Some(OpenError::Newer { version: 9, .. })), "{refused:?}");
 }

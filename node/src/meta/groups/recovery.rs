@@ -14,14 +14,14 @@ use weft_core::machine;
 use weft_core::site::{self, SiteCommand};
 
 use super::{Groups, RECORDS_DIR, supervise};
+use crate::env::NodeEnv;
 use crate::identity::{DataDir, Identity};
-use crate::map::MapCell;
+use crate::map::SharedMap;
 use crate::meta::log::GroupLog;
 use crate::meta::log_reset;
 use crate::meta::machine::POSITION;
 use crate::meta::raft::codec::{SnapshotPiece, encode};
 use crate::meta::raft::{self, OfflineReplica};
-use crate::parts::Parts;
 use crate::records;
 use crate::recovery::ReplicaGuard;
 use crate::recovery::markers::{Floor, Forced, GroupMarker};
@@ -266,10 +266,10 @@ impl Groups {
 /// The log or the records cannot be opened.
 pub(crate) async fn stopped_replicas(
     settings: &Settings,
-    parts: &Parts,
+    parts: &NodeEnv,
     identity: &Identity,
     guard: &ReplicaGuard,
-    map: &MapCell,
+    map: &SharedMap,
 ) -> io::Result<Vec<ReplicaState>> {
     let life = DataDir(&*parts.disk).log_life().await.map_err(io::Error::other)?;
     let Some(life) = life.filter(|life| life.begun) else { return Ok(Vec::new()) };

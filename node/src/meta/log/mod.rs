@@ -46,7 +46,7 @@ use weft_core::ids::GroupId;
 
 use self::record::{FIRST_RECORD, Header, Kind};
 use self::state::{ChainLink, Entry, Group, PendingRecord, Queued, SharedState, SingletonRecord};
-use crate::parts::{Disk, Rng, WriteDone};
+use crate::env::{Disk, Rng, WriteDone};
 
 /// Tuning parameters of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -283,11 +283,6 @@ impl SegmentLog {
         while !self.shared.state.lock().flights.is_empty() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-    }
-
-    #[deprecated(note = "use `close`")]
-    pub async fn over(&self) {
-        self.close().await;
     }
 }
 

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::record::{FIRST_RECORD, HEAD_BYTES, Head, Kind, Position, size};
 use super::segment::{Name, ReadAhead, Scan, Segment};
 use super::{LogError, disk_error};
-use crate::parts::{Disk, OpenMode};
+use crate::env::{Disk, OpenMode};
 
 /// Maximum size of a segment file.
 pub(super) const MAX_SEGMENT: u64 = 1 << 30;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::record::{self, FIRST_RECORD, HEAD_BYTES, HEADER_BYTES, Head, Header, Position};
-use crate::parts::{Disk, DiskFile, OpenMode, write_durable};
+use crate::env::{Disk, DiskFile, OpenMode, write_durable};
 
 /// A segment in use.
 #[derive(Clone)]

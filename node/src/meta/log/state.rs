@@ -8,7 +8,7 @@ use bytes::{Bytes, BytesMut};
 use super::record::{self, FIRST_RECORD, HEAD_BYTES, Head, Kind, Position};
 use super::segment::{Name, Segment};
 use super::{Failed, LogState};
-use crate::parts::WriteDone;
+use crate::env::WriteDone;
 
 /// A record that has not been assigned a position yet.
 pub(super) struct PendingRecord {

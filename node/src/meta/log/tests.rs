@@ -13,7 +13,7 @@ use weft_core::ids::GroupId;
 use super::record::Header;
 use super::{GroupLog, LogError, LogSettings, LogState, SegmentLog};
 use crate::disk::{MemDisk, RealDisk};
-use crate::parts::{Disk, Rng, WriteDone};
+use crate::env::{Disk, Rng, WriteDone};
 
 /// A deterministic RNG that does not repeat across restarts of a log.
 #[derive(Default)]

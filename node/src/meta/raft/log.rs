@@ -14,8 +14,8 @@ use tokio::sync::oneshot;
 
 use super::codec::{self, PurgeMark};
 use super::types::{Entry, EntryPayload, LogId, Payload, StoredMembership, TypeConfig, Vote};
+use crate::env::WriteDone;
 use crate::meta::log::GroupLog;
-use crate::parts::WriteDone;
 
 /// Bytes of entries read at a time, for a message to a follower or for applying. A single entry may exceed it.
 const READ_BYTES: usize = 2 << 20;

@@ -34,7 +34,7 @@ use super::pace::{self, Pacer};
 use super::state_machine::Image;
 use super::survey::position;
 use super::types::{Address, LogId, Snapshot, TypeConfig, Vote};
-use crate::map::MapCell;
+use crate::map::SharedMap;
 use crate::peers::Peers;
 use crate::recovery::survey::replica_to_wire;
 use crate::recovery::{Rejection, ReplicaGuard};
@@ -80,7 +80,7 @@ pub(crate) struct Network {
     pub(crate) site: SiteId,
     pub(crate) group: GroupId,
     pub(crate) me: ReplicaId,
-    pub(crate) map: MapCell,
+    pub(crate) map: SharedMap,
     pub(crate) peers: Peers,
     pub(crate) pace: Arc<Pacer>,
     pub(crate) guard: Arc<ReplicaGuard>,

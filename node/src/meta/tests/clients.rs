@@ -11,7 +11,7 @@ use weft_core::ids::{ClientId, Ino, PrincipalId, Seq, SiteId, SpaceId, VolumeId}
 use weft_core::name::Name;
 use weft_core::namespace::inode::{Attr, Extent, ExtentBody};
 use weft_core::namespace::lease;
-use weft_core::namespace::lease::NoticeId;
+use weft_core::namespace::lease::InvalidationId;
 use weft_core::namespace::lock::{Lock, LockKind, LockSet};
 use weft_core::namespace::op::{Commit, Op, SetAttr};
 use weft_core::namespace::outcome::Outcome;
@@ -167,7 +167,11 @@ impl TestClient {
 
     /// Polls until the open invalidations differ from `open`, or the poll times out. Returns them and the recalled
     /// leases.
-    pub(super) async fn watch(&self, dir: Ino, open: &[(NoticeId, bool)]) -> (Vec<NoticeId>, Vec<pb::InodeRef>) {
+    pub(super) async fn watch(
+        &self,
+        dir: Ino,
+        open: &[(InvalidationId, bool)],
+    ) -> (Vec<InvalidationId>, Vec<pb::InodeRef>) {
         let watching = || Some(convert::watching(&Watching { volume: VOLUME, dirs: vec![dir], open: open.into() }));
         let envelope = || Some(self.envelope(0));
         let wire =

@@ -15,7 +15,7 @@ use weft_core::entry::Command;
 use weft_core::ids::{GroupId, Incarnation, NodeId, ReplicaId, SiteId, TenantId};
 use weft_core::namespace::outcome::Outcome;
 use weft_core::refusal::Refusal;
-use weft_core::site::{Node, NodeJoin, SiteCommand, SiteMap, SiteOutcome};
+use weft_core::site::{ClusterMap, Node, NodeJoin, SiteCommand, SiteOutcome};
 use weft_core::time::Timestamp;
 use weft_core::view::{Changes, View, ViewError};
 use weft_proto::link::{self, Listen, Tcp};
@@ -23,10 +23,10 @@ use weft_proto::link::{self, Listen, Tcp};
 use super::support::{capture_logs, free_port};
 use crate::chunk::index::MemoryIndexes;
 use crate::disk::MemDisk;
+use crate::env::{Clock, NodeEnv, Rng};
 use crate::identity::Identity;
-use crate::map::MapCell;
+use crate::map::SharedMap;
 use crate::meta::{Group, Groups, MetaService, RaftService};
-use crate::parts::{Clock, Parts, Rng};
 use crate::peers::Peers;
 use crate::real::Udp;
 use crate::records::{RecordStore, RecordStores};
@@ -158,8 +158,8 @@ pub(super) struct TestNode {
 
 impl TestNode {
     /// The node's environment, backed by its disk and stores.
-    pub(super) fn parts(&self) -> Parts {
-        Parts {
+    pub(super) fn parts(&self) -> NodeEnv {
+        NodeEnv {
             clock: Arc::new(self.clock.clone()),
             dice: Arc::new(TestRng(AtomicU64::new(u64::from(self.identity.node.0)))),
             disk: Arc::new(self.disk.clone()),
@@ -183,7 +183,7 @@ pub(super) struct Cluster {
     pub(super) nodes: Vec<TestNode>,
     clock: TestClock,
     raft: RaftSettings,
-    map: MapCell,
+    map: SharedMap,
 }
 
 impl Cluster {
@@ -191,7 +191,7 @@ impl Cluster {
     pub(super) async fn new(count: u32, raft: RaftSettings) -> Cluster {
         capture_logs();
         let clock = TestClock::default();
-        let mut cluster = Cluster { nodes: Vec::new(), clock: clock.clone(), raft, map: MapCell::default() };
+        let mut cluster = Cluster { nodes: Vec::new(), clock: clock.clone(), raft, map: SharedMap::default() };
         for node in 1..=count {
             let identity = Identity {
                 site: SiteId(1),
@@ -273,13 +273,13 @@ impl Cluster {
             ..Node::default()
         });
         let version = self.map.get().version + 1;
-        self.map.offer(SiteMap { version, site: SiteId(1), nodes: nodes.collect(), ..SiteMap::default() });
+        self.map.offer(ClusterMap { version, site: SiteId(1), nodes: nodes.collect(), ..ClusterMap::default() });
     }
 
     /// Publishes the given cluster map.
-    pub(super) fn publish(&self, map: SiteMap) {
+    pub(super) fn publish(&self, map: ClusterMap) {
         let version = map.version.max(self.map.get().version + 1);
-        self.map.offer(SiteMap { version, ..map });
+        self.map.offer(ClusterMap { version, ..map });
     }
 
     /// Stops a node.

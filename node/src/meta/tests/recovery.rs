@@ -5,14 +5,14 @@ use std::path::Path;
 use bytes::Bytes;
 use tonic::Code;
 use weft_core::ids::{NodeId, ReplicaId};
-use weft_core::site::{Group, SiteMap};
+use weft_core::site::{ClusterMap, Group};
 use weft_proto::pb::raft_client::RaftClient;
 use weft_proto::pb::{RaftMessage, Replica};
 use weft_proto::{PROTOCOL, link};
 
 use super::cluster::{Cluster, GROUP, TestNode, eventually, quick};
+use crate::env::Disk;
 use crate::meta::log_reset;
-use crate::parts::Disk;
 use crate::settings::RaftSettings;
 
 /// Frequent Raft snapshots and almost no log retention.
@@ -341,11 +341,14 @@ async fn a_corrupt_log_is_kept_if_it_is_the_only_copy_of_a_group() {
     cluster.stop(0).await;
     flip_in_log(&cluster.nodes[0], &[300]).await;
     let node = &cluster.nodes[0];
-    let map =
-        |replicas: Vec<_>| SiteMap { version: 9, groups: vec![Group { id: GROUP, replicas }], ..SiteMap::default() };
+    let map = |replicas: Vec<_>| ClusterMap {
+        version: 9,
+        groups: vec![Group { id: GROUP, replicas }],
+        ..ClusterMap::default()
+    };
     let other = ReplicaId { node: NodeId(2), ..me };
     for (map, why) in [
-        (SiteMap::default(), "does not know which other nodes hold"),
+        (ClusterMap::default(), "does not know which other nodes hold"),
         (map(vec![me]), "no other node holds metadata group 0"),
         // The map lists another replica, which is not a member yet.
         (map(vec![me, other]), "no other node holds metadata group 0"),

@@ -8,8 +8,8 @@ use tokio::time::Instant;
 use weft_core::governance::catalog::CatalogEntry;
 use weft_core::governance::{Change, GovernAsk, Policy};
 use weft_core::ids::{GroupId, Ino, SlotId};
-use weft_core::mirror::Target;
-use weft_core::mirror::frame::{Ask, Told};
+use weft_core::mirror::DestinationState;
+use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
 use weft_core::mirror::lazy::{self, Report};
 use weft_core::refusal::Refusal;
 use weft_core::storage::{LazyMirror, StorageAsk, StorageReply, listings};
@@ -55,7 +55,7 @@ impl Exchange {
 }
 
 impl Replicator {
-    pub(super) async fn exchange(&mut self, target: &Target) -> Result<(), Refusal> {
+    pub(super) async fn exchange(&mut self, target: &DestinationState) -> Result<(), Refusal> {
         let Some(mirror) = self.settings().filter(|_| self.is_lazy && target.base.id != 0) else { return Ok(()) };
         let directory = self.mirrors.copier.storage.directory();
         let subscription = mirror.subscribed.and(directory.subscription(mirror.site));
@@ -91,7 +91,7 @@ impl Replicator {
     }
 
     /// The path of the volume's root.
-    fn top(&self, target: &Target, mirror: &LazyMirror) -> String {
+    fn top(&self, target: &DestinationState, mirror: &LazyMirror) -> String {
         let site = self.mirrors.peer(target.site).map_or_else(|| target.site_name.clone(), |peer| peer.name);
         match &self.mirrors.copier.storage.directory().sites_directory {
             Some(sites) if mirror.subscribed.is_some() => format!("/{sites}/{site}/{}", mirror.source),
@@ -100,7 +100,7 @@ impl Replicator {
     }
 
     /// Tells the source how the mirror is doing, unless it has just been told.
-    pub(super) async fn report(&mut self, target: &Target, trouble: Option<&Refusal>) {
+    pub(super) async fn report(&mut self, target: &DestinationState, trouble: Option<&Refusal>) {
         let is_recent = self.exchange.reported_at.is_some_and(|at| at.elapsed() < INTERVAL / 2);
         let Some(mirror) = self.settings().filter(|_| !is_recent && self.link.is_some()) else { return };
         self.exchange.reported_at = Some(Instant::now());
@@ -111,21 +111,21 @@ impl Replicator {
         report.kept = self.mirrors.lazy_status(mirror).kept;
         report.trouble = trouble.map(Refusal::to_string);
         if let Err(refusal) =
-            self.ask(target, &Ask::Report { volume: target.volume.clone(), report: report.into() }).await
+            self.ask(target, &MirrorRequest::Report { volume: target.volume.clone(), report: report.into() }).await
         {
             tracing::debug!(volume = %self.volume, %refusal, "cannot report to the source");
         }
     }
 
-    async fn policies(&mut self, target: &Target) -> Result<Vec<Policy>, Refusal> {
-        match self.ask(target, &Ask::Policies { volume: target.volume.clone() }).await? {
-            Told::Policies(policies) => Ok(policies),
+    async fn policies(&mut self, target: &DestinationState) -> Result<Vec<Policy>, Refusal> {
+        match self.ask(target, &MirrorRequest::Policies { volume: target.volume.clone() }).await? {
+            MirrorResponse::Policies(policies) => Ok(policies),
             _ => Err(unexpected()),
         }
     }
 
     /// Fails if some directories are closed, because this site lacks their policy.
-    async fn check_policies(&mut self, target: &Target) -> Result<(), Refusal> {
+    async fn check_policies(&mut self, target: &DestinationState) -> Result<(), Refusal> {
         let policies = self.policies(target).await?;
         let Some(key_store) = &self.mirrors.site.key_store else { return Ok(()) };
 
@@ -137,7 +137,7 @@ impl Replicator {
         })
     }
 
-    async fn take_policies(&mut self, target: &Target) -> Result<(), Refusal> {
+    async fn take_policies(&mut self, target: &DestinationState) -> Result<(), Refusal> {
         let policies = self.policies(target).await?;
         let Some(key_store) = &self.mirrors.site.key_store else { return Ok(()) };
 
@@ -156,15 +156,19 @@ impl Replicator {
         result
     }
 
-    async fn take_catalog(&mut self, target: &Target, slot: SlotId) -> Result<(), Refusal> {
+    async fn take_catalog(&mut self, target: &DestinationState, slot: SlotId) -> Result<(), Refusal> {
         let mut pages = BTreeMap::new();
         let mut cursor = Some(Ino(0));
         while let Some(after) = cursor {
             let known = self.exchange.pages.get(&after).copied();
-            let ask = Ask::Catalog { volume: target.volume.clone(), after, have: known.map_or(0, |page| page.digest) };
+            let ask = MirrorRequest::Catalog {
+                volume: target.volume.clone(),
+                after,
+                have: known.map_or(0, |page| page.digest),
+            };
             let page = match self.ask(target, &ask).await? {
-                Told::Catalog(theirs) => self.store_page(slot, after, theirs).await?,
-                Told::Done => known.ok_or_else(unexpected)?,
+                MirrorResponse::Catalog(theirs) => self.store_page(slot, after, theirs).await?,
+                MirrorResponse::Done => known.ok_or_else(unexpected)?,
                 _ => return Err(unexpected()),
             };
             pages.insert(after, page);
@@ -232,7 +236,7 @@ impl Replicator {
         Ok(None)
     }
 
-    async fn send_dependents(&mut self, target: &Target, slot: SlotId) -> Result<(), Refusal> {
+    async fn send_dependents(&mut self, target: &DestinationState, slot: SlotId) -> Result<(), Refusal> {
         let mut after = Ino(0);
         loop {
             let ask = StorageAsk::Dependents { slot, after };
@@ -244,10 +248,10 @@ impl Replicator {
             page.retain(|dependent| dependent.1.starts_with('/') && !self.exchange.sent.contains(dependent));
             for batch in page.chunks(MAX_DEPENDENTS) {
                 match self
-                    .ask(target, &Ask::Depend { volume: target.volume.clone(), dependents: batch.to_vec() })
+                    .ask(target, &MirrorRequest::Depend { volume: target.volume.clone(), dependents: batch.to_vec() })
                     .await?
                 {
-                    Told::Done => self.exchange.sent.extend(batch.iter().cloned()),
+                    MirrorResponse::Done => self.exchange.sent.extend(batch.iter().cloned()),
                     _ => return Ok(()),
                 }
             }

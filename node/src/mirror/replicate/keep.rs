@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use weft_core::entry::Command;
 use weft_core::ids::{ChunkId, SpaceId};
-use weft_core::machine::{self, NamedChunk};
-use weft_core::mirror::Target;
+use weft_core::machine::{self, ReferencedChunk};
+use weft_core::mirror::DestinationState;
 use weft_core::mirror::copies::Copy;
 use weft_core::mirror::lazy::{self, KeptPath, Walk};
 use weft_core::mirror::plan::MissingChunk;
@@ -71,7 +71,7 @@ impl Replicator {
     }
 
     /// Brings the snapshot that readers see in line with the kept paths. No transfer may be in progress.
-    pub(super) async fn keep_shown(&mut self, target: &Target) -> Result<(), Refusal> {
+    pub(super) async fn keep_shown(&mut self, target: &DestinationState) -> Result<(), Refusal> {
         let Some(settings) = self.settings().filter(|_| self.is_lazy && target.base.id != 0) else { return Ok(()) };
         if !settings.has_arrived {
             let arrived = StorageAsk::Change(StorageCommand::Arrived { volume: self.volume });
@@ -96,7 +96,7 @@ impl Replicator {
     }
 
     /// Makes the data of the kept paths local, in the volume's current records.
-    pub(super) async fn fetch_kept(&mut self, target: &Target) -> Result<(), Refusal> {
+    pub(super) async fn fetch_kept(&mut self, target: &DestinationState) -> Result<(), Refusal> {
         let settings = self.settings().ok_or(AGAIN)?;
         let lacking_bytes = self.survey(&settings).await?.lacking_bytes;
         self.note(|status| status.left_bytes = lacking_bytes);
@@ -131,14 +131,14 @@ impl Replicator {
         Ok(())
     }
 
-    fn require_unchanged(&self, target: &Target, settings: &LazyMirror) -> Result<(), Refusal> {
+    fn require_unchanged(&self, target: &DestinationState, settings: &LazyMirror) -> Result<(), Refusal> {
         let is_same = self.settings().is_some_and(|now| now.serial == settings.serial)
             && self.target()?.is_some_and(|now| now.state == target.state && now.terms == target.terms)
             && target.terms.open(self.mirrors.clock.now());
         if is_same { Ok(()) } else { Err(AGAIN) }
     }
 
-    async fn fetch(&self, old: NamedChunk, uploader: &Uploader, pace: &RateLimiter) -> Result<Copy, Refusal> {
+    async fn fetch(&self, old: ReferencedChunk, uploader: &Uploader, pace: &RateLimiter) -> Result<Copy, Refusal> {
         let space = uploader.space;
         let copier = &self.mirrors.copier;
         if let Some(copy) = self.group.read_local(|view| relocate::newest_copy(view, space, old.chunk))?
@@ -223,4 +223,4 @@ impl Replicator {
 }
 
 /// The key of an extent record, and its chunk.
-type Record = (Bytes, NamedChunk);
+type Record = (Bytes, ReferencedChunk);

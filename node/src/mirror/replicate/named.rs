@@ -1,8 +1,8 @@
 //! Keeps the named snapshots of a mirror like those of its source.
 
 use weft_core::level::FeatureLevel;
-use weft_core::mirror::frame::{Ask, Told};
-use weft_core::mirror::{MirrorStep, Target, named};
+use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
+use weft_core::mirror::{DestinationState, MirrorStep, named};
 use weft_core::refusal::Refusal;
 
 use super::{Replicator, source};
@@ -11,14 +11,14 @@ use crate::mirror::serve::step;
 
 impl Replicator {
     /// Deletes and protects them as the source has. Returns whether the mirror carries named snapshots at all.
-    pub(super) async fn update_named(&mut self, target: &Target) -> Result<bool, Refusal> {
+    pub(super) async fn update_named(&mut self, target: &DestinationState) -> Result<bool, Refusal> {
         let volume = self.volume;
         if self.group.read_local(|view| named::carried(view, volume))?.is_none() {
             return Ok(false);
         }
 
-        let listed = match self.ask(target, &Ask::ListNamed { volume: target.volume.clone() }).await {
-            Ok(Told::Named(listed)) => listed,
+        let listed = match self.ask(target, &MirrorRequest::ListNamed { volume: target.volume.clone() }).await {
+            Ok(MirrorResponse::Named(listed)) => listed,
             Ok(_) => return Err(unexpected()),
             Err(_) if self.link.as_ref().is_some_and(|link| link.level() < FeatureLevel::BACKUP) => {
                 let why = format!("{} cannot send its snapshots: upgrade that site", source(target));

@@ -6,9 +6,9 @@ use futures::{StreamExt, TryStreamExt};
 use weft_core::ids::{ChunkId, Epoch, Ino, SpaceId, VolumeId};
 use weft_core::mirror::copies;
 use weft_core::mirror::delta::{self, Delta, Page};
-use weft_core::mirror::frame::{Ask, Offered, Told};
+use weft_core::mirror::frame::{MirrorRequest, MirrorResponse, Offered};
 use weft_core::mirror::verify::{self, PendingComparison};
-use weft_core::mirror::{Check, MirrorStep, Place, Target};
+use weft_core::mirror::{Check, DeltaCursor, DestinationState, MirrorStep};
 use weft_core::namespace::inode::ExtentBody;
 use weft_core::refusal::Refusal;
 
@@ -31,7 +31,7 @@ struct Referenced {
 
 impl Replicator {
     /// Carries out a request for a verification, and records the result.
-    pub(super) async fn verify(&mut self, target: &Target, request: &Check) -> Result<(), Refusal> {
+    pub(super) async fn verify(&mut self, target: &DestinationState, request: &Check) -> Result<(), Refusal> {
         let (Offered { volume: theirs, base, .. }, _) = self.offer(target).await?;
         if base.id != target.base.id {
             return Err(no_common(target));
@@ -44,10 +44,10 @@ impl Replicator {
         let pace = RateLimiter::new(target.terms.bytes_per_s().unwrap_or(0));
 
         let mut check = Check { asked: request.asked, ..Check::default() };
-        let mut place = Some(Place::default());
+        let mut place = Some(DeltaCursor::default());
         while let Some(at) = place {
-            let ask = Ask::Page { volume: theirs, from: Epoch(0), to: base.epoch, place: at };
-            let Told::Page(page) = self.ask_at(target, &ask, &pace).await? else { return Err(unexpected()) };
+            let ask = MirrorRequest::Page { volume: theirs, from: Epoch(0), to: base.epoch, place: at };
+            let MirrorResponse::Page(page) = self.ask_at(target, &ask, &pace).await? else { return Err(unexpected()) };
             let pending = self.group.read_local(|view| verify::compare(view, (volume, epoch), &page, &mut check))??;
 
             let mut differing = self.compare_inline(space, pending).await?;
@@ -80,7 +80,7 @@ impl Replicator {
     /// Counts the local inodes and names, because those that exist only here appear in no delta from the source.
     async fn count_items(&self, epoch: Epoch) -> Result<u64, Refusal> {
         let mut count = 0;
-        let mut place = Some(Place::default());
+        let mut place = Some(DeltaCursor::default());
         while let Some(at) = place {
             let page =
                 self.group.read_local(|view| delta::page(view, self.volume, (Epoch(0), epoch), &at, RECORDS))??;

@@ -3,6 +3,7 @@
 //! The leader of the space's metadata group issues them, and any chunk server verifies them locally. A token is the
 //! encoded [`Capability`] followed by a MAC, which `weft-node` computes and verifies with a shared key.
 
+pub use crate::deprecated::access_capability::*;
 use crate::ids::{ClientId, PrincipalId, SpaceId, TenantId};
 use crate::refusal::Refusal;
 
@@ -116,10 +117,6 @@ fn take<const N: usize>(left: &mut &[u8]) -> Option<[u8; N]> {
     *left = rest;
     Some(*first)
 }
-
-/// The former name of [`LIFETIME_S`].
-#[deprecated(note = "use `LIFETIME_S`")]
-pub const GOOD_S: i64 = LIFETIME_S;
 
 #[cfg(test)]
 mod tests {

@@ -7,6 +7,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+pub use crate::deprecated::access_principal::*;
 use crate::entry::Cred;
 use crate::ids::{PrincipalId, TenantId};
 use crate::refusal::Refusal;
@@ -65,12 +66,6 @@ impl Principal {
     pub fn federated_ids(&self) -> Option<(u32, u32)> {
         let ids = (self.uids.0.first()?.0, self.gids.0.first()?.0);
         self.is_federated().then_some(ids)
-    }
-
-    /// The former name of [`Principal::is_cluster_admin`].
-    #[deprecated(note = "use `is_cluster_admin`")]
-    pub fn rules_site(&self) -> bool {
-        self.is_cluster_admin()
     }
 
     /// Whether the user sees the volumes of `tenant`. A tenant's users see that tenant's volumes and those without a
@@ -213,10 +208,6 @@ impl FromStr for IdRanges {
         Ok(IdRanges(ranges))
     }
 }
-
-/// The former name of [`MAX_NAME_LEN`].
-#[deprecated(note = "use `MAX_NAME_LEN`")]
-pub const MAX_WORD: usize = MAX_NAME_LEN;
 
 #[cfg(test)]
 mod tests {

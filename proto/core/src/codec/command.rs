@@ -11,9 +11,9 @@ use crate::name::{Name, XattrName};
 use crate::namespace::atime::Access;
 use crate::namespace::compact::Piece;
 use crate::namespace::inode::{Extent, ExtentBody, Kind, SlotRef};
-use crate::namespace::lease::Notice;
+use crate::namespace::lease::LeaseInvalidation;
 use crate::namespace::lock::{Lock, LockKind, LockSet};
-use crate::namespace::op::{AllocateMode, Commit, Held, Op, RenameMode, SetAttr, SetTime, XattrMode};
+use crate::namespace::op::{AllocateMode, Commit, Op, RenameMode, SetAttr, SetTime, WriteBackItem, XattrMode};
 use crate::namespace::relocate::Move;
 use crate::namespace::step::Step;
 use crate::namespace::switch::{Expect, FileMetadata, Revision, Source, Switch};
@@ -111,7 +111,7 @@ code_enum!(Command {
     130 => CloneVolume { volume, from },
     131 => SetSoftLimits { volume, bytes, inodes },
 });
-code_struct!(Notice { dirs, files });
+code_struct!(LeaseInvalidation { dirs, files });
 code_struct!(AttachVolume { volume, space, mode, uid, gid });
 code_enum!(Step {
     1 => ReapOrphans { volume, inos },
@@ -187,9 +187,9 @@ code_enum!(Source {
 code_struct!(FileMetadata { digest, xattrs });
 code_struct!(Revision { ino, version });
 
-impl Code for Held {
+impl Code for WriteBackItem {
     fn put(&self, out: &mut Writer) {
-        let Held { root, new_ino, time, cred, op } = self;
+        let WriteBackItem { root, new_ino, time, cred, op } = self;
         root.put(out);
         new_ino.put(out);
         time.put(out);
@@ -204,13 +204,13 @@ impl Code for Held {
         if from.peek() == Some(Op::Held { items: Vec::new(), give_up: Vec::new() }.tag()) {
             return Err(CodecError::Invalid("write-back operation"));
         }
-        Ok(Held { root, new_ino, time, cred, op: Code::take(from)? })
+        Ok(WriteBackItem { root, new_ino, time, cred, op: Code::take(from)? })
     }
 
     #[cfg(test)]
     fn any(rng: &mut super::tests::Rng) -> Self {
         let op = Op::Unlink { parent: Code::any(rng), name: Code::any(rng) };
-        Held { root: Code::any(rng), new_ino: Code::any(rng), time: Code::any(rng), cred: Code::any(rng), op }
+        WriteBackItem { root: Code::any(rng), new_ino: Code::any(rng), time: Code::any(rng), cred: Code::any(rng), op }
     }
 }
 

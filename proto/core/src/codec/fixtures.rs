@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
-use super::record::Rare;
+use super::record::OptionalFields;
 use super::tests::Rng;
 use super::wire::Code;
 use super::{decode, encode, encode_born, encode_gone};
@@ -39,30 +39,33 @@ use crate::image::import::{Import, Phase, Supplier};
 use crate::image::intake::{ImageStep, Intake, Stage};
 use crate::image::{Description, ImageAsk, ImageReply, Layout, Page as ImagePage, Part as ImagePart};
 use crate::keys;
-use crate::machine::NamedChunk;
-use crate::mirror::delta::{Delta, Page, Part, Place};
-use crate::mirror::frame::{Ask, Hello, Offer, Offered, Told};
+use crate::machine::ReferencedChunk;
+use crate::mirror::delta::{Delta, DeltaCursor, Page, PartialRecord};
+use crate::mirror::frame::{Hello, MirrorRequest, MirrorResponse, Offer, Offered};
 use crate::mirror::lazy::{KeptPath, Report, Reported};
-use crate::mirror::step::{Laid, MirrorStep};
-use crate::mirror::{Book, Check, Done, Follower, MirrorOp, Point, State, Tally, Target, Terms, Transfer, Trouble};
+use crate::mirror::step::{DeltaBatch, MirrorStep};
+use crate::mirror::{
+    Check, CommonSnapshot, DestinationState, Done, MirrorDestination, MirrorFailure, MirrorOp, MirrorPolicy,
+    MirrorState, State, Transfer, TransferStats,
+};
 use crate::name::{Name, XattrName};
 use crate::namespace::atime::Access;
 use crate::namespace::bindings::{Binding, Bindings, Bound, Rebinding};
-use crate::namespace::clone::{Origin, Settling};
+use crate::namespace::clone::{FlattenProgress, Origin};
 use crate::namespace::compact::Piece;
 use crate::namespace::inode::*;
 use crate::namespace::labels::{Attachment, Guard};
-use crate::namespace::lease::Notice;
+use crate::namespace::lease::LeaseInvalidation;
 use crate::namespace::lease::Room;
 use crate::namespace::lock::{Lock, LockKind, LockSet};
-use crate::namespace::op::{AllocateMode, Commit, Held, Op, RenameMode, SetAttr, SetTime, XattrMode};
+use crate::namespace::op::{AllocateMode, Commit, Op, RenameMode, SetAttr, SetTime, WriteBackItem, XattrMode};
 use crate::namespace::outcome::Outcome;
 use crate::namespace::relocate::Move;
-use crate::namespace::snapshot::{Dying, Kept, Schedule, Snapshot};
+use crate::namespace::snapshot::{Schedule, Snapshot, SnapshotReclaim, SnapshotSummary};
 use crate::namespace::step::Step;
 use crate::namespace::switch::{Expect, FileMetadata, Revision, Source, Switch};
 use crate::namespace::volume::AttachVolume;
-use crate::record::{ChunkRef, Head, Holder, Holding, Lease, Locks, Nameless, Session, StoredReply};
+use crate::record::{ChunkRef, Head, HeldLeases, Holder, Lease, Locks, Nameless, Session, StoredReply};
 use crate::refusal::Refusal;
 use crate::site::access_keys::{AccessKey, KeyCommand};
 use crate::site::accounts::{Account, SignIn};
@@ -72,10 +75,10 @@ use crate::site::peers::{PeerCommand, PeerSite};
 use crate::site::records::SiteHead;
 use crate::site::trash::{Deleted, TrashCommand};
 use crate::site::trust::{
-    Authority, ChunkKey, Secret, Token, TrustCommand, TrustNews, TrustOutcome, TrustRecord, User,
+    Authority, ChunkKey, Secret, Token, TrustCommand, TrustConfig, TrustOutcome, TrustRecord, User,
 };
 use crate::site::{
-    Group, Labels, MemberState, NewGroup, Node, NodeJoin, NodeStatus, Pg, PgMember, PgPast, SiteCommand, SiteMap,
+    ClusterMap, Group, Labels, MemberState, NewGroup, Node, NodeJoin, NodeStatus, Pg, PgHistory, PgMember, SiteCommand,
     SiteOutcome, Volume,
 };
 use crate::span::Span;
@@ -84,6 +87,33 @@ use crate::storage::*;
 use crate::time::Timestamp;
 
 type Reply = Result<Outcome, Refusal>;
+
+/// Types that older fixtures know by another name, and their names today.
+const RENAMED: &[(&str, &str)] = &[
+    ("Ask", "MirrorRequest"),
+    ("Book", "MirrorState"),
+    ("Dying", "SnapshotReclaim"),
+    ("Follower", "MirrorDestination"),
+    ("Held", "WriteBackItem"),
+    ("Holding", "HeldLeases"),
+    ("Kept", "SnapshotSummary"),
+    ("Laid", "DeltaBatch"),
+    ("NamedChunk", "ReferencedChunk"),
+    ("Notice", "LeaseInvalidation"),
+    ("Part", "PartialRecord"),
+    ("PgPast", "PgHistory"),
+    ("Place", "DeltaCursor"),
+    ("Point", "CommonSnapshot"),
+    ("Rare", "OptionalFields"),
+    ("Settling", "FlattenProgress"),
+    ("SiteMap", "ClusterMap"),
+    ("Tally", "TransferStats"),
+    ("Target", "DestinationState"),
+    ("Terms", "MirrorPolicy"),
+    ("Told", "MirrorResponse"),
+    ("Trouble", "MirrorFailure"),
+    ("TrustNews", "TrustConfig"),
+];
 
 /// One encoded type, with its generic functions instantiated.
 struct Format {
@@ -111,22 +141,22 @@ macro_rules! formats {
 
 fn formats() -> Vec<Format> {
     formats! {
-        Access Acl AllocateMode Ask AttachVolume Attr Authority Book Caller Check ChunkId ChunkKey ChunkRef Command
-        Commit Cred Delta Digest Dirent Done Dying Entry Extension Extent ExtentBody Follower Group Head Held Hello
-        Holder Holding Inode Kept Kind Labels Laid Lease Lock LockKind LockSet Locks MemberState
-        MirrorOp MirrorStep Name Nameless
-        Node NodeJoin NodeStatus Notice Offer Offered Op Origin Outcome Page Part PeerCommand PeerSite Pg PgMember
-        PgPast Piece Place Point Principal Rare Refusal RenameMode ReplicaId Reply Schedule Secret Session SetAttr
-        SetTime Settling SiteCommand SiteHead SiteMap SiteOutcome SlotRef Snapshot Span State Step StoredReply Tally
-        Target Terms Timestamp Token Told Transfer Trouble TrustCommand TrustNews TrustOutcome TrustRecord User
-        Volume XattrMode XattrName Expect FileMetadata Revision Source Switch AccessKey KeyCommand
-        AccessRequest Attachment CatalogEntry Change Counters Event Expr Grant Guard Inspection Membership Policy
-        PolicyUpdate RequestState Room Rules Tenant TenantUpdate VolumeAsk GovernAsk GovernAnswer NewGroup Move
-        NumberSkip Bound Binding Bindings Rebinding RingIndex Protection ProtectionUpdate AliasMove Proposal Erasure
-        ImagePart Description ImagePage Layout NamedChunk Supplier Phase Import Stage Intake ImageStep ImageAsk
-        ImageReply TrashCommand Deleted TierId Tier TierRule LazyMirror Subscription Invitation Directory StorageCommand
-        Location Locator LocatorStep KeptPath Report Reported Located LazyStatus SubscriptionStatus StorageUsage Fault
-        Checked StorageAsk StorageReply KeyTerms Account SignIn
+        Access AccessKey AccessRequest Account Acl AliasMove AllocateMode AttachVolume Attachment Attr Authority Binding
+        Bindings Bound Caller CatalogEntry Change Check Checked ChunkId ChunkKey ChunkRef ClusterMap Command Commit
+        CommonSnapshot Counters Cred Deleted Delta DeltaBatch DeltaCursor Description DestinationState Digest Directory
+        Dirent Done Entry Erasure Event Expect Expr Extension Extent ExtentBody Fault FileMetadata FlattenProgress
+        GovernAnswer GovernAsk Grant Group Guard Head HeldLeases Hello Holder ImageAsk ImagePage ImagePart ImageReply
+        ImageStep Import Inode Inspection Intake Invitation KeptPath KeyCommand KeyTerms Kind Labels Layout LazyMirror
+        LazyStatus Lease LeaseInvalidation Located Location Locator LocatorStep Lock LockKind LockSet Locks MemberState
+        Membership MirrorDestination MirrorFailure MirrorOp MirrorPolicy MirrorRequest MirrorResponse MirrorState
+        MirrorStep Move Name Nameless NewGroup Node NodeJoin NodeStatus NumberSkip Offer Offered Op OptionalFields
+        Origin Outcome Page PartialRecord PeerCommand PeerSite Pg PgHistory PgMember Phase Piece Policy PolicyUpdate
+        Principal Proposal Protection ProtectionUpdate Rebinding ReferencedChunk Refusal RenameMode ReplicaId Reply
+        Report Reported RequestState Revision RingIndex Room Rules Schedule Secret Session SetAttr SetTime SignIn
+        SiteCommand SiteHead SiteOutcome SlotRef Snapshot SnapshotReclaim SnapshotSummary Source Span Stage State Step
+        StorageAsk StorageCommand StorageReply StorageUsage StoredReply Subscription SubscriptionStatus Supplier Switch
+        Tenant TenantUpdate Tier TierId TierRule Timestamp Token Transfer TransferStats TrashCommand TrustCommand
+        TrustConfig TrustOutcome TrustRecord User Volume VolumeAsk WriteBackItem XattrMode XattrName
     }
 }
 
@@ -185,7 +215,7 @@ fn stored_values_decode_and_encode_to_the_same_bytes() {
     let formats = formats();
     for line in read("fixtures/values.txt").lines() {
         let [name, bytes, value] = line.splitn(3, ' ').collect::<Vec<_>>()[..] else { panic!("bad line: {line}") };
-        check(formats.iter().find(|format| format.name == name).expect(name), bytes, value);
+        check(formats.iter().find(|format| format.name == current(name)).expect(name), bytes, value);
     }
 }
 
@@ -193,11 +223,15 @@ fn stored_values_decode_and_encode_to_the_same_bytes() {
 #[test]
 fn first_fixtures_decode_and_encode_to_the_same_bytes() {
     let records = formats! {
-        Head Session StoredReply ChunkRef SiteHead Inode Dirent Extent Node Group Volume Pg PgPast Locks Snapshot Kept
-        Dying Schedule Settling Lease Holder Holding
+        Head Session StoredReply ChunkRef SiteHead Inode Dirent Extent Node Group Volume Pg PgHistory Locks Snapshot
+        SnapshotSummary SnapshotReclaim Schedule FlattenProgress Lease Holder HeldLeases
     };
-    let files =
-        [("entries", formats!(Entry)), ("replies", formats!(Reply)), ("site", formats!(SiteMap)), ("records", records)];
+    let files = [
+        ("entries", formats!(Entry)),
+        ("replies", formats!(Reply)),
+        ("site", formats!(ClusterMap)),
+        ("records", records),
+    ];
     for (file, formats) in files {
         let text = read(&format!("fixtures/v1/{file}.txt"));
         assert_eq!(text.split("\n\n").count(), formats.len(), "{file}");
@@ -210,6 +244,7 @@ fn first_fixtures_decode_and_encode_to_the_same_bytes() {
 #[test]
 fn every_type_and_variant_has_a_fixture() {
     let stored = read("fixtures/values.txt");
+    let stored: Vec<(&str, &str)> = stored.lines().filter_map(|line| line.split_once(' ')).collect();
     let mut missing = Vec::new();
     for format in formats() {
         let variants = (format.samples)(&mut Rng::new(0)).len();
@@ -224,8 +259,8 @@ fn every_type_and_variant_has_a_fixture() {
         // Optional fields and lists are often empty, so a struct gets more samples.
         for seed in 1..=if variants == 1 { 3 } else { 1 } {
             for bytes in (format.samples)(&mut Rng::new(seed)) {
-                let start = format!("{} {}", format.name, &hex(&bytes)[..tag_digits]);
-                if !stored.lines().any(|line| line.starts_with(&start)) {
+                let tag = &hex(&bytes)[..tag_digits];
+                if !stored.iter().any(|(name, rest)| current(name) == format.name && rest.starts_with(tag)) {
                     missing.push(format!("{} {} {}", format.name, hex(&bytes), (format.decode)(&bytes).0));
                 }
             }
@@ -282,7 +317,12 @@ fn check(format: &Format, digits: &str, recorded: &str) {
     let (value, encoded) = (format.decode)(&bytes);
     assert_eq!(hex(&encoded), digits, "{recorded} is encoded differently");
     let mut today = tokens(&value);
-    assert!(tokens(recorded).all(|token| today.any(|other| other == token)), "{recorded}\nnow decodes as\n{value}");
+    let is_kept = tokens(recorded).all(|token| today.any(|other| other == token || other == current(token)));
+    assert!(is_kept, "{recorded}\nnow decodes as\n{value}");
+}
+
+fn current(name: &str) -> &str {
+    RENAMED.iter().find(|(former, _)| *former == name).map_or(name, |(_, current)| current)
 }
 
 fn tokens(text: &str) -> impl Iterator<Item = &str> {

@@ -4,13 +4,13 @@ use super::wire::{code_enum, code_struct};
 use crate::image::import::{Import, Phase, Supplier};
 use crate::image::intake::{ImageStep, Intake, Stage};
 use crate::image::{Description, ImageAsk, ImageReply, Layout, Page, Part};
-use crate::machine::NamedChunk;
+use crate::machine::ReferencedChunk;
 
 code_enum!(Part { 1 => Cluster, 2 => Space { space, volumes } });
 code_struct!(Description { site, name, level, has_users, volumes });
 code_struct!(Page { records, end });
 code_struct!(Layout { spaces });
-code_struct!(NamedChunk { chunk, pg, len });
+code_struct!(ReferencedChunk { chunk, pg, len });
 
 code_enum!(Supplier { 1 => Backup(id), 2 => Site(site) });
 code_enum!(Phase { 1 => Receiving, 2 => Freezing, 3 => Applying, 4 => Ending, 5 => Done });

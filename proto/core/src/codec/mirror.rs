@@ -1,15 +1,18 @@
 //! Encoding of mirror records and of the mirror protocol between sites.
 
 use super::wire::{code_enum, code_struct};
-use crate::mirror::delta::{Delta, Page, Part, Place};
-use crate::mirror::frame::{Ask, Hello, Offer, Offered, Told};
+use crate::mirror::delta::{Delta, DeltaCursor, Page, PartialRecord};
+use crate::mirror::frame::{Hello, MirrorRequest, MirrorResponse, Offer, Offered};
 use crate::mirror::op::MirrorOp;
-use crate::mirror::step::{Laid, MirrorStep};
-use crate::mirror::{Book, Check, Done, Follower, Point, State, Tally, Target, Terms, Transfer, Trouble};
+use crate::mirror::step::{DeltaBatch, MirrorStep};
+use crate::mirror::{
+    Check, CommonSnapshot, DestinationState, Done, MirrorDestination, MirrorFailure, MirrorPolicy, MirrorState, State,
+    Transfer, TransferStats,
+};
 
-code_struct!(Book { target, followers, made });
-code_struct!(Point { id, epoch, made });
-code_struct!(Target {
+code_struct!(MirrorState { target, followers, made });
+code_struct!(CommonSnapshot { id, epoch, made });
+code_struct!(DestinationState {
     token,
     site,
     site_name,
@@ -24,14 +27,14 @@ code_struct!(Target {
     history,
     check,
 });
-code_struct!(Terms { every_s, limit_kbit, window, waits });
+code_struct!(MirrorPolicy { every_s, limit_kbit, window, waits });
 code_enum!(State { 1 => Running, 2 => Paused, 3 => Ending, 4 => Promoted(time) });
 code_struct!(Transfer { to, name, from, volume, place, complete, undo, began, bytes, tally });
-code_struct!(Tally { deltas, chunks, sent_bytes, saved_bytes });
+code_struct!(TransferStats { deltas, chunks, sent_bytes, saved_bytes });
 code_struct!(Check { asked, done, compared, differ, first });
 code_struct!(Done { point, began, shown, tally });
-code_struct!(Trouble { since, why });
-code_struct!(Follower { token, site, site_name, volume, held, heard });
+code_struct!(MirrorFailure { since, why });
+code_struct!(MirrorDestination { token, site, site_name, volume, held, heard });
 
 code_enum!(MirrorOp {
     1 => Follow { token, site, site_name, volume, terms, keep },
@@ -59,7 +62,7 @@ code_enum!(MirrorStep {
     12 => LayLazily(laid),
     13 => Report(report),
 });
-code_struct!(Laid { to, uploader, deltas, copies, place, complete, tally });
+code_struct!(DeltaBatch { to, uploader, deltas, copies, place, complete, tally });
 
 code_enum!(Delta {
     1 => Inode { ino, inode },
@@ -68,11 +71,11 @@ code_enum!(Delta {
     4 => Stretch { ino, span, extents },
     5 => Attribute { ino, name, value },
 });
-code_struct!(Place { key, part });
-code_enum!(Part { 1 => Nothing, 2 => Map { from, to }, 3 => Attributes { after } });
+code_struct!(DeltaCursor { key, part });
+code_enum!(PartialRecord { 1 => Nothing, 2 => Map { from, to }, 3 => Attributes { after } });
 code_struct!(Page { deltas, origins, next });
 
-code_enum!(Ask {
+code_enum!(MirrorRequest {
     1 => Hello(hello),
     2 => Offer(offer),
     3 => Page { volume, from, to, place },
@@ -94,7 +97,7 @@ code_enum!(Ask {
     19 => Enrol { id, secret, site },
     20 => OfferLazy(offer),
 });
-code_enum!(Told {
+code_enum!(MirrorResponse {
     1 => Hello(hello),
     2 => Offered(offered),
     3 => Page(page),

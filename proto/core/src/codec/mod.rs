@@ -28,14 +28,14 @@ use wire::{Code, Reader, Tagged, Writer};
 use crate::entry::{Caller, Command, Entry};
 use crate::ids::Epoch;
 use crate::level::FeatureLevel;
-use crate::mirror::{Book, MirrorOp};
-use crate::namespace::lease::Held;
+use crate::mirror::{MirrorOp, MirrorState};
+use crate::namespace::lease::WriteBackItem;
 use crate::namespace::op::Op;
 use crate::namespace::outcome::Outcome;
 use crate::refusal::Refusal;
-use crate::site::SiteMap;
+use crate::site::ClusterMap;
 use crate::site::peers::PeerSite;
-use crate::site::trust::TrustNews;
+use crate::site::trust::TrustConfig;
 use crate::time::Timestamp;
 
 /// The version byte. Frozen: formats grow by new tags and keys under a [`FeatureLevel`].
@@ -94,7 +94,7 @@ pub fn decode_refusal(bytes: &[u8]) -> Result<Refusal, CodecError> {
 }
 
 /// Encodes a write-back batch.
-pub fn encode_held(items: &Vec<Held>) -> Bytes {
+pub fn encode_held(items: &Vec<WriteBackItem>) -> Bytes {
     encode(items)
 }
 
@@ -102,7 +102,7 @@ pub fn encode_held(items: &Vec<Held>) -> Bytes {
 ///
 /// # Errors
 /// [`CodecError`] if the bytes are not an output of [`encode_held`].
-pub fn decode_held(bytes: &[u8]) -> Result<Vec<Held>, CodecError> {
+pub fn decode_held(bytes: &[u8]) -> Result<Vec<WriteBackItem>, CodecError> {
     decode(bytes)
 }
 
@@ -133,7 +133,7 @@ pub fn decode_mirror(bytes: &[u8]) -> Result<MirrorOp, CodecError> {
 }
 
 /// Encodes a volume's mirror state.
-pub fn encode_book(state: &Book) -> Bytes {
+pub fn encode_book(state: &MirrorState) -> Bytes {
     encode(state)
 }
 
@@ -141,7 +141,7 @@ pub fn encode_book(state: &Book) -> Bytes {
 ///
 /// # Errors
 /// [`CodecError`] if the bytes are not an output of [`encode_book`].
-pub fn decode_book(bytes: &[u8]) -> Result<Book, CodecError> {
+pub fn decode_book(bytes: &[u8]) -> Result<MirrorState, CodecError> {
     decode(bytes)
 }
 
@@ -159,7 +159,7 @@ pub fn decode_peer(bytes: &[u8]) -> Result<PeerSite, CodecError> {
 }
 
 /// Encodes a cluster map.
-pub fn encode_sitemap(map: &SiteMap) -> Bytes {
+pub fn encode_sitemap(map: &ClusterMap) -> Bytes {
     encode(map)
 }
 
@@ -167,12 +167,12 @@ pub fn encode_sitemap(map: &SiteMap) -> Bytes {
 ///
 /// # Errors
 /// [`CodecError`] if the bytes are not an output of [`encode_sitemap`].
-pub fn decode_sitemap(bytes: &[u8]) -> Result<SiteMap, CodecError> {
+pub fn decode_sitemap(bytes: &[u8]) -> Result<ClusterMap, CodecError> {
     decode(bytes)
 }
 
 /// Encodes the trust state that is distributed to every node.
-pub fn encode_trust(news: &TrustNews) -> Bytes {
+pub fn encode_trust(news: &TrustConfig) -> Bytes {
     encode(news)
 }
 
@@ -180,7 +180,7 @@ pub fn encode_trust(news: &TrustNews) -> Bytes {
 ///
 /// # Errors
 /// [`CodecError`] if the bytes are not an output of [`encode_trust`].
-pub fn decode_trust(bytes: &[u8]) -> Result<TrustNews, CodecError> {
+pub fn decode_trust(bytes: &[u8]) -> Result<TrustConfig, CodecError> {
     decode(bytes)
 }
 

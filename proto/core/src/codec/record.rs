@@ -7,13 +7,13 @@ use crate::access::Acl;
 use crate::ids::Epoch;
 use crate::namespace::clone::Origin;
 use crate::namespace::inode::Dirent;
-use crate::record::{ChunkRef, Head, Holder, Holding, Lease, Locks, Nameless, Session, StoredReply};
+use crate::record::{ChunkRef, Head, HeldLeases, Holder, Lease, Locks, Nameless, Session, StoredReply};
 
 code_struct!(Nameless { below, inodes, bytes });
 
 /// The fields of [`Head`] that most volumes leave at their defaults.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Rare {
+pub(super) struct OptionalFields {
     soft_bytes: u64,
     soft_inodes: u64,
     nameless: Option<Nameless>,
@@ -21,9 +21,9 @@ pub(super) struct Rare {
     shown: Epoch,
 }
 
-code_struct!(Rare { soft_bytes, soft_inodes, nameless, origin, shown });
+code_struct!(OptionalFields { soft_bytes, soft_inodes, nameless, origin, shown });
 
-/// Nearly every mutation writes the head, so the [`Rare`] fields take a single byte when they all have their defaults.
+/// Nearly every mutation writes the head, so the [`OptionalFields`] fields take a single byte when they all have their defaults.
 impl Code for Head {
     fn put(&self, out: &mut Writer) {
         let Head { space, epoch, next_ino, bytes, inodes, max_bytes, max_inodes, .. } = self;
@@ -32,8 +32,8 @@ impl Code for Head {
         next_ino.put(out);
         [bytes, inodes, max_bytes, max_inodes].into_iter().for_each(|count| count.put(out));
         let Head { soft_bytes, soft_inodes, nameless, origin, shown, .. } = *self;
-        let rare = Rare { soft_bytes, soft_inodes, nameless, origin, shown };
-        (rare != Rare::default()).then_some(rare).put(out);
+        let rare = OptionalFields { soft_bytes, soft_inodes, nameless, origin, shown };
+        (rare != OptionalFields::default()).then_some(rare).put(out);
     }
 
     fn take(from: &mut Reader<'_>) -> Result<Self, CodecError> {
@@ -42,11 +42,11 @@ impl Code for Head {
         let next_ino = Code::take(from)?;
         let (bytes, inodes) = Code::take(from)?;
         let (max_bytes, max_inodes) = Code::take(from)?;
-        let rare: Option<Rare> = Code::take(from)?;
-        if rare == Some(Rare::default()) {
+        let rare: Option<OptionalFields> = Code::take(from)?;
+        if rare == Some(OptionalFields::default()) {
             return Err(CodecError::Invalid("volume head"));
         }
-        let Rare { soft_bytes, soft_inodes, nameless, origin, shown } = rare.unwrap_or_default();
+        let OptionalFields { soft_bytes, soft_inodes, nameless, origin, shown } = rare.unwrap_or_default();
         Ok(Head {
             space,
             epoch,
@@ -65,7 +65,8 @@ impl Code for Head {
 
     #[cfg(test)]
     fn any(rng: &mut super::tests::Rng) -> Self {
-        let Rare { soft_bytes, soft_inodes, nameless, origin, shown } = Option::<Rare>::any(rng).unwrap_or_default();
+        let OptionalFields { soft_bytes, soft_inodes, nameless, origin, shown } =
+            Option::<OptionalFields>::any(rng).unwrap_or_default();
         Head {
             space: Code::any(rng),
             epoch: Code::any(rng),
@@ -91,7 +92,7 @@ code_struct!(Lease { alone, holders });
 
 code_struct!(Holder { client, space });
 
-code_struct!(Holding { alone, shared, lost });
+code_struct!(HeldLeases { alone, shared, lost });
 
 code_struct!(Locks { alone, held });
 

@@ -6,7 +6,7 @@ use crate::site::peers::{PeerCommand, PeerSite};
 use crate::site::records::SiteHead;
 use crate::site::trash::{Deleted, TrashCommand};
 use crate::site::{
-    Group, Labels, MemberState, NewGroup, Node, NodeJoin, NodeStatus, Pg, PgMember, PgPast, SiteCommand, SiteMap,
+    ClusterMap, Group, Labels, MemberState, NewGroup, Node, NodeJoin, NodeStatus, Pg, PgHistory, PgMember, SiteCommand,
     SiteOutcome, Volume,
 };
 
@@ -79,8 +79,8 @@ code_struct!(Volume {
 code_struct!(Pg { id, factor, epoch, members });
 code_struct!(PgMember { replica, state });
 code_enum!(MemberState { 1 => Serving, 2 => Away, 3 => Behind, 4 => Leaving });
-code_struct!(PgPast { pg, took, served });
-code_struct!(SiteMap { version, site, name, nodes, groups, volumes, pgs, pasts, peers });
+code_struct!(PgHistory { pg, took, served });
+code_struct!(ClusterMap { version, site, name, nodes, groups, volumes, pgs, pasts, peers });
 code_struct!(PeerSite { site, name, authorities, addrs, call, only });
 code_enum!(PeerCommand { 1 => Face(authority), 2 => Trust(peer), 3 => Forget(site) });
 code_struct!(SiteHead { version, site, name, next_node, next_volume, next_space, next_slot, next_view, next_client });

@@ -5,15 +5,15 @@ use bytes::Bytes;
 use super::wire::{Code, Reader, Writer, code_struct};
 use super::{CodecError, VERSION};
 use crate::ids::Epoch;
-use crate::namespace::clone::{Origin, Settling};
-use crate::namespace::snapshot::{Dying, Kept, Schedule, Snapshot};
+use crate::namespace::clone::{FlattenProgress, Origin};
+use crate::namespace::snapshot::{Schedule, Snapshot, SnapshotReclaim, SnapshotSummary};
 
 code_struct!(Snapshot { id, epoch, name, made, protected, bytes, inodes, before });
-code_struct!(Kept { newest, snapshots, bytes });
-code_struct!(Dying { after });
+code_struct!(SnapshotSummary { newest, snapshots, bytes });
+code_struct!(SnapshotReclaim { after });
 code_struct!(Schedule { hourly, daily, weekly, monthly });
 code_struct!(Origin { volume, epoch });
-code_struct!(Settling { from });
+code_struct!(FlattenProgress { from });
 
 /// Encodes a tombstone, which hides a record of a clone's lower layers from epoch `since` on.
 pub(crate) fn encode_gone(since: Epoch) -> Bytes {
@@ -48,11 +48,11 @@ mod tests {
         for seed in 0..100 {
             let rng = &mut Rng::new(seed);
             let snapshot = Snapshot::any(rng);
-            let kept = Kept::any(rng);
-            let dying = Dying::any(rng);
+            let kept = SnapshotSummary::any(rng);
+            let dying = SnapshotReclaim::any(rng);
             let schedule = Schedule::any(rng);
             let origin = Origin::any(rng);
-            let settling = Settling::any(rng);
+            let settling = FlattenProgress::any(rng);
             assert_eq!(decode(&encode(&origin)), Ok(origin));
             assert_eq!(decode(&encode(&settling)), Ok(settling));
             assert_eq!(decode(&encode(&schedule)), Ok(schedule));
@@ -89,7 +89,7 @@ mod tests {
             6d6f6e646179000000000000000a0000000b01000000000000000c000000000000000d000000000000000e";
         let found: String = encode(&snapshot).iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(found, hex);
-        let kept = Kept { newest: Epoch(1), snapshots: 2, bytes: 3 };
+        let kept = SnapshotSummary { newest: Epoch(1), snapshots: 2, bytes: 3 };
         assert_eq!(
             encode(&kept)[..],
             [&[1][..], &1u64.to_be_bytes(), &2u64.to_be_bytes(), &3u64.to_be_bytes()].concat()

@@ -9,17 +9,17 @@ use super::wire::{Code, CodecError};
 use super::{VERSION, decode, decode_born, encode, encode_born};
 use crate::entry::{Command, Entry};
 use crate::ids::Epoch;
-use crate::mirror::Book;
-use crate::mirror::frame::{Ask, Told};
+use crate::mirror::MirrorState;
+use crate::mirror::frame::{MirrorRequest, MirrorResponse};
 use crate::namespace::inode::{Dirent, Extent, Inode};
 use crate::namespace::op::Op;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::step::Step;
-use crate::record::{ChunkRef, Head, Holder, Holding, Lease, Locks, Session, StoredReply};
+use crate::record::{ChunkRef, Head, HeldLeases, Holder, Lease, Locks, Session, StoredReply};
 use crate::refusal::Refusal;
 use crate::site::records::SiteHead;
-use crate::site::trust::{Token, TrustCommand, TrustNews, TrustRecord, User};
-use crate::site::{SiteCommand, SiteMap};
+use crate::site::trust::{Token, TrustCommand, TrustConfig, TrustRecord, User};
+use crate::site::{ClusterMap, SiteCommand};
 
 /// A seeded pseudo-random number generator (SplitMix64).
 pub(crate) struct Rng(u64);
@@ -94,22 +94,22 @@ proptest! {
         round_trips(&entries(rng));
         round_trips(&<Result<Outcome, Refusal>>::each(rng));
         round_trips(&Refusal::each(rng));
-        round_trips(&[SiteMap::any(rng)]);
+        round_trips(&[ClusterMap::any(rng)]);
         round_trips(&TrustCommand::each(rng));
-        round_trips(&[TrustNews::any(rng)]);
+        round_trips(&[TrustConfig::any(rng)]);
         round_trips(&[TrustRecord::any(rng)]);
         round_trips(&[User::any(rng)]);
         round_trips(&[Token::any(rng)]);
-        round_trips(&[Book::any(rng)]);
-        round_trips(&Ask::each(rng));
-        round_trips(&Told::each(rng));
+        round_trips(&[MirrorState::any(rng)]);
+        round_trips(&MirrorRequest::each(rng));
+        round_trips(&MirrorResponse::each(rng));
         round_trips(&[Head::any(rng)]);
         round_trips(&[Session::any(rng)]);
         round_trips(&[StoredReply::any(rng)]);
         round_trips(&[ChunkRef::any(rng)]);
         round_trips(&[Lease::any(rng)]);
         round_trips(&[Holder::any(rng)]);
-        round_trips(&[Holding::any(rng)]);
+        round_trips(&[HeldLeases::any(rng)]);
         round_trips(&[Locks::any(rng)]);
         round_trips(&[SiteHead::any(rng)]);
         round_trips(&[Inode::any(rng)]);
@@ -132,13 +132,13 @@ proptest! {
             bytes
         };
         is_canonical::<Entry>(&garble(encode(&Entry::any(rng))))?;
-        is_canonical::<SiteMap>(&garble(encode(&SiteMap::any(rng))))?;
+        is_canonical::<ClusterMap>(&garble(encode(&ClusterMap::any(rng))))?;
         is_canonical::<Result<Outcome, Refusal>>(&garble(encode(&<Result<Outcome, Refusal>>::any(rng))))?;
         is_canonical::<Inode>(&garble(encode(&Inode::any(rng))))?;
         let versioned = [&[VERSION], &noise[..]].concat();
         is_canonical::<Entry>(&versioned)?;
         is_canonical::<Result<Outcome, Refusal>>(&versioned)?;
-        is_canonical::<SiteMap>(&versioned)?;
+        is_canonical::<ClusterMap>(&versioned)?;
         is_canonical::<Refusal>(&noise)?;
     }
 }

@@ -6,7 +6,7 @@ use crate::site::access_keys::{AccessKey, KeyCommand};
 use crate::site::accounts::{Account, SignIn};
 use crate::site::key_terms::KeyTerms;
 use crate::site::trust::{
-    Authority, ChunkKey, Secret, Token, TrustCommand, TrustNews, TrustOutcome, TrustRecord, User,
+    Authority, ChunkKey, Secret, Token, TrustCommand, TrustConfig, TrustOutcome, TrustRecord, User,
 };
 
 code_new!(IdRanges);
@@ -14,7 +14,7 @@ code_struct!(Principal { id, name, tenant, groups, roles, uids, gids, qos });
 code_struct!(Authority { number, certificate, cross, key });
 code_struct!(ChunkKey { version, secret, made });
 code_struct!(TrustRecord { version, authorities, revoked, keys, next_user });
-code_struct!(TrustNews { version, authorities, crosses, revoked, keys });
+code_struct!(TrustConfig { version, authorities, crosses, revoked, keys });
 code_struct!(User { principal, until, revoked });
 code_struct!(Token { id, hash, until, used });
 code_enum!(TrustCommand {

@@ -9,7 +9,7 @@ use crate::ids::{Ino, SlotId};
 use crate::namespace::fail::Fail;
 use crate::namespace::records::{self, damaged};
 use crate::refusal::Refusal;
-use crate::site::SiteMap;
+use crate::site::ClusterMap;
 use crate::view::{View, ViewError};
 use crate::{codec, keys};
 
@@ -61,7 +61,7 @@ pub(super) fn set(cx: &mut Context<'_, '_>, id: EntryId, entry: Option<&CatalogE
 /// The store failed, or a record does not decode.
 pub fn page(
     view: &dyn View,
-    map: &SiteMap,
+    map: &ClusterMap,
     caller: Option<&Principal>,
     after: EntryId,
 ) -> Result<Vec<CatalogEntry>, ViewError> {

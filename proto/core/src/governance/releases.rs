@@ -14,7 +14,7 @@ use crate::limits::STEP_RECORDS;
 use crate::namespace::fail::Fail;
 use crate::namespace::records::{self, damaged};
 use crate::refusal::Refusal;
-use crate::site::SiteMap;
+use crate::site::ClusterMap;
 use crate::view::{Overlay, View, ViewError};
 use crate::{codec, keys};
 
@@ -40,7 +40,7 @@ pub(super) fn published(out: &mut Overlay<'_>, ledger: EntryId, version: u64) ->
 ///
 /// # Errors
 /// The store failed, or a record does not decode.
-pub fn dependents(view: &dyn View, map: &SiteMap, (slot, version): EntryId) -> Result<Vec<String>, ViewError> {
+pub fn dependents(view: &dyn View, map: &ClusterMap, (slot, version): EntryId) -> Result<Vec<String>, ViewError> {
     let space = map.volumes.iter().find(|volume| volume.slot == slot).map(|volume| volume.space);
     let related = map.volumes.iter().filter(|volume| Some(volume.space) == space && volume.slot != slot);
 

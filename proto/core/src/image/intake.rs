@@ -16,7 +16,7 @@ use crate::governance::{self, Change};
 use crate::ids::{ChunkId, ClientId, GroupId, PrincipalId, SiteId, SpaceId, VolumeId};
 use crate::keys::Class;
 use crate::limits::{MAX_CHANGES, STEP_RECORDS};
-use crate::machine::{self, NamedChunk};
+use crate::machine::{self, ReferencedChunk};
 use crate::namespace::fail::Fail;
 use crate::namespace::op::Op;
 use crate::namespace::outcome::Outcome;
@@ -53,7 +53,7 @@ pub enum ImageStep {
     /// Starts a round, and discards the changes of earlier ones. `site` is this cluster.
     Begin { round: u64, site: SiteId },
     /// Notes chunks that have been stored.
-    Receive { round: u64, space: SpaceId, chunks: Vec<NamedChunk> },
+    Receive { round: u64, space: SpaceId, chunks: Vec<ReferencedChunk> },
     /// Stages changes.
     Stage { round: u64, changes: Vec<Difference> },
     /// Makes the group read-only. Before its first image it must be empty.
@@ -399,11 +399,11 @@ impl Run<'_, '_> {
         Ok(freed.iter().any(|freed| imported.includes(freed.chunk.client)))
     }
 
-    fn receive(&mut self, round: u64, space: SpaceId, chunks: &[NamedChunk]) -> Result<(), Fail> {
+    fn receive(&mut self, round: u64, space: SpaceId, chunks: &[ReferencedChunk]) -> Result<(), Fail> {
         self.intake.require_receiving(round)?;
         Refusal::check_size("the list of chunks", chunks.len() as u64, MAX_CHANGES as u64 / 2)?;
 
-        for NamedChunk { chunk, pg, len } in chunks.iter().copied() {
+        for ReferencedChunk { chunk, pg, len } in chunks.iter().copied() {
             if !missing(self.out, space, &[chunk])??.is_empty() {
                 self.out.put(keys::received(space, chunk), codec::encode(&ChunkRef { count: 0, pg, len }));
             }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::{Description, Record};
 use crate::ids::{GroupId, SpaceId, VolumeId};
 use crate::refusal::Refusal;
-use crate::site::{ROOT_VOLUME, SiteMap, Volume};
+use crate::site::{ClusterMap, ROOT_VOLUME, Volume};
 use crate::{codec, keys};
 
 /// The metadata group and the replication factor of each space.
@@ -28,7 +28,7 @@ impl Layout {
     pub fn plan(
         image: &Description,
         here: &Description,
-        map: &SiteMap,
+        map: &ClusterMap,
         pending: &[(SpaceId, GroupId)],
     ) -> Result<Layout, Refusal> {
         check_fits(image, here)?;
@@ -74,7 +74,7 @@ impl Layout {
     }
 
     /// `pending`, with the spaces of this layout that are not in the map.
-    pub fn pending(&self, map: &SiteMap, pending: &[(SpaceId, GroupId)]) -> Vec<(SpaceId, GroupId)> {
+    pub fn pending(&self, map: &ClusterMap, pending: &[(SpaceId, GroupId)]) -> Vec<(SpaceId, GroupId)> {
         let mut all: BTreeMap<SpaceId, GroupId> = pending.iter().copied().collect();
         all.extend(self.spaces.iter().map(|(space, (group, _))| (*space, *group)));
         for volume in &map.volumes {

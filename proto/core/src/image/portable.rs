@@ -7,7 +7,7 @@ use super::adopt::FIRST_ADMIN;
 use crate::codec::wire::Code;
 use crate::governance::{Counters, Rules};
 use crate::ids::{PgId, VolumeId};
-use crate::mirror::{Book, State};
+use crate::mirror::{MirrorState, State};
 use crate::namespace::inode::{Extent, ExtentBody};
 use crate::namespace::records::damaged;
 use crate::record::ChunkRef;
@@ -80,7 +80,7 @@ fn is_of_lazy_mirror(view: &dyn View, key: &[u8]) -> Result<bool, ViewError> {
 }
 
 /// A mirror's source does not trust the importing cluster yet.
-fn paused(mut state: Book) -> Book {
+fn paused(mut state: MirrorState) -> MirrorState {
     if let Some(target) = state.target.as_mut().filter(|target| target.state == State::Running) {
         target.state = State::Paused;
     }

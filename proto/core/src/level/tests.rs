@@ -8,7 +8,7 @@ use crate::codec::wire::Code;
 use crate::entry::{Caller, Cred, Entry};
 use crate::ids::{ClientId, GroupId, Ino, Seq, SpaceId, VolumeId};
 use crate::mirror::delta::Page;
-use crate::mirror::step::Laid;
+use crate::mirror::step::DeltaBatch;
 use crate::name::Name;
 use crate::namespace::inode::{Extension, Inode};
 use crate::namespace::lease::can_write_back;
@@ -25,7 +25,7 @@ fn inode(extended: bool) -> Delta {
 }
 
 fn batch(op: Op) -> Op {
-    Op::Held { items: vec![Held { op, ..Code::any(&mut Rng::new(1)) }], give_up: Vec::new() }
+    Op::Held { items: vec![WriteBackItem { op, ..Code::any(&mut Rng::new(1)) }], give_up: Vec::new() }
 }
 
 #[test]
@@ -65,7 +65,7 @@ fn operations_that_are_written_back_work_at_every_level() {
 #[test]
 fn mirroring_an_extended_inode_needs_its_level_on_the_destination() {
     let lay = |delta| {
-        let laid = Laid { deltas: vec![Delta::Gone { ino: Ino(3) }, delta], ..Code::any(&mut Rng::new(1)) };
+        let laid = DeltaBatch { deltas: vec![Delta::Gone { ino: Ino(3) }, delta], ..Code::any(&mut Rng::new(1)) };
         Command::Step(Step::Mirror { volume: VolumeId(1), step: Box::new(MirrorStep::Lay(laid.into())) })
     };
     assert_eq!(lay(inode(false)).level(), BASE);
@@ -77,12 +77,14 @@ fn mirroring_an_extended_inode_needs_its_level_on_the_destination() {
 
 #[test]
 fn an_old_mirror_gets_an_error_in_place_of_extended_inodes() {
-    let page = |extended| Told::Page(Page { deltas: vec![inode(extended)], ..Page::default() });
+    let page = |extended| MirrorResponse::Page(Page { deltas: vec![inode(extended)], ..Page::default() });
     assert_eq!(page(false).for_level(BASE), page(false));
     assert_eq!(page(true).for_level(FeatureLevel::MAX), page(true));
-    let Told::Refused(Refusal::Unsupported { what }) = page(true).for_level(BASE) else { panic!("expected an error") };
+    let MirrorResponse::Refused(Refusal::Unsupported { what }) = page(true).for_level(BASE) else {
+        panic!("expected an error")
+    };
     assert!(what.contains("weft cluster upgrade"), "{what}");
-    assert_eq!(Told::Refused(UPGRADE).for_level(BASE), Told::Refused(UPGRADE.for_level(BASE)));
+    assert_eq!(MirrorResponse::Refused(UPGRADE).for_level(BASE), MirrorResponse::Refused(UPGRADE.for_level(BASE)));
 }
 
 /// The `v1` fixtures hold every error that Weft 0.1 can decode.

@@ -11,6 +11,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+pub use crate::deprecated::mirror_check::*;
 use crate::ids::{Ino, VolumeId};
 use crate::keys;
 use crate::limits::MAX_DIFF_MARKERS;
@@ -37,7 +38,7 @@ pub fn consistency_sum(
 ) -> Result<Result<(u64, Option<Bytes>), Refusal>, ViewError> {
     let weighed = (|| {
         let shown = records::head(view, volume)?.shown;
-        if super::book(view, volume)?.target.is_some_and(|target| target.base.id == 0) {
+        if super::read_state(view, volume)?.target.is_some_and(|target| target.base.id == 0) {
             return Ok(sum_all(view, volume, seed, after)?);
         }
         let was = Layers::at(view, volume, shown)?;
@@ -118,15 +119,4 @@ fn record_hash(key: &[u8], record: &Bytes, seed: u64) -> Result<u64, ViewError> 
     };
     let named = of(own, inode.kind as u8).wrapping_mul(names);
     Ok(named.wrapping_add(of(own, DIR_ENTRY_TAG).wrapping_mul(within)).wrapping_neg())
-}
-
-/// The former name of [`consistency_sum`].
-#[deprecated(note = "use `consistency_sum`")]
-pub fn weigh(
-    view: &dyn View,
-    volume: VolumeId,
-    seed: u64,
-    after: &Bytes,
-) -> Result<Result<(u64, Option<Bytes>), Refusal>, ViewError> {
-    consistency_sum(view, volume, seed, after)
 }

@@ -6,6 +6,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::copies;
+pub use crate::deprecated::mirror_delta::*;
 use crate::ids::{ChunkId, Epoch, Ino, VolumeId};
 use crate::keys;
 use crate::limits::{MAX_COMMIT_EXTENTS, MAX_FILE, MAX_SYMLINK, MAX_XATTR_VALUE};
@@ -71,16 +72,16 @@ pub enum Delta {
 
 /// A cursor in the stream of deltas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Place {
+pub struct DeltaCursor {
     /// The key of the last record or change marker visited; empty at the start.
     pub key: Bytes,
     /// The part of that record that remains to be sent.
-    pub part: Part,
+    pub part: PartialRecord,
 }
 
 /// The part of a record that did not fit into a page.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Part {
+pub enum PartialRecord {
     /// Nothing remains.
     #[default]
     Nothing,
@@ -106,7 +107,7 @@ pub struct Page {
     /// The local id and the origin of each referenced chunk that came from another site.
     pub origins: Vec<(ChunkId, ChunkId)>,
     /// The cursor of the next page; `None` on the last page.
-    pub next: Option<Place>,
+    pub next: Option<DeltaCursor>,
 }
 
 impl Page {
@@ -125,7 +126,7 @@ pub fn page(
     view: &dyn View,
     volume: VolumeId,
     (from, to): (Epoch, Epoch),
-    place: &Place,
+    place: &DeltaCursor,
     limit: usize,
 ) -> Result<Result<Page, Refusal>, ViewError> {
     let result = (|| {
@@ -280,26 +281,30 @@ impl PageBuilder {
 
 impl Differ<'_> {
     /// Emits the deltas of about `limit` records from the cursor `place` on, and returns them with the next cursor.
-    pub(crate) fn next_page(&self, place: &Place, limit: usize) -> Result<(Vec<Delta>, Option<Place>), Fail> {
+    pub(crate) fn next_page(
+        &self,
+        place: &DeltaCursor,
+        limit: usize,
+    ) -> Result<(Vec<Delta>, Option<DeltaCursor>), Fail> {
         let mut page = PageBuilder { deltas: Vec::new(), left: limit.max(1), bytes: 0, known: None, last_range: None };
-        if place.part != Part::Nothing {
+        if place.part != PartialRecord::Nothing {
             let ino = self.inode_at(&place.key)?;
             if let Some(part) = self.emit_contents(ino, place.part.clone(), &mut page)? {
-                return Ok((page.deltas, Some(Place { key: place.key.clone(), part })));
+                return Ok((page.deltas, Some(DeltaCursor { key: place.key.clone(), part })));
             }
         }
         let (records, more) = self.records_after(&place.key, limit.max(1))?;
         let mut last = place.key.clone();
         for (at, record) in records {
             if page.is_full() {
-                return Ok((page.deltas, Some(Place { key: last, part: Part::Nothing })));
+                return Ok((page.deltas, Some(DeltaCursor { key: last, part: PartialRecord::Nothing })));
             }
             if let Some(part) = self.emit_record(&record, &mut page)? {
-                return Ok((page.deltas, Some(Place { key: at, part })));
+                return Ok((page.deltas, Some(DeltaCursor { key: at, part })));
             }
             last = at;
         }
-        Ok((page.deltas, more.then_some(Place { key: last, part: Part::Nothing })))
+        Ok((page.deltas, more.then_some(DeltaCursor { key: last, part: PartialRecord::Nothing })))
     }
 
     fn weight(&self, extent: &Extent) -> usize {
@@ -377,7 +382,7 @@ impl Differ<'_> {
     }
 
     /// Emits the deltas for one record, including the contents of a new inode. Returns the part that did not fit.
-    fn emit_record(&self, key: &[u8], page: &mut PageBuilder) -> Result<Option<Part>, ViewError> {
+    fn emit_record(&self, key: &[u8], page: &mut PageBuilder) -> Result<Option<PartialRecord>, ViewError> {
         let (ino, rest) = keys::ino_and_rest(key).map_err(|err| damaged(key, &err))?;
         if keys::is_dirent(key) {
             let is: Option<Dirent> = records::get_born(self.is, key)?;
@@ -426,7 +431,7 @@ impl Differ<'_> {
                 Ok(None)
             }
             // The range now holds other extents, or a hole.
-            _ => self.emit_contents(ino, Part::Map { from: start, to: end }, page),
+            _ => self.emit_contents(ino, PartialRecord::Map { from: start, to: end }, page),
         }
     }
 
@@ -453,7 +458,7 @@ impl Differ<'_> {
         was: Option<Inode>,
         is: Option<Inode>,
         page: &mut PageBuilder,
-    ) -> Result<Option<Part>, ViewError> {
+    ) -> Result<Option<PartialRecord>, ViewError> {
         let Some(is) = is else {
             // An unlinked inode must be deleted too, with its contents.
             let there = self.was.map(|(was, _)| records::inode_if(was, self.volume, ino)).transpose()?.flatten();
@@ -468,25 +473,30 @@ impl Differ<'_> {
         let labels = is.extension.iter().flat_map(|extension| &extension.labels).map(String::len);
         let bytes = 100 + is.target.len() + lists.chain(labels).sum::<usize>();
         page.push(Delta::Inode { ino, inode: Box::new(is) }, bytes);
-        if whole { self.emit_contents(ino, Part::Map { from: 0, to: MAX_FILE }, page) } else { Ok(None) }
+        if whole { self.emit_contents(ino, PartialRecord::Map { from: 0, to: MAX_FILE }, page) } else { Ok(None) }
     }
 
     /// Emits an inode's extents and attributes, starting at `part`.
-    fn emit_contents(&self, ino: Ino, mut part: Part, page: &mut PageBuilder) -> Result<Option<Part>, ViewError> {
+    fn emit_contents(
+        &self,
+        ino: Ino,
+        mut part: PartialRecord,
+        page: &mut PageBuilder,
+    ) -> Result<Option<PartialRecord>, ViewError> {
         let (_, Some(is)) = self.inode_states(ino, page)? else { return Ok(None) };
-        if let Part::Map { from, to } = part {
+        if let PartialRecord::Map { from, to } = part {
             if is.kind == Kind::File
                 && let Some(next) = self.map(ino, &is, Span { start: from, end: to.max(from) }, page)?
             {
-                return Ok(Some(Part::Map { from: next, to }));
+                return Ok(Some(PartialRecord::Map { from: next, to }));
             }
             if to < MAX_FILE {
                 return Ok(None);
             }
-            part = Part::Attributes { after: Bytes::new() };
+            part = PartialRecord::Attributes { after: Bytes::new() };
         }
         match part {
-            Part::Attributes { after } if is.xattr_list > 0 => self.attributes(ino, &after, page),
+            PartialRecord::Attributes { after } if is.xattr_list > 0 => self.attributes(ino, &after, page),
             _ => Ok(None),
         }
     }
@@ -516,7 +526,7 @@ impl Differ<'_> {
         Ok(next)
     }
 
-    fn attributes(&self, ino: Ino, after: &Bytes, page: &mut PageBuilder) -> Result<Option<Part>, ViewError> {
+    fn attributes(&self, ino: Ino, after: &Bytes, page: &mut PageBuilder) -> Result<Option<PartialRecord>, ViewError> {
         let (mut from, to) = keys::xattrs(self.volume, ino);
         if !after.is_empty() {
             from = from.max([&after[..], &[0]].concat().into());
@@ -534,7 +544,7 @@ impl Differ<'_> {
             last = Bytes::copy_from_slice(key);
             Ok(ControlFlow::Continue(()))
         })?;
-        Ok(more.then_some(Part::Attributes { after: last }))
+        Ok(more.then_some(PartialRecord::Attributes { after: last }))
     }
 }
 

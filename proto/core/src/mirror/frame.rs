@@ -5,9 +5,10 @@
 
 use bytes::Bytes;
 
-use super::delta::{Page, Place};
+use super::delta::{DeltaCursor, Page};
 use crate::access::guard::Mirrored;
 use crate::codec::{self, CodecError};
+pub use crate::deprecated::mirror_frame::*;
 use crate::governance::Policy;
 use crate::governance::catalog::CatalogEntry;
 use crate::governance::protection::Protection;
@@ -31,7 +32,7 @@ pub const MAX_SKIP: u32 = 8;
 
 /// A request from a mirror's destination to its source.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ask {
+pub enum MirrorRequest {
     /// The first request on each connection, which identifies the caller. The response is `Hello`.
     Hello(Hello),
     /// Asks for a volume's latest snapshot. The response is `Offered`, and the offered snapshots are retained until
@@ -46,7 +47,7 @@ pub enum Ask {
         /// The later snapshot.
         to: Epoch,
         /// The cursor at which the page starts.
-        place: Place,
+        place: DeltaCursor,
     },
     /// Prefetches a later page. The response is `Later`, or `Done` if there are not that many pages.
     Later {
@@ -57,7 +58,7 @@ pub enum Ask {
         /// The later snapshot.
         to: Epoch,
         /// The cursor from which pages are counted.
-        place: Place,
+        place: DeltaCursor,
         /// The number of pages to skip, at most [`MAX_SKIP`].
         skip: u32,
     },
@@ -150,7 +151,7 @@ pub enum Ask {
 
 /// A response from a mirror's source.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Told {
+pub enum MirrorResponse {
     /// Identifies the responder.
     Hello(Hello),
     /// The snapshots that a volume offers.
@@ -160,7 +161,7 @@ pub enum Told {
     /// A prefetched page, with its starting cursor, which the requester does not know yet.
     Later {
         /// The cursor at which the page starts.
-        at: Place,
+        at: DeltaCursor,
         /// The page.
         page: Box<Page>,
     },
@@ -263,9 +264,9 @@ pub struct Offered {
     /// The source volume's id.
     pub volume: VolumeId,
     /// The newest common snapshot, with its epoch on the source; its id is 0 if there is none.
-    pub base: super::Point,
+    pub base: super::CommonSnapshot,
     /// The newest snapshot; equal to `base` if there is nothing new.
-    pub latest: super::Point,
+    pub latest: super::CommonSnapshot,
     /// The name of `latest`.
     pub name: Name,
     /// The bytes that the volume held at `latest`.
@@ -295,7 +296,7 @@ fn alpn_name(level: u32) -> Vec<u8> {
 }
 
 /// Encodes a request.
-pub fn encode_ask(ask: &Ask) -> Bytes {
+pub fn encode_ask(ask: &MirrorRequest) -> Bytes {
     codec::encode(ask)
 }
 
@@ -303,12 +304,12 @@ pub fn encode_ask(ask: &Ask) -> Bytes {
 ///
 /// # Errors
 /// [`CodecError`] if the bytes are not an output of [`encode_ask`].
-pub fn decode_ask(bytes: &[u8]) -> Result<Ask, CodecError> {
+pub fn decode_ask(bytes: &[u8]) -> Result<MirrorRequest, CodecError> {
     codec::decode(bytes)
 }
 
 /// Encodes a response.
-pub fn encode_told(message: &Told) -> Bytes {
+pub fn encode_told(message: &MirrorResponse) -> Bytes {
     codec::encode(message)
 }
 
@@ -316,7 +317,7 @@ pub fn encode_told(message: &Told) -> Bytes {
 ///
 /// # Errors
 /// [`CodecError`] if the bytes are not an output of [`encode_told`].
-pub fn decode_told(bytes: &[u8]) -> Result<Told, CodecError> {
+pub fn decode_told(bytes: &[u8]) -> Result<MirrorResponse, CodecError> {
     codec::decode(bytes)
 }
 

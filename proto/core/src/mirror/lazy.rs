@@ -11,9 +11,9 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::{Book, book};
+use super::{MirrorState, read_state};
 use crate::ids::{ChunkId, Ino, SpaceId, VolumeId};
-use crate::machine::NamedChunk;
+use crate::machine::ReferencedChunk;
 use crate::name::Name;
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Dirent, ExtentBody, Kind};
@@ -97,14 +97,14 @@ pub fn origin(view: &dyn View, space: SpaceId, chunk: ChunkId) -> Result<ChunkId
 /// # Errors
 /// The store failed.
 pub fn reports(view: &dyn View, volume: VolumeId) -> Result<Vec<Reported>, ViewError> {
-    let followers = book(view, volume)?.followers;
+    let followers = read_state(view, volume)?.followers;
     followers
         .iter()
         .filter_map(|follower| records::get(view, &keys::report(volume, follower.token)).transpose())
         .collect()
 }
 
-pub(super) fn store_report(tx: &mut Tx<'_>, state: &Book, report: &Report) -> Result<(), Fail> {
+pub(super) fn store_report(tx: &mut Tx<'_>, state: &MirrorState, report: &Report) -> Result<(), Fail> {
     let encoded = codec::encode(&Reported { heard: tx.now, report: report.clone() });
     Refusal::check_size("the report", encoded.len() as u64, MAX_REPORT_BYTES)?;
 
@@ -115,7 +115,7 @@ pub(super) fn store_report(tx: &mut Tx<'_>, state: &Book, report: &Report) -> Re
 }
 
 /// Removes the reports of the mirrors that a change of the state removes.
-pub(super) fn drop_reports(tx: &mut Tx<'_>, before: &Book, state: &Book) {
+pub(super) fn drop_reports(tx: &mut Tx<'_>, before: &MirrorState, state: &MirrorState) {
     let remaining: std::collections::BTreeSet<u64> = state.followers.iter().map(|follower| follower.token).collect();
     for gone in before.followers.iter().filter(|follower| !remaining.contains(&follower.token)) {
         let key = keys::report(tx.volume, gone.token);
@@ -209,7 +209,7 @@ impl Walk {
     ///
     /// # Errors
     /// The store failed.
-    pub fn page(&mut self, view: &dyn View) -> Result<Option<Vec<(Bytes, NamedChunk)>>, ViewError> {
+    pub fn page(&mut self, view: &dyn View) -> Result<Option<Vec<(Bytes, ReferencedChunk)>>, ViewError> {
         let mut found = Vec::new();
         let mut read = 0;
         while read < PAGE_RECORDS
@@ -242,7 +242,7 @@ impl Walk {
         view: &dyn View,
         ino: Ino,
         mut offset: u64,
-        found: &mut Vec<(Bytes, NamedChunk)>,
+        found: &mut Vec<(Bytes, ReferencedChunk)>,
     ) -> Result<usize, ViewError> {
         let Some(inode) = records::inode_if(view, self.volume, ino)? else { return Ok(0) };
 
@@ -257,7 +257,7 @@ impl Walk {
             let Some(extent) = records::extent(key, value)? else { return Ok(ControlFlow::Continue(())) };
             offset = extent.span().end;
             if let ExtentBody::Chunk { chunk, pg, chunk_len: len, .. } = extent.body {
-                found.push((Bytes::copy_from_slice(key), NamedChunk { chunk, pg, len }));
+                found.push((Bytes::copy_from_slice(key), ReferencedChunk { chunk, pg, len }));
             }
             Ok(ControlFlow::Continue(()))
         })?;

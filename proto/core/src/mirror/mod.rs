@@ -7,7 +7,7 @@
 //! consistent states ([`step`]).
 //!
 //! Invariants: a [`Delta`] describes a state in the later snapshot, not an operation, so repeating or reordering deltas
-//! gives the same result. An interrupted transfer can therefore resume from a [`Place`] earlier than the last applied
+//! gives the same result. An interrupted transfer can therefore resume from a [`DeltaCursor`] earlier than the last applied
 //! delta. A partial transfer is rolled back the same way, by applying deltas that describe the old state ([`step`],
 //! `Undo`); `promote` and `reverse` need nothing more.
 //!
@@ -30,13 +30,14 @@ pub mod verify;
 
 use std::ops::ControlFlow;
 
-pub use self::delta::{Delta, Place};
+pub use self::delta::{Delta, DeltaCursor};
 pub use self::op::MirrorOp;
 pub use self::step::MirrorStep;
-pub use self::terms::Terms;
+pub use self::terms::MirrorPolicy;
 pub use self::verify::Check;
 use crate::broken::{self, Variant};
 use crate::codec;
+pub use crate::deprecated::mirror::*;
 use crate::ids::{Epoch, SiteId, VolumeId};
 use crate::keys;
 use crate::name::Name;
@@ -54,20 +55,20 @@ pub const MAX_FOLLOWERS: usize = 64;
 /// The name prefix of snapshots taken for mirrors.
 pub const PREFIX: &str = "mirror-";
 
-/// A volume's mirror state, as a destination and as a source. Also available as [`MirrorState`].
+/// A volume's mirror state, as a destination and as a source.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Book {
+pub struct MirrorState {
     /// The mirror of which this volume is the destination, or was until it was promoted.
-    pub target: Option<Target>,
+    pub target: Option<DestinationState>,
     /// The mirrors of which this volume is the source.
-    pub followers: Vec<Follower>,
+    pub followers: Vec<MirrorDestination>,
     /// Snapshots that exist only for mirrors. Each is deleted once no mirror needs it.
     pub made: Vec<Epoch>,
 }
 
 /// A snapshot that two sites have in common.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Point {
+pub struct CommonSnapshot {
     /// The snapshot's id, which is the same on both sites; 0 stands for an empty volume.
     pub id: u64,
     /// Its epoch on the site that reports it.
@@ -78,7 +79,7 @@ pub struct Point {
 
 /// The state of a mirror on its destination volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Target {
+pub struct DestinationState {
     /// A random number that identifies the mirror.
     pub token: u64,
     /// The source site.
@@ -88,20 +89,20 @@ pub struct Target {
     /// The source volume's name.
     pub volume: String,
     /// The schedule and bandwidth limit.
-    pub terms: Terms,
+    pub terms: MirrorPolicy,
     /// The run state.
     pub state: State,
     /// The candidates for the base: snapshots that existed when the mirror was created. Cleared once the source
     /// confirms one.
-    pub known: Vec<Point>,
+    pub known: Vec<CommonSnapshot>,
     /// The snapshot that the head equals when no transfer is in progress.
-    pub base: Point,
+    pub base: CommonSnapshot,
     /// The transfer in progress.
     pub transfer: Option<Transfer>,
     /// The last local time at which the source was known to have nothing newer than the base; 0 if not yet known.
     pub current: Timestamp,
     /// The last error, while it persists.
-    pub trouble: Option<Trouble>,
+    pub trouble: Option<MirrorFailure>,
     /// The most recent transfers, oldest first.
     pub history: Vec<Done>,
     /// The last verification against the source.
@@ -125,7 +126,7 @@ pub enum State {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transfer {
     /// The snapshot being transferred. Epochs here are those of the source.
-    pub to: Point,
+    pub to: CommonSnapshot,
     /// That snapshot's name.
     pub name: Option<Name>,
     /// The epoch of the base on the source; 0 for a full transfer.
@@ -133,7 +134,7 @@ pub struct Transfer {
     /// The source volume's id.
     pub volume: VolumeId,
     /// The cursor up to which all deltas are applied.
-    pub place: Place,
+    pub place: DeltaCursor,
     /// Whether all deltas are applied.
     pub complete: bool,
     /// Whether this is a rollback of the head: to the base, or to the published snapshot if the mirror is ending.
@@ -143,12 +144,12 @@ pub struct Transfer {
     /// The bytes by which the volume grows: a lower bound on the data that is sent or deduplicated.
     pub bytes: u64,
     /// The statistics so far.
-    pub tally: Tally,
+    pub tally: TransferStats,
 }
 
 /// The statistics of a transfer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct TransferStats {
     /// Deltas received.
     pub deltas: u64,
     /// Chunks received.
@@ -163,18 +164,18 @@ pub struct Tally {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Done {
     /// The snapshot that it published.
-    pub point: Point,
+    pub point: CommonSnapshot,
     /// When it began.
     pub began: Timestamp,
     /// When the snapshot was published.
     pub shown: Timestamp,
     /// Its statistics.
-    pub tally: Tally,
+    pub tally: TransferStats,
 }
 
 /// The error that blocks a mirror.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Trouble {
+pub struct MirrorFailure {
     /// When it first occurred.
     pub since: Timestamp,
     /// The error message.
@@ -183,8 +184,8 @@ pub struct Trouble {
 
 /// The state that a source keeps about one of its destinations.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Follower {
-    /// As in [`Target::token`].
+pub struct MirrorDestination {
+    /// As in [`DestinationState::token`].
     pub token: u64,
     /// The destination site.
     pub site: SiteId,
@@ -193,16 +194,16 @@ pub struct Follower {
     /// The destination volume's name.
     pub volume: String,
     /// The snapshots retained for it, oldest first: the last one that it has, and those offered since.
-    pub held: Vec<Point>,
+    pub held: Vec<CommonSnapshot>,
     /// When it was last seen.
     pub heard: Timestamp,
 }
 
-impl Tally {
+impl TransferStats {
     /// The field-wise saturating sum.
     #[must_use]
-    pub fn and(self, more: Tally) -> Tally {
-        Tally {
+    pub fn and(self, more: TransferStats) -> TransferStats {
+        TransferStats {
             deltas: self.deltas.saturating_add(more.deltas),
             chunks: self.chunks.saturating_add(more.chunks),
             sent_bytes: self.sent_bytes.saturating_add(more.sent_bytes),
@@ -211,14 +212,14 @@ impl Tally {
     }
 }
 
-impl Target {
+impl DestinationState {
     /// Whether the volume is still a read-only destination, which only the mirror modifies.
     pub fn follows(&self) -> bool {
         !matches!(self.state, State::Promoted(_))
     }
 
     /// Whether `follower` is this mirror's current or former source volume.
-    pub fn is(&self, follower: &Follower) -> bool {
+    pub fn is(&self, follower: &MirrorDestination) -> bool {
         (self.site, &self.volume) == (follower.site, &follower.volume)
     }
 
@@ -244,14 +245,15 @@ impl Target {
     }
 }
 
-impl Book {
+impl MirrorState {
     /// Whether any mirror needs the snapshot of `epoch`.
     fn needs(&self, epoch: Epoch) -> bool {
         let limit = if broken::is(Variant::BaseReleased) { 1 } else { usize::MAX };
         let mut held = self.followers.iter().flat_map(|follower| follower.held.iter().rev().take(limit));
         let held = held.any(|point| point.epoch == epoch);
-        let of_target =
-            |target: &Target| target.base.epoch == epoch || target.known.iter().any(|point| point.epoch == epoch);
+        let of_target = |target: &DestinationState| {
+            target.base.epoch == epoch || target.known.iter().any(|point| point.epoch == epoch)
+        };
         held || self.target.as_ref().is_some_and(of_target)
     }
 }
@@ -307,20 +309,20 @@ pub fn is_flattened(view: &dyn View, volume: VolumeId) -> Result<bool, ViewError
 ///
 /// # Errors
 /// The store failed.
-pub fn book(view: &dyn View, volume: VolumeId) -> Result<Book, ViewError> {
+pub fn read_state(view: &dyn View, volume: VolumeId) -> Result<MirrorState, ViewError> {
     Ok(records::get(view, &keys::mirror(volume))?.unwrap_or_default())
 }
 
 /// Whether a transfer is in progress, so that the volume's directory entries and inodes may be inconsistent.
 pub(crate) fn is_building(view: &dyn View, volume: VolumeId) -> Result<bool, ViewError> {
-    Ok(book(view, volume)?.target.is_some_and(|target| target.transfer.is_some()))
+    Ok(read_state(view, volume)?.target.is_some_and(|target| target.transfer.is_some()))
 }
 
 /// The mirror state of every volume in the group that has any.
 ///
 /// # Errors
 /// The store failed.
-pub fn books(view: &dyn View) -> Result<Vec<(VolumeId, Book)>, ViewError> {
+pub fn read_states(view: &dyn View) -> Result<Vec<(VolumeId, MirrorState)>, ViewError> {
     let mut found = Vec::new();
     records::scan(view, keys::mirrors(), |key, value| {
         let volume = keys::head_volume(key).map_err(|err| damaged(key, &err))?;
@@ -329,9 +331,3 @@ pub fn books(view: &dyn View) -> Result<Vec<(VolumeId, Book)>, ViewError> {
     })?;
     Ok(found)
 }
-
-/// A volume's mirror state, as a destination and as a source.
-pub type MirrorState = Book;
-
-/// A mirror's schedule and bandwidth limit.
-pub type MirrorPolicy = Terms;

@@ -3,7 +3,7 @@
 //! The source offers each of them in turn, oldest first, before it takes one of its own. The destination publishes them
 //! like any other, and keeps them until the source has deleted them.
 
-use super::{Book, Target, book, is_for_mirrors};
+use super::{DestinationState, MirrorState, is_for_mirrors, read_state};
 use crate::ids::{Epoch, VolumeId};
 use crate::level::FeatureLevel;
 use crate::namespace::fail::Fail;
@@ -65,7 +65,7 @@ fn with_ids(view: &dyn View, volume: VolumeId) -> Result<Vec<Snapshot>, ViewErro
 /// The store failed.
 pub fn outdated(view: &dyn View, volume: VolumeId, listed: &[Listed]) -> Result<Vec<(Epoch, Option<bool>)>, ViewError> {
     let listed: std::collections::BTreeMap<u64, bool> = listed.iter().copied().collect();
-    let state = book(view, volume)?;
+    let state = read_state(view, volume)?;
     // Another volume may have taken the source's name, and these snapshots may be all that is left of the first.
     if state.target.as_ref().is_none_or(|target| !listed.contains_key(&target.base.id)) {
         return Ok(Vec::new());
@@ -108,7 +108,11 @@ pub(super) fn adopt(tx: &mut Tx<'_>, epoch: Epoch, made: Timestamp) -> Result<bo
 }
 
 /// Applies a result of [`outdated`].
-pub(super) fn update(tx: &mut Tx<'_>, target: &Target, changes: &[(Epoch, Option<bool>)]) -> Result<(), Fail> {
+pub(super) fn update(
+    tx: &mut Tx<'_>,
+    target: &DestinationState,
+    changes: &[(Epoch, Option<bool>)],
+) -> Result<(), Fail> {
     let Some(mut epochs) = carried(&tx.out, tx.volume)? else { return Ok(()) };
     for (epoch, there) in changes.iter().take(MAX_CHANGED) {
         let is_in_use = *epoch == tx.head.shown || *epoch == target.base.epoch;
@@ -139,7 +143,7 @@ pub(super) fn is_users(view: &dyn View, snapshot: &Snapshot) -> Result<bool, Vie
 
 /// Fails if a mirror is receiving a named snapshot, or goes on from it. The reason is stored, and must not change.
 pub(crate) fn require_not_held(view: &dyn View, volume: VolumeId, snapshot: &Snapshot) -> Result<(), Fail> {
-    let Book { followers, .. } = book(view, volume)?;
+    let MirrorState { followers, .. } = read_state(view, volume)?;
     let holder = followers.iter().find(|follower| follower.held.iter().any(|point| point.epoch == snapshot.epoch));
     match holder {
         Some(holder) if is_users(view, snapshot)? => {

@@ -6,7 +6,7 @@
 use std::ops::ControlFlow;
 
 use super::step::{changed_since, delete_unneeded_snapshots, promote, require_no_leases, write};
-use super::{Book, Check, Point, State, Target, Terms, Transfer, book};
+use super::{Check, CommonSnapshot, DestinationState, MirrorPolicy, MirrorState, State, Transfer, read_state};
 use crate::ids::{Ino, SiteId};
 use crate::keys;
 use crate::name::Name;
@@ -38,7 +38,7 @@ pub enum MirrorOp {
         /// The source volume's name.
         volume: String,
         /// The schedule and bandwidth limit.
-        terms: Terms,
+        terms: MirrorPolicy,
         /// The name of the snapshot that preserves the current contents.
         keep: Name,
     },
@@ -50,7 +50,7 @@ pub enum MirrorOp {
     /// Replaces the schedule and bandwidth limit. Returns `Done`.
     Change {
         /// The complete new policy.
-        terms: Terms,
+        terms: MirrorPolicy,
     },
     /// Requests a comparison of the published snapshot with the source, to run when no transfer is in progress. Returns
     /// `Done`.
@@ -90,7 +90,7 @@ pub(crate) fn intercept(tx: &mut Tx<'_>, op: &Op) -> Result<Option<Outcome>, Fai
         // never had.
         Op::DropSnapshot { name } | Op::ProtectSnapshot { name, .. } => {
             let (_, snapshot) = named(&tx.out, tx.volume, name)?;
-            if snapshot.epoch == tx.head.shown || book(&tx.out, tx.volume)?.needs(snapshot.epoch) {
+            if snapshot.epoch == tx.head.shown || read_state(&tx.out, tx.volume)?.needs(snapshot.epoch) {
                 return Err(Refusal::InUse { why: format!("snapshot {name} is what a mirror goes on from") }.into());
             }
             Ok(None)
@@ -111,11 +111,11 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &MirrorOp) -> Result<Outcome, Fail> {
         super::lazy::refuse(&tx.out, tx.volume)?;
     }
 
-    let mut state = book(&tx.out, tx.volume)?;
+    let mut state = read_state(&tx.out, tx.volume)?;
     let before = state.clone();
     let done = match op {
         MirrorOp::Follow { token, site, site_name, volume, terms: policy, keep } => {
-            let target = Target {
+            let target = DestinationState {
                 token: *token,
                 site: *site,
                 site_name: site_name.clone(),
@@ -123,7 +123,7 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &MirrorOp) -> Result<Outcome, Fail> {
                 terms: *policy,
                 state: State::Running,
                 known: Vec::new(),
-                base: Point::default(),
+                base: CommonSnapshot::default(),
                 transfer: None,
                 current: Timestamp::default(),
                 trouble: None,
@@ -133,7 +133,7 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &MirrorOp) -> Result<Outcome, Fail> {
             follow(tx, &mut state, target, keep)
         }
         MirrorOp::Pause { on } => match mirror(&mut state)? {
-            Target { state: State::Ending, .. } => Err(Refusal::Undoing { volume: tx.volume }.into()),
+            DestinationState { state: State::Ending, .. } => Err(Refusal::Undoing { volume: tx.volume }.into()),
             target => {
                 target.state = if *on { State::Paused } else { State::Running };
                 target.trouble = None;
@@ -145,7 +145,7 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &MirrorOp) -> Result<Outcome, Fail> {
             Ok(())
         }
         MirrorOp::Verify | MirrorOp::VerifyDeep => match mirror(&mut state)? {
-            Target { base: Point { id: 0, .. }, .. } => {
+            DestinationState { base: CommonSnapshot { id: 0, .. }, .. } => {
                 Err(Refusal::Invalid { why: "nothing has arrived whole yet".into() }.into())
             }
             target => {
@@ -177,7 +177,7 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &MirrorOp) -> Result<Outcome, Fail> {
         Ok(()) => {
             if *op == MirrorOp::Forget {
                 super::named::set_carrying(tx, false)?;
-                state = Book { made: state.made, ..Book::default() };
+                state = MirrorState { made: state.made, ..MirrorState::default() };
             }
             delete_unneeded_snapshots(tx, &mut state)?;
         }
@@ -193,16 +193,16 @@ fn not_a_mirror() -> Fail {
     Refusal::Invalid { why: "the volume is no mirror: `weft mirror list` shows those there are".into() }.into()
 }
 
-fn mirror(state: &mut Book) -> Result<&mut Target, Fail> {
+fn mirror(state: &mut MirrorState) -> Result<&mut DestinationState, Fail> {
     state.target.as_mut().filter(|target| target.follows()).ok_or_else(not_a_mirror)
 }
 
-fn validated(policy: Terms) -> Result<Terms, Fail> {
+fn validated(policy: MirrorPolicy) -> Result<MirrorPolicy, Fail> {
     if policy.is_valid() { Ok(policy) } else { Err(Refusal::Invalid { why: "a day has 24 hours".into() }.into()) }
 }
 
 /// Promotes a mirror if its head equals the published snapshot, and otherwise starts the rollback to it.
-fn end(tx: &mut Tx<'_>, target: &mut Target) -> Result<(), Fail> {
+fn end(tx: &mut Tx<'_>, target: &mut DestinationState) -> Result<(), Fail> {
     if !target.follows() {
         return Ok(());
     }
@@ -220,7 +220,7 @@ fn end(tx: &mut Tx<'_>, target: &mut Target) -> Result<(), Fail> {
 }
 
 /// Cancels a mirror that has not changed anything yet, keeping the snapshots that the volume shares with other sites.
-fn cancel_follow(tx: &mut Tx<'_>, state: &mut Book) -> Result<(), Fail> {
+fn cancel_follow(tx: &mut Tx<'_>, state: &mut MirrorState) -> Result<(), Fail> {
     let Some(mut target) = state.target.take() else { return Err(not_a_mirror()) };
     promote(tx, &mut target)?;
     // The volume becomes the other one's source again, or returns to being a promoted mirror.
@@ -233,11 +233,11 @@ fn cancel_follow(tx: &mut Tx<'_>, state: &mut Book) -> Result<(), Fail> {
 
 /// The existing snapshots that this volume shares with its destinations and its former source. `only` restricts the
 /// result to one remote volume.
-fn shared(tx: &Tx<'_>, state: &Book, only: Option<(SiteId, &String)>) -> Result<Vec<Point>, Fail> {
+fn shared(tx: &Tx<'_>, state: &MirrorState, only: Option<(SiteId, &String)>) -> Result<Vec<CommonSnapshot>, Fail> {
     let followers = state.followers.iter().map(|known| ((known.site, &known.volume), &known.held[..]));
     let former = state.target.iter().filter(|known| known.base.id != 0);
     let former = former.map(|known| ((known.site, &known.volume), std::slice::from_ref(&known.base)));
-    let mut points: Vec<Point> = Vec::new();
+    let mut points: Vec<CommonSnapshot> = Vec::new();
     for (_, held) in followers.chain(former).filter(|(whose, _)| only.is_none_or(|only| only == *whose)) {
         for point in held {
             match of_epoch(&tx.out, tx.volume, point.epoch) {
@@ -252,14 +252,14 @@ fn shared(tx: &Tx<'_>, state: &Book, only: Option<(SiteId, &String)>) -> Result<
     Ok(points)
 }
 
-fn follow(tx: &mut Tx<'_>, state: &mut Book, mut target: Target, keep: &Name) -> Result<(), Fail> {
+fn follow(tx: &mut Tx<'_>, state: &mut MirrorState, mut target: DestinationState, keep: &Name) -> Result<(), Fail> {
     let volume = tx.volume;
     super::require_flattened(&tx.head)?;
     target.terms = validated(target.terms)?;
     match &state.target {
         Some(known) if known.token == target.token => return Ok(()),
         Some(known) if known.follows() => {
-            let Target { site_name, volume, .. } = known;
+            let DestinationState { site_name, volume, .. } = known;
             let why = format!("it follows {site_name}:{volume} already: `weft mirror delete` ends that");
             return Err(Refusal::Invalid { why }.into());
         }

@@ -6,8 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::delta::Place;
+use super::delta::DeltaCursor;
 use crate::broken::{self, Variant};
+pub use crate::deprecated::mirror_plan::*;
 use crate::ids::ChunkId;
 
 /// The maximum number of pages that are requested but not yet applied.
@@ -31,7 +32,7 @@ pub struct MissingChunk {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Request the page at this cursor, then call [`Planner::page`] or [`Planner::no_page`].
-    Ask(Place),
+    Ask(DeltaCursor),
     /// Fetch and store a chunk, then call [`Planner::stored`] or [`Planner::failed`].
     Fetch(MissingChunk),
     /// Apply the oldest pending page, then call [`Planner::laid`].
@@ -45,7 +46,7 @@ pub enum Action {
 pub struct Planner {
     linked: bool,
     /// The cursor of the next page to request; `None` once the last page has arrived.
-    next: Option<Place>,
+    next: Option<DeltaCursor>,
     asked: bool,
     /// The missing chunks of each page that is not yet applied.
     pages: VecDeque<BTreeSet<ChunkId>>,
@@ -60,7 +61,7 @@ pub struct Planner {
 
 impl Planner {
     /// Resumes at a cursor; `None` if all pages are already applied.
-    pub fn new(next: Option<Place>) -> Planner {
+    pub fn new(next: Option<DeltaCursor>) -> Planner {
         Planner { next, max_bytes: MAX_BYTES, ..Planner::default() }
     }
 
@@ -95,7 +96,7 @@ impl Planner {
     }
 
     /// Reports a received page. `wanted` lists the missing chunks that it references.
-    pub fn page(&mut self, next: Option<Place>, wanted: Vec<MissingChunk>) {
+    pub fn page(&mut self, next: Option<DeltaCursor>, wanted: Vec<MissingChunk>) {
         self.asked = false;
         self.next = next;
         let mut lacking = BTreeSet::new();
@@ -157,14 +158,6 @@ impl Planner {
     }
 }
 
-/// The former name of [`Action`].
-#[deprecated(note = "use `Action`")]
-pub type Todo = Action;
-
-/// The former name of [`MissingChunk`].
-#[deprecated(note = "use `MissingChunk`")]
-pub type Want = MissingChunk;
-
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
@@ -173,8 +166,8 @@ mod tests {
     use super::*;
     use crate::ids::ClientId;
 
-    fn place(page: usize) -> Place {
-        Place { key: Bytes::from(vec![page as u8 + 1]), ..Place::default() }
+    fn place(page: usize) -> DeltaCursor {
+        DeltaCursor { key: Bytes::from(vec![page as u8 + 1]), ..DeltaCursor::default() }
     }
 
     fn want(number: u8) -> MissingChunk {

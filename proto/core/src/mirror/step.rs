@@ -2,13 +2,15 @@
 
 use std::ops::ControlFlow;
 
-use super::delta::{Delta, Differ, Place};
+use super::delta::{Delta, DeltaCursor, Differ};
 use super::{
-    Book, Check, Done, Follower, MAX_FOLLOWERS, PREFIX, Point, State, Tally, Target, Transfer, Trouble, copies,
+    Check, CommonSnapshot, DestinationState, Done, MAX_FOLLOWERS, MirrorDestination, MirrorFailure, MirrorState,
+    PREFIX, State, Transfer, TransferStats, copies,
 };
-use super::{apply, book, lazy, named};
+use super::{apply, lazy, named, read_state};
 use crate::broken::{self, Variant};
 use crate::codec;
+pub use crate::deprecated::mirror_step::*;
 use crate::ids::{ChunkId, ClientId, Epoch, Ino, VolumeId};
 use crate::keys;
 use crate::level::FeatureLevel;
@@ -45,7 +47,7 @@ const PROMOTION_INO_GAP: u64 = 1 << 24;
 pub enum MirrorStep {
     /// Retains these snapshots for a destination. Earlier holds are kept, because the request may be a delayed one from
     /// a former leader. Returns `Done`.
-    Hold(Box<Follower>),
+    Hold(Box<MirrorDestination>),
     /// Releases the snapshots before `keep` that are retained for a destination. Returns `Done`.
     Release {
         /// The mirror's token.
@@ -67,7 +69,7 @@ pub enum MirrorStep {
         transfer: Box<Transfer>,
     },
     /// Applies a batch of deltas. Returns `Stepped`; if `more` is set, the same step must be proposed again.
-    Lay(Box<Laid>),
+    Lay(Box<DeltaBatch>),
     /// Publishes a completed transfer to readers. Returns `Done`.
     Publish {
         /// The id of the source's snapshot.
@@ -95,14 +97,14 @@ pub enum MirrorStep {
     /// Marks a new volume as a [lazy mirror](super::lazy), before it follows its source. Returns `Done`.
     MakeLazy,
     /// As `Lay`, for a lazy mirror: the new chunks are not stored, and get locators.
-    LayLazily(Box<Laid>),
+    LayLazily(Box<DeltaBatch>),
     /// Stores what a lazy mirror of this volume has reported. Returns `Done`.
     Report(Box<lazy::Report>),
 }
 
 /// A batch of deltas whose chunks are all stored locally.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Laid {
+pub struct DeltaBatch {
     /// The id of the snapshot being transferred.
     pub to: u64,
     /// The client that stored the new chunks.
@@ -112,16 +114,16 @@ pub struct Laid {
     /// The new local chunks, with their origins.
     pub copies: Vec<(ChunkId, ChunkId)>,
     /// The transfer's cursor after this batch.
-    pub place: Option<Place>,
+    pub place: Option<DeltaCursor>,
     /// Whether this is the last batch.
     pub complete: bool,
     /// The statistics of this batch.
-    pub tally: Tally,
+    pub tally: TransferStats,
 }
 
 /// Applies one step.
 pub(crate) fn step(tx: &mut Tx<'_>, step: &MirrorStep) -> Result<Outcome, Fail> {
-    let mut state = book(&tx.out, tx.volume)?;
+    let mut state = read_state(&tx.out, tx.volume)?;
     let before = state.clone();
     let outcome = match step {
         MirrorStep::Hold(follower) => hold(tx, &mut state, follower)?,
@@ -160,14 +162,14 @@ pub(crate) fn step(tx: &mut Tx<'_>, step: &MirrorStep) -> Result<Outcome, Fail> 
 }
 
 /// Writes the mirror state back if it changed.
-pub(crate) fn write(tx: &mut Tx<'_>, before: &Book, state: &Book) {
+pub(crate) fn write(tx: &mut Tx<'_>, before: &MirrorState, state: &MirrorState) {
     if state == before {
         return;
     }
     lazy::drop_reports(tx, before, state);
 
     let key = keys::mirror(tx.volume);
-    if *state == Book::default() {
+    if *state == MirrorState::default() {
         tx.out.remove(key);
     } else {
         tx.out.put(key, codec::encode(state));
@@ -178,7 +180,7 @@ fn invalid(why: &str) -> Fail {
     Refusal::Invalid { why: why.to_owned() }.into()
 }
 
-fn hold(tx: &mut Tx<'_>, state: &mut Book, follower: &Follower) -> Result<Outcome, Fail> {
+fn hold(tx: &mut Tx<'_>, state: &mut MirrorState, follower: &MirrorDestination) -> Result<Outcome, Fail> {
     for point in &follower.held {
         let snapshot = of_epoch(&tx.out, tx.volume, point.epoch)?;
         if named::is_users(&tx.out, &snapshot)? {
@@ -194,17 +196,17 @@ fn hold(tx: &mut Tx<'_>, state: &mut Book, follower: &Follower) -> Result<Outcom
     // A promoted volume whose former source now mirrors it stops being a destination. The check of the base rejects a
     // request delayed since an earlier reversal, which would release the current common snapshot.
     let followed =
-        |target: &Target| target.is(follower) && follower.held.iter().any(|point| point.id == target.base.id);
+        |target: &DestinationState| target.is(follower) && follower.held.iter().any(|point| point.id == target.base.id);
     if state.target.as_ref().is_some_and(|target| !target.follows() && followed(target)) {
         state.target = None;
     }
     // A volume is the destination of one mirror at a time. Tokens are unordered, so a new token inherits the holds of
     // the old one.
-    let same = |known: &Follower| {
+    let same = |known: &MirrorDestination| {
         known.token == follower.token || (known.site, &known.volume) == (follower.site, &follower.volume)
     };
     let before = state.followers.iter().filter(|known| same(known)).flat_map(|known| &known.held);
-    let mut held: Vec<Point> = before.chain(&follower.held).copied().collect();
+    let mut held: Vec<CommonSnapshot> = before.chain(&follower.held).copied().collect();
     held.sort_by_key(|point| point.epoch);
     held.dedup();
     if held.len() > MAX_RETAINED {
@@ -216,13 +218,13 @@ fn hold(tx: &mut Tx<'_>, state: &mut Book, follower: &Follower) -> Result<Outcom
     if state.followers.len() >= limit {
         return Err(Refusal::NoSpace { why: format!("the volume already has the maximum of {limit} mirrors") }.into());
     }
-    state.followers.push(Follower { held, heard: tx.now, ..follower.clone() });
+    state.followers.push(MirrorDestination { held, heard: tx.now, ..follower.clone() });
     Ok(Outcome::Done)
 }
 
 /// Adds to `made`, for garbage collection, the mirror snapshots that were never held because a node crashed after
 /// taking them. Only those older than `oldest` qualify: a later one may be about to be held for another mirror.
-fn adopt(tx: &Tx<'_>, state: &mut Book, oldest: Epoch) -> Result<(), ViewError> {
+fn adopt(tx: &Tx<'_>, state: &mut MirrorState, oldest: Epoch) -> Result<(), ViewError> {
     records::scan(&tx.out, keys::snapshots(tx.volume, NONE), |key, value| {
         let snapshot: Snapshot = codec::decode(value).map_err(|err| damaged(key, &err))?;
         if snapshot.epoch >= oldest {
@@ -243,7 +245,7 @@ fn protect(tx: &mut Tx<'_>, snapshot: Snapshot, on: bool) {
 }
 
 /// Deletes the mirror snapshots that no mirror needs any more.
-pub(crate) fn delete_unneeded_snapshots(tx: &mut Tx<'_>, state: &mut Book) -> Result<(), Fail> {
+pub(crate) fn delete_unneeded_snapshots(tx: &mut Tx<'_>, state: &mut MirrorState) -> Result<(), Fail> {
     let shown = tx.head.shown;
     let is_done = |epoch: &Epoch| *epoch != shown && !state.needs(*epoch);
     let done: Vec<Epoch> = state.made.iter().copied().filter(is_done).collect();
@@ -269,7 +271,12 @@ pub(crate) fn delete_unneeded_snapshots(tx: &mut Tx<'_>, state: &mut Book) -> Re
     Ok(())
 }
 
-fn follow(tx: &mut Tx<'_>, target: &mut Target, made: &mut Vec<Epoch>, step: &MirrorStep) -> Result<Outcome, Fail> {
+fn follow(
+    tx: &mut Tx<'_>,
+    target: &mut DestinationState,
+    made: &mut Vec<Epoch>,
+    step: &MirrorStep,
+) -> Result<Outcome, Fail> {
     match step {
         MirrorStep::Agree { id } => {
             let Some(base) = target.known.iter().find(|point| point.id == *id).copied() else {
@@ -327,7 +334,7 @@ fn follow(tx: &mut Tx<'_>, target: &mut Target, made: &mut Vec<Epoch>, step: &Mi
                 transfer if transfer.complete || broken::is(Variant::FlippedEarly) => transfer,
                 _ => return Err(invalid("the transfer is not complete")),
             };
-            target.base = Point { id: *id, epoch: publish_head(tx, made, name, *id)?, made: to.made };
+            target.base = CommonSnapshot { id: *id, epoch: publish_head(tx, made, name, *id)?, made: to.made };
             if named::adopt(tx, target.base.epoch, to.made)? {
                 made.retain(|epoch| *epoch != target.base.epoch);
             } else {
@@ -354,7 +361,7 @@ fn follow(tx: &mut Tx<'_>, target: &mut Target, made: &mut Vec<Epoch>, step: &Mi
             target.trouble = match &target.trouble {
                 _ if error.is_empty() => None,
                 Some(known) if known.why == *error => Some(known.clone()),
-                _ => Some(Trouble { since: tx.now, why: error.clone() }),
+                _ => Some(MirrorFailure { since: tx.now, why: error.clone() }),
             };
             Ok(Outcome::Done)
         }
@@ -382,7 +389,12 @@ fn publish_head(tx: &mut Tx<'_>, made: &mut Vec<Epoch>, name: &Name, id: u64) ->
 
 /// Handles the source having nothing newer than the base. Before the first transfer, readers may still see data that
 /// only this volume had. The head has been rolled back to the base by now, so this publishes it.
-fn publish_base(tx: &mut Tx<'_>, target: &mut Target, made: &mut Vec<Epoch>, asked: Timestamp) -> Result<(), Fail> {
+fn publish_base(
+    tx: &mut Tx<'_>,
+    target: &mut DestinationState,
+    made: &mut Vec<Epoch>,
+    asked: Timestamp,
+) -> Result<(), Fail> {
     let is_base = target.transfer.is_none() && target.known.is_empty() && target.base.id != 0;
     if !target.follows() || !is_base || !target.history.is_empty() {
         return Ok(());
@@ -392,12 +404,12 @@ fn publish_base(tx: &mut Tx<'_>, target: &mut Target, made: &mut Vec<Epoch>, ask
         let name = super::retaken_name(tx.head.epoch, target.base.id);
         target.base.epoch = publish_head(tx, made, &name, target.base.id)?;
     }
-    target.remember(Done { point: target.base, began: asked, shown: tx.now, tally: Tally::default() });
+    target.remember(Done { point: target.base, began: asked, shown: tx.now, tally: TransferStats::default() });
     Ok(())
 }
 
 /// The transfer of snapshot `to`, if it is still in progress.
-fn active_transfer(target: &mut Target, to: u64) -> Result<&mut Transfer, Fail> {
+fn active_transfer(target: &mut DestinationState, to: u64) -> Result<&mut Transfer, Fail> {
     let ending = target.state == State::Ending;
     let transfer = target.transfer.as_mut().filter(|transfer| transfer.to.id == to && !transfer.undo && !ending);
     transfer.ok_or_else(|| invalid("the transfer is no longer in progress"))
@@ -407,23 +419,23 @@ impl Transfer {
     /// A transfer that rolls back the head.
     pub(crate) fn undoing(now: Timestamp) -> Transfer {
         Transfer {
-            to: Point::default(),
+            to: CommonSnapshot::default(),
             name: None,
             from: NONE,
             volume: VolumeId(0),
-            place: Place::default(),
+            place: DeltaCursor::default(),
             complete: false,
             undo: true,
             began: now,
             bytes: 0,
-            tally: Tally::default(),
+            tally: TransferStats::default(),
         }
     }
 }
 
 /// Rolls back part of the head, and promotes the volume at the end if the mirror is ending. Quotas are ignored: the old
 /// state fitted once, and a quota lowered since must not block a promotion.
-fn undo(tx: &mut Tx<'_>, state: &mut Book) -> Result<Outcome, Fail> {
+fn undo(tx: &mut Tx<'_>, state: &mut MirrorState) -> Result<Outcome, Fail> {
     tx.unlimited = true;
     let Some(target) = state.target.as_mut().filter(|target| target.follows()) else {
         return Ok(Outcome::Stepped { more: false });
@@ -465,7 +477,7 @@ pub(crate) fn require_no_leases(tx: &Tx<'_>) -> Result<(), Fail> {
 }
 
 /// Makes the volume writable. No transfer may be in progress.
-pub(crate) fn promote(tx: &mut Tx<'_>, target: &mut Target) -> Result<(), Fail> {
+pub(crate) fn promote(tx: &mut Tx<'_>, target: &mut DestinationState) -> Result<(), Fail> {
     require_no_leases(tx)?;
     tx.head.shown = NONE;
     tx.head.next_ino = Ino(tx.head.next_ino.0.saturating_add(PROMOTION_INO_GAP)).min(Ino::MAX);
@@ -485,9 +497,9 @@ pub struct SourceStatus {
     /// Whether nothing has changed since `latest`.
     pub quiet: bool,
     /// The volume's own source, if it is itself a destination.
-    pub follows: Option<Target>,
+    pub follows: Option<DestinationState>,
     /// The snapshots already retained for this destination.
-    pub held: Vec<Point>,
+    pub held: Vec<CommonSnapshot>,
 }
 
 /// Determines what a volume can offer to the mirror `token`, whose destination has the snapshots with the ids `have`.
@@ -504,7 +516,7 @@ pub fn source_status(
         let head = records::head(view, volume)?;
         super::require_flattened(&head)?;
         lazy::refuse(view, volume)?;
-        let state = book(view, volume)?;
+        let state = read_state(view, volume)?;
         let mut base = None;
         let mut latest = None;
         let mut from = NONE;
@@ -517,7 +529,7 @@ pub fn source_status(
                 latest = Some(snapshot);
             }
         }
-        let follows = state.target.filter(Target::follows);
+        let follows = state.target.filter(DestinationState::follows);
         if let Some(target) = &follows {
             latest = latest.filter(|latest| latest.epoch == target.base.epoch && target.base.id != 0);
         }
@@ -582,19 +594,4 @@ pub(crate) fn changed_since(view: &dyn View, volume: VolumeId, epoch: Epoch) -> 
         Ok(ControlFlow::Break(()))
     })?;
     Ok(changed || lease::first_write_leased(view, volume)?.is_some())
-}
-
-/// The former name of [`SourceStatus`].
-#[deprecated(note = "use `SourceStatus`")]
-pub type Standing = SourceStatus;
-
-/// The former name of [`source_status`].
-#[deprecated(note = "use `source_status`")]
-pub fn standing(
-    view: &dyn View,
-    volume: VolumeId,
-    token: u64,
-    have: &[u64],
-) -> Result<Result<SourceStatus, Refusal>, ViewError> {
-    source_status(view, volume, token, have)
 }

@@ -1,12 +1,13 @@
 //! The policy of a mirror: its schedule and bandwidth limit.
 
+pub use crate::deprecated::mirror_terms::*;
 use crate::time::Timestamp;
 
 const DAY_MINUTES: u16 = 24 * 60;
 
-/// A mirror's schedule and bandwidth limit. Also available as [`super::MirrorPolicy`].
+/// A mirror's schedule and bandwidth limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Terms {
+pub struct MirrorPolicy {
     /// The polling interval in seconds; 0 for continuous replication.
     pub every_s: u32,
     /// The bandwidth limit in kilobits per second; 0 for none.
@@ -18,7 +19,7 @@ pub struct Terms {
     pub waits: bool,
 }
 
-impl Terms {
+impl MirrorPolicy {
     /// Whether `now` is within the transfer window.
     pub fn open(&self, now: Timestamp) -> bool {
         let (from, until) = self.window;
@@ -51,20 +52,20 @@ mod tests {
 
     #[test]
     fn a_window_may_span_midnight() {
-        let night = Terms { window: (22 * 60, 6 * 60), ..Terms::default() };
+        let night = MirrorPolicy { window: (22 * 60, 6 * 60), ..MirrorPolicy::default() };
         for (hour, minute, open) in
             [(22, 0, true), (23, 59, true), (0, 0, true), (5, 59, true), (6, 0, false), (21, 59, false)]
         {
             assert_eq!(night.open(at(hour, minute)), open, "{hour}:{minute}");
         }
-        let day = Terms { window: (8 * 60, 9 * 60), ..Terms::default() };
+        let day = MirrorPolicy { window: (8 * 60, 9 * 60), ..MirrorPolicy::default() };
         assert!(day.open(at(8, 30)) && !day.open(at(9, 0)) && !day.open(at(7, 59)));
-        assert!(Terms::default().open(at(3, 0)));
+        assert!(MirrorPolicy::default().open(at(3, 0)));
     }
 
     #[test]
     fn the_bandwidth_limit_converts_kilobits_to_bytes() {
-        assert_eq!(Terms { limit_kbit: 50_000, ..Terms::default() }.bytes_per_s(), Some(6_250_000));
-        assert_eq!(Terms::default().bytes_per_s(), None);
+        assert_eq!(MirrorPolicy { limit_kbit: 50_000, ..MirrorPolicy::default() }.bytes_per_s(), Some(6_250_000));
+        assert_eq!(MirrorPolicy::default().bytes_per_s(), None);
     }
 }

@@ -11,6 +11,7 @@ use bytes::Bytes;
 
 use super::delta::{Delta, Page, chunks};
 use super::{apply, copies};
+pub use crate::deprecated::mirror_verify::*;
 use crate::ids::{ChunkId, Epoch, Ino, PgId, VolumeId};
 use crate::keys;
 use crate::namespace::fail::Fail;
@@ -249,7 +250,3 @@ fn path(is: &dyn View, volume: VolumeId, delta: &Delta) -> Result<String, ViewEr
     }
     Ok(format!("inode {ino}{path}"))
 }
-
-/// The former name of [`PendingComparison`].
-#[deprecated(note = "use `PendingComparison`")]
-pub type Doubt = PendingComparison;

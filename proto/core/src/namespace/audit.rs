@@ -166,12 +166,6 @@ impl Audit {
         std::mem::take(&mut self.findings)
     }
 
-    /// The former name of [`Self::take_findings`].
-    #[deprecated(note = "use `take_findings`")]
-    pub fn take_wrong(&mut self) -> Vec<String> {
-        self.take_findings()
-    }
-
     /// Records read so far.
     pub fn records(&self) -> u64 {
         self.records

@@ -108,7 +108,7 @@ pub(crate) fn rebind(tx: &mut Tx<'_>, change: &Rebinding) -> Result<Outcome, Fai
 
 /// The token of the mirror that a volume follows.
 pub(crate) fn mirror_token(view: &dyn View, volume: VolumeId) -> Result<Option<u64>, ViewError> {
-    Ok(crate::mirror::book(view, volume)?.target.filter(|target| target.follows()).map(|target| target.token))
+    Ok(crate::mirror::read_state(view, volume)?.target.filter(|target| target.follows()).map(|target| target.token))
 }
 
 /// Whether a volume is a mirror whose source sends its bindings. The labels that arrive then do not count: after a

@@ -1,7 +1,7 @@
 //! The lease rules of every operation, in one exhaustive table.
 //!
 //! A write-lease holder ([`super::lease::WriteBackCache`]), a read-lease cache ([`super::lease::ReadCache`]) and the
-//! leader's invalidations ([`super::lease::Notice`]) all derive their behaviour from [`Op::footprint`].
+//! leader's invalidations ([`super::lease::LeaseInvalidation`]) all derive their behaviour from [`Op::footprint`].
 
 use super::op::{Commit, Op, RenameMode};
 use super::switch::Source;

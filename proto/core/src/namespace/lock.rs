@@ -16,6 +16,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use crate::codec;
+pub use crate::deprecated::namespace_lock::*;
 use crate::ids::{ClientId, Ino, SpaceId, VolumeId};
 use crate::keys;
 use crate::namespace::{records, session};
@@ -114,12 +115,6 @@ impl LockSet {
     /// The first lock of another owner that conflicts with `wanted`.
     pub fn first_conflict(&self, wanted: &Lock) -> Option<&Lock> {
         self.0.iter().find(|held| held.owner != wanted.owner && held.collides(wanted))
-    }
-
-    /// The former name of [`Self::first_conflict`].
-    #[deprecated(note = "use `first_conflict`")]
-    pub fn obstacle(&self, wanted: &Lock) -> Option<&Lock> {
-        self.first_conflict(wanted)
     }
 
     /// Sets a lock, replacing its owner's locks in that range and merging with adjacent ones. The caller checks for
@@ -345,30 +340,4 @@ pub(crate) fn end_of(out: &mut Overlay<'_>, client: ClientId, space: SpaceId) ->
     })?;
     gone.into_iter().for_each(|key| out.remove(key));
     Ok(())
-}
-
-/// The former name of [`LockConflict`].
-#[deprecated(note = "use `LockConflict`")]
-pub type Obstacle = LockConflict;
-
-/// The former name of [`LockRequest`].
-#[deprecated(note = "use `LockRequest`")]
-pub type Waiting = LockRequest;
-
-/// The former name of [`conflicting_locks`].
-///
-/// # Errors
-/// As [`conflicting_locks`].
-#[deprecated(note = "use `conflicting_locks`")]
-pub fn obstacles(view: &dyn View, wait: &LockRequest) -> Result<Result<Vec<LockConflict>, Refusal>, ViewError> {
-    conflicting_locks(view, wait)
-}
-
-/// The former name of [`would_deadlock`].
-///
-/// # Errors
-/// As [`would_deadlock`].
-#[deprecated(note = "use `would_deadlock`")]
-pub fn closes_circle(view: &dyn View, new: &LockRequest, waiting: &[LockRequest]) -> Result<bool, ViewError> {
-    would_deadlock(view, new, waiting)
 }

@@ -4,11 +4,12 @@ use bytes::Bytes;
 
 use super::atime::Access;
 use super::inode::{Extent, Kind, SlotRef};
-pub use super::lease::Held;
 use super::lease::Room;
+pub use super::lease::WriteBackItem;
 use super::lock::LockSet;
 use super::snapshot::Schedule;
 use super::switch::{Revision, Source, Switch};
+pub use crate::deprecated::namespace_op::*;
 use crate::ids::{Ino, VolumeId};
 pub use crate::mirror::MirrorOp;
 use crate::name::{Name, XattrName};
@@ -65,7 +66,7 @@ pub enum Op {
     /// invalidation. `Shared`.
     Share { dirs: Vec<Ino> },
     /// Applies a write-back batch in order, then releases the read or write leases on `give_up`. `Held`.
-    Held { items: Vec<Held>, give_up: Vec<Ino> },
+    Held { items: Vec<WriteBackItem>, give_up: Vec<Ino> },
     /// Replaces the session's complete set of locks on a file. `alone` requests a delegation, which is granted if no
     /// other session has locks on the file. `Locked`.
     Lock { ino: Ino, held: LockSet, alone: bool },

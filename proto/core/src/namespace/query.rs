@@ -10,7 +10,7 @@ use super::lock::{Lock, LockConflict};
 use super::snapshot::{Changes, Schedule, Snapshot};
 use super::usage::Usage;
 use crate::ids::{Epoch, Ino};
-use crate::mirror::Book;
+use crate::mirror::MirrorState;
 use crate::name::{Name, XattrName};
 
 /// A query on one volume. Each variant names its answer.
@@ -134,7 +134,7 @@ pub enum Answer {
         next: Bytes,
     },
     /// To `Mirrors`.
-    Mirrors(Box<Book>),
+    Mirrors(Box<MirrorState>),
 }
 
 /// The result of a lookup.

@@ -17,7 +17,7 @@ use super::outcome::Outcome;
 use super::records::{self, damaged};
 use super::{lease, session, step};
 use crate::ids::{ChunkId, PgId, SpaceId, VolumeId};
-use crate::machine::NamedChunk;
+use crate::machine::ReferencedChunk;
 use crate::mirror::copies::{self, Copy};
 use crate::record::{ChunkRef, Head};
 use crate::refusal::Refusal;
@@ -55,7 +55,7 @@ impl Move {
 #[non_exhaustive]
 pub struct Scanned {
     /// The records that reference a misplaced chunk: at most [`MAX_MOVES`].
-    pub misplaced: Vec<(Bytes, NamedChunk)>,
+    pub misplaced: Vec<(Bytes, ReferencedChunk)>,
     /// The cursor of the next page; `None` after the last.
     pub next: Option<Bytes>,
 }
@@ -86,7 +86,7 @@ pub fn scan(
             if let Some(ExtentBody::Chunk { chunk, pg, chunk_len, .. }) = records::extent(key, value)?.map(|e| e.body)
                 && is_misplaced(pg)
             {
-                page.misplaced.push((Bytes::copy_from_slice(key), NamedChunk { chunk, pg, len: chunk_len }));
+                page.misplaced.push((Bytes::copy_from_slice(key), ReferencedChunk { chunk, pg, len: chunk_len }));
             }
             Ok(ControlFlow::Continue(()))
         })?;

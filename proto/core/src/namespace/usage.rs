@@ -5,10 +5,10 @@ use crate::ids::{Epoch, VolumeId};
 use crate::keys;
 use crate::limits::MAX_CLONES_LISTED;
 use crate::name::Name;
-use crate::namespace::clone::{self, Origin, Settling};
+use crate::namespace::clone::{self, FlattenProgress, Origin};
 use crate::namespace::fail::Fail;
 use crate::namespace::records;
-use crate::namespace::snapshot::{Kept, of_epoch};
+use crate::namespace::snapshot::{SnapshotSummary, of_epoch};
 use crate::record::Head;
 use crate::view::View;
 
@@ -53,14 +53,15 @@ impl Usage {
 }
 
 pub(crate) fn of(view: &dyn View, volume: VolumeId, head: &Head) -> Result<Usage, Fail> {
-    let Kept { snapshots, bytes: kept_bytes, .. } = records::get(view, &keys::kept(volume))?.unwrap_or_default();
+    let SnapshotSummary { snapshots, bytes: kept_bytes, .. } =
+        records::get(view, &keys::kept(volume))?.unwrap_or_default();
     let cloned = match head.origin.filter(Origin::is_below) {
         None => None,
         Some(Origin { volume: below, epoch }) => Some(Cloned {
             volume: below,
             snapshot: of_epoch(view, below, epoch)?.name,
             own_bytes: records::get(view, &keys::own(volume))?.unwrap_or_default(),
-            settling: records::get::<Settling>(view, &keys::settling(volume))?.is_some(),
+            settling: records::get::<FlattenProgress>(view, &keys::settling(volume))?.is_some(),
         }),
     };
     let clones = clone::resting(view, volume, None, MAX_CLONES_LISTED)?;

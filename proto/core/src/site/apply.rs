@@ -7,7 +7,7 @@ use super::peers;
 use super::records::{self, SiteHead};
 use super::removal;
 use super::trust;
-use super::{Group, Labels, Node, NodeJoin, NodeStatus, Pg, PgPast, ROOT_VOLUME, SiteCommand, SiteOutcome, Volume};
+use super::{Group, Labels, Node, NodeJoin, NodeStatus, Pg, PgHistory, ROOT_VOLUME, SiteCommand, SiteOutcome, Volume};
 use crate::codec;
 use crate::ids::{GroupId, NodeId, PgEpoch, ReplicaId, SiteId, SlotId, SpaceId, TenantId, ViewId, VolumeId};
 use crate::keys;
@@ -258,7 +258,7 @@ fn set_pgs(out: &mut Overlay<'_>, head: &mut SiteHead, pgs: &[Pg]) -> Result<Sit
         if nodes.is_empty() || nodes.len() != pg.members.len() || !(1..=MAX_REPLICATION).contains(&pg.factor) {
             return Err(invalid("a placement group needs a replication factor of 1 to 3 and distinct members").into());
         }
-        let past = records::past(out, pg.id)?.unwrap_or_else(|| PgPast { pg: pg.id, ..PgPast::default() });
+        let past = records::past(out, pg.id)?.unwrap_or_else(|| PgHistory { pg: pg.id, ..PgHistory::default() });
         out.put(keys::site_past(pg.id), codec::encode(&past.then(pg)));
         out.put(keys::site_pg(pg.id), codec::encode(pg));
         head.version += 1;
@@ -281,7 +281,7 @@ pub(crate) fn create_volume(
     if let Some(known) = volume_of_name(out, name, token)? {
         return Ok(SiteOutcome::Volume(known));
     }
-    let loads = super::SiteMap { volumes: records::volumes(out)?, ..Default::default() }.volumes_per_group();
+    let loads = super::ClusterMap { volumes: records::volumes(out)?, ..Default::default() }.volumes_per_group();
     let load = |group: GroupId| loads.get(&group).copied().unwrap_or(0);
     let group = records::groups(out)?
         .into_iter()

@@ -5,8 +5,9 @@
 //! epoch in which it may not store chunks, and is removed once it reports that it has adopted that epoch. Until then it
 //! may still be asked to acknowledge at the previous epoch, which is safe because it is still a member.
 
-use super::{MemberState, Pg, PgMember, SiteMap};
+use super::{ClusterMap, MemberState, Pg, PgMember};
 use crate::broken::{self, Variant};
+pub use crate::deprecated::site_fencing::*;
 use crate::ids::{PgEpoch, PgId, ReplicaId};
 use crate::refusal::Refusal;
 
@@ -35,7 +36,7 @@ pub enum ChunkOp {
 /// # Errors
 /// `StalePlacement` if the caller or this server needs a newer cluster map, otherwise `MayNotAcknowledge`.
 pub fn may_acknowledge(
-    map: &SiteMap,
+    map: &ClusterMap,
     server: ReplicaId,
     held: LeaseState,
     pg: PgId,
@@ -70,11 +71,3 @@ pub fn may_acknowledge(
     }
     Ok(found)
 }
-
-/// The former name of [`LeaseState`].
-#[deprecated(note = "use `LeaseState`")]
-pub type Held = LeaseState;
-
-/// The former name of [`ChunkOp`].
-#[deprecated(note = "use `ChunkOp`")]
-pub type Deed = ChunkOp;

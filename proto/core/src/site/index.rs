@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use super::{Group, Node, NodeStatus, Pg, PgPast, SiteMap, Volume};
+use super::{ClusterMap, Group, Node, NodeStatus, Pg, PgHistory, Volume};
 use crate::ids::{GroupId, NodeId, PgId, ReplicaId, SpaceId, VolumeId};
 
-impl SiteMap {
+impl ClusterMap {
     /// The node with this id.
     pub fn node(&self, id: NodeId) -> Option<&Node> {
         by_id(&self.nodes, id, |node| node.id)
@@ -35,7 +35,7 @@ impl SiteMap {
     }
 
     /// The history of a placement group.
-    pub fn past(&self, id: PgId) -> Option<&PgPast> {
+    pub fn past(&self, id: PgId) -> Option<&PgHistory> {
         by_id(&self.pasts, id, |past| past.pg)
     }
 
@@ -54,7 +54,7 @@ pub(super) fn by_id<T, K: Ord>(sorted: &[T], id: K, id_of: impl FnMut(&T) -> K) 
 /// A cluster map with secondary indexes.
 #[derive(Debug, Default)]
 pub struct MapIndex {
-    map: Arc<SiteMap>,
+    map: Arc<ClusterMap>,
     /// Positions in the map's list of volumes.
     by_space: BTreeMap<SpaceId, Vec<usize>>,
     by_name: BTreeMap<String, usize>,
@@ -66,7 +66,7 @@ pub struct MapIndex {
 
 impl MapIndex {
     /// Indexes a map.
-    pub fn new(map: SiteMap) -> MapIndex {
+    pub fn new(map: ClusterMap) -> MapIndex {
         let mut index = MapIndex {
             live_servers: map.nodes.iter().filter(|node| node.chunk && node.status != NodeStatus::Away).count(),
             any_packed: map.nodes.iter().any(|node| node.status == NodeStatus::Packed),
@@ -85,7 +85,7 @@ impl MapIndex {
     }
 
     /// The map itself.
-    pub fn map(&self) -> &Arc<SiteMap> {
+    pub fn map(&self) -> &Arc<ClusterMap> {
         &self.map
     }
 
@@ -119,9 +119,9 @@ impl MapIndex {
 }
 
 impl Deref for MapIndex {
-    type Target = SiteMap;
+    type Target = ClusterMap;
 
-    fn deref(&self) -> &SiteMap {
+    fn deref(&self) -> &ClusterMap {
         &self.map
     }
 }

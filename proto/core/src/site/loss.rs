@@ -5,7 +5,7 @@
 
 use super::apply::invalid;
 use super::records::{self, SiteHead};
-use super::{Pg, PgPast, SiteOutcome, trust};
+use super::{Pg, PgHistory, SiteOutcome, trust};
 use crate::codec;
 use crate::ids::{PgEpoch, ReplicaId};
 use crate::keys;
@@ -70,9 +70,9 @@ fn skip_epochs(out: &mut Overlay<'_>) -> Result<(), Fail> {
     let later = |epoch: PgEpoch| PgEpoch(epoch.0 + VERSION_GAP);
     for pg in records::pgs(out)? {
         // Shift the history too, which preserves the knowledge of which members are complete.
-        if let Some(PgPast { pg, took, served }) = records::past(out, pg.id)? {
+        if let Some(PgHistory { pg, took, served }) = records::past(out, pg.id)? {
             let served = served.into_iter().map(|(replica, epoch)| (replica, later(epoch))).collect();
-            out.put(keys::site_past(pg), codec::encode(&PgPast { pg, took: later(took), served }));
+            out.put(keys::site_past(pg), codec::encode(&PgHistory { pg, took: later(took), served }));
         }
         out.put(keys::site_pg(pg.id), codec::encode(&Pg { epoch: later(pg.epoch), ..pg }));
     }

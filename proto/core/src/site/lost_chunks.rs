@@ -1,13 +1,13 @@
 //! Lets placement groups go on after every complete replica is lost. Only an operator may decide that.
 
 use super::plan::is_complete;
-use super::{MemberState, Node, NodeStatus, Pg, PgMember, SiteMap};
+use super::{ClusterMap, MemberState, Node, NodeStatus, Pg, PgMember};
 use crate::ids::{NodeId, PgEpoch};
 
 /// The next epoch of each placement group that has no complete member, apart from the nodes in `lost`.
 ///
 /// Its running members serve with the chunks that they have. A group without one starts empty on another node.
-pub fn continue_without(map: &SiteMap, lost: &[NodeId]) -> Vec<Pg> {
+pub fn continue_without(map: &ClusterMap, lost: &[NodeId]) -> Vec<Pg> {
     let node_of = |member: &PgMember| map.node_of(member.replica).filter(|node| !lost.contains(&node.id));
     let is_up = |node: &Node| node.status != NodeStatus::Away;
     let spare: Vec<&Node> = map.nodes.iter().filter(|node| node.chunk && is_up(node) && !node.draining).collect();
@@ -47,7 +47,7 @@ mod tests {
         let node = |id| Node { id: NodeId(id), chunk: true, status: status(id), ..Node::default() };
         let members = members.iter().map(|&(id, state)| PgMember { replica: node(id).replica(), state }).collect();
         let pgs = vec![Pg { id: PgId(2), factor: 2, epoch: PgEpoch(1), members }];
-        let map = SiteMap { nodes: (1..=4).map(node).collect(), pgs, ..SiteMap::default() };
+        let map = ClusterMap { nodes: (1..=4).map(node).collect(), pgs, ..ClusterMap::default() };
 
         let lost: Vec<NodeId> = lost.iter().copied().map(NodeId).collect();
         let next = continue_without(&map, &lost).pop()?;

@@ -27,6 +27,7 @@ pub use groups::{NewGroup, new_groups};
 pub use index::MapIndex;
 pub use records::{map, map_version};
 
+pub use crate::deprecated::site::*;
 use crate::ids::{
     GroupId, Incarnation, NodeId, PgEpoch, PgId, ReplicaId, SiteId, SlotId, SpaceId, TenantId, ViewId, VolumeId,
 };
@@ -401,7 +402,7 @@ impl MemberState {
 /// The membership history of a placement group, which the planner needs when all serving members are lost. Applying
 /// [`SiteCommand::SetPgs`] updates it, so it is always complete.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PgPast {
+pub struct PgHistory {
     /// The placement group.
     pub pg: PgId,
     /// The last epoch with enough live members to acknowledge a write.
@@ -411,16 +412,16 @@ pub struct PgPast {
     pub served: Vec<(ReplicaId, PgEpoch)>,
 }
 
-impl PgPast {
+impl PgHistory {
     /// The history extended by the new epoch `pg`.
     #[must_use]
-    pub fn then(&self, pg: &Pg) -> PgPast {
+    pub fn then(&self, pg: &Pg) -> PgHistory {
         let live = pg.members.iter().filter(|member| member.state.is_live()).count();
         let served = pg.members.iter().filter_map(|member| match member.state {
             MemberState::Serving => Some((member.replica, pg.epoch)),
             _ => Some((member.replica, self.served(member.replica)?)),
         });
-        PgPast {
+        PgHistory {
             pg: pg.id,
             took: if live >= min_write_copies(pg.factor) { pg.epoch } else { self.took },
             served: served.collect(),
@@ -438,10 +439,9 @@ pub fn min_write_copies(factor: u8) -> usize {
     usize::from(factor.min(2))
 }
 
-/// The cluster map, which every node and client caches. For a small cluster it fits into one message. Also available as
-/// [`ClusterMap`].
+/// The cluster map, which every node and client caches. For a small cluster it fits into one message.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SiteMap {
+pub struct ClusterMap {
     /// Increases with every change.
     pub version: u64,
     /// The cluster's id.
@@ -457,12 +457,12 @@ pub struct SiteMap {
     /// The placement groups, sorted by id.
     pub pgs: Vec<Pg>,
     /// The placement groups' histories, sorted by id.
-    pub pasts: Vec<PgPast>,
+    pub pasts: Vec<PgHistory>,
     /// The trusted peer sites, sorted by id.
     pub peers: Vec<peers::PeerSite>,
 }
 
-impl SiteMap {
+impl ClusterMap {
     /// Whether a group's records may grow, which requires a majority of voters that are not critically full. `known`
     /// overrides the map for nodes about which the caller has newer information.
     pub fn may_grow(&self, voters: &[ReplicaId], known: impl Fn(NodeId) -> Option<bool>) -> bool {
@@ -506,19 +506,4 @@ impl SiteMap {
             }
         })
     }
-}
-
-/// The cluster map.
-pub type ClusterMap = SiteMap;
-
-/// The former name of [`min_write_copies`].
-#[deprecated(note = "use `min_write_copies`")]
-pub fn fewest(factor: u8) -> usize {
-    min_write_copies(factor)
-}
-
-/// The former name of [`fencing`].
-#[deprecated(note = "use `fencing`")]
-pub mod right {
-    pub use super::fencing::*;
 }

@@ -9,6 +9,7 @@ use super::apply::invalid;
 use super::records::{SiteHead, get, table};
 use super::trust::Authority;
 use crate::codec;
+pub use crate::deprecated::site_peers::*;
 use crate::ids::SiteId;
 use crate::keys;
 use crate::level::FeatureLevel;
@@ -157,10 +158,4 @@ pub(crate) fn apply(out: &mut Overlay<'_>, head: &mut SiteHead, command: &PeerCo
     }
     head.version += 1;
     Ok(())
-}
-
-/// The former name of [`plaintext_ca`].
-#[deprecated(note = "use `plaintext_ca`")]
-pub fn face(view: &dyn View) -> Result<Option<Authority>, ViewError> {
-    plaintext_ca(view)
 }

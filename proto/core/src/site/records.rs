@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::{Group, Node, Pg, PgPast, SiteMap, Volume};
+use super::{ClusterMap, Group, Node, Pg, PgHistory, Volume};
 use crate::codec;
 use crate::codec::wire::Code;
 use crate::ids::{GroupId, NodeId, PgId, SiteId, VolumeId};
@@ -14,7 +14,7 @@ use crate::view::{View, ViewError};
 /// The cluster's head record: its name and its id counters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SiteHead {
-    /// As in [`SiteMap::version`].
+    /// As in [`ClusterMap::version`].
     pub(crate) version: u64,
     pub(crate) site: SiteId,
     pub(crate) name: String,
@@ -30,9 +30,9 @@ pub(crate) struct SiteHead {
 ///
 /// # Errors
 /// The store failed, or a record does not decode.
-pub fn map(view: &dyn View) -> Result<SiteMap, ViewError> {
-    let Some(head) = head(view)? else { return Ok(SiteMap::default()) };
-    Ok(SiteMap {
+pub fn map(view: &dyn View) -> Result<ClusterMap, ViewError> {
+    let Some(head) = head(view)? else { return Ok(ClusterMap::default()) };
+    Ok(ClusterMap {
         version: head.version,
         site: head.site,
         name: head.name,
@@ -89,7 +89,7 @@ pub(super) fn pgs(view: &dyn View) -> Result<Vec<Pg>, ViewError> {
     table(view, &keys::site_pg(PgId(0)))
 }
 
-pub(super) fn past(view: &dyn View, id: PgId) -> Result<Option<PgPast>, ViewError> {
+pub(super) fn past(view: &dyn View, id: PgId) -> Result<Option<PgHistory>, ViewError> {
     get(view, &keys::site_past(id))
 }
 

@@ -1,8 +1,9 @@
 //! Tenant isolation: volume ownership, the permissions of a tenant's administrator, and the visibility of junctions.
 //! Tenant 0 means cluster-wide.
 
-use super::{MapIndex, ROOT_VOLUME, SiteMap, Volume};
+use super::{ClusterMap, MapIndex, ROOT_VOLUME, Volume};
 use crate::access::principal::Principal;
+pub use crate::deprecated::site_tenant::*;
 use crate::ids::{Ino, SpaceId, TenantId, VolumeId};
 use crate::name::Name;
 use crate::namespace::inode::{Dirent, Kind};
@@ -51,7 +52,7 @@ pub fn may_manage(asker: TenantId, volume: &Volume) -> Result<(), Refusal> {
 ///
 /// # Errors
 /// [`Refusal::NoEntry`] if the query looked up such a junction.
-pub fn shown(map: &SiteMap, to: &Principal, query: &mut Query, answer: Answer) -> Result<Option<Answer>, Refusal> {
+pub fn shown(map: &ClusterMap, to: &Principal, query: &mut Query, answer: Answer) -> Result<Option<Answer>, Refusal> {
     shown_in(&MapIndex::new(map.clone()), to, query, answer)
 }
 
@@ -131,12 +132,6 @@ fn advance_after(query: &mut Query, name: Name) {
     }
 }
 
-/// The former name of [`may_manage`].
-#[deprecated(note = "use `may_manage`")]
-pub fn may_rule(asker: TenantId, volume: &Volume) -> Result<(), Refusal> {
-    may_manage(asker, volume)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -213,7 +208,7 @@ mod tests {
 
     #[test]
     fn junctions_to_other_tenants_volumes_are_hidden() {
-        let map = SiteMap { volumes: (0..4).map(volume).collect(), ..SiteMap::default() };
+        let map = ClusterMap { volumes: (0..4).map(volume).collect(), ..ClusterMap::default() };
         let of = |tenant| Principal { tenant: TenantId(tenant), ..Principal::default() };
         let readdir = Query::Readdir { dir: Ino::ROOT, after: None, limit: 9, with_attrs: false };
         let listed = |to: &Principal, names: &[(&'static str, Dirent)], end: bool| {

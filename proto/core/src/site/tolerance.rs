@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Group, MemberState, Node, NodeStatus, Pg, SiteMap, min_write_copies};
+use super::{ClusterMap, Group, MemberState, Node, NodeStatus, Pg, min_write_copies};
 use crate::ids::{GroupId, NodeId};
 
 /// The hosts that a majority and a second copy need, if one of them is to be spare.
@@ -33,7 +33,7 @@ pub fn spare_hosts<'a>(nodes: impl IntoIterator<Item = &'a Node>, needed: usize)
 ///
 /// Only nodes that are up count, and of their replicas only those for which `works` holds. It is called with `None`
 /// for a node's chunks.
-pub fn hosts_may_fail(map: &SiteMap, works: impl Fn(Option<GroupId>, NodeId) -> bool) -> usize {
+pub fn hosts_may_fail(map: &ClusterMap, works: impl Fn(Option<GroupId>, NodeId) -> bool) -> usize {
     let is_up = |node: &Node| node.status != NodeStatus::Away;
 
     let quorums = map.groups.iter().map(|group| {
@@ -53,7 +53,7 @@ pub fn hosts_may_fail(map: &SiteMap, works: impl Fn(Option<GroupId>, NodeId) -> 
 }
 
 /// The groups that lose their quorum with one host, although the cluster has enough hosts to avoid that.
-pub fn crowded_groups(map: &SiteMap) -> Vec<GroupId> {
+pub fn crowded_groups(map: &ClusterMap) -> Vec<GroupId> {
     if nodes_per_host(map.nodes.iter().filter(|node| node.meta && !node.draining)).len() < MIN_HOSTS {
         return Vec::new();
     }
@@ -66,7 +66,7 @@ pub fn crowded_groups(map: &SiteMap) -> Vec<GroupId> {
 }
 
 /// The number of placement groups in use whose several copies are all on one host, although the cluster has another.
-pub fn crowded_pgs(map: &SiteMap) -> usize {
+pub fn crowded_pgs(map: &ClusterMap) -> usize {
     if nodes_per_host(map.nodes.iter().filter(|node| node.chunk && !node.draining)).len() < 2 {
         return 0;
     }
@@ -80,7 +80,7 @@ pub fn crowded_pgs(map: &SiteMap) -> usize {
 }
 
 /// The names of the volumes with one copy, in a cluster that has nodes for more.
-pub fn single_copy_volumes(map: &SiteMap) -> Vec<String> {
+pub fn single_copy_volumes(map: &ClusterMap) -> Vec<String> {
     if map.nodes.iter().filter(|node| node.chunk && !node.draining).count() < 2 {
         return Vec::new();
     }
@@ -93,15 +93,15 @@ fn majority(group: &Group) -> usize {
     group.replicas.len() / 2 + 1
 }
 
-fn voters<'a>(map: &'a SiteMap, group: &'a Group) -> impl Iterator<Item = &'a Node> {
+fn voters<'a>(map: &'a ClusterMap, group: &'a Group) -> impl Iterator<Item = &'a Node> {
     group.replicas.iter().filter_map(|replica| map.node(replica.node).filter(|node| node.meta_replica() == *replica))
 }
 
-fn serving<'a>(map: &'a SiteMap, pg: &'a Pg) -> impl Iterator<Item = &'a Node> {
+fn serving<'a>(map: &'a ClusterMap, pg: &'a Pg) -> impl Iterator<Item = &'a Node> {
     pg.members.iter().filter(|member| member.state == MemberState::Serving).filter_map(|m| map.node_of(m.replica))
 }
 
-fn factors_in_use(map: &SiteMap) -> BTreeSet<u8> {
+fn factors_in_use(map: &ClusterMap) -> BTreeSet<u8> {
     map.volumes.iter().filter(|volume| !volume.deleting).map(|volume| volume.replication).collect()
 }
 
@@ -112,7 +112,7 @@ mod tests {
     use crate::site::{Labels, PgMember, Volume};
 
     /// A node on each of `hosts`, with one group and one placement group on the first nodes.
-    fn cluster(hosts: &[&str], voters: usize, replication: u8) -> SiteMap {
+    fn cluster(hosts: &[&str], voters: usize, replication: u8) -> ClusterMap {
         let node = |(id, host): (u32, &&str)| Node {
             id: NodeId(id),
             meta: true,
@@ -125,12 +125,12 @@ mod tests {
         let replicas = nodes.iter().take(voters).map(Node::replica).collect();
         let member = |node: &Node| PgMember { replica: node.replica(), state: MemberState::Serving };
         let members = nodes.iter().take(replication.into()).map(member).collect();
-        SiteMap {
+        ClusterMap {
             nodes,
             groups: vec![Group { id: GroupId(0), replicas }],
             pgs: vec![Pg { id: PgId(1), factor: replication, epoch: PgEpoch(1), members }],
             volumes: vec![Volume { name: "v".into(), replication, ..Volume::default() }],
-            ..SiteMap::default()
+            ..ClusterMap::default()
         }
     }
 

@@ -14,6 +14,7 @@ use super::records::{get, table};
 use crate::access::capability::LIFETIME_S;
 use crate::access::principal::Principal;
 use crate::codec;
+pub use crate::deprecated::site_trust::*;
 use crate::ids::{Incarnation, PrincipalId};
 use crate::keys;
 use crate::level::FeatureLevel;
@@ -102,7 +103,7 @@ pub struct TrustRecord {
 
 /// The trust state that is distributed to every node: the trust record without the CA keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct TrustNews {
+pub struct TrustConfig {
     /// As in [`TrustRecord`]; 0 for a plaintext cluster.
     pub version: u64,
     /// The CA certificates, in DER.
@@ -216,7 +217,7 @@ pub fn record(view: &dyn View) -> Result<Option<TrustRecord>, ViewError> {
 ///
 /// # Errors
 /// As [`record`].
-pub fn news(view: &dyn View) -> Result<TrustNews, ViewError> {
+pub fn news(view: &dyn View) -> Result<TrustConfig, ViewError> {
     Ok(record(view)?.map(|record| record.news()).unwrap_or_default())
 }
 
@@ -285,7 +286,7 @@ pub fn check_token(
     }
 }
 
-impl TrustNews {
+impl TrustConfig {
     /// The key for new capabilities: the newest one that has propagated to every node.
     pub fn key_in_use(&self, now: i64) -> Option<&ChunkKey> {
         let settled = |key: &&ChunkKey| key.made.secs + KEY_PROPAGATION_S <= now;
@@ -310,8 +311,8 @@ impl TrustRecord {
     }
 
     /// The part of the record that is distributed to every node, which omits the CA keys.
-    pub fn news(&self) -> TrustNews {
-        TrustNews {
+    pub fn news(&self) -> TrustConfig {
+        TrustConfig {
             version: self.version,
             authorities: self.authorities.iter().map(|authority| authority.certificate.clone()).collect(),
             // Kept after the previous CA is dropped, so that a peer that trusts only that CA gets a readable error.
@@ -517,14 +518,6 @@ fn use_token(
     }
     Ok(TrustOutcome::Done)
 }
-
-/// The former name of [`KEY_PROPAGATION_S`].
-#[deprecated(note = "use `KEY_PROPAGATION_S`")]
-pub const SETTLED_S: i64 = KEY_PROPAGATION_S;
-
-/// The former name of [`EXPIRY_WARNING_S`].
-#[deprecated(note = "use `EXPIRY_WARNING_S`")]
-pub const SOON_S: i64 = EXPIRY_WARNING_S;
 
 #[cfg(test)]
 mod tests;

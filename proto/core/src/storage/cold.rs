@@ -11,7 +11,7 @@ use super::locator;
 use crate::codec;
 use crate::ids::{ChunkId, Epoch, SpaceId, VolumeId};
 use crate::keys;
-use crate::machine::NamedChunk;
+use crate::machine::ReferencedChunk;
 use crate::namespace::inode::{Extent, Inode};
 use crate::namespace::layers::Layers;
 use crate::namespace::records::{self, damaged};
@@ -50,7 +50,7 @@ impl Search {
         view: &dyn View,
         volume: VolumeId,
         from: &Bytes,
-    ) -> Result<(Vec<NamedChunk>, Option<Bytes>), ViewError> {
+    ) -> Result<(Vec<ReferencedChunk>, Option<Bytes>), ViewError> {
         let page = relocate::scan(view, volume, from, |_| true)?;
 
         let mut found = Vec::new();

@@ -15,7 +15,7 @@ use crate::name::{Name, XattrName};
 use crate::namespace::inode::{Dirent, Kind, SlotRef};
 use crate::namespace::op::{Op, RenameMode, XattrMode};
 use crate::namespace::records::{self, damaged};
-use crate::site::{SiteMap, Volume};
+use crate::site::{ClusterMap, Volume};
 use crate::view::{View, ViewError};
 
 /// The attribute that tells Weft's directory from one that a user has made.
@@ -38,7 +38,7 @@ type Site = BTreeMap<Name, Entry>;
 ///
 /// # Errors
 /// The store failed.
-pub fn plan(view: &dyn View, root: &Volume, map: &SiteMap, directory: &Directory) -> Result<Vec<Op>, ViewError> {
+pub fn plan(view: &dyn View, root: &Volume, map: &ClusterMap, directory: &Directory) -> Result<Vec<Op>, ViewError> {
     let Some(name) = directory.sites_directory.as_deref().and_then(parsed) else { return Ok(Vec::new()) };
     let tree = Tree { view, volume: root.id };
 
@@ -59,7 +59,7 @@ fn wanted(
     tree: &Tree<'_>,
     top: Ino,
     root: &Volume,
-    map: &SiteMap,
+    map: &ClusterMap,
     directory: &Directory,
 ) -> Result<BTreeMap<Name, Site>, ViewError> {
     let mut sites = BTreeMap::new();

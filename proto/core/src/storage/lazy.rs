@@ -1,7 +1,7 @@
 //! The settings of lazy mirrors, and the subscriptions that create them.
 
 use crate::ids::{SiteId, VolumeId};
-use crate::mirror::Terms;
+use crate::mirror::MirrorPolicy;
 use crate::name::Name;
 use crate::namespace::fail::Fail;
 use crate::refusal::Refusal;
@@ -28,7 +28,7 @@ pub struct LazyMirror {
     /// The source's id there, if a subscription made the mirror.
     pub subscribed: Option<VolumeId>,
     /// The schedule that it starts with.
-    pub terms: Terms,
+    pub terms: MirrorPolicy,
     /// The most that each chunk server caches.
     pub cache_bytes: u64,
     /// The paths, relative to the volume's root, whose data is always local.
@@ -46,7 +46,7 @@ pub struct Subscription {
     /// The site.
     pub site: SiteId,
     /// The schedule of new mirrors.
-    pub terms: Terms,
+    pub terms: MirrorPolicy,
     /// The budget of their caches.
     pub cache_bytes: u64,
     /// Whether the definitions of the policies on those volumes are taken too.
@@ -150,7 +150,7 @@ pub(crate) fn owner_of_policy(view: &dyn View, policy: &str) -> Result<Option<St
     Ok(subscription.filter(|subscription| subscription.takes_policies).map(|_| origin))
 }
 
-fn require_trusted(view: &dyn View, site: SiteId, terms: Terms) -> Result<(), Fail> {
+fn require_trusted(view: &dyn View, site: SiteId, terms: MirrorPolicy) -> Result<(), Fail> {
     if !terms.is_valid() {
         return Err(invalid("a day has 24 hours".into()));
     }

@@ -7,7 +7,7 @@ use super::{Directory, LazyMirror, StorageCommand, Tier, TierId, TierRule};
 use crate::codec::{self, CodecError};
 use crate::governance::catalog::CatalogEntry;
 use crate::ids::{ChunkId, Ino, SiteId, SlotId, SpaceId, VolumeId};
-use crate::machine::NamedChunk;
+use crate::machine::ReferencedChunk;
 use crate::mirror::lazy::{KeptPath, Reported};
 
 /// A request to the leader of a group, unless it says otherwise.
@@ -136,7 +136,7 @@ pub struct Checked {
     /// The size of their chunks.
     pub bytes: u64,
     /// The faulty ones, each with the object's location.
-    pub faults: Vec<(NamedChunk, (Fault, String))>,
+    pub faults: Vec<(ReferencedChunk, (Fault, String))>,
     /// The chunk after which the next page starts; `None` after the last page.
     pub next: Option<ChunkId>,
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Directory, LazyMirror, Subscription};
 use crate::ids::VolumeId;
-use crate::site::SiteMap;
+use crate::site::ClusterMap;
 
 /// The most volumes of one site that get a mirror.
 pub const MAX_VOLUMES: usize = 1000;
@@ -23,13 +23,13 @@ pub enum Action {
     Replace { old: VolumeId, new: VolumeId },
 }
 
-fn subscribed<'a>(directory: &'a Directory, map: &'a SiteMap) -> impl Iterator<Item = &'a LazyMirror> {
+fn subscribed<'a>(directory: &'a Directory, map: &'a ClusterMap) -> impl Iterator<Item = &'a LazyMirror> {
     let is_live = |mirror: &LazyMirror| map.volume(mirror.volume).is_some_and(|volume| !volume.deleting);
     directory.lazy_mirrors.iter().filter(move |mirror| mirror.subscribed.is_some() && is_live(mirror))
 }
 
 /// Deletes the mirrors of the sites that are no longer subscribed.
-pub fn ended(directory: &Directory, map: &SiteMap) -> Vec<Action> {
+pub fn ended(directory: &Directory, map: &ClusterMap) -> Vec<Action> {
     let left = subscribed(directory, map).filter(|mirror| directory.subscription(mirror.site).is_none());
     left.map(|mirror| Action::Delete { volume: mirror.volume }).collect()
 }
@@ -38,7 +38,7 @@ pub fn ended(directory: &Directory, map: &SiteMap) -> Vec<Action> {
 /// rollback, gets a new mirror, and the old one stays until that has arrived.
 pub fn plan(
     directory: &Directory,
-    map: &SiteMap,
+    map: &ClusterMap,
     subscription: &Subscription,
     offered: &[(String, VolumeId)],
 ) -> Vec<Action> {
@@ -103,7 +103,7 @@ mod tests {
     fn mirrors_follow_the_names_that_a_site_offers() {
         let site = SiteId(7);
         let volume = |id, name: &str| Volume { id: VolumeId(id), name: name.into(), ..Volume::default() };
-        let map = SiteMap {
+        let map = ClusterMap {
             peers: vec![PeerSite { site, name: "north sea".into(), ..PeerSite::default() }],
             volumes: vec![
                 volume(1, "north_sea.new"),
@@ -112,7 +112,7 @@ mod tests {
                 volume(4, "x"),
                 volume(5, "y"),
             ],
-            ..SiteMap::default()
+            ..ClusterMap::default()
         };
         let mirror = |id, source: &str, theirs| LazyMirror {
             volume: VolumeId(id),

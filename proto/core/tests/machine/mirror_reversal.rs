@@ -2,7 +2,7 @@
 
 use weft_core::entry::Command;
 use weft_core::ids::SiteId;
-use weft_core::mirror::{Follower, MirrorOp, MirrorStep, Point, Terms};
+use weft_core::mirror::{CommonSnapshot, MirrorDestination, MirrorOp, MirrorPolicy, MirrorStep};
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::Query;
@@ -14,11 +14,11 @@ use crate::group::{Group, VOLUME, name};
 const OTHER: SiteId = SiteId(2);
 
 /// Takes a snapshot and adds it to those held for the destination.
-fn offer(group: &mut Group, id: u64, held: &mut Vec<Point>) {
+fn offer(group: &mut Group, id: u64, held: &mut Vec<CommonSnapshot>) {
     let op = Op::TakeSnapshot { name: name(&format!("mirror-{id}")), id, also: Vec::new() };
     let Ok(Outcome::Snapshot(taken)) = group.ask(op) else { panic!("no snapshot") };
-    held.push(Point { id, epoch: taken.epoch, made: taken.made });
-    let follower = Follower {
+    held.push(CommonSnapshot { id, epoch: taken.epoch, made: taken.made });
+    let follower = MirrorDestination {
         token: 1,
         site: OTHER,
         site_name: "other".into(),
@@ -37,7 +37,7 @@ fn keeps(group: &mut Group) -> bool {
         site: OTHER,
         site_name: "other".into(),
         volume: "data".into(),
-        terms: Terms::default(),
+        terms: MirrorPolicy::default(),
         keep: name("unsent"),
     };
     assert_eq!(group.ask(Op::Mirror(follow)), Ok(Outcome::Done));

@@ -6,9 +6,10 @@ use weft_core::entry::Command;
 use weft_core::ids::{Epoch, Ino, SiteId};
 use weft_core::limits::MAX_COMMIT_EXTENTS;
 use weft_core::mirror::delta::{Delta, page};
-use weft_core::mirror::step::Laid;
+use weft_core::mirror::step::DeltaBatch;
 use weft_core::mirror::{
-    self, Book, Follower, MirrorOp, MirrorStep, Place, Point, State, Tally, Target, Terms, Transfer, check,
+    self, CommonSnapshot, DeltaCursor, DestinationState, MirrorDestination, MirrorOp, MirrorPolicy, MirrorState,
+    MirrorStep, State, Transfer, TransferStats, check,
 };
 use weft_core::namespace::inode::{Dirent, Extent, Kind};
 use weft_core::namespace::op::Op;
@@ -27,12 +28,12 @@ fn at(secs: i64) -> Timestamp {
     Timestamp { secs, nanos: 0 }
 }
 
-fn book(group: &Group) -> Book {
-    mirror::book(&group.records, VOLUME).expect("in-memory store")
+fn mirror_state(group: &Group) -> MirrorState {
+    mirror::read_state(&group.records, VOLUME).expect("in-memory store")
 }
 
-fn target(group: &Group) -> Target {
-    book(group).target.expect("it is a mirror destination")
+fn target(group: &Group) -> DestinationState {
+    mirror_state(group).target.expect("it is a mirror destination")
 }
 
 fn step(group: &mut Group, step: MirrorStep) -> Result<Outcome, Refusal> {
@@ -55,13 +56,13 @@ fn ask(group: &mut Group, op: &MirrorOp) -> Result<Outcome, Refusal> {
 fn follow(group: &mut Group) -> Result<Outcome, Refusal> {
     let site_name = "other".into();
     let volume = "data".into();
-    let policy = Terms::default();
+    let policy = MirrorPolicy::default();
     ask(group, &MirrorOp::Follow { token: 7, site: OTHER, site_name, volume, terms: policy, keep: name("unsent") })
 }
 
-fn take(group: &mut Group, text: &str, id: u64) -> Point {
+fn take(group: &mut Group, text: &str, id: u64) -> CommonSnapshot {
     match group.ask(Op::TakeSnapshot { name: name(text), id, also: Vec::new() }) {
-        Ok(Outcome::Snapshot(taken)) => Point { id: taken.id, epoch: taken.epoch, made: taken.made },
+        Ok(Outcome::Snapshot(taken)) => CommonSnapshot { id: taken.id, epoch: taken.epoch, made: taken.made },
         other => panic!("{other:?}"),
     }
 }
@@ -74,41 +75,41 @@ fn snapshots(group: &Group) -> Vec<String> {
 }
 
 /// Holds these snapshots for a destination on the other site.
-fn hold(group: &mut Group, token: u64, volume: &str, held: &[Point]) {
+fn hold(group: &mut Group, token: u64, volume: &str, held: &[CommonSnapshot]) {
     let site_name = "other".into();
     let volume = volume.into();
     let last_seen = Timestamp::default();
-    let follower = Follower { token, site: OTHER, site_name, volume, held: held.to_vec(), heard: last_seen };
+    let follower = MirrorDestination { token, site: OTHER, site_name, volume, held: held.to_vec(), heard: last_seen };
     assert_eq!(step(group, MirrorStep::Hold(Box::new(follower))), Ok(Outcome::Done));
 }
 
 /// Begins the transfer of a newer source snapshot.
-fn begin(group: &mut Group, to: Point, began: Timestamp) {
+fn begin(group: &mut Group, to: CommonSnapshot, began: Timestamp) {
     let transfer = Transfer {
         to,
         name: None,
         from: Epoch(0),
         volume: VOLUME,
-        place: Place::default(),
+        place: DeltaCursor::default(),
         complete: false,
         undo: false,
         began,
         bytes: 0,
-        tally: Tally::default(),
+        tally: TransferStats::default(),
     };
     let base = target(group).base.id;
     assert_eq!(step(group, MirrorStep::Begin { base, transfer: Box::new(transfer) }), Ok(Outcome::Done));
 }
 
 /// Applies the complete delta of a transfer.
-fn lay(group: &mut Group, to: Point, deltas: Vec<Delta>) {
+fn lay(group: &mut Group, to: CommonSnapshot, deltas: Vec<Delta>) {
     let copies = Vec::new();
-    let tally = Tally::default();
-    let laid = Laid { to: to.id, uploader: CLIENT, deltas, copies, place: None, complete: true, tally };
+    let tally = TransferStats::default();
+    let laid = DeltaBatch { to: to.id, uploader: CLIENT, deltas, copies, place: None, complete: true, tally };
     assert_eq!(step(group, MirrorStep::Lay(Box::new(laid))), Ok(Outcome::Stepped { more: false }));
 }
 
-fn publish(group: &mut Group, to: Point, text: &str) {
+fn publish(group: &mut Group, to: CommonSnapshot, text: &str) {
     assert_eq!(step(group, MirrorStep::Publish { id: to.id, name: name(text) }), Ok(Outcome::Done));
 }
 
@@ -119,7 +120,7 @@ fn new_mirror_of_a_destination_volume_replaces_the_old_one() {
     for (token, volume) in [(1, "data"), (2, "copy"), (3, "data")] {
         hold(&mut group, token, volume, &[first]);
     }
-    let tokens: Vec<u64> = book(&group).followers.iter().map(|follower| follower.token).collect();
+    let tokens: Vec<u64> = mirror_state(&group).followers.iter().map(|follower| follower.token).collect();
     assert_eq!(tokens, [2, 3], "one entry per destination, so that a later reversal is unambiguous");
 }
 
@@ -144,7 +145,7 @@ fn reversed_source_drops_its_destination_once_the_base_is_agreed() {
     hold(&mut group, 1, "data", &[common, later]);
     assert_eq!(follow(&mut group), Ok(Outcome::Done));
     assert_eq!(step(&mut group, MirrorStep::Agree { id: common.id }), Ok(Outcome::Done));
-    assert_eq!(book(&group).followers, []);
+    assert_eq!(mirror_state(&group).followers, []);
     assert_eq!(snapshots(&group), ["mirror-1"]);
 }
 
@@ -160,7 +161,7 @@ fn promoted_state_ends_only_when_the_former_source_volume_mirrors_back() {
     hold(&mut group, 2, "another", &[common]);
     assert!(matches!(target(&group).state, State::Promoted(_)));
     hold(&mut group, 3, "data", &[common]);
-    assert_eq!(book(&group).target, None);
+    assert_eq!(mirror_state(&group).target, None);
 }
 
 #[test]
@@ -181,7 +182,7 @@ fn mirror_chain_reconnects_after_losing_its_middle_site() {
     // The last of three sites has a snapshot that the middle one passed on from the first.
     let mut last = Group::new();
     assert_eq!(follow(&mut last), Ok(Outcome::Done));
-    let passed_on = Point { id: 5, epoch: Epoch(9), made: at(1) };
+    let passed_on = CommonSnapshot { id: 5, epoch: Epoch(9), made: at(1) };
     begin(&mut last, passed_on, at(1));
     lay(&mut last, passed_on, Vec::new());
     publish(&mut last, passed_on, "passed on");
@@ -192,7 +193,7 @@ fn mirror_chain_reconnects_after_losing_its_middle_site() {
         site: SiteId(3),
         site_name: "first".into(),
         volume: volume.into(),
-        terms: Terms::default(),
+        terms: MirrorPolicy::default(),
         keep: name(&format!("unsent{token}")),
     };
     assert_eq!(ask(&mut last, &of_first(8, "origin")), Ok(Outcome::Done));
@@ -235,10 +236,10 @@ fn promoting_a_prematurely_reversed_source_restores_it() {
     let common = take(&mut group, "mirror-1", 1);
     hold(&mut group, 1, "data", &[common]);
     let late = group.create("late").ino;
-    let before = book(&group);
+    let before = mirror_state(&group);
     assert_eq!(follow(&mut group), Ok(Outcome::Done));
     assert_eq!(ask(&mut group, &MirrorOp::Promote), Ok(Outcome::Done));
-    assert_eq!((book(&group), group.attr(late).nlink), (before, 1));
+    assert_eq!((mirror_state(&group), group.attr(late).nlink), (before, 1));
     assert_eq!(snapshots(&group), ["mirror-1", "unsent"]);
     group.create("later");
     group.check();
@@ -248,7 +249,7 @@ fn promoting_a_prematurely_reversed_source_restores_it() {
 fn promoting_again_after_a_resync_attempt_keeps_the_common_base() {
     let mut group = Group::new();
     assert_eq!(follow(&mut group), Ok(Outcome::Done));
-    let common = Point { id: 5, epoch: Epoch(9), made: at(1) };
+    let common = CommonSnapshot { id: 5, epoch: Epoch(9), made: at(1) };
     begin(&mut group, common, at(1));
     lay(&mut group, common, Vec::new());
     publish(&mut group, common, "mirror-5");
@@ -256,7 +257,7 @@ fn promoting_again_after_a_resync_attempt_keeps_the_common_base() {
     let base = target(&group).base;
     let site_name = "other".into();
     let volume = "data".into();
-    let policy = Terms::default();
+    let policy = MirrorPolicy::default();
     let again = MirrorOp::Follow { token: 8, site: OTHER, site_name, volume, terms: policy, keep: name("unsent") };
     assert_eq!(ask(&mut group, &again), Ok(Outcome::Done));
     assert_eq!(ask(&mut group, &MirrorOp::Promote), Ok(Outcome::Done));
@@ -272,14 +273,14 @@ fn dismissing_one_mirror_keeps_the_snapshots_of_others() {
         hold(&mut group, id, volume, &[base]);
     }
     assert_eq!(ask(&mut group, &MirrorOp::Dismiss { site: OTHER, volume: "lost".into() }), Ok(Outcome::Done));
-    assert_eq!((book(&group).followers.len(), snapshots(&group)), (1, vec!["mirror-2".into()]));
+    assert_eq!((mirror_state(&group).followers.len(), snapshots(&group)), (1, vec!["mirror-2".into()]));
 }
 
 #[test]
 fn mirror_snapshot_that_was_never_held_is_deleted() {
     let mut group = Group::new();
     let called = |nth: u64| mirror::snapshot_name(at(0), nth << 32).to_string();
-    let taken: Vec<Point> = (1..4).map(|nth| take(&mut group, &called(nth), nth << 32)).collect();
+    let taken: Vec<CommonSnapshot> = (1..4).map(|nth| take(&mut group, &called(nth), nth << 32)).collect();
     take(&mut group, "mirror-on-the-wall", 7 << 32);
     hold(&mut group, 1, "data", &taken[1..2]);
     // The third may be about to be held for another mirror.
@@ -295,7 +296,7 @@ fn mirror_lag_is_measured_on_the_destinations_clock() {
     let mut group = Group::new();
     assert_eq!(follow(&mut group), Ok(Outcome::Done));
     // The source's clock is far ahead.
-    let to = Point { id: 1, epoch: Epoch(9), made: at(1_000_000) };
+    let to = CommonSnapshot { id: 1, epoch: Epoch(9), made: at(1_000_000) };
     begin(&mut group, to, at(100));
     assert_eq!(target(&group).lag_snapshots(), 1);
     lay(&mut group, to, Vec::new());
@@ -309,7 +310,7 @@ fn delayed_holds_and_releases_keep_the_mirrors_base() {
     let mut group = Group::new();
     let release =
         |group: &mut Group, keep| assert_eq!(step(group, MirrorStep::Release { token: 7, keep }), Ok(Outcome::Done));
-    let offer = |group: &mut Group, base: Option<Point>, id| {
+    let offer = |group: &mut Group, base: Option<CommonSnapshot>, id| {
         let new = take(group, &format!("mirror-{id}"), id);
         hold(group, 7, "copy", &Vec::from_iter(base.into_iter().chain([new])));
         new
@@ -348,7 +349,7 @@ fn inconsistent_delta_is_detected_before_publishing() {
     source.create("other");
     let first = take(&mut source, "first", 1);
     let response =
-        page(&source.records, VOLUME, (Epoch(0), first.epoch), &Place::default(), 100).expect("in-memory store");
+        page(&source.records, VOLUME, (Epoch(0), first.epoch), &DeltaCursor::default(), 100).expect("in-memory store");
 
     let mut group = Group::new();
     assert_eq!(follow(&mut group), Ok(Outcome::Done));
@@ -363,7 +364,7 @@ fn inconsistent_delta_is_detected_before_publishing() {
     assert_eq!(weight(&group), 0);
     publish(&mut group, first, "first");
 
-    let second = Point { id: 2, ..first };
+    let second = CommonSnapshot { id: 2, ..first };
     let named = |text: &str, is| Delta::Name { dir: Ino::ROOT, name: name(text), is };
     let nothing = Some(Dirent::Inode { ino: Ino(99), kind: Kind::File });
     for deltas in [

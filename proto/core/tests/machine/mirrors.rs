@@ -9,8 +9,10 @@ use weft_core::ids::{ClientId, Epoch, Ino, SiteId, SlotId, SpaceId, VolumeId};
 use weft_core::limits::MAX_READDIR;
 use weft_core::machine;
 use weft_core::mirror::delta::page;
-use weft_core::mirror::step::Laid;
-use weft_core::mirror::{self, Follower, MirrorOp, MirrorStep, Place, Point, Tally, Terms, Transfer};
+use weft_core::mirror::step::DeltaBatch;
+use weft_core::mirror::{
+    self, CommonSnapshot, DeltaCursor, MirrorDestination, MirrorOp, MirrorPolicy, MirrorStep, Transfer, TransferStats,
+};
 use weft_core::name::XattrName;
 use weft_core::namespace::inode::{Extent, SlotRef};
 use weft_core::namespace::op::{Op, XattrMode};
@@ -37,8 +39,8 @@ fn taken(group: &mut Group, id: u64) -> Snapshot {
     }
 }
 
-fn point(of: &Snapshot) -> Point {
-    Point { id: of.id, epoch: of.epoch, made: of.made }
+fn point(of: &Snapshot) -> CommonSnapshot {
+    CommonSnapshot { id: of.id, epoch: of.epoch, made: of.made }
 }
 
 /// Makes a volume a mirror of one on another site.
@@ -48,7 +50,7 @@ fn follow(group: &mut Group, volume: VolumeId) {
         site: SiteId(2),
         site_name: "other".into(),
         volume: "source".into(),
-        terms: Terms::default(),
+        terms: MirrorPolicy::default(),
         keep: name("kept"),
     };
     assert_eq!(group.own(Command::Op { volume, op: Op::Mirror(op) }).reply, Ok(Outcome::Done));
@@ -66,28 +68,28 @@ fn get(group: &mut Group, from: Option<&Snapshot>, to: &Snapshot) {
         name: Some(to.name.clone()),
         from: after,
         volume: VOLUME,
-        place: Place::default(),
+        place: DeltaCursor::default(),
         complete: false,
         undo: false,
         began: Timestamp::default(),
         bytes: to.bytes,
-        tally: Tally::default(),
+        tally: TransferStats::default(),
     };
     let begin = MirrorStep::Begin { base: from.map_or(0, |from| from.id), transfer: Box::new(transfer) };
     assert_eq!(step(group, MIRROR, begin), Ok(Outcome::Done));
-    let mut next = Some(Place::default());
+    let mut next = Some(DeltaCursor::default());
     while let Some(place) = next {
         let response = page(&group.records, VOLUME, (after, to.epoch), &place, 100).expect("in-memory store");
         let response = response.expect("the snapshot exists");
         next = response.next;
-        let laid = Laid {
+        let laid = DeltaBatch {
             to: to.id,
             uploader: CLIENT,
             deltas: response.deltas,
             copies: Vec::new(),
             place: next.clone(),
             complete: next.is_none(),
-            tally: Tally::default(),
+            tally: TransferStats::default(),
         };
         let lay = MirrorStep::Lay(Box::new(laid));
         assert_eq!(step(group, MIRROR, lay), Ok(Outcome::Stepped { more: false }));
@@ -127,7 +129,7 @@ fn mirrored(group: &Group, ino: Ino) -> Vec<Extent> {
 
 /// A request from a destination on the other site to hold a snapshot.
 fn hold(token: u64, of: &Snapshot) -> MirrorStep {
-    MirrorStep::Hold(Box::new(Follower {
+    MirrorStep::Hold(Box::new(MirrorDestination {
         token,
         site: SiteId(2),
         site_name: "other".into(),
@@ -269,7 +271,7 @@ fn reversed_source_shows_the_common_snapshot_if_nothing_is_newer() {
     assert!(group.query(Query::Lookup { parent: Ino::ROOT, name: name("both") }).is_ok());
     assert_eq!(group.query(unsent), Err(Refusal::NoEntry));
     let target =
-        |group: &Group| mirror::book(&group.records, VOLUME).expect("in-memory store").target.expect("a mirror");
+        |group: &Group| mirror::read_state(&group.records, VOLUME).expect("in-memory store").target.expect("a mirror");
     let shown = target(&group);
     assert_eq!((shown.base.id, shown.history.len()), (both.id, 1));
 
@@ -288,7 +290,7 @@ fn delayed_request_of_a_former_mirror_keeps_the_common_snapshot() {
     finish_resync(&mut group, &both);
     let promote = Command::Op { volume: VOLUME, op: Op::Mirror(MirrorOp::Promote) };
     assert_eq!(group.own(promote).reply, Ok(Outcome::Done));
-    let state = |group: &Group| mirror::book(&group.records, VOLUME).expect("in-memory store");
+    let state = |group: &Group| mirror::read_state(&group.records, VOLUME).expect("in-memory store");
 
     assert_eq!(step(&mut group, VOLUME, hold(3, &former)), Ok(Outcome::Done));
     assert_eq!(state(&group).target.map(|target| target.base.id), Some(both.id));

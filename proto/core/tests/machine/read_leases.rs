@@ -7,7 +7,9 @@ use weft_core::limits::{MAX_LEASES_AT_ONCE, MAX_READ_LEASE_HOLDERS, MAX_READ_LEA
 use weft_core::machine;
 use weft_core::name::XattrName;
 use weft_core::namespace::inode::Kind;
-use weft_core::namespace::lease::{self, Announcement, LeaseInfo, Notice, PendingMutation, ReadCache, Requester};
+use weft_core::namespace::lease::{
+    self, Announcement, LeaseInfo, LeaseInvalidation, PendingMutation, ReadCache, Requester,
+};
 use weft_core::namespace::lock::LockSet;
 use weft_core::namespace::op::{Op, RenameMode, SetAttr};
 use weft_core::namespace::outcome::Outcome;
@@ -197,7 +199,7 @@ fn invalidation_keeps_the_lease_and_the_unaffected_cache_entries() {
     readers[1].ask(&group, &Query::Readdir { dir, after: None, limit: 100, with_attrs: true }).0.expect("listed");
     let unlink = Op::Unlink { parent: dir, name: name("file") };
     let plan = readers[0].plan(&group, &unlink).expect("an invalidation suffices");
-    assert_eq!(plan.notice, Notice { dirs: vec![dir], files: vec![file] });
+    assert_eq!(plan.notice, LeaseInvalidation { dirs: vec![dir], files: vec![file] });
     let aside = invalidate(&mut readers, &plan);
     let look = |of| Query::Lookup { parent: dir, name: name(of) };
     for _ in 0..2 {

@@ -8,7 +8,7 @@ use weft_core::limits::{MAX_LEASES, MAX_WRITE_BACK_OPS};
 use weft_core::machine;
 use weft_core::name::XattrName;
 use weft_core::namespace::inode::{Attr, Extent, ExtentBody};
-use weft_core::namespace::lease::{self, Held, LocalResult, Route, WriteBackCache};
+use weft_core::namespace::lease::{self, LocalResult, Route, WriteBackCache, WriteBackItem};
 use weft_core::namespace::lock::LockSet;
 use weft_core::namespace::op::{Commit, Op, RenameMode, SetAttr, SetTime, XattrMode};
 use weft_core::namespace::outcome::Outcome;
@@ -56,7 +56,7 @@ fn other_asks(group: &Group, query: &Query) -> Result<Answer, Refusal> {
     machine::query(&group.records, VOLUME, OTHER, &Cred::root(), query).expect("in-memory store")
 }
 
-pub(crate) fn held(local: &mut WriteBackCache, root: Ino, time: u64, op: &Op) -> (Outcome, Held) {
+pub(crate) fn held(local: &mut WriteBackCache, root: Ino, time: u64, op: &Op) -> (Outcome, WriteBackItem) {
     match local.apply(root, Timestamp::from_nanos(time), &Cred::root(), op) {
         LocalResult::Done(outcome, item, _) => (outcome, *item),
         other => panic!("{op:?}: {other:?}"),
@@ -118,7 +118,7 @@ fn leased_directory_can_be_removed_in_its_write_back_batch() {
     let (mut group, mut local, dir) = leased(16);
     let removal = |root| {
         let op = Op::Rmdir { parent: Ino::ROOT, name: name("dir") };
-        Held { root, new_ino: None, time: Timestamp::from_nanos(7_000), cred: Cred::root(), op }
+        WriteBackItem { root, new_ino: None, time: Timestamp::from_nanos(7_000), cred: Cred::root(), op }
     };
     let made = held(&mut local, dir, 5_000, &create(dir, "file")).1;
     assert_eq!(local.empty(dir), None);
@@ -251,7 +251,7 @@ fn directory_with_hard_links_or_subdirectories_is_not_leased() {
 #[test]
 fn write_backs_after_revocation_fail_individually() {
     let (mut group, mut local, dir) = leased(16);
-    let items: Vec<Held> = ["a", "b"].map(|of| held(&mut local, dir, 5_000, &create(dir, of)).1).into();
+    let items: Vec<WriteBackItem> = ["a", "b"].map(|of| held(&mut local, dir, 5_000, &create(dir, of)).1).into();
     let revoke = |client| Command::Revoke { volume: VOLUME, dir, client };
     group.own(revoke(OTHER));
     assert!(other_asks(&group, &Query::Getattr { ino: dir }).is_err(), "revoking a non-holder has no effect");
@@ -314,9 +314,9 @@ fn leasing_a_large_directory_needs_its_feature_level() {
 fn inode_numbers_must_be_reserved_and_unused() {
     let (mut group, mut local, dir) = leased(4);
     let (_, item) = held(&mut local, dir, 5_000, &create(dir, "a"));
-    let again = Held { op: create(dir, "b"), ..item.clone() };
-    let beyond = Held { op: create(dir, "c"), new_ino: Some(Ino(10_000)), ..item.clone() };
-    let none = Held { op: create(dir, "d"), new_ino: None, ..item.clone() };
+    let again = WriteBackItem { op: create(dir, "b"), ..item.clone() };
+    let beyond = WriteBackItem { op: create(dir, "c"), new_ino: Some(Ino(10_000)), ..item.clone() };
+    let none = WriteBackItem { op: create(dir, "d"), new_ino: None, ..item.clone() };
     let Ok(Outcome::Held { refused }) =
         group.ask(Op::Held { items: vec![item, again, beyond, none], give_up: Vec::new() })
     else {
@@ -339,7 +339,7 @@ fn write_back_batch_is_bounded() {
     let many = vec![item; MAX_WRITE_BACK_OPS + 1];
     assert!(matches!(group.ask(Op::Held { items: many, give_up: Vec::new() }), Err(Refusal::TooLarge { .. })));
     // If a batch changes too many records, its last mutations fail and the group stays consistent.
-    let items: Vec<Held> = (0..MAX_WRITE_BACK_OPS)
+    let items: Vec<WriteBackItem> = (0..MAX_WRITE_BACK_OPS)
         .map(|at| held(&mut local, dir, 5_000, &mkdir(dir, &format!("directory {at}"))).1)
         .collect();
     let Ok(Outcome::Held { refused }) = group.ask(Op::Held { items, give_up: Vec::new() }) else { panic!("made") };
@@ -375,7 +375,7 @@ fn lease_releases_count_towards_the_change_limit() {
         };
         let time = Timestamp::from_nanos(5_000);
         let cred = Cred::root();
-        items.push(Held { root: dir, new_ino: None, time, cred, op: Op::Commit(commit) });
+        items.push(WriteBackItem { root: dir, new_ino: None, time, cred, op: Op::Commit(commit) });
     }
     // The entry must stay within its limit, or applying it would crash every replica.
     assert!(group.ask(Op::Held { items, give_up: dirs }).is_ok());
@@ -385,7 +385,7 @@ fn lease_releases_count_towards_the_change_limit() {
 
 #[test]
 fn nested_write_back_batches_do_not_decode() {
-    let held = |op| Held { root: Ino(2), new_ino: None, time: Timestamp::default(), cred: Cred::root(), op };
+    let held = |op| WriteBackItem { root: Ino(2), new_ino: None, time: Timestamp::default(), cred: Cred::root(), op };
     let nested = Op::Held { items: Vec::new(), give_up: Vec::new() };
     assert!(codec::decode_held(&codec::encode_held(&vec![held(nested)])).is_err());
     let op = Op::Unlink { parent: Ino(2), name: name("a") };

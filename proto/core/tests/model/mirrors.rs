@@ -9,9 +9,10 @@ use weft_core::entry::{Command, Entry};
 use weft_core::ids::{ChunkId, ClientId, Epoch, SiteId};
 use weft_core::machine;
 use weft_core::mirror::delta::{Delta, Page, page};
-use weft_core::mirror::step::Laid;
+use weft_core::mirror::step::DeltaBatch;
 use weft_core::mirror::{
-    self, Check, Follower, MirrorOp, MirrorStep, Place, Point, Tally, Terms, Transfer, check, copies, verify,
+    self, Check, CommonSnapshot, DeltaCursor, MirrorDestination, MirrorOp, MirrorPolicy, MirrorStep, Transfer,
+    TransferStats, check, copies, verify,
 };
 use weft_core::name::Name;
 use weft_core::namespace::inode::ExtentBody;
@@ -60,7 +61,7 @@ struct Destination {
     /// The latest complete snapshot.
     base: Option<(Snapshot, Tree)>,
     /// The snapshot in transfer, and its cursor.
-    begun: Option<(Snapshot, Tree, Place)>,
+    begun: Option<(Snapshot, Tree, DeltaCursor)>,
 }
 
 impl Destination {
@@ -134,17 +135,17 @@ impl Destination {
             let mut page = response.expect("both snapshots exist");
             let copies = self.adopt(&mut page);
             // Round-trip through the wire encoding.
-            let response = weft_core::mirror::frame::Told::Page(page.clone());
+            let response = weft_core::mirror::frame::MirrorResponse::Page(page.clone());
             let bytes = weft_core::mirror::frame::encode_told(&response);
             assert_eq!(weft_core::mirror::frame::decode_told(&bytes), Ok(response));
-            let laid = Laid {
+            let laid = DeltaBatch {
                 to: to.id,
                 uploader: UPLOADER,
                 deltas: page.deltas,
                 copies,
                 place: page.next.clone(),
                 complete: page.next.is_none(),
-                tally: Tally::default(),
+                tally: TransferStats::default(),
             };
             while self.step(MirrorStep::Lay(Box::new(laid.clone()))) == (Outcome::Stepped { more: true }) {}
             let wrong = machine::recount(&self.records).expect("in-memory store");
@@ -175,10 +176,10 @@ impl Destination {
 
     /// Checks that verification finds no difference, and that it detects an injected one.
     fn verify(&self, source: &Harness, to: Epoch) {
-        let state = mirror::book(&self.records, VOLUME).expect("in-memory store");
+        let state = mirror::read_state(&self.records, VOLUME).expect("in-memory store");
         let own = (VOLUME, state.target.expect("it is a mirror destination").base.epoch);
         let mut check = Check::default();
-        let mut next = Some(Place::default());
+        let mut next = Some(DeltaCursor::default());
         while let Some(place) = next {
             let response = page(&source.records, VOLUME, (Epoch(0), to), &place, 40).expect("in-memory store");
             let mut page = response.expect("the snapshot exists");
@@ -216,7 +217,7 @@ fn follow(site: u32, keep: &str) -> MirrorOp {
     let keep = Name::parse(keep.as_bytes().to_vec()).expect("a valid name");
     let site = SiteId(site);
     let volume = "source".to_string();
-    MirrorOp::Follow { token: TOKEN, site, site_name: "other".into(), volume, terms: Terms::default(), keep }
+    MirrorOp::Follow { token: TOKEN, site, site_name: "other".into(), volume, terms: MirrorPolicy::default(), keep }
 }
 
 /// The tree without its unlinked inodes.
@@ -253,10 +254,10 @@ impl World {
             return;
         }
         let (to, tree) = self.take("mirror-");
-        let point = |of: &Snapshot| Point { id: of.id, epoch: of.epoch, made: of.made };
+        let point = |of: &Snapshot| CommonSnapshot { id: of.id, epoch: of.epoch, made: of.made };
         let base = self.destination.base.as_ref().map(|(base, _)| point(base));
         let held = base.into_iter().chain([point(&to)]).collect();
-        let follower = Follower {
+        let follower = MirrorDestination {
             token: TOKEN,
             site: SiteId(2),
             site_name: "other".into(),
@@ -270,16 +271,16 @@ impl World {
             name: Some(to.name.clone()),
             from: base.map_or(Epoch(0), |base| base.epoch),
             volume: VOLUME,
-            place: Place::default(),
+            place: DeltaCursor::default(),
             complete: false,
             undo: false,
             began: Timestamp::default(),
             bytes: to.bytes,
-            tally: Tally::default(),
+            tally: TransferStats::default(),
         };
         let base = base.map_or(0, |base| base.id);
         self.destination.step(MirrorStep::Begin { base, transfer: Box::new(transfer) });
-        self.destination.begun = Some((to, tree, Place::default()));
+        self.destination.begun = Some((to, tree, DeltaCursor::default()));
     }
 
     fn release(&mut self) {
@@ -293,28 +294,28 @@ impl World {
 
     /// Publishes the current state of the reversed source, by an empty transfer.
     fn show(&mut self, base: &Snapshot) {
-        let to = Point { id: u64::MAX, epoch: Epoch(u64::MAX), made: Timestamp::default() };
+        let to = CommonSnapshot { id: u64::MAX, epoch: Epoch(u64::MAX), made: Timestamp::default() };
         let transfer = Transfer {
             to,
             name: None,
             from: base.epoch,
             volume: VOLUME,
-            place: Place::default(),
+            place: DeltaCursor::default(),
             complete: false,
             undo: false,
             began: Timestamp::default(),
             bytes: 0,
-            tally: Tally::default(),
+            tally: TransferStats::default(),
         };
         self.source_step(MirrorStep::Begin { base: base.id, transfer: Box::new(transfer) });
-        let laid = Laid {
+        let laid = DeltaBatch {
             to: to.id,
             uploader: UPLOADER,
             deltas: Vec::new(),
             copies: Vec::new(),
             place: None,
             complete: true,
-            tally: Tally::default(),
+            tally: TransferStats::default(),
         };
         self.source_step(MirrorStep::Lay(Box::new(laid)));
         let name = Name::parse("as it went back").expect("a valid name");

@@ -1,11 +1,11 @@
 //! The cluster map as protobuf messages. Weft's own processes use the internal encoding, so there is no parser.
 
-use weft_core::site::{MemberState, Node, NodeStatus, Pg, SiteMap, Volume};
+use weft_core::site::{ClusterMap, MemberState, Node, NodeStatus, Pg, Volume};
 
 use crate::pb;
 
 /// The reply to `Cluster.GetMap`.
-pub fn cluster_map(map: &SiteMap) -> pb::ClusterMap {
+pub fn cluster_map(map: &ClusterMap) -> pb::ClusterMap {
     let groups = map.groups.iter().map(|group| pb::GroupInfo {
         id: group.id.0,
         nodes: group.replicas.iter().map(|replica| replica.node.0).collect(),

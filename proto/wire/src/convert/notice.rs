@@ -2,7 +2,7 @@
 
 use weft_core::ids::{Ino, NodeId, VolumeId};
 use weft_core::limits::{MAX_NOTICES, MAX_WATCHED};
-use weft_core::namespace::lease::{Notice, NoticeId};
+use weft_core::namespace::lease::{InvalidationId, LeaseInvalidation};
 use weft_core::refusal::Refusal;
 
 use super::ids::parse_ino;
@@ -18,7 +18,7 @@ pub struct Watching {
     /// The watched directories.
     pub dirs: Vec<Ino>,
     /// The invalidations that the session considers outstanding, in order, each with whether it is acknowledged.
-    pub open: Vec<(NoticeId, bool)>,
+    pub open: Vec<(InvalidationId, bool)>,
 }
 
 /// Converts a watch list to its wire form.
@@ -43,7 +43,7 @@ pub fn parse_watching(wire: pb::Watching) -> Result<Watching, Refusal> {
 }
 
 /// Converts an invalidation to its wire form.
-pub fn notice((of, notice): &(NoticeId, Notice)) -> pb::Notice {
+pub fn notice((of, notice): &(InvalidationId, LeaseInvalidation)) -> pb::Notice {
     pb::Notice { id: Some(id(*of)), dirs: numbers(&notice.dirs), files: numbers(&notice.files) }
 }
 
@@ -51,22 +51,22 @@ pub fn notice((of, notice): &(NoticeId, Notice)) -> pb::Notice {
 ///
 /// # Errors
 /// `Unknown` if it is malformed.
-pub fn parse_notice(wire: pb::Notice) -> Result<(NoticeId, Notice), Refusal> {
+pub fn parse_notice(wire: pb::Notice) -> Result<(InvalidationId, LeaseInvalidation), Refusal> {
     let parse = || {
         let dirs = parse_numbers(wire.dirs)?;
         let files = parse_numbers(wire.files)?;
-        Ok((parse_id(wire.id)?, Notice { dirs, files }))
+        Ok((parse_id(wire.id)?, LeaseInvalidation { dirs, files }))
     };
     parse().map_err(garbled)
 }
 
-fn id(NoticeId { term, leader, number }: NoticeId) -> pb::NoticeId {
+fn id(InvalidationId { term, leader, number }: InvalidationId) -> pb::NoticeId {
     pb::NoticeId { term, leader: leader.0, number }
 }
 
-fn parse_id(wire: Option<pb::NoticeId>) -> Result<NoticeId, Refusal> {
+fn parse_id(wire: Option<pb::NoticeId>) -> Result<InvalidationId, Refusal> {
     let pb::NoticeId { term, leader, number } = need(wire, "an invalidation id")?;
-    Ok(NoticeId { term, leader: NodeId(leader), number })
+    Ok(InvalidationId { term, leader: NodeId(leader), number })
 }
 
 fn numbers(inos: &[Ino]) -> Vec<u64> {

@@ -37,11 +37,9 @@ pub use verify::{Fingerprint, VerifyError, good_until, issued_by};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use rustls::pki_types::CertificateDer;
-use weft_core::ids::{NodeId, SiteId};
+pub use crate::deprecated::trust::*;
+use weft_core::ids::NodeId;
 use weft_core::refusal::Refusal;
-use weft_core::site::peers::PeerSite;
 
 /// The peer that an outbound connection must reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,61 +99,4 @@ impl From<&VerifyError> for Refusal {
     fn from(why: &VerifyError) -> Refusal {
         Refusal::NotTrusted { why: why.to_string() }
     }
-}
-
-/// The former name of [`ExpectedPeer`].
-#[deprecated(note = "use `ExpectedPeer`")]
-pub type Whom = ExpectedPeer;
-
-/// The former name of [`PendingHandshakes`].
-#[deprecated(note = "use `PendingHandshakes`")]
-pub type Crowd = PendingHandshakes;
-
-/// The former name of [`PendingHandshake`].
-#[deprecated(note = "use `PendingHandshake`")]
-pub type Young = PendingHandshake;
-
-/// The former name of [`VerifyError`].
-#[deprecated(note = "use `VerifyError`")]
-pub type Distrust = VerifyError;
-
-/// The former name of [`Identity`].
-#[deprecated(note = "use `Identity`")]
-pub type Held = Identity;
-
-/// The former name of [`SiteTls`].
-#[deprecated(note = "use `SiteTls`")]
-pub type BetweenSites = SiteTls;
-
-/// The former name of [`Permits`].
-#[deprecated(note = "use `Permits`")]
-pub type Places<K> = Permits<K>;
-
-/// The former name of [`Permit`].
-#[deprecated(note = "use `Permit`")]
-pub type Place<K> = Permit<K>;
-
-#[doc(hidden)]
-pub use HandshakeObserver as Doorman;
-
-/// The former name of [`print_bundle`].
-#[deprecated(note = "use `print_bundle`")]
-pub fn print_card(site: &PeerSite) -> String {
-    print_bundle(site)
-}
-
-/// The former name of [`parse_bundle`].
-#[deprecated(note = "use `parse_bundle`")]
-pub fn parse_card(text: &str) -> Option<PeerSite> {
-    parse_bundle(text)
-}
-
-/// The former name of [`verify_site`].
-#[deprecated(note = "use `verify_site`")]
-pub fn judge_site(
-    chain: &[CertificateDer<'_>],
-    known: impl FnOnce(SiteId) -> Option<Vec<Bytes>>,
-    now: u64,
-) -> Result<NodeName, VerifyError> {
-    verify_site(chain, known, now)
 }

@@ -54,13 +54,6 @@ impl SecureDial {
         SecureDial { observer: Some(observer), ..self }
     }
 
-    /// The former name of [`SecureDial::with_observer`].
-    #[deprecated(note = "use `with_observer`")]
-    #[must_use]
-    pub fn telling(self, observer: Arc<dyn HandshakeObserver>) -> SecureDial {
-        self.with_observer(observer)
-    }
-
     async fn connect(&self, addr: &str, expected_peer: ExpectedPeer) -> io::Result<Link> {
         let link = self.inner.dial(addr).await?;
         let state = self.trust.state();

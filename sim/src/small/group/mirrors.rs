@@ -17,7 +17,8 @@ use weft_core::ids::{ChunkId, ClientId, Epoch, Ino, SiteId, SpaceId};
 use weft_core::machine;
 use weft_core::mirror::step::{SourceStatus, source_status};
 use weft_core::mirror::{
-    self, Follower, MirrorOp, MirrorStep, PREFIX, Place, Point, Tally as Took, Target, Terms, Transfer,
+    self, CommonSnapshot, DeltaCursor, DestinationState, MirrorDestination, MirrorOp, MirrorPolicy, MirrorStep, PREFIX,
+    Transfer, TransferStats as Took,
 };
 use weft_core::name::Name;
 use weft_core::namespace::op::Op;
@@ -103,8 +104,8 @@ fn ask(op: Op) -> Entry {
     own(Command::Op { volume: VOLUME, op }).entry
 }
 
-fn point(of: &Snapshot) -> Point {
-    Point { id: of.id, epoch: of.epoch, made: of.made }
+fn point(of: &Snapshot) -> CommonSnapshot {
+    CommonSnapshot { id: of.id, epoch: of.epoch, made: of.made }
 }
 
 impl World<'_> {
@@ -223,8 +224,8 @@ impl World<'_> {
         fingerprint(records, VOLUME, epoch, origins).map_err(|what| broken("records are readable", what))
     }
 
-    fn target(&self, at: usize) -> Result<Option<Target>, Violation> {
-        Ok(mirror::book(&self.sides[at].records, VOLUME).map_err(|error| damaged(&error))?.target)
+    fn target(&self, at: usize) -> Result<Option<DestinationState>, Violation> {
+        Ok(mirror::read_state(&self.sides[at].records, VOLUME).map_err(|error| damaged(&error))?.target)
     }
 
     /// Advances the mirror by one step. Returns true if it is up to date.
@@ -248,7 +249,7 @@ impl World<'_> {
     }
 
     /// Polls the source for a new snapshot and places a hold on it. Returns true if there is nothing new.
-    fn look(&mut self, target: &Target) -> Result<bool, Violation> {
+    fn look(&mut self, target: &DestinationState) -> Result<bool, Violation> {
         let at = 1 - self.source;
         let from = self.source;
         let known = if target.known.is_empty() { slice::from_ref(&target.base) } else { &target.known[..] };
@@ -275,9 +276,9 @@ impl World<'_> {
         }
         let Some(latest) = latest else { return Err(broken(BASE_RETAINED, "the source has no snapshot")) };
         let base = base.as_ref().map(point);
-        let mut held: Vec<Point> = base.into_iter().chain([point(&latest)]).collect();
+        let mut held: Vec<CommonSnapshot> = base.into_iter().chain([point(&latest)]).collect();
         held.dedup_by_key(|point| point.id);
-        let follower = Follower {
+        let follower = MirrorDestination {
             token: target.token,
             site: self.sides[at].site,
             site_name: "other".into(),
@@ -304,7 +305,7 @@ impl World<'_> {
             name: Some(latest.name),
             from: base.epoch,
             volume: VOLUME,
-            place: Place::default(),
+            place: DeltaCursor::default(),
             complete: false,
             undo: false,
             began: Timestamp::default(),
@@ -326,7 +327,7 @@ impl World<'_> {
             site: self.sides[of].site,
             site_name: "other".into(),
             volume: NAME.into(),
-            terms: Terms::default(),
+            terms: MirrorPolicy::default(),
             keep: keep.clone(),
         };
         let done = self.apply(at, ask(Op::Mirror(follow)))?;

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use tokio::time::Instant;
 use weft_core::ids::{PgEpoch, PgId};
-use weft_core::site::SiteMap;
+use weft_core::site::ClusterMap;
 use weft_node::site::failure_detector::Heartbeat;
 
 /// A process, and its boot count at the time.
@@ -24,7 +24,7 @@ pub(super) enum Event {
     /// That leader's quorum check completes, successfully or not.
     Confirmed { from: ProcessRef, by: ProcessRef, sent: Instant },
     /// The heartbeat's reply arrives.
-    Granted { to: ProcessRef, sent: Instant, lease: bool, map: Rc<SiteMap> },
+    Granted { to: ProcessRef, sent: Instant, lease: bool, map: Rc<ClusterMap> },
     /// A process runs the planner, if it is the leader.
     Look(usize),
     /// A process without an id asks to join.

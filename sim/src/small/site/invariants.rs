@@ -53,7 +53,7 @@ impl World<'_> {
         Ok(())
     }
 
-    pub(super) fn check_map(&self, before: &SiteMap) -> Result<(), Violation> {
+    pub(super) fn check_map(&self, before: &ClusterMap) -> Result<(), Violation> {
         if self.map.version <= before.version {
             return Err(broken("map versions increase", format!("from {} to {}", before.version, self.map.version)));
         }

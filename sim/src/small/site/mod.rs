@@ -27,7 +27,7 @@ use weft_core::ids::{GroupId, Incarnation, NodeId, PgEpoch, PgId, ReplicaId, Sit
 use weft_core::machine;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::site::plan::{self, plan};
-use weft_core::site::{self, MemberState, NodeJoin, NodeStatus, Pg, SiteCommand, SiteMap, SiteOutcome};
+use weft_core::site::{self, ClusterMap, MemberState, NodeJoin, NodeStatus, Pg, SiteCommand, SiteOutcome};
 use weft_core::time::Timestamp;
 use weft_node::site::failure_detector::Liveness;
 
@@ -88,9 +88,9 @@ struct World<'a> {
     next: u64,
     /// The committed records of the system group.
     records: Records,
-    map: Rc<SiteMap>,
+    map: Rc<ClusterMap>,
     /// Recent maps, which processes and clients may still hold.
-    maps: VecDeque<Rc<SiteMap>>,
+    maps: VecDeque<Rc<ClusterMap>>,
     leader: Option<usize>,
     term: u64,
     /// Maximum length of a term: some bugs need frequent elections, others a long term.
@@ -417,12 +417,12 @@ impl World<'_> {
 }
 
 /// Whether the map lists this incarnation of the node.
-fn knows(map: &SiteMap, replica: ReplicaId) -> bool {
+fn knows(map: &ClusterMap, replica: ReplicaId) -> bool {
     map.nodes.iter().any(|node| node.replica() == replica)
 }
 
 /// The planner's input from the leader's failure detector.
-fn seen(leader: &Process, map: &SiteMap, now: Instant) -> plan::Liveness {
+fn seen(leader: &Process, map: &ClusterMap, now: Instant) -> plan::Liveness {
     let presence = |replica: ReplicaId| leader.detector.heard(now, replica).presence();
     let nodes = map.nodes.iter().map(|node| (node.id, presence(node.replica()))).collect();
     plan::Liveness { nodes, repair_after_ms: REPAIR_AFTER }

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use weft_core::ids::{PgEpoch, PgId, ReplicaId};
 use weft_core::refusal::Refusal;
 use weft_core::site::fencing::{ChunkOp, LeaseState, may_acknowledge};
-use weft_core::site::{MemberState, Pg, SiteCommand, SiteMap};
+use weft_core::site::{ClusterMap, MemberState, Pg, SiteCommand};
 use weft_node::site::failure_detector::{FailureDetector, Heartbeat};
 
 pub(super) const LEASE: Duration = Duration::from_millis(3000);
@@ -25,7 +25,7 @@ pub(super) struct Progress {
 
 /// The commands that the system group's leader is about to propose.
 pub(super) struct Duty {
-    pub(super) map: Rc<SiteMap>,
+    pub(super) map: Rc<ClusterMap>,
     pub(super) commands: VecDeque<SiteCommand>,
     /// The pending proposal's id and deadline.
     pub(super) waits: Option<(u64, u64)>,
@@ -52,7 +52,7 @@ pub(super) struct Process {
     /// Its clock's rate relative to true time, in thousandths.
     rate: u64,
     base: Instant,
-    pub(super) map: Rc<SiteMap>,
+    pub(super) map: Rc<ClusterMap>,
     lease: (Option<Instant>, u64),
     pub(super) store: BTreeMap<PgId, BTreeSet<u64>>,
     pub(super) catch_up: BTreeMap<PgId, Progress>,
@@ -93,7 +93,7 @@ impl Process {
     }
 
     /// Restarts it, keeping the disk and losing memory. `map` may be older than the one it had.
-    pub(super) fn restart(&mut self, now: u64, map: Rc<SiteMap>) {
+    pub(super) fn restart(&mut self, now: u64, map: Rc<ClusterMap>) {
         self.boot += 1;
         self.alive = true;
         self.map = map;
@@ -104,7 +104,7 @@ impl Process {
         self.duty = None;
     }
 
-    pub(super) fn offer(&mut self, map: &Rc<SiteMap>) {
+    pub(super) fn offer(&mut self, map: &Rc<ClusterMap>) {
         if map.version > self.map.version {
             self.map = map.clone();
         }

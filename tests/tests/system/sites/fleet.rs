@@ -8,7 +8,7 @@ use quinn::{ClientConfig, Connection, Endpoint};
 use weft_client::{Client, Connector};
 use weft_core::ids::{Epoch, Incarnation, NodeId, ReplicaId, SiteId};
 use weft_core::mirror::Delta;
-use weft_core::mirror::frame::{ALPN, Ask, Offer, Told, alpn_names, decode_told, encode_ask};
+use weft_core::mirror::frame::{ALPN, MirrorRequest, MirrorResponse, Offer, alpn_names, decode_told, encode_ask};
 use weft_core::namespace::inode::ExtentBody;
 use weft_core::site::peers::PeerSite;
 use weft_node::trust::authority;
@@ -59,27 +59,38 @@ impl Edge {
 
         let offer =
             Offer { volume: "v".into(), token: self.bundle.site.0.into(), follower: "v".into(), have: Vec::new() };
-        let Ok(Told::Offered(offered)) = decode_told(&ask(&link, Ask::Offer(offer)).await) else { panic!("no offer") };
-        let page =
-            Ask::Page { volume: offered.volume, from: Epoch(0), to: offered.latest.epoch, place: Default::default() };
-        let Ok(Told::Packed { pieces, .. }) = decode_told(&ask(&link, page).await) else { panic!("no packed page") };
-        let Ok(Told::Page(page)) = decode_told(&zstd::decode_all(&pieces[4..]).unwrap()) else { panic!("no page") };
+        let Ok(MirrorResponse::Offered(offered)) = decode_told(&ask(&link, MirrorRequest::Offer(offer)).await) else {
+            panic!("no offer")
+        };
+        let page = MirrorRequest::Page {
+            volume: offered.volume,
+            from: Epoch(0),
+            to: offered.latest.epoch,
+            place: Default::default(),
+        };
+        let Ok(MirrorResponse::Packed { pieces, .. }) = decode_told(&ask(&link, page).await) else {
+            panic!("no packed page")
+        };
+        let Ok(MirrorResponse::Page(page)) = decode_told(&zstd::decode_all(&pieces[4..]).unwrap()) else {
+            panic!("no page")
+        };
 
         let extents = page
             .deltas
             .iter()
             .flat_map(|delta| if let Delta::Stretch { extents, .. } = delta { &extents[..] } else { &[] });
         let fetches = extents.filter_map(|extent| match extent.body {
-            ExtentBody::Chunk { chunk, chunk_len, .. } => {
-                Some(ask(&link, Ask::ChunkByOrigin { volume: "v".into(), origin: chunk, len: chunk_len, packs: false }))
-            }
+            ExtentBody::Chunk { chunk, chunk_len, .. } => Some(ask(
+                &link,
+                MirrorRequest::ChunkByOrigin { volume: "v".into(), origin: chunk, len: chunk_len, packs: false },
+            )),
             _ => None,
         });
         futures::future::join_all(fetches.map(async |fetch| fetch.await.len())).await.into_iter().sum()
     }
 }
 
-async fn ask(link: &Connection, ask: Ask) -> Vec<u8> {
+async fn ask(link: &Connection, ask: MirrorRequest) -> Vec<u8> {
     let (mut send, mut receive) = link.open_bi().await.unwrap();
     send.write_all(&encode_ask(&ask)).await.unwrap();
     send.finish().unwrap();

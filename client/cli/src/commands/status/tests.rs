@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use weft_client::health::{ClusterState, judge};
-use weft_client::site::{Group, MemberState, Node, NodeStatus, Pg, PgMember, SiteMap, Volume};
+use weft_client::site::{ClusterMap, Group, MemberState, Node, NodeStatus, Pg, PgMember, Volume};
 use weft_client::{GroupId, GroupReport, NodeId, NodeReport};
 use weft_core::ids::{PgEpoch, PgId, SiteId};
 
@@ -14,14 +14,14 @@ fn cluster() -> ClusterState {
     let node = |n| Node { id: NodeId(n), addr: format!("n{n}:7400"), meta: true, chunk: true, ..Node::default() };
     let nodes: Vec<Node> = (1..=3).map(node).collect();
     let members = nodes.iter().map(|node| PgMember { replica: node.replica(), state: MemberState::Serving }).collect();
-    let map = SiteMap {
+    let map = ClusterMap {
         site: SiteId(0xabcdef),
         name: "lab".into(),
         groups: vec![Group { id: GroupId(0), replicas: nodes.iter().map(Node::replica).collect() }],
         volumes: vec![Volume { name: "root".into(), replication: 3, ready: true, ..Volume::default() }],
         pgs: vec![Pg { id: PgId(1), factor: 3, epoch: PgEpoch(1), members }],
         nodes,
-        ..SiteMap::default()
+        ..ClusterMap::default()
     };
     let report = |n: u32| {
         let applied = if n == 3 { 10 } else { 1000 };

@@ -10,7 +10,7 @@ use crate::namespace::bindings::Bound;
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Dirent, ExtentBody, Kind};
 use crate::namespace::labels::ancestry;
-use crate::namespace::op::{Held, Op, RenameMode};
+use crate::namespace::op::{Op, RenameMode, WriteBackItem};
 use crate::namespace::query::{Answer, Query};
 use crate::namespace::switch::Source;
 use crate::namespace::{lease, records};
@@ -81,9 +81,13 @@ impl<'a> Judge<'a> {
     ///
     /// # Errors
     /// The store failed.
-    pub fn held(&mut self, client: ClientId, items: &'a [Held]) -> Result<Vec<Result<(), Refusal>>, ViewError> {
+    pub fn held(
+        &mut self,
+        client: ClientId,
+        items: &'a [WriteBackItem],
+    ) -> Result<Vec<Result<(), Refusal>>, ViewError> {
         let mut all = Vec::new();
-        let mut last = None::<(&Held, Result<(), Refusal>)>;
+        let mut last = None::<(&WriteBackItem, Result<(), Refusal>)>;
         for item in items {
             if last.as_ref().is_none_or(|(last, _)| (last.root, &last.cred) != (item.root, &item.cred)) {
                 self.subject = Subject { cred: &item.cred, ..self.subject };
@@ -373,7 +377,7 @@ fn check_chunks(client: ClientId, op: &Op) -> Result<(), Refusal> {
 /// The state machine's part for a write-back item, which may name inodes that the leader has not seen yet: it stays below
 /// its leased directory, and writes only to files that its caller may write. Under a removal lease it only removes an entry
 /// of that directory, since what lies below may have other policies.
-pub(crate) fn check_write_back(view: &dyn View, volume: VolumeId, item: &Held) -> Result<(), Fail> {
+pub(crate) fn check_write_back(view: &dyn View, volume: VolumeId, item: &WriteBackItem) -> Result<(), Fail> {
     if lease::is_for_removal(view, volume, item.root)? {
         return if item.op.removes_from() == Some(item.root) { Ok(()) } else { Err(Refusal::Denied.into()) };
     }

@@ -20,7 +20,7 @@ use crate::namespace::inode::{Extent, ExtentBody, Inode};
 use crate::namespace::layers::Layers;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::records::{self, damaged};
-use crate::namespace::snapshot::{self, Kept};
+use crate::namespace::snapshot::{self, SnapshotSummary};
 use crate::namespace::step::add_reference;
 use crate::namespace::tx::Tx;
 use crate::record::Head;
@@ -29,7 +29,7 @@ use crate::view::{Overlay, View, ViewError};
 
 /// The progress of flattening a clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Settling {
+pub struct FlattenProgress {
     /// The key to resume at; empty at the start of a pass.
     pub(crate) from: Bytes,
 }
@@ -57,8 +57,8 @@ pub(crate) fn begin(tx: &mut Tx<'_>) -> Result<Outcome, Fail> {
         return Err(Refusal::Invalid { why: "the volume is no clone, or is settled".into() }.into());
     }
     let key = keys::settling(tx.volume);
-    if records::get::<Settling>(&tx.out, &key)?.is_none() {
-        tx.out.put(key, codec::encode(&Settling::default()));
+    if records::get::<FlattenProgress>(&tx.out, &key)?.is_none() {
+        tx.out.put(key, codec::encode(&FlattenProgress::default()));
     }
     Ok(Outcome::Done)
 }
@@ -66,7 +66,7 @@ pub(crate) fn begin(tx: &mut Tx<'_>) -> Result<Outcome, Fail> {
 /// Runs one step of flattening. Does nothing if none is in progress.
 pub(crate) fn step(out: &mut Overlay<'_>, volume: VolumeId) -> Result<Outcome, Fail> {
     let key = keys::settling(volume);
-    let Some(Settling { from }) = records::get(out, &key)? else { return Ok(Outcome::Stepped { more: false }) };
+    let Some(FlattenProgress { from }) = records::get(out, &key)? else { return Ok(Outcome::Stepped { more: false }) };
     let mut head = records::head(out, volume)?;
     let Some(origin) = head.origin else {
         out.remove(key);
@@ -77,20 +77,20 @@ pub(crate) fn step(out: &mut Overlay<'_>, volume: VolumeId) -> Result<Outcome, F
     let next =
         if origin.is_below() { copy(out, volume, &head, (from, end))? } else { remove_tombstones(out, (from, end))? };
     if let Some(from) = next {
-        out.put(key, codec::encode(&Settling { from }));
+        out.put(key, codec::encode(&FlattenProgress { from }));
         return Ok(Outcome::Stepped { more: true });
     }
     if origin.is_below() {
         out.remove(keys::clone(origin.volume, origin.epoch, volume));
-        out.put(key, codec::encode(&Settling::default()));
+        out.put(key, codec::encode(&FlattenProgress::default()));
         head.origin = Some(Origin { volume: VolumeId(0), ..origin });
     } else {
         head.origin = None;
         out.remove(key);
         out.remove(keys::own(volume));
         // The origin can no longer be the base of a diff, so treat it as a deleted snapshot of the clone.
-        if records::get::<Kept>(out, &keys::kept(volume))?.is_none() {
-            out.put(keys::kept(volume), codec::encode(&Kept::default()));
+        if records::get::<SnapshotSummary>(out, &keys::kept(volume))?.is_none() {
+            out.put(keys::kept(volume), codec::encode(&SnapshotSummary::default()));
         }
         snapshot::queue_reclaim(out, volume, origin.epoch)?;
     }

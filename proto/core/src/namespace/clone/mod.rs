@@ -14,9 +14,10 @@ mod flatten;
 
 use std::ops::ControlFlow;
 
-pub use self::flatten::{Settling, settling};
+pub use self::flatten::{FlattenProgress, settling};
 pub(crate) use self::flatten::{begin, step};
 use crate::codec;
+pub use crate::deprecated::namespace_clone::*;
 use crate::ids::{Epoch, VolumeId};
 use crate::keys;
 use crate::limits::MAX_CLONE_DEPTH;

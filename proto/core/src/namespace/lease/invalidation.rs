@@ -29,7 +29,7 @@ use crate::{keys, machine};
 
 /// An invalidation: the inodes that one mutation changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Notice {
+pub struct LeaseInvalidation {
     /// Directories that gain or lose entries. Their search permissions do not change, and neither do existing entries
     /// other than those of `files`.
     pub dirs: Vec<Ino>,
@@ -39,7 +39,7 @@ pub struct Notice {
 
 /// Identifies an invalidation within its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct NoticeId {
+pub struct InvalidationId {
     /// The Raft term in which it was issued.
     pub term: u64,
     /// The leader that issued it.
@@ -48,7 +48,7 @@ pub struct NoticeId {
     pub number: u64,
 }
 
-impl Notice {
+impl LeaseInvalidation {
     /// Whether nothing changes.
     pub fn is_empty(&self) -> bool {
         self.dirs.is_empty() && self.files.is_empty()
@@ -66,11 +66,11 @@ impl Notice {
 
     /// Whether an operation that returned `reply` changed only what this invalidation announced.
     pub(crate) fn covers(&self, op: &Op, reply: &Result<Outcome, Refusal>) -> bool {
-        Notice::of(op, reply).is_some_and(|done| done.is_empty() || done == *self)
+        LeaseInvalidation::of(op, reply).is_some_and(|done| done.is_empty() || done == *self)
     }
 
     /// The invalidation for an operation that returned `reply`; `None` if no invalidation can describe its effect.
-    fn of(op: &Op, reply: &Result<Outcome, Refusal>) -> Option<Notice> {
+    fn of(op: &Op, reply: &Result<Outcome, Refusal>) -> Option<LeaseInvalidation> {
         let (dirs, changed) = match (op, reply) {
             _ if !op.footprint().invalidates => return None,
             // It was partly applied.
@@ -92,7 +92,7 @@ impl Notice {
             _ => return None,
         };
         let files = changed.into_iter().map(|attr| (attr.kind != Kind::Directory).then_some(attr.ino));
-        Some(Notice { dirs, files: files.collect::<Option<_>>()? })
+        Some(LeaseInvalidation { dirs, files: files.collect::<Option<_>>()? })
     }
 }
 
@@ -100,7 +100,7 @@ impl Notice {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Announcement {
     /// What the mutation would change in the current state.
-    pub notice: Notice,
+    pub notice: LeaseInvalidation,
     /// The conflicting leases.
     pub leases: Vec<LeaseInfo>,
 }
@@ -136,7 +136,7 @@ pub fn announce(
     loop {
         let reply = machine::apply(&WithoutReadLeases { view, told: &notified }, group, entry)?.reply;
         let Err(Refusal::Leased { volume, dir }) = reply else {
-            let notice = Notice::of(op, &reply).filter(|_| !notified.is_empty());
+            let notice = LeaseInvalidation::of(op, &reply).filter(|_| !notified.is_empty());
             return Ok(notice.map(|notice| Announcement { notice, leases }));
         };
         let mut more = conflicting_leases(view, volume, dir, Requester { client: Some(*client), changes: true })?;

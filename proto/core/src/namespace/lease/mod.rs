@@ -14,10 +14,9 @@
 //!   the holder needs their leases to remove them.
 //! - A *read lease* is shared. Its holders may cache the directory, its entries and its files ([`ReadCache`]). It
 //!   conflicts only with mutations by other clients, and not even with those if the holder has acknowledged an
-//!   invalidation ([`Notice`]).
+//!   invalidation ([`LeaseInvalidation`]).
 
 mod budget;
-mod deprecated;
 mod invalidation;
 mod memory;
 mod read_cache;
@@ -27,9 +26,8 @@ mod write_back;
 
 use bytes::Bytes;
 
-pub use self::deprecated::*;
 pub(crate) use self::invalidation::WithoutReadLeases;
-pub use self::invalidation::{Announcement, Notice, NoticeId, announce, may_watch};
+pub use self::invalidation::{Announcement, InvalidationId, LeaseInvalidation, announce, may_watch};
 pub use self::read_cache::{PendingMutation, PendingQuery, ReadCache};
 pub(crate) use self::reserve::Reservations;
 pub use self::reserve::{Room, has_reservation};
@@ -41,6 +39,7 @@ pub(crate) use self::table::{
     add_holder, add_remover, first_leased, first_write_leased, holding, is_for_removal, remove_holder, writes,
 };
 pub use self::write_back::{LocalResult, Route, WriteBackCache};
+pub use crate::deprecated::namespace_lease::*;
 use crate::entry::Cred;
 use crate::ids::{ClientId, Epoch, Ino, SpaceId, VolumeId};
 use crate::keys;
@@ -52,7 +51,7 @@ use crate::namespace::op::Op;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::tx::{Tx, WriteBackTx, within_quota};
 use crate::namespace::{ops, records};
-use crate::record::{Head, Holding, Lease};
+use crate::record::{Head, HeldLeases, Lease};
 use crate::refusal::Refusal;
 use crate::time::Timestamp;
 use crate::view::{Changes, Overlay, View, ViewError};
@@ -66,7 +65,7 @@ const PLACEHOLDER_USAGE: u64 = 1 << 48;
 
 /// A mutation that was applied locally under a write lease and awaits write-back.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Held {
+pub struct WriteBackItem {
     /// The leased directory.
     pub root: Ino,
     /// The number already assigned to the inode that it creates, if any.
@@ -165,7 +164,7 @@ pub(crate) fn revoke(out: &mut Overlay<'_>, volume: VolumeId, dir: Ino, client: 
         remove_holder(out, lease.volume, lease.dir, client)?;
     }
     let holding = holding(out, client, lost.space)?;
-    table::put_holding(out, client, lost.space, Holding { lost: holding.lost + 1, ..holding });
+    table::put_holding(out, client, lost.space, HeldLeases { lost: holding.lost + 1, ..holding });
     Ok(Outcome::Done)
 }
 
@@ -174,8 +173,8 @@ pub(crate) fn end_of(out: &mut Overlay<'_>, client: ClientId, space: SpaceId) ->
     for lease in table::of_session(out, client, space)? {
         remove_holder(out, lease.volume, lease.dir, client)?;
     }
-    if holding(out, client, space)? != Holding::default() {
-        table::put_holding(out, client, space, Holding::default());
+    if holding(out, client, space)? != HeldLeases::default() {
+        table::put_holding(out, client, space, HeldLeases::default());
     }
     Ok(())
 }
@@ -220,7 +219,7 @@ pub(crate) struct WriteBackContext<'a> {
 
 impl WriteBackContext<'_> {
     /// Applies a mutation in the group, checking that the lease is still held and the quota is met.
-    pub(crate) fn make(self, now: Timestamp, item: &Held) -> Result<WriteBackResult, Fail> {
+    pub(crate) fn make(self, now: Timestamp, item: &WriteBackItem) -> Result<WriteBackResult, Fail> {
         if !writes(self.view, self.volume, item.root, self.client)? {
             return Err(Refusal::NoLease { dir: item.root }.into());
         }
@@ -230,7 +229,7 @@ impl WriteBackContext<'_> {
     }
 
     /// Applies a mutation. Runs first in the lease holder, and later in the group.
-    fn run(self, now: Timestamp, item: &Held) -> Result<WriteBackResult, Fail> {
+    fn run(self, now: Timestamp, item: &WriteBackItem) -> Result<WriteBackResult, Fail> {
         if !can_write_back(&item.op) {
             return Err(Refusal::Unsupported { what: "holding this change back".into() }.into());
         }

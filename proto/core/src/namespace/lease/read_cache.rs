@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::memory::Memory;
-use super::{Notice, from_attr, placeholder_head};
+use super::{LeaseInvalidation, from_attr, placeholder_head};
 use crate::codec;
 use crate::entry::Cred;
 use crate::ids::{ClientId, Ino, SpaceId, VolumeId};
@@ -365,7 +365,7 @@ impl ReadCache {
 
     /// Applies an invalidation for another client's mutation. The inodes stay uncacheable until
     /// [`ReadCache::end_invalidation`].
-    pub fn invalidate(&mut self, notice: &Notice) -> PendingMutation {
+    pub fn invalidate(&mut self, notice: &LeaseInvalidation) -> PendingMutation {
         let dirs = notice.dirs.iter().flat_map(|dir| [Subject::Names(*dir), Subject::Inode(*dir)]);
         let about = dirs.chain(notice.files.iter().map(|file| Subject::Inode(*file))).collect();
         self.begin_change(&about);

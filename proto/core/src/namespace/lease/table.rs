@@ -12,7 +12,7 @@ use crate::ids::{ClientId, Ino, SpaceId, VolumeId};
 use crate::keys;
 use crate::name::XattrName;
 use crate::namespace::records::{self, damaged};
-use crate::record::{Holder, Holding, Lease};
+use crate::record::{HeldLeases, Holder, Lease};
 use crate::view::{Overlay, View, ViewError};
 
 /// A directory with this extended attribute gets no new leases, so that its writers never wait for a reader's cache.
@@ -123,13 +123,13 @@ pub(crate) fn is_for_removal(view: &dyn View, volume: VolumeId, dir: Ino) -> Res
 }
 
 /// A session's lease counts.
-pub(crate) fn holding(view: &dyn View, client: ClientId, space: SpaceId) -> Result<Holding, ViewError> {
+pub(crate) fn holding(view: &dyn View, client: ClientId, space: SpaceId) -> Result<HeldLeases, ViewError> {
     Ok(records::get(view, &keys::holding(space, client))?.unwrap_or_default())
 }
 
-pub(super) fn put_holding(out: &mut Overlay<'_>, client: ClientId, space: SpaceId, holding: Holding) {
+pub(super) fn put_holding(out: &mut Overlay<'_>, client: ClientId, space: SpaceId, holding: HeldLeases) {
     let key = keys::holding(space, client);
-    match holding == Holding::default() {
+    match holding == HeldLeases::default() {
         true => out.remove(key),
         false => out.put(key, codec::encode(&holding)),
     }
@@ -207,7 +207,7 @@ pub(crate) fn remove_holder(
     Ok(())
 }
 
-fn count(holding: &mut Holding, alone: bool) -> &mut u32 {
+fn count(holding: &mut HeldLeases, alone: bool) -> &mut u32 {
     if alone { &mut holding.alone } else { &mut holding.shared }
 }
 

@@ -7,7 +7,7 @@ mod removal;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::memory::Memory;
-use super::{Budget, Held, Room, WriteBackContext, from_attr, placeholder_head};
+use super::{Budget, Room, WriteBackContext, WriteBackItem, from_attr, placeholder_head};
 use crate::codec;
 use crate::entry::Cred;
 use crate::ids::{ClientId, Ino, SpaceId, VolumeId};
@@ -46,7 +46,7 @@ pub enum Route {
 #[expect(clippy::large_enum_variant, reason = "`Done` is the usual case, and is never stored")]
 pub enum LocalResult {
     /// Applied: the outcome, the mutation to write back, and the number of records that it changes.
-    Done(Outcome, Box<Held>, usize),
+    Done(Outcome, Box<WriteBackItem>, usize),
     /// Rejected, with the error that the server would return.
     Refused(Refusal),
     /// It cannot be decided locally: proceed as for [`Route::Through`].
@@ -322,7 +322,7 @@ impl WriteBackCache {
     pub fn apply(&mut self, root: Ino, now: Timestamp, cred: &Cred, op: &Op) -> LocalResult {
         let makes = op.footprint().creates_in().is_some();
         let new_ino = makes.then(|| self.numbers.first().map(|(from, _)| *from)).flatten();
-        let item = Held { root, new_ino, time: now, cred: cred.clone(), op: op.clone() };
+        let item = WriteBackItem { root, new_ino, time: now, cred: cred.clone(), op: op.clone() };
         // Assume the fullest possible batch, so that anything that fits here also fits when the group applies it.
         let used = MAX_WRITE_BACK_RECORDS + MAX_LEASES_AT_ONCE + 1;
         let here = WriteBackContext {

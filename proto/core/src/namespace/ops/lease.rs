@@ -12,7 +12,7 @@ use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Inode, Kind};
 use crate::namespace::labels::Guard;
 use crate::namespace::layers::Layers;
-use crate::namespace::lease::{self, Held, Reservations, Room, WriteBackContext};
+use crate::namespace::lease::{self, Reservations, Room, WriteBackContext, WriteBackItem};
 use crate::namespace::outcome::Outcome;
 use crate::namespace::records;
 use crate::namespace::snapshot::NONE;
@@ -152,7 +152,7 @@ fn linked_dirs(tx: &Tx<'_>, dirs: &[Ino]) -> Result<Vec<Ino>, Fail> {
 
 /// Applies a write-back batch, each mutation independently. One failure does not affect the others. Failures occur only
 /// when a lease was revoked, and then affect all mutations under that lease.
-pub(super) fn apply_batch(tx: &mut Tx<'_>, items: &[Held], give_up: &[Ino]) -> Result<Outcome, Fail> {
+pub(super) fn apply_batch(tx: &mut Tx<'_>, items: &[WriteBackItem], give_up: &[Ino]) -> Result<Outcome, Fail> {
     let Some(client) = tx.client else {
         return Err(Refusal::Unsupported { what: "held-back changes outside a session".into() }.into());
     };

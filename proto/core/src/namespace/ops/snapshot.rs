@@ -15,7 +15,9 @@ use crate::namespace::fail::Fail;
 use crate::namespace::lease;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::records::{self, damaged};
-use crate::namespace::snapshot::{Kept, NONE, Schedule, Snapshot, above, named, owner, pin_name, queue_reclaim};
+use crate::namespace::snapshot::{
+    NONE, Schedule, Snapshot, SnapshotSummary, above, named, owner, pin_name, queue_reclaim,
+};
 use crate::namespace::tx::Tx;
 use crate::record::{Head, Nameless};
 use crate::refusal::Refusal;
@@ -152,7 +154,7 @@ fn count_orphans(
 fn add(tx: &mut Tx<'_>, volume: VolumeId, name: &Name, id: u64) -> Result<Snapshot, Fail> {
     let mut head = head_of(tx, volume)?;
     let nameless = head.nameless.unwrap_or_default();
-    let kept: Kept = records::get(&tx.out, &keys::kept(volume))?.unwrap_or_default();
+    let kept: SnapshotSummary = records::get(&tx.out, &keys::kept(volume))?.unwrap_or_default();
     let taken = Snapshot {
         id,
         epoch: head.epoch,
@@ -165,7 +167,7 @@ fn add(tx: &mut Tx<'_>, volume: VolumeId, name: &Name, id: u64) -> Result<Snapsh
     };
     tx.out.put(keys::snapshot(volume, taken.epoch), codec::encode(&taken));
     tx.out.put(keys::snapshot_name(volume, name), codec::encode(&taken.epoch));
-    let kept = Kept { newest: taken.epoch, snapshots: kept.snapshots + 1, ..kept };
+    let kept = SnapshotSummary { newest: taken.epoch, snapshots: kept.snapshots + 1, ..kept };
     tx.out.put(keys::kept(volume), codec::encode(&kept));
     // Later changes belong to a new epoch.
     head.epoch = Epoch(head.epoch.0 + 1);
@@ -209,7 +211,7 @@ fn delete(tx: &mut Tx<'_>, gone: &Snapshot) -> Result<Outcome, Fail> {
     let name = &gone.name;
     clone::guard(&tx.out, volume, Some(gone.epoch))?;
     crate::mirror::named::require_not_held(&tx.out, volume, gone)?;
-    let mut kept: Kept = records::get(&tx.out, &keys::kept(volume))?.unwrap_or_default();
+    let mut kept: SnapshotSummary = records::get(&tx.out, &keys::kept(volume))?.unwrap_or_default();
     kept.snapshots -= 1;
     match above(&tx.out, volume, gone.epoch)? {
         Some(next) => {

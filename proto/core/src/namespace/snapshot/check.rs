@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::{Kept, NONE, Snapshot, born};
+use super::{NONE, Snapshot, SnapshotSummary, born};
 use crate::codec;
 use crate::ids::{Epoch, VolumeId};
 use crate::keys;
@@ -13,7 +13,7 @@ use crate::view::{View, ViewError};
 
 /// Checks the old versions of a volume, one at a time.
 pub(crate) struct SnapshotCheck {
-    kept: Kept,
+    kept: SnapshotSummary,
     /// The sorted epochs of all snapshots, including those being reclaimed.
     epochs: Vec<Epoch>,
     bytes: u64,
@@ -26,7 +26,7 @@ impl SnapshotCheck {
         volume: VolumeId,
         report: &mut dyn FnMut(String),
     ) -> Result<SnapshotCheck, ViewError> {
-        let kept: Kept = records::get(view, &keys::kept(volume))?.unwrap_or_default();
+        let kept: SnapshotSummary = records::get(view, &keys::kept(volume))?.unwrap_or_default();
         let mut epochs = Vec::new();
         let mut before = NONE;
         let mut count = 0;

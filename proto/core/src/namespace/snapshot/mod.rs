@@ -74,7 +74,7 @@ pub struct Snapshot {
 
 /// A summary of a volume's snapshots. The record exists while there are any, or their reclamation is unfinished.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Kept {
+pub(crate) struct SnapshotSummary {
     /// The epoch of the newest snapshot; 0 for none.
     pub(crate) newest: Epoch,
     /// The number of snapshots.
@@ -85,7 +85,7 @@ pub(crate) struct Kept {
 
 /// The reclamation progress of a deleted snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Dying {
+pub(crate) struct SnapshotReclaim {
     /// The last change marker processed; empty at the start.
     pub(crate) after: Bytes,
 }

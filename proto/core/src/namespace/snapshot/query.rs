@@ -48,7 +48,7 @@ pub(crate) fn answer(view: &dyn View, volume: VolumeId, cred: &Cred, query: &Que
         }
         Query::Mirrors => {
             may(view, volume, cred, EXECUTE)?;
-            Ok(Some(Answer::Mirrors(Box::new(mirror::book(view, volume)?))))
+            Ok(Some(Answer::Mirrors(Box::new(mirror::read_state(view, volume)?))))
         }
         _ => Ok(None),
     }

@@ -9,7 +9,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::{Dying, Kept, NONE, above, born, next_reclaiming};
+use super::{NONE, SnapshotReclaim, SnapshotSummary, above, born, next_reclaiming};
 use crate::broken::{self, Variant};
 use crate::codec::{self, CodecError};
 use crate::ids::{Epoch, VolumeId};
@@ -28,9 +28,9 @@ pub(crate) fn queue_reclaim(out: &mut Overlay<'_>, volume: VolumeId, epoch: Epoc
     let next = above(out, volume, epoch)?.map(|next| next.epoch);
     // Restart the next deletion: the versions that it kept for this snapshot may now be garbage.
     if let Some(dying) = next_reclaiming(out, volume, epoch)?.filter(|dying| next.is_none_or(|next| *dying < next)) {
-        out.put(keys::dying(volume, dying), codec::encode(&Dying::default()));
+        out.put(keys::dying(volume, dying), codec::encode(&SnapshotReclaim::default()));
     }
-    out.put(keys::dying(volume, epoch), codec::encode(&Dying::default()));
+    out.put(keys::dying(volume, epoch), codec::encode(&SnapshotReclaim::default()));
     Ok(())
 }
 
@@ -43,8 +43,8 @@ pub(crate) fn free(out: &mut Overlay<'_>, volume: VolumeId) -> Result<Outcome, F
     let base = origin.map_or(NONE, |origin| origin.epoch);
     let key = keys::kept(volume);
     let missing = || damaged(&key, &CodecError::Invalid("missing snapshot summary for a volume with snapshots"));
-    let mut kept: Kept = records::get(out, &key)?.ok_or_else(missing)?;
-    let Dying { after } = records::get(out, &keys::dying(volume, gone))?.unwrap_or_default();
+    let mut kept: SnapshotSummary = records::get(out, &key)?.ok_or_else(missing)?;
+    let SnapshotReclaim { after } = records::get(out, &keys::dying(volume, gone))?.unwrap_or_default();
 
     let above = above(out, volume, gone)?;
     // The previous snapshot that is not deleted.
@@ -91,7 +91,7 @@ pub(crate) fn free(out: &mut Overlay<'_>, volume: VolumeId) -> Result<Outcome, F
         }
     }
     match marks.last().filter(|_| more) {
-        Some(last) => out.put(keys::dying(volume, gone), codec::encode(&Dying { after: last.clone() })),
+        Some(last) => out.put(keys::dying(volume, gone), codec::encode(&SnapshotReclaim { after: last.clone() })),
         None => out.remove(keys::dying(volume, gone)),
     }
     let more = more || next.is_some();

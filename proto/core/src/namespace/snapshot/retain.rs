@@ -5,7 +5,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use super::{Kept, NONE, Snapshot, born};
+use super::{NONE, Snapshot, SnapshotSummary, born};
 use crate::broken::{self, Variant};
 use crate::codec;
 use crate::ids::{Epoch, Ino, SpaceId, VolumeId};
@@ -29,7 +29,7 @@ pub(crate) fn keep(before: &dyn View, out: &mut Overlay<'_>, volume: VolumeId, h
     if head.epoch <= Epoch(1) && !clone {
         return Ok(());
     }
-    let mut kept: Kept = records::get(out, &keys::kept(volume))?.unwrap_or_default();
+    let mut kept: SnapshotSummary = records::get(out, &keys::kept(volume))?.unwrap_or_default();
     if kept.newest == NONE && !clone {
         return Ok(());
     }

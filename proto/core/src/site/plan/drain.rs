@@ -2,7 +2,7 @@
 
 use super::groups;
 use crate::ids::{GroupId, NodeId};
-use crate::site::{Group, MemberState, Node, NodeStatus, Pg, PgMember, SiteMap};
+use crate::site::{ClusterMap, Group, MemberState, Node, NodeStatus, Pg, PgMember};
 
 /// The replicas that remain on a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -25,7 +25,7 @@ impl Remaining {
 }
 
 /// The replicas that remain on a node, and the reasons for any that are stalled.
-pub fn remaining(map: &SiteMap, id: NodeId) -> Remaining {
+pub fn remaining(map: &ClusterMap, id: NodeId) -> Remaining {
     let held: Vec<&Pg> = map.pgs.iter().filter(|pg| pg.members.iter().any(|m| m.replica.node == id)).collect();
     let replicated: Vec<&Group> = map.groups.iter().filter(|group| holds(group, id)).collect();
     let moves = |pg: &&&Pg| {

@@ -20,7 +20,7 @@
 
 use super::Round;
 use crate::ids::NodeId;
-use crate::site::{MemberState, Pg, PgMember, PgPast, min_write_copies};
+use crate::site::{MemberState, Pg, PgHistory, PgMember, min_write_copies};
 
 /// Advances the members' states by one step. `kept` are the members that should remain in the end.
 pub(super) fn step(round: &Round<'_>, pg: &mut Pg, kept: &[NodeId]) {
@@ -123,6 +123,6 @@ fn revive(round: &Round<'_>, pg: &mut Pg) {
 }
 
 /// Whether a member has every chunk that was ever acknowledged.
-pub(in crate::site) fn is_complete(past: &PgPast, member: &PgMember) -> bool {
+pub(in crate::site) fn is_complete(past: &PgHistory, member: &PgMember) -> bool {
     past.served(member.replica).is_some_and(|served| served >= past.took)
 }

@@ -25,7 +25,8 @@ use std::collections::BTreeMap;
 
 use self::choice::Loads;
 pub(super) use self::members::is_complete;
-use super::{MemberState, Node, NodeStatus, Pg, PgMember, SiteCommand, SiteMap, min_write_copies};
+use super::{ClusterMap, MemberState, Node, NodeStatus, Pg, PgMember, SiteCommand, min_write_copies};
+pub use crate::deprecated::site_plan::*;
 use crate::ids::{GroupId, NodeId, PgEpoch, PgId, ReplicaId};
 use crate::level::FeatureLevel;
 use crate::limits::MAX_REPLICATION;
@@ -81,19 +82,19 @@ pub struct Report {
 }
 
 /// The commands to propose, in order.
-pub fn plan(map: &SiteMap, seen: &Liveness) -> Vec<SiteCommand> {
+pub fn plan(map: &ClusterMap, seen: &Liveness) -> Vec<SiteCommand> {
     plan_at(FeatureLevel::BASE, map, seen)
 }
 
 /// [`plan`] for a cluster at a feature level. From [`FeatureLevel::SCALE`] on it adds groups and spreads their leaders.
-pub fn plan_at(level: FeatureLevel, map: &SiteMap, seen: &Liveness) -> Vec<SiteCommand> {
+pub fn plan_at(level: FeatureLevel, map: &ClusterMap, seen: &Liveness) -> Vec<SiteCommand> {
     plan_with_loads(level, map, seen, &BTreeMap::new())
 }
 
 /// [`plan_at`], which spreads the leaders by the groups' `loads`, in requests per second.
 pub fn plan_with_loads(
     level: FeatureLevel,
-    map: &SiteMap,
+    map: &ClusterMap,
     seen: &Liveness,
     loads: &BTreeMap<GroupId, u64>,
 ) -> Vec<SiteCommand> {
@@ -168,7 +169,7 @@ fn status(node: &Node, seen: &Liveness, spare: bool) -> NodeStatus {
 
 /// The input of one planning round, with each node's status already updated.
 struct Round<'a> {
-    map: &'a SiteMap,
+    map: &'a ClusterMap,
     nodes: Vec<Node>,
     seen: &'a Liveness,
 }
@@ -271,7 +272,3 @@ impl Round<'_> {
         self.map.past(pg).is_some_and(|past| past.served(member.replica).is_some())
     }
 }
-
-/// The former name of [`Liveness`].
-#[deprecated(note = "use `Liveness`")]
-pub type Seen = Liveness;

@@ -2,7 +2,7 @@ use super::*;
 use crate::ids::{GroupId, Incarnation};
 use crate::limits::{MAX_REBALANCE_MOVES, MOVES_PER_SITE, PGS_PER_FACTOR};
 use crate::refusal::Refusal;
-use crate::site::{Group, MemberState, PgPast};
+use crate::site::{Group, MemberState, PgHistory};
 
 fn node(id: u32) -> Node {
     Node {
@@ -15,9 +15,9 @@ fn node(id: u32) -> Node {
     }
 }
 
-fn site(nodes: u32) -> SiteMap {
+fn site(nodes: u32) -> ClusterMap {
     let groups = (0..=2).map(|id| Group { id: GroupId(id), replicas: vec![node(1).replica()] }).collect();
-    SiteMap { version: 1, nodes: (1..=nodes).map(node).collect(), groups, ..SiteMap::default() }
+    ClusterMap { version: 1, nodes: (1..=nodes).map(node).collect(), groups, ..ClusterMap::default() }
 }
 
 fn seen(nodes: &[(u32, Presence)]) -> Liveness {
@@ -38,7 +38,7 @@ fn silent(for_ms: u64) -> Presence {
 }
 
 /// Applies commands to the map, as far as the planner needs.
-fn apply_commands(map: &mut SiteMap, commands: Vec<SiteCommand>) {
+fn apply_commands(map: &mut ClusterMap, commands: Vec<SiteCommand>) {
     for command in commands {
         match command {
             SiteCommand::NodeStatus { changes } => changes.into_iter().for_each(|(id, status)| {
@@ -56,8 +56,8 @@ fn apply_commands(map: &mut SiteMap, commands: Vec<SiteCommand>) {
     }
 }
 
-fn set_pg(map: &mut SiteMap, pg: Pg) {
-    let none = PgPast { pg: pg.id, ..PgPast::default() };
+fn set_pg(map: &mut ClusterMap, pg: Pg) {
+    let none = PgHistory { pg: pg.id, ..PgHistory::default() };
     let past = map.pasts.iter().find(|past| past.pg == pg.id).unwrap_or(&none).then(&pg);
     map.pasts.retain(|past| past.pg != pg.id);
     map.pasts.insert(map.pasts.partition_point(|past| past.pg < pg.id), past);
@@ -74,7 +74,7 @@ fn set_pg(map: &mut SiteMap, pg: Pg) {
 }
 
 /// `seen`, with every live server reporting that it has finished backfilling and adopted every epoch.
-fn done(map: &SiteMap, seen: &Liveness) -> Liveness {
+fn done(map: &ClusterMap, seen: &Liveness) -> Liveness {
     let complete: Vec<_> = map.pgs.iter().map(|pg| (pg.id, pg.epoch)).collect();
     let mut seen = seen.clone();
     for presence in seen.nodes.values_mut() {
@@ -86,7 +86,7 @@ fn done(map: &SiteMap, seen: &Liveness) -> Liveness {
 }
 
 /// Plans and applies until nothing is left to plan, with servers that make no progress.
-fn settle(map: &mut SiteMap, seen: &Liveness) {
+fn settle(map: &mut ClusterMap, seen: &Liveness) {
     for _ in 0..4 {
         let commands = plan(map, seen);
         apply_commands(map, commands);
@@ -95,7 +95,7 @@ fn settle(map: &mut SiteMap, seen: &Liveness) {
 }
 
 /// Plans and applies until the planner converges, with servers that backfill and leave instantly.
-fn converge(map: &mut SiteMap, seen: &Liveness) {
+fn converge(map: &mut ClusterMap, seen: &Liveness) {
     for _ in 0..200 {
         let commands = plan(map, &done(map, seen));
         if commands.is_empty() {
@@ -106,13 +106,13 @@ fn converge(map: &mut SiteMap, seen: &Liveness) {
     panic!("the planner does not converge: {:?}", plan(map, &done(map, seen)));
 }
 
-fn states(map: &SiteMap, factor: u8, node: u32) -> Vec<MemberState> {
+fn states(map: &ClusterMap, factor: u8, node: u32) -> Vec<MemberState> {
     let of = |pg: &&Pg| pg.factor == factor;
     let members = map.pgs.iter().filter(of).flat_map(|pg| &pg.members);
     members.filter(|member| member.replica.node == NodeId(node)).map(|member| member.state).collect()
 }
 
-fn held(map: &SiteMap, node: u32) -> usize {
+fn held(map: &ClusterMap, node: u32) -> usize {
     (1..=3).map(|factor| states(map, factor, node).len()).sum()
 }
 
@@ -163,7 +163,7 @@ fn a_member_is_marked_down_then_backfills_then_serves() {
     assert!(states(&map, 1, 3).iter().all(|state| *state == MemberState::Serving), "the only copy stays authoritative");
     settle(&mut map, &all_alive(3));
     assert!(states(&map, 3, 3).iter().all(|state| *state == MemberState::Behind));
-    let complete = |map: &SiteMap, back: u64| {
+    let complete = |map: &ClusterMap, back: u64| {
         let complete = map.pgs.iter().map(|pg| (pg.id, PgEpoch(pg.epoch.0 - back))).collect();
         Presence::Alive(Report { complete, ..Report::default() })
     };
@@ -241,7 +241,7 @@ fn third(full: bool, cramped_ms: u64, nodes: u32) -> Liveness {
 fn a_full_member_is_marked_leaving_and_returns_when_it_has_space() {
     let mut map = site(3);
     settle(&mut map, &all_alive(3));
-    let with = |map: &SiteMap, factor, state| states(map, factor, 3).iter().all(|found| *found == state);
+    let with = |map: &ClusterMap, factor, state| states(map, factor, 3).iter().all(|found| *found == state);
     // An old report of a finished backfill must not count as having adopted the leaving state.
     let full = third(true, 1, 3);
     let first = plan(&map, &done(&map, &full));
@@ -354,7 +354,7 @@ fn a_failed_disk_loses_its_metadata_replicas_too() {
         seen.nodes.insert(NodeId(1), Presence::Alive(report));
         seen
     };
-    let holds = |map: &SiteMap| map.groups.iter().any(|group| group.replicas.iter().any(|r| r.node == NodeId(1)));
+    let holds = |map: &ClusterMap| map.groups.iter().any(|group| group.replicas.iter().any(|r| r.node == NodeId(1)));
     converge(&mut map, &failed(999));
     assert!(holds(&map));
     converge(&mut map, &failed(1000));
@@ -370,7 +370,7 @@ fn a_node_with_an_unwritable_log_loses_its_metadata_replicas_and_keeps_its_chunk
         seen.nodes.insert(NodeId(1), Presence::Alive(Report { log_failed_ms, ..Report::default() }));
         seen
     };
-    let replicas = |map: &SiteMap| {
+    let replicas = |map: &ClusterMap| {
         let all = map.groups.iter().flat_map(|group| &group.replicas);
         all.filter(|replica| replica.node == NodeId(1)).count()
     };
@@ -447,7 +447,7 @@ fn a_metadata_drain_stalls_only_without_a_replacement() {
     let mut seen = all_alive(4);
     let failed = Report { full: true, failed: true, cramped_ms: 1, ..Report::default() };
     seen.nodes.insert(NodeId(4), Presence::Alive(failed));
-    let moves = |map: &SiteMap, seen: &Liveness| {
+    let moves = |map: &ClusterMap, seen: &Liveness| {
         plan(map, seen).iter().any(|command| matches!(command, SiteCommand::SetGroup { .. }))
     };
     assert!(!moves(&map, &seen));
@@ -470,7 +470,7 @@ fn members_are_spread_across_failure_domains() {
         node.labels.rack = rack.into();
     }
     settle(&mut map, &all_alive(4));
-    let rack = |map: &SiteMap, member: &PgMember| map.nodes[member.replica.node.0 as usize - 1].labels.rack.clone();
+    let rack = |map: &ClusterMap, member: &PgMember| map.nodes[member.replica.node.0 as usize - 1].labels.rack.clone();
     for pg in map.pgs.iter().filter(|pg| pg.factor == 2) {
         assert_ne!(rack(&map, &pg.members[0]), rack(&map, &pg.members[1]), "{pg:?}");
     }
@@ -496,7 +496,7 @@ fn much_larger_disks_hold_more() {
 }
 
 /// A three-node cluster with one two-copy placement group, on nodes 1 and 2.
-fn pair() -> SiteMap {
+fn pair() -> ClusterMap {
     let mut map = site(3);
     settle(&mut map, &all_alive(3));
     let members = [1, 2].map(|id| PgMember { replica: node(id).replica(), state: MemberState::Serving });
@@ -593,7 +593,7 @@ fn a_new_metadata_node_gets_its_share_of_replicas_one_group_at_a_time() {
     let mut map = site(3);
     map.groups = (0..=7).map(|id| Group { id: GroupId(id), replicas: vec![node(1).replica()] }).collect();
     settle(&mut map, &all_alive(3));
-    let held = |map: &SiteMap| -> Vec<usize> {
+    let held = |map: &ClusterMap| -> Vec<usize> {
         let replicas = || map.groups.iter().flat_map(|group| &group.replicas);
         (1..=4).map(|id| replicas().filter(|replica| replica.node == NodeId(id)).count()).collect()
     };

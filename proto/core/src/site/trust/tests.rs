@@ -147,7 +147,7 @@ fn a_key_is_not_dropped_while_its_capabilities_are_valid() {
     let end = 200 + KEY_PROPAGATION_S + LIFETIME_S;
     assert!(matches!(records.record().may_add_key(end - 1), Err(Refusal::Invalid { why }) if why.contains(" 1 s")));
     assert_eq!(records.record().may_add_key(end), Ok(()));
-    assert_eq!(TrustNews::default().key_in_use(5), None);
+    assert_eq!(TrustConfig::default().key_in_use(5), None);
 }
 
 #[test]

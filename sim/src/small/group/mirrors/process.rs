@@ -10,8 +10,8 @@ use weft_core::limits::MAX_COMMIT_EXTENTS;
 use weft_core::mirror::copies::{self, Copy};
 use weft_core::mirror::delta::{self, Delta, Page, chunks};
 use weft_core::mirror::plan::{Action, MissingChunk, Planner};
-use weft_core::mirror::step::Laid;
-use weft_core::mirror::{MirrorStep, Place, Tally, Transfer};
+use weft_core::mirror::step::DeltaBatch;
+use weft_core::mirror::{DeltaCursor, MirrorStep, Transfer, TransferStats};
 use weft_core::namespace::inode::{Dirent, Extent, ExtentBody, SlotRef};
 use weft_core::namespace::outcome::Outcome;
 
@@ -39,11 +39,11 @@ pub(super) struct Process {
     uploader: ClientId,
     chunks: u64,
     linked: bool,
-    asked: Option<Place>,
+    asked: Option<DeltaCursor>,
     coming: Vec<MissingChunk>,
     pages: VecDeque<ReceivedPage>,
     /// The entries left to apply for the first page, and the attempts made at the first of them.
-    entries: VecDeque<Laid>,
+    entries: VecDeque<DeltaBatch>,
     tried: usize,
     /// Chunks that are stored but not yet referenced, by origin.
     stored: BTreeMap<ChunkId, Copy>,
@@ -207,16 +207,16 @@ impl World<'_> {
     }
 
     /// Splits the first page into entries, translated to local ids. `None` if a chunk is missing.
-    fn prepare(&self, process: &Process) -> Result<Option<VecDeque<Laid>>, Violation> {
+    fn prepare(&self, process: &Process) -> Result<Option<VecDeque<DeltaBatch>>, Violation> {
         let Some(came) = process.pages.front() else { return Ok(None) };
-        let entry = || Laid {
+        let entry = || DeltaBatch {
             to: process.transfer.to.id,
             uploader: process.uploader,
             deltas: Vec::new(),
             copies: Vec::new(),
             place: None,
             complete: false,
-            tally: Tally::default(),
+            tally: TransferStats::default(),
         };
         let mut entries = VecDeque::new();
         let mut last = entry();
@@ -253,7 +253,7 @@ impl World<'_> {
         if weft_core::broken::is(Variant::CursorFirst) {
             let place = last.place.take();
             let complete = std::mem::take(&mut last.complete);
-            entries.push_front(Laid { place, complete, ..entry() });
+            entries.push_front(DeltaBatch { place, complete, ..entry() });
         }
         entries.push_back(last);
         Ok(Some(entries))

@@ -8,9 +8,9 @@ use weft_client::{Client, ClientEnv, ConnectOptions, Cred, Credential, Ino, Name
 use weft_core::ids::{ClientId, GroupId};
 use weft_core::machine;
 use weft_core::namespace::query::Query;
+use weft_node::env::Clock;
 use weft_node::identity::DataDirLock;
 use weft_node::node::Node;
-use weft_node::parts::Clock;
 use weft_node::real;
 use weft_node::settings::Settings;
 use weft_proto::link::Dial;

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use weft_client::{Blocker, Client, Cred, Error, FeatureLevel, Ino, NodeId, Refusal, Timestamp, XattrName};
 use weft_core::entry::Command;
 use weft_core::ids::{GroupId, VolumeId};
-use weft_core::namespace::op::{Held, Op};
+use weft_core::namespace::op::{Op, WriteBackItem};
 use weft_core::namespace::outcome::Outcome;
 use weft_node::identity::FORMAT;
 use weft_tests::until;
@@ -65,7 +65,7 @@ async fn assert_intact(home: &Client, alice: &Client) {
 /// Proposes a write-back batch that Weft 0.1 cannot decode, to the leader of group 1.
 async fn propose_level_1(nodes: &[Running]) -> Result<Outcome, Refusal> {
     let op = Op::Tmpfile { parent: Ino::ROOT, mode: 0o600 };
-    let item = Held { root: Ino::ROOT, new_ino: None, time: Timestamp::default(), cred: Cred::root(), op };
+    let item = WriteBackItem { root: Ino::ROOT, new_ino: None, time: Timestamp::default(), cred: Cred::root(), op };
     let command = Command::Op { volume: VolumeId(99), op: Op::Held { items: vec![item], give_up: Vec::new() } };
     let mut answer = None;
     until("a leader", async || {

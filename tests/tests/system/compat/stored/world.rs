@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use weft_client::Timestamp;
-use weft_node::parts::{Clock, DatagramSocket, Datagrams};
+use weft_node::env::{Clock, DatagramSocket, Datagrams};
 use weft_node::real::Udp;
 use weft_proto::link::{Accept, Dial, Link, Listen, Tcp};
 use weft_tests::free_port;

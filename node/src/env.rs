@@ -18,11 +18,12 @@ use weft_core::time::Timestamp;
 use weft_proto::link::{Dial, Listen};
 
 use crate::chunk::index::ChunkIndexes;
+pub use crate::deprecated::env::*;
 use crate::records::RecordStores;
 
 /// The injected environment of one node.
 #[derive(Clone)]
-pub struct Parts {
+pub struct NodeEnv {
     /// Wall clock.
     pub clock: Arc<dyn Clock>,
     /// Random number generator.
@@ -247,9 +248,3 @@ async fn completion(ask: impl FnOnce(WriteDone)) -> io::Result<()> {
     }));
     wait.await.unwrap_or_else(|_| Err(io::Error::other("the disk was shut down")))
 }
-
-#[deprecated(note = "use `FileLocation`")]
-pub type Outside = FileLocation;
-
-#[doc(hidden)]
-pub use Rng as Dice;
