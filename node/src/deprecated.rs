@@ -188,9 +188,9 @@ pub(crate) mod site_setup {
         name: &str,
         groups: u32,
         replication: u8,
-        parts: &NodeEnv,
+        env: &NodeEnv,
     ) -> Result<(Identity, Credential), SetupError> {
-        init_with_tls(settings, name, groups, replication, parts).await
+        init_with_tls(settings, name, groups, replication, env).await
     }
 }
 
@@ -215,8 +215,8 @@ pub(crate) mod trust_bootstrap {
     use super::*;
 
     #[deprecated(note = "use `create_ca`")]
-    pub async fn found(identity: &Identity, parts: &NodeEnv) -> Result<Credential, BootstrapError> {
-        create_ca(identity, parts).await
+    pub async fn found(identity: &Identity, env: &NodeEnv) -> Result<Credential, BootstrapError> {
+        create_ca(identity, env).await
     }
 
     #[deprecated(note = "use `pending_command`")]
@@ -317,13 +317,13 @@ impl MemDisk {
 #[doc(hidden)]
 impl ForcedRecovery {
     #[deprecated(note = "use `inspect`")]
-    pub async fn look(settings: &Settings, parts: &NodeEnv) -> Result<ForcedRecovery, RecoveryError> {
-        ForcedRecovery::inspect(settings, parts).await
+    pub async fn look(settings: &Settings, env: &NodeEnv) -> Result<ForcedRecovery, RecoveryError> {
+        ForcedRecovery::inspect(settings, env).await
     }
 
     #[deprecated(note = "use `check_others_unreachable`")]
-    pub async fn nobody_answers(&self, parts: &NodeEnv) -> Result<(), RecoveryError> {
-        self.check_others_unreachable(parts).await
+    pub async fn nobody_answers(&self, env: &NodeEnv) -> Result<(), RecoveryError> {
+        self.check_others_unreachable(env).await
     }
 
     #[deprecated(note = "use `execute`")]

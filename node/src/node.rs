@@ -115,8 +115,8 @@ impl Node {
     ///
     /// # Errors
     /// The settings, data directory, port or a component are unusable. No background task is left running.
-    pub fn start(settings: Settings, parts: NodeEnv) -> BoxFuture<'static, Result<Node, StartError>> {
-        Node::start_with_tiers(settings, parts, Arc::new(NoStores))
+    pub fn start(settings: Settings, env: NodeEnv) -> BoxFuture<'static, Result<Node, StartError>> {
+        Node::start_with_tiers(settings, env, Arc::new(NoStores))
     }
 
     /// As [`Node::start`], for a node that can use tiers.
@@ -125,21 +125,21 @@ impl Node {
     /// As [`Node::start`].
     pub fn start_with_tiers(
         settings: Settings,
-        parts: NodeEnv,
+        env: NodeEnv,
         stores: Arc<dyn TierStores>,
     ) -> BoxFuture<'static, Result<Node, StartError>> {
         // An `async fn` is compiled in the crate that awaits it. Boxing keeps each program and test from compiling the
         // whole node again.
-        Box::pin(Node::start_unboxed(settings, parts, stores))
+        Box::pin(Node::start_unboxed(settings, env, stores))
     }
 
     async fn start_unboxed(
         mut settings: Settings,
-        mut parts: NodeEnv,
+        mut env: NodeEnv,
         stores: Arc<dyn TierStores>,
     ) -> Result<Node, StartError> {
         settings.check("settings")?;
-        let data_dir = DataDir(&*parts.disk);
+        let data_dir = DataDir(&*env.disk);
         let identity = data_dir.identity().await?.ok_or(DataDirError::Fresh)?;
         let bootstrap = data_dir.bootstrap().await?;
         let map = SharedMap::default();
@@ -153,33 +153,33 @@ impl Node {
         }
         let expired_renewal = Arc::new(ExpiredRenewal {
             identity: identity.clone(),
-            dial: parts.dial.clone(),
-            clock: parts.clock.clone(),
+            dial: env.dial.clone(),
+            clock: env.clock.clone(),
             seeds: settings.peers.clone(),
         });
-        expired_renewal.at_start(&settings, &parts, &map.get()).await?;
-        let key_store = KeyStore::open(parts.disk.clone(), parts.clock.clone()).await?;
+        expired_renewal.at_start(&settings, &env, &map.get()).await?;
+        let key_store = KeyStore::open(env.disk.clone(), env.clock.clone()).await?;
         let (audit, audit_writer) = match &key_store {
             Some(key_store) => {
-                let (audit, writer) = Audit::new(parts.clock.clone(), parts.disk.clone());
-                let dial = SecureDial::new(parts.dial.clone(), key_store.trust.clone());
-                parts.dial = Arc::new(dial.with_observer(Arc::new(audit.clone())));
+                let (audit, writer) = Audit::new(env.clock.clone(), env.disk.clone());
+                let dial = SecureDial::new(env.dial.clone(), key_store.trust.clone());
+                env.dial = Arc::new(dial.with_observer(Arc::new(audit.clone())));
                 (audit, Some(writer))
             }
-            None => (Audit::silent(parts.clock.clone()), None),
+            None => (Audit::silent(env.clock.clone()), None),
         };
-        let (accept, bound) = listen(&parts, &settings.listen).await?;
+        let (accept, bound) = listen(&env, &settings.listen).await?;
         let web = match settings.http.as_str() {
             "" => None,
-            addr => Some(listen(&parts, addr).await?),
+            addr => Some(listen(&env, addr).await?),
         };
         let addr = settings.advertised(&bound);
         settings.advertise = addr.clone();
-        let peers = Peers::new(parts.dial.clone(), map.clone());
+        let peers = Peers::new(env.dial.clone(), map.clone());
 
         let groups = match settings.meta {
             true => Some(
-                Groups::open(&parts, &settings, &identity, map.clone(), peers.clone())
+                Groups::open(&env, &settings, &identity, map.clone(), peers.clone())
                     .await
                     .map_err(|error| StartError::Open { what: "the metadata groups", why: error.to_string() })?,
             ),
@@ -187,14 +187,14 @@ impl Node {
         };
         let fence = match &groups {
             Some(groups) => groups.fence().clone(),
-            None => LevelFence::open(parts.disk.clone()).await?,
+            None => LevelFence::open(env.disk.clone()).await?,
         };
         let generations = match &groups {
             Some(groups) => groups.guard().generations.clone(),
-            None => Generations::open(parts.disk.clone()).await?,
+            None => Generations::open(env.disk.clone()).await?,
         };
         let chunk = match settings.chunk {
-            true => match ChunkServer::open(&parts, &settings.chunks, &identity, map.clone(), peers.clone()).await {
+            true => match ChunkServer::open(&env, &settings.chunks, &identity, map.clone(), peers.clone()).await {
                 Ok(chunk) => Some(chunk),
                 Err(error) => {
                     close(&groups, &None).await;
@@ -210,8 +210,8 @@ impl Node {
         let route = Route::new(identity.node, groups.clone(), map.clone(), peers.clone(), known);
         let route = Arc::new(route.in_cluster(identity.site));
         let trust_admin = TrustAdmin {
-            clock: parts.clock.clone(),
-            dice: parts.dice.clone(),
+            clock: env.clock.clone(),
+            dice: env.dice.clone(),
             audit: audit.clone(),
             keeper: key_store.clone(),
         };
@@ -227,7 +227,7 @@ impl Node {
             groups.clone(),
             chunk.clone(),
             map.clone(),
-            parts.disk.clone(),
+            env.disk.clone(),
             metrics.clone(),
         ));
         node_state.set_trust_admin(trust_admin);
@@ -240,7 +240,7 @@ impl Node {
             peers: peers.clone(),
             groups: groups.clone(),
             fence: fence.clone(),
-            rng: parts.dice.clone(),
+            rng: env.dice.clone(),
             stores,
         });
         node_state.storage.get_or_init(|| storage.clone());
@@ -269,12 +269,12 @@ impl Node {
             .add_service(reflection().build_v1().expect("the schema was compiled"))
             .add_service(reflection().build_v1alpha().expect("the schema was compiled"))
             .add_service(FsckService::new(identity.replica(), groups.clone(), chunk.clone()).server());
-        let enforcer = Enforcer::new(site.clone(), parts.clock.clone());
+        let enforcer = Enforcer::new(site.clone(), env.clock.clone());
         let copier = Copier {
             map: map.clone(),
             peers: peers.clone(),
             chunks: node_state.chunk.as_ref().map(|chunk| chunk.own_service()),
-            rng: parts.dice.clone(),
+            rng: env.dice.clone(),
             site: site.clone(),
             storage: storage.clone(),
         };
@@ -293,7 +293,7 @@ impl Node {
         let mut tasks = JoinSet::new();
         tasks.spawn(until_stopped(storage.clone().run(), stop_seen.clone()));
         if let Some(chunk) = &chunk {
-            let reader = Reader::open(storage.clone(), parts.disk.clone(), &settings.chunks).await;
+            let reader = Reader::open(storage.clone(), env.disk.clone(), &settings.chunks).await;
             chunk.read_through(reader.clone());
             tasks.spawn(until_stopped(reader.run(), stop_seen.clone()));
             chunk.watch_reverts(site.generations.clone());
@@ -347,9 +347,9 @@ impl Node {
                 images,
                 site: site.clone(),
                 audit: audit.clone(),
-                clock: parts.clock.clone(),
-                rng: parts.dice.clone(),
-                datagrams: parts.datagrams.clone(),
+                clock: env.clock.clone(),
+                rng: env.dice.clone(),
+                datagrams: env.datagrams.clone(),
                 metrics: metrics.clone(),
                 bound: bound.clone(),
                 site_endpoint: Mutex::default(),
@@ -492,9 +492,9 @@ fn reflection() -> tonic_reflection::server::Builder<'static> {
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
 }
 
-async fn listen(parts: &NodeEnv, addr: &str) -> Result<(Box<dyn link::Accept>, String), StartError> {
+async fn listen(env: &NodeEnv, addr: &str) -> Result<(Box<dyn link::Accept>, String), StartError> {
     let failed = |source| StartError::Listen { addr: addr.to_string(), source };
-    let accept = parts.listen.listen(addr).await.map_err(failed)?;
+    let accept = env.listen.listen(addr).await.map_err(failed)?;
     let bound = accept.local_addr().map_err(failed)?;
     Ok((accept, bound))
 }

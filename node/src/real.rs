@@ -51,7 +51,7 @@ pub fn open(settings: &Settings) -> Result<(NodeEnv, DataDirLock), DataDirError>
         RecordStoreKind::Memory => Arc::new(MemoryRecords::new()),
     };
     let indexes = Arc::new(SledIndexes::new(disk.root(), settings.chunks.index_cache_mib << 20));
-    let parts = NodeEnv {
+    let env = NodeEnv {
         clock: Arc::new(RealClock),
         dice: Arc::new(SystemRng),
         disk: Arc::new(disk),
@@ -61,7 +61,7 @@ pub fn open(settings: &Settings) -> Result<(NodeEnv, DataDirLock), DataDirError>
         records,
         indexes,
     };
-    Ok((parts, lock))
+    Ok((env, lock))
 }
 
 /// The machine's wall clock.

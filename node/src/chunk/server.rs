@@ -122,7 +122,7 @@ impl ChunkServer {
     /// # Errors
     /// The disk fails, or a newer version wrote the directory.
     pub async fn open(
-        parts: &NodeEnv,
+        env: &NodeEnv,
         settings: &ChunkSettings,
         identity: &Identity,
         map: SharedMap,
@@ -134,7 +134,7 @@ impl ChunkServer {
             reserve_bytes: settings.reserve_mib << 20,
             ..StoreSettings::default()
         };
-        let store = Store::open(parts.disk.clone(), &*parts.indexes, parts.dice.clone(), store).await?;
+        let store = Store::open(env.disk.clone(), &*env.indexes, env.dice.clone(), store).await?;
         let shared = Arc::new(Shared {
             replica: identity.replica(),
             fence: Fence::new(map.clone(), identity.replica()),
@@ -164,7 +164,7 @@ impl ChunkServer {
         ];
         if settings.scrub_mib_s > 0 {
             let pause = seconds(settings.scrub_pause_s);
-            tasks.push(tokio::spawn(scrub::run(shared.clone(), parts.disk.clone(), settings.scrub_mib_s, pause)));
+            tasks.push(tokio::spawn(scrub::run(shared.clone(), env.disk.clone(), settings.scrub_mib_s, pause)));
         }
         Ok(Arc::new(ChunkServer { shared, tasks: Mutex::new(tasks) }))
     }

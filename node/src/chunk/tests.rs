@@ -77,7 +77,7 @@ fn identity(node: u32) -> Identity {
 }
 
 /// The injected environment of a server. `seed` must differ for each start.
-fn parts(disk: &MemDisk, seed: u64) -> NodeEnv {
+fn env(disk: &MemDisk, seed: u64) -> NodeEnv {
     NodeEnv {
         clock: Arc::new(FixedClock),
         dice: Arc::new(TestRng(AtomicU64::new(seed))),
@@ -126,9 +126,9 @@ impl TestCluster {
             let tcp = Arc::new(Tcp);
             let map = SharedMap::default();
             let disk = MemDisk::new();
-            let parts = parts(&disk, node.into());
+            let env = env(&disk, node.into());
             let peers = Peers::new(tcp.clone(), map.clone());
-            let server = ChunkServer::open(&parts, &settings, &identity(node), map.clone(), peers).await.unwrap();
+            let server = ChunkServer::open(&env, &settings, &identity(node), map.clone(), peers).await.unwrap();
             let accept = tcp.listen("127.0.0.1:0").await.unwrap();
             let addr = accept.local_addr().unwrap();
             let service = weft_proto::get::ZeroCopy::new(server.service());

@@ -104,18 +104,18 @@ impl ForcedRecovery {
     ///
     /// # Errors
     /// Recovery is not possible, or not needed.
-    pub async fn inspect(settings: &Settings, parts: &NodeEnv) -> Result<ForcedRecovery, RecoveryError> {
-        let data_dir = DataDir(&*parts.disk);
+    pub async fn inspect(settings: &Settings, env: &NodeEnv) -> Result<ForcedRecovery, RecoveryError> {
+        let data_dir = DataDir(&*env.disk);
         let identity = data_dir.identity().await?.ok_or(DataDirError::Fresh)?;
         let life = data_dir.log_life().await?.filter(|life| life.begun).ok_or(RecoveryError::NoSite)?;
-        let opened = log_reset::open_log(parts, &settings.raft).await;
+        let opened = log_reset::open_log(env, &settings.raft).await;
         let (log, states) = opened.map_err(|error| RecoveryError::Log(error.to_string()))?;
         let records = settings.data.join(RECORDS_DIR);
         let mut groups = Vec::new();
         let mut map = ClusterMap::default();
         for group in states.into_keys() {
             let failed = |why| RecoveryError::Group { group, why };
-            let store = parts.records.open(&records, group).await.map_err(|error| failed(io::Error::other(error)))?;
+            let store = env.records.open(&records, group).await.map_err(|error| failed(io::Error::other(error)))?;
             if group == GroupId::SYSTEM {
                 map = site::map(&*store).map_err(|error| failed(io::Error::other(error)))?;
             }
@@ -139,8 +139,8 @@ impl ForcedRecovery {
             return Err(RecoveryError::Needless);
         }
         let addr = settings.advertised(&settings.listen);
-        let clock = parts.clock.now();
-        Ok(ForcedRecovery { disk: parts.disk.clone(), identity, addr, clock, map, life, groups, log })
+        let clock = env.clock.now();
+        Ok(ForcedRecovery { disk: env.disk.clone(), identity, addr, clock, map, life, groups, log })
     }
 
     /// The identity of the node.
@@ -168,10 +168,10 @@ impl ForcedRecovery {
     ///
     /// # Errors
     /// One of them accepts a connection.
-    pub async fn check_others_unreachable(&self, parts: &NodeEnv) -> Result<(), RecoveryError> {
+    pub async fn check_others_unreachable(&self, env: &NodeEnv) -> Result<(), RecoveryError> {
         let others = self.map.nodes.iter().filter(|node| node.meta && node.id != self.identity.node);
         let asked = others.map(|node| async move {
-            let answer = tokio::time::timeout(CONNECT_TIMEOUT, parts.dial.dial(&node.addr)).await;
+            let answer = tokio::time::timeout(CONNECT_TIMEOUT, env.dial.dial(&node.addr)).await;
             matches!(answer, Ok(Ok(_))).then(|| RecoveryError::Answered { node: node.id, addr: node.addr.clone() })
         });
         join_all(asked).await.into_iter().flatten().next().map_or(Ok(()), Err)

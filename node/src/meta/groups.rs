@@ -53,7 +53,7 @@ const MAX_REOPEN_BACKOFF: Duration = Duration::from_secs(8);
 
 /// All metadata groups of a node.
 pub struct Groups {
-    parts: NodeEnv,
+    env: NodeEnv,
     settings: RaftSettings,
     keep_freed: Duration,
     disk_space: DiskSpace,
@@ -91,22 +91,22 @@ impl Groups {
     /// # Errors
     /// The log or a record store cannot be opened.
     pub async fn open(
-        parts: &NodeEnv,
+        env: &NodeEnv,
         settings: &Settings,
         identity: &Identity,
         map: SharedMap,
         _peers: Peers,
     ) -> io::Result<Arc<Groups>> {
-        let fence = LevelFence::open(parts.disk.clone()).await.map_err(io::Error::other)?;
-        let guard = ReplicaGuard::open(parts.disk.clone()).await.map_err(io::Error::other)?;
+        let fence = LevelFence::open(env.disk.clone()).await.map_err(io::Error::other)?;
+        let guard = ReplicaGuard::open(env.disk.clone()).await.map_err(io::Error::other)?;
         let records = settings.data.join(RECORDS_DIR);
-        let opened = log_reset::open(parts, &settings.raft, &records, identity.replica(), &map.get()).await?;
+        let opened = log_reset::open(env, &settings.raft, &records, identity.replica(), &map.get()).await?;
         let Opened { log, groups: recovered, lost } = opened;
         let disk_space = DiskSpace::new(settings.chunks.reserve_mib << 20);
         log.leave_free(disk_space.floor());
         let addr = if settings.advertise.is_empty() { &settings.listen } else { &settings.advertise };
         let groups = Arc::new(Groups {
-            parts: parts.clone(),
+            env: env.clone(),
             settings: settings.raft.clone(),
             keep_freed: Duration::from_secs(settings.chunks.keep_freed_s),
             disk_space,
@@ -116,7 +116,7 @@ impl Groups {
             guard,
             addr: addr.clone(),
             records,
-            peers: Peers::new(parts.dial.clone(), map.clone()),
+            peers: Peers::new(env.dial.clone(), map.clone()),
             map,
             log: RwLock::new(log),
             log_failed_since: Mutex::default(),
@@ -335,11 +335,11 @@ impl Groups {
     }
 
     pub(crate) fn disk(&self) -> &dyn Disk {
-        &*self.parts.disk
+        &*self.env.disk
     }
 
     pub(crate) fn rng(&self) -> &dyn Rng {
-        &*self.parts.dice
+        &*self.env.dice
     }
 
     pub(crate) fn map(&self) -> &SharedMap {
@@ -403,7 +403,7 @@ impl Groups {
         }
         if !self
             .disk_space
-            .fits_log(self.parts.disk.space().await?.free_bytes, u64::from(self.settings.segment_mib) << 20)
+            .fits_log(self.env.disk.space().await?.free_bytes, u64::from(self.settings.segment_mib) << 20)
         {
             return Err(io::Error::new(io::ErrorKind::StorageFull, "not enough free disk space for the Raft log"));
         }
@@ -414,7 +414,7 @@ impl Groups {
         }
         drop(failed);
         let map = self.map.get();
-        let opened = log_reset::open(&self.parts, &self.settings, &self.records, self.identity.replica(), &map).await?;
+        let opened = log_reset::open(&self.env, &self.settings, &self.records, self.identity.replica(), &map).await?;
         let Opened { log, groups: recovered, lost } = opened;
         log.leave_free(self.disk_space.floor());
         *self.log.write() = log;
@@ -450,8 +450,7 @@ impl Groups {
 
     async fn open_machine(&self, id: GroupId) -> io::Result<(Arc<Machine>, Option<Bytes>)> {
         let sole_copy = self.sole_copy(id)?;
-        let open =
-            || Machine::open(id, self.parts.records.clone(), self.records.clone(), self.fence.clone(), sole_copy);
+        let open = || Machine::open(id, self.env.records.clone(), self.records.clone(), self.fence.clone(), sole_copy);
         let mut opened = open().await;
         if matches!(opened, Err(OpenError::Poisoned)) {
             // All groups share the database.
@@ -463,7 +462,7 @@ impl Groups {
 
     /// Opens a group that is not open. The caller holds `opening`.
     async fn open_locked(self: &Arc<Self>, id: GroupId) -> io::Result<Arc<Group>> {
-        spool::clear(&*self.parts.disk, &spool_dir(id)).await?;
+        spool::clear(&*self.env.disk, &spool_dir(id)).await?;
         let (machine, position) = self.open_machine(id).await?;
         self.finish_force(id).await?;
         let log = self.log.read().group(id);
@@ -479,17 +478,17 @@ impl Groups {
             era: self.guard.markers.group(id).era,
             followers: Arc::default(),
             term_skip: if has_log {
-                Arc::new(super::raft::TermSkip::new(self.parts.dice.roll()))
+                Arc::new(super::raft::TermSkip::new(self.env.dice.roll()))
             } else {
                 Arc::default()
             },
         };
-        let advance = Advance::new(self.parts.dice.clone(), self.guard.clone(), has_log);
+        let advance = Advance::new(self.env.dice.clone(), self.guard.clone(), has_log);
         let consensus = Consensus::start(&self.settings, network, log, machine.clone(), position).await?;
         if machine.were_lost() {
             self.rebuilt.fetch_add(1, Ordering::Relaxed);
         }
-        let group = Arc::new(Group::new(id, consensus, machine, self.parts.clock.clone(), self.map.clone(), advance));
+        let group = Arc::new(Group::new(id, consensus, machine, self.env.clock.clone(), self.map.clone(), advance));
         self.open.lock().insert(id, group.clone());
         self.in_background(supervise(Arc::downgrade(self), group.clone()));
         group.consensus().elect_if_alone().await;
@@ -552,7 +551,7 @@ impl SnapshotPermit {
     /// # Errors
     /// The disk failed.
     pub(crate) async fn begin(&self) -> io::Result<spool::SpoolWriter> {
-        spool::SpoolWriter::begin(self.groups.parts.disk.clone(), spool_dir(self.id)).await
+        spool::SpoolWriter::begin(self.groups.env.disk.clone(), spool_dir(self.id)).await
     }
 }
 

@@ -62,14 +62,14 @@ pub(super) fn lost_by(map: &ClusterMap, me: ReplicaId) -> u32 {
 /// # Errors
 /// The disk failed, or the log is corrupt and cannot be discarded.
 pub(super) async fn open(
-    parts: &NodeEnv,
+    env: &NodeEnv,
     settings: &RaftSettings,
     records: &Path,
     me: ReplicaId,
     map: &ClusterMap,
 ) -> io::Result<Opened> {
-    let data_dir = DataDir(&*parts.disk);
-    let there = parts.disk.list(Path::new(LOG_DIR)).await?.iter().any(|name| name.starts_with("segment-"));
+    let data_dir = DataDir(&*env.disk);
+    let there = env.disk.list(Path::new(LOG_DIR)).await?.iter().any(|name| name.starts_with("segment-"));
     let mut life = match data_dir.log_life().await.map_err(unusable)? {
         Some(life) => life,
         None => LogGeneration { lost: 0, begun: there },
@@ -84,7 +84,7 @@ pub(super) async fn open(
     }
     if life.begun {
         let opened = match there {
-            true => open_log(parts, settings).await,
+            true => open_log(env, settings).await,
             false => {
                 Err(LogError::Damaged { segment: LOG_DIR.into(), offset: 0, what: "all segments are missing".into() })
             }
@@ -92,7 +92,7 @@ pub(super) async fn open(
         match opened {
             Ok((log, groups)) => return Ok(Opened { log, groups, lost: life.lost }),
             Err(error @ LogError::Damaged { .. }) => {
-                if let Some(why) = sole_holder(parts, records, me.node, map).await? {
+                if let Some(why) = sole_holder(env, records, me.node, map).await? {
                     return Err(io::Error::other(format!(
                         "{error}; {why}, so the lost entries have no other copy: restore the data directory \
                          from a backup"
@@ -105,22 +105,22 @@ pub(super) async fn open(
         life = LogGeneration { lost: life.lost.saturating_add(1), begun: false };
     }
     data_dir.set_log_life(life).await.map_err(unusable)?;
-    quarantine(&*parts.disk, life.lost).await?;
-    let (log, groups) = open_log(parts, settings).await?;
+    quarantine(&*env.disk, life.lost).await?;
+    let (log, groups) = open_log(env, settings).await?;
     data_dir.set_log_life(LogGeneration { begun: true, ..life }).await.map_err(unusable)?;
     Ok(Opened { log, groups, lost: life.lost })
 }
 
 /// Returns a reason if the log must not be discarded because it may be the only copy of a group. The voters in intact
 /// records take precedence over the map, whose replicas may not have joined yet.
-async fn sole_holder(parts: &NodeEnv, records: &Path, node: NodeId, map: &ClusterMap) -> io::Result<Option<String>> {
+async fn sole_holder(env: &NodeEnv, records: &Path, node: NodeId, map: &ClusterMap) -> io::Result<Option<String>> {
     if map.version == 0 {
         return Ok(Some("this node does not know which other nodes hold its metadata groups".into()));
     }
     for group in map.groups.iter().filter(|group| group.replicas.iter().any(|replica| replica.node == node)) {
         let mut holders: Vec<NodeId> = group.replicas.iter().map(|replica| replica.node).collect();
         // Leave unreadable records untouched: they may be the only copy.
-        let position = match parts.records.try_open(records, group.id).await {
+        let position = match env.records.try_open(records, group.id).await {
             Ok(store) => store.get(POSITION).ok().flatten(),
             Err(OpenError::Corrupt(_)) => None,
             Err(error) => return Err(io::Error::other(format!("{}: {error}", records.display()))),
@@ -128,7 +128,7 @@ async fn sole_holder(parts: &NodeEnv, records: &Path, node: NodeId, map: &Cluste
         if let Some(voters) = position.and_then(|position| raft::voters_at(position).ok()) {
             holders.retain(|holder| voters.iter().any(|voter| voter.node == *holder));
         }
-        if holders.iter().all(|holder| *holder == node) && !is_led_elsewhere(parts, node, map, group.id).await {
+        if holders.iter().all(|holder| *holder == node) && !is_led_elsewhere(env, node, map, group.id).await {
             return Ok(Some(format!("no other node holds metadata group {}", group.id)));
         }
     }
@@ -137,9 +137,9 @@ async fn sole_holder(parts: &NodeEnv, records: &Path, node: NodeId, map: &Cluste
 
 /// Whether another node reports that it leads a group. The local map and records lag by a few seconds, so they may
 /// predate the addition of other replicas.
-async fn is_led_elsewhere(parts: &NodeEnv, me: NodeId, map: &ClusterMap, group: GroupId) -> bool {
+async fn is_led_elsewhere(env: &NodeEnv, me: NodeId, map: &ClusterMap, group: GroupId) -> bool {
     let asked = map.nodes.iter().filter(|node| node.meta && node.id != me).map(|node| async move {
-        let mut site = client(link::channel_to(parts.dial.clone(), &node.addr, ExpectedPeer::Node(node.id)).ok()?);
+        let mut site = client(link::channel_to(env.dial.clone(), &node.addr, ExpectedPeer::Node(node.id)).ok()?);
         let question = pb::NodeStatusRequest { envelope: Some(Envelope::default().to_wire()) };
         let status = tokio::time::timeout(STATUS_TIMEOUT, site.node_status(question)).await.ok()?.ok()?.into_inner();
         let leads = status.groups.iter().any(|held| held.group == group.0 && held.leader);
@@ -172,12 +172,12 @@ async fn quarantine(disk: &dyn Disk, lost: u32) -> io::Result<()> {
 /// # Errors
 /// The log is corrupt, or the disk failed.
 pub(super) async fn open_log(
-    parts: &NodeEnv,
+    env: &NodeEnv,
     settings: &RaftSettings,
 ) -> Result<(Arc<SegmentLog>, BTreeMap<GroupId, LogState>), LogError> {
     let cache_bytes = usize::try_from(settings.cache_mib << 20).unwrap_or(usize::MAX);
     let settings = LogSettings { cache_bytes, segment_bytes: settings.segment_mib << 20, ..LogSettings::default() };
-    SegmentLog::open_with(parts.disk.clone(), Path::new(LOG_DIR), parts.dice.clone(), settings).await
+    SegmentLog::open_with(env.disk.clone(), Path::new(LOG_DIR), env.dice.clone(), settings).await
 }
 
 fn unusable(error: DataDirError) -> io::Error {

@@ -86,8 +86,8 @@ impl QuorumLoss {
     ///
     /// # Errors
     /// The directory is unusable, or `lost` is wrong.
-    pub async fn inspect(settings: &Settings, parts: &NodeEnv, lost: &[NodeId]) -> Result<QuorumLoss, QuorumLossError> {
-        let data_dir = DataDir(&*parts.disk);
+    pub async fn inspect(settings: &Settings, env: &NodeEnv, lost: &[NodeId]) -> Result<QuorumLoss, QuorumLossError> {
+        let data_dir = DataDir(&*env.disk);
         let identity = data_dir.identity().await?.ok_or(DataDirError::Fresh)?;
         if !settings.meta {
             return Err(QuorumLossError::NoMetadata);
@@ -97,13 +97,13 @@ impl QuorumLoss {
         if let Some(last) = data_dir.last_map().await.and_then(|bytes| codec::decode_sitemap(&bytes).ok()) {
             map.offer(last);
         }
-        let guard = ReplicaGuard::open(parts.disk.clone()).await?;
-        let own = stopped_replicas(settings, parts, &identity, &guard, &map).await?;
+        let guard = ReplicaGuard::open(env.disk.clone()).await?;
+        let own = stopped_replicas(settings, env, &identity, &guard, &map).await?;
         if map.get().version == 0 {
             return Err(QuorumLossError::NoMetadata);
         }
 
-        let mut survey = ask_others(parts, &identity, &map).await;
+        let mut survey = ask_others(env, &identity, &map).await;
         survey.answered.insert(identity.node);
         survey.replicas.extend(own);
 
@@ -181,10 +181,10 @@ impl QuorumLoss {
     }
 }
 
-async fn ask_others(parts: &NodeEnv, identity: &Identity, map: &SharedMap) -> Survey {
-    let dial = match KeyStore::open(parts.disk.clone(), parts.clock.clone()).await {
-        Ok(Some(key_store)) => Arc::new(SecureDial::new(parts.dial.clone(), key_store.trust.clone())),
-        Ok(None) => parts.dial.clone(),
+async fn ask_others(env: &NodeEnv, identity: &Identity, map: &SharedMap) -> Survey {
+    let dial = match KeyStore::open(env.disk.clone(), env.clock.clone()).await {
+        Ok(Some(key_store)) => Arc::new(SecureDial::new(env.dial.clone(), key_store.trust.clone())),
+        Ok(None) => env.dial.clone(),
         Err(error) => {
             // The node renews an expired certificate when it starts.
             tracing::warn!(%error, "cannot ask the other nodes");

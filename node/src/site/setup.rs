@@ -59,8 +59,8 @@ pub enum SetupError {
 ///
 /// # Errors
 /// The directory is unusable.
-pub async fn is_member(_: &Settings, parts: &NodeEnv) -> Result<bool, SetupError> {
-    Ok(DataDir(&*parts.disk).identity().await?.is_some())
+pub async fn is_member(_: &Settings, env: &NodeEnv) -> Result<bool, SetupError> {
+    Ok(DataDir(&*env.disk).identity().await?.is_some())
 }
 
 /// Initialises a data directory as the first node of a new plaintext cluster, which is limited to one machine. Nothing
@@ -73,10 +73,10 @@ pub async fn init(
     name: &str,
     groups: u32,
     replication: u8,
-    parts: &NodeEnv,
+    env: &NodeEnv,
 ) -> Result<Identity, SetupError> {
-    let identity = prepare(settings, name, groups, replication, parts).await?;
-    DataDir(&*parts.disk).set_identity(&identity).await?;
+    let identity = prepare(settings, name, groups, replication, env).await?;
+    DataDir(&*env.disk).set_identity(&identity).await?;
     Ok(identity)
 }
 
@@ -86,7 +86,7 @@ async fn prepare(
     name: &str,
     groups: u32,
     replication: u8,
-    parts: &NodeEnv,
+    env: &NodeEnv,
 ) -> Result<Identity, SetupError> {
     if name.is_empty() || name.len() > MAX_SITE_NAME || name.contains(char::is_control) {
         return Err(SetupError::Invalid(format!(
@@ -106,13 +106,13 @@ async fn prepare(
     if !settings.meta {
         return Err(SetupError::Invalid("the first node of a cluster must hold metadata: set meta = true".into()));
     }
-    let data_dir = DataDir(&*parts.disk);
+    let data_dir = DataDir(&*env.disk);
     data_dir.must_be_fresh().await?;
     let identity = Identity {
-        site: SiteId(site_id(&*parts.dice)),
+        site: SiteId(site_id(&*env.dice)),
         site_name: name.to_string(),
         node: NodeId(1),
-        incarnation: Incarnation(new_incarnation(&settings.advertise, parts)),
+        incarnation: Incarnation(new_incarnation(&settings.advertise, env)),
     };
     data_dir.set_bootstrap(Some(Bootstrap { groups, replication })).await?;
     Ok(identity)
@@ -128,18 +128,18 @@ pub async fn init_with_tls(
     name: &str,
     groups: u32,
     replication: u8,
-    parts: &NodeEnv,
+    env: &NodeEnv,
 ) -> Result<(Identity, Credential), SetupError> {
-    let identity = prepare(settings, name, groups, replication, parts).await?;
-    let admin = bootstrap::create_ca(&identity, parts).await?;
-    DataDir(&*parts.disk).set_identity(&identity).await?;
+    let identity = prepare(settings, name, groups, replication, env).await?;
+    let admin = bootstrap::create_ca(&identity, env).await?;
+    DataDir(&*env.disk).set_identity(&identity).await?;
     Ok((identity, admin))
 }
 
 /// A new incarnation. It is random, so that a wiped data directory is never mistaken for its predecessor.
-fn new_incarnation(addr: &str, parts: &NodeEnv) -> u64 {
+fn new_incarnation(addr: &str, env: &NodeEnv) -> u64 {
     match broken::is(Variant::WipedVotes) {
-        false => parts.dice.roll(),
+        false => env.dice.roll(),
         true => u64::from(crc32fast::hash(addr.as_bytes())),
     }
 }
@@ -157,8 +157,8 @@ fn site_id(rng: &dyn Rng) -> u32 {
 ///
 /// # Errors
 /// The directory is not empty, the cluster is unreachable or rejects the request, or the disk failed.
-pub async fn join(settings: &Settings, peer: &str, parts: &NodeEnv) -> Result<Identity, SetupError> {
-    join_with(settings, peer, None, parts).await
+pub async fn join(settings: &Settings, peer: &str, env: &NodeEnv) -> Result<Identity, SetupError> {
+    join_with(settings, peer, None, env).await
 }
 
 /// Like [`join`], with the join token that a TLS cluster requires.
@@ -169,10 +169,10 @@ pub async fn join_with(
     settings: &Settings,
     peer: &str,
     token: Option<&JoinToken>,
-    parts: &NodeEnv,
+    env: &NodeEnv,
 ) -> Result<Identity, SetupError> {
-    DataDir(&*parts.disk).must_be_fresh().await?;
-    join_as(settings, peer, token, parts, None).await
+    DataDir(&*env.disk).must_be_fresh().await?;
+    join_as(settings, peer, token, env, None).await
 }
 
 /// Gives a data directory that was replaced its node's place back, and with it the chunks that only it has. The
@@ -184,17 +184,17 @@ pub async fn reinstate(
     settings: &Settings,
     peer: &str,
     token: Option<&JoinToken>,
-    parts: &NodeEnv,
+    env: &NodeEnv,
 ) -> Result<Identity, SetupError> {
-    let former = DataDir(&*parts.disk).identity().await?.ok_or(DataDirError::Fresh)?;
-    join_as(settings, peer, token, parts, Some(former)).await
+    let former = DataDir(&*env.disk).identity().await?.ok_or(DataDirError::Fresh)?;
+    join_as(settings, peer, token, env, Some(former)).await
 }
 
 async fn join_as(
     settings: &Settings,
     peer: &str,
     token: Option<&JoinToken>,
-    parts: &NodeEnv,
+    env: &NodeEnv,
     former: Option<Identity>,
 ) -> Result<Identity, SetupError> {
     let addr = settings.advertised(&settings.listen);
@@ -203,20 +203,20 @@ async fn join_as(
             "other nodes cannot connect to {addr}: set a port in listen or advertise"
         )));
     }
-    let data_dir = DataDir(&*parts.disk);
+    let data_dir = DataDir(&*env.disk);
     let incarnation = match &former {
         Some(former) => former.incarnation,
-        None => data_dir.joining(new_incarnation(&addr, parts)).await?,
+        None => data_dir.joining(new_incarnation(&addr, env)).await?,
     };
     let refused = |refusal| SetupError::Refused { peer: peer.to_string(), refusal };
     let key = new_key().map_err(|error| BootstrapError::Sign(SignError::of(&error)))?;
     let dial: Arc<dyn Dial> = match token {
         Some(token) => {
-            let clock = parts.clock.clone();
+            let clock = env.clock.clone();
             let now = Arc::new(move || clock.now().secs.max(0).unsigned_abs());
             let trust = Trust::joining(token.authority, now)
                 .map_err(|why| SetupError::Invalid(format!("cannot set up TLS for joining: {why}")))?;
-            let dial = SecureDial::new(parts.dial.clone(), trust);
+            let dial = SecureDial::new(env.dial.clone(), trust);
             // Dial once directly, because gRPC hides the reason for a failed certificate verification.
             match tokio::time::timeout(ATTEMPT_TIMEOUT, dial.dial(peer)).await {
                 Err(_) => return Err(refused(Refusal::Unknown { why: "the connection timed out".into() })),
@@ -228,7 +228,7 @@ async fn join_as(
             }
             Arc::new(dial)
         }
-        None => parts.dial.clone(),
+        None => env.dial.clone(),
     };
     let channel = link::channel(dial, peer).map_err(|error| SetupError::Invalid(format!("address {peer}: {error}")))?;
     let envelope = Envelope { deadline_ms: ATTEMPT_TIMEOUT.as_millis() as u32, ..Envelope::default() }.to_wire();
@@ -276,17 +276,17 @@ async fn join_as(
     if let Some(certificate) = reply.certificate {
         let ders = certificate.authorities.iter().map(|der| der.to_vec());
         let credential = Credential::of(certificate.own.to_vec(), key.private, ders, certificate.until);
-        key_store::write(&*parts.disk, &credential).await?;
+        key_store::write(&*env.disk, &credential).await?;
     } else if token.is_some() {
         return Err(refused(Refusal::Unknown { why: "the reply contains no certificate".into() }));
     }
     // Save the cluster map, in case this peer is gone at the first start. Without it the node relies on its configured
     // peers.
     let question = pb::MapRequest { envelope: Some(envelope), have_version: 0 };
-    let channel = match KeyStore::open(parts.disk.clone(), parts.clock.clone()).await {
+    let channel = match KeyStore::open(env.disk.clone(), env.clock.clone()).await {
         Ok(None) => channel,
         Ok(Some(key_store)) => {
-            link::channel(Arc::new(SecureDial::new(parts.dial.clone(), key_store.trust.clone())), peer)
+            link::channel(Arc::new(SecureDial::new(env.dial.clone(), key_store.trust.clone())), peer)
                 .map_err(|error| SetupError::Invalid(format!("address {peer}: {error}")))?
         }
         Err(error) => return Err(SetupError::Invalid(error.to_string())),

@@ -29,8 +29,8 @@ pub const FOUNDING_FILE: &str = "founding";
 ///
 /// # Errors
 /// The disk failed, or a certificate cannot be created.
-pub async fn create_ca(identity: &Identity, parts: &NodeEnv) -> Result<Credential, BootstrapError> {
-    let now = parts.clock.now().secs;
+pub async fn create_ca(identity: &Identity, env: &NodeEnv) -> Result<Credential, BootstrapError> {
+    let now = env.clock.now().secs;
     let authority = authority::make(identity.site, now, None)?;
     let authorities = vec![authority.certificate.to_vec()];
     let signed = |name: &Name, until: i64| -> Result<Credential, SignError> {
@@ -60,13 +60,13 @@ pub async fn create_ca(identity: &Identity, parts: &NodeEnv) -> Result<Credentia
     let user_until = now + USER_S;
     let node = signed(&Name::Node(NodeName { site: identity.site, replica: identity.replica() }), node_until)?;
     let user = signed(&Name::User(UserName { site: identity.site, principal: admin.clone() }), user_until)?;
-    let command = TrustCommand::Found { authority, key: random_secret(&*parts.dice), admin, until: user_until };
+    let command = TrustCommand::Found { authority, key: random_secret(&*env.dice), admin, until: user_until };
     let entry = Entry { time: Timestamp::default(), caller: None, command: Command::Site(SiteCommand::Trust(command)) };
     let bytes = codec::encode_entry(&entry);
-    let written = parts.disk.write_small(Path::new(FOUNDING_FILE), &bytes).await;
+    let written = env.disk.write_small(Path::new(FOUNDING_FILE), &bytes).await;
     wipe(bytes);
     written.map_err(|source| disk_error("write founding in the data directory", source))?;
-    key_store::write(&*parts.disk, &node).await?;
+    key_store::write(&*env.disk, &node).await?;
     Ok(user)
 }
 

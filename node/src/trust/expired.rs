@@ -55,23 +55,23 @@ impl ExpiredRenewal {
     pub(crate) async fn at_start(
         &self,
         settings: &Settings,
-        parts: &NodeEnv,
+        env: &NodeEnv,
         map: &ClusterMap,
     ) -> Result<(), KeyStoreError> {
-        let expired = key_store::read(&*parts.disk).await?.filter(|credential| self.has_expired(credential));
+        let expired = key_store::read(&*env.disk).await?.filter(|credential| self.has_expired(credential));
         let Some(expired) = expired else { return Ok(()) };
         tracing::warn!("this node's certificate has expired: renewing it");
 
         let mut ca = None;
         if settings.meta {
-            let store = parts.records.open(&settings.data.join(RECORDS_DIR), GroupId::SYSTEM).await;
+            let store = env.records.open(&settings.data.join(RECORDS_DIR), GroupId::SYSTEM).await;
             ca = store.ok().and_then(|store| self.own_ca(&*store));
         }
 
         let mut last = None;
         loop {
             match self.obtain(&expired, map, ca.as_ref()).await {
-                Ok(credential) => return Ok(key_store::write(&*parts.disk, &credential).await?),
+                Ok(credential) => return Ok(key_store::write(&*env.disk, &credential).await?),
                 Err(refusal) if is_final(&refusal) => {
                     let why = format!("it has expired and cannot be renewed: {refusal}");
                     return Err(KeyStoreError::Distrust(VerifyError::Answers(why)));

@@ -101,9 +101,9 @@ pub async fn request(
 ///
 /// # Errors
 /// The node has no replica of the system group, or that has no such administrator.
-pub async fn issue(settings: &Settings, parts: &NodeEnv, name: &str) -> Result<Credential, RecoverAdminError> {
-    let identity = check_node(settings, &*parts.disk).await?;
-    let store = parts.records.open(&settings.data.join(RECORDS_DIR), GroupId::SYSTEM).await.map_err(failed)?;
+pub async fn issue(settings: &Settings, env: &NodeEnv, name: &str) -> Result<Credential, RecoverAdminError> {
+    let identity = check_node(settings, &*env.disk).await?;
+    let store = env.records.open(&settings.data.join(RECORDS_DIR), GroupId::SYSTEM).await.map_err(failed)?;
     let record = trust::record(&*store).map_err(failed)?;
     let record = record.ok_or_else(|| RecoverAdminError::NeedsCluster("this node has no copy of the CA".into()))?;
 
@@ -112,14 +112,14 @@ pub async fn issue(settings: &Settings, parts: &NodeEnv, name: &str) -> Result<C
     let admin =
         admin.ok_or_else(|| RecoverAdminError::NeedsCluster(format!("there is no administrator {name} yet")))?;
 
-    let now = parts.clock.now().secs;
+    let now = env.clock.now().secs;
     let key = new_key().map_err(|why| Refusal::from(&why))?;
     let subject = Name::User(UserName { site: identity.site, principal: admin.principal.clone() });
     let certificate = authority::certify(&record, &subject, &key.public, now, now + USER_S, None)?;
 
     // Before the credential exists anywhere, so that none goes unaudited.
     let issued = IssuedCredential { name: name.into(), until: certificate.until };
-    let noted = Markers::open(parts.disk.clone()).await?.update(|stored| stored.issued.push(issued)).await;
+    let noted = Markers::open(env.disk.clone()).await?.update(|stored| stored.issued.push(issued)).await;
     noted.map_err(|error| Refusal::DiskFailed { why: error.to_string() })?;
     Ok(credential(certificate, key))
 }

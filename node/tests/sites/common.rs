@@ -55,7 +55,7 @@ pub(crate) async fn machine_of_level(
     settings.chunks.reserve_mib = 0;
     settings.chunks.segment_mib = 8;
     change(&mut settings);
-    let parts = NodeEnv {
+    let env = NodeEnv {
         clock,
         dice: Arc::new(SystemRng),
         disk: Arc::new(disk.clone()),
@@ -67,12 +67,12 @@ pub(crate) async fn machine_of_level(
     };
     match peer {
         None => {
-            let identity = setup::init(&settings, "test", 1, 3, &parts).await.expect("init");
+            let identity = setup::init(&settings, "test", 1, 3, &env).await.expect("init");
             DataDir(&disk).set_identity_at(&identity, level).await.expect("set the level");
         }
-        Some(peer) => drop(setup::join(&settings, peer, &parts).await.expect("join")),
+        Some(peer) => drop(setup::join(&settings, peer, &env).await.expect("join")),
     }
-    Machine { node: Node::start(settings, parts).await.expect("start the node"), disk, records }
+    Machine { node: Node::start(settings, env).await.expect("start the node"), disk, records }
 }
 
 /// The record store of a node's replica of a group.

@@ -27,7 +27,7 @@ use crate::support::{PATIENCE, capture_logs, free_port, until};
 /// A node's machine: the state that survives a restart of its process.
 struct Machine {
     settings: Settings,
-    parts: NodeEnv,
+    env: NodeEnv,
 }
 
 impl Machine {
@@ -42,7 +42,7 @@ impl Machine {
         };
         settings.chunks.reserve_mib = 0;
         settings.chunks.segment_mib = 8;
-        let parts = NodeEnv {
+        let env = NodeEnv {
             clock: Arc::new(RealClock),
             dice: Arc::new(SystemRng),
             disk: Arc::new(MemDisk::new()),
@@ -52,12 +52,12 @@ impl Machine {
             records: Arc::new(MemoryRecords::default()),
             indexes: Arc::new(MemoryIndexes),
         };
-        Machine { settings, parts }
+        Machine { settings, env }
     }
 
     /// Starts the node.
     async fn start(&self) -> Node {
-        Node::start(self.settings.clone(), self.parts.clone()).await.expect("start the node")
+        Node::start(self.settings.clone(), self.env.clone()).await.expect("start the node")
     }
 }
 
@@ -107,12 +107,12 @@ fn states(map: &ClusterMap, pgs: u8, node: NodeId) -> Vec<MemberState> {
 
 /// Creates a three-node cluster and waits until it is healthy.
 async fn three(machines: &[Machine; 3]) -> [Node; 3] {
-    setup::init(&machines[0].settings, "test", 2, 3, &machines[0].parts).await.expect("init");
+    setup::init(&machines[0].settings, "test", 2, 3, &machines[0].env).await.expect("init");
     let first = machines[0].start().await;
-    setup::join(&machines[1].settings, first.addr(), &machines[1].parts).await.expect("join");
+    setup::join(&machines[1].settings, first.addr(), &machines[1].env).await.expect("join");
     let second = machines[1].start().await;
     // Join through a node that is not the leader, which forwards the request.
-    setup::join(&machines[2].settings, second.addr(), &machines[2].parts).await.expect("join");
+    setup::join(&machines[2].settings, second.addr(), &machines[2].env).await.expect("join");
     let third = machines[2].start().await;
     let nodes = [first, second, third];
     for node in &nodes {
@@ -198,7 +198,7 @@ async fn a_cluster_grows_to_three_nodes_and_survives_losing_one() {
     // A new node cannot take the address of a live one.
     let mut twin = Machine::new();
     twin.settings.listen = machines[1].settings.listen.clone();
-    let refused = setup::join(&twin.settings, first.addr(), &twin.parts).await.map(|_| ()).unwrap_err();
+    let refused = setup::join(&twin.settings, first.addr(), &twin.env).await.map(|_| ()).unwrap_err();
     assert!(refused.to_string().contains("node 2 of cluster test is running at"), "{refused}");
 
     // One node stops.
@@ -264,14 +264,14 @@ async fn a_cluster_recovers_from_a_full_restart() {
 #[tokio::test]
 async fn startup_rejects_an_invalid_data_directory_or_settings() {
     let machine = Machine::new();
-    let start = async || Node::start(machine.settings.clone(), machine.parts.clone()).await.map(|_| ());
+    let start = async || Node::start(machine.settings.clone(), machine.env.clone()).await.map(|_| ());
     let fresh = start().await.unwrap_err();
     assert!(fresh.to_string().contains("weft cluster join"), "{fresh}");
-    setup::init(&machine.settings, "test", 1, 1, &machine.parts).await.expect("init");
-    let again = setup::init(&machine.settings, "test", 1, 1, &machine.parts).await.unwrap_err();
+    setup::init(&machine.settings, "test", 1, 1, &machine.env).await.expect("init");
+    let again = setup::init(&machine.settings, "test", 1, 1, &machine.env).await.unwrap_err();
     assert!(again.to_string().contains("already belongs to node 1 of cluster test"), "{again}");
     let mut wrong = machine.settings.clone();
     wrong.lease_ms = 1;
-    let refused = Node::start(wrong, machine.parts.clone()).await.map(|_| ());
+    let refused = Node::start(wrong, machine.env.clone()).await.map(|_| ());
     assert!(matches!(refused, Err(StartError::Settings(_))), "{refused:?}");
 }

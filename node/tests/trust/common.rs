@@ -47,7 +47,7 @@ impl Clock for OffsetClock {
 /// A node's machine: the state that survives a restart of its process.
 pub(crate) struct Machine {
     pub(crate) settings: Settings,
-    pub(crate) parts: NodeEnv,
+    pub(crate) env: NodeEnv,
     pub(crate) clock: OffsetClock,
 }
 
@@ -65,7 +65,7 @@ impl Machine {
         settings.chunks.reserve_mib = 0;
         settings.chunks.segment_mib = 8;
         let clock = OffsetClock::default();
-        let parts = NodeEnv {
+        let env = NodeEnv {
             clock: Arc::new(clock.clone()),
             dice: Arc::new(SystemRng),
             disk: Arc::new(MemDisk::new()),
@@ -75,16 +75,16 @@ impl Machine {
             records: Arc::new(MemoryRecords::default()),
             indexes: Arc::new(MemoryIndexes),
         };
-        Machine { settings, parts, clock }
+        Machine { settings, env, clock }
     }
 
     pub(crate) async fn start(&self) -> Node {
-        Node::start(self.settings.clone(), self.parts.clone()).await.expect("start the node")
+        Node::start(self.settings.clone(), self.env.clone()).await.expect("start the node")
     }
 
     /// The node's audit log of denied requests.
     pub(crate) async fn audit(&self) -> String {
-        read(&*self.parts.disk, "audit/log").await
+        read(&*self.env.disk, "audit/log").await
     }
 }
 
@@ -133,12 +133,11 @@ pub(crate) fn user(name: &str, uids: &str) -> NewUser {
 /// A two-node cluster, with the administrator's client and credential.
 pub(crate) async fn two() -> ([Machine; 2], [Node; 2], Client, Credential) {
     let machines = [Machine::new(), Machine::new()];
-    let (_, admin) =
-        setup::init_with_tls(&machines[0].settings, "test", 1, 2, &machines[0].parts).await.expect("found");
+    let (_, admin) = setup::init_with_tls(&machines[0].settings, "test", 1, 2, &machines[0].env).await.expect("found");
     let first = machines[0].start().await;
     let client = connect(&first, &admin).await.expect("connect");
     let token: JoinToken = client.join_token(60).await.expect("a token").parse().expect("a token");
-    setup::join_with(&machines[1].settings, first.addr(), Some(&token), &machines[1].parts).await.expect("join");
+    setup::join_with(&machines[1].settings, first.addr(), Some(&token), &machines[1].env).await.expect("join");
     let second = machines[1].start().await;
     until("two nodes with chunks", async || {
         client.refresh_map().await.is_ok_and(|map| {

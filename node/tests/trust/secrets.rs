@@ -82,14 +82,14 @@ async fn logs_and_audit_files_contain_no_secrets() {
     let _logged = tracing::subscriber::set_default(subscriber);
     let mut secrets = Vec::new();
     let machines = [Machine::new(), Machine::new()];
-    let (_, boss) = setup::init_with_tls(&machines[0].settings, "test", 1, 2, &machines[0].parts).await.unwrap();
+    let (_, boss) = setup::init_with_tls(&machines[0].settings, "test", 1, 2, &machines[0].env).await.unwrap();
     let first = machines[0].start().await;
     let admin = connect(&first, &boss).await.unwrap();
     let token: JoinToken = admin.join_token(60).await.unwrap().parse().unwrap();
     let mut wrong = token.clone();
     wrong.secret[0] ^= 1;
     let join = async |token: &JoinToken| {
-        setup::join_with(&machines[1].settings, first.addr(), Some(token), &machines[1].parts).await
+        setup::join_with(&machines[1].settings, first.addr(), Some(token), &machines[1].env).await
     };
     assert!(join(&wrong).await.is_err());
     join(&token).await.unwrap();
@@ -99,7 +99,7 @@ async fn logs_and_audit_files_contain_no_secrets() {
     secrets.extend([&boss, &anna].map(|user| ("a user's key", private(&user.held.key))));
     let node_keys = async |secrets: &mut Vec<(&str, Vec<u8>)>| {
         for machine in &machines {
-            let held = Credential::parse(&read(&*machine.parts.disk, "trust").await).unwrap().held;
+            let held = Credential::parse(&read(&*machine.env.disk, "trust").await).unwrap().held;
             secrets.push(("a node's key", private(&held.key)));
         }
     };
@@ -129,7 +129,7 @@ async fn logs_and_audit_files_contain_no_secrets() {
     let mut outputs = vec![("the log", String::from_utf8_lossy(&log.0.lock()).into_owned())];
     for machine in &machines {
         outputs.push(("the audit log", machine.audit().await));
-        outputs.push(("the audit log of changes", read(&*machine.parts.disk, "audit/changes").await));
+        outputs.push(("the audit log of changes", read(&*machine.env.disk, "audit/changes").await));
     }
     assert!(
         outputs[0].1.contains("renewed this node's certificate") && outputs[0].1.contains("DEBUG"),

@@ -27,7 +27,7 @@ async fn a_node_joins_only_with_a_valid_single_use_token() {
     let peer = nodes[1].addr();
     let third = Machine::new();
     let join = async |token: Option<&JoinToken>| {
-        let joined = setup::join_with(&third.settings, peer, token, &third.parts).await;
+        let joined = setup::join_with(&third.settings, peer, token, &third.env).await;
         joined.map(|identity| identity.node.0).map_err(|error| error.to_string())
     };
     let token: JoinToken = client.join_token(60).await.unwrap().parse().unwrap();
@@ -41,7 +41,7 @@ async fn a_node_joins_only_with_a_valid_single_use_token() {
     assert_eq!(join(Some(&token)).await, Ok(3));
     // Another machine tries the same token.
     let fourth = Machine::new();
-    let again = setup::join_with(&fourth.settings, peer, Some(&token), &fourth.parts).await.unwrap_err().to_string();
+    let again = setup::join_with(&fourth.settings, peer, Some(&token), &fourth.env).await.unwrap_err().to_string();
     assert!(again.contains("has already been used"), "{again}");
     assert!(client.join_token(0).await.is_err());
 }
@@ -200,7 +200,7 @@ async fn users_cannot_call_node_rpcs_and_plain_text_is_rejected() {
 
     // Another cluster with its own CA neither trusts this one nor is trusted by it.
     let alien = Machine::new();
-    let (_, theirs) = setup::init_with_tls(&alien.settings, "alien", 1, 1, &alien.parts).await.unwrap();
+    let (_, theirs) = setup::init_with_tls(&alien.settings, "alien", 1, 1, &alien.env).await.unwrap();
     let mut options = ConnectOptions::new([nodes[0].addr()]);
     options.deadline = Duration::from_secs(1);
     assert!(Client::connect(options, ClientEnv::with_credential(&theirs).unwrap()).await.is_err());
@@ -220,7 +220,7 @@ async fn users_cannot_call_node_rpcs_and_plain_text_is_rejected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_cannot_act_for_another_node() {
     let (machines, nodes, _, _) = two().await;
-    let second = Credential::parse(&read(&*machines[1].parts.disk, "trust").await).expect("its certificate");
+    let second = Credential::parse(&read(&*machines[1].env.disk, "trust").await).expect("its certificate");
     let parts = ClientEnv::with_credential(&second).unwrap();
     let Identity { node, incarnation, .. } = nodes[0].identity().clone();
     for asked in &nodes {

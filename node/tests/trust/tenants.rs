@@ -97,7 +97,7 @@ async fn a_tenant_administrator_manages_only_the_tenants_volumes() {
     until("the audit log entries for volumes", async || {
         let mut text = String::new();
         for machine in &machines {
-            text += &read(&*machine.parts.disk, "audit/changes").await;
+            text += &read(&*machine.env.disk, "audit/changes").await;
         }
         ["volume made", "volume limited", "volume deleted", "of tenant 2", "user added", "node joined"]
             .iter()

@@ -22,9 +22,9 @@ impl TestCluster {
         let TestNode { server, map, disk, .. } = &mut self.nodes[at];
         server.shutdown().await;
         let node = at as u32 + 1;
-        let parts = parts(disk, u64::from(node) << 32);
+        let env = env(disk, u64::from(node) << 32);
         let peers = Peers::new(Arc::new(Tcp), map.clone());
-        *server = ChunkServer::open(&parts, settings, &identity(node), map.clone(), peers).await.unwrap();
+        *server = ChunkServer::open(&env, settings, &identity(node), map.clone(), peers).await.unwrap();
     }
 }
 

@@ -114,7 +114,7 @@ impl Groups {
     /// Sets aside a replica that has applied entries which its leader lacks.
     pub(crate) async fn give_up_diverged(self: &Arc<Self>, id: GroupId) -> io::Result<()> {
         self.while_stopped(id, async {
-            self.set_aside(id, self.parts.clock.now().millis().unsigned_abs()).await?;
+            self.set_aside(id, self.env.clock.now().millis().unsigned_abs()).await?;
             Ok(Then::StayStopped)
         })
         .await
@@ -129,7 +129,7 @@ impl Groups {
                 return Ok(Then::Start);
             }
             // By the clock, so that two recoveries that know nothing of each other start different eras.
-            let era = (from_era + 1).max(self.parts.clock.now().millis().unsigned_abs());
+            let era = (from_era + 1).max(self.env.clock.now().millis().unsigned_abs());
             if empty {
                 self.set_aside(id, era).await?;
             } else if own_era < from_era || self.inspect(id).await?.is_none() {
@@ -154,7 +154,7 @@ impl Groups {
         if let Some(replica) = self.inspect(id).await? {
             let skip =
                 [Command::RaiseFeatureLevel(FeatureLevel::RECOVERY.0), Command::Site(SiteCommand::SkipLostChanges)];
-            let entry = |command| codec::encode_entry(&Entry { time: self.parts.clock.now(), caller: None, command });
+            let entry = |command| codec::encode_entry(&Entry { time: self.env.clock.now(), caller: None, command });
             let commands = skip.into_iter().filter(|_| id == GroupId::SYSTEM).map(entry).collect();
             replica.make_sole_voter(self.me(), &self.addr, commands).await?;
         }
@@ -195,7 +195,7 @@ impl Groups {
         let log = self.group_log(id);
         if log.state().last.is_some() || log.state().purge.is_some() {
             let dir = Path::new(SET_ASIDE_DIR).join(format!("group-{id}-before-{era}"));
-            self.parts.disk.make_folder(&dir).await?;
+            self.env.disk.make_folder(&dir).await?;
             self.copy_records(id, &dir).await?;
             self.copy_log(&log, &dir).await?;
 
@@ -211,7 +211,7 @@ impl Groups {
     }
 
     async fn copy_records(&self, id: GroupId, dir: &Path) -> io::Result<()> {
-        let store = self.parts.records.open(&self.records, id).await.map_err(io::Error::other)?;
+        let store = self.env.records.open(&self.records, id).await.map_err(io::Error::other)?;
         let mut from = Vec::new();
         for number in 0.. {
             let records = records::collect(&*store, &from, RECORDS_PER_FILE).map_err(io::Error::other)?;
@@ -236,7 +236,7 @@ impl Groups {
     }
 
     async fn write_piece(&self, path: PathBuf, records: Vec<(Bytes, Bytes)>) -> io::Result<()> {
-        self.parts.disk.write_small(&path, &encode(&SnapshotPiece { records })).await
+        self.env.disk.write_small(&path, &encode(&SnapshotPiece { records })).await
     }
 
     /// Deletes a stopped replica. Its floor stays, in case the group adds this node again.
@@ -245,13 +245,13 @@ impl Groups {
         self.guard.markers.update_group(id, |marker| marker.floor = marker.floor.max(floor)).await?;
 
         raft::erase_log(&self.group_log(id)).await?;
-        self.parts.records.wipe(&self.records, id).await.map_err(io::Error::other)?;
+        self.env.records.wipe(&self.records, id).await.map_err(io::Error::other)?;
         self.note_records_work(id);
         Ok(())
     }
 
     async fn inspect(&self, id: GroupId) -> io::Result<Option<OfflineReplica>> {
-        let store = self.parts.records.open(&self.records, id).await.map_err(io::Error::other)?;
+        let store = self.env.records.open(&self.records, id).await.map_err(io::Error::other)?;
         OfflineReplica::inspect(self.group_log(id), store.get(POSITION).map_err(io::Error::other)?).await
     }
 
@@ -266,21 +266,21 @@ impl Groups {
 /// The log or the records cannot be opened.
 pub(crate) async fn stopped_replicas(
     settings: &Settings,
-    parts: &NodeEnv,
+    env: &NodeEnv,
     identity: &Identity,
     guard: &ReplicaGuard,
     map: &SharedMap,
 ) -> io::Result<Vec<ReplicaState>> {
-    let life = DataDir(&*parts.disk).log_life().await.map_err(io::Error::other)?;
+    let life = DataDir(&*env.disk).log_life().await.map_err(io::Error::other)?;
     let Some(life) = life.filter(|life| life.begun) else { return Ok(Vec::new()) };
     let me = identity.replica().after_lost_logs(life.lost);
-    let (log, groups) = log_reset::open_log(parts, &settings.raft).await?;
+    let (log, groups) = log_reset::open_log(env, &settings.raft).await?;
 
     let mut states = Vec::new();
     // The database stays open for as long as one of its stores does.
     let mut stores = Vec::new();
     for group in groups.into_keys() {
-        let store = parts.records.open(&settings.data.join(RECORDS_DIR), group).await.map_err(io::Error::other)?;
+        let store = env.records.open(&settings.data.join(RECORDS_DIR), group).await.map_err(io::Error::other)?;
         if group == GroupId::SYSTEM {
             map.offer(site::map(&*store).map_err(io::Error::other)?);
         }

@@ -158,7 +158,7 @@ pub(super) struct TestNode {
 
 impl TestNode {
     /// The node's environment, backed by its disk and stores.
-    pub(super) fn parts(&self) -> NodeEnv {
+    pub(super) fn env(&self) -> NodeEnv {
         NodeEnv {
             clock: Arc::new(self.clock.clone()),
             dice: Arc::new(TestRng(AtomicU64::new(u64::from(self.identity.node.0)))),
@@ -243,12 +243,11 @@ impl Cluster {
         let node = &mut self.nodes[at];
         assert!(node.running.is_none());
         let accept = Tcp.listen(&node.addr).await.expect("the address is free");
-        let parts = node.parts();
+        let env = node.env();
         let settings = Settings { advertise: node.addr.clone(), raft: self.raft.clone(), ..Settings::default() };
-        let peers = Peers::new(parts.dial.clone(), self.map.clone());
-        let groups = Groups::open(&parts, &settings, &node.identity, self.map.clone(), peers)
-            .await
-            .expect("log and records open");
+        let peers = Peers::new(env.dial.clone(), self.map.clone());
+        let groups =
+            Groups::open(&env, &settings, &node.identity, self.map.clone(), peers).await.expect("log and records open");
         let router = link::server()
             .add_service(RaftService::new(groups.clone()).server())
             .add_service(MetaService::new(groups.clone()).server());

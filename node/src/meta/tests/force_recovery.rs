@@ -12,7 +12,7 @@ async fn inspect(cluster: &Cluster, at: usize) -> Result<ForcedRecovery, Recover
     let node = &cluster.nodes[at];
     // The test cluster passes identities in memory and does not store them.
     DataDir(&node.disk).set_identity(&node.identity).await.expect("written");
-    ForcedRecovery::inspect(&Settings { listen: cluster.addr(at), ..Settings::default() }, &node.parts()).await
+    ForcedRecovery::inspect(&Settings { listen: cluster.addr(at), ..Settings::default() }, &node.env()).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -35,14 +35,13 @@ async fn the_survivor_continues_alone_and_returning_nodes_rejoin_as_new_members(
     let before = cluster.replica(0);
     let version = cluster.group(0).read_local(site::map).expect("a map").version;
     cluster.stop(0).await;
-    let answered =
-        inspect(&cluster, 0).await.expect("a node").check_others_unreachable(&cluster.nodes[0].parts()).await;
+    let answered = inspect(&cluster, 0).await.expect("a node").check_others_unreachable(&cluster.nodes[0].env()).await;
     assert!(matches!(answered, Err(RecoveryError::Answered { .. })), "{answered:?}");
     cluster.stop(1).await;
     cluster.stop(2).await;
 
     let alone = inspect(&cluster, 0).await.expect("a node");
-    alone.check_others_unreachable(&cluster.nodes[0].parts()).await.expect("they are gone");
+    alone.check_others_unreachable(&cluster.nodes[0].env()).await.expect("they are gone");
     let left = alone.left();
     assert!(left.len() == 1 && left[0].group == GROUP && left[0].last > 100 && left[0].until.is_some(), "{left:?}");
     alone.execute().await.expect("written");

@@ -353,7 +353,7 @@ async fn a_corrupt_log_is_kept_if_it_is_the_only_copy_of_a_group() {
         // The map lists another replica, which is not a member yet.
         (map(vec![me, other]), "no other node holds metadata group 0"),
     ] {
-        let opened = log_reset::open(&node.parts(), &quick(), Path::new("records"), me, &map).await;
+        let opened = log_reset::open(&node.env(), &quick(), Path::new("records"), me, &map).await;
         let error = opened.err().expect("the log is corrupt").to_string();
         assert!(error.contains("log is corrupt") && error.contains(why), "{error}");
     }
