@@ -45,7 +45,7 @@ pub fn open(settings: &Settings) -> Result<(NodeEnv, DataDirLock), DataDirError>
     let hot = ((settings.records.hot_mib as usize) << 20) / 4;
     let records: Arc<dyn RecordStores> = match settings.record_store {
         RecordStoreKind::Fjall => {
-            Arc::new(FjallRecords::new(cache, hot).with_memtable_bytes(settings.records.gather_mib << 20))
+            Arc::new(FjallRecords::new(cache, hot).with_memtable_bytes(settings.records.write_buffer_bytes()))
         }
         RecordStoreKind::Sled => Arc::new(SledRecords::new(cache, hot)),
         RecordStoreKind::Memory => Arc::new(MemoryRecords::new()),

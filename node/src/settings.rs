@@ -5,6 +5,7 @@ mod file;
 pub mod values;
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use weft_core::site::Labels;
@@ -203,6 +204,13 @@ settings! {
     }
 }
 
+impl RecordSettings {
+    /// The size of each metadata group's write buffer: the setting `write_buffer_mib`.
+    pub fn write_buffer_bytes(&self) -> u64 {
+        self.gather_mib << 20
+    }
+}
+
 settings! {
     /// The chunk server.
     ChunkSettings {
@@ -243,6 +251,18 @@ settings! {
         /// How long a chunk must be missing on this node before it is repaired from another member, in seconds; until
         /// then it may still be in flight or being deleted. Default: 60. Backfill after an outage does not wait.
         missing_s: u64 = 60,
+    }
+}
+
+impl ChunkSettings {
+    /// The grace period before an unreferenced chunk is deleted: the setting `gc_grace_s`.
+    pub fn gc_grace(&self) -> Duration {
+        Duration::from_secs(self.keep_freed_s)
+    }
+
+    /// The minimum duration of one orphan scan: the setting `orphan_scan_s`.
+    pub fn orphan_scan(&self) -> Duration {
+        Duration::from_secs(self.walk_s)
     }
 }
 

@@ -26,26 +26,26 @@ const SMALL_SEGMENT: u64 = 16 << 20;
 
 /// Manages the segments until the store is dropped.
 pub(crate) async fn run(inner: Arc<Inner>) {
-    let mut looked: Option<Instant> = None;
-    let mut quiet = Idle::default();
+    let mut last_tick: Option<Instant> = None;
+    let mut idle = Idle::default();
     loop {
-        let look = looked.is_none_or(|looked| looked.elapsed() >= TICK);
-        if look {
-            looked = Some(Instant::now());
+        let is_tick = last_tick.is_none_or(|at| at.elapsed() >= TICK);
+        if is_tick {
+            last_tick = Some(Instant::now());
             refresh_space(&inner).await;
             inner.state.lock().full_for_deletions = false;
         }
         if inner.state.lock().failed.is_none() {
-            if look {
-                quiet.look(&mut inner.state.lock(), Instant::now());
+            if is_tick {
+                idle.tick(&mut inner.state.lock(), Instant::now());
             }
             while seal_one(&inner).await || recycle_one(&inner).await {}
-            if look && quiet.is_long() {
+            if is_tick && idle.is_long() {
                 reclaim::remove_spares(&inner).await;
             }
             preallocate(&inner).await;
-            make_for_deletions(&inner).await;
-            if look {
+            allocate_for_deletions(&inner).await;
+            if is_tick {
                 reclaim::punch_dead(&inner).await;
             }
         } else {
@@ -86,12 +86,12 @@ async fn preallocate(inner: &Inner) {
         state.next_number += 1;
         (number, len)
     };
-    let made = make(inner, number, len).await;
+    let allocated = allocate(inner, number, len).await;
     {
         let state = &mut *inner.state.lock();
         let was_full = state.full;
-        state.full = made.is_err();
-        match made {
+        state.full = allocated.is_err();
+        match allocated {
             Ok(file) => {
                 state.spares.push_back(Spare { number, file });
                 state.wanting = false;
@@ -104,7 +104,7 @@ async fn preallocate(inner: &Inner) {
 }
 
 /// Allocates a small tombstone-only segment from the reserve if deletes are waiting on a full disk.
-async fn make_for_deletions(inner: &Inner) {
+async fn allocate_for_deletions(inner: &Inner) {
     let len = inner.settings.for_deletions();
     let number = {
         let state = &mut *inner.state.lock();
@@ -115,10 +115,10 @@ async fn make_for_deletions(inner: &Inner) {
         state.next_number += 1;
         number
     };
-    let made = reserve(inner, number, len).await;
+    let allocated = reserve(inner, number, len).await;
     {
         let state = &mut *inner.state.lock();
-        match made {
+        match allocated {
             Ok(file) => state.spares.push_back(Spare { number, file }),
             Err(error) => {
                 tracing::warn!(%error, "cannot allocate a segment for deletions");
@@ -129,7 +129,7 @@ async fn make_for_deletions(inner: &Inner) {
     inner.room.notify_waiters();
 }
 
-async fn make(inner: &Inner, number: u64, len: u64) -> io::Result<Arc<dyn DiskFile>> {
+async fn allocate(inner: &Inner, number: u64, len: u64) -> io::Result<Arc<dyn DiskFile>> {
     let space = inner.disk.space().await?;
     inner.state.lock().space = space;
     if space.free_bytes < inner.settings.reserve_bytes.saturating_add(len) {
@@ -141,12 +141,12 @@ async fn make(inner: &Inner, number: u64, len: u64) -> io::Result<Arc<dyn DiskFi
 
 async fn reserve(inner: &Inner, number: u64, len: u64) -> io::Result<Arc<dyn DiskFile>> {
     let path = segment::path(&inner.segments, number);
-    let made = inner.disk.open(&path, OpenMode::Reserve { len }).await;
-    if made.is_err() {
+    let allocated = inner.disk.open(&path, OpenMode::Reserve { len }).await;
+    if allocated.is_err() {
         // A partly allocated file only wastes space. If the removal fails, the next startup cleans it up.
         let _ = inner.disk.remove(&path).await;
     }
-    made
+    allocated
 }
 
 /// Seals one retired segment by writing its table and trailer. Returns false if none is ready.

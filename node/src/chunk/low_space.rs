@@ -19,7 +19,7 @@ pub(crate) struct LowSpace(Option<Instant>);
 impl LowSpace {
     /// Updates the state and returns how long the store has been low on space, or `None` if it is not. `reserve` bytes
     /// of the disk are unavailable for chunks.
-    pub(super) fn look(&mut self, facts: &StoreFacts, reserve: u64, now: Instant) -> Option<Duration> {
+    pub(super) fn update(&mut self, facts: &StoreFacts, reserve: u64, now: Instant) -> Option<Duration> {
         let free = facts.space.free_bytes.saturating_sub(reserve);
         if facts.full {
             self.0 = self.0.or(Some(now));
@@ -45,15 +45,15 @@ mod tests {
             ..StoreFacts::default()
         };
         let mut low_space = LowSpace::default();
-        assert_eq!(low_space.look(&facts(false, 0), 50, at(0)), None, "it was never full");
-        assert_eq!(low_space.look(&facts(true, 0), 50, at(1)), Some(Duration::ZERO));
+        assert_eq!(low_space.update(&facts(false, 0), 50, at(0)), None, "it was never full");
+        assert_eq!(low_space.update(&facts(true, 0), 50, at(1)), Some(Duration::ZERO));
         assert_eq!(
-            low_space.look(&facts(false, 149), 50, at(3)),
+            low_space.update(&facts(false, 149), 50, at(3)),
             Some(Duration::from_secs(2)),
             "just below the threshold"
         );
-        assert_eq!(low_space.look(&facts(true, 149), 50, at(4)), Some(Duration::from_secs(3)));
-        assert_eq!(low_space.look(&facts(false, 150), 50, at(5)), None);
-        assert_eq!(low_space.look(&facts(false, 0), 50, at(6)), None, "filling up, but still accepting chunks");
+        assert_eq!(low_space.update(&facts(true, 149), 50, at(4)), Some(Duration::from_secs(3)));
+        assert_eq!(low_space.update(&facts(false, 150), 50, at(5)), None);
+        assert_eq!(low_space.update(&facts(false, 0), 50, at(6)), None, "filling up, but still accepting chunks");
     }
 }

@@ -81,11 +81,11 @@ pub(super) async fn walk(shared: &Shared, round: Duration, left: &mut BTreeMap<P
             let last = (last.space, last.chunk);
             after = Some(last);
             let keys: Vec<ChunkKey> = page.iter().map(|(key, _)| *key).collect();
-            let looked = match left.get(&pg).is_some_and(|since| since.elapsed() >= left_for) {
+            let checked = match left.get(&pg).is_some_and(|since| since.elapsed() >= left_for) {
                 true => leave(shared, pg, &keys, before, last).await,
                 false => drop_garbage(shared, pg, &keys).await,
             };
-            if let Err(refusal) = looked {
+            if let Err(refusal) = checked {
                 tracing::info!(%pg, why = %refusal, "orphan check failed; will retry in the next scan");
             }
             tokio::time::sleep(step).await;

@@ -36,7 +36,7 @@ impl Idle {
     /// Called periodically. Once the store is idle, retires the active segment if little of it is live, so that it can
     /// be sealed and reclaimed. If it still holds live chunks or needed tombstones, it is retired only when it is full
     /// enough to justify a file of its own.
-    pub(crate) fn look(&mut self, state: &mut State, now: Instant) {
+    pub(crate) fn tick(&mut self, state: &mut State, now: Instant) {
         let at = state.active.as_ref().map(|active| (active.header.instance, active.at));
         let since = match self.seen {
             Some((seen, since)) if seen == at => since,

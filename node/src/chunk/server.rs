@@ -160,7 +160,7 @@ impl ChunkServer {
             tokio::spawn(catchup::run(shared.clone())),
             tokio::spawn(heal::run(shared.clone())),
             tokio::spawn(compare),
-            tokio::spawn(orphans::run(shared.clone(), seconds(settings.walk_s))),
+            tokio::spawn(orphans::run(shared.clone(), settings.orphan_scan())),
         ];
         if settings.scrub_mib_s > 0 {
             let pause = seconds(settings.scrub_pause_s);
@@ -226,7 +226,7 @@ impl ChunkServer {
             }
         };
         let complete = map.pgs.iter().filter(done);
-        let low_space = self.shared.low_space.lock().look(&store, self.shared.reserve_bytes, Instant::now());
+        let low_space = self.shared.low_space.lock().update(&store, self.shared.reserve_bytes, Instant::now());
         HeartbeatFacts {
             total_bytes: store.space.total_bytes,
             free_bytes: store.space.free_bytes,

@@ -50,9 +50,9 @@ impl Uploader {
         let client = copier.site.client_id().await?;
         group.propose(None, Command::OpenSession { client, space }).await?;
         let numbers = Mutex::new((first_counter(&*copier.rng), BTreeSet::new()));
-        let made = Uploader { client, space, factor, numbers };
-        made.keep_alive(group);
-        Ok(made)
+        let uploader = Uploader { client, space, factor, numbers };
+        uploader.keep_alive(group);
+        Ok(uploader)
     }
 
     /// Registers the session as live, with its `named_below` watermark. A leader forgets both when it loses leadership.

@@ -227,7 +227,7 @@ async fn run_pass(groups: &Groups, group: &Group, table: &mut GarbageTable) -> R
         let (page, holds) = group.read_local(read)?;
         table.hold(&holds, Instant::now());
         table.cursor = page.last().filter(|_| page.len() == PAGE).map(|last| (last.space, last.chunk));
-        let due = table.due(&page, Instant::now(), groups.keep_freed());
+        let due = table.due(&page, Instant::now(), groups.gc_grace());
         due.delete.into_iter().for_each(|(pg, chunks)| all.delete.entry(pg).or_default().extend(chunks));
         due.expired.into_iter().for_each(|(space, chunks)| all.expired.entry(space).or_default().extend(chunks));
         for (of, lowest) in due.kept {

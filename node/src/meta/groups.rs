@@ -55,7 +55,7 @@ const MAX_REOPEN_BACKOFF: Duration = Duration::from_secs(8);
 pub struct Groups {
     env: NodeEnv,
     settings: RaftSettings,
-    keep_freed: Duration,
+    gc_grace: Duration,
     disk_space: DiskSpace,
     compacted: Compacted,
     identity: Identity,
@@ -108,7 +108,7 @@ impl Groups {
         let groups = Arc::new(Groups {
             env: env.clone(),
             settings: settings.raft.clone(),
-            keep_freed: Duration::from_secs(settings.chunks.keep_freed_s),
+            gc_grace: settings.chunks.gc_grace(),
             disk_space,
             compacted: Compacted::default(),
             identity: identity.clone(),
@@ -305,8 +305,8 @@ impl Groups {
     }
 
     /// The grace period before an unreferenced chunk is deleted.
-    pub(crate) fn keep_freed(&self) -> Duration {
-        self.keep_freed
+    pub(crate) fn gc_grace(&self) -> Duration {
+        self.gc_grace
     }
 
     /// Compaction totals since the node started.

@@ -62,7 +62,7 @@ impl LockQueue {
 
     /// Returns the earlier waiters, and the notifier for the file. Deadlock detection considers only earlier waiters,
     /// so of two that block each other only the later one fails.
-    fn look(&mut self, ticket: u64, wait: &LockRequest) -> (Vec<LockRequest>, Arc<Notify>) {
+    fn earlier_waiters(&mut self, ticket: u64, wait: &LockRequest) -> (Vec<LockRequest>, Arc<Notify>) {
         let before = self.waiting.range(..ticket).map(|(_, wait)| *wait).collect();
         (before, self.notifiers.entry(file(wait)).or_default().clone())
     }
@@ -129,9 +129,9 @@ impl Group {
         {
             return Ok(Some(Refusal::Locked { ino: *ino, client, space: caller.space, yields: false }));
         }
-        let look = |view: &dyn View| lock::refusal(view, *volume, *ino, caller.client, held);
-        match self.read_local(look)? {
-            Some(_) => self.read(look).await,
+        let check = |view: &dyn View| lock::refusal(view, *volume, *ino, caller.client, held);
+        match self.read_local(check)? {
+            Some(_) => self.read(check).await,
             None => Ok(None),
         }
     }
@@ -209,15 +209,15 @@ impl Group {
     pub(super) async fn until_free(&self, wait: LockRequest, until: Instant) -> Result<Option<LockConflict>, Refusal> {
         let place = QueueEntry { group: self, ticket: self.locks().lock().enter(wait) };
         loop {
-            let (before, notify) = self.locks().lock().look(place.ticket, &wait);
+            let (before, notify) = self.locks().lock().earlier_waiters(place.ticket, &wait);
             let rings = notify.notified();
             tokio::pin!(rings);
             rings.as_mut().enable();
-            let look = |view: &dyn View| {
+            let check = |view: &dyn View| {
                 let circle = lock::would_deadlock(view, &wait, &before)?;
                 Ok((lock::conflicting_locks(view, &wait)?, circle, lock::space_of(view, wait.volume)?))
             };
-            let (found, circle, space) = self.read(look).await?;
+            let (found, circle, space) = self.read(check).await?;
             let mut in_the_way = match found {
                 Ok(found) => found,
                 Err(Refusal::Locked { client, space, yields: true, .. }) => {
@@ -321,9 +321,9 @@ mod tests {
         let other = wait(2, 5, true);
         let ticket = line.enter(one);
         let second = line.enter(other);
-        let (before, notify) = line.look(ticket, &one);
+        let (before, notify) = line.earlier_waiters(ticket, &one);
         assert!(before.is_empty());
-        assert_eq!(line.look(second, &other).0, [one]);
+        assert_eq!(line.earlier_waiters(second, &other).0, [one]);
         let rings = notify.notified();
         tokio::pin!(rings);
         rings.as_mut().enable();

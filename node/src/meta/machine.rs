@@ -352,13 +352,13 @@ impl Machine {
     /// The store failed.
     pub(crate) async fn compact_if_idle(&self) -> io::Result<()> {
         let applied = *self.applied.borrow();
-        let looks = {
-            let (last, looks) = &mut *self.idle.lock();
-            *looks = if *last == applied { looks.saturating_add(1) } else { 0 };
+        let checks = {
+            let (last, checks) = &mut *self.idle.lock();
+            *checks = if *last == applied { checks.saturating_add(1) } else { 0 };
             *last = applied;
-            *looks
+            *checks
         };
-        if looks == IDLE_CHECKS { self.stores.tidy(self.live()).await.map_err(failed) } else { Ok(()) }
+        if checks == IDLE_CHECKS { self.stores.tidy(self.live()).await.map_err(failed) } else { Ok(()) }
     }
 
     /// Replaces all records with those of a received snapshot. A crash midway leaves records without a position, which

@@ -234,18 +234,18 @@ mod tests {
         let mut table = SessionTable::default();
         table.lead(Some(start));
         let pages = [1, 2].map(|volume| [(VolumeId(volume), Ino(7))]);
-        let mut look = |secs, found: &[InodeKey], all| {
+        let mut check = |secs, found: &[InodeKey], all| {
             table.rotate_pages(after(start, secs), found, all);
             table.after()
         };
-        assert_eq!(look(100, &pages[0], true), None, "there are no others");
-        assert_eq!([101, 159].map(|secs| look(secs, &pages[0], false)), [None; 2]);
-        assert_eq!(look(160, &pages[0], false), Some(pages[0][0]));
-        assert_eq!(look(161, &pages[1], false), Some(pages[0][0]), "the next page gets the same time");
-        assert_eq!(look(220, &pages[1], false), Some(pages[1][0]));
-        assert_eq!(look(221, &[], true), None, "the cursor wraps around");
-        assert_eq!(look(281, &pages[0], false), Some(pages[0][0]));
-        assert_eq!([282, 341].map(|secs| look(secs, &pages[1], true)), [Some(pages[0][0]), None]);
+        assert_eq!(check(100, &pages[0], true), None, "there are no others");
+        assert_eq!([101, 159].map(|secs| check(secs, &pages[0], false)), [None; 2]);
+        assert_eq!(check(160, &pages[0], false), Some(pages[0][0]));
+        assert_eq!(check(161, &pages[1], false), Some(pages[0][0]), "the next page gets the same time");
+        assert_eq!(check(220, &pages[1], false), Some(pages[1][0]));
+        assert_eq!(check(221, &[], true), None, "the cursor wraps around");
+        assert_eq!(check(281, &pages[0], false), Some(pages[0][0]));
+        assert_eq!([282, 341].map(|secs| check(secs, &pages[1], true)), [Some(pages[0][0]), None]);
     }
 
     #[test]

@@ -11,21 +11,21 @@ use weft_core::storage::junctions;
 use super::Mirrors;
 
 /// A volume's junction is made just after the volume, so a change of the directory is followed by a second look.
-const SECOND_LOOK: Duration = Duration::from_millis(500);
+const RECHECK_DELAY: Duration = Duration::from_millis(500);
 const INTERVAL: Duration = Duration::from_secs(5);
 /// Rounds of changes in one look. Each may depend on the one before.
 const ROUNDS: usize = 8;
 
 pub(crate) async fn run(mirrors: Arc<Mirrors>) {
     let mut directories = mirrors.copier.storage.watch_directory();
-    let mut pause = SECOND_LOOK;
+    let mut pause = RECHECK_DELAY;
     loop {
         let has_changed = tokio::time::timeout(pause, directories.changed()).await.is_ok();
         let result = mirrors.update_junctions().await;
         if let Err(refusal) = &result {
             tracing::debug!(%refusal, "cannot update the directory of sites");
         }
-        pause = if has_changed || result.is_err() { SECOND_LOOK } else { INTERVAL };
+        pause = if has_changed || result.is_err() { RECHECK_DELAY } else { INTERVAL };
     }
 }
 

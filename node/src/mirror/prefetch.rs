@@ -99,12 +99,12 @@ impl PageEnds {
     /// Pages are built one at a time, so that each finds the end of the previous one.
     ///
     /// # Errors
-    /// `TooLarge` if `skip` exceeds [`MAX_SKIP`], and the errors of `gather`.
+    /// `TooLarge` if `skip` exceeds [`MAX_SKIP`], and the errors of `build`.
     pub(super) async fn page<F: Future<Output = Result<Page, Refusal>>>(
         &self,
         of: Difference,
         (mut at, mut skip): (DeltaCursor, u32),
-        gather: impl Fn(DeltaCursor) -> F,
+        build: impl Fn(DeltaCursor) -> F,
     ) -> Result<Option<(DeltaCursor, Page)>, Refusal> {
         if skip > MAX_SKIP {
             return Err(Refusal::TooLarge { what: "pages to skip".into(), size: skip.into(), limit: MAX_SKIP.into() });
@@ -114,7 +114,7 @@ impl PageEnds {
             let next = match ends.iter().find(|end| skip > 0 && end.of == of && end.at == at) {
                 Some(end) => end.next.clone(),
                 None => {
-                    let page = gather(at.clone()).await?;
+                    let page = build(at.clone()).await?;
                     if size(&at) <= MAX_CURSOR_BYTES {
                         ends.truncate(MAX_CACHED_ENDS - 1);
                         ends.push_front(End { of, at: at.clone(), next: page.next.clone() });
@@ -155,13 +155,13 @@ mod tests {
     /// Fetches all records from a source whose n-th page holds `len(n)` of them and whose cache comes from `ends`.
     /// Returns the number of round trips and of pages built.
     async fn get_all(len: fn(u32) -> u8, ends: impl Fn() -> PageEnds, knows_later: bool) -> (u32, u32) {
-        let gathered = Arc::new(AtomicU32::new(0));
+        let built = Arc::new(AtomicU32::new(0));
         let ask = |ask| {
             let ends = ends();
-            let gathered = gathered.clone();
-            let gather = move |at: DeltaCursor| {
+            let built = built.clone();
+            let build = move |at: DeltaCursor| {
                 let first = at.key.first().copied().unwrap_or(0);
-                let end = RECORDS.min(first + len(gathered.fetch_add(1, Ordering::Relaxed)));
+                let end = RECORDS.min(first + len(built.fetch_add(1, Ordering::Relaxed)));
                 let deltas = (first..end).map(|n| Delta::Gone { ino: Ino(n.into()) }).collect();
                 let next = (end < RECORDS).then(|| DeltaCursor { key: vec![end].into(), ..DeltaCursor::default() });
                 std::future::ready(Ok(Page { deltas, next, ..Page::default() }))
@@ -169,10 +169,10 @@ mod tests {
             async move {
                 let response = match ask {
                     MirrorRequest::Page { place, .. } => {
-                        ends.page(OF, (place, 0), gather).await?.map(|(_, page)| MirrorResponse::Page(page))
+                        ends.page(OF, (place, 0), build).await?.map(|(_, page)| MirrorResponse::Page(page))
                     }
                     MirrorRequest::Later { place, skip, .. } if knows_later => ends
-                        .page(OF, (place, skip), gather)
+                        .page(OF, (place, skip), build)
                         .await?
                         .map(|(at, page)| MirrorResponse::Later { at, page: page.into() }),
                     _ => return Err(Refusal::Invalid { why: "unknown request".into() }),
@@ -191,7 +191,7 @@ mod tests {
             next = page.next;
         }
         assert_eq!(all, Vec::from_iter((0..RECORDS).map(|n| Delta::Gone { ino: Ino(n.into()) })));
-        (began.elapsed().div_duration_f64(TRIP).round() as u32, gathered.load(Ordering::Relaxed))
+        (began.elapsed().div_duration_f64(TRIP).round() as u32, built.load(Ordering::Relaxed))
     }
 
     #[tokio::test(start_paused = true)]

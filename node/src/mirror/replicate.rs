@@ -291,7 +291,7 @@ impl Replicator {
                     self.exchange(target).await?;
                     return Ok(left.min(CHECK_INTERVAL));
                 }
-                self.look(target, now, kept.err()).await?;
+                self.poll_source(target, now, kept.err()).await?;
                 self.polled_at = Some(Instant::now());
                 Ok(Duration::ZERO)
             }
@@ -336,7 +336,7 @@ impl Replicator {
     }
 
     /// Polls the source, and begins a transfer if it has a new snapshot. `unkept` stays the mirror's error otherwise.
-    async fn look(
+    async fn poll_source(
         &mut self,
         target: &DestinationState,
         now: Timestamp,
@@ -657,10 +657,10 @@ impl Replicator {
         let map = self.mirrors.map.get();
         let volume = map.volume(self.volume);
         let volume = volume.ok_or_else(|| Refusal::NoVolume { what: self.volume.to_string() })?;
-        let made = Uploader::open(&self.mirrors.copier, &self.group, volume.space, volume.replication).await?;
-        let made = Arc::new(made);
-        self.uploader = Some(made.clone());
-        Ok(made)
+        let uploader = Uploader::open(&self.mirrors.copier, &self.group, volume.space, volume.replication).await?;
+        let uploader = Arc::new(uploader);
+        self.uploader = Some(uploader.clone());
+        Ok(uploader)
     }
 
     /// The spaces of other volumes that mirror the same site. They have the same chunks if a volume was cloned there or

@@ -58,24 +58,24 @@ pub(super) async fn accept(mirrors: Arc<Mirrors>, site_endpoint: Arc<SiteEndpoin
     let mut callers = TaskSet::default();
     let places = Permits::new(MAX_CONNECTIONS, MAX_CONNECTIONS_PER_SITE);
     let mut crowd = PendingHandshakes::new(MAX_HANDSHAKES);
-    let doubtful = Permits::new(MAX_UNVALIDATED_HANDSHAKES, MAX_UNVALIDATED_HANDSHAKES);
+    let unvalidated = Permits::new(MAX_UNVALIDATED_HANDSHAKES, MAX_UNVALIDATED_HANDSHAKES);
     let strangers = Permits::new(MAX_HANDSHAKES, MAX_HANDSHAKES);
     while let Some(incoming) = site_endpoint.endpoint.accept().await {
         let from = incoming.remote_address();
-        let is_there = incoming.remote_address_validated();
-        let doubt = if is_there { None } else { doubtful.take(()) };
-        if !is_there && doubt.is_none() {
+        let is_validated = incoming.remote_address_validated();
+        let permit = if is_validated { None } else { unvalidated.take(()) };
+        if !is_validated && permit.is_none() {
             // Validate the address with a stateless QUIC Retry.
             let _ = incoming.retry();
             continue;
         }
         let greeted = tokio::spawn(async move {
-            let _doubt = doubt;
+            let _permit = permit;
             tokio::time::timeout(HANDSHAKE_TIMEOUT, incoming).await
         });
         let young = PendingHandshake {
             handshake: greeted.abort_handle(),
-            from: is_there.then_some(from),
+            from: is_validated.then_some(from),
             spoke: Arc::default(),
         };
         if let Some(gone) = crowd.add(young) {

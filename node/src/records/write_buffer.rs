@@ -20,7 +20,7 @@ const MAX_BYTES: usize = 128 << 10;
 /// A store behind a write buffer.
 pub(super) struct WriteBuffer<S: RecordStore> {
     store: S,
-    gathered: RwLock<Buffered>,
+    buffered: RwLock<Buffered>,
 }
 
 #[derive(Default)]
@@ -32,27 +32,27 @@ struct Buffered {
 
 impl<S: RecordStore> WriteBuffer<S> {
     pub(super) fn before(store: S) -> WriteBuffer<S> {
-        WriteBuffer { store, gathered: RwLock::default() }
+        WriteBuffer { store, buffered: RwLock::default() }
     }
 
-    fn flush_buffer(&self, gathered: &mut Buffered) -> Result<(), ViewError> {
-        if !gathered.changes.is_empty() {
-            self.store.write(&gathered.changes)?;
-            *gathered = Buffered::default();
+    fn flush_buffer(&self, buffered: &mut Buffered) -> Result<(), ViewError> {
+        if !buffered.changes.is_empty() {
+            self.store.write(&buffered.changes)?;
+            *buffered = Buffered::default();
         }
         Ok(())
     }
 
     /// Flushes the buffer and returns the store.
     fn flushed(&self) -> Result<&S, ViewError> {
-        self.flush_buffer(&mut self.gathered.write())?;
+        self.flush_buffer(&mut self.buffered.write())?;
         Ok(&self.store)
     }
 
     fn read<T>(&self, ask: impl FnOnce(&dyn View) -> T) -> T {
         // Recursive, because a scan callback may read again.
-        let gathered = self.gathered.read_recursive();
-        ask(&BorrowedOverlay { base: &self.store, changes: &gathered.changes })
+        let buffered = self.buffered.read_recursive();
+        ask(&BorrowedOverlay { base: &self.store, changes: &buffered.changes })
     }
 }
 
@@ -82,16 +82,16 @@ impl<S: RecordStore> View for WriteBuffer<S> {
 
 impl<S: RecordStore> RecordStore for WriteBuffer<S> {
     fn write(&self, changes: &Changes) -> Result<(), ViewError> {
-        let mut gathered = self.gathered.write();
+        let mut buffered = self.buffered.write();
         let bytes: usize = changes.values().flatten().map(Bytes::len).sum();
         if changes.len() >= MAX_CHANGES || bytes >= MAX_BYTES {
-            self.flush_buffer(&mut gathered)?;
+            self.flush_buffer(&mut buffered)?;
             return self.store.write(changes);
         }
-        gathered.changes.extend(changes.iter().map(|(key, change)| (key.clone(), change.clone())));
-        gathered.bytes += bytes;
-        match gathered.changes.len() >= MAX_CHANGES || gathered.bytes >= MAX_BYTES {
-            true => self.flush_buffer(&mut gathered),
+        buffered.changes.extend(changes.iter().map(|(key, change)| (key.clone(), change.clone())));
+        buffered.bytes += bytes;
+        match buffered.changes.len() >= MAX_CHANGES || buffered.bytes >= MAX_BYTES {
+            true => self.flush_buffer(&mut buffered),
             false => Ok(()),
         }
     }
@@ -160,13 +160,13 @@ mod tests {
 
     #[test]
     fn the_store_receives_few_whole_batches_in_order() {
-        let gathering = WriteBuffer::before(Batches::default());
+        let buffer = WriteBuffer::before(Batches::default());
         let number = |n: usize| Bytes::from(n.to_string());
         for n in 1..=1000 {
             let value = Bytes::from(vec![0; if n == 700 { MAX_BYTES } else { 10 }]);
-            gathering.write(&[(number(n), Some(value)), (number(0), Some(number(n)))].into()).unwrap();
-            assert_eq!(gathering.get(&number(0)), Ok(Some(number(n))));
-            let there = gathering.store.records();
+            buffer.write(&[(number(n), Some(value)), (number(0), Some(number(n)))].into()).unwrap();
+            assert_eq!(buffer.get(&number(0)), Ok(Some(number(n))));
+            let there = buffer.store.records();
             assert_eq!(
                 there.get(&number(0)),
                 there.len().checked_sub(1).map(number).as_ref(),
@@ -174,8 +174,8 @@ mod tests {
             );
             assert!(n < there.len() + MAX_CHANGES);
         }
-        gathering.persist_blocking().unwrap();
-        assert_eq!(gathering.store.records().len(), 1001);
-        assert!(gathering.store.0.lock().len() < 10);
+        buffer.persist_blocking().unwrap();
+        assert_eq!(buffer.store.records().len(), 1001);
+        assert!(buffer.store.0.lock().len() < 10);
     }
 }

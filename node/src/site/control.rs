@@ -148,13 +148,13 @@ pub async fn run_groups(groups: Arc<Groups>, node_state: Arc<NodeState>, mut sto
             }
         }
         let is_news = |new: &ClusterMap| new.version > map.version && new.volumes.iter().any(is_new);
-        let goes_on = tokio::select! {
+        let is_running = tokio::select! {
             biased;
-            goes_on = next_pass(began, &mut stop) => goes_on,
+            is_running = next_pass(began, &mut stop) => is_running,
             // Wake early, because a client is waiting for the new volume.
             true = node_state.map.watch_until(PASS_INTERVAL, is_news) => true,
         };
-        if !goes_on {
+        if !is_running {
             return steps.values().for_each(JoinHandle::abort);
         }
     }

@@ -383,14 +383,14 @@ pub async fn run(service: SiteService, every: Duration, mut stop: watch::Receive
             biased;
             () = crate::shutdown::stopped(&mut stop) => return save_map(&node_state, &mut remembered).await,
             () = node_state.send_now.notified() => {}
-            () = user_in_doubt(&service) => {}
+            () = user_refresh_wanted(&service) => {}
             () = tokio::time::sleep_until(sent + every) => {}
         }
     }
 }
 
 /// Completes when a request waits for a newer list of users.
-async fn user_in_doubt(service: &SiteService) {
+async fn user_refresh_wanted(service: &SiteService) {
     match &service.key_store {
         Some(key_store) => key_store.users.heartbeat_wanted.notified().await,
         None => std::future::pending().await,

@@ -155,5 +155,5 @@ impl Storage {
 
 /// How long replicas stay after their chunk has got a locator.
 pub(crate) fn grace(groups: &Groups) -> Duration {
-    groups.keep_freed().min(MAX_GRACE)
+    groups.gc_grace().min(MAX_GRACE)
 }

@@ -123,7 +123,7 @@ impl Reader {
     /// The error for a slow fetch, if its tier is known to be down. Otherwise that is checked.
     fn outage(&self, location: &Location) -> Option<Refusal> {
         let tier = location.tier()?;
-        self.storage.doubt_tiers();
+        self.storage.request_tier_check();
         self.storage.tier_trouble(tier).map(|why| Refusal::Offline { why })
     }
 

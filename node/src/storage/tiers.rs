@@ -30,7 +30,7 @@ pub(super) struct Connections {
     open: tokio::sync::Mutex<BTreeMap<TierId, Connection>>,
     /// Why the last check of a tier failed.
     troubles: Mutex<BTreeMap<TierId, String>>,
-    doubted: Notify,
+    check_requested: Notify,
 }
 
 /// An open store.
@@ -42,7 +42,7 @@ pub(super) struct Connection {
 
 impl Connections {
     pub(super) fn new(stores: Arc<dyn TierStores>) -> Connections {
-        Connections { stores, open: Default::default(), troubles: Mutex::default(), doubted: Notify::new() }
+        Connections { stores, open: Default::default(), troubles: Mutex::default(), check_requested: Notify::new() }
     }
 }
 
@@ -142,9 +142,9 @@ impl Storage {
         let connection = self.connect(tier).await?;
 
         let name = tier.object(self.identity.site, space, chunk, copy);
-        let data = connection.call(connection.store.get(&name)).await.inspect_err(|_| self.doubt_tiers())?;
+        let data = connection.call(connection.store.get(&name)).await.inspect_err(|_| self.request_tier_check())?;
         if data == Err(Fault::Missing) {
-            connection.check_marker().await.inspect_err(|_| self.doubt_tiers())?;
+            connection.check_marker().await.inspect_err(|_| self.request_tier_check())?;
         }
         Ok(data.and_then(|data| if locator::digest(&data) == digest { Ok(data) } else { Err(Fault::Damaged) }))
     }
@@ -161,8 +161,8 @@ impl Storage {
     }
 
     /// Has the tiers checked soon.
-    pub(super) fn doubt_tiers(&self) {
-        self.tiers.doubted.notify_one();
+    pub(super) fn request_tier_check(&self) {
+        self.tiers.check_requested.notify_one();
     }
 
     /// Why the last check of a tier failed.
@@ -185,7 +185,8 @@ impl Storage {
 
             tokio::time::sleep(MIN_CHECK_INTERVAL).await;
             // Either outcome is a reason to check.
-            let _ = tokio::time::timeout(CHECK_INTERVAL - MIN_CHECK_INTERVAL, self.tiers.doubted.notified()).await;
+            let _ =
+                tokio::time::timeout(CHECK_INTERVAL - MIN_CHECK_INTERVAL, self.tiers.check_requested.notified()).await;
         }
     }
 

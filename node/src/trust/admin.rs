@@ -133,9 +133,9 @@ pub(crate) fn trust<'a>(
             Ask::RotateAuthority(_) => {
                 let record = record(group).await?;
                 let site = leader.site();
-                let made = authority::make(site, trust_admin.now(), record.authorities.last()).map_err(unsigned)?;
-                let what = format!("authority {}", made.number);
-                change(leader, group, TrustCommand::AddAuthority(made)).await?;
+                let created = authority::make(site, trust_admin.now(), record.authorities.last()).map_err(unsigned)?;
+                let what = format!("authority {}", created.number);
+                change(leader, group, TrustCommand::AddAuthority(created)).await?;
                 note("authority made", what).await;
                 Ok(pb::TrustReply::default())
             }
@@ -215,8 +215,8 @@ async fn peer_ca(leader: &ClusterLeader, group: &Group) -> Result<Option<Authori
     if let Some(ca) = peers::plaintext_ca(&*view).map_err(failed)? {
         return Ok(Some(ca));
     }
-    let made = authority::make(leader.site(), leader.trust_admin.now(), None).map_err(unsigned)?;
-    leader.propose(group, SiteCommand::Peer(PeerCommand::Face(made))).await?;
+    let created = authority::make(leader.site(), leader.trust_admin.now(), None).map_err(unsigned)?;
+    leader.propose(group, SiteCommand::Peer(PeerCommand::Face(created))).await?;
     // Read it back, because a concurrent request may have created one first.
     peers::plaintext_ca(&*linear(group).await?).map_err(failed)
 }

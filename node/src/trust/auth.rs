@@ -115,7 +115,7 @@ impl Authorizer {
     }
 
     /// The key store, if the peer is a user that it lists neither as known nor as revoked or unknown.
-    fn doubts(&self, who: &Who) -> Option<&Arc<KeyStore>> {
+    fn key_store_if_unsure(&self, who: &Who) -> Option<&Arc<KeyStore>> {
         let Who::Known(name) = who else { return None };
         let user = who.user()?.principal.id;
         let key_store = self.key_store.as_ref()?;
@@ -206,7 +206,9 @@ where
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
         let peer = self.authorizer.update_peer(&mut request);
-        let Some(key_store) = self.authorizer.doubts(&peer.who).cloned() else { return self.serve(peer, request) };
+        let Some(key_store) = self.authorizer.key_store_if_unsure(&peer.who).cloned() else {
+            return self.serve(peer, request);
+        };
 
         // The user may have been added since the last heartbeat.
         let next = self.clone();
@@ -215,7 +217,7 @@ where
             let is_refreshed = key_store.users.refresh().await;
             let peer = service.authorizer.update_peer(&mut request);
             match &peer.who {
-                _ if service.authorizer.doubts(&peer.who).is_none() => {}
+                _ if service.authorizer.key_store_if_unsure(&peer.who).is_none() => {}
                 Who::Known(name) if is_refreshed => key_store.users.note_unknown(name),
                 _ if STATUS_RPCS.contains(&request.uri().path()) => {}
                 _ => return Ok(status::to_status(&NOT_READY).into_http()),
@@ -419,8 +421,8 @@ mod tests {
         let said = pb::Envelope { uid: 1000, gid: 5, tenant: 9, qos: 9, principal: 9, ..pb::Envelope::default() };
         let mut envelope = Some(said.clone());
         admit(&Who::Known(Arc::new(user(1))), &mut envelope).expect("the user may act as uid 1000");
-        let made = envelope.expect("it is there");
-        assert_eq!((made.uid, made.tenant, made.qos, made.principal), (1000, 0, 3, 1));
+        let admitted = envelope.expect("it is there");
+        assert_eq!((admitted.uid, admitted.tenant, admitted.qos, admitted.principal), (1000, 0, 3, 1));
         let mut envelope = Some(said.clone());
         admit(&Who::Known(Arc::new(node())), &mut envelope).expect("nodes forward other callers' credentials");
         assert_eq!(envelope, Some(said));

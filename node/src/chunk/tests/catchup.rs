@@ -44,18 +44,18 @@ async fn remaining_work_is_known_before_anything_is_fetched() {
     three.many([Serving, Serving, Behind]);
     let all = (u64::from(PGS) * EACH, u64::from(PGS) * EACH * LEN as u64);
     let deadline = Instant::now() + Duration::from_secs(60);
-    let mut looks = 0;
+    let mut samples = 0;
     while three.nodes[2].server.heartbeat_facts().complete.len() < PGS as usize {
         let tally = three.nodes[2].server.health().catch_up;
         if tally.groups > 0 && tally.unknown == 0 {
             let sum = (tally.chunks + tally.done_chunks, tally.bytes + tally.done_bytes);
             assert_eq!(sum, all, "{tally:?}");
-            looks += 1;
+            samples += 1;
         }
         assert!(Instant::now() < deadline, "backfill did not finish: {tally:?}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    assert!(looks > 0, "progress was never observed");
+    assert!(samples > 0, "progress was never observed");
 }
 
 #[tokio::test]

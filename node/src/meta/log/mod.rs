@@ -330,11 +330,13 @@ impl Shared {
             let salt = if broken::is(Variant::SegmentUnsalted) { 1 } else { self.rng.roll() | 1 };
             (state.free.pop(), Header { segment: number, salt })
         };
-        let made = segment::prepare(&*self.disk, &self.dir, free, header, self.settings.segment_bytes).await;
-        if let (Err(_), Some(free)) = (&made, free) {
+        let prepared = segment::prepare(&*self.disk, &self.dir, free, header, self.settings.segment_bytes).await;
+        if prepared.is_err()
+            && let Some(free) = free
+        {
             self.state.lock().free.push(free);
         }
-        made
+        prepared
     }
 
     /// Queues the records that `make` builds under the lock, and starts writing them. `done` is called once they are
@@ -345,11 +347,11 @@ impl Shared {
         done: WriteDone,
     ) {
         let mut state = self.state.lock();
-        let made = match &state.broken {
+        let encoded = match &state.broken {
             Some(broken) => Err(broken.error()),
             None => make(&mut state),
         };
-        let records = match made {
+        let records = match encoded {
             Ok(records) => records,
             Err(error) => {
                 drop(state);

@@ -723,8 +723,8 @@ mod tests {
     #[test]
     fn regaining_leadership_between_observations_is_a_change() {
         let mut seen = None;
-        let looks = [None, Some(3), Some(3), Some(5), None, None, Some(6)];
-        let changes: Vec<bool> = looks.into_iter().filter_map(|led| leadership_change(&mut seen, led)).collect();
+        let samples = [None, Some(3), Some(3), Some(5), None, None, Some(6)];
+        let changes: Vec<bool> = samples.into_iter().filter_map(|led| leadership_change(&mut seen, led)).collect();
         assert_eq!(changes, [false, true, true, false, true]);
     }
 }
