@@ -14,6 +14,8 @@ mod mirrors;
 mod snapshots;
 mod storage;
 
+use std::ops::Range;
+
 use bytes::{BufMut, Bytes, BytesMut};
 
 pub(crate) use self::audit::*;
@@ -61,6 +63,9 @@ const DIRENT: u8 = 0x02;
 const EXTENT: u8 = 0x03;
 const XATTR: u8 = 0x04;
 
+/// A half-open range of keys.
+pub(crate) type KeyRange = Range<Bytes>;
+
 /// A key builder.
 struct Key(BytesMut);
 
@@ -102,8 +107,8 @@ impl Key {
     }
 }
 
-/// The half-open range of all keys that start with `prefix`.
-pub(crate) fn prefixed(prefix: &[u8]) -> (Bytes, Bytes) {
+/// The range of all keys that start with `prefix`.
+pub(crate) fn prefixed(prefix: &[u8]) -> KeyRange {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
         if last < u8::MAX {
@@ -111,7 +116,7 @@ pub(crate) fn prefixed(prefix: &[u8]) -> (Bytes, Bytes) {
             break;
         }
     }
-    (Bytes::copy_from_slice(prefix), end.into())
+    Bytes::copy_from_slice(prefix)..Bytes::from(end)
 }
 
 /// The group's clock.
@@ -260,7 +265,7 @@ pub(crate) fn site_user_since(user: PrincipalId) -> Bytes {
 }
 
 /// What the cluster knows of the releases in a slot.
-pub(crate) fn site_releases(slot: SlotId) -> (Bytes, Bytes) {
+pub(crate) fn site_releases(slot: SlotId) -> KeyRange {
     prefixed(&Key::of(SITE).u8(165).u64(slot.0).done())
 }
 
@@ -290,7 +295,7 @@ pub(crate) fn site_proposal(id: u64) -> Bytes {
 }
 
 /// The erasures of a version, by the hash of its path.
-pub(crate) fn site_erasures(path: u64, version: u64) -> (Bytes, Bytes) {
+pub(crate) fn site_erasures(path: u64, version: u64) -> KeyRange {
     prefixed(&Key::of(SITE).u8(168).u64(path).u64(version).done())
 }
 
@@ -300,7 +305,7 @@ pub(crate) fn site_erasure(path: u64, version: u64, time_s: u64) -> Bytes {
 }
 
 /// The range of the cluster table (nodes, groups, volumes and so on) that contains the key `sample`.
-pub(crate) fn site_table(sample: &[u8]) -> (Bytes, Bytes) {
+pub(crate) fn site_table(sample: &[u8]) -> KeyRange {
     prefixed(&sample[..2])
 }
 
@@ -310,7 +315,7 @@ pub(crate) fn head(volume: VolumeId) -> Bytes {
 }
 
 /// All volume heads.
-pub(crate) fn heads() -> (Bytes, Bytes) {
+pub(crate) fn heads() -> KeyRange {
     prefixed(&[HEADS])
 }
 
@@ -320,13 +325,13 @@ pub(crate) fn dropped(volume: VolumeId) -> Bytes {
 }
 
 /// All deleted volumes.
-pub(crate) fn all_dropped() -> (Bytes, Bytes) {
+pub(crate) fn all_dropped() -> KeyRange {
     prefixed(&[DROPPED])
 }
 
 /// The ranges of a volume's own tables and of its pending work. Leases are not included, because they are removed
 /// first.
-pub(crate) fn all_of_volume(volume: VolumeId) -> [(Bytes, Bytes); 7] {
+pub(crate) fn all_of_volume(volume: VolumeId) -> [KeyRange; 7] {
     [VOLUME, ORPHANS, CUTS, SMALL, LOCKS, ATIMES, LAZY].map(|table| prefixed(&Key::of(table).u64(volume.0).done()))
 }
 
@@ -341,13 +346,13 @@ pub(crate) fn orphan(volume: VolumeId, ino: Ino) -> Bytes {
 }
 
 /// All orphans.
-pub(crate) fn orphans() -> (Bytes, Bytes) {
+pub(crate) fn orphans() -> KeyRange {
     prefixed(&[ORPHANS])
 }
 
 /// A volume's orphans, starting at inode `from`.
-pub(crate) fn orphans_of(volume: VolumeId, from: Ino) -> (Bytes, Bytes) {
-    (orphan(volume, from), prefixed(&Key::of(ORPHANS).u64(volume.0).done()).1)
+pub(crate) fn orphans_of(volume: VolumeId, from: Ino) -> KeyRange {
+    orphan(volume, from)..prefixed(&Key::of(ORPHANS).u64(volume.0).done()).end
 }
 
 /// A file with a pending truncation: background steps have yet to remove its extents beyond the end.
@@ -356,7 +361,7 @@ pub(crate) fn cut(volume: VolumeId, ino: Ino) -> Bytes {
 }
 
 /// All files with a pending truncation.
-pub(crate) fn cuts() -> (Bytes, Bytes) {
+pub(crate) fn cuts() -> KeyRange {
     prefixed(&[CUTS])
 }
 
@@ -366,7 +371,7 @@ pub(crate) fn small(volume: VolumeId, ino: Ino) -> Bytes {
 }
 
 /// All files queued for compaction.
-pub(crate) fn all_small() -> (Bytes, Bytes) {
+pub(crate) fn all_small() -> KeyRange {
     prefixed(&[SMALL])
 }
 
@@ -376,7 +381,7 @@ pub(crate) fn session(space: SpaceId, client: ClientId) -> Bytes {
 }
 
 /// All sessions.
-pub(crate) fn sessions() -> (Bytes, Bytes) {
+pub(crate) fn sessions() -> KeyRange {
     prefixed(&[SESSIONS])
 }
 
@@ -402,7 +407,7 @@ pub fn is_reply(key: &[u8]) -> bool {
 }
 
 /// All replies of a session.
-pub(crate) fn replies(space: SpaceId, client: ClientId) -> (Bytes, Bytes) {
+pub(crate) fn replies(space: SpaceId, client: ClientId) -> KeyRange {
     prefixed(&Key::of(REPLIES).u64(space.0).u64(client.0).done())
 }
 
@@ -422,7 +427,7 @@ pub(crate) fn is_lease(key: &[u8]) -> bool {
 }
 
 /// All leases.
-pub(crate) fn leases() -> (Bytes, Bytes) {
+pub(crate) fn leases() -> KeyRange {
     prefixed(&[LEASES])
 }
 
@@ -432,7 +437,7 @@ pub(crate) fn write_lease(volume: VolumeId, dir: Ino) -> Bytes {
 }
 
 /// All write leases, or those in a volume.
-pub(crate) fn write_leases(volume: Option<VolumeId>) -> (Bytes, Bytes) {
+pub(crate) fn write_leases(volume: Option<VolumeId>) -> KeyRange {
     let key = match volume {
         Some(volume) => Key::of(WRITE_LEASES).u64(volume.0),
         None => Key::of(WRITE_LEASES),
@@ -446,7 +451,7 @@ pub(crate) fn held_lease(space: SpaceId, client: ClientId, volume: VolumeId, dir
 }
 
 /// All leases of a session.
-pub(crate) fn held_leases(space: SpaceId, client: ClientId) -> (Bytes, Bytes) {
+pub(crate) fn held_leases(space: SpaceId, client: ClientId) -> KeyRange {
     prefixed(&Key::of(HELD_LEASES).u64(space.0).u64(client.0).done())
 }
 
@@ -470,12 +475,12 @@ pub(crate) fn locks(volume: VolumeId, ino: Ino, client: ClientId) -> Bytes {
 }
 
 /// The locks of all sessions on a file.
-pub(crate) fn locks_of(volume: VolumeId, ino: Ino) -> (Bytes, Bytes) {
+pub(crate) fn locks_of(volume: VolumeId, ino: Ino) -> KeyRange {
     prefixed(&Key::of(LOCKS).u64(volume.0).u64(ino.0).done())
 }
 
 /// All locks.
-pub(crate) fn all_locks() -> (Bytes, Bytes) {
+pub(crate) fn all_locks() -> KeyRange {
     prefixed(&[LOCKS])
 }
 
@@ -494,12 +499,12 @@ pub(crate) fn chunk(space: SpaceId, chunk: ChunkId) -> Bytes {
 }
 
 /// All referenced chunks.
-pub(crate) fn chunks() -> (Bytes, Bytes) {
+pub(crate) fn chunks() -> KeyRange {
     prefixed(&[CHUNKS])
 }
 
 /// All referenced chunks of a space.
-pub(crate) fn chunks_of(space: SpaceId) -> (Bytes, Bytes) {
+pub(crate) fn chunks_of(space: SpaceId) -> KeyRange {
     prefixed(&Key::of(CHUNKS).u64(space.0).done())
 }
 
@@ -509,12 +514,12 @@ pub(crate) fn freed(space: SpaceId, chunk: ChunkId) -> Bytes {
 }
 
 /// All freed chunks.
-pub(crate) fn all_freed() -> (Bytes, Bytes) {
+pub(crate) fn all_freed() -> KeyRange {
     prefixed(&[FREED])
 }
 
 /// All freed chunks of a space.
-pub(crate) fn freed_of(space: SpaceId) -> (Bytes, Bytes) {
+pub(crate) fn freed_of(space: SpaceId) -> KeyRange {
     prefixed(&Key::of(FREED).u64(space.0).done())
 }
 
@@ -528,7 +533,7 @@ pub(crate) fn inode(volume: VolumeId, ino: Ino) -> Bytes {
 }
 
 /// All inodes of a volume.
-pub(crate) fn inodes(volume: VolumeId) -> (Bytes, Bytes) {
+pub(crate) fn inodes(volume: VolumeId) -> KeyRange {
     prefixed(&table(volume, INODE).done())
 }
 
@@ -538,24 +543,24 @@ pub(crate) fn dirent(volume: VolumeId, dir: Ino, name: &Name) -> Bytes {
 }
 
 /// A directory's entries, or only those after `after`.
-pub(crate) fn dirents(volume: VolumeId, dir: Ino, after: Option<&Name>) -> (Bytes, Bytes) {
-    let (first, end) = prefixed(&table(volume, DIRENT).u64(dir.0).done());
+pub(crate) fn dirents(volume: VolumeId, dir: Ino, after: Option<&Name>) -> KeyRange {
+    let all = prefixed(&table(volume, DIRENT).u64(dir.0).done());
     let from = match after {
         // Replacing the terminating NUL with 1 sorts after the name itself, and not after any name that it is a prefix
         // of.
         Some(name) => {
-            let mut key = BytesMut::from(&first[..]);
+            let mut key = BytesMut::from(&all.start[..]);
             key.put_slice(name.as_bytes());
             key.put_u8(1);
             key.freeze()
         }
-        None => first,
+        None => all.start,
     };
-    (from, end)
+    from..all.end
 }
 
 /// All directory entries of a volume.
-pub(crate) fn all_dirents(volume: VolumeId) -> (Bytes, Bytes) {
+pub(crate) fn all_dirents(volume: VolumeId) -> KeyRange {
     prefixed(&table(volume, DIRENT).done())
 }
 
@@ -565,23 +570,23 @@ pub(crate) fn extent(volume: VolumeId, ino: Ino, generation: u32, end: u64) -> B
 }
 
 /// The extents of one generation of a file that end after `offset`.
-pub(crate) fn extents(volume: VolumeId, ino: Ino, generation: u32, offset: u64) -> (Bytes, Bytes) {
+pub(crate) fn extents(volume: VolumeId, ino: Ino, generation: u32, offset: u64) -> KeyRange {
     let from = extent(volume, ino, generation, offset.saturating_add(1));
-    (from, prefixed(&table(volume, EXTENT).u64(ino.0).u32(generation).done()).1)
+    from..prefixed(&table(volume, EXTENT).u64(ino.0).u32(generation).done()).end
 }
 
 /// A file's extents of all generations lower than `below`.
-pub(crate) fn old_extents(volume: VolumeId, ino: Ino, below: u32) -> (Bytes, Bytes) {
-    (extent(volume, ino, 0, 0), extent(volume, ino, below, 0))
+pub(crate) fn old_extents(volume: VolumeId, ino: Ino, below: u32) -> KeyRange {
+    extent(volume, ino, 0, 0)..extent(volume, ino, below, 0)
 }
 
 /// A file's extents of all generations.
-pub(crate) fn file_extents(volume: VolumeId, ino: Ino) -> (Bytes, Bytes) {
+pub(crate) fn file_extents(volume: VolumeId, ino: Ino) -> KeyRange {
     prefixed(&table(volume, EXTENT).u64(ino.0).done())
 }
 
 /// All extents of a volume.
-pub(crate) fn all_extents(volume: VolumeId) -> (Bytes, Bytes) {
+pub(crate) fn all_extents(volume: VolumeId) -> KeyRange {
     prefixed(&table(volume, EXTENT).done())
 }
 
@@ -591,12 +596,12 @@ pub(crate) fn xattr(volume: VolumeId, ino: Ino, name: &XattrName) -> Bytes {
 }
 
 /// All extended attributes of an inode.
-pub(crate) fn xattrs(volume: VolumeId, ino: Ino) -> (Bytes, Bytes) {
+pub(crate) fn xattrs(volume: VolumeId, ino: Ino) -> KeyRange {
     prefixed(&table(volume, XATTR).u64(ino.0).done())
 }
 
 /// All extended attributes of a volume.
-pub(crate) fn all_xattrs(volume: VolumeId) -> (Bytes, Bytes) {
+pub(crate) fn all_xattrs(volume: VolumeId) -> KeyRange {
     prefixed(&table(volume, XATTR).done())
 }
 

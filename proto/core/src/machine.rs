@@ -309,8 +309,8 @@ pub fn pending_behind(
     limit: usize,
 ) -> Result<PendingSteps, ViewError> {
     let limit = limit.min(MAX_PENDING);
-    let (first, end) = keys::orphans();
-    let orphans = (after.map_or(first, |(volume, ino)| keys::orphan(volume, Ino(ino.0 + 1))), end);
+    let all = keys::orphans();
+    let orphans = after.map_or(all.start, |(volume, ino)| keys::orphan(volume, Ino(ino.0 + 1)))..all.end;
     let list = |bounds| {
         let mut found = Vec::new();
         records::scan(view, bounds, |key, _| {
@@ -511,12 +511,12 @@ pub fn named_chunks(
     after: Option<ChunkId>,
     limit: usize,
 ) -> Result<Vec<ReferencedChunk>, ViewError> {
-    let (mut from, to) = keys::chunks_of(space);
+    let mut range = keys::chunks_of(space);
     if let Some(after) = after {
-        from = [&keys::chunk(space, after)[..], &[0]].concat().into();
+        range.start = [&keys::chunk(space, after)[..], &[0]].concat().into();
     }
     let mut found = Vec::new();
-    records::scan(view, (from, to), |key, value| {
+    records::scan(view, range, |key, value| {
         if found.len() >= limit {
             return Ok(ControlFlow::Break(()));
         }
@@ -549,12 +549,12 @@ pub fn freed_chunks(
     after: Option<ChunkId>,
     limit: usize,
 ) -> Result<Vec<FreedChunk>, ViewError> {
-    let (mut from, to) = keys::freed_of(space);
+    let mut range = keys::freed_of(space);
     if let Some(after) = after {
-        from = [&keys::freed(space, after)[..], &[0]].concat().into();
+        range.start = [&keys::freed(space, after)[..], &[0]].concat().into();
     }
     let mut found = Vec::new();
-    records::scan(view, (from, to), |key, value| {
+    records::scan(view, range, |key, value| {
         if found.len() >= limit {
             return Ok(ControlFlow::Break(()));
         }

@@ -86,7 +86,8 @@ impl Server {
     }
 
     fn fill(&mut self, disk: Disk, cramped_ms: u64) {
-        (self.disk, self.cramped_ms) = (disk, if disk == Disk::Enough { 0 } else { cramped_ms });
+        self.disk = disk;
+        self.cramped_ms = if disk == Disk::Enough { 0 } else { cramped_ms };
     }
 
     fn takes(&self) -> bool {

@@ -102,7 +102,8 @@ fn apply(map: &mut ClusterMap, command: SiteCommand) {
                     map.pasts.push(PgHistory::default());
                     map.pgs.push(pg.clone());
                 }
-                (map.pasts[at], map.pgs[at]) = (map.pasts[at].then(&pg), pg);
+                map.pasts[at] = map.pasts[at].then(&pg);
+                map.pgs[at] = pg;
             }
         }
         other => panic!("unexpected {other:?}"),

@@ -25,11 +25,12 @@ pub(crate) fn with_data(message: &impl Message, field: u32, data: Bytes) -> [Byt
 
 /// Decodes all messages of a body. A bytes field that lies within one of its buffers shares that buffer.
 pub(crate) fn decode_all<M: Message + Default>(mut body: impl Buf) -> Result<Vec<M>, Status> {
+    let no_prefix = || Status::internal("a message has no valid prefix");
+
     let mut messages = Vec::new();
     while body.has_remaining() {
-        let (Ok(0), Ok(len)) = (body.try_get_u8(), body.try_get_u32()) else {
-            return Err(Status::internal("a message has no valid prefix"));
-        };
+        let Ok(0) = body.try_get_u8() else { return Err(no_prefix()) };
+        let Ok(len) = body.try_get_u32() else { return Err(no_prefix()) };
         if len as usize > body.remaining() {
             return Err(Status::internal("a message is cut short"));
         }

@@ -69,10 +69,10 @@ pub fn page(
         map.volumes.iter().filter(|volume| !volume.deleting && caller.is_none_or(|user| user.sees(volume.tenant)));
     let slots: BTreeSet<SlotId> = seen.map(|volume| volume.slot).collect();
     let first = keys::site_catalog(after.0, Ino(after.1.0.saturating_add(1)));
-    let end = keys::site_table(&first).1;
+    let end = keys::site_table(&first).end;
     let mut entries = Vec::new();
     let mut bytes = 0;
-    records::scan(view, (first, end), |key, value| {
+    records::scan(view, first..end, |key, value| {
         let entry: CatalogEntry = codec::decode(value).map_err(|err| damaged(key, &err))?;
         if slots.contains(&entry.id.0) {
             bytes += value.len();

@@ -128,7 +128,8 @@ impl FairQueue {
         if flow.share.rate != share.rate {
             flow.paid_until = 0;
         }
-        (flow.share, flow.active_until) = (share, now + ACTIVE_US);
+        flow.share = share;
+        flow.active_until = now + ACTIVE_US;
         flow
     }
 }

@@ -57,7 +57,8 @@ pub fn dependents(view: &dyn View, map: &ClusterMap, (slot, version): EntryId) -
     Ok(found.into_iter().collect())
 }
 
-pub(super) fn depend(out: &mut Overlay<'_>, (slot, version): EntryId, dependent: &str) -> Result<(), Fail> {
+pub(super) fn depend(out: &mut Overlay<'_>, on: EntryId, dependent: &str) -> Result<(), Fail> {
+    let (slot, version) = on;
     Refusal::check_size("the name of a dependent", dependent.len() as u64, 8 * MAX_TEXT as u64)?;
     let key = keys::site_dependent(slot, version, xxh3_64(dependent.as_bytes()));
     if out.get(&key)?.is_some() {

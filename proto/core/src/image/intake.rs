@@ -14,7 +14,7 @@ use crate::entry::Command;
 use crate::governance::audit::{Event, MAX_BATCH};
 use crate::governance::{self, Change};
 use crate::ids::{ChunkId, ClientId, GroupId, PrincipalId, SiteId, SpaceId, VolumeId};
-use crate::keys::Class;
+use crate::keys::{Class, KeyRange};
 use crate::limits::{MAX_CHANGES, STEP_RECORDS};
 use crate::machine::{self, ReferencedChunk};
 use crate::namespace::fail::Fail;
@@ -134,7 +134,7 @@ impl Intake {
     }
 
     /// The next records of `ranges`, and whether there are more.
-    fn sweep(&mut self, view: &dyn View, ranges: &[(Bytes, Bytes)]) -> Result<(Vec<Record>, bool), ViewError> {
+    fn sweep(&mut self, view: &dyn View, ranges: &[KeyRange]) -> Result<(Vec<Record>, bool), ViewError> {
         let page = first_records(view, ranges, &self.cursor, &END, SWEEP)?;
         self.cursor = page.end;
         Ok((page.records, self.cursor != END))
@@ -360,7 +360,7 @@ impl Run<'_, '_> {
         self.group == GroupId::SYSTEM
     }
 
-    fn sweep(&mut self, ranges: &[(Bytes, Bytes)]) -> Result<Vec<Record>, ViewError> {
+    fn sweep(&mut self, ranges: &[KeyRange]) -> Result<Vec<Record>, ViewError> {
         let (records, more) = self.intake.sweep(self.out, ranges)?;
         self.more = more;
         Ok(records)

@@ -24,6 +24,7 @@ use xxhash_rust::xxh3::Xxh3;
 pub use self::layout::Layout;
 pub use self::message::{ImageAsk, ImageReply};
 use crate::ids::{ChunkId, GroupId, SiteId, SpaceId, VolumeId};
+use crate::keys::KeyRange;
 use crate::level::FeatureLevel;
 use crate::namespace::records;
 use crate::record::ChunkRef;
@@ -75,7 +76,7 @@ impl Part {
         spaces.into_iter().map(|(space, (group, volumes))| (group, Part::Space { space, volumes })).collect()
     }
 
-    fn ranges(&self) -> Vec<(Bytes, Bytes)> {
+    fn ranges(&self) -> Vec<KeyRange> {
         match self {
             Part::Cluster => keys::cluster_state(),
             Part::Space { space, volumes } => keys::of_space(*space, volumes),
@@ -184,16 +185,16 @@ pub fn read(view: &dyn View, part: &Part, from: &Bytes, until: &Bytes, size: Pag
 /// The first page of the records that are in `ranges`, which are sorted, and in `from..until`.
 fn first_records(
     view: &dyn View,
-    ranges: &[(Bytes, Bytes)],
+    ranges: &[KeyRange],
     from: &Bytes,
     until: &Bytes,
     size: PageSize,
 ) -> Result<Page, ViewError> {
     let mut page = Page { records: Vec::new(), end: until.clone() };
     let mut bytes = 0;
-    for (start, end) in ranges {
-        let bounds = (start.max(from).clone(), end.min(&page.end).clone());
-        if bounds.0 >= bounds.1 {
+    for KeyRange { start, end } in ranges {
+        let bounds = start.max(from).clone()..end.min(&page.end).clone();
+        if bounds.is_empty() {
             continue;
         }
 
@@ -264,5 +265,6 @@ pub fn chunks_in(records: &[Record]) -> Vec<(ChunkId, u32)> {
 
 /// The keys between which a space's records name its chunks.
 pub fn chunk_range(space: SpaceId) -> (Bytes, Bytes) {
-    keys::chunks_of(space)
+    let range = keys::chunks_of(space);
+    (range.start, range.end)
 }

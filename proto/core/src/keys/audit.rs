@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{Key, SITE, prefixed};
+use super::{Key, KeyRange, SITE, prefixed};
 use crate::ids::VolumeId;
 
 fn index(ring: bool, part: u8) -> Key {
@@ -20,7 +20,7 @@ pub(crate) fn site_user_event_count(ring: bool, user: u64) -> Bytes {
 }
 
 /// The positions of a user's events.
-pub(crate) fn site_user_events(ring: bool, user: u64) -> (Bytes, Bytes) {
+pub(crate) fn site_user_events(ring: bool, user: u64) -> KeyRange {
     prefixed(&index(ring, 3).u64(user).done())
 }
 
@@ -30,7 +30,7 @@ pub(crate) fn site_user_event(ring: bool, user: u64, position: u64) -> Bytes {
 }
 
 /// The users, from the one with the most events on.
-pub(crate) fn site_busiest_users(ring: bool) -> (Bytes, Bytes) {
+pub(crate) fn site_busiest_users(ring: bool) -> KeyRange {
     prefixed(&index(ring, 4).done())
 }
 
@@ -40,7 +40,7 @@ pub(crate) fn site_busiest_user(ring: bool, count: u64, user: u64) -> Bytes {
 }
 
 /// The slots that a volume has left.
-pub(crate) fn site_former_slots(volume: VolumeId) -> (Bytes, Bytes) {
+pub(crate) fn site_former_slots(volume: VolumeId) -> KeyRange {
     prefixed(&Key::of(SITE).u8(170).u64(volume.0).done())
 }
 

@@ -6,8 +6,8 @@ use super::mirrors::{CARRIED, COPIES, MIRRORS, ORIGINS};
 use super::snapshots::{CLONES, DYING, SCHEDULES, SETTLING};
 use super::storage::{LAZY, LOCATORS};
 use super::{
-    ATIMES, CHUNKS, CUTS, DROPPED, ENDED, FREED, GROUP, GUARDS, HEADS, HELD_LEASES, HOLDINGS, Key, LEASES, LOCKS,
-    ORPHANS, REPLIES, RESERVED, SESSIONS, SITE, SMALL, SPACES, VOLUME, WRITE_LEASES, prefixed,
+    ATIMES, CHUNKS, CUTS, DROPPED, ENDED, FREED, GROUP, GUARDS, HEADS, HELD_LEASES, HOLDINGS, Key, KeyRange, LEASES,
+    LOCKS, ORPHANS, REPLIES, RESERVED, SESSIONS, SITE, SMALL, SPACES, VOLUME, WRITE_LEASES, prefixed,
 };
 use crate::ids::{ChunkId, SiteId, SpaceId, VolumeId};
 
@@ -72,27 +72,27 @@ fn tables(wanted: Class) -> impl Iterator<Item = u8> {
 }
 
 /// The ranges of the cluster state, in key order.
-pub(crate) fn cluster_state() -> Vec<(Bytes, Bytes)> {
+pub(crate) fn cluster_state() -> Vec<KeyRange> {
     let carried = (0..=u8::MAX).filter(|table| site_class(*table) == Some(Class::Cluster));
     carried.map(|table| prefixed(&[SITE, table])).collect()
 }
 
 /// The ranges of a space and its volumes, in key order.
-pub(crate) fn of_space(space: SpaceId, volumes: &[VolumeId]) -> Vec<(Bytes, Bytes)> {
+pub(crate) fn of_space(space: SpaceId, volumes: &[VolumeId]) -> Vec<KeyRange> {
     let of_space = tables(Class::Space).map(|table| Key::of(table).u64(space.0));
     let of_volumes = tables(Class::Volume).flat_map(|table| volumes.iter().map(move |id| Key::of(table).u64(id.0)));
 
     let mut ranges: Vec<_> = of_space.chain(of_volumes).map(|key| prefixed(&key.done())).collect();
-    ranges.sort();
+    ranges.sort_by(|a, b| a.start.cmp(&b.start));
     ranges.dedup();
     ranges
 }
 
 /// The ranges of all spaces and volumes, in key order.
-pub(crate) fn of_all_spaces() -> Vec<(Bytes, Bytes)> {
+pub(crate) fn of_all_spaces() -> Vec<KeyRange> {
     let mut ranges: Vec<_> =
         tables(Class::Space).chain(tables(Class::Volume)).map(|table| prefixed(&[table])).collect();
-    ranges.sort();
+    ranges.sort_by(|a, b| a.start.cmp(&b.start));
     ranges
 }
 
@@ -112,8 +112,8 @@ pub(crate) fn staged(round: u64, key: &[u8]) -> Bytes {
 }
 
 /// The staged changes of the rounds `from..until`.
-pub(crate) fn staged_in(from: u64, until: u64) -> (Bytes, Bytes) {
-    (staged(from, &[]), staged(until, &[]))
+pub(crate) fn staged_in(from: u64, until: u64) -> KeyRange {
+    staged(from, &[])..staged(until, &[])
 }
 
 /// The key that a [`staged`] change is for; `None` for a key of another table.
@@ -127,7 +127,7 @@ pub(crate) fn received(space: SpaceId, chunk: ChunkId) -> Bytes {
 }
 
 /// All [`received`] chunks.
-pub(crate) fn all_received() -> (Bytes, Bytes) {
+pub(crate) fn all_received() -> KeyRange {
     prefixed(&[RECEIVED])
 }
 

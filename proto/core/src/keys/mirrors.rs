@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{Key, SITE, prefixed};
+use super::{Key, KeyRange, SITE, prefixed};
 use crate::ids::{ChunkId, SiteId, SpaceId, VolumeId};
 
 /// Outside the per-volume tables, so that a leader finds all mirrors with one scan.
@@ -22,7 +22,7 @@ pub(crate) fn carried(volume: VolumeId) -> Bytes {
 }
 
 /// The mirror state of all volumes in the group.
-pub(crate) fn mirrors() -> (Bytes, Bytes) {
+pub(crate) fn mirrors() -> KeyRange {
     prefixed(&[MIRRORS])
 }
 

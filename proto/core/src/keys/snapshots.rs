@@ -5,7 +5,7 @@
 
 use bytes::{BufMut, Bytes};
 
-use super::{CUTS, DIRENT, EXTENT, INODE, Key, LEASES, VOLUME, XATTR, prefixed, table};
+use super::{CUTS, DIRENT, EXTENT, INODE, Key, KeyRange, LEASES, VOLUME, XATTR, prefixed, table};
 use crate::codec::CodecError;
 use crate::codec::wire::{Code, Reader};
 use crate::ids::{Epoch, VolumeId};
@@ -36,8 +36,8 @@ impl Key {
 
 /// The range of a volume's versioned records, which snapshots see: inodes, directory entries, extents and extended
 /// attributes.
-pub(crate) fn versioned(volume: VolumeId) -> (Bytes, Bytes) {
-    (table(volume, INODE).done(), prefixed(&table(volume, XATTR).done()).1)
+pub(crate) fn versioned(volume: VolumeId) -> KeyRange {
+    table(volume, INODE).done()..prefixed(&table(volume, XATTR).done()).end
 }
 
 /// Whether `key` is the key of a versioned record of `volume`.
@@ -83,27 +83,27 @@ fn past_from(key: &[u8]) -> Key {
 }
 
 /// The old versions of a record that were superseded after `epoch`, oldest first.
-pub(crate) fn past_after(key: &[u8], epoch: Epoch) -> (Bytes, Bytes) {
-    (past(key, Epoch(epoch.0.saturating_add(1))), prefixed(&past_from(key).done()).1)
+pub(crate) fn past_after(key: &[u8], epoch: Epoch) -> KeyRange {
+    past(key, Epoch(epoch.0.saturating_add(1)))..prefixed(&past_from(key).done()).end
 }
 
 /// The old versions of the records between two keys. `from` must be a versioned key or a prefix of one.
-pub(crate) fn past_between(volume: VolumeId, from: &[u8], to: &[u8]) -> (Bytes, Bytes) {
+pub(crate) fn past_between(volume: VolumeId, from: &[u8], to: &[u8]) -> KeyRange {
     let start = table(volume, PAST).raw(from.get(TABLE_AT..).unwrap_or_default()).done();
     let end = match to.get(TABLE_AT..) {
         Some(rest) if to[..TABLE_AT] == from[..TABLE_AT] => table(volume, PAST).raw(rest).done(),
-        _ => all_past(volume).1,
+        _ => all_past(volume).end,
     };
-    (start, end)
+    start..end
 }
 
 /// All old versions in a volume.
-pub(crate) fn all_past(volume: VolumeId) -> (Bytes, Bytes) {
+pub(crate) fn all_past(volume: VolumeId) -> KeyRange {
     prefixed(&table(volume, PAST).done())
 }
 
 /// All old versions of a volume's extents.
-pub(crate) fn past_extents(volume: VolumeId) -> (Bytes, Bytes) {
+pub(crate) fn past_extents(volume: VolumeId) -> KeyRange {
     prefixed(&table(volume, PAST).u8(EXTENT).done())
 }
 
@@ -125,18 +125,18 @@ pub(crate) fn changed(epoch: Epoch, key: &[u8]) -> Bytes {
 }
 
 /// The change markers of the epochs after `after`, up to and including `until`.
-pub(crate) fn changed_between(volume: VolumeId, after: Epoch, until: Option<Epoch>) -> (Bytes, Bytes) {
-    let behind = |epoch: Epoch| table(volume, CHANGED).u64(epoch.0.saturating_add(1)).done();
-    (behind(after), until.map_or_else(|| prefixed(&table(volume, CHANGED).done()).1, behind))
+pub(crate) fn changed_between(volume: VolumeId, after: Epoch, until: Option<Epoch>) -> KeyRange {
+    let first_after = |epoch: Epoch| table(volume, CHANGED).u64(epoch.0.saturating_add(1)).done();
+    first_after(after)..until.map_or_else(|| prefixed(&table(volume, CHANGED).done()).end, first_after)
 }
 
 /// One epoch's change markers for directory entries.
-pub(crate) fn changed_names(volume: VolumeId, epoch: Epoch) -> (Bytes, Bytes) {
+pub(crate) fn changed_names(volume: VolumeId, epoch: Epoch) -> KeyRange {
     prefixed(&table(volume, CHANGED).u64(epoch.0).u8(DIRENT).done())
 }
 
 /// One epoch's change markers for extents.
-pub(crate) fn changed_extents(volume: VolumeId, epoch: Epoch) -> (Bytes, Bytes) {
+pub(crate) fn changed_extents(volume: VolumeId, epoch: Epoch) -> KeyRange {
     prefixed(&table(volume, CHANGED).u64(epoch.0).u8(EXTENT).done())
 }
 
@@ -153,8 +153,8 @@ pub(crate) fn snapshot(volume: VolumeId, epoch: Epoch) -> Bytes {
 }
 
 /// A volume's snapshots after an epoch, oldest first.
-pub(crate) fn snapshots(volume: VolumeId, after: Epoch) -> (Bytes, Bytes) {
-    (snapshot(volume, Epoch(after.0.saturating_add(1))), prefixed(&table(volume, SNAPSHOT).done()).1)
+pub(crate) fn snapshots(volume: VolumeId, after: Epoch) -> KeyRange {
+    snapshot(volume, Epoch(after.0.saturating_add(1)))..prefixed(&table(volume, SNAPSHOT).done()).end
 }
 
 /// Maps a snapshot's name to its epoch.
@@ -163,11 +163,11 @@ pub(crate) fn snapshot_name(volume: VolumeId, name: &Name) -> Bytes {
 }
 
 /// A volume's snapshot names, or only those after `after`.
-pub(crate) fn snapshot_names(volume: VolumeId, after: Option<&Name>) -> (Bytes, Bytes) {
-    let (first, end) = prefixed(&table(volume, SNAPSHOT_NAME).done());
+pub(crate) fn snapshot_names(volume: VolumeId, after: Option<&Name>) -> KeyRange {
+    let all = prefixed(&table(volume, SNAPSHOT_NAME).done());
     // As for directory entries: sorts after the name itself, and not after any name that it is a prefix of.
     let from = after.map(|name| table(volume, SNAPSHOT_NAME).raw(name.as_bytes()).u8(1).done());
-    (from.unwrap_or(first), end)
+    from.unwrap_or(all.start)..all.end
 }
 
 /// The totals of the data that a volume retains for its snapshots.
@@ -181,13 +181,13 @@ pub(crate) fn dying(volume: VolumeId, epoch: Epoch) -> Bytes {
 }
 
 /// A volume's snapshots after an epoch that are being deleted, oldest first.
-pub(crate) fn dying_of(volume: VolumeId, after: Epoch) -> (Bytes, Bytes) {
-    (dying(volume, Epoch(after.0.saturating_add(1))), prefixed(&Key::of(DYING).u64(volume.0).done()).1)
+pub(crate) fn dying_of(volume: VolumeId, after: Epoch) -> KeyRange {
+    dying(volume, Epoch(after.0.saturating_add(1)))..prefixed(&Key::of(DYING).u64(volume.0).done()).end
 }
 
 /// All snapshots that are being deleted, starting at volume `from`.
-pub(crate) fn all_dying(from: VolumeId) -> (Bytes, Bytes) {
-    (Key::of(DYING).u64(from.0).done(), prefixed(&[DYING]).1)
+pub(crate) fn all_dying(from: VolumeId) -> KeyRange {
+    Key::of(DYING).u64(from.0).done()..prefixed(&[DYING]).end
 }
 
 /// A volume's snapshot schedule.
@@ -196,7 +196,7 @@ pub(crate) fn schedule(volume: VolumeId) -> Bytes {
 }
 
 /// All schedules of a group.
-pub(crate) fn schedules() -> (Bytes, Bytes) {
+pub(crate) fn schedules() -> KeyRange {
     prefixed(&[SCHEDULES])
 }
 
@@ -206,7 +206,7 @@ pub(crate) fn clone(of: VolumeId, epoch: Epoch, volume: VolumeId) -> Bytes {
 }
 
 /// All clones that depend on a volume, or on one of its snapshots.
-pub(crate) fn clones_of(of: VolumeId, epoch: Option<Epoch>) -> (Bytes, Bytes) {
+pub(crate) fn clones_of(of: VolumeId, epoch: Option<Epoch>) -> KeyRange {
     let all = Key::of(CLONES).u64(of.0);
     let key = match epoch {
         Some(epoch) => all.u64(epoch.0),
@@ -229,7 +229,7 @@ pub(crate) fn settling(volume: VolumeId) -> Bytes {
 }
 
 /// All clones that are being flattened.
-pub(crate) fn all_settling() -> (Bytes, Bytes) {
+pub(crate) fn all_settling() -> KeyRange {
     prefixed(&[SETTLING])
 }
 
@@ -239,12 +239,12 @@ pub(crate) fn own(volume: VolumeId) -> Bytes {
 }
 
 /// A volume's files with a pending truncation.
-pub(crate) fn cuts_of(volume: VolumeId) -> (Bytes, Bytes) {
+pub(crate) fn cuts_of(volume: VolumeId) -> KeyRange {
     prefixed(&Key::of(CUTS).u64(volume.0).done())
 }
 
 /// All leases in a volume.
-pub(crate) fn leases_of(volume: VolumeId) -> (Bytes, Bytes) {
+pub(crate) fn leases_of(volume: VolumeId) -> KeyRange {
     prefixed(&Key::of(LEASES).u64(volume.0).done())
 }
 
@@ -276,22 +276,22 @@ mod tests {
             assert_eq!(past_parts(&past(key, Epoch(300))), Ok((key.clone(), Epoch(300))));
             assert_eq!(changed_parts(&changed(Epoch(4), key)), Ok((Epoch(4), key.clone())));
             assert!(!is_versioned(VOLUME_7, &past(key, Epoch(3))) && !is_versioned(VOLUME_7, &changed(Epoch(3), key)));
-            let (from, to) = past_after(key, Epoch(2));
-            let later: Vec<&Bytes> = all.iter().filter(|past| from <= **past && **past < to).collect();
+            let range = past_after(key, Epoch(2));
+            let later: Vec<&Bytes> = all.iter().filter(|past| range.contains(*past)).collect();
             assert_eq!(later, [&past(key, Epoch(3)), &past(key, Epoch(300))]);
         }
         // The entries after a given name, as a paginated readdir requests them.
-        let (from, to) = keys::dirents(VOLUME_7, Ino(5), Some(&names[0]));
-        let (from, to) = past_between(VOLUME_7, &from, &to);
-        let behind = all.iter().filter(|past| from <= **past && **past < to).count();
-        assert_eq!(behind, 3 * 3);
+        let entries = keys::dirents(VOLUME_7, Ino(5), Some(&names[0]));
+        let range = past_between(VOLUME_7, &entries.start, &entries.end);
+        let later = all.iter().filter(|past| range.contains(*past)).count();
+        assert_eq!(later, 3 * 3);
     }
 
     #[test]
     fn clones_are_indexed_by_their_origin_snapshot() {
         let key = clone(VOLUME_7, Epoch(5), VolumeId(9));
         assert_eq!(clone_parts(&key), Ok((Epoch(5), VolumeId(9))));
-        let within = |(from, to): (Bytes, Bytes)| from <= key && key < to;
+        let within = |range: KeyRange| range.contains(&key);
         assert!(within(clones_of(VOLUME_7, None)) && within(clones_of(VOLUME_7, Some(Epoch(5)))));
         assert!(!within(clones_of(VOLUME_7, Some(Epoch(4)))) && !within(clones_of(VolumeId(8), None)));
         let record = keys::dirent(VOLUME_7, Ino(5), &name("a"));
@@ -302,10 +302,8 @@ mod tests {
     fn change_markers_are_selected_by_epoch_range() {
         let key = keys::inode(VOLUME_7, Ino(5));
         let within = |after, until: Option<u64>| {
-            let (from, to) = changed_between(VOLUME_7, Epoch(after), until.map(Epoch));
-            (1..9u64)
-                .filter(|epoch| (from.clone()..to.clone()).contains(&changed(Epoch(*epoch), &key)))
-                .collect::<Vec<_>>()
+            let range = changed_between(VOLUME_7, Epoch(after), until.map(Epoch));
+            (1..9u64).filter(|epoch| range.contains(&changed(Epoch(*epoch), &key))).collect::<Vec<_>>()
         };
         assert_eq!(within(3, Some(5)), [4, 5]);
         assert_eq!(within(5, None), [6, 7, 8]);

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{Key, SITE, prefixed};
+use super::{Key, KeyRange, SITE, prefixed};
 use crate::ids::{ChunkId, SiteId, SpaceId, VolumeId};
 use crate::storage::TierId;
 
@@ -15,12 +15,12 @@ pub(crate) fn locator(space: SpaceId, chunk: ChunkId) -> Bytes {
 }
 
 /// The locators of all spaces.
-pub(crate) fn locators() -> (Bytes, Bytes) {
+pub(crate) fn locators() -> KeyRange {
     prefixed(&[LOCATORS])
 }
 
 /// The locators of a space.
-pub(crate) fn locators_of(space: SpaceId) -> (Bytes, Bytes) {
+pub(crate) fn locators_of(space: SpaceId) -> KeyRange {
     prefixed(&Key::of(LOCATORS).u64(space.0).done())
 }
 

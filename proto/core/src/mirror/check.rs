@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 pub use crate::deprecated::mirror_check::*;
 use crate::ids::{Ino, VolumeId};
-use crate::keys;
+use crate::keys::{self, KeyRange};
 use crate::limits::MAX_DIFF_MARKERS;
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Dirent, Inode, Kind};
@@ -36,7 +36,7 @@ pub fn consistency_sum(
     seed: u64,
     after: &Bytes,
 ) -> Result<Result<(u64, Option<Bytes>), Refusal>, ViewError> {
-    let weighed = (|| {
+    let summed = (|| {
         let shown = records::head(view, volume)?.shown;
         if super::read_state(view, volume)?.target.is_some_and(|target| target.base.id == 0) {
             return Ok(sum_all(view, volume, seed, after)?);
@@ -58,8 +58,8 @@ pub fn consistency_sum(
         }
         Ok((sum, next))
     })();
-    match weighed {
-        Ok(weighed) => Ok(Ok(weighed)),
+    match summed {
+        Ok(summed) => Ok(Ok(summed)),
         Err(Fail::Refused(refusal) | Fail::Unfinished(refusal)) => Ok(Err(refusal)),
         Err(Fail::View(err)) => Err(err),
     }
@@ -68,7 +68,7 @@ pub fn consistency_sum(
 /// Like [`consistency_sum`], over all inodes and directory entries.
 fn sum_all(view: &dyn View, volume: VolumeId, seed: u64, after: &Bytes) -> Result<(u64, Option<Bytes>), ViewError> {
     let mut sum = 0u64;
-    let next = scan_batch(view, (keys::inodes(volume).0, keys::all_dirents(volume).1), after, |key, record| {
+    let next = scan_batch(view, keys::inodes(volume).start..keys::all_dirents(volume).end, after, |key, record| {
         sum = sum.wrapping_add(record_hash(key, record, seed)?);
         Ok(())
     })?;
@@ -78,14 +78,15 @@ fn sum_all(view: &dyn View, volume: VolumeId, seed: u64, after: &Bytes) -> Resul
 /// Visits a bounded batch of records after `after`, and returns the cursor for the next batch.
 fn scan_batch(
     view: &dyn View,
-    (from, to): (Bytes, Bytes),
+    range: KeyRange,
     after: &Bytes,
-    mut look: impl FnMut(&[u8], &Bytes) -> Result<(), ViewError>,
+    mut each: impl FnMut(&[u8], &Bytes) -> Result<(), ViewError>,
 ) -> Result<Option<Bytes>, ViewError> {
     let mut left = MAX_DIFF_MARKERS;
     let mut next = None;
-    records::scan(view, (from.max([&after[..], &[0]].concat().into()), to), |key, record| {
-        look(key, record)?;
+    let start = range.start.max([&after[..], &[0]].concat().into());
+    records::scan(view, start..range.end, |key, record| {
+        each(key, record)?;
         left -= 1;
         next = (left == 0).then(|| Bytes::copy_from_slice(key));
         Ok(if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::copies;
 pub use crate::deprecated::mirror_delta::*;
 use crate::ids::{ChunkId, Epoch, Ino, VolumeId};
-use crate::keys;
+use crate::keys::{self, KeyRange};
 use crate::limits::{MAX_COMMIT_EXTENTS, MAX_FILE, MAX_SYMLINK, MAX_XATTR_VALUE};
 use crate::name::{Name, XattrName};
 use crate::namespace::fail::Fail;
@@ -316,18 +316,17 @@ impl Differ<'_> {
     }
 
     /// The key range to scan: the change markers, or all inodes and directory entries for a full transfer.
-    fn bounds(&self) -> (Bytes, Bytes) {
+    fn bounds(&self) -> KeyRange {
         match self.was {
             Some((_, after)) => keys::changed_between(self.volume, after, self.until),
-            None => (keys::inodes(self.volume).0, keys::all_dirents(self.volume).1),
+            None => keys::inodes(self.volume).start..keys::all_dirents(self.volume).end,
         }
     }
 
     /// The inode of a partially sent record. The cursor comes from another site, so it is validated.
     fn inode_at(&self, key: &Bytes) -> Result<Ino, Fail> {
         let none = || Fail::from(Refusal::Invalid { why: "invalid delta cursor".into() });
-        let (from, to) = self.bounds();
-        if !(from..to).contains(key) {
+        if !self.bounds().contains(key) {
             return Err(none());
         }
         let record = match self.was {
@@ -339,17 +338,17 @@ impl Differ<'_> {
 
     /// The next records after a cursor, as pairs of cursor key and record key, and whether more follow.
     fn records_after(&self, place: &Bytes, limit: usize) -> Result<(Vec<(Bytes, Bytes)>, bool), ViewError> {
-        let (mut from, to) = self.bounds();
+        let mut range = self.bounds();
         if !place.is_empty() {
-            from = from.max([&place[..], &[0]].concat().into());
+            range.start = range.start.max([&place[..], &[0]].concat().into());
         }
         let mut found = Vec::new();
         let mut more = false;
-        if from >= to {
+        if range.is_empty() {
             return Ok((found, more));
         }
         let marks = self.was.is_some();
-        records::scan(if marks { self.view } else { self.is }, (from, to), |key, _| {
+        records::scan(if marks { self.view } else { self.is }, range, |key, _| {
             if found.len() == limit {
                 more = true;
                 return Ok(ControlFlow::Break(()));
@@ -400,7 +399,8 @@ impl Differ<'_> {
             return self.inode(ino, was, is, page);
         }
         // The contents of a new inode are emitted with the inode, and a deleted inode has none.
-        let (Some(was), Some(is)) = (was, is) else { return Ok(None) };
+        let Some(was) = was else { return Ok(None) };
+        let Some(is) = is else { return Ok(None) };
         let Some((before, _)) = self.was else { return Ok(None) };
         if !keys::is_extent(key) {
             let value: Option<Bytes> = records::get_born(self.is, key)?;
@@ -527,13 +527,13 @@ impl Differ<'_> {
     }
 
     fn attributes(&self, ino: Ino, after: &Bytes, page: &mut PageBuilder) -> Result<Option<PartialRecord>, ViewError> {
-        let (mut from, to) = keys::xattrs(self.volume, ino);
+        let mut range = keys::xattrs(self.volume, ino);
         if !after.is_empty() {
-            from = from.max([&after[..], &[0]].concat().into());
+            range.start = range.start.max([&after[..], &[0]].concat().into());
         }
         let mut last = after.clone();
         let mut more = false;
-        records::scan(self.is, (from, to), |key, value| {
+        records::scan(self.is, range, |key, value| {
             if page.is_full() && last != *after {
                 more = true;
                 return Ok(ControlFlow::Break(()));

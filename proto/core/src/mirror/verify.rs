@@ -184,7 +184,8 @@ impl Compare<'_> {
                         let end = extent.span().end;
                         (cut < end).then(|| extent.slice(Span { start: cut, end }))
                     };
-                    (one, other) = (rest(their).or_else(|| theirs.next()), rest(own).or_else(|| ours.next()));
+                    one = rest(their).or_else(|| theirs.next());
+                    other = rest(own).or_else(|| ours.next());
                 }
                 _ => return false,
             }
@@ -246,7 +247,8 @@ fn path(is: &dyn View, volume: VolumeId, delta: &Delta) -> Result<String, ViewEr
             Ok(ControlFlow::Break(()))
         })?;
         let Some(longer) = found else { break };
-        (ino, path) = (inode.parent, longer);
+        ino = inode.parent;
+        path = longer;
     }
     Ok(format!("inode {ino}{path}"))
 }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use crate::codec;
 use crate::ids::{ChunkId, Ino, SpaceId, VolumeId};
-use crate::keys;
+use crate::keys::{self, KeyRange};
 use crate::limits::COMPACT_FROM;
 use crate::mirror;
 use crate::namespace::inode::{Dirent, Extent, ExtentBody, Inode, Kind};
@@ -36,7 +36,7 @@ pub struct Audit {
     building: BTreeSet<VolumeId>,
     /// Key ranges that hold chunk references: current and old extents of the audited volumes, and of volumes being
     /// deleted.
-    reference_ranges: Vec<((Bytes, Bytes), SpaceId)>,
+    reference_ranges: Vec<(KeyRange, SpaceId)>,
     /// Index of the volume, or key range, being checked.
     at: usize,
     stage: Stage,
@@ -257,8 +257,11 @@ impl Audit {
             self.report(format!("byte count is {bytes}, but {found_bytes} found"));
         }
         self.at += 1;
-        (self.inode_count, self.byte_count, self.first) = (0, 0, Ino(0));
-        (self.nameless, self.own_bytes) = (Nameless::default(), 0);
+        self.inode_count = 0;
+        self.byte_count = 0;
+        self.first = Ino(0);
+        self.nameless = Nameless::default();
+        self.own_bytes = 0;
         self.extent_before = None;
         Ok(())
     }
@@ -281,14 +284,14 @@ impl Audit {
     fn scan_batch(
         &mut self,
         view: &dyn View,
-        (from, to): (Bytes, Bytes),
+        range: KeyRange,
         limit: usize,
         mut each: impl FnMut(&mut Audit, &[u8], &Bytes) -> Result<ControlFlow<()>, ViewError>,
     ) -> Result<bool, ViewError> {
-        let from = self.cursor.take().unwrap_or(from);
+        let from = self.cursor.take().unwrap_or(range.start);
         let mut left = limit.max(1);
         let mut next = None;
-        records::scan(view, (from, to), |key, value| {
+        records::scan(view, from..range.end, |key, value| {
             if left == 0 || each(self, key, value)?.is_break() {
                 next = Some(Bytes::copy_from_slice(key));
                 return Ok(ControlFlow::Break(()));
@@ -303,14 +306,14 @@ impl Audit {
     }
 
     /// The window's key range within one table of the volume. `at` gives the first key of an inode.
-    fn windowed(&self, whole: (Bytes, Bytes), at: impl Fn(Ino) -> Bytes) -> (Bytes, Bytes) {
-        let to = if self.last == Ino(u64::MAX) { whole.1 } else { at(Ino(self.last.0 + 1)) };
-        (at(self.first), to)
+    fn windowed(&self, whole: KeyRange, at: impl Fn(Ino) -> Bytes) -> KeyRange {
+        let to = if self.last == Ino(u64::MAX) { whole.end } else { at(Ino(self.last.0 + 1)) };
+        at(self.first)..to
     }
 
     fn read_inodes(&mut self, view: &dyn View, limit: usize) -> Result<bool, ViewError> {
         let volume = self.volume();
-        let bounds = (keys::inode(volume, self.first), keys::inodes(volume).1);
+        let bounds = keys::inode(volume, self.first)..keys::inodes(volume).end;
         let counted = self.volumes[self.at].1.nameless;
         self.last = Ino(u64::MAX);
         let mut full = false;
@@ -344,7 +347,7 @@ impl Audit {
         }
         let whole = keys::all_dirents(volume);
         let (inside, bounds) = match self.stage {
-            Stage::Children => (true, self.windowed(whole, |ino| keys::dirents(volume, ino, None).0)),
+            Stage::Children => (true, self.windowed(whole, |ino| keys::dirents(volume, ino, None).start)),
             _ => (false, whole),
         };
         self.scan_batch(view, bounds, limit, |audit, key, value| {
@@ -382,7 +385,7 @@ impl Audit {
 
     fn read_extents(&mut self, view: &dyn View, limit: usize) -> Result<bool, ViewError> {
         let volume = self.volume();
-        let bounds = self.windowed(keys::all_extents(volume), |ino| keys::file_extents(volume, ino).0);
+        let bounds = self.windowed(keys::all_extents(volume), |ino| keys::file_extents(volume, ino).start);
         let clone = self.is_clone();
         self.scan_batch(&self.layers(view)?, bounds, limit, |audit, key, value| {
             let (ino, rest) = keys::ino_and_rest(key).map_err(|err| damaged(key, &err))?;
@@ -423,7 +426,7 @@ impl Audit {
 
     fn read_xattrs(&mut self, view: &dyn View, limit: usize) -> Result<bool, ViewError> {
         let volume = self.volume();
-        let bounds = self.windowed(keys::all_xattrs(volume), |ino| keys::xattrs(volume, ino).0);
+        let bounds = self.windowed(keys::all_xattrs(volume), |ino| keys::xattrs(volume, ino).start);
         self.scan_batch(view, bounds, limit, |audit, key, _| {
             let (ino, name) = keys::ino_and_rest(key).map_err(|err| damaged(key, &err))?;
             if let Some(inode) = audit.inodes.get_mut(&ino) {
@@ -507,7 +510,7 @@ impl Audit {
     }
 
     fn read_chunks(&mut self, view: &dyn View, limit: usize) -> Result<bool, ViewError> {
-        let bounds = (keys::chunk(self.first_chunk.0, self.first_chunk.1), keys::chunks().1);
+        let bounds = keys::chunk(self.first_chunk.0, self.first_chunk.1)..keys::chunks().end;
         self.last_chunk = None;
         let mut full = false;
         let finished = self.scan_batch(view, bounds, limit, |audit, key, value| {

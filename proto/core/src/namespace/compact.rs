@@ -70,12 +70,12 @@ pub fn waiting(
     after: Option<(VolumeId, Ino)>,
     limit: usize,
 ) -> Result<Vec<(VolumeId, Ino)>, ViewError> {
-    let (mut from, to) = keys::all_small();
+    let mut range = keys::all_small();
     if let Some((volume, ino)) = after {
-        from = [&keys::small(volume, ino)[..], &[0]].concat().into();
+        range.start = [&keys::small(volume, ino)[..], &[0]].concat().into();
     }
     let mut found = Vec::new();
-    records::scan(view, (from, to), |key, _| {
+    records::scan(view, range, |key, _| {
         if found.len() >= limit {
             return Ok(ControlFlow::Break(()));
         }

@@ -43,14 +43,14 @@ pub struct Freed {
 /// # Errors
 /// The store failed.
 pub fn freed(view: &dyn View, after: Option<(SpaceId, ChunkId)>, limit: usize) -> Result<Vec<Freed>, ViewError> {
-    let (mut from, to) = keys::all_freed();
+    let mut range = keys::all_freed();
     if let Some((space, chunk)) = after {
-        from = [&keys::freed(space, chunk)[..], &[0]].concat().into();
+        range.start = [&keys::freed(space, chunk)[..], &[0]].concat().into();
     }
     let mut found: Vec<Freed> = Vec::new();
     let imported = Imported::read(view)?;
     let mut known: Option<((SpaceId, ClientId), u64)> = None;
-    records::scan(view, (from, to), |key, value| {
+    records::scan(view, range, |key, value| {
         if found.len() >= limit {
             return Ok(ControlFlow::Break(()));
         }

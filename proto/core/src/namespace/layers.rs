@@ -181,17 +181,17 @@ impl Layer {
         let mut found = BTreeMap::new();
         let mut next = None;
         let mut left = limit;
-        records::scan(view, (from.clone(), to.clone()), |key, value| {
+        records::scan(view, from.clone()..to.clone(), |key, value| {
             if left == 0 {
                 next = Some(Bytes::copy_from_slice(key));
                 return Ok(ControlFlow::Break(()));
             }
             left -= 1;
-            let seen = match self.at {
+            let visible = match self.at {
                 Some(epoch) => born(key, value)? <= epoch,
                 None => true,
             };
-            if seen {
+            if visible {
                 found.insert(Bytes::copy_from_slice(key), value.clone());
             }
             Ok(ControlFlow::Continue(()))
@@ -202,39 +202,42 @@ impl Layer {
         // The last key scanned, whether its version for this snapshot is resolved, and how many of its versions were
         // skipped.
         let mut last = Bytes::new();
-        let mut settled = false;
-        let mut passed = 0;
-        let (start, end) = keys::past_between(self.volume, from, &to);
-        let mut go_on = Some(start);
-        while let Some(start) = go_on.take() {
-            records::scan(view, (start, end.clone()), |key, value| {
-                let (was, death) = keys::past_parts(key).map_err(|err| damaged(key, &err))?;
-                if was < *from {
+        let mut resolved = false;
+        let mut skipped = 0;
+        let old_versions = keys::past_between(self.volume, from, &to);
+        let mut seek_to = Some(old_versions.start);
+        while let Some(start) = seek_to.take() {
+            records::scan(view, start..old_versions.end.clone(), |key, value| {
+                let (record, death) = keys::past_parts(key).map_err(|err| damaged(key, &err))?;
+                if record < *from {
                     return Ok(ControlFlow::Continue(()));
                 }
-                if was != last {
+                if record != last {
                     if left == 0 {
-                        next = Some(was);
+                        next = Some(record);
                         return Ok(ControlFlow::Break(()));
                     }
-                    (last, settled, passed) = (was, false, 0);
+                    last = record;
+                    resolved = false;
+                    skipped = 0;
                 }
                 left = left.saturating_sub(1);
                 // The only candidate is the first version that died after the epoch.
-                if !settled && death > epoch {
-                    (settled, passed) = (true, 0);
+                if !resolved && death > epoch {
+                    resolved = true;
+                    skipped = 0;
                     if born(key, value)? <= epoch {
                         found.insert(last.clone(), value.clone());
                     }
                     return Ok(ControlFlow::Continue(()));
                 }
-                passed += 1;
-                if passed < SKIPS_BEFORE_SEEK {
+                skipped += 1;
+                if skipped < SKIPS_BEFORE_SEEK {
                     return Ok(ControlFlow::Continue(()));
                 }
-                let (later, behind) = keys::past_after(&last, epoch);
-                go_on = Some(if settled { behind } else { later });
-                passed = 0;
+                let later = keys::past_after(&last, epoch);
+                seek_to = Some(if resolved { later.end } else { later.start });
+                skipped = 0;
                 Ok(ControlFlow::Break(()))
             })?;
         }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::codec;
 use crate::codec::wire::{Code, CodecError};
 use crate::ids::{ChunkId, Ino, SpaceId, VolumeId};
-use crate::keys;
+use crate::keys::{self, KeyRange};
 use crate::name::{Name, XattrName};
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Attr, Dirent, Extent, Inode};
@@ -43,11 +43,11 @@ pub(crate) fn extent(key: &[u8], value: &[u8]) -> Result<Option<Extent>, ViewErr
 /// Scans until `each` breaks or fails.
 pub(crate) fn scan(
     view: &dyn View,
-    (from, to): (Bytes, Bytes),
+    range: KeyRange,
     mut each: impl FnMut(&[u8], &Bytes) -> Result<ControlFlow<()>, ViewError>,
 ) -> Result<(), ViewError> {
     let mut failed = None;
-    view.scan(&from, &to, &mut |key, value| match each(key, value) {
+    view.scan(&range.start, &range.end, &mut |key, value| match each(key, value) {
         Ok(flow) => flow,
         Err(err) => {
             failed = Some(err);

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 
 use crate::codec::wire::Code;
 use crate::ids::{ChunkId, Ino, SpaceId, VolumeId};
-use crate::keys;
+use crate::keys::{self, KeyRange};
 use crate::limits::COMPACT_FROM;
 use crate::mirror;
 use crate::namespace::inode::{Dirent, Extent, ExtentBody, Inode, Kind};
@@ -178,7 +178,9 @@ pub(crate) fn check_clone(
     head: &Head,
     own_bytes: u64,
 ) -> Result<Vec<String>, ViewError> {
-    let (mut findings, Some(origin)) = (Vec::new(), head.origin) else { return Ok(Vec::new()) };
+    let Some(origin) = head.origin else { return Ok(Vec::new()) };
+
+    let mut findings = Vec::new();
     if origin.is_below() && view.get(&keys::clone(origin.volume, origin.epoch, volume))?.is_none() {
         findings.push(format!("is a clone of volume {}, which has no record of it", origin.volume));
     }
@@ -262,11 +264,7 @@ fn recount_extents(
     Ok(())
 }
 
-fn all<T: Code>(
-    view: &dyn View,
-    bounds: (bytes::Bytes, bytes::Bytes),
-    born: bool,
-) -> Result<Vec<(Vec<u8>, T)>, ViewError> {
+fn all<T: Code>(view: &dyn View, bounds: KeyRange, born: bool) -> Result<Vec<(Vec<u8>, T)>, ViewError> {
     let mut found = Vec::new();
     records::scan(view, bounds, |key, value| {
         let value = if born {

@@ -72,11 +72,11 @@ pub fn scan(
 ) -> Result<Scanned, ViewError> {
     let mut page = Scanned::default();
     let mut read = 0;
-    for (start, end) in [keys::all_extents(volume), keys::past_extents(volume)] {
-        if page.next.is_some() || *from >= end {
+    for range in [keys::all_extents(volume), keys::past_extents(volume)] {
+        if page.next.is_some() || *from >= range.end {
             continue;
         }
-        records::scan(view, (start.max(from.clone()), end), |key, value| {
+        records::scan(view, range.start.max(from.clone())..range.end, |key, value| {
             if read == SCAN_RECORDS || page.misplaced.len() == MAX_MOVES {
                 page.next = Some(Bytes::copy_from_slice(key));
                 return Ok(ControlFlow::Break(()));
@@ -104,8 +104,7 @@ pub fn newest_copy(view: &dyn View, space: SpaceId, chunk: ChunkId) -> Result<Op
 
 /// The spaces and placement groups of the chunks whose reference counts `changes` write.
 pub fn referenced_pgs(changes: &Changes) -> impl Iterator<Item = (SpaceId, PgId)> {
-    let (from, to) = keys::chunks();
-    changes.range(from..to).filter_map(|(key, value)| {
+    changes.range(keys::chunks()).filter_map(|(key, value)| {
         let (space, _) = keys::space_chunk(key).ok()?;
         let reference: ChunkRef = codec::decode(value.as_ref()?).ok()?;
         Some((space, reference.pg))
@@ -118,7 +117,7 @@ pub(crate) fn apply(out: &mut Overlay<'_>, volume: VolumeId, moves: &[Move]) -> 
     let head = records::head(out, volume)?;
 
     let tables = [keys::all_extents(volume), keys::past_extents(volume)];
-    for one in moves.iter().filter(|one| tables.iter().any(|(start, end)| (start..end).contains(&&one.record))) {
+    for one in moves.iter().filter(|one| tables.iter().any(|table| table.contains(&one.record))) {
         apply_one(out, volume, &head, one)?;
     }
     Ok(Outcome::Stepped { more: false })

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use crate::codec;
 use crate::ids::{ChunkId, Ino, SpaceId, VolumeId};
-use crate::keys;
+use crate::keys::{self, KeyRange};
 use crate::limits::MAX_DEPTH;
 use crate::namespace::inode::{Dirent, Extent, ExtentBody};
 use crate::namespace::layers::Layers;
@@ -100,8 +100,10 @@ impl Search {
     /// The store failed, or a record does not decode.
     pub fn step(&mut self, view: &dyn View, limit: usize) -> Result<bool, ViewError> {
         let Some((volume, head)) = self.volumes.get(self.at) else { return Ok(false) };
+        let volume = *volume;
         // Use the layered view, so that a clone's inherited files are found too.
-        let (volume, view) = (*volume, &Layers::now(view, *volume, head)?);
+        let view = &Layers::now(view, volume, head)?;
+
         let finished = match self.stage {
             Stage::Extents | Stage::OldVersions => self.read_extents(view, volume, limit)?,
             Stage::Files | Stage::Directories => self.read_names(view, volume, limit)?,
@@ -128,14 +130,14 @@ impl Search {
     fn scan_batch(
         &mut self,
         view: &dyn View,
-        (from, to): (Bytes, Bytes),
+        range: KeyRange,
         limit: usize,
         mut each: impl FnMut(&mut Search, &[u8], &Bytes) -> Result<(), ViewError>,
     ) -> Result<bool, ViewError> {
-        let from = self.cursor.take().unwrap_or(from);
+        let from = self.cursor.take().unwrap_or(range.start);
         let mut left = limit.max(1);
         let mut next = None;
-        records::scan(view, (from, to), |key, value| {
+        records::scan(view, from..range.end, |key, value| {
             if left == 0 {
                 next = Some(Bytes::copy_from_slice(key));
                 return Ok(ControlFlow::Break(()));

@@ -98,9 +98,9 @@ pub(crate) fn get<T: Code>(view: &dyn View, key: &[u8]) -> Result<Option<T>, Vie
 }
 
 pub(crate) fn table<T: Code>(view: &dyn View, sample: &[u8]) -> Result<Vec<T>, ViewError> {
-    let (from, to) = keys::site_table(sample);
+    let range = keys::site_table(sample);
     let mut found = Ok(Vec::new());
-    view.scan(&from, &to, &mut |key, bytes| {
+    view.scan(&range.start, &range.end, &mut |key, bytes| {
         let Ok(records) = &mut found else { return ControlFlow::Break(()) };
         match decode(key, bytes) {
             Ok(record) => records.push(record),

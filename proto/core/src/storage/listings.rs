@@ -16,7 +16,7 @@ const PAGE_BYTES: usize = 1 << 20;
 /// # Errors
 /// The store failed.
 pub fn catalog(view: &dyn View, slot: SlotId, after: Ino) -> Result<Vec<CatalogEntry>, ViewError> {
-    let bounds = (keys::site_catalog(slot, Ino(after.0.saturating_add(1))), keys::site_catalog(slot, Ino(u64::MAX)));
+    let bounds = keys::site_catalog(slot, Ino(after.0.saturating_add(1)))..keys::site_catalog(slot, Ino(u64::MAX));
 
     let mut entries = Vec::new();
     let mut bytes = 0;
@@ -44,7 +44,7 @@ pub fn dependents(view: &dyn View, slot: SlotId, after: Ino) -> Result<Vec<(Ino,
 
     let mut found: Vec<(Ino, String)> = Vec::new();
     let mut bytes = 0;
-    records::scan(view, (first, keys::site_releases(slot).1), |key, value| {
+    records::scan(view, first..keys::site_releases(slot).end, |key, value| {
         let Some((version, _)) = keys::ino_and_rest(key).ok().filter(|_| key.len() == sample.len()) else {
             return Ok(ControlFlow::Continue(()));
         };

@@ -161,11 +161,11 @@ pub fn locate(view: &dyn View, space: SpaceId, chunk: ChunkId) -> Result<Option<
 /// # Errors
 /// The store failed.
 pub fn list(view: &dyn View, space: SpaceId, after: Option<ChunkId>, limit: usize) -> Result<Vec<Listed>, ViewError> {
-    let (first, end) = keys::locators_of(space);
-    let from = after.map_or(first, |after| Bytes::from([&keys::locator(space, after)[..], &[0]].concat()));
+    let all = keys::locators_of(space);
+    let from = after.map_or(all.start, |after| Bytes::from([&keys::locator(space, after)[..], &[0]].concat()));
 
     let mut found = Vec::new();
-    records::scan(view, (from, end), |key, value| {
+    records::scan(view, from..all.end, |key, value| {
         if found.len() == limit {
             return Ok(ControlFlow::Break(()));
         }
@@ -183,18 +183,18 @@ pub fn list(view: &dyn View, space: SpaceId, after: Option<ChunkId>, limit: usiz
 /// # Errors
 /// The store failed.
 pub fn spaces(view: &dyn View) -> Result<Vec<SpaceId>, ViewError> {
-    let (mut from, end) = keys::locators();
+    let mut range = keys::locators();
     let mut found = Vec::new();
     loop {
         let mut next = None;
-        records::scan(view, (from, end.clone()), |key, _| {
+        records::scan(view, range.clone(), |key, _| {
             next = Some(keys::space_chunk(key).map_err(|error| damaged(key, &error))?.0);
             Ok(ControlFlow::Break(()))
         })?;
 
         let Some(space) = next else { return Ok(found) };
         found.push(space);
-        from = keys::locators_of(space).1;
+        range.start = keys::locators_of(space).end;
     }
 }
 

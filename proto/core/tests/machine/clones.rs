@@ -84,9 +84,7 @@ fn map(group: &Group, volume: VolumeId, ino: Ino) -> Vec<Extent> {
     }
 }
 
-fn copy(source_volume: VolumeId, from: (Ino, u64), to: (Ino, u64), len: u64) -> Op {
-    let (source, source_offset) = from;
-    let (target, target_offset) = to;
+fn copy(source_volume: VolumeId, source: Ino, source_offset: u64, target: Ino, target_offset: u64, len: u64) -> Op {
     Op::CopyRange { source_volume, source, source_offset, target, target_offset, len }
 }
 
@@ -336,7 +334,7 @@ fn copy_range_reads_through_the_layers_of_the_source_volume() {
     let above = VolumeId(3);
     assert!(clone_of(&mut group, CLONE, &hole, above).reply.is_ok());
     for (source, extents) in [(above, vec![]), (VOLUME, vec![piece(0, chunk(CLIENT, 1), 100)])] {
-        let copied = on(&mut group, CLONE, copy(source, (file, 0), (target, 0), 100)).reply;
+        let copied = on(&mut group, CLONE, copy(source, file, 0, target, 0, 100)).reply;
         assert!(matches!(copied, Ok(Outcome::Copied { len: 100, .. })), "{copied:?}");
         assert_eq!(map(&group, CLONE, target), extents, "from volume {source}");
         assert_consistent(&group);
@@ -354,7 +352,7 @@ fn copy_range_over_its_inherited_source_is_short_and_resumable() {
     // The first piece overwrites the only reference to the second chunk, which is restored only at the end of the
     // command.
     for done in [0, 100] {
-        let op = copy(VOLUME, (file, done), (file, 100 + done), 200 - done);
+        let op = copy(VOLUME, file, done, file, 100 + done, 200 - done);
         let copied = on(&mut group, CLONE, op).reply;
         assert!(matches!(copied, Ok(Outcome::Copied { len: 100, .. })), "{copied:?}");
         assert_consistent(&group);

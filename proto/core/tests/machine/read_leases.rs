@@ -485,8 +485,8 @@ fn answer_from_before_a_directory_rename_is_not_cached() {
     readers[0].share(&mut group, &[Ino::ROOT, dir, below]);
     assert!(!readers[0].ask(&group, &stat).1);
     let mut rename = |readers: &mut [Reader], parent, from, to| {
-        let (name, new_name, mode) = (name(from), name(to), RenameMode::Replace);
-        let op = Op::Rename { parent, name, new_parent: Ino::ROOT, new_name, mode };
+        let mode = RenameMode::Replace;
+        let op = Op::Rename { parent, name: name(from), new_parent: Ino::ROOT, new_name: name(to), mode };
         group.time += 1_000;
         change(&mut group, readers, 0, &op).expect("renamed");
         group.query(stat.clone()).expect("it exists")
@@ -534,10 +534,12 @@ proptest! {
         let (mut plain, mut others, _) = shared();
         let mut dirs = vec![Ino::ROOT, dir, below];
         let mut files = vec![file];
-        let (mut from_memory, mut late): (usize, Vec<DelayedReply>) = (0, Vec::new());
+        let mut from_memory: usize = 0;
+        let mut late: Vec<DelayedReply> = Vec::new();
         for (at, (seed, who, looks, choice)) in seeds.iter().enumerate() {
             let time = 1_000_000 + 1_000 * at as u64;
-            (group.time, plain.time) = (time, time);
+            group.time = time;
+            plain.time = time;
             if choice & 3 == 0 {
                 readers[*looks].share(&mut group, &[dirs[usize::from(*choice) % dirs.len()], dir]);
             }

@@ -158,8 +158,10 @@ impl World {
         let named = &self.volumes[&of];
         let holder = &self.volumes[&taken.0];
         let mut tree = self.snapshots[&taken].1.without_orphans();
-        (tree.volume, tree.next) = (volume, holder.tree.next);
-        (tree.max_bytes, tree.max_inodes) = (named.tree.max_bytes, named.tree.max_inodes);
+        tree.volume = volume;
+        tree.next = holder.tree.next;
+        tree.max_bytes = named.tree.max_bytes;
+        tree.max_inodes = named.tree.max_inodes;
         let past = named.past.iter().copied().filter(|(_, epoch)| *epoch <= taken.1).collect();
         self.volumes.insert(volume, ModelVolume { tree, past, on: Some(taken) });
     }
@@ -222,7 +224,7 @@ impl World {
                 let mut was = self.snapshots[taken].1.clone();
                 was.volume = volume;
                 compare_nodes(&Reader { records, volume, at: Some(taken.1), origins: BTreeMap::new() }, &was);
-                compare_changes(records, volume, (taken.1, &was), (Epoch(0), &live.tree));
+                compare_changes(records, volume, taken.1, &was, Epoch(0), &live.tree);
             }
         }
         let mut audit = Audit::new(records, None, 5).expect("in-memory store");

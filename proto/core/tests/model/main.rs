@@ -173,7 +173,8 @@ impl Harness {
             let (max_bytes, max_inodes) = if seed.bits & 1 == 0 { (0, 0) } else { (300, 12) };
             let volume = self.tree.volume;
             self.own(Command::SetQuota { volume, max_bytes, max_inodes }).expect("a quota");
-            (self.tree.max_bytes, self.tree.max_inodes) = (max_bytes, max_inodes);
+            self.tree.max_bytes = max_bytes;
+            self.tree.max_inodes = max_inodes;
         }
     }
 
@@ -252,9 +253,11 @@ impl Harness {
     }
 
     fn op(&mut self, seed: &OpSeed) -> Op {
-        let name =
+        let name_of =
             |choice: u8| Name::parse(vec![b'a' + choice % 4; 1 + usize::from(choice / 64)]).expect("a valid name");
-        let (parent, name, new_name) = (self.dir(seed.inodes[0]), name(seed.names[0]), name(seed.names[1]));
+        let parent = self.dir(seed.inodes[0]);
+        let name = name_of(seed.names[0]);
+        let new_name = name_of(seed.names[1]);
         let mode = seed.mode & 0o7777 | if seed.bits & 0x8000 == 0 { 0o700 } else { 0 };
         let ino = self.known(seed.inodes[1]);
         let file = self.file(seed.inodes[1]);
@@ -293,7 +296,7 @@ impl Harness {
             15..=19 => {
                 let count = usize::from(seed.bits % 4);
                 let extents = seed.spans.iter().take(count).enumerate();
-                let extents = extents.map(|(nth, span)| self.extent(seed, file, nth, *span)).collect();
+                let extents = extents.map(|(nth, &(offset, len))| self.extent(seed, file, nth, offset, len)).collect();
                 Op::Commit(Commit {
                     ino: file,
                     extents,
@@ -338,7 +341,7 @@ impl Harness {
         self.chunks.iter().copied().filter(|chunk| !self.snapshots || named.contains(chunk)).collect()
     }
 
-    fn extent(&mut self, seed: &OpSeed, file: Ino, nth: usize, (offset, len): (u8, u8)) -> Extent {
+    fn extent(&mut self, seed: &OpSeed, file: Ino, nth: usize, offset: u8, len: u8) -> Extent {
         let len = u32::from(len) % 40 + 1;
         let known = self.known_chunks(file);
         let body = match (seed.bits >> (2 * nth)) % 4 {

@@ -169,7 +169,8 @@ impl Destination {
         while let Some(after) = next {
             let weighed = check::consistency_sum(&self.records, VOLUME, self.clock, &after).expect("in-memory store");
             let (some, more) = weighed.expect("the volume exists");
-            (sum, next) = (sum.wrapping_add(some), more);
+            sum = sum.wrapping_add(some);
+            next = more;
         }
         sum
     }

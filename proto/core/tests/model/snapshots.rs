@@ -108,8 +108,8 @@ impl World {
             let first = first.state();
             let last = last.state();
             let now = (Epoch(0), &self.pair.tree);
-            for (from, to) in [(first, last), (first, now), (last, now)] {
-                compare_changes(records, VOLUME, from, to);
+            for ((from, was), (to, is)) in [(first, last), (first, now), (last, now)] {
+                compare_changes(records, VOLUME, from, was, to, is);
             }
         }
         let mut audit = Audit::new(records, None, 5).expect("in-memory store");
@@ -122,8 +122,10 @@ impl World {
 pub(crate) fn compare_changes(
     records: &BTreeMap<Bytes, Bytes>,
     volume: VolumeId,
-    (from, was): (Epoch, &Tree),
-    (to, is): (Epoch, &Tree),
+    from: Epoch,
+    was: &Tree,
+    to: Epoch,
+    is: &Tree,
 ) {
     let query = Query::Changes { from, to, start: Bytes::new() };
     let answer = machine::query(records, volume, ClientId(0), &Cred::root(), &query);

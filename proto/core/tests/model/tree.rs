@@ -302,7 +302,7 @@ impl Tree {
                 Ok(Outcome::Removed { attr: self.attr(ino) })
             }
             Op::Rename { parent, name, new_parent, new_name, mode } => {
-                self.rename(cred, (parent.0, name.as_bytes()), (new_parent.0, new_name.as_bytes()), *mode)
+                self.rename(cred, parent.0, name.as_bytes(), new_parent.0, new_name.as_bytes(), *mode)
             }
             Op::Setattr { ino, set } => {
                 self.there(ino.0)?;
@@ -349,7 +349,7 @@ impl Tree {
                 Ok(Outcome::Attr(self.attr(ino.0)))
             }
             Op::CopyRange { source, source_offset, target, target_offset, len, .. } => {
-                self.copy(cred, (source.0, *source_offset), (target.0, *target_offset), *len)
+                self.copy(cred, source.0, *source_offset, target.0, *target_offset, *len)
             }
             Op::SetXattr { ino, name, value, mode } => {
                 self.there(ino.0)?;
@@ -479,7 +479,8 @@ impl Tree {
         let now = self.now;
         let node = self.node(dir);
         node.entries.insert(name.to_vec(), ino);
-        (node.mtime, node.ctime) = (now, now);
+        node.mtime = now;
+        node.ctime = now;
         Ok(Outcome::Created { attr: self.attr(ino), fresh: true })
     }
 
@@ -487,7 +488,8 @@ impl Tree {
         let now = self.now;
         let node = self.node(dir);
         let ino = node.entries.remove(name).expect("the entry exists");
-        (node.mtime, node.ctime) = (now, now);
+        node.mtime = now;
+        node.ctime = now;
         let node = self.node(ino);
         node.names -= 1;
         node.ctime = now;
@@ -501,13 +503,21 @@ impl Tree {
         dir == ino
     }
 
-    fn rename(&mut self, cred: &Cred, from: (u64, &[u8]), to: (u64, &[u8]), mode: RenameMode) -> Answer {
-        self.directory(from.0)?;
-        self.directory(to.0)?;
-        self.search(cred, from.0)?;
-        let ino = *self.nodes[&from.0].entries.get(from.1).ok_or(Refusal::NoEntry)?;
-        self.search(cred, to.0)?;
-        let there = self.nodes[&to.0].entries.get(to.1).copied();
+    fn rename(
+        &mut self,
+        cred: &Cred,
+        parent: u64,
+        name: &[u8],
+        new_parent: u64,
+        new_name: &[u8],
+        mode: RenameMode,
+    ) -> Answer {
+        self.directory(parent)?;
+        self.directory(new_parent)?;
+        self.search(cred, parent)?;
+        let ino = *self.nodes[&parent].entries.get(name).ok_or(Refusal::NoEntry)?;
+        self.search(cred, new_parent)?;
+        let there = self.nodes[&new_parent].entries.get(new_name).copied();
         if let (Some(there), RenameMode::NoReplace | RenameMode::WhiteoutNoReplace) = (there, mode) {
             return Err(Refusal::Exists { ino: Ino(there) });
         }
@@ -515,20 +525,20 @@ impl Tree {
             return Err(Refusal::NoEntry);
         }
         let is_dir = |ino: u64| self.nodes[&ino].kind == Kind::Directory;
-        if is_dir(ino) && there != Some(ino) && self.above(ino, to.0) {
+        if is_dir(ino) && there != Some(ino) && self.above(ino, new_parent) {
             return Err(Refusal::Loop { ino: Ino(ino) });
         }
-        if let Some(there) = there.filter(|there| *there != ino && is_dir(*there) && self.above(*there, from.0)) {
+        if let Some(there) = there.filter(|there| *there != ino && is_dir(*there) && self.above(*there, parent)) {
             let ino = Ino(there);
             return Err(if mode == RenameMode::Exchange { Refusal::Loop { ino } } else { Refusal::NotEmpty { ino } });
         }
         if there == Some(ino) {
             return Ok(Outcome::Renamed { attr: self.attr(ino), replaced: None });
         }
-        self.may_remove(cred, from.0, ino)?;
+        self.may_remove(cred, parent, ino)?;
         match there {
-            None => self.may(cred, to.0, 3)?,
-            Some(there) => self.may_remove(cred, to.0, there)?,
+            None => self.may(cred, new_parent, 3)?,
+            Some(there) => self.may_remove(cred, new_parent, there)?,
         }
         if let Some(there) = there.filter(|_| mode != RenameMode::Exchange) {
             match (is_dir(ino), is_dir(there)) {
@@ -540,7 +550,7 @@ impl Tree {
                 _ => {}
             }
         }
-        if from.0 != to.0 {
+        if parent != new_parent {
             if is_dir(ino) {
                 self.may(cred, ino, 2)?;
             }
@@ -551,23 +561,24 @@ impl Tree {
         let now = self.now;
         if mode == RenameMode::Exchange {
             let there = there.expect("checked above");
-            self.name(from.0, from.1, there)?;
-            self.name(to.0, to.1, ino)?;
-            self.node(there).parent = from.0;
+            self.name(parent, name, there)?;
+            self.name(new_parent, new_name, ino)?;
+            self.node(there).parent = parent;
             self.node(there).ctime = now;
         } else {
             if there.is_some() {
-                self.unname(to.0, to.1);
+                self.unname(new_parent, new_name);
             }
-            self.node(from.0).entries.remove(from.1);
-            (self.node(from.0).mtime, self.node(from.0).ctime) = (now, now);
-            self.name(to.0, to.1, ino)?;
+            self.node(parent).entries.remove(name);
+            self.node(parent).mtime = now;
+            self.node(parent).ctime = now;
+            self.name(new_parent, new_name, ino)?;
         }
-        self.node(ino).parent = to.0;
+        self.node(ino).parent = new_parent;
         self.node(ino).ctime = now;
         if matches!(mode, RenameMode::Whiteout | RenameMode::WhiteoutNoReplace) {
-            let whiteout = self.make(cred, from.0, Kind::CharDevice, 0);
-            self.name(from.0, from.1, whiteout)?;
+            let whiteout = self.make(cred, parent, Kind::CharDevice, 0);
+            self.name(parent, name, whiteout)?;
         }
         let replaced = there.filter(|_| mode != RenameMode::Exchange).map(|there| Box::new(self.attr(there)));
         Ok(Outcome::Renamed { attr: self.attr(ino), replaced })
@@ -627,7 +638,8 @@ impl Tree {
     fn written(&mut self, cred: &Cred, ino: u64) {
         let now = self.now;
         let node = self.node(ino);
-        (node.mtime, node.ctime) = (now, now);
+        node.mtime = now;
+        node.ctime = now;
         node.xattrs.remove(CAPABILITY);
         if cred.uid != 0 {
             drop_privilege(node);
@@ -680,27 +692,27 @@ impl Tree {
         if self.named().contains(&chunk) || fresh { Ok(()) } else { Err(Refusal::ChunkNotYours { why: String::new() }) }
     }
 
-    fn copy(&mut self, cred: &Cred, from: (u64, u64), to: (u64, u64), len: u64) -> Answer {
-        self.file(to.0)?;
-        self.file(from.0)?;
-        let len = len.min(self.nodes[&from.0].size.saturating_sub(from.1));
+    fn copy(&mut self, cred: &Cred, source: u64, from: u64, target: u64, to: u64, len: u64) -> Answer {
+        self.file(target)?;
+        self.file(source)?;
+        let len = len.min(self.nodes[&source].size.saturating_sub(from));
         if len == 0 {
-            return Ok(Outcome::Copied { len, attr: self.attr(to.0) });
+            return Ok(Outcome::Copied { len, attr: self.attr(target) });
         }
-        if from.0 == to.0 && from.1 < to.1 + len && to.1 < from.1 + len {
+        if source == target && from < to + len && to < from + len {
             return Err(Refusal::Invalid { why: String::new() });
         }
-        let source = self.nodes[&from.0].bytes.clone();
-        let node = self.node(to.0);
+        let bytes = self.nodes[&source].bytes.clone();
+        let node = self.node(target);
         for i in 0..len {
-            match source.get(&(from.1 + i)) {
-                Some(byte) => drop(node.bytes.insert(to.1 + i, *byte)),
-                None => drop(node.bytes.remove(&(to.1 + i))),
+            match bytes.get(&(from + i)) {
+                Some(byte) => drop(node.bytes.insert(to + i, *byte)),
+                None => drop(node.bytes.remove(&(to + i))),
             }
         }
-        node.size = node.size.max(to.1 + len);
-        self.written(cred, to.0);
-        Ok(Outcome::Copied { len, attr: self.attr(to.0) })
+        node.size = node.size.max(to + len);
+        self.written(cred, target);
+        Ok(Outcome::Copied { len, attr: self.attr(target) })
     }
 
     fn may_xattr(&self, cred: &Cred, ino: u64, name: &[u8]) -> Result<(), Refusal> {

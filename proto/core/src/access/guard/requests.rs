@@ -194,22 +194,22 @@ impl<'a> Judge<'a> {
             | Op::EndLedger { dir: ino } => self.change(*ino).map(drop),
             Op::Commit(commit) => check_chunks(client, op).map_err(Fail::from).and(self.write(commit.ino).map(drop)),
             Op::Truncate { ino, .. } | Op::Allocate { ino, .. } => self.write(*ino).map(drop),
-            Op::CopyRange { source_volume, source, target, .. } => self.copy((*source_volume, *source), *target),
+            Op::CopyRange { source_volume, source, target, .. } => self.copy(*source_volume, *source, *target),
             Op::CopyFromSnapshot { epoch, source, target, .. } => {
                 let source = self.place(Some(*epoch), *source)?;
                 self.share(&source, *target)
             }
             Op::Link { ino, parent, name } => self.link(*ino, *parent, name),
             Op::Rename { parent, name, new_parent, new_name, mode } => {
-                self.move_entry((*parent, name), (*new_parent, new_name))?;
+                self.move_entry(*parent, name, *new_parent, new_name)?;
                 if *mode == RenameMode::Exchange {
-                    self.move_entry((*new_parent, new_name), (*parent, name))
+                    self.move_entry(*new_parent, new_name, *parent, name)
                 } else {
                     Ok(())
                 }
             }
             Op::Switch(switch) => match &switch.source {
-                Source::Entry { parent, name } => self.move_entry((*parent, name), (switch.parent, &switch.name)),
+                Source::Entry { parent, name } => self.move_entry(*parent, name, switch.parent, &switch.name),
                 Source::Unnamed { ino, .. } => self.link(*ino, switch.parent, &switch.name),
                 Source::Nothing | Source::Inline { .. } | Source::Symlink { .. } => {
                     self.change_entry(switch.parent, &switch.name).map(drop)
@@ -276,13 +276,13 @@ impl<'a> Judge<'a> {
     fn change_entry(&mut self, parent: Ino, name: &Name) -> Result<Place, Fail> {
         let dir = self.reach(None, parent)?.named(name);
         let mut changed = dir.with(self.paths_through(&dir, name)?.into_iter().map(|(bound, _)| bound.policy));
-        if let Some((ino, Kind::Directory)) = self.look(parent, name)? {
+        if let Some((ino, Kind::Directory)) = self.lookup(parent, name)? {
             changed.policies.extend(self.bound_to(ino, false)?);
         }
         self.require(&changed, Write).map(|()| dir)
     }
 
-    fn look(&self, parent: Ino, name: &Name) -> Result<Option<(Ino, Kind)>, Fail> {
+    fn lookup(&self, parent: Ino, name: &Name) -> Result<Option<(Ino, Kind)>, Fail> {
         Ok(match records::dirent(&seen(self.view, self.volume, None)?, self.volume, parent, name)? {
             Some(Dirent::Inode { ino, kind }) => Some((ino, kind)),
             Some(Dirent::Junction(_)) | None => None,
@@ -294,7 +294,7 @@ impl<'a> Judge<'a> {
         self.require_open(&file, Write).map(|()| file)
     }
 
-    fn copy(&mut self, (volume, source): (VolumeId, Ino), target: Ino) -> Result<(), Fail> {
+    fn copy(&mut self, volume: VolumeId, source: Ino, target: Ino) -> Result<(), Fail> {
         if records::head(self.view, volume).ok().map(|head| head.space)
             != Some(records::head(self.view, self.volume)?.space)
         {
@@ -326,11 +326,11 @@ impl<'a> Judge<'a> {
         }
     }
 
-    fn move_entry(&mut self, (parent, name): (Ino, &Name), (new_parent, new_name): (Ino, &Name)) -> Result<(), Fail> {
+    fn move_entry(&mut self, parent: Ino, name: &Name, new_parent: Ino, new_name: &Name) -> Result<(), Fail> {
         let mut from = self.change_entry(parent, name)?;
         let to = self.change_entry(new_parent, new_name)?;
         let view = seen(self.view, self.volume, None)?;
-        let Some((ino, kind)) = self.look(parent, name)? else { return self.check_stays_governed(&from, &to) };
+        let Some((ino, kind)) = self.lookup(parent, name)? else { return self.check_stays_governed(&from, &to) };
 
         if kind == Kind::Directory {
             let carried = self.bound_to(ino, true)?;

@@ -6,13 +6,13 @@
 
 use std::ops::ControlFlow;
 
-use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Event, first_in};
+use crate::codec;
+use crate::keys::{self, KeyRange};
 use crate::namespace::records::{self, damaged};
 use crate::view::{Overlay, View, ViewError};
-use crate::{codec, keys};
 
 /// The state of one ring's indexes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -81,7 +81,7 @@ fn count(out: &mut Overlay<'_>, ring: bool, user: u64, change: i64) -> Result<()
     Ok(())
 }
 
-fn first_value(view: &dyn View, range: (Bytes, Bytes)) -> Result<u64, ViewError> {
+fn first_value(view: &dyn View, range: KeyRange) -> Result<u64, ViewError> {
     let mut first = None;
     records::scan(view, range, |key, value| {
         first = Some(codec::decode(value).map_err(|err| damaged(key, &err))?);

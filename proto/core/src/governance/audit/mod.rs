@@ -128,7 +128,7 @@ fn scan(
         return Ok(());
     }
 
-    records::scan(view, (keys::site_event(changes, range.start), keys::site_event(changes, range.end)), |key, value| {
+    records::scan(view, keys::site_event(changes, range.start)..keys::site_event(changes, range.end), |key, value| {
         let position = key.last_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
         Ok(each(position, codec::decode(value).map_err(|err| damaged(key, &err))?))
     })

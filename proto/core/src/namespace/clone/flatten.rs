@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::Origin;
 use crate::codec;
 use crate::ids::{Ino, VolumeId};
-use crate::keys;
+use crate::keys::{self, KeyRange};
 use crate::limits::{COMPACT_FROM, FLATTEN_STEP_RECORDS, STEP_RECORDS};
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::{Extent, ExtentBody, Inode};
@@ -72,10 +72,10 @@ pub(crate) fn step(out: &mut Overlay<'_>, volume: VolumeId) -> Result<Outcome, F
         out.remove(key);
         return Ok(Outcome::Stepped { more: false });
     };
-    let (first, end) = keys::versioned(volume);
-    let from = if from.is_empty() { first } else { from };
-    let next =
-        if origin.is_below() { copy(out, volume, &head, (from, end))? } else { remove_tombstones(out, (from, end))? };
+
+    let all = keys::versioned(volume);
+    let range = if from.is_empty() { all } else { from..all.end };
+    let next = if origin.is_below() { copy(out, volume, &head, range)? } else { remove_tombstones(out, range)? };
     if let Some(from) = next {
         out.put(key, codec::encode(&FlattenProgress { from }));
         return Ok(Outcome::Stepped { more: true });
@@ -99,13 +99,8 @@ pub(crate) fn step(out: &mut Overlay<'_>, volume: VolumeId) -> Result<Outcome, F
 }
 
 /// Copies a batch of inherited records. Returns the key to resume at.
-fn copy(
-    out: &mut Overlay<'_>,
-    volume: VolumeId,
-    head: &Head,
-    (from, end): (Bytes, Bytes),
-) -> Result<Option<Bytes>, Fail> {
-    let (copies, small, next) = select_batch(&*out, volume, head, (&from, &end))?;
+fn copy(out: &mut Overlay<'_>, volume: VolumeId, head: &Head, range: KeyRange) -> Result<Option<Bytes>, Fail> {
+    let (copies, small, next) = select_batch(&*out, volume, head, &range)?;
     let mut own: u64 = records::get(out, &keys::own(volume))?.unwrap_or_default();
     for (key, value) in copies {
         if keys::is_extent(&key) {
@@ -127,16 +122,11 @@ fn copy(
 /// The records to copy, the files to queue for compaction, and the key to resume at.
 type CopyBatch = (Vec<(Bytes, Bytes)>, BTreeSet<Ino>, Option<Bytes>);
 
-fn select_batch(
-    view: &dyn View,
-    volume: VolumeId,
-    head: &Head,
-    (from, end): (&Bytes, &Bytes),
-) -> Result<CopyBatch, Fail> {
+fn select_batch(view: &dyn View, volume: VolumeId, head: &Head, range: &KeyRange) -> Result<CopyBatch, Fail> {
     let mut copies = Vec::new();
     let mut small = BTreeSet::new();
     let Some(below) = Layers::now(view, volume, head)?.inherited() else { return Ok((copies, small, None)) };
-    let (found, next) = below.read_range(from, end, (FLATTEN_STEP_RECORDS / below.count()).max(1))?;
+    let (found, next) = below.read_range(&range.start, &range.end, (FLATTEN_STEP_RECORDS / below.count()).max(1))?;
     let mut last: Option<(Ino, Option<Inode>)> = None;
     for (key, value) in found {
         let Some(value) = value else { continue };
@@ -168,11 +158,11 @@ fn select_batch(
 }
 
 /// Removes a batch of tombstones. Returns the key to resume at.
-fn remove_tombstones(out: &mut Overlay<'_>, bounds: (Bytes, Bytes)) -> Result<Option<Bytes>, ViewError> {
+fn remove_tombstones(out: &mut Overlay<'_>, range: KeyRange) -> Result<Option<Bytes>, ViewError> {
     let mut gone = Vec::new();
     let mut looked = 0;
     let mut next = None;
-    records::scan(out, bounds, |key, value| {
+    records::scan(out, range, |key, value| {
         if looked == STEP_RECORDS {
             next = Some(Bytes::copy_from_slice(key));
             return Ok(ControlFlow::Break(()));

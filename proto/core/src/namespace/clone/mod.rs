@@ -85,10 +85,11 @@ pub(crate) fn make(out: &mut Overlay<'_>, volume: VolumeId, from: &Origin) -> Re
 }
 
 /// The volume that took `volume`'s snapshot of `epoch`: itself, or an ancestor if the snapshot is inherited.
-pub(crate) fn holder(view: &dyn View, volume: VolumeId, epoch: Epoch) -> Result<(VolumeId, Head), Fail> {
-    let (mut volume, mut head) = (volume, records::head(view, volume)?);
+pub(crate) fn holder(view: &dyn View, mut volume: VolumeId, epoch: Epoch) -> Result<(VolumeId, Head), Fail> {
+    let mut head = records::head(view, volume)?;
     while let Some(origin) = head.origin.filter(|origin| origin.is_below() && epoch <= origin.epoch) {
-        (volume, head) = (origin.volume, records::head(view, origin.volume)?);
+        volume = origin.volume;
+        head = records::head(view, volume)?;
     }
     Ok((volume, head))
 }

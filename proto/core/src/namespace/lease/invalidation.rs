@@ -125,9 +125,8 @@ pub fn announce(
     entry: &Entry,
     watches: impl Fn(&LeaseInfo) -> bool,
 ) -> Result<Option<Announcement>, ViewError> {
-    let (Command::Op { op, .. }, Some(Caller { client, .. })) = (&entry.command, &entry.caller) else {
-        return Ok(None);
-    };
+    let Command::Op { op, .. } = &entry.command else { return Ok(None) };
+    let Some(Caller { client, .. }) = &entry.caller else { return Ok(None) };
     if !op.footprint().invalidates {
         return Ok(None);
     }

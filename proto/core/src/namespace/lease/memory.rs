@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use crate::keys::KeyRange;
+
 /// The overhead of one record in bytes, on top of its key and value.
 const RECORD_COST: usize = 96;
 
@@ -17,22 +19,22 @@ pub(super) struct Memory {
 impl Memory {
     /// Sets a record, or removes it.
     pub(super) fn put(&mut self, key: Bytes, value: Option<Bytes>) {
-        let beside = key.len() + RECORD_COST;
+        let overhead = key.len() + RECORD_COST;
         let old = match value {
             Some(value) => {
-                self.bytes += beside + value.len();
+                self.bytes += overhead + value.len();
                 self.records.insert(key, value)
             }
             None => self.records.remove(&key),
         };
         if let Some(old) = old {
-            self.bytes -= beside + old.len();
+            self.bytes -= overhead + old.len();
         }
     }
 
     /// Removes all records in a key range.
-    pub(super) fn remove_all(&mut self, (from, to): (Bytes, Bytes)) {
-        let gone: Vec<Bytes> = self.records.range(from..to).map(|(key, _)| key.clone()).collect();
+    pub(super) fn remove_all(&mut self, range: KeyRange) {
+        let gone: Vec<Bytes> = self.records.range(range).map(|(key, _)| key.clone()).collect();
         for key in gone {
             self.put(key, None);
         }

@@ -267,7 +267,7 @@ impl ReadCache {
             // An inode that is not cached may still exist.
             _ => return None,
         }
-        let found = query::answer_from(&known, &self.head, (self.volume, ClientId(0)), cred, query);
+        let found = query::answer_from(&known, &self.head, self.volume, ClientId(0), cred, query);
         let answer = match found {
             Ok(answer) => Ok(answer),
             Err(Fail::Refused(refusal) | Fail::Unfinished(refusal)) => Err(refusal),
@@ -634,13 +634,13 @@ impl ReadCache {
 
     /// Evicts a file's entries in a directory.
     fn invalidate_names(&mut self, dir: Ino, file: Ino) {
-        let (from, to) = keys::dirents(self.volume, dir, None);
+        let range = keys::dirents(self.volume, dir, None);
         let is_other = |key: &Bytes, record: &Bytes| match records::born(key, record) {
             Ok(Dirent::Inode { ino, .. }) => ino != file,
             Ok(Dirent::Junction(_)) => true,
             Err(_) => false,
         };
-        let names = self.memory.records.range(from..to).filter(|(key, record)| !is_other(key, record));
+        let names = self.memory.records.range(range).filter(|(key, record)| !is_other(key, record));
         for key in names.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
             self.memory.put(key, None);
         }
@@ -665,5 +665,6 @@ fn is_stale(attr: &Attr, stale: &BTreeSet<Subject>) -> bool {
 /// Updates a directory's version and times after an entry changed. The child's ctime is the time of the log entry.
 fn touch(dir: &mut Inode, child: &Attr) {
     dir.version += 1;
-    (dir.mtime, dir.ctime) = (child.ctime, child.ctime);
+    dir.mtime = child.ctime;
+    dir.ctime = child.ctime;
 }

@@ -4,12 +4,10 @@
 
 use std::ops::ControlFlow;
 
-use bytes::Bytes;
-
 use super::{LeaseInfo, Requester, Reservations};
 use crate::codec;
 use crate::ids::{ClientId, Ino, SpaceId, VolumeId};
-use crate::keys;
+use crate::keys::{self, KeyRange};
 use crate::name::XattrName;
 use crate::namespace::records::{self, damaged};
 use crate::record::{HeldLeases, Holder, Lease};
@@ -222,7 +220,7 @@ fn infos(volume: VolumeId, dir: Ino, lease: &Lease) -> Vec<LeaseInfo> {
     lease.holders.iter().map(info).collect()
 }
 
-fn list(view: &dyn View, bounds: (Bytes, Bytes)) -> Result<Vec<LeaseInfo>, ViewError> {
+fn list(view: &dyn View, bounds: KeyRange) -> Result<Vec<LeaseInfo>, ViewError> {
     let mut found = Vec::new();
     records::scan(view, bounds, |key, value| {
         let (volume, dir) = parse_key(key)?;
@@ -233,7 +231,7 @@ fn list(view: &dyn View, bounds: (Bytes, Bytes)) -> Result<Vec<LeaseInfo>, ViewE
     Ok(found)
 }
 
-fn first(view: &dyn View, bounds: (Bytes, Bytes)) -> Result<Option<Ino>, ViewError> {
+fn first(view: &dyn View, bounds: KeyRange) -> Result<Option<Ino>, ViewError> {
     let mut found = None;
     records::scan(view, bounds, |key, _| {
         found = Some(parse_key(key)?.1);

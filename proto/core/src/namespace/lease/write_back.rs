@@ -479,9 +479,9 @@ impl WriteBackCache {
             return;
         }
         // Includes older generations, because no background step removes them from the cache.
-        let (from, to) = keys::file_extents(self.volume, ino);
+        let range = keys::file_extents(self.volume, ino);
         let mut chunks = BTreeSet::new();
-        for (key, value) in self.memory.records.range(from..to) {
+        for (key, value) in self.memory.records.range(range) {
             if let Ok(Extent { body: ExtentBody::Chunk { chunk, .. }, .. }) = records::born(key, value) {
                 chunks.insert(chunk);
             }

@@ -121,7 +121,7 @@ fn history(tx: &Tx<'_>, ledger: Ino) -> Result<(Ino, Inode), Fail> {
 /// Appends a record to a ledger's history. The first record has no change.
 pub(super) fn append(tx: &mut Tx<'_>, ledger: Ino, change: Option<Change<'_>>, note: &str) -> Result<(), Fail> {
     let (history, dir) = history(tx, ledger)?;
-    let text = record(tx.now, (tx.cred.uid, tx.cred.principal.0), change, note);
+    let text = record(tx.now, tx.cred.uid, tx.cred.principal.0, change, note);
     Refusal::check_size("the history record", text.len() as u64, MAX_INLINE.into())?;
     let (ino, inode) = switch::inline_file(tx, history, &dir, 0, &Bytes::from(text))?;
     tx.put_inode(ino, &sealed(inode, 0o444));
@@ -137,7 +137,7 @@ fn sealed(inode: Inode, mode: u16) -> Inode {
 }
 
 /// One line of JSON. Every replica must write the same bytes, so this text is part of the format.
-fn record(now: Timestamp, (uid, user): (u32, u64), change: Option<Change<'_>>, note: &str) -> String {
+fn record(now: Timestamp, uid: u32, user: u64, change: Option<Change<'_>>, note: &str) -> String {
     let (year, month, day) = now.date();
     let of_day = now.secs.rem_euclid(86_400);
     let hour = of_day / 3600;

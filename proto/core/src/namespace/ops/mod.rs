@@ -47,7 +47,7 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &Op) -> Result<Outcome, Fail> {
         Op::Unlink { parent, name } => unlink::unlink(tx, *parent, name),
         Op::Rmdir { parent, name } => rmdir::rmdir(tx, *parent, name),
         Op::Rename { parent, name, new_parent, new_name, mode } => {
-            rename::rename(tx, (*parent, name), (*new_parent, new_name), *mode)
+            rename::rename(tx, *parent, name, *new_parent, new_name, *mode)
         }
         Op::Setattr { ino, set } => setattr::setattr(tx, *ino, set),
         Op::Accessed { reads } => accessed::accessed(tx, reads),

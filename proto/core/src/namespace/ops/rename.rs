@@ -12,15 +12,17 @@ use crate::refusal::Refusal;
 
 pub(super) fn rename(
     tx: &mut Tx<'_>,
-    source: (Ino, &Name),
-    target: (Ino, &Name),
+    parent: Ino,
+    name: &Name,
+    new_parent: Ino,
+    new_name: &Name,
     mode: RenameMode,
 ) -> Result<Outcome, Fail> {
-    let source_dir = tx.directory(source.0)?;
-    let target_dir = tx.directory(target.0)?;
-    let (ino, inode) = tx.entry(source.0, &source_dir, source.1)?;
+    let source_dir = tx.directory(parent)?;
+    let target_dir = tx.directory(new_parent)?;
+    let (ino, inode) = tx.entry(parent, &source_dir, name)?;
     check_unsealed(&inode)?;
-    let replaced = match (tx.look(target.0, &target_dir, target.1)?, mode) {
+    let replaced = match (tx.look(new_parent, &target_dir, new_name)?, mode) {
         (Some(taken), RenameMode::NoReplace | RenameMode::WhiteoutNoReplace) => return Err(exists(taken).into()),
         (Some(Dirent::Junction(_)), _) => return Err(junction_busy().into()),
         (Some(Dirent::Inode { ino, .. }), _) => Some((ino, tx.inode(ino)?)),
@@ -32,13 +34,13 @@ pub(super) fn rename(
         return Err(Refusal::Sealed.into());
     }
     let other = replaced.as_ref().map(|(other, _)| *other);
-    if inode.kind == Kind::Directory && other != Some(ino) && tx.is_ancestor(ino, target.0)? {
+    if inode.kind == Kind::Directory && other != Some(ino) && tx.is_ancestor(ino, new_parent)? {
         return Err(Refusal::Loop { ino }.into());
     }
     if let Some((other, there)) = &replaced
         && there.kind == Kind::Directory
         && *other != ino
-        && tx.is_ancestor(*other, source.0)?
+        && tx.is_ancestor(*other, parent)?
     {
         let other = *other;
         return Err(if exchange { Refusal::Loop { ino: other } } else { Refusal::NotEmpty { ino: other } }.into());
@@ -58,28 +60,28 @@ pub(super) fn rename(
         }
     }
     // Moving a directory to another parent rewrites its `..`, which needs write permission on it.
-    if source.0 != target.0 {
+    if parent != new_parent {
         let moved = std::iter::once(&inode).chain(replaced.iter().filter(|_| exchange).map(|(_, there)| there));
         for moved in moved.filter(|moved| moved.kind == Kind::Directory) {
             access::may(tx.cred, moved, WRITE)?;
         }
     }
     let entry = |ino: Ino, inode: &Inode| Dirent::Inode { ino, kind: inode.kind };
-    tx.remove_name(source.0, source.1, entry(ino, &inode))?;
+    tx.remove_name(parent, name, entry(ino, &inode))?;
     if let Some((other, there)) = &replaced {
-        tx.remove_name(target.0, target.1, entry(*other, there))?;
+        tx.remove_name(new_parent, new_name, entry(*other, there))?;
     }
-    tx.add_name(target.0, target.1, entry(ino, &inode))?;
-    let attr = moved_to(tx, ino, inode, target.0);
+    tx.add_name(new_parent, new_name, entry(ino, &inode))?;
+    let attr = moved_to(tx, ino, inode, new_parent);
     if matches!(mode, RenameMode::Whiteout | RenameMode::WhiteoutNoReplace) {
-        let (whiteout, inode) = tx.new_inode(source.0, &source_dir, Kind::CharDevice, 0)?;
+        let (whiteout, inode) = tx.new_inode(parent, &source_dir, Kind::CharDevice, 0)?;
         tx.put_inode(whiteout, &inode);
-        tx.add_name(source.0, source.1, entry(whiteout, &inode))?;
+        tx.add_name(parent, name, entry(whiteout, &inode))?;
     }
     let replaced = match replaced {
         Some((other, there)) if exchange => {
-            tx.add_name(source.0, source.1, entry(other, &there))?;
-            moved_to(tx, other, there, source.0);
+            tx.add_name(parent, name, entry(other, &there))?;
+            moved_to(tx, other, there, parent);
             None
         }
         Some((other, there)) => Some(Box::new(tx.drop_link(other, there))),

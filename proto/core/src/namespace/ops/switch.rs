@@ -116,7 +116,7 @@ fn take_source(tx: &mut Tx<'_>, switch: &Switch, dir: &Inode, old: Option<&Entry
     };
     Ok(Some(match &switch.source {
         Source::Nothing => return Ok(None),
-        Source::Entry { parent, name } => detach(tx, (*parent, name), switch, old)?,
+        Source::Entry { parent, name } => detach(tx, *parent, name, switch, old)?,
         Source::Unnamed { ino, metadata } => {
             let inode = tx.file(*ino)?;
             if inode.nlink > 0 || !tx.is_linkable_orphan(*ino)? {
@@ -134,7 +134,7 @@ fn take_source(tx: &mut Tx<'_>, switch: &Switch, dir: &Inode, old: Option<&Entry
 }
 
 /// Removes the name of the entry that is moved.
-fn detach(tx: &mut Tx<'_>, (parent, name): (Ino, &Name), switch: &Switch, old: Option<&Entry>) -> Result<Entry, Fail> {
+fn detach(tx: &mut Tx<'_>, parent: Ino, name: &Name, switch: &Switch, old: Option<&Entry>) -> Result<Entry, Fail> {
     let dir = changeable(tx, parent, name)?;
     let (ino, inode) = tx.entry(parent, &dir, name)?;
     access::may_remove(tx.cred, &dir, &inode)?;

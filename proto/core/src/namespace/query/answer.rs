@@ -54,7 +54,8 @@ pub(crate) fn answer(
 pub(crate) fn answer_from(
     view: &dyn View,
     head: &Head,
-    (volume, client): (VolumeId, ClientId),
+    volume: VolumeId,
+    client: ClientId,
     cred: &Cred,
     query: &Query,
 ) -> Result<Answer, Fail> {

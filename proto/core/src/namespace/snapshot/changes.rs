@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::{NONE, of_epoch, owner};
 use crate::entry::Cred;
 use crate::ids::{Epoch, Ino, VolumeId};
-use crate::keys;
+use crate::keys::{self, KeyRange};
 use crate::limits::MAX_DIFF_MARKERS;
 use crate::name::Name;
 use crate::namespace::clone;
@@ -72,7 +72,8 @@ pub(super) fn changes(
     view: &dyn View,
     volume: VolumeId,
     cred: &Cred,
-    (from, to): (Epoch, Epoch),
+    from: Epoch,
+    to: Epoch,
     start: &Bytes,
 ) -> Result<Answer, Fail> {
     let head = records::head(view, volume)?;
@@ -94,12 +95,12 @@ pub(super) fn changes(
         // The diff must include acknowledged write-backs, so recall the write leases first.
         return Err(Refusal::Leased { volume, dir }.into());
     }
-    let (records, next) = changed_records(view, volume, (from, until), may_move, start)?;
+    let (records, next) = changed_records(view, volume, from, until, may_move, start)?;
     let was = Layers::at(view, volume, from)?;
     let is = if until.is_some() { Layers::at(view, volume, to)? } else { now };
     let mut changes = Changes::default();
     for key in &records {
-        compare(volume, key, (&was, &is), &mut changes)?;
+        compare(volume, key, &was, &is, &mut changes)?;
     }
     Ok(Answer::Changes { changes, next })
 }
@@ -111,15 +112,15 @@ fn marker_ranges(
     volume: VolumeId,
     from: Epoch,
     until: Option<Epoch>,
-) -> Result<Vec<(VolumeId, Bytes, Bytes)>, Fail> {
+) -> Result<Vec<(VolumeId, KeyRange)>, Fail> {
     let line = clone::line(view, volume)?;
     let mut found = Vec::new();
     for (nth, (holder, last)) in line.iter().enumerate().rev() {
         let began = line.get(nth + 1).map_or(NONE, |(_, epoch)| *epoch);
         let last = if nth == 0 { until } else { Some(until.map_or(*last, |until| until.min(*last))) };
-        let (first, end) = keys::changed_between(*holder, from.max(began), last);
-        if first < end {
-            found.push((*holder, first, end));
+        let range = keys::changed_between(*holder, from.max(began), last);
+        if !range.is_empty() {
+            found.push((*holder, range));
         }
     }
     Ok(found)
@@ -140,84 +141,80 @@ enum Phase {
 fn changed_records(
     view: &dyn View,
     volume: VolumeId,
-    (from, until): (Epoch, Option<Epoch>),
+    from: Epoch,
+    until: Option<Epoch>,
     may_move: bool,
     start: &Bytes,
 ) -> Result<(Vec<Bytes>, Bytes), Fail> {
     let mut found = Vec::new();
-    let mut looked = 0;
-    let stretches = marker_ranges(view, volume, from, until)?;
-    let parts = [Phase::Names, Phase::Inodes, Phase::NamesSince];
-    let begun = parts.into_iter().find(|part| start.first() == Some(&(*part as u8))).unwrap_or(Phase::Names);
+    let mut scanned = 0;
+    let ranges = marker_ranges(view, volume, from, until)?;
+    let phases = [Phase::Names, Phase::Inodes, Phase::NamesSince];
+    let first_phase = phases.into_iter().find(|phase| start.first() == Some(&(*phase as u8))).unwrap_or(Phase::Names);
     let rest = start.slice(start.len().min(1)..);
-    for part in parts {
+    for phase in phases {
         // A diff that fits in one page is atomic and needs no second pass.
-        if part < begun || part == Phase::NamesSince && (!may_move || start.is_empty()) {
+        if phase < first_phase || phase == Phase::NamesSince && (!may_move || start.is_empty()) {
             continue;
         }
-        let mut left = stretches.clone();
-        if part == begun && !rest.is_empty() {
-            let at = left.iter().position(|(_, first, end)| *first <= rest && rest < *end);
+        let mut left = ranges.clone();
+        if phase == first_phase && !rest.is_empty() {
+            let at = left.iter().position(|(_, range)| range.contains(&rest));
             left.drain(..at.unwrap_or(left.len()));
-            if let Some((_, first, _)) = left.first_mut() {
-                *first = rest.clone();
+            if let Some((_, first)) = left.first_mut() {
+                first.start = rest.clone();
             }
         }
-        for (holder, start, end) in left {
-            let next = scan_markers(view, (start, end), &mut looked, |_, epoch, key| {
+        for (holder, range) in left {
+            let next = scan_markers(view, range, &mut scanned, |_, epoch, key| {
                 // Within an epoch, markers sort as inodes, then entries, then extents and xattrs. The last two are
                 // skipped, because their inodes changed too.
-                let relevant = if part == Phase::Inodes { keys::is_inode(&key) } else { keys::is_dirent(&key) };
+                let relevant = if phase == Phase::Inodes { keys::is_inode(&key) } else { keys::is_dirent(&key) };
                 if relevant {
                     found.push(keys::moved(&key, volume));
                     return Ok(None);
                 }
-                let ahead = part != Phase::Inodes && keys::is_inode(&key);
-                let names = || keys::changed_names(holder, epoch).0;
-                Ok(Some(if ahead { names() } else { keys::changed_between(holder, epoch, None).0 }))
+                let ahead = phase != Phase::Inodes && keys::is_inode(&key);
+                let names = || keys::changed_names(holder, epoch).start;
+                Ok(Some(if ahead { names() } else { keys::changed_between(holder, epoch, None).start }))
             })?;
             if !next.is_empty() {
-                return Ok((found, [&[part as u8][..], &next[..]].concat().into()));
+                return Ok((found, [&[phase as u8][..], &next[..]].concat().into()));
             }
         }
     }
     Ok((found, Bytes::new()))
 }
 
-/// Visits change markers, with their epoch and record key, until `looked` reaches [`MAX_DIFF_MARKERS`]. Returns the
+/// Visits change markers, with their epoch and record key, until `scanned` reaches [`MAX_DIFF_MARKERS`]. Returns the
 /// cursor, which is empty at the end. `each` may return a key to skip ahead to.
 pub(super) fn scan_markers(
     view: &dyn View,
-    (mut start, end): (Bytes, Bytes),
-    looked: &mut usize,
+    mut range: KeyRange,
+    scanned: &mut usize,
     mut each: impl FnMut(&[u8], Epoch, Bytes) -> Result<Option<Bytes>, ViewError>,
 ) -> Result<Bytes, ViewError> {
-    while start < end {
-        let mut over = None;
+    while !range.is_empty() {
+        let mut skip_to = None;
         let mut next = Bytes::new();
-        records::scan(view, (start, end.clone()), |mark, _| {
-            if *looked == MAX_DIFF_MARKERS {
+        records::scan(view, range.clone(), |mark, _| {
+            if *scanned == MAX_DIFF_MARKERS {
                 next = Bytes::copy_from_slice(mark);
                 return Ok(ControlFlow::Break(()));
             }
-            *looked += 1;
+            *scanned += 1;
             let (epoch, record) = keys::changed_parts(mark).map_err(|err| damaged(mark, &err))?;
-            over = each(mark, epoch, record)?;
-            Ok(if over.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+            skip_to = each(mark, epoch, record)?;
+            Ok(if skip_to.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
         })?;
-        let Some(over) = over else { return Ok(next) };
-        start = over;
+        let Some(skip_to) = skip_to else { return Ok(next) };
+        range.start = skip_to;
     }
     Ok(Bytes::new())
 }
 
 /// Compares one record between two views.
-fn compare(
-    volume: VolumeId,
-    key: &[u8],
-    (was, is): (&dyn View, &dyn View),
-    found: &mut Changes,
-) -> Result<(), ViewError> {
+fn compare(volume: VolumeId, key: &[u8], was: &dyn View, is: &dyn View, found: &mut Changes) -> Result<(), ViewError> {
     let (ino, rest) = keys::ino_and_rest(key).map_err(|err| damaged(key, &err))?;
     if keys::is_dirent(key) {
         let before = records::get_born::<Dirent>(was, key)?;
@@ -226,13 +223,14 @@ fn compare(
             let name = keys::name_rest(rest).map_err(|err| damaged(key, &err))?;
             let name = Name::parse(Bytes::copy_from_slice(name));
             let name = name.map_err(|err| ViewError(format!("record {key:02x?}: {err}")))?;
-            let (was, is) = (target(volume, before, (was, is))?, target(volume, after, (is, was))?);
-            found.names.push(ChangedName { dir: ino, name, was, is });
+            let old = target(volume, before, was, is)?;
+            let new = target(volume, after, is, was)?;
+            found.names.push(ChangedName { dir: ino, name, was: old, is: new });
         }
         return Ok(());
     }
-    let Some(was) = named(was, volume, ino)? else { return Ok(()) };
-    let Some(is) = named(is, volume, ino)? else { return Ok(()) };
+    let Some(was) = linked_inode(was, volume, ino)? else { return Ok(()) };
+    let Some(is) = linked_inode(is, volume, ino)? else { return Ok(()) };
     let dir = is.parent;
     let was = attr(volume, ino, &was);
     let is = attr(volume, ino, &is);
@@ -246,16 +244,17 @@ fn compare(
 fn target(
     volume: VolumeId,
     dirent: Option<Dirent>,
-    (own, other): (&dyn View, &dyn View),
+    own: &dyn View,
+    other: &dyn View,
 ) -> Result<Option<Target>, ViewError> {
     let Some(dirent) = dirent else { return Ok(None) };
     let Dirent::Inode { ino, .. } = dirent else { return Ok(Some(Target { dirent, size: 0, in_both: false })) };
-    let size = named(own, volume, ino)?.map_or(0, |inode| inode.size);
-    let in_both = named(other, volume, ino)?.is_some();
+    let size = linked_inode(own, volume, ino)?.map_or(0, |inode| inode.size);
+    let in_both = linked_inode(other, volume, ino)?.is_some();
     Ok(Some(Target { dirent, size, in_both }))
 }
 
 /// An inode, unless it is missing or unlinked.
-fn named(view: &dyn View, volume: VolumeId, ino: Ino) -> Result<Option<Inode>, ViewError> {
+fn linked_inode(view: &dyn View, volume: VolumeId, ino: Ino) -> Result<Option<Inode>, ViewError> {
     Ok(records::inode_if(view, volume, ino)?.filter(|inode| inode.nlink > 0))
 }

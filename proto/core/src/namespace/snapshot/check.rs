@@ -39,7 +39,8 @@ impl SnapshotCheck {
             if records::get::<Epoch>(view, &keys::snapshot_name(volume, &name))? != Some(epoch) {
                 report(format!("the name index does not point to snapshot {name}"));
             }
-            (before, count) = (epoch, count + 1);
+            before = epoch;
+            count = count + 1;
             epochs.push(epoch);
             Ok(ControlFlow::Continue(()))
         })?;

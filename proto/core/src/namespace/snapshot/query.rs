@@ -41,7 +41,7 @@ pub(crate) fn answer(view: &dyn View, volume: VolumeId, cred: &Cred, query: &Que
             may(view, volume, cred, EXECUTE)?;
             Ok(Some(Answer::Schedule(schedule(view, volume)?)))
         }
-        Query::Changes { from, to, start } => changes(view, volume, cred, (*from, *to), start).map(Some),
+        Query::Changes { from, to, start } => changes(view, volume, cred, *from, *to, start).map(Some),
         Query::OnlyIn { epoch, start } => {
             may(view, volume, cred, EXECUTE)?;
             unique_bytes(view, volume, *epoch, start).map(Some)
@@ -82,7 +82,7 @@ fn at(view: &dyn View, volume: VolumeId, cred: &Cred, epoch: Epoch, query: &Quer
             Err(Refusal::Invalid { why: "this query is not supported on a snapshot".into() }.into())
         }
         // A snapshot is immutable, so leases are not checked.
-        query => query::answer_from(&Layers::at(view, volume, epoch)?, &head, (volume, ClientId(0)), cred, query),
+        query => query::answer_from(&Layers::at(view, volume, epoch)?, &head, volume, ClientId(0), cred, query),
     }
 }
 
@@ -126,10 +126,9 @@ fn list_mirrored(
     let mut query = query.clone();
     loop {
         let mut answer = at(view, volume, cred, epoch, &query)?;
-        let (Query::Readdir { after, limit, .. }, Answer::Entries { entries, end, .. }) = (&mut query, &mut answer)
-        else {
-            return Ok(answer);
-        };
+        let Query::Readdir { after, limit, .. } = &mut query else { return Ok(answer) };
+        let Answer::Entries { entries, end, .. } = &mut answer else { return Ok(answer) };
+
         let last = entries.last().map(|last| last.name.clone());
         entries.retain(|entry| matches!(entry.dirent, Dirent::Inode { .. }));
         // The last entry is the caller's cursor, so only the final page may be empty.
@@ -139,7 +138,8 @@ fn list_mirrored(
             return Ok(answer);
         }
         // Use full pages to skip a long run of junctions, however small the caller's limit.
-        (*after, *limit) = (last, MAX_READDIR);
+        *after = last;
+        *limit = MAX_READDIR;
     }
 }
 
@@ -171,12 +171,13 @@ fn list(view: &dyn View, volume: VolumeId, after: Option<&Name>, limit: u32) -> 
 fn unique_bytes(view: &dyn View, volume: VolumeId, epoch: Epoch, start: &Bytes) -> Result<Answer, Fail> {
     let (holder, _) = clone::holder(view, volume, epoch)?;
     let below = of_epoch(view, holder, epoch)?.before;
-    let (first, end) = keys::changed_between(holder, epoch, above(view, holder, epoch)?.map(|next| next.epoch));
+    let markers = keys::changed_between(holder, epoch, above(view, holder, epoch)?.map(|next| next.epoch));
     let mut bytes = 0;
-    let next = scan_markers(view, (first.max(start.clone()), end), &mut 0, |mark, death, record| {
+    let next = scan_markers(view, markers.start.max(start.clone())..markers.end, &mut 0, |mark, death, record| {
         if !keys::is_extent(&record) {
-            let (extents, _) = keys::changed_extents(holder, death);
-            return Ok(Some(if mark < &extents[..] { extents } else { keys::changed_between(holder, death, None).0 }));
+            let extents = keys::changed_extents(holder, death).start;
+            let skip_to = if mark < &extents[..] { extents } else { keys::changed_between(holder, death, None).start };
+            return Ok(Some(skip_to));
         }
         let past = keys::past(&record, death);
         if let Some(value) = view.get(&past)?

@@ -51,13 +51,13 @@ pub(crate) fn free(out: &mut Overlay<'_>, volume: VolumeId) -> Result<Outcome, F
     let below = above.as_ref().map_or(kept.newest, |above| above.before);
     let next = next_reclaiming(out, volume, gone)?;
     let until = above.map(|above| above.epoch).into_iter().chain(next).min();
-    let (mut from, to) = keys::changed_between(volume, gone, until);
+    let mut range = keys::changed_between(volume, gone, until);
     if !after.is_empty() {
-        from = [&after[..], &[0]].concat().into();
+        range.start = [&after[..], &[0]].concat().into();
     }
     let mut marks = Vec::new();
     let mut more = false;
-    records::scan(out, (from, to), |mark, _| {
+    records::scan(out, range, |mark, _| {
         if marks.len() == FREE_STEP_MARKERS {
             more = true;
             return Ok(ControlFlow::Break(()));

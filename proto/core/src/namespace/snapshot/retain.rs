@@ -1,8 +1,6 @@
 //! Copy-on-write: retains old versions of changed records for the snapshots that see them. In a clone, also turns the
 //! removal of an inherited record into a tombstone.
 
-use std::ops::Bound;
-
 use bytes::Bytes;
 
 use super::{NONE, Snapshot, SnapshotSummary, born};
@@ -36,10 +34,9 @@ pub(crate) fn keep(before: &dyn View, out: &mut Overlay<'_>, volume: VolumeId, h
     assert!(out.changed() <= MAX_CHANGES, "operations stay within the limit of changed records per command");
     let seen_before = Layers::now(before, volume, head)?;
     let below = seen_before.inherited();
-    let (from, to) = keys::versioned(volume);
-    let range = (Bound::Included(&from[..]), Bound::Excluded(&to[..]));
+    let range = keys::versioned(volume);
     let changed: Vec<(Bytes, Option<Bytes>)> =
-        out.changes().range::<[u8], _>(range).map(|(key, change)| (key.clone(), change.clone())).collect();
+        out.changes().range(range).map(|(key, change)| (key.clone(), change.clone())).collect();
     let mut visibility = Visibility { before: &seen_before, volume, newest: kept.newest, clone, inode: None };
     let held = kept.bytes;
     let mut own = UnsharedDelta::default();

@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use crate::ids::{ChunkId, Ino, SpaceId};
-use crate::keys;
+use crate::keys::{self, KeyRange};
 use crate::limits::{STEP_ORPHANS, STEP_RECORDS};
 use crate::mirror::copies;
 use crate::namespace::atime;
@@ -114,7 +114,7 @@ pub(crate) fn finish_truncation(tx: &mut Tx<'_>, ino: Ino) -> Result<Outcome, Fa
 type ExtentBatch = Vec<(u32, Extent)>;
 
 /// Up to `limit` extents in a key range, with their generations, and whether there are more.
-fn extent_batch(tx: &Tx<'_>, bounds: (Bytes, Bytes), limit: usize) -> Result<(ExtentBatch, bool), ViewError> {
+fn extent_batch(tx: &Tx<'_>, bounds: KeyRange, limit: usize) -> Result<(ExtentBatch, bool), ViewError> {
     let mut found = ExtentBatch::new();
     let mut more = false;
     records::scan(&tx.out, bounds, |key, value| {

@@ -530,7 +530,8 @@ fn a_lost_copy_is_rebuilt_on_a_node_with_free_space() {
 #[test]
 fn a_complete_member_serves_again_when_all_others_are_lost() {
     let mut map = pair();
-    let [first, second] = [node(1).replica(), node(2).replica()];
+    let first = node(1).replica();
+    let second = node(2).replica();
     // Node 2 goes down, and the single remaining copy acknowledges no writes. Then node 1 loses its data directory.
     let away = |replica, state| PgMember { replica, state };
     let members = vec![away(first, MemberState::Serving), away(second, MemberState::Away)];

@@ -36,8 +36,8 @@ impl WriteBackCache {
         match query {
             Query::Lookup { parent, name } => self.subdir(*parent, name).into_iter().collect(),
             Query::Readdir { dir, after, limit, with_attrs: true } => {
-                let (from, to) = keys::dirents(self.volume, *dir, after.as_ref());
-                let page = self.memory.records.range(from..to).take((*limit).clamp(1, MAX_READDIR) as usize);
+                let range = keys::dirents(self.volume, *dir, after.as_ref());
+                let page = self.memory.records.range(range).take((*limit).clamp(1, MAX_READDIR) as usize);
                 page.filter_map(|(key, value)| as_subdir(records::born(key, value).ok()?)).collect()
             }
             _ => Vec::new(),
