@@ -145,7 +145,8 @@ impl DatagramSocket for UdpDatagrams {
         let src_ip = self.reply_from.as_ref().and_then(|peers| peers.lock().get(&to).copied());
         let transmit = Transmit { destination: to, ecn: None, contents: datagrams, segment_size, src_ip };
         let sent = self.socket.try_io(Interest::WRITABLE, || self.state.try_send((&self.socket).into(), &transmit));
-        if let (Err(error), Some(peers)) = (&sent, &self.reply_from)
+        if let Err(error) = &sent
+            && let Some(peers) = &self.reply_from
             && error.kind() != io::ErrorKind::WouldBlock
         {
             // The machine may have lost that address.
@@ -167,7 +168,9 @@ impl DatagramSocket for UdpDatagrams {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 result => {
                     let [RecvMeta { len, stride: each, addr: from, dst_ip, .. }] = meta;
-                    if let (Some(peers), Some(local)) = (&self.reply_from, dst_ip) {
+                    if let Some(peers) = &self.reply_from
+                        && let Some(local) = dst_ip
+                    {
                         let mut peers = peers.lock();
                         if peers.len() >= MAX_PEERS {
                             peers.clear();

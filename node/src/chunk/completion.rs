@@ -113,7 +113,8 @@ fn change(landed: &CompletedWrite, changes: &mut Vec<(ChunkKey, Option<ChunkLoca
 
 /// Accounts for one completed record. Returns true if a segment may have become free.
 fn enter(state: &mut State, inner: &Inner, instance: SegmentInstance, offset: u64, record: &Record) -> bool {
-    let (key, put) = (record.key, |len: u32, supersedes| Entry { key: record.key, offset, len, put: true, supersedes });
+    let key = record.key;
+    let put = |len: u32, supersedes| Entry { key, offset, len, put: true, supersedes };
     let void = |key, len, target| Entry { key, offset, len, put: false, supersedes: Some(target) };
     match &record.body {
         Body::Put { len, replaces, .. } => enter_one(state, inner, instance, put(*len, *replaces)),

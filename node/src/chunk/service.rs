@@ -137,7 +137,7 @@ impl pb::chunk_server::Chunk for ChunkService {
     async fn locate(&self, request: Request<pb::LocateRequest>) -> Result<Response<pb::LocateReply>, Status> {
         let who = auth::who(&request);
         let request = request.into_inner();
-        authorise_read(&self.0, &who, (&request.envelope, request.space), &request.chunk, None)
+        authorise_read(&self.0, &who, &request.envelope, request.space, &request.chunk, None)
             .and_then(|()| check_unshared(&self.0, &who))
             .map_err(|refusal| to_status(&refusal))?;
         let reply = locate(&self.0, request).await.map_err(|refusal| to_status(&refusal))?;
@@ -162,7 +162,7 @@ impl pb::chunk_server::Chunk for ChunkService {
     async fn suspect(&self, request: Request<pb::SuspectRequest>) -> Result<Response<pb::SuspectReply>, Status> {
         let who = auth::who(&request);
         let request = request.into_inner();
-        authorise_read(&self.0, &who, (&request.envelope, request.space), &request.chunk, None)
+        authorise_read(&self.0, &who, &request.envelope, request.space, &request.chunk, None)
             .map_err(|refusal| to_status(&refusal))?;
         let reply = suspect(&self.0, request).map_err(|refusal| to_status(&refusal))?;
         Ok(Response::new(reply))
@@ -178,7 +178,9 @@ fn authorise(
     space: u64,
     right: u8,
 ) -> Result<(), Refusal> {
-    let (Some(key_store), Some(user)) = (shared.key_store.get(), who.user()) else { return Ok(()) };
+    let Some(key_store) = shared.key_store.get() else { return Ok(()) };
+    let Some(user) = who.user() else { return Ok(()) };
+
     let envelope = self::envelope(envelope)?;
     let asked = Asked { user: user.principal.id, client: ClientId(envelope.client), space: SpaceId(space), right };
     key_store.check_capability(&envelope.capability, asked).inspect_err(|refusal| count_denial(shared, refusal))
@@ -188,14 +190,20 @@ fn authorise(
 fn authorise_read(
     shared: &Shared,
     who: &Who,
-    (envelope, space): (&Option<pb::Envelope>, u64),
+    envelope: &Option<pb::Envelope>,
+    space: u64,
     chunk: &Option<pb::ChunkRef>,
     range: Option<(u32, u32)>,
 ) -> Result<(), Refusal> {
     let claims = envelope.as_ref().and_then(|envelope| Capability::decode(&envelope.capability));
     let ticketed = claims.is_some_and(|(claims, ..)| claims.rights & TICKETED != 0);
     authorise(shared, who, envelope, space, if ticketed { TICKETED } else { READ })?;
-    let (Some(key_store), Some(user), true) = (shared.key_store.get(), who.user(), ticketed) else { return Ok(()) };
+    if !ticketed {
+        return Ok(());
+    }
+    let Some(key_store) = shared.key_store.get() else { return Ok(()) };
+    let Some(user) = who.user() else { return Ok(()) };
+
     let envelope = self::envelope(envelope)?;
     let chunk = chunk_key(0, space, chunk)?.chunk;
     let asked =
@@ -325,7 +333,7 @@ pub(super) async fn authorised_get(
     request: pb::GetRequest,
 ) -> Result<Pieces, Refusal> {
     let range = Some((request.offset, request.len));
-    authorise_read(shared, who, (&request.envelope, request.space), &request.chunk, range)?;
+    authorise_read(shared, who, &request.envelope, request.space, &request.chunk, range)?;
     let turn = match (shared.key_store.get(), who.user()) {
         (Some(key_store), Some(user)) => {
             let resource = Resource::data(request.len.min(MAX_CHUNK).into(), &shared.map.index());

@@ -281,7 +281,8 @@ async fn invalid_puts_are_rejected() {
     wrong.chunk = None;
     assert!(matches!(three.send(0, wrong).await, Err(Refusal::Invalid { .. })));
     let mut wrong = three.put(1, 10);
-    (wrong.to_node, wrong.to_incarnation) = (1, 77);
+    wrong.to_node = 1;
+    wrong.to_incarnation = 77;
     assert!(matches!(three.send(0, wrong).await, Err(Refusal::WrongRecipient { .. })));
     assert_eq!(three.send(0, three.put(1, 10)).await, Ok(3));
     let other = pb::PutRequest { data: bytes(2, 10), ..three.put(1, 10) };

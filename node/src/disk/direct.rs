@@ -84,7 +84,7 @@ impl Direct {
         if self.end.take() != Some(offset) {
             file.read_exact_at(&mut room[..before], at)?;
         }
-        match write_through(direct, (room, before), parts, at, durable) {
+        match write_through(direct, room, before, parts, at, durable) {
             Ok(end) => self.end = Some(end),
             Err(error) if is_unsupported(&error) => {
                 tracing::debug!(%error, "direct I/O is unavailable");
@@ -96,11 +96,12 @@ impl Direct {
     }
 }
 
-/// Writes at `at` the bytes already in `room`, then the parts, then zeroes up to a block boundary. Returns the end of
-/// the parts, and leaves their partial last block in `room`.
+/// Writes at `at` the first `filled` bytes of `room`, then the parts, then zeroes up to a block boundary. Returns the
+/// end of the parts, and leaves their partial last block in `room`.
 fn write_through<'a>(
     file: &File,
-    (room, mut filled): (&mut [u8], usize),
+    room: &mut [u8],
+    mut filled: usize,
     parts: impl Iterator<Item = &'a [u8]>,
     mut at: u64,
     durable: bool,
@@ -109,10 +110,12 @@ fn write_through<'a>(
         while !part.is_empty() {
             let (now, later) = part.split_at(part.len().min(BUFFER_BYTES - filled));
             room[filled..filled + now.len()].copy_from_slice(now);
-            (part, filled) = (later, filled + now.len());
+            part = later;
+            filled += now.len();
             if filled == BUFFER_BYTES {
                 sys::write_all(file, &mut [IoSlice::new(room)], at, durable)?;
-                (at, filled) = (at + BUFFER_BYTES as u64, 0);
+                at += BUFFER_BYTES as u64;
+                filled = 0;
             }
         }
     }

@@ -145,7 +145,8 @@ impl MemDisk {
     pub fn crash(&self, seed: u64) {
         let mut inner = self.inner.lock();
         inner.incarnation += 1;
-        (inner.fail, inner.fail_flushes) = (None, false);
+        inner.fail = None;
+        inner.fail_flushes = false;
         for held in inner.held.take().into_iter().flatten() {
             // Writes that were still waiting may be partly applied too. Their callbacks never run.
             let _ = inner.write(held.number, held.offset, &held.parts, false);

@@ -153,7 +153,8 @@ impl Writer {
             {
                 // Update the state before the callbacks run, so that a retry from one of them sees the failure.
                 let mut queue = self.queue.lock();
-                (queue.dirty, queue.failed) = (dirty, failed);
+                queue.dirty = dirty;
+                queue.failed = failed;
             }
             for (job, result) in batch.into_iter().zip(results) {
                 job.into_done()(result);

@@ -130,7 +130,8 @@ impl Request<'_> {
     pub(crate) fn query(
         &self,
         view: &dyn View,
-        (client, cred): (ClientId, &Cred),
+        client: ClientId,
+        cred: &Cred,
         query: &Query,
     ) -> Result<(Result<Answer, Refusal>, Option<Verdict>), ViewError> {
         let run = || machine::query(view, self.volume, client, cred, query);
@@ -150,7 +151,8 @@ impl Request<'_> {
     pub(crate) fn reply(
         &self,
         group: &Group,
-        (client, query): (ClientId, &Query),
+        client: ClientId,
+        query: &Query,
         answer: Result<Answer, Refusal>,
         verdict: Option<Verdict>,
     ) -> Result<pb::QueryReply, Refusal> {
@@ -162,8 +164,11 @@ impl Request<'_> {
         );
         let mut answer = answer?;
         let Some(verdict) = verdict else { return Ok(weft_proto::convert::query_reply(&answer)) };
-        if let (Answer::Map { extents, more_from, .. }, true) = (&mut answer, verdict.withhold_data) {
-            (*extents, *more_from) = (Vec::new(), Some(0));
+        if verdict.withhold_data
+            && let Answer::Map { extents, more_from, .. } = &mut answer
+        {
+            *extents = Vec::new();
+            *more_from = Some(0);
         }
         let tickets = self.tickets(client, verdict.space, &answer);
         Ok(pb::QueryReply { guarded: true, tickets, ..weft_proto::convert::query_reply(&answer) })

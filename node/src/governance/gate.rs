@@ -14,9 +14,8 @@ use weft_core::site::MapIndex;
 
 use super::LiveRules;
 
-/// Requests in service under contention, and how long one keeps its slot.
-const METADATA_SLOTS: (usize, u64) = (8, 20_000);
-const DATA_SLOTS: (usize, u64) = (4, 100_000);
+const METADATA_SLOTS: Slots = Slots { count: 8, hold_us: 20_000 };
+const DATA_SLOTS: Slots = Slots { count: 4, hold_us: 100_000 };
 /// What a small read or write costs beyond its bytes.
 const DATA_OVERHEAD_BYTES: u64 = 4096;
 /// A request that waits longer is told to come again, before its client gives up on this node.
@@ -39,6 +38,14 @@ impl Resource {
     pub(crate) fn data(bytes: u64, map: &MapIndex) -> Resource {
         Resource::Data { bytes, servers: map.live_servers() }
     }
+}
+
+/// The concurrency limit of a gate.
+struct Slots {
+    /// Requests in service under contention.
+    count: usize,
+    /// How long a request keeps its slot.
+    hold_us: u64,
 }
 
 pub(super) struct Gate {
@@ -88,9 +95,14 @@ impl LiveRules {
 
     fn terms(&self, tenant: TenantId, resource: Resource) -> Option<(&Arc<Gate>, Share, u64)> {
         let rules = self.get();
-        let (known, _) = (rules.tenant(tenant), rules.tenants.first()?);
-        let (weight, max_ops, bandwidth) =
-            known.map_or((1, 0, 0), |known| (known.weight, known.max_ops, known.max_bandwidth));
+        if rules.tenants.is_empty() {
+            return None;
+        }
+
+        let known = rules.tenant(tenant);
+        let weight = known.map_or(1, |known| known.weight);
+        let max_ops = known.map_or(0, |known| known.max_ops);
+        let bandwidth = known.map_or(0, |known| known.max_bandwidth);
         Some(match resource {
             Resource::Metadata { ops } => (&self.metadata, Share { tenant, weight, rate: max_ops }, ops),
             Resource::Data { bytes, servers } => {
@@ -110,14 +122,15 @@ impl Gate {
         Gate::new(DATA_SLOTS)
     }
 
-    fn new((slots, hold_us): (usize, u64)) -> Arc<Gate> {
-        let state = State { queue: FairQueue::new(slots, hold_us), waiting: BTreeMap::new(), timer: None };
+    fn new(slots: Slots) -> Arc<Gate> {
+        let state = State { queue: FairQueue::new(slots.count, slots.hold_us), waiting: BTreeMap::new(), timer: None };
         Arc::new(Gate { state: Mutex::new(state), started: Instant::now() })
     }
 
     /// Changes the queue, and admits the requests that are due.
     fn change<T>(self: &Arc<Self>, change: impl FnOnce(&mut State, u64) -> T) -> T {
-        let (state, now) = (&mut *self.state.lock(), self.started.elapsed().as_micros() as u64);
+        let state = &mut *self.state.lock();
+        let now = self.started.elapsed().as_micros() as u64;
         let result = change(state, now);
         while let Some(id) = state.queue.pop(now) {
             // A request that has just timed out drops its turn itself.

@@ -119,8 +119,14 @@ async fn read(leader: &ClusterLeader, group: &Group, by: PrincipalId, ask: Gover
         }
         GovernAsk::Catalog { after, words } => {
             if let Some((user, detail)) = caller.clone().zip(words) {
-                let (user, tenant, action) = (user.name, user.tenant, action::SEARCH.into());
-                let event = Event { time_ms: now.millis(), user, tenant, action, detail, ..Event::default() };
+                let event = Event {
+                    time_ms: now.millis(),
+                    user: user.name,
+                    tenant: user.tenant,
+                    action: action::SEARCH.into(),
+                    detail,
+                    ..Event::default()
+                };
                 change(leader, group, PrincipalId(0), Change::Record(vec![event.bounded()])).await?;
             }
             catalog::page(view, &leader.map(), caller.as_ref(), after).map(GovernAnswer::Entries)

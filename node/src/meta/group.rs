@@ -11,7 +11,7 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit, watch};
 use tokio::time::Instant;
 use weft_core::codec;
 use weft_core::entry::{Caller, Command, Entry};
-use weft_core::ids::{GroupId, NodeId, ReplicaId, VolumeId};
+use weft_core::ids::{GroupId, Ino, NodeId, ReplicaId, VolumeId};
 use weft_core::image::intake::Mode;
 use weft_core::level::FeatureLevel;
 use weft_core::limits::MAX_COMMAND;
@@ -236,7 +236,7 @@ impl Group {
             (&Refusal::Leased { volume, dir }, _) => self.resolve_lease_conflict(proposal, (volume, dir)).await,
             (&Refusal::Undoing { volume }, _) => self.undo(volume, deadline).await.map(|()| true),
             (&Refusal::CutPending { ino }, &Command::Op { volume, .. }) => {
-                self.finish_truncation(proposal, (volume, ino)).await
+                self.finish_truncation(proposal, volume, ino).await
             }
             _ => Ok(false),
         }
@@ -305,7 +305,12 @@ impl Group {
     }
 
     /// Proposes steps to finish a file's pending truncation. Returns whether it is finished.
-    async fn finish_truncation(&self, proposal: &mut Proposal<'_>, (volume, ino): InodeKey) -> Result<bool, Refusal> {
+    async fn finish_truncation(
+        &self,
+        proposal: &mut Proposal<'_>,
+        volume: VolumeId,
+        ino: Ino,
+    ) -> Result<bool, Refusal> {
         let deadline = proposal.deadline;
         while proposal.truncation_steps < MAX_TRUNCATION_STEPS {
             proposal.truncation_steps += 1;

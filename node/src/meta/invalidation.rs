@@ -69,8 +69,10 @@ impl Invalidations {
     /// Opens an invalidation and wakes its recipients. Returns `None` if too many are open.
     fn send(
         self: &Arc<Self>,
-        (term, leader): (u64, NodeId),
-        (volume, notice): (VolumeId, LeaseInvalidation),
+        term: u64,
+        leader: NodeId,
+        volume: VolumeId,
+        notice: LeaseInvalidation,
         notifiers: BTreeMap<ClientId, Arc<Notify>>,
     ) -> Option<InvalidationGuard> {
         let mut table = self.table.lock();
@@ -176,7 +178,8 @@ impl Group {
     /// Plans the invalidation for a mutation, if one is sufficient. Planning is a dry run of the mutation, so it is
     /// skipped unless a lease conflict is likely.
     fn plan(&self, entry: &Entry, was_refused: bool) -> Result<Option<Announcement>, Refusal> {
-        let (Command::Op { volume, .. }, Some(caller)) = (&entry.command, &entry.caller) else { return Ok(None) };
+        let Command::Op { volume, .. } = &entry.command else { return Ok(None) };
+        let Some(caller) = &entry.caller else { return Ok(None) };
         if !was_refused && !self.leases().lock().is_watched(*volume) {
             return Ok(None);
         }
@@ -199,8 +202,7 @@ impl Group {
         let term = self.led_term()?;
         let sessions = || plan.leases.iter().map(|lease| (lease.client, lease.space));
         let notifiers = sessions().map(|key| (key.0, self.leases().lock().wanted(key).notify)).collect();
-        let given =
-            self.notices().send((term, self.consensus().me().node), (volume, plan.notice.clone()), notifiers)?;
+        let given = self.notices().send(term, self.consensus().me().node, volume, plan.notice.clone(), notifiers)?;
         self.lease_counts().noticed();
         for lease in &plan.leases {
             let mut leases = self.leases().lock();
@@ -241,7 +243,7 @@ mod tests {
 
     fn send(notices: &Arc<Invalidations>) -> Option<InvalidationGuard> {
         let notice = LeaseInvalidation { dirs: vec![Ino(7)], files: Vec::new() };
-        notices.send((1, NodeId(1)), (VOLUME, notice), CLIENTS.map(|client| (client, Arc::default())).into())
+        notices.send(1, NodeId(1), VOLUME, notice, CLIENTS.map(|client| (client, Arc::default())).into())
     }
 
     #[test]

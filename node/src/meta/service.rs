@@ -125,7 +125,9 @@ impl MetaService {
         find: impl Fn(&MapIndex) -> Option<&Volume>,
         what: impl Display,
     ) -> Result<(), Refusal> {
-        let (Some(Guard { map, .. }), Some(user)) = (&self.guard, who.user()) else { return Ok(()) };
+        let Some(Guard { map, .. }) = &self.guard else { return Ok(()) };
+        let Some(user) = who.user() else { return Ok(()) };
+
         match find(&map.index()) {
             Some(volume) if !user.principal.sees(volume.tenant) => Err(Refusal::NoVolume { what: what.to_string() }),
             // For a volume that is not in the map yet, only users without a tenant restriction are passed on to the
@@ -170,7 +172,9 @@ impl MetaService {
         group: &Group,
         &Envelope { client, space, .. }: &Envelope,
     ) -> Result<Bytes, Refusal> {
-        let (Some(Guard { key_store, .. }), Some(user)) = (&self.guard, who.user()) else { return Ok(Bytes::new()) };
+        let Some(Guard { key_store, .. }) = &self.guard else { return Ok(Bytes::new()) };
+        let Some(user) = who.user() else { return Ok(Bytes::new()) };
+
         Ok(match group.read_local(|view| labels::Guard::exists(view, space))? {
             true => key_store.guarded_capability(&user.principal, client, space),
             false => key_store.capability(&user.principal, client, space),
@@ -197,7 +201,8 @@ impl MetaService {
         if !matches!(parsed.op, Op::Held { .. }) {
             self.check_not_deleted(parsed.volume).await?;
         }
-        if let (Op::Mirror(MirrorOp::Follow { .. }), Some(user)) = (&parsed.op, who.user())
+        if let Op::Mirror(MirrorOp::Follow { .. }) = &parsed.op
+            && let Some(user) = who.user()
             && !user.principal.is_cluster_admin()
         {
             // The source site trusts this site as a whole, regardless of the requesting user.
@@ -207,7 +212,9 @@ impl MetaService {
         if let Op::TakeSnapshot { also, .. } = &parsed.op {
             also.iter().try_for_each(|id| self.check_visible(&who, *id))?;
         }
-        if let (Op::MakeJunction { slot, .. }, Some(Guard { map, .. })) = (&parsed.op, &self.guard) {
+        if let Op::MakeJunction { slot, .. } = &parsed.op
+            && let Some(Guard { map, .. }) = &self.guard
+        {
             // This node must know the target's tenant before the junction exists.
             map.watch_until(MAP_WAIT, |_| map.index().volumes_of(slot.space).next().is_some()).await;
         }
@@ -283,7 +290,9 @@ impl MetaService {
             }
             OptionFuture::from(event.filter(|_| outcome.is_ok()).map(|event| request.record(event))).await;
         }
-        if let (Ok(_), Some(what)) = (&outcome, follows) {
+        if outcome.is_ok()
+            && let Some(what) = follows
+        {
             self.note("volume follows", by, parsed.volume, &what);
         }
         match &outcome {
@@ -310,11 +319,11 @@ impl MetaService {
         let cred = parsed.envelope.cred();
         let deadline = Instant::now() + limit(&parsed.envelope);
         let run = |view: &dyn View, query: &Query| match &request {
-            Some(request) => request.query(view, (client, cred), query),
+            Some(request) => request.query(view, client, cred, query),
             None => Ok((machine::query(view, volume, client, cred, query)?, None)),
         };
         let reply = |query: &Query, answer: Result<Answer, Refusal>, verdict| match &request {
-            Some(request) => request.reply(&group, (client, query), answer, verdict),
+            Some(request) => request.reply(&group, client, query, answer, verdict),
             None => Ok(convert::query_reply(&answer?)),
         };
         if let Query::Obstacle { ino, lock, wait: true } = &parsed.query {

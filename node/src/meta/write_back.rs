@@ -37,7 +37,9 @@ impl DeniedItems {
 /// because the client has already acknowledged them to applications.
 pub(super) fn admit_held(who: &Who, op: &mut Op) -> DeniedItems {
     let mut out = DeniedItems::default();
-    let (Some(user), Op::Held { items, .. }) = (who.user(), op) else { return out };
+    let Some(user) = who.user() else { return out };
+    let Op::Held { items, .. } = op else { return out };
+
     let all = std::mem::take(items);
     for (place, mut item) in (0..).zip(all) {
         match user.principal.speak(&item.cred) {

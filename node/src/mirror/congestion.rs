@@ -202,7 +202,8 @@ mod tests {
                 }
                 let (sent, acked_at) = self.flying.pop_front().expect("the window is never zero");
                 self.now = self.now.max(acked_at);
-                (passed, longest) = (passed + 1, longest.max((acked_at - sent).as_millis()));
+                passed += 1;
+                longest = longest.max((acked_at - sent).as_millis());
                 match passed % 100 {
                     0 => self.window.on_congestion_event(self.now, sent, false, MTU.into()),
                     _ => self.window.acked(self.now, sent, MTU.into(), false),

@@ -117,7 +117,8 @@ impl Mirrors {
     /// TLS settings that offer the protocol of every feature level.
     fn tls(&self, held: &Identity) -> Result<SiteTls, VerifyError> {
         let mut tls = SiteTls::new(held, ALPN, self.now())?;
-        (tls.client.alpn_protocols, tls.server.alpn_protocols) = (alpn_names(), alpn_names());
+        tls.client.alpn_protocols = alpn_names();
+        tls.server.alpn_protocols = alpn_names();
         Ok(tls)
     }
 

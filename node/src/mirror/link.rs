@@ -114,7 +114,7 @@ impl Link {
             Err(_) => return Err(timed_out()),
         };
         let mut bytes = BytesMut::new();
-        while let Some(piece) = self.next(&mut receive, pace, (RESPONSE_TIMEOUT, RESPONSE_TIMEOUT)).await? {
+        while let Some(piece) = self.next(&mut receive, pace, RESPONSE_TIMEOUT, RESPONSE_TIMEOUT).await? {
             if bytes.len() + piece.len() > MAX_TOLD {
                 return Err(too_large(bytes.len() + piece.len(), MAX_TOLD));
             }
@@ -137,7 +137,8 @@ impl Link {
         &self,
         receive: &mut RecvStream,
         pace: &RateLimiter,
-        (within, longest): (Duration, Duration),
+        within: Duration,
+        longest: Duration,
     ) -> Result<Option<Bytes>, Refusal> {
         let mut last_frames = None;
         let mut waited = Duration::ZERO;
@@ -224,8 +225,7 @@ impl Link {
         let mut known = false;
         let mut unpacker = None;
         while got.len() < len as usize {
-            let Some(mut piece) = self.next(&mut receive, pace, (CHUNK_IDLE_TIMEOUT, CHUNK_QUEUE_TIMEOUT)).await?
-            else {
+            let Some(mut piece) = self.next(&mut receive, pace, CHUNK_IDLE_TIMEOUT, CHUNK_QUEUE_TIMEOUT).await? else {
                 return Err(Refusal::BadSum { what: "a chunk from the other site: truncated".into() });
             };
             if !known {

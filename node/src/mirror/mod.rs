@@ -109,7 +109,9 @@ pub(crate) async fn run(mirrors: Arc<Mirrors>, mut stop: watch::Receiver<bool>) 
             rest(&mirrors.groups, &mut directories).await;
             let map = mirrors.map.get();
             if map.peers.is_empty() && !mirrors.is_inviting() {
-                (running, called, listeners) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
+                running = BTreeMap::new();
+                called = BTreeMap::new();
+                listeners = Vec::new();
                 mirrors.shut();
                 continue;
             }

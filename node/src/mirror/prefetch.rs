@@ -23,7 +23,12 @@ const MAX_CACHED_ENDS: usize = 256;
 const MAX_CURSOR_BYTES: usize = 1024;
 
 /// A volume, and the epochs of the two snapshots that are compared.
-pub(super) type Difference = (VolumeId, Epoch, Epoch);
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Difference {
+    pub(super) volume: VolumeId,
+    pub(super) from: Epoch,
+    pub(super) to: Epoch,
+}
 
 /// Prefetches the pages after the current one. Dropping it cancels the requests.
 pub(super) struct Prefetcher {
@@ -40,7 +45,7 @@ impl Prefetcher {
         Prefetcher {
             of,
             max_ahead: max_ahead.min(MAX_SKIP.into()) as u32,
-            is_long: of.1 == Epoch(0),
+            is_long: of.from == Epoch(0),
             asked: VecDeque::new(),
         }
     }
@@ -55,7 +60,7 @@ impl Prefetcher {
         A: Fn(MirrorRequest) -> F,
         F: Future<Output = Result<MirrorResponse, Refusal>> + Send + 'static,
     {
-        let (volume, from, to) = self.of;
+        let Difference { volume, from, to } = self.of;
         let early = self.asked.pop_front();
         if std::mem::replace(&mut self.is_long, true) {
             for skip in self.asked.len() as u32 + 1..=self.max_ahead {
@@ -103,7 +108,8 @@ impl PageEnds {
     pub(super) async fn page<F: Future<Output = Result<Page, Refusal>>>(
         &self,
         of: Difference,
-        (mut at, mut skip): (DeltaCursor, u32),
+        mut at: DeltaCursor,
+        mut skip: u32,
         build: impl Fn(DeltaCursor) -> F,
     ) -> Result<Option<(DeltaCursor, Page)>, Refusal> {
         if skip > MAX_SKIP {
@@ -126,7 +132,8 @@ impl PageEnds {
                 }
             };
             let Some(next) = next else { return Ok(None) };
-            (at, skip) = (next, skip - 1);
+            at = next;
+            skip -= 1;
         }
     }
 }
@@ -148,7 +155,7 @@ mod tests {
 
     use super::*;
 
-    const OF: Difference = (VolumeId(1), Epoch(0), Epoch(2));
+    const OF: Difference = Difference { volume: VolumeId(1), from: Epoch(0), to: Epoch(2) };
     const TRIP: Duration = Duration::from_millis(50);
     const RECORDS: u8 = 90;
 
@@ -169,10 +176,10 @@ mod tests {
             async move {
                 let response = match ask {
                     MirrorRequest::Page { place, .. } => {
-                        ends.page(OF, (place, 0), build).await?.map(|(_, page)| MirrorResponse::Page(page))
+                        ends.page(OF, place, 0, build).await?.map(|(_, page)| MirrorResponse::Page(page))
                     }
                     MirrorRequest::Later { place, skip, .. } if knows_later => ends
-                        .page(OF, (place, skip), build)
+                        .page(OF, place, skip, build)
                         .await?
                         .map(|(at, page)| MirrorResponse::Later { at, page: page.into() }),
                     _ => return Err(Refusal::Invalid { why: "unknown request".into() }),

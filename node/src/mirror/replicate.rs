@@ -38,7 +38,7 @@ use super::chunks::FetchError;
 use super::lazy::require_lazy;
 use super::link::{Link, RemoteChunk, unexpected};
 use super::policies::Governance;
-use super::prefetch::Prefetcher;
+use super::prefetch::{Difference, Prefetcher};
 use super::serve::step;
 use crate::chunk::RateLimiter;
 use crate::chunk::index::ChunkKey;
@@ -133,7 +133,8 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, group: Arc<Group>, volume: Volume
                 if let Refusal::SessionEnded { .. } | Refusal::NoSession { .. } | Refusal::ChunkNotYours { .. } =
                     refusal
                 {
-                    (follow.uploader, follow.stored) = (None, BTreeMap::new());
+                    follow.uploader = None;
+                    follow.stored = BTreeMap::new();
                 }
                 tracing::info!(%volume, source = %source(&target), %refusal, "mirror failed; will retry");
                 follow.record_error(&target, &refusal).await;
@@ -221,7 +222,10 @@ impl Replicator {
             // If the source is unreachable, the operator can run `weft mirror delete` there.
             let _ = tokio::time::timeout(RELEASE_TIMEOUT, self.release(former, 0)).await;
         }
-        (self.link, self.leader, self.polled_at, self.reported_at) = (None, None, None, None);
+        self.link = None;
+        self.leader = None;
+        self.polled_at = None;
+        self.reported_at = None;
     }
 
     async fn record_status(&self, current: Option<Timestamp>, last_error: String) -> Result<(), Refusal> {
@@ -257,7 +261,9 @@ impl Replicator {
             }
             _ if target.state != State::Running || !target.terms.open(now) => {
                 // On resumption, poll at once and record the result.
-                (self.link, self.polled_at, self.reported_at) = (None, None, None);
+                self.link = None;
+                self.polled_at = None;
+                self.reported_at = None;
                 Ok(CHECK_INTERVAL)
             }
             _ if self.mirrors.groups.is_packed() => {
@@ -463,7 +469,10 @@ impl Replicator {
         }
         // On a rate-limited link, prefetch one second's worth of pages.
         let max_ahead = target.terms.bytes_per_s().map_or(u64::MAX, |rate| rate / BYTES as u64);
-        let mut ahead = Prefetcher::new((transfer.volume, transfer.from, transfer.to.epoch), max_ahead);
+        let mut ahead = Prefetcher::new(
+            Difference { volume: transfer.volume, from: transfer.from, to: transfer.to.epoch },
+            max_ahead,
+        );
         let neighbours = self.neighbours(target);
         let mut pages: VecDeque<ReceivedPage> = VecDeque::new();
         // Only the chunks that are still missing, which the pages in memory bound.
@@ -773,7 +782,8 @@ impl Replicator {
                                     copies.insert(copy.chunk, origin);
                                     sent.insert(copy.chunk, copy.len);
                                 }
-                                (*chunk, *pg) = (copy.chunk, copy.pg);
+                                *chunk = copy.chunk;
+                                *pg = copy.pg;
                             }
                             ExtentBody::Inline(inline) => {
                                 bytes += inline.len();
@@ -791,7 +801,8 @@ impl Replicator {
             last.copies.extend(copies);
             if records >= RECORDS || bytes >= BYTES {
                 entries.push(std::mem::replace(&mut last, entry()));
-                (records, bytes) = (0, 0);
+                records = 0;
+                bytes = 0;
             }
         }
         last.place = here.page.next.clone();
@@ -819,7 +830,8 @@ impl Replicator {
         while let Some(after) = next {
             let (some, more) =
                 self.group.read_local(|view| check::consistency_sum(view, self.volume, seed, &after))??;
-            (sum, next) = (sum.wrapping_add(some), more);
+            sum = sum.wrapping_add(some);
+            next = more;
             tokio::task::yield_now().await;
         }
         if sum != 0 {

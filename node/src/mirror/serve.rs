@@ -161,7 +161,7 @@ async fn answer(
     }
     // Held until the peer has acknowledged the whole response.
     let Some(mut held) = mirrors.fleet.admit(bytes, weight).await else { return };
-    let response = match asked {
+    let (response, data) = match asked {
         Ok(ask) => match mirrors.answer(link, ends, ask).await {
             Ok(answer) => answer,
             Err(refusal) => (MirrorResponse::Refused(refusal), Bytes::new()),
@@ -170,7 +170,7 @@ async fn answer(
             (MirrorResponse::Refused(Refusal::Invalid { why: format!("invalid request: {error}") }), Bytes::new())
         }
     };
-    let (response, data) = (response.0.for_level(link.level()), response.1);
+    let response = response.for_level(link.level());
     let mut head = encode_told(&response);
     // Names and attributes compress well, and they make up most of the traffic for a volume of many small files.
     let is_worth_packing = match response {
@@ -264,13 +264,13 @@ impl Mirrors {
                 }
             }
             MirrorRequest::Page { volume, from, to, place } => {
-                match self.page(&peer, ends, (volume, from, to), (place, 0)).await? {
+                match self.page(&peer, ends, Difference { volume, from, to }, place, 0).await? {
                     MirrorResponse::Later { page, .. } => MirrorResponse::Page(*page),
                     elsewhere => elsewhere,
                 }
             }
             MirrorRequest::Later { volume, from, to, place, skip } => {
-                self.page(&peer, ends, (volume, from, to), (place, skip)).await?
+                self.page(&peer, ends, Difference { volume, from, to }, place, skip).await?
             }
             MirrorRequest::Chunk { volume, chunk, pg, len, from, packs } => {
                 let key = self.referenced(&peer, RemoteChunk { volume, chunk, pg, len })?;
@@ -343,15 +343,16 @@ impl Mirrors {
         peer: &PeerSite,
         ends: &PageEnds,
         of: Difference,
-        which: (DeltaCursor, u32),
+        start: DeltaCursor,
+        skip: u32,
     ) -> Result<MirrorResponse, Refusal> {
-        let volume = self.numbered(peer, of.0)?;
+        let volume = self.numbered(peer, of.volume)?;
         // Any replica can serve a page. A node without one redirects.
         let group = match self.group(&volume).or_else(|_| self.group_if_leader(&volume)) {
             Ok(group) => group,
             Err(elsewhere) => return elsewhere,
         };
-        let found = ends.page(of, which, |place| build_page(&group, of, place)).await?;
+        let found = ends.page(of, start, skip, |place| build_page(&group, of, place)).await?;
         Ok(found.map_or(MirrorResponse::Done, |(at, page)| MirrorResponse::Later { at, page: page.into() }))
     }
 
@@ -431,10 +432,10 @@ pub(super) async fn step(group: &Group, volume: VolumeId, step: MirrorStep) -> R
 }
 
 /// Builds a page of a diff in short passes, because each pass blocks the state machine.
-async fn build_page(group: &Group, (volume, from, to): Difference, mut place: DeltaCursor) -> Result<Page, Refusal> {
+async fn build_page(group: &Group, of: Difference, mut place: DeltaCursor) -> Result<Page, Refusal> {
     let mut all = Page::default();
     for _ in 0..PASSES {
-        let page = group.read_local(|view| delta::page(view, volume, (from, to), &place, RECORDS))??;
+        let page = group.read_local(|view| delta::page(view, of.volume, (of.from, of.to), &place, RECORDS))??;
         all.deltas.extend(page.deltas);
         all.origins.extend(page.origins);
         all.next = page.next;

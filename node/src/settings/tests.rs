@@ -112,7 +112,9 @@ fn a_dns_name_is_advertised_as_a_name() {
 #[test]
 fn renamed_keys_are_printed_under_the_new_name_and_accepted_under_both() {
     let mut expected = Settings::default();
-    (expected.records.gather_mib, expected.chunks.keep_freed_s, expected.chunks.walk_s) = (3, 120, 7);
+    expected.records.gather_mib = 3;
+    expected.chunks.keep_freed_s = 120;
+    expected.chunks.walk_s = 7;
     let new = "[records]\nwrite_buffer_mib = 3\n[chunks]\ngc_grace_s = '2min'\norphan_scan_s = 7\n";
     let old = "[records]\ngather_mib = 3\n[chunks]\nkeep_freed_s = '2min'\nwalk_s = 7\n";
     for text in [new, old] {

@@ -239,7 +239,8 @@ impl NodeState {
             levels.chunks = facts.chunks;
             levels.full = facts.full;
             let recovery = chunk.store().recovery_report();
-            (levels.rebuilt_index, levels.set_aside) = (recovery.index, recovery.set_aside);
+            levels.rebuilt_index = recovery.index;
+            levels.set_aside = recovery.set_aside;
             let asked = chunk.counters();
             levels.chunk_puts = asked.puts.load(Ordering::Relaxed);
             levels.chunk_put_bytes = asked.put_bytes.load(Ordering::Relaxed);
@@ -260,8 +261,10 @@ impl NodeState {
         }
         if let Some(trust_admin) = self.trust.get() {
             let tally = trust_admin.audit.tally();
-            (levels.trust_denied, levels.trust_refused) = (tally.denied, tally.refused);
-            (levels.trust_forbidden, levels.trust_crowded) = (tally.forbidden, tally.crowded);
+            levels.trust_denied = tally.denied;
+            levels.trust_refused = tally.refused;
+            levels.trust_forbidden = tally.forbidden;
+            levels.trust_crowded = tally.crowded;
             let now = trust_admin.clock.now().secs;
             if let Some(key_store) = &trust_admin.keeper {
                 let left = |until: i64| u64::try_from(until - now).unwrap_or(0);
@@ -499,7 +502,9 @@ async fn send_heartbeat(service: &SiteService, sent: Instant, have_generations: 
         super::new_groups::initialise(groups, &reply.new_groups);
     }
     // Before the trust update, with which a node that has just started begins to serve users.
-    if let (Some(key_store), false) = (&service.key_store, reply.rules.is_empty()) {
+    if let Some(key_store) = &service.key_store
+        && !reply.rules.is_empty()
+    {
         let rules = weft_core::governance::Rules::decode(&reply.rules)
             .map_err(|error| Refusal::Invalid { why: format!("malformed rules from the leader: {error}") })?;
         key_store.rules.offer(rules);
@@ -507,7 +512,9 @@ async fn send_heartbeat(service: &SiteService, sent: Instant, have_generations: 
     if let Some(key_store) = &service.key_store {
         key_store.users.update(reply.users, reply.keeps_users, sent);
     }
-    if let (Some(key_store), false) = (&service.key_store, reply.trust.is_empty()) {
+    if let Some(key_store) = &service.key_store
+        && !reply.trust.is_empty()
+    {
         let news = codec::decode_trust(&reply.trust)
             .map_err(|error| Refusal::Invalid { why: format!("malformed trust update from the leader: {error}") })?;
         if let Err(error) = key_store.apply_update(news).await {

@@ -306,7 +306,8 @@ impl Site for SiteService {
             findings::confine(found, &user.principal, &self.map.get());
         }
         if let Some(key_store) = &self.key_store {
-            (report.certificate_until, report.authority_until) = (key_store.until(), key_store.authority_until());
+            report.certificate_until = key_store.until();
+            report.authority_until = key_store.authority_until();
         }
         Ok(Response::new(report))
     }

@@ -167,7 +167,8 @@ impl Audit {
         let mut forbidden_rate = self.0.forbidden_rate.lock();
         let (second, lines) = &mut *forbidden_rate;
         if *second != now {
-            (*second, *lines) = (now, 0);
+            *second = now;
+            *lines = 0;
         }
         *lines += 1;
         *lines <= FORBIDDEN_PER_S
@@ -255,7 +256,8 @@ impl AuditFile {
     async fn run(mut self, mut ended: watch::Receiver<bool>) {
         let ended = stopped(&mut ended);
         tokio::pin!(ended);
-        let (mut file, mut closed): (Option<Open>, bool) = (None, false);
+        let mut file: Option<Open> = None;
+        let mut closed = false;
         let mut second = Instant::now();
         let mut written = 0;
         loop {
@@ -270,11 +272,13 @@ impl AuditFile {
             };
             let Some(line) = line else { return };
             if second.elapsed() >= Duration::from_secs(1) {
-                (second, written) = (Instant::now(), 0);
+                second = Instant::now();
+                written = 0;
             }
             if written >= LINES_PER_S {
                 tokio::time::sleep_until(second + Duration::from_secs(1)).await;
-                (second, written) = (Instant::now(), 0);
+                second = Instant::now();
+                written = 0;
             }
             written += 1;
             let text = json(&line);

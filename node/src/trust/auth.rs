@@ -293,7 +293,9 @@ pub fn who<T>(request: &Request<T>) -> Who {
 /// # Errors
 /// [`Refusal::NotTrusted`]: the user may not act as that uid.
 pub fn admit(who: &Who, envelope: &mut Option<pb::Envelope>) -> Result<(), Refusal> {
-    let (Some(user), Some(envelope)) = (who.user(), envelope) else { return Ok(()) };
+    let Some(user) = who.user() else { return Ok(()) };
+    let Some(envelope) = envelope else { return Ok(()) };
+
     let said = Cred {
         uid: envelope.uid,
         gid: envelope.gid,
@@ -305,8 +307,11 @@ pub fn admit(who: &Who, envelope: &mut Option<pb::Envelope>) -> Result<(), Refus
         tenant: TenantId(envelope.tenant),
     };
     let cred = user.principal.speak(&said)?;
-    (envelope.uid, envelope.gid, envelope.gids) = (cred.uid, cred.gid, cred.gids);
-    (envelope.principal, envelope.tenant) = (cred.principal.0, cred.tenant.0);
+    envelope.uid = cred.uid;
+    envelope.gid = cred.gid;
+    envelope.gids = cred.gids;
+    envelope.principal = cred.principal.0;
+    envelope.tenant = cred.tenant.0;
     envelope.qos = user.principal.qos;
     Ok(())
 }

@@ -192,7 +192,8 @@ impl Maintainer {
 /// The cleaning policy. The oldest segment is freed when it has no live records. Its live records are relocated when
 /// they are few, or when most of the log's disk space is dead.
 fn oldest(state: &SharedState) -> Cleaning {
-    let (Some(first), Some(second)) = (state.chain.front(), state.chain.get(1)) else { return Cleaning::Stays };
+    let Some(first) = state.chain.front() else { return Cleaning::Stays };
+    let Some(second) = state.chain.get(1) else { return Cleaning::Stays };
     // While records are waiting for a segment, relocation would only queue behind them.
     if !state.queue.is_empty() {
         return Cleaning::Stays;

@@ -561,7 +561,7 @@ fn run(acts: &[Act]) {
 
 /// Flips bits in one byte of a cleanly closed log, which must then open with all its contents or fail to open.
 /// Corruption in two places could hit both the last record and its mark, which is indistinguishable from a crash.
-fn corrupt_and_reopen(acts: &[Act], (roll, mask): (u64, u8)) -> bool {
+fn corrupt_and_reopen(acts: &[Act], roll: u64, mask: u8) -> bool {
     let disk = MemDisk::new();
     let rng = Arc::new(Counting::default());
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
@@ -596,7 +596,7 @@ fn corrupt_and_reopen(acts: &[Act], (roll, mask): (u64, u8)) -> bool {
 #[test]
 fn most_flipped_bits_are_detected() {
     let acts: Vec<Act> = (0..60).map(|n| Act::Append { group: n % 3, count: 3, len: 300 }).collect();
-    let noticed = (0..100u64).filter(|n| corrupt_and_reopen(&acts, (n.wrapping_mul(0x9e37_79b9_7f4a_7c15), 1))).count();
+    let noticed = (0..100u64).filter(|n| corrupt_and_reopen(&acts, n.wrapping_mul(0x9e37_79b9_7f4a_7c15), 1)).count();
     // The other flips hit dead data.
     assert!(noticed > 30, "{noticed} of 100");
 }
@@ -612,8 +612,9 @@ proptest! {
     #[test]
     fn a_flipped_bit_never_loses_data_silently(
         acts in prop::collection::vec(acts(), 1..60),
-        flip in (any::<u64>(), 1..=255u8),
+        roll in any::<u64>(),
+        mask in 1..=255u8,
     ) {
-        corrupt_and_reopen(&acts, flip);
+        corrupt_and_reopen(&acts, roll, mask);
     }
 }

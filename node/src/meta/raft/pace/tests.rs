@@ -91,7 +91,8 @@ impl Stream for Requests {
             entries: entries.collect(),
             leader_commit: Some(id(log.committed)),
         };
-        (log.sent, log.commit_sent) = (log.last, log.committed);
+        log.sent = log.last;
+        log.commit_sent = log.committed;
         Poll::Ready(Some(request))
     }
 }
