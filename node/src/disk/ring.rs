@@ -11,12 +11,13 @@
 
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::AsRawFd;
 use std::sync::{Arc, Weak};
 
 use bytes::BytesMut;
 use io_uring::{IoUring, opcode, types};
 use parking_lot::Mutex;
+use rustix::event::{EventfdFlags, eventfd};
 use tokio::io::unix::AsyncFd;
 use tokio::sync::oneshot;
 
@@ -67,13 +68,7 @@ impl Ring {
 
     fn try_open() -> io::Result<Ring> {
         let ring = IoUring::builder().setup_coop_taskrun().build(SLOTS)?;
-        // SAFETY: takes only integers, and returns a new descriptor or -1.
-        let event_fd = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK) };
-        if event_fd < 0 {
-            return Err(io::Error::last_os_error());
-        }
-        // SAFETY: the descriptor was just created and has no other owner.
-        let event_fd = File::from(unsafe { OwnedFd::from_raw_fd(event_fd) });
+        let event_fd = File::from(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
         ring.submitter().register_eventfd(event_fd.as_raw_fd())?;
         // SAFETY: the file owns its descriptor, and is neither replaced nor closed while it is registered.
         let readiness = unsafe { AsyncFd::register(event_fd.try_clone()?)? };
@@ -225,6 +220,7 @@ async fn listen(listener: Listener, event_fd: AsyncFd<File>) {
 
 #[cfg(test)]
 mod tests {
+    use std::os::fd::OwnedFd;
     use std::os::unix::fs::FileExt;
 
     use super::*;

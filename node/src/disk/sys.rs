@@ -3,41 +3,41 @@
 use std::fs::File;
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
+use std::num::NonZeroU64;
 use std::os::fd::AsRawFd;
-use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+
+use rustix::fs::{Advice, FallocateFlags};
+use rustix::io::ReadWriteFlags;
 
 use crate::env::Space;
 
-/// Maximum slices per vectored call (`IOV_MAX` on Linux).
-const MAX_SLICES: usize = 1024;
-
-fn offset_of(offset: u64) -> io::Result<libc::off_t> {
-    libc::off_t::try_from(offset).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))
-}
-
-fn counted(result: libc::ssize_t) -> io::Result<usize> {
-    usize::try_from(result).map_err(|_| io::Error::last_os_error())
+/// Rejects an offset or length that the kernel would take as negative. To some calls, -1 means the current position.
+fn checked(value: u64) -> io::Result<u64> {
+    if libc::off_t::try_from(value).is_ok() { Ok(value) } else { Err(io::ErrorKind::InvalidInput.into()) }
 }
 
 /// Reads from the page cache without blocking. Returns `WouldBlock` if none of the data is cached.
 pub(super) fn read_cached(file: &File, buffer: &mut [MaybeUninit<u8>], offset: u64) -> io::Result<usize> {
+    let offset = checked(offset)? as libc::off_t;
     let slice = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
+
+    // rustix's `preadv2` takes only initialised buffers, so each read would have to zero its buffer first.
     // SAFETY: the one slice is `buffer`, valid and exclusively borrowed for the call; the kernel only writes into it.
-    counted(unsafe { libc::preadv2(file.as_raw_fd(), &slice, 1, offset_of(offset)?, libc::RWF_NOWAIT) })
+    let count = unsafe { libc::preadv2(file.as_raw_fd(), &slice, 1, offset, libc::RWF_NOWAIT) };
+    usize::try_from(count).map_err(|_| io::Error::last_os_error())
 }
 
 /// One blocking `pread`.
 pub(super) fn read_once(file: &File, buffer: &mut [MaybeUninit<u8>], offset: u64) -> io::Result<usize> {
-    // SAFETY: `buffer` is valid and exclusively borrowed for the call; the kernel only writes into it.
-    counted(unsafe { libc::pread(file.as_raw_fd(), buffer.as_mut_ptr().cast(), buffer.len(), offset_of(offset)?) })
+    let (filled, _) = rustix::io::pread(file, buffer, checked(offset)?)?;
+    Ok(filled.len())
 }
 
 /// Starts read-ahead of a range into the page cache. Only a hint, so errors are ignored.
 pub(super) fn will_read(file: &File, offset: u64, len: u64) {
-    if let (Ok(offset), Ok(len)) = (offset_of(offset), offset_of(len)) {
-        // SAFETY: plain integers and an open descriptor.
-        unsafe { libc::posix_fadvise(file.as_raw_fd(), offset, len, libc::POSIX_FADV_WILLNEED) };
+    if checked(offset).is_ok() && checked(len).is_ok() {
+        let _ = rustix::fs::fadvise(file, offset, NonZeroU64::new(len), Advice::WillNeed);
     }
 }
 
@@ -57,38 +57,25 @@ pub(super) fn write_all(file: &File, mut slices: &mut [IoSlice<'_>], mut at: u64
     Ok(())
 }
 
-/// Writes at most [`MAX_SLICES`] slices.
+/// One `pwritev2`, of the first `IOV_MAX` slices at most.
 fn write_once(file: &File, slices: &[IoSlice<'_>], offset: u64, durable: bool) -> io::Result<usize> {
-    let count = slices.len().min(MAX_SLICES) as libc::c_int;
-    let flags = if durable { libc::RWF_DSYNC } else { 0 };
-    // SAFETY: `IoSlice` has the layout of `iovec`, and the slices borrow valid bytes for the whole call.
-    counted(unsafe { libc::pwritev2(file.as_raw_fd(), slices.as_ptr().cast(), count, offset_of(offset)?, flags) })
+    let flags = if durable { ReadWriteFlags::DSYNC } else { ReadWriteFlags::empty() };
+    Ok(rustix::io::pwritev2(file, slices, checked(offset)?, flags)?)
 }
 
 /// Preallocates a range with `fallocate`, extending the file if necessary.
 pub(super) fn reserve(file: &File, offset: u64, len: u64) -> io::Result<()> {
-    // SAFETY: plain integers and an open descriptor.
-    let result = unsafe { libc::fallocate(file.as_raw_fd(), 0, offset_of(offset)?, offset_of(len)?) };
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    Ok(rustix::fs::fallocate(file, FallocateFlags::empty(), checked(offset)?, checked(len)?)?)
 }
 
 /// Punches a hole, returning the range's space to the file system.
 pub(super) fn punch(file: &File, offset: u64, len: u64) -> io::Result<()> {
-    let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
-    // SAFETY: plain integers and an open descriptor.
-    let result = unsafe { libc::fallocate(file.as_raw_fd(), mode, offset_of(offset)?, offset_of(len)?) };
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+    Ok(rustix::fs::fallocate(file, mode, checked(offset)?, checked(len)?)?)
 }
 
 /// Size and free bytes of the file system that holds `path`.
 pub(super) fn space(path: &Path) -> io::Result<Space> {
-    let path = std::ffi::CString::new(path.as_os_str().as_bytes())?;
-    let mut stat = MaybeUninit::<libc::statvfs>::zeroed();
-    // SAFETY: `path` ends with NUL and `stat` is large enough for what the call fills in.
-    if unsafe { libc::statvfs(path.as_ptr(), stat.as_mut_ptr()) } != 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: the call succeeded and filled it; it was zeroed before, and every bit pattern is valid.
-    let stat = unsafe { stat.assume_init() };
+    let stat = rustix::fs::statvfs(path)?;
     Ok(Space { total_bytes: stat.f_blocks * stat.f_frsize, free_bytes: stat.f_bavail * stat.f_frsize })
 }
