@@ -1,5 +1,7 @@
 //! The Weft node: the I/O driver around the deterministic logic of `weft-core`.
 //!
+//! This crate holds the server's internals; programs should use `weft-client`.
+//!
 //! `meta/` replicates metadata groups with Raft, `chunk/` stores file data, `records/` and `disk/` are the storage
 //! layers below them, and `site/` handles cluster membership. Clock, disk, network and randomness are injected through
 //! [`env`](mod@env), which `clippy.toml` enforces.
