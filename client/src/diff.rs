@@ -114,7 +114,9 @@ impl Differences {
             return Ok(None);
         }
 
-        let (mut old, mut new, mut files) = (Vec::new(), Vec::new(), Vec::new());
+        let mut old = Vec::new();
+        let mut new = Vec::new();
+        let mut files = Vec::new();
         for found in &self.found {
             match &found.what {
                 Change::Removed((dir, _)) => old.push(*dir),

@@ -80,13 +80,14 @@ impl Volume {
     /// How long a result about a directory, requested at or after `asked`, may be cached. No other client can change it
     /// in that time without an invalidation on [`Client::invalidations`]. At most one second, and zero without a lease.
     pub fn cache_ttl(&self, dir: Ino, asked: Instant) -> Duration {
-        self.ttl_under_lease((dir, dir), asked)
+        self.ttl_under_lease(dir, dir, asked)
     }
 
     /// Like [`Volume::cache_ttl`], for any inode. A file is covered by the lease on the directory where it was last
     /// linked ([`Attr::parent`]).
     pub fn attr_cache_ttl(&self, attr: &Attr, asked: Instant) -> Duration {
-        self.ttl_under_lease((if attr.kind == Kind::Directory { attr.ino } else { attr.parent }, attr.ino), asked)
+        let dir = if attr.kind == Kind::Directory { attr.ino } else { attr.parent };
+        self.ttl_under_lease(dir, attr.ino, asked)
     }
 
     /// Like [`Volume::cache_ttl`], for an inode's entry in a directory.
@@ -98,11 +99,11 @@ impl Volume {
         }
     }
 
-    fn ttl_under_lease(&self, leased: (Ino, Ino), asked: Instant) -> Duration {
+    fn ttl_under_lease(&self, dir: Ino, ino: Ino, asked: Instant) -> Duration {
         match self.state {
-            VolumeState::Live => self.client.shared.sure(self.info.id, leased, asked),
+            VolumeState::Live => self.client.shared.sure(self.info.id, dir, ino, asked),
             // The snapshot directory's attributes derive from those of the root directory.
-            VolumeState::List => self.client.shared.sure(self.info.id, (Ino::ROOT, Ino::ROOT), asked),
+            VolumeState::List => self.client.shared.sure(self.info.id, Ino::ROOT, Ino::ROOT, asked),
             VolumeState::At(_) => MAX_TTL,
         }
     }

@@ -208,7 +208,8 @@ impl Shared {
         &self,
         session: &Arc<Session>,
         cred: &Cred,
-        (volume, epoch): (VolumeId, Epoch),
+        volume: VolumeId,
+        epoch: Epoch,
         query: &Query,
     ) -> Result<Answer> {
         let key = (volume, epoch);

@@ -254,9 +254,10 @@ impl Shared {
 }
 
 fn credential(reply: pb::TrustReply, key: NewKey) -> Result<(User, Credential)> {
-    let (Some(certificate), Some(user)) = (reply.certificate, reply.users.into_iter().next()) else {
-        return Err(Error::unexpected("a credential request"));
-    };
+    let unexpected = || Error::unexpected("a credential request");
+    let certificate = reply.certificate.ok_or_else(unexpected)?;
+    let user = reply.users.into_iter().next().ok_or_else(unexpected)?;
+
     let others = certificate.authorities.iter().map(|der| der.to_vec());
     let credential = Credential::of(certificate.own.to_vec(), key.private, others, certificate.until);
     Ok((parse_user(user)?, credential))

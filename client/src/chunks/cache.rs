@@ -1,6 +1,7 @@
 //! Readahead cache of chunk pieces. Chunks are immutable, so entries never need invalidation.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -124,13 +125,13 @@ impl ReadCache {
 }
 
 impl Shared {
-    /// The piece that contains byte `at` of the chunk; starts a fetch on a miss. A new piece is clipped to `lo..hi`,
-    /// the part of the chunk that the file references. Returns `None` if the cache is full.
+    /// The piece that contains byte `at` of the chunk; starts a fetch on a miss. A new piece is clipped to
+    /// `referenced`, the part of the chunk that the file uses. Returns `None` if the cache is full.
     pub(crate) fn piece(
         self: &Arc<Self>,
         space: SpaceId,
         place: ChunkLocation,
-        (lo, hi): (u32, u32),
+        referenced: Range<u32>,
         at: u32,
     ) -> Option<Arc<CachedPiece>> {
         let mut entries = self.cache.entries.lock();
@@ -138,12 +139,12 @@ impl Shared {
             return Some(cell);
         }
 
-        let mut start = (at / PIECE_BYTES * PIECE_BYTES).max(lo);
+        let mut start = (at / PIECE_BYTES * PIECE_BYTES).max(referenced.start);
         // A piece fetched for another file may overlap this one.
         if let Some((_, before)) = entries.cells.range((place.chunk, 0)..=(place.chunk, at)).next_back() {
             start = start.max(before.hi);
         }
-        let mut end = (at / PIECE_BYTES * PIECE_BYTES).saturating_add(PIECE_BYTES).min(hi);
+        let mut end = (at / PIECE_BYTES * PIECE_BYTES).saturating_add(PIECE_BYTES).min(referenced.end);
         if let Some(((_, next), _)) = entries.cells.range((place.chunk, at + 1)..=(place.chunk, u32::MAX)).next() {
             end = end.min(*next);
         }

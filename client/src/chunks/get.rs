@@ -135,8 +135,8 @@ impl Shared {
         let mut worst = Refusal::Unknown { why: format!("no known chunk server for placement group {}", get.pg) };
         let mut all_answered = true;
 
-        let Some(first) = replicas.next() else { return Err((worst, false)) };
-        asked.push(self.get_once(space, get, first, retry));
+        let Some((node, addr)) = replicas.next() else { return Err((worst, false)) };
+        asked.push(self.get_once(space, get, node, addr, retry));
 
         loop {
             let hedge = tokio::time::sleep(self.options.hedge_after);
@@ -148,7 +148,7 @@ impl Shared {
                         all_answered &= !matches!(refusal, Refusal::Unknown { .. });
                         worst = more_informative(worst, refusal);
                         match replicas.next() {
-                            Some(next) => asked.push(self.get_once(space, get, next, retry)),
+                            Some((node, addr)) => asked.push(self.get_once(space, get, node, addr, retry)),
                             None if asked.is_empty() => return Err((worst, all_answered)),
                             None => {}
                         }
@@ -156,8 +156,8 @@ impl Shared {
                     None => return Err((worst, all_answered)),
                 },
                 () = hedge, if replicas.len() > 0 => {
-                    if let Some(next) = replicas.next() {
-                        asked.push(self.get_once(space, get, next, retry));
+                    if let Some((node, addr)) = replicas.next() {
+                        asked.push(self.get_once(space, get, node, addr, retry));
                     }
                 }
             }
@@ -168,7 +168,8 @@ impl Shared {
         &self,
         space: SpaceId,
         get: GetChunk,
-        (node, addr): (NodeId, String),
+        node: NodeId,
+        addr: String,
         retry: &Retry,
     ) -> Result<Vec<Bytes>, Refusal> {
         let wait = retry.transfer_timeout();

@@ -103,11 +103,10 @@ impl Servers for Fake {
     ) -> Result<(), Refusal> {
         let mut state = self.state.lock();
         let at = |is_it: &dyn Fn(&site::Volume) -> bool| state.map.volumes.iter().position(is_it);
-        let one = at(&|known| known.id == volume);
-        let other = at(&|known| known.name == name);
-        let (Some(one), Some(other)) = (one, other) else {
-            return Err(Refusal::NoVolume { what: name.to_string() });
-        };
+        let missing = || Refusal::NoVolume { what: name.to_string() };
+        let one = at(&|known| known.id == volume).ok_or_else(missing)?;
+        let other = at(&|known| known.name == name).ok_or_else(missing)?;
+
         if one != other {
             let volumes = &mut state.map.volumes;
             let there = (volumes[other].name.clone(), volumes[other].slot);

@@ -432,7 +432,9 @@ impl File {
             true => return Ok(false),
             false => {}
         }
-        state.shared.lock_file(&state.session, state.key(), lock, wait).await
+
+        let (volume, ino) = state.key();
+        state.shared.lock_file(&state.session, volume, ino, lock, wait).await
     }
 
     /// Releases an owner's locks in a range. If other clients may be waiting, earlier writes are committed first.
@@ -444,7 +446,9 @@ impl File {
         if state.is_in_snapshot() {
             return Ok(());
         }
-        state.shared.unlock_file(&state.session, state.key(), (kind, owner, span)).await
+
+        let (volume, ino) = state.key();
+        state.shared.unlock_file(&state.session, volume, ino, kind, owner, span).await
     }
 
     /// Finds another owner's lock that conflicts with `lock`, like `F_GETLK`. Also returns whether that owner is in
@@ -457,7 +461,9 @@ impl File {
         if state.is_in_snapshot() {
             return Ok(None);
         }
-        let found = state.shared.find_conflict(&state.session, state.key(), lock).await?;
+
+        let (volume, ino) = state.key();
+        let found = state.shared.find_conflict(&state.session, volume, ino, lock).await?;
         Ok(found.map(|found| (found.lock, found.client == state.session.client)))
     }
 

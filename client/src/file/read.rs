@@ -170,10 +170,11 @@ impl FileState {
                 Source::Chunk { place, at, lo, hi } => (place, at, lo, hi),
             };
 
-            let (mut at, end) = (at, at + span.len() as u32);
+            let end = at + span.len() as u32;
+            let mut at = at;
             while at < end {
                 let cell = match whole_pieces && !self.is_on_disk(place) {
-                    true => self.shared.piece(self.volume.space, place, (lo, hi), at),
+                    true => self.shared.piece(self.volume.space, place, lo..hi, at),
                     false => self.shared.cache.find(place.chunk, at),
                 };
                 let Some(cell) = cell else {
@@ -219,9 +220,10 @@ impl FileState {
                 continue;
             }
 
-            let (mut at, end) = (at, at + span.len() as u32);
+            let end = at + span.len() as u32;
+            let mut at = at;
             while at < end {
-                match self.shared.piece(self.volume.space, place, (lo, hi), at) {
+                match self.shared.piece(self.volume.space, place, lo..hi, at) {
                     Some(cell) => at = cell.hi(),
                     None => return,
                 }

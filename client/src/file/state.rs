@@ -393,7 +393,7 @@ impl FileState {
         };
         match (checked, parent) {
             (Some(at), Some(parent)) if self.shared.options.read_leases => {
-                !self.shared.sure(self.volume.id, (parent, self.ino), at).is_zero()
+                !self.shared.sure(self.volume.id, parent, self.ino, at).is_zero()
             }
             (Some(at), _) => at.elapsed() <= self.shared.options.map_ttl,
             (None, _) => false,
@@ -405,13 +405,13 @@ impl FileState {
         self.is_in_snapshot()
             || self
                 .parent()
-                .is_some_and(|parent| !self.shared.sure(self.volume.id, (parent, self.ino), Instant::now()).is_zero())
+                .is_some_and(|parent| !self.shared.sure(self.volume.id, parent, self.ino, Instant::now()).is_zero())
     }
 
     /// Acquires the read lease that covers the file. Returns whether it is held.
     pub(crate) async fn acquire_read_lease(&self, cred: &Cred) -> bool {
         match self.parent() {
-            Some(parent) => self.shared.hold(&self.session, cred, self.volume.id, (parent, self.ino)).await,
+            Some(parent) => self.shared.hold(&self.session, cred, self.volume.id, parent, self.ino).await,
             None => false,
         }
     }

@@ -156,7 +156,9 @@ impl Comparison<'_> {
 
     /// Verifies a batch on all members concurrently.
     async fn reread(&mut self, pg: PgId) {
-        let (Some(batch), Some(members)) = (self.batches.remove(&pg), self.pgs.get(&pg)) else { return };
+        let Some(batch) = self.batches.remove(&pg) else { return };
+        let Some(members) = self.pgs.get(&pg) else { return };
+
         let members: Vec<ReplicaId> = serving(members).filter(|at| !self.gone.contains(&(pg, *at))).collect();
         let asked = members.iter().map(|member| self.rpc.verify(*member, pg, &batch));
         let answers = join_all(asked).await;

@@ -63,6 +63,7 @@ use self::watch::Watches;
 use crate::client::Shared;
 use crate::error::{Error, Result};
 use crate::meta::Failed;
+use crate::options::ConnectOptions;
 use crate::retry::Retry;
 use crate::session::Session;
 
@@ -200,12 +201,7 @@ impl Leases {
             volume,
             lost,
             listeners: self.listeners.clone(),
-            inner: Mutex::new(Inner::new(
-                (shared.options.write_leases, shared.options.read_leases),
-                volume,
-                session.client,
-                session.space,
-            )),
+            inner: Mutex::new(Inner::new(&shared.options, volume, session.client, session.space)),
             acquiring: tokio::sync::Mutex::new(()),
             direct: tokio::sync::RwLock::new(()),
             changed: Notify::new(),
@@ -286,7 +282,7 @@ impl Shared {
             match query {
                 // Snapshots are immutable, so they are cached without a lease. Rights to them are not.
                 Query::At { epoch, query } if self.options.read_leases && !self.servers.is_guarded(session.space) => {
-                    self.query_snapshot(session, cred, (volume, *epoch), query).await
+                    self.query_snapshot(session, cred, volume, *epoch, query).await
                 }
                 Query::At { .. } => self.query_at_server(session, cred, volume, query).await,
                 _ if leases => self.leases.of(self, session, volume)?.query(self, cred, query, asked).await,
@@ -519,16 +515,15 @@ impl WriteBackErrors {
 }
 
 impl Inner {
-    /// `writes` and `reads` enable the two kinds of lease.
-    fn new((writes, reads): (bool, bool), volume: VolumeId, client: ClientId, space: SpaceId) -> Inner {
+    fn new(options: &ConnectOptions, volume: VolumeId, client: ClientId, space: SpaceId) -> Inner {
         Inner {
             states: LeaseStates::default(),
             to_invalidate: Vec::new(),
             unchanged_since: BTreeMap::new(),
-            reads: Reads::new(reads, volume, space),
+            reads: Reads::new(options.read_leases, volume, space),
             walk: walk::Walk::default(),
             removal: tree_removal::Progress::default(),
-            writes: Writes { enabled: writes, ..Writes::default() },
+            writes: Writes { enabled: options.write_leases, ..Writes::default() },
             local: WriteBackCache::new(volume, client, space),
             queue: WriteBackQueue::default(),
             uploads: Uploads::default(),

@@ -121,7 +121,9 @@ impl WriteBackQueue {
 
     /// Takes the next batch, which is in flight until [`Self::finish_batch`].
     pub(super) fn begin_batch(&mut self, client: ClientId) -> Batch {
-        let (mut items, mut weight, mut size): (Vec<WriteBackItem>, usize, usize) = (Vec::new(), 0, 0);
+        let mut items: Vec<WriteBackItem> = Vec::new();
+        let mut weight: usize = 0;
+        let mut size: usize = 0;
         let mut awaited = BTreeMap::new();
         while let Some(next) = self.queued.front() {
             let full = items.len() >= BATCH_MUTATIONS

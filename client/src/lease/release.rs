@@ -228,7 +228,8 @@ impl VolumeLeases {
         dirs.retain(|dir| *dir != root);
         dirs.push(root);
 
-        let (mut taken, mut answered): (BTreeSet<Ino>, Option<(u64, Instant)>) = (BTreeSet::new(), None);
+        let mut taken: BTreeSet<Ino> = BTreeSet::new();
+        let mut answered: Option<(u64, Instant)> = None;
         for some in dirs.chunks(MAX_LEASES_AT_ONCE) {
             let sent = Instant::now();
             let op = Op::Share { dirs: some.to_vec() };

@@ -36,7 +36,8 @@ impl VolumeLeases {
     /// finished ones. Returns whether the list has changed.
     fn apply_notices(self: &Arc<Self>, notices: Vec<(InvalidationId, LeaseInvalidation)>) -> bool {
         let (new, differ) = {
-            let (inner, now) = (&mut *self.inner.lock(), Instant::now());
+            let inner = &mut *self.inner.lock();
+            let now = Instant::now();
             let differ = !inner.watches.open().iter().map(|(id, _)| id).eq(notices.iter().map(|(id, _)| id));
             let (new, affected) = inner.watches.apply_notices(&mut inner.reads.seen, notices, now);
             affected.into_iter().for_each(|dir| inner.contention.remote_mutation(dir, now));

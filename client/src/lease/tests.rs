@@ -11,11 +11,13 @@ use weft_core::namespace::outcome::Outcome;
 use weft_core::time::Timestamp;
 
 use super::Inner;
+use crate::options::ConnectOptions;
 
 pub(super) const DIR: Ino = Ino(7);
 
 pub(super) fn inner() -> Inner {
-    Inner::new((true, true), VolumeId(1), ClientId(5), SpaceId(1))
+    let options = ConnectOptions { write_leases: true, read_leases: true, ..ConnectOptions::new(["node"]) };
+    Inner::new(&options, VolumeId(1), ClientId(5), SpaceId(1))
 }
 
 #[test]

@@ -231,7 +231,8 @@ impl Shared {
     pub(crate) fn lock_file<'a>(
         self: &'a Arc<Self>,
         session: &'a Arc<Session>,
-        (volume, ino): (VolumeId, Ino),
+        volume: VolumeId,
+        ino: Ino,
         lock: Lock,
         wait: bool,
     ) -> BoxFuture<'a, Result<bool>> {
@@ -245,8 +246,11 @@ impl Shared {
     pub(crate) fn unlock_file<'a>(
         self: &'a Arc<Self>,
         session: &'a Arc<Session>,
-        (volume, ino): (VolumeId, Ino),
-        (kind, owner, span): (LockKind, u64, Span),
+        volume: VolumeId,
+        ino: Ino,
+        kind: LockKind,
+        owner: u64,
+        span: Span,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             session.check()?;
@@ -265,7 +269,8 @@ impl Shared {
     pub(crate) async fn find_conflict(
         self: &Arc<Self>,
         session: &Arc<Session>,
-        (volume, ino): (VolumeId, Ino),
+        volume: VolumeId,
+        ino: Ino,
         lock: Lock,
     ) -> Result<Option<LockConflict>> {
         let file = self.locks.of(session, volume, ino)?;

@@ -94,7 +94,8 @@ async fn change(volume: &Volume, step: &Step) -> crate::Result<()> {
             volume.rename(&cred, from.dir, from.name.clone(), to, as_what, RenameMode::Replace).await.map(drop)
         }
         Step::Swap(at, with) => {
-            let (Some(one), Some(other)) = (entry(at), entry(with)) else { return Ok(()) };
+            let Some(one) = entry(at) else { return Ok(()) };
+            let Some(other) = entry(with) else { return Ok(()) };
             let from = one.name.clone();
             let to = other.name.clone();
             volume.rename(&cred, one.dir, from, other.dir, to, RenameMode::Exchange).await.map(drop)

@@ -609,7 +609,9 @@ async fn cut_off(fake: &Fake, volume: &Volume, dir: Ino, ms: u64) {
     fake.faults(Faults { lost_requests: 1000, ..Faults::default() });
     tokio::time::sleep(Duration::from_millis(ms)).await;
     fake.revoke(volume.id(), dir);
-    let (name, new_name, mode) = (name("b"), name("new"), RenameMode::Replace);
+    let new_name = name("new");
+    let name = name("b");
+    let mode = RenameMode::Replace;
     let renamed = fake.as_root(volume.id(), Op::Rename { parent: dir, name, new_parent: dir, new_name, mode });
     let Ok(Outcome::Renamed { attr: Attr { ino, .. }, .. }) = renamed else { panic!("{renamed:?}") };
     let extents = vec![Extent { offset: 0, len: 3, body: ExtentBody::Inline("new".into()) }];

@@ -181,10 +181,10 @@ impl VolumeLeases {
     }
 
     /// See [`Shared::hold`].
-    async fn hold(self: &Arc<Self>, shared: &Arc<Shared>, cred: &Cred, (dir, ino): (Ino, Ino)) -> bool {
+    async fn hold(self: &Arc<Self>, shared: &Arc<Shared>, cred: &Cred, dir: Ino, ino: Ino) -> bool {
         let is_held = || {
             let now = Instant::now();
-            !self.inner.lock().attr_ttl((dir, ino), now, now).is_zero()
+            !self.inner.lock().attr_ttl(dir, ino, now, now).is_zero()
         };
         if !shared.options.read_leases {
             return is_held();
@@ -231,10 +231,11 @@ impl Shared {
         session: &Arc<Session>,
         cred: &Cred,
         volume: VolumeId,
-        file: (Ino, Ino),
+        dir: Ino,
+        ino: Ino,
     ) -> bool {
         match self.leases.of(self, session, volume) {
-            Ok(leases) => leases.hold(self, cred, file).await,
+            Ok(leases) => leases.hold(self, cred, dir, ino).await,
             Err(_) => false,
         }
     }

@@ -16,13 +16,12 @@ mod ttl;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use tokio::time::Instant;
-use weft_core::entry::Cred;
 use weft_core::ids::{Ino, SpaceId, VolumeId};
 use weft_core::limits::MAX_READ_LEASES;
 use weft_core::namespace::lease::ReadCache;
 
 use self::miss::MissKind;
-use self::prefetch::{FileProgress, Prefetch};
+use self::prefetch::{FileProgress, PrefetchRequest};
 
 /// Capacity of the tables of cache misses and of denials.
 const MAX_TRACKED_MISSES: usize = 4096;
@@ -42,9 +41,8 @@ pub(super) struct Reads {
     denied: BTreeMap<Ino, (u32, Instant)>,
     /// Recent cache misses, by directory and kind.
     misses: BTreeSet<(Ino, MissKind)>,
-    /// The prefetch queue, with the credentials to use. Work for the current directory goes first, then the directories
-    /// expected next.
-    prefetch: VecDeque<(Cred, Prefetch)>,
+    /// The prefetch queue. Work for the current directory goes first, then the directories expected next.
+    prefetch: VecDeque<PrefetchRequest>,
     prefetch_tasks: usize,
     /// Directories that a traversal is expected to reach, queued for prefetch or already prefetched, and whether with
     /// attributes.

@@ -24,7 +24,13 @@ pub(super) const PREFETCH_WINDOW: usize = 32;
 /// A directory with more entries is not prefetched, and its listing without attributes is not cached.
 pub(super) const MAX_PREFETCH_ENTRIES: u64 = 16 << 10;
 
-pub(super) enum Prefetch {
+/// Queued work, with the credentials to use.
+pub(super) struct PrefetchRequest {
+    cred: Cred,
+    what: Prefetch,
+}
+
+enum Prefetch {
     Leases(Vec<Ino>),
     Names(Ino),
     /// Like `Names`, but skipped if the traversal has already listed the directory.
@@ -44,7 +50,7 @@ pub(super) enum FileProgress {
 impl Reads {
     pub(super) fn queue_listing(&mut self, cred: &Cred, dir: Ino) {
         if self.prefetch.len() < MAX_PREFETCH_QUEUE && self.listing.insert(dir) {
-            self.prefetch.push_front((cred.clone(), Prefetch::Names(dir)));
+            self.prefetch.push_front(PrefetchRequest { cred: cred.clone(), what: Prefetch::Names(dir) });
         }
     }
 
@@ -52,7 +58,7 @@ impl Reads {
         let is_more = self.next.get(&dir).is_none_or(|with| with_attrs && !with);
         if self.prefetch.len() < MAX_PREFETCH_QUEUE && !self.in_flight.contains(&dir) && is_more {
             self.next.insert(dir, with_attrs);
-            self.prefetch.push_back((cred.clone(), Prefetch::Next(dir)));
+            self.prefetch.push_back(PrefetchRequest { cred: cred.clone(), what: Prefetch::Next(dir) });
         }
     }
 
@@ -64,7 +70,7 @@ impl Reads {
         }
         let rest = self.files.entry(dir).or_insert(FileProgress::After(None));
         if let FileProgress::After(after) = std::mem::replace(rest, FileProgress::Idle) {
-            self.prefetch.push_front((cred.clone(), Prefetch::Files(dir, after)));
+            self.prefetch.push_front(PrefetchRequest { cred: cred.clone(), what: Prefetch::Files(dir, after) });
         }
     }
 }
@@ -84,10 +90,10 @@ impl Inner {
         near.into_iter().for_each(|next| self.reads.queue_next_listing(cred, next, with_attrs));
 
         let far = self.reads.seen.below(above, dir).nth(2 * PREFETCH_WINDOW);
-        let is_queued = self.reads.prefetch.iter().any(|(_, prefetch)| matches!(prefetch, Prefetch::Leases(_)));
+        let is_queued = self.reads.prefetch.iter().any(|queued| matches!(queued.what, Prefetch::Leases(_)));
         if !is_queued && far.is_some_and(|far| far > dir && self.is_unleased(far, now)) {
             let dirs = self.unleased(above, dir, now);
-            self.reads.prefetch.push_front((cred.clone(), Prefetch::Leases(dirs)));
+            self.reads.prefetch.push_front(PrefetchRequest { cred: cred.clone(), what: Prefetch::Leases(dirs) });
         }
     }
 
@@ -129,18 +135,19 @@ impl VolumeLeases {
         }
     }
 
-    async fn run_prefetch(self: &Arc<Self>, shared: &Arc<Shared>, mut next: (Cred, Prefetch)) {
+    async fn run_prefetch(self: &Arc<Self>, shared: &Arc<Shared>, mut next: PrefetchRequest) {
         loop {
-            match next {
-                (_, Prefetch::Leases(dirs)) => drop(self.request_reads(shared, dirs).await),
-                (cred, Prefetch::Names(dir)) => self.prefetch_listing(shared, &cred, dir, true).await,
-                (cred, Prefetch::Next(dir)) => {
+            let PrefetchRequest { cred, what } = next;
+            match what {
+                Prefetch::Leases(dirs) => drop(self.request_reads(shared, dirs).await),
+                Prefetch::Names(dir) => self.prefetch_listing(shared, &cred, dir, true).await,
+                Prefetch::Next(dir) => {
                     let wanted = self.inner.lock().still_next(dir);
                     if let Some(with_attrs) = wanted {
                         self.prefetch_listing(shared, &cred, dir, with_attrs).await;
                     }
                 }
-                (cred, Prefetch::Files(dir, after)) => self.prefetch_files(shared, &cred, dir, after).await,
+                Prefetch::Files(dir, after) => self.prefetch_files(shared, &cred, dir, after).await,
             }
 
             let reads = &mut self.inner.lock().reads;

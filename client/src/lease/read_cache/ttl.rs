@@ -16,7 +16,7 @@ const STABLE_AGE: Duration = Duration::from_millis(250);
 impl Inner {
     /// The TTL of a result obtained at `asked` for a directory or one of its files. Within it, other clients change the
     /// inode only after an invalidation.
-    pub(super) fn attr_ttl(&self, (dir, ino): (Ino, Ino), asked: Instant, now: Instant) -> Duration {
+    pub(super) fn attr_ttl(&self, dir: Ino, ino: Ino, asked: Instant, now: Instant) -> Duration {
         if self.watches.may_change(ino, asked) { Duration::ZERO } else { self.leased_for(dir, asked, now) }
     }
 
@@ -37,7 +37,7 @@ impl Inner {
     /// The TTL of an inode's directory entry; `settled` says that the inode has not changed recently. Zero where a
     /// recall is likely during directory mutations: the kernel may hold the directory's lock for a mutation, cannot
     /// invalidate the entry until that finishes, and other clients may be waiting for the invalidation in turn.
-    fn name_ttl(&self, dir: Ino, (attr, settled): (&Attr, bool), asked: Instant, now: Instant) -> Duration {
+    fn name_ttl(&self, dir: Ino, attr: &Attr, settled: bool, asked: Instant, now: Instant) -> Duration {
         let is_dir = attr.kind == Kind::Directory;
         let stays = match self.watches.has(dir) {
             true => is_dir || settled,
@@ -47,7 +47,7 @@ impl Inner {
             false => Duration::ZERO,
             // A directory's own name is changed only by a recall, never by an invalidation.
             true if is_dir => self.leased_for(dir, asked, now),
-            true => self.attr_ttl((dir, attr.ino), asked, now),
+            true => self.attr_ttl(dir, attr.ino, asked, now),
         }
     }
 }
@@ -55,16 +55,15 @@ impl Inner {
 impl Shared {
     /// The TTL of a result obtained at `asked` for an inode covered by the lease on `dir`. Within it, other clients
     /// change the inode only after subscribers have received an invalidation.
-    pub(crate) fn sure(&self, volume: VolumeId, (dir, ino): (Ino, Ino), asked: Instant) -> Duration {
+    pub(crate) fn sure(&self, volume: VolumeId, dir: Ino, ino: Ino, asked: Instant) -> Duration {
         let leases = self.leases.find(volume).filter(|leases| !leases.session.ended());
-        leases.map_or(Duration::ZERO, |leases| leases.inner.lock().attr_ttl((dir, ino), asked, Instant::now()))
+        leases.map_or(Duration::ZERO, |leases| leases.inner.lock().attr_ttl(dir, ino, asked, Instant::now()))
     }
 
     /// The TTL of an inode's entry in `dir`.
     pub(crate) fn sure_of_name(&self, volume: VolumeId, dir: Ino, attr: &Attr, asked: Instant) -> Duration {
         let settled = attr.ctime.after(STABLE_AGE) <= self.parts.clock.now();
         let leases = self.leases.find(volume).filter(|leases| !leases.session.ended());
-        leases
-            .map_or(Duration::ZERO, |leases| leases.inner.lock().name_ttl(dir, (attr, settled), asked, Instant::now()))
+        leases.map_or(Duration::ZERO, |leases| leases.inner.lock().name_ttl(dir, attr, settled, asked, Instant::now()))
     }
 }

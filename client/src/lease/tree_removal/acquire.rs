@@ -27,8 +27,12 @@ const CONCURRENCY: usize = 16;
 /// How long the listings of a batch may take. They can wait for other clients' leases, and block direct mutations.
 const LISTING_WAIT: Duration = Duration::from_secs(1);
 
-/// A leased directory, with its attributes and entries if it could be listed.
-type Listed = (Ino, Option<(Attr, Vec<ListedEntry>)>);
+/// A leased directory.
+struct Listed {
+    dir: Ino,
+    /// Its attributes and entries, if it could be listed.
+    listing: Option<(Attr, Vec<ListedEntry>)>,
+}
 
 impl VolumeLeases {
     /// Leases a directory for a request that waits. Afterwards it is leased, or cannot be for a while.
@@ -114,13 +118,15 @@ impl VolumeLeases {
             Err(Failed { error, ambiguous }) => {
                 tracing::debug!(volume = %self.volume, %error, "could not acquire removal leases");
                 self.inner.lock().removal.pause(Instant::now());
-                return ambiguous.then(|| (dirs.iter().map(|dir| (*dir, None)).collect(), sent));
+                return ambiguous.then(|| (dirs.iter().map(|dir| Listed { dir: *dir, listing: None }).collect(), sent));
             }
         };
 
         let deadline = Instant::now() + LISTING_WAIT;
-        let list =
-            |dir| async move { (dir, timeout_at(deadline, self.list_leased(shared, cred, dir)).await.ok().flatten()) };
+        let list = |dir| async move {
+            let listing = timeout_at(deadline, self.list_leased(shared, cred, dir)).await.ok().flatten();
+            Listed { dir, listing }
+        };
         Some((stream::iter(granted).map(list).buffered(CONCURRENCY).collect().await, sent))
     }
 }
@@ -160,7 +166,8 @@ impl Inner {
     }
 
     /// Starts to serve under a removal lease, or to release it if that is not possible.
-    fn adopt_for_removal(&mut self, (dir, listing): Listed, sent: Instant, now: Instant) {
+    fn adopt_for_removal(&mut self, listed: Listed, sent: Instant, now: Instant) {
+        let Listed { dir, listing } = listed;
         self.writes.for_removal.insert(dir);
 
         // A user who may not search the directory gets no attributes, and a tenant does not see all junctions.
