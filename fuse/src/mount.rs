@@ -199,7 +199,7 @@ pub fn mount_source(
     let fs = Arc::new(FileSystem::new(volume, source.root, &options, atime_policy, invalidator, runtime.clone()));
 
     let invalidations = client.invalidations();
-    let attached = Attached::new(fs.clone(), path, (&options, source), waiting, Box::new(client), runtime.clone())?;
+    let attached = Attached::new(fs.clone(), path, &options, source, waiting, Box::new(client), runtime.clone())?;
     fs.forward_invalidations(invalidations, attached.kernel.clone(), &runtime);
     tracing::debug!(path = %attached.path.display(), ?options, "mounted");
     Ok(Mounted { attached, fs })
@@ -253,7 +253,8 @@ impl Attached {
     fn new(
         handler: Arc<dyn Handler>,
         path: &Path,
-        (options, source): (&MountOptions, &MountSource),
+        options: &MountOptions,
+        source: &MountSource,
         waiting: InvalidationQueue,
         kept: Box<dyn Send>,
         runtime: Handle,
@@ -477,8 +478,9 @@ mod tests {
 
     fn attach(path: &Path) -> Result<Attached, MountError> {
         let (_, waiting) = Invalidator::new();
-        let options = (&MountOptions::default(), &MountSource::default());
-        Attached::new(Arc::new(Empty), path, options, waiting, Box::new(()), Handle::current())
+        let options = MountOptions::default();
+        let source = MountSource::default();
+        Attached::new(Arc::new(Empty), path, &options, &source, waiting, Box::new(()), Handle::current())
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

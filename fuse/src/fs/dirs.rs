@@ -261,7 +261,7 @@ impl State {
         self.reconcile(child, &attr).await;
         let ttl = match above {
             None => Ttl {
-                name: self.name_ttl((dir.node, &name), place, &attr, asked.at),
+                name: self.name_ttl(dir.node, &name, place, &attr, asked.at),
                 attr: self.attr_ttl(child, &volume, &attr, asked.at),
             },
             Some(_) => Ttl { name: Duration::ZERO, attr: self.attr_ttl(child, &volume, &attr, asked_now) },

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use weft_client::{AllocateMode, Attr, Cred, File, LockKind, Refusal, SetAttr};
 
 use super::append::{page_size, unlocked_end};
-use super::names::permissions;
+use super::names::{CreateMode, permissions};
 use super::set_id::cleared_mode;
 use super::{FsResult, State, parse_name};
 use crate::handles::OpenFile;
@@ -68,7 +68,7 @@ impl State {
             // open a file that the previous holder replaced or removed.
             return Err(Errno(libc::ESTALE));
         }
-        Ok(self.opened(node, file, &attr, (cred, flags), asked).await)
+        Ok(self.opened(node, file, &attr, cred, flags, asked).await)
     }
 
     /// Whether the kernel would drop current pages of a large file, only because its lease has ended.
@@ -87,14 +87,7 @@ impl State {
     /// The kernel refetches the size if it has that of another version. It keeps its pages only if they are of this
     /// version and the file has been leased since `asked`. Without a lease no invalidation would arrive, and the kernel
     /// never rereads a cached page.
-    async fn opened(
-        &self,
-        node: NodeId,
-        file: File,
-        attr: &Attr,
-        (cred, flags): (Cred, i32),
-        asked: Instant,
-    ) -> Opened {
+    async fn opened(&self, node: NodeId, file: File, attr: &Attr, cred: Cred, flags: i32, asked: Instant) -> Opened {
         let (_, writable) = access_mode(flags);
         let held = !file.volume().attr_cache_ttl(attr, asked).is_zero();
         self.claim_own_changes(node);
@@ -147,16 +140,16 @@ impl State {
         process: Process,
         parent: NodeId,
         name: Bytes,
-        (mode, umask): (u32, u16),
+        mode: CreateMode,
         flags: i32,
         kill_suid: bool,
     ) -> FsResult<Created> {
         let place = self.inode_ref(parent)?;
-        let cred = Cred { umask, ..self.cred(process) };
+        let cred = Cred { umask: mode.umask, ..self.cred(process) };
         let asked = Instant::now();
         let new = parse_name(name.clone())?;
         let exclusive = flags & libc::O_EXCL != 0;
-        let made = place.volume.create_file(&cred, place.ino, new.clone(), permissions(mode), exclusive).await;
+        let made = place.volume.create_file(&cred, place.ino, new.clone(), permissions(mode.bits), exclusive).await;
         let (file, attr) = match made {
             Ok((file, attr, true)) => {
                 self.inodes.renamed(parent);
@@ -169,15 +162,15 @@ impl State {
             // If the file was created meanwhile, `create_file` requires both read and write permission, which may be
             // more than this caller requests.
             Err(error) if !exclusive && error.refusal() == Some(&Refusal::Denied) => {
-                let (attr, _) = place.volume.create(&cred, place.ino, new, permissions(mode), false).await?;
+                let (attr, _) = place.volume.create(&cred, place.ino, new, permissions(mode.bits), false).await?;
                 // It may have been removed again and created by this call.
                 self.inodes.renamed(parent);
                 self.open_found(&cred, &place, attr, flags, kill_suid).await?
             }
             Err(error) => return Err(error.into()),
         };
-        let entry = self.named((parent, &name), &place, attr.clone(), asked).await?;
-        let opened = self.opened(entry.node, file, &attr, (cred, flags), asked).await;
+        let entry = self.named(parent, &name, &place, attr.clone(), asked).await?;
+        let opened = self.opened(entry.node, file, &attr, cred, flags, asked).await;
         Ok(Created { entry, opened })
     }
 
@@ -186,15 +179,15 @@ impl State {
         &self,
         process: Process,
         parent: NodeId,
-        (mode, umask): (u32, u16),
+        mode: CreateMode,
         flags: i32,
     ) -> FsResult<Created> {
         let place = self.inode_ref(parent)?;
-        let cred = Cred { umask, ..self.cred(process) };
+        let cred = Cred { umask: mode.umask, ..self.cred(process) };
         let asked = Instant::now();
-        let (file, attr) = place.volume.create_tmpfile(&cred, place.ino, permissions(mode)).await?;
+        let (file, attr) = place.volume.create_tmpfile(&cred, place.ino, permissions(mode.bits)).await?;
         let entry = self.entry(&place.volume, attr.clone(), None, asked).await?;
-        let opened = self.opened(entry.node, file, &attr, (cred, flags), asked).await;
+        let opened = self.opened(entry.node, file, &attr, cred, flags, asked).await;
         Ok(Created { entry, opened })
     }
 
@@ -260,7 +253,8 @@ impl State {
         handle: HandleId,
         offset: u64,
         data: Bytes,
-        (flags, kill_suid): (i32, bool),
+        flags: i32,
+        kill_suid: bool,
     ) -> FsResult<u32> {
         let open = self.handles.file(handle).ok_or(Errno(libc::EBADF))?;
         let len = data.len() as u32;
@@ -375,7 +369,8 @@ impl State {
         &self,
         process: Process,
         source: FilePosition,
-        (target_node, target): (NodeId, FilePosition),
+        target_node: NodeId,
+        target: FilePosition,
         len: u64,
     ) -> FsResult<u64> {
         let from = self.handles.file(source.handle).ok_or(Errno(libc::EBADF))?;

@@ -210,7 +210,8 @@ impl State {
     /// The TTL for a dentry that was fetched at `asked`. Tracks the dentry for invalidation.
     pub(super) fn name_ttl(
         &self,
-        (dir, name): (NodeId, &Bytes),
+        dir: NodeId,
+        name: &Bytes,
         place: &InodeRef<Volume>,
         attr: &Attr,
         asked: Instant,
@@ -231,7 +232,8 @@ impl State {
     /// over to it.
     pub(super) fn track_renamed(
         &self,
-        (dir, name): (NodeId, Bytes),
+        dir: NodeId,
+        name: Bytes,
         place: &InodeRef<Volume>,
         attr: &Attr,
         asked: Instant,

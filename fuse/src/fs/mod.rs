@@ -45,6 +45,7 @@ use self::atimes::Atimes;
 use self::barrier::Barrier;
 use self::capacity::Capacity;
 use self::invalidate::{Cacheable, KernelCache};
+use self::names::CreateMode;
 use self::readdirplus::ReaddirplusPolicy;
 use self::snapshots::SnapshotViews;
 use self::stale::StaleOpens;
@@ -136,7 +137,8 @@ impl FileSystem {
         let state = Arc::downgrade(&self.state);
         let task = runtime.spawn(async move {
             while let Some(invalidation) = invalidations.recv().await {
-                let (Some(state), kernel) = (state.upgrade(), kernel.clone()) else { return };
+                let Some(state) = state.upgrade() else { return };
+                let kernel = kernel.clone();
                 // Run them concurrently: in sequence, one could wait for a kernel lock that depends on a later one.
                 tokio::spawn(async move { state.invalidate(invalidation, kernel).await });
             }
@@ -248,10 +250,12 @@ impl FileSystem {
                 self.run(reply, async move { fs.readlink(process, node).await });
             }
             Operation::Mknod { name, mode, umask, rdev, reply } => {
-                self.run_cacheable(reply, async move { fs.mknod(process, node, name, (mode, umask), rdev).await });
+                let mode = CreateMode { bits: mode, umask };
+                self.run_cacheable(reply, async move { fs.mknod(process, node, name, mode, rdev).await });
             }
             Operation::Mkdir { name, mode, umask, reply } => {
-                self.run_cacheable(reply, async move { fs.mkdir(process, node, name, (mode, umask)).await });
+                let mode = CreateMode { bits: mode, umask };
+                self.run_cacheable(reply, async move { fs.mkdir(process, node, name, mode).await });
             }
             Operation::Symlink { name, target, reply } => {
                 self.run_cacheable(reply, async move { fs.symlink(process, node, name, target).await });
@@ -266,24 +270,26 @@ impl FileSystem {
                 self.run(reply, async move { fs.rmdir(process, node, name).await });
             }
             Operation::Rename { name, new_parent, new_name, flags, reply } => {
-                self.run(reply, async move { fs.rename(process, (node, name), (new_parent, new_name), flags).await });
+                self.run(reply, async move { fs.rename(process, node, name, new_parent, new_name, flags).await });
             }
             Operation::Open { flags, reply } => {
                 // Invalidations reach only the files that are already open, so this reply needs the same check.
                 self.run_cacheable(reply, async move { fs.open(process, node, flags).await });
             }
             Operation::Create { name, mode, umask, flags, reply } => {
-                let create = async move { fs.create(process, node, name, (mode, umask), flags, kill_suid).await };
+                let mode = CreateMode { bits: mode, umask };
+                let create = async move { fs.create(process, node, name, mode, flags, kill_suid).await };
                 self.run_cacheable(reply, create);
             }
             Operation::Tmpfile { mode, umask, flags, reply } => {
-                self.run_cacheable(reply, async move { fs.tmpfile(process, node, (mode, umask), flags).await });
+                let mode = CreateMode { bits: mode, umask };
+                self.run_cacheable(reply, async move { fs.tmpfile(process, node, mode, flags).await });
             }
             Operation::Read { handle, offset, len, reply } => {
                 self.run(reply, async move { fs.read(node, handle, offset, len).await });
             }
             Operation::Write { handle, offset, data, flags, kill_suid, reply } => {
-                self.run(reply, async move { fs.write(node, handle, offset, data, (flags, kill_suid)).await });
+                self.run(reply, async move { fs.write(node, handle, offset, data, flags, kill_suid).await });
             }
             Operation::Flush { handle, owner, reply } => {
                 self.run(reply, async move { fs.closed(node, handle, owner).await });
@@ -310,8 +316,8 @@ impl FileSystem {
             }
             Operation::CopyRange { handle, offset, target, target_handle, target_offset, len, reply } => {
                 let source = files::FilePosition { handle, offset };
-                let target = (target, files::FilePosition { handle: target_handle, offset: target_offset });
-                self.run(reply, async move { fs.copy_range(process, source, target, len).await });
+                let position = files::FilePosition { handle: target_handle, offset: target_offset };
+                self.run(reply, async move { fs.copy_range(process, source, target, position, len).await });
             }
             Operation::Opendir { flags, reply } => reply.send(fs.opendir(process, node, flags)),
             Operation::Readdir { handle, offset, plus, mut listing } => {
@@ -337,7 +343,7 @@ impl FileSystem {
                 self.run(reply, async move { fs.statfs(process, node).await });
             }
             Operation::Setxattr { name, value, flags, kill_sgid, reply } => {
-                self.run(reply, async move { fs.set_xattr(process, node, name, value, (flags, kill_sgid)).await });
+                self.run(reply, async move { fs.set_xattr(process, node, name, value, flags, kill_sgid).await });
             }
             Operation::Getxattr { name, size, reply } => {
                 self.run(reply, async move { fs.get_xattr(process, node, name, size).await });
@@ -417,7 +423,8 @@ impl State {
     /// Like [`Self::entry`], with a TTL for the name. The inode is in the same volume as its directory.
     async fn named(
         &self,
-        (dir, name): (NodeId, &Bytes),
+        dir: NodeId,
+        name: &Bytes,
         place: &InodeRef<Volume>,
         attr: Attr,
         asked: Instant,
@@ -426,7 +433,7 @@ impl State {
         if shm::is_shm(name) {
             self.inodes.mark_shm(entry.node);
         }
-        entry.ttl.name = self.name_ttl((dir, name), place, &entry.attr, asked);
+        entry.ttl.name = self.name_ttl(dir, name, place, &entry.attr, asked);
         Ok(entry)
     }
 

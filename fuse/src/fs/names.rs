@@ -9,6 +9,14 @@ use crate::request::{Entry, Errno, NodeId, Process, Ttl};
 
 const WHITEOUT_NO_REPLACE: u32 = libc::RENAME_WHITEOUT | libc::RENAME_NOREPLACE;
 
+/// The mode requested for a new inode.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CreateMode {
+    /// The file type and permissions, before the umask is applied.
+    pub(super) bits: u32,
+    pub(super) umask: u16,
+}
+
 impl State {
     pub(super) async fn lookup(&self, cred: &Cred, parent: NodeId, name: Bytes) -> FsResult<Entry> {
         let place = self.inode_ref(parent)?;
@@ -29,7 +37,7 @@ impl State {
                     let node = self.sibling(&place, attr.ino);
                     let unchanged = self.inodes.unchanged_since(node, asked);
                     if unchanged || left == 0 {
-                        let mut entry = self.named((parent, &name), &place, attr, at).await?;
+                        let mut entry = self.named(parent, &name, &place, attr, at).await?;
                         if !unchanged || !self.inodes.names_unchanged_since(parent, asked) {
                             entry.ttl = Ttl::default();
                         }
@@ -54,11 +62,11 @@ impl State {
         process: Process,
         parent: NodeId,
         name: Bytes,
-        (mode, umask): (u32, u16),
+        mode: CreateMode,
         rdev: u32,
     ) -> FsResult<Entry> {
         let place = self.inode_ref(parent)?;
-        let kind = match mode & libc::S_IFMT {
+        let kind = match mode.bits & libc::S_IFMT {
             // A file type of zero means a regular file; see mknod(2).
             0 | libc::S_IFREG => Kind::File,
             libc::S_IFIFO => Kind::Fifo,
@@ -67,12 +75,12 @@ impl State {
             libc::S_IFBLK => Kind::BlockDevice,
             _ => return Err(Errno(libc::EINVAL)),
         };
-        let cred = Cred { umask, ..self.cred(process) };
+        let cred = Cred { umask: mode.umask, ..self.cred(process) };
         let asked = Instant::now();
         let new = parse_name(name.clone())?;
-        let attr = place.volume.mknod(&cred, place.ino, new, kind, permissions(mode), rdev).await?;
+        let attr = place.volume.mknod(&cred, place.ino, new, kind, permissions(mode.bits), rdev).await?;
         self.inodes.renamed(parent);
-        self.named((parent, &name), &place, attr, asked).await
+        self.named(parent, &name, &place, attr, asked).await
     }
 
     pub(super) async fn mkdir(
@@ -80,14 +88,14 @@ impl State {
         process: Process,
         parent: NodeId,
         name: Bytes,
-        (mode, umask): (u32, u16),
+        mode: CreateMode,
     ) -> FsResult<Entry> {
         let place = self.inode_ref(parent)?;
-        let cred = Cred { umask, ..self.cred(process) };
+        let cred = Cred { umask: mode.umask, ..self.cred(process) };
         let asked = Instant::now();
-        let attr = place.volume.mkdir(&cred, place.ino, parse_name(name.clone())?, permissions(mode)).await?;
+        let attr = place.volume.mkdir(&cred, place.ino, parse_name(name.clone())?, permissions(mode.bits)).await?;
         self.inodes.renamed(parent);
-        self.named((parent, &name), &place, attr, asked).await
+        self.named(parent, &name, &place, attr, asked).await
     }
 
     pub(super) async fn symlink(
@@ -101,7 +109,7 @@ impl State {
         let asked = Instant::now();
         let attr = place.volume.symlink(&self.cred(process), place.ino, parse_name(name.clone())?, target).await?;
         self.inodes.renamed(parent);
-        self.named((parent, &name), &place, attr, asked).await
+        self.named(parent, &name, &place, attr, asked).await
     }
 
     pub(super) async fn link(&self, process: Process, node: NodeId, parent: NodeId, name: Bytes) -> FsResult<Entry> {
@@ -114,7 +122,7 @@ impl State {
         let attr = place.volume.link(&self.cred(process), source.ino, place.ino, parse_name(name.clone())?).await?;
         self.inodes.changed(node);
         self.inodes.renamed(parent);
-        self.named((parent, &name), &place, attr, asked).await
+        self.named(parent, &name, &place, attr, asked).await
     }
 
     pub(super) async fn unlink(&self, process: Process, parent: NodeId, name: Bytes) -> FsResult<()> {
@@ -136,8 +144,10 @@ impl State {
     pub(super) async fn rename(
         &self,
         process: Process,
-        (parent, name): (NodeId, Bytes),
-        (new_parent, new_name): (NodeId, Bytes),
+        parent: NodeId,
+        name: Bytes,
+        new_parent: NodeId,
+        new_name: Bytes,
         flags: u32,
     ) -> FsResult<()> {
         let mode = match flags {
@@ -161,7 +171,7 @@ impl State {
         // Do this first, so that a concurrent lookup of the old name gets no TTL.
         self.inodes.renamed(parent);
         self.inodes.renamed(new_parent);
-        self.track_renamed((new_parent, new_name.to_bytes()), &target, &renamed.attr, asked);
+        self.track_renamed(new_parent, new_name.to_bytes(), &target, &renamed.attr, asked);
         let mut moved = vec![self.sibling(&source, renamed.attr.ino)];
         if let Some(replaced) = &renamed.replaced {
             self.inodes.renamed(self.sibling(&source, replaced.ino));
@@ -169,7 +179,7 @@ impl State {
         if mode == RenameMode::Exchange
             && let Ok(Found::Inode(other)) = source.volume.lookup(&cred, source.ino, name.clone()).await
         {
-            self.track_renamed((parent, name.to_bytes()), &source, &other, asked);
+            self.track_renamed(parent, name.to_bytes(), &source, &other, asked);
             moved.push(self.sibling(&source, other.ino));
         }
         for node in moved {

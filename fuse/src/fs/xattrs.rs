@@ -18,7 +18,8 @@ impl State {
         node: NodeId,
         name: Bytes,
         value: Bytes,
-        (flags, kill_sgid): (i32, bool),
+        flags: i32,
+        kill_sgid: bool,
     ) -> FsResult<()> {
         let place = self.inode_ref(node)?;
         let mode = match flags {

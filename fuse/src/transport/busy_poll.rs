@@ -51,7 +51,8 @@ impl BusyPoll {
 
     /// Polls briefly for the next request, before the thread returns to fuser's blocking read.
     pub(super) fn poll(&self) {
-        let (Some(device), since) = (self.device.get(), Instant::now()) else { return };
+        let Some(device) = self.device.get() else { return };
+        let since = Instant::now();
         if self.policy.lock().begin(since) {
             while !is_readable(device) && since.elapsed() < POLL_WINDOW {
                 std::thread::yield_now();

@@ -46,13 +46,14 @@ impl Dispatcher {
     }
 
     fn dispatch<R: Fail>(&self, req: &Header, node: INodeNo, reply: R, make: impl FnOnce(Arc<Call<R>>) -> Operation) {
-        self.dispatch_as(false, (req, node), reply, make);
+        self.dispatch_as(false, req, node, reply, make);
     }
 
     fn dispatch_as<R: Fail>(
         &self,
         kill_suid: bool,
-        (req, node): (&Header, INodeNo),
+        req: &Header,
+        node: INodeNo,
         reply: R,
         make: impl FnOnce(Arc<Call<R>>) -> Operation,
     ) {
@@ -77,7 +78,8 @@ impl Dispatcher {
     /// Dispatches a request whose result counts a lookup or opens a handle, which `undo` releases.
     fn acquire<T: 'static>(
         &self,
-        (req, node): (&Header, INodeNo),
+        req: &Header,
+        node: INodeNo,
         reply: impl Respond<T>,
         undo: fn(&dyn Handler, T),
         make: impl Make<T>,
@@ -86,18 +88,10 @@ impl Dispatcher {
         self.dispatch(req, node, reply, |call| make(reply_to(call, move |result| undo(&*handler, result))));
     }
 
-    fn list<R: DirReply>(
-        &self,
-        at: (&Header, INodeNo),
-        fh: FileHandle,
-        offset: u64,
-        room: usize,
-        plus: bool,
-        reply: R,
-    ) {
-        self.dispatch(at.0, at.1, reply, |call| {
+    fn list<R: DirReply>(&self, req: &Header, dir: INodeNo, fh: FileHandle, offset: u64, room: usize, reply: R) {
+        self.dispatch(req, dir, reply, |call| {
             let listing = Box::new(Items::new(call, self.handler.clone(), self.placeholders.clone(), room));
-            Operation::Readdir { handle: handle(fh), offset, plus, listing }
+            Operation::Readdir { handle: handle(fh), offset, plus: R::PLUS, listing }
         });
     }
 
@@ -133,7 +127,7 @@ impl Filesystem for Dispatcher {
     }
 
     fn lookup(&self, req: &Header, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        self.acquire((req, parent), reply, undo_entry, |reply| Operation::Lookup { name: bytes(name), reply });
+        self.acquire(req, parent, reply, undo_entry, |reply| Operation::Lookup { name: bytes(name), reply });
     }
 
     fn forget(&self, _: &Header, node: INodeNo, lookups: u64) {
@@ -181,7 +175,7 @@ impl Filesystem for Dispatcher {
         let mode = mode.map(|mode| (mode & 0o7777) as u16);
         let set = SetAttributes { mode, uid, gid, size, atime, mtime, ctime };
         let handle = fh.map(handle);
-        self.dispatch_as(kill_suid, (req, node), reply, |call| Operation::Setattr {
+        self.dispatch_as(kill_suid, req, node, reply, |call| Operation::Setattr {
             set,
             handle,
             reply: reply_to(call, drop),
@@ -205,13 +199,13 @@ impl Filesystem for Dispatcher {
     ) {
         let name = bytes(name);
         let umask = mask(umask);
-        self.acquire((req, dir), reply, undo_entry, |reply| Operation::Mknod { name, mode, umask, rdev, reply });
+        self.acquire(req, dir, reply, undo_entry, |reply| Operation::Mknod { name, mode, umask, rdev, reply });
     }
 
     fn mkdir(&self, req: &Header, dir: INodeNo, name: &OsStr, mode: u32, umask: u32, _: Owner, reply: ReplyEntry) {
         let name = bytes(name);
         let umask = mask(umask);
-        self.acquire((req, dir), reply, undo_entry, |reply| Operation::Mkdir { name, mode, umask, reply });
+        self.acquire(req, dir, reply, undo_entry, |reply| Operation::Mkdir { name, mode, umask, reply });
     }
 
     fn unlink(&self, req: &Header, dir: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -225,7 +219,7 @@ impl Filesystem for Dispatcher {
     fn symlink(&self, req: &Header, dir: INodeNo, name: &OsStr, target: &Path, _: Owner, reply: ReplyEntry) {
         let name = bytes(name);
         let target = bytes(target.as_os_str());
-        self.acquire((req, dir), reply, undo_entry, |reply| Operation::Symlink { name, target, reply });
+        self.acquire(req, dir, reply, undo_entry, |reply| Operation::Symlink { name, target, reply });
     }
 
     fn rename(
@@ -249,12 +243,12 @@ impl Filesystem for Dispatcher {
     fn link(&self, req: &Header, node: INodeNo, dir: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let parent = NodeId(dir.0);
         let name = bytes(name);
-        self.acquire((req, node), reply, undo_entry, |reply| Operation::Link { parent, name, reply });
+        self.acquire(req, node, reply, undo_entry, |reply| Operation::Link { parent, name, reply });
     }
 
     /// Without `ATOMIC_O_TRUNC` an open never truncates: the kernel sends a SETATTR, with its own `kill_suid`.
     fn open(&self, req: &Header, node: INodeNo, flags: OpenFlags, _kill_suid: bool, reply: ReplyOpen) {
-        self.acquire((req, node), reply, undo_open, |reply| Operation::Open { flags: flags.0, reply });
+        self.acquire(req, node, reply, undo_open, |reply| Operation::Open { flags: flags.0, reply });
     }
 
     fn create(
@@ -272,7 +266,7 @@ impl Filesystem for Dispatcher {
         let name = bytes(name);
         let umask = mask(umask);
         let handler = self.handler.clone();
-        self.dispatch_as(kill_suid, (req, dir), reply, |call| {
+        self.dispatch_as(kill_suid, req, dir, reply, |call| {
             let reply = reply_to(call, move |created| undo_create(&*handler, created));
             Operation::Create { name, mode, umask, flags, reply }
         });
@@ -290,7 +284,7 @@ impl Filesystem for Dispatcher {
         reply: ReplyCreate,
     ) {
         let umask = mask(umask);
-        self.acquire((req, dir), reply, undo_create, |reply| Operation::Tmpfile { mode, umask, flags, reply });
+        self.acquire(req, dir, reply, undo_create, |reply| Operation::Tmpfile { mode, umask, flags, reply });
     }
 
     fn read(
@@ -348,15 +342,15 @@ impl Filesystem for Dispatcher {
     }
 
     fn opendir(&self, req: &Header, dir: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        self.acquire((req, dir), reply, undo_opendir, |reply| Operation::Opendir { flags: flags.0, reply });
+        self.acquire(req, dir, reply, undo_opendir, |reply| Operation::Opendir { flags: flags.0, reply });
     }
 
     fn readdir(&self, req: &Header, dir: INodeNo, fh: FileHandle, offset: u64, reply: ReplyDirectory) {
-        self.list((req, dir), fh, offset, reply.remaining_capacity(), false, reply);
+        self.list(req, dir, fh, offset, reply.remaining_capacity(), reply);
     }
 
     fn readdirplus(&self, req: &Header, dir: INodeNo, fh: FileHandle, offset: u64, reply: ReplyDirectoryPlus) {
-        self.list((req, dir), fh, offset, reply.remaining_capacity(), true, reply);
+        self.list(req, dir, fh, offset, reply.remaining_capacity(), reply);
     }
 
     fn releasedir(&self, req: &Header, dir: INodeNo, fh: FileHandle, _: OpenFlags, reply: ReplyEmpty) {
@@ -468,7 +462,9 @@ impl Filesystem for Dispatcher {
         _: CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
-        let (handle, target, target_handle) = (handle(fh), NodeId(target.0), handle(target_fh));
+        let target = NodeId(target.0);
+        let target_handle = handle(target_fh);
+        let handle = handle(fh);
         let copy = |reply| Operation::CopyRange { handle, offset, target, target_handle, target_offset, len, reply };
         self.ask(req, source, reply, copy);
     }

@@ -21,6 +21,8 @@ const ENTRY_BYTES: usize = 128;
 
 /// A reply that takes directory entries.
 pub(super) trait DirReply: Fail {
+    /// Whether it answers READDIRPLUS.
+    const PLUS: bool;
     /// Bytes of an entry before its name.
     const HEADER_BYTES: usize;
     /// Sends entries that are known to fit.
@@ -28,6 +30,7 @@ pub(super) trait DirReply: Fail {
 }
 
 impl DirReply for ReplyDirectory {
+    const PLUS: bool = false;
     const HEADER_BYTES: usize = DIRENT_BYTES;
 
     fn send(mut self, items: &[DirItem], _: &Placeholders) {
@@ -40,6 +43,7 @@ impl DirReply for ReplyDirectory {
 }
 
 impl DirReply for ReplyDirectoryPlus {
+    const PLUS: bool = true;
     const HEADER_BYTES: usize = ENTRY_BYTES + DIRENT_BYTES;
 
     fn send(mut self, items: &[DirItem], placeholders: &Placeholders) {

@@ -502,11 +502,10 @@ impl site_server::Site for Node {
     ) -> Result<Response<pb::PromoteVolumeReply>, Status> {
         let pb::PromoteVolumeRequest { volume, name, .. } = request.into_inner();
         let (version, volumes) = &mut *self.0.volumes.lock();
-        let one = volumes.iter().position(|known| known.id == VolumeId(volume));
-        let other = volumes.iter().position(|known| known.name == name);
-        let (Some(one), Some(other)) = (one, other) else {
-            return Err(refuse(Refusal::NoVolume { what: name }));
-        };
+        let missing = || refuse(Refusal::NoVolume { what: name.clone() });
+        let one = volumes.iter().position(|known| known.id == VolumeId(volume)).ok_or_else(missing)?;
+        let other = volumes.iter().position(|known| known.name == name).ok_or_else(missing)?;
+
         let places = [one, other].map(|at| (volumes[at].name.clone(), volumes[at].slot));
         for (at, (name, slot)) in [other, one].into_iter().zip(places) {
             (volumes[at].name, volumes[at].slot) = (name, slot);

@@ -30,7 +30,8 @@ async fn take(rig: &Rig, volume: &str, called: &str) -> Snapshot {
 async fn snapshots_show_old_contents_beside_the_live_volume() {
     let rig = Rig::start(1).await;
     let root = rig.path(0);
-    let (dir, file) = (root.join("dir"), root.join("dir/file"));
+    let dir = root.join("dir");
+    let file = root.join("dir/file");
     fs::create_dir(&dir).unwrap();
     fs::write(&file, "first").unwrap();
     symlink("file", dir.join("link")).unwrap();
