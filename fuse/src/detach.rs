@@ -1,10 +1,11 @@
 //! Unmounting, with the system call if permitted and with `fusermount3` otherwise.
 
-use std::ffi::CString;
 use std::io;
-use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::process::Command;
+
+use rustix::io::Errno;
+use rustix::mount::UnmountFlags;
 
 /// The result of [`detach`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,14 +36,13 @@ pub(crate) fn detach_lazily(path: &Path) -> io::Result<()> {
 
 /// Unmounts; unless `lazy`, fails with `EBUSY` while the mount is in use.
 pub(crate) fn unmount(path: &Path, lazy: bool) -> io::Result<()> {
-    let target = CString::new(path.as_os_str().as_bytes())?;
-    let flags = libc::UMOUNT_NOFOLLOW | if lazy { libc::MNT_DETACH } else { 0 };
-    // SAFETY: `target` is a NUL-terminated string that outlives the call.
-    if unsafe { libc::umount2(target.as_ptr(), flags) } == 0 {
-        return Ok(());
+    let mut flags = UnmountFlags::NOFOLLOW;
+    flags.set(UnmountFlags::DETACH, lazy);
+
+    match rustix::mount::unmount(path, flags) {
+        Err(Errno::PERM) => by_helper(path, lazy),
+        result => result.map_err(io::Error::from),
     }
-    let error = io::Error::last_os_error();
-    if error.raw_os_error() == Some(libc::EPERM) { by_helper(path, lazy) } else { Err(error) }
 }
 
 /// Unmounts through the setuid helper, for unprivileged users.

@@ -378,8 +378,7 @@ fn helper_installed() -> bool {
 }
 
 fn is_root() -> bool {
-    // SAFETY: `geteuid` takes no arguments, accesses no memory and cannot fail.
-    unsafe { libc::geteuid() == 0 }
+    rustix::process::geteuid().is_root()
 }
 
 fn config(options: &MountOptions, source: &MountSource, root: bool) -> SessionOptions {
