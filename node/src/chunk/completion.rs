@@ -30,21 +30,21 @@ const BATCH: usize = 256;
 const CHECKPOINT_BYTES: u64 = 16 << 20;
 
 /// Processes completed writes until the store is dropped.
-pub(crate) async fn run(inner: Arc<Inner>, mut landings: mpsc::UnboundedReceiver<CompletedWrite>) {
+pub(crate) async fn run(inner: Arc<Inner>, mut completions: mpsc::UnboundedReceiver<CompletedWrite>) {
     let mut batch = Vec::with_capacity(BATCH);
-    while landings.recv_many(&mut batch, BATCH).await > 0 {
+    while completions.recv_many(&mut batch, BATCH).await > 0 {
         complete_batch(&inner, std::mem::take(&mut batch)).await;
     }
 }
 
 async fn complete_batch(inner: &Inner, mut batch: Vec<CompletedWrite>) {
     // Writes of the same chunk are never concurrent, so the order of the changes does not matter.
-    batch.sort_by_key(|landed| (landed.instance.segment, landed.offset));
+    batch.sort_by_key(|write| (write.instance.segment, write.offset));
     let mut changes = Vec::with_capacity(batch.len());
     let mut offsets: BTreeMap<u64, BTreeSet<u64>> = BTreeMap::new();
-    for landed in batch.iter().filter(|landed| landed.result.is_ok()) {
-        offsets.entry(landed.instance.segment).or_default().insert(landed.offset);
-        change(landed, &mut changes);
+    for write in batch.iter().filter(|write| write.result.is_ok()) {
+        offsets.entry(write.instance.segment).or_default().insert(write.offset);
+        change(write, &mut changes);
     }
     let covered = covered(&mut inner.state.lock(), &offsets, CHECKPOINT_BYTES);
     let written = match inner.index.write(&changes, &covered) {
@@ -66,9 +66,9 @@ async fn complete_batch(inner: &Inner, mut batch: Vec<CompletedWrite>) {
         if let Err(refusal) = &written {
             state.failed = Some(refusal.to_string());
         }
-        for landed in batch {
-            let CompletedWrite { instance, offset, record, result, answer } = landed;
-            let well = result.is_ok();
+        for write in batch {
+            let CompletedWrite { instance, offset, record, result, answer } = write;
+            let succeeded = result.is_ok();
             let outcome = match (result, &written) {
                 (Ok(()), Ok(())) => {
                     wake_lifecycle |= enter(state, inner, instance, offset, &record);
@@ -78,7 +78,7 @@ async fn complete_batch(inner: &Inner, mut batch: Vec<CompletedWrite>) {
                 (Err(error), _) => Err(write_failed(state, instance, &error)),
             };
             if let Some(writing) = writing(state, instance.segment) {
-                writing.landed(offset, well);
+                writing.complete_write(offset, succeeded);
                 wake_lifecycle |= writing.pending.is_empty();
             }
             // Dropping the entry wakes the tasks that wait for this chunk.
@@ -100,13 +100,13 @@ async fn complete_batch(inner: &Inner, mut batch: Vec<CompletedWrite>) {
     }
 }
 
-fn change(landed: &CompletedWrite, changes: &mut Vec<(ChunkKey, Option<ChunkLocation>)>) {
-    match &landed.record.body {
+fn change(write: &CompletedWrite, changes: &mut Vec<(ChunkKey, Option<ChunkLocation>)>) {
+    match &write.record.body {
         Body::Put { len, .. } => {
-            let place = ChunkLocation { segment: landed.instance.segment, offset: landed.offset, len: *len };
-            changes.push((landed.record.key, Some(place)));
+            let place = ChunkLocation { segment: write.instance.segment, offset: write.offset, len: *len };
+            changes.push((write.record.key, Some(place)));
         }
-        Body::Delete { .. } => changes.push((landed.record.key, None)),
+        Body::Delete { .. } => changes.push((write.record.key, None)),
         Body::DeleteMany(voided) => changes.extend(voided.iter().map(|voided| (voided.key, None))),
     }
 }

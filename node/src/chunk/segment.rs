@@ -60,10 +60,10 @@ impl UnsealedSegment {
         offset
     }
 
-    /// Records the completion of a write; `well` is true on success.
-    pub(crate) fn landed(&mut self, offset: u64, well: bool) {
+    /// Records the completion of a write.
+    pub(crate) fn complete_write(&mut self, offset: u64, succeeded: bool) {
         self.pending_entries -= self.pending.remove(&offset).unwrap_or(0);
-        if !well {
+        if !succeeded {
             self.failed_at = Some(self.failed_at.map_or(offset, |first| first.min(offset)));
         }
     }

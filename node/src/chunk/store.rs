@@ -137,7 +137,7 @@ pub(crate) struct Inner {
     pub(crate) state: Mutex<State>,
     pub(crate) files: Mutex<Files>,
     pub(crate) heads: HeaderCache,
-    pub(crate) landed: mpsc::UnboundedSender<CompletedWrite>,
+    pub(crate) completed: mpsc::UnboundedSender<CompletedWrite>,
     /// Wakes puts that wait for a segment.
     pub(crate) room: Notify,
     /// Wakes the `lifecycle` task.
@@ -258,7 +258,7 @@ impl Store {
     ) -> Result<Store, OpenError> {
         let segments = settings.folder.join("segments");
         let recovered = recover::recover(&*disk, indexes, &settings.folder, &segments).await?;
-        let (landed, landings) = mpsc::unbounded_channel();
+        let (completed, completions) = mpsc::unbounded_channel();
         let inner = Arc::new(Inner {
             disk,
             rng,
@@ -268,7 +268,7 @@ impl Store {
             index: recovered.index,
             state: Mutex::new(recovered.state),
             files: Mutex::default(),
-            landed,
+            completed,
             room: Notify::new(),
             work: Notify::new(),
             bad_sums: AtomicU64::new(0),
@@ -277,8 +277,10 @@ impl Store {
             closed: AtomicBool::new(false),
             recovery: recovered.recovery,
         });
-        let tasks =
-            vec![tokio::spawn(completion::run(inner.clone(), landings)), tokio::spawn(lifecycle::run(inner.clone()))];
+        let tasks = vec![
+            tokio::spawn(completion::run(inner.clone(), completions)),
+            tokio::spawn(lifecycle::run(inner.clone())),
+        ];
         Ok(Store { inner, tasks: Mutex::new(tasks) })
     }
 
@@ -701,12 +703,12 @@ impl Inner {
         let filled = head.len() + data.as_ref().map_or(0, Bytes::len);
         let padding = filled.next_multiple_of(PAGE as usize) - filled;
         let parts = [Some(head), data, (padding > 0).then(|| Bytes::from_static(&ZEROES[..padding]))];
-        let landed = self.landed.clone();
+        let completed = self.completed.clone();
         chunk_locks.iter_mut().for_each(|flight| flight.key = None);
         let parts = parts.into_iter().flatten().collect();
         let done: WriteDone = Box::new(move |result| {
             // The receiver is gone after shutdown.
-            let _ = landed.send(CompletedWrite { instance, offset, record, result, answer });
+            let _ = completed.send(CompletedWrite { instance, offset, record, result, answer });
         });
         match broken::is(Variant::ChunkUnflushed) {
             false => active.file.write_durable(offset, parts, done),

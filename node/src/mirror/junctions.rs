@@ -10,7 +10,7 @@ use weft_core::storage::junctions;
 
 use super::Mirrors;
 
-/// A volume's junction is made just after the volume, so a change of the directory is followed by a second look.
+/// A volume's junction is made just after the volume, so a change of the directory is followed by a second check.
 const RECHECK_DELAY: Duration = Duration::from_millis(500);
 const INTERVAL: Duration = Duration::from_secs(5);
 /// Rounds of changes in one look. Each may depend on the one before.

@@ -851,7 +851,7 @@ impl Replicator {
         self.stored.clear();
         self.copied.clear();
         self.partial.clear();
-        self.exchange.hasten();
+        self.exchange.mark_due();
         // If the release fails, the next offer does it.
         self.release(target, id).await;
         Ok(())

@@ -124,7 +124,7 @@ impl Generations {
     }
 
     /// Makes a node count as reverted, because it lacks entries that it has acknowledged.
-    pub(crate) fn accuse(&self, node: ReplicaId) {
+    pub(crate) fn mark_reverted(&self, node: ReplicaId) {
         self.witness(node, self.seen(node) + 1);
     }
 

@@ -159,7 +159,7 @@ impl Link {
     fn note_append(&self, vote: Vote, before: Option<LogId>, result: &AppendResult<TypeConfig>) {
         if self.network.followers.has_lost_entries(self.to, vote, before, result) {
             tracing::error!(group = %self.network.group, follower = %self.to, "a follower has lost entries that it acknowledged");
-            self.network.guard.generations.accuse(self.to);
+            self.network.guard.generations.mark_reverted(self.to);
         }
     }
 

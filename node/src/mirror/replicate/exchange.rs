@@ -48,7 +48,7 @@ struct Page {
 
 impl Exchange {
     /// The mirror has changed.
-    pub(super) fn hasten(&mut self) {
+    pub(super) fn mark_due(&mut self) {
         self.next = None;
         self.reported_at = None;
     }

@@ -91,7 +91,7 @@ impl Replicator {
 
         self.keeping.done = Some((target.base.id, settings.serial));
         self.note(|status| status.kept_serial = settings.serial);
-        self.exchange.hasten();
+        self.exchange.mark_due();
         Ok(())
     }
 
