@@ -15,6 +15,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -365,9 +366,12 @@ impl SimDisk {
         flipped
     }
 
-    /// Waits while the disk is frozen, then for a latency in `(min, max)` or a stall. Then fails if the disk is
+    /// Waits while the disk is frozen, then for a time in `latency` or a stall. Then fails if the disk is
     /// failing.
-    async fn turn(&self, (min, max): (Duration, Duration)) -> io::Result<()> {
+    async fn turn(&self, latency: RangeInclusive<Duration>) -> io::Result<()> {
+        let min = *latency.start();
+        let max = *latency.end();
+
         while locked(&self.0).behaviour.frozen {
             tokio::time::sleep(FROZEN_POLL).await;
         }
@@ -408,9 +412,9 @@ impl SimDisk {
         }
     }
 
-    fn flushes(&self) -> (Duration, Duration) {
+    fn flushes(&self) -> RangeInclusive<Duration> {
         let behaviour = self.behaviour();
-        (behaviour.flush_min, behaviour.flush_max)
+        behaviour.flush_min..=behaviour.flush_max
     }
 
     fn works(&self) -> io::Result<()> {
@@ -432,7 +436,7 @@ impl SimDisk {
     }
 }
 
-const AT_ONCE: (Duration, Duration) = (Duration::ZERO, Duration::ZERO);
+const AT_ONCE: RangeInclusive<Duration> = Duration::ZERO..=Duration::ZERO;
 
 fn missing(path: &Path) -> io::Error {
     io::Error::new(io::ErrorKind::NotFound, format!("{} does not exist", path.display()))

@@ -25,7 +25,7 @@ use self::revert::Revert;
 use crate::disk::Behaviour;
 use crate::index::Damage;
 use crate::operator::Orders;
-use crate::run::Faults;
+use crate::run::{Faults, Plan};
 use crate::site::{FIRST, GROUPS, Site, host, node_at};
 use crate::state::{NodeState, Order};
 use crate::world;
@@ -169,21 +169,22 @@ pub struct Nemesis {
 }
 
 impl Nemesis {
-    /// Starts immediately or after a quiet period, and heals all faults at `until`. A non-empty `only` replaces the
-    /// seed's choice of fault kinds. With faults disabled, it only starts the late-joining node.
+    /// Starts immediately or after a quiet period, and heals all faults at `until`. The plan's fault kinds, if any,
+    /// replace the seed's choice. With faults disabled, it only starts the late-joining node.
     pub fn new(
         mut rng: SmallRng,
-        (faults_wanted, only): (bool, &[Kind]),
+        plan: &Plan,
         site: Rc<Site>,
-        (nodes, clients): (Vec<NodeState>, Vec<String>),
+        nodes: Vec<NodeState>,
+        clients: Vec<String>,
         operator: Orders,
         until: Duration,
     ) -> Nemesis {
         let most_kinds = rng.random_bool(0.3);
         let mut kinds: Vec<Kind> =
             KINDS.into_iter().filter(|_| rng.random_bool(if most_kinds { 0.9 } else { 0.4 })).collect();
-        if !only.is_empty() {
-            kinds = only.to_vec();
+        if !plan.kinds.is_empty() {
+            kinds.clone_from(&plan.kinds);
         }
         if !site.heals {
             kinds.retain(|kind| *kind != Kind::CorruptChunk);
@@ -196,7 +197,7 @@ impl Nemesis {
         tracing::info!(?kinds, "nemesis: fault kinds of this seed");
         Nemesis {
             rng,
-            faults_wanted,
+            faults_wanted: plan.faults,
             late: site.late,
             node_faults: vec![NodeFaults::default(); nodes.len()],
             opening,

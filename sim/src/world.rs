@@ -196,7 +196,7 @@ fn begin_mirrors(
     sim: &mut turmoil::Sim<'_>,
     seed: u64,
     until: Duration,
-    (site, nodes): (&Rc<Site>, &[NodeState]),
+    home: Endpoint,
     others: &[RemoteSite],
     datagrams: &SimDatagrams,
     shared: &Shared,
@@ -207,7 +207,6 @@ fn begin_mirrors(
         let datagrams = datagrams.clone();
         sim.host(site.host(0), move || machine(site.clone(), 0, state.clone(), datagrams.clone()));
     }
-    let home = Endpoint { name: "home", site: site.clone(), nodes: nodes.to_vec(), parts: trust::admin };
     let abroad = ["abroad", "beyond"].into_iter().zip(others).map(|(name, other)| Endpoint {
         name,
         site: other.site.clone(),
@@ -295,15 +294,15 @@ pub fn run(plan: &Plan) -> (Faults, Result<(), Violation>) {
     let rng = SmallRng::seed_from_u64(rng.random());
     let orders = operator::Orders::default();
     sim.client("operator", operator::run(until, orders.clone()));
-    let wanted = (plan.faults, &plan.kinds[..]);
-    let mut nemesis = Nemesis::new(rng, wanted, site.clone(), (nodes.clone(), clients), orders, until);
+    let mut nemesis = Nemesis::new(rng, plan, site.clone(), nodes.clone(), clients, orders, until);
     if !others.is_empty() {
-        begin_mirrors(&mut sim, plan.seed, until, (&site, &nodes), &others, &datagrams, &shared);
+        let home = Endpoint { name: "home", site: site.clone(), nodes: nodes.clone(), parts: trust::admin };
+        begin_mirrors(&mut sim, plan.seed, until, home, &others, &datagrams, &shared);
         nemesis.knows(others.iter().map(RemoteSite::host).chain([KEEPER.to_string()]).collect());
     }
     let near = (0..nodes.len()).map(host).collect();
     let remote = others.iter().map(|other| (other.host(), other.state.clone())).collect();
-    let mut between = CrossSiteNemesis::new(plan.seed, wanted, near, remote, datagrams, until);
+    let mut between = CrossSiteNemesis::new(plan, near, remote, datagrams, until);
     nemesis.before(&mut sim);
     between.before(&mut sim);
     loop {

@@ -15,7 +15,8 @@ fn built(package: &str) -> String {
 
 #[test]
 fn release_binary_has_no_simulator_and_no_seeded_bugs() {
-    let (weft, sim) = (built("weft"), built("weft-sim"));
+    let weft = built("weft");
+    let sim = built("weft-sim");
     assert!(weft.contains("weft-node "));
     for strange in ["turmoil ", "weft-sim ", "weft-core feature \"broken\""] {
         assert!(sim.contains(strange), "the check could not detect {strange}");

@@ -35,15 +35,17 @@ pub fn check(view: &dyn View, volume: VolumeId) -> Result<usize, String> {
         return Err(format!("unexpected answer to a snapshot listing: {answer:?}"));
     };
     let epochs = || snapshots.iter().map(|snapshot| snapshot.epoch);
-    let (Some(first), Some(last)) = (epochs().min(), epochs().max()) else { return Ok(0) };
+    let Some(first) = epochs().min() else { return Ok(0) };
+    let Some(last) = epochs().max() else { return Ok(0) };
+
     let was = State::of(view, volume, Some(first))?;
     let then = State::of(view, volume, Some(last))?;
     let is = State::of(view, volume, None)?;
     let mut reported = 0;
     for (from, was, to, is) in [(first, &was, last, &then), (first, &was, Epoch(0), &is), (last, &then, Epoch(0), &is)]
     {
-        reported += check_diff(view, volume, (from, was), (to, is))
-            .map_err(|what| format!("{volume}, {from} to {to}: {what}"))?;
+        reported +=
+            check_diff(view, volume, from, was, to, is).map_err(|what| format!("{volume}, {from} to {to}: {what}"))?;
     }
     Ok(reported)
 }
@@ -52,8 +54,10 @@ pub fn check(view: &dyn View, volume: VolumeId) -> Result<usize, String> {
 fn check_diff(
     view: &dyn View,
     volume: VolumeId,
-    (from, was): (Epoch, &State),
-    (to, is): (Epoch, &State),
+    from: Epoch,
+    was: &State,
+    to: Epoch,
+    is: &State,
 ) -> Result<usize, String> {
     let mut now = was.clone();
     let mut start = Bytes::new();
@@ -161,7 +165,8 @@ mod tests {
     fn incomplete_diff_is_detected() {
         let volume = VolumeId(1);
         let parent = Ino::ROOT;
-        let (mut records, mut now) = (BTreeMap::<Bytes, Bytes>::new(), 1_000);
+        let mut records = BTreeMap::<Bytes, Bytes>::new();
+        let mut now = 1_000;
         let mut apply = |command: Command| {
             now += 1;
             let entry = Entry { time: Timestamp::from_nanos(now), caller: None, command };

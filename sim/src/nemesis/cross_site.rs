@@ -12,7 +12,7 @@ use super::{Kind, MAX_FAULT_FRACTION};
 use crate::disk::Behaviour;
 use crate::index::Damage;
 use crate::net::{DatagramFaults, SimDatagrams};
-use crate::run::Faults;
+use crate::run::{Faults, Plan};
 use crate::state::NodeState;
 
 const KINDS: [Kind; 6] = [Kind::CutSite, Kind::BadLink, Kind::Crash, Kind::Kill, Kind::SlowDisk, Kind::FullDisk];
@@ -49,22 +49,21 @@ pub struct CrossSiteNemesis {
 }
 
 impl CrossSiteNemesis {
-    /// Starts early in the run, and heals all faults at `until`. A non-empty `only` replaces the seed's choice of fault
-    /// kinds; kinds that do not apply here are ignored.
+    /// Starts early in the run, and heals all faults at `until`. The plan's fault kinds, if any, replace the seed's
+    /// choice; kinds that do not apply here are ignored.
     pub fn new(
-        seed: u64,
-        (wanted, only): (bool, &[Kind]),
+        plan: &Plan,
         near: Vec<String>,
         others: Vec<(String, NodeState)>,
         datagrams: SimDatagrams,
         until: Duration,
     ) -> CrossSiteNemesis {
-        let mut rng = SmallRng::seed_from_u64(seed.wrapping_mul(86_028_121));
+        let mut rng = SmallRng::seed_from_u64(plan.seed.wrapping_mul(86_028_121));
         let mut kinds: Vec<Kind> = KINDS.into_iter().filter(|_| rng.random_bool(0.6)).collect();
-        if !only.is_empty() {
-            kinds = KINDS.into_iter().filter(|kind| only.contains(kind)).collect();
+        if !plan.kinds.is_empty() {
+            kinds = KINDS.into_iter().filter(|kind| plan.kinds.contains(kind)).collect();
         }
-        if !wanted || others.is_empty() {
+        if !plan.faults || others.is_empty() {
             kinds.clear();
         }
         let remote = |(host, state)| RemoteSite { host, state, down: None, disk_fault_until: None, tainted: false };

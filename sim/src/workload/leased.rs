@@ -152,7 +152,10 @@ impl Leased {
         // Sync first, so that the following reads cannot depend on changes that get lost.
         self.settle().await;
         let newest = self.shared.borrow().arenas.iter().map(|arena| arena.dir).enumerate().next_back();
-        let (Some((arena, dir)), Ok((other, volume))) = (newest, connect().await) else { return };
+        let connected = connect().await;
+        let Some((arena, dir)) = newest else { return };
+        let Ok((other, volume)) = connected else { return };
+
         let place = contend::Location { dir, arena: Some(arena) };
         let shared = &self.shared;
         let mut rng = SmallRng::seed_from_u64(self.rng.random());
@@ -176,7 +179,10 @@ impl Leased {
     }
 
     async fn remove_tree(&mut self) {
-        let (Some(top), Ok((other, volume))) = (self.mkdir("tree").await, connect().await) else { return };
+        let top = self.mkdir("tree").await;
+        let connected = connect().await;
+        let Some(top) = top else { return };
+        let Ok((other, volume)) = connected else { return };
         let queued_before = self.client.lease_stats().held;
 
         let removed = trees::remove(&mut self.rng, top, &self.volume, &volume).await;

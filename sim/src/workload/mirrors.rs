@@ -523,7 +523,8 @@ impl Writer {
         if to == file || before.len() != 1 || before[0].is_none() {
             return;
         }
-        let (root, cred) = (Ino::ROOT, Cred::root());
+        let root = Ino::ROOT;
+        let cred = Cred::root();
         let done = volume.rename(&cred, root, name(&file), root, name(&to), RenameMode::Replace).await;
         let (here, there) = match done {
             Ok(_) => (vec![None], before),

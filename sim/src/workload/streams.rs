@@ -128,7 +128,8 @@ async fn check(shared: &Shared) -> Result<(), Error> {
     let acknowledged = shared.borrow().streams.offsets.clone();
     let (client, _) = connect().await?;
     let reader = Reader::open(open(&client).await?).await?;
-    let (mut found, mut offset) = (BTreeMap::<i64, Vec<i64>>::new(), 0);
+    let mut found = BTreeMap::<i64, Vec<i64>>::new();
+    let mut offset = 0;
     while let Some(slice) = reader.locate(offset, 1 << 20).await? {
         let mut bytes = slice.read().await?;
         while let Some(read) = Batch::take(&mut bytes)? {

@@ -87,9 +87,10 @@ impl World<'_> {
         let who = self.who(at);
         let limit = self.now + PROPOSE_LIMIT;
         let process = &mut self.processes[at];
-        let (now, Some(term), Some(duty)) = (process.clock(self.now), process.leads, &mut process.duty) else {
-            return;
-        };
+        let now = process.clock(self.now);
+        let Some(term) = process.leads else { return };
+        let Some(duty) = &mut process.duty else { return };
+
         let mut command = None;
         while let Some(next) = duty.commands.pop_front() {
             if process.detector.try_evict(now, &duty.map, &next) {

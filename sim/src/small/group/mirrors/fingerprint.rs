@@ -41,7 +41,8 @@ pub(super) fn fingerprint(
             }
             for entry in &entries {
                 // Junctions are local to a site.
-                let (Dirent::Inode { ino, kind }, Some(attr)) = (entry.dirent, entry.attr.clone()) else { continue };
+                let Dirent::Inode { ino, kind } = entry.dirent else { continue };
+                let Some(attr) = entry.attr.clone() else { continue };
                 sum.update(format!("{} {ino} {}", entry.name, describe(attr)).as_bytes());
                 match kind {
                     Kind::Directory => dirs.push_back(ino),
@@ -77,7 +78,8 @@ fn map(
     ask: impl Fn(u64) -> Result<Answer, String>,
     origins: &BTreeMap<ChunkId, ChunkId>,
 ) -> Result<(), String> {
-    let (mut last, mut from): (Option<Extent>, _) = (None, Some(0));
+    let mut last: Option<Extent> = None;
+    let mut from = Some(0);
     while let Some(offset) = from {
         let Answer::Map { extents, more_from, .. } = ask(offset)? else {
             return Err("a file without an extent map".into());
