@@ -148,7 +148,7 @@ counters! {
         /// Reads checked against acknowledged data.
         reads,
         /// Checked reads of other clients' files.
-        looks,
+        peer_reads,
         /// Reads and writes of the shared register file.
         shared,
         /// Calls of clients that contended for the same names.

@@ -38,7 +38,7 @@ const FIRED: [&str; 42] = [
     "handed_over",
     "clock_jumps",
     "acknowledged",
-    "looks",
+    "peer_reads",
     "shared",
     "contended",
     "read_leases",

@@ -27,7 +27,7 @@ const PAGE: usize = 1000;
 pub async fn check(nodes: &[NodeState]) -> Result<(), Violation> {
     let since = tokio::time::Instant::now();
     loop {
-        match look(nodes) {
+        match check_once(nodes) {
             Ok(()) => return Ok(()),
             Err(what) if since.elapsed() > TIMEOUT => return Err(Violation { invariant: INVARIANT, what }),
             Err(_) => tokio::time::sleep(Duration::from_millis(500)).await,
@@ -36,7 +36,7 @@ pub async fn check(nodes: &[NodeState]) -> Result<(), Violation> {
 }
 
 /// Reports the first chunk that should have been deleted.
-fn look(nodes: &[NodeState]) -> Result<(), String> {
+fn check_once(nodes: &[NodeState]) -> Result<(), String> {
     let map = super::map(nodes);
     let known = |replica: ReplicaId| map.nodes.iter().any(|node| node.replica() == replica);
     for pg in &map.pgs {

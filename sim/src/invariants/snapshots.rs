@@ -138,7 +138,7 @@ pub async fn check(shared: &Shared) -> Result<Result<(), Violation>, Error> {
     }
     let (client, volume) = workload::connect().await?;
     for seen in &remembered {
-        if let Err(violation) = look(&volume, seen).await? {
+        if let Err(violation) = recheck(&volume, seen).await? {
             return Ok(Err(violation));
         }
     }
@@ -150,7 +150,7 @@ pub async fn check(shared: &Shared) -> Result<Result<(), Violation>, Error> {
 ///
 /// # Errors
 /// The cluster timed out.
-pub async fn look(volume: &Volume, seen: &SnapshotFingerprint) -> Result<Result<(), Violation>, Error> {
+pub async fn recheck(volume: &Volume, seen: &SnapshotFingerprint) -> Result<Result<(), Violation>, Error> {
     let SnapshotFingerprint { snapshot, fingerprint: before } = seen;
     let what = match fingerprint(&volume.at(snapshot)).await {
         Ok(now) if now == *before => return Ok(Ok(())),

@@ -66,7 +66,7 @@ pub async fn step(rng: &mut SmallRng, volume: &Volume, place: Location, shared: 
 }
 
 /// Makes one read-only call.
-pub async fn look(rng: &mut SmallRng, volume: &Volume, place: Location, shared: &Shared) {
+pub async fn read(rng: &mut SmallRng, volume: &Volume, place: Location, shared: &Shared) {
     let op = match rng.random_bool(0.6) {
         true => Op::Lookup { name: rng.random_range(0..NAMES) },
         false => Op::List,

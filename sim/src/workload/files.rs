@@ -59,18 +59,18 @@ pub async fn client(id: u64, seed: u64, until: Duration, shared: Shared) -> Outc
     shared.borrow_mut().cross_reads.dirs = Some((dir, register));
     let mut rng = SmallRng::seed_from_u64(seed.wrapping_mul(1_000_003).wrapping_add(id));
     // Read-only clients are the last to notice a deposed leader. The first client always writes.
-    let looks = id > 0 && rng.random_bool(0.3);
+    let read_only = id > 0 && rng.random_bool(0.3);
     let vanishes = rng.random_bool(0.5);
     let mut worker = Worker { contended, ..Worker::new(id, rng, &volume, dir, &shared) };
-    let mut peer = Peer::new(id, seed, &volume, &shared, !looks);
+    let mut peer = Peer::new(id, seed, &volume, &shared, !read_only);
     while world::now() < until && worker.shared.borrow().broken.is_none() {
-        let longest = if looks { 200 } else { 40 };
-        let among_others = worker.rng.random_bool(if looks { 0.5 } else { 0.12 });
-        match looks {
+        let longest = if read_only { 200 } else { 40 };
+        let among_others = worker.rng.random_bool(if read_only { 0.5 } else { 0.12 });
+        match read_only {
             _ if among_others => peer.step().await,
             true => {
                 let place = contend::Location { dir: contended, arena: None };
-                contend::look(&mut worker.rng, &worker.volume, place, &worker.shared).await;
+                contend::read(&mut worker.rng, &worker.volume, place, &worker.shared).await;
             }
             false => worker.step().await,
         }
@@ -174,11 +174,11 @@ impl Worker {
         match acknowledged {
             true => {
                 memory.faults.acknowledged += 1;
-                memory.doubted.remove(name);
+                memory.uncertain.remove(name);
             }
             false => {
                 memory.faults.unknown += 1;
-                memory.doubted.insert(name.to_string());
+                memory.uncertain.insert(name.to_string());
             }
         }
         memory.names.insert(name.to_string(), possible);
@@ -359,7 +359,7 @@ impl Worker {
         self.shared.borrow_mut().touch(&target);
         match done {
             Ok(_) => {
-                let doubted = [name, &target].map(|name| self.shared.borrow().doubted.contains(name));
+                let uncertain = [name, &target].map(|name| self.shared.borrow().uncertain.contains(name));
                 self.remember(&target, before, true);
                 self.remember(name, vec![left], true);
                 self.named.borrow_mut().insert(target.clone());
@@ -368,8 +368,8 @@ impl Worker {
                 }
                 // The uncertainty moves with the files.
                 let mut memory = self.shared.borrow_mut();
-                memory.doubted.extend(doubted[0].then_some(target));
-                memory.doubted.extend((doubted[1] && exchanges).then(|| name.to_string()));
+                memory.uncertain.extend(uncertain[0].then_some(target));
+                memory.uncertain.extend((uncertain[1] && exchanges).then(|| name.to_string()));
             }
             Err(error) => {
                 tracing::info!(name, %error, "rename has an unknown outcome");
@@ -412,7 +412,7 @@ impl Worker {
                 let mut memory = self.shared.borrow_mut();
                 memory.faults.reads += 1;
                 // After an unknown outcome the read may return this client's own dirty data, which can still be lost.
-                if !memory.doubted.contains(name) {
+                if !memory.uncertain.contains(name) {
                     memory.names.insert(name.to_string(), vec![found]);
                 }
             }

@@ -141,7 +141,7 @@ impl Leased {
         let dir = self.shared.borrow().arenas[arena].dir;
         let place = contend::Location { dir, arena: Some(arena) };
         if !self.writes && self.rng.random_bool(0.8) {
-            return contend::look(&mut self.rng, &self.volume, place, &self.shared).await;
+            return contend::read(&mut self.rng, &self.volume, place, &self.shared).await;
         }
         let calls = contend::step(&mut self.rng, &self.volume, place, &self.shared).await;
         self.unsettled.extend(calls.into_iter().map(|call| (arena, call)));
@@ -160,19 +160,19 @@ impl Leased {
         let shared = &self.shared;
         let mut rng = SmallRng::seed_from_u64(self.rng.random());
         let is_over = Cell::new(false);
-        let works = async {
+        let writer = async {
             for _ in 0..WATCHED_STEPS {
                 contend::step(&mut rng, &volume, place, shared).await;
             }
             is_over.set(true);
         };
-        let looks = async {
+        let reader = async {
             for _ in (0..MAX_WATCH_READS).take_while(|_| !is_over.get()) {
-                contend::look(&mut self.rng, &self.volume, place, shared).await;
+                contend::read(&mut self.rng, &self.volume, place, shared).await;
                 tokio::time::sleep(Duration::from_millis(self.rng.random_range(0..4))).await;
             }
         };
-        futures::future::join(works, looks).await;
+        futures::future::join(writer, reader).await;
         if let Err(error) = other.close().await {
             tracing::info!(%error, "close client");
         }

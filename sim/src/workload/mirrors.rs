@@ -148,7 +148,7 @@ impl MirrorWorkload {
                     self.writer.step(&volume).await;
                     Ok(())
                 }
-                60..92 => self.look().await,
+                60..92 => self.check_mirror().await,
                 92..96 => self.change_policy().await,
                 _ => self.promote_and_reverse().await,
             };
@@ -233,7 +233,7 @@ impl MirrorWorkload {
     }
 
     /// Checks a mirror while the source is being modified.
-    async fn look(&mut self) -> Result<(), StepError> {
+    async fn check_mirror(&mut self) -> Result<(), StepError> {
         let mirrors = self.mirrors();
         let (at, of) = mirrors[self.rng.random_range(0..mirrors.len())];
         let changed = self.places[self.source].volume.clone();
@@ -246,9 +246,9 @@ impl MirrorWorkload {
                 writer.step(&changed).await;
             }
         };
-        let ((), looked) = tokio::join!(work, invariants::check_mirror(mirror, source, last));
-        let looked = looked?;
-        self.shared.borrow_mut().faults.mirrored += u64::from(looked);
+        let ((), matched) = tokio::join!(work, invariants::check_mirror(mirror, source, last));
+        let matched = matched?;
+        self.shared.borrow_mut().faults.mirrored += u64::from(matched);
         self.count(at).await?;
         Ok(())
     }
@@ -319,7 +319,7 @@ impl MirrorWorkload {
                 ));
             }
         }
-        self.writer.goes_on_from(&promoted);
+        self.writer.reset_to(&promoted);
         self.source = new;
         self.shared.borrow_mut().faults.promotions += 1;
         Ok(())
@@ -470,7 +470,7 @@ impl Writer {
     }
 
     /// Resets the expected contents to those of the new source.
-    fn goes_on_from(&mut self, tree: &Tree) {
+    fn reset_to(&mut self, tree: &Tree) {
         for (file, possible) in &mut self.files {
             *possible = vec![tree.get(&format!("/{file}")).and_then(|seen| seen.content)];
         }

@@ -71,7 +71,7 @@ pub struct Observations {
     /// Expected contents, by file name.
     pub names: BTreeMap<String, Possible>,
     /// Names whose last change has an unknown outcome, so other clients may see it late or never.
-    pub doubted: BTreeSet<String>,
+    pub uncertain: BTreeSet<String>,
     /// Per name, the number of changes begun plus the number ended.
     changes: BTreeMap<String, u64>,
     /// State of the cross-client reads.

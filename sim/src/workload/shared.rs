@@ -63,7 +63,7 @@ impl Peer {
         match self.rng.random_range(0..10) {
             0..3 if self.writes => self.write(register).await,
             0..6 if !self.unsure => self.read(register).await,
-            _ => self.look(files).await,
+            _ => self.read_peer_file(files).await,
         }
     }
 
@@ -113,12 +113,12 @@ impl Peer {
     }
 
     /// Reads another client's file.
-    async fn look(&mut self, dir: Ino) {
+    async fn read_peer_file(&mut self, dir: Ino) {
         let chosen = {
             let memory = self.shared.borrow();
             let is_settled = |name: &str| {
                 let owner = worker_of(name);
-                owner != self.id && owner < leased::FIRST && !memory.doubted.contains(name)
+                owner != self.id && owner < leased::FIRST && !memory.uncertain.contains(name)
             };
             let settled = memory.names.iter().filter(|(name, possible)| possible.len() == 1 && is_settled(name));
             let settled: Vec<_> = settled.collect();
@@ -132,7 +132,7 @@ impl Peer {
                 if memory.touched(&name) != touched {
                     return;
                 }
-                memory.faults.looks += 1;
+                memory.faults.peer_reads += 1;
                 if !expected.contains(&found) {
                     let what = format!("{name}, read by client {}: {}", self.id, differs(&expected, &found));
                     memory.broken.get_or_insert(Violation { invariant: INVARIANT, what });

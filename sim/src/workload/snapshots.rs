@@ -10,7 +10,7 @@ use rand::{Rng, SeedableRng};
 use weft_client::{ChangeKind, Client, Cred, Error, Ino, Name, Volume};
 
 use super::{Outcome, Shared, connect, connect_as, directory};
-use crate::invariants::snapshots::{SnapshotFingerprint, fingerprint, has, look};
+use crate::invariants::snapshots::{SnapshotFingerprint, fingerprint, has, recheck};
 use crate::run::Violation;
 use crate::world;
 
@@ -50,7 +50,7 @@ pub async fn client(id: u64, seed: u64, until: Duration, shared: Shared) -> Outc
         let done = match worker.rng.random_range(0..10) {
             0..3 => worker.check_point_in_time().await,
             3..6 => worker.take().await,
-            6..8 => worker.look().await,
+            6..8 => worker.recheck_snapshot().await,
             8 => worker.fork().await,
             _ => worker.delete().await,
         };
@@ -120,13 +120,13 @@ impl Worker {
         Ok(())
     }
 
-    async fn look(&mut self) -> Result<(), Error> {
+    async fn recheck_snapshot(&mut self) -> Result<(), Error> {
         let all = self.shared.borrow().snapshots.clone();
         if all.is_empty() {
             return Ok(());
         }
         let seen = &all[self.rng.random_range(0..all.len())];
-        if let Err(violation) = look(&self.volume, seen).await? {
+        if let Err(violation) = recheck(&self.volume, seen).await? {
             let mut memory = self.shared.borrow_mut();
             // Another client may have deleted it meanwhile.
             if memory.snapshots.iter().any(|known| known.snapshot.epoch == seen.snapshot.epoch) {

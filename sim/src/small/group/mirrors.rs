@@ -147,7 +147,7 @@ impl World<'_> {
                 let at = self.rng.random_range(0..2);
                 self.tidy(at)
             }
-            330..975 => self.go_on().map(drop),
+            330..975 => self.advance().map(drop),
             975..985 => {
                 self.tally.count("broken_links");
                 self.cut();
@@ -229,7 +229,7 @@ impl World<'_> {
     }
 
     /// Advances the mirror by one step. Returns true if it is up to date.
-    fn go_on(&mut self) -> Result<bool, Violation> {
+    fn advance(&mut self) -> Result<bool, Violation> {
         let at = 1 - self.source;
         if let Some(process) = self.process.take() {
             return self.get(process).map(|()| false);
@@ -244,12 +244,12 @@ impl World<'_> {
                 self.process = Some(self.start(transfer)?);
                 Ok(false)
             }
-            None => self.look(&target),
+            None => self.poll_source(&target),
         }
     }
 
     /// Polls the source for a new snapshot and places a hold on it. Returns true if there is nothing new.
-    fn look(&mut self, target: &DestinationState) -> Result<bool, Violation> {
+    fn poll_source(&mut self, target: &DestinationState) -> Result<bool, Violation> {
         let at = 1 - self.source;
         let from = self.source;
         let known = if target.known.is_empty() { slice::from_ref(&target.base) } else { &target.known[..] };
@@ -403,7 +403,7 @@ impl World<'_> {
     /// With faults stopped, checks that the mirror converges and that preserved snapshots are unchanged.
     fn finish(&mut self) -> Result<(), Violation> {
         let mut left = MAX_RETRIES * MAX_RETRIES * MAX_RETRIES;
-        while !self.go_on()? {
+        while !self.advance()? {
             left -= 1;
             if left == 0 {
                 return Err(broken(CONVERGED, "the transfer never finishes"));

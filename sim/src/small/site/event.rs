@@ -26,7 +26,7 @@ pub(super) enum Event {
     /// The heartbeat's reply arrives.
     Granted { to: ProcessRef, sent: Instant, lease: bool, map: Rc<ClusterMap> },
     /// A process runs the planner, if it is the leader.
-    Look(usize),
+    RunPlanner(usize),
     /// A process without an id asks to join.
     Join(usize),
     /// The oldest proposal is committed.

@@ -48,12 +48,12 @@ impl World<'_> {
         self.processes[next].leads = Some(self.term);
     }
 
-    pub(super) fn look(&mut self, at: usize) {
+    pub(super) fn run_planner(&mut self, at: usize) {
         if self.processes[at].wiped {
             return;
         }
-        let every = LOOK + self.rng.random_range(0..20);
-        self.at(every, Event::Look(at));
+        let every = PLANNER_INTERVAL + self.rng.random_range(0..20);
+        self.at(every, Event::RunPlanner(at));
         let now = self.processes[at].clock(self.now);
         let process = &mut self.processes[at];
         if !process.alive {
@@ -79,11 +79,11 @@ impl World<'_> {
         let map = process.map.clone();
         let seen = seen(process, &map, now);
         process.duty = Some(Duty { commands: plan(&map, &seen).into(), map, waits: None });
-        self.go_on(at);
+        self.propose_next(at);
     }
 
     /// Proposes the leader's next planned command.
-    pub(super) fn go_on(&mut self, at: usize) {
+    pub(super) fn propose_next(&mut self, at: usize) {
         let who = self.who(at);
         let limit = self.now + PROPOSE_LIMIT;
         let process = &mut self.processes[at];
@@ -132,7 +132,7 @@ impl World<'_> {
                     match outcome {
                         Some(_) => {
                             process.detector.settle();
-                            self.go_on(who.process);
+                            self.propose_next(who.process);
                         }
                         None => process.duty = None,
                     }

@@ -44,7 +44,7 @@ const CALM: u64 = 600_000;
 const REPAIR_AFTER: u64 = 6_000;
 /// Intervals of the periodic events, in milliseconds.
 const BEAT: u64 = 700;
-const LOOK: u64 = 200;
+const PLANNER_INTERVAL: u64 = 200;
 const CATCH_UP: u64 = 400;
 /// Timeouts of a heartbeat, a proposal and an upload.
 const BEAT_LIMIT: u64 = 2_500;
@@ -217,7 +217,7 @@ impl World<'_> {
         self.processes.push(Process::new(replica, addr, rate, self.base));
         let start = self.rng.random_range(0..BEAT);
         self.at(start, Event::Beat(at));
-        self.at(start, Event::Look(at));
+        self.at(start, Event::RunPlanner(at));
         self.at(start, Event::CatchUp(at));
         if at > 0 {
             self.at(start, Event::Join(at));
@@ -228,7 +228,9 @@ impl World<'_> {
     /// How long an event must wait because its process is paused.
     fn stopped(&self, event: &Event) -> Option<u64> {
         let process = match event {
-            Event::Beat(process) | Event::Look(process) | Event::CatchUp(process) | Event::Join(process) => *process,
+            Event::Beat(process) | Event::RunPlanner(process) | Event::CatchUp(process) | Event::Join(process) => {
+                *process
+            }
             Event::BeatAt { to, .. } | Event::PutAt { to, .. } | Event::List { to, .. } => *to,
             Event::Confirmed { by: who, .. }
             | Event::Granted { to: who, .. }
@@ -293,7 +295,7 @@ impl World<'_> {
                     }
                 }
             }
-            Event::Look(process) => self.look(process),
+            Event::RunPlanner(process) => self.run_planner(process),
             Event::Join(process) => self.join(process),
             Event::Commit => {
                 let delay = self.rng.random_range(5..60);

@@ -88,7 +88,7 @@ fn map(
             if let ExtentBody::Chunk { chunk, .. } = &mut extent.body {
                 *chunk = origins.get(chunk).copied().unwrap_or(*chunk);
             }
-            let begins = last.as_ref().is_none_or(|last| !goes_on(last, &extent));
+            let begins = last.as_ref().is_none_or(|last| !is_contiguous(last, &extent));
             if begins {
                 let end = last.map_or(0, |last| last.span().end);
                 sum.update(&end.to_be_bytes());
@@ -111,7 +111,7 @@ fn map(
 }
 
 /// Whether `next` is contiguous with `last`, both in the file and in its backing data.
-fn goes_on(last: &Extent, next: &Extent) -> bool {
+fn is_contiguous(last: &Extent, next: &Extent) -> bool {
     let same = match (&last.body, &next.body) {
         (ExtentBody::Inline(_), ExtentBody::Inline(_)) | (ExtentBody::Zero, ExtentBody::Zero) => true,
         (ExtentBody::Chunk { chunk: a, at, .. }, ExtentBody::Chunk { chunk: b, at: next, .. }) => {
