@@ -70,12 +70,11 @@ pub(super) async fn compare(rpc: &Rpc, group: GroupId, report: &mut FsckReport, 
         match compare_once(rpc, group, watch).await {
             Ok((digests, silent)) => {
                 missing = silent;
-                if missing.is_empty() || !digests.agree() {
-                    report.digests.push(digests);
+                let is_conclusive = missing.is_empty() || !digests.agree();
+                report.record_digests(digests);
+                if is_conclusive {
                     return;
                 }
-                report.digests.retain(|known| known.group != group);
-                report.digests.push(digests);
             }
             Err(error) => missing = vec![format!("the replicas of group {group}: {error}")],
         }

@@ -172,6 +172,12 @@ impl FsckReport {
         }
     }
 
+    /// Records the comparison of a group's replicas, in place of an earlier attempt.
+    pub(super) fn record_digests(&mut self, digests: DigestReport) {
+        self.digests.retain(|known| known.group != digests.group);
+        self.digests.push(digests);
+    }
+
     /// Records that a part could not be checked.
     pub(super) fn unseen(&mut self, what: String) {
         if self.unseen.len() < MAX_FINDINGS && !self.unseen.contains(&what) {
@@ -183,6 +189,22 @@ impl FsckReport {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn repeated_comparison_replaces_the_earlier_one() {
+        let compared = |group, nodes: &[NodeId]| DigestReport {
+            group: GroupId(group),
+            replicas: nodes.iter().map(|node| ReplicaDigest { node: *node, ..ReplicaDigest::default() }).collect(),
+        };
+        let all = [NodeId(1), NodeId(2), NodeId(3)];
+
+        let mut report = FsckReport::default();
+        report.record_digests(compared(1, &all));
+        report.record_digests(compared(2, &all[..2]));
+        report.record_digests(compared(2, &all));
+
+        assert_eq!(report.digests, [compared(1, &all), compared(2, &all)]);
+    }
 
     #[test]
     fn damage_outranks_incomplete_and_surplus_is_clean() {
