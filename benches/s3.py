@@ -30,7 +30,7 @@ def memory(s3: Any, bucket: str, pid: int) -> None:
     with ThreadPoolExecutor(UPLOADS) as pool:
         list(pool.map(lambda n: s3.put_object(Bucket=bucket, Key=f"large/{n}", Body=body), range(UPLOADS)))
     peak_kib = re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[0]
-    print(f"{UPLOADS} concurrent uploads of 32 MiB: at most {int(peak_kib) >> 10} MiB (target: below 400)")
+    print(f"{UPLOADS} concurrent uploads of 32 MiB: at most {int(peak_kib) >> 10} MiB")
 
 
 def first_page(s3: Any, bucket: str) -> None:
@@ -48,7 +48,7 @@ def first_page(s3: Any, bucket: str) -> None:
             assert direct.open(url).read().count(b"<Key>") == 1000
             times.append(time.perf_counter() - started)
     few, many = (statistics.median(times) * 1000 for times in seconds.values())
-    print(f"first page: {few:.1f} ms at 10,000 keys, {many:.1f} ms at 100,000: {many / few:.2f} (target: 1)")
+    print(f"first page: {few:.1f} ms at 10,000 keys, {many:.1f} ms at 100,000: {many / few:.2f}")
 
 
 def main() -> None:

@@ -53,7 +53,7 @@ def memory() -> None:
             left -= len(consumer.consume(min(left, 10_000), 0.1))
         consumer.close()
         peak_kib = re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[0]
-    print(f"{PARTITIONS} partitions, 500 MiB in and out: at most {int(peak_kib) >> 10} MiB (target: below 400)")
+    print(f"{PARTITIONS} partitions, 500 MiB in and out: at most {int(peak_kib) >> 10} MiB")
 
 
 def take_over() -> None:
@@ -73,7 +73,7 @@ def take_over() -> None:
                 times.append(time.perf_counter() - started)
                 consumer.close()
     short, long = (statistics.median(times) * 1000 for times in seconds.values())
-    print(f"take-over: {short:.0f} ms at 20 MiB, {long:.0f} ms at 2,000 MiB (target: no growth)")
+    print(f"take-over: {short:.0f} ms at 20 MiB, {long:.0f} ms at 2,000 MiB")
 
 
 def main() -> None:

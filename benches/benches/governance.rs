@@ -97,7 +97,7 @@ async fn shares() {
     for (what, writes) in [("stat", false), ("write", true)] {
         let floods = ["light", "heavy"].map(|user| apart(&cluster, &shell, user, DEPTH, writes.then_some(user)));
         let [light, heavy] = floods.map(|flood| flood.join().expect("a flood").len() as f64 / PHASE.as_secs_f64());
-        say(&format!("{what}: weight 1 {light:.0}/s, weight 4 {heavy:.0}/s: 1:{:.1} (target: 3 to 5)", heavy / light));
+        say(&format!("{what}: weight 1 {light:.0}/s, weight 4 {heavy:.0}/s: 1:{:.1}", heavy / light));
     }
     let p99 = || {
         let mut times = apart(&cluster, &shell, "quiet", 1, None).join().expect("the quiet tenant");
@@ -108,10 +108,7 @@ async fn shares() {
     let flood = apart(&cluster, &shell, "light", DEPTH, None);
     let busy = p99();
     let rate = flood.join().expect("a flood").len() as f64 / PHASE.as_secs_f64();
-    say(&format!(
-        "p99 of stat: {idle:.2} ms idle, {busy:.2} ms beside {rate:.0}/s: {:.1} (target: at most 3)",
-        busy / idle
-    ));
+    say(&format!("p99 of stat: {idle:.2} ms idle, {busy:.2} ms beside {rate:.0}/s: {:.1}", busy / idle));
 }
 
 async fn guarded() {
@@ -181,7 +178,7 @@ async fn catalog() {
     };
     stream::iter(0..count).for_each_concurrent(32, add).await;
     let search = || measure(&shell, "weft catalog search donnees column_50 | grep -q /data/").seconds;
-    say(&format!("a search in {count} entries: {:.2} s (target: under 1)", median((0..5).map(|_| search()).collect())));
+    say(&format!("a search in {count} entries: {:.2} s", median((0..5).map(|_| search()).collect())));
     console(&shell, 10 * count);
 }
 
@@ -193,5 +190,5 @@ fn console(shell: &Shell, files: u64) {
            curl -sfc jar "$url"
            for page in catalog 'catalog?q=column_50' files/t; do curl -sfb jar -o page -w "$page: %{{time_total}} s; " "${{url%%\?*}}$page"; done"#
     );
-    say(&format!("the console, with {files} files (target: about 1 s): {}", shell.run(&script)));
+    say(&format!("the console, with {files} files: {}", shell.run(&script)));
 }

@@ -24,6 +24,6 @@ fn main() {
         python.push(read.seconds);
         peak_mib = peak_mib.max(read.peak_mib);
     }
-    say(&format!("{mib} MiB: weft get {get:.2?} s, fsspec {python:.2?} s in {peak_mib} MiB (target: at most 300)"));
-    say(&format!("  speed of fsspec / weft get: {:.2} (target: at least 0.8)", median(get) / median(python)));
+    say(&format!("{mib} MiB: weft get {get:.2?} s, fsspec {python:.2?} s in {peak_mib} MiB"));
+    say(&format!("  speed of fsspec / weft get: {:.2}", median(get) / median(python)));
 }

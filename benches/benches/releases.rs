@@ -21,18 +21,18 @@ fn main() {
         publish.push(measure(&shell, &format!("weft dataset publish big /big{round}")).seconds);
     }
     say(&format!("{mib} MiB in 1,000 files: put -r {put:.2?} s, publish {publish:.2?} s"));
-    say(&format!("  publish / put -r: {:.2} (target: at most 1.5)", median(publish) / median(put)));
+    say(&format!("  publish / put -r: {:.2}", median(publish) / median(put)));
 
     write_files(&shell.directory.join("big"), 10, each, 2);
     let again = shell.json("weft dataset publish big /big0 --json");
     let share = again["uploaded_bytes"].as_f64().expect("a number") / again["size"].as_f64().expect("a number");
-    say(&format!("  with 1% changed: {:.2}% uploaded (target: at most 2%)", share * 100.0));
+    say(&format!("  with 1% changed: {:.2}% uploaded", share * 100.0));
 
     let [few, most] = [many / 10, many].map(|count| {
         write_files(&shell.directory.join(count.to_string()), count, 1024, 3);
         let Measured { seconds, peak_mib } = measure(&shell, &format!("weft dataset publish {count} /small{count}"));
-        say(&format!("{count} files of 1 KiB: {seconds:.2} s, {peak_mib} MiB (target: at most 300)"));
+        say(&format!("{count} files of 1 KiB: {seconds:.2} s, {peak_mib} MiB"));
         seconds
     });
-    say(&format!("  ten times the files: {:.1} times as long (target: at most 12)", most / few));
+    say(&format!("  ten times the files: {:.1} times as long", most / few));
 }

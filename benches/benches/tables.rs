@@ -25,7 +25,7 @@ fn main() {
     cluster.weft(&["sync", &dir.to_string_lossy()]);
     let create = many as f64 / started.elapsed().as_secs_f64();
     say(&format!("{many} documents: import {import:.0}/s, files on a mount {create:.0}/s"));
-    say(&format!("  import / mount: {:.2} (target: at least 1)", import / create));
+    say(&format!("  import / mount: {:.2}", import / create));
 
     let scan = |count: u64| measure(&shell, &format!("weft table scan /t{count} --from {:08} --limit 100", count / 2));
     let (few, most): (Vec<f64>, Vec<f64>) = (0..31).map(|_| (scan(many / 10).seconds, scan(many).seconds)).unzip();
