@@ -1,8 +1,8 @@
 //! The throughput of Python model servers through `weft model serve`, relative to calling them directly, and the
 //! endpoint's peak memory. One node.
 //!
-//! `cargo bench -p weft-benches --bench serving`. It installs MLflow and scikit-learn. `WEFT_SECONDS` is the length of a
-//! round.
+//! `cargo bench -p weft-benches --bench serving`. It installs MLflow and scikit-learn. `WEFT_SECONDS` is the length of
+//! a round.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;

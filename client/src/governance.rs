@@ -133,8 +133,8 @@ impl Volume {
         }
     }
 
-    /// The paths and directories that have policies and that the caller can reach, by their paths in the volume. `None` if the
-    /// volume is not guarded.
+    /// The paths and directories that have policies and that the caller can reach, by their paths in the volume. `None`
+    /// if the volume is not guarded.
     pub async fn attachments(&self, cred: &Cred) -> Result<Option<Vec<(String, Vec<String>)>>> {
         let GovernAnswer::Attachments(all) = self.ask(cred, VolumeAsk::Attachments).await? else {
             return Err(unexpected());
@@ -161,8 +161,8 @@ impl Volume {
         }
     }
 
-    /// Notes that the release `dependent`, a `PATH@VERSION`, depends on the version in a directory. Returns false if the
-    /// cluster keeps no index, because its feature level is below 6, or if the version's list is full.
+    /// Notes that the release `dependent`, a `PATH@VERSION`, depends on the version in a directory. Returns false if
+    /// the cluster keeps no index, because its feature level is below 6, or if the version's list is full.
     ///
     /// # Errors
     /// EACCES unless the caller may read the directory.

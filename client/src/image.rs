@@ -67,8 +67,8 @@ impl Client {
         self.call(GroupId::SYSTEM, ImageAsk::AllowStandby { site, on }).await.map(drop)
     }
 
-    /// Makes this empty cluster a standby of a trusted site. If it is one already, it catches up now. It has done so once
-    /// [`Import::current`] reaches the [`Import::wanted`] of the result.
+    /// Makes this empty cluster a standby of a trusted site. If it is one already, it catches up now. It has done so
+    /// once [`Import::current`] reaches the [`Import::wanted`] of the result.
     pub async fn start_standby(&self, site: SiteId) -> Result<ImportStatus> {
         self.control_import(ImageAsk::Standby { site }).await
     }

@@ -76,7 +76,8 @@ impl Volume {
     /// Lets only `approvers` move an alias in a directory of releases. `None` ends that.
     ///
     /// # Errors
-    /// EACCES unless the caller governs the volume, is an approver already or, for a new protection, owns the directory.
+    /// EACCES unless the caller governs the volume, is an approver already or, for a new protection, owns the
+    /// directory.
     pub async fn protect_alias(&self, cred: &Cred, dir: Ino, alias: &str, approvers: Option<Expr>) -> Result<()> {
         self.ask(cred, VolumeAsk::Protect { dir, alias: alias.into(), approvers }).await.map(drop)
     }

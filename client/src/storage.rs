@@ -75,8 +75,8 @@ impl Client {
         }
     }
 
-    /// Has each running node read and write a tier's store, and returns those that cannot. For a tier that `is_new`, the
-    /// first one marks the store, and the others must find that mark.
+    /// Has each running node read and write a tier's store, and returns those that cannot. For a tier that `is_new`,
+    /// the first one marks the store, and the others must find that mark.
     ///
     /// # Errors
     /// No node supplied the cluster map.

@@ -98,8 +98,8 @@ impl Shared {
                     }
                     Refusal::MayNotAcknowledge { .. } | Refusal::NoSpace { .. } | Refusal::DiskFailed { .. } => {
                         // A member is unresponsive or cannot write, and the cluster map does not show it yet. Other
-                        // placement groups may include the same node, and each attempt can leave an orphan, so retry slowly
-                        // until the map changes.
+                        // placement groups may include the same node, and each attempt can leave an orphan, so retry
+                        // slowly until the map changes.
                         avoid.insert(pg.id);
                         let before = self.topology.map().version;
                         self.try_refresh().await;

@@ -150,8 +150,8 @@ impl FileState {
                 return Ok(());
             }
 
-            // Freeze the buffer. New writes go into a fresh one for the next flush, so that a concurrent overwrite cannot
-            // remove data from this commit.
+            // Freeze the buffer. New writes go into a fresh one for the next flush, so that a concurrent overwrite
+            // cannot remove data from this commit.
             let uploads = self.change(|inner| {
                 let plan = planning(&inner.dirty.runs());
                 let uploads: Vec<_> = plan.chunks.iter().map(|spans| inner.dirty.upload(spans)).collect();

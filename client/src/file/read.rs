@@ -141,7 +141,8 @@ impl FileState {
                         }
                         must_exist = true;
                     }
-                    // In a guarded volume: a ticket is missing or has expired. A long read may need several pages of them.
+                    // In a guarded volume: a ticket is missing or has expired. A long read may need several pages of
+                    // them.
                     Err(Error::Refused(Refusal::Denied)) if ticketed_to < span.end => {
                         ticketed_to = self.fetch_map(cred, ticketed_to).await?;
                     }

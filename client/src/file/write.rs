@@ -58,7 +58,8 @@ impl FileState {
                 if let Some(written) = locks.at_end(more, || self.buffer(cred, None, data.clone())) {
                     return written;
                 }
-                // The previous holder of the append lock has committed its data, and the grant refreshes the cached size.
+                // The previous holder of the append lock has committed its data, and the grant refreshes the cached
+                // size.
                 locks.lock(&self.shared, Lock::END, true).await?;
             }
         })

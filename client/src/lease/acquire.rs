@@ -171,8 +171,8 @@ impl VolumeLeases {
         self.wake_write_back.notify_one();
     }
 
-    /// Asks for a lease, with a reservation if the volume has a quota. `reserves` is the guess that it does; a new lease
-    /// that is refused is asked for once in the other way.
+    /// Asks for a lease, with a reservation if the volume has a quota. `reserves` is the guess that it does; a new
+    /// lease that is refused is asked for once in the other way.
     async fn ask_for_lease(
         &self,
         shared: &Shared,

@@ -361,8 +361,8 @@ impl Shared {
         leases.is_some_and(|leases| leases.inner.lock().local.is_new(ino))
     }
 
-    /// The time of a write to a file. Under a write lease its commit is stamped by the lease's clock and can keep no later
-    /// time, so both must agree.
+    /// The time of a write to a file. Under a write lease its commit is stamped by the lease's clock and can keep no
+    /// later time, so both must agree.
     pub(crate) fn write_time(&self, volume: VolumeId, ino: Ino) -> Timestamp {
         let local = self.parts.clock.now();
         let Some(leases) = self.options.write_leases.then(|| self.leases.find(volume)).flatten() else { return local };

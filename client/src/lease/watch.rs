@@ -1,8 +1,8 @@
 //! Watches on directories that other clients keep changing while this client keeps reading them.
 //!
-//! For a watched directory the leader sends an invalidation (a [`LeaseInvalidation`]) before each mutation instead of recalling
-//! the read lease. Only the affected inodes are uncached, until the mutation has finished. The caller supplies the
-//! time.
+//! For a watched directory the leader sends an invalidation (a [`LeaseInvalidation`]) before each mutation instead of
+//! recalling the read lease. Only the affected inodes are uncached, until the mutation has finished. The caller
+//! supplies the time.
 //!
 //! Each invalidation costs the writer a round trip, so a watch lasts only while the directory is being queried. The
 //! query rate says little: the kernel queries once after each mutation, then uses its own cache until the next.

@@ -1,8 +1,8 @@
 //! Writes with `O_APPEND`.
 //!
-//! The kernel may split one write into several requests and does not mark the last. Through the page cache it gathers all
-//! buffers of a `writev` and splits only at page boundaries, so the split can be recognised. But it also caches the bytes at
-//! the end of the file as it knows it, which is wrong after another mount's append.
+//! The kernel may split one write into several requests and does not mark the last. Through the page cache it gathers
+//! all buffers of a `writev` and splits only at page boundaries, so the split can be recognised. But it also caches the
+//! bytes at the end of the file as it knows it, which is wrong after another mount's append.
 
 use std::io;
 use std::sync::Weak;
@@ -35,8 +35,8 @@ impl State {
                 self.invalidator.drop_pages(node).await;
             }
         } else if at != offset {
-            // The misplaced bytes become readable with the reply. A partly written last page is either cached from an earlier
-            // read, or locked by this write and discarded after it.
+            // The misplaced bytes become readable with the reply. A partly written last page is either cached from an
+            // earlier read, or locked by this write and discarded after it.
             if self.inodes.take_pages_after(node, unlocked) {
                 self.invalidate_for_write(move |kernel| kernel.inode(node)).await;
             } else if unlocked > offset {
@@ -61,8 +61,8 @@ pub(super) fn page_size() -> u64 {
     rustix::param::page_size() as u64
 }
 
-/// Whether the rest of the same write may follow. The kernel ends a request when it is full and, in the page cache, after
-/// a first page that it fills only in part.
+/// Whether the rest of the same write may follow. The kernel ends a request when it is full and, in the page cache,
+/// after a first page that it fills only in part.
 fn may_continue(offset: u64, len: u64, page: u64, direct: bool) -> bool {
     let full = len > u64::from(MAX_REQUEST) - page;
     if direct { full } else { (offset + len).is_multiple_of(page) && (full || len < page) }

@@ -42,7 +42,8 @@ impl State {
         let SetAttributes { mode, uid, gid, size, atime, mtime, ctime } = set;
         let (uid, gid) = self.ids.map_or((uid, gid), |ids| ids.owner(uid, gid));
         let mut set = SetAttr { mode, uid, gid, atime, mtime, ctime };
-        // Before Linux 5.11, a write clears set-id bits by a chmod in the writer's name. The write itself clears them here.
+        // Before Linux 5.11, a write clears set-id bits by a chmod in the writer's name. The write itself clears them
+        // here.
         if mode.is_some_and(|mode| self.inodes.only_clears_set_id(node, cred.uid, mode)) {
             set.mode = None;
         }

@@ -41,8 +41,8 @@ impl State {
 
     /// To be awaited before the reply to a read at `offset` that ends at `end`, below the kernel's size.
     ///
-    /// Of concurrent short reads the kernel takes the size from the first reply only, and shows zeroes up to it. So a read
-    /// beyond the end lets lower ones go first.
+    /// Of concurrent short reads the kernel takes the size from the first reply only, and shows zeroes up to it. So a
+    /// read beyond the end lets lower ones go first.
     pub(super) async fn short_read(&self, node: NodeId, offset: u64, end: u64) {
         let deadline = Instant::now() + MAX_READ_ORDERING;
         let mut waits = end == offset && offset > 0;
@@ -64,8 +64,8 @@ impl State {
         }
     }
 
-    /// Drops the pages when that would discard no size, and calls `before` just before. No other client waits for this, so
-    /// it takes more care than [`State::after_refreshes`].
+    /// Drops the pages when that would discard no size, and calls `before` just before. No other client waits for this,
+    /// so it takes more care than [`State::after_refreshes`].
     pub(super) async fn drop_pages_between_refreshes(self: Arc<Self>, node: NodeId, before: fn(&State, NodeId)) {
         let deadline = Instant::now() + MAX_DEFERRAL;
         loop {

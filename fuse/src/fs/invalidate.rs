@@ -2,9 +2,9 @@
 //! it.
 //!
 //! Replies get a TTL only under a lease; otherwise the kernel asks every time. Before the client releases a lease it
-//! sends a [`Invalidation`], and the mount invalidates the attributes, the pages of open files and the dentries cached under
-//! it. Invalidations run on their own threads, because the kernel may block them until a request that holds a lock is
-//! answered.
+//! sends an [`Invalidation`], and the mount invalidates the attributes, the pages of open files and the dentries cached
+//! under it. Invalidations run on their own threads, because the kernel may block them until a request that holds a
+//! lock is answered.
 
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -63,7 +63,7 @@ struct Subject {
     ino: Ino,
 }
 
-/// The scope of an invalidation in a volume: the lists of a [`Invalidation`].
+/// The scope of an invalidation in a volume: the lists of an [`Invalidation`].
 #[derive(Default)]
 struct Scope {
     dirs: BTreeSet<Ino>,

@@ -1,7 +1,7 @@
 //! Keeps SQLite's WAL mode on one mount at a time.
 //!
-//! Its connections coordinate through a shared mapping of the file `NAME-shm`, which cannot span machines. So before a mount
-//! uses record locks on such a file, it takes a lock on a byte that no program can address, until its last close.
+//! Its connections coordinate through a shared mapping of the file `NAME-shm`, which cannot span machines. So before a
+//! mount uses record locks on such a file, it takes a lock on a byte that no program can address, until its last close.
 
 use std::time::Duration;
 

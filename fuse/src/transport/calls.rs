@@ -1,7 +1,8 @@
 //! Requests in flight, and what a signal does to them.
 //!
 //! # Invariants
-//! - A request gets one reply. If that was `EINTR`, its work still completes, like that of a request whose reply was lost.
+//! - A request gets one reply. If that was `EINTR`, its work still completes, like that of a request whose reply was
+//!   lost.
 //! - A caller that the signal terminates gets `EINTR` after [`FATAL_GRACE`]. A healthy cluster replies long before.
 //! - A caller that handles the signal gets it only after [`HANDLED_GRACE`]. Local file systems never return `EINTR`, so
 //!   programs cope badly with it, and a leader election must not cause it.

@@ -62,8 +62,8 @@ impl DirReply for ReplyDirectoryPlus {
 
 /// READDIRPLUS entries that were sent without attributes, counted by node.
 ///
-/// The protocol marks such an entry with node 0, but fuser would then list it with `d_ino` 0 as well. An invalid size has
-/// the same effect: the kernel lists the name, caches nothing, and returns the lookup with a FORGET. On a kernel
+/// The protocol marks such an entry with node 0, but fuser would then list it with `d_ino` 0 as well. An invalid size
+/// has the same effect: the kernel lists the name, caches nothing, and returns the lookup with a FORGET. On a kernel
 /// that may not check the size, READDIRPLUS is not negotiated.
 #[derive(Default)]
 pub(super) struct Placeholders(Mutex<HashMap<u64, u64>>);

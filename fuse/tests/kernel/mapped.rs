@@ -1,7 +1,7 @@
 //! A shared mapping of a file, held by a child process.
 //!
-//! The mounts of these tests run in the test's own process. A page fault there can hold the process's memory lock while it
-//! waits for the mount, which needs that lock to allocate memory: a deadlock.
+//! The mounts of these tests run in the test's own process. A page fault there can hold the process's memory lock while
+//! it waits for the mount, which needs that lock to allocate memory: a deadlock.
 
 use std::fs::File;
 use std::io::{Read, Write};

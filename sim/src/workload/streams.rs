@@ -1,5 +1,6 @@
-//! Gateways on different hosts compete for one partition, with the log code that the Kafka gateway runs. They append the
-//! batches of shared idempotent producers, which repeat whatever is not acknowledged, at whichever gateway leads next.
+//! Gateways on different hosts compete for one partition, with the log code that the Kafka gateway runs. They append
+//! the batches of shared idempotent producers, which repeat whatever is not acknowledged, at whichever gateway leads
+//! next.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! A client with write leases removes a tree, while another client looks into it and adds files.
 //!
-//! Every client must see a removal from when it was acknowledged, and no removal may take an added file with it. Both hold
-//! only if the remover's next `sync` succeeds, which the caller checks.
+//! Every client must see a removal from when it was acknowledged, and no removal may take an added file with it. Both
+//! hold only if the remover's next `sync` succeeds, which the caller checks.
 
 use std::time::Duration;
 

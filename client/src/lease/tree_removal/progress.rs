@@ -1,8 +1,8 @@
 //! Recognises the removal of a tree, and chooses the directories to lease for it. The caller supplies the time.
 //!
-//! The client cannot know where the tree ends. So it leases only downwards, from a directory in which it has removed two
-//! entries, and each rmdir earns credit for [`CREDIT_PER_RMDIR`] leases. A removal that stops has therefore wasted work
-//! only in proportion to what it has done.
+//! The client cannot know where the tree ends. So it leases only downwards, from a directory in which it has removed
+//! two entries, and each rmdir earns credit for [`CREDIT_PER_RMDIR`] leases. A removal that stops has therefore wasted
+//! work only in proportion to what it has done.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
