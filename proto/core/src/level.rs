@@ -80,8 +80,8 @@ pub struct Blocker {
 
 /// The nodes that are not known to support `target`, given the highest level that each one reports.
 pub fn blockers(target: FeatureLevel, nodes: impl IntoIterator<Item = (NodeId, Option<FeatureLevel>)>) -> Vec<Blocker> {
-    let behind = nodes.into_iter().filter(|(_, max_level)| max_level.is_none_or(|max_level| max_level < target));
-    behind.map(|(node, max_level)| Blocker { node, max_level }).collect()
+    let lagging = nodes.into_iter().filter(|(_, max_level)| max_level.is_none_or(|max_level| max_level < target));
+    lagging.map(|(node, max_level)| Blocker { node, max_level }).collect()
 }
 
 const BASE: FeatureLevel = FeatureLevel::BASE;
@@ -198,7 +198,7 @@ impl Step {
 impl MirrorStep {
     fn level(&self) -> FeatureLevel {
         match self {
-            MirrorStep::Lay(laid) => highest(laid.deltas.iter().map(Delta::level)),
+            MirrorStep::Lay(batch) => highest(batch.deltas.iter().map(Delta::level)),
             MirrorStep::MakeLazy | MirrorStep::LayLazily(_) | MirrorStep::Report(_) => FeatureLevel::LOCATORS,
             MirrorStep::UpdateNamed { .. } => FeatureLevel::BACKUP,
             MirrorStep::Hold(_)

@@ -53,7 +53,7 @@ pub fn apply(view: &dyn View, group: GroupId, entry: &Entry) -> Result<Applied, 
         _ if let Some(reply) = intercepted => (reply, frozen),
         (Command::Op { volume, op }, Some(caller)) => apply_called(view, now, *volume, op, caller)?,
         (Command::Announced { volume, op, notice, told: notified }, Some(caller)) => {
-            let beside = lease::WithoutReadLeases { view, told: notified };
+            let beside = lease::WithoutReadLeases { view, clients: notified };
             match apply_called(&beside, now, *volume, op, caller)? {
                 (reply, out) if notice.covers(op, &reply) => (reply, Overlay::with(view, out.into_changes())),
                 _ => apply_called(view, now, *volume, op, caller)?,
@@ -215,7 +215,7 @@ fn on_volume<'a>(
         Err(Fail::Refused(refusal)) => return Ok((Err(refusal), None)),
         Err(Fail::View(err)) => return Err(err),
     };
-    match tx.settle(&before) {
+    match tx.store_head(&before) {
         Ok(()) => {}
         Err(Fail::Refused(refusal) | Fail::Unfinished(refusal)) => return Ok((Err(refusal), None)),
         Err(Fail::View(err)) => return Err(err),

@@ -128,10 +128,10 @@ impl View for BorrowedOverlay<'_> {
         if from >= to {
             return Ok(());
         }
-        let mut laid = self.changes.range::<[u8], _>((Bound::Included(from), Bound::Excluded(to))).peekable();
+        let mut overlaid = self.changes.range::<[u8], _>((Bound::Included(from), Bound::Excluded(to))).peekable();
         let mut stopped = false;
         self.base.scan(from, to, &mut |key, value| {
-            while let Some((at, change)) = laid.next_if(|(at, _)| &at[..] < key) {
+            while let Some((at, change)) = overlaid.next_if(|(at, _)| &at[..] < key) {
                 if let Some(change) = change
                     && each(at, change).is_break()
                 {
@@ -139,7 +139,7 @@ impl View for BorrowedOverlay<'_> {
                     return ControlFlow::Break(());
                 }
             }
-            let flow = match laid.next_if(|(at, _)| &at[..] == key) {
+            let flow = match overlaid.next_if(|(at, _)| &at[..] == key) {
                 Some((_, None)) => ControlFlow::Continue(()),
                 Some((at, Some(change))) => each(at, change),
                 None => each(key, value),
@@ -150,7 +150,7 @@ impl View for BorrowedOverlay<'_> {
         if stopped {
             return Ok(());
         }
-        for (at, change) in laid {
+        for (at, change) in overlaid {
             if let Some(change) = change
                 && each(at, change).is_break()
             {

@@ -183,8 +183,8 @@ impl<'a, C: ImageCalls> Export<'a, C> {
     }
 
     async fn tell_all(&self, ask: ImageAsk, within: Duration) {
-        let told = self.survey.stamps.keys().map(|group| self.calls.call(*group, ask.clone()));
-        let _ = tokio::time::timeout(within, join_all(told)).await;
+        let calls = self.survey.stamps.keys().map(|group| self.calls.call(*group, ask.clone()));
+        let _ = tokio::time::timeout(within, join_all(calls)).await;
     }
 
     /// The first page of a part's records in `from..until`.

@@ -133,15 +133,15 @@ pub struct Loopback;
 #[async_trait::async_trait]
 impl Dial for Loopback {
     async fn dial(&self, addr: &str) -> io::Result<Link> {
-        let near: Vec<_> = tokio::net::lookup_host(addr).await?.filter(|to| to.ip().is_loopback()).collect();
-        if near.is_empty() {
+        let loopback: Vec<_> = tokio::net::lookup_host(addr).await?.filter(|to| to.ip().is_loopback()).collect();
+        if loopback.is_empty() {
             let why = format!(
                 "{addr} is a remote host, and without a credential the connection would be plaintext, open \
                  to eavesdropping and tampering"
             );
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
         }
-        let stream = tokio::net::TcpStream::connect(&near[..]).await?;
+        let stream = tokio::net::TcpStream::connect(&loopback[..]).await?;
         stream.set_nodelay(true)?;
         Ok(Link::new(stream))
     }

@@ -83,29 +83,29 @@ impl Principal {
     ///
     /// # Errors
     /// [`Refusal::NotTrusted`] if the user may not act as that uid.
-    pub fn speak(&self, said: &Cred) -> Result<Cred, Refusal> {
-        let gid = if self.gids.contains(said.gid) { said.gid } else { NOBODY };
+    pub fn speak(&self, claimed: &Cred) -> Result<Cred, Refusal> {
+        let gid = if self.gids.contains(claimed.gid) { claimed.gid } else { NOBODY };
         let mut cred = Cred {
-            uid: said.uid,
+            uid: claimed.uid,
             gid,
-            gids: said.gids.iter().copied().filter(|gid| self.gids.contains(*gid)).collect(),
-            pid: said.pid,
-            umask: said.umask,
+            gids: claimed.gids.iter().copied().filter(|gid| self.gids.contains(*gid)).collect(),
+            pid: claimed.pid,
+            umask: claimed.umask,
             principal: self.id,
             tenant: self.tenant,
         };
-        if let Some((uid, gid)) = self.federated_ids().filter(|_| said.uid != NOBODY) {
+        if let Some((uid, gid)) = self.federated_ids().filter(|_| claimed.uid != NOBODY) {
             return Ok(Cred { uid, gid, ..cred });
         }
-        if self.uids.contains(said.uid) {
+        if self.uids.contains(claimed.uid) {
             return Ok(cred);
         }
-        if said.uid != 0 && said.uid != NOBODY {
-            let why = format!("the credential of user {} may not act as uid {}", self.name, said.uid);
+        if claimed.uid != 0 && claimed.uid != NOBODY {
+            let why = format!("the credential of user {} may not act as uid {}", self.name, claimed.uid);
             return Err(Refusal::NotTrusted { why });
         }
 
-        cred.uid = self.own_uid().filter(|_| said.uid == 0).unwrap_or(NOBODY);
+        cred.uid = self.own_uid().filter(|_| claimed.uid == 0).unwrap_or(NOBODY);
         cred.gid = if cred.uid != NOBODY && self.gids.contains(cred.uid) { cred.uid } else { NOBODY };
         cred.gids.clear();
         Ok(cred)
@@ -226,30 +226,30 @@ mod tests {
         }
     }
 
-    fn said(uid: u32, gid: u32, gids: &[u32]) -> Cred {
+    fn claimed(uid: u32, gid: u32, gids: &[u32]) -> Cred {
         Cred { uid, gid, gids: gids.to_vec(), pid: 7, umask: 0o22, principal: PrincipalId(99), tenant: TenantId(99) }
     }
 
     #[test]
     fn a_credential_acts_only_as_the_ids_it_lists() {
-        let cred = anna().speak(&said(2005, 100, &[27, 100])).unwrap();
+        let cred = anna().speak(&claimed(2005, 100, &[27, 100])).unwrap();
         assert_eq!((cred.uid, cred.gid, &cred.gids[..], cred.pid), (2005, 100, &[100][..], 7));
         assert_eq!(
             (cred.principal, cred.tenant),
             (PrincipalId(5), TenantId(2)),
             "the principal and tenant sent by the client are ignored"
         );
-        assert_eq!(anna().speak(&said(1000, 27, &[27])).unwrap().gid, NOBODY);
-        let refused = anna().speak(&said(1001, 100, &[])).unwrap_err();
+        assert_eq!(anna().speak(&claimed(1000, 27, &[27])).unwrap().gid, NOBODY);
+        let refused = anna().speak(&claimed(1001, 100, &[])).unwrap_err();
         assert!(matches!(&refused, Refusal::NotTrusted { why } if why.contains("uid 1001")), "{refused}");
     }
 
     #[test]
     fn root_is_squashed_unless_the_credential_lists_uid_0() {
-        let cred = anna().speak(&said(0, 0, &[100])).unwrap();
+        let cred = anna().speak(&claimed(0, 0, &[100])).unwrap();
         assert_eq!((cred.uid, cred.gid, cred.gids.len()), (NOBODY, NOBODY, 0));
         let root = Principal { uids: IdRanges::all(), gids: IdRanges::all(), ..anna() };
-        assert_eq!(root.speak(&said(0, 0, &[])).unwrap().uid, 0);
+        assert_eq!(root.speak(&claimed(0, 0, &[])).unwrap().uid, 0);
     }
 
     #[test]
@@ -280,7 +280,7 @@ mod tests {
         fn any_identity_is_mapped_to_listed_ids_or_rejected(
             uid in prop_oneof![any::<u32>(), Just(0), Just(NOBODY), 1990u32..2020], gid: u32, gids in prop::collection::vec(any::<u32>(), 0..5),
         ) {
-            if let Ok(cred) = anna().speak(&said(uid, gid, &gids)) {
+            if let Ok(cred) = anna().speak(&claimed(uid, gid, &gids)) {
                 prop_assert!(anna().uids.contains(cred.uid) || cred.uid == NOBODY);
                 prop_assert!(anna().gids.contains(cred.gid) || cred.gid == NOBODY);
                 prop_assert!(cred.gids.iter().all(|gid| anna().gids.contains(*gid)));

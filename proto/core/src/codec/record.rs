@@ -32,8 +32,8 @@ impl Code for Head {
         next_ino.put(out);
         [bytes, inodes, max_bytes, max_inodes].into_iter().for_each(|count| count.put(out));
         let Head { soft_bytes, soft_inodes, nameless, origin, shown, .. } = *self;
-        let rare = OptionalFields { soft_bytes, soft_inodes, nameless, origin, shown };
-        (rare != OptionalFields::default()).then_some(rare).put(out);
+        let optional = OptionalFields { soft_bytes, soft_inodes, nameless, origin, shown };
+        (optional != OptionalFields::default()).then_some(optional).put(out);
     }
 
     fn take(from: &mut Reader<'_>) -> Result<Self, CodecError> {
@@ -42,11 +42,11 @@ impl Code for Head {
         let next_ino = Code::take(from)?;
         let (bytes, inodes) = Code::take(from)?;
         let (max_bytes, max_inodes) = Code::take(from)?;
-        let rare: Option<OptionalFields> = Code::take(from)?;
-        if rare == Some(OptionalFields::default()) {
+        let optional: Option<OptionalFields> = Code::take(from)?;
+        if optional == Some(OptionalFields::default()) {
             return Err(CodecError::Invalid("volume head"));
         }
-        let OptionalFields { soft_bytes, soft_inodes, nameless, origin, shown } = rare.unwrap_or_default();
+        let OptionalFields { soft_bytes, soft_inodes, nameless, origin, shown } = optional.unwrap_or_default();
         Ok(Head {
             space,
             epoch,

@@ -150,7 +150,7 @@ fn apply_range(tx: &mut Tx<'_>, ino: Ino, span: Span, extents: &[Extent]) -> Res
             progress = map::clear(tx, ino, &mut inode, Span { start: at, end: extent.offset })?;
         }
         if progress == Progress::Done {
-            progress = map::lay(tx, ino, &mut inode, extent)?;
+            progress = map::insert(tx, ino, &mut inode, extent)?;
         }
         if progress != Progress::Done {
             break;

@@ -126,7 +126,7 @@ pub fn page(
     view: &dyn View,
     volume: VolumeId,
     (from, to): (Epoch, Epoch),
-    place: &DeltaCursor,
+    cursor: &DeltaCursor,
     limit: usize,
 ) -> Result<Result<Page, Refusal>, ViewError> {
     let result = (|| {
@@ -138,8 +138,8 @@ pub fn page(
         let was = Layers::at(view, volume, from)?;
         let is = Layers::at(view, volume, to)?;
         let was = (from > NONE).then_some((&was as &dyn View, from));
-        let between = Differ { volume, view, was, is: &is, until: Some(to) };
-        let (deltas, next) = between.next_page(place, limit)?;
+        let differ = Differ { volume, view, was, is: &is, until: Some(to) };
+        let (deltas, next) = differ.next_page(cursor, limit)?;
         let origins = copies::origins(view, head.space, &chunks(&deltas))?;
         Ok(Page { deltas, origins, next })
     })();
@@ -179,47 +179,47 @@ impl Delta {
     /// # Errors
     /// [`Refusal::Invalid`], or the error of an exceeded limit.
     pub fn check(&self) -> Result<(), Refusal> {
-        let wrong = |why: &str| Err(Refusal::Invalid { why: format!("invalid mirrored record: {why}") });
-        let sound = |ino: &Ino| (Ino::ROOT..=Ino::MAX).contains(ino);
+        let invalid = |why: &str| Err(Refusal::Invalid { why: format!("invalid mirrored record: {why}") });
+        let is_valid = |ino: &Ino| (Ino::ROOT..=Ino::MAX).contains(ino);
         match self {
             Delta::Inode { ino, inode } => {
                 let named = inode.nlink > 0 && (*ino != Ino::ROOT || inode.kind == Kind::Directory);
                 let target = &inode.target;
                 let linked = !target.is_empty() && target.len() <= MAX_SYMLINK && !target.contains(&0);
-                if !sound(ino) || !named || inode.mode > 0o7777 || (inode.kind == Kind::Symlink) != linked {
-                    return wrong("malformed inode");
+                if !is_valid(ino) || !named || inode.mode > 0o7777 || (inode.kind == Kind::Symlink) != linked {
+                    return invalid("malformed inode");
                 }
                 // Leave room for the version to keep increasing.
                 if inode.version > u64::MAX / 2 {
-                    return wrong("inode version out of range");
+                    return invalid("inode version out of range");
                 }
                 if inode.size > MAX_FILE { Err(Refusal::FileTooBig { size: inode.size }) } else { Ok(()) }
             }
-            Delta::Gone { ino } if sound(ino) && *ino != Ino::ROOT => Ok(()),
-            Delta::Gone { .. } => wrong("deletion of the root or of an invalid inode number"),
+            Delta::Gone { ino } if is_valid(ino) && *ino != Ino::ROOT => Ok(()),
+            Delta::Gone { .. } => invalid("deletion of the root or of an invalid inode number"),
             Delta::Name { dir, name, is } => {
                 let hidden = *dir == Ino::ROOT && name.as_bytes() == snapshot::DIRECTORY;
                 match is {
-                    Some(Dirent::Inode { ino, .. }) if !sound(ino) || *ino == Ino::ROOT => {
-                        wrong("directory entry points to an invalid inode number")
+                    Some(Dirent::Inode { ino, .. }) if !is_valid(ino) || *ino == Ino::ROOT => {
+                        invalid("directory entry points to an invalid inode number")
                     }
-                    _ if !sound(dir) || hidden => wrong("invalid directory or reserved name"),
+                    _ if !is_valid(dir) || hidden => invalid("invalid directory or reserved name"),
                     _ => Ok(()),
                 }
             }
             Delta::Stretch { ino, span, extents } => {
-                if !sound(ino) || span.start >= span.end || span.end > MAX_FILE {
-                    return wrong("invalid byte range");
+                if !is_valid(ino) || span.start >= span.end || span.end > MAX_FILE {
+                    return invalid("invalid byte range");
                 }
                 // The delta must fit into one entry, which can change only a limited number of records.
                 if extents.len() > MAX_COMMIT_EXTENTS {
-                    return wrong("too many extents in one delta");
+                    return invalid("too many extents in one delta");
                 }
                 let mut at = span.start;
                 for extent in extents {
                     extent.check()?;
                     if extent.offset < at || extent.span().end > span.end {
-                        return wrong("extents are out of order or outside their range");
+                        return invalid("extents are out of order or outside their range");
                     }
                     at = extent.span().end;
                 }
@@ -227,7 +227,7 @@ impl Delta {
             }
             Delta::Attribute { ino, value, .. } => match value {
                 Some(value) if value.len() > MAX_XATTR_VALUE => Err(Refusal::XattrTooBig { len: value.len() as u64 }),
-                _ if !sound(ino) => wrong("attribute of an invalid inode number"),
+                _ if !is_valid(ino) => invalid("attribute of an invalid inode number"),
                 _ => Ok(()),
             },
         }
@@ -273,28 +273,28 @@ impl PageBuilder {
         self.deltas.push(delta);
     }
 
-    fn push_stretch(&mut self, ino: Ino, span: Span, extents: Vec<Extent>, bytes: usize) {
+    fn push_range(&mut self, ino: Ino, span: Span, extents: Vec<Extent>, bytes: usize) {
         self.last_range = Some((ino, span.end));
         self.push(Delta::Stretch { ino, span, extents }, bytes);
     }
 }
 
 impl Differ<'_> {
-    /// Emits the deltas of about `limit` records from the cursor `place` on, and returns them with the next cursor.
+    /// Emits the deltas of about `limit` records from `cursor` on, and returns them with the next cursor.
     pub(crate) fn next_page(
         &self,
-        place: &DeltaCursor,
+        cursor: &DeltaCursor,
         limit: usize,
     ) -> Result<(Vec<Delta>, Option<DeltaCursor>), Fail> {
         let mut page = PageBuilder { deltas: Vec::new(), left: limit.max(1), bytes: 0, known: None, last_range: None };
-        if place.part != PartialRecord::Nothing {
-            let ino = self.inode_at(&place.key)?;
-            if let Some(part) = self.emit_contents(ino, place.part.clone(), &mut page)? {
-                return Ok((page.deltas, Some(DeltaCursor { key: place.key.clone(), part })));
+        if cursor.part != PartialRecord::Nothing {
+            let ino = self.inode_at(&cursor.key)?;
+            if let Some(part) = self.emit_contents(ino, cursor.part.clone(), &mut page)? {
+                return Ok((page.deltas, Some(DeltaCursor { key: cursor.key.clone(), part })));
             }
         }
-        let (records, more) = self.records_after(&place.key, limit.max(1))?;
-        let mut last = place.key.clone();
+        let (records, more) = self.records_after(&cursor.key, limit.max(1))?;
+        let mut last = cursor.key.clone();
         for (at, record) in records {
             if page.is_full() {
                 return Ok((page.deltas, Some(DeltaCursor { key: last, part: PartialRecord::Nothing })));
@@ -337,10 +337,10 @@ impl Differ<'_> {
     }
 
     /// The next records after a cursor, as pairs of cursor key and record key, and whether more follow.
-    fn records_after(&self, place: &Bytes, limit: usize) -> Result<(Vec<(Bytes, Bytes)>, bool), ViewError> {
+    fn records_after(&self, cursor: &Bytes, limit: usize) -> Result<(Vec<(Bytes, Bytes)>, bool), ViewError> {
         let mut range = self.bounds();
-        if !place.is_empty() {
-            range.start = range.start.max([&place[..], &[0]].concat().into());
+        if !cursor.is_empty() {
+            range.start = range.start.max([&cursor[..], &[0]].concat().into());
         }
         let mut found = Vec::new();
         let mut more = false;
@@ -427,7 +427,7 @@ impl Differ<'_> {
         match new {
             Some(extent) if extent.offset == start => {
                 let bytes = self.weight(&extent);
-                page.push_stretch(ino, Span { start, end }, vec![extent], bytes);
+                page.push_range(ino, Span { start, end }, vec![extent], bytes);
                 Ok(None)
             }
             // The range now holds other extents, or a hole.
@@ -522,7 +522,7 @@ impl Differ<'_> {
             ControlFlow::Continue(())
         })?;
         let span = Span { start: span.start, end: next.unwrap_or(span.end) };
-        page.push_stretch(ino, span, extents, 0);
+        page.push_range(ino, span, extents, 0);
         Ok(next)
     }
 

@@ -75,8 +75,8 @@ pub fn outdated(view: &dyn View, volume: VolumeId, listed: &[Listed]) -> Result<
     for epoch in carried(view, volume)?.unwrap_or_default() {
         let here: Option<Snapshot> = records::get(view, &keys::snapshot(volume, epoch))?;
         let there = here.as_ref().and_then(|here| listed.get(&here.id).copied());
-        let is_needed =
-            there.is_none() && (state.needs(epoch) || !clone::resting(view, volume, Some(epoch), 1)?.is_empty());
+        let is_needed = there.is_none()
+            && (state.needs(epoch) || !clone::dependent_clones(view, volume, Some(epoch), 1)?.is_empty());
         if !is_needed && (there.is_none() || there != here.map(|here| here.protected)) && found.len() < MAX_CHANGED {
             found.push((epoch, there));
         }

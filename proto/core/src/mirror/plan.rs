@@ -50,7 +50,7 @@ pub struct Planner {
     asked: bool,
     /// The missing chunks of each page that is not yet applied.
     pages: VecDeque<BTreeSet<ChunkId>>,
-    laying: bool,
+    applying: bool,
     queue: VecDeque<MissingChunk>,
     in_flight: BTreeMap<ChunkId, MissingChunk>,
     bytes: u64,
@@ -99,14 +99,14 @@ impl Planner {
     pub fn page(&mut self, next: Option<DeltaCursor>, wanted: Vec<MissingChunk>) {
         self.asked = false;
         self.next = next;
-        let mut lacking = BTreeSet::new();
+        let mut missing = BTreeSet::new();
         for want in wanted {
             // A chunk that an earlier page lacks is already queued or in flight.
-            if lacking.insert(want.chunk) && !self.pages.iter().any(|earlier| earlier.contains(&want.chunk)) {
+            if missing.insert(want.chunk) && !self.pages.iter().any(|earlier| earlier.contains(&want.chunk)) {
                 self.queue.push_back(want);
             }
         }
-        self.pages.push_back(lacking);
+        self.pages.push_back(missing);
     }
 
     /// Reports that a chunk is stored.
@@ -114,21 +114,21 @@ impl Planner {
         if let Some(want) = self.in_flight.remove(&chunk) {
             self.bytes -= u64::from(want.len);
         }
-        for lacking in &mut self.pages {
-            lacking.remove(&chunk);
+        for missing in &mut self.pages {
+            missing.remove(&chunk);
         }
     }
 
     /// Reports that the oldest pending page is applied.
     pub fn laid(&mut self) {
-        self.laying = false;
+        self.applying = false;
         self.pages.pop_front();
     }
 
     /// The next action; `None` to wait.
     pub fn todo(&mut self) -> Option<Action> {
-        if !self.laying && self.pages.front().is_some_and(BTreeSet::is_empty) {
-            self.laying = true;
+        if !self.applying && self.pages.front().is_some_and(BTreeSet::is_empty) {
+            self.applying = true;
             return Some(Action::Lay);
         }
         let left = usize::from(broken::is(Variant::FlippedEarly));
@@ -184,7 +184,7 @@ mod tests {
         /// The requests in flight, which fail if the link breaks first.
         asked: Option<usize>,
         fetches: Vec<u8>,
-        laying: bool,
+        applying: bool,
         lost: bool,
         fetched: BTreeMap<u8, u32>,
         breaks: u32,
@@ -211,8 +211,8 @@ mod tests {
                         assert!(self.fetches.len() == 1 || bytes <= MAX_BYTES);
                     }
                     Action::Lay => {
-                        assert!(!self.laying && self.pages[self.laid].is_subset(&self.here));
-                        self.laying = true;
+                        assert!(!self.applying && self.pages[self.laid].is_subset(&self.here));
+                        self.applying = true;
                     }
                     Action::Publish => {
                         assert!(self.laid == self.pages.len() && self.asked.is_none());
@@ -249,16 +249,16 @@ mod tests {
                 0..90 => {
                     let Some(page) = self.asked.take() else { return };
                     self.came = page + 1;
-                    let lacking = self.pages[page].difference(&self.here).map(|number| want(*number)).collect();
-                    planner.page((self.came < self.pages.len()).then(|| place(self.came)), lacking);
+                    let missing = self.pages[page].difference(&self.here).map(|number| want(*number)).collect();
+                    planner.page((self.came < self.pages.len()).then(|| place(self.came)), missing);
                 }
                 90..180 if !self.fetches.is_empty() => {
                     let number = self.fetches.remove(usize::from(choice) % self.fetches.len());
                     self.here.insert(number);
                     planner.stored(want(number).chunk);
                 }
-                _ if self.laying => {
-                    self.laying = false;
+                _ if self.applying => {
+                    self.applying = false;
                     self.laid += 1;
                     planner.laid();
                 }
@@ -275,7 +275,7 @@ mod tests {
             choice in prop::collection::vec(any::<u8>(), 200),
         ) {
             let mut world = Model {
-                pages, here, came: 0, laid: 0, asked: None, fetches: Vec::new(), laying: false, lost: true,
+                pages, here, came: 0, laid: 0, asked: None, fetches: Vec::new(), applying: false, lost: true,
                 fetched: BTreeMap::new(), breaks: 0, published: false,
             };
             let mut planner = Planner::new(Some(place(0)));

@@ -144,8 +144,8 @@ pub(crate) fn step(tx: &mut Tx<'_>, step: &MirrorStep) -> Result<Outcome, Fail> 
         MirrorStep::Report(report) => return lazy::store_report(tx, &state, report).map(|()| Outcome::Done),
         _ => {
             // A promoted mirror still has a status.
-            let says = matches!(step, MirrorStep::Say { .. });
-            let Some(target) = state.target.as_mut().filter(|target| target.follows() || says) else {
+            let is_status_update = matches!(step, MirrorStep::Say { .. });
+            let Some(target) = state.target.as_mut().filter(|target| target.follows() || is_status_update) else {
                 return Err(invalid("the volume is not a mirror destination"));
             };
             if let MirrorStep::Agree { .. } = step {
@@ -249,14 +249,16 @@ pub(crate) fn delete_unneeded_snapshots(tx: &mut Tx<'_>, state: &mut MirrorState
     let shown = tx.head.shown;
     let is_done = |epoch: &Epoch| *epoch != shown && !state.needs(*epoch);
     let done: Vec<Epoch> = state.made.iter().copied().filter(is_done).collect();
-    let mut goes = Vec::new();
+    let mut deletable = Vec::new();
     for epoch in done {
         // A snapshot is kept while a clone depends on it.
-        if goes.len() < MAX_SNAPSHOTS_DELETED && clone::resting(&tx.out, tx.volume, Some(epoch), 1)?.is_empty() {
-            goes.push(epoch);
+        if deletable.len() < MAX_SNAPSHOTS_DELETED
+            && clone::dependent_clones(&tx.out, tx.volume, Some(epoch), 1)?.is_empty()
+        {
+            deletable.push(epoch);
         }
     }
-    for epoch in goes {
+    for epoch in deletable {
         state.made.retain(|made| *made != epoch);
         match of_epoch(&tx.out, tx.volume, epoch) {
             Ok(snapshot) => {
@@ -297,16 +299,16 @@ fn follow(
             target.transfer = Some(Transfer { undo: false, complete: false, ..(**transfer).clone() });
             Ok(Outcome::Done)
         }
-        MirrorStep::Lay(laid) | MirrorStep::LayLazily(laid) => {
+        MirrorStep::Lay(batch) | MirrorStep::LayLazily(batch) => {
             let is_lazy = matches!(step, MirrorStep::LayLazily(_));
-            let transfer = active_transfer(target, laid.to)?;
+            let transfer = active_transfer(target, batch.to)?;
             let space = tx.head.space;
-            if !laid.copies.is_empty() {
-                machine::session(&tx.out, laid.uploader, space)??;
-                tx.client = Some(laid.uploader);
+            if !batch.copies.is_empty() {
+                machine::session(&tx.out, batch.uploader, space)??;
+                tx.client = Some(batch.uploader);
             }
-            let more = apply::apply(tx, &laid.deltas, (2 + usize::from(is_lazy)) * laid.copies.len())?;
-            for (copy, origin) in &laid.copies {
+            let more = apply::apply(tx, &batch.deltas, (2 + usize::from(is_lazy)) * batch.copies.len())?;
+            for (copy, origin) in &batch.copies {
                 if records::chunk_ref(&tx.out, space, *copy)?.is_some() {
                     copies::remember(&mut tx.out, space, *copy, *origin);
                     if is_lazy {
@@ -321,11 +323,11 @@ fn follow(
                 }
             }
             if !more || broken::is(Variant::CursorFirst) {
-                if let Some(place) = &laid.place {
+                if let Some(place) = &batch.place {
                     transfer.place = place.clone();
                 }
-                transfer.complete |= laid.complete;
-                transfer.tally = transfer.tally.and(laid.tally);
+                transfer.complete |= batch.complete;
+                transfer.tally = transfer.tally.and(batch.tally);
             }
             Ok(Outcome::Stepped { more })
         }

@@ -49,11 +49,11 @@ pub struct Audit {
     inode_count: u64,
     byte_count: u64,
     /// Totals of the unlinked inodes that the volume header accounts for.
-    nameless: Nameless,
+    orphans: Nameless,
     /// Bytes in extents that a clone stores itself.
     own_bytes: u64,
     /// The check of the old versions retained for snapshots.
-    review: Option<SnapshotCheck>,
+    snapshot_check: Option<SnapshotCheck>,
     chunks: BTreeMap<(SpaceId, ChunkId), ChunkTally>,
     first_chunk: (SpaceId, ChunkId),
     /// The last chunk of the window; `None` if the window has no upper bound.
@@ -150,9 +150,9 @@ impl Audit {
             extent_before: None,
             inode_count: 0,
             byte_count: 0,
-            nameless: Nameless::default(),
+            orphans: Nameless::default(),
             own_bytes: 0,
-            review: None,
+            snapshot_check: None,
             chunks: BTreeMap::new(),
             first_chunk: (SpaceId(0), ChunkId::default()),
             last_chunk: None,
@@ -244,7 +244,7 @@ impl Audit {
         let found = self.inode_count;
         let found_bytes = self.byte_count;
         if let Some(known) = &head.nameless {
-            let found = Nameless { below: known.below, ..self.nameless };
+            let found = Nameless { below: known.below, ..self.orphans };
             if let Some(what) = check_orphan_totals(known, &found) {
                 self.report(what);
             }
@@ -260,7 +260,7 @@ impl Audit {
         self.inode_count = 0;
         self.byte_count = 0;
         self.first = Ino(0);
-        self.nameless = Nameless::default();
+        self.orphans = Nameless::default();
         self.own_bytes = 0;
         self.extent_before = None;
         Ok(())
@@ -330,8 +330,8 @@ impl Audit {
             audit.inode_count += 1;
             audit.byte_count += inode.allocated;
             if inode.nlink == 0 && counted.is_some_and(|counted| ino < counted.below) {
-                audit.nameless.inodes += 1;
-                audit.nameless.bytes += inode.allocated;
+                audit.orphans.inodes += 1;
+                audit.orphans.bytes += inode.allocated;
             }
             Ok(ControlFlow::Continue(()))
         })?;
@@ -440,20 +440,20 @@ impl Audit {
         let volume = self.volume();
         for _ in 0..limit.max(1) {
             let Some((ino, inode)) = self.inodes.pop_first() else { return Ok(true) };
-            let whole = !self.building.contains(&volume);
+            let is_complete = !self.building.contains(&volume);
             let names = inode.names + u32::from(ino == Ino::ROOT);
             let nlink = match inode.kind {
                 Kind::Directory if names == 0 => 0,
                 Kind::Directory => 2 + inode.directories,
                 _ => names,
             };
-            if whole && inode.nlink != nlink {
+            if is_complete && inode.nlink != nlink {
                 self.report(format!("inode {ino}: nlink is {}, but {nlink} found", inode.nlink));
             }
-            if whole && inode.kind == Kind::Directory && inode.size != inode.children {
+            if is_complete && inode.kind == Kind::Directory && inode.size != inode.children {
                 self.report(format!("directory {ino}: size is {}, but {} entries found", inode.size, inode.children));
             }
-            if whole && view.get(&keys::orphan(volume, ino))?.is_some() != (nlink == 0) {
+            if is_complete && view.get(&keys::orphan(volume, ino))?.is_some() != (nlink == 0) {
                 self.report(format!("inode {ino}: nlink is {nlink}, but the orphan list disagrees"));
             }
             if inode.allocated != inode.bytes {
@@ -466,19 +466,19 @@ impl Audit {
                 ));
             }
             // In a clone, a file's inline extents may belong to another volume.
-            let waits = inode.small >= COMPACT_FROM && !self.is_clone();
-            if waits && view.get(&keys::small(volume, ino))?.is_none() {
+            let needs_step = inode.small >= COMPACT_FROM && !self.is_clone();
+            if needs_step && view.get(&keys::small(volume, ino))?.is_none() {
                 self.report(format!("inode {ino} needs compaction but is not queued for it"));
             }
             if inode.cut_at.is_some_and(|cut| inode.size > cut) {
                 self.report(format!("inode {ino} extends beyond its truncation point"));
             }
-            let waits = inode.unfinished || inode.cut_at.is_some();
-            if waits && view.get(&keys::cut(volume, ino))?.is_none() {
+            let needs_step = inode.unfinished || inode.cut_at.is_some();
+            if needs_step && view.get(&keys::cut(volume, ino))?.is_none() {
                 self.report(format!("inode {ino} has an unfinished truncation that is not queued"));
             }
             // An orphan's xattrs are removed in steps, and the total is only reset with the last of them.
-            if whole && inode.nlink > 0 && inode.xattr_list != inode.attribute_names {
+            if is_complete && inode.nlink > 0 && inode.xattr_list != inode.attribute_names {
                 let known = inode.xattr_list;
                 let found = inode.attribute_names;
                 self.report(format!("inode {ino}: {known} bytes of xattr names, but {found} found"));
@@ -492,18 +492,18 @@ impl Audit {
         let volume = self.volume();
         let mut findings = Vec::new();
         let mut report = |what: String| findings.push(what);
-        let mut review = match self.review.take() {
-            Some(review) => review,
+        let mut snapshot_check = match self.snapshot_check.take() {
+            Some(snapshot_check) => snapshot_check,
             None => SnapshotCheck::new(view, volume, &mut report)?,
         };
         let finished = self.scan_batch(view, keys::all_past(volume), limit, |_, key, value| {
-            review.check_version(view, key, value, &mut report)?;
+            snapshot_check.check_version(view, key, value, &mut report)?;
             Ok(ControlFlow::Continue(()))
         })?;
         if finished {
-            review.end(&mut report);
+            snapshot_check.end(&mut report);
         } else {
-            self.review = Some(review);
+            self.snapshot_check = Some(snapshot_check);
         }
         findings.into_iter().for_each(|what| self.report(what));
         Ok(finished)

@@ -97,22 +97,22 @@ pub fn gather(view: &dyn View, volume: VolumeId, ino: Ino, offset: u64) -> Resul
     let until = end_of(&inode);
     let mut all = BytesMut::new();
     let mut sums: Vec<(Piece, Xxh3)> = Vec::new();
-    let mut looked_at = 0;
+    let mut scanned = 0;
     let mut extents = 0;
     let mut more_from = None;
     records::extents(view, volume, ino, inode.generation, offset, |extent| {
         if extent.offset >= until {
             return ControlFlow::Break(());
         }
-        looked_at += 1;
+        scanned += 1;
         let ExtentBody::Inline(bytes) = &extent.body else {
-            if looked_at >= MAX_SCANNED_EXTENTS {
+            if scanned >= MAX_SCANNED_EXTENTS {
                 more_from = Some(extent.span().end);
                 return ControlFlow::Break(());
             }
             return ControlFlow::Continue(());
         };
-        if extents == STEP_RECORDS || looked_at > MAX_SCANNED_EXTENTS || all.len() + bytes.len() > MAX_CHUNK as usize {
+        if extents == STEP_RECORDS || scanned > MAX_SCANNED_EXTENTS || all.len() + bytes.len() > MAX_CHUNK as usize {
             more_from = Some(extent.offset);
             return ControlFlow::Break(());
         }
@@ -158,7 +158,7 @@ pub(crate) fn swap(tx: &mut Tx<'_>, ino: Ino, chunk: ChunkId, pg: PgId, pieces: 
         }
         let extent = Extent { offset: piece.offset, len: piece.len, body };
         extent.check()?;
-        let progress = map::lay(tx, ino, &mut inode, &extent)?;
+        let progress = map::insert(tx, ino, &mut inode, &extent)?;
         swapped = true;
         if progress != Progress::Done {
             // The command is full; the rest is gathered again.
@@ -194,15 +194,15 @@ fn end_of(inode: &Inode) -> u64 {
 
 /// Validates the pieces and returns their total length.
 fn total_len(pieces: &[Piece]) -> Result<u32, Fail> {
-    let wrong = |why: &str| Err(Refusal::Invalid { why: why.to_owned() }.into());
+    let invalid = |why: &str| Err(Refusal::Invalid { why: why.to_owned() }.into());
     if pieces.len() > STEP_RECORDS {
-        return wrong("too many ranges for one compaction step");
+        return invalid("too many ranges for one compaction step");
     }
     let mut len = 0u32;
     for piece in pieces {
         match len.checked_add(piece.len).filter(|len| *len <= MAX_CHUNK && piece.len > 0) {
             Some(more) if piece.offset.checked_add(u64::from(piece.len)).is_some() => len = more,
-            _ => return wrong("the ranges do not form a valid chunk"),
+            _ => return invalid("the ranges do not form a valid chunk"),
         }
     }
     Ok(len)

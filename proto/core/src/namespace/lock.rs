@@ -178,22 +178,22 @@ impl Others {
     /// recallable ones.
     pub(crate) fn refusal(&self, space: SpaceId, ino: Ino, wanted: &LockSet) -> Option<Refusal> {
         let refusal = |client: ClientId, yields| Refusal::Locked { ino, client, space, yields };
-        let mut yielding = None;
+        let mut recallable_holder = None;
         for (client, Locks { alone, held }) in &self.live {
             let collides = |theirs: &&Lock| wanted.iter().any(|lock| lock.collides(theirs));
             if *alone && !wanted.is_empty() {
                 // Only the holder of the delegation knows its locks.
-                yielding = Some(*client);
+                recallable_holder = Some(*client);
                 continue;
             }
             for theirs in held.iter().filter(collides) {
                 match theirs.kind {
-                    LockKind::End => yielding = Some(*client),
+                    LockKind::End => recallable_holder = Some(*client),
                     LockKind::Range | LockKind::Whole => return Some(refusal(*client, false)),
                 }
             }
         }
-        yielding.map(|client| refusal(client, true))
+        recallable_holder.map(|client| refusal(client, true))
     }
 }
 
@@ -294,8 +294,8 @@ pub fn conflicting_locks(view: &dyn View, wait: &LockRequest) -> Result<Result<V
         if alone && !own {
             return Ok(Err(Refusal::Locked { ino, client: holder, space, yields: true }));
         }
-        let in_the_way = |held: &&Lock| held.collides(&lock) && !(own && held.owner == lock.owner);
-        found.extend(held.iter().filter(in_the_way).map(|lock| LockConflict { client: holder, lock: *lock }));
+        let conflicts = |held: &&Lock| held.collides(&lock) && !(own && held.owner == lock.owner);
+        found.extend(held.iter().filter(conflicts).map(|lock| LockConflict { client: holder, lock: *lock }));
     }
     Ok(Ok(found))
 }

@@ -62,10 +62,10 @@ impl Extent {
 
     /// Validates an extent. A correct client never sends one that fails.
     pub(crate) fn check(&self) -> Result<(), Refusal> {
-        let wrong = |why: &str| Err(Refusal::Invalid { why: why.to_owned() });
+        let invalid = |why: &str| Err(Refusal::Invalid { why: why.to_owned() });
         let end = self.offset.saturating_add(u64::from(self.len));
         if self.len == 0 || u64::from(self.len) > MAX_EXTENT {
-            return wrong("an extent has 1 byte to 4 MiB");
+            return invalid("an extent has 1 byte to 4 MiB");
         }
         if end > MAX_FILE {
             return Err(Refusal::FileTooBig { size: end });
@@ -73,11 +73,11 @@ impl Extent {
         match &self.body {
             ExtentBody::Chunk { at, chunk_len, .. } => {
                 let fits = at.checked_add(self.len).is_some_and(|end| end <= *chunk_len);
-                if fits && *chunk_len <= MAX_CHUNK { Ok(()) } else { wrong("an extent ends beyond its chunk") }
+                if fits && *chunk_len <= MAX_CHUNK { Ok(()) } else { invalid("an extent ends beyond its chunk") }
             }
             ExtentBody::Inline(bytes) => {
                 let fits = bytes.len() == self.len as usize && self.len <= MAX_INLINE;
-                if fits { Ok(()) } else { wrong("an extent's bytes are not as many as it says, or above 4 KiB") }
+                if fits { Ok(()) } else { invalid("an extent's bytes are not as many as it says, or above 4 KiB") }
             }
             ExtentBody::Zero => Ok(()),
         }
@@ -112,7 +112,7 @@ fn remainders(old: &Extent, span: Span) -> impl Iterator<Item = Extent> {
 }
 
 /// Writes an extent, replacing whatever it overlaps.
-pub(crate) fn lay(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, extent: &Extent) -> Result<Progress, Fail> {
+pub(crate) fn insert(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, extent: &Extent) -> Result<Progress, Fail> {
     replace(tx, ino, inode, extent.span(), Some(extent))
 }
 
@@ -121,7 +121,7 @@ pub(crate) fn clear(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, span: Span) ->
     replace(tx, ino, inode, span, None)
 }
 
-fn replace(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, span: Span, laid: Option<&Extent>) -> Result<Progress, Fail> {
+fn replace(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, span: Span, new: Option<&Extent>) -> Result<Progress, Fail> {
     let bound = tx.room().saturating_sub(CHANGES_PER_INSERT) / CHANGES_PER_REMOVAL;
     if bound == 0 {
         return Ok(Progress::UpTo(span.start));
@@ -130,11 +130,11 @@ fn replace(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, span: Span, laid: Optio
     let mut start = span.start;
     let mut end = span.end;
     let mut full = false;
-    let mut look = |old: Extent| {
+    let mut visit = |old: Extent| {
         if old.offset >= span.end {
             return ControlFlow::Break(());
         }
-        if olds.is_empty() && old.offset <= start && laid.is_some_and(|laid| same(&old, laid)) {
+        if olds.is_empty() && old.offset <= start && new.is_some_and(|new| same(&old, new)) {
             start = old.span().end;
             return if start < span.end { ControlFlow::Continue(()) } else { ControlFlow::Break(()) };
         }
@@ -147,7 +147,7 @@ fn replace(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, span: Span, laid: Optio
     };
     // Most files are written once, and scanning an empty map would double the cost.
     if inode.allocated > 0 {
-        records::extents(&tx.out, tx.volume, ino, inode.generation, span.start, &mut look)?;
+        records::extents(&tx.out, tx.volume, ino, inode.generation, span.start, &mut visit)?;
     }
     if full {
         end = olds.last().expect("the bound is at least one").span().end;
@@ -156,9 +156,9 @@ fn replace(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, span: Span, laid: Optio
         return Ok(Progress::Done);
     }
     let span = Span { start, end };
-    if let Some(laid) = laid {
+    if let Some(new) = new {
         // Add the new reference first, so that a chunk that overwrites itself never drops to zero.
-        reference_chunk(tx, laid)?;
+        reference_chunk(tx, new)?;
     }
     for old in &olds {
         let whole = old.span();
@@ -181,10 +181,10 @@ fn replace(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, span: Span, laid: Optio
         let gone = whole.overlap(span).map_or(0, Span::len);
         tx.take_bytes(ino, inode, gone);
     }
-    if let Some(laid) = laid {
-        put(tx, ino, inode.generation, &laid.slice(span));
+    if let Some(new) = new {
+        put(tx, ino, inode.generation, &new.slice(span));
         tx.add_bytes(ino, inode, span.len());
-        if is_inline(laid) {
+        if is_inline(new) {
             inode.small += 1;
             compact::enqueue_if_needed(tx, ino, inode)?;
         }
@@ -197,10 +197,10 @@ pub(crate) fn is_inline(extent: &Extent) -> bool {
     matches!(extent.body, ExtentBody::Inline(_))
 }
 
-/// Whether `old` and `laid` refer to the same data where they overlap.
-fn same(old: &Extent, laid: &Extent) -> bool {
-    let Some(both) = old.span().overlap(laid.span()) else { return false };
-    old.slice(both).body == laid.slice(both).body
+/// Whether `old` and `new` refer to the same data where they overlap.
+fn same(old: &Extent, new: &Extent) -> bool {
+    let Some(both) = old.span().overlap(new.span()) else { return false };
+    old.slice(both).body == new.slice(both).body
 }
 
 fn put(tx: &mut Tx<'_>, ino: Ino, generation: u32, extent: &Extent) {
@@ -230,20 +230,20 @@ pub(crate) fn remove(
 fn reference_chunk(tx: &mut Tx<'_>, extent: &Extent) -> Result<(), Fail> {
     let ExtentBody::Chunk { chunk, pg, chunk_len, .. } = extent.body else { return Ok(()) };
     let space = tx.head.space;
-    let not_yours = |why: &str| Err(Refusal::ChunkNotYours { why: format!("{chunk}: {why}") }.into());
+    let reject = |why: &str| Err(Refusal::ChunkNotYours { why: format!("{chunk}: {why}") }.into());
     let count = match records::chunk_ref(&tx.out, space, chunk)? {
         Some(known) if known.pg != pg || known.len != chunk_len => {
-            return not_yours("it is of another placement group or length");
+            return reject("it is of another placement group or length");
         }
         Some(known) => known.count + 1,
-        None if tx.client != Some(chunk.client) => return not_yours("another client uploaded it"),
+        None if tx.client != Some(chunk.client) => return reject("another client uploaded it"),
         None if records::get::<ChunkRef>(&tx.out, &keys::freed(space, chunk))?.is_some() => {
-            return not_yours("it was given up");
+            return reject("it was given up");
         }
         None if session::reference_watermark(&tx.out, chunk.client, space)?
             .is_some_and(|from| chunk.counter < from) =>
         {
-            return not_yours("its client said that it would not name it any more");
+            return reject("its client said that it would not name it any more");
         }
         None => 1,
     };

@@ -30,12 +30,12 @@ pub fn recount(view: &dyn View) -> Result<Vec<String>, ViewError> {
         recount_volume(view, volume, &head, &mut findings)?;
         for_each_reference(view, volume, |chunk| *named.entry((head.space, chunk)).or_default() += 1)?;
         let mut report = |what: String| findings.push(format!("volume {volume}: {what}"));
-        let mut review = SnapshotCheck::new(view, volume, &mut report)?;
+        let mut snapshot_check = SnapshotCheck::new(view, volume, &mut report)?;
         records::scan(view, keys::all_past(volume), |key, value| {
-            review.check_version(view, key, value, &mut report)?;
+            snapshot_check.check_version(view, key, value, &mut report)?;
             Ok(ControlFlow::Continue(()))
         })?;
-        review.end(&mut report);
+        snapshot_check.end(&mut report);
     }
     // For a volume that is being deleted, only its chunk references are checked.
     for (key, head) in all::<Option<Head>>(view, keys::all_dropped(), false)? {

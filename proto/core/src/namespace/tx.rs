@@ -79,9 +79,9 @@ impl Tx<'_> {
         inode.allocated += bytes;
         self.head.bytes += bytes;
         if inode.nlink == 0
-            && let Some(nameless) = self.nameless(ino)
+            && let Some(totals) = self.orphan_totals(ino)
         {
-            nameless.bytes += bytes;
+            totals.bytes += bytes;
         }
     }
 
@@ -90,16 +90,16 @@ impl Tx<'_> {
         inode.allocated -= bytes;
         self.head.bytes -= bytes;
         if inode.nlink == 0
-            && let Some(nameless) = self.nameless(ino)
+            && let Some(totals) = self.orphan_totals(ino)
         {
-            nameless.bytes -= bytes;
+            totals.bytes -= bytes;
         }
     }
 
     /// The totals of unlinked inodes, if they are maintained and cover `ino`. Otherwise an unlink does not need to
     /// rewrite the volume header.
-    fn nameless(&mut self, ino: Ino) -> Option<&mut Nameless> {
-        self.head.nameless.as_mut().filter(|nameless| ino < nameless.below)
+    fn orphan_totals(&mut self, ino: Ino) -> Option<&mut Nameless> {
+        self.head.nameless.as_mut().filter(|totals| ino < totals.below)
     }
 
     /// Reads an inode for update. Fails if it is sealed, or on a lease conflict.
@@ -219,7 +219,7 @@ impl Tx<'_> {
     }
 
     /// Looks up a name in a directory, checking search permission.
-    pub(crate) fn look(&self, dir: Ino, inode: &Inode, name: &Name) -> Result<Option<Dirent>, Fail> {
+    pub(crate) fn lookup(&self, dir: Ino, inode: &Inode, name: &Name) -> Result<Option<Dirent>, Fail> {
         access::may(self.cred, inode, EXECUTE)?;
         Ok(records::dirent(&self.out, self.volume, dir, name)?)
     }
@@ -227,7 +227,7 @@ impl Tx<'_> {
     /// Checks that the caller may create `name` and that it does not exist. Returns the parent.
     pub(crate) fn check_vacant(&self, parent: Ino, name: &Name) -> Result<Inode, Fail> {
         let dir = self.directory(parent)?;
-        if let Some(taken) = self.look(parent, &dir, name)? {
+        if let Some(taken) = self.lookup(parent, &dir, name)? {
             return Err(exists(taken).into());
         }
         access::may(self.cred, &dir, WRITE | EXECUTE)?;
@@ -251,7 +251,7 @@ impl Tx<'_> {
 
     /// Looks up an existing entry and reads its inode, which may be sealed. A junction fails with `EBUSY`.
     pub(crate) fn entry(&self, parent: Ino, dir: &Inode, name: &Name) -> Result<(Ino, Inode), Fail> {
-        match self.look(parent, dir, name)? {
+        match self.lookup(parent, dir, name)? {
             None => Err(Refusal::NoEntry.into()),
             Some(Dirent::Junction(_)) => Err(junction_busy().into()),
             Some(Dirent::Inode { ino, .. }) => {
@@ -296,7 +296,7 @@ impl Tx<'_> {
             parent,
             acl,
             default_acl: dir.default_acl.clone().filter(|_| directory),
-            ..blank(kind, self.now)
+            ..empty_inode(kind, self.now)
         };
         Ok((ino, inode))
     }
@@ -347,18 +347,18 @@ impl Tx<'_> {
 
     /// Makes an inode an orphan. `named` is false for an `O_TMPFILE` file, which may still be linked.
     pub(crate) fn make_orphan(&mut self, ino: Ino, inode: &Inode, named: bool) {
-        if let Some(nameless) = self.nameless(ino) {
-            nameless.inodes += 1;
-            nameless.bytes += inode.allocated;
+        if let Some(totals) = self.orphan_totals(ino) {
+            totals.inodes += 1;
+            totals.bytes += inode.allocated;
         }
         self.put_orphan(ino, named);
     }
 
     /// Removes an inode from the orphan list, when it is linked or reclaimed.
     pub(crate) fn end_orphan(&mut self, ino: Ino, inode: &Inode) {
-        if let Some(nameless) = self.nameless(ino) {
-            nameless.inodes -= 1;
-            nameless.bytes -= inode.allocated;
+        if let Some(totals) = self.orphan_totals(ino) {
+            totals.inodes -= 1;
+            totals.bytes -= inode.allocated;
         }
         self.out.remove(keys::orphan(self.volume, ino));
     }
@@ -389,14 +389,14 @@ impl Tx<'_> {
     }
 
     /// Checks the quota against `before`, the original volume header, and stores the header if it changed.
-    pub(crate) fn settle(&mut self, before: &Head) -> Result<(), Fail> {
+    pub(crate) fn store_head(&mut self, before: &Head) -> Result<(), Fail> {
         let head = &self.head;
         if !self.unlimited {
             within_quota(before, head)?;
             let growth = Room::growth(before, head);
             if (head.max_bytes > 0 || head.max_inodes > 0)
                 && growth != Room::default()
-                && let Some(dir) = Reservations::read(&self.out, self.volume)?.in_the_way(head, growth)
+                && let Some(dir) = Reservations::read(&self.out, self.volume)?.lease_to_recall(head, growth)
             {
                 return Err(Refusal::Leased { volume: self.volume, dir }.into());
             }
@@ -423,7 +423,7 @@ pub(crate) fn within_quota(before: &Head, head: &Head) -> Result<(), Refusal> {
 }
 
 /// An empty inode of the given type.
-pub(crate) fn blank(kind: Kind, now: Timestamp) -> Inode {
+pub(crate) fn empty_inode(kind: Kind, now: Timestamp) -> Inode {
     Inode {
         kind,
         mode: 0,

@@ -64,7 +64,7 @@ pub(crate) fn of(view: &dyn View, volume: VolumeId, head: &Head) -> Result<Usage
             settling: records::get::<FlattenProgress>(view, &keys::settling(volume))?.is_some(),
         }),
     };
-    let clones = clone::resting(view, volume, None, MAX_CLONES_LISTED)?;
+    let clones = clone::dependent_clones(view, volume, None, MAX_CLONES_LISTED)?;
     Ok(Usage {
         live: VolumeUse {
             bytes: head.bytes,

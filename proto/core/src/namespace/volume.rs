@@ -10,7 +10,7 @@ use crate::namespace::inode::{Inode, Kind};
 use crate::namespace::lease;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::records;
-use crate::namespace::tx::blank;
+use crate::namespace::tx::empty_inode;
 use crate::record::Head;
 use crate::refusal::Refusal;
 use crate::site::identities;
@@ -64,7 +64,7 @@ pub(crate) fn attach(out: &mut Overlay<'_>, now: Timestamp, attach: &AttachVolum
         gid: attach.gid,
         nlink: 2,
         parent: Ino::ROOT,
-        ..blank(Kind::Directory, now)
+        ..empty_inode(Kind::Directory, now)
     };
     out.put(keys::inode(attach.volume, Ino::ROOT), codec::encode_born(head.epoch, &root));
     out.put(keys::head(attach.volume), codec::encode(&head));

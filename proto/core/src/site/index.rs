@@ -61,7 +61,7 @@ pub struct MapIndex {
     /// Positions in the map's list of placement groups.
     by_factor: BTreeMap<u8, Vec<usize>>,
     live_servers: usize,
-    any_packed: bool,
+    any_critically_full: bool,
 }
 
 impl MapIndex {
@@ -69,7 +69,7 @@ impl MapIndex {
     pub fn new(map: ClusterMap) -> MapIndex {
         let mut index = MapIndex {
             live_servers: map.nodes.iter().filter(|node| node.chunk && node.status != NodeStatus::Away).count(),
-            any_packed: map.nodes.iter().any(|node| node.status == NodeStatus::Packed),
+            any_critically_full: map.nodes.iter().any(|node| node.status == NodeStatus::Packed),
             ..MapIndex::default()
         };
         for (at, volume) in map.volumes.iter().enumerate() {
@@ -114,7 +114,7 @@ impl MapIndex {
 
     /// Whether any node's disk is critically full.
     pub fn any_packed(&self) -> bool {
-        self.any_packed
+        self.any_critically_full
     }
 }
 

@@ -466,9 +466,10 @@ impl ClusterMap {
     /// Whether a group's records may grow, which requires a majority of voters that are not critically full. `known`
     /// overrides the map for nodes about which the caller has newer information.
     pub fn may_grow(&self, voters: &[ReplicaId], known: impl Fn(NodeId) -> Option<bool>) -> bool {
-        let said = |id: NodeId| self.node(id).is_some_and(|node| node.status == NodeStatus::Packed);
-        let packed = voters.iter().filter(|voter| known(voter.node).unwrap_or_else(|| said(voter.node))).count();
-        packed == 0 || 2 * (voters.len() - packed) > voters.len()
+        let in_map = |id: NodeId| self.node(id).is_some_and(|node| node.status == NodeStatus::Packed);
+        let critically_full =
+            voters.iter().filter(|voter| known(voter.node).unwrap_or_else(|| in_map(voter.node))).count();
+        critically_full == 0 || 2 * (voters.len() - critically_full) > voters.len()
     }
 
     /// The first live member of a placement group whose disk accepts no chunks. The group accepts no writes until that

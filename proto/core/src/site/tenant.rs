@@ -12,15 +12,15 @@ use crate::refusal::Refusal;
 use crate::storage::junctions;
 use crate::view::View;
 
-/// The owner of a volume that a user of tenant `asker` creates for tenant `wanted` (0 if unspecified).
+/// The owner of a volume that a user of tenant `caller` creates for tenant `wanted` (0 if unspecified).
 ///
 /// # Errors
 /// [`Refusal::NotTrusted`]: a tenant may create volumes only for itself.
-pub fn of_new(asker: TenantId, wanted: TenantId) -> Result<TenantId, Refusal> {
-    match (asker.0, wanted.0) {
+pub fn of_new(caller: TenantId, wanted: TenantId) -> Result<TenantId, Refusal> {
+    match (caller.0, wanted.0) {
         (0, _) => Ok(wanted),
-        (_, 0) => Ok(asker),
-        (own, theirs) if own == theirs => Ok(asker),
+        (_, 0) => Ok(caller),
+        (own, theirs) if own == theirs => Ok(caller),
         (own, _) => {
             let why = format!("an administrator of tenant {own} cannot create volumes or users for another tenant");
             Err(Refusal::NotTrusted { why })
@@ -28,13 +28,13 @@ pub fn of_new(asker: TenantId, wanted: TenantId) -> Result<TenantId, Refusal> {
     }
 }
 
-/// Checks that a user of tenant `asker` may delete, clone or replace a volume.
+/// Checks that a user of tenant `caller` may delete, clone or replace a volume.
 ///
 /// # Errors
 /// [`Refusal::NoVolume`] for another tenant's volume, which hides its existence; [`Refusal::NotTrusted`] for a
 /// cluster-wide one.
-pub fn may_manage(asker: TenantId, volume: &Volume) -> Result<(), Refusal> {
-    match (asker.0, volume.tenant.0) {
+pub fn may_manage(caller: TenantId, volume: &Volume) -> Result<(), Refusal> {
+    match (caller.0, volume.tenant.0) {
         (0, _) => Ok(()),
         (own, theirs) if own == theirs => Ok(()),
         (own, 0) => {
@@ -161,9 +161,9 @@ mod tests {
 
     #[test]
     fn a_tenant_manages_only_its_own_volumes() {
-        let new = |asker, wanted| of_new(TenantId(asker), TenantId(wanted)).map(|tenant| tenant.0).ok();
+        let new = |caller, wanted| of_new(TenantId(caller), TenantId(wanted)).map(|tenant| tenant.0).ok();
         assert_eq!([new(0, 0), new(0, 3), new(3, 0), new(3, 3), new(3, 4)], [Some(0), Some(3), Some(3), Some(3), None]);
-        let delete = |asker, tenant| may_manage(TenantId(asker), &volume(tenant));
+        let delete = |caller, tenant| may_manage(TenantId(caller), &volume(tenant));
         assert_eq!([delete(0, 0), delete(0, 3), delete(3, 3)], [Ok(()), Ok(()), Ok(())]);
         assert!(matches!(delete(3, 4), Err(Refusal::NoVolume { .. })), "another tenant's volume is hidden");
         assert!(matches!(delete(3, 0), Err(Refusal::NotTrusted { .. })));

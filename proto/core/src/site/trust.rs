@@ -289,8 +289,8 @@ pub fn check_token(
 impl TrustConfig {
     /// The key for new capabilities: the newest one that has propagated to every node.
     pub fn key_in_use(&self, now: i64) -> Option<&ChunkKey> {
-        let settled = |key: &&ChunkKey| key.made.secs + KEY_PROPAGATION_S <= now;
-        self.keys.iter().rev().find(settled).or(self.keys.first())
+        let has_propagated = |key: &&ChunkKey| key.made.secs + KEY_PROPAGATION_S <= now;
+        self.keys.iter().rev().find(has_propagated).or(self.keys.first())
     }
 }
 
@@ -490,12 +490,12 @@ fn tokens(view: &dyn View) -> Result<Vec<Token>, ViewError> {
 }
 
 fn add_token(out: &mut Overlay<'_>, now: Timestamp, token: &Token) -> Result<TrustOutcome, Fail> {
-    let (good, over): (Vec<Token>, Vec<Token>) = tokens(out)?.into_iter().partition(|token| token.until > now.secs);
-    over.iter().for_each(|token| out.remove(keys::site_token(token.id)));
-    if good.iter().any(|known| known.id == token.id) {
+    let (valid, expired): (Vec<Token>, Vec<Token>) = tokens(out)?.into_iter().partition(|token| token.until > now.secs);
+    expired.iter().for_each(|token| out.remove(keys::site_token(token.id)));
+    if valid.iter().any(|known| known.id == token.id) {
         return Ok(TrustOutcome::Done);
     }
-    if good.len() >= MAX_TOKENS {
+    if valid.len() >= MAX_TOKENS {
         return Err(Refusal::NoSpace {
             why: format!("the limit of {MAX_TOKENS} valid join tokens is reached: wait for some to expire"),
         }

@@ -49,11 +49,12 @@ impl PendingHandshakes {
             *by.entry(pending.from.map(network)).or_default() += 1;
         }
         let max = by.values().max().copied();
-        let greedy = |pending: &PendingHandshake| by.get(&pending.from.map(network)).copied() == max;
-        let silent = self.pending.iter().position(|pending| greedy(pending) && !pending.spoke.load(Ordering::Relaxed));
-        let gone = self.pending.remove(silent.or_else(|| self.pending.iter().position(greedy))?)?;
-        gone.handshake.abort();
-        Some(gone)
+        let is_from_busiest = |pending: &PendingHandshake| by.get(&pending.from.map(network)).copied() == max;
+        let idle =
+            self.pending.iter().position(|pending| is_from_busiest(pending) && !pending.spoke.load(Ordering::Relaxed));
+        let evicted = self.pending.remove(idle.or_else(|| self.pending.iter().position(is_from_busiest))?)?;
+        evicted.handshake.abort();
+        Some(evicted)
     }
 }
 
@@ -86,9 +87,9 @@ mod tests {
                 1 => format!("198.51.100.1:{host}"),
                 _ => format!("[::ffff:198.51.100.1]:{host}"),
             };
-            if let Some(gone) = handshakes.add(pending(&from, true)) {
-                let gone = gone.from.unwrap().to_string();
-                assert!(gone.contains("198.51.100.1") || gone.starts_with("[2001:db8:2:"), "{gone}");
+            if let Some(evicted) = handshakes.add(pending(&from, true)) {
+                let evicted = evicted.from.unwrap().to_string();
+                assert!(evicted.contains("198.51.100.1") || evicted.starts_with("[2001:db8:2:"), "{evicted}");
             }
         }
         assert_eq!(handshakes.pending.len(), 8);

@@ -58,18 +58,18 @@ impl SecureDial {
         let link = self.inner.dial(addr).await?;
         let state = self.trust.state();
         let server = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
-        let distrusted = |why: VerifyError| io::Error::new(io::ErrorKind::PermissionDenied, why);
+        let untrusted = |why: VerifyError| io::Error::new(io::ErrorKind::PermissionDenied, why);
         let stream = TlsConnector::from(state.client.clone())
             .connect(server, link)
             .await
-            .map_err(|error| distrusted(describe_client_error(&error)))?;
+            .map_err(|error| untrusted(describe_client_error(&error)))?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        let name = self.trust.verify_chain(&state, chain).map_err(distrusted)?;
+        let name = self.trust.verify_chain(&state, chain).map_err(untrusted)?;
         match (&name, expected_peer) {
             (Name::Node(node), ExpectedPeer::Node(expected)) if node.replica.node != expected => {
-                Err(distrusted(VerifyError::WrongNode { found: node.replica.node, expected }))
+                Err(untrusted(VerifyError::WrongNode { found: node.replica.node, expected }))
             }
-            (Name::User(_), _) => Err(distrusted(VerifyError::NotANode { whom: name.short() })),
+            (Name::User(_), _) => Err(untrusted(VerifyError::NotANode { whom: name.short() })),
             (Name::Node(_), _) => Ok(Link::new(stream).with_peer(Peer { who: Who::Known(Arc::new(name)), from: None })),
         }
     }
@@ -199,7 +199,7 @@ pub fn secured(
         observer,
         nodes: Permits::new(limits.nodes, limits.nodes),
         users: Permits::new(limits.users, limits.one_user),
-        strangers: Permits::new(limits.strangers, limits.strangers),
+        unauthenticated: Permits::new(limits.strangers, limits.strangers),
         ready,
     });
     let task = AbortOnDrop(tokio::spawn(accept_all(accept, listener)));
@@ -223,7 +223,7 @@ struct Listener {
     observer: Arc<dyn HandshakeObserver>,
     nodes: Permits<PrincipalId>,
     users: Permits<PrincipalId>,
-    strangers: Permits<PrincipalId>,
+    unauthenticated: Permits<PrincipalId>,
     ready: mpsc::Sender<Link>,
 }
 
@@ -242,26 +242,26 @@ async fn accept_all(mut accept: Box<dyn Accept>, listener: Arc<Listener>) {
             // Let new handshakes read their first message, so that they are not evicted as idle.
             tokio::task::yield_now().await;
         }
-        let greeter = listener.clone();
+        let task_listener = listener.clone();
         let from = link.peer().from;
-        let spoke = Arc::new(AtomicBool::new(false));
-        let has_spoken = spoke.clone();
-        let handshake = tokio::spawn(async move { greeter.authenticate(link, &has_spoken).await }).abort_handle();
-        if let Some(gone) = handshakes.add(PendingHandshake { handshake, from, spoke }) {
-            listener.observer.crowded(gone.from);
+        let sent_hello = Arc::new(AtomicBool::new(false));
+        let task_hello = sent_hello.clone();
+        let handshake = tokio::spawn(async move { task_listener.authenticate(link, &task_hello).await }).abort_handle();
+        if let Some(evicted) = handshakes.add(PendingHandshake { handshake, from, spoke: sent_hello }) {
+            listener.observer.crowded(evicted.from);
         }
     }
 }
 
 impl Listener {
     /// Authenticates a connection, and passes it on if the limits allow.
-    async fn authenticate(&self, link: Link, spoke: &AtomicBool) {
+    async fn authenticate(&self, link: Link, sent_hello: &AtomicBool) {
         let from = link.peer().from;
         let state = self.trust.state();
         let Some(server) = state.server.clone() else { return };
         let handshake = async {
             let hello = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), link).await?;
-            spoke.store(true, Ordering::Relaxed);
+            sent_hello.store(true, Ordering::Relaxed);
             let stock = if is_stock_client(&hello.client_hello()) { self.trust.stock.get().await } else { None };
             hello.into_stream(stock.unwrap_or(server)).await
         };
@@ -292,7 +292,7 @@ impl Listener {
                 if why != VerifyError::NoCertificate {
                     self.observer.refused(from, &why);
                 }
-                (Who::Nobody(Arc::new(why)), self.strangers.take(all), Some(self.limits.stranger))
+                (Who::Nobody(Arc::new(why)), self.unauthenticated.take(all), Some(self.limits.stranger))
             }
         };
         let Some(place) = place else { return self.observer.crowded(from) };

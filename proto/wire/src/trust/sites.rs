@@ -72,8 +72,8 @@ pub fn verify_site(
     let own = chain.first().ok_or(VerifyError::NoCertificate)?;
     let parsed = webpki::EndEntityCert::try_from(own).map_err(|error| VerifyError::Garbled(error.to_string()))?;
     // The name is still unverified; it only selects the CAs to verify against.
-    let says = parsed.valid_uri_names().find_map(|uri| uri.parse::<Name>().ok()).ok_or(VerifyError::NoName)?;
-    let site = says.site();
+    let claimed = parsed.valid_uri_names().find_map(|uri| uri.parse::<Name>().ok()).ok_or(VerifyError::NoName)?;
+    let site = claimed.site();
     let roots = known(site).ok_or(VerifyError::StrangeSite { site })?;
     let roots = Roots::These(roots.iter().map(|der| CertificateDer::from(der.to_vec())).collect());
     let now = UnixTime::since_unix_epoch(std::time::Duration::from_secs(now));

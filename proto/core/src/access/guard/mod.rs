@@ -194,7 +194,12 @@ impl<'a> Judge<'a> {
     }
 
     /// The first policy with a decision that `objects`.
-    fn objector<'p>(&self, place: &'p Place, right: Right, objects: fn(Decision<'_>) -> bool) -> Option<&'p str> {
+    fn objecting_policy<'p>(
+        &self,
+        place: &'p Place,
+        right: Right,
+        objects: fn(Decision<'_>) -> bool,
+    ) -> Option<&'p str> {
         let Subject { user, rules, tenant, now, gateway, .. } = self.subject;
         place
             .policies
@@ -204,21 +209,22 @@ impl<'a> Judge<'a> {
     }
 
     fn allows(&self, place: &Place, right: Right) -> bool {
-        self.objector(place, right, |decision| !decision.allows()).is_none()
+        self.objecting_policy(place, right, |decision| !decision.allows()).is_none()
     }
 
     /// Whether it would also be allowed if every policy were enforced.
     fn allows_strictly(&self, place: &Place, right: Right) -> bool {
-        self.objector(place, right, |decision| !matches!(decision, Decision::Matches | Decision::Granted(_))).is_none()
+        self.objecting_policy(place, right, |decision| !matches!(decision, Decision::Matches | Decision::Granted(_)))
+            .is_none()
     }
 
     /// Checks the policies, and notes the outcome.
     fn require(&mut self, place: &Place, right: Right) -> Result<(), Fail> {
         use crate::governance::audit::action;
-        if let Some(policy) = self.objector(place, right, |decision| !decision.allows()) {
+        if let Some(policy) = self.objecting_policy(place, right, |decision| !decision.allows()) {
             return Err(self.deny(place, right, policy));
         }
-        let (action, policies) = match self.objector(place, right, |decision| decision == Decision::WouldDeny) {
+        let (action, policies) = match self.objecting_policy(place, right, |decision| decision == Decision::WouldDeny) {
             _ if place.policies.is_empty() => return Ok(()),
             Some(policy) => (action::WOULD_DENY, policy.into()),
             None => {

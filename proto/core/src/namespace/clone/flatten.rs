@@ -159,20 +159,20 @@ fn select_batch(view: &dyn View, volume: VolumeId, head: &Head, range: &KeyRange
 
 /// Removes a batch of tombstones. Returns the key to resume at.
 fn remove_tombstones(out: &mut Overlay<'_>, range: KeyRange) -> Result<Option<Bytes>, ViewError> {
-    let mut gone = Vec::new();
-    let mut looked = 0;
+    let mut tombstones = Vec::new();
+    let mut scanned = 0;
     let mut next = None;
     records::scan(out, range, |key, value| {
-        if looked == STEP_RECORDS {
+        if scanned == STEP_RECORDS {
             next = Some(Bytes::copy_from_slice(key));
             return Ok(ControlFlow::Break(()));
         }
-        looked += 1;
+        scanned += 1;
         if codec::is_gone(value) {
-            gone.push(Bytes::copy_from_slice(key));
+            tombstones.push(Bytes::copy_from_slice(key));
         }
         Ok(ControlFlow::Continue(()))
     })?;
-    gone.into_iter().for_each(|key| out.remove(key));
+    tombstones.into_iter().for_each(|key| out.remove(key));
     Ok(next)
 }

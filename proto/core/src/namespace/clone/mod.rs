@@ -59,7 +59,7 @@ pub(crate) fn make(out: &mut Overlay<'_>, volume: VolumeId, from: &Origin) -> Re
     let named = records::head(out, from.volume)?;
     let (holder, below) = holder(out, from.volume, from.epoch)?;
     let snapshot = snapshot::of_epoch(out, holder, from.epoch)?;
-    if line(out, holder)?.len() > MAX_CLONE_DEPTH {
+    if ancestry(out, holder)?.len() > MAX_CLONE_DEPTH {
         let why = format!("volume {holder} is a clone nested {MAX_CLONE_DEPTH} deep: flatten one of the clones first");
         return Err(Refusal::Invalid { why }.into());
     }
@@ -95,18 +95,18 @@ pub(crate) fn holder(view: &dyn View, mut volume: VolumeId, epoch: Epoch) -> Res
 }
 
 /// A volume and its ancestors, each with the last of its epochs that the volume can see.
-pub(crate) fn line(view: &dyn View, volume: VolumeId) -> Result<Vec<(VolumeId, Epoch)>, Fail> {
-    let mut line = vec![(volume, Epoch(u64::MAX))];
+pub(crate) fn ancestry(view: &dyn View, volume: VolumeId) -> Result<Vec<(VolumeId, Epoch)>, Fail> {
+    let mut ancestry = vec![(volume, Epoch(u64::MAX))];
     let mut head = records::head(view, volume)?;
     while let Some(origin) = head.origin.filter(Origin::is_below) {
-        line.push((origin.volume, origin.epoch));
+        ancestry.push((origin.volume, origin.epoch));
         head = records::head(view, origin.volume)?;
     }
-    Ok(line)
+    Ok(ancestry)
 }
 
 /// Up to `limit` clones that depend on a volume, or on one of its snapshots, each with the epoch of its origin.
-pub(crate) fn resting(
+pub(crate) fn dependent_clones(
     view: &dyn View,
     on: VolumeId,
     epoch: Option<Epoch>,
@@ -138,12 +138,14 @@ pub fn dependents(
         Some(Err(Fail::View(error))) => return Err(error),
         Some(_) => return Ok(Vec::new()),
     };
-    Ok(resting(view, on, epoch, crate::limits::MAX_CLONES_LISTED)?.into_iter().map(|(_, clone)| clone).collect())
+
+    let clones = dependent_clones(view, on, epoch, crate::limits::MAX_CLONES_LISTED)?;
+    Ok(clones.into_iter().map(|(_, clone)| clone).collect())
 }
 
 /// Fails if a clone depends on the volume, or on the given snapshot of it.
 pub(crate) fn guard(view: &dyn View, on: VolumeId, epoch: Option<Epoch>) -> Result<(), Fail> {
-    match resting(view, on, epoch, 1)?.first() {
+    match dependent_clones(view, on, epoch, 1)?.first() {
         Some((_, clone)) => Err(Refusal::Cloned { clone: *clone }.into()),
         None => Ok(()),
     }

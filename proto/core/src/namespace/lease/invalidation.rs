@@ -133,7 +133,7 @@ pub fn announce(
     let mut leases = Vec::new();
     let mut notified = Vec::new();
     loop {
-        let reply = machine::apply(&WithoutReadLeases { view, told: &notified }, group, entry)?.reply;
+        let reply = machine::apply(&WithoutReadLeases { view, clients: &notified }, group, entry)?.reply;
         let Err(Refusal::Leased { volume, dir }) = reply else {
             let notice = LeaseInvalidation::of(op, &reply).filter(|_| !notified.is_empty());
             return Ok(notice.map(|notice| Announcement { notice, leases }));
@@ -164,7 +164,7 @@ pub fn may_watch(view: &dyn View, volume: VolumeId, space: SpaceId) -> Result<bo
 /// that scan leases.
 pub(crate) struct WithoutReadLeases<'a> {
     pub(crate) view: &'a dyn View,
-    pub(crate) told: &'a [ClientId],
+    pub(crate) clients: &'a [ClientId],
 }
 
 impl View for WithoutReadLeases<'_> {
@@ -172,7 +172,7 @@ impl View for WithoutReadLeases<'_> {
         let found = self.view.get(key)?;
         let Some(record) = found.as_ref().filter(|_| keys::is_lease(key)) else { return Ok(found) };
         let mut lease: Lease = codec::decode(record).map_err(|err| damaged(key, &err))?;
-        lease.holders.retain(|holder| lease.alone || !self.told.contains(&holder.client));
+        lease.holders.retain(|holder| lease.alone || !self.clients.contains(&holder.client));
         Ok(Some(codec::encode(&lease)))
     }
 

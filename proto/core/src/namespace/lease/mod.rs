@@ -127,12 +127,12 @@ pub(crate) struct Intent {
 }
 
 /// Fails with [`Refusal::Leased`] if an access to a directory, or to a file in it, conflicts with a lease.
-pub(crate) fn guard(view: &dyn View, volume: VolumeId, ino: Ino, inode: &Inode, wish: Intent) -> Result<(), Fail> {
+pub(crate) fn guard(view: &dyn View, volume: VolumeId, ino: Ino, inode: &Inode, intent: Intent) -> Result<(), Fail> {
     // A file with several hard links may no longer be in `parent`, but such a file is not cached under a lease.
     let dir = if inode.kind == Kind::Directory { ino } else { inode.parent };
     let Some(lease) = records::get::<Lease>(view, &keys::lease(volume, dir))? else { return Ok(()) };
-    let others = lease.holders.iter().any(|holder| holder.client != wish.client);
-    let refused = if lease.alone { others || wish.bypasses_cache } else { others && wish.changes };
+    let others = lease.holders.iter().any(|holder| holder.client != intent.client);
+    let refused = if lease.alone { others || intent.bypasses_cache } else { others && intent.changes };
     if refused { Err(Refusal::Leased { volume, dir }.into()) } else { Ok(()) }
 }
 

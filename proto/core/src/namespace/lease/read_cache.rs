@@ -538,12 +538,12 @@ impl ReadCache {
             }
         }
         let Some(known) = self.dirs.get_mut(&dir) else { return };
-        let goes_on = match (&known.listed, after) {
+        let is_contiguous = match (&known.listed, after) {
             (_, None) => true,
             (Listed::To(last), Some(after)) => last == after,
             (Listed::Not | Listed::All, Some(_)) => false,
         };
-        if goes_on && known.listed != Listed::All {
+        if is_contiguous && known.listed != Listed::All {
             known.listed = match entries.last() {
                 _ if end => Listed::All,
                 Some(last) => Listed::To(last.name.clone()),

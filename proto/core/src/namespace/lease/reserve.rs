@@ -83,7 +83,7 @@ impl Reservations {
     }
 
     /// The lease to recall if `growth` has taken a volume into reserved room: the one that has most of it.
-    pub(crate) fn in_the_way(&self, head: &Head, growth: Room) -> Option<Ino> {
+    pub(crate) fn lease_to_recall(&self, head: &Head, growth: Room) -> Option<Ino> {
         let taken = self.with_usage(head);
         let short_of = |part: fn(Room) -> u64, max: u64| {
             let most = self.0.iter().filter(|(_, room)| part(*room) > 0).max_by_key(|(_, room)| part(*room));

@@ -74,11 +74,11 @@ pub fn conflicting_leases(
     view: &dyn View,
     volume: VolumeId,
     dir: Ino,
-    asker: Requester,
+    requester: Requester,
 ) -> Result<Vec<LeaseInfo>, ViewError> {
     let mut found = leases_on(view, volume, dir)?;
     // A write lease also conflicts with its own holder's requests that bypass the write-back cache.
-    found.retain(|lease| !lease.shared || asker.changes && Some(lease.client) != asker.client);
+    found.retain(|lease| !lease.shared || requester.changes && Some(lease.client) != requester.client);
     Ok(found)
 }
 
@@ -138,33 +138,32 @@ pub(super) fn of_session(view: &dyn View, client: ClientId, space: SpaceId) -> R
     let mut found = Vec::new();
     records::scan(view, keys::held_leases(space, client), |key, value| {
         let (volume, dir) = keys::held_dir(key).map_err(|err| damaged(key, &err))?;
-        let alone: bool = codec::decode(value).map_err(|err| damaged(key, &err))?;
-        found.push(LeaseInfo { volume, dir, client, space, shared: !alone });
+        let is_write: bool = codec::decode(value).map_err(|err| damaged(key, &err))?;
+        found.push(LeaseInfo { volume, dir, client, space, shared: !is_write });
         Ok(ControlFlow::Continue(()))
     })?;
     Ok(found)
 }
 
-/// Grants a lease. A write lease (`alone`) requires that the directory has no lease, a read lease that it has no write
-/// lease.
+/// Grants a lease. A write lease requires that the directory has no lease, a read lease that it has no write lease.
 pub(crate) fn add_holder(
     out: &mut Overlay<'_>,
     volume: VolumeId,
     dir: Ino,
     holder: Holder,
-    alone: bool,
+    is_write: bool,
 ) -> Result<(), ViewError> {
     let Holder { client, space } = holder;
     let key = keys::lease(volume, dir);
-    let mut lease = records::get(out, &key)?.unwrap_or(Lease { alone, holders: Vec::new() });
+    let mut lease = records::get(out, &key)?.unwrap_or(Lease { alone: is_write, holders: Vec::new() });
     lease.holders.push(holder);
     out.put(key, codec::encode(&lease));
-    if alone {
+    if is_write {
         out.put(keys::write_lease(volume, dir), codec::encode(&holder));
     }
-    out.put(keys::held_lease(space, client, volume, dir), codec::encode(&alone));
+    out.put(keys::held_lease(space, client, volume, dir), codec::encode(&is_write));
     let mut holding = holding(out, client, space)?;
-    *count(&mut holding, alone) += 1;
+    *count(&mut holding, is_write) += 1;
     put_holding(out, client, space, holding);
     Ok(())
 }
@@ -205,8 +204,8 @@ pub(crate) fn remove_holder(
     Ok(())
 }
 
-fn count(holding: &mut HeldLeases, alone: bool) -> &mut u32 {
-    if alone { &mut holding.alone } else { &mut holding.shared }
+fn count(holding: &mut HeldLeases, is_write: bool) -> &mut u32 {
+    if is_write { &mut holding.alone } else { &mut holding.shared }
 }
 
 fn infos(volume: VolumeId, dir: Ino, lease: &Lease) -> Vec<LeaseInfo> {

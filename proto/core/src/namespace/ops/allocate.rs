@@ -64,7 +64,7 @@ fn zero(tx: &mut Tx<'_>, ino: Ino, inode: &mut Inode, span: Span) -> Result<Prog
     while start < span.end {
         let len = (span.end - start).min(MAX_EXTENT);
         let extent = Extent { offset: start, len: len as u32, body: ExtentBody::Zero };
-        if let Progress::UpTo(reached) = map::lay(tx, ino, inode, &extent)? {
+        if let Progress::UpTo(reached) = map::insert(tx, ino, inode, &extent)? {
             return Ok(Progress::UpTo(reached));
         }
         start += len;

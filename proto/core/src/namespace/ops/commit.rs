@@ -34,7 +34,7 @@ pub(super) fn commit(tx: &mut Tx<'_>, commit: &Commit) -> Result<Outcome, Fail> 
     setattr::change(tx.cred, tx.now, &mut inode.clone(), &commit.set, true)?;
     let changes_content = !commit.extents.is_empty() || end > inode.size;
     for extent in map::flatten(&commit.extents) {
-        let progress = map::lay(tx, ino, &mut inode, &extent)?;
+        let progress = map::insert(tx, ino, &mut inode, &extent)?;
         let Progress::UpTo(reached) = progress else {
             inode.size = inode.size.max(extent.span().end);
             continue;

@@ -129,7 +129,7 @@ fn advance(
         return Ok(true);
     }
     let progress = match piece {
-        Some(piece) => match map::lay(tx, target, inode, &Extent { offset: to(piece.offset), ..piece.clone() }) {
+        Some(piece) => match map::insert(tx, target, inode, &Extent { offset: to(piece.offset), ..piece.clone() }) {
             // In a clone, an earlier piece may have overwritten the inherited extent that holds the chunk's last
             // reference. That reference is restored at the end of the command, so stop here.
             Err(Fail::Refused(Refusal::ChunkNotYours { .. })) => return Ok(false),

@@ -12,7 +12,7 @@ use crate::refusal::Refusal;
 /// Does not check permission to open an existing file; the caller's next query does.
 pub(super) fn create(tx: &mut Tx<'_>, parent: Ino, name: &Name, mode: u16, exclusive: bool) -> Result<Outcome, Fail> {
     let dir = tx.directory(parent)?;
-    if let Some(taken) = tx.look(parent, &dir, name)? {
+    if let Some(taken) = tx.lookup(parent, &dir, name)? {
         return match taken {
             Dirent::Inode { ino, kind: Kind::File } if !exclusive => {
                 let inode = tx.inode(ino)?;

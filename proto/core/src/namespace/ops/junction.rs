@@ -19,7 +19,7 @@ pub(super) fn make(tx: &mut Tx<'_>, parent: Ino, name: &Name, slot: SlotRef) -> 
 pub(super) fn remove(tx: &mut Tx<'_>, parent: Ino, name: &Name) -> Result<Outcome, Fail> {
     superuser(tx)?;
     let dir = tx.directory(parent)?;
-    match tx.look(parent, &dir, name)? {
+    match tx.lookup(parent, &dir, name)? {
         None => Err(Refusal::NoEntry.into()),
         Some(Dirent::Inode { .. }) => Err(Refusal::Invalid { why: "not a junction".into() }.into()),
         Some(junction) => {

@@ -36,7 +36,7 @@ pub(super) fn begin(tx: &mut Tx<'_>, ino: Ino, note: &str) -> Result<Outcome, Fa
     if dir.flags().has(Flags::SEALED) {
         return Err(Refusal::Sealed.into());
     }
-    if tx.look(ino, &dir, &history)?.is_some() {
+    if tx.lookup(ino, &dir, &history)?.is_some() {
         return Err(Refusal::Exists { ino }.into());
     }
     access::may(tx.cred, &dir, WRITE | EXECUTE)?;

@@ -22,7 +22,7 @@ pub(super) fn rename(
     let target_dir = tx.directory(new_parent)?;
     let (ino, inode) = tx.entry(parent, &source_dir, name)?;
     check_unsealed(&inode)?;
-    let replaced = match (tx.look(new_parent, &target_dir, new_name)?, mode) {
+    let replaced = match (tx.lookup(new_parent, &target_dir, new_name)?, mode) {
         (Some(taken), RenameMode::NoReplace | RenameMode::WhiteoutNoReplace) => return Err(exists(taken).into()),
         (Some(Dirent::Junction(_)), _) => return Err(junction_busy().into()),
         (Some(Dirent::Inode { ino, .. }), _) => Some((ino, tx.inode(ino)?)),

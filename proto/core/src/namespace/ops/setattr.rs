@@ -66,9 +66,9 @@ pub(super) fn change(
 /// Only the superuser may change the owner. The owner may change the group to one of its own.
 fn may_chown(cred: &Cred, inode: &Inode, set: &SetAttr) -> Result<(), Refusal> {
     let owner = cred.uid == inode.uid;
-    let uid_fine = set.uid.is_none_or(|uid| owner && uid == inode.uid);
-    let gid_fine = set.gid.is_none_or(|gid| owner && (gid == inode.gid || access::in_group(cred, gid)));
-    if cred.uid == 0 || uid_fine && gid_fine { Ok(()) } else { Err(Refusal::NotPermitted) }
+    let may_set_uid = set.uid.is_none_or(|uid| owner && uid == inode.uid);
+    let may_set_gid = set.gid.is_none_or(|gid| owner && (gid == inode.gid || access::in_group(cred, gid)));
+    if cred.uid == 0 || may_set_uid && may_set_gid { Ok(()) } else { Err(Refusal::NotPermitted) }
 }
 
 /// The owner may set any time. Write permission allows setting both to now, as `touch` does.

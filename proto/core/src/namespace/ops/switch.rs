@@ -24,7 +24,7 @@ type Entry = (Ino, Inode);
 pub(super) fn switch(tx: &mut Tx<'_>, switch: &Switch) -> Result<Outcome, Fail> {
     let Switch { parent, name, source, note, .. } = switch;
     let dir = changeable(tx, *parent, name)?;
-    let old = match tx.look(*parent, &dir, name)? {
+    let old = match tx.lookup(*parent, &dir, name)? {
         None => None,
         Some(Dirent::Junction(_)) => return Err(junction_busy().into()),
         Some(Dirent::Inode { .. }) => Some(tx.entry(*parent, &dir, name)?),
@@ -169,7 +169,7 @@ pub(super) fn inline_file(tx: &mut Tx<'_>, parent: Ino, dir: &Inode, mode: u16, 
     if !data.is_empty() {
         let extent = Extent { offset: 0, len: data.len() as u32, body: ExtentBody::Inline(data.clone()) };
         // An empty file has no extents to trim, so this cannot stop halfway.
-        map::lay(tx, ino, &mut inode, &extent)?;
+        map::insert(tx, ino, &mut inode, &extent)?;
         inode.size = data.len() as u64;
     }
     Ok((ino, inode))

@@ -138,8 +138,8 @@ impl QueryContext<'_> {
         match self.client {
             ClientId(0) => Ok(()),
             client => {
-                let wish = Intent { client, changes: false, bypasses_cache: false };
-                lease::guard(self.view, self.volume, ino, inode, wish)
+                let intent = Intent { client, changes: false, bypasses_cache: false };
+                lease::guard(self.view, self.volume, ino, inode, intent)
             }
         }
     }

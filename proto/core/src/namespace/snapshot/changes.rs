@@ -113,10 +113,10 @@ fn marker_ranges(
     from: Epoch,
     until: Option<Epoch>,
 ) -> Result<Vec<(VolumeId, KeyRange)>, Fail> {
-    let line = clone::line(view, volume)?;
+    let ancestry = clone::ancestry(view, volume)?;
     let mut found = Vec::new();
-    for (nth, (holder, last)) in line.iter().enumerate().rev() {
-        let began = line.get(nth + 1).map_or(NONE, |(_, epoch)| *epoch);
+    for (nth, (holder, last)) in ancestry.iter().enumerate().rev() {
+        let began = ancestry.get(nth + 1).map_or(NONE, |(_, epoch)| *epoch);
         let last = if nth == 0 { until } else { Some(until.map_or(*last, |until| until.min(*last))) };
         let range = keys::changed_between(*holder, from.max(began), last);
         if !range.is_empty() {

@@ -40,7 +40,7 @@ impl SnapshotCheck {
                 report(format!("the name index does not point to snapshot {name}"));
             }
             before = epoch;
-            count = count + 1;
+            count += 1;
             epochs.push(epoch);
             Ok(ControlFlow::Continue(()))
         })?;

@@ -92,7 +92,7 @@ pub(crate) struct SnapshotReclaim {
 
 /// Looks up a snapshot by name, including inherited ones. Also returns the volume that took it.
 pub(crate) fn named(view: &dyn View, volume: VolumeId, name: &Name) -> Result<(VolumeId, Snapshot), Fail> {
-    for (holder, until) in clone::line(view, volume)? {
+    for (holder, until) in clone::ancestry(view, volume)? {
         let epoch: Option<Epoch> = records::get(view, &keys::snapshot_name(holder, name))?;
         if let Some(epoch) = epoch.filter(|epoch| *epoch <= until) {
             return Ok((holder, of_epoch(view, holder, epoch)?));

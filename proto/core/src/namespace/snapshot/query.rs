@@ -147,7 +147,7 @@ fn list_mirrored(
 fn list(view: &dyn View, volume: VolumeId, after: Option<&Name>, limit: u32) -> Result<Answer, Fail> {
     let limit = limit.clamp(1, MAX_SNAPSHOTS_LISTED) as usize;
     let mut all: BTreeMap<Name, Snapshot> = BTreeMap::new();
-    for (holder, until) in clone::line(view, volume)? {
+    for (holder, until) in clone::ancestry(view, volume)? {
         let mut epochs = Vec::<Epoch>::new();
         records::scan(view, keys::snapshot_names(holder, after), |key, value| {
             let epoch = codec::decode(value).map_err(|err| damaged(key, &err))?;

@@ -27,8 +27,10 @@ use crate::view::{Overlay, View, ViewError};
 pub(crate) fn queue_reclaim(out: &mut Overlay<'_>, volume: VolumeId, epoch: Epoch) -> Result<(), ViewError> {
     let next = above(out, volume, epoch)?.map(|next| next.epoch);
     // Restart the next deletion: the versions that it kept for this snapshot may now be garbage.
-    if let Some(dying) = next_reclaiming(out, volume, epoch)?.filter(|dying| next.is_none_or(|next| *dying < next)) {
-        out.put(keys::dying(volume, dying), codec::encode(&SnapshotReclaim::default()));
+    if let Some(deleted) =
+        next_reclaiming(out, volume, epoch)?.filter(|deleted| next.is_none_or(|next| *deleted < next))
+    {
+        out.put(keys::dying(volume, deleted), codec::encode(&SnapshotReclaim::default()));
     }
     out.put(keys::dying(volume, epoch), codec::encode(&SnapshotReclaim::default()));
     Ok(())
@@ -36,7 +38,7 @@ pub(crate) fn queue_reclaim(out: &mut Overlay<'_>, volume: VolumeId, epoch: Epoc
 
 /// Processes a batch of change markers. Does nothing if no deletion is pending.
 pub(crate) fn free(out: &mut Overlay<'_>, volume: VolumeId) -> Result<Outcome, Fail> {
-    let Some(gone) = next_reclaiming(out, volume, NONE)? else { return Ok(Outcome::Stepped { more: false }) };
+    let Some(epoch) = next_reclaiming(out, volume, NONE)? else { return Ok(Outcome::Stepped { more: false }) };
     let head = records::head(out, volume)?;
     let Head { space, origin, .. } = head;
     // A clone can be diffed against its origin, which acts as a snapshot older than all its own.
@@ -44,14 +46,14 @@ pub(crate) fn free(out: &mut Overlay<'_>, volume: VolumeId) -> Result<Outcome, F
     let key = keys::kept(volume);
     let missing = || damaged(&key, &CodecError::Invalid("missing snapshot summary for a volume with snapshots"));
     let mut kept: SnapshotSummary = records::get(out, &key)?.ok_or_else(missing)?;
-    let SnapshotReclaim { after } = records::get(out, &keys::dying(volume, gone))?.unwrap_or_default();
+    let SnapshotReclaim { after } = records::get(out, &keys::dying(volume, epoch))?.unwrap_or_default();
 
-    let above = above(out, volume, gone)?;
+    let above = above(out, volume, epoch)?;
     // The previous snapshot that is not deleted.
     let below = above.as_ref().map_or(kept.newest, |above| above.before);
-    let next = next_reclaiming(out, volume, gone)?;
+    let next = next_reclaiming(out, volume, epoch)?;
     let until = above.map(|above| above.epoch).into_iter().chain(next).min();
-    let mut range = keys::changed_between(volume, gone, until);
+    let mut range = keys::changed_between(volume, epoch, until);
     if !after.is_empty() {
         range.start = [&after[..], &[0]].concat().into();
     }
@@ -68,7 +70,7 @@ pub(crate) fn free(out: &mut Overlay<'_>, volume: VolumeId) -> Result<Outcome, F
     for mark in &marks {
         let (death, record) = keys::changed_parts(mark).map_err(|err| damaged(mark, &err))?;
         let past = keys::past(&record, death);
-        let goes = match out.get(&past)? {
+        let is_unneeded = match out.get(&past)? {
             Some(value) => match born(&past, &value)? {
                 born if born <= below => false,
                 born => {
@@ -86,13 +88,13 @@ pub(crate) fn free(out: &mut Overlay<'_>, volume: VolumeId) -> Result<Outcome, F
             // The marker records a creation. It is needed only if there is an older snapshot to diff against.
             None => below.max(base) == NONE,
         };
-        if goes || broken::is(Variant::MarksDropped) {
+        if is_unneeded || broken::is(Variant::MarksDropped) {
             out.remove(mark.clone());
         }
     }
     match marks.last().filter(|_| more) {
-        Some(last) => out.put(keys::dying(volume, gone), codec::encode(&SnapshotReclaim { after: last.clone() })),
-        None => out.remove(keys::dying(volume, gone)),
+        Some(last) => out.put(keys::dying(volume, epoch), codec::encode(&SnapshotReclaim { after: last.clone() })),
+        None => out.remove(keys::dying(volume, epoch)),
     }
     let more = more || next.is_some();
     if more || kept.newest > NONE {

@@ -69,8 +69,8 @@ impl Schedule {
             }
             kept.extend(firsts.into_values().rev().take(count as usize));
         }
-        let goes = taken.iter().filter(|snapshot| !snapshot.protected && !kept.contains(&snapshot.epoch));
-        Due { take: is_due.then(|| name(now)), delete: goes.map(|snapshot| snapshot.name.clone()).collect() }
+        let expired = taken.iter().filter(|snapshot| !snapshot.protected && !kept.contains(&snapshot.epoch));
+        Due { take: is_due.then(|| name(now)), delete: expired.map(|snapshot| snapshot.name.clone()).collect() }
     }
 }
 
@@ -115,7 +115,7 @@ pub fn due(view: &dyn View, now: Timestamp) -> Result<Vec<(VolumeId, Due)>, View
         let mut delete = Vec::new();
         for snapshot in taken.iter().filter(|snapshot| unwanted.contains(&snapshot.name)) {
             // The origin of a clone does not expire.
-            if clone::resting(view, volume, Some(snapshot.epoch), 1)?.is_empty() {
+            if clone::dependent_clones(view, volume, Some(snapshot.epoch), 1)?.is_empty() {
                 delete.push(snapshot.name.clone());
             }
         }

@@ -71,19 +71,19 @@ pub(super) fn plan(round: &Round<'_>) -> Vec<SiteCommand> {
         let mut replicas: Vec<ReplicaId> =
             before.iter().filter(|replica| !round.is_lost_meta(**replica)).copied().collect();
         // Replace replicas on nodes that are not alive first.
-        let goes = replicas.iter().copied().filter(|replica| needs_replacement(round, *replica));
-        let goes = goes.min_by_key(|replica| (round.is_alive(replica.node), *replica));
+        let outgoing = replicas.iter().copied().filter(|replica| needs_replacement(round, *replica));
+        let outgoing = outgoing.min_by_key(|replica| (round.is_alive(replica.node), *replica));
         if replicas.len() < wanted {
             while replicas.len() < wanted
                 && let Some(next) = assign(round, &replicas, None, &mut held)
             {
                 replicas.push(next);
             }
-        } else if let Some(goes) = goes {
-            let next = assign(round, &replicas, Some(goes), &mut held);
+        } else if let Some(outgoing) = outgoing {
+            let next = assign(round, &replicas, Some(outgoing), &mut held);
             // Without a replacement, remove the replica only if enough others remain.
             if next.is_some() || replicas.len() > wanted {
-                replicas.retain(|replica| *replica != goes);
+                replicas.retain(|replica| *replica != outgoing);
                 replicas.extend(next.filter(|_| replicas.len() < wanted));
             }
         }

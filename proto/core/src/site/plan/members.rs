@@ -34,8 +34,8 @@ pub(super) fn step(round: &Round<'_>, pg: &mut Pg, kept: &[NodeId]) {
         if round.is_lost(member.replica) {
             // The node's new incarnation starts empty, provided that other members still have the data.
             if some_serve_on {
-                let anew = round.node(member.replica.node).filter(|node| kept.contains(&node.id));
-                member.replica = anew.map_or(member.replica, |node| node.replica());
+                let reincarnated = round.node(member.replica.node).filter(|node| kept.contains(&node.id));
+                member.replica = reincarnated.map_or(member.replica, |node| node.replica());
                 member.state = MemberState::Away;
             }
             continue;
@@ -94,8 +94,8 @@ pub(super) fn step(round: &Round<'_>, pg: &mut Pg, kept: &[NodeId]) {
     });
     // This comes last, so that a member newly marked as leaving is not mistaken for one that has adopted that state.
     if enough_writable(round, pg) {
-        let resting = pg.members.iter_mut().filter(|member| member.state.is_live() && refuses(member));
-        resting.for_each(|member| member.state = MemberState::Leaving);
+        let closed = pg.members.iter_mut().filter(|member| member.state.is_live() && refuses(member));
+        closed.for_each(|member| member.state = MemberState::Leaving);
     }
 }
 

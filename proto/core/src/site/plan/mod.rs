@@ -82,25 +82,25 @@ pub struct Report {
 }
 
 /// The commands to propose, in order.
-pub fn plan(map: &ClusterMap, seen: &Liveness) -> Vec<SiteCommand> {
-    plan_at(FeatureLevel::BASE, map, seen)
+pub fn plan(map: &ClusterMap, liveness: &Liveness) -> Vec<SiteCommand> {
+    plan_at(FeatureLevel::BASE, map, liveness)
 }
 
 /// [`plan`] for a cluster at a feature level. From [`FeatureLevel::SCALE`] on it adds groups and spreads their leaders.
-pub fn plan_at(level: FeatureLevel, map: &ClusterMap, seen: &Liveness) -> Vec<SiteCommand> {
-    plan_with_loads(level, map, seen, &BTreeMap::new())
+pub fn plan_at(level: FeatureLevel, map: &ClusterMap, liveness: &Liveness) -> Vec<SiteCommand> {
+    plan_with_loads(level, map, liveness, &BTreeMap::new())
 }
 
 /// [`plan_at`], which spreads the leaders by the groups' `loads`, in requests per second.
 pub fn plan_with_loads(
     level: FeatureLevel,
     map: &ClusterMap,
-    seen: &Liveness,
+    liveness: &Liveness,
     loads: &BTreeMap<GroupId, u64>,
 ) -> Vec<SiteCommand> {
-    let roomy = map.nodes.iter().filter(|node| node.chunk && !node.draining && has_space(node, seen)).count();
-    let spare = roomy >= min_write_copies(MAX_REPLICATION);
-    let nodes = map.nodes.iter().map(|node| Node { status: status(node, seen, spare), ..node.clone() });
+    let with_space = map.nodes.iter().filter(|node| node.chunk && !node.draining && has_space(node, liveness)).count();
+    let spare = with_space >= min_write_copies(MAX_REPLICATION);
+    let nodes = map.nodes.iter().map(|node| Node { status: status(node, liveness, spare), ..node.clone() });
     let nodes: Vec<Node> = nodes.collect();
     let changes: Vec<_> = nodes
         .iter()
@@ -112,7 +112,7 @@ pub fn plan_with_loads(
     if !changes.is_empty() {
         commands.push(SiteCommand::NodeStatus { changes });
     }
-    let round = Round { map, nodes, seen };
+    let round = Round { map, nodes, liveness };
     let mut of_groups = groups::plan(&round);
     if level >= FeatureLevel::SCALE {
         if of_groups.is_empty() {
@@ -148,15 +148,15 @@ fn placement(round: &Round<'_>) -> Vec<Pg> {
 }
 
 /// Whether a server is alive and has not been full recently.
-fn has_space(node: &Node, seen: &Liveness) -> bool {
-    matches!(seen.nodes.get(&node.id), Some(Presence::Alive(report)) if !report.full && report.cramped_ms == 0)
+fn has_space(node: &Node, liveness: &Liveness) -> bool {
+    matches!(liveness.nodes.get(&node.id), Some(Presence::Alive(report)) if !report.full && report.cramped_ms == 0)
 }
 
 /// A node's new status, with hysteresis: a full node stays full while it is low on space, because backfilling would
 /// fill it again. That applies only while enough other nodes have space (`spare`).
-fn status(node: &Node, seen: &Liveness, spare: bool) -> NodeStatus {
+fn status(node: &Node, liveness: &Liveness, spare: bool) -> NodeStatus {
     let was_full = matches!(node.status, NodeStatus::Full | NodeStatus::Packed);
-    match seen.nodes.get(&node.id) {
+    match liveness.nodes.get(&node.id) {
         Some(Presence::Alive(report)) if report.failed && node.chunk => NodeStatus::Failed,
         Some(Presence::Alive(report)) if report.packed => NodeStatus::Packed,
         Some(Presence::Alive(report)) if report.full && node.chunk => NodeStatus::Full,
@@ -171,7 +171,7 @@ fn status(node: &Node, seen: &Liveness, spare: bool) -> NodeStatus {
 struct Round<'a> {
     map: &'a ClusterMap,
     nodes: Vec<Node>,
-    seen: &'a Liveness,
+    liveness: &'a Liveness,
 }
 
 impl Round<'_> {
@@ -180,7 +180,7 @@ impl Round<'_> {
     }
 
     fn report(&self, id: NodeId) -> Option<&Report> {
-        match self.seen.nodes.get(&id) {
+        match self.liveness.nodes.get(&id) {
             Some(Presence::Alive(report)) => Some(report),
             _ => None,
         }
@@ -202,7 +202,7 @@ impl Round<'_> {
     }
 
     fn is_silent(&self, replica: ReplicaId) -> bool {
-        self.is_lost(replica) || matches!(self.seen.nodes.get(&replica.node), Some(Presence::Silent { .. }))
+        self.is_lost(replica) || matches!(self.liveness.nodes.get(&replica.node), Some(Presence::Silent { .. }))
     }
 
     /// Whether a chunk replica is due for replacement: it is lost, or its node is draining or has been down, failed or
@@ -213,12 +213,12 @@ impl Round<'_> {
 
     /// [`Round::needs_replacement`] for a metadata replica that is not lost.
     fn needs_replacement_meta(&self, replica: ReplicaId) -> bool {
-        let given_up = match self.seen.nodes.get(&replica.node) {
-            Some(Presence::Silent { for_ms }) => *for_ms >= self.seen.repair_after_ms,
-            Some(Presence::Alive(report)) => report.failed && report.cramped_ms >= self.seen.repair_after_ms,
+        let is_overdue = match self.liveness.nodes.get(&replica.node) {
+            Some(Presence::Silent { for_ms }) => *for_ms >= self.liveness.repair_after_ms,
+            Some(Presence::Alive(report)) => report.failed && report.cramped_ms >= self.liveness.repair_after_ms,
             _ => false,
         };
-        given_up || self.node(replica.node).is_some_and(|node| node.draining)
+        is_overdue || self.node(replica.node).is_some_and(|node| node.draining)
     }
 
     /// Whether a live node's Raft log is unwritable, so that it cannot host metadata now.
@@ -230,7 +230,7 @@ impl Round<'_> {
     /// chunks.
     fn is_log_failed_for_long(&self, id: NodeId) -> bool {
         self.is_log_failed(id)
-            && self.report(id).is_some_and(|report| report.log_failed_ms >= self.seen.repair_after_ms)
+            && self.report(id).is_some_and(|report| report.log_failed_ms >= self.liveness.repair_after_ms)
     }
 
     /// Whether a server is alive but accepts no chunks.
@@ -240,31 +240,34 @@ impl Round<'_> {
 
     /// Whether a server has been full long enough to be replaced by servers that have space.
     fn is_full_for_long(&self, id: NodeId) -> bool {
-        let long = |report: &Report| report.full && !report.failed && report.cramped_ms >= self.seen.repair_after_ms;
+        let long =
+            |report: &Report| report.full && !report.failed && report.cramped_ms >= self.liveness.repair_after_ms;
         self.report(id).is_some_and(long)
     }
 
     /// Whether a server has only recently stopped accepting chunks, and so keeps its membership while marked as
     /// leaving.
     fn is_briefly_closed(&self, replica: ReplicaId) -> bool {
-        let soon = |report: &Report| report.cramped_ms < self.seen.repair_after_ms;
-        !self.needs_replacement(replica) && self.refuses(replica.node) && self.report(replica.node).is_some_and(soon)
+        let is_recent = |report: &Report| report.cramped_ms < self.liveness.repair_after_ms;
+        !self.needs_replacement(replica)
+            && self.refuses(replica.node)
+            && self.report(replica.node).is_some_and(is_recent)
     }
 
     /// Whether a server has space for more placement groups. True unless it reports otherwise.
     fn has_ample_space(&self, id: NodeId) -> bool {
-        let roomy =
+        let is_ample =
             |report: &Report| report.cramped_ms == 0 && report.free_bytes >= report.total_bytes / MIN_FREE_DIVISOR;
-        self.report(id).is_none_or(roomy)
+        self.report(id).is_none_or(is_ample)
     }
 
     /// Whether a node is eligible for new placement groups.
-    fn takes(&self, node: &Node) -> bool {
+    fn is_eligible(&self, node: &Node) -> bool {
         node.chunk && node.status == NodeStatus::Up && !node.draining && self.is_alive(node.id)
     }
 
     fn servers(&self) -> impl Iterator<Item = &Node> {
-        self.nodes.iter().filter(|node| self.takes(node))
+        self.nodes.iter().filter(|node| self.is_eligible(node))
     }
 
     /// Whether a member has ever served its placement group.

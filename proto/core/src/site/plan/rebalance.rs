@@ -69,8 +69,8 @@ type Move = (usize, NodeId, NodeId);
 
 /// Finds a move that improves a group's failure domain separation.
 fn find_separating_move(round: &Round<'_>, pgs: &[Pg], loads: &Loads) -> Option<Move> {
-    let settled = pgs.iter().enumerate().filter(|(_, pg)| is_stable(round, pg));
-    for (at, pg) in settled {
+    let stable = pgs.iter().enumerate().filter(|(_, pg)| is_stable(round, pg));
+    for (at, pg) in stable {
         let kept = stay(round, pg);
         let now = domain_overlap(round, kept.iter().copied());
         if now == (0, 0, 0) || kept.len() != pg.members.len() {
@@ -95,7 +95,7 @@ fn find_separating_move(round: &Round<'_>, pgs: &[Pg], loads: &Loads) -> Option<
 /// Finds a move to a server that is less loaded than the source, even with the added member.
 fn find_balancing_move(round: &Round<'_>, pgs: &[Pg], loads: &Loads) -> Option<Move> {
     for factor in 1..=MAX_REPLICATION {
-        let settled: Vec<(usize, Vec<NodeId>)> = pgs
+        let stable: Vec<(usize, Vec<NodeId>)> = pgs
             .iter()
             .enumerate()
             .filter(|(_, pg)| pg.factor == factor && is_stable(round, pg))
@@ -118,7 +118,7 @@ fn find_balancing_move(round: &Round<'_>, pgs: &[Pg], loads: &Loads) -> Option<M
                 if !fits(round, from, *to) {
                     continue;
                 }
-                let better = settled.iter().find(|(_, kept)| {
+                let better = stable.iter().find(|(_, kept)| {
                     kept.contains(&from)
                         && !kept.contains(to)
                         && domain_overlap(round, swapped(kept, from, *to))
