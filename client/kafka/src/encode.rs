@@ -72,7 +72,10 @@ impl Batch {
     /// # Errors
     /// It is empty or too large.
     pub fn of_pairs(pairs: &[records::Pair], timestamp_ms: i64, sequence: Option<Sequence>) -> Result<Batch> {
-        let records: Vec<_> = (0..).zip(pairs).map(|(offset, pair)| Record::new(offset, timestamp_ms, pair)).collect();
+        let records: Vec<_> = (0..)
+            .zip(pairs)
+            .map(|(offset, (key, value))| Record::new(offset, timestamp_ms, key.clone(), value.clone()))
+            .collect();
         let header = Header {
             base_offset: 0,
             attributes: 0,

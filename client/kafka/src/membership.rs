@@ -86,7 +86,8 @@ impl Members {
     pub(crate) async fn read(dir: &Dir, own: Option<i32>) -> Result<Members> {
         let mut members = Vec::new();
         for (name, attr) in dir.list(true).await? {
-            let (Ok(id), Some(attr)) = (name.parse(), attr) else { continue };
+            let Ok(id) = name.parse() else { continue };
+            let Some(attr) = attr else { continue };
             let Some(file) = found(dir.volume.open(&dir.cred, attr.ino, true, false).await)? else { continue };
             match file.lock(PROBE, false).await {
                 Err(weft_client::Error::Refused(Refusal::Locked { .. })) => {

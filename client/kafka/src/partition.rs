@@ -80,7 +80,9 @@ impl Partition {
 
     /// Shows the snapshot that a mirror has published meanwhile.
     pub(crate) async fn catch_up(&self, topic: &Topic) -> Result<()> {
-        if let (Role::ReadOnly { shown, .. }, Some(now)) = (&self.role, topic.read_only) {
+        if let Role::ReadOnly { shown, .. } = &self.role
+            && let Some(now) = topic.read_only
+        {
             let mut shown = shown.lock().await;
             if *shown != now {
                 self.reader.refresh().await?;

@@ -45,8 +45,8 @@ pub(crate) fn millis(time: Timestamp) -> i64 {
 }
 
 impl Record {
-    pub(crate) fn new(offset: i64, timestamp_ms: i64, (key, value): &Pair) -> Record {
-        Record { offset, timestamp_ms, key: key.clone(), value: value.clone(), headers: Bytes::new(), header_count: 0 }
+    pub(crate) fn new(offset: i64, timestamp_ms: i64, key: Option<Bytes>, value: Option<Bytes>) -> Record {
+        Record { offset, timestamp_ms, key, value, headers: Bytes::new(), header_count: 0 }
     }
 
     /// Names and values, in order. A name may repeat.

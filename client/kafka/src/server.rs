@@ -132,8 +132,10 @@ impl Term {
         Box::pin(async move {
             let mut connector = options.connector.clone();
             // Leases would make other clients wait for this one, and write-back would acknowledge too early.
-            (connector.options.read_leases, connector.options.write_leases) = (false, false);
-            (connector.options.read_near, connector.options.readahead_bytes) = (true, READAHEAD_BYTES);
+            connector.options.read_leases = false;
+            connector.options.write_leases = false;
+            connector.options.read_near = true;
+            connector.options.readahead_bytes = READAHEAD_BYTES;
 
             let connected = connector.connect().await;
             let client =

@@ -26,7 +26,8 @@ pub(crate) async fn list(fs: &Fs, buckets: &str) -> S3Result<Vec<(String, Attr)>
     let mut entries = fs.read_dir(buckets).await.s3()?;
     let mut found = Vec::new();
     while let Some(entry) = entries.try_next().await.s3()? {
-        if let (Kind::Directory, Ok(name)) = (entry.kind(), str::from_utf8(entry.name().as_bytes()))
+        if entry.kind() == Kind::Directory
+            && let Ok(name) = str::from_utf8(entry.name().as_bytes())
             && is_name(name)
             && let Some(attr) = entry.metadata().await.found()?
         {

@@ -105,7 +105,8 @@ impl<T: Send + Sync> Cursor<T> {
 
             let Page { entries, next } = tree.page(&self.dir, self.after.as_deref(), limit).await?;
             entries.into_iter().for_each(|(name, node)| self.add(&name, node));
-            (self.end, self.after) = (next.is_none(), next);
+            self.end = next.is_none();
+            self.after = next;
         }
     }
 }
@@ -153,8 +154,8 @@ pub(crate) async fn list<T: Send + Sync>(tree: &impl Tree<Info = T>, query: &Que
             && items.last().is_none_or(|(last, _)| last != shown);
         match (node, group) {
             (node, Some(_)) if wanted && !has_key(tree, &key, &node).await? => {}
-            (_, Some(group)) => items.extend(wanted.then_some((group, None))),
-            (Node::File(info), None) => items.extend(wanted.then_some((key, Some(info)))),
+            (_, Some(group)) if wanted => items.push((group, None)),
+            (Node::File(info), None) if wanted => items.push((key, Some(info))),
             (Node::Directory { info, empty, .. }, None) => {
                 if !empty && (key.as_str() >= from || from.starts_with(&key)) {
                     stack.extend(unless_denied(Cursor::open(tree, key.clone(), from).await)?);
@@ -163,7 +164,7 @@ pub(crate) async fn list<T: Send + Sync>(tree: &impl Tree<Info = T>, query: &Que
                     items.push((key, Some(info)));
                 }
             }
-            (Node::Link, None) => {}
+            (_, Some(_)) | (Node::File(_) | Node::Link, None) => {}
         }
     }
 
@@ -211,24 +212,23 @@ impl Tree for Bucket {
 
     async fn page(&self, dir: &str, after: Option<&[u8]>, limit: usize) -> S3Result<Page<Attr>> {
         let nothing = Page { entries: Vec::new(), next: None };
-        let Some(found) = self.fs.locate(dir).await.found()? else { return Ok(nothing) };
-        let listed =
-            found.volume.readdir(self.fs.cred(), found.found.ino, after.and_then(name_not_after), limit as u32, true);
+        let Some(resolved) = self.fs.locate(dir).await.found()? else { return Ok(nothing) };
+        let start = after.and_then(name_not_after);
+        let listed = resolved.volume.readdir(self.fs.cred(), resolved.found.ino, start, limit as u32, true);
         let Some(listing) = listed.await.found()? else { return Ok(nothing) };
 
         let next = listing.entries.last().filter(|_| !listing.end).map(|last| last.name.as_bytes().to_vec());
         let mut entries = Vec::with_capacity(listing.entries.len());
         for entry in listing.entries {
-            let (Ok(name), Dirent::Inode { .. }) = (str::from_utf8(entry.name.as_bytes()), entry.dirent) else {
-                continue;
-            };
+            let Ok(name) = str::from_utf8(entry.name.as_bytes()) else { continue };
+            let Dirent::Inode { .. } = entry.dirent else { continue };
             let attr = entry.attr.ok_or_else(|| s3_error!(AccessDenied))?;
 
             let node = match attr.kind {
                 _ if name == UPLOADS || Some(name.as_bytes()) <= after => None,
                 Kind::Symlink => self.lookup(&format!("{dir}{name}"), false).await?,
                 // The entries of `.snapshot` have no size.
-                _ if found.volume.is_snapshot_dir() => self.lookup(&format!("{dir}{name}/"), true).await?,
+                _ if resolved.volume.is_snapshot_dir() => self.lookup(&format!("{dir}{name}/"), true).await?,
                 _ => node(attr),
             };
             entries.extend(node.map(|node| (name.to_string(), node)));

@@ -66,7 +66,9 @@ impl Metadata {
         // It describes the request's body, and not the object.
         if let Some(encodings) = headers.remove("content-encoding") {
             let kept: Vec<&str> = encodings.split(',').map(str::trim).filter(|each| *each != "aws-chunked").collect();
-            headers.extend((!kept.is_empty()).then(|| ("content-encoding".into(), kept.join(", "))));
+            if !kept.is_empty() {
+                headers.insert("content-encoding".into(), kept.join(", "));
+            }
         }
         if headers.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>() > MAX_HEADER_BYTES {
             return Err(s3_error!(MetadataTooLarge, "the metadata of an object is at most 8 KiB"));

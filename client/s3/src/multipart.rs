@@ -101,10 +101,9 @@ impl Bucket {
 
     /// The key, id and start of this user's uploads, in that order.
     pub(crate) async fn uploads(&self) -> S3Result<Vec<(String, String, Timestamp)>> {
-        let (mut found, Some(mut entries)) = (Vec::new(), self.fs.read_dir(UPLOADS).await.found()?) else {
-            return Ok(Vec::new());
-        };
+        let Some(mut entries) = self.fs.read_dir(UPLOADS).await.found()? else { return Ok(Vec::new()) };
 
+        let mut found = Vec::new();
         while let Some(entry) = entries.try_next().await.s3()? {
             let id = entry.name().to_string();
             let attr = entry.metadata().await.s3()?;
@@ -171,7 +170,9 @@ impl Upload<'_> {
         let mut entries = entries.ok_or_else(|| s3_error!(NoSuchUpload))?;
         let mut parts = BTreeMap::new();
         while let Some(entry) = entries.try_next().await.s3()? {
-            if let (Ok(number), Kind::File) = (entry.name().to_string().parse(), entry.kind()) {
+            if entry.kind() == Kind::File
+                && let Ok(number) = entry.name().to_string().parse()
+            {
                 parts.insert(number, entry.metadata().await.s3()?);
             }
         }

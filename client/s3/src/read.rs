@@ -50,9 +50,9 @@ pub(crate) fn check_version(version: Option<&str>) -> S3Result<()> {
 impl Bucket {
     pub(crate) async fn open_object(&self, key: &Key) -> S3Result<Object> {
         let cred = self.fs.cred();
-        while let Some(found) = self.fs.locate(&key.path).await.found()? {
-            let volume = found.volume;
-            let attr = found.found;
+        while let Some(resolved) = self.fs.locate(&key.path).await.found()? {
+            let volume = resolved.volume;
+            let attr = resolved.found;
             match attr.kind {
                 Kind::Directory if key.is_directory && self.is_object(&key.path, &attr).await? => {
                     return Ok(Object { file: None, attr: Attr { size: 0, ..attr }, metadata: Metadata::default() });

@@ -68,7 +68,7 @@ pub(crate) struct Repair;
 impl S3Route for Repair {
     fn is_match(&self, method: &Method, uri: &Uri, headers: &HeaderMap, extensions: &mut Extensions) -> bool {
         extensions.get::<Verified>().is_none()
-            && (has_xml(method, uri) || query_headers(uri).next().is_some() || headers.iter().any(needs_repair))
+            && (has_xml(method, uri) || query_headers(uri).next().is_some() || needs_repair(headers))
     }
 
     async fn call(&self, request: S3Request<Body>) -> S3Result<S3Response<Body>> {
@@ -168,8 +168,8 @@ enum Fix {
     Source(String, String),
 }
 
-fn needs_repair((name, value): (&HeaderName, &HeaderValue)) -> bool {
-    fix(name.as_str(), value).is_some()
+fn needs_repair(headers: &HeaderMap) -> bool {
+    headers.iter().any(|(name, value)| fix(name.as_str(), value).is_some())
 }
 
 fn fix(name: &str, value: &HeaderValue) -> Option<Fix> {
@@ -286,7 +286,7 @@ mod tests {
         ) {
             let headers = HeaderMap::from_iter([(HeaderName::from_static(name), value.try_into().unwrap())]);
             let repaired = repaired(headers, &mut Extensions::new());
-            prop_assert!(name == COPY_SOURCE && repaired.contains_key(name) || !repaired.iter().any(needs_repair));
+            prop_assert!(name == COPY_SOURCE && repaired.contains_key(name) || !needs_repair(&repaired));
         }
     }
 }

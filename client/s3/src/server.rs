@@ -77,7 +77,8 @@ impl Server {
     fn new(api: Api, identities: Arc<Identities>, options: &Options) -> Server {
         let own = api.own.clone();
         let mut config = S3Config::default();
-        (config.xml_max_body_size, config.post_object_max_file_size) = (checks::MAX_XML_BYTES, 0);
+        config.xml_max_body_size = checks::MAX_XML_BYTES;
+        config.post_object_max_file_size = 0;
 
         let mut builder = S3ServiceBuilder::new(api);
         builder.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));

@@ -299,7 +299,10 @@ impl Bucket {
             };
             match copied {
                 (0, _) => return Err(s3_error!(OperationAborted, "the source was truncated during the copy")),
-                (len, _) => (range.start, offset) = (range.start + len, offset + len),
+                (len, _) => {
+                    range.start += len;
+                    offset += len;
+                }
             }
         }
         Ok(true)

@@ -42,11 +42,11 @@ impl Positions {
     const MAX_PARTITIONS: usize = 10_000;
 
     /// Refuses, once, a position in a deleted topic of the same name. The consumer would skip the records before it.
-    fn check(&mut self, partition: (String, i32), id: u32, offset: i64, end: i64) -> Result<()> {
+    fn check(&mut self, topic: &str, partition: i32, id: u32, offset: i64, end: i64) -> Result<()> {
         if self.0.len() >= Positions::MAX_PARTITIONS {
             self.0.clear();
         }
-        match self.0.insert(partition, (id, offset..=end)) {
+        match self.0.insert((topic.into(), partition), (id, offset..=end)) {
             Some((old, offsets)) if old != id && offset > 0 && offsets.contains(&offset) => {
                 Err(Code::OffsetOutOfRange.into())
             }
@@ -173,12 +173,7 @@ async fn locate(cx: &Context, request: &FetchRequest) -> (Vec<Result<Found>>, Ve
                 growing.push(grown);
 
                 let end = partition.reader.offsets().end;
-                cx.peer.positions.lock().check(
-                    (topic.name.clone(), asked.partition),
-                    topic.id,
-                    asked.fetch_offset,
-                    end,
-                )?;
+                cx.peer.positions.lock().check(&topic.name, asked.partition, topic.id, asked.fetch_offset, end)?;
                 if asked.fetch_offset > end {
                     // The consumer may have seen a newer leader, and would lose its position.
                     cx.broker.confirm(topic).await?;

@@ -34,17 +34,18 @@ impl Unconfirmed {
     const MAX_PARTITIONS: usize = 10_000;
 
     /// Returns whether an earlier batch is outstanding. A producer that sends again begins with the first such batch.
-    fn send(&mut self, partition: (String, i32), sent: Sequence) -> bool {
+    fn send(&mut self, topic: &str, partition: i32, sent: Sequence) -> bool {
         if self.0.len() >= Unconfirmed::MAX_PARTITIONS {
             self.0.clear();
         }
-        let last = self.0.insert(partition, sent);
+        let last = self.0.insert((topic.into(), partition), sent);
         last.is_some_and(|last| (last.producer, last.epoch) == (sent.producer, sent.epoch) && last.first < sent.first)
     }
 
-    fn confirm(&mut self, partition: &(String, i32), stored: Sequence) {
-        if self.0.get(partition) == Some(&stored) {
-            self.0.remove(partition);
+    fn confirm(&mut self, topic: &str, partition: i32, stored: Sequence) {
+        let key = (topic.to_string(), partition);
+        if self.0.get(&key) == Some(&stored) {
+            self.0.remove(&key);
         }
     }
 }
@@ -116,8 +117,7 @@ async fn queue(cx: &Context, name: &str, topic: Result<Arc<Topic>>, data: Partit
     let records = data.records.unwrap_or_default();
     let sent = Batch::take(&mut records.clone()).ok().flatten().filter(|_| check_name(name).is_ok());
     let sequence = sent.as_ref().and_then(|batch| batch.sequence);
-    let follows_unconfirmed =
-        sequence.is_some_and(|sent| cx.peer.unconfirmed.lock().send((name.into(), data.index), sent));
+    let follows_unconfirmed = sequence.is_some_and(|sent| cx.peer.unconfirmed.lock().send(name, data.index, sent));
 
     let topic = topic?;
     let partition = cx.broker.partition(&topic, data.index).await?;
@@ -138,7 +138,7 @@ async fn queue(cx: &Context, name: &str, topic: Result<Arc<Topic>>, data: Partit
 async fn finish(cx: &Context, topic: &str, index: i32, append: Append) -> Result<PartitionProduceResponse> {
     let offset = append.offset.await?;
     if let Some(stored) = append.sequence {
-        cx.peer.unconfirmed.lock().confirm(&(topic.into(), index), stored);
+        cx.peer.unconfirmed.lock().confirm(topic, index, stored);
     }
     METRICS.produced(cx.broker.label(topic), append.records, append.bytes);
 
@@ -172,14 +172,10 @@ mod tests {
     #[test]
     fn a_batch_follows_an_unconfirmed_one_until_that_is_stored_or_sent_again() {
         let mut sent = Unconfirmed::default();
-        let partition = ("t".to_string(), 0);
         let at = |first| Sequence { producer: 1, epoch: 0, first };
-        assert_eq!(
-            [0, 2, 4, 0, 2].map(|first| sent.send(partition.clone(), at(first))),
-            [false, true, true, false, true]
-        );
+        assert_eq!([0, 2, 4, 0, 2].map(|first| sent.send("t", 0, at(first))), [false, true, true, false, true]);
 
-        sent.confirm(&partition, at(2));
-        assert!(!sent.send(partition, at(4)));
+        sent.confirm("t", 0, at(2));
+        assert!(!sent.send("t", 0, at(4)));
     }
 }

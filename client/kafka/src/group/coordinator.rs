@@ -94,7 +94,9 @@ impl Coordinator {
             if idle || !is_own(group) {
                 slot.dropped.store(true, Ordering::Release);
             }
-            slots.extend((!slot.is_dropped()).then(|| slot.clone()));
+            if !slot.is_dropped() {
+                slots.push(slot.clone());
+            }
             !slot.is_dropped()
         });
 
@@ -109,7 +111,11 @@ impl Slot {
             return Err(Code::NotCoordinator);
         }
 
-        let (group, now) = (&mut self.stored.lock().group, self.loaded.elapsed().as_millis() as u64);
+        // The clock is read under the lock, so that time never runs backwards for the group.
+        let mut stored = self.stored.lock();
+        let now = self.loaded.elapsed().as_millis() as u64;
+
+        let group = &mut stored.group;
         let before = (group.phase, group.generation);
         group.tick(now);
         let result = step(group, now);
@@ -214,7 +220,10 @@ impl Slot {
         let stored = Stored { group, offsets, home: home(&self.dir) };
 
         match self.dir.write_vital(&self.file, revision.map_or(Expect::Absent, Expect::Entry), &stored).await {
-            Ok(written) => (*revision, self.stored.lock().offsets) = (Some(written), stored.offsets),
+            Ok(written) => {
+                *revision = Some(written);
+                self.stored.lock().offsets = stored.offsets;
+            }
             // Nothing has changed, and the members can go on reading.
             Err(error) if error.is_full() => {
                 tracing::warn!(file = self.file, %error, "a group has no room for its offsets");

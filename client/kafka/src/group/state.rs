@@ -318,10 +318,13 @@ impl Group {
 
     fn enter(&mut self, phase: Phase, now: u64) {
         for member in self.members.values_mut().filter(|member| member.waiting) {
-            (member.waiting, member.seen_ms) = (false, now);
+            member.waiting = false;
+            member.seen_ms = now;
         }
+
         let longest = self.members.values().map(|member| member.rebalance_ms).max().unwrap_or(0);
-        (self.phase, self.window) = (phase, (now, now + longest.max(FIRST_JOIN_DELAY_MS)));
+        self.phase = phase;
+        self.window = (now, now + longest.max(FIRST_JOIN_DELAY_MS));
         self.dirty |= matches!(phase, Phase::Empty | Phase::Stable);
     }
 

@@ -106,7 +106,9 @@ impl Walker<'_> {
 /// Appends a structure in which every array has two elements.
 pub(super) fn sample(fields: &[Field], form: Form, out: &mut Vec<u8>) {
     fields.iter().for_each(|field| sample_field(field, form, out));
-    out.extend(form.is_flexible.then_some(0));
+    if form.is_flexible {
+        out.push(0);
+    }
 }
 
 fn sample_field(field: &Field, form: Form, out: &mut Vec<u8>) {

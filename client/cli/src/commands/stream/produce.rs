@@ -93,7 +93,9 @@ impl<R: AsyncRead + Unpin> Lines<R> {
         let mut values = Vec::new();
         while values.is_empty() || self.input.buffer().contains(&b'\n') {
             let Some(line) = self.next_line().await? else { return Ok(None) };
-            values.extend(Some(line).filter(|line| !line.is_empty()));
+            if !line.is_empty() {
+                values.push(line);
+            }
         }
         Ok(Some(values))
     }
