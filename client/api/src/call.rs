@@ -83,6 +83,7 @@ impl Call {
         if self.body.size_hint().lower() > limit as u64 {
             return Err(too_large());
         }
+
         let piece = self.piece(limit).await?;
         if self.fill().await? { Err(too_large()) } else { Ok(piece) }
     }

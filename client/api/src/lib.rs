@@ -55,9 +55,11 @@ pub fn client_options(options: ConnectOptions) -> ConnectOptions {
 pub async fn serve(fs: Fs, own: Fs, listener: TcpListener, options: Options, stop: impl Future<Output = ()>) {
     let listener = Listener::new("api", listener, options.tls.clone(), Limits::default());
     let server = Arc::new(server::Server::new(fs, own, options));
+
     tokio::select! {
         () = listener.serve_http(server.clone(), stop) => {}
         () = hub::expire_forever(&server) => {}
     }
+
     server.identities.close().await;
 }

@@ -80,6 +80,7 @@ impl Server {
                 "Weft serves MLflow at /mlflow and the Hub at /hub. Its console shows the runs.",
             );
         };
+
         let mut response = text(StatusCode::SEE_OTHER, "see the console");
         let location = format!("{scheme}://{}:{port}/experiments", host.host());
         response.headers_mut().insert(header::LOCATION, location.try_into().expect("a host is printable"));
@@ -136,6 +137,7 @@ impl Service for Server {
                 return text(StatusCode::NOT_FOUND, remedy);
             }
         };
+
         call.drain().await;
         self.requests.get_or_create(&[("api", api.into()), ("status", response.status().as_str().into())]).inc();
         response

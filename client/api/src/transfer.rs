@@ -56,6 +56,7 @@ pub(crate) async fn send(call: &mut Call, caller: &Caller, path: &str) -> Result
         .header(header::CONTENT_TYPE, "application/octet-stream")
         .header(header::X_CONTENT_TYPE_OPTIONS, "nosniff")
         .header(header::ACCEPT_RANGES, "bytes");
+
     let range = call.header("range").and_then(|text| parse_range(text, size));
     if let Some(Range { start, end }) = range {
         let status = if start < end { StatusCode::PARTIAL_CONTENT } else { StatusCode::RANGE_NOT_SATISFIABLE };
@@ -77,6 +78,7 @@ pub(crate) async fn send(call: &mut Call, caller: &Caller, path: &str) -> Result
             }
         }
     };
+
     let sent = if call.head.method == Method::HEAD { 0..0 } else { start..end };
     let pieces = stream::iter(sent.step_by(DOWNLOAD_PIECE_BYTES as usize)).map(read).buffered(PIECES_IN_FLIGHT);
 

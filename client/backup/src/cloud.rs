@@ -84,6 +84,7 @@ fn s3(url: &str, access: &Access) -> Result<AmazonS3Builder> {
     let builder =
         access.settings().fold(AmazonS3Builder::from_env(), |builder, (key, value)| builder.with_config(key, value));
     let builder = builder.with_url(url);
+
     let has = |key: S3| builder.get_config_value(&key).is_some_and(|value| !value.is_empty());
     let has_credentials = has(S3::AccessKeyId) || has(S3::WebIdentityTokenFile) && has(S3::RoleArn);
     if !has_credentials && !access.may_ask_metadata {
@@ -100,12 +101,14 @@ fn google(url: &str, access: &Access) -> Result<GoogleCloudStorageBuilder> {
         .settings()
         .fold(GoogleCloudStorageBuilder::from_env(), |builder, (key, value)| builder.with_config(key, value));
     let builder = builder.with_url(url);
+
     let has = |key: Google| builder.get_config_value(&key).is_some();
     if !access.may_ask_metadata
         && ![Google::ServiceAccount, Google::ServiceAccountKey, Google::ApplicationCredentials].into_iter().any(has)
     {
         return Err(no_credentials(url, "GOOGLE_APPLICATION_CREDENTIALS"));
     }
+
     Ok(builder.with_config(Google::Client(ClientConfigKey::Timeout), REQUEST_TIMEOUT))
 }
 
@@ -114,6 +117,7 @@ fn azure(url: &str, access: &Access) -> Result<MicrosoftAzureBuilder> {
         .settings()
         .fold(MicrosoftAzureBuilder::from_env(), |builder, (key, value)| builder.with_config(key, value));
     let builder = builder.with_url(url);
+
     let has = |key: Azure| builder.get_config_value(&key).is_some();
     let keys = [Azure::AccessKey, Azure::SasKey, Azure::Token, Azure::ClientSecret, Azure::FederatedTokenFile];
     if !access.may_ask_metadata && !keys.into_iter().any(has) {

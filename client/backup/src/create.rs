@@ -65,6 +65,7 @@ impl Repository {
         let id = new_id(export.survey().time);
         let backup = manifest.backup(&id)?;
         let name = format!("{BACKUPS}/{id}");
+
         lock.check()?;
         self.write(&name, manifest, &Transfer::default()).await?;
         if let Err(lost) = lock.check() {
@@ -129,6 +130,7 @@ impl Job<'_> {
             let next = page.end.clone();
             Ok(Some((page, next)))
         });
+
         let mut cutter = Cutter::new(self.previous.pages(space));
         let drafts =
             read.map_ok(|page| futures::stream::iter(cutter.push(page.records, &page.end)).map(Ok)).try_flatten();
@@ -154,6 +156,7 @@ impl Job<'_> {
             self.transfer.expect(length(&chunks));
             missing.chunks.extend(chunks);
         }
+
         manifest.parts.push(PartPages { space: space.0, pages });
         Ok(missing)
     }

@@ -143,6 +143,7 @@ impl Index {
     ) -> Result<Vec<(ChunkId, Bytes)>> {
         let Some(first) = entries.first() else { return Ok(Vec::new()) };
         let object = self.packs[first.pack as usize].object();
+
         transfer.pace(entries.iter().map(|entry| u64::from(entry.stored_bytes)).sum()).await;
         let sealed =
             repository.store.get_ranges(&object, &entries.iter().map(Entry::range).collect::<Vec<_>>()).await?;

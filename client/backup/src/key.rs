@@ -57,6 +57,7 @@ impl Key {
         if self.0.len() >= MIN_BYTES {
             return Ok(());
         }
+
         let why =
             format!("the key has fewer than {MIN_BYTES} bytes: name a file that does not exist, to get a random one");
         Err(Error::Invalid(why))

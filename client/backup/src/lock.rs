@@ -84,6 +84,7 @@ impl Lock {
                 let other = if sharing == Sharing::Shared { "a prune" } else { "other commands" };
                 transfer.note(&format!("waiting for {other} to release the repository"));
             }
+
             let pause_ms = (100 << attempt.min(5)) + u64::from(random::<1>()[0]);
             tokio::time::sleep(Duration::from_millis(pause_ms)).await;
         }
@@ -110,6 +111,7 @@ impl Held {
                 }
             }
         };
+
         let result = tokio::select! {
             biased;
             result = work(&self.lock) => result,

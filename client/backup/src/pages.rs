@@ -134,6 +134,7 @@ impl Repository {
         let changes =
             layers.into_iter().flat_map(|layer| layer.changes).filter(|change| (start..end).contains(&&change.key));
         let mut changes: Vec<Change> = changes.collect();
+
         // The sort is stable, so of equal keys the topmost layer's comes last.
         changes.sort_by(|one, other| one.key.cmp(&other.key));
         let newest = changes.chunk_by(|one, other| one.key == other.key).filter_map(<[Change]>::last);
@@ -157,6 +158,7 @@ impl Repository {
         if is_same {
             return Ok((page, 0));
         }
+
         if page.layers.len() >= MAX_LAYERS {
             page.layers.truncate(1);
         }
@@ -178,6 +180,7 @@ impl Repository {
         let name = new_name();
         let bytes = size_of_changes(&changes);
         let layer = Layer { changes: changes.into_iter().map(|(key, value)| Change { key, value }).collect() };
+
         let stored_bytes = self.write(&format!("{PAGES}/{name}"), layer, transfer).await?;
         page.layers.push(LayerRef { name, stored_bytes, bytes });
         Ok((page, stored_bytes))

@@ -68,6 +68,7 @@ impl Repository {
         for (id, backup) in self.list().await?.into_iter().filter(|(id, _)| !pruned.removed.contains(id)) {
             backups.push(backup.map_err(|fault| kept_is_damaged(&id, &fault))?);
         }
+
         let kept =
             retention.select(&backups.iter().map(|backup| (backup.cluster.site, backup.time)).collect::<Vec<_>>());
         for (at, backup) in backups.into_iter().enumerate() {
@@ -109,6 +110,7 @@ impl Sweep<'_> {
             if let Some(fault) = checker.check(&manifest).await?.first() {
                 return Err(kept_is_damaged(id, fault));
             }
+
             let pages = manifest.parts.into_iter().flat_map(|part| part.pages);
             layers.extend(pages.flat_map(|page| page.layers).map(|layer| layer.name));
         }
@@ -139,6 +141,7 @@ impl Sweep<'_> {
 
         let deleted = futures::stream::iter(unused.keys()).map(|name| self.delete(format!("{PAGES}/{name}")));
         deleted.buffer_unordered(READS).try_collect::<()>().await?;
+
         self.lock.check()?;
         let partial: u64 = [BACKUPS, PAGES, PACKS, INDEX].into_iter().map(|dir| store.remove_partial_files(dir)).sum();
         Ok(partial + unused.values().map(|listed| listed.bytes).sum::<u64>())
@@ -150,6 +153,7 @@ impl Sweep<'_> {
         let mut unused: Vec<&String> = index.unindexed.keys().chain(&index.damaged).collect();
         let mut freed: u64 = index.unindexed.values().sum();
         let mut sparse = Vec::new();
+
         for (pack, positions) in index.packs.iter().zip(index.by_pack()) {
             let used: Vec<Entry> =
                 positions.into_iter().filter(|at| marks.chunks[*at]).map(|at| index.entries[at]).collect();

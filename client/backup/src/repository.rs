@@ -89,6 +89,7 @@ impl Repository {
         let own_key = zeroize::Zeroizing::new(random::<32>());
         let salt = random::<32>();
         let sealed = Sealer::from_key(key, &salt, KEY_ROUNDS).seal(CONFIG, &*own_key);
+
         let mut config = Config {
             format: FORMAT,
             salt: hex(&salt),

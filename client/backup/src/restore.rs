@@ -74,6 +74,7 @@ impl Repository {
         let id = self.resolve_for(client, id).await?;
         let manifest = self.manifest(&id).await?;
         let backup = manifest.backup(&id)?;
+
         let index = Index::load(self).await?;
         let mut checker = Checker::new(self, &index, false).await?;
         if let Some(fault) = checker.check(&manifest).await?.into_iter().next() {
@@ -103,6 +104,7 @@ impl Repository {
             sent = job.run(&backup, &manifest) => sent,
             never = touch => never,
         };
+
         if let Err(Error::Cluster(weft_client::Error::Refused(_))) = sent {
             // The groups know only that the round is over. This says why.
             client.call(GroupId::SYSTEM, ImageAsk::Touch { round }).await?;

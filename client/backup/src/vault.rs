@@ -92,6 +92,7 @@ impl Vault {
             secrets.variables.retain(|name, _| name.contains("ENDPOINT") || name.contains("REGION"));
         }
         secrets.variables.extend(variables);
+
         tier.sealed = secrets.seal(tier.id, new);
         Ok(())
     }

@@ -41,6 +41,7 @@ impl Repository {
             let ids = self.ids().await?;
             let index = Index::load(self).await?;
             let mut checker = Checker::new(self, &index, deep).await?;
+
             let mut verified = Verified::default();
             if deep {
                 checker.read_packs(transfer).await?;
@@ -140,6 +141,7 @@ impl<'a> Checker<'a> {
             transfer.advance(pack.bytes);
             Ok::<_, Error>(opened.is_err().then_some(number))
         };
+
         let results: Vec<Option<u32>> =
             futures::stream::iter(sound).map(read).buffer_unordered(PACKS_AT_ONCE).try_collect().await?;
         self.bad_packs.extend(results.into_iter().flatten());

@@ -98,6 +98,7 @@ pub(crate) fn serve(connection: Connection, service: Arc<dyn Service>, idle: Dur
             async move { Ok::<_, Infallible>(route(&*service, request, peer).await) }
         });
         let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), answer));
+
         let served = tokio::select! {
             served = connection.as_mut() => served,
             _ = stop.changed() => {
@@ -105,6 +106,7 @@ pub(crate) fn serve(connection: Connection, service: Arc<dyn Service>, idle: Dur
                 connection.await
             }
         };
+
         if let Err(error) = served {
             tracing::debug!(%peer, %error, "connection failed");
         }

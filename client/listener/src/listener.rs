@@ -141,6 +141,7 @@ impl Listener {
     ) -> BoxFuture<'static, ()> {
         let tls = self.tls.clone();
         let open = self.metrics.open();
+
         Box::pin(async move {
             let stream = tokio::select! {
                 stream = handshake(tcp, tls) => stream,

@@ -50,10 +50,12 @@ pub(super) async fn batch(repo: &Repo<'_>, call: &mut Call, key: &str) -> Result
     let signer = signing_key(repo.server, key).await?;
     let expires_s = now_ms() / 1000 + URL_LIFETIME_S;
     let url = repo.url(call)?;
+
     let answer = |object @ Object { oid, size }: &Object| {
         if !missing.contains(oid) {
             return json!({ "oid": oid, "size": size });
         }
+
         let signature = hmac::sign(&signer, signed_text(repo.kind, &repo.id, object, expires_s).as_bytes());
         let signature = URL_SAFE_NO_PAD.encode(signature);
         let href = format!("{url}/upload/{oid}?size={size}&key={key}&expires={expires_s}&signature={signature}");
@@ -78,6 +80,7 @@ pub(super) async fn receive(server: &Server, call: &mut Call, route: &Route<'_>)
     let caller = server.identities.caller(&key).await.map_err(rejection)?;
     let repo = Repo::new(server, caller, route.kind, route.id.clone())?;
     let file = repo.releases.begin_upload(&repo.path, &object.oid).await.map_err(no_repository)?;
+
     let handle = file.handle().clone();
     let mut hasher = digest::Context::new(&digest::SHA256);
     let size = transfer::receive(call, &handle, &mut |piece| hasher.update(piece)).await?;
@@ -88,6 +91,7 @@ pub(super) async fn receive(server: &Server, call: &mut Call, route: &Route<'_>)
             Cause::Invalid.with("the upload does not have its size and SHA-256: did the file change meanwhile?")
         );
     }
+
     file.close().await?;
     ok(&json!({}))
 }

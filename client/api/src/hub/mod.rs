@@ -134,6 +134,7 @@ async fn create_or_delete(server: &Server, caller: Caller, call: &mut Call, crea
         Some("dataset") => Kind::Dataset,
         Some(other) => return Err(Cause::Invalid.with(format!("Weft holds models and datasets, and no {other}"))),
     };
+
     let owner = request["organization"].as_str().unwrap_or(&caller.name);
     let id = format!("{owner}/{}", request["name"].as_str().unwrap_or_default());
     let repo = Repo::new(server, caller, kind, id)?;
@@ -143,6 +144,7 @@ async fn create_or_delete(server: &Server, caller: Caller, call: &mut Call, crea
         repo.releases.retire_and_delete(&repo.path).await?;
         return ok(&json!({}));
     }
+
     let is_private = request["private"] == true || request["visibility"] == "private";
     let url = repo.url(call)?;
     if repo.releases.create(&repo.path, is_private).await? {

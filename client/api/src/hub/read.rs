@@ -69,6 +69,7 @@ fn describe(tree: &Tree, path: &str, content: &Content, is_expanded: bool) -> Va
 
 pub(super) async fn info(repo: &Repo<'_>, revision: &str) -> Result {
     let tree = repo.tree(revision).await?;
+
     let mut siblings = Vec::new();
     for Entry { path, content } in
         entries(repo, &tree, "").await?.iter().filter(|each| each.content != Content::Directory)
@@ -148,6 +149,7 @@ fn missing(repo: &Repo<'_>, path: &str) -> Error {
 
 pub(super) async fn refs(repo: &Repo<'_>) -> Result {
     let main = repo.tree("main").await?.commit_id;
+
     let mut tags = Vec::new();
     for release in repo.releases.versions(&repo.path).await.map_err(no_repository)? {
         let id = release.info.commit_id();
@@ -161,6 +163,7 @@ pub(super) async fn refs(repo: &Repo<'_>) -> Result {
 
 pub(super) async fn commits(repo: &Repo<'_>, revision: &str) -> Result {
     let newest = repo.tree(revision).await?.version();
+
     let mut commits = Vec::new();
     for release in repo.releases.versions(&repo.path).await?.iter().rev().filter(|each| each.info.version <= newest) {
         let info = &release.info;
@@ -180,6 +183,7 @@ pub(super) async fn list(server: &Server, caller: Caller, call: &mut Call, kind:
     if let Some((name, _)) = call.query().find(|(name, _)| !known.contains(&&**name)) {
         return Err(Cause::Invalid.with(format!("Weft lists repositories by `author` and `search`, not by `{name}`")));
     }
+
     let author = call.argument("author");
     let words: Vec<_> =
         call.query().filter(|(name, _)| name == "search").map(|(_, word)| word.to_lowercase()).collect();

@@ -57,6 +57,7 @@ pub(super) async fn check(repo: &Repo<'_>) -> Result {
 pub(super) async fn preupload(repo: &Repo<'_>, call: &mut Call, revision: &str) -> Result {
     check_target(call, revision)?;
     let tree = repo.tree(revision).await?;
+
     let Preupload { files, mut git_ignore } = call.json().await?;
     if git_ignore.is_none() && read::find(&tree, ".gitignore").is_some_and(|file| file.size() <= MAX_IGNORE_BYTES) {
         let stored = repo.caller.fs.read(format!("{}/.gitignore", tree.directory)).await?;

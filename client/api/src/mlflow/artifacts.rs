@@ -24,6 +24,7 @@ pub(super) async fn answer(store: &Tracking, caller: &Caller, call: &mut Call, p
                 let why = "MLflow's clients cannot list a name with `#` or a control character";
                 return Err(Cause::Invalid.with(format!("Invalid path {path:?}: {why}")));
             }
+
             let target = store.writable_artifact_path(&path).await?;
             fs.create_dir_all(target.rsplit_once('/').map_or("/", |(dir, _)| dir)).await?;
 

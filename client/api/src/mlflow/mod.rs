@@ -29,6 +29,7 @@ pub(crate) fn answer<'a>(server: &'a Server, call: &'a mut Call, path: &'a [&str
             ["api", "2.0", "mlflow", route @ ..] | ["api", "2.0", "preview", "mlflow", route @ ..] => route,
             _ => return Err(unsupported(path)),
         };
+
         let fields = Fields::of(call).await?;
         let answer = match route {
             ["experiments", action] => tracking::experiments(store, action, fields),

@@ -112,6 +112,7 @@ pub(super) fn run(run: &Run) -> Value {
         ]);
         object([("tags", pairs(&each.tags)), ("dataset", dataset)])
     });
+
     let metrics = run.metrics.iter().map(|(key, each)| point(key, each)).collect();
     let inputs = run.model_inputs.iter().map(|id| json!({ "model_id": id })).collect();
     let outputs = run.model_outputs.iter().map(|(id, step)| json!({ "model_id": id, "step": step })).collect();
@@ -139,6 +140,7 @@ pub(super) fn logged_model(model: &LoggedModel) -> Value {
             ("dataset_digest", filled(&subject.dataset_digest)),
         ])
     };
+
     let info = object([
         ("model_id", model.id.to_string().into()),
         ("experiment_id", model.id.experiment().to_string().into()),
@@ -181,6 +183,7 @@ pub(super) fn registered_model(model: &RegisteredModel) -> Value {
         aliases
             .extend(version.aliases().map(|alias| json!({ "alias": alias, "version": version.number().to_string() })));
     }
+
     object([
         ("name", model.name.as_str().into()),
         ("creation_timestamp", model.created_ms.into()),

@@ -22,6 +22,7 @@ pub(super) fn experiments<'a>(store: &'a Tracking, action: &'a str, fields: Fiel
     Box::pin(async move {
         let id = || fields.id("experiment_id");
         let one = |experiment| ok(&json!({ "experiment": reply::experiment(&experiment) }));
+
         match action {
             "create" => {
                 let location = fields.optional("artifact_location")?.filter(|uri| !uri.is_empty());
@@ -153,6 +154,7 @@ pub(super) async fn history(store: &Tracking, fields: Fields) -> Result {
 
     let _turn = LARGE_READS.acquire().await;
     let all = store.history(fields.run_id()?, &key).await?;
+
     let end = start.saturating_add(search.limit).min(all.len());
     let next = (end < all.len()).then(|| end.to_string());
     reply::list("metrics", &all[start.min(end)..end], next.as_deref(), |point| reply::point(&key, point))

@@ -84,6 +84,7 @@ impl Image {
                 None => None,
             };
             let next = next.ok_or_else(absent)?;
+
             if next.inode.kind != Kind::Symlink {
                 trail.push(next);
                 continue;
@@ -93,6 +94,7 @@ impl Image {
             if links > MAX_SYMLINKS {
                 return Err(Error::Invalid(format!("{} has too many symbolic links", path.display())));
             }
+
             if next.inode.target.starts_with(b"/") {
                 trail.truncate(1);
             }

@@ -53,6 +53,7 @@ impl Repository {
         Lock::reading(&self.store, transfer, async || {
             let id = self.resolve(id).await?;
             let image = Image::new(self.clone(), &id, self.manifest(&id).await?)?;
+
             let extracted =
                 Extracted { path: dir.join(path.file_name().unwrap_or_default()), backup: id, ..Extracted::default() };
             let job = Job {
@@ -95,6 +96,7 @@ impl Job {
                 self.write_entry(&node, &to)?;
                 continue;
             }
+
             if make_directory(&to).map_err(Error::at(&to))? {
                 made.push((to.clone(), node.inode.clone()));
             }
@@ -146,6 +148,7 @@ impl Job {
                 return Ok(());
             }
         }
+
         self.extracted.files += 1;
         Ok(())
     }
