@@ -109,6 +109,7 @@ impl Config {
 
 impl Topic {
     /// A partition's directory.
+    #[doc(hidden)]
     pub async fn partition(&self, index: i32) -> Result<Dir> {
         self.check_partition(index)?;
         self.dir.child(&index.to_string()).await

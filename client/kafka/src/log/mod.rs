@@ -15,6 +15,8 @@ mod retention;
 mod segment;
 mod writer;
 
+#[doc(hidden)]
 pub use compaction::{Change, Compactor, Install};
 pub use reader::{Reader, Slice};
+#[doc(hidden)]
 pub use writer::Writer;

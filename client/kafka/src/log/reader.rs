@@ -20,7 +20,7 @@ use crate::records::{self, Record};
 /// Full segments that stay open for consumers that lag behind.
 const OPEN_SEGMENTS: usize = 3;
 
-/// A view of a partition's durable batches. That of a [`super::Writer`] follows its appends; any other one follows
+/// A view of a partition's durable batches. That of the partition's writer follows its appends; any other one follows
 /// [`Reader::refresh`].
 pub struct Reader {
     pub(super) dir: Dir,
@@ -49,6 +49,7 @@ pub struct Slice {
 
 impl Reader {
     /// Opens a partition without locking it.
+    #[doc(hidden)]
     pub async fn open(dir: Dir) -> Result<Reader> {
         let (full, (last, ..)) = with_last(&dir, |base| Segment::open(&dir, base, false)).await?;
         let marks = Marks::read(&dir).await?;
