@@ -12,7 +12,8 @@ use weft_core::mirror::{Check, DeltaCursor, DestinationState, MirrorStep};
 use weft_core::namespace::inode::ExtentBody;
 use weft_core::refusal::Refusal;
 
-use super::{RECORDS, Replicator, gone, no_common};
+use super::pages::RECORDS;
+use super::{Replicator, gone, no_common};
 use crate::chunk::RateLimiter;
 use crate::chunk::index::ChunkKey;
 use crate::mirror::chunks::{digest_of, remote_digest};

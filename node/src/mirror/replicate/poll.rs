@@ -1,0 +1,90 @@
+//! Polls the source for a new snapshot.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+use weft_core::mirror::frame::{MirrorRequest, MirrorResponse, Offer, Offered};
+use weft_core::mirror::step::of_id;
+use weft_core::mirror::{CommonSnapshot, DeltaCursor, DestinationState, MirrorStep, Transfer, TransferStats};
+use weft_core::refusal::Refusal;
+use weft_core::time::Timestamp;
+
+use super::{Replicator, no_common};
+use crate::mirror::link::unexpected;
+use crate::mirror::policies::Governance;
+use crate::mirror::serve::step;
+
+/// Minimum interval between two records that the source has nothing new.
+const STATUS_INTERVAL: Duration = Duration::from_secs(5);
+
+impl Replicator {
+    /// Polls the source, and begins a transfer if it has a new snapshot. `unkept` stays the mirror's error otherwise.
+    pub(super) async fn poll_source(
+        &mut self,
+        target: &DestinationState,
+        now: Timestamp,
+        unkept: Option<Refusal>,
+    ) -> Result<(), Refusal> {
+        let (offered, governance) = self.offer(target).await?;
+        let common = offered.base;
+        if !target.known.is_empty() {
+            if common.id == 0 {
+                return Err(no_common(target));
+            }
+            step(&self.group, self.volume, MirrorStep::Agree { id: common.id }).await?;
+            return Ok(());
+        }
+        if common.id != target.base.id {
+            return Err(no_common(target));
+        }
+        self.mirrors.govern(&self.group, self.volume, governance, common.id == 0).await?;
+        if let Some(current) = offered.current(now) {
+            // This step also makes the volume match its source, if it did not before.
+            let news = target.trouble.is_some() || target.history.is_empty();
+            if news || self.reported_at.is_none_or(|reported_at| reported_at.elapsed() >= STATUS_INTERVAL) {
+                self.reported_at = Some(Instant::now());
+                self.record_status(Some(current), unkept.as_ref().map(Refusal::to_string).unwrap_or_default()).await?;
+            }
+            return Ok(());
+        }
+        let Offered { volume, latest, name, bytes, .. } = offered;
+        let here = match common.id {
+            0 => None,
+            id => self.group.read_local(|view| of_id(view, self.volume, id))?,
+        };
+        let transfer = Transfer {
+            to: latest,
+            name: Some(name),
+            from: common.epoch,
+            volume,
+            place: DeltaCursor::default(),
+            complete: false,
+            undo: false,
+            began: now,
+            bytes: bytes.saturating_sub(here.map_or(0, |here| here.bytes)),
+            tally: TransferStats::default(),
+        };
+        let begin = MirrorStep::Begin { base: target.base.id, transfer: Box::new(transfer) };
+        step(&self.group, self.volume, begin).await.map(drop)
+    }
+
+    pub(super) async fn offer(&mut self, target: &DestinationState) -> Result<(Offered, Governance), Refusal> {
+        let points: Vec<CommonSnapshot> =
+            if target.known.is_empty() { vec![target.base] } else { target.known.clone() };
+        let have = points.iter().map(|point| point.id).filter(|id| *id != 0).collect();
+        let follower = self.name().ok_or_else(|| Refusal::NoVolume { what: self.volume.to_string() })?;
+        let offer = Offer { volume: target.volume.clone(), token: target.token, follower, have };
+        let plain = if self.is_lazy { MirrorRequest::OfferLazy } else { MirrorRequest::Offer };
+        let ask = if self.update_named(target).await? { MirrorRequest::OfferNamed(offer) } else { plain(offer) };
+        match self.ask(target, &ask).await? {
+            MirrorResponse::Offered(offered) => Ok((offered, Governance::default())),
+            MirrorResponse::Governed { offered, policies, tenant } => {
+                Ok((*offered, Governance { policies, tenant, protections: None }))
+            }
+            MirrorResponse::Protected { offered, policies, tenant, protections } => {
+                Ok((*offered, Governance { policies, tenant, protections: Some(protections) }))
+            }
+            _ => Err(unexpected()),
+        }
+    }
+}

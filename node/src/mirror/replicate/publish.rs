@@ -1,0 +1,46 @@
+//! Publishes a snapshot whose transfer is complete.
+
+use bytes::Bytes;
+use weft_core::broken::Bug;
+use weft_core::mirror::{CommonSnapshot, DestinationState, MirrorStep, Transfer, check};
+use weft_core::refusal::Refusal;
+
+use super::{Replicator, gone, source};
+use crate::mirror::serve::step;
+
+impl Replicator {
+    /// Checks the consistency of the applied records, then publishes the snapshot.
+    pub(super) async fn publish(&mut self, target: &DestinationState, transfer: &Transfer) -> Result<(), Refusal> {
+        let seed = self.mirrors.rng.roll();
+        let mut sum = 0u64;
+        let mut next = Some(Bytes::new());
+        while let Some(after) = next {
+            let (some, more) =
+                self.group.read_local(|view| check::consistency_sum(view, self.volume, seed, &after))??;
+            sum = sum.wrapping_add(some);
+            next = more;
+            tokio::task::yield_now().await;
+        }
+        if sum != 0 {
+            let why =
+                format!("the deltas received from {} are inconsistent; run `weft fsck` on the source", source(target));
+            return Err(Refusal::Invalid { why });
+        }
+        if self.is_lazy && !Bug::KeptTooLate.is_on() {
+            self.fetch_kept(target).await?;
+        }
+
+        let CommonSnapshot { id, .. } = transfer.to;
+        let name = transfer.name.clone().ok_or_else(gone)?;
+        step(&self.group, self.volume, MirrorStep::Publish { id, name }).await?;
+        tracing::debug!(volume = %self.volume, "published a transfer");
+        // Chunks that are still unreferenced will stay so.
+        self.stored.clear();
+        self.copied.clear();
+        self.partial.clear();
+        self.exchange.mark_due();
+        // If the release fails, the next offer does it.
+        self.release(target, id).await;
+        Ok(())
+    }
+}
