@@ -7,18 +7,21 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use weft_core::ids::ChunkId;
+use weft_core::ids::{ChunkId, SpaceId};
 use weft_core::level::FeatureLevel;
 use weft_core::mirror::copies::Copy;
+use weft_core::mirror::delta::Page;
 use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
-use weft_core::mirror::plan::{Action, MissingChunk, Planner};
-use weft_core::mirror::{DestinationState, MirrorStep, State, Transfer};
+use weft_core::mirror::plan::{Action, Planner};
+use weft_core::mirror::{DeltaCursor, DestinationState, MirrorStep, State, Transfer};
 use weft_core::refusal::Refusal;
 
 use super::neighbours::find_near;
 use super::pages::{BYTES, ReceivedPage, apply_entries, origins_of};
 use super::{CHECK_INTERVAL, INITIAL_BACKOFF, Replicator, gone};
 use crate::chunk::RateLimiter;
+use crate::meta::Group;
+use crate::meta::copier::Uploader;
 use crate::mirror::chunks::FetchError;
 use crate::mirror::link::{Link, RemoteChunk, unexpected};
 use crate::mirror::prefetch::{Difference, Prefetcher};
@@ -33,7 +36,27 @@ enum Event {
     Chunk(ChunkId, Result<Copy, FetchError>),
     /// A chunk copied from another local space.
     Copied(ChunkId, Copy),
-    Laid(Result<(), Refusal>),
+    Applied(Result<(), Refusal>),
+}
+
+/// The state of a transfer in progress. Dropping it cancels the work under way.
+struct TransferDriver<'a> {
+    replicator: &'a mut Replicator,
+    target: &'a DestinationState,
+    transfer: &'a Transfer,
+    /// `None` while a connection is being made.
+    link: Option<Link>,
+    backoff: Duration,
+    under_way: FuturesUnordered<BoxFuture<'static, Event>>,
+    /// Only the chunks that are still missing, which the pages in memory bound.
+    sources: BTreeMap<ChunkId, RemoteChunk>,
+    /// The pages that are not applied yet, oldest first.
+    pages: VecDeque<ReceivedPage>,
+    neighbours: Vec<(Arc<Group>, SpaceId)>,
+    prefetcher: Prefetcher,
+    planner: Planner,
+    pace: Arc<RateLimiter>,
+    uploader: Arc<Uploader>,
 }
 
 impl Replicator {
@@ -41,188 +64,248 @@ impl Replicator {
     pub(super) async fn transfer(&mut self, target: &DestinationState, transfer: &Transfer) -> Result<(), Refusal> {
         let uploader = self.uploader().await?;
         uploader.only(self.stored.values().map(|copy| copy.chunk));
-        let pace = Arc::new(RateLimiter::new(target.terms.bytes_per_s().unwrap_or(0)));
+
+        let mut driver = TransferDriver::new(self, target, transfer, uploader);
+        driver.run().await
+    }
+}
+
+impl<'a> TransferDriver<'a> {
+    /// Takes over the replicator's link.
+    fn new(
+        replicator: &'a mut Replicator,
+        target: &'a DestinationState,
+        transfer: &'a Transfer,
+        uploader: Arc<Uploader>,
+    ) -> TransferDriver<'a> {
+        let rate = target.terms.bytes_per_s();
+        let pace = Arc::new(RateLimiter::new(rate.unwrap_or(0)));
         let mut planner = Planner::new((!transfer.complete).then(|| transfer.place.clone()));
-        if let Some(rate) = target.terms.bytes_per_s() {
+        if let Some(rate) = rate {
             planner = planner.within(rate.saturating_mul(AHEAD_S));
         }
+
         // On a rate-limited link, prefetch one second's worth of pages.
-        let max_ahead = target.terms.bytes_per_s().map_or(u64::MAX, |rate| rate / BYTES as u64);
-        let mut ahead = Prefetcher::new(
-            Difference { volume: transfer.volume, from: transfer.from, to: transfer.to.epoch },
-            max_ahead,
-        );
-        let neighbours = self.neighbours(target);
-        let mut pages: VecDeque<ReceivedPage> = VecDeque::new();
-        // Only the chunks that are still missing, which the pages in memory bound.
-        let mut sources: BTreeMap<ChunkId, RemoteChunk> = BTreeMap::new();
-        let mut under_way: FuturesUnordered<BoxFuture<'static, Event>> = FuturesUnordered::new();
-        let mut link = self.link.take().filter(|link| !link.is_closed());
-        match &link {
-            Some(link) => {
-                confirm(link, transfer).await?;
-                planner.linked();
-            }
-            None => under_way.push(self.reconnect(target, Duration::ZERO)),
+        let max_ahead = rate.map_or(u64::MAX, |rate| rate / BYTES as u64);
+        let difference = Difference { volume: transfer.volume, from: transfer.from, to: transfer.to.epoch };
+        let prefetcher = Prefetcher::new(difference, max_ahead);
+
+        let neighbours = replicator.neighbours(target);
+        let link = replicator.link.take().filter(|link| !link.is_closed());
+        TransferDriver {
+            replicator,
+            target,
+            transfer,
+            link,
+            backoff: INITIAL_BACKOFF,
+            under_way: FuturesUnordered::new(),
+            sources: BTreeMap::new(),
+            pages: VecDeque::new(),
+            neighbours,
+            prefetcher,
+            planner,
+            pace,
+            uploader,
         }
-        let mut pause = INITIAL_BACKOFF;
-        let mut look = tokio::time::interval(CHECK_INTERVAL);
+    }
+
+    /// Runs until the snapshot is published or the transfer is no longer wanted, and then hands the link back.
+    async fn run(&mut self) -> Result<(), Refusal> {
+        match &self.link {
+            Some(link) => {
+                confirm(link, self.transfer).await?;
+                self.planner.linked();
+            }
+            None => self.reconnect(Duration::ZERO),
+        }
+
+        let mut checks = tokio::time::interval(CHECK_INTERVAL);
         loop {
-            while let Some(todo) = planner.todo() {
-                let mirrors = self.mirrors.clone();
-                let there = link.clone();
-                match todo {
+            while let Some(action) = self.planner.todo() {
+                match action {
+                    Action::Ask(place) => self.request_page(place)?,
+                    Action::Fetch(missing) => self.fetch_chunk(missing.chunk)?,
+                    Action::Lay => self.apply_page()?,
                     Action::Publish => {
-                        self.link = link;
-                        return self.publish(target, transfer).await;
-                    }
-                    Action::Lay => {
-                        let Some(here) = pages.front() else { return Err(gone()) };
-                        let work = self.prepare(transfer, here, &uploader)?;
-                        let group = self.group.clone();
-                        let volume = self.volume;
-                        let lay = if self.is_lazy { MirrorStep::LayLazily } else { MirrorStep::Lay };
-                        under_way
-                            .push(Box::pin(async move { Event::Laid(apply_entries(&group, volume, work, lay).await) }));
-                    }
-                    Action::Ask(place) => {
-                        let Some(there) = there else { return Err(gone()) };
-                        let pace = pace.clone();
-                        let page = ahead.page(place, move |ask| {
-                            let there = there.clone();
-                            let pace = pace.clone();
-                            async move { there.ask_at(&ask, &pace).await }
-                        });
-                        under_way.push(Box::pin(async move { Event::Page(page.await) }));
-                    }
-                    Action::Fetch(MissingChunk { chunk: origin, .. }) => {
-                        let (Some(there), Some(from)) = (there, sources.get(&origin).copied()) else {
-                            return Err(gone());
-                        };
-                        let got = self.partial.remove(&origin).unwrap_or_default();
-                        let pace = pace.clone();
-                        let uploader = uploader.clone();
-                        let near = find_near(&neighbours, origin, from.len);
-                        under_way.push(Box::pin(async move {
-                            if let Some(key) = near
-                                && let Ok(copy) = mirrors.copier.copy(key, from.len, &uploader).await
-                            {
-                                return Event::Copied(origin, copy);
-                            }
-                            Event::Chunk(origin, mirrors.fetch(&there, from, got, &pace, &uploader).await)
-                        }));
+                        self.replicator.link = self.link.clone();
+                        return self.replicator.publish(self.target, self.transfer).await;
                     }
                 }
             }
-            let came = tokio::select! {
+
+            let event = tokio::select! {
                 biased;
-                came = under_way.next() => came.ok_or_else(gone)?,
-                _ = look.tick() => {
-                    uploader.keep_alive(&self.group);
-                    let now = self.target()?;
-                    let goes_on = now.as_ref().is_some_and(|now| {
-                        now.state == State::Running
-                            && !self.mirrors.groups.is_packed()
-                            && now.terms == target.terms
-                            && now.terms.open(self.mirrors.clock.now())
-                            && now.transfer.as_ref().is_some_and(|now| now.to.id == transfer.to.id && !now.undo)
-                    });
-                    if !goes_on || !self.group.leading() {
-                        self.link = link;
+                event = self.under_way.next() => event.ok_or_else(gone)?,
+                _ = checks.tick() => {
+                    self.uploader.keep_alive(&self.replicator.group);
+                    if !self.should_continue()? {
+                        self.replicator.link = self.link.take();
                         return Ok(());
                     }
                     continue;
                 }
             };
-            let lost = match came {
-                Event::Link(Ok(made)) => {
-                    confirm(&made, transfer).await?;
-                    pause = INITIAL_BACKOFF;
-                    link = Some(made);
-                    planner.linked();
-                    None
-                }
-                Event::Link(Err(refusal)) => {
-                    self.record_error(target, &refusal).await;
-                    pause = (2 * pause).min(self.max_backoff());
-                    under_way.push(self.reconnect(target, pause));
-                    None
-                }
-                Event::Page(Ok(MirrorResponse::Page(page))) => {
-                    let (mut wanted, saved_bytes) = self.wanted(transfer, &page, &mut sources)?;
-                    if self.is_lazy {
-                        sources.clear();
-                        self.leave_at_source(std::mem::take(&mut wanted), &uploader)?;
-                    }
-                    tracing::debug!(volume = %self.volume, deltas = page.deltas.len(), chunks = wanted.len(), "received a page");
-                    planner.page(page.next.clone(), wanted);
-                    pages.push_back(ReceivedPage { page, saved_bytes });
-                    None
-                }
-                Event::Page(Ok(MirrorResponse::Elsewhere { node, addr })) => {
-                    planner.no_page();
-                    ahead.clear();
-                    self.leader = Some((node, addr));
-                    Some(Refusal::Unknown { why: "redirected to another node that holds the volume's records".into() })
-                }
-                Event::Page(Ok(_)) => return Err(unexpected()),
-                Event::Page(Err(refusal)) => {
-                    planner.no_page();
-                    ahead.clear();
-                    Some(refusal)
-                }
-                Event::Copied(origin, copy) => {
-                    sources.remove(&origin);
-                    self.stored.insert(origin, copy);
-                    self.copied.insert(copy.chunk);
-                    planner.stored(origin);
-                    None
-                }
-                Event::Chunk(origin, Ok(copy)) => {
-                    sources.remove(&origin);
-                    self.stored.insert(origin, copy);
-                    planner.stored(origin);
-                    None
-                }
-                Event::Chunk(origin, Err(FetchError::Remote(refusal, got))) => {
-                    self.partial.insert(origin, got);
-                    planner.failed(origin);
-                    Some(refusal)
-                }
-                Event::Chunk(_, Err(FetchError::Local(refusal))) => return Err(refusal),
-                Event::Laid(laid) => {
-                    laid?;
-                    for origin in pages.pop_front().into_iter().flat_map(|here| origins_of(&here.page)) {
-                        // From now on, later pages find this chunk through the committed records.
-                        if let Some(copy) = self.stored.remove(&origin) {
-                            uploader.settle(copy.chunk);
-                            self.copied.remove(&copy.chunk);
-                        }
-                    }
-                    tracing::debug!(volume = %self.volume, left = pages.len(), "applied a page");
-                    planner.laid();
-                    None
-                }
-            };
-            let Some(refusal) = lost else { continue };
-            if !matches!(refusal, Refusal::Unknown { .. }) && link.as_ref().is_some_and(|link| !link.is_closed()) {
-                return Err(refusal);
-            }
-            // All requests on this link fail now, and are retried on the next one.
-            if let Some(link) = link.take() {
-                link.close();
-                planner.lost();
-                under_way.push(self.reconnect(target, INITIAL_BACKOFF));
-            }
+            self.handle(event).await?;
         }
     }
 
-    fn reconnect(&self, target: &DestinationState, pause: Duration) -> BoxFuture<'static, Event> {
-        let connect = self.connect(target);
-        Box::pin(async move {
+    /// Whether this node still leads, and the mirror still wants this transfer on the same terms.
+    fn should_continue(&self) -> Result<bool, Refusal> {
+        let mirrors = &self.replicator.mirrors;
+        let is_wanted = self.replicator.target()?.is_some_and(|now| {
+            now.state == State::Running
+                && !mirrors.groups.is_packed()
+                && now.terms == self.target.terms
+                && now.terms.open(mirrors.clock.now())
+                && now.transfer.as_ref().is_some_and(|now| now.to.id == self.transfer.to.id && !now.undo)
+        });
+        Ok(is_wanted && self.replicator.group.leading())
+    }
+
+    fn reconnect(&mut self, pause: Duration) {
+        let connect = self.replicator.connect(self.target);
+        self.under_way.push(Box::pin(async move {
             tokio::time::sleep(pause).await;
             Event::Link(connect.await)
-        })
+        }));
+    }
+
+    fn request_page(&mut self, place: DeltaCursor) -> Result<(), Refusal> {
+        let link = self.link.clone().ok_or_else(gone)?;
+
+        let pace = self.pace.clone();
+        let page = self.prefetcher.page(place, move |ask| {
+            let link = link.clone();
+            let pace = pace.clone();
+            async move { link.ask_at(&ask, &pace).await }
+        });
+        self.under_way.push(Box::pin(async move { Event::Page(page.await) }));
+        Ok(())
+    }
+
+    /// Starts to copy a chunk from a neighbour, or else to fetch the rest of it from the source.
+    fn fetch_chunk(&mut self, origin: ChunkId) -> Result<(), Refusal> {
+        let link = self.link.clone().ok_or_else(gone)?;
+        let from = self.sources.get(&origin).copied().ok_or_else(gone)?;
+
+        let got = self.replicator.partial.remove(&origin).unwrap_or_default();
+        let near = find_near(&self.neighbours, origin, from.len);
+
+        let mirrors = self.replicator.mirrors.clone();
+        let pace = self.pace.clone();
+        let uploader = self.uploader.clone();
+        self.under_way.push(Box::pin(async move {
+            if let Some(key) = near
+                && let Ok(copy) = mirrors.copier.copy(key, from.len, &uploader).await
+            {
+                return Event::Copied(origin, copy);
+            }
+            Event::Chunk(origin, mirrors.fetch(&link, from, got, &pace, &uploader).await)
+        }));
+        Ok(())
+    }
+
+    /// Starts to apply the oldest page.
+    fn apply_page(&mut self) -> Result<(), Refusal> {
+        let page = self.pages.front().ok_or_else(gone)?;
+        let entries = self.replicator.prepare(self.transfer, page, &self.uploader)?;
+
+        let group = self.replicator.group.clone();
+        let volume = self.replicator.volume;
+        let lay = if self.replicator.is_lazy { MirrorStep::LayLazily } else { MirrorStep::Lay };
+        self.under_way.push(Box::pin(async move { Event::Applied(apply_entries(&group, volume, entries, lay).await) }));
+        Ok(())
+    }
+
+    async fn handle(&mut self, event: Event) -> Result<(), Refusal> {
+        match event {
+            Event::Link(Ok(link)) => {
+                confirm(&link, self.transfer).await?;
+                self.backoff = INITIAL_BACKOFF;
+                self.link = Some(link);
+                self.planner.linked();
+            }
+            Event::Link(Err(refusal)) => {
+                self.replicator.record_error(self.target, &refusal).await;
+                self.backoff = (2 * self.backoff).min(self.replicator.max_backoff());
+                self.reconnect(self.backoff);
+            }
+            Event::Page(Ok(MirrorResponse::Page(page))) => self.on_page(page)?,
+            Event::Page(Ok(MirrorResponse::Elsewhere { node, addr })) => {
+                self.replicator.leader = Some((node, addr));
+                let why = "redirected to another node that holds the volume's records";
+                self.on_page_failed(Refusal::Unknown { why: why.into() })?;
+            }
+            Event::Page(Ok(_)) => return Err(unexpected()),
+            Event::Page(Err(refusal)) => self.on_page_failed(refusal)?,
+            Event::Copied(origin, copy) => {
+                self.replicator.copied.insert(copy.chunk);
+                self.on_chunk_stored(origin, copy);
+            }
+            Event::Chunk(origin, Ok(copy)) => self.on_chunk_stored(origin, copy),
+            Event::Chunk(origin, Err(FetchError::Remote(refusal, got))) => {
+                self.replicator.partial.insert(origin, got);
+                self.planner.failed(origin);
+                self.on_request_failed(refusal)?;
+            }
+            Event::Chunk(_, Err(FetchError::Local(refusal))) | Event::Applied(Err(refusal)) => return Err(refusal),
+            Event::Applied(Ok(())) => self.on_page_applied(),
+        }
+        Ok(())
+    }
+
+    fn on_page(&mut self, page: Page) -> Result<(), Refusal> {
+        let (mut wanted, saved_bytes) = self.replicator.wanted(self.transfer, &page, &mut self.sources)?;
+        if self.replicator.is_lazy {
+            self.sources.clear();
+            self.replicator.leave_at_source(std::mem::take(&mut wanted), &self.uploader)?;
+        }
+
+        let volume = self.replicator.volume;
+        tracing::debug!(%volume, deltas = page.deltas.len(), chunks = wanted.len(), "received a page");
+        self.planner.page(page.next.clone(), wanted);
+        self.pages.push_back(ReceivedPage { page, saved_bytes });
+        Ok(())
+    }
+
+    fn on_page_failed(&mut self, refusal: Refusal) -> Result<(), Refusal> {
+        self.planner.no_page();
+        self.prefetcher.clear();
+        self.on_request_failed(refusal)
+    }
+
+    fn on_chunk_stored(&mut self, origin: ChunkId, copy: Copy) {
+        self.sources.remove(&origin);
+        self.replicator.stored.insert(origin, copy);
+        self.planner.stored(origin);
+    }
+
+    fn on_page_applied(&mut self) {
+        for origin in self.pages.pop_front().into_iter().flat_map(|applied| origins_of(&applied.page)) {
+            // From now on, later pages find this chunk through the committed records.
+            if let Some(copy) = self.replicator.stored.remove(&origin) {
+                self.uploader.settle(copy.chunk);
+                self.replicator.copied.remove(&copy.chunk);
+            }
+        }
+
+        tracing::debug!(volume = %self.replicator.volume, left = self.pages.len(), "applied a page");
+        self.planner.laid();
+    }
+
+    /// Ends the transfer if the source refused the request. If the link failed, replaces the link.
+    fn on_request_failed(&mut self, refusal: Refusal) -> Result<(), Refusal> {
+        if !matches!(refusal, Refusal::Unknown { .. }) && self.link.as_ref().is_some_and(|link| !link.is_closed()) {
+            return Err(refusal);
+        }
+
+        // All requests on this link fail now, and are retried on the next one.
+        if let Some(link) = self.link.take() {
+            link.close();
+            self.planner.lost();
+            self.reconnect(INITIAL_BACKOFF);
+        }
+        Ok(())
     }
 }
 
