@@ -90,8 +90,8 @@ pub enum Command {
         /// The session's space.
         space: SpaceId,
     },
-    /// Records a client's promise not to reference its unreferenced chunks below a counter. The group enforces it from
-    /// now on.
+    /// Raises a client's watermark: its promise not to reference its unreferenced chunks below a counter. The group
+    /// enforces it from now on.
     NameNoneBelow {
         /// The session's client.
         client: ClientId,
@@ -159,7 +159,7 @@ pub enum Command {
     Step(Step),
     /// Allows later entries to use the features of this level. Never lowers the level.
     RaiseFeatureLevel(u32),
-    /// A checkpoint for comparing replicas. It changes no record; each replica temporarily retains its state at this
-    /// log position. The number identifies the checkpoint. Returns `Done`.
+    /// A marker entry, for comparing replicas. It changes no record; each replica temporarily retains its state at this
+    /// log position. The number identifies the marker. Returns `Done`.
     Mark(u64),
 }

@@ -3,6 +3,8 @@
 //! This crate uses no clock, disk, socket, thread or RNG. Time, ids and random numbers are part of the command, and
 //! records are read through [`view::View`]. Applying the same log to the same records therefore produces identical
 //! bytes on every replica and in the simulator.
+//!
+//! This crate is part of Weft's internals; programs should use `weft-client`.
 
 pub mod access;
 #[doc(hidden)]

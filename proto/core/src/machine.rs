@@ -465,8 +465,8 @@ pub enum ChunkState {
     },
     /// The chunk is unreferenced, but its uploader may still reference it.
     Open,
-    /// The chunk is unreferenced, and its uploader can no longer reference it: the session has ended or promised not
-    /// to. Its replicas may be deleted.
+    /// Orphaned: the chunk is unreferenced, and its uploader can no longer reference it, as the session has ended or
+    /// promised not to. Its replicas may be deleted.
     Abandoned,
     /// The group knows neither the chunk nor the uploader's session. Its replicas must be kept.
     Unknown,

@@ -59,7 +59,7 @@ pub(crate) struct Session {
     pub(crate) acked_below: Seq,
     /// Marks a tombstone: the session's requests are rejected permanently.
     pub(crate) ended: bool,
-    /// Chunks uploaded in this session with a lower counter can no longer gain their first reference.
+    /// The watermark: chunks uploaded in this session with a lower counter can no longer gain their first reference.
     pub(crate) named_below: u64,
     /// The user that opened the session and alone may use it; 0 in a plaintext cluster.
     pub(crate) owner: PrincipalId,

@@ -9,8 +9,8 @@ use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
 use tonic::Status;
 
-/// A message in two parts: everything before the contents of the bytes field `field`, and those. The field must be empty
-/// in `message`.
+/// A message in two parts: everything before the contents of the bytes field `field`, and those. The field must be
+/// empty in `message`.
 pub(crate) fn with_data(message: &impl Message, field: u32, data: Bytes) -> [Bytes; 2] {
     let mut fields = message.encode_to_vec();
     encode_key(field, WireType::LengthDelimited, &mut fields);

@@ -134,8 +134,9 @@ pub struct Export<'a, C> {
 }
 
 impl<'a, C: ImageCalls> Export<'a, C> {
-    /// Opens all groups at about the same time, under the random number `id`. With `flush`, the image has all that mounts
-    /// had acknowledged by then. The system group is last, so it knows every policy and release that the others name.
+    /// Opens all groups at about the same time, under the random number `id`. With `flush`, the image has all that
+    /// mounts had acknowledged by then. The system group is last, so it knows every policy and release that the others
+    /// name.
     ///
     /// # Errors
     /// A group does not answer.

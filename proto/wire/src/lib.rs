@@ -1,5 +1,7 @@
 //! Weft's wire protocol: the protobuf schema, the generated gRPC code, conversions to and from core types, and
 //! connections tuned for both small calls and chunks.
+//!
+//! This crate is part of Weft's internals; programs should use `weft-client`.
 
 pub mod convert;
 mod cork;

@@ -2,8 +2,8 @@
 //!
 //! Trust boundary: reading a file's extent map, committing data and truncating an open file are not checked here,
 //! because POSIX checks permissions at open and only the mount knows which files are open. Any holder of a session in a
-//! space is trusted to that extent, since capabilities do not cover individual files. In a guarded space, [`guard`] closes
-//! that gap.
+//! space is trusted to that extent, since capabilities do not cover individual files. In a guarded space, [`guard`]
+//! closes that gap.
 
 mod acl;
 

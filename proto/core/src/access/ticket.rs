@@ -1,5 +1,5 @@
-//! Chunk tickets: in a guarded space, the proof that a leader has shown a client an extent. The leader adds one to every
-//! extent map that it sends, and `weft-node` authenticates it as it does a capability.
+//! Chunk tickets: in a guarded space, the proof that a leader has shown a client an extent. The leader adds one to
+//! every extent map that it sends, and `weft-node` authenticates it as it does a capability.
 
 use bytes::{Buf, BufMut};
 

@@ -23,7 +23,7 @@ pub(super) struct OptionalFields {
 
 code_struct!(OptionalFields { soft_bytes, soft_inodes, nameless, origin, shown });
 
-/// Nearly every mutation writes the head, so the [`OptionalFields`] fields take a single byte when they all have their defaults.
+/// Nearly every mutation writes the head, so its [`OptionalFields`] take a single byte when all have their defaults.
 impl Code for Head {
     fn put(&self, out: &mut Writer) {
         let Head { space, epoch, next_ino, bytes, inodes, max_bytes, max_inodes, .. } = self;

@@ -1,4 +1,5 @@
-//! The versions that governors have erased. The records outlast the versions' paths, for the lineage of their dependents.
+//! The versions that governors have erased. The records outlast the versions' paths, for the lineage of their
+//! dependents.
 
 use std::ops::ControlFlow;
 

@@ -55,7 +55,7 @@ pub struct Grant {
     pub user: PrincipalId,
     /// The policy's name.
     pub policy: String,
-    /// In Unix seconds.
+    /// The expiry time, in Unix seconds.
     pub until: i64,
 }
 

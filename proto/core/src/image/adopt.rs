@@ -56,7 +56,8 @@ fn invalid(key: &[u8]) -> Refusal {
     Refusal::Invalid { why: format!("the image's record {key:02x?} is malformed") }
 }
 
-/// Applies a change of a space's record. A chunk's reference count must come before its extents, as it does in key order.
+/// Applies a change of a space's record. A chunk's reference count must come before its extents, as it does in key
+/// order.
 pub(super) fn space_record(out: &mut Overlay<'_>, key: Bytes, value: Option<Bytes>) -> Result<(), ViewError> {
     if keys::is_chunk(&key) {
         return reference_count(out, key, value);

@@ -62,7 +62,7 @@ pub struct Import {
     pub as_of: Timestamp,
     /// The time of the image that the cluster has.
     pub current: Option<Timestamp>,
-    /// When a client last asked for it to go on. A standby's next image then includes what mounts have not written back.
+    /// When a client last asked it to go on. A standby's next image then includes what mounts have not written back.
     pub wanted: Timestamp,
     /// Whether a standby fails over once it has applied its image.
     pub ends: bool,

@@ -1,7 +1,8 @@
 //! Images: a cluster's records in a form that another cluster can take over. Backups and standbys consist of them.
 //!
 //! An image has one [`Part`] for the cluster state and one for each space. Its records keep their keys, so volumes,
-//! snapshots and chunks keep their ids. Their values are *portable*: they name no placement group, and hold no key of a CA.
+//! snapshots and chunks keep their ids. Their values are *portable*: they name no placement group, and hold no key of a
+//! CA.
 //!
 //! The importing cluster stages what differs from its own records, and applies that only once all of it has arrived,
 //! chunks included ([`import`], [`intake`]). See `docs/internals/backup.md`.

@@ -133,8 +133,8 @@ pub enum MirrorRequest {
     ChunkByOrigin { volume: String, origin: ChunkId, len: u32, packs: bool },
     /// Asks for the volumes that the caller may read. The response is `Volumes`.
     Volumes,
-    /// Asks for the catalog entries of a volume after a directory, unless the page has the digest `have`. The response is
-    /// `Catalog`, or else `Done`.
+    /// Asks for the catalog entries of a volume after a directory, unless the page has the digest `have`. The response
+    /// is `Catalog`, or else `Done`.
     Catalog { volume: String, after: Ino, have: u64 },
     /// Asks for the definitions of the policies that apply in a volume. The response is `Policies`.
     Policies { volume: String },

@@ -2,8 +2,8 @@
 //! [locator](crate::storage::locator) that leads to the source.
 //!
 //! Invariants:
-//! - The source holds the snapshot that the mirror shows, and nothing else can outlive that hold: a lazy mirror is never
-//!   promoted, cloned or mirrored onwards.
+//! - The source holds the snapshot that the mirror shows, and nothing else can outlive that hold: a lazy mirror is
+//!   never promoted, cloned or mirrored onwards.
 //! - A snapshot is published only when the data of its kept paths is local.
 
 use std::collections::VecDeque;
@@ -53,7 +53,7 @@ pub struct Report {
     pub lag_s: u64,
     /// Its kept paths, in the snapshot that it shows.
     pub kept: Vec<KeptPath>,
-    /// Why it does not go on.
+    /// Its last error, while that persists.
     pub trouble: Option<String>,
 }
 

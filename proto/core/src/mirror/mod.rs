@@ -7,9 +7,9 @@
 //! consistent states ([`step`]).
 //!
 //! Invariants: a [`Delta`] describes a state in the later snapshot, not an operation, so repeating or reordering deltas
-//! gives the same result. An interrupted transfer can therefore resume from a [`DeltaCursor`] earlier than the last applied
-//! delta. A partial transfer is rolled back the same way, by applying deltas that describe the old state ([`step`],
-//! `Undo`); `promote` and `reverse` need nothing more.
+//! gives the same result. An interrupted transfer can therefore resume from a [`DeltaCursor`] earlier than the last
+//! applied delta. A partial transfer is rolled back the same way, by applying deltas that describe the old state
+//! ([`step`], `Undo`); `promote` and `reverse` need nothing more.
 //!
 //! A chunk from another site gets a local id, because ids are single-use and the rules for referencing and deleting
 //! chunks apply within one cluster. The mapping is kept for the chunk's lifetime ([`copies`]), so a chunk that is
@@ -88,7 +88,7 @@ pub struct DestinationState {
     pub site_name: String,
     /// The source volume's name.
     pub volume: String,
-    /// The schedule and bandwidth limit.
+    /// The mirror policy: schedule and bandwidth limit.
     pub terms: MirrorPolicy,
     /// The run state.
     pub state: State,

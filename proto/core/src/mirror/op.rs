@@ -37,7 +37,7 @@ pub enum MirrorOp {
         site_name: String,
         /// The source volume's name.
         volume: String,
-        /// The schedule and bandwidth limit.
+        /// The mirror policy: schedule and bandwidth limit.
         terms: MirrorPolicy,
         /// The name of the snapshot that preserves the current contents.
         keep: Name,

@@ -1,7 +1,8 @@
 //! Where the policies of a space apply, from feature level 6 on.
 //!
 //! Attaching a policy binds it twice: to a path, whatever is there now or in a snapshot, and to the directory, wherever
-//! that moves. The leader works out each new list ([`crate::access::guard::Edit`]), and the state machine only stores it.
+//! that moves. The leader works out each new list ([`crate::access::guard::Edit`]), and the state machine only stores
+//! it.
 
 use super::fail::Fail;
 use super::inode::Inode;

@@ -37,8 +37,8 @@ pub struct Piece {
     pub offset: u64,
     /// Number of bytes.
     pub len: u32,
-    /// XXH3 of the bytes. Detects concurrent changes. It need not be collision-resistant: a malicious writer could only
-    /// damage a file that it can write anyway.
+    /// The XXH3 checksum of the bytes. Detects concurrent changes. It need not be collision-resistant: a malicious
+    /// writer could only damage a file that it can write anyway.
     pub sum: u64,
 }
 

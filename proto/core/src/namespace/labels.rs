@@ -1,7 +1,8 @@
 //! Guarded spaces, and the policies that are attached in them.
 //!
-//! Below feature level 6, the space's record lists the directories with policies. From then on, [`super::bindings`] take
-//! their place. A directory has its policies as labels, and the root a flag, only for mirrors at sites below that level.
+//! Below feature level 6, the space's record lists the directories with policies. From then on, [`super::bindings`]
+//! take their place. A directory has its policies as labels, and the root a flag, only for mirrors at sites below that
+//! level.
 
 use super::bindings::{self, Bound};
 use super::fail::Fail;

@@ -107,8 +107,8 @@ pub enum Op {
     /// Guards the volume and its clones, for good. With a `policy`, also attaches it to a directory or detaches it.
     /// Governors only. `Done`.
     Label { dir: Ino, policy: Option<String>, attach: bool },
-    /// As [`Op::Lease`], in a volume with a quota: also adds up to `room` to the lease's reservation. Asking for no room
-    /// gives the reservation back. `Reserved`.
+    /// As [`Op::Lease`], in a volume with a quota: also adds up to `room` to the lease's reservation. Asking for no
+    /// room gives the reservation back. `Reserved`.
     Reserve { dir: Ino, numbers: u32, room: Room },
     /// As [`Op::CopyRange`], from a file in one of the volume's snapshots to the same offset of `target`. `Copied`.
     CopyFromSnapshot { epoch: crate::ids::Epoch, source: Ino, offset: u64, target: Ino, len: u64 },

@@ -106,7 +106,7 @@ pub enum Answer {
     Statfs(VolumeUse),
     /// To `Access`.
     Done,
-    /// To `Obstacle`.
+    /// To `Obstacle`: a conflicting lock, if there is one.
     Obstacle(Option<LockConflict>),
     /// To `Snapshots` and `Snapshot`.
     Snapshots {
@@ -119,7 +119,7 @@ pub enum Answer {
     Schedule(Schedule),
     /// To `Usage`.
     Usage(Box<Usage>),
-    /// To `OnlyIn`.
+    /// To `OnlyIn`: the bytes unique to the snapshot.
     OnlyIn {
         /// This page's share of the total.
         bytes: u64,

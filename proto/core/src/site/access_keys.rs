@@ -1,6 +1,7 @@
 //! Access keys, with which gateways authenticate users that have no certificate at hand.
 //!
-//! A request signature is an HMAC, so the secret itself is stored. A key is worthless once its user is revoked or expired.
+//! A request signature is an HMAC, so the secret itself is stored. A key is worthless once its user is revoked or
+//! expired.
 
 use super::apply::invalid;
 use super::key_terms::{self, KeyTerms};

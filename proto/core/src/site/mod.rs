@@ -62,7 +62,7 @@ pub enum SiteCommand {
         addr: String,
         /// Its current failure domain labels.
         labels: Labels,
-        /// The number of logs that it has discarded. A lower value than the recorded one is ignored.
+        /// Its log generation: how many logs it has discarded. A lower value than the recorded one is ignored.
         lost_logs: u32,
     },
     /// Changes the status of nodes. Returns `Done`.
@@ -273,7 +273,7 @@ pub struct Node {
     pub labels: Labels,
     /// Whether it is draining: it gets no new replicas, and its existing ones move to other nodes.
     pub draining: bool,
-    /// The number of corrupt Raft logs, including their votes, that this incarnation has discarded.
+    /// The log generation: the number of corrupt Raft logs, including their votes, that this incarnation has discarded.
     pub lost_logs: u32,
 }
 
@@ -386,7 +386,7 @@ pub enum MemberState {
     Away,
     /// Backfilling after being down or newly added: accepts new chunks, but lacks some older ones.
     Behind,
-    /// Draining out, or its disk accepts no writes: it stores and acknowledges no chunk at this epoch. Once it has
+    /// Draining, or its disk accepts no writes: it stores and acknowledges no chunk at this epoch. Once it has
     /// adopted the epoch it is removed, or starts backfilling when its disk accepts chunks again. Its existing chunks
     /// can still be read and deleted.
     Leaving,

@@ -1,4 +1,5 @@
-//! Keeps the numbers that people type from repeating after changes were lost: versions of releases, and access requests.
+//! Keeps the numbers that people type from repeating after changes were lost: versions of releases, and access
+//! requests.
 //!
 //! Unlike [ids](super::identities) they stay consecutive across ordinary starts, and skip only after a restore or an
 //! accepted loss.

@@ -1,7 +1,7 @@
 //! Deleted volumes that are kept for a while, so that a deletion can be undone.
 //!
-//! In the cluster map such a volume is `deleting` but not `ready` ([`Volume::is_retained`]), so released clients take it
-//! for deleted. Its group keeps its records until it is purged, which makes it `ready` again.
+//! In the cluster map such a volume is `deleting` but not `ready` ([`Volume::is_retained`]), so released clients take
+//! it for deleted. Its group keeps its records until it is purged, which makes it `ready` again.
 
 use super::apply::{invalid, volume_of_name};
 use super::records::{self, SiteHead};

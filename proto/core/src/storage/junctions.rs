@@ -1,7 +1,7 @@
 //! The directory in which sites appear: `/sites/SITE/VOLUME`.
 //!
-//! A subscribed volume is a junction to its lazy mirror. A volume of this site is a relative symbolic link to where it is
-//! attached, so that the permissions on the way to it apply, and the root volume makes no cycle.
+//! A subscribed volume is a junction to its lazy mirror. A volume of this site is a relative symbolic link to where it
+//! is attached, so that the permissions on the way to it apply, and the root volume makes no cycle.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::ControlFlow;
@@ -124,7 +124,8 @@ impl Tree<'_> {
         })
     }
 
-    /// Moves the volumes whose junctions it finds from `unplaced` to `links`. It searches breadth first, except `skipped`.
+    /// Moves the volumes whose junctions it finds from `unplaced` to `links`. It searches breadth first, except
+    /// `skipped`.
     fn find_junctions(
         &self,
         skipped: Ino,

@@ -27,7 +27,7 @@ pub struct LazyMirror {
     pub source: String,
     /// The source's id there, if a subscription made the mirror.
     pub subscribed: Option<VolumeId>,
-    /// The schedule that it starts with.
+    /// The mirror policy that it starts with.
     pub terms: MirrorPolicy,
     /// The most that each chunk server caches.
     pub cache_bytes: u64,
@@ -45,7 +45,7 @@ pub struct LazyMirror {
 pub struct Subscription {
     /// The site.
     pub site: SiteId,
-    /// The schedule of new mirrors.
+    /// The policy of new mirrors.
     pub terms: MirrorPolicy,
     /// The budget of their caches.
     pub cache_bytes: u64,

@@ -33,8 +33,8 @@ pub fn digest(entries: &Vec<CatalogEntry>) -> u64 {
     xxhash_rust::xxh3::xxh3_64(&codec::encode(entries))
 }
 
-/// The next dependents of versions in a slot, each with the version's directory. A page ends between two versions, and the
-/// last page is empty.
+/// The next dependents of versions in a slot, each with the version's directory. A page ends between two versions, and
+/// the last page is empty.
 ///
 /// # Errors
 /// The store failed.

@@ -18,7 +18,8 @@ pub enum StorageAsk {
     Directory,
     /// To the system group. The reply is the new `Directory`.
     Change(StorageCommand),
-    /// To any node: whether it can read and write a tier. With `is_new` it first writes the marker. The reply is `Done`.
+    /// To any node: whether it can read and write a tier. With `is_new` it first writes the marker. The reply is
+    /// `Done`.
     Probe { tier: Tier, is_new: bool },
     /// The reply is `Located`.
     Locate { space: SpaceId, chunk: ChunkId },
@@ -95,7 +96,7 @@ pub struct SubscriptionStatus {
     pub serial: u64,
     /// When it last answered, in Unix seconds; 0 if it has not since this leader began.
     pub heard: i64,
-    /// Why it does not.
+    /// The last error, while the site does not answer.
     pub trouble: Option<String>,
 }
 
@@ -113,7 +114,7 @@ pub struct StorageUsage {
     pub external_bytes: u64,
     /// Still to be moved in either direction, or to be freed.
     pub left_bytes: u64,
-    /// Why that does not go on.
+    /// The last error of that subscription, while it persists.
     pub trouble: Option<String>,
 }
 

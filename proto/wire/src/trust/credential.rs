@@ -31,7 +31,7 @@ pub enum CredentialError {
         /// The I/O error.
         source: io::Error,
     },
-    /// The file's permissions are too open.
+    /// The file is accessible to other users.
     #[error("credential {path} is accessible to other users (mode {mode:03o}): run chmod 600 {path}")]
     Open {
         /// The file's path.

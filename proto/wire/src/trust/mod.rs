@@ -65,7 +65,7 @@ pub enum Who {
     /// The connection is plaintext, without authentication.
     #[default]
     Plain,
-    /// Authentication failed, for this reason.
+    /// An unauthenticated peer, with the reason.
     Nobody(Arc<VerifyError>),
     /// The peer is authenticated under this name.
     Known(Arc<Name>),

@@ -95,7 +95,8 @@ pub struct Judge<'a> {
     pub withhold_data: bool,
 }
 
-/// Permissions for a call on an open file. As in NFS, the owner always passes, because it may have changed the mode since.
+/// Permissions for a call on an open file. As in NFS, the owner always passes, because it may have changed the mode
+/// since.
 fn may_use(cred: &Cred, inode: &Inode, mask: u8) -> bool {
     owns(cred, inode.uid) || verdict(cred, inode.into(), mask).is_allowed()
 }

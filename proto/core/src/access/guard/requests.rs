@@ -374,9 +374,9 @@ fn check_chunks(client: ClientId, op: &Op) -> Result<(), Refusal> {
     }
 }
 
-/// The state machine's part for a write-back item, which may name inodes that the leader has not seen yet: it stays below
-/// its leased directory, and writes only to files that its caller may write. Under a removal lease it only removes an entry
-/// of that directory, since what lies below may have other policies.
+/// The state machine's part for a write-back item, which may name inodes that the leader has not seen yet: it stays
+/// below its leased directory, and writes only to files that its caller may write. Under a removal lease it only
+/// removes an entry of that directory, since what lies below may have other policies.
 pub(crate) fn check_write_back(view: &dyn View, volume: VolumeId, item: &WriteBackItem) -> Result<(), Fail> {
     if lease::is_for_removal(view, volume, item.root)? {
         return if item.op.removes_from() == Some(item.root) { Ok(()) } else { Err(Refusal::Denied.into()) };

@@ -58,9 +58,9 @@ pub struct Target {
 /// An inode that differs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangedInode {
-    /// Before.
+    /// The attributes in the old state.
     pub was: Attr,
-    /// After.
+    /// The attributes in the new state.
     pub is: Attr,
     /// The directory in which it was last linked, or 0 if unknown. That link may be gone.
     pub dir: Ino,

@@ -9,7 +9,7 @@ use crate::site::{ClusterMap, Group, MemberState, Node, NodeStatus, Pg, PgMember
 pub struct Remaining {
     /// The number of placement groups of which it is a member.
     pub pgs: usize,
-    /// How many of these are moving: another server is backfilling them, or the node is leaving them.
+    /// How many of these are migrating: another server is backfilling them, or the node is their draining member.
     pub moving: usize,
     /// The metadata groups that are assigned a replica on it.
     pub groups: Vec<GroupId>,

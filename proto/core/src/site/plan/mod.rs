@@ -6,9 +6,9 @@
 //! member is marked as leaving only once the other serving members provide the full replication factor. The exception
 //! is a member whose disk accepts no chunks, which is marked as soon as the rest can acknowledge writes without it.
 //!
-//! `groups` adds metadata groups and places their replicas, and `leaders` chooses their leaders. For chunks, `members` advances the states of existing members, `repair` adds
-//! missing ones, and `rebalance` evens out load; `choice` has their selection rules. `drain` reports the progress of a
-//! node's drain.
+//! `groups` adds metadata groups and places their replicas, and `leaders` chooses their leaders. For chunks, `members`
+//! advances the states of existing members, `repair` adds missing ones, and `rebalance` evens out load; `choice` has
+//! their selection rules. `drain` reports the progress of a node's drain.
 
 mod choice;
 pub mod drain;
