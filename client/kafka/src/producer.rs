@@ -4,7 +4,10 @@
 //! each batch itself.
 
 mod link;
+mod partitioner;
 
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -28,26 +31,49 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
-/// Appends to one partition. Call [`Producer::close`] at the end.
+/// Appends to one partition, or to the partition of each key. Call [`Producer::close`] at the end.
 pub struct Producer {
     topics: Topics,
     topic: Topic,
-    partition: i32,
-    sequence: Sequence,
-    link: Option<Link>,
+    /// `None` if the keys choose it.
+    partition: Option<i32>,
+    id: i64,
+    /// The next sequence number, by partition.
+    sequences: HashMap<i32, i32>,
+    routes: Routes,
     /// An access key and its secret, created to log in to a gateway.
     key: Option<(String, String)>,
+}
+
+/// The ways to the partitions. After any failure all are dropped, since a change of gateways moves many partitions.
+#[derive(Default)]
+struct Routes {
+    /// By partition.
+    leaders: HashMap<i32, Member>,
+    /// By broker id.
+    links: HashMap<i32, Link>,
 }
 
 impl Producer {
     /// Checks that the user may write. The client of `topics` opens no second session from now on.
     pub async fn new(topics: Topics, name: &str, partition: i32) -> Result<Producer> {
+        Producer::open(topics, name, Some(partition)).await
+    }
+
+    /// As [`Producer::new`], but a record goes to the partition that Kafka's Java client gives its key: the murmur2
+    /// hash without its sign bit, modulo the number of partitions. One without a key goes to partition 0.
+    pub async fn by_key(topics: Topics, name: &str) -> Result<Producer> {
+        Producer::open(topics, name, None).await
+    }
+
+    async fn open(topics: Topics, name: &str, partition: Option<i32>) -> Result<Producer> {
         topics.fs.client().forbid_new_sessions();
         let topic = topics.open(name).await?;
-        topic.check_writable().and(topic.check_partition(partition))?;
+        topic.check_writable().and(topic.check_partition(partition.unwrap_or(0)))?;
         topics.check_access(name, WRITE).await?;
-        let sequence = Sequence { producer: rand::random_range(0..i64::MAX), epoch: 0, first: 0 };
-        Ok(Producer { topics, topic, partition, sequence, link: None, key: None })
+
+        let id = rand::random_range(0..i64::MAX);
+        Ok(Producer { topics, topic, partition, id, sequences: HashMap::new(), routes: Routes::default(), key: None })
     }
 
     /// Appends records without keys, once. Returns the offset of the first when they are durable.
@@ -60,25 +86,47 @@ impl Producer {
         &self.topic
     }
 
-    /// [`Producer::send`] with keys. Records that exceed `max.message.bytes` together go in several batches.
+    /// [`Producer::send`] with keys. Records of different partitions go in several batches, as do those that exceed
+    /// `max.message.bytes` together. After an error, some of the batches may be stored.
     pub async fn send_pairs(&mut self, pairs: &[Pair]) -> Result<i64> {
-        let batch = Batch::of_pairs(pairs, millis(SystemClock.now()), Some(self.sequence))?;
+        if let Some(partition) = self.partition {
+            return self.send_to(partition, pairs).await;
+        }
+
+        let (first_key, _) = pairs.first().ok_or_else(|| Error::new(Code::InvalidRecord, "there are no records"))?;
+        // Producers agree on a key's partition only if they all notice added ones.
+        let partitions = self.topics.open(&self.topic.name).await?.config.partitions;
+
+        let mut offsets = HashMap::new();
+        for (partition, share) in partitioner::split(pairs, partitions) {
+            let offset = self.send_to(partition, &share).await?;
+            offsets.insert(partition, offset);
+        }
+        Ok(offsets[&partitioner::partition_of(first_key.as_deref(), partitions)])
+    }
+
+    async fn send_to(&mut self, partition: i32, pairs: &[Pair]) -> Result<i64> {
+        let first = self.sequences.get(&partition).copied().unwrap_or(0);
+        let sequence = Sequence { producer: self.id, epoch: 0, first };
+        let batch = Batch::of_pairs(pairs, millis(SystemClock.now()), Some(sequence))?;
+
         match admit(&self.topic, batch.bytes().clone()) {
             Err(error) if error.code() == Code::MessageTooLarge && pairs.len() > 1 => {
                 let (front, back) = pairs.split_at(pairs.len() / 2);
-                let offset = Box::pin(self.send_pairs(front)).await?;
-                Box::pin(self.send_pairs(back)).await.map(|_| offset)
+                let offset = Box::pin(self.send_to(partition, front)).await?;
+                Box::pin(self.send_to(partition, back)).await.map(|_| offset)
             }
-            admitted => self.send_batch(admitted?).await,
+            admitted => self.send_batch(partition, admitted?).await,
         }
     }
 
-    async fn send_batch(&mut self, batch: Batch) -> Result<i64> {
+    async fn send_batch(&mut self, partition: i32, batch: Batch) -> Result<i64> {
         let deadline = Instant::now() + SEND_TIMEOUT;
         loop {
-            match self.attempt(&batch).await {
+            match self.attempt(partition, &batch).await {
                 Ok(offset) => {
-                    self.sequence.first = self.sequence.first.wrapping_add(batch.count) & i32::MAX;
+                    let next = self.sequences.entry(partition).or_insert(0);
+                    *next = next.wrapping_add(batch.count) & i32::MAX;
                     return Ok(offset);
                 }
                 Err(error) if Instant::now() >= deadline => return Err(error),
@@ -109,23 +157,30 @@ impl Producer {
         self.topics.open_latest(&self.topic.name).await.is_ok_and(|now| now.identity() == self.topic.identity())
     }
 
-    async fn attempt(&mut self, batch: &Batch) -> Result<i64> {
-        let mut link = match self.link.take() {
-            Some(link) => link,
-            None => match self.leader().await? {
-                Some(leader) => self.connect(&leader).await?,
-                None => return self.append(batch).await,
+    async fn attempt(&mut self, partition: i32, batch: &Batch) -> Result<i64> {
+        let mut routes = std::mem::take(&mut self.routes);
+        let leader: &Member = match routes.leaders.entry(partition) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(unknown) => match self.leader(partition).await? {
+                Some(leader) => unknown.insert(leader),
+                None => return self.append(partition, batch).await,
             },
         };
-        let offset = within(link.produce(&self.topic.name, self.partition, batch)).await??;
-        self.link = Some(link);
+
+        let link = match routes.links.entry(leader.id()) {
+            Entry::Occupied(open) => open.into_mut(),
+            Entry::Vacant(missing) => missing.insert(self.connect(leader).await?),
+        };
+
+        let offset = within(link.produce(&self.topic.name, partition, batch)).await??;
+        self.routes = routes;
         Ok(offset)
     }
 
-    async fn leader(&self) -> Result<Option<Member>> {
+    async fn leader(&self, partition: i32) -> Result<Option<Member>> {
         let path = format!("{}/{GATEWAYS}", self.topics.state_path().await?);
         let Some(dir) = found(Dir::open(&self.topics.fs, &path).await)? else { return Ok(None) };
-        Ok(Members::read(&dir, None).await?.leader(&self.topic.name, self.partition).map(|(_, member)| member.clone()))
+        Ok(Members::read(&dir, None).await?.leader(&self.topic.name, partition).map(|(_, member)| member.clone()))
     }
 
     async fn connect(&mut self, leader: &Member) -> Result<Link> {
@@ -150,8 +205,8 @@ impl Producer {
         Ok(link)
     }
 
-    async fn append(&self, batch: &Batch) -> Result<i64> {
-        let mut writer = Writer::open(self.topic.make_partition(self.partition).await?).await?;
+    async fn append(&self, partition: i32, batch: &Batch) -> Result<i64> {
+        let mut writer = Writer::open(self.topic.make_partition(partition).await?).await?;
         let appended = async {
             if self.topic.settings.upkeep_interval_ms().is_some() {
                 writer.keep_up(&self.topic.settings, SystemClock.now()).await?;

@@ -140,6 +140,31 @@ def test_a_running_consumer_skips_nothing_of_a_topic_that_is_made_again(gateway,
     assert client.fetched(client.send_fetch(1))[0] == 1 and client.fetched(client.send_fetch(0))[2] == [b"a", b"b"]
 
 
+def test_the_command_gives_a_key_the_partition_that_other_clients_do(gateway, name):
+    keys = [f"ké{n}" for n in range(12)]
+    weft("stream", "create", name, "--partitions", 2)
+    command = ["timeout", "120", "weft", "stream", "produce", name, "--key-separator", "="]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, encoding="utf-8") as running:
+        print(*(f"{key}=early" for key in keys), sep="\n", file=running.stdin, flush=True)
+        until(lambda: len(stored(name)) == len(keys))
+        weft("stream", "alter", name, "--partitions", 3)
+        print(*(f"{key}=command" for key in keys), sep="\n", file=running.stdin)
+    assert running.returncode == 0
+
+    producer = Producer(gateway.config | {"partitioner": "murmur2_random"})
+    for key in keys:
+        producer.produce(name, "client", key)
+    assert producer.flush(60) == 0
+    weft("stream", "produce", name, "--key-separator", "=", "--partition", 1, input=f"{keys[0]}=chosen\n")
+
+    records = stored(name)
+    placed = {value: {} for value in ("early", "command", "client", "chosen")}
+    for record in records:
+        placed[record["value"]][record["key"]] = record["partition"]
+    assert placed["command"] == placed["client"] and set(placed["client"].values()) == {0, 1, 2}
+    assert placed["chosen"] == {keys[0]: 1} and len(records) == 3 * len(keys) + 1
+
+
 def test_the_command_follows_new_partitions_and_a_rollback(name):
     streams = ("--streams", f"/{name}")
     weft("volume", "create", name)
@@ -151,8 +176,6 @@ def test_the_command_follows_new_partitions_and_a_rollback(name):
             weft("stream", "alter", "t", "--partitions", partition + 1, *streams)
             weft("stream", "produce", "t", "--partition", partition, *streams, input=f"{partition}\n")
             assert follower.stdout.readline() == f"{partition}\n"
-        with pytest.raises(subprocess.CalledProcessError):
-            weft("stream", "produce", "t", "--key-separator", "=", *streams, input="a=1\n")
 
         weft("snapshot", "rollback", f"{name}@empty")
         weft("stream", "produce", "t", *streams, input="again\n")

@@ -87,7 +87,7 @@ Examples:
     Produce {
         /// The topic's name
         topic: String,
-        /// The partition [default: 0]. Records with keys need it if the topic has several
+        /// The partition. Default: 0, or for a key the one that Kafka's Java client chooses (murmur2)
         #[arg(long, value_name = "N")]
         partition: Option<i32>,
         /// Each line is a key, this text, and a value. A line without a value is a tombstone. \t stands for a tab

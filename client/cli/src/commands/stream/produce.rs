@@ -22,8 +22,13 @@ pub(super) async fn run(
     separator: Option<String>,
     json: bool,
 ) -> Result<(), Failure> {
-    let partition = chosen.unwrap_or(0);
-    let producer = async { Producer::new(topics, topic, partition).await.doing("produce") };
+    let partition = if separator.is_some() { chosen } else { Some(chosen.unwrap_or(0)) };
+    let producer = async {
+        match partition {
+            Some(partition) => Producer::new(topics, topic, partition).await.doing("produce"),
+            None => Producer::by_key(topics, topic).await.doing("produce"),
+        }
+    };
     let mut producer = until_interrupted(producer).await?;
 
     let mut lines = Lines::new(tokio::io::stdin());
@@ -32,15 +37,6 @@ pub(super) async fn run(
         if separator.is_none() && producer.topic().settings().is_compacted() {
             let failure = Failure::usage(format!("topic {topic} is compacted, so each record needs a key"));
             return Err(failure.hint("give lines such as KEY=VALUE, and --key-separator ="));
-        }
-
-        if separator.is_some() && chosen.is_none() && producer.topic().config.partitions > 1 {
-            let failure = Failure::usage(format!(
-                "topic {topic} has several partitions, and clients differ in which one a key has"
-            ));
-            return Err(
-                failure.hint("give --partition; `weft stream consume --from-beginning --json` shows where a key is")
-            );
         }
 
         while let Some(values) = lines.next_batch().await? {
