@@ -3,6 +3,7 @@
 //! A live gateway does not give up its lock, so batches go to it if there is one. Otherwise the producer takes the lock for
 //! each batch itself.
 
+mod key;
 mod link;
 mod partitioner;
 
@@ -15,6 +16,7 @@ use tokio::time::{Instant, timeout_at};
 use weft_client::Refusal;
 use weft_client::env::{Clock, SystemClock};
 
+use self::key::TemporaryKey;
 use self::link::Link;
 use crate::Code;
 use crate::api::admit;
@@ -41,8 +43,7 @@ pub struct Producer {
     /// The next sequence number, by partition.
     sequences: HashMap<i32, i32>,
     routes: Routes,
-    /// An access key and its secret, created to log in to a gateway.
-    key: Option<(String, String)>,
+    key: Option<TemporaryKey>,
 }
 
 /// The ways to the partitions. After any failure all are dropped, since a change of gateways moves many partitions.
@@ -145,8 +146,8 @@ impl Producer {
 
     /// Revokes the access key, if one was needed.
     pub async fn close(self) -> Result<()> {
-        let Some((key, _)) = self.key else { return Ok(()) };
-        match self.topics.fs.client().revoke_access_key(&key).await {
+        let Some(key) = self.key else { return Ok(()) };
+        match self.topics.fs.client().revoke_access_key(&key.id).await {
             Err(error) if error.refusal() != Some(&Refusal::NoEntry) => Err(error.into()),
             _ => Ok(()),
         }
@@ -190,18 +191,17 @@ impl Producer {
             return Ok(link);
         }
 
-        if let Some((key, secret)) = &self.key {
-            match within(link.log_in(key, secret)).await? {
-                Ok(()) => return Ok(link),
-                // The key has ended with the sign-in that made it.
-                Err(_) if fs.client().federated_ids().is_some() => link = within(Link::connect(leader)).await?,
-                Err(code) => return Err(code.into()),
+        if let Some(key) = &self.key {
+            let Err(refusal) = within(link.log_in(&key.id, &key.secret)).await? else { return Ok(link) };
+            if !key.needs_renewal(refusal, SystemClock.now().secs) {
+                return Err(key.refused(refusal));
             }
+            // A gateway closes the connection after a refusal.
+            link = within(Link::connect(leader)).await?;
         }
 
-        let (key, secret) = fs.client().create_access_key(fs.cred(), None).await?;
-        let (key, secret) = self.key.insert((key.id, secret));
-        within(link.log_in(key, secret)).await??;
+        let key = self.key.insert(TemporaryKey::create(fs).await?);
+        within(link.log_in(&key.id, &key.secret)).await?.map_err(|refusal| key.refused(refusal))?;
         Ok(link)
     }
 
