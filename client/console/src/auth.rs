@@ -79,7 +79,8 @@ pub(crate) async fn guard(State(app): State<App>, request: Request, next: Next) 
 /// Finds the request's user, and puts its page into the frame.
 pub(crate) async fn require_user(State(app): State<App>, request: Request, next: Next) -> Response {
     let query = Query::<Fields>::try_from_uri(request.uri()).map(|query| query.0).unwrap_or_default();
-    if let (SignIn::Token(token), Some(given)) = (&app.options.sign_in, query.get("token"))
+    if let SignIn::Token(token) = &app.options.sign_in
+        && let Some(given) = query.get("token")
         && is_same(token, given)
     {
         let session = app.sessions.begin(new_token(), holder(&app.own, None).await);
@@ -137,10 +138,12 @@ async fn find_user(app: &App, headers: &HeaderMap, patience: Duration) -> Option
     let Some((identities, key)) = app.identities.as_ref().zip(session.key.as_ref()) else {
         return Some(User { session, fs: Some(app.own.clone()), notice: Arc::default(), _caller: None });
     };
+
     let caller = match timeout(patience, identities.caller(key)).await {
         Ok(Err(error)) if is_rejection(&error) => return None,
         caller => caller.ok().and_then(Result::ok),
     };
+
     let fs = caller.as_ref().map(|caller| caller.fs.clone());
     Some(User { session, fs, notice: Arc::default(), _caller: caller })
 }
@@ -182,6 +185,7 @@ async fn check_csrf(request: Request, token: &str) -> Result<Request, Error> {
             "the form is too large, or not from this session: reload the page, and try again",
         )
     };
+
     let (parts, body) = request.into_parts();
     let body =
         timeout(PAGE_TIMEOUT, to_bytes(body, MAX_FORM_BYTES)).await.ok().and_then(Result::ok).ok_or_else(refused)?;

@@ -61,7 +61,8 @@ pub(crate) fn lines(
 
 /// What a release was made from on its left, and what was made from it on its right.
 pub(crate) fn lineage(graphs: &[Graph]) -> Markup {
-    let (mut columns, mut nodes) = (BTreeMap::<&str, isize>::new(), BTreeMap::<&str, &Node>::new());
+    let mut columns = BTreeMap::<&str, isize>::new();
+    let mut nodes = BTreeMap::<&str, &Node>::new();
     for graph in graphs {
         let mut level = vec![graph.root.as_str()];
         let step = if graph.downstream { 1 } else { -1 };
@@ -83,7 +84,8 @@ pub(crate) fn lineage(graphs: &[Graph]) -> Markup {
         }
     }
 
-    let (first, mut rows) = (columns.values().copied().min().unwrap_or(0), BTreeMap::<isize, usize>::new());
+    let first = columns.values().copied().min().unwrap_or(0);
+    let mut rows = BTreeMap::<isize, usize>::new();
     let mut place = |column: isize| {
         let row = rows.entry(column).or_default();
         *row += 1;
@@ -99,7 +101,10 @@ pub(crate) fn lineage(graphs: &[Graph]) -> Markup {
         div.card.graph {
             svg width=(size.0) height=(size.1) aria-label="Lineage" {
                 @for (from, to) in edges {
-                    @let (x1, y1, x2, y2) = (from.0 + NODE.0, from.1 + NODE.1 / 2, to.0, to.1 + NODE.1 / 2);
+                    @let x1 = from.0 + NODE.0;
+                    @let y1 = from.1 + NODE.1 / 2;
+                    @let x2 = to.0;
+                    @let y2 = to.1 + NODE.1 / 2;
                     path d=(format!("M{x1} {y1}C{0} {y1} {0} {y2} {x2} {y2}m-6 -4l6 4l-6 4", (x1 + x2) / 2)) {}
                 }
                 @for (node, (x, y)) in places.iter().filter_map(|(id, at)| Some((nodes.get(id)?, at))) {

@@ -29,8 +29,12 @@ pub(crate) struct Monitor {
     topics: Mutex<BTreeMap<String, TopicSample>>,
 }
 
-/// A topic's records when a page last showed it, and its rate then.
-type TopicSample = (i64, Instant, Option<f64>);
+/// A topic when a page last showed it.
+struct TopicSample {
+    records: i64,
+    taken: Instant,
+    rate: Option<f64>,
+}
 
 impl Monitor {
     pub(crate) fn run<'a>(&'a self, client: &'a Client) -> BoxFuture<'a, ()> {
@@ -75,12 +79,12 @@ impl Monitor {
             topics.clear();
         }
 
-        let (before, then, rate) = topics.entry(topic.into()).or_insert((records, Instant::now(), None));
-        if then.elapsed() >= INTERVAL / 2 {
-            *rate = Some((records - *before).max(0) as f64 / then.elapsed().as_secs_f64());
-            (*before, *then) = (records, Instant::now());
+        let last = topics.entry(topic.into()).or_insert(TopicSample { records, taken: Instant::now(), rate: None });
+        if last.taken.elapsed() >= INTERVAL / 2 {
+            let rate = (records - last.records).max(0) as f64 / last.taken.elapsed().as_secs_f64();
+            *last = TopicSample { records, taken: Instant::now(), rate: Some(rate) };
         }
-        *rate
+        last.rate
     }
 }
 

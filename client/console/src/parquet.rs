@@ -35,11 +35,12 @@ enum Message {
 
 pub(crate) async fn rows(file: &mut File, size: u64) -> Result<Vec<Vec<String>>, String> {
     let _turn = DECODERS.acquire().await;
-    let converse = async {
+    let run_decoder = async {
         let mut command = tokio::process::Command::new("/proc/self/exe");
         command.args([ARGUMENT, &size.to_string()]).env_clear().kill_on_drop(true);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
-        let (mut input, output) = child.stdin.take().zip(child.stdout.take()).expect("both are piped");
+        let mut input = child.stdin.take().expect("it is piped");
+        let output = child.stdout.take().expect("it is piped");
 
         let mut lines = BufReader::new(output).lines();
         let mut left = MAX_READ_BYTES;
@@ -59,7 +60,7 @@ pub(crate) async fn rows(file: &mut File, size: u64) -> Result<Vec<Vec<String>>,
         }
         io::Result::Ok(Err("it is damaged, or its first rows need too much memory".into()))
     };
-    converse.await.map_err(|error| error.to_string())?
+    run_decoder.await.map_err(|error| error.to_string())?
 }
 
 /// Runs the decoder if this process was started as one.

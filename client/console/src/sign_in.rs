@@ -40,6 +40,7 @@ pub(crate) fn page(app: &App, headers: &HeaderMap, next: &str, failure: Option<E
     // The provider returns to the console's public address, which must therefore hold the attempt's cookie.
     let base = if app.platform.url.is_some() { app.url(headers) } else { String::new() };
     let link = format!("{base}{}?next={}", sso::BEGIN, urlencoding::encode(local(next)));
+
     let body = html! {
         h1 { "Sign in to Weft" }
         @if let Some(error) = failure { (layout::banner(&Err(error.message))) }
@@ -53,6 +54,7 @@ pub(crate) fn page(app: &App, headers: &HeaderMap, next: &str, failure: Option<E
             p { "Open the link that " code { "weft ui" } " printed. It has the token that signs you in." }
         }
     };
+
     let document = layout::document("Sign in", html! { main.sign-in { (body) } });
     (status, app.cookies.set(Cookie::Csrf, &csrf), document).into_response()
 }
@@ -123,6 +125,7 @@ async fn open_session(app: &App, identities: &Identities, key: &str, secret: &st
 pub(crate) async fn sign_out(State(app): State<App>, Extension(user): Extension<User>, headers: HeaderMap) -> Response {
     user.session.end();
     let cookie = AppendHeaders(app.cookies.clear(Cookie::Session));
+
     if revoke(&user).await {
         return (cookie, Redirect::to("/sign-in")).into_response();
     }
@@ -135,6 +138,7 @@ pub(crate) async fn sign_out(State(app): State<App>, Extension(user): Extension<
 async fn revoke(user: &User) -> bool {
     let Some((key, _)) = parse_stored_id(&user.session.id) else { return true };
     let Some(fs) = &user.fs else { return false };
+
     match timeout(PAGE_TIMEOUT / 2, fs.client().revoke_access_key(key)).await {
         Ok(Err(error)) => error.refusal() == Some(&Refusal::NoEntry),
         revoked => revoked.is_ok(),

@@ -38,6 +38,7 @@ pub(crate) async fn begin(State(app): State<App>, headers: HeaderMap, Query(form
     let next = if form.next.len() <= MAX_NEXT_BYTES { local(&form.next) } else { "/" };
     let begin = async {
         let (url, attempt) = provider(&app)?.begin(redirect_uri(&app, &headers)?).await?;
+
         let state = attempt.state.clone();
         let pending = serde_json::to_string(&Pending { attempt, next: next.into() }).expect("it has only text");
         Ok((app.cookies.set(Cookie::Attempt(&state), &pending), Redirect::to(url.as_str())))
@@ -62,10 +63,12 @@ pub(crate) async fn finish(State(app): State<App>, headers: HeaderMap, Query(cal
         let (session, secret) = in_time(app.own.client().sign_in_for_session(person)).await?;
         Ok(stored_id(&session.key.id, &secret))
     };
+
     let response = match finish.await {
         Ok(id) => (app.cookies.set(Cookie::Session, &id), Redirect::to(local(&next))).into_response(),
         Err(error) => sign_in::page(&app, &headers, &next, Some(logged(error))),
     };
+
     (AppendHeaders(app.cookies.clear(Cookie::Attempt(&state))), response).into_response()
 }
 
@@ -92,6 +95,7 @@ pub(crate) async fn poll_login(
 
         let poll = serde_json::from_slice(&body).ok().filter(|poll: &Poll| !poll.public_key.is_empty());
         let poll = poll.ok_or_else(|| Error::new(StatusCode::BAD_REQUEST, "the request is malformed"))?;
+
         let person = match provider(&app)?.poll_device(&poll.device_code).await? {
             DevicePoll::Done(person) => person,
             DevicePoll::SlowDown => return Ok(Progress::SlowDown),
@@ -101,6 +105,7 @@ pub(crate) async fn poll_login(
         let client = app.own.client();
         let (user, certificate) = in_time(client.sign_in_for_certificate(*person, &poll.public_key)).await?;
         let map = in_time(client.refresh_map()).await?;
+
         let mut admission = Admission::new(user, certificate, &map);
         admission.endpoints = app.endpoints(&headers);
         Ok(Progress::Done(Box::new(admission)))

@@ -42,6 +42,7 @@ impl Endpoints {
         let mlflow = [("MLFLOW_TRACKING_USERNAME", key), ("MLFLOW_TRACKING_PASSWORD", secret)];
         let token = format!("{key}:{secret}");
         let hub = [("HF_TOKEN", token.as_str()), ("HF_HUB_DISABLE_XET", "1")];
+
         [
             exports("S3", "AWS_ENDPOINT_URL", self.s3.clone(), &s3),
             exports("MLflow", "MLFLOW_TRACKING_URI", below_api("mlflow"), &mlflow),

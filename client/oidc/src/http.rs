@@ -58,6 +58,7 @@ impl Http {
         if is_loopback(server) {
             builder = builder.no_proxy();
         }
+
         let authorities = ca.map(read_authorities).transpose()?.unwrap_or_default();
         // A machine without any CAs can still reach a server that needs none.
         builder = match server.scheme() {
@@ -80,6 +81,7 @@ impl Http {
     pub(crate) async fn send(&self, request: RequestBuilder) -> Result<Reply> {
         let request = request.header(ACCEPT, "application/json").build();
         let request = request.map_err(|error| Error::Config(format!("prepare a request: {}", causes(&error))))?;
+
         let url = request.url().clone();
         let unavailable = |why| Error::Unavailable { url: url.to_string(), why };
         let failed = |error| unavailable(self.explain(&error));

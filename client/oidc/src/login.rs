@@ -156,6 +156,7 @@ impl Gateway {
     pub async fn wait(&self, code: &DeviceCode, public_key: &[u8]) -> Result<Admission> {
         let poll = Poll { device_code: code.device_code.clone(), public_key: public_key.into() };
         let poll = serde_json::to_string(&poll).expect("it has only text and numbers");
+
         let deadline = Instant::now() + Duration::from_secs(code.expires_in.min(MAX_WAIT_S));
         let mut interval_s = code.interval.unwrap_or(INTERVAL_S).clamp(1, MAX_WAIT_S);
         let mut failures = 0;
@@ -164,6 +165,7 @@ impl Gateway {
             tokio::time::sleep(Duration::from_secs(interval_s)).await;
             let progress = self.post(POLL, poll.clone()).await;
             failures = if progress.is_ok() { 0 } else { failures + 1 };
+
             match progress {
                 Ok(Progress::Pending) => {}
                 Ok(Progress::SlowDown) => interval_s += INTERVAL_S,
@@ -172,12 +174,14 @@ impl Gateway {
                 Err(error) => return Err(error),
             }
         }
+
         Err(Error::Denied("the code has expired: run `weft login` again".into()))
     }
 
     async fn post<T: DeserializeOwned>(&self, route: &str, body: String) -> Result<T> {
         let url = self.url.join(route).map_err(|error| Error::Config(format!("{}: {error}", self.url)))?;
         let reply = self.http.send(self.http.post(&url, "application/json", body)).await?;
+
         if let Ok(Failure { error }) = serde_json::from_slice(&reply.body) {
             return Err(Error::Denied(error.replace(char::is_control, " ")));
         }

@@ -65,6 +65,7 @@ impl FromStr for Rule {
         let Some((value, name)) = parts.filter(|(value, _)| !value.is_empty()) else {
             return Err(Error::Config("expected VALUE=NAME, such as 'Data Science=analysts'".into()));
         };
+
         if name.is_empty() || name.len() > MAX_NAME_BYTES || !name.chars().all(is_name_letter) {
             return Err(Error::Config(format!("{name:?} is not a name: use 1 to 64 letters, digits, `.`, `_` or `-`")));
         }
@@ -126,6 +127,7 @@ impl Mapping {
     pub(crate) fn apply(&self, issuer: &str, claims: &Claims) -> Result<SignIn> {
         let subject = text(claims, "sub").ok_or_else(|| Error::Token("it has no subject".into()))?;
         let groups = values(claims, &self.groups_claim);
+
         self.check_complete(claims)?;
         if !self.required.is_empty() && !self.required.iter().any(|value| groups.contains(value)) {
             let why = match find(claims, &self.groups_claim) {

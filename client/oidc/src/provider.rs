@@ -146,6 +146,7 @@ impl Provider {
             CoreClient::new(ClientId::new(self.config.client_id.clone()), known.issuer.clone(), known.keys.clone())
                 .set_auth_uri(AuthUrl::from_url(known.authorization.clone()))
                 .set_redirect_uri(RedirectUrl::from_url(redirect.clone()));
+
         let (url, state, nonce) = client
             .authorize_url(CoreAuthenticationFlow::AuthorizationCode, CsrfToken::new_random, Nonce::new_random)
             .add_scopes(self.scopes(&known).into_iter().map(Scope::new))
@@ -268,6 +269,7 @@ impl Provider {
         let id_token = tokens.id_token.ok_or_else(|| {
             Error::Config("the identity provider sent no ID token: allow the scope `openid` for this client".into())
         })?;
+
         let expected = Expected { issuer: &known.issuer, client_id: &self.config.client_id, nonce };
         let mut claims = match token::verify(&id_token, &known.keys, &expected) {
             // The provider may have rotated its keys.
@@ -289,6 +291,7 @@ impl Provider {
                 claims.entry(name).or_insert(value);
             }
         }
+
         mapping.apply(known.issuer.as_str(), &claims).inspect_err(|_| {
             tracing::warn!(claims = mapping.describe(&claims), "the mapping does not admit a person");
         })

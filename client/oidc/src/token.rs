@@ -52,6 +52,7 @@ pub(crate) fn verify(text: &str, keys: &CoreJsonWebKeySet, expected: &Expected<'
     let verifier = CoreIdTokenVerifier::new_public_client(client.clone(), expected.issuer.clone(), keys.clone())
         .set_allowed_algs(ALGORITHMS)
         .set_other_audience_verifier_fn(|_| true);
+
     let verified = match expected.nonce {
         Some(nonce) => token.claims(&verifier, &Nonce::new(nonce.into())),
         None => token.claims(&verifier, |_: Option<&Nonce>| Ok(())),
@@ -65,6 +66,7 @@ pub(crate) fn verify(text: &str, keys: &CoreJsonWebKeySet, expected: &Expected<'
     if verified.authorized_party().map_or(verified.audiences().len() > 1, |party| *party != client) {
         return Err(refuse("it names this client as an audience, but was issued to another".into()));
     }
+
     payload(text).ok_or_else(|| refuse("its claims are malformed".into()))
 }
 

@@ -19,12 +19,17 @@ use crate::output;
 /// A gateway that is connected and listening.
 pub(crate) struct Gateway {
     pub(crate) fs: Fs,
-    /// With the connection for its own work in buckets.
-    pub(crate) s3: Option<Service<(weft_s3::Options, Fs)>>,
+    pub(crate) s3: Option<Service<S3>>,
     pub(crate) kafka: Option<Service<weft_kafka::Gateway>>,
     pub(crate) ui: Option<Service<weft_console::Options>>,
     pub(crate) api: Option<Service<Api>>,
     platform: Platform,
+}
+
+pub(crate) struct S3 {
+    options: weft_s3::Options,
+    /// For its own work in buckets.
+    own: Fs,
 }
 
 /// MLflow and the Hub. They have connections of their own, which cache nothing.
@@ -110,8 +115,8 @@ impl Gateway {
     /// Serves until `stop` completes, and finishes the requests in flight.
     pub(crate) async fn serve(self, stop: impl Future<Output = ()>) -> Result<(), Failure> {
         let stop = stop.shared();
-        let own = self.s3.as_ref().map(|s3| s3.server.1.clone());
-        let s3 = self.s3.map(|Service { listener, server: (options, own), .. }| {
+        let own = self.s3.as_ref().map(|s3| s3.server.own.clone());
+        let s3 = self.s3.map(|Service { listener, server: S3 { options, own }, .. }| {
             weft_s3::serve_with(self.fs.clone(), own, listener, options, stop.clone())
         });
 
@@ -163,7 +168,7 @@ async fn start_s3(
     args: &GatewayArgs,
     tls: Option<Certificate>,
     connector: &Connector,
-) -> Result<Service<(weft_s3::Options, Fs)>, Failure> {
+) -> Result<Service<S3>, Failure> {
     let buckets = args.buckets.clone();
     let domain = args.s3_domain.clone();
     let tls = tls.map(|tls| tls.server_config());
@@ -177,7 +182,7 @@ async fn start_s3(
     own.act_as_gateway();
 
     let options = weft_s3::Options { buckets, domain, tls, upload_expiry: args.upload_expiry, connect };
-    Ok(Service { address, listener, server: (options, Fs::new(own, process_cred())) })
+    Ok(Service { address, listener, server: S3 { options, own: Fs::new(own, process_cred()) } })
 }
 
 fn start_ui(

@@ -62,7 +62,11 @@ async fn serve_all(site: &mut DevCluster, interrupts: &mut Interrupts, args: &De
     output::line(set_up)?;
 
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-    let cluster = async { (serve(site, interrupts, args.mount.as_deref()).await, drop(stop)).0 };
+    let cluster = async {
+        let served = serve(site, interrupts, args.mount.as_deref()).await;
+        drop(stop);
+        served
+    };
     let (served, closed) = tokio::join!(cluster, gateway.serve(async { drop(stopped.await) }));
     served.and(closed)
 }

@@ -77,10 +77,11 @@ impl Record {
         let doing = format!("write {}", dir.join(FILE).display());
         let mut text = serde_json::to_string_pretty(self).map_err(|error| Failure::new(format!("{doing}: {error}")))?;
         text.push('\n');
-        let half = dir.join(format!(".{FILE}.half"));
-        let mut file = std::fs::File::create(&half).doing(&doing)?;
+
+        let temporary = dir.join(format!(".{FILE}.half"));
+        let mut file = std::fs::File::create(&temporary).doing(&doing)?;
         file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).doing(&doing)?;
-        std::fs::rename(&half, dir.join(FILE)).doing(&doing)
+        std::fs::rename(&temporary, dir.join(FILE)).doing(&doing)
     }
 }
 

@@ -30,7 +30,8 @@ async fn state_for(app: &App, user: &User) -> (ClusterState, bool) {
             seen = client.volumes().await?;
             match client.whoami().await? {
                 Whoami::User(user) if user.is_cluster_admin() => {
-                    (is_admin, state.users) = (true, client.users().await?)
+                    state.users = client.users().await?;
+                    is_admin = true;
                 }
                 whoami => is_admin = whoami == Whoami::Plain,
             }
@@ -127,7 +128,8 @@ pub(crate) async fn nodes(State(app): State<App>, Extension(user): Extension<Use
             th scope="row" { "Node " (node.id.0) br; span.muted { (node.addr) } }
             td { (status(&state, node)) }
             @if let Some(report) = state.reports.get(&node.id) {
-                @let (repair, leads) = (report.chunk_health, report.groups.iter().filter(|group| group.leader));
+                @let repair = report.chunk_health;
+                @let leads = report.groups.iter().filter(|group| group.leader);
                 td { (usage(report.total_bytes.saturating_sub(report.free_bytes), report.total_bytes)) }
                 td { (report.version) }
                 td { (millis(report.uptime_ms)) }

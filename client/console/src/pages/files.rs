@@ -37,14 +37,14 @@ fn breadcrumbs(path: &Path) -> Markup {
 
 pub(crate) async fn browse(Extension(user): Extension<User>, Extension(fs): Extension<Fs>, uri: Uri) -> Result {
     let path = path_of(&uri);
-    let found = fs.locate(&path).await?;
-    let content = match found.found.kind {
+    let resolved = fs.locate(&path).await?;
+    let content = match resolved.found.kind {
         Kind::Directory => {
-            listing(&fs, &path, &found, uri.query().and_then(|query| query.strip_prefix("after="))).await?
+            listing(&fs, &path, &resolved, uri.query().and_then(|query| query.strip_prefix("after="))).await?
         }
         _ => html! {
             p.row {
-                span { (bytes(found.found.size)) ", changed " (time(found.found.mtime.secs)) }
+                span { (bytes(resolved.found.size)) ", changed " (time(resolved.found.mtime.secs)) }
                 a.button href={ (url("/raw", &path)) "?download" } { "Download" }
             }
             (preview::render(&fs, &path).await?)
@@ -52,18 +52,20 @@ pub(crate) async fn browse(Extension(user): Extension<User>, Extension(fs): Exte
     };
 
     let title = path.file_name().map_or("Files".into(), OsStr::to_string_lossy);
-    let is_in_snapshot = !found.volume.is_live() && !found.volume.is_snapshot_dir();
-    let body = html! { (breadcrumbs(&path)) @if is_in_snapshot { (restore_form(&user, &found)) } (content) };
+    let is_in_snapshot = !resolved.volume.is_live() && !resolved.volume.is_snapshot_dir();
+    let body = html! { (breadcrumbs(&path)) @if is_in_snapshot { (restore_form(&user, &resolved)) } (content) };
     Ok(Page::new("/files/", title, body))
 }
 
-fn restore_form(user: &User, found: &Resolved) -> Markup {
+fn restore_form(user: &User, resolved: &Resolved) -> Markup {
     html! {
         form.row method="post" {
             (csrf(&user.session))
             label { "Restore to" input name="to" placeholder="its own path"; }
             label { input type="checkbox" name="overwrite"; " Replace changed files" }
-            button.primary { "Restore this " @if found.found.kind == Kind::Directory { "directory" } @else { "file" } }
+            button.primary {
+                "Restore this " @if resolved.found.kind == Kind::Directory { "directory" } @else { "file" }
+            }
         }
     }
 }

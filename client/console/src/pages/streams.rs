@@ -97,7 +97,8 @@ async fn latest(topic: &Topic, partition: i32) -> weft_kafka::Result<Vec<(i64, [
     };
 
     while let Some(slice) = reader.locate(next, READ_BYTES).await?.filter(|_| next < offsets.end) {
-        let (mut batches, first) = (slice.read().await?, next);
+        let mut batches = slice.read().await?;
+        let first = next;
         while let Some(batch) = Batch::take(&mut batches)? {
             for record in records::decode(&batch)? {
                 let record = record?;
@@ -128,7 +129,9 @@ pub(crate) async fn show(State(app): State<App>, Extension(fs): Extension<Fs>, P
     }
     records.sort_by_key(|(time_ms, _)| *time_ms);
 
-    let (status, groups) = (status::topic(&topic).await?, groups(&status::groups(&topics).await?, Some(&name)));
+    let status = status::topic(&topic).await?;
+    let groups = groups(&status::groups(&topics).await?, Some(&name));
+
     let rows = html! {
         @for (time_ms, [partition, offset, key, value]) in records.iter().rev().take(LATEST) {
             tr {
