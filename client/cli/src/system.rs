@@ -2,9 +2,12 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd;
+use std::os::fd::AsFd;
 use std::path::Path;
 
+use rustix::fs::Mode;
+use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit, setsid};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use weft_client::Cred;
 
 /// Tunes glibc's allocator to retain large buffers. Messages of a megabyte or more are allocated constantly, and
@@ -40,14 +43,10 @@ pub(crate) fn tune_buffers(small: bool) {
 
 /// Raises the soft limit on open files to the hard limit: stores and connections need many.
 pub(crate) fn raise_open_files() {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: the pointer is to a live value of the right type, and both calls only read or fill it.
-    unsafe {
-        if libc::getrlimit(libc::RLIMIT_NOFILE, &mut limit) == 0 && limit.rlim_cur < limit.rlim_max {
-            limit.rlim_cur = limit.rlim_max;
-            // This fails only under unusual policies, and then the old limit stays.
-            libc::setrlimit(libc::RLIMIT_NOFILE, &limit);
-        }
+    let limit = getrlimit(Resource::Nofile);
+    if limit.current != limit.maximum {
+        // This fails only under unusual policies, and then the old limit stays.
+        let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
     }
 }
 
@@ -65,29 +64,21 @@ pub(crate) fn cred() -> Cred {
 /// Moves this process into the mount namespace that a file refers to. It must not have started threads yet.
 pub(crate) fn enter_mount_namespace(path: &Path) -> io::Result<()> {
     let namespace = File::open(path)?;
-    // SAFETY: setns takes no pointers, and the descriptor outlives the call.
-    if unsafe { libc::setns(namespace.as_raw_fd(), libc::CLONE_NEWNS) } != 0 {
-        return Err(io::Error::last_os_error());
-    }
-    Ok(())
+    move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Mount)).map_err(io::Error::from)
 }
 
 /// The umask of this process.
 pub(crate) fn umask() -> u16 {
-    // SAFETY: umask takes no pointers. This is called once, at the start of a command, so no other thread is creating
-    // files.
-    let mask = unsafe {
-        let mask = libc::umask(0o022);
-        libc::umask(mask);
-        mask
-    };
-    (mask & 0o777) as u16
+    // Reading it takes a change. This is called once, at the start of a command, so no other thread is creating files.
+    let mask = rustix::process::umask(Mode::from_raw_mode(0o022));
+    rustix::process::umask(mask);
+    (mask.as_raw_mode() & 0o777) as u16
 }
 
 /// Leaves the terminal's session, so that closing the terminal does not end this process.
 pub(crate) fn leave_session() {
-    // SAFETY: setsid has no preconditions. It fails only for the leader of a process group.
-    unsafe { libc::setsid() };
+    // It fails only for the leader of a process group.
+    let _ = setsid();
 }
 
 /// Whether SIGHUP is ignored, as `nohup` arranges.
@@ -104,10 +95,11 @@ pub(crate) fn cpus() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-/// Sends SIGTERM to a child process.
+/// Sends SIGTERM to a child process. It must not have been reaped, or its pid could have been reused.
 pub(crate) fn terminate(pid: u32) {
-    // SAFETY: kill takes no pointers. The child has not been reaped, so its pid cannot have been reused.
-    unsafe { libc::kill(pid as libc::pid_t, libc::SIGTERM) };
+    if let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) {
+        let _ = kill_process(pid, Signal::TERM);
+    }
 }
 
 #[cfg(test)]
