@@ -22,7 +22,7 @@ use crate::cookies::{Cookie, Notice};
 use crate::error::Error;
 use crate::layout::{self, Page};
 use crate::session::{Holder, Session, is_same, new_token, parse_stored_id};
-use crate::{App, MAX_FORM_BYTES, SignIn};
+use crate::{App, MAX_FORM_BYTES, SignIn, sign_in};
 
 const POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; \
     frame-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'";
@@ -83,17 +83,24 @@ pub(crate) async fn require_user(State(app): State<App>, request: Request, next:
         && let Some(given) = query.get("token")
         && is_same(token, given)
     {
-        let session = app.sessions.begin(new_token(), holder(&app.own, None).await);
+        let session = app.sessions.begin(new_token(), own_holder(&app.own).await);
         let cookie = app.cookies.set(Cookie::Session, &session.id);
         return (cookie, Redirect::to(local(request.uri().path()))).into_response();
     }
 
     let patience = if matches!(request.uri().path(), "/" | "/nodes") { CHECK_TIMEOUT } else { PAGE_TIMEOUT };
-    let Some(user) = find_user(&app, request.headers(), patience).await else {
-        let wanted =
-            request.uri().path_and_query().filter(|_| request.method() == Method::GET && !query.contains_key("token"));
-        let next = urlencoding::encode(wanted.map_or("/", |wanted| wanted.as_str()));
-        return Redirect::to(&format!("/sign-in?next={next}")).into_response();
+    let found = find_user(&app, request.headers(), patience).await;
+    let user = match found {
+        Ok(Some(user)) => user,
+        Ok(None) => {
+            let wanted = urlencoding::encode(page_after_sign_in(&request, &query));
+            return Redirect::to(&format!("/sign-in?next={wanted}")).into_response();
+        }
+        // Without a redirect, a reload tries the same session again.
+        Err(cause) => {
+            let error = cluster_failure("check your session", cause);
+            return sign_in::page(&app, request.headers(), page_after_sign_in(&request, &query), Some(error));
+        }
     };
 
     let is_refresh = request.headers().contains_key("x-refresh");
@@ -125,53 +132,94 @@ pub(crate) async fn require_quorum(
     timeout(PAGE_TIMEOUT, next.run(request)).await.map_err(|_| Error::unavailable())
 }
 
-async fn find_user(app: &App, headers: &HeaderMap, patience: Duration) -> Option<User> {
-    let id = app.cookies.read(headers, Cookie::Session)?;
-    let session = match app.sessions.find(&id) {
-        Some(session) => session,
-        None => timeout(patience, restore(app, app.identities.as_ref()?, id)).await.ok()??,
-    };
+fn page_after_sign_in<'a>(request: &'a Request, query: &Fields) -> &'a str {
+    let can_repeat = request.method() == Method::GET && !query.contains_key("token");
+    request.uri().path_and_query().filter(|_| can_repeat).map_or("/", |wanted| wanted.as_str())
+}
+
+/// `None` if the request has no valid session, and an error if the cluster cannot tell.
+async fn find_user(app: &App, headers: &HeaderMap, patience: Duration) -> Result<Option<User>, Error> {
+    let Some(session) = find_session(app, headers, patience).await? else { return Ok(None) };
     if session.has_ended() {
-        return None;
+        return Ok(None);
     }
 
     let Some((identities, key)) = app.identities.as_ref().zip(session.key.as_ref()) else {
-        return Some(User { session, fs: Some(app.own.clone()), notice: Arc::default(), _caller: None });
+        return Ok(Some(User { session, fs: Some(app.own.clone()), notice: Arc::default(), _caller: None }));
     };
 
     let caller = match timeout(patience, identities.caller(key)).await {
-        Ok(Err(error)) if is_rejection(&error) => return None,
+        Ok(Err(error)) if is_invalid_key(&error) => return Ok(None),
+        Ok(Err(error)) if is_rejection(&error) => return Err(error.into()),
         caller => caller.ok().and_then(Result::ok),
     };
 
     let fs = caller.as_ref().map(|caller| caller.fs.clone());
-    Some(User { session, fs, notice: Arc::default(), _caller: caller })
+    Ok(Some(User { session, fs, notice: Arc::default(), _caller: caller }))
+}
+
+async fn find_session(app: &App, headers: &HeaderMap, patience: Duration) -> Result<Option<Arc<Session>>, Error> {
+    let Some(id) = app.cookies.read(headers, Cookie::Session) else { return Ok(None) };
+    if let Some(session) = app.sessions.find(&id) {
+        return Ok(Some(session));
+    }
+
+    let Some(identities) = &app.identities else { return Ok(None) };
+    match timeout(patience, restore(app, identities, id)).await {
+        Ok(Ok(session)) => Ok(session),
+        Ok(Err(error)) if is_invalid_key(&error) => Ok(None),
+        Ok(Err(error)) => Err(error.into()),
+        Err(_) => Err(Error::unavailable()),
+    }
 }
 
 /// Takes up a session that began at another gateway, or before a restart.
-async fn restore(app: &App, identities: &Identities, id: String) -> Option<Arc<Session>> {
-    let (key, secret) = parse_stored_id(&id)?;
-    identities.verify(key, secret.as_bytes()).await.ok()?;
-    identities.details(key).await.ok().filter(|details| details.is_session)?;
+async fn restore(app: &App, identities: &Identities, id: String) -> weft_client::Result<Option<Arc<Session>>> {
+    let Some((key, secret)) = parse_stored_id(&id) else { return Ok(None) };
+    identities.verify(key, secret.as_bytes()).await?;
+    if !identities.details(key).await?.is_session {
+        return Ok(None);
+    }
 
-    let holder = holder(&identities.caller(key).await.ok()?.fs, Some(key.into())).await;
-    Some(app.sessions.begin(id, holder))
+    let caller = identities.caller(key).await?;
+    let holder = holder(&caller.fs, Some(key.into())).await?;
+    Ok(Some(app.sessions.begin(id, holder)))
 }
 
-pub(crate) fn is_rejection(error: &weft_client::Error) -> bool {
-    matches!(
-        error.refusal(),
-        Some(Refusal::NoEntry | Refusal::Denied | Refusal::NotTrusted { .. } | Refusal::Invalid { .. })
-    )
+/// Whether the key is unknown, expired or revoked, or its secret is wrong.
+pub(crate) fn is_invalid_key(error: &weft_client::Error) -> bool {
+    error.refusal() == Some(&Refusal::NoEntry)
+}
+
+/// Whether the cluster has answered, and refuses the gateway or its user.
+fn is_rejection(error: &weft_client::Error) -> bool {
+    matches!(error.refusal(), Some(Refusal::Denied | Refusal::NotTrusted { .. } | Refusal::Invalid { .. }))
+}
+
+/// Logs a failure that is not the person's fault, and words it for them.
+pub(crate) fn cluster_failure(action: &str, cause: Error) -> Error {
+    tracing::warn!(action, why = cause.message, "the cluster failed a sign-in to the console");
+    Error::new(StatusCode::SERVICE_UNAVAILABLE, format!("the gateway could not {action}: {}", cause.message))
 }
 
 /// The user that `fs` acts as.
-pub(crate) async fn holder(fs: &Fs, key: Option<String>) -> Holder {
-    let uid = fs.cred().uid;
-    match timeout(PAGE_TIMEOUT / 2, fs.client().whoami()).await {
-        Ok(Ok(Whoami::User(user))) => Holder { key, is_admin: user.is_admin(), user: user.name },
-        _ => Holder { key, user: format!("uid {uid}"), is_admin: false },
+pub(crate) async fn holder(fs: &Fs, key: Option<String>) -> weft_client::Result<Holder> {
+    Ok(match fs.client().whoami().await? {
+        Whoami::User(user) => Holder { key, is_admin: user.is_admin(), user: user.name },
+        Whoami::Plain => holder_by_uid(fs, key),
+    })
+}
+
+/// The user of `weft ui`, which must open while the cluster is down too.
+async fn own_holder(fs: &Fs) -> Holder {
+    match timeout(PAGE_TIMEOUT / 2, holder(fs, None)).await {
+        Ok(Ok(own)) => own,
+        _ => holder_by_uid(fs, None),
     }
+}
+
+fn holder_by_uid(fs: &Fs, key: Option<String>) -> Holder {
+    Holder { key, user: format!("uid {}", fs.cred().uid), is_admin: false }
 }
 
 async fn check_csrf(request: Request, token: &str) -> Result<Request, Error> {

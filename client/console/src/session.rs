@@ -1,7 +1,7 @@
 //! The sessions that this console knows of, and the rate limit for sign-in attempts.
 //!
 //! A session is a hidden access key in the cluster, so this is only a cache. The exceptions, which exist only here, are
-//! those of `weft ui`, of a standby, and of a cluster below feature level 10.
+//! those of `weft ui`, of a standby, of a cluster below feature level 10, and of one that has just lost its quorum.
 
 use std::collections::HashMap;
 use std::net::IpAddr;

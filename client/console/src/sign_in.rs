@@ -1,6 +1,6 @@
 //! The page for signing in, signing in with an access key, and signing out.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use axum::Extension;
 use axum::extract::{Form, Query, State};
@@ -11,12 +11,15 @@ use serde::Deserialize;
 use tokio::time::timeout;
 use weft_client::{Identities, Refusal};
 
-use crate::auth::{PAGE_TIMEOUT, User, holder, is_rejection, local};
+use crate::auth::{PAGE_TIMEOUT, User, cluster_failure, holder, is_invalid_key, local};
 use crate::cookies::Cookie;
 use crate::error::Error;
 use crate::server::Peer;
 use crate::session::{self, is_same, new_token, parse_stored_id, stored_id};
 use crate::{App, layout, sso};
+
+/// How long the cluster may take to store a session. Without a quorum the client would retry for much longer.
+const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -88,10 +91,11 @@ pub(crate) async fn with_key(
 
         match timeout(PAGE_TIMEOUT / 2, open_session(&app, identities, form.key.trim(), form.secret.trim())).await {
             Ok(Ok(id)) => Ok(id),
-            Ok(Err(error)) if is_rejection(&error) => {
+            Ok(Err(error)) if is_invalid_key(&error) => {
                 Err(refused("the key or its secret is wrong, or the key has expired or was revoked"))
             }
-            _ => Err(Error::unavailable()),
+            Ok(Err(error)) => Err(cluster_failure("sign you in", error.into())),
+            Err(_) => Err(cluster_failure("sign you in", Error::unavailable())),
         }
     };
 
@@ -107,19 +111,36 @@ pub(crate) async fn with_key(
 /// Returns the session's cookie.
 async fn open_session(app: &App, identities: &Identities, key: &str, secret: &str) -> weft_client::Result<String> {
     identities.verify(key, secret.as_bytes()).await?;
-    let fs = identities.caller(key).await?.fs;
-    let mut holder = holder(&fs, Some(key.into())).await;
+    let caller = identities.caller(key).await?;
+    let mut holder = holder(&caller.fs, Some(key.into())).await?;
 
-    let id = match app.own.client().open_key_session(key, session::LIFETIME).await {
+    let stored = timeout(STORE_TIMEOUT, app.own.client().open_key_session(key, session::LIFETIME)).await;
+    let late = || weft_client::Error::from(Refusal::Unknown { why: "no quorum answered in time".into() });
+    let id = match stored.unwrap_or_else(|_| Err(late())) {
         Ok((stored, secret)) => {
             holder.key = Some(stored.key.id.clone());
             stored_id(&stored.key.id, &secret)
         }
-        Err(error) if error.refusal() == Some(&Refusal::NoEntry) => return Err(error),
-        // The cluster is too old, a standby or full, none of which must keep its operators out.
-        Err(_) => new_token(),
+        Err(error) if allows_session_in_memory(&error) => {
+            tracing::warn!(%error, key, "the cluster cannot store a session, which is kept in this gateway's memory");
+            new_token()
+        }
+        Err(error) => return Err(error),
     };
+
     Ok(app.sessions.begin(id, holder).id.clone())
+}
+
+/// Whether the cluster is too old, a standby or without a quorum, none of which may keep its operators out.
+fn allows_session_in_memory(error: &weft_client::Error) -> bool {
+    match error {
+        weft_client::Error::Unknown { .. } => true,
+        // A standby refuses a change to its keys as invalid, and so does a node that does not know the request.
+        weft_client::Error::Refused(refusal) => {
+            matches!(refusal, Refusal::UpgradeRequired { .. } | Refusal::Invalid { .. } | Refusal::Unknown { .. })
+        }
+        _ => false,
+    }
 }
 
 pub(crate) async fn sign_out(State(app): State<App>, Extension(user): Extension<User>, headers: HeaderMap) -> Response {
@@ -142,5 +163,29 @@ async fn revoke(user: &User) -> bool {
     match timeout(PAGE_TIMEOUT / 2, fs.client().revoke_access_key(key)).await {
         Ok(Err(error)) => error.refusal() == Some(&Refusal::NoEntry),
         revoked => revoked.is_ok(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_client::{Error, FeatureLevel, Refusal};
+
+    use super::allows_session_in_memory;
+
+    #[test]
+    fn a_session_stays_in_memory_only_on_an_old_cluster_a_standby_or_without_a_quorum() {
+        let old = Refusal::UpgradeRequired { needed: FeatureLevel::SIGN_IN, current: FeatureLevel::RELEASES };
+        let standby = Refusal::Invalid { why: "this cluster is a read-only standby".into() };
+        let no_quorum = Error::Unknown { waited_ms: 1, why: "no quorum answered in time".into() };
+        for error in [Error::from(old), Error::from(standby), no_quorum] {
+            assert!(allows_session_in_memory(&error), "{error}");
+        }
+
+        let untrusted = Refusal::NotTrusted { why: "the gateway is revoked".into() };
+        for refusal in [Refusal::NoEntry, Refusal::Denied, untrusted] {
+            let error = Error::from(refusal);
+            assert!(!allows_session_in_memory(&error), "{error}");
+        }
+        assert!(!allows_session_in_memory(&Error::Closed));
     }
 }

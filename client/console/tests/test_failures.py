@@ -3,10 +3,18 @@
 import os
 import signal
 
+import pytest
+from conftest import Server
 from playwright.sync_api import expect
 
 
-def test_failed_nodes_appear_without_a_reload(sign_in):
+@pytest.fixture
+def other_gateway():
+    with Server("gateway", "--ui", ":0") as server:
+        yield server
+
+
+def test_failed_nodes_appear_without_a_reload(sign_in, other_gateway):
     page, nodes = sign_in("admin"), [int(pid) for pid in os.environ["NODE_PIDS"].split()]
     page.on("dialog", lambda dialog: dialog.accept())
     page.goto("/nodes")
@@ -24,3 +32,7 @@ def test_failed_nodes_appear_without_a_reload(sign_in):
     assert page.goto("/nodes").ok and page.get_by_text("no answer").count() == 2
     page.goto("/")
     expect(verdict).to_contain_text("there is no quorum")
+
+    # This gateway has not seen the session, and must ask the cluster.
+    reply = page.request.get(other_gateway.url)
+    assert reply.status == 503 and "could not check your session: the cluster does not answer" in reply.text()
