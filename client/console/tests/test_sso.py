@@ -136,8 +136,8 @@ class Laptop:
     UID = 5
     GID = 60
 
-    def __init__(self):
-        self.home = pathlib.Path(tempfile.mkdtemp())
+    def __init__(self, home):
+        self.home = pathlib.Path(home)
         sh(f'cp -l "$(command -v weft)" {self.home} 2>/dev/null || cp "$(command -v weft)" {self.home}')
         os.chown(self.home, self.UID, self.GID)
 
@@ -164,6 +164,13 @@ class Laptop:
         said = process.communicate()[0]
         assert process.returncode == 0, said
         return said
+
+
+@pytest.fixture
+def laptop():
+    # Not `tmp_path`, whose parents are closed to other users.
+    with tempfile.TemporaryDirectory() as home:
+        yield Laptop(home)
 
 
 def succeeds(script, key):
@@ -227,9 +234,8 @@ def test_a_newcomer_gets_to_work_alone(provider, gateway, new_page):
     assert all(word in trail() for word in ("signed-in", "ada@corp.example", "access-key-created"))
 
 
-def test_a_laptop_logs_in_and_follows_the_groups(provider, gateway, new_page):
+def test_a_laptop_logs_in_and_follows_the_groups(provider, gateway, new_page, laptop):
     subject = provider.hire("bob", groups=RISK)
-    laptop = Laptop()
     assert "signed in as bob-" in laptop.log_in(new_page(), gateway.url, subject)
     assert laptop.run("weft cat /risk/loans/1/all.csv") == "id,amount\n"
     key = dict(re.findall(r"export (\w+)=(.*)", laptop.run("weft key create --for 30d --env")))
@@ -259,9 +265,8 @@ def test_a_laptop_logs_in_and_follows_the_groups(provider, gateway, new_page):
     assert list(laptop.home.glob(".config/weft/logins/*")) == []
 
 
-def test_a_person_who_leaves_loses_every_way_in(provider, gateway, new_page):
+def test_a_person_who_leaves_loses_every_way_in(provider, gateway, new_page, laptop):
     subject = provider.hire("eve", groups=RISK)
-    laptop = Laptop()
     page = new_page()
     with as_gateway("--oidc-lifetime", "40s") as brief:
         laptop.log_in(new_page(), brief.url, subject)
@@ -289,9 +294,8 @@ def test_a_person_who_leaves_loses_every_way_in(provider, gateway, new_page):
     assert "refused" in mount.communicate(timeout=60)[0]
 
 
-def test_programs_go_on_after_another_login(provider, gateway, new_page):
+def test_programs_go_on_after_another_login(provider, gateway, new_page, laptop):
     subject = provider.hire("pat")
-    laptop = Laptop()
     sh("weft stream create readings; weft mkdir -m 777 /scratch/pat")
     sh("mkdir m; weft mount --background m; chmod -R a+rwX m/streams/readings; weft unmount m")
     with as_gateway("--oidc-lifetime", "20s") as brief:
@@ -363,7 +367,7 @@ def test_a_namesake_is_another_user_and_administrators_decide(provider, new_page
     assert "weft login" in sh("! weft user renew $U 2>&1", U=names[1])
 
 
-def test_sessions_outlive_their_gateway_and_the_provider(provider, gateway, new_page):
+def test_sessions_outlive_their_gateway_and_the_provider(provider, gateway, new_page, laptop):
     page = new_page()
     with as_gateway() as first:
         name = sign_in(page, first.url, provider.hire("kim", groups=RISK))
@@ -379,7 +383,7 @@ def test_sessions_outlive_their_gateway_and_the_provider(provider, gateway, new_
             stranger = new_page()
             stranger.goto(f"{second.url}/sign-in/oidc")
             expect(stranger.get_by_role("alert")).to_contain_text(re.compile(f"{provider.url}.* is unavailable"))
-            assert "is unavailable" in Laptop().run(f"weft login {second.url}", succeeds=False)
+            assert "is unavailable" in laptop.run(f"weft login {second.url}", succeeds=False)
 
             cookies = page.context.cookies()
             page.get_by_role("button", name="Sign out").click()
@@ -418,9 +422,8 @@ def certificates():
     """)
 
 
-def test_a_gateway_with_tls_a_public_url_and_the_companys_uids(provider, certificates, new_page):
+def test_a_gateway_with_tls_a_public_url_and_the_companys_uids(provider, certificates, new_page, laptop):
     options = ["--tls-cert", "id.pem", "--tls-key", "id.key", "--ui-url", "https://weft.example"]
-    laptop = Laptop()
     sh(f"install -m 644 ca.pem {laptop.home}")
     with as_gateway(*options, "--oidc-uid-claim", "uidNumber", "--oidc-plain-names") as gateway:
         headers = sh("curl -si --cacert ca.pem -H 'Host: weft.example' $URL/sign-in/oidc", URL=gateway.url)
@@ -460,9 +463,8 @@ def at_cluster(name):
 
 
 @pytest.mark.parametrize("cluster", ["RESTORED", "STANDBY"])
-def test_moved_cluster(cluster, provider, gateway, new_page):
+def test_moved_cluster(cluster, provider, gateway, new_page, laptop):
     subject, banned = provider.hire("lee", groups=RISK), provider.hire("max")
-    laptop = Laptop()
     name = sign_in(new_page(), gateway.url, subject)
     laptop.log_in(new_page(), gateway.url, subject)
     laptop.run(f"echo mine >own; chmod 600 own; weft put own /scratch/{name}")
