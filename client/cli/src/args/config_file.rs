@@ -105,7 +105,8 @@ impl ConfigFile {
 
 /// A file in which every option is a comment.
 pub(crate) fn template() -> String {
-    let mut text = String::from("# The settings of `weft gateway --config FILE`. Paths are relative to this file.\n");
+    let mut text =
+        String::from("# The settings of `weft gateway --config FILE`. Paths are relative to this file, or to ~/.\n");
     for option in options() {
         let key = option.get_long().unwrap_or_default().replace('-', "_");
         let name = option.get_value_names().and_then(<[_]>::first).map_or("", |name| name.as_str());
@@ -210,13 +211,22 @@ impl Parser<'_> {
             DeValue::Boolean(false) if is_switch => return Ok(()),
             DeValue::Boolean(true) if is_switch => None,
             _ if is_switch => return Err((line, format!("{} must be true or false", long.replace('-', "_")))),
-            DeValue::String(text) if is_file => Some(self.dir.join(text.as_ref()).into()),
+            DeValue::String(text) if is_file => Some(self.local_path(text).map_err(|why| (line, why))?.into()),
             DeValue::String(text) => Some(format!("{prefix}{text}").into()),
             DeValue::Integer(number) => Some(format!("{prefix}{number}").into()),
             _ => return Err((line, format!("{} needs a text in quotes here", long.replace('-', "_")))),
         };
         self.settings.push(Setting { option: long.into(), value, line });
         Ok(())
+    }
+
+    /// No shell has seen the file, so `~/` is expanded here.
+    fn local_path(&self, text: &str) -> Result<PathBuf, String> {
+        let Ok(below_home) = Path::new(text).strip_prefix("~") else { return Ok(self.dir.join(text)) };
+        match std::env::home_dir() {
+            Some(home) => Ok(home.join(below_home)),
+            None => Err(format!("there is no home directory for {text}: give its full path")),
+        }
     }
 
     /// One option is not enough, or the misspelt `[oidc.groups]` would pass as the start of `oidc_groups_claim`.
@@ -290,6 +300,13 @@ mod tests {
     }
 
     #[test]
+    fn a_path_may_begin_at_the_home_directory() {
+        let (_, args) = gateway("ui = ':1'\n[tls]\ncert = '~/tls/chain.pem'\nkey = '~key.pem'", &[]).unwrap();
+        assert_eq!(args.tls.tls_cert.unwrap(), std::env::home_dir().unwrap().join("tls/chain.pem"));
+        assert!(args.tls.tls_key.unwrap().ends_with("~key.pem"));
+    }
+
+    #[test]
     fn an_error_names_its_line() {
         for (text, expected) in [
             ("ui = ':1'\n[oidc]\nisuer = 'x'", "line 3: unknown setting oidc_isuer: did you mean oidc_issuer?"),
@@ -299,6 +316,7 @@ mod tests {
             ("ui = ':1'\nallow_plaintext = 'no'", "line 2: allow_plaintext must be true or false"),
             ("ui = ':1'\n[oidc.group]\na.b = 'c'", "line 3: put a key with dots into quotes"),
             ("ui = ':1'\n[oidc.role]\na = 'b'\nrequire = ['Staff']", "line 4: require is a setting"),
+            ("ui = ':1'\n[oidc.role]\na = 'goverance'", "line 3: invalid value 'a=goverance'"),
             ("ui = ':1'\n[oidc]\nrequire = []", "line 3: give at least one value"),
             ("ui = ':1'\n[oidc.groups]\na = 'b'", "line 2: unknown setting oidc_groups"),
             ("ui = :1", "line 1: "),

@@ -5,11 +5,17 @@ use std::time::Duration;
 
 use clap::Args;
 use weft_client::sign_in::MAX_LIFETIME_S;
+use weft_core::access::principal::ADMIN;
+use weft_core::governance::GOVERNANCE;
+use weft_core::site::access_keys::GATEWAY;
 use weft_oidc::{Config, Mapping, Rule, Url};
 
 use super::trust::KeyType;
 use super::values;
 use crate::failure::{Doing, Failure};
+
+/// The roles that give rights by themselves. Any other counts only where a policy names it.
+const BUILT_IN_ROLES: [&str; 3] = [ADMIN, GATEWAY, GOVERNANCE];
 
 #[derive(Debug, Default, Args)]
 #[command(next_help_heading = "Single sign-on")]
@@ -37,7 +43,7 @@ pub(crate) struct OidcArgs {
     #[arg(long, value_name = "VALUE=GROUP")]
     oidc_group: Vec<Rule>,
     /// Give ROLE to people whose roles claim has VALUE. To give `admin` or `gateway`, the gateway needs `admin`
-    #[arg(long, value_name = "VALUE=ROLE")]
+    #[arg(long, value_name = "VALUE=ROLE", value_parser = role_rule)]
     oidc_role: Vec<Rule>,
     /// Confine people whose tenant claim has VALUE to TENANT. Others are refused, unless there is a default
     #[arg(long, value_name = "VALUE=TENANT")]
@@ -137,7 +143,55 @@ fn url(text: &str) -> Result<Url, String> {
     weft_oidc::parse_url(text).map_err(|error| error.to_string())
 }
 
+/// A role may have any name, so only a near miss of a built-in one is certain to be a mistake.
+fn role_rule(text: &str) -> Result<Rule, String> {
+    let rule = text.parse::<Rule>().map_err(|error| error.to_string())?;
+    let name = rule.name();
+    let lower_case = name.to_ascii_lowercase();
+
+    let meant = BUILT_IN_ROLES.into_iter().find(|role| is_within_one_edit(lower_case.as_bytes(), role.as_bytes()));
+    match meant {
+        Some(role) if role != name => {
+            Err(format!("did you mean the role {role}? A role of your own needs a name that differs more"))
+        }
+        _ => Ok(rule),
+    }
+}
+
+/// Whether the Damerau-Levenshtein distance is at most 1.
+fn is_within_one_edit(one: &[u8], other: &[u8]) -> bool {
+    match (one, other) {
+        ([a, one @ ..], [b, other @ ..]) if a == b => is_within_one_edit(one, other),
+        ([one @ .., a], [other @ .., b]) if a == b => is_within_one_edit(one, other),
+        ([a, b], [c, d]) => a == d && b == c,
+        _ => one.len() <= 1 && other.len() <= 1,
+    }
+}
+
 fn sign_in_lifetime(text: &str) -> Result<Duration, String> {
     let lifetime = values::lifetime(text)?;
     if lifetime.as_secs() <= MAX_LIFETIME_S.into() { Ok(lifetime) } else { Err("give at most 30 days".into()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::role_rule;
+
+    #[test]
+    fn a_misspelt_built_in_role_is_refused() {
+        for (given, meant) in [
+            ("Admin", "admin"),
+            ("admins", "admin"),
+            ("amdin", "admin"),
+            ("gatway", "gateway"),
+            ("governence", "governance"),
+        ] {
+            let error = role_rule(&format!("Staff={given}")).unwrap_err();
+            assert!(error.contains(&format!("the role {meant}?")), "{error}");
+        }
+
+        for role in ["admin", "gateway", "governance", "auditor", "dbadmin", "lead"] {
+            assert_eq!(role_rule(&format!("Staff={role}")).unwrap().name(), role);
+        }
+    }
 }

@@ -1,9 +1,11 @@
 //! The identity provider of `weft gateway`, and the checks that find its misconfiguration before a person does.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use weft_client::{Client, FeatureLevel, Whoami, cluster_level};
 use weft_core::access::principal::ADMIN;
+use weft_core::governance::GOVERNANCE;
 use weft_core::site::access_keys::GATEWAY;
 use weft_dataops::governance::tenants;
 use weft_oidc::{Provider, Rule};
@@ -38,6 +40,11 @@ pub(super) async fn check(provider: &Arc<Provider>, client: &Client) -> Result<(
         warn(why, "remove that --oidc-role, or run the gateway as an administrator");
     }
 
+    let all_roles: BTreeSet<&str> = mapping.roles.iter().map(Rule::name).collect();
+    for role in all_roles.into_iter().filter(|role| ![ADMIN, GATEWAY, GOVERNANCE].contains(role)) {
+        output::note(format!("the role {role} is not built in, and counts only where a policy names r:{role}"));
+    }
+
     for tenant in mapping.tenants.iter().map(Rule::name).chain(mapping.default_tenant.as_deref()) {
         if let Err(error) = tenants::number(client, tenant).await {
             warn(format!("sign-ins to tenant {tenant} will fail: {error}"), "weft tenant create NAME");
@@ -48,6 +55,7 @@ pub(super) async fn check(provider: &Arc<Provider>, client: &Client) -> Result<(
     if !is_confined && tenants::list(client).await.is_ok_and(|tenants| !tenants.is_empty()) {
         warn("newcomers will see the volumes of all tenants".into(), "set --oidc-tenant or --oidc-default-tenant");
     }
+
     output::note(match mapping.required.is_empty() {
         true => format!("everyone whom {} admits may sign in; --oidc-require narrows that", provider.name()),
         false => format!("people with one of these values may sign in: {}", mapping.required.join("; ")),
