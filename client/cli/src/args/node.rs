@@ -24,7 +24,7 @@ pub(crate) struct DevArgs {
     /// Run an unattended demonstration: events from an edge site become a governed dataset and a model, while a node fails
     #[arg(long, conflicts_with_all = ["nodes", "dir", "mount", "port"])]
     pub(crate) demo: bool,
-    /// After the demonstration, serve its data through the console, S3 and Kafka until Ctrl-C
+    /// After the demonstration, serve its data through the console, S3, Kafka, MLflow and the Hub until Ctrl-C
     #[arg(long, requires = "demo")]
     pub(crate) keep: bool,
     /// The first of a range of consecutive ports; 0 picks free ports. An existing directory keeps its ports. Default:
@@ -38,7 +38,9 @@ pub(crate) struct DevArgs {
     /// existing directory
     #[arg(long, conflicts_with = "demo")]
     pub(crate) tls: bool,
-    /// Also serve S3, Kafka and the web console on loopback, and print their addresses and a key
+    /// Also serve S3, Kafka, the web console, and MLflow with the Hub on loopback, and print their addresses and a key.
+    /// Their ports are 7480, 9092, 7490 and 7470 or, with another --port, the four after the nodes'. A free port
+    /// replaces one that is taken
     #[arg(long, conflicts_with = "demo")]
     pub(crate) gateway: bool,
 }
