@@ -33,7 +33,7 @@ pub(super) async fn tell(
     let first = trainer.register_best(&[25, 20, 10]).await?;
     sh.weft(&format!("--context ben model alias {MODEL} champion 1")).await?;
 
-    step("The node that leads the model's metadata is killed with SIGKILL. Nothing stops")?;
+    step("The node that leads the model's metadata is killed with SIGKILL. Another takes over")?;
     let victim = cloud.root_leader().await?;
     cloud.kill(victim).await?;
     detail(format!("node {victim} is dead; Ben trains again, with a finer search"))?;
@@ -51,7 +51,7 @@ pub(super) async fn tell(
     step("The node restarts and catches up. The audit trail has Ben's request")?;
     cloud.restart(victim)?;
     sh.shows("--context cloud cluster wait", "healthy").await?;
-    sh.shows("--context maria audit --user ben", "access-requested").await
+    sh.shows(&format!("--context maria audit --user ben --path {DATASET}"), "access-requested").await
 }
 
 async fn add_context(sh: &Terminal, name: &str, site: &DevCluster, credential: &str) -> Result<String, Failure> {
