@@ -48,8 +48,8 @@ struct Stored {
 impl Dir {
     pub(crate) fn open<'a>(fs: &'a Fs, path: &'a str) -> BoxFuture<'a, Result<Dir>> {
         Box::pin(async move {
-            let found = fs.locate(path).await?;
-            Ok(Dir { fs: fs.clone(), path: path.into(), volume: found.volume, attr: found.found })
+            let resolved = fs.locate(path).await?;
+            Ok(Dir { fs: fs.clone(), path: path.into(), volume: resolved.volume, attr: resolved.found })
         })
     }
 

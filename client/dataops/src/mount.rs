@@ -38,8 +38,8 @@ pub(crate) async fn cluster_path(fs: &Fs, local: &Path) -> Result<Option<String>
     let prefix = junctions::prefixes(fs, [volume.id()].into()).await?.into_values().next().unwrap_or_default();
     if prefix.is_empty() || prefix.starts_with('/') {
         let path = path::normalize(&format!("{prefix}/{}/{}", path_in(fs, &volume, Ino(top)).await?, mounted.below))?;
-        let found = optional(fs.locate(&path).await)?;
-        if found.is_some_and(|found| identity(&found.volume, found.found.ino) == mounted.identity) {
+        let resolved = optional(fs.locate(&path).await)?;
+        if resolved.is_some_and(|resolved| identity(&resolved.volume, resolved.found.ino) == mounted.identity) {
             return Ok(Some(path));
         }
     }

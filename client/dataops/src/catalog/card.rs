@@ -44,7 +44,8 @@ pub(super) fn parse(text: &str) -> Card {
 
 /// The top-level keys whose value is a scalar or a list of them. It works on events, so aliases are never expanded.
 fn fields(yaml: &str) -> Result<BTreeMap<String, Vec<String>>, String> {
-    let (mut parser, mut fields) = (Parser::new_from_str(yaml), BTreeMap::<_, Vec<_>>::new());
+    let mut parser = Parser::new_from_str(yaml);
+    let mut fields = BTreeMap::<_, Vec<_>>::new();
     // For each open collection, whether it is a list.
     let mut open = Vec::new();
     let mut key = None;
@@ -64,7 +65,9 @@ fn fields(yaml: &str) -> Result<BTreeMap<String, Vec<String>>, String> {
             (Event::Scalar(name, ..), [false]) if key.is_none() => key = Some(name),
             (Event::Scalar(value, ..), [false] | [false, true]) => {
                 let values = fields.entry(key.clone().unwrap_or_default()).or_default();
-                values.extend(Some(value).filter(|value| !matches!(value.as_str(), "" | "~" | "null")));
+                if !matches!(value.as_str(), "" | "~" | "null") {
+                    values.push(value);
+                }
                 key = key.filter(|_| open.len() > 1);
             }
             (Event::Alias(_), [false]) => key = None,

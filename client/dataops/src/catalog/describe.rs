@@ -47,11 +47,15 @@ pub(super) fn describe<'a>(fs: &'a Fs, path: &'a str, newest: u64) -> BoxFuture<
             versions.retain(|version| *version <= newest);
             let latest = OptionFuture::from(versions.last().map(|last| ledger.details(*last, Vec::new())));
             let latest = latest.await.transpose()?.map(|details| details.annotated());
-            (entry.kind, dir) = (ledger.kind.to_string(), latest.as_ref().map(|latest| latest.directory()));
+            dir = latest.as_ref().map(|latest| latest.directory());
+
+            entry.kind = ledger.kind.to_string();
             entry.versions = versions[versions.len().saturating_sub(MAX_VERSIONS)..].to_vec();
             if let Some(info) = latest.map(|latest| latest.info) {
-                (entry.size, entry.description, entry.tags, entry.owner) =
-                    (info.size, info.message, info.tags, info.publisher.name);
+                entry.size = info.size;
+                entry.description = info.message;
+                entry.tags = info.tags;
+                entry.owner = info.publisher.name;
             }
         } else {
             let is = async |marker| fs.try_exists(join(path, marker)).await;
@@ -62,7 +66,8 @@ pub(super) fn describe<'a>(fs: &'a Fs, path: &'a str, newest: u64) -> BoxFuture<
             } else {
                 "directory"
             };
-            (entry.kind, entry.owner) = (kind.into(), crate::release::user_name(fs).await?);
+            entry.kind = kind.into();
+            entry.owner = crate::release::user_name(fs).await?;
         }
 
         let found = match &dir {
@@ -71,9 +76,9 @@ pub(super) fn describe<'a>(fs: &'a Fs, path: &'a str, newest: u64) -> BoxFuture<
         };
         if ledger.is_none() {
             entry.size = found.size;
-            warnings.extend(
-                found.is_partial.then(|| format!("the size counts only the first {} entries", MAX_EXAMINED[1])),
-            );
+            if found.is_partial {
+                warnings.push(format!("the size counts only the first {} entries", MAX_EXAMINED[1]));
+            }
         }
 
         if let Some(readme) = &found.readme {
@@ -92,7 +97,9 @@ pub(super) fn describe<'a>(fs: &'a Fs, path: &'a str, newest: u64) -> BoxFuture<
         entry.columns =
             all_columns(fs, dir.as_deref().unwrap_or_default().trim_end_matches('/'), &found, &mut warnings).await;
 
-        (entry.title, entry.description) = (text::line(&entry.title, 200), text::line(&entry.description, 2000));
+        entry.title = text::line(&entry.title, 200);
+        entry.description = text::line(&entry.description, 2000);
+
         let mut seen = BTreeSet::from([String::new()]);
         entry.tags = entry
             .tags
@@ -116,7 +123,7 @@ async fn survey(fs: &Fs, dir: &str, most: usize) -> Result<Survey> {
             break;
         }
 
-        let (Kind::File, Some(path)) = (entry.kind(), entry.path().to_str()) else { continue };
+        let Some(path) = entry.path().to_str().filter(|_| entry.kind() == Kind::File) else { continue };
         found.size += optional(entry.metadata().await)?.map_or(0, |attr| attr.size);
 
         let parent = path::split(path).0;

@@ -240,9 +240,10 @@ impl Catalog {
 
     /// Adds the caller's access, and drops the entries whose directory is gone.
     async fn listed(&self, entries: Vec<(EntryId, Entry)>) -> Result<Vec<Listed>> {
-        let (mut slots, mut found) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
+        let mut slots = BTreeMap::<_, Vec<_>>::new();
         entries.iter().for_each(|((slot, ino), _)| slots.entry(*slot).or_default().push(*ino));
 
+        let mut found = BTreeMap::new();
         for (slot, inos) in slots {
             let Some(volume) = self.volume(slot).await? else { continue };
             found.extend(inos.iter().map(|ino| (slot, *ino)).zip(inspect_all(&self.fs, &volume, &inos).await?));

@@ -91,7 +91,10 @@ fn split_camel_case(text: &str) -> String {
     let mut split = String::with_capacity(text.len());
     let mut after_lower = false;
     for c in text.chars() {
-        split.extend((after_lower && c.is_uppercase()).then_some(' ').into_iter().chain([c]));
+        if after_lower && c.is_uppercase() {
+            split.push(' ');
+        }
+        split.push(c);
         after_lower = c.is_lowercase();
     }
     if split.len() == text.len() { String::new() } else { split }

@@ -32,7 +32,7 @@ pub async fn prefixes(fs: &Fs, mut wanted: BTreeSet<VolumeId>) -> Result<BTreeMa
 
         let mut entries = fs.read_dir(&dir).await?;
         while let Some(entry) = entries.try_next().await? {
-            let (Kind::Directory, Some(path)) = (entry.kind(), entry.path().to_str()) else { continue };
+            let Some(path) = entry.path().to_str().filter(|_| entry.kind() == Kind::Directory) else { continue };
             let Ok(attr) = entry.metadata().await else { continue };
             if entry.is_junction() && wanted.remove(&attr.volume) {
                 found.insert(attr.volume, path.into());

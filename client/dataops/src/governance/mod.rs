@@ -27,10 +27,10 @@ async fn governance(fs: &Fs) -> Result<Governance> {
 
 /// What governs the object at a path.
 async fn inspect(fs: &Fs, path: &str) -> Result<(Volume, Inspection)> {
-    let found = fs.locate(path).await?;
-    let inspection = found.volume.inspect(fs.cred(), vec![found.found.ino]).await.at(path)?.pop().flatten();
+    let resolved = fs.locate(path).await?;
+    let inspection = resolved.volume.inspect(fs.cred(), vec![resolved.found.ino]).await.at(path)?.pop().flatten();
     let gone = || Error::NotFound(format!("{path} exists only in a snapshot: ask about a directory that still exists"));
-    Ok((found.volume, inspection.ok_or_else(gone)?))
+    Ok((resolved.volume, inspection.ok_or_else(gone)?))
 }
 
 /// [`Volume::inspect`] for any number of inodes.

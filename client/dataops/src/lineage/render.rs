@@ -84,13 +84,7 @@ impl Graph {
         out + "}\n"
     }
 
-    /// As [`Lineage::openlineage`], in the namespace `weft`.
-    #[deprecated = "`Lineage::openlineage` tells clusters apart"]
-    pub fn openlineage(&self) -> Vec<Value> {
-        self.run_events("weft")
-    }
-
-    fn run_events(&self, namespace: &str) -> Vec<Value> {
+    pub(crate) fn run_events(&self, namespace: &str) -> Vec<Value> {
         let nodes = self.by_id();
         let mut inputs = HashMap::<&str, Vec<Value>>::new();
         for edge in &self.edges {

@@ -53,8 +53,8 @@ async fn volume_of<'a>(fs: &Fs, path: &'a str) -> Result<Option<(&'a str, Volume
     let mut top = path.trim_end_matches('/');
     loop {
         match fs.locate(format!("{top}/")).await.map_err(Error::from) {
-            Ok(found) if found.found.ino == Ino::ROOT && found.volume.is_live() => {
-                return Ok(Some((top, found.volume)));
+            Ok(resolved) if resolved.found.ino == Ino::ROOT && resolved.volume.is_live() => {
+                return Ok(Some((top, resolved.volume)));
             }
             Err(error) if !is_unreachable(&error) => return Err(error),
             _ if top.is_empty() => return Ok(None),

@@ -123,15 +123,16 @@ async fn resolve_in_cluster(fs: &Fs, given: &str, pin_name: &str) -> Result<Inpu
     let mut dir = path.as_str();
     let mut below = None;
     let root = loop {
-        let found = fs.locate(dir).await?;
-        if found.found.flags().has(Flags::LEDGER) && found.volume.is_live() {
+        let resolved = fs.locate(dir).await?;
+        if resolved.found.flags().has(Flags::LEDGER) && resolved.volume.is_live() {
             return release(fs, dir, &below.map_or(Ok(Ref::latest()), str::parse)?).await;
         }
-        if found.found.ino == Ino::ROOT {
-            break found.volume;
+        if resolved.found.ino == Ino::ROOT {
+            break resolved.volume;
         }
         let (above, last) = split(dir);
-        (dir, below) = (above, Some(last));
+        dir = above;
+        below = Some(last);
     };
 
     let volume = root.info().name.clone();

@@ -90,7 +90,9 @@ impl Releases {
         let mut entries = self.fs.read_dir(dir).await?;
         let mut found = Vec::new();
         while let Some(entry) = entries.try_next().await? {
-            if let (Kind::Directory, Some(path)) = (entry.kind(), entry.path().to_str()) {
+            if entry.kind() == Kind::Directory
+                && let Some(path) = entry.path().to_str()
+            {
                 found
                     .extend(visible(entry.metadata().await.map_err(Error::from))?.map(|attr| (path.to_string(), attr)));
             }

@@ -154,7 +154,7 @@ fn try_retire<'a>(ledger: &'a Ledger, version: u64, note: &'a str) -> BoxFuture<
         check_unneeded(ledger, &names, version, |_| true).await?;
 
         if names.aliases_of(version).is_empty() {
-            return ledger.trash((ledger.ino, &version.to_string()), expect, note.into()).await.map(|()| true);
+            return ledger.trash(ledger.ino, &version.to_string(), expect, note.into()).await.map(|()| true);
         }
 
         let newest = names.versions.iter().rev().copied().find(|other| *other != version);

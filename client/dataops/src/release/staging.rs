@@ -94,7 +94,7 @@ impl Staged {
 
     /// Gives up the tree, unless it has been published.
     async fn abandon(self) -> Result<()> {
-        optional(self.ledger.trash((self.staging, &self.name), Expect::Absent, String::new()).await)?;
+        optional(self.ledger.trash(self.staging, &self.name, Expect::Absent, String::new()).await)?;
         self.ledger.empty_trash().await.map(drop)
     }
 }
@@ -117,7 +117,7 @@ impl Ledger {
     }
 
     /// Turns a staged tree or a version into trash.
-    pub(super) async fn trash(&self, (parent, tree): (Ino, &str), expect: Expect, note: String) -> Result<()> {
+    pub(super) async fn trash(&self, parent: Ino, tree: &str, expect: Expect, note: String) -> Result<()> {
         let source = Source::Entry { parent, name: name(tree)? };
         let trash = format!("{TRASH}{:016x}", random::unique());
         let switch = Switch { parent: self.staging().await?, name: name(&trash)?, expect, source, note };
@@ -132,7 +132,7 @@ impl Ledger {
                 if let Some(file) = optional(self.fs.open(&manifest).await)? {
                     FileLock::new(file.handle().clone()).acquire(false).await.at(&manifest)?;
                 }
-                self.trash((self.staging().await?, &tree), Expect::Absent, String::new()).await
+                self.trash(self.staging().await?, &tree, Expect::Absent, String::new()).await
             };
             match trashed.await {
                 Err(error) if is_of_another(&error) || matches!(error.refusal(), Some(Refusal::Locked { .. })) => {}
@@ -159,7 +159,7 @@ impl Ledger {
                 let is_origin = other.info().slot < self.volume.info().slot;
                 let name = &other.info().name;
                 let warning = format!("its inputs stay pinned until it is retired in volume {name} too");
-                return Ok((!is_origin).then_some(warning).into_iter().collect());
+                return Ok(if is_origin { Vec::new() } else { vec![warning] });
             }
         }
         inputs::unpin(&self.fs, &info.inputs, tree.uid).await
@@ -196,13 +196,13 @@ fn is_of_another(error: &Error) -> bool {
 
 /// Removes a tree that may be sealed, wholly or in part.
 pub(super) async fn remove_tree(fs: &Fs, path: &str) -> Result<()> {
-    let top = fs.locate(path).await?;
-    let volume = &top.volume;
+    let resolved = fs.locate(path).await?;
+    let volume = &resolved.volume;
     let discard = move |dir: Attr| async move {
         let locked = dir.flags().has(Flags::SEALED) && !dir.flags().has(Flags::DISCARDED);
         if locked { volume.discard(fs.cred(), dir.ino).await.at(path) } else { Ok(()) }
     };
-    discard(top.found.clone()).await?;
+    discard(resolved.found.clone()).await?;
 
     let files = fs.walk(path).err_into().try_filter_map(|entry| async move {
         match entry.kind() {

@@ -36,6 +36,9 @@ use self::proxy::{Front, Proxy};
 pub use self::route::Routes;
 use self::server::Launch;
 use self::supervisor::{Arm, Context, Id, Supervisor, Target};
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::deprecated::serve;
 use crate::error::{Error, Result, optional};
 use crate::release::{Ledger, Ref, Releases};
 
@@ -104,8 +107,9 @@ pub enum Event {
 /// Serves the model at `path` until `stop` completes, then drains. Fails if no version starts at first.
 ///
 /// Run it on a thread that lives as long as the process: the servers are signalled when that thread ends.
-pub async fn serve(
-    (models, path): (&Releases, &str),
+pub async fn serve_model(
+    models: &Releases,
+    path: &str,
     listener: TcpListener,
     options: &ServeOptions,
     report: &dyn Fn(Event),
@@ -114,7 +118,7 @@ pub async fn serve(
     serve_with(models, path, listener, options, ServeSettings::default(), report, stop).await
 }
 
-/// As [`serve`], with further settings.
+/// As [`serve_model`], with further settings.
 pub async fn serve_with(
     models: &Releases,
     path: &str,
@@ -167,13 +171,13 @@ pub async fn serve_with(
     let replicas = settings.replicas;
     let context = Context { models, path: &ledger.path, launch, replicas, drain_timeout: limits.drain, report };
     let mut supervisor = Supervisor::new(&context, arms);
-    let mut result = supervise(&mut supervisor, (models, path), &refs, report, stop).await;
+    let mut result = supervise(&mut supervisor, models, path, &refs, report, stop).await;
 
     // A server that hangs during the drain is still replaced.
     drop(accepting);
     let drained = async { _ = listening.await };
     if result.is_ok() {
-        result = supervise(&mut supervisor, (models, path), &[], report, drained).await;
+        result = supervise(&mut supervisor, models, path, &[], report, drained).await;
     } else {
         drained.await;
     }
@@ -192,7 +196,8 @@ pub async fn serve_with(
 /// Follows the aliases, and keeps the servers running.
 async fn supervise(
     supervisor: &mut Supervisor<'_>,
-    model: (&Releases, &str),
+    models: &Releases,
+    path: &str,
     refs: &[Ref],
     report: &dyn Fn(Event),
     stop: impl Future<Output = ()>,
@@ -200,7 +205,7 @@ async fn supervise(
     // A stream of its own, so that servers are supervised while the cluster does not reply.
     let polls = stream::unfold(vec![true; refs.len()], async |mut resolved| {
         tokio::time::sleep(POLL_INTERVAL).await;
-        Some((poll(model, refs, &mut resolved, report).await, resolved))
+        Some((poll(models, path, refs, &mut resolved, report).await, resolved))
     });
     let mut polls = std::pin::pin!(polls);
     let mut stop = std::pin::pin!(stop);
@@ -228,7 +233,8 @@ async fn default_route(ledger: &Ledger) -> Result<Routes> {
 
 /// The version of each route. A failure is reported once, until the route has been resolved again.
 async fn poll(
-    (models, path): (&Releases, &str),
+    models: &Releases,
+    path: &str,
     routes: &[Ref],
     resolved: &mut [bool],
     report: &dyn Fn(Event),

@@ -213,7 +213,7 @@ mod tests {
             let mut bytes = br#"[{"id":"a\"}","x":[1,{}]}, {"id":-20}]"#.to_vec();
             bytes[at] = byte;
             let whole = serde_json::from_slice::<Vec<serde_json::Map<String, serde_json::Value>>>(&bytes);
-            if let (Ok(records), true) = (read(&bytes), at > 0) {
+            if let Ok(records) = read(&bytes) && at > 0 {
                 prop_assert_eq!(records.len(), whole.unwrap().len());
             }
         }

@@ -43,7 +43,8 @@ impl Cursor {
 
     /// `found` holds the keys of a page, and those that exist of [`key::sorted_later`] for its last name.
     fn advance<T>(&mut self, found: BTreeMap<String, T>, next: Option<Name>) -> Vec<(String, T)> {
-        (self.done, self.after) = (next.is_none(), next);
+        self.done = next.is_none();
+        self.after = next;
 
         let Range { prefix, from, to, .. } = &self.range;
         let mut keys = Vec::new();

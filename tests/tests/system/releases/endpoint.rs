@@ -56,6 +56,12 @@ pub(super) struct Endpoint {
     pub(super) process: Child,
 }
 
+#[derive(Clone, Copy)]
+pub(super) struct Request {
+    pub(super) path: &'static str,
+    pub(super) body: &'static str,
+}
+
 pub(super) struct Response {
     pub(super) status: u16,
     pub(super) version: u64,
@@ -86,10 +92,14 @@ impl Endpoint {
         Response { status: head[9..12].parse().unwrap(), version: version.unwrap_or(0), body: body.into() }
     }
 
-    pub(super) fn wait_for_version(&self, (path, body): (&str, &str), version: u64) {
+    fn send(&self, request: Request) -> Response {
+        self.post(request.path, "", request.body)
+    }
+
+    pub(super) fn wait_for_version(&self, request: Request, version: u64) {
         wait_for(
             &format!("version {version}"),
-            || matches!(self.post(path, "", body), Response { status: 200, version: found, .. } if found == version),
+            || matches!(self.send(request), Response { status: 200, version: found, .. } if found == version),
         );
     }
 
@@ -109,14 +119,14 @@ impl Endpoint {
     }
 
     /// Runs `change` under 50 requests a second, all of which must succeed. Returns the bodies by version.
-    pub(super) fn under_load(&self, (path, body): (&str, &str), change: impl FnOnce() + Send) -> BTreeMap<u64, String> {
+    pub(super) fn under_load(&self, request: Request, change: impl FnOnce() + Send) -> BTreeMap<u64, String> {
         let loading = AtomicBool::new(true);
         let mut bodies = BTreeMap::new();
         std::thread::scope(|scope| {
             let changing = scope.spawn(|| (change(), loading.store(false, Ordering::Relaxed)));
             let mut requests = Vec::new();
             while loading.load(Ordering::Relaxed) && !changing.is_finished() {
-                requests.push(scope.spawn(|| self.post(path, "", body)));
+                requests.push(scope.spawn(move || self.send(request)));
                 std::thread::sleep(Duration::from_millis(20));
             }
             for response in requests.into_iter().map(|request| request.join().unwrap()) {
@@ -127,9 +137,9 @@ impl Endpoint {
         bodies
     }
 
-    pub(super) fn assert_90_to_10(&self, request: (&str, &str)) {
+    pub(super) fn assert_90_to_10(&self, request: Request) {
         (1..=2).for_each(|version| self.wait_for_version(request, version));
-        let versions: Vec<u64> = (0..1000).map(|_| self.post(request.0, "", request.1).version).collect();
+        let versions: Vec<u64> = (0..1000).map(|_| self.send(request).version).collect();
         let count = |version| versions.iter().filter(|found| **found == version).count();
         assert!((850..=950).contains(&count(1)) && count(1) + count(2) == 1000, "{} and {}", count(1), count(2));
         weft_tests::say(&format!("a 90/10 route: {} and {}", count(1), count(2)));
@@ -145,4 +155,4 @@ impl Drop for Endpoint {
     }
 }
 
-pub(super) const ECHO: (&str, &str) = ("/predict", "x");
+pub(super) const ECHO: Request = Request { path: "/predict", body: "x" };

@@ -54,13 +54,17 @@ fn descriptors_opened_before_the_seal_cannot_write() {
     let Site { shell, a, b, cluster } = &Site::start();
     shell.run("mkdir $A/tree; seq 9999 | tee original $A/other >$A/tree/f");
     let open = |mount: &weft_tests::Mount| File::options().write(true).open(mount.path.join("tree/f")).unwrap();
-    let (mut one, other, source) = (open(a), open(b), File::open(b.path.join("other")).unwrap());
+    let mut one = open(a);
+    let other = open(b);
+    let source = File::open(b.path.join("other")).unwrap();
+
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let client =
             Client::connect(ConnectOptions::new(cluster.connect().split(',')), ClientEnv::real()).await.unwrap();
         let fs = Fs::new(client, Cred::root());
         let cred = Cred::root();
-        let (tree, file) = (fs.locate("/tree").await.unwrap(), fs.metadata("/tree/f").await.unwrap());
+        let tree = fs.locate("/tree").await.unwrap();
+        let file = fs.metadata("/tree/f").await.unwrap();
         let handle = tree.volume.open(&cred, file.ino, true, true).await.unwrap();
         tree.volume.seal(&cred, tree.found.ino, &[(Name::parse("f").unwrap(), (&file).into())]).await.unwrap();
         handle.write_at(0, "late".into()).await.unwrap();

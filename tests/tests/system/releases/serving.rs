@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use weft_tests::{Cluster, LinkProfile, Relay, guide_code, wait_for};
 
 use super::Site;
-use super::endpoint::{COMMAND, ECHO, Endpoint, publish};
+use super::endpoint::{COMMAND, ECHO, Endpoint, Request, publish};
 use crate::mirrors::{WAN_LINK, caught_up, trust};
 
 #[test]
@@ -125,7 +125,7 @@ fn the_guide_serves_an_mlflow_model_through_a_move_and_a_rollback() {
     let guide = include_str!("../../../../docs/guide/serving.md");
     std::fs::write(shell.directory.join("train.py"), guide_code(guide, "python", &site.a.path)).unwrap();
     shell.run(&guide_code(guide, "sh", &site.a.path));
-    let request = ("/invocations", r#"{"inputs": [[6.5, 3.0, 5.8, 2.2]]}"#);
+    let request = Request { path: "/invocations", body: r#"{"inputs": [[6.5, 3.0, 5.8, 2.2]]}"# };
     let endpoint = Endpoint::start(shell, "/models/iris", "");
     endpoint.wait_for_version(request, 1);
     let bodies = endpoint.under_load(request, || {
