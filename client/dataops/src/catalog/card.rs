@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use pulldown_cmark::{Event as Markdown, Options, Tag, TagEnd};
 use yaml_rust2::parser::{Event, Parser};
 
 /// What a README says.
@@ -30,7 +31,7 @@ pub(super) fn parse(text: &str) -> Card {
 
     let warning = matter.as_ref().err().map(|why| format!("the front matter is ignored: {why}"));
     let matter = matter.unwrap_or_default();
-    let (heading, paragraph) = prose(body);
+    let (heading, paragraph) = prose(&body.join("\n"));
 
     let all = |keys: &[&str]| keys.iter().filter_map(|key| matter.get(*key)).flatten().cloned().collect::<Vec<_>>();
     let tags = all(&["tags", "task_categories", "pipeline_tag"]);
@@ -77,38 +78,33 @@ fn fields(yaml: &str) -> Result<BTreeMap<String, Vec<String>>, String> {
 }
 
 /// The first heading, and the first paragraph of prose. Tables and code may hold data, and are left out.
-fn prose(lines: &[&str]) -> (String, String) {
+fn prose(source: &str) -> (String, String) {
     let mut heading = None;
-    let mut paragraph = Vec::new();
-    let mut skipping_to = None;
-    for raw in lines {
-        let line = raw.trim();
-        let is_underline = !line.is_empty() && (line.bytes().all(|c| c == b'=') || line.bytes().all(|c| c == b'-'));
-        if let Some(end) = skipping_to {
-            skipping_to = skipping_to.filter(|_| !line.contains(end));
-        } else if let Some((start, end)) =
-            [("```", "```"), ("~~~", "~~~"), ("<!--", "-->")].iter().find(|(start, _)| line.starts_with(start))
-        {
-            skipping_to = Some(*end).filter(|end| !line[start.len()..].contains(end));
-        } else if is_underline && !paragraph.is_empty() {
-            heading.get_or_insert(std::mem::take(&mut paragraph).join(" "));
-        } else if line.starts_with('#') {
-            heading.get_or_insert(line.trim_matches('#').trim().to_string());
-        } else if !line.is_empty()
-            && !is_underline
-            && !raw.starts_with("    ")
-            && !line.contains('|')
-            && !["<", "![", "[!"].iter().any(|start| line.starts_with(start))
-        {
-            paragraph.push(line);
-            continue;
-        }
+    let mut text = String::new();
+    let mut open_images = 0_u32;
 
-        if !paragraph.is_empty() {
-            break;
+    for event in pulldown_cmark::Parser::new_ext(source, Options::ENABLE_TABLES) {
+        match event {
+            Markdown::Start(Tag::Heading { .. } | Tag::Paragraph) => text.clear(),
+            Markdown::Start(Tag::Image { .. }) => open_images += 1,
+            Markdown::End(TagEnd::Image) => open_images -= 1,
+            Markdown::Text(part) | Markdown::Code(part) | Markdown::InlineHtml(part) if open_images == 0 => {
+                text.push_str(&part);
+            }
+            Markdown::SoftBreak | Markdown::HardBreak => text.push(' '),
+            Markdown::End(TagEnd::Heading(_)) if heading.is_none() => heading = Some(text.trim().to_string()),
+            Markdown::End(TagEnd::Paragraph) if is_prose(text.trim()) => {
+                return (heading.unwrap_or_default(), text.trim().to_string());
+            }
+            _ => {}
         }
     }
-    (heading.unwrap_or_default(), paragraph.join(" "))
+    (heading.unwrap_or_default(), String::new())
+}
+
+/// Badges in HTML, and a table without a delimiter row, parse as paragraphs too.
+fn is_prose(paragraph: &str) -> bool {
+    !paragraph.is_empty() && !paragraph.starts_with('<') && !paragraph.contains('|')
 }
 
 #[cfg(test)]
@@ -140,6 +136,12 @@ mod tests {
         }
         assert_eq!(parse("Sales\n=====\n```\n1,2\n```\nText").title, "Sales");
         assert_eq!(parse("Sales\n=====\n```\n1,2\n```\nText").description, "Text");
+    }
+
+    #[test]
+    fn markup_and_badges_are_left_out() {
+        let card = parse("# `sales`\n\n[![build](b.svg)](ci)\n\nid | n\n---|---\n1 | 2\n\n*All* [sales](s.html).");
+        assert_eq!([card.title, card.description], ["sales", "All sales."]);
     }
 
     proptest::proptest! {
