@@ -27,6 +27,9 @@ pub enum Error {
     /// An argument or the input is unacceptable.
     #[error("{0}")]
     Invalid(String),
+    /// The caller's role, a policy or a seal forbids it.
+    #[error("{0}")]
+    Denied(String),
     /// No such release, version or alias.
     #[error("{0}")]
     NotFound(String),
@@ -55,6 +58,7 @@ impl Error {
             Error::Request(error) => return error.errno(),
             Error::Local { source, .. } => Errno::from_io_error(source).unwrap_or(Errno::IO),
             Error::Invalid(_) => Errno::INVAL,
+            Error::Denied(_) => Errno::ACCESS,
             Error::NotFound(_) => Errno::NOENT,
             Error::Exists(_) => Errno::EXIST,
             Error::Conflict(_) => Errno::BUSY,

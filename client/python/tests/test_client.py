@@ -127,10 +127,18 @@ def test_the_catalog_leads_to_data_under_a_policy(client, root, tmp_path):
     (entry,) = intern.catalog.search("DEBTOR")
     assert (entry.columns, entry.access) == ({"debtor": "string", "amount": "double"}, False)
     assert not (why := intern.access.explain(entry.path)) and "policy risk" in why.reason
+    with pytest.raises(PermissionError, match="other users"):
+        intern.access.explain("/", user="anna")
+    with pytest.raises(PermissionError, match="under policy risk"):
+        anna.datasets.publish("weft:///risk/loans/1", f"{root}/open")
     request = intern.access.request(entry.path, "a study")
     assert client.access.approve(request.id).decided_by == "admin"
     assert intern.catalog.show(entry.path).access and intern.fs.cat("/risk/loans/1/a.parquet") == data
     assert intern.access.revoke(request.id).state == "revoked" and not intern.access.explain(entry.path)
+    command("dataset", "publish", tmp_path / "a.parquet", f"{root}/d")
+    command("dataset", "protect", f"{root}/d", "gold", "--approvers", "u:anna")
+    with pytest.raises(PermissionError, match="was published, but gold"):
+        client.datasets.publish(tmp_path / "a.parquet", f"{root}/d", alias="gold")
     assert client.catalog.add(root).kind == "directory"
     client.catalog.remove(root)
     with pytest.raises(FileNotFoundError):

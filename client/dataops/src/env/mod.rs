@@ -188,7 +188,7 @@ pub(crate) async fn run_with_input(command: &mut Command, input: Stdio) -> Resul
 }
 
 pub(crate) fn start_error(program: &str, error: &std::io::Error) -> Error {
-    Error::Program(match (error.kind(), program) {
+    let why = match (error.kind(), program) {
         (std::io::ErrorKind::NotFound, "uv") => "uv is not installed: `pip install uv` adds it".into(),
         (std::io::ErrorKind::NotFound, "micromamba") => {
             "micromamba is not installed: it is one file, from https://mamba.readthedocs.io".into()
@@ -197,5 +197,6 @@ pub(crate) fn start_error(program: &str, error: &std::io::Error) -> Error {
             format!("{program} was not found: install it, or add it to the environment")
         }
         _ => format!("cannot start {program}: {error}"),
-    })
+    };
+    if error.kind() == std::io::ErrorKind::PermissionDenied { Error::Denied(why) } else { Error::Program(why) }
 }

@@ -79,7 +79,7 @@ pub(super) fn caller(known: &Governance) -> Result<&Principal> {
 pub(super) fn require_governor(known: &Governance, tenant: TenantId) -> Result<()> {
     match governs(caller(known)?, tenant) {
         true => Ok(()),
-        false => Err(Error::Invalid("only the roles admin and governance may ask about other users".into())),
+        false => Err(Error::Denied("only the roles admin and governance may ask about other users".into())),
     }
 }
 

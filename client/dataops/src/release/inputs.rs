@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::io::ErrorKind;
 use std::path::Path;
 
 use futures::StreamExt;
@@ -97,9 +98,12 @@ pub(super) async fn resolve(fs: &Fs, given: &str, pin_name: &str) -> Result<Inpu
         Some((path, at)) if !Path::new(given).exists() && !at.contains('/') => (path, format!("@{at}")),
         _ => (given, String::new()),
     };
-    if !Path::new(local).exists() {
-        return Err(missing);
+    match Path::new(local).try_exists() {
+        Ok(true) => {}
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => return Err(error).at(local),
+        Ok(false) | Err(_) => return Err(missing),
     }
+
     match mount::cluster_path(fs, local.as_ref()).await? {
         Some(path) => resolve_in_cluster(fs, &(path + &at), pin_name).await,
         None if !at.is_empty() => Err(missing),

@@ -78,7 +78,10 @@ impl Releases {
         if let Some(alias) = &options.alias {
             let release = &mut published.release;
             let set = self.alias(&path, alias, Some(release.info.version), None).await;
-            let unset = |error| Error::Conflict(format!("{release} was published, but {alias} was not moved: {error}"));
+            let unset = |error: Error| {
+                let why = format!("{release} was published, but {alias} was not moved: {error}");
+                if error.is_denied() { Error::Denied(why) } else { Error::Conflict(why) }
+            };
             let alias = set.map_err(unset)?.alias;
             release.aliases.insert(0, alias);
         }

@@ -61,7 +61,7 @@ impl Tracking {
             Owner::LoggedModel(id) => drop(self.writable_model(*id).await?),
             Owner::Version { name, version } => {
                 let why = format!("version {version} of {name} is sealed, and cannot change: register a new version");
-                return Err(Error::Invalid(why));
+                return Err(Error::Denied(why));
             }
         }
         self.path_below(&owner, &rest)
