@@ -37,6 +37,8 @@ pub struct Search {
 pub struct Order {
     key: Key,
     descends: bool,
+    /// Whether a text that is a number sorts as one.
+    is_numeric: bool,
 }
 
 /// Whether a search lists deleted objects.
@@ -105,19 +107,31 @@ impl Default for Search {
 }
 
 impl Order {
-    /// By an attribute, or by a key such as `metrics.val loss`, which takes no quotes.
+    /// By an attribute, or by a key such as `metrics.val loss`, which takes no quotes. Parameters that are numbers sort
+    /// as numbers, before the others. In an order that is parsed from MLflow's syntax, they sort as text.
     pub fn new(field: &str, descends: bool) -> Result<Order> {
         let key = match field.split_once('.') {
             Some((prefix, name)) => Key::new(Some(prefix), name)?,
             None => Key::new(None, field)?,
         };
-        Ok(Order { key, descends })
+        let is_numeric = key.entity == Entity::Param;
+        Ok(Order { key, descends, is_numeric })
     }
 
     /// For a metric of logged models: only the points on this dataset count.
     #[must_use]
     pub fn on(self, dataset: Option<DatasetFilter>) -> Order {
         Order { key: Key { dataset, ..self.key }, ..self }
+    }
+
+    fn cell(&self, object: &dyn Searchable) -> Cell {
+        match object.value(&self.key) {
+            Value::Text(text) if self.is_numeric => match text.parse() {
+                Ok(number) => Value::Number(number).into(),
+                Err(_) => Cell::Text(text.into()),
+            },
+            value => value.into(),
+        }
     }
 }
 
@@ -128,7 +142,10 @@ impl FromStr for Order {
         let mut input = Input { rest: text.trim() };
         let key = input.key()?;
         let descends = !input.word("ASC") && input.word("DESC");
-        if input.rest.is_empty() { Ok(Order { key, descends }) } else { Err(input.expected("ASC or DESC in order_by")) }
+        if !input.rest.is_empty() {
+            return Err(input.expected("ASC or DESC in order_by"));
+        }
+        Ok(Order { key, descends, is_numeric: false })
     }
 }
 
@@ -154,8 +171,8 @@ impl Plan {
         }
 
         let mut order = Vec::new();
-        for Order { key, descends } in &search.order {
-            order.push(Order { key: schema.canonical(key.clone())?, descends: *descends });
+        for given in &search.order {
+            order.push(Order { key: schema.canonical(given.key.clone())?, ..given.clone() });
         }
         let usual = if order.is_empty() { usual } else { &[] };
         for (name, descends) in usual.iter().chain(schema.tie_breakers) {
@@ -171,7 +188,7 @@ impl Plan {
         if !self.filter.matches(object) {
             return None;
         }
-        let cells: Vec<Cell> = self.order.iter().map(|order| object.value(&order.key).into()).collect();
+        let cells: Vec<Cell> = self.order.iter().map(|order| order.cell(object)).collect();
         let is_ahead = self.after.as_ref().is_none_or(|after| self.compare(&cells, after).is_gt());
         is_ahead.then(|| Ranked { cells, item: item() })
     }
@@ -252,24 +269,35 @@ mod tests {
         let run = |(nth, value): (usize, Option<f64>)| Run {
             id: RunId::new(ExperimentId::DEFAULT, (nth as u128) << 32),
             start_ms: nth as i64,
+            params: [("p".into(), ["128", "auto", "32", "1e-3", "-4"][nth].into())].into(),
             metrics: value.map(|value| ("m".into(), Metric::new("m", value, 0, 0).point)).into_iter().collect(),
             ..Run::default()
         };
         values.into_iter().enumerate().map(run).collect()
     }
 
+    /// The indexes of the runs, from pages of one.
+    fn sorted(order: Order) -> Vec<i64> {
+        let mut search = Search { order: vec![order], limit: 1, ..Search::default() };
+        let mut found = Vec::new();
+        loop {
+            let page = Plan::new(&search, &RUNS, &[]).unwrap().select(runs());
+            found.extend(page.items.iter().map(|run| run.start_ms));
+            let Some(next) = page.next else { return found };
+            search.page_token = next;
+        }
+    }
+
     #[test]
     fn missing_values_come_last_in_both_directions_and_pages_join_up() {
-        for (order, expected) in [("metrics.m", [4, 2, 3, 1, 0]), ("metrics.`m` desc", [3, 2, 4, 1, 0])] {
-            let mut search = Search { order: vec![order.parse().unwrap()], limit: 1, ..Search::default() };
-            let mut found = Vec::new();
-            loop {
-                let page = Plan::new(&search, &RUNS, &[]).unwrap().select(runs());
-                found.extend(page.items.iter().map(|run| run.start_ms));
-                let Some(next) = page.next else { break };
-                search.page_token = next;
-            }
-            assert_eq!(found, expected, "{order}");
-        }
+        assert_eq!(sorted("metrics.m".parse().unwrap()), [4, 2, 3, 1, 0]);
+        assert_eq!(sorted("metrics.`m` desc".parse().unwrap()), [3, 2, 4, 1, 0]);
+    }
+
+    #[test]
+    fn parameters_sort_as_numbers_except_for_mlflow() {
+        assert_eq!(sorted(Order::new("params.p", false).unwrap()), [4, 3, 2, 0, 1]);
+        assert_eq!(sorted(Order::new("params.p", true).unwrap()), [0, 2, 3, 4, 1]);
+        assert_eq!(sorted("params.p".parse().unwrap()), [4, 0, 3, 2, 1]);
     }
 }
