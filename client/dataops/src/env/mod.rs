@@ -23,8 +23,9 @@ use weft_client::fs::Fs;
 pub(crate) use self::record::record;
 use self::state::Built;
 use crate::cache;
-use crate::error::{Error, Result, blocking};
+use crate::error::{Error, Result, blocking, visible};
 use crate::release::content::sha256;
+use crate::release::copies::MovedVolumes;
 use crate::release::{Details, Kind, Ref, Reference, ReleaseId, Releases};
 
 /// Where a program runs: in an environment on this machine or, by default, in this process's environment.
@@ -57,7 +58,10 @@ impl Environment {
     pub async fn of(fs: &Fs, id: Option<&ReleaseId>) -> Result<Environment> {
         let Some(id) = id else { return Ok(Environment::default()) };
         let envs = Releases::new(fs.clone(), Kind::Env);
-        let details = envs.details(&Reference { path: id.path.clone(), at: Ref::Version(id.version) }).await?;
+        let details = match envs.details(&Reference { path: id.path.clone(), at: Ref::Version(id.version) }).await {
+            Err(error) if error.is_gone() => find_moved(&envs, id).await?.ok_or(error)?,
+            details => details?,
+        };
 
         // On another site, the same path may hold something else.
         if details.release.info.digest != id.digest {
@@ -185,6 +189,20 @@ pub(crate) async fn run_with_input(command: &mut Command, input: Stdio) -> Resul
         status if status.success() => Ok(()),
         status => Err(Error::Program(format!("{program} failed ({status}): its output above has the cause"))),
     }
+}
+
+/// The environment in a volume whose junction has moved since it was recorded.
+async fn find_moved(envs: &Releases, id: &ReleaseId) -> Result<Option<Details>> {
+    let mut moved = MovedVolumes::default();
+    for path in moved.candidates(envs.fs(), &id.path).await? {
+        let reference = Reference { path, at: Ref::Version(id.version) };
+        if let Some(details) = visible(envs.details(&reference).await)?
+            && details.release.info.digest == id.digest
+        {
+            return Ok(Some(details));
+        }
+    }
+    Ok(None)
 }
 
 pub(crate) fn start_error(program: &str, error: &std::io::Error) -> Error {

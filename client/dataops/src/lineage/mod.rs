@@ -9,6 +9,7 @@ use weft_client::Refusal;
 use weft_client::fs::Fs;
 
 use crate::error::{Error, Result};
+use crate::release::copies::MovedVolumes;
 use crate::release::{Erasure, Git, Info, Input, Kind, Ledger, Ref, Reference, Release, ReleaseId, copies};
 
 /// The most nodes of a graph.
@@ -92,7 +93,8 @@ pub async fn trace(fs: &Fs, reference: &Reference, downstream: bool) -> Result<L
     let graph = Graph { root: root.to_string(), downstream, nodes: vec![Node::of(&root)], edges: Vec::new() };
     let known = HashMap::from([(root.to_string(), Some(root.clone()))]);
 
-    let mut search = Search { fs, known, graph, erasures: BTreeMap::new(), queue: [root].into() };
+    let moved = MovedVolumes::default();
+    let mut search = Search { fs, known, graph, erasures: BTreeMap::new(), queue: [root].into(), moved };
     while let Some(release) = search.queue.pop_front() {
         match downstream {
             true => search.add_dependents(&release).await?,
@@ -109,6 +111,7 @@ struct Search<'a> {
     /// By node id. `None` for ordinary files, and for a release that cannot be read.
     known: HashMap<String, Option<Release>>,
     queue: VecDeque<Release>,
+    moved: MovedVolumes,
 }
 
 impl Search<'_> {
@@ -116,8 +119,8 @@ impl Search<'_> {
         for input in &release.info.inputs {
             let from = match input {
                 Input::Release(id) => self.add_release(Node::named(id), release).await?,
-                Input::Snapshot { path, snapshot_path, snapshot, .. } => {
-                    let found = self.locate_files(snapshot_path, snapshot, release).await?;
+                Input::Snapshot { path, snapshot_path, volume, snapshot } => {
+                    let found = self.locate_files(snapshot_path, volume, snapshot, release).await?;
                     let node = Node {
                         id: format!("{path}@{snapshot}"),
                         path: path.clone(),
@@ -157,18 +160,28 @@ impl Search<'_> {
             let Ref::Version(version) = at else { continue };
             let to = self.add_release(Node::at(path, version), release).await?;
             let environment = self.known[&to].as_ref().and_then(|dependent| dependent.info.environment.as_ref());
-            let role = if environment == Some(&release.id()) { "environment" } else { "input" };
+            // The path may have changed since it was recorded.
+            let is_it = |id: &ReleaseId| *id == ReleaseId { path: id.path.clone(), ..release.id() };
+            let role = if environment.is_some_and(is_it) { "environment" } else { "input" };
             self.graph.edges.push(Edge { from: release.to_string(), to, role });
         }
         Ok(())
     }
 
     /// Where files in a snapshot are now. After a rollback or a promotion, a pin may be in a related volume.
-    async fn locate_files(&self, path: &str, snapshot: &str, user: &Release) -> Result<Result<String, &'static str>> {
-        let exists = async |path: &str| readable(self.fs.metadata(path).await.map_err(Error::from));
+    async fn locate_files(
+        &mut self,
+        path: &str,
+        volume: &str,
+        snapshot: &str,
+        user: &Release,
+    ) -> Result<Result<String, &'static str>> {
+        let fs = self.fs;
+        let exists = async |path: &str| readable(fs.metadata(path).await.map_err(Error::from));
         match exists(path).await? {
             // Only the name of a pin is unique.
             Err(MISSING) if snapshot.starts_with("pin-") => {}
+            Err(MISSING) => return Ok(self.in_moved_volume(path, volume).await?.ok_or(MISSING)),
             found => return Ok(found.map(|_| path.into())),
         }
 
@@ -180,8 +193,20 @@ impl Search<'_> {
         Ok(Err(if copies::is_subscribed(self.fs, &user.path).await? { REMOTE } else { MISSING }))
     }
 
-    async fn copies(&self, path: &str, user: &Release) -> Result<Vec<String>> {
+    /// The new path of files in the volume of this name, if its junction has moved.
+    async fn in_moved_volume(&mut self, path: &str, volume: &str) -> Result<Option<String>> {
+        for candidate in self.moved.candidates(self.fs, path).await? {
+            let resolved = readable(self.fs.locate(&candidate).await.map_err(Error::from))?;
+            if resolved.is_ok_and(|resolved| resolved.volume.info().name == volume) {
+                return Ok(Some(candidate));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn copies(&mut self, path: &str, user: &Release) -> Result<Vec<String>> {
         let mut found = copies::in_relatives(self.fs, path).await?;
+        found.extend(self.moved.candidates(self.fs, path).await?);
         found.extend(copies::at_site_of(self.fs, path, &user.path).await?);
         found.extend(copies::near(self.fs, path, &user.path).await?);
         Ok(found)

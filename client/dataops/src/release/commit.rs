@@ -202,7 +202,8 @@ impl Releases {
             // The commit that this one repeats may have stopped before its last step.
             if newest > 0 && ledger.alias(LATEST).await? != Some(newest) {
                 let note = note("publish", &user_name(&self.fs).await?);
-                ledger.set_alias(LATEST, Some(newest), weft_client::Expect::Any, note).await?;
+                let _lock = ledger.lock().await?;
+                ledger.repair_latest(note).await?;
             }
             base.commit_id
         } else {

@@ -1,5 +1,6 @@
 //! Where else a path's contents may be. Manifests name their inputs by path, and a rollback or a promotion gives that
-//! path to another volume. The caller confirms each candidate, by a digest or by the name of a pin.
+//! path to another volume. Renaming a directory above a junction gives the volume another path. The caller confirms
+//! each candidate, by a digest or by the name of a pin.
 
 use weft_client::fs::Fs;
 use weft_client::{Ino, Refusal, Volume};
@@ -7,6 +8,45 @@ use weft_client::{Ino, Refusal, Volume};
 use crate::error::{At, Error, Result};
 use crate::governance::junctions;
 use crate::path::split;
+
+/// Follows paths to volumes whose junctions have moved. It searches the namespace at most once.
+#[derive(Default)]
+pub(crate) struct MovedVolumes {
+    junctions: Option<Vec<String>>,
+}
+
+impl MovedVolumes {
+    /// Where a path may be after a directory above its junction was renamed.
+    pub(crate) async fn candidates(&mut self, fs: &Fs, path: &str) -> Result<Vec<String>> {
+        // Such a rename always takes away the directory that the path is in.
+        let is_gone = fs.metadata(format!("{}/", split(path).0)).await.is_err_and(|error| Error::from(error).is_gone());
+        if !is_gone {
+            return Ok(Vec::new());
+        }
+
+        if self.junctions.is_none() {
+            let mut volumes = fs.client().volumes().await?;
+            volumes.retain(|volume| volume.ready && !volume.deleting);
+            let ids = volumes.iter().map(|volume| volume.id).collect();
+            let tops = junctions::prefixes(fs, ids).await?;
+            self.junctions = Some(tops.into_values().filter(|top| top.starts_with('/')).collect());
+        }
+        Ok(below_namesakes(self.junctions.as_deref().unwrap_or_default(), path))
+    }
+}
+
+/// The rest of a path below each junction that has the name of one of its components. The first component does not
+/// count, since no directory above it can be renamed.
+fn below_namesakes(junctions: &[String], path: &str) -> Vec<String> {
+    let ends = path.match_indices('/').map(|(at, _)| at).chain([path.len()]).skip(2);
+    let mut found = Vec::new();
+    for end in ends {
+        let (old, rest) = path.split_at(end);
+        let namesakes = junctions.iter().filter(|top| *top != old && split(top).1 == split(old).1);
+        found.extend(namesakes.map(|top| format!("{top}{rest}")));
+    }
+    found
+}
 
 /// The same path in the clones and the kept volumes of its volume.
 pub(crate) async fn in_relatives(fs: &Fs, path: &str) -> Result<Vec<String>> {

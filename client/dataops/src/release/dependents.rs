@@ -3,7 +3,7 @@
 //! Both are only hints, and the dependents' manifests decide. Any reader of the version may add to the index, and the
 //! server then adds the link. The links go with the volume to mirrors, and are all that clients of Weft 0.2 know.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 
 use futures::TryStreamExt;
@@ -12,8 +12,9 @@ use weft_client::governance::TenantId;
 use weft_client::{Ino, Refusal};
 
 use super::content::sha256;
+use super::copies::MovedVolumes;
 use super::erase::permitted;
-use super::ledger::{DEPENDENTS, Ledger};
+use super::ledger::{DEPENDENTS, FileLock, Ledger};
 use super::{Info, Ref, Reference, ReleaseId, copies};
 use crate::error::{At, Error, Result, optional};
 use crate::governance::policies;
@@ -26,6 +27,26 @@ const OF_TENANT: &str = "tenant:";
 const HIDDEN_PATH: &str = "/(another tenant)";
 /// Begins a hint `site:DIRECTORY:PATH@VERSION` for a dependent on the site that appears at `DIRECTORY`.
 const OF_SITE: &str = "site:";
+
+/// Takes the lock of `own`, and shared locks of the ledgers that `info` depends on. A hint counts only once its release
+/// exists, so until then these keep the dependencies from being retired.
+pub(super) async fn lock(own: &Ledger, info: &Info) -> Result<Vec<FileLock>> {
+    // All publishers lock in this order, so two whose paths depend on each other do not deadlock.
+    let key = |ledger: &Ledger| (ledger.volume.id(), ledger.ino);
+    let mut ledgers = BTreeMap::from([(key(own), own.clone())]);
+    for id in info.dependencies() {
+        let ledger = Ledger::open(&own.fs, &id.path).await?;
+        if ledger.volume.is_live() {
+            ledgers.entry(key(&ledger)).or_insert(ledger);
+        }
+    }
+
+    let mut locks = Vec::new();
+    for ledger in ledgers.values() {
+        locks.push(if key(ledger) == key(own) { ledger.lock().await? } else { ledger.lock_shared().await? });
+    }
+    Ok(locks)
+}
 
 /// Tells each dependency that `info` is about to be published in `own`. Returns a warning for each that cannot know.
 pub(super) async fn register(own: &Ledger, info: &Info) -> Result<Vec<String>> {
@@ -82,9 +103,10 @@ impl Ledger {
         let hints: BTreeSet<String> = indexed.into_iter().chain(linked).collect();
 
         let wanted = Wanted { ledger: self, version, digest };
+        let mut moved = MovedVolumes::default();
         let mut found = self.hidden(&hints).await?;
         for hint in hints.iter().filter_map(|hint| hint.parse::<Reference>().ok()) {
-            found.extend(wanted.confirm(hint).await?);
+            found.extend(wanted.confirm(hint, &mut moved).await?);
         }
         for (site, hint) in hints.iter().filter_map(|hint| hint.strip_prefix(OF_SITE)?.split_once(':')) {
             if let Ok(hint) = hint.parse::<Reference>() {
@@ -133,8 +155,8 @@ struct Wanted<'a> {
 }
 
 impl Wanted<'_> {
-    /// The release that a hint names, if it depends on the version. Otherwise its copies in related volumes that do.
-    async fn confirm(&self, hint: Reference) -> Result<Vec<Reference>> {
+    /// The release that a hint names, if it depends on the version. Otherwise its copies elsewhere that do.
+    async fn confirm(&self, hint: Reference, moved: &mut MovedVolumes) -> Result<Vec<Reference>> {
         let fs = &self.ledger.fs;
         if permitted(self.is_needed_by(&hint).await)?.unwrap_or(true) {
             return Ok(vec![hint]);
@@ -145,9 +167,12 @@ impl Wanted<'_> {
             return Ok(vec![found]);
         }
 
-        let mut found = Vec::new();
         let known = copies::in_relatives(fs, &hint.path).await?.into_iter().map(|path| (path, true));
-        let guessed = copies::near(fs, &hint.path, &self.ledger.path).await?.into_iter().map(|path| (path, false));
+        let mut guessed = copies::near(fs, &hint.path, &self.ledger.path).await?;
+        guessed.extend(moved.candidates(fs, &hint.path).await?);
+        let guessed = guessed.into_iter().map(|path| (path, false));
+
+        let mut found = Vec::new();
         for (path, if_denied) in known.chain(guessed) {
             let copy = Reference { path, at: hint.at.clone() };
             if permitted(self.is_needed_by(&copy).await)?.unwrap_or(if_denied) {

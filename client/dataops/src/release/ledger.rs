@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt, TryStreamExt, future, stream};
@@ -14,7 +15,7 @@ use weft_core::limits::MAX_INLINE;
 use weft_core::namespace::flags::{HISTORY, record_name};
 
 use super::history::{self, Action, Event, Record};
-use super::reference::parse_version;
+use super::reference::{LATEST, parse_version};
 use super::{Erasure, Info, Kind, Ref, Release};
 use crate::error::{At, Error, Result, optional};
 use crate::path::{self, join, name};
@@ -26,6 +27,9 @@ pub(super) const STAGING: &str = ".staging";
 pub(super) const DEPENDENTS: &str = ".dependents";
 /// Requests in flight when many small files are read or written.
 pub(super) const CONCURRENCY: usize = 16;
+/// How often, and at which interval, the creation of a ledger checks whether a deletion at its path has finished.
+const DELETION_POLLS: u32 = 40;
+const DELETION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// An open ledger.
 #[derive(Clone)]
@@ -92,6 +96,8 @@ impl Ledger {
         if let Some(ledger) = optional(Ledger::open(fs, path).await)? {
             return ledger.of_kind(kind);
         }
+
+        wait_for_deletion(fs, path, kind).await?;
         let created = begin(fs, path, history::note(kind.name(), user)).await;
         match optional(Ledger::open(fs, path).await)? {
             Some(ledger) => ledger.of_kind(kind),
@@ -261,13 +267,45 @@ impl Ledger {
         self.volume.switch(self.fs.cred(), switch).await.at(&self.path).map(drop)
     }
 
-    /// Serialises numbering, `@latest` and the start of staging. The lock of a client that died is freed within seconds.
+    /// Points `@latest` to the newest version, if an interrupted command has left it behind. The caller holds the lock.
+    pub(super) async fn repair_latest(&self, note: String) -> Result<()> {
+        let Some(newest) = self.names().await?.versions.pop_last() else { return Ok(()) };
+        if self.alias(LATEST).await? == Some(newest) {
+            return Ok(());
+        }
+        self.set_alias(LATEST, Some(newest), Expect::Any, note).await
+    }
+
+    /// Serialises numbering, `@latest`, retiring and the start of staging. The lock of a client that died is freed
+    /// within seconds.
     pub(super) async fn lock(&self) -> Result<FileLock> {
-        let path = record_path(&self.path, 1);
-        let lock = FileLock::new(self.fs.open(&path).await?.handle().clone());
+        let lock = self.lock_file().await?;
         lock.acquire(true).await.at(&self.path)?;
         Ok(lock)
     }
+
+    /// Keeps all versions from being retired. Any number of clients can hold it.
+    pub(super) async fn lock_shared(&self) -> Result<FileLock> {
+        let mut lock = self.lock_file().await?;
+        lock.is_exclusive = false;
+        lock.acquire(true).await.at(&self.path)?;
+        Ok(lock)
+    }
+
+    async fn lock_file(&self) -> Result<FileLock> {
+        Ok(FileLock::new(self.fs.open(record_path(&self.path, 1)).await?.handle().clone()))
+    }
+}
+
+/// A discarded history marks a path that is being deleted, or whose deletion was interrupted.
+async fn wait_for_deletion(fs: &Fs, path: &str, kind: Kind) -> Result<()> {
+    for _ in 0..DELETION_POLLS {
+        if !fs.metadata(join(path, HISTORY)).await.is_ok_and(|history| history.flags().has(Flags::DISCARDED)) {
+            return Ok(());
+        }
+        tokio::time::sleep(DELETION_POLL_INTERVAL).await;
+    }
+    Err(Error::Conflict(format!("{path} is partly deleted: `weft {kind} delete {path}` removes the rest")))
 }
 
 async fn begin(fs: &Fs, path: &str, note: String) -> Result<()> {
@@ -325,24 +363,30 @@ pub(super) fn lost_race<T>(result: &Result<T>) -> bool {
     result.as_ref().is_err_and(|error| error.refusal() == Some(&Refusal::Changed))
 }
 
-/// An exclusive lock on a file. It is released when dropped.
+/// A lock on a whole file. It is released when dropped.
 pub(crate) struct FileLock {
     file: weft_client::File,
     owner: u64,
+    is_exclusive: bool,
 }
 
 const WHOLE_FILE: Span = Span { start: 0, end: u64::MAX };
 
 impl FileLock {
-    /// Not acquired yet.
+    /// Exclusive, and not acquired yet.
     pub(crate) fn new(file: weft_client::File) -> FileLock {
-        FileLock { file, owner: random::unique() }
+        FileLock { file, owner: random::unique(), is_exclusive: true }
     }
 
     /// Without `wait`, fails with EAGAIN if it is held.
     pub(crate) async fn acquire(&self, wait: bool) -> weft_client::Result<()> {
-        let lock =
-            Lock { kind: LockKind::Whole, owner: self.owner, span: WHOLE_FILE, write: true, pid: std::process::id() };
+        let lock = Lock {
+            kind: LockKind::Whole,
+            owner: self.owner,
+            span: WHOLE_FILE,
+            write: self.is_exclusive,
+            pid: std::process::id(),
+        };
         self.file.lock(lock, wait).await.map(drop)
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use futures::future::LocalBoxFuture;
 use serde::Serialize;
-use weft_client::{Expect, Refusal};
+use weft_client::{Attr, Expect, Flags, Refusal};
 
 use super::draft::Draft;
 use super::history::note;
@@ -16,8 +16,11 @@ use super::upload::{Previous, Upload, Written};
 use super::{Entry, Git, Info, MANIFEST, Manifest, Provenance, Reference, Release, Releases, Source};
 use super::{dependents, inputs, manifest};
 use crate::catalog::Catalog;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, optional};
 use crate::path::{join, name};
+
+/// How often a publication starts again after it has lost its staged tree, or its path.
+const MAX_RESTARTS: u32 = 2;
 
 /// What to record with a version.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -62,11 +65,15 @@ impl Releases {
     pub async fn publish(&self, source: &Source, path: &str, options: &PublishOptions) -> Result<Published> {
         let draft = self.draft(source, path, options).await?;
         let path = draft.path.clone();
+        let before = optional(self.fs.metadata(&path).await)?;
 
-        let ledger = Ledger::create(&self.fs, &path, self.kind, &draft.info.publisher.name).await?;
-        let staged = Staged::begin(&ledger, manifest::encode(&draft.info, &draft.provenance, &[])).await?;
-        let filled = self.fill(&staged, draft, !options.unlisted).await;
-        let mut published = staged.abandon_if_failed(filled).await?;
+        let attempted = self.publish_draft(draft, source, options).await;
+        if attempted.as_ref().is_err_and(|error| !error.is_transient())
+            && let Err(error) = self.restore_path(&path, before).await
+        {
+            tracing::warn!(%error, path, "a path without versions may remain");
+        }
+        let mut published = attempted?;
 
         if !options.unlisted {
             published.warnings.extend(match Catalog::new(self.fs.clone()).add(&path).await {
@@ -86,6 +93,59 @@ impl Releases {
             release.aliases.insert(0, alias);
         }
         Ok(published)
+    }
+
+    /// Starts again if another client has taken this one for dead, and has reclaimed its tree.
+    fn publish_draft<'a>(
+        &'a self,
+        mut draft: Draft,
+        source: &'a Source,
+        options: &'a PublishOptions,
+    ) -> LocalBoxFuture<'a, Result<Published>> {
+        Box::pin(async move {
+            let path = draft.path.clone();
+            let dependencies: Vec<_> = draft.info.dependencies().cloned().collect();
+            let mut restarts = 0..MAX_RESTARTS;
+
+            loop {
+                let staged = match self.stage(&draft).await {
+                    // The path may have been deleted by a publisher that created it, and then failed.
+                    Err(error) if error.is_gone() && restarts.next().is_some() => continue,
+                    staged => staged?,
+                };
+
+                let filled = self.fill(&staged, draft, !options.unlisted).await;
+                let was_fenced = match &filled {
+                    Ok(_) => false,
+                    Err(error) => staged.was_fenced(error).await.unwrap_or(false),
+                };
+                let published = staged.abandon_if_failed(filled).await;
+                if !was_fenced || restarts.next().is_none() {
+                    return published;
+                }
+
+                // The old pins are gone with the tree. An input whose alias has moved since is not what was used.
+                draft = self.draft(source, &path, options).await?;
+                if !draft.info.dependencies().eq(&dependencies) {
+                    return published;
+                }
+            }
+        })
+    }
+
+    async fn stage(&self, draft: &Draft) -> Result<Staged> {
+        let ledger = Ledger::create(&self.fs, &draft.path, self.kind, &draft.info.publisher.name).await?;
+        Staged::begin(&ledger, manifest::encode(&draft.info, &draft.provenance, &[])).await
+    }
+
+    /// Leaves the path of a failed publication as it was `before`: absent, or an ordinary directory.
+    async fn restore_path(&self, path: &str, before: Option<Attr>) -> Result<()> {
+        let was_ledger = before.as_ref().is_some_and(|dir| dir.flags().has(Flags::LEDGER));
+        if !was_ledger && self.end_unused_ledger(path).await? && before.is_none() {
+            // This fails if another publisher has begun a ledger there since.
+            let _ = self.fs.remove_dir(path).await;
+        }
+        Ok(())
     }
 
     /// Uploads a state that the source had as a whole.
@@ -144,7 +204,7 @@ impl Filled {
         let info = manifest::completed(info, &entries);
 
         // The manifest holds the number and is sealed with the tree, so the number cannot be found by retrying.
-        let _lock = ledger.lock().await?;
+        let _locks = dependents::lock(ledger, &info).await?;
         if let Some(base) = base
             && ledger.names().await?.versions.pop_last().unwrap_or(0) != base
         {

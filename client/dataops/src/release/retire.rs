@@ -1,7 +1,7 @@
 //! Retiring versions, and deleting a path.
 
-use futures::FutureExt;
 use futures::future::BoxFuture;
+use futures::{FutureExt, TryStreamExt};
 use weft_client::{Expect, Flags, Refusal};
 use weft_core::namespace::flags::HISTORY;
 
@@ -54,11 +54,8 @@ impl Releases {
 
         let note = note(RETIRE, &user_name(&self.fs).await?);
         let _lock = ledger.lock().await?;
-        let names = ledger.names().await?;
-        if let (None, Some(newest)) = (names.aliases.get(LATEST), names.versions.last())
-            && let Err(error) = ledger.set_alias(LATEST, Some(*newest), Expect::Any, note).await
-        {
-            warnings.push(format!("@{LATEST} is missing until the next publish: {error}"));
+        if let Err(error) = ledger.repair_latest(note).await {
+            warnings.push(format!("@{LATEST} is out of date until the next publish: {error}"));
         }
 
         warnings.extend(Catalog::new(self.fs.clone()).refresh(&ledger.path).await);
@@ -77,10 +74,7 @@ impl Releases {
         let interrupted = history.is_some_and(|history| history.flags().has(Flags::DISCARDED));
         let mut warnings = if interrupted { Vec::new() } else { self.end_ledger(&path).await? };
 
-        // The history goes last, since it marks an interrupted deletion.
-        for hidden in [STAGING, DEPENDENTS, HISTORY] {
-            optional(remove_tree(&self.fs, &join(&path, hidden)).await)?;
-        }
+        self.remove_hidden(&path).await?;
         if self.fs.metadata(&path).await?.ino != weft_client::Ino::ROOT {
             self.fs.remove_dir(path::canonicalize(&self.fs, &path).await?).await?;
         }
@@ -114,6 +108,29 @@ impl Releases {
             releases.delete(&ledger.path).await.map(drop)
         };
         detached(move || work().boxed_local()).await
+    }
+
+    /// Ends the ledger that a failed publication has begun, unless another client has used it. Returns whether it did.
+    pub(super) async fn end_unused_ledger(&self, path: &str) -> Result<bool> {
+        let Some(ledger) = optional(self.ledger(path).await)? else { return Ok(false) };
+        let lock = ledger.lock().await?;
+        let records = self.fs.metadata(join(&ledger.path, HISTORY)).await?.size;
+        if records > 1 || self.fs.read_dir(ledger.staging_path()).await?.try_next().await?.is_some() {
+            return Ok(false);
+        }
+        ledger.volume.end_ledger(self.fs.cred(), ledger.ino).await.at(path)?;
+        drop(lock);
+
+        self.remove_hidden(&ledger.path).await?;
+        Ok(true)
+    }
+
+    /// Empties a directory whose ledger has ended. The history goes last, since it marks an interrupted deletion.
+    async fn remove_hidden(&self, path: &str) -> Result<()> {
+        for hidden in [STAGING, DEPENDENTS, HISTORY] {
+            optional(remove_tree(&self.fs, &join(path, hidden)).await)?;
+        }
+        Ok(())
     }
 
     async fn end_ledger(&self, path: &str) -> Result<Vec<String>> {

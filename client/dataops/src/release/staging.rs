@@ -33,6 +33,9 @@ impl Staged {
     pub(super) async fn begin(ledger: &Ledger, draft: Vec<u8>) -> Result<Staged> {
         let Ledger { fs, volume, .. } = ledger;
         let _ledger_lock = ledger.lock().await?;
+        if !volume.getattr(fs.cred(), ledger.ino).await.at(&ledger.path)?.flags().has(Flags::LEDGER) {
+            return Err(Error::NotFound(format!("{} was deleted meanwhile", ledger.path)));
+        }
         ledger.trash_abandoned().await?;
 
         // Model servers take a directory whose name begins with a digit for a version.
@@ -80,6 +83,22 @@ impl Staged {
         let source = Source::Entry { parent: self.staging, name: name(&self.name)? };
         let switch = Switch { parent: *ino, name: name(&version.to_string())?, expect: Expect::Absent, source, note };
         volume.switch(fs.cred(), switch).await.at(path).map(drop)
+    }
+
+    /// Whether filling failed because this client was silent for so long that it lost its locks or its tree. False
+    /// unless it is certain that the tree was not published.
+    pub(super) async fn was_fenced(&self, error: &Error) -> Result<bool> {
+        let has_ended = matches!(error.refusal(), Some(Refusal::SessionEnded { .. } | Refusal::NoSession { .. }));
+        if !has_ended && !error.is_gone() {
+            return Ok(false);
+        }
+
+        let Ledger { fs, volume, ino, path, .. } = &self.ledger;
+        if optional(volume.lookup(fs.cred(), self.staging, name(&self.name)?).await.at(path))?.is_some() {
+            return Ok(has_ended);
+        }
+        let tree = optional(volume.getattr(fs.cred(), self.ino).await.at(path))?;
+        Ok(tree.is_none_or(|tree| tree.parent != *ino))
     }
 
     /// Passes on the result of filling the tree.

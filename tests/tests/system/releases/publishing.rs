@@ -3,12 +3,18 @@
 use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Mutex};
 
+use futures::FutureExt;
 use serde_json::{Value, json};
 use weft_client::fs::Fs;
-use weft_client::{Connector, process_cred};
+use weft_client::{Connector, Expect, Lock, LockKind, Name, Span, Switch, process_cred};
 use weft_dataops::Progress;
 use weft_dataops::release::{Kind, PublishOptions, Releases, Source};
 use weft_tests::{Cluster, Shell};
+
+async fn connect(cluster: &Cluster) -> Fs {
+    let client = Connector::from_env_or(Some(&cluster.connect()), None).unwrap().connect().await.unwrap();
+    Fs::new(client, process_cred())
+}
 
 fn versions(shell: &Shell, args: &str) -> Vec<u64> {
     let listed = shell.json(&format!("weft model list {args} --json"));
@@ -81,8 +87,7 @@ async fn a_source_that_changes_meanwhile_is_not_published() {
     let cluster = Cluster::start(1);
     let shell = cluster.shell();
     shell.run("weft volume create runs; mkdir d; seq 500000 >d/big; echo 1 >d/small; weft put -r d /runs");
-    let client = Connector::from_env_or(Some(&cluster.connect()), None).unwrap().connect().await.unwrap();
-    let models = Releases::new(Fs::new(client, process_cred()), Kind::Model);
+    let models = Releases::new(connect(&cluster).await, Kind::Model);
 
     let publish = async |source: &Source, change: Box<dyn FnOnce() + Send>| {
         let models = models.clone().with_progress(Arc::new(Meanwhile(Mutex::new(Some(change)))));
@@ -110,10 +115,58 @@ async fn a_source_that_changes_meanwhile_is_not_published() {
     assert!(
         publish(&Source::Local(shell.directory.join("d/big")), overwrite).await.unwrap_err().contains("big changed")
     );
-    assert!(versions(&shell, "/m").is_empty());
+    shell.fails("weft ls /m", "no such");
+
+    // A directory that was there stays.
+    shell.run("weft mkdir /m");
+    publish(&local, script("touch d/other")).await.unwrap_err();
+    assert_eq!(shell.run("weft ls /m; weft model list --json"), "[]");
 
     shell.run("echo '*.log' >d/.weftignore");
     assert_eq!(publish(&local, script("touch d/train.log")).await, Ok(()));
+
+    // Another publisher takes this one for dead, as after a long pause.
+    let reclaim = script("weft mv /m/.staging/$(weft ls /m/.staging) /m/.staging/trash-paused");
+    assert_eq!(publish(&local, reclaim).await, Ok(()));
+    assert_eq!(versions(&shell, "/m").len(), 2);
+    assert_eq!(shell.run("weft ls /m/.staging"), "");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_publisher_holds_its_inputs_and_what_it_leaves_undone_is_repaired() {
+    let cluster = Cluster::start(1);
+    let shell = cluster.shell();
+    shell.run("echo 1 >f; weft dataset publish f /d; weft model publish f /m");
+    let fs = connect(&cluster).await;
+    let other = connect(&cluster).await;
+    let lock_file = fs.open("/d/.history/0000000001").await.unwrap();
+    let input = other.locate("/d/1").await.unwrap();
+
+    let models = Releases::new(fs.clone(), Kind::Model);
+    let source = Source::Local(shell.directory.join("f"));
+    let options = PublishOptions { inputs: vec!["/d@1".into()], ..PublishOptions::default() };
+    let mut publish = Box::pin(models.publish(&source, "/m", &options));
+
+    // The publisher takes one step at a time, until it has registered with its input. Its version does not exist yet.
+    while input.volume.dependents(other.cred(), input.found.ino).await.unwrap().is_empty() {
+        assert!(publish.as_mut().now_or_never().is_none());
+    }
+    let span = Span { start: 0, end: u64::MAX };
+    let to_retire = Lock { kind: LockKind::Whole, owner: 0, span, write: true, pid: 0 };
+    assert!(lock_file.handle().conflicting_lock(to_retire).await.unwrap().is_some());
+
+    let datasets = Releases::new(other.clone(), Kind::Dataset);
+    let (retired, published) = tokio::join!(datasets.retire("/d", 1), publish);
+    assert_eq!(published.unwrap().release.info.version, 2);
+    assert!(retired.unwrap_err().to_string().contains("is used by /m@2"));
+
+    // As after a kill between the last two steps.
+    let ledger = fs.locate("/m").await.unwrap();
+    let name = Name::parse("@latest").unwrap();
+    let source = weft_client::Source::Symlink { target: "1".into() };
+    let back = Switch { parent: ledger.found.ino, name, expect: Expect::Any, source, note: String::new() };
+    ledger.volume.switch(fs.cred(), back).await.unwrap();
+    assert_eq!(shell.json("weft model prune /m --keep 9 >&2; weft model show /m --json")["version"], 2);
 }
 
 #[test]
