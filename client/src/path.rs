@@ -71,7 +71,7 @@ impl Client {
     /// # Errors
     /// As [`Client::resolve`].
     pub async fn resolve_in(&self, volume: Volume, cred: &Cred, path: &[u8]) -> Result<Resolved> {
-        self.resolve_below((volume, Ino::ROOT), cred, path, true, Junctions::Follow).await
+        self.resolve_below(volume, Ino::ROOT, cred, path, true, Junctions::Follow).await
     }
 
     /// Resolves the parent directory of a path. The last component need not exist.
@@ -88,14 +88,15 @@ impl Client {
     }
 
     async fn walk(&self, cred: &Cred, path: &[u8], follow_last: bool) -> Result<Resolved> {
-        let root = (self.volume(ROOT_VOLUME).await?, Ino::ROOT);
-        self.resolve_below(root, cred, path, follow_last, Junctions::Follow).await
+        let volume = self.volume(ROOT_VOLUME).await?;
+        self.resolve_below(volume, Ino::ROOT, cred, path, follow_last, Junctions::Follow).await
     }
 
     /// Resolves a path with a directory as `/`. `..` retraces the path taken, so it never leads above that directory.
     pub(crate) fn resolve_below<'a>(
         &'a self,
-        (volume, root): (Volume, Ino),
+        volume: Volume,
+        root: Ino,
         cred: &'a Cred,
         path: &'a [u8],
         follow_last: bool,

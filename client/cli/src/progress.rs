@@ -13,13 +13,11 @@ pub(crate) struct Progress {
     totals: Mutex<Totals>,
 }
 
-/// Totals of a transfer.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
+/// The files that were processed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Totals {
     pub(crate) files: u64,
     pub(crate) bytes: u64,
-    pub(crate) directories: u64,
-    pub(crate) symlinks: u64,
 }
 
 impl Progress {

@@ -1,159 +1,95 @@
-//! Code shared by `put` and `get`: parallel copies, and removal of partial files after an interrupt.
+//! The front of `put`, `get` and `cp` on the library's transfer: its progress bar, its errors and its end.
 
-use std::collections::BTreeMap;
-use std::future::Future;
-use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::path::Path;
+use std::sync::Arc;
 
-use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
-use weft_client::{Cred, Ino, Name, Refusal, Volume};
+use weft_client::fs::Fs;
+use weft_dataops::transfer::{Action, Observer, Options, Transfer};
 
 use crate::args::TransferArgs;
-use crate::failure::Failure;
-use crate::interrupt::FailureLog;
+use crate::failure::{Doing, Failure};
+use crate::interrupt::{FailureLog, until_interrupted};
 use crate::output;
+use crate::path::escape_path;
 use crate::progress::Progress;
 
-/// Bytes copied per read and write.
-pub(crate) const BUFFER_BYTES: usize = 1 << 20;
-/// Timeout for removing each partial file.
-const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// State shared by all files of a transfer. Clones refer to the same state.
-#[derive(Clone)]
-pub(crate) struct Transfer {
-    pub(crate) cred: Cred,
-    pub(crate) preserve: bool,
-    pub(crate) recursive: bool,
-    pub(crate) progress: Arc<Progress>,
-    pub(crate) failures: Arc<FailureLog>,
-    unfinished: Arc<Mutex<Unfinished>>,
-    slots: Arc<Semaphore>,
+/// Shows the progress and the failures of a transfer.
+pub(crate) struct Reporter {
+    verb: &'static str,
+    pub(crate) progress: Progress,
+    failures: FailureLog,
 }
 
-/// Files under temporary names.
-#[derive(Default)]
-struct Unfinished {
-    next: u64,
-    files: BTreeMap<u64, PartialFile>,
-}
-
-/// The location of a partial file.
-pub(crate) enum PartialFile {
-    /// In the cluster.
-    Cluster(Volume, Ino, Name),
-    /// On this machine.
-    Local(PathBuf),
-}
-
-/// The registration of a partial file. Unless it is completed, the file is removed when the transfer ends.
-pub(crate) struct PartialGuard {
-    unfinished: Arc<Mutex<Unfinished>>,
-    number: u64,
-}
-
-impl PartialGuard {
-    /// Unregisters the file, which has been renamed or removed.
-    pub(crate) fn complete(self) {
-        lock(&self.unfinished).files.remove(&self.number);
-    }
-}
-
-fn lock(unfinished: &Mutex<Unfinished>) -> MutexGuard<'_, Unfinished> {
-    unfinished.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-impl Transfer {
-    pub(crate) fn new(cred: Cred, how: &TransferArgs) -> Transfer {
-        Transfer {
-            cred,
-            preserve: how.preserve,
-            recursive: how.recursive,
-            progress: Arc::new(Progress::new(how.quiet || how.json)),
-            failures: Arc::default(),
-            unfinished: Arc::default(),
-            slots: Arc::new(Semaphore::new(how.jobs.into())),
+impl Reporter {
+    /// Reports a failure that does not end the transfer.
+    pub(crate) fn report(&self, result: Result<(), Failure>) {
+        if let Err(failure) = result {
+            self.progress.suspend(|| self.failures.report(&failure));
         }
     }
+}
 
-    /// Registers a file under a temporary name for cleanup.
-    pub(crate) fn track_partial(&self, half: PartialFile) -> PartialGuard {
-        let mut unfinished = lock(&self.unfinished);
-        let number = unfinished.next;
-        unfinished.next += 1;
-        unfinished.files.insert(number, half);
-        PartialGuard { unfinished: self.unfinished.clone(), number }
+impl Observer for Reporter {
+    fn begin(&self, path: &Path, bytes: u64) {
+        self.progress.begin(&escape_path(path), bytes);
     }
 
-    /// Waits for a free job slot, then starts a copy. A failure is reported and does not stop the other copies.
-    pub(crate) async fn spawn(
-        &self,
-        tasks: &mut JoinSet<()>,
-        copy: impl Future<Output = Result<(), Failure>> + Send + 'static,
-    ) {
-        // The semaphore is never closed.
-        let Ok(slot) = self.slots.clone().acquire_owned().await else { return };
-        while tasks.try_join_next().is_some() {}
+    fn advance(&self, bytes: u64) {
+        self.progress.advance(bytes);
+    }
 
-        let transfer = self.clone();
-        tasks.spawn(async move {
-            if let Err(failure) = copy.await {
-                transfer.report(&failure);
+    fn failed(&self, action: Action, error: &weft_dataops::Error) {
+        let verb = match action {
+            Action::List => "list",
+            Action::CreateDirectory => "create directory",
+            Action::SetAttributes => "set the mode and times of",
+            Action::RemovePartialFile => "remove the partial file",
+            _ => self.verb,
+        };
+
+        self.report(match error {
+            weft_dataops::Error::Cluster(error) => Err(error.clone()).doing(verb),
+            weft_dataops::Error::Local { path, source } => {
+                Err(Failure::new(format!("{verb} {}: {source}", escape_path(path))))
             }
-            drop(slot);
+            error => Err(Failure::new(format!("{verb}: {error}"))),
         });
     }
-
-    /// Reports a failure that does not end the transfer.
-    pub(crate) fn report(&self, failure: &Failure) {
-        self.progress.suspend(|| self.failures.report(failure));
-    }
-
-    /// Removes the partial files, and returns the names of those that could not be removed.
-    async fn clean(&self) -> Vec<String> {
-        let files = std::mem::take(&mut lock(&self.unfinished).files);
-        let mut left = Vec::new();
-        for half in files.into_values() {
-            match half {
-                PartialFile::Cluster(volume, parent, name) => {
-                    let removal = volume.unlink(&self.cred, parent, name.clone());
-                    match tokio::time::timeout(CLEANUP_TIMEOUT, removal).await {
-                        Ok(Ok(_)) => {}
-                        Ok(Err(error))
-                            if matches!(
-                                error.refusal(),
-                                Some(Refusal::NoEntry | Refusal::ReadOnly | Refusal::Mirrored)
-                            ) => {}
-                        Ok(Err(_)) | Err(_) => left.push(name.to_string()),
-                    }
-                }
-                PartialFile::Local(path) => match std::fs::remove_file(&path) {
-                    Err(error) if error.kind() != std::io::ErrorKind::NotFound => left.push(path.display().to_string()),
-                    _ => {}
-                },
-            }
-        }
-        left
-    }
-
-    /// Cleans up partial files, prints the totals if `json`, and returns the overall result.
-    pub(crate) async fn finish(&self, json: bool, result: Result<(), Failure>) -> Result<(), Failure> {
-        for name in self.clean().await {
-            output::note(format!("could not remove the partial file {name}"));
-        }
-        result?;
-        if json {
-            output::json(&self.progress.totals())?;
-        }
-        self.failures.outcome()
-    }
 }
 
-/// A hidden, random name for a partial file.
-pub(crate) fn temporary(what: &str) -> String {
-    use std::hash::{BuildHasher, RandomState};
-    let random = RandomState::new().hash_one(std::process::id());
-    format!(".weft-{what}-{random:016x}")
+/// Runs the copies that `start` begins to their end, and prints the totals. An interrupt leaves no partial file.
+pub(crate) async fn run(
+    fs: &Fs,
+    verb: &'static str,
+    how: &TransferArgs,
+    start: impl AsyncFnOnce(&mut Transfer, &Reporter) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let progress = Progress::new(how.quiet || how.json);
+    let reporter = Arc::new(Reporter { verb, progress, failures: FailureLog::default() });
+
+    let mut options = Options::default();
+    options.preserve = how.preserve;
+    options.jobs = how.jobs.into();
+    let mut transfer = Transfer::with_observer(fs.clone(), options, reporter.clone());
+
+    let copies = until_interrupted(async {
+        start(&mut transfer, &reporter).await?;
+        Ok(transfer.finish().await.map_err(|_| Failure::reported()))
+    });
+    let finished = copies.await;
+    transfer.abort().await;
+    let finished = finished?;
+
+    if how.json {
+        output::json(&transfer.totals())?;
+    }
+    finished.and(reporter.failures.outcome())
+}
+
+/// Fails for a directory, unless the copy is recursive.
+pub(crate) fn check_recursive(is_directory: bool, how: &TransferArgs, doing: String) -> Result<(), Failure> {
+    if is_directory && !how.recursive {
+        return Err(Failure::new(format!("{doing}: it is a directory")).hint("-r copies it recursively"));
+    }
+    Ok(())
 }

@@ -15,6 +15,7 @@
 
 mod cache;
 pub mod catalog;
+mod deprecated;
 mod dir;
 pub mod env;
 mod error;
@@ -31,6 +32,7 @@ pub mod serve;
 pub mod table;
 mod task;
 pub mod tracking;
+pub mod transfer;
 
 pub use error::{Error, Result};
 pub use progress::Progress;

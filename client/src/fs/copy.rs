@@ -57,7 +57,7 @@ impl Fs {
 
         match self.share_chunks(source.handle(), target.handle(), attr.size, progress).await {
             Err(error) if error.refusal() == Some(&Refusal::CrossVolume) => {
-                copy_data((&mut source, from), &mut target, attr.size, progress).await?;
+                copy_data(&mut source, from, &mut target, attr.size, progress).await?;
             }
             shared => shared.map_err(at(to))?,
         }
@@ -106,7 +106,8 @@ impl Fs {
 }
 
 async fn copy_data(
-    (source, from): (&mut File, &Path),
+    source: &mut File,
+    from: &Path,
     target: &mut File,
     size: u64,
     progress: &mut (dyn FnMut(u64) + Send),

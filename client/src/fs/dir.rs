@@ -12,7 +12,7 @@ use weft_core::refusal::Refusal;
 
 use super::error::at;
 use super::{Fs, Result, WalkOptions, path_of};
-use crate::path::Junctions;
+use crate::path::{Junctions, Resolved};
 use crate::volume::Volume;
 
 /// Entries fetched per request.
@@ -63,6 +63,16 @@ impl DirEntry {
         }
         let (volume, ino) = self.inode().await?;
         volume.getattr(&self.fs.cred, ino).await.map_err(at(&self.path))
+    }
+
+    /// The volume and the attributes, for the API by inode number. Costs a request as [`DirEntry::metadata`] does.
+    pub async fn locate(&self) -> Result<Resolved> {
+        let (volume, ino) = self.inode().await?;
+        let found = match self.listed.attr.as_ref().filter(|attr| attr.ino == ino && volume.is_same(&self.volume)) {
+            Some(attr) => attr.clone(),
+            None => volume.getattr(&self.fs.cred, ino).await.map_err(at(&self.path))?,
+        };
+        Ok(Resolved { volume, found })
     }
 
     /// The target, if the entry is a symlink.

@@ -106,6 +106,12 @@ impl Fs {
         self.resolve(path, true).await.map_err(at(path))
     }
 
+    /// As [`Fs::locate`], but finds a symlink itself.
+    pub async fn locate_symlink(&self, path: impl AsRef<Path>) -> Result<Resolved> {
+        let path = path.as_ref();
+        self.resolve(path, false).await.map_err(at(path))
+    }
+
     /// The attributes of a file or directory. Follows symlinks.
     pub async fn metadata(&self, path: impl AsRef<Path>) -> Result<Attr> {
         let path = path.as_ref();

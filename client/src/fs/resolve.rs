@@ -18,11 +18,11 @@ impl Fs {
     }
 
     pub(super) async fn resolve(&self, path: &Path, follow_last: bool) -> Result<Resolved> {
-        let root = match &self.confined {
+        let (volume, root) = match &self.confined {
             Some(root) => root.clone(),
             None => (self.client.volume(ROOT_VOLUME).await?, Ino::ROOT),
         };
-        self.client.resolve_below(root, &self.cred, bytes_of(path), follow_last, self.junctions()).await
+        self.client.resolve_below(volume, root, &self.cred, bytes_of(path), follow_last, self.junctions()).await
     }
 
     pub(super) async fn resolve_dir(&self, path: &Path) -> Result<Resolved> {

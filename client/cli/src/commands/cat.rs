@@ -10,7 +10,9 @@ use crate::args::{CatArgs, ConnectArgs};
 use crate::connect::{close, connect_fs};
 use crate::failure::{Doing, Failure};
 use crate::output;
-use crate::transfer::BUFFER_BYTES;
+
+/// Bytes for each read.
+const BUFFER_BYTES: usize = 1 << 20;
 
 /// Concatenates the files to standard output.
 pub(crate) async fn run(to: &ConnectArgs, args: CatArgs) -> Result<(), Failure> {

@@ -2,8 +2,9 @@
 
 use weft_client::fs::Fs;
 use weft_client::{Kind, Refusal, RenameMode};
+use weft_dataops::transfer::check_link_target;
 
-use super::cp::{Target, check_link_target};
+use super::cp::Target;
 use crate::args::{ConnectArgs, MvArgs};
 use crate::connect::{close, connect_fs};
 use crate::failure::{Doing, Failure};
@@ -42,7 +43,7 @@ async fn rename(fs: &Fs, from: &ClusterPath, target: &mut Target, mode: RenameMo
     let kind = fs.symlink_metadata(from).await.doing("move")?.kind;
     let to = target.path_for(from, kind == Kind::Directory)?;
     if kind == Kind::Symlink {
-        check_link_target(fs, "move", from.as_ref(), to.as_ref()).await?;
+        check_link_target(fs, from.as_ref(), to.as_ref()).await.doing("move")?;
     }
 
     let Err(error) = fs.rename_with(from, &to, mode).await else { return Ok(to) };
