@@ -183,3 +183,49 @@ impl Volume {
         }
     }
 }
+
+/// Quotas and snapshot schedules are stored in the volumes, and a clone has those of the day on which it was made.
+/// After [`Client::promote`], these calls on the promoted volume leave each name the settings that it had.
+impl Volume {
+    /// Swaps the hard and soft quotas with those of `former`. Returns false, and changes nothing, if this volume holds
+    /// more than the other's quota allows.
+    ///
+    /// # Errors
+    /// The caller does not administer the volumes.
+    pub async fn swap_quotas(&self, former: &Volume) -> Result<bool> {
+        let own = self.usage().await?;
+        let wanted = former.usage().await?;
+        let exceeds = |used: u64, quota: u64| (1..used).contains(&quota);
+        if exceeds(own.live.bytes, wanted.live.max_bytes) || exceeds(own.live.inodes, wanted.live.max_inodes) {
+            return Ok(false);
+        }
+
+        // In a tenant with a quota, one share must shrink before the other can grow.
+        let mut changes = [(self, &own, &wanted), (former, &wanted, &own)];
+        changes.sort_by_key(|(_, _, new)| new.live.max_bytes);
+        for (volume, old, new) in changes {
+            if (old.live.max_bytes, old.live.max_inodes) != (new.live.max_bytes, new.live.max_inodes) {
+                volume.set_quota(new.live.max_bytes, new.live.max_inodes).await?;
+            }
+            if (old.soft_bytes, old.soft_inodes) != (new.soft_bytes, new.soft_inodes) {
+                volume.set_soft_quota(new.soft_bytes, new.soft_inodes).await?;
+            }
+        }
+        Ok(true)
+    }
+
+    /// Swaps the snapshot schedule with that of `former`.
+    ///
+    /// # Errors
+    /// `cred` may not manage the volumes' snapshots.
+    pub async fn swap_schedules(&self, cred: &Cred, former: &Volume) -> Result<()> {
+        let own = self.snapshot_schedule(cred).await?;
+        let wanted = former.snapshot_schedule(cred).await?;
+        if own == wanted {
+            return Ok(());
+        }
+
+        self.schedule_snapshots(cred, wanted).await?;
+        former.schedule_snapshots(cred, own).await
+    }
+}

@@ -50,6 +50,7 @@ mod copy;
 mod credential;
 mod deprecated;
 mod diff;
+mod drain;
 pub mod env;
 mod error;
 #[cfg(test)]
@@ -68,6 +69,7 @@ mod lease;
 mod locks;
 mod meta;
 mod mirror;
+mod mirroring;
 pub mod mount;
 mod nodes;
 mod numbers;
@@ -103,11 +105,13 @@ pub use credential::LoadCredential;
 #[allow(deprecated)]
 pub use deprecated::{Book, ClientParts, Distrust, Forget, How, SiteMap, may_wait, parts};
 pub use diff::{ChangeKind, Difference, Differences};
+pub use drain::DrainStatus;
 pub use env::{ClientEnv, Credential, CredentialError, VerifyError};
 pub use error::{Error, Result};
 pub use file::File;
 pub use identities::{Caller, Identities};
 pub use image::ImportStatus;
+pub use mirroring::{MirrorError, MirrorOptions, RemoteVolume, Reversed};
 #[doc(hidden)]
 pub use mount::{Access, Invalidation, LeaseStats, allow_blocking};
 pub use options::ConnectOptions;

@@ -1,6 +1,7 @@
 //! Arguments of `weft mirror`.
 
 use clap::{Args, Subcommand, builder::ValueParser};
+use weft_client::RemoteVolume;
 
 /// `weft mirror keep`.
 #[derive(Debug, Args)]
@@ -177,30 +178,6 @@ A mirror that its source has forgotten cannot resume. It must start again with a
         #[arg(long, conflicts_with = "to")]
         all: bool,
     },
-}
-
-/// A volume on another site: `SITE:VOLUME`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct RemoteVolume {
-    pub(crate) site: String,
-    pub(crate) volume: String,
-}
-
-impl std::fmt::Display for RemoteVolume {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}:{}", self.site, self.volume)
-    }
-}
-
-impl std::str::FromStr for RemoteVolume {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<RemoteVolume, String> {
-        match text.split_once(':').filter(|(site, volume)| !site.is_empty() && !volume.is_empty()) {
-            Some((site, volume)) => Ok(RemoteVolume { site: site.to_string(), volume: volume.to_string() }),
-            None => Err("expected SITE:VOLUME, such as centre:models".into()),
-        }
-    }
 }
 
 /// Options that set a mirror's policy.

@@ -42,8 +42,7 @@ pub(crate) use self::files::{
 };
 pub(crate) use self::gateway::{GatewayArgs, KeyCommand, TlsArgs, UiArgs};
 pub(crate) use self::governance::{AccessCommand, AuditArgs, CatalogCommand, PolicyCommand};
-pub(crate) use self::mirror::KeepPathsArgs;
-pub(crate) use self::mirror::{MirrorCommand, PolicyArgs, RemoteVolume};
+pub(crate) use self::mirror::{KeepPathsArgs, MirrorCommand, PolicyArgs};
 pub(crate) use self::mount_helper::{Invocation, MountRequest, UnmountRequest};
 pub(crate) use self::node::{AcceptLossArgs, ClusterCommand, DevArgs, FsckArgs, NodeArgs, NodeCommand};
 pub(crate) use self::oidc::{LoginArgs, OidcArgs};

@@ -80,9 +80,23 @@ pub(crate) async fn promote(
     guard_releases(&former, discard_releases, &doing).await?;
 
     client.promote_with(&volume, &of, held_releases(discard_releases)).await.doing(&doing)?;
-    super::swap_settings::swap(&volume, &former, &of).await;
+    keep_settings(&volume, &former, &of).await;
     report_swap(&client, &of, name, json).await?;
     close(&client).await
+}
+
+/// Leaves each name its quotas and its snapshot schedule. The volumes have been swapped, so a failure is only a warning.
+async fn keep_settings(promoted: &weft_client::Volume, former: &weft_client::Volume, name: &str) {
+    let quotas = promoted.swap_quotas(former).await.doing(format!("keep the quotas of {name}"));
+    if quotas == Ok(false) {
+        output::note("the new contents exceed the previous quota, so they keep their own");
+    }
+
+    let schedules = promoted.swap_schedules(&system::cred(), former).await;
+    let schedules = schedules.doing(format!("keep the snapshot schedule of {name}"));
+    for failure in [quotas.err(), schedules.err()].into_iter().flatten() {
+        output::warning(&failure.hint(format!("check `weft volume info {name}` and `weft snapshot schedule {name}`")));
+    }
 }
 
 /// Rolls a volume back to a snapshot.

@@ -7,11 +7,11 @@ use weft_client::fleet::kept_in_words;
 use weft_client::mirrors::lazy::KeptPath;
 use weft_client::mirrors::{DestinationState, MirrorPolicy, State};
 use weft_client::storage::{DEFAULT_DIRECTORY, Directory, LazyMirror, LazyStatus, StorageCommand};
-use weft_client::{Client, Error, Refusal, Volume, site};
+use weft_client::{Client, Error, Refusal, RemoteVolume, Volume, site};
 
 use super::mirror::{peer, require_reachable};
 use super::volume::{default_junction, with_junction_hint};
-use crate::args::{KeepPathsArgs, RemoteVolume};
+use crate::args::KeepPathsArgs;
 use crate::failure::{Doing, Failure};
 use crate::progress::Countdown;
 use crate::{human, output, system};

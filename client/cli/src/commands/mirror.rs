@@ -1,14 +1,17 @@
 //! `weft mirror create|list|status|pause|resume|change|verify|promote|reverse|delete`.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde::Serialize;
 use serde_json::json;
-use weft_client::mirrors::{DestinationState, MirrorDestination, MirrorPolicy, State, Transfer};
+use weft_client::mirrors::{DestinationState, MirrorPolicy, State, Transfer};
 use weft_client::site::peers::PeerSite;
-use weft_client::{Client, Error, MirrorOp, MirrorState, Name, Refusal, Timestamp, Volume, site};
+use weft_client::{
+    Client, Error, MirrorError, MirrorOp, MirrorOptions, MirrorState, Name, Refusal, RemoteVolume, Reversed, Timestamp,
+    Volume, site,
+};
 
-use crate::args::{ConnectArgs, MirrorCommand, PolicyArgs, RemoteVolume};
+use crate::args::{ConnectArgs, MirrorCommand, PolicyArgs};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
 use crate::path::ClusterPath;
@@ -21,8 +24,6 @@ use super::site::unknown;
 use super::snapshot::show_differences;
 use super::volume::{default_junction, with_junction_hint};
 
-/// Polling interval while waiting for a mirror.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The default mirror policy.
 const DEFAULT_POLICY: MirrorPolicy = MirrorPolicy { every_s: 300, limit_kbit: 0, window: (0, 0), waits: false };
 
@@ -143,14 +144,6 @@ fn stall_reason(target: &DestinationState) -> Option<String> {
     }
 }
 
-fn from(target: &DestinationState) -> RemoteVolume {
-    RemoteVolume { site: target.site_name.clone(), volume: target.volume.clone() }
-}
-
-fn to(follower: &MirrorDestination) -> RemoteVolume {
-    RemoteVolume { site: follower.site_name.clone(), volume: follower.volume.clone() }
-}
-
 impl MirrorJson {
     fn new(volume: &str, target: &DestinationState) -> MirrorJson {
         let state = match target.state {
@@ -170,7 +163,7 @@ impl MirrorJson {
         };
         MirrorJson {
             volume: volume.to_string(),
-            from: from(target).to_string(),
+            from: RemoteVolume::source_of(target).to_string(),
             state,
             whole: target.base.id != 0,
             lag_s: target.lag_s(now()),
@@ -224,7 +217,7 @@ pub(crate) async fn run(to: &ConnectArgs, mut command: MirrorCommand, json: bool
                     lazy::create(&client, &from, &to, updated_policy(policy, DEFAULT_POLICY), replication, cache_size)
                         .await?
                 }
-                false => create(&client, &from, &to, Wanted { policy, snapshots }, replication).await?,
+                false => create(&client, &from, &to, options(policy, snapshots), replication).await?,
             }
 
             if wait {
@@ -270,7 +263,7 @@ pub(crate) async fn run(to: &ConnectArgs, mut command: MirrorCommand, json: bool
         }
         MirrorCommand::Promote { volume } => promote(&client, &volume, json).await?,
         MirrorCommand::Reverse { volume, from, clone, snapshots, terms: policy, wait } => {
-            reverse(&client, &volume, from, Wanted { policy, snapshots }, clone.as_deref(), json).await?;
+            reverse(&client, &volume, from, options(policy, snapshots), clone.as_deref(), json).await?;
             if wait {
                 wait_until_caught_up(&client, &volume, asked).await?;
             }
@@ -309,49 +302,43 @@ pub(super) async fn peer(client: &Client, name: &str) -> Result<PeerSite, Failur
     map.peers.iter().find(|peer| peer.name == name).cloned().ok_or_else(|| unknown(name, &map.peers))
 }
 
-/// A name for the snapshot that preserves the volume's previous contents. Random bits of the mirror's token make it
-/// unique.
-fn kept_snapshot_name(what: &str, token: u64) -> Result<Name, Failure> {
-    let (year, month, day) = now().date();
-    let of_day = now().secs.rem_euclid(86_400);
-    let hour = of_day / 3600;
-    let minute = of_day / 60 % 60;
-    let text = format!("{what}-{year:04}-{month:02}-{day:02}T{hour:02}{minute:02}Z-{:04x}", token as u16);
-    Name::parse(text.into_bytes()).map_err(|refusal| Failure::new(refusal.to_string()))
+fn options(policy: PolicyArgs, snapshots: bool) -> MirrorOptions {
+    let mut options = MirrorOptions::default();
+    options.policy = updated_policy(policy, DEFAULT_POLICY);
+    options.snapshots = snapshots;
+    options
 }
 
-/// How a new mirror works.
-#[derive(Clone, Copy)]
-struct Wanted {
-    policy: PolicyArgs,
-    snapshots: bool,
+/// Adds the commands that help to an error of a procedure on the mirror `name`.
+fn explain<T>(result: Result<T, MirrorError>, client: &Client, verb: &str, name: &str) -> Result<T, Failure> {
+    result.or_else(|error| {
+        Err(match error {
+            MirrorError::Request(error) => return Err(error).doing(format!("{verb} mirror {name}")),
+            MirrorError::NotAMirror => not_a_mirror(name),
+            MirrorError::Paused => {
+                Failure::new(format!("mirror {name} is paused")).hint(format!("weft mirror resume {name}"))
+            }
+            MirrorError::AlreadyMirrors(source) => Failure::new(format!("{name} already mirrors {source}")),
+            MirrorError::Promoted(source) => {
+                let hint = format!(
+                    "on site {}, run: weft mirror reverse {}; or, to make this volume the mirror again, add --from \
+                     {source}",
+                    source.site, source.volume
+                );
+                Failure::new(format!("{name} was promoted on this site, so it should be the source")).hint(hint)
+            }
+            MirrorError::NoSingleSource(mirrors) => {
+                Failure::new(format!("cannot choose a source for {name}: {}", describe_mirrors(&mirrors)))
+                    .hint("name it with --from SITE:VOLUME, or create a new mirror with `weft mirror create`")
+            }
+            MirrorError::UnknownSite(site) => unknown(&site, &client.cluster_map().peers),
+            error => Failure::new(format!("{verb} mirror {name}: {error}")),
+        })
+    })
 }
 
-/// Makes `volume` a mirror of `source`. Returns the name of the snapshot that preserves unreplicated changes, which
-/// exists only if there are any.
-async fn follow(volume: &Volume, peer: &PeerSite, source: String, wanted: Wanted, what: &str) -> Result<Name, Failure> {
-    let name = &volume.info().name;
-    let state = volume.mirror_state(&system::cred()).await.doing(format!("look up volume {name}"))?;
-    if state.target.is_none_or(|target| !target.follows()) {
-        match volume.configure_mirror(MirrorOp::CarrySnapshots { on: wanted.snapshots }).await {
-            // An older cluster carries none.
-            Err(Error::Refused(_)) if !wanted.snapshots => {}
-            set => set.doing(format!("have volume {name} carry snapshots"))?,
-        }
-    }
-
-    let token = volume.new_mirror_token();
-    let kept = kept_snapshot_name(what, token)?;
-    let op = MirrorOp::Follow {
-        token,
-        site: peer.site,
-        site_name: peer.name.clone(),
-        volume: source.clone(),
-        terms: updated_policy(wanted.policy, DEFAULT_POLICY),
-        keep: kept.clone(),
-    };
-    volume.configure_mirror(op).await.doing(format!("make volume {name} a mirror of {}:{source}", peer.name))?;
-    Ok(kept)
+fn not_a_mirror(name: &str) -> Failure {
+    Failure::new(format!("{name} is not a mirror")).hint("`weft mirror list` lists the mirrors")
 }
 
 pub(super) fn require_reachable(peer: &PeerSite, is_pushed: bool) -> Result<(), Failure> {
@@ -366,22 +353,15 @@ async fn create(
     client: &Client,
     from: &RemoteVolume,
     to: &str,
-    wanted: Wanted,
+    options: MirrorOptions,
     replication: Option<u8>,
 ) -> Result<(), Failure> {
     let peer = peer(client, &from.site).await?;
-    require_reachable(&peer, wanted.policy.push)?;
+    require_reachable(&peer, options.policy.waits)?;
 
     let doing = format!("create volume {to}");
-    let mut keep = "mirror-empty";
     let volume = match client.volume(to).await {
-        Ok(volume) => {
-            // A volume that was a mirror, or has mirrors, is not empty.
-            if volume.mirror_state(&system::cred()).await.doing(&doing)? != MirrorState::default() {
-                keep = "unsent";
-            }
-            volume
-        }
+        Ok(volume) => volume,
         Err(Error::Refused(Refusal::NoVolume { .. })) => {
             let replication = match replication {
                 Some(replication) => replication,
@@ -393,23 +373,27 @@ async fn create(
         Err(error) => return Err(error).doing(&doing),
     };
 
-    follow(&volume, &peer, from.volume.clone(), wanted, keep).await.map(drop)
+    volume
+        .start_mirror(&peer, &from.volume, options)
+        .await
+        .map(drop)
+        .doing(format!("make volume {to} a mirror of {from}"))
 }
 
 async fn reverse(
     client: &Client,
     name: &str,
     from: Option<RemoteVolume>,
-    wanted: Wanted,
+    options: MirrorOptions,
     clone: Option<&str>,
     json: bool,
 ) -> Result<(), Failure> {
     // Validate the clone's name before changing anything.
     let clone = clone.map(|clone| default_junction(clone).map(|at| (clone, at))).transpose()?;
-    let (volume, state) = mirror_state(client, name).await?;
-    let source = reverse_source(name, &state, from)?;
+    let (volume, _) = mirror_state(client, name).await?;
+    let reversed = volume.reverse_mirror(from.as_ref(), options).await;
+    let Reversed { source, unsent, .. } = explain(reversed, client, "reverse", name)?;
 
-    let kept = follow(&volume, &peer(client, &source.site).await?, source.volume.clone(), wanted, "unsent").await?;
     let say = |text: String| if json { Ok(()) } else { output::line(text) };
     say(format!(
         "volume {name} now mirrors {source}; any unreplicated changes are in its snapshot unsent-..: weft \
@@ -418,7 +402,7 @@ async fn reverse(
 
     let mut created = None;
     if let Some((clone, at)) = clone {
-        created = salvage(client, &volume, kept, clone, &at).await?.then_some(clone);
+        created = salvage(client, &volume, unsent, clone, &at).await?.then_some(clone);
         say(match created {
             Some(_) => format!("created volume {clone}, a writable clone of that snapshot"),
             None => format!("there are no unreplicated changes, so volume {clone} was not created"),
@@ -428,34 +412,8 @@ async fn reverse(
     if json { output::exact_json(&json!({ "volume": name, "clone": created })) } else { Ok(()) }
 }
 
-/// The new source of a reversed volume: its former destination. A promoted volume is reversed only if `wanted` names
-/// its source, because the command may have been meant for the other site.
-fn reverse_source(name: &str, state: &MirrorState, wanted: Option<RemoteVolume>) -> Result<RemoteVolume, Failure> {
-    match state.target.as_ref().map(|target| (target.follows(), from(target))) {
-        Some((true, source)) => return Err(Failure::new(format!("{name} already mirrors {source}"))),
-        Some((false, source)) if wanted.as_ref() == Some(&source) => return Ok(source),
-        Some((false, source)) => {
-            return Err(Failure::new(format!("{name} was promoted on this site, so it should be the source")).hint(
-                format!(
-                    "on site {}, run: weft mirror reverse {}; or, to make this volume the mirror again, add \
-                 --from {source}",
-                    source.site, source.volume
-                ),
-            ));
-        }
-        None => {}
-    }
-    let fits = |follower: &RemoteVolume| wanted.as_ref().is_none_or(|wanted| wanted == follower);
-    match &state.followers.iter().map(to).filter(fits).collect::<Vec<_>>()[..] {
-        [follower] => Ok(follower.clone()),
-        _ => Err(Failure::new(format!("cannot choose a source for {name}: {}", followers(state)))
-            .hint("name it with --from SITE:VOLUME, or create a new mirror with `weft mirror create`")),
-    }
-}
-
-/// Describes a volume's destinations.
-fn followers(state: &MirrorState) -> String {
-    let names: Vec<String> = state.followers.iter().map(|follower| to(follower).to_string()).collect();
+fn describe_mirrors(mirrors: &[RemoteVolume]) -> String {
+    let names: Vec<String> = mirrors.iter().map(ToString::to_string).collect();
     if names.is_empty() {
         "no other site has a mirror of it".into()
     } else {
@@ -470,7 +428,7 @@ async fn promote(client: &Client, name: &str, json: bool) -> Result<(), Failure>
         Some(target) => format!(
             "promoted volume {name}: it is writable, with the contents of {} at {}\n\
              when that site is back, run there: weft mirror reverse {}",
-            from(&target),
+            RemoteVolume::source_of(&target),
             human::time(target.base.made),
             target.volume
         ),
@@ -497,19 +455,24 @@ async fn delete(client: &Client, name: &str, only: Option<RemoteVolume>, all: bo
 /// The operation for `delete`. A mirror that its source has forgotten cannot resume, so removing several relationships
 /// requires `--all`.
 fn delete_op(name: &str, state: &MirrorState, only: Option<&RemoteVolume>, all: bool) -> Result<MirrorOp, Failure> {
+    let mirrors: Vec<RemoteVolume> = state.followers.iter().map(RemoteVolume::of_destination).collect();
+    let mirrors = describe_mirrors(&mirrors);
+
     if let Some(only) = only {
-        return match state.followers.iter().find(|follower| to(follower) == *only) {
+        return match state.followers.iter().find(|follower| RemoteVolume::of_destination(follower) == *only) {
             Some(follower) => Ok(MirrorOp::Dismiss { site: follower.site, volume: follower.volume.clone() }),
-            None => Err(Failure::new(format!("{only} is not a mirror of {name}: {}", followers(state)))),
+            None => Err(Failure::new(format!("{only} is not a mirror of {name}: {mirrors}"))),
         };
     }
+
     let follows = state.target.as_ref().is_some_and(DestinationState::follows);
     if all || state.followers.len() + usize::from(follows) <= 1 {
         return Ok(MirrorOp::Forget);
     }
+
     let own =
         if follows { format!("; `weft mirror promote {name}` only stops replication into it") } else { String::new() };
-    Err(Failure::new(format!("{name} has several mirror relationships: {}", followers(state)))
+    Err(Failure::new(format!("{name} has several mirror relationships: {mirrors}"))
         .hint(format!("choose one with --to SITE:VOLUME, or all with --all{own}")))
 }
 
@@ -526,19 +489,11 @@ async fn salvage(client: &Client, volume: &Volume, kept: Name, clone: &str, at: 
 
 /// Starts a comparison of a mirror with its source, and waits for the result.
 async fn verify(client: &Client, name: &str, deep: bool, json: bool) -> Result<(), Failure> {
-    apply(client, name, "verify", if deep { MirrorOp::VerifyDeep } else { MirrorOp::Verify }).await?;
     let (volume, _) = mirror_state(client, name).await?;
-
-    let mut last_reported = None;
     let progress = Progress::new(false);
-    let check = loop {
-        let target = active_target(&volume, name).await?;
-        match target.check {
-            Some(check) if check.done.is_some() => break check,
-            _ => report_stall(name, stall_reason(&target), &mut last_reported, &progress),
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    };
+    let mut last_reported = None;
+    let verified = volume.verify_mirror(deep, |mirror| report_stall(name, mirror, &mut last_reported, &progress));
+    let check = explain(verified.await, client, "verify", name)?;
 
     if json {
         output::json(&VerifyJson { compared: check.compared, differ: check.differ, first: check.first.clone() })?;
@@ -555,19 +510,8 @@ async fn verify(client: &Client, name: &str, deep: bool, json: bool) -> Result<(
     if json { Ok(()) } else { output::line(format!("{} names and files{contents} match the source", check.compared)) }
 }
 
-/// The volume's mirror state. Fails if it is paused or not a mirror, because waiting would never end.
-async fn active_target(volume: &Volume, name: &str) -> Result<DestinationState, Failure> {
-    let state = volume.mirror_state(&system::cred()).await.doing(format!("look up mirror {name}"))?;
-    let Some(target) = state.target.filter(DestinationState::follows) else {
-        return Err(Failure::new(format!("{name} is not a mirror")).hint("`weft mirror list` lists the mirrors"));
-    };
-    if target.state == State::Paused {
-        return Err(Failure::new(format!("mirror {name} is paused")).hint(format!("weft mirror resume {name}")));
-    }
-    Ok(target)
-}
-
-fn report_stall(name: &str, error: Option<String>, last_reported: &mut Option<String>, progress: &Progress) {
+fn report_stall(name: &str, mirror: &DestinationState, last_reported: &mut Option<String>, progress: &Progress) {
+    let error = stall_reason(mirror);
     if error != *last_reported {
         if let Some(why) = &error {
             progress.suspend(|| output::note(format!("{name} is waiting: {why}")));
@@ -584,28 +528,22 @@ async fn wait_until_caught_up(client: &Client, name: &str, asked: Timestamp) -> 
     let mut shown = 0;
     let mut all = 0;
 
-    loop {
-        let target = active_target(&volume, name).await?;
-        if target.base.id != 0 && target.transfer.is_none() && target.current >= asked {
-            return Ok(());
-        }
-
-        if let Some(transfer) = &target.transfer {
-            let came = transfer.tally.sent_bytes + transfer.tally.saved_bytes;
-            let whole = came + TransferJson::new(transfer).left_bytes;
-            if whole > all {
-                progress.begin(name, whole - all);
-                all = whole;
+    let show = |mirror: &DestinationState| {
+        if let Some(transfer) = &mirror.transfer {
+            let arrived = transfer.tally.sent_bytes + transfer.tally.saved_bytes;
+            let total = arrived.max(transfer.bytes);
+            if total > all {
+                progress.begin(name, total - all);
+                all = total;
             }
-            if came > shown {
-                progress.advance(came - shown);
-                shown = came;
+            if arrived > shown {
+                progress.advance(arrived - shown);
+                shown = arrived;
             }
         }
-
-        report_stall(name, stall_reason(&target), &mut last_reported, &progress);
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+        report_stall(name, mirror, &mut last_reported, &progress);
+    };
+    explain(volume.wait_for_mirror(&system::cred(), asked, show).await, client, "wait for", name)
 }
 
 /// A volume's mirror state, for the listing. A volume that was just deleted or is inaccessible is skipped with a
@@ -631,7 +569,7 @@ async fn list(client: &Client, json: bool) -> Result<(), Failure> {
         all.mirrors.extend(mirror_info.target.iter().map(|target| MirrorJson::new(&known.name, target)));
         all.followers.extend(mirror_info.followers.iter().map(|follower| DestinationJson {
             volume: known.name.clone(),
-            to: to(follower).to_string(),
+            to: RemoteVolume::of_destination(follower).to_string(),
             heard: follower.heard.secs,
         }));
     }
@@ -662,7 +600,7 @@ async fn list(client: &Client, json: bool) -> Result<(), Failure> {
 async fn status(client: &Client, name: &str, json: bool) -> Result<(), Failure> {
     let (volume, state) = mirror_state(client, name).await?;
     let Some(target) = state.target else {
-        return Err(Failure::new(format!("{name} is not a mirror")).hint("`weft mirror list` lists the mirrors"));
+        return Err(not_a_mirror(name));
     };
 
     let lazy = lazy::status(&volume).await?;
@@ -733,6 +671,8 @@ async fn show_local_changes(volume: &Volume, target: &DestinationState) -> Resul
 
 #[cfg(test)]
 mod tests {
+    use weft_client::MirrorDestination;
+
     use super::*;
 
     #[test]
@@ -744,7 +684,7 @@ mod tests {
     }
 
     #[test]
-    fn delete_and_reverse_require_a_choice_among_several_mirrors() {
+    fn a_deletion_needs_a_choice_among_several_mirrors() {
         let follower = |volume: &str| MirrorDestination {
             token: 1,
             site: weft_core::ids::SiteId(2),
@@ -756,13 +696,11 @@ mod tests {
         let mut state = MirrorState { followers: vec![follower("lost")], ..MirrorState::default() };
         let lost = follower("lost");
         assert_eq!(delete_op("data", &state, None, false).ok(), Some(MirrorOp::Forget));
-        assert_eq!(reverse_source("data", &state, None).ok(), Some(to(&lost)));
         state.followers.push(follower("alive"));
-        assert!(delete_op("data", &state, None, false).is_err() && reverse_source("data", &state, None).is_err());
-        assert!(delete_op("data", &state, Some(&to(&follower("other"))), false).is_err());
+        assert!(delete_op("data", &state, None, false).is_err());
+        assert!(delete_op("data", &state, Some(&RemoteVolume::of_destination(&follower("other"))), false).is_err());
         assert_eq!(delete_op("data", &state, None, true).ok(), Some(MirrorOp::Forget));
-        assert_eq!(reverse_source("data", &state, Some(to(&lost))).ok(), Some(to(&lost)));
-        let one = delete_op("data", &state, Some(&to(&lost)), false).ok();
+        let one = delete_op("data", &state, Some(&RemoteVolume::of_destination(&lost)), false).ok();
         assert_eq!(one, Some(MirrorOp::Dismiss { site: lost.site, volume: lost.volume }));
     }
 

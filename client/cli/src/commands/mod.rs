@@ -38,7 +38,6 @@ mod stat;
 mod status;
 mod stream;
 mod subscribe;
-mod swap_settings;
 mod sync;
 mod table;
 mod tier;

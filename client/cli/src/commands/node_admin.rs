@@ -1,12 +1,11 @@
 //! `weft node list|drain|undrain|remove`.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use serde::Serialize;
-use weft_client::site::plan::drain::{Remaining, remaining};
-use weft_client::site::{ClusterMap, MemberState, Node, NodeStatus};
-use weft_client::{Client, NodeId, NodeReport};
+use weft_client::site::plan::drain::remaining;
+use weft_client::site::{ClusterMap, Node};
+use weft_client::{Client, DrainStatus, NodeId, NodeReport};
 
 use super::status::json::NodeStatusJson;
 use crate::args::{ConnectArgs, NodeCommand};
@@ -16,9 +15,6 @@ use crate::interrupt::{Interrupts, until_interrupted};
 use crate::table::{Align, Table};
 use crate::{human, output};
 
-/// Polling interval during a drain.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-
 /// Runs a `weft node` subcommand.
 pub(crate) async fn run(to: &ConnectArgs, subcommand: NodeCommand) -> Result<(), Failure> {
     match subcommand {
@@ -27,25 +23,6 @@ pub(crate) async fn run(to: &ConnectArgs, subcommand: NodeCommand) -> Result<(),
         NodeCommand::Undrain { node, json } => until_interrupted(undrain(to, NodeId(node), json)).await,
         NodeCommand::Remove { node, force, json } => until_interrupted(remove(to, NodeId(node), force, json)).await,
     }
-}
-
-/// The progress of a drain, and its JSON output.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-struct DrainStatus {
-    node: u32,
-    draining: bool,
-    /// Whether the node can be removed without losing a replica.
-    safe: bool,
-    /// Placement groups of which it is a member.
-    pgs: usize,
-    /// Of these, the ones being migrated.
-    moving: usize,
-    /// Bytes of its chunks in them; `null` if it is unreachable.
-    bytes: Option<u64>,
-    /// Metadata groups of which it has a replica, according to the cluster map or the group's leader.
-    groups: Vec<u32>,
-    /// Reasons why the drain cannot progress.
-    stalls: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -67,8 +44,6 @@ struct NodeJson {
     free_bytes: Option<u64>,
     total_bytes: Option<u64>,
 }
-
-type Reports = BTreeMap<NodeId, NodeReport>;
 
 async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
@@ -161,34 +136,33 @@ async fn drain(to: &ConnectArgs, node: NodeId, no_wait: bool, json: bool) -> Res
         ordered = client.drain_node(node, true) => drop(ordered.doing(format!("drain node {node}"))?),
     }
 
-    let mut pace = DrainProgress::default();
-    let mut was_safe = false;
-    loop {
-        let now = tokio::select! {
-            biased;
-            () = interrupts.next() => return Err(Failure::interrupted().hint(drain_continues(node))),
-            now = poll_drain(&client, node) => now?,
-        };
-
-        // Require two safe polls in a row: a placement planned before the drain began may be applied just after it.
-        if (now.safe && was_safe) || no_wait {
-            return finish(&client, &now, json).await;
-        }
-        was_safe = now.safe;
-
-        if !now.draining {
-            return Err(Failure::new(format!("the drain of node {node} was cancelled")));
-        }
-
-        if !json && !now.safe {
-            pace.print(&now)?;
-        }
-        tokio::select! {
-            biased;
-            () = interrupts.next() => return Err(Failure::interrupted().hint(drain_continues(node))),
-            () = tokio::time::sleep(POLL_INTERVAL) => {}
-        }
+    let status = tokio::select! {
+        biased;
+        () = interrupts.next() => return Err(Failure::interrupted().hint(drain_continues(node))),
+        status = follow_drain(&client, node, no_wait, json) => status?,
+    };
+    if !status.draining && !no_wait {
+        return Err(Failure::new(format!("the drain of node {node} was cancelled")));
     }
+    finish(&client, &status, json).await
+}
+
+/// The status at the end of the drain, or now if `no_wait`.
+async fn follow_drain(client: &Client, node: NodeId, no_wait: bool, json: bool) -> Result<DrainStatus, Failure> {
+    let doing = format!("follow the drain of node {node}");
+    if no_wait {
+        return client.drain_status(node).await.doing(doing);
+    }
+
+    let mut progress = DrainProgress::default();
+    let mut printed = Ok(());
+    let print = |status: &DrainStatus| {
+        if !json && !status.safe && printed.is_ok() {
+            printed = progress.print(status);
+        }
+    };
+    let status = client.wait_for_drain(node, print).await.doing(doing)?;
+    printed.map(|()| status)
 }
 
 fn drain_continues(node: NodeId) -> String {
@@ -212,65 +186,6 @@ async fn finish(client: &Client, now: &DrainStatus, json: bool) -> Result<(), Fa
     close(client).await
 }
 
-/// Fetches the cluster map and the nodes' reports, and computes the drain's progress.
-async fn poll_drain(client: &Client, node: NodeId) -> Result<DrainStatus, Failure> {
-    let map = client.refresh_map().await.doing("fetch the cluster map")?;
-    let Some(record) = map.nodes.iter().find(|known| known.id == node) else {
-        return Err(Failure::new(format!("node {node} is no longer in the cluster")));
-    };
-    Ok(drain_status(&map, record, &client.node_reports(&map).await))
-}
-
-/// Computes what remains on a node. Removal is safe only once every group's leader confirms that it is not a member.
-fn drain_status(map: &ClusterMap, node: &Node, reports: &Reports) -> DrainStatus {
-    let Remaining { pgs, moving, groups, mut stalls } = remaining(map, node.id);
-    let mut groups: Vec<u32> = groups.iter().map(|group| group.0).collect();
-    for group in &map.groups {
-        let replicas = reports.values().flat_map(|report| &report.groups).filter(|of| of.group == group.id);
-        match replicas.filter(|of| of.leader).max_by_key(|of| of.term) {
-            Some(leader) if leader.voters.contains(&node.id) || leader.learners.contains(&node.id) => {
-                groups.push(group.id.0);
-            }
-            Some(_) => {}
-            None => {
-                groups.push(group.id.0);
-                stalls.push(format!("metadata group {} has no leader that is reachable", group.id));
-            }
-        }
-    }
-    groups.sort_unstable();
-    groups.dedup();
-
-    stalls.extend(unreachable_replicas(map, node.id));
-    let safe = node.draining && pgs == 0 && groups.is_empty();
-    let bytes = reports.get(&node.id).map(|report| report.member_bytes);
-    DrainStatus { node: node.id.0, draining: node.draining, safe, pgs, moving, bytes, groups, stalls }
-}
-
-/// Describes the node's placement groups that cannot be copied because all their serving members are down.
-fn unreachable_replicas(map: &ClusterMap, id: NodeId) -> Option<String> {
-    let is_away = |id: NodeId| map.nodes.iter().any(|node| node.id == id && node.status == NodeStatus::Away);
-
-    let mut pgs = 0;
-    let mut away = BTreeSet::new();
-    for pg in map.pgs.iter().filter(|pg| pg.members.iter().any(|member| member.replica.node == id)) {
-        let serving = pg.members.iter().filter(|member| member.state == MemberState::Serving);
-        let serving: Vec<NodeId> = serving.map(|member| member.replica.node).collect();
-        if !serving.is_empty() && serving.iter().all(|node| is_away(*node)) {
-            pgs += 1;
-            away.extend(serving);
-        }
-    }
-
-    let away: Vec<String> = away.iter().map(ToString::to_string).collect();
-    (pgs > 0).then(|| {
-        format!(
-            "{pgs} placement groups have complete replicas only on nodes that are down: start node {}",
-            away.join(", ")
-        )
-    })
-}
-
 /// Prints drain progress. Keeps the first byte count, for the rate, and the last state printed.
 #[derive(Default)]
 struct DrainProgress {
@@ -281,7 +196,10 @@ struct DrainProgress {
 impl DrainProgress {
     /// Prints the progress if it has changed.
     fn print(&mut self, now: &DrainStatus) -> Result<(), Failure> {
-        let same = |printed: &DrainStatus| DrainStatus { moving: printed.moving, ..now.clone() } == *printed;
+        let same = |printed: &DrainStatus| {
+            (printed.pgs, printed.bytes, &printed.groups, &printed.stalls)
+                == (now.pgs, now.bytes, &now.groups, &now.stalls)
+        };
         self.begun = self.begun.or_else(|| Some((Instant::now(), now.bytes?)));
         if self.printed.as_ref().is_some_and(same) {
             return Ok(());
@@ -298,7 +216,8 @@ impl DrainProgress {
     }
 
     fn rate(&self, now: &DrainStatus) -> String {
-        let (Some((since, all)), Some(bytes)) = (self.begun, now.bytes) else { return String::new() };
+        let Some((since, all)) = self.begun else { return String::new() };
+        let Some(bytes) = now.bytes else { return String::new() };
         let seconds = since.elapsed().as_secs_f64();
         let moved = all.saturating_sub(bytes);
         if moved == 0 || seconds < 1.0 {
@@ -327,7 +246,7 @@ async fn undrain(to: &ConnectArgs, node: NodeId, json: bool) -> Result<(), Failu
     let client = connect(to).await?;
     let map = client.drain_node(node, false).await.doing(format!("undrain node {node}"))?;
     match map.nodes.iter().find(|known| known.id == node).filter(|_| json) {
-        Some(record) => output::json(&drain_status(&map, record, &client.node_reports(&map).await))?,
+        Some(record) => output::json(&DrainStatus::new(&map, record, &client.node_reports(&map).await))?,
         None => output::line(format!("node {node} is back in service; chunks will be rebalanced to it gradually"))?,
     }
     close(&client).await
@@ -353,72 +272,17 @@ async fn remove(to: &ConnectArgs, node: NodeId, force: bool, json: bool) -> Resu
 
 #[cfg(test)]
 mod tests {
-    use weft_client::site::{Group, Pg, PgMember};
-    use weft_client::{GroupId, GroupReport};
-    use weft_core::ids::{PgEpoch, PgId};
+    use std::time::Duration;
 
     use super::*;
 
-    /// Four nodes, the last one draining; a group led by node 1; one placement group.
-    fn site(members: &[(u32, MemberState)], voters: &[u32]) -> (ClusterMap, Reports) {
-        let node = |id| Node { id: NodeId(id), meta: true, chunk: true, draining: id == 4, ..Node::default() };
-        let nodes: Vec<Node> = (1..=4).map(node).collect();
-        let member = |(id, state): &(u32, MemberState)| PgMember { replica: node(*id).replica(), state: *state };
-        let members = members.iter().map(member).collect();
-        let map = ClusterMap {
-            nodes: nodes.clone(),
-            groups: vec![Group { id: GroupId(0), replicas: nodes[..3].iter().map(Node::replica).collect() }],
-            pgs: vec![Pg { id: PgId(1), factor: 2, epoch: PgEpoch(1), members }],
-            ..ClusterMap::default()
-        };
-        let voters = voters.iter().copied().map(NodeId).collect();
-        let group = GroupReport { leader: true, term: 1, voters, ..GroupReport::default() };
-        (map, [(NodeId(1), NodeReport { groups: vec![group], ..NodeReport::default() })].into())
-    }
-
-    #[test]
-    fn removal_is_safe_only_when_the_node_holds_no_replica() {
-        use MemberState::{Away, Leaving, Serving};
-        let judged = |members: &[_], voters: &[u32]| {
-            let (map, reports) = site(members, voters);
-            drain_status(&map, &map.nodes[3], &reports)
-        };
-        let there = [(1, Serving), (2, Serving)];
-        assert!(judged(&there, &[1, 2, 3]).safe);
-        let leaving = judged(&[there[0], there[1], (4, Leaving)], &[1, 2, 3]);
-        assert_eq!((leaving.safe, leaving.pgs, leaving.moving), (false, 1, 1));
-        let votes = judged(&there, &[1, 2, 3, 4]);
-        assert_eq!((votes.safe, votes.groups), (false, vec![0]), "the leader still lists it as a voter");
-        let (map, _) = site(&there, &[]);
-        let unknown = drain_status(&map, &map.nodes[3], &Reports::new());
-        assert!(!unknown.safe && unknown.stalls[0].contains("no leader"), "{unknown:?}");
-        let (mut map, reports) = site(&[(1, Away), (4, Serving)], &[1, 2, 3]);
-        map.nodes[3].status = NodeStatus::Away;
-        let dead = drain_status(&map, &map.nodes[3], &reports);
-        assert!(
-            !dead.safe && dead.stalls[0].contains("start node 4"),
-            "its only complete replica cannot be copied: {dead:?}"
-        );
-        let (mut map, reports) = site(&there, &[1, 2, 3]);
-        map.nodes[3].draining = false;
-        assert!(
-            !drain_status(&map, &map.nodes[3], &reports).safe,
-            "a node that is not draining may receive data at any time"
-        );
-    }
-
     #[test]
     fn progress_includes_rate_and_remaining_time() {
-        let now = DrainStatus {
-            node: 4,
-            draining: true,
-            safe: false,
-            pgs: 10,
-            moving: 4,
-            bytes: Some(1 << 28),
-            groups: vec![0, 2],
-            stalls: vec![],
-        };
+        let mut now = DrainStatus::default();
+        now.pgs = 10;
+        now.moving = 4;
+        now.bytes = Some(1 << 28);
+        now.groups = vec![0, 2];
         let printed = "10 placement groups left, 4 of them migrating, 256 MiB of data, replicas of 2 metadata groups";
         assert_eq!(left(&now), printed);
         let mut pace = DrainProgress::default();

@@ -11,7 +11,7 @@ use weft_client::fs::Fs;
 use weft_client::health::units::millis;
 use weft_client::health::{self, ClusterState};
 use weft_client::site::{Node, NodeStatus};
-use weft_client::{GroupId, NodeId, Whoami};
+use weft_client::{DrainStatus, GroupId, NodeId, Whoami};
 
 use crate::App;
 use crate::auth::User;
@@ -113,8 +113,10 @@ fn status(state: &ClusterState, node: &Node) -> Markup {
     match node.status {
         _ if !state.reports.contains_key(&node.id) => tag("bad", "down"),
         NodeStatus::Failed => tag("bad", "disk failed"),
-        _ if node.draining && state.assignments(node.id) == 0 => tag("", "drained"),
-        _ if node.draining => tag("warn", format!("draining, {} groups left", state.assignments(node.id))),
+        _ if node.draining => match DrainStatus::new(&state.map, node, &state.reports) {
+            drain if drain.safe => tag("", "drained"),
+            drain => tag("warn", format!("draining, {} groups left", drain.pgs + drain.groups.len())),
+        },
         NodeStatus::Away => tag("warn", "returning"),
         NodeStatus::Full | NodeStatus::Packed => tag("warn", "full"),
         NodeStatus::Up => tag("good", "up"),
