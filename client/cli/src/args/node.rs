@@ -39,8 +39,7 @@ pub(crate) struct DevArgs {
     #[arg(long, conflicts_with = "demo")]
     pub(crate) tls: bool,
     /// Also serve S3, Kafka, the web console, and MLflow with the Hub on loopback, and print their addresses and a key.
-    /// Their ports are 7480, 9092, 7490 and 7470 or, with another --port, the four after the nodes'. A free port
-    /// replaces one that is taken
+    /// Their ports are 7480, 9092, 7490 and 7470 whatever --port is. A free port replaces one that is taken
     #[arg(long, conflicts_with = "demo")]
     pub(crate) gateway: bool,
 }

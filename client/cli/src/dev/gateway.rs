@@ -3,34 +3,14 @@
 use std::time::Duration;
 
 use super::cluster::DevCluster;
-use super::layout::FIRST_PORT;
 use crate::args::{DEFAULT_STREAMS, GatewayArgs};
 use crate::commands::gateway::{Gateway, Service};
 use crate::failure::{Doing, Failure};
 
-/// The ports that a gateway asks for; 0 for a free one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Ports {
-    s3: u16,
-    kafka: u16,
-    ui: u16,
-    api: u16,
-}
-
-impl Ports {
-    pub(super) const USUAL: Ports = Ports { s3: 7480, kafka: 9092, ui: 7490, api: 7470 };
-
-    /// The usual ports belong to the cluster at the default port. Any other continues the range of its nodes.
-    pub(super) fn beside(node_ports: &[u16]) -> Ports {
-        if node_ports.first() == Some(&FIRST_PORT) {
-            return Ports::USUAL;
-        }
-
-        let last = node_ports.iter().copied().max();
-        let following = |nth: u16| last.and_then(|last| last.checked_add(nth)).unwrap_or(0);
-        Ports { s3: following(1), kafka: following(2), ui: following(3), api: following(4) }
-    }
-}
+const API_PORT: u16 = 7470;
+const S3_PORT: u16 = 7480;
+const KAFKA_PORT: u16 = 9092;
+const UI_PORT: u16 = 7490;
 
 /// Another port is picked if this one is taken.
 fn address(port: u16) -> Option<String> {
@@ -38,12 +18,12 @@ fn address(port: u16) -> Option<String> {
 }
 
 /// Returns the gateway, and the lines that set up a shell for it.
-pub(super) async fn start(site: &DevCluster, ports: Ports) -> Result<(Gateway, String), Failure> {
+pub(super) async fn start(site: &DevCluster) -> Result<(Gateway, String), Failure> {
     let args = GatewayArgs {
-        s3: address(ports.s3),
-        kafka: address(ports.kafka),
-        ui: address(ports.ui),
-        api: address(ports.api),
+        s3: address(S3_PORT),
+        kafka: address(KAFKA_PORT),
+        ui: address(UI_PORT),
+        api: address(API_PORT),
         streams: DEFAULT_STREAMS.into(),
         buckets: "/".into(),
         upload_expiry: Duration::from_secs(7 * 86_400),
@@ -87,16 +67,4 @@ pub(super) async fn start(site: &DevCluster, ports: Ports) -> Result<(Gateway, S
     }
 
     Ok((gateway, lines))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::Ports;
-
-    #[test]
-    fn only_the_cluster_at_the_default_port_gets_the_usual_ports() {
-        assert_eq!(Ports::beside(&[7400, 7401]), Ports { s3: 7480, kafka: 9092, ui: 7490, api: 7470 });
-        assert_eq!(Ports::beside(&[7500, 7501, 7502, 7503]), Ports { s3: 7504, kafka: 7505, ui: 7506, api: 7507 });
-        assert_eq!(Ports::beside(&[65_533, 65_534]), Ports { s3: 65_535, kafka: 0, ui: 0, api: 0 });
-    }
 }

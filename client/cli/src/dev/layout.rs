@@ -11,7 +11,7 @@ use crate::failure::{Doing, Failure};
 use crate::{local_node, system};
 
 const LOCK: &str = "dev.lock";
-pub(super) const FIRST_PORT: u16 = 7400;
+const FIRST_PORT: u16 = 7400;
 /// Each node takes one port for gRPC and one for metrics.
 const PORTS_PER_NODE: u16 = 2;
 
@@ -103,12 +103,6 @@ impl Layout {
     /// The nodes' addresses.
     pub(crate) fn addrs(&self) -> Vec<String> {
         self.nodes.iter().map(NodeDir::addr).collect()
-    }
-
-    /// The nodes' ports, for gRPC and for metrics.
-    pub(crate) fn ports(&self) -> Vec<u16> {
-        let addrs = self.nodes.iter().flat_map(|node| [&node.settings.listen, &node.settings.http]);
-        addrs.filter_map(|addr| addr.rsplit_once(':')?.1.parse::<u16>().ok()).collect()
     }
 
     /// The contents of `dev.json` before any node runs.
@@ -286,7 +280,6 @@ mod tests {
         let layout = Layout::open(dir.path(), Some(2), Some(9000)).unwrap();
         assert_eq!(layout.addrs(), ["127.0.0.1:9000", "127.0.0.1:9002"]);
         assert_eq!(layout.nodes[1].settings.http, "127.0.0.1:9003");
-        assert_eq!(layout.ports(), [9000, 9001, 9002, 9003]);
         let refused = |nodes, port| Layout::open(dir.path(), nodes, port).err().unwrap();
         assert!(refused(None, None).what().unwrap().contains("another weft dev is running"));
         drop(layout);

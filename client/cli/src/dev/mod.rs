@@ -58,8 +58,7 @@ async fn serve_all(site: &mut DevCluster, interrupts: &mut Interrupts, args: &De
         return serve(site, interrupts, args.mount.as_deref()).await;
     }
 
-    let ports = gateway::Ports::beside(&site.layout().ports());
-    let (gateway, set_up) = gateway::start(site, ports).await?;
+    let (gateway, set_up) = gateway::start(site).await?;
     output::line(set_up)?;
 
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();

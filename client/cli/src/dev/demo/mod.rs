@@ -73,7 +73,7 @@ async fn show(sites: &mut Sites, dir: &Path) -> Result<(), Failure> {
 }
 
 async fn serve(sites: &Sites, dir: &Path, interrupts: &mut Interrupts) -> Result<(), Failure> {
-    let (gateway, settings) = gateway::start(&sites.cloud, gateway::Ports::USUAL).await?;
+    let (gateway, settings) = gateway::start(&sites.cloud).await?;
 
     step("Both sites stay up")?;
     output::line(settings)?;
