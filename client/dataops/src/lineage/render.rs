@@ -144,7 +144,8 @@ impl Node {
     }
 
     fn details(&self, erasure: Option<&Erasure>) -> String {
-        let kind = self.kind.map(Kind::name).or(self.is_external().then_some("outside the cluster")).map(String::from);
+        let external = if self.path.starts_with("runs:/") { "run" } else { "outside the cluster" };
+        let kind = self.kind.map(Kind::name).or(self.is_external().then_some(external)).map(String::from);
         let pinned = self.snapshot.as_ref().map(|_| format!("kept at {}", self.location));
         let by = self.publisher.as_ref().map(|publisher| format!("by {publisher}"));
         let git = self

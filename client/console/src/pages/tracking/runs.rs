@@ -151,14 +151,10 @@ impl Listing<'_> {
     fn table(&self, runs: &[Arc<Run>], is_cut: bool) -> Markup {
         let columns = Columns::of(runs);
         let shown = columns.shown(self.params);
-        let sort = self.params.get("sort");
-        let is_sorted = !sort.is_empty();
+        let is_sorted = !self.params.get("sort").is_empty();
 
         // Nesting would hide the order that the user asked for.
-        let mut rows = if is_sorted { runs.iter().map(|run| Row { run, depth: 0 }).collect() } else { nest(runs) };
-        if !is_cut {
-            sort_numerically(&mut rows, sort);
-        }
+        let rows = if is_sorted { runs.iter().map(|run| Row { run, depth: 0 }).collect() } else { nest(runs) };
 
         let is_trash = self.params.get("state") == DELETED;
         let has_data = runs.iter().any(|run| !run.datasets.is_empty());
@@ -221,18 +217,6 @@ impl Listing<'_> {
             }
         }
     }
-}
-
-/// The search orders a parameter as text, which puts 128 before 32. Other values than numbers go last.
-fn sort_numerically(rows: &mut [Row<'_>], sort: &str) {
-    let Some(column) = Column::parse(sort.trim_start_matches('-')).filter(|column| column.group == Group::Params)
-    else {
-        return;
-    };
-
-    let sign = if sort.starts_with('-') { -1.0 } else { 1.0 };
-    let key = |row: &Row<'_>| column.number(row.run).filter(|value| !value.is_nan()).map(|value| sign * value);
-    rows.sort_by(|a, b| key(a).unwrap_or(f64::INFINITY).total_cmp(&key(b).unwrap_or(f64::INFINITY)));
 }
 
 fn data(run: &Run) -> Markup {
