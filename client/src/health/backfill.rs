@@ -38,6 +38,7 @@ pub(super) fn describe(progress: &CatchUp) -> String {
     };
 
     let left = estimate.left_ms.map_or_else(String::new, |ms| format!(", {} left", units::millis(ms)));
-    let (bytes, rate) = (units::bytes(progress.bytes), units::bytes(estimate.bytes_per_s));
+    let bytes = units::bytes(progress.bytes);
+    let rate = units::bytes(estimate.bytes_per_s);
     format!("{} chunks ({bytes}) to fetch, {percent} % done, {rate}/s{left}", progress.chunks)
 }

@@ -221,7 +221,7 @@ mod tests {
     #[tokio::test]
     async fn the_number_of_skipped_pages_is_bounded() {
         let far =
-            PageEnds::default().page(OF, (DeltaCursor::default(), MAX_SKIP + 1), async |_| Ok(Page::default())).await;
+            PageEnds::default().page(OF, DeltaCursor::default(), MAX_SKIP + 1, async |_| Ok(Page::default())).await;
         assert!(matches!(far, Err(Refusal::TooLarge { .. })));
     }
 }

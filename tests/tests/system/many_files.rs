@@ -77,7 +77,8 @@ fn many_files_are_deleted_in_bounded_memory() {
     let first = used(&cluster.nodes[0].directory.join("data")) >> 20;
     cluster.weft(&["volume", "create", "many"]);
     let mut mount = cluster.mount();
-    let (tree, volume) = (mount.path.join("tree"), mount.path.join("many/tree"));
+    let tree = mount.path.join("tree");
+    let volume = mount.path.join("many/tree");
     measure(&cluster, &format!("{files} files created"), || {
         make(&tree, files / 2);
         make(&volume, files - files / 2);

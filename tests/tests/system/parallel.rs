@@ -40,7 +40,8 @@ impl Model {
     }
 
     fn feed(&mut self, entry: &Entry, dir: Ino) {
-        let (Command::Op { op, .. }, Some(caller)) = (&entry.command, &entry.caller) else { return };
+        let Command::Op { op, .. } = &entry.command else { return };
+        let Some(caller) = &entry.caller else { return };
         if !self.done.insert((caller.client.0, caller.seq.0)) {
             return;
         }
@@ -69,9 +70,8 @@ impl Model {
             Op::Rename { name, new_name, mode, .. } => {
                 let from = name.to_bytes();
                 let to = new_name.to_bytes();
-                let (Some(moved), target) = (self.names.get(&from).copied(), self.names.get(&to).copied()) else {
-                    return;
-                };
+                let Some(moved) = self.names.get(&from).copied() else { return };
+                let target = self.names.get(&to).copied();
                 match (mode, target) {
                     (RenameMode::NoReplace, Some(_)) | (RenameMode::Exchange, None) => {}
                     (_, Some(target)) if target == moved => {}

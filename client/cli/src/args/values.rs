@@ -44,7 +44,7 @@ pub(super) fn lifetime(text: &str) -> Result<Duration, String> {
 
 /// A duration in whole seconds.
 pub(super) fn seconds(range: RangeInclusive<u32>) -> impl Fn(&str) -> Result<u32, String> + Clone {
-    move |text| count(text, (Duration::from_secs(1), "seconds"), &range)
+    move |text| count(text, Duration::from_secs(1), "seconds", &range)
 }
 
 /// Up to ten years, in seconds; 0 for `none`.
@@ -58,10 +58,10 @@ pub(super) fn seconds_or_none(text: &str) -> Result<u32, String> {
 
 /// The lifetime of a credential in whole days.
 pub(super) fn days(text: &str) -> Result<u32, String> {
-    count(text, (Duration::from_secs(86_400), "days"), &(1..=3650))
+    count(text, Duration::from_secs(86_400), "days", &(1..=3650))
 }
 
-fn count(text: &str, (unit, name): (Duration, &str), range: &RangeInclusive<u32>) -> Result<u32, String> {
+fn count(text: &str, unit: Duration, name: &str, range: &RangeInclusive<u32>) -> Result<u32, String> {
     let count = u32::try_from(values::duration(text, unit)?.as_secs() / unit.as_secs());
     count.ok().filter(|count| range.contains(count)).ok_or_else(|| format!("must be in {range:?} {name}"))
 }

@@ -37,6 +37,20 @@ struct Row {
     seconds: f64,
 }
 
+struct Test {
+    name: &'static str,
+    unit: &'static str,
+    /// The most steps that it runs.
+    count: u64,
+    threads: usize,
+}
+
+impl Test {
+    fn new(name: &'static str, unit: &'static str, count: u64) -> Test {
+        Test { name, unit, count, threads: 1 }
+    }
+}
+
 struct Bench {
     dir: PathBuf,
     limit: Duration,
@@ -83,14 +97,10 @@ pub(crate) async fn run(args: BenchArgs) -> Result<(), Failure> {
 
 impl Bench {
     /// Runs `step` for the numbers below `count` until the time is up, and returns how many it ran.
-    fn test(
-        &mut self,
-        (test, unit): (&'static str, &'static str),
-        (count, threads): (u64, usize),
-        step: impl Fn(u64, &[u8]) -> io::Result<()> + Sync,
-    ) -> io::Result<u64> {
+    fn test(&mut self, test: Test, step: impl Fn(u64, &[u8]) -> io::Result<()> + Sync) -> io::Result<u64> {
+        let Test { name, unit, count, threads } = test;
         if output::stderr_is_terminal() {
-            output::note(format!("{test} .."));
+            output::note(format!("{name} .."));
         }
 
         let started = Instant::now();
@@ -116,7 +126,7 @@ impl Bench {
 
         let count = next.into_inner().min(count);
         let seconds = started.elapsed().as_secs_f64();
-        self.rows.push(Row { test, rate: count as f64 / seconds, unit, count, seconds });
+        self.rows.push(Row { test: name, rate: count as f64 / seconds, unit, count, seconds });
         Ok(count)
     }
 
@@ -135,15 +145,15 @@ impl Bench {
         let path = self.dir.join("large");
         let file = File::create(&path)?;
         let write = |nth, data: &[u8]| file.write_all_at(data, nth * MIB);
-        let mib = self.test(("sequential write, with fsync", "MiB/s"), (mib, 1), write)?;
+        let mib = self.test(Test::new("sequential write, with fsync", "MiB/s", mib), write)?;
         self.finish(|| file.sync_all())?;
 
         let reader = open_cold(&path)?;
         let buffer = std::sync::Mutex::new(vec![0; MIB as usize]);
         let read =
             |nth, _: &[u8]| reader.read_exact_at(&mut buffer.lock().unwrap_or_else(|e| e.into_inner()), nth * MIB);
-        let cached = self.test(("sequential read, cold", "MiB/s"), (mib, 1), read)?;
-        self.test(("sequential read, warm", "MiB/s"), (cached, 1), read)?;
+        let cached = self.test(Test::new("sequential read, cold", "MiB/s", mib), read)?;
+        self.test(Test::new("sequential read, warm", "MiB/s", cached), read)?;
 
         // Each block at most once, so that no read is a warm one.
         let mut blocks: Vec<u64> = (0..mib.min(16 << 10) * MIB / BLOCK).collect();
@@ -152,10 +162,10 @@ impl Bench {
             blocks.shuffle(&mut SmallRng::seed_from_u64(threads as u64));
             let reader = open_cold(&path)?;
             let read = |nth, _: &[u8]| reader.read_exact_at(&mut [0; BLOCK as usize], blocks[nth as usize] * BLOCK);
-            self.test((test, "ops/s"), (count, threads), read)?;
+            self.test(Test { name: test, unit: "ops/s", count, threads }, read)?;
         }
 
-        self.test(("random write of 4 KiB, with fsync", "ops/s"), (count, 1), |nth, data| {
+        self.test(Test::new("random write of 4 KiB, with fsync", "ops/s", count), |nth, data| {
             file.write_all_at(&data[..BLOCK as usize], blocks[nth as usize] * BLOCK).and_then(|()| file.sync_all())
         })?;
         Ok(())
@@ -166,36 +176,36 @@ impl Bench {
         let dir = |nth: u64| root.join((nth / FILES_PER_DIR).to_string());
         let path = |nth: u64| dir(nth).join(nth.to_string());
 
-        let files = self.test(("small files: create", "ops/s"), (MAX_FILES, 1), |nth, data| {
+        let files = self.test(Test::new("small files: create", "ops/s", MAX_FILES), |nth, data| {
             if nth.is_multiple_of(FILES_PER_DIR) {
                 fs::create_dir(dir(nth))?;
             }
             fs::write(path(nth), &data[..BLOCK as usize])
         })?;
 
-        self.test(("small files: read", "ops/s"), (files, 1), |nth, _| fs::read(path(nth)).map(drop))?;
-        self.test(("small files: stat", "ops/s"), (files, 1), |nth, _| path(nth).metadata().map(drop))?;
-        self.test(("small files: list", "dirs/s"), (files.div_ceil(FILES_PER_DIR), 1), |nth, _| {
+        self.test(Test::new("small files: read", "ops/s", files), |nth, _| fs::read(path(nth)).map(drop))?;
+        self.test(Test::new("small files: stat", "ops/s", files), |nth, _| path(nth).metadata().map(drop))?;
+        self.test(Test::new("small files: list", "dirs/s", files.div_ceil(FILES_PER_DIR)), |nth, _| {
             fs::read_dir(dir(nth * FILES_PER_DIR))?.try_for_each(|entry| entry.map(drop))
         })?;
 
         let renamed = |nth: u64| path(nth).with_extension("new");
         let moved =
-            self.test(("small files: rename", "ops/s"), (files, 1), |nth, _| fs::rename(path(nth), renamed(nth)))?;
-        self.test(("small files: delete", "ops/s"), (moved, 1), |nth, _| fs::remove_file(renamed(nth))).map(drop)
+            self.test(Test::new("small files: rename", "ops/s", files), |nth, _| fs::rename(path(nth), renamed(nth)))?;
+        self.test(Test::new("small files: delete", "ops/s", moved), |nth, _| fs::remove_file(renamed(nth))).map(drop)
     }
 
     fn syncs(&mut self) -> io::Result<()> {
         let dir = self.dir.join("synced");
         fs::create_dir(&dir)?;
-        self.test(("small files: create, with fsync", "ops/s"), (MAX_FILES, 1), |nth, data| {
+        self.test(Test::new("small files: create, with fsync", "ops/s", MAX_FILES), |nth, data| {
             let mut file = File::create(dir.join(nth.to_string()))?;
             file.write_all(&data[..BLOCK as usize]).and_then(|()| file.sync_all())
         })?;
 
         let log = File::options().create(true).append(true).open(self.dir.join("log"))?;
         let append = |_, data: &[u8]| (&log).write_all(&data[..1024]).and_then(|()| log.sync_all());
-        self.test(("append of 1 KiB, with fsync", "ops/s"), (MAX_FILES, 1), append).map(drop)
+        self.test(Test::new("append of 1 KiB, with fsync", "ops/s", MAX_FILES), append).map(drop)
     }
 }
 

@@ -93,7 +93,9 @@ async fn update(
     tier.url = url.map_or(Ok(tier.url), |url| absolute_url(&url))?;
     tier.key_file = key_file.as_deref().map_or(Ok(tier.key_file), absolute)?;
     tier.cache_bytes = cache_size.unwrap_or(tier.cache_bytes);
-    changed.extend(Vault::has_credentials(&tier.url).then_some("credentials, from the environment"));
+    if Vault::has_credentials(&tier.url) {
+        changed.push("credentials, from the environment");
+    }
     if changed.is_empty() {
         return Err(Failure::usage("nothing to update").hint("give an option, or new credentials in the environment"));
     }

@@ -1,7 +1,7 @@
 //! A mirror between two sites, simulated entry by entry: pages and chunks arrive in any order, links break, the
 //! transfer process dies between entries, and the mirror is promoted and reversed at any point.
 //!
-//! The state machines are the production ones. The drivers around them (`node/src/mirror/replicate.rs` and `serve.rs`)
+//! The state machines are the production ones. The drivers around them (`node/src/mirror/replicate/` and `serve.rs`)
 //! are reimplemented here in brief, without sockets or clocks.
 
 mod fingerprint;
