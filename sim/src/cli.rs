@@ -139,7 +139,9 @@ impl RunOptions {
         if self.lying_disks {
             args.push("--lying-disks".into());
         }
-        args.extend(self.tenants.then(|| "--tenants".into()));
+        if self.tenants {
+            args.push("--tenants".into());
+        }
         args.extend(self.scale.map(|nodes| format!("--scale={nodes}")));
         args.extend(
             self.drill.and_then(|drill| drill.to_possible_value()).map(|drill| format!("--drill={}", drill.get_name())),

@@ -78,9 +78,15 @@ impl Session {
             MountOption::CUSTOM(format!("subtype={}", options.subtype)),
             MountOption::DefaultPermissions,
         ];
-        config.mount_options.extend(options.read_only.then_some(MountOption::RO));
-        config.mount_options.extend(options.no_atime.then_some(MountOption::NoAtime));
-        config.mount_options.extend(options.no_exec.then_some(MountOption::NoExec));
+        if options.read_only {
+            config.mount_options.push(MountOption::RO);
+        }
+        if options.no_atime {
+            config.mount_options.push(MountOption::NoAtime);
+        }
+        if options.no_exec {
+            config.mount_options.push(MountOption::NoExec);
+        }
         if options.sync {
             config.mount_options.push(MountOption::Sync);
         }

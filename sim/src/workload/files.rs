@@ -368,8 +368,12 @@ impl Worker {
                 }
                 // The uncertainty moves with the files.
                 let mut memory = self.shared.borrow_mut();
-                memory.uncertain.extend(uncertain[0].then_some(target));
-                memory.uncertain.extend((uncertain[1] && exchanges).then(|| name.to_string()));
+                if uncertain[0] {
+                    memory.uncertain.insert(target);
+                }
+                if uncertain[1] && exchanges {
+                    memory.uncertain.insert(name.to_string());
+                }
             }
             Err(error) => {
                 tracing::info!(name, %error, "rename has an unknown outcome");

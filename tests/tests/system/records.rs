@@ -105,7 +105,9 @@ fn a_node_recovers_by_itself_after_its_records_had_no_space() {
     let mut names = (0..).map(|n| format!("/{n:0>200}"));
     wait_for("the failure to be shown", || {
         let name = names.next().unwrap();
-        made.extend(cluster.try_weft(&["--timeout", "2", "mkdir", &name]).status.success().then_some(name));
+        if cluster.try_weft(&["--timeout", "2", "mkdir", &name]).status.success() {
+            made.push(name);
+        }
         cluster.metric(0, "weft_disk_failed") == Some(1)
     });
     let health = run("curl", &["--silent", "--noproxy", "*", &format!("http://{}/healthz", cluster.nodes[0].http)]);

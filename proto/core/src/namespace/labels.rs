@@ -125,7 +125,9 @@ pub(crate) fn label(tx: &mut Tx<'_>, ino: Ino, policy: Option<&str>, attach: boo
     if let Some(policy) = policy {
         check_name(policy)?;
         policies.retain(|other| other != policy);
-        policies.extend(attach.then(|| policy.to_string()));
+        if attach {
+            policies.push(policy.to_string());
+        }
         policies.sort();
         Refusal::check_size("the list of a directory's policies", policies.len() as u64, MAX_LABELS as u64)?;
     }

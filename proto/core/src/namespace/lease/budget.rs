@@ -39,7 +39,9 @@ impl Budget {
     /// Sets bytes aside, so that a file's close can be acknowledged before its commit. Returns whether it did.
     pub fn pledge(&mut self, file: Ino, bytes: u64) -> bool {
         let fits = !self.pledges.contains_key(&file) && self.spend(None, Room { bytes, inodes: 0 });
-        self.pledges.extend(fits.then_some((file, bytes)));
+        if fits {
+            self.pledges.insert(file, bytes);
+        }
         fits
     }
 
