@@ -204,7 +204,7 @@ def test_a_governed_run_is_not_copied_into_an_open_version(client, experiment, n
     weft("policy", "create", policy := unique(), "--read", "u:admin", "--write", "u:admin")
     weft("policy", "attach", policy, f"/experiments/{experiment}/runs/{hidden}")
 
-    with refused("PERMISSION_DENIED"):
+    with refused("INVALID_STATE"):
         client.create_model_version(name, source, run_id=hidden)
     weft("policy", "attach", policy, f"/models/{name}")
     client.create_model_version(name, source, run_id=hidden)

@@ -27,7 +27,7 @@ pub enum Error {
     /// An argument or the input is unacceptable.
     #[error("{0}")]
     Invalid(String),
-    /// The caller's role, a policy or a seal forbids it.
+    /// The caller's role, a protected alias or a seal forbids it.
     #[error("{0}")]
     Denied(String),
     /// No such release, version or alias.

@@ -129,7 +129,7 @@ def test_the_catalog_leads_to_data_under_a_policy(client, root, tmp_path):
     assert not (why := intern.access.explain(entry.path)) and "policy risk" in why.reason
     with pytest.raises(PermissionError, match="other users"):
         intern.access.explain("/", user="anna")
-    with pytest.raises(PermissionError, match="under policy risk"):
+    with pytest.raises(weft.ConflictError, match="under policy risk"):
         anna.datasets.publish("weft:///risk/loans/1", f"{root}/open")
     request = intern.access.request(entry.path, "a study")
     assert client.access.approve(request.id).decided_by == "admin"

@@ -206,7 +206,7 @@ async fn find_moved(envs: &Releases, id: &ReleaseId) -> Result<Option<Details>> 
 }
 
 pub(crate) fn start_error(program: &str, error: &std::io::Error) -> Error {
-    let why = match (error.kind(), program) {
+    Error::Program(match (error.kind(), program) {
         (std::io::ErrorKind::NotFound, "uv") => "uv is not installed: `pip install uv` adds it".into(),
         (std::io::ErrorKind::NotFound, "micromamba") => {
             "micromamba is not installed: it is one file, from https://mamba.readthedocs.io".into()
@@ -215,6 +215,5 @@ pub(crate) fn start_error(program: &str, error: &std::io::Error) -> Error {
             format!("{program} was not found: install it, or add it to the environment")
         }
         _ => format!("cannot start {program}: {error}"),
-    };
-    if error.kind() == std::io::ErrorKind::PermissionDenied { Error::Denied(why) } else { Error::Program(why) }
+    })
 }

@@ -224,7 +224,7 @@ pub(crate) async fn check_copy(fs: &Fs, origins: &[(VolumeId, Ino)], target: &st
     needed.retain(|name| !present.contains(name) && rules.policy(name).is_none_or(|policy| !policy.audit_only));
     match needed.first() {
         None => Ok(()),
-        Some(name) => Err(Error::Denied(format!(
+        Some(name) => Err(Error::Conflict(format!(
             "the source is under policy {name}, and {target} is not: publish below a directory that has that policy"
         ))),
     }
