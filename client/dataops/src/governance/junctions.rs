@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use futures::TryStreamExt;
 use weft_client::fs::Fs;
-use weft_client::{Kind, VolumeId};
+use weft_client::{Flags, Kind, VolumeId};
 
-use crate::error::Result;
+use crate::error::{Error, Result, visible};
 
 const MAX_SEARCHED_DIRS: usize = 1000;
 
@@ -30,14 +30,17 @@ pub async fn prefixes(fs: &Fs, mut wanted: BTreeSet<VolumeId>) -> Result<BTreeMa
             continue;
         }
 
-        let mut entries = fs.read_dir(&dir).await?;
-        while let Some(entry) = entries.try_next().await? {
+        // It may be removed meanwhile.
+        let Some(mut entries) = visible(fs.read_dir(&dir).await.map_err(Error::from))? else { continue };
+        while let Some(entry) = visible(entries.try_next().await.map_err(Error::from))?.flatten() {
             let Some(path) = entry.path().to_str().filter(|_| entry.kind() == Kind::Directory) else { continue };
             let Ok(attr) = entry.metadata().await else { continue };
             if entry.is_junction() && wanted.remove(&attr.volume) {
                 found.insert(attr.volume, path.into());
             }
-            if attr.nlink > 2 && dirs.len() < MAX_SEARCHED_DIRS {
+
+            // Releases hold no junctions.
+            if attr.nlink > 2 && !attr.flags().has(Flags::LEDGER) && dirs.len() < MAX_SEARCHED_DIRS {
                 dirs.push_back(path.into());
             }
         }

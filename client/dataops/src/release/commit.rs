@@ -228,10 +228,8 @@ impl Releases {
     ) -> Result<Info> {
         let options = PublishOptions { message: message.into(), ..PublishOptions::default() };
         let (mut info, provenance) = self.describe(&options).await?;
-        if let Some(env) = base.manifest.as_ref().and_then(|manifest| manifest.info.environment.clone())
-            && self.can_depend_on(&env).await?
-        {
-            info.environment = Some(env);
+        if let Some(env) = base.manifest.as_ref().and_then(|manifest| manifest.info.environment.as_ref()) {
+            info.environment = self.find_dependency(env).await?;
         }
 
         let is_private = ledger.volume.getattr(self.fs.cred(), ledger.ino).await.at(&ledger.path)?.mode & 0o077 == 0;

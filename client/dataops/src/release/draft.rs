@@ -7,13 +7,14 @@ use futures::future::{BoxFuture, LocalBoxFuture};
 use serde::Serialize;
 use weft_core::access::{EXECUTE, WRITE};
 
+use super::copies::MovedVolumes;
 use super::erase::permitted;
 use super::ledger::{Ledger, user_name};
 use super::listing::{Listing, Scope};
 use super::reference::parse_version;
 use super::{Content, Details, Info, Input, Kind, Provenance, PublishOptions, Publisher, Ref, Reference, ReleaseId};
 use super::{Release, Releases, Source, alias, inputs, manifest, tree};
-use crate::error::{At, Error, Result, optional};
+use crate::error::{At, Error, Result, optional, visible};
 use crate::governance::policies;
 use crate::{env, mount, path};
 
@@ -237,14 +238,16 @@ impl Releases {
             Input::Snapshot { .. } => None,
         });
         for input in releases.chain([&id]) {
-            if self.can_depend_on(input).await? {
-                add_new(&mut info.inputs, Input::Release(input.clone()));
+            if let Some(input) = self.find_dependency(input).await? {
+                add_new(&mut info.inputs, Input::Release(input));
             }
         }
-        match theirs.environment.filter(|_| info.environment.is_none()) {
-            Some(env) if self.can_depend_on(&env).await? => info.environment = Some(env),
-            Some(env) => warnings.push(format!("{env}, the environment of {id}, cannot be read, and is not recorded")),
-            None => {}
+
+        if let Some(env) = theirs.environment.filter(|_| info.environment.is_none()) {
+            info.environment = self.find_dependency(&env).await?;
+            if info.environment.is_none() {
+                warnings.push(format!("{env}, the environment of {id}, cannot be read, and is not recorded"));
+            }
         }
 
         if info.message.is_empty() {
@@ -264,8 +267,23 @@ impl Releases {
         Ok(())
     }
 
+    /// A release that another's manifest names, at the path that it has now.
+    pub(super) async fn find_dependency(&self, id: &ReleaseId) -> Result<Option<ReleaseId>> {
+        if self.can_depend_on(id).await? {
+            return Ok(Some(id.clone()));
+        }
+
+        for path in MovedVolumes::default().candidates(&self.fs, &id.path).await? {
+            let moved = ReleaseId { path, ..id.clone() };
+            if visible(self.can_depend_on(&moved).await)? == Some(true) {
+                return Ok(Some(moved));
+            }
+        }
+        Ok(None)
+    }
+
     /// Whether this user finds the release at its path, in a live volume.
-    pub(super) async fn can_depend_on(&self, id: &ReleaseId) -> Result<bool> {
+    async fn can_depend_on(&self, id: &ReleaseId) -> Result<bool> {
         let check = async {
             let ledger = Ledger::open(&self.fs, &id.path).await?;
             Ok(ledger.volume.is_live() && ledger.release(&Ref::Version(id.version)).await?.id() == *id)

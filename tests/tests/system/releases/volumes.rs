@@ -62,6 +62,10 @@ fn a_dependent_counts_while_any_volume_has_it() {
     for input in &shell.json("weft lineage /y/lab/m@1 --json")["nodes"].as_array().unwrap()[1..] {
         assert!(input["problem"].is_null() && input["location"].as_str().unwrap().starts_with("/x/raw/"), "{input}");
     }
+
+    // A copy inherits the input at its new path.
+    let copy = shell.json("weft model publish weft:/y/lab/m/1 /copy >&2; weft model show /copy --json");
+    assert!(copy["inputs"].to_string().contains("/x/raw/d"), "{copy}");
 }
 
 #[test]
