@@ -318,19 +318,24 @@ async fn begin(fs: &Fs, path: &str, note: String) -> Result<()> {
         }
     }
 
+    let begun = initialize(fs, path, note).await;
+    if begun.is_err() && !fs.metadata(path).await?.flags().has(Flags::LEDGER) {
+        for hidden in [STAGING, DEPENDENTS] {
+            // The first error is the cause, and may have kept these from being created.
+            let _ = fs.remove_dir(join(path, hidden)).await;
+        }
+    }
+    begun
+}
+
+async fn initialize(fs: &Fs, path: &str, note: String) -> Result<()> {
     for hidden in [STAGING, DEPENDENTS] {
         fs.create_dir_all(join(path, hidden)).await?;
     }
     fs.set_metadata(join(path, DEPENDENTS), SetAttr { mode: Some(0o1777), ..SetAttr::default() }).await?;
 
     let dir = fs.locate(path).await?;
-    let begun = dir.volume.begin_ledger(fs.cred(), dir.found.ino, note).await.at(path).map(drop);
-    if begun.is_err() && !fs.metadata(path).await?.flags().has(Flags::LEDGER) {
-        for hidden in [STAGING, DEPENDENTS] {
-            fs.remove_dir(join(path, hidden)).await?;
-        }
-    }
-    begun
+    dir.volume.begin_ledger(fs.cred(), dir.found.ino, note).await.at(path).map(drop)
 }
 
 /// On the directory of a version: `1`, or `0` if it was published with `--unlisted`.

@@ -140,9 +140,13 @@ impl Releases {
 
     /// Leaves the path of a failed publication as it was `before`: absent, or an ordinary directory.
     async fn restore_path(&self, path: &str, before: Option<Attr>) -> Result<()> {
-        let was_ledger = before.as_ref().is_some_and(|dir| dir.flags().has(Flags::LEDGER));
-        if !was_ledger && self.end_unused_ledger(path).await? && before.is_none() {
-            // This fails if another publisher has begun a ledger there since.
+        if before.as_ref().is_some_and(|dir| dir.flags().has(Flags::LEDGER)) {
+            return Ok(());
+        }
+
+        self.end_unused_ledger(path).await?;
+        if before.is_none() {
+            // This fails if another publisher uses the path.
             let _ = self.fs.remove_dir(path).await;
         }
         Ok(())

@@ -110,19 +110,18 @@ impl Releases {
         detached(move || work().boxed_local()).await
     }
 
-    /// Ends the ledger that a failed publication has begun, unless another client has used it. Returns whether it did.
-    pub(super) async fn end_unused_ledger(&self, path: &str) -> Result<bool> {
-        let Some(ledger) = optional(self.ledger(path).await)? else { return Ok(false) };
+    /// Ends the ledger that a failed publication has begun, unless another client has used it.
+    pub(super) async fn end_unused_ledger(&self, path: &str) -> Result<()> {
+        let Some(ledger) = optional(self.ledger(path).await)? else { return Ok(()) };
         let lock = ledger.lock().await?;
         let records = self.fs.metadata(join(&ledger.path, HISTORY)).await?.size;
         if records > 1 || self.fs.read_dir(ledger.staging_path()).await?.try_next().await?.is_some() {
-            return Ok(false);
+            return Ok(());
         }
         ledger.volume.end_ledger(self.fs.cred(), ledger.ino).await.at(path)?;
         drop(lock);
 
-        self.remove_hidden(&ledger.path).await?;
-        Ok(true)
+        self.remove_hidden(&ledger.path).await
     }
 
     /// Empties a directory whose ledger has ended. The history goes last, since it marks an interrupted deletion.

@@ -41,14 +41,23 @@ impl Staged {
         // Model servers take a directory whose name begins with a digit for a version.
         let tree = format!("new-{:016x}", random::unique());
         let staging = ledger.staging().await?;
-        let path = join(&ledger.staging_path(), &tree);
-        let ino = volume.mkdir(fs.cred(), staging, name(&tree)?, 0o777).await.at(&ledger.path)?.ino;
+        let created = Staged::create(ledger, staging, &tree, draft).await;
+        if created.is_err() {
+            ledger.abandon(staging, &tree).await;
+        }
+        created
+    }
+
+    async fn create(ledger: &Ledger, staging: Ino, tree: &str, draft: Vec<u8>) -> Result<Staged> {
+        let Ledger { fs, volume, .. } = ledger;
+        let path = join(&ledger.staging_path(), tree);
+        let ino = volume.mkdir(fs.cred(), staging, name(tree)?, 0o777).await.at(&ledger.path)?.ino;
 
         let (manifest, ..) = volume.create_file(fs.cred(), ino, name(MANIFEST)?, 0o666, true).await.at(&ledger.path)?;
         let lock = FileLock::new(manifest.clone());
         lock.acquire(false).await.at(&path)?;
 
-        let staged = Staged { ledger: ledger.clone(), path, ino, staging, name: tree, manifest, _lock: lock };
+        let staged = Staged { ledger: ledger.clone(), path, ino, staging, name: tree.into(), manifest, _lock: lock };
         staged.write_manifest(draft).await?;
         Ok(staged)
     }
@@ -103,22 +112,25 @@ impl Staged {
 
     /// Passes on the result of filling the tree.
     pub(super) async fn abandon_if_failed<T>(self, filled: Result<T>) -> Result<T> {
-        if filled.is_err()
-            && let Err(error) = self.abandon().await
-        {
-            tracing::warn!(%error, "the staged files remain until the next publish");
+        if filled.is_err() {
+            self.ledger.abandon(self.staging, &self.name).await;
         }
         filled
-    }
-
-    /// Gives up the tree, unless it has been published.
-    async fn abandon(self) -> Result<()> {
-        optional(self.ledger.trash(self.staging, &self.name, Expect::Absent, String::new()).await)?;
-        self.ledger.empty_trash().await.map(drop)
     }
 }
 
 impl Ledger {
+    /// Gives up a staged tree, unless it has been published.
+    async fn abandon(&self, staging: Ino, tree: &str) {
+        let removed = async {
+            optional(self.trash(staging, tree, Expect::Absent, String::new()).await)?;
+            self.empty_trash().await
+        };
+        if let Err(error) = removed.await {
+            tracing::warn!(%error, "the staged files remain until the next publish");
+        }
+    }
+
     pub(crate) fn staging_path(&self) -> String {
         join(&self.path, STAGING)
     }

@@ -280,3 +280,16 @@ fn paths_on_mounts_are_inputs_and_origins() {
     assert_eq!(shell.run("ls -A $A/d/1; test -f $A/d/1/weft-release.json"), "a.csv");
     assert_eq!(shell.json("weft dataset publish $A/d/@latest /copy --json")["message"], "Raw");
 }
+
+#[test]
+fn a_first_publish_leaves_no_path_wherever_the_quota_stops_it() {
+    let cluster = Cluster::start(1);
+    let shell = cluster.shell();
+    shell.run("mkdir d; touch d/a d/b d/c d/d d/e");
+
+    for files in 2..=9 {
+        shell.run(&format!("weft volume create v{files}; weft volume quota v{files} --files {files}"));
+        shell.fails(&format!("weft model publish d /v{files}/m"), "quota");
+        assert_eq!(shell.run(&format!("weft ls /v{files}")), "", "with a quota of {files} files");
+    }
+}
