@@ -107,15 +107,19 @@ impl Default for Search {
 }
 
 impl Order {
-    /// By an attribute, or by a key such as `metrics.val loss`, which takes no quotes. Parameters that are numbers sort
-    /// as numbers, before the others. In an order that is parsed from MLflow's syntax, they sort as text.
+    /// By an attribute, or by a key such as `metrics.val loss`, which takes no quotes.
     pub fn new(field: &str, descends: bool) -> Result<Order> {
         let key = match field.split_once('.') {
             Some((prefix, name)) => Key::new(Some(prefix), name)?,
             None => Key::new(None, field)?,
         };
-        let is_numeric = key.entity == Entity::Param;
-        Ok(Order { key, descends, is_numeric })
+        Ok(Order { key, descends, is_numeric: false })
+    }
+
+    /// Sorts parameters that are numbers as numbers, before the others. MLflow sorts them all as text.
+    #[must_use]
+    pub fn numeric(self) -> Order {
+        Order { is_numeric: self.key.entity == Entity::Param, ..self }
     }
 
     /// For a metric of logged models: only the points on this dataset count.
@@ -296,8 +300,9 @@ mod tests {
 
     #[test]
     fn parameters_sort_as_numbers_except_for_mlflow() {
-        assert_eq!(sorted(Order::new("params.p", false).unwrap()), [4, 3, 2, 0, 1]);
-        assert_eq!(sorted(Order::new("params.p", true).unwrap()), [0, 2, 3, 4, 1]);
+        assert_eq!(sorted(Order::new("params.p", false).unwrap().numeric()), [4, 3, 2, 0, 1]);
+        assert_eq!(sorted(Order::new("params.p", true).unwrap().numeric()), [0, 2, 3, 4, 1]);
+        assert_eq!(sorted(Order::new("params.p", false).unwrap()), [4, 0, 3, 2, 1]);
         assert_eq!(sorted("params.p".parse().unwrap()), [4, 0, 3, 2, 1]);
     }
 }

@@ -123,7 +123,7 @@ impl Listing<'_> {
 
         let sort = self.params.get("sort");
         if !sort.is_empty() {
-            search.order.push(Order::new(sort.trim_start_matches('-'), sort.starts_with('-'))?);
+            search.order.push(Order::new(sort.trim_start_matches('-'), sort.starts_with('-'))?.numeric());
         }
         Ok(search)
     }
