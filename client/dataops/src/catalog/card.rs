@@ -82,8 +82,9 @@ fn prose(source: &str) -> (String, String) {
     let mut heading = None;
     let mut text = String::new();
     let mut open_images = 0_u32;
+    let mut is_in_alert = false;
 
-    for event in pulldown_cmark::Parser::new_ext(source, Options::ENABLE_TABLES) {
+    for event in pulldown_cmark::Parser::new_ext(source, Options::ENABLE_TABLES | Options::ENABLE_GFM) {
         match event {
             Markdown::Start(Tag::Heading { .. } | Tag::Paragraph) => text.clear(),
             Markdown::Start(Tag::Image { .. }) => open_images += 1,
@@ -91,10 +92,15 @@ fn prose(source: &str) -> (String, String) {
             Markdown::Text(part) | Markdown::Code(part) | Markdown::InlineHtml(part) if open_images == 0 => {
                 text.push_str(&part);
             }
-            Markdown::SoftBreak | Markdown::HardBreak => text.push(' '),
-            Markdown::End(TagEnd::Heading(_)) if heading.is_none() => heading = Some(text.trim().to_string()),
-            Markdown::End(TagEnd::Paragraph) if is_prose(text.trim()) => {
-                return (heading.unwrap_or_default(), text.trim().to_string());
+            Markdown::SoftBreak | Markdown::HardBreak => text.push('\n'),
+            Markdown::Start(Tag::BlockQuote(Some(_))) => is_in_alert = true,
+            Markdown::End(TagEnd::BlockQuote(Some(_))) => is_in_alert = false,
+            Markdown::End(TagEnd::Heading(_)) if heading.is_none() => heading = Some(text.trim().replace('\n', " ")),
+            Markdown::End(TagEnd::Paragraph) if !is_in_alert => {
+                let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| is_prose(line)).collect();
+                if !lines.is_empty() {
+                    return (heading.unwrap_or_default(), lines.join(" "));
+                }
             }
             _ => {}
         }
@@ -103,8 +109,8 @@ fn prose(source: &str) -> (String, String) {
 }
 
 /// Badges in HTML, and a table without a delimiter row, parse as paragraphs too.
-fn is_prose(paragraph: &str) -> bool {
-    !paragraph.is_empty() && !paragraph.starts_with('<') && !paragraph.contains('|')
+fn is_prose(line: &str) -> bool {
+    !line.is_empty() && !line.starts_with('<') && !line.contains('|')
 }
 
 #[cfg(test)]
@@ -142,6 +148,10 @@ mod tests {
     fn markup_and_badges_are_left_out() {
         let card = parse("# `sales`\n\n[![build](b.svg)](ci)\n\nid | n\n---|---\n1 | 2\n\n*All* [sales](s.html).");
         assert_eq!([card.title, card.description], ["sales", "All sales."]);
+
+        for text in ["> [!NOTE]\n> Old.\n\nSales.", "<a href=ci><img src=b></a>\nSales.", "Sales.\nHome | Docs"] {
+            assert_eq!(parse(text).description, "Sales.", "{text}");
+        }
     }
 
     proptest::proptest! {
