@@ -10,11 +10,11 @@ use weft_core::ids::SiteId;
 use weft_core::site::peers::PeerSite;
 
 use crate::env::SystemRng;
-use crate::fsck::{DamageKind, ProgressCallback};
+use crate::fsck::ProgressCallback;
 use crate::mount::{self, Access, Invalidation};
 use crate::{
-    Attr, ChangeKind, Client, ClientEnv, ClusterMap, Cred, Credential, File, Ino, LoadCredential, Lock, MirrorOp,
-    MirrorState, Name, Result, SlotRef, Snapshot, VerifyError, ViewId, Volume, VolumeId,
+    Attr, Client, ClientEnv, ClusterMap, Cred, Credential, File, Ino, LoadCredential, Lock, MirrorOp, MirrorState,
+    Name, Result, SlotRef, Snapshot, VerifyError, ViewId, Volume, VolumeId,
 };
 
 // A re-export cannot be deprecated, and a trait has no other kind of alias.
@@ -41,14 +41,14 @@ pub type Forget = Invalidation;
 #[deprecated(note = "use `SystemRng`")]
 pub type SystemDice = SystemRng;
 
-#[deprecated(note = "use `VerifyError`")]
-pub type Distrust = VerifyError;
+/// The former name of `VerifyError`.
+pub use crate::VerifyError as Distrust;
 
-#[deprecated(note = "use `ChangeKind`")]
-pub type How = ChangeKind;
+/// The former name of `ChangeKind`.
+pub use crate::ChangeKind as How;
 
-#[deprecated(note = "use `DamageKind`")]
-pub type WhatIsWrong = DamageKind;
+/// The former name of `DamageKind`.
+pub use crate::fsck::DamageKind as WhatIsWrong;
 
 #[deprecated(note = "use `ProgressCallback`")]
 pub type Watch<'a> = ProgressCallback<'a>;

@@ -23,7 +23,7 @@ use crate::meta::log::SegmentLog;
 use crate::metrics::{GroupMetrics, LeaseMetrics, MirrorMetrics, NodeMetrics};
 use crate::records::FjallRecords;
 use crate::settings::Settings;
-use crate::site::failure_detector::{FailureDetector, Heartbeat, Liveness};
+use crate::site::failure_detector::{FailureDetector, Heartbeat};
 use crate::site::heartbeat::NodeState;
 use crate::site::lead::ClusterLeader;
 use crate::site::setup::{SetupError, init_with_tls};
@@ -74,8 +74,8 @@ pub(crate) mod env {
 pub(crate) mod identity {
     use super::*;
 
-    #[deprecated(note = "use `DataDirError`")]
-    pub type FolderError = DataDirError;
+    /// The former name of `DataDirError`.
+    pub use crate::identity::DataDirError as FolderError;
 
     #[deprecated(note = "use `DataDirLock`")]
     pub type FolderLock = DataDirLock;
@@ -100,8 +100,8 @@ pub(crate) mod meta_force_recovery {
     #[deprecated(note = "use `ForcedRecovery`")]
     pub type Alone = ForcedRecovery;
 
-    #[deprecated(note = "use `RecoveryError`")]
-    pub type AloneError = RecoveryError;
+    /// The former name of `RecoveryError`.
+    pub use crate::meta::force_recovery::RecoveryError as AloneError;
 
     #[deprecated(note = "use `SurvivingGroup`")]
     pub type Left = SurvivingGroup;
@@ -144,8 +144,8 @@ pub(crate) mod site_failure_detector {
     #[deprecated(note = "use `FailureDetector`")]
     pub type Beats = FailureDetector;
 
-    #[deprecated(note = "use `Liveness`")]
-    pub type Heard = Liveness;
+    /// The former name of `Liveness`.
+    pub use crate::site::failure_detector::Liveness as Heard;
 }
 
 pub(crate) mod site_heartbeat {
@@ -229,8 +229,8 @@ pub(crate) mod trust_bootstrap {
         finish(disk).await
     }
 
-    #[deprecated(note = "use `BootstrapError`")]
-    pub type FoundError = BootstrapError;
+    /// The former name of `BootstrapError`.
+    pub use crate::trust::bootstrap::BootstrapError as FoundError;
 }
 
 pub(crate) mod trust_key_store {
@@ -239,8 +239,8 @@ pub(crate) mod trust_key_store {
     #[deprecated(note = "use `KeyStore`")]
     pub type Keeper = KeyStore;
 
-    #[deprecated(note = "use `KeyStoreError`")]
-    pub type KeeperError = KeyStoreError;
+    /// The former name of `KeyStoreError`.
+    pub use crate::trust::key_store::KeyStoreError as KeeperError;
 }
 
 pub(crate) mod trust {

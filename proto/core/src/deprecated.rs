@@ -10,7 +10,7 @@ use crate::entry::Cred;
 use crate::ids::{ClientId, Ino, SpaceId, TenantId, VolumeId};
 use crate::machine::ReferencedChunk;
 use crate::mirror::check::consistency_sum;
-use crate::mirror::plan::{Action, MissingChunk};
+use crate::mirror::plan::MissingChunk;
 use crate::mirror::step::{DeltaBatch, SourceStatus, source_status};
 use crate::mirror::verify::PendingComparison;
 use crate::mirror::{
@@ -20,14 +20,14 @@ use crate::mirror::{
 use crate::namespace::audit::Audit;
 use crate::namespace::clone::FlattenProgress;
 use crate::namespace::lease::{
-    InvalidationId, LeaseInfo, LeaseInvalidation, LocalResult, PendingMutation, PendingQuery, ReadCache, Requester,
-    Route, WriteBackCache, WriteBackItem, can_write_back, conflicting_leases, revocation_count,
+    InvalidationId, LeaseInfo, LeaseInvalidation, PendingMutation, PendingQuery, ReadCache, Requester, Route,
+    WriteBackCache, WriteBackItem, can_write_back, conflicting_leases, revocation_count,
 };
 use crate::namespace::lock::{Lock, LockConflict, LockRequest, LockSet, conflicting_locks, would_deadlock};
 use crate::namespace::op::Op;
 use crate::namespace::query::{Answer, Query};
 use crate::refusal::Refusal;
-use crate::site::fencing::{ChunkOp, LeaseState};
+use crate::site::fencing::LeaseState;
 use crate::site::peers::plaintext_ca;
 use crate::site::plan::Liveness;
 use crate::site::tenant::may_manage;
@@ -175,8 +175,8 @@ pub(crate) mod mirror {
 pub(crate) mod mirror_plan {
     use super::*;
 
-    #[deprecated(note = "use `Action`")]
-    pub type Todo = Action;
+    /// The former name of `Action`.
+    pub use crate::mirror::plan::Action as Todo;
 
     #[deprecated(note = "use `MissingChunk`")]
     pub type Want = MissingChunk;
@@ -241,11 +241,11 @@ pub(crate) mod namespace_lease {
     #[deprecated(note = "use `WriteBackCache`")]
     pub type Local = WriteBackCache;
 
-    #[deprecated(note = "use `Route`")]
-    pub type Way = Route;
+    /// The former name of `Route`.
+    pub use crate::namespace::lease::Route as Way;
 
-    #[deprecated(note = "use `LocalResult`")]
-    pub type Tried = LocalResult;
+    /// The former name of `LocalResult`.
+    pub use crate::namespace::lease::LocalResult as Tried;
 
     #[deprecated(note = "use `can_write_back`")]
     pub fn may_hold(op: &Op) -> bool {
@@ -310,8 +310,8 @@ pub(crate) mod site_fencing {
     #[deprecated(note = "use `LeaseState`")]
     pub type Held = LeaseState;
 
-    #[deprecated(note = "use `ChunkOp`")]
-    pub type Deed = ChunkOp;
+    /// The former name of `ChunkOp`.
+    pub use crate::site::fencing::ChunkOp as Deed;
 }
 
 pub(crate) mod site {

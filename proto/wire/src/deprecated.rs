@@ -10,15 +10,15 @@ use weft_core::ids::SiteId;
 use weft_core::site::peers::PeerSite;
 
 use crate::trust::{
-    ExpectedPeer, HandshakeObserver, Identity, NodeName, PendingHandshake, PendingHandshakes, Permit, Permits,
-    SecureDial, SiteTls, VerifyError, parse_bundle, print_bundle, verify_site,
+    HandshakeObserver, Identity, NodeName, PendingHandshake, PendingHandshakes, Permit, Permits, SecureDial, SiteTls,
+    VerifyError, parse_bundle, print_bundle, verify_site,
 };
 
 pub(crate) mod trust {
     use super::*;
 
-    #[deprecated(note = "use `ExpectedPeer`")]
-    pub type Whom = ExpectedPeer;
+    /// The former name of `ExpectedPeer`.
+    pub use crate::trust::ExpectedPeer as Whom;
 
     #[deprecated(note = "use `PendingHandshakes`")]
     pub type Crowd = PendingHandshakes;
@@ -26,8 +26,8 @@ pub(crate) mod trust {
     #[deprecated(note = "use `PendingHandshake`")]
     pub type Young = PendingHandshake;
 
-    #[deprecated(note = "use `VerifyError`")]
-    pub type Distrust = VerifyError;
+    /// The former name of `VerifyError`.
+    pub use crate::trust::VerifyError as Distrust;
 
     #[deprecated(note = "use `Identity`")]
     pub type Held = Identity;
