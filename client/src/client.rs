@@ -415,7 +415,7 @@ impl Shared {
                         | Refusal::Busy { .. }
                         | Refusal::WrongRecipient { .. }
                         | Refusal::DiskFailed { .. }),
-                    ) => last = refusal,
+                    ) if !refusal.is_offline() => last = refusal,
                     Err(refusal) => return Err(Error::Refused(refusal)),
                 }
             }

@@ -45,7 +45,7 @@ fn next(refusal: &Refusal, ambiguous: &mut bool) -> Next {
         Refusal::NotLeader { leader: None, .. } | Refusal::NotServed { .. } | Refusal::WrongRecipient { .. } => {
             Next::Elsewhere
         }
-        Refusal::Unknown { .. } | Refusal::DiskFailed { .. } => {
+        Refusal::Unknown { .. } | Refusal::DiskFailed { .. } if !refusal.is_offline() => {
             *ambiguous = true;
             Next::Elsewhere
         }

@@ -96,7 +96,7 @@ impl Client {
         let probe =
             self.shared.servers.storage(&node.addr, self.shared.plain_call(SLOW_ATTEMPT), GroupId::SYSTEM, &ask);
 
-        let late = || Refusal::Offline { why: format!("{} does not answer", tier.url) };
+        let late = || Refusal::offline(format!("{} does not answer", tier.url));
         let answer = tokio::time::timeout(SLOW_ATTEMPT, probe).await.unwrap_or_else(|_| Err(late()));
         Some((node.id, answer.err()?))
     }

@@ -95,7 +95,7 @@ fn convert(error: Error) -> S3Error {
         Some(Refusal::FileTooBig { .. }) => S3ErrorCode::EntityTooLarge,
         Some(Refusal::UpgradeRequired { .. }) => S3ErrorCode::NotImplemented,
         Some(Refusal::Busy { .. }) => S3ErrorCode::SlowDown,
-        Some(Refusal::Offline { .. }) => S3ErrorCode::ServiceUnavailable,
+        Some(refusal) if refusal.is_offline() => S3ErrorCode::ServiceUnavailable,
         _ => {
             tracing::warn!(%error, "an S3 request failed");
             S3ErrorCode::InternalError

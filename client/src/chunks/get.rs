@@ -81,7 +81,7 @@ impl Shared {
 
                 match &refusal {
                     Refusal::NoChunk if !must_exist => return Err(Error::Refused(refusal)),
-                    Refusal::BadSum { .. } | Refusal::Offline { .. } => {
+                    _ if refusal.is_offline() || matches!(refusal, Refusal::BadSum { .. }) => {
                         bad_rounds += 1;
                         if bad_rounds == MAX_CORRUPT_ROUNDS {
                             return Err(Error::Refused(refusal));
@@ -251,7 +251,7 @@ fn more_informative(a: Refusal, b: Refusal) -> Refusal {
         Refusal::BadSum { .. } => 5,
         Refusal::NotTrusted { .. } => 4,
         Refusal::Busy { .. } => 3,
-        Refusal::Offline { .. } => 2,
+        refusal if refusal.is_offline() => 2,
         Refusal::NoChunk => 1,
         _ => 0,
     };

@@ -120,8 +120,8 @@ impl Rpc {
             };
             tries += 1;
             match result {
-                Err(Refusal::Busy { .. } | Refusal::Unknown { .. } | Refusal::DiskFailed { .. })
-                    if tries < MAX_ATTEMPTS =>
+                Err(refusal @ (Refusal::Busy { .. } | Refusal::Unknown { .. } | Refusal::DiskFailed { .. }))
+                    if tries < MAX_ATTEMPTS && !refusal.is_offline() =>
                 {
                     tokio::time::sleep(RETRY_DELAY).await;
                 }

@@ -103,8 +103,6 @@ impl Mirrors {
         }
 
         let why = if let Refusal::Unknown { why } = last { why } else { last.to_string() };
-        Err(Refusal::Offline {
-            why: format!("site {} cannot be reached over UDP, or its token has expired: {why}", peer.name),
-        })
+        Err(Refusal::offline(format!("site {} cannot be reached over UDP, or its token has expired: {why}", peer.name)))
     }
 }

@@ -69,7 +69,7 @@ impl Mirrors {
     /// Reads a chunk of a lazy mirror for a reader.
     ///
     /// # Errors
-    /// `Offline`, which names the site.
+    /// [`Refusal::offline`], which names the site.
     pub(crate) async fn fetch_lazily(&self, group: &Group, space: SpaceId, chunk: ChunkId) -> Result<Bytes, Refusal> {
         let located = group.read_local(|view| locator::locate(view, space, chunk))?.ok_or(Refusal::NoChunk)?;
         let Location::Source { volume } = located.locator.location else { return Err(Refusal::NoChunk) };
@@ -104,7 +104,7 @@ impl Mirrors {
                 Refusal::Unknown { why } => format!("the data is at site {site}, which cannot be reached: {why}"),
                 why => format!("the data is at site {site}, which does not supply it: {why}"),
             };
-            Refusal::Offline { why }
+            Refusal::offline(why)
         };
 
         let mut last = Refusal::NoChunk;

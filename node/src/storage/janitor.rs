@@ -59,7 +59,7 @@ impl Keeper {
             let keys: Vec<_> = chunks.iter().map(|chunk| (self.space, *chunk)).collect();
             match delete_replicas(groups, pg, &keys).await {
                 Ok(()) => freed.extend(chunks),
-                Err(_) => result = Err(Refusal::Offline { why: "some replicas are on a node that is down".into() }),
+                Err(_) => result = Err(Refusal::offline("some replicas are on a node that is down".into())),
             }
         }
 
@@ -92,7 +92,7 @@ impl Keeper {
         if let Location::Object { tier, copy, .. } = listed.locator.location {
             // In a directory that is not mounted, the deletion would seem to succeed.
             if let Some(why) = self.storage.tier_trouble(tier) {
-                return Err(Refusal::Offline { why });
+                return Err(Refusal::offline(why));
             }
 
             let connection = self.storage.connect(tier).await?;

@@ -115,7 +115,7 @@ impl Storage {
     /// Reads a whole chunk from where its locator leads.
     ///
     /// # Errors
-    /// `Offline`.
+    /// [`Refusal::offline`].
     pub(crate) async fn fetch(&self, space: SpaceId, chunk: ChunkId, located: &Located) -> Result<Bytes, Refusal> {
         let location = &located.locator.location;
         if let Location::Source { .. } = location {
@@ -124,7 +124,7 @@ impl Storage {
 
         self.download(space, chunk, location).await?.map_err(|fault| {
             let object = self.describe_object(space, chunk, location);
-            Refusal::Offline { why: format!("{object} is {}: run `weft fsck --deep`", scrub::in_words(fault)) }
+            Refusal::offline(format!("{object} is {}: run `weft fsck --deep`", scrub::in_words(fault)))
         })
     }
 

@@ -143,7 +143,7 @@ impl Keeper {
         let mut search = self.search(rule)?;
         while let Some(cold) = search.next(self).await? {
             for batch in cold.chunks(BATCH) {
-                if self.rule() != Some(rule) || matches!(result, Err(Refusal::Offline { .. })) {
+                if self.rule() != Some(rule) || result.as_ref().is_err_and(Refusal::is_offline) {
                     return result;
                 }
                 result = self.upload_batch(batch, &connection, uploader).await?.and(result);
@@ -186,7 +186,7 @@ impl Keeper {
         let _turn = self.node.transfers.acquire().await;
         let tier = connection.tier.id;
         if let Some(why) = self.storage.tier_trouble(tier) {
-            return Err(Refusal::Offline { why });
+            return Err(Refusal::offline(why));
         }
         self.node.pace.wait(len.into()).await;
         let (data, _) = self.node.copier.read(ChunkKey { pg, space: self.space, chunk }, len).await?;
@@ -200,8 +200,7 @@ impl Keeper {
         }
         stored?;
 
-        let lost =
-            || Refusal::Offline { why: format!("tier {} does not return what was stored", connection.tier.name) };
+        let lost = || Refusal::offline(format!("tier {} does not return what was stored", connection.tier.name));
         self.storage.download(self.space, chunk, &location).await?.map_err(|_| lost())?;
         Ok((chunk, location))
     }
@@ -241,7 +240,7 @@ impl Keeper {
         let _turn = self.node.transfers.acquire().await;
         let tier = self.storage.locate_here(self.space, old.chunk).and_then(|at| at.locator.location.tier());
         if let Some(why) = tier.and_then(|tier| self.storage.tier_trouble(tier)) {
-            return Err(Refusal::Offline { why });
+            return Err(Refusal::offline(why));
         }
 
         let copy = self.node.copier.recall(&self.group, old, uploader, &self.node.pace).await?;

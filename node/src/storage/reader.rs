@@ -89,7 +89,7 @@ impl Reader {
     /// The blocks that cover `start..end`, as far as the chunk goes.
     ///
     /// # Errors
-    /// `NoChunk` if the chunk has no locator, `Busy` while it is on its way, and `Offline`.
+    /// `NoChunk` if the chunk has no locator, `Busy` while it is on its way, and [`Refusal::offline`].
     pub(crate) async fn read(
         self: &Arc<Self>,
         key: ChunkKey,
@@ -124,7 +124,7 @@ impl Reader {
     fn outage(&self, location: &Location) -> Option<Refusal> {
         let tier = location.tier()?;
         self.storage.request_tier_check();
-        self.storage.tier_trouble(tier).map(|why| Refusal::Offline { why })
+        self.storage.tier_trouble(tier).map(Refusal::offline)
     }
 
     /// Drops chunks that are being deleted.

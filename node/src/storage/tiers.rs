@@ -89,7 +89,7 @@ impl Connection {
 }
 
 fn unavailable(tier: &Tier, why: impl std::fmt::Display) -> Refusal {
-    Refusal::Offline { why: format!("tier {} is unavailable: {why}", tier.name) }
+    Refusal::offline(format!("tier {} is unavailable: {why}", tier.name))
 }
 
 impl Storage {
@@ -98,7 +98,7 @@ impl Storage {
         if directory.tier(id).is_none() {
             directory = self.ask_directory(&StorageAsk::Directory).await?;
         }
-        let tier = directory.tier(id).ok_or_else(|| Refusal::Offline { why: format!("tier {id} is unknown") })?;
+        let tier = directory.tier(id).ok_or_else(|| Refusal::offline(format!("tier {id} is unknown")))?;
 
         let mut open = self.tiers.open.lock().await;
         if let Some(known) = open.get(&id).filter(|known| *known.tier == *tier) {

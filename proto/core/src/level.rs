@@ -310,9 +310,8 @@ impl Refusal {
             }
             Refusal::Sealed if peer < FeatureLevel::RELEASES => Refusal::NotPermitted,
             Refusal::Changed if peer < FeatureLevel::RELEASES => Refusal::InUse { why: self.to_string() },
-            Refusal::Offline { why } if peer < FeatureLevel::LOCATORS => Refusal::DiskFailed { why },
+            _ if self.is_offline() && peer < FeatureLevel::LOCATORS => Refusal::DiskFailed { why: self.to_string() },
             Refusal::UpgradeRequired { .. }
-            | Refusal::Offline { .. }
             | Refusal::Sealed
             | Refusal::Changed
             | Refusal::NoEntry

@@ -366,18 +366,19 @@ pub enum Refusal {
         /// The corrupt data.
         what: String,
     },
-    /// EIO: the disk failed.
-    #[error("disk failure: {why}")]
+    /// EIO: the disk failed, or the data [is offline](Refusal::is_offline).
+    #[error("{}", disk_failure(.why))]
     DiskFailed {
         /// The cause.
         why: String,
     },
-    /// EIO: the data is in a tier or at another site, which does not supply it.
-    #[error("{why}")]
-    Offline {
-        /// The place and the cause.
-        why: String,
-    },
+}
+
+/// Marks the reason of [`Refusal::offline`]. A variant of its own would break released programs' exhaustive matches.
+const OFFLINE: &str = "offline: ";
+
+fn disk_failure(why: &str) -> String {
+    why.strip_prefix(OFFLINE).map_or_else(|| format!("disk failure: {why}"), String::from)
 }
 
 /// Errno values of Linux, so that the crate needs no libc.
@@ -416,6 +417,23 @@ impl Refusal {
     /// [`Refusal::TooLarge`] if `size` exceeds `limit`.
     pub fn check_size(what: &str, size: u64, limit: u64) -> Result<(), Refusal> {
         if size <= limit { Ok(()) } else { Err(Refusal::TooLarge { what: what.into(), size, limit }) }
+    }
+
+    /// EIO: the data is in a tier or at another site, which does not supply it. `why` names the place and the cause.
+    pub fn offline(why: String) -> Refusal {
+        Refusal::DiskFailed { why: format!("{OFFLINE}{why}") }
+    }
+
+    /// Whether this is [`Refusal::offline`]. The node that returned it is healthy, and another would do no better.
+    pub fn is_offline(&self) -> bool {
+        self.offline_reason().is_some()
+    }
+
+    pub(crate) fn offline_reason(&self) -> Option<&str> {
+        match self {
+            Refusal::DiskFailed { why } => why.strip_prefix(OFFLINE),
+            _ => None,
+        }
     }
 
     /// The errno that a mount returns to the kernel. The match has no wildcard, so a new variant must choose one.
@@ -469,8 +487,23 @@ impl Refusal {
             | Refusal::MayNotAcknowledge { .. }
             | Refusal::NoChunk
             | Refusal::BadSum { .. }
-            | Refusal::Offline { .. }
             | Refusal::DiskFailed { .. } => EIO,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn offline_data_is_a_plain_disk_failure_only_to_older_peers() {
+        let offline = Refusal::offline("tier cold is unavailable".into());
+        assert_eq!(offline.to_string(), "tier cold is unavailable");
+        assert!(offline.clone().for_level(FeatureLevel::LOCATORS).is_offline());
+
+        let older = offline.for_level(FeatureLevel::RELEASES);
+        assert!(!older.is_offline());
+        assert_eq!(older.to_string(), "disk failure: tier cold is unavailable");
     }
 }

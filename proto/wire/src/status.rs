@@ -141,7 +141,7 @@ fn code(refusal: &Refusal) -> Code {
         | Refusal::Deadlock
         | Refusal::StalePlacement { .. } => Code::Aborted,
         Refusal::NotLeader { .. } | Refusal::NotServed { .. } | Refusal::MayNotAcknowledge { .. } => Code::Unavailable,
-        Refusal::Offline { .. } => Code::Unavailable,
+        refusal if refusal.is_offline() => Code::Unavailable,
         Refusal::Unknown { .. } => Code::Unknown,
         Refusal::BadSum { .. } => Code::DataLoss,
         Refusal::DiskFailed { .. } => Code::Internal,
@@ -185,6 +185,7 @@ mod tests {
             Refusal::Unknown { why: "lost".into() },
             Refusal::StalePlacement { pg: PgId(1), epoch: PgEpoch(2) },
             Refusal::DiskFailed { why: "EIO".into() },
+            Refusal::offline("tier cold is unavailable".into()),
             UPGRADE,
         ]
     }

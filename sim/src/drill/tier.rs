@@ -131,7 +131,7 @@ async fn change_files(
 pub(super) async fn read(fs: &Fs, files: &Files, may_be_offline: bool) -> Result<u64, Violation> {
     let read_one = async |(path, expected): (&String, &Bytes)| match fs.read(path).await {
         Ok(data) if data == expected => Ok(1),
-        Err(error) if may_be_offline && matches!(error.cause.refusal(), Some(Refusal::Offline { .. })) => Ok(0),
+        Err(error) if may_be_offline && error.cause.refusal().is_some_and(Refusal::is_offline) => Ok(0),
         Ok(_) => Err(Violation { invariant: locators::INVARIANT, what: format!("{path} has other bytes") }),
         Err(error) => Err(Violation { invariant: locators::INVARIANT, what: format!("{path}: {error}") }),
     };

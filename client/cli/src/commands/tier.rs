@@ -145,7 +145,7 @@ async fn put(client: &Client, tier: &Tier, is_new: bool, doing: &str) -> Result<
     if let Some((node, why)) = client.probe_tier(tier, is_new).await.doing(doing)?.first() {
         let failure = Failure::new(format!("{doing}: node {node}: {why}"));
         let hint = format!("every node must be able to read {}, and to write to {}", tier.key_file, tier.url);
-        return Err(if matches!(why, Refusal::Offline { .. }) { failure.hint(hint) } else { failure });
+        return Err(if why.is_offline() { failure.hint(hint) } else { failure });
     }
     client.change_storage(StorageCommand::PutTier(tier.clone())).await.map(drop).doing(doing)
 }

@@ -88,7 +88,7 @@ use crate::time::Timestamp;
 
 type Reply = Result<Outcome, Refusal>;
 
-/// Types that older fixtures know by another name, and their names today.
+/// Types and variants that older fixtures know by another name, and their names today.
 const RENAMED: &[(&str, &str)] = &[
     ("Ask", "MirrorRequest"),
     ("Book", "MirrorState"),
@@ -100,6 +100,7 @@ const RENAMED: &[(&str, &str)] = &[
     ("Laid", "DeltaBatch"),
     ("NamedChunk", "ReferencedChunk"),
     ("Notice", "LeaseInvalidation"),
+    ("Offline", "DiskFailed"),
     ("Part", "PartialRecord"),
     ("PgPast", "PgHistory"),
     ("Place", "DeltaCursor"),

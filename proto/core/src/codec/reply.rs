@@ -114,5 +114,4 @@ code_enum!(Refusal {
     151 => Changed,
     200 => Mirrored,
     201 => Undoing { volume },
-    210 => Offline { why },
-});
+} and 210 => offline(offline_reason));

@@ -365,13 +365,16 @@ macro_rules! code_struct {
 }
 
 /// Implements [`Code`] for an enum: the tag given here, then the fields.
+///
+/// `and TAG => constructor(accessor)` adds a case that has a tag and a text, but no variant of its own.
 macro_rules! code_enum {
     ($name:ident {
         $( $tag:literal => $variant:ident $( { $($field:ident),* $(,)? } )? $( ( $($item:ident),* ) )? ),* $(,)?
-    }) => {
+    } $( and $case_tag:literal => $constructor:ident($accessor:ident) )?) => {
         impl $crate::codec::wire::Tagged for $name {
             fn tag(&self) -> u8 {
                 match self {
+                    $( _ if self.$accessor().is_some() => $case_tag, )?
                     $( $name::$variant { .. } => $tag, )*
                 }
             }
@@ -379,6 +382,10 @@ macro_rules! code_enum {
 
         impl $crate::codec::wire::Code for $name {
             fn put(&self, out: &mut $crate::codec::wire::Writer) {
+                $( if let Some(text) = self.$accessor() {
+                    out.u8($case_tag);
+                    return text.to_string().put(out);
+                } )?
                 match self {
                     $( $name::$variant $( { $($field),* } )? $( ( $($item),* ) )? => {
                         out.u8($tag);
@@ -397,6 +404,7 @@ macro_rules! code_enum {
                         $( $( let $item = $crate::codec::wire::Code::take(from)?; )* )?
                         Ok($name::$variant $( { $($field),* } )? $( ( $($item),* ) )?)
                     } )*
+                    $( $case_tag => $crate::codec::wire::Code::take(from).map($name::$constructor), )?
                     tag => Err($crate::codec::wire::CodecError::Tag { of: stringify!($name), tag }),
                 }
             }
@@ -415,7 +423,7 @@ macro_rules! code_enum {
                     $( $( let $field = $crate::codec::wire::Code::any(rng); )* )?
                     $( $( let $item = $crate::codec::wire::Code::any(rng); )* )?
                     $name::$variant $( { $($field),* } )? $( ( $($item),* ) )?
-                } ),* ]
+                }, )* $( $name::$constructor($crate::codec::wire::Code::any(rng)) )? ]
             }
         }
     };
