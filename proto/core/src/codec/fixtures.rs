@@ -296,8 +296,8 @@ fn the_lists_name_every_encoded_type_and_key() {
     let starts = ["\ncode_struct!(", "\ncode_enum!(", "\ncode_extensible!(", "\nimpl Code for "];
     let declared = starts.map(|start| codec.split(start).skip(1));
     let declared: BTreeSet<String> = declared.into_iter().flatten().map(word).collect();
-    // `Result` is listed as `Reply`.
-    let listed = formats().into_iter().map(|format| format.name).chain(["Result"]);
+    // `Result` is listed as `Reply`, and `Part` as `ImagePart`.
+    let listed = formats().into_iter().map(|format| format.name).chain(["Result", "Part"]);
     let listed: BTreeSet<String> = listed.map(String::from).collect();
     assert!(declared.len() > 90, "the scan found only {declared:?}");
     assert_eq!(declared.difference(&listed).collect::<Vec<_>>(), Vec::<&String>::new(), "add these to `formats`");

@@ -56,7 +56,7 @@ pub(super) struct Facts {
     /// The highest version that each path in the cluster has had.
     pub(super) highest: BTreeMap<String, u64>,
     /// How many numbers each restore or failover has left out.
-    skips: Vec<u64>,
+    pub(super) skips: Vec<u64>,
     pub(super) is_protected: bool,
     /// The one user, beside the administrator, that may read the topic.
     pub(super) stream_policy: Option<&'static str>,

@@ -52,7 +52,10 @@ impl Chooser<'_> {
         let (_, number) = self.model.publish(&self.volume, MODELS);
         self.model.facts.inputs.insert(number, input);
         let publish = format!("weft model publish answer {} --input {source}", self.path(MODELS));
-        let command = format!("echo {number} >answer; {publish} 2>&1 >/dev/null | (! grep .)");
+
+        // The only warning to expect is the one about numbers after a restore.
+        let unexpected = if self.model.facts.skips.is_empty() { "." } else { "-v 'numbers .* were skipped'" };
+        let command = format!("echo {number} >answer; {publish} 2>&1 >/dev/null | (! grep {unexpected})");
         Some(Step { user, command, recorded: Some("release-published"), ..Step::default() })
     }
 
