@@ -186,6 +186,25 @@ fn a_mistaken_reverse_or_promote_can_be_undone() {
 }
 
 #[test]
+fn a_mirror_catches_up_before_it_waits_for_its_interval() {
+    let north = Cluster::start(1);
+    let south = north.start_beside();
+    trust(&south, &north, "north", &north.nodes[0].addr);
+    trust(&north, &south, "south", &south.nodes[0].addr);
+    north.shell().run(
+        "weft volume create v
+        for n in 1 2; do echo $n | weft put - /v/f; weft snapshot create v@s$n; done; echo 3 | weft put - /v/f",
+    );
+
+    south.shell().run("weft mirror create --from north:v --to v --snapshots --every 1h --wait");
+    assert_eq!(south.weft(&["cat", "/v/.snapshot/s2/f", "/v/f"]), "2\n3\n");
+
+    south.shell().run("weft mirror promote v; echo 4 | weft put - /v/f");
+    north.shell().run("weft mirror reverse v --every 1h --wait");
+    assert_eq!(north.weft(&["cat", "/v/f"]), "4\n");
+}
+
+#[test]
 #[ignore = "system tier: needs a mount"]
 fn a_tls_cluster_serves_only_trusted_sites() {
     let mut north = Cluster::start_secure(1);

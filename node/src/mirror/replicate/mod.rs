@@ -261,7 +261,11 @@ impl Replicator {
                     self.verify(target, check).await?;
                     return Ok(Duration::ZERO);
                 }
+
+                // A named snapshot does not make the mirror current: more may be waiting behind it.
+                let is_catching_up = target.history.last().is_some_and(|last| last.began > target.current);
                 let every = match target.terms.every_s {
+                    _ if is_catching_up => CONTINUOUS,
                     0 => CONTINUOUS,
                     every => Duration::from_secs(every.into()),
                 };
@@ -272,7 +276,8 @@ impl Replicator {
                     return Ok(left.min(CHECK_INTERVAL));
                 }
                 self.poll_source(target, now, kept.err()).await?;
-                self.polled_at = Some(Instant::now());
+                // After a reversal, the first poll only finds the common snapshot.
+                self.polled_at = target.known.is_empty().then(Instant::now);
                 Ok(Duration::ZERO)
             }
         }
