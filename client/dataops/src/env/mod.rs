@@ -60,6 +60,7 @@ impl Environment {
         let envs = Releases::new(fs.clone(), Kind::Env);
         let details = match envs.details(&Reference { path: id.path.clone(), at: Ref::Version(id.version) }).await {
             Err(error) if error.is_gone() => find_moved(&envs, id).await?.ok_or(error)?,
+            Ok(other) if other.release.info.digest != id.digest => find_moved(&envs, id).await?.unwrap_or(other),
             details => details?,
         };
 

@@ -16,14 +16,8 @@ pub(crate) struct MovedVolumes {
 }
 
 impl MovedVolumes {
-    /// Where a path may be after a directory above its junction was renamed.
+    /// Where a path may be after a directory above its junction was renamed. The old path may be in use again.
     pub(crate) async fn candidates(&mut self, fs: &Fs, path: &str) -> Result<Vec<String>> {
-        // Such a rename always takes away the directory that the path is in.
-        let is_gone = fs.metadata(format!("{}/", split(path).0)).await.is_err_and(|error| Error::from(error).is_gone());
-        if !is_gone {
-            return Ok(Vec::new());
-        }
-
         if self.junctions.is_none() {
             let mut volumes = fs.client().volumes().await?;
             volumes.retain(|volume| volume.ready && !volume.deleting);

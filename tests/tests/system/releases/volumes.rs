@@ -51,12 +51,13 @@ fn a_dependent_counts_while_any_volume_has_it() {
     shell.fails("weft dataset retire /d@1", "is used by /ml0/team/m@1");
     shell.run("weft model retire /ml0/team/m@1; weft dataset retire /d@1");
 
-    // Directories above the junctions of both volumes are renamed.
+    // Directories above the junctions of both volumes are renamed, and their paths are used again.
     shell.run(
         "weft mkdir -p /a /b; weft volume create raw --at /a/raw; weft volume create lab --at /b/lab
         weft put f /a/raw/f; weft snapshot create raw@s; weft dataset publish f /a/raw/d
         weft model publish f /b/lab/m --input /a/raw/d@1 --input /a/raw/f --input /a/raw/.snapshot/s/f
-        weft mv /a /x; weft mv /b /y",
+        weft mv /a /x; weft mv /b /y
+        echo other >g; weft dataset publish g /a/raw/d; weft model publish g /b/lab/m",
     );
     shell.fails("weft dataset retire /x/raw/d@1", "is used by /y/lab/m@1");
     for input in &shell.json("weft lineage /y/lab/m@1 --json")["nodes"].as_array().unwrap()[1..] {
