@@ -42,7 +42,7 @@ impl Staged {
         let tree = format!("new-{:016x}", random::unique());
         let staging = ledger.staging().await?;
         let created = Staged::create(ledger, staging, &tree, draft).await;
-        if created.is_err() {
+        if created.as_ref().is_err_and(|error| !error.is_unwritable()) {
             ledger.abandon(staging, &tree).await;
         }
         created
