@@ -81,3 +81,33 @@ fn json_distinguishes_a_byte_from_its_escape() {
     let listed = json(&cluster, &["ls", "/names"]);
     assert_eq!((listed[0]["name"].as_str(), listed[1]["name"].as_str()), (Some(r"\\xe9"), Some(r"\xe9")));
 }
+
+#[test]
+fn get_writes_to_pipes_and_descriptors_and_never_replaces_them() {
+    let cluster = Cluster::start(1);
+    let shell = cluster.shell();
+    shell.run("echo one | weft put - /f; mkdir d; mkfifo d/f; ln -s /proc/self/fd/1 stdout");
+
+    assert_eq!(shell.run("exec 3<>d/f; weft get /f d/f; test -p d/f; head -n 1 <&3"), "one");
+    assert_eq!(shell.run("echo zero >log; weft get /f stdout >>log; test -L stdout; cat log"), "zero\none");
+    shell.fails("weft get /f d", "named pipe");
+}
+
+#[test]
+fn put_loses_no_source_and_exposes_no_private_file() {
+    let cluster = Cluster::start(1);
+    let shell = cluster.shell();
+    shell.run("mkdir a b; echo one >a/f; echo two >b/f; chmod 600 a/f");
+
+    shell.fails("weft put a/f b/f /", "the same name");
+    assert_eq!(shell.run("weft cat /f"), "one");
+    assert_eq!(shell.json("echo three | weft put - /f; weft stat /f --json")["mode"], "0600");
+}
+
+#[test]
+fn the_partial_file_of_a_killed_copy_is_not_published() {
+    let cluster = Cluster::start(1);
+    let shell = cluster.shell();
+    shell.run("mkdir d; touch d/f d/.weft-get-0123456789abcdef; weft dataset publish d /d");
+    assert!(!shell.run("weft ls /d/1").contains(".weft-get"));
+}

@@ -4,6 +4,7 @@ use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
+use tokio::io::AsyncWrite;
 use weft_client::Kind;
 use weft_client::fs::Fs;
 
@@ -27,11 +28,18 @@ pub(crate) async fn run(to: &ConnectArgs, args: GetArgs) -> Result<(), Failure> 
     let result = transfer::run(&fs, "get", &args.how, async |transfer, reporter| {
         let path = &args.source;
         if is_to_stdout {
-            return print(&fs, path, &reporter.progress).await;
+            return stream(&fs, path, &mut Stdout, &reporter.progress).await;
         }
 
         let is_directory = fs.metadata(path).await.doing("get")?.kind == Kind::Directory;
         transfer::check_recursive(is_directory, &args.how, format!("get {path}"))?;
+
+        if !is_directory && is_device(&args.target) {
+            let device = tokio::fs::File::options().append(true).open(&args.target).await;
+            let mut device = device.doing(format!("write {}", args.target.display()))?;
+            return stream(&fs, path, &mut device, &reporter.progress).await;
+        }
+
         transfer.get(path.as_ref(), &local_destination(&args.target, path)?).await;
         Ok(())
     });
@@ -39,12 +47,29 @@ pub(crate) async fn run(to: &ConnectArgs, args: GetArgs) -> Result<(), Failure> 
     result.await.and(close(fs.client()).await)
 }
 
-async fn print(fs: &Fs, path: &ClusterPath, progress: &Progress) -> Result<(), Failure> {
+/// Whether `target` is a device, a pipe, or an open file such as `/dev/stdout`. Those are written to, not replaced.
+fn is_device(target: &Path) -> bool {
+    let Ok(metadata) = target.metadata() else { return false };
+    let is_descriptor = |path: &Path| path.starts_with("/dev/fd") || path.starts_with("/proc/self/fd");
+
+    if metadata.is_file() {
+        is_descriptor(target) || target.read_link().is_ok_and(|link| is_descriptor(&link))
+    } else {
+        !metadata.is_dir()
+    }
+}
+
+async fn stream(
+    fs: &Fs,
+    path: &ClusterPath,
+    to: &mut (impl AsyncWrite + Send + Unpin),
+    progress: &Progress,
+) -> Result<(), Failure> {
     progress.begin(&path.to_string(), fs.metadata(path).await.doing("read")?.size);
 
     let mut reported = 0;
     let mut advance = |done: u64| progress.advance(done - std::mem::replace(&mut reported, done));
-    let copied = fs.client().copy_out(fs.cred(), path.as_bytes(), &mut Stdout, &mut advance).await;
+    let copied = fs.client().copy_out(fs.cred(), path.as_bytes(), to, &mut advance).await;
     copied.map(drop).doing(format!("read {path}"))
 }
 

@@ -1,5 +1,6 @@
 //! `weft put LOCAL.. PATH`.
 
+use std::collections::HashMap;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
@@ -23,13 +24,18 @@ pub(crate) async fn run(to: &ConnectArgs, args: PutArgs) -> Result<(), Failure> 
 
     let result = transfer::run(&fs, "put", &args.how, async |transfer, reporter| {
         let is_directory = is_target_directory(&fs, &args).await?;
+        let mut sources_by_target = HashMap::new();
         for source in &args.sources {
             match if is_directory { path_in(&args.target, source) } else { Ok(args.target.clone()) } {
                 Ok(to) if source == Path::new(STDIN) => {
                     reporter.progress.begin("standard input", 0);
-                    transfer.put_stream(Box::new(tokio::io::stdin()), to.as_ref(), stdin_mode).await;
+                    let mode = fs.metadata(&to).await.map_or(stdin_mode, |replaced| replaced.mode & 0o777);
+                    transfer.put_stream(Box::new(tokio::io::stdin()), to.as_ref(), mode).await;
                 }
-                Ok(to) => reporter.report(put(transfer, source, &to, &args).await),
+                Ok(to) => {
+                    let first = *sources_by_target.entry(to.to_string()).or_insert(source);
+                    reporter.report(put(transfer, source, first, &to, &args).await);
+                }
                 Err(failure) => reporter.report(Err(failure)),
             }
         }
@@ -39,10 +45,25 @@ pub(crate) async fn run(to: &ConnectArgs, args: PutArgs) -> Result<(), Failure> 
     result.await.and(close(fs.client()).await)
 }
 
-async fn put(transfer: &mut Transfer, source: &Path, to: &ClusterPath, args: &PutArgs) -> Result<(), Failure> {
+/// `first` is the first source that goes to `to`. Directories of one name are merged, and the last one wins.
+async fn put(
+    transfer: &mut Transfer,
+    source: &Path,
+    first: &Path,
+    to: &ClusterPath,
+    args: &PutArgs,
+) -> Result<(), Failure> {
     let shown = escape_path(source);
     let metadata = std::fs::metadata(source).doing(format!("read {shown}"))?;
     transfer::check_recursive(metadata.is_dir(), &args.how, format!("put {shown}"))?;
+
+    if first != source {
+        if !metadata.is_dir() {
+            let why = "an earlier source has the same name, and would be overwritten";
+            return Err(Failure::new(format!("put {shown}: {why}")));
+        }
+        transfer.wait().await;
+    }
 
     transfer.put(source, to.as_ref()).await;
     Ok(())

@@ -1,6 +1,7 @@
 //! `--exclude` and `.weftignore`, which have the syntax of `.gitignore`. Pure.
 
 use std::collections::{BTreeSet, HashMap};
+use std::ffi::OsStr;
 
 use ignore::Match;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
@@ -58,6 +59,12 @@ impl Exclusions {
     pub(super) fn unused(&self) -> impl Iterator<Item = &String> {
         self.unused.iter()
     }
+}
+
+/// Whether a name is that of an ignore file, or of the partial file of a copy that runs or was killed.
+pub(super) fn is_internal(name: &OsStr) -> bool {
+    let is_partial = |prefix: &&str| name.as_encoded_bytes().starts_with(prefix.as_bytes());
+    name == IGNORE_FILE || [".weft-put-", ".weft-get-", ".weft-write-"].iter().any(is_partial)
 }
 
 /// A shell completes `./name`, which git would never match.

@@ -11,7 +11,7 @@ use weft_client::fs::Fs;
 use weft_client::{Ino, Kind, VolumeId};
 
 use super::content::{Reader, changed};
-use super::exclude::{Exclusions, IGNORE_FILE};
+use super::exclude::{Exclusions, IGNORE_FILE, is_internal};
 use super::ledger::CONCURRENCY;
 use super::source::Stat;
 use super::tree::MAX_ENTRIES;
@@ -182,7 +182,7 @@ impl Walk<'_> {
 
             for (name, mut stat) in entries {
                 let path = child(&dir, &name.to_string_lossy());
-                if rules.excludes(&path, stat.kind == Kind::Directory) || packaging.is_some() && name == IGNORE_FILE {
+                if rules.excludes(&path, stat.kind == Kind::Directory) || packaging.is_some() && is_internal(&name) {
                     continue;
                 }
                 text(name, || self.root.shown(&path))?;

@@ -5,22 +5,20 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use bytes::{Bytes, BytesMut};
-use rustix::io::Errno;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
 use weft_client::SetAttr;
 use weft_client::fs::Fs;
 
 use super::Observer;
+use super::local::LocalFile;
 use super::target::set_local_attributes;
 use crate::error::{At, Result};
 
 const PIECE_BYTES: usize = 1 << 20;
 
 pub(super) enum Reader {
-    /// Read to its end, whatever size it claims.
     Stream(Box<dyn AsyncRead + Send + Unpin>),
-    /// A local file with holes.
-    Sparse(tokio::fs::File),
+    Local(Box<LocalFile>),
     Cluster(weft_client::File),
 }
 
@@ -67,8 +65,10 @@ impl FileCopy<'_> {
         };
         observer.advance(size - offset);
 
-        if let Reader::Cluster(file) = &self.reader {
-            file.close().await.at(self.from)?;
+        match self.reader {
+            Reader::Stream(_) => {}
+            Reader::Local(file) => file.check_unchanged().await.at(self.from)?,
+            Reader::Cluster(file) => file.close().await.at(self.from)?,
         }
         self.writer.close((written_to < size).then_some(size), times, fs, self.to).await?;
         Ok(size)
@@ -80,7 +80,7 @@ impl Reader {
     async fn next_data(&mut self, offset: u64, path: &Path) -> Result<Option<Range<u64>>> {
         match self {
             Reader::Stream(_) => Ok(Some(offset..u64::MAX)),
-            Reader::Sparse(file) => seek_data(file, offset).await.at(path),
+            Reader::Local(file) => file.seek_data(offset).await.at(path),
             Reader::Cluster(file) => {
                 let Some(start) = file.seek_data(offset).await.at(path)? else { return Ok(None) };
                 Ok(Some(start..file.seek_hole(start).await.at(path)?.unwrap_or(start)))
@@ -92,7 +92,7 @@ impl Reader {
     async fn read(&mut self, offset: u64, len: usize, path: &Path) -> Result<Bytes> {
         match self {
             Reader::Stream(stream) => read_piece(stream, len).await.at(path),
-            Reader::Sparse(file) => read_piece(file, len).await.at(path),
+            Reader::Local(file) => file.read(offset, len).await.at(path),
             Reader::Cluster(file) => file.read_at(offset, len).await.at(path),
         }
     }
@@ -100,27 +100,13 @@ impl Reader {
     async fn size(&mut self, path: &Path) -> Result<u64> {
         match self {
             Reader::Stream(_) => Ok(0),
-            Reader::Sparse(file) => Ok(file.metadata().await.at(path)?.len()),
+            Reader::Local(file) => file.size().await.at(path),
             Reader::Cluster(file) => Ok(file.attr().await.at(path)?.size),
         }
     }
 }
 
-/// Moves to the next data of a local file, and returns its range.
-async fn seek_data(file: &mut tokio::fs::File, offset: u64) -> io::Result<Option<Range<u64>>> {
-    let start = match rustix::fs::seek(&*file, rustix::fs::SeekFrom::Data(offset)) {
-        Err(Errno::NXIO) => return Ok(None),
-        // Its file system does not report holes.
-        Err(_) if offset == 0 => return Ok(Some(0..u64::MAX)),
-        start => start?,
-    };
-    let end = rustix::fs::seek(&*file, rustix::fs::SeekFrom::Hole(start))?;
-
-    file.seek(SeekFrom::Start(start)).await?;
-    Ok(Some(start..end))
-}
-
-async fn read_piece(source: impl AsyncRead + Unpin, len: usize) -> io::Result<Bytes> {
+pub(super) async fn read_piece(source: impl AsyncRead + Unpin, len: usize) -> io::Result<Bytes> {
     let mut source = source.take(len as u64);
     let mut piece = BytesMut::with_capacity(len);
     while piece.len() < len && source.read_buf(&mut piece).await? > 0 {}

@@ -22,11 +22,8 @@ impl Shared {
         let is_within_cluster = source.is_in_cluster() && matches!(target, Target::Cluster { .. });
         let times = self.options.preserve.then(|| source.times());
 
-        // The rename would fail too, but only after the data has been copied.
-        if let Target::Local(path) = target
-            && path.symlink_metadata().is_ok_and(|existing| existing.is_dir())
-        {
-            return Err(io::Error::new(io::ErrorKind::IsADirectory, "it is a directory")).at(path);
+        if let Target::Local(path) = target {
+            check_replaceable(path).at(path)?;
         }
 
         match source.file_type {
@@ -125,5 +122,16 @@ impl Shared {
             let no_reply = || weft_client::Error::Unknown { waited_ms, why: "no reply".into() };
             self.report(Action::RemovePartialFile, removed.unwrap_or_else(|_| Err(no_reply()).at(file.path())));
         }
+    }
+}
+
+/// The rename would destroy a device. It would fail for a directory, but only after the data has been copied.
+fn check_replaceable(path: &Path) -> io::Result<()> {
+    match path.symlink_metadata() {
+        Ok(existing) if existing.is_dir() => Err(io::Error::new(io::ErrorKind::IsADirectory, "it is a directory")),
+        Ok(existing) if !existing.is_file() && !existing.is_symlink() => {
+            Err(io::Error::new(io::ErrorKind::InvalidInput, "it is a device, a named pipe or a socket"))
+        }
+        _ => Ok(()),
     }
 }

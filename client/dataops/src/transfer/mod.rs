@@ -15,6 +15,7 @@
 
 mod data;
 mod file;
+mod local;
 mod overlap;
 mod source;
 mod target;

@@ -29,7 +29,7 @@ pub(super) async fn check_outside(fs: &Fs, from: &Path, to: &Path) -> Result<()>
 
     while let Some(resolved) = current {
         if is_same(&resolved, &source) {
-            return Err(invalid(from, format!("the target {to:?} is the source, or inside it")));
+            return Err(invalid(from, format!("the target is the source, or inside it: {to:?}")));
         }
         path.push("..");
         current = definite(fs.locate(&path).await)?.filter(|parent| !is_same(parent, &resolved));

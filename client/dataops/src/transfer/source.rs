@@ -14,6 +14,7 @@ use weft_client::fs::Fs;
 use weft_client::{Ino, Kind, Refusal, Resolved, SetAttr, SetTime, Timestamp, Volume};
 
 use super::data::Reader;
+use super::local::LocalFile;
 use crate::error::{At, Error, Result, blocking};
 
 /// Local entries that are listed in one trip to a blocking thread.
@@ -39,7 +40,7 @@ pub(super) enum FileType {
 }
 
 enum Location {
-    Local { is_sparse: bool },
+    Local,
     Cluster { volume: Volume, ino: Ino },
 }
 
@@ -69,7 +70,7 @@ impl Source {
             size: metadata.len(),
             accessed: Timestamp { secs: metadata.atime(), nanos: metadata.atime_nsec() as u32 },
             modified: Timestamp { secs: metadata.mtime(), nanos: metadata.mtime_nsec() as u32 },
-            location: Location::Local { is_sparse: metadata.blocks() * 512 < metadata.len() },
+            location: Location::Local,
         }
     }
 
@@ -127,16 +128,13 @@ impl Source {
             Location::Cluster { volume, ino } => {
                 Ok(Reader::Cluster(volume.open(fs.cred(), *ino, true, false).await.at(&self.path)?))
             }
-            Location::Local { is_sparse } => {
-                let file = tokio::fs::File::open(&self.path).await.at(&self.path)?;
-                Ok(if *is_sparse { Reader::Sparse(file) } else { Reader::Stream(Box::new(file)) })
-            }
+            Location::Local => Ok(Reader::Local(Box::new(LocalFile::open(&self.path).await?))),
         }
     }
 
     pub(super) async fn read_link(&self, fs: &Fs) -> Result<PathBuf> {
         match &self.location {
-            Location::Local { .. } => std::fs::read_link(&self.path).at(&self.path),
+            Location::Local => std::fs::read_link(&self.path).at(&self.path),
             Location::Cluster { volume, ino } => {
                 let target = volume.readlink(fs.cred(), *ino).await.at(&self.path)?;
                 Ok(OsString::from_vec(target.to_vec()).into())
@@ -148,7 +146,7 @@ impl Source {
     pub(super) fn unsupported(&self) -> Error {
         let why = "only files, directories and symlinks are copied";
         match self.location {
-            Location::Local { .. } => {
+            Location::Local => {
                 Error::Local { path: self.path.clone(), source: io::Error::new(io::ErrorKind::InvalidInput, why) }
             }
             Location::Cluster { .. } => {
