@@ -83,6 +83,8 @@ fn a_mirror_carries_snapshots_on_request() {
     let names = || there.run("weft ls /v/.snapshot | grep -x '[a-z]*' | sort | xargs");
     wait_for("the snapshots", || names() == "four one three");
 
+    // In the middle of a transfer, the mirror would stop with another error.
+    there.run("weft mirror status v --wait");
     here.run("weft volume delete v --yes; weft volume create v");
     wait_for("the mirror to stop", || there.run("weft mirror status v").contains("no snapshot in common"));
     assert_eq!(names(), "four one three");
