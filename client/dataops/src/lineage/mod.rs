@@ -154,9 +154,8 @@ impl Search<'_> {
     }
 
     async fn add_dependents(&mut self, release: &Release) -> Result<()> {
-        for Reference { path, at } in
-            Ledger::open(self.fs, &release.path).await?.dependents(release.info.version).await?
-        {
+        let ledger = Ledger::open(self.fs, &release.path).await?;
+        for Reference { path, at } in ledger.dependents(release.info.version, &mut self.moved).await? {
             let Ref::Version(version) = at else { continue };
             let to = self.add_release(Node::at(path, version), release).await?;
             let environment = self.known[&to].as_ref().and_then(|dependent| dependent.info.environment.as_ref());
@@ -178,9 +177,14 @@ impl Search<'_> {
     ) -> Result<Result<String, &'static str>> {
         let fs = self.fs;
         let exists = async |path: &str| readable(fs.metadata(path).await.map_err(Error::from));
+        // Only the name of a pin is unique.
+        let is_pin = snapshot.starts_with("pin-");
         match exists(path).await? {
-            // Only the name of a pin is unique.
-            Err(MISSING) if snapshot.starts_with("pin-") => {}
+            // Another volume has taken the path, or this is a mirror under another name.
+            Ok(_) if !is_pin && fs.locate(path).await?.volume.info().name != volume => {
+                return Ok(Ok(self.in_moved_volume(path, volume).await?.unwrap_or_else(|| path.into())));
+            }
+            Err(MISSING) if is_pin => {}
             Err(MISSING) => return Ok(self.in_moved_volume(path, volume).await?.ok_or(MISSING)),
             found => return Ok(found.map(|_| path.into())),
         }

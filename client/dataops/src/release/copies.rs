@@ -2,41 +2,56 @@
 //! path to another volume. Renaming a directory above a junction gives the volume another path. The caller confirms
 //! each candidate, by a digest or by the name of a pin.
 
+use std::collections::BTreeMap;
+
 use weft_client::fs::Fs;
-use weft_client::{Ino, Refusal, Volume};
+use weft_client::{Ino, Refusal, Volume, VolumeId};
 
 use crate::error::{At, Error, Result};
 use crate::governance::junctions;
 use crate::path::split;
 
-/// Follows paths to volumes whose junctions have moved. It searches the namespace at most once.
+/// Follows paths to volumes whose junctions have moved. One operation shares it, since searching the namespace is slow.
 #[derive(Default)]
 pub(crate) struct MovedVolumes {
-    junctions: Option<Vec<String>>,
+    junctions: Option<BTreeMap<VolumeId, String>>,
 }
 
 impl MovedVolumes {
     /// Where a path may be after a directory above its junction was renamed. The old path may be in use again.
     pub(crate) async fn candidates(&mut self, fs: &Fs, path: &str) -> Result<Vec<String>> {
-        if self.junctions.is_none() {
+        if !self.is_current_for(fs, path).await {
             let mut volumes = fs.client().volumes().await?;
             volumes.retain(|volume| volume.ready && !volume.deleting);
             let ids = volumes.iter().map(|volume| volume.id).collect();
             let tops = junctions::prefixes(fs, ids).await?;
-            self.junctions = Some(tops.into_values().filter(|top| top.starts_with('/')).collect());
+            self.junctions = Some(tops.into_iter().filter(|(_, top)| top.starts_with('/')).collect());
         }
-        Ok(below_namesakes(self.junctions.as_deref().unwrap_or_default(), path))
+        Ok(self.junctions.iter().flat_map(|junctions| below_namesakes(junctions, path)).collect())
+    }
+
+    /// Whether the junctions that a path could pass through are still where the last search found them.
+    async fn is_current_for(&self, fs: &Fs, path: &str) -> bool {
+        let Some(junctions) = &self.junctions else { return false };
+        let is_namesake = |top: &str| path.split('/').skip(2).any(|name| name == split(top).1);
+
+        for (id, top) in junctions {
+            if is_namesake(top) && !fs.locate(top).await.is_ok_and(|root| root.volume.id() == *id) {
+                return false;
+            }
+        }
+        true
     }
 }
 
 /// The rest of a path below each junction that has the name of one of its components. The first component does not
 /// count, since no directory above it can be renamed.
-fn below_namesakes(junctions: &[String], path: &str) -> Vec<String> {
+fn below_namesakes(junctions: &BTreeMap<VolumeId, String>, path: &str) -> Vec<String> {
     let ends = path.match_indices('/').map(|(at, _)| at).chain([path.len()]).skip(2);
     let mut found = Vec::new();
     for end in ends {
         let (old, rest) = path.split_at(end);
-        let namesakes = junctions.iter().filter(|top| *top != old && split(top).1 == split(old).1);
+        let namesakes = junctions.values().filter(|top| *top != old && split(top).1 == split(old).1);
         found.extend(namesakes.map(|top| format!("{top}{rest}")));
     }
     found

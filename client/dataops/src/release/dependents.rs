@@ -87,26 +87,31 @@ async fn link(fs: &Fs, id: &ReleaseId, dependent: &str) -> Result<bool> {
 
 impl Ledger {
     /// The existing releases that depend on a version. One that this user may not read counts too.
-    pub(crate) async fn dependents(&self, version: u64) -> Result<Vec<Reference>> {
+    pub(crate) async fn dependents(&self, version: u64, moved: &mut MovedVolumes) -> Result<Vec<Reference>> {
         let dir = self.version_dir(version).await?;
         let digest = match Info::read(&self.fs, &join(&self.path, version)).await {
             Err(Error::Corrupt(_)) => None,
             info => Some(info?.digest),
         };
-        self.dependents_of(version, dir.ino, digest.as_deref()).await
+        self.dependents_of(version, dir.ino, digest.as_deref(), moved).await
     }
 
     /// As [`Ledger::dependents`], for the version's directory and, if it is known, its digest.
-    pub(super) async fn dependents_of(&self, version: u64, dir: Ino, digest: Option<&str>) -> Result<Vec<Reference>> {
+    pub(super) async fn dependents_of(
+        &self,
+        version: u64,
+        dir: Ino,
+        digest: Option<&str>,
+        moved: &mut MovedVolumes,
+    ) -> Result<Vec<Reference>> {
         let indexed = optional(self.volume.dependents(self.fs.cred(), dir).await.at(&self.path))?.unwrap_or_default();
         let linked = permitted(self.links(version).await)?.unwrap_or_default();
         let hints: BTreeSet<String> = indexed.into_iter().chain(linked).collect();
 
         let wanted = Wanted { ledger: self, version, digest };
-        let mut moved = MovedVolumes::default();
         let mut found = self.hidden(&hints).await?;
         for hint in hints.iter().filter_map(|hint| hint.parse::<Reference>().ok()) {
-            found.extend(wanted.confirm(hint, &mut moved).await?);
+            found.extend(wanted.confirm(hint, moved).await?);
         }
         for (site, hint) in hints.iter().filter_map(|hint| hint.strip_prefix(OF_SITE)?.split_once(':')) {
             if let Ok(hint) = hint.parse::<Reference>() {

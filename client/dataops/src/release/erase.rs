@@ -9,6 +9,7 @@ use weft_client::fs::Fs;
 use weft_client::governance::governs;
 use weft_client::{Attr, Found, Ino, Refusal, Volume};
 
+use super::copies::MovedVolumes;
 use super::ledger::{Ledger, STAGING};
 use super::{Content, Input, Manifest, Reference, Releases};
 use crate::catalog::Catalog;
@@ -229,7 +230,8 @@ impl Ledger {
     /// Breadth first.
     async fn find_descendants(&self, tree: &Tree, manifest: Option<&Manifest>, plan: &mut ErasePlan) -> Result<()> {
         let digest = manifest.map(|manifest| manifest.info.digest.as_str());
-        let mut found = self.dependents_of(tree.version, tree.ino, digest).await?;
+        let mut moved = MovedVolumes::default();
+        let mut found = self.dependents_of(tree.version, tree.ino, digest, &mut moved).await?;
         let mut known: BTreeSet<String> = found.iter().map(Reference::to_string).collect();
 
         let mut next = 0;
@@ -237,7 +239,7 @@ impl Ledger {
             next += 1;
             let further = async {
                 let ledger = Ledger::open(&self.fs, &path).await?;
-                ledger.dependents(ledger.resolve(&at).await?).await
+                ledger.dependents(ledger.resolve(&at).await?, &mut moved).await
             };
             let Some(further) = permitted(optional(further.await))? else {
                 plan.warnings.push(format!("you may not read {path}@{at}: what was made from it is not listed"));

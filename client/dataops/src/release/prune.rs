@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use serde::Serialize;
 use weft_client::governance::RequestState;
 
+use super::copies::MovedVolumes;
 use super::ledger::Ledger;
 use super::reference::LATEST;
 use super::{Ref, Release, Releases};
@@ -65,6 +66,7 @@ impl Releases {
         self.check_writable(&ledger.path).await?;
         let proposed = self.proposed(&ledger.path).await?;
         let mut pruned = Pruned { path: ledger.path.clone(), dry_run: options.dry_run, ..Pruned::default() };
+        let mut moved = MovedVolumes::default();
 
         // Newest first, since a version may be needed only by a newer one.
         let now = SystemTime::now();
@@ -73,7 +75,7 @@ impl Releases {
             let version = release.info.version;
             let outcome = match proposed.get(&version) {
                 Some(id) => Ok(Some(format!("proposal {id} is pending"))),
-                None => self.prune_one(&ledger, release, &pruned).await,
+                None => self.prune_one(&ledger, release, &pruned, &mut moved).await,
             };
             match outcome {
                 Ok(None) => pruned.retired.push(version),
@@ -92,20 +94,26 @@ impl Releases {
     }
 
     /// Returns what needs the version, if it stays.
-    async fn prune_one(&self, ledger: &Ledger, release: &Release, so_far: &Pruned) -> Result<Option<String>> {
+    async fn prune_one(
+        &self,
+        ledger: &Ledger,
+        release: &Release,
+        so_far: &Pruned,
+        moved: &mut MovedVolumes,
+    ) -> Result<Option<String>> {
         if let Some(alias) = release.aliases.iter().find(|alias| *alias != LATEST) {
             return Ok(Some(format!("the alias {alias} points to it")));
         }
 
         let is_retired = |at: &Ref| matches!(at, Ref::Version(version) if so_far.retired.contains(version));
-        let mut dependents = ledger.dependents(release.info.version).await?;
+        let mut dependents = ledger.dependents(release.info.version, moved).await?;
         dependents.retain(|each| each.path != ledger.path || !is_retired(&each.at));
         if let Some(dependent) = dependents.first() {
             return Ok(Some(format!("it is used by {dependent}")));
         }
 
         if !so_far.dry_run {
-            self.move_to_trash(ledger, release.info.version).await?;
+            self.move_to_trash(ledger, release.info.version, moved).await?;
         }
         Ok(None)
     }

@@ -5,6 +5,7 @@ use futures::{FutureExt, TryStreamExt};
 use weft_client::{Expect, Flags, Refusal};
 use weft_core::namespace::flags::HISTORY;
 
+use super::copies::MovedVolumes;
 use super::history::note;
 use super::ledger::{DEPENDENTS, Ledger, Names, STAGING, lost_race, user_name};
 use super::reference::LATEST;
@@ -25,7 +26,7 @@ impl Releases {
     /// can be called again.
     pub async fn retire(&self, path: &str, version: u64) -> Result<Vec<String>> {
         let ledger = self.ledger(path).await?;
-        match self.move_to_trash(&ledger, version).await {
+        match self.move_to_trash(&ledger, version, &mut MovedVolumes::default()).await {
             Err(gone @ Error::NotFound(_)) if ledger.was_published(version).await? => {
                 let was_interrupted = !ledger.staged(true).await?.is_empty();
                 let finished = self.finish_retiring(&ledger).await;
@@ -36,11 +37,11 @@ impl Releases {
         }
     }
 
-    pub(super) async fn move_to_trash(&self, ledger: &Ledger, version: u64) -> Result<()> {
+    pub(super) async fn move_to_trash(&self, ledger: &Ledger, version: u64, moved: &mut MovedVolumes) -> Result<()> {
         let note = note(RETIRE, &user_name(&self.fs).await?);
         let _lock = ledger.lock().await?;
         loop {
-            let retired = try_retire(ledger, version, &note).await;
+            let retired = try_retire(ledger, version, &note, moved).await;
             if !lost_race(&retired) && retired? {
                 return Ok(());
             }
@@ -97,13 +98,15 @@ impl Releases {
         let releases = self.clone();
         let work = move || async move {
             let names = ledger.names().await?;
+            let mut moved = MovedVolumes::default();
             for version in &names.versions {
-                check_unneeded(&ledger, &names, *version, |dependent| dependent.path != ledger.path).await?;
+                check_unneeded(&ledger, &names, *version, &mut moved, |user| user.path != ledger.path).await?;
             }
 
             // A version can only depend on earlier ones.
             for version in names.versions.iter().rev() {
-                releases.retire(&ledger.path, *version).await?;
+                releases.move_to_trash(&ledger, *version, &mut moved).await?;
+                releases.finish_retiring(&ledger).await?;
             }
             releases.delete(&ledger.path).await.map(drop)
         };
@@ -162,12 +165,17 @@ impl Ledger {
 }
 
 /// Takes one step. Returns whether the version is retired.
-fn try_retire<'a>(ledger: &'a Ledger, version: u64, note: &'a str) -> BoxFuture<'a, Result<bool>> {
+fn try_retire<'a>(
+    ledger: &'a Ledger,
+    version: u64,
+    note: &'a str,
+    moved: &'a mut MovedVolumes,
+) -> BoxFuture<'a, Result<bool>> {
     Box::pin(async move {
         let expect = Expect::Directory(ledger.revision().await?);
         ledger.resolve(&Ref::Version(version)).await?;
         let names = ledger.names().await?;
-        check_unneeded(ledger, &names, version, |_| true).await?;
+        check_unneeded(ledger, &names, version, moved, |_| true).await?;
 
         if names.aliases_of(version).is_empty() {
             return ledger.trash(ledger.ino, &version.to_string(), expect, note.into()).await.map(|()| true);
@@ -179,7 +187,7 @@ fn try_retire<'a>(ledger: &'a Ledger, version: u64, note: &'a str) -> BoxFuture<
             Err(error) if error.refusal() == Some(&Refusal::QuotaExceeded) => {
                 ledger.set_alias(LATEST, None, expect, note.into()).await?;
             }
-            moved => moved?,
+            result => result?,
         }
         Ok(false)
     })
@@ -190,6 +198,7 @@ async fn check_unneeded(
     ledger: &Ledger,
     names: &Names,
     version: u64,
+    moved: &mut MovedVolumes,
     counts: impl Fn(&Reference) -> bool,
 ) -> Result<()> {
     let path = &ledger.path;
@@ -198,7 +207,7 @@ async fn check_unneeded(
         return Err(Error::Conflict(format!("the alias {alias} points to {path}@{version}: {remedy}")));
     }
 
-    let dependents = ledger.dependents(version).await?;
+    let dependents = ledger.dependents(version, moved).await?;
     let dependents: Vec<String> = dependents.iter().filter(|each| counts(each)).map(ToString::to_string).collect();
     if !dependents.is_empty() {
         let dependents = dependents.join(", ");

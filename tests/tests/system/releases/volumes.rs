@@ -57,7 +57,8 @@ fn a_dependent_counts_while_any_volume_has_it() {
         weft put f /a/raw/f; weft snapshot create raw@s; weft dataset publish f /a/raw/d
         weft model publish f /b/lab/m --input /a/raw/d@1 --input /a/raw/f --input /a/raw/.snapshot/s/f
         weft mv /a /x; weft mv /b /y
-        echo other >g; weft dataset publish g /a/raw/d; weft model publish g /b/lab/m",
+        echo other >g; weft mkdir /a; weft volume create raw2 --at /a/raw; weft put g /a/raw/f; weft snapshot create raw2@s
+        weft dataset publish g /a/raw/d; weft model publish g /b/lab/m",
     );
     shell.fails("weft dataset retire /x/raw/d@1", "is used by /y/lab/m@1");
     for input in &shell.json("weft lineage /y/lab/m@1 --json")["nodes"].as_array().unwrap()[1..] {
