@@ -91,6 +91,18 @@ fn get_writes_to_pipes_and_descriptors_and_never_replaces_them() {
     assert_eq!(shell.run("exec 3<>d/f; weft get /f d/f; test -p d/f; head -n 1 <&3"), "one");
     assert_eq!(shell.run("echo zero >log; weft get /f stdout >>log; test -L stdout; cat log"), "zero\none");
     shell.fails("weft get /f d", "named pipe");
+    shell.fails("weft get /f stdout --json", "--json would mix");
+}
+
+#[test]
+fn get_fills_no_symlink_inside_its_target() {
+    let cluster = Cluster::start(1);
+    let shell = cluster.shell();
+    shell.run("mkdir -p d/latest; echo new >d/latest/f; echo new >d/z; weft put -r d /");
+    shell.run("mkdir -p disk/v1 out; echo old >disk/v1/f; ln -s v1 disk/latest; ln -s ../disk out/d");
+
+    shell.fails("weft get -r /d out", "remove the link");
+    assert_eq!(shell.run("cat disk/v1/f disk/z"), "old\nnew");
 }
 
 #[test]
@@ -102,12 +114,15 @@ fn put_loses_no_source_and_exposes_no_private_file() {
     shell.fails("weft put a/f b/f /", "the same name");
     assert_eq!(shell.run("weft cat /f"), "one");
     assert_eq!(shell.json("echo three | weft put - /f; weft stat /f --json")["mode"], "0600");
+
+    shell.run("umask 002; echo one | weft put - /shared");
+    assert_eq!(shell.json("umask 077; echo two | weft put - /shared; weft stat /shared --json")["mode"], "0664");
 }
 
 #[test]
 fn the_partial_file_of_a_killed_copy_is_not_published() {
     let cluster = Cluster::start(1);
     let shell = cluster.shell();
-    shell.run("mkdir d; touch d/f d/.weft-get-0123456789abcdef; weft dataset publish d /d");
+    shell.run("mkdir -p d/.weft-get; touch d/f d/.weft-get/f d/.weft-get-0123456789abcdef; weft dataset publish d /d");
     assert!(!shell.run("weft ls /d/1").contains(".weft-get"));
 }

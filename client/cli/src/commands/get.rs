@@ -20,8 +20,11 @@ use crate::transfer;
 /// Copies a file or tree from the cluster to this machine.
 pub(crate) async fn run(to: &ConnectArgs, args: GetArgs) -> Result<(), Failure> {
     let is_to_stdout = args.target == Path::new("-");
-    if args.how.json && is_to_stdout {
-        return Err(Failure::usage("--json would mix with the file on standard output").hint("name a local file"));
+    if args.how.json && (is_to_stdout || is_device(&args.target)) {
+        return Err(Failure::usage(
+            "--json would mix with the file on standard output, and is not for pipes or devices",
+        )
+        .hint("name a local file"));
     }
 
     let fs = until_interrupted(connect_fs(to)).await?;

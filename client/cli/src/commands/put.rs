@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use weft_client::fs::Fs;
-use weft_client::{Kind, Refusal};
+use weft_client::{Cred, Kind, Refusal};
 use weft_dataops::transfer::Transfer;
 
 use crate::args::{ConnectArgs, PutArgs};
@@ -19,8 +19,12 @@ const STDIN: &str = "-";
 
 /// Copies each local file or tree into the cluster.
 pub(crate) async fn run(to: &ConnectArgs, args: PutArgs) -> Result<(), Failure> {
-    let fs = until_interrupted(connect_fs(to)).await?;
+    let mut fs = until_interrupted(connect_fs(to)).await?;
     let stdin_mode = 0o666 & !system::umask();
+    if args.sources == [Path::new(STDIN)] {
+        // The umask must not narrow the mode that a replaced file keeps.
+        fs = Fs::new(fs.client().clone(), Cred { umask: 0, ..fs.cred().clone() });
+    }
 
     let result = transfer::run(&fs, "put", &args.how, async |transfer, reporter| {
         let is_directory = is_target_directory(&fs, &args).await?;

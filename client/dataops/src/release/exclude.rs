@@ -64,7 +64,9 @@ impl Exclusions {
 /// Whether a name is that of an ignore file, or of the partial file of a copy that runs or was killed.
 pub(super) fn is_internal(name: &OsStr) -> bool {
     let is_partial = |prefix: &&str| name.as_encoded_bytes().starts_with(prefix.as_bytes());
-    name == IGNORE_FILE || [".weft-put-", ".weft-get-", ".weft-write-"].iter().any(is_partial)
+    name == IGNORE_FILE
+        || name == super::partial::NAME
+        || [".weft-put-", ".weft-get-", ".weft-write-"].iter().any(is_partial)
 }
 
 /// A shell completes `./name`, which git would never match.

@@ -67,7 +67,7 @@ impl FileCopy<'_> {
 
         match self.reader {
             Reader::Stream(_) => {}
-            Reader::Local(file) => file.check_unchanged().await.at(self.from)?,
+            Reader::Local(file) => file.check_unchanged(size).await.at(self.from)?,
             Reader::Cluster(file) => file.close().await.at(self.from)?,
         }
         self.writer.close((written_to < size).then_some(size), times, fs, self.to).await?;

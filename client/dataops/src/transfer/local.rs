@@ -66,8 +66,9 @@ impl LocalFile {
         Ok(self.file.metadata().await?.len())
     }
 
-    /// Fails unless the file still has the data that was read. Only a file that was written to is read again.
-    pub(super) async fn check_unchanged(mut self) -> io::Result<()> {
+    /// Fails unless the file still begins with the `size` bytes that were read or skipped as holes. Only a file that was
+    /// written to is read again.
+    pub(super) async fn check_unchanged(mut self, size: u64) -> io::Result<()> {
         let changed = || io::Error::other("it changed while it was being read: wait for its writer, and retry");
         let now = self.file.metadata().await?;
         if now.len() < self.at_open.len() {
@@ -77,18 +78,36 @@ impl LocalFile {
             return Ok(());
         }
 
+        let mut checked = 0;
         for piece in &self.pieces {
+            if self.has_data(checked..piece.offset)? {
+                return Err(changed());
+            }
+
             self.file.seek(SeekFrom::Start(piece.offset)).await?;
             if crc32fast::hash(&read_piece(&mut self.file, piece.len).await?) != piece.checksum {
                 return Err(changed());
             }
+            checked = piece.offset + piece.len as u64;
         }
-        Ok(())
+        if self.has_data(checked..size)? { Err(changed()) } else { Ok(()) }
+    }
+
+    fn has_data(&self, range: Range<u64>) -> io::Result<bool> {
+        if range.is_empty() {
+            return Ok(false);
+        }
+
+        match rustix::fs::seek(&self.file, rustix::fs::SeekFrom::Data(range.start)) {
+            Err(Errno::NXIO) => Ok(false),
+            start => Ok(start? < range.end),
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::FileExt;
     use std::time::UNIX_EPOCH;
 
     use super::*;
@@ -103,7 +122,25 @@ mod tests {
             let mut file = LocalFile::open(source.path()).await.unwrap();
             assert_eq!(file.read(0, 100).await.unwrap(), "one");
             std::fs::write(&source, later).unwrap();
-            assert_eq!(file.check_unchanged().await.is_ok(), is_valid, "{later}");
+            assert_eq!(file.check_unchanged(3).await.is_ok(), is_valid, "{later}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_write_to_a_skipped_hole_is_a_change() {
+        const MIB: u64 = 1 << 20;
+        for (offset, is_valid) in [(0, false), (7 * MIB, false), (8 * MIB, true)] {
+            let source = tempfile::NamedTempFile::new().unwrap();
+            let writer = source.as_file();
+            writer.set_len(8 * MIB).unwrap();
+            writer.write_all_at(b"data", 4 * MIB).unwrap();
+            writer.set_modified(UNIX_EPOCH).unwrap();
+
+            let mut file = LocalFile::open(source.path()).await.unwrap();
+            let data = file.seek_data(0).await.unwrap().unwrap();
+            file.read(data.start, (data.end.min(8 * MIB) - data.start) as usize).await.unwrap();
+            writer.write_all_at(b"late", offset).unwrap();
+            assert_eq!(file.check_unchanged(8 * MIB).await.is_ok(), is_valid, "{offset}");
         }
     }
 }

@@ -162,7 +162,8 @@ impl Transfer {
         })
     }
 
-    /// Copies a file or tree from the cluster to this machine.
+    /// Copies a file or tree from the cluster to this machine. A tree is copied through a symlink at `to`, but through
+    /// none below it.
     pub fn get<'a>(&'a mut self, from: &'a Path, to: &'a Path) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             match Source::cluster(&self.shared.fs, from).await {
@@ -272,6 +273,8 @@ impl Transfer {
 
         if source.file_type != FileType::Directory {
             self.spawn(source, target).await;
+        } else if let Err(error) = target.refuse_local_symlink() {
+            self.shared.fail(Action::CreateDirectory, error);
         } else if let Some(dir) = self.create_directory(&source, &target).await {
             ancestors.push((source.path, dir));
         }

@@ -95,6 +95,17 @@ impl Target {
         }
     }
 
+    /// An earlier copy may have left a symlink here, and filling that would write outside the tree.
+    pub(super) fn refuse_local_symlink(&self) -> Result<()> {
+        match self {
+            Target::Local(path) if path.is_symlink() => {
+                let why = "it is a symlink here and a directory in the source: remove the link, and retry";
+                Err(io::Error::new(io::ErrorKind::AlreadyExists, why)).at(path)
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Creates a copy of the directory `source`, or accepts an existing directory. Also returns the attributes that it
     /// must get once it is filled.
     pub(super) async fn create_directory(
