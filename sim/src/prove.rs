@@ -4,7 +4,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::ops::RangeInclusive;
 use std::process::ExitCode;
 use std::str::FromStr;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -73,6 +72,8 @@ enum FoundBy {
     Cluster(&'static str, u64),
     /// The same, with a second site and a mirror.
     Mirrors(&'static str, u64),
+    /// A whole cluster with crashes, in the seeds that compact a topic.
+    Compaction,
     /// This drill.
     Drill(&'static str),
     /// The state machine simulation.
@@ -119,7 +120,7 @@ const CASES: &[Case] = &[
     case(Variant::TermCutShort, FoundBy::Cluster("cut-client", 12), 41, 60),
     case(Variant::GrantAfterRecall, FoundBy::Cluster("crash", 12), 10, 60),
     // Rare: the invalidation must take longer than the mutation's commit and reply together.
-    case(Variant::NoticeUnheeded, FoundBy::Cluster("crash", 12), 205, 600),
+    case(Variant::NoticeUnheeded, FoundBy::Cluster("crash", 12), 266, 600),
     case(Variant::LeaseRemembered, FoundBy::Cluster("crash", 6), 5, 30),
     case(Variant::HeldReordered, FoundBy::Cluster("crash", 6), 7, 30),
     Case {
@@ -133,14 +134,9 @@ const CASES: &[Case] = &[
     // The release workload runs in one seed of every ten.
     case(Variant::SwitchUnchecked, FoundBy::Cluster("crash", 6), 2, 21),
     case(Variant::FileUnsealed, FoundBy::Cluster("crash", 6), 2, 21),
-    // So does the stream workload. That of compaction runs in one of every forty.
+    // So does the stream workload.
     case(Variant::ProducersForgotten, FoundBy::Cluster("crash", 20), 19, 21),
-    Case {
-        variant: SeededBug::Recovery(Bug::MergedRemovedFirst),
-        by: FoundBy::Cluster("crash", 20),
-        first: 77,
-        max_seeds: 41,
-    },
+    Case { variant: SeededBug::Recovery(Bug::MergedRemovedFirst), by: FoundBy::Compaction, first: 157, max_seeds: 41 },
     case(Variant::WipedVotes, FoundBy::Cluster("wipe", 6), 9, 10),
     case(Variant::CursorFirst, FoundBy::Small, 1, 40),
     case(Variant::TornTail, FoundBy::Small, 1, 20),
@@ -162,9 +158,15 @@ impl Case {
         match self.by {
             FoundBy::Cluster(kinds, seconds) => cluster_args(seed, kinds, seconds),
             FoundBy::Mirrors(kinds, seconds) => [cluster_args(seed, kinds, seconds), vec!["--sites=2".into()]].concat(),
+            FoundBy::Compaction => cluster_args(seed, "crash", 20),
             FoundBy::Drill(drill) => vec!["replay".into(), seed.to_string(), format!("--drill={drill}")],
             FoundBy::Small => vec!["small".into(), "--seeds=1".into(), format!("--from={seed}"), "--jobs=1".into()],
         }
+    }
+
+    fn seeds(&self) -> Vec<u64> {
+        let is_suitable = |seed: &u64| !matches!(self.by, FoundBy::Compaction) || weft_sim::workload::compacts(*seed);
+        (self.first..).filter(is_suitable).take(self.max_seeds as usize).collect()
     }
 
     fn broken_args(&self, seed: u64) -> Vec<String> {
@@ -173,24 +175,26 @@ impl Case {
 
     /// Runs seeds with the bug until an invariant fails, and prints the result. Returns whether it was found, and the
     /// seeds tried.
-    fn prove(&self) -> (bool, RangeInclusive<u64>) {
+    fn prove(&self) -> (bool, Vec<u64>) {
         let started = Instant::now();
         let variant = self.variant;
         let max_seeds = self.max_seeds;
-        let found =
-            (self.first..self.first + max_seeds).find_map(|seed| Some((seed, passed(&self.broken_args(seed)).err()?)));
+        let mut seeds = self.seeds();
+        let found = seeds.iter().find_map(|&seed| Some((seed, passed(&self.broken_args(seed)).err()?)));
         let Some((seed, what)) = found else {
             println!("{variant}: NOT FOUND in {max_seeds} seeds from {}", self.first);
-            return (false, self.first..=self.first + max_seeds - 1);
+            return (false, seeds);
         };
-        let tried = seed - self.first + 1;
+
+        seeds.retain(|tried| *tried <= seed);
+        let tried = seeds.len();
         let seconds = started.elapsed().as_secs_f64();
         let line = self.broken_args(seed).join(" ");
         println!(
             "{variant}: found after {tried} of at most {max_seeds} seeds, \
              in {seconds:.1} s: {what}\n    weft-sim {line}"
         );
-        (true, self.first..=seed)
+        (true, seeds)
     }
 }
 
@@ -209,7 +213,7 @@ pub(crate) fn run(prove: &Prove) -> ExitCode {
     }
     let proofs = each(&cases, jobs, |case| case.prove());
     let found = proofs.iter().all(|(found, _)| *found);
-    let tried = cases.iter().zip(proofs).flat_map(|(case, (_, seeds))| seeds.map(|seed| case.args(seed)));
+    let tried = cases.iter().zip(proofs).flat_map(|(case, (_, seeds))| seeds.into_iter().map(|seed| case.args(seed)));
     let control: Vec<Vec<String>> = tried.collect::<BTreeSet<_>>().into_iter().collect();
     let started = Instant::now();
     let failures = each(&control, jobs, |args| passed(args).map_err(|what| (args.join(" "), what)));

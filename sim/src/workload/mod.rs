@@ -30,13 +30,18 @@ use crate::invariants::snapshots::SnapshotFingerprint;
 use crate::run::{Faults, Violation};
 use crate::{trust, world};
 
+/// Whether a seed runs the workload of compaction.
+pub fn compacts(seed: u64) -> bool {
+    seed % 40 == 37
+}
+
 /// Starts the clients of a run, alternating between workloads.
 pub(crate) fn start(sim: &mut turmoil::Sim<'_>, names: &[String], seed: u64, until: Duration, shared: &Shared) {
     for (id, name) in (0u64..).zip(names) {
         let shared = shared.clone();
         match id % 2 {
             0 => sim.client(name.as_str(), files::client(id, seed, until, shared)),
-            _ if seed % 40 == 37 => sim.client(name.as_str(), compaction::client(id, seed, until, shared)),
+            _ if compacts(seed) => sim.client(name.as_str(), compaction::client(id, seed, until, shared)),
             _ if seed % 10 == 9 => sim.client(name.as_str(), streams::client(id, seed, until, shared)),
             // Only for some seeds, so that most runs have several clients with leases.
             _ if id % 4 == 3 && seed % 5 == 3 => sim.client(name.as_str(), snapshots::client(id, seed, until, shared)),
