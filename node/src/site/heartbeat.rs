@@ -12,7 +12,7 @@ use weft_core::codec;
 use weft_core::ids::{GroupId, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::refusal::Refusal;
-use weft_core::site::{Labels, MemberState, NodeStatus, trust};
+use weft_core::site::{Labels, MemberState, NodeStatus, Pg, trust};
 use weft_proto::convert::Envelope;
 use weft_proto::pb;
 use weft_proto::pb::site_server::Site;
@@ -34,6 +34,8 @@ use crate::trust::admin::TrustAdmin;
 
 /// Twice the default lease.
 const MIN_BACKFILL_PAUSE: Duration = Duration::from_secs(6);
+/// The difference between the repeated pauses of two reverted nodes.
+const BACKFILL_STAGGER: Duration = Duration::from_millis(500);
 /// Timeout of one heartbeat, after which the leader is looked up again.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(2500);
 /// Minimum interval between writes of the cluster map to the data directory.
@@ -401,21 +403,29 @@ async fn user_refresh_wanted(service: &SiteService) {
 }
 
 /// Has the cluster backfill a reverted node: after each heartbeat it stays silent, until one shows that it was marked
-/// down or serves no shared placement group.
+/// down or serves no shared placement group. Members that are down together all go on serving, so it may have to be
+/// marked down again.
 async fn provoke_backfill(service: &SiteService) {
     let node_state = &service.node_state;
     let own = service.generations.own();
     let me = node_state.identity.replica();
 
     let map = node_state.map.get();
-    let mut shared = map.pgs.iter().filter(|pg| pg.members.len() > 1).flat_map(|pg| &pg.members);
-    let is_serving = shared.any(|member| member.replica == me && member.state == MemberState::Serving);
-    if !is_serving || map.node(me.node).is_some_and(|node| node.status == NodeStatus::Away) {
+    let is_down = map.node(me.node).is_some_and(|node| node.status == NodeStatus::Away);
+    let may_be_backfilled = |pg: &Pg| {
+        let serving = || pg.members.iter().filter(|member| member.state == MemberState::Serving);
+        let members = if is_down { serving().count() } else { pg.members.len() };
+        members > 1 && serving().any(|member| member.replica == me)
+    };
+    if !map.pgs.iter().any(may_be_backfilled) {
         return service.generations.note_backfill(own);
     }
 
     tracing::warn!("pausing heartbeats, so that the cluster backfills the chunks that this node has lost");
-    tokio::time::sleep(MIN_BACKFILL_PAUSE.max(2 * node_state.lease_left())).await;
+    // Reverted nodes that paused in step would always be down together.
+    let rank = map.nodes.iter().filter(|node| node.status == NodeStatus::Away && node.id < me.node).count();
+    let stagger = if is_down { BACKFILL_STAGGER * rank as u32 } else { Duration::ZERO };
+    tokio::time::sleep(MIN_BACKFILL_PAUSE.max(2 * node_state.lease_left()) + stagger).await;
 }
 
 /// Saves the cluster map to the data directory if it is newer than the saved one.
