@@ -192,7 +192,9 @@ pub async fn check_mirror(mirror: &Volume, source: &Volume, last: &mut Epoch) ->
         return Ok(false);
     }
     let base = following.base;
-    let Some(snapshot) = with_id(source, base.id).await? else {
+    // A source that was reversed may have taken the snapshot again, and drops that copy before the one that is shown.
+    let copies = with_id(source, base.id).await?;
+    let Some(snapshot) = copies.iter().find(|copy| copy.epoch >= *last).or(copies.last()) else {
         return match target(mirror).await? {
             Some(now) if now.follows() && now.base == base => Err(broken(
                 BASE_RETAINED,
@@ -208,16 +210,18 @@ pub async fn check_mirror(mirror: &Volume, source: &Volume, last: &mut Epoch) ->
         ));
     }
     *last = snapshot.epoch;
-    match differ(&tree(&source.at(&snapshot)).await?, &here) {
+    match differ(&tree(&source.at(snapshot)).await?, &here) {
         Some(what) => Err(broken(MATCHES_SOURCE, format!("{}: {what}", snapshot.name))),
         None => Ok(true),
     }
 }
 
-/// The snapshot with this id; the latest one if a mirror has taken it more than once.
-async fn with_id(volume: &Volume, id: u64) -> Result<Option<Snapshot>, Error> {
-    let all = volume.snapshots(&Cred::root()).await?.into_iter();
-    Ok(all.filter(|snapshot| snapshot.id == id).max_by_key(|snapshot| snapshot.epoch))
+/// The snapshots with this id, oldest first. A mirror may have taken one more than once.
+async fn with_id(volume: &Volume, id: u64) -> Result<Vec<Snapshot>, Error> {
+    let mut found = volume.snapshots(&Cred::root()).await?;
+    found.retain(|snapshot| snapshot.id == id);
+    found.sort_by_key(|snapshot| snapshot.epoch);
+    Ok(found)
 }
 
 /// Reads a just-promoted mirror, which must match `before` or a snapshot that it has completed since.
@@ -231,7 +235,7 @@ pub async fn promoted(mirror: &Volume, before: &MirrorContents) -> Result<Tree, 
     if base.epoch <= before.target.base.epoch {
         return Err(broken(PROMOTED, what));
     }
-    let Some(newer) = with_id(mirror, base.id).await? else { return Err(broken(PROMOTED, what)) };
+    let Some(newer) = with_id(mirror, base.id).await?.pop() else { return Err(broken(PROMOTED, what)) };
     match differ(&tree(&mirror.at(&newer)).await?, &now) {
         Some(what) => Err(broken(PROMOTED, what)),
         None => Ok(now),
