@@ -1,6 +1,6 @@
 //! Crash test. Randomly kills, pauses and wipes nodes while some writers append numbered records with fsync and others
 //! create, rename and remove files. No acknowledged data may be missing or torn, and no call on the mount may fail or
-//! hang. In optimised builds no call may take more than 10 s, or twice that if all nodes were killed.
+//! hang. In optimised builds, as with the README's command, no call may take more than 10 s.
 //!
 //! The system tier runs one round of each fault. For the full length: `WEFT_ROUNDS=50 cargo test --release -p
 //! weft-tests --test system kills -- --include-ignored --nocapture`. `WEFT_SEED` selects other faults, and
@@ -346,10 +346,7 @@ fn random_kills_lose_no_acknowledged_data() {
         if workers.iter().any(JoinHandle::is_finished) {
             break;
         }
-
-        // With no node left to take over, a call also waits while all replay their journals on the same processors.
-        let limit = if matches!(fault, Fault::KillAll) { longest.saturating_mul(2) } else { longest };
-        assert!(waited <= limit, "{what} took {waited:?} in round {round}");
+        assert!(waited <= longest, "{what} took {waited:?} in round {round}");
     }
     finish(workers, &shared);
     // Calls that were in progress at the last round's check have returned by now.
