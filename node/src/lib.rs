@@ -7,6 +7,7 @@
 //! [`env`](mod@env), which `clippy.toml` enforces.
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests may use the real environment"))]
 
+mod cancel;
 pub mod chunk;
 mod deprecated;
 pub mod disk;
@@ -31,6 +32,8 @@ pub mod settings;
 mod shutdown;
 pub mod site;
 pub mod storage;
+#[cfg(test)]
+mod test_net;
 pub mod trust;
 
 #[doc(hidden)]

@@ -1,4 +1,4 @@
-//! Three chunk servers on loopback.
+//! Three chunk servers on a network in memory and a paused clock.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use weft_core::site::MemberState::{Away, Behind, Leaving, Serving};
 use weft_core::site::{ClusterMap, MemberState, Node, NodeStatus, Pg, PgMember};
 use weft_core::time::Timestamp;
 use weft_core::view::ViewError;
-use weft_proto::link::{self, Listen, MESSAGE_LIMIT, Tcp};
+use weft_proto::link::{self, Listen, MESSAGE_LIMIT};
 use weft_proto::pb::chunk_client::ChunkClient;
 use weft_proto::pb::meta_server::MetaServer;
 use weft_proto::status::from_status;
@@ -31,6 +31,7 @@ use crate::peers::Peers;
 use crate::real::Udp;
 use crate::records::{RecordStore, RecordStores};
 use crate::settings::ChunkSettings;
+use crate::test_net::TestNet;
 
 mod catchup;
 mod fake_meta;
@@ -82,8 +83,8 @@ fn env(disk: &MemDisk, seed: u64) -> NodeEnv {
         clock: Arc::new(FixedClock),
         dice: Arc::new(TestRng(AtomicU64::new(seed))),
         disk: Arc::new(disk.clone()),
-        dial: Arc::new(Tcp),
-        listen: Arc::new(Tcp),
+        dial: Arc::new(TestNet),
+        listen: Arc::new(TestNet),
         datagrams: Arc::new(Udp),
         records: Arc::new(NoRecords),
         indexes: Arc::new(MemoryIndexes),
@@ -123,13 +124,13 @@ impl TestCluster {
         let mut nodes = Vec::new();
         let mut addrs = Vec::new();
         for node in 1..=3u32 {
-            let tcp = Arc::new(Tcp);
+            let net = Arc::new(TestNet);
             let map = SharedMap::default();
             let disk = MemDisk::new();
             let env = env(&disk, node.into());
-            let peers = Peers::new(tcp.clone(), map.clone());
+            let peers = Peers::new(net.clone(), map.clone());
             let server = ChunkServer::open(&env, &settings, &identity(node), map.clone(), peers).await.unwrap();
-            let accept = tcp.listen("127.0.0.1:0").await.unwrap();
+            let accept = net.listen(&format!("n{node}:7400")).await.unwrap();
             let addr = accept.local_addr().unwrap();
             let service = weft_proto::get::ZeroCopy::new(server.service());
             let meta = MetaServer::new(names.clone());
@@ -137,7 +138,7 @@ impl TestCluster {
                 let both = link::server().add_service(service).add_service(meta);
                 both.serve_with_incoming(link::incoming(accept)).await.unwrap();
             });
-            let channel = link::channel(tcp, &addr).unwrap();
+            let channel = link::channel(net, &addr).unwrap();
             let client = ChunkClient::new(channel.clone())
                 .max_decoding_message_size(MESSAGE_LIMIT)
                 .max_encoding_message_size(MESSAGE_LIMIT);
@@ -242,7 +243,7 @@ fn envelope() -> pb::Envelope {
     pb::Envelope { protocol: PROTOCOL, client: 7, deadline_ms: 5000, ..pb::Envelope::default() }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_put_is_stored_on_all_members_and_readable_from_any() {
     let three = TestCluster::start().await;
     let len = (4 << 20) - 1000;
@@ -260,7 +261,7 @@ async fn a_put_is_stored_on_all_members_and_readable_from_any() {
     assert_eq!((facts.chunks, facts.chunk_bytes, facts.adopted_map), (1, len as u64, three.version));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn invalid_puts_are_rejected() {
     let three = TestCluster::start().await;
     let mut wrong = three.put(1, 5000);
@@ -291,7 +292,7 @@ async fn invalid_puts_are_rejected() {
     assert!(matches!(three.send(0, other).await, Err(Refusal::Invalid { .. })), "different data under the same id");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn puts_are_fenced_by_epoch() {
     let mut three = TestCluster::start().await;
     let old = three.put(1, 100);
@@ -320,7 +321,7 @@ async fn puts_are_fenced_by_epoch() {
     assert!(matches!(three.send(0, other).await, Err(Refusal::StalePlacement { .. })));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn nothing_is_acknowledged_without_a_lease() {
     let three = TestCluster::without_leases(ChunkSettings { segment_mib: 8, ..ChunkSettings::default() }).await;
     let refused = async |what: &str| {
@@ -343,7 +344,7 @@ async fn nothing_is_acknowledged_without_a_lease() {
     assert_eq!(three.send(0, three.put(1, 100)).await, Ok(3));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_put_needs_at_least_two_live_members() {
     let mut three = TestCluster::start().await;
     three.members([Serving, Away, Away]);
@@ -352,7 +353,7 @@ async fn a_put_needs_at_least_two_live_members() {
     assert!(!three.has(0, 1));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_group_with_a_full_disk_rejects_puts_without_leaving_orphans() {
     let mut three = TestCluster::start().await;
     for (status, full) in [(NodeStatus::Full, true), (NodeStatus::Failed, false)] {
@@ -383,7 +384,7 @@ fn narrow() -> ChunkSettings {
     ChunkSettings { segment_mib: 8, reserve_mib: 0, max_puts: 1, ..ChunkSettings::default() }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_put_over_the_admission_limit_gets_busy_before_its_body_is_read() {
     let three = TestCluster::start_with(narrow()).await;
     // This put holds the budget while it waits for a map that never arrives.
@@ -413,7 +414,7 @@ async fn a_put_over_the_admission_limit_gets_busy_before_its_body_is_read() {
     assert!(stored >= 3, "{stored} were stored");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn small_puts_share_the_budget_of_a_large_one() {
     let three = TestCluster::start_with(narrow()).await;
     let sized = |counter| {
@@ -424,7 +425,7 @@ async fn small_puts_share_the_budget_of_a_large_one() {
     assert!(answers.iter().all(Result::is_ok), "{answers:?}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_put_fails_if_a_member_does_not_answer() {
     let three = TestCluster::start().await;
     three.nodes[2].serving.abort();
@@ -435,7 +436,7 @@ async fn a_put_fails_if_a_member_does_not_answer() {
     assert!(matches!(refused, Err(Refusal::MayNotAcknowledge { .. })), "{refused:?}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_member_that_was_down_backfills() {
     let mut three = TestCluster::start().await;
     assert_eq!(three.send(0, three.put(1, 5000)).await, Ok(3));
@@ -467,7 +468,7 @@ async fn a_member_that_was_down_backfills() {
     assert!(matches!(refused, Err(Refusal::NotServed { .. } | Refusal::MayNotAcknowledge { .. })), "{refused:?}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn listing_is_paginated_and_requires_the_callers_map() {
     let three = TestCluster::start().await;
     for counter in 0..5 {
@@ -511,7 +512,7 @@ impl TestCluster {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn deletes_are_fenced_by_membership_and_epoch() {
     let mut three = TestCluster::start().await;
     for counter in 0..300 {
@@ -535,7 +536,7 @@ async fn deletes_are_fenced_by_membership_and_epoch() {
     assert!(matches!(three.delete(0, many).await, Err(Refusal::TooLarge { .. })));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_former_member_deletes_its_chunks_once_all_members_have_them() {
     let mut three = TestCluster::start().await;
     for counter in 0..20 {

@@ -12,10 +12,13 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::FutureExt;
+use futures::future::{BoxFuture, Shared};
 use parking_lot::{Mutex, RwLock};
+use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+use weft_core::broken::Bug;
 use weft_core::ids::{GroupId, ReplicaId};
 use weft_core::refusal::Refusal;
 use weft_core::site::NewGroup;
@@ -51,6 +54,9 @@ const LOG_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 const MIN_REOPEN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_REOPEN_BACKOFF: Duration = Duration::from_secs(8);
 
+/// The result of creating a replica, for all requests that wait for it.
+type Creation = Shared<oneshot::Receiver<Result<(), String>>>;
+
 /// All metadata groups of a node.
 pub struct Groups {
     env: NodeEnv,
@@ -80,6 +86,8 @@ pub struct Groups {
     open: Mutex<BTreeMap<GroupId, Arc<Group>>>,
     /// Held while a group is opened or closed. False once the node is shutting down.
     opening: tokio::sync::Mutex<bool>,
+    /// The replicas that are being created.
+    creating: Mutex<BTreeMap<GroupId, Creation>>,
     /// Groups that are receiving a snapshot.
     receiving: Mutex<BTreeSet<GroupId>>,
     tasks: Mutex<JoinSet<()>>,
@@ -126,6 +134,7 @@ impl Groups {
             set_aside: AtomicU32::new(0),
             open: Mutex::default(),
             opening: tokio::sync::Mutex::new(true),
+            creating: Mutex::default(),
             receiving: Mutex::default(),
             tasks: Mutex::default(),
         });
@@ -245,7 +254,43 @@ impl Groups {
         if let Some(group) = self.group(id) {
             return Ok(group);
         }
-        self.clone().open_group(id).await.map_err(|error| Refusal::NotServed { what: format!("group {id}: {error}") })
+
+        let created = if Bug::CreationCancelled.is_on() {
+            Ok(self.clone().open_group(id).await.map(drop).map_err(|error| error.to_string()))
+        } else {
+            let creation = self.creating.lock().entry(id).or_insert_with(|| self.create(id)).clone();
+            creation.await
+        };
+
+        let not_served = |why: &str| Refusal::NotServed { what: format!("group {id}: {why}") };
+        created.map_err(|_| not_served("the node is shutting down"))?.map_err(|why| not_served(&why))?;
+        self.group(id).ok_or_else(|| not_served("its replica has stopped"))
+    }
+
+    /// Creates a replica in a task of its own. That takes dozens of flushes, which is longer than a leader waits.
+    fn create(self: &Arc<Self>, id: GroupId) -> Creation {
+        let (done, creation) = oneshot::channel();
+        let node = Arc::downgrade(self);
+        self.in_background(async move {
+            let Some(groups) = node.upgrade() else { return };
+            let began = Instant::now();
+            let opened = groups.open_group(id).await.map(drop).map_err(|error| error.to_string());
+
+            // The requests may all have been cancelled.
+            let _ = done.send(opened.clone());
+            match opened {
+                Ok(()) => tracing::info!(group = %id, took = ?began.elapsed(), "created a replica"),
+                Err(error) => {
+                    tracing::error!(group = %id, error, "failed to create a replica");
+                    tokio::time::sleep(MIN_REOPEN_BACKOFF).await;
+                }
+            }
+
+            if let Some(groups) = node.upgrade() {
+                groups.creating.lock().remove(&id);
+            }
+        });
+        creation.shared()
     }
 
     pub(crate) fn identity(&self) -> &Identity {

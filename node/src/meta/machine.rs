@@ -31,7 +31,7 @@ use super::marks::Marks;
 use super::sessions::SessionKey;
 use super::spool::Spool;
 use crate::level::LevelFence;
-use crate::records::{OpenError, RecordStore, RecordStores};
+use crate::records::{self, OpenError, RecordStore, RecordStores};
 
 /// Key of the record that holds the applied position. `weft_core::keys` reserves its first byte for the node.
 pub const POSITION: &[u8] = b"\x00position";
@@ -138,6 +138,15 @@ impl Machine {
         *self.store.write() = fresh;
         *self.sessions.lock() = None;
         Ok(())
+    }
+
+    /// [`Machine::wipe`] if there may be any record. Replacing a store takes dozens of flushes.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub(crate) async fn wipe_unless_empty(&self) -> io::Result<()> {
+        let is_empty = self.read(|view| records::collect(view, &[], 1)).is_ok_and(|found| found.is_empty());
+        if is_empty { Ok(()) } else { self.wipe().await }
     }
 
     /// Discards records that are unusable for the reason `why`, so that they are rebuilt. Quarantines their files if

@@ -18,6 +18,7 @@ use super::group::Group;
 use super::groups::Groups;
 use super::raft::codec::{self, SnapshotEnd, SnapshotHead};
 use super::raft::kind;
+use crate::cancel::shield;
 use crate::recovery::Rejection;
 use crate::recovery::survey::parse_replica;
 
@@ -156,8 +157,12 @@ impl RaftService {
                 kind::SNAPSHOT_END => {
                     let end: SnapshotEnd = codec::decode(piece.body).map_err(invalid)?;
                     let spool = spool.finish(end).map_err(disk_failed)?;
-                    let body = group.consensus().install(said, spool).await?;
-                    return Ok(self.reply(&head, body));
+                    // The permit lasts until the spool is read: the next transfer would overwrite it.
+                    let installed = shield(async move {
+                        let _receiving = receiving;
+                        group.consensus().install(said, spool).await
+                    });
+                    return Ok(self.reply(&head, installed.await?));
                 }
                 kind => return Err(Refusal::Unsupported { what: format!("raft message kind {kind} in a snapshot") }),
             }

@@ -15,6 +15,7 @@ use weft_proto::pb::recovery_server::{Recovery, RecoveryServer};
 use weft_proto::{pb, status};
 
 use super::survey::{ReplicaState, parse_replica};
+use crate::cancel::shield;
 use crate::meta::{Group, Groups};
 use crate::site::failure_detector::Liveness;
 use crate::site::lead::ClusterLeader;
@@ -48,12 +49,9 @@ impl Recovery for RecoveryService {
     }
 
     async fn force(&self, request: Request<pb::ForceRequest>) -> Result<Response<pb::ForceReply>, Status> {
-        // In a task of its own, so that a caller that hangs up does not leave the replica stopped.
+        // A caller that hangs up must not leave the replica stopped.
         let groups = self.0.clone();
-        let (done, result) = tokio::sync::oneshot::channel();
-        self.0.in_background(async move { _ = done.send(force(&groups, request.into_inner()).await) });
-
-        let result = result.await.unwrap_or_else(|_| Err(Refusal::Unknown { why: "the node is stopping".into() }));
+        let result = shield(async move { force(&groups, request.into_inner()).await }).await;
         result.map(|()| Response::new(pb::ForceReply {})).map_err(|refusal| status::to_status(&refusal))
     }
 }

@@ -1,8 +1,8 @@
 //! Deliberate bugs, used to prove that the simulator detects them (mutation testing).
 //!
-//! Each is a one-line check in the code that provides a guarantee, and is inactive unless selected. Without the
-//! `broken` feature, which only the simulator enables, the checks compile to nothing. The module is in this crate
-//! because all the affected crates depend on it.
+//! Each is a one-line check in the code that provides a guarantee, and is inactive unless selected. The checks
+//! compile to nothing unless the build has both the `broken` feature and debug assertions, so no release build has
+//! them, whatever its features. The module is in this crate because all the affected crates depend on it.
 
 use std::fmt;
 use std::str::FromStr;
@@ -139,6 +139,8 @@ variants! {
     ObjectSweptEarly = "object-swept-early",
     /// A lazy mirror publishes a snapshot before the data of its kept paths is local.
     KeptTooLate = "kept-too-late",
+    /// A replica is created inside the request that needs it, and is abandoned when that request times out.
+    CreationCancelled = "creation-cancelled",
 }
 
 #[cfg(not(feature = "broken"))]
@@ -169,25 +171,43 @@ mod chosen {
     /// 0 for none, otherwise the variant's index plus one.
     static CHOSEN: AtomicUsize = AtomicUsize::new(0);
 
+    fn store(number: usize) {
+        assert!(cfg!(debug_assertions) || number == 0, "a release build has no seeded bugs: use the profile `sim`");
+        CHOSEN.store(number, Ordering::Relaxed);
+    }
+
+    #[inline]
+    fn is_chosen(number: usize) -> bool {
+        cfg!(debug_assertions) && CHOSEN.load(Ordering::Relaxed) == number
+    }
+
     /// Enables one bug, or none, for the whole process.
+    ///
+    /// # Panics
+    /// A bug is given, and this is a release build.
     pub fn choose(variant: Option<Variant>) {
-        CHOSEN.store(variant.map_or(0, |variant| variant as usize + 1), Ordering::Relaxed);
+        store(variant.map_or(0, |variant| variant as usize + 1));
     }
 
     /// Whether this bug is enabled.
+    #[inline]
     pub fn is(variant: Variant) -> bool {
-        CHOSEN.load(Ordering::Relaxed) == variant as usize + 1
+        is_chosen(variant as usize + 1)
     }
 
     impl Bug {
         /// Enables this bug, and no other, for the whole process.
+        ///
+        /// # Panics
+        /// This is a release build.
         pub fn choose(self) {
-            CHOSEN.store(self.number(), Ordering::Relaxed);
+            store(self.number());
         }
 
         /// Whether this bug is enabled.
+        #[inline]
         pub fn is_on(self) -> bool {
-            CHOSEN.load(Ordering::Relaxed) == self.number()
+            is_chosen(self.number())
         }
 
         fn number(self) -> usize {

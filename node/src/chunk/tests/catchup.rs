@@ -23,12 +23,12 @@ impl TestCluster {
         server.shutdown().await;
         let node = at as u32 + 1;
         let env = env(disk, u64::from(node) << 32);
-        let peers = Peers::new(Arc::new(Tcp), map.clone());
+        let peers = Peers::new(Arc::new(TestNet), map.clone());
         *server = ChunkServer::open(&env, settings, &identity(node), map.clone(), peers).await.unwrap();
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn remaining_work_is_known_before_anything_is_fetched() {
     // Slow enough to observe the progress.
     let settings =
@@ -58,7 +58,7 @@ async fn remaining_work_is_known_before_anything_is_fetched() {
     assert!(samples > 0, "progress was never observed");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn backfill_resumes_after_a_restart_without_refetching() {
     const ALL: u64 = 20;
     const LARGE: usize = 512 << 10;

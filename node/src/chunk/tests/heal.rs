@@ -47,7 +47,7 @@ impl TestCluster {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn corruption_found_by_a_read_is_repaired() {
     let three = TestCluster::start_with(quick()).await;
     for counter in 1..=20 {
@@ -76,7 +76,7 @@ async fn corruption_found_by_a_read_is_repaired() {
     assert_eq!(three.nodes[0].server.health().damaged, 1, "the other chunk was intact");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn scrub_finds_corruption_in_unread_chunks() {
     let three = TestCluster::start_with(ChunkSettings { scrub_mib_s: 64, scrub_pause_s: 0, ..quick() }).await;
     for counter in 1..=20 {
@@ -98,7 +98,7 @@ async fn scrub_finds_corruption_in_unread_chunks() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn replica_comparison_finds_missing_chunks() {
     let mut three = TestCluster::start_with(quick()).await;
     for counter in 1..=700 {
@@ -124,7 +124,7 @@ async fn replica_comparison_finds_missing_chunks() {
     assert!(!three.has(1, 2) && !three.has(1, 400));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_unreferenced_chunk_is_not_fetched_back_from_other_members() {
     let mut three = TestCluster::start_with(quick()).await;
     for counter in 1..=3 {
@@ -148,7 +148,7 @@ async fn an_unreferenced_chunk_is_not_fetched_back_from_other_members() {
     assert_eq!(three.nodes[0].server.health().missing, 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_chunk_without_an_intact_copy_is_kept_reported_and_repaired_later() {
     let mut three = TestCluster::start_with(quick()).await;
     for counter in 1..=3 {
@@ -174,7 +174,7 @@ async fn a_chunk_without_an_intact_copy_is_kept_reported_and_repaired_later() {
     assert_eq!(three.nodes[0].server.health().waiting, 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn one_lost_chunk_does_not_block_backfill() {
     let mut three = TestCluster::start_with(quick()).await;
     three.members([Serving, Serving, Away]);
@@ -196,7 +196,7 @@ async fn one_lost_chunk_does_not_block_backfill() {
     three.until("healed", async || three.is_intact(0, 1).await).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn one_corrupt_chunk_does_not_block_the_hand_over_by_a_former_member() {
     let mut three = TestCluster::start().await;
     for counter in 1..=3 {

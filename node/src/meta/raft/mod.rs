@@ -172,7 +172,7 @@ impl Consensus {
             position = Position { applied: Some(mark.log_id), membership: mark.membership };
         } else if position.applied.is_none() {
             // A crash may have left a partial snapshot.
-            machine.wipe().await?;
+            machine.wipe_unless_empty().await?;
         } else if let Some(applied) = position.applied
             && log.id_at(applied.index).await?.is_some_and(|at| at != applied)
         {

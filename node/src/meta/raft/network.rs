@@ -63,8 +63,9 @@ pub(crate) mod kind {
 
 /// Delay before an error is returned to openraft, which would otherwise reopen the stream in a busy loop.
 const ERROR_PAUSE: Duration = Duration::from_millis(50);
-/// A stream with outstanding requests fails after this long without a reply.
-const STREAM_TIMEOUT: Duration = Duration::from_secs(2);
+/// A request fails after this long without a reply. openraft suggests one heartbeat interval, which a single flush of a
+/// busy disk can exceed. It makes use of late replies.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The lowest bandwidth at which a probe with entries does not time out: 2 Mbit/s.
 const SLOWEST_BYTES_PER_MS: u64 = 250;
 /// Bytes of records in one piece of a snapshot.
@@ -179,9 +180,9 @@ impl Link {
         request: &Q,
         option: &RPCOption,
     ) -> Result<A, RPCError<TypeConfig>> {
-        // openraft allows one heartbeat interval, even for a probe that carries megabytes of entries.
+        // A probe may carry megabytes of entries.
         let body = codec::encode(request);
-        let limit = option.hard_ttl() + Duration::from_millis(body.len() as u64 / SLOWEST_BYTES_PER_MS);
+        let limit = reply_timeout(option) + Duration::from_millis(body.len() as u64 / SLOWEST_BYTES_PER_MS);
         let reply = self.call(kind, body, limit).await.map_err(unreachable)?;
         codec::decode(reply).map_err(unreachable)
     }
@@ -217,8 +218,7 @@ impl Link {
             link.network.pace.asked(link.to);
             link.message(kind::APPEND, codec::encode(&request))
         });
-        let limit = (option.hard_ttl() * 4).max(Duration::from_millis(500));
-        let answers = match tokio::time::timeout(limit, client.append(out)).await {
+        let answers = match tokio::time::timeout(reply_timeout(option), client.append(out)).await {
             Ok(Ok(reply)) => reply.into_inner(),
             Ok(Err(status)) => return Err(status::from_status(&status)),
             Err(_) => return Err(Refusal::Unknown { why: format!("replica {} did not answer in time", self.to) }),
@@ -296,6 +296,10 @@ impl Link {
     }
 }
 
+fn reply_timeout(option: &RPCOption) -> Duration {
+    option.hard_ttl().max(REPLY_TIMEOUT)
+}
+
 fn unreachable(error: impl ToString) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::from_string(error))
 }
@@ -319,7 +323,7 @@ impl Answers {
     async fn next(&mut self) -> Result<Option<AppendResult<TypeConfig>>, Refusal> {
         loop {
             let waiting = self.sent.load(Ordering::Relaxed) > self.received;
-            match tokio::time::timeout(STREAM_TIMEOUT, self.answers.message()).await {
+            match tokio::time::timeout(REPLY_TIMEOUT, self.answers.message()).await {
                 Ok(Ok(Some(message))) => {
                     self.received += 1;
                     let link = &self.link;

@@ -20,11 +20,12 @@ use weft_core::namespace::volume::AttachVolume;
 use weft_core::refusal::Refusal;
 use weft_core::span::Span;
 use weft_proto::convert::{self, Envelope, Watching};
-use weft_proto::link::{self, Tcp};
+use weft_proto::link;
 use weft_proto::pb::meta_client::MetaClient;
 use weft_proto::{pb, status};
 
 use super::cluster::{Cluster, GROUP, TIMEOUT, eventually, quick};
+use crate::test_net::TestNet;
 
 pub(super) const VOLUME: VolumeId = VolumeId(1);
 pub(super) const SPACE: SpaceId = SpaceId(1);
@@ -32,7 +33,7 @@ pub(super) const SPACE: SpaceId = SpaceId(1);
 /// A client that retries on each node in turn, with the same sequence number, until it gets a definite reply.
 pub(super) struct TestClient {
     addrs: Vec<String>,
-    dial: Arc<Tcp>,
+    dial: Arc<TestNet>,
     pub(super) client: ClientId,
     cred: Cred,
     seq: AtomicU64,
@@ -42,7 +43,7 @@ impl TestClient {
     pub(super) async fn open(cluster: &Cluster, counter: u64) -> TestClient {
         let addrs = (0..cluster.nodes.len()).map(|at| cluster.addr(at)).collect();
         let client = ClientId::new(SiteId(1), counter);
-        let client = TestClient { addrs, dial: Arc::new(Tcp), client, cred: Cred::root(), seq: AtomicU64::new(1) };
+        let client = TestClient { addrs, dial: Arc::new(TestNet), client, cred: Cred::root(), seq: AtomicU64::new(1) };
         let request = || pb::OpenSessionRequest { envelope: Some(client.envelope(0)), group: GROUP.0 };
         let opened = client.until_known(|mut at| async move { at.open_session(request()).await }).await;
         assert!(opened.expect("a session opens").keepalive_ms > 0);
@@ -241,7 +242,7 @@ async fn names(client: &TestClient) -> Vec<String> {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn mutations_apply_exactly_once_across_leader_changes() {
     let mut cluster = with_volume().await;
     let mut clients = Vec::new();
@@ -276,7 +277,7 @@ async fn mutations_apply_exactly_once_across_leader_changes() {
     cluster.settle().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_retry_gets_the_original_reply_from_a_new_leader() {
     let mut cluster = with_volume().await;
     let client = TestClient::open(&cluster, 1).await;
@@ -288,7 +289,7 @@ async fn a_retry_gets_the_original_reply_from_a_new_leader() {
     assert!(matches!(client.apply_as(2, create("a")).await, Err(Refusal::Exists { .. })));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_unlinked_file_is_reaped_after_its_last_close() {
     let cluster = with_volume().await;
     let holder = TestClient::open(&cluster, 1).await;
@@ -311,7 +312,7 @@ async fn an_unlinked_file_is_reaped_after_its_last_close() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_ended_session_is_rejected() {
     let cluster = with_volume().await;
     let client = TestClient::open(&cluster, 1).await;
@@ -325,7 +326,7 @@ async fn an_ended_session_is_rejected() {
     assert!(matches!(unknown_client.keep_alive(&[]).await, Err(Refusal::NoSession { .. })));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_pending_truncation_is_finished_before_the_next_mutation() {
     let cluster = with_volume().await;
     let client = TestClient::open(&cluster, 1).await;
@@ -362,7 +363,7 @@ async fn a_pending_truncation_is_finished_before_the_next_mutation() {
     cluster.settle().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_denied_snapshot_recalls_no_leases() {
     let cluster = with_volume().await;
     let holder = TestClient::open(&cluster, 1).await;
@@ -385,7 +386,7 @@ fn byte(at: u64) -> Lock {
     Lock { kind: LockKind::Range, owner: 1, span: Span { start: at, end: at + 1 }, write: true, pid: 0 }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn locks_survive_a_leader_change_and_expire_with_an_unresponsive_client() {
     let mut cluster = with_volume().await;
     let holder = TestClient::open(&cluster, 1).await;
@@ -411,7 +412,7 @@ async fn locks_survive_a_leader_change_and_expire_with_an_unresponsive_client() 
     assert!(matches!(holder.lock(ino, &[byte(0)], true).await, Err(Refusal::SessionEnded { .. })));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn one_of_two_deadlocked_waiters_gets_an_error() {
     let cluster = with_volume().await;
     let one = TestClient::open(&cluster, 1).await;
@@ -438,7 +439,7 @@ async fn one_of_two_deadlocked_waiters_gets_an_error() {
     assert_eq!((free, let_go), (Ok(true), Ok(false)));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_lease_request_does_not_recall_another_clients_lease() {
     let cluster = with_volume().await;
     let holder = TestClient::open(&cluster, 1).await;
@@ -449,7 +450,7 @@ async fn a_lease_request_does_not_recall_another_clients_lease() {
     assert_eq!(holder.recalls(false).await, Ok(Vec::new()), "the lease is not recalled");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn another_user_cannot_renew_a_session() {
     let cluster = with_volume().await;
     let other = TestClient::open(&cluster, 1).await;
@@ -482,7 +483,7 @@ async fn another_user_cannot_renew_a_session() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_mutation_waits_for_read_leases_to_be_released_or_to_expire() {
     let cluster = with_volume().await;
     let [reader, silent, writer] = [1, 2, 3].map(|id| TestClient::open(&cluster, id));

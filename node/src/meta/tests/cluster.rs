@@ -18,9 +18,9 @@ use weft_core::refusal::Refusal;
 use weft_core::site::{ClusterMap, Node, NodeJoin, SiteCommand, SiteOutcome};
 use weft_core::time::Timestamp;
 use weft_core::view::{Changes, View, ViewError};
-use weft_proto::link::{self, Listen, Tcp};
+use weft_proto::link::{self, Listen};
 
-use super::support::{capture_logs, free_port};
+use super::support::capture_logs;
 use crate::chunk::index::MemoryIndexes;
 use crate::disk::MemDisk;
 use crate::env::{Clock, NodeEnv, Rng};
@@ -31,10 +31,11 @@ use crate::peers::Peers;
 use crate::real::Udp;
 use crate::records::{RecordStore, RecordStores};
 use crate::settings::{RaftSettings, Settings};
+use crate::test_net::TestNet;
 
 /// The group under test.
 pub(super) const GROUP: GroupId = GroupId(0);
-/// A timeout that is generous even on a loaded machine.
+/// How long a test waits, on the paused clock.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The wall clock of all nodes. It advances only when a test moves it.
@@ -59,6 +60,10 @@ impl Rng for TestRng {
 #[derive(Clone, Default)]
 pub(super) struct TestStores {
     stores: Arc<Mutex<BTreeMap<GroupId, Arc<TestStore>>>>,
+    /// How long creating or deleting a store takes.
+    pub(super) latency: Duration,
+    /// How often a store was deleted.
+    pub(super) wipes: Arc<AtomicU64>,
 }
 
 #[derive(Default)]
@@ -133,12 +138,17 @@ impl RecordStore for TestStore {
 #[async_trait::async_trait]
 impl RecordStores for TestStores {
     async fn open(&self, _: &Path, group: GroupId) -> Result<Arc<dyn RecordStore>, ViewError> {
+        if !self.stores.lock().contains_key(&group) {
+            tokio::time::sleep(self.latency).await;
+        }
         let store = self.stores.lock().entry(group).or_default().clone();
         store.works()?;
         Ok(store)
     }
     async fn wipe(&self, _: &Path, group: GroupId) -> Result<(), ViewError> {
+        self.wipes.fetch_add(1, Ordering::Relaxed);
         self.stores.lock().remove(&group);
+        tokio::time::sleep(self.latency).await;
         Ok(())
     }
     async fn persist(&self, store: Arc<dyn RecordStore>) -> Result<(), ViewError> {
@@ -163,8 +173,8 @@ impl TestNode {
             clock: Arc::new(self.clock.clone()),
             dice: Arc::new(TestRng(AtomicU64::new(u64::from(self.identity.node.0)))),
             disk: Arc::new(self.disk.clone()),
-            dial: Arc::new(Tcp),
-            listen: Arc::new(Tcp),
+            dial: Arc::new(TestNet),
+            listen: Arc::new(TestNet),
             datagrams: Arc::new(Udp),
             records: Arc::new(self.stores.clone()),
             indexes: Arc::new(MemoryIndexes),
@@ -204,9 +214,7 @@ impl Cluster {
                 stores: TestStores::default(),
                 disk: MemDisk::new(),
                 clock: clock.clone(),
-                // Reserved also while the node is stopped: all clusters here have the same ids, so a node of another test
-                // that got this port would join this cluster's group.
-                addr: format!("127.0.0.1:{}", free_port()),
+                addr: format!("n{node}:7400"),
                 running: None,
             });
         }
@@ -242,7 +250,7 @@ impl Cluster {
     pub(super) async fn start(&mut self, at: usize) {
         let node = &mut self.nodes[at];
         assert!(node.running.is_none());
-        let accept = Tcp.listen(&node.addr).await.expect("the address is free");
+        let accept = TestNet.listen(&node.addr).await.expect("the address is free");
         let env = node.env();
         let settings = Settings { advertise: node.addr.clone(), raft: self.raft.clone(), ..Settings::default() };
         let peers = Peers::new(env.dial.clone(), self.map.clone());
@@ -408,14 +416,7 @@ pub(super) async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, mut
     }
 }
 
-/// Frequent heartbeats, and an election timeout that outlasts the stalls of a busy machine: tests rely on their leader.
 /// A disk in memory holds each segment twice, so they are small.
 pub(super) fn quick() -> RaftSettings {
-    RaftSettings {
-        heartbeat_ms: 60,
-        election_min_ms: 1500,
-        election_max_ms: 2000,
-        segment_mib: 8,
-        ..RaftSettings::default()
-    }
+    RaftSettings { segment_mib: 8, ..RaftSettings::default() }
 }

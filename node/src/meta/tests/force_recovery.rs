@@ -15,7 +15,7 @@ async fn inspect(cluster: &Cluster, at: usize) -> Result<ForcedRecovery, Recover
     ForcedRecovery::inspect(&Settings { listen: cluster.addr(at), ..Settings::default() }, &node.env()).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_survivor_continues_alone_and_returning_nodes_rejoin_as_new_members() {
     let mut cluster = Cluster::three(RaftSettings { snapshot_every: 50, keep_logs: 5, ..quick() }).await;
     for at in [1, 2] {

@@ -47,7 +47,7 @@ fn leased(group: &Group) -> Vec<Ino> {
     all.into_iter().map(|lease| lease.dir).collect()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn expired_read_leases_are_revoked_before_new_ones_are_granted() {
     let (cluster, group) = alone().await;
     let reader = TestClient::open(&cluster, 1).await;
@@ -66,7 +66,7 @@ async fn expired_read_leases_are_revoked_before_new_ones_are_granted() {
     assert!(leased(&group).is_empty());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_directory_can_decline_leases() {
     let (cluster, _group) = alone().await;
     let client = TestClient::open(&cluster, 1).await;
@@ -78,7 +78,7 @@ async fn a_directory_can_decline_leases() {
     assert!(matches!(client.apply(Op::Lease { dir: marked, numbers: 8 }).await, Err(Refusal::Unsupported { .. })));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn revoking_a_write_lease_keeps_the_sessions_read_leases() {
     let (cluster, group) = alone().await;
     let holder = TestClient::open(&cluster, 1).await;
@@ -96,7 +96,7 @@ async fn revoking_a_write_lease_keeps_the_sessions_read_leases() {
     assert_eq!(holder.apply(share(&[dir, read])).await, shared(&[dir, read], 0));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_finished_recall_does_not_apply_to_later_leases() {
     let (cluster, group) = alone().await;
     let holder = TestClient::open(&cluster, 1).await;
@@ -124,7 +124,7 @@ async fn a_finished_recall_does_not_apply_to_later_leases() {
     assert_eq!(holder.recalls(false).await, Ok(Vec::new()));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn quiescing_a_volume_keeps_the_recalls_of_other_requests() {
     let (cluster, group) = alone().await;
     let holder = TestClient::open(&cluster, 1).await;
@@ -139,7 +139,7 @@ async fn quiescing_a_volume_keeps_the_recalls_of_other_requests() {
     assert_eq!(group.leases().lock().recalled((holder.client, SPACE)), [(VOLUME, dir)]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn no_read_lease_is_granted_while_a_mutation_waits() {
     let (cluster, _group) = alone().await;
     let [reader, other, writer] = [1, 2, 3].map(|id| TestClient::open(&cluster, id));
@@ -160,7 +160,7 @@ async fn no_read_lease_is_granted_while_a_mutation_waits() {
     assert_eq!(other.apply(share(&[dir])).await, shared(&[dir], 0), "granted after the mutation");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_watcher_keeps_its_lease_only_if_it_acknowledges_the_invalidation() {
     let (cluster, group) = alone().await;
     let reader = TestClient::open(&cluster, 1).await;
@@ -211,7 +211,7 @@ async fn a_watcher_keeps_its_lease_only_if_it_acknowledges_the_invalidation() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_proposal_bound_to_a_term_fails_in_any_other() {
     let (_cluster, group) = alone().await;
     let term = eventually("leadership", || async { group.led_term() }).await;
@@ -221,7 +221,7 @@ async fn a_proposal_bound_to_a_term_fails_in_any_other() {
     assert_eq!(group.consensus().propose_in(term, entry).await, Ok(Ok(Outcome::Done)));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_busy_reader_cannot_starve_a_volume_deletion() {
     let (cluster, group) = alone().await;
     let reader = TestClient::open(&cluster, 1).await;
@@ -246,7 +246,7 @@ async fn a_busy_reader_cannot_starve_a_volume_deletion() {
     assert!(matches!(gone, Ok(Outcome::Stepped { .. })), "{gone:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_unreleased_lease_does_not_block_other_background_work() {
     let (cluster, group) = alone().await;
     let holder = TestClient::open(&cluster, 1).await;

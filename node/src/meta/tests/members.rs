@@ -1,12 +1,15 @@
 //! Membership changes and leadership transfer.
 
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
 use weft_core::ids::{Incarnation, NodeId, ReplicaId};
 use weft_core::refusal::Refusal;
 
 use super::cluster::{Cluster, GROUP, eventually, quick};
 use crate::settings::RaftSettings;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_member_of_a_replaced_node_does_not_hold_up_the_others() {
     let cluster = Cluster::new(3, quick()).await;
     cluster.begin().await;
@@ -21,7 +24,49 @@ async fn a_member_of_a_replaced_node_does_not_hold_up_the_others() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
+async fn a_replica_is_created_once_although_that_outlasts_every_request() {
+    let mut cluster = Cluster::new(2, quick()).await;
+    cluster.stop(1).await;
+    cluster.nodes[1].stores.latency = Duration::from_secs(10);
+    cluster.start(1).await;
+
+    cluster.begin().await;
+    cluster.members(&[0, 1]).await;
+    cluster.take(1).await;
+    cluster.settle().await;
+    assert_eq!(cluster.nodes[1].stores.wipes.load(Ordering::Relaxed), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_requested_snapshot_is_installed_although_its_sender_stops() {
+    let mut cluster = Cluster::three(RaftSettings { snapshot_every: 20, keep_logs: 2, ..quick() }).await;
+    for _ in 0..60 {
+        cluster.take(1).await;
+    }
+    cluster.settle().await;
+    let leader = cluster.leader().await;
+    let slow = (leader + 1) % 3;
+
+    cluster.stop(slow).await;
+    cluster.nodes[slow].stores.lose(GROUP);
+    cluster.nodes[slow].stores.latency = Duration::from_secs(3);
+    cluster.start(slow).await;
+
+    let wipes = cluster.nodes[slow].stores.wipes.clone();
+    let at_start = wipes.load(Ordering::Relaxed);
+    eventually("the installation to begin", || async { (wipes.load(Ordering::Relaxed) > at_start).then_some(()) })
+        .await;
+    let replica = cluster.group(slow);
+    cluster.stop(leader).await;
+
+    cluster.take(1).await;
+    cluster.settle().await;
+    assert!(std::sync::Arc::ptr_eq(&replica, &cluster.group(slow)), "the replica was reopened");
+    assert_eq!(wipes.load(Ordering::Relaxed), at_start + 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn members_are_added_and_removed() {
     let cluster = Cluster::new(4, quick()).await;
     cluster.begin().await;
@@ -40,7 +85,7 @@ async fn members_are_added_and_removed() {
     assert_eq!(status.learners, []);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_wiped_node_rejoins_as_a_new_member() {
     for raft in [quick(), RaftSettings { snapshot_every: 20, keep_logs: 2, ..quick() }] {
         let mut cluster = Cluster::three(raft).await;
@@ -66,7 +111,7 @@ async fn a_wiped_node_rejoins_as_a_new_member() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn leadership_changes_are_observed() {
     let mut cluster = Cluster::three(quick()).await;
     let leader = cluster.leader().await;
@@ -87,7 +132,7 @@ async fn leadership_changes_are_observed() {
     applied.wait_for(|now| *now > before).await.expect("the group is open");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn leadership_transfers_only_to_a_voter() {
     let cluster = Cluster::three(quick()).await;
     cluster.take(1).await;

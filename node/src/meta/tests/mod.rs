@@ -1,4 +1,4 @@
-//! Tests with real replicas, loopback connections and logs, on in-memory disks and record stores.
+//! Tests with real replicas and logs, on a paused clock. The network, disks and record stores are in memory.
 
 mod clients;
 mod cluster;

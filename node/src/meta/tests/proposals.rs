@@ -13,7 +13,7 @@ use super::cluster::{Cluster, GROUP, eventually, quick, take};
 use crate::meta::raft::kind;
 use crate::settings::RaftSettings;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_single_node_leads_and_continues_after_a_restart() {
     let mut cluster = Cluster::new(1, quick()).await;
     cluster.begin().await;
@@ -24,7 +24,7 @@ async fn a_single_node_leads_and_continues_after_a_restart() {
     assert_eq!(cluster.take(1).await, first + 10);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn concurrent_proposals_each_apply_once() {
     let cluster = Cluster::three(quick()).await;
     let group = cluster.group(cluster.leader().await);
@@ -35,7 +35,7 @@ async fn concurrent_proposals_each_apply_once() {
     cluster.settle().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_follower_redirects_to_the_leader() {
     let cluster = Cluster::three(quick()).await;
     cluster.take(1).await;
@@ -52,7 +52,7 @@ async fn a_follower_redirects_to_the_leader() {
     assert_eq!(refused, Err(Refusal::NotLeader { group: GROUP, leader: expected }));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn writes_continue_with_one_node_down_and_it_catches_up() {
     let mut cluster = Cluster::three(quick()).await;
     let mut next = cluster.take(1).await + 1;
@@ -69,7 +69,7 @@ async fn writes_continue_with_one_node_down_and_it_catches_up() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_new_leader_sees_all_acknowledged_writes() {
     let mut cluster = Cluster::three(quick()).await;
     for token in 0..3 {
@@ -87,7 +87,7 @@ async fn a_new_leader_sees_all_acknowledged_writes() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_leader_without_a_quorum_serves_no_reads() {
     let mut cluster = Cluster::three(quick()).await;
     cluster.take(1).await;
@@ -101,7 +101,7 @@ async fn a_leader_without_a_quorum_serves_no_reads() {
     assert!(!matches!(late, Ok(Ok(_))), "no write commits without a quorum");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_replica_that_voted_for_a_new_leader_does_not_confirm_the_old_one() {
     let mut cluster = Cluster::three(quick()).await;
     cluster.take(1).await;
@@ -126,7 +126,7 @@ async fn a_replica_that_voted_for_a_new_leader_does_not_confirm_the_old_one() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_log_with_few_large_entries_is_purged() {
     let cluster = Cluster::new(1, RaftSettings { segment_mib: 8, ..RaftSettings::default() }).await;
     cluster.begin().await;

@@ -20,7 +20,7 @@ fn short_log() -> RaftSettings {
     RaftSettings { snapshot_every: 50, keep_logs: 5, ..quick() }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn state_survives_a_restart_of_all_nodes() {
     let mut cluster = Cluster::three(quick()).await;
     let first = cluster.take(10).await;
@@ -34,7 +34,7 @@ async fn state_survives_a_restart_of_all_nodes() {
     cluster.settle().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn lost_records_are_replayed_from_the_log() {
     let mut cluster = Cluster::three(quick()).await;
     cluster.take(10).await;
@@ -46,7 +46,7 @@ async fn lost_records_are_replayed_from_the_log() {
     cluster.settle().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_replica_behind_the_purged_log_gets_a_snapshot() {
     let mut cluster = Cluster::three(short_log()).await;
     let behind = (cluster.leader().await + 1) % 3;
@@ -68,7 +68,7 @@ async fn a_replica_behind_the_purged_log_gets_a_snapshot() {
     cluster.settle().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_replica_requests_a_snapshot_for_records_lost_beyond_the_log() {
     let mut cluster = Cluster::three(short_log()).await;
     for _ in 0..200 {
@@ -90,7 +90,7 @@ async fn a_replica_requests_a_snapshot_for_records_lost_beyond_the_log() {
     cluster.settle().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_replica_that_lost_its_records_and_lags_behind_the_log_recovers() {
     let mut cluster = Cluster::three(short_log()).await;
     for _ in 0..200 {
@@ -110,7 +110,7 @@ async fn a_replica_that_lost_its_records_and_lags_behind_the_log_recovers() {
     assert!(!cluster.group(lost).status().rebuilding);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_replica_without_records_does_not_lead() {
     let mut cluster = Cluster::three(short_log()).await;
     for _ in 0..200 {
@@ -129,7 +129,7 @@ async fn a_replica_without_records_does_not_lead() {
     cluster.settle().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn misaddressed_messages_are_rejected_with_the_reason() {
     let cluster = Cluster::three(quick()).await;
     let replica = cluster.replica(0);
@@ -145,7 +145,7 @@ async fn misaddressed_messages_are_rejected_with_the_reason() {
         ..RaftMessage::default()
     };
     let addr = cluster.addr(0);
-    let channel = link::channel(std::sync::Arc::new(link::Tcp), &addr).expect("an address");
+    let channel = link::channel(std::sync::Arc::new(crate::test_net::TestNet), &addr).expect("an address");
     let mut client = RaftClient::new(channel);
     let cases = [
         (RaftMessage { protocol: 99, ..good.clone() }, "protocol version 99"),
@@ -164,7 +164,7 @@ async fn misaddressed_messages_are_rejected_with_the_reason() {
     cluster.take(1).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_replica_recovers_from_a_transient_disk_failure() {
     for leads in [false, true] {
         let cluster = Cluster::three(quick()).await;
@@ -181,7 +181,7 @@ async fn a_replica_recovers_from_a_transient_disk_failure() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn no_replica_starts_on_a_failed_log() {
     let cluster = Cluster::three(quick()).await;
     cluster.take(1).await;
@@ -199,7 +199,7 @@ async fn no_replica_starts_on_a_failed_log() {
     cluster.settle().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_exceeded_disk_quota_is_not_a_failed_disk() {
     let cluster = Cluster::three(quick()).await;
     let full = (cluster.leader().await + 1) % 3;
@@ -214,7 +214,7 @@ async fn an_exceeded_disk_quota_is_not_a_failed_disk() {
     cluster.settle().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_duration_of_a_log_failure_is_reported_until_it_ends() {
     let cluster = Cluster::three(quick()).await;
     cluster.take(1).await;
@@ -251,7 +251,7 @@ async fn flip_in_log(node: &TestNode, before_end: &[usize]) {
         .for_each(|at| node.disk.corrupt(&path, at, 4));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_node_with_a_corrupt_log_discards_it_and_rejoins_as_a_new_member() {
     let mut cluster = Cluster::three(quick()).await;
     for _ in 0..20 {
@@ -285,7 +285,7 @@ async fn a_node_with_a_corrupt_log_discards_it_and_rejoins_as_a_new_member() {
     cluster.settle().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_running_leader_discards_a_log_that_becomes_corrupt() {
     for _ in 0..10 {
         if corrupt_a_leaders_log().await {
@@ -330,7 +330,7 @@ async fn corrupt_a_leaders_log() -> bool {
     true
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_corrupt_log_is_kept_if_it_is_the_only_copy_of_a_group() {
     let mut cluster = Cluster::new(1, quick()).await;
     cluster.begin().await;
@@ -361,7 +361,7 @@ async fn a_corrupt_log_is_kept_if_it_is_the_only_copy_of_a_group() {
     assert_eq!(damaged, Vec::<String>::new(), "the log is left in place");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn records_that_become_corrupt_under_a_running_replica_are_rebuilt() {
     let cluster = Cluster::three(short_log()).await;
     for _ in 0..200 {

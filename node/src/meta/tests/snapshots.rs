@@ -21,7 +21,7 @@ async fn snapshots(client: &TestClient) -> Vec<String> {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn scheduled_snapshots_are_taken_and_expired() {
     let mut cluster = Cluster::three(quick()).await;
     attach(&cluster).await;
@@ -51,7 +51,7 @@ async fn scheduled_snapshots_are_taken_and_expired() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_snapshot_succeeds_with_more_orphans_than_one_entry_can_count() {
     let cluster = Cluster::three(quick()).await;
     attach(&cluster).await;
