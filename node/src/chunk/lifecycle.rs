@@ -39,7 +39,7 @@ pub(crate) async fn run(inner: Arc<Inner>) {
             if is_tick {
                 idle.tick(&mut inner.state.lock(), Instant::now());
             }
-            while seal_one(&inner).await || recycle_one(&inner).await {}
+            while seal_one(&inner).await || recycle_for_waiters(&inner).await {}
             if is_tick && idle.is_long() {
                 reclaim::remove_spares(&inner).await;
             }
@@ -209,6 +209,23 @@ pub(crate) fn is_obsolete(state: &State, known: &SegmentState) -> bool {
             || state.segments.get(&segment).is_none_or(|known| known.header.instance.generation != generation)
     };
     state.usage.live(own) == 0 && known.tombstone_targets.iter().all(gone)
+}
+
+/// [`recycle_one`], and then serves the writes that wait for a segment: hundreds more may be obsolete, at a flush each.
+async fn recycle_for_waiters(inner: &Inner) -> bool {
+    if !recycle_one(inner).await {
+        return false;
+    }
+    inner.room.notify_waiters();
+
+    let can_allocate = {
+        let state = inner.state.lock();
+        state.wanting && state.space.free_bytes >= inner.settings.reserve_bytes.saturating_add(next_len(inner, &state))
+    };
+    if can_allocate {
+        preallocate(inner).await;
+    }
+    true
 }
 
 /// Frees one obsolete segment. Returns false if there is none.

@@ -17,7 +17,7 @@ use weft_core::view::{Changes, View, ViewError};
 
 use super::cache::CachedStore;
 use super::checksums::{seal, unseal};
-use super::write_buffer::WriteBuffer;
+use super::write_buffer::{Gate, WriteBuffer};
 use super::{OpenError, RecordStore, RecordStores, blocking, fjall_manifest, guarded, quarantine};
 
 /// Default memtable size at which a group flushes. A busy group can briefly use up to five times this.
@@ -51,6 +51,9 @@ pub struct FjallRecords {
 struct Db {
     database: Database,
     path: PathBuf,
+    /// fjall blocks the writes of all keyspaces while it syncs its journal, and for the 7 to 21 flushes with which it
+    /// creates or deletes a keyspace.
+    gate: Gate,
 }
 
 impl Db {
@@ -58,6 +61,7 @@ impl Db {
     /// beforehand, outside its lock.
     fn persist(&self) -> Result<(), ViewError> {
         self.sync_journals().map_err(|error| ViewError(format!("sync the record store's journals: {error}")))?;
+        let _closed = self.gate.write();
         self.database.persist(PersistMode::SyncData).map_err(error("persist"))
     }
 
@@ -129,19 +133,21 @@ fn database(open: &Mutex<BTreeMap<PathBuf, Weak<Db>>>, path: &Path, cache_bytes:
             opened => break opened.map_err(open_error("open the database"))?,
         }
     };
-    let db = Arc::new(Db { database: db, path: path.to_path_buf() });
+    let db = Arc::new(Db { database: db, path: path.to_path_buf(), gate: Gate::default() });
     open.insert(path.to_path_buf(), Arc::downgrade(&db));
     Ok(db)
 }
 
 fn keyspace(db: &Db, group: GroupId) -> Result<Keyspace, OpenError> {
     let options = || KeyspaceCreateOptions::default().max_memtable_size(u64::MAX).manual_journal_persist(true);
+    let _closed = db.gate.write();
     let opened = guarded(|| db.database.keyspace(&format!("group-{group}"), options)).map_err(OpenError::corrupt)?;
     opened.map_err(open_error("open a keyspace"))
 }
 
 fn delete_keyspace(db: &Db, group: GroupId) -> Result<(), ViewError> {
     let keyspace = keyspace(db, group)?;
+    let _closed = db.gate.write();
     guarded(|| db.database.delete_keyspace(keyspace))?.map_err(error("delete a keyspace"))
 }
 
@@ -173,7 +179,8 @@ impl RecordStores for FjallRecords {
             Ok(FjallStore { keyspace, db, memtable_bytes, flush_thread: Mutex::default(), removed: AtomicU64::new(0) })
         };
         let store = blocking(move || Ok(open())).await.map_err(OpenError::corrupt)??;
-        Ok(CachedStore::before(Arc::new(WriteBuffer::before(store)), self.hot_bytes))
+        let gate = store.db.gate.clone();
+        Ok(CachedStore::before(Arc::new(WriteBuffer::before(store, gate)), self.hot_bytes))
     }
 
     async fn wipe(&self, dir: &Path, group: GroupId) -> Result<(), ViewError> {

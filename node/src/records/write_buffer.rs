@@ -3,6 +3,9 @@
 //! wait for the store.
 //!
 //! A crash loses the buffered changes like any other unpersisted ones: as a suffix of whole batches.
+//!
+//! Writes and snapshots run on the runtime's threads, which also send heartbeats. So while the store's database is
+//! locked for flushes, they do not wait for it: the buffer grows instead.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -16,10 +19,16 @@ use super::RecordStore;
 /// The buffer is flushed at this many changes or value bytes. Reads block during the flush.
 const MAX_CHANGES: usize = 256;
 const MAX_BYTES: usize = 128 << 10;
+/// While the database is locked, the buffer grows to this many times its size. Then writes wait.
+const MAX_GROWTH: usize = 64;
+
+/// Held for writing by whatever locks a database while it waits for the disk.
+pub(super) type Gate = Arc<RwLock<()>>;
 
 /// A store behind a write buffer.
 pub(super) struct WriteBuffer<S: RecordStore> {
     store: S,
+    gate: Gate,
     buffered: RwLock<Buffered>,
 }
 
@@ -30,9 +39,15 @@ struct Buffered {
     bytes: usize,
 }
 
+impl Buffered {
+    fn exceeds(&self, times: usize) -> bool {
+        self.changes.len() >= times * MAX_CHANGES || self.bytes >= times * MAX_BYTES
+    }
+}
+
 impl<S: RecordStore> WriteBuffer<S> {
-    pub(super) fn before(store: S) -> WriteBuffer<S> {
-        WriteBuffer { store, buffered: RwLock::default() }
+    pub(super) fn before(store: S, gate: Gate) -> WriteBuffer<S> {
+        WriteBuffer { store, gate, buffered: RwLock::default() }
     }
 
     fn flush_buffer(&self, buffered: &mut Buffered) -> Result<(), ViewError> {
@@ -45,6 +60,8 @@ impl<S: RecordStore> WriteBuffer<S> {
 
     /// Flushes the buffer and returns the store.
     fn flushed(&self) -> Result<&S, ViewError> {
+        // First, so that readers of the buffer do not wait for the gate too.
+        let _open = self.gate.read();
         self.flush_buffer(&mut self.buffered.write())?;
         Ok(&self.store)
     }
@@ -82,22 +99,31 @@ impl<S: RecordStore> View for WriteBuffer<S> {
 
 impl<S: RecordStore> RecordStore for WriteBuffer<S> {
     fn write(&self, changes: &Changes) -> Result<(), ViewError> {
+        let open = self.gate.try_read();
         let mut buffered = self.buffered.write();
         let bytes: usize = changes.values().flatten().map(Bytes::len).sum();
-        if changes.len() >= MAX_CHANGES || bytes >= MAX_BYTES {
+        if open.is_some() && (changes.len() >= MAX_CHANGES || bytes >= MAX_BYTES) {
             self.flush_buffer(&mut buffered)?;
             return self.store.write(changes);
         }
+
         buffered.changes.extend(changes.iter().map(|(key, change)| (key.clone(), change.clone())));
         buffered.bytes += bytes;
-        match buffered.changes.len() >= MAX_CHANGES || buffered.bytes >= MAX_BYTES {
+        match buffered.exceeds(if open.is_some() { 1 } else { MAX_GROWTH }) {
             true => self.flush_buffer(&mut buffered),
             false => Ok(()),
         }
     }
 
     fn snapshot(&self) -> Result<Arc<dyn View + Send + Sync>, ViewError> {
-        self.flushed()?.snapshot()
+        if let Some(_open) = self.gate.try_read() {
+            let mut buffered = self.buffered.write();
+            self.flush_buffer(&mut buffered)?;
+            return self.store.snapshot();
+        }
+
+        let buffered = self.buffered.read_recursive();
+        Ok(Arc::new(BufferedSnapshot { base: self.store.snapshot()?, changes: buffered.changes.clone() }))
     }
 
     fn persist_blocking(&self) -> Result<(), ViewError> {
@@ -106,6 +132,27 @@ impl<S: RecordStore> RecordStore for WriteBuffer<S> {
 
     fn tidy_blocking(&self) -> Result<(), ViewError> {
         self.flushed()?.tidy_blocking()
+    }
+}
+
+/// A snapshot of the store, with the changes that were still buffered.
+struct BufferedSnapshot {
+    base: Arc<dyn View + Send + Sync>,
+    changes: Changes,
+}
+
+impl View for BufferedSnapshot {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, ViewError> {
+        BorrowedOverlay { base: &*self.base, changes: &self.changes }.get(key)
+    }
+
+    fn scan(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        each: &mut dyn FnMut(&[u8], &Bytes) -> ControlFlow<()>,
+    ) -> Result<(), ViewError> {
+        BorrowedOverlay { base: &*self.base, changes: &self.changes }.scan(from, to, each)
     }
 }
 
@@ -160,7 +207,7 @@ mod tests {
 
     #[test]
     fn the_store_receives_few_whole_batches_in_order() {
-        let buffer = WriteBuffer::before(Batches::default());
+        let buffer = WriteBuffer::before(Batches::default(), Gate::default());
         let number = |n: usize| Bytes::from(n.to_string());
         for n in 1..=1000 {
             let value = Bytes::from(vec![0; if n == 700 { MAX_BYTES } else { 10 }]);
@@ -177,5 +224,27 @@ mod tests {
         buffer.persist_blocking().unwrap();
         assert_eq!(buffer.store.records().len(), 1001);
         assert!(buffer.store.0.lock().len() < 10);
+    }
+
+    #[test]
+    fn writes_and_snapshots_do_not_wait_for_a_locked_database() {
+        let gate = Gate::default();
+        let buffer = WriteBuffer::before(Batches::default(), gate.clone());
+        let key = |n: usize| Bytes::from(format!("{n:08}"));
+        let put = |keys: std::ops::Range<usize>| buffer.write(&keys.map(|n| (key(n), Some(key(n)))).collect()).unwrap();
+        put(0..MAX_CHANGES);
+
+        let locked = gate.write();
+        put(MAX_CHANGES..3 * MAX_CHANGES);
+        buffer.write(&[(key(0), None)].into()).unwrap();
+        let snapshot = buffer.snapshot().unwrap();
+        assert_eq!(buffer.store.0.lock().len(), 1);
+
+        put(3 * MAX_CHANGES..(MAX_GROWTH + 1) * MAX_CHANGES);
+        assert_eq!(buffer.store.0.lock().len(), 2, "the buffer is bounded");
+        drop(locked);
+
+        let seen = crate::records::collect(&*snapshot, &[], usize::MAX).unwrap();
+        assert_eq!(seen, (1..3 * MAX_CHANGES).map(|n| (key(n), key(n))).collect::<Vec<_>>());
     }
 }

@@ -355,40 +355,57 @@ impl crate::http::Pages for NodeState {
 }
 
 /// Sends heartbeats until `stop` is true or its sender is dropped.
-pub async fn run(service: SiteService, every: Duration, mut stop: watch::Receiver<bool>) {
-    let node_state = service.node_state.clone();
+pub async fn run(service: SiteService, every: Duration, stop: watch::Receiver<bool>) {
+    let sent = Notify::new();
+    tokio::join!(send_heartbeats(&service, every, &sent, stop.clone()), after_heartbeats(&service, &sent, stop));
+}
+
+/// Renews the certificate and saves the map. Both wait for the disk, which must not cost the node its lease.
+async fn after_heartbeats(service: &SiteService, sent: &Notify, mut stop: watch::Receiver<bool>) {
     let mut remembered = (0, Instant::now() - MAP_SAVE_INTERVAL);
-    let mut unwelcome = None;
     let mut renewal = None;
+    loop {
+        tokio::select! {
+            biased;
+            () = crate::shutdown::stopped(&mut stop) => return save_map(&service.node_state, &mut remembered).await,
+            () = sent.notified() => {}
+        }
+
+        crate::trust::renew::renew_if_due(service, &mut renewal).await;
+        if remembered.1.elapsed() >= MAP_SAVE_INTERVAL {
+            save_map(&service.node_state, &mut remembered).await;
+        }
+    }
+}
+
+async fn send_heartbeats(service: &SiteService, every: Duration, on_sent: &Notify, mut stop: watch::Receiver<bool>) {
+    let mut unwelcome = None;
     let mut have_generations = 0;
     loop {
         let sent = Instant::now();
-        match tokio::time::timeout(HEARTBEAT_TIMEOUT, send_heartbeat(&service, sent, &mut have_generations)).await {
-            Ok(Ok(())) if service.generations.needs_backfill() => tokio::select! {
+        match send_heartbeat(service, sent, &mut have_generations).await {
+            Ok(()) if service.generations.needs_backfill() => tokio::select! {
                 biased;
                 () = crate::shutdown::stopped(&mut stop) => {}
-                () = provoke_backfill(&service) => {}
+                () = provoke_backfill(service) => {}
             },
-            Ok(Ok(())) => unwelcome = None,
+            Ok(()) => unwelcome = None,
             // Retrying cannot fix this, so log it once for the operator.
-            Ok(Err(refusal @ (Refusal::WrongRecipient { .. } | Refusal::NotTrusted { .. }))) => {
+            Err(refusal @ (Refusal::WrongRecipient { .. } | Refusal::NotTrusted { .. })) => {
                 if unwelcome.as_ref() != Some(&refusal) {
                     tracing::error!(%refusal, "the cluster rejects this node's heartbeats");
                 }
                 unwelcome = Some(refusal);
             }
-            Ok(Err(refusal)) => tracing::debug!(%refusal, "heartbeat"),
-            Err(_) => tracing::debug!("heartbeat timed out"),
+            Err(refusal) => tracing::debug!(%refusal, "heartbeat"),
         }
-        crate::trust::renew::renew_if_due(&service, &mut renewal).await;
-        if remembered.1.elapsed() >= MAP_SAVE_INTERVAL {
-            save_map(&node_state, &mut remembered).await;
-        }
+
+        on_sent.notify_one();
         tokio::select! {
             biased;
-            () = crate::shutdown::stopped(&mut stop) => return save_map(&node_state, &mut remembered).await,
-            () = node_state.send_now.notified() => {}
-            () = user_refresh_wanted(&service) => {}
+            () = crate::shutdown::stopped(&mut stop) => return,
+            () = service.node_state.send_now.notified() => {}
+            () = user_refresh_wanted(service) => {}
             () = tokio::time::sleep_until(sent + every) => {}
         }
     }
@@ -491,8 +508,9 @@ async fn send_heartbeat(service: &SiteService, sent: Instant, have_generations: 
         }
     }
     // Call the local service, which forwards the request to the leader.
-    let reply = service.heartbeat(tonic::Request::new(request)).await.map_err(|status| status::from_status(&status))?;
-    let reply = reply.into_inner();
+    let reply = tokio::time::timeout(HEARTBEAT_TIMEOUT, service.heartbeat(tonic::Request::new(request))).await;
+    let reply = reply.map_err(|_| Refusal::Unknown { why: "the heartbeat timed out".into() })?;
+    let reply = reply.map_err(|status| status::from_status(&status))?.into_inner();
 
     let generations = &service.generations;
     generations.compare_own(reply.your_generation);
