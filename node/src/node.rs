@@ -33,6 +33,8 @@ use crate::trust::key_store::KeyStoreError;
 const BOOTSTRAP: Duration = Duration::from_secs(30);
 /// Grace period for requests in flight at shutdown.
 const DRAIN: Duration = Duration::from_millis(500);
+/// How long a shutdown waits for the few flushes that end the audit log.
+const AUDIT_DRAIN: Duration = Duration::from_secs(10);
 
 /// Why a node did not start.
 #[derive(Debug, thiserror::Error)]
@@ -80,6 +82,8 @@ pub struct Node {
     server: JoinHandle<()>,
     ended: watch::Receiver<bool>,
     tasks: JoinSet<()>,
+    /// Empty in a cluster without TLS.
+    audit_writer: JoinSet<()>,
 }
 
 impl Node {
@@ -150,6 +154,9 @@ impl Node {
         }
         if tokio::time::timeout(DRAIN, async { while self.tasks.join_next().await.is_some() {} }).await.is_err() {
             self.tasks.shutdown().await;
+        }
+        if tokio::time::timeout(AUDIT_DRAIN, self.audit_writer.join_next()).await.is_err() {
+            tracing::error!("the disk did not take the last lines of the audit log");
         }
         close(&self.node_state.groups, &self.node_state.chunk).await;
     }

@@ -84,7 +84,16 @@ impl Request<'_> {
 /// Removes the files also if the client is killed. After a change of leader, only another request does.
 async fn finish(group: Arc<Group>, volume: VolumeId, staging: Ino, trash: Name) {
     let root = AsRoot { group: &group, volume };
-    while let Ok(true) = root.remove_tree(staging, trash.clone(), Instant::now() + ROUND).await {}
+    loop {
+        match root.remove_tree(staging, trash.clone(), Instant::now() + ROUND).await {
+            Ok(true) => {}
+            Ok(false) => return,
+            Err(Refusal::Busy { .. } | Refusal::Unknown { .. }) if group.leading() => tokio::time::sleep(ROUND).await,
+            Err(refusal) => {
+                return tracing::warn!(%volume, %refusal, "files of an erased version are left: erase it again");
+            }
+        }
+    }
 }
 
 /// A volume, for requests that no permission or policy stops.

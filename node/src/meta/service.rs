@@ -37,6 +37,7 @@ use super::leases::{LeaseTable, POLL_TIMEOUT, PendingRecalls};
 use super::orphans;
 use super::sessions::{InodeKey, SessionKey};
 use super::write_back::{admit_held, with_denied};
+use crate::cancel::shield;
 use crate::governance::{self, Enforcer};
 use crate::map::SharedMap;
 use crate::site::trash;
@@ -645,10 +646,13 @@ fn answer<T>(result: Result<T, Refusal>) -> Result<Response<T>, Status> {
     }
 }
 
+/// Requests that change something are shielded: their audit records follow the change.
 #[tonic::async_trait]
 impl Meta for MetaService {
     async fn apply(&self, request: Request<pb::ApplyRequest>) -> Result<Response<pb::ApplyReply>, Status> {
-        answer(admitted(request, |wire| &mut wire.envelope, |who, wire| self.change(who, wire)).await)
+        let this = self.clone();
+        let work = |who, wire| shield(async move { this.change(who, wire).await });
+        answer(admitted(request, |wire| &mut wire.envelope, work).await)
     }
 
     async fn query(&self, request: Request<pb::QueryRequest>) -> Result<Response<pb::QueryReply>, Status> {
@@ -678,11 +682,15 @@ impl Meta for MetaService {
     }
 
     async fn limit(&self, request: Request<pb::LimitRequest>) -> Result<Response<pb::LimitReply>, Status> {
-        answer(admitted(request, |wire| &mut wire.envelope, |who, wire| self.set_quota(who, wire)).await)
+        let this = self.clone();
+        let work = |who, wire| shield(async move { this.set_quota(who, wire).await });
+        answer(admitted(request, |wire| &mut wire.envelope, work).await)
     }
 
     async fn guard(&self, request: Request<pb::GuardRequest>) -> Result<Response<pb::GovernReply>, Status> {
-        answer(admitted(request, |wire| &mut wire.envelope, |who, wire| self.inspect(who, wire)).await)
+        let this = self.clone();
+        let work = |who, wire| shield(async move { this.inspect(who, wire).await });
+        answer(admitted(request, |wire| &mut wire.envelope, work).await)
     }
 
     async fn garbage(&self, request: Request<pb::GarbageRequest>) -> Result<Response<pb::GarbageReply>, Status> {

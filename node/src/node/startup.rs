@@ -87,9 +87,10 @@ pub(super) async fn run(
     let router = components.start_data_path(router, &mut tasks).await;
     let server = components.serve(router, grpc_port.accept, tasks.stop_signal());
 
+    let mut audit_writer = JoinSet::new();
     if let Some(writer) = security.audit_writer {
         // Runs until the server has ended, so that the last requests are logged too.
-        tasks.spawn(writer.run(server.ended.clone()));
+        audit_writer.spawn(writer.run(server.ended.clone()));
     }
     if let Some(key_store) = &components.key_store {
         tasks.spawn_until_stopped(renew::serve_stock_clients(components.site.clone(), key_store.clone()));
@@ -108,6 +109,7 @@ pub(super) async fn run(
         server: server.task,
         ended: server.ended,
         tasks: tasks.set,
+        audit_writer,
     };
     if let Some(mark) = saved.bootstrap
         && let Err(error) = components.create_cluster(&node, mark).await

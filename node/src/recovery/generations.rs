@@ -224,7 +224,7 @@ impl Generations {
             self.must_save.notified().await;
             let saved = self.save().await;
             if let Err(error) = &saved {
-                tracing::debug!(%error, "failed to save the generations");
+                tracing::warn!(%error, "failed to save the generations");
                 self.must_save.notify_one();
             }
             tokio::time::sleep(if saved.is_ok() { SAVE_INTERVAL } else { RETRY_DELAY }).await;

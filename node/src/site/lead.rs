@@ -154,9 +154,7 @@ impl ClusterLeader {
     /// # Errors
     /// The state machine's error; `NotLeader`; `Unknown` on timeout.
     pub async fn propose(&self, group: &Group, command: SiteCommand) -> Result<SiteOutcome, Refusal> {
-        let outcome = tokio::time::timeout(PROPOSE_TIMEOUT, group.propose(None, Command::Site(command)))
-            .await
-            .unwrap_or_else(|_| Err(Refusal::Unknown { why: "the system group did not answer in time".into() }))?;
+        let outcome = group.propose(None, Command::Site(command)).await?;
         super::refresh(group, &self.map)?;
         match outcome {
             Outcome::Site(outcome) => Ok(outcome),

@@ -29,6 +29,7 @@ use super::lead::{Act, ClusterLeader};
 use super::releases::{self, Fate};
 use super::route::{Ask, AskOver, PASSED, Route, client};
 use super::{findings, upgrade};
+use crate::cancel::shield;
 use crate::level::LevelFence;
 use crate::map::SharedMap;
 use crate::meta::Group;
@@ -125,7 +126,7 @@ impl SiteService {
 
     /// Handles the request here if this node leads the system group, and otherwise forwards it. A request is forwarded
     /// at most once; after that it gets `NotLeader`.
-    async fn at_leader<Q: Enveloped, A>(
+    async fn at_leader<Q: Enveloped, A: Send + 'static>(
         &self,
         request: Request<Q>,
         here: Here<Q, A>,
@@ -135,7 +136,7 @@ impl SiteService {
     }
 
     /// [`SiteService::at_leader`] for any gRPC service.
-    pub(super) async fn at_leader_over<Q: Enveloped, A>(
+    pub(super) async fn at_leader_over<Q: Enveloped, A: Send + 'static>(
         &self,
         request: Request<Q>,
         here: Here<Q, A>,
@@ -150,7 +151,10 @@ impl SiteService {
             let envelope = parse_envelope(question.envelope())?;
             let time = deadline(&envelope);
             if let Some(group) = self.route.led() {
-                match here(&self.leader, &group, envelope, question.clone()).await {
+                // A change and its audit record are separate entries.
+                let leader = self.leader.clone();
+                let question = question.clone();
+                match shield(async move { here(&leader, &group, envelope, question).await }).await {
                     Err(Refusal::NotLeader { .. }) if !passed => {}
                     answer => return answer,
                 }

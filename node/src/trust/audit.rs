@@ -26,7 +26,7 @@ use crate::shutdown::stopped;
 /// Capacity of each log's write queue, in lines.
 const QUEUE_LINES: usize = 1024;
 /// Maximum lines written to one log per second.
-const LINES_PER_S: u32 = 200;
+const LINES_PER_S: usize = 200;
 /// Maximum lines per second about file permission errors, which are routine.
 const FORBIDDEN_PER_S: u32 = 20;
 /// Maximum characters of the `what` and `why` fields in `log`. Callers control part of them, and could otherwise rotate
@@ -261,56 +261,69 @@ impl AuditFile {
         let mut second = Instant::now();
         let mut written = 0;
         loop {
-            let line = tokio::select! {
+            // One flush for all that has queued meanwhile.
+            let mut lines = Vec::new();
+            tokio::select! {
                 biased;
                 () = &mut ended, if !closed => {
                     closed = true;
                     self.lines.close();
                     continue;
                 }
-                line = self.lines.recv() => line,
-            };
-            let Some(line) = line else { return };
+                _ = self.lines.recv_many(&mut lines, LINES_PER_S) => {}
+            }
+            if lines.is_empty() {
+                return;
+            }
+
+            if written >= LINES_PER_S && !closed {
+                tokio::time::sleep_until(second + Duration::from_secs(1)).await;
+            }
             if second.elapsed() >= Duration::from_secs(1) {
                 second = Instant::now();
                 written = 0;
             }
-            if written >= LINES_PER_S {
-                tokio::time::sleep_until(second + Duration::from_secs(1)).await;
-                second = Instant::now();
-                written = 0;
-            }
-            written += 1;
-            let text = json(&line);
-            if let Err(error) = self.write(&mut file, text).await {
-                tracing::error!(%error, ?line, "failed to write the audit log");
-                file = None;
+            written += lines.len();
+
+            match self.write(file.take(), &lines).await {
+                Ok(open) => file = Some(open),
+                Err(error) => tracing::error!(%error, ?lines, "failed to write the audit log"),
             }
         }
     }
 
-    async fn write(&self, file: &mut Option<Open>, mut text: String) -> std::io::Result<()> {
-        if file.is_none() {
-            self.disk.make_folder(Path::new(AUDIT_DIR)).await?;
-            let opened = self.disk.open(&self.path(0), OpenMode::Create { len: 0 }).await?;
-            let end = opened.len();
-            if end > 0 && &opened.read(end - 1, 1).await?[..] != b"\n" {
-                // A crash left a partial line; terminate it.
-                text.insert(0, '\n');
+    async fn write(&self, open: Option<Open>, lines: &[Line]) -> std::io::Result<Open> {
+        let mut text = String::new();
+        let (mut file, mut end) = match open {
+            Some(open) => open,
+            None => {
+                self.disk.make_folder(Path::new(AUDIT_DIR)).await?;
+                let file = self.disk.open(&self.path(0), OpenMode::Create { len: 0 }).await?;
+                let end = file.len();
+                if end > 0 && &file.read(end - 1, 1).await?[..] != b"\n" {
+                    // A crash left a partial line; terminate it.
+                    text.push('\n');
+                }
+                (file, end)
             }
-            *file = Some((opened, end));
+        };
+
+        for line in lines.iter().map(json) {
+            let used = end + text.len() as u64;
+            if used > 0 && used + line.len() as u64 > self.full {
+                if !text.is_empty() {
+                    write_durable(&*file, end, vec![std::mem::take(&mut text).into()]).await?;
+                }
+                self.rotate().await?;
+                file = self.disk.open(&self.path(0), OpenMode::Create { len: 0 }).await?;
+                end = 0;
+            }
+            text += &line;
         }
-        if file.as_ref().is_some_and(|(_, end)| *end > 0 && end + text.len() as u64 > self.full) {
-            *file = None;
-            self.rotate().await?;
-            let opened = self.disk.open(&self.path(0), OpenMode::Create { len: 0 }).await?;
-            *file = Some((opened, 0));
-        }
-        let Some((file, end)) = file else { return Ok(()) };
+
         let len = text.len() as u64;
-        write_durable(&**file, *end, vec![text.into()]).await?;
-        *end += len;
-        Ok(())
+        write_durable(&*file, end, vec![text.into()]).await?;
+        Ok((file, end + len))
     }
 
     /// Rotates the files: `log` becomes `log.1` and so on, and the oldest is dropped.
@@ -383,6 +396,24 @@ mod tests {
         assert!(first > 20, "the oldest lines were dropped");
         assert_eq!(kept, (first..100).collect::<Vec<_>>(), "no later line is missing");
         assert!(lines(&disk, "changes.5").await.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn queued_lines_share_a_flush() {
+        let disk = MemDisk::new();
+        disk.hold(true);
+        let node = tokio::spawn({
+            let disk = disk.clone();
+            async move { run_node(&disk, 1 << 20, 0..1000).await }
+        });
+
+        let mut flushes = 0;
+        while !node.is_finished() {
+            tokio::time::sleep(Duration::from_millis(60)).await;
+            flushes += u32::from(disk.release());
+        }
+        assert_eq!(numbers(&lines(&disk, "changes").await), (0..1000).collect::<Vec<_>>());
+        assert!(flushes <= 5, "{flushes} flushes");
     }
 
     #[tokio::test(start_paused = true)]
