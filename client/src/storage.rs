@@ -39,7 +39,7 @@ impl Shared {
                     | StorageAsk::Enrol { .. }
                     | StorageAsk::Change(StorageCommand::DeleteTier { .. })
             );
-            let attempt = if is_slow { SLOW_ATTEMPT } else { self.options.attempt };
+            let attempt = if is_slow { SLOW_ATTEMPT.max(self.options.deadline / 2) } else { self.options.attempt };
             let mut retry = Retry::new(&ConnectOptions { attempt, ..self.options.clone() });
 
             let ask = &ask;

@@ -74,7 +74,7 @@ pub(super) async fn check(
     for (space, group) in &scope.spaces {
         let mut after = None;
         loop {
-            let (named, end) = match walk.rpc.named(*group, *space, after).await {
+            let (named, next) = match walk.rpc.named(*group, *space, after).await {
                 Ok(page) => page,
                 Err(error) => {
                     walk.report.unseen(format!("the chunks of space {space}: {error}"));
@@ -88,8 +88,8 @@ pub(super) async fn check(
             let what = if options.deep { "verifying chunks" } else { "chunks" };
             watch(FsckProgress { what: what.into(), done: walk.report.chunks, bytes: walk.report.bytes });
 
-            after = named.last().map(|named| named.chunk).or(after);
-            if end {
+            after = next;
+            if after.is_none() {
                 break;
             }
         }

@@ -130,16 +130,23 @@ impl Rpc {
         }
     }
 
-    /// A page of a space's referenced chunks, starting after `after`, and whether it is the last page.
+    /// A page of a space's referenced chunks, starting after `after`, and the cursor of the next page if there is one.
     pub(super) async fn named(
         &self,
         group: GroupId,
         space: SpaceId,
         after: Option<ChunkId>,
-    ) -> Result<(Vec<ReferencedChunk>, bool)> {
+    ) -> Result<(Vec<ReferencedChunk>, Option<ChunkId>)> {
         let reply = self.leader(group, |mut client, envelope| {
             let after = after.map(convert::chunk_ref);
-            let request = pb::NamedChunksRequest { envelope, group: group.0, space: space.0, after, limit: PAGE_SIZE };
+            let request = pb::NamedChunksRequest {
+                envelope,
+                group: group.0,
+                space: space.0,
+                after,
+                limit: PAGE_SIZE,
+                accepts_empty: true,
+            };
             async move { client.named_chunks(request).await }
         });
         let reply = reply.await?;
@@ -149,10 +156,16 @@ impl Rpc {
             Ok(ReferencedChunk { chunk, pg: PgId(named.pg), len: named.len })
         });
         let named: Vec<_> = named.collect::<Result<_, Refusal>>()?;
-        if named.is_empty() && !reply.end {
-            return Err(Error::unexpected("a query for referenced chunks"));
+        if reply.end {
+            return Ok((named, None));
         }
-        Ok((named, reply.end))
+
+        // Earlier releases send no cursor.
+        let next = match reply.next {
+            Some(next) => convert::parse_chunk_ref(Some(next))?,
+            None => named.last().ok_or_else(|| Error::unexpected("a query for referenced chunks"))?.chunk,
+        };
+        Ok((named, Some(next)))
     }
 
     /// The current reference state of each chunk, in the order given.

@@ -100,13 +100,22 @@ impl FsckService {
             limit => limit.min(MAX_CHUNKS),
         };
         let group = self.group(request.group)?;
-        let (named, end) = replicated(&group, SpaceId(request.space), after, limit).await?;
-        let chunks = named.into_iter().map(|named| pb::NamedChunk {
+        let space = SpaceId(request.space);
+        let mut page = replicated(&group, space, after, limit).await?;
+        while page.chunks.is_empty() && !page.is_last && !request.accepts_empty {
+            page = replicated(&group, space, page.next, limit).await?;
+        }
+
+        let chunks = page.chunks.into_iter().map(|named| pb::NamedChunk {
             chunk: Some(convert::chunk_ref(named.chunk)),
             pg: named.pg.0,
             len: named.len,
         });
-        Ok(pb::NamedChunksReply { chunks: chunks.collect(), end })
+        Ok(pb::NamedChunksReply {
+            chunks: chunks.collect(),
+            end: page.is_last,
+            next: page.next.map(convert::chunk_ref),
+        })
     }
 
     async fn states(&self, request: pb::ChunkStatesRequest) -> Result<pb::ChunkStatesReply, Refusal> {
@@ -195,28 +204,24 @@ fn parse_chunks(chunks: Vec<pb::ChunkRef>) -> Result<Vec<ChunkId>, Refusal> {
     chunks.into_iter().map(|chunk| convert::parse_chunk_ref(Some(chunk))).collect()
 }
 
-/// The next referenced chunks that have no locator, and whether they are the last. Only the last page is empty.
-async fn replicated(
-    group: &Group,
-    space: SpaceId,
-    mut after: Option<ChunkId>,
-    limit: usize,
-) -> Result<(Vec<ReferencedChunk>, bool), Refusal> {
-    loop {
-        let page = group.read(|view| machine::named_chunks(view, space, after, limit)).await?;
-        let is_last = page.len() < limit;
-        after = page.last().map(|last| last.chunk);
+struct ChunkPage {
+    chunks: Vec<ReferencedChunk>,
+    next: Option<ChunkId>,
+    is_last: bool,
+}
 
-        let mut found = Vec::new();
-        for named in page {
-            if group.read_local(|view| locator::get(view, space, named.chunk))?.is_none() {
-                found.push(named);
-            }
-        }
-        if is_last || !found.is_empty() {
-            return Ok((found, is_last));
+/// Those of the next `limit` referenced chunks that have no locator.
+async fn replicated(group: &Group, space: SpaceId, after: Option<ChunkId>, limit: usize) -> Result<ChunkPage, Refusal> {
+    let all = group.read(|view| machine::named_chunks(view, space, after, limit)).await?;
+    let mut page =
+        ChunkPage { chunks: Vec::new(), next: all.last().map(|last| last.chunk), is_last: all.len() < limit };
+
+    for named in all {
+        if group.read_local(|view| locator::get(view, space, named.chunk))?.is_none() {
+            page.chunks.push(named);
         }
     }
+    Ok(page)
 }
 
 fn standing(view: &dyn View, space: SpaceId, chunk: ChunkId) -> Result<pb::ChunkStanding, ViewError> {

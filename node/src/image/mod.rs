@@ -117,6 +117,12 @@ impl Images {
         }
 
         let sent = image::send(self.copier.peers.node(node)?, Envelope::default(), group, ask.encode());
+        if matches!(ask, ImageAsk::Stage { .. }) {
+            // Its range may remove millions of records. Each of its entries has a timeout, and keep-alives detect a
+            // leader that has gone.
+            return sent.await;
+        }
+
         let late = || Refusal::Unknown { why: format!("node {node} did not answer in time") };
         tokio::time::timeout(CALL_TIMEOUT, sent).await.unwrap_or_else(|_| Err(late()))
     }

@@ -1,9 +1,10 @@
 //! The gRPC service `Storage`.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tonic::{Request, Response, Status};
-use weft_core::ids::{GroupId, SiteId, SpaceId, VolumeId};
+use weft_core::ids::{GroupId, PrincipalId, SiteId, SpaceId, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::mirror::lazy;
 use weft_core::refusal::Refusal;
@@ -17,7 +18,7 @@ use weft_proto::storage::unexpected;
 use weft_proto::{pb, status};
 
 use super::Storage;
-use super::directory::CALL_TIMEOUT;
+use crate::cancel::shield;
 use crate::meta::Group;
 use crate::site::lead::{Act, ClusterLeader};
 use crate::trust::auth;
@@ -85,7 +86,10 @@ impl StorageService {
                 StorageReply::Directory(group.read(Directory::read).await?)
             }
             StorageAsk::Change(command) if id == GroupId::SYSTEM => {
-                self.change(&group, envelope, command).await?;
+                let this = self.clone();
+                let system = group.clone();
+                let by = envelope.cred.principal;
+                shield(async move { this.change(&system, by, command).await }).await?;
                 StorageReply::Directory(group.read_local(Directory::read)?)
             }
             StorageAsk::Locate { space, chunk } => {
@@ -139,7 +143,7 @@ impl StorageService {
         usage.flatten().map(Some).ok_or(Refusal::Busy { retry_after_ms: 100 })
     }
 
-    async fn change(&self, group: &Group, envelope: &Envelope, command: StorageCommand) -> Result<(), Refusal> {
+    async fn change(&self, group: &Group, by: PrincipalId, command: StorageCommand) -> Result<(), Refusal> {
         group.read(|_| Ok(group.cluster_level())).await?.require(FeatureLevel::LOCATORS)?;
         match &command {
             StorageCommand::DeleteTier { tier } => self.require_unused(*tier).await?,
@@ -150,7 +154,7 @@ impl StorageService {
         let act = self.act(&group.read_local(Directory::read)?, &command);
         self.leader.propose(group, SiteCommand::Storage(Box::new(command))).await?;
         if let Some(act) = act {
-            self.leader.note(group, envelope.cred.principal, act).await;
+            self.leader.note(group, by, act).await;
         }
         Ok(())
     }
@@ -158,7 +162,8 @@ impl StorageService {
     async fn require_unused(&self, tier: TierId) -> Result<(), Refusal> {
         let map = self.storage.map.get();
         for group in map.groups.iter().filter(|group| group.id != GroupId::SYSTEM) {
-            let reply = self.storage.ask_leader(group.id, &StorageAsk::Uses { tier }, 5 * CALL_TIMEOUT).await?;
+            // The scan grows with the group's locators. Keep-alives detect a leader that has gone.
+            let reply = self.storage.ask_leader(group.id, &StorageAsk::Uses { tier }, Duration::MAX).await?;
             let StorageReply::Spaces(spaces) = reply else { return Err(unexpected()) };
 
             if let Some(volume) = map.volumes.iter().find(|volume| spaces.contains(&volume.space)) {
