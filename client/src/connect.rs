@@ -5,6 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use tokio::time::{Instant, timeout_at};
 use weft_core::entry::Cred;
 use weft_proto::trust::{Credential, CredentialError};
 
@@ -17,7 +18,9 @@ use crate::options::ConnectOptions;
 
 /// Caps the time to connect: if no node responds, waiting for the full deadline does not help.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a plaintext cluster gets to answer, after TLS has failed.
+const PLAINTEXT_TIMEOUT: Duration = Duration::from_secs(3);
+const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Why connecting failed.
 #[derive(Debug, thiserror::Error)]
@@ -137,12 +140,14 @@ pub struct Connector {
     pub options: ConnectOptions,
     /// `None` connects without TLS, which only works on loopback.
     pub credential: Option<CredentialFile>,
+    /// Whether to wait for nodes that are down or still starting, until the deadline in `options`. Off by default.
+    pub waits_for_nodes: bool,
 }
 
 impl Connector {
     /// Explicit options and credential.
     pub fn new(options: ConnectOptions, credential: Option<CredentialFile>) -> Connector {
-        Connector { options, credential }
+        Connector { options, credential, waits_for_nodes: false }
     }
 
     /// The defaults of the `weft` command. The credential is reloaded when its file is replaced.
@@ -187,14 +192,17 @@ impl Connector {
         Ok(Connector::new(ConnectOptions::new(addrs), credential.map(CredentialFile::reloading)))
     }
 
-    /// Connects. Fails at once if no node is listening, and within 15 seconds if none responds.
+    /// Connects. Without [`Connector::waits_for_nodes`], it fails at once if no node is listening, and within 15 seconds
+    /// if none responds.
     pub async fn connect(self) -> Result<Client, ConnectError> {
-        let Connector { mut options, credential } = self;
+        let Connector { mut options, credential, waits_for_nodes } = self;
         options.addrs = parse_addresses(&options.addrs.join(","))?;
 
+        let limit = if waits_for_nodes { options.deadline } else { options.deadline.min(CONNECT_TIMEOUT) };
+        let end = Instant::now() + limit;
         let addrs = options.addrs.join(", ");
         let reachable = match credential.as_ref().map_or_else(|| Ok(ClientEnv::real()), CredentialFile::parts) {
-            Ok(parts) => match probe_any(&options.addrs, &parts).await {
+            Ok(parts) => match reach(&options.addrs, &parts, limit, waits_for_nodes).await {
                 Ok(()) => Ok(parts),
                 Err(source) => Err(ConnectError::Unreachable { addrs: addrs.clone(), source }),
             },
@@ -207,9 +215,9 @@ impl Connector {
                 // A credential at the default path must not prevent access to a local `weft dev`, which has no TLS.
                 if credential.is_some_and(|file| file.by_default)
                     && options.addrs.iter().all(|addr| is_local(addr))
-                    && probe_any(&options.addrs, &ClientEnv::real()).await.is_ok()
-                    && let Ok(Ok(client)) =
-                        tokio::time::timeout(PROBE_TIMEOUT, Client::connect(options, ClientEnv::real())).await
+                    && probe_any(&options.addrs, &ClientEnv::real(), PLAINTEXT_TIMEOUT).await.is_ok()
+                    && let end = if waits_for_nodes { end } else { Instant::now() + PLAINTEXT_TIMEOUT }
+                    && let Ok(Ok(client)) = timeout_at(end, Client::connect(options, ClientEnv::real())).await
                 {
                     return Ok(client);
                 }
@@ -217,11 +225,10 @@ impl Connector {
             }
         };
 
-        let timeout = options.deadline.min(CONNECT_TIMEOUT);
-        match tokio::time::timeout(timeout, Client::connect(options, parts)).await {
+        match timeout_at(end, Client::connect(options, parts)).await {
             Ok(Ok(client)) => Ok(client),
             Ok(Err(source)) => Err(ConnectError::Rejected { addrs, source }),
-            Err(_) => Err(ConnectError::Unreachable { addrs, source: timed_out(timeout) }),
+            Err(_) => Err(ConnectError::Unreachable { addrs, source: timed_out(limit) }),
         }
     }
 }
@@ -265,21 +272,77 @@ fn timed_out(after: Duration) -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, format!("no response within {} s", after.as_secs()))
 }
 
+/// Probes for up to `limit`: once, or `repeatedly` while nodes may still come up.
+async fn reach(addrs: &[String], parts: &ClientEnv, limit: Duration, repeatedly: bool) -> io::Result<()> {
+    let end = Instant::now() + limit;
+    loop {
+        let left = end.saturating_duration_since(Instant::now());
+        let Err(error) = probe_any(addrs, parts, left.min(CONNECT_TIMEOUT)).await else { return Ok(()) };
+
+        let is_untrusted = error.kind() == io::ErrorKind::PermissionDenied;
+        if !repeatedly || is_untrusted || Instant::now() + 2 * PROBE_INTERVAL >= end {
+            return Err(if error.kind() == io::ErrorKind::TimedOut { timed_out(limit) } else { error });
+        }
+        tokio::time::sleep(PROBE_INTERVAL).await;
+    }
+}
+
 /// Succeeds if any address accepts a connection, including the TLS handshake if there is one.
-async fn probe_any(addrs: &[String], parts: &ClientEnv) -> io::Result<()> {
+async fn probe_any(addrs: &[String], parts: &ClientEnv, limit: Duration) -> io::Result<()> {
     let probe = |addr: &String| {
         let addr = addr.clone();
         let dial = parts.dial.clone();
-        Box::pin(async move {
-            tokio::time::timeout(PROBE_TIMEOUT, dial.dial(&addr)).await.map_err(|_| timed_out(PROBE_TIMEOUT))?.map(drop)
-        })
+        Box::pin(
+            async move { tokio::time::timeout(limit, dial.dial(&addr)).await.map_err(|_| timed_out(limit))?.map(drop) },
+        )
     };
     futures::future::select_ok(addrs.iter().map(probe)).await.map(drop)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
+    use crate::env::{Dial, Link};
+
+    /// A node that refuses connections at first, and then accepts them but answers only once it has started.
+    struct Starting {
+        listens: Instant,
+        answers: Instant,
+    }
+
+    #[async_trait::async_trait]
+    impl Dial for Starting {
+        async fn dial(&self, _: &str) -> io::Result<Link> {
+            if Instant::now() < self.listens {
+                return Err(io::ErrorKind::ConnectionRefused.into());
+            }
+            tokio::time::sleep_until(self.answers).await;
+            Ok(Link::new(tokio::io::duplex(1).0))
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_starting_node_is_awaited_until_the_limit() {
+        use io::ErrorKind::{ConnectionRefused, TimedOut};
+        let seconds = Duration::from_secs;
+
+        for (listens, answers, repeatedly, expected, took) in [
+            (2, 20, true, Ok(()), 20),
+            (2, 40, true, Err(TimedOut), 25),
+            (40, 40, true, Err(ConnectionRefused), 24),
+            (2, 2, false, Err(ConnectionRefused), 0),
+            (0, 5, false, Ok(()), 5),
+        ] {
+            let began = Instant::now();
+            let node = Starting { listens: began + seconds(listens), answers: began + seconds(answers) };
+            let parts = ClientEnv { dial: Arc::new(node), ..ClientEnv::real() };
+
+            let reached = reach(&["node:7400".into()], &parts, seconds(25), repeatedly).await;
+            assert_eq!((reached.map_err(|error| error.kind()), began.elapsed().as_secs()), (expected, took));
+        }
+    }
 
     #[test]
     fn address_lists_are_accepted_as_people_type_them() {

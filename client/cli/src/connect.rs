@@ -14,7 +14,10 @@ use weft_kafka::Feed;
 
 use crate::args::ConnectArgs;
 use crate::failure::{Doing, Failure};
-use crate::{output, system};
+use crate::{human, output, system};
+
+/// How long a command waits for nodes before it says so.
+const QUIET_WAIT: Duration = Duration::from_secs(3);
 
 /// Takes what the command line leaves open from the context that applies, if one does.
 pub(crate) fn apply_context(args: &mut ConnectArgs) -> Result<(), Failure> {
@@ -67,7 +70,7 @@ pub(crate) async fn connect(args: &ConnectArgs) -> Result<Client, Failure> {
     // A sign-in is short enough for a command to outlast it.
     let credential_file = credential(args)?.map(|file| if file.is_from_sign_in() { file.reloading() } else { file });
     credential_file.iter().for_each(warn_if_expiring);
-    connect_with(options(args), credential_file.as_ref()).await
+    connect_by(connector(args, options(args), credential_file)).await
 }
 
 /// As [`connect`], for the commands that work by path, as this process's user.
@@ -84,12 +87,12 @@ pub(crate) async fn connect_lasting(args: &ConnectArgs) -> Result<Fs, Failure> {
     let mut options = options(args);
     options.read_cache_bytes = 16 << 20;
     options.readahead_bytes = 2 << 20;
-    Ok(Fs::new(connect_with(options, credential_file.as_ref()).await?, process_cred()))
+    Ok(Fs::new(connect_by(connector(args, options, credential_file)).await?, process_cred()))
 }
 
 /// Opens or creates a topic, for a command that writes to it for long.
 pub(crate) async fn open_feed(args: &ConnectArgs, streams: &str, topic: &str) -> Result<Feed, Failure> {
-    let connector = Connector::new(options(args), credential(args)?.map(CredentialFile::reloading));
+    let connector = connector(args, options(args), credential(args)?.map(CredentialFile::reloading));
     Feed::open(connector, process_cred(), streams, topic).await.doing(format!("write to topic {topic}"))
 }
 
@@ -100,13 +103,42 @@ pub(crate) fn options(args: &ConnectArgs) -> ConnectOptions {
     options
 }
 
+/// A connector that waits for nodes if the command line gives a timeout.
+pub(crate) fn connector(args: &ConnectArgs, options: ConnectOptions, credential: Option<CredentialFile>) -> Connector {
+    let mut connector = Connector::new(options, credential);
+    connector.waits_for_nodes = args.given_timeout().is_some();
+    connector
+}
+
 /// Connects with these options and credential. Fails immediately if no node is listening.
 pub(crate) async fn connect_with(
     options: ConnectOptions,
     credential_file: Option<&CredentialFile>,
 ) -> Result<Client, Failure> {
+    connect_by(Connector::new(options, credential_file.cloned())).await
+}
+
+/// Connects, and says so if that takes long.
+pub(crate) async fn connect_by(connector: Connector) -> Result<Client, Failure> {
     const NO_CLUSTER: &str = "start a cluster with `weft dev`, or name your nodes with --connect HOST:PORT,.., WEFT_CONNECT or `weft context`";
-    Connector::new(options, credential_file.cloned()).connect().await.map_err(|error| {
+    let credential_file = connector.credential.as_ref();
+
+    let mut connecting = std::pin::pin!(connector.clone().connect());
+    let connected = match tokio::time::timeout(QUIET_WAIT, &mut connecting).await {
+        Ok(connected) => connected,
+        Err(_) => {
+            if connector.waits_for_nodes && connector.options.deadline > QUIET_WAIT {
+                let limit = human::millis(connector.options.deadline.as_secs() * 1000);
+                output::note(format!(
+                    "waiting up to {limit} for the cluster at {}",
+                    connector.options.addrs.join(", ")
+                ));
+            }
+            connecting.await
+        }
+    };
+
+    connected.map_err(|error| {
         if credential_file.is_some_and(|file| file.is_from_sign_in() && file.credential().until <= system::now_s()) {
             return Failure::new("your sign-in has ended").hint("sign in again: weft login");
         }

@@ -119,7 +119,7 @@ pub(crate) async fn init(settings: &Settings, name: &str, groups: u32, replicati
 
 /// Initialises a data directory as a new node of a running cluster.
 pub(crate) async fn join(settings: &Settings, peer: &str, token: Option<&str>) -> Result<Identity, Failure> {
-    join_or_reinstate(settings, peer, token, false).await
+    join_or_reinstate(settings, peer, token, false, None).await
 }
 
 /// With `reinstate`, the directory is that of a replaced node.
@@ -128,6 +128,7 @@ pub(crate) async fn join_or_reinstate(
     peer: &str,
     token: Option<&str>,
     reinstate: bool,
+    limit: Option<Duration>,
 ) -> Result<Identity, Failure> {
     let token = match token {
         Some(text) => Some(text.parse::<JoinToken>().map_err(|error| Failure::usage(error.to_string()))?),
@@ -144,9 +145,10 @@ pub(crate) async fn join_or_reinstate(
         parts.dial = Arc::new(Loopback);
     }
 
+    let limit = limit.unwrap_or(setup::JOIN_TIMEOUT);
     let joined = match reinstate {
-        true => setup::reinstate(settings, peer, token.as_ref(), &parts).await,
-        false => setup::join_with(settings, peer, token.as_ref(), &parts).await,
+        true => setup::reinstate_within(settings, peer, token.as_ref(), &parts, limit).await,
+        false => setup::join_within(settings, peer, token.as_ref(), &parts, limit).await,
     };
     joined.map_err(|error| {
         let failure = Failure::new(format!("join a cluster with data directory {}: {error}", settings.data.display()));

@@ -45,7 +45,9 @@ impl Connection {
         let process = Process::current(py)?;
         let fs = process.run(py, None, async || {
             let mut connector = Connector::from_context_or_env(context, nodes, credential.as_deref())?;
-            connector.options.deadline = Duration::from_secs_f64(timeout);
+            let timeout = Duration::from_secs_f64(timeout);
+            connector.waits_for_nodes = timeout != connector.options.deadline;
+            connector.options.deadline = timeout;
             Ok(Fs::new(connector.connect().await?, process_cred()))
         })?;
 

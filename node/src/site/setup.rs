@@ -29,8 +29,8 @@ use crate::trust::{KeyStore, key_store};
 
 /// Maximum number of metadata groups for volumes.
 pub const MAX_GROUPS: u32 = 64;
-/// How long a join is retried.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a join is retried by default.
+pub const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// An error in creating or joining a cluster.
@@ -171,8 +171,22 @@ pub async fn join_with(
     token: Option<&JoinToken>,
     env: &NodeEnv,
 ) -> Result<Identity, SetupError> {
+    join_within(settings, peer, token, env, JOIN_TIMEOUT).await
+}
+
+/// Like [`join_with`], retrying for up to `limit`.
+///
+/// # Errors
+/// As [`join_with`].
+pub async fn join_within(
+    settings: &Settings,
+    peer: &str,
+    token: Option<&JoinToken>,
+    env: &NodeEnv,
+    limit: Duration,
+) -> Result<Identity, SetupError> {
     DataDir(&*env.disk).must_be_fresh().await?;
-    join_as(settings, peer, token, env, None).await
+    join_as(settings, peer, token, env, None, limit).await
 }
 
 /// Gives a data directory that was replaced its node's place back, and with it the chunks that only it has. The
@@ -186,8 +200,22 @@ pub async fn reinstate(
     token: Option<&JoinToken>,
     env: &NodeEnv,
 ) -> Result<Identity, SetupError> {
+    reinstate_within(settings, peer, token, env, JOIN_TIMEOUT).await
+}
+
+/// Like [`reinstate`], retrying for up to `limit`.
+///
+/// # Errors
+/// As [`reinstate`].
+pub async fn reinstate_within(
+    settings: &Settings,
+    peer: &str,
+    token: Option<&JoinToken>,
+    env: &NodeEnv,
+    limit: Duration,
+) -> Result<Identity, SetupError> {
     let former = DataDir(&*env.disk).identity().await?.ok_or(DataDirError::Fresh)?;
-    join_as(settings, peer, token, env, Some(former)).await
+    join_as(settings, peer, token, env, Some(former), limit).await
 }
 
 async fn join_as(
@@ -196,7 +224,9 @@ async fn join_as(
     token: Option<&JoinToken>,
     env: &NodeEnv,
     former: Option<Identity>,
+    limit: Duration,
 ) -> Result<Identity, SetupError> {
+    let end = Instant::now() + limit;
     let addr = settings.advertised(&settings.listen);
     if addr.ends_with(":0") {
         return Err(SetupError::Invalid(format!(
@@ -218,7 +248,7 @@ async fn join_as(
                 .map_err(|why| SetupError::Invalid(format!("cannot set up TLS for joining: {why}")))?;
             let dial = SecureDial::new(env.dial.clone(), trust);
             // Dial once directly, because gRPC hides the reason for a failed certificate verification.
-            match tokio::time::timeout(ATTEMPT_TIMEOUT, dial.dial(peer)).await {
+            match tokio::time::timeout_at(end, dial.dial(peer)).await {
                 Err(_) => return Err(refused(Refusal::Unknown { why: "the connection timed out".into() })),
                 Ok(Err(error)) if error.kind() == std::io::ErrorKind::PermissionDenied => {
                     return Err(refused(Refusal::NotTrusted { why: error.to_string() }));
@@ -252,10 +282,9 @@ async fn join_as(
         }
     };
 
-    let end = Instant::now() + JOIN_TIMEOUT;
     let reply = loop {
         // Retries are idempotent: the same incarnation gets the same node id.
-        let answer = tokio::time::timeout(ATTEMPT_TIMEOUT, ask(question.clone())).await;
+        let answer = tokio::time::timeout(ATTEMPT_TIMEOUT.min(limit), ask(question.clone())).await;
         let refusal = match answer {
             Ok(Ok(reply)) => break reply.into_inner(),
             Ok(Err(status)) => status::from_status(&status),
@@ -266,7 +295,7 @@ async fn join_as(
             refusal,
             Refusal::Busy { .. } | Refusal::Unknown { .. } | Refusal::NotLeader { .. } | Refusal::NotServed { .. }
         );
-        if !passing || Instant::now() + ATTEMPT_TIMEOUT / 4 >= end {
+        if !passing || Instant::now() >= end {
             return Err(refused(refusal));
         }
         tokio::time::sleep(Duration::from_millis(300)).await;

@@ -26,6 +26,7 @@ mod watch;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::builder::{BoolishValueParser, TypedValueParser, ValueParser};
 use clap::parser::ValueSource;
@@ -97,7 +98,7 @@ pub(crate) struct ConnectArgs {
     #[arg(long, global = true, env = "WEFT_CONNECT", value_name = "HOST:PORT,..", value_delimiter = ',')]
     #[arg(default_value = "127.0.0.1:7400", help_heading = "Connection", value_parser = ValueParser::new(values::listed_address))]
     pub(crate) connect: Vec<String>,
-    /// How long to retry a request: seconds, or a duration such as 5min
+    /// How long to retry a request: seconds, or a duration such as 5min. If given, also how long to wait for nodes that are down or starting
     #[arg(long, global = true, value_name = "SECONDS", default_value_t = 60, help_heading = "Connection")]
     #[arg(value_parser = values::seconds(1..=86_400).map(u64::from))]
     pub(crate) timeout: u64,
@@ -117,6 +118,14 @@ pub(crate) struct ConnectArgs {
 pub(crate) struct Typed {
     pub(crate) connect: bool,
     pub(crate) credential: bool,
+    pub(crate) timeout: bool,
+}
+
+impl ConnectArgs {
+    /// The timeout, unless it is the default.
+    pub(crate) fn given_timeout(&self) -> Option<Duration> {
+        self.typed.timeout.then(|| Duration::from_secs(self.timeout))
+    }
 }
 
 /// A group of commands that all have `--json`.
@@ -154,7 +163,8 @@ impl Cli {
         let mut cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
 
         let typed = |option| matches.value_source(option) == Some(ValueSource::CommandLine);
-        cli.connect.typed = Typed { connect: typed("connect"), credential: typed("credential") };
+        cli.connect.typed =
+            Typed { connect: typed("connect"), credential: typed("credential"), timeout: typed("timeout") };
 
         let mut lists = vec![("--connect", &mut cli.connect.connect)];
         match &mut cli.command {

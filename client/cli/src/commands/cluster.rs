@@ -19,7 +19,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: ClusterCommand, json: bool) -
         ClusterCommand::Init { config, name, groups, replication, plain } => {
             init(to, config, name, groups, replication, plain, json).await
         }
-        ClusterCommand::Join { config, peer, token, reinstate } => join(config, peer, token, reinstate, json).await,
+        ClusterCommand::Join { config, peer, token, reinstate } => join(to, config, peer, token, reinstate, json).await,
         ClusterCommand::AcceptLoss(args) => recover::accept_loss(args, json).await,
         ClusterCommand::AcceptChunkLoss { lost, dry_run, yes } => {
             recover::accept_chunk_loss(to, &lost, dry_run, yes, json).await
@@ -94,6 +94,7 @@ async fn init(
 
 /// Joins a running cluster.
 async fn join(
+    to: &ConnectArgs,
     config: PathBuf,
     peer: String,
     token: Option<String>,
@@ -111,7 +112,7 @@ async fn join(
     };
     let token = token.as_ref().map(|token| token.as_str());
 
-    let identity = local_node::join_or_reinstate(&settings, &peer, token, reinstate).await?;
+    let identity = local_node::join_or_reinstate(&settings, &peer, token, reinstate, to.given_timeout()).await?;
     let site = &identity.site_name;
     let node = identity.node;
 

@@ -53,7 +53,8 @@ pub(crate) async fn run(to: &ConnectArgs, args: GatewayArgs) -> Result<(), Failu
         return output::bytes(args::config_template().as_bytes());
     }
 
-    let gateway = until_interrupted(Gateway::start(connect::options(to), connect::credential(to)?, args)).await?;
+    let connector = connect::connector(to, connect::options(to), connect::credential(to)?);
+    let gateway = until_interrupted(Gateway::start(connector, args)).await?;
     let mut interrupts = Interrupts::take()?;
 
     gateway.s3.iter().try_for_each(|s3| output::line(format!("serving S3 at {}", s3.address)))?;
@@ -65,11 +66,8 @@ pub(crate) async fn run(to: &ConnectArgs, args: GatewayArgs) -> Result<(), Failu
 }
 
 impl Gateway {
-    pub(crate) async fn start(
-        connect: ConnectOptions,
-        credential: Option<CredentialFile>,
-        args: GatewayArgs,
-    ) -> Result<Gateway, Failure> {
+    pub(crate) async fn start(mut connector: Connector, args: GatewayArgs) -> Result<Gateway, Failure> {
+        let connect = connector.options.clone();
         let tls = certificate(&args.tls)?;
         let provider = sso::provider(&args.oidc)?;
 
@@ -97,8 +95,9 @@ impl Gateway {
         options.console_port = port(&ui);
 
         let ui = ui.map(|listener| start_ui(listener, &args, tls.clone(), connect.clone())).transpose()?;
-        let connector = Connector::new(weft_s3::client_options(connect), credential.map(CredentialFile::reloading));
-        let fs = Fs::new(connect_with(connector.options.clone(), connector.credential.as_ref()).await?, process_cred());
+        connector.options = weft_s3::client_options(connect);
+        connector.credential = connector.credential.map(CredentialFile::reloading);
+        let fs = Fs::new(connect::connect_by(connector.clone()).await?, process_cred());
         if let Some(provider) = &platform.provider {
             sso::check(provider, fs.client()).await?;
         }

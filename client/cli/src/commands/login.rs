@@ -6,7 +6,7 @@ use weft_client::{Context, Contexts, Selection, Timestamp};
 use weft_oidc::login::{Admission, Gateway};
 
 use crate::args::{ConnectArgs, LoginArgs};
-use crate::connect::{self, connect_with};
+use crate::connect;
 use crate::failure::{Doing, Failure};
 use crate::logins::Login;
 use crate::{human, output};
@@ -143,7 +143,7 @@ async fn check_reachable(to: &ConnectArgs, context: &Context) -> Result<(), Fail
     let mut options = connect::options(to);
     options.addrs.clone_from(&context.connect);
 
-    match connect_with(options, credential.as_ref()).await {
+    match connect::connect_by(connect::connector(to, options, credential)).await {
         Ok(client) => connect::close(&client).await,
         Err(failure) => Err(failure.hint("you are signed in, but this machine must also reach the cluster's nodes")),
     }

@@ -11,7 +11,7 @@ use weft_client::{Client, CredentialFile, Kind, LeaseStats, Volume};
 use weft_fuse::{MountOptions, MountSource, Mounted};
 
 use crate::args::{ConnectArgs, Durability, MountArgs};
-use crate::connect::{close, connect_with, credential, options as connect_options};
+use crate::connect::{close, connect_by, connector, credential, options as connect_options};
 use crate::failure::{Doing, Failure};
 use crate::interrupt::Interrupts;
 use crate::{output, system};
@@ -51,7 +51,7 @@ async fn in_foreground(to: &ConnectArgs, args: &MountArgs, notify_parent: bool) 
         connecting.read_leases = true;
         connecting.read_near = true;
         connecting.flush_after = FLUSH_AFTER;
-        let client = connect_with(connecting, credential(to)?.map(CredentialFile::reloading).as_ref()).await?;
+        let client = connect_by(connector(to, connecting, credential(to)?.map(CredentialFile::reloading))).await?;
         if let Some(dir) = &args.cache_dir {
             use_cache(&client, dir, args).await?;
         }

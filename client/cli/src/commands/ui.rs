@@ -5,7 +5,7 @@ use weft_client::{CredentialFile, process_cred};
 use weft_console::{Options, Platform, SignIn};
 
 use crate::args::{ConnectArgs, UiArgs};
-use crate::connect::{self, connect_with};
+use crate::connect;
 use crate::failure::{Doing, Failure};
 use crate::interrupt::{Interrupts, until_interrupted};
 use crate::output;
@@ -24,7 +24,11 @@ pub(crate) async fn run(to: &ConnectArgs, UiArgs { listen, streams, roots }: UiA
     let listener = listener.map_err(|failure| failure.hint("`--listen :0` picks a free port"))?;
 
     let credential = connect::credential(to)?.map(CredentialFile::reloading);
-    let fs = Fs::new(until_interrupted(connect_with(connect::options(to), credential.as_ref())).await?, process_cred());
+    let fs = Fs::new(
+        until_interrupted(connect::connect_by(connect::connector(to, connect::options(to), credential.clone())))
+            .await?,
+        process_cred(),
+    );
 
     let token = weft_console::new_token();
     let mut interrupts = Interrupts::take()?;

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use weft_client::Connector;
+
 use super::cluster::DevCluster;
 use crate::args::{DEFAULT_STREAMS, GatewayArgs};
 use crate::commands::gateway::{Gateway, Service};
@@ -29,7 +31,7 @@ pub(super) async fn start(site: &DevCluster) -> Result<(Gateway, String), Failur
         upload_expiry: Duration::from_secs(7 * 86_400),
         ..GatewayArgs::default()
     };
-    let gateway = Gateway::start(site.connect_options(), site.credential()?, args).await?;
+    let gateway = Gateway::start(Connector::new(site.connect_options(), site.credential()?), args).await?;
 
     // A restart prints the same key.
     let client = gateway.fs.client();

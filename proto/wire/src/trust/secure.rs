@@ -59,10 +59,11 @@ impl SecureDial {
         let state = self.trust.state();
         let server = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
         let untrusted = |why: VerifyError| io::Error::new(io::ErrorKind::PermissionDenied, why);
-        let stream = TlsConnector::from(state.client.clone())
-            .connect(server, link)
-            .await
-            .map_err(|error| untrusted(describe_client_error(&error)))?;
+        let stream = TlsConnector::from(state.client.clone()).connect(server, link).await;
+        let stream = stream.map_err(|error| match describe_client_error(&error) {
+            Some(why) => untrusted(why),
+            None => io::Error::new(error.kind(), "the peer closed the connection during the TLS handshake"),
+        })?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let name = self.trust.verify_chain(&state, chain).map_err(untrusted)?;
         match (&name, expected_peer) {
@@ -120,12 +121,14 @@ impl Dial for SecureDial {
     }
 }
 
-/// Describes a failed handshake from the client's side.
-fn describe_client_error(error: &io::Error) -> VerifyError {
-    if error.kind() == io::ErrorKind::UnexpectedEof {
-        return VerifyError::Handshake("the peer closed the connection during the TLS handshake".into());
+/// Describes a failed handshake from the client's side. `None` if the connection broke, as when a node stops: that says
+/// nothing about trust.
+fn describe_client_error(error: &io::Error) -> Option<VerifyError> {
+    use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
+    if matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof) {
+        return None;
     }
-    match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
+    Some(match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
         Some(rustls::Error::General(why)) => VerifyError::Answers(why.clone()),
         Some(rustls::Error::InvalidMessage(_)) => {
             VerifyError::Answers("the peer does not use TLS: is it a plaintext cluster (weft dev)?".into())
@@ -137,7 +140,7 @@ fn describe_client_error(error: &io::Error) -> VerifyError {
             VerifyError::Handshake(format!("the peer refused the TLS handshake: {alert:?}"))
         }
         _ => VerifyError::Handshake(error.to_string()),
-    }
+    })
 }
 
 /// An observer of rejected connections.
