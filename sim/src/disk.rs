@@ -30,6 +30,8 @@ const SECTOR: usize = 512;
 const TOTAL: u64 = 1 << 40;
 /// How often a frozen disk polls whether it may resume.
 const FROZEN_POLL: Duration = Duration::from_millis(5);
+/// A flush of a busy hard disk, or of a throttled network disk.
+const SLOW_FLUSH: Duration = Duration::from_millis(60);
 
 type Page = Box<[u8; PAGE]>;
 
@@ -294,6 +296,8 @@ struct State {
     files: BTreeMap<PathBuf, Arc<Mutex<File>>>,
     rng: SmallRng,
     behaviour: Behaviour,
+    /// Unlike a fault in `behaviour`, this never heals.
+    is_slow: bool,
     hurt: DiskFaults,
 }
 
@@ -309,7 +313,20 @@ impl SimDisk {
     /// An empty disk.
     pub fn new(seed: u64, behaviour: Behaviour) -> SimDisk {
         let rng = SmallRng::seed_from_u64(seed);
-        SimDisk(Arc::new(Mutex::new(State { files: BTreeMap::new(), rng, behaviour, hurt: DiskFaults::default() })))
+        let state = State { files: BTreeMap::new(), rng, behaviour, is_slow: false, hurt: DiskFaults::default() };
+        SimDisk(Arc::new(Mutex::new(state)))
+    }
+
+    /// Makes every flush 60 ms longer for good, including those of directories and record stores.
+    pub fn stay_slow(&self) {
+        locked(&self.0).is_slow = true;
+    }
+
+    /// Waits for flushes whose time is negligible unless the disk stays slow.
+    pub(crate) async fn slow_flushes(&self, count: u32) {
+        if locked(&self.0).is_slow {
+            tokio::time::sleep(SLOW_FLUSH * count).await;
+        }
     }
 
     /// Simulates a power loss. Call while the node is down.
@@ -413,8 +430,9 @@ impl SimDisk {
     }
 
     fn flushes(&self) -> RangeInclusive<Duration> {
-        let behaviour = self.behaviour();
-        behaviour.flush_min..=behaviour.flush_max
+        let State { behaviour, is_slow, .. } = *locked(&self.0);
+        let extra = if is_slow { SLOW_FLUSH } else { Duration::ZERO };
+        behaviour.flush_min + extra..=behaviour.flush_max + extra
     }
 
     fn works(&self) -> io::Result<()> {
@@ -445,6 +463,9 @@ fn missing(path: &Path) -> io::Error {
 #[async_trait::async_trait]
 impl Disk for SimDisk {
     async fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
+        if !locked(&self.0).files.contains_key(path) && mode.makes().is_some() {
+            self.slow_flushes(2).await;
+        }
         self.turn(AT_ONCE).await?;
         let known = locked(&self.0).files.get(path).cloned();
         let file = match (known, mode) {
@@ -484,6 +505,7 @@ impl Disk for SimDisk {
     }
 
     async fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.slow_flushes(1).await;
         self.turn(AT_ONCE).await?;
         let mut state = locked(&self.0);
         let file = state.files.remove(from).ok_or_else(|| missing(from))?;
@@ -492,6 +514,7 @@ impl Disk for SimDisk {
     }
 
     async fn remove(&self, path: &Path) -> io::Result<()> {
+        self.slow_flushes(1).await;
         self.turn(AT_ONCE).await?;
         locked(&self.0).files.remove(path).map(drop).ok_or_else(|| missing(path))
     }
@@ -506,6 +529,7 @@ impl Disk for SimDisk {
     }
 
     async fn write_small(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
+        self.slow_flushes(1).await;
         self.turn(self.flushes()).await?;
         self.check_space()?;
         let mut file = File { len: bytes.len() as u64, ..File::default() };

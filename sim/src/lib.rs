@@ -12,6 +12,7 @@ pub mod invariants;
 pub mod nemesis;
 pub mod net;
 pub mod operator;
+mod records;
 pub mod run;
 pub mod scale;
 pub mod site;

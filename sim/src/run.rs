@@ -46,6 +46,16 @@ impl Plan {
         let is_open = self.faults && self.kinds.is_empty() && self.sites.is_none() && !self.lying_disks;
         self.drill.or(Drill::of_seed(self.seed).filter(|_| is_open))
     }
+
+    /// The nodes whose disks are slow for the whole run: one or all, in one seed of eight.
+    pub(crate) fn slow_disks(&self, nodes: usize) -> std::ops::Range<usize> {
+        let is_allowed = self.faults && (self.kinds.is_empty() || self.kinds.contains(&Kind::SlowDisk));
+        match self.seed % 16 {
+            6 if is_allowed => nodes - 1..nodes,
+            14 if is_allowed => 0..nodes,
+            _ => 0..0,
+        }
+    }
 }
 
 /// Defines a struct of counters that can be summed, printed and parsed.
@@ -127,6 +137,8 @@ counters! {
         slow_links,
         /// Connection ends reset.
         resets,
+        /// Disks that were slow for the whole run.
+        slow_disks,
         /// Disks made temporarily slow, full or failing.
         sick_disks,
         /// Calls that failed with EIO.

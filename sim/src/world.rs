@@ -24,6 +24,7 @@ use crate::invariants::{liveness, mirrors};
 use crate::nemesis::Nemesis;
 use crate::nemesis::cross_site::CrossSiteNemesis;
 use crate::net::{DatagramFaults, SimDatagrams, SimNet};
+use crate::records::SimRecords;
 use crate::run::{Faults, Plan, Violation};
 use crate::site::{self, Site};
 use crate::state::Order;
@@ -92,7 +93,7 @@ pub(crate) fn node_parts(state: &NodeState, datagrams: SimDatagrams) -> NodeEnv 
         dial: Arc::new(net()),
         listen: Arc::new(net()),
         datagrams: Arc::new(datagrams),
-        records: Arc::new(state.records.clone()),
+        records: Arc::new(SimRecords { memory: state.records.clone(), disk: state.disk.clone() }),
         indexes: Arc::new(state.indexes.clone()),
     }
 }
@@ -279,6 +280,8 @@ pub fn run(plan: &Plan) -> (Faults, Result<(), Violation>) {
             NodeState::new(SimDisk::new(rng.random(), behaviour))
         })
         .collect();
+    let slow = plan.slow_disks(nodes.len());
+    nodes[slow.clone()].iter().for_each(|node| node.disk.stay_slow());
     for (node, state) in nodes.iter().enumerate() {
         let site = site.clone();
         let state = state.clone();
@@ -323,6 +326,7 @@ pub fn run(plan: &Plan) -> (Faults, Result<(), Violation>) {
     let memory = shared.borrow();
     let mut faults = memory.faults;
     faults.secured += u64::from(site.secure);
+    faults.slow_disks += slow.len() as u64;
     nemesis.count(&mut faults);
     between.count(&mut faults);
     (faults, memory.broken.clone().map_or(Ok(()), Err))

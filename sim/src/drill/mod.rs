@@ -9,6 +9,7 @@ mod ledger;
 mod machines;
 mod quorum;
 mod restore;
+mod slow;
 mod tier;
 
 use std::cell::RefCell;
@@ -48,6 +49,8 @@ pub enum Drill {
     Tier,
     /// A lazy mirror follows promotions, while nodes crash and the link to its source fails.
     LazyMirror,
+    /// A node joins, one catches up, all restart and one is drained, while every flush takes 60 ms.
+    SlowDisks,
 }
 
 impl Drill {
@@ -60,6 +63,7 @@ impl Drill {
             Drill::LoseHost,
             Drill::Tier,
             Drill::LazyMirror,
+            Drill::SlowDisks,
         ];
         (seed % 4 == 3).then(|| all[(seed / 4) as usize % all.len()])
     }
@@ -70,6 +74,7 @@ impl Drill {
             Drill::RevertCluster | Drill::Tier | Drill::LazyMirror => rng.random_range(3..=4),
             Drill::LoseQuorum => rng.random_range(3..=7),
             Drill::LoseHost => rng.random_range(4..=6),
+            Drill::SlowDisks => 4,
         };
         let site = Site {
             meta: nodes,
@@ -85,6 +90,8 @@ impl Drill {
             Drill::LoseHost => hosts::share_hosts(site, rng),
             // The scrub of the tier is part of what is tested.
             Drill::Tier => Site { heals: true, ..site },
+            // The node that was down then catches up, and is not replaced.
+            Drill::SlowDisks => Site { repair_after_s: 600, ..site },
             _ => site,
         }
     }
@@ -118,6 +125,9 @@ pub fn run(plan: &Plan, drill: Drill) -> (Faults, Result<(), Violation>) {
         .build();
     store::begin(plan.seed);
     let machines = Rc::new(Machines::new(&mut sim, site, drill == Drill::LazyMirror, &mut rng));
+    if drill == Drill::SlowDisks {
+        machines.states.iter().for_each(|state| state.disk.stay_slow());
+    }
 
     let outcome = Rc::new(RefCell::new((Faults::default(), Ok(()))));
     let reported = outcome.clone();
@@ -149,6 +159,7 @@ impl Operator {
             Drill::LoseHost => hosts::lose_host(self).await?,
             Drill::Tier => Box::pin(tier::move_data(self)).await?,
             Drill::LazyMirror => Box::pin(lazy::follow_promotions(self)).await?,
+            Drill::SlowDisks => Box::pin(slow::maintain(self)).await?,
         }
 
         self.wait_healthy().await?;
