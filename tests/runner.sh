@@ -13,7 +13,7 @@ tier=${WEFT_TEST_TIER-} shared_queue=${WEFT_TEST_QUEUE-}
 unset WEFT_TEST_TIER WEFT_TEST_QUEUE
 
 if [[ $binary == */debug/deps/* ]]; then
-    limit=${WEFT_TEST_TIMEOUT_S:-360} queue_flags=(--in-memory "--test-threads=${RUST_TEST_THREADS:-1}")
+    limit=${WEFT_TEST_TIMEOUT_S:-900} queue_flags=(--in-memory "--test-threads=${RUST_TEST_THREADS:-1}")
 else
     limit=${WEFT_TEST_TIMEOUT_S:-7200} queue_flags=()
 fi

@@ -1,20 +1,14 @@
-//! The invariant checks can fail: they find each seeded bug.
+//! Seeded bugs: the invariant checks find them, and a release build has none. `.ci/long prove` tries them all.
 
-use std::process::Command;
-
-fn prove(args: &[&str]) {
-    let output = Command::new(env!("CARGO_BIN_EXE_weft-sim")).arg("prove").args(args).output().expect("run weft-sim");
-    let text = [&output.stdout[..], &output.stderr[..]].concat();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&text));
-}
+use crate::common::weft_sim;
 
 #[test]
-fn one_seeded_bug_is_found() {
-    prove(&["--variant", "deletion-feigned"]);
-}
-
-#[test]
-#[ignore = "long tier: minutes of CPU time"]
-fn every_seeded_bug_is_found() {
-    prove(&[]);
+fn a_seeded_bug_is_found_unless_this_is_a_release_build() {
+    if cfg!(debug_assertions) {
+        let (passed, said) = weft_sim(&["prove", "--variant", "deletion-feigned"]);
+        assert!(passed, "{said}");
+    } else {
+        let (passed, said) = weft_sim(&["replay", "1", "--bug", "deletion-feigned"]);
+        assert!(!passed && said.contains("a release build has no seeded bugs"), "{said}");
+    }
 }

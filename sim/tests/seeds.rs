@@ -1,12 +1,10 @@
 //! Whole clusters under faults: a few seeds in the quick tier, and many in the long one.
 
-mod common;
-
-use common::{first_seed, weft_sim};
+use crate::common::{first_seed, weft_sim};
 
 /// Counters that must be nonzero after a hundred seeds, or the seeds prove nothing. Omits events that need a rare
 /// coincidence.
-const FIRED: [&str; 42] = [
+const FIRED: [&str; 43] = [
     "crashes",
     "start_crashes",
     "kills",
@@ -34,6 +32,7 @@ const FIRED: [&str; 42] = [
     "disk_errors",
     "no_room",
     "stalls",
+    "slow_disks",
     "flipped_bits",
     "handed_over",
     "clock_jumps",
@@ -106,6 +105,12 @@ fn tiers_and_lazy_mirrors_keep_the_invariants() {
         let (ok, said) = weft_sim(&["run", "--seeds", "1", "--from", &first_seed(), "--drill", drill]);
         assert!(ok && count(&said, "reads") > 0, "{said}");
     }
+}
+
+#[test]
+fn nodes_with_slow_disks_join_catch_up_restart_and_drain() {
+    let (ok, said) = weft_sim(&["run", "--seeds", "1", "--from", &first_seed(), "--drill", "slow-disks"]);
+    assert!(ok && count(&said, "drains") == 1 && count(&said, "reads") > 0, "{said}");
 }
 
 fn repeats(seed: &str, seconds: &str) {

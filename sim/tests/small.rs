@@ -1,8 +1,8 @@
 //! The state machine simulation: a few fixed seeds, and two minutes of fresh ones.
 
-mod common;
-
 use weft_sim::small::{Tally, one};
+
+use crate::common;
 
 #[test]
 #[ignore = "long tier: a minute of CPU time"]

@@ -2,15 +2,17 @@
 //! mounts. Dropping the cluster kills and unmounts everything, even after a failed test.
 
 use std::fs::File;
-use std::io::{self, Read, Write};
-use std::net::TcpStream;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
+use serde_json::Value;
+
 mod faulty_disk;
 mod files;
+mod node;
 mod process;
 mod relay;
 mod shell;
@@ -18,10 +20,11 @@ mod support;
 
 pub use faulty_disk::FaultyDisk;
 pub use files::{Ballast, evict, flip, resident, resident_own, used};
+pub use node::NodeProcess;
 pub use process::{ends, signal};
 pub use relay::{LinkProfile, Relay};
 pub use shell::{Measured, Shell, guide_code, measure};
-pub use support::{PATIENCE, capture_logs, free_port, until};
+pub use support::{PATIENCE, PATIENT_SETTINGS, capture_logs, free_port, until};
 
 pub mod fuzz;
 pub mod tools;
@@ -29,9 +32,11 @@ pub mod tools;
 /// Whether this is an optimised build, as in the long tier and the benchmarks. Only then may a test assert on timing.
 pub const OPTIMISED: bool = !cfg!(debug_assertions);
 
-/// The `weft` binary next to the running test, rebuilt if it is missing or stale. It is built with the whole workspace,
-/// like the tests, so that its libraries are not compiled again with other features. `WEFT_BINARY` overrides it, for
-/// example with a release.
+/// Longer than the pauses between the rounds in which a cluster spreads its placement groups.
+const BETWEEN_ROUNDS: Duration = Duration::from_secs(2);
+
+/// The `weft` binary next to the running test, rebuilt if it is missing or stale. `WEFT_BINARY` overrides it, for example
+/// with a release.
 pub fn weft() -> &'static Path {
     static BINARY: OnceLock<PathBuf> = OnceLock::new();
     BINARY.get_or_init(|| {
@@ -56,8 +61,8 @@ pub fn weft() -> &'static Path {
                 build.env_remove(name);
             }
         }
-        // Building that test builds the binary.
-        build.args(["test", "--workspace", "--test", "commands", "--no-run", "--quiet", "--locked", "--manifest-path"]);
+        // The workspace's default members have the same features as its tests.
+        build.args(["build", "--quiet", "--locked", "--manifest-path"]);
         build.arg(manifest);
         if OPTIMISED {
             build.arg("--profile").arg(directory.file_name().expect("the profile's directory"));
@@ -114,103 +119,6 @@ pub fn wait_for(what: &str, mut done: impl FnMut() -> bool) {
     while !done() {
         assert!(since.elapsed() < PATIENCE, "waited {PATIENCE:?} for {what}");
         std::thread::sleep(Duration::from_millis(50));
-    }
-}
-
-/// One node: its configuration and its process, if it runs.
-pub struct NodeProcess {
-    /// `host:port` of its gRPC services.
-    pub addr: String,
-    /// `host:port` of its metrics.
-    pub http: String,
-    /// Its directory, with `node.toml`, `data/` and `log`.
-    pub directory: PathBuf,
-    /// The binary for its next start.
-    pub binary: PathBuf,
-    child: Option<Child>,
-}
-
-impl NodeProcess {
-    fn new(directory: PathBuf, binary: &Path) -> NodeProcess {
-        std::fs::create_dir_all(&directory).expect("create the node's directory");
-        let addr = format!("127.0.0.1:{}", free_port());
-        let http = format!("127.0.0.1:{}", free_port());
-        let node = NodeProcess { addr, http, directory, binary: binary.into(), child: None };
-        node.configure("");
-        node
-    }
-
-    /// Writes the configuration, with `more` appended.
-    pub fn configure(&self, more: &str) {
-        let data = self.directory.join("data");
-        let text = format!("data = {data:?}\nlisten = {:?}\nhttp = {:?}\n{more}\n", self.addr, self.http);
-        std::fs::write(self.config(), text).expect("write the configuration");
-    }
-
-    /// Its configuration file.
-    pub fn config(&self) -> PathBuf {
-        self.directory.join("node.toml")
-    }
-
-    /// Its output so far.
-    pub fn log(&self) -> String {
-        std::fs::read_to_string(self.directory.join("log")).unwrap_or_default()
-    }
-
-    /// Starts it.
-    pub fn start(&mut self) {
-        assert!(self.child.is_none(), "the node is already running");
-        let log = File::options().create(true).append(true).open(self.directory.join("log")).expect("open the log");
-        let child = Command::new(&self.binary)
-            .arg("node")
-            .arg("--config")
-            .arg(self.config())
-            .env("WEFT_LOG", "info")
-            .stdin(Stdio::null())
-            .stdout(log.try_clone().expect("duplicate the log descriptor"))
-            .stderr(log)
-            .spawn()
-            .expect("start weft node");
-        self.child = Some(child);
-    }
-
-    /// Starts it, and waits until it accepts connections: a command fails at once if no node does.
-    pub fn start_listening(&mut self) {
-        self.start();
-        wait_for("a node to listen", || std::net::TcpStream::connect(&self.addr).is_ok());
-    }
-
-    /// Its process id, if it was started.
-    pub fn pid(&self) -> Option<u32> {
-        self.child.as_ref().map(Child::id)
-    }
-
-    /// Whether its process is running.
-    pub fn runs(&mut self) -> bool {
-        self.child.as_mut().is_some_and(|child| child.try_wait().expect("poll the process").is_none())
-    }
-
-    /// Sends it a signal.
-    pub fn signal(&self, number: i32) {
-        if let Some(child) = &self.child {
-            signal(child.id(), number);
-        }
-    }
-
-    /// `kill -9`.
-    pub fn kill(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            child.kill().expect("kill the node");
-            child.wait().expect("reap the node");
-        }
-    }
-
-    /// Sends SIGTERM and waits for it to exit.
-    pub fn stop(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            signal(child.id(), libc::SIGTERM);
-            assert!(ends(&mut child), "the node did not exit on SIGTERM:\n{}", self.log());
-        }
     }
 }
 
@@ -292,14 +200,27 @@ impl Cluster {
     }
 
     /// Like [`Cluster::start`], with each node on its own tmpfs of the given MiB, or in the temporary directory for
-    /// `None`. `more` is appended to each node's configuration.
+    /// `None`. `more` has further settings for each node.
     pub fn start_on(disks: &[Option<u64>], more: &str) -> Cluster {
         Cluster::make(weft(), disks, more, false, Some(alone()))
+    }
+
+    /// Like [`Cluster::start`], for a test of failover itself: with the product's own timeouts.
+    pub fn start_for_failover(nodes: usize) -> Cluster {
+        let timeouts = "lease_ms = 3000\nraft = { heartbeat_ms = 150, election_min_ms = 600, election_max_ms = 1200 }";
+        Cluster::start_on(&vec![None; nodes], timeouts)
     }
 
     /// Like [`Cluster::start`], with mutual TLS. [`Cluster::weft`] runs as the administrator.
     pub fn start_secure(nodes: usize) -> Cluster {
         Cluster::make(weft(), &vec![None; nodes], "", true, Some(alone()))
+    }
+
+    /// Like [`Cluster::start_secure`], with a library that is preloaded into the nodes.
+    pub fn start_secure_preloaded(library: &Path, nodes: usize) -> Cluster {
+        let mut cluster = Cluster::init(weft(), &vec![None; nodes], "", true, Some(alone()));
+        cluster.nodes.iter_mut().for_each(|node| node.preload = Some(library.into()));
+        cluster.boot()
     }
 
     /// Like [`Cluster::start_secure`], at feature level 0, as if Weft 0.1 had created the cluster.
@@ -392,7 +313,7 @@ impl Cluster {
             self.join(node);
             self.nodes[node].start();
         }
-        self.wait_healthy();
+        self.settle();
         self
     }
 
@@ -472,7 +393,7 @@ impl Cluster {
     }
 
     /// `weft cluster status --json`, if it answers.
-    pub fn status(&self) -> Option<serde_json::Value> {
+    pub fn status(&self) -> Option<Value> {
         let output = self.try_weft(&["cluster", "status", "--json"]);
         output.status.success().then(|| serde_json::from_slice(&output.stdout).expect("JSON from weft"))
     }
@@ -493,6 +414,27 @@ impl Cluster {
         panic!("the cluster did not become healthy: {last}\n{}", self.logs());
     }
 
+    /// Waits until the cluster is healthy and its background work has ended: no replica, chunk or leader moves.
+    pub fn settle(&self) {
+        self.wait_healthy();
+        if self.nodes.len() == 1 {
+            return;
+        }
+
+        let at_rest = || {
+            let status = self.status().filter(|status| status["healthy"] == true)?;
+            let is_placed = |pg: &Value| pg["members"].as_array().is_some_and(|members| members.len() == pg["factor"]);
+            let leaders: Vec<Value> =
+                status["groups"].as_array()?.iter().map(|group| group["leader"].clone()).collect();
+            status["placement"].as_array()?.iter().all(is_placed).then(|| (status["map_version"].clone(), leaders))
+        };
+        wait_for("the background work to end", || {
+            let before = at_rest();
+            std::thread::sleep(BETWEEN_ROUNDS);
+            before.is_some() && before == at_rest()
+        });
+    }
+
     /// The tail of each node's log.
     pub fn logs(&self) -> String {
         let tail = |node: &NodeProcess| {
@@ -504,7 +446,7 @@ impl Cluster {
     }
 
     /// A node's own report in `weft cluster status --json`, if available.
-    pub fn report(&self, node: usize) -> Option<serde_json::Value> {
+    pub fn report(&self, node: usize) -> Option<Value> {
         let status = self.status()?;
         let shown = status["nodes"].as_array()?.iter().find(|shown| shown["addr"] == self.nodes[node].addr.as_str())?;
         Some(shown["report"].clone()).filter(|report| !report.is_null())
@@ -579,12 +521,7 @@ impl Cluster {
 
     /// A node's metrics page, if it responds.
     pub fn metrics(&self, node: usize) -> Option<String> {
-        let http = &self.nodes[node].http;
-        let mut page = TcpStream::connect(http).ok()?;
-        write!(page, "GET /metrics HTTP/1.1\r\nhost: {http}\r\nconnection: close\r\n\r\n").ok()?;
-        let mut text = String::new();
-        page.read_to_string(&mut text).ok()?;
-        Some(text)
+        self.nodes[node].page("/metrics")
     }
 
     /// The output of the newest mount.

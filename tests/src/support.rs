@@ -1,12 +1,21 @@
-//! Ports, logs and waiting, for every test that runs nodes. The node crate's tests include this file by its path.
+//! Ports, logs and waiting, for every test that runs nodes. Other crates' tests include this file by its path.
 
 use std::net::{TcpListener, UdpSocket};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 /// How long a test waits for a condition. Only a hang takes this long, even on a slow and busy machine.
 pub const PATIENCE: Duration = Duration::from_secs(if cfg!(debug_assertions) { 180 } else { 1800 });
+
+/// The settings of test nodes. A machine that runs many clusters can starve a process for seconds, which must not cost a
+/// node its lease or its leadership. An election still ends before the clients' leases do.
+pub const PATIENT_SETTINGS: &str = "
+    lease_ms = 8000
+    raft = { heartbeat_ms = 300, election_min_ms = 1500, election_max_ms = 2000, segment_mib = 8 }
+    chunks = { segment_mib = 8 }";
 
 /// Reserves an even loopback port and the next one until this process exits, even while its node is down.
 ///

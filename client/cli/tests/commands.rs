@@ -1,10 +1,6 @@
 //! Runs the real binary against an in-memory cluster: file transfers, output, exit codes and cleanup after an
 //! interrupt.
 
-#[allow(dead_code)]
-#[path = "../../../fuse/tests/kernel/site.rs"]
-mod site;
-
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -16,6 +12,9 @@ use serde_json::Value;
 use weft_client::{
     Client, ClientEnv, ConnectOptions, Connector, Cred, Ino, Name, SlotId, SlotRef, SpaceId, process_cred,
 };
+
+use crate::site;
+use crate::support::PATIENCE;
 
 /// An in-memory cluster and the runtime that serves it.
 struct Cluster {
@@ -241,7 +240,7 @@ fn an_interrupted_put_leaves_nothing_behind() {
     let half = || cluster.ok(&["ls"]);
     let since = Instant::now();
     while !half().starts_with(".weft-put-") {
-        assert!(since.elapsed() < Duration::from_secs(30), "the temporary file did not appear");
+        assert!(since.elapsed() < PATIENCE, "the temporary file did not appear");
     }
     // SAFETY: kill takes no pointers, and the child has not been reaped.
     unsafe { libc::kill(put.id() as i32, libc::SIGINT) };
@@ -484,7 +483,7 @@ fn wait_for_exit(child: &mut Child) -> std::process::ExitStatus {
         if let Some(status) = child.try_wait().unwrap() {
             return status;
         }
-        assert!(since.elapsed() < Duration::from_secs(60), "the command did not exit");
+        assert!(since.elapsed() < PATIENCE, "the command did not exit");
         std::thread::sleep(Duration::from_millis(10));
     }
 }

@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
+use crate::support::PATIENCE;
+
 /// A `weft dev` process with its own directory.
 struct Dev {
     dir: PathBuf,
@@ -45,7 +47,7 @@ impl Dev {
         while !done(self) {
             let ended = self.process.try_wait().unwrap();
             assert!(ended.is_none(), "weft dev exited while waiting for {what}: {}", self.said());
-            assert!(since.elapsed() < Duration::from_secs(120), "timed out waiting for {what}: {}", self.said());
+            assert!(since.elapsed() < PATIENCE, "timed out waiting for {what}: {}", self.said());
             std::thread::sleep(Duration::from_millis(50));
         }
     }
@@ -77,7 +79,7 @@ impl Dev {
             if let Some(status) = self.process.try_wait().unwrap() {
                 break status;
             }
-            assert!(since.elapsed() < Duration::from_secs(60), "weft dev did not stop: {}", self.said());
+            assert!(since.elapsed() < PATIENCE, "weft dev did not stop: {}", self.said());
             std::thread::sleep(Duration::from_millis(20));
         };
         assert!(status.success(), "{status}: {}", self.said());
@@ -184,7 +186,7 @@ fn three_nodes_survive_a_kill_and_stop_together() {
     drop(dev);
     let since = Instant::now();
     while pids.iter().any(|pid| Path::new(&format!("/proc/{pid}")).exists()) {
-        assert!(since.elapsed() < Duration::from_secs(30), "nodes are still running");
+        assert!(since.elapsed() < PATIENCE, "nodes are still running");
         std::thread::sleep(Duration::from_millis(50));
     }
 }

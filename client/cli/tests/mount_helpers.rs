@@ -1,13 +1,10 @@
 //! The helpers, as the real mount(8) and umount(8) run them, against an in-memory cluster.
 
-#[allow(dead_code)]
-#[path = "../../../fuse/tests/kernel/site.rs"]
-mod site;
-
 use std::process::Command;
 
-use site::Site;
 use tokio::runtime::Runtime;
+
+use crate::site::Site;
 
 /// Installs the helpers, in a mount namespace that ends with the script. `$M` is the mount point.
 const PRELUDE: &str = r#"

@@ -2,9 +2,11 @@
 
 use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use serde_json::Value;
+
+use crate::support::PATIENCE;
 
 /// The settings of a one-node cluster on free loopback ports. It does not exist until [`Cluster::start`].
 struct Cluster {
@@ -91,7 +93,7 @@ fn prints_the_remaining_problems_at_the_timeout() {
         if json["findings"].as_array().unwrap().iter().any(|finding| finding["kind"] == "too_few_chunk_nodes") {
             break stderr;
         }
-        assert!(started.elapsed() < Duration::from_secs(120), "{json}");
+        assert!(started.elapsed() < PATIENCE, "{json}");
     };
     assert!(stderr.contains("need at least 2 chunk nodes") && stderr.contains("start another chunk node"), "{stderr}");
 }

@@ -16,6 +16,7 @@ use weft_node::settings::Settings;
 use weft_node::site::setup;
 use weft_proto::link::Tcp;
 
+use crate::patient_settings;
 pub(crate) use crate::support::{PATIENCE, until};
 use crate::support::{capture_logs, free_port};
 
@@ -51,9 +52,7 @@ pub(crate) async fn machine_of_level(
     let port = free_port();
     let disk = MemDisk::new();
     let records = MemoryRecords::default();
-    let mut settings = Settings { listen: format!("127.0.0.1:{port}"), http: String::new(), ..Settings::default() };
-    settings.chunks.reserve_mib = 0;
-    settings.chunks.segment_mib = 8;
+    let mut settings = Settings { listen: format!("127.0.0.1:{port}"), http: String::new(), ..patient_settings() };
     change(&mut settings);
     let env = NodeEnv {
         clock,

@@ -13,7 +13,7 @@ use weft_core::view::Changes;
 use weft_node::chunk::index::ChunkKey;
 use weft_node::env::Disk;
 
-use crate::common::{Machine, PATIENCE, machine_with, store_of};
+use crate::sites::common::{Machine, PATIENCE, machine_with, store_of};
 
 async fn check(client: &Client, deep: bool) -> FsckReport {
     client.fsck(&FsckOptions { deep, ..FsckOptions::default() }, &|_| ()).await.expect("run fsck")

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use weft_client::{Client, ClientEnv, ConnectOptions, Cred, Ino, Name};
 use weft_core::site::MemberState;
 
-use crate::common::{Machine, machine_with, until};
+use crate::sites::common::{Machine, machine_with, until};
 
 async fn node(peer: Option<&str>) -> Machine {
     machine_with(peer, |settings| settings.chunks.keep_freed_s = 1).await

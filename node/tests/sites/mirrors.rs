@@ -24,7 +24,7 @@ use weft_node::real::RealClock;
 use weft_node::trust::authority;
 use weft_proto::trust::{Identity, Name as Named, NodeName, SiteTls, new_key};
 
-use crate::common::{Machine, machine, machine_at, until};
+use crate::sites::common::{Machine, machine, machine_at, until};
 
 const MIB: usize = 1 << 20;
 

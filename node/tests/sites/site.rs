@@ -22,6 +22,7 @@ use weft_proto::pb;
 use weft_proto::pb::site_client::SiteClient;
 use weft_proto::status;
 
+use crate::patient_settings;
 use crate::support::{PATIENCE, capture_logs, free_port, until};
 
 /// A node's machine: the state that survives a restart of its process.
@@ -33,15 +34,12 @@ struct Machine {
 impl Machine {
     fn new() -> Machine {
         capture_logs();
-        let mut settings = Settings {
+        let settings = Settings {
             listen: format!("127.0.0.1:{}", free_port()),
             http: "127.0.0.1:0".into(),
             heartbeat_ms: 150,
-            lease_ms: 1500,
-            ..Settings::default()
+            ..patient_settings()
         };
-        settings.chunks.reserve_mib = 0;
-        settings.chunks.segment_mib = 8;
         let env = NodeEnv {
             clock: Arc::new(RealClock),
             dice: Arc::new(SystemRng),

@@ -8,7 +8,7 @@ use weft_core::machine;
 use weft_core::namespace::inode::{Extent, ExtentBody};
 use weft_core::namespace::query::{Answer, Query};
 
-use crate::common::{Machine, machine_with, store_of, until};
+use crate::sites::common::{Machine, machine_with, store_of, until};
 
 const LINES: usize = 300;
 

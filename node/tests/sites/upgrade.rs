@@ -12,7 +12,7 @@ use weft_proto::link::{self, Tcp};
 use weft_proto::pb::site_client::SiteClient;
 use weft_proto::{pb, status};
 
-use crate::common::{Machine, PATIENCE, machine, machine_of_level, machine_with, until};
+use crate::sites::common::{Machine, PATIENCE, machine, machine_of_level, machine_with, until};
 use crate::support::free_port;
 
 async fn stored_level(machine: &Machine) -> FeatureLevel {

@@ -11,7 +11,7 @@ use weft_proto::convert::{Envelope, chunk_ref, parse_query_reply, query_request}
 use weft_proto::pb;
 use weft_proto::pb::chunk_client::ChunkClient;
 
-use crate::common::*;
+use crate::trust::common::*;
 
 /// Sends raw requests for one chunk to one node.
 pub(crate) struct ChunkRequester<'a> {

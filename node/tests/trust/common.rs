@@ -24,6 +24,7 @@ use weft_proto::pb::meta_client::MetaClient;
 use weft_proto::pb::site_client::SiteClient;
 use weft_proto::{pb, status};
 
+use crate::patient_settings;
 pub(crate) use crate::support::{PATIENCE, until};
 use crate::support::{capture_logs, free_port};
 
@@ -55,15 +56,12 @@ impl Machine {
     pub(crate) fn new() -> Machine {
         capture_logs();
         let port = free_port();
-        let mut settings = Settings {
+        let settings = Settings {
             listen: format!("127.0.0.1:{port}"),
             http: "127.0.0.1:0".into(),
             heartbeat_ms: 150,
-            lease_ms: 1500,
-            ..Settings::default()
+            ..patient_settings()
         };
-        settings.chunks.reserve_mib = 0;
-        settings.chunks.segment_mib = 8;
         let clock = OffsetClock::default();
         let env = NodeEnv {
             clock: Arc::new(clock.clone()),

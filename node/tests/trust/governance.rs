@@ -12,8 +12,8 @@ use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
 use weft_proto::convert::{Envelope, apply_request, parse_apply_reply, parse_query_reply, query_request};
 
-use crate::chunks::ChunkRequester;
-use crate::common::*;
+use crate::trust::chunks::ChunkRequester;
+use crate::trust::common::*;
 
 async fn set_policy(admin: &Client, create: bool, read: &str) {
     let update = PolicyUpdate { read: read.parse().ok(), write: "p".parse().ok(), ..PolicyUpdate::default() };

@@ -9,7 +9,7 @@ use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_proto::convert::{apply_request, parse_apply_reply};
 
-use crate::common::*;
+use crate::trust::common::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn credential_ids_are_enforced_under_a_write_lease() {

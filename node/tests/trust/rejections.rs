@@ -21,8 +21,8 @@ use weft_proto::pb;
 use weft_proto::pb::site_client::SiteClient;
 use weft_proto::trust::{Fingerprint, Identity, Name, SecureDial, SiteTls, Trust, UserName, new_key};
 
-use crate::common::*;
-use crate::links::{as_server, older_hello, self_signed};
+use crate::trust::common::*;
+use crate::trust::links::{as_server, older_hello, self_signed};
 
 const DAY_S: i64 = 86_400;
 

@@ -15,7 +15,7 @@ use weft_node::node::Node;
 use weft_node::site::setup;
 use weft_node::trust::token::JoinToken;
 
-use crate::common::*;
+use crate::trust::common::*;
 
 /// Captures all log output.
 #[derive(Clone, Default)]

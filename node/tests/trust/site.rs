@@ -19,7 +19,7 @@ use weft_proto::pb::site_client::SiteClient;
 use weft_proto::trust::{SecureDial, Trust};
 use weft_proto::{pb, status};
 
-use crate::common::*;
+use crate::trust::common::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_joins_only_with_a_valid_single_use_token() {

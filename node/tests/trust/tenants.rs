@@ -10,7 +10,7 @@ use weft_proto::convert::{Envelope, apply_request, query_request};
 use weft_proto::pb;
 use weft_proto::pb::site_client::SiteClient;
 
-use crate::common::*;
+use crate::trust::common::*;
 
 fn boss(called: &str, tenant: u32) -> NewUser {
     NewUser { roles: vec!["admin".into()], tenant, ..user(called, "*") }

@@ -11,7 +11,7 @@ use weft_tests::{Cluster, flip, wait_for};
 const FAST_SCRUB: &str = "[chunks]\nscrub_mib_s = 256\nscrub_pause_s = 0\ncompare_s = 2\nmissing_s = 1\n";
 
 #[test]
-#[ignore = "long tier: slow, and needs a mount"]
+#[ignore = "system tier: needs a mount"]
 fn corrupt_chunks_on_one_node_are_repaired() {
     let mut cluster = Cluster::start(3);
     let mut mount = cluster.mount();

@@ -41,7 +41,7 @@ fn json(text: &str) -> Value {
 }
 
 #[test]
-#[ignore = "long tier: slow, and needs a mount"]
+#[ignore = "system tier: needs a mount"]
 fn a_volume_is_cloned_diffed_promoted_reverted_and_flattened() {
     let mut cluster = Cluster::start(3);
     let mut anna = cluster.mount();

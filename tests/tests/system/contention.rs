@@ -155,7 +155,7 @@ fn text(path: &Path) -> &str {
 #[ignore = "system tier: needs a mount"]
 fn contending_mounts_lose_and_duplicate_nothing_while_leaders_are_killed() {
     let length = Duration::from_secs(number("WEFT_SECONDS", 4));
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_for_failover(3);
     let source = cluster.directory().join("source");
     let archive = cluster.directory().join("archive.tar");
     make_tree(&source, number("WEFT_FILES", 30) as usize, 13).expect("make a tree");

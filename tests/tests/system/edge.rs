@@ -15,7 +15,7 @@ const MAX_IDLE_MEMORY: u64 = 150 * MIB;
 const NOWHERE: &str = "127.0.0.1:9";
 
 #[test]
-#[ignore = "long tier: slow, and needs a mount"]
+#[ignore = "system tier: needs a mount"]
 fn an_edge_node_works_offline_and_catches_up() {
     let mut centre = Cluster::start(1);
     let mut edge = centre.start_beside_on(None, "role = \"edge\"");

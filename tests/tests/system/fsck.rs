@@ -75,7 +75,7 @@ fn corruption_is_found_and_its_file_is_named() {
 
 /// Files created and removed during a check are not reported as damage, and the check blocks no writer.
 #[test]
-#[ignore = "long tier: loads three nodes and a mount"]
+#[ignore = "system tier: needs a mount"]
 fn fsck_is_clean_under_load() {
     const CHECKS: usize = 3;
     const FILES: u64 = if OPTIMISED { 500 } else { 100 };

@@ -91,7 +91,7 @@ fn interrupt(cluster: &mut Cluster, rng: &mut SmallRng, args: &[&str], done: imp
 }
 
 #[test]
-#[ignore = "long tier: restarts a cluster many times"]
+#[ignore = "system tier: needs a mount"]
 fn snapshot_and_clone_work_resumes_after_all_nodes_are_killed() {
     let rounds = number("WEFT_ROUNDS", 1);
     let files = number("WEFT_FILES", 40);

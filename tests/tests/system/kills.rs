@@ -297,7 +297,7 @@ fn random_kills_lose_no_acknowledged_data() {
     let rounds = number("WEFT_ROUNDS").unwrap_or(FAULTS.len() as u64);
     let longest = number("WEFT_LONGEST_WAIT_S").map_or(MAX_LATENCY, Duration::from_secs);
     let mut rng = SmallRng::seed_from_u64(number("WEFT_SEED").unwrap_or(1));
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_for_failover(3);
     // One mount does the work; the other verifies what the nodes have.
     let mut mount = cluster.mount();
     let mut other = cluster.mount();

@@ -104,7 +104,7 @@ fn text(path: &Path) -> &str {
 #[test]
 #[ignore = "system tier: needs a mount"]
 fn locks_survive_node_failures_and_are_released_with_their_mount() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_for_failover(3);
     let mut a = cluster.mount();
     let mut b = cluster.mount();
     fs::write(a.path.join("file"), b"x").expect("write");

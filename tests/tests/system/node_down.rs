@@ -5,7 +5,7 @@ use std::fs;
 use weft_tests::{Cluster, evict, wait_for};
 
 #[test]
-#[ignore = "long tier: slow, and needs a mount"]
+#[ignore = "system tier: needs a mount"]
 fn any_one_node_may_be_down() {
     let mut cluster = Cluster::start(3);
     let mut mount = cluster.mount();

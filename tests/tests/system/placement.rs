@@ -63,7 +63,7 @@ fn a_drained_node_can_be_removed() {
 }
 
 #[test]
-#[ignore = "long tier: slow, and needs a mount"]
+#[ignore = "system tier: needs a mount"]
 fn a_dead_node_is_replaced() {
     let mut cluster = Cluster::start(4);
     for node in &mut cluster.nodes {

@@ -12,7 +12,7 @@ use weft_core::namespace::query::{Answer, Query};
 use weft_core::namespace::step::Step;
 use weft_core::refusal::{Refusal, errno};
 
-use crate::group::{Group, VOLUME, name};
+use crate::machine::group::{Group, VOLUME, name};
 
 const ACCESS: &str = "system.posix_acl_access";
 const DEFAULT: &str = "system.posix_acl_default";

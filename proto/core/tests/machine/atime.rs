@@ -16,8 +16,8 @@ use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
 use weft_core::time::Timestamp;
 
-use crate::clones::{ask, clone_of, on, take};
-use crate::group::{Group, VOLUME, commit, inline, name};
+use crate::machine::clones::{ask, clone_of, on, take};
+use crate::machine::group::{Group, VOLUME, commit, inline, name};
 
 const DAY_NS: u64 = 24 * 60 * 60 * 1_000_000_000;
 

@@ -10,7 +10,7 @@ use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
 
-use crate::group::{CLIENT, Group, SPACE, VOLUME, chunk, commit, inline, name, piece};
+use crate::machine::group::{CLIENT, Group, SPACE, VOLUME, chunk, commit, inline, name, piece};
 
 fn truncate(ino: Ino, size: u64) -> Op {
     Op::Truncate { ino, size, set: SetAttr::default(), opened: true }

@@ -17,7 +17,7 @@ use weft_core::namespace::step::Step;
 use weft_core::namespace::usage::Usage;
 use weft_core::refusal::Refusal;
 
-use crate::group::{CLIENT, Group, SPACE, VOLUME, chunk, commit, name, piece};
+use crate::machine::group::{CLIENT, Group, SPACE, VOLUME, chunk, commit, name, piece};
 
 const CLONE: VolumeId = VolumeId(2);
 

@@ -12,7 +12,7 @@ use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
 
-use crate::group::{Group, SPACE, VOLUME, chunk, commit, inline, name, piece};
+use crate::machine::group::{Group, SPACE, VOLUME, chunk, commit, inline, name, piece};
 
 const COMPACTOR: ClientId = ClientId(900);
 const PG: PgId = PgId(4);
@@ -130,7 +130,7 @@ fn concurrently_changed_ranges_are_skipped() {
         let allocate = |mode| Op::Allocate { ino, mode, offset: 30, len: 5 };
         vec![
             ("overwritten", commit(ino, vec![inline(100, b"new")])),
-            ("overwritten by a chunk", commit(ino, vec![piece(100, chunk(crate::group::CLIENT, 1), 3)])),
+            ("overwritten by a chunk", commit(ino, vec![piece(100, chunk(crate::machine::group::CLIENT, 1), 3)])),
             ("partly truncated", truncate(50)),
             ("truncated to zero", truncate(0)),
             ("punched", allocate(AllocateMode::PunchHole)),

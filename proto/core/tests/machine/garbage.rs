@@ -7,7 +7,7 @@ use weft_core::namespace::op::Op;
 use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
 
-use crate::group::{CLIENT, Group, SPACE, chunk, commit, name, piece};
+use crate::machine::group::{CLIENT, Group, SPACE, chunk, commit, name, piece};
 
 #[test]
 fn only_chunks_that_can_never_be_referenced_are_garbage() {
@@ -51,7 +51,7 @@ fn freed_chunks_are_listed_page_by_page() {
         let file = group.create(&format!("{counter}")).ino;
         assert!(group.ask(commit(file, vec![piece(0, chunk(CLIENT, counter), 100)])).is_ok());
         assert!(group.ask(Op::Unlink { parent: Ino::ROOT, name: name(&format!("{counter}")) }).is_ok());
-        let volume = crate::group::VOLUME;
+        let volume = crate::machine::group::VOLUME;
         group.own(Command::Step(Step::ReapOrphans { volume, inos: vec![file] })).reply.expect("reaped");
     }
     let mut after = None;

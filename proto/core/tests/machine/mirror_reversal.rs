@@ -9,7 +9,7 @@ use weft_core::namespace::query::Query;
 use weft_core::namespace::step::Step;
 use weft_core::time::Timestamp;
 
-use crate::group::{Group, VOLUME, name};
+use crate::machine::group::{Group, VOLUME, name};
 
 const OTHER: SiteId = SiteId(2);
 

@@ -20,7 +20,7 @@ use weft_core::refusal::Refusal;
 use weft_core::span::Span;
 use weft_core::time::Timestamp;
 
-use crate::group::{CLIENT, Group, VOLUME, inline, name};
+use crate::machine::group::{CLIENT, Group, VOLUME, inline, name};
 
 const OTHER: SiteId = SiteId(2);
 

@@ -24,7 +24,7 @@ use weft_core::refusal::Refusal;
 use weft_core::time::Timestamp;
 use weft_core::view::{View, ViewError};
 
-use crate::group::{CLIENT, GROUP, Group, SPACE, VOLUME, commit, inline, name};
+use crate::machine::group::{CLIENT, GROUP, Group, SPACE, VOLUME, commit, inline, name};
 
 const MIRROR: VolumeId = VolumeId(2);
 

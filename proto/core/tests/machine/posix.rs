@@ -12,7 +12,7 @@ use weft_core::namespace::query::{Answer, Found, Query};
 use weft_core::refusal::{Refusal, errno};
 use weft_core::time::Timestamp;
 
-use crate::group::{Group, VOLUME, commit, inline, name};
+use crate::machine::group::{Group, VOLUME, commit, inline, name};
 
 const USER: u32 = 65534;
 const OTHER: u32 = 65533;

@@ -13,7 +13,7 @@ use weft_core::namespace::snapshot::pin_name;
 use weft_core::namespace::switch::{Expect, FileMetadata, Source, Switch};
 use weft_core::refusal::Refusal;
 
-use crate::group::{Group, VOLUME, commit, inline, name};
+use crate::machine::group::{Group, VOLUME, commit, inline, name};
 
 const ROOT: Ino = Ino::ROOT;
 

@@ -7,7 +7,7 @@ use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::search::{FoundFile, Search};
 
-use crate::group::{CLIENT, Group, SPACE, VOLUME, chunk, commit, name, piece};
+use crate::machine::group::{CLIENT, Group, SPACE, VOLUME, chunk, commit, name, piece};
 
 fn search(group: &Group, counters: &[u64], limit: usize) -> (Vec<FoundFile>, bool) {
     let wanted: BTreeSet<_> = counters.iter().map(|counter| chunk(CLIENT, *counter)).collect();

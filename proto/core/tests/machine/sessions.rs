@@ -10,7 +10,7 @@ use weft_core::namespace::query::{Answer, Query};
 use weft_core::refusal::Refusal;
 use weft_core::time::Timestamp;
 
-use crate::group::{CLIENT, Group, SPACE, VOLUME, chunk, commit, name, piece};
+use crate::machine::group::{CLIENT, Group, SPACE, VOLUME, chunk, commit, name, piece};
 
 fn create(text: &str) -> Op {
     Op::Create { parent: Ino::ROOT, name: name(text), mode: 0o644, exclusive: true }
@@ -47,7 +47,7 @@ fn sequence_numbers_outside_the_window_are_rejected_without_effect() {
         (90 + MAX_WINDOW, 0, Refusal::WindowFull { seq: Seq(90 + MAX_WINDOW) }),
         (u64::MAX, 0, Refusal::WindowFull { seq: Seq(u64::MAX) }),
     ] {
-        let late = crate::group::Group::request(&group, caller_at(&group, seq, acked), create("b"));
+        let late = crate::machine::group::Group::request(&group, caller_at(&group, seq, acked), create("b"));
         let applied = group.apply(&late);
         assert_eq!(applied.reply, Err(refusal));
         assert!(applied.changes.is_empty());
@@ -133,7 +133,7 @@ fn common_operations_change_few_records() {
     let write = group.once(commit(attr.ino, vec![piece(0, chunk(CLIENT, 1), 4096)]));
     // Clock, session, reply, volume header, inode, extent, chunk reference count.
     assert_eq!(write.changes.len(), 7);
-    let small = group.once(commit(attr.ino, vec![crate::group::inline(4096, b"small")]));
+    let small = group.once(commit(attr.ino, vec![crate::machine::group::inline(4096, b"small")]));
     assert_eq!(small.changes.len(), 6);
     let Ok(Answer::Attr(attr)) = group.query(Query::Getattr { ino: attr.ino }) else { panic!("no attributes") };
     assert_eq!((attr.size, attr.volume), (4101, VOLUME));

@@ -17,7 +17,7 @@ use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
 use weft_core::time::Timestamp;
 
-use crate::group::{CLIENT, CountingView, Group, SPACE, VOLUME, chunk, commit, inline, name, piece};
+use crate::machine::group::{CLIENT, CountingView, Group, SPACE, VOLUME, chunk, commit, inline, name, piece};
 
 fn take(text: &str) -> Op {
     Op::TakeSnapshot { name: name(text), id: 4711, also: Vec::new() }

@@ -10,7 +10,7 @@ use weft_core::namespace::query::{Answer, Found, Query};
 use weft_core::refusal::Refusal;
 use weft_core::site::SiteCommand;
 
-use crate::group::{CLIENT, Group, SPACE, VOLUME, chunk, commit, inline, name, piece};
+use crate::machine::group::{CLIENT, Group, SPACE, VOLUME, chunk, commit, inline, name, piece};
 
 const SLOT: SlotRef = SlotRef { space: SpaceId(9), slot: SlotId(4) };
 

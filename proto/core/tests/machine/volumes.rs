@@ -13,7 +13,7 @@ use weft_core::namespace::step::Step;
 use weft_core::namespace::volume::AttachVolume;
 use weft_core::refusal::Refusal;
 
-use crate::group::{CLIENT, Group, SPACE, VOLUME, chunk, commit, name, piece};
+use crate::machine::group::{CLIENT, Group, SPACE, VOLUME, chunk, commit, name, piece};
 
 const OTHER: VolumeId = VolumeId(2);
 

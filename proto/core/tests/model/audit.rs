@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use weft_core::machine;
 use weft_core::namespace::audit::Audit;
 
-use crate::{Harness, seed};
+use crate::model::{Harness, seed};
 
 /// Runs a complete audit, with `piece` records per step and `window` inodes per window.
 fn audit(records: &BTreeMap<Bytes, Bytes>, window: usize, piece: usize) -> Vec<String> {

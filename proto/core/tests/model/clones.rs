@@ -16,10 +16,10 @@ use weft_core::namespace::snapshot;
 use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
 
-use crate::compare::{Reader, check_counts, compare_nodes};
-use crate::snapshots::compare_changes;
-use crate::tree::{Tree, VOLUME};
-use crate::{Harness, OpSeed, SPACE, seed};
+use crate::model::compare::{Reader, check_counts, compare_nodes};
+use crate::model::snapshots::compare_changes;
+use crate::model::tree::{Tree, VOLUME};
+use crate::model::{Harness, OpSeed, SPACE, seed};
 
 /// The maximum number of volumes at a time.
 const MAX_VOLUMES: usize = 5;
@@ -191,7 +191,7 @@ impl World {
         }
         for volume in settling {
             self.pair.own(Command::Step(Step::Settle { volume })).expect("a step");
-            let usage = crate::usage(&self.pair.records, volume);
+            let usage = crate::model::usage(&self.pair.records, volume);
             let live = self.volumes.get_mut(&volume).expect("only existing volumes are flattened");
             if usage.cloned.is_none() && live.on.take().is_some() {
                 self.drop_inherited_snapshots();

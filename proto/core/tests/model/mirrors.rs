@@ -24,9 +24,9 @@ use weft_core::namespace::volume::AttachVolume;
 use weft_core::refusal::Refusal;
 use weft_core::time::Timestamp;
 
-use crate::compare::{Reader, check_counts, compare_files, compare_nodes};
-use crate::tree::{Tree, VOLUME};
-use crate::{GROUP, Harness, OpSeed, SPACE, seed};
+use crate::model::compare::{Reader, check_counts, compare_files, compare_nodes};
+use crate::model::tree::{Tree, VOLUME};
+use crate::model::{GROUP, Harness, OpSeed, SPACE, seed};
 
 const UPLOADER: ClientId = ClientId(99);
 const TOKEN: u64 = 7;

@@ -17,9 +17,9 @@ use weft_core::namespace::query::{Answer, Query};
 use weft_core::namespace::snapshot::{self, Target};
 use weft_core::namespace::step::Step;
 
-use crate::compare::{Reader, check_counts, compare, compare_nodes};
-use crate::tree::{Tree, VOLUME};
-use crate::{Harness, OpSeed, SPACE, seed};
+use crate::model::compare::{Reader, check_counts, compare, compare_nodes};
+use crate::model::tree::{Tree, VOLUME};
+use crate::model::{Harness, OpSeed, SPACE, seed};
 
 #[derive(Clone, Debug)]
 enum Action {

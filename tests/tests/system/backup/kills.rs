@@ -66,7 +66,7 @@ impl Run {
             Some(cluster) => {
                 let node = self.rng.random_range(0..cluster.nodes.len());
                 cluster.nodes[node].kill();
-                cluster.nodes[node].start_listening();
+                cluster.nodes[node].start();
             }
             None if is_hit => signal(child.id(), libc::SIGKILL),
             None => {}

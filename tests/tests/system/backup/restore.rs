@@ -10,7 +10,6 @@ use super::{Inventory, PLATFORM, check_load, check_platform_goes_on, under_load,
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/backup-1");
 
 #[test]
-#[ignore = "long tier: slow"]
 fn a_backup_under_load_restores_into_a_cluster_of_another_size() {
     let kept = tempfile::tempdir().unwrap();
     let original = Cluster::start_secure(1);

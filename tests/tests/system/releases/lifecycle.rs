@@ -42,7 +42,7 @@ fn eight_concurrent_publishers_get_the_versions_1_to_8() {
 }
 
 #[test]
-#[ignore = "long tier: publishes a tree many times"]
+#[ignore = "system tier: needs a mount"]
 fn a_killed_publisher_leaves_no_partial_version_and_its_staging_is_reclaimed() {
     let Site { shell, cluster, .. } = &Site::start();
     make_tree(&shell.directory.join("tree"), 100, 1).unwrap();

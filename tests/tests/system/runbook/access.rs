@@ -23,7 +23,7 @@ fn an_administrator_is_recovered_from_a_running_or_a_stopped_node() {
     let config = site.cluster.nodes[0].config();
     let recovered = site.shell.json(&format!("weft cluster recover-admin --config {config:?} --json"));
     assert!(Path::new(recovered["previous"].as_str().unwrap()).exists(), "{recovered}");
-    site.cluster.nodes[0].start_listening();
+    site.cluster.nodes[0].start();
 
     weft_tests::wait_for("the audit", || site.shell.run("weft audit | grep -c admin-recovered || true") == "2");
     site.finish();
@@ -66,7 +66,7 @@ fn sites_that_were_off_for_a_year_start_and_mirror_again() {
     site.shell.directory = directory;
 
     site.as_told("Start after a long shutdown", "start the nodes", |site| {
-        site.cluster.nodes.iter_mut().rev().for_each(|node| node.start());
+        site.cluster.nodes.iter_mut().rev().for_each(|node| node.spawn());
     });
     far.nodes[0].start();
     site.shell.fails("weft ls /", "expired");

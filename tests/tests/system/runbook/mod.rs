@@ -45,7 +45,7 @@ impl Site {
         let mut said = String::new();
         for command in commands.map(str::trim).filter(|command| !command.is_empty()) {
             if command == "weft node --config /etc/weft/node.toml" {
-                self.cluster.nodes[node].start_listening();
+                self.cluster.nodes[node].start();
                 continue;
             }
 

@@ -1,32 +1,16 @@
 //! The procedures for single nodes and their disks.
 
 use std::fs;
-use std::time::Duration;
 
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
-use serde_json::Value;
-use weft_tests::{Cluster, flip, free_port, wait_for};
+use weft_tests::{Cluster, flip, free_port};
 
 use super::Site;
 
 const REPLACE: &str = "Replace a node";
 
 impl Site {
-    /// A new cluster spreads its placement groups in several rounds, with short pauses between them.
-    fn wait_until_nothing_moves(&self) {
-        let settled_map = || {
-            let status = self.cluster.status()?;
-            let is_settled = |pg: &Value| pg["members"].as_array().unwrap().len() == pg["factor"];
-            status["placement"].as_array()?.iter().all(is_settled).then(|| status["map_version"].clone())
-        };
-        wait_for("the rebalancing", || {
-            let before = settled_map();
-            std::thread::sleep(Duration::from_secs(2));
-            before.is_some() && before == settled_map()
-        });
-    }
-
     /// Gives a stopped node another port.
     fn readdress(&mut self, node: usize) {
         self.cluster.nodes[node].addr = format!("127.0.0.1:{}", free_port());
@@ -35,20 +19,19 @@ impl Site {
 }
 
 #[test]
-#[ignore = "long tier: waits for several restarts"]
 fn a_node_returns_after_an_outage_a_move_and_a_change_of_disk() {
     let mut site = Site::new(Cluster::start_secure(3));
     site.cluster.nodes[2].kill();
     site.add_volume("");
     site.as_told("Restart a node after an outage", "Start it with the same settings", |site| {
-        site.cluster.nodes[2].start_listening()
+        site.cluster.nodes[2].start()
     });
     site.finish();
 
     site.as_told("Change the addresses of nodes", "Restart a node with its new `listen`", |site| {
         site.cluster.nodes[2].stop();
         site.readdress(2);
-        site.cluster.nodes[2].start_listening();
+        site.cluster.nodes[2].start();
     });
     site.finish();
 
@@ -58,7 +41,7 @@ fn a_node_returns_after_an_outage_a_move_and_a_change_of_disk() {
         site.cluster.nodes[leader].stop();
         site.back_up(leader);
         site.restore(leader);
-        site.cluster.nodes[leader].start_listening();
+        site.cluster.nodes[leader].start();
     });
     site.finish();
     assert_eq!(site.publish("/model"), 2);
@@ -68,7 +51,7 @@ fn a_node_returns_after_an_outage_a_move_and_a_change_of_disk() {
         site.cluster.nodes[1].stop();
         flip(&site.data(1).join("chunks/segments"), 20, &mut SmallRng::seed_from_u64(7));
         site.cluster.nodes[1].configure("[chunks]\nscrub_pause_s = 1\ncompare_s = 2\nmissing_s = 1");
-        site.cluster.nodes[1].start_listening();
+        site.cluster.nodes[1].start();
     });
     site.compare_files();
     site.finish();
@@ -121,13 +104,12 @@ fn a_cluster_that_has_grown_keeps_more_replicas_of_its_old_data() {
         site.compare_files();
         site.shell
             .run(&format!("weft cat /{single}/.snapshot/before/old /fork/old /fork/new | cmp - <(cat .old .old .new)"));
-        site.cluster.nodes[node].start_listening();
+        site.cluster.nodes[node].start();
         site.cluster.wait_healthy();
     }
 }
 
 #[test]
-#[ignore = "long tier: waits for several restarts"]
 fn the_only_replica_returns_with_its_old_directory() {
     let mut site = Site::new(Cluster::start_secure(3));
     let single = site.add_volume("--replication 1");
@@ -135,7 +117,7 @@ fn the_only_replica_returns_with_its_old_directory() {
     site.shell.run(&format!(
         "for n in $(seq 40); do seq 20000 >{single}/$n.txt; done; weft put {single}/*.txt /{single}/tree"
     ));
-    site.wait_until_nothing_moves();
+    site.cluster.settle();
     site.cluster.nodes[2].stop();
     site.back_up(2);
     site.cluster.wipe(2);

@@ -17,14 +17,14 @@ fn one_node_catches_up_from_an_older_copy() {
     assert_eq!(site.publish("/model"), 1);
     site.cluster.nodes[2].stop();
     site.back_up(2);
-    site.cluster.nodes[2].start_listening();
+    site.cluster.nodes[2].start();
     site.add_volume("");
     site.cluster.wait_healthy();
 
     site.as_told(RESTORE, "Start it from the copy", |site| {
         site.cluster.nodes[2].kill();
         site.restore(2);
-        site.cluster.nodes[2].start_listening();
+        site.cluster.nodes[2].start();
     });
     site.finding("node_was_reverted");
     site.finish();
@@ -45,12 +45,12 @@ fn a_gateway_that_runs_through_a_restore_leaves_no_hole_in_its_topics() {
 
     site.cluster.nodes[0].stop();
     site.back_up(0);
-    site.cluster.nodes[0].start_listening();
+    site.cluster.nodes[0].start();
     site.shell.run("weft stream produce t <<<lost");
 
     site.cluster.nodes[0].stop();
     site.restore(0);
-    site.cluster.nodes[0].start_listening();
+    site.cluster.nodes[0].start();
     site.shell.run("weft stream produce t <<<new");
     gateway.kill().unwrap();
     gateway.wait().unwrap();
@@ -75,7 +75,7 @@ fn a_restored_cluster_gives_out_no_lost_number_again() {
 
     site.cluster.nodes[0].stop();
     site.back_up(0);
-    site.cluster.nodes[0].start_listening();
+    site.cluster.nodes[0].start();
     assert_eq!([site.publish("/model"), request(&site, "b")], [2, 2], "an ordinary start skips nothing");
 
     site.cluster.nodes[0].stop();
@@ -116,7 +116,7 @@ fn a_restored_cluster_mistakes_nothing_from_its_lost_future() {
     };
     site.cluster.nodes[0].stop();
     site.back_up(0);
-    site.cluster.nodes[0].start_listening();
+    site.cluster.nodes[0].start();
     site.shell.run(&future("lost"));
     caught_up(&far, "copy");
 
@@ -138,7 +138,6 @@ fn a_restored_cluster_mistakes_nothing_from_its_lost_future() {
 }
 
 #[test]
-#[ignore = "long tier: recovers a cluster of four nodes"]
 fn two_survivors_of_four_recover_every_volume() {
     let mut site = Site::new(Cluster::start_secure(4));
     for _ in 0..3 {
@@ -151,7 +150,7 @@ fn two_survivors_of_four_recover_every_volume() {
     site.wait_down(1);
     site.cluster.nodes[2].kill();
     site.cluster.nodes[3].kill();
-    site.cluster.nodes[1].start_listening();
+    site.cluster.nodes[1].start();
     site.cluster.nodes[0].stop();
     let said = site.follow(QUORUM_LOSS, 0, 0);
     assert!(said.contains("dry run") && said.contains("has it up to") && !said.contains("LOST"), "{said}");
@@ -177,13 +176,13 @@ fn one_survivor_of_three_recovers_and_a_lost_node_returns() {
     fs::remove_dir_all(site.data(1)).unwrap();
     let said = site.shell.run(&accept);
     assert!(said.contains("the cluster map") && said.contains("(root") && !said.contains("LOST"), "{said}");
-    site.cluster.nodes[0].start_listening();
+    site.cluster.nodes[0].start();
     wait_for("the recovery", || site.cluster.status().is_some());
     site.compare_files();
 
     site.cluster.join(1);
-    site.cluster.nodes[1].start_listening();
-    site.cluster.nodes[2].start_listening();
+    site.cluster.nodes[1].start();
+    site.cluster.nodes[2].start();
     site.finding("replicas_set_aside");
     assert!(fs::read_dir(site.data(2).join("set-aside")).unwrap().count() > 0);
     site.cluster.wait_healthy();
@@ -230,7 +229,7 @@ fn a_volume_whose_group_is_lost_is_reported() {
     let said = site.shell.run(&format!("weft cluster accept-loss --config {config:?} --lost {} --yes", lost.join(",")));
     assert!(said.lines().any(|line| line.contains(&volume) && line.ends_with("IT IS LOST")), "{said}");
 
-    site.cluster.nodes[at].start_listening();
+    site.cluster.nodes[at].start();
     if volume != "root" {
         assert_eq!(site.finding("volume_without_records")["severity"], "critical");
         site.shell.fails(&format!("weft fsck {volume}"), "no records");

@@ -50,7 +50,7 @@ fn a_lazy_mirror_serves_kept_and_cached_data_offline_and_never_replaces_its_sour
 
     relay.set(CUT);
     edge.nodes[0].stop();
-    edge.nodes[0].start_listening();
+    edge.nodes[0].start();
     assert_eq!(shell.run("weft cat /v/churn/@champion/weights /v/read | wc -l"), "299999");
     shell.fails("weft cat /v/unread", "at site hub, which cannot be reached");
     shell.fails("weft mirror promote v", "only part of its source's data");

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use weft_tests::tools::python_requirements;
 use weft_tests::{Cluster, Shell, guide_code};
 
-const PACKAGE: &str = env!("CARGO_MANIFEST_DIR");
+const PACKAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../client/python");
 
 /// A shell whose Python has the tests' dependencies, those of a further list, and the module that Cargo built.
 fn python(cluster: &Cluster, more: Option<&str>) -> Shell {
@@ -58,7 +58,7 @@ fn engines_read_and_write() {
 }
 
 #[test]
-#[ignore = "long tier: loads three nodes from many Python processes"]
+#[ignore = "system tier: needs Python"]
 fn forks_interrupts_and_a_killed_node_do_no_harm() {
     let cluster = Cluster::start(3);
     let leader = cluster.nodes[cluster.leader(1).expect("a leader")].pid().unwrap();

@@ -6,7 +6,7 @@ use std::path::Path;
 use weft_tests::tools::{conda_package, python_requirements};
 use weft_tests::{Cluster, Shell, guide_code};
 
-const TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests");
+const TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../client/s3/tests");
 const QUICK: &[&str] = &["requirements.txt"];
 const LONG: &[&str] = &["requirements.txt", "requirements-long.txt"];
 
@@ -35,7 +35,7 @@ fn a_key_has_the_rights_of_its_user() {
 }
 
 #[test]
-#[ignore = "long tier: loads three nodes and two mounts"]
+#[ignore = "system tier: needs a mount and Python"]
 fn races_and_kills_lose_nothing() {
     pytest(Cluster::start(3), QUICK, "test_faults.py", |cluster, shell| {
         let leader = &cluster.nodes[cluster.leader(1).expect("a leader")];

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use weft_tests::{Cluster, run};
 
-use crate::{number, text};
+use crate::posix::{number, text};
 
 /// Creates a Cargo workspace with a binary, a library and no external dependencies.
 pub(crate) fn make_workspace(root: &Path) {

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 
 use weft_tests::{Cluster, is_mount, make_tree, run, signal, wait_for};
 
-use crate::{number, text};
+use crate::posix::{number, text};
 
 /// Number of files; `WEFT_FILES=3000` for more.
 fn files() -> usize {

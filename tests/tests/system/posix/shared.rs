@@ -7,8 +7,8 @@ use std::process::{Child, Command, Stdio};
 
 use weft_tests::{Cluster, ends, is_mount, make_tree, run, signal, wait_for};
 
-use crate::languages::make_workspace;
-use crate::{number, text};
+use crate::posix::languages::make_workspace;
+use crate::posix::{number, text};
 
 fn git(repository: &Path, args: &[&str]) -> String {
     let who = ["-c", "user.name=test", "-c", "user.email=test@localhost", "-c", "safe.directory=*"];
@@ -101,7 +101,7 @@ fn insert(base: &Path, who: usize, rows: usize, output: &Path) -> Child {
 
 /// `WEFT_TRANSACTIONS=200` for more of them.
 #[test]
-#[ignore = "long tier: slow, and needs a mount"]
+#[ignore = "system tier: needs a mount"]
 fn a_database_on_two_mounts_survives_a_kill_of_one() {
     let rows = number("WEFT_TRANSACTIONS", 12) as usize;
     let mut cluster = Cluster::start(3);

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use weft_tests::{Cluster, NodeProcess, is_mount, run, signal, wait_for};
 
-use crate::text;
+use crate::posix::text;
 
 #[derive(Clone, Copy, Debug)]
 enum Way {

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use weft_tests::{Cluster, say, tools};
 
-use crate::{number, text};
+use crate::posix::{number, text};
 
 /// Everything that passes on ext4 passes here, except two kinds of test that are skipped: `link_count_max`, because the
 /// C library knows no link limit for FUSE (`proto/core/tests/machine/posix.rs` covers it), and `erofs`, because

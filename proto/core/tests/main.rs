@@ -1,0 +1,7 @@
+//! Tests of the state machines and the planner, through their public interfaces.
+
+mod cluster;
+mod machine;
+mod model;
+mod placement;
+mod scale;

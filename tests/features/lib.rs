@@ -1,0 +1,1 @@
+//! Only the manifest matters: it selects features of other crates.

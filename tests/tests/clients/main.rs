@@ -1,0 +1,8 @@
+//! Runs the pytest suites of the gateways, the console and the Python package, each against a real cluster.
+
+mod browser;
+mod hub;
+mod kafka;
+mod mlflow;
+mod python;
+mod s3;
