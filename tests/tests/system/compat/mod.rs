@@ -2,6 +2,7 @@
 
 mod interface;
 mod rolling;
+mod server;
 mod stored;
 
 use std::path::{Path, PathBuf};

@@ -8,7 +8,7 @@ mod contents;
 mod model;
 mod moves;
 mod person;
-mod protocols;
+pub(crate) mod protocols;
 mod release_steps;
 mod removal;
 mod site;

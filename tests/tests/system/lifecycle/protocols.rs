@@ -11,9 +11,9 @@ use weft_kafka::records;
 use weft_tests::PATIENCE;
 
 /// A user's access key.
-pub(super) struct Key {
-    pub(super) id: String,
-    pub(super) secret: String,
+pub(crate) struct Key {
+    pub(crate) id: String,
+    pub(crate) secret: String,
 }
 
 fn connect(port: u16) -> io::Result<TcpStream> {
@@ -66,7 +66,7 @@ pub(super) fn get_object(port: u16, key: &Key, path: &str) -> io::Result<(u16, S
 }
 
 /// A connection for partition 0 of the topic `t`, and for the group `g`. The inner results have Kafka's error codes.
-pub(super) struct Kafka(TcpStream);
+pub(crate) struct Kafka(TcpStream);
 
 /// An array of the one topic, with an array of the one partition. Responses repeat it.
 const PARTITION: &[u8] = b"\0\0\0\x01\0\x01t\0\0\0\x01\0\0\0\0";
@@ -75,7 +75,7 @@ const GROUP: &[u8] = b"\0\x01g";
 const WIDTH: usize = 2;
 
 impl Kafka {
-    pub(super) fn log_in(port: u16, key: &Key) -> io::Result<Kafka> {
+    pub(crate) fn log_in(port: u16, key: &Key) -> io::Result<Kafka> {
         let mut kafka = Kafka(connect(port)?);
         kafka.call(17, 1, b"\0\x05PLAIN")?;
 
@@ -95,14 +95,14 @@ impl Kafka {
     }
 
     /// OffsetCommit, without a generation or a member.
-    pub(super) fn commit(&mut self, offset: usize) -> io::Result<Result<(), i16>> {
+    pub(crate) fn commit(&mut self, offset: usize) -> io::Result<Result<(), i16>> {
         let offset = offset * WIDTH;
         let body = [GROUP, b"\xff\xff\xff\xff\0\0", &[0xff; 8], PARTITION, &(offset as u64).to_be_bytes(), b"\0\0"];
         Ok(outcome(&mut self.call(8, 2, &body.concat())?.split_off(PARTITION.len())))
     }
 
     /// Returns the numbers in the records, up to the end of the log.
-    pub(super) fn fetch(&mut self, offset: usize) -> io::Result<Result<Vec<u64>, i16>> {
+    pub(crate) fn fetch(&mut self, offset: usize) -> io::Result<Result<Vec<u64>, i16>> {
         let mut next = (offset * WIDTH) as i64;
         let mut numbers = Vec::new();
         loop {
@@ -140,7 +140,7 @@ impl Kafka {
         Ok(Ok(response.split_off(24)))
     }
 
-    fn call(&mut self, api: i16, version: i16, body: &[u8]) -> io::Result<Bytes> {
+    pub(crate) fn call(&mut self, api: i16, version: i16, body: &[u8]) -> io::Result<Bytes> {
         let request = [&api.to_be_bytes()[..], &version.to_be_bytes(), b"\0\0\0\0\0\x04test", body].concat();
         self.0.write_all(&[&(request.len() as u32).to_be_bytes(), &request[..]].concat())?;
 

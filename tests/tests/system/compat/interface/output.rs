@@ -4,8 +4,10 @@ use std::collections::BTreeSet;
 
 use weft_tests::{Cluster, Shell, free_port, wait_for};
 
-use super::survey::{Server, Survey};
+use super::gateways;
+use super::survey::Survey;
 use crate::backup::{follow, with_repository};
+use crate::compat::server::{Server, bearer};
 use crate::mirrors::trust;
 
 /// Stand-ins for `git` and `uv`, which only have to succeed.
@@ -37,9 +39,12 @@ pub(super) fn survey_output(home: &Cluster) -> BTreeSet<String> {
 
     failover(&mut survey, &shell, &edge_shell);
     releases(&mut survey, &shell);
+    endpoint(&mut survey, &shell);
     servers(&mut survey, &shell);
     tables(&mut survey, &shell);
     streams(&mut survey, &shell);
+    gateways::kafka(&mut survey, &shell);
+    gateways::sign_in(&mut survey, &shell);
     governance(&mut survey, &shell);
     approvals(&mut survey, &shell);
     tenants(&mut survey, &shell);
@@ -119,12 +124,23 @@ fn mirrors(survey: &mut Survey, home: &Shell, edge: &Shell) {
         ("site enrol", &token[..]),
         ("site subscribe", "edge --wait"),
         ("mirror keep", "edge:photos / --wait"),
+        ("mirror status", "edge.photos"),
+        ("volume info", "edge.photos"),
         ("site list", ""),
+    ];
+    survey.run_all(home, &commands);
+    wait_for("the lazy mirror's report", || edge.run("weft site list --json").contains(r#""target""#));
+    survey.run(edge, "site list", "");
+
+    let commands = [
         ("site unsubscribe", "edge"),
         ("tier create", "cold tier-store --key-file tier.key"),
         ("tier update", "cold --cache-size 0"),
         ("tier list", ""),
-        ("volume tier", "photos none"),
+        ("volume create", "unused"),
+        ("volume tier", "unused cold --wait"),
+        ("volume info", "unused"),
+        ("volume tier", "unused none --wait"),
         ("tier delete", "cold"),
     ];
     survey.run_all(home, &commands);
@@ -213,18 +229,37 @@ fn approvals(survey: &mut Survey, shell: &Shell) {
     }
 }
 
-fn servers(survey: &mut Survey, shell: &Shell) {
+fn endpoint(survey: &mut Survey, shell: &Shell) {
     // The console stands in for a model server.
-    let console = "--ready /favicon.ico -- weft ui --listen :{port}";
-    let mut model = Server::start(shell, "weft model serve /model --json --listen", console);
+    let server = "bash -c 'test ! -e {dir}/broken && exec weft ui --listen :{port}'";
+    let options = format!("--shadow champion --log-topic answers --require-key --ready /favicon.ico -- {server}");
+    shell.run("weft model publish other /served --alias champion");
+    let mut model = Server::start(shell, "weft model serve /served --json --listen", &options);
     survey.json("model serve", &model.read_until("serving"));
-    model.get("/");
-    survey.metrics(&model.get("/metrics"));
 
+    let has_metric = |name: &str| model.get("/metrics").body.contains(&format!("{name}{{"));
+    let authorization = bearer(&shell.json("weft key create --json"));
+    assert_eq!(model.get("/").status, 401);
+    wait_for("the shadow to answer", || {
+        model.request("GET", "/favicon.ico", &authorization, "");
+        has_metric("weft_model_shadow_request_duration_seconds_count")
+    });
+
+    shell.run("touch broken; weft model publish broken /served --alias champion");
+    wait_for("a server to fail", || has_metric("weft_model_server_failures_total"));
+    survey.metrics(&model.get("/metrics").body);
+}
+
+fn servers(survey: &mut Survey, shell: &Shell) {
     let mut gateway = Server::start(shell, "weft gateway --s3", "");
     gateway.read_until("serving");
     gateway.get("/");
-    survey.metrics(&gateway.get("/.weft/metrics"));
+    survey.metrics(&gateway.get("/.weft/metrics").body);
+
+    let mut gateway = Server::start(shell, "weft gateway --api", "");
+    gateway.read_until("serving");
+    gateway.get("/hub/api/whoami-v2");
+    survey.metrics(&gateway.get("/.weft/metrics").body);
 }
 
 fn tables(survey: &mut Survey, shell: &Shell) {

@@ -1,12 +1,9 @@
 //! Collects JSON keys and metric names, as lines of the released list.
 
 use std::collections::BTreeSet;
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
-use std::process::{Child, ChildStdout, Stdio};
 
 use serde_json::Value;
-use weft_tests::{Shell, ends, signal};
+use weft_tests::Shell;
 
 /// Below these keys, the keys of an object are a user's.
 const USER_DATA: [&str; 3] = ["metrics", "params", "value"];
@@ -59,49 +56,5 @@ impl Survey {
             let labels = labels.split(['{', ',']).filter_map(|label| Some(label.split_once("=\"")?.0));
             self.found.extend(labels.map(|label| format!("metric {name}{{{label}}}")));
         }
-    }
-}
-
-/// A command that serves HTTP until it is dropped.
-pub(super) struct Server {
-    child: Child,
-    output: BufReader<ChildStdout>,
-    addr: String,
-}
-
-impl Server {
-    /// `command` ends with the option that takes the address, and `args` follow that.
-    pub(super) fn start(shell: &Shell, command: &str, args: &str) -> Server {
-        let addr = format!("127.0.0.1:{}", weft_tests::free_port());
-        let mut child = shell.command(&format!("exec {command} {addr} {args}")).stdout(Stdio::piped()).spawn().unwrap();
-        let output = BufReader::new(child.stdout.take().unwrap());
-
-        Server { child, output, addr }
-    }
-
-    /// Its output, up to the first line that has `word`.
-    pub(super) fn read_until(&mut self, word: &str) -> String {
-        let mut text = String::new();
-        while !text.contains(word) {
-            assert_ne!(self.output.read_line(&mut text).unwrap(), 0, "the server exited after:\n{text}");
-        }
-        text
-    }
-
-    /// The whole response to a GET.
-    pub(super) fn get(&self, path: &str) -> String {
-        let mut stream = TcpStream::connect(&self.addr).unwrap();
-        write!(stream, "GET {path} HTTP/1.1\r\nhost: {}\r\nconnection: close\r\n\r\n", self.addr).unwrap();
-
-        let mut response = String::new();
-        stream.read_to_string(&mut response).unwrap();
-        response
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        signal(self.child.id(), libc::SIGTERM);
-        ends(&mut self.child);
     }
 }
