@@ -43,13 +43,17 @@ impl Stored {
         Stored { dir, world: Arc::new(World::new(written_at, (1..=4).map(stored_addr))) }
     }
 
-    fn path(&self, file: &str) -> PathBuf {
+    pub(super) fn path(&self, file: &str) -> PathBuf {
         self.dir.path().join(file)
     }
 
     /// A text file that `make.sh` put beside the data directories.
     pub(super) fn text(&self, file: &str) -> String {
         std::fs::read_to_string(self.path(file)).expect(file).trim().into()
+    }
+
+    pub(super) fn json(&self, file: &str) -> serde_json::Value {
+        serde_json::from_str(&self.text(file)).expect(file)
     }
 
     fn settings(&self, n: u32) -> Settings {

@@ -14,7 +14,7 @@ struct Key {
 
 impl Key {
     fn load(clusters: &Clusters, file: &str) -> Key {
-        let json: serde_json::Value = serde_json::from_str(&clusters.stored.text(file)).unwrap();
+        let json = clusters.stored.json(file);
         Key { id: json["access_key"].as_str().unwrap().into(), secret: json["secret_key"].as_str().unwrap().into() }
     }
 
