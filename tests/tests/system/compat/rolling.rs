@@ -26,6 +26,7 @@ struct Release {
 
 const WEFT_0_1: Release = Release { version: "0.1.0", format: 5, variable: "WEFT_RELEASED_BINARY" };
 const WEFT_0_2: Release = Release { version: "0.2.0", format: 10, variable: "WEFT_RELEASED_BINARY_0_2" };
+const WEFT_0_2_1: Release = Release { version: "0.2.1", format: 15, variable: "WEFT_RELEASED_BINARY_0_2_1" };
 
 /// A Raft log that is long enough for a quick restart, and is soon purged during a longer one.
 const SHORT_LOG: &str = "[raft]\nsnapshot_every = 200\nkeep_logs = 200";
@@ -317,6 +318,17 @@ fn mirror_with(release: &Release) {
     }
 }
 
+fn publish_and_govern_on(release: &Release) {
+    let mut cluster = Cluster::start_secure_with(&release.binary(), 1);
+    cluster.binary = weft().into();
+    let shell = cluster.shell();
+    shell.run(
+        "echo rows >f; weft dataset publish f /d/data; weft policy create p --read p --write p; weft policy attach p /d
+        for n in 1 2; do weft model publish f /m --input /d/data@1; done; weft model retire /m@2; weft policy detach p /d",
+    );
+    shell.fails("weft dataset retire /d/data@1", "is used by /m@1");
+}
+
 #[test]
 #[ignore = "long tier: needs the binary of Weft 0.1"]
 fn a_rolling_upgrade_from_0_1_loses_nothing_and_can_be_undone_until_the_level_is_raised() {
@@ -344,12 +356,23 @@ fn mirrors_run_between_0_2_and_this_version_in_both_directions() {
 #[test]
 #[ignore = "long tier: needs the binary of Weft 0.2"]
 fn this_client_publishes_and_governs_on_a_cluster_of_0_2() {
-    let mut cluster = Cluster::start_secure_with(&WEFT_0_2.binary(), 1);
-    cluster.binary = weft().into();
-    let shell = cluster.shell();
-    shell.run(
-        "echo rows >f; weft dataset publish f /d/data; weft policy create p --read p --write p; weft policy attach p /d
-        for n in 1 2; do weft model publish f /m --input /d/data@1; done; weft model retire /m@2; weft policy detach p /d",
-    );
-    shell.fails("weft dataset retire /d/data@1", "is used by /m@1");
+    publish_and_govern_on(&WEFT_0_2);
+}
+
+#[test]
+#[ignore = "long tier: needs the binary of Weft 0.2.1"]
+fn a_rolling_upgrade_from_0_2_1_loses_nothing_and_can_be_undone_until_the_level_is_raised() {
+    roll_from(&WEFT_0_2_1);
+}
+
+#[test]
+#[ignore = "long tier: needs the binary of Weft 0.2.1"]
+fn mirrors_run_between_0_2_1_and_this_version_in_both_directions() {
+    mirror_with(&WEFT_0_2_1);
+}
+
+#[test]
+#[ignore = "long tier: needs the binary of Weft 0.2.1"]
+fn this_client_publishes_and_governs_on_a_cluster_of_0_2_1() {
+    publish_and_govern_on(&WEFT_0_2_1);
 }
