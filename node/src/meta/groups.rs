@@ -507,8 +507,10 @@ impl Groups {
 
     /// Opens a group that is not open. The caller holds `opening`.
     async fn open_locked(self: &Arc<Self>, id: GroupId) -> io::Result<Arc<Group>> {
-        spool::clear(&*self.env.disk, &spool_dir(id)).await?;
+        let had_spool = spool::clear(&*self.env.disk, &spool_dir(id)).await?;
         let (machine, position) = self.open_machine(id).await?;
+        // Installing a snapshot deletes the records first, so their absence after a crash is no fault of the disk.
+        let was_installing = had_spool && position.is_none() && !machine.were_lost();
         self.finish_force(id).await?;
         let log = self.log.read().group(id);
         let has_log = log.state().last.is_some() || log.state().purge.is_some();
@@ -530,7 +532,7 @@ impl Groups {
         };
         let advance = Advance::new(self.env.dice.clone(), self.guard.clone(), has_log);
         let consensus = Consensus::start(&self.settings, network, log, machine.clone(), position).await?;
-        if machine.were_lost() {
+        if machine.were_lost() && !was_installing {
             self.rebuilt.fetch_add(1, Ordering::Relaxed);
         }
         let group = Arc::new(Group::new(id, consensus, machine, self.env.clock.clone(), self.map.clone(), advance));

@@ -89,15 +89,16 @@ impl Spool {
     }
 }
 
-/// Deletes the files of a spool, such as those left by a crash.
+/// Deletes the files of a spool, such as those left by a crash. Returns whether there were any.
 ///
 /// # Errors
 /// The disk failed.
-pub(crate) async fn clear(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
-    for name in disk.list(dir).await? {
+pub(crate) async fn clear(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
+    let names = disk.list(dir).await?;
+    for name in &names {
         disk.remove(&dir.join(name)).await?;
     }
-    Ok(())
+    Ok(!names.is_empty())
 }
 
 fn piece_path(dir: &Path, at: u64) -> PathBuf {

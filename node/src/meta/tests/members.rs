@@ -1,5 +1,6 @@
 //! Membership changes and leadership transfer.
 
+use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -7,6 +8,7 @@ use weft_core::ids::{Incarnation, NodeId, ReplicaId};
 use weft_core::refusal::Refusal;
 
 use super::cluster::{Cluster, GROUP, eventually, quick};
+use crate::env::Disk;
 use crate::settings::RaftSettings;
 
 #[tokio::test(start_paused = true)]
@@ -64,6 +66,30 @@ async fn a_requested_snapshot_is_installed_although_its_sender_stops() {
     cluster.settle().await;
     assert!(std::sync::Arc::ptr_eq(&replica, &cluster.group(slow)), "the replica was reopened");
     assert_eq!(wipes.load(Ordering::Relaxed), at_start + 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_interrupted_installation_is_not_reported_as_corruption() {
+    let mut cluster = Cluster::three(RaftSettings { snapshot_every: 20, keep_logs: 2, ..quick() }).await;
+    for _ in 0..60 {
+        cluster.take(1).await;
+    }
+    cluster.settle().await;
+    let crashed = (cluster.leader().await + 1) % 3;
+
+    for (has_spool, reported) in [(true, 0), (false, 1)] {
+        cluster.stop(crashed).await;
+        cluster.nodes[crashed].stores.lose(GROUP);
+        if has_spool {
+            let piece = Path::new("incoming/group-0/00000000");
+            cluster.nodes[crashed].disk.write_small(piece, b"records").await.unwrap();
+        }
+
+        cluster.start(crashed).await;
+        assert_eq!(cluster.groups(crashed).records_thrown_away(), reported);
+        cluster.take(1).await;
+        cluster.settle().await;
+    }
 }
 
 #[tokio::test(start_paused = true)]
