@@ -5,6 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout_at};
 use weft_core::entry::Cred;
 use weft_proto::trust::{Credential, CredentialError};
@@ -13,13 +14,11 @@ use crate::address::{AddressError, parse_list};
 use crate::client::Client;
 use crate::context::{ContextError, Selection};
 use crate::credential::{LoadCredential, is_from_sign_in};
-use crate::env::ClientEnv;
+use crate::env::{ClientEnv, Dial};
 use crate::options::ConnectOptions;
 
 /// Caps the time to connect: if no node responds, waiting for the full deadline does not help.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a plaintext cluster gets to answer, after TLS has failed.
-const PLAINTEXT_TIMEOUT: Duration = Duration::from_secs(3);
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Why connecting failed.
@@ -213,10 +212,11 @@ impl Connector {
             Ok(parts) => parts,
             Err(error) => {
                 // A credential at the default path must not prevent access to a local `weft dev`, which has no TLS.
+                let is_silent = matches!(&error, ConnectError::Unreachable { source, .. } if source.kind() == io::ErrorKind::TimedOut);
                 if credential.is_some_and(|file| file.by_default)
+                    && !is_silent
                     && options.addrs.iter().all(|addr| is_local(addr))
-                    && probe_any(&options.addrs, &ClientEnv::real(), PLAINTEXT_TIMEOUT).await.is_ok()
-                    && let end = if waits_for_nodes { end } else { Instant::now() + PLAINTEXT_TIMEOUT }
+                    && probe_any(&options.addrs, &ClientEnv::real(), limit).await.is_ok()
                     && let Ok(Ok(client)) = timeout_at(end, Client::connect(options, ClientEnv::real())).await
                 {
                     return Ok(client);
@@ -287,16 +287,25 @@ async fn reach(addrs: &[String], parts: &ClientEnv, limit: Duration, repeatedly:
     }
 }
 
-/// Succeeds if any address accepts a connection, including the TLS handshake if there is one.
+/// Succeeds if a node answers at any address.
 async fn probe_any(addrs: &[String], parts: &ClientEnv, limit: Duration) -> io::Result<()> {
-    let probe = |addr: &String| {
-        let addr = addr.clone();
-        let dial = parts.dial.clone();
-        Box::pin(
-            async move { tokio::time::timeout(limit, dial.dial(&addr)).await.map_err(|_| timed_out(limit))?.map(drop) },
-        )
-    };
-    futures::future::select_ok(addrs.iter().map(probe)).await.map(drop)
+    let probes = addrs.iter().map(|addr| Box::pin(probe(&*parts.dial, addr)));
+    tokio::time::timeout(limit, futures::future::select_ok(probes)).await.map_err(|_| timed_out(limit))?.map(drop)
+}
+
+/// Completes the TLS handshake. Without a credential, it checks instead that the node expects none.
+async fn probe(dial: &dyn Dial, addr: &str) -> io::Result<()> {
+    const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+    const TLS_ALERT: u8 = 21;
+
+    let mut link = dial.dial(addr).await?;
+    if dial.shown().is_none()
+        && link.write_all(HTTP2_PREFACE).await.is_ok()
+        && matches!(link.read_u8().await, Ok(TLS_ALERT))
+    {
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, "the cluster uses TLS, and needs a credential"));
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -304,7 +313,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::env::{Dial, Link};
+    use crate::env::Link;
 
     /// A node that refuses connections at first, and then accepts them but answers only once it has started.
     struct Starting {

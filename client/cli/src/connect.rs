@@ -168,6 +168,9 @@ pub(crate) async fn connect_by(connector: Connector) -> Result<Client, Failure> 
             _ if credential_file.is_none() => {
                 "if the cluster uses TLS, give your credential with --credential FILE or WEFT_CREDENTIAL"
             }
+            ConnectError::Unreachable { source, .. } if source.kind() == io::ErrorKind::PermissionDenied => {
+                "check that the addresses and the credential belong to the same cluster: `weft context list`"
+            }
             _ => NO_CLUSTER,
         })
     })

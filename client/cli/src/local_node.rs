@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use weft_client::{ConnectError, ConnectOptions, Connector};
 use weft_node::disk::RealDisk;
 use weft_node::env::NodeEnv;
 use weft_node::identity::{DataDirLock, Identity};
@@ -15,7 +16,7 @@ use weft_node::site::setup;
 use weft_node::trust::key_store;
 use weft_node::trust::recover_admin::{self, RecoverAdminError};
 use weft_node::trust::token::JoinToken;
-use weft_proto::link::{Dial, Loopback, Tcp};
+use weft_proto::link::{Loopback, Tcp};
 use weft_proto::trust::Credential;
 
 use crate::failure::Failure;
@@ -73,11 +74,12 @@ fn require_loopback(settings: &Settings) -> Result<(), Failure> {
     }
 }
 
-/// Fails unless the peer is on loopback: without TLS a remote peer cannot be authenticated.
-async fn require_loopback_peer(peer: &str) -> Result<(), Failure> {
-    match Loopback.dial(peer).await {
-        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-            Err(Failure::new(format!("join the cluster at {peer}: {error}")))
+/// Fails if the peer uses TLS, or is not on loopback: without TLS a remote peer cannot be authenticated.
+async fn require_plaintext_peer(peer: &str) -> Result<(), Failure> {
+    let options = ConnectOptions { deadline: Duration::from_secs(3), ..ConnectOptions::new([peer]) };
+    match Connector::new(options, None).connect().await {
+        Err(ConnectError::Unreachable { source, .. }) if source.kind() == ErrorKind::PermissionDenied => {
+            Err(Failure::new(format!("join the cluster at {peer}: {source}")))
         }
         // The join itself reports an unreachable peer.
         Ok(_) | Err(_) => Ok(()),
@@ -135,7 +137,7 @@ pub(crate) async fn join_or_reinstate(
         None => {
             let hinted = |failure: Failure| failure.hint("to join a cluster that uses TLS, add --token TOKEN");
             require_loopback(settings).map_err(hinted)?;
-            require_loopback_peer(peer).await.map_err(hinted)?;
+            require_plaintext_peer(peer).await.map_err(hinted)?;
             None
         }
     };

@@ -32,6 +32,7 @@ pub const MAX_GROUPS: u32 = 64;
 /// How long a join is retried by default.
 pub const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
+const RETRY_DELAY: Duration = Duration::from_millis(300);
 
 /// An error in creating or joining a cluster.
 #[derive(Debug, thiserror::Error)]
@@ -218,6 +219,21 @@ pub async fn reinstate_within(
     join_as(settings, peer, token, env, Some(former), limit).await
 }
 
+/// Dials directly until the peer answers, because gRPC hides the reason for a failed certificate verification.
+async fn await_trusted(dial: &SecureDial, peer: &str, end: Instant) -> Result<(), Refusal> {
+    loop {
+        match tokio::time::timeout_at(end, dial.dial(peer)).await {
+            Ok(Ok(_)) => return Ok(()),
+            Ok(Err(error)) if error.kind() == std::io::ErrorKind::PermissionDenied => {
+                return Err(Refusal::NotTrusted { why: error.to_string() });
+            }
+            Ok(Err(_)) if Instant::now() + 2 * RETRY_DELAY < end => tokio::time::sleep(RETRY_DELAY).await,
+            Ok(Err(error)) => return Err(Refusal::Unknown { why: error.to_string() }),
+            Err(_) => return Err(Refusal::Unknown { why: "the connection timed out".into() }),
+        }
+    }
+}
+
 async fn join_as(
     settings: &Settings,
     peer: &str,
@@ -247,15 +263,7 @@ async fn join_as(
             let trust = Trust::joining(token.authority, now)
                 .map_err(|why| SetupError::Invalid(format!("cannot set up TLS for joining: {why}")))?;
             let dial = SecureDial::new(env.dial.clone(), trust);
-            // Dial once directly, because gRPC hides the reason for a failed certificate verification.
-            match tokio::time::timeout_at(end, dial.dial(peer)).await {
-                Err(_) => return Err(refused(Refusal::Unknown { why: "the connection timed out".into() })),
-                Ok(Err(error)) if error.kind() == std::io::ErrorKind::PermissionDenied => {
-                    return Err(refused(Refusal::NotTrusted { why: error.to_string() }));
-                }
-                // gRPC retries other connection errors.
-                Ok(_) => {}
-            }
+            await_trusted(&dial, peer, end).await.map_err(refused)?;
             Arc::new(dial)
         }
         None => env.dial.clone(),
@@ -298,7 +306,7 @@ async fn join_as(
         if !passing || Instant::now() >= end {
             return Err(refused(refusal));
         }
-        tokio::time::sleep(Duration::from_millis(300)).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     };
     let identity =
         Identity { site: SiteId(reply.site), site_name: reply.site_name, node: NodeId(reply.node), incarnation };

@@ -4,11 +4,33 @@ use std::path::{Path, PathBuf};
 
 use weft_tests::{Cluster, run};
 
+/// Durable writes bypass the C library. The filter refuses them as some file systems do, so a node flushes instead.
 const SLOW_FLUSHES: &str = "
+    #include <errno.h>
+    #include <linux/filter.h>
+    #include <linux/fs.h>
+    #include <linux/seccomp.h>
+    #include <stddef.h>
+    #include <sys/prctl.h>
     #include <sys/syscall.h>
     #include <unistd.h>
+
     int fsync(int fd) { usleep(60000); return syscall(SYS_fsync, fd); }
     int fdatasync(int fd) { usleep(60000); return syscall(SYS_fdatasync, fd); }
+
+    __attribute__((constructor)) static void refuse_durable_writes(void) {
+        struct sock_filter filter[] = {
+            BPF_STMT(BPF_LD | BPF_W | BPF_ABS, offsetof(struct seccomp_data, nr)),
+            BPF_JUMP(BPF_JMP | BPF_JEQ | BPF_K, SYS_pwritev2, 0, 3),
+            BPF_STMT(BPF_LD | BPF_W | BPF_ABS, offsetof(struct seccomp_data, args[5])),
+            BPF_JUMP(BPF_JMP | BPF_JSET | BPF_K, RWF_DSYNC, 0, 1),
+            BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ERRNO | EOPNOTSUPP),
+            BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ALLOW),
+        };
+        struct sock_fprog program = { sizeof filter / sizeof *filter, filter };
+        prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0);
+        prctl(PR_SET_SECCOMP, SECCOMP_MODE_FILTER, &program);
+    }
 ";
 
 fn slow_flushes(dir: &Path) -> PathBuf {
@@ -52,4 +74,14 @@ fn a_command_with_a_timeout_waits_for_a_node_that_starts_later() {
 
     assert!(patient.wait().unwrap().success(), "{}", said());
     assert_eq!(shell.run("weft ls /"), "patient");
+}
+
+#[test]
+fn a_missing_credential_or_token_is_not_waited_for() {
+    let cluster = Cluster::start_secure(1);
+    let shell = cluster.shell().with("PORT", weft_tests::free_port().to_string());
+    shell.fails("env -u WEFT_CREDENTIAL weft --timeout 1h ls /", "needs a credential");
+
+    shell.run(r#"echo "listen = '127.0.0.1:$PORT'" >node.toml"#);
+    shell.fails("weft cluster join --timeout 1h --config node.toml --peer $WEFT_CONNECT", "--token");
 }
