@@ -4,6 +4,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use tokio::sync::mpsc;
 use weft_proto::link::{Accept, Dial, Link, Listen};
@@ -16,8 +17,16 @@ thread_local! {
     static LISTENERS: RefCell<BTreeMap<String, mpsc::UnboundedSender<Link>>> = RefCell::default();
 }
 
-/// The network of this thread. Any text is an address.
+/// The network of this thread.
 pub(crate) struct TestNet;
+
+impl TestNet {
+    /// An address that no node has had, so that those of a dropped cluster reach nothing.
+    pub(crate) fn new_address() -> String {
+        static HOSTS: AtomicU32 = AtomicU32::new(0);
+        format!("host{}:7400", HOSTS.fetch_add(1, Ordering::Relaxed))
+    }
+}
 
 #[async_trait::async_trait]
 impl Dial for TestNet {

@@ -130,7 +130,7 @@ impl TestCluster {
             let env = env(&disk, node.into());
             let peers = Peers::new(net.clone(), map.clone());
             let server = ChunkServer::open(&env, &settings, &identity(node), map.clone(), peers).await.unwrap();
-            let accept = net.listen(&format!("n{node}:7400")).await.unwrap();
+            let accept = net.listen(&TestNet::new_address()).await.unwrap();
             let addr = accept.local_addr().unwrap();
             let service = weft_proto::get::ZeroCopy::new(server.service());
             let meta = MetaServer::new(names.clone());

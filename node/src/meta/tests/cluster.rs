@@ -214,7 +214,7 @@ impl Cluster {
                 stores: TestStores::default(),
                 disk: MemDisk::new(),
                 clock: clock.clone(),
-                addr: format!("n{node}:7400"),
+                addr: TestNet::new_address(),
                 running: None,
             });
         }

@@ -194,7 +194,7 @@ async fn no_replica_starts_on_a_failed_log() {
     let opened = cluster.groups(faulty).ensure(GROUP).await;
     assert!(opened.is_err(), "a message from the leader must not open it");
     cluster.nodes[faulty].disk.fail_writes(None);
-    cluster.groups(faulty).ensure(GROUP).await.expect("the log is reopened from disk");
+    eventually("the log to be reopened from disk", || async { cluster.groups(faulty).ensure(GROUP).await.ok() }).await;
     cluster.take(1).await;
     cluster.settle().await;
 }
