@@ -1,6 +1,9 @@
 //! A compacted topic and a consumer group. The topic keeps its tombstones for a century.
 
+use futures::TryStreamExt;
 use serde_json::{Value, json};
+use weft_client::fs::Fs;
+use weft_client::{Client, ClientEnv, ConnectOptions, Cred, SetAttr, process_cred};
 use weft_tests::wait_for;
 
 use super::plain::Plain;
@@ -26,8 +29,22 @@ pub(super) fn assert_intact(plain: &Plain<'_>) {
     assert_group(plain, 2);
 }
 
+/// Root wrote the fixture, and commands act as the user who runs the test.
+async fn take_over_topics(addr: &str) {
+    let client = Client::connect(ConnectOptions::new([addr]), ClientEnv::real()).await.unwrap();
+    let fs = Fs::new(client.clone(), Cred::root());
+    let owner = || SetAttr { uid: Some(process_cred().uid), ..SetAttr::default() };
+
+    fs.set_metadata("/streams", owner()).await.unwrap();
+    for entry in fs.walk("/streams").try_collect::<Vec<_>>().await.unwrap() {
+        fs.set_symlink_metadata(entry.path(), owner()).await.unwrap();
+    }
+    client.close().await.unwrap();
+}
+
 /// A gateway closes the stored open segment, and compacts it with the older one.
 pub(super) fn assert_usable(plain: &Plain<'_>) {
+    tokio::runtime::Runtime::new().unwrap().block_on(take_over_topics(&plain.cluster.nodes[0].addr));
     plain.shell.run(
         "weft stream alter prices --set segment.ms=1000; echo fig=0.90 | weft stream produce prices --key-separator =",
     );
