@@ -76,7 +76,7 @@ impl Broker {
         fs.client().act_as_gateway();
 
         let topics = Topics::new(fs.clone(), &options.streams);
-        fs.create_dir_all(topics.path("")).await?;
+        topics.create_directory(before).await?;
         let place = topics.place().await?;
         if let Some(place) = place
             && let Err(error) = topics.move_state_in(place).await

@@ -30,6 +30,35 @@ impl Topics {
         Ok(Some(Place { volume: root.volume.id(), dir: root.ino(), is_read_only: shown(&root).await?.is_some() }))
     }
 
+    /// Creates the directory of the topics, unless the volume that held it `before` has left the path. A directory in the
+    /// root volume would block that volume's junction, and take records outside its policies and quota.
+    pub(crate) async fn create_directory(&self, before: Option<Place>) -> Result<()> {
+        let path = self.path("");
+        if let Some(before) = before
+            && self.place().await?.is_none()
+        {
+            let root = Dir::open(&self.fs, "/").await?.volume.id();
+            if before.volume != root && self.nearest_volume().await? == root {
+                let why = format!("the volume of {path} is gone: bring it back, or create that directory");
+                return Err(Error::new(Code::InvalidConfig, why));
+            }
+        }
+        Ok(self.fs.create_dir_all(path).await?)
+    }
+
+    /// The volume of the deepest directory that exists on the way to the topics.
+    async fn nearest_volume(&self) -> Result<VolumeId> {
+        let path = self.path("");
+        let mut rest = path.trim_end_matches('/');
+        while let Some((parent, _)) = rest.rsplit_once('/') {
+            if let Some(dir) = found(Dir::open(&self.fs, rest).await)? {
+                return Ok(dir.volume.id());
+            }
+            rest = parent;
+        }
+        Ok(Dir::open(&self.fs, "/").await?.volume.id())
+    }
+
     /// The directory of the gateways' shared state.
     pub(crate) async fn state_path(&self) -> Result<String> {
         let Some(local) = self.local_state_path() else { return Ok(self.path(STATE)) };

@@ -60,3 +60,15 @@ def test_a_running_idempotent_producer_goes_on():
         until(lambda: end(gateway) == 1)
         produce()
         assert (errors, end(gateway)) == ([None] * 3, 2)
+
+
+def test_a_gateway_leaves_the_path_of_a_deleted_volume_free(tmp_path):
+    weft("volume", "create", "plant")
+    log = tmp_path / "log"
+    with log.open("w") as errors, Gateway("--streams", "/plant/streams", stderr=errors) as gateway:
+        weft("volume", "delete", "plant", "--yes")
+        until(lambda: "is gone" in log.read_text() or "plant" in weft("ls", "/"))
+
+        weft("volume", "create", "plant")
+        weft("stream", "create", "t", "--streams", "/plant/streams")
+        until(lambda: end(gateway) == 0)
