@@ -41,6 +41,12 @@ PAGES = {
 }
 
 
+def submit(page):
+    """Sends the form that has the focus. Until its result has loaded, locators would match the former page."""
+    with page.expect_navigation():
+        page.keyboard.press("Enter")
+
+
 @pytest.fixture(scope="module", autouse=True)
 def data(console):
     rows = range(100_000)
@@ -74,10 +80,10 @@ def test_runs_are_filtered_sorted_and_compared(sign_in, ids):
     expect(names.first).to_have_text("sweep")
 
     page.get_by_label("Filter").fill("metrics.loss <")
-    page.keyboard.press("Enter")
+    submit(page)
     expect(page.get_by_role("alert")).to_contain_text("expected")
     page.get_by_label("Filter").fill("metrics.loss < 1")
-    page.keyboard.press("Enter")
+    submit(page)
     page.get_by_role("link", name="loss").click()
     expect(page.locator("[aria-sort]")).to_contain_text("loss")
     expect(names).to_have_text(["shallow", "<i>deep</i>"])
@@ -138,7 +144,7 @@ def test_a_user_asks_for_data_and_previews_it(sign_in):
     ben, maria = sign_in("ben"), sign_in("maria")
     ben.get_by_role("link", name="Catalog").click()
     ben.get_by_label("Search").fill("DEBTOR")
-    ben.keyboard.press("Enter")
+    submit(ben)
     expect(ben.locator(".result")).to_contain_text("no access")
     for path in ("/files/risk/loans/1/loans.parquet", "/raw/risk/loans/1/loans.parquet", "/releases/risk/loans"):
         assert ben.goto(path).status == 403
