@@ -124,7 +124,7 @@ impl Client {
                     _ => {}
                 }
 
-                let name = Name::parse(component)?;
+                let name = Name::parse(component.clone())?;
                 if let Some(volume) = here.volume.lookup_virtual(cred, here.found.ino, &name).await? {
                     trail.push(self.root_of(cred, volume).await?);
                     continue;
@@ -148,7 +148,14 @@ impl Client {
                     return Err(Error::Refused(Refusal::TooDeep));
                 }
 
-                let target = here.volume.readlink(cred, found.ino).await?;
+                let target = match here.volume.readlink(cred, found.ino).await {
+                    // The link was replaced after its lookup, as when a mirror moves an alias.
+                    Err(Error::Refused(Refusal::NoInode { .. })) if followed < MAX_SYMLINKS => {
+                        left.push_front(component);
+                        continue;
+                    }
+                    target => target?,
+                };
                 if target.first() == Some(&b'/') {
                     trail.truncate(1);
                 }
