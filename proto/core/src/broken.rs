@@ -141,6 +141,10 @@ variants! {
     KeptTooLate = "kept-too-late",
     /// A replica is created inside the request that needs it, and is abandoned when that request times out.
     CreationCancelled = "creation-cancelled",
+    /// A reverted node that is the only serving member of a placement group passes for complete.
+    SoleRevertTrusted = "sole-revert-trusted",
+    /// A standby follows a source that has started from an older copy.
+    OlderSourceFollowed = "older-source-followed",
 }
 
 #[cfg(not(feature = "broken"))]

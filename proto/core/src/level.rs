@@ -11,6 +11,7 @@ use crate::codec;
 use crate::entry::Command;
 use crate::governance::Change;
 use crate::ids::NodeId;
+use crate::image::intake::ImageStep;
 use crate::mirror::delta::Delta;
 use crate::mirror::frame::MirrorResponse;
 use crate::mirror::{MirrorOp, MirrorStep};
@@ -23,6 +24,7 @@ use crate::site::SiteCommand;
 use crate::site::access_keys::KeyCommand;
 use crate::site::peers::PeerCommand;
 use crate::site::trust::TrustCommand;
+use crate::storage::locator::LocatorStep;
 
 /// A set of features. Each level includes all lower ones. `docs/internals/formats.md` lists them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -51,8 +53,10 @@ impl FeatureLevel {
     pub const LOCATORS: FeatureLevel = FeatureLevel(9);
     /// Users of an identity provider, access keys that expire, and stored sessions of the console.
     pub const SIGN_IN: FeatureLevel = FeatureLevel(10);
+    /// Switchovers and fencing, proofs before a standby or a tier deletes, and clocks that go back when corrected.
+    pub const HANDOVER: FeatureLevel = FeatureLevel(11);
     /// The highest level that this build supports.
-    pub const MAX: FeatureLevel = FeatureLevel::SIGN_IN;
+    pub const MAX: FeatureLevel = FeatureLevel::HANDOVER;
 
     /// Checks that a cluster at this level may use a feature of level `needed`.
     ///
@@ -180,8 +184,9 @@ impl Step {
     fn level(&self) -> FeatureLevel {
         match self {
             Step::Mirror { step, .. } => step.level(),
-            Step::Locate { .. } => FeatureLevel::LOCATORS,
-            Step::Image(_) => FeatureLevel::BACKUP,
+            Step::Locate { step, .. } => step.level(),
+            Step::RewindClock => FeatureLevel::HANDOVER,
+            Step::Image(step) => step.level(),
             Step::SkipInodes { .. } | Step::Relocate { .. } | Step::Rebind { .. } => FeatureLevel::RECOVERY,
             Step::RemoveSessions { .. } => FeatureLevel::SCALE,
             Step::ReapOrphans { .. }
@@ -195,10 +200,45 @@ impl Step {
     }
 }
 
+impl LocatorStep {
+    fn level(&self) -> FeatureLevel {
+        match self {
+            LocatorStep::Announce { .. } | LocatorStep::Stamp { .. } | LocatorStep::Forget { .. } => {
+                FeatureLevel::HANDOVER
+            }
+            LocatorStep::Add { .. } | LocatorStep::ReplicasDeleted { .. } | LocatorStep::Remove { .. } => {
+                FeatureLevel::LOCATORS
+            }
+        }
+    }
+}
+
+impl ImageStep {
+    fn level(&self) -> FeatureLevel {
+        match self {
+            ImageStep::Mark { .. } | ImageStep::Fence { .. } | ImageStep::SetRole { .. } => FeatureLevel::HANDOVER,
+            ImageStep::Hold { .. }
+            | ImageStep::Release { .. }
+            | ImageStep::Flush { .. }
+            | ImageStep::Evict { .. }
+            | ImageStep::Begin { .. }
+            | ImageStep::Receive { .. }
+            | ImageStep::Stage { .. }
+            | ImageStep::Freeze { .. }
+            | ImageStep::Apply { .. }
+            | ImageStep::End { .. }
+            | ImageStep::SetImport { .. }
+            | ImageStep::NoteBackup { .. }
+            | ImageStep::AllowStandby { .. } => FeatureLevel::BACKUP,
+        }
+    }
+}
+
 impl MirrorStep {
     fn level(&self) -> FeatureLevel {
         match self {
             MirrorStep::Lay(batch) => highest(batch.deltas.iter().map(Delta::level)),
+            MirrorStep::Repoint { .. } => FeatureLevel::HANDOVER,
             MirrorStep::MakeLazy | MirrorStep::LayLazily(_) | MirrorStep::Report(_) => FeatureLevel::LOCATORS,
             MirrorStep::UpdateNamed { .. } => FeatureLevel::BACKUP,
             MirrorStep::Hold(_)
@@ -242,6 +282,7 @@ impl SiteCommand {
             | SiteCommand::Govern { change: Change::SignIn { .. } | Change::Readmit { .. }, .. } => {
                 FeatureLevel::SIGN_IN
             }
+            SiteCommand::Storage(command) if command.needs_handover() => FeatureLevel::HANDOVER,
             SiteCommand::Storage(_) | SiteCommand::Govern { change: Change::TakePolicy { .. }, .. } => {
                 FeatureLevel::LOCATORS
             }
@@ -408,6 +449,7 @@ impl MirrorResponse {
             | MirrorResponse::Catalog(_)
             | MirrorResponse::Policies(_)
             | MirrorResponse::Enrolled(_)
+            | MirrorResponse::Deleted(_)
             | MirrorResponse::Packed { .. } => return self,
         };
         let needed = highest(deltas.iter().map(Delta::level));

@@ -9,7 +9,7 @@ use crate::ids::{ChunkId, ClientId, GroupId, Ino, PgId, PrincipalId, Seq, SpaceI
 use crate::image::intake;
 use crate::keys;
 use crate::level::FeatureLevel;
-use crate::limits::{MAX_CHANGES, MAX_PENDING, MAX_SNAPSHOT_RECORDS};
+use crate::limits::{MAX_CHANGES, MAX_PENDING, MAX_SNAPSHOT_RECORDS, STEP_RECORDS};
 use crate::mirror;
 use crate::namespace::fail::Fail;
 use crate::namespace::inode::Attr;
@@ -46,7 +46,8 @@ pub struct Applied {
 /// The store failed; the replica must stop using it.
 pub fn apply(view: &dyn View, group: GroupId, entry: &Entry) -> Result<Applied, ViewError> {
     let last = records::get::<Timestamp>(view, &keys::clock())?;
-    let now = entry.time.max(last.unwrap_or(entry.time));
+    let goes_back = matches!(entry.command, Command::Step(Step::RewindClock));
+    let now = last.filter(|_| !goes_back).map_or(entry.time, |last| last.max(entry.time));
     let mut frozen = Overlay::new(view);
     let intercepted = intake::intercept(&mut frozen, &entry.command)?;
     let (reply, mut out) = match (&entry.command, &entry.caller) {
@@ -63,7 +64,8 @@ pub fn apply(view: &dyn View, group: GroupId, entry: &Entry) -> Result<Applied, 
         (command, _) => apply_own(view, group, now, command)?,
     };
     // An entry that changes nothing, such as a retry, does not advance the group's clock either.
-    if out.changed() > 0 && last != Some(now) {
+    let is_rewinding = goes_back && reply == Ok(Outcome::Stepped { more: true });
+    if out.changed() > 0 && last != Some(now) && !is_rewinding {
         out.put(keys::clock(), codec::encode(&now));
     }
     let changes = out.into_changes();
@@ -72,6 +74,29 @@ pub fn apply(view: &dyn View, group: GroupId, entry: &Entry) -> Result<Applied, 
         "every operation checks the record limit before making bulk changes"
     );
     Ok(Applied { reply, changes })
+}
+
+/// Whether the group's clock shows a time that is still to come, and needs [`Step::RewindClock`].
+///
+/// # Errors
+/// The store failed.
+pub fn is_clock_ahead(view: &dyn View, now: Timestamp) -> Result<bool, ViewError> {
+    Ok(records::get::<Timestamp>(view, &keys::clock())?.is_some_and(|last| last.is_ahead_of(now)))
+}
+
+/// Moves back the times from which something is counted, and in the last step the group's clock.
+fn rewind_clock(out: &mut Overlay<'_>, group: GroupId, now: Timestamp) -> Result<Outcome, Fail> {
+    crate::image::hold::rewind(out, now)?;
+    // A standby's cluster state is its source's.
+    if group == GroupId::SYSTEM && intake::mode(out)? == intake::Mode::Open {
+        site::rewind::rewind(out, now)?;
+    }
+
+    let more = out.changed() >= STEP_RECORDS;
+    if !more {
+        out.put(keys::clock(), codec::encode(&now));
+    }
+    Ok(Outcome::Stepped { more })
 }
 
 /// An entry's reply, and an overlay with its changes.
@@ -140,6 +165,7 @@ fn apply_own<'a>(
         Command::Step(Step::Relocate { volume, moves }) => relocate::apply(&mut out, *volume, moves),
         Command::Step(Step::Locate { space, step }) => locator::apply(&mut out, now, *space, step),
         Command::Step(Step::Image(step)) => intake::apply(&mut out, group, now, step),
+        Command::Step(Step::RewindClock) => rewind_clock(&mut out, group, now),
         Command::Step(Step::DropVolume { volume }) => step::drop_volume(&mut out, *volume),
         Command::Step(Step::FreePast { volume }) => snapshot::free(&mut out, *volume),
         Command::Step(Step::Settle { volume }) => clone::step(&mut out, *volume),

@@ -9,10 +9,32 @@ pub struct Timestamp {
     pub nanos: u32,
 }
 
+/// Clocks that differ by no more than this many seconds agree. A larger step back is the correction of a wrong clock.
+pub const MAX_SKEW_S: i64 = 60;
+
 impl Timestamp {
+    /// The start of 2025. A clock that shows less has not been set.
+    pub const EARLIEST: Timestamp = Timestamp { secs: 1_735_689_600, nanos: 0 };
+
+    /// Whether it is later than `now` by more than [`MAX_SKEW_S`], so that one of the two clocks was wrong.
+    pub fn is_ahead_of(self, now: Timestamp) -> bool {
+        self.secs > now.secs.saturating_add(MAX_SKEW_S)
+    }
+
+    /// The time that follows this one when the clock shows `now`. It goes back only if the clock was corrected.
+    #[must_use]
+    pub fn followed_by(self, now: Timestamp) -> Timestamp {
+        if self.is_ahead_of(now) { now } else { self.max(now) }
+    }
+
     /// From nanoseconds since 1970.
     pub fn from_nanos(nanos: u64) -> Timestamp {
         Timestamp { secs: (nanos / 1_000_000_000) as i64, nanos: (nanos % 1_000_000_000) as u32 }
+    }
+
+    /// From milliseconds since 1970.
+    pub fn from_millis(millis: i64) -> Timestamp {
+        Timestamp { secs: millis.div_euclid(1000), nanos: millis.rem_euclid(1000) as u32 * 1_000_000 }
     }
 
     /// Milliseconds since the epoch.

@@ -11,12 +11,14 @@ use weft_core::machine;
 use weft_core::namespace::clone::Origin;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::refusal::Refusal;
+use weft_core::site::peers::{PeerCommand, PeerSite};
 use weft_core::site::plan::{Liveness, Presence, Report, plan};
 use weft_core::site::trust::{self, Authority, Secret, TrustCommand};
 use weft_core::site::{
     self, ClusterMap, Labels, MemberState, NodeJoin, NodeStatus, Pg, PgMember, ROOT_VOLUME, SiteCommand, SiteOutcome,
     Volume,
 };
+use weft_core::storage::{Directory, LazyMirror, StorageCommand, Subscription};
 use weft_core::time::Timestamp;
 
 const SITE: SiteId = SiteId(0xabcdef);
@@ -262,6 +264,50 @@ fn deleted_volume_frees_its_name_at_once_and_is_removed_when_its_group_confirms(
     let root = system.map().volumes.iter().find(|volume| volume.name == ROOT_VOLUME).map(|volume| volume.id);
     let root = SiteCommand::DeleteVolume { volume: root.expect("a root volume") };
     assert!(matches!(system.ask(root), Err(Refusal::Invalid { .. })));
+}
+
+#[test]
+fn a_successor_takes_over_a_sites_name_permissions_subscription_and_kept_paths() {
+    let mut system = System::new();
+    let storage = |command: StorageCommand| SiteCommand::Storage(Box::new(command));
+    let peer = |id: u32, name: &str, only: &str| PeerSite {
+        site: SiteId(id),
+        name: name.into(),
+        authorities: vec![Bytes::from(id.to_string())],
+        only: vec![only.into()],
+        ..PeerSite::default()
+    };
+    let create = |name: &str, site: SiteId| {
+        let mut mirror = LazyMirror::default();
+        mirror.site = site;
+        mirror.source = "v".into();
+        mirror.subscribed = Some(VolumeId(5));
+        storage(StorageCommand::CreateLazy { name: name.into(), replication: 1, token: site.0.into(), mirror })
+    };
+    let old = SiteId(1);
+    let new = SiteId(2);
+
+    system.ask(SiteCommand::Peer(PeerCommand::Trust(peer(1, "hub", "shared")))).unwrap();
+    let mut subscription = Subscription::default();
+    subscription.site = old;
+    system.ask(storage(StorageCommand::Subscribe(subscription))).unwrap();
+    let Ok(SiteOutcome::Volume(made)) = system.ask(create("hub.v", old)) else { panic!("no volume") };
+    let keep = StorageCommand::Keep { volume: made.id, add: vec!["file".into()], remove: Vec::new() };
+    system.ask(storage(keep)).unwrap();
+
+    assert!(system.ask(storage(StorageCommand::ReplaceSite { old, new })).is_err(), "it is not trusted yet");
+    system.ask(SiteCommand::Peer(PeerCommand::Trust(peer(2, "unproven", PeerSite::NO_VOLUME)))).unwrap();
+    for _ in 0..2 {
+        system.ask(storage(StorageCommand::ReplaceSite { old, new })).unwrap();
+    }
+    assert_eq!(system.map().peers, [peer(2, "hub", "shared")]);
+
+    // A later mirror of the volume gets the paths that were remembered for the former site.
+    system.ask(create("hub.v-2", new)).unwrap();
+    let directory = Directory::read(&system.records).unwrap();
+    assert!(directory.subscription(old).is_none() && directory.subscription(new).is_some());
+    assert_eq!(directory.lazy_mirrors.len(), 2);
+    assert!(directory.lazy_mirrors.iter().all(|mirror| mirror.site == new && mirror.kept == ["file"]));
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::{join_all, try_join_all};
+use futures::future::join_all;
 use tonic::transport::Channel;
 use weft_core::ids::{ChunkId, GroupId, SpaceId};
 use weft_core::image::{Description, ImageAsk, ImageReply, Layout, Page, Part, Record};
@@ -113,9 +113,11 @@ impl Survey {
     }
 
     async fn ask<C: ImageCalls>(&mut self, calls: &C, groups: &[GroupId], ask: &ImageAsk) -> Result<(), C::Error> {
-        let replies = try_join_all(groups.iter().map(|group| calls.call(*group, ask.clone()))).await?;
+        // All are awaited and noted, so that those which were opened can be closed after an error.
+        self.stamps.extend(groups.iter().map(|group| (*group, 0)));
+        let replies = join_all(groups.iter().map(|group| calls.call(*group, ask.clone()))).await;
         for (group, reply) in groups.iter().zip(replies) {
-            let ImageReply::Found { stamp, cluster, now } = reply else { return Err(unexpected().into()) };
+            let ImageReply::Found { stamp, cluster, now } = reply? else { return Err(unexpected().into()) };
             self.stamps.insert(*group, stamp);
             if let Some(cluster) = cluster {
                 self.cluster = cluster;
@@ -142,18 +144,27 @@ impl<'a, C: ImageCalls> Export<'a, C> {
     /// A group does not answer.
     pub async fn open(calls: &'a C, id: u64, flush: bool) -> Result<Export<'a, C>, C::Error> {
         let mut export = Export { calls, id, survey: Survey::default() };
-        export.survey.ask(calls, &[GroupId::SYSTEM], &ImageAsk::Probe).await?;
+        let opened = export.open_groups(flush).await;
+        if opened.is_err() {
+            // A standby that keeps trying would otherwise use up the holds.
+            export.close(true).await;
+        }
+        opened.map(|()| export)
+    }
 
-        let open = ImageAsk::Open { id, flush };
+    async fn open_groups(&mut self, flush: bool) -> Result<(), C::Error> {
+        let calls = self.calls;
+        self.survey.ask(calls, &[GroupId::SYSTEM], &ImageAsk::Probe).await?;
+
+        let open = ImageAsk::Open { id: self.id, flush };
         for _ in 0..MAX_OPENS {
-            let before = export.survey.cluster.volumes.clone();
-            export.survey.ask(calls, &export.survey.volume_groups(), &open).await?;
-            export.survey.ask(calls, &[GroupId::SYSTEM], &open).await?;
-            if export.survey.cluster.volumes == before {
-                return Ok(export);
+            let before = self.survey.cluster.volumes.clone();
+            self.survey.ask(calls, &self.survey.volume_groups(), &open).await?;
+            self.survey.ask(calls, &[GroupId::SYSTEM], &open).await?;
+            if self.survey.cluster.volumes == before {
+                return Ok(());
             }
         }
-        export.close(true).await;
         Err(Refusal::InUse { why: "volumes are being created or deleted without a pause; try again".into() }.into())
     }
 

@@ -120,9 +120,7 @@ pub struct Tcp;
 #[async_trait::async_trait]
 impl Dial for Tcp {
     async fn dial(&self, addr: &str) -> io::Result<Link> {
-        let stream = tokio::net::TcpStream::connect(addr).await?;
-        stream.set_nodelay(true)?;
-        Ok(Link::new(stream))
+        dialled(tokio::net::TcpStream::connect(addr).await?)
     }
 }
 
@@ -141,10 +139,18 @@ impl Dial for Loopback {
             );
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
         }
-        let stream = tokio::net::TcpStream::connect(&loopback[..]).await?;
-        stream.set_nodelay(true)?;
-        Ok(Link::new(stream))
+        dialled(tokio::net::TcpStream::connect(&loopback[..]).await?)
     }
+}
+
+/// If nothing listens on a local port, the kernel may choose that port as the source, and connect the socket to itself.
+fn dialled(stream: tokio::net::TcpStream) -> io::Result<Link> {
+    if stream.local_addr()? == stream.peer_addr()? {
+        return Err(io::ErrorKind::ConnectionRefused.into());
+    }
+
+    stream.set_nodelay(true)?;
+    Ok(Link::new(stream))
 }
 
 struct TcpAccept(tokio::net::TcpListener);

@@ -128,6 +128,7 @@ code_enum!(Step {
     190 => Image(step),
     200 => Mirror { volume, step },
     210 => Locate { space, step },
+    220 => RewindClock,
 });
 code_struct!(Piece { offset, len, sum });
 code_struct!(Move { record, from, to, pg });

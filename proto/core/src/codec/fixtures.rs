@@ -35,6 +35,7 @@ use crate::governance::{
     Tenant, TenantUpdate, VolumeAsk,
 };
 use crate::ids::*;
+use crate::image::handover::{Claim, Handover, Lineage, Marks, Role, Stance, Takeover};
 use crate::image::import::{Import, Phase, Supplier};
 use crate::image::intake::{ImageStep, Intake, Stage};
 use crate::image::{Description, ImageAsk, ImageReply, Layout, Page as ImagePage, Part as ImagePart};
@@ -83,6 +84,7 @@ use crate::site::{
 };
 use crate::span::Span;
 use crate::storage::locator::{Located, Location, Locator, LocatorStep};
+use crate::storage::unneeded::Unneeded;
 use crate::storage::*;
 use crate::time::Timestamp;
 
@@ -157,7 +159,8 @@ fn formats() -> Vec<Format> {
         SiteCommand SiteHead SiteOutcome SlotRef Snapshot SnapshotReclaim SnapshotSummary Source Span Stage State Step
         StorageAsk StorageCommand StorageReply StorageUsage StoredReply Subscription SubscriptionStatus Supplier Switch
         Tenant TenantUpdate Tier TierId TierRule Timestamp Token Transfer TransferStats TrashCommand TrustCommand
-        TrustConfig TrustOutcome TrustRecord User Volume VolumeAsk WriteBackItem XattrMode XattrName
+        TrustConfig TrustOutcome TrustRecord Unneeded User Volume VolumeAsk WriteBackItem XattrMode XattrName
+        Claim Handover Lineage Marks Role Stance Takeover
     }
 }
 
@@ -200,7 +203,8 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         site_deferred_event(7) site_standby(SiteId(7)) carried(volume) locator(space, chunk) site_tier(TierId(7))
         site_tier_rule(space) lazy(volume) report(volume, 7) site_lazy(volume) site_subscription(SiteId(7))
         site_directory_name() site_invitation(7) site_taken_policy("name") site_kept(SiteId(7), "name")
-        site_key_terms(7) site_account(tenant, "issuer", "subject")
+        site_removed() site_key_terms(7) site_account(tenant, "issuer", "subject") unneeded(space, chunk)
+        standby_mark(7) site_lineage() site_handover()
     };
     for (name, key) in &all {
         assert!(keys::class(key).is_some(), "`keys::class` does not say whether backups carry {name}");

@@ -75,6 +75,7 @@ code_enum!(GovernAsk {
     8 => Protections { slot, path },
     9 => Proposals,
     10 => Erasures { path, version },
+    11 => Proposed { slot, path },
 });
 code_enum!(VolumeAsk {
     1 => Inspect(inos),
@@ -88,6 +89,7 @@ code_enum!(VolumeAsk {
     9 => Protections(dir),
     20 => InspectAt { epoch, inos },
     10 => Erase { dir, erasure, reason },
+    11 => Proposed(dir),
 });
 code_enum!(GovernAnswer {
     1 => Done,
@@ -103,6 +105,7 @@ code_enum!(GovernAnswer {
     11 => Proposals(proposals),
     12 => Erasures(erasures),
     13 => Erasing { more },
+    14 => Proposed(pending),
 });
 code_struct!(RingIndex { len, backlog_start, backlog_end });
 code_struct!(Protection { path, alias, approvers });

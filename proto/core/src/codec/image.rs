@@ -1,6 +1,7 @@
 //! Encoding of the records and messages of backups and standbys.
 
 use super::wire::{code_enum, code_struct};
+use crate::image::handover::{Claim, Handover, Lineage, Marks, Role, Stance, Takeover};
 use crate::image::import::{Import, Phase, Supplier};
 use crate::image::intake::{ImageStep, Intake, Stage};
 use crate::image::{Description, ImageAsk, ImageReply, Layout, Page, Part};
@@ -13,10 +14,22 @@ code_struct!(Layout { spaces });
 code_struct!(ReferencedChunk { chunk, pg, len });
 
 code_enum!(Supplier { 1 => Backup(id), 2 => Site(site) });
-code_enum!(Phase { 1 => Receiving, 2 => Freezing, 3 => Applying, 4 => Ending, 5 => Done });
+code_enum!(Phase { 1 => Receiving, 2 => Freezing, 3 => Applying, 4 => Ending, 5 => Done, 6 => Fencing, 7 => Fenced });
 code_struct!(Import { supplier, round, phase, as_of, current, wanted, ends, trouble, is_stalled, groups });
-code_enum!(Stage { 1 => Receiving, 2 => Wiping, 3 => Applying, 4 => Applied, 5 => Ending, 6 => Ended });
+code_enum!(Stage {
+    1 => Receiving, 2 => Wiping, 3 => Applying, 4 => Applied, 5 => Ending, 6 => Ended, 7 => Fencing, 8 => Fenced,
+});
 code_struct!(Intake { site, round, stage, is_frozen, has_image, cursor, deferred });
+
+code_struct!(Lineage { term, predecessors });
+code_enum!(Takeover { 1 => Fence, 2 => Swap });
+code_enum!(Stance {
+    1 => Writing, 2 => Following, 3 => Preparing, 4 => Stopping, 5 => Stopped, 6 => Fences, 7 => Swapped, 8 => Undecided,
+});
+code_struct!(Claim { stance, serial, lineage });
+code_struct!(Marks { id, counts });
+code_struct!(Handover { origin, marks, takeover, serial, yielded });
+code_struct!(Role { import, handover });
 
 code_enum!(ImageStep {
     1 => Hold { id },
@@ -32,6 +45,9 @@ code_enum!(ImageStep {
     11 => SetImport { expected, new },
     12 => NoteBackup { began },
     13 => AllowStandby { site, on },
+    14 => Mark { id, seen },
+    15 => Fence { round, site },
+    16 => SetRole { expected, new },
 });
 
 code_enum!(ImageAsk {
@@ -42,6 +58,7 @@ code_enum!(ImageAsk {
     5 => Read { id, part, from, until },
     6 => Summarise { id, part, from },
     7 => Fetch { space, chunks },
+    8 => OpenMarked { id, flush, marks, seen },
     20 => Compare { part, from, summaries },
     21 => Missing { space, chunks },
     22 => Store { round, space, factor, chunks },
@@ -58,6 +75,11 @@ code_enum!(ImageAsk {
     47 => Standby { site },
     48 => Cancel,
     49 => FailOver { site },
+    50 => FailOverAndFence { site },
+    51 => Prepare { site, takeover },
+    52 => FollowWithLoss { site },
+    53 => Contact { site },
+    54 => Exchange { site, claim },
 });
 code_enum!(ImageReply {
     1 => Done,
@@ -70,4 +92,6 @@ code_enum!(ImageReply {
     8 => Stepped { more },
     9 => Status { import, standbys, now },
     10 => Started { import, layout },
+    11 => Marked { stamp, cluster, now, count },
+    12 => Claim(claim),
 });

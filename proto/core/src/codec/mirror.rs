@@ -61,6 +61,7 @@ code_enum!(MirrorStep {
     11 => MakeLazy,
     12 => LayLazily(laid),
     13 => Report(report),
+    14 => Repoint { from, to },
 });
 code_struct!(DeltaBatch { to, uploader, deltas, copies, place, complete, tally });
 
@@ -96,6 +97,7 @@ code_enum!(MirrorRequest {
     18 => Report { volume, report },
     19 => Enrol { id, secret, site },
     20 => OfferLazy(offer),
+    21 => WasDeleted { volume },
 });
 code_enum!(MirrorResponse {
     1 => Hello(hello),
@@ -117,6 +119,7 @@ code_enum!(MirrorResponse {
     17 => Catalog(entries),
     18 => Policies(policies),
     19 => Enrolled(name),
+    20 => Deleted(is_deleted),
 });
 code_struct!(Hello { protocol, site, name, node, addr, serves });
 code_struct!(Offer { volume, token, follower, have });

@@ -3,6 +3,7 @@
 use super::wire::{code_enum, code_new, code_struct};
 use crate::mirror::lazy::{KeptPath, Report, Reported};
 use crate::storage::locator::{Located, Location, Locator, LocatorStep};
+use crate::storage::unneeded::Unneeded;
 use crate::storage::{
     Checked, Directory, Fault, Invitation, LazyMirror, LazyStatus, StorageAsk, StorageCommand, StorageReply,
     StorageUsage, Subscription, SubscriptionStatus, Tier, TierId, TierRule,
@@ -30,6 +31,9 @@ code_enum!(StorageCommand {
     12 => Invite(invitation),
     13 => Redeem { id, hash, peer },
     14 => Replace { old, new },
+    15 => ReplaceSite { old, new },
+    16 => Diverged { volume },
+    17 => Detach { volume, successor },
 });
 
 code_enum!(Location { 1 => Object { tier, copy, digest }, 2 => Source { volume } });
@@ -38,7 +42,11 @@ code_enum!(LocatorStep {
     1 => Add { chunks },
     2 => ReplicasDeleted { chunks },
     3 => Remove { chunks },
+    4 => Announce { tier, uploads },
+    5 => Stamp { copies },
+    6 => Forget { copies },
 });
+code_struct!(Unneeded { tier, chunk, is_upload, since });
 
 code_struct!(KeptPath { path, target });
 code_struct!(Report { token, lag_s, kept, trouble });
@@ -65,6 +73,8 @@ code_enum!(StorageAsk {
     12 => Enrol { site, id, secret },
     13 => Catalog { slot, after },
     14 => Dependents { slot, after },
+    15 => Retention,
+    16 => WasRemoved { volume },
 });
 code_enum!(StorageReply {
     1 => Done,
@@ -80,4 +90,5 @@ code_enum!(StorageReply {
     11 => Enrolled(name),
     12 => Catalog(entries),
     13 => Dependents(dependents),
+    14 => Retention(seconds),
 });

@@ -20,7 +20,7 @@ use crate::site::accounts::SignIn;
 use crate::site::trust::User;
 use crate::site::{Volume, access_keys, identities, records, trust};
 use crate::time::Timestamp;
-use crate::view::{Overlay, View};
+use crate::view::{Overlay, View, ViewError};
 use crate::{codec, keys};
 
 /// The rules travel whole, with a heartbeat.
@@ -196,7 +196,7 @@ fn principal(view: &dyn View, rules: &Rules, id: PrincipalId) -> Result<Option<P
 }
 
 /// Raises the version of the rules to at least `min_version`, so that every node takes them in place of its own.
-pub(crate) fn raise_version(out: &mut Overlay<'_>, min_version: u64) -> Result<(), Fail> {
+pub(crate) fn raise_version(out: &mut Overlay<'_>, min_version: u64) -> Result<(), ViewError> {
     let mut rules = rules(out)?;
     rules.version = min_version.max(rules.version + 1);
 
@@ -215,7 +215,7 @@ pub(crate) fn hand_over_share(out: &mut Overlay<'_>, from: VolumeId, to: VolumeI
 
     rules.allocations.iter_mut().filter(|(volume, _)| *volume == from).for_each(|(volume, _)| *volume = to);
     out.put(keys::site_rules(), codec::encode(&rules));
-    raise_version(out, 0)
+    Ok(raise_version(out, 0)?)
 }
 
 impl Context<'_, '_> {

@@ -38,6 +38,8 @@ pub enum GovernAsk {
     Proposals,
     /// `Erasures`; see [`super::erasures::find`].
     Erasures { path: String, version: u64 },
+    /// `Proposed`; see [`super::proposals::pending`]. Nodes only.
+    Proposed { slot: SlotId, path: String },
 }
 
 /// A request to the leader of a volume's group.
@@ -67,6 +69,8 @@ pub enum VolumeAsk {
     Erase { dir: Ino, erasure: Erasure, reason: String },
     /// As `Inspect`, in a snapshot. Needs feature level 7.
     InspectAt { epoch: crate::ids::Epoch, inos: Vec<Ino> },
+    /// `Proposed`, in a directory of releases that the caller may read. Nodes before feature level 11 lack it.
+    Proposed(Ino),
 }
 
 /// The answer to an [`GovernAsk`] or a [`VolumeAsk`].
@@ -98,6 +102,8 @@ pub enum GovernAnswer {
     Erasures(Vec<Erasure>),
     /// With `more`, files are left, and the request is to be repeated.
     Erasing { more: bool },
+    /// The version and the id of each pending proposal.
+    Proposed(Vec<(u64, u64)>),
 }
 
 /// What governs an inode.

@@ -87,6 +87,17 @@ pub fn list(view: &dyn View, user: &Principal) -> Result<Vec<(Proposal, bool)>, 
     Ok(shown)
 }
 
+/// The version and the id of each pending proposal for a path in the volume of a slot, whoever made it.
+///
+/// # Errors
+/// The store failed, or a record does not decode.
+pub fn pending(view: &dyn View, slot: SlotId, path: &str) -> Result<Vec<(u64, u64)>, ViewError> {
+    let mut found = all(view)?;
+    found.retain(|each| each.change.slot == slot && each.change.path_in_volume == path);
+    found.retain(|each| each.state == RequestState::Pending);
+    Ok(found.iter().map(|each| (each.change.version, each.id)).collect())
+}
+
 fn all(view: &dyn View) -> Result<Vec<Proposal>, ViewError> {
     records::table(view, &keys::site_proposal(0))
 }

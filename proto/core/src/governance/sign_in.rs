@@ -10,12 +10,17 @@ use super::governs;
 use crate::access::delegation;
 use crate::access::principal::{FEDERATED, IdRanges, NOBODY, OWN_UIDS, Principal};
 use crate::ids::TenantId;
+use crate::level::FeatureLevel;
+use crate::machine::has_level;
 use crate::namespace::fail::Fail;
 use crate::refusal::Refusal;
 use crate::site::access_keys::{self, GATEWAY};
 use crate::site::accounts::{self, Account, MAX_LIFETIME_S, MAX_TEXT_BYTES, SignIn};
 use crate::site::trust::{self, TrustCommand, TrustOutcome, User};
 use crate::{codec, keys};
+
+/// The size of the rules from which the memberships of users who are not signed in are dropped.
+const CROWDED_RULES_BYTES: usize = 128 << 10;
 
 /// Signs a person in. The author is the gateway.
 pub(super) fn sign_in(cx: &mut Context<'_, '_>, ask: &SignIn) -> Result<(), Fail> {
@@ -189,8 +194,13 @@ fn replace(cx: &mut Context<'_, '_>, known: Option<User>, wanted: Principal, unt
     Ok(principal)
 }
 
-/// The rules have a limited size, and need no override for a user who has no valid certificate.
+/// The rules have a limited size, and need no override for a user who has no valid certificate. A wrong clock misjudges
+/// that and would bring removed groups back, so the overrides stay until the room is needed.
 fn drop_idle_memberships(cx: &mut Context<'_, '_>) -> Result<(), Fail> {
+    if has_level(cx.out, FeatureLevel::HANDOVER)? && codec::encode(&cx.rules).len() < CROWDED_RULES_BYTES {
+        return Ok(());
+    }
+
     for membership in std::mem::take(&mut cx.rules.users) {
         let user = access_keys::user(cx.out, membership.user)?;
         let is_idle = |user: User| user.principal.is_federated() && (user.revoked || user.until < cx.now.secs);

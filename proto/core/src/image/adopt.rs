@@ -97,7 +97,7 @@ fn reference_count(out: &mut Overlay<'_>, key: Bytes, value: Option<Bytes>) -> R
 
     if out.get(&keys::received(space, chunk))?.is_some() {
         // A locator from an earlier life of this chunk would have its new replicas deleted.
-        out.remove(keys::locator(space, chunk));
+        crate::storage::locator::remove(out, space, chunk)?;
     }
     out.remove(keys::received(space, chunk));
     match decoded::<ChunkRef>(value) {

@@ -50,6 +50,15 @@ pub(super) fn release(out: &mut Overlay<'_>, now: Timestamp, id: u64) -> Result<
     Ok(())
 }
 
+/// Ends the holds that were taken while the clock was ahead after one more term.
+pub(crate) fn rewind(out: &mut Overlay<'_>, now: Timestamp) -> Result<(), ViewError> {
+    let holds: Holds = unexpired(out, now)?.into_iter().map(|(id, until)| (id, until.min(now.secs + TERM_S))).collect();
+    if !holds.is_empty() {
+        out.put(keys::holds(), codec::encode(&holds));
+    }
+    Ok(())
+}
+
 /// Fails with `Leased` while a mount may have changes that the group lacks.
 pub(super) fn require_written_back(view: &dyn View, volume: VolumeId) -> Result<(), Fail> {
     lease::first_write_leased(view, volume)?.map_or(Ok(()), |dir| Err(Refusal::Leased { volume, dir }.into()))

@@ -7,7 +7,10 @@
 //!     ^------- a standby ------'
 //! ```
 //!
-//! Until the first round is applied the cluster is unchanged, and can be used.
+//! Until the first round is applied the cluster is unchanged, and can be used. A source that
+//! [hands over](super::handover) starts at `Fencing`, and goes from `Fenced` to `Receiving` or `Ending`.
+
+use std::time::Duration;
 
 use crate::governance;
 use crate::ids::{GroupId, SiteId, SpaceId};
@@ -46,6 +49,10 @@ pub enum Phase {
     Ending,
     /// It is over. It succeeded if [`Import::current`] is set.
     Done,
+    /// The groups of a source become read-only, for the site that takes over.
+    Fencing,
+    /// They are read-only, and have all that mounts had acknowledged.
+    Fenced,
 }
 
 /// A cluster's import.
@@ -63,6 +70,7 @@ pub struct Import {
     /// The time of the image that the cluster has.
     pub current: Option<Timestamp>,
     /// When a client last asked it to go on. A standby's next image then includes what mounts have not written back.
+    /// `current` reaches it only by a round that began after that request, whatever the clock does.
     pub wanted: Timestamp,
     /// Whether a standby fails over once it has applied its image.
     pub ends: bool,
@@ -81,7 +89,28 @@ impl Import {
     /// # Errors
     /// Another import is under way.
     pub fn start(known: Option<Import>, supplier: Supplier, round: u64, now: Timestamp) -> Result<Import, Refusal> {
-        let fresh = Import {
+        let fresh = Import::fresh(supplier, round, now);
+        let Some(known) = known else { return Ok(fresh) };
+
+        let is_same = known.supplier == fresh.supplier;
+        match (known.phase, known.current) {
+            (Phase::Done, Some(_)) if is_same && !known.is_standby() => Ok(known),
+            (Phase::Done, _) => Ok(fresh),
+            (Phase::Ending, None) => Err(Refusal::Busy { retry_after_ms: 200 }),
+            (Phase::Fencing | Phase::Fenced, _) => Err(invalid(
+                "this cluster was fenced, and may have changes that its successor lacks: `weft backup create` saves \
+                 them, and `weft site standby --from SUCCESSOR --accept-loss` discards them",
+            )),
+            _ if is_same && known.is_standby() && !known.ends => Ok(known.asked(now)),
+            (Phase::Receiving, None) => Ok(Import { groups: known.groups, ..fresh }),
+            _ if is_same && !known.is_standby() => Ok(known),
+            _ if known.is_standby() => Err(invalid("the cluster is not empty: it is a standby")),
+            _ => Err(invalid("the cluster is not empty: another backup is being restored into it")),
+        }
+    }
+
+    fn fresh(supplier: Supplier, round: u64, now: Timestamp) -> Import {
+        Import {
             supplier,
             round,
             phase: Phase::Receiving,
@@ -92,20 +121,60 @@ impl Import {
             trouble: None,
             is_stalled: false,
             groups: Vec::new(),
-        };
-        let Some(known) = known else { return Ok(fresh) };
-
-        let is_same = known.supplier == fresh.supplier;
-        match (known.phase, known.current) {
-            (Phase::Done, Some(_)) if is_same && !known.is_standby() => Ok(known),
-            (Phase::Done, _) => Ok(fresh),
-            (Phase::Ending, None) => Err(Refusal::Busy { retry_after_ms: 200 }),
-            _ if is_same && known.is_standby() && !known.ends => Ok(Import { wanted: now, trouble: None, ..known }),
-            (Phase::Receiving, None) => Ok(Import { groups: known.groups, ..fresh }),
-            _ if is_same && !known.is_standby() => Ok(known),
-            _ if known.is_standby() => Err(invalid("the cluster is not empty: it is a standby")),
-            _ => Err(invalid("the cluster is not empty: another backup is being restored into it")),
         }
+    }
+
+    /// The state of a source that stops writing for `site`. Its own records are its image.
+    pub(super) fn fencing(site: SiteId, round: u64, now: Timestamp) -> Import {
+        Import { phase: Phase::Fencing, current: Some(now), ..Import::fresh(Supplier::Site(site), round, now) }
+    }
+
+    /// A fenced source becomes the standby of its successor.
+    pub(super) fn following(self) -> Import {
+        Import { phase: Phase::Receiving, ..self }
+    }
+
+    /// A fenced source becomes writable again, as if nothing had happened.
+    pub(super) fn resuming(self) -> Import {
+        Import { phase: Phase::Ending, current: None, ..self }
+    }
+
+    /// A client asks a standby to catch up.
+    pub(super) fn asked(self, now: Timestamp) -> Import {
+        let wanted = if now == self.wanted { now.after(Duration::from_nanos(1)) } else { now };
+        let current = self.current.map(|current| current.min(just_before(wanted)));
+        Import { wanted, current, as_of: self.as_of.min(just_before(wanted)), trouble: None, ..self }
+    }
+
+    /// The time of the copy from a round that began at `began`, when [`Import::wanted`] was `wanted`.
+    pub fn date_round(&mut self, wanted: Timestamp, began: Timestamp) -> Timestamp {
+        if self.wanted != wanted {
+            return began.min(just_before(self.wanted));
+        }
+        self.wanted = wanted.min(began);
+        began
+    }
+
+    /// Such a round has found that the source has nothing new.
+    #[must_use]
+    pub fn confirm(mut self, wanted: Timestamp, began: Timestamp) -> Import {
+        let current = Some(self.date_round(wanted, began));
+        Import { current, trouble: None, ..self }
+    }
+
+    /// Whether a standby has all that its source had at the last request.
+    pub fn is_caught_up(&self) -> bool {
+        self.current >= Some(self.wanted)
+    }
+
+    /// Whether it is a source that has stopped writing.
+    pub fn is_fenced(&self) -> bool {
+        matches!(self.phase, Phase::Fencing | Phase::Fenced)
+    }
+
+    /// Whether it is a standby that receives or applies images.
+    pub fn is_following(&self) -> bool {
+        self.is_standby() && matches!(self.phase, Phase::Receiving | Phase::Freezing | Phase::Applying)
     }
 
     /// Whether it follows another site.
@@ -175,9 +244,18 @@ impl Import {
                 "no complete copy has arrived yet, so there is nothing to fail over to; `weft site standby --cancel` \
                  leaves the cluster empty",
             )),
-            (Phase::Receiving, Some(_)) => Ok(Import { phase: Phase::Ending, ends: true, trouble: None, ..self }),
+            (Phase::Receiving | Phase::Fencing | Phase::Fenced, Some(_)) => {
+                Ok(Import { phase: Phase::Ending, ends: true, trouble: None, ..self })
+            }
             (Phase::Ending | Phase::Done, Some(_)) => Ok(self),
         }
+    }
+}
+
+fn just_before(time: Timestamp) -> Timestamp {
+    match time.nanos.checked_sub(1) {
+        Some(nanos) => Timestamp { nanos, ..time },
+        None => Timestamp { secs: time.secs.saturating_sub(1), nanos: 999_999_999 },
     }
 }
 
@@ -207,6 +285,14 @@ pub fn state(view: &dyn View) -> Result<Option<Import>, ViewError> {
 /// The store failed.
 pub fn last_backup(view: &dyn View) -> Result<Option<Timestamp>, ViewError> {
     get(view, &keys::site_last_backup())
+}
+
+/// Counts the age of a backup that was made while the clock was ahead from `now`.
+pub(crate) fn rewind(out: &mut Overlay<'_>, now: Timestamp) -> Result<(), ViewError> {
+    if last_backup(out)? > Some(now) {
+        out.put(keys::site_last_backup(), codec::encode(&now));
+    }
+    Ok(())
 }
 
 /// The sites that may be this cluster's standby.

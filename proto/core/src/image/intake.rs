@@ -8,6 +8,7 @@
 
 use bytes::Bytes;
 
+use super::handover::{self, Role};
 use super::import::{self, Import, not_empty, superseded};
 use super::{Difference, END, PageSize, Record, START, adopt, first_records, hold};
 use crate::entry::Command;
@@ -68,6 +69,12 @@ pub enum ImageStep {
     NoteBackup { began: Timestamp },
     /// Lets a trusted site read images, or ends that. System group only.
     AllowStandby { site: SiteId, on: bool },
+    /// Counts a standby's round under the id of its [marks](handover::Marks). Fails with `Changed` below `seen`.
+    Mark { id: u64, seen: u64 },
+    /// Makes the group of a source read-only, once mounts have written back. `site` is this cluster.
+    Fence { round: u64, site: SiteId },
+    /// Replaces the cluster's role, or fails with `Changed`. System group only.
+    SetRole { expected: Box<Role>, new: Box<Role> },
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -80,6 +87,9 @@ pub(crate) enum Stage {
     Ending,
     #[default]
     Ended,
+    /// A source accepts only what mounts write back.
+    Fencing,
+    Fenced,
 }
 
 /// The record of a group that takes part in an import, or has done so.
@@ -157,6 +167,14 @@ impl Intake {
 /// The store failed.
 pub fn mode(view: &dyn View) -> Result<Mode, ViewError> {
     Ok(Intake::read(view)?.map_or(Mode::Open, |intake| intake.mode()))
+}
+
+/// Whether the group is read-only, but its records are its own.
+///
+/// # Errors
+/// The store failed.
+pub fn is_fenced(view: &dyn View) -> Result<bool, ViewError> {
+    Ok(Intake::read(view)?.is_some_and(|intake| matches!(intake.stage, Stage::Fencing | Stage::Fenced)))
 }
 
 /// Whether `changes` may change the group's [`mode`].
@@ -258,12 +276,15 @@ pub(crate) fn intercept(
         Command::Site(SiteCommand::SetReplication { .. }) => {
             Refusal::Invalid { why: "the replication of a standby can be changed only after its failover".into() }
         }
+        Command::Site(_) if matches!(intake.stage, Stage::Fencing | Stage::Fenced) => Refusal::Invalid {
+            why: "this cluster is read-only, because another site takes over from it: see `weft cluster status`".into(),
+        },
         Command::Site(_) => Refusal::Invalid {
             why: "this cluster is a read-only standby, or is being restored: make the change at its source, or run \
                   `weft site failover`"
                 .into(),
         },
-        Command::Step(Step::Image(_) | Step::ForgetFreed { .. } | Step::RemoveSessions { .. })
+        Command::Step(Step::Image(_) | Step::ForgetFreed { .. } | Step::RemoveSessions { .. } | Step::RewindClock)
         | Command::OpenSession { .. }
         | Command::OwnSession { .. }
         | Command::EndSession { .. }
@@ -275,6 +296,7 @@ pub(crate) fn intercept(
         Command::Step(Step::SkipInodes { .. }) => return Ok(Some(Ok(Outcome::Stepped { more: false }))),
         _ if intake.mode() == Mode::Applying => Refusal::Busy { retry_after_ms: RETRY_MS },
         Command::Op { op: Op::Share { .. } | Op::Lock { .. }, .. } => return Ok(None),
+        Command::Op { op: Op::Held { .. }, .. } if intake.stage == Stage::Fencing => return Ok(None),
         Command::Op { op: Op::Held { items, .. }, .. } if items.is_empty() => return Ok(None),
         _ => Refusal::Mirrored,
     };
@@ -331,6 +353,9 @@ pub(crate) fn apply(out: &mut Overlay<'_>, group: GroupId, now: Timestamp, step:
         ImageStep::Apply { round } => run.apply(*round)?,
         ImageStep::End { round, site, random } => run.end(*round, *site, *random)?,
         ImageStep::SetImport { expected, new } => import::swap(run.out, expected.as_deref(), new.as_deref())?,
+        ImageStep::SetRole { expected, new } => handover::swap(run.out, expected, new)?,
+        ImageStep::Mark { id, seen } => handover::count_round(run.out, *id, *seen)?,
+        ImageStep::Fence { round, site } => run.fence(*round, *site)?,
         ImageStep::NoteBackup { began } => {
             let latest = import::last_backup(run.out)?.unwrap_or_default().max(now.min(*began));
             run.out.put(keys::site_last_backup(), codec::encode(&latest));
@@ -369,14 +394,14 @@ impl Run<'_, '_> {
     fn begin(&mut self, round: u64, site: SiteId) -> Result<(), Fail> {
         if round > self.intake.round {
             match self.intake.stage {
-                Stage::Wiping | Stage::Applying | Stage::Ending => {
+                Stage::Wiping | Stage::Applying | Stage::Ending | Stage::Fencing => {
                     return Err(Refusal::Busy { retry_after_ms: RETRY_MS }.into());
                 }
                 // An import that was given up has freed chunks, which this one may store again for another group.
                 Stage::Ended if self.is_deleting_imported_chunks()? => {
                     return Err(Refusal::Busy { retry_after_ms: 1000 }.into());
                 }
-                Stage::Receiving | Stage::Applied | Stage::Ended => {}
+                Stage::Receiving | Stage::Applied | Stage::Ended | Stage::Fenced => {}
             }
             let is_clean = self.intake.stage != Stage::Receiving;
             self.intake = Intake { round, site, ..self.intake.clone() };
@@ -437,6 +462,26 @@ impl Run<'_, '_> {
         Ok(())
     }
 
+    /// It first refuses new leases, or busy mounts could keep it from ever finding none.
+    fn fence(&mut self, round: u64, site: SiteId) -> Result<(), Fail> {
+        match self.intake.stage {
+            Stage::Ended if round > self.intake.round => {
+                self.intake = Intake { round, site, is_frozen: true, has_image: true, ..self.intake.clone() };
+                self.intake.enter(Stage::Fencing);
+                self.more = true;
+            }
+            Stage::Fencing if round == self.intake.round => {
+                for (volume, _) in machine::volume_list(self.out)? {
+                    hold::require_written_back(self.out, volume)?;
+                }
+                self.intake.enter(Stage::Fenced);
+            }
+            Stage::Fenced if round == self.intake.round => {}
+            _ => return Err(superseded().into()),
+        }
+        Ok(())
+    }
+
     fn apply(&mut self, round: u64) -> Result<(), Fail> {
         // A group that was added after the others were frozen has no part in the round.
         if self.intake.round != round || !self.intake.is_frozen {
@@ -464,7 +509,7 @@ impl Run<'_, '_> {
                     self.intake.enter(Stage::Applied);
                 }
             }
-            Stage::Receiving | Stage::Applied | Stage::Ending | Stage::Ended => {}
+            Stage::Receiving | Stage::Applied | Stage::Ending | Stage::Ended | Stage::Fencing | Stage::Fenced => {}
         }
         Ok(())
     }
@@ -522,7 +567,7 @@ impl Run<'_, '_> {
             _ if round < self.intake.round => return Err(superseded().into()),
             Stage::Wiping | Stage::Applying => return Err(Refusal::Busy { retry_after_ms: RETRY_MS }.into()),
             Stage::Ended | Stage::Ending => {}
-            Stage::Receiving | Stage::Applied => self.intake.enter(Stage::Ending),
+            Stage::Receiving | Stage::Applied | Stage::Fencing | Stage::Fenced => self.intake.enter(Stage::Ending),
         }
         self.intake = Intake { round, site, ..self.intake.clone() };
         if self.intake.stage == Stage::Ended {
@@ -545,8 +590,10 @@ impl Run<'_, '_> {
         }
 
         if self.is_system() && std::mem::take(&mut self.intake.has_image) {
-            // The source may have gone on after the image was taken.
-            site::apply(self.out, self.now, &SiteCommand::SkipNumbers { random })?;
+            if handover::succeed(self.out)? {
+                // The source may have gone on after the image was taken.
+                site::apply(self.out, self.now, &SiteCommand::SkipNumbers { random })?;
+            }
             site::apply(self.out, self.now, &SiteCommand::AdvanceIds { random, seen_version: 0 })?;
         }
         self.append_deferred_events()?;

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use super::handover::{Claim, Takeover};
 use super::import::Import;
 use super::{Description, Layout, Page, Part, Record};
 use crate::codec::{self, CodecError};
@@ -61,6 +62,19 @@ pub enum ImageAsk {
     Cancel,
     /// Makes a standby writable. `Status`.
     FailOver { site: SiteId },
+    /// As `FailOver`, and the source becomes read-only once it hears of that. `Status`.
+    FailOverAndFence { site: SiteId },
+    /// Has a standby stop its source, catch up and take over. `Cancel` gives that up. `Status`.
+    Prepare { site: SiteId, takeover: Takeover },
+    /// As `Standby`, and discards what the cluster has and that site lacks. `Status`.
+    FollowWithLoss { site: SiteId },
+    /// Exchanges claims with a trusted site now. `Claim`, or [`crate::refusal::Refusal::offline`] if it does not answer.
+    Contact { site: SiteId },
+    /// The claim of a site. Nodes only. `Claim`.
+    Exchange { site: SiteId, claim: Claim },
+    /// As `Open`, for any group, and counts a round under the id of a standby's [marks](super::handover::Marks).
+    /// `Marked`, or `Changed` if the group has counted fewer than `seen`.
+    OpenMarked { id: u64, flush: bool, marks: u64, seen: u64 },
 }
 
 /// The reply to an [`ImageAsk`].
@@ -88,16 +102,18 @@ pub enum ImageReply {
     Status { import: Option<Import>, standbys: Vec<SiteId>, now: Timestamp },
     /// The import, and where its spaces go.
     Started { import: Import, layout: Layout },
+    /// As `Found`, with the group's count of rounds.
+    Marked { stamp: u64, cluster: Option<Description>, now: Timestamp, count: u64 },
+    /// A site's claim; `None` if it runs, but makes none.
+    Claim(Option<Claim>),
 }
 
 impl ImageAsk {
     /// Whether it only reads an image, as a standby may.
     pub fn is_export(&self) -> bool {
-        use ImageAsk::{Close, Fetch, Open, Probe, Read, Renew, Summarise};
-        matches!(
-            self,
-            Probe | Open { .. } | Renew { .. } | Close { .. } | Read { .. } | Summarise { .. } | Fetch { .. }
-        )
+        use ImageAsk::{Close, Fetch, Open, OpenMarked, Probe, Read, Renew, Summarise};
+        let is_opening = matches!(self, Probe | Open { .. } | OpenMarked { .. });
+        is_opening || matches!(self, Renew { .. } | Close { .. } | Read { .. } | Summarise { .. } | Fetch { .. })
     }
 
     /// Its form on the wire.

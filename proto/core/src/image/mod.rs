@@ -9,6 +9,7 @@
 
 mod adopt;
 pub mod browse;
+pub mod handover;
 pub mod hold;
 pub mod import;
 pub mod intake;

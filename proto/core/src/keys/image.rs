@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::mirrors::{CARRIED, COPIES, MIRRORS, ORIGINS};
 use super::snapshots::{CLONES, DYING, SCHEDULES, SETTLING};
-use super::storage::{LAZY, LOCATORS};
+use super::storage::{LAZY, LOCATORS, UNNEEDED};
 use super::{
     ATIMES, CHUNKS, CUTS, DROPPED, ENDED, FREED, GROUP, GUARDS, HEADS, HELD_LEASES, HOLDINGS, Key, KeyRange, LEASES,
     LOCKS, ORPHANS, REPLIES, RESERVED, SESSIONS, SITE, SMALL, SPACES, VOLUME, WRITE_LEASES, prefixed,
@@ -36,7 +36,7 @@ pub(crate) fn class(key: &[u8]) -> Option<Class> {
         CHUNKS | SPACES | GUARDS | ORIGINS | COPIES => Class::Space,
         GROUP | SESSIONS | REPLIES | ENDED | FREED | STAGED | RECEIVED => Class::Local,
         // An image has the data itself, and no lazy mirror.
-        LOCATORS | LAZY => Class::Local,
+        LOCATORS | UNNEEDED | LAZY => Class::Local,
         LEASES | HOLDINGS | WRITE_LEASES | HELD_LEASES | RESERVED | LOCKS => Class::Local,
         _ => return None,
     })
@@ -44,18 +44,20 @@ pub(crate) fn class(key: &[u8]) -> Option<Class> {
 
 fn site_class(table: u8) -> Option<Class> {
     match table {
-        // Id counters, volumes, the next tenant, the skip of numbers, the last backup, and deleted volumes.
-        1 | 4 | 10 | 11 | 13..=15 => Some(Class::Cluster),
+        // Id counters, volumes, the next tenant, the skip of numbers, the last backup, deleted volumes and the lineage.
+        1 | 4 | 10 | 11 | 13..=16 => Some(Class::Cluster),
         // The revocation list, users, access keys with their terms, and accounts.
         80 | 81 | 83..=85 => Some(Class::Cluster),
         // Governance: rules, requests, the audit trail, the catalog, releases, proposals and erasures.
         160..=170 => Some(Class::Cluster),
         // Tiers and their rules, the directory of sites, and the origins of policies.
         210 | 211 | 214 | 216 => Some(Class::Cluster),
+        // The volumes that were last removed.
+        218 => Some(Class::Cluster),
         // Lazy mirrors, subscriptions and invitations, which depend on the trust of other sites.
         212 | 213 | 215 | 217 => Some(Class::Local),
-        // Nodes, groups, placement, client ids and the import.
-        2 | 3 | 5..=9 | 12 => Some(Class::Local),
+        // Nodes, groups, placement, client ids, the import and the handover.
+        2 | 3 | 5..=9 | 12 | 17 => Some(Class::Local),
         // Join tokens, deferred audit events, and other sites.
         82 | 171 | 200..=202 => Some(Class::Local),
         _ => None,
@@ -106,6 +108,11 @@ pub(crate) fn intake() -> Bytes {
     Key::of(GROUP).u8(4).done()
 }
 
+/// A group's count of the rounds of one standby.
+pub(crate) fn standby_mark(id: u64) -> Bytes {
+    Key::of(GROUP).u8(5).u64(id).done()
+}
+
 /// A change that a round of an import will make to the record `key`.
 pub(crate) fn staged(round: u64, key: &[u8]) -> Bytes {
     [&Key::of(STAGED).u64(round).done()[..], key].concat().into()
@@ -149,6 +156,16 @@ pub(crate) fn site_retention() -> Bytes {
 /// A deleted volume that is kept.
 pub(crate) fn site_deleted(volume: VolumeId) -> Bytes {
     Key::of(SITE).u8(15).u64(volume.0).done()
+}
+
+/// The clusters that this one continues.
+pub(crate) fn site_lineage() -> Bytes {
+    Key::of(SITE).u8(16).done()
+}
+
+/// The state of a handover between this cluster and another site.
+pub(crate) fn site_handover() -> Bytes {
+    Key::of(SITE).u8(17).done()
 }
 
 /// An audit event that joins the trail when the import has ended.

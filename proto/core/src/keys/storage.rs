@@ -8,6 +8,7 @@ use crate::storage::TierId;
 
 pub(super) const LOCATORS: u8 = 0x29;
 pub(super) const LAZY: u8 = 0x2a;
+pub(super) const UNNEEDED: u8 = 0x2b;
 
 /// Where a chunk is, other than on its placement group.
 pub(crate) fn locator(space: SpaceId, chunk: ChunkId) -> Bytes {
@@ -22,6 +23,16 @@ pub(crate) fn locators() -> KeyRange {
 /// The locators of a space.
 pub(crate) fn locators_of(space: SpaceId) -> KeyRange {
     prefixed(&Key::of(LOCATORS).u64(space.0).done())
+}
+
+/// An object that no locator names, by its copy id.
+pub(crate) fn unneeded(space: SpaceId, copy: ChunkId) -> Bytes {
+    Key::of(UNNEEDED).u64(space.0).u64(copy.client.0).u64(copy.counter).done()
+}
+
+/// The [`unneeded`] objects of all spaces.
+pub(crate) fn all_unneeded() -> KeyRange {
+    prefixed(&[UNNEEDED])
 }
 
 /// A tier.
@@ -72,4 +83,9 @@ pub(crate) fn site_taken_policy(name: &str) -> Bytes {
 /// The settings of a subscribed mirror with kept paths, which outlive it.
 pub(crate) fn site_kept(site: SiteId, source: &str) -> Bytes {
     Key::of(SITE).u8(217).u32(site.0).name(source.as_bytes()).done()
+}
+
+/// The volumes that were last removed from the cluster map.
+pub(crate) fn site_removed() -> Bytes {
+    Key::of(SITE).u8(218).done()
 }

@@ -147,6 +147,9 @@ pub enum MirrorRequest {
     Enrol { id: u64, secret: Bytes, site: Box<PeerSite> },
     /// `Offer` from a lazy mirror. A clone that has taken over its origin's name is flattened for it.
     OfferLazy(Offer),
+    /// Asks what became of a volume that `Volumes` has stopped listing. The response is `Deleted`, or the error
+    /// `NoVolume` if the site has no record of it. Needs [`FeatureLevel::HANDOVER`].
+    WasDeleted { volume: VolumeId },
 }
 
 /// A response from a mirror's source.
@@ -226,6 +229,8 @@ pub enum MirrorResponse {
     Policies(Vec<Policy>),
     /// The name that the caller now has at this site.
     Enrolled(String),
+    /// Whether a volume that the site knows was deleted.
+    Deleted(bool),
 }
 
 /// The handshake message that identifies a peer.

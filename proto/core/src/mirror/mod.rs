@@ -231,10 +231,17 @@ impl DestinationState {
         self.history.push(done);
     }
 
+    /// Whether the source had nothing newer at `time` or later. A record from after `now` was made with a wrong clock,
+    /// and proves nothing.
+    pub fn was_current_at(&self, time: Timestamp, now: Timestamp) -> bool {
+        self.current >= time && !self.current.is_ahead_of(now)
+    }
+
     /// An upper bound on the replication lag, in seconds.
     pub fn lag_s(&self, now: Timestamp) -> u64 {
         // The base's creation time comes from another site's clock, so it is only a fallback.
-        let current = if self.current == Timestamp::default() { self.base.made } else { self.current };
+        let is_known = self.current != Timestamp::default() && !self.current.is_ahead_of(now);
+        let current = if is_known { self.current } else { self.base.made };
         u64::try_from(now.secs.saturating_sub(current.secs)).unwrap_or(0)
     }
 

@@ -93,6 +93,15 @@ pub(super) fn set_carrying(tx: &mut Tx<'_>, on: bool) -> Result<(), Fail> {
     Ok(())
 }
 
+/// Makes the snapshots of an earlier source the volume's own. A new source may never have had them, so their absence
+/// there is no deletion.
+pub(super) fn disown(tx: &mut Tx<'_>) -> Result<(), Fail> {
+    if carried(&tx.out, tx.volume)?.is_some() && machine::has_level(&tx.out, FeatureLevel::HANDOVER)? {
+        tx.out.put(keys::carried(tx.volume), codec::encode(&Vec::<Epoch>::new()));
+    }
+    Ok(())
+}
+
 /// Keeps a snapshot that has just been published, if it is a named one. Returns whether it is.
 pub(super) fn adopt(tx: &mut Tx<'_>, epoch: Epoch, made: Timestamp) -> Result<bool, Fail> {
     let Some(mut epochs) = carried(&tx.out, tx.volume)? else { return Ok(false) };

@@ -302,6 +302,7 @@ fn follow(tx: &mut Tx<'_>, state: &mut MirrorState, mut target: DestinationState
         state.made.push(tx.head.shown);
         target.base.epoch = tx.head.shown;
     }
+    super::named::disown(tx)?;
     target.known = known;
     state.target = Some(target);
     Ok(())

@@ -11,7 +11,7 @@ use super::{apply, lazy, named, read_state};
 use crate::broken::{self, Variant};
 use crate::codec;
 pub use crate::deprecated::mirror_step::*;
-use crate::ids::{ChunkId, ClientId, Epoch, Ino, VolumeId};
+use crate::ids::{ChunkId, ClientId, Epoch, Ino, SiteId, VolumeId};
 use crate::keys;
 use crate::level::FeatureLevel;
 use crate::machine;
@@ -100,6 +100,8 @@ pub enum MirrorStep {
     LayLazily(Box<DeltaBatch>),
     /// Stores what a lazy mirror of this volume has reported. Returns `Done`.
     Report(Box<lazy::Report>),
+    /// Makes a mirror of the site `from` follow the site `to`, which has taken that one's place. Returns `Done`.
+    Repoint { from: SiteId, to: SiteId },
 }
 
 /// A batch of deltas whose chunks are all stored locally.
@@ -341,7 +343,7 @@ fn follow(
                 made.retain(|epoch| *epoch != target.base.epoch);
             } else {
                 // The source had nothing newer at some time after `began`. Its own clock is not trusted.
-                target.current = target.current.max(began);
+                note_current(tx, target, began)?;
             }
             target.transfer = None;
             target.trouble = None;
@@ -358,13 +360,24 @@ fn follow(
         MirrorStep::Say { current, trouble: error } => {
             if let Some(asked) = current {
                 publish_base(tx, target, made, *asked)?;
+                note_current(tx, target, *asked)?;
             }
-            target.current = target.current.max(current.unwrap_or_default());
             target.trouble = match &target.trouble {
                 _ if error.is_empty() => None,
                 Some(known) if known.why == *error => Some(known.clone()),
                 _ => Some(MirrorFailure { since: tx.now, why: error.clone() }),
             };
+            Ok(Outcome::Done)
+        }
+        MirrorStep::Repoint { from, to } => {
+            if target.site == *from {
+                target.site = *to;
+                target.trouble = None;
+                // The new source may have only the base. A transfer finds that out from its next page, if it has one.
+                if target.transfer.as_ref().is_some_and(|transfer| transfer.complete) {
+                    target.transfer = Some(Transfer::undoing(tx.now));
+                }
+            }
             Ok(Outcome::Done)
         }
         MirrorStep::UpdateNamed { changes } => named::update(tx, target, changes).map(|()| Outcome::Done),
@@ -376,6 +389,14 @@ fn follow(
             unreachable!("`step` handles these itself")
         }
     }
+}
+
+/// Records a time at which the source had nothing newer. An earlier time replaces a later one, which a wrong clock may
+/// have given: at worst, that overstates the lag until the next poll.
+fn note_current(tx: &Tx<'_>, target: &mut DestinationState, time: Timestamp) -> Result<(), ViewError> {
+    let may_go_back = machine::has_level(&tx.out, FeatureLevel::HANDOVER)?;
+    target.current = if may_go_back { time } else { target.current.max(time) };
+    Ok(())
 }
 
 /// Takes a snapshot of the head and publishes it.

@@ -85,6 +85,8 @@ pub fn garbage(view: &dyn View, space: SpaceId, chunks: &[ChunkId]) -> Result<Ve
             ChunkState::Unknown if imported.includes(chunk.client) => {
                 found.extend(Some(*chunk).filter(|_| is_here && !imported.may_arrive));
             }
+            // A former source may get its own chunks back from its successor.
+            ChunkState::Abandoned | ChunkState::Open | ChunkState::Unknown if imported.may_arrive => {}
             ChunkState::Freed { .. } | ChunkState::Abandoned => found.push(*chunk),
             ChunkState::Open | ChunkState::Unknown if gone => found.push(*chunk),
             ChunkState::Named { .. } | ChunkState::Open | ChunkState::Unknown => {}

@@ -111,6 +111,8 @@ pub enum Step {
         /// The change.
         step: crate::storage::locator::LocatorStep,
     },
+    /// Sets the group's clock back to the time of this entry, after a clock that was ahead has been corrected.
+    RewindClock,
 }
 
 /// Background work queued in a group's records.

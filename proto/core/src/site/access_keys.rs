@@ -46,7 +46,7 @@ pub enum KeyCommand {
     Add(AccessKey),
     /// Removes a key, if it exists.
     Revoke { id: u64 },
-    /// Adds a key or a session with its terms, and removes expired ones. Needs feature level 10.
+    /// Adds a key or a session with its terms, and may remove expired ones. Needs feature level 10.
     Issue { key: AccessKey, terms: KeyTerms },
     /// Notes that a key is in use. Needs feature level 10.
     NoteUse { id: u64 },

@@ -4,8 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use super::access_keys::{self, AccessKey};
+use super::access_keys::{self, AccessKey, MAX_KEYS_PER_USER};
 use super::records::{get, table};
+use crate::level::FeatureLevel;
+use crate::machine::has_level;
 use crate::namespace::fail::Fail;
 use crate::refusal::Refusal;
 use crate::time::Timestamp;
@@ -72,7 +74,7 @@ pub fn is_orphan(view: &dyn View, terms: &KeyTerms) -> Result<bool, ViewError> {
     terms.parent.map_or(Ok(false), |parent| Ok(access_keys::key(view, parent)?.is_none()))
 }
 
-fn all(view: &dyn View) -> Result<Vec<KeyTerms>, ViewError> {
+pub(super) fn all(view: &dyn View) -> Result<Vec<KeyTerms>, ViewError> {
     table(view, &keys::site_key_terms(0))
 }
 
@@ -83,7 +85,16 @@ pub(super) fn issue(out: &mut Overlay<'_>, now: Timestamp, key: &AccessKey, term
     }
 
     let known: BTreeMap<u64, KeyTerms> = all(out)?.into_iter().map(|terms| (terms.id, terms)).collect();
-    for expired in known.values().filter(|terms| terms.has_expired(now.secs)).take(MAX_REMOVED) {
+    let mut own = access_keys::all(out)?;
+    own.retain(|other| other.user == key.user);
+
+    // The clock may be wrong, so expired keys stay until their user needs the room. A session is easily replaced.
+    let keeps_expired = has_level(out, FeatureLevel::HANDOVER)?;
+    let own_keys = own.iter().filter(|other| known.get(&other.id).is_none_or(|its| !its.is_session)).count();
+    let needs_room = !terms.is_session && own_keys >= MAX_KEYS_PER_USER;
+    let may_go =
+        |its: &KeyTerms| !keeps_expired || its.is_session || needs_room && own.iter().any(|other| other.id == its.id);
+    for expired in known.values().filter(|its| its.has_expired(now.secs) && may_go(its)).take(MAX_REMOVED) {
         remove(out, expired.id);
     }
 
@@ -93,8 +104,7 @@ pub(super) fn issue(out: &mut Overlay<'_>, now: Timestamp, key: &AccessKey, term
         Some(its) if its.is_session => terms.is_session && its.parent == terms.parent,
         _ => !terms.is_session,
     };
-    let mut alike = access_keys::all(out)?;
-    alike.retain(|other| other.user == key.user && is_alike(other));
+    let alike: Vec<AccessKey> = own.into_iter().filter(is_alike).collect();
     if !terms.is_session {
         access_keys::check_room(alike.len())?;
     } else if let Some(oldest) = alike.iter().min_by_key(|other| other.made).filter(|_| alike.len() >= MAX_SESSIONS) {

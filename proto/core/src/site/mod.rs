@@ -16,6 +16,7 @@ pub mod peers;
 pub mod plan;
 pub(crate) mod records;
 mod removal;
+pub(crate) mod rewind;
 pub mod tenant;
 pub mod tolerance;
 pub mod trash;

@@ -21,7 +21,8 @@ const MAX_SKIP: u64 = 900_000;
 pub struct NumberSkip {
     /// When the cluster went on.
     pub time: Timestamp,
-    /// How many numbers each sequence leaves out. It is random, so that two restores of one copy differ.
+    /// How many numbers each sequence leaves out. It is random, so that two restores of one copy differ, and so it also
+    /// identifies the skip.
     pub count: u64,
 }
 

@@ -8,6 +8,7 @@ use super::records::{self, SiteHead};
 use super::{ROOT_VOLUME, SiteOutcome, Volume};
 use crate::governance::{self, Change};
 use crate::ids::{PrincipalId, VolumeId};
+use crate::limits::STEP_RECORDS;
 use crate::namespace::fail::Fail;
 use crate::refusal::Refusal;
 use crate::time::Timestamp;
@@ -68,6 +69,15 @@ pub fn retention_s(view: &dyn View) -> Result<u32, ViewError> {
 /// The store failed.
 pub fn deleted(view: &dyn View) -> Result<Vec<Deleted>, ViewError> {
     records::table(view, &keys::site_deleted(VolumeId(0)))
+}
+
+/// Counts the retention of the volumes that were deleted while the clock was ahead from `now`.
+pub(super) fn rewind(out: &mut Overlay<'_>, now: Timestamp) -> Result<(), ViewError> {
+    for early in deleted(out)?.into_iter().filter(|deleted| deleted.since > now).take(STEP_RECORDS) {
+        let until = now.secs + (early.until - early.since.secs);
+        out.put(keys::site_deleted(early.volume), codec::encode(&Deleted { since: now, until, ..early }));
+    }
+    Ok(())
 }
 
 pub(super) fn apply(

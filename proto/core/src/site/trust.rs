@@ -25,6 +25,8 @@ use crate::view::{Overlay, View, ViewError};
 
 /// The maximum number of unexpired join tokens.
 pub const MAX_TOKENS: usize = 256;
+/// The maximum lifetime of a join token, in seconds.
+pub const MAX_TOKEN_LIFETIME_S: u32 = 30 * 86_400;
 /// The maximum number of users that are not revoked.
 pub const MAX_USERS: usize = 10_000;
 /// The length from which the revocation list drops users whose credentials have expired. It drops no others.
@@ -485,13 +487,16 @@ fn revoke_user(
     Ok(TrustOutcome::User(user))
 }
 
-fn tokens(view: &dyn View) -> Result<Vec<Token>, ViewError> {
+pub(super) fn tokens(view: &dyn View) -> Result<Vec<Token>, ViewError> {
     table(view, &keys::site_token(0))
 }
 
 fn add_token(out: &mut Overlay<'_>, now: Timestamp, token: &Token) -> Result<TrustOutcome, Fail> {
     let (valid, expired): (Vec<Token>, Vec<Token>) = tokens(out)?.into_iter().partition(|token| token.until > now.secs);
-    expired.iter().for_each(|token| out.remove(keys::site_token(token.id)));
+    // The clock may be wrong, so expired tokens stay until their room is needed.
+    if valid.len() + expired.len() >= MAX_TOKENS || !crate::machine::has_level(out, FeatureLevel::HANDOVER)? {
+        expired.iter().for_each(|token| out.remove(keys::site_token(token.id)));
+    }
     if valid.iter().any(|known| known.id == token.id) {
         return Ok(TrustOutcome::Done);
     }

@@ -29,6 +29,8 @@ const MAX_SHARED: usize = 1 << 20;
 pub struct Search {
     space: SpaceId,
     now: Timestamp,
+    /// The time up to which ages are measured.
+    settled: Timestamp,
     after: Duration,
     /// The cold references that were found to chunks that have more.
     shared: BTreeMap<ChunkId, u64>,
@@ -37,7 +39,13 @@ pub struct Search {
 impl Search {
     /// Looks for chunks that have not been used for `after_s`.
     pub fn new(space: SpaceId, now: Timestamp, after_s: u32) -> Search {
-        Search { space, now, after: Duration::from_secs(after_s.into()), shared: BTreeMap::new() }
+        Search { space, now, settled: now, after: Duration::from_secs(after_s.into()), shared: BTreeMap::new() }
+    }
+
+    /// Measures ages only up to a lower bound of the real time, so that a clock that jumps ahead makes nothing cold.
+    #[must_use]
+    pub fn settled_at(self, settled: Timestamp) -> Search {
+        Search { settled, ..self }
     }
 
     /// The cold chunks without a locator in a page of a volume's extent records, and the cursor of the next page. The
@@ -57,13 +65,18 @@ impl Search {
         for (record, chunk) in page.misplaced {
             if chunk.len >= MIN_BYTES
                 && locator::get(view, self.space, chunk.chunk)?.is_none()
-                && self.last_use(view, volume, &record)?.is_some_and(|used| used.after(self.after) <= self.now)
+                && self.last_use(view, volume, &record)?.is_some_and(|used| self.is_cold(used))
                 && self.is_last_reference(view, chunk.chunk)?
             {
                 found.push(chunk);
             }
         }
         Ok((found, page.next))
+    }
+
+    /// A use after the settled time has an age of zero.
+    fn is_cold(&self, used: Timestamp) -> bool {
+        used.min(self.settled).after(self.after) <= self.settled
     }
 
     /// `None` for an extent that is being deleted.

@@ -3,6 +3,8 @@
 use bytes::Bytes;
 
 use crate::ids::SiteId;
+use crate::level::FeatureLevel;
+use crate::machine::has_level;
 use crate::namespace::fail::Fail;
 use crate::refusal::Refusal;
 use crate::site::peers::{self, PeerCommand, PeerSite};
@@ -48,7 +50,10 @@ pub(super) fn invite(out: &mut Overlay<'_>, now: Timestamp, new: &Invitation) ->
         return Err(Refusal::NoSpace { why: format!("{MAX_INVITATIONS} tokens have not expired yet") }.into());
     }
 
-    expired.iter().for_each(|old| out.remove(keys::site_invitation(old.id)));
+    // The clock may be wrong, so expired tokens stay until their room is needed.
+    if open.len() + expired.len() >= MAX_INVITATIONS || !has_level(out, FeatureLevel::HANDOVER)? {
+        expired.iter().for_each(|old| out.remove(keys::site_invitation(old.id)));
+    }
     out.put(keys::site_invitation(new.id), codec::encode(new));
     Ok(())
 }

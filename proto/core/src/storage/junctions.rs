@@ -1,7 +1,8 @@
 //! The directory in which sites appear: `/sites/SITE/VOLUME`.
 //!
 //! A subscribed volume is a junction to its lazy mirror. A volume of this site is a relative symbolic link to where it
-//! is attached, so that the permissions on the way to it apply, and the root volume makes no cycle.
+//! is attached, so that the permissions on the way to it apply, and the root volume makes no cycle. A mirror
+//! that has left its subscription is a junction in `/sites/.former`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::ControlFlow;
@@ -9,6 +10,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::Directory;
+use super::subscriptions::{DETACHED_DIRECTORY, detached_entry};
 use crate::ids::{Ino, SlotId, VolumeId};
 use crate::keys;
 use crate::name::{Name, XattrName};
@@ -63,6 +65,11 @@ fn wanted(
     directory: &Directory,
 ) -> Result<BTreeMap<Name, Site>, ViewError> {
     let mut sites = BTreeMap::new();
+    let detached = detached_mirrors(map, directory);
+    if !detached.is_empty() {
+        sites.extend(parsed(DETACHED_DIRECTORY).map(|name| (name, detached)));
+    }
+
     for peer in map.peers.iter().filter(|peer| directory.subscription(peer.site).is_some()) {
         let mirrors = directory.lazy_mirrors.iter().filter(|mirror| mirror.site == peer.site);
         let entries = mirrors.filter(|mirror| mirror.subscribed.is_some() && mirror.has_arrived).filter_map(|mirror| {
@@ -79,6 +86,14 @@ fn wanted(
     tree.find_junctions(top, &mut unplaced, &mut links)?;
     sites.extend(parsed(&map.name).map(|name| (name, links)));
     Ok(sites)
+}
+
+fn detached_mirrors(map: &ClusterMap, directory: &Directory) -> Site {
+    let entries = map.volumes.iter().filter(|volume| !volume.deleting).filter_map(|volume| {
+        let name = detached_entry(directory.lazy_mirror(volume.id)?, &volume.name)?;
+        Some((parsed(name)?, Entry::Junction(SlotRef { space: volume.space, slot: volume.slot })))
+    });
+    entries.collect()
 }
 
 /// The root volume.

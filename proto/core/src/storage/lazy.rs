@@ -1,5 +1,6 @@
 //! The settings of lazy mirrors, and the subscriptions that create them.
 
+use super::subscriptions::detached_name;
 use crate::ids::{SiteId, VolumeId};
 use crate::mirror::MirrorPolicy;
 use crate::name::Name;
@@ -14,6 +15,8 @@ pub const DEFAULT_DIRECTORY: &str = "sites";
 /// The most paths that one mirror keeps, and the most bytes in its record.
 const MAX_KEPT: u64 = 256;
 const MAX_BYTES: u64 = 32 << 10;
+/// Stands for a source that the site has only in an older state. No volume has this id.
+pub(super) const DIVERGED: VolumeId = VolumeId(0);
 
 /// A volume that has all the metadata of its source, and fetches data when it is read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -25,7 +28,7 @@ pub struct LazyMirror {
     pub site: SiteId,
     /// The source's name there.
     pub source: String,
-    /// The source's id there, if a subscription made the mirror.
+    /// The source's id there, if the mirror belongs to a subscription. See also [`LazyMirror::has_diverged`].
     pub subscribed: Option<VolumeId>,
     /// The mirror policy that it starts with.
     pub terms: MirrorPolicy,
@@ -37,6 +40,13 @@ pub struct LazyMirror {
     pub serial: u64,
     /// Whether it has its first snapshot.
     pub has_arrived: bool,
+}
+
+impl LazyMirror {
+    /// Whether its source lacks its snapshot, and its subscription is replacing it.
+    pub fn has_diverged(&self) -> bool {
+        self.subscribed == Some(DIVERGED)
+    }
 }
 
 /// Gives each volume that a site lets this one read a lazy mirror.
@@ -106,13 +116,36 @@ pub(super) fn replace(out: &mut Overlay<'_>, old: VolumeId, new: VolumeId, seria
     let Some((former, successor)) = live(old)?.zip(live(new)?) else { return Ok(()) };
     let Some(settings) = records::get::<LazyMirror>(out, &keys::site_lazy(old))? else { return Ok(()) };
 
-    change(out, new, |mirror| {
-        mirror.kept = settings.kept;
+    inherit(out, successor, &former.name, &settings, serial)?;
+    out.put(keys::site_volume(old), codec::encode(&Volume { deleting: true, ..former }));
+    Ok(())
+}
+
+pub(super) fn detach(out: &mut Overlay<'_>, old: VolumeId, new: Option<VolumeId>, serial: u64) -> Result<(), Fail> {
+    let volumes = records::volumes(out)?;
+    let live = |id: VolumeId| volumes.iter().find(|volume| volume.id == id && volume.ready && !volume.deleting);
+    let Some(former) = live(old) else { return Ok(()) };
+    let settings: Option<LazyMirror> = records::get(out, &keys::site_lazy(old))?;
+    let Some(settings) = settings.filter(|settings| settings.subscribed.is_some()) else { return Ok(()) };
+
+    if let Some(successor) = new.and_then(live) {
+        inherit(out, successor.clone(), &former.name, &settings, serial)?;
+    }
+
+    let name = detached_name(&former.name, &volumes);
+    out.put(keys::site_volume(old), codec::encode(&Volume { name, ..former.clone() }));
+    store(out, &LazyMirror { subscribed: None, ..settings })
+}
+
+/// Gives a mirror the name and the settings of the one that it replaces.
+fn inherit(out: &mut Overlay<'_>, heir: Volume, name: &str, settings: &LazyMirror, serial: u64) -> Result<(), Fail> {
+    let id = heir.id;
+    change(out, id, |mirror| {
+        mirror.kept.clone_from(&settings.kept);
         mirror.cache_bytes = settings.cache_bytes;
         mirror.serial = serial;
     })?;
-    out.put(keys::site_volume(new), codec::encode(&Volume { name: former.name.clone(), ..successor }));
-    out.put(keys::site_volume(old), codec::encode(&Volume { deleting: true, ..former }));
+    out.put(keys::site_volume(id), codec::encode(&Volume { name: name.into(), ..heir }));
     Ok(())
 }
 

@@ -5,15 +5,15 @@
 //! - The order is: the copy is durable, the locator is committed, a grace period passes, the replicas are deleted.
 //! - A chunk keeps its locator for as long as it is referenced or freed. Data comes back under a new chunk id
 //!   ([`relocate`]), so a delayed deletion of the replicas is always harmless.
-//! - Each copy has an id of the uploader's session, as a chunk has. An object without a locator may therefore be
-//!   deleted once that session can no longer reference it.
+//! - Each copy has an id of the uploader's session, as a chunk has. An object without a locator therefore stays
+//!   [`unneeded`] once that session can no longer reference it.
 
 use std::ops::ControlFlow;
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::TierId;
+use super::{TierId, unneeded};
 use crate::broken::Bug;
 use crate::ids::{ChunkId, PgId, SpaceId, VolumeId};
 use crate::limits::STEP_RECORDS;
@@ -68,9 +68,9 @@ pub struct Locator {
 }
 
 impl Locator {
-    /// Whether the replicas may be deleted.
+    /// Whether the replicas' grace period is over. One that began by a wrong clock ends with its correction.
     pub fn is_due(&self, now: Timestamp, grace: Duration) -> bool {
-        !self.has_replicas || self.since.after(grace) <= now
+        !self.has_replicas || self.since.after(grace) <= now || self.since.is_ahead_of(now)
     }
 }
 
@@ -117,7 +117,7 @@ fn is_collected(state: ChunkState) -> bool {
     !matches!(state, ChunkState::Named { .. } | ChunkState::Freed { .. })
 }
 
-/// A change of at most [`STEP_RECORDS`] locators. A chunk that does not qualify is skipped.
+/// A change of at most [`STEP_RECORDS`] locators or [`unneeded`] objects. One that does not qualify is skipped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LocatorStep {
@@ -125,8 +125,15 @@ pub enum LocatorStep {
     Add { chunks: Vec<(ChunkId, Location)> },
     /// Records that all members have deleted their replicas.
     ReplicasDeleted { chunks: Vec<ChunkId> },
-    /// Removes the locators of collected chunks, whose copies have been deleted.
+    /// Removes the locators of collected chunks. Their objects become unneeded; below feature level 11, they must have
+    /// been deleted.
     Remove { chunks: Vec<ChunkId> },
+    /// Enters uploads as unneeded before they begin. Each is a chunk and its copy id.
+    Announce { tier: TierId, uploads: Vec<(ChunkId, ChunkId)> },
+    /// Begins the wait of unneeded objects that no locator can name any more.
+    Stamp { copies: Vec<ChunkId> },
+    /// Removes the records of unneeded objects that have been deleted, or whose upload never began.
+    Forget { copies: Vec<ChunkId> },
 }
 
 /// Verifies a chunk that comes back from a tier.
@@ -225,6 +232,8 @@ pub(crate) fn apply(
     let count = match step {
         LocatorStep::Add { chunks } => chunks.len(),
         LocatorStep::ReplicasDeleted { chunks } | LocatorStep::Remove { chunks } => chunks.len(),
+        LocatorStep::Announce { uploads, .. } => uploads.len(),
+        LocatorStep::Stamp { copies } | LocatorStep::Forget { copies } => copies.len(),
     };
     Refusal::check_size("the list of chunks", count as u64, STEP_RECORDS as u64)?;
 
@@ -233,6 +242,7 @@ pub(crate) fn apply(
             for (chunk, location) in chunks {
                 if may_add(out, space, *chunk, location)? {
                     put(out, space, *chunk, Locator { location: *location, since: now, has_replicas: true });
+                    unneeded::claim(out, space, *location)?;
                 }
             }
         }
@@ -246,8 +256,23 @@ pub(crate) fn apply(
         LocatorStep::Remove { chunks } => {
             for chunk in chunks {
                 if is_collected(chunk_state(out, space, *chunk)?) {
-                    out.remove(keys::locator(space, *chunk));
+                    remove(out, space, *chunk)?;
                 }
+            }
+        }
+        LocatorStep::Announce { tier, uploads } => {
+            for (chunk, copy) in uploads {
+                unneeded::announce(out, space, *tier, *chunk, *copy)?;
+            }
+        }
+        LocatorStep::Stamp { copies } => {
+            for copy in copies {
+                unneeded::stamp(out, now, space, *copy)?;
+            }
+        }
+        LocatorStep::Forget { copies } => {
+            for copy in copies {
+                out.remove(keys::unneeded(space, *copy));
             }
         }
     }
@@ -269,4 +294,11 @@ fn may_add(view: &dyn View, space: SpaceId, chunk: ChunkId, location: &Location)
 
 pub(crate) fn put(out: &mut Overlay<'_>, space: SpaceId, chunk: ChunkId, locator: Locator) {
     out.put(keys::locator(space, chunk), codec::encode(&locator));
+}
+
+/// Removes a chunk's locator, and leaves its object to be deleted.
+pub(crate) fn remove(out: &mut Overlay<'_>, space: SpaceId, chunk: ChunkId) -> Result<(), ViewError> {
+    unneeded::release(out, space, chunk)?;
+    out.remove(keys::locator(space, chunk));
+    Ok(())
 }

@@ -43,6 +43,10 @@ pub enum StorageAsk {
     Catalog { slot: SlotId, after: Ino },
     /// To the system group: a page of [`super::listings::dependents`]. The reply is `Dependents`.
     Dependents { slot: SlotId, after: Ino },
+    /// To the system group: [`super::was_removed`]. The reply is `Done`, or else the error `NoVolume`.
+    WasRemoved { volume: VolumeId },
+    /// To the system group, from feature level 11: the cluster's retention period. The reply is `Retention`.
+    Retention,
 }
 
 /// The reply to a [`StorageAsk`].
@@ -64,6 +68,8 @@ pub enum StorageReply {
     Enrolled(String),
     Catalog(Vec<CatalogEntry>),
     Dependents(Vec<(Ino, String)>),
+    /// In seconds.
+    Retention(u32),
 }
 
 /// How far a lazy mirror has come with its kept paths.

@@ -11,13 +11,17 @@ mod lazy;
 pub mod listings;
 pub mod locator;
 mod message;
+mod removed;
 pub mod subscriptions;
+mod succession;
 mod tiers;
+pub mod unneeded;
 
 pub use self::enrolment::Invitation;
 pub use self::lazy::{DEFAULT_DIRECTORY, LazyMirror, Subscription};
 pub(crate) use self::lazy::{owner_of_policy, refuse as refuse_lazy};
 pub use self::message::{Checked, Fault, LazyStatus, StorageAsk, StorageReply, StorageUsage, SubscriptionStatus};
+pub use self::removed::was_removed;
 pub use self::tiers::{Tier, TierId, TierRule};
 use bytes::Bytes;
 
@@ -133,6 +137,20 @@ pub enum StorageCommand {
     Invite(Invitation),
     /// Spends a token, whose secret has this hash, and trusts the site that presents it.
     Redeem { id: u64, hash: Bytes, peer: PeerSite },
+    /// Gives a trusted site the name, permissions, subscription, lazy mirrors and kept paths of the site that it
+    /// continues, and forgets that one.
+    ReplaceSite { old: SiteId, new: SiteId },
+    /// Notes that the source of a subscribed mirror lacks its snapshot, so that the subscription makes a new mirror.
+    Diverged { volume: VolumeId },
+    /// Takes a lazy mirror out of its subscription, and renames it. `successor` gets its name and settings.
+    Detach { volume: VolumeId, successor: Option<VolumeId> },
+}
+
+impl StorageCommand {
+    /// Whether it needs [`crate::level::FeatureLevel::HANDOVER`].
+    pub(crate) fn needs_handover(&self) -> bool {
+        matches!(self, Self::ReplaceSite { .. } | Self::Diverged { .. } | Self::Detach { .. })
+    }
 }
 
 pub(crate) fn apply(
@@ -176,6 +194,11 @@ pub(crate) fn apply(
         StorageCommand::SetSitesDirectory { name } => lazy::set_directory(out, name)?,
         StorageCommand::Invite(invitation) => enrolment::invite(out, now, invitation)?,
         StorageCommand::Redeem { id, hash, peer } => enrolment::redeem(out, head, now, *id, hash, peer)?,
+        StorageCommand::ReplaceSite { old, new } => succession::replace_site(out, head, *old, *new)?,
+        StorageCommand::Diverged { volume } => {
+            lazy::change(out, *volume, |mirror| mirror.subscribed = mirror.subscribed.and(Some(lazy::DIVERGED)))?
+        }
+        StorageCommand::Detach { volume, successor } => lazy::detach(out, *volume, *successor, head.version)?,
     }
     Ok(SiteOutcome::Done)
 }
@@ -189,6 +212,8 @@ fn space_of(view: &dyn View, id: VolumeId) -> Result<SpaceId, Fail> {
 pub(crate) fn forget(out: &mut Overlay<'_>, volume: &Volume) -> Result<(), ViewError> {
     if out.get(&keys::site_lazy(volume.id))?.is_some() {
         out.remove(keys::site_lazy(volume.id));
+    } else {
+        removed::note(out, volume.id)?;
     }
 
     let rule = keys::site_tier_rule(volume.space);

@@ -1,15 +1,23 @@
 //! Decides which lazy mirrors a subscription has.
+//!
+//! Invariant: kept data is purged only once its site has confirmed that it deleted or replaced the volume. A site that
+//! was restored from an older copy also stops offering volumes, and the kept data may then be their last copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::lazy::DIVERGED;
 use super::{Directory, LazyMirror, Subscription};
 use crate::ids::VolumeId;
-use crate::site::ClusterMap;
+use crate::site::{ClusterMap, Volume};
 
 /// The most volumes of one site that get a mirror.
 pub const MAX_VOLUMES: usize = 1000;
 /// A longer name for a mirror is cut short.
 const MAX_NAME_BYTES: usize = 200;
+/// The first part of the name of a mirror that has left its subscription.
+const DETACHED: &str = "former";
+/// The directory in which those mirrors appear, among those of the sites.
+pub const DETACHED_DIRECTORY: &str = ".former";
 
 /// A change of the cluster's volumes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,6 +29,23 @@ pub enum Action {
     Delete { volume: VolumeId },
     /// Deletes one, and gives its name and settings to another.
     Replace { old: VolumeId, new: VolumeId },
+    /// Takes one out of the subscription, and gives its name and settings to `successor`. With `is_deleted` it then
+    /// stays only for the retention period.
+    Detach { volume: VolumeId, successor: Option<VolumeId>, is_deleted: bool },
+}
+
+/// What a site says of a volume that it no longer offers under its name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Fate {
+    /// It has deleted the volume.
+    Deleted,
+    /// It still has the volume, though perhaps in an older state.
+    Exists,
+    /// It has no record of the volume.
+    Lost,
+    /// Its release or its feature level is too old to say.
+    Untold,
 }
 
 fn subscribed<'a>(directory: &'a Directory, map: &'a ClusterMap) -> impl Iterator<Item = &'a LazyMirror> {
@@ -35,7 +60,7 @@ pub fn ended(directory: &Directory, map: &ClusterMap) -> Vec<Action> {
 }
 
 /// Gives each `offered` volume one mirror, and deletes the others. A name that has gone to another volume, as by a
-/// rollback, gets a new mirror, and the old one stays until that has arrived.
+/// rollback, gets a new mirror, and the old one stays until that has arrived. See also [`endangered`].
 pub fn plan(
     directory: &Directory,
     map: &ClusterMap,
@@ -43,8 +68,7 @@ pub fn plan(
     offered: &[(String, VolumeId)],
 ) -> Vec<Action> {
     let Some(peer) = map.peers.iter().find(|peer| peer.site == subscription.site) else { return Vec::new() };
-    let offered: BTreeMap<&str, VolumeId> =
-        offered.iter().take(MAX_VOLUMES).map(|(name, id)| (name.as_str(), *id)).collect();
+    let offered: BTreeMap<&str, VolumeId> = offered.iter().map(|(name, id)| (name.as_str(), *id)).collect();
 
     let mut actions = Vec::new();
     let mut current = BTreeMap::new();
@@ -59,8 +83,8 @@ pub fn plan(
         actions.extend(surplus.map(|mirror| Action::Delete { volume: mirror.volume }));
     }
 
-    let mut names: BTreeSet<String> =
-        map.volumes.iter().filter(|volume| !volume.deleting).map(|volume| volume.name.clone()).collect();
+    let mut names = live_names(&map.volumes);
+    let mut count = current.len() + former.len();
     for (source, id) in offered {
         let old = former.get(source);
         if let Some(new) = current.get(source) {
@@ -68,6 +92,13 @@ pub fn plan(
                 old.filter(|_| new.has_arrived).map(|old| Action::Replace { old: old.volume, new: new.volume }),
             );
             continue;
+        }
+
+        if old.is_none() {
+            if count >= MAX_VOLUMES {
+                continue;
+            }
+            count += 1;
         }
 
         let name = free_name(&peer.name, source, &names);
@@ -79,6 +110,52 @@ pub fn plan(
         actions.push(Action::Create { name, mirror: LazyMirror { kept, ..new } });
     }
     actions
+}
+
+/// The source of a mirror whose kept data an action of [`plan`] would purge. Such an action goes through [`spare`].
+pub fn endangered(directory: &Directory, action: &Action) -> Option<VolumeId> {
+    let (Action::Delete { volume } | Action::Replace { old: volume, .. }) = action else { return None };
+    let mirror = directory.lazy_mirror(*volume)?;
+    if mirror.has_arrived && !mirror.kept.is_empty() { mirror.subscribed } else { None }
+}
+
+/// The action that the `fate` of an [`endangered`] source justifies.
+pub fn spare(directory: &Directory, action: Action, fate: Fate) -> Action {
+    let (volume, successor) = match action {
+        Action::Delete { volume } => (volume, None),
+        Action::Replace { old, new } => (old, Some(new)),
+        Action::Create { .. } | Action::Detach { .. } => return action,
+    };
+
+    // Ids only grow, so a rollback gives the name to a later volume, and a restore to an earlier one.
+    let source_of = |local: VolumeId| directory.lazy_mirror(local).and_then(|mirror| mirror.subscribed);
+    let source = source_of(volume);
+    let next = successor.and_then(source_of);
+    let went_back = next.is_some() && next < source;
+
+    let is_deleted = match fate {
+        _ if source == Some(DIVERGED) => false,
+        Fate::Deleted => return action,
+        Fate::Exists if next > source => return action,
+        Fate::Exists => true,
+        Fate::Lost => false,
+        Fate::Untold => !went_back,
+    };
+    Action::Detach { volume, successor, is_deleted }
+}
+
+/// The name of a mirror's entry in [`DETACHED_DIRECTORY`], if it has left its subscription.
+pub fn detached_entry<'a>(mirror: &LazyMirror, volume: &'a str) -> Option<&'a str> {
+    if mirror.subscribed.is_some() { None } else { volume.strip_prefix(DETACHED)?.strip_prefix('.') }
+}
+
+/// The name that a mirror gets when it leaves its subscription.
+pub(super) fn detached_name(name: &str, volumes: &[Volume]) -> String {
+    free_name(DETACHED, name, &live_names(volumes))
+}
+
+fn live_names(volumes: &[Volume]) -> BTreeSet<String> {
+    volumes.iter().filter(|volume| !volume.deleting).map(|volume| volume.name.clone()).collect()
 }
 
 /// `SITE.VOLUME`, with a number if that is taken.
@@ -96,7 +173,6 @@ fn free_name(site: &str, volume: &str, taken: &BTreeSet<String>) -> String {
 mod tests {
     use super::*;
     use crate::ids::SiteId;
-    use crate::site::Volume;
     use crate::site::peers::PeerSite;
 
     #[test]
@@ -141,5 +217,63 @@ mod tests {
         directory.lazy_mirrors.push(mirror(5, "back", 31));
         let replace = Action::Replace { old: VolumeId(3), new: VolumeId(5) };
         assert_eq!(plan(&directory, &map, &subscription, &offered)[1], replace);
+    }
+
+    /// A mirror with kept data, of the volume `theirs`.
+    fn keeping(id: u64, theirs: u64) -> LazyMirror {
+        LazyMirror {
+            volume: VolumeId(id),
+            source: "v".into(),
+            subscribed: Some(VolumeId(theirs)),
+            kept: vec!["file".into()],
+            has_arrived: true,
+            ..LazyMirror::default()
+        }
+    }
+
+    #[test]
+    fn the_limit_on_mirrors_deletes_none() {
+        let map = ClusterMap {
+            peers: vec![PeerSite::default()],
+            volumes: vec![Volume { id: VolumeId(1), ..Volume::default() }],
+            ..ClusterMap::default()
+        };
+        let directory = Directory { lazy_mirrors: vec![keeping(1, 10)], ..Directory::default() };
+        let mut offered = Vec::from_iter((0..MAX_VOLUMES as u64).map(|at| (format!("a{at}"), VolumeId(100 + at))));
+        offered.push(("v".into(), VolumeId(10)));
+
+        let actions = plan(&directory, &map, &Subscription::default(), &offered);
+        assert_eq!(actions.len(), MAX_VOLUMES - 1);
+        assert!(actions.iter().all(|action| matches!(action, Action::Create { .. })));
+    }
+
+    #[test]
+    fn kept_data_is_purged_only_with_a_proof() {
+        let plain = LazyMirror { kept: Vec::new(), ..keeping(4, 40) };
+        let lazy_mirrors = vec![keeping(1, 10), keeping(2, 20), keeping(3, DIVERGED.0), plain];
+        let directory = Directory { lazy_mirrors, ..Directory::default() };
+        let delete = |id: u64| Action::Delete { volume: VolumeId(id) };
+        let replace = |old: u64, new: u64| Action::Replace { old: VolumeId(old), new: VolumeId(new) };
+        let detach = |id: u64, successor: Option<u64>, is_deleted: bool| Action::Detach {
+            volume: VolumeId(id),
+            successor: successor.map(VolumeId),
+            is_deleted,
+        };
+        assert_eq!(endangered(&directory, &delete(4)), None);
+
+        for (action, fate, expected) in [
+            (delete(1), Fate::Deleted, delete(1)),
+            (delete(1), Fate::Exists, detach(1, None, true)),
+            (delete(1), Fate::Untold, detach(1, None, true)),
+            (delete(1), Fate::Lost, detach(1, None, false)),
+            (replace(1, 2), Fate::Exists, replace(1, 2)),
+            (replace(1, 2), Fate::Lost, detach(1, Some(2), false)),
+            (replace(2, 1), Fate::Exists, detach(2, Some(1), true)),
+            (replace(2, 1), Fate::Untold, detach(2, Some(1), false)),
+            (replace(3, 1), Fate::Untold, detach(3, Some(1), false)),
+        ] {
+            assert!(endangered(&directory, &action).is_some());
+            assert_eq!(spare(&directory, action, fate), expected, "{fate:?}");
+        }
     }
 }

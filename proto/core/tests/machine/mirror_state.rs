@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use weft_core::entry::Command;
 use weft_core::ids::{Epoch, Ino, SiteId};
+use weft_core::level::FeatureLevel;
 use weft_core::limits::MAX_COMMIT_EXTENTS;
 use weft_core::mirror::delta::{Delta, page};
 use weft_core::mirror::step::DeltaBatch;
@@ -303,6 +304,69 @@ fn mirror_lag_is_measured_on_the_destinations_clock() {
     publish(&mut group, to, "first");
     let target = target(&group);
     assert_eq!((target.current, target.lag_s(at(130)), target.lag_snapshots()), (at(100), 30, 0));
+}
+
+/// A mirror at the current feature level that has published one snapshot, which is named `first`.
+fn mirror_with_a_snapshot(carries: bool) -> Group {
+    let mut group = Group::new();
+    assert_eq!(group.own(Command::RaiseFeatureLevel(FeatureLevel::MAX.0)).reply, Ok(Outcome::Done));
+    assert_eq!(ask(&mut group, &MirrorOp::CarrySnapshots { on: carries }), Ok(Outcome::Done));
+    assert_eq!(follow(&mut group), Ok(Outcome::Done));
+
+    let first = CommonSnapshot { id: 1, epoch: Epoch(9), made: at(90) };
+    begin(&mut group, first, at(100));
+    lay(&mut group, first, Vec::new());
+    publish(&mut group, first, "first");
+    group
+}
+
+#[test]
+fn mirror_is_not_current_by_a_clock_that_was_ahead() {
+    let mut group = mirror_with_a_snapshot(false);
+    let say = |secs| MirrorStep::Say { current: Some(at(secs)), trouble: String::new() };
+    assert_eq!(step(&mut group, say(1_000_000)), Ok(Outcome::Done));
+    assert!(!target(&group).was_current_at(at(200), at(200)));
+    assert_eq!(target(&group).lag_s(at(200)), 110);
+
+    assert_eq!(step(&mut group, say(210)), Ok(Outcome::Done));
+    assert!(target(&group).was_current_at(at(200), at(220)));
+    assert_eq!(target(&group).lag_s(at(220)), 10);
+}
+
+#[test]
+fn repointed_mirror_keeps_its_base_and_drops_an_unpublished_snapshot() {
+    let mut group = mirror_with_a_snapshot(false);
+    let second = CommonSnapshot { id: 2, epoch: Epoch(10), made: at(110) };
+    begin(&mut group, second, at(120));
+    lay(&mut group, second, Vec::new());
+
+    // The second is a delayed step of a former leader.
+    for to in [SiteId(3), SiteId(4)] {
+        assert_eq!(step(&mut group, MirrorStep::Repoint { from: OTHER, to }), Ok(Outcome::Done));
+    }
+    let target = target(&group);
+    assert_eq!((target.site, target.base.id), (SiteId(3), 1));
+    assert!(target.transfer.is_some_and(|transfer| transfer.undo));
+}
+
+#[test]
+fn carried_snapshots_are_not_subject_to_a_later_source() {
+    let mut group = mirror_with_a_snapshot(true);
+    let carried = |group: &Group| mirror::named::carried(&group.records, VOLUME).expect("in-memory store");
+    assert_eq!(carried(&group), Some(vec![target(&group).base.epoch]));
+    assert_eq!(ask(&mut group, &MirrorOp::Promote), Ok(Outcome::Done));
+
+    let again = MirrorOp::Follow {
+        token: 8,
+        site: SiteId(3),
+        site_name: "third".into(),
+        volume: "data".into(),
+        terms: MirrorPolicy::default(),
+        keep: name("unsent-again"),
+    };
+    assert_eq!(ask(&mut group, &again), Ok(Outcome::Done));
+    assert_eq!(carried(&group), Some(Vec::new()));
+    assert!(snapshots(&group).contains(&"first".to_string()));
 }
 
 #[test]

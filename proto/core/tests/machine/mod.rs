@@ -3,6 +3,7 @@
 mod acl;
 mod atime;
 mod bounds;
+mod clocks;
 mod clones;
 mod compact;
 mod garbage;
@@ -19,5 +20,6 @@ mod search;
 mod sessions;
 mod snapshots;
 mod spaces;
+mod tiers;
 mod volumes;
 mod write_leases;

@@ -21,12 +21,14 @@ use zeroize::Zeroizing;
 
 use super::names::Name;
 use super::stock::StockCertificate;
-use super::verify::{Fingerprint, KeyPossessionVerifier, NodeVerifier, Roots, VerifyError, good_until, verify_chain};
+use super::verify::{
+    Fingerprint, KeyPossessionVerifier, NodeVerifier, Roots, VerifyError, good_until, verification_time, verify_chain,
+};
 
 /// The ALPN protocol id of HTTP/2.
 const ALPN: &[u8] = b"h2";
 
-/// A clock that returns the current time in Unix seconds.
+/// A clock that returns the current time in Unix seconds. A time before 2025 counts as the start of that year.
 pub type Now = Arc<dyn Fn() -> u64 + Send + Sync>;
 
 /// A TLS identity: a certificate with its private key, and the CAs that its holder trusts.
@@ -102,7 +104,7 @@ impl TimeProvider for Clock {
 
 impl Clock {
     fn time(&self) -> UnixTime {
-        UnixTime::since_unix_epoch(Duration::from_secs((self.0)()))
+        verification_time((self.0)())
     }
 }
 

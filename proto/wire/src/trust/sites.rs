@@ -15,7 +15,7 @@ use weft_core::ids::SiteId;
 
 use super::keys::{Clock, Identity, Now, handshake, key, provider};
 use super::names::{Name, NodeName};
-use super::verify::{KeyPossessionVerifier, Roots, VerifyError, verify_chain, verify_signatures};
+use super::verify::{KeyPossessionVerifier, Roots, VerifyError, verification_time, verify_chain, verify_signatures};
 
 /// The TLS configurations for connections between sites.
 pub struct SiteTls {
@@ -76,8 +76,7 @@ pub fn verify_site(
     let site = claimed.site();
     let roots = known(site).ok_or(VerifyError::StrangeSite { site })?;
     let roots = Roots::These(roots.iter().map(|der| CertificateDer::from(der.to_vec())).collect());
-    let now = UnixTime::since_unix_epoch(std::time::Duration::from_secs(now));
-    match verify_chain(chain, &roots, Some(site), &|_| false, now)? {
+    match verify_chain(chain, &roots, Some(site), &|_| false, verification_time(now))? {
         Name::Node(node) => Ok(node),
         user => Err(VerifyError::NotANode { whom: user.short() }),
     }

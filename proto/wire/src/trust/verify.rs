@@ -10,6 +10,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DistinguishedName, Error};
 use weft_core::ids::{NodeId, PrincipalId, SiteId};
+use weft_core::time::Timestamp;
 
 use super::names::Name;
 
@@ -135,6 +136,17 @@ pub fn good_until(certificate: &[u8]) -> Option<i64> {
     }
 }
 
+/// The time to verify at when the clock shows `secs`. A clock that has not been set must not revive every expired
+/// certificate.
+pub(super) fn verification_time(secs: u64) -> UnixTime {
+    UnixTime::since_unix_epoch(std::time::Duration::from_secs(secs.max(Timestamp::EARLIEST.secs.unsigned_abs())))
+}
+
+/// Whether a time to verify at is only the lower bound of [`verification_time`].
+fn is_unset(now: UnixTime) -> bool {
+    now.as_secs() <= Timestamp::EARLIEST.secs.unsigned_abs()
+}
+
 /// Whether a CA certificate is a cross-certificate rather than self-signed.
 pub(super) fn is_cross(certificate: &[u8]) -> bool {
     let certificate = CertificateDer::from(certificate);
@@ -178,9 +190,15 @@ pub(super) fn verify_chain(
         .map(|root| webpki::anchor_from_trusted_cert(root))
         .collect::<Result<Vec<_>, _>>()
         .map_err(|error| VerifyError::Garbled(error.to_string()))?;
-    let usage = webpki::KeyUsage::client_auth();
-    let checked =
-        certificate.verify_for_usage(webpki::ALL_VERIFICATION_ALGS, &anchors, others, now, usage, None, None).map(drop);
+    let check_at = |time: UnixTime| {
+        let usage = webpki::KeyUsage::client_auth();
+        certificate.verify_for_usage(webpki::ALL_VERIFICATION_ALGS, &anchors, others, time, usage, None, None).map(drop)
+    };
+    let checked = match check_at(now) {
+        // The CA knew the time better than a clock that has not been set.
+        Err(webpki::Error::CertNotValidYet { not_before, .. }) if is_unset(now) => check_at(not_before),
+        checked => checked,
+    };
     let subject = || name.as_ref().map_or("an unknown subject".to_string(), Name::short);
     let since = |then: UnixTime| now.as_secs().abs_diff(then.as_secs());
     match checked {

@@ -40,8 +40,10 @@ pub fn page(
     }
 
     found.reverse();
+    // An event from a clock that was not set says nothing about the age of those before it.
+    let is_undated = found.first().is_some_and(|(_, event)| event.time_ms < Timestamp::EARLIEST.millis());
     found.retain(|(_, event)| event.time_ms >= since_ms);
-    let earlier = if found.is_empty() { 0 } else { start };
+    let earlier = if found.is_empty() && !is_undated { 0 } else { start };
     Ok((shown(view, caller, found)?.into_iter().map(|(_, event)| event).collect(), earlier))
 }
 

@@ -60,6 +60,15 @@ fn a_busy_user_does_not_push_out_the_records_of_others() {
     assert_eq!(times, Vec::from_iter((0..10).chain(4010..7000)));
 }
 
+#[test]
+fn events_from_a_clock_that_was_not_set_do_not_end_a_search() {
+    let mut records = Records::new();
+    (0..3000).for_each(|position| add(&mut records, position, 1, None));
+
+    let (events, earlier) = page(&records, None, false, u64::MAX, Timestamp::EARLIEST.millis()).unwrap();
+    assert!(events.is_empty() && earlier > 0);
+}
+
 proptest! {
     #[test]
     fn each_user_keeps_its_newest_events_and_an_equal_share(

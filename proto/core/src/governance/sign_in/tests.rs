@@ -4,18 +4,21 @@ use bytes::Bytes;
 
 use super::*;
 use crate::entry::Cred;
+use crate::governance::requests::{self, RequestState};
 use crate::governance::{self, Change, PolicyUpdate, TenantUpdate};
 use crate::ids::{Incarnation, PrincipalId, SiteId};
-use crate::level::FeatureLevel;
+use crate::limits::MAX_CHANGES;
 use crate::site::access_keys::{AccessKey, KeyCommand, MAX_KEYS_PER_USER};
 use crate::site::key_terms::{self, KeyTerms, MAX_SESSIONS};
-use crate::site::trust::{Authority, Secret};
+use crate::site::trust::{Authority, Secret, Token};
 use crate::site::{self, NodeJoin, SiteCommand};
 use crate::time::Timestamp;
-use crate::view::Overlay;
+use crate::view::{Changes, Overlay};
 
 const ADMIN: PrincipalId = PrincipalId(1);
 const SHARED_GATEWAY: PrincipalId = PrincipalId(2);
+/// The time of a clock that is years ahead.
+const FUTURE: i64 = 100_000_000;
 
 /// The records of a system group with an administrator and a gateway.
 struct Cluster {
@@ -45,13 +48,30 @@ impl Cluster {
             Err(Fail::Refused(refusal)) => return Err(refusal.to_string()),
             done => drop(done.unwrap()),
         }
-        for (key, value) in out.into_changes() {
+        let changes = out.into_changes();
+        self.store(changes);
+        Ok(())
+    }
+
+    fn store(&mut self, changes: Changes) {
+        for (key, value) in changes {
             match value {
                 Some(value) => self.records.insert(key, value),
                 None => self.records.remove(&key),
             };
         }
-        Ok(())
+    }
+
+    /// Corrects the clock, and returns the number of changed records.
+    fn rewind(&mut self, now: i64) -> usize {
+        self.now = now;
+        let mut out = Overlay::new(&self.records);
+        site::rewind::rewind(&mut out, Timestamp { secs: now, nanos: 0 }).unwrap();
+
+        let changes = out.into_changes();
+        let count = changes.len();
+        self.store(changes);
+        count
     }
 
     fn govern(&mut self, by: PrincipalId, change: Change) -> Result<(), String> {
@@ -296,12 +316,87 @@ fn a_revocation_reaches_the_keys_that_were_made_with_the_key() {
 }
 
 #[test]
-fn the_rules_hold_only_people_who_are_signed_in() {
-    let mut cluster = Cluster::new();
-    for subject in ["1", "2", "3"] {
-        cluster.sign_in(SHARED_GATEWAY, &person(subject)).unwrap();
-        cluster.sign_in(SHARED_GATEWAY, &SignIn { groups: vec!["risk".into()], ..person(subject) }).unwrap();
-        cluster.now += 60;
+fn crowded_rules_hold_only_people_who_are_signed_in() {
+    let many: Vec<String> = (0..64).map(|group| format!("{group:060}")).collect();
+    for (level, groups, kept) in [
+        (FeatureLevel::SIGN_IN, &many[..1], 2..3),
+        (FeatureLevel::HANDOVER, &many[..1], 40..41),
+        (FeatureLevel::HANDOVER, &many[..], 2..20),
+    ] {
+        let mut cluster = Cluster::new();
+        cluster.records.insert(keys::feature_level(), codec::encode(&level));
+        for subject in 0..40u32 {
+            let person = person(&subject.to_string());
+            cluster.sign_in(SHARED_GATEWAY, &person).unwrap();
+            cluster.sign_in(SHARED_GATEWAY, &SignIn { groups: groups.to_vec(), ..person }).unwrap();
+            cluster.now += 60;
+        }
+
+        let count = governance::rules(&cluster.records).unwrap().users.len();
+        assert!(kept.contains(&count), "{count} with {} groups at {level:?}", groups.len());
     }
-    assert_eq!(governance::rules(&cluster.records).unwrap().users.len(), 2);
+}
+
+#[test]
+fn a_clock_that_is_ahead_removes_no_key_or_token() {
+    let mut cluster = Cluster::new();
+    let token = |id, until| TrustCommand::AddToken(Token { id, hash: Bytes::new(), until, used: None });
+    cluster.issue(1, KeyTerms { expires: Some(2000), ..KeyTerms::default() }).unwrap();
+    cluster.apply(SiteCommand::Trust(token(1, 2000))).unwrap();
+
+    cluster.now = FUTURE;
+    cluster.issue(2, KeyTerms::default()).unwrap();
+    cluster.apply(SiteCommand::Trust(token(2, FUTURE + 60))).unwrap();
+    cluster.rewind(1500);
+
+    assert_eq!(cluster.key_ids(), [1, 2]);
+    let until = |id| trust::check_token(&cluster.records, 1500, id, &[], Incarnation(2)).unwrap().unwrap().until;
+    assert_eq!([1, 2].map(until), [2000, 1500 + i64::from(trust::MAX_TOKEN_LIFETIME_S)]);
+}
+
+#[test]
+fn rights_from_the_future_keep_their_length_and_start_at_the_correction() {
+    let mut cluster = Cluster::new();
+    cluster.issue(1, KeyTerms { expires: Some(9000), ..KeyTerms::default() }).unwrap();
+    let policy = Change::SetPolicy { name: "p".into(), create: true, update: PolicyUpdate::default() };
+    cluster.govern(ADMIN, policy).unwrap();
+
+    cluster.now = FUTURE;
+    let ada = cluster.sign_in(SHARED_GATEWAY, &person("1")).unwrap().id;
+    let request = Change::Request { policy: "p".into(), path: "/".into(), reason: "work".into(), seconds: 600 };
+    cluster.govern(ada, request).unwrap();
+    cluster.govern(ADMIN, Change::Decide { id: 1, state: RequestState::Approved }).unwrap();
+    cluster.issue(2, KeyTerms { expires: Some(FUTURE + 300), ..KeyTerms::default() }).unwrap();
+    cluster.apply(SiteCommand::Key(KeyCommand::NoteUse { id: 1 })).unwrap();
+    cluster.apply(SiteCommand::Trust(TrustCommand::AddKey { secret: Secret::new(&[2; 32]) })).unwrap();
+    cluster.apply(SiteCommand::SkipNumbers { random: 7 }).unwrap();
+
+    let rules_version = governance::rules(&cluster.records).unwrap().version;
+    let trust_version = trust::news(&cluster.records).unwrap().version;
+    cluster.rewind(2000);
+
+    let rules = governance::rules(&cluster.records).unwrap();
+    assert_eq!((rules.grants[0].until, rules.version), (2600, rules_version + 1));
+    assert_eq!(requests::list(&cluster.records, &rules, None).unwrap()[0].until, 2600);
+    assert_eq!(cluster.user(ada).until, 2100);
+
+    let terms = [1, 2].map(|id| key_terms::of(&cluster.records, id).unwrap());
+    assert_eq!(terms.map(|terms| (terms.expires, terms.last_used)), [(Some(9000), Some(2000)), (Some(2300), None)]);
+
+    let news = trust::news(&cluster.records).unwrap();
+    assert_eq!((news.key_in_use(2100).unwrap().version, news.version), (2, trust_version + 1));
+    assert_eq!(site::numbers::latest(&cluster.records).unwrap().unwrap().time.secs, 2000);
+    assert_eq!(cluster.rewind(2000), 0);
+}
+
+#[test]
+fn a_correction_changes_no_more_records_than_a_command_may() {
+    let mut cluster = Cluster::new();
+    let made = Timestamp { secs: FUTURE, nanos: 0 };
+    for id in 0..MAX_CHANGES as u64 {
+        let key = AccessKey { id, secret: Secret::default(), user: ADMIN, uid: 0, gid: 0, gids: Vec::new(), made };
+        cluster.records.insert(keys::site_access_key(id), codec::encode(&key));
+    }
+
+    assert_eq!([2000; 3].map(|now| cluster.rewind(now)), [MAX_CHANGES / 2, MAX_CHANGES / 2, 0]);
 }

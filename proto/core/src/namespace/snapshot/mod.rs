@@ -30,7 +30,7 @@ pub(crate) use self::query::{answer, answer_mirrored};
 pub(crate) use self::reclaim::{free, queue_reclaim};
 pub(crate) use self::retain::keep;
 pub(crate) use self::schedule::schedule;
-pub use self::schedule::{Due, Schedule, due};
+pub use self::schedule::{Due, Schedule, due, due_by};
 use crate::access;
 use crate::codec::{self, CodecError};
 use crate::entry::Cred;

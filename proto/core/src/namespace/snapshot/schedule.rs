@@ -51,6 +51,12 @@ impl Schedule {
 
     /// The actions due, given the existing scheduled snapshots, oldest first. Protected snapshots never expire.
     pub fn due(&self, now: Timestamp, taken: &[Snapshot]) -> Due {
+        self.due_by(now, now, taken)
+    }
+
+    /// [`Schedule::due`] with a clock that may be wrong. A snapshot that is dated after the `settled` time displaces no
+    /// other, and stays until every rule has its count of later ones.
+    pub fn due_by(&self, now: Timestamp, settled: Timestamp, taken: &[Snapshot]) -> Due {
         let periods: [(Period, u32); 4] = [
             (|time| time.secs.div_euclid(3600), self.hourly),
             (|time| time.days(), self.daily),
@@ -60,15 +66,23 @@ impl Schedule {
         ];
         let mut rules = periods.into_iter().filter(|(_, count)| *count > 0).peekable();
         let Some((shortest, _)) = rules.peek().copied() else { return Due::default() };
-        let is_due = taken.last().is_none_or(|last| shortest(last.made) < shortest(now));
+        let is_due = taken.iter().all(|snapshot| shortest(snapshot.made) != shortest(now));
+
+        let (doubted, dated): (Vec<&Snapshot>, Vec<&Snapshot>) =
+            taken.iter().partition(|snapshot| snapshot.made.is_ahead_of(settled));
         let mut kept = BTreeSet::new();
+        let mut is_complete = true;
         for (period, count) in rules {
             let mut firsts: BTreeMap<i64, Epoch> = BTreeMap::new();
-            for snapshot in taken {
+            for snapshot in &dated {
                 firsts.entry(period(snapshot.made)).or_insert(snapshot.epoch);
             }
+            is_complete &= firsts.len() >= count as usize;
             kept.extend(firsts.into_values().rev().take(count as usize));
         }
+        let oldest = kept.first().copied().filter(|_| is_complete);
+        kept.extend(doubted.iter().map(|snapshot| snapshot.epoch).filter(|epoch| Some(*epoch) > oldest));
+
         let expired = taken.iter().filter(|snapshot| !snapshot.protected && !kept.contains(&snapshot.epoch));
         Due { take: is_due.then(|| name(now)), delete: expired.map(|snapshot| snapshot.name.clone()).collect() }
     }
@@ -101,6 +115,15 @@ pub(crate) fn schedule(view: &dyn View, volume: VolumeId) -> Result<Schedule, Vi
 /// The store failed.
 pub fn due(view: &dyn View, now: Timestamp) -> Result<Vec<(VolumeId, Due)>, ViewError> {
     let now = now.max(records::get(view, &keys::clock())?.unwrap_or(now));
+    due_by(view, now, now)
+}
+
+/// [`due`], as [`Schedule::due_by`] decides it.
+///
+/// # Errors
+/// The store failed.
+pub fn due_by(view: &dyn View, now: Timestamp, settled: Timestamp) -> Result<Vec<(VolumeId, Due)>, ViewError> {
+    let now = now.max(records::get(view, &keys::clock())?.unwrap_or(now));
     let mut all: Vec<(VolumeId, Schedule)> = Vec::new();
     records::scan(view, keys::schedules(), |key, value| {
         let volume = keys::head_volume(key).map_err(|err| damaged(key, &err))?;
@@ -110,7 +133,7 @@ pub fn due(view: &dyn View, now: Timestamp) -> Result<Vec<(VolumeId, Due)>, View
     let mut due = Vec::new();
     for (volume, schedule) in all {
         let taken = taken(view, volume)?;
-        let Due { take, delete } = schedule.due(now, &taken);
+        let Due { take, delete } = schedule.due_by(now, settled, &taken);
         let unwanted: BTreeSet<Name> = delete.into_iter().collect();
         let mut delete = Vec::new();
         for snapshot in taken.iter().filter(|snapshot| unwanted.contains(&snapshot.name)) {
@@ -217,7 +240,60 @@ mod tests {
         assert_eq!(due, Due { take: None, delete: vec![taken[0].name.clone(), taken[2].name.clone()] });
         assert_eq!(Schedule::default().due(at(9 * 3600), &taken), Due::default());
         assert!(schedule.due(at(6 * 3600), &taken).take.is_some());
-        // No snapshot is due if the clock went backwards.
-        assert_eq!(schedule.due(at(10), &taken).take, None);
+        // No snapshot is due if the clock went back to an hour that has one.
+        assert_eq!(schedule.due(at(3600 + 10), &taken).take, None);
+    }
+
+    /// The snapshots of a volume that keeps three hourly ones. Times are in hours.
+    #[derive(Default)]
+    struct Hourly {
+        taken: Vec<Snapshot>,
+        epoch: u64,
+    }
+
+    impl Hourly {
+        /// Takes and expires as a leader does, and returns the times of the snapshots that are left.
+        fn run(&mut self, now: i64, settled: i64) -> Vec<i64> {
+            let schedule = Schedule { hourly: 3, ..Schedule::default() };
+            loop {
+                let due = schedule.due_by(at(now * 3600), at(settled * 3600), &self.taken);
+                if due == Due::default() {
+                    return self.taken.iter().map(|snapshot| snapshot.made.secs / 3600).collect();
+                }
+
+                self.taken.retain(|snapshot| !due.delete.contains(&snapshot.name));
+                if due.take.is_some() {
+                    self.epoch += 1;
+                    assert!(self.epoch < 100, "a snapshot is taken and expires again and again");
+                    self.taken.push(snapshot(self.epoch, at(now * 3600)));
+                }
+            }
+        }
+
+        fn since(first: i64) -> Hourly {
+            let mut hourly = Hourly::default();
+            for hour in first..first + 3 {
+                hourly.run(hour, hour);
+            }
+            hourly
+        }
+    }
+
+    #[test]
+    fn a_snapshot_from_the_future_displaces_none_and_expires_in_its_turn() {
+        const AHEAD: i64 = 30 * 24;
+        let mut hourly = Hourly::since(0);
+        assert_eq!(hourly.run(AHEAD, 2), [0, 1, 2, AHEAD]);
+
+        assert_eq!(hourly.run(3, 3), [1, 2, AHEAD, 3]);
+        assert_eq!(hourly.run(4, 4), [2, AHEAD, 3, 4]);
+        assert_eq!(hourly.run(5, 5), [3, 4, 5]);
+    }
+
+    #[test]
+    fn a_clock_that_is_behind_for_a_while_expires_no_snapshot() {
+        let mut hourly = Hourly::since(100);
+        assert!(hourly.run(50, 50).starts_with(&[100, 101, 102]));
+        assert_eq!(hourly.run(103, 103), [101, 102, 103]);
     }
 }

@@ -1,0 +1,347 @@
+//! Keeps a source and its standby from both being writable, and a standby from following its source back in time.
+//!
+//! The two sites keep exchanging [`Claim`]s, and each reacts to the other's ([`Role::react`]). A claim describes a
+//! state, so a lost or repeated one does no harm. A planned move goes:
+//!
+//! ```text
+//! standby:  Following -> Preparing ----------------> (last round) -> Swapped, or Fences
+//! source:   Writing --------------> Stopping -> Stopped -----------> Following, or stays Stopped
+//! ```
+//!
+//! Invariants:
+//! - A source that has stopped writes again only if the standby has given up that same move, or an operator says so.
+//! - A former source follows by itself only if the standby took its last round while it was stopped.
+
+use super::import::{self, Import, Phase, Supplier};
+use crate::broken::Bug;
+use crate::ids::{GroupId, SiteId};
+use crate::level::FeatureLevel;
+use crate::namespace::fail::Fail;
+use crate::refusal::Refusal;
+use crate::site::records::get;
+use crate::time::Timestamp;
+use crate::view::{Overlay, View, ViewError};
+use crate::{codec, keys, machine};
+
+/// The clusters whose data a cluster has taken over, by a failover or a restore. It is part of the cluster state.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Lineage {
+    /// The number of takeovers. Of two related clusters, the one with the higher term is the successor.
+    pub term: u64,
+    /// Their ids.
+    pub predecessors: Vec<SiteId>,
+}
+
+impl Lineage {
+    /// # Errors
+    /// The store failed.
+    pub fn read(view: &dyn View) -> Result<Lineage, ViewError> {
+        Ok(get(view, &keys::site_lineage())?.unwrap_or_default())
+    }
+
+    /// The lineage, if it is among these records of an image.
+    pub fn find(records: &[super::Record]) -> Option<Lineage> {
+        let key = keys::site_lineage();
+        records.iter().find(|(found, _)| *found == key).and_then(|(_, value)| codec::decode(value).ok())
+    }
+}
+
+/// What becomes of the source when its standby takes over.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Takeover {
+    /// It stays read-only.
+    Fence,
+    /// It becomes the standby.
+    Swap,
+}
+
+/// How a site stands to another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Stance {
+    /// It is writable, and asks nothing of the other.
+    Writing,
+    /// It is the other's standby.
+    Following,
+    /// It is the other's standby, and asks it to stop writing.
+    Preparing,
+    /// It is becoming read-only for the other.
+    Stopping,
+    /// It is read-only for the other, and its mounts have written everything back.
+    Stopped,
+    /// It has taken over, and the other must be read-only.
+    Fences,
+    /// It has taken over all that the other had, which may now follow.
+    Swapped,
+    /// It is between two of these, or is busy with a third site.
+    Undecided,
+}
+
+/// What a site tells another.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Claim {
+    /// How it stands to the other.
+    pub stance: Stance,
+    /// The number of the planned move that this is about. The standby counts them.
+    pub serial: u64,
+    /// Its lineage.
+    pub lineage: Lineage,
+}
+
+impl Claim {
+    /// Whether the site accepts writes.
+    pub fn is_writable(&self) -> bool {
+        matches!(self.stance, Stance::Writing | Stance::Fences | Stance::Swapped)
+    }
+}
+
+/// The source's counts of a standby's rounds, as the last applied round saw them. A source that has a lower one has
+/// gone back in time.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Marks {
+    /// A random number under which the source counts; 0 before the first round. It changes when a loss is accepted, so
+    /// that the counts of two histories are never compared.
+    pub id: u64,
+    /// For each of the source's groups.
+    pub counts: Vec<(GroupId, u64)>,
+}
+
+/// What a cluster records beside its [`Import`], from [`FeatureLevel::HANDOVER`] on.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Handover {
+    /// The cluster whose image a restore receives.
+    pub origin: SiteId,
+    /// A standby's marks.
+    pub marks: Marks,
+    /// What this standby is preparing or, once its import ends, has done.
+    pub takeover: Option<Takeover>,
+    /// Rises when a move is planned, and when it is given up.
+    pub serial: u64,
+    /// The last claim for which this cluster has stopped writing, and the site that made it.
+    pub yielded: Option<(SiteId, Claim)>,
+}
+
+/// A cluster's place among sites. The system group's leader changes it by compare-and-swap.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Role {
+    /// Its import, which may have ended.
+    pub import: Option<Import>,
+    /// The rest.
+    pub handover: Handover,
+}
+
+impl Role {
+    /// # Errors
+    /// The store failed.
+    pub fn read(view: &dyn View) -> Result<Role, ViewError> {
+        Ok(Role { import: import::state(view)?, handover: get(view, &keys::site_handover())?.unwrap_or_default() })
+    }
+
+    /// The role with another import. A new one starts without the plans and marks of the former.
+    #[must_use]
+    pub fn with_new_import(self, import: Import) -> Role {
+        let Handover { serial, yielded, .. } = self.handover;
+        Role { import: Some(import), handover: Handover { serial, yielded, ..Handover::default() } }
+    }
+
+    /// The number of the move that this standby is preparing.
+    pub fn plan(&self) -> Option<u64> {
+        let is_following = self.import.as_ref().is_some_and(|import| import.is_following() && !import.ends);
+        (is_following && self.handover.takeover.is_some()).then_some(self.handover.serial)
+    }
+
+    /// Has this standby of `site` stop its source, take a last round, and then take over. Idempotent.
+    ///
+    /// # Errors
+    /// It is not that site's standby, or has no copy yet.
+    pub fn prepare(mut self, site: SiteId, takeover: Takeover, now: Timestamp) -> Result<Role, Refusal> {
+        let import = self.import_of(site)?;
+        // For its errors.
+        import.clone().fail_over(site)?;
+        if import.ends {
+            return Ok(self);
+        }
+        if !import.is_following() {
+            return Err(invalid("this cluster has stopped writing for that site, and is not its standby"));
+        }
+
+        self.import = Some(import.asked(now));
+        if self.handover.takeover.replace(takeover).is_none() {
+            // By the clock too, so that a start from an older copy does not repeat a number.
+            self.handover.serial = (self.handover.serial + 1).max(u64::try_from(now.millis()).unwrap_or(0));
+        }
+        Ok(self)
+    }
+
+    /// Gives up the move that is being prepared, so that the source writes again.
+    #[must_use]
+    pub fn abandon_plan(mut self) -> Role {
+        if self.plan().is_some() {
+            self.handover.takeover = None;
+            self.handover.serial += 1;
+        }
+        self
+    }
+
+    /// Makes the cluster writable with the copy that it has, as [`Import::fail_over`] does. Idempotent.
+    ///
+    /// # Errors
+    /// As that.
+    pub fn fail_over(mut self, site: SiteId, fence: bool) -> Result<Role, Refusal> {
+        let import = self.import_of(site)?;
+        let is_preparing = self.plan().is_some();
+        if is_preparing || fence && self.handover.takeover.is_none() {
+            // The source may have changes that never arrived, so it must not follow.
+            self.handover.takeover = fence.then_some(Takeover::Fence);
+        }
+
+        self.import = Some(import.fail_over(site)?);
+        Ok(self)
+    }
+
+    /// Lets this cluster follow `site` although it has changes that the site lacks, which it then discards.
+    #[must_use]
+    pub fn accept_loss(mut self, site: SiteId) -> Role {
+        let Ok(import) = self.import_of(site) else { return self };
+        if import.phase == Phase::Fenced {
+            return self.with_new_import(import.following());
+        }
+
+        if import.is_stalled && import.trouble.is_some() {
+            self.handover.marks = Marks::default();
+        }
+        self
+    }
+
+    /// What to tell `site`.
+    pub fn claim(&self, site: SiteId, lineage: Lineage) -> Claim {
+        let Handover { takeover, serial, yielded, .. } = &self.handover;
+        let claim = |stance, serial| Claim { stance, serial, lineage };
+        let Some(import) = &self.import else { return claim(Stance::Writing, 0) };
+
+        let is_about_site = import.supplier == Supplier::Site(site);
+        let answered = yielded.as_ref().map_or(0, |(_, theirs)| theirs.serial);
+        match (import.phase, takeover) {
+            (Phase::Done, Some(Takeover::Fence)) if is_about_site => claim(Stance::Fences, *serial),
+            (Phase::Done, Some(Takeover::Swap)) if is_about_site => claim(Stance::Swapped, *serial),
+            (Phase::Done, _) => claim(Stance::Writing, 0),
+            _ if !is_about_site || import.ends => claim(Stance::Undecided, 0),
+            (Phase::Fencing, _) => claim(Stance::Stopping, answered),
+            (Phase::Fenced, _) => claim(Stance::Stopped, answered),
+            (Phase::Ending, _) => claim(Stance::Undecided, 0),
+            (_, Some(_)) => claim(Stance::Preparing, *serial),
+            (_, None) => claim(Stance::Following, *serial),
+        }
+    }
+
+    /// The role after the claim of a `site` that may be this cluster's standby. `term` is that of this cluster's
+    /// lineage, and `round` is higher than any so far.
+    #[must_use]
+    pub fn react(mut self, site: SiteId, claim: &Claim, term: u64, round: u64, now: Timestamp) -> Role {
+        let before = self.handover.yielded.clone().filter(|(by, _)| *by == site).map(|(_, before)| before);
+        let is_later = before.as_ref().is_none_or(|before| claim.serial > before.serial);
+        let was_preparing = before.as_ref().is_some_and(|before| before.stance == Stance::Preparing);
+        let has_taken_over = matches!(claim.stance, Stance::Fences | Stance::Swapped) && claim.lineage.term > term;
+        let is_new_plan = claim.stance == Stance::Preparing && is_later;
+
+        match self.import.clone().filter(Import::is_active) {
+            None if is_new_plan || has_taken_over => self = self.with_new_import(Import::fencing(site, round, now)),
+            Some(import) if import.is_fenced() && import.supplier == Supplier::Site(site) => {
+                let is_same_move = was_preparing && before.is_some_and(|before| before.serial == claim.serial);
+                match claim.stance {
+                    Stance::Swapped if is_same_move && import.phase == Phase::Fenced => {
+                        self.import = Some(import.following());
+                    }
+                    Stance::Following if was_preparing && is_later => self.import = Some(import.resuming()),
+                    _ if is_new_plan || claim.is_writable() && claim.lineage.term > term => {}
+                    _ => return self,
+                }
+            }
+            _ => return self,
+        }
+
+        self.handover.yielded = Some((site, claim.clone()));
+        self
+    }
+
+    fn import_of(&self, site: SiteId) -> Result<Import, Refusal> {
+        match &self.import {
+            Some(import) if import.supplier == Supplier::Site(site) => Ok(import.clone()),
+            Some(_) => Err(invalid("the cluster is not a standby of that site")),
+            None => Err(invalid("the cluster is not a standby, and is not being restored")),
+        }
+    }
+}
+
+/// Whether two sites both accept writes, although one has taken over from the other.
+pub fn are_rivals((site, claim): (SiteId, &Claim), (other, theirs): (SiteId, &Claim)) -> bool {
+    let are_related = claim.lineage.predecessors.contains(&other) || theirs.lineage.predecessors.contains(&site);
+    are_related && claim.is_writable() && theirs.is_writable()
+}
+
+fn invalid(why: &str) -> Refusal {
+    Refusal::Invalid { why: why.into() }
+}
+
+/// How many rounds a group has counted under the id of some [`Marks`].
+///
+/// # Errors
+/// The store failed.
+pub fn mark(view: &dyn View, id: u64) -> Result<u64, ViewError> {
+    Ok(get(view, &keys::standby_mark(id))?.unwrap_or(0))
+}
+
+/// Counts a round, or fails with `Changed` if the group has forgotten the one that was counted as `seen`.
+pub(super) fn count_round(out: &mut Overlay<'_>, id: u64, seen: u64) -> Result<(), Fail> {
+    let count = mark(out, id)?;
+    if count < seen && !Bug::OlderSourceFollowed.is_on() {
+        return Err(Refusal::Changed.into());
+    }
+
+    out.put(keys::standby_mark(id), codec::encode(&(count + 1)));
+    Ok(())
+}
+
+/// Replaces the role if it is `expected`.
+pub(super) fn swap(out: &mut Overlay<'_>, expected: &Role, new: &Role) -> Result<(), Fail> {
+    if Role::read(out)? != *expected {
+        return Err(Refusal::Changed.into());
+    }
+
+    out.absorb([(keys::site_import(), new.import.as_ref().map(codec::encode))].into());
+    out.put(keys::site_handover(), codec::encode(&new.handover));
+    Ok(())
+}
+
+/// Extends the lineage as a cluster with an image becomes writable. Returns whether changes may have been lost.
+pub(super) fn succeed(out: &mut Overlay<'_>) -> Result<bool, ViewError> {
+    let Role { import, handover } = Role::read(out)?;
+    let Some(import) = import else { return Ok(true) };
+    if !machine::has_level(out, FeatureLevel::HANDOVER)? {
+        return Ok(true);
+    }
+    if import.current.is_none() {
+        // A source resumes.
+        return Ok(false);
+    }
+
+    let mut lineage = Lineage::read(out)?;
+    let theirs = handover.yielded.map_or(0, |(_, claim)| claim.lineage.term);
+    lineage.term = lineage.term.max(theirs) + 1;
+
+    let predecessor = if let Supplier::Site(site) = import.supplier { site } else { handover.origin };
+    if !lineage.predecessors.contains(&predecessor) {
+        lineage.predecessors.push(predecessor);
+    }
+    out.put(keys::site_lineage(), codec::encode(&lineage));
+    Ok(handover.takeover != Some(Takeover::Swap))
+}
+
+#[cfg(test)]
+mod tests;

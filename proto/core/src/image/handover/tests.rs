@@ -1,0 +1,158 @@
+use proptest::prelude::*;
+
+use super::*;
+
+const NOW: Timestamp = Timestamp::EARLIEST;
+const IDS: [SiteId; 2] = [SiteId(1), SiteId(2)];
+
+/// A cluster, as far as a handover changes it.
+#[derive(Clone, Debug, Default)]
+struct Site {
+    role: Role,
+    term: u64,
+    /// The number of writes that it has.
+    writes: u64,
+}
+
+/// Two sites, of which the second starts as the standby, and all claims that were ever made to each.
+#[derive(Debug)]
+struct Pair {
+    sites: [Site; 2],
+    sent: [Vec<Claim>; 2],
+    writes: u64,
+}
+
+impl Pair {
+    fn new() -> Pair {
+        let import = Import::start(None, Supplier::Site(IDS[0]), 1, NOW).unwrap().commit(1, NOW).unwrap().applied();
+        let standby = Site { role: Role::default().with_new_import(import), ..Site::default() };
+        Pair { sites: [Site::default(), standby], sent: Default::default(), writes: 0 }
+    }
+
+    fn claim(&self, at: usize) -> Claim {
+        let lineage = Lineage { term: self.sites[at].term, predecessors: Vec::new() };
+        self.sites[at].role.claim(IDS[1 - at], lineage)
+    }
+
+    fn stances(&self) -> [Stance; 2] {
+        [0, 1].map(|at| self.claim(at).stance)
+    }
+
+    fn change(&mut self, at: usize, how: impl FnOnce(Role) -> Result<Role, Refusal>) {
+        if let Ok(role) = how(self.sites[at].role.clone()) {
+            self.sites[at].role = role;
+        }
+    }
+
+    fn hear(&mut self, at: usize, claim: &Claim) {
+        let term = self.sites[at].term;
+        self.change(at, |role| Ok(role.react(IDS[1 - at], claim, term, 9, NOW)));
+    }
+
+    /// One step of a site's driver.
+    fn work(&mut self, at: usize) {
+        let theirs = self.claim(1 - at);
+        let other = self.sites[1 - at].clone();
+        let site = &mut self.sites[at];
+        let is_stopped_for_plan = theirs.stance == Stance::Stopped && site.role.plan() == Some(theirs.serial);
+        let yielded = site.role.handover.yielded.as_ref().map_or(0, |(_, claim)| claim.lineage.term);
+        let Some(import) = &mut site.role.import else { return };
+
+        match import.phase {
+            Phase::Fencing => import.phase = Phase::Fenced,
+            Phase::Receiving if theirs.is_writable() || is_stopped_for_plan => {
+                (site.writes, site.term) = (other.writes, other.term);
+                if is_stopped_for_plan {
+                    *import = import.clone().fail_over(IDS[1 - at]).unwrap();
+                }
+            }
+            Phase::Ending => {
+                site.term = if import.current.is_some() { site.term.max(yielded) + 1 } else { site.term };
+                import.phase = Phase::Done;
+            }
+            _ => {}
+        }
+    }
+
+    fn settle(&mut self) {
+        for at in [0, 1].repeat(8) {
+            self.hear(at, &self.claim(1 - at));
+            self.work(at);
+        }
+    }
+}
+
+#[test]
+fn a_switchover_swaps_the_roles_and_can_be_repeated() {
+    let mut pair = Pair::new();
+    pair.change(1, |role| role.prepare(IDS[0], Takeover::Swap, NOW));
+    pair.settle();
+    assert_eq!(pair.stances(), [Stance::Following, Stance::Swapped]);
+
+    pair.change(0, |role| role.prepare(IDS[1], Takeover::Swap, NOW));
+    pair.settle();
+    assert_eq!(pair.stances(), [Stance::Swapped, Stance::Following]);
+}
+
+#[test]
+fn a_source_that_was_forced_aside_keeps_its_changes_until_an_operator_decides() {
+    let mut pair = Pair::new();
+    pair.change(1, |role| role.prepare(IDS[0], Takeover::Swap, NOW)?.fail_over(IDS[0], true));
+    pair.settle();
+    assert_eq!(pair.stances(), [Stance::Stopped, Stance::Fences]);
+
+    let mut back = Pair { sites: pair.sites.clone(), ..Pair::new() };
+    back.change(0, |role| role.fail_over(IDS[1], true));
+    back.settle();
+    assert_eq!(back.stances(), [Stance::Fences, Stance::Stopped]);
+
+    pair.change(0, |role| Ok(role.accept_loss(IDS[1])));
+    assert_eq!(pair.stances(), [Stance::Following, Stance::Fences]);
+}
+
+#[test]
+fn a_request_is_served_only_by_a_round_that_began_after_it_whatever_the_clock_shows() {
+    let at = |days: i64| Timestamp { secs: NOW.secs + days * 86_400, nanos: 0 };
+    for (first, asked, second) in [(30, 0, 0), (0, 0, 0), (0, 30, 0), (0, 1, 2)] {
+        let import = Pair::new().sites[1].role.import.clone().unwrap();
+        let wanted = import.wanted;
+
+        let import = import.asked(at(asked)).confirm(wanted, at(first));
+        assert!(!import.is_caught_up(), "{import:?}");
+
+        let import = import.clone().confirm(import.wanted, at(second));
+        assert!(import.is_caught_up() && import.current == Some(at(second)), "{import:?}");
+    }
+}
+
+proptest! {
+    #[test]
+    fn planned_moves_have_one_writer_and_lose_nothing_however_claims_are_delayed(
+        events in prop::collection::vec((0..7u8, 0..2usize, any::<prop::sample::Index>()), 0..200),
+    ) {
+        let mut pair = Pair::new();
+        for (event, at, pick) in events {
+            let claim = pair.claim(1 - at);
+            pair.sent[at].push(claim.clone());
+            match event {
+                0 => pair.change(at, |role| role.prepare(IDS[1 - at], Takeover::Swap, NOW)),
+                1 => pair.change(at, |role| Ok(role.abandon_plan())),
+                2 => pair.hear(at, &pick.get(&pair.sent[at]).clone()),
+                3 => pair.hear(at, &claim),
+                4 if pair.claim(at).is_writable() => {
+                    prop_assert_eq!(pair.sites[at].writes, pair.writes);
+                    pair.writes += 1;
+                    pair.sites[at].writes += 1;
+                }
+                _ => pair.work(at),
+            }
+            prop_assert!(!pair.claim(0).is_writable() || !pair.claim(1).is_writable(), "{pair:?}");
+        }
+
+        pair.settle();
+        let stances = pair.stances();
+        prop_assert!(stances.contains(&Stance::Following), "{stances:?}");
+        prop_assert!(pair.claim(0).is_writable() || pair.claim(1).is_writable(), "{stances:?}");
+        prop_assert!(pair.sites.iter().all(|site| site.writes == pair.writes));
+    }
+}
