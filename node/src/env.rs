@@ -46,6 +46,11 @@ pub struct NodeEnv {
 pub trait Clock: Send + Sync + 'static {
     /// The current time. It may jump, also backwards.
     fn now(&self) -> Timestamp;
+
+    /// The time by which data is purged for its age. In a running node, it follows a jump ahead only after a day.
+    fn settled(&self) -> Timestamp {
+        self.now()
+    }
 }
 
 /// A random number generator.

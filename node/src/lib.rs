@@ -9,6 +9,7 @@
 
 mod cancel;
 pub mod chunk;
+mod clock;
 mod deprecated;
 pub mod disk;
 pub mod env;

@@ -2,7 +2,9 @@
 //!
 //! From the epoch at which the cluster map lists this server as `Behind`, it receives new chunks like any other member.
 //! It is therefore complete for that epoch after one comparison with a serving member that has adopted the same map
-//! (`compare::page`: digests first, ids only where they differ), once everything missing has been fetched.
+//! (`compare::page`: digests first, ids only where they differ), once everything missing has been fetched. A
+//! serving member may have lost chunks without knowing it, so the other serving and leaving members are compared too,
+//! as far as they answer.
 //!
 //! All placement groups are compared before anything is fetched, so that the remaining work is known from the start.
 //! Beyond `MAX_MISSING` missing chunks only their count and bytes are kept; they are listed again when their group is
@@ -14,7 +16,7 @@
 //! without that chunk too, so no additional read fails, whereas a server that never served again would leave every
 //! other chunk of the group one replica short.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,14 +27,14 @@ use weft_core::ids::{PgEpoch, PgId, ReplicaId};
 use weft_core::refusal::Refusal;
 use weft_core::site::{ClusterMap, MemberState, Pg, PgMember};
 
-use super::compare::{self, Page};
+use super::compare::{self, Page, Source};
 use super::digest::SortKey;
 use super::fetch::{Fetched, fetch};
 use super::index::ChunkKey;
 use super::server::Shared;
 
 /// Concurrent chunk fetches.
-const CONCURRENT_FETCHES: usize = 4;
+pub(super) const CONCURRENT_FETCHES: usize = 4;
 /// Maximum number of missing chunks kept in memory. At the limit they are fetched before the comparison continues.
 /// Small in tests, so that they reach it.
 const MAX_MISSING: usize = if cfg!(test) { 16 } else { 65_536 };
@@ -326,34 +328,45 @@ async fn compare_group(shared: &Shared, pg: &Pg, map_version: u64, its_turn: boo
     }
 }
 
-/// The serving members of a group. A member that fails is not tried again.
+/// The serving and leaving members of a group. A member that fails is not tried again.
 struct Sources<'a> {
     shared: &'a Shared,
     pg: &'a Pg,
-    map_version: u64,
-    left: VecDeque<ReplicaId>,
+    left: Vec<Source>,
 }
 
 impl<'a> Sources<'a> {
     fn new(shared: &'a Shared, pg: &'a Pg, map_version: u64) -> Sources<'a> {
-        let serving = pg.members.iter().filter(|member| member.state == MemberState::Serving);
-        let others = serving.map(|member| member.replica).filter(|source| *source != shared.replica);
-        Sources { shared, pg, map_version, left: others.collect() }
+        let others = pg.members.iter().filter(|member| member.replica != shared.replica);
+        let sources = others.filter_map(|member| match member.state {
+            MemberState::Serving => Some(Source::complete(member.replica, map_version)),
+            MemberState::Leaving => Some(Source::partial(member.replica)),
+            MemberState::Away | MemberState::Behind => None,
+        });
+        Sources { shared, pg, left: sources.collect() }
     }
 
+    /// The union of the members' pages. At least one serving member must answer.
     async fn page(&mut self, after: Option<SortKey>) -> Result<Page, Refusal> {
-        let mut last = Refusal::Unknown { why: format!("{} has no other serving member", self.pg.id) };
-        while let Some(source) = self.left.front() {
+        let mut why = Refusal::Unknown { why: format!("{} has no other serving member", self.pg.id) };
+        let mut pages = Vec::new();
+        for source in std::mem::take(&mut self.left) {
             if !is_current(self.shared, self.pg) {
                 return Err(Refusal::StalePlacement { pg: self.pg.id, epoch: self.pg.epoch });
             }
-            match compare::page(self.shared, self.pg, self.map_version, *source, after).await {
-                Ok(page) => return Ok(page),
-                Err(refusal) => last = refusal,
+            match compare::page(self.shared, self.pg, source, after).await {
+                Ok(page) => {
+                    pages.push(page);
+                    self.left.push(source);
+                }
+                Err(refusal) => why = refusal,
             }
-            self.left.pop_front();
         }
-        Err(last)
+
+        if self.left.iter().all(|source| source.is_partial()) {
+            return Err(why);
+        }
+        Ok(Page::union(pages))
     }
 }
 

@@ -35,6 +35,32 @@ const MAX_MISSING: usize = 16_384;
 /// Retry interval while a placement group is degraded or a member does not answer.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
+/// A member whose chunks are listed.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Source {
+    replica: ReplicaId,
+    map_version: u64,
+    is_partial: bool,
+}
+
+impl Source {
+    /// A member that must list every chunk acknowledged under maps before `map_version`. It adopts that map before it
+    /// answers, and refuses if it was reverted.
+    pub(crate) fn complete(replica: ReplicaId, map_version: u64) -> Source {
+        Source { replica, map_version, is_partial: false }
+    }
+
+    /// A member that lists whatever it has.
+    pub(crate) fn partial(replica: ReplicaId) -> Source {
+        Source { replica, map_version: 0, is_partial: true }
+    }
+
+    /// Whether the listing may lack chunks.
+    pub(crate) fn is_partial(self) -> bool {
+        self.is_partial
+    }
+}
+
 /// The result of comparing one page of a member's ids.
 #[derive(Debug, Default)]
 pub(crate) struct Page {
@@ -46,29 +72,36 @@ pub(crate) struct Page {
     pub(crate) end: bool,
 }
 
-/// Compares the page of a member's ids that follows `after` with the local store. The member adopts the cluster map of
-/// `map_version` before it answers, so the page covers every chunk acknowledged under earlier maps.
+impl Page {
+    /// Merges the pages of several members that follow one cursor. The result ends where the first of them does that
+    /// has a next page, since that member's later ids are not known yet.
+    pub(crate) fn union(pages: Vec<Page>) -> Page {
+        let limit = pages.iter().filter(|page| !page.end).map(|page| page.last).min();
+        let last = limit.unwrap_or_else(|| pages.iter().filter_map(|page| page.last).max());
+
+        let mut missing: BTreeMap<ChunkKey, u32> = pages.into_iter().flat_map(|page| page.missing).collect();
+        missing.retain(|key, _| Some((key.space, key.chunk)) <= last);
+        Page { missing: missing.into_iter().collect(), last, end: limit.is_none() }
+    }
+}
+
+/// Compares the page of a member's ids that follows `after` with the local store.
 ///
 /// # Errors
 /// The member does not answer, or its reply is malformed.
-pub(crate) async fn page(
-    shared: &Shared,
-    pg: &Pg,
-    map_version: u64,
-    source: ReplicaId,
-    after: Option<SortKey>,
-) -> Result<Page, Refusal> {
+pub(crate) async fn page(shared: &Shared, pg: &Pg, source: Source, after: Option<SortKey>) -> Result<Page, Refusal> {
     let request = pb::DigestRequest {
-        envelope: Some(pb::Envelope { map_version, ..envelope() }),
+        envelope: Some(pb::Envelope { map_version: source.map_version, ..envelope() }),
         pg: pg.id.0,
         after_space: after.map_or(0, |(space, _)| space.0),
         after: after.map(|(_, chunk)| chunk_ref(chunk)),
         ranges: RANGES,
         chunks_each: CHUNKS_PER_RANGE,
-        to_node: source.node.0,
-        to_incarnation: source.incarnation.0,
+        to_node: source.replica.node.0,
+        to_incarnation: source.replica.incarnation.0,
+        partial: source.is_partial,
     };
-    let mut client = peer(&shared.peers, source)?;
+    let mut client = peer(&shared.peers, source.replica)?;
     let reply = answered(client.digest(request)).await?.into_inner();
     let mut out = Page { last: after, end: reply.end, ..Page::default() };
     if reply.ranges.is_empty() && !reply.end {
@@ -82,7 +115,7 @@ pub(crate) async fn page(
         let here = digest::range(&shared.store, pg.id, out.last, last).await?;
         if (here.chunks, here.digest) != (range.chunks, range.digest) {
             let missing = &mut out.missing;
-            list(shared, pg.id, map_version, source, out.last, last, |key, len| {
+            list(shared, pg.id, source, out.last, last, |key, len| {
                 if !shared.store.has(key)? {
                     missing.push((key, len));
                 }
@@ -102,23 +135,23 @@ pub(crate) async fn page(
 pub(crate) async fn list(
     shared: &Shared,
     pg: PgId,
-    map_version: u64,
-    source: ReplicaId,
+    source: Source,
     mut after: Option<SortKey>,
     last: SortKey,
     mut each: impl FnMut(ChunkKey, u32) -> Result<(), Refusal>,
 ) -> Result<(), Refusal> {
     loop {
         let request = pb::ListRequest {
-            envelope: Some(pb::Envelope { map_version, ..envelope() }),
+            envelope: Some(pb::Envelope { map_version: source.map_version, ..envelope() }),
             pg: pg.0,
             after_space: after.map_or(0, |(space, _)| space.0),
             after: after.map(|(_, chunk)| chunk_ref(chunk)),
             limit: IDS_PER_PAGE,
-            to_node: source.node.0,
-            to_incarnation: source.incarnation.0,
+            to_node: source.replica.node.0,
+            to_incarnation: source.replica.incarnation.0,
+            partial: source.is_partial,
         };
-        let mut client = peer(&shared.peers, source)?;
+        let mut client = peer(&shared.peers, source.replica)?;
         let page = answered(client.list(request)).await?.into_inner();
         if page.chunks.is_empty() && !page.end {
             return Err(malformed("an empty page that is not the last"));
@@ -210,7 +243,7 @@ async fn compare_group(
             if shared.map.pg(pg.id).is_none_or(|now| now.epoch != pg.epoch) {
                 return Err(Refusal::StalePlacement { pg: pg.id, epoch: pg.epoch });
             }
-            let page = page(shared, pg, map_version, source, after).await?;
+            let page = page(shared, pg, Source::complete(source, map_version), after).await?;
             missing.extend(page.missing);
             if page.end || missing.len() >= MAX_MISSING {
                 break;
@@ -237,4 +270,33 @@ async fn compare_group(
         shared.healer.report(key, Defect::Missing { len });
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn id(counter: u64) -> SortKey {
+        (SpaceId(1), ChunkId { client: ClientId(7), counter })
+    }
+
+    fn page_of(missing: &[u64], last: u64, end: bool) -> Page {
+        let chunk = |counter: &u64| (ChunkKey { pg: PgId(1), space: SpaceId(1), chunk: id(*counter).1 }, 10);
+        Page { missing: missing.iter().map(chunk).collect(), last: Some(id(last)), end }
+    }
+
+    #[test]
+    fn a_union_skips_no_id_of_any_member() {
+        let union = |pages: Vec<Page>| {
+            let page = Page::union(pages);
+            let missing: Vec<u64> = page.missing.iter().map(|(key, _)| key.chunk.counter).collect();
+            (missing, page.last, page.end)
+        };
+
+        let uneven = vec![page_of(&[1, 8], 9, false), page_of(&[1, 4], 5, false), page_of(&[2], 2, true)];
+        assert_eq!(union(uneven), (vec![1, 2, 4], Some(id(5)), false));
+
+        let ends = vec![page_of(&[8], 9, true), page_of(&[4], 5, true), Page { end: true, ..Page::default() }];
+        assert_eq!(union(ends), (vec![4, 8], Some(id(9)), true));
+    }
 }

@@ -43,13 +43,13 @@ pub(crate) enum Fetched {
 
 /// Classification of one member's error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum MemberAnswer {
+pub(super) enum MemberAnswer {
     Absent,
     Damaged,
     Inconclusive,
 }
 
-fn classify(refusal: &Refusal) -> MemberAnswer {
+pub(super) fn classify(refusal: &Refusal) -> MemberAnswer {
     match refusal {
         Refusal::NoChunk => MemberAnswer::Absent,
         Refusal::BadSum { .. } | Refusal::Invalid { .. } => MemberAnswer::Damaged,
@@ -68,7 +68,9 @@ pub(crate) async fn fetch(shared: &Shared, pg: &Pg, key: ChunkKey, len: u32) -> 
             match fetch_from(shared, key, len, source).await {
                 Ok(chunk) => return Fetched::Intact(chunk),
                 Err(refusal) => {
-                    if state == MemberState::Serving {
+                    // A leaving member may have the last copy. If it is down, it is soon marked so.
+                    let is_unsure = state == MemberState::Leaving && classify(&refusal) == MemberAnswer::Inconclusive;
+                    if state == MemberState::Serving || is_unsure {
                         serving.push(classify(&refusal));
                     }
                     if classify(&why) == MemberAnswer::Inconclusive || classify(&refusal) == MemberAnswer::Damaged {
@@ -88,7 +90,13 @@ pub(crate) async fn fetch(shared: &Shared, pg: &Pg, key: ChunkKey, len: u32) -> 
     Fetched::Unavailable { all_answered, why }
 }
 
-async fn fetch_from(shared: &Shared, key: ChunkKey, len: u32, source: ReplicaId) -> Result<NewChunk, Refusal> {
+/// Reads a chunk from one member, within the rate limit.
+pub(super) async fn fetch_from(
+    shared: &Shared,
+    key: ChunkKey,
+    len: u32,
+    source: ReplicaId,
+) -> Result<NewChunk, Refusal> {
     shared.pace.wait(len.into()).await;
     let chunk = read_from_member(&shared.peers, key, len, source, pb::Reach::Replica).await?;
     shared.counters.fetched.fetch_add(1, Ordering::Relaxed);

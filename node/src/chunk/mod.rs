@@ -9,7 +9,7 @@
 //!
 //! `catchup` backfills the chunks written while this server was down. `compare` finds missing chunks using range
 //! digests (`digest`), and `scrub` slowly verifies all chunks. `heal` repairs the corrupt and missing chunks in the
-//! `repair_queue` with copies from other members (`fetch`).
+//! `repair_queue` with copies from other members (`fetch`). `gather` recovers the chunks that a revert has lost.
 
 mod admission;
 mod catchup;
@@ -23,6 +23,7 @@ mod format;
 mod forward;
 #[doc(hidden)]
 pub mod fuzzing;
+mod gather;
 mod get_many;
 mod header_cache;
 mod heal;

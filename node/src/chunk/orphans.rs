@@ -30,7 +30,7 @@ use weft_proto::pb::meta_client::MetaClient;
 use weft_proto::status::from_status;
 use weft_proto::{PROTOCOL, pb};
 
-use super::compare;
+use super::compare::{self, Source};
 use super::digest::SortKey;
 use super::fetch::chunk_ref;
 use super::forward::forward;
@@ -233,7 +233,7 @@ async fn leave(
     let mut lacking: BTreeMap<ChunkKey, Vec<ReplicaId>> = BTreeMap::new();
     for member in found.members.iter().map(|member| member.replica) {
         let mut held = BTreeSet::new();
-        compare::list(shared, pg, map_version, member, after, last, |key, _| {
+        compare::list(shared, pg, Source::complete(member, map_version), after, last, |key, _| {
             held.insert(key);
             Ok(())
         })

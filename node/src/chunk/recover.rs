@@ -36,8 +36,8 @@ pub(crate) struct Recovered {
 pub struct RecoveryReport {
     /// The index was corrupt or lost, and was rebuilt from the segments.
     pub index: bool,
-    /// Segments quarantined because their headers are corrupt. The files are left untouched; other members have their
-    /// chunks.
+    /// Segments quarantined because their headers are corrupt or a part of them is unreadable. The files are kept, and
+    /// take no new records; other members have their chunks.
     pub set_aside: u64,
 }
 
@@ -62,6 +62,8 @@ struct Scan {
     end: u64,
     /// Offsets of records whose data does not match their checksums.
     broken: Vec<u64>,
+    /// A part could not be read, so there may be more records.
+    is_partial: bool,
 }
 
 /// Segment and offset of dead records.
@@ -84,7 +86,7 @@ pub(crate) async fn recover(
     let mut recovery = RecoveryReport::default();
     let mut opened = open_index(disk, indexes, dir, &mut recovery).await?;
     let mut state = State { next_sequence: SegmentHeader::FREE + 1, ..State::default() };
-    let mut segments = find_segments(disk, segments_dir, &mut state, &mut recovery).await?;
+    let mut segments = find_segments(disk, segments_dir, &opened.usage, &mut state, &mut recovery).await?;
 
     let covered = |found: &Opened, header: &SegmentHeader| {
         let covered = found.covered.iter().find(|covered| covered.segment == header.instance.segment);
@@ -142,7 +144,7 @@ pub(crate) async fn recover(
     if let Err(error) = disk.remove(&marker(dir)).await {
         return Err(failed("remove the index's dirty marker")(error));
     }
-    resume_unsealed(segments, &mut state, usage);
+    resume_unsealed(segments, &mut state, usage, &mut recovery);
     Ok(Recovered { index: opened.index, state, recovery })
 }
 
@@ -207,6 +209,7 @@ fn newer(segment: u64, version: u16) -> OpenError {
 async fn find_segments(
     disk: &dyn Disk,
     dir: &Path,
+    indexed: &Usage,
     state: &mut State,
     recovery: &mut RecoveryReport,
 ) -> Result<Vec<Segment>, OpenError> {
@@ -231,6 +234,8 @@ async fn find_segments(
                 continue;
             }
         };
+        // Zeros alone do not show that a segment was never used: a failing disk returns them too.
+        let is_unused = is_zero(&start) && indexed.live(number) == 0 && lacks_trailer(&*file).await;
         match SegmentHeader::decode(&start[..FIRST_RECORD as usize]) {
             Decoded::Valid(header) if header.instance.segment == number => {
                 if header.sequence == SegmentHeader::FREE {
@@ -248,7 +253,7 @@ async fn find_segments(
                 segments.push(Segment { header, file, trailer, walk: None });
             }
             Decoded::Newer(version) => return Err(newer(number, version)),
-            Decoded::Invalid if start.iter().all(|byte| *byte == 0) => state.spares.push_back(Spare { number, file }),
+            Decoded::Invalid if is_unused => state.spares.push_back(Spare { number, file }),
             _ => {
                 tracing::error!(segment = name, "segment header is corrupt; quarantining the segment");
                 recovery.set_aside += 1;
@@ -257,6 +262,16 @@ async fn find_segments(
     }
     segments.sort_by_key(|segment| segment.header.sequence);
     Ok(segments)
+}
+
+fn is_zero(bytes: &[u8]) -> bool {
+    bytes.iter().all(|byte| *byte == 0)
+}
+
+/// Whether the last page was never written. Other pages prove nothing: a crash may keep any part of the first write.
+async fn lacks_trailer(file: &dyn DiskFile) -> bool {
+    let at = (file.len() / PAGE).saturating_sub(1) * PAGE;
+    file.read(at, PAGE as usize).await.is_ok_and(|page| is_zero(&page))
 }
 
 enum ScanError {
@@ -299,7 +314,9 @@ async fn walk(
                 Ok(window) => window,
                 Err(error) => {
                     tracing::error!(%error, segment = header.instance.segment, offset = at, "cannot read part of a segment");
-                    file.read(at, wanted as usize).await.unwrap_or_else(|_| vec![0; wanted as usize].into())
+                    let again = file.read(at, wanted as usize).await;
+                    out.is_partial |= again.is_err();
+                    again.unwrap_or_else(|_| vec![0; wanted as usize].into())
                 }
             };
             window_at = at;
@@ -349,8 +366,9 @@ async fn walk(
         out.end = at;
     }
     // The checkpoint may end with a torn record that an earlier recovery zeroed. New records must go past the
-    // checkpoint, or they would be trusted without verification.
-    if known <= end {
+    // checkpoint, or they would be trusted without verification. The checkpoint of a sealed segment is its end, which
+    // would leave no space to seal it again.
+    if known < end {
         out.end = out.end.max(known);
     }
     for &at in &out.broken {
@@ -585,11 +603,21 @@ impl<'a> Replay<'a> {
 }
 
 /// Makes the newest segment the active one if it is unsealed. Older unsealed segments are retired, to be sealed soon.
-fn resume_unsealed(segments: Vec<Segment>, state: &mut State, usage: Usage) {
+///
+/// A segment that was read only in part becomes neither. It is then not written, sealed or freed, so the next start
+/// can still find the other records.
+fn resume_unsealed(segments: Vec<Segment>, state: &mut State, usage: Usage, recovery: &mut RecoveryReport) {
     state.usage = usage;
     let newest = segments.last().map(|segment| segment.header.sequence);
     for segment in segments {
         let Some(walk) = segment.walk else { continue };
+        if walk.is_partial {
+            let name = format!("{:016x}", segment.header.instance.segment);
+            tracing::error!(segment = name, "segment is partly unreadable; do not delete it: it still serves chunks");
+            recovery.set_aside += 1;
+            continue;
+        }
+
         let mut writing = UnsealedSegment::new(segment.header, segment.file);
         writing.at = walk.end;
         writing.checkpointed = true;

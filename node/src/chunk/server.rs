@@ -11,6 +11,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tonic::service::{LayerExt as _, Layered};
 use weft_core::ids::{PgEpoch, PgId, ReplicaId};
+use weft_core::refusal::Refusal;
 use weft_core::site::{MemberState, Pg};
 use weft_proto::link::MESSAGE_LIMIT;
 use weft_proto::pb::chunk_server::ChunkServer as Grpc;
@@ -20,6 +21,7 @@ use super::catchup::{self, BackfillProgress, CatchUp};
 use super::compare;
 use super::fencing::Fence;
 use super::fetch::RateLimiter;
+use super::gather::gather;
 use super::heal::{self, Healer};
 use super::index::ChunkKey;
 use super::low_space::LowSpace;
@@ -179,6 +181,14 @@ impl ChunkServer {
     pub(crate) fn watch_reverts(&self, generations: Arc<Generations>) {
         // Set once, at node startup.
         let _ = self.shared.generations.set(generations);
+    }
+
+    /// Copies the chunks of a placement group that `member` has and this server lacks.
+    ///
+    /// # Errors
+    /// The member does not answer, or the local store rejects a write.
+    pub(crate) async fn gather_from(&self, pg: &Pg, member: ReplicaId) -> Result<(), Refusal> {
+        gather(&self.shared, pg, member).await
     }
 
     /// Follows locators from now on.

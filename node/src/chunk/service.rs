@@ -430,7 +430,9 @@ async fn list(shared: &Shared, request: pb::ListRequest) -> Result<pb::ListReply
     shared.fence.check_recipient(request.to_node, request.to_incarnation)?;
     // Once the caller's map is adopted, no put of an older epoch is acknowledged, so the listing is complete.
     shared.fence.adopted(map_version).await?;
-    check_not_reverted(shared)?;
+    if !request.partial {
+        check_not_reverted(shared, PgId(request.pg))?;
+    }
     let after = request.after.map(|after| {
         let chunk = ChunkId { client: ClientId(after.client), counter: after.counter };
         (SpaceId(request.after_space), chunk)
@@ -450,8 +452,8 @@ async fn list(shared: &Shared, request: pb::ListRequest) -> Result<pb::ListReply
 }
 
 /// A server that has started from an older copy must not pass for complete.
-fn check_not_reverted(shared: &Shared) -> Result<(), Refusal> {
-    match shared.generations.get().is_some_and(|generations| generations.needs_backfill()) {
+fn check_not_reverted(shared: &Shared, pg: PgId) -> Result<(), Refusal> {
+    match shared.generations.get().is_some_and(|generations| generations.doubts(pg)) {
         true => Err(Refusal::Busy { retry_after_ms: 500 }),
         false => Ok(()),
     }
@@ -462,7 +464,9 @@ async fn digest(shared: &Shared, request: pb::DigestRequest) -> Result<pb::Diges
     shared.fence.check_recipient(request.to_node, request.to_incarnation)?;
     // For the same reason as in `list`.
     shared.fence.adopted(map_version).await?;
-    check_not_reverted(shared)?;
+    if !request.partial {
+        check_not_reverted(shared, PgId(request.pg))?;
+    }
     let after = request.after.map(|after| {
         let chunk = ChunkId { client: ClientId(after.client), counter: after.counter };
         (SpaceId(request.after_space), chunk)

@@ -482,6 +482,7 @@ async fn listing_is_paginated_and_requires_the_callers_map() {
         limit: 3,
         to_node: 0,
         to_incarnation: 0,
+        partial: false,
     };
     let mut client = three.nodes[1].client.clone();
     let page = client.list(list(None, three.version)).await.unwrap().into_inner();

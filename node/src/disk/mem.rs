@@ -33,6 +33,8 @@ struct Inner {
     held: Option<VecDeque<DelayedWrite>>,
     fail: Option<io::ErrorKind>,
     fail_flushes: bool,
+    /// The offset at which reads of any file fail.
+    unreadable: Option<u64>,
 }
 
 struct File {
@@ -138,6 +140,12 @@ impl MemDisk {
     /// it, no later flush makes it durable, and a crash loses it.
     pub fn fail_flushes(&self, fail: bool) {
         self.inner.lock().fail_flushes = fail;
+    }
+
+    /// Makes reads that include `offset` fail, or succeed again with `None`.
+    #[cfg(test)]
+    pub(crate) fn fail_reads(&self, offset: Option<u64>) {
+        self.inner.lock().unreadable = offset;
     }
 
     /// Simulates a power failure. Each sector of an unflushed or waiting write survives at random, determined by
@@ -307,6 +315,10 @@ impl DiskFile for MemFile {
 
     async fn read(&self, offset: u64, len: usize) -> io::Result<Bytes> {
         let mut inner = self.live()?;
+        if inner.unreadable.is_some_and(|at| at >= offset && at - offset < len as u64) {
+            return Err(io::Error::other("the read failed"));
+        }
+
         let file = inner.file(self.number)?;
         let end = (offset as usize).checked_add(len);
         let bytes = end.and_then(|end| file.bytes.get(offset as usize..end));

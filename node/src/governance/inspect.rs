@@ -72,6 +72,11 @@ impl Request<'_> {
                 let ledger = self.ledger(group, cred, dir).await?.ok_or(Refusal::NoEntry)?;
                 self.protections_of(&ledger).await.map(GovernAnswer::Protections)
             }
+            VolumeAsk::Proposed(dir) => {
+                let (slot, _) = self.readable(group, cred, dir).await?;
+                let ledger = self.ledger(group, cred, dir).await?.ok_or(Refusal::NoEntry)?;
+                self.enforcer.reporter.ask(GovernAsk::Proposed { slot, path: ledger.path }).await
+            }
             VolumeAsk::Erase { dir, erasure, reason } => {
                 let more = Box::pin(self.erase(group, cred, dir, erasure, reason)).await?;
                 Ok(GovernAnswer::Erasing { more })

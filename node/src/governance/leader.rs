@@ -141,7 +141,7 @@ async fn read(leader: &ClusterLeader, group: &Group, by: PrincipalId, ask: Gover
         GovernAsk::Erasures { path, version } => {
             erasures::find(view, caller.as_ref(), &path, version).map(GovernAnswer::Erasures)
         }
-        GovernAsk::Dependents(_) if caller.is_some() => return Err(Refusal::Denied),
+        GovernAsk::Dependents(_) | GovernAsk::Proposed { .. } if caller.is_some() => return Err(Refusal::Denied),
         GovernAsk::Protections { slot, .. }
             if caller.as_ref().is_some_and(|user| !governs_slot(leader, user, slot)) =>
         {
@@ -152,6 +152,7 @@ async fn read(leader: &ClusterLeader, group: &Group, by: PrincipalId, ask: Gover
             all.retain(|each| path.as_ref().is_none_or(|path| each.path == *path));
             GovernAnswer::Protections(all)
         }),
+        GovernAsk::Proposed { slot, path } => proposals::pending(view, slot, &path).map(GovernAnswer::Proposed),
         GovernAsk::Change(_) => unreachable!("handled by the caller"),
     };
     answer.map_err(failed)

@@ -1,9 +1,11 @@
 //! The requests that start and end an import, on the leader of the system group.
 
 use weft_core::ids::{GroupId, SiteId};
+use weft_core::image::handover::{Role, Takeover};
 use weft_core::image::import::{self, Import, Phase, Supplier};
 use weft_core::image::intake::{self, ImageStep};
 use weft_core::image::{Description, ImageAsk, ImageReply, Layout};
+use weft_core::level::FeatureLevel;
 use weft_core::refusal::Refusal;
 use weft_core::time::Timestamp;
 use weft_proto::image::{ImageCalls, unexpected};
@@ -44,7 +46,11 @@ impl Images {
             }
             ImageAsk::Commit { round, as_of } => drop(change(system, |known| known.commit(round, as_of)).await?),
             ImageAsk::Dismiss { round } => {
-                update(system, |known| Ok(known.filter(|known| known.round != round || known.is_active()))).await?;
+                let dismiss = |mut role: Role| {
+                    role.import.take_if(|known| known.round == round && !known.is_active());
+                    Ok(role)
+                };
+                change_role(system, dismiss).await?;
             }
             ImageAsk::Standby { site } => {
                 let name = self.site_name(site)?;
@@ -53,14 +59,46 @@ impl Images {
                     note("standby started", format!("of site {name}")).await;
                 }
             }
+            ImageAsk::FollowWithLoss { site } => {
+                let name = self.site_name(site)?;
+                let before = system.read(Role::read).await?;
+                if change_role(system, |role| Ok(role.accept_loss(site))).await? != before {
+                    note("loss accepted", format!("to follow site {name}")).await;
+                }
+                self.start(system, Supplier::Site(site)).await?;
+            }
+            ImageAsk::Cancel if system.read(Role::read).await?.plan().is_some() => {
+                change_role(system, |role| Ok(role.abandon_plan())).await?;
+                note("handover cancelled", "the source writes again".into()).await;
+            }
             ImageAsk::Cancel => drop(change(system, |known| known.cancel("it was cancelled")).await?),
-            ImageAsk::FailOver { site } => {
+            ImageAsk::FailOver { site } | ImageAsk::FailOverAndFence { site } => {
+                let fence = matches!(ask, ImageAsk::FailOverAndFence { .. });
+                if fence {
+                    system.cluster_level().require(FeatureLevel::HANDOVER)?;
+                }
+
                 let was_ending = system.read(import::state).await?.is_some_and(|known| known.ends);
-                change(system, |known| known.fail_over(site)).await?;
+                change_role(system, |role| role.fail_over(site, fence)).await?;
                 if !was_ending {
                     note("site failed over", format!("from site {}", self.site_name(site).unwrap_or(site.to_string())))
                         .await;
                 }
+            }
+            ImageAsk::Prepare { site, takeover } => {
+                system.cluster_level().require(FeatureLevel::HANDOVER)?;
+                let name = self.site_name(site)?;
+                change_role(system, |role| role.prepare(site, takeover, now)).await?;
+                let event = if takeover == Takeover::Swap { "switchover started" } else { "failover started" };
+                note(event, format!("from site {name}")).await;
+            }
+            ImageAsk::Contact { site } => {
+                let mirrors = self.copier.storage.mirrors.get().and_then(std::sync::Weak::upgrade);
+                let mirrors = mirrors.ok_or(Refusal::Busy { retry_after_ms: 100 })?;
+                return mirrors.contact(site).await.map(ImageReply::Claim);
+            }
+            ImageAsk::Exchange { site, claim } => {
+                return Ok(ImageReply::Claim(Some(self.hear(system, site, &claim).await?)));
             }
             _ => return Err(unexpected()),
         }
@@ -72,7 +110,7 @@ impl Images {
             .await
     }
 
-    fn site_name(&self, site: SiteId) -> Result<String, Refusal> {
+    pub(super) fn site_name(&self, site: SiteId) -> Result<String, Refusal> {
         let map = self.copier.map.get();
         let peer = map.peers.iter().find(|peer| peer.site == site);
         peer.map(|peer| peer.name.clone()).ok_or_else(|| Refusal::Invalid { why: "that site is not trusted".into() })
@@ -106,19 +144,22 @@ impl Images {
     /// Starts an import, unless the same one is too far along. Returns it, and whether it is new.
     async fn start(&self, system: &Group, supplier: Supplier) -> Result<(Import, bool), Refusal> {
         let now = system.now();
-        let known = system.read(import::state).await?;
-        let round = next_round(system, known.as_ref())?;
+        let known = system.read(Role::read).await?;
+        let round = next_round(system, known.import.as_ref())?;
 
-        let import = Import::start(known.clone(), supplier, round, now)?;
+        let import = Import::start(known.import.clone(), supplier, round, now)?;
         let is_new = import.round == round;
+        let mut role = known.clone();
         if is_new {
             self.check_empty().await?;
+            role = role.with_new_import(import.clone());
+        } else {
+            role.import = Some(import.clone());
         }
-        match step(system, ImageStep::SetImport { expected: known.map(Box::new), new: Some(Box::new(import.clone())) })
-            .await
-        {
+
+        match swap(system, known, role).await {
             Err(Refusal::Changed) => Err(Refusal::Busy { retry_after_ms: 0 }),
-            swapped => swapped.map(|_| (import, is_new)),
+            swapped => swapped.map(|()| (import, is_new)),
         }
     }
 
@@ -150,10 +191,12 @@ impl Images {
         let pending = system.read(import::state).await?.map(|known| known.groups).unwrap_or_default();
         let layout = self.plan(system, image, &pending).await?;
         let map = self.copier.map.get();
-        change(system, |mut known| {
+        change_role(system, |mut role| {
+            let known = role.import.as_mut().ok_or_else(no_import)?;
             known.require_receiving(round)?;
             known.groups = layout.pending(&map, &pending);
-            Ok(known)
+            role.handover.origin = image.site;
+            Ok(role)
         })
         .await?;
 
@@ -175,27 +218,40 @@ pub(crate) fn next_round(system: &Group, known: Option<&Import>) -> Result<u64, 
     Ok(begun.max(known.map_or(0, |known| known.round)) + 1)
 }
 
-/// Changes the cluster's import, and returns the result.
-pub(crate) async fn change(system: &Group, how: impl Fn(Import) -> Result<Import, Refusal>) -> Result<Import, Refusal> {
-    let none = || Refusal::Invalid { why: "the cluster is not a standby, and is not being restored".into() };
-    update(system, |known| how(known.ok_or_else(none)?).map(Some)).await?.ok_or_else(none)
+pub(crate) fn no_import() -> Refusal {
+    Refusal::Invalid { why: "the cluster is not a standby, and is not being restored".into() }
 }
 
-async fn update(
-    system: &Group,
-    how: impl Fn(Option<Import>) -> Result<Option<Import>, Refusal>,
-) -> Result<Option<Import>, Refusal> {
+/// Changes the cluster's import, and returns the result.
+pub(crate) async fn change(system: &Group, how: impl Fn(Import) -> Result<Import, Refusal>) -> Result<Import, Refusal> {
+    let of_role = |mut role: Role| {
+        role.import = Some(how(role.import.take().ok_or_else(no_import)?)?);
+        Ok(role)
+    };
+    change_role(system, of_role).await?.import.ok_or_else(no_import)
+}
+
+/// Changes the cluster's role, and returns the result.
+pub(crate) async fn change_role(system: &Group, how: impl Fn(Role) -> Result<Role, Refusal>) -> Result<Role, Refusal> {
     loop {
-        let expected = system.read(import::state).await?;
+        let expected = system.read(Role::read).await?;
         let new = how(expected.clone())?;
         if new == expected {
             return Ok(new);
         }
-        match step(system, ImageStep::SetImport { expected: expected.map(Box::new), new: new.clone().map(Box::new) })
-            .await
-        {
+
+        match swap(system, expected, new.clone()).await {
             Err(Refusal::Changed) => {}
-            swapped => return swapped.map(|_| new),
+            swapped => return swapped.map(|()| new),
         }
     }
+}
+
+/// Below its feature level, a role is only an import.
+async fn swap(system: &Group, expected: Role, new: Role) -> Result<(), Refusal> {
+    let swap = match system.cluster_level() >= FeatureLevel::HANDOVER {
+        true => ImageStep::SetRole { expected: Box::new(expected), new: Box::new(new) },
+        false => ImageStep::SetImport { expected: expected.import.map(Box::new), new: new.import.map(Box::new) },
+    };
+    step(system, swap).await.map(drop)
 }

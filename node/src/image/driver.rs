@@ -13,8 +13,8 @@ use weft_core::refusal::Refusal;
 use super::Images;
 use super::control::change;
 use crate::meta::Group;
-use crate::mirror::Mirrors;
 use crate::mirror::standby::Standby;
+use crate::mirror::{Mirrors, handover};
 use crate::shutdown::stopped;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -61,16 +61,16 @@ pub(crate) async fn run(mirrors: Arc<Mirrors>, mut stop: watch::Receiver<bool>) 
         biased;
         () = stopped(&mut stop) => {}
         () = work => {}
+        () = handover::run(mirrors.clone()) => {}
     }
 }
 
-/// Returns when this node stops leading, or a client ends the import while it receives.
+/// Returns when this node stops leading, or the import is ended while it receives or fences.
 async fn until_abandoned(system: &Group, import: &Import) {
+    let may_be_ended = import.phase == Phase::Receiving || import.is_fenced();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let is_ended = |now: Import| {
-            now.supplier != import.supplier || now.phase == Phase::Ending && import.phase == Phase::Receiving
-        };
+        let is_ended = |now: Import| now.supplier != import.supplier || now.phase == Phase::Ending && may_be_ended;
         if !system.leading() || system.read_local(import::state).is_ok_and(|now| now.is_none_or(is_ended)) {
             return;
         }
@@ -112,13 +112,24 @@ impl Images {
                 self.system_last(system, &ImageStep::End { round, site, random: self.copier.rng.roll() }).await?;
                 next(&|known| Ok(in_phase(known, Phase::Done))).await
             }
-            _ => Ok(()),
+            Phase::Fencing => {
+                // The system group is first, so that no volume is created meanwhile.
+                let fence = ImageStep::Fence { round, site: self.copier.map.get().site };
+                self.finish(GroupId::SYSTEM, &fence).await?;
+                crate::site::refresh(system, &self.copier.map)?;
+                try_join_all(self.all_groups().into_iter().map(|group| self.finish(group, &fence))).await?;
+                next(&|known| Ok(in_phase(known, Phase::Fenced))).await
+            }
+            _ => {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                Ok(())
+            }
         }
     }
 
     /// An interrupted restore keeps chunks that nothing counts.
     fn reason_to_give_up(&self, system: &Group, import: &Import) -> Result<Option<String>, Refusal> {
-        if system.now().secs > import.wanted.secs + RESUMABLE_S {
+        if system.settled_now().secs > import.wanted.secs + RESUMABLE_S {
             return Ok(Some("the restore was interrupted for more than a day".into()));
         }
         Ok(system

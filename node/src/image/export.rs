@@ -9,8 +9,9 @@ use futures::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use weft_core::ids::{ChunkId, GroupId, SpaceId, VolumeId};
-use weft_core::image::intake::ImageStep;
-use weft_core::image::{self, Description, Digest, END, ImageAsk, ImageReply, PageSize, Part, hold};
+use weft_core::image::intake::{self, ImageStep};
+use weft_core::image::{self, Description, Digest, END, ImageAsk, ImageReply, PageSize, Part, handover, hold};
+use weft_core::level::FeatureLevel;
 use weft_core::limits::MAX_CHUNK;
 use weft_core::machine::{self, ChunkState};
 use weft_core::namespace::lease;
@@ -57,6 +58,20 @@ impl Images {
         match ask {
             ImageAsk::Probe => group.read(|view| found(group, view)).await,
             ImageAsk::Open { id, flush } => self.open(sender, group, id, flush).await,
+            ImageAsk::OpenMarked { id, flush, marks, seen } => {
+                group.cluster_level().require(FeatureLevel::HANDOVER)?;
+                let ImageReply::Found { stamp, cluster, now } = self.open(sender, group, id, flush).await? else {
+                    return Err(unexpected());
+                };
+
+                // After the view was taken, so a group that has this count has all that the view shows.
+                if let Err(refusal) = step(group, ImageStep::Mark { id: marks, seen }).await {
+                    self.views.0.lock().remove(&(group.id(), id));
+                    return hold_step(group, ImageStep::Release { id }).await.and(Err(refusal));
+                }
+                let count = group.read_local(|view| handover::mark(view, marks))?;
+                Ok(ImageReply::Marked { stamp, cluster, now, count })
+            }
             ImageAsk::Renew { id } => {
                 // The view may have been dropped already.
                 let _ = self.views.get(group.id(), id);
@@ -80,7 +95,7 @@ impl Images {
     }
 
     async fn open(&self, sender: Sender, group: &Group, id: u64, flush: bool) -> Result<ImageReply, Refusal> {
-        if group.is_frozen() {
+        if group.is_frozen() && !group.read_local(intake::is_fenced)? {
             let why = "this cluster is a standby, or is being restored: use its source";
             return Err(Refusal::Invalid { why: why.into() });
         }

@@ -2,8 +2,11 @@
 //!
 //! - `export`: serves this cluster's image. `receive`: stages another cluster's.
 //! - `control`: the requests that start and end an import. `driver`: takes it through its phases.
-//! - `crate::mirror::standby` fetches a standby's images from its source.
+//! - `claims`: what this cluster tells a source or a standby, and how it reacts to them.
+//! - `crate::mirror::standby` fetches a standby's images from its source, and `crate::mirror::handover` exchanges the
+//!   claims of the two sites.
 
+mod claims;
 pub(crate) mod control;
 pub(crate) mod driver;
 mod export;
@@ -12,10 +15,11 @@ mod receive;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 use weft_core::entry::Command;
-use weft_core::ids::{GroupId, NodeId, PrincipalId};
+use weft_core::ids::{GroupId, NodeId, PrincipalId, SiteId};
 use weft_core::image::intake::{self, ImageStep};
 use weft_core::image::{ImageAsk, ImageReply};
 use weft_core::level::FeatureLevel;
@@ -46,6 +50,8 @@ pub(crate) struct Images {
     groups: Arc<Groups>,
     copier: Copier,
     views: Arc<Views>,
+    /// The last site that was found to accept writes too, and when.
+    rival: Arc<Mutex<Option<(SiteId, Instant)>>>,
 }
 
 /// The sender of a request.
@@ -57,7 +63,7 @@ struct Sender {
 
 impl Images {
     pub(crate) fn new(groups: Arc<Groups>, copier: Copier) -> Images {
-        Images { groups, copier, views: Arc::default() }
+        Images { groups, copier, views: Arc::default(), rival: Arc::default() }
     }
 
     /// The gRPC service.
@@ -75,7 +81,7 @@ impl Images {
 
         match ask {
             ask if ask.is_export() => self.export(sender, &group, ask).await,
-            ImageAsk::CheckEmpty | ImageAsk::Step(_) if sender.user != PrincipalId(0) => {
+            ImageAsk::CheckEmpty | ImageAsk::Step(_) | ImageAsk::Exchange { .. } if sender.user != PrincipalId(0) => {
                 Err(Refusal::NotTrusted { why: "only nodes take the steps of an import".into() })
             }
             ImageAsk::CheckEmpty => group.read(|view| intake::check_empty(view, id)).await?.map(|()| ImageReply::Done),

@@ -96,6 +96,19 @@ impl Group {
         }
     }
 
+    /// Sets the group's clock back, if it has followed a machine's clock that was ahead.
+    ///
+    /// # Errors
+    /// As [`Group::propose`].
+    pub(crate) async fn rewind_clock(&self) -> Result<(), Refusal> {
+        let is_ahead = self.read_local(|view| machine::is_clock_ahead(view, self.now()))?;
+        if is_ahead && self.level()? >= FeatureLevel::HANDOVER {
+            tracing::info!(group = %self.id(), "the clock has gone back");
+            self.propose(None, Command::Step(Step::RewindClock)).await?;
+        }
+        Ok(())
+    }
+
     async fn propose_advance(&self) -> Result<(), Refusal> {
         let advance = self.advance();
         let _running = advance.running.lock().await;

@@ -381,10 +381,15 @@ impl Group {
         self.machine.fence().level()
     }
 
-    /// The wall-clock time, made monotonic.
+    /// The time by which data is purged for its age: see [`crate::clock`].
+    pub(crate) fn settled_now(&self) -> Timestamp {
+        self.clock.settled()
+    }
+
+    /// The wall-clock time, which goes back only when the clock is corrected.
     pub(crate) fn stamp(&self) -> Timestamp {
         let mut last_timestamp = self.last_timestamp.lock();
-        *last_timestamp = (*last_timestamp).max(self.clock.now());
+        *last_timestamp = last_timestamp.followed_by(self.clock.now());
         *last_timestamp
     }
 

@@ -22,11 +22,7 @@ const MAX_CHUNKS: usize = 1024;
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns those of the given chunks that may be deleted, using a linearizable read.
-pub(super) async fn answer(
-    group: Arc<Group>,
-    wire: pb::GarbageRequest,
-    grace: Duration,
-) -> Result<pb::GarbageReply, Refusal> {
+pub(super) async fn answer(group: Arc<Group>, wire: pb::GarbageRequest) -> Result<pb::GarbageReply, Refusal> {
     convert::parse_envelope(wire.envelope)?;
     if wire.chunks.len() > MAX_CHUNKS {
         let size = wire.chunks.len() as u64;
@@ -35,7 +31,7 @@ pub(super) async fn answer(
     }
     let chunks: Vec<ChunkId> =
         wire.chunks.into_iter().map(|chunk| convert::parse_chunk_ref(Some(chunk))).collect::<Result<_, _>>()?;
-    let ask = group.read(|view| deletable(view, SpaceId(wire.space), &chunks, group.stamp(), grace));
+    let ask = group.read(|view| deletable(view, SpaceId(wire.space), &chunks, group.stamp()));
     let found = match tokio::time::timeout(TIMEOUT, ask).await {
         Ok(found) => found?,
         Err(_) => return Err(Refusal::Unknown { why: "the query timed out".into() }),
@@ -44,15 +40,9 @@ pub(super) async fn answer(
     Ok(pb::GarbageReply { garbage: garbage.collect() })
 }
 
-/// Under a hold, a freed chunk may be in an image that is being read. A chunk with a locator needs no replicas, and
-/// replica comparison must not bring them back.
-fn deletable(
-    view: &dyn View,
-    space: SpaceId,
-    chunks: &[ChunkId],
-    now: Timestamp,
-    grace: Duration,
-) -> Result<Vec<ChunkId>, ViewError> {
+/// Under a hold, a freed chunk may be in an image that is being read. Only the janitor decides that a chunk with a
+/// locator needs no replicas, since it checks the store first. Afterwards, replica comparison must not bring them back.
+fn deletable(view: &dyn View, space: SpaceId, chunks: &[ChunkId], now: Timestamp) -> Result<Vec<ChunkId>, ViewError> {
     let is_held = !hold::active(view, now)?.is_empty();
     let mut found = Vec::new();
     for chunk in garbage::garbage(view, space, chunks)? {
@@ -62,7 +52,7 @@ fn deletable(
     }
 
     for chunk in chunks {
-        if locator::locate(view, space, *chunk)?.is_some_and(|at| !at.is_freed && at.locator.is_due(now, grace)) {
+        if locator::locate(view, space, *chunk)?.is_some_and(|at| !at.is_freed && !at.locator.has_replicas) {
             found.push(*chunk);
         }
     }

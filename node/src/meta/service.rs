@@ -695,9 +695,7 @@ impl Meta for MetaService {
 
     async fn garbage(&self, request: Request<pb::GarbageRequest>) -> Result<Response<pb::GarbageReply>, Status> {
         let wire = request.into_inner();
-        let asked = async {
-            orphans::answer(self.group(GroupId(wire.group))?, wire, crate::storage::grace(&self.groups)).await
-        };
+        let asked = async { orphans::answer(self.group(GroupId(wire.group))?, wire).await };
         answer(asked.await)
     }
 }

@@ -138,7 +138,7 @@ pub(super) async fn run_schedules(node: Weak<Groups>) {
 /// critically full disk, because they would pin the data that users delete to free space.
 async fn run_due(group: &Group, groups: &Groups, has_room: bool) -> Result<(), Refusal> {
     let now = group.stamp();
-    for (volume, due) in group.read_local(|view| snapshot::due(view, now))? {
+    for (volume, due) in group.read_local(|view| snapshot::due_by(view, now, group.settled_now()))? {
         if groups.map().index().volume(volume).is_some_and(|volume| volume.is_retained()) {
             continue;
         }

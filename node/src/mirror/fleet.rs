@@ -68,6 +68,10 @@ impl Fleet {
         self.links.lock().clear();
     }
 
+    pub(super) fn forget_links_to(&self, site: SiteId) {
+        self.links.lock().remove(&site);
+    }
+
     /// Waits for room for a response, in its connection's share and in the node's budget.
     pub(super) async fn admit<'a>(&'a self, share: &'a Semaphore, bytes: u32) -> Option<[SemaphorePermit<'a>; 2]> {
         let mut own = share.acquire_many(bytes).await.ok()?;

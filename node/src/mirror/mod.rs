@@ -23,6 +23,7 @@ mod endpoint;
 mod enrol;
 mod fleet;
 pub mod fuzzing;
+pub(crate) mod handover;
 pub(crate) mod junctions;
 mod lazy;
 pub(crate) mod link;
@@ -212,8 +213,10 @@ pub(crate) fn levels(groups: &Groups, map: &ClusterMap, now: Timestamp) -> Vec<M
 pub(crate) fn troubles(groups: &Groups, map: &ClusterMap) -> Vec<pb::MirrorTrouble> {
     let trouble = |(volume, group, target): (VolumeId, Arc<Group>, DestinationState)| {
         let found = pb::MirrorTrouble { volume: volume.0, promoted: !target.follows(), ..Default::default() };
-        // Without any trusted site no driver runs, so none records this.
-        if target.state == mirror::State::Running && map.peers.iter().all(|peer| peer.site != target.site) {
+        // Without any trusted site no driver runs, so none records this. A site with the source's name may be its
+        // successor, which the driver finds out.
+        let may_be_source = |peer: &PeerSite| peer.site == target.site || peer.name == target.site_name;
+        if target.state == mirror::State::Running && !map.peers.iter().any(may_be_source) {
             let why = format!("site {} is no longer trusted; run `weft site trust import`", target.site_name);
             return Some(pb::MirrorTrouble { why, stalled: true, ..found });
         }

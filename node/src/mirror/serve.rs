@@ -293,6 +293,7 @@ impl Mirrors {
                 return Ok((MirrorResponse::Chunk { sums, packed: packs && compress::is_compressible(&data) }, data));
             }
             MirrorRequest::Volumes
+            | MirrorRequest::WasDeleted { .. }
             | MirrorRequest::Catalog { .. }
             | MirrorRequest::Policies { .. }
             | MirrorRequest::Depend { .. }

@@ -3,7 +3,7 @@
 
 use weft_core::access::guard;
 use weft_core::governance::{Change, GovernAsk, Policy};
-use weft_core::ids::{GroupId, Ino, SlotId};
+use weft_core::ids::{GroupId, Ino, SlotId, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
 use weft_core::mirror::{self, MirrorStep};
@@ -30,6 +30,7 @@ impl Mirrors {
             | MirrorRequest::Policies { volume }
             | MirrorRequest::Depend { volume, .. }
             | MirrorRequest::Report { volume, .. } => self.named(peer, volume)?,
+            MirrorRequest::WasDeleted { volume } => return self.was_deleted(*volume).await,
             _ => return self.list_volumes(peer).await,
         };
         let group = match self.group_if_leader(&volume) {
@@ -82,6 +83,19 @@ impl Mirrors {
         let readable = map.volumes.iter().filter(|volume| may_read(&peer, volume));
         let own = readable.filter(|volume| directory.lazy_mirror(volume.id).is_none());
         Ok(MirrorResponse::Volumes(own.map(|volume| (volume.name.clone(), volume.id)).collect()))
+    }
+
+    /// The listing that the subscriber has just received has made the map current.
+    async fn was_deleted(&self, id: VolumeId) -> Result<MirrorResponse, Refusal> {
+        let is_deleted = self.map.get().volume(id).map(|volume| volume.deleting);
+        if let Some(is_deleted) = is_deleted {
+            return Ok(MirrorResponse::Deleted(is_deleted));
+        }
+
+        self.site.fence.level().require(FeatureLevel::HANDOVER)?;
+        let ask = StorageAsk::WasRemoved { volume: id };
+        self.copier.storage.ask_leader(GroupId::SYSTEM, &ask, CALL_TIMEOUT).await?;
+        Ok(MirrorResponse::Deleted(true))
     }
 
     pub(super) async fn catalog_page(

@@ -1,17 +1,21 @@
 //! Fetches a standby's images from its source, and serves them there.
 //!
 //! A round compares digests of small pages, and transfers those that differ with the chunks that are missing. It skips
-//! the groups that have not changed since this leader's last round.
+//! the groups that have not changed since this leader's last round. Each group of the source first proves that it still
+//! has what the standby took from it, by its count of the standby's rounds.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use weft_core::ids::{GroupId, SiteId};
+use weft_core::image::handover::{Marks, Role, Stance, Takeover};
 use weft_core::image::import::{self, Import};
-use weft_core::image::{self, END, ImageAsk, ImageReply, Part, START};
+use weft_core::image::{self, Description, END, ImageAsk, ImageReply, Part, START};
 use weft_core::level::FeatureLevel;
 use weft_core::mirror::MirrorPolicy;
 use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
@@ -23,16 +27,17 @@ use weft_proto::image::{Delivery, Export, ImageCalls, Survey, batches};
 use super::Mirrors;
 use super::link::{Link, unexpected};
 use crate::image::Images;
-use crate::image::control::{change, next_round};
+use crate::image::control::{change, change_role, next_round, no_import};
 use crate::meta::Group;
+use crate::site::lead::Act;
 
 /// The least time between two rounds, and between two records that the source has nothing new.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
-const STATUS_INTERVAL_S: i64 = 5;
+const STATUS_INTERVAL_S: u64 = 5;
 /// A round scans the groups that have changed, so the next waits this many times as long as that took.
 const REST_FACTOR: u32 = 3;
 const MAX_REST: Duration = Duration::from_secs(60);
-/// Stamps can repeat after the source has started from an older copy, so they are not trusted for longer.
+/// A source of an earlier release keeps no marks, and its stamps can repeat after a start from an older copy.
 const FULL_ROUND_INTERVAL: Duration = Duration::from_secs(600);
 const ERROR_DELAY: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -49,17 +54,66 @@ pub(crate) struct Standby {
     /// When the next round is due, unless a client has asked for one since `served`.
     due: Option<Instant>,
     served: Option<Timestamp>,
+    /// The id of marks that no round has recorded yet.
+    new_marks: Option<u64>,
 }
 
 /// The source's groups.
-struct Source(Link);
+struct Source {
+    link: Link,
+    name: String,
+    marks_id: u64,
+    counts: Mutex<BTreeMap<GroupId, u64>>,
+}
 
 #[async_trait::async_trait]
 impl ImageCalls for Source {
     type Error = Refusal;
 
     async fn call(&self, group: GroupId, ask: ImageAsk) -> Result<ImageReply, Refusal> {
-        match self.0.ask(&MirrorRequest::Image { group, ask: ask.encode() }).await? {
+        let ImageAsk::Open { id, flush } = ask else { return self.link.ask_image(group, &ask).await };
+        let seen = self.counts.lock().get(&group).copied().unwrap_or(0);
+
+        let marked = async {
+            self.link.level().require(FeatureLevel::HANDOVER)?;
+            self.link.ask_image(group, &ImageAsk::OpenMarked { id, flush, marks: self.marks_id, seen }).await
+        };
+        match marked.await {
+            Ok(ImageReply::Marked { stamp, cluster, now, count }) => {
+                self.counts.lock().insert(group, count);
+                Ok(ImageReply::Found { stamp, cluster, now })
+            }
+            Ok(_) => Err(unexpected()),
+            Err(Refusal::UpgradeRequired { .. }) if seen == 0 => self.link.ask_image(group, &ask).await,
+            Err(Refusal::UpgradeRequired { .. } | Refusal::Changed) => Err(self.went_back()),
+            Err(refusal) => Err(refusal),
+        }
+    }
+}
+
+impl Source {
+    fn marks(&self) -> Marks {
+        let mut marks = Marks::default();
+        marks.id = self.marks_id;
+        marks.counts = self.counts.lock().clone().into_iter().collect();
+        marks
+    }
+
+    fn went_back(&self) -> Refusal {
+        let name = &self.name;
+        let why = format!(
+            "site {name} has gone back to an older state, so this standby may have the only copy of later changes. To keep \
+             them, stop {name} and run `weft site failover {name} --fence` here. To discard them, run `weft site standby \
+             --from {name} --accept-loss`"
+        );
+        Refusal::Invalid { why }
+    }
+}
+
+impl Link {
+    /// Sends a request about images to a group of the other site.
+    pub(super) async fn ask_image(&self, group: GroupId, ask: &ImageAsk) -> Result<ImageReply, Refusal> {
+        match self.ask(&MirrorRequest::Image { group, ask: ask.encode() }).await? {
             MirrorResponse::Image(reply) => ImageReply::decode(&reply).map_err(|_| unexpected()),
             _ => Err(unexpected()),
         }
@@ -82,12 +136,16 @@ impl Standby {
         }
 
         self.served = Some(import.wanted);
-        let flush = import.current.is_none_or(|current| current < import.wanted);
-        match self.round(mirrors, system, site, import, flush).await {
+        match self.round(mirrors, system, site).await {
             Ok(scan) => self.due = Some(Instant::now() + (scan * REST_FACTOR).clamp(ROUND_INTERVAL, MAX_REST)),
             Err(refusal) => {
                 self.due = Some(Instant::now() + ERROR_DELAY);
                 self.link = None;
+                if super::replicate::needs_operator(&refusal) {
+                    // The source may go on with another history, in which its stamps repeat.
+                    self.applied = None;
+                }
+
                 let why = Some(refusal.to_string());
                 tracing::info!(%refusal, "the standby cannot catch up; will retry");
                 change(system, |mut known| {
@@ -104,28 +162,32 @@ impl Standby {
     }
 
     /// Returns how long it took to find what differs.
-    async fn round(
-        &mut self,
-        mirrors: &Arc<Mirrors>,
-        system: &Group,
-        site: SiteId,
-        import: &Import,
-        flush: bool,
-    ) -> Result<Duration, Refusal> {
-        let source = Source(self.connect(mirrors, site).await?);
+    async fn round(&mut self, mirrors: &Arc<Mirrors>, system: &Group, site: SiteId) -> Result<Duration, Refusal> {
+        let role = system.read(Role::read).await?;
+        let import = role.import.as_ref().ok_or_else(no_import)?;
+        let plan = role.plan();
+        let flush = !import.is_caught_up() || plan.is_some();
+
+        // A source that has restarted may have gone back.
+        let is_proven = self.link.as_ref().is_some_and(|link| !link.is_closed());
+        let source = self.source(mirrors, site, &role.handover.marks).await?;
+        if plan.is_some() && !stop_source(mirrors, system, &source, plan).await? {
+            return Ok(Duration::ZERO);
+        }
+
         let began = system.now();
         let is_fresh = self.full_round_at.is_some_and(|at| at.elapsed() < FULL_ROUND_INTERVAL);
         let before =
             self.applied.clone().filter(|(_, round)| is_fresh && *round == import.round && import.current.is_some());
         let before = before.map(|(survey, _)| survey);
 
-        if let Some(before) = before.as_ref().filter(|_| !flush)
+        if let Some(before) = before.as_ref().filter(|_| !flush && is_proven)
             && Survey::take(&source).await?.is_same(before)
         {
-            if import.trouble.is_some()
-                || import.current.is_none_or(|current| current.secs + STATUS_INTERVAL_S <= began.secs)
-            {
-                change(system, |known| known.require_receiving(import.round).map(|()| confirmed(known, began))).await?;
+            let is_stale = |current: Timestamp| current.secs.abs_diff(began.secs) >= STATUS_INTERVAL_S;
+            if import.trouble.is_some() || import.current.is_none_or(is_stale) {
+                let confirm = |known: Import| known.confirm(import.wanted, began);
+                change(system, |known| known.require_receiving(import.round).map(|()| confirm(known))).await?;
             }
             return Ok(Duration::ZERO);
         }
@@ -135,7 +197,27 @@ impl Standby {
         export.close(true).await;
         let (round, scan) = received?;
 
-        change(system, |known| known.commit(round, began)).await?;
+        let commit = |mut role: Role| {
+            let is_last = plan.is_some() && role.plan() == plan;
+            let mut known = role.import.take().ok_or_else(no_import)?;
+            let as_of = known.date_round(import.wanted, began);
+            known = known.commit(round, as_of)?;
+
+            role.import = Some(if is_last { known.fail_over(site)? } else { known });
+            role.handover.marks = source.marks();
+            Ok(role)
+        };
+        if change_role(system, commit).await?.import.is_some_and(|import| import.ends) && plan.is_some() {
+            let event =
+                if role.handover.takeover == Some(Takeover::Swap) { "site switched over" } else { "site failed over" };
+            mirrors
+                .site
+                .leader
+                .note(system, Default::default(), Act::new(event, format!("from site {}", source.name)))
+                .await;
+        }
+
+        self.new_marks = None;
         self.applied = Some((export.survey().clone(), round));
         if before.is_none() {
             self.full_round_at = Some(Instant::now());
@@ -143,13 +225,21 @@ impl Standby {
         Ok(scan)
     }
 
-    async fn connect(&mut self, mirrors: &Arc<Mirrors>, site: SiteId) -> Result<Link, Refusal> {
+    async fn source(&mut self, mirrors: &Arc<Mirrors>, site: SiteId, marks: &Marks) -> Result<Source, Refusal> {
+        let name = mirrors.peer(site).map_or_else(|| site.to_string(), |peer| peer.name);
+        let link = self.connect(mirrors, site, &name).await?;
+
+        let marks_id = match marks.id {
+            0 => *self.new_marks.get_or_insert_with(|| mirrors.rng.roll().max(1)),
+            id => id,
+        };
+        Ok(Source { link, name, marks_id, counts: Mutex::new(marks.counts.iter().copied().collect()) })
+    }
+
+    async fn connect(&mut self, mirrors: &Arc<Mirrors>, site: SiteId, name: &str) -> Result<Link, Refusal> {
         let link = match self.link.take().filter(|link| !link.is_closed()) {
             Some(link) => link,
-            None => {
-                let name = mirrors.peer(site).map_or_else(|| site.to_string(), |peer| peer.name);
-                mirrors.connect(site, &name, MirrorPolicy::default(), None).await?
-            }
+            None => mirrors.connect(site, name, MirrorPolicy::default(), None).await?,
         };
         if link.level() < FeatureLevel::BACKUP {
             return Err(Refusal::Invalid { why: "the source runs an older weft: upgrade it".into() });
@@ -158,10 +248,21 @@ impl Standby {
     }
 }
 
-fn confirmed(mut import: Import, at: Timestamp) -> Import {
-    import.current = Some(at);
-    import.trouble = None;
-    import
+/// Waits until the source has stopped writing for a planned move. Returns `false` if that has been given up.
+async fn stop_source(mirrors: &Mirrors, system: &Group, source: &Source, plan: Option<u64>) -> Result<bool, Refusal> {
+    while system.read_local(Role::read)?.plan() == plan {
+        let theirs = mirrors.exchange(system, &source.link).await?;
+        if theirs.stance == Stance::Stopped && Some(theirs.serial) == plan {
+            return Ok(true);
+        }
+        if theirs.is_writable() {
+            let name = &source.name;
+            let why = format!("site {name} does not stop writing: run `weft cluster upgrade` there, and try again");
+            return Err(Refusal::Invalid { why });
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(false)
 }
 
 /// Stages an image in a new round. Returns the round, and the time spent on comparisons.
@@ -181,7 +282,7 @@ async fn receive(
     let delivery = Delivery::new(images, round, images.begin(system, round, source).await?);
 
     // With this cluster's volumes too, so that those which the source has removed are removed here.
-    let here = system.read(weft_core::site::map).await?.volumes;
+    let here = system.read(Description::read).await?.volumes;
     let gone = here.iter().filter(|volume| source.volumes.binary_search_by_key(&volume.id, |known| known.id).is_err());
     let mut parts = Part::of_volumes(source.volumes.iter().chain(gone.clone()));
     parts.push((GroupId::SYSTEM, Part::Cluster));
@@ -251,13 +352,19 @@ impl Transfer<'_> {
 }
 
 impl Mirrors {
-    /// Answers a standby's request, on the source.
+    /// Answers a standby's request on the source, or any site's claim.
     pub(super) async fn serve_image(
         &self,
         peer: &PeerSite,
         group: GroupId,
         ask: &[u8],
     ) -> Result<MirrorResponse, Refusal> {
+        let ask = ImageAsk::decode(ask).ok();
+        if let Some(ImageAsk::Exchange { claim, .. }) = ask {
+            let reply = self.images.call(GroupId::SYSTEM, ImageAsk::Exchange { site: peer.site, claim }).await?;
+            return Ok(MirrorResponse::Image(reply.encode()));
+        }
+
         let standbys = match self.site.route.group() {
             Some(system) => system.read_local(import::standbys)?,
             None => Vec::new(),
@@ -274,7 +381,7 @@ impl Mirrors {
             return Err(Refusal::NotTrusted { why });
         }
 
-        let ask = ImageAsk::decode(ask).ok().filter(ImageAsk::is_export).ok_or_else(unexpected)?;
+        let ask = ask.filter(ImageAsk::is_export).ok_or_else(unexpected)?;
         Ok(MirrorResponse::Image(self.images.call(group, ask).await?.encode()))
     }
 }

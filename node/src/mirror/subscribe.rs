@@ -5,14 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weft_core::ids::{GroupId, SiteId, VolumeId};
+use weft_core::level::FeatureLevel;
 use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
 use weft_core::refusal::Refusal;
+use weft_core::site::trash::TrashCommand;
 use weft_core::site::{self, ROOT_VOLUME, SiteCommand};
-use weft_core::storage::subscriptions::{self, Action};
+use weft_core::storage::subscriptions::{self, Action, Fate};
 use weft_core::storage::{Directory, StorageCommand, Subscription, SubscriptionStatus};
 
 use super::lazy::require_lazy;
-use super::link::unexpected;
+use super::link::{Link, unexpected};
 use super::{CHECK_INTERVAL, Mirrors, Task};
 use crate::meta::Group;
 use crate::site::lead::Act;
@@ -83,10 +85,34 @@ impl Mirrors {
             return Err(unexpected());
         };
 
-        for action in system.read(|view| self.plan(view, subscription, &offered)).await? {
+        let (directory, actions) = system.read(|view| self.plan(view, subscription, &offered)).await?;
+        for mut action in actions {
+            if let Some(source) = subscriptions::endangered(&directory, &action)
+                && system.cluster_level() >= FeatureLevel::HANDOVER
+            {
+                let fate = self.fate_of(&link, source).await?;
+                action = subscriptions::spare(&directory, action, fate);
+            }
             self.carry_out(system, action).await?;
         }
         Ok(())
+    }
+
+    /// Asks a site what became of one of its volumes.
+    async fn fate_of(&self, link: &Link, volume: VolumeId) -> Result<Fate, Refusal> {
+        if link.level() < FeatureLevel::HANDOVER {
+            return Ok(Fate::Untold);
+        }
+
+        let ask = MirrorRequest::WasDeleted { volume };
+        match self.while_alive(link, link.ask(&ask)).await {
+            Ok(MirrorResponse::Deleted(true)) => Ok(Fate::Deleted),
+            Ok(MirrorResponse::Deleted(false)) => Ok(Fate::Exists),
+            Ok(_) => Err(unexpected()),
+            Err(Refusal::NoVolume { .. }) => Ok(Fate::Lost),
+            Err(Refusal::UpgradeRequired { .. }) => Ok(Fate::Untold),
+            Err(refusal) => Err(refusal),
+        }
     }
 
     fn plan(
@@ -94,14 +120,15 @@ impl Mirrors {
         view: &dyn weft_core::view::View,
         subscription: &Subscription,
         offered: &[(String, VolumeId)],
-    ) -> Result<Vec<Action>, weft_core::view::ViewError> {
+    ) -> Result<(Arc<Directory>, Vec<Action>), weft_core::view::ViewError> {
         // Reading the whole map for each of hundreds of sites would be slow.
         let version = site::map_version(view)?;
         let directory = Some(self.copier.storage.directory()).filter(|copy| copy.version == version);
         let directory = directory.map_or_else(|| Directory::read(view).map(Arc::new), Ok)?;
         let map = Some(self.map.get()).filter(|copy| copy.version == version);
         let map = map.map_or_else(|| site::map(view).map(Arc::new), Ok)?;
-        Ok(subscriptions::plan(&directory, &map, subscription, offered))
+        let actions = subscriptions::plan(&directory, &map, subscription, offered);
+        Ok((directory, actions))
     }
 
     async fn carry_out(&self, system: &Group, action: Action) -> Result<(), Refusal> {
@@ -124,6 +151,19 @@ impl Mirrors {
                 let name = map.volume(old).map_or("", |volume| &volume.name);
                 let act = Act::new("volume deleted", format!("volume {name} ({old}), whose source was replaced"));
                 (SiteCommand::Storage(Box::new(StorageCommand::Replace { old, new })), act)
+            }
+            Action::Detach { volume, successor, is_deleted } => {
+                let name = map.volume(volume).map_or("", |volume| &volume.name);
+                let what = format!("volume {name} ({volume}), which left a subscription");
+                let detach = SiteCommand::Storage(Box::new(StorageCommand::Detach { volume, successor }));
+                if is_deleted {
+                    // Otherwise the subscription would delete it again after an `undelete`.
+                    leader.propose(system, detach).await?;
+                    let retain = TrashCommand::Retain { volume, had_junction: false };
+                    (SiteCommand::Trash(retain), Act::new("volume deleted", what))
+                } else {
+                    (detach, Act::new("volume set aside", what))
+                }
             }
             _ => return Ok(()),
         };

@@ -20,6 +20,7 @@ use weft_proto::trust::{self, SecureDial};
 
 use super::{Node, StartError, close};
 use crate::chunk::ChunkServer;
+use crate::clock::SettledClock;
 use crate::env::NodeEnv;
 use crate::fsck::FsckService;
 use crate::governance::{self, Enforcer};
@@ -65,6 +66,8 @@ pub(super) async fn run(
 ) -> Result<Node, StartError> {
     settings.check("settings")?;
     let saved = SavedState::load(&settings, &env).await?;
+    let clock = SettledClock::open(env.clock.clone(), &*env.disk).await;
+    env.clock = clock.clone();
     let security = Security::open(&settings, &mut env, &saved).await?;
 
     let grpc_port = Port::bind(&env, &settings.listen).await?;
@@ -84,6 +87,8 @@ pub(super) async fn run(
     let router = components.add_metadata_services(router, &leader_services);
 
     let mut tasks = Tasks { set: JoinSet::new(), stop: stop_seen };
+    components.node_state.clock.get_or_init(|| clock.clone());
+    tasks.spawn(clock.keep_saved(components.env.disk.clone(), tasks.stop_signal()));
     let router = components.start_data_path(router, &mut tasks).await;
     let server = components.serve(router, grpc_port.accept, tasks.stop_signal());
 

@@ -41,9 +41,12 @@ pub(super) async fn recover_groups(groups: &Arc<Groups>) {
     let mut forced = BTreeSet::new();
     while let Some(request) = markers.get().request {
         let survey = Survey::take(groups, metadata_nodes(groups.map())).await;
-        let has_survivors = request.survivors.iter().all(|node| survey.answered.contains(&NodeId(*node)));
+        // Also after the first decisions: a survivor that has crashed since may have a group's newest replica.
+        let is_awaited = |node: NodeId| request.groups.is_none() || survey.silent.contains_key(&node);
+        let mut survivors = request.survivors.iter().map(|node| NodeId(*node));
+        let has_survivors = survivors.all(|node| survey.answered.contains(&node) || !is_awaited(node));
         let has_waited = request.others_lost || survey.silent.is_empty() || started.elapsed() >= GRACE;
-        let may_decide = request.groups.is_some() || has_survivors && has_waited;
+        let may_decide = has_survivors && (request.groups.is_some() || has_waited);
 
         let left = run_pass(groups, &request, &survey, may_decide, &mut forced).await;
         let next = match left {

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use weft_core::broken::Bug;
-use weft_core::ids::{GroupId, ReplicaId};
+use weft_core::ids::{GroupId, PgId, ReplicaId};
 use weft_proto::pb;
 
 use crate::env::Disk;
@@ -59,8 +59,9 @@ struct State {
 struct Revert {
     /// The groups whose replicas know what they may have forgotten.
     unfenced: BTreeSet<GroupId>,
-    /// Whether the cluster has been made to backfill its chunks.
-    backfills: bool,
+    /// The placement groups in which the cluster may count on chunks that the node has lost. `None` stands for all,
+    /// until the node has a current map.
+    doubted: Option<BTreeSet<PgId>>,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -182,18 +183,44 @@ impl Generations {
 
     /// Whether the node was reverted, and the cluster may still count on its chunks.
     pub(crate) fn needs_backfill(&self) -> bool {
-        self.state.lock().revert.as_ref().is_some_and(|revert| !revert.backfills)
+        let state = self.state.lock();
+        state.revert.as_ref().is_some_and(|revert| revert.doubted.as_ref().is_none_or(|pgs| !pgs.is_empty()))
     }
 
-    /// Lets a group's replica speak again. Like the next two, it does nothing if the generation is no longer `own`,
+    /// [`Generations::needs_backfill`] for one placement group.
+    pub(crate) fn doubts(&self, pg: PgId) -> bool {
+        let state = self.state.lock();
+        state.revert.as_ref().is_some_and(|revert| revert.doubted.as_ref().is_none_or(|pgs| pgs.contains(&pg)))
+    }
+
+    /// The doubted placement groups; none until the node has a current map.
+    pub(crate) fn doubted(&self) -> BTreeSet<PgId> {
+        self.state.lock().revert.as_ref().and_then(|revert| revert.doubted.clone()).unwrap_or_default()
+    }
+
+    /// Lets a group's replica speak again. Like the next three, it does nothing if the generation is no longer `own`,
     /// because the revert has then been detected anew.
     pub(crate) fn unfence(&self, own: u64, group: GroupId) {
         self.with_revert(own, |revert| _ = revert.unfenced.insert(group));
     }
 
-    /// Notes that the cluster backfills this node's chunks.
-    pub(crate) fn note_backfill(&self, own: u64) {
-        self.with_revert(own, |revert| revert.backfills = true);
+    /// Clears the doubts about all placement groups but `left`.
+    pub(crate) fn narrow_doubts(&self, own: u64, mut left: BTreeSet<PgId>) {
+        self.with_revert(own, |revert| {
+            if let Some(doubted) = &revert.doubted {
+                left.retain(|pg| doubted.contains(pg));
+            }
+            revert.doubted = Some(left);
+        });
+    }
+
+    /// Clears the doubt about one placement group.
+    pub(crate) fn clear_doubt(&self, own: u64, pg: PgId) {
+        self.with_revert(own, |revert| {
+            if let Some(doubted) = &mut revert.doubted {
+                doubted.remove(&pg);
+            }
+        });
     }
 
     /// Ends the revert.
@@ -278,6 +305,23 @@ mod tests {
         generations.save().await.unwrap();
         let reopened = Generations::open(disk).await.unwrap();
         assert_eq!((generations.own(), reopened.own(), reopened.seen(OTHER)), (2, 2, 9));
+    }
+
+    #[tokio::test]
+    async fn a_cleared_doubt_returns_only_with_a_new_revert() {
+        let generations = Generations::open(Arc::new(MemDisk::new())).await.unwrap();
+        generations.compare_own(5);
+        generations.narrow_doubts(5, [PgId(1), PgId(2)].into());
+        generations.clear_doubt(5, PgId(1));
+        generations.narrow_doubts(5, [PgId(1), PgId(2), PgId(3)].into());
+        assert_eq!([1, 2, 3].map(|pg| generations.doubts(PgId(pg))), [false, true, false]);
+
+        generations.clear_doubt(5, PgId(2));
+        assert!(!generations.needs_backfill());
+
+        generations.compare_own(6);
+        generations.narrow_doubts(5, BTreeSet::new());
+        assert!(generations.doubts(PgId(1)));
     }
 
     #[tokio::test]

@@ -1,7 +1,7 @@
 //! Recovery from what Raft does not cover: a node that returns from an older copy of its disk, and a quorum that is
 //! lost for good. `docs/internals/recovery.md` has the protocols.
 //!
-//! - `generations` detects a reverted node, and `revert` brings it back.
+//! - `generations` detects a reverted node, `revert` brings its replicas back, and `doubts` its chunks.
 //! - `copies` notices a cluster that starts from copies of its directories.
 //! - [`quorum_loss`] inspects a stopped survivor, and `coordinator` then recovers each group from its newest replica.
 //! - `leftovers` removes replicas that have moved away, and sets aside those that a recovery has superseded.
@@ -15,6 +15,7 @@
 
 mod coordinator;
 mod copies;
+pub(crate) mod doubts;
 mod generations;
 mod guard;
 mod leftovers;
@@ -45,7 +46,9 @@ pub(crate) async fn run(site: SiteService, mut stop: watch::Receiver<bool>) {
             run_for_replicas(&site, groups).await;
         }
     };
-    let work = async { tokio::join!(biased; site.generations.save_changes(), revert::run(&site), of_replicas) };
+    let work = async {
+        tokio::join!(biased; site.generations.save_changes(), revert::run(&site), doubts::run(&site), of_replicas)
+    };
 
     tokio::select! {
         biased;

@@ -126,6 +126,7 @@ fn wanted(leader: &ClusterLeader, map: &ClusterMap, level: FeatureLevel) -> Vec<
         &seen(&liveness, leader.repair_after),
         &leader.group_loads.of(map, now),
     ));
+    leader.reverted.keep_members(map, &mut commands);
     commands
 }
 
@@ -163,6 +164,9 @@ pub async fn run_groups(groups: Arc<Groups>, node_state: Arc<NodeState>, mut sto
 async fn run_group_pass(group: &Group, map: &ClusterMap, node_state: &NodeState) {
     if let Err(refusal) = super::upgrade::catch_up(group).await {
         tracing::debug!(group = %group.id(), %refusal, "failed to raise the group's feature level");
+    }
+    if let Err(refusal) = group.rewind_clock().await {
+        tracing::debug!(group = %group.id(), %refusal, "failed to set the group's clock back");
     }
     // Before any new member copies the counters.
     if let Err(refusal) = group.advance_ids().await {

@@ -27,7 +27,10 @@ pub(crate) fn gather(groups: Option<&Groups>, generations: &Generations, map: &C
     findings.mirrors = mirror::troubles(groups, map);
     if let Some(system) = groups.group(GroupId::SYSTEM) {
         findings.last_backup = system.read_local(import::last_backup).ok().flatten().map_or(0, |began| began.secs);
-        findings.import = system.read_local(import::state).ok().flatten().filter(Import::is_active).map(import_report);
+        match system.read_local(import::state).ok().flatten().filter(Import::is_active) {
+            Some(import) if import.is_fenced() => findings.fenced_by = import_report(import).site,
+            import => findings.import = import.map(import_report),
+        }
     }
     for group in groups.led() {
         let stalled = group.consensus().stalled_voters().into_iter();

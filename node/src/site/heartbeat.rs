@@ -2,7 +2,7 @@
 //! system group, and receives a lease and the latest cluster map.
 
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -12,7 +12,8 @@ use weft_core::codec;
 use weft_core::ids::{GroupId, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::refusal::Refusal;
-use weft_core::site::{Labels, MemberState, NodeStatus, Pg, trust};
+use weft_core::site::{Labels, MemberState, NodeStatus, trust};
+use weft_core::time::Timestamp;
 use weft_proto::convert::Envelope;
 use weft_proto::pb;
 use weft_proto::pb::site_server::Site;
@@ -21,14 +22,15 @@ use weft_proto::status;
 use super::findings;
 use super::service::SiteService;
 use crate::chunk::{ChunkHealth, ChunkServer};
+use crate::clock::SettledClock;
 pub use crate::deprecated::site_heartbeat::*;
-use crate::env::Disk;
+use crate::env::{Clock, Disk};
 use crate::identity::{DataDir, Identity};
 use crate::map::SharedMap;
 use crate::meta::Groups;
 use crate::metrics::{GroupMetrics, Metrics, NodeMetrics};
 use crate::mirror;
-use crate::recovery::Generations;
+use crate::recovery::{Generations, doubts};
 use crate::storage::Storage;
 use crate::trust::admin::TrustAdmin;
 
@@ -66,6 +68,7 @@ pub struct NodeState {
     trust: OnceLock<TrustAdmin>,
     generations: OnceLock<Arc<Generations>>,
     pub(crate) storage: OnceLock<Arc<Storage>>,
+    pub(crate) clock: OnceLock<Arc<SettledClock>>,
 }
 
 impl NodeState {
@@ -95,6 +98,7 @@ impl NodeState {
             trust: OnceLock::new(),
             generations: OnceLock::new(),
             storage: OnceLock::new(),
+            clock: OnceLock::new(),
         }
     }
 
@@ -114,6 +118,17 @@ impl NodeState {
         let mut found = findings::gather(self.groups.as_deref(), self.generations.get()?, &self.map.get());
         let storage = self.storage.get()?;
         found.tiers = storage.findings();
+        found.rival = storage
+            .mirrors
+            .get()
+            .and_then(Weak::upgrade)
+            .and_then(|mirrors| mirrors.images.rival())
+            .unwrap_or_default()
+            .0;
+        if let Some(clock) = self.clock.get() {
+            found.clock_ms = clock.shown().millis();
+            found.settled_ms = clock.settled().millis();
+        }
 
         // Nobody has asked for each of a site's volumes, and some, such as clones, cannot be mirrored.
         let directory = storage.directory();
@@ -419,26 +434,19 @@ async fn user_refresh_wanted(service: &SiteService) {
     }
 }
 
-/// Has the cluster backfill a reverted node: after each heartbeat it stays silent, until one shows that it was marked
-/// down or serves no shared placement group. Members that are down together all go on serving, so it may have to be
-/// marked down again.
+/// Has the cluster backfill a reverted node: after each heartbeat it stays silent, until one shows that no doubted
+/// placement group has both it and another member serving. Members that are down together all go on serving, so it may
+/// have to be marked down again.
 async fn provoke_backfill(service: &SiteService) {
     let node_state = &service.node_state;
-    let own = service.generations.own();
     let me = node_state.identity.replica();
-
     let map = node_state.map.get();
-    let is_down = map.node(me.node).is_some_and(|node| node.status == NodeStatus::Away);
-    let may_be_backfilled = |pg: &Pg| {
-        let serving = || pg.members.iter().filter(|member| member.state == MemberState::Serving);
-        let members = if is_down { serving().count() } else { pg.members.len() };
-        members > 1 && serving().any(|member| member.replica == me)
-    };
-    if !map.pgs.iter().any(may_be_backfilled) {
-        return service.generations.note_backfill(own);
+    if !doubts::review(&service.generations, &map, me) {
+        return;
     }
 
     tracing::warn!("pausing heartbeats, so that the cluster backfills the chunks that this node has lost");
+    let is_down = map.node(me.node).is_some_and(|node| node.status == NodeStatus::Away);
     // Reverted nodes that paused in step would always be down together.
     let rank = map.nodes.iter().filter(|node| node.status == NodeStatus::Away && node.id < me.node).count();
     let stagger = if is_down { BACKFILL_STAGGER * rank as u32 } else { Duration::ZERO };
@@ -483,6 +491,7 @@ async fn send_heartbeat(service: &SiteService, sent: Instant, have_generations: 
         packed: node_state.groups.as_ref().is_some_and(|groups| groups.is_packed()),
         log_failed_ms: node_state.groups.as_ref().map_or(0, |groups| groups.log_failed_ms()),
         generation: service.generations.own(),
+        reverted: service.generations.needs_backfill(),
         have_generations: *have_generations,
         have_users: service.key_store.as_ref().map_or(0, |key_store| key_store.users.version()),
         max_level: FeatureLevel::MAX.0,
@@ -511,6 +520,10 @@ async fn send_heartbeat(service: &SiteService, sent: Instant, have_generations: 
     let reply = tokio::time::timeout(HEARTBEAT_TIMEOUT, service.heartbeat(tonic::Request::new(request))).await;
     let reply = reply.map_err(|_| Refusal::Unknown { why: "the heartbeat timed out".into() })?;
     let reply = reply.map_err(|status| status::from_status(&status))?.into_inner();
+
+    if let Some(clock) = node_state.clock.get().filter(|_| reply.settled_ms > 0) {
+        clock.follow(Timestamp::from_millis(reply.settled_ms));
+    }
 
     let generations = &service.generations;
     generations.compare_own(reply.your_generation);

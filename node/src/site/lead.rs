@@ -64,6 +64,7 @@ pub struct ClusterLeader {
     pub(crate) distribution: crate::governance::leader::Distribution,
     pub(super) new_groups: super::new_groups::NewGroups,
     pub(super) group_loads: super::group_loads::GroupLoads,
+    pub(super) reverted: super::reverted::RevertedNodes,
     pub(crate) map: SharedMap,
     /// The generations of the nodes, once this node has opened them.
     pub(crate) generations: OnceLock<Arc<Generations>>,
@@ -84,6 +85,7 @@ impl ClusterLeader {
             distribution: Default::default(),
             new_groups: Default::default(),
             group_loads: Default::default(),
+            reverted: Default::default(),
             map,
             generations: OnceLock::new(),
             peers: OnceLock::new(),
@@ -235,6 +237,8 @@ impl ClusterLeader {
     /// As [`ClusterLeader::propose`]; the node still holds data, or may hold a lease.
     pub async fn remove_node(&self, group: &Group, node: NodeId, force: bool) -> Result<Arc<ClusterMap>, Refusal> {
         super::refresh(group, &self.map)?;
+        self.reverted.check_removal(&self.map.get(), node)?;
+
         let command = SiteCommand::RemoveNode { node, force };
         if !self.beats.lock().try_evict(Instant::now(), &self.map.get(), &command) {
             return Err(Refusal::Invalid {

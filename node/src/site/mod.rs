@@ -16,6 +16,7 @@ mod numbers;
 mod preferred_leader;
 mod releases;
 mod replication;
+mod reverted;
 pub mod route;
 pub mod service;
 pub mod setup;

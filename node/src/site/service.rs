@@ -421,6 +421,11 @@ fn heartbeat<'a>(
             authority: request.authority,
             max_level,
         };
+        // Before the planner sees the node alive. A reverted node may learn that it is one only from this reply.
+        let seen = leader.generations.get().map_or(0, |generations| generations.seen(from));
+        leader.known(from)?;
+        leader.reverted.note(from, request.reverted || (1..seen).contains(&request.generation));
+
         let granted = leader.heartbeat(group, from, beat).await?;
         let lease_ms = u32::try_from(granted.lease.as_millis()).unwrap_or(u32::MAX);
         let failed = |error: weft_core::view::ViewError| Refusal::DiskFailed { why: error.to_string() };
@@ -455,6 +460,7 @@ fn heartbeat<'a>(
             new_groups,
             users,
             keeps_users: true,
+            settled_ms: group.settled_now().millis(),
             ..Default::default()
         };
 

@@ -82,7 +82,7 @@ pub(super) fn expired(system: &Group, map: &ClusterMap) -> Result<Vec<SiteComman
         return Ok(Vec::new());
     }
 
-    let now = system.now().secs;
+    let now = system.settled_now().secs;
     let due = system.read_local(trash::deleted)?.into_iter().filter(|deleted| deleted.until <= now);
     Ok(due.map(|deleted| SiteCommand::Trash(TrashCommand::Expire { volume: deleted.volume })).collect())
 }

@@ -125,7 +125,8 @@ fn accept_chunk_loss<'a>(
             }
         }
 
-        let pgs = lost_chunks::continue_without(&map, &lost);
+        let mut pgs = lost_chunks::continue_without(&map, &lost);
+        pgs.extend(leader.reverted.continue_without(&map, &lost));
         for some in pgs.chunks(MAX_CHANGES).filter(|_| !request.dry_run) {
             match leader.propose(group, SiteCommand::SetPgs { pgs: some.to_vec() }).await {
                 // The planner has changed one of them meanwhile.

@@ -1,25 +1,43 @@
-//! Deletes what locators have made unnecessary: the replicas of referenced chunks, and the objects of collected ones.
+//! Deletes the replicas of chunks that have a copy elsewhere, and the locators of collected chunks.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use futures::StreamExt;
+use tokio::time::Instant;
 use weft_core::ids::{ChunkId, PgId};
 use weft_core::refusal::Refusal;
+use weft_core::site::{MemberState, Pg};
 use weft_core::storage::locator::{Listed, Location, LocatorStep};
 
-use super::grace;
 use super::keeper::{Keeper, scan_pause, trouble_of};
-use super::scrub::is_referenced;
+use super::scrub::{in_words, is_referenced};
 use crate::meta::garbage::delete_replicas;
 
-/// Objects that are deleted at a time.
-const DELETIONS: usize = 16;
+/// Concurrent requests to the store.
+const REQUESTS: usize = 16;
+/// The longest that replicas outlive the commit of their locator. Readers do not need them, but a forced recovery may
+/// lose the last entries of a log.
+const MAX_GRACE: Duration = Duration::from_secs(10);
+
+/// How often replicas are deleted in a placement group with a member that is down. Each attempt asks the store for all
+/// those objects again.
+const OUTAGE_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Chunks by their placement groups.
+type Placed = BTreeMap<PgId, Vec<ChunkId>>;
 
 impl Keeper {
     pub(super) async fn run_janitor(&self) {
+        let mut next_full = Instant::now();
         loop {
+            let is_full = Instant::now() >= next_full;
+            if is_full {
+                next_full = Instant::now() + OUTAGE_INTERVAL;
+            }
+
             let mut locators = 0;
-            let result = self.clean(&mut locators).await;
+            let result = self.clean(is_full, &mut locators).await;
             let is_busy = self.storage.spaces.with(self.space, |state| {
                 state.janitor_trouble = trouble_of(&result);
                 state.lost.retain(|chunk, _| is_referenced(&self.group, self.space, *chunk));
@@ -30,36 +48,47 @@ impl Keeper {
         }
     }
 
-    async fn clean(&self, locators: &mut u64) -> Result<(), Refusal> {
+    async fn clean(&self, is_full: bool, locators: &mut u64) -> Result<(), Refusal> {
         let mut result = Ok(());
         let mut after = None;
         while let Some(page) = self.next_locators(&mut after).await? {
             *locators += page.len() as u64;
-            result = result.and(self.free_replicas(&page).await);
+            result = result.and(self.free_replicas(&page, is_full).await);
             result = result.and(self.remove_collected(&page).await);
         }
         result
     }
 
-    async fn free_replicas(&self, page: &[Listed]) -> Result<(), Refusal> {
+    async fn free_replicas(&self, page: &[Listed], is_full: bool) -> Result<(), Refusal> {
         let Some(groups) = &self.storage.groups else { return Ok(()) };
         let now = self.group.stamp();
-        let mut due: BTreeMap<PgId, Vec<ChunkId>> = BTreeMap::new();
-        for listed in
-            page.iter().filter(|listed| listed.locator.has_replicas && listed.locator.is_due(now, grace(groups)))
-        {
-            if let Some((pg, _)) = listed.referenced() {
-                due.entry(pg).or_default().push(listed.chunk);
+        let grace = groups.gc_grace().min(MAX_GRACE);
+        let map = self.storage.map.get();
+
+        let mut result = Ok(());
+        let mut due = Vec::new();
+        for listed in page {
+            let is_due = listed.locator.has_replicas && listed.locator.is_due(now, grace);
+            match listed.referenced() {
+                Some((pg, _))
+                    if is_due && !is_full && listed.locator.location.tier().is_some() && !is_up(map.pg(pg)) =>
+                {
+                    result = Err(node_down());
+                }
+                Some((pg, _)) if is_due => due.push((pg, *listed)),
+                _ => {}
             }
         }
 
-        let mut result = Ok(());
+        let mut stored = Placed::new();
+        result = self.find_copies(&due, &mut stored).await.and(result);
+
         let mut freed = Vec::new();
-        for (pg, chunks) in due {
+        for (pg, chunks) in stored {
             let keys: Vec<_> = chunks.iter().map(|chunk| (self.space, *chunk)).collect();
             match delete_replicas(groups, pg, &keys).await {
                 Ok(()) => freed.extend(chunks),
-                Err(_) => result = Err(Refusal::offline("some replicas are on a node that is down".into())),
+                Err(_) => result = Err(node_down()),
             }
         }
 
@@ -69,10 +98,39 @@ impl Keeper {
         result
     }
 
+    /// Adds the chunks whose copies exist to `stored`, also if it fails. Since their upload, the store may have failed,
+    /// or its location may have changed.
+    async fn find_copies(&self, due: &[(PgId, Listed)], stored: &mut Placed) -> Result<(), Refusal> {
+        let checks: Vec<_> = due.iter().map(|(pg, listed)| self.find_copy(*pg, *listed)).collect();
+        let mut checks = futures::stream::iter(checks).buffered(REQUESTS);
+
+        let mut result = Ok(());
+        while let Some(checked) = checks.next().await {
+            match checked? {
+                Ok((pg, chunk)) => stored.entry(pg).or_default().push(chunk),
+                Err(refusal) => result = Err(refusal),
+            }
+        }
+        result
+    }
+
+    /// The inner error is about the object, and the outer one about the store.
+    async fn find_copy(&self, pg: PgId, listed: Listed) -> Result<Result<(PgId, ChunkId), Refusal>, Refusal> {
+        let location = listed.locator.location;
+        if let Some(why) = location.tier().and_then(|tier| self.storage.tier_trouble(tier)) {
+            return Err(Refusal::offline(why));
+        }
+
+        let fault = self.storage.check_object(self.space, &listed, false).await?;
+        let Some(fault) = fault else { return Ok(Ok((pg, listed.chunk))) };
+        let object = self.storage.describe_object(self.space, listed.chunk, &location);
+        Ok(Err(Refusal::offline(format!("{object} is {}, so its replicas are kept", in_words(fault)))))
+    }
+
     async fn remove_collected(&self, page: &[Listed]) -> Result<(), Refusal> {
         let deletions: Vec<_> =
             page.iter().filter(|listed| listed.is_collected()).map(|one| self.delete_copy(one)).collect();
-        let mut deletions = futures::stream::iter(deletions).buffered(DELETIONS);
+        let mut deletions = futures::stream::iter(deletions).buffered(REQUESTS);
 
         let mut result = Ok(());
         let mut chunks = Vec::new();
@@ -88,8 +146,11 @@ impl Keeper {
         result
     }
 
+    /// Does nothing if the group tracks its objects: removing the locator then leaves the object to `disposal`.
     async fn delete_copy(&self, listed: &Listed) -> Result<ChunkId, Refusal> {
-        if let Location::Object { tier, copy, .. } = listed.locator.location {
+        if let Location::Object { tier, copy, .. } = listed.locator.location
+            && !self.tracks_objects()?
+        {
             // In a directory that is not mounted, the deletion would seem to succeed.
             if let Some(why) = self.storage.tier_trouble(tier) {
                 return Err(Refusal::offline(why));
@@ -102,4 +163,14 @@ impl Keeper {
         }
         Ok(listed.chunk)
     }
+}
+
+/// Whether all members can delete their replicas.
+fn is_up(pg: Option<&Pg>) -> bool {
+    let can_delete = |state: MemberState| matches!(state, MemberState::Serving | MemberState::Leaving);
+    pg.is_some_and(|pg| pg.members.iter().all(|member| can_delete(member.state)))
+}
+
+fn node_down() -> Refusal {
+    Refusal::offline("some replicas are on a node that is down".into())
 }

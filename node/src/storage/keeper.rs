@@ -26,7 +26,7 @@ use crate::settings::ChunkSettings;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Locators read at a time, and the pause between two pages of any scan.
-const PAGE: usize = 512;
+pub(super) const PAGE: usize = 512;
 pub(super) const PAGE_PAUSE: Duration = Duration::from_millis(2);
 /// Chunks that this node moves at a time.
 pub(super) const TRANSFERS: usize = 4;
@@ -38,6 +38,8 @@ pub(super) struct SpaceState {
     pub(super) usage: Option<StorageUsage>,
     pub(super) mover_trouble: Option<String>,
     pub(super) janitor_trouble: Option<String>,
+    /// The uploads that failed in the mover's present pass.
+    pub(super) failed_uploads: usize,
     /// The referenced chunks whose objects are missing or damaged, with the name of their tier.
     pub(super) lost: BTreeMap<ChunkId, String>,
     /// The tiers that the space has used in this term.
@@ -69,6 +71,8 @@ pub(crate) struct Keepers {
     pub(super) pace: RateLimiter,
     /// `None` if scrubbing is off.
     pub(super) scrub_interval: Option<Duration>,
+    /// How long an upload that failed may take to arrive all the same.
+    pub(super) late_uploads: Duration,
 }
 
 /// The work on one space.
@@ -86,12 +90,13 @@ impl Keepers {
             transfers: Semaphore::new(TRANSFERS),
             pace: RateLimiter::new(settings.catch_up_mib_s << 20),
             scrub_interval: (settings.scrub_mib_s > 0).then(|| Duration::from_secs(settings.scrub_pause_s)),
+            late_uploads: Duration::from_secs(settings.scrub_pause_s),
         })
     }
 
     /// Runs for ever.
     pub(crate) async fn run(self: Arc<Self>) {
-        futures::future::join(self.clone().sweep(), self.start_keepers()).await;
+        futures::future::join3(self.clone().sweep(), self.clone().run_disposal(), self.start_keepers()).await;
     }
 
     /// Starts a keeper for each space that needs one.
@@ -154,7 +159,9 @@ impl Keeper {
                 () = self.run_scrub() => {}
             }
             // The next sweep may come after the space is gone.
-            self.scrub_tiers().await;
+            if self.tracks_objects() == Ok(false) {
+                self.scrub_tiers().await;
+            }
         };
 
         tokio::select! {
@@ -163,6 +170,12 @@ impl Keeper {
             () = work => {}
         }
         self.space
+    }
+
+    /// Whether the group has a table of unneeded objects. Without it, objects are deleted at once, and orphans are found
+    /// by listing the store.
+    pub(super) fn tracks_objects(&self) -> Result<bool, Refusal> {
+        Ok(self.group.level()? >= FeatureLevel::HANDOVER)
     }
 
     pub(super) fn update(&self, change: impl FnOnce(&mut SpaceState)) {

@@ -4,10 +4,12 @@
 //!   answers requests.
 //! - On a chunk server: `reader` serves the chunks that it has no replica of, through the `cache`.
 //! - On a group's leader, `keeper` runs three tasks for each space: the `mover` uploads and recalls chunks, the
-//!   `janitor` deletes replicas and objects, and `scrub` compares the store with the locators.
+//!   `janitor` deletes replicas and locators, and `scrub` compares the store with the locators. `disposal` deletes the
+//!   objects that no locator names.
 
 mod cache;
 mod directory;
+mod disposal;
 mod janitor;
 pub(crate) mod keeper;
 mod mover;
@@ -41,9 +43,6 @@ use crate::meta::Groups;
 use crate::mirror::Mirrors;
 use crate::peers::Peers;
 
-/// The longest that replicas outlive the commit of their locator. Readers do not need them, but a forced recovery may
-/// lose the last entries of a log.
-const MAX_GRACE: Duration = Duration::from_secs(10);
 /// The time for a chunk to come from another site. The leader that fetches it gives up as soon as the link is silent.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -151,9 +150,4 @@ impl Storage {
         found.extend(self.spaces.losses());
         found
     }
-}
-
-/// How long replicas stay after their chunk has got a locator.
-pub(crate) fn grace(groups: &Groups) -> Duration {
-    groups.gc_grace().min(MAX_GRACE)
 }

@@ -1,9 +1,11 @@
 //! Uploads the cold chunks of a space, and recalls those that are in another tier than its rule says.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
+use parking_lot::Mutex;
 use weft_core::broken::Bug;
 use weft_core::ids::{ChunkId, VolumeId};
 use weft_core::machine::{self, ReferencedChunk};
@@ -21,6 +23,8 @@ use crate::meta::copier::Uploader;
 use crate::meta::relocate::move_records;
 
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
+/// Added for each upload that failed. Each leaves a record for the retention period, so their rate needs a bound.
+const FAILED_UPLOAD_PAUSE: Duration = Duration::from_secs(1);
 /// Reference counts read at a time.
 const COUNT_PAGE: usize = 1024;
 /// Chunks that are moved for one log entry.
@@ -44,9 +48,12 @@ impl Keeper {
             let result = self.run_pass(rule).await;
             self.update(|state| state.mover_trouble = trouble_of(&result));
 
+            let failed = self.storage.spaces.with(self.space, |state| std::mem::take(&mut state.failed_uploads));
+            let pause = result.unwrap_or(RETRY_PAUSE + FAILED_UPLOAD_PAUSE * failed.unwrap_or(0).min(BATCH) as u32);
+
             let changed = directories.wait_for(|directory| directory.rule(self.space) != rule);
             // A new rule ends the pause.
-            let _ = tokio::time::timeout(result.unwrap_or(RETRY_PAUSE), async { changed.await.is_ok() }).await;
+            let _ = tokio::time::timeout(pause, async { changed.await.is_ok() }).await;
         }
     }
 
@@ -130,7 +137,7 @@ impl Keeper {
     }
 
     fn search(&self, rule: TierRule) -> Result<ColdChunks, Refusal> {
-        let search = Search::new(self.space, self.group.stamp(), rule.after_s);
+        let search = Search::new(self.space, self.group.stamp(), rule.after_s).settled_at(self.group.settled_now());
         Ok(ColdChunks { search, volumes: self.volumes()?, cursor: Bytes::new() })
     }
 
@@ -159,11 +166,31 @@ impl Keeper {
         connection: &Connection,
         uploader: &Uploader,
     ) -> Result<Result<(), Refusal>, Refusal> {
-        let uploads: Vec<_> = batch.iter().map(|chunk| self.upload(*chunk, connection, uploader)).collect();
+        let tier = connection.tier.id;
+        let copies: Vec<ChunkId> = batch.iter().map(|_| uploader.next()).collect();
+        let is_tracked = self.tracks_objects()?;
+        if is_tracked {
+            let uploads = batch.iter().map(|named| named.chunk).zip(copies.iter().copied()).collect();
+            self.commit(LocatorStep::Announce { tier, uploads }).await?;
+        }
+
+        let unsent = Mutex::new(BTreeSet::from_iter(copies.iter().copied()));
+        let uploads: Vec<_> =
+            batch.iter().zip(copies).map(|(named, copy)| self.upload(*named, copy, connection, &unsent)).collect();
         let uploads: Vec<_> = futures::stream::iter(uploads).buffered(TRANSFERS).collect().await;
-        connection.check_marker().await?;
 
         let chunks: Vec<(ChunkId, Location)> = uploads.iter().flatten().copied().collect();
+        let unsent: Vec<ChunkId> = std::mem::take(&mut *unsent.lock()).into_iter().collect();
+        self.update(|state| state.failed_uploads += batch.len() - chunks.len() - unsent.len());
+        if is_tracked && !unsent.is_empty() {
+            self.commit(LocatorStep::Forget { copies: unsent }).await?;
+        }
+
+        connection.check_marker().await?;
+        // The objects may be only in the tier's former location.
+        if self.storage.directory().tier(tier).is_some_and(|current| current.url != connection.tier.url) {
+            return Err(Refusal::Busy { retry_after_ms: 0 });
+        }
         if !chunks.is_empty() {
             self.commit(LocatorStep::Add { chunks }).await?;
         }
@@ -175,12 +202,13 @@ impl Keeper {
         Ok(uploads.into_iter().try_for_each(|upload| upload.map(drop)))
     }
 
-    /// Writes a chunk's object, and reads it back.
+    /// Writes a chunk's object, and reads it back. `copy` leaves `unsent` before the store hears of it.
     async fn upload(
         &self,
         named: ReferencedChunk,
+        copy: ChunkId,
         connection: &Connection,
-        uploader: &Uploader,
+        unsent: &Mutex<BTreeSet<ChunkId>>,
     ) -> Result<(ChunkId, Location), Refusal> {
         let ReferencedChunk { chunk, pg, len } = named;
         let _turn = self.node.transfers.acquire().await;
@@ -191,7 +219,7 @@ impl Keeper {
         self.node.pace.wait(len.into()).await;
         let (data, _) = self.node.copier.read(ChunkKey { pg, space: self.space, chunk }, len).await?;
 
-        let copy = uploader.next();
+        unsent.lock().remove(&copy);
         let location = Location::Object { tier, copy, digest: locator::digest(&data) };
         let name = tier.object(self.storage.identity.site, self.space, chunk, copy);
         let stored = connection.require(connection.store.put(&name, data)).await;

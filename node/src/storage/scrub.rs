@@ -1,4 +1,6 @@
-//! Compares a space's objects with its locators: deletes orphans, and finds missing and damaged objects.
+//! Compares a space's objects with its locators, to find missing and damaged objects.
+//!
+//! Below feature level 11 it also deletes the orphans that it finds. From then on, only `disposal` deletes objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,7 +11,7 @@ use weft_core::ids::{ChunkId, SpaceId};
 use weft_core::machine::{self, ChunkState, ReferencedChunk};
 use weft_core::refusal::Refusal;
 use weft_core::storage::locator::{self, Listed, Location};
-use weft_core::storage::{Checked, Fault, TierId};
+use weft_core::storage::{Checked, Fault, StorageAsk, TierId};
 
 use super::Storage;
 use super::keeper::{Keeper, Keepers};
@@ -54,7 +56,11 @@ impl Keepers {
         for space in volumes.into_iter().map(|(_, space)| space).collect::<BTreeSet<_>>() {
             let keeper = Keeper { node: self.clone(), storage: storage.clone(), group: group.clone(), space };
             let is_kept = storage.spaces.with(space, |state| state.tiers.contains(&tier)) == Some(true);
-            if !is_kept && let Err(refusal) = keeper.scrub(tier).await {
+            if is_kept || keeper.tracks_objects() != Ok(false) {
+                continue;
+            }
+
+            if let Err(refusal) = keeper.scrub(tier).await {
                 tracing::info!(%space, %refusal, "cannot sweep a tier; will retry");
                 break;
             }
@@ -124,14 +130,9 @@ impl Keeper {
 
     async fn delete_if_orphan(&self, connection: &Connection, chunk: ChunkId, copy: ChunkId) -> Result<(), Refusal> {
         let space = self.space;
-        if !self.group.read_local(|view| locator::is_orphan(view, space, chunk, copy))? {
-            return Ok(());
-        }
-
-        // If a forced recovery has lost the locator, the object may be all that is left.
-        if let ChunkState::Named { pg, len, .. } =
-            self.group.read_local(|view| machine::chunk_state(view, space, chunk))?
-            && self.node.copier.read(ChunkKey { pg, space, chunk }, len).await.is_err()
+        if self.tracks_objects()?
+            || !self.group.read_local(|view| locator::is_orphan(view, space, chunk, copy))?
+            || self.may_need_orphan(chunk).await?
         {
             return Ok(());
         }
@@ -139,6 +140,16 @@ impl Keeper {
         let name = connection.tier.id.object(self.storage.identity.site, space, chunk, copy);
         tracing::info!(name, "deleting an orphaned object");
         connection.require(connection.store.delete(&name)).await
+    }
+
+    /// Whether a chunk is referenced and unreadable. If a forced recovery has lost its locator, an orphaned object may
+    /// be all that is left of it.
+    pub(super) async fn may_need_orphan(&self, chunk: ChunkId) -> Result<bool, Refusal> {
+        let space = self.space;
+        let state = self.group.read_local(|view| machine::chunk_state(view, space, chunk))?;
+        let ChunkState::Named { pg, len, .. } = state else { return Ok(false) };
+
+        Ok(self.node.copier.read(ChunkKey { pg, space, chunk }, len).await.is_err())
     }
 }
 
@@ -155,6 +166,11 @@ impl Storage {
         after: Option<ChunkId>,
         is_deep: bool,
     ) -> Result<Checked, Refusal> {
+        // The caller may just have changed a tier's location, and wants that one checked.
+        if after.is_none() && !self.directory().tiers.is_empty() && self.needs_keeper(group, space)? {
+            self.ask_directory(&StorageAsk::Directory).await.map_err(|_| Refusal::Busy { retry_after_ms: 200 })?;
+        }
+
         let limit = if is_deep { DEEP_PAGE } else { PAGE };
         let page = group.read(|view| locator::list(view, space, after, limit)).await?;
 
@@ -188,7 +204,12 @@ impl Storage {
         Ok(checked)
     }
 
-    async fn check_object(&self, space: SpaceId, listed: &Listed, is_deep: bool) -> Result<Option<Fault>, Refusal> {
+    pub(super) async fn check_object(
+        &self,
+        space: SpaceId,
+        listed: &Listed,
+        is_deep: bool,
+    ) -> Result<Option<Fault>, Refusal> {
         let Location::Object { tier, copy, .. } = listed.locator.location else { return Ok(None) };
         if !is_deep {
             let connection = self.connect(tier).await?;

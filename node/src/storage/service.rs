@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use tonic::{Request, Response, Status};
 use weft_core::ids::{GroupId, PrincipalId, SiteId, SpaceId, VolumeId};
+use weft_core::image::handover::Lineage;
+use weft_core::image::import;
 use weft_core::level::FeatureLevel;
 use weft_core::mirror::lazy;
 use weft_core::refusal::Refusal;
-use weft_core::site::SiteCommand;
+use weft_core::site::{SiteCommand, trash};
 use weft_core::storage::{
     Directory, StorageAsk, StorageCommand, StorageReply, StorageUsage, TierId, listings, locator,
 };
@@ -92,6 +94,9 @@ impl StorageService {
                 shield(async move { this.change(&system, by, command).await }).await?;
                 StorageReply::Directory(group.read_local(Directory::read)?)
             }
+            StorageAsk::Retention if id == GroupId::SYSTEM => {
+                StorageReply::Retention(group.read(trash::retention_s).await?)
+            }
             StorageAsk::Locate { space, chunk } => {
                 StorageReply::Located(group.read(|view| locator::locate(view, space, chunk)).await?)
             }
@@ -115,6 +120,12 @@ impl StorageService {
             }
             StorageAsk::Catalog { slot, after } => {
                 StorageReply::Catalog(group.read(|view| listings::catalog(view, slot, after)).await?)
+            }
+            StorageAsk::WasRemoved { volume } => {
+                if !group.read(|view| weft_core::storage::was_removed(view, volume)).await? {
+                    return Err(Refusal::NoVolume { what: volume.to_string() });
+                }
+                StorageReply::Done
             }
             StorageAsk::Dependents { slot, after } => {
                 StorageReply::Dependents(group.read(|view| listings::dependents(view, slot, after)).await?)
@@ -146,7 +157,10 @@ impl StorageService {
     async fn change(&self, group: &Group, by: PrincipalId, command: StorageCommand) -> Result<(), Refusal> {
         group.read(|_| Ok(group.cluster_level())).await?.require(FeatureLevel::LOCATORS)?;
         match &command {
-            StorageCommand::DeleteTier { tier } => self.require_unused(*tier).await?,
+            StorageCommand::DeleteTier { tier } => {
+                self.require_no_former_source(group)?;
+                self.require_unused(*tier).await?;
+            }
             StorageCommand::CreateLazy { name, .. } => crate::site::service::check_volume_name(name)?,
             _ => {}
         }
@@ -157,6 +171,21 @@ impl StorageService {
             self.leader.note(group, by, act).await;
         }
         Ok(())
+    }
+
+    /// A source that has become a standby keeps its cold data in the tiers, and cannot recall it.
+    fn require_no_former_source(&self, system: &Group) -> Result<(), Refusal> {
+        let (lineage, standbys) = system.read_local(|view| Ok((Lineage::read(view)?, import::standbys(view)?)))?;
+        let map = self.storage.map.get();
+        let is_former = |site: &SiteId| standbys.contains(site) && lineage.predecessors.contains(site);
+        let Some(peer) = map.peers.iter().find(|peer| is_former(&peer.site)) else { return Ok(()) };
+
+        let why = format!(
+            "the standby {0} was the source before, and may keep data there: run `weft site trust remove {0}`, and \
+             create that standby anew",
+            peer.name
+        );
+        Err(Refusal::InUse { why })
     }
 
     async fn require_unused(&self, tier: TierId) -> Result<(), Refusal> {
@@ -200,6 +229,9 @@ impl StorageService {
                 Act::new("site subscribed", format!("site {}{policies}", site(&new.site)))
             }
             StorageCommand::Unsubscribe { site: id } => Act::new("site unsubscribed", format!("site {}", site(id))),
+            StorageCommand::ReplaceSite { old, new } => {
+                Act::new("site replaced", format!("site {} ({old}), by site {new}", site(old)))
+            }
             StorageCommand::Invite(new) => {
                 Act::new("site token made", format!("token {:x}, to read [{}]", new.id, new.volumes.join(", ")))
             }

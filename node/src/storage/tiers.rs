@@ -30,6 +30,8 @@ pub(super) struct Connections {
     open: tokio::sync::Mutex<BTreeMap<TierId, Connection>>,
     /// Why the last check of a tier failed.
     troubles: Mutex<BTreeMap<TierId, String>>,
+    /// Why unneeded objects could not be deleted in the last pass.
+    deletion_troubles: Mutex<BTreeMap<TierId, String>>,
     check_requested: Notify,
 }
 
@@ -42,7 +44,13 @@ pub(super) struct Connection {
 
 impl Connections {
     pub(super) fn new(stores: Arc<dyn TierStores>) -> Connections {
-        Connections { stores, open: Default::default(), troubles: Mutex::default(), check_requested: Notify::new() }
+        Connections {
+            stores,
+            open: Default::default(),
+            troubles: Mutex::default(),
+            deletion_troubles: Mutex::default(),
+            check_requested: Notify::new(),
+        }
     }
 }
 
@@ -170,9 +178,14 @@ impl Storage {
         self.tiers.troubles.lock().get(&id).cloned()
     }
 
+    pub(super) fn set_deletion_troubles(&self, troubles: BTreeMap<TierId, String>) {
+        *self.tiers.deletion_troubles.lock() = troubles;
+    }
+
     pub(super) fn tier_troubles(&self) -> Vec<pb::TierTrouble> {
         let trouble = |tier: &Tier| {
-            Some(pb::TierTrouble { tier: tier.name.clone(), why: self.tier_trouble(tier.id)?, ..Default::default() })
+            let why = self.tier_trouble(tier.id).or_else(|| self.tiers.deletion_troubles.lock().get(&tier.id).cloned());
+            Some(pb::TierTrouble { tier: tier.name.clone(), why: why?, ..Default::default() })
         };
         self.directory().live_tiers().filter_map(trouble).collect()
     }

@@ -14,13 +14,14 @@ use weft_core::site::SiteOutcome;
 use weft_core::site::accounts::{self, Account};
 use weft_core::site::peers::{self, PeerCommand, PeerSite};
 use weft_core::site::trust::{self, Authority, Secret, Token, TrustCommand, TrustOutcome, TrustRecord, User};
+use weft_core::time::Timestamp;
 use weft_core::view::{View, ViewError};
 use weft_proto::convert::Envelope;
 use weft_proto::pb;
 use weft_proto::trust::{Fingerprint, Name, NodeName, UserName};
 use zeroize::Zeroizing;
 
-use super::authority::{self, NODE_S, USER_S};
+use super::authority::{self, USER_S};
 use super::token::{self, JoinToken};
 use super::{Audit, KeyStore};
 pub use crate::deprecated::trust_admin::*;
@@ -28,8 +29,6 @@ use crate::env::{Clock, Rng};
 use crate::meta::Group;
 use crate::site::lead::{Act, ClusterLeader};
 
-/// Maximum lifetime of a join token, in seconds.
-const MAX_TOKEN_LIFETIME_S: u32 = 30 * 86_400;
 /// Maximum lifetime of a user credential, in days.
 const MAX_CREDENTIAL_DAYS: u32 = 3650;
 /// Timeout of a linearizable read.
@@ -53,6 +52,16 @@ impl TrustAdmin {
     fn now(&self) -> i64 {
         self.clock.now().secs
     }
+}
+
+/// The time from which a new credential, token or CA lasts, in Unix seconds. Fails if the clock has not been set.
+pub(super) fn issue_time(clock: &dyn Clock) -> Result<i64, Refusal> {
+    let now = clock.now().secs;
+    // A node that knows no time counts on from the earliest.
+    if now < Timestamp::EARLIEST.secs + 180 * 86_400 {
+        return Err(invalid("the clock of the cluster's leader has not been set: set it, and try again"));
+    }
+    Ok(now)
 }
 
 /// 32 random bytes.
@@ -88,7 +97,7 @@ pub(crate) fn trust<'a>(
             }
             Ask::RenewUser(add) => {
                 let name = add.principal.unwrap_or_default().name;
-                let until = until(trust_admin.now(), add.days);
+                let until = until(issue_time(&*trust_admin.clock)?, add.days);
                 check_key(&add.public_key)?;
                 check_is_local(group, &name).await?;
                 let command = TrustCommand::RenewUser { name, until };
@@ -133,7 +142,8 @@ pub(crate) fn trust<'a>(
             Ask::RotateAuthority(_) => {
                 let record = record(group).await?;
                 let site = leader.site();
-                let created = authority::make(site, trust_admin.now(), record.authorities.last()).map_err(unsigned)?;
+                let now = issue_time(&*trust_admin.clock)?;
+                let created = authority::make(site, now, record.authorities.last()).map_err(unsigned)?;
                 let what = format!("authority {}", created.number);
                 change(leader, group, TrustCommand::AddAuthority(created)).await?;
                 note("authority made", what).await;
@@ -215,7 +225,7 @@ async fn peer_ca(leader: &ClusterLeader, group: &Group) -> Result<Option<Authori
     if let Some(ca) = peers::plaintext_ca(&*view).map_err(failed)? {
         return Ok(Some(ca));
     }
-    let created = authority::make(leader.site(), leader.trust_admin.now(), None).map_err(unsigned)?;
+    let created = authority::make(leader.site(), issue_time(&*leader.trust_admin.clock)?, None).map_err(unsigned)?;
     leader.propose(group, SiteCommand::Peer(PeerCommand::Face(created))).await?;
     // Read it back, because a concurrent request may have created one first.
     peers::plaintext_ca(&*linear(group).await?).map_err(failed)
@@ -275,7 +285,7 @@ fn certify(
     site: SiteId,
     public_key: &[u8],
 ) -> Result<pb::Certificate, Refusal> {
-    let until = leader.trust_admin.now() + NODE_S;
+    let until = authority::node_until(leader.trust_admin.now());
     sign(leader, record, &Name::Node(NodeName { site, replica }), public_key, until)
 }
 
@@ -297,7 +307,7 @@ async fn add_user(leader: &ClusterLeader, group: &Group, add: pb::AddUser) -> Re
         }
     }
 
-    let until = until(leader.trust_admin.now(), add.days);
+    let until = until(issue_time(&*leader.trust_admin.clock)?, add.days);
     check_key(&add.public_key)?;
     certify_user(leader, group, TrustCommand::AddUser { principal, until }, &add.public_key, until).await
 }
@@ -338,13 +348,13 @@ pub(super) async fn certify_user(
 }
 
 async fn add_token(leader: &ClusterLeader, group: &Group, seconds: u32) -> Result<JoinToken, Refusal> {
-    if !(1..=MAX_TOKEN_LIFETIME_S).contains(&seconds) {
+    if !(1..=trust::MAX_TOKEN_LIFETIME_S).contains(&seconds) {
         return Err(invalid("the lifetime of a join token must be between 1 second and 30 days"));
     }
     let record = record(group).await?;
     let authority = record.authorities.last().ok_or_else(unexpected)?;
     let token = JoinToken::roll(&*leader.trust_admin.dice, Fingerprint::of(&authority.certificate));
-    let until = leader.trust_admin.now() + i64::from(seconds);
+    let until = issue_time(&*leader.trust_admin.clock)? + i64::from(seconds);
     let hash = token::hash(&token.secret[..]);
     change(leader, group, TrustCommand::AddToken(Token { id: token.id, hash, until, used: None })).await?;
     Ok(token)

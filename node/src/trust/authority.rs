@@ -1,4 +1,7 @@
 //! Creates CAs and issues certificates. CA keys are Ed25519, so signing needs no randomness.
+//!
+//! The cluster's certificates are valid from 1970 on. A later start would protect nothing, and would lock everyone out
+//! after the issuer's clock was ahead, or while the verifier's is behind.
 
 use std::time::Duration;
 
@@ -10,6 +13,7 @@ use rustls::pki_types::PrivatePkcs8KeyDer;
 use weft_core::ids::{NodeId, SiteId};
 use weft_core::refusal::Refusal;
 use weft_core::site::trust::{Authority, Secret, TrustRecord};
+use weft_core::time::Timestamp;
 use weft_proto::pb;
 use weft_proto::trust::{Name, SERVER_NAME};
 use zeroize::Zeroizing;
@@ -20,13 +24,15 @@ pub const AUTHORITY_S: i64 = 10 * 365 * 86_400;
 pub const NODE_S: i64 = 90 * 86_400;
 /// Default lifetime of a user's credential, in seconds.
 pub const USER_S: i64 = 365 * 86_400;
+/// The start of the cluster's certificates, in seconds since 1970.
+pub(super) const VALID_FROM: i64 = 0;
 /// Tolerated clock skew, in seconds.
 const SKEW_S: i64 = 300;
 /// Lengths of public keys. A P-256 key is an uncompressed point.
 const ED25519_KEY_BYTES: usize = 32;
 const P256_KEY_BYTES: usize = 65;
 
-/// Signing failed: a key is invalid, or a name cannot be encoded in a certificate.
+/// Signing failed: a key is invalid, a name cannot be encoded in a certificate, or the clock has not been set.
 #[derive(Debug, thiserror::Error)]
 #[error("issue a certificate: {0}")]
 pub struct SignError(String);
@@ -44,15 +50,38 @@ impl From<rcgen::Error> for SignError {
     }
 }
 
-/// Creates a CA for a cluster, valid from `now` (seconds since 1970). `before` is its predecessor, which cross-signs
-/// it.
+/// Checks that the clock has been set. Otherwise whatever is issued now has expired as soon as it is.
+pub(super) fn check_clock(now: i64) -> Result<(), SignError> {
+    if now >= Timestamp::EARLIEST.secs {
+        return Ok(());
+    }
+
+    let (year, month, day) = Timestamp { secs: now, nanos: 0 }.date();
+    Err(SignError(format!("the node's clock shows {year}-{month:02}-{day:02}: set the time, and try again")))
+}
+
+/// The end of a node certificate that is issued now. A node must start even if no clock has been set.
+pub(super) fn node_until(now: i64) -> i64 {
+    now.max(Timestamp::EARLIEST.secs) + NODE_S
+}
+
+/// Whether a node certificate ends in less than `least` seconds, or so late that its issuer's clock was ahead.
+pub(super) fn is_due(until: i64, now: i64, least: i64) -> bool {
+    let left = until - now;
+    left < least || left > NODE_S + SKEW_S && now > Timestamp::EARLIEST.secs
+}
+
+/// Creates a CA for a cluster, which lasts ten years from `now` (seconds since 1970). `before` is its predecessor,
+/// which cross-signs it.
 ///
 /// # Errors
 /// [`SignError`].
 pub fn make(site: SiteId, now: i64, before: Option<&Authority>) -> Result<Authority, SignError> {
+    check_clock(now)?;
+
     let number = before.map_or(1, |before| before.number + 1);
     let key = KeyPair::generate_for(&PKCS_ED25519)?;
-    let params = params(site, number, now, now + AUTHORITY_S)?;
+    let params = params(site, number, now + AUTHORITY_S)?;
     let certificate = params.self_signed(&key)?.der().to_vec();
     let cross = match before {
         Some(before) => params.signed_by(&key, &issuer(site, before)?)?.der().to_vec(),
@@ -66,7 +95,7 @@ fn issuer(site: SiteId, authority: &Authority) -> Result<Issuer<'static, KeyPair
     let pkcs8 = PrivatePkcs8KeyDer::from(authority.key.bytes());
     let key = KeyPair::from_pkcs8_der_and_sign_algo(&pkcs8, &PKCS_ED25519)?;
     // Only the CA's name and key matter here.
-    Ok(Issuer::new(params(site, authority.number, 0, 0)?, key))
+    Ok(Issuer::new(params(site, authority.number, 0)?, key))
 }
 
 /// Issues a certificate for `public_key`, valid from `now` until `until`.
@@ -105,13 +134,13 @@ pub(crate) fn sign_at(
     authority: &Authority,
     name: &Name,
     public_key: &[u8],
-    now: i64,
+    from: i64,
     until: i64,
     addr: Option<&str>,
 ) -> Result<Vec<u8>, SignError> {
     let key = PublicKey(public_key, key_algorithm(public_key)?);
     let mut params = CertificateParams::new(Vec::<String>::new())?;
-    params.not_before = rcgen::date_time_ymd(1970, 1, 1) + since(now - SKEW_S);
+    params.not_before = rcgen::date_time_ymd(1970, 1, 1) + since(from - SKEW_S);
     params.not_after = rcgen::date_time_ymd(1970, 1, 1) + since(until);
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name.short());
@@ -137,7 +166,10 @@ pub(crate) fn certify(
 ) -> Result<pb::Certificate, Refusal> {
     let unsigned = |why: String| Refusal::Unknown { why };
     let authority = record.authorities.last().ok_or_else(|| unsigned("the cluster has no CA".into()))?;
-    let own = sign_at(authority, name, public_key, now, until, addr).map_err(|error| unsigned(error.to_string()))?;
+    // A user's certificate from a clock that is ahead must not last for the jump as well.
+    let from = if matches!(name, Name::User(_)) { now } else { VALID_FROM };
+    let signed = sign_at(authority, name, public_key, from, until, addr);
+    let own = signed.map_err(|error| unsigned(error.to_string()))?;
 
     let news = record.news();
     Ok(pb::Certificate {
@@ -147,9 +179,9 @@ pub(crate) fn certify(
     })
 }
 
-fn params(site: SiteId, number: u32, from: i64, until: i64) -> Result<CertificateParams, SignError> {
+fn params(site: SiteId, number: u32, until: i64) -> Result<CertificateParams, SignError> {
     let mut params = CertificateParams::new(Vec::<String>::new())?;
-    params.not_before = rcgen::date_time_ymd(1970, 1, 1) + since(from - SKEW_S);
+    params.not_before = rcgen::date_time_ymd(1970, 1, 1) + since(VALID_FROM);
     params.not_after = rcgen::date_time_ymd(1970, 1, 1) + since(until);
     params.distinguished_name = DistinguishedName::new();
     // Frozen: `issuer` rebuilds this name for CAs that are already stored.
@@ -171,5 +203,25 @@ impl PublicKeyData for PublicKey<'_> {
     }
     fn algorithm(&self) -> &'static SignatureAlgorithm {
         self.1
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: i64 = 1_800_000_000;
+
+    #[test]
+    fn no_ca_is_created_before_the_clock_is_set() {
+        let refused = make(SiteId(1), 86_400, None).unwrap_err().to_string();
+        assert!(refused.contains("1970-01-02"), "{refused}");
+    }
+
+    #[test]
+    fn a_certificate_is_renewed_if_its_end_is_near_or_too_far() {
+        let is_due_after = |days: i64| is_due(node_until(NOW), NOW + days * 86_400, NODE_S / 3);
+        assert_eq!([-1, 0, 60, 61].map(is_due_after), [true, false, false, true]);
+        assert!(!is_due(node_until(NOW), 0, NODE_S / 3), "a clock that has not been set cannot tell");
     }
 }

@@ -15,7 +15,7 @@ use weft_proto::trust::{self, Credential, Name, NodeName, UserName, new_key};
 use zeroize::Zeroize;
 
 use super::admin::random_secret;
-use super::authority::{self, NODE_S, SignError, USER_S};
+use super::authority::{self, NODE_S, SignError, USER_S, VALID_FROM};
 use super::key_store;
 pub use crate::deprecated::trust_bootstrap::*;
 use crate::env::{Disk, NodeEnv};
@@ -28,14 +28,14 @@ pub const FOUNDING_FILE: &str = "founding";
 /// is stored nowhere else.
 ///
 /// # Errors
-/// The disk failed, or a certificate cannot be created.
+/// The disk failed, the clock has not been set, or a certificate cannot be created.
 pub async fn create_ca(identity: &Identity, env: &NodeEnv) -> Result<Credential, BootstrapError> {
     let now = env.clock.now().secs;
     let authority = authority::make(identity.site, now, None)?;
     let authorities = vec![authority.certificate.to_vec()];
     let signed = |name: &Name, until: i64| -> Result<Credential, SignError> {
         let key = new_key().map_err(|error| SignError::of(&error))?;
-        let certificate = authority::sign(&authority, name, &key.public, now, until)?;
+        let certificate = authority::sign(&authority, name, &key.public, VALID_FROM, until)?;
         Ok(Credential {
             held: trust::Identity {
                 certificate,

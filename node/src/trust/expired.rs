@@ -1,4 +1,4 @@
-//! Renews the certificate of a node that was off until it expired.
+//! Renews the certificate of a node that was off until it expired, or whose certificate is not valid yet.
 //!
 //! No connection accepts that certificate. The node asks the cluster without one, and proves in the request that it has
 //! the key. If no leader answers, a node with a replica of the system group signs for itself: its records hold the CA.
@@ -12,18 +12,19 @@ use weft_core::ids::{GroupId, PrincipalId};
 use weft_core::refusal::Refusal;
 use weft_core::site::trust::{self, TrustRecord};
 use weft_core::site::{self, ClusterMap};
+use weft_core::time::Timestamp;
 use weft_core::view::View;
 use weft_proto::convert::Envelope;
 use weft_proto::link::{self, Dial};
 use weft_proto::pb::upkeep_client::UpkeepClient;
 use weft_proto::trust::{
-    Credential, Fingerprint, Name, NewKey, NodeName, SecureDial, Trust, VerifyError, good_until, new_key, sign_renewal,
-    verify_renewal,
+    Credential, Fingerprint, Name, NewKey, NodeName, Now, SecureDial, Trust, VerifyError, good_until, new_key,
+    sign_renewal, verify_renewal,
 };
 use weft_proto::{pb, status};
 
 use super::admin::{self, record};
-use super::authority::{self, NODE_S};
+use super::authority;
 use super::key_store::{self, KeyStoreError};
 use crate::env::{Clock, NodeEnv};
 use crate::identity::Identity;
@@ -48,7 +49,8 @@ pub(crate) struct ExpiredRenewal {
 }
 
 impl ExpiredRenewal {
-    /// Replaces the certificate in the data directory if it has expired. Waits for as long as the cluster is down.
+    /// Replaces the certificate in the data directory if it is out of date. Waits until the cluster answers, or the
+    /// clock is corrected.
     ///
     /// # Errors
     /// The disk failed, or the cluster refuses.
@@ -58,9 +60,9 @@ impl ExpiredRenewal {
         env: &NodeEnv,
         map: &ClusterMap,
     ) -> Result<(), KeyStoreError> {
-        let expired = key_store::read(&*env.disk).await?.filter(|credential| self.has_expired(credential));
+        let expired = key_store::read(&*env.disk).await?.filter(|credential| self.is_out_of_date(credential));
         let Some(expired) = expired else { return Ok(()) };
-        tracing::warn!("this node's certificate has expired: renewing it");
+        tracing::warn!("this node's certificate has expired, or is not valid yet: renewing it");
 
         let mut ca = None;
         if settings.meta {
@@ -69,7 +71,7 @@ impl ExpiredRenewal {
         }
 
         let mut last = None;
-        loop {
+        while self.is_out_of_date(&expired) {
             match self.obtain(&expired, map, ca.as_ref()).await {
                 Ok(credential) => return Ok(key_store::write(&*env.disk, &credential).await?),
                 Err(refusal) if is_final(&refusal) => {
@@ -84,10 +86,18 @@ impl ExpiredRenewal {
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
+        Ok(())
     }
 
-    pub(crate) fn has_expired(&self, credential: &Credential) -> bool {
-        good_until(&credential.held.certificate).is_some_and(|until| until < self.clock.now().secs)
+    /// Whether the certificate has expired, or is not valid yet. Only those of earlier releases have a start.
+    pub(crate) fn is_out_of_date(&self, credential: &Credential) -> bool {
+        let verified = Trust::new(&credential.held, self.tls_clock());
+        matches!(verified, Err(VerifyError::Expired { .. } | VerifyError::NotYet { .. }))
+    }
+
+    fn tls_clock(&self) -> Now {
+        let clock = self.clock.clone();
+        Arc::new(move || clock.now().secs.max(0).unsigned_abs())
     }
 
     /// The trust record in a replica of the system group, if that counts this node as a member.
@@ -104,7 +114,9 @@ impl ExpiredRenewal {
         ca: Option<&TrustRecord>,
     ) -> Result<Credential, Refusal> {
         let now = self.clock.now().secs;
-        if expired.held.authorities.iter().filter_map(|der| good_until(der)).all(|until| until < now) {
+        // A CA that ended even earlier was created before the clock was set. Its cluster must run to replace it.
+        let past = Timestamp::EARLIEST.secs..now;
+        if expired.held.authorities.iter().filter_map(|der| good_until(der)).all(|until| past.contains(&until)) {
             return Err(Refusal::Invalid { why: "the cluster's CA has expired too".into() });
         }
 
@@ -114,13 +126,17 @@ impl ExpiredRenewal {
             (asked, _) => asked?,
         };
         let authorities = certificate.authorities.iter().map(|der| der.to_vec());
-        Ok(Credential::of(certificate.own.to_vec(), key.private, authorities, certificate.until))
+        let credential = Credential::of(certificate.own.to_vec(), key.private, authorities, certificate.until);
+
+        // The leader's clock may be the wrong one.
+        Trust::new(&credential.held, self.tls_clock()).map_err(|why| Refusal::from(&why))?;
+        Ok(credential)
     }
 
     fn sign(&self, ca: &TrustRecord, key: &NewKey, now: i64) -> Result<pb::Certificate, Refusal> {
         let name = Name::Node(NodeName { site: self.identity.site, replica: self.identity.replica() });
         tracing::warn!("no leader answers: this node signs its certificate with its own copy of the CA");
-        authority::certify(ca, &name, &key.public, now, now + NODE_S, None)
+        authority::certify(ca, &name, &key.public, now, authority::node_until(now), None)
     }
 
     async fn ask_cluster(
@@ -138,10 +154,8 @@ impl ExpiredRenewal {
             signature: sign_renewal(held, &key.public).map_err(|why| Refusal::from(&why))?.into(),
         };
 
-        let clock = self.clock.clone();
-        let now = Arc::new(move || clock.now().secs.max(0).unsigned_abs());
         let newest_ca = Fingerprint::of(held.authorities.last().map_or(&[][..], Vec::as_slice));
-        let trust = Trust::joining(newest_ca, now).map_err(|why| Refusal::from(&why))?;
+        let trust = Trust::joining(newest_ca, self.tls_clock()).map_err(|why| Refusal::from(&why))?;
         let dial: Arc<dyn Dial> = Arc::new(SecureDial::new(self.dial.clone(), trust));
 
         let ask = async |addr: &String| {
@@ -193,7 +207,7 @@ pub(crate) fn renew<'a>(
         crate::site::refresh(group, &leader.map)?;
         leader.known(node.replica)?;
 
-        let until = leader.trust_admin.clock.now().secs + NODE_S;
+        let until = authority::node_until(leader.trust_admin.clock.now().secs);
         let certificate = admin::sign(leader, &record, &Name::Node(node), &request.public_key, until)?;
         leader.trust_admin.audit.changed(
             "expired certificate renewed",

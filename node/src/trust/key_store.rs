@@ -16,6 +16,7 @@ use weft_core::refusal::Refusal;
 use weft_core::site::trust::TrustConfig;
 use weft_proto::trust::{Credential, Fingerprint, Identity, Trust, VerifyError, good_until, issued_by};
 
+use super::authority;
 use super::known_users::KnownUsers;
 pub use crate::deprecated::trust_key_store::*;
 use crate::env::{Clock, Disk};
@@ -183,12 +184,12 @@ impl KeyStore {
         Ok(())
     }
 
-    /// Whether the certificate is due for renewal: it expires in less than `least` seconds, or was not signed by the
-    /// newest CA.
+    /// Whether the certificate is due for renewal: it expires in less than `least` seconds, was issued by a clock that
+    /// was ahead, or was not signed by the newest CA.
     pub fn is_old(&self, now: i64, least: i64) -> bool {
         let state = self.now.lock();
         let newest = state.news.authorities.last();
-        state.credential.until - now < least
+        authority::is_due(state.credential.until, now, least)
             || newest.is_some_and(|newest| !issued_by(&state.credential.held.certificate, newest))
     }
 

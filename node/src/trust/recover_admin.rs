@@ -19,7 +19,7 @@ use weft_proto::pb::trust_request::Ask;
 use weft_proto::trust::{Credential, Name, NewKey, SecureDial, UserName, new_key};
 use weft_proto::{pb, status};
 
-use super::admin::{certify_user, change, check_key, failed, invalid, linear};
+use super::admin::{certify_user, change, check_key, failed, invalid, issue_time, linear};
 use super::authority::{self, USER_S};
 use super::{KeyStore, key_store};
 use crate::env::{Clock, Disk, NodeEnv};
@@ -112,7 +112,7 @@ pub async fn issue(settings: &Settings, env: &NodeEnv, name: &str) -> Result<Cre
     let admin =
         admin.ok_or_else(|| RecoverAdminError::NeedsCluster(format!("there is no administrator {name} yet")))?;
 
-    let now = env.clock.now().secs;
+    let now = issue_time(&*env.clock)?;
     let key = new_key().map_err(|why| Refusal::from(&why))?;
     let subject = Name::User(UserName { site: identity.site, principal: admin.principal.clone() });
     let certificate = authority::certify(&record, &subject, &key.public, now, now + USER_S, None)?;
@@ -160,7 +160,7 @@ pub(super) async fn handle(
     }
 
     check_key(&ask.public_key)?;
-    let until = leader.trust_admin.clock.now().secs + USER_S;
+    let until = issue_time(&*leader.trust_admin.clock)? + USER_S;
     let command = match find_admin(&users, &name)? {
         Some(admin) => TrustCommand::RenewUser { until: until.max(admin.until), name },
         None => {

@@ -14,24 +14,27 @@ use weft_proto::status;
 use weft_proto::trust::{Credential, NewKey, new_key, new_p256_key};
 
 use super::KeyStore;
-use super::authority::NODE_S;
+use super::authority::{self, NODE_S};
 use crate::site::service::SiteService;
 
 /// Delay before a failed renewal is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Renews the certificate if it is due. `last` is the time of the last failed attempt.
+/// Renews the certificate if it is due. `last` is the time of the last attempt that did not help.
 pub(crate) async fn renew_if_due(service: &SiteService, last: &mut Option<Instant>) {
     let Some(key_store) = &service.key_store else { return };
-    let now = service.leader.trust_admin.clock.now().secs;
-    if !key_store.is_old(now, NODE_S / 3) || last.is_some_and(|last| last.elapsed() < RETRY_DELAY) {
+    let clock = &service.leader.trust_admin.clock;
+    if !key_store.is_old(clock.now().secs, NODE_S / 3) || last.is_some_and(|last| last.elapsed() < RETRY_DELAY) {
         return;
     }
     *last = Some(Instant::now());
     match tokio::time::timeout(2 * TIMEOUT, renew(service)).await {
         Ok(Ok(until)) => {
-            *last = None;
+            // While this node and the leader disagree about the time, each new certificate is due at once.
+            if !authority::is_due(until, clock.now().secs, NODE_S / 3) {
+                *last = None;
+            }
             tracing::info!(until, "renewed this node's certificate");
         }
         Ok(Err(refusal)) => tracing::warn!(%refusal, "failed to renew this node's certificate"),
@@ -68,8 +71,8 @@ async fn renew(service: &SiteService) -> Result<i64, Refusal> {
     let Some(key_store) = &service.key_store else { return Ok(0) };
     let current = Credential { held: key_store.held(), until: key_store.until() };
     let renewal = &service.expired_renewal;
-    let credential = if renewal.has_expired(&current) {
-        // The machine was suspended, or cut off from the cluster.
+    let credential = if renewal.is_out_of_date(&current) {
+        // The machine was suspended or cut off from the cluster, or a clock has jumped.
         let system = service.route.group().and_then(|group| group.local_view().ok());
         let ca = system.and_then(|view| renewal.own_ca(&*view));
         renewal.obtain(&current, &service.map.get(), ca.as_ref()).await?

@@ -27,7 +27,9 @@ pub(super) async fn sign_in(keys: &Keys<'_>, ask: pb::SignIn) -> Result<pb::Keys
     })?;
     let (account, user) = found.ok_or_else(|| Refusal::Unknown { why: "the sign-in was not recorded".into() })?;
 
-    let ends = user.until.min(account.signed_in + i64::from(ask.lifetime_s));
+    // Below feature level 11, the group's clock stays ahead after it was wrong.
+    let began = account.signed_in.min(leader.trust_admin.clock.now().secs);
+    let ends = user.until.min(began + i64::from(ask.lifetime_s));
     let mut reply = pb::KeysReply { user: Some(user_to_wire(&user)), ..pb::KeysReply::default() };
     match ask.public_key.is_empty() {
         true => reply.keys.push(keys.session_of(user, ends).await?),

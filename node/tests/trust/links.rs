@@ -218,6 +218,15 @@ async fn certificate_validity_uses_the_verifiers_clock() {
     assert_eq!(rejection_reason(said), VerifyError::NotYet { whom: "user anna".into(), in_s: 100 });
 }
 
+#[test]
+fn a_clock_in_1970_accepts_later_certificates_but_not_those_that_expired_long_ago() {
+    let ours = authority::make(SITE, NOW, None).unwrap();
+    assert!(Trust::new(&held(&ours, &user(3), NOW, &[&ours]), clock(0)).is_ok());
+
+    let old = held(&ours, &user(3), 1_700_000_000, &[&ours]);
+    assert!(matches!(Trust::new(&old, clock(0)).unwrap_err(), VerifyError::Expired { .. }));
+}
+
 /// A connection does not outlive the certificate that it was opened with.
 #[tokio::test(start_paused = true)]
 async fn a_connection_ends_when_the_peers_certificate_expires() {

@@ -2,6 +2,7 @@
 //! loopback.
 
 mod chunks;
+mod clocks;
 mod common;
 mod governance;
 mod leases;

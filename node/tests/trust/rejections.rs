@@ -48,7 +48,7 @@ fn unverified_dial(held: &Identity) -> Arc<dyn Dial> {
 }
 
 /// The cluster's CA, with its key.
-fn authority_of(node: &Node) -> Authority {
+pub(crate) fn authority_of(node: &Node) -> Authority {
     let view = node.groups().unwrap().group(GroupId::SYSTEM).unwrap().local_view().unwrap();
     trust::record(&*view).unwrap().unwrap().authorities.pop().unwrap()
 }

@@ -10,6 +10,7 @@ use super::*;
 use crate::chunk::index::{IndexError, MemoryIndexes, SegmentCheckpoint, SledIndexes, memory::MemoryIndex};
 use crate::disk::MemDisk;
 
+mod quarantine;
 mod replace;
 
 const SEGMENT: u64 = 128 << 10;

@@ -1,6 +1,7 @@
-//! Tests of backfill progress reporting and resumption.
+//! Tests of backfill: its sources, progress reporting and resumption.
 
 use super::*;
+use crate::recovery::Generations;
 
 /// Number of placement groups.
 const PGS: u32 = 5;
@@ -15,6 +16,30 @@ impl TestCluster {
         let mut map = self.map(states);
         map.pgs = (1..=PGS).map(|id| Pg { id: PgId(id), ..map.pgs[0].clone() }).collect();
         self.nodes.iter().for_each(|node| node.map.offer(map.clone()));
+    }
+
+    /// Makes a server forget chunks.
+    async fn lose(&self, at: usize, counters: &[u64]) {
+        for &counter in counters {
+            let chunk = ChunkId { client: ClientId(7), counter };
+            self.nodes[at].server.store().delete(ChunkKey { pg: PG, space: SPACE, chunk }).await.unwrap();
+        }
+    }
+
+    /// Tells a server that it has started from an older copy.
+    async fn revert(&self, at: usize) -> Arc<Generations> {
+        let generations = Generations::open(Arc::new(MemDisk::new())).await.unwrap();
+        generations.compare_own(5);
+        self.nodes[at].server.watch_reverts(generations.clone());
+        generations
+    }
+
+    async fn until_backfilled(&self, at: usize) {
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while self.nodes[at].server.heartbeat_facts().complete.is_empty() {
+            assert!(Instant::now() < deadline, "backfill did not finish");
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
     }
 
     /// Shuts a server down and reopens its disk. The new server can call the others, but does not listen.
@@ -85,4 +110,58 @@ async fn backfill_resumes_after_a_restart_without_refetching() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     assert_eq!((held(&three), three.nodes[2].server.counters().fetched.load(Ordering::Relaxed)), (ALL, ALL - before));
+}
+
+#[tokio::test(start_paused = true)]
+async fn backfill_takes_the_union_of_the_serving_and_leaving_members() {
+    for second in [Serving, Leaving] {
+        let mut three = TestCluster::start().await;
+        three.members([Serving, Serving, Away]);
+        for counter in 1..=3 {
+            assert_eq!(three.send(0, three.put(counter, 100)).await, Ok(2));
+        }
+        three.lose(0, &[1]).await;
+        three.lose(1, &[3]).await;
+
+        three.members([Serving, second, Behind]);
+        three.until_backfilled(2).await;
+        assert!((1..=3).all(|counter| three.has(2, counter)), "{second:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_refuses_its_listing_does_not_block_backfill() {
+    let mut three = TestCluster::start().await;
+    three.members([Serving, Serving, Away]);
+    assert_eq!(three.send(0, three.put(1, 100)).await, Ok(2));
+    three.revert(1).await;
+
+    three.members([Serving, Serving, Behind]);
+    three.until_backfilled(2).await;
+    assert!(three.has(2, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reverted_server_gathers_from_every_member_before_it_is_a_source() {
+    let mut three = TestCluster::start().await;
+    for counter in 1..=3 {
+        assert_eq!(three.send(0, three.put(counter, 100)).await, Ok(3));
+    }
+    three.lose(0, &[1, 2]).await;
+    three.lose(1, &[2]).await;
+    three.lose(2, &[1]).await;
+    let generations = three.revert(0).await;
+    three.revert(1).await;
+    three.members([Serving, Away, Behind]);
+
+    let pg = three.nodes[0].map.pg(PG).unwrap();
+    for member in [2, 3] {
+        assert_eq!(three.nodes[0].server.gather_from(&pg, replica(member)).await, Ok(()));
+    }
+    assert!((1..=3).all(|counter| three.has(0, counter)));
+    assert!(three.nodes[2].server.heartbeat_facts().complete.is_empty(), "its only source is still in doubt");
+
+    generations.narrow_doubts(5, [PgId(99)].into());
+    three.until_backfilled(2).await;
+    assert!(three.has(2, 1), "a doubt about another group does not matter");
 }

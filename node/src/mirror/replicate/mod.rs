@@ -10,6 +10,7 @@ mod neighbours;
 mod pages;
 mod poll;
 mod publish;
+mod succession;
 mod transfer;
 mod verify;
 
@@ -20,7 +21,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use tokio::time::Instant;
 use weft_core::entry::Command;
-use weft_core::ids::{ChunkId, NodeId, VolumeId};
+use weft_core::ids::{ChunkId, NodeId, SiteId, VolumeId};
 use weft_core::mirror::copies::Copy;
 use weft_core::mirror::{self, DestinationState, MirrorStep, State};
 use weft_core::refusal::Refusal;
@@ -53,6 +54,7 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, group: Arc<Group>, volume: Volume
         volume,
         link: None,
         leader: None,
+        trusted_as: None,
         uploader: None,
         polled_at: None,
         reported_at: None,
@@ -67,11 +69,13 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, group: Arc<Group>, volume: Volume
 
     let mut pause = INITIAL_BACKOFF;
     let mut last = None::<DestinationState>;
+    let mut was_subscribed = false;
     let is_kept = |follow: &Replicator| follow.mirrors.map.index().volume(volume).is_some_and(|own| own.is_retained());
     let mut directories = follow.mirrors.copier.storage.watch_directory();
     while follow.group.leading() && !is_kept(&follow) {
         let ordered = follow.group.mirror_ordered();
         let serial = follow.settings().map(|mirror| mirror.serial);
+        was_subscribed |= follow.settings().is_some_and(|mirror| mirror.subscribed.is_some());
         let target = match follow.target() {
             Ok(Some(target)) => target,
             Ok(None) => {
@@ -130,6 +134,14 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, group: Arc<Group>, volume: Volume
             () = tokio::time::sleep(rest) => {}
         }
     }
+
+    // No driver runs when the retention period ends, and a subscription does not come back to the volume.
+    if was_subscribed
+        && is_kept(&follow)
+        && let Some(last) = &last
+    {
+        let _ = tokio::time::timeout(RELEASE_TIMEOUT, follow.release(last, 0)).await;
+    }
     follow.mirrors.fleet.lazy.lock().remove(&volume);
     follow.mirrors.fleet.sources.lock().remove(&volume);
     if let Some(uploader) = follow.uploader {
@@ -143,14 +155,6 @@ fn source(target: &DestinationState) -> String {
     format!("{}:{}", target.site_name, target.volume)
 }
 
-fn no_common(target: &DestinationState) -> Refusal {
-    let why = format!(
-        "{} has no snapshot in common with this volume; run `weft mirror delete` and mirror into a new volume",
-        source(target)
-    );
-    Refusal::Invalid { why }
-}
-
 struct Replicator {
     mirrors: Arc<Mirrors>,
     group: Arc<Group>,
@@ -158,6 +162,8 @@ struct Replicator {
     link: Option<Link>,
     /// The last known leader of the source's group, and its address.
     leader: Option<(NodeId, String)>,
+    /// The source's site, and its last name among the trusted sites. The mirror's record has only its first name.
+    trusted_as: Option<(SiteId, String)>,
     uploader: Option<Arc<Uploader>>,
     /// When the source was last polled.
     polled_at: Option<Instant>,
@@ -196,6 +202,10 @@ impl Replicator {
             // If the source is unreachable, the operator can run `weft mirror delete` there.
             let _ = tokio::time::timeout(RELEASE_TIMEOUT, self.release(former, 0)).await;
         }
+        self.forget_source();
+    }
+
+    fn forget_source(&mut self) {
         self.link = None;
         self.leader = None;
         self.polled_at = None;
@@ -223,6 +233,8 @@ impl Replicator {
 
     /// Does the next piece of work, and returns how long to sleep.
     async fn turn(&mut self, target: &DestinationState) -> Result<Duration, Refusal> {
+        self.note_site_name(target);
+
         let now = self.mirrors.clock.now();
         match &target.transfer {
             _ if !target.follows() => {
@@ -233,6 +245,7 @@ impl Replicator {
                 self.group.undo(self.volume, Instant::now() + CHECK_INTERVAL).await.or_else(busy)?;
                 Ok(Duration::ZERO)
             }
+            _ if let Some(site) = self.successor(target) => self.repoint(target, site).await.map(|()| Duration::ZERO),
             _ if target.state != State::Running || !target.terms.open(now) => {
                 // On resumption, poll at once and record the result.
                 self.link = None;
@@ -263,7 +276,8 @@ impl Replicator {
                 }
 
                 // A named snapshot does not make the mirror current: more may be waiting behind it.
-                let is_catching_up = target.history.last().is_some_and(|last| last.began > target.current);
+                let began = target.history.last().map(|last| last.began);
+                let is_catching_up = began.is_some_and(|began| began > target.current && !began.is_ahead_of(now));
                 let every = match target.terms.every_s {
                     _ if is_catching_up => CONTINUOUS,
                     0 => CONTINUOUS,

@@ -9,7 +9,7 @@ use weft_core::mirror::{CommonSnapshot, DeltaCursor, DestinationState, MirrorSte
 use weft_core::refusal::Refusal;
 use weft_core::time::Timestamp;
 
-use super::{Replicator, no_common};
+use super::Replicator;
 use crate::mirror::link::unexpected;
 use crate::mirror::policies::Governance;
 use crate::mirror::serve::step;
@@ -25,17 +25,20 @@ impl Replicator {
         now: Timestamp,
         unkept: Option<Refusal>,
     ) -> Result<(), Refusal> {
-        let (offered, governance) = self.offer(target).await?;
+        let (offered, governance) = self.offer(target).await.map_err(|refusal| match refusal {
+            Refusal::NoVolume { .. } => self.left_behind(target).unwrap_or(refusal),
+            _ => refusal,
+        })?;
         let common = offered.base;
         if !target.known.is_empty() {
             if common.id == 0 {
-                return Err(no_common(target));
+                return Err(self.no_common(target));
             }
             step(&self.group, self.volume, MirrorStep::Agree { id: common.id }).await?;
             return Ok(());
         }
         if common.id != target.base.id {
-            return Err(no_common(target));
+            return Err(self.give_way(target, offered.volume).await);
         }
         self.mirrors.govern(&self.group, self.volume, governance, common.id == 0).await?;
         if let Some(current) = offered.current(now) {

@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use weft_core::broken::Bug;
-use weft_core::mirror::{CommonSnapshot, DestinationState, MirrorStep, Transfer, check};
+use weft_core::mirror::frame::MirrorRequest;
+use weft_core::mirror::{CommonSnapshot, DeltaCursor, DestinationState, MirrorStep, Transfer, check};
 use weft_core::refusal::Refusal;
 
 use super::{Replicator, gone, source};
@@ -27,7 +28,11 @@ impl Replicator {
             return Err(Refusal::Invalid { why });
         }
         if self.is_lazy && !Bug::KeptTooLate.is_on() {
-            self.fetch_kept(target).await?;
+            let fetched = self.fetch_kept(target).await;
+            if fetched.as_ref().is_err_and(Refusal::is_offline) {
+                self.check_still_offered(target, transfer).await?;
+            }
+            fetched?;
         }
 
         let CommonSnapshot { id, .. } = transfer.to;
@@ -41,6 +46,24 @@ impl Replicator {
         self.exchange.mark_due();
         // If the release fails, the next offer does it.
         self.release(target, id).await;
+        Ok(())
+    }
+
+    /// Fails only with `NoSnapshot`, if the source has lost the transfer's snapshot. A complete transfer asks for no
+    /// further page, so it would otherwise wait for that snapshot's data for ever.
+    async fn check_still_offered(&mut self, target: &DestinationState, transfer: &Transfer) -> Result<(), Refusal> {
+        let volume = transfer.volume;
+        let CommonSnapshot { id, epoch, .. } = transfer.to;
+
+        // The empty page shows that the epoch has a snapshot, and `Confirm` that it is the same one.
+        let empty_page = MirrorRequest::Page { volume, from: epoch, to: epoch, place: DeltaCursor::default() };
+        for ask in [empty_page, MirrorRequest::Confirm { volume, epoch, id }] {
+            match self.ask(target, &ask).await {
+                Err(refusal @ Refusal::NoSnapshot { .. }) => return Err(refusal),
+                Err(_) => break,
+                Ok(_) => {}
+            }
+        }
         Ok(())
     }
 }

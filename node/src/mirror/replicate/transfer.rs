@@ -138,6 +138,7 @@ impl<'a> TransferDriver<'a> {
                 event = self.under_way.next() => event.ok_or_else(gone)?,
                 _ = checks.tick() => {
                     self.uploader.keep_alive(&self.replicator.group);
+                    self.replicator.note_site_name(self.target);
                     if !self.should_continue()? {
                         self.replicator.link = self.link.take();
                         return Ok(());
@@ -159,7 +160,7 @@ impl<'a> TransferDriver<'a> {
                 && now.terms.open(mirrors.clock.now())
                 && now.transfer.as_ref().is_some_and(|now| now.to.id == self.transfer.to.id && !now.undo)
         });
-        Ok(is_wanted && self.replicator.group.leading())
+        Ok(is_wanted && self.replicator.group.leading() && self.replicator.successor(self.target).is_none())
     }
 
     fn reconnect(&mut self, pause: Duration) {

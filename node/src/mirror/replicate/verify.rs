@@ -13,7 +13,7 @@ use weft_core::namespace::inode::ExtentBody;
 use weft_core::refusal::Refusal;
 
 use super::pages::RECORDS;
-use super::{Replicator, gone, no_common};
+use super::{Replicator, gone};
 use crate::chunk::RateLimiter;
 use crate::chunk::index::ChunkKey;
 use crate::mirror::chunks::{digest_of, remote_digest};
@@ -35,7 +35,7 @@ impl Replicator {
     pub(super) async fn verify(&mut self, target: &DestinationState, request: &Check) -> Result<(), Refusal> {
         let (Offered { volume: theirs, base, .. }, _) = self.offer(target).await?;
         if base.id != target.base.id {
-            return Err(no_common(target));
+            return Err(self.give_way(target, theirs).await);
         }
 
         let volume = self.volume;
