@@ -51,6 +51,7 @@ impl ClientEnv {
 
 async fn watch_file(used: Weak<SecureDial>, trust: Trust, mut held: Credential, file: PathBuf, load: LoadCredential) {
     let mut seen = None;
+    let mut rejected = None;
     let mut last_warning = None::<Instant>;
     let is_signed_in = is_from_sign_in(&held);
     let mut sign_in_warned = None;
@@ -74,14 +75,19 @@ async fn watch_file(used: Weak<SecureDial>, trust: Trust, mut held: Credential, 
         match load_if_changed(file.clone(), seen, load).await {
             Ok(None) => {}
             Ok(Some((mark, read))) => {
-                seen = Some(mark);
                 match read.map_err(|error| error.to_string()).and_then(|read| switch_to(&trust, &held, read)) {
-                    Ok(None) => {}
+                    Ok(None) => seen = Some(mark),
                     Ok(Some(new)) => {
+                        seen = Some(mark);
                         tracing::info!(file = %file.display(), until = new.until, "reloaded the credential");
                         (held, last_warning) = (new, None);
                     }
-                    Err(why) => tracing::warn!(file = %file.display(), why, "ignoring the changed credential file"),
+                    // It is read again, since the fault may be the clock's, but reported only once.
+                    Err(_) if rejected == Some(mark) => {}
+                    Err(why) => {
+                        rejected = Some(mark);
+                        tracing::warn!(file = %file.display(), why, "ignoring the changed credential file");
+                    }
                 }
             }
             // The file may be in the middle of being replaced.

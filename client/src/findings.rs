@@ -3,16 +3,21 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures::future::join_all;
-use weft_core::ids::{GroupId, NodeId, SpaceId, VolumeId};
+use futures::future::{join_all, select_ok};
+use weft_core::ids::{GroupId, NodeId, SiteId, SpaceId, VolumeId};
+use weft_core::site::NodeStatus;
+use weft_core::time::Timestamp;
 use weft_proto::pb;
 
 use crate::ClusterMap;
 use crate::client::Client;
+use crate::error::{Error, Result};
 use crate::status::NodeReport;
 
 /// How long a node may take to report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The next node is asked for the time after this long, because a stream's appends wait for the answer.
+const HEDGE_DELAY: Duration = Duration::from_millis(250);
 
 /// The fields of [`pb::NodeFindings`]. All are empty for a node of an earlier release.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -29,6 +34,18 @@ pub(crate) struct Findings {
     /// In Unix seconds.
     pub(crate) last_backup: Option<i64>,
     pub(crate) import: Option<ImportReport>,
+    pub(crate) clock: Option<ClockReport>,
+    pub(crate) rival: Option<SiteId>,
+    pub(crate) fenced_by: Option<SiteId>,
+}
+
+/// A node's two times.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ClockReport {
+    /// What its machine's clock shows.
+    pub(crate) shown: Timestamp,
+    /// As [`Client::settled_time`].
+    pub(crate) settled: Timestamp,
 }
 
 /// The progress of a cluster that is a standby, or is being restored.
@@ -36,7 +53,7 @@ pub(crate) struct Findings {
 #[non_exhaustive]
 pub struct ImportReport {
     /// The source of a standby; `None` for a restore.
-    pub site: Option<weft_core::ids::SiteId>,
+    pub site: Option<SiteId>,
     /// The time of the copy that a standby has, in Unix seconds.
     pub current: Option<i64>,
     /// Why its last attempt to catch up failed.
@@ -97,13 +114,19 @@ impl From<pb::NodeFindings> for Findings {
             error: Some(wire.error).filter(|error| !error.is_empty()),
         };
 
+        let site = |id: u32| (id != 0).then_some(SiteId(id));
         let import = |wire: pb::ImportReport| ImportReport {
-            site: (wire.site != 0).then_some(weft_core::ids::SiteId(wire.site)),
+            site: site(wire.site),
             current: Some(wire.current).filter(|time| *time != 0),
             trouble: Some(wire.trouble).filter(|why| !why.is_empty()),
         };
 
+        let [shown, settled] = [wire.clock_ms, wire.settled_ms].map(Timestamp::from_millis);
+
         Findings {
+            clock: (wire.settled_ms != 0).then_some(ClockReport { shown, settled }),
+            rival: site(wire.rival),
+            fenced_by: site(wire.fenced_by),
             last_backup: Some(wire.last_backup).filter(|time| *time != 0),
             import: wire.import.map(import),
             is_reverted: wire.reverted,
@@ -119,6 +142,10 @@ impl From<pb::NodeFindings> for Findings {
     }
 }
 
+fn time_unknown() -> Error {
+    crate::Refusal::Unknown { why: "no node has told the time".into() }.into()
+}
+
 impl Client {
     /// Returns only if the cluster reports that a volume has lost its records. Requests to such a volume time out, so
     /// race them against this.
@@ -130,6 +157,50 @@ impl Client {
                 return;
             }
         }
+    }
+
+    /// The time by which to delete something for its age. It is never ahead of the real time because a clock has
+    /// jumped, and may lag for a day after the cluster was stopped.
+    ///
+    /// # Errors
+    /// No node answers.
+    pub async fn settled_time(&self) -> Result<Timestamp> {
+        Ok(self.clock_report().await?.settled)
+    }
+
+    /// The present time, by a node's clock.
+    ///
+    /// # Errors
+    /// No node answers.
+    pub async fn cluster_time(&self) -> Result<Timestamp> {
+        self.clock_report().await.map(|clock| clock.shown.max(clock.settled))
+    }
+
+    /// The times of the first node that answers, or this machine's if that node is of an earlier release.
+    async fn clock_report(&self) -> Result<ClockReport> {
+        let map = self.cluster_map();
+        let mut nodes: Vec<_> = map.nodes.iter().collect();
+        nodes.sort_by_key(|node| (node.status == NodeStatus::Away, !node.meta));
+
+        let mut attempts = Vec::new();
+        let mut delay = Duration::ZERO;
+        for node in nodes {
+            attempts.push(Box::pin(self.clock_report_of(node.id, delay)));
+            delay += HEDGE_DELAY;
+        }
+        if attempts.is_empty() {
+            return Err(time_unknown());
+        }
+        select_ok(attempts).await.map(|(report, _)| report)
+    }
+
+    async fn clock_report_of(&self, node: NodeId, delay: Duration) -> Result<ClockReport> {
+        tokio::time::sleep(delay).await;
+        let answer = tokio::time::timeout(REPORT_TIMEOUT, self.node_status_with_findings(node)).await;
+        let (_, findings) = answer.map_err(|_| time_unknown())??;
+
+        let now = self.shared.parts.clock.now();
+        Ok(findings.clock.unwrap_or(ClockReport { shown: now, settled: now }))
     }
 
     /// The reports and findings of all nodes of `map` that answer within three seconds.

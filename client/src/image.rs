@@ -19,7 +19,7 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 const VIEW_DEADLINE: Duration = Duration::from_secs(10);
 /// Longer than the default grace period of chunks, which an import may have to wait out.
 const IMPORT_DEADLINE: Duration = Duration::from_secs(180);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A cluster's part in restores and standbys.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,7 +68,7 @@ impl Client {
     }
 
     /// Makes this empty cluster a standby of a trusted site. If it is one already, it catches up now. It has done so
-    /// once [`Import::current`] reaches the [`Import::wanted`] of the result.
+    /// once [`Import::is_caught_up`], which [`Client::wait_for_standby`] waits for.
     pub async fn start_standby(&self, site: SiteId) -> Result<ImportStatus> {
         self.control_import(ImageAsk::Standby { site }).await
     }
@@ -80,6 +80,7 @@ impl Client {
     }
 
     /// Makes a standby of `site` writable, and waits until it is. Returns the time of the copy that it goes on from.
+    /// [`Client::take_over`] catches up first.
     pub async fn fail_over(&self, site: SiteId) -> Result<Timestamp> {
         self.control_import(ImageAsk::FailOver { site }).await?;
         self.wait_for_import().await?.map_err(|why| Error::Refused(crate::Refusal::Invalid { why }))
@@ -115,7 +116,7 @@ impl Client {
         Ok(())
     }
 
-    async fn control_import(&self, ask: ImageAsk) -> Result<ImportStatus> {
+    pub(crate) async fn control_import(&self, ask: ImageAsk) -> Result<ImportStatus> {
         match self.call(GroupId::SYSTEM, ask).await? {
             ImageReply::Status { import, standbys, now } => Ok(ImportStatus { import, standbys, now }),
             _ => Err(unexpected().into()),

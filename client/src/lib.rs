@@ -62,6 +62,7 @@ pub mod fs;
 pub mod fsck;
 pub mod governance;
 mod grpc;
+pub mod handover;
 pub mod health;
 mod identities;
 mod image;

@@ -130,6 +130,8 @@ impl Volume {
     /// Waits until the mirror has all that its source had at `time`. `progress` sees each state before that, with the
     /// transfer and the reason of a stall. A stalled mirror retries, so this waits for as long as it stalls.
     ///
+    /// `time` is by the cluster's clock: see [`crate::Client::cluster_time`]. If it is minutes ahead, it counts as now.
+    ///
     /// # Errors
     /// The volume is not a mirror, or is paused.
     pub async fn wait_for_mirror(
@@ -138,10 +140,21 @@ impl Volume {
         time: Timestamp,
         mut progress: impl FnMut(&DestinationState),
     ) -> Result<(), MirrorError> {
+        let mut polls = Polls::default();
         loop {
             let mirror = self.running_mirror(cred).await?;
-            if mirror.base.id != 0 && mirror.transfer.is_none() && mirror.current >= time {
-                return Ok(());
+            polls.note(mirror.current);
+
+            if mirror.base.id != 0 && mirror.transfer.is_none() {
+                // The count of polls holds whichever clock is wrong, or has been corrected meanwhile.
+                let is_current = if mirror.current >= time {
+                    polls.has_new() || mirror.was_current_at(time, self.client.cluster_time().await?)
+                } else {
+                    polls.has_new() && time.is_ahead_of(mirror.current)
+                };
+                if is_current {
+                    return Ok(());
+                }
             }
 
             progress(&mirror);
@@ -176,6 +189,26 @@ impl Volume {
             Some(mirror) if mirror.state == State::Paused => Err(MirrorError::Paused),
             Some(mirror) => Ok(mirror),
         }
+    }
+}
+
+/// Counts the changes of [`DestinationState::current`]. Each is the result of one poll of the source.
+#[derive(Default)]
+struct Polls {
+    last: Option<Timestamp>,
+    count: u32,
+}
+
+impl Polls {
+    fn note(&mut self, current: Timestamp) {
+        if self.last.replace(current).is_some_and(|last| last != current) {
+            self.count += 1;
+        }
+    }
+
+    /// Whether one has begun and ended since the counting began. The first may have been under way already.
+    fn has_new(&self) -> bool {
+        self.count >= 2
     }
 }
 
@@ -239,6 +272,15 @@ mod tests {
     use weft_core::ids::SiteId;
 
     use super::*;
+
+    #[test]
+    fn the_second_poll_is_new_although_the_clock_went_back() {
+        let mut polls = Polls::default();
+        for (secs, has_new) in [(9000, false), (9000, false), (9005, false), (9005, false), (10, true)] {
+            polls.note(Timestamp { secs, nanos: 0 });
+            assert_eq!(polls.has_new(), has_new);
+        }
+    }
 
     #[test]
     fn a_reversal_needs_a_choice_among_several_mirrors() {

@@ -95,6 +95,20 @@ impl Volume {
         }
     }
 
+    /// The version and the id of each pending proposal in a directory of releases, also of those that
+    /// [`Client::proposals`] does not show. `None` if the nodes are of an earlier release.
+    ///
+    /// # Errors
+    /// As [`Volume::protections`].
+    pub async fn proposed_versions(&self, cred: &Cred, dir: Ino) -> Result<Option<Vec<(u64, u64)>>> {
+        match self.ask(cred, VolumeAsk::Proposed(dir)).await {
+            Ok(GovernAnswer::Proposed(pending)) => Ok(Some(pending)),
+            Ok(_) => Err(unexpected()),
+            Err(error) if is_too_new(&error) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Removes a version from a directory of releases, with its aliases and files, whatever depends on it. The caller
     /// sets the path, version and digest of `erasure`. Idempotent.
     ///

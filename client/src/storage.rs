@@ -1,5 +1,6 @@
 //! Tiers, lazy mirrors and subscriptions. All but [`Volume::storage_usage`] needs a cluster administrator.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -36,6 +37,7 @@ impl Shared {
             let is_slow = matches!(
                 ask,
                 StorageAsk::Check { .. }
+                    | StorageAsk::Uses { .. }
                     | StorageAsk::Enrol { .. }
                     | StorageAsk::Change(StorageCommand::DeleteTier { .. })
             );
@@ -99,6 +101,36 @@ impl Client {
         let late = || Refusal::offline(format!("{} does not answer", tier.url));
         let answer = tokio::time::timeout(SLOW_ATTEMPT, probe).await.unwrap_or_else(|_| Err(late()));
         Some((node.id, answer.err()?))
+    }
+
+    /// Counts the missing objects of the spaces that have data in a tier, by asking the nodes to find each one. With
+    /// `is_deep` they read each one, and damaged objects count too.
+    ///
+    /// # Errors
+    /// A group or a store did not answer, or the caller is no administrator.
+    pub async fn count_lost_objects(&self, tier: TierId, is_deep: bool) -> Result<u64> {
+        let groups: BTreeSet<GroupId> = self.refresh_map().await?.volumes.iter().map(|volume| volume.group).collect();
+
+        let mut lost = 0;
+        for group in groups {
+            let reply = self.shared.ask_storage(group, StorageAsk::Uses { tier }).await?;
+            let StorageReply::Spaces(spaces) = reply else { return Err(unexpected().into()) };
+
+            for space in spaces {
+                let mut after = None;
+                loop {
+                    let reply = self.shared.ask_storage(group, StorageAsk::Check { space, after, is_deep }).await?;
+                    let StorageReply::Checked(page) = reply else { return Err(unexpected().into()) };
+
+                    lost += page.faults.len() as u64;
+                    after = page.next;
+                    if after.is_none() {
+                        break;
+                    }
+                }
+            }
+        }
+        Ok(lost)
     }
 
     /// Creates a volume that is a lazy mirror, with a junction at `at`. It starts to follow its source within moments.

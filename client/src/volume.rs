@@ -436,7 +436,7 @@ impl Volume {
         self.client.shared.apply(self.info.space, cred, self.info.id, &op).await
     }
 
-    async fn query(&self, cred: &Cred, query: &Query) -> Result<Answer> {
+    pub(crate) async fn query(&self, cred: &Cred, query: &Query) -> Result<Answer> {
         self.query_when(cred, query, &mut Instant::now()).await
     }
 

@@ -14,5 +14,6 @@ mod model;
 mod nodes;
 mod quotas;
 mod readers;
+mod restore;
 mod snapshots;
 mod tree_removal;

@@ -136,6 +136,12 @@ pub(super) fn changes_permissions(set: &SetAttr) -> bool {
     set.mode.is_some() || set.uid.is_some() || set.gid.is_some()
 }
 
+/// Whether a reply is older than the cached attributes. A ctime far ahead of it is from a clock that was wrong.
+fn predates(reply: &Attr, known: &Attr) -> bool {
+    let has_older_ctime = reply.ctime < known.ctime && !known.ctime.is_ahead_of(reply.ctime);
+    reply.version < known.version || reply.version == known.version && has_older_ctime
+}
+
 /// Combines two attribute changes of a regular file into one with the effect of `older` followed by `newer`.
 pub(super) fn merge_setattr(older: SetAttr, newer: SetAttr) -> SetAttr {
     // A change of owner clears the set-user-ID and set-group-ID bits.
@@ -192,7 +198,7 @@ impl Inner {
             if attr.version != known.version || attr.generation != known.generation {
                 self.map.invalidate();
                 self.sole_writer_since = attr.version;
-            } else if attr.ctime < known.ctime {
+            } else if predates(&attr, known) {
                 // The contents are the same, but the reply predates a cached attribute change.
                 if let Some((span, extents)) = page {
                     self.map.learn(span, extents);
@@ -309,7 +315,7 @@ impl FileState {
             inner.adopt(attr.clone(), None);
         }
         let newest = match &inner.attr {
-            Some(known) if (attr.version, attr.ctime) < (known.version, known.ctime) => known.clone(),
+            Some(known) if predates(&attr, known) => known.clone(),
             _ => attr,
         };
         inner.with_uncommitted(newest)

@@ -20,6 +20,7 @@
 //! # Ok(()) }
 //! ```
 
+mod compare;
 mod copy;
 mod dir;
 mod error;

@@ -7,20 +7,22 @@ use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use futures::{StreamExt, TryStreamExt};
+use futures::{FutureExt, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use weft_core::governance::{GovernAnswer, VolumeAsk};
 use weft_core::ids::Ino;
 use weft_core::limits::MAX_READDIR;
 use weft_core::name::{Name, XattrName};
 use weft_core::namespace::flags::Flags;
-use weft_core::namespace::inode::{Attr, Dirent, Kind};
+use weft_core::namespace::inode::{Attr, Kind};
 use weft_core::namespace::op::{Op, SetAttr, SetTime, XattrMode};
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::Found;
 use weft_core::namespace::snapshot::{DIRECTORY, Snapshot};
+use weft_core::namespace::switch::Revision;
 use weft_core::refusal::Refusal;
 
+use super::compare::Comparison;
 use super::error::at;
 use super::open::Destination;
 use super::{Error, Fs, Result, path_of};
@@ -59,7 +61,7 @@ pub struct Restored {
     pub kept: Vec<PathBuf>,
     /// The hard links that became files of their own: in a guarded volume, no link leads to another directory.
     pub unlinked: Vec<PathBuf>,
-    /// The directories of releases that were left out: a copy would not be sealed.
+    /// The directories of releases that are missing or have changed, and were left out: a copy would not be sealed.
     pub releases: Vec<PathBuf>,
 }
 
@@ -260,8 +262,12 @@ impl Job<'_> {
                 let page = page.map_err(at(&dir.path))?;
                 after = page.entries.last().map(|last| last.name.clone());
 
-                let inodes = page.entries.into_iter().filter(|entry| matches!(entry.dirent, Dirent::Inode { .. }));
-                let items = inodes.filter_map(|entry| {
+                // Without the right to search the directory, a listing has only names.
+                if page.entries.iter().any(|entry| entry.attr.is_none()) {
+                    return Err(Error::new(dir.path.clone(), Refusal::Denied));
+                }
+
+                let items = page.entries.into_iter().filter_map(|entry| {
                     let path = dir.path.join(path_of(entry.name.as_bytes()));
                     Some(Item { source: entry.attr?, parent: dir.ino, name: entry.name, path })
                 });
@@ -297,13 +303,17 @@ impl Job<'_> {
         let Item { source, parent, name, path } = item;
         let existing = self.existing(parent, &name).await?;
         if source.flags().has(Flags::LEDGER) && self.options.to.is_none() {
-            if existing.is_none() {
+            if !matches!(&existing, Some(Found::Inode(attr)) if Revision::from(attr) == Revision::from(&source)) {
                 self.restored.lock().releases.push(path);
             }
             return Ok(None);
         }
 
         let is_dir = source.kind == Kind::Directory;
+        let is_same = match &existing {
+            Some(Found::Inode(attr)) if !is_dir => self.is_same(&source, attr).await?,
+            _ => false,
+        };
         match &existing {
             Some(Found::Inode(attr)) if is_dir && attr.kind == Kind::Directory => {
                 self.keep_policies(&source, attr.ino).await?;
@@ -313,7 +323,7 @@ impl Job<'_> {
                 let ino = self.make_directory(&source, parent, &name).await?;
                 return Ok(Some(Dir { source, ino, path, is_new: true }));
             }
-            Some(Found::Inode(attr)) if is_same(&source, attr) => {
+            Some(Found::Inode(attr)) if is_same => {
                 if is_linked(&source) {
                     self.links.lock().entry(source.ino).or_insert(attr.ino);
                 }
@@ -338,6 +348,12 @@ impl Job<'_> {
         restored.files += 1;
         restored.bytes += source.size;
         Ok(None)
+    }
+
+    /// Whether a file is unchanged since the snapshot, or has been restored from it.
+    async fn is_same(&self, source: &Attr, existing: &Attr) -> crate::Result<bool> {
+        let comparison = Comparison { cred: &self.fs.cred, then: &self.then, source, now: &self.now, existing };
+        comparison.is_same().boxed().await
     }
 
     async fn existing(&self, parent: Ino, name: &Name) -> crate::Result<Option<Found>> {
@@ -496,10 +512,4 @@ impl Job<'_> {
 
 fn is_linked(source: &Attr) -> bool {
     source.kind == Kind::File && source.nlink > 1
-}
-
-/// Whether a file is unchanged since the snapshot, or has been restored from it.
-fn is_same(source: &Attr, now: &Attr) -> bool {
-    let is_rewritten = source.ino == now.ino && source.version != now.version;
-    (source.kind, source.size, source.mtime) == (now.kind, now.size, now.mtime) && !is_rewritten
 }

@@ -293,6 +293,7 @@ impl Pages for Listing {
             limit: PAGE_SIZE,
             to_node: self.of.node.0,
             to_incarnation: self.of.incarnation.0,
+            partial: false,
         };
 
         let ask = || {

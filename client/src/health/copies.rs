@@ -1,5 +1,7 @@
 //! The cluster's copies elsewhere, and itself as a copy: backups, standbys and restores.
 
+use weft_core::ids::SiteId;
+
 use super::{ClusterState, ImportReport, Problem};
 use crate::GroupId;
 use crate::findings::Findings;
@@ -16,20 +18,21 @@ impl ClusterState {
 
     /// Set while the cluster is a standby, or is being restored.
     pub fn import(&self) -> Option<&ImportReport> {
-        let of_leader: Option<&Findings> = self.leader(GroupId::SYSTEM).and_then(|(node, _)| self.findings.get(&node));
-        of_leader?.import.as_ref()
+        self.findings_of_leader()?.import.as_ref()
+    }
+
+    fn findings_of_leader(&self) -> Option<&Findings> {
+        self.leader(GroupId::SYSTEM).and_then(|(node, _)| self.findings.get(&node))
     }
 
     /// The name of the site that the cluster is a standby of.
     pub fn standby_of(&self) -> Option<String> {
-        let site = self.import()?.site?;
-        Some(
-            self.map
-                .peers
-                .iter()
-                .find(|peer| peer.site == site)
-                .map_or(format!("{:06x}", site.0), |peer| peer.name.clone()),
-        )
+        Some(self.site_name(self.import()?.site?))
+    }
+
+    fn site_name(&self, site: SiteId) -> String {
+        let peer = self.map.peers.iter().find(|peer| peer.site == site);
+        peer.map_or(format!("{:06x}", site.0), |peer| peer.name.clone())
     }
 
     /// The age of a standby's copy, once it has one.
@@ -45,6 +48,11 @@ impl ClusterState {
 pub(super) fn check(state: &ClusterState, problems: &mut Vec<Problem>) {
     if let Some(age_s) = state.backup_age_s().filter(|age_s| *age_s > BACKUP_OVERDUE_S as u64) {
         problems.push(Problem::BackupOverdue { days: age_s / 86_400 });
+    }
+
+    if let Some(findings) = state.findings_of_leader() {
+        problems.extend(findings.rival.map(|site| Problem::TwoWriters { site: state.site_name(site) }));
+        problems.extend(findings.fenced_by.map(|site| Problem::Fenced { site: state.site_name(site) }));
     }
 
     let Some(import) = state.import() else { return };

@@ -16,6 +16,7 @@
 //! ```
 
 mod backfill;
+mod clocks;
 mod copies;
 mod expiry;
 mod findings;
@@ -61,6 +62,7 @@ impl Health {
 pub fn judge(state: &ClusterState) -> Health {
     let mut problems = Vec::new();
     nodes::check(state, &mut problems);
+    clocks::check(state, &mut problems);
     expiry::check(state, &mut problems);
     groups::check(state, &mut problems);
     placement::check(&state.map, &mut problems);

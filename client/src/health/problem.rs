@@ -88,7 +88,7 @@ pub enum Problem {
     RecordsCorrupted { node: NodeId, times: u64 },
     /// The node rebuilt a corrupt or missing chunk index at startup.
     ChunkIndexRebuilt { node: NodeId },
-    /// The node quarantined chunk segments with corrupt headers at startup.
+    /// The node quarantined corrupt or unreadable chunk segments at startup.
     SegmentsQuarantined { node: NodeId, segments: u64 },
     /// The node started from an older copy of its data directory. It does not vote until it has caught up.
     NodeReverted { node: NodeId },
@@ -136,6 +136,14 @@ pub enum Problem {
     StandbyStalled { site: String, why: String },
     /// A restore into the cluster is running, or was interrupted.
     RestoreUnfinished,
+    /// The node's clock is so many seconds ahead of this machine's; behind it, if negative.
+    ClockSkewed { node: NodeId, seconds: i64 },
+    /// The node's clock has jumped ahead or back, or the cluster was stopped for that long.
+    ClockJumped { node: NodeId, seconds: i64 },
+    /// This cluster and that site both accept writes, although one has taken over from the other.
+    TwoWriters { site: String },
+    /// This cluster is read-only, because that site takes over from it or has done so.
+    Fenced { site: String },
 }
 
 impl Problem {
@@ -182,7 +190,10 @@ impl Problem {
             | RecordsCorrupted { .. }
             | ChunkIndexRebuilt { .. }
             | SegmentsQuarantined { .. } => "check the node's disk",
-            NodeReverted { .. } => "wait, and keep the other nodes running; it needs their answers to catch up",
+            NodeReverted { .. } => {
+                "start the nodes that are down, and do not replace them: they may have the only copy of its lost \
+                 chunks; if one is lost for good, see `weft cluster accept-chunk-loss`"
+            }
             NodeWasReverted { .. } => "if you did not restore it, check that its disk does not lose synced writes",
             ReplicaStalled { .. } => "see the node's log, and check the network between it and the group's leader",
             SurvivorAwaited { .. } => "start a node that has a replica, or run `weft cluster accept-loss` with --lost",
@@ -208,6 +219,10 @@ impl Problem {
             }
             BackupOverdue { .. } => "run `weft backup create`, and see `systemctl status weft-backup`",
             StandbyStalled { .. } => "it keeps trying; if the source is lost, run `weft site failover SITE`",
+            ClockSkewed { .. } => "set the wrong clock, and keep all machines in step with NTP",
+            ClockJumped { .. } => "set the clock if it is wrong; otherwise the cluster takes the new time within a day",
+            TwoWriters { .. } => "run `weft site failover SITE --fence` on the site that took over, or stop the other",
+            Fenced { .. } => "move the clients to that site; if it is lost, run `weft site failover SITE --fence` here",
             RestoreUnfinished => {
                 "if it was interrupted, run `weft backup restore` again, or `weft site standby --cancel`"
             }
@@ -267,6 +282,10 @@ impl Problem {
             BackupOverdue { .. } => ("backup_overdue", Warning),
             StandbyStalled { .. } => ("standby_stalled", Degraded),
             RestoreUnfinished => ("restore_unfinished", Warning),
+            ClockSkewed { .. } => ("clock_skewed", Warning),
+            ClockJumped { .. } => ("clock_jumped", Warning),
+            TwoWriters { .. } => ("two_writers", Critical),
+            Fenced { .. } => ("fenced", Critical),
             MirrorWaiting { .. } => ("mirror_waiting", Warning),
             MirrorDiverged { .. } => ("mirror_diverged", Warning),
             SitesReadEverything { .. } => ("sites_read_everything", Warning),
@@ -337,7 +356,7 @@ impl fmt::Display for Problem {
             }
             ChunkIndexRebuilt { node } => write!(f, "node {node} rebuilt a corrupt or missing chunk index at startup"),
             SegmentsQuarantined { node, segments } => {
-                write!(f, "node {node} quarantined {segments} chunk segments with corrupt headers at startup")
+                write!(f, "node {node} quarantined {segments} corrupt or unreadable chunk segments at startup")
             }
             NodeReverted { node } => {
                 write!(f, "node {node} started from an older copy of its data, and is catching up")
@@ -383,9 +402,23 @@ impl fmt::Display for Problem {
             MirrorStalled { volume, why } => write!(f, "mirror {volume} is stalled: {why}"),
             MirrorWaiting { volume, why } => write!(f, "mirror {volume} has been waiting for over an hour: {why}"),
             MirrorDiverged { volume, why } => write!(f, "mirror {volume} has diverged: {why}"),
+            ClockSkewed { node, seconds } => {
+                write!(f, "the clock of node {node} is {} this machine's", offset(*seconds))
+            }
+            ClockJumped { node, seconds } => {
+                write!(f, "the clock of node {node} is {} the time that the cluster has counted", offset(*seconds))
+            }
+            TwoWriters { site } => write!(f, "site {site} accepts writes too, so the two sites diverge"),
+            Fenced { site } => write!(f, "this cluster is read-only, because site {site} takes over from it"),
             SitesReadEverything { sites } => write!(f, "several sites may read every volume: {}", some_of(sites)),
         }
     }
+}
+
+/// `3d 4h ahead of`, or `12m 5s behind`.
+fn offset(seconds: i64) -> String {
+    let side = if seconds > 0 { "ahead of" } else { "behind" };
+    format!("{} {side}", units::millis(seconds.unsigned_abs().saturating_mul(1000)))
 }
 
 fn list(nodes: &[NodeId]) -> String {

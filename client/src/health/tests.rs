@@ -1,13 +1,14 @@
 //! Each fault gives the expected problem, and the runbook explains each problem.
 
 use weft_core::access::principal::Principal;
-use weft_core::ids::{PgEpoch, PgId};
+use weft_core::ids::{PgEpoch, PgId, SiteId};
 use weft_core::site::peers::PeerSite;
 use weft_core::site::{Group, MemberState, Node, NodeStatus, Pg, PgMember, Volume};
+use weft_core::time::Timestamp;
 
 use super::*;
 use crate::VolumeId;
-use crate::findings::{Findings, MirrorTrouble, Relocation};
+use crate::findings::{ClockReport, Findings, MirrorTrouble, Relocation};
 use crate::{
     CatchUp, ClusterMap, FeatureLevel, GroupId, GroupReport, Incarnation, NodeId, NodeReport, ReplicaId, User,
 };
@@ -218,7 +219,7 @@ fn repaired_damage_is_reported_but_healthy() {
             "node 2 discarded a corrupt Raft log once since it was initialised",
             "node 2 found corrupt metadata records 2 times since it started",
             "node 2 rebuilt a corrupt or missing chunk index at startup",
-            "node 2 quarantined 3 chunk segments with corrupt headers at startup",
+            "node 2 quarantined 3 corrupt or unreadable chunk segments at startup",
         ]
     );
 }
@@ -334,6 +335,20 @@ fn a_small_cluster_is_healthy_and_avoidable_risks_are_reported() {
         }
     };
     assert_eq!(kinds(grown), (vec!["voters_share_host", "voters_share_host", "replicas_share_host"], false));
+}
+
+#[test]
+fn a_wrong_clock_is_a_warning_and_a_second_writer_is_not() {
+    let none = Findings::default;
+    let clock = |shown_days, settled_days| {
+        let [shown, settled] = [shown_days, settled_days].map(|days| Timestamp { secs: in_days(days), nanos: 0 });
+        Findings { clock: Some(ClockReport { shown, settled }), ..none() }
+    };
+    assert_eq!(found(clock(30, 0)), (vec!["clock_skewed"], true));
+    assert_eq!(found(clock(0, -30)), (vec!["clock_jumped"], true));
+
+    assert_eq!(found(Findings { rival: Some(SiteId(2)), ..none() }), (vec!["two_writers"], false));
+    assert_eq!(found(Findings { fenced_by: Some(SiteId(2)), ..none() }), (vec!["fenced"], false));
 }
 
 #[test]

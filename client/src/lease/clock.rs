@@ -50,6 +50,10 @@ impl GroupClock {
         let running = self.base.map_or(time, |(earlier, at)| earlier.after(now.saturating_duration_since(at)));
         self.base = Some((running.min(time.after(now.saturating_duration_since(sent))).max(time), now));
         self.error = now.saturating_duration_since(sent);
+        if self.last.is_ahead_of(time.after(self.error)) {
+            // The group's clock was ahead, and has been corrected.
+            self.last = time;
+        }
     }
 }
 

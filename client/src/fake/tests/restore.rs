@@ -1,0 +1,51 @@
+//! Restoring files from a snapshot.
+
+use std::path::PathBuf;
+
+use super::model::run;
+use crate::fake::Fake;
+use crate::fs::{Fs, RestoreOptions};
+use crate::{Cred, Name, SetAttr, SetTime, Timestamp};
+
+const FILE_BYTES: usize = 100_000;
+
+/// Replaces three entries in `/d`. They always get the same sizes and times, and `same` also the same bytes.
+async fn unpack(fs: &Fs, digit: u8) {
+    fs.create_dir_all("/d").await.unwrap();
+    fs.write("/d/file", [vec![0; FILE_BYTES], vec![digit]].concat()).await.unwrap();
+    fs.write("/d/same", vec![7; FILE_BYTES]).await.unwrap();
+    fs.symlink(digit.to_string(), "/new-link").await.unwrap();
+    fs.rename("/new-link", "/d/link").await.unwrap();
+
+    for path in ["/d/file", "/d/same", "/d/link"] {
+        let set = SetAttr { mtime: Some(SetTime::To(Timestamp { secs: 86_400, nanos: 0 })), ..SetAttr::default() };
+        fs.set_symlink_metadata(path, set).await.unwrap();
+    }
+}
+
+#[test]
+fn the_same_size_and_time_do_not_pass_for_the_same_content() {
+    run(async {
+        let fake = Fake::new(930);
+        let fs = Fs::new(fake.client().await, Cred::root());
+        unpack(&fs, 1).await;
+        let root = fs.locate("/").await.unwrap().volume;
+        root.take_snapshot(fs.cred(), Name::parse("good").unwrap(), &[]).await.unwrap();
+        unpack(&fs, 9).await;
+
+        let mut kept = fs.restore("/d", &RestoreOptions::default()).await.unwrap().kept;
+        kept.sort();
+        assert_eq!(kept, [PathBuf::from("/d/file"), PathBuf::from("/d/link")]);
+
+        let overwrite = RestoreOptions { overwrite: true, ..RestoreOptions::default() };
+        assert_eq!(fs.restore("/d", &overwrite).await.unwrap().files, 2);
+        assert_eq!(fs.read("/d/file").await.unwrap()[FILE_BYTES], 1);
+        assert_eq!(fs.read_link("/d/link").await.unwrap(), PathBuf::from("1"));
+
+        // This client has nothing cached.
+        let other = Fs::new(fake.client().await, Cred::root());
+        let reads = fake.counts().gets;
+        assert_eq!(other.restore("/d/file", &overwrite).await.unwrap().files, 0);
+        assert_eq!(fake.counts().gets, reads, "shared extents are proof enough");
+    });
+}
