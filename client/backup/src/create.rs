@@ -5,11 +5,13 @@ use std::collections::BTreeMap;
 use futures::{StreamExt, TryStreamExt};
 use weft_client::Client;
 use weft_core::ids::{ChunkId, GroupId, SpaceId};
+use weft_core::image::handover::Lineage;
 use weft_core::image::{self, END, ImageAsk, Part, START};
 use weft_proto::image::{Export, ImageCalls, batches};
 
 use crate::error::{Error, Result, damage};
-use crate::format::{BACKUPS, Manifest, PAGES, PartPages};
+use crate::format::{BACKUPS, Manifest, PAGES, Page, PartPages};
+use crate::history::History;
 use crate::index::Index;
 use crate::lock::{Lock, Sharing};
 use crate::pack::{Sealed, label};
@@ -53,16 +55,24 @@ impl Repository {
 
     async fn attempt(&self, client: &Client, lock: &Lock, transfer: &Transfer) -> Result<Backup> {
         let index = Index::load(self).await?;
-        let previous = self.previous().await?;
+        let history = History::load(self).await?;
+        let previous = self.previous(&history).await?;
+        let settled = client.settled_time().await.ok();
         let stored = self.store.list(PAGES).await?;
 
         let export = Export::open(client, u64::from_be_bytes(random()), true).await?;
         let job = Job { repository: self, export: &export, index, previous, stored, transfer };
         let manifest = export.during(job.run()).await;
         export.close(true).await;
-        let manifest = manifest?;
+        let time = export.survey().time;
+        let manifest = Manifest {
+            sequence: history.next_sequence(),
+            earlier: history.ids(),
+            is_time_doubted: settled.is_some_and(|settled| time.days() > settled.days() + 1),
+            ..manifest?
+        };
 
-        let id = new_id(export.survey().time);
+        let id = new_id(time);
         let backup = manifest.backup(&id)?;
         let name = format!("{BACKUPS}/{id}");
 
@@ -75,13 +85,9 @@ impl Repository {
     }
 
     /// The latest manifest that can be read. It only saves space, so any will do.
-    async fn previous(&self) -> Result<Manifest> {
-        for id in self.ids().await?.iter().rev() {
-            if let Ok(manifest) = damage(self.manifest(id).await)? {
-                return Ok(manifest);
-            }
-        }
-        Ok(Manifest::default())
+    async fn previous(&self, history: &History) -> Result<Manifest> {
+        let Some((id, _)) = history.latest_first().next() else { return Ok(Manifest::default()) };
+        Ok(damage(self.manifest(id).await)?.unwrap_or_default())
     }
 }
 
@@ -100,6 +106,16 @@ struct Missing {
     group: GroupId,
     space: SpaceId,
     chunks: Vec<(ChunkId, u32)>,
+}
+
+/// A page that is in the repository, and what its records have.
+struct Written {
+    page: Page,
+    chunks: Vec<(ChunkId, u32)>,
+    bytes: u64,
+    /// What it added to the repository.
+    added: u64,
+    lineage: Option<Lineage>,
 }
 
 impl Job<'_> {
@@ -137,17 +153,23 @@ impl Job<'_> {
 
         let write = |draft: Draft| async move {
             let chunks = image::chunks_in(&draft.records);
+            let lineage = Lineage::find(&draft.records);
             let bytes = size_of(&draft.records);
             self.transfer.expect(bytes);
             let (page, added) = self.repository.write_page(draft, &self.stored, self.transfer).await?;
             self.transfer.advance(bytes);
-            Ok::<_, Error>((page, chunks, bytes, added))
+            Ok::<_, Error>(Written { page, chunks, bytes, added, lineage })
         };
         let mut written = std::pin::pin!(drafts.map_ok(write).try_buffered(PAGES_AT_ONCE));
 
         let mut pages = Vec::new();
         let mut missing = Missing { group, space, chunks: Vec::new() };
-        while let Some((page, mut chunks, bytes, added)) = written.try_next().await? {
+        while let Some(Written { page, mut chunks, bytes, added, lineage }) = written.try_next().await? {
+            if let Some(lineage) = lineage {
+                manifest.term = lineage.term;
+                manifest.predecessors = lineage.predecessors.iter().map(|site| site.0).collect();
+            }
+
             pages.push(page);
             manifest.bytes += bytes + length(&chunks);
             manifest.added_bytes += added;

@@ -51,6 +51,20 @@ pub(crate) struct Manifest {
     /// The size of the objects that it added.
     #[prost(uint64, tag = "5")]
     pub(crate) added_bytes: u64,
+    /// One above that of every backup in `earlier`; 0 if Weft 0.2.1 made it.
+    #[prost(uint64, tag = "6")]
+    pub(crate) sequence: u64,
+    /// The ids of the backups that the repository had when this one began.
+    #[prost(string, repeated, tag = "7")]
+    pub(crate) earlier: Vec<String>,
+    /// Whether the cluster's clock had jumped ahead.
+    #[prost(bool, tag = "8")]
+    pub(crate) is_time_doubted: bool,
+    /// The cluster's [`weft_core::image::handover::Lineage`].
+    #[prost(uint64, tag = "9")]
+    pub(crate) term: u64,
+    #[prost(uint32, repeated, tag = "10")]
+    pub(crate) predecessors: Vec<u32>,
 }
 
 /// The records of one space, or with space 0 of the cluster state.

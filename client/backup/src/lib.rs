@@ -27,6 +27,7 @@ mod create;
 mod error;
 mod format;
 mod get;
+mod history;
 mod index;
 mod key;
 mod lock;
@@ -38,6 +39,8 @@ mod restore;
 mod retention;
 mod seal;
 mod store;
+#[cfg(test)]
+mod sweep;
 mod transfer;
 mod vault;
 mod verify;

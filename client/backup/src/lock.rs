@@ -126,7 +126,9 @@ impl Held {
 
 /// Whether a lock that is in use conflicts with `own`. Removes abandoned ones.
 async fn is_contested(store: &Store, own: &str) -> Result<bool> {
+    // Twice, since a listing may omit one.
     let mut locks = store.list(LOCKS).await?;
+    locks.extend(store.list(LOCKS).await?);
     let now = locks.remove(own).ok_or(Error::LockLost)?.modified;
 
     let mut is_contested = false;

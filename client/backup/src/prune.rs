@@ -6,10 +6,11 @@ use futures::{StreamExt, TryStreamExt};
 
 use crate::error::{Error, Result};
 use crate::format::{BACKUPS, INDEX, PACKS, PAGES};
+use crate::history::History;
 use crate::index::{Entry, Index};
 use crate::lock::{Lock, Sharing};
 use crate::repository::{READS, Repository};
-use crate::retention::Retention;
+use crate::retention::{Dated, Retention};
 use crate::transfer::Transfer;
 use crate::verify::Checker;
 
@@ -42,9 +43,12 @@ impl Repository {
 
         Lock::during(&self.store, Sharing::Exclusive, transfer, async |lock| {
             let pruned = self.select(retention).await?;
-            let index = Index::load(self).await?;
+            let (index, marks) = match self.mark(&pruned.kept).await {
+                // A listing may have omitted what seems to be missing.
+                Err(Error::Invalid(_)) => self.mark(&pruned.kept).await?,
+                marked => marked?,
+            };
             let sweep = Sweep { repository: self, index: &index, lock, transfer };
-            let marks = sweep.mark(&pruned.kept).await?;
 
             let mut freed_bytes = 0;
             let backups = self.store.list(BACKUPS).await?;
@@ -58,21 +62,44 @@ impl Repository {
         .await
     }
 
+    async fn mark(&self, kept: &[String]) -> Result<(Index, Marks)> {
+        let index = Index::load(self).await?;
+        let mut checker = Checker::new(self, &index, false).await?;
+        let mut layers = BTreeSet::new();
+        for id in kept {
+            let manifest = self.manifest(id).await?;
+            if let Some(fault) = checker.check(&manifest).await?.first() {
+                return Err(kept_is_damaged(id, fault));
+            }
+
+            let pages = manifest.parts.into_iter().flat_map(|part| part.pages);
+            layers.extend(pages.flat_map(|page| page.layers).map(|layer| layer.name));
+        }
+
+        let marks = Marks { layers, chunks: checker.is_used };
+        Ok((index, marks))
+    }
+
     async fn select(&self, retention: &Retention) -> Result<Pruned> {
+        let history = History::load(self).await?.whole()?;
         let mut pruned = Pruned::default();
         for id in &retention.remove {
-            pruned.removed.push(self.resolve(id).await?);
+            pruned.removed.push(history.resolve(id)?);
         }
 
+        let mut ids = Vec::new();
         let mut backups = Vec::new();
-        for (id, backup) in self.list().await?.into_iter().filter(|(id, _)| !pruned.removed.contains(id)) {
-            backups.push(backup.map_err(|fault| kept_is_damaged(&id, &fault))?);
+        for made in history.0.into_iter().filter(|made| !pruned.removed.contains(&made.id)) {
+            let id = made.id.clone();
+            let is_doubted = made.manifest.as_ref().is_ok_and(|manifest| manifest.is_time_doubted);
+            let backup = made.backup().map_err(|fault| kept_is_damaged(&id, &fault))?;
+            backups.push(Dated { site: backup.cluster.site, time: backup.time, is_doubted });
+            ids.push(id);
         }
 
-        let kept =
-            retention.select(&backups.iter().map(|backup| (backup.cluster.site, backup.time)).collect::<Vec<_>>());
-        for (at, backup) in backups.into_iter().enumerate() {
-            if kept.contains(&at) { &mut pruned.kept } else { &mut pruned.removed }.push(backup.id);
+        let kept = retention.select(&backups);
+        for (at, id) in ids.into_iter().enumerate() {
+            if kept.contains(&at) { &mut pruned.kept } else { &mut pruned.removed }.push(id);
         }
 
         pruned.removed.sort();
@@ -102,21 +129,6 @@ struct Sweep<'a> {
 }
 
 impl Sweep<'_> {
-    async fn mark(&self, kept: &[String]) -> Result<Marks> {
-        let mut checker = Checker::new(self.repository, self.index, false).await?;
-        let mut layers = BTreeSet::new();
-        for id in kept {
-            let manifest = self.repository.manifest(id).await?;
-            if let Some(fault) = checker.check(&manifest).await?.first() {
-                return Err(kept_is_damaged(id, fault));
-            }
-
-            let pages = manifest.parts.into_iter().flat_map(|part| part.pages);
-            layers.extend(pages.flat_map(|page| page.layers).map(|layer| layer.name));
-        }
-        Ok(Marks { layers, chunks: checker.is_used })
-    }
-
     async fn delete(&self, object: String) -> Result<()> {
         self.lock.check()?;
         self.repository.store.delete(&object).await

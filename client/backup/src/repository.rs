@@ -2,13 +2,13 @@
 
 use std::num::NonZeroU32;
 
-use futures::{StreamExt, TryStreamExt};
 use prost::Message;
 use weft_core::image::Description;
 use weft_core::time::Timestamp;
 
 use crate::error::{Error, Result, damage};
 use crate::format::{BACKUPS, CONFIG, Config, FORMAT, Manifest, PACKS, Page};
+use crate::history::History;
 use crate::key::Key;
 use crate::seal::{Sealer, hex, random, unhex};
 use crate::store::Store;
@@ -30,7 +30,7 @@ pub struct Repository {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Backup {
-    /// Unique in the repository. Ids sort by time.
+    /// Unique in the repository. It starts with the time.
     pub id: String,
     /// The moment that it shows.
     pub time: Timestamp,
@@ -125,7 +125,7 @@ impl Repository {
     /// # Errors
     /// The store cannot be listed.
     pub async fn ids(&self) -> Result<Vec<String>> {
-        Ok(self.store.list(BACKUPS).await?.into_keys().collect())
+        Ok(History::load(self).await?.ids())
     }
 
     /// All backups, oldest first, each with its id. One whose manifest is damaged is an error in the list.
@@ -133,11 +133,8 @@ impl Repository {
     /// # Errors
     /// The store cannot be read.
     pub async fn list(&self) -> Result<Vec<(String, Result<Backup>)>> {
-        let read = |id: String| async move {
-            let backup = damage(self.manifest(&id).await)?.and_then(|manifest| manifest.backup(&id));
-            Ok::<_, Error>((id, backup))
-        };
-        let mut all: Vec<_> = futures::stream::iter(self.ids().await?).map(read).buffered(READS).try_collect().await?;
+        let mut all: Vec<_> =
+            History::load(self).await?.whole()?.0.into_iter().map(|made| (made.id.clone(), made.backup())).collect();
 
         // A prune has removed it meanwhile.
         all.retain(|(_, backup)| !matches!(backup, Err(Error::Missing(_))));
@@ -154,18 +151,7 @@ impl Repository {
     }
 
     pub(crate) async fn resolve(&self, wanted: &str) -> Result<String> {
-        let mut ids = self.ids().await?;
-        let wanted = wanted.trim().to_ascii_lowercase();
-        if wanted == "latest" {
-            return ids.pop().ok_or_else(|| Error::Invalid("the repository has no backup yet".into()));
-        }
-
-        ids.retain(|id| !wanted.is_empty() && id.starts_with(&wanted));
-        match &ids[..] {
-            [id] => Ok(id.clone()),
-            [] => Err(Error::Invalid(format!("there is no backup {wanted}: `weft backup list` shows them"))),
-            _ => Err(Error::Invalid(format!("the ids of {} backups start with {wanted}", ids.len()))),
-        }
+        History::load_for(self, wanted).await?.resolve(wanted)
     }
 
     pub(crate) async fn manifest(&self, id: &str) -> Result<Manifest> {

@@ -12,6 +12,7 @@ use weft_proto::image::{Delivery, ImageCalls, batches, unexpected};
 use crate::create::length;
 use crate::error::{Error, Result};
 use crate::format::{Manifest, Page};
+use crate::history::History;
 use crate::index::Index;
 use crate::lock::Lock;
 use crate::pages::size_of;
@@ -57,21 +58,9 @@ impl Repository {
         Ok(Restored { backup, fewer_replicas })
     }
 
-    /// A timer may have backed up the empty cluster already, and that backup is not meant by `latest`.
-    async fn resolve_for(&self, client: &Client, wanted: &str) -> Result<String> {
-        if wanted.trim().eq_ignore_ascii_case("latest") {
-            for id in self.ids().await?.into_iter().rev() {
-                if self.find(&id).await?.cluster.site != client.cluster_map().site {
-                    return Ok(id);
-                }
-            }
-        }
-        self.resolve(wanted).await
-    }
-
     /// Returns once the cluster has all of the backup, and will apply it by itself. Also returns the round.
     async fn send(&self, client: &Client, id: &str, transfer: &Transfer) -> Result<(Backup, u64)> {
-        let id = self.resolve_for(client, id).await?;
+        let id = History::load_for(self, id).await?.resolve_for(client.cluster_map().site, id)?;
         let manifest = self.manifest(&id).await?;
         let backup = manifest.backup(&id)?;
 

@@ -22,18 +22,41 @@ pub struct Retention {
     pub remove: Vec<String>,
 }
 
+/// What the rules need of a backup.
+#[derive(Clone, Copy)]
+pub(crate) struct Dated {
+    pub(crate) site: SiteId,
+    pub(crate) time: Timestamp,
+    /// Whether the clock had jumped ahead.
+    pub(crate) is_doubted: bool,
+}
+
 impl Retention {
     /// Whether there is a rule.
     pub fn has_rules(&self) -> bool {
         [self.last, self.daily, self.weekly, self.monthly] != [0; 4]
     }
 
-    /// The positions of the backups to keep, which are given oldest first.
-    pub(crate) fn select(&self, backups: &[(SiteId, Timestamp)]) -> BTreeSet<usize> {
+    /// The positions of the backups to keep, which are given in the order in which they were made. One whose time may be
+    /// wrong is kept like any other, but takes no other's period.
+    pub(crate) fn select(&self, backups: &[Dated]) -> BTreeSet<usize> {
         if !self.has_rules() {
             return (0..backups.len()).collect();
         }
 
+        let all: Vec<(usize, Dated)> = backups.iter().copied().enumerate().collect();
+        let is_in_order = |(at, one): &(usize, Dated)| {
+            let mut later = backups[*at..].iter().filter(|later| later.site == one.site);
+            !one.is_doubted && !later.any(|later| one.time.is_ahead_of(later.time))
+        };
+        let in_order: Vec<(usize, Dated)> = all.iter().copied().filter(is_in_order).collect();
+
+        let mut kept = self.select_among(&all);
+        kept.extend(Retention { last: 0, ..self.clone() }.select_among(&in_order));
+        kept
+    }
+
+    fn select_among(&self, backups: &[(usize, Dated)]) -> BTreeSet<usize> {
         type Period = fn(usize, Timestamp) -> i64;
         let rules: [(u32, Period); 4] = [
             (self.last, |at, _| at as i64),
@@ -46,9 +69,9 @@ impl Retention {
         let mut kept = BTreeSet::new();
         for (count, period) in rules {
             let mut seen: BTreeMap<SiteId, BTreeSet<i64>> = BTreeMap::new();
-            for (at, (site, time)) in backups.iter().enumerate().rev() {
-                let periods = seen.entry(*site).or_default();
-                if periods.len() < count as usize && periods.insert(period(at, *time)) {
+            for &(at, Dated { site, time, .. }) in backups.iter().rev() {
+                let periods = seen.entry(site).or_default();
+                if periods.len() < count as usize && periods.insert(period(at, time)) {
                     kept.insert(at);
                 }
             }
@@ -66,7 +89,8 @@ mod tests {
 
     fn kept(retention: &Retention, backups: &[(u32, i64, i64)]) -> Vec<usize> {
         let at = |(site, day, hour): &(u32, i64, i64)| {
-            (SiteId(*site), Timestamp { secs: (MONDAY + day) * 86_400 + hour * 3600, nanos: 0 })
+            let time = Timestamp { secs: (MONDAY + day) * 86_400 + hour * 3600, nanos: 0 };
+            Dated { site: SiteId(*site), time, is_doubted: false }
         };
         retention.select(&backups.iter().map(at).collect::<Vec<_>>()).into_iter().collect()
     }
@@ -78,6 +102,15 @@ mod tests {
         assert_eq!(kept(&Retention { weekly: 3, ..Retention::default() }, &backups), [1, 3, 6]);
         assert_eq!(kept(&Retention { last: 2, monthly: 9, ..Retention::default() }, &backups), [0, 5, 6]);
         assert_eq!(kept(&Retention::default(), &backups).len(), backups.len());
+    }
+
+    #[test]
+    fn a_backup_from_the_future_displaces_none_and_goes_in_its_turn() {
+        let backups = [(1, 0, 0), (1, 1, 0), (1, 400, 0), (1, 2, 0), (1, 3, 0), (1, 4, 0)];
+        let daily = Retention { daily: 3, ..Retention::default() };
+        assert_eq!(kept(&daily, &backups[..4]), [0, 1, 2, 3]);
+        assert_eq!(kept(&daily, &backups), [3, 4, 5]);
+        assert_eq!(kept(&Retention { last: 1, ..Retention::default() }, &backups[..4]), [3]);
     }
 
     #[test]

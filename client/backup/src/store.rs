@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -88,7 +89,12 @@ impl Store {
 
     #[cfg(test)]
     pub(crate) fn in_memory() -> Store {
-        Store { objects: Arc::new(object_store::memory::InMemory::new()), location: "memory".into(), dir: None }
+        Store::over(Arc::new(object_store::memory::InMemory::new()))
+    }
+
+    #[cfg(test)]
+    pub(crate) fn over(objects: Arc<dyn ObjectStore>) -> Store {
+        Store { objects, location: "memory".into(), dir: None }
     }
 
     /// As it was given.
@@ -160,6 +166,13 @@ impl Store {
 
     /// The objects of a directory whose names could be ours. Other programs leave files such as `.DS_Store`.
     pub(crate) async fn list(&self, dir: &str) -> Result<BTreeMap<String, Listed>> {
+        if let Some(root) = &self.dir {
+            let path = root.join(dir);
+            let object = format!("{}/{dir}", self.location.trim_end_matches('/'));
+            let listed = crate::transfer::compute(move || list_files(&path)).await;
+            return listed.map_err(|error| Error::Store { verb: "list", object, cause: error.to_string() });
+        }
+
         let mut found = BTreeMap::new();
         let mut objects = self.objects.list(Some(&dir.into()));
         while let Some(object) = objects.try_next().await.map_err(|error| self.failed("list", dir, error))? {
@@ -184,6 +197,27 @@ impl Store {
             .map(|file| file.len())
             .sum()
     }
+}
+
+/// The listing of `object_store` leaves out the files that it fails to look up.
+fn list_files(dir: &std::path::Path) -> std::io::Result<BTreeMap<String, Listed>> {
+    let is_absent = |error: &std::io::Error| error.kind() == std::io::ErrorKind::NotFound;
+    let entries = match std::fs::read_dir(dir) {
+        Err(error) if is_absent(&error) => return Ok(BTreeMap::new()),
+        entries => entries?,
+    };
+
+    let mut found = BTreeMap::new();
+    for entry in entries {
+        let entry = entry?;
+        let Some(name) = entry.file_name().into_string().ok().filter(|name| is_ours(name)) else { continue };
+        match std::fs::metadata(entry.path()) {
+            Ok(file) if file.is_file() => _ = found.insert(name, Listed { bytes: file.len(), modified: file.mtime() }),
+            Err(error) if !is_absent(&error) => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(found)
 }
 
 fn is_ours(name: &str) -> bool {

@@ -3,6 +3,7 @@
 //! A random data key encrypts them. The tier's record holds that key and the store's credentials, sealed with the master
 //! key, which is only ever in its file.
 
+use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 
@@ -162,6 +163,16 @@ impl Vault {
     /// The names in a directory, without the directory.
     pub fn list(&self, directory: &str) -> BoxStream<'static, Result<String>> {
         self.store.names(directory)
+    }
+
+    /// The stored sizes of the objects in a directory, by their names without the directory.
+    ///
+    /// # Errors
+    /// The store failed.
+    pub async fn sizes(&self, directory: &str) -> Result<BTreeMap<String, u64>> {
+        self.require_directory()?;
+        let listed = self.store.list(directory).await?;
+        Ok(listed.into_iter().map(|(name, object)| (name, object.bytes)).collect())
     }
 
     fn require_directory(&self) -> Result<()> {

@@ -1,0 +1,189 @@
+//! Which backups a repository has, and in which order they were made.
+//!
+//! A listing may omit an object, so each manifest also names the backups before it. Times only label backups.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::StreamExt;
+use weft_core::ids::SiteId;
+
+use crate::error::{Error, Result};
+use crate::format::{BACKUPS, Manifest};
+use crate::repository::{Backup, READS, Repository};
+
+/// A repository's backups, in the order in which they were made.
+pub(crate) struct History(pub(crate) Vec<Made>);
+
+/// One of them.
+pub(crate) struct Made {
+    pub(crate) id: String,
+    /// Without its pages. An error if it cannot be read, which must not block the use of the others.
+    pub(crate) manifest: Result<Manifest>,
+}
+
+impl Made {
+    pub(crate) fn backup(self) -> Result<Backup> {
+        self.manifest?.backup(&self.id)
+    }
+}
+
+impl History {
+    pub(crate) async fn load(repository: &Repository) -> Result<History> {
+        let mut listed = repository.store.list(BACKUPS).await?;
+        listed.extend(repository.store.list(BACKUPS).await?);
+        let mut all = read(repository, listed.keys().cloned().collect()).await;
+
+        // The latest names all others that remain, unless a listing misled it too.
+        sort(&mut all);
+        let latest = all.iter().rev().filter_map(|made| made.manifest.as_ref().ok()).take(2);
+        let mut unlisted: BTreeSet<String> = latest.flat_map(|manifest| manifest.earlier.clone()).collect();
+        unlisted.retain(|id| !listed.contains_key(id));
+
+        let found = read(repository, unlisted.into_iter().collect()).await;
+        all.extend(found.into_iter().filter(|made| !matches!(made.manifest, Err(Error::Missing(_)))));
+        sort(&mut all);
+        Ok(History(all))
+    }
+
+    /// Loads what is needed to resolve `wanted`.
+    pub(crate) async fn load_for(repository: &Repository, wanted: &str) -> Result<History> {
+        let history = History::load(repository).await?;
+        if is_latest(wanted) { history.whole() } else { Ok(history) }
+    }
+
+    pub(crate) fn ids(&self) -> Vec<String> {
+        self.0.iter().map(|made| made.id.clone()).collect()
+    }
+
+    /// Fails if the store did not answer for some manifest, whose place in the order is then unknown.
+    pub(crate) fn whole(mut self) -> Result<History> {
+        let is_unread = |made: &Made| made.manifest.as_ref().is_err_and(|error| !error.is_damage());
+        match self.0.iter().position(is_unread) {
+            Some(at) => self.0.swap_remove(at).manifest.map(|_| self),
+            None => Ok(self),
+        }
+    }
+
+    /// A sequence number above all, also those that cannot be read.
+    pub(crate) fn next_sequence(&self) -> u64 {
+        let unread = self.0.iter().filter(|made| made.manifest.is_err()).count() as u64;
+        self.latest_first().map(|(_, manifest)| manifest.sequence).max().unwrap_or(0) + unread + 1
+    }
+
+    /// The intact manifests, the latest first, each with its id.
+    pub(crate) fn latest_first(&self) -> impl Iterator<Item = (&String, &Manifest)> {
+        self.0.iter().rev().filter_map(|made| Some((&made.id, made.manifest.as_ref().ok()?)))
+    }
+
+    /// The id that `wanted` is, or is the start of, or the last for `latest`.
+    pub(crate) fn resolve(&self, wanted: &str) -> Result<String> {
+        let mut ids = self.ids();
+        let wanted = wanted.trim().to_ascii_lowercase();
+        if is_latest(&wanted) {
+            return ids.pop().ok_or_else(|| Error::Invalid("the repository has no backup yet".into()));
+        }
+
+        ids.retain(|id| !wanted.is_empty() && id.starts_with(&wanted));
+        match &ids[..] {
+            [id] => Ok(id.clone()),
+            [] => Err(Error::Invalid(format!("there is no backup {wanted}: `weft backup list` shows them"))),
+            _ => Err(Error::Invalid(format!("the ids of {} backups start with {wanted}", ids.len()))),
+        }
+    }
+
+    /// [`History::resolve`] for a restore into the cluster `target`, which a timer may have backed up already. `latest`
+    /// is refused if its cluster had been superseded.
+    pub(crate) fn resolve_for(mut self, target: SiteId, wanted: &str) -> Result<String> {
+        let site_of = |made: &Made| Some(made.manifest.as_ref().ok()?.backup(&made.id).ok()?.cluster.site);
+        if !is_latest(wanted) || self.0.iter().all(|made| site_of(made) == Some(target)) {
+            return self.resolve(wanted);
+        }
+
+        self.0.retain(|made| site_of(made) != Some(target));
+        let id = self.resolve(wanted)?;
+        let Some((_, latest)) = self.latest_first().next().filter(|(intact, _)| **intact == id) else { return Ok(id) };
+
+        let cluster = latest.backup(&id)?.cluster;
+        let supersedes = |other: &Manifest| other.term > latest.term && other.predecessors.contains(&cluster.site.0);
+        let Some((later_id, later)) = self.latest_first().find(|(_, other)| supersedes(other)) else { return Ok(id) };
+        Err(Error::Invalid(format!(
+            "the latest backup, {id}, is of cluster {}, but {later_id} is of cluster {}, which had taken over from it: \
+             give the id of the one to restore",
+            cluster.name,
+            later.backup(later_id)?.cluster.name
+        )))
+    }
+}
+
+fn is_latest(wanted: &str) -> bool {
+    wanted.trim().eq_ignore_ascii_case("latest")
+}
+
+async fn read(repository: &Repository, ids: Vec<String>) -> Vec<Made> {
+    let one = |id: String| async move {
+        let manifest = repository.manifest(&id).await;
+        Made { id, manifest: manifest.map(|manifest| Manifest { parts: Vec::new(), ..manifest }) }
+    };
+    futures::stream::iter(ids).map(one).buffered(READS).collect().await
+}
+
+/// A backup without a sequence number goes before the first that names it, or else last. Ids decide ties.
+fn sort(all: &mut [Made]) {
+    let mut first_named: BTreeMap<String, u64> = BTreeMap::new();
+    for manifest in all.iter().filter_map(|made| made.manifest.as_ref().ok()) {
+        for id in &manifest.earlier {
+            let first = first_named.entry(id.clone()).or_insert(u64::MAX);
+            *first = manifest.sequence.min(*first);
+        }
+    }
+
+    all.sort_by_cached_key(|made| match made.manifest.as_ref().map_or(0, |manifest| manifest.sequence) {
+        0 => (first_named.get(&made.id).copied().unwrap_or(u64::MAX), false, made.id.clone()),
+        sequence => (sequence, true, made.id.clone()),
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_core::image::Description;
+
+    use super::*;
+
+    fn made(id: &str, site: u32, sequence: u64, earlier: &[&str], predecessors: &[u32]) -> Made {
+        let mut cluster = Description::default();
+        cluster.site = SiteId(site);
+        let manifest = Manifest {
+            cluster: cluster.encode(),
+            sequence,
+            earlier: earlier.iter().map(ToString::to_string).collect(),
+            term: predecessors.len() as u64,
+            predecessors: predecessors.into(),
+            ..Manifest::default()
+        };
+        Made { id: id.into(), manifest: Ok(manifest) }
+    }
+
+    #[test]
+    fn backups_are_in_the_order_in_which_they_were_made_also_beside_those_of_an_earlier_release() {
+        let mut all = vec![
+            made("2025", 1, 0, &[], &[]),
+            made("2026", 1, 2, &["2025", "2090", "2080"], &[]),
+            made("2027", 1, 0, &[], &[]),
+            made("2080", 1, 1, &["2025", "2090"], &[]),
+            made("2090", 1, 0, &[], &[]),
+        ];
+        sort(&mut all);
+        assert_eq!(History(all).ids(), ["2025", "2090", "2080", "2026", "2027"]);
+    }
+
+    #[test]
+    fn latest_is_refused_for_a_cluster_that_another_had_taken_over_from() {
+        let latest = |all: Vec<Made>| History(all).resolve_for(SiteId(9), "latest").ok();
+        let [source, successor] = [|| made("a", 1, 0, &[], &[]), || made("b", 2, 0, &[], &[1])];
+
+        assert_eq!(latest(vec![source(), successor(), made("c", 9, 0, &[], &[])]), Some("b".into()));
+        assert_eq!(latest(vec![successor(), source()]), None);
+        assert_eq!(latest(vec![successor(), made("c", 1, 0, &[], &[1, 2])]), Some("c".into()), "it has moved back");
+        assert_eq!(History(vec![successor(), source()]).resolve_for(SiteId(9), "a").ok(), Some("a".into()));
+    }
+}

@@ -1,0 +1,187 @@
+//! A store that fails one call, and the loop that tries each such fault.
+
+use std::fmt;
+use std::ops::Range;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::stream::BoxStream;
+use futures::{FutureExt, StreamExt, TryStreamExt};
+use object_store::memory::InMemory;
+use object_store::path::Path;
+use object_store::{
+    CopyOptions, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt,
+    PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
+};
+use parking_lot::Mutex;
+
+use crate::format::LOCKS;
+use crate::repository::Repository;
+use crate::repository::tests::in_memory;
+use crate::store::Store;
+
+/// A trial mostly waits for a cluster.
+const TRIALS_AT_ONCE: usize = 6;
+
+/// Two ways to one copy of a repository.
+pub(super) struct Trial {
+    /// One of its calls fails.
+    pub(super) faulty: Repository,
+    pub(super) sound: Repository,
+}
+
+impl Trial {
+    /// Removes the locks that a failed call has left. Commands ignore those of a process that has ended.
+    pub(super) async fn end_process(&self) {
+        let store = &self.sound.store;
+        for name in store.list(LOCKS).await.unwrap().keys() {
+            store.delete(&format!("{LOCKS}/{name}")).await.unwrap();
+        }
+    }
+}
+
+/// Runs `case` without a fault, and then with each fault of each call that it made, always on a new copy of `objects`.
+pub(super) async fn sweep(objects: &InMemory, case: impl AsyncFn(Trial)) {
+    let calls = run(objects, None, &case).await;
+    assert!(calls.iter().any(|(call, _)| matches!(call, Call::List { entries: 2.. })), "{calls:?}");
+
+    let mut faults = Vec::new();
+    for (nth, (call, _)) in calls.iter().enumerate() {
+        faults.push((nth, Fault::Error));
+        match *call {
+            Call::Read => {}
+            Call::Write => faults.push((nth, Fault::LostReply)),
+            Call::List { entries } => faults.extend((0..entries).map(|entry| (nth, Fault::Omission { entry }))),
+        }
+    }
+
+    let trial = |fault| run(objects, Some(fault), &case).map(drop);
+    futures::stream::iter(faults).for_each_concurrent(TRIALS_AT_ONCE, trial).await;
+}
+
+/// The repository in these objects.
+pub(super) fn repository(objects: impl ObjectStore) -> Repository {
+    Repository { store: Store::over(Arc::new(objects)), sealer: in_memory().sealer }
+}
+
+/// Returns the calls that went through [`Trial::faulty`].
+async fn run(objects: &InMemory, fault: Option<(usize, Fault)>, case: &impl AsyncFn(Trial)) -> Vec<(Call, String)> {
+    let store = Faulty { objects: objects.fork(), fault, calls: Arc::default() };
+    let trial = Trial { faulty: repository(store.clone()), sound: repository(store.objects.clone()) };
+    let outcome = AssertUnwindSafe(Box::pin(case(trial))).catch_unwind().await;
+
+    let calls = store.calls.lock().clone();
+    assert!(outcome.is_ok(), "with {fault:?}, which is {:?}", fault.and_then(|(nth, _)| calls.get(nth)));
+    calls
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Call {
+    Read,
+    Write,
+    List { entries: usize },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fault {
+    Error,
+    /// The call takes effect, and reports an error.
+    LostReply,
+    /// A listing lacks the entry at this position.
+    Omission {
+        entry: usize,
+    },
+}
+
+#[derive(Clone, Debug)]
+struct Faulty {
+    objects: InMemory,
+    /// With the number of the call that it strikes.
+    fault: Option<(usize, Fault)>,
+    /// Each with its object or directory.
+    calls: Arc<Mutex<Vec<(Call, String)>>>,
+}
+
+impl Faulty {
+    /// Records a call, and returns its fault.
+    fn note(&self, call: Call, path: &Path) -> Option<Fault> {
+        let mut calls = self.calls.lock();
+        let nth = calls.len();
+        calls.push((call, path.to_string()));
+        self.fault.filter(|(at, _)| *at == nth).map(|(_, fault)| fault)
+    }
+
+    async fn pass<T>(&self, call: Call, path: &Path, effect: impl Future<Output = Result<T>>) -> Result<T> {
+        match self.note(call, path) {
+            Some(Fault::Error) => Err(injected()),
+            Some(Fault::LostReply) => effect.await.and(Err(injected())),
+            Some(Fault::Omission { .. }) | None => effect.await,
+        }
+    }
+}
+
+fn injected() -> object_store::Error {
+    object_store::Error::Generic { store: "faulty", source: "an injected fault".into() }
+}
+
+impl fmt::Display for Faulty {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("faulty")
+    }
+}
+
+#[async_trait::async_trait]
+impl ObjectStore for Faulty {
+    async fn put_opts(&self, location: &Path, payload: PutPayload, opts: PutOptions) -> Result<PutResult> {
+        self.pass(Call::Write, location, self.objects.put_opts(location, payload, opts)).await
+    }
+
+    async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
+        self.pass(Call::Read, location, self.objects.get_opts(location, options)).await
+    }
+
+    async fn get_ranges(&self, location: &Path, ranges: &[Range<u64>]) -> Result<Vec<Bytes>> {
+        self.pass(Call::Read, location, self.objects.get_ranges(location, ranges)).await
+    }
+
+    fn delete_stream(&self, locations: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
+        let store = self.clone();
+        let delete = move |location: Path| {
+            let store = store.clone();
+            async move {
+                let deleted = store.pass(Call::Write, &location, store.objects.delete(&location)).await;
+                deleted.map(|()| location)
+            }
+        };
+        locations.and_then(delete).boxed()
+    }
+
+    fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
+        let listing = self.objects.list(prefix).collect::<Vec<_>>();
+        let mut entries = listing.now_or_never().expect("a listing in memory does not wait");
+
+        match self.note(Call::List { entries: entries.len() }, &prefix.cloned().unwrap_or_default()) {
+            Some(Fault::Omission { entry }) if entry < entries.len() => drop(entries.remove(entry)),
+            Some(Fault::Omission { .. }) | None => {}
+            // After a part of the listing, as when its second page fails.
+            Some(Fault::Error | Fault::LostReply) => {
+                entries.truncate(1);
+                entries.push(Err(injected()));
+            }
+        }
+        futures::stream::iter(entries).boxed()
+    }
+
+    async fn put_multipart_opts(&self, _: &Path, _: PutMultipartOptions) -> Result<Box<dyn MultipartUpload>> {
+        unreachable!("a repository uploads whole objects")
+    }
+
+    async fn list_with_delimiter(&self, _: Option<&Path>) -> Result<ListResult> {
+        unreachable!("a repository's directories are flat")
+    }
+
+    async fn copy_opts(&self, _: &Path, _: &Path, _: CopyOptions) -> Result<()> {
+        unreachable!("a repository copies no object")
+    }
+}

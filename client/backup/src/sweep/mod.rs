@@ -1,0 +1,177 @@
+//! Fails each call to the store of a backup, a prune and a restore: by an error, a lost reply, or a listing that omits
+//! an entry. All that was restorable still is, and a second run finishes.
+
+mod cluster;
+mod faults;
+#[path = "../../../../tests/src/support.rs"]
+#[allow(unreachable_pub, reason = "it is public in its own crate")]
+mod support;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use object_store::memory::InMemory;
+use weft_client::fs::OpenOptions;
+
+use self::cluster::Cluster;
+use self::faults::{Trial, repository, sweep};
+use crate::format::PACKS;
+use crate::seal::random;
+use crate::{Repository, Retention, Transfer};
+
+const DIR: &str = "/data";
+/// Too large to be stored inline, so each file is one chunk.
+const FILE_BYTES: usize = 32 << 10;
+
+/// The contents of the files in [`DIR`], by name.
+type Files = BTreeMap<String, Bytes>;
+
+/// A cluster and its backups.
+struct Source {
+    cluster: Cluster,
+    files: Files,
+    objects: InMemory,
+    /// The ids in the order in which they were made, each with its files.
+    backups: Vec<(String, Files)>,
+}
+
+impl Source {
+    /// Makes one backup after each list of files was written.
+    async fn new(generations: &[&[&str]]) -> Source {
+        let cluster = Cluster::start().boxed_local().await;
+        cluster.fs().create_dir(DIR).await.unwrap();
+
+        let mut source = Source { cluster, files: Files::new(), objects: InMemory::new(), backups: Vec::new() };
+        for names in generations {
+            source.write(names).await;
+            let id = source.back_up(&repository(source.objects.clone())).await.unwrap();
+            source.backups.push((id, source.files.clone()));
+        }
+        source
+    }
+
+    /// Overwrites in place, which frees the former chunk in the same commit.
+    async fn write(&mut self, names: &[&str]) {
+        let fs = self.cluster.fs();
+        for name in names {
+            let data = Bytes::copy_from_slice(&random::<FILE_BYTES>());
+            let options = OpenOptions::new().write(true).create(true);
+
+            let mut file = fs.open_with(format!("{DIR}/{name}"), options).await.unwrap();
+            file.write_at(0, data.clone()).await.unwrap();
+            file.close().await.unwrap();
+            self.files.insert((*name).into(), data);
+        }
+    }
+
+    async fn back_up(&self, repository: &Repository) -> crate::Result<String> {
+        let transfer = Transfer::default();
+        let made = repository.create(&self.cluster.client, &transfer).boxed_local().await;
+        made.map(|backup| backup.id)
+    }
+
+    /// Checks that each backup in a repository is intact and has its files, and returns the ids. A backup that is not
+    /// one of [`Source::backups`] must have the present files.
+    async fn check(&self, repository: &Repository) -> Vec<String> {
+        let transfer = Arc::new(Transfer::default());
+        let verified = repository.verify(true, &transfer).boxed_local().await.unwrap();
+        assert!(verified.damaged.is_empty() && verified.faults.is_empty(), "{verified:?}");
+
+        for id in &verified.intact {
+            let dir = tempfile::tempdir().unwrap();
+            let copy = repository.get(id, Path::new(DIR), dir.path(), &transfer).boxed_local().await.unwrap();
+
+            let files = self.backups.iter().find(|(known, _)| known == id).map_or(&self.files, |(_, files)| files);
+            assert_eq!(copy.files, files.len() as u64);
+            for (name, data) in files {
+                assert!(std::fs::read(copy.path.join(name)).unwrap()[..] == data[..], "{name} differs in {id}");
+            }
+        }
+        verified.intact
+    }
+
+    fn ids(&self) -> Vec<String> {
+        self.backups.iter().map(|(id, _)| id.clone()).collect()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_that_meets_a_fault_is_whole_or_absent_and_harms_no_other() {
+    let mut source = Source::new(&[&["a", "b"], &["c"]]).await;
+    source.write(&["a"]).await;
+
+    sweep(&source.objects, async |trial: Trial| {
+        let first = source.back_up(&trial.faulty).await;
+        trial.end_process().await;
+
+        let mut ids = source.check(&trial.sound).await;
+        assert!(ids.starts_with(&source.ids()), "{ids:?}");
+        if let Ok(id) = first {
+            assert_eq!(ids.last(), Some(&id));
+        }
+
+        ids.push(source.back_up(&trial.sound).await.unwrap());
+        assert_eq!(source.check(&trial.sound).await, ids);
+    })
+    .await;
+    source.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_prune_that_meets_a_fault_keeps_the_last_backups_whole() {
+    // The last two backups need half of the first pack, and nothing of the second.
+    let source = Source::new(&[&["a", "b"], &["c"], &["a", "c"], &["d"]]).await;
+    let kept = source.ids().split_off(2);
+    let retention = Retention { last: 2, ..Retention::default() };
+    let transfer = Transfer::default();
+
+    sweep(&source.objects, async |trial: Trial| {
+        let first = trial.faulty.prune(&retention, false, &transfer).boxed_local().await;
+        trial.end_process().await;
+
+        let ids = source.check(&trial.sound).await;
+        assert!(ids.ends_with(&kept), "{ids:?}");
+        if let Ok(pruned) = first {
+            assert_eq!(pruned.kept, kept);
+            assert_eq!(ids, kept);
+        }
+
+        trial.sound.prune(&retention, false, &transfer).boxed_local().await.unwrap();
+        assert_eq!(source.check(&trial.sound).await, kept);
+
+        let packs = trial.sound.store.list(PACKS).await.unwrap();
+        let bytes: u64 = packs.values().map(|pack| pack.bytes).sum();
+        assert_eq!(bytes / FILE_BYTES as u64, 4, "the first pack was rewritten, and the second deleted");
+    })
+    .await;
+    source.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_that_meets_a_fault_gives_the_latest_files_or_can_be_repeated() {
+    let source = Source::new(&[&["a", "b"], &["a"]]).await;
+    let transfer = Transfer::default();
+
+    sweep(&source.objects, async |trial: Trial| {
+        let target = Cluster::start().boxed_local().await;
+        let mut restored = trial.faulty.restore(&target.client, "latest", &transfer).boxed_local().await;
+        trial.end_process().await;
+
+        assert_eq!(source.check(&trial.sound).await, source.ids());
+        if restored.is_err() {
+            restored = trial.sound.restore(&target.client, "latest", &transfer).boxed_local().await;
+        }
+
+        assert_eq!(source.ids().pop(), Some(restored.unwrap().backup.id));
+        for (name, data) in &source.files {
+            let read = target.fs().read(format!("{DIR}/{name}")).await.unwrap();
+            assert!(read == *data, "{name} differs");
+        }
+        target.stop().await;
+    })
+    .await;
+    source.cluster.stop().await;
+}
