@@ -42,6 +42,9 @@ pub enum Error {
     /// Data does not match its manifest, or cannot be parsed.
     #[error("{0}")]
     Corrupt(String),
+    /// A newer version of Weft wrote the data.
+    #[error("{0}")]
+    NewerFormat(String),
     /// Another program failed.
     #[error("{0}")]
     Program(String),
@@ -62,7 +65,7 @@ impl Error {
             Error::NotFound(_) => Errno::NOENT,
             Error::Exists(_) => Errno::EXIST,
             Error::Conflict(_) => Errno::BUSY,
-            Error::Corrupt(_) | Error::Program(_) => Errno::IO,
+            Error::Corrupt(_) | Error::NewerFormat(_) | Error::Program(_) => Errno::IO,
         };
         errno.raw_os_error()
     }
@@ -132,7 +135,7 @@ pub(crate) fn optional<T>(result: Result<T, impl Into<Error>>) -> Result<Option<
 /// damage its own object, which must not hide the others.
 pub(crate) fn visible<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
-        Err(Error::Corrupt(why)) => {
+        Err(Error::Corrupt(why) | Error::NewerFormat(why)) => {
             tracing::warn!("left out of a search: {why}");
             Ok(None)
         }

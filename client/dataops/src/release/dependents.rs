@@ -6,16 +6,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 
-use futures::TryStreamExt;
+use futures::{FutureExt, TryStreamExt};
 use weft_client::fs::Fs;
 use weft_client::governance::TenantId;
-use weft_client::{Ino, Refusal};
+use weft_client::{Ino, Refusal, VolumeId};
 
 use super::content::sha256;
 use super::copies::MovedVolumes;
 use super::erase::permitted;
 use super::ledger::{DEPENDENTS, FileLock, Ledger};
-use super::{Info, Ref, Reference, ReleaseId, copies};
+use super::{Info, Ref, Reference, ReleaseId, copies, unattached};
 use crate::error::{At, Error, Result, optional};
 use crate::governance::policies;
 use crate::path::join;
@@ -59,6 +59,10 @@ pub(super) async fn register(own: &Ledger, info: &Info) -> Result<Vec<String>> {
         let ledger = Ledger::open(fs, &id.path).await?;
         let dir = ledger.version_dir(id.version).await?;
         let is_indexed = ledger.volume.add_dependent(fs.cred(), dir.ino, &dependent).await.at(id.to_string())?;
+        if is_indexed {
+            let hint = unattached::hint(own, &dependent);
+            ledger.volume.add_dependent(fs.cred(), dir.ino, &hint).await.at(id.to_string())?;
+        }
         if ![TenantId(0), ledger.volume.info().tenant].contains(&tenant) {
             let hint = format!("{OF_TENANT}{}:{dependent}", tenant.0);
             ledger.volume.add_dependent(fs.cred(), dir.ino, &hint).await.at(id.to_string())?;
@@ -89,11 +93,16 @@ impl Ledger {
     /// The existing releases that depend on a version. One that this user may not read counts too.
     pub(crate) async fn dependents(&self, version: u64, moved: &mut MovedVolumes) -> Result<Vec<Reference>> {
         let dir = self.version_dir(version).await?;
-        let digest = match Info::read(&self.fs, &join(&self.path, version)).await {
-            Err(Error::Corrupt(_)) => None,
-            info => Some(info?.digest),
-        };
+        let digest = self.digest(version).await?;
         self.dependents_of(version, dir.ino, digest.as_deref(), moved).await
+    }
+
+    /// `None` if the version's manifest cannot be parsed.
+    pub(super) async fn digest(&self, version: u64) -> Result<Option<String>> {
+        match Info::read(&self.fs, &join(&self.path, version)).await {
+            Err(Error::Corrupt(_) | Error::NewerFormat(_)) => Ok(None),
+            info => Ok(Some(info?.digest)),
+        }
     }
 
     /// As [`Ledger::dependents`], for the version's directory and, if it is known, its digest.
@@ -153,10 +162,10 @@ impl Ledger {
 }
 
 /// The version whose dependents are sought.
-struct Wanted<'a> {
-    ledger: &'a Ledger,
-    version: u64,
-    digest: Option<&'a str>,
+pub(super) struct Wanted<'a> {
+    pub(super) ledger: &'a Ledger,
+    pub(super) version: u64,
+    pub(super) digest: Option<&'a str>,
 }
 
 impl Wanted<'_> {
@@ -198,19 +207,42 @@ impl Wanted<'_> {
         Ok(None)
     }
 
+    async fn is_needed_by(&self, release: &Reference) -> Result<bool> {
+        let fs = &self.ledger.fs;
+        let read = async {
+            let info = Info::read(fs, &join(&release.path, &release.at)).await?;
+            Ok::<_, Error>((fs.locate(&release.path).await?.volume.id(), info))
+        };
+        self.is_input_of(read.await).await
+    }
+
+    /// Judges an attempt to read a release and find its volume. A manifest of a newer format may name the version.
+    pub(super) async fn is_input_of(&self, read: Result<(VolumeId, Info)>) -> Result<bool> {
+        let needed = match if_present(read) {
+            Ok(Some((volume, info))) => self.is_named_in(&info, volume).boxed().await,
+            Ok(None) => Ok(false),
+            Err(error) => Err(error),
+        };
+        match needed {
+            Err(Error::NewerFormat(_)) => Ok(true),
+            needed => needed,
+        }
+    }
+
     /// A release needs this copy of the version if it names its path, or another path that has lost it. After a
     /// promotion, it also needs the copy that has come with it.
-    async fn is_needed_by(&self, release: &Reference) -> Result<bool> {
-        let Some(info) = self.read(&join(&release.path, &release.at)).await? else { return Ok(false) };
+    async fn is_named_in(&self, info: &Info, volume: VolumeId) -> Result<bool> {
         let is_same = |id: &&ReleaseId| id.version == self.version && self.digest.is_none_or(|it| it == id.digest);
 
         for id in info.dependencies().filter(is_same) {
             if id.path == self.ledger.path {
                 return Ok(true);
             }
-            if self.read(&join(&id.path, id.version)).await?.is_none_or(|named| named.digest != id.digest)
+
+            let named = if_present(Info::read(&self.ledger.fs, &join(&id.path, id.version)).await)?;
+            if named.is_none_or(|named| named.digest != id.digest)
                 || self.leads_here(&id.path).await?
-                || self.were_promoted_together(release, id).await?
+                || self.were_promoted_together(volume, id).await?
             {
                 return Ok(true);
             }
@@ -225,20 +257,20 @@ impl Wanted<'_> {
     }
 
     /// Whether a release is in this volume, and names a volume that this one has replaced.
-    async fn were_promoted_together(&self, release: &Reference, input: &ReleaseId) -> Result<bool> {
+    async fn were_promoted_together(&self, of_release: VolumeId, input: &ReleaseId) -> Result<bool> {
         let Ledger { fs, volume, .. } = self.ledger;
         let own = volume.info();
         let named = fs.locate(&input.path).await?.volume;
         let was_replaced = named.info().space == own.space && named.info().slot > own.slot;
-        Ok(was_replaced && fs.locate(&release.path).await?.volume.id() == own.id)
+        Ok(was_replaced && of_release == own.id)
     }
+}
 
-    /// Any reader can add a hint, so one that leads to no release must not block this one.
-    async fn read(&self, dir: &str) -> Result<Option<Info>> {
-        match Info::read(&self.ledger.fs, dir).await {
-            Err(error) if error.refusal() == Some(&Refusal::Denied) => Err(error),
-            Err(error) if matches!(error, Error::Corrupt(_)) || copies::is_unreachable(&error) => Ok(None),
-            info => info.map(Some),
-        }
+/// Any reader can add a hint, so one that leads to no release must not block the version.
+fn if_present<T>(read: Result<T>) -> Result<Option<T>> {
+    match read {
+        Err(error) if error.refusal() == Some(&Refusal::Denied) => Err(error),
+        Err(error) if matches!(error, Error::Corrupt(_)) || copies::is_unreachable(&error) => Ok(None),
+        read => read.map(Some),
     }
 }

@@ -13,6 +13,7 @@ use weft_client::{
 };
 use weft_core::limits::MAX_INLINE;
 use weft_core::namespace::flags::{HISTORY, record_name};
+use weft_core::site::numbers::NumberSkip;
 
 use super::history::{self, Action, Event, Record};
 use super::reference::{LATEST, parse_version};
@@ -55,6 +56,15 @@ impl Names {
     pub(super) fn aliases_of(&self, version: u64) -> Vec<String> {
         self.aliases.iter().filter(|(_, target)| **target == version).map(|(name, _)| name.clone()).collect()
     }
+}
+
+/// The number of the next version.
+pub(super) struct Numbering {
+    /// The highest version so far, even if it was retired or rolled back.
+    pub(super) last: u64,
+    pub(super) next: u64,
+    /// The count of the cluster's latest skip, or 0. The next version records it in [`skip_xattr`].
+    pub(super) skip: u64,
 }
 
 impl Ledger {
@@ -247,17 +257,30 @@ impl Ledger {
         Ok(self.publication(version).await?.is_some_and(|event| event.version == Some(version)))
     }
 
-    /// The highest version so far, even if it was retired or rolled back, and the next one. The caller holds the lock.
-    pub(super) async fn last_and_next(&self) -> Result<(u64, u64)> {
+    /// The caller holds the lock.
+    pub(super) async fn numbering(&self) -> Result<Numbering> {
         let newest = self.publication(u64::MAX).await?;
         let listed = self.names().await?.versions.pop_last();
-        let last = newest.as_ref().and_then(|event| event.version).max(listed).unwrap_or(0);
+        let published = newest.as_ref().and_then(|event| event.version);
+        let last = published.max(listed).unwrap_or(0);
 
         let (rolled_back, skip) = self.volume.numbering(self.ino).await.at(&self.path)?;
         let last = last.max(rolled_back);
-        let Some(skip) = skip else { return Ok((last, last + 1)) };
+        let Some(skip) = skip else { return Ok(Numbering { last, next: last + 1, skip: 0 }) };
+
+        let seen = self.skip_seen_by(published).await?;
         let record = self.fs.metadata(record_path(&self.path, newest.map_or(1, |event| event.number))).await?;
-        Ok((last, last + skip.due(record.mtime) + 1))
+        Ok(Numbering { last, next: last + skipped(skip, seen, record.mtime) + 1, skip: skip.count })
+    }
+
+    /// The [`skip_xattr`] of a version; `None` if that is gone or closed to this user, or did not record it.
+    async fn skip_seen_by(&self, version: Option<u64>) -> Result<Option<u64>> {
+        let Some(version) = version else { return Ok(None) };
+        let Some(dir) = self.lookup(&version.to_string()).await? else { return Ok(None) };
+        match self.volume.get_xattr(self.fs.cred(), dir.ino, skip_xattr()).await {
+            Err(weft_client::Error::Refused(Refusal::NoXattr | Refusal::Denied)) => Ok(None),
+            value => Ok(String::from_utf8_lossy(&value.at(&self.path)?).parse::<u64>().ok()),
+        }
     }
 
     /// Sets or removes an alias.
@@ -294,6 +317,16 @@ impl Ledger {
 
     async fn lock_file(&self) -> Result<FileLock> {
         Ok(FileLock::new(self.fs.open(record_path(&self.path, 1)).await?.handle().clone()))
+    }
+}
+
+/// How many numbers to leave out after a publication at the time `moved`, which has `seen` the skip with that count.
+/// The times come from two clocks, so they decide only if nothing else is known.
+fn skipped(skip: NumberSkip, seen: Option<u64>, moved: Timestamp) -> u64 {
+    match seen {
+        Some(count) if count == skip.count => 0,
+        Some(_) => skip.count,
+        None => skip.due(moved),
     }
 }
 
@@ -341,6 +374,11 @@ async fn initialize(fs: &Fs, path: &str, note: String) -> Result<()> {
 /// On the directory of a version: `1`, or `0` if it was published with `--unlisted`.
 pub(super) fn listed_xattr() -> XattrName {
     XattrName::parse("user.weft.listed").expect("a valid name")
+}
+
+/// On the directory of a version: [`Numbering::skip`] at its publication, in decimal.
+pub(super) fn skip_xattr() -> XattrName {
+    XattrName::parse("user.weft.skip").expect("a valid name")
 }
 
 pub(super) fn record_path(ledger: &str, number: u64) -> String {
@@ -404,5 +442,20 @@ impl Drop for FileLock {
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move { file.unlock(LockKind::Whole, owner, WHOLE_FILE).await });
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_skip_applies_once_whatever_the_clocks_showed() {
+        let at = |secs| Timestamp { secs, nanos: 0 };
+        let skip = NumberSkip::new(at(500), 1234);
+        for moved in [at(100), at(900)] {
+            assert_eq!([0, 4321, 1234].map(|seen| skipped(skip, Some(seen), moved)), [1234, 1234, 0]);
+        }
+        assert_eq!([at(100), at(900)].map(|moved| skipped(skip, None, moved)), [1234, 0]);
     }
 }

@@ -10,7 +10,7 @@ use weft_client::fs::Fs;
 
 use super::content::Hasher;
 use super::{Input, Kind, ReleaseId, tree};
-use crate::error::{Error, Result};
+use crate::error::{At, Error, Result};
 use crate::path;
 
 /// The name of the manifest in a version's directory.
@@ -287,16 +287,21 @@ impl Info {
     }
 
     pub(crate) async fn read_with_provenance(fs: &Fs, dir: &str) -> Result<(Info, Provenance)> {
-        const USUAL_BYTES: usize = 16 << 10;
         let path = path::join(dir, MANIFEST);
-        let mut file = fs.open(&path).await?;
-        let mut bytes = file.read_at(0, USUAL_BYTES).await?;
+        let file = fs.open(&path).await?.handle().clone();
+        Info::read_file(&file, &path).await
+    }
+
+    /// Reads an open manifest. Errors name `path`.
+    pub(super) async fn read_file(file: &weft_client::File, path: &str) -> Result<(Info, Provenance)> {
+        const USUAL_BYTES: usize = 16 << 10;
+        let mut bytes = file.read_at(0, USUAL_BYTES).await.at(path)?;
         if bytes.len() == USUAL_BYTES && files_at(&bytes).is_none() {
-            bytes = file.read_at(0, MAX_INFO_BYTES + USUAL_BYTES).await?;
+            bytes = file.read_at(0, MAX_INFO_BYTES + USUAL_BYTES).await.at(path)?;
         }
 
-        let info = Info::decode(&bytes).map_err(|why| corrupt(&path, &why))?;
-        Ok((info, decode_description(&bytes).map_err(|why| corrupt(&path, &why))?))
+        let info = Info::decode(&bytes).map_err(|why| undecodable(path, &bytes, &why))?;
+        Ok((info, decode_description(&bytes).map_err(|why| corrupt(path, &why))?))
     }
 }
 
@@ -310,6 +315,20 @@ fn decode_description<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
 
 fn files_at(bytes: &[u8]) -> Option<usize> {
     bytes.windows(FILES.len()).position(|window| window == FILES.as_bytes())
+}
+
+/// A newer format need not have any other key of this one.
+fn undecodable(path: &str, bytes: &[u8], why: &str) -> Error {
+    #[derive(Deserialize)]
+    struct Header {
+        format: u32,
+    }
+    match decode_description::<Header>(bytes) {
+        Ok(Header { format }) if format > FORMAT => {
+            Error::NewerFormat(format!("{path} has format {format}: install a newer weft"))
+        }
+        _ => corrupt(path, why),
+    }
 }
 
 fn corrupt(path: &str, why: &str) -> Error {
@@ -363,6 +382,12 @@ pub(super) mod tests {
 
         assert_eq!(decode_description(&bytes), Ok(provenance));
         assert_eq!(Manifest::decode(&bytes), Ok(manifest));
+    }
+
+    #[test]
+    fn a_newer_format_is_not_damage() {
+        assert!(matches!(undecodable("/m", br#"{"format": 2}"#, ""), Error::NewerFormat(_)));
+        assert!(matches!(undecodable("/m", br#"{"format": 1}"#, ""), Error::Corrupt(_)));
     }
 
     #[test]

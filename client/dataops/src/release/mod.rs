@@ -27,6 +27,7 @@ mod retire;
 mod source;
 mod staging;
 mod tree;
+mod unattached;
 mod upload;
 mod uploads;
 mod watch;

@@ -1,16 +1,17 @@
 //! Retiring the old versions that nothing needs.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, UNIX_EPOCH};
 
 use serde::Serialize;
+use weft_client::Timestamp;
 use weft_client::governance::RequestState;
 
 use super::copies::MovedVolumes;
 use super::ledger::Ledger;
 use super::reference::LATEST;
-use super::{Ref, Release, Releases};
-use crate::error::{Error, Result};
+use super::{Action, Event, Ref, Release, Releases};
+use crate::error::{At, Error, Result};
 use crate::governance::proposals;
 
 /// Which versions to keep, beside those that are needed.
@@ -19,7 +20,7 @@ use crate::governance::proposals;
 pub struct PruneOptions {
     /// This many of the newest.
     pub keep: usize,
-    /// Also all that were published more recently than this.
+    /// Also all that were published more recently than this, by the cluster's clock.
     pub older_than: Option<Duration>,
     /// Only report.
     pub dry_run: bool,
@@ -64,14 +65,20 @@ impl Releases {
     pub async fn prune(&self, path: &str, options: PruneOptions) -> Result<Pruned> {
         let ledger = self.ledger(path).await?;
         self.check_writable(&ledger.path).await?;
-        let proposed = self.proposed(&ledger.path).await?;
+        let proposed = self.proposed(&ledger).await?;
         let mut pruned = Pruned { path: ledger.path.clone(), dry_run: options.dry_run, ..Pruned::default() };
         let mut moved = MovedVolumes::default();
 
+        let mut versions = self.versions(path).await?;
+        versions.truncate(versions.len().saturating_sub(options.keep));
+        if let Some(limit) = options.older_than {
+            let history = ledger.history().await?;
+            let ages = ages(&history, self.fs.client().settled_time().await?);
+            versions.retain(|each| ages.get(&each.info.version).is_some_and(|age| *age >= limit));
+        }
+
         // Newest first, since a version may be needed only by a newer one.
-        let now = SystemTime::now();
-        let versions = self.versions(path).await?;
-        for release in versions.iter().rev().skip(options.keep).filter(|each| is_old(each, options.older_than, now)) {
+        for release in versions.iter().rev() {
             let version = release.info.version;
             let outcome = match proposed.get(&version) {
                 Some(id) => Ok(Some(format!("proposal {id} is pending"))),
@@ -112,21 +119,84 @@ impl Releases {
             return Ok(Some(format!("it is used by {dependent}")));
         }
 
+        if let Some(dependent) = ledger.unattached_dependent(release.info.version).await? {
+            return Ok(Some(format!("it is used by {dependent}")));
+        }
+
         if !so_far.dry_run {
             self.move_to_trash(ledger, release.info.version, moved).await?;
         }
         Ok(None)
     }
 
-    /// The ids of the pending proposals that this user sees, by version.
-    async fn proposed(&self, path: &str) -> Result<BTreeMap<u64, u64>> {
+    /// The ids of the pending proposals, by version.
+    async fn proposed(&self, ledger: &Ledger) -> Result<BTreeMap<u64, u64>> {
+        let path = &ledger.path;
+        if let Some(pending) = ledger.volume.proposed_versions(self.fs.cred(), ledger.ino).await.at(path)? {
+            return Ok(pending.into_iter().collect());
+        }
+
+        // Nodes of earlier releases tell only of those that this user made, decides or governs.
         let mut all = proposals::list(&self.fs).await?;
-        all.retain(|each| each.request.path == path && each.request.state == RequestState::Pending.name());
+        all.retain(|each| each.request.path == *path && each.request.state == RequestState::Pending.name());
         Ok(all.into_iter().map(|each| (each.version, each.request.id)).collect())
     }
 }
 
-fn is_old(release: &Release, older_than: Option<Duration>, now: SystemTime) -> bool {
-    let age = || now.duration_since(humantime::parse_rfc3339(&release.info.time).ok()?).ok();
-    older_than.is_none_or(|limit| age().is_some_and(|age| age > limit))
+/// The ages of the versions in a history. One that a wrong clock stamped is as old as the next record with a plausible
+/// time. Without such a record its age is unknown.
+fn ages(history: &[Event], now: Timestamp) -> BTreeMap<u64, Duration> {
+    let mut found = BTreeMap::new();
+    let mut age = None;
+    for event in history.iter().rev() {
+        age = age_of(event, now).or(age);
+        if event.action == Action::Publish {
+            found.extend(event.version.zip(age));
+        }
+    }
+    found
+}
+
+/// `None` if its time is in the future, or from a clock that had not been set.
+fn age_of(event: &Event, now: Timestamp) -> Option<Duration> {
+    let since_epoch = humantime::parse_rfc3339(&event.time).ok()?.duration_since(UNIX_EPOCH).ok()?;
+    let time = Timestamp { secs: since_epoch.as_secs() as i64, nanos: 0 };
+    if time < Timestamp::EARLIEST || time.is_ahead_of(now) {
+        return None;
+    }
+    Some(Duration::from_secs(u64::try_from(now.secs - time.secs).unwrap_or(0)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn published(version: u64, time: &str) -> Event {
+        Event {
+            number: version + 1,
+            time: time.into(),
+            user: String::new(),
+            user_id: 0,
+            uid: 0,
+            action: Action::Publish,
+            alias: None,
+            version: Some(version),
+            previous: None,
+        }
+    }
+
+    #[test]
+    fn a_wrong_clock_makes_no_version_old() {
+        let history = [
+            published(1, "2025-01-01T00:00:00Z"),
+            published(2, "1970-01-01T00:00:09Z"),
+            published(3, "2035-01-01T00:00:00Z"),
+            published(4, "2025-01-01T00:01:00Z"),
+            published(5, "1970-01-01T00:00:09Z"),
+        ];
+        let now = Timestamp { secs: Timestamp::EARLIEST.secs + 100, nanos: 0 };
+
+        let found: Vec<_> = ages(&history, now).into_iter().map(|(version, age)| (version, age.as_secs())).collect();
+        assert_eq!(found, [(1, 100), (2, 40), (3, 40), (4, 40)]);
+    }
 }

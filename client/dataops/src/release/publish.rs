@@ -8,7 +8,7 @@ use weft_client::{Attr, Expect, Flags, Refusal};
 
 use super::draft::Draft;
 use super::history::note;
-use super::ledger::Ledger;
+use super::ledger::{Ledger, Numbering};
 use super::listing::Listing;
 use super::reference::LATEST;
 use super::staging::Staged;
@@ -215,7 +215,8 @@ impl Filled {
             return Err(weft_client::Error::from(Refusal::Changed).into());
         }
 
-        let (last, version) = ledger.last_and_next().await?;
+        let Numbering { last, next: version, skip } = ledger.numbering().await?;
+        staged.set_skip(skip).await?;
         if version > last + 1 {
             let why = "the cluster was restored or recovered, and may have lost versions with such numbers";
             warnings.push(format!("the numbers {} to {} were skipped: {why}", last + 1, version - 1));

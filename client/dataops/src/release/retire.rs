@@ -146,6 +146,11 @@ impl Releases {
         }
 
         let warnings = self.reclaim(path).await?;
+        // Trash that had to stay is the only record of its pins.
+        if !warnings.is_empty() && !ledger.staged(true).await?.is_empty() {
+            return Err(Error::Conflict(format!("{path} cannot be deleted yet: {}", warnings.join("; "))));
+        }
+
         let _lock = ledger.lock().await?;
         if !ledger.staged(false).await?.is_empty() {
             return Err(Error::Conflict(format!("a version of {path} is being published")));
@@ -212,6 +217,10 @@ async fn check_unneeded(
     if !dependents.is_empty() {
         let dependents = dependents.join(", ");
         return Err(Error::Conflict(format!("{path}@{version} is used by {dependents}: retire those first")));
+    }
+
+    if let Some(dependent) = ledger.unattached_dependent(version).await? {
+        return Err(Error::Conflict(format!("{path}@{version} is used by {dependent}")));
     }
     Ok(())
 }

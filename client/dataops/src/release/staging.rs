@@ -9,7 +9,7 @@ use futures::TryStreamExt;
 use weft_client::fs::Fs;
 use weft_client::{Attr, Expect, Flags, Ino, Kind, Refusal, Revision, Source, Switch, XattrMode};
 
-use super::ledger::{CONCURRENCY, FileLock, Ledger, STAGING, listed_xattr};
+use super::ledger::{CONCURRENCY, FileLock, Ledger, STAGING, listed_xattr, skip_xattr};
 use super::{Info, MANIFEST, inputs, manifest};
 use crate::error::{At, Error, Result, optional};
 use crate::path::{join, name};
@@ -84,6 +84,12 @@ impl Staged {
         let Ledger { fs, volume, path, .. } = &self.ledger;
         let value = if is_listed { "1" } else { "0" };
         volume.set_xattr(fs.cred(), self.ino, listed_xattr(), value.into(), XattrMode::Set).await.at(path)
+    }
+
+    /// Records the skip of numbers that this version's number has accounted for.
+    pub(super) async fn set_skip(&self, count: u64) -> Result<()> {
+        let Ledger { fs, volume, path, .. } = &self.ledger;
+        volume.set_xattr(fs.cred(), self.ino, skip_xattr(), count.to_string().into(), XattrMode::Set).await.at(path)
     }
 
     /// Moves the sealed tree into the ledger.
@@ -196,6 +202,26 @@ impl Ledger {
         inputs::unpin(&self.fs, &info.inputs, tree.uid).await
     }
 
+    /// A warning if a deleted volume may come back with a retired version, whose pins must then still exist. The tree
+    /// stays in the trash meanwhile, as the record of those pins.
+    async fn held_by_deleted_volume(&self, tree: &Attr, info: &Info) -> Result<Option<String>> {
+        let is_whole = tree.flags().has(Flags::SEALED) && !tree.flags().has(Flags::DISCARDED);
+        if !is_whole || !info.has_pins() {
+            return Ok(None);
+        }
+
+        // Clones that were made after it became trash do not count, so the wait ends.
+        let space = self.volume.info().space;
+        let mut volumes = self.fs.client().volumes().await?;
+        volumes.retain(|other| other.space == space && other.is_retained() && !other.created.is_ahead_of(tree.ctime));
+
+        Ok(volumes.first().map(|kept| {
+            let what = format!("the files and pins of {}@{} stay", self.path, info.version);
+            let remedy = format!("`weft volume delete {} --now` removes it", kept.id);
+            format!("{what} while the deleted volume {} is kept: {remedy}", kept.name)
+        }))
+    }
+
     /// Removes the trash and its pins. Returns warnings.
     pub(super) async fn empty_trash(&self) -> Result<Vec<String>> {
         let mut warnings = Vec::new();
@@ -204,7 +230,18 @@ impl Ledger {
             let removed = async {
                 let tree = self.fs.metadata(&path).await?;
                 match Info::read(&self.fs, &path).await {
-                    Ok(info) => warnings.extend(self.release_pins(&tree, &info).await?),
+                    Ok(info) => {
+                        if let Some(warning) = self.held_by_deleted_volume(&tree, &info).await? {
+                            warnings.push(warning);
+                            return Ok(());
+                        }
+                        warnings.extend(self.release_pins(&tree, &info).await?);
+                    }
+                    // Only a newer client knows its pins.
+                    Err(Error::NewerFormat(why)) => {
+                        warnings.push(why);
+                        return Ok(());
+                    }
                     // Nothing is pinned before the manifest is written, or after it is removed.
                     Err(error) if error.is_gone() || matches!(error, Error::Corrupt(_)) => {}
                     Err(error) => return Err(error),

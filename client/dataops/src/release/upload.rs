@@ -1,7 +1,7 @@
 //! Fills a staged tree from a source, and seals it below its root.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -23,6 +23,8 @@ pub(super) struct Previous {
     dir: String,
     paths_by_hash: HashMap<String, String>,
     sizes: HashSet<u64>,
+    /// One of its files could not be read. No other is tried, since each attempt may last until the timeout.
+    is_unreadable: AtomicBool,
 }
 
 impl Previous {
@@ -35,6 +37,20 @@ impl Previous {
             }
         }
         previous
+    }
+
+    /// The path of a file with this content. It is read back, because a manifest outlives chunks that were lost.
+    async fn find(&self, fs: &Fs, size: u64, hash: &str) -> Option<String> {
+        let path = join(&self.dir, self.paths_by_hash.get(hash)?);
+        let read = async { Reader::cluster(fs, &path, size).await?.finish().await }.await;
+        match read {
+            Ok(found) => (found.as_deref() == Some(hash)).then_some(path),
+            Err(error) => {
+                tracing::debug!(%error, "the files of the previous version are not shared");
+                self.is_unreadable.store(true, Ordering::Relaxed);
+                None
+            }
+        }
     }
 }
 
@@ -230,14 +246,14 @@ impl Upload<'_> {
         }
 
         // Only a file of a known size is read twice.
-        if !self.previous.sizes.contains(&file.size) {
+        if !self.previous.sizes.contains(&file.size) || self.previous.is_unreadable.load(Ordering::Relaxed) {
             return Ok(None);
         }
 
         let hash = self.read(file).await?.finish_source().await?;
-        let Some(same) = self.previous.paths_by_hash.get(&hash) else { return Ok(None) };
+        let Some(same) = self.previous.find(self.fs(), file.size, &hash).await else { return Ok(None) };
         // That version may have been retired meanwhile.
-        let Some(source) = optional(self.fs().open(join(&self.previous.dir, same)).await)? else { return Ok(None) };
+        let Some(source) = optional(self.fs().open(same).await)? else { return Ok(None) };
         Ok(Some((self.reflink(&source, file, target).await?, hash)))
     }
 

@@ -1,10 +1,12 @@
 //! Large files that wait in `.staging` for their commit. Each is named after its verified SHA-256.
 
 use std::collections::HashSet;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use futures::TryStreamExt;
+use weft_client::env::{Clock, SystemClock};
 use weft_client::fs::File;
+use weft_client::{Resolved, SetAttr, SetTime, Timestamp};
 
 use super::ledger::Ledger;
 use super::{Content, Releases};
@@ -47,21 +49,36 @@ impl Releases {
         Ok(self.fs.create_atomic(self.ledger(path).await?.upload_path(hash)?).await?)
     }
 
-    /// Removes the uploads of a path that no commit has taken for this long.
+    /// Removes the uploads of a path that no commit has taken for this long, by the cluster's settled time.
     pub async fn expire_uploads(&self, path: &str, age: Duration) -> Result<()> {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let oldest_s = now.saturating_sub(age).as_secs() as i64;
-
         // A gateway runs this with its own rights, so it must not follow a user's symlink.
         let staging = self.ledger(path).await?.staging_path();
         if self.fs.symlink_metadata(&staging).await?.kind != weft_client::Kind::Directory {
             return Ok(());
         }
 
+        let mut uploads = Vec::new();
         let mut entries = self.fs.read_dir(staging).await?;
         while let Some(entry) = entries.try_next().await? {
-            if entry.name().as_bytes().starts_with(PREFIX.as_bytes()) && entry.metadata().await?.ctime.secs < oldest_s {
-                optional(entry.remove().await)?;
+            if entry.name().as_bytes().starts_with(PREFIX.as_bytes()) {
+                uploads.push(entry);
+            }
+        }
+        if uploads.is_empty() {
+            return Ok(());
+        }
+
+        let settled = self.fs.client().settled_time().await?;
+        // The settled time lags after a long stop, so it alone does not show that a time is in the future.
+        let latest = SystemClock.now().max(settled);
+        for upload in uploads {
+            let Some(Resolved { volume, found }) = optional(upload.locate().await)? else { continue };
+            if found.ctime < Timestamp::EARLIEST || found.ctime.is_ahead_of(latest) {
+                // A wrong clock has stamped it, so its age starts again.
+                let touch = SetAttr { atime: Some(SetTime::Now), mtime: Some(SetTime::Now), ..SetAttr::default() };
+                optional(volume.setattr(self.fs.cred(), found.ino, touch).await)?;
+            } else if found.ctime.after(age) < settled {
+                optional(upload.remove().await)?;
             }
         }
         Ok(())

@@ -13,7 +13,7 @@ use walkdir::WalkDir;
 use weft_client::fs::Fs;
 use weft_client::{Ino, Kind, Refusal, Resolved, SetAttr, SetTime, Timestamp, Volume};
 
-use super::data::Reader;
+use super::data::{Length, Reader};
 use super::local::LocalFile;
 use crate::error::{At, Error, Result, blocking};
 
@@ -126,7 +126,9 @@ impl Source {
     pub(super) async fn open(&self, fs: &Fs) -> Result<Reader> {
         match &self.location {
             Location::Cluster { volume, ino } => {
-                Ok(Reader::Cluster(volume.open(fs.cred(), *ino, true, false).await.at(&self.path)?))
+                let file = volume.open(fs.cred(), *ino, true, false).await.at(&self.path)?;
+                let at_open = Length::of(&file.attr().await.at(&self.path)?);
+                Ok(Reader::Cluster { file, at_open })
             }
             Location::Local => Ok(Reader::Local(Box::new(LocalFile::open(&self.path).await?))),
         }
