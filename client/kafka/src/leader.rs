@@ -9,6 +9,7 @@ use futures::future::BoxFuture;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
+use weft_client::Timestamp;
 use weft_client::env::{Clock, SystemClock};
 
 use crate::Code;
@@ -19,6 +20,7 @@ use crate::metrics::METRICS;
 use crate::pace::Pace;
 use crate::settings::Settings;
 use crate::topic::Topic;
+use crate::upkeep::{self, Schedule};
 
 /// A commit takes no further batch beyond this size.
 const GROUP_BYTES: usize = 8 << 20;
@@ -50,9 +52,9 @@ pub(crate) struct Leader {
     compaction_memory: u64,
     /// At most one task, which ends with the leader.
     compaction: JoinSet<()>,
-    /// The settings of the last upkeep, and the time of the next.
-    upkeep: Option<(Settings, Instant)>,
-    appended_since_upkeep: u64,
+    /// The settings that `schedule` and `compaction` follow.
+    settings: Option<Settings>,
+    schedule: Schedule,
 }
 
 impl Leader {
@@ -63,8 +65,8 @@ impl Leader {
             growing,
             compaction_memory,
             compaction: JoinSet::new(),
-            upkeep: None,
-            appended_since_upkeep: 0,
+            settings: None,
+            schedule: Schedule::default(),
         }
     }
 
@@ -76,8 +78,8 @@ impl Leader {
                 queued = queue.recv() => {
                     let Some((topic, job)) = queued else { return Ok(()) };
                     self.work(&topic, job, &mut queue).await?;
-                    if self.keep_up(&topic.settings).await? {
-                        self.start_compaction(topic, &install);
+                    if let Some(settled) = self.keep_up(&topic).await? {
+                        self.start_compaction(topic, settled, &install);
                     }
                 }
                 Some((change, answer)) = changes.recv() => {
@@ -126,7 +128,7 @@ impl Leader {
             let _ = answer.send(offsets.as_ref().map_err(Clone::clone).and_then(|offsets| Ok(offsets[nth]?)));
         }
 
-        self.appended_since_upkeep += bytes as u64;
+        self.schedule.count_append(bytes);
         APPENDED.fetch_add(bytes as u64, Ordering::Relaxed);
         offsets.map(drop)
     }
@@ -138,30 +140,38 @@ impl Leader {
         if self.writer.is_in_doubt() { result.map(drop) } else { Ok(()) }
     }
 
-    /// Returns whether it was due.
-    async fn keep_up(&mut self, settings: &Settings) -> Result<bool> {
-        let is_changed = self.upkeep.as_ref().is_some_and(|(last, _)| last != settings);
-        if is_changed {
+    /// Returns the settled time, if upkeep was due and is done.
+    async fn keep_up(&mut self, topic: &Topic) -> Result<Option<Timestamp>> {
+        if self.settings.as_ref() != Some(&topic.settings) {
             self.compaction.abort_all();
+            self.settings = Some(topic.settings.clone());
+            self.schedule = Schedule::default();
+        }
+        if !self.schedule.take_turn(&topic.settings, Instant::now()) {
+            return Ok(None);
         }
 
-        let Some(interval_ms) = settings.upkeep_interval_ms() else { return Ok(false) };
-        let is_early = self.upkeep.as_ref().is_some_and(|(_, due)| Instant::now() < *due);
-        if is_early && !is_changed && self.appended_since_upkeep < settings.config().segment_bytes {
-            return Ok(false);
-        }
-
-        self.writer.keep_up(settings, SystemClock.now()).await?;
-        self.upkeep = Some((settings.clone(), Instant::now() + Duration::from_millis(interval_ms)));
-        self.appended_since_upkeep = 0;
-        Ok(true)
+        let now = match upkeep::read_time(topic.dir.volume.client()).await {
+            Ok(now) => now,
+            Err(error) => {
+                tracing::warn!(topic = topic.name, %error, "retention and compaction wait for the cluster's time");
+                return Ok(None);
+            }
+        };
+        self.writer.keep_up_at(&topic.settings, now).await?;
+        Ok(Some(now.settled))
     }
 
-    fn start_compaction(&mut self, topic: Arc<Topic>, install: &mpsc::Sender<(Change, Answer<()>)>) {
+    fn start_compaction(
+        &mut self,
+        topic: Arc<Topic>,
+        settled: Timestamp,
+        install: &mpsc::Sender<(Change, Answer<()>)>,
+    ) {
         while self.compaction.try_join_next().is_some() {}
         if topic.settings.is_compacted() && self.compaction.is_empty() {
             let reader = self.writer.reader().clone();
-            self.compaction.spawn(compact(topic, self.index, reader, self.compaction_memory, install.clone()));
+            self.compaction.spawn(compact(topic, self.index, reader, self.compaction_memory, settled, install.clone()));
         }
     }
 }
@@ -171,6 +181,7 @@ fn compact(
     index: i32,
     reader: Arc<Reader>,
     memory_bytes: u64,
+    settled: Timestamp,
     leader: mpsc::Sender<(Change, Answer<()>)>,
 ) -> BoxFuture<'static, ()> {
     let install = move |change: Change| {
@@ -188,7 +199,8 @@ fn compact(
         let started = Instant::now();
         let now = || SystemClock.now();
         let pace = Pace::new(&APPENDED);
-        let compacted = Compactor::new(&reader, &topic.settings, memory_bytes, &now, &install).paced(&pace).run().await;
+        let compactor = Compactor::new(&reader, &topic.settings, memory_bytes, &now, &install);
+        let compacted = compactor.settled_at(settled).paced(&pace).run().await;
         drop(turn);
 
         match compacted {

@@ -29,6 +29,7 @@ mod server;
 pub mod settings;
 pub mod status;
 pub mod topic;
+mod upkeep;
 #[doc(hidden)]
 pub mod wire;
 

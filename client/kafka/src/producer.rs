@@ -23,10 +23,11 @@ use crate::api::admit;
 use crate::batch::{Batch, Sequence};
 use crate::dir::Dir;
 use crate::error::{Error, Result, found};
-use crate::log::Writer;
+use crate::log::{Now, Writer};
 use crate::membership::{GATEWAYS, Member, Members};
 use crate::records::{Pair, millis};
 use crate::topic::{Topic, Topics, WRITE};
+use crate::upkeep::{self, Schedule};
 
 /// Long enough for one gateway to take over from another.
 const SEND_TIMEOUT: Duration = Duration::from_secs(60);
@@ -42,6 +43,8 @@ pub struct Producer {
     id: i64,
     /// The next sequence number, by partition.
     sequences: HashMap<i32, i32>,
+    /// Of the partitions that it appends to without a gateway.
+    schedules: HashMap<i32, Schedule>,
     routes: Routes,
     key: Option<TemporaryKey>,
 }
@@ -74,7 +77,16 @@ impl Producer {
         topics.check_access(name, WRITE).await?;
 
         let id = rand::random_range(0..i64::MAX);
-        Ok(Producer { topics, topic, partition, id, sequences: HashMap::new(), routes: Routes::default(), key: None })
+        Ok(Producer {
+            topics,
+            topic,
+            partition,
+            id,
+            sequences: HashMap::new(),
+            schedules: HashMap::new(),
+            routes: Routes::default(),
+            key: None,
+        })
     }
 
     /// Appends records without keys, once. Returns the offset of the first when they are durable.
@@ -205,11 +217,16 @@ impl Producer {
         Ok(link)
     }
 
-    async fn append(&self, partition: i32, batch: &Batch) -> Result<i64> {
+    async fn append(&mut self, partition: i32, batch: &Batch) -> Result<i64> {
         let mut writer = Writer::open(self.topic.make_partition(partition).await?).await?;
+
+        let schedule = self.schedules.entry(partition).or_default();
+        let is_upkeep_due = schedule.take_turn(&self.topic.settings, Instant::now());
+        schedule.count_append(batch.bytes().len());
+
         let appended = async {
-            if self.topic.settings.upkeep_interval_ms().is_some() {
-                writer.keep_up(&self.topic.settings, SystemClock.now()).await?;
+            if is_upkeep_due {
+                self.keep_up(&mut writer).await?;
             }
             Result::<_>::Ok(writer.append(std::slice::from_ref(batch), &self.topic.config).await?[0]?)
         };
@@ -217,6 +234,28 @@ impl Producer {
         let offset = appended.await;
         let closed = writer.close().await;
         offset.and_then(|offset| closed.map(|()| offset))
+    }
+
+    /// The settings that it started with and its own clock only tell it whether to ask for the present ones.
+    async fn keep_up(&self, writer: &mut Writer) -> Result<()> {
+        if !writer.needs_upkeep(&self.topic.settings, SystemClock.now()).await? {
+            return Ok(());
+        }
+
+        match self.present().await {
+            Ok((topic, now)) if topic.continues(&self.topic) => writer.keep_up_at(&topic.settings, now).await,
+            Ok(_) => Ok(()),
+            Err(error) => {
+                tracing::warn!(topic = self.topic.name, %error, "retention waits for the settings and the time");
+                Ok(())
+            }
+        }
+    }
+
+    async fn present(&self) -> Result<(Topic, Now)> {
+        let topic = self.topics.open(&self.topic.name).await?;
+        let now = upkeep::read_time(self.topics.fs.client()).await?;
+        Ok((topic, now))
     }
 }
 

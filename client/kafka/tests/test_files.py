@@ -50,6 +50,19 @@ def test_retention_deletes_whole_segments(gateway, name):
     assert send(gateway.config, f"{name}-t", "c") == [2]
 
 
+def test_a_producer_does_not_enforce_a_retention_that_was_lifted(name):
+    # No gateway serves this directory, so the producer enforces retention itself.
+    streams = ("--streams", f"/{name}")
+    weft("stream", "create", "t", "--retention-bytes", "1K", *streams)
+    with subprocess.Popen(["weft", "stream", "produce", "t", *streams], stdin=subprocess.PIPE, text=True) as producer:
+        for count in range(1, 5):
+            print("x" * 2048, file=producer.stdin, flush=True)
+            until(lambda: weft_json("stream", "show", "t", *streams)["partitions"][0]["end_offset"] == count)
+            if count == 1:
+                weft("stream", "alter", "t", "--set", "retention.bytes=1000000", *streams)
+    assert (producer.returncode, len(stored("t", *streams))) == (0, 4)
+
+
 def test_a_snapshot_holds_a_table_and_a_stream_from_one_moment(name):
     weft("volume", "create", name)
     weft("table", "create", f"/{name}/table")

@@ -83,16 +83,33 @@ impl Bucket {
             empty.push(entry);
         }
 
-        self.fs.remove_dir_all(UPLOADS).await.found()?;
         let removed = async {
             for dir in empty {
                 dir.remove().await?;
             }
-            self.caller.fs.remove_dir(&self.path).await
+            self.remove_with_uploads().await
         };
         match removed.await {
             Err(error) if error.kind() == std::io::ErrorKind::DirectoryNotEmpty => Err(s3_error!(BucketNotEmpty)),
             removed => removed.found().map(drop),
+        }
+    }
+
+    /// The uploads go only when nothing else is in the way. `rmdir` checks the user's rights before emptiness.
+    async fn remove_with_uploads(&self) -> weft_client::fs::Result<()> {
+        let not_empty = match self.caller.fs.remove_dir(&self.path).await {
+            Err(error) if error.kind() == std::io::ErrorKind::DirectoryNotEmpty => error,
+            removed => return removed,
+        };
+
+        // The size of a directory is the number of its entries.
+        if self.fs.metadata("/").await?.size > 1 {
+            return Err(not_empty);
+        }
+
+        match self.fs.remove_dir_all(UPLOADS).await {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
+            _ => self.caller.fs.remove_dir(&self.path).await,
         }
     }
 

@@ -7,8 +7,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use futures::TryStreamExt;
 use s3s::{S3Result, s3_error};
 use serde::{Deserialize, Serialize};
+use weft_client::env::{Clock, SystemClock};
 use weft_client::fs::Fs;
-use weft_client::{Attr, Digest, Expect, Kind, Resolved, SetAttr, Timestamp};
+use weft_client::{Attr, Digest, Expect, Kind, Resolved, SetAttr, SetTime, Timestamp};
 
 use crate::bucket::{self, Bucket};
 use crate::checksum::{Checksums, Declared};
@@ -197,25 +198,25 @@ impl Upload<'_> {
 /// Removes the uploads that got no part for `expiry`, in every bucket.
 pub(crate) async fn expire_forever(fs: &Fs, buckets: &str, expiry: Duration) {
     loop {
-        let limit = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(expiry);
-        for (name, _) in bucket::list(fs, buckets).await.unwrap_or_default() {
-            match expire(fs, &format!("{buckets}/{name}"), limit.as_secs() as i64).await {
-                Err(error)
-                    if !matches!(
-                        error.kind(),
-                        std::io::ErrorKind::NotFound | std::io::ErrorKind::ReadOnlyFilesystem
-                    ) =>
-                {
-                    tracing::warn!(%error, "cannot remove the expired uploads of bucket {name}");
-                }
-                _ => {}
-            }
+        match fs.client().settled_time().await {
+            Ok(settled) => sweep(fs, buckets, expiry, settled).await,
+            Err(error) => tracing::warn!(%error, "no uploads expire until the cluster tells its time"),
         }
         tokio::time::sleep((expiry / 2).min(LONGEST_SWEEP_INTERVAL)).await;
     }
 }
 
-async fn expire(fs: &Fs, bucket: &str, before: i64) -> weft_client::fs::Result<()> {
+async fn sweep(fs: &Fs, buckets: &str, expiry: Duration, settled: Timestamp) {
+    for (name, _) in bucket::list(fs, buckets).await.unwrap_or_default() {
+        if let Err(error) = expire(fs, &format!("{buckets}/{name}"), expiry, settled).await
+            && !matches!(error.kind(), std::io::ErrorKind::NotFound | std::io::ErrorKind::ReadOnlyFilesystem)
+        {
+            tracing::warn!(%error, "cannot remove the expired uploads of bucket {name}");
+        }
+    }
+}
+
+async fn expire(fs: &Fs, bucket: &str, expiry: Duration, settled: Timestamp) -> weft_client::fs::Result<()> {
     let path = format!("{bucket}/{UPLOADS}");
     // This runs with the gateway's rights, so it must not follow a user's symlink.
     let seen = fs.symlink_metadata(&path).await?;
@@ -227,10 +228,20 @@ async fn expire(fs: &Fs, bucket: &str, before: i64) -> weft_client::fs::Result<(
 
     let mut entries = uploads.read_dir("/").await?;
     while let Some(entry) = entries.try_next().await? {
-        if is_id(&entry.name().to_string())
-            && entry.kind() == Kind::Directory
-            && entry.metadata().await?.mtime.secs < before
-        {
+        if !is_id(&entry.name().to_string()) || entry.kind() != Kind::Directory {
+            continue;
+        }
+
+        let Resolved { volume, found } = entry.locate().await?;
+        // The settled time lags after a long stop, so it alone does not show that a time is in the future.
+        let latest = SystemClock.now().max(settled);
+        if found.mtime < Timestamp::EARLIEST || found.mtime.is_ahead_of(latest) {
+            // A wrong clock has stamped it, so its age starts again.
+            let touch = SetAttr { atime: Some(SetTime::Now), mtime: Some(SetTime::Now), ..SetAttr::default() };
+            if let Err(error) = volume.setattr(fs.cred(), found.ino, touch).await {
+                tracing::debug!(%error, "cannot correct the time of an upload in {bucket}");
+            }
+        } else if found.mtime.after(expiry) < settled {
             uploads.remove_dir_all(entry.path()).await?;
         }
     }

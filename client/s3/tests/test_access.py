@@ -70,6 +70,16 @@ def test_an_upload_belongs_to_its_user(ada, gateway, s3, bucket, mounted):
     assert read(s3, bucket, "open/f") == b"data"
 
 
+def test_a_refused_deletion_of_a_bucket_keeps_its_uploads(ada, gateway, s3, bucket, mounted):
+    user = gateway.client(new_key("--user", "ada"))
+    mounted.parent.chmod(0o755)
+    mounted.chmod(0o777)
+    upload = {"Bucket": bucket, "Key": "f"}
+    upload["UploadId"] = user.create_multipart_upload(**upload)["UploadId"]
+    assert (status(user.delete_bucket, Bucket=bucket), status(user.list_parts, **upload)) == (403, 200)
+    assert (status(s3.delete_bucket, Bucket=bucket), status(s3.head_bucket, Bucket=bucket)) == (204, 404)
+
+
 def test_users_manage_only_their_own_keys(ada, key):
     own = new_key(env=ada)
     listed = weft("key", "list", "--json", env=ada)

@@ -107,6 +107,13 @@ def test_a_killed_gateway_leaves_nothing_behind(s3, key):
     until(lambda: json.loads(weft("volume", "info", "killed", "--json"))["used"]["bytes"] == 0)
 
 
+def test_an_upload_from_the_future_expires(s3, bucket, mounted):
+    upload = mounted / ".weft-uploads" / s3.create_multipart_upload(Bucket=bucket, Key="f")["UploadId"]
+    os.utime(upload, (time.time() + 1e8,) * 2)
+    with Gateway("--upload-expiry", "1s"):
+        until(lambda: not upload.exists())
+
+
 def test_a_killed_node_loses_nothing(s3, other, bucket):
     with uploading(s3, bucket) as acknowledged:
         until(lambda: len(acknowledged) > 8)

@@ -6,6 +6,7 @@
 //! - The batches stand for all offsets without a gap, also after compaction.
 //! - A checkpoint describes a durable prefix of its segment, so recovery scans only what follows it.
 
+mod age;
 mod compaction;
 mod index;
 mod marks;
@@ -15,6 +16,7 @@ mod retention;
 mod segment;
 mod writer;
 
+pub(crate) use age::Now;
 #[doc(hidden)]
 pub use compaction::{Change, Compactor, Install};
 pub use reader::{Reader, Slice};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use weft_client::{Expect, File, Lock, LockKind, NO_LEASES_XATTR, Refusal};
+use weft_client::{Expect, File, Lock, LockKind, NO_LEASES_XATTR, Refusal, SetAttr, SetTime};
 
 use super::index::Index;
 use super::marks::Marks;
@@ -264,6 +264,13 @@ impl Writer {
     /// Begins a segment. Its checkpoint comes first, so that the producers' state is never missing.
     pub(super) async fn roll(&mut self) -> Result<()> {
         self.checkpoint().await?;
+
+        // Retention goes by the mtime, which is too early if the writer's clock was behind the cluster's.
+        let attr = self.last(|last| last.file.clone()).attr().await?;
+        if attr.ctime.is_ahead_of(attr.mtime) {
+            self.touch_last().await?;
+        }
+
         let base_offset = self.last(|last| last.index.next_offset);
         self.save(base_offset, Index::empty(base_offset)).await?;
 
@@ -276,6 +283,14 @@ impl Writer {
         drop(state);
 
         self.begin_segment(Segment::empty(base_offset, file));
+        Ok(())
+    }
+
+    /// Gives the last segment the cluster's time. Setting both times needs only the right to write.
+    pub(super) async fn touch_last(&self) -> Result<()> {
+        let file = self.last(|last| last.file.clone());
+        let touch = SetAttr { atime: Some(SetTime::Now), mtime: Some(SetTime::Now), ..SetAttr::default() };
+        file.setattr(&self.reader.dir.cred, touch).await?;
         Ok(())
     }
 

@@ -2,11 +2,14 @@
 
 use std::collections::HashMap;
 
+use weft_client::Timestamp;
+use weft_core::time::MAX_SKEW_S;
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::batch::Batch;
 use crate::error::Result;
-use crate::records::{self, Record};
+use crate::log::age::Now;
+use crate::records::{self, Record, millis};
 
 /// What a key costs at the worst moment: an entry of 25 bytes, in a table that is being copied to one of twice the size.
 const BYTES_PER_KEY: u64 = 86;
@@ -62,7 +65,7 @@ pub(super) struct Filter {
     pub(super) latest: Latest,
     /// The records before it were deleted.
     pub(super) start: i64,
-    pub(super) now_ms: i64,
+    pub(super) now: Now,
     pub(super) delete_retention_ms: i64,
     /// Whether the pass has left nothing out so far. Only then are the values before a tombstone known to be gone.
     pub(super) is_complete: bool,
@@ -73,7 +76,9 @@ pub(super) struct Filter {
 impl Filter {
     /// What takes the place of a batch. `None` if it stays as it is.
     pub(super) fn apply(&mut self, batch: &Batch) -> Result<Option<Vec<Batch>>> {
-        let has_expired = batch.horizon_ms().is_some_and(|horizon| horizon <= self.now_ms);
+        let stored = batch.horizon_ms().filter(|ms| !is_wrong_horizon(*ms, self.delete_retention_ms, self.now));
+        let has_expired = stored.is_some_and(|horizon| horizon <= millis(self.now.settled));
+
         let mut kept = Vec::new();
         for record in records::decode(batch)? {
             let record = record?;
@@ -84,7 +89,7 @@ impl Filter {
         }
 
         let last_tombstone = kept.iter().rfind(|record| is_tombstone(record));
-        let horizon_ms = last_tombstone.and_then(|last| batch.horizon_ms().or(self.new_horizon(last)));
+        let horizon_ms = last_tombstone.and_then(|last| stored.or(self.new_horizon(last)));
         self.next_horizon_ms = self.next_horizon_ms.into_iter().chain(horizon_ms).min();
 
         if kept.len() == batch.count as usize && horizon_ms == batch.horizon_ms() {
@@ -96,8 +101,15 @@ impl Filter {
     fn new_horizon(&self, tombstone: &Record) -> Option<i64> {
         let has_done_its_work = self.is_complete && tombstone.offset < self.latest.until;
         (has_done_its_work && self.delete_retention_ms <= LONGEST_HORIZON_MS)
-            .then(|| self.now_ms + self.delete_retention_ms)
+            .then(|| millis(self.now.latest) + self.delete_retention_ms)
     }
+}
+
+/// Whether a horizon was set by a clock that was ahead, or that had not been set. Its tombstones get a new one.
+pub(super) fn is_wrong_horizon(horizon_ms: i64, delete_retention_ms: i64, now: Now) -> bool {
+    let furthest_ms = millis(now.latest).saturating_add(delete_retention_ms).saturating_add(MAX_SKEW_S * 1000);
+    let was_unset = horizon_ms < millis(Timestamp::EARLIEST) && now.latest >= Timestamp::EARLIEST;
+    horizon_ms > furthest_ms || was_unset
 }
 
 fn is_tombstone(record: &Record) -> bool {
@@ -171,12 +183,20 @@ mod tests {
         latest
     }
 
-    /// Returns the new log, and how far it is clean.
+    fn time(ms: i64) -> Timestamp {
+        Timestamp::from_nanos(ms as u64 * 1_000_000)
+    }
+
     fn pass(log: &[Batch], from: i64, max_keys: u64, now_ms: i64) -> (Vec<Batch>, i64) {
+        pass_at(log, from, max_keys, Now::exactly(time(now_ms)))
+    }
+
+    /// Returns the new log, and how far it is clean.
+    fn pass_at(log: &[Batch], from: i64, max_keys: u64, now: Now) -> (Vec<Batch>, i64) {
         let mut latest = Latest::new(from, max_keys * BYTES_PER_KEY);
         log.iter().all(|batch| latest.add(batch).unwrap());
         let mut filter =
-            Filter { latest, start: 0, now_ms, delete_retention_ms: 10, is_complete: true, next_horizon_ms: None };
+            Filter { latest, start: 0, now, delete_retention_ms: 10, is_complete: true, next_horizon_ms: None };
 
         let mut joiner = Joiner::new(0);
         let mut joined = Vec::new();
@@ -221,6 +241,23 @@ mod tests {
         let offsets =
             |now_ms| records_of(&pass(&log, cleaned, 9, now_ms).0).iter().map(|r| r.offset).collect::<Vec<_>>();
         assert_eq!((offsets(109), offsets(110)), (vec![1], vec![]));
+    }
+
+    #[test]
+    fn a_wrong_clock_neither_drops_a_tombstone_nor_keeps_it() {
+        let today_ms = millis(Timestamp::EARLIEST);
+        let future_ms = 2 * today_ms;
+        let original = log_of(&[vec![(1, false)]]);
+
+        for wrong_ms in [100, future_ms] {
+            let (log, cleaned) = pass(&original, 0, 9, wrong_ms);
+            let (log, _) = pass(&log, cleaned, 9, today_ms);
+            assert_eq!(log[0].horizon_ms(), Some(today_ms + 10));
+        }
+
+        let (log, cleaned) = pass(&original, 0, 9, today_ms);
+        let (log, _) = pass_at(&log, cleaned, 9, Now { settled: time(today_ms), latest: time(future_ms) });
+        assert_eq!(records_of(&log).len(), 1);
     }
 
     #[test]

@@ -13,7 +13,7 @@ mod output;
 mod plan;
 
 use futures::future::BoxFuture;
-use weft_client::{Attr, Timestamp};
+use weft_client::Timestamp;
 
 use self::filter::{Filter, Joiner, Latest};
 pub use self::install::Change;
@@ -22,6 +22,7 @@ use self::output::Output;
 use self::plan::Part;
 #[cfg(doc)]
 use super::Writer;
+use super::age::{self, Now, Stat};
 use super::reader::Reader;
 use super::segment::{self, Segment};
 use crate::Code;
@@ -38,6 +39,8 @@ pub struct Compactor<'a> {
     settings: &'a Settings,
     memory_bytes: u64,
     now: &'a (dyn Fn() -> Timestamp + Sync),
+    /// `None` if `now` is known to be right.
+    settled: Option<Timestamp>,
     install: &'a Install<'a>,
     pace: Option<&'a Pace<'a>>,
 }
@@ -54,17 +57,22 @@ impl<'a> Compactor<'a> {
         now: &'a (dyn Fn() -> Timestamp + Sync),
         install: &'a Install<'a>,
     ) -> Compactor<'a> {
-        Compactor { reader, settings, memory_bytes, now, install, pace: None }
+        Compactor { reader, settings, memory_bytes, now, settled: None, install, pace: None }
     }
 
     pub(crate) fn paced(self, pace: &'a Pace<'a>) -> Compactor<'a> {
         Compactor { pace: Some(pace), ..self }
     }
 
+    /// Judges expiry by this time. `now` then only sets the horizons of tombstones.
+    pub(crate) fn settled_at(self, settled: Timestamp) -> Compactor<'a> {
+        Compactor { settled: Some(settled), ..self }
+    }
+
     /// Returns whether compaction was due. It may be cancelled at any time.
     pub async fn run(&self) -> Result<bool> {
         let Some(compacting) = self.settings.compaction else { return Ok(false) };
-        let Some(end) = plan::due(&self.parts().await?, self.reader.marks(), compacting, millis((self.now)())) else {
+        let Some(end) = plan::due(&self.parts().await?, self.reader.marks(), compacting, self.time()) else {
             return Ok(false);
         };
 
@@ -73,18 +81,27 @@ impl<'a> Compactor<'a> {
         Ok(true)
     }
 
+    fn time(&self) -> Now {
+        let now = (self.now)();
+        let settled = self.settled.unwrap_or(now);
+        Now { settled, latest: now.max(settled) }
+    }
+
     async fn parts(&self) -> Result<Vec<Part>> {
         // A segment that is being created is in the directory before the writer has it.
         let last = self.reader.state.lock().last.base_offset;
         let logs = segment::list(&self.reader.dir).await?;
-        let part = |pair: &[(i64, Attr)]| Part {
-            base: pair[0].0,
-            end: pair[1].0,
-            size: pair[0].1.size,
-            created_ms: millis(pair[0].1.btime),
-            last_append_ms: millis(pair[0].1.mtime),
+        let segments: Vec<Stat> = logs.iter().map(|(_, attr)| Stat::of(attr)).collect();
+        let last_appends = age::last_appends(&segments, self.time());
+
+        let part = |nth: usize| Part {
+            base: logs[nth].0,
+            end: logs[nth + 1].0,
+            size: segments[nth].size,
+            created_ms: millis(segments[nth].btime.min(last_appends[nth])),
+            last_append_ms: millis(last_appends[nth]),
         };
-        Ok(logs.windows(2).map(part).filter(|part| part.end <= last).collect())
+        Ok((0..logs.len().saturating_sub(1)).map(part).filter(|part| part.end <= last).collect())
     }
 
     /// Removes the segments that an interrupted merge has replaced.
@@ -109,11 +126,11 @@ impl<'a> Compactor<'a> {
 
         let delete_retention_ms = compacting.delete_retention_ms;
         let mut filter =
-            Filter { latest, start, now_ms: 0, delete_retention_ms, is_complete: true, next_horizon_ms: None };
+            Filter { latest, start, now: self.time(), delete_retention_ms, is_complete: true, next_horizon_ms: None };
 
         let mut refusal = None;
         for group in plan::groups(&parts, self.settings.config()) {
-            filter.now_ms = millis((self.now)());
+            filter.now = self.time();
             filter.is_complete = refusal.is_none();
             match self.rewrite(group, &mut filter).await {
                 // A later segment may keep so little that it needs no room.

@@ -1,6 +1,9 @@
 //! Decides when to compact, and which segments become one. Pure.
 
+use super::filter::is_wrong_horizon;
+use crate::log::age::Now;
 use crate::log::marks::Marks;
+use crate::records::millis;
 use crate::settings::Compacting;
 use crate::topic::Config;
 
@@ -19,8 +22,9 @@ pub(super) struct Part {
 }
 
 /// The offset up to which to compact now, if that is due.
-pub(super) fn due(parts: &[Part], marks: Marks, settings: Compacting, now_ms: i64) -> Option<i64> {
-    let age = |time_ms: i64| now_ms.saturating_sub(time_ms).max(0);
+pub(super) fn due(parts: &[Part], marks: Marks, settings: Compacting, now: Now) -> Option<i64> {
+    let settled_ms = millis(now.settled);
+    let age = |time_ms: i64| settled_ms.saturating_sub(time_ms).max(0);
     let (clean, dirty) = parts.split_at(parts.partition_point(|part| part.end <= marks.cleaned));
     let ripe = dirty.iter().take_while(|part| age(part.last_append_ms) >= settings.min_lag_ms).count();
     let dirty = &dirty[..ripe];
@@ -28,10 +32,10 @@ pub(super) fn due(parts: &[Part], marks: Marks, settings: Compacting, now_ms: i6
     let bytes = |parts: &[Part]| parts.iter().map(|part| part.size).sum::<u64>() as f64;
     let is_worthwhile = bytes(dirty) >= settings.min_dirty_ratio * (bytes(clean) + bytes(dirty));
     let is_wanted = |first: &Part| is_worthwhile || age(first.created_ms) >= settings.max_lag_ms;
-    let has_expired_tombstones = marks.horizon_ms.is_some_and(|horizon| horizon <= now_ms);
+    let is_due = |horizon: i64| horizon <= settled_ms || is_wrong_horizon(horizon, settings.delete_retention_ms, now);
 
     let end = dirty.last().map_or(marks.cleaned, |last| last.end);
-    (dirty.first().is_some_and(is_wanted) || has_expired_tombstones).then_some(end)
+    (dirty.first().is_some_and(is_wanted) || marks.horizon_ms.is_some_and(is_due)).then_some(end)
 }
 
 /// Runs of segments that together are no larger than one. Retention goes by a segment's last append, so it limits how
@@ -56,6 +60,8 @@ pub(super) fn groups<'a>(mut parts: &'a [Part], config: &Config) -> Vec<&'a [Par
 
 #[cfg(test)]
 mod tests {
+    use weft_client::Timestamp;
+
     use super::*;
 
     const USUAL: Compacting =
@@ -78,12 +84,15 @@ mod tests {
         let parts = parts(&[30, 10, 20]);
         let marks = Marks { cleaned: 10, ..Marks::default() };
         let lagging = Compacting { min_lag_ms: 150, ..USUAL };
+        let now = Now::exactly(Timestamp::from_nanos(300_000_000));
 
-        assert_eq!(due(&parts, marks, USUAL, 300), Some(30));
-        assert_eq!(due(&parts, marks, lagging, 300), None);
-        assert_eq!(due(&parts, marks, Compacting { max_lag_ms: 200, ..lagging }, 300), Some(20));
-        assert_eq!(due(&parts, Marks { cleaned: 30, ..marks }, USUAL, 300), None);
-        assert_eq!(due(&parts, Marks { cleaned: 30, horizon_ms: Some(300), ..marks }, USUAL, 300), Some(30));
+        assert_eq!(due(&parts, marks, USUAL, now), Some(30));
+        assert_eq!(due(&parts, marks, lagging, now), None);
+        assert_eq!(due(&parts, marks, lagging, Now { latest: Timestamp::EARLIEST, ..now }), None);
+        assert_eq!(due(&parts, marks, Compacting { max_lag_ms: 200, ..lagging }, now), Some(20));
+
+        let clean = |horizon_ms| due(&parts, Marks { cleaned: 30, horizon_ms, ..marks }, USUAL, now);
+        assert_eq!([None, Some(300), Some(301), Some(1_000_000)].map(clean), [None, Some(30), None, Some(30)]);
     }
 
     #[test]
