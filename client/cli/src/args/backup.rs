@@ -35,7 +35,7 @@ Only what the repository lacks is sent, so an interrupted backup resumes when it
         #[command(flatten)]
         pace: PaceArgs,
     },
-    /// List the backups, oldest first
+    /// List the backups, in the order in which they were made
     List(RepositoryArgs),
     /// Check that every backup can be restored. Exits with 3 if there is damage
     #[command(after_help = "\

@@ -59,7 +59,7 @@ pub(crate) use self::subscribe::{EnrolArgs, SiteTokenArgs, SubscribeArgs};
 pub(crate) use self::table::TableCommand;
 pub(crate) use self::tenant::{TenantCommand, TenantLimits};
 pub(crate) use self::tier::{NewTierArgs, TierCommand, VolumeTierArgs};
-pub(crate) use self::trust::StandbyArgs;
+pub(crate) use self::trust::{FailoverArgs, StandbyArgs};
 pub(crate) use self::trust::{SiteCommand, Squash, TrustCommand, UserCommand};
 pub(crate) use self::volume::UndeleteArgs;
 pub(crate) use self::volume::{ReplicationArgs, VolumeCommand};

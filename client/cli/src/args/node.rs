@@ -219,7 +219,8 @@ Examples:
   weft cluster retention 7d
   weft cluster retention none
 
-A new cluster keeps them for 24 hours. One that an earlier release made keeps none until this is set.")]
+A new cluster keeps them for 24 hours. One that an earlier release made keeps none until this is set.
+The objects of deleted or recalled data stay in a tier for as long. For those, a change applies at once.")]
     Retention {
         /// For volumes that are deleted from now on: 12h, 7d, or `none`
         #[arg(value_name = "TIME", value_parser = ValueParser::new(values::seconds_or_none))]

@@ -182,7 +182,10 @@ Examples:
   weft site enrol TOKEN --wait
   weft site enrol TOKEN --policies --share photos
 
-This site opens every connection, so it may be behind NAT. It can read only the volumes that the token names."
+This site opens every connection, so it may be behind NAT. It can read only the volumes that the token names.
+
+After a failover, a switchover or a restore of a site, enrol at its successor with --as and the former site's name.
+The successor then takes over that name, the subscription, the mirrors and their kept data."
     )]
     Enrol(super::EnrolArgs),
     /// Show the trusted sites: last contact, lag, and the versions that they keep
@@ -196,17 +199,38 @@ Examples:
 The standby follows its source within seconds. Run the command again with --wait to have it catch up now.
 `weft cluster status` shows its lag.")]
     Standby(StandbyArgs),
-    /// Make this standby writable, in place of its source
+    /// Swap roles with the source, without losing anything: this standby writes, and the source follows it
     #[command(after_help = "\
-Example:
-  weft site failover centre
+Example, on the standby:
+  weft site switchover centre
 
-The cluster goes on from the last copy that has arrived whole. Access keys keep working; users need a new
-credential: `weft user renew NAME`. This cannot be undone, and does not stop the source.")]
-    Failover {
+The source is read-only from the last round on, and writes again if that round fails. It may read everything here
+afterwards. To move back, run the same command there; only the changes are copied.")]
+    Switchover {
         /// The source
         site: String,
     },
+    /// Make this standby writable, in place of a source that is lost
+    #[command(after_help = "\
+Example:
+  weft site failover centre --fence
+
+While the source answers, the cluster first catches up. It goes on from the last copy that has arrived whole. Access
+keys keep working; users need a new credential: `weft user renew NAME`. For a planned move, see `weft site switchover`.")]
+    Failover(FailoverArgs),
+}
+
+/// `weft site failover`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct FailoverArgs {
+    /// The source
+    pub(crate) site: String,
+    /// Make the source read-only, as soon as either site reaches the other
+    #[arg(long)]
+    pub(crate) fence: bool,
+    /// Go on without the last changes of a source that answers, if they do not arrive within seconds
+    #[arg(long)]
+    pub(crate) accept_loss: bool,
 }
 
 /// `weft site standby`.
@@ -218,8 +242,11 @@ pub(crate) struct StandbyArgs {
     /// Wait until this cluster has all that the source has now
     #[arg(long)]
     pub(crate) wait: bool,
-    /// Give up a standby or a restore that has no complete copy yet
-    #[arg(long, conflicts_with_all = ["from", "wait"])]
+    /// Discard what this cluster has and the source lacks: after the source went back in time, or fenced this cluster
+    #[arg(long)]
+    pub(crate) accept_loss: bool,
+    /// Give up a standby or a restore that has no complete copy yet, or a switchover that has not finished
+    #[arg(long, conflicts_with_all = ["from", "wait", "accept_loss"])]
     pub(crate) cancel: bool,
 }
 
@@ -245,7 +272,11 @@ Examples:
 
 Each site must import the other's bundle. Importing again, for example after `weft cluster rotate --ca` on the
 other site, replaces the bundle. --as, --outbound, --only, --none and --standby persist until you give new
-values or remove the site; --at must be given each time.")]
+values or remove the site; --at must be given each time.
+
+After a failover, a switchover or a restore of a site, import its successor's bundle with --as and the former site's
+name. The successor, which must trust this site already, then takes over that name, its permissions other than
+--standby, and the mirrors of its volumes.")]
     Import {
         /// The other site's trust bundle, from `weft site trust export`; `-` reads standard input
         #[arg(value_name = "FILE")]

@@ -14,8 +14,7 @@ use weft_node::env::Rng;
 use weft_node::real::SystemRng;
 use weft_node::trust::token;
 
-use super::mirror::now;
-use super::subscribe;
+use super::{subscribe, successor};
 use crate::args::{ConnectArgs, EnrolArgs, SiteTokenArgs};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
@@ -68,7 +67,7 @@ pub(crate) async fn token(to: &ConnectArgs, args: SiteTokenArgs, json: bool) -> 
     let mut invitation = Invitation::default();
     invitation.id = token.id;
     invitation.hash = token::hash(&token.secret);
-    invitation.until = now().after(args.valid_for).secs;
+    invitation.until = client.cluster_time().await.doing(doing)?.after(args.valid_for).secs;
     invitation.volumes = volume_names(&client, &args.read).await?;
     invitation.name = args.name;
     client.change_storage(StorageCommand::Invite(invitation.clone())).await.doing(doing)?;
@@ -117,25 +116,31 @@ pub(crate) async fn enrol(to: &ConnectArgs, args: EnrolArgs, json: bool) -> Resu
         );
     }
 
-    let known = map.peers.iter().find(|peer| peer.site == token.site.site);
+    let peers = successor::settled(&map.peers);
+    let known = peers.iter().find(|peer| peer.site == token.site.site);
+    let former = successor::namesake(&peers, token.site.site, args.name.as_deref());
+    let name = args.name.unwrap_or_else(|| known.unwrap_or(&token.site).name.clone());
     let shared = volume_names(&client, &args.share).await?;
-    let peer = trusted(token.site, known, args.name, shared);
+    let peer = trusted(token.site, former.or(known), name, shared);
+
     let doing = format!("enrol at site {}", peer.name);
     let top = subscribe::check(&client, &peer.name, &args.subscription).await?;
-    client.trust_site(&peer).await.doing(&doing)?;
+    let first = if former.is_some() { successor::interim(&peer, known) } else { peer.clone() };
+    client.trust_site(&first).await.doing(&doing)?;
 
     let enrolled = client.enrol(peer.site, token.id, Bytes::copy_from_slice(&token.secret)).await;
     if enrolled.is_err() {
-        // The error of the enrolment matters more than one of taking the trust back.
-        let _ = match known {
-            Some(known) => client.trust_site(known).await,
-            None => client.untrust_site(peer.site).await,
-        };
+        successor::take_back(&client, peer.site, known).await;
     }
 
     let is_refused = enrolled.as_ref().is_err_and(|error| matches!(error.refusal(), Some(Refusal::NotTrusted { .. })));
     let hint = format!("`weft site token` on site {} makes a new token", peer.name);
     let name = enrolled.doing(&doing).map_err(|failure| if is_refused { failure.hint(hint) } else { failure })?;
+
+    if let Some(former) = former {
+        successor::replace(&client, former, peer.site, known).await?;
+        client.trust_site(&peer).await.doing(&doing)?;
+    }
 
     let (mut shown, said) = subscribe::subscribe(&client, &peer, &top, &args.subscription).await?;
     shown["name"] = name.as_str().into();
@@ -143,9 +148,8 @@ pub(crate) async fn enrol(to: &ConnectArgs, args: EnrolArgs, json: bool) -> Resu
     close(&client).await
 }
 
-/// The record of the site that made a token. What it was allowed before stays.
-fn trusted(bundle: PeerSite, known: Option<&PeerSite>, name: Option<String>, shared: Vec<String>) -> PeerSite {
-    let name = name.or(known.map(|known| known.name.clone())).unwrap_or(bundle.name);
+/// The record of the site that made a token. What it, or the site that it replaces, was allowed before stays.
+fn trusted(bundle: PeerSite, known: Option<&PeerSite>, name: String, shared: Vec<String>) -> PeerSite {
     let call = !shared.is_empty() || known.is_some_and(|known| known.call);
     let only = match known {
         _ if !shared.is_empty() => shared,

@@ -218,7 +218,8 @@ async fn find<'a>(client: &Client, directory: &'a Directory, name: &str) -> Resu
     };
 
     let hint = "`weft mirror list` shows the mirrors";
-    let mirror = directory.lazy_mirrors.iter().find(is_named);
+    // A mirror that has left its subscription has the same source as the one that took its place.
+    let mirror = directory.lazy_mirrors.iter().filter(is_named).min_by_key(|mirror| mirror.subscribed.is_none());
     let mirror = mirror.ok_or_else(|| Failure::new(format!("{name} is not a lazy mirror")).hint(hint))?;
     Ok((client.volume_by_id(mirror.volume).await.doing(format!("look up mirror {name}"))?, mirror))
 }

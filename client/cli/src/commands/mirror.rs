@@ -209,7 +209,14 @@ pub(crate) async fn run(to: &ConnectArgs, mut command: MirrorCommand, json: bool
         lazy::resolve(&client, volume).await?;
     }
 
-    let asked = now();
+    // Mirrors record the cluster's time, which may differ from this machine's.
+    let asked = match &command {
+        MirrorCommand::Create { wait: true, .. }
+        | MirrorCommand::Status { wait: true, .. }
+        | MirrorCommand::Resume { wait: true, .. }
+        | MirrorCommand::Reverse { wait: true, .. } => client.cluster_time().await.doing("read the cluster's time")?,
+        _ => Timestamp::default(),
+    };
     match command {
         MirrorCommand::Create { from, to, terms: policy, replication, snapshots, lazy, cache_size, wait } => {
             match lazy {

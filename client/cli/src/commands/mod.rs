@@ -38,6 +38,7 @@ mod stat;
 mod status;
 mod stream;
 mod subscribe;
+mod successor;
 mod sync;
 mod table;
 mod tier;
@@ -153,7 +154,8 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
             SiteCommand::Enrol(args) => until_interrupted(Box::pin(enrol::enrol(&connect, args, json))).await,
             SiteCommand::List => until_interrupted(subscribe::list(&connect, json)).await,
             SiteCommand::Standby(args) => until_interrupted(standby::standby(&connect, args, json)).await,
-            SiteCommand::Failover { site } => until_interrupted(standby::failover(&connect, &site, json)).await,
+            SiteCommand::Switchover { site } => until_interrupted(standby::switchover(&connect, &site, json)).await,
+            SiteCommand::Failover(args) => until_interrupted(standby::failover(&connect, &args, json)).await,
         },
         Command::Tier(WithJson { command, json }) => {
             until_interrupted(Box::pin(tier::run(&connect, command, json))).await

@@ -9,6 +9,7 @@ use weft_client::site::peers::PeerSite;
 use weft_core::ids::SiteId;
 use weft_proto::trust::{parse_bundle, print_bundle};
 
+use super::successor;
 use crate::args::{ConnectArgs, TrustCommand};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
@@ -51,8 +52,15 @@ pub(crate) async fn run(to: &ConnectArgs, command: TrustCommand, json: bool) -> 
         }
         TrustCommand::Import { name, at, outbound, only, none, all, standby, .. } => {
             let known = client.refresh_map().await.doing("list trusted sites")?;
-            let mut site = keep_local_settings(bundle.unwrap_or_default(), &known.peers);
+            let peers = successor::settled(&known.peers);
+            let mut site = keep_local_settings(bundle.unwrap_or_default(), &peers);
+            let former = successor::namesake(&peers, site.site, name.as_deref());
             site.name = name.unwrap_or(site.name);
+
+            if let Some(former) = former {
+                site.call = former.call;
+                site.only.clone_from(&former.only);
+            }
             site.addrs = if at.is_empty() { site.addrs } else { at };
             site.call |= outbound;
 
@@ -63,7 +71,13 @@ pub(crate) async fn run(to: &ConnectArgs, command: TrustCommand, json: bool) -> 
                 site.only = only;
             }
 
-            client.trust_site(&site).await.doing(format!("trust site {}", site.name))?;
+            let doing = format!("trust site {}", site.name);
+            if let Some(former) = former {
+                let before = peers.iter().find(|peer| peer.site == site.site);
+                client.trust_site(&successor::interim(&site, before)).await.doing(&doing)?;
+                successor::replace(&client, former, site.site, before).await?;
+            }
+            client.trust_site(&site).await.doing(&doing)?;
             if standby || is_limited && standbys(&client).await.contains(&site.site) {
                 client.allow_standby(site.site, standby).await.doing(format!("let site {} be a standby", site.name))?;
             }
@@ -129,7 +143,8 @@ fn readable(site: &PeerSite) -> String {
 }
 
 fn warn_if_several_read_everything(site: &PeerSite, known: &[PeerSite]) {
-    if site.reads_everything() && known.iter().any(|other| other.site != site.site && other.reads_everything()) {
+    let mut others = known.iter().filter(|other| other.site != site.site && other.name != site.name);
+    if site.reads_everything() && others.any(PeerSite::reads_everything) {
         let why = format!("site {} may read every volume here, including the mirrors of other sites", site.name);
         output::warning(&Failure::new(why).hint("import its bundle again with --none, or with --only VOLUME"));
     }

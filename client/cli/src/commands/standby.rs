@@ -1,14 +1,14 @@
-//! `weft site standby|failover`.
+//! `weft site standby|switchover|failover`.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::json;
+use weft_client::Client;
+use weft_client::handover::{FailoverOptions, SourceState, TookOver};
 use weft_client::site::peers::PeerSite;
-use weft_client::{Client, Timestamp};
-use weft_core::ids::SiteId;
-use weft_core::image::import::{Import, Supplier};
+use weft_core::image::import::Supplier;
 
-use crate::args::{ConnectArgs, StandbyArgs};
+use crate::args::{ConnectArgs, FailoverArgs, StandbyArgs};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
 use crate::progress::Progress;
@@ -19,8 +19,7 @@ pub(super) const AFTERWARDS: &str = "\
 access keys work as before; each user needs a new credential: weft user renew NAME --out FILE, or weft login
 users, keys and rights that were revoked after that time are valid again, and mirrors are paused";
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a new standby is watched for a refusal by its source, and a failover waits for an answer from it.
+/// How long a new standby is watched for a refusal by its source.
 const FIRST_CONTACT: Duration = Duration::from_secs(3);
 /// How long `--wait` puts up with a source that cannot be reached.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -29,17 +28,30 @@ const PATIENCE: Duration = Duration::from_secs(60);
 pub(super) async fn standby(to: &ConnectArgs, args: StandbyArgs, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
     let Some(from) = args.from else {
-        client.cancel_import().await.doing("cancel the standby or restore")?;
-        output::done(json, json!({ "cancelled": true }), "the cluster has discarded what it had received")?;
+        let doing = "cancel the standby or restore";
+        let text = if client.import_status().await.doing(doing)?.import.is_some_and(|import| import.current.is_some()) {
+            client.cancel_handover().await.doing(doing)?;
+            "this cluster stays a standby, and its source writes again"
+        } else {
+            client.cancel_import().await.doing(doing)?;
+            "the cluster has discarded what it had received"
+        };
+        output::done(json, json!({ "cancelled": true }), text)?;
         return close(&client).await;
     };
 
     let source = peer(&client, &from).await?;
     let doing = format!("become a standby of {from}");
-    let started = client.start_standby(source.site).await.doing(&doing)?;
-    let asked = started.import.map_or(started.now, |import| import.wanted);
+    if args.accept_loss {
+        client.follow_with_loss(source.site).await.doing(&doing)?;
+    } else {
+        client.start_standby(source.site).await.doing(&doing)?;
+    }
+
     let within = if args.wait { Duration::MAX } else { FIRST_CONTACT };
-    let import = watch(&client, asked, within, PATIENCE).await.doing(&doing)?;
+    let progress = Progress::new(!args.wait);
+    let import = client.wait_for_standby(within, PATIENCE, &|why| progress.begin(why, 0)).await.doing(&doing)?;
+    drop(progress);
 
     if let Some(why) = import.trouble.as_ref().filter(|_| args.wait || import.is_stalled) {
         if import.current.is_none() && import.is_stalled {
@@ -59,31 +71,34 @@ pub(super) async fn standby(to: &ConnectArgs, args: StandbyArgs, json: bool) -> 
     close(&client).await
 }
 
-/// Waits until the standby has a copy from `asked` on, for as long as `within`, or until it has failed for `patience`.
-async fn watch(client: &Client, asked: Timestamp, within: Duration, patience: Duration) -> weft_client::Result<Import> {
-    let progress = Progress::new(within != Duration::MAX);
-    let began = Instant::now();
-    let mut untroubled = began;
+/// `weft site switchover`.
+pub(super) async fn switchover(to: &ConnectArgs, from: &str, json: bool) -> Result<(), Failure> {
+    let client = connect(to).await?;
+    let site = peer(&client, from).await?.site;
 
-    loop {
-        let ended = || weft_client::Refusal::Invalid { why: "another command has ended the standby".into() };
-        let import = client.import_status().await?.import.ok_or_else(ended)?;
-        match &import.trouble {
-            Some(_) if import.is_stalled || untroubled.elapsed() > patience => return Ok(import),
-            Some(why) => progress.begin(why, 0),
-            None => untroubled = Instant::now(),
-        }
+    let progress = Progress::new(false);
+    let moved = client.switch_over(site, &|why| progress.begin(why, 0)).await;
+    drop(progress);
+    let moved = moved.doing(format!("switch over from {from}"))?;
 
-        if import.current >= Some(asked) || !import.is_active() || began.elapsed() >= within {
-            return Ok(import);
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
+    let mut text = format!("this cluster is writable, and has all that {from} had");
+    text += &match moved.source {
+        SourceState::ReadOnly => format!("\n{from} is its standby; to move back, run `weft site switchover` there"),
+        _ => format!("\n{from} becomes its standby once either site reaches the other"),
+    };
+    if client.is_authenticated() {
+        text += "\naccess keys work as before; each user needs a credential of this site: weft user renew NAME --out FILE, \
+                 or weft login\nmirrors into this site are paused";
     }
+
+    output::done(json, moved_json(from, &moved), text)?;
+    close(&client).await
 }
 
 /// `weft site failover`.
-pub(super) async fn failover(to: &ConnectArgs, from: &str, json: bool) -> Result<(), Failure> {
+pub(super) async fn failover(to: &ConnectArgs, args: &FailoverArgs, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
+    let from = &args.site;
     let doing = format!("fail over from {from}");
     let import = client.import_status().await.doing(&doing)?.import;
     let site = match (peer(&client, from).await, import.as_ref().map(|import| &import.supplier)) {
@@ -95,39 +110,49 @@ pub(super) async fn failover(to: &ConnectArgs, from: &str, json: bool) -> Result
         (Err(unknown), _) => return Err(unknown),
     };
 
-    let has_copy = |import: &Import| import.is_active() && import.current.is_some();
-    let is_source_up = match import.filter(|import| has_copy(import) && import.supplier == Supplier::Site(site)) {
-        Some(import) => catch_up(&client, site, import.round).await.doing(&doing)?,
-        None => false,
-    };
-    let current = client.fail_over(site).await.doing(&doing)?;
+    let mut options = FailoverOptions::default();
+    options.fence = args.fence;
+    options.accept_loss = args.accept_loss;
+    let progress = Progress::new(false);
+    let moved = client.take_over(site, options, &|why| progress.begin(why, 0)).await;
+    drop(progress);
+    let moved = moved.doing(&doing)?;
 
-    if is_source_up {
+    if let Some(why) = &moved.left_behind {
+        output::warning(&Failure::new(format!("the last changes of {from} may be missing: {why}")));
+    }
+    if moved.source == SourceState::Writable {
         let failure =
             Failure::new(format!("site {from} is still up and writable, and the two sites diverge from now on"));
-        output::warning(&failure.hint("stop its nodes, so that no client writes there"));
+        let fence = if args.fence { String::new() } else { format!(", or run `weft site failover {from} --fence`") };
+        output::warning(&failure.hint(format!("stop its nodes, so that no client writes there{fence}")));
     }
 
-    let mut text = format!("this cluster is writable, and goes on from what {from} had at {}", human::time(current));
-    if !is_source_up {
-        text += &format!("\nif {from} runs or comes back, it accepts writes: keep all clients away from it");
-    }
+    let time = human::time(moved.copied_at);
+    let mut text = format!("this cluster is writable, and goes on from what {from} had at {time}");
+    text += &match moved.source {
+        SourceState::ReadOnly => format!("\n{from} is read-only"),
+        SourceState::Unreachable if args.fence => {
+            format!("\n{from} becomes read-only once either site reaches the other")
+        }
+        SourceState::Unreachable => format!("\nif {from} runs or comes back, it accepts writes: --fence prevents that"),
+        _ => String::new(),
+    };
     if client.is_authenticated() {
         text += &format!("\n{AFTERWARDS}");
     }
 
-    output::done(json, json!({ "site": from, "copied_at": current.secs }), text)?;
+    output::done(json, moved_json(from, &moved), text)?;
     close(&client).await
 }
 
-/// Takes a last copy if the source answers, however long that takes. Returns whether it has.
-async fn catch_up(client: &Client, source: SiteId, round: u64) -> weft_client::Result<bool> {
-    let Ok(asked) = client.start_standby(source).await else { return Ok(false) };
-    let mut import = watch(client, asked.now, FIRST_CONTACT, Duration::ZERO).await?;
-    if import.round > round {
-        import = watch(client, asked.now, Duration::MAX, Duration::ZERO).await?;
-    }
-    Ok(import.current >= Some(asked.now))
+fn moved_json(from: &str, moved: &TookOver) -> serde_json::Value {
+    let source = match moved.source {
+        SourceState::Writable => "writable",
+        SourceState::ReadOnly => "read-only",
+        _ => "unreachable",
+    };
+    json!({ "site": from, "copied_at": moved.copied_at.secs, "source": source, "left_behind": moved.left_behind })
 }
 
 async fn peer(client: &Client, name: &str) -> Result<PeerSite, Failure> {

@@ -1,5 +1,7 @@
 //! `weft site subscribe|unsubscribe|list`.
 
+use std::collections::BTreeSet;
+
 use serde_json::json;
 use weft_client::fleet::{RemoteMirror, Site};
 use weft_client::mirrors::{MirrorOp, MirrorPolicy};
@@ -9,7 +11,7 @@ use weft_client::{Client, Error, Refusal, Timestamp};
 use weft_core::ids::SiteId;
 
 use super::lazy::{self, DEFAULT_CACHE_BYTES, POLL_INTERVAL};
-use super::mirror::{now, peer, updated_policy};
+use super::mirror::{peer, updated_policy};
 use crate::args::{ConnectArgs, SubscribeArgs};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
@@ -128,7 +130,7 @@ async fn update_mirrors(
 
 /// Waits until the site has named its volumes, and each can be read or cannot be mirrored. Returns the former.
 async fn wait(client: &Client, peer: &PeerSite, serial: u64) -> weft_client::Result<Vec<String>> {
-    let asked = now();
+    let asked = client.cluster_time().await?;
     let mut said = None;
     loop {
         let status = client.subscription_statuses().await?.into_iter().find(|status| status.site == peer.site);
@@ -144,20 +146,43 @@ async fn wait(client: &Client, peer: &PeerSite, serial: u64) -> weft_client::Res
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 
-    let directory = client.storage_directory().await?;
+    let mut directory = client.storage_directory().await?;
     client.refresh_map().await?;
+    let sources: BTreeSet<String> =
+        mirrors_of(client, &directory, peer.site).iter().map(|mirror| mirror.source.clone()).collect();
+
     let mut readable = Vec::new();
-    for mirror in mirrors_of(client, &directory, peer.site) {
-        match wait_for_mirror(client, &directory, mirror, serial, asked).await {
-            Ok(true) => readable.push(mirror.source.clone()),
-            Ok(false) | Err(Error::Refused(Refusal::NoVolume { .. })) => {}
-            Err(error) => return Err(error),
+    for source in sources {
+        while let Some(mirror) = newest_mirror(client, &directory, peer.site, &source) {
+            let waited = wait_for_mirror(client, &directory, &mirror, serial, asked).await;
+            match waited {
+                Ok(Waited::Readable) => {
+                    readable.push(source.clone());
+                    break;
+                }
+                Ok(Waited::Unreadable) | Err(Error::Refused(Refusal::NoVolume { .. })) => break,
+                Ok(Waited::Superseded) => tokio::time::sleep(POLL_INTERVAL).await,
+                Err(error) => return Err(error),
+            }
+
+            directory = client.storage_directory().await?;
+            client.refresh_map().await?;
         }
     }
-
-    readable.sort();
-    readable.dedup();
     Ok(readable)
+}
+
+/// A volume has two mirrors while one replaces the other.
+fn newest_mirror(client: &Client, directory: &Directory, site: SiteId, source: &str) -> Option<LazyMirror> {
+    mirrors_of(client, directory, site).into_iter().rfind(|mirror| mirror.source == source).cloned()
+}
+
+/// How the wait for one mirror has ended.
+enum Waited {
+    Readable,
+    Unreadable,
+    /// It is newer than its source, so the subscription makes another.
+    Superseded,
 }
 
 async fn wait_for_mirror(
@@ -165,31 +190,40 @@ async fn wait_for_mirror(
     directory: &Directory,
     mirror: &LazyMirror,
     serial: u64,
-    asked: Timestamp,
-) -> weft_client::Result<bool> {
+    mut asked: Timestamp,
+) -> weft_client::Result<Waited> {
     let volume = client.volume_by_id(mirror.volume).await?;
     let top = lazy::top(directory, &volume, mirror);
     let fs = weft_client::fs::Fs::new(client.clone(), weft_client::Cred::root());
 
     loop {
-        let Some(status) = volume.lazy_status().await? else { return Ok(false) };
+        let Some(status) = volume.lazy_status().await? else { return Ok(Waited::Unreadable) };
+        if status.mirror.has_diverged() || status.mirror.subscribed.is_none() {
+            return Ok(Waited::Superseded);
+        }
+
         let target = lazy::target(&volume).await?;
+        let now = client.cluster_time().await?;
+        if asked.is_ahead_of(now) {
+            // The clock has been corrected meanwhile.
+            asked = now;
+        }
 
         let is_held_up = |target: &weft_client::mirrors::DestinationState| {
-            target.state == weft_client::mirrors::State::Paused || !target.terms.open(now())
+            target.state == weft_client::mirrors::State::Paused || !target.terms.open(now)
         };
         let held_up =
             target.as_ref().filter(|target| is_held_up(target)).map(|_| "it is paused, or outside its window".into());
         if let Some(why) = status.stall.or(held_up) {
             output::warning(&Failure::new(format!("{top} is not mirrored: {why}")));
-            return Ok(status.mirror.has_arrived);
+            return Ok(if status.mirror.has_arrived { Waited::Readable } else { Waited::Unreadable });
         }
 
-        let is_current = target.is_some_and(|target| target.current >= asked || !mirror.has_arrived);
+        let is_current = target.is_some_and(|target| target.was_current_at(asked, now) || !mirror.has_arrived);
         let is_attached = async || fs.locate(&top).await.is_ok_and(|found| found.volume.id() == volume.id());
         if is_current && status.exchanged_serial >= serial && is_attached().await {
             status.note.iter().for_each(|note| output::warning(&Failure::new(format!("{top}: {note}"))));
-            return Ok(true);
+            return Ok(Waited::Readable);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -215,7 +249,8 @@ pub(crate) async fn unsubscribe(to: &ConnectArgs, name: &str, json: bool) -> Res
 
 pub(crate) async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
-    let sites = client.fleet(now()).await.doing("list the sites")?;
+    let now = client.cluster_time().await.doing("list the sites")?;
+    let sites = client.fleet(now).await.doing("list the sites")?;
     if json {
         output::json(&sites.iter().map(site_json).collect::<Vec<_>>())?;
         return close(&client).await;

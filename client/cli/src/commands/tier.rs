@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use futures::TryStreamExt;
 use serde_json::json;
 use weft_backup::{Key, Store, Vault};
 use weft_client::storage::{Directory, StorageCommand, StorageUsage, Tier, TierRule};
@@ -31,20 +30,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: TierCommand, json: bool) -> R
             let changed = update(&client, find(&directory, &name)?, key_file, url, cache_size).await?;
             output::done(json, json!({ "name": name }), format!("updated tier {name}: {changed}"))?;
         }
-        TierCommand::Delete { name } => {
-            let deleted = client.change_storage(StorageCommand::DeleteTier { tier: find(&directory, &name)?.id }).await;
-            let is_used = deleted.as_ref().is_err_and(|error| matches!(error.refusal(), Some(Refusal::InUse { .. })));
-            let hint =
-                "run `weft volume tier VOLUME none --wait`, or `weft volume delete VOLUME --now` for a deleted one";
-            deleted
-                .doing(format!("delete tier {name}"))
-                .map_err(|failure| if is_used { failure.hint(hint) } else { failure })?;
-            output::done(
-                json,
-                json!({ "name": name }),
-                format!("deleted tier {name}; leave its store and key in place until its last objects are gone"),
-            )?;
-        }
+        TierCommand::Delete { name } => delete(&client, find(&directory, &name)?, json).await?,
     }
 
     close(&client).await
@@ -77,6 +63,28 @@ async fn create(client: &Client, directory: &Directory, args: NewTierArgs, json:
     output::done(json, json!({ "name": name, "url": url, "key_file": tier.key_file }), said)
 }
 
+async fn delete(client: &Client, tier: &Tier, json: bool) -> Result<(), Failure> {
+    let name = &tier.name;
+    let doing = format!("delete tier {name}");
+    let retention = client.trash().await.doing(&doing)?.retention;
+
+    let deleted = client.change_storage(StorageCommand::DeleteTier { tier: tier.id }).await;
+    let is_used = deleted.as_ref().is_err_and(|error| matches!(error.refusal(), Some(Refusal::InUse { .. })));
+    let hint = "run `weft volume tier VOLUME none --wait`, or `weft volume delete VOLUME --now` for a deleted one";
+    deleted.doing(&doing).map_err(|failure| if is_used { failure.hint(hint) } else { failure })?;
+
+    let place = format!("{}/{}", tier.url.trim_end_matches('/'), tier.id.prefix(client.cluster_map().site));
+    let when = match retention.as_secs() {
+        0 => "in the background".into(),
+        _ => format!("after the retention period of {}", humantime::format_duration(retention)),
+    };
+    let said = format!(
+        "deleted tier {name}; its last objects in {place} are deleted {when}: leave the store and the key in place \
+         until then, or delete those objects yourself"
+    );
+    output::done(json, json!({ "name": name }), said)
+}
+
 /// Returns what has changed.
 async fn update(
     client: &Client,
@@ -90,6 +98,7 @@ async fn update(
 
     let changes = [("key", key_file.is_some()), ("location", url.is_some()), ("cache size", cache_size.is_some())];
     let mut changed: Vec<&str> = changes.iter().filter(|(_, is_given)| *is_given).map(|(what, _)| *what).collect();
+    let has_url = url.is_some();
     tier.url = url.map_or(Ok(tier.url), |url| absolute_url(&url))?;
     tier.key_file = key_file.as_deref().map_or(Ok(tier.key_file), absolute)?;
     tier.cache_bytes = cache_size.unwrap_or(tier.cache_bytes);
@@ -104,40 +113,61 @@ async fn update(
     let new = key_file.as_deref().map(|path| read_or_make_key(path, &doing)).transpose()?;
     Vault::reseal(&mut tier, &old, new.as_ref().unwrap_or(&old)).doing(&doing)?;
 
-    if tier.url != before.url {
-        match uncopied(client, before, &tier).await {
-            Ok(0) => {}
-            Ok(count) => {
-                let why = format!("{doing}: {} lacks {count} of the objects in {}", tier.url, before.url);
-                return Err(Failure::new(why).hint("copy them there, and run this again"));
-            }
-            Err(error) => {
-                let why = format!("cannot compare the two locations: {error}");
-                output::warning(&Failure::new(why).hint("run `weft fsck` before you delete the old one"));
-            }
-        }
-    }
-
+    // Without sizes to compare, only reading an object shows that it is whole.
+    let must_read = tier.url != before.url && !compare_locations(client, before, &tier, &doing).await?;
     put(client, &tier, false, &doing).await?;
+    if has_url {
+        check_location(client, &tier, must_read).await?;
+    }
     Ok(changed.join(", "))
 }
 
-/// How many objects a tier's new location lacks.
-async fn uncopied(client: &Client, old: &Tier, new: &Tier) -> weft_backup::Result<u64> {
-    let old_store = Vault::open(old)?;
-    let new_store = Vault::open(new)?;
-    let map = client.refresh_map().await?;
+/// Fails if a tier's new location lacks an object of the old one. Returns `false` if this machine cannot see both.
+async fn compare_locations(client: &Client, old: &Tier, new: &Tier, doing: &str) -> Result<bool, Failure> {
+    let (old_store, new_store) = match futures::future::try_join(open_marked(old), open_marked(new)).await {
+        Ok(stores) => stores,
+        Err(error) => {
+            output::note(format!("cannot compare the two locations, so the nodes will read every object: {error}"));
+            return Ok(false);
+        }
+    };
+    let map = client.refresh_map().await.doing(doing)?;
 
     let mut count = 0;
     for space in map.volumes.iter().map(|volume| volume.space).collect::<BTreeSet<_>>() {
         let directory = old.id.directory(map.site, space);
-        let copied: BTreeSet<String> = new_store.list(&directory).try_collect().await?;
-        let mut names = old_store.list(&directory);
-        while let Some(name) = names.try_next().await? {
-            count += u64::from(!copied.contains(&name));
+        let wanted = old_store.sizes(&directory).await.doing(doing)?;
+        let copied = new_store.sizes(&directory).await.doing(doing)?;
+        count += wanted.iter().filter(|&(name, bytes)| copied.get(name) != Some(bytes)).count();
+    }
+
+    if count > 0 {
+        let why = format!("{doing}: {} lacks {count} of the objects in {}, or has only a part", new.url, old.url);
+        return Err(Failure::new(why).hint("copy them there, and run this again"));
+    }
+    Ok(true)
+}
+
+/// A directory that is not mounted would open too, and list nothing.
+async fn open_marked(tier: &Tier) -> weft_backup::Result<Vault> {
+    let store = Vault::open(tier)?;
+    store.get(&tier.id.marker()).await?;
+    Ok(store)
+}
+
+/// Has the nodes check every locator against a tier's present location. They may have uploaded to the former one until
+/// a moment ago.
+async fn check_location(client: &Client, tier: &Tier, must_read: bool) -> Result<(), Failure> {
+    let changed = format!("tier {} now uses {}", tier.name, tier.url);
+    let lost = client.count_lost_objects(tier.id, must_read).await.doing(format!("{changed}; check its objects"));
+
+    match lost.map_err(|failure| failure.hint("keep the old location until `weft fsck --deep` finds no damage"))? {
+        0 => Ok(()),
+        lost => {
+            let why = format!("{changed}, but {lost} of its objects are missing or damaged there");
+            Err(Failure::new(why).hint("copy them from the old location, and keep it until `weft fsck --deep` passes"))
         }
     }
-    Ok(count)
 }
 
 /// Stores a tier, if every running node can use it.
