@@ -37,6 +37,9 @@ const MAX_FAULT_FRACTION: f64 = 0.45;
 /// Maximum clock offset in nanoseconds when certificates are in use. Certificates and capabilities tolerate only a few
 /// minutes of skew.
 const MAX_SKEW_WITH_TLS_NS: i64 = 60_000_000_000;
+/// Maximum offsets of a large jump without certificates, in nanoseconds: ten minutes, two days and twenty years.
+const MAX_JUMPS_NS: [i64; 3] = [600_000_000_000, 2 * DAY_NS, 20 * 365 * DAY_NS];
+const DAY_NS: i64 = 86_400_000_000_000;
 /// A client that is silent for this long has lost its leases.
 const SILENCE_MS: u64 = LEASE_MS as u64 / 10 * 11;
 
@@ -395,7 +398,7 @@ impl Nemesis {
             Kind::Clock => {
                 let nodes = &self.nodes;
                 let far = self.rng.random_bool(0.2);
-                let max = if far { 600_000_000_000 } else { 3_000_000_000 };
+                let max = if far { MAX_JUMPS_NS[self.rng.random_range(0..MAX_JUMPS_NS.len())] } else { 3_000_000_000 };
                 // Sites authenticate to each other with certificates, even if they use plain text internally.
                 let trusts = self.site.secure || !self.outside.is_empty();
                 let max = if trusts { MAX_SKEW_WITH_TLS_NS.min(max) } else { max };

@@ -107,6 +107,8 @@ const CASES: &[Case] = &[
     drill_case(Bug::VotersCrowded, "lose-host", 5),
     drill_case(Bug::StaleReplicaRevived, "lose-quorum", 20),
     drill_case(Bug::RevertIgnored, "revert-node", 10),
+    drill_case(Bug::SoleRevertTrusted, "reverted-first", 10),
+    drill_case(Bug::OlderSourceFollowed, "older-source", 5),
     drill_case(Bug::IdsRepeated, "revert-cluster", 5),
     case(Variant::BaseReleased, FoundBy::Mirrors("cut-site", 8), 1, 20),
     case(Variant::FlippedEarly, FoundBy::Mirrors("bad-link", 8), 1, 20),

@@ -109,6 +109,10 @@ counters! {
         lost_quorums,
         /// Hosts that failed with all their nodes.
         lost_hosts,
+        /// Standbys that took over, by a failover or a switchover.
+        failovers,
+        /// Crashes and partitions during a drill's recovery.
+        second_faults,
         /// Raft logs corrupted before a crash.
         rotten_logs,
         /// Corrupt Raft logs discarded.

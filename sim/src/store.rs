@@ -9,8 +9,13 @@ use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use weft_core::storage::Tier;
+use weft_core::storage::{Tier, TierId};
 use weft_node::storage::{StoreError, TierStore, TierStores};
+
+use crate::world;
+
+/// How long a write is postponed: less than the nodes allow for a late upload.
+const POSTPONEMENT: Duration = Duration::from_secs(2);
 
 thread_local! {
     /// The store of the run on this thread.
@@ -33,13 +38,27 @@ pub struct StoreFaults {
     pub delay: Duration,
 }
 
+/// What goes wrong with a single request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StoreFault {
+    /// Any request fails without an effect.
+    Error,
+    /// A write or a deletion is carried out, but reported as failed.
+    LostReply,
+    /// A listing omits an entry.
+    Omission,
+}
+
 /// One bucket, which all nodes share.
 #[derive(Clone)]
 pub struct SimStore(Arc<Mutex<State>>);
 
 struct State {
     objects: BTreeMap<String, Bytes>,
-    postponed: Vec<(String, Option<Bytes>)>,
+    /// Each with the time at which it is due.
+    postponed: Vec<(Duration, String, Option<Bytes>)>,
+    /// By the directory of a tier: a fault, and how many requests that it could strike it still lets pass.
+    planned: BTreeMap<String, (StoreFault, usize)>,
     faults: StoreFaults,
     rng: SmallRng,
 }
@@ -60,6 +79,7 @@ impl SimStore {
         SimStore(Arc::new(Mutex::new(State {
             objects: BTreeMap::new(),
             postponed: Vec::new(),
+            planned: BTreeMap::new(),
             faults: Default::default(),
             rng,
         })))
@@ -73,9 +93,22 @@ impl SimStore {
     pub fn turn(&self, faults: StoreFaults) {
         let mut state = self.state();
         state.faults = faults;
-        for (name, data) in std::mem::take(&mut state.postponed) {
-            state.write(name, data);
-        }
+        state.carry_out_postponed(Duration::MAX);
+    }
+
+    /// Lets a fault strike the `n`-th of a tier's requests that it applies to, counting from 0.
+    pub(crate) fn plan(&self, tier: TierId, fault: StoreFault, n: usize) {
+        self.state().planned.insert(tier.to_string(), (fault, n));
+    }
+
+    /// Returns whether the fault had yet to strike.
+    pub(crate) fn cancel_plan(&self, tier: TierId) -> bool {
+        self.state().planned.remove(&tier.to_string()).is_some()
+    }
+
+    /// Writes or deletes an object, without a request.
+    pub(crate) fn set(&self, name: String, data: Option<Bytes>) {
+        self.state().write(name, data);
     }
 
     /// The names of all objects.
@@ -92,6 +125,7 @@ impl SimStore {
         };
         tokio::time::sleep(delay).await;
 
+        self.state().carry_out_postponed(world::now());
         if self.state().happens(|faults| faults.refused) { Err(failed()) } else { Ok(()) }
     }
 
@@ -99,18 +133,44 @@ impl SimStore {
         self.admit().await?;
 
         let mut state = self.state();
+        if state.strikes(name, StoreFault::Error) {
+            return Err(failed());
+        }
         if state.happens(|faults| faults.postponed) {
-            state.postponed.push((name.into(), data));
+            state.postponed.push((world::now() + POSTPONEMENT, name.into(), data));
             return Err(failed());
         }
         state.write(name.into(), data);
-        if state.happens(|faults| faults.reply_lost) { Err(failed()) } else { Ok(()) }
+
+        let is_lost = state.strikes(name, StoreFault::LostReply) || state.happens(|faults| faults.reply_lost);
+        if is_lost { Err(failed()) } else { Ok(()) }
     }
 }
 
 impl State {
     fn happens(&mut self, rate: fn(&StoreFaults) -> u32) -> bool {
         self.rng.random_range(0..1000) < rate(&self.faults)
+    }
+
+    /// Counts a request for `name` that `fault` applies to.
+    fn strikes(&mut self, name: &str, fault: StoreFault) -> bool {
+        let tier = name.split('/').next().unwrap_or_default();
+        match self.planned.get(tier).copied() {
+            Some((planned, 0)) if planned == fault => return self.planned.remove(tier).is_some(),
+            Some((planned, left)) if planned == fault => _ = self.planned.insert(tier.into(), (fault, left - 1)),
+            _ => {}
+        }
+        false
+    }
+
+    fn carry_out_postponed(&mut self, now: Duration) {
+        for (due, name, data) in std::mem::take(&mut self.postponed) {
+            if due <= now {
+                self.write(name, data);
+            } else {
+                self.postponed.push((due, name, data));
+            }
+        }
     }
 
     fn write(&mut self, name: String, data: Option<Bytes>) {
@@ -143,6 +203,9 @@ impl TierStore for SimStore {
         if !name.ends_with("/marker") || self.state().faults.refused == 1000 {
             self.admit().await?;
         }
+        if self.state().strikes(name, StoreFault::Error) {
+            return Err(failed());
+        }
         self.state().objects.get(name).cloned().ok_or(StoreError::Missing)
     }
 
@@ -158,7 +221,12 @@ impl TierStore for SimStore {
         let prefix = format!("{directory}/");
         let mut names: Vec<_> =
             self.names().iter().filter_map(|name| Some(Ok(name.strip_prefix(&prefix)?.into()))).collect();
-        if self.state().happens(|faults| faults.refused) {
+
+        let mut state = self.state();
+        if !names.is_empty() && state.strikes(directory, StoreFault::Omission) {
+            names = names.split_off(1);
+        }
+        if state.strikes(directory, StoreFault::Error) || state.happens(|faults| faults.refused) {
             names.insert(names.len() / 2, Err(failed()));
         }
         Box::pin(stream::iter(names))

@@ -4,7 +4,7 @@ use crate::common::{first_seed, weft_sim};
 
 /// Counters that must be nonzero after a hundred seeds, or the seeds prove nothing. Omits events that need a rare
 /// coincidence.
-const FIRED: [&str; 43] = [
+const FIRED: [&str; 45] = [
     "crashes",
     "start_crashes",
     "kills",
@@ -18,6 +18,8 @@ const FIRED: [&str; 43] = [
     "restores",
     "lost_quorums",
     "lost_hosts",
+    "failovers",
+    "second_faults",
     "deaths",
     "drains",
     "late_joins",
@@ -108,9 +110,33 @@ fn tiers_and_lazy_mirrors_keep_the_invariants() {
 }
 
 #[test]
+fn no_failed_request_to_a_tier_loses_data_or_stops_the_work() {
+    let (ok, said) = weft_sim(&["run", "--seeds", "1", "--from", &first_seed(), "--drill", "tier-faults"]);
+    assert!(ok && count(&said, "reads") > 0, "{said}");
+}
+
+#[test]
 fn nodes_with_slow_disks_join_catch_up_restart_and_drain() {
     let (ok, said) = weft_sim(&["run", "--seeds", "1", "--from", &first_seed(), "--drill", "slow-disks"]);
     assert!(ok && count(&said, "drains") == 1 && count(&said, "reads") > 0, "{said}");
+}
+
+#[test]
+fn a_standby_keeps_what_its_source_has_forgotten() {
+    let (ok, said) = weft_sim(&["run", "--seeds", "1", "--from", &first_seed(), "--drill", "older-source"]);
+    assert!(ok && count(&said, "restores") == 1 && count(&said, "reads") > 0, "{said}");
+}
+
+#[test]
+fn a_switchover_with_a_second_fault_loses_no_write() {
+    let (ok, said) = weft_sim(&["run", "--seeds", "1", "--from", &first_seed(), "--drill", "switchover"]);
+    assert!(ok && count(&said, "failovers") == 2 && count(&said, "second_faults") == 2, "{said}");
+}
+
+#[test]
+fn a_clock_that_was_wrong_does_no_lasting_harm() {
+    let (ok, said) = weft_sim(&["run", "--seeds", "1", "--from", &first_seed(), "--drill", "wrong-clocks"]);
+    assert!(ok && count(&said, "clock_jumps") > 0 && count(&said, "reads") > 0, "{said}");
 }
 
 fn repeats(seed: &str, seconds: &str) {

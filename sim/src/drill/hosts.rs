@@ -4,12 +4,15 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 use weft_client::health;
 
+use super::second_fault::SecondFault;
 use super::{Operator, unavailable};
 use crate::run::Violation;
 use crate::site::Site;
 
 const INVARIANT: &str = "a cluster that says it survives the loss of a host does";
 const HOSTS: [char; 3] = ['a', 'b', 'c'];
+/// About how long the nodes of a host take to catch up.
+const RETURN_MS: u64 = 3000;
 
 /// Puts the bootstrap nodes on two hosts, and a later node on the third. Some clusters begin with a single replica.
 pub(super) fn share_hosts(site: Site, rng: &mut SmallRng) -> Site {
@@ -47,7 +50,9 @@ pub(super) async fn lose_host(operator: &mut Operator) -> Result<(), Violation> 
         let broken = |violation: Violation| Violation { invariant: INVARIANT, what: violation.to_string() };
         operator.check_files().await.map_err(broken)?;
         operator.write_files().await.map_err(broken)?;
-        machines.start(&nodes).await;
+
+        let fault = SecondFault::maybe_crash(operator, &machines, &machines.all(), RETURN_MS);
+        fault.during(machines.start(&nodes)).await;
     }
     Ok(())
 }

@@ -17,12 +17,27 @@ use crate::run::Violation;
 use crate::trust;
 
 const INVARIANT: &str = "acknowledged data reads back unchanged";
+/// The name of each volume's snapshot.
+const SNAPSHOT: &str = "s";
 
 /// The part of a ledger that goes back with the cluster's disks.
 #[derive(Clone, Default)]
 pub(super) struct Contents {
     volumes: Vec<String>,
     files: BTreeMap<String, Bytes>,
+    /// The volumes whose snapshot is protected.
+    protected: Vec<String>,
+}
+
+impl Contents {
+    pub(super) fn newest_volume(&self) -> &str {
+        self.volumes.last().expect("files have been written")
+    }
+
+    /// Adds files that another client has written.
+    pub(super) fn add(&mut self, files: BTreeMap<String, Bytes>) {
+        self.files.extend(files);
+    }
 }
 
 #[derive(Default)]
@@ -76,7 +91,7 @@ impl Ledger {
 
     /// Leaves one of the volume's files in a snapshot only.
     async fn take_snapshot(&mut self, volume: &Volume, name: &str) -> Result<(), Error> {
-        volume.take_snapshot(&Cred::root(), Name::parse(b"s".to_vec())?, &[]).await?;
+        volume.take_snapshot(&Cred::root(), Name::parse(SNAPSHOT)?, &[]).await?;
 
         let prefix = format!("/{name}/");
         let is_chunk = |(path, data): &(&String, &Bytes)| path.starts_with(&prefix) && data.len() > MAX_INLINE as usize;
@@ -84,7 +99,15 @@ impl Ledger {
         let (path, data) = self.contents.files.remove_entry(&path.clone()).expect("it was just found");
         let file = &path[prefix.len()..];
         volume.unlink(&Cred::root(), weft_client::Ino::ROOT, Name::parse(file.as_bytes().to_vec())?).await?;
-        self.contents.files.insert(format!("{prefix}.snapshot/s/{file}"), data);
+        self.contents.files.insert(format!("{prefix}.snapshot/{SNAPSHOT}/{file}"), data);
+        Ok(())
+    }
+
+    /// Protects the snapshot of the newest volume.
+    pub(super) async fn protect(&mut self, client: &Client) -> Result<(), Error> {
+        let name = self.contents.newest_volume().to_string();
+        client.volume(&name).await?.protect_snapshot(&Cred::root(), Name::parse(SNAPSHOT)?, true).await?;
+        self.contents.protected.push(name);
         Ok(())
     }
 
@@ -122,7 +145,33 @@ impl Ledger {
             };
             return Err(Violation { invariant: INVARIANT, what });
         }
+
+        for name in &self.contents.protected {
+            let volume = client.volume(name).await.map_err(unavailable)?;
+            let snapshots = volume.snapshots(&Cred::root()).await.map_err(unavailable)?;
+            if !snapshots.iter().any(|snapshot| snapshot.protected) {
+                return Err(Violation { invariant: INVARIANT, what: format!("{name} has no protected snapshot") });
+            }
+        }
         Ok(self.contents.files.len() as u64)
+    }
+
+    /// Checks that the cluster has no file or volume that only a `discarded` history had.
+    pub(super) async fn check_gone(&self, client: &Client, discarded: &Contents) -> Result<(), Violation> {
+        let is_left = |what: &str| Violation { invariant: INVARIANT, what: format!("discarded {what} exists") };
+        let fs = Fs::new(client.clone(), Cred::root());
+        for path in discarded.files.keys().filter(|path| !self.contents.files.contains_key(*path)) {
+            if fs.try_exists(path).await.map_err(unavailable)? {
+                return Err(is_left(path));
+            }
+        }
+
+        for volume in client.volumes().await.map_err(unavailable)? {
+            if discarded.volumes.contains(&volume.name) && !self.contents.volumes.contains(&volume.name) {
+                return Err(is_left(&volume.name));
+            }
+        }
+        Ok(())
     }
 
     fn new_name(&mut self, prefix: &str) -> String {

@@ -3,14 +3,21 @@
 //! The nemesis never exceeds what a cluster survives by itself. A drill does, so it keeps its own account of what must
 //! be left afterwards.
 
+mod clocks;
 mod hosts;
 mod lazy;
 mod ledger;
 mod machines;
+mod older_source;
+mod pair;
 mod quorum;
 mod restore;
+mod reverted_first;
+mod second_fault;
 mod slow;
+mod switchover;
 mod tier;
+mod tier_faults;
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -18,8 +25,8 @@ use std::time::Duration;
 
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
+use weft_client::Client;
 use weft_client::health::{self, ClusterState};
-use weft_client::{Client, ConnectOptions};
 
 use self::ledger::Ledger;
 use self::machines::Machines;
@@ -51,6 +58,16 @@ pub enum Drill {
     LazyMirror,
     /// A node joins, one catches up, all restart and one is drained, while every flush takes 60 ms.
     SlowDisks,
+    /// Each request to a tier's store fails in turn, while data moves there and back. No seed runs it by default.
+    TierFaults,
+    /// All chunk nodes fail. The last returns first, from an older copy, and the others are then replaced.
+    RevertedFirst,
+    /// A source starts from an older copy. Its standby then fails over, or accepts the loss.
+    OlderSource,
+    /// A source and its standby swap roles and swap back, while clients write and a node or the link fails.
+    Switchover,
+    /// The clock of one node or of all is wrong by hours or years for a while.
+    WrongClocks,
 }
 
 impl Drill {
@@ -64,6 +81,10 @@ impl Drill {
             Drill::Tier,
             Drill::LazyMirror,
             Drill::SlowDisks,
+            Drill::RevertedFirst,
+            Drill::OlderSource,
+            Drill::Switchover,
+            Drill::WrongClocks,
         ];
         (seed % 4 == 3).then(|| all[(seed / 4) as usize % all.len()])
     }
@@ -75,6 +96,11 @@ impl Drill {
             Drill::LoseQuorum => rng.random_range(3..=7),
             Drill::LoseHost => rng.random_range(4..=6),
             Drill::SlowDisks => 4,
+            Drill::TierFaults => 3,
+            // A quorum remains while two chunk nodes are down.
+            Drill::RevertedFirst => 5,
+            Drill::OlderSource | Drill::Switchover => 3,
+            Drill::WrongClocks => [1, 3, 3, 4][rng.random_range(0..4)],
         };
         let site = Site {
             meta: nodes,
@@ -88,18 +114,27 @@ impl Drill {
         };
         match self {
             Drill::LoseHost => hosts::share_hosts(site, rng),
+            Drill::RevertedFirst => reverted_first::few_chunk_nodes(site, rng),
             // The scrub of the tier is part of what is tested.
-            Drill::Tier => Site { heals: true, ..site },
+            Drill::Tier | Drill::TierFaults => Site { heals: true, ..site },
             // The node that was down then catches up, and is not replaced.
             Drill::SlowDisks => Site { repair_after_s: 600, ..site },
+            // The remote site has no TLS, and so may not copy a cluster that has users.
+            Drill::OlderSource | Drill::Switchover => Site { secure: false, ..site },
+            Drill::WrongClocks if nodes == 1 => Site { replication: 1, ..site },
             _ => site,
         }
+    }
+
+    fn has_remote(self) -> bool {
+        matches!(self, Drill::LazyMirror | Drill::OlderSource | Drill::Switchover)
     }
 }
 
 /// The operator's means and memory.
 struct Operator {
     rng: SmallRng,
+    /// The site at which the operator works. A drill with a standby ends at the one that is writable.
     machines: Rc<Machines>,
     ledger: Ledger,
     faults: Faults,
@@ -124,7 +159,7 @@ pub fn run(plan: &Plan, drill: Drill) -> (Faults, Result<(), Violation>) {
         .enable_random_order()
         .build();
     store::begin(plan.seed);
-    let machines = Rc::new(Machines::new(&mut sim, site, drill == Drill::LazyMirror, &mut rng));
+    let machines = Rc::new(Machines::new(&mut sim, site, drill.has_remote(), &mut rng));
     if drill == Drill::SlowDisks {
         machines.states.iter().for_each(|state| state.disk.stay_slow());
     }
@@ -158,23 +193,25 @@ impl Operator {
             Drill::LoseQuorum => quorum::lose_quorum(self).await?,
             Drill::LoseHost => hosts::lose_host(self).await?,
             Drill::Tier => Box::pin(tier::move_data(self)).await?,
+            Drill::TierFaults => Box::pin(tier_faults::fail_each_request(self)).await?,
             Drill::LazyMirror => Box::pin(lazy::follow_promotions(self)).await?,
             Drill::SlowDisks => Box::pin(slow::maintain(self)).await?,
+            Drill::RevertedFirst => Box::pin(reverted_first::return_first(self)).await?,
+            Drill::OlderSource => Box::pin(older_source::outlive_source(self)).await?,
+            Drill::Switchover => Box::pin(switchover::there_and_back(self)).await?,
+            Drill::WrongClocks => Box::pin(clocks::step_and_correct(self)).await?,
         }
 
         self.wait_healthy().await?;
         self.write_files().await?;
         self.check_files().await?;
         final_checks::agree(&self.machines.states).await?;
-        invariants::fsck::check().await
+        invariants::fsck::check_at(&self.machines.site.addrs()).await
     }
 
     /// A new client, once the cluster answers.
     async fn connect(&self) -> Result<Client, Violation> {
-        trust::ready().await;
-        let mut options = ConnectOptions::new(self.machines.addrs());
-        options.deadline = liveness::RECOVERY_TIMEOUT;
-        Client::connect(options, trust::admin()).await.map_err(unavailable)
+        self.machines.connect().await
     }
 
     /// Polls the cluster until `lacks` finds nothing, and returns that state.
@@ -236,6 +273,18 @@ impl Operator {
 
     async fn pause(&mut self, max_ms: u64) {
         tokio::time::sleep(Duration::from_millis(self.rng.random_range(0..max_ms))).await;
+    }
+}
+
+/// Repeats an attempt until it succeeds, or the operator's patience ends.
+async fn repeat<T>(attempt: impl AsyncFn() -> Result<T, Violation>) -> Result<T, Violation> {
+    let started = world::now();
+    loop {
+        match Box::pin(attempt()).await {
+            Err(violation) if world::now() - started <= WAIT_TIMEOUT => tracing::info!(%violation, "drill: not yet"),
+            result => return result,
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -7,14 +7,17 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use weft_client::health::{self, ClusterState};
 use weft_client::{ClusterMap, NodeId};
 use weft_core::site::MemberState;
-use weft_node::recovery::quorum_loss::QuorumLoss;
+use weft_node::recovery::quorum_loss::{GRACE, QuorumLoss};
 
+use super::second_fault::SecondFault;
 use super::{Operator, unavailable};
 use crate::run::Violation;
 use crate::site::{FIRST, node_at};
 
 /// Sets of nodes that are tried for each state of the cluster.
 const ATTEMPTS: usize = 50;
+/// About how long a recovery takes, apart from its grace period.
+const RECOVERY_MS: u64 = 5000;
 
 /// Loses as many nodes as leave one current replica of everything. All files must come back.
 pub(super) async fn lose_quorum(operator: &mut Operator) -> Result<(), Violation> {
@@ -72,11 +75,23 @@ async fn accept_loss(operator: &mut Operator, survivors: &[usize], lost: &[NodeI
     let parts = machines.parts(first);
     let loss = QuorumLoss::inspect(&machines.site.settings(first), &parts, lost).await.map_err(unavailable)?;
     tracing::info!(first, ?lost, outlook = ?loss.outlook(), "drill: accept the loss");
+
+    // A recovery goes on without the survivors that it has not been told of, so their crash may lose changes.
+    let mut awaited = survivors.to_vec();
+    let mut within_ms = RECOVERY_MS;
+    if lost.is_empty() {
+        awaited.retain(|node| node_ids(loss.map(), &[*node]).iter().any(|id| loss.inspected().contains(id)));
+        within_ms += GRACE.as_millis() as u64;
+    }
     loss.accept().await.map_err(unavailable)?;
 
-    machines.start(&[first]).await;
-    operator.pause(4000).await;
-    machines.start(survivors).await;
+    let fault = SecondFault::maybe_crash(operator, &machines, &awaited, within_ms);
+    let start = async {
+        machines.start(&[first]).await;
+        operator.pause(4000).await;
+        machines.start(survivors).await;
+    };
+    fault.during(start).await;
     Ok(())
 }
 

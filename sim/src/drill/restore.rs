@@ -5,11 +5,62 @@ use std::time::Duration;
 use rand::Rng;
 use rand::seq::SliceRandom;
 
-use super::{Operator, ledger, unavailable};
+use super::ledger::{self, Contents};
+use super::second_fault::SecondFault;
+use super::{Operator, unavailable};
 use crate::run::Violation;
+use crate::state::DataCopy;
 
 /// Long enough for two nodes to elect a leader, if they would.
 const ELECTION_TIME: Duration = Duration::from_secs(6);
+/// About how long a recovery goes on once its last node has started.
+const CATCH_UP_MS: u64 = 4000;
+
+/// The disks of all nodes of the operator's site, and what they held.
+pub(super) struct ClusterCopy {
+    disks: Vec<DataCopy>,
+    contents: Contents,
+}
+
+impl ClusterCopy {
+    /// Either a backup of the stopped cluster, or snapshots of its running machines, taken one after another.
+    pub(super) async fn take(operator: &mut Operator) -> ClusterCopy {
+        let machines = operator.machines.clone();
+        let is_stopped = operator.rng.random_bool(0.5);
+        if is_stopped {
+            machines.stop(&machines.all(), &mut operator.rng).await;
+        }
+
+        let mut disks = Vec::new();
+        for state in &machines.states {
+            disks.push(state.copy());
+            operator.pause(1000).await;
+        }
+        machines.start(&machines.all()).await;
+        ClusterCopy { disks, contents: operator.ledger.contents.clone() }
+    }
+
+    /// Stops all nodes, and starts them from the copy one after another.
+    pub(super) async fn put_back(&self, operator: &mut Operator) {
+        let machines = operator.machines.clone();
+        let nodes = machines.all();
+        machines.stop(&nodes, &mut operator.rng).await;
+        for (state, disk) in machines.states.iter().zip(&self.disks) {
+            state.restore(disk);
+        }
+        operator.ledger.contents = self.contents.clone();
+        operator.faults.restores += 1;
+
+        let fault = SecondFault::maybe_crash(operator, &machines, &nodes, CATCH_UP_MS);
+        let start = async {
+            for node in &nodes {
+                machines.start(&[*node]).await;
+                operator.pause(1000).await;
+            }
+        };
+        fault.during(start).await;
+    }
+}
 
 /// Changes reach only two nodes. One of them forgets them, and the other is down while the rest could elect a leader.
 pub(super) async fn revert_node(operator: &mut Operator) -> Result<(), Violation> {
@@ -34,9 +85,14 @@ pub(super) async fn revert_node(operator: &mut Operator) -> Result<(), Violation
     machines.stop(&[reverted, witness], &mut operator.rng).await;
     machines.states[reverted].restore(&copy);
     operator.faults.reverts += 1;
-    machines.start(&[reverted, behind]).await;
-    tokio::time::sleep(ELECTION_TIME).await;
-    machines.start(&[witness]).await;
+
+    let fault = SecondFault::maybe_crash(operator, &machines, &nodes, ELECTION_TIME.as_millis() as u64 + CATCH_UP_MS);
+    let start = async {
+        machines.start(&[reverted, behind]).await;
+        tokio::time::sleep(ELECTION_TIME).await;
+        machines.start(&[witness]).await;
+    };
+    fault.during(start).await;
     operator.wait_healthy().await?;
 
     // The reverted node must be a full member again.
@@ -50,24 +106,11 @@ pub(super) async fn revert_node(operator: &mut Operator) -> Result<(), Violation
 /// The whole cluster lives on from one copy several times.
 pub(super) async fn revert_cluster(operator: &mut Operator) -> Result<(), Violation> {
     let machines = operator.machines.clone();
-    let nodes = machines.all();
-    machines.start(&nodes).await;
+    machines.start(&machines.all()).await;
     operator.wait_healthy().await?;
     operator.write_files().await?;
     operator.wait_healthy().await?;
-
-    // Either a backup of the stopped cluster, or snapshots of its running machines, taken one after another.
-    let is_stopped = operator.rng.random_bool(0.5);
-    if is_stopped {
-        machines.stop(&nodes, &mut operator.rng).await;
-    }
-    let mut copies = Vec::new();
-    for state in &machines.states {
-        copies.push(state.copy());
-        operator.pause(1000).await;
-    }
-    let contents = operator.ledger.contents.clone();
-    machines.start(&nodes).await;
+    let copy = ClusterCopy::take(operator).await;
 
     let mut forgotten = Vec::new();
     for _ in 0..2 {
@@ -81,16 +124,7 @@ pub(super) async fn revert_cluster(operator: &mut Operator) -> Result<(), Violat
         }
         forgotten.extend(user);
 
-        machines.stop(&nodes, &mut operator.rng).await;
-        for (state, copy) in machines.states.iter().zip(&copies) {
-            state.restore(copy);
-        }
-        operator.ledger.contents = contents.clone();
-        operator.faults.restores += 1;
-        for node in &nodes {
-            machines.start(&[*node]).await;
-            operator.pause(1000).await;
-        }
+        copy.put_back(operator).await;
     }
     Ok(())
 }

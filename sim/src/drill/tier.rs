@@ -17,7 +17,7 @@ use crate::state::NodeState;
 use crate::store::{self, StoreFaults};
 use crate::world;
 
-const TIER: TierId = TierId(1 << 63);
+pub(super) const TIER: TierId = TierId(1 << 63);
 const ROUNDS: u32 = 5;
 const FILES_PER_ROUND: u32 = 5;
 
@@ -32,6 +32,7 @@ pub(super) async fn move_data(operator: &mut Operator) -> Result<(), Violation> 
     let fs = Fs::new(client.clone(), Cred::root());
     let volume = client.create_volume("data", 3, Some(b"/data")).await.map_err(unavailable)?;
     create_tier(&client).await?;
+    client.set_retention(Duration::ZERO).await.map_err(unavailable)?;
 
     let mut files = Files::new();
     for round in 0..ROUNDS {
@@ -67,10 +68,14 @@ pub(super) async fn move_data(operator: &mut Operator) -> Result<(), Violation> 
 }
 
 pub(super) async fn create_tier(client: &Client) -> Result<(), Violation> {
+    add_tier(client, TIER, "cold", 200 << 10).await
+}
+
+pub(super) async fn add_tier(client: &Client, id: TierId, name: &str, cache_bytes: u64) -> Result<(), Violation> {
     let mut tier = Tier::default();
-    tier.id = TIER;
-    tier.name = "cold".into();
-    tier.cache_bytes = 200 << 10;
+    tier.id = id;
+    tier.name = name.into();
+    tier.cache_bytes = cache_bytes;
 
     if let Some((node, why)) = client.probe_tier(&tier, true).await.map_err(unavailable)?.first() {
         return Err(unavailable(format!("node {node} cannot use the tier: {why}")));
@@ -138,7 +143,7 @@ pub(super) async fn read(fs: &Fs, files: &Files, may_be_offline: bool) -> Result
     futures::future::join_all(files.iter().map(read_one)).await.into_iter().sum()
 }
 
-async fn settle(volume: &Volume, is_cold: bool) -> Result<(), Violation> {
+pub(super) async fn settle(volume: &Volume, is_cold: bool) -> Result<(), Violation> {
     let serial = volume.client().storage_directory().await.map_err(unavailable)?.rule(volume.info().space);
     let started = world::now();
     loop {

@@ -19,9 +19,14 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// # Errors
 /// Something is corrupt, or stays unreachable.
 pub async fn check() -> Result<(), Violation> {
+    check_at(&addrs()).await
+}
+
+/// As [`check`], for the cluster with these nodes.
+pub(crate) async fn check_at(nodes: &[String]) -> Result<(), Violation> {
     let since = tokio::time::Instant::now();
     loop {
-        match once().await {
+        match once(nodes).await {
             Ok(()) => return Ok(()),
             Err(what) if since.elapsed() > TIMEOUT => return Err(Violation { invariant: INVARIANT, what }),
             Err(what) => tracing::info!(what, "not clean yet"),
@@ -30,8 +35,8 @@ pub async fn check() -> Result<(), Violation> {
     }
 }
 
-async fn once() -> Result<(), String> {
-    let client = Client::connect(ConnectOptions::new(addrs()), world::client_parts()).await;
+async fn once(nodes: &[String]) -> Result<(), String> {
+    let client = Client::connect(ConnectOptions::new(nodes.iter().cloned()), world::client_parts()).await;
     let client = client.map_err(|error| error.to_string())?;
     let options = FsckOptions { deep: true, ..FsckOptions::default() };
     let report = client.fsck(&options, &|_| ()).await.map_err(|error| error.to_string())?;

@@ -4,14 +4,16 @@
 use std::time::Duration;
 
 use weft_core::ids::{ReplicaId, SpaceId};
+use weft_core::image::hold;
 use weft_core::machine::{self, ChunkState};
 use weft_core::site::{ClusterMap, MemberState};
 use weft_node::chunk::ChunkServer;
 use weft_node::chunk::index::ChunkKey;
+use weft_node::env::Clock;
 
 use crate::run::Violation;
 use crate::site::node_at;
-use crate::state::NodeState;
+use crate::state::{NodeState, SimClock};
 
 const INVARIANT: &str = "unreferenced chunks are deleted";
 /// Simulated time allowed: several orphan scans, which the simulator's settings make short.
@@ -25,14 +27,24 @@ const PAGE: usize = 1000;
 /// # Errors
 /// An unreferenced chunk still exists.
 pub async fn check(nodes: &[NodeState]) -> Result<(), Violation> {
-    let since = tokio::time::Instant::now();
+    let mut since = tokio::time::Instant::now();
     loop {
         match check_once(nodes) {
             Ok(()) => return Ok(()),
+            Err(_) if is_held(nodes) => since = tokio::time::Instant::now(),
             Err(what) if since.elapsed() > TIMEOUT => return Err(Violation { invariant: INVARIANT, what }),
-            Err(_) => tokio::time::sleep(Duration::from_millis(500)).await,
+            Err(_) => {}
         }
+        tokio::time::sleep(Duration::from_millis(500)).await;
     }
+}
+
+/// Whether deletions wait for a hold. A standby's round that was interrupted leaves one until it lapses.
+fn is_held(nodes: &[NodeState]) -> bool {
+    let map = super::map(nodes);
+    let now = SimClock::default().now();
+    let mut stores = map.groups.iter().filter_map(|group| super::records(nodes, &map, group.id));
+    stores.any(|store| hold::active(&*store, now).is_ok_and(|holds| !holds.is_empty()))
 }
 
 /// Reports the first chunk that should have been deleted.
