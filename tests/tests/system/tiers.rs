@@ -47,6 +47,10 @@ fn cold_data_moves_to_a_tier_stays_usable_and_comes_back() {
 
     shell.run("cp -r store part; rm $(find part -type f -name '*-*-*-*' | sed -n 1p)");
     shell.fails("weft tier update cold --url part", "lacks 1 of the objects");
+    shell.run("cp -r store short; truncate -s 9 $(find short -type f -name '*-*-*-*' | sed -n 1p)");
+    shell.fails("weft tier update cold --url short", "lacks 1 of the objects");
+    shell.fails("mv store away; weft tier update cold --url short", "1 of its objects are missing or damaged");
+    shell.run("mv away store; rm -r short; weft tier update cold --url store");
 
     shell.run("mv store elsewhere");
     wait_for("the outage to show", || has_problem(&cluster, "tier_unavailable"));
@@ -56,14 +60,19 @@ fn cold_data_moves_to_a_tier_stays_usable_and_comes_back() {
 
     let before = objects(&shell);
     away.weft(&["mirror", "delete", "v"]);
-    shell.run("weft rm /v/gone; weft snapshot delete v@first");
+    shell.run("weft cluster retention none; weft rm /v/gone; weft snapshot delete v@first");
     wait_for("the object to be collected", || objects(&shell) == before - 1);
 
     shell.run(
-        "weft tier update cold --key-file key2; rm key; weft volume tier v none --wait; weft cat /v/old | cmp - old",
+        "weft cluster retention 1h; weft tier update cold --key-file key2; rm key
+        weft volume tier v none --wait; weft cat /v/old | cmp - old",
     );
+    assert!(shell.run("weft tier delete cold").contains("after the retention period of 1h"));
+    assert_eq!(objects(&shell), before - 1);
+
+    shell.run("weft cluster retention none");
     wait_for("the store to be empty", || objects(&shell) == 0);
-    shell.run("weft tier delete cold; weft fsck --deep");
+    shell.run("weft fsck --deep");
 }
 
 #[test]

@@ -245,7 +245,8 @@ impl Chooser<'_> {
         }
 
         self.model.volumes.remove(name);
-        Step::by_admin(format!("{command} --discard-releases"), Some("volume-deleted"))
+        // A volume that is kept would hold the inputs of its releases.
+        Step::by_admin(format!("{command} --discard-releases --now"), Some("volume-deleted"))
     }
 
     /// It changes nothing.

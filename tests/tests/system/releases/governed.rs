@@ -52,6 +52,8 @@ async fn only_approvers_move_a_protected_alias() {
 
     omar.run("weft model propose /ml/m champion 2 -m back");
     omar.fails("weft access approve 3", "never decided by its author");
+    let plan = ben.json("weft model prune /ml/m --keep 1 --dry-run --json");
+    assert_eq!(plan["needed"], json!([{ "version": 2, "reason": "proposal 3 is pending" }]), "ben cannot list it");
     olga.run("weft access deny 3");
     assert!(actions(&admin).contains(&"olga alias-set /ml/m/@champion to 3".into()));
 

@@ -71,6 +71,28 @@ fn a_dependent_counts_while_any_volume_has_it() {
 }
 
 #[test]
+fn inputs_and_pins_stay_for_a_release_that_no_path_leads_to() {
+    let cluster = Cluster::start(1);
+    let shell = cluster.shell();
+    shell.run(
+        "weft volume create raw; weft volume create ml; echo rows >f; weft put f /raw/f; weft dataset publish f /d
+        weft model publish f /ml/m --input /d@1 --input /raw/f; weft volume delete ml --yes --discard-releases",
+    );
+    assert_eq!(shell.json("weft dataset prune /d --keep 0 --json")["retired"], json!([]));
+    shell.run("weft volume undelete ml --at /moved");
+    shell.fails("weft dataset retire /d@1", "is used by the release of volume ml that was /ml/m@1");
+
+    shell.run(
+        "weft snapshot create ml@s; weft volume clone ml@s try; weft volume delete try --yes --discard-releases
+        weft model retire /moved/m@1; weft dataset retire /d@1",
+    );
+    assert_ne!(shell.json("weft snapshot list raw --json"), json!([]));
+    shell.fails("weft model delete /moved/m", "while the deleted volume try is kept");
+    shell.run("weft volume delete try --yes --now; weft model delete /moved/m");
+    assert_eq!(shell.json("weft snapshot list raw --json"), json!([]));
+}
+
+#[test]
 fn retiring_a_version_does_not_list_an_unlisted_one() {
     let cluster = Cluster::start(1);
     let shell = cluster.shell();

@@ -2,6 +2,7 @@
 
 mod fleet;
 mod promotions;
+mod succession;
 
 use weft_tests::{Cluster, LinkProfile, Relay, Shell, wait_for};
 

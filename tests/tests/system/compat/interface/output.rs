@@ -361,10 +361,11 @@ fn backups(survey: &mut Survey, shell: &Shell, home: &Cluster) {
     let restored = home.start_beside();
     survey.run(&with_repository(restored.shell(), home.directory()), "backup restore", "$REPO");
     let standby = home.start_beside();
-    follow(&standby, home, "home");
+    follow(&standby, &restored, "home");
     survey.metrics(&standby.metrics(0).expect("the metrics"));
-    let commands = [("site standby", "--from home --wait"), ("cluster status", ""), ("site failover", "home")];
+    let commands = [("site standby", "--from home --wait"), ("cluster status", ""), ("site switchover", "home")];
     survey.run_all(&standby.shell(), &commands);
+    survey.run(&restored.shell(), "site failover", "standby");
 }
 
 fn contexts(survey: &mut Survey, shell: &Shell) {

@@ -42,7 +42,7 @@ pub(super) fn assert_usable(plain: &Plain<'_>) {
     wait_for("the new file to move", || tiered_bytes(plain) == Some(bytes as u64));
     assert_eq!(objects(), 3);
 
-    shell.run("weft volume tier archive none --wait");
+    shell.run("weft cluster retention none; weft volume tier archive none --wait");
     wait_for("the objects to be collected", || objects() == 0);
     for (file, last) in FILES.into_iter().chain([("new", 15_000)]) {
         assert!(read(plain, file) == numbers(last), "{file} differs after the recall");
