@@ -4,26 +4,31 @@
 //! the groups that have not changed since this leader's last round. Each group of the source first proves that it still
 //! has what the standby took from it, by its count of the standby's rounds.
 
+#[cfg(test)]
+mod faults;
+#[cfg(test)]
+mod tests;
+mod transfer;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use weft_core::ids::{GroupId, SiteId};
 use weft_core::image::handover::{Marks, Role, Stance, Takeover};
 use weft_core::image::import::{self, Import};
-use weft_core::image::{self, Description, END, ImageAsk, ImageReply, Part, START};
+use weft_core::image::{Description, END, ImageAsk, ImageReply, Part, START};
 use weft_core::level::FeatureLevel;
 use weft_core::mirror::MirrorPolicy;
 use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
 use weft_core::refusal::Refusal;
 use weft_core::site::peers::PeerSite;
 use weft_core::time::Timestamp;
-use weft_proto::image::{Delivery, Export, ImageCalls, Survey, batches};
+use weft_proto::image::{Delivery, Export, ImageCalls, Survey};
 
+use self::transfer::Transfer;
 use super::Mirrors;
 use super::link::{Link, unexpected};
 use crate::image::Images;
@@ -41,8 +46,6 @@ const MAX_REST: Duration = Duration::from_secs(60);
 const FULL_ROUND_INTERVAL: Duration = Duration::from_secs(600);
 const ERROR_DELAY: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Requests for chunks in flight.
-const FETCHES: usize = 6;
 
 /// A leader's soft state as a standby.
 #[derive(Default)]
@@ -71,12 +74,12 @@ impl ImageCalls for Source {
     type Error = Refusal;
 
     async fn call(&self, group: GroupId, ask: ImageAsk) -> Result<ImageReply, Refusal> {
-        let ImageAsk::Open { id, flush } = ask else { return self.link.ask_image(group, &ask).await };
+        let ImageAsk::Open { id, flush } = ask else { return self.ask(group, &ask).await };
         let seen = self.counts.lock().get(&group).copied().unwrap_or(0);
 
         let marked = async {
             self.link.level().require(FeatureLevel::HANDOVER)?;
-            self.link.ask_image(group, &ImageAsk::OpenMarked { id, flush, marks: self.marks_id, seen }).await
+            self.ask(group, &ImageAsk::OpenMarked { id, flush, marks: self.marks_id, seen }).await
         };
         match marked.await {
             Ok(ImageReply::Marked { stamp, cluster, now, count }) => {
@@ -84,7 +87,7 @@ impl ImageCalls for Source {
                 Ok(ImageReply::Found { stamp, cluster, now })
             }
             Ok(_) => Err(unexpected()),
-            Err(Refusal::UpgradeRequired { .. }) if seen == 0 => self.link.ask_image(group, &ask).await,
+            Err(Refusal::UpgradeRequired { .. }) if seen == 0 => self.ask(group, &ask).await,
             Err(Refusal::UpgradeRequired { .. } | Refusal::Changed) => Err(self.went_back()),
             Err(refusal) => Err(refusal),
         }
@@ -92,6 +95,13 @@ impl ImageCalls for Source {
 }
 
 impl Source {
+    async fn ask(&self, group: GroupId, ask: &ImageAsk) -> Result<ImageReply, Refusal> {
+        let call = self.link.ask_image(group, ask);
+        #[cfg(test)]
+        let call = faults::inject(self.link.site, call);
+        call.await
+    }
+
     fn marks(&self) -> Marks {
         let mut marks = Marks::default();
         marks.id = self.marks_id;
@@ -163,6 +173,9 @@ impl Standby {
 
     /// Returns how long it took to find what differs.
     async fn round(&mut self, mirrors: &Arc<Mirrors>, system: &Group, site: SiteId) -> Result<Duration, Refusal> {
+        #[cfg(test)]
+        faults::before_round(site).await;
+
         let role = system.read(Role::read).await?;
         let import = role.import.as_ref().ok_or_else(no_import)?;
         let plan = role.plan();
@@ -299,56 +312,6 @@ async fn receive(
         }
     }
     Ok((round, scan))
-}
-
-/// The transfer of one part.
-struct Transfer<'a> {
-    export: &'a Export<'a, Source>,
-    delivery: &'a Delivery<'a, Images>,
-    /// The source's.
-    group: GroupId,
-    part: Part,
-}
-
-impl Transfer<'_> {
-    async fn run(&self) -> Result<Duration, Refusal> {
-        let mut scan = Duration::ZERO;
-        let mut from = START;
-        while from < END {
-            let began = Instant::now();
-            let summaries = self.export.summarise(self.group, &self.part, &from).await?;
-            let differing = self.delivery.compare(&self.part, &from, summaries.clone()).await?;
-            scan += began.elapsed();
-
-            let pages: Vec<(Bytes, bool)> = summaries.into_iter().map(|(end, _)| end).zip(differing).collect();
-            for run in pages.chunk_by(|one, next| one.1 == next.1) {
-                let (end, differs) = &run[run.len() - 1];
-                if *differs {
-                    self.copy(from, end).await?;
-                }
-                from = end.clone();
-            }
-        }
-        Ok(scan)
-    }
-
-    async fn copy(&self, mut from: Bytes, until: &Bytes) -> Result<(), Refusal> {
-        let space = self.part.space();
-        while from < *until {
-            let page = self.export.read(self.group, &self.part, &from, until).await?;
-            let missing = self.delivery.missing(space, image::chunks_in(&page.records)).await?;
-
-            let copy = |batch: Vec<_>| async move {
-                let chunks = self.export.fetch(self.group, space, &batch).await?;
-                self.delivery.store(space, chunks).await
-            };
-            futures::stream::iter(batches(&missing)).map(copy).buffer_unordered(FETCHES).try_collect::<()>().await?;
-
-            self.delivery.stage(&self.part, from, page.end.clone(), page.records).await?;
-            from = page.end;
-        }
-        Ok(())
-    }
 }
 
 impl Mirrors {

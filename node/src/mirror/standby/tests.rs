@@ -1,0 +1,216 @@
+//! Fails each call of a standby's round: by an error, a lost reply, or a listing that omits an entry. The standby then
+//! has one whole state of its source, and catches up afterwards.
+
+#[allow(dead_code, unreachable_pub, clippy::duplicate_mod, reason = "shared with other tests")]
+#[path = "../../../../tests/src/support.rs"]
+mod support;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::{FutureExt, TryStreamExt};
+use weft_client::fs::Fs;
+use weft_client::{Client, ClientEnv, ConnectOptions, Cred};
+use weft_core::ids::SiteId;
+use weft_proto::link::Tcp;
+
+use self::support::{PATIENCE, PATIENT_SETTINGS, capture_logs, free_port, until};
+use super::faults::{Entry, Fault, Rounds, Trace};
+use crate::chunk::index::MemoryIndexes;
+use crate::disk::MemDisk;
+use crate::env::NodeEnv;
+use crate::node::Node;
+use crate::real::{RealClock, SystemRng, Udp};
+use crate::records::memory::MemoryRecords;
+use crate::settings::Settings;
+use crate::site::setup;
+
+/// A directory of the root volume, and the junction of another volume.
+const DIRS: [&str; 2] = ["/data", "/other"];
+/// Too large to be stored inline, so each file is one chunk.
+const FILE_BYTES: usize = 32 << 10;
+/// Directories that give the root volume more than one small page.
+const FILLERS: usize = 150;
+/// A starved machine can fail a round that has no fault.
+const ATTEMPTS: usize = 3;
+
+/// The contents of the files in [`DIRS`].
+type Files = BTreeMap<PathBuf, Bytes>;
+
+/// A cluster of one node, with its disk and records in memory.
+struct Cluster {
+    node: Node,
+    client: Client,
+}
+
+impl Cluster {
+    async fn start(name: &str) -> Cluster {
+        let mut settings = Settings::parse(PATIENT_SETTINGS, "the tests").unwrap();
+        settings.listen = format!("127.0.0.1:{}", free_port());
+        settings.http = String::new();
+        settings.chunks.reserve_mib = 0;
+
+        let env = NodeEnv {
+            clock: Arc::new(RealClock),
+            dice: Arc::new(SystemRng),
+            disk: Arc::new(MemDisk::new()),
+            dial: Arc::new(Tcp),
+            listen: Arc::new(Tcp),
+            datagrams: Arc::new(Udp),
+            records: Arc::new(MemoryRecords::default()),
+            indexes: Arc::new(MemoryIndexes),
+        };
+        setup::init(&settings, name, 1, 1, &env).await.unwrap();
+        let node = Node::start(settings, env).await.unwrap();
+
+        let client = connect(&node).await;
+        until("the root volume", async || {
+            let map = client.refresh_map().await.unwrap();
+            !map.pgs.is_empty() && map.volumes.iter().any(|volume| volume.ready)
+        })
+        .await;
+        Cluster { node, client }
+    }
+
+    /// Reads with a new client, which has nothing cached.
+    async fn files(&self) -> Files {
+        let client = connect(&self.node).await;
+        let fs = Fs::new(client.clone(), Cred::root());
+
+        let mut files = Files::new();
+        for dir in DIRS {
+            let mut entries = fs.read_dir(dir).await.unwrap();
+            while let Some(entry) = entries.try_next().await.unwrap() {
+                files.insert(entry.path().to_path_buf(), fs.read(entry.path()).await.unwrap());
+            }
+        }
+        let fillers: Vec<_> = fs.read_dir("/fillers").await.unwrap().try_collect().await.unwrap();
+        assert_eq!(fillers.len(), FILLERS);
+
+        client.close().await.unwrap();
+        files
+    }
+
+    async fn stop(self) {
+        self.client.close().await.unwrap();
+        drop(self.client);
+        self.node.shutdown().await;
+    }
+}
+
+async fn connect(node: &Node) -> Client {
+    Client::connect(ConnectOptions::new([node.addr()]), ClientEnv::real()).boxed_local().await.unwrap()
+}
+
+/// A source and its standby.
+struct Pair {
+    source: Cluster,
+    standby: Cluster,
+    site: SiteId,
+    rounds: Rounds,
+    generation: u32,
+    /// The source's files, and those of the standby's last complete round.
+    written: Files,
+    copied: Files,
+}
+
+impl Pair {
+    async fn start() -> Pair {
+        let source = Cluster::start("source").boxed_local().await;
+        let standby = Cluster::start("standby").boxed_local().await;
+
+        let of_source = source.client.trust_bundle().await.unwrap();
+        let of_standby = standby.client.trust_bundle().await.unwrap();
+        let site = of_source.site;
+        source.client.trust_site(&of_standby).await.unwrap();
+        standby.client.trust_site(&of_source).await.unwrap();
+        until("the source's trust", async || source.client.allow_standby(of_standby.site, true).await.is_ok()).await;
+
+        let fs = Fs::new(source.client.clone(), Cred::root());
+        source.client.create_volume("other", 1, Some(DIRS[1].as_bytes())).await.unwrap();
+        fs.create_dir(DIRS[0]).await.unwrap();
+        fs.create_dir("/fillers").await.unwrap();
+        for n in 0..FILLERS {
+            fs.create_dir(format!("/fillers/{n}")).await.unwrap();
+        }
+
+        let rounds = Rounds::hold(site);
+        until("the standby's trust", async || standby.client.start_standby(site).await.is_ok()).await;
+        Pair { source, standby, site, rounds, generation: 0, written: Files::new(), copied: Files::new() }
+    }
+
+    /// Adds a file to each volume, and removes the one before.
+    async fn change(&mut self) {
+        let fs = Fs::new(self.source.client.clone(), Cred::root());
+        for path in std::mem::take(&mut self.written).into_keys() {
+            fs.remove_file(path).await.unwrap();
+        }
+
+        self.generation += 1;
+        for dir in DIRS {
+            let path = format!("{dir}/{}", self.generation);
+            let data: Bytes = path.bytes().cycle().take(FILE_BYTES).collect();
+            fs.write(&path, &data).await.unwrap();
+            self.written.insert(path.into(), data);
+        }
+    }
+
+    /// Runs a round that has a change to bring, and checks that it brought all of it or none. Returns whether it did.
+    async fn round(&mut self, fault: Option<(usize, Fault)>) -> (bool, Trace) {
+        if self.copied == self.written {
+            self.change().boxed_local().await;
+        }
+
+        self.standby.client.start_standby(self.site).await.unwrap();
+        let trace = tokio::time::timeout(PATIENCE, self.rounds.run_one(fault)).await.expect("the round ends");
+        let is_complete = self.standby.client.import_status().await.unwrap().import.unwrap().is_caught_up();
+        if is_complete {
+            self.copied.clone_from(&self.written);
+        }
+
+        if !self.copied.is_empty() {
+            let files = self.standby.files().boxed_local().await;
+            assert!(files == self.copied, "after {fault:?}: {:?} instead of {:?}", files.keys(), self.copied.keys());
+        }
+        (is_complete, trace)
+    }
+
+    async fn catch_up(&mut self) -> bool {
+        for _ in 0..ATTEMPTS {
+            if self.round(None).boxed_local().await.0 {
+                return true;
+            }
+        }
+        false
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_round_that_meets_a_fault_is_applied_whole_or_not_at_all() {
+    capture_logs();
+    let mut pair = Pair::start().boxed_local().await;
+    until("the first copy", async || pair.catch_up().await).await;
+
+    let mut omitted = BTreeSet::new();
+    for fault in [Fault::Error, Fault::LostReply, Fault::OmitFirst, Fault::OmitLast] {
+        for call in 0.. {
+            let (is_complete, trace) = pair.round(Some((call, fault))).boxed_local().await;
+            if is_complete && trace.calls <= call {
+                break;
+            }
+            assert!(!is_complete || trace.omitted != Some(Entry::Record), "{fault:?} at call {call} went unnoticed");
+            omitted.extend(trace.omitted);
+
+            // An omission changes nothing in a reply that has no listing.
+            if matches!(fault, Fault::Error | Fault::LostReply) || trace.omitted.is_some() || !is_complete {
+                assert!(pair.catch_up().await, "the standby does not catch up after {fault:?} at call {call}");
+            }
+        }
+    }
+    assert_eq!(omitted, BTreeSet::from([Entry::Record, Entry::Summary, Entry::Volume]));
+
+    pair.standby.stop().boxed_local().await;
+    pair.source.stop().boxed_local().await;
+}

@@ -1,0 +1,141 @@
+//! Transfers one part of an image: the pages whose digests differ, and the chunks that are missing.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt};
+use tokio::time::Instant;
+use weft_core::ids::GroupId;
+use weft_core::image::{self, Digest, END, Part, Record, START};
+use weft_core::refusal::Refusal;
+use weft_proto::image::{Delivery, Export, batches};
+
+use super::Source;
+use crate::image::Images;
+
+/// Requests for chunks in flight.
+const FETCHES: usize = 6;
+
+/// The end and the digest of a small page.
+type Summary = (Bytes, [u8; 16]);
+
+/// The transfer of one part.
+pub(super) struct Transfer<'a> {
+    pub(super) export: &'a Export<'a, Source>,
+    pub(super) delivery: &'a Delivery<'a, Images>,
+    /// The source's.
+    pub(super) group: GroupId,
+    pub(super) part: Part,
+}
+
+impl Transfer<'_> {
+    /// Returns the time spent on comparisons.
+    pub(super) async fn run(&self) -> Result<Duration, Refusal> {
+        let mut scan = Duration::ZERO;
+        let mut from = START;
+        while from < END {
+            let began = Instant::now();
+            let summaries = self.export.summarise(self.group, &self.part, &from).await?;
+            let differing = self.delivery.compare(&self.part, &from, summaries.clone()).await?;
+            scan += began.elapsed();
+
+            let runs: Vec<&[bool]> = differing.chunk_by(|one, next| one == next).collect();
+            let mut rest = summaries.as_slice();
+            for run in runs {
+                let (pages, later) = rest.split_at(run.len());
+                let (end, _) = &pages[pages.len() - 1];
+                if run[0] {
+                    self.copy(from, end, Verifier::new(pages)).await?;
+                }
+                from = end.clone();
+                rest = later;
+            }
+        }
+        Ok(scan)
+    }
+
+    async fn copy(&self, mut from: Bytes, until: &Bytes, mut verifier: Verifier<'_>) -> Result<(), Refusal> {
+        let space = self.part.space();
+        while from < *until {
+            let page = self.export.read(self.group, &self.part, &from, until).await?;
+            verifier.check(&page.records, &page.end)?;
+            let missing = self.delivery.missing(space, image::chunks_in(&page.records)).await?;
+
+            let copy = |batch: Vec<_>| async move {
+                let chunks = self.export.fetch(self.group, space, &batch).await?;
+                self.delivery.store(space, chunks).await
+            };
+            futures::stream::iter(batches(&missing)).map(copy).buffer_unordered(FETCHES).try_collect::<()>().await?;
+
+            self.delivery.stage(&self.part, from, page.end.clone(), page.records).await?;
+            from = page.end;
+        }
+        Ok(())
+    }
+}
+
+/// Checks the records of consecutive small pages against their digests, because staging removes a record that a page
+/// omits. The source reads both from one view.
+///
+/// A small page that spans two replies is checked with the second. A round that fails applies nothing that it staged.
+struct Verifier<'a> {
+    /// The pages that have not arrived whole.
+    pending: &'a [Summary],
+    /// Of the records so far of the first of them.
+    digest: Digest,
+}
+
+impl<'a> Verifier<'a> {
+    fn new(pending: &'a [Summary]) -> Verifier<'a> {
+        Verifier { pending, digest: Digest::default() }
+    }
+
+    /// Takes the next records, which must be all those before `until`.
+    fn check(&mut self, mut records: &[Record], until: &Bytes) -> Result<(), Refusal> {
+        while let [(end, expected), later @ ..] = self.pending
+            && end <= until
+        {
+            let (within, beyond) = records.split_at(records.partition_point(|(key, _)| key < end));
+            self.digest.add(within);
+            if std::mem::take(&mut self.digest).finish() != *expected {
+                return Err(Refusal::Unknown { why: "the source sent records that do not match their digest".into() });
+            }
+            records = beyond;
+            self.pending = later;
+        }
+
+        self.digest.add(records);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn records_pass_however_they_are_divided_unless_one_is_omitted() {
+        let key = |n: usize| Bytes::from(vec![n as u8]);
+        let records: Vec<Record> = (0..6).map(|n| (key(n), key(n))).collect();
+        let summaries = [0..2, 2..5, 5..6, 6..7].map(|keys| {
+            let within = &records[keys.start..records.len().min(keys.end)];
+            (key(keys.end), Digest::of(within))
+        });
+
+        for split in 1..7 {
+            let check = |sent: &[Record]| {
+                let (first, second) = sent.split_at(sent.partition_point(|record| record.0 < key(split)));
+                let mut verifier = Verifier::new(&summaries);
+                verifier.check(first, &key(split))?;
+                verifier.check(second, &key(7))
+            };
+            assert!(check(&records).is_ok(), "split at {split}");
+
+            for omitted in 0..records.len() {
+                let mut sent = records.clone();
+                sent.remove(omitted);
+                assert!(matches!(check(&sent), Err(Refusal::Unknown { .. })), "split at {split}, without {omitted}");
+            }
+        }
+    }
+}
