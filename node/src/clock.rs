@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use weft_core::time::{MAX_SKEW_S, Timestamp};
 
 use crate::env::{Clock, Disk};
-use crate::identity::DataDir;
+use crate::identity::{DataDir, DataDirError};
 use crate::shutdown::stopped;
 
 const FILE: &str = "clock";
@@ -52,6 +52,8 @@ struct Doubt {
 
 #[derive(Default, Serialize, Deserialize)]
 struct Stored {
+    /// When the cluster was created, until the node's first start.
+    created_s: Option<i64>,
     settled_s: Option<i64>,
     held: Duration,
     doubt: Option<Doubt>,
@@ -106,7 +108,9 @@ impl SettledClock {
             Stored::default()
         });
 
-        let time = stored.settled_s.map_or_else(|| machine.now(), |secs| Timestamp { secs, nanos: 0 });
+        let shown = machine.now();
+        let saved_s = stored.settled_s.or(stored.created_s.filter(|_| shown < Timestamp::EARLIEST));
+        let time = saved_s.map_or(shown, |secs| Timestamp { secs, nanos: 0 });
         let settled = Settled { time: time.max(Timestamp::EARLIEST), held: stored.held, doubt: stored.doubt };
         Arc::new(SettledClock { machine, settled: Mutex::new((settled, Instant::now())) })
     }
@@ -135,7 +139,8 @@ impl SettledClock {
 
     async fn save(&self, disk: &dyn Disk) {
         let (Settled { time, held, doubt }, _) = self.update(|settled, _| settled);
-        if let Err(error) = DataDir(disk).write_json(FILE, &Stored { settled_s: Some(time.secs), held, doubt }).await {
+        let stored = Stored { created_s: None, settled_s: Some(time.secs), held, doubt };
+        if let Err(error) = DataDir(disk).write_json(FILE, &stored).await {
             // An older time is a lower bound too, and the status reports a full or failed disk.
             tracing::info!(%error, "cannot save the time");
         }
@@ -151,6 +156,11 @@ impl SettledClock {
         *at = now;
         (*settled, shown)
     }
+}
+
+/// Saves the time at which a cluster is created, in case its node first starts before its clock is set.
+pub(crate) async fn note_creation(clock: &dyn Clock, disk: &dyn Disk) -> Result<(), DataDirError> {
+    DataDir(disk).write_json(FILE, &Stored { created_s: Some(clock.now().secs), ..Stored::default() }).await
 }
 
 impl Clock for SettledClock {
@@ -204,6 +214,24 @@ mod tests {
 
         let after_weekend = run(START, 0, 23, 2 * DAY);
         assert_eq!(run(after_weekend, 23 * HOUR, 2, 400 * DAY).time, at(2 * DAY + 25 * HOUR));
+    }
+
+    struct Fixed(Timestamp);
+
+    impl Clock for Fixed {
+        fn now(&self) -> Timestamp {
+            self.0
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_first_start_in_1970_goes_on_from_the_creation_of_the_cluster() {
+        let disk = crate::disk::MemDisk::new();
+        note_creation(&Fixed(at(0)), &disk).await.unwrap();
+
+        for (shown, expected) in [(Timestamp::default(), at(0)), (at(9 * DAY), at(9 * DAY))] {
+            assert_eq!(SettledClock::open(Arc::new(Fixed(shown)), &disk).await.settled(), expected);
+        }
     }
 
     #[test]

@@ -110,6 +110,8 @@ impl Images {
                 }
                 let site = self.copier.map.get().site;
                 self.system_last(system, &ImageStep::End { round, site, random: self.copier.rng.roll() }).await?;
+                // The image may be of a cluster whose clock was ahead.
+                system.rewind_times().await?;
                 next(&|known| Ok(in_phase(known, Phase::Done))).await
             }
             Phase::Fencing => {

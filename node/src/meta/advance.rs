@@ -14,6 +14,7 @@ use weft_core::ids::GroupId;
 use weft_core::level::FeatureLevel;
 use weft_core::limits::STEP_RECORDS;
 use weft_core::machine;
+use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
 use weft_core::site::SiteCommand;
@@ -102,9 +103,20 @@ impl Group {
     /// As [`Group::propose`].
     pub(crate) async fn rewind_clock(&self) -> Result<(), Refusal> {
         let is_ahead = self.read_local(|view| machine::is_clock_ahead(view, self.now()))?;
-        if is_ahead && self.level()? >= FeatureLevel::HANDOVER {
-            tracing::info!(group = %self.id(), "the clock has gone back");
-            self.propose(None, Command::Step(Step::RewindClock)).await?;
+        if is_ahead {
+            self.rewind_times().await?;
+        }
+        Ok(())
+    }
+
+    /// Moves back the stored times that are still to come, if the feature level allows it.
+    ///
+    /// # Errors
+    /// As [`Group::propose`].
+    pub(crate) async fn rewind_times(&self) -> Result<(), Refusal> {
+        let mut more = self.level()? >= FeatureLevel::HANDOVER;
+        while more {
+            more = self.propose(None, Command::Step(Step::RewindClock)).await? == Outcome::Stepped { more: true };
         }
         Ok(())
     }

@@ -116,6 +116,7 @@ async fn prepare(
         incarnation: Incarnation(new_incarnation(&settings.advertise, env)),
     };
     data_dir.set_bootstrap(Some(Bootstrap { groups, replication })).await?;
+    crate::clock::note_creation(&*env.clock, &*env.disk).await?;
     Ok(identity)
 }
 
