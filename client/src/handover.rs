@@ -19,6 +19,8 @@ use crate::image::POLL_INTERVAL;
 /// How long a last round may keep failing. If a loss is accepted, also how long it may take.
 const PATIENCE: Duration = Duration::from_secs(10);
 
+const WAS_FENCED: &str = "this cluster was fenced, and has received nothing from that site";
+
 /// How a standby takes over from its source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -35,7 +37,7 @@ pub struct FailoverOptions {
 pub struct TookOver {
     /// The time of the copy that the cluster goes on from.
     pub copied_at: Timestamp,
-    /// Why there was no last round, if the source answered.
+    /// Why there was no last round, if the source answered or this cluster was fenced.
     pub left_behind: Option<String>,
     /// The former source.
     pub source: SourceState,
@@ -150,6 +152,7 @@ impl Client {
             };
 
             is_source_down = !answers;
+            left_behind = import.is_fenced().then(|| WAS_FENCED.into());
             let may_lose = options.accept_loss || !can_tell;
             if answers && let Err(why) = self.last_round(&import, site, options.fence, may_lose, on_trouble).await? {
                 if !may_lose && self.source_state(site).await? != SourceState::Unreachable {
@@ -180,7 +183,7 @@ impl Client {
         on_trouble: &(dyn Fn(&str) + Sync),
     ) -> Result<Result<(), String>> {
         if import.is_fenced() {
-            return Ok(Err("this cluster was fenced, and has received nothing since".into()));
+            return Ok(Err(WAS_FENCED.into()));
         }
 
         let within = if may_lose { PATIENCE } else { Duration::MAX };

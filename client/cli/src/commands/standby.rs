@@ -129,7 +129,10 @@ pub(super) async fn failover(to: &ConnectArgs, args: &FailoverArgs, json: bool) 
     }
 
     let time = human::time(moved.copied_at);
-    let mut text = format!("this cluster is writable, and goes on from what {from} had at {time}");
+    let mut text = match import.is_some_and(|import| import.is_fenced()) {
+        true => format!("this cluster is writable, and goes on from what it had when it was fenced, at {time}"),
+        false => format!("this cluster is writable, and goes on from what {from} had at {time}"),
+    };
     text += &match moved.source {
         SourceState::ReadOnly => format!("\n{from} is read-only"),
         SourceState::Unreachable if args.fence => {
