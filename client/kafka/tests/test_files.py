@@ -57,7 +57,7 @@ def test_a_producer_does_not_enforce_a_retention_that_was_lifted(name):
     with subprocess.Popen(["weft", "stream", "produce", "t", *streams], stdin=subprocess.PIPE, text=True) as producer:
         for count in range(1, 5):
             print("x" * 2048, file=producer.stdin, flush=True)
-            until(lambda: weft_json("stream", "show", "t", *streams)["partitions"][0]["end_offset"] == count)
+            until(lambda end=count: weft_json("stream", "show", "t", *streams)["partitions"][0]["end_offset"] == end)
             if count == 1:
                 weft("stream", "alter", "t", "--set", "retention.bytes=1000000", *streams)
     assert (producer.returncode, len(stored("t", *streams))) == (0, 4)
