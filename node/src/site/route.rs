@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 use weft_core::codec;
@@ -24,6 +25,9 @@ pub use crate::peers::client;
 
 /// The gRPC metadata key that marks a forwarded request, which is not forwarded again.
 pub const PASSED: &str = "weft-passed";
+/// The gRPC metadata key with the id of the sender's cluster. Without TLS, nothing else keeps a request from a node of
+/// another cluster that has taken over an address.
+const CLUSTER: &str = "weft-cluster";
 
 /// Timeout for one node before the next is tried.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -78,6 +82,16 @@ impl Route {
     /// The error for a forwarded request that this node cannot serve.
     pub fn not_leader(&self) -> Refusal {
         Refusal::NotLeader { group: GroupId::SYSTEM, leader: self.leader() }
+    }
+
+    /// Refuses a request from a node of another cluster, which then tries its other addresses.
+    pub(super) fn check_cluster(&self, metadata: &MetadataMap) -> Result<(), Refusal> {
+        match (self.site, metadata.get(CLUSTER)) {
+            (Some(own), Some(sender)) if *sender != own.0.to_string() => {
+                Err(Refusal::NotServed { what: format!("the sender's cluster: it belongs to cluster {own}") })
+            }
+            _ => Ok(()),
+        }
     }
 
     /// The leader, as far as this node knows.
@@ -176,7 +190,11 @@ impl Route {
         ask: &AskOver<'_, Q, A>,
     ) -> Result<A, Refusal> {
         let mut request = Request::new(question.clone());
-        request.metadata_mut().insert(PASSED, tonic::metadata::MetadataValue::from_static("1"));
+        request.metadata_mut().insert(PASSED, MetadataValue::from_static("1"));
+        if let Some(site) = self.site {
+            request.metadata_mut().insert(CLUSTER, site.0.into());
+        }
+
         match tokio::time::timeout(time, ask(self.peers.addr(addr)?, request)).await {
             Ok(Ok(answer)) => Ok(answer.into_inner()),
             Ok(Err(status)) => Err(status::from_status(&status)),

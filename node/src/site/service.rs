@@ -142,6 +142,8 @@ impl SiteService {
         here: Here<Q, A>,
         there: &AskOver<'_, Q, A>,
     ) -> Result<Response<A>, Status> {
+        self.route.check_cluster(request.metadata()).map_err(|refusal| status::to_status(&refusal))?;
+
         let passed = request.metadata().contains_key(PASSED);
         let who = auth::who(&request);
         let mut question = request.into_inner();

@@ -1,9 +1,11 @@
 //! Tests of a three-node in-process cluster, with real gRPC over loopback and in-memory disks and record stores.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use weft_core::ids::{GroupId, NodeId};
+use weft_core::ids::{GroupId, NodeId, SiteId};
+use weft_core::refusal::Refusal;
 use weft_core::site::{ClusterMap, MemberState, NodeStatus, Pg};
 use weft_node::chunk::index::MemoryIndexes;
 use weft_node::disk::MemDisk;
@@ -156,6 +158,16 @@ async fn a_node_with_a_stale_map_or_none_finds_the_leader() {
         let asked = route.ask(PATIENCE, &ids, |mut to, request| Box::pin(async move { to.client_ids(request).await }));
         assert_eq!(asked.await.map(|reply| reply.count), Ok(1));
     }
+
+    // A node of another cluster has these addresses among its seeds.
+    let seeds = nodes.iter().map(|node| node.addr().to_string()).collect();
+    let stranger = route(SharedMap::default(), seeds).in_cluster(SiteId(site.0 ^ 1));
+    until("a refusal", async || {
+        let time = Duration::from_millis(500);
+        let asked = stranger.ask(time, &ids, |mut to, request| Box::pin(async move { to.client_ids(request).await }));
+        matches!(asked.await.expect_err("served a node of another cluster"), Refusal::NotServed { .. })
+    })
+    .await;
     stop(nodes).await;
 }
 
@@ -178,7 +190,7 @@ async fn a_cluster_grows_to_three_nodes_and_survives_losing_one() {
     assert_eq!(made, again);
     let other = pb::CreateVolumeRequest { token: 100, ..request };
     let refused = client.create_volume(other).await.map_err(|error| status::from_status(&error));
-    assert!(matches!(refused, Err(weft_core::refusal::Refusal::VolumeExists { .. })), "{refused:?}");
+    assert!(matches!(refused, Err(Refusal::VolumeExists { .. })), "{refused:?}");
     wait_for("the volume", &first, |map| map.volumes.iter().any(|volume| volume.id.0 == made.volume && volume.ready))
         .await;
     let ids = pb::ClientIdsRequest { envelope: Some(Envelope::default().to_wire()), count: 5 };
