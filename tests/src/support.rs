@@ -17,7 +17,7 @@ pub const PATIENT_SETTINGS: &str = "
     raft = { heartbeat_ms = 300, election_min_ms = 1500, election_max_ms = 2000, segment_mib = 8 }
     chunks = { segment_mib = 8 }";
 
-/// Reserves an even loopback port and the next one until this process exits, even while its node is down.
+/// Reserves a loopback port and the next five until this process exits, even while its node is down.
 ///
 /// The port is below the kernel's ephemeral range, and an abstract socket named after it keeps other tests off it.
 pub fn free_port() -> u16 {
@@ -27,11 +27,11 @@ pub fn free_port() -> u16 {
         std::mem::forget(reservation);
         let is_free =
             |port| TcpListener::bind(("127.0.0.1", port)).is_ok() && UdpSocket::bind(("127.0.0.1", port)).is_ok();
-        is_free(*port) && is_free(port + 1)
+        (*port..port + 6).all(is_free)
     };
     // A per-process start avoids ports that the previous test's peers may still be connecting to.
-    let first = std::process::id() % 10_000 * 997;
-    (first..first + 10_000).map(|n| 10_000 + 2 * (n % 10_000) as u16).find(reserve).expect("a free port")
+    let first = std::process::id() % 3_600 * 997;
+    (first..first + 3_600).map(|n| 10_000 + 6 * (n % 3_600) as u16).find(reserve).expect("a free port")
 }
 
 /// Captures the logs of in-process nodes, filtered by `RUST_LOG` or at `info`. They are shown if the test fails.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::support::PATIENCE;
+use crate::support::{PATIENCE, free_port};
 
 /// A `weft dev` process with its own directory.
 struct Dev {
@@ -125,7 +125,7 @@ fn a_single_node_keeps_its_files_across_restarts() {
     let bytes: Vec<u8> = (0..300_000u32).flat_map(u32::to_le_bytes).collect();
     std::fs::write(&file, &bytes).unwrap();
 
-    let dev = Dev::start(&dir, &["--port", "0"]);
+    let dev = Dev::start(&dir, &["--port", &free_port().to_string()]);
     dev.ok(&["put", file.to_str().unwrap(), "/file"]);
     dev.ok(&["mkdir", "/dir"]);
     let again = Command::new(env!("CARGO_BIN_EXE_weft")).args(["dev", "--dir"]).arg(&dir).output().unwrap();
@@ -159,7 +159,7 @@ fn a_single_node_keeps_its_files_across_restarts() {
 fn three_nodes_survive_a_kill_and_stop_together() {
     let directory = tempfile::tempdir().unwrap();
     let dir = directory.path().join("three");
-    let mut dev = Dev::start(&dir, &["--port", "0", "--nodes", "3"]);
+    let mut dev = Dev::start(&dir, &["--port", &free_port().to_string(), "--nodes", "3"]);
     dev.ok(&["volume", "create", "team"]);
     dev.ok(&["mkdir", "/team/dir"]);
     // Placement groups may still be rebalancing, so a single status can show a backfill.
@@ -198,7 +198,7 @@ fn it_stops_cleanly_after_an_external_unmount() {
     let dir = directory.path().join("one");
     let mount = directory.path().join("mnt");
     std::fs::create_dir(&mount).unwrap();
-    let mut dev = Dev::start(&dir, &["--port", "0", "--mount", mount.to_str().unwrap()]);
+    let mut dev = Dev::start(&dir, &["--port", &free_port().to_string(), "--mount", mount.to_str().unwrap()]);
     std::fs::create_dir(mount.join("dir")).unwrap();
     std::fs::write(mount.join("dir/file"), b"held back").unwrap();
     assert!(Command::new("umount").arg(&mount).status().unwrap().success());

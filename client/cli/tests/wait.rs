@@ -1,12 +1,11 @@
 //! `weft cluster wait` against a real node that starts after it.
 
-use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
 use serde_json::Value;
 
-use crate::support::PATIENCE;
+use crate::support::{PATIENCE, free_port};
 
 /// The settings of a one-node cluster on free loopback ports. It does not exist until [`Cluster::start`].
 struct Cluster {
@@ -28,8 +27,8 @@ impl Drop for Running {
 impl Cluster {
     fn new() -> Cluster {
         let dir = tempfile::tempdir().unwrap();
-        let sockets = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-        let [addr, http] = sockets.map(|socket| socket.local_addr().unwrap().to_string());
+        let port = free_port();
+        let [addr, http] = [port, port + 1].map(|port| format!("127.0.0.1:{port}"));
         let settings = format!("data = {:?}\nlisten = {addr:?}\nhttp = {http:?}\n", dir.path().join("data"));
         std::fs::write(dir.path().join("node.toml"), settings).unwrap();
         Cluster { dir, addr }

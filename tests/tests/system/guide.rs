@@ -178,9 +178,7 @@ fn the_sites_guide_mirrors_the_files() {
     let photos = seat.directory.join("photos");
     make_tree(&photos, 60, 5).expect("make some photos");
     // Each site uses the next port for its metrics.
-    let next_is_free = |port: &u16| std::net::TcpListener::bind(("127.0.0.1", port + 1)).is_ok();
-    let port = || std::iter::repeat_with(free_port).find(next_is_free).expect("two free ports").to_string();
-    let ports = [port(), port()];
+    let ports = [free_port().to_string(), free_port().to_string()];
     let chapter = SITES.split("## Quick start").nth(1).expect("the chapter is there");
     let chapter = chapter.split("\n## ").next().expect("it begins somewhere");
     let own = |text: &str| {
