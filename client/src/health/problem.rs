@@ -168,7 +168,10 @@ impl Problem {
             NodeTooOld { .. } => "install a newer weft on the node",
             ChunksAwaitingRepair { unrecoverable: 0, .. } => "wait for the repair; if it recurs, replace the disk",
             ChunksAwaitingRepair { .. } => "restart any nodes that are down; `weft fsck` lists the affected files",
-            Backfilling { .. } => "wait, or raise `chunks.catch_up_mib_s` on the node and restart it",
+            Backfilling { .. } => {
+                "wait, or raise `chunks.catch_up_mib_s` on the node and restart it; if it makes no progress, restart \
+                 or stop the node that its log names"
+            }
             CertificateExpiring { .. } => "see the node's log; check its clock and that it can reach the leader",
             CaExpiring { .. } => "run `weft cluster rotate --ca`, then renew every user's credential",
             CredentialExpiring { .. } => "run `weft user renew NAME` and give the user the new credential",

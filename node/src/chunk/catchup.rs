@@ -3,8 +3,9 @@
 //! From the epoch at which the cluster map lists this server as `Behind`, it receives new chunks like any other member.
 //! It is therefore complete for that epoch after one comparison with a serving member that has adopted the same map
 //! (`compare::page`: digests first, ids only where they differ), once everything missing has been fetched. A
-//! serving member may have lost chunks without knowing it, so the other serving and leaving members are compared too,
-//! as far as they answer.
+//! serving member may have lost chunks without knowing it, so all other serving and leaving members are compared too.
+//! Backfill waits for one that does not answer, since its completion lets the planner remove that member. A dead one is
+//! soon marked down, and backfill then starts again without it.
 //!
 //! All placement groups are compared before anything is fetched, so that the remaining work is known from the start.
 //! Beyond `MAX_MISSING` missing chunks only their count and bytes are kept; they are listed again when their group is
@@ -25,7 +26,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use weft_core::ids::{PgEpoch, PgId, ReplicaId};
 use weft_core::refusal::Refusal;
-use weft_core::site::{ClusterMap, MemberState, Pg, PgMember};
+use weft_core::site::{ClusterMap, MemberState, NodeStatus, Pg, PgMember};
 
 use super::compare::{self, Page, Source};
 use super::digest::SortKey;
@@ -309,7 +310,7 @@ fn is_current(shared: &Shared, pg: &Pg) -> bool {
 /// Continues comparing a group until the end or until the missing list is full. In the latter case, counts the
 /// remaining missing chunks once.
 async fn compare_group(shared: &Shared, pg: &Pg, map_version: u64, its_turn: bool) -> Result<(), Refusal> {
-    let mut sources = Sources::new(shared, pg, map_version);
+    let sources = Sources { shared, pg, map_version };
     while let Some(after) = shared.catch_up.next_cursor(pg, its_turn) {
         let page = sources.page(after).await?;
         shared.catch_up.with_progress(pg, |progress| progress.remember(page));
@@ -328,45 +329,63 @@ async fn compare_group(shared: &Shared, pg: &Pg, map_version: u64, its_turn: boo
     }
 }
 
-/// The serving and leaving members of a group. A member that fails is not tried again.
+/// The other serving and leaving members of a group.
 struct Sources<'a> {
     shared: &'a Shared,
     pg: &'a Pg,
-    left: Vec<Source>,
+    map_version: u64,
 }
 
-impl<'a> Sources<'a> {
-    fn new(shared: &'a Shared, pg: &'a Pg, map_version: u64) -> Sources<'a> {
-        let others = pg.members.iter().filter(|member| member.replica != shared.replica);
-        let sources = others.filter_map(|member| match member.state {
-            MemberState::Serving => Some(Source::complete(member.replica, map_version)),
-            MemberState::Leaving => Some(Source::partial(member.replica)),
-            MemberState::Away | MemberState::Behind => None,
-        });
-        Sources { shared, pg, left: sources.collect() }
-    }
+impl Sources<'_> {
+    /// The union of the members' pages. All must answer, and at least one listing must be complete.
+    async fn page(&self, after: Option<SortKey>) -> Result<Page, Refusal> {
+        let is_source = |member: &&PgMember| {
+            member.replica != self.shared.replica && matches!(member.state, MemberState::Serving | MemberState::Leaving)
+        };
+        let members: Vec<PgMember> = self.pg.members.iter().filter(is_source).copied().collect();
 
-    /// The union of the members' pages. At least one serving member must answer.
-    async fn page(&mut self, after: Option<SortKey>) -> Result<Page, Refusal> {
-        let mut why = Refusal::Unknown { why: format!("{} has no other serving member", self.pg.id) };
         let mut pages = Vec::new();
-        for source in std::mem::take(&mut self.left) {
+        let mut is_complete = false;
+        for member in members {
             if !is_current(self.shared, self.pg) {
                 return Err(Refusal::StalePlacement { pg: self.pg.id, epoch: self.pg.epoch });
             }
-            match compare::page(self.shared, self.pg, source, after).await {
-                Ok(page) => {
+            match self.page_of(member, after).await {
+                Ok((page, source)) => {
                     pages.push(page);
-                    self.left.push(source);
+                    is_complete |= !source.is_partial();
                 }
-                Err(refusal) => why = refusal,
+                // As good as down, but it would never be marked so.
+                Err(Refusal::DiskFailed { .. }) if self.has_failed_disk(member) => {}
+                Err(refusal) => {
+                    let why = format!("cannot compare with node {}: {refusal}", member.replica.node);
+                    return Err(Refusal::Unknown { why });
+                }
             }
         }
 
-        if self.left.iter().all(|source| source.is_partial()) {
-            return Err(why);
+        if !is_complete {
+            return Err(Refusal::Unknown { why: format!("no other member of {} has a complete listing", self.pg.id) });
         }
         Ok(Page::union(pages))
+    }
+
+    /// A serving member that cannot vouch for its listing, as after a revert, still lists what it has.
+    async fn page_of(&self, member: PgMember, after: Option<SortKey>) -> Result<(Page, Source), Refusal> {
+        if member.state == MemberState::Serving {
+            let source = Source::complete(member.replica, self.map_version);
+            match compare::page(self.shared, self.pg, source, after).await {
+                Err(Refusal::Busy { .. }) => {}
+                answer => return answer.map(|page| (page, source)),
+            }
+        }
+
+        let source = Source::partial(member.replica);
+        Ok((compare::page(self.shared, self.pg, source, after).await?, source))
+    }
+
+    fn has_failed_disk(&self, member: PgMember) -> bool {
+        self.shared.map.get().node_of(member.replica).is_some_and(|node| node.status == NodeStatus::Failed)
     }
 }
 
@@ -415,7 +434,7 @@ async fn fetch_missing(shared: &Shared, pg: &Pg) -> Result<usize, Refusal> {
 #[cfg(test)]
 mod tests {
     use weft_core::ids::{Incarnation, NodeId};
-    use weft_core::site::{Node, NodeStatus};
+    use weft_core::site::Node;
 
     use super::*;
 

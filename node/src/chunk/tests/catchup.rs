@@ -130,10 +130,35 @@ async fn backfill_takes_the_union_of_the_serving_and_leaving_members() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_member_that_refuses_its_listing_does_not_block_backfill() {
+async fn backfill_waits_for_a_silent_member_until_it_answers_or_is_marked_down() {
+    for (second, returns) in [(Serving, true), (Leaving, true), (Leaving, false)] {
+        let mut three = TestCluster::start().await;
+        three.members([Serving, Serving, Away]);
+        for counter in 1..=2 {
+            assert_eq!(three.send(0, three.put(counter, 100)).await, Ok(2));
+        }
+        three.lose(0, &[1]).await;
+
+        let address = std::mem::replace(&mut three.addrs[1], TestNet::new_address());
+        three.members([Serving, second, Behind]);
+        tokio::time::sleep(Duration::from_secs(30)).await;
+        assert!(three.nodes[2].server.heartbeat_facts().complete.is_empty(), "{second:?}");
+
+        if returns {
+            three.addrs[1] = address;
+        }
+        three.members([Serving, if returns { second } else { Away }, Behind]);
+        three.until_backfilled(2).await;
+        assert_eq!((three.has(2, 1), three.has(2, 2)), (returns, true), "{second:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reverted_member_lists_what_it_has() {
     let mut three = TestCluster::start().await;
     three.members([Serving, Serving, Away]);
     assert_eq!(three.send(0, three.put(1, 100)).await, Ok(2));
+    three.lose(0, &[1]).await;
     three.revert(1).await;
 
     three.members([Serving, Serving, Behind]);
