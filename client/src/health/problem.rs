@@ -189,10 +189,11 @@ impl Problem {
             TooFewChunkNodes { .. } => "start another chunk node",
             VolumeNotReady { .. } => "wait, and check that the volume's metadata group has a leader",
             NoVolumes => "wait a few seconds, and check that the first node is running",
-            RaftLogDiscarded { .. }
-            | RecordsCorrupted { .. }
-            | ChunkIndexRebuilt { .. }
-            | SegmentsQuarantined { .. } => "check the node's disk",
+            RaftLogDiscarded { .. } | RecordsCorrupted { .. } | ChunkIndexRebuilt { .. } => "check the node's disk",
+            SegmentsQuarantined { .. } => {
+                "check the node's disk, and restart it to read them again; if they stay, they keep their space until \
+                 you run `weft node drain` and replace the disk"
+            }
             NodeReverted { .. } => {
                 "start the nodes that are down, and do not replace them: they may have the only copy of its lost \
                  chunks; if one is lost for good, see `weft cluster accept-chunk-loss`"

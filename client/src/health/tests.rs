@@ -222,6 +222,7 @@ fn repaired_damage_is_reported_but_healthy() {
             "node 2 quarantined 3 corrupt or unreadable chunk segments at startup",
         ]
     );
+    assert!(health.problems[3].remedy().contains("weft node drain"), "nothing else frees a quarantined segment");
 }
 
 #[test]
