@@ -202,7 +202,8 @@ impl Problem {
             ReplicaStalled { .. } => "see the node's log, and check the network between it and the group's leader",
             SurvivorAwaited { .. } => "start a node that has a replica, or run `weft cluster accept-loss` with --lost",
             ReplicasSetAside { .. } => {
-                "delete `set-aside` in its data directory once you are sure that nothing is missing"
+                "delete `set-aside` in its data directory once you are sure that nothing is missing; until then, raise \
+                 `weft cluster retention` to keep the chunks that only it references"
             }
             VolumeWithoutRecords { .. } => "delete the volume, and restore it from a mirror",
             VotersShareHost { .. } | ReplicasShareHost { .. } => "wait for them to move; all nodes must be up for that",

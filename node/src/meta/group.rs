@@ -386,6 +386,11 @@ impl Group {
         self.clock.settled()
     }
 
+    /// The time since this replica was opened.
+    pub(super) fn open_for(&self) -> Duration {
+        self.opened.elapsed()
+    }
+
     /// The wall-clock time, which goes back only when the clock is corrected.
     pub(crate) fn stamp(&self) -> Timestamp {
         let mut last_timestamp = self.last_timestamp.lock();

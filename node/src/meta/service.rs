@@ -41,6 +41,7 @@ use crate::cancel::shield;
 use crate::governance::{self, Enforcer};
 use crate::map::SharedMap;
 use crate::site::trash;
+use crate::storage::Storage;
 use crate::trust::{Audit, KeyStore, auth};
 use weft_core::namespace::snapshot;
 
@@ -66,6 +67,8 @@ pub struct MetaService {
     guard: Option<Guard>,
     /// `None` only where a test assembles the service alone.
     enforcer: Option<Arc<Enforcer>>,
+    /// Likewise.
+    storage: Option<Arc<Storage>>,
 }
 
 /// The state needed to authorise users.
@@ -80,7 +83,7 @@ struct Guard {
 impl MetaService {
     /// Serves all groups of a node.
     pub fn new(groups: Arc<Groups>) -> MetaService {
-        MetaService { groups, guard: None, enforcer: None }
+        MetaService { groups, guard: None, enforcer: None, storage: None }
     }
 
     /// Enables authorisation in a cluster with TLS: users see only their tenant's volumes, and get capabilities for
@@ -94,6 +97,12 @@ impl MetaService {
     #[must_use]
     pub(crate) fn governed(self, enforcer: Arc<Enforcer>) -> MetaService {
         MetaService { enforcer: Some(enforcer), ..self }
+    }
+
+    /// Lets the service read the cluster's retention period.
+    #[must_use]
+    pub(crate) fn with_storage(self, storage: Arc<Storage>) -> MetaService {
+        MetaService { storage: Some(storage), ..self }
     }
 
     fn request<'a>(
@@ -695,7 +704,11 @@ impl Meta for MetaService {
 
     async fn garbage(&self, request: Request<pb::GarbageRequest>) -> Result<Response<pb::GarbageReply>, Status> {
         let wire = request.into_inner();
-        let asked = async { orphans::answer(self.group(GroupId(wire.group))?, wire).await };
+        let asked = async {
+            let group = self.group(GroupId(wire.group))?;
+            let era = self.groups.guard().markers.group(group.id()).era;
+            orphans::answer(group, era, self.storage.as_deref(), wire).await
+        };
         answer(asked.await)
     }
 }

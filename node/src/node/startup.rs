@@ -390,7 +390,7 @@ impl Components {
         let meta =
             MetaService::new(groups.clone()).guarded(self.key_store.clone(), self.map.clone(), self.audit.clone());
         router
-            .add_service(meta.governed(services.enforcer.clone()).server())
+            .add_service(meta.governed(services.enforcer.clone()).with_storage(self.storage.clone()).server())
             .add_service(RaftService::new(groups.clone()).server())
             .add_service(RecoveryService::server(groups.clone()))
     }

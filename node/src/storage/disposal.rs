@@ -180,7 +180,7 @@ impl Keeper {
 
 impl Storage {
     /// The cluster's retention period, by a linearizable read.
-    async fn retention(&self) -> Result<Duration, Refusal> {
+    pub(crate) async fn retention(&self) -> Result<Duration, Refusal> {
         match self.ask_leader(GroupId::SYSTEM, &StorageAsk::Retention, CALL_TIMEOUT).await? {
             StorageReply::Retention(seconds) => Ok(Duration::from_secs(seconds.into())),
             _ => Err(unexpected()),

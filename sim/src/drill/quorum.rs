@@ -48,6 +48,8 @@ pub(super) async fn lose_quorum(operator: &mut Operator) -> Result<(), Violation
 
     let client = operator.connect().await?;
     client.accept_chunk_loss(&ids).await.map_err(unavailable)?;
+    // Orphans outlast a recovery by the retention period, and the final checks expect none.
+    client.set_retention(Duration::ZERO).await.map_err(unavailable)?;
     client.close().await.map_err(unavailable)?;
 
     // The machines are replaced, or turn up again with their old disks.
