@@ -74,6 +74,13 @@ impl Healer {
         }
     }
 
+    /// Checks a queued chunk again at once, since a put has brought an intact copy.
+    pub(crate) fn on_stored(&self, key: ChunkKey) {
+        if self.list.lock().make_due(key, self.now()) {
+            self.work.notify_one();
+        }
+    }
+
     /// Queues a missing chunk of which no member has an intact copy. Returns false if the queue is full.
     pub(crate) fn report_lost(&self, key: ChunkKey, len: u32) -> bool {
         let listed = self.list.lock().report_lost(key, len, self.now());

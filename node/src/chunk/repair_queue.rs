@@ -131,6 +131,13 @@ impl RepairQueue {
         }
     }
 
+    /// Ends a chunk's backoff. Returns false if it is not waiting for an attempt.
+    pub(crate) fn make_due(&mut self, key: ChunkKey, now: Duration) -> bool {
+        let Some(due) = self.entries.get_mut(&key).and_then(|case| case.due.as_mut()) else { return false };
+        *due = now;
+        true
+    }
+
     /// All queued chunks.
     pub(crate) fn keys(&self) -> Vec<ChunkKey> {
         self.entries.keys().copied().collect()

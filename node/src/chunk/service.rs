@@ -301,13 +301,8 @@ async fn put(shared: &Shared, mut request: pb::PutRequest) -> Result<u32, Refusa
         stored.unwrap_or_else(|_| Err(Refusal::Unknown { why: "disk write timed out".into() }))
     };
     let there = try_join_all(others.iter().map(|other| forward(&shared.peers, *other, &request, within)));
-    if let Err(refusal) = try_join(here, there).await {
-        if matches!(refusal, Refusal::BadSum { .. }) && matches!(shared.store.has(key), Ok(true)) {
-            // The chunk was already stored, and this copy or another member's is corrupt.
-            shared.healer.report(key, Defect::Suspected);
-        }
-        return Err(refusal);
-    }
+    try_join(here, there).await?;
+    shared.healer.on_stored(key);
     shared.fence.check(key.pg, epoch, ChunkOp::Store)?;
     shared.counters.puts.fetch_add(1, Ordering::Relaxed);
     shared.counters.put_bytes.fetch_add(len as u64, Ordering::Relaxed);

@@ -284,7 +284,8 @@ impl Store {
         Ok(Store { inner, tasks: Mutex::new(tasks) })
     }
 
-    /// Stores a chunk, and returns once it is durable and indexed. Idempotent for the same id and data.
+    /// Stores a chunk, and returns once it is durable and indexed. Idempotent for the same id and data. A corrupt
+    /// copy is replaced, as by [`Store::replace`].
     ///
     /// # Errors
     /// Different data is stored under this id, or the disk is full or has failed.
@@ -296,20 +297,33 @@ impl Store {
             });
         }
         let flight = self.lock_chunk(chunk.key).await;
+        let mut replaces = None;
         if let Some(place) = self.inner.find(chunk.key)? {
-            let head = self.inner.head(chunk.key, place).await?;
-            if u64::from(place.len) == len && head.sums == chunk.sums {
-                // Acknowledge a repeated put only if the stored copy is still intact.
-                let file = self.inner.file(place.segment).await?;
-                let reader = ChunkReader { inner: self.inner.clone(), key: chunk.key, head, file };
-                return reader.read(0, place.len).await.map(drop);
+            match self.check_stored(place, &chunk).await {
+                Err(Refusal::BadSum { .. } | Refusal::DiskFailed { .. }) => replaces = Some(self.target(place)?),
+                checked => return checked,
             }
-            return Err(Refusal::Invalid {
-                why: format!("chunk {} already exists with different data", chunk.key.chunk),
-            });
         }
-        let body = Body::Put { uploader: chunk.uploader, len: len as u32, sums: chunk.sums, replaces: None };
+
+        let body = Body::Put { uploader: chunk.uploader, len: len as u32, sums: chunk.sums, replaces };
         self.append(vec![flight], Record { key: chunk.key, body }, Some(chunk.data)).await
+    }
+
+    /// Checks that the copy at `place` is `chunk`, and intact.
+    async fn check_stored(&self, place: ChunkLocation, chunk: &NewChunk) -> Result<(), Refusal> {
+        let differs =
+            || Refusal::Invalid { why: format!("chunk {} already exists with different data", chunk.key.chunk) };
+        if place.len as usize != chunk.data.len() {
+            return Err(differs());
+        }
+        let head = self.inner.head(chunk.key, place).await?;
+        if head.sums != chunk.sums {
+            return Err(differs());
+        }
+
+        let file = self.inner.file(place.segment).await?;
+        let reader = ChunkReader { inner: self.inner.clone(), key: chunk.key, head, file };
+        reader.read(0, place.len).await.map(drop)
     }
 
     /// Replaces the corrupt copy at `damaged` with an intact one. Returns false, and stores nothing, if the chunk has

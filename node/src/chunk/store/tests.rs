@@ -275,10 +275,6 @@ async fn corruption_affects_only_the_corrupt_block_or_record() {
     assert!(matches!(reader.read(4096, 8192).await, Err(Refusal::BadSum { .. })));
     assert_eq!(reader.read(8192, 20_000).await.unwrap().data, bytes(1, 20_000)[8192..]);
     assert_eq!(store.checksum_errors(), 1);
-    assert!(
-        matches!(store.put(chunk(1, 20_000)).await, Err(Refusal::BadSum { .. })),
-        "a corrupt copy is not acknowledged"
-    );
     assert_eq!(read(&store, 2).await.unwrap(), bytes(2, 20_000));
 
     // A corrupt header does not hide later records from recovery.

@@ -175,6 +175,25 @@ async fn a_chunk_without_an_intact_copy_is_kept_reported_and_repaired_later() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_put_repairs_a_chunk_without_an_intact_copy() {
+    let three = TestCluster::start_with(quick()).await;
+    three.send(0, three.put(1, 50_000)).await.unwrap();
+    for node in 0..3 {
+        three.corrupt(node, 1, false).await;
+    }
+    assert!(three.get(0, 1, 0, 50_000).await.is_err());
+    three.until("reported as unrepairable", async || three.nodes[0].server.health().unhealed == 1).await;
+
+    assert_eq!(three.send(1, three.put(1, 50_000)).await, Ok(3));
+    for node in 0..3 {
+        assert!(three.is_intact(node, 1).await);
+    }
+    let stored = Instant::now();
+    three.until("no longer reported", async || three.nodes[0].server.health().waiting == 0).await;
+    assert!(stored.elapsed() < Duration::from_secs(5), "it waited for its backoff");
+}
+
+#[tokio::test(start_paused = true)]
 async fn one_lost_chunk_does_not_block_backfill() {
     let mut three = TestCluster::start_with(quick()).await;
     three.members([Serving, Serving, Away]);

@@ -56,6 +56,23 @@ async fn the_new_copy_is_read_immediately_and_after_restarts() {
     assert_eq!(store.facts().chunks, 19);
 }
 
+#[tokio::test]
+async fn a_repeated_put_replaces_a_corrupt_copy_but_only_with_the_same_data() {
+    let (mem, disk) = mem();
+    let store = open(&disk, &MemoryIndexes).await.unwrap();
+    store.put(chunk(4, 9000)).await.unwrap();
+    corrupt(&mem, &store, 4).await;
+
+    let other = NewChunk { key: key(4), ..chunk(5, 9000) };
+    assert!(matches!(store.put(other).await, Err(Refusal::Invalid { .. })));
+    assert_eq!(store.put(chunk(4, 9000)).await, Ok(()));
+    assert_eq!(read(&store, 4).await.unwrap(), bytes(4, 9000));
+
+    drop(store);
+    let store = open(&disk, &MemoryIndexes).await.unwrap();
+    assert_eq!((store.verify(key(4)).await, store.facts().chunks), (Ok(9000), 1));
+}
+
 /// Whatever a crash leaves of the new copy, and however far the index rolls back, the chunk is present: either intact,
 /// or corrupt and repairable.
 #[tokio::test(start_paused = true)]
