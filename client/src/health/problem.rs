@@ -167,7 +167,10 @@ impl Problem {
             DiskFailed { .. } => "stop the node, check or replace the disk, and start the node again",
             NodeTooOld { .. } => "install a newer weft on the node",
             ChunksAwaitingRepair { unrecoverable: 0, .. } => "wait for the repair; if it recurs, replace the disk",
-            ChunksAwaitingRepair { .. } => "restart any nodes that are down; `weft fsck` lists the affected files",
+            ChunksAwaitingRepair { .. } => {
+                "restart any nodes that are down; `weft fsck` lists the affected files, and `weft mirror verify \
+                 --deep` repairs those of a mirror"
+            }
             Backfilling { .. } => {
                 "wait, or raise `chunks.catch_up_mib_s` on the node and restart it; if it makes no progress, restart \
                  or stop the node that its log names"

@@ -18,7 +18,7 @@ use weft_core::storage::locator;
 use weft_proto::pb::Reach;
 
 use super::Group;
-use super::upload::{Upload, upload};
+use super::upload::{Upload, upload, upload_to};
 use crate::chunk::index::ChunkKey;
 use crate::chunk::service::ChunkService;
 use crate::chunk::{RateLimiter, read_from_member};
@@ -33,6 +33,8 @@ const TRIES: u32 = 6;
 const BACKOFF: Duration = Duration::from_millis(200);
 /// Timeout of a local read. After it, as after a local error, all members are tried.
 const LOCAL_READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most chunks that an uploader remembers as intact.
+const MAX_INTACT: usize = 16_384;
 
 /// The session under which a leader uploads chunks and commits references to them.
 pub(crate) struct Uploader {
@@ -42,6 +44,8 @@ pub(crate) struct Uploader {
     pub(crate) factor: u8,
     /// The last chunk counter issued, and the counters that may still be referenced.
     numbers: Mutex<(u64, BTreeSet<u64>)>,
+    /// The chunks that were stored or read lately, so that one which many records share is not read for each.
+    intact: Mutex<BTreeSet<ChunkId>>,
 }
 
 impl Uploader {
@@ -50,7 +54,7 @@ impl Uploader {
         let client = copier.site.client_id().await?;
         group.propose(None, Command::OpenSession { client, space }).await?;
         let numbers = Mutex::new((first_counter(&*copier.rng), BTreeSet::new()));
-        let uploader = Uploader { client, space, factor, numbers };
+        let uploader = Uploader { client, space, factor, numbers, intact: Mutex::default() };
         uploader.keep_alive(group);
         Ok(uploader)
     }
@@ -69,10 +73,20 @@ impl Uploader {
         numbers.1.first().copied().unwrap_or(numbers.0 + 1)
     }
 
-    /// Resets the pending counters to those of `stored`. Call only when no upload is in flight.
+    /// Resets the pending counters to those of `stored`, and forgets which chunks were intact. Call only when no upload
+    /// is in flight.
     pub(crate) fn only(&self, stored: impl Iterator<Item = ChunkId>) {
         let stored = stored.filter(|chunk| chunk.client == self.client).map(|chunk| chunk.counter).collect();
         self.numbers.lock().1 = stored;
+        self.intact.lock().clear();
+    }
+
+    fn note_intact(&self, chunk: ChunkId) {
+        let mut intact = self.intact.lock();
+        if intact.len() >= MAX_INTACT {
+            intact.clear();
+        }
+        intact.insert(chunk);
     }
 
     /// Ends the session. If that fails, the next leader does, because it did not open it.
@@ -137,7 +151,10 @@ impl Copier {
             let factor = self.factor_of(uploader.space).unwrap_or(uploader.factor);
             let what = Upload { space: uploader.space, chunk, factor, data: data.clone() };
             match upload(&self.peers, self.chunks.as_ref(), &map, &*self.rng, what).await {
-                Ok(pg) => return Ok(Copy { chunk, pg: PgId(pg), len }),
+                Ok(pg) => {
+                    uploader.note_intact(chunk);
+                    return Ok(Copy { chunk, pg: PgId(pg), len });
+                }
                 Err(refusal) => {
                     uploader.settle(chunk);
                     tries += 1;
@@ -148,6 +165,67 @@ impl Copier {
             }
             tokio::time::sleep(BACKOFF * tries).await;
         }
+    }
+
+    /// Whether a referenced chunk may get further references: its record is no proof that its data can be read. If not,
+    /// it needs [`Copier::put_back`]. A chunk that a lazy mirror leaves at its source is not checked.
+    ///
+    /// # Errors
+    /// It is in a tier, which does not supply it.
+    pub(crate) async fn is_intact(&self, copy: Copy, uploader: &Uploader) -> Result<bool, Refusal> {
+        let space = uploader.space;
+        let located = self.storage.locate_here(space, copy.chunk);
+        let is_at_source = located.is_some_and(|located| located.locator.location.tier().is_none());
+        let is_known = uploader.intact.lock().contains(&copy.chunk);
+        if is_at_source || is_known {
+            return Ok(true);
+        }
+
+        match self.read(ChunkKey { pg: copy.pg, space, chunk: copy.chunk }, copy.len).await {
+            Ok(_) => {
+                uploader.note_intact(copy.chunk);
+                Ok(true)
+            }
+            Err(refusal) if located.is_some() => Err(refusal),
+            Err(_) => Ok(false),
+        }
+    }
+
+    /// Stores the data of a lost or corrupt chunk again under its id, which repairs every record that references it.
+    /// Intact replicas stay as they are, and if the chunk was freed meanwhile, the orphan scan deletes it.
+    pub(crate) async fn put_back(&self, space: SpaceId, copy: Copy, data: Bytes) -> Result<(), Refusal> {
+        let chunk = copy.chunk;
+        if data.len() != copy.len as usize {
+            return Err(Refusal::Invalid { why: format!("chunk {chunk} and its original differ in length") });
+        }
+
+        let map = self.map.get();
+        let unserved = || Refusal::Unknown { why: format!("placement group {} has no serving member", copy.pg) };
+        let pg = map.pg(copy.pg).ok_or_else(unserved)?;
+        let to = pg.members.iter().find(|member| member.state == MemberState::Serving).ok_or_else(unserved)?;
+
+        let what = Upload { space, chunk, factor: pg.factor, data };
+        match upload_to(&self.peers, self.chunks.as_ref(), &map, pg, to.replica, what).await {
+            Ok(()) => {
+                tracing::warn!(%chunk, %space, pg = %copy.pg, "stored an unreadable chunk again, from its original");
+                Ok(())
+            }
+            Err(refusal) => Err(Refusal::Unknown {
+                why: format!(
+                    "chunk {chunk} can neither be read nor stored again; see `weft cluster status`: {refusal}"
+                ),
+            }),
+        }
+    }
+
+    /// Returns `copy`, an earlier copy of `old`, once it is intact.
+    pub(crate) async fn reuse(&self, old: ReferencedChunk, copy: Copy, uploader: &Uploader) -> Result<Copy, Refusal> {
+        if !self.is_intact(copy, uploader).await? {
+            let space = uploader.space;
+            let (data, _) = self.read(ChunkKey { pg: old.pg, space, chunk: old.chunk }, old.len).await?;
+            self.put_back(space, copy, data).await?;
+        }
+        Ok(copy)
     }
 
     /// Opens a session with the present replication factor of a space.
@@ -167,7 +245,7 @@ impl Copier {
         if let Some(copy) = group.read_local(|view| relocate::newest_copy(view, space, old.chunk))?
             && group.read_local(|view| locator::get(view, space, copy.chunk))?.is_none()
         {
-            return Ok(copy);
+            return self.reuse(old, copy, uploader).await;
         }
         if let Some(refusal) = self.map.get().no_room(uploader.factor) {
             return Err(refusal);
@@ -221,7 +299,13 @@ mod tests {
 
     #[test]
     fn an_interrupted_upload_does_not_hold_back_the_watermark() {
-        let uploader = Uploader { client: ClientId(5), space: SpaceId(1), factor: 1, numbers: Mutex::default() };
+        let uploader = Uploader {
+            client: ClientId(5),
+            space: SpaceId(1),
+            factor: 1,
+            numbers: Mutex::default(),
+            intact: Mutex::default(),
+        };
         let chunks: Vec<ChunkId> = std::iter::repeat_with(|| uploader.next()).take(4).collect();
         uploader.settle(chunks[1]);
         assert_eq!(uploader.named_below(), 1);

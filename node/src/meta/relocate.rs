@@ -250,7 +250,7 @@ impl Relocator<'_> {
         let space = uploader.space;
         let known = self.group.read_local(|view| relocate::newest_copy(view, space, old.chunk))?;
         if let Some(copy) = known.filter(|copy| self.factor_of(copy.pg) == Some(uploader.factor)) {
-            return Ok(copy);
+            return self.copier.reuse(old, copy, uploader).await;
         }
         if let Some(refusal) = self.copier.map.get().no_room(uploader.factor) {
             return Err(refusal);

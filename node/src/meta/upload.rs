@@ -44,6 +44,21 @@ pub(crate) async fn upload(
             why: format!("no placement group with replication factor {} is writable", what.factor),
         });
     };
+    upload_to(peers, own, map, pg, to, what).await.map(|()| pg.id.0)
+}
+
+/// Stores a chunk in the placement group `pg`, through its member `to`.
+///
+/// # Errors
+/// The chunk may or may not be stored.
+pub(crate) async fn upload_to(
+    peers: &Peers,
+    own: Option<&ChunkService>,
+    map: &ClusterMap,
+    pg: &Pg,
+    to: ReplicaId,
+    what: Upload,
+) -> Result<(), Refusal> {
     let request = pb::PutRequest {
         envelope: Some(pb::Envelope {
             protocol: PROTOCOL,
@@ -73,7 +88,7 @@ pub(crate) async fn upload(
             .map_err(|status| from_status(&status))
     };
     match tokio::time::timeout(TIMEOUT, stored).await {
-        Ok(stored) => stored.map(|()| pg.id.0),
+        Ok(stored) => stored,
         Err(_) => Err(Refusal::Unknown { why: format!("node {} did not store a chunk in time", to.node) }),
     }
 }

@@ -2,6 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 use ring::digest::{SHA256, digest};
+use weft_core::ids::SpaceId;
 use weft_core::level::FeatureLevel;
 use weft_core::mirror::copies::Copy;
 use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
@@ -34,6 +35,22 @@ impl Mirrors {
             return Err(FetchError::Remote(why, got));
         }
         self.copier.store(got.freeze(), uploader).await.map_err(FetchError::Local)
+    }
+
+    /// Like `fetch`, for a chunk whose local `copy` cannot be read. It keeps its id.
+    pub(super) async fn fetch_again(
+        &self,
+        link: &Link,
+        there: RemoteChunk,
+        mut got: BytesMut,
+        pace: &RateLimiter,
+        space: SpaceId,
+        copy: Copy,
+    ) -> Result<(), FetchError> {
+        if let Err(why) = link.chunk(there, &mut got, pace).await {
+            return Err(FetchError::Remote(why, got));
+        }
+        self.copier.put_back(space, copy, got.freeze()).await.map_err(FetchError::Local)
     }
 }
 

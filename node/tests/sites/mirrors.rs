@@ -288,6 +288,41 @@ async fn a_mirror_matches_its_source_and_transfers_only_differences() {
     until("the source to release the mirror", async || followers().await == 0).await;
 }
 
+/// Deletes every replica of a site, and returns how many there were.
+async fn lose_chunks(site: &Site) -> u64 {
+    let store = site.machine.node.chunk().expect("a chunk server").store();
+    let map = site.machine.node.map().get();
+
+    let mut keys = Vec::new();
+    for pg in &map.pgs {
+        keys.extend(store.list(pg.id, None, 1000).expect("a listing").into_iter().map(|(key, _)| key));
+    }
+    store.delete_many(&keys).await.expect("delete")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lost_chunk_is_fetched_again_when_it_is_reused_or_verified() {
+    let cred = Cred::root();
+    let (north, south) = two_sites().await;
+    let source = north.volume("data").await;
+    let mirror = south.volume("copy").await;
+    let file = write(&source, Ino::ROOT, "file", &[(0, noise(70, MIB))]).await;
+    south.follow(&mirror, &north, "data", "empty").await;
+    caught_up(&mirror).await;
+
+    let chunks = lose_chunks(&south).await;
+    assert!(chunks > 0);
+    let check = mirror.verify_mirror(true, |_| ()).await.expect("a deep verification");
+    assert_eq!(check.differ, 0, "{check:?}");
+
+    assert_eq!(lose_chunks(&south).await, chunks, "the verification has stored them again");
+    let (twin, attr, _) = source.create_file(&cred, Ino::ROOT, name("twin"), 0o600, true).await.expect("create");
+    source.copy_range(&cred, file, 0, &source, attr.ino, 0, MIB as u64).await.expect("share bytes");
+    twin.close().await.expect("close");
+    caught_up(&mirror).await;
+    assert_eq!(tree(&mirror).await, tree(&source).await);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_old_source_can_mirror_a_promoted_volume() {
     let cred = Cred::root();

@@ -113,9 +113,10 @@ Examples:
     #[command(after_help = "\
 Examples:
   weft mirror verify photos           compare names, attributes and chunk references
-  weft mirror verify photos --deep    also compare the contents
+  weft mirror verify photos --deep    also compare the contents, and repair lost data
 
-No file data crosses the link. With --deep, each site reads its own copy, and they compare digests.")]
+With --deep, each site reads its own copy, and they compare digests. Only the data that this site has lost crosses
+the link: it is fetched again.")]
     Verify {
         /// The destination volume
         volume: String,

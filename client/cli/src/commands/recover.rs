@@ -160,7 +160,10 @@ pub(super) async fn accept_chunk_loss(
                 confirm::typed(doing, &means, &client.cluster_map().name).await?;
             }
             client.accept_chunk_loss(&lost).await.doing(doing)?;
-            format!("{found}, and go on with the chunks that remain; `weft fsck` lists the files that lack some")
+            format!(
+                "{found}, and go on with the chunks that remain; `weft fsck` lists the files that lack some, and \
+                 `weft mirror verify --deep` repairs those of a mirror"
+            )
         }
     };
 

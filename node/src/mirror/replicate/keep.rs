@@ -144,7 +144,7 @@ impl Replicator {
         if let Some(copy) = self.group.read_local(|view| relocate::newest_copy(view, space, old.chunk))?
             && self.group.read_local(|view| locator::get(view, space, copy.chunk))?.is_none()
         {
-            return Ok(copy);
+            return copier.reuse(old, copy, uploader).await;
         }
         if let Some(refusal) = copier.map.get().no_room(uploader.factor) {
             return Err(refusal);

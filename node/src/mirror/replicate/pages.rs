@@ -31,6 +31,17 @@ pub(super) struct ReceivedPage {
     pub(super) saved_bytes: u64,
 }
 
+/// What a page needs before it can be applied.
+#[derive(Default)]
+pub(super) struct Wanted {
+    /// The chunks that are not here.
+    pub(super) missing: Vec<MissingChunk>,
+    /// The chunks that have a record here and get new references, so that their data must be checked.
+    pub(super) reused: Vec<MissingChunk>,
+    /// Bytes of the page's chunks that are already here.
+    pub(super) saved_bytes: u64,
+}
+
 impl Replicator {
     /// The local copy of an origin chunk, whether or not it is referenced yet.
     fn here(&self, space: SpaceId, origin: ChunkId) -> Result<Option<Copy>, Refusal> {
@@ -40,44 +51,54 @@ impl Replicator {
         }
     }
 
-    /// The chunks of a page that must be fetched, and the total bytes of those that are already here.
+    /// The chunks of a page that must be fetched or checked. Adds them to `sources`.
     pub(super) fn wanted(
         &self,
         transfer: &Transfer,
         page: &Page,
         sources: &mut BTreeMap<ChunkId, RemoteChunk>,
-    ) -> Result<(Vec<MissingChunk>, u64), Refusal> {
+    ) -> Result<Wanted, Refusal> {
         let space = self.uploader.as_ref().map(|uploader| uploader.space).unwrap_or_default();
         let origins: BTreeMap<ChunkId, ChunkId> = page.origins.iter().copied().collect();
-        let mut wanted = Vec::new();
-        let mut saved = 0;
-        let mut seen = BTreeSet::new();
-        let extents = page.deltas.iter().flat_map(|delta| match delta {
-            Delta::Stretch { extents, .. } => &extents[..],
-            _ => &[],
-        });
-        for extent in extents {
-            let ExtentBody::Chunk { chunk, pg, chunk_len: len, .. } = extent.body else { continue };
-            let origin = origins.get(&chunk).copied().unwrap_or(chunk);
-            if !seen.insert(origin) {
-                continue;
-            }
-            match self.here(space, origin)? {
-                Some(copy) if copy.len == len => {
-                    saved += if self.stored.contains_key(&origin) { 0 } else { u64::from(len) }
+        let mut wanted = Wanted::default();
+        let mut listed = BTreeSet::new();
+        let mut counted = BTreeSet::new();
+
+        for delta in &page.deltas {
+            let Delta::Stretch { ino, extents, .. } = delta else { continue };
+            for extent in extents {
+                let ExtentBody::Chunk { chunk, pg, chunk_len: len, .. } = extent.body else { continue };
+                let origin = origins.get(&chunk).copied().unwrap_or(chunk);
+                if listed.contains(&origin) {
+                    continue;
                 }
-                Some(_) => {
-                    return Err(Refusal::Invalid {
-                        why: format!("chunk {origin} has a different length on the source"),
-                    });
+
+                match self.here(space, origin)? {
+                    None => wanted.missing.push(MissingChunk { chunk: origin, len }),
+                    Some(copy) if copy.len != len => {
+                        let why = format!("chunk {origin} has a different length on the source");
+                        return Err(Refusal::Invalid { why });
+                    }
+                    Some(_) if self.stored.contains_key(&origin) => continue,
+                    Some(copy) => {
+                        if counted.insert(origin) {
+                            wanted.saved_bytes += u64::from(len);
+                        }
+                        // What an overwrite leaves of an extent is no new reference, and must not cost a read.
+                        let is_remainder = self
+                            .group
+                            .read_local(|view| copies::is_at(view, self.volume, *ino, extent.offset, copy.chunk))?;
+                        if is_remainder {
+                            continue;
+                        }
+                        wanted.reused.push(MissingChunk { chunk: origin, len });
+                    }
                 }
-                None => {
-                    sources.insert(origin, RemoteChunk { volume: transfer.volume, chunk, pg, len });
-                    wanted.push(MissingChunk { chunk: origin, len });
-                }
+                listed.insert(origin);
+                sources.insert(origin, RemoteChunk { volume: transfer.volume, chunk, pg, len });
             }
         }
-        Ok((wanted, saved))
+        Ok(wanted)
     }
 
     /// Splits a page into log entries, and translates the source's ids to local ones.

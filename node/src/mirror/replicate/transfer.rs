@@ -9,7 +9,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use weft_core::ids::{ChunkId, SpaceId};
 use weft_core::level::FeatureLevel;
-use weft_core::mirror::copies::Copy;
+use weft_core::mirror::copies::{self, Copy};
 use weft_core::mirror::delta::Page;
 use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
 use weft_core::mirror::plan::{Action, Planner};
@@ -17,7 +17,7 @@ use weft_core::mirror::{DeltaCursor, DestinationState, MirrorStep, State, Transf
 use weft_core::refusal::Refusal;
 
 use super::neighbours::find_near;
-use super::pages::{BYTES, ReceivedPage, apply_entries, origins_of};
+use super::pages::{BYTES, ReceivedPage, Wanted, apply_entries, origins_of};
 use super::{CHECK_INTERVAL, INITIAL_BACKOFF, Replicator, gone};
 use crate::chunk::RateLimiter;
 use crate::meta::Group;
@@ -36,6 +36,8 @@ enum Event {
     Chunk(ChunkId, Result<Copy, FetchError>),
     /// A chunk copied from another local space.
     Copied(ChunkId, Copy),
+    /// A chunk that was here already is intact, or has been stored again.
+    Intact(ChunkId),
     Applied(Result<(), Refusal>),
 }
 
@@ -48,7 +50,7 @@ struct TransferDriver<'a> {
     link: Option<Link>,
     backoff: Duration,
     under_way: FuturesUnordered<BoxFuture<'static, Event>>,
-    /// Only the chunks that are still missing, which the pages in memory bound.
+    /// Only the chunks that are still missing or unchecked, which the pages in memory bound.
     sources: BTreeMap<ChunkId, RemoteChunk>,
     /// The pages that are not applied yet, oldest first.
     pages: VecDeque<ReceivedPage>,
@@ -184,17 +186,30 @@ impl<'a> TransferDriver<'a> {
         Ok(())
     }
 
-    /// Starts to copy a chunk from a neighbour, or else to fetch the rest of it from the source.
+    /// Starts to check a chunk that has a record here. Any other is copied from a neighbour, or else the rest of it is
+    /// fetched from the source.
     fn fetch_chunk(&mut self, origin: ChunkId) -> Result<(), Refusal> {
         let link = self.link.clone().ok_or_else(gone)?;
         let from = self.sources.get(&origin).copied().ok_or_else(gone)?;
 
         let got = self.replicator.partial.remove(&origin).unwrap_or_default();
-        let near = find_near(&self.neighbours, origin, from.len);
-
         let mirrors = self.replicator.mirrors.clone();
         let pace = self.pace.clone();
         let uploader = self.uploader.clone();
+
+        if let Some(copy) = self.replicator.group.read_local(|view| copies::find(view, uploader.space, origin))? {
+            self.under_way.push(Box::pin(async move {
+                let checked = match mirrors.copier.is_intact(copy, &uploader).await {
+                    Ok(true) => Ok(()),
+                    Ok(false) => mirrors.fetch_again(&link, from, got, &pace, uploader.space, copy).await,
+                    Err(refusal) => Err(FetchError::Local(refusal)),
+                };
+                checked.map_or_else(|error| Event::Chunk(origin, Err(error)), |()| Event::Intact(origin))
+            }));
+            return Ok(());
+        }
+
+        let near = find_near(&self.neighbours, origin, from.len);
         self.under_way.push(Box::pin(async move {
             if let Some(key) = near
                 && let Ok(copy) = mirrors.copier.copy(key, from.len, &uploader).await
@@ -243,6 +258,10 @@ impl<'a> TransferDriver<'a> {
                 self.replicator.copied.insert(copy.chunk);
                 self.on_chunk_stored(origin, copy);
             }
+            Event::Intact(origin) => {
+                self.sources.remove(&origin);
+                self.planner.stored(origin);
+            }
             Event::Chunk(origin, Ok(copy)) => self.on_chunk_stored(origin, copy),
             Event::Chunk(origin, Err(FetchError::Remote(refusal, got))) => {
                 self.replicator.partial.insert(origin, got);
@@ -256,10 +275,15 @@ impl<'a> TransferDriver<'a> {
     }
 
     fn on_page(&mut self, page: Page) -> Result<(), Refusal> {
-        let (mut wanted, saved_bytes) = self.replicator.wanted(self.transfer, &page, &mut self.sources)?;
+        let Wanted { missing, reused: mut wanted, saved_bytes } =
+            self.replicator.wanted(self.transfer, &page, &mut self.sources)?;
         if self.replicator.is_lazy {
-            self.sources.clear();
-            self.replicator.leave_at_source(std::mem::take(&mut wanted), &self.uploader)?;
+            for left in &missing {
+                self.sources.remove(&left.chunk);
+            }
+            self.replicator.leave_at_source(missing, &self.uploader)?;
+        } else {
+            wanted.extend(missing);
         }
 
         let volume = self.replicator.volume;

@@ -1,7 +1,9 @@
-//! Compares a mirror's published snapshot with the same snapshot on its source.
+//! Compares a mirror's published snapshot with the same snapshot on its source. A deep verification also fetches the
+//! chunks again that cannot be read here.
 
 use std::collections::BTreeMap;
 
+use bytes::BytesMut;
 use futures::{StreamExt, TryStreamExt};
 use weft_core::ids::{ChunkId, Epoch, Ino, SpaceId, VolumeId};
 use weft_core::mirror::copies;
@@ -16,7 +18,7 @@ use super::pages::RECORDS;
 use super::{Replicator, gone};
 use crate::chunk::RateLimiter;
 use crate::chunk::index::ChunkKey;
-use crate::mirror::chunks::{digest_of, remote_digest};
+use crate::mirror::chunks::{FetchError, digest_of, remote_digest};
 use crate::mirror::link::{Link, RemoteChunk, unexpected};
 use crate::mirror::serve::step;
 
@@ -97,15 +99,16 @@ impl Replicator {
     async fn compare_inline(&self, space: SpaceId, pending: Vec<PendingComparison>) -> Result<Vec<Ino>, Refusal> {
         let mut differing = Vec::new();
         for PendingComparison { ino, bytes, chunk, pg, len, at } in pending {
-            let (data, _) = self.mirrors.copier.read(ChunkKey { pg, space, chunk }, len).await?;
-            if data.get(at as usize..at as usize + bytes.len()) != Some(&bytes[..]) {
-                differing.push(ino);
+            match self.mirrors.copier.read(ChunkKey { pg, space, chunk }, len).await {
+                Ok((data, _)) if data.get(at as usize..at as usize + bytes.len()) == Some(&bytes[..]) => {}
+                Ok(_) | Err(Refusal::NoChunk | Refusal::BadSum { .. }) => differing.push(ino),
+                Err(refusal) => return Err(refusal),
             }
         }
         Ok(differing)
     }
 
-    /// The files with a chunk whose local copy has other data than the source's, or cannot be read.
+    /// The files with a chunk whose local copy has other data than the source's, or is lost and cannot be repaired.
     async fn compare_chunks(
         &self,
         space: SpaceId,
@@ -142,11 +145,21 @@ impl Replicator {
 
         let (theirs, ours) =
             tokio::join!(biased; remote_digest(link, chunk.there, pace), self.mirrors.copier.read(key, copy.len));
-        match ours {
-            Ok((data, _)) => Ok(theirs? != digest_of(&data)),
-            Err(Refusal::NoChunk | Refusal::BadSum { .. }) => Ok(true),
-            Err(refusal) => Err(refusal),
+        let unread = match ours {
+            Ok((data, _)) => return Ok(theirs? != digest_of(&data)),
+            Err(refusal) => refusal,
+        };
+
+        // The replicas of a chunk in a tier would be deleted again.
+        if located.is_none() {
+            match self.mirrors.fetch_again(link, chunk.there, BytesMut::new(), pace, space, copy).await {
+                Ok(()) => return Ok(false),
+                Err(FetchError::Remote(why, _) | FetchError::Local(why)) => {
+                    tracing::warn!(volume = %self.volume, chunk = %copy.chunk, %why, "cannot repair a mirror's chunk");
+                }
+            }
         }
+        if matches!(unread, Refusal::NoChunk | Refusal::BadSum { .. }) { Ok(true) } else { Err(unread) }
     }
 }
 

@@ -5,11 +5,13 @@
 //! original site.
 
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 
 use crate::codec;
-use crate::ids::{ChunkId, PgId, SpaceId};
+use crate::ids::{ChunkId, Ino, PgId, SpaceId, VolumeId};
 use crate::keys;
 use crate::namespace::fail::Fail;
+use crate::namespace::inode::ExtentBody;
 use crate::namespace::records;
 use crate::view::{Overlay, View, ViewError};
 
@@ -40,7 +42,7 @@ pub(crate) fn origins(
 }
 
 /// Finds a space's chunk with the given origin. An unreferenced chunk counts as absent, since it may be deleted at any
-/// time.
+/// time. A record is no proof that the data can be read.
 ///
 /// # Errors
 /// The store failed.
@@ -52,6 +54,21 @@ pub fn find(view: &dyn View, space: SpaceId, origin: ChunkId) -> Result<Option<C
         }
     }
     Ok(None)
+}
+
+/// Whether a file of a mirror's head references `chunk` at `offset` already.
+///
+/// # Errors
+/// The store failed.
+pub fn is_at(view: &dyn View, volume: VolumeId, ino: Ino, offset: u64, chunk: ChunkId) -> Result<bool, ViewError> {
+    let Some(inode) = records::inode_if(view, volume, ino)? else { return Ok(false) };
+
+    let mut found = false;
+    records::extents(view, volume, ino, inode.generation, offset, |extent| {
+        found = extent.offset <= offset && matches!(extent.body, ExtentBody::Chunk { chunk: its, .. } if its == chunk);
+        ControlFlow::Break(())
+    })?;
+    Ok(found)
 }
 
 /// Records that `copy` is a copy of `origin`.
