@@ -7,6 +7,7 @@ use weft_client::Client;
 use weft_core::ids::{ChunkId, GroupId, SpaceId};
 use weft_core::image::handover::Lineage;
 use weft_core::image::{self, END, ImageAsk, Part, START};
+use weft_core::time::Timestamp;
 use weft_proto::image::{Export, ImageCalls, batches};
 
 use crate::error::{Error, Result, damage};
@@ -57,8 +58,12 @@ impl Repository {
         let index = Index::load(self).await?;
         let history = History::load(self).await?;
         let previous = self.previous(&history).await?;
-        let settled = client.settled_time().await.ok();
         let stored = self.store.list(PAGES).await?;
+
+        let settled = client.settled_time().await;
+        if let Err(error) = &settled {
+            transfer.note(&format!("the backup's date cannot be checked, so it will displace no other: {error}"));
+        }
 
         let export = Export::open(client, u64::from_be_bytes(random()), true).await?;
         let job = Job { repository: self, export: &export, index, previous, stored, transfer };
@@ -68,7 +73,7 @@ impl Repository {
         let manifest = Manifest {
             sequence: history.next_sequence(),
             earlier: history.ids(),
-            is_time_doubted: settled.is_some_and(|settled| time.days() > settled.days() + 1),
+            is_time_doubted: is_doubted(time, settled.ok()),
             ..manifest?
         };
 
@@ -196,7 +201,25 @@ impl Job<'_> {
     }
 }
 
+/// Whether the clock may have been ahead at `time`. Nodes of earlier releases have this machine's time as settled.
+fn is_doubted(time: Timestamp, settled: Option<Timestamp>) -> bool {
+    settled.is_none_or(|settled| time.days() > settled.days() + 1)
+}
+
 /// The total length of chunks.
 pub(crate) fn length(chunks: &[(ChunkId, u32)]) -> u64 {
     chunks.iter().map(|(_, len)| u64::from(*len)).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_settled_time_confirms_a_date() {
+        let day = |day: i64| Timestamp { secs: day * 86_400, nanos: 0 };
+        assert!(!is_doubted(day(20_001), Some(day(20_000))));
+        assert!(is_doubted(day(20_002), Some(day(20_000))));
+        assert!(is_doubted(day(20_000), None));
+    }
 }

@@ -57,7 +57,7 @@ pub(crate) struct Manifest {
     /// The ids of the backups that the repository had when this one began.
     #[prost(string, repeated, tag = "7")]
     pub(crate) earlier: Vec<String>,
-    /// Whether the cluster's clock had jumped ahead.
+    /// Whether the cluster's clock had jumped ahead, or could not be checked.
     #[prost(bool, tag = "8")]
     pub(crate) is_time_doubted: bool,
     /// The cluster's [`weft_core::image::handover::Lineage`].

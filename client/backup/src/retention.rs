@@ -27,7 +27,7 @@ pub struct Retention {
 pub(crate) struct Dated {
     pub(crate) site: SiteId,
     pub(crate) time: Timestamp,
-    /// Whether the clock had jumped ahead.
+    /// Whether the clock may have been ahead.
     pub(crate) is_doubted: bool,
 }
 
