@@ -18,6 +18,7 @@ use crate::lock::{Lock, Sharing};
 use crate::pack::{Sealed, label};
 use crate::pages::{Cutter, Draft, size_of};
 use crate::repository::{Backup, Repository, new_id};
+use crate::roster::Roster;
 use crate::seal::random;
 use crate::store::Listed;
 use crate::transfer::{Transfer, compute};
@@ -80,6 +81,7 @@ impl Repository {
         let id = new_id(time);
         let backup = manifest.backup(&id)?;
         let name = format!("{BACKUPS}/{id}");
+        Roster::enter(self, &id, &manifest.earlier, &history.removed()).await?;
 
         lock.check()?;
         self.write(&name, manifest, &Transfer::default()).await?;

@@ -13,6 +13,7 @@ pub(crate) const PAGES: &str = "pages";
 pub(crate) const PACKS: &str = "packs";
 pub(crate) const INDEX: &str = "index";
 pub(crate) const LOCKS: &str = "locks";
+pub(crate) const ROSTER: &str = "roster";
 
 /// The only object in clear, as JSON.
 #[derive(Serialize, Deserialize)]
@@ -65,6 +66,13 @@ pub(crate) struct Manifest {
     pub(crate) term: u64,
     #[prost(uint32, repeated, tag = "10")]
     pub(crate) predecessors: Vec<u32>,
+}
+
+/// The backups that may exist, as of the last that was added.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct RosterEntry {
+    #[prost(string, repeated, tag = "1")]
+    pub(crate) ids: Vec<String>,
 }
 
 /// The records of one space, or with space 0 of the cluster state.

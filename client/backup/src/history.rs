@@ -1,6 +1,6 @@
 //! Which backups a repository has, and in which order they were made.
 //!
-//! A listing may omit an object, so each manifest also names the backups before it. Times only label backups.
+//! A listing may omit an object, so backups are also looked up in the [`Roster`]. Times only label backups.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,6 +10,7 @@ use weft_core::ids::SiteId;
 use crate::error::{Error, Result};
 use crate::format::{BACKUPS, Manifest};
 use crate::repository::{Backup, READS, Repository};
+use crate::roster::Roster;
 
 /// A repository's backups, in the order in which they were made.
 pub(crate) struct History(pub(crate) Vec<Made>);
@@ -29,26 +30,42 @@ impl Made {
 
 impl History {
     pub(crate) async fn load(repository: &Repository) -> Result<History> {
-        let mut listed = repository.store.list(BACKUPS).await?;
-        listed.extend(repository.store.list(BACKUPS).await?);
-        let mut all = read(repository, listed.keys().cloned().collect()).await;
+        Ok(History::with_roster(repository).await?.0)
+    }
 
-        // The latest names all others that remain, unless a listing misled it too.
-        sort(&mut all);
-        let latest = all.iter().rev().filter_map(|made| made.manifest.as_ref().ok()).take(2);
-        let mut unlisted: BTreeSet<String> = latest.flat_map(|manifest| manifest.earlier.clone()).collect();
-        unlisted.retain(|id| !listed.contains_key(id));
-
-        let found = read(repository, unlisted.into_iter().collect()).await;
-        all.extend(found.into_iter().filter(|made| !matches!(made.manifest, Err(Error::Missing(_)))));
-        sort(&mut all);
-        Ok(History(all))
+    /// As [`History::load`], but fails unless it is certain which backups are the latest.
+    pub(crate) async fn load_proven(repository: &Repository) -> Result<History> {
+        let (history, roster) = History::with_roster(repository).await?;
+        roster.check()?;
+        history.whole()
     }
 
     /// Loads what is needed to resolve `wanted`.
     pub(crate) async fn load_for(repository: &Repository, wanted: &str) -> Result<History> {
-        let history = History::load(repository).await?;
-        if is_latest(wanted) { history.whole() } else { Ok(history) }
+        if is_latest(wanted) { History::load_proven(repository).await } else { History::load(repository).await }
+    }
+
+    async fn with_roster(repository: &Repository) -> Result<(History, Roster)> {
+        // Weft 0.2.1 does not enter its backups in the roster, so only a listing shows the latest of those.
+        let mut listed = repository.store.list(BACKUPS).await?;
+        listed.extend(repository.store.list(BACKUPS).await?);
+        // After the listing, so that it has all that the listed manifests name.
+        let roster = Roster::load(repository).await?;
+
+        let ids: BTreeSet<String> = listed.keys().chain(&roster.ids).cloned().collect();
+        let mut all = read(repository, ids.into_iter().collect()).await;
+        all.retain(|made| listed.contains_key(&made.id) || !matches!(made.manifest, Err(Error::Missing(_))));
+        sort(&mut all);
+        Ok((History(all), roster))
+    }
+
+    /// The backups that once existed and are gone. Any other that has no manifest may still get one.
+    pub(crate) fn removed(&self) -> BTreeSet<String> {
+        let mut named: BTreeSet<&String> = self.latest_first().flat_map(|(_, manifest)| &manifest.earlier).collect();
+        for made in &self.0 {
+            named.remove(&made.id);
+        }
+        named.into_iter().cloned().collect()
     }
 
     pub(crate) fn ids(&self) -> Vec<String> {
@@ -174,6 +191,12 @@ mod tests {
         ];
         sort(&mut all);
         assert_eq!(History(all).ids(), ["2025", "2090", "2080", "2026", "2027"]);
+    }
+
+    #[test]
+    fn a_backup_counts_as_removed_only_if_another_has_seen_it() {
+        let history = History(vec![made("b", 1, 2, &["a"], &[]), made("c", 1, 3, &["a", "b"], &[])]);
+        assert_eq!(history.removed(), BTreeSet::from(["a".to_string()]));
     }
 
     #[test]

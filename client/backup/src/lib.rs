@@ -18,7 +18,8 @@
 //! ```
 //!
 //! Invariants:
-//! - An object never changes. A pack is written before its index, and a manifest after all that it names.
+//! - An object never changes. A pack is written before its index, and a manifest after all that it names
+//!   and after its entry in the roster.
 //! - Only `prune` deletes, in the opposite order, and only while no other command runs.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "backups do not run in the simulator")]
 
@@ -37,6 +38,7 @@ mod prune;
 mod repository;
 mod restore;
 mod retention;
+mod roster;
 mod seal;
 mod store;
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use futures::{StreamExt, TryStreamExt};
 
 use crate::error::{Error, Result};
-use crate::format::{BACKUPS, INDEX, PACKS, PAGES};
+use crate::format::{BACKUPS, INDEX, PACKS, PAGES, ROSTER};
 use crate::history::History;
 use crate::index::{Entry, Index};
 use crate::lock::{Lock, Sharing};
@@ -81,7 +81,7 @@ impl Repository {
     }
 
     async fn select(&self, retention: &Retention) -> Result<Pruned> {
-        let history = History::load(self).await?.whole()?;
+        let history = History::load_proven(self).await?;
         let mut pruned = Pruned::default();
         for id in &retention.remove {
             pruned.removed.push(history.resolve(id)?);
@@ -155,7 +155,8 @@ impl Sweep<'_> {
         deleted.buffer_unordered(READS).try_collect::<()>().await?;
 
         self.lock.check()?;
-        let partial: u64 = [BACKUPS, PAGES, PACKS, INDEX].into_iter().map(|dir| store.remove_partial_files(dir)).sum();
+        let dirs = [BACKUPS, PAGES, PACKS, INDEX, ROSTER];
+        let partial: u64 = dirs.into_iter().map(|dir| store.remove_partial_files(dir)).sum();
         Ok(partial + unused.values().map(|listed| listed.bytes).sum::<u64>())
     }
 

@@ -12,6 +12,7 @@ use crate::format::{INDEX, Manifest, PAGES, Page};
 use crate::index::Index;
 use crate::lock::Lock;
 use crate::repository::Repository;
+use crate::roster::Roster;
 use crate::store::Listed;
 use crate::transfer::Transfer;
 
@@ -43,6 +44,9 @@ impl Repository {
             let mut checker = Checker::new(self, &index, deep).await?;
 
             let mut verified = Verified::default();
+            if let Err(fault) = Roster::load(self).await?.check() {
+                verified.faults.insert(fault.to_string());
+            }
             if deep {
                 checker.read_packs(transfer).await?;
                 verified.faults.extend(checker.bad_packs.iter().map(|pack| checker.damaged(*pack).to_string()));

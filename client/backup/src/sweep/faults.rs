@@ -1,4 +1,4 @@
-//! A store that fails one call, and the loop that tries each such fault.
+//! A store that fails one call or never lists one object, and the loop that tries each such fault.
 
 use std::fmt;
 use std::ops::Range;
@@ -26,7 +26,7 @@ const TRIALS_AT_ONCE: usize = 6;
 
 /// Two ways to one copy of a repository.
 pub(super) struct Trial {
-    /// One of its calls fails.
+    /// It has the fault.
     pub(super) faulty: Repository,
     pub(super) sound: Repository,
 }
@@ -41,9 +41,10 @@ impl Trial {
     }
 }
 
-/// Runs `case` without a fault, and then with each fault of each call that it made, always on a new copy of `objects`.
+/// Runs `case` without a fault, then with each fault of each call that it made, and then with each object unlisted,
+/// always on a new copy of `objects`.
 pub(super) async fn sweep(objects: &InMemory, case: impl AsyncFn(Trial)) {
-    let calls = run(objects, None, &case).await;
+    let calls = run(objects, Plan::Sound, &case).await;
     assert!(calls.iter().any(|(call, _)| matches!(call, Call::List { entries: 2.. })), "{calls:?}");
 
     let mut faults = Vec::new();
@@ -56,8 +57,12 @@ pub(super) async fn sweep(objects: &InMemory, case: impl AsyncFn(Trial)) {
         }
     }
 
-    let trial = |fault| run(objects, Some(fault), &case).map(drop);
-    futures::stream::iter(faults).for_each_concurrent(TRIALS_AT_ONCE, trial).await;
+    let mut plans: Vec<Plan> = faults.into_iter().map(|(nth, fault)| Plan::Once { nth, fault }).collect();
+    let stored: Vec<ObjectMeta> = objects.list(None).try_collect().await.unwrap();
+    plans.extend(stored.into_iter().map(|object| Plan::Unlisted(object.location)));
+
+    let trial = |plan| run(objects, plan, &case).map(drop);
+    futures::stream::iter(plans).for_each_concurrent(TRIALS_AT_ONCE, trial).await;
 }
 
 /// The repository in these objects.
@@ -66,13 +71,14 @@ pub(super) fn repository(objects: impl ObjectStore) -> Repository {
 }
 
 /// Returns the calls that went through [`Trial::faulty`].
-async fn run(objects: &InMemory, fault: Option<(usize, Fault)>, case: &impl AsyncFn(Trial)) -> Vec<(Call, String)> {
-    let store = Faulty { objects: objects.fork(), fault, calls: Arc::default() };
+async fn run(objects: &InMemory, plan: Plan, case: &impl AsyncFn(Trial)) -> Vec<(Call, String)> {
+    let store = Faulty { objects: objects.fork(), plan, calls: Arc::default() };
     let trial = Trial { faulty: repository(store.clone()), sound: repository(store.objects.clone()) };
     let outcome = AssertUnwindSafe(Box::pin(case(trial))).catch_unwind().await;
 
     let calls = store.calls.lock().clone();
-    assert!(outcome.is_ok(), "with {fault:?}, which is {:?}", fault.and_then(|(nth, _)| calls.get(nth)));
+    let struck = if let Plan::Once { nth, .. } = store.plan { calls.get(nth) } else { None };
+    assert!(outcome.is_ok(), "with {:?}, which is {struck:?}", store.plan);
     calls
 }
 
@@ -95,10 +101,21 @@ enum Fault {
 }
 
 #[derive(Clone, Debug)]
+enum Plan {
+    Sound,
+    /// The fault strikes the call with this number.
+    Once {
+        nth: usize,
+        fault: Fault,
+    },
+    /// Every listing lacks this object.
+    Unlisted(Path),
+}
+
+#[derive(Clone, Debug)]
 struct Faulty {
     objects: InMemory,
-    /// With the number of the call that it strikes.
-    fault: Option<(usize, Fault)>,
+    plan: Plan,
     /// Each with its object or directory.
     calls: Arc<Mutex<Vec<(Call, String)>>>,
 }
@@ -109,7 +126,10 @@ impl Faulty {
         let mut calls = self.calls.lock();
         let nth = calls.len();
         calls.push((call, path.to_string()));
-        self.fault.filter(|(at, _)| *at == nth).map(|(_, fault)| fault)
+        match self.plan {
+            Plan::Once { nth: struck, fault } if struck == nth => Some(fault),
+            Plan::Sound | Plan::Once { .. } | Plan::Unlisted(_) => None,
+        }
     }
 
     async fn pass<T>(&self, call: Call, path: &Path, effect: impl Future<Output = Result<T>>) -> Result<T> {
@@ -160,6 +180,9 @@ impl ObjectStore for Faulty {
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
         let listing = self.objects.list(prefix).collect::<Vec<_>>();
         let mut entries = listing.now_or_never().expect("a listing in memory does not wait");
+        if let Plan::Unlisted(unlisted) = &self.plan {
+            entries.retain(|entry| !entry.as_ref().is_ok_and(|object| object.location == *unlisted));
+        }
 
         match self.note(Call::List { entries: entries.len() }, &prefix.cloned().unwrap_or_default()) {
             Some(Fault::Omission { entry }) if entry < entries.len() => drop(entries.remove(entry)),

@@ -1,5 +1,5 @@
 //! Fails each call to the store of a backup, a prune and a restore: by an error, a lost reply, or a listing that omits
-//! an entry. All that was restorable still is, and a second run finishes.
+//! an entry. Then omits each object from all listings. All that was restorable still is, and a second run finishes.
 
 mod cluster;
 mod faults;
