@@ -7,6 +7,7 @@ use http::HeaderMap;
 use s3s::crypto::{Checksum, Md5};
 use s3s::dto::CompletedPart;
 use s3s::{S3Result, s3_error};
+use weft_client::fs::Fs;
 use weft_client::{Attr, Digest, File};
 
 use crate::body::text;
@@ -14,28 +15,33 @@ use crate::checksum::{self, Algorithm, Checksums};
 use crate::error::{OrS3, is_over_quota};
 use crate::metadata::{Metadata, digest, etag};
 use crate::multipart::Upload;
+use crate::pins::{Pins, Stored};
 use crate::read::checksum_of;
-use crate::write::{Precondition, Unnamed};
+use crate::write::{Precondition, Unnamed, copy_bytes};
 
 const MIN_PART_BYTES: u64 = 5 << 20;
 const CONCURRENCY: usize = 8;
-/// What is held in memory when a quota has no room for a second copy of a part.
-const MOVE_BYTES: u64 = 4 << 20;
 
 /// A stored part, with the checksums that are known of it.
 struct Part {
-    attr: Attr,
+    stored: Stored,
     checksums: Checksums,
 }
 
 impl Upload<'_> {
-    /// `headers` may have a condition, and the size and a checksum of the whole object.
-    pub(crate) async fn complete(&self, listed: &[CompletedPart], headers: &HeaderMap) -> S3Result<(Attr, Checksums)> {
+    /// `headers` may have a condition, and the size and a checksum of the whole object. `own` is the gateway's
+    /// identity.
+    pub(crate) async fn complete(
+        &self,
+        own: &Fs,
+        listed: &[CompletedPart],
+        headers: &HeaderMap,
+    ) -> S3Result<(Attr, Checksums)> {
         let condition = Precondition::of(headers)?;
-        let parts = stream::iter(select(listed, self.parts().await?)?).map(|attr| self.part(attr));
+        let parts = stream::iter(select(listed, self.parts().await?)?).map(|stored| self.part(stored));
         let mut parts: Vec<Part> = parts.buffered(CONCURRENCY).try_collect().await?;
 
-        let sizes: Vec<u64> = parts.iter().map(|part| part.attr.size).collect();
+        let sizes: Vec<u64> = parts.iter().map(|part| part.stored.attr.size).collect();
         let size: u64 = sizes.iter().sum();
         if text(headers, "x-amz-mp-object-size").is_some_and(|given| given.parse() != Ok(size)) {
             return Err(s3_error!(
@@ -49,32 +55,38 @@ impl Upload<'_> {
         self.verify_parts(listed, &mut parts).await?;
         self.verify_object(headers, &mut parts, &mut metadata).await?;
 
-        let parts: Vec<Attr> = parts.into_iter().map(|part| part.attr).collect();
+        let parts: Vec<Stored> = parts.into_iter().map(|part| part.stored).collect();
         let target = self.bucket.new_file(&self.key).await?;
         let source = Unnamed::File(target.clone()).source(metadata.for_file(Some(combined_digest(&parts))));
-        match self.share_parts(&parts, &target).await {
-            Err(error) if is_over_quota(&error) && parts.iter().all(|part| part.nlink == 1) => {
-                self.bucket.check(&self.key, &condition).await?;
-                self.move_parts(&parts, &target).await?;
+        if !self.share_parts(&parts, &target).await? {
+            self.bucket.check(&self.key, &condition).await?;
+            if let Err(error) = self.move_parts(own, &parts, &target).await {
+                // The next attempt needs the room at once. If this fails, it is reclaimed later.
+                let _ = target.truncate(0).await;
+                return Err(error);
             }
-            shared => shared?,
         }
 
         let attr = self.bucket.publish(&self.key, source, &condition).await?;
-        if let Err(error) = self.abort().await {
-            tracing::warn!(%error, "the parts of a completed upload remain until they expire");
-        }
+        self.clean_up(own).await;
         Ok((attr, metadata.checksums))
     }
 
-    async fn part(&self, attr: Attr) -> S3Result<Part> {
-        // Sharing chunks checks no permission, and a part may be a hard link that somebody made on a mount.
-        self.dir.volume.access(self.bucket.fs.cred(), attr.ino, weft_core::access::READ).await.s3()?;
-        Ok(Part { checksums: self.checksums_of(&attr).await?, attr })
+    /// Removes an upload whose object exists.
+    pub(crate) async fn clean_up(&self, own: &Fs) {
+        if let Err(error) = self.abort(own).await {
+            tracing::warn!(%error, "the parts of a completed upload remain until they expire");
+        }
     }
 
-    async fn open(&self, part: &Attr, write: bool) -> S3Result<File> {
-        self.dir.volume.open(self.bucket.fs.cred(), part.ino, true, write).await.s3()
+    async fn part(&self, stored: Stored) -> S3Result<Part> {
+        // Sharing chunks checks no permission, and a part may be a hard link that somebody made on a mount.
+        stored.volume.access(self.bucket.fs.cred(), stored.attr.ino, weft_core::access::READ).await.s3()?;
+        Ok(Part { checksums: self.checksums_of(&stored).await?, stored })
+    }
+
+    async fn open(&self, part: &Stored) -> S3Result<File> {
+        part.volume.open(self.bucket.fs.cred(), part.attr.ino, true, false).await.s3()
     }
 
     /// A part that was stored without this checksum is read.
@@ -82,7 +94,7 @@ impl Upload<'_> {
         if let Some(known) = part.checksums.get(&algorithm.header()) {
             return Ok(known.clone());
         }
-        let sum = checksum_of(&[(self.open(&part.attr, false).await?, 0..part.attr.size)], algorithm).await?;
+        let sum = checksum_of(&[(self.open(&part.stored).await?, 0..part.stored.attr.size)], algorithm).await?;
         part.checksums.insert(algorithm.header(), sum.clone());
         Ok(sum)
     }
@@ -143,27 +155,36 @@ impl Upload<'_> {
     }
 
     async fn sum_of_bytes(&self, parts: &[Part], sums: &[String], algorithm: Algorithm) -> S3Result<String> {
-        if let Some(sum) = algorithm.combined(sums, &parts.iter().map(|part| part.attr.size).collect::<Vec<_>>()) {
+        let sizes: Vec<u64> = parts.iter().map(|part| part.stored.attr.size).collect();
+        if let Some(sum) = algorithm.combined(sums, &sizes) {
             return Ok(sum);
         }
         let mut files = Vec::new();
         for part in parts {
-            files.push((self.open(&part.attr, false).await?, 0..part.attr.size));
+            files.push((self.open(&part.stored).await?, 0..part.stored.attr.size));
         }
         checksum_of(&files, algorithm).await
     }
 
-    async fn share_parts(&self, parts: &[Attr], target: &File) -> S3Result<()> {
+    /// Returns `false` if the quota has no room for both the parts and the target, or had none at an earlier attempt.
+    async fn share_parts(&self, parts: &[Stored], target: &File) -> S3Result<bool> {
+        if parts.iter().any(|part| !part.volume.is_live()) {
+            return Ok(false);
+        }
+
         let mut copies = Vec::new();
         let mut offset = 0;
         for part in parts {
-            copies.push(self.share(part, target, offset));
-            offset += part.size;
+            copies.push(self.share(&part.attr, target, offset));
+            offset += part.attr.size;
         }
 
         // None may be in flight after a failure.
         let results: Vec<_> = stream::iter(copies).buffer_unordered(CONCURRENCY).collect().await;
-        results.into_iter().collect()
+        match results.into_iter().collect::<S3Result<()>>() {
+            Err(error) if is_over_quota(&error) => Ok(false),
+            shared => shared.map(|()| true),
+        }
     }
 
     async fn share(&self, part: &Attr, target: &File, offset: u64) -> S3Result<()> {
@@ -173,48 +194,50 @@ impl Upload<'_> {
         }
     }
 
-    /// A quota counts shared chunks twice, so each part is emptied as its bytes reach the target. That changes its
-    /// ETag, so after a failure no request takes it for the part that was uploaded.
-    async fn move_parts(&self, parts: &[Attr], target: &File) -> S3Result<()> {
+    /// A quota counts shared chunks twice, so each part is emptied as its bytes reach the target. The target is lost
+    /// with the gateway, and the next attempt then reads the emptied parts from a pin.
+    async fn move_parts(&self, own: &Fs, parts: &[Stored], target: &File) -> S3Result<()> {
+        let mut pins = Pins::load(&self.bucket.fs, &self.dir).await.s3()?;
         target.truncate(0).await.s3()?;
 
         let mut offset = 0;
         for part in parts {
-            let file = self.open(part, true).await?;
-            match self.share(part, target, offset).await {
-                Err(error) if is_over_quota(&error) => {
-                    target.truncate(offset).await.s3()?;
-                    move_bytes(&file, part.size, target, offset).await?;
-                }
-                shared => shared?,
+            if !part.volume.is_live() {
+                self.copy_bytes(part, target, offset).await?;
+            } else if part.attr.nlink > 1 || part.attr.size == 0 {
+                self.share(&part.attr, target, offset).await?;
+            } else {
+                let pinned = pins.keep(&part.attr, own).await?;
+                self.move_part(&pinned, target, offset).await?;
             }
-
-            file.truncate(0).await.s3()?;
-            offset += part.size;
+            offset += part.attr.size;
         }
         Ok(())
     }
-}
 
-/// From the end, which needs no room at all.
-async fn move_bytes(part: &File, mut size: u64, target: &File, offset: u64) -> S3Result<()> {
-    while size > 0 {
-        let start = size.saturating_sub(MOVE_BYTES);
-        let data = part.read_at(start, (size - start) as usize).await.s3()?;
-        if data.len() as u64 != size - start {
-            return Err(s3_error!(OperationAborted, "a part was truncated meanwhile"));
+    async fn move_part(&self, pinned: &Stored, target: &File, offset: u64) -> S3Result<()> {
+        let live = self.dir.volume.open(self.bucket.fs.cred(), pinned.attr.ino, true, true).await.s3()?;
+        match self.share(&pinned.attr, target, offset).await {
+            // This way needs no room at all.
+            Err(error) if is_over_quota(&error) => {
+                target.truncate(offset).await.s3()?;
+                live.truncate(0).await.s3()?;
+                self.copy_bytes(pinned, target, offset).await
+            }
+            Err(error) => Err(error),
+            Ok(()) => live.truncate(0).await.s3().map(drop),
         }
-
-        part.truncate(start).await.s3()?;
-        target.write_at(offset + start, data).await.s3()?;
-        target.flush().await.s3()?;
-        size = start;
     }
-    Ok(())
+
+    /// The chunks of a snapshot cannot be shared at another offset.
+    async fn copy_bytes(&self, part: &Stored, target: &File, offset: u64) -> S3Result<()> {
+        copy_bytes(self.open(part).await?, 0..part.attr.size, target, offset).await?;
+        target.flush().await.s3()
+    }
 }
 
 /// The stored parts that a request lists.
-fn select(listed: &[CompletedPart], mut stored: BTreeMap<i32, Attr>) -> S3Result<Vec<Attr>> {
+fn select(listed: &[CompletedPart], mut stored: BTreeMap<i32, Stored>) -> S3Result<Vec<Stored>> {
     if listed.is_empty() {
         return Err(s3_error!(MalformedXML, "an upload needs at least one part"));
     } else if listed.windows(2).any(|pair| pair[0].part_number >= pair[1].part_number) {
@@ -223,28 +246,28 @@ fn select(listed: &[CompletedPart], mut stored: BTreeMap<i32, Attr>) -> S3Result
 
     let find = |part: &CompletedPart| {
         let found = part.part_number.and_then(|number| stored.remove(&number));
-        let same = |attr: &Attr| {
+        let same = |Stored { attr, .. }: &Stored| {
             part.e_tag.as_ref().is_some_and(|given| given.value().trim_matches('"') == etag(attr).value())
         };
         found.filter(same).ok_or_else(|| {
             s3_error!(InvalidPart, "part {} is missing, or has another ETag", part.part_number.unwrap_or(0))
         })
     };
-    let parts = listed.iter().map(find).collect::<S3Result<Vec<Attr>>>()?;
+    let parts = listed.iter().map(find).collect::<S3Result<Vec<Stored>>>()?;
 
-    if parts[..parts.len() - 1].iter().any(|part| part.size < MIN_PART_BYTES) {
+    if parts[..parts.len() - 1].iter().any(|part| part.attr.size < MIN_PART_BYTES) {
         return Err(s3_error!(EntityTooSmall, "every part but the last must have at least 5 MiB"));
     }
     Ok(parts)
 }
 
 /// The MD5 of the parts' MD5s, as in S3. A copied range has no MD5, so its ETag stands in.
-fn combined_digest(parts: &[Attr]) -> Digest {
+fn combined_digest(parts: &[Stored]) -> Digest {
     let mut md5 = Md5::new();
-    for part in parts {
-        match digest(part) {
+    for Stored { attr, .. } in parts {
+        match digest(attr) {
             Some(Digest::Md5 { sum, .. }) => md5.update(&sum),
-            _ => md5.update(etag(part).value().as_bytes()),
+            _ => md5.update(etag(attr).value().as_bytes()),
         }
     }
     Digest::Md5 { sum: md5.finalize(), parts: parts.len() as u16 }

@@ -18,6 +18,7 @@ mod list;
 mod metadata;
 mod multipart;
 mod patience;
+mod pins;
 mod prefix;
 mod read;
 mod repair;

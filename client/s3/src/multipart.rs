@@ -8,14 +8,15 @@ use futures::TryStreamExt;
 use s3s::{S3Result, s3_error};
 use serde::{Deserialize, Serialize};
 use weft_client::env::{Clock, SystemClock};
-use weft_client::fs::Fs;
-use weft_client::{Attr, Digest, Expect, Kind, Resolved, SetAttr, SetTime, Timestamp};
+use weft_client::fs::{self, DirEntry, Fs};
+use weft_client::{Attr, Digest, Error, Expect, Kind, Name, Refusal, Resolved, SetAttr, SetTime, Timestamp};
 
 use crate::bucket::{self, Bucket};
 use crate::checksum::{Checksums, Declared};
 use crate::error::OrS3;
 use crate::key::{Key, UPLOADS};
 use crate::metadata::Metadata;
+use crate::pins::{Pins, Stored};
 use crate::tags::Tags;
 use crate::write::Unnamed;
 
@@ -50,6 +51,14 @@ fn path_of(id: &str) -> String {
 
 fn is_id(id: &str) -> bool {
     id.len() == 32 && id.bytes().all(|digit| digit.is_ascii_hexdigit())
+}
+
+fn is_upload(entry: &DirEntry) -> bool {
+    is_id(&entry.name().to_string()) && entry.kind() == Kind::Directory && !entry.is_junction()
+}
+
+pub(crate) fn description_name() -> Name {
+    Name::parse(DESCRIPTION).expect("a valid name")
 }
 
 impl Bucket {
@@ -116,18 +125,26 @@ impl Bucket {
         found.sort();
         Ok(found)
     }
+
+    /// Removes the directory of all uploads. `own` is the gateway's identity.
+    pub(crate) async fn remove_uploads(&self, own: &Fs) -> fs::Result<()> {
+        let mut entries = self.fs.read_dir(UPLOADS).await?;
+        while let Some(entry) = entries.try_next().await? {
+            if is_upload(&entry) {
+                let dir = entry.locate().await?;
+                end(&self.fs, own, &dir).await.map_err(|cause| fs::Error::new(entry.path(), cause))?;
+            }
+        }
+        self.fs.remove_dir_all(UPLOADS).await
+    }
 }
 
 /// Sticky and open to all, like `/tmp`.
 async fn make_uploads(bucket: &Fs) -> S3Result<()> {
     let unmasked = weft_client::Cred { umask: 0, ..bucket.cred().clone() };
     let root = bucket.locate("/").await.s3()?;
-    match root
-        .volume
-        .mkdir(&unmasked, root.found.ino, weft_client::Name::parse(UPLOADS).expect("a valid name"), 0o1777)
-        .await
-    {
-        Err(weft_client::Error::Refused(weft_client::Refusal::Exists { .. })) => Ok(()),
+    match root.volume.mkdir(&unmasked, root.found.ino, Name::parse(UPLOADS).expect("a valid name"), 0o1777).await {
+        Err(Error::Refused(Refusal::Exists { .. })) => Ok(()),
         // A default ACL has replaced the mode.
         Ok(made) if made.mode & 0o777 != 0o777 => root
             .volume
@@ -166,7 +183,8 @@ impl Upload<'_> {
         Key { path: format!("{}/part", path_of(self.id)), ..self.key.clone() }
     }
 
-    pub(crate) async fn parts(&self) -> S3Result<BTreeMap<i32, Attr>> {
+    /// The parts as they were uploaded, also if a completion has emptied them.
+    pub(crate) async fn parts(&self) -> S3Result<BTreeMap<i32, Stored>> {
         let entries = self.bucket.fs.read_dir(path_of(self.id)).await.found()?;
         let mut entries = entries.ok_or_else(|| s3_error!(NoSuchUpload))?;
         let mut parts = BTreeMap::new();
@@ -174,24 +192,53 @@ impl Upload<'_> {
             if entry.kind() == Kind::File
                 && let Ok(number) = entry.name().to_string().parse()
             {
-                parts.insert(number, entry.metadata().await.s3()?);
+                let attr = entry.metadata().await.s3()?;
+                parts.insert(number, Stored { volume: self.dir.volume.clone(), attr });
+            }
+        }
+
+        if parts.values().any(|part| part.attr.size == 0) {
+            let pins = Pins::load(&self.bucket.fs, &self.dir).await.found()?.ok_or_else(|| s3_error!(NoSuchUpload))?;
+            for part in parts.values_mut() {
+                if part.attr.size == 0
+                    && let Some(pinned) = pins.find(part.attr.ino).await?
+                {
+                    *part = pinned;
+                }
             }
         }
         Ok(parts)
     }
 
-    pub(crate) async fn checksums_of(&self, part: &Attr) -> S3Result<Checksums> {
-        Ok(Metadata::read(&self.dir.volume, self.bucket.fs.cred(), part).await?.checksums)
+    pub(crate) async fn checksums_of(&self, part: &Stored) -> S3Result<Checksums> {
+        Ok(Metadata::read(&part.volume, self.bucket.fs.cred(), &part.attr).await?.checksums)
     }
 
-    pub(crate) async fn abort(&self) -> S3Result<()> {
-        // Without its description the upload takes no further parts.
-        self.bucket.fs.remove_file(format!("{}/{DESCRIPTION}", path_of(self.id))).await.found()?;
+    /// `own` is the gateway's identity.
+    pub(crate) async fn abort(&self, own: &Fs) -> S3Result<()> {
+        end(&self.bucket.fs, own, &self.dir).await.s3()?;
         match self.bucket.fs.remove_dir_all(path_of(self.id)).await {
             // A part that was in flight has arrived. It expires.
             Err(error) if error.kind() == std::io::ErrorKind::DirectoryNotEmpty => Ok(()),
             removed => removed.found().map(drop),
         }
+    }
+}
+
+/// Prepares the removal of an upload's directory. Without its description the upload takes no further part or pin.
+async fn end(fs: &Fs, own: &Fs, dir: &Resolved) -> Result<(), Error> {
+    let ended = async {
+        match dir.volume.unlink(fs.cred(), dir.found.ino, description_name()).await {
+            Ok(_) | Err(Error::Refused(Refusal::NoEntry | Refusal::IsDirectory { .. })) => {}
+            Err(error) => return Err(error),
+        }
+        Pins::load(fs, dir).await?.release(own).await
+    };
+
+    match ended.await {
+        // Another request has removed it.
+        Err(Error::Refused(Refusal::NoInode { .. })) => Ok(()),
+        ended => ended,
     }
 }
 
@@ -207,7 +254,15 @@ pub(crate) async fn expire_forever(fs: &Fs, buckets: &str, expiry: Duration) {
 }
 
 async fn sweep(fs: &Fs, buckets: &str, expiry: Duration, settled: Timestamp) {
-    for (name, _) in bucket::list(fs, buckets).await.unwrap_or_default() {
+    let listed = match bucket::list(fs, buckets).await {
+        Ok(listed) => listed,
+        Err(error) => {
+            tracing::warn!(%error, "no uploads expire until the buckets in {buckets} can be listed");
+            return;
+        }
+    };
+
+    for (name, _) in listed {
         if let Err(error) = expire(fs, &format!("{buckets}/{name}"), expiry, settled).await
             && !matches!(error.kind(), std::io::ErrorKind::NotFound | std::io::ErrorKind::ReadOnlyFilesystem)
         {
@@ -216,7 +271,7 @@ async fn sweep(fs: &Fs, buckets: &str, expiry: Duration, settled: Timestamp) {
     }
 }
 
-async fn expire(fs: &Fs, bucket: &str, expiry: Duration, settled: Timestamp) -> weft_client::fs::Result<()> {
+async fn expire(fs: &Fs, bucket: &str, expiry: Duration, settled: Timestamp) -> fs::Result<()> {
     let path = format!("{bucket}/{UPLOADS}");
     // This runs with the gateway's rights, so it must not follow a user's symlink.
     let seen = fs.symlink_metadata(&path).await?;
@@ -228,7 +283,7 @@ async fn expire(fs: &Fs, bucket: &str, expiry: Duration, settled: Timestamp) -> 
 
     let mut entries = uploads.read_dir("/").await?;
     while let Some(entry) = entries.try_next().await? {
-        if !is_id(&entry.name().to_string()) || entry.kind() != Kind::Directory {
+        if !is_upload(&entry) {
             continue;
         }
 
@@ -242,7 +297,14 @@ async fn expire(fs: &Fs, bucket: &str, expiry: Duration, settled: Timestamp) -> 
                 tracing::debug!(%error, "cannot correct the time of an upload in {bucket}");
             }
         } else if found.mtime.after(expiry) < settled {
-            uploads.remove_dir_all(entry.path()).await?;
+            match end(fs, fs, &Resolved { volume, found }).await {
+                Ok(()) => uploads.remove_dir_all(entry.path()).await?,
+                // A clone or a mirror needs its pin, which must not keep the other uploads.
+                Err(error @ Error::Refused(Refusal::InUse { .. } | Refusal::Cloned { .. })) => {
+                    tracing::warn!(%error, "cannot remove an expired upload in {bucket}");
+                }
+                Err(error) => return Err(fs::Error::new(entry.path(), error)),
+            }
         }
     }
     Ok(())

@@ -259,13 +259,7 @@ impl Bucket {
         let target = self.new_file(key).await?;
         let is_near = from.volume().is_live() && from.volume().info().space == target.volume().info().space;
         if !(is_near && self.share(from.volume(), from.ino(), range.clone(), &target, 0).await?) {
-            let mut pieces = std::pin::pin!(pieces(from.clone(), range));
-            let mut offset = 0;
-            while let Some(piece) = pieces.try_next().await.s3()? {
-                let len = piece.len() as u64;
-                target.write_at(offset, piece).await.s3()?;
-                offset += len;
-            }
+            copy_bytes(from.clone(), range, &target, 0).await?;
         }
 
         if from.volume().getattr(self.fs.cred(), from.ino()).await.s3()?.version != source.attr.version {
@@ -307,4 +301,15 @@ impl Bucket {
         }
         Ok(true)
     }
+}
+
+/// Copies a range through the gateway.
+pub(crate) async fn copy_bytes(source: File, range: Range<u64>, target: &File, mut offset: u64) -> S3Result<()> {
+    let mut pieces = std::pin::pin!(pieces(source, range));
+    while let Some(piece) = pieces.try_next().await.s3()? {
+        let len = piece.len() as u64;
+        target.write_at(offset, piece).await.s3()?;
+        offset += len;
+    }
+    Ok(())
 }

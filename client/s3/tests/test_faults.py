@@ -1,6 +1,7 @@
 """Races with a mount, and processes that die during uploads."""
 
 import contextlib
+import hashlib
 import itertools
 import json
 import os
@@ -12,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import botocore.exceptions
+import pytest
 from conftest import Gateway, keys, read, status, weft
 
 
@@ -107,11 +109,54 @@ def test_a_killed_gateway_leaves_nothing_behind(s3, key):
     until(lambda: json.loads(weft("volume", "info", "killed", "--json"))["used"]["bytes"] == 0)
 
 
+@pytest.mark.parametrize("end", ["complete", "abort", "expire"])
+def test_a_completion_that_fails_at_a_full_quota_loses_no_part(s3, other, end):
+    bucket, datas = f"full-{end}", [os.urandom(5 << 20), os.urandom(5 << 20), b"end"]
+    weft("volume", "create", bucket)
+    upload = {"Bucket": bucket, "Key": "f"}
+    upload["UploadId"] = s3.create_multipart_upload(**upload)["UploadId"]
+
+    def put(number):
+        part = s3.upload_part(**upload, PartNumber=number, Body=datas[number - 1])
+        return {"PartNumber": number, "ETag": part["ETag"]}
+
+    # It fails after it has emptied the first part, as a killed one may.
+    parts = [put(1), put(2), put(3)]
+    weft("volume", "quota", bucket, "--bytes", 8 << 20)
+    with pytest.raises(s3.exceptions.ClientError, match="QuotaExceeded"):
+        s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})
+    listed = other.list_parts(**upload)["Parts"]
+    assert [part["ETag"] for part in listed] == [part["ETag"] for part in parts]
+    assert "pin-" in weft("snapshot", "list", bucket)
+
+    if end == "complete":
+        weft("volume", "quota", bucket, "--bytes", (10 << 20) + 2000)
+        datas[2] = b"another end"
+        parts[2] = put(3)
+        etag = other.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})["ETag"]
+        assert read(s3, bucket, "f") == b"".join(datas)
+        sums = b"".join(hashlib.md5(data).digest() for data in datas)
+        assert etag == f'"{hashlib.md5(sums).hexdigest()}-3"'
+    elif end == "abort":
+        other.abort_multipart_upload(**upload)
+    else:
+        with Gateway("--upload-expiry", "1s"):
+            until(lambda: not any(Path(os.environ["A"], bucket, ".weft-uploads").iterdir()))
+    assert "pin-" not in weft("snapshot", "list", bucket)
+
+
 def test_an_upload_from_the_future_expires(s3, bucket, mounted):
     upload = mounted / ".weft-uploads" / s3.create_multipart_upload(Bucket=bucket, Key="f")["UploadId"]
     os.utime(upload, (time.time() + 1e8,) * 2)
     with Gateway("--upload-expiry", "1s"):
         until(lambda: not upload.exists())
+
+
+def test_a_sweep_that_cannot_list_the_buckets_says_so(capfd):
+    weft("mkdir", "/.buckets")
+    with Gateway("--buckets", "/.buckets", "--upload-expiry", "1s"):
+        weft("rm", "-r", "/.buckets")
+        until(lambda: "no uploads expire until the buckets" in capfd.readouterr().err)
 
 
 def test_a_killed_node_loses_nothing(s3, other, bucket):

@@ -140,7 +140,7 @@ impl S3 for Api {
     }
 
     async fn delete_bucket(&self, request: S3Request<DeleteBucketInput>) -> Reply<DeleteBucketOutput> {
-        self.bucket(caller(&request), &request.input.bucket).await?.delete().await?;
+        self.bucket(caller(&request), &request.input.bucket).await?.delete(&self.own).await?;
         reply(DeleteBucketOutput::default())
     }
 
@@ -634,13 +634,18 @@ impl S3 for Api {
         let input = request.input;
         let listed = input.multipart_upload.and_then(|upload| upload.parts).unwrap_or_default();
 
-        let completed =
-            async { bucket.upload(&input.key, &input.upload_id).await?.complete(&listed, &request.headers).await };
+        let completed = async {
+            bucket.upload(&input.key, &input.upload_id).await?.complete(&self.own, &listed, &request.headers).await
+        };
         let (attr, checksums) = match completed.await {
             Ok(completed) => completed,
             // A client that lost the response asks again, possibly while its first request is being answered.
             Err(error) => match bucket.open_object(&Key::parse(&input.key)?).await {
                 Ok(object) if object.metadata.upload == input.upload_id && !input.upload_id.is_empty() => {
+                    // The first may have been killed before it had removed the upload.
+                    if let Ok(upload) = bucket.upload(&input.key, &input.upload_id).await {
+                        upload.clean_up(&self.own).await;
+                    }
                     (object.attr, object.metadata.checksums)
                 }
                 Err(unknown) if *unknown.code() == S3ErrorCode::InternalError => return Err(unknown),
@@ -665,7 +670,7 @@ impl S3 for Api {
     ) -> Reply<AbortMultipartUploadOutput> {
         let bucket = self.bucket(caller(&request), &request.input.bucket).await?;
         let input = request.input;
-        bucket.upload(&input.key, &input.upload_id).await?.abort().await?;
+        bucket.upload(&input.key, &input.upload_id).await?.abort(&self.own).await?;
         reply(AbortMultipartUploadOutput::default())
     }
 
@@ -681,9 +686,10 @@ impl S3 for Api {
         stored.retain(|number, _| *number > after);
 
         let mut parts = Vec::new();
-        for (number, attr) in stored.iter().take(max) {
+        for (number, part) in stored.iter().take(max) {
+            let attr = &part.attr;
             // Clients send back what they are shown, and S3 shows checksums only for an upload that was begun with one.
-            let checksums = if upload.declared.is_some() { upload.checksums_of(attr).await? } else { Checksums::new() };
+            let checksums = if upload.declared.is_some() { upload.checksums_of(part).await? } else { Checksums::new() };
             let part = Part {
                 part_number: Some(*number),
                 size: Some(attr.size as i64),
