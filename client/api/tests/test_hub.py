@@ -234,6 +234,22 @@ def test_an_upload_needs_its_signature_and_its_hash(api, http, repo):
     assert http.put(url, content=content).status_code == 200
 
 
+def test_stored_content_is_uploaded_again_unless_it_is_read_back(api, http, repo, tmp_path):
+    content = os.urandom(8192)
+    oid = hashlib.sha256(content).hexdigest()
+    (tmp_path / "damaged").write_bytes(bytes(len(content)))
+    weft("put", tmp_path / "damaged", f"/models/{repo}/.staging/upload-{oid}")
+
+    put(api, repo, "weights", content)
+    weft("model", "verify", f"/models/{repo}@1")
+    assert read(api, repo, "weights") == content
+
+    batch = {"operation": "upload", "transfers": ["basic"], "objects": [{"oid": oid, "size": len(content)}]}
+    url = f"{api.endpoint}/{repo}.git/info/lfs/objects/batch"
+    reply = http.post(url, json=batch, headers={"Authorization": f"Bearer {api.token}"})
+    assert "actions" not in reply.json()["objects"][0]
+
+
 def test_concurrent_commits_lose_no_file(api, key, repo):
     names = [f"file-{number}" for number in range(8)]
     with Gateway() as second, ThreadPoolExecutor(len(names)) as pool:

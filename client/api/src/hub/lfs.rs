@@ -5,6 +5,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::{digest, hmac};
+use rustix::io::Errno;
 use serde::Deserialize;
 use serde_json::json;
 use weft_dataops::release::{Kind, Releases};
@@ -104,7 +105,17 @@ pub(crate) async fn expire_forever(server: &Server) {
 
         for kind in [Kind::Model, Kind::Dataset] {
             let releases = Releases::new(server.own.clone(), kind);
-            for found in releases.find(root(server, kind)).await.unwrap_or_default() {
+            let all = match releases.find(root(server, kind)).await {
+                Ok(all) => all,
+                // Nothing of this kind has been published.
+                Err(error) if Errno::from_raw_os_error(error.errno()) == Errno::NOENT => continue,
+                Err(error) => {
+                    tracing::warn!(%error, "no uploads expire until the repositories can be listed");
+                    continue;
+                }
+            };
+
+            for found in all {
                 if let Err(error) = releases.expire_uploads(&found.path, expiry).await {
                     tracing::debug!(%error, "cannot remove the expired uploads of {}", found.path);
                 }

@@ -2,7 +2,7 @@
 //!
 //! Commits to one path take turns. One that is overtaken by an ordinary publication starts again from that version.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use super::content::sha256;
 use super::history::note;
 use super::ledger::{Ledger, lost_race, user_name};
 use super::publish::Filled;
+use super::read_back::{Claim, unproven};
 use super::reference::LATEST;
 use super::staging::Staged;
 use super::upload::{Blob, Previous, Upload};
@@ -95,6 +96,12 @@ impl Tree {
     /// In order of their paths.
     pub fn entries(&self) -> &[Entry] {
         self.manifest.as_ref().map_or(&[], |manifest| &manifest.files)
+    }
+
+    /// `None` unless the entry is a regular file.
+    pub(super) fn claim(&self, entry: &Entry) -> Option<Claim> {
+        let Content::File { size, sha256, .. } = &entry.content else { return None };
+        Some(Claim { path: join(&self.directory, &entry.path), size: *size, sha256: sha256.clone() })
     }
 
     fn files_by_hash(&self) -> impl Iterator<Item = (&String, &Entry)> {
@@ -198,7 +205,10 @@ impl Releases {
 
         let blobs = Blobs::find(ledger, &base, commit, cache).await?;
         let (entries, sources) = apply(&base, commit, &blobs.by_hash)?;
-        let id = if entries == base.entries() {
+
+        // The same content again is a change if it replaces a file that cannot be read.
+        let is_same = entries == base.entries() && unproven(&self.fs, replaced(&base, commit, &blobs)).await.is_empty();
+        let id = if is_same {
             // The commit that this one repeats may have stopped before its last step.
             if newest > 0 && ledger.alias(LATEST).await? != Some(newest) {
                 let note = note("publish", &user_name(&self.fs).await?);
@@ -348,6 +358,21 @@ impl Blobs {
     }
 }
 
+/// The files of `base` at whose paths a commit puts bytes that it has brought. Pure.
+fn replaced(base: &Tree, commit: &Commit, blobs: &Blobs) -> Vec<Claim> {
+    let uploads: HashSet<&String> = blobs.uploads.iter().collect();
+    let has_bytes = |change: &Change| match change {
+        Change::Write(_) => true,
+        Change::Link(hash) => uploads.contains(&blobs.by_hash[hash].0),
+        Change::Delete | Change::DeleteDirectory => false,
+    };
+
+    let brought = commit.changes.iter().filter(|(_, change)| has_bytes(change));
+    let paths: HashSet<&str> = brought.map(|(path, _)| path.trim_end_matches('/')).collect();
+    let entries = base.entries().iter().filter(|entry| paths.contains(entry.path.as_str()));
+    entries.filter_map(|entry| base.claim(entry)).collect()
+}
+
 /// The entries after a commit, and the content of each file by its path. Pure.
 fn apply(
     base: &Tree,
@@ -391,9 +416,14 @@ fn apply(
     }
     tree::check(&entries).map_err(Error::Invalid)?;
 
+    // An unchanged file keeps its own chunks, since another with the same hash may have lost them.
+    let changed: HashSet<&str> = commit.changes.iter().map(|(path, _)| path.trim_end_matches('/')).collect();
     let blob = |entry: &Entry| {
         let Content::File { sha256, .. } = &entry.content else { return None };
-        let stored = || Blob::Stored(by_hash[sha256].0.clone());
+        let stored = || match changed.contains(entry.path.as_str()) {
+            true => Blob::Stored(by_hash[sha256].0.clone()),
+            false => Blob::Stored(join(&base.directory, &entry.path)),
+        };
         Some((entry.path.clone(), written.get(sha256).cloned().map_or_else(stored, Blob::Bytes)))
     };
     let blobs = entries.iter().filter_map(blob).collect();
@@ -436,6 +466,34 @@ mod tests {
 
         let moved = [("a/b/c", Change::Link("00".into())), ("d/f", Change::Delete)];
         assert_eq!(after(&moved).unwrap(), ["a", "a/b", "a/b/c", "d.txt", "empty"]);
+    }
+
+    /// A version with two equal files, and a commit that names their hash at the first.
+    fn twins() -> (Tree, Commit, Blobs) {
+        let manifest = manifest(vec![file("a", "00"), file("b", "00")]);
+        let base = Tree { commit_id: String::new(), directory: "/m/1".into(), manifest: Some(Arc::new(manifest)) };
+        let mut blobs = Blobs { by_hash: HashMap::new(), uploads: Vec::new() };
+        blobs.add(&base);
+
+        (base, Commit { changes: vec![("a".into(), Change::Link("00".into()))], ..Commit::default() }, blobs)
+    }
+
+    #[test]
+    fn an_unchanged_file_keeps_its_own_chunks() {
+        let (base, commit, blobs) = twins();
+        let sources = apply(&base, &commit, &blobs.by_hash).unwrap().1;
+        assert!(matches!(&sources["b"], Blob::Stored(path) if path == "/m/1/b"));
+    }
+
+    #[test]
+    fn an_upload_is_dropped_only_if_the_file_that_it_repeats_is_read_back() {
+        let (base, commit, mut blobs) = twins();
+        assert!(replaced(&base, &commit, &blobs).is_empty());
+
+        blobs.by_hash.insert("00".into(), ("upload".into(), 1));
+        blobs.uploads.push("upload".into());
+        let paths: Vec<String> = replaced(&base, &commit, &blobs).into_iter().map(|claim| claim.path).collect();
+        assert_eq!(paths, ["/m/1/a"]);
     }
 
     #[test]

@@ -22,6 +22,7 @@ mod protect;
 mod prune;
 mod publish;
 mod query;
+mod read_back;
 mod reference;
 mod retire;
 mod source;

@@ -1,6 +1,6 @@
 //! Large files that wait in `.staging` for their commit. Each is named after its verified SHA-256.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use futures::TryStreamExt;
@@ -8,8 +8,9 @@ use weft_client::env::{Clock, SystemClock};
 use weft_client::fs::File;
 use weft_client::{Resolved, SetAttr, SetTime, Timestamp};
 
+use super::Releases;
 use super::ledger::Ledger;
-use super::{Content, Releases};
+use super::read_back::{Claim, unproven};
 use crate::RevisionCache;
 use crate::error::{Error, Result, optional};
 use crate::path::join;
@@ -22,26 +23,34 @@ impl Releases {
         self.check_writable(&self.ledger(path).await?.path).await
     }
 
-    /// Those of the hashes that a commit cannot name yet. It needs the right to publish.
+    /// Those of the hashes whose content must be uploaded before a commit: all but those that are read back from an
+    /// upload or the newest version. It needs the right to publish.
     pub async fn missing_uploads(&self, path: &str, hashes: &[String], cache: &RevisionCache) -> Result<Vec<String>> {
         let ledger = self.ledger(path).await?;
         self.check_writable(&ledger.path).await?;
 
         let newest = ledger.as_commit(ledger.names().await?.versions.pop_last().unwrap_or(0), cache).await?;
-        let mut known = HashSet::new();
-        for entry in newest.entries() {
-            if let Content::File { sha256, .. } = &entry.content {
-                known.insert(sha256);
+        let mut stored: HashMap<String, Vec<Claim>> = HashMap::new();
+        for claim in newest.entries().iter().filter_map(|entry| newest.claim(entry)) {
+            stored.entry(claim.sha256.clone()).or_default().push(claim);
+        }
+
+        let mut claims = Vec::new();
+        let mut missing = HashSet::new();
+        for hash in hashes {
+            let upload = ledger.upload_path(hash)?;
+            // A commit prefers an upload to a file of a version.
+            if let Some(found) = optional(self.fs.metadata(&upload).await)? {
+                claims.push(Claim { path: upload, size: found.size, sha256: hash.clone() });
+            } else if let Some(copies) = stored.get_mut(hash) {
+                claims.append(copies);
+            } else {
+                missing.insert(hash.clone());
             }
         }
 
-        let mut missing = Vec::new();
-        for hash in hashes {
-            if !known.contains(hash) && !self.fs.try_exists(ledger.upload_path(hash)?).await? {
-                missing.push(hash.clone());
-            }
-        }
-        Ok(missing)
+        missing.extend(unproven(&self.fs, claims).await);
+        Ok(hashes.iter().filter(|hash| missing.contains(*hash)).cloned().collect())
     }
 
     /// The file for an upload. It appears when it is closed, which the caller does only if the content has this hash.
