@@ -4,7 +4,7 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 use weft_core::ids::{ChunkId, PgId, SpaceId};
 use weft_core::image::intake::{self, ImageStep};
-use weft_core::image::{self, Difference, Digest, ImageAsk, ImageReply, Page, PageSize, Part, Record};
+use weft_core::image::{self, Difference, ImageAsk, ImageReply, Page, PageSize, Part, Record};
 use weft_core::limits::MAX_CHANGES;
 use weft_core::machine::ReferencedChunk;
 use weft_core::refusal::Refusal;
@@ -93,7 +93,7 @@ impl Here<'_> {
         for (end, theirs) in summaries {
             // Theirs is a small page, so a large one that does not reach its end has more records.
             let page = self.read(part, &from, &end).await?;
-            differing.push(page.end != end || Digest::of(&page.records) != theirs);
+            differing.push(!page.matches(part, &from, &end, &theirs));
             from = end;
         }
         Ok(ImageReply::Differing(differing))

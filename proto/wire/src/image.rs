@@ -102,9 +102,10 @@ impl Survey {
         self.stamps.get(&group).is_some_and(|stamp| *stamp != 0 && since.stamps.get(&group) == Some(stamp))
     }
 
-    /// Whether all groups' are.
+    /// Whether all groups' are. The group of a volume that a reply has omitted may not have been asked.
     pub fn is_same(&self, since: &Survey) -> bool {
-        self.stamps.keys().all(|group| self.is_unchanged(since, *group))
+        self.cluster.volumes == since.cluster.volumes
+            && self.stamps.keys().all(|group| self.is_unchanged(since, *group))
     }
 
     fn volume_groups(&self) -> Vec<GroupId> {
@@ -324,6 +325,20 @@ impl<'a, C: ImageCalls> Delivery<'a, C> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_survey_that_lacks_a_volume_is_not_the_same() {
+        let survey = |groups: &[u32]| {
+            let mut survey = Survey::default();
+            for group in groups.iter().copied().map(GroupId) {
+                survey.cluster.volumes.push(weft_core::site::Volume { group, ..Default::default() });
+                survey.stamps.insert(group, 7);
+            }
+            survey
+        };
+        assert!(survey(&[1, 2]).is_same(&survey(&[1, 2])));
+        assert!(!survey(&[1]).is_same(&survey(&[1, 2])));
+    }
 
     #[test]
     fn batches_are_bounded_by_bytes_and_by_count() {

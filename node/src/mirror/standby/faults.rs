@@ -21,10 +21,13 @@ pub(super) enum Fault {
     OmitFirst,
     /// The reply lacks the last entry of its listing.
     OmitLast,
+    /// The reply lacks the entry before that.
+    OmitLastButOne,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Entry {
+    Chunk,
     Record,
     Summary,
     Volume,
@@ -110,6 +113,7 @@ pub(super) async fn inject(
     let omitted = match (fault, &mut reply) {
         (None, _) => return Ok(reply),
         (Some(Fault::LostReply), _) => return Err(injected()),
+        (Some(fault), ImageReply::Data(all)) => omit(all, fault).then_some(Entry::Chunk),
         (Some(fault), ImageReply::Page(page)) => omit(&mut page.records, fault).then_some(Entry::Record),
         (Some(fault), ImageReply::Summaries(all)) => omit(all, fault).then_some(Entry::Summary),
         (
@@ -124,8 +128,9 @@ pub(super) async fn inject(
 
 /// Returns whether there was an entry to omit.
 fn omit<T>(entries: &mut Vec<T>, fault: Fault) -> bool {
-    let Some(last) = entries.len().checked_sub(1) else { return false };
-    entries.remove(if fault == Fault::OmitFirst { 0 } else { last });
+    let from_end = if fault == Fault::OmitLastButOne { 2 } else { 1 };
+    let Some(at) = entries.len().checked_sub(from_end) else { return false };
+    entries.remove(if fault == Fault::OmitFirst { 0 } else { at });
     true
 }
 

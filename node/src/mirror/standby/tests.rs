@@ -12,8 +12,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::{FutureExt, TryStreamExt};
 use weft_client::fs::Fs;
-use weft_client::{Client, ClientEnv, ConnectOptions, Cred};
+use weft_client::{Client, ClientEnv, ConnectOptions, Cred, Ino, XattrMode, XattrName};
 use weft_core::ids::SiteId;
+use weft_core::limits::MAX_XATTR_VALUE;
 use weft_proto::link::Tcp;
 
 use self::support::{PATIENCE, PATIENT_SETTINGS, capture_logs, free_port, until};
@@ -36,10 +37,10 @@ const FILLERS: usize = 150;
 /// A starved machine can fail a round that has no fault.
 const ATTEMPTS: usize = 3;
 
-/// The contents of the files in [`DIRS`].
+/// The contents of the files in [`DIRS`], and the extended attributes of the volume `other`.
 type Files = BTreeMap<PathBuf, Bytes>;
 
-/// A cluster of one node, with its disk and records in memory.
+/// A cluster of one node, with its disk and records in memory. Each volume has a group of its own.
 struct Cluster {
     node: Node,
     client: Client,
@@ -62,7 +63,7 @@ impl Cluster {
             records: Arc::new(MemoryRecords::default()),
             indexes: Arc::new(MemoryIndexes),
         };
-        setup::init(&settings, name, 1, 1, &env).await.unwrap();
+        setup::init(&settings, name, 2, 1, &env).await.unwrap();
         let node = Node::start(settings, env).await.unwrap();
 
         let client = connect(&node).await;
@@ -86,6 +87,14 @@ impl Cluster {
                 files.insert(entry.path().to_path_buf(), fs.read(entry.path()).await.unwrap());
             }
         }
+
+        let other = client.volume("other").await.unwrap();
+        for name in other.list_xattr(&Cred::root(), Ino::ROOT).await.unwrap() {
+            let path = PathBuf::from(std::str::from_utf8(&name).unwrap());
+            let name = XattrName::parse(name).unwrap();
+            files.insert(path, other.get_xattr(&Cred::root(), Ino::ROOT, name).await.unwrap());
+        }
+
         let fillers: Vec<_> = fs.read_dir("/fillers").await.unwrap().try_collect().await.unwrap();
         assert_eq!(fillers.len(), FILLERS);
 
@@ -138,23 +147,56 @@ impl Pair {
 
         let rounds = Rounds::hold(site);
         until("the standby's trust", async || standby.client.start_standby(site).await.is_ok()).await;
-        Pair { source, standby, site, rounds, generation: 0, written: Files::new(), copied: Files::new() }
+
+        let mut pair =
+            Pair { source, standby, site, rounds, generation: 0, written: Files::new(), copied: Files::new() };
+        pair.add_attribute("user.a".into(), MAX_XATTR_VALUE).await;
+        pair.add_attribute("user.z".into(), 1).await;
+        pair.change().boxed_local().await;
+        until("the first copy", async || pair.catch_up().await).await;
+        pair
     }
 
-    /// Adds a file to each volume, and removes the one before.
+    /// Adds a file to each volume and an attribute, and removes those before.
+    ///
+    /// The attribute and `user.a` each fill a small page. So it has the last page but one to itself, and the last page
+    /// is unchanged.
     async fn change(&mut self) {
         let fs = Fs::new(self.source.client.clone(), Cred::root());
-        for path in std::mem::take(&mut self.written).into_keys() {
-            fs.remove_file(path).await.unwrap();
+        let other = self.source.client.volume("other").await.unwrap();
+        for (path, data) in std::mem::take(&mut self.written) {
+            let name = path.to_str().unwrap().to_string();
+            if path.is_absolute() {
+                fs.remove_file(path).await.unwrap();
+            } else if name.starts_with("user.m") {
+                other.remove_xattr(&Cred::root(), Ino::ROOT, XattrName::parse(name).unwrap()).await.unwrap();
+            } else {
+                self.written.insert(path, data);
+            }
         }
 
-        self.generation += 1;
         for dir in DIRS {
-            let path = format!("{dir}/{}", self.generation);
-            let data: Bytes = path.bytes().cycle().take(FILE_BYTES).collect();
-            fs.write(&path, &data).await.unwrap();
-            self.written.insert(path.into(), data);
+            self.add_file(dir).await;
         }
+        self.add_attribute(format!("user.m{:04}", self.generation), MAX_XATTR_VALUE).await;
+    }
+
+    async fn add_file(&mut self, dir: &str) {
+        self.generation += 1;
+        let path = format!("{dir}/{}", self.generation);
+        let data: Bytes = path.bytes().cycle().take(FILE_BYTES).collect();
+
+        Fs::new(self.source.client.clone(), Cred::root()).write(&path, &data).await.unwrap();
+        self.written.insert(path.into(), data);
+    }
+
+    async fn add_attribute(&mut self, name: String, len: usize) {
+        let other = self.source.client.volume("other").await.unwrap();
+        let value = Bytes::from(vec![7; len]);
+        let parsed = XattrName::parse(name.clone()).unwrap();
+
+        other.set_xattr(&Cred::root(), Ino::ROOT, parsed, value.clone(), XattrMode::Set).await.unwrap();
+        self.written.insert(name.into(), value);
     }
 
     /// Runs a round that has a change to bring, and checks that it brought all of it or none. Returns whether it did.
@@ -166,6 +208,22 @@ impl Pair {
         self.standby.client.start_standby(self.site).await.unwrap();
         let trace = tokio::time::timeout(PATIENCE, self.rounds.run_one(fault)).await.expect("the round ends");
         let is_complete = self.standby.client.import_status().await.unwrap().import.unwrap().is_caught_up();
+        self.check(is_complete, fault).await;
+        (is_complete, trace)
+    }
+
+    /// Runs a round that no command has asked for, after a change in one group. It begins by probing the source.
+    async fn unrequested_round(&mut self, dir: &str, fault: Fault) {
+        self.add_file(dir).boxed_local().await;
+
+        let fault = Some((0, fault));
+        let trace = tokio::time::timeout(PATIENCE, self.rounds.run_one(fault)).await.expect("the round ends");
+        let is_complete = self.standby.client.import_status().await.unwrap().import.unwrap().trouble.is_none();
+        assert!(!is_complete || trace.omitted == Some(Entry::Volume), "{trace:?}");
+        self.check(is_complete, fault).await;
+    }
+
+    async fn check(&mut self, is_complete: bool, fault: Option<(usize, Fault)>) {
         if is_complete {
             self.copied.clone_from(&self.written);
         }
@@ -174,7 +232,6 @@ impl Pair {
             let files = self.standby.files().boxed_local().await;
             assert!(files == self.copied, "after {fault:?}: {:?} instead of {:?}", files.keys(), self.copied.keys());
         }
-        (is_complete, trace)
     }
 
     async fn catch_up(&mut self) -> bool {
@@ -191,16 +248,18 @@ impl Pair {
 async fn a_round_that_meets_a_fault_is_applied_whole_or_not_at_all() {
     capture_logs();
     let mut pair = Pair::start().boxed_local().await;
-    until("the first copy", async || pair.catch_up().await).await;
+    pair.unrequested_round(DIRS[0], Fault::OmitFirst).boxed_local().await;
+    pair.unrequested_round(DIRS[1], Fault::OmitLast).boxed_local().await;
 
     let mut omitted = BTreeSet::new();
-    for fault in [Fault::Error, Fault::LostReply, Fault::OmitFirst, Fault::OmitLast] {
+    for fault in [Fault::Error, Fault::LostReply, Fault::OmitFirst, Fault::OmitLast, Fault::OmitLastButOne] {
         for call in 0.. {
             let (is_complete, trace) = pair.round(Some((call, fault))).boxed_local().await;
             if is_complete && trace.calls <= call {
                 break;
             }
-            assert!(!is_complete || trace.omitted != Some(Entry::Record), "{fault:?} at call {call} went unnoticed");
+            let lacks_data = matches!(trace.omitted, Some(Entry::Chunk | Entry::Record));
+            assert!(!is_complete || !lacks_data, "{fault:?} at call {call} went unnoticed");
             omitted.extend(trace.omitted);
 
             // An omission changes nothing in a reply that has no listing.
@@ -209,7 +268,7 @@ async fn a_round_that_meets_a_fault_is_applied_whole_or_not_at_all() {
             }
         }
     }
-    assert_eq!(omitted, BTreeSet::from([Entry::Record, Entry::Summary, Entry::Volume]));
+    assert_eq!(omitted, BTreeSet::from([Entry::Chunk, Entry::Record, Entry::Summary, Entry::Volume]));
 
     pair.standby.stop().boxed_local().await;
     pair.source.stop().boxed_local().await;

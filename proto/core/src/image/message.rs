@@ -29,7 +29,7 @@ pub enum ImageAsk {
     /// The data of held chunks, at most [`crate::limits::MAX_CHUNK`] bytes in all. `Data`.
     Fetch { space: SpaceId, chunks: Vec<ChunkId> },
 
-    /// Which of these pages differ here. `Differing`.
+    /// Which of these pages are not [proven](Page::matches) to be equal here. `Differing`.
     Compare { part: Part, from: Bytes, summaries: Vec<(Bytes, [u8; 16])> },
     /// Which of these chunks are not here. `Chunks`.
     Missing { space: SpaceId, chunks: Vec<ChunkId> },

@@ -147,6 +147,20 @@ pub struct Page {
     pub end: Bytes,
 }
 
+impl Page {
+    /// Whether this page, which was read at `from`, is proven to equal the one with this `end` and `digest` elsewhere.
+    ///
+    /// A summary has no start key, so after an omitted one it seems to begin too early. An equal digest therefore counts
+    /// only if the first record is at the start of the range, as it is in almost every page.
+    pub fn matches(&self, part: &Part, from: &Bytes, end: &Bytes, digest: &[u8; 16]) -> bool {
+        let ranges = part.ranges();
+        let start = ranges.first().map_or(from, |first| from.max(&first.start));
+
+        let begins_at_start = self.records.first().is_some_and(|(key, _)| key == start);
+        begins_at_start && self.end == *end && Digest::of(&self.records) == *digest
+    }
+}
+
 /// The size at which a page ends: it has at most one record beyond `bytes`.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
@@ -269,4 +283,30 @@ pub fn chunks_in(records: &[Record]) -> Vec<(ChunkId, u32)> {
 pub fn chunk_range(space: SpaceId) -> (Bytes, Bytes) {
     let range = keys::chunks_of(space);
     (range.start, range.end)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::Ino;
+
+    #[test]
+    fn a_page_does_not_match_in_the_place_of_one_whose_summary_was_omitted() {
+        let volume = VolumeId(1);
+        let part = Part::Space { space: SpaceId(1), volumes: vec![volume] };
+        let inode = |ino| keys::inode(volume, Ino(ino));
+        let page = |key: Bytes, end: Bytes| Page { records: vec![(key, Bytes::new())], end };
+        let pages = [page(keys::head(volume), inode(1)), page(inode(1), inode(2)), page(inode(2), END)];
+        let starts = [START, inode(1), inode(2)];
+
+        for (at, page) in pages.iter().enumerate() {
+            for (first, from) in starts.iter().enumerate().take(at + 1) {
+                assert_eq!(page.matches(&part, from, &page.end, &Digest::of(&page.records)), first == at);
+            }
+            assert!(!page.matches(&part, &starts[at], &page.end, &Digest::of(&[])));
+        }
+
+        let cluster = page(keys::site(), END);
+        assert!(cluster.matches(&Part::Cluster, &START, &END, &Digest::of(&cluster.records)));
+    }
 }
