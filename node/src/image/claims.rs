@@ -50,6 +50,10 @@ impl Images {
         if is_partner && is_allowed && system.level()? >= FeatureLevel::HANDOVER {
             self.react(system, site, theirs).await?;
         }
+        // A site that is undecided may be in the middle of a failover.
+        if is_partner && theirs.stance != Stance::Undecided {
+            self.copier.site.leader.standby_check.note_answer(site);
+        }
 
         let ours = system.read_local(|view| Images::claim(view, site))?;
         let mut rival = self.rival.lock();
@@ -73,7 +77,10 @@ impl Images {
 
         let was_fenced = before.import.as_ref().is_some_and(Import::is_fenced);
         let event = match phase(&after) {
-            Some(Phase::Fencing) if !was_fenced => "site fenced",
+            Some(Phase::Fencing) if !was_fenced => {
+                self.fenced.notify_one();
+                "site fenced"
+            }
             Some(Phase::Receiving) if was_fenced => "standby started",
             Some(Phase::Ending) if was_fenced => "site resumed",
             _ => return Ok(()),

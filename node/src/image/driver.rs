@@ -34,7 +34,8 @@ pub(crate) async fn run(mirrors: Arc<Mirrors>, mut stop: watch::Receiver<bool>) 
                 system.as_ref().and_then(|system| system.read_local(import::state).ok()?).filter(Import::is_active);
             let Some((system, import)) = system.zip(import) else {
                 standby = Standby::default();
-                tokio::time::sleep(IDLE_INTERVAL).await;
+                // Either way it looks again.
+                let _ = tokio::time::timeout(IDLE_INTERVAL, images.fenced.notified()).await;
                 continue;
             };
 

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 use weft_core::entry::Command;
@@ -52,6 +53,8 @@ pub(crate) struct Images {
     views: Arc<Views>,
     /// The last site that was found to accept writes too, and when.
     rival: Arc<Mutex<Option<(SiteId, Instant)>>>,
+    /// Wakes the driver when the cluster must stop writing.
+    fenced: Arc<Notify>,
 }
 
 /// The sender of a request.
@@ -63,7 +66,7 @@ struct Sender {
 
 impl Images {
     pub(crate) fn new(groups: Arc<Groups>, copier: Copier) -> Images {
-        Images { groups, copier, views: Arc::default(), rival: Arc::default() }
+        Images { groups, copier, views: Arc::default(), rival: Arc::default(), fenced: Arc::default() }
     }
 
     /// The gRPC service.

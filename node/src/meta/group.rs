@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use weft_core::codec;
 use weft_core::entry::{Caller, Command, Entry};
 use weft_core::ids::{GroupId, Ino, NodeId, ReplicaId, VolumeId};
-use weft_core::image::intake::Mode;
+use weft_core::image::intake::{self, Mode};
 use weft_core::level::FeatureLevel;
 use weft_core::limits::MAX_COMMAND;
 use weft_core::machine;
@@ -36,6 +36,7 @@ use super::raft::{Consensus, GroupStatus};
 use super::reads::Reads;
 use super::relocate::Relocations;
 use super::sessions::{InodeKey, SessionTable};
+use super::write_gate::WriteGate;
 use crate::env::Clock;
 use crate::map::SharedMap;
 
@@ -83,6 +84,7 @@ pub struct Group {
     /// The last error of each mirror that retrying cannot cure.
     stalled_mirrors: Mutex<BTreeMap<VolumeId, String>>,
     advance: Advance,
+    write_gate: Arc<WriteGate>,
     relocations: Relocations,
     activity: Activity,
     /// Whether it was stopped on purpose, and must not be reopened by its supervisor.
@@ -107,6 +109,7 @@ impl Group {
         clock: Arc<dyn Clock>,
         map: SharedMap,
         advance: Advance,
+        write_gate: Arc<WriteGate>,
     ) -> Group {
         Group {
             id,
@@ -130,6 +133,7 @@ impl Group {
             mirror_changed: Arc::default(),
             stalled_mirrors: Mutex::default(),
             advance,
+            write_gate,
             relocations: Relocations::default(),
             activity: Activity::default(),
             retired: AtomicBool::new(false),
@@ -199,6 +203,10 @@ impl Group {
     ) -> Result<Outcome, Refusal> {
         let deadline = Instant::now() + limit;
         self.advance_ids().await?;
+        if intake::is_write(&command) {
+            self.pass_write_gate().await?;
+        }
+
         let mut claim = self.claims.begin();
         self.quiesce(&mut claim, caller.as_ref(), &command, deadline).await?;
         let entry = Entry { time: Timestamp::default(), caller, command };
@@ -558,6 +566,10 @@ impl Group {
 
     pub(crate) fn advance(&self) -> &Advance {
         &self.advance
+    }
+
+    pub(super) fn write_gate(&self) -> &WriteGate {
+        &self.write_gate
     }
 
     pub(crate) fn relocations(&self) -> &Relocations {

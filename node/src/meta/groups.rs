@@ -20,6 +20,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use weft_core::broken::Bug;
 use weft_core::ids::{GroupId, ReplicaId};
+use weft_core::image::handover;
+use weft_core::level::FeatureLevel;
 use weft_core::refusal::Refusal;
 use weft_core::site::NewGroup;
 use weft_proto::pb;
@@ -34,6 +36,7 @@ use super::log_reset::{self, Opened};
 use super::machine::Machine;
 use super::maintenance;
 use super::raft::{self, Consensus, Network, Pacer};
+use super::write_gate::WriteGate;
 use super::{snapshots, spool};
 use crate::env::{Disk, NodeEnv, Rng};
 use crate::identity::Identity;
@@ -67,6 +70,7 @@ pub struct Groups {
     identity: Identity,
     fence: Arc<LevelFence>,
     guard: Arc<ReplicaGuard>,
+    write_gate: Arc<WriteGate>,
     addr: String,
     records: PathBuf,
     map: SharedMap,
@@ -122,6 +126,7 @@ impl Groups {
             identity: identity.clone(),
             fence,
             guard,
+            write_gate: Arc::default(),
             addr: addr.clone(),
             records,
             peers: Peers::new(env.dial.clone(), map.clone()),
@@ -141,6 +146,10 @@ impl Groups {
         for id in recovered.into_keys() {
             groups.clone().open_group(id).await?;
         }
+        if groups.may_have_standby() {
+            groups.write_gate.close();
+        }
+
         let weak = Arc::downgrade(&groups);
         groups.in_background(maintenance::persist(weak.clone()));
         groups.in_background(maintenance::reclaim_space(weak.clone()));
@@ -149,6 +158,14 @@ impl Groups {
         groups.in_background(snapshots::run(weak.clone()));
         groups.in_background(snapshots::run_schedules(weak));
         Ok(groups)
+    }
+
+    /// As far as this node can tell by itself.
+    fn may_have_standby(&self) -> bool {
+        match self.group(GroupId::SYSTEM) {
+            Some(system) => !system.read_local(handover::possible_successors).is_ok_and(|sites| sites.is_empty()),
+            None => self.fence.level() >= FeatureLevel::HANDOVER && !self.map.get().peers.is_empty(),
+        }
     }
 
     /// A group, if this node holds a replica of it.
@@ -303,6 +320,10 @@ impl Groups {
 
     pub(crate) fn guard(&self) -> &Arc<ReplicaGuard> {
         &self.guard
+    }
+
+    pub(crate) fn write_gate(&self) -> &WriteGate {
+        &self.write_gate
     }
 
     /// This node's Raft identity.
@@ -535,7 +556,9 @@ impl Groups {
         if machine.were_lost() && !was_installing {
             self.rebuilt.fetch_add(1, Ordering::Relaxed);
         }
-        let group = Arc::new(Group::new(id, consensus, machine, self.env.clock.clone(), self.map.clone(), advance));
+        let clock = self.env.clock.clone();
+        let group = Group::new(id, consensus, machine, clock, self.map.clone(), advance, self.write_gate.clone());
+        let group = Arc::new(group);
         self.open.lock().insert(id, group.clone());
         self.in_background(supervise(Arc::downgrade(self), group.clone()));
         group.consensus().elect_if_alone().await;

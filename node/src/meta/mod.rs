@@ -44,6 +44,7 @@ mod snapshots;
 mod spool;
 pub(crate) mod upload;
 mod write_back;
+mod write_gate;
 
 pub use crate::deprecated::meta::*;
 pub use group::Group;

@@ -464,7 +464,9 @@ impl MetaService {
                 let recalled = refs(recalled);
                 let lost = refs(lost);
                 let notices = notices.iter().map(convert::notice).collect();
-                return Ok(pb::RecallsReply { lease_ms: LEASE_MS, recalled, lost, lost_shared, notices });
+                // Under a write lease the client would acknowledge writes by itself.
+                let lease_ms = if !held.is_empty() && group.holds_writes()? { 0 } else { LEASE_MS };
+                return Ok(pb::RecallsReply { lease_ms, recalled, lost, lost_shared, notices });
             }
             let _ = tokio::time::timeout(left, rings).await;
         }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::select_ok;
+use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
 use weft_core::ids::{GroupId, SiteId};
 use weft_core::image::handover::Claim;
@@ -15,22 +16,32 @@ use weft_core::refusal::Refusal;
 use weft_proto::image::ImageCalls;
 
 use super::link::{Link, unexpected};
+use super::replicate::needs_operator;
 use super::{CHECK_INTERVAL, Mirrors, Task};
+use crate::cancel::shield;
 use crate::image::Images;
 use crate::meta::Group;
 
 /// The time between two exchanges, unless this cluster's claim changes.
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(5);
+/// The time between two attempts, while the other site does not answer.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A site that has not answered after this long counts as down.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Keeps in touch with the cluster's source and standbys while this node leads, for ever.
 pub(crate) async fn run(mirrors: Arc<Mirrors>) {
     let mut running: BTreeMap<SiteId, Task> = BTreeMap::new();
+    let mut checks = mirrors.site.leader.standby_check.subscribe();
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
-        let system = mirrors.site.route.led().filter(|system| system.cluster_level() >= FeatureLevel::HANDOVER);
-        let Some(system) = system.filter(|_| mirrors.site_endpoint.lock().is_some()) else {
+        // Writes wait for a check, so its exchanges start at once.
+        if tokio::time::timeout(CHECK_INTERVAL, checks.changed()).await.is_ok() {
+            running.clear();
+        }
+
+        let Some(system) = mirrors.site.route.led().filter(|system| system.cluster_level() >= FeatureLevel::HANDOVER)
+        else {
             running.clear();
             continue;
         };
@@ -47,26 +58,89 @@ pub(crate) async fn run(mirrors: Arc<Mirrors>) {
 }
 
 async fn keep_in_touch(mirrors: Arc<Mirrors>, system: Arc<Group>, site: SiteId) {
+    while !mirrors.has_endpoint() {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+
     let claim = || system.read_local(|view| Images::claim(view, site)).ok();
     let mut known: Option<Link> = None;
     loop {
         let told = claim();
         let began = Instant::now();
-        let exchange = async {
-            let link = match known.take() {
-                Some(link) => link,
-                None => mirrors.reach(site).await?,
-            };
-            mirrors.exchange(&system, &link).await.map(|_| link)
+        let interval = match exchange_hedged(&mirrors, &system, site, known.take()).await {
+            Ok(link) => {
+                known = Some(link);
+                EXCHANGE_INTERVAL
+            }
+            Err(refusal) if needs_operator(&refusal) => {
+                tracing::debug!(%site, %refusal, "the site exchanges no claims");
+                mirrors.site.leader.standby_check.note_answer(site);
+                EXCHANGE_INTERVAL
+            }
+            Err(refusal) => {
+                tracing::debug!(%site, %refusal, "cannot exchange claims; will retry");
+                RETRY_INTERVAL
+            }
         };
-        match tokio::time::timeout(2 * ANSWER_TIMEOUT, exchange).await {
-            Ok(Ok(link)) => known = Some(link),
-            Ok(Err(refusal)) => tracing::debug!(%site, %refusal, "cannot exchange claims"),
-            Err(_) => tracing::debug!(%site, "timed out exchanging claims"),
-        }
 
-        while began.elapsed() < EXCHANGE_INTERVAL && claim() == told {
-            tokio::time::sleep(CHECK_INTERVAL / 5).await;
+        while began.elapsed() < interval && claim() == told {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Exchanges claims over the `known` link or a new one, and returns the link that worked.
+async fn exchange_hedged(
+    mirrors: &Mirrors,
+    system: &Arc<Group>,
+    site: SiteId,
+    known: Option<Link>,
+) -> Result<Link, Refusal> {
+    let first = attempt(mirrors, system, site, known);
+    let (link, theirs) = hedge(first, || attempt(mirrors, system, site, None)).await?;
+
+    // A change of the role and its audit event are separate entries.
+    let images = mirrors.images.clone();
+    let system = system.clone();
+    shield(async move { images.hear(&system, site, &theirs).await }).await?;
+    Ok(link)
+}
+
+async fn attempt(
+    mirrors: &Mirrors,
+    system: &Group,
+    site: SiteId,
+    known: Option<Link>,
+) -> Result<(Link, Claim), Refusal> {
+    let link = match known {
+        Some(link) => link,
+        None => mirrors.reach(site).await?,
+    };
+
+    let late = |_| Refusal::Unknown { why: "the site did not answer in time".into() };
+    let theirs = tokio::time::timeout(2 * ANSWER_TIMEOUT, mirrors.tell(system, &link)).await.map_err(late)??;
+    Ok((link, theirs))
+}
+
+/// Hedged requests: starts `another` every [`RETRY_INTERVAL`] until `first` ends or any succeeds. QUIC retransmits with
+/// exponential backoff, so a single request would notice the end of a partition seconds late.
+async fn hedge<T, F: Future<Output = Result<T, Refusal>>>(first: F, another: impl Fn() -> F) -> Result<T, Refusal> {
+    let mut first = Box::pin(first);
+    let mut others: FuturesUnordered<F> = FuturesUnordered::new();
+    let mut due = Instant::now() + RETRY_INTERVAL;
+    loop {
+        tokio::select! {
+            biased;
+            result = &mut first => return result,
+            Some(result) = others.next() => {
+                if result.is_ok() {
+                    return result;
+                }
+            }
+            () = tokio::time::sleep_until(due) => {
+                others.push(another());
+                due = Instant::now() + RETRY_INTERVAL;
+            }
         }
     }
 }
@@ -95,24 +169,33 @@ impl Mirrors {
 
     /// Tells the other end of a link this cluster's claim, and reacts to its answer, which it returns.
     pub(super) async fn exchange(&self, system: &Group, link: &Link) -> Result<Claim, Refusal> {
+        let theirs = self.tell(system, link).await?;
+        self.images.hear(system, link.site, &theirs).await?;
+        Ok(theirs)
+    }
+
+    /// As [`Mirrors::exchange`], without the reaction.
+    async fn tell(&self, system: &Group, link: &Link) -> Result<Claim, Refusal> {
         if link.level() < FeatureLevel::HANDOVER {
             return Err(Refusal::Invalid { why: "the other site runs an older weft: upgrade it".into() });
         }
 
         let claim = system.read(|view| Images::claim(view, link.site)).await?;
         let ask = ImageAsk::Exchange { site: self.map.get().site, claim };
-        let ImageReply::Claim(Some(theirs)) = link.ask_image(GroupId::SYSTEM, &ask).await? else {
-            return Err(unexpected());
-        };
+        match link.ask_image(GroupId::SYSTEM, &ask).await? {
+            ImageReply::Claim(Some(theirs)) => Ok(theirs),
+            _ => Err(unexpected()),
+        }
+    }
 
-        self.images.hear(system, link.site, &theirs).await?;
-        Ok(theirs)
+    fn has_endpoint(&self) -> bool {
+        self.site_endpoint.lock().is_some()
     }
 
     /// A connection to the first node of a site that answers. A source that has lost some nodes still counts as up.
     async fn reach(&self, site: SiteId) -> Result<Link, Refusal> {
         let peer = self.peer(site).ok_or_else(|| Refusal::offline(format!("site {site} is not trusted")))?;
-        if self.site_endpoint.lock().is_none() {
+        if !self.has_endpoint() {
             return Err(Refusal::Busy { retry_after_ms: 200 });
         }
 
@@ -125,5 +208,28 @@ impl Mirrors {
 
         let called = self.callers.lock().values().find(|link| link.site == site && !link.is_closed()).cloned();
         called.ok_or_else(|| Refusal::offline(format!("site {} does not answer", peer.name)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A request that is lost if it is sent before `healed`.
+    async fn request(healed: Instant) -> Result<(), Refusal> {
+        if Instant::now() < healed {
+            tokio::time::sleep(ANSWER_TIMEOUT).await;
+            return Err(Refusal::offline("no answer".into()));
+        }
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_end_of_a_partition_is_noticed_within_the_retry_interval() {
+        for lasts_ms in [1, 3100, 12_500] {
+            let healed = Instant::now() + Duration::from_millis(lasts_ms);
+            while hedge(request(healed), || request(healed)).await.is_err() {}
+            assert!(healed.elapsed() <= RETRY_INTERVAL, "after {lasts_ms} ms");
+        }
     }
 }

@@ -541,6 +541,7 @@ async fn send_heartbeat(service: &SiteService, sent: Instant, have_generations: 
     }
     if let Some(groups) = &node_state.groups {
         super::new_groups::initialise(groups, &reply.new_groups);
+        groups.write_gate().on_heartbeat(&reply, sent);
     }
     // Before the trust update, with which a node that has just started begins to serve users.
     if let Some(key_store) = &service.key_store

@@ -19,6 +19,7 @@ use weft_core::site::{ClusterMap, Node, NodeJoin, SiteCommand, SiteOutcome, Volu
 use weft_proto::trust::Fingerprint;
 
 use super::failure_detector::{FailureDetector, Heartbeat, Liveness};
+use super::standby_check::StandbyCheck;
 pub use crate::deprecated::site_lead::*;
 use crate::map::SharedMap;
 use crate::meta::Group;
@@ -65,6 +66,7 @@ pub struct ClusterLeader {
     pub(super) new_groups: super::new_groups::NewGroups,
     pub(super) group_loads: super::group_loads::GroupLoads,
     pub(super) reverted: super::reverted::RevertedNodes,
+    pub(crate) standby_check: StandbyCheck,
     pub(crate) map: SharedMap,
     /// The generations of the nodes, once this node has opened them.
     pub(crate) generations: OnceLock<Arc<Generations>>,
@@ -86,6 +88,7 @@ impl ClusterLeader {
             new_groups: Default::default(),
             group_loads: Default::default(),
             reverted: Default::default(),
+            standby_check: StandbyCheck::new(lease),
             map,
             generations: OnceLock::new(),
             peers: OnceLock::new(),

@@ -20,6 +20,7 @@ mod reverted;
 pub mod route;
 pub mod service;
 pub mod setup;
+pub(crate) mod standby_check;
 pub(crate) mod trash;
 pub(crate) mod upgrade;
 mod upkeep;

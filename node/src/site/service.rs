@@ -465,6 +465,7 @@ fn heartbeat<'a>(
             settled_ms: group.settled_now().millis(),
             ..Default::default()
         };
+        group.read_local(|view| leader.standby_check.on_heartbeat(view, &mut reply))?;
 
         if let Some(generations) = leader.generations.get() {
             reply.your_generation = generations.witness(from, request.generation);

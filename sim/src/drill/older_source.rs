@@ -118,6 +118,9 @@ async fn fail_over(operator: &mut Operator, pair: Pair) -> Result<Pair, Violatio
 
     pair.source.start(&nodes).await;
     let pair = pair.swapped();
+    if is_stopped {
+        pair.check_read_only().await?;
+    }
     pair.wait_until_read_only(|import| import.phase == Phase::Fenced).await?;
     Ok(pair)
 }

@@ -80,6 +80,13 @@ impl Pair {
         })
         .await?;
 
+        client.close().await.map_err(unavailable)?;
+        self.check_read_only().await
+    }
+
+    /// Checks that none of the standby's volumes accepts a change.
+    pub(super) async fn check_read_only(&self) -> Result<(), Violation> {
+        let client = self.standby.connect().await?;
         let fs = Fs::new(client.clone(), Cred::root());
         for volume in client.volumes().await.map_err(unavailable)? {
             let path = if volume.name == ROOT_VOLUME { "/new".to_string() } else { format!("/{}/new", volume.name) };

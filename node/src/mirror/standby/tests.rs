@@ -1,6 +1,8 @@
 //! Fails each call of a standby's round: by an error, a lost reply, or a listing that omits an entry. The standby then
 //! has one whole state of its source, and catches up afterwards.
 
+mod handover;
+
 #[allow(dead_code, unreachable_pub, clippy::duplicate_mod, reason = "shared with other tests")]
 #[path = "../../../../tests/src/support.rs"]
 mod support;
@@ -44,6 +46,8 @@ type Files = BTreeMap<PathBuf, Bytes>;
 struct Cluster {
     node: Node,
     client: Client,
+    settings: Settings,
+    env: NodeEnv,
 }
 
 impl Cluster {
@@ -64,7 +68,11 @@ impl Cluster {
             indexes: Arc::new(MemoryIndexes),
         };
         setup::init(&settings, name, 2, 1, &env).await.unwrap();
-        let node = Node::start(settings, env).await.unwrap();
+        Cluster::open(settings, env).await
+    }
+
+    async fn open(settings: Settings, env: NodeEnv) -> Cluster {
+        let node = Node::start(settings.clone(), env.clone()).await.unwrap();
 
         let client = connect(&node).await;
         until("the root volume", async || {
@@ -72,7 +80,7 @@ impl Cluster {
             !map.pgs.is_empty() && map.volumes.iter().any(|volume| volume.ready)
         })
         .await;
-        Cluster { node, client }
+        Cluster { node, client, settings, env }
     }
 
     /// Reads with a new client, which has nothing cached.

@@ -12,6 +12,8 @@
 //! - A source that has stopped writes again only if the standby has given up that same move, or an operator says so.
 //! - A former source follows by itself only if the standby took its last round while it was stopped.
 
+use std::ops::ControlFlow;
+
 use super::import::{self, Import, Phase, Supplier};
 use crate::broken::Bug;
 use crate::ids::{GroupId, SiteId};
@@ -285,6 +287,26 @@ pub fn are_rivals((site, claim): (SiteId, &Claim), (other, theirs): (SiteId, &Cl
     are_related && claim.is_writable() && theirs.is_writable()
 }
 
+/// The sites that can take over from this cluster and fence it: its standbys, and a source that it has fenced itself.
+///
+/// # Errors
+/// The store failed.
+pub fn possible_successors(view: &dyn View) -> Result<Vec<SiteId>, ViewError> {
+    if !machine::has_level(view, FeatureLevel::HANDOVER)? {
+        return Ok(Vec::new());
+    }
+
+    let mut sites = import::standbys(view)?;
+    let Role { import, handover } = Role::read(view)?;
+    if let Some(Import { supplier: Supplier::Site(source), ends: true, .. }) = import
+        && handover.takeover.is_some()
+        && view.get(&keys::site_peer(source))?.is_some()
+    {
+        sites.push(source);
+    }
+    Ok(sites)
+}
+
 fn invalid(why: &str) -> Refusal {
     Refusal::Invalid { why: why.into() }
 }
@@ -295,6 +317,20 @@ fn invalid(why: &str) -> Refusal {
 /// The store failed.
 pub fn mark(view: &dyn View, id: u64) -> Result<u64, ViewError> {
     Ok(get(view, &keys::standby_mark(id))?.unwrap_or(0))
+}
+
+/// Whether a standby has ever copied a group.
+///
+/// # Errors
+/// The store failed.
+pub fn has_marks(view: &dyn View) -> Result<bool, ViewError> {
+    let marks = keys::standby_marks();
+    let mut is_found = false;
+    view.scan(&marks.start, &marks.end, &mut |_, _| {
+        is_found = true;
+        ControlFlow::Break(())
+    })?;
+    Ok(is_found)
 }
 
 /// Counts a round, or fails with `Changed` if the group has forgotten the one that was counted as `seen`.

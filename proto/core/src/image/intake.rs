@@ -27,6 +27,7 @@ use crate::namespace::step::Step;
 use crate::namespace::volume;
 use crate::record::ChunkRef;
 use crate::refusal::Refusal;
+use crate::site::access_keys::KeyCommand;
 use crate::site::trust::TrustCommand;
 use crate::site::{self, SiteCommand};
 use crate::time::Timestamp;
@@ -301,6 +302,25 @@ pub(crate) fn intercept(
         _ => Refusal::Mirrored,
     };
     Ok(Some(Err(refusal)))
+}
+
+/// Whether a command makes a new change that a user or another site relies on, and that a takeover would leave behind.
+/// Write-back is none, because the mount has acknowledged it already. Nor is what reading or housekeeping records.
+pub fn is_write(command: &Command) -> bool {
+    match command {
+        Command::Site(
+            SiteCommand::Govern { change: Change::Record(_), .. }
+            | SiteCommand::Key(KeyCommand::NoteUse { .. })
+            | SiteCommand::VolumeReady { .. }
+            | SiteCommand::VolumeGone { .. },
+        ) => false,
+        Command::Site(command) => changes_cluster_state(command),
+        Command::Op { op, .. } => !matches!(op, Op::Share { .. } | Op::Lock { .. } | Op::Held { .. }),
+        Command::SetQuota { .. }
+        | Command::SetSoftLimits { .. }
+        | Command::Step(Step::Rebind { .. } | Step::Mirror { .. }) => true,
+        _ => false,
+    }
 }
 
 fn changes_cluster_state(command: &SiteCommand) -> bool {

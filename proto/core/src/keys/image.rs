@@ -113,6 +113,11 @@ pub(crate) fn standby_mark(id: u64) -> Bytes {
     Key::of(GROUP).u8(5).u64(id).done()
 }
 
+/// All [`standby_mark`]s.
+pub(crate) fn standby_marks() -> KeyRange {
+    prefixed(&[GROUP, 5])
+}
+
 /// A change that a round of an import will make to the record `key`.
 pub(crate) fn staged(round: u64, key: &[u8]) -> Bytes {
     [&Key::of(STAGED).u64(round).done()[..], key].concat().into()
