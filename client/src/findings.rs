@@ -37,6 +37,7 @@ pub(crate) struct Findings {
     pub(crate) clock: Option<ClockReport>,
     pub(crate) rival: Option<SiteId>,
     pub(crate) fenced_by: Option<SiteId>,
+    pub(crate) fence_trouble: Option<String>,
 }
 
 /// A node's two times.
@@ -127,6 +128,7 @@ impl From<pb::NodeFindings> for Findings {
             clock: (wire.settled_ms != 0).then_some(ClockReport { shown, settled }),
             rival: site(wire.rival),
             fenced_by: site(wire.fenced_by),
+            fence_trouble: Some(wire.fence_trouble).filter(|why| !why.is_empty()),
             last_backup: Some(wire.last_backup).filter(|time| *time != 0),
             import: wire.import.map(import),
             is_reverted: wire.reverted,

@@ -19,6 +19,10 @@ use crate::image::POLL_INTERVAL;
 /// How long a last round may keep failing. If a loss is accepted, also how long it may take.
 const PATIENCE: Duration = Duration::from_secs(10);
 
+/// A source usually stops writing sooner than this.
+const USUAL_STOP: Duration = Duration::from_secs(2);
+
+const IS_STOPPING: &str = "the former source is becoming read-only, which needs all its mounts and metadata groups";
 const WAS_FENCED: &str = "this cluster was fenced, and has received nothing from that site";
 
 /// How a standby takes over from its source.
@@ -53,16 +57,21 @@ pub enum SourceState {
     Writable,
     /// It accepts none.
     ReadOnly,
+    /// It is becoming read-only, and waits for a mount to write back or for a metadata group.
+    Stopping,
 }
 
 impl SourceState {
     fn of(claim: Option<Claim>) -> SourceState {
-        let has_stopped = claim.is_some_and(|claim| !claim.is_writable() && claim.stance != Stance::Stopping);
-        if has_stopped { SourceState::ReadOnly } else { SourceState::Writable }
+        match claim {
+            Some(claim) if claim.stance == Stance::Stopping => SourceState::Stopping,
+            Some(claim) if !claim.is_writable() => SourceState::ReadOnly,
+            _ => SourceState::Writable,
+        }
     }
 }
 
-/// All of these need a cluster administrator. `on_trouble` is told why a standby cannot catch up for now.
+/// All of these need a cluster administrator. `on_trouble` is told what a call waits for, if that is unusual.
 impl Client {
     /// Has the cluster connect to a trusted site. Returns the sites whose data that one has taken over.
     pub async fn contact_site(&self, site: SiteId) -> Result<Vec<SiteId>> {
@@ -131,7 +140,7 @@ impl Client {
         }
 
         let copied_at = self.fail_over(site).await?;
-        Ok(TookOver { copied_at, left_behind: None, source: self.tell_source(site).await })
+        Ok(TookOver { copied_at, left_behind: None, source: self.tell_source(site, on_trouble).await })
     }
 
     /// Makes this standby of `site` writable. While the source answers, it first catches up, or fails.
@@ -169,7 +178,7 @@ impl Client {
         self.control_import(ask).await?;
         let copied_at = self.wait_for_import().await?.map_err(invalid)?;
 
-        let source = if is_source_down { SourceState::Unreachable } else { self.tell_source(site).await };
+        let source = if is_source_down { SourceState::Unreachable } else { self.tell_source(site, on_trouble).await };
         Ok(TookOver { copied_at, left_behind, source })
     }
 
@@ -232,11 +241,15 @@ impl Client {
     }
 
     /// Tells the former source of the takeover, and gives it some time to stop.
-    async fn tell_source(&self, site: SiteId) -> SourceState {
+    async fn tell_source(&self, site: SiteId, on_trouble: &(dyn Fn(&str) + Sync)) -> SourceState {
         let began = Instant::now();
         loop {
             match self.claim_of(site).await {
-                Ok(Some(claim)) if claim.stance == Stance::Stopping && began.elapsed() < PATIENCE => {}
+                Ok(Some(claim)) if claim.stance == Stance::Stopping && began.elapsed() < PATIENCE => {
+                    if began.elapsed() > USUAL_STOP {
+                        on_trouble(IS_STOPPING);
+                    }
+                }
                 Ok(claim) => return SourceState::of(claim),
                 Err(_) => return SourceState::Unreachable,
             }

@@ -52,7 +52,12 @@ pub(super) fn check(state: &ClusterState, problems: &mut Vec<Problem>) {
 
     if let Some(findings) = state.findings_of_leader() {
         problems.extend(findings.rival.map(|site| Problem::TwoWriters { site: state.site_name(site) }));
-        problems.extend(findings.fenced_by.map(|site| Problem::Fenced { site: state.site_name(site) }));
+        if let Some(site) = findings.fenced_by.map(|site| state.site_name(site)) {
+            problems.push(match findings.fence_trouble.clone() {
+                Some(why) => Problem::FenceStalled { site, why },
+                None => Problem::Fenced { site },
+            });
+        }
     }
 
     let Some(import) = state.import() else { return };

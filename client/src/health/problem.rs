@@ -144,6 +144,8 @@ pub enum Problem {
     TwoWriters { site: String },
     /// This cluster is read-only, because that site takes over from it or has done so.
     Fenced { site: String },
+    /// This cluster is becoming read-only for that site, and something holds that up.
+    FenceStalled { site: String, why: String },
 }
 
 impl Problem {
@@ -231,6 +233,7 @@ impl Problem {
             ClockJumped { .. } => "set the clock if it is wrong; otherwise the cluster takes the new time within a day",
             TwoWriters { .. } => "run `weft site failover SITE --fence` on the site that took over, or stop the other",
             Fenced { .. } => "move the clients to that site; if it is lost, run `weft site failover SITE --fence` here",
+            FenceStalled { .. } => "it keeps trying; `weft site standby --cancel` on that site gives up a planned move",
             RestoreUnfinished => {
                 "if it was interrupted, run `weft backup restore` again, or `weft site standby --cancel`"
             }
@@ -294,6 +297,7 @@ impl Problem {
             ClockJumped { .. } => ("clock_jumped", Warning),
             TwoWriters { .. } => ("two_writers", Critical),
             Fenced { .. } => ("fenced", Critical),
+            FenceStalled { .. } => ("fence_stalled", Critical),
             MirrorWaiting { .. } => ("mirror_waiting", Warning),
             MirrorDiverged { .. } => ("mirror_diverged", Warning),
             SitesReadEverything { .. } => ("sites_read_everything", Warning),
@@ -418,6 +422,7 @@ impl fmt::Display for Problem {
             }
             TwoWriters { site } => write!(f, "site {site} accepts writes too, so the two sites diverge"),
             Fenced { site } => write!(f, "this cluster is read-only, because site {site} takes over from it"),
+            FenceStalled { site, why } => write!(f, "this cluster cannot finish stopping for site {site}: {why}"),
             SitesReadEverything { sites } => write!(f, "several sites may read every volume: {}", some_of(sites)),
         }
     }

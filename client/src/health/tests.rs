@@ -350,6 +350,9 @@ fn a_wrong_clock_is_a_warning_and_a_second_writer_is_not() {
 
     assert_eq!(found(Findings { rival: Some(SiteId(2)), ..none() }), (vec!["two_writers"], false));
     assert_eq!(found(Findings { fenced_by: Some(SiteId(2)), ..none() }), (vec!["fenced"], false));
+
+    let stuck = Findings { fenced_by: Some(SiteId(2)), fence_trouble: Some("a mount".into()), ..none() };
+    assert_eq!(found(stuck), (vec!["fence_stalled"], false));
 }
 
 #[test]

@@ -115,14 +115,13 @@ impl Images {
                 system.rewind_times().await?;
                 next(&|known| Ok(in_phase(known, Phase::Done))).await
             }
-            Phase::Fencing => {
-                // The system group is first, so that no volume is created meanwhile.
-                let fence = ImageStep::Fence { round, site: self.copier.map.get().site };
-                self.finish(GroupId::SYSTEM, &fence).await?;
-                crate::site::refresh(system, &self.copier.map)?;
-                try_join_all(self.all_groups().into_iter().map(|group| self.finish(group, &fence))).await?;
-                next(&|known| Ok(in_phase(known, Phase::Fenced))).await
-            }
+            Phase::Fencing => match self.fence(system, round).await {
+                Ok(()) => next(&|known| Ok(in_phase(with_trouble(known, None), Phase::Fenced))).await,
+                Err(why) => {
+                    next(&|known| Ok(with_trouble(known, Some(why.clone())))).await?;
+                    Err(Refusal::InUse { why })
+                }
+            },
             _ => {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 Ok(())
@@ -152,6 +151,22 @@ impl Images {
         Ok(())
     }
 
+    /// The system group is first, so that no volume is created meanwhile. The error gives the cause and its remedy.
+    async fn fence(&self, system: &Group, round: u64) -> Result<(), String> {
+        let step = ImageStep::Fence { round, site: self.copier.map.get().site };
+        self.fence_group(GroupId::SYSTEM, &step).await?;
+
+        crate::site::refresh(system, &self.copier.map).map_err(|refusal| refusal.to_string())?;
+        try_join_all(self.all_groups().into_iter().map(|group| self.fence_group(group, &step))).await.map(drop)
+    }
+
+    async fn fence_group(&self, group: GroupId, step: &ImageStep) -> Result<(), String> {
+        self.finish(group, step).await.map_err(|refusal| match refusal {
+            Refusal::InUse { why } => why,
+            other => format!("metadata group {group} is unavailable ({other}); bring its nodes back"),
+        })
+    }
+
     /// Has all groups finish a step. The map then shows no volume before its records exist.
     async fn system_last(&self, system: &Group, step: &ImageStep) -> Result<(), Refusal> {
         let others = self.all_groups().into_iter().filter(|group| *group != GroupId::SYSTEM);
@@ -165,5 +180,10 @@ impl Images {
 
 fn in_phase(mut import: Import, phase: Phase) -> Import {
     import.phase = phase;
+    import
+}
+
+fn with_trouble(mut import: Import, why: Option<String>) -> Import {
+    import.trouble = why;
     import
 }

@@ -24,6 +24,7 @@ use weft_core::ids::{GroupId, NodeId, PrincipalId, SiteId};
 use weft_core::image::intake::{self, ImageStep};
 use weft_core::image::{ImageAsk, ImageReply};
 use weft_core::level::FeatureLevel;
+use weft_core::namespace::lease;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
@@ -88,6 +89,7 @@ impl Images {
                 Err(Refusal::NotTrusted { why: "only nodes take the steps of an import".into() })
             }
             ImageAsk::CheckEmpty => group.read(|view| intake::check_empty(view, id)).await?.map(|()| ImageReply::Done),
+            ImageAsk::Step(fence @ ImageStep::Fence { .. }) => self.fence_here(&group, fence).await,
             ImageAsk::Step(step) => self.repeat(&group, step).await,
             ImageAsk::Compare { .. } | ImageAsk::Missing { .. } | ImageAsk::Store { .. } | ImageAsk::Stage { .. } => {
                 self.receive(&group, ask).await
@@ -104,6 +106,22 @@ impl Images {
             more = step(group, image_step.clone()).await?;
         }
         Ok(ImageReply::Stepped { more })
+    }
+
+    /// Takes the step `Fence`, and says so if a client holds it up.
+    async fn fence_here(&self, group: &Group, fence: ImageStep) -> Result<ImageReply, Refusal> {
+        let reply = self.repeat(group, fence).await;
+        if !matches!(reply, Err(Refusal::Busy { .. })) {
+            return reply;
+        }
+
+        let leases = group.read_local(|view| lease::write_leases(view, None))?;
+        let Some(held) = leases.first() else { return reply };
+        let map = self.copier.map.get();
+        let volume = map.volume(held.volume).map_or_else(|| held.volume.to_string(), |volume| volume.name.clone());
+        let why =
+            format!("a client has not written back its changes to volume {volume}; stop the mount that writes there");
+        Err(Refusal::InUse { why })
     }
 
     /// Has a group take a step until it is finished.

@@ -109,6 +109,16 @@ impl Source {
         marks
     }
 
+    /// What keeps a source that is stopping from getting there, once it has noticed that.
+    async fn obstacle(&self) -> Result<Option<String>, Refusal> {
+        let ImageReply::Status { import, .. } = self.ask(GroupId::SYSTEM, &ImageAsk::Status).await? else {
+            return Err(unexpected());
+        };
+
+        let why = import.and_then(|import| import.trouble);
+        Ok(why.map(|why| format!("site {} has not stopped writing yet: {why}", self.name)))
+    }
+
     fn went_back(&self) -> Refusal {
         let name = &self.name;
         let why = format!(
@@ -263,8 +273,21 @@ impl Standby {
 
 /// Waits until the source has stopped writing for a planned move. Returns `false` if that has been given up.
 async fn stop_source(mirrors: &Mirrors, system: &Group, source: &Source, plan: Option<u64>) -> Result<bool, Refusal> {
+    // Only this is cleared: a command gives up a move whose rounds keep failing.
+    let mut noted = None;
     while system.read_local(Role::read)?.plan() == plan {
         let theirs = mirrors.exchange(system, &source.link).await?;
+        let obstacle = if theirs.stance == Stance::Stopping { source.obstacle().await? } else { None };
+        if obstacle != noted {
+            noted = obstacle;
+            change(system, |mut known| {
+                known.trouble.clone_from(&noted);
+                known.is_stalled = false;
+                Ok(known)
+            })
+            .await?;
+        }
+
         if theirs.stance == Stance::Stopped && Some(theirs.serial) == plan {
             return Ok(true);
         }
@@ -344,7 +367,7 @@ impl Mirrors {
             return Err(Refusal::NotTrusted { why });
         }
 
-        let ask = ask.filter(ImageAsk::is_export).ok_or_else(unexpected)?;
+        let ask = ask.filter(|ask| ask.is_export() || *ask == ImageAsk::Status).ok_or_else(unexpected)?;
         Ok(MirrorResponse::Image(self.images.call(group, ask).await?.encode()))
     }
 }

@@ -28,7 +28,11 @@ pub(crate) fn gather(groups: Option<&Groups>, generations: &Generations, map: &C
     if let Some(system) = groups.group(GroupId::SYSTEM) {
         findings.last_backup = system.read_local(import::last_backup).ok().flatten().map_or(0, |began| began.secs);
         match system.read_local(import::state).ok().flatten().filter(Import::is_active) {
-            Some(import) if import.is_fenced() => findings.fenced_by = import_report(import).site,
+            Some(import) if import.is_fenced() => {
+                let report = import_report(import);
+                findings.fenced_by = report.site;
+                findings.fence_trouble = report.trouble;
+            }
             import => findings.import = import.map(import_report),
         }
     }
@@ -64,6 +68,7 @@ pub(crate) fn confine(findings: &mut pb::NodeFindings, user: &Principal, map: &C
     let sees = |id: u64| map.volume(VolumeId(id)).is_some_and(|volume| user.sees(volume.tenant));
     findings.volumes_without_records.retain(|id| sees(*id));
     findings.mirrors.retain(|mirror| sees(mirror.volume));
+    findings.fence_trouble.clear();
 
     let own = map.volumes.iter().filter(|volume| user.sees(volume.tenant));
     let spaces: std::collections::BTreeSet<u64> = own.map(|volume| volume.space.0).collect();

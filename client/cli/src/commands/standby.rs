@@ -1,5 +1,6 @@
 //! `weft site standby|switchover|failover`.
 
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use serde_json::json;
@@ -76,10 +77,7 @@ pub(super) async fn switchover(to: &ConnectArgs, from: &str, json: bool) -> Resu
     let client = connect(to).await?;
     let site = peer(&client, from).await?.site;
 
-    let progress = Progress::new(false);
-    let moved = client.switch_over(site, &|why| progress.begin(why, 0)).await;
-    drop(progress);
-    let moved = moved.doing(format!("switch over from {from}"))?;
+    let moved = client.switch_over(site, &say_once()).await.doing(format!("switch over from {from}"))?;
 
     let mut text = format!("this cluster is writable, and has all that {from} had");
     text += &match moved.source {
@@ -113,10 +111,7 @@ pub(super) async fn failover(to: &ConnectArgs, args: &FailoverArgs, json: bool) 
     let mut options = FailoverOptions::default();
     options.fence = args.fence;
     options.accept_loss = args.accept_loss;
-    let progress = Progress::new(false);
-    let moved = client.take_over(site, options, &|why| progress.begin(why, 0)).await;
-    drop(progress);
-    let moved = moved.doing(&doing)?;
+    let moved = client.take_over(site, options, &say_once()).await.doing(&doing)?;
 
     if let Some(why) = &moved.left_behind {
         output::warning(&Failure::new(format!("the last changes of {from} may be missing: {why}")));
@@ -126,6 +121,10 @@ pub(super) async fn failover(to: &ConnectArgs, args: &FailoverArgs, json: bool) 
             Failure::new(format!("site {from} is still up and writable, and the two sites diverge from now on"));
         let fence = if args.fence { String::new() } else { format!(", or run `weft site failover {from} --fence`") };
         output::warning(&failure.hint(format!("stop its nodes, so that no client writes there{fence}")));
+    }
+    if moved.source == SourceState::Stopping {
+        let failure = Failure::new(format!("site {from} has not finished becoming read-only, and keeps trying"));
+        output::warning(&failure.hint(format!("`weft cluster status` at {from} says what it waits for")));
     }
 
     let time = human::time(moved.copied_at);
@@ -149,10 +148,23 @@ pub(super) async fn failover(to: &ConnectArgs, args: &FailoverArgs, json: bool) 
     close(&client).await
 }
 
+/// Prints each new reason for which a command waits.
+fn say_once() -> impl Fn(&str) + Sync {
+    let said = Mutex::new(String::new());
+    move |why: &str| {
+        let mut said = said.lock().unwrap_or_else(PoisonError::into_inner);
+        if said.as_str() != why {
+            output::note(format!("waiting: {why}"));
+            said.replace_range(.., why);
+        }
+    }
+}
+
 fn moved_json(from: &str, moved: &TookOver) -> serde_json::Value {
     let source = match moved.source {
         SourceState::Writable => "writable",
         SourceState::ReadOnly => "read-only",
+        SourceState::Stopping => "stopping",
         _ => "unreachable",
     };
     json!({ "site": from, "copied_at": moved.copied_at.secs, "source": source, "left_behind": moved.left_behind })

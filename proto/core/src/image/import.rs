@@ -97,7 +97,11 @@ impl Import {
             (Phase::Done, Some(_)) if is_same && !known.is_standby() => Ok(known),
             (Phase::Done, _) => Ok(fresh),
             (Phase::Ending, None) => Err(Refusal::Busy { retry_after_ms: 200 }),
-            (Phase::Fencing | Phase::Fenced, _) => Err(invalid(
+            (Phase::Fencing, _) => Err(invalid(
+                "this cluster is still becoming read-only for its successor: `weft cluster status` says what it waits \
+                 for. Afterwards, `weft site standby --from SUCCESSOR --accept-loss` discards its own changes",
+            )),
+            (Phase::Fenced, _) => Err(invalid(
                 "this cluster was fenced, and may have changes that its successor lacks: `weft backup create` saves \
                  them, and `weft site standby --from SUCCESSOR --accept-loss` discards them",
             )),
@@ -136,7 +140,7 @@ impl Import {
 
     /// A fenced source becomes writable again, as if nothing had happened.
     pub(super) fn resuming(self) -> Import {
-        Import { phase: Phase::Ending, current: None, ..self }
+        Import { phase: Phase::Ending, current: None, trouble: None, ..self }
     }
 
     /// A client asks a standby to catch up.

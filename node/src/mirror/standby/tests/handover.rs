@@ -1,14 +1,18 @@
 //! A source that is fenced.
 
 use futures::FutureExt;
-use weft_client::Cred;
+use tokio::time::Instant;
 use weft_client::fs::Fs;
-use weft_core::ids::GroupId;
+use weft_client::{Cred, Name, health};
+use weft_core::entry::{Caller, Command};
+use weft_core::ids::{ClientId, GroupId, Ino, Seq};
 use weft_core::image::ImageAsk;
+use weft_core::image::handover::Takeover;
+use weft_core::namespace::op::Op;
 use weft_core::refusal::Refusal;
 use weft_proto::image::ImageCalls;
 
-use super::support::capture_logs;
+use super::support::{PATIENCE, capture_logs, until};
 use super::{Cluster, DIRS, Pair};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -42,4 +46,46 @@ async fn a_source_that_returns_after_a_failover_acknowledges_no_write_and_follow
     drop(fs);
     standby.stop().boxed_local().await;
     source.stop().boxed_local().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn both_sites_say_why_a_source_does_not_stop() {
+    capture_logs();
+    let Pair { source, standby, site, rounds, .. } = Pair::start().boxed_local().await;
+    drop(rounds);
+
+    // A client that renews a write lease, and never releases it.
+    let other = source.client.volume("other").await.unwrap();
+    let dir = other.mkdir(&Cred::root(), Ino::ROOT, Name::parse("leased").unwrap(), 0o755).await.unwrap().ino;
+    let group = source.node.groups().unwrap().group(other.info().group).unwrap();
+    let client = ClientId::new(site, 1 << 30);
+    let space = other.info().space;
+    let volume = other.id();
+
+    group.propose(None, Command::OpenSession { client, space }).await.unwrap();
+    group.sessions().lock().seen((client, space), Instant::now() + PATIENCE);
+    group.leases().lock().heard((client, space), Instant::now() + PATIENCE);
+    let caller = Caller { client, space, seq: Seq(1), acked_below: Seq(1), cred: Cred::root() };
+    group.propose(Some(caller), Command::Op { volume, op: Op::Lease { dir, numbers: 8 } }).await.unwrap();
+
+    standby.client.call(GroupId::SYSTEM, ImageAsk::Prepare { site, takeover: Takeover::Fence }).await.unwrap();
+    for (cluster, kind) in [(&source, "fence_stalled"), (&standby, "standby_stalled")] {
+        until(kind, async || reports(cluster, kind, "changes to volume other").await).await;
+    }
+
+    group.propose(None, Command::Revoke { volume, dir, client }).await.unwrap();
+    standby.client.wait_for_import().await.unwrap().unwrap();
+    until("the fence", async || reports(&source, "fenced", "read-only").await).await;
+
+    let switched = standby.client.switch_over(site, &|_| {}).boxed_local().await;
+    assert!(switched.is_err_and(|error| error.to_string().contains("has failed over")));
+
+    drop((other, group));
+    standby.stop().boxed_local().await;
+    source.stop().boxed_local().await;
+}
+
+async fn reports(cluster: &Cluster, kind: &str, text: &str) -> bool {
+    let state = health::gather(&cluster.client).boxed_local().await.unwrap();
+    health::judge(&state).problems.iter().any(|problem| problem.kind() == kind && problem.to_string().contains(text))
 }
