@@ -23,6 +23,8 @@ const PATIENCE: Duration = Duration::from_secs(10);
 const USUAL_STOP: Duration = Duration::from_secs(2);
 
 const IS_STOPPING: &str = "the former source is becoming read-only, which needs all its mounts and metadata groups";
+const NO_COPY: &str =
+    "this cluster has no complete copy of that site: first run `weft site standby --from SITE --wait`";
 const WAS_FENCED: &str = "this cluster was fenced, and has received nothing from that site";
 
 /// How a standby takes over from its source.
@@ -121,7 +123,8 @@ impl Client {
     /// Makes the source `site` read-only, catches up, and swaps the roles of the two. The source may read everything here
     /// from then on. After an error, it stays the writing site.
     pub async fn switch_over(&self, site: SiteId, on_trouble: &(dyn Fn(&str) + Sync)) -> Result<TookOver> {
-        if self.import_from(site).await?.is_some_and(|import| !import.ends) {
+        let import = self.import_from(site).await?.ok_or_else(|| invalid(NO_COPY))?;
+        if !import.ends {
             self.claim_of(site).await?;
             self.catch_up(site, Duration::MAX, on_trouble).await?.map_err(invalid)?;
 
@@ -139,7 +142,9 @@ impl Client {
             }
         }
 
-        let copied_at = self.fail_over(site).await?;
+        // It is refused if a failover has ended the standby instead.
+        self.control_import(ImageAsk::Prepare { site, takeover: Takeover::Swap }).await?;
+        let copied_at = self.wait_for_import().await?.map_err(invalid)?;
         Ok(TookOver { copied_at, left_behind: None, source: self.tell_source(site, on_trouble).await })
     }
 

@@ -88,9 +88,10 @@ impl Images {
             ImageAsk::Prepare { site, takeover } => {
                 system.cluster_level().require(FeatureLevel::HANDOVER)?;
                 let name = self.site_name(site)?;
-                change_role(system, |role| role.prepare(site, takeover, now)).await?;
-                let event = if takeover == Takeover::Swap { "switchover started" } else { "failover started" };
-                note(event, format!("from site {name}")).await;
+                if change_role(system, |role| role.prepare(site, takeover, now)).await?.plan().is_some() {
+                    let event = if takeover == Takeover::Swap { "switchover started" } else { "failover started" };
+                    note(event, format!("from site {name}")).await;
+                }
             }
             ImageAsk::Contact { site } => {
                 let mirrors = self.copier.storage.mirrors.get().and_then(std::sync::Weak::upgrade);

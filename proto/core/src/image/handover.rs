@@ -161,11 +161,17 @@ impl Role {
     /// Has this standby of `site` stop its source, take a last round, and then take over. Idempotent.
     ///
     /// # Errors
-    /// It is not that site's standby, or has no copy yet.
+    /// It is not that site's standby, has no copy yet, or has failed over instead of a switchover.
     pub fn prepare(mut self, site: SiteId, takeover: Takeover, now: Timestamp) -> Result<Role, Refusal> {
         let import = self.import_of(site)?;
         // For its errors.
         import.clone().fail_over(site)?;
+        if import.ends && takeover == Takeover::Swap && self.handover.takeover != Some(Takeover::Swap) {
+            return Err(invalid(
+                "this cluster has failed over already, so that site may have changes that are not here: `weft site \
+                 standby --from SUCCESSOR --accept-loss` there discards them",
+            ));
+        }
         if import.ends {
             return Ok(self);
         }

@@ -111,6 +111,29 @@ fn a_source_that_was_forced_aside_keeps_its_changes_until_an_operator_decides() 
 }
 
 #[test]
+fn a_source_that_wrote_after_a_failover_follows_no_claim() {
+    for was_planned in [false, true] {
+        let mut pair = Pair::new();
+        if was_planned {
+            // The source never hears of the plan.
+            pair.change(1, |role| role.prepare(IDS[0], Takeover::Swap, NOW));
+        }
+        let earlier = pair.claim(1);
+        pair.change(1, |role| role.fail_over(IDS[0], true));
+        pair.work(1);
+        assert!(pair.sites[1].role.clone().prepare(IDS[0], Takeover::Swap, NOW).is_err());
+
+        pair.sites[0].writes += 1;
+        for _ in 0..2 {
+            pair.hear(0, &earlier);
+            pair.settle();
+            assert_eq!(pair.stances(), [Stance::Stopped, Stance::Fences]);
+            assert_eq!(pair.sites[0].writes, 1);
+        }
+    }
+}
+
+#[test]
 fn a_request_is_served_only_by_a_round_that_began_after_it_whatever_the_clock_shows() {
     let at = |days: i64| Timestamp { secs: NOW.secs + days * 86_400, nanos: 0 };
     for (first, asked, second) in [(30, 0, 0), (0, 0, 0), (0, 30, 0), (0, 1, 2)] {
