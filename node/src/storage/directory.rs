@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use weft_core::ids::{GroupId, NodeId};
+use weft_core::ids::{GroupId, NodeId, SiteId};
 use weft_core::refusal::Refusal;
 use weft_core::storage::{Directory, StorageAsk, StorageReply};
 use weft_proto::convert::Envelope;
@@ -58,6 +58,14 @@ impl Storage {
     pub(crate) async fn ask_directory(&self, ask: &StorageAsk) -> Result<Arc<Directory>, Refusal> {
         match self.ask_leader(GroupId::SYSTEM, ask, CALL_TIMEOUT).await? {
             StorageReply::Directory(read) => Ok(self.offer(read)),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// The last name of a site that is no longer trusted.
+    pub(crate) async fn former_name(&self, site: SiteId) -> Result<Option<String>, Refusal> {
+        match self.ask_leader(GroupId::SYSTEM, &StorageAsk::FormerName { site }, CALL_TIMEOUT).await? {
+            StorageReply::FormerName(name) => Ok(name),
             _ => Err(unexpected()),
         }
     }

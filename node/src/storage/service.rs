@@ -10,7 +10,7 @@ use weft_core::image::import;
 use weft_core::level::FeatureLevel;
 use weft_core::mirror::lazy;
 use weft_core::refusal::Refusal;
-use weft_core::site::{SiteCommand, trash};
+use weft_core::site::{SiteCommand, peers, trash};
 use weft_core::storage::{
     Directory, StorageAsk, StorageCommand, StorageReply, StorageUsage, TierId, listings, locator,
 };
@@ -96,6 +96,9 @@ impl StorageService {
             }
             StorageAsk::Retention if id == GroupId::SYSTEM => {
                 StorageReply::Retention(group.read(trash::retention_s).await?)
+            }
+            StorageAsk::FormerName { site } if id == GroupId::SYSTEM => {
+                StorageReply::FormerName(group.read(|view| peers::former_name(view, site)).await?)
             }
             StorageAsk::Locate { space, chunk } => {
                 StorageReply::Located(group.read(|view| locator::locate(view, space, chunk)).await?)

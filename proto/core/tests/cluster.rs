@@ -311,6 +311,24 @@ fn a_successor_takes_over_a_sites_name_permissions_subscription_and_kept_paths()
 }
 
 #[test]
+fn the_last_name_of_a_removed_site_is_kept() {
+    use weft_core::level::FeatureLevel;
+
+    for (level, kept) in [(FeatureLevel::LOCATORS, None), (FeatureLevel::HANDOVER, Some("renamed"))] {
+        let mut system = System::new();
+        system.apply(Command::RaiseFeatureLevel(level.0)).unwrap();
+        for name in ["first", "renamed"] {
+            let authorities = vec![Bytes::from_static(b"ca")];
+            let peer = PeerSite { site: SiteId(1), name: name.into(), authorities, ..PeerSite::default() };
+            system.ask(SiteCommand::Peer(PeerCommand::Trust(peer))).unwrap();
+        }
+
+        system.ask(SiteCommand::Peer(PeerCommand::Forget(SiteId(1)))).unwrap();
+        assert_eq!(site::peers::former_name(&system.records, SiteId(1)).unwrap().as_deref(), kept);
+    }
+}
+
+#[test]
 fn client_ids_are_unique() {
     let mut system = System::new();
     let mut first_of = |count| match system.ask(SiteCommand::ClientIds { count }) {

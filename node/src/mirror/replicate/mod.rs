@@ -21,7 +21,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use tokio::time::Instant;
 use weft_core::entry::Command;
-use weft_core::ids::{ChunkId, NodeId, SiteId, VolumeId};
+use weft_core::ids::{ChunkId, NodeId, VolumeId};
 use weft_core::mirror::copies::Copy;
 use weft_core::mirror::{self, DestinationState, MirrorStep, State};
 use weft_core::refusal::Refusal;
@@ -54,7 +54,6 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, group: Arc<Group>, volume: Volume
         volume,
         link: None,
         leader: None,
-        trusted_as: None,
         uploader: None,
         polled_at: None,
         reported_at: None,
@@ -162,8 +161,6 @@ struct Replicator {
     link: Option<Link>,
     /// The last known leader of the source's group, and its address.
     leader: Option<(NodeId, String)>,
-    /// The source's site, and its last name among the trusted sites. The mirror's record has only its first name.
-    trusted_as: Option<(SiteId, String)>,
     uploader: Option<Arc<Uploader>>,
     /// When the source was last polled.
     polled_at: Option<Instant>,
@@ -233,7 +230,7 @@ impl Replicator {
 
     /// Does the next piece of work, and returns how long to sleep.
     async fn turn(&mut self, target: &DestinationState) -> Result<Duration, Refusal> {
-        self.note_site_name(target);
+        let successor = self.successor(target).await?;
 
         let now = self.mirrors.clock.now();
         match &target.transfer {
@@ -245,7 +242,7 @@ impl Replicator {
                 self.group.undo(self.volume, Instant::now() + CHECK_INTERVAL).await.or_else(busy)?;
                 Ok(Duration::ZERO)
             }
-            _ if let Some(site) = self.successor(target) => self.repoint(target, site).await.map(|()| Duration::ZERO),
+            _ if let Some(site) = successor => self.repoint(target, site).await.map(|()| Duration::ZERO),
             _ if target.state != State::Running || !target.terms.open(now) => {
                 // On resumption, poll at once and record the result.
                 self.link = None;

@@ -13,27 +13,24 @@ use super::{Replicator, source};
 use crate::mirror::serve::step;
 
 impl Replicator {
-    /// Remembers the present name of the source's site, which a successor would get.
-    pub(super) fn note_site_name(&mut self, target: &DestinationState) {
-        if let Some(peer) = self.mirrors.peer(target.site) {
-            self.trusted_as = Some((peer.site, peer.name));
-        }
-    }
-
     /// The site that may have taken the place of a source which is no longer trusted.
-    pub(super) fn successor(&self, target: &DestinationState) -> Option<SiteId> {
+    pub(super) async fn successor(&self, target: &DestinationState) -> Result<Option<SiteId>, Refusal> {
         let map = self.mirrors.map.get();
         let is_trusted = |site: SiteId| map.peers.iter().any(|peer| peer.site == site);
         // The readers of a lazy mirror need its source even while it is paused.
         let needs_source = self.is_lazy || target.state == State::Running;
         if is_trusted(target.site) || !needs_source || self.group.cluster_level() < FeatureLevel::HANDOVER {
-            return None;
+            return Ok(None);
         }
 
         let replaced = self.settings().map(|mirror| mirror.site).filter(|site| is_trusted(*site));
+        if replaced.is_some() {
+            return Ok(replaced);
+        }
+
+        let last_name = self.mirrors.copier.storage.former_name(target.site).await?;
         let named = |name: &str| map.peers.iter().find(|peer| peer.name == name).map(|peer| peer.site);
-        let renamed = self.trusted_as.as_ref().filter(|(site, _)| *site == target.site);
-        replaced.or_else(|| named(&renamed?.1)).or_else(|| named(&target.site_name))
+        Ok(last_name.as_deref().and_then(named).or_else(|| named(&target.site_name)))
     }
 
     /// Makes the mirror follow a [`Replicator::successor`], if that continues its source's site.

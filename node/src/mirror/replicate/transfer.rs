@@ -140,8 +140,7 @@ impl<'a> TransferDriver<'a> {
                 event = self.under_way.next() => event.ok_or_else(gone)?,
                 _ = checks.tick() => {
                     self.uploader.keep_alive(&self.replicator.group);
-                    self.replicator.note_site_name(self.target);
-                    if !self.should_continue()? {
+                    if !self.should_continue()? || self.replicator.successor(self.target).await?.is_some() {
                         self.replicator.link = self.link.take();
                         return Ok(());
                     }
@@ -162,7 +161,7 @@ impl<'a> TransferDriver<'a> {
                 && now.terms.open(mirrors.clock.now())
                 && now.transfer.as_ref().is_some_and(|now| now.to.id == self.transfer.to.id && !now.undo)
         });
-        Ok(is_wanted && self.replicator.group.leading() && self.replicator.successor(self.target).is_none())
+        Ok(is_wanted && self.replicator.group.leading())
     }
 
     fn reconnect(&mut self, pause: Duration) {

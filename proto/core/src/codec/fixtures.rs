@@ -204,7 +204,7 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         site_tier_rule(space) lazy(volume) report(volume, 7) site_lazy(volume) site_subscription(SiteId(7))
         site_directory_name() site_invitation(7) site_taken_policy("name") site_kept(SiteId(7), "name")
         site_removed() site_key_terms(7) site_account(tenant, "issuer", "subject") unneeded(space, chunk)
-        standby_mark(7) site_lineage() site_handover()
+        standby_mark(7) site_lineage() site_handover() site_former_name(SiteId(7))
     };
     for (name, key) in &all {
         assert!(keys::class(key).is_some(), "`keys::class` does not say whether backups carry {name}");

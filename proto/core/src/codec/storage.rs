@@ -75,6 +75,7 @@ code_enum!(StorageAsk {
     14 => Dependents { slot, after },
     15 => Retention,
     16 => WasRemoved { volume },
+    17 => FormerName { site },
 });
 code_enum!(StorageReply {
     1 => Done,
@@ -91,4 +92,5 @@ code_enum!(StorageReply {
     12 => Catalog(entries),
     13 => Dependents(dependents),
     14 => Retention(seconds),
+    15 => FormerName(name),
 });

@@ -59,7 +59,7 @@ fn site_class(table: u8) -> Option<Class> {
         // Nodes, groups, placement, client ids, the import and the handover.
         2 | 3 | 5..=9 | 12 | 17 => Some(Class::Local),
         // Join tokens, deferred audit events, and other sites.
-        82 | 171 | 200..=202 => Some(Class::Local),
+        82 | 171 | 200..=203 => Some(Class::Local),
         _ => None,
     }
 }

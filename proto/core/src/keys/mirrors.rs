@@ -41,6 +41,11 @@ pub(crate) fn site_peer(site: SiteId) -> Bytes {
     Key::of(SITE).u8(200).u32(site.0).done()
 }
 
+/// The last name of a site that is no longer trusted.
+pub(crate) fn site_former_name(site: SiteId) -> Bytes {
+    Key::of(SITE).u8(203).u32(site.0).done()
+}
+
 /// The CA with which a plaintext cluster authenticates to its peer sites.
 pub(crate) fn site_face() -> Bytes {
     Key::of(SITE).u8(201).done()

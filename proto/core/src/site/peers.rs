@@ -96,6 +96,15 @@ pub fn plaintext_ca(view: &dyn View) -> Result<Option<Authority>, ViewError> {
     get(view, &keys::site_face())
 }
 
+/// The name that a site had when it was last removed or replaced, from [`FeatureLevel::HANDOVER`] on. Its mirrors follow
+/// a successor of that name; their own records have only the name from their creation.
+///
+/// # Errors
+/// The store failed.
+pub fn former_name(view: &dyn View, site: SiteId) -> Result<Option<String>, ViewError> {
+    get(view, &keys::site_former_name(site))
+}
+
 pub(crate) fn all(view: &dyn View) -> Result<Vec<PeerSite>, ViewError> {
     table(view, &keys::site_peer(SiteId(0)))
 }
@@ -145,15 +154,18 @@ pub(crate) fn apply(out: &mut Overlay<'_>, head: &mut SiteHead, command: &PeerCo
             out.put(keys::site_peer(peer.site), codec::encode(peer));
         }
         PeerCommand::Forget(site) => {
-            if !all(out)?.iter().any(|known| known.site == *site) {
+            let Some(former) = all(out)?.into_iter().find(|known| known.site == *site) else {
                 return Err(invalid("that site is not trusted").into());
-            }
+            };
             if out.get(&keys::site_subscription(*site))?.is_some() {
                 let why = "it is subscribed to: first run `weft site unsubscribe`, which deletes its lazy mirrors";
                 return Err(invalid(why).into());
             }
             out.remove(keys::site_peer(*site));
             out.remove(keys::site_standby(*site));
+            if machine::has_level(out, FeatureLevel::HANDOVER)? {
+                out.put(keys::site_former_name(*site), codec::encode(&former.name));
+            }
         }
     }
     head.version += 1;

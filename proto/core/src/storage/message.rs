@@ -47,6 +47,8 @@ pub enum StorageAsk {
     WasRemoved { volume: VolumeId },
     /// To the system group, from feature level 11: the cluster's retention period. The reply is `Retention`.
     Retention,
+    /// To the system group, from feature level 11: [`crate::site::peers::former_name`]. The reply is `FormerName`.
+    FormerName { site: SiteId },
 }
 
 /// The reply to a [`StorageAsk`].
@@ -70,6 +72,7 @@ pub enum StorageReply {
     Dependents(Vec<(Ino, String)>),
     /// In seconds.
     Retention(u32),
+    FormerName(Option<String>),
 }
 
 /// How far a lazy mirror has come with its kept paths.

@@ -131,3 +131,27 @@ fn a_standby_keeps_what_its_source_has_lost_by_a_start_from_an_older_copy() {
     there.run("for file in /v/later /v/.snapshot/keep/later; do weft cat $file | cmp - <(seq 50000); done");
     wait_for("the fence", || has_finding(&home, "fenced"));
 }
+
+#[test]
+fn a_mirror_of_a_renamed_site_follows_its_successor_after_a_restart() {
+    let home = Cluster::start(1);
+    let away = home.start_beside();
+    let mut edge = home.start_beside();
+    let at_edge = edge.shell();
+
+    home.weft(&["volume", "create", "v"]);
+    trust_by(&home, &edge, "edge", &[]);
+    trust_by(&away, &edge, "edge", &[]);
+    trust_by(&edge, &home, "first", &["--none"]);
+    at_edge.run("weft mirror create --from first:v --to copy --continuous --wait; weft mirror pause copy");
+
+    follow(&away, &home, "home");
+    away.shell().run("weft site switchover home; echo new | weft put - /v/new");
+    trust_by(&edge, &home, "hub", &["--none"]);
+    trust_by(&edge, &away, "hub", &["--none"]);
+
+    edge.nodes[0].stop();
+    edge.nodes[0].start();
+    at_edge.run("weft mirror resume copy");
+    wait_for("the mirror to follow", || succeeds(&at_edge, "weft cat /copy/new"));
+}
