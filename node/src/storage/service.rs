@@ -184,8 +184,8 @@ impl StorageService {
         let Some(peer) = map.peers.iter().find(|peer| is_former(&peer.site)) else { return Ok(()) };
 
         let why = format!(
-            "the standby {0} was the source before, and may keep data there: run `weft site trust remove {0}`, and \
-             create that standby anew",
+            "the standby {0} was the source before, and may keep data in the tier's store. Set up a new cluster as the \
+             standby, run `weft site trust remove {0}`, and delete the tier again. Do not let {0} follow afterwards",
             peer.name
         );
         Err(Refusal::InUse { why })

@@ -95,7 +95,6 @@ fn two_writers_are_reported_until_the_former_source_is_fenced_and_follows() {
     here.run("weft backup create $REPO; weft backup get $REPO latest /stray .; cmp stray <(seq 70000)");
     let empty = home.start_beside();
     with_repository(empty.shell(), home.directory()).fails("weft backup restore $REPO", "had taken over");
-    drop(empty);
 
     trust_by(&away, &home, "home", &["--standby"]);
     here.fails("weft site standby --from standby", "--accept-loss");
@@ -103,6 +102,11 @@ fn two_writers_are_reported_until_the_former_source_is_fenced_and_follows() {
     assert_same(&files(&there), &files(&here));
     assert!(!has_finding(&home, "fenced"));
     assert_eq!(home.status().unwrap()["standby_of"], "standby");
+
+    there.run("weft tier create cold store --key-file tier.key");
+    follow(&empty, &away, "away");
+    there.fails("weft tier delete cold", "`weft site trust remove home`");
+    there.run("weft site trust remove home; weft tier delete cold");
 }
 
 #[test]
