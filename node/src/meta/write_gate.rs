@@ -1,8 +1,8 @@
 //! Holds back writes while a standby may have taken over from this cluster without its knowledge.
 //!
 //! In a cluster with a standby, a node accepts writes only under a lease from the leader of the system group, which
-//! grants it after its [check](crate::site::standby_check). A node that starts, or has been cut off, therefore waits for
-//! that check. Other clusters need no such lease.
+//! grants it after its [check](crate::site::standby_check). A node that starts, or has been cut off, therefore waits
+//! for that check. Other clusters need no such lease.
 
 use std::time::Duration;
 

@@ -273,12 +273,13 @@ impl Standby {
 
 /// Waits until the source has stopped writing for a planned move. Returns `false` if that has been given up.
 async fn stop_source(mirrors: &Mirrors, system: &Group, source: &Source, plan: Option<u64>) -> Result<bool, Refusal> {
-    // Only this is cleared: a command gives up a move whose rounds keep failing.
-    let mut noted = None;
+    // It clears no other trouble, so that a command gives up a move whose rounds keep failing.
+    let mut noted: Option<String> = None;
     while system.read_local(Role::read)?.plan() == plan {
         let theirs = mirrors.exchange(system, &source.link).await?;
         let obstacle = if theirs.stance == Stance::Stopping { source.obstacle().await? } else { None };
-        if obstacle != noted {
+        // Each time, because a repeated command clears it.
+        if obstacle.is_some() || noted.is_some() {
             noted = obstacle;
             change(system, |mut known| {
                 known.trouble.clone_from(&noted);

@@ -150,8 +150,8 @@ pub struct Page {
 impl Page {
     /// Whether this page, which was read at `from`, is proven to equal the one with this `end` and `digest` elsewhere.
     ///
-    /// A summary has no start key, so after an omitted one it seems to begin too early. An equal digest therefore counts
-    /// only if the first record is at the start of the range, as it is in almost every page.
+    /// A summary has no start key, so after an omitted one it seems to begin too early. An equal digest therefore
+    /// counts only if the first record is at the start of the range, as it is in almost every page.
     pub fn matches(&self, part: &Part, from: &Bytes, end: &Bytes, digest: &[u8; 16]) -> bool {
         let ranges = part.ranges();
         let start = ranges.first().map_or(from, |first| from.max(&first.start));

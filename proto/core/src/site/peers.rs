@@ -96,8 +96,8 @@ pub fn plaintext_ca(view: &dyn View) -> Result<Option<Authority>, ViewError> {
     get(view, &keys::site_face())
 }
 
-/// The name that a site had when it was last removed or replaced, from [`FeatureLevel::HANDOVER`] on. Its mirrors follow
-/// a successor of that name; their own records have only the name from their creation.
+/// The name that a site had when it was last removed or replaced, from [`FeatureLevel::HANDOVER`] on. Its mirrors
+/// follow a successor of that name; their own records have only the name from their creation.
 ///
 /// # Errors
 /// The store failed.

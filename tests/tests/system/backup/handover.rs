@@ -105,7 +105,7 @@ fn two_writers_are_reported_until_the_former_source_is_fenced_and_follows() {
 
     there.run("weft tier create cold store --key-file tier.key");
     follow(&empty, &away, "away");
-    there.fails("weft tier delete cold", "`weft site trust remove home`");
+    there.fails("weft tier delete cold", "site trust remove home");
     there.run("weft site trust remove home; weft tier delete cold");
 }
 
