@@ -65,6 +65,25 @@ impl Client {
         }
     }
 
+    /// As [`Client::audit_page`], with ranks: a change was stored before the accesses whose ranks are at least its own.
+    /// The rank 0 is unknown.
+    pub async fn ranked_audit_page(
+        &self,
+        changes: bool,
+        before: u64,
+        since_ms: i64,
+    ) -> Result<(Vec<(u64, Event)>, u64)> {
+        match self.ask(GovernAsk::AuditRanked { changes, before, since_ms }).await {
+            Ok(GovernAnswer::NumberedEvents { events, next }) => Ok((events, next)),
+            Ok(_) => Err(unexpected()),
+            Err(error) if is_too_new(&error) => {
+                let (events, earlier) = self.audit_page(changes, before, since_ms).await?;
+                Ok((events.into_iter().map(|event| (0, event)).collect(), earlier))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
     /// A page of the audit trail's changes or accesses from a position on, with their positions, and the `from` of the
     /// next page. That equals this one if there are no more yet. Begin with 0.
     pub async fn audit_from(&self, changes: bool, from: u64) -> Result<(Vec<(u64, Event)>, u64)> {

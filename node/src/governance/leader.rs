@@ -117,6 +117,10 @@ async fn read(leader: &ClusterLeader, group: &Group, by: PrincipalId, ask: Gover
             let page = audit::page(view, caller.as_ref(), changes, before, since_ms);
             page.map(|(events, before)| GovernAnswer::Events { events, before })
         }
+        GovernAsk::AuditRanked { changes, before, since_ms } => {
+            let page = audit::ranked_page(view, caller.as_ref(), changes, before, since_ms);
+            page.map(|(events, next)| GovernAnswer::NumberedEvents { events, next })
+        }
         GovernAsk::Catalog { after, words } => {
             if let Some((user, detail)) = caller.clone().zip(words) {
                 let event = Event {

@@ -24,7 +24,7 @@ use crate::access::Acl;
 use crate::access::capability::Capability;
 use crate::access::principal::Principal;
 use crate::entry::{Caller, Command, Cred, Entry};
-use crate::governance::audit::{Event, RingIndex};
+use crate::governance::audit::{Event, RingDates, RingIndex};
 use crate::governance::catalog::CatalogEntry;
 use crate::governance::erasures::Erasure;
 use crate::governance::proposals::{AliasMove, Proposal};
@@ -160,6 +160,7 @@ fn formats() -> Vec<Format> {
         StorageAsk StorageCommand StorageReply StorageUsage StoredReply Subscription SubscriptionStatus Supplier Switch
         Tenant TenantUpdate Tier TierId TierRule Timestamp Token Transfer TransferStats TrashCommand TrustCommand
         TrustConfig TrustOutcome TrustRecord Unneeded User Volume VolumeAsk WriteBackItem XattrMode XattrName
+        RingDates
         Claim Handover Lineage Marks Role Stance Takeover
     }
 }
@@ -199,6 +200,7 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         site_dependents(SlotId(7), ino) site_dependent(SlotId(7), ino, 8) site_protections(SlotId(7)) site_proposal(7)
         site_erasure(7, 8, 9) site_ring_index(true) site_user_event_count(true, 7) site_user_event(true, 7, 8)
         site_busiest_user(true, 7, 8) site_former_slot(volume, 7) holds() intake() staged(7, &inode)
+        site_ring_dates(true) site_next_access(7) site_user_start(user) site_swap(volume, 7)
         received(space, chunk) site_import() site_last_backup() site_retention() site_deleted(volume)
         site_deferred_event(7) site_standby(SiteId(7)) carried(volume) locator(space, chunk) site_tier(TierId(7))
         site_tier_rule(space) lazy(volume) report(volume, 7) site_lazy(volume) site_subscription(SiteId(7))

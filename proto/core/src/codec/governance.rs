@@ -1,7 +1,7 @@
 //! Encoding of governance records, commands and messages.
 
 use super::wire::{Code, CodecError, Reader, Writer, code_enum, code_struct};
-use crate::governance::audit::{Event, RingIndex};
+use crate::governance::audit::{Event, RingDates, RingIndex};
 use crate::governance::catalog::CatalogEntry;
 use crate::governance::erasures::Erasure;
 use crate::governance::proposals::{AliasMove, Proposal};
@@ -76,6 +76,7 @@ code_enum!(GovernAsk {
     9 => Proposals,
     10 => Erasures { path, version },
     11 => Proposed { slot, path },
+    12 => AuditRanked { changes, before, since_ms },
 });
 code_enum!(VolumeAsk {
     1 => Inspect(inos),
@@ -107,6 +108,7 @@ code_enum!(GovernAnswer {
     13 => Erasing { more },
     14 => Proposed(pending),
 });
+code_struct!(RingDates { ordered_from, earlier_max_ms, later_max_ms });
 code_struct!(RingIndex { len, backlog_start, backlog_end });
 code_struct!(Protection { path, alias, approvers });
 code_struct!(ProtectionUpdate { volume, path, alias, approvers, is_owner });

@@ -40,6 +40,9 @@ pub enum GovernAsk {
     Erasures { path: String, version: u64 },
     /// `Proposed`; see [`super::proposals::pending`]. Nodes only.
     Proposed { slot: SlotId, path: String },
+    /// `NumberedEvents`, with ranks and the position of the page before; see [`super::audit::ranked_page`]. Nodes
+    /// before feature level 11 lack it.
+    AuditRanked { changes: bool, before: u64, since_ms: i64 },
 }
 
 /// A request to the leader of a volume's group.

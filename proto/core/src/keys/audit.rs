@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::{Key, KeyRange, SITE, prefixed};
-use crate::ids::VolumeId;
+use crate::ids::{PrincipalId, VolumeId};
 
 fn index(ring: bool, part: u8) -> Key {
     Key::of(SITE).u8(169).u8(ring.into()).u8(part)
@@ -39,7 +39,32 @@ pub(crate) fn site_busiest_user(ring: bool, count: u64, user: u64) -> Bytes {
     index(ring, 4).u64(!count).u64(user).done()
 }
 
-/// The slots that a volume has left.
+/// How far a ring is in the order of its times.
+pub(crate) fn site_ring_dates(ring: bool) -> Bytes {
+    index(ring, 5).done()
+}
+
+/// The next position among the accesses when a change was stored.
+pub(crate) fn site_next_access(change: u64) -> Bytes {
+    index(true, 6).u64(change).done()
+}
+
+/// The next positions in both rings when a user was added.
+pub(crate) fn site_user_start(user: PrincipalId) -> Bytes {
+    Key::of(SITE).u8(169).u8(2).u64(user.0).done()
+}
+
+/// The slots that a volume has left from feature level 11 on, each with the next positions in both rings.
+pub(crate) fn site_swaps(volume: VolumeId) -> KeyRange {
+    prefixed(&Key::of(SITE).u8(169).u8(3).u64(volume.0).done())
+}
+
+/// One of [`site_swaps`].
+pub(crate) fn site_swap(volume: VolumeId, nth: u64) -> Bytes {
+    Key::of(SITE).u8(169).u8(3).u64(volume.0).u64(nth).done()
+}
+
+/// The slots that a volume has left below feature level 11.
 pub(crate) fn site_former_slots(volume: VolumeId) -> KeyRange {
     prefixed(&Key::of(SITE).u8(170).u64(volume.0).done())
 }

@@ -61,8 +61,8 @@ pub(super) fn promote(
     // Earlier entries must be replayed as the release that wrote them applied them.
     if crate::machine::has_level(out, FeatureLevel::RECOVERY)? {
         crate::governance::hand_over_share(out, there.id, volume.id)?;
-        crate::governance::audit::note_swap(out, now, &volume);
-        crate::governance::audit::note_swap(out, now, &there);
+        crate::governance::audit::note_swap(out, now, volume.id, volume.slot)?;
+        crate::governance::audit::note_swap(out, now, there.id, there.slot)?;
     }
 
     let promoted = Volume { name: there.name.clone(), slot: there.slot, ..volume.clone() };

@@ -37,13 +37,13 @@ pub(super) fn advance(
     let min_version = u64::try_from(now.millis()).unwrap_or(0).max(seen_version.saturating_add(1));
     head.version = min_version.max(head.version + 1);
     governance::raise_version(out, min_version)?;
-    governance::audit::advance(out, now)?;
 
     let draw = |name: &str| xxh3_64_with_seed(name.as_bytes(), random);
     let skip = |name: &str| if Bug::IdsRepeated.is_on() { 0 } else { 1 + draw(name) % MAX_SKIP };
     head.next_volume += skip("volume");
     head.next_space += skip("space");
     head.next_slot += skip("slot");
+    governance::audit::advance(out, now, skip("audit"))?;
     if let Some(mut record) = trust::record(out)? {
         record.version = min_version.max(record.version + 1);
         record.next_user += skip("user");

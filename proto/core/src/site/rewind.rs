@@ -138,7 +138,7 @@ fn sign_ins(out: &mut Overlay<'_>, now: Timestamp) -> Result<(), ViewError> {
     Ok(())
 }
 
-/// The time at which a user was added also decides which events of the audit trail are that user's.
+/// The time at which a user was added, where it also decides which events of the audit trail are that user's.
 fn users(out: &mut Overlay<'_>, now: Timestamp) -> Result<(), ViewError> {
     for user in trust::users(out)? {
         let key = keys::site_user_since(user.principal.id);
@@ -179,7 +179,8 @@ fn keys_and_sessions(out: &mut Overlay<'_>, now: Timestamp) -> Result<(), ViewEr
     Ok(())
 }
 
-/// The times at which a volume left a slot. The audit trail would show its events under a former name until then.
+/// The times at which a volume left a slot below feature level 11. The audit trail would show its events under a former
+/// name until then.
 fn swaps(out: &mut Overlay<'_>, now: Timestamp, volume: &Volume) -> Result<(), ViewError> {
     let mut ahead: Vec<(Timestamp, SlotId)> = Vec::new();
     scan(out, keys::site_former_slots(volume.id), |key, value| {
@@ -195,7 +196,7 @@ fn swaps(out: &mut Overlay<'_>, now: Timestamp, volume: &Volume) -> Result<(), V
     for (left, slot) in ahead {
         if has_room(out) {
             out.remove(keys::site_former_slot(volume.id, left.millis() as u64));
-            audit::note_swap(out, time, &Volume { slot, ..volume.clone() });
+            audit::date_swap(out, time, volume.id, slot);
             time = time.after(Duration::from_millis(1));
         }
     }

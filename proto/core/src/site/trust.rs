@@ -340,7 +340,7 @@ pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, command: &TrustComman
         TrustCommand::Found { .. } => return Err(invalid("the cluster already has a CA").into()),
         TrustCommand::AddUser { principal, until } => {
             if crate::machine::has_level(out, FeatureLevel::RECOVERY)? {
-                out.put(keys::site_user_since(PrincipalId(record.next_user)), codec::encode(&now));
+                crate::governance::audit::note_user(out, now, PrincipalId(record.next_user), &principal.name)?;
             }
             add_user(out, &mut record, principal, *until)?
         }

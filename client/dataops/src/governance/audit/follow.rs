@@ -58,6 +58,7 @@ impl Follower {
     pub async fn next_records(&mut self) -> Result<Vec<Followed>> {
         // A volume may have been rolled back since the last call.
         self.selector.forget_volumes();
+        self.selector.since_ms(&self.fs).await?;
         loop {
             self.fetch().await?;
             let taken = self.merge();

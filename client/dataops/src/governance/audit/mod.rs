@@ -1,6 +1,7 @@
 //! Reading the audit trail.
 
 mod follow;
+mod merge;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -12,7 +13,7 @@ use weft_client::fs::Fs;
 use weft_client::governance::{Event, action};
 
 pub use self::follow::{Cursor, Followed, Follower};
-use super::{junctions, now_s, time};
+use super::{junctions, time};
 use crate::error::Result;
 use crate::path;
 
@@ -23,7 +24,7 @@ pub struct Filter {
     pub user: Option<String>,
     /// Only those about this path, or something below it.
     pub path: Option<String>,
-    /// Only those that are at most this old.
+    /// Only those that are at most this old, by the cluster's clock.
     pub since: Option<Duration>,
     /// Only denials, and would-be denials.
     pub denied: bool,
@@ -51,20 +52,10 @@ pub async fn read(fs: &Fs, filter: &Filter) -> Result<Vec<Record>> {
     let mut selector = Selector::new(filter)?;
     let limit = filter.limit.unwrap_or(usize::MAX);
 
-    let mut found = Vec::new();
-    for changes in [false, true].into_iter().filter(|changes| !(*changes && filter.denied)) {
-        let others = found.len();
-        let mut before = u64::MAX;
-        while before > 0 && found.len() - others < limit {
-            let (events, earlier) = fs.client().audit_page(changes, before, selector.since_ms).await?;
-            let selected = selector.select(fs, events.into_iter().map(|event| ((), event)).collect()).await?;
-            found.extend(selected.into_iter().map(|((), event)| event).rev());
-            before = earlier;
-        }
-    }
+    let accesses = selector.newest(fs, false, limit).await?;
+    let changes = if filter.denied { Vec::new() } else { selector.newest(fs, true, limit).await? };
 
-    found.reverse();
-    found.sort_by_key(|event| event.time_ms);
+    let mut found = merge::merge(accesses, changes);
     Ok(found.split_off(found.len().saturating_sub(limit)).into_iter().map(record).collect())
 }
 
@@ -75,7 +66,8 @@ fn record(Event { time_ms, user, action, path, detail, .. }: Event) -> Record {
 /// Applies a filter to pages of events, and makes their paths those of the cluster.
 struct Selector {
     filter: Filter,
-    since_ms: i64,
+    /// `None` until the cluster has told its time.
+    since_ms: Option<i64>,
     prefixes: BTreeMap<VolumeId, String>,
     /// By minute, each with its user, action and path. The servers record an access by name and one by inode apart.
     accesses: BTreeMap<i64, BTreeSet<[String; 3]>>,
@@ -84,9 +76,35 @@ struct Selector {
 impl Selector {
     fn new(filter: &Filter) -> Result<Selector> {
         let path = filter.path.as_deref().map(path::normalize).transpose()?;
-        let since_ms = filter.since.map_or(0, |since| now_s().saturating_sub_unsigned(since.as_secs()).max(0) * 1000);
         let filter = Filter { path, ..filter.clone() };
-        Ok(Selector { filter, since_ms, prefixes: BTreeMap::new(), accesses: BTreeMap::new() })
+        Ok(Selector { filter, since_ms: None, prefixes: BTreeMap::new(), accesses: BTreeMap::new() })
+    }
+
+    /// The earliest time to select. The first call fixes it.
+    async fn since_ms(&mut self, fs: &Fs) -> Result<i64> {
+        let since_ms = match (self.since_ms, self.filter.since) {
+            (Some(known), _) => known,
+            (None, None) => 0,
+            (None, Some(age)) => {
+                let now = fs.client().cluster_time().await?;
+                now.secs.saturating_sub_unsigned(age.as_secs()).max(0) * 1000
+            }
+        };
+        self.since_ms = Some(since_ms);
+        Ok(since_ms)
+    }
+
+    /// At least `limit` selected events of a ring, if it has them, newest first and with their ranks.
+    async fn newest(&mut self, fs: &Fs, changes: bool, limit: usize) -> Result<Vec<(u64, Event)>> {
+        let since_ms = self.since_ms(fs).await?;
+        let mut found = Vec::new();
+        let mut before = u64::MAX;
+        while before > 0 && found.len() < limit {
+            let (events, earlier) = fs.client().ranked_audit_page(changes, before, since_ms).await?;
+            found.extend(self.select(fs, events).await?.into_iter().rev());
+            before = earlier;
+        }
+        Ok(found)
     }
 
     fn forget_volumes(&mut self) {
@@ -95,7 +113,8 @@ impl Selector {
 
     /// Each event keeps its tag.
     async fn select<T>(&mut self, fs: &Fs, mut events: Vec<(T, Event)>) -> Result<Vec<(T, Event)>> {
-        events.retain(|(_, event)| event.time_ms >= self.since_ms && self.filter.admits(event));
+        let since_ms = self.since_ms(fs).await?;
+        events.retain(|(_, event)| event.time_ms >= since_ms && self.filter.admits(event));
 
         let volumes = events.iter().map(|(_, event)| event.volume);
         let unknown: BTreeSet<_> = volumes.filter(|id| id.0 != 0 && !self.prefixes.contains_key(id)).collect();

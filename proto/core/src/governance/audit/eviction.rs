@@ -63,6 +63,9 @@ fn evict(out: &mut Overlay<'_>, ring: bool) -> Result<(), ViewError> {
 
     out.remove(keys::site_event(ring, position));
     out.remove(keys::site_user_event(ring, user, position));
+    if ring && out.get(&keys::site_next_access(position))?.is_some() {
+        out.remove(keys::site_next_access(position));
+    }
     count(out, ring, user, -1)
 }
 

@@ -1,15 +1,18 @@
 //! The audit trail: two replicated rings of events, so that accesses never displace changes.
 
+mod dates;
 mod eviction;
+mod owners;
 mod read;
 #[cfg(test)]
 mod tests;
 
 use std::ops::{ControlFlow, Range};
 
+pub(crate) use self::dates::RingDates;
 pub(crate) use self::eviction::RingIndex;
-pub(crate) use self::read::note_swap;
-pub use self::read::{page, page_from};
+pub(crate) use self::owners::{date_swap, note_swap, note_user};
+pub use self::read::{page, page_from, ranked_page};
 use super::Counters;
 use super::change::Context;
 use crate::ids::{TenantId, VolumeId};
@@ -17,7 +20,7 @@ use crate::level::FeatureLevel;
 use crate::machine::has_level;
 use crate::namespace::fail::Fail;
 use crate::namespace::records::{self, damaged};
-use crate::time::Timestamp;
+use crate::time::{MAX_SKEW_S, Timestamp};
 use crate::view::{Overlay, View, ViewError};
 use crate::{codec, keys};
 
@@ -29,6 +32,8 @@ pub const MAX_BATCH: usize = 256;
 pub const MAX_TEXT: usize = 1024;
 /// More than a cluster records. Positions still stay below 2^53, the limit of JSON's integers.
 const MAX_EVENTS_PER_MS: u64 = 1000;
+/// Times that differ by no more than this come from clocks that agree.
+const SKEW_MS: i64 = MAX_SKEW_S * 1000;
 const FURTHER: &str = " further paths: ";
 
 /// The actions of the ring of accesses. All others are changes.
@@ -100,6 +105,13 @@ pub(super) fn append(cx: &mut Context<'_, '_>, event: Event) -> Result<(), Fail>
     *next += 1;
 
     cx.out.put(keys::site_event(changes, position), codec::encode(&event));
+    if has_level(cx.out, FeatureLevel::HANDOVER)? {
+        dates::note(cx.out, changes, position, event.time_ms)?;
+        if changes {
+            cx.out.put(keys::site_next_access(position), codec::encode(&cx.counters.accesses));
+        }
+    }
+
     if has_level(cx.out, FeatureLevel::RECOVERY)? {
         eviction::admit(cx.out, position, &event, RING_EVENTS)?;
     } else if let Some(oldest) = position.checked_sub(RING_EVENTS) {
@@ -108,12 +120,18 @@ pub(super) fn append(cx: &mut Context<'_, '_>, event: Event) -> Result<(), Fail>
     Ok(())
 }
 
-/// Moves the next positions on to the clock, so that a cursor from before a restore skips no new event.
-pub(crate) fn advance(out: &mut Overlay<'_>, now: Timestamp) -> Result<(), ViewError> {
-    let lowest = u64::try_from(now.millis()).unwrap_or(0).saturating_mul(MAX_EVENTS_PER_MS);
+/// Moves the next positions on to the clock, so that a cursor from before a restore skips no new event. A clock that
+/// was ahead has taken them beyond that for good, and from then on they move by `skip`.
+pub(crate) fn advance(out: &mut Overlay<'_>, now: Timestamp, skip: u64) -> Result<(), ViewError> {
+    let position_at = |time_ms: i64| u64::try_from(time_ms).unwrap_or(0).saturating_mul(MAX_EVENTS_PER_MS);
+    let lowest = position_at(now.millis());
+    let highest = position_at(now.millis().saturating_add(SKEW_MS));
+    let may_skip = has_level(out, FeatureLevel::HANDOVER)?;
+
     let mut counters = Counters::read(out)?;
-    counters.changes = counters.changes.max(lowest);
-    counters.accesses = counters.accesses.max(lowest);
+    for next in [&mut counters.changes, &mut counters.accesses] {
+        *next = if may_skip && *next > highest { next.saturating_add(skip) } else { lowest.max(*next) };
+    }
     out.put(keys::site_counters(), codec::encode(&counters));
     Ok(())
 }

@@ -4,20 +4,19 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::ops::{ControlFlow, Range};
 
-use super::{Event, first_in};
+use super::owners::{self, Author};
+use super::{Event, dates, first_in};
 use crate::access::principal::Principal;
 use crate::governance::{Counters, governs};
-use crate::ids::{SlotId, VolumeId};
-use crate::namespace::records::{self, damaged};
-use crate::time::Timestamp;
-use crate::view::{Overlay, View, ViewError};
-use crate::{codec, keys, site};
+use crate::keys;
+use crate::namespace::records;
+use crate::view::{View, ViewError};
 
 /// The events that one page examines.
 const PAGE_EVENTS: u64 = 2048;
 
-/// The events of a ring before the position `before`, oldest first, and the position of the page before them; 0 if none
-/// of that is as new as `since_ms`. Users see their own events, and governors those of their tenant.
+/// The events of a ring before the position `before` that are as new as `since_ms`, oldest first, and the position of
+/// the page before them; 0 if there is none. Users see their own events, and governors those of their tenant.
 ///
 /// # Errors
 /// The store failed, or a record does not decode.
@@ -28,6 +27,22 @@ pub fn page(
     before: u64,
     since_ms: i64,
 ) -> Result<(Vec<Event>, u64), ViewError> {
+    let (events, earlier) = ranked_page(view, caller, changes, before, since_ms)?;
+    Ok((events.into_iter().map(|(_, event)| event).collect(), earlier))
+}
+
+/// As [`page`], with ranks that order the two rings: a change was stored before the accesses whose ranks are at least
+/// its own. A change from below feature level 11 has the rank 0.
+///
+/// # Errors
+/// As [`page`].
+pub fn ranked_page(
+    view: &dyn View,
+    caller: Option<&Principal>,
+    changes: bool,
+    before: u64,
+    since_ms: i64,
+) -> Result<(Vec<(u64, Event)>, u64), ViewError> {
     let mut start = before.min(end_of(view, changes)?);
     let mut found = Vec::new();
     while (found.len() as u64) < PAGE_EVENTS {
@@ -40,11 +55,21 @@ pub fn page(
     }
 
     found.reverse();
-    // An event from a clock that was not set says nothing about the age of those before it.
-    let is_undated = found.first().is_some_and(|(_, event)| event.time_ms < Timestamp::EARLIEST.millis());
+    let earlier = match found.first() {
+        Some((position, event)) if start > 0 => {
+            dates::resume_before(view, changes, *position, event.time_ms, since_ms)?.min(start)
+        }
+        _ => 0,
+    };
     found.retain(|(_, event)| event.time_ms >= since_ms);
-    let earlier = if found.is_empty() && !is_undated { 0 } else { start };
-    Ok((shown(view, caller, found)?.into_iter().map(|(_, event)| event).collect(), earlier))
+
+    let mut ranked = Vec::new();
+    for (position, event) in shown(view, caller, found)? {
+        let access: Option<u64> =
+            if changes { records::get(view, &keys::site_next_access(position))? } else { Some(position) };
+        ranked.push((access.map_or(0, |access| access + 1), event));
+    }
+    Ok((ranked, earlier))
 }
 
 /// The events of a ring from the position `from` on, with their positions, and the `from` of the next page. That equals
@@ -61,11 +86,6 @@ pub fn page_from(
     let found = events_in(view, changes, from..u64::MAX)?;
     let next = found.last().map_or(from.min(end_of(view, changes)?), |(position, _)| position + 1);
     Ok((shown(view, caller, found)?, next))
-}
-
-/// Notes that a volume leaves its slot, so that its events until now stay with the name that it had.
-pub(crate) fn note_swap(out: &mut Overlay<'_>, now: Timestamp, volume: &site::Volume) {
-    out.put(keys::site_former_slot(volume.id, now.millis() as u64), codec::encode(&(now, volume.slot)));
 }
 
 fn end_of(view: &dyn View, changes: bool) -> Result<u64, ViewError> {
@@ -103,40 +123,19 @@ fn shown(
     mut events: Vec<(u64, Event)>,
 ) -> Result<Vec<(u64, Event)>, ViewError> {
     if let Some(caller) = caller {
-        let added = records::get(view, &keys::site_user_since(caller.id))?;
-        events.retain(|(_, event)| governs(caller, event.tenant) || is_own(caller, added, event));
+        let author = Author::read(view, caller)?;
+        events.retain(|(position, event)| governs(caller, event.tenant) || author.owns(*position, event));
     }
 
     let mut successors = BTreeMap::new();
-    for (_, event) in &mut events {
+    for (position, event) in &mut events {
         let of_volume = match successors.entry(event.volume) {
             Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(unknown) => unknown.insert(successors_of(view, event.volume)?),
+            Entry::Vacant(unknown) => unknown.insert(owners::successors(view, event.volume)?),
         };
-        if let Some((_, successor)) = of_volume.iter().find(|(until, _)| event.time_ms <= until.millis()) {
+        if let Some((_, successor)) = of_volume.iter().find(|(swap, _)| swap.follows(*position, event)) {
             event.volume = *successor;
         }
     }
     Ok(events)
-}
-
-/// An earlier user may have had the same name. `added` is unknown for users from below feature level 6.
-fn is_own(caller: &Principal, added: Option<Timestamp>, event: &Event) -> bool {
-    caller.name == event.user && caller.sees(event.tenant) && added.is_none_or(|added| added.millis() <= event.time_ms)
-}
-
-/// The times at which a volume left a slot, each with the volume that is there now, or else itself.
-fn successors_of(view: &dyn View, volume: VolumeId) -> Result<Vec<(Timestamp, VolumeId)>, ViewError> {
-    let mut left: Vec<(Timestamp, SlotId)> = Vec::new();
-    records::scan(view, keys::site_former_slots(volume), |key, value| {
-        left.push(codec::decode(value).map_err(|err| damaged(key, &err))?);
-        Ok(ControlFlow::Continue(()))
-    })?;
-    if left.is_empty() {
-        return Ok(Vec::new());
-    }
-
-    let all = site::records::volumes(view)?;
-    let in_slot = |slot| all.iter().find(|other| other.slot == slot).map_or(volume, |other| other.id);
-    Ok(left.into_iter().map(|(until, slot)| (until, in_slot(slot))).collect())
 }

@@ -4,7 +4,10 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
-use crate::governance::Counters;
+use crate::access::principal::Principal;
+use crate::governance::{self, Change, Counters};
+use crate::ids::{PrincipalId, SlotId};
+use crate::view::Changes;
 
 type Records = BTreeMap<Bytes, Bytes>;
 
@@ -19,12 +22,61 @@ fn add(records: &mut Records, position: u64, user: usize, capacity: Option<u64>)
         eviction::admit(&mut out, position, &event, capacity).unwrap();
     }
 
-    for (key, change) in out.into_changes() {
+    let changes = out.into_changes();
+    store(records, changes);
+}
+
+fn store(records: &mut Records, changes: Changes) {
+    for (key, change) in changes {
         match change {
             Some(value) => records.insert(key, value),
             None => records.remove(&key),
         };
     }
+}
+
+fn update(records: &mut Records, change: impl FnOnce(&mut Overlay<'_>)) {
+    let mut out = Overlay::new(records);
+    change(&mut out);
+    let changes = out.into_changes();
+    store(records, changes);
+}
+
+fn at_level(level: FeatureLevel) -> Records {
+    [(keys::feature_level(), codec::encode(&level))].into()
+}
+
+fn day(number: i64) -> Timestamp {
+    Timestamp { secs: 1_800_000_000 + number * 86_400, nanos: 0 }
+}
+
+/// Stores `count` events of the user ada in volume 1.
+fn record(records: &mut Records, action: &str, time: Timestamp, count: usize) {
+    let event = Event {
+        time_ms: time.millis(),
+        user: "ada".into(),
+        action: action.into(),
+        volume: VolumeId(1),
+        ..Event::default()
+    };
+    for batch in vec![event; count].chunks(MAX_BATCH) {
+        let change = Change::Record(batch.to_vec());
+        update(records, |out| governance::apply(out, time, PrincipalId(0), &change).unwrap());
+    }
+}
+
+/// The number of accesses from a time on, and of the pages that the search took.
+fn search(records: &Records, since: Timestamp) -> (usize, usize) {
+    let mut found = 0;
+    let mut pages = 0;
+    let mut before = u64::MAX;
+    while before > 0 {
+        let (events, earlier) = page(records, None, false, before, since.millis()).unwrap();
+        found += events.len();
+        pages += 1;
+        before = earlier;
+    }
+    (found, pages)
 }
 
 /// All events. Reading backwards and forwards must agree.
@@ -67,6 +119,73 @@ fn events_from_a_clock_that_was_not_set_do_not_end_a_search() {
 
     let (events, earlier) = page(&records, None, false, u64::MAX, Timestamp::EARLIEST.millis()).unwrap();
     assert!(events.is_empty() && earlier > 0);
+}
+
+#[test]
+fn a_search_passes_the_events_of_a_clock_that_was_behind_and_otherwise_ends_early() {
+    for level in [FeatureLevel::SIGN_IN, FeatureLevel::HANDOVER] {
+        let mut records = at_level(level);
+        record(&mut records, action::READ, day(10), 1);
+        record(&mut records, action::READ, day(1), 5000);
+        record(&mut records, action::READ, day(11), 1);
+
+        assert_eq!(search(&records, day(9)).0, 2, "{level:?}");
+        if level == FeatureLevel::HANDOVER {
+            assert_eq!(search(&records, day(9)).1, 2);
+        }
+    }
+}
+
+#[test]
+fn ranks_order_the_rings() {
+    let mut records = at_level(FeatureLevel::HANDOVER);
+    for action in ["policy-created", action::READ, action::READ, "policy-changed"] {
+        record(&mut records, action, day(0), 1);
+    }
+
+    let ranks = |changes| -> Vec<u64> {
+        ranked_page(&records, None, changes, u64::MAX, 0).unwrap().0.iter().map(|(rank, _)| *rank).collect()
+    };
+    assert_eq!([false, true].map(ranks), [[1, 2], [1, 3]]);
+}
+
+#[test]
+fn a_user_owns_the_events_that_were_stored_after_it_was_added() {
+    let mut records = at_level(FeatureLevel::HANDOVER);
+    record(&mut records, action::READ, day(500), 1);
+    update(&mut records, |out| note_user(out, day(2), PrincipalId(7), "ada").unwrap());
+    record(&mut records, action::READ, day(1), 1);
+
+    let ada = Principal { id: PrincipalId(7), name: "ada".into(), ..Principal::default() };
+    let (events, _) = page(&records, Some(&ada), false, u64::MAX, 0).unwrap();
+    assert_eq!(events.iter().map(|event| event.time_ms).collect::<Vec<_>>(), [day(1).millis()]);
+}
+
+#[test]
+fn a_swap_takes_the_events_that_were_stored_before_it_or_sent_late() {
+    let mut records = at_level(FeatureLevel::HANDOVER);
+    record(&mut records, action::READ, day(500), 1);
+    update(&mut records, |out| note_swap(out, day(2), VolumeId(1), SlotId(1)).unwrap());
+    for time in [Timestamp { secs: day(2).secs - 1, nanos: 0 }, day(1), day(3)] {
+        record(&mut records, action::READ, time, 1);
+    }
+
+    let swaps = owners::successors(&records, VolumeId(1)).unwrap();
+    let (events, _) = page_from(&records, None, false, 0).unwrap();
+    let taken: Vec<bool> = events.iter().map(|(position, event)| swaps[0].0.follows(*position, event)).collect();
+    assert_eq!(taken, [true, true, false, false]);
+}
+
+#[test]
+fn positions_move_on_after_a_clock_that_was_ahead() {
+    let mut records = at_level(FeatureLevel::HANDOVER);
+    let mut start = |time| {
+        update(&mut records, |out| advance(out, time, 77).unwrap());
+        Counters::read(&records).unwrap().accesses
+    };
+
+    let ahead = start(day(500));
+    assert_eq!(start(day(0)), ahead + 77);
 }
 
 proptest! {
