@@ -49,6 +49,12 @@ pub(crate) struct ClockReport {
     pub(crate) settled: Timestamp,
 }
 
+impl ClockReport {
+    fn now(self) -> Timestamp {
+        self.shown.max(self.settled)
+    }
+}
+
 /// The progress of a cluster that is a standby, or is being restored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -167,19 +173,32 @@ impl Client {
     /// # Errors
     /// No node answers.
     pub async fn settled_time(&self) -> Result<Timestamp> {
-        Ok(self.clock_report().await?.settled)
+        Ok(self.clock_report().await?.map_or_else(|| self.shared.parts.clock.now(), |clock| clock.settled))
     }
 
-    /// The present time, by a node's clock.
+    /// The present time, by a node's clock, or by this machine's if that node is of an earlier release.
     ///
     /// # Errors
     /// No node answers.
     pub async fn cluster_time(&self) -> Result<Timestamp> {
-        self.clock_report().await.map(|clock| clock.shown.max(clock.settled))
+        Ok(self.reported_time().await?.unwrap_or_else(|| self.shared.parts.clock.now()))
     }
 
-    /// The times of the first node that answers, or this machine's if that node is of an earlier release.
-    async fn clock_report(&self) -> Result<ClockReport> {
+    /// As [`Client::cluster_time`], but `None` if the node is of an earlier release.
+    ///
+    /// # Errors
+    /// No node answers.
+    pub async fn reported_time(&self) -> Result<Option<Timestamp>> {
+        Ok(self.clock_report().await?.map(ClockReport::now))
+    }
+
+    /// As [`Client::reported_time`], by one node's clock.
+    pub(crate) async fn time_at(&self, node: NodeId) -> Result<Option<Timestamp>> {
+        Ok(self.clock_report_of(node, Duration::ZERO).await?.map(ClockReport::now))
+    }
+
+    /// The times of the first node that answers; `None` if it is of an earlier release.
+    async fn clock_report(&self) -> Result<Option<ClockReport>> {
         let map = self.cluster_map();
         let mut nodes: Vec<_> = map.nodes.iter().collect();
         nodes.sort_by_key(|node| (node.status == NodeStatus::Away, !node.meta));
@@ -196,13 +215,11 @@ impl Client {
         select_ok(attempts).await.map(|(report, _)| report)
     }
 
-    async fn clock_report_of(&self, node: NodeId, delay: Duration) -> Result<ClockReport> {
+    async fn clock_report_of(&self, node: NodeId, delay: Duration) -> Result<Option<ClockReport>> {
         tokio::time::sleep(delay).await;
         let answer = tokio::time::timeout(REPORT_TIMEOUT, self.node_status_with_findings(node)).await;
         let (_, findings) = answer.map_err(|_| time_unknown())??;
-
-        let now = self.shared.parts.clock.now();
-        Ok(findings.clock.unwrap_or(ClockReport { shown: now, settled: now }))
+        Ok(findings.clock)
     }
 
     /// The reports and findings of all nodes of `map` that answer within three seconds.

@@ -70,6 +70,7 @@ mod lease;
 mod locks;
 mod meta;
 mod mirror;
+mod mirror_wait;
 mod mirroring;
 pub mod mount;
 mod nodes;
@@ -112,6 +113,7 @@ pub use error::{Error, Result};
 pub use file::File;
 pub use identities::{Caller, Identities};
 pub use image::ImportStatus;
+pub use mirror_wait::MirrorWait;
 pub use mirroring::{MirrorError, MirrorOptions, RemoteVolume, Reversed};
 #[doc(hidden)]
 pub use mount::{Access, Invalidation, LeaseStats, allow_blocking};

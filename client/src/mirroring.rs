@@ -11,9 +11,14 @@ use weft_core::site::peers::PeerSite;
 use weft_core::time::Timestamp;
 
 use crate::error::Error;
+use crate::mirror_wait::MirrorWait;
 use crate::volume::Volume;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Within this time, a mirror's window opens.
+const DAY: Duration = Duration::from_secs(86_400);
+const SILENT: &str = "it records no poll of its source. Nodes of an earlier release do that while they fetch kept \
+                      paths, and after their clock was ahead: try again later, or upgrade them";
 
 /// A volume on another site, written as `SITE:VOLUME`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -127,34 +132,63 @@ impl Volume {
         Ok(Reversed { source, unsent })
     }
 
-    /// Waits until the mirror has all that its source had at `time`. `progress` sees each state before that, with the
-    /// transfer and the reason of a stall. A stalled mirror retries, so this waits for as long as it stalls.
+    /// Waits until the mirror has all that its source had at [`Volume::begin_mirror_wait`]. `progress` sees each state
+    /// before that, with the transfer and the reason of a stall. A stalled mirror retries, so this waits for as long as
+    /// it stalls.
+    ///
+    /// # Errors
+    /// The volume is not a mirror, or is paused; nodes of an earlier release record none of its polls.
+    pub async fn wait_until_caught_up(
+        &self,
+        cred: &Cred,
+        wait: MirrorWait,
+        progress: impl FnMut(&DestinationState),
+    ) -> Result<(), MirrorError> {
+        self.follow_wait(cred, wait, None, progress).await
+    }
+
+    /// As [`Volume::wait_until_caught_up`], for all that the source had at `time`.
     ///
     /// `time` is by the cluster's clock: see [`crate::Client::cluster_time`]. If it is minutes ahead, it counts as now.
     ///
     /// # Errors
-    /// The volume is not a mirror, or is paused.
+    /// As [`Volume::wait_until_caught_up`].
     pub async fn wait_for_mirror(
         &self,
         cred: &Cred,
         time: Timestamp,
+        progress: impl FnMut(&DestinationState),
+    ) -> Result<(), MirrorError> {
+        let wait = self.begin_mirror_wait(cred).await?;
+        self.follow_wait(cred, wait, Some(time), progress).await
+    }
+
+    async fn follow_wait(
+        &self,
+        cred: &Cred,
+        mut wait: MirrorWait,
+        time: Option<Timestamp>,
         mut progress: impl FnMut(&DestinationState),
     ) -> Result<(), MirrorError> {
-        let mut polls = Polls::default();
         loop {
             let mirror = self.running_mirror(cred).await?;
-            polls.note(mirror.current);
-
-            if mirror.base.id != 0 && mirror.transfer.is_none() {
-                // The count of polls holds whichever clock is wrong, or has been corrected meanwhile.
-                let is_current = if mirror.current >= time {
-                    polls.has_new() || mirror.was_current_at(time, self.client.cluster_time().await?)
-                } else {
-                    polls.has_new() && time.is_ahead_of(mirror.current)
-                };
-                if is_current {
-                    return Ok(());
+            let has_caught_up = wait.note(&mirror);
+            let is_whole = mirror.base.id != 0 && mirror.transfer.is_none();
+            let is_done = match time {
+                None => has_caught_up,
+                Some(time) if mirror.current < time => has_caught_up && time.is_ahead_of(mirror.current),
+                Some(time) => {
+                    has_caught_up || is_whole && mirror.was_current_at(time, self.client.cluster_time().await?)
                 }
+            };
+            if is_done {
+                return Ok(());
+            }
+
+            let (opens, closes) = mirror.terms.window;
+            let patience = if opens == closes { Duration::ZERO } else { DAY };
+            if wait.is_silent(&mirror, patience) && self.client.reported_time().await?.is_none() {
+                return Err(Error::Local { what: "cannot tell whether it has caught up", why: SILENT.into() }.into());
             }
 
             progress(&mirror);
@@ -166,7 +200,7 @@ impl Volume {
     /// only.
     ///
     /// # Errors
-    /// As [`Volume::wait_for_mirror`].
+    /// The volume is not a mirror, or is paused.
     pub async fn verify_mirror(
         &self,
         deep: bool,
@@ -189,26 +223,6 @@ impl Volume {
             Some(mirror) if mirror.state == State::Paused => Err(MirrorError::Paused),
             Some(mirror) => Ok(mirror),
         }
-    }
-}
-
-/// Counts the changes of [`DestinationState::current`]. Each is the result of one poll of the source.
-#[derive(Default)]
-struct Polls {
-    last: Option<Timestamp>,
-    count: u32,
-}
-
-impl Polls {
-    fn note(&mut self, current: Timestamp) {
-        if self.last.replace(current).is_some_and(|last| last != current) {
-            self.count += 1;
-        }
-    }
-
-    /// Whether one has begun and ended since the counting began. The first may have been under way already.
-    fn has_new(&self) -> bool {
-        self.count >= 2
     }
 }
 
@@ -272,15 +286,6 @@ mod tests {
     use weft_core::ids::SiteId;
 
     use super::*;
-
-    #[test]
-    fn the_second_poll_is_new_although_the_clock_went_back() {
-        let mut polls = Polls::default();
-        for (secs, has_new) in [(9000, false), (9000, false), (9005, false), (9005, false), (10, true)] {
-            polls.note(Timestamp { secs, nanos: 0 });
-            assert_eq!(polls.has_new(), has_new);
-        }
-    }
 
     #[test]
     fn a_reversal_needs_a_choice_among_several_mirrors() {

@@ -7,8 +7,8 @@ use serde_json::json;
 use weft_client::mirrors::{DestinationState, MirrorPolicy, State, Transfer};
 use weft_client::site::peers::PeerSite;
 use weft_client::{
-    Client, Error, MirrorError, MirrorOp, MirrorOptions, MirrorState, Name, Refusal, RemoteVolume, Reversed, Timestamp,
-    Volume, site,
+    Client, Error, MirrorError, MirrorOp, MirrorOptions, MirrorState, MirrorWait, Name, Refusal, RemoteVolume,
+    Reversed, Timestamp, Volume, site,
 };
 
 use crate::args::{ConnectArgs, MirrorCommand, PolicyArgs};
@@ -209,13 +209,13 @@ pub(crate) async fn run(to: &ConnectArgs, mut command: MirrorCommand, json: bool
         lazy::resolve(&client, volume).await?;
     }
 
-    // Mirrors record the cluster's time, which may differ from this machine's.
+    // First, so that the round which the command starts counts.
     let asked = match &command {
-        MirrorCommand::Create { wait: true, .. }
-        | MirrorCommand::Status { wait: true, .. }
-        | MirrorCommand::Resume { wait: true, .. }
-        | MirrorCommand::Reverse { wait: true, .. } => client.cluster_time().await.doing("read the cluster's time")?,
-        _ => Timestamp::default(),
+        MirrorCommand::Create { to: volume, wait: true, .. }
+        | MirrorCommand::Status { volume, wait: true }
+        | MirrorCommand::Resume { volume, wait: true }
+        | MirrorCommand::Reverse { volume, wait: true, .. } => begin_wait(&client, volume).await?,
+        _ => MirrorWait::default(),
     };
     match command {
         MirrorCommand::Create { from, to, terms: policy, replication, snapshots, lazy, cache_size, wait } => {
@@ -527,8 +527,17 @@ fn report_stall(name: &str, mirror: &DestinationState, last_reported: &mut Optio
     }
 }
 
+async fn begin_wait(client: &Client, name: &str) -> Result<MirrorWait, Failure> {
+    let begun = match client.volume(name).await {
+        Ok(volume) => volume.begin_mirror_wait(&system::cred()).await,
+        Err(Error::Refused(Refusal::NoVolume { .. })) => Ok(MirrorWait::default()),
+        Err(error) => Err(error),
+    };
+    begun.doing(format!("look up mirror {name}"))
+}
+
 /// Shows progress until the mirror has the source's state as of `asked`.
-async fn wait_until_caught_up(client: &Client, name: &str, asked: Timestamp) -> Result<(), Failure> {
+async fn wait_until_caught_up(client: &Client, name: &str, asked: MirrorWait) -> Result<(), Failure> {
     let (volume, _) = mirror_state(client, name).await?;
     let progress = Progress::new(false);
     let mut last_reported = None;
@@ -550,7 +559,7 @@ async fn wait_until_caught_up(client: &Client, name: &str, asked: Timestamp) -> 
         }
         report_stall(name, mirror, &mut last_reported, &progress);
     };
-    explain(volume.wait_for_mirror(&system::cred(), asked, show).await, client, "wait for", name)
+    explain(volume.wait_until_caught_up(&system::cred(), asked, show).await, client, "wait for", name)
 }
 
 /// A volume's mirror state, for the listing. A volume that was just deleted or is inaccessible is skipped with a

@@ -1,13 +1,14 @@
 //! `weft site subscribe|unsubscribe|list`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use serde_json::json;
 use weft_client::fleet::{RemoteMirror, Site};
-use weft_client::mirrors::{MirrorOp, MirrorPolicy};
+use weft_client::mirrors::{DestinationState, MirrorOp, MirrorPolicy, State};
 use weft_client::site::peers::PeerSite;
 use weft_client::storage::{DEFAULT_DIRECTORY, Directory, LazyMirror, StorageCommand, Subscription};
-use weft_client::{Client, Error, Refusal, Timestamp};
+use weft_client::{Client, Error, MirrorWait, Refusal, Timestamp, VolumeId};
 use weft_core::ids::SiteId;
 
 use super::lazy::{self, DEFAULT_CACHE_BYTES, POLL_INTERVAL};
@@ -16,7 +17,7 @@ use crate::args::{ConnectArgs, SubscribeArgs};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
 use crate::table::{Align, Table};
-use crate::{human, output};
+use crate::{human, output, system};
 
 const DEFAULT_TERMS: MirrorPolicy = MirrorPolicy { every_s: 5, limit_kbit: 0, window: (0, 0), waits: false };
 
@@ -130,7 +131,7 @@ async fn update_mirrors(
 
 /// Waits until the site has named its volumes, and each can be read or cannot be mirrored. Returns the former.
 async fn wait(client: &Client, peer: &PeerSite, serial: u64) -> weft_client::Result<Vec<String>> {
-    let asked = client.cluster_time().await?;
+    let mut waits = begin_waits(client, peer.site).await?;
     let mut said = None;
     loop {
         let status = client.subscription_statuses().await?.into_iter().find(|status| status.site == peer.site);
@@ -154,7 +155,8 @@ async fn wait(client: &Client, peer: &PeerSite, serial: u64) -> weft_client::Res
     let mut readable = Vec::new();
     for source in sources {
         while let Some(mirror) = newest_mirror(client, &directory, peer.site, &source) {
-            let waited = wait_for_mirror(client, &directory, &mirror, serial, asked).await;
+            let wait = waits.entry(mirror.volume).or_default();
+            let waited = wait_for_mirror(client, &directory, &mirror, serial, wait).await;
             match waited {
                 Ok(Waited::Readable) => {
                     readable.push(source.clone());
@@ -170,6 +172,25 @@ async fn wait(client: &Client, peer: &PeerSite, serial: u64) -> weft_client::Res
         }
     }
     Ok(readable)
+}
+
+/// A wait for each mirror of the site that exists by now.
+async fn begin_waits(client: &Client, site: SiteId) -> weft_client::Result<BTreeMap<VolumeId, MirrorWait>> {
+    let directory = client.storage_directory().await?;
+    let mut waits = BTreeMap::new();
+    for mirror in mirrors_of(client, &directory, site).into_iter().filter(|mirror| mirror.has_arrived) {
+        let begun = match client.volume_by_id(mirror.volume).await {
+            Ok(volume) => volume.begin_mirror_wait(&system::cred()).await,
+            Err(error) => Err(error),
+        };
+        match begun {
+            Err(Error::Refused(Refusal::NoVolume { .. })) => {}
+            begun => {
+                waits.insert(mirror.volume, begun?);
+            }
+        }
+    }
+    Ok(waits)
 }
 
 /// A volume has two mirrors while one replaces the other.
@@ -190,7 +211,7 @@ async fn wait_for_mirror(
     directory: &Directory,
     mirror: &LazyMirror,
     serial: u64,
-    mut asked: Timestamp,
+    wait: &mut MirrorWait,
 ) -> weft_client::Result<Waited> {
     let volume = client.volume_by_id(mirror.volume).await?;
     let top = lazy::top(directory, &volume, mirror);
@@ -203,23 +224,16 @@ async fn wait_for_mirror(
         }
 
         let target = lazy::target(&volume).await?;
-        let now = client.cluster_time().await?;
-        if asked.is_ahead_of(now) {
-            // The clock has been corrected meanwhile.
-            asked = now;
-        }
-
-        let is_held_up = |target: &weft_client::mirrors::DestinationState| {
-            target.state == weft_client::mirrors::State::Paused || !target.terms.open(now)
+        let is_current = target.as_ref().is_some_and(|target| wait.note(target) || !mirror.has_arrived);
+        let held_up = match &target {
+            Some(target) => why_held_up(client, target, wait).await?,
+            None => None,
         };
-        let held_up =
-            target.as_ref().filter(|target| is_held_up(target)).map(|_| "it is paused, or outside its window".into());
         if let Some(why) = status.stall.or(held_up) {
             output::warning(&Failure::new(format!("{top} is not mirrored: {why}")));
             return Ok(if status.mirror.has_arrived { Waited::Readable } else { Waited::Unreadable });
         }
 
-        let is_current = target.is_some_and(|target| target.was_current_at(asked, now) || !mirror.has_arrived);
         let is_attached = async || fs.locate(&top).await.is_ok_and(|found| found.volume.id() == volume.id());
         if is_current && status.exchanged_serial >= serial && is_attached().await {
             status.note.iter().for_each(|note| output::warning(&Failure::new(format!("{top}: {note}"))));
@@ -227,6 +241,22 @@ async fn wait_for_mirror(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Why a mirror does not poll its source, if it does not.
+async fn why_held_up(
+    client: &Client,
+    target: &DestinationState,
+    wait: &MirrorWait,
+) -> weft_client::Result<Option<String>> {
+    let now = client.reported_time().await?;
+    if target.state == State::Paused || now.is_some_and(|now| !target.terms.open(now)) {
+        return Ok(Some("it is paused, or outside its window".into()));
+    }
+
+    // Nodes of an earlier release do not tell their time, so only their silence shows that the window is closed.
+    let is_silent = now.is_none() && wait.is_silent(target, Duration::ZERO);
+    Ok(is_silent.then(|| "it is outside its window, or fetching kept paths, or a node's clock was ahead".into()))
 }
 
 pub(crate) async fn unsubscribe(to: &ConnectArgs, name: &str, json: bool) -> Result<(), Failure> {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
+use weft_core::level::FeatureLevel;
 use weft_core::mirror::frame::{MirrorRequest, MirrorResponse, Offer, Offered};
 use weft_core::mirror::step::of_id;
 use weft_core::mirror::{CommonSnapshot, DeltaCursor, DestinationState, MirrorStep, Transfer, TransferStats};
@@ -25,6 +26,7 @@ impl Replicator {
         now: Timestamp,
         unkept: Option<Refusal>,
     ) -> Result<(), Refusal> {
+        let now = date_round(target.current, now, self.group.level()?);
         let (offered, governance) = self.offer(target).await.map_err(|refusal| match refusal {
             Refusal::NoVolume { .. } => self.left_behind(target).unwrap_or(refusal),
             _ => refusal,
@@ -89,5 +91,26 @@ impl Replicator {
             }
             _ => Err(unexpected()),
         }
+    }
+}
+
+/// The time to record for a round that begins `now`. Waiting clients count the changes of `current`, so it must change
+/// also where it cannot go back: below feature level 11.
+fn date_round(current: Timestamp, now: Timestamp, level: FeatureLevel) -> Timestamp {
+    let is_recorded = now > current || now < current && level >= FeatureLevel::HANDOVER;
+    if is_recorded { now } else { current.after(Duration::from_nanos(1)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_round_changes_the_recorded_time() {
+        let at = |secs, nanos| Timestamp { secs, nanos };
+        assert_eq!(date_round(at(10, 0), at(20, 0), FeatureLevel::SIGN_IN), at(20, 0));
+        assert_eq!(date_round(at(900, 0), at(20, 0), FeatureLevel::SIGN_IN), at(900, 1));
+        assert_eq!(date_round(at(900, 0), at(20, 0), FeatureLevel::HANDOVER), at(20, 0));
+        assert_eq!(date_round(at(20, 0), at(20, 0), FeatureLevel::HANDOVER), at(20, 1));
     }
 }
