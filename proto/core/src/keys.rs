@@ -124,6 +124,11 @@ pub(crate) fn clock() -> Bytes {
     Key::of(GROUP).u8(1).done()
 }
 
+/// When the group last had or received times that were still to come.
+pub(crate) fn future_times() -> Bytes {
+    Key::of(GROUP).u8(16).done()
+}
+
 /// The group's feature level.
 pub(crate) fn feature_level() -> Bytes {
     Key::of(GROUP).u8(2).done()

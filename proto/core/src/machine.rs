@@ -26,7 +26,7 @@ use crate::namespace::{clone, compact, lease, ops, relocate, snapshot, volume};
 use crate::record::{ChunkRef, Head, Session};
 use crate::refusal::Refusal;
 use crate::site;
-use crate::storage::locator;
+use crate::storage::{cold, locator};
 use crate::time::Timestamp;
 use crate::view::{Changes, Overlay, View, ViewError};
 
@@ -95,6 +95,7 @@ fn rewind_clock(out: &mut Overlay<'_>, group: GroupId, now: Timestamp) -> Result
     let more = out.changed() >= STEP_RECORDS;
     if !more {
         out.put(keys::clock(), codec::encode(&now));
+        cold::note_future_times(out, now)?;
     }
     Ok(Outcome::Stepped { more })
 }

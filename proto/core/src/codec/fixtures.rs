@@ -200,7 +200,7 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         site_dependents(SlotId(7), ino) site_dependent(SlotId(7), ino, 8) site_protections(SlotId(7)) site_proposal(7)
         site_erasure(7, 8, 9) site_ring_index(true) site_user_event_count(true, 7) site_user_event(true, 7, 8)
         site_busiest_user(true, 7, 8) site_former_slot(volume, 7) holds() intake() staged(7, &inode)
-        site_ring_dates(true) site_next_access(7) site_user_start(user) site_swap(volume, 7)
+        site_ring_dates(true) site_next_access(7) site_user_start(user) site_swap(volume, 7) future_times()
         received(space, chunk) site_import() site_last_backup() site_retention() site_deleted(volume)
         site_deferred_event(7) site_standby(SiteId(7)) carried(volume) locator(space, chunk) site_tier(TierId(7))
         site_tier_rule(space) lazy(volume) report(volume, 7) site_lazy(volume) site_subscription(SiteId(7))

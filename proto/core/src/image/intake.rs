@@ -609,6 +609,9 @@ impl Run<'_, '_> {
             return Ok(());
         }
 
+        if self.intake.has_image && !self.is_system() {
+            crate::storage::cold::note_future_times(self.out, self.now)?;
+        }
         if self.is_system() && std::mem::take(&mut self.intake.has_image) {
             if handover::succeed(self.out)? {
                 // The source may have gone on after the image was taken.

@@ -106,6 +106,10 @@ fn apply_inode(tx: &mut Tx<'_>, ino: Ino, incoming: &Inode) -> Result<bool, Fail
         }
         own = None;
     }
+    if incoming.ctime.is_ahead_of(tx.now) {
+        crate::storage::cold::note_future_times(&mut tx.out, tx.now)?;
+    }
+
     let mut inode = Inode { version, ..without_local_fields(incoming) };
     crate::namespace::labels::mirrored(tx, ino, own.as_ref(), &inode)?;
     match own {

@@ -11,13 +11,14 @@ use super::locator;
 use crate::codec;
 use crate::ids::{ChunkId, Epoch, SpaceId, VolumeId};
 use crate::keys;
-use crate::machine::ReferencedChunk;
+use crate::level::FeatureLevel;
+use crate::machine::{self, ReferencedChunk};
 use crate::namespace::inode::{Extent, Inode};
 use crate::namespace::layers::Layers;
 use crate::namespace::records::{self, damaged};
 use crate::namespace::{atime, relocate, snapshot};
 use crate::time::Timestamp;
-use crate::view::{View, ViewError};
+use crate::view::{Overlay, View, ViewError};
 
 /// Smaller chunks stay on their replicas: a store charges for each object and request.
 pub const MIN_BYTES: u32 = 64 << 10;
@@ -85,13 +86,25 @@ impl Search {
             // An old version was written before the first snapshot that sees it.
             let Some(value) = view.get(record)? else { return Ok(None) };
             let (born, _) = codec::decode_born::<Extent>(&value).map_err(|error| damaged(record, &error))?;
-            return Ok(snapshot::above(view, volume, Epoch(born.0.saturating_sub(1)))?.map(|first| first.made));
+            let first = snapshot::above(view, volume, Epoch(born.0.saturating_sub(1)))?;
+            return first.map(|first| self.corrected(view, first.made)).transpose();
         }
 
         let (ino, _) = keys::ino_and_rest(record).map_err(|error| damaged(record, &error))?;
         let Some(mut inode) = records::inode_if(&Layers::of(view, volume)?, volume, ino)? else { return Ok(None) };
         atime::merge_into(view, volume, ino, &mut inode)?;
-        Ok(Some(last_use(&inode, self.now)))
+        Ok(Some(last_use(&inode, self.corrected(view, inode.ctime)?, self.now)))
+    }
+
+    /// An upper bound of the real time at which a clock gave `time`.
+    fn corrected(&self, view: &dyn View, time: Timestamp) -> Result<Timestamp, ViewError> {
+        // While the group's own clock is ahead, it goes on giving such times.
+        if !time.is_ahead_of(self.now) || machine::is_clock_ahead(view, self.now)? {
+            return Ok(time.min(self.now));
+        }
+
+        let noted: Option<Timestamp> = records::get(view, &keys::future_times())?;
+        Ok(noted.map_or(self.now, |noted| noted.min(self.now)))
     }
 
     fn is_last_reference(&mut self, view: &dyn View, chunk: ChunkId) -> Result<bool, ViewError> {
@@ -104,8 +117,16 @@ impl Search {
     }
 }
 
-/// A time in the future was set by hand or by a wrong clock, and counts as the time at which it was set.
-fn last_use(inode: &Inode, now: Timestamp) -> Timestamp {
-    let plausible = |time: Timestamp| if time > now { inode.ctime.min(now) } else { time };
+/// Notes that the group may have times from a clock that was ahead. Their ages count from `now`.
+pub(crate) fn note_future_times(out: &mut Overlay<'_>, now: Timestamp) -> Result<(), ViewError> {
+    if machine::has_level(out, FeatureLevel::HANDOVER)? {
+        out.put(keys::future_times(), codec::encode(&now));
+    }
+    Ok(())
+}
+
+/// A time in the future was set by hand or by a wrong clock, and counts as the time at which the inode `changed`.
+fn last_use(inode: &Inode, changed: Timestamp, now: Timestamp) -> Timestamp {
+    let plausible = |time: Timestamp| if time > now { changed } else { time };
     plausible(inode.atime).max(plausible(inode.mtime))
 }

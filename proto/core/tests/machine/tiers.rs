@@ -135,3 +135,18 @@ fn only_the_settled_time_makes_a_chunk_cold() {
     assert!(is_cold(day(41), 30 * 86_400));
     assert!(is_cold(day(5), 0), "a rule for all data does not wait for a settled time that lags");
 }
+
+#[test]
+fn a_file_from_the_future_ages_from_the_correction_of_the_clock() {
+    let (mut group, file) = group_at(FeatureLevel::HANDOVER);
+    set_day(&mut group, 5000);
+    group.ask(commit(file, vec![piece(0, chunk(CLIENT, 2), MIN_BYTES)])).expect("written");
+    let is_cold = |group: &Group, today: u64| {
+        let mut search = Search::new(SPACE, day(today), 30 * 86_400);
+        !search.page(&group.records, VOLUME, &Bytes::new()).expect("in-memory store").0.is_empty()
+    };
+
+    set_day(&mut group, 20);
+    group.own(Command::Step(Step::RewindClock)).reply.expect("applied");
+    assert_eq!([49, 51].map(|today| is_cold(&group, today)), [false, true]);
+}
