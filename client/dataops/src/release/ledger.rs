@@ -9,11 +9,10 @@ use futures::{Stream, StreamExt, TryStreamExt, future, stream};
 use weft_client::fs::{self, Fs};
 use weft_client::{
     Attr, Expect, Flags, Found, Ino, Lock, LockKind, Refusal, Revision, SetAttr, Source, Span, Switch, Timestamp,
-    Volume, Whoami, XattrName,
+    Volume, Whoami, XattrMode, XattrName,
 };
 use weft_core::limits::MAX_INLINE;
 use weft_core::namespace::flags::{HISTORY, record_name};
-use weft_core::site::numbers::NumberSkip;
 
 use super::history::{self, Action, Event, Record};
 use super::reference::{LATEST, parse_version};
@@ -65,6 +64,8 @@ pub(super) struct Numbering {
     pub(super) next: u64,
     /// The count of the cluster's latest skip, or 0. The next version records it in [`skip_xattr`].
     pub(super) skip: u64,
+    /// Whether [`Ledger::record_skip`] must follow the publication.
+    pub(super) is_skip_new: bool,
 }
 
 impl Ledger {
@@ -259,28 +260,45 @@ impl Ledger {
 
     /// The caller holds the lock.
     pub(super) async fn numbering(&self) -> Result<Numbering> {
-        let newest = self.publication(u64::MAX).await?;
+        let published = self.publication(u64::MAX).await?.and_then(|event| event.version);
         let listed = self.names().await?.versions.pop_last();
-        let published = newest.as_ref().and_then(|event| event.version);
         let last = published.max(listed).unwrap_or(0);
 
         let (rolled_back, skip) = self.volume.numbering(self.ino).await.at(&self.path)?;
         let last = last.max(rolled_back);
-        let Some(skip) = skip else { return Ok(Numbering { last, next: last + 1, skip: 0 }) };
+        let skip = skip.map_or(0, |skip| skip.count);
 
-        let seen = self.skip_seen_by(published).await?;
-        let record = self.fs.metadata(record_path(&self.path, newest.map_or(1, |event| event.number))).await?;
-        Ok(Numbering { last, next: last + skipped(skip, seen, record.mtime) + 1, skip: skip.count })
+        let is_skip_new = skip > 0 && self.skip_recorded_in(STAGING).await? != Some(skip);
+        let is_due = is_skip_new && !self.has_skipped(skip, published).await?;
+        let next = if is_due { last + skip + 1 } else { last + 1 };
+        Ok(Numbering { last, next, skip, is_skip_new })
     }
 
-    /// The [`skip_xattr`] of a version; `None` if that is gone or closed to this user, or did not record it.
-    async fn skip_seen_by(&self, version: Option<u64>) -> Result<Option<u64>> {
-        let Some(version) = version else { return Ok(None) };
-        let Some(dir) = self.lookup(&version.to_string()).await? else { return Ok(None) };
+    /// Whether the versions up to the one last `published` show that they have accounted for the skip with this count.
+    /// No time can show that, since the clock may have been wrong.
+    async fn has_skipped(&self, count: u64, published: Option<u64>) -> Result<bool> {
+        let Some(version) = published else { return Ok(false) };
+        if let Some(recorded) = self.skip_recorded_in(&version.to_string()).await? {
+            return Ok(recorded == count);
+        }
+
+        let mut history = self.history().await?;
+        history.retain(|event| event.action == Action::Publish);
+        Ok(has_gap(history.iter().filter_map(|event| event.version), count))
+    }
+
+    /// The [`skip_xattr`] of an entry; `None` if that is gone or closed to this user, or did not record it.
+    async fn skip_recorded_in(&self, entry: &str) -> Result<Option<u64>> {
+        let Some(dir) = self.lookup(entry).await? else { return Ok(None) };
         match self.volume.get_xattr(self.fs.cred(), dir.ino, skip_xattr()).await {
             Err(weft_client::Error::Refused(Refusal::NoXattr | Refusal::Denied)) => Ok(None),
             value => Ok(String::from_utf8_lossy(&value.at(&self.path)?).parse::<u64>().ok()),
         }
+    }
+
+    /// Records that the numbers have accounted for a skip, in a place that outlasts the versions.
+    pub(super) async fn record_skip(&self, count: u64) -> Result<()> {
+        record_skip(&self.fs, &self.path, count).await
     }
 
     /// Sets or removes an alias.
@@ -320,14 +338,18 @@ impl Ledger {
     }
 }
 
-/// How many numbers to leave out after a publication at the time `moved`, which has `seen` the skip with that count.
-/// The times come from two clocks, so they decide only if nothing else is known.
-fn skipped(skip: NumberSkip, seen: Option<u64>, moved: Timestamp) -> u64 {
-    match seen {
-        Some(count) if count == skip.count => 0,
-        Some(_) => skip.count,
-        None => skip.due(moved),
-    }
+/// Whether exactly `count` numbers are missing before one of these versions, which are in the order of publication.
+fn has_gap(versions: impl IntoIterator<Item = u64>, count: u64) -> bool {
+    let mut previous = 0;
+    versions
+        .into_iter()
+        .any(|version| version.checked_sub(std::mem::replace(&mut previous, version)) == Some(count + 1))
+}
+
+async fn record_skip(fs: &Fs, ledger: &str, count: u64) -> Result<()> {
+    let dir = fs.locate_symlink(join(ledger, STAGING)).await?;
+    let value = count.to_string().into();
+    dir.volume.set_xattr(fs.cred(), dir.found.ino, skip_xattr(), value, XattrMode::Set).await.at(ledger)
 }
 
 /// A discarded history marks a path that is being deleted, or whose deletion was interrupted.
@@ -367,7 +389,11 @@ async fn initialize(fs: &Fs, path: &str, note: String) -> Result<()> {
     }
     fs.set_metadata(join(path, DEPENDENTS), SetAttr { mode: Some(0o1777), ..SetAttr::default() }).await?;
 
+    // A new path starts at 1, whatever was skipped before.
     let dir = fs.locate(path).await?;
+    if let (_, Some(skip)) = dir.volume.numbering(dir.found.ino).await.at(path)? {
+        record_skip(fs, path, skip.count).await?;
+    }
     dir.volume.begin_ledger(fs.cred(), dir.found.ino, note).await.at(path).map(drop)
 }
 
@@ -376,7 +402,8 @@ pub(super) fn listed_xattr() -> XattrName {
     XattrName::parse("user.weft.listed").expect("a valid name")
 }
 
-/// On the directory of a version: [`Numbering::skip`] at its publication, in decimal.
+/// On the directory of a version: [`Numbering::skip`] at its publication, in decimal. On [`STAGING`]: that of the last
+/// publication, or of the ledger's creation.
 pub(super) fn skip_xattr() -> XattrName {
     XattrName::parse("user.weft.skip").expect("a valid name")
 }
@@ -450,12 +477,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_skip_applies_once_whatever_the_clocks_showed() {
-        let at = |secs| Timestamp { secs, nanos: 0 };
-        let skip = NumberSkip::new(at(500), 1234);
-        for moved in [at(100), at(900)] {
-            assert_eq!([0, 4321, 1234].map(|seen| skipped(skip, Some(seen), moved)), [1234, 1234, 0]);
-        }
-        assert_eq!([at(100), at(900)].map(|moved| skipped(skip, None, moved)), [1234, 0]);
+    fn only_a_gap_of_its_own_size_shows_a_skip() {
+        assert!(has_gap([1, 2, 1237, 1238], 1234));
+        assert!(has_gap([1235], 1234));
+        assert!(!has_gap([1, 2, 3], 1234));
+        assert!(!has_gap([1, 4323, 4324], 1234));
     }
 }

@@ -215,7 +215,7 @@ impl Filled {
             return Err(weft_client::Error::from(Refusal::Changed).into());
         }
 
-        let Numbering { last, next: version, skip } = ledger.numbering().await?;
+        let Numbering { last, next: version, skip, is_skip_new } = ledger.numbering().await?;
         staged.set_skip(skip).await?;
         if version > last + 1 {
             let why = "the cluster was restored or recovered, and may have lost versions with such numbers";
@@ -229,6 +229,9 @@ impl Filled {
 
         let note = note("publish", &info.publisher.name);
         staged.publish(version, note.clone()).await?;
+        if is_skip_new && let Err(error) = ledger.record_skip(skip).await {
+            warnings.push(format!("the numbers may skip again once version {version} is retired: {error}"));
+        }
 
         let mut release = Release { path: ledger.path.clone(), aliases: Vec::new(), info };
         match ledger.set_alias(LATEST, Some(version), Expect::Any, note).await {
