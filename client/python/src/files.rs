@@ -113,6 +113,16 @@ impl Files {
         self.0.run(py, async |fs| Ok(fs.copy(from, to).await?))
     }
 
+    fn move_by_copying(&self, py: Python<'_>, from: PathBuf, to: PathBuf) -> PyResult<()> {
+        self.0.run(py, async |fs| match fs.move_by_copying(&from, &to).await {
+            Err(error) if error.cause.refusal() == Some(&Refusal::Changed) && error.path == from => {
+                let message = format!("it changed while it was being copied to {}, so it stays", to.display());
+                Err(Error::Os { errno: error.errno(), message, path: Some(error.path) })
+            }
+            moved => Ok(moved?),
+        })
+    }
+
     fn open(&self, py: Python<'_>, path: PathBuf) -> PyResult<(Reader, Stat)> {
         let (file, attr) = self.0.run(py, async |fs| {
             let mut file = fs.open(&path).await?;

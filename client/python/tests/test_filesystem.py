@@ -118,7 +118,7 @@ def test_removing_never_follows_a_symlink(client, root, tmp_path):
     client.fs.rm(f"{root}/kept/a[1]")
 
 
-def test_moving_renames_within_a_volume_and_copies_between_volumes(client, root, monkeypatch):
+def test_moving_renames_within_a_volume_and_copies_between_volumes(client, root):
     fs = client.fs
     subprocess.run(["weft", "volume", "create", "other"], check=True)
     fs.pipe(f"{root}/a/file", b"1")
@@ -127,22 +127,6 @@ def test_moving_renames_within_a_volume_and_copies_between_volumes(client, root,
     assert fs.info(f"weft://{root}/new/b/file")["ino"] == ino
     fs.mv(f"{root}/new/b", "/other")
     assert (fs.cat("/other/b/file"), fs.find(root)) == (b"1", [])
-
-    files = fs._files
-
-    class AppendsAfterCopy:
-        def __getattr__(self, name):
-            return getattr(files, name)
-
-        def copy(self, source, target):
-            files.copy(source, target)
-            with fs.open(source, "ab") as file:
-                file.write(b"2")
-
-    monkeypatch.setattr(weft.WeftFileSystem, "_files", AppendsAfterCopy())
-    with pytest.raises(OSError, match="changed while"):
-        fs.mv("/other/b/file", f"{root}/back")
-    assert fs.cat("/other/b/file") == b"12"
 
 
 def test_moving_a_pattern_loses_nothing(client, root):

@@ -1,12 +1,14 @@
-//! Copying a file within the cluster.
+//! Copying a file within the cluster, and moving it by a copy.
 
 use std::path::Path;
 
 use weft_core::namespace::op::SetAttr;
+use weft_core::namespace::switch::{Expect, Revision, Source, Switch};
 use weft_core::refusal::Refusal;
 
 use super::error::at;
 use super::{File, Fs, Result, STEP};
+use crate::governance::is_too_new;
 
 /// The permission bits that a copy gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,6 +80,48 @@ impl Fs {
         target.close().await?;
         progress(attr.size);
         Ok(attr.size)
+    }
+
+    /// Copies a file as [`Fs::copy`] does, and then removes it. This moves it between volumes, which a rename cannot.
+    ///
+    /// If the source changes meanwhile, it stays, and the error is [`Refusal::Changed`]. Below feature level 3, a
+    /// change just before the removal goes unnoticed.
+    pub async fn move_by_copying(&self, from: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<()> {
+        let from = from.as_ref();
+        let copied = self.committed_revision(from).await?;
+        self.copy(from, to).await?;
+
+        // The server knows nothing of this client's buffered writes.
+        if self.committed_revision(from).await? != copied {
+            return Err(at(from)(Refusal::Changed));
+        }
+        self.remove_revision(from, copied).await
+    }
+
+    /// The revision of a file, once this client's writes to it are committed.
+    async fn committed_revision(&self, path: &Path) -> Result<Revision> {
+        let file = self.locate_symlink(path).await?;
+        self.client.shared.wait_for_closed_files(file.volume.id()).await.map_err(at(path))?;
+        file.volume.settle(file.found.ino).await.map_err(at(path))?;
+
+        let attr = file.volume.getattr(&self.cred, file.found.ino).await.map_err(at(path))?;
+        Ok(Revision::from(&attr))
+    }
+
+    /// Removes a file if it has this revision; below feature level 3, whichever it has.
+    pub(crate) async fn remove_revision(&self, path: &Path, revision: Revision) -> Result<()> {
+        let entry = self.resolve_parent(path).await.map_err(at(path))?;
+        let switch = Switch {
+            parent: entry.parent,
+            name: entry.name,
+            expect: Expect::Entry(revision),
+            source: Source::Nothing,
+            note: String::new(),
+        };
+        match entry.volume.switch(&self.cred, switch).await {
+            Err(error) if is_too_new(&error) => self.remove_file(path).await,
+            removed => removed.map(drop).map_err(at(path)),
+        }
     }
 
     async fn share_chunks(

@@ -219,11 +219,7 @@ class WeftFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     def _move_by_copying(self, source: str, target: str, stat: dict[str, Any]) -> None:
         if stat["type"] == "file":
-            copied = self._revision(source)
-            self._files.copy(source, target)
-            if self._revision(source) != copied:
-                raise OSError(errno.EBUSY, f"it changed while it was being copied to {target}, so it stays", source)
-            self._files.remove_file(source)
+            self._files.move_by_copying(source, target)
         elif stat["type"] == "directory" and not target.startswith(f"{source}/"):
             self._files.create_dir(target, True)
             for name, below in self._files.read_dir(source):
@@ -231,11 +227,6 @@ class WeftFileSystem(AbstractFileSystem):  # type: ignore[misc]
             self._files.remove_dir(source, False)
         else:
             raise OSError(errno.EXDEV, "only files and directories can be moved to another volume", source)
-
-    def _revision(self, name: str) -> tuple[int, int, int]:
-        # The size includes this process's uncommitted appends, which have no version yet.
-        stat = self._files.stat(name, False)
-        return stat["ino"], stat["version"], stat["size"]
 
     def cat_file(self, path: Path, start: int | None = None, end: int | None = None, **kwargs: Any) -> bytes:
         with RawReader(self._settings, self._strip_protocol(path)) as file:

@@ -278,3 +278,37 @@ fn a_copy_is_never_padded_when_the_source_is_truncated() {
         assert!(fs.read("vol/f").await.unwrap() == expected, "{copied:?}");
     });
 }
+
+#[test]
+fn a_move_by_copying_removes_only_the_revision_that_it_copied() {
+    run(async {
+        let (fake, fs) = start(909).await;
+        let other = Fs::new(fake.client().await, Cred::root());
+        fs.client().create_volume("other", 3, Some(b"/vol")).await.unwrap();
+        fs.write("f", "old").await.unwrap();
+
+        let checked = crate::Revision::from(&fs.metadata("f").await.unwrap());
+        other.write("f", "new").await.unwrap();
+        assert_eq!(errno(fs.remove_revision("f".as_ref(), checked).await), EBUSY);
+
+        fs.move_by_copying("f", "vol/f").await.unwrap();
+        assert_eq!(fs.read("vol/f").await.unwrap(), "new");
+        assert_eq!(errno(fs.metadata("f").await), ENOENT);
+    });
+}
+
+#[test]
+fn a_source_that_changes_during_a_move_stays() {
+    run(async {
+        let (fake, fs) = start(910).await;
+        let other = Fs::new(fake.client().await, Cred::root());
+        fs.client().create_volume("other", 3, Some(b"/vol")).await.unwrap();
+        fs.write("f", pattern(9 << 20)).await.unwrap();
+
+        // Whichever comes first, the new content survives.
+        let (moved, written) = tokio::join!(fs.move_by_copying("f", "vol/f"), other.write("f", "new"));
+        written.unwrap();
+        let kept = if fs.try_exists("f").await.unwrap() { "f" } else { "vol/f" };
+        assert!(fs.read(kept).await.unwrap() == "new", "{moved:?}");
+    });
+}
