@@ -90,12 +90,12 @@ pub(super) fn issue(out: &mut Overlay<'_>, now: Timestamp, key: &AccessKey, term
 
     // The clock may be wrong, so expired keys stay until their user needs the room. A session is easily replaced.
     let keeps_expired = has_level(out, FeatureLevel::HANDOVER)?;
-    let own_keys = own.iter().filter(|other| known.get(&other.id).is_none_or(|its| !its.is_session)).count();
-    let needs_room = !terms.is_session && own_keys >= MAX_KEYS_PER_USER;
-    let may_go =
-        |its: &KeyTerms| !keeps_expired || its.is_session || needs_room && own.iter().any(|other| other.id == its.id);
-    for expired in known.values().filter(|its| its.has_expired(now.secs) && may_go(its)).take(MAX_REMOVED) {
+    let may_go = |its: &&KeyTerms| its.has_expired(now.secs) && (its.is_session || !keeps_expired);
+    for expired in known.values().filter(may_go).take(MAX_REMOVED) {
         remove(out, expired.id);
+    }
+    if keeps_expired && !terms.is_session {
+        make_room(out, now, &own, &known);
     }
 
     // The keys or sessions that count against the same limit.
@@ -114,6 +114,19 @@ pub(super) fn issue(out: &mut Overlay<'_>, now: Timestamp, key: &AccessKey, term
     out.put(keys::site_access_key(key.id), codec::encode(key));
     out.put(keys::site_key_terms(key.id), codec::encode(&KeyTerms { id: key.id, ..terms.clone() }));
     Ok(())
+}
+
+/// Removes as many of a user's keys as a further one needs, from those that expired first.
+fn make_room(out: &mut Overlay<'_>, now: Timestamp, own: &[AccessKey], known: &BTreeMap<u64, KeyTerms>) {
+    let terms = own.iter().filter_map(|key| known.get(&key.id));
+    let sessions = terms.clone().filter(|its| its.is_session).count();
+    let excess = (own.len() - sessions + 1).saturating_sub(MAX_KEYS_PER_USER);
+
+    let mut expired: Vec<&KeyTerms> = terms.filter(|its| !its.is_session && its.has_expired(now.secs)).collect();
+    expired.sort_by_key(|its| its.expires);
+    for oldest in expired.into_iter().take(excess) {
+        remove(out, oldest.id);
+    }
 }
 
 pub(super) fn note_use(out: &mut Overlay<'_>, now: Timestamp, id: u64) -> Result<(), Fail> {

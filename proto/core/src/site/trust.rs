@@ -469,10 +469,19 @@ fn revoke_user(
         if !is_guarded {
             record.revoked.drain(..excess);
         } else if excess > 0 {
-            let is_valid = |id: &PrincipalId| {
-                all.binary_search_by_key(id, |user| user.principal.id).is_ok_and(|at| all[at].until > now.secs)
+            let until = |id: &PrincipalId| {
+                all.binary_search_by_key(id, |user| user.principal.id).map_or(i64::MIN, |at| all[at].until)
             };
-            record.revoked.retain(is_valid);
+            let mut expired: Vec<PrincipalId> =
+                record.revoked.iter().copied().filter(|id| until(id) <= now.secs).collect();
+            if crate::machine::has_level(out, FeatureLevel::HANDOVER)? {
+                // The clock may be wrong, so only as many go as must, from those that expired first.
+                expired.sort_by_key(until);
+                expired.truncate(excess);
+            }
+
+            expired.sort_unstable();
+            record.revoked.retain(|id| expired.binary_search(id).is_err());
         }
         out.put(keys::site_user(user.principal.id), codec::encode(&user));
     }

@@ -274,16 +274,19 @@ fn any_local_uid_but_nobody_stands_for_the_person() {
 #[test]
 fn expired_keys_make_room() {
     let mut cluster = Cluster::new();
-    let expiring = KeyTerms { expires: Some(1100), ..KeyTerms::default() };
-    (0..MAX_KEYS_PER_USER as u64).for_each(|id| cluster.issue(id, expiring.clone()).unwrap());
+    let expiring = |id: u64| KeyTerms { expires: Some(1200 - id as i64), ..KeyTerms::default() };
+    (0..MAX_KEYS_PER_USER as u64).for_each(|id| cluster.issue(id, expiring(id)).unwrap());
     assert!(cluster.issue(500, KeyTerms::default()).unwrap_err().contains("revoke some"));
 
-    cluster.now = 1100;
-    cluster.issue(500, KeyTerms::default()).unwrap();
-    assert_eq!(cluster.key_ids(), [500]);
+    // Only the keys that expired first go, since the clock may be wrong.
+    cluster.now = 1200;
+    for id in [500, 501] {
+        cluster.issue(id, KeyTerms::default()).unwrap();
+    }
+    assert_eq!(cluster.key_ids(), Vec::from_iter((0..MAX_KEYS_PER_USER as u64 - 2).chain([500, 501])));
 
     cluster.apply(SiteCommand::Key(KeyCommand::NoteUse { id: 500 })).unwrap();
-    assert_eq!(key_terms::of(&cluster.records, 500).unwrap().last_used, Some(1100));
+    assert_eq!(key_terms::of(&cluster.records, 500).unwrap().last_used, Some(1200));
 }
 
 #[test]

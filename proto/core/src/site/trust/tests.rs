@@ -189,3 +189,20 @@ fn a_full_revocation_list_drops_only_expired_users() {
     records.apply(100, TrustCommand::RevokeUser { name: "ben".into() }).unwrap();
     assert_eq!(records.record().revoked, [valid, newest]);
 }
+
+#[test]
+fn a_clock_that_is_ahead_does_not_empty_a_full_revocation_list() {
+    let mut records = Records::founded();
+    records.0.insert(keys::feature_level(), codec::encode(&FeatureLevel::HANDOVER.0));
+    let valid = records.add("anna").unwrap().principal.id;
+    records.apply(100, TrustCommand::RevokeUser { name: "anna".into() }).unwrap();
+    records.add("ben").unwrap();
+
+    let mut record = records.record();
+    record.revoked.extend((1000..).take(MAX_REVOKED - 1).map(PrincipalId));
+    records.0.insert(keys::site_trust(), codec::encode(&record));
+    records.apply(1_000_000, TrustCommand::RevokeUser { name: "ben".into() }).unwrap();
+
+    let revoked = records.record().revoked;
+    assert!(revoked.len() == MAX_REVOKED && revoked.contains(&valid));
+}
