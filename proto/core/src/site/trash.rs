@@ -73,9 +73,15 @@ pub fn deleted(view: &dyn View) -> Result<Vec<Deleted>, ViewError> {
 
 /// Counts the retention of the volumes that were deleted while the clock was ahead from `now`.
 pub(super) fn rewind(out: &mut Overlay<'_>, now: Timestamp) -> Result<(), ViewError> {
-    for early in deleted(out)?.into_iter().filter(|deleted| deleted.since > now).take(STEP_RECORDS) {
+    let mut ahead = deleted(out)?;
+    ahead.retain(|deleted| deleted.since > now);
+    ahead.sort_by_key(|deleted| deleted.since);
+
+    // An undeletion by name takes the latest, so each keeps its place by a millisecond.
+    for (nth, early) in ahead.into_iter().rev().take(STEP_RECORDS).enumerate() {
+        let since = Timestamp::from_millis(now.millis() - nth as i64);
         let until = now.secs + (early.until - early.since.secs);
-        out.put(keys::site_deleted(early.volume), codec::encode(&Deleted { since: now, until, ..early }));
+        out.put(keys::site_deleted(early.volume), codec::encode(&Deleted { since, until, ..early }));
     }
     Ok(())
 }

@@ -133,6 +133,18 @@ fn a_volume_that_was_deleted_in_the_future_is_kept_for_its_retention_from_the_co
 }
 
 #[test]
+fn volumes_that_were_deleted_in_the_future_keep_their_order() {
+    let mut system = System::new();
+    let first = system.create_and_delete(AHEAD, "first", 1);
+    let second = system.create_and_delete(AHEAD + 5, "second", 2);
+    system.apply(600, Command::Step(Step::RewindClock));
+
+    let all = trash::deleted(&system.records).expect("in-memory store");
+    let since = |volume: VolumeId| all.iter().find(|deleted| deleted.volume == volume).expect("kept").since;
+    assert!(since(first) < since(second));
+}
+
+#[test]
 fn a_backup_from_the_future_ages_from_the_correction() {
     let mut system = System::new();
     let last_backup = |system: &System| import::last_backup(&system.records).unwrap();
