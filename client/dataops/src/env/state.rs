@@ -17,6 +17,8 @@ use crate::release::content::Hasher;
 const COMPLETE: &str = ".weft-complete";
 /// What programs write without changing what runs.
 const CACHES: [&str; 4] = ["__pycache__", "var/cache", ".lock", COMPLETE];
+/// The coarsest times that a copy of the cache keeps, as a zip archive does.
+const TIME_STEP_S: i64 = 2;
 
 /// A build that is ready.
 pub(super) struct Built {
@@ -31,8 +33,10 @@ pub(super) struct Built {
 struct Marker {
     /// The hash of the names and sizes. Weft 0.2 did not record it.
     files: Option<String>,
-    /// The latest modification time. A copy of the cache may round times down, so they are not in the hash.
+    /// The latest modification time. A copy of the cache may round times down, so it is only a bound.
     newest: (i64, i64),
+    /// The hash of the modification times, in steps of [`TIME_STEP_S`]. Weft 0.2.1 did not record it.
+    times: Option<String>,
     variables: BTreeMap<String, String>,
 }
 
@@ -76,8 +80,8 @@ pub(super) fn find(entry: &Path, name: &str) -> Result<Result<Built, PathBuf>> {
 
 /// Records a build as it is now.
 pub(super) fn finish(dir: PathBuf, variables: BTreeMap<String, String>) -> Result<Built> {
-    let (files, newest) = survey(&dir).at(&dir)?;
-    let marker = Marker { files: Some(files), newest, variables };
+    let Survey { files, newest, times } = survey(&dir).at(&dir)?;
+    let marker = Marker { files: Some(files), newest, times: Some(times), variables };
 
     let new = dir.with_extension("marker");
     std::fs::write(&new, serde_json::to_vec(&marker).expect("the keys are strings")).at(&new)?;
@@ -101,20 +105,36 @@ fn usage_file(dir: &Path) -> Result<File> {
 fn read_marker(dir: &Path) -> Option<Marker> {
     let path = dir.join(COMPLETE);
     let written = path.metadata().ok()?;
-    let earlier = Marker { files: None, newest: (written.mtime(), written.mtime_nsec()), variables: BTreeMap::new() };
+    let newest = (written.mtime(), written.mtime_nsec());
+    let earlier = Marker { files: None, newest, times: None, variables: BTreeMap::new() };
     Some(serde_json::from_slice(&std::fs::read(path).ok()?).unwrap_or(earlier))
 }
 
 fn is_intact(dir: &Path, marker: &Marker) -> bool {
     // The interpreter is a symlink to one that may have been uninstalled.
     let python = dir.join("bin/python");
-    let is_same = |(files, newest)| newest <= marker.newest && marker.files.as_ref().is_none_or(|own| *own == files);
-    (python.exists() || !python.is_symlink()) && survey(dir).is_ok_and(is_same)
+    (python.exists() || !python.is_symlink()) && survey(dir).is_ok_and(|found| found.matches(marker))
 }
 
-/// The hash of the names and sizes of a build's files, and their latest modification time.
-fn survey(dir: &Path) -> std::io::Result<(String, (i64, i64))> {
+/// A build's files as they are now. The fields are those of [`Marker`].
+struct Survey {
+    files: String,
+    newest: (i64, i64),
+    times: String,
+}
+
+impl Survey {
+    fn matches(&self, marker: &Marker) -> bool {
+        // If a clock was wrong, a changed file need not be the newest. An image of the cache may have reset all times.
+        let was_reset = self.newest.0 / TIME_STEP_S < marker.newest.0 / TIME_STEP_S;
+        let has_same_times = was_reset || marker.times.as_ref().is_none_or(|own| *own == self.times);
+        has_same_times && self.newest <= marker.newest && marker.files.as_ref().is_none_or(|own| *own == self.files)
+    }
+}
+
+fn survey(dir: &Path) -> std::io::Result<Survey> {
     let mut hasher = Hasher::new();
+    let mut times = Hasher::new();
     let mut newest = (0, 0);
     let mut dirs = vec![dir.to_path_buf(), source_of(dir)];
 
@@ -134,10 +154,11 @@ fn survey(dir: &Path) -> std::io::Result<(String, (i64, i64))> {
             let found = entry.metadata()?;
             hasher.update(path.as_os_str().as_encoded_bytes());
             hasher.update(&found.len().to_le_bytes());
+            times.update(&(found.mtime() / TIME_STEP_S).to_le_bytes());
             newest = newest.max((found.mtime(), found.mtime_nsec()));
         }
     }
-    Ok((hasher.finish(), newest))
+    Ok(Survey { files: hasher.finish(), newest, times: times.finish() })
 }
 
 pub(super) fn remove(dir: &Path) -> Result<()> {
@@ -160,6 +181,20 @@ mod tests {
         let file = File::create(dir.join("lib/a.py")).unwrap();
         file.set_modified(SystemTime::now() - Duration::from_secs(1)).unwrap();
         finish(dir, BTreeMap::new()).unwrap()
+    }
+
+    #[test]
+    fn a_change_is_noticed_although_another_file_is_from_the_future() {
+        let cache = tempfile::tempdir().unwrap();
+        let entry = cache.path().join("key");
+        let dir = build(&entry).dir;
+        let hour = Duration::from_secs(3600);
+        File::create(dir.join("lib/b.py")).unwrap().set_modified(SystemTime::now() + 24 * hour).unwrap();
+        finish(dir.clone(), BTreeMap::new()).unwrap();
+        assert!(find(&entry, "e").unwrap().is_ok());
+
+        File::open(dir.join("lib/a.py")).unwrap().set_modified(SystemTime::now() + hour).unwrap();
+        assert!(find(&entry, "e").unwrap().is_err());
     }
 
     #[test]
