@@ -12,13 +12,13 @@ use weft_proto::image::{Export, ImageCalls, batches};
 
 use crate::error::{Error, Result, damage};
 use crate::format::{BACKUPS, Manifest, PAGES, Page, PartPages};
-use crate::history::History;
+use crate::history::{History, Survey};
 use crate::index::Index;
 use crate::lock::{Lock, Sharing};
 use crate::pack::{Sealed, label};
 use crate::pages::{Cutter, Draft, size_of};
 use crate::repository::{Backup, Repository, new_id};
-use crate::roster::Roster;
+use crate::roster::{Standing, overtaken};
 use crate::seal::random;
 use crate::store::Listed;
 use crate::transfer::{Transfer, compute};
@@ -56,10 +56,18 @@ impl Repository {
     }
 
     async fn attempt(&self, client: &Client, lock: &Lock, transfer: &Transfer) -> Result<Backup> {
-        let index = Index::load(self).await?;
-        let history = History::load(self).await?;
-        let previous = self.previous(&history).await?;
-        let stored = self.store.list(PAGES).await?;
+        // First, so that any prune which it does not show keeps the backup from being entered.
+        let survey = Survey::load(self).await?;
+        let Survey { history, roster, .. } = &survey;
+        if roster.is_blocked() {
+            let why = "a prune has begun while the store was full, and has not finished: run `weft backup prune` again";
+            return Err(Error::Invalid(why.into()));
+        }
+
+        let index = Index::load_beside(self, &roster.condemned).await?;
+        let previous = self.previous(history).await?;
+        let mut stored = self.store.list(PAGES).await?;
+        stored.retain(|name, _| !roster.condemned.contains(&format!("{PAGES}/{name}")));
 
         let settled = client.settled_time().await;
         if let Err(error) = &settled {
@@ -74,6 +82,7 @@ impl Repository {
         let manifest = Manifest {
             sequence: history.next_sequence(),
             earlier: history.ids(),
+            roster: roster.last,
             is_time_doubted: is_doubted(time, settled.ok()),
             ..manifest?
         };
@@ -81,12 +90,17 @@ impl Repository {
         let id = new_id(time);
         let backup = manifest.backup(&id)?;
         let name = format!("{BACKUPS}/{id}");
-        Roster::enter(self, &id, &manifest.earlier, &history.removed()).await?;
-
         lock.check()?;
         self.write(&name, manifest, &Transfer::default()).await?;
-        if let Err(lost) = lock.check() {
-            return self.store.delete(&name).await.and(Err(lost));
+
+        let outcome = match survey.enter(self, &id).await? {
+            // A prune of Weft 0.2.1 makes no entry, so only the lock shows that none has run.
+            Standing::Entered => lock.check(),
+            Standing::Kept => Ok(()),
+            Standing::Missed => Err(overtaken()),
+        };
+        if let Err(error) = outcome {
+            return self.store.delete(&name).await.and(Err(error));
         }
         Ok(backup)
     }
@@ -103,7 +117,7 @@ struct Job<'a> {
     export: &'a Export<'a, Client>,
     index: Index,
     previous: Manifest,
-    /// The objects of pages.
+    /// The objects of pages, except the condemned ones.
     stored: BTreeMap<String, Listed>,
     transfer: &'a Transfer,
 }
@@ -181,7 +195,7 @@ impl Job<'_> {
             manifest.bytes += bytes + length(&chunks);
             manifest.added_bytes += added;
 
-            chunks.retain(|(chunk, _)| self.index.position(*chunk).is_err());
+            chunks.retain(|(chunk, _)| !self.index.has_lasting(*chunk));
             self.transfer.expect(length(&chunks));
             missing.chunks.extend(chunks);
         }

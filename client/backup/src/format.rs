@@ -66,13 +66,22 @@ pub(crate) struct Manifest {
     pub(crate) term: u64,
     #[prost(uint32, repeated, tag = "10")]
     pub(crate) predecessors: Vec<u32>,
+    /// The number of the roster's last entry when it began.
+    #[prost(uint64, tag = "11")]
+    pub(crate) roster: u64,
 }
 
-/// The backups that may exist, as of the last that was added.
+/// The state of a repository after a backup, or a step of a prune.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct RosterEntry {
     #[prost(string, repeated, tag = "1")]
     pub(crate) ids: Vec<String>,
+    /// The number of the last entry that a prune made, which may be this one.
+    #[prost(uint64, tag = "2")]
+    pub(crate) last_prune: u64,
+    /// The objects in [`PACKS`] and [`PAGES`] that a prune may still delete, with their directories.
+    #[prost(string, repeated, tag = "3")]
+    pub(crate) condemned: Vec<String>,
 }
 
 /// The records of one space, or with space 0 of the cluster state.

@@ -10,7 +10,7 @@ use weft_core::ids::SiteId;
 use crate::error::{Error, Result};
 use crate::format::{BACKUPS, Manifest};
 use crate::repository::{Backup, READS, Repository};
-use crate::roster::Roster;
+use crate::roster::{Roster, Standing};
 
 /// A repository's backups, in the order in which they were made.
 pub(crate) struct History(pub(crate) Vec<Made>);
@@ -28,24 +28,16 @@ impl Made {
     }
 }
 
-impl History {
-    pub(crate) async fn load(repository: &Repository) -> Result<History> {
-        Ok(History::with_roster(repository).await?.0)
-    }
+/// A repository's backups, as of one entry of its roster.
+pub(crate) struct Survey {
+    pub(crate) history: History,
+    pub(crate) roster: Roster,
+    /// The ids of the manifests that do not count, since a prune has missed them.
+    pub(crate) missed: Vec<String>,
+}
 
-    /// As [`History::load`], but fails unless it is certain which backups are the latest.
-    pub(crate) async fn load_proven(repository: &Repository) -> Result<History> {
-        let (history, roster) = History::with_roster(repository).await?;
-        roster.check()?;
-        history.whole()
-    }
-
-    /// Loads what is needed to resolve `wanted`.
-    pub(crate) async fn load_for(repository: &Repository, wanted: &str) -> Result<History> {
-        if is_latest(wanted) { History::load_proven(repository).await } else { History::load(repository).await }
-    }
-
-    async fn with_roster(repository: &Repository) -> Result<(History, Roster)> {
+impl Survey {
+    pub(crate) async fn load(repository: &Repository) -> Result<Survey> {
         // Weft 0.2.1 does not enter its backups in the roster, so only a listing shows the latest of those.
         let mut listed = repository.store.list(BACKUPS).await?;
         listed.extend(repository.store.list(BACKUPS).await?);
@@ -53,19 +45,53 @@ impl History {
         let roster = Roster::load(repository).await?;
 
         let ids: BTreeSet<String> = listed.keys().chain(&roster.ids).cloned().collect();
-        let mut all = read(repository, ids.into_iter().collect()).await;
-        all.retain(|made| listed.contains_key(&made.id) || !matches!(made.manifest, Err(Error::Missing(_))));
+        let mut all = Vec::new();
+        let mut missed = Vec::new();
+        for made in read(repository, ids.into_iter().collect()).await {
+            let is_gone = !listed.contains_key(&made.id) && matches!(made.manifest, Err(Error::Missing(_)));
+            if let Ok(manifest) = &made.manifest
+                && manifest.sequence > 0
+                && roster.has_missed(repository, &made.id, manifest.roster).await?
+            {
+                missed.push(made.id);
+            } else if !is_gone {
+                all.push(made);
+            }
+        }
+
         sort(&mut all);
-        Ok((History(all), roster))
+        Ok(Survey { history: History(all), roster, missed })
     }
 
-    /// The backups that once existed and are gone. Any other that has no manifest may still get one.
-    pub(crate) fn removed(&self) -> BTreeSet<String> {
-        let mut named: BTreeSet<&String> = self.latest_first().flat_map(|(_, manifest)| &manifest.earlier).collect();
-        for made in &self.0 {
-            named.remove(&made.id);
+    /// As [`Survey::load`], but fails unless it is certain which backups are the latest.
+    pub(crate) async fn load_proven(repository: &Repository) -> Result<Survey> {
+        let Survey { history, roster, missed } = Survey::load(repository).await?;
+        roster.check()?;
+        Ok(Survey { history: history.whole()?, roster, missed })
+    }
+
+    /// Enters a new backup in the roster, with what this survey has learnt of the others.
+    pub(crate) async fn enter(&self, repository: &Repository, id: &str) -> Result<Standing> {
+        let found: Vec<String> = self.history.latest_first().map(|(id, _)| id.clone()).collect();
+        let mut gone = self.roster.ids.clone();
+        for made in &self.history.0 {
+            gone.remove(&made.id);
         }
-        named.into_iter().cloned().collect()
+        self.roster.enter(repository, id, &found, &gone).await
+    }
+}
+
+impl History {
+    pub(crate) async fn load(repository: &Repository) -> Result<History> {
+        Ok(Survey::load(repository).await?.history)
+    }
+
+    /// Loads what is needed to resolve `wanted`.
+    pub(crate) async fn load_for(repository: &Repository, wanted: &str) -> Result<History> {
+        if is_latest(wanted) {
+            return Ok(Survey::load_proven(repository).await?.history);
+        }
+        History::load(repository).await
     }
 
     pub(crate) fn ids(&self) -> Vec<String> {
@@ -191,12 +217,6 @@ mod tests {
         ];
         sort(&mut all);
         assert_eq!(History(all).ids(), ["2025", "2090", "2080", "2026", "2027"]);
-    }
-
-    #[test]
-    fn a_backup_counts_as_removed_only_if_another_has_seen_it() {
-        let history = History(vec![made("b", 1, 2, &["a"], &[]), made("c", 1, 3, &["a", "b"], &[])]);
-        assert_eq!(history.removed(), BTreeSet::from(["a".to_string()]));
     }
 
     #[test]

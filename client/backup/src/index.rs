@@ -1,6 +1,6 @@
 //! Where the repository's chunks are. It is built from the indexes of all packs, and takes 32 bytes for each chunk.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -34,8 +34,10 @@ pub(crate) struct Pack {
     pub(crate) name: String,
     /// By its index.
     pub(crate) bytes: u64,
-    /// By the listing; `None` if it is missing.
+    /// By the store; `None` if it is missing.
     found_bytes: Option<u64>,
+    /// A prune may delete it at any time.
+    is_condemned: bool,
 }
 
 impl Pack {
@@ -54,7 +56,7 @@ impl Pack {
 
 pub(crate) struct Index {
     pub(crate) packs: Vec<Pack>,
-    /// Sorted by chunk. Of several copies, those in packs of the right size come first.
+    /// Sorted by chunk. Of several copies, those in packs of the right size come first, and of these the lasting ones.
     pub(crate) entries: Vec<Entry>,
     /// The names of the indexes that are damaged.
     pub(crate) damaged: Vec<String>,
@@ -64,27 +66,43 @@ pub(crate) struct Index {
 
 impl Index {
     pub(crate) async fn load(repository: &Repository) -> Result<Index> {
-        // In this order, since a pack is written before its index.
-        let names = repository.store.list(INDEX).await?;
-        let packs = repository.store.list(PACKS).await?;
-        let unindexed = packs.into_iter().map(|(name, listed)| (name, listed.bytes)).collect();
-        let mut index = Index { packs: Vec::new(), entries: Vec::new(), damaged: Vec::new(), unindexed };
+        Index::load_beside(repository, &BTreeSet::new()).await
+    }
 
+    /// As [`Index::load`], for a command that must know which objects are `condemned`.
+    pub(crate) async fn load_beside(repository: &Repository, condemned: &BTreeSet<String>) -> Result<Index> {
+        // In this order, since a pack is written before its index.
+        let indexes = repository.store.list(INDEX).await?;
+        let packs = repository.store.list(PACKS).await?;
+        let names: BTreeSet<String> = indexes.keys().chain(packs.keys()).cloned().collect();
+
+        // Either listing may have omitted its half of a pair.
+        let packs = &packs;
         let read = |name: String| async move {
             let contents = damage(repository.read::<PackIndex>(&format!("{INDEX}/{name}")).await)?;
-            Ok::<_, Error>((name, contents))
+            let found_bytes = match packs.get(&name) {
+                Some(listed) => Some(listed.bytes),
+                None => damage(repository.store.size(&format!("{PACKS}/{name}")).await)?.ok(),
+            };
+            Ok::<_, Error>((name, contents, found_bytes))
         };
-        let mut all = futures::stream::iter(names.into_keys()).map(read).buffered(READS);
-        while let Some((name, contents)) = all.try_next().await? {
-            let found_bytes = index.unindexed.remove(&name);
+
+        let mut index =
+            Index { packs: Vec::new(), entries: Vec::new(), damaged: Vec::new(), unindexed: BTreeMap::new() };
+        let mut all = futures::stream::iter(names).map(read).buffered(READS);
+        while let Some((name, contents, found_bytes)) = all.try_next().await? {
             match contents {
                 Ok(contents) => index.add(name, found_bytes, &contents),
+                Err(Error::Missing(_)) => index.unindexed.extend(found_bytes.map(|bytes| (name, bytes))),
                 Err(_) => index.damaged.push(name),
             }
         }
 
-        let is_faulty: Vec<bool> = index.packs.iter().map(|pack| pack.check().is_err()).collect();
-        index.entries.sort_unstable_by_key(|entry| (entry.chunk, is_faulty[entry.pack as usize], entry.pack));
+        for pack in &mut index.packs {
+            pack.is_condemned = condemned.contains(&pack.object());
+        }
+        let flaws: Vec<_> = index.packs.iter().map(|pack| (pack.check().is_err(), pack.is_condemned)).collect();
+        index.entries.sort_unstable_by_key(|entry| (entry.chunk, flaws[entry.pack as usize], entry.pack));
         Ok(index)
     }
 
@@ -96,7 +114,12 @@ impl Index {
             self.entries.push(Entry { chunk, pack, offset, stored_bytes: packed.stored_bytes });
             offset = offset.saturating_add(packed.stored_bytes);
         }
-        self.packs.push(Pack { name, bytes: offset.into(), found_bytes });
+        self.packs.push(Pack { name, bytes: offset.into(), found_bytes, is_condemned: false });
+    }
+
+    /// Whether a new backup can rely on a copy of the chunk.
+    pub(crate) fn has_lasting(&self, chunk: ChunkId) -> bool {
+        self.position(chunk).is_ok_and(|at| !self.packs[self.entries[at].pack as usize].is_condemned)
     }
 
     /// The position in [`Index::entries`] of a chunk's best copy.

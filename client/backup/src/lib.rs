@@ -18,9 +18,8 @@
 //! ```
 //!
 //! Invariants:
-//! - An object never changes. A pack is written before its index, and a manifest after all that it names
-//!   and after its entry in the roster.
-//! - Only `prune` deletes, in the opposite order, and only while no other command runs.
+//! - An object never changes. A pack is written before its index, and a manifest after all that it names.
+//! - Only `prune` deletes, in the opposite order, and only what it has announced in the roster.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "backups do not run in the simulator")]
 
 mod cloud;

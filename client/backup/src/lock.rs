@@ -2,8 +2,9 @@
 //!
 //! A command writes its lock and then lists the others, so of two that conflict at least one sees the other. A lock is an
 //! empty object, which fits into a full store. It is a lease: its holder renews it, and stops once it has failed to do so
-//! for well under the time after which others ignore it.
+//! for well under the time after which others ignore it. They measure that time themselves, so no clock must be right.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -18,7 +19,7 @@ use crate::transfer::Transfer;
 
 const RENEW_INTERVAL: Duration = Duration::from_secs(15);
 const HOLDER_TERM: Duration = Duration::from_secs(90);
-const ABANDONED_AFTER_S: i64 = 150;
+const ABANDONED_AFTER: Duration = Duration::from_secs(150);
 
 /// Who may hold the lock meanwhile.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -72,10 +73,11 @@ impl Lock {
         let own = format!("{kind}-{}-{}-{}", machine(), std::process::id(), hex(&random::<8>()));
         let name = format!("{LOCKS}/{own}");
 
+        let mut renewals = Renewals::default();
         for attempt in 0u32.. {
             let lock = Lock { renewed: Arc::new(Mutex::new((Instant::now(), SystemTime::now()))) };
             store.put(&name, Vec::new()).await?;
-            match is_contested(store, &own).await {
+            match is_contested(store, &own, &mut renewals, Instant::now()).await {
                 Ok(false) => return Ok(Held { lock, name }),
                 contested => store.delete(&name).await.and(contested)?,
             };
@@ -124,17 +126,34 @@ impl Held {
     }
 }
 
+/// For each lock, its time in the store, and when this process first saw that time.
+#[derive(Default)]
+struct Renewals(BTreeMap<String, (i64, Instant)>);
+
+impl Renewals {
+    /// For how long a lock has been seen without a renewal.
+    fn silence(&mut self, name: &str, modified: i64, now: Instant) -> Duration {
+        let (known, since) = self.0.entry(name.into()).or_insert((modified, now));
+        if *known != modified {
+            *known = modified;
+            *since = now;
+        }
+        now.saturating_duration_since(*since)
+    }
+}
+
 /// Whether a lock that is in use conflicts with `own`. Removes abandoned ones.
-async fn is_contested(store: &Store, own: &str) -> Result<bool> {
+async fn is_contested(store: &Store, own: &str, renewals: &mut Renewals, now: Instant) -> Result<bool> {
     // Twice, since a listing may omit one.
     let mut locks = store.list(LOCKS).await?;
     locks.extend(store.list(LOCKS).await?);
-    let now = locks.remove(own).ok_or(Error::LockLost)?.modified;
+    locks.remove(own).ok_or(Error::LockLost)?;
 
     let mut is_contested = false;
     for (name, listed) in locks {
-        if now - listed.modified > ABANDONED_AFTER_S || has_ended_here(&name) {
-            store.delete(&format!("{LOCKS}/{name}")).await?;
+        if renewals.silence(&name, listed.modified, now) > ABANDONED_AFTER || has_ended_here(&name) {
+            // It is ignored even if it stays: the key may have no right to delete.
+            let _ = store.delete(&format!("{LOCKS}/{name}")).await;
         } else {
             is_contested |= own.starts_with('1') || name.starts_with('1');
         }
@@ -178,10 +197,32 @@ mod tests {
             for name in [&own, &other] {
                 store.put(&format!("{LOCKS}/{name}"), Vec::new()).await.unwrap();
             }
-            assert_eq!(is_contested(&store, &own).await.unwrap(), expected, "{own} beside {other}");
+            let found = is_contested(&store, &own, &mut Renewals::default(), Instant::now()).await;
+            assert_eq!(found.unwrap(), expected, "{own} beside {other}");
             for name in [&own, &other] {
                 store.delete(&format!("{LOCKS}/{name}")).await.unwrap();
             }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_lock_is_abandoned_once_it_was_seen_without_a_renewal_whatever_its_time() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(dir.path().to_str().unwrap(), false).unwrap();
+        let [own, other] = [0, 1].map(|kind| format!("{kind}-{:016x}-1-{:016x}", 1, 2));
+        for name in [&own, &other] {
+            store.put(&format!("{LOCKS}/{name}"), Vec::new()).await.unwrap();
+        }
+
+        let file = std::fs::File::open(dir.path().join(LOCKS).join(&other)).unwrap();
+        let year = Duration::from_secs(365 * 86_400);
+        let [behind, ahead] = [SystemTime::now() - year, SystemTime::now() + year];
+        let mut renewals = Renewals::default();
+        let mut now = Instant::now();
+        for (modified, expected) in [(behind, true), (ahead, true), (ahead, false)] {
+            file.set_modified(modified).unwrap();
+            assert_eq!(is_contested(&store, &own, &mut renewals, now).await.unwrap(), expected);
+            now += 2 * ABANDONED_AFTER;
         }
     }
 

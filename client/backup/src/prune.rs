@@ -1,22 +1,25 @@
 //! Removes backups, and then by mark and sweep what no other needs.
 
-use std::collections::BTreeSet;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt, TryStreamExt};
 
 use crate::error::{Error, Result};
 use crate::format::{BACKUPS, INDEX, PACKS, PAGES, ROSTER};
-use crate::history::History;
-use crate::index::{Entry, Index};
+use crate::history::{History, Survey};
+use crate::index::{Entry, Index, Pack};
 use crate::lock::{Lock, Sharing};
 use crate::repository::{READS, Repository};
 use crate::retention::{Dated, Retention};
+use crate::roster::Roster;
+use crate::store::Listed;
 use crate::transfer::Transfer;
 use crate::verify::Checker;
 
 /// A pack is rewritten once this fraction of it is unused.
 const WASTE_DIVISOR: u64 = 10;
-/// Packs that are rewritten before their originals are deleted, which bounds the extra space.
+/// Packs that are rewritten before the first originals are deleted, which bounds the extra space.
 const REPACKED_AT_ONCE: usize = 8;
 
 /// The result of a prune.
@@ -38,32 +41,40 @@ impl Repository {
     /// A backup that would be kept is damaged. Nothing is then removed: an older one may be the last that is intact.
     pub async fn prune(&self, retention: &Retention, dry_run: bool, transfer: &Transfer) -> Result<Pruned> {
         if dry_run {
-            return self.select(retention).await;
+            return select(Survey::load_proven(self).await?.history, retention);
         }
 
         Lock::during(&self.store, Sharing::Exclusive, transfer, async |lock| {
-            let pruned = self.select(retention).await?;
-            let (index, marks) = match self.mark(&pruned.kept).await {
+            let Survey { history, mut roster, missed } = Survey::load_proven(self).await?;
+            let pruned = select(history, retention)?;
+            let (index, marks) = match self.mark(&pruned.kept, &roster.condemned).await {
                 // A listing may have omitted what seems to be missing.
-                Err(Error::Invalid(_)) => self.mark(&pruned.kept).await?,
+                Err(Error::Invalid(_)) => self.mark(&pruned.kept, &roster.condemned).await?,
                 marked => marked?,
             };
-            let sweep = Sweep { repository: self, index: &index, lock, transfer };
 
-            let mut freed_bytes = 0;
             let backups = self.store.list(BACKUPS).await?;
-            for id in &pruned.removed {
-                sweep.delete(format!("{BACKUPS}/{id}")).await?;
-                freed_bytes += backups.get(id).map_or(0, |listed| listed.bytes);
-            }
-            freed_bytes += sweep.pages(&marks).await? + sweep.packs(&marks).await?;
-            Ok(Pruned { freed_bytes, ..pruned })
+            let pages = self.store.list(PAGES).await?;
+            let garbage = Garbage::find(&index, &marks, &pages, &roster.condemned);
+            let removed: Vec<String> = pruned.removed.iter().cloned().chain(missed).collect();
+
+            lock.check()?;
+            let dirs = [BACKUPS, PAGES, PACKS, INDEX, ROSTER];
+            let partial: u64 = dirs.into_iter().map(|dir| self.store.remove_partial_files(dir)).sum();
+            let manifests: u64 = removed.iter().filter_map(|id| backups.get(id)).map(|listed| listed.bytes).sum();
+
+            // Whole objects go first, so that a full store has room for the packs that are rewritten.
+            roster.ids = pruned.kept.iter().cloned().collect();
+            let sweep = Sweep { repository: self, lock, transfer };
+            sweep.remove(&mut roster, &removed, &garbage.objects).await?;
+            sweep.repack(&mut roster, garbage.sparse).await?;
+            Ok(Pruned { freed_bytes: partial + manifests + garbage.bytes, ..pruned })
         })
         .await
     }
 
-    async fn mark(&self, kept: &[String]) -> Result<(Index, Marks)> {
-        let index = Index::load(self).await?;
+    async fn mark(&self, kept: &[String], condemned: &BTreeSet<String>) -> Result<(Index, Marks)> {
+        let index = Index::load_beside(self, condemned).await?;
         let mut checker = Checker::new(self, &index, false).await?;
         let mut layers = BTreeSet::new();
         for id in kept {
@@ -79,33 +90,32 @@ impl Repository {
         let marks = Marks { layers, chunks: checker.is_used };
         Ok((index, marks))
     }
+}
 
-    async fn select(&self, retention: &Retention) -> Result<Pruned> {
-        let history = History::load_proven(self).await?;
-        let mut pruned = Pruned::default();
-        for id in &retention.remove {
-            pruned.removed.push(history.resolve(id)?);
-        }
-
-        let mut ids = Vec::new();
-        let mut backups = Vec::new();
-        for made in history.0.into_iter().filter(|made| !pruned.removed.contains(&made.id)) {
-            let id = made.id.clone();
-            let is_doubted = made.manifest.as_ref().is_ok_and(|manifest| manifest.is_time_doubted);
-            let backup = made.backup().map_err(|fault| kept_is_damaged(&id, &fault))?;
-            backups.push(Dated { site: backup.cluster.site, time: backup.time, is_doubted });
-            ids.push(id);
-        }
-
-        let kept = retention.select(&backups);
-        for (at, id) in ids.into_iter().enumerate() {
-            if kept.contains(&at) { &mut pruned.kept } else { &mut pruned.removed }.push(id);
-        }
-
-        pruned.removed.sort();
-        pruned.removed.dedup();
-        Ok(pruned)
+fn select(history: History, retention: &Retention) -> Result<Pruned> {
+    let mut pruned = Pruned::default();
+    for id in &retention.remove {
+        pruned.removed.push(history.resolve(id)?);
     }
+
+    let mut ids = Vec::new();
+    let mut backups = Vec::new();
+    for made in history.0.into_iter().filter(|made| !pruned.removed.contains(&made.id)) {
+        let id = made.id.clone();
+        let is_doubted = made.manifest.as_ref().is_ok_and(|manifest| manifest.is_time_doubted);
+        let backup = made.backup().map_err(|fault| kept_is_damaged(&id, &fault))?;
+        backups.push(Dated { site: backup.cluster.site, time: backup.time, is_doubted });
+        ids.push(id);
+    }
+
+    let kept = retention.select(&backups);
+    for (at, id) in ids.into_iter().enumerate() {
+        if kept.contains(&at) { &mut pruned.kept } else { &mut pruned.removed }.push(id);
+    }
+
+    pruned.removed.sort();
+    pruned.removed.dedup();
+    Ok(pruned)
 }
 
 fn kept_is_damaged(id: &str, fault: &Error) -> Error {
@@ -121,80 +131,128 @@ struct Marks {
     chunks: Vec<bool>,
 }
 
+/// A pack, and its entries that are in use.
+type Sparse<'a> = (&'a Pack, Vec<Entry>);
+
+/// What the kept backups do not need.
+struct Garbage<'a> {
+    /// Layers and whole packs, as names of objects.
+    objects: BTreeSet<String>,
+    sparse: Vec<Sparse<'a>>,
+    bytes: u64,
+}
+
+impl<'a> Garbage<'a> {
+    /// What an earlier prune has `condemned` may still be needed: it may not have removed its backups yet, and Weft
+    /// 0.2.1 knows nothing of it. Such an object stays, and stays condemned.
+    fn find(index: &'a Index, marks: &Marks, pages: &BTreeMap<String, Listed>, condemned: &BTreeSet<String>) -> Self {
+        let mut objects = condemned.clone();
+        let mut bytes: u64 = index.unindexed.values().sum();
+        let mut sparse = Vec::new();
+        objects.extend(index.unindexed.keys().chain(&index.damaged).map(|name| format!("{PACKS}/{name}")));
+
+        for name in &marks.layers {
+            objects.remove(&format!("{PAGES}/{name}"));
+        }
+        for (name, listed) in pages.iter().filter(|(name, _)| !marks.layers.contains(*name)) {
+            objects.insert(format!("{PAGES}/{name}"));
+            bytes += listed.bytes;
+        }
+
+        for (pack, positions) in index.packs.iter().zip(index.by_pack()) {
+            let used: Vec<Entry> =
+                positions.into_iter().filter(|at| marks.chunks[*at]).map(|at| index.entries[at]).collect();
+            let waste = pack.bytes - size_of(&used);
+            objects.remove(&pack.object());
+            if used.is_empty() {
+                objects.insert(pack.object());
+            } else if waste >= pack.bytes / WASTE_DIVISOR && waste > 0 {
+                sparse.push((pack, used));
+            } else {
+                continue;
+            }
+            bytes += if pack.check().is_ok() { waste } else { 0 };
+        }
+        Garbage { objects, sparse, bytes }
+    }
+}
+
+fn size_of(entries: &[Entry]) -> u64 {
+    entries.iter().map(|entry| u64::from(entry.stored_bytes)).sum()
+}
+
 struct Sweep<'a> {
     repository: &'a Repository,
-    index: &'a Index,
     lock: &'a Lock,
     transfer: &'a Transfer,
 }
 
 impl Sweep<'_> {
-    async fn delete(&self, object: String) -> Result<()> {
-        self.lock.check()?;
-        self.repository.store.delete(&object).await
-    }
-
-    async fn delete_packs(&self, names: impl IntoIterator<Item = &String>) -> Result<()> {
-        let delete = |name: &String| {
-            let [index, pack] = [INDEX, PACKS].map(|dir| format!("{dir}/{name}"));
-            async move {
-                self.delete(index).await?;
-                self.delete(pack).await
-            }
-        };
-        futures::stream::iter(names).map(delete).buffer_unordered(READS).try_collect().await
-    }
-
-    /// Returns the bytes freed.
-    async fn pages(&self, marks: &Marks) -> Result<u64> {
-        let store = &self.repository.store;
-        let mut unused = store.list(PAGES).await?;
-        unused.retain(|name, _| !marks.layers.contains(name));
-
-        let deleted = futures::stream::iter(unused.keys()).map(|name| self.delete(format!("{PAGES}/{name}")));
-        deleted.buffer_unordered(READS).try_collect::<()>().await?;
-
-        self.lock.check()?;
-        let dirs = [BACKUPS, PAGES, PACKS, INDEX, ROSTER];
-        let partial: u64 = dirs.into_iter().map(|dir| store.remove_partial_files(dir)).sum();
-        Ok(partial + unused.values().map(|listed| listed.bytes).sum::<u64>())
-    }
-
-    /// Returns the bytes freed. Whole packs go first, so that a full store has room for the others.
-    async fn packs(&self, marks: &Marks) -> Result<u64> {
-        let index = self.index;
-        let mut unused: Vec<&String> = index.unindexed.keys().chain(&index.damaged).collect();
-        let mut freed: u64 = index.unindexed.values().sum();
-        let mut sparse = Vec::new();
-
-        for (pack, positions) in index.packs.iter().zip(index.by_pack()) {
-            let used: Vec<Entry> =
-                positions.into_iter().filter(|at| marks.chunks[*at]).map(|at| index.entries[at]).collect();
-            let waste = pack.bytes - used.iter().map(|entry| u64::from(entry.stored_bytes)).sum::<u64>();
-            if used.is_empty() {
-                unused.push(&pack.name);
-            } else if waste >= pack.bytes / WASTE_DIVISOR && waste > 0 {
-                self.transfer.expect(pack.bytes - waste);
-                sparse.push((pack, used));
-            } else {
-                continue;
-            }
-            freed += if pack.check().is_ok() { waste } else { 0 };
+    /// Deletes the manifests of these backups, and then the objects.
+    async fn remove(&self, roster: &mut Roster, ids: &[String], objects: &BTreeSet<String>) -> Result<()> {
+        if ids.is_empty() && objects.is_empty() && !roster.is_blocked() {
+            return Ok(());
         }
-        self.delete_packs(unused).await?;
 
-        for some in sparse.chunks(REPACKED_AT_ONCE) {
+        roster.condemned.extend(objects.iter().cloned());
+        match roster.record_prune(self.repository).await {
+            Err(Error::Store { .. }) => roster.block(&self.repository.store).await?,
+            recorded => recorded?,
+        }
+
+        for id in ids {
+            self.delete(&format!("{BACKUPS}/{id}")).await?;
+        }
+        self.delete_condemned(roster, objects).await?;
+
+        // This ends a block, and spares the next entries the list.
+        roster.record_prune(self.repository).await
+    }
+
+    /// A pack is condemned only once its chunks have another copy.
+    async fn repack(&self, roster: &mut Roster, mut sparse: Vec<Sparse<'_>>) -> Result<()> {
+        self.transfer.expect(sparse.iter().map(|(_, used)| size_of(used)).sum());
+        sparse.sort_by_key(|(pack, _)| Reverse(pack.bytes));
+
+        let mut done = 0;
+        while done < sparse.len() {
+            // Each batch costs an entry, so they grow with the space that has been freed.
+            let end = sparse.len().min(done + REPACKED_AT_ONCE + done / WASTE_DIVISOR as usize);
+            let some = &sparse[done..end];
             let chunks = futures::stream::iter(some).then(|(pack, used)| self.read_sealed(pack.object(), used));
             self.repository.write_packs(chunks, self.transfer).await?;
-            self.delete_packs(some.iter().map(|(pack, _)| &pack.name)).await?;
+
+            let objects: BTreeSet<String> = some.iter().map(|(pack, _)| pack.object()).collect();
+            roster.condemned.extend(objects.iter().cloned());
+            roster.record_prune(self.repository).await?;
+            self.delete_condemned(roster, &objects).await?;
+            done = end;
         }
-        Ok(freed)
+        Ok(())
+    }
+
+    async fn delete_condemned(&self, roster: &mut Roster, objects: &BTreeSet<String>) -> Result<()> {
+        let delete = |object: String| async move {
+            if let Some((PACKS, name)) = object.split_once('/') {
+                self.delete(&format!("{INDEX}/{name}")).await?;
+            }
+            self.delete(&object).await
+        };
+        futures::stream::iter(objects.clone()).map(delete).buffer_unordered(READS).try_collect::<()>().await?;
+
+        roster.condemned.retain(|object| !objects.contains(object));
+        Ok(())
+    }
+
+    async fn delete(&self, object: &str) -> Result<()> {
+        self.lock.check()?;
+        self.repository.store.delete(object).await
     }
 
     async fn read_sealed(&self, object: String, entries: &[Entry]) -> Result<Vec<crate::pack::Sealed>> {
         let ranges: Vec<_> = entries.iter().map(Entry::range).collect();
         let sealed = self.repository.store.get_ranges(&object, &ranges).await?;
-        self.transfer.advance(entries.iter().map(|entry| u64::from(entry.stored_bytes)).sum());
+        self.transfer.advance(size_of(entries));
         Ok(entries.iter().map(|entry| entry.chunk).zip(sealed).collect())
     }
 }

@@ -121,7 +121,15 @@ impl Store {
 
     /// Fails with `Missing` unless the object exists.
     pub(crate) async fn find(&self, name: &str) -> Result<()> {
-        self.objects.head(&name.into()).await.map(drop).map_err(|error| self.failed("read", name, error))
+        self.size(name).await.map(drop)
+    }
+
+    pub(crate) async fn size(&self, name: &str) -> Result<u64> {
+        self.objects
+            .head(&name.into())
+            .await
+            .map(|object| object.size)
+            .map_err(|error| self.failed("read", name, error))
     }
 
     /// The last parts of the names in a directory, in any order.

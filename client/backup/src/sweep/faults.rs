@@ -1,4 +1,4 @@
-//! A store that fails one call or never lists one object, and the loop that tries each such fault.
+//! A store that fails or delays one call, never lists one object or is full, and the loops that try each such fault.
 
 use std::fmt;
 use std::ops::Range;
@@ -15,8 +15,9 @@ use object_store::{
     PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
 };
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
-use crate::format::LOCKS;
+use crate::format::{LOCKS, PACKS};
 use crate::repository::Repository;
 use crate::repository::tests::in_memory;
 use crate::store::Store;
@@ -29,6 +30,7 @@ pub(super) struct Trial {
     /// It has the fault.
     pub(super) faulty: Repository,
     pub(super) sound: Repository,
+    pause: Arc<Pause>,
 }
 
 impl Trial {
@@ -39,6 +41,35 @@ impl Trial {
             store.delete(&format!("{LOCKS}/{name}")).await.unwrap();
         }
     }
+
+    /// Runs `slow`, which uses [`Trial::faulty`], and all of `fast` while its call is delayed.
+    pub(super) async fn overtake<T>(&self, slow: impl Future<Output = T>, fast: impl Future<Output = ()>) -> T {
+        let interruption = async {
+            self.pause.begun.notified().await;
+            fast.await;
+            self.pause.ended.notify_one();
+            std::future::pending::<T>().await
+        };
+        tokio::select! {
+            result = slow => result,
+            never = interruption => never,
+        }
+    }
+}
+
+/// Runs `case` with each write delayed in turn. The two ways to the repository do not see each other's locks.
+pub(super) async fn interleave(objects: &InMemory, case: impl AsyncFn(Trial)) {
+    let calls = run(objects, Plan::Sound, &case).await;
+    let is_change = |nth: &usize| calls[*nth].0 == Call::Write && !calls[*nth].1.starts_with(LOCKS);
+    let plans = (0..calls.len()).filter(is_change).map(|nth| Plan::Once { nth, fault: Fault::Delay });
+
+    let trial = |plan| run(objects, plan, &case).map(drop);
+    futures::stream::iter(plans).for_each_concurrent(TRIALS_AT_ONCE, trial).await;
+}
+
+/// Runs `case` in a store that takes only empty objects until a pack has been deleted.
+pub(super) async fn when_full(objects: &InMemory, case: impl AsyncFn(Trial)) {
+    run(objects, Plan::Full, &case).await;
 }
 
 /// Runs `case` without a fault, then with each fault of each call that it made, and then with each object unlisted,
@@ -72,8 +103,18 @@ pub(super) fn repository(objects: impl ObjectStore) -> Repository {
 
 /// Returns the calls that went through [`Trial::faulty`].
 async fn run(objects: &InMemory, plan: Plan, case: &impl AsyncFn(Trial)) -> Vec<(Call, String)> {
-    let store = Faulty { objects: objects.fork(), plan, calls: Arc::default() };
-    let trial = Trial { faulty: repository(store.clone()), sound: repository(store.objects.clone()) };
+    let store = Faulty {
+        objects: objects.fork(),
+        own_locks: InMemory::new(),
+        plan,
+        calls: Arc::default(),
+        pause: Arc::default(),
+    };
+    let trial = Trial {
+        faulty: repository(store.clone()),
+        sound: repository(store.objects.clone()),
+        pause: store.pause.clone(),
+    };
     let outcome = AssertUnwindSafe(Box::pin(case(trial))).catch_unwind().await;
 
     let calls = store.calls.lock().clone();
@@ -98,6 +139,8 @@ enum Fault {
     Omission {
         entry: usize,
     },
+    /// The call waits for another command; see [`Trial::overtake`].
+    Delay,
 }
 
 #[derive(Clone, Debug)]
@@ -110,17 +153,37 @@ enum Plan {
     },
     /// Every listing lacks this object.
     Unlisted(Path),
+    Full,
+}
+
+#[derive(Debug, Default)]
+struct Pause {
+    begun: Notify,
+    ended: Notify,
 }
 
 #[derive(Clone, Debug)]
 struct Faulty {
     objects: InMemory,
+    own_locks: InMemory,
     plan: Plan,
     /// Each with its object or directory.
     calls: Arc<Mutex<Vec<(Call, String)>>>,
+    pause: Arc<Pause>,
 }
 
 impl Faulty {
+    /// Where an object is kept.
+    fn home(&self, path: &Path) -> &InMemory {
+        let hides_locks = matches!(self.plan, Plan::Once { fault: Fault::Delay, .. });
+        if hides_locks && path.as_ref().starts_with(LOCKS) { &self.own_locks } else { &self.objects }
+    }
+
+    fn is_full(&self) -> bool {
+        let frees_space = |(call, path): &(Call, String)| *call == Call::Write && path.starts_with(PACKS);
+        matches!(self.plan, Plan::Full) && !self.calls.lock().iter().any(frees_space)
+    }
+
     /// Records a call, and returns its fault.
     fn note(&self, call: Call, path: &Path) -> Option<Fault> {
         let mut calls = self.calls.lock();
@@ -128,7 +191,7 @@ impl Faulty {
         calls.push((call, path.to_string()));
         match self.plan {
             Plan::Once { nth: struck, fault } if struck == nth => Some(fault),
-            Plan::Sound | Plan::Once { .. } | Plan::Unlisted(_) => None,
+            Plan::Sound | Plan::Once { .. } | Plan::Unlisted(_) | Plan::Full => None,
         }
     }
 
@@ -136,6 +199,11 @@ impl Faulty {
         match self.note(call, path) {
             Some(Fault::Error) => Err(injected()),
             Some(Fault::LostReply) => effect.await.and(Err(injected())),
+            Some(Fault::Delay) => {
+                self.pause.begun.notify_one();
+                self.pause.ended.notified().await;
+                effect.await
+            }
             Some(Fault::Omission { .. }) | None => effect.await,
         }
     }
@@ -154,7 +222,10 @@ impl fmt::Display for Faulty {
 #[async_trait::async_trait]
 impl ObjectStore for Faulty {
     async fn put_opts(&self, location: &Path, payload: PutPayload, opts: PutOptions) -> Result<PutResult> {
-        self.pass(Call::Write, location, self.objects.put_opts(location, payload, opts)).await
+        if self.is_full() && payload.content_length() > 0 {
+            return Err(injected());
+        }
+        self.pass(Call::Write, location, self.home(location).put_opts(location, payload, opts)).await
     }
 
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
@@ -170,7 +241,7 @@ impl ObjectStore for Faulty {
         let delete = move |location: Path| {
             let store = store.clone();
             async move {
-                let deleted = store.pass(Call::Write, &location, store.objects.delete(&location)).await;
+                let deleted = store.pass(Call::Write, &location, store.home(&location).delete(&location)).await;
                 deleted.map(|()| location)
             }
         };
@@ -178,15 +249,16 @@ impl ObjectStore for Faulty {
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        let listing = self.objects.list(prefix).collect::<Vec<_>>();
+        let dir = prefix.cloned().unwrap_or_default();
+        let listing = self.home(&dir).list(prefix).collect::<Vec<_>>();
         let mut entries = listing.now_or_never().expect("a listing in memory does not wait");
         if let Plan::Unlisted(unlisted) = &self.plan {
             entries.retain(|entry| !entry.as_ref().is_ok_and(|object| object.location == *unlisted));
         }
 
-        match self.note(Call::List { entries: entries.len() }, &prefix.cloned().unwrap_or_default()) {
+        match self.note(Call::List { entries: entries.len() }, &dir) {
             Some(Fault::Omission { entry }) if entry < entries.len() => drop(entries.remove(entry)),
-            Some(Fault::Omission { .. }) | None => {}
+            Some(Fault::Omission { .. } | Fault::Delay) | None => {}
             // After a part of the listing, as when its second page fails.
             Some(Fault::Error | Fault::LostReply) => {
                 entries.truncate(1);

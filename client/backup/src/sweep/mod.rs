@@ -1,5 +1,6 @@
 //! Fails each call to the store of a backup, a prune and a restore: by an error, a lost reply, or a listing that omits
 //! an entry. Then omits each object from all listings. All that was restorable still is, and a second run finishes.
+//! Also runs backups and prunes inside each other, as if their locks were omitted or taken for abandoned.
 
 mod cluster;
 mod faults;
@@ -17,7 +18,7 @@ use object_store::memory::InMemory;
 use weft_client::fs::OpenOptions;
 
 use self::cluster::Cluster;
-use self::faults::{Trial, repository, sweep};
+use self::faults::{Trial, interleave, repository, sweep, when_full};
 use crate::format::PACKS;
 use crate::seal::random;
 use crate::{Repository, Retention, Transfer};
@@ -145,6 +146,61 @@ async fn a_prune_that_meets_a_fault_keeps_the_last_backups_whole() {
         let packs = trial.sound.store.list(PACKS).await.unwrap();
         let bytes: u64 = packs.values().map(|pack| pack.bytes).sum();
         assert_eq!(bytes / FILE_BYTES as u64, 4, "the first pack was rewritten, and the second deleted");
+    })
+    .await;
+
+    when_full(&source.objects, async |trial: Trial| {
+        trial.faulty.prune(&retention, false, &transfer).boxed_local().await.unwrap();
+        assert_eq!(source.check(&trial.sound).await, kept);
+        source.back_up(&trial.faulty).await.unwrap();
+    })
+    .await;
+    source.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_that_miss_each_others_locks_leave_only_whole_backups() {
+    // The prune rewrites the first pack, and deletes the third, whose chunk a new backup would like to reuse.
+    let mut source = Source::new(&[&["a", "b"], &["a"], &["c"]]).await;
+    source.write(&["d"]).await;
+    let retention = Retention { last: 1, remove: source.ids().split_off(2), ..Retention::default() };
+    let keep_all = Retention::default();
+    let transfer = Transfer::default();
+
+    // Either command may fail, but neither may leave anything in the way.
+    let check = async |trial: &Trial| {
+        source.check(&trial.sound).await;
+        trial.sound.prune(&keep_all, false, &transfer).boxed_local().await.unwrap();
+        source.check(&trial.sound).await
+    };
+
+    interleave(&source.objects, async |trial: Trial| {
+        let prune = trial.sound.prune(&retention, false, &transfer).map(|pruned| drop(pruned.unwrap()));
+        let made = trial.overtake(source.back_up(&trial.faulty), prune.boxed_local()).await;
+
+        let ids = check(&trial).await;
+        if let Ok(id) = made {
+            assert_eq!(ids.last(), Some(&id));
+        }
+    })
+    .await;
+
+    interleave(&source.objects, async |trial: Trial| {
+        let prune = trial.faulty.prune(&retention, false, &transfer).map(drop);
+        let mut made = None;
+        let backup = async { made = Some(source.back_up(&trial.sound).await.unwrap()) };
+        trial.overtake(prune.boxed_local(), backup).await;
+
+        let ids = check(&trial).await;
+        assert!(made.is_none_or(|id| ids.contains(&id)), "{ids:?}");
+    })
+    .await;
+
+    interleave(&source.objects, async |trial: Trial| {
+        let slow = trial.faulty.prune(&retention, false, &transfer).map(drop);
+        let fast = trial.sound.prune(&keep_all, false, &transfer).map(drop);
+        trial.overtake(slow.boxed_local(), fast.boxed_local()).await;
+        assert!(check(&trial).await.contains(&source.ids()[1]));
     })
     .await;
     source.cluster.stop().await;
