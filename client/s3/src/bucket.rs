@@ -64,8 +64,8 @@ impl Bucket {
         Ok(Bucket { fs: fs.ok_or_else(|| s3_error!(NoSuchBucket, "there is no bucket {name}"))?, path, caller })
     }
 
-    /// Removes a bucket without objects, together with its unfinished uploads. `own` is the gateway's identity.
-    pub(crate) async fn delete(&self, own: &Fs) -> S3Result<()> {
+    /// Removes a bucket without objects, together with its unfinished uploads.
+    pub(crate) async fn delete(&self) -> S3Result<()> {
         if self.fs.metadata("/").await.s3()?.ino == Ino::ROOT {
             let why = "the bucket is a volume: delete it with `weft volume delete`";
             return Err(custom(http::StatusCode::CONFLICT, "BucketIsVolume", why.into()));
@@ -87,7 +87,7 @@ impl Bucket {
             for dir in empty {
                 dir.remove().await?;
             }
-            self.remove_with_uploads(own).await
+            self.remove_with_uploads().await
         };
         match removed.await {
             Err(error) if error.kind() == std::io::ErrorKind::DirectoryNotEmpty => Err(s3_error!(BucketNotEmpty)),
@@ -96,7 +96,7 @@ impl Bucket {
     }
 
     /// The uploads go only when nothing else is in the way. `rmdir` checks the user's rights before emptiness.
-    async fn remove_with_uploads(&self, own: &Fs) -> weft_client::fs::Result<()> {
+    async fn remove_with_uploads(&self) -> weft_client::fs::Result<()> {
         let not_empty = match self.caller.fs.remove_dir(&self.path).await {
             Err(error) if error.kind() == std::io::ErrorKind::DirectoryNotEmpty => error,
             removed => return removed,
@@ -107,7 +107,7 @@ impl Bucket {
             return Err(not_empty);
         }
 
-        match self.remove_uploads(own).await {
+        match self.fs.remove_dir_all(UPLOADS).await {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
             _ => self.caller.fs.remove_dir(&self.path).await,
         }

@@ -67,6 +67,10 @@ pub(crate) fn contended() -> S3Error {
     s3_error!(SlowDown, "the key or its directory is being changed by many clients at once")
 }
 
+pub(crate) fn over_quota(why: String) -> S3Error {
+    custom(StatusCode::FORBIDDEN, QUOTA_EXCEEDED, why)
+}
+
 pub(crate) fn is_over_quota(error: &S3Error) -> bool {
     error.code().as_str() == QUOTA_EXCEEDED
 }
@@ -87,7 +91,7 @@ fn convert(error: Error) -> S3Error {
         ) => {
             return path_conflict();
         }
-        Some(Refusal::QuotaExceeded) => return custom(StatusCode::FORBIDDEN, QUOTA_EXCEEDED, error.to_string()),
+        Some(Refusal::QuotaExceeded) => return over_quota(error.to_string()),
         Some(Refusal::NoSpace { .. }) => {
             return custom(StatusCode::INSUFFICIENT_STORAGE, "InsufficientStorage", error.to_string());
         }

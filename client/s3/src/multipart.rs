@@ -1,14 +1,14 @@
 //! Multipart uploads. Each is a directory in the bucket's `.weft-uploads`, with a description and a file for each
 //! part, so any gateway can continue it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::TryStreamExt;
 use s3s::{S3Result, s3_error};
 use serde::{Deserialize, Serialize};
 use weft_client::env::{Clock, SystemClock};
-use weft_client::fs::{self, DirEntry, Fs};
+use weft_client::fs::{self, Fs};
 use weft_client::{Attr, Digest, Error, Expect, Kind, Name, Refusal, Resolved, SetAttr, SetTime, Timestamp};
 
 use crate::bucket::{self, Bucket};
@@ -16,7 +16,7 @@ use crate::checksum::{Checksums, Declared};
 use crate::error::OrS3;
 use crate::key::{Key, UPLOADS};
 use crate::metadata::Metadata;
-use crate::pins::{Pins, Stored};
+use crate::pins::{self, Pins, Stored};
 use crate::tags::Tags;
 use crate::write::Unnamed;
 
@@ -51,10 +51,6 @@ fn path_of(id: &str) -> String {
 
 fn is_id(id: &str) -> bool {
     id.len() == 32 && id.bytes().all(|digit| digit.is_ascii_hexdigit())
-}
-
-fn is_upload(entry: &DirEntry) -> bool {
-    is_id(&entry.name().to_string()) && entry.kind() == Kind::Directory && !entry.is_junction()
 }
 
 pub(crate) fn description_name() -> Name {
@@ -124,18 +120,6 @@ impl Bucket {
 
         found.sort();
         Ok(found)
-    }
-
-    /// Removes the directory of all uploads. `own` is the gateway's identity.
-    pub(crate) async fn remove_uploads(&self, own: &Fs) -> fs::Result<()> {
-        let mut entries = self.fs.read_dir(UPLOADS).await?;
-        while let Some(entry) = entries.try_next().await? {
-            if is_upload(&entry) {
-                let dir = entry.locate().await?;
-                end(&self.fs, own, &dir).await.map_err(|cause| fs::Error::new(entry.path(), cause))?;
-            }
-        }
-        self.fs.remove_dir_all(UPLOADS).await
     }
 }
 
@@ -216,7 +200,13 @@ impl Upload<'_> {
 
     /// `own` is the gateway's identity.
     pub(crate) async fn abort(&self, own: &Fs) -> S3Result<()> {
-        end(&self.bucket.fs, own, &self.dir).await.s3()?;
+        // Without its description the upload takes no further part or pin.
+        self.bucket.fs.remove_file(format!("{}/{DESCRIPTION}", path_of(self.id))).await.found()?;
+        let released = async { Pins::load(&self.bucket.fs, &self.dir).await?.release(own).await };
+        if let Err(error) = released.await {
+            tracing::debug!(%error, "the pins of an upload are left to the next sweep");
+        }
+
         match self.bucket.fs.remove_dir_all(path_of(self.id)).await {
             // A part that was in flight has arrived. It expires.
             Err(error) if error.kind() == std::io::ErrorKind::DirectoryNotEmpty => Ok(()),
@@ -225,24 +215,7 @@ impl Upload<'_> {
     }
 }
 
-/// Prepares the removal of an upload's directory. Without its description the upload takes no further part or pin.
-async fn end(fs: &Fs, own: &Fs, dir: &Resolved) -> Result<(), Error> {
-    let ended = async {
-        match dir.volume.unlink(fs.cred(), dir.found.ino, description_name()).await {
-            Ok(_) | Err(Error::Refused(Refusal::NoEntry | Refusal::IsDirectory { .. })) => {}
-            Err(error) => return Err(error),
-        }
-        Pins::load(fs, dir).await?.release(own).await
-    };
-
-    match ended.await {
-        // Another request has removed it.
-        Err(Error::Refused(Refusal::NoInode { .. })) => Ok(()),
-        ended => ended,
-    }
-}
-
-/// Removes the uploads that got no part for `expiry`, in every bucket.
+/// Removes the uploads that got no part for `expiry`, in every bucket, and the pins of those that are gone.
 pub(crate) async fn expire_forever(fs: &Fs, buckets: &str, expiry: Duration) {
     loop {
         match fs.client().settled_time().await {
@@ -262,11 +235,25 @@ async fn sweep(fs: &Fs, buckets: &str, expiry: Duration, settled: Timestamp) {
         }
     };
 
-    for (name, _) in listed {
+    for (name, _) in &listed {
         if let Err(error) = expire(fs, &format!("{buckets}/{name}"), expiry, settled).await
             && !matches!(error.kind(), std::io::ErrorKind::NotFound | std::io::ErrorKind::ReadOnlyFilesystem)
         {
             tracing::warn!(%error, "cannot remove the expired uploads of bucket {name}");
+        }
+    }
+
+    // A bucket that was deleted has left its pins in the volume above it.
+    let mut volumes: BTreeSet<_> = listed.iter().map(|(_, attr)| attr.volume).collect();
+    match fs.metadata(buckets).await {
+        Ok(above) => volumes.extend([above.volume]),
+        Err(error) => tracing::warn!(%error, "cannot look for the pins of deleted buckets"),
+    }
+    for volume in volumes {
+        match pins::release_ended(fs, volume).await {
+            // Only a gateway with uid 0 cleans up after other users, and a mirror's pins are its source's.
+            Ok(()) | Err(Error::Refused(Refusal::Denied | Refusal::Mirrored | Refusal::ReadOnly)) => {}
+            Err(error) => tracing::warn!(%error, "cannot delete the pins of ended uploads in volume {volume}"),
         }
     }
 }
@@ -283,7 +270,7 @@ async fn expire(fs: &Fs, bucket: &str, expiry: Duration, settled: Timestamp) -> 
 
     let mut entries = uploads.read_dir("/").await?;
     while let Some(entry) = entries.try_next().await? {
-        if !is_upload(&entry) {
+        if !is_id(&entry.name().to_string()) || entry.kind() != Kind::Directory || entry.is_junction() {
             continue;
         }
 
@@ -297,14 +284,7 @@ async fn expire(fs: &Fs, bucket: &str, expiry: Duration, settled: Timestamp) -> 
                 tracing::debug!(%error, "cannot correct the time of an upload in {bucket}");
             }
         } else if found.mtime.after(expiry) < settled {
-            match end(fs, fs, &Resolved { volume, found }).await {
-                Ok(()) => uploads.remove_dir_all(entry.path()).await?,
-                // A clone or a mirror needs its pin, which must not keep the other uploads.
-                Err(error @ Error::Refused(Refusal::InUse { .. } | Refusal::Cloned { .. })) => {
-                    tracing::warn!(%error, "cannot remove an expired upload in {bucket}");
-                }
-                Err(error) => return Err(fs::Error::new(entry.path(), error)),
-            }
+            uploads.remove_dir_all(entry.path()).await?;
         }
     }
     Ok(())

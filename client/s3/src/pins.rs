@@ -2,20 +2,24 @@
 //!
 //! Invariants:
 //! - A part is emptied only while a pin has its content.
-//! - A pin is recorded in an attribute of the upload's directory before it is taken, and deleted before that directory.
+//! - A pin's id has the inode of its upload's directory, and an attribute of that directory names the pin before it is
+//!   taken. The pin itself therefore proves whose it is, also after the upload is gone.
 
 use bytes::Bytes;
-use ring::digest::{SHA256, digest};
 use s3s::{S3Result, s3_error};
 use weft_client::fs::Fs;
-use weft_client::{Attr, Error, Ino, Refusal, Resolved, Snapshot, Volume, XattrMode, XattrName};
+use weft_client::{Attr, Error, Ino, Refusal, Resolved, Snapshot, Volume, VolumeId, XattrMode, XattrName};
 use weft_core::namespace::snapshot::pin_name;
 
-use crate::error::OrS3;
+use crate::error::{OrS3, over_quota};
 use crate::multipart::description_name;
 
-/// Followed by `UID.NONCE`.
-const XATTR_PREFIX: &str = "user.s3.pin.";
+/// Followed by the name of the pin.
+const XATTR_PREFIX: &str = "user.s3.";
+/// The top byte of an id. It spares a sweep most pins of releases, whose ids are random.
+const TAG: u64 = 0x53;
+const NO_RIGHT: &str = "the quota has no room for both the parts and the object, and the parts cannot be pinned \
+                        meanwhile: raise the quota, or let the user list the root of the bucket's volume";
 
 /// The pins of one upload, as its user sees them.
 pub(crate) struct Pins<'a> {
@@ -35,10 +39,16 @@ impl<'a> Pins<'a> {
     pub(crate) async fn load(fs: &'a Fs, dir: &'a Resolved) -> Result<Pins<'a>, Error> {
         let mut taken = Vec::new();
         for name in dir.volume.list_xattr(fs.cred(), dir.found.ino).await? {
-            let Some(pin) = Pin::parse(dir.found.ino, &name) else { continue };
-            match dir.volume.snapshot(fs.cred(), pin_name(pin.uid, pin.id)).await {
-                Err(Error::Refused(Refusal::NoSnapshot { .. })) => {}
-                found => taken.push((pin, found?)),
+            let pin = name.strip_prefix(XATTR_PREFIX.as_bytes()).and_then(Pin::parse);
+            let Some(pin) = pin.filter(|pin| pin.dir() == dir.found.ino) else { continue };
+            let snapshot = match dir.volume.snapshot(fs.cred(), pin_name(pin.uid, pin.id)).await {
+                Err(Error::Refused(Refusal::NoSnapshot { .. })) => continue,
+                found => found?,
+            };
+
+            // A user can write any attribute, and a gateway deletes pins with its own rights.
+            if pin.is_recorded_in(fs, &dir.volume.at(&snapshot)).await? {
+                taken.push((pin, snapshot));
             }
         }
         Ok(Pins { fs, dir, taken })
@@ -66,8 +76,12 @@ impl<'a> Pins<'a> {
             return Ok(stored);
         }
 
-        let (pin, snapshot) = match self.take(self.fs).await {
-            Err(Error::Refused(Refusal::Denied)) => self.take(own).await.s3()?,
+        let taken = match self.take(self.fs).await {
+            Err(Error::Refused(Refusal::Denied)) => self.take(own).await,
+            taken => taken,
+        };
+        let (pin, snapshot) = match taken {
+            Err(Error::Refused(Refusal::Denied)) => return Err(over_quota(NO_RIGHT.into())),
             taken => taken.s3()?,
         };
 
@@ -96,47 +110,92 @@ impl<'a> Pins<'a> {
     async fn take(&self, taker: &Fs) -> Result<(Pin, Snapshot), Error> {
         let dir = self.dir.found.ino;
         let uid = taker.client().effective_cred(taker.cred())?.uid;
-        let nonce: u32 = rand::random();
-
-        let record = XattrName::parse(format!("{XATTR_PREFIX}{uid}.{nonce}"))?;
+        let pin = Pin::new(uid, dir, rand::random());
+        let record = XattrName::parse(pin.record())?;
         self.dir.volume.set_xattr(self.fs.cred(), dir, record, Bytes::new(), XattrMode::Set).await?;
 
-        let pin = Pin::new(dir, uid, nonce);
         let volume = taker.client().volume_by_id(self.dir.volume.id()).await?;
         Ok((pin, volume.pin(taker.cred(), pin.id).await?))
     }
 
     async fn delete(&self, pin: Pin, own: &Fs) -> Result<(), Error> {
-        let mut deleted = self.dir.volume.unpin(self.fs.cred(), pin.uid, pin.id).await;
-        if matches!(deleted, Err(Error::Refused(Refusal::NotPermitted))) {
-            let volume = own.client().volume_by_id(self.dir.volume.id()).await?;
-            deleted = volume.unpin(own.cred(), pin.uid, pin.id).await;
-        }
-
-        match deleted {
-            Err(Error::Refused(Refusal::NoSnapshot { .. })) => Ok(()),
+        match pin.delete(self.fs, &self.dir.volume).await {
+            Err(Error::Refused(Refusal::NotPermitted)) => {
+                let volume = own.client().volume_by_id(self.dir.volume.id()).await?;
+                pin.delete(own, &volume).await
+            }
             deleted => deleted,
         }
     }
 }
 
+/// Deletes the pins in a volume whose uploads are gone. One that fails does not keep the others.
+pub(crate) async fn release_ended(fs: &Fs, volume: VolumeId) -> Result<(), Error> {
+    let volume = fs.client().volume_by_id(volume).await?;
+    let mut outcome = Ok(());
+    for snapshot in volume.snapshots(fs.cred()).await? {
+        if let Some(pin) = Pin::parse(snapshot.name.as_bytes())
+            && snapshot.was_taken_in(volume.info())
+        {
+            outcome = outcome.and(pin.delete_if_ended(fs, &volume, &snapshot).await);
+        }
+    }
+    outcome
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Pin {
     uid: u32,
+    /// [`TAG`], the 40 bits of an inode number, and a nonce.
     id: u64,
 }
 
 impl Pin {
-    /// A user can write any record, and a gateway deletes pins with its own rights. The id is a hash, so that no record
-    /// names the pin of a release or of another upload.
-    fn new(dir: Ino, uid: u32, nonce: u32) -> Pin {
-        let hash = digest(&SHA256, format!("weft s3 upload {} {nonce}", dir.0).as_bytes());
-        Pin { uid, id: u64::from_be_bytes(hash.as_ref()[..8].try_into().expect("a hash has 32 bytes")) }
+    fn new(uid: u32, dir: Ino, nonce: u16) -> Pin {
+        Pin { uid, id: (TAG << 56) | (dir.0 << 16) | u64::from(nonce) }
     }
 
-    fn parse(dir: Ino, xattr: &[u8]) -> Option<Pin> {
-        let (uid, nonce) = str::from_utf8(xattr).ok()?.strip_prefix(XATTR_PREFIX)?.split_once('.')?;
-        Some(Pin::new(dir, uid.parse().ok()?, nonce.parse().ok()?))
+    /// `None` unless a snapshot of this name may be an upload's.
+    fn parse(name: &[u8]) -> Option<Pin> {
+        let (uid, id) = str::from_utf8(name).ok()?.strip_prefix("pin-")?.split_once('-')?;
+        let pin = Pin { uid: uid.parse().ok()?, id: u64::from_str_radix(id, 16).ok()? };
+        (pin.id >> 56 == TAG && pin_name(pin.uid, pin.id).as_bytes() == name).then_some(pin)
+    }
+
+    fn dir(self) -> Ino {
+        Ino((self.id >> 16) & Ino::MAX.0)
+    }
+
+    /// The attribute that names it.
+    fn record(self) -> String {
+        format!("{XATTR_PREFIX}{}", pin_name(self.uid, self.id))
+    }
+
+    /// Whether its own content, `pinned`, shows that it was taken for an upload.
+    async fn is_recorded_in(self, fs: &Fs, pinned: &Volume) -> Result<bool, Error> {
+        match pinned.list_xattr(fs.cred(), self.dir()).await {
+            Err(Error::Refused(Refusal::NoInode { .. } | Refusal::NoSnapshot { .. })) => Ok(false),
+            names => Ok(names?.contains(&Bytes::from(self.record()))),
+        }
+    }
+
+    /// An inode number is never used again, so an upload that is gone stays gone.
+    async fn delete_if_ended(self, fs: &Fs, volume: &Volume, snapshot: &Snapshot) -> Result<(), Error> {
+        let has_ended = match volume.getattr(fs.cred(), self.dir()).await {
+            Err(Error::Refused(Refusal::NoInode { .. })) => true,
+            dir => dir?.nlink == 0,
+        };
+        if has_ended && self.is_recorded_in(fs, &volume.at(snapshot)).await? {
+            self.delete(fs, volume).await?;
+        }
+        Ok(())
+    }
+
+    async fn delete(self, fs: &Fs, volume: &Volume) -> Result<(), Error> {
+        match volume.unpin(fs.cred(), self.uid, self.id).await {
+            Err(Error::Refused(Refusal::NoSnapshot { .. })) => Ok(()),
+            deleted => deleted,
+        }
     }
 }
 
@@ -145,10 +204,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_names_a_pin_of_its_own_upload_only() {
-        let record = b"user.s3.pin.1000.7";
-        assert_eq!(Pin::parse(Ino(5), record), Some(Pin::new(Ino(5), 1000, 7)));
-        assert_ne!(Pin::parse(Ino(6), record), Pin::parse(Ino(5), record));
-        assert_eq!(Pin::parse(Ino(5), b"user.s3.tags"), None);
+    fn the_name_of_a_pin_leads_to_its_upload() {
+        for dir in [Ino(5), Ino::MAX] {
+            let pin = Pin::new(1000, dir, u16::MAX);
+            assert_eq!(Pin::parse(pin_name(pin.uid, pin.id).as_bytes()), Some(pin));
+            assert_eq!(pin.dir(), dir);
+        }
+        for other in ["pin-1000-0000000000050007", "pin-01000-5300000000050007", "monday"] {
+            assert_eq!(Pin::parse(other.as_bytes()), None);
+        }
     }
 }

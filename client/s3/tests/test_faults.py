@@ -6,6 +6,7 @@ import itertools
 import json
 import os
 import random
+import re
 import signal
 import threading
 import time
@@ -109,12 +110,18 @@ def test_a_killed_gateway_leaves_nothing_behind(s3, key):
     until(lambda: json.loads(weft("volume", "info", "killed", "--json"))["used"]["bytes"] == 0)
 
 
-@pytest.mark.parametrize("end", ["complete", "abort", "expire"])
+@pytest.mark.parametrize("end", ["complete", "abort", "expire", "remove"])
 def test_a_completion_that_fails_at_a_full_quota_loses_no_part(s3, other, end):
     bucket, datas = f"full-{end}", [os.urandom(5 << 20), os.urandom(5 << 20), b"end"]
     weft("volume", "create", bucket)
+    # It has the form of an upload's pin, for an inode that does not exist.
+    unrelated = "pin-0-53ffffffffff0000"
+    weft("snapshot", "create", f"{bucket}@{unrelated}")
     upload = {"Bucket": bucket, "Key": "f"}
     upload["UploadId"] = s3.create_multipart_upload(**upload)["UploadId"]
+
+    def pins():
+        return sorted(set(re.findall(r"pin-\d+-\w+", weft("snapshot", "list", bucket))))
 
     def put(number):
         part = s3.upload_part(**upload, PartNumber=number, Body=datas[number - 1])
@@ -127,7 +134,8 @@ def test_a_completion_that_fails_at_a_full_quota_loses_no_part(s3, other, end):
         s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})
     listed = other.list_parts(**upload)["Parts"]
     assert [part["ETag"] for part in listed] == [part["ETag"] for part in parts]
-    assert "pin-" in weft("snapshot", "list", bucket)
+    pinned = pins()
+    assert len(pinned) == 2
 
     if end == "complete":
         weft("volume", "quota", bucket, "--bytes", (10 << 20) + 2000)
@@ -140,9 +148,11 @@ def test_a_completion_that_fails_at_a_full_quota_loses_no_part(s3, other, end):
     elif end == "abort":
         other.abort_multipart_upload(**upload)
     else:
+        if end == "remove":
+            weft("rm", "-r", f"/{bucket}/.weft-uploads")
         with Gateway("--upload-expiry", "1s"):
-            until(lambda: not any(Path(os.environ["A"], bucket, ".weft-uploads").iterdir()))
-    assert "pin-" not in weft("snapshot", "list", bucket)
+            until(lambda: pins() != pinned)
+    assert pins() == [unrelated]
 
 
 def test_an_upload_from_the_future_expires(s3, bucket, mounted):

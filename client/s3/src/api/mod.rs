@@ -140,7 +140,7 @@ impl S3 for Api {
     }
 
     async fn delete_bucket(&self, request: S3Request<DeleteBucketInput>) -> Reply<DeleteBucketOutput> {
-        self.bucket(caller(&request), &request.input.bucket).await?.delete(&self.own).await?;
+        self.bucket(caller(&request), &request.input.bucket).await?.delete().await?;
         reply(DeleteBucketOutput::default())
     }
 
