@@ -8,9 +8,11 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use bytes::Bytes;
 use futures::TryStreamExt;
 use futures::future::BoxFuture;
-use s3s::S3Result;
+use s3s::{S3Error, S3Result};
+use tokio::time::Instant;
 use weft_client::{Attr, Error, Kind, Refusal, Resolved, XattrMode};
 
 use crate::bucket::Bucket;
@@ -21,11 +23,13 @@ use crate::metadata::{xattr, xattr_name};
 const MARK: &str = "user.s3.directory";
 const IMPLICIT: &str = "implicit";
 const OBJECT: &str = "object";
-/// [`OBJECT`], or the time at which a removal began.
+/// [`OBJECT`], or the time at which a removal began. Only gateways of earlier releases compare that with a clock.
 const CLAIM: &str = "user.s3.claim";
-/// After this, a removal is taken to have been killed.
-const CLAIM_EXPIRY_S: u64 = 10;
+/// A removal whose claim was watched for this long is taken to have been killed.
+const CLAIM_EXPIRY: Duration = Duration::from_secs(10);
 const CLAIM_POLL: Duration = Duration::from_millis(10);
+/// A slower poll counts as this much: what has held it up may hold up the removal too.
+const LONGEST_POLL: Duration = Duration::from_secs(1);
 const MAX_ATTEMPTS: usize = 100;
 
 /// Which empty directories a removal takes.
@@ -37,6 +41,33 @@ enum Scope {
     Emptied,
     /// The one that was a key and is deleted by name, also if it is protected.
     Named,
+}
+
+/// A directory's claim, once no removal holds it.
+enum Claim {
+    Free,
+    Object,
+    /// The directory has been removed.
+    Gone,
+}
+
+/// Measures for how long one removal has held a claim. Its own time says nothing, since a clock may be wrong.
+#[derive(Default)]
+struct Watch {
+    /// The claim, and when it was last seen.
+    seen: Option<(Bytes, Instant)>,
+    held: Duration,
+}
+
+impl Watch {
+    fn has_expired(&mut self, claim: Bytes, now: Instant) -> bool {
+        self.held = match &self.seen {
+            Some((same, before)) if *same == claim => self.held + now.duration_since(*before).min(LONGEST_POLL),
+            _ => Duration::ZERO,
+        };
+        self.seen = Some((claim, now));
+        self.held > CLAIM_EXPIRY
+    }
 }
 
 impl Bucket {
@@ -200,21 +231,35 @@ impl Bucket {
     /// Waits for a removal in progress. `false` if the directory has gone, or if a removal finds it claimed as an object.
     async fn claim(&self, dir: &Resolved, value: String) -> S3Result<bool> {
         while !self.set(dir, CLAIM, value.clone(), XattrMode::Create).await? {
-            let Some(attr) =
-                dir.volume.getattr(self.fs.cred(), dir.found.ino).await.found()?.filter(|attr| attr.nlink > 0)
-            else {
-                return Ok(false);
-            };
-            let held = xattr(&dir.volume, self.fs.cred(), &attr, CLAIM).await?;
-            match held.as_deref().map(String::from_utf8_lossy).as_deref() {
-                Some(OBJECT) => return Ok(value == OBJECT),
-                Some(began) if began.parse().map_or(true, |began: u64| began.abs_diff(now_s()) > CLAIM_EXPIRY_S) => {
-                    self.unset(dir, CLAIM).await?;
-                }
-                _ => tokio::time::sleep(CLAIM_POLL).await,
+            // In a task, so that a claim also expires if every client hangs up sooner.
+            let bucket = self.clone();
+            let watched = dir.clone();
+            let wait = tokio::spawn(async move { bucket.wait_for_removal(&watched).await });
+
+            match wait.await.map_err(S3Error::internal_error)?? {
+                Claim::Free => {}
+                Claim::Object => return Ok(value == OBJECT),
+                Claim::Gone => return Ok(false),
             }
         }
         Ok(true)
+    }
+
+    async fn wait_for_removal(&self, dir: &Resolved) -> S3Result<Claim> {
+        let mut watch = Watch::default();
+        loop {
+            let attr = dir.volume.getattr(self.fs.cred(), dir.found.ino).await.found()?;
+            let Some(attr) = attr.filter(|attr| attr.nlink > 0) else { return Ok(Claim::Gone) };
+            let Some(held) = xattr(&dir.volume, self.fs.cred(), &attr, CLAIM).await? else { return Ok(Claim::Free) };
+
+            if held == OBJECT {
+                return Ok(Claim::Object);
+            } else if watch.has_expired(held, Instant::now()) {
+                self.unset(dir, CLAIM).await?;
+                return Ok(Claim::Free);
+            }
+            tokio::time::sleep(CLAIM_POLL).await;
+        }
     }
 
     async fn unmark(&self, dir: &Resolved) -> S3Result<()> {
@@ -312,4 +357,23 @@ pub(crate) fn has_files(dir: &Attr) -> bool {
 
 fn now_s() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_claim_expires_by_the_polls_that_saw_it_whatever_its_time() {
+        let mut watch = Watch::default();
+        let mut now = Instant::now();
+        for claim in ["1", "99999999999"] {
+            // Each poll meets an outage of the cluster.
+            let polls = (0..20).position(|_| {
+                now += 10 * CLAIM_EXPIRY;
+                watch.has_expired(claim.into(), now)
+            });
+            assert_eq!(polls, Some(11));
+        }
+    }
 }
