@@ -8,13 +8,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryStreamExt};
+use tokio::time::Instant;
 use weft_client::{Flags, SetAttr};
 
 use super::content::sha256;
 use super::history::note;
 use super::ledger::{Ledger, lost_race, user_name};
 use super::publish::Filled;
-use super::read_back::{Claim, unproven};
+use super::read_back::{self, Claim, unproven};
 use super::reference::LATEST;
 use super::staging::Staged;
 use super::upload::{Blob, Previous, Upload};
@@ -180,6 +181,7 @@ impl Releases {
     /// Publishes the newest version with these changes, unless they change nothing, and returns the commit's id.
     /// `None` if the newest is not [`Commit::parent`].
     pub async fn commit(&self, path: &str, commit: Commit, cache: Arc<RevisionCache>) -> Result<Option<String>> {
+        let deadline = read_back::deadline();
         let ledger = self.ledger(path).await?;
         let lock = Dir::open(&self.fs, &ledger.staging_path()).await?.lock(LOCK).await?.0;
 
@@ -187,7 +189,7 @@ impl Releases {
         let work = move || async move {
             let _lock = lock;
             loop {
-                let committed = releases.try_commit(&ledger, &commit, &cache).await;
+                let committed = releases.try_commit(&ledger, &commit, &cache, deadline).await;
                 if !lost_race(&committed) {
                     return committed;
                 }
@@ -196,7 +198,14 @@ impl Releases {
         detached(move || work().boxed_local()).await
     }
 
-    async fn try_commit(&self, ledger: &Ledger, commit: &Commit, cache: &RevisionCache) -> Result<Option<String>> {
+    /// `deadline` ends the reading back of files.
+    async fn try_commit(
+        &self,
+        ledger: &Ledger,
+        commit: &Commit,
+        cache: &RevisionCache,
+        deadline: Instant,
+    ) -> Result<Option<String>> {
         let newest = ledger.names().await?.versions.pop_last().unwrap_or(0);
         let base = ledger.as_commit(newest, cache).await?;
         if commit.parent.as_ref().is_some_and(|parent| !base.commit_id.starts_with(&parent.to_ascii_lowercase())) {
@@ -207,7 +216,8 @@ impl Releases {
         let (entries, sources) = apply(&base, commit, &blobs.by_hash)?;
 
         // The same content again is a change if it replaces a file that cannot be read.
-        let is_same = entries == base.entries() && unproven(&self.fs, replaced(&base, commit, &blobs)).await.is_empty();
+        let is_same =
+            entries == base.entries() && unproven(&self.fs, replaced(&base, commit, &blobs), deadline).await.is_empty();
         let id = if is_same {
             // The commit that this one repeats may have stopped before its last step.
             if newest > 0 && ledger.alias(LATEST).await? != Some(newest) {

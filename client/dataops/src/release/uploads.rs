@@ -10,7 +10,7 @@ use weft_client::{Resolved, SetAttr, SetTime, Timestamp};
 
 use super::Releases;
 use super::ledger::Ledger;
-use super::read_back::{Claim, unproven};
+use super::read_back::{self, Claim, unproven};
 use crate::RevisionCache;
 use crate::error::{Error, Result, optional};
 use crate::path::join;
@@ -26,6 +26,7 @@ impl Releases {
     /// Those of the hashes whose content must be uploaded before a commit: all but those that are read back from an
     /// upload or the newest version. It needs the right to publish.
     pub async fn missing_uploads(&self, path: &str, hashes: &[String], cache: &RevisionCache) -> Result<Vec<String>> {
+        let deadline = read_back::deadline();
         let ledger = self.ledger(path).await?;
         self.check_writable(&ledger.path).await?;
 
@@ -49,7 +50,7 @@ impl Releases {
             }
         }
 
-        missing.extend(unproven(&self.fs, claims).await);
+        missing.extend(unproven(&self.fs, claims, deadline).await);
         Ok(hashes.iter().filter(|hash| missing.contains(*hash)).cloned().collect())
     }
 
