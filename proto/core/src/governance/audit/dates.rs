@@ -21,6 +21,7 @@ pub(super) fn note(out: &mut Overlay<'_>, changes: bool, position: u64, time_ms:
     let key = keys::site_ring_dates(changes);
     let step = |earlier_max_ms| RingDates { ordered_from: position, earlier_max_ms, later_max_ms: time_ms };
     let dates = match records::get::<RingDates>(out, &key)? {
+        None if super::first_in(out, changes, 0..position)?.is_none() => step(i64::MIN),
         // Nothing is known of the events from below level 11.
         None => step(i64::MAX),
         Some(known) if time_ms < known.later_max_ms.saturating_sub(super::SKEW_MS) => {

@@ -137,6 +137,15 @@ fn a_search_passes_the_events_of_a_clock_that_was_behind_and_otherwise_ends_earl
 }
 
 #[test]
+fn a_late_batch_does_not_make_later_searches_read_the_whole_ring() {
+    let mut records = at_level(FeatureLevel::HANDOVER);
+    record(&mut records, action::READ, day(2), 5000);
+    record(&mut records, action::READ, day(1), 1);
+    record(&mut records, action::READ, day(11), 1);
+    assert_eq!(search(&records, day(9)), (1, 1));
+}
+
+#[test]
 fn ranks_order_the_rings() {
     let mut records = at_level(FeatureLevel::HANDOVER);
     for action in ["policy-created", action::READ, action::READ, "policy-changed"] {
