@@ -46,6 +46,7 @@ impl Repository {
 
         Lock::during(&self.store, Sharing::Exclusive, transfer, async |lock| {
             let Survey { history, mut roster, missed } = Survey::load_proven(self).await?;
+            roster.ids = history.ids().into_iter().collect();
             let pruned = select(history, retention)?;
             let (index, marks) = match self.mark(&pruned.kept, &roster.condemned).await {
                 // A listing may have omitted what seems to be missing.
@@ -64,7 +65,6 @@ impl Repository {
             let manifests: u64 = removed.iter().filter_map(|id| backups.get(id)).map(|listed| listed.bytes).sum();
 
             // Whole objects go first, so that a full store has room for the packs that are rewritten.
-            roster.ids = pruned.kept.iter().cloned().collect();
             let sweep = Sweep { repository: self, lock, transfer };
             sweep.remove(&mut roster, &removed, &garbage.objects).await?;
             sweep.repack(&mut roster, garbage.sparse).await?;
@@ -200,8 +200,10 @@ impl Sweep<'_> {
             recorded => recorded?,
         }
 
+        // An id stays until its manifest is gone, or the next prune could overlook that backup and delete its data.
         for id in ids {
             self.delete(&format!("{BACKUPS}/{id}")).await?;
+            roster.ids.remove(id);
         }
         self.delete_condemned(roster, objects).await?;
 

@@ -48,9 +48,9 @@ enum Condition {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Standing {
     Entered,
-    /// A prune has found it complete, and entered it.
+    /// A prune has seen its manifest, and treated it like any other.
     Kept,
-    /// A prune has run without keeping it.
+    /// A prune has run, and the roster does not have it.
     Missed,
 }
 
