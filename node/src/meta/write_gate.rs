@@ -63,7 +63,7 @@ impl WriteGate {
 
 impl Group {
     /// Whether writes must wait. A frozen group refuses them by itself.
-    pub(super) fn holds_writes(&self) -> Result<bool, Refusal> {
+    pub(crate) fn holds_writes(&self) -> Result<bool, Refusal> {
         match self.write_gate().is_open() {
             Some(true) => Ok(false),
             _ if self.is_frozen() => Ok(false),

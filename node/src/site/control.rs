@@ -137,9 +137,10 @@ pub async fn run_groups(groups: Arc<Groups>, node_state: Arc<NodeState>, mut sto
     loop {
         let began = Instant::now();
         let map = node_state.map.get();
+        let has_lease = !node_state.lease_left().is_zero();
         for group in groups.all().into_iter().filter(|group| map.group(group.id()).is_some()) {
             let id = group.id();
-            if let Some(to) = transfers.entry(id).or_default().due(successor(&group, &map), began) {
+            if let Some(to) = transfers.entry(id).or_default().due(successor(&group, &map, has_lease), began) {
                 let result = group.transfer_lead(to).await;
                 tracing::info!(group = %id, %to, ?result, "transferring leadership to the preferred node");
             } else if group.leading() && steps.get(&id).is_none_or(JoinHandle::is_finished) {

@@ -1,4 +1,5 @@
-//! Transfers the leadership of a metadata group to the replica that the cluster map prefers.
+//! Transfers the leadership of a metadata group to the replica that the cluster map prefers, or away from a node that
+//! holds back writes because its heartbeats are not answered.
 //!
 //! A transfer interrupts the group for one round of votes, and a failed one for an election timeout. So the successor
 //! must have been responsive for a while, and attempts that do not last are retried with exponential backoff.
@@ -6,7 +7,7 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weft_core::ids::{GroupId, NodeId};
+use weft_core::ids::{GroupId, NodeId, ReplicaId};
 use weft_core::level::FeatureLevel;
 use weft_core::site::{ClusterMap, NodeStatus};
 
@@ -42,19 +43,33 @@ impl Transfers {
     }
 }
 
-/// The preferred leader of a group that this node leads, if it is another node and could take over now.
-pub(super) fn successor(group: &Group, map: &ClusterMap) -> Option<NodeId> {
+/// The node that should lead a group instead of this one, if it could take over now. `has_lease` tells whether this
+/// node's heartbeats are answered.
+pub(super) fn successor(group: &Group, map: &ClusterMap, has_lease: bool) -> Option<NodeId> {
     if group.id() == GroupId::SYSTEM || group.cluster_level() < FeatureLevel::SCALE {
         return None;
     }
-    let preferred = *map.group(group.id())?.replicas.first()?;
-    let node = map.node(preferred.node)?;
-    let able = matches!(node.status, NodeStatus::Up | NodeStatus::Full) && !node.draining;
-    (able && group.consensus().can_take_over(preferred)).then_some(node.id)
+
+    let is_cut_off = !has_lease && group.leading() && group.holds_writes() == Ok(true);
+    let candidates = candidates(map, &map.group(group.id())?.replicas, is_cut_off);
+    candidates.into_iter().find(|replica| group.consensus().can_take_over(*replica)).map(|replica| replica.node)
+}
+
+/// The preferred leader, if it is able. A leader that is cut off from that of the system group keeps its quorum, but
+/// accepts no writes, so any replica is better.
+fn candidates(map: &ClusterMap, replicas: &[ReplicaId], is_cut_off: bool) -> Vec<ReplicaId> {
+    let is_able = |replica: &ReplicaId| {
+        let node = map.node(replica.node);
+        node.is_some_and(|node| matches!(node.status, NodeStatus::Up | NodeStatus::Full) && !node.draining)
+    };
+    let count = if is_cut_off { replicas.len() } else { 1 };
+    replicas.iter().copied().take(count).filter(is_able).collect()
 }
 
 #[cfg(test)]
 mod tests {
+    use weft_core::site::Node;
+
     use super::*;
 
     const NODE: Option<NodeId> = Some(NodeId(2));
@@ -65,6 +80,17 @@ mod tests {
         let start = Instant::now();
         let due = |at: &u64| transfers.due(NODE.filter(|_| ready(*at)), start + Duration::from_secs(*at)).is_some();
         (0..until).filter(due).collect()
+    }
+
+    #[test]
+    fn a_leader_that_is_cut_off_yields_to_any_able_replica() {
+        let mut nodes: Vec<Node> = (1..=3).map(|id| Node { id: NodeId(id), ..Node::default() }).collect();
+        nodes[1].status = NodeStatus::Away;
+        let replicas: Vec<ReplicaId> = nodes.iter().map(Node::replica).collect();
+        let map = ClusterMap { nodes, ..ClusterMap::default() };
+
+        assert_eq!(candidates(&map, &replicas, false), [replicas[0]]);
+        assert_eq!(candidates(&map, &replicas, true), [replicas[0], replicas[2]]);
     }
 
     #[test]
