@@ -28,6 +28,7 @@ use crate::namespace::volume;
 use crate::record::ChunkRef;
 use crate::refusal::Refusal;
 use crate::site::access_keys::KeyCommand;
+use crate::site::trash::TrashCommand;
 use crate::site::trust::TrustCommand;
 use crate::site::{self, SiteCommand};
 use crate::time::Timestamp;
@@ -311,6 +312,7 @@ pub fn is_write(command: &Command) -> bool {
         Command::Site(
             SiteCommand::Govern { change: Change::Record(_), .. }
             | SiteCommand::Key(KeyCommand::NoteUse { .. })
+            | SiteCommand::Trash(TrashCommand::Expire { .. })
             | SiteCommand::VolumeReady { .. }
             | SiteCommand::VolumeGone { .. },
         ) => false,
@@ -642,5 +644,17 @@ impl Run<'_, '_> {
         self.intake.deferred = (until, next);
         self.more = until < next;
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_control_loop_never_waits_for_the_lease_that_it_grants() {
+        let volume = VolumeId(1);
+        assert!(!is_write(&Command::Site(SiteCommand::Trash(TrashCommand::Expire { volume }))));
+        assert!(!is_write(&Command::Site(SiteCommand::NodeStatus { changes: Vec::new() })));
     }
 }
