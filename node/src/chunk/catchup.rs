@@ -26,11 +26,11 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use weft_core::ids::{PgEpoch, PgId, ReplicaId};
 use weft_core::refusal::Refusal;
-use weft_core::site::{ClusterMap, MemberState, NodeStatus, Pg, PgMember};
+use weft_core::site::{ClusterMap, MemberState, Pg, PgMember};
 
 use super::compare::{self, Page, Source};
 use super::digest::SortKey;
-use super::fetch::{Fetched, fetch};
+use super::fetch::{Fetched, fetch, is_of_failed_disk};
 use super::index::ChunkKey;
 use super::server::Shared;
 
@@ -355,8 +355,7 @@ impl Sources<'_> {
                     pages.push(page);
                     is_complete |= !source.is_partial();
                 }
-                // As good as down, but it would never be marked so.
-                Err(Refusal::DiskFailed { .. }) if self.has_failed_disk(member) => {}
+                Err(refusal) if is_of_failed_disk(&self.shared.map.get(), member.replica, &refusal) => {}
                 Err(refusal) => {
                     let why = format!("cannot compare with node {}: {refusal}", member.replica.node);
                     return Err(Refusal::Unknown { why });
@@ -382,10 +381,6 @@ impl Sources<'_> {
 
         let source = Source::partial(member.replica);
         Ok((compare::page(self.shared, self.pg, source, after).await?, source))
-    }
-
-    fn has_failed_disk(&self, member: PgMember) -> bool {
-        self.shared.map.get().node_of(member.replica).is_some_and(|node| node.status == NodeStatus::Failed)
     }
 }
 
@@ -434,7 +429,7 @@ async fn fetch_missing(shared: &Shared, pg: &Pg) -> Result<usize, Refusal> {
 #[cfg(test)]
 mod tests {
     use weft_core::ids::{Incarnation, NodeId};
-    use weft_core::site::Node;
+    use weft_core::site::{Node, NodeStatus};
 
     use super::*;
 

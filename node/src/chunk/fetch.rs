@@ -13,7 +13,7 @@ use weft_core::checksum::first_bad_block;
 use weft_core::ids::{ChunkId, ClientId, ReplicaId};
 use weft_core::limits::BLOCK;
 use weft_core::refusal::Refusal;
-use weft_core::site::{MemberState, Pg};
+use weft_core::site::{ClusterMap, MemberState, NodeStatus, Pg};
 use weft_proto::status::from_status;
 use weft_proto::{PROTOCOL, pb};
 
@@ -57,6 +57,13 @@ pub(super) fn classify(refusal: &Refusal) -> MemberAnswer {
     }
 }
 
+/// Whether an error comes from a disk that is known to have failed. Its member is as good as down, but would never be
+/// marked so.
+pub(super) fn is_of_failed_disk(map: &ClusterMap, member: ReplicaId, refusal: &Refusal) -> bool {
+    matches!(refusal, Refusal::DiskFailed { .. })
+        && map.node_of(member).is_some_and(|node| node.status == NodeStatus::Failed)
+}
+
 /// Asks the other members of the group for a chunk of `len` bytes, serving members first. A copy from a non-serving
 /// member is as good as any other, but the chunk's absence there proves nothing.
 pub(crate) async fn fetch(shared: &Shared, pg: &Pg, key: ChunkKey, len: u32) -> Fetched {
@@ -70,7 +77,9 @@ pub(crate) async fn fetch(shared: &Shared, pg: &Pg, key: ChunkKey, len: u32) -> 
                 Err(refusal) => {
                     // A leaving member may have the last copy. If it is down, it is soon marked so.
                     let is_unsure = state == MemberState::Leaving && classify(&refusal) == MemberAnswer::Inconclusive;
-                    if state == MemberState::Serving || is_unsure {
+                    // A failed disk still lists the garbage that it could not delete.
+                    let has_failed = is_of_failed_disk(&shared.map.get(), source, &refusal);
+                    if (state == MemberState::Serving || is_unsure) && !has_failed {
                         serving.push(classify(&refusal));
                     }
                     if classify(&why) == MemberAnswer::Inconclusive || classify(&refusal) == MemberAnswer::Damaged {
@@ -211,7 +220,23 @@ pub(crate) fn malformed(what: &str) -> Refusal {
 
 #[cfg(test)]
 mod tests {
+    use weft_core::site::Node;
+
     use super::*;
+
+    #[test]
+    fn only_a_disk_that_the_cluster_knows_to_have_failed_is_passed_over() {
+        let is_passed_over = |status, refusal: &Refusal| {
+            let node = Node { status, ..Node::default() };
+            let member = node.replica();
+            is_of_failed_disk(&ClusterMap { nodes: vec![node], ..ClusterMap::default() }, member, refusal)
+        };
+
+        let unreadable = Refusal::DiskFailed { why: String::new() };
+        assert!(is_passed_over(NodeStatus::Failed, &unreadable));
+        assert!(!is_passed_over(NodeStatus::Up, &unreadable));
+        assert!(!is_passed_over(NodeStatus::Failed, &Refusal::Unknown { why: String::new() }));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn small_transfers_reach_the_configured_rate() {
