@@ -71,7 +71,7 @@ impl Images {
         let after = change_role(system, |role| {
             let term = system.read_local(Lineage::read)?.term;
             let round = next_round(system, role.import.as_ref())?;
-            Ok(role.react(site, theirs, term, round, system.now()))
+            Ok(role.react(site, theirs, self.copier.map.get().site, term, round, system.now()))
         })
         .await?;
 

@@ -204,7 +204,7 @@ impl Role {
     pub fn fail_over(mut self, site: SiteId, fence: bool) -> Result<Role, Refusal> {
         let import = self.import_of(site)?;
         let is_preparing = self.plan().is_some();
-        if is_preparing || fence && self.handover.takeover.is_none() {
+        if is_preparing || fence && (self.handover.takeover.is_none() || !import.is_active()) {
             // The source may have changes that never arrived, so it must not follow.
             self.handover.takeover = fence.then_some(Takeover::Fence);
         }
@@ -248,18 +248,24 @@ impl Role {
         }
     }
 
-    /// The role after the claim of a `site` that may be this cluster's standby. `term` is that of this cluster's
-    /// lineage, and `round` is higher than any so far.
+    /// The role after the claim of a `site` that may be this cluster's standby. `here` is this cluster, `term` is that
+    /// of its lineage, and `round` is higher than any so far.
     #[must_use]
-    pub fn react(mut self, site: SiteId, claim: &Claim, term: u64, round: u64, now: Timestamp) -> Role {
+    pub fn react(mut self, site: SiteId, claim: &Claim, here: SiteId, term: u64, round: u64, now: Timestamp) -> Role {
         let before = self.handover.yielded.clone().filter(|(by, _)| *by == site).map(|(_, before)| before);
         let is_later = before.as_ref().is_none_or(|before| claim.serial > before.serial);
         let was_preparing = before.as_ref().is_some_and(|before| before.stance == Stance::Preparing);
         let has_taken_over = matches!(claim.stance, Stance::Fences | Stance::Swapped) && claim.lineage.term > term;
         let is_new_plan = claim.stance == Stance::Preparing && is_later;
 
+        // The terms are equal if each site has taken over without knowing that the other had.
+        let fences_too = self.claim(site, Lineage::default()).stance == Stance::Fences;
+        let wins_tie = claim.stance == Stance::Fences && claim.lineage.term == term && (!fences_too || site > here);
+
         match self.import.clone().filter(Import::is_active) {
-            None if is_new_plan || has_taken_over => self = self.with_new_import(Import::fencing(site, round, now)),
+            None if is_new_plan || has_taken_over || wins_tie => {
+                self = self.with_new_import(Import::fencing(site, round, now));
+            }
             Some(import) if import.is_fenced() && import.supplier == Supplier::Site(site) => {
                 let is_same_move = was_preparing && before.is_some_and(|before| before.serial == claim.serial);
                 match claim.stance {

@@ -46,7 +46,7 @@ impl Pair {
 
     fn hear(&mut self, at: usize, claim: &Claim) {
         let term = self.sites[at].term;
-        self.change(at, |role| Ok(role.react(IDS[1 - at], claim, term, 9, NOW)));
+        self.change(at, |role| Ok(role.react(IDS[1 - at], claim, IDS[at], term, 9, NOW)));
     }
 
     /// One step of a site's driver.
@@ -108,6 +108,35 @@ fn a_source_that_was_forced_aside_keeps_its_changes_until_an_operator_decides() 
 
     pair.change(0, |role| Ok(role.accept_loss(IDS[1])));
     assert_eq!(pair.stances(), [Stance::Following, Stance::Fences]);
+}
+
+#[test]
+fn a_fence_stops_exactly_one_of_two_writers_with_equal_terms() {
+    let cases: [(&[usize], usize); 3] = [(&[0], 0), (&[1], 1), (&[0, 1], 1)];
+    for (fencing, winner) in cases {
+        let mut pair = Pair::new();
+        pair.change(1, |role| role.prepare(IDS[0], Takeover::Swap, NOW));
+        pair.hear(0, &pair.claim(1));
+        [0, 1, 1].into_iter().for_each(|at| pair.work(at));
+
+        // The source is made writable again, and has not heard that the move is complete.
+        pair.change(0, |role| role.fail_over(IDS[1], false));
+        pair.work(0);
+        pair.settle();
+        assert_eq!(pair.stances(), [Stance::Writing, Stance::Swapped]);
+        assert_eq!(pair.sites[0].term, pair.sites[1].term);
+
+        for at in fencing.iter().copied() {
+            pair.change(at, |role| role.fail_over(IDS[1 - at], true));
+        }
+        pair.settle();
+        assert_eq!([pair.stances()[winner], pair.stances()[1 - winner]], [Stance::Fences, Stance::Stopped]);
+
+        // The other can still take over.
+        pair.change(1 - winner, |role| role.fail_over(IDS[winner], true));
+        pair.settle();
+        assert_eq!([pair.stances()[winner], pair.stances()[1 - winner]], [Stance::Stopped, Stance::Fences]);
+    }
 }
 
 #[test]
