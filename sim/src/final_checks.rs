@@ -4,6 +4,7 @@ use std::slice;
 use std::time::Duration;
 
 use crate::invariants;
+use crate::invariants::garbage::Orphans;
 use crate::run::Violation;
 use crate::state::NodeState;
 use crate::workload::Shared;
@@ -31,11 +32,11 @@ pub async fn run_final_checks(
         if !others.is_empty() {
             invariants::mirrors::wait_finished(&shared).await?;
         }
-        agree(&nodes).await?;
+        agree(&nodes, Orphans::Deleted).await?;
         invariants::fsck::check().await?;
         invariants::reverts::check(&nodes).await?;
         for other in others.iter().map(slice::from_ref) {
-            agree(other).await?;
+            agree(other, Orphans::Deleted).await?;
             invariants::counts::check(other)?;
         }
         at_rest(&shared, &nodes)
@@ -47,11 +48,11 @@ pub async fn run_final_checks(
 }
 
 /// Checks that replicated state is the same on all nodes.
-pub(crate) async fn agree(nodes: &[NodeState]) -> Result<(), Violation> {
+pub(crate) async fn agree(nodes: &[NodeState], orphans: Orphans) -> Result<(), Violation> {
     invariants::placement::check(nodes).await?;
     invariants::replicas::check(nodes).await?;
     invariants::copies::check(nodes).await?;
-    invariants::garbage::check(nodes).await
+    invariants::garbage::check_with(nodes, orphans).await
 }
 
 /// The checks that need no requests: recounts and recorded histories.

@@ -1,7 +1,8 @@
 //! The metadata side of the orphan scan: tells a chunk server which of its chunks are garbage.
 //!
 //! A group that was recovered from quorum loss may lack references that a lost replica has. For the retention period
-//! after that, the lack of a record therefore proves nothing, and only chunks that are recorded as freed are garbage.
+//! after that, and at least a day, the lack of a record therefore proves nothing, and only chunks that are recorded as
+//! freed are garbage.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +25,8 @@ use crate::storage::Storage;
 const MAX_CHUNKS: usize = 1024;
 /// Timeout of a request.
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// How long orphans outlast a recovery at least. An upgraded cluster has no retention period.
+const MIN_RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 /// Returns those of the given chunks that may be deleted, using a linearizable read. `era` is the group's.
 pub(super) async fn answer(
@@ -41,7 +44,8 @@ pub(super) async fn answer(
     let chunks: Vec<ChunkId> =
         wire.chunks.into_iter().map(|chunk| convert::parse_chunk_ref(Some(chunk))).collect::<Result<_, _>>()?;
     let ask = async {
-        let may_lack_references = is_recently_recovered(&group, era, storage).await?;
+        let age = age_of_era(era, group.settled_now(), group.open_for());
+        let may_lack_references = era != 0 && is_recent(age, storage).await?;
         group.read(|view| deletable(view, SpaceId(wire.space), &chunks, group.stamp(), may_lack_references)).await
     };
     let found = match tokio::time::timeout(TIMEOUT, ask).await {
@@ -52,12 +56,13 @@ pub(super) async fn answer(
     Ok(pb::GarbageReply { garbage: garbage.collect() })
 }
 
-async fn is_recently_recovered(group: &Group, era: u64, storage: Option<&Storage>) -> Result<bool, Refusal> {
-    if era == 0 {
-        return Ok(false);
+/// Whether a recovery of this age still keeps orphans.
+async fn is_recent(age: Duration, storage: Option<&Storage>) -> Result<bool, Refusal> {
+    if age < MIN_RETENTION {
+        return Ok(true);
     }
     let storage = storage.ok_or_else(|| Refusal::NotServed { what: "the retention period".into() })?;
-    Ok(age_of_era(era, group.settled_now(), group.open_for()) < storage.retention().await?)
+    Ok(age < storage.retention().await?)
 }
 
 /// A lower bound of the time since a recovery. An era is the time of its start in milliseconds, by a clock that may
@@ -116,6 +121,12 @@ mod tests {
 
         assert_eq!(deletable(&view, space, &[chunk], now, false), Ok(vec![chunk]));
         assert_eq!(deletable(&view, space, &[chunk], now, true), Ok(Vec::new()));
+    }
+
+    #[tokio::test]
+    async fn the_retention_period_counts_only_after_a_day() {
+        assert_eq!(is_recent(Duration::from_secs(23 * 3600), None).await, Ok(true));
+        assert!(is_recent(Duration::from_secs(25 * 3600), None).await.is_err());
     }
 
     #[test]

@@ -30,6 +30,7 @@ use weft_client::health::{self, ClusterState};
 
 use self::ledger::Ledger;
 use self::machines::Machines;
+use crate::invariants::garbage::Orphans;
 use crate::invariants::liveness;
 use crate::run::{Faults, Plan, Violation};
 use crate::site::Site;
@@ -205,7 +206,9 @@ impl Operator {
         self.wait_healthy().await?;
         self.write_files().await?;
         self.check_files().await?;
-        final_checks::agree(&self.machines.states).await?;
+
+        let orphans = if drill == Drill::LoseQuorum { Orphans::Kept } else { Orphans::Deleted };
+        final_checks::agree(&self.machines.states, orphans).await?;
         invariants::fsck::check_at(&self.machines.site.addrs()).await
     }
 

@@ -48,7 +48,7 @@ pub(super) async fn lose_quorum(operator: &mut Operator) -> Result<(), Violation
 
     let client = operator.connect().await?;
     client.accept_chunk_loss(&ids).await.map_err(unavailable)?;
-    // Orphans outlast a recovery by the retention period, and the final checks expect none.
+    // Only the floor then keeps orphans, as in an upgraded cluster.
     client.set_retention(Duration::ZERO).await.map_err(unavailable)?;
     client.close().await.map_err(unavailable)?;
 

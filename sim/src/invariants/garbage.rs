@@ -27,9 +27,22 @@ const PAGE: usize = 1000;
 /// # Errors
 /// An unreferenced chunk still exists.
 pub async fn check(nodes: &[NodeState]) -> Result<(), Violation> {
+    check_with(nodes, Orphans::Deleted).await
+}
+
+/// What becomes of orphans within a run.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Orphans {
+    Deleted,
+    /// They outlast a recovery from quorum loss by a day. Freed chunks are deleted as usual.
+    Kept,
+}
+
+/// As [`check`].
+pub(crate) async fn check_with(nodes: &[NodeState], orphans: Orphans) -> Result<(), Violation> {
     let mut since = tokio::time::Instant::now();
     loop {
-        match check_once(nodes) {
+        match check_once(nodes, orphans) {
             Ok(()) => return Ok(()),
             Err(_) if is_held(nodes) => since = tokio::time::Instant::now(),
             Err(what) if since.elapsed() > TIMEOUT => return Err(Violation { invariant: INVARIANT, what }),
@@ -48,7 +61,7 @@ fn is_held(nodes: &[NodeState]) -> bool {
 }
 
 /// Reports the first chunk that should have been deleted.
-fn check_once(nodes: &[NodeState]) -> Result<(), String> {
+fn check_once(nodes: &[NodeState], orphans: Orphans) -> Result<(), String> {
     let map = super::map(nodes);
     let known = |replica: ReplicaId| map.nodes.iter().any(|node| node.replica() == replica);
     for pg in &map.pgs {
@@ -59,7 +72,7 @@ fn check_once(nodes: &[NodeState]) -> Result<(), String> {
         for node in map.nodes.iter().filter_map(|node| node_at(&node.addr)) {
             let Some(server) = nodes[node].chunks() else { continue };
             for key in chunks(&server, pg.id)? {
-                if let Some(state) = is_garbage(nodes, &map, key) {
+                if let Some(state) = is_garbage(nodes, &map, key, orphans) {
                     return Err(format!("chunk {} of {} on node {node} is {state:?}", key.chunk, pg.id));
                 }
             }
@@ -82,10 +95,14 @@ fn chunks(server: &ChunkServer, pg: weft_core::ids::PgId) -> Result<Vec<ChunkKey
     }
 }
 
-fn is_garbage(nodes: &[NodeState], map: &ClusterMap, key: ChunkKey) -> Option<ChunkState> {
+fn is_garbage(nodes: &[NodeState], map: &ClusterMap, key: ChunkKey, orphans: Orphans) -> Option<ChunkState> {
     map.groups.iter().map(|group| group.id).find_map(|group| {
         let store = super::records(nodes, map, group)?;
         let state = machine::chunk_state(&*store, key.space, key.chunk).ok()?;
-        matches!(state, ChunkState::Freed { .. } | ChunkState::Abandoned).then_some(state)
+        match state {
+            ChunkState::Freed { .. } => Some(state),
+            ChunkState::Abandoned if orphans == Orphans::Deleted => Some(state),
+            _ => None,
+        }
     })
 }

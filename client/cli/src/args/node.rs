@@ -235,8 +235,8 @@ Example, on one surviving metadata node, while it is stopped and the other survi
 
 Each metadata group continues from its newest replica on any survivor. Changes that only the lost nodes had are
 gone. A replica that is given up moves to `set-aside` in its data directory, and the chunks that only it references
-stay for the period that `weft cluster retention` shows. The recovery enables this version's features, as
-`weft cluster upgrade` does.
+stay for the period that `weft cluster retention` shows, and at least a day. The recovery enables this version's
+features, as `weft cluster upgrade` does.
 If the lost nodes' data directories can still be recovered, do that instead: it loses nothing.")]
     AcceptLoss(AcceptLossArgs),
     /// Last resort: go on without the chunks whose complete replicas are all lost
