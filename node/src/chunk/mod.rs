@@ -10,9 +10,11 @@
 //! `catchup` backfills the chunks written while this server was down. `compare` finds missing chunks using range
 //! digests (`digest`), and `scrub` slowly verifies all chunks. `heal` repairs the corrupt and missing chunks in the
 //! `repair_queue` with copies from other members (`fetch`). `gather` recovers the chunks that a revert has lost.
+//! `census` finds the chunks that no member can supply.
 
 mod admission;
 mod catchup;
+mod census;
 mod compare;
 mod completion;
 pub(crate) mod delete;
@@ -45,6 +47,7 @@ mod usage;
 pub use crate::deprecated::chunk::*;
 pub use admission::Admission;
 pub use catchup::BackfillProgress;
+pub(crate) use census::Census;
 pub(crate) use fetch::{RateLimiter, read_from_member};
 pub use recover::RecoveryReport;
 pub use server::{ChunkHealth, ChunkServer, HeartbeatFacts};

@@ -34,6 +34,7 @@ use crate::settings::ChunkSettings;
 use crate::test_net::TestNet;
 
 mod catchup;
+mod census;
 mod fake_meta;
 mod heal;
 

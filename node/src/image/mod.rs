@@ -91,9 +91,12 @@ impl Images {
             ImageAsk::CheckEmpty => group.read(|view| intake::check_empty(view, id)).await?.map(|()| ImageReply::Done),
             ImageAsk::Step(fence @ ImageStep::Fence { .. }) => self.fence_here(&group, fence).await,
             ImageAsk::Step(step) => self.repeat(&group, step).await,
-            ImageAsk::Compare { .. } | ImageAsk::Missing { .. } | ImageAsk::Store { .. } | ImageAsk::Stage { .. } => {
-                self.receive(&group, ask).await
-            }
+            ImageAsk::Compare { .. }
+            | ImageAsk::Missing { .. }
+            | ImageAsk::Referenced { .. }
+            | ImageAsk::Find { .. }
+            | ImageAsk::Store { .. }
+            | ImageAsk::Stage { .. } => self.receive(&group, ask).await,
             ask if id == GroupId::SYSTEM => Box::pin(self.control(sender, &group, ask)).await,
             _ => Err(Refusal::Invalid { why: "that request is for the system group".into() }),
         }

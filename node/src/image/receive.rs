@@ -4,9 +4,9 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 use weft_core::ids::{ChunkId, PgId, SpaceId};
 use weft_core::image::intake::{self, ImageStep};
-use weft_core::image::{self, Difference, ImageAsk, ImageReply, Page, PageSize, Part, Record};
+use weft_core::image::{self, Difference, ImageAsk, ImageReply, Page, PageSize, Part, Record, replicas};
 use weft_core::limits::MAX_CHANGES;
-use weft_core::machine::ReferencedChunk;
+use weft_core::machine::{self, ReferencedChunk};
 use weft_core::refusal::Refusal;
 use weft_proto::image::{MAX_BATCH, unexpected};
 
@@ -17,6 +17,8 @@ use crate::meta::upload::{Upload, upload};
 
 /// Concurrent uploads of one request.
 const UPLOADS: usize = 64;
+/// Chunks in one reply to `Referenced`.
+const LISTED_CHUNKS: usize = 2048;
 
 /// Picks the same placement group for a chunk each time, so that an upload that is repeated leaves no second copy.
 struct ByChunk(ChunkId);
@@ -38,6 +40,14 @@ impl Images {
             ImageAsk::Missing { space, chunks } => {
                 Refusal::check_size("the list of chunks", chunks.len() as u64, MAX_CHANGES as u64)?;
                 group.read_local(|view| intake::missing(view, space, &chunks))?.map(ImageReply::Chunks)
+            }
+            ImageAsk::Referenced { space, after } => {
+                let named = group.read_local(|view| machine::named_chunks(view, space, after, LISTED_CHUNKS))?;
+                Ok(ImageReply::Chunks(named.into_iter().map(|named| named.chunk).collect()))
+            }
+            ImageAsk::Find { space, chunks } => {
+                Refusal::check_size("the list of chunks", chunks.len() as u64, MAX_CHANGES as u64)?;
+                group.read_local(|view| replicas::find(view, space, &chunks)).map(ImageReply::Counted)
             }
             ImageAsk::Store { round, space, factor, chunks } => {
                 Refusal::check_size("the list of chunks", chunks.len() as u64, MAX_BATCH as u64)?;

@@ -3,9 +3,14 @@
 //! A round compares digests of small pages, and transfers those that differ with the chunks that are missing. It skips
 //! the groups that have not changed since this leader's last round. Each group of the source first proves that it still
 //! has what the standby took from it, by its count of the standby's rounds.
+//!
+//! Before that, the standby fetches the chunks that it has lost (`audit`, `repair`). While it may lack any, it goes on
+//! applying changes, but does not count as caught up and takes no last round.
 
+mod audit;
 #[cfg(test)]
 mod faults;
+mod repair;
 #[cfg(test)]
 mod tests;
 mod transfer;
@@ -18,7 +23,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use weft_core::ids::{GroupId, SiteId};
 use weft_core::image::handover::{Marks, Role, Stance, Takeover};
-use weft_core::image::import::{self, Import};
+use weft_core::image::import::{self, Import, Phase};
 use weft_core::image::{Description, END, ImageAsk, ImageReply, Part, START};
 use weft_core::level::FeatureLevel;
 use weft_core::mirror::MirrorPolicy;
@@ -28,6 +33,8 @@ use weft_core::site::peers::PeerSite;
 use weft_core::time::Timestamp;
 use weft_proto::image::{Delivery, Export, ImageCalls, Survey};
 
+use self::audit::Audit;
+use self::repair::{Place, Repairer};
 use self::transfer::Transfer;
 use super::Mirrors;
 use super::link::{Link, unexpected};
@@ -59,6 +66,7 @@ pub(crate) struct Standby {
     served: Option<Timestamp>,
     /// The id of marks that no round has recorded yet.
     new_marks: Option<u64>,
+    audit: Audit,
 }
 
 /// The source's groups.
@@ -166,7 +174,10 @@ impl Standby {
                     self.applied = None;
                 }
 
-                let why = Some(refusal.to_string());
+                let why = Some(match self.audit.trouble() {
+                    Some(gaps) => format!("{refusal}; {gaps}"),
+                    None => refusal.to_string(),
+                });
                 tracing::info!(%refusal, "the standby cannot catch up; will retry");
                 change(system, |mut known| {
                     if known.phase == import.phase && known.wanted == import.wanted {
@@ -193,8 +204,20 @@ impl Standby {
 
         // A source that has restarted may have gone back.
         let is_proven = self.link.as_ref().is_some_and(|link| !link.is_closed());
-        let source = self.source(mirrors, site, &role.handover.marks).await?;
-        if plan.is_some() && !stop_source(mirrors, system, &source, plan).await? {
+        let source = self.source(mirrors, site, &role.handover.marks).await;
+
+        // Also while the source is down, so that the status shows a loss.
+        let repairer = Repairer::open(mirrors, system, source.as_ref().ok()).await;
+        if let Ok(Some(repairer)) = &repairer
+            && import.current.is_some()
+        {
+            Box::pin(self.audit.run(repairer, import, flush)).await;
+        }
+        let source = source.as_ref().map_err(Refusal::clone)?;
+        let repairer = repairer.map_err(|why| Refusal::Unknown { why })?;
+        let gaps = self.audit.trouble().map(str::to_string);
+
+        if plan.is_some() && !stop_source(mirrors, system, source, plan).await? {
             return Ok(Duration::ZERO);
         }
 
@@ -205,26 +228,33 @@ impl Standby {
         let before = before.map(|(survey, _)| survey);
 
         if let Some(before) = before.as_ref().filter(|_| !flush && is_proven)
-            && Survey::take(&source).await?.is_same(before)
+            && Survey::take(source).await?.is_same(before)
         {
             let is_stale = |current: Timestamp| current.secs.abs_diff(began.secs) >= STATUS_INTERVAL_S;
-            if import.trouble.is_some() || import.current.is_none_or(is_stale) {
+            if gaps.is_some() {
+                note_trouble(system, gaps).await?;
+            } else if import.trouble.is_some() || import.current.is_none_or(is_stale) {
                 let confirm = |known: Import| known.confirm(import.wanted, began);
                 change(system, |known| known.require_receiving(import.round).map(|()| confirm(known))).await?;
             }
             return Ok(Duration::ZERO);
         }
 
-        let export = Export::open(&source, mirrors.rng.roll(), flush).await?;
-        let received = export.during(receive(&mirrors.images, system, &export, before.as_ref())).await;
+        let export = Export::open(source, mirrors.rng.roll(), flush).await?;
+        let received =
+            export.during(receive(&mirrors.images, system, &export, repairer.as_ref(), before.as_ref())).await;
         export.close(true).await;
         let (round, scan) = received?;
 
         let commit = |mut role: Role| {
-            let is_last = plan.is_some() && role.plan() == plan;
+            let is_last = plan.is_some() && role.plan() == plan && gaps.is_none();
             let mut known = role.import.take().ok_or_else(no_import)?;
-            let as_of = known.date_round(import.wanted, began);
-            known = known.commit(round, as_of)?;
+            if let Some(why) = &gaps {
+                known = known.commit_with_gaps(round, why)?;
+            } else {
+                let as_of = known.date_round(import.wanted, began);
+                known = known.commit(round, as_of)?;
+            }
 
             role.import = Some(if is_last { known.fail_over(site)? } else { known });
             role.handover.marks = source.marks();
@@ -281,12 +311,7 @@ async fn stop_source(mirrors: &Mirrors, system: &Group, source: &Source, plan: O
         // Each time, because a repeated command clears it.
         if obstacle.is_some() || noted.is_some() {
             noted = obstacle;
-            change(system, |mut known| {
-                known.trouble.clone_from(&noted);
-                known.is_stalled = false;
-                Ok(known)
-            })
-            .await?;
+            note_trouble(system, noted.clone()).await?;
         }
 
         if theirs.stance == Stance::Stopped && Some(theirs.serial) == plan {
@@ -302,11 +327,24 @@ async fn stop_source(mirrors: &Mirrors, system: &Group, source: &Source, plan: O
     Ok(false)
 }
 
+/// Sets or clears a trouble that may pass by itself.
+async fn note_trouble(system: &Group, why: Option<String>) -> Result<(), Refusal> {
+    let note = |mut known: Import| {
+        if known.phase == Phase::Receiving {
+            known.trouble.clone_from(&why);
+            known.is_stalled = false;
+        }
+        Ok(known)
+    };
+    change(system, note).await.map(drop)
+}
+
 /// Stages an image in a new round. Returns the round, and the time spent on comparisons.
 async fn receive(
     images: &Images,
     system: &Group,
     export: &Export<'_, Source>,
+    repairer: Option<&Repairer<'_>>,
     before: Option<&Survey>,
 ) -> Result<(u64, Duration), Refusal> {
     let source = &export.survey().cluster;
@@ -316,7 +354,8 @@ async fn receive(
         Ok(known)
     };
     let round = change(system, next).await?.round;
-    let delivery = Delivery::new(images, round, images.begin(system, round, source).await?);
+    let layout = images.begin(system, round, source).await?;
+    let delivery = Delivery::new(images, round, layout.clone());
 
     // With this cluster's volumes too, so that those which the source has removed are removed here.
     let here = system.read(Description::read).await?.volumes;
@@ -332,7 +371,8 @@ async fn receive(
         } else if gone.clone().any(is_in_space)
             || !before.is_some_and(|before| export.survey().is_unchanged(before, group))
         {
-            scan += Transfer { export, delivery: &delivery, group, part }.run().await?;
+            let place = Place { space: part.space(), group: layout.of(part.space()).0 };
+            scan += Transfer { export, delivery: &delivery, repairer, place, group, part }.run().await?;
         }
     }
     Ok((round, scan))

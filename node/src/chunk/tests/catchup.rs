@@ -19,7 +19,7 @@ impl TestCluster {
     }
 
     /// Makes a server forget chunks.
-    async fn lose(&self, at: usize, counters: &[u64]) {
+    pub(super) async fn lose(&self, at: usize, counters: &[u64]) {
         for &counter in counters {
             let chunk = ChunkId { client: ClientId(7), counter };
             self.nodes[at].server.store().delete(ChunkKey { pg: PG, space: SPACE, chunk }).await.unwrap();

@@ -2,6 +2,7 @@
 //! has one whole state of its source, and catches up afterwards.
 
 mod handover;
+mod losses;
 
 #[allow(dead_code, unreachable_pub, clippy::duplicate_mod, reason = "shared with other tests")]
 #[path = "../../../../tests/src/support.rs"]

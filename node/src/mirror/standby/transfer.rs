@@ -11,10 +11,11 @@ use weft_core::refusal::Refusal;
 use weft_proto::image::{Delivery, Export, batches};
 
 use super::Source;
+use super::repair::{Place, Repairer};
 use crate::image::Images;
 
 /// Requests for chunks in flight.
-const FETCHES: usize = 6;
+pub(super) const FETCHES: usize = 6;
 
 /// The end and the digest of a small page.
 type Summary = (Bytes, [u8; 16]);
@@ -23,6 +24,8 @@ type Summary = (Bytes, [u8; 16]);
 pub(super) struct Transfer<'a> {
     pub(super) export: &'a Export<'a, Source>,
     pub(super) delivery: &'a Delivery<'a, Images>,
+    pub(super) repairer: Option<&'a Repairer<'a>>,
+    pub(super) place: Place,
     /// The source's.
     pub(super) group: GroupId,
     pub(super) part: Part,
@@ -59,6 +62,10 @@ impl Transfer<'_> {
         while from < *until {
             let page = self.export.read(self.group, &self.part, &from, until).await?;
             verifier.check(&page.records, &page.end)?;
+            if let Some(repairer) = self.repairer {
+                let repaired = Box::pin(repairer.repair_reused(self.place, &page.records)).await;
+                repaired.map_err(|why| Refusal::Unknown { why })?;
+            }
             let missing = self.delivery.missing(space, image::chunks_in(&page.records)).await?;
 
             let copy = |batch: Vec<_>| async move {

@@ -65,6 +65,8 @@ code_enum!(ImageAsk {
     23 => Stage { round, part, from, until, records },
     24 => CheckEmpty,
     25 => Step(step),
+    26 => Referenced { space, after },
+    27 => Find { space, chunks },
     40 => Status,
     41 => NoteBackup { backup, began },
     42 => Restore { backup, image },
@@ -94,4 +96,5 @@ code_enum!(ImageReply {
     10 => Started { import, layout },
     11 => Marked { stamp, cluster, now, count },
     12 => Claim(claim),
+    13 => Counted(chunks),
 });

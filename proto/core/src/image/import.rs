@@ -215,6 +215,16 @@ impl Import {
         Ok(Import { phase: Phase::Freezing, as_of, trouble: None, ..self })
     }
 
+    /// As [`Import::commit`], for a standby that may lack chunks of earlier images. Its copy keeps its time, so it has
+    /// not caught up.
+    ///
+    /// # Errors
+    /// As that.
+    pub fn commit_with_gaps(self, round: u64, why: &str) -> Result<Import, Refusal> {
+        let as_of = self.current.unwrap_or(self.as_of);
+        Ok(Import { trouble: Some(why.into()), is_stalled: false, ..self.commit(round, as_of)? })
+    }
+
     /// All groups have applied the image.
     #[must_use]
     pub fn applied(self) -> Import {

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::handover::{Claim, Takeover};
 use super::import::Import;
+use super::replicas::Counted;
 use super::{Description, Layout, Page, Part, Record};
 use crate::codec::{self, CodecError};
 use crate::ids::{ChunkId, SiteId, SpaceId};
@@ -75,6 +76,10 @@ pub enum ImageAsk {
     /// As `Open`, for any group, and counts a round under the id of a standby's [marks](super::handover::Marks).
     /// `Marked`, or `Changed` if the group has counted fewer than `seen`.
     OpenMarked { id: u64, flush: bool, marks: u64, seen: u64 },
+    /// For any group, from feature level 11: the next referenced chunks of a space, or none at the end. `Chunks`.
+    Referenced { space: SpaceId, after: Option<ChunkId> },
+    /// For any group, from feature level 11: [`super::replicas::find`]. `Counted`.
+    Find { space: SpaceId, chunks: Vec<ChunkId> },
 }
 
 /// The reply to an [`ImageAsk`].
@@ -106,6 +111,8 @@ pub enum ImageReply {
     Marked { stamp: u64, cluster: Option<Description>, now: Timestamp, count: u64 },
     /// A site's claim; `None` if it runs, but makes none.
     Claim(Option<Claim>),
+    /// Chunks that should have replicas.
+    Counted(Vec<Counted>),
 }
 
 impl ImageAsk {

@@ -16,6 +16,7 @@ pub mod intake;
 mod layout;
 mod message;
 mod portable;
+pub mod replicas;
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;

@@ -1,0 +1,190 @@
+//! Finds the chunks that a standby has lost. A round compares only records, and so would never notice.
+//!
+//! Each round checks the chunks that the servers know to be damaged. No server knows of a chunk that all of them lack,
+//! as after `weft cluster accept-chunk-loss`, so a *walk* compares all referenced chunks with their listings. One
+//! begins with a new leader, a change of the placement groups, a command, and every hour. Each round advances it for a
+//! moment. A round that a command waits for finishes it, unless an earlier one has covered the present placement.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use weft_core::ids::{ChunkId, PgEpoch, PgId};
+use weft_core::image::import::Import;
+use weft_core::image::{Description, ImageAsk, ImageReply, Part};
+use weft_core::limits::MAX_CHANGES;
+use weft_core::site::{ClusterMap, MemberState, NodeStatus, Pg, PgMember};
+use weft_core::time::Timestamp;
+use weft_proto::image::{ImageCalls, unexpected};
+
+use super::repair::{Place, Repairer, unchecked};
+
+const WALK_INTERVAL: Duration = Duration::from_secs(3600);
+/// How long a round advances a walk: as a routine, and while chunks may be lost.
+const SLICE: Duration = Duration::from_secs(1);
+const URGENT_SLICE: Duration = Duration::from_secs(10);
+
+/// The epoch of each placement group, and whether a serving member is up.
+type Placement = Vec<(PgId, PgEpoch, bool)>;
+
+/// A leader's soft state about the data of its standby.
+#[derive(Default)]
+pub(super) struct Audit {
+    walk: Option<Walk>,
+    /// The placement when the last walk began, if that left nothing lost.
+    proven: Option<Placement>,
+    /// When the next routine walk begins; `None` for at once.
+    due: Option<Instant>,
+    /// The last request of a command.
+    served: Option<Timestamp>,
+    /// What a walk has found, until one leaves nothing lost.
+    loss: Option<String>,
+    trouble: Option<String>,
+}
+
+struct Walk {
+    placement: Placement,
+    /// The spaces that are left, and the last chunk that was checked of the first.
+    places: VecDeque<Place>,
+    after: Option<ChunkId>,
+    has_left_loss: bool,
+}
+
+impl Audit {
+    /// Why the standby's copy was not whole at the last check.
+    pub(super) fn trouble(&self) -> Option<&str> {
+        self.trouble.as_deref()
+    }
+
+    /// Checks and repairs, before a round. `is_awaited` if a command waits for that.
+    pub(super) async fn run(&mut self, repairer: &Repairer<'_>, import: &Import, is_awaited: bool) {
+        if self.served.replace(import.wanted) != Some(import.wanted) {
+            self.due = None;
+        }
+
+        let reported = repair_reported(repairer).await;
+        let walked = self.advance(repairer, is_awaited).await;
+        self.trouble = reported.and(walked).err().or_else(|| self.loss.clone());
+    }
+
+    async fn advance(&mut self, repairer: &Repairer<'_>, is_awaited: bool) -> Result<(), String> {
+        let began = Instant::now();
+        // It is fixed here, or a rebalancing could keep a command waiting for ever.
+        let placement = placement_of(&repairer.mirrors.map.get());
+        loop {
+            let is_proven = self.proven.as_ref() == Some(&placement);
+            let slice = if is_proven { SLICE } else { URGENT_SLICE };
+            if began.elapsed() >= slice && (is_proven || !is_awaited) {
+                return Ok(());
+            }
+
+            if self.walk.is_none() {
+                if is_proven && self.due.is_some_and(|due| Instant::now() < due) {
+                    return Ok(());
+                }
+                let places = places(repairer).await?;
+                self.walk = Some(Walk { placement: placement.clone(), places, after: None, has_left_loss: false });
+                self.due = Some(Instant::now() + WALK_INTERVAL);
+            }
+            self.step(repairer).await?;
+        }
+    }
+
+    /// Checks and repairs the next chunks of the walk, or ends it.
+    async fn step(&mut self, repairer: &Repairer<'_>) -> Result<(), String> {
+        let Some(walk) = &mut self.walk else { return Ok(()) };
+        let Some(place) = walk.places.front().copied() else {
+            self.proven = self.walk.take().filter(|walk| !walk.has_left_loss).map(|walk| walk.placement);
+            if self.proven.is_some() {
+                self.loss = None;
+            }
+            return Ok(());
+        };
+
+        let ask = ImageAsk::Referenced { space: place.space, after: walk.after };
+        let ImageReply::Chunks(chunks) = repairer.mirrors.images.call(place.group, ask).await.map_err(unchecked)?
+        else {
+            return Err(unchecked(unexpected()));
+        };
+        let last = chunks.last().copied();
+        let lost = repairer.lost(place, chunks).await?;
+        if !lost.is_empty() {
+            self.proven = None;
+            self.loss = Some(repairer.repairing(place.space));
+        }
+        let repaired = repairer.repair(place.space, lost).await;
+
+        // It goes on after a failure too, so that one chunk keeps no others from their repair.
+        walk.after = last;
+        if last.is_none() {
+            walk.places.pop_front();
+        }
+        if let Err(why) = &repaired {
+            walk.has_left_loss = true;
+            self.loss = Some(why.clone());
+        }
+        repaired
+    }
+}
+
+/// Repairs the chunks that the servers have reported, and cannot repair themselves.
+async fn repair_reported(repairer: &Repairer<'_>) -> Result<(), String> {
+    let damaged = repairer.census.damaged();
+    if damaged.is_empty() {
+        return Ok(());
+    }
+
+    let mut result = Ok(());
+    for place in places(repairer).await? {
+        let Some(chunks) = damaged.get(&place.space) else { continue };
+        let mut lost = Vec::new();
+        for some in chunks.chunks(MAX_CHANGES) {
+            lost.extend(repairer.lost(place, some.to_vec()).await?);
+        }
+
+        let repaired = repairer.repair(place.space, lost).await;
+        result = result.and(repaired);
+    }
+    result
+}
+
+async fn places(repairer: &Repairer<'_>) -> Result<VecDeque<Place>, String> {
+    let volumes = repairer.system.read(Description::read).await.map_err(unchecked)?.volumes;
+    Ok(Part::of_volumes(&volumes).into_iter().map(|(group, part)| Place { space: part.space(), group }).collect())
+}
+
+/// A group keeps its epoch when its last serving member goes down or is wiped.
+fn placement_of(map: &ClusterMap) -> Placement {
+    let serves = |member: &PgMember| {
+        let is_up = map.node_of(member.replica).is_some_and(|node| node.status != NodeStatus::Away);
+        member.state == MemberState::Serving && is_up
+    };
+    map.pgs.iter().map(|pg: &Pg| (pg.id, pg.epoch, pg.members.iter().any(serves))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_core::ids::Incarnation;
+    use weft_core::site::Node;
+
+    use super::*;
+
+    #[test]
+    fn the_loss_of_a_last_replica_changes_the_placement_before_and_after_it_is_accepted() {
+        let node = Node::default();
+        let members = vec![PgMember { replica: node.replica(), state: MemberState::Serving }];
+        let pg = Pg { id: PgId(1), factor: 1, epoch: PgEpoch(1), members };
+        let map = ClusterMap { nodes: vec![node], pgs: vec![pg], ..ClusterMap::default() };
+
+        let changes: [fn(&mut ClusterMap); 3] = [
+            |map| map.nodes[0].status = NodeStatus::Away,
+            |map| map.nodes[0].incarnation = Incarnation(9),
+            |map| map.pgs[0].epoch = PgEpoch(2),
+        ];
+        for change in changes {
+            let mut changed = map.clone();
+            change(&mut changed);
+            assert_ne!(placement_of(&changed), placement_of(&map));
+        }
+    }
+}

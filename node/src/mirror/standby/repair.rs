@@ -1,0 +1,172 @@
+//! Fetches the chunks that a standby has lost from its source again. They keep their ids, which mends all references.
+
+use futures::StreamExt;
+use weft_core::ids::{ChunkId, GroupId, SpaceId};
+use weft_core::image::import::{Import, Phase};
+use weft_core::image::replicas::{self, Counted};
+use weft_core::image::{self, ImageAsk, ImageReply, Record};
+use weft_core::level::FeatureLevel;
+use weft_core::machine::ReferencedChunk;
+use weft_core::mirror::copies::Copy;
+use weft_core::refusal::Refusal;
+use weft_proto::image::{ImageCalls, unexpected};
+
+use super::Source;
+use super::transfer::FETCHES;
+use crate::chunk::Census;
+use crate::chunk::index::ChunkKey;
+use crate::image::control::change;
+use crate::meta::Group;
+use crate::mirror::Mirrors;
+
+/// The source searches for seconds for a chunk that it has lost too. After this many failures, the round goes on.
+const MAX_FAILURES: usize = 12;
+
+/// A space, and its group in this cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Place {
+    pub(super) space: SpaceId,
+    pub(super) group: GroupId,
+}
+
+/// The means of one round. An error is the text for the standby's status.
+pub(super) struct Repairer<'a> {
+    pub(super) mirrors: &'a Mirrors,
+    pub(super) system: &'a Group,
+    pub(super) census: Census,
+    /// `None` if it does not answer.
+    source: Option<&'a Source>,
+}
+
+impl<'a> Repairer<'a> {
+    /// `None` while some nodes may not know its requests.
+    pub(super) async fn open(
+        mirrors: &'a Mirrors,
+        system: &'a Group,
+        source: Option<&'a Source>,
+    ) -> Result<Option<Repairer<'a>>, String> {
+        if system.cluster_level() < FeatureLevel::HANDOVER {
+            return Ok(None);
+        }
+
+        let census = Census::take(&mirrors.copier.peers, &mirrors.map).await.map_err(unchecked)?;
+        Ok(Some(Repairer { mirrors, system, census, source }))
+    }
+
+    /// Makes sure that the chunks are here to which `records` give new references, unless they are yet to be fetched.
+    pub(super) async fn repair_reused(&self, place: Place, records: &[Record]) -> Result<(), String> {
+        let chunks = image::chunks_in(records).into_iter().map(|(chunk, _)| chunk).collect();
+        let reused = replicas::gaining_references(self.find(place, chunks).await?, records);
+
+        let lost = self.census.lost(place.space, reused).await.map_err(unchecked)?;
+        self.repair(place.space, lost).await
+    }
+
+    /// Those of `chunks` that are referenced and lost.
+    pub(super) async fn lost(&self, place: Place, chunks: Vec<ChunkId>) -> Result<Vec<ReferencedChunk>, String> {
+        let found = self.find(place, chunks).await?;
+        let referenced = found.into_iter().filter(|(_, count)| *count > 0).map(|(known, _)| known).collect();
+        self.census.lost(place.space, referenced).await.map_err(unchecked)
+    }
+
+    async fn find(&self, place: Place, chunks: Vec<ChunkId>) -> Result<Vec<Counted>, String> {
+        if chunks.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let ask = ImageAsk::Find { space: place.space, chunks };
+        match self.mirrors.images.call(place.group, ask).await.map_err(unchecked)? {
+            ImageReply::Counted(found) => Ok(found),
+            _ => Err(unchecked(unexpected())),
+        }
+    }
+
+    /// Stores lost chunks again. The status shows the loss meanwhile.
+    pub(super) async fn repair(&self, space: SpaceId, lost: Vec<ReferencedChunk>) -> Result<(), String> {
+        if lost.is_empty() {
+            return Ok(());
+        }
+        let Some(source) = self.source else { return Err(format!("{}, and needs its source", self.loss_in(space))) };
+
+        self.fetch_all(source, space, lost).await.map_err(|refusal| {
+            format!(
+                "{}, and cannot fetch it again ({refusal}). If the source has lost it too, delete or replace the files \
+                 that `weft fsck` lists there",
+                self.loss_in(space)
+            )
+        })
+    }
+
+    /// The status while a loss is being repaired.
+    pub(super) fn repairing(&self, space: SpaceId) -> String {
+        format!("{}, and is fetching it again", self.loss_in(space))
+    }
+
+    fn loss_in(&self, space: SpaceId) -> String {
+        match self.mirrors.map.get().volumes.iter().find(|volume| volume.space == space) {
+            Some(volume) => format!("the standby has lost data of volume {}", volume.name),
+            None => "the standby has lost data that it had received".into(),
+        }
+    }
+
+    async fn fetch_all(&self, source: &Source, space: SpaceId, mut lost: Vec<ReferencedChunk>) -> Result<(), Refusal> {
+        // An earlier trouble says more.
+        let note = |mut known: Import| {
+            if known.phase == Phase::Receiving && known.trouble.is_none() {
+                known.trouble = Some(self.repairing(space));
+                known.is_stalled = false;
+            }
+            Ok(known)
+        };
+        change(self.system, note).await?;
+        let group = group_at_source(source, space).await?;
+
+        // Otherwise the same failures could keep the others waiting in every round.
+        let first = self.mirrors.rng.roll() % lost.len() as u64;
+        lost.rotate_left(first as usize);
+
+        let fetches: Vec<_> = lost.into_iter().map(|known| self.fetch(source, group, space, known)).collect();
+        let mut fetches = futures::stream::iter(fetches).buffer_unordered(FETCHES);
+        let mut failures: Vec<Refusal> = Vec::new();
+        while failures.len() < MAX_FAILURES
+            && let Some(fetched) = fetches.next().await
+        {
+            failures.extend(fetched.err());
+        }
+        failures.pop().map_or(Ok(()), Err)
+    }
+
+    /// One chunk in each request, since a batch fails as a whole.
+    async fn fetch(
+        &self,
+        source: &Source,
+        group: GroupId,
+        space: SpaceId,
+        lost: ReferencedChunk,
+    ) -> Result<(), Refusal> {
+        let ReferencedChunk { chunk, pg, len } = lost;
+        let ImageReply::Data(mut data) = source.call(group, ImageAsk::Fetch { space, chunks: vec![chunk] }).await?
+        else {
+            return Err(unexpected());
+        };
+        let data = data.pop().ok_or_else(unexpected)?;
+
+        Box::pin(self.mirrors.copier.put_back(space, Copy { chunk, pg, len }, data)).await?;
+        self.census.note_repaired(ChunkKey { pg, space, chunk });
+        Ok(())
+    }
+}
+
+async fn group_at_source(source: &Source, space: SpaceId) -> Result<GroupId, Refusal> {
+    let ImageReply::Found { cluster: Some(cluster), .. } = source.call(GroupId::SYSTEM, ImageAsk::Probe).await? else {
+        return Err(unexpected());
+    };
+
+    let volume = cluster.volumes.iter().find(|volume| volume.space == space);
+    volume.map(|volume| volume.group).ok_or_else(|| Refusal::NoVolume { what: format!("of space {space}") })
+}
+
+/// The status if it is not known whether chunks are lost.
+pub(super) fn unchecked(why: impl std::fmt::Display) -> String {
+    format!("the standby cannot check its own data: {why}")
+}
