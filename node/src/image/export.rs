@@ -133,8 +133,7 @@ impl Images {
         let mut wanted = Vec::new();
         for (chunk, state) in chunks.iter().copied().zip(states) {
             let (ChunkState::Named { pg, len, .. } | ChunkState::Freed { pg, len }) = state else {
-                let why = format!("chunk {chunk} was deleted, because the transfer paused for minutes; start it again");
-                return Err(Refusal::Invalid { why });
+                return Err(collected(chunk));
             };
             wanted.push((ChunkKey { pg, space, chunk }, len));
         }
@@ -143,6 +142,7 @@ impl Images {
         let read = |(key, len): (ChunkKey, u32)| async move {
             match self.copier.read(key, len).await {
                 Ok((data, _)) => Ok(data),
+                Err(Refusal::NoChunk) if !is_referenced(group, key)? => Err(collected(key.chunk)),
                 Err(refusal @ (Refusal::NoChunk | Refusal::BadSum { .. })) => {
                     let why = format!("no replica of chunk {} can be read ({refusal}): run `weft fsck`", key.chunk);
                     Err(Refusal::Unknown { why })
@@ -152,6 +152,18 @@ impl Images {
         };
         futures::stream::iter(wanted).map(read).buffered(READS).try_collect().await
     }
+}
+
+fn is_referenced(group: &Group, key: ChunkKey) -> Result<bool, Refusal> {
+    let state = group.read_local(|view| machine::chunk_state(view, key.space, key.chunk))?;
+    Ok(matches!(state, ChunkState::Named { .. }))
+}
+
+/// The error for a chunk that was deleted after its hold had lapsed. It needs no operator: the next image lacks it.
+fn collected(chunk: ChunkId) -> Refusal {
+    let why =
+        format!("chunk {chunk} was deleted, because the transfer paused for minutes or a clock jumped; start it again");
+    Refusal::InUse { why }
 }
 
 fn found(group: &Group, view: &dyn View) -> Result<ImageReply, weft_core::view::ViewError> {

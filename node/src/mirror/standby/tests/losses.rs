@@ -3,15 +3,16 @@
 use futures::FutureExt;
 use weft_client::Cred;
 use weft_client::fs::Fs;
-use weft_core::ids::GroupId;
+use weft_core::ids::{ChunkId, GroupId};
 use weft_core::image::ImageAsk;
 use weft_core::image::handover::Takeover;
 use weft_core::image::import::Import;
 use weft_core::machine::{self, ChunkState};
-use weft_proto::image::ImageCalls;
+use weft_core::refusal::Refusal;
+use weft_proto::image::{Export, ImageCalls};
 
 use super::support::{PATIENCE, capture_logs, until};
-use super::{Cluster, DIRS, Fault, Pair};
+use super::{Cluster, DIRS, FILE_BYTES, Fault, Pair};
 use crate::chunk::index::ChunkKey;
 
 impl Cluster {
@@ -104,4 +105,30 @@ async fn a_standby_fetches_what_it_has_lost_before_it_takes_over_and_a_former_so
 
     standby.stop().boxed_local().await;
     source.stop().boxed_local().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_chunk_that_is_deleted_after_its_hold_has_lapsed_fails_the_transfer_without_stalling_it() {
+    capture_logs();
+    let cluster = Cluster::start("source").boxed_local().await;
+    let fs = Fs::new(cluster.client.clone(), Cred::root());
+    fs.write("/file", vec![7_u8; FILE_BYTES]).boxed_local().await.unwrap();
+    let (key, len) = cluster.chunks()[0];
+
+    let export = Export::open(&cluster.client, 1, true).await.unwrap();
+    let group = export.survey().cluster.volumes[0].group;
+    export.close(true).await;
+
+    fs.remove_file("/file").await.unwrap();
+    until("the chunk to be freed", async || cluster.chunks().is_empty()).await;
+    cluster.node.chunk().unwrap().store().delete_many(&[key]).await.unwrap();
+
+    // With its tombstone, and without any record.
+    for chunk in [key.chunk, ChunkId::default()] {
+        let error = export.fetch(group, key.space, &[(chunk, len)]).await.unwrap_err();
+        assert!(matches!(error.refusal(), Some(Refusal::InUse { .. })), "{error}");
+    }
+
+    drop((export, fs));
+    cluster.stop().boxed_local().await;
 }
