@@ -192,8 +192,8 @@ pub fn progress(view: &dyn View) -> Result<(u64, bool), ViewError> {
     Ok(Intake::read(view)?.map_or((0, false), |intake| (intake.round, intake.has_image)))
 }
 
-/// Those of `chunks` of which the group has no record; see [`super::replicas`] for the others. The inner error is `Busy`
-/// while an earlier copy of one is being deleted.
+/// Those of `chunks` of which the group has no record; see [`super::replicas`] for the others. The inner error is
+/// `Busy` while an earlier copy of one is being deleted.
 ///
 /// # Errors
 /// The store failed.
