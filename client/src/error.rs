@@ -1,6 +1,6 @@
 //! The library's error type.
 
-use weft_core::refusal::Refusal;
+use weft_core::refusal::{Reason, Refusal};
 
 /// The reason a call failed. [`Error::errno`] maps it to a POSIX error number.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -57,6 +57,11 @@ impl Error {
             Error::Refused(refusal) => Some(refusal),
             Error::Unknown { .. } | Error::BadHandle { .. } | Error::Closed | Error::Local { .. } => None,
         }
+    }
+
+    /// The [typed reason](Refusal::reason) of a rejection; [`Reason::Other`] for any other error.
+    pub fn reason(&self) -> Reason {
+        self.refusal().map_or(Reason::Other, Refusal::reason)
     }
 
     /// The error for a reply whose type does not match the request.

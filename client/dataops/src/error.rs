@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use rustix::io::Errno;
-use weft_client::{Refusal, fs};
+use weft_client::{Reason, Refusal, fs};
 
 /// Why a call failed. Messages name the cause and, where there is one, the remedy.
 #[derive(Debug, thiserror::Error)]
@@ -68,6 +68,11 @@ impl Error {
             Error::Corrupt(_) | Error::NewerFormat(_) | Error::Program(_) => Errno::IO,
         };
         errno.raw_os_error()
+    }
+
+    /// The [typed reason](Refusal::reason) of the cluster's rejection; [`Reason::Other`] for any other error.
+    pub fn reason(&self) -> Reason {
+        self.refusal().map_or(Reason::Other, Refusal::reason)
     }
 
     pub(crate) fn refusal(&self) -> Option<&Refusal> {

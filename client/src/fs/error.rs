@@ -3,6 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use weft_core::refusal::Reason;
+
 /// A failed call: the path that it failed on, and why. Converts to [`io::Error`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}: {cause}", path.display())]
@@ -26,6 +28,11 @@ impl Error {
     /// The Linux errno.
     pub fn errno(&self) -> i32 {
         self.cause.errno()
+    }
+
+    /// As [`crate::Error::reason`].
+    pub fn reason(&self) -> Reason {
+        self.cause.reason()
     }
 
     /// The kind that `std::fs` reports for this errno.

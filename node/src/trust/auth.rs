@@ -17,7 +17,7 @@ use weft_core::access::door::{Need, need};
 use weft_core::entry::Cred;
 use weft_core::ids::{PrincipalId, TenantId};
 use weft_core::limits::MAX_CHUNK;
-use weft_core::refusal::Refusal;
+use weft_core::refusal::{Reason, Refusal};
 use weft_proto::trust::{Name, Peer, Permit, Permits, UserName, Who};
 use weft_proto::{pb, status};
 
@@ -108,7 +108,11 @@ impl Authorizer {
                     Need::TenantAdmin | Need::Admin => {
                         no(format!("{call} needs the role admin, which {} does not have", name.short()))
                     }
-                    Need::Node => no(format!("{call} may be called only by nodes, and {} is not a node", name.short())),
+                    Need::Node => {
+                        // Released clients look for these words.
+                        let detail = format!("{call} may be called only by nodes, and {} is not a node", name.short());
+                        Err(Refusal::new(Reason::NodesOnly, detail))
+                    }
                 },
             },
         }

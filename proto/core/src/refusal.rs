@@ -1,15 +1,19 @@
 //! The errors that a request can return, each with the values needed to act on it.
 
+mod reason;
 mod wording;
 
+pub use self::reason::Reason;
 use self::wording::displayed;
 use crate::ids::{ClientId, GroupId, Ino, NodeId, PgEpoch, PgId, Seq, SlotId, SpaceId, VolumeId};
 use crate::level::FeatureLevel;
 
 /// The error of a request. `weft-proto` maps it to a gRPC status, and [`Refusal::errno`] to an errno.
 ///
-/// The reasons in the errors of client operations are stored in session replies, so their text must never change.
-/// `Display` translates some of them; see `refusal/wording.rs`.
+/// Where a variant has several causes, [`Refusal::reason`] tells them apart. Never branch on an error's text.
+///
+/// The texts in the errors of client operations are stored in session replies, so they must never change. `Display`
+/// translates some of them; see `refusal/wording.rs`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     // -- namespace --
@@ -374,11 +378,8 @@ pub enum Refusal {
     },
 }
 
-/// Marks the reason of [`Refusal::offline`]. A variant of its own would break released programs' exhaustive matches.
-const OFFLINE: &str = "offline: ";
-
 fn disk_failure(why: &str) -> String {
-    why.strip_prefix(OFFLINE).map_or_else(|| format!("disk failure: {why}"), String::from)
+    why.strip_prefix(Reason::Offline.opening()).map_or_else(|| format!("disk failure: {why}"), String::from)
 }
 
 /// Errno values of Linux, so that the crate needs no libc.
@@ -419,21 +420,14 @@ impl Refusal {
         if size <= limit { Ok(()) } else { Err(Refusal::TooLarge { what: what.into(), size, limit }) }
     }
 
-    /// EIO: the data is in a tier or at another site, which does not supply it. `why` names the place and the cause.
+    /// An error with [`Reason::Offline`]. `why` names the place and the cause.
     pub fn offline(why: String) -> Refusal {
-        Refusal::DiskFailed { why: format!("{OFFLINE}{why}") }
+        Refusal::new(Reason::Offline, why)
     }
 
-    /// Whether this is [`Refusal::offline`]. The node that returned it is healthy, and another would do no better.
+    /// Whether it has [`Reason::Offline`]. The node that returned it is healthy, and another would do no better.
     pub fn is_offline(&self) -> bool {
-        self.offline_reason().is_some()
-    }
-
-    pub(crate) fn offline_reason(&self) -> Option<&str> {
-        match self {
-            Refusal::DiskFailed { why } => why.strip_prefix(OFFLINE),
-            _ => None,
-        }
+        self.reason() == Reason::Offline
     }
 
     /// The errno that a mount returns to the kernel. The match has no wildcard, so a new variant must choose one.

@@ -10,7 +10,7 @@ use weft_core::ids::{Epoch, GroupId, Incarnation, NodeId, PgEpoch, PgId, Replica
 use weft_core::machine;
 use weft_core::namespace::clone::Origin;
 use weft_core::namespace::outcome::Outcome;
-use weft_core::refusal::Refusal;
+use weft_core::refusal::{Reason, Refusal};
 use weft_core::site::peers::{PeerCommand, PeerSite};
 use weft_core::site::plan::{Liveness, Presence, Report, plan};
 use weft_core::site::trust::{self, Authority, Secret, TrustCommand};
@@ -417,7 +417,7 @@ fn a_removed_node_does_not_count_as_another_replica() {
 
     let mut remove = |node| system.ask(SiteCommand::RemoveNode { node: NodeId(node), force: true });
     assert_eq!(remove(2), Ok(SiteOutcome::Done));
-    assert!(remove(3).unwrap_err().to_string().contains("the only complete copy"));
+    assert_eq!(remove(3).unwrap_err().reason(), Reason::LastReplica);
 }
 
 #[test]

@@ -35,7 +35,7 @@ pub fn to_status(refusal: &Refusal) -> Status {
     let compatible = refusal.clone().for_level(FeatureLevel::BASE);
     let details = codec::encode_refusal(&compatible);
     if details.len() > MAX_DETAILS {
-        return to_status(&Refusal::Invalid { why: clip(&refusal.to_string(), MAX_TEXT).to_string() });
+        return to_status(&Refusal::new(refusal.reason(), clip(&refusal.to_string(), MAX_TEXT)));
     }
     let mut trailers = trailers(refusal);
     if compatible != *refusal {
@@ -171,6 +171,7 @@ fn clip(text: &str, max: usize) -> &str {
 mod tests {
     use super::*;
     use weft_core::ids::{GroupId, Ino, NodeId, PgEpoch, PgId, VolumeId};
+    use weft_core::refusal::Reason;
 
     const UPGRADE: Refusal = Refusal::UpgradeRequired { needed: FeatureLevel(2), current: FeatureLevel(1) };
 
@@ -240,5 +241,13 @@ mod tests {
         let status = to_status(&Refusal::NoVolume { what: "ü".repeat(1 << 20) });
         assert!(status.message().len() <= MAX_TEXT + 32 && status.details().len() <= MAX_DETAILS);
         assert!(matches!(from_status(&status), Refusal::Invalid { .. }));
+    }
+
+    #[test]
+    fn a_truncated_error_keeps_its_typed_reason() {
+        for reason in [Reason::Offline, Reason::LastReplica, Reason::NodesOnly] {
+            let status = to_status(&Refusal::new(reason, "a".repeat(2 * MAX_DETAILS)));
+            assert_eq!(from_status(&status).reason(), reason);
+        }
     }
 }

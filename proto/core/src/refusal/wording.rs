@@ -77,6 +77,11 @@ pub(super) fn displayed(reason: &str) -> Cow<'_, str> {
     translated.map_or(Cow::Borrowed(reason), Cow::Owned)
 }
 
+/// Whether all of `text` matches `pattern`, in which each `{}` stands for a value.
+pub(super) fn has_pattern(text: &str, pattern: &str) -> bool {
+    translate(text, pattern, pattern).is_some()
+}
+
 /// Matches all of `reason` against the pattern `stored`, and fills the values into `displayed`.
 fn translate(reason: &str, stored: &str, displayed: &str) -> Option<String> {
     let mut literals = stored.split("{}").peekable();

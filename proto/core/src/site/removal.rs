@@ -12,7 +12,7 @@ use crate::ids::NodeId;
 use crate::keys;
 use crate::level::FeatureLevel;
 use crate::namespace::fail::Fail;
-use crate::refusal::Refusal;
+use crate::refusal::{Reason, Refusal};
 use crate::view::{Overlay, View};
 
 pub(super) fn drain(out: &mut Overlay<'_>, head: &mut SiteHead, id: NodeId, on: bool) -> Result<SiteOutcome, Fail> {
@@ -34,8 +34,8 @@ pub(super) fn remove(out: &mut Overlay<'_>, head: &mut SiteHead, id: NodeId, for
     if !node.draining && node.status != NodeStatus::Away {
         return Err(invalid(&format!("node {id} is in use: drain it first")).into());
     }
-    if let Some(why) = removal_blocker(out, id, force)? {
-        return Err(invalid(&why).into());
+    if let Some(refusal) = removal_blocker(out, id, force)? {
+        return Err(refusal.into());
     }
     out.remove(keys::site_node(id));
     head.version += 1;
@@ -44,13 +44,13 @@ pub(super) fn remove(out: &mut Overlay<'_>, head: &mut SiteHead, id: NodeId, for
 
 /// The reason why a node cannot be removed, if any. With `force`, only replicas that cannot be rebuilt without the node
 /// count.
-fn removal_blocker(view: &dyn View, id: NodeId, force: bool) -> Result<Option<String>, Fail> {
+fn removal_blocker(view: &dyn View, id: NodeId, force: bool) -> Result<Option<Refusal>, Fail> {
     for group in records::groups(view)? {
         let held = group.replicas.iter().any(|replica| replica.node == id);
         // A group without a quorum cannot even remove a member.
         let majority_stays = 2 * (group.replicas.len().saturating_sub(1)) > group.replicas.len();
         if held && !(force && majority_stays) {
-            return Ok(Some(format!("node {id} still holds a replica of metadata group {}", group.id)));
+            return Ok(Some(invalid(&format!("node {id} still holds a replica of metadata group {}", group.id))));
         }
     }
 
@@ -72,11 +72,14 @@ fn removal_blocker(view: &dyn View, id: NodeId, force: bool) -> Result<Option<St
     }
     Ok(match (held, needed, force) {
         (0, ..) | (_, 0, true) => None,
-        (_, 0, false) => Some(format!("node {id} is still a member of {held} placement groups")),
-        (_, needed, _) => Some(format!(
-            "node {id} has the only complete copy of {needed} placement groups: bring it back online, or give that \
+        (_, 0, false) => Some(invalid(&format!("node {id} is still a member of {held} placement groups"))),
+        (_, needed, _) => {
+            let detail = format!(
+                "node {id} has the only complete copy of {needed} placement groups: bring it back online, or give that \
                  data up with `weft cluster accept-chunk-loss --lost {id}`"
-        )),
+            );
+            Some(Refusal::new(Reason::LastReplica, detail))
+        }
     })
 }
 

@@ -1,0 +1,190 @@
+//! Typed reasons: the causes that one variant of [`Refusal`] does not tell apart.
+//!
+//! `Refusal` is released and cannot grow. An error with a reason is therefore an existing variant whose text has fixed
+//! opening words. An older peer decodes, forwards and displays it like any other error of that variant. Only this
+//! module reads the text; all other code calls [`Refusal::reason`].
+//!
+//! Invariant: the variant and the opening words of a released reason never change.
+
+use super::Refusal;
+use super::wording::has_pattern;
+
+/// Defines [`Reason`] from rows of `Name => Variant { field: "opening words: " }`.
+macro_rules! reasons {
+    ($( $(#[$doc:meta])* $reason:ident => $variant:ident { $field:ident: $opening:literal }, )*) => {
+        /// The cause of a [`Refusal`], where its variant has several.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+        #[non_exhaustive]
+        pub enum Reason {
+            /// No reason that this version knows. A later version may give the same error one.
+            Other,
+            $( $(#[$doc])* $reason, )*
+        }
+
+        impl Reason {
+            /// All but `Other`.
+            const KNOWN: &[Reason] = &[$( Reason::$reason ),*];
+
+            pub(super) fn opening(self) -> &'static str {
+                match self {
+                    Reason::Other => "",
+                    $( Reason::$reason => $opening, )*
+                }
+            }
+
+            /// This reason's variant, with exactly this text.
+            fn variant(self, text: String) -> Refusal {
+                match self {
+                    Reason::Other => Refusal::Invalid { why: text },
+                    $( Reason::$reason => Refusal::$variant { $field: text }, )*
+                }
+            }
+
+            /// The text of `refusal`, if it is this reason's variant.
+            fn text_of(self, refusal: &Refusal) -> Option<&str> {
+                match (self, refusal) {
+                    $( (Reason::$reason, Refusal::$variant { $field: text }) => Some(text.as_str()), )*
+                    _ => None,
+                }
+            }
+        }
+    };
+}
+
+// The variant must have one field, its text. It decides the errno, and whether clients retry. Users see the opening
+// words, so write them as the start of the message.
+reasons! {
+    /// EIO: the data is in a tier or at another site, which does not supply it.
+    Offline => DiskFailed { why: "offline: " },
+    /// EINVAL: the node cannot be removed, because it has the only complete replica of a placement group.
+    LastReplica => Invalid { why: "last replica: " },
+    /// EACCES: only nodes may make this call. With TLS, a node also gives this reply to a call that it does not know.
+    NodesOnly => NotTrusted { why: "nodes only: " },
+}
+
+/// The texts that releases send for a reason without its opening words. Each `{}` stands for a value.
+const RELEASED_TEXTS: &[(Reason, &str)] = &[
+    // Weft 0.1.
+    (Reason::LastReplica, "{} placement groups are served by node {} alone: it must come back"),
+    (Reason::NodesOnly, "{} is between nodes, and {} is none"),
+    // From Weft 0.2 on.
+    (Reason::LastReplica, "node {} has the only complete copy of {} placement groups: {}"),
+    (Reason::NodesOnly, "{} may be called only by nodes, and {} is not a node"),
+];
+
+impl Reason {
+    fn is_released_text(self, text: &str) -> bool {
+        RELEASED_TEXTS.iter().any(|(reason, pattern)| *reason == self && has_pattern(text, pattern))
+    }
+}
+
+impl Refusal {
+    /// An error that has the given reason. `detail` follows the reason's opening words: it names the values, and says
+    /// what to do next. [`Reason::Other`] gives a plain [`Refusal::Invalid`].
+    ///
+    /// ```
+    /// use weft_core::refusal::{Reason, Refusal};
+    ///
+    /// let refusal = Refusal::new(Reason::LastReplica, "start node 3 again");
+    /// assert_eq!(refusal.reason(), Reason::LastReplica);
+    /// assert_eq!(refusal.to_string(), "invalid argument: last replica: start node 3 again");
+    /// ```
+    pub fn new(reason: Reason, detail: impl Into<String>) -> Refusal {
+        let detail = detail.into();
+        // Replicas of different versions must reply with the same bytes.
+        if reason.is_released_text(&detail) {
+            return reason.variant(detail);
+        }
+        reason.variant(format!("{}{detail}", reason.opening()))
+    }
+
+    /// The cause, where the variant has several; otherwise [`Reason::Other`]. Nodes of all releases give the same.
+    pub fn reason(&self) -> Reason {
+        let applies = |reason: &Reason| {
+            reason.text_of(self).is_some_and(|text| text.starts_with(reason.opening()) || reason.is_released_text(text))
+        };
+        Reason::KNOWN.iter().copied().find(applies).unwrap_or(Reason::Other)
+    }
+
+    /// The detail of an offline error, which the codec writes under a tag of its own.
+    pub(crate) fn offline_reason(&self) -> Option<&str> {
+        Reason::Offline.text_of(self)?.strip_prefix(Reason::Offline.opening())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::codec;
+
+    fn invalid(why: &str) -> Refusal {
+        Refusal::Invalid { why: why.into() }
+    }
+
+    fn not_trusted(why: &str) -> Refusal {
+        Refusal::NotTrusted { why: why.into() }
+    }
+
+    #[test]
+    fn every_reason_survives_encoding_with_any_detail() {
+        let openings = Reason::KNOWN.iter().map(|reason| reason.opening());
+        for detail in openings.chain(["", "try again"]) {
+            for reason in Reason::KNOWN {
+                let refusal = Refusal::new(*reason, detail);
+                assert_eq!(refusal.reason(), *reason, "{refusal}");
+                assert!(refusal.to_string().ends_with(detail), "{refusal}");
+                assert_eq!(codec::decode_refusal(&codec::encode_refusal(&refusal)).unwrap(), refusal);
+            }
+        }
+    }
+
+    #[test]
+    fn opening_words_are_distinct_and_end_with_a_colon() {
+        for reason in Reason::KNOWN {
+            let alike = Reason::KNOWN.iter().filter(|other| other.opening().starts_with(reason.opening()));
+            assert_eq!(alike.count(), 1, "{reason:?}");
+            assert!(reason.opening().ends_with(": "), "{reason:?}");
+        }
+    }
+
+    #[test]
+    fn the_replies_of_released_nodes_have_their_reasons_and_keep_their_text() {
+        let last_replica = [
+            "2 placement groups are served by node 3 alone: it must come back",
+            "node 3 has the only complete copy of 2 placement groups: bring it back online",
+            "node 3 has the only complete copy of 2 placement groups: bring it back online, or give that data up with \
+             `weft cluster accept-chunk-loss --lost 3`",
+        ];
+        for text in last_replica {
+            assert_eq!(invalid(text).reason(), Reason::LastReplica, "{text}");
+            assert_eq!(Refusal::new(Reason::LastReplica, text), invalid(text));
+        }
+
+        let nodes_only = [
+            "Upkeep/Trash is between nodes, and user alice is none",
+            "Upkeep/Trash may be called only by nodes, and user alice is not a node",
+        ];
+        for text in nodes_only {
+            assert_eq!(not_trusted(text).reason(), Reason::NodesOnly, "{text}");
+            assert_eq!(Refusal::new(Reason::NodesOnly, text), not_trusted(text));
+        }
+
+        let offline = Refusal::DiskFailed { why: "offline: tier cold is unavailable".into() };
+        assert_eq!(offline.reason(), Reason::Offline);
+    }
+
+    #[test]
+    fn the_same_words_elsewhere_are_no_reason() {
+        for refusal in [
+            Refusal::NoEntry,
+            Refusal::NoVolume { what: "offline: a".into() },
+            Refusal::DiskFailed { why: "the disk went offline: EIO".into() },
+            invalid("no tier is named only complete copy"),
+            invalid("Raft/Vote may be called only by nodes, and alice is not a node"),
+            not_trusted("last replica: a"),
+            Refusal::new(Reason::Other, "a"),
+        ] {
+            assert_eq!(refusal.reason(), Reason::Other, "{refusal}");
+        }
+    }
+}
