@@ -21,7 +21,7 @@ use weft_core::limits::MAX_STREAMED_READ;
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
-use weft_core::refusal::Refusal;
+use weft_core::refusal::{Reason, Refusal};
 use weft_core::site::ClusterMap;
 use weft_core::site::numbers::NumberSkip;
 use weft_core::storage::{StorageAsk, StorageReply};
@@ -148,8 +148,7 @@ async fn answer<T>(
 
 /// Whether a node is of a release that lacks an RPC. With TLS, it takes any unknown one for a call between nodes.
 fn is_unknown_call(status: &Status) -> bool {
-    status.code() == tonic::Code::Unimplemented
-        || from_status(status).to_string().contains("may be called only by nodes")
+    status.code() == tonic::Code::Unimplemented || from_status(status).reason() == Reason::NodesOnly
 }
 
 fn number_skip(reply: pb::NumberingReply) -> NumberSkip {
@@ -277,7 +276,7 @@ impl Servers for Grpc {
         let node = self.node(addr)?;
         let channel = node.data[node.turn.fetch_add(1, Ordering::Relaxed) % node.data.len()].clone();
         match weft_proto::image::send(channel, envelope(call), group, ask).await {
-            Err(refusal) if refusal.to_string().contains("may be called only by nodes") => {
+            Err(refusal) if refusal.reason() == Reason::NodesOnly => {
                 Err(Refusal::Unsupported { what: "backups and standbys, by the nodes' older weft".into() })
             }
             reply => reply,

@@ -57,11 +57,38 @@ fn by_helper(path: &Path, lazy: bool) -> io::Result<()> {
         return Ok(());
     }
     let said = String::from_utf8_lossy(&output.stderr).trim().to_string();
-    if said.contains("busy") {
-        return Err(io::Error::from_raw_os_error(libc::EBUSY));
+    Err(helper_errno(&said).map_or_else(|| io::Error::other(said), io::Error::from_raw_os_error))
+}
+
+/// The errno that the system call would have returned. `fusermount3`, and `umount` if it runs that, report only text.
+/// The text includes the path, which may have the same words.
+fn helper_errno(said: &str) -> Option<i32> {
+    let ends_with = |end: &str| said.lines().any(|line| line.trim_end_matches('.').ends_with(end));
+    let has_no_entry = said.contains(": entry for ") && said.contains(" not found in ");
+
+    if ends_with(" busy") {
+        Some(libc::EBUSY)
+    } else if ends_with(" not mounted") || has_no_entry {
+        Some(libc::EINVAL)
+    } else {
+        None
     }
-    if said.contains("not found") || said.contains("not mounted") {
-        return Err(io::Error::from_raw_os_error(libc::EINVAL));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_path_does_not_decide_the_helpers_errno() {
+        for (said, errno) in [
+            ("fusermount3: failed to unmount /mnt/a: Device or resource busy", Some(libc::EBUSY)),
+            ("umount: /mnt/a: target is busy.", Some(libc::EBUSY)),
+            ("fusermount3: /mnt/a not mounted", Some(libc::EINVAL)),
+            ("fusermount3: entry for /mnt/busybox not found in /etc/mtab", Some(libc::EINVAL)),
+            ("fusermount3: failed to unmount /mnt/not found: Operation not permitted", None),
+        ] {
+            assert_eq!(helper_errno(said), errno, "{said}");
+        }
     }
-    Err(io::Error::other(said))
 }

@@ -395,11 +395,15 @@ fn config(options: &MountOptions, source: &MountSource, root: bool) -> SessionOp
 }
 
 fn explain(error: io::Error, path: &Path, config: &SessionOptions) -> MountError {
-    let text = error.to_string();
-    if config.allow_other && (text.contains("user_allow_other") || text.contains("allow_other")) {
+    if config.allow_other && is_allow_other_refused(&error) {
         return MountError::AllowOther;
     }
     MountError::Io { what: "mount on", path: path.display().to_string(), source: error }
+}
+
+/// `fusermount3` reports this only as text.
+fn is_allow_other_refused(error: &io::Error) -> bool {
+    error.to_string().contains("allow_other")
 }
 
 /// Raises the kernel's read-ahead, whose default is too small for a network file system.

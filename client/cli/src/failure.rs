@@ -76,6 +76,11 @@ impl Failure {
         }
     }
 
+    /// Whether this is [`Failure::interrupted`].
+    pub(crate) fn is_interrupted(&self) -> bool {
+        self.kind == FailureKind::Interrupted
+    }
+
     /// The hint.
     pub(crate) fn next(&self) -> Option<&str> {
         self.hint.as_deref()

@@ -5,7 +5,7 @@ use std::time::Instant;
 use serde::Serialize;
 use weft_client::site::plan::drain::remaining;
 use weft_client::site::{ClusterMap, Node};
-use weft_client::{Client, DrainStatus, NodeId, NodeReport};
+use weft_client::{Client, DrainStatus, NodeId, NodeReport, Reason};
 
 use super::status::json::NodeStatusJson;
 use crate::args::{ConnectArgs, NodeCommand};
@@ -254,14 +254,13 @@ async fn undrain(to: &ConnectArgs, node: NodeId, json: bool) -> Result<(), Failu
 
 async fn remove(to: &ConnectArgs, node: NodeId, force: bool, json: bool) -> Result<(), Failure> {
     let client = connect(to).await?;
-    let map =
-        client.remove_node(node, force).await.doing(format!("remove node {node}")).map_err(|failure| match failure
-            .what()
-            .is_some_and(|what| what.contains("only complete copy"))
-        {
-            true => failure.hint(format!("if it is lost for good: weft cluster accept-chunk-loss --lost {node}")),
-            false => failure,
-        })?;
+    let removed = client.remove_node(node, force).await;
+    let is_last_replica = removed.as_ref().is_err_and(|error| error.reason() == Reason::LastReplica);
+    let map = removed.doing(format!("remove node {node}")).map_err(|failure| match is_last_replica {
+        true => failure.hint(format!("if it is lost for good: weft cluster accept-chunk-loss --lost {node}")),
+        false => failure,
+    })?;
+
     if json {
         output::json(&serde_json::json!({ "node": node.0, "removed": true, "map_version": map.version }))?;
     } else {

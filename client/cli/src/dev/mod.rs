@@ -47,7 +47,7 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
         stopped.and_then(|()| output::line(format!("stopped; the data is kept in {}", site.layout().dir.display())));
     match ran {
         // An interrupt is the normal way to stop.
-        Err(failure) if failure == Failure::interrupted() => stopped,
+        Err(failure) if failure.is_interrupted() => stopped,
         ran => ran.and(stopped),
     }
 }
