@@ -30,7 +30,7 @@ use crate::releases::HeldReleases;
 use crate::retry::Retry;
 use crate::servers::{Call, Deletion, NewVolume, Servers};
 use crate::session::Sessions;
-use crate::snapshot::VolumeState;
+use crate::snapshot::HandleState;
 use crate::snapshot_cache::SnapshotCache;
 use crate::status::NodeReport;
 use crate::topology::Topology;
@@ -385,7 +385,7 @@ impl Client {
     }
 
     fn make_volume(&self, info: &site::Volume) -> Volume {
-        Volume { client: self.clone(), info: Arc::new(info.clone()), state: VolumeState::Live }
+        Volume { client: self.clone(), info: Arc::new(info.clone()), state: HandleState::Live }
     }
 }
 

@@ -50,7 +50,7 @@ use crate::error::Result;
 use crate::file::File;
 use crate::lease::MAX_TTL;
 pub use crate::lease::{Invalidation, LeaseStats};
-use crate::snapshot::VolumeState;
+use crate::snapshot::HandleState;
 use crate::volume::Volume;
 
 /// Mount hooks.
@@ -93,18 +93,18 @@ impl Volume {
     /// Like [`Volume::cache_ttl`], for an inode's entry in a directory.
     pub fn entry_cache_ttl(&self, dir: Ino, attr: &Attr, asked: Instant) -> Duration {
         match self.state {
-            VolumeState::Live => self.client.shared.sure_of_name(self.info.id, dir, attr, asked),
+            HandleState::Live => self.client.shared.sure_of_name(self.info.id, dir, attr, asked),
             // A deleted snapshot may stay visible for this long.
-            VolumeState::List | VolumeState::At(_) => MAX_TTL,
+            HandleState::List | HandleState::At(_) => MAX_TTL,
         }
     }
 
     fn ttl_under_lease(&self, dir: Ino, ino: Ino, asked: Instant) -> Duration {
         match self.state {
-            VolumeState::Live => self.client.shared.sure(self.info.id, dir, ino, asked),
+            HandleState::Live => self.client.shared.sure(self.info.id, dir, ino, asked),
             // The snapshot directory's attributes derive from those of the root directory.
-            VolumeState::List => self.client.shared.sure(self.info.id, Ino::ROOT, Ino::ROOT, asked),
-            VolumeState::At(_) => MAX_TTL,
+            HandleState::List => self.client.shared.sure(self.info.id, Ino::ROOT, Ino::ROOT, asked),
+            HandleState::At(_) => MAX_TTL,
         }
     }
 

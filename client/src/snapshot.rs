@@ -23,7 +23,7 @@ const PAGE_SIZE: u32 = 1024;
 
 /// The state of a volume that a handle shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum VolumeState {
+pub(crate) enum HandleState {
     /// The live volume.
     Live,
     /// The `.snapshot` directory.
@@ -36,12 +36,12 @@ fn is_missing(error: &Error) -> bool {
     matches!(error.refusal(), Some(Refusal::NoSnapshot { .. } | Refusal::NoVolume { .. }))
 }
 
-impl VolumeState {
+impl HandleState {
     /// The snapshot's epoch; 0 otherwise.
     pub(crate) fn epoch(self) -> Epoch {
         match self {
-            VolumeState::At(epoch) => epoch,
-            VolumeState::Live | VolumeState::List => Epoch(0),
+            HandleState::At(epoch) => epoch,
+            HandleState::Live | HandleState::List => Epoch(0),
         }
     }
 }
@@ -150,17 +150,17 @@ impl Volume {
     /// A read-only handle to a snapshot of this volume. Mutations fail with EROFS. Junctions are omitted, because other
     /// volumes have their own snapshots.
     pub fn at(&self, snapshot: &Snapshot) -> Volume {
-        Volume { state: VolumeState::At(snapshot.epoch), ..self.clone() }
+        Volume { state: HandleState::At(snapshot.epoch), ..self.clone() }
     }
 
     /// Whether this handle shows the live volume, rather than a snapshot or the `.snapshot` directory.
     pub fn is_live(&self) -> bool {
-        self.state == VolumeState::Live
+        self.state == HandleState::Live
     }
 
     /// Whether this handle shows the `.snapshot` directory.
     pub fn is_snapshot_dir(&self) -> bool {
-        self.state == VolumeState::List
+        self.state == HandleState::List
     }
 
     /// The epoch of the snapshot that this handle shows; 0 for the live volume.
@@ -180,16 +180,16 @@ impl Volume {
     /// The snapshot does not exist (ENOENT).
     pub async fn lookup_virtual(&self, cred: &Cred, parent: Ino, name: &Name) -> Result<Option<Volume>> {
         match self.state {
-            VolumeState::Live if parent == Ino::ROOT && name.as_bytes() == DIRECTORY => {
-                Ok(Some(Volume { state: VolumeState::List, ..self.clone() }))
+            HandleState::Live if parent == Ino::ROOT && name.as_bytes() == DIRECTORY => {
+                Ok(Some(Volume { state: HandleState::List, ..self.clone() }))
             }
-            VolumeState::List => match self.snapshot(cred, name.clone()).await {
+            HandleState::List => match self.snapshot(cred, name.clone()).await {
                 Err(error) if is_missing(&error) && name.as_bytes().starts_with(b"pin-") => {
                     Box::pin(self.pin_in_relatives(cred, name)).await?.map(Some).ok_or(error)
                 }
                 found => Ok(Some(self.at(&found?))),
             },
-            VolumeState::Live | VolumeState::At(_) => Ok(None),
+            HandleState::Live | HandleState::At(_) => Ok(None),
         }
     }
 

@@ -21,7 +21,7 @@ use crate::file::{File, FileState};
 use crate::releases;
 use crate::retry::Retry;
 use crate::servers::Quota;
-use crate::snapshot::VolumeState;
+use crate::snapshot::HandleState;
 
 /// Maximum number of files flushed concurrently.
 const MAX_CONCURRENT_FLUSHES: usize = 32;
@@ -32,7 +32,7 @@ const MAX_CONCURRENT_FLUSHES: usize = 32;
 pub struct Volume {
     pub(crate) client: Client,
     pub(crate) info: Arc<site::Volume>,
-    pub(crate) state: VolumeState,
+    pub(crate) state: HandleState,
 }
 
 /// One page of a directory listing.
@@ -445,9 +445,9 @@ impl Volume {
         let space = self.info.space;
         let volume = self.info.id;
         match self.state {
-            VolumeState::Live => self.client.shared.query_when(space, cred, volume, query, asked).await,
-            VolumeState::List => self.query_snapshot_dir(cred, query).await,
-            VolumeState::At(epoch) => {
+            HandleState::Live => self.client.shared.query_when(space, cred, volume, query, asked).await,
+            HandleState::List => self.query_snapshot_dir(cred, query).await,
+            HandleState::At(epoch) => {
                 let query = Query::At { epoch, query: Box::new(query.clone()) };
                 self.client.shared.query(space, cred, volume, &query).await
             }
