@@ -108,7 +108,7 @@ impl Client {
             });
         }
 
-        let own = map.volumes.iter().filter(|volume| volume.ready && !volume.deleting);
+        let own = map.volumes.iter().filter(|volume| volume.is_live());
         for info in own.filter(|volume| directory.lazy_mirror(volume.id).is_none()) {
             let (state, reports) = match self.mirrors_of(info.id).await {
                 Err(Error::Refused(Refusal::NoVolume { .. })) => continue,

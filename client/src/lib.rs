@@ -141,7 +141,7 @@ pub use weft_core::namespace::snapshot::{DIRECTORY as SNAPSHOT_DIRECTORY, Schedu
 pub use weft_core::namespace::switch::{Expect, FileMetadata, Revision, Source, Switch};
 pub use weft_core::namespace::usage::{Cloned, Usage};
 pub use weft_core::refusal::{Reason, Refusal};
-pub use weft_core::site::ClusterMap;
+pub use weft_core::site::{ClusterMap, VolumeState};
 pub use weft_core::span::Span;
 pub use weft_core::time::Timestamp;
 // These are mostly the servers' own logic.

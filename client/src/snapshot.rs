@@ -200,9 +200,7 @@ impl Volume {
     /// No node replied within the deadline.
     pub async fn relatives(&self) -> Result<Vec<Volume>> {
         let mut related = self.client.volumes().await?;
-        related.retain(|other| {
-            other.space == self.info.space && other.id != self.info.id && other.ready && !other.deleting
-        });
+        related.retain(|other| other.space == self.info.space && other.id != self.info.id && other.is_live());
 
         let mut volumes = Vec::new();
         for other in related {

@@ -31,6 +31,8 @@ mod tests;
 #[doc(hidden)]
 pub mod units;
 
+use weft_core::site::VolumeState;
+
 pub use crate::findings::ImportReport;
 pub use backfill::BackfillEstimate;
 pub use problem::{Problem, Severity};
@@ -73,7 +75,7 @@ pub fn judge(state: &ClusterState) -> Health {
     copies::check(state, &mut problems);
     risks::check(&state.map, &mut problems);
 
-    let unready = state.map.volumes.iter().filter(|volume| !volume.ready && !volume.deleting);
+    let unready = state.map.volumes.iter().filter(|volume| volume.state() == VolumeState::Creating);
     problems.extend(unready.map(|volume| Problem::VolumeNotReady { volume: volume.name.clone() }));
     if state.map.volumes.is_empty() {
         problems.push(Problem::NoVolumes);

@@ -424,7 +424,7 @@ impl Mirrors {
 }
 
 pub(super) fn may_read(peer: &PeerSite, volume: &Volume) -> bool {
-    volume.ready && !volume.deleting && (peer.reads_everything() || peer.only.contains(&volume.name))
+    volume.is_live() && (peer.reads_everything() || peer.only.contains(&volume.name))
 }
 
 /// Proposes one mirror step.

@@ -17,7 +17,7 @@ use weft_core::namespace::step::Step;
 use weft_core::namespace::volume::AttachVolume;
 use weft_core::refusal::Refusal;
 use weft_core::site::plan::{self, plan_with_loads};
-use weft_core::site::{ClusterMap, SiteCommand, Volume};
+use weft_core::site::{ClusterMap, SiteCommand, Volume, VolumeState};
 
 use super::failure_detector::{Heartbeat, Liveness};
 use super::heartbeat::NodeState;
@@ -189,7 +189,7 @@ async fn run_group_pass(group: &Group, map: &ClusterMap, node_state: &NodeState)
 }
 
 fn is_new(volume: &Volume) -> bool {
-    !volume.ready && !volume.deleting
+    volume.state() == VolumeState::Creating
 }
 
 async fn create_volumes(group: &Group, map: &ClusterMap, node_state: &NodeState) {
@@ -229,7 +229,8 @@ async fn delete_volumes(group: &Group, map: &ClusterMap, node_state: &NodeState)
         tracing::debug!(group = %group.id(), %refusal, "failed to recall the leases of a deleted volume");
     }
 
-    let purged = map.volumes.iter().filter(|volume| volume.group == group.id() && volume.deleting && volume.ready);
+    let purged =
+        map.volumes.iter().filter(|volume| volume.group == group.id() && volume.state() == VolumeState::Purging);
     for volume in purged.filter(|volume| !node_state.has_dropped(volume.id)) {
         let waits = trash::flatten_kept_clones(group, map, volume.id, None).await == Ok(true);
         if !waits && drop_records(group, volume.id).await {

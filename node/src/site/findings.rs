@@ -58,7 +58,7 @@ fn import_report(import: Import) -> pb::ImportReport {
 
 /// The volumes that the map places in a group, and that the group's records know nothing of.
 pub(crate) fn volumes_without_records(group: &Group, map: &ClusterMap) -> Vec<VolumeId> {
-    let placed = map.volumes.iter().filter(|volume| volume.group == group.id() && volume.ready && !volume.deleting);
+    let placed = map.volumes.iter().filter(|volume| volume.group == group.id() && volume.is_live());
     let is_missing = |id: &VolumeId| group.read_local(|view| machine::knows_volume(view, *id)) == Ok(false);
     placed.map(|volume| volume.id).filter(is_missing).collect()
 }

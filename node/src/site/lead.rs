@@ -15,7 +15,7 @@ use weft_core::level::FeatureLevel;
 use weft_core::limits::{MAX_CLIENT_IDS, MAX_CLONE_DEPTH};
 use weft_core::namespace::outcome::Outcome;
 use weft_core::refusal::Refusal;
-use weft_core::site::{ClusterMap, Node, NodeJoin, SiteCommand, SiteOutcome, Volume, access_keys};
+use weft_core::site::{ClusterMap, Node, NodeJoin, SiteCommand, SiteOutcome, Volume, VolumeState, access_keys};
 use weft_proto::trust::Fingerprint;
 
 use super::failure_detector::{FailureDetector, Heartbeat, Liveness};
@@ -344,7 +344,8 @@ impl ClusterLeader {
         let said: BTreeSet<_> = heartbeats.flat_map(|beat| beat.dropped).collect();
         map.volumes
             .iter()
-            .filter(|volume| volume.deleting == volume.ready && said.contains(&volume.id))
+            .filter(|volume| matches!(volume.state(), VolumeState::Purging | VolumeState::Creating))
+            .filter(|volume| said.contains(&volume.id))
             .map(|volume| SiteCommand::VolumeGone { volume: volume.id })
             .collect()
     }
@@ -354,7 +355,7 @@ impl ClusterLeader {
         let said: BTreeSet<_> = heartbeats.flat_map(|beat| beat.attached).collect();
         map.volumes
             .iter()
-            .filter(|volume| !volume.ready && !volume.deleting && said.contains(&volume.id))
+            .filter(|volume| volume.state() == VolumeState::Creating && said.contains(&volume.id))
             .map(|volume| SiteCommand::VolumeReady { volume: volume.id })
             .collect()
     }

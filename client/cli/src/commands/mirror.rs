@@ -579,8 +579,7 @@ async fn accessible_state(client: &Client, name: &str) -> Result<Option<MirrorSt
 
 async fn list(client: &Client, json: bool) -> Result<(), Failure> {
     let mut all = ListJson { mirrors: Vec::new(), followers: Vec::new() };
-    for known in client.volumes().await.doing("list volumes")?.iter().filter(|volume| volume.ready && !volume.deleting)
-    {
+    for known in client.volumes().await.doing("list volumes")?.iter().filter(|volume| volume.is_live()) {
         let Some(mirror_info) = accessible_state(client, &known.name).await? else { continue };
         all.mirrors.extend(mirror_info.target.iter().map(|target| MirrorJson::new(&known.name, target)));
         all.followers.extend(mirror_info.followers.iter().map(|follower| DestinationJson {

@@ -188,7 +188,7 @@ async fn list(client: &Client, volume: Option<String>, json: bool) -> Result<(),
 async fn of_all_volumes(client: &Client, cred: &Cred) -> Result<Vec<(String, Snapshot)>, Failure> {
     let mut found = Vec::new();
     for known in client.volumes().await.doing("list volumes")? {
-        if !known.ready || known.deleting {
+        if !known.is_live() {
             continue;
         }
         let snapshots = async { client.volume_by_id(known.id).await?.snapshots(cred).await };

@@ -3,7 +3,7 @@
 use serde::Serialize;
 use serde_json::json;
 use weft_client::releases::HeldReleases;
-use weft_client::{Cred, Error, Refusal, Volume, site};
+use weft_client::{Cred, Error, Refusal, Volume, VolumeState, site};
 use weft_dataops::governance::tenants;
 use weft_proto::convert::parse_volume_name;
 
@@ -232,12 +232,12 @@ async fn list(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
                 volume.replication.to_string(),
                 volume.group.to_string(),
                 human::time(volume.created),
-                match (volume.deleting, volume.ready) {
-                    (true, true) => "deleting".into(),
-                    (true, false) => kept(volume)
+                match volume.state() {
+                    VolumeState::Creating => "creating".into(),
+                    VolumeState::Retained => kept(volume)
                         .map_or("deleted".into(), |kept| format!("deleted, kept until {}", undo::until(kept))),
-                    (false, true) => String::new(),
-                    (false, false) => "creating".into(),
+                    VolumeState::Purging => "deleting".into(),
+                    _ => String::new(),
                 },
             ]);
         }

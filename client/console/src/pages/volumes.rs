@@ -17,7 +17,7 @@ use crate::layout::{Page, Paging, bytes, csrf, empty, table, tag, time, url, usa
 use crate::monitor::now_s;
 
 async fn usable(fs: &Fs) -> Result<Vec<site::Volume>> {
-    Ok(fs.client().volumes().await?.into_iter().filter(|volume| volume.ready && !volume.deleting).collect())
+    Ok(fs.client().volumes().await?.into_iter().filter(|volume| volume.is_live()).collect())
 }
 
 fn link(name: &str) -> Markup {

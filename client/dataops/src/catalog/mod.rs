@@ -231,8 +231,7 @@ impl Catalog {
 
     async fn volume(&self, slot: weft_client::SlotId) -> Result<Option<weft_client::Volume>> {
         let client = self.fs.client();
-        match client.volumes().await?.into_iter().find(|volume| volume.slot == slot && volume.ready && !volume.deleting)
-        {
+        match client.volumes().await?.into_iter().find(|volume| volume.slot == slot && volume.is_live()) {
             Some(volume) => Ok(Some(client.volume_by_id(volume.id).await?)),
             None => Ok(None),
         }

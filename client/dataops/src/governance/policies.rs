@@ -84,7 +84,7 @@ struct Attached {
 /// By policy.
 async fn attachments(fs: &Fs) -> Result<BTreeMap<String, Vec<Attached>>> {
     let mut found = Vec::new();
-    for volume in fs.client().volumes().await?.iter().filter(|volume| volume.ready && !volume.deleting) {
+    for volume in fs.client().volumes().await?.iter().filter(|volume| volume.is_live()) {
         let attached = fs.client().volume_by_id(volume.id).await?.attachments(fs.cred()).await.at(&volume.name)?;
         found.extend(attached.into_iter().flatten().map(|(path, policies)| (volume.id, path, policies)));
     }

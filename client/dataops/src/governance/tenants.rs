@@ -106,7 +106,7 @@ impl Names {
 pub async fn usage(client: &Client, tenant: TenantInfo) -> Result<TenantUsage> {
     let mut volumes = Vec::new();
     for volume in client.volumes().await? {
-        if volume.tenant.0 == tenant.id && volume.ready && !volume.deleting {
+        if volume.tenant.0 == tenant.id && volume.is_live() {
             let live = client.volume_by_id(volume.id).await?.usage().await?.live;
             let used_bytes = live.bytes;
             let files = live.inodes;
@@ -128,7 +128,7 @@ pub async fn allocate(client: &Client, tenant: TenantId) -> Result<Vec<String>> 
 
     let mut free = total;
     let mut waiting = Vec::new();
-    for volume in client.volumes().await?.iter().filter(|each| each.tenant == tenant && each.ready && !each.deleting) {
+    for volume in client.volumes().await?.iter().filter(|each| each.tenant == tenant && each.is_live()) {
         match rules.allocation(volume.id) {
             Some(share) => free = free.saturating_sub(share),
             None => {

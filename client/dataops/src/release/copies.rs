@@ -22,7 +22,7 @@ impl MovedVolumes {
     pub(crate) async fn candidates(&mut self, fs: &Fs, path: &str) -> Result<Vec<String>> {
         if !self.is_current_for(fs, path).await {
             let mut volumes = fs.client().volumes().await?;
-            volumes.retain(|volume| volume.ready && !volume.deleting);
+            volumes.retain(|volume| volume.is_live());
             let ids = volumes.iter().map(|volume| volume.id).collect();
             let tops = junctions::prefixes(fs, ids).await?;
             self.junctions = Some(tops.into_iter().filter(|(_, top)| top.starts_with('/')).collect());

@@ -79,7 +79,7 @@ impl Releases {
     async fn volumes_with_releases(&self) -> Result<HashSet<VolumeId>> {
         let client = self.fs.client();
         let mut found = HashSet::new();
-        for volume in client.volumes().await.at("/")?.iter().filter(|volume| volume.ready && !volume.deleting) {
+        for volume in client.volumes().await.at("/")?.iter().filter(|volume| volume.is_live()) {
             let holds = async { client.volume_by_id(volume.id).await?.holds_releases(self.fs.cred()).await };
             found.extend(visible(holds.await.at(&volume.name))?.filter(|holds| *holds).map(|_| volume.id));
         }

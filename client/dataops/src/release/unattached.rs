@@ -71,7 +71,7 @@ impl Ledger {
             for other in &volumes {
                 // The versions of this path are found by their names.
                 let is_own_path = other.id == self.volume.id() && place.ledger == self.ino;
-                if other.space != place.space || !other.ready || other.deleting || is_own_path {
+                if other.space != place.space || !other.is_live() || is_own_path {
                     continue;
                 }
 

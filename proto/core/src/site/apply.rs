@@ -7,7 +7,10 @@ use super::peers;
 use super::records::{self, SiteHead};
 use super::removal;
 use super::trust;
-use super::{Group, Labels, Node, NodeJoin, NodeStatus, Pg, PgHistory, ROOT_VOLUME, SiteCommand, SiteOutcome, Volume};
+use super::{
+    Group, Labels, Node, NodeJoin, NodeStatus, Pg, PgHistory, ROOT_VOLUME, SiteCommand, SiteOutcome, Volume,
+    VolumeState,
+};
 use crate::codec;
 use crate::ids::{GroupId, NodeId, PgEpoch, ReplicaId, SiteId, SlotId, SpaceId, TenantId, ViewId, VolumeId};
 use crate::keys;
@@ -334,7 +337,7 @@ fn volume_ready(out: &mut Overlay<'_>, head: &mut SiteHead, id: VolumeId) -> Res
     let Some(mut volume) = records::volume(out, id)? else {
         return Err(Refusal::NoVolume { what: id.to_string() }.into());
     };
-    if !volume.ready && !volume.deleting {
+    if volume.state() == VolumeState::Creating {
         volume.ready = true;
         out.put(keys::site_volume(id), codec::encode(&volume));
         head.version += 1;
@@ -369,26 +372,28 @@ fn delete_volume(out: &mut Overlay<'_>, head: &mut SiteHead, id: VolumeId) -> Re
     if volume.name == ROOT_VOLUME && !volume.deleting {
         return Err(invalid("the root volume cannot be deleted").into());
     }
-    if volume.is_retained() {
-        super::trash::purge(out, head, volume);
-        return Ok(SiteOutcome::Done);
-    }
-    if !volume.ready {
+
+    match volume.state() {
         // Its group may still be creating its records.
-        return Err(Refusal::Busy { retry_after_ms: 200 }.into());
-    }
-    if !volume.deleting {
-        volume.deleting = true;
-        out.put(keys::site_volume(id), codec::encode(&volume));
-        head.version += 1;
+        VolumeState::Creating => return Err(Refusal::Busy { retry_after_ms: 200 }.into()),
+        VolumeState::Live => {
+            volume.deleting = true;
+            out.put(keys::site_volume(id), codec::encode(&volume));
+            head.version += 1;
+        }
+        VolumeState::Retained => super::trash::purge(out, head, volume),
+        VolumeState::Purging => {}
     }
     Ok(SiteOutcome::Done)
 }
 
 fn volume_gone(out: &mut Overlay<'_>, head: &mut SiteHead, id: VolumeId) -> Result<SiteOutcome, Fail> {
-    // A clone whose snapshot was deleted before the clone was created never becomes ready.
-    let is_gone =
-        |volume: &Volume| !volume.is_retained() && (volume.deleting || !volume.ready && volume.origin.is_some());
+    let is_gone = |volume: &Volume| match volume.state() {
+        // A clone whose snapshot was deleted before the clone was created never becomes ready.
+        VolumeState::Creating => volume.origin.is_some(),
+        VolumeState::Live | VolumeState::Retained => false,
+        VolumeState::Purging => true,
+    };
     if let Some(volume) = records::volume(out, id)?.filter(is_gone) {
         crate::governance::releases::forget(out, volume.slot)?;
         out.remove(keys::site_volume(id));

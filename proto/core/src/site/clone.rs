@@ -2,7 +2,7 @@
 
 use super::apply::{add_volume, invalid, volume_of_name};
 use super::records::{self, SiteHead};
-use super::{ROOT_VOLUME, SiteOutcome, Volume};
+use super::{ROOT_VOLUME, SiteOutcome, Volume, VolumeState};
 use crate::codec;
 use crate::ids::VolumeId;
 use crate::keys;
@@ -76,10 +76,12 @@ pub(super) fn promote(
 
 /// Looks up a volume that is ready and not being deleted.
 fn usable(view: &dyn View, id: VolumeId) -> Result<Volume, Fail> {
-    match records::volume(view, id)? {
-        None => Err(Refusal::NoVolume { what: id.to_string() }.into()),
-        Some(volume) if volume.deleting => Err(Refusal::NoVolume { what: volume.name }.into()),
-        Some(volume) if !volume.ready => Err(Refusal::Busy { retry_after_ms: 200 }.into()),
-        Some(volume) => Ok(volume),
+    let Some(volume) = records::volume(view, id)? else {
+        return Err(Refusal::NoVolume { what: id.to_string() }.into());
+    };
+    match volume.state() {
+        VolumeState::Creating => Err(Refusal::Busy { retry_after_ms: 200 }.into()),
+        VolumeState::Live => Ok(volume),
+        VolumeState::Retained | VolumeState::Purging => Err(Refusal::NoVolume { what: volume.name }.into()),
     }
 }

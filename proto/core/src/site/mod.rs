@@ -21,12 +21,14 @@ pub mod tenant;
 pub mod tolerance;
 pub mod trash;
 pub mod trust;
+mod volume_state;
 
 pub(crate) use self::apply::create_volume;
 pub(crate) use apply::apply;
 pub use groups::{NewGroup, new_groups};
 pub use index::MapIndex;
 pub use records::{map, map_version};
+pub use volume_state::VolumeState;
 
 pub use crate::deprecated::site::*;
 use crate::ids::{
@@ -343,11 +345,11 @@ pub struct Volume {
     pub tenant: TenantId,
     /// When it was registered.
     pub created: Timestamp,
-    /// Whether its group has created its records. See also [`Volume::is_retained`].
+    /// With `deleting`, it encodes [`Volume::state`]. It is set while the volume is live or being purged.
     pub ready: bool,
     /// The idempotency token of the request that created it.
     pub token: u64,
-    /// Whether it is being deleted: its name is free, its files are inaccessible, and its records are being removed.
+    /// Whether it is deleted, and either retained or being purged: its name is free, and its files are inaccessible.
     pub deleting: bool,
     /// The snapshot that it was cloned from, if any. Only its group knows whether it has been flattened since.
     pub origin: Option<Origin>,

@@ -5,7 +5,7 @@
 
 use super::apply::{invalid, volume_of_name};
 use super::records::{self, SiteHead};
-use super::{ROOT_VOLUME, SiteOutcome, Volume};
+use super::{ROOT_VOLUME, SiteOutcome, Volume, VolumeState};
 use crate::governance::{self, Change};
 use crate::ids::{PrincipalId, VolumeId};
 use crate::limits::STEP_RECORDS;
@@ -46,13 +46,6 @@ pub struct Deleted {
     pub had_junction: bool,
     /// The share of its tenant's quota that it had, and needs again to come back.
     pub(crate) allocation: Option<u64>,
-}
-
-impl Volume {
-    /// Whether it is deleted, but can still be brought back.
-    pub fn is_retained(&self) -> bool {
-        self.deleting && !self.ready
-    }
 }
 
 /// How long deleted volumes are kept, in seconds.
@@ -123,14 +116,11 @@ fn retain(
     had_junction: bool,
 ) -> Result<(), Fail> {
     let volume = find(out, id)?;
-    if volume.deleting {
-        return Ok(());
-    }
-    if volume.name == ROOT_VOLUME {
-        return Err(invalid("the root volume cannot be deleted").into());
-    }
-    if !volume.ready {
-        return Err(Refusal::Busy { retry_after_ms: 200 }.into());
+    match volume.state() {
+        VolumeState::Retained | VolumeState::Purging => return Ok(()),
+        _ if volume.name == ROOT_VOLUME => return Err(invalid("the root volume cannot be deleted").into()),
+        VolumeState::Creating => return Err(Refusal::Busy { retry_after_ms: 200 }.into()),
+        VolumeState::Live => {}
     }
 
     let seconds = retention_s(out)?;

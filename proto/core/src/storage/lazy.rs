@@ -112,7 +112,7 @@ pub(super) fn change(
 }
 
 pub(super) fn replace(out: &mut Overlay<'_>, old: VolumeId, new: VolumeId, serial: u64) -> Result<(), Fail> {
-    let live = |id| Ok::<_, Fail>(records::volume(out, id)?.filter(|volume| volume.ready && !volume.deleting));
+    let live = |id| Ok::<_, Fail>(records::volume(out, id)?.filter(|volume| volume.is_live()));
     let Some((former, successor)) = live(old)?.zip(live(new)?) else { return Ok(()) };
     let Some(settings) = records::get::<LazyMirror>(out, &keys::site_lazy(old))? else { return Ok(()) };
 
@@ -123,7 +123,7 @@ pub(super) fn replace(out: &mut Overlay<'_>, old: VolumeId, new: VolumeId, seria
 
 pub(super) fn detach(out: &mut Overlay<'_>, old: VolumeId, new: Option<VolumeId>, serial: u64) -> Result<(), Fail> {
     let volumes = records::volumes(out)?;
-    let live = |id: VolumeId| volumes.iter().find(|volume| volume.id == id && volume.ready && !volume.deleting);
+    let live = |id: VolumeId| volumes.iter().find(|volume| volume.id == id && volume.is_live());
     let Some(former) = live(old) else { return Ok(()) };
     let settings: Option<LazyMirror> = records::get(out, &keys::site_lazy(old))?;
     let Some(settings) = settings.filter(|settings| settings.subscribed.is_some()) else { return Ok(()) };

@@ -5,7 +5,7 @@
 
 use crate::ids::{SlotId, SpaceId, VolumeId};
 use crate::namespace::bindings::{Binding, Bound};
-use crate::site::Volume;
+use crate::site::{Volume, VolumeState};
 
 /// A volume among the others of its space.
 #[derive(Clone, Debug)]
@@ -19,7 +19,7 @@ impl<'a> Scope<'a> {
     pub(super) fn of(volumes: &'a [Volume], id: VolumeId) -> Option<Scope<'a>> {
         let volume = volumes.iter().find(|volume| volume.id == id && !volume.deleting)?;
         // A volume that can be undeleted keeps its policies.
-        let is_there = |other: &Volume| !other.deleting || other.is_retained();
+        let is_there = |other: &Volume| other.state() != VolumeState::Purging;
         let mut related: Vec<_> =
             volumes.iter().filter(|other| other.space == volume.space && is_there(other)).collect();
         related.sort_by_key(|other| other.slot);
