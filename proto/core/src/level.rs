@@ -55,8 +55,10 @@ impl FeatureLevel {
     pub const SIGN_IN: FeatureLevel = FeatureLevel(10);
     /// Switchovers and fencing, proofs before a standby or a tier deletes, and clocks that go back when corrected.
     pub const HANDOVER: FeatureLevel = FeatureLevel(11);
+    /// Recorded junctions, references by identity, and fenced promotions.
+    pub const REFERENCES: FeatureLevel = FeatureLevel(12);
     /// The highest level that this build supports.
-    pub const MAX: FeatureLevel = FeatureLevel::HANDOVER;
+    pub const MAX: FeatureLevel = FeatureLevel::REFERENCES;
 
     /// Checks that a cluster at this level may use a feature of level `needed`.
     ///
