@@ -28,6 +28,13 @@ def test_pandas(client, root, frame):
     pd.testing.assert_frame_equal(pd.read_csv(f"weft://{root}/data.csv.gz"), frame)
 
 
+@pytest.mark.parametrize("name", ["a.csv", "a.csv.gz", "a.csv.zip"])
+def test_a_writer_of_pandas_that_fails_stores_nothing(client, root, name):
+    with pytest.raises(UnicodeEncodeError):
+        pd.DataFrame({"city": ["Bern", "Z\u00fcrich"]}).to_csv(f"weft://{root}/{name}", encoding="ascii", chunksize=1)
+    assert client.fs.ls(root) == []
+
+
 def test_pyarrow_datasets(client, root, frame):
     options = {"format": "parquet", "filesystem": client.fs}
     ds.write_dataset(pa.table(frame), root, partitioning=["part"], partitioning_flavor="hive", **options)

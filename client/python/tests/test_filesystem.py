@@ -1,5 +1,8 @@
+import contextlib
 import errno
+import gc
 import gzip
+import io
 import os
 import pickle
 import subprocess
@@ -57,6 +60,76 @@ def test_a_file_appears_whole_at_close_or_not_at_all(client, root):
         fs.pipe(path, b"partial")
         raise KeyError
     assert fs.cat(path) == data
+
+
+@pytest.mark.parametrize("compression", [None, "gzip", "bz2", "zip"])
+@pytest.mark.parametrize("mode", ["w", "wb"])
+def test_an_exception_discards_a_file_however_it_was_opened(client, root, mode, compression):
+    path = f"{root}/a"
+    half = "half" if mode == "w" else b"half"
+    openers = [
+        lambda: client.fs.open(path, mode, compression=compression),
+        lambda: fsspec.open(f"weft://{path}", mode, compression=compression),
+        lambda: fsspec.open(f"simplecache::weft://{path}", mode, compression=compression),
+    ]
+    for opener in openers:
+        with pytest.raises(KeyError), opener() as file:
+            file.write(half)
+            raise KeyError
+        with pytest.raises(KeyError), contextlib.ExitStack() as stack:
+            stack.enter_context(opener()).write(half)
+            raise KeyError
+        gc.collect()
+        assert not client.fs.exists(path)
+
+    for opener in openers:
+        with opener() as file:
+            file.write(half)
+        with client.fs.open(path, "rb", compression=compression) as file:
+            assert file.read() == b"half"
+        client.fs.rm(path)
+
+
+@pytest.mark.parametrize("wrap", [io.TextIOWrapper, lambda file: gzip.open(file, "wt")])
+def test_an_exception_discards_a_file_inside_a_standard_one(client, root, wrap):
+    with pytest.raises(KeyError), wrap(client.fs.open(f"{root}/a", "wb")) as file:
+        file.write("half")
+        raise KeyError
+    with pytest.raises(LookupError):
+        client.fs.open(f"{root}/a", "w", encoding="unknown")
+
+    del file
+    gc.collect()
+    assert not client.fs.exists(f"{root}/a")
+
+
+def test_a_file_that_is_finished_while_an_exception_is_handled_is_stored(client, root):
+    earlier = client.fs.open(f"{root}/closed", "w")
+    with contextlib.suppress(KeyError), client.fs.open(f"{root}/appended", "a") as appended:
+        appended.write("kept")
+        try:
+            raise KeyError
+        finally:
+            earlier.write("kept")
+            earlier.close()
+            with fsspec.open(f"weft://{root}/report", "w") as file:
+                file.write("kept")
+    assert [client.fs.cat(f"{root}/{name}") for name in ("closed", "appended", "report")] == [b"kept"] * 3
+
+
+@pytest.mark.parametrize("compression", [None, "gzip"])
+def test_an_unclosed_text_file_in_a_cycle_is_stored_whole(client, root, compression):
+    cycle = [client.fs.open(f"{root}/a", "w", compression=compression)]
+    cycle[0].write("whole")
+    cycle.append(cycle)
+    del cycle
+    gc.collect()
+    assert client.fs.open(f"{root}/a", "r", compression=compression).read() == "whole"
+
+
+def test_closing_a_compressed_file_raises_its_error(client, root):
+    with pytest.raises(FileExistsError), client.fs.open(f"{root}/a", "xb", compression="gzip"):
+        client.fs.pipe(f"{root}/a", b"first")
 
 
 def test_only_one_of_two_exclusive_files_appears(client, root):

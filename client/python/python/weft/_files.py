@@ -4,6 +4,7 @@ import atexit
 import contextlib
 import errno
 import functools
+import gc
 import io
 import multiprocessing.util
 import os
@@ -17,6 +18,7 @@ from fsspec.spec import AbstractBufferedFile
 from weft import _native
 from weft._settings import Settings
 from weft._transactions import DeferredAppend
+from weft._unwinding import is_unwinding
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, WriteableBuffer
@@ -136,6 +138,7 @@ class Writer(io.BufferedIOBase):
     _step_bytes = 8 << 20
     _getpid = staticmethod(os.getpid)
     _write_fd = staticmethod(os.write)
+    _exception = staticmethod(sys.exception)
     _is_exiting = False
 
     def __init__(self, writer: _Sink, path: str, mode: str, position: int, autocommit: bool) -> None:
@@ -144,6 +147,7 @@ class Writer(io.BufferedIOBase):
         self._buffer, self._pid = bytearray(), os.getpid()
         # Whether a finaliser closes it, which would swallow an error.
         self._is_unattended = False
+        self._is_abandoned = False
 
         _writers.add(self)
         _watch_worker(self._pid)
@@ -220,8 +224,18 @@ class Writer(io.BufferedIOBase):
             writer.discard()
         super().close()
 
+    def _abandon(self) -> None:
+        """Makes `close` discard the file. Appended data may have appeared already, so the rest follows it."""
+        self._is_abandoned = self.mode != "ab"
+
     def close(self) -> None:
-        if not self.closed:
+        if not self.closed and self._exception() is not None and is_unwinding():
+            self._abandon()
+
+        if self._is_abandoned:
+            self._report("an exception ended its `with` block")
+            self.discard()
+        elif not self.closed:
             super().close()
             # A forked child must not finish its parent's file.
             if self._autocommit and self._pid == self._getpid():
@@ -230,10 +244,9 @@ class Writer(io.BufferedIOBase):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        if kind is None or self.mode == "ab":
-            self.close()
-        else:
-            self.discard()
+        if kind is not None:
+            self._abandon()
+        self.close()
 
     def _dealloc_warn(self, wrapper: object) -> None:
         """A text file calls this when it is finalised."""
@@ -241,8 +254,15 @@ class Writer(io.BufferedIOBase):
 
     def __del__(self) -> None:
         # At exit, the finalisers of the files around this one may run later.
-        if not self._is_exiting:
-            self._is_unattended = True
+        if self._is_exiting or self.closed:
+            return
+
+        self._is_unattended = True
+        # Only the cycle collector marks an object before it finalises it. It may finalise the files around this one
+        # later, and they hold the last bytes.
+        if gc.is_finalized(self):
+            _close_after_collection(self)
+        else:
             with contextlib.suppress(OSError):
                 self.close()
 
@@ -263,6 +283,19 @@ class Writer(io.BufferedIOBase):
 
 
 _writers: weakref.WeakSet[Writer] = weakref.WeakSet()
+_collected: list[Writer] = []
+
+
+def _close_after_collection(writer: Writer) -> None:
+    _collected.append(writer)
+    if _close_collected not in gc.callbacks:
+        gc.callbacks.append(_close_collected)
+
+
+def _close_collected(phase: str, info: dict[str, int]) -> None:
+    while _collected:
+        with contextlib.suppress(OSError):
+            _collected.pop().close()
 
 
 @functools.cache

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 from fsspec import AbstractFileSystem
 from fsspec.callbacks import DEFAULT_CALLBACK, Callback, TqdmCallback
+from fsspec.core import get_compression
 from fsspec.utils import stringify_path
 
 from weft import _native
@@ -19,6 +20,8 @@ from weft._files import CachingReader, RawReader, Reader, Writer
 from weft._progress import bar_options
 from weft._settings import DEFAULT_TIMEOUT, Path, Settings, split_url
 from weft._transactions import DeferredAppend, WeftTransaction, current_transaction
+from weft._unwinding import is_unwinding
+from weft._wrappers import wrap
 
 _T = TypeVar("_T")
 
@@ -246,6 +249,9 @@ class WeftFileSystem(AbstractFileSystem):  # type: ignore[misc]
     ) -> None:
         if os.path.isdir(lpath):
             return self.makedirs(rpath, exist_ok=True)
+        # A caching file system uploads its local copy even if an exception has ended the `with` block.
+        if is_unwinding():
+            return
         flag = "xb" if mode == "create" else "wb"
         with open(lpath, "rb") as source, self.open(rpath, flag) as target, _with_bar(callback, rpath) as progress:
             progress.set_size(os.fstat(source.fileno()).st_size)
@@ -256,6 +262,26 @@ class WeftFileSystem(AbstractFileSystem):  # type: ignore[misc]
         transaction = super().start_transaction()
         transaction.start()
         return transaction
+
+    def open(
+        self,
+        path: Path,
+        mode: str = "rb",
+        block_size: int | None = None,
+        cache_options: dict[str, Any] | None = None,
+        compression: str | None = None,
+        **kwargs: Any,
+    ) -> Any:
+        """Opens a file. An exception in the `with` block of a new file discards it, also with text or compression."""
+        if "r" in mode:
+            return super().open(path, mode, block_size, cache_options, compression, **kwargs)
+
+        codec = get_compression(self._strip_protocol(path), compression)
+        text: dict[str, Any] = {key: kwargs.pop(key) for key in ("encoding", "errors", "newline") if key in kwargs}
+        binary_mode = mode if "b" in mode else mode.replace("t", "") + "b"
+
+        writer = super().open(path, binary_mode, block_size, cache_options, **kwargs)
+        return wrap(writer, codec, None if "b" in mode else text)
 
     def _open(
         self, path: str, mode: str = "rb", autocommit: bool = True, **kwargs: Any
