@@ -4,11 +4,8 @@ use std::ops::Range;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use http::{Method, Response, StatusCode, header};
-use http_body_util::{BodyExt, StreamBody};
-use hyper::body::Frame;
-use weft_client::Caller;
-use weft_client::fs;
-use weft_listener::BoxError;
+use weft_client::{Caller, Kind, Refusal, fs};
+use weft_listener::start_download;
 
 use crate::call::Call;
 use crate::error::{Error, Result};
@@ -46,10 +43,14 @@ pub(crate) async fn receive(
     Ok(size)
 }
 
-/// Answers a GET or HEAD with a file, or with one range of it.
+/// Answers a GET or HEAD with a file, or with one range of it. The status of a GET waits for the first piece.
 pub(crate) async fn send(call: &mut Call, caller: &Caller, path: &str) -> Result {
     let mut file = caller.fs.open(path).await?;
-    let size = file.metadata().await?.size;
+    let attr = file.metadata().await?;
+    if attr.kind == Kind::Directory {
+        return Err(fs::Error::new(path, Refusal::IsDirectory { ino: attr.ino }).into());
+    }
+    let size = attr.size;
 
     // These are users' bytes, which a browser must never run.
     let mut response = Response::builder()
@@ -71,19 +72,20 @@ pub(crate) async fn send(call: &mut Call, caller: &Caller, path: &str) -> Result
         let (file, _caller, path) = source.clone();
         async move {
             let len = DOWNLOAD_PIECE_BYTES.min(end - offset) as usize;
-            match file.read_at(offset, len).await {
-                Ok(piece) if piece.len() == len => Ok(Frame::data(piece)),
-                Ok(_) => Err(BoxError::from(format!("{path} was truncated"))),
-                Err(cause) => Err(fs::Error::new(path, cause).into()),
-            }
+            let cause = match file.read_at(offset, len).await {
+                Ok(piece) if piece.len() == len => return Ok(piece),
+                Ok(_) => weft_client::Error::Local { what: "cannot read", why: "it was truncated meanwhile".into() },
+                Err(cause) => cause,
+            };
+            Err(fs::Error::new(path, cause))
         }
     };
 
     let sent = if call.head.method == Method::HEAD { 0..0 } else { start..end };
     let pieces = stream::iter(sent.step_by(DOWNLOAD_PIECE_BYTES as usize)).map(read).buffered(PIECES_IN_FLIGHT);
+    let body = start_download(pieces.boxed()).await?;
 
-    let response = response.header(header::CONTENT_LENGTH, end - start);
-    Ok(response.body(BodyExt::boxed_unsync(StreamBody::new(pieces))).expect("the headers are valid"))
+    Ok(response.header(header::CONTENT_LENGTH, end - start).body(body).expect("the headers are valid"))
 }
 
 /// `None` unless it is one range, which means the whole file. An empty range cannot be satisfied.

@@ -1,6 +1,8 @@
 //! HTTP/1 on a connection, with the health check and the metrics.
 
 use std::convert::Infallible;
+use std::error::Error as _;
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,8 +22,9 @@ use prometheus_client::registry::Registry;
 use tokio::time::timeout;
 use weft_client::fs::Fs;
 
-use crate::listener::Connection;
+use crate::listener::Accepted;
 use crate::metrics;
+use crate::socket::{abort, close, reset_unless_closed};
 
 /// The read buffer, which also bounds a request's headers.
 const MAX_BUFFER_BYTES: usize = 256 << 10;
@@ -86,31 +89,47 @@ impl Service for OnlyStatus {
     }
 }
 
-pub(crate) fn serve(connection: Connection, service: Arc<dyn Service>, idle: Duration) -> BoxFuture<'static, ()> {
+pub(crate) fn serve(accepted: Accepted, service: Arc<dyn Service>, idle: Duration) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let Connection { stream, peer, mut stop } = connection;
-        let mut builder = http1::Builder::new();
-        builder.timer(TokioTimer::new()).header_read_timeout(idle).title_case_headers(service.title_case_headers());
-        builder.max_buf_size(MAX_BUFFER_BYTES).max_headers(MAX_HEADERS);
-
-        let answer = service_fn(move |request| {
-            let service = service.clone();
-            async move { Ok::<_, Infallible>(route(&*service, request, peer).await) }
-        });
-        let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), answer));
-
-        let served = tokio::select! {
-            served = connection.as_mut() => served,
-            _ = stop.changed() => {
-                connection.as_mut().graceful_shutdown();
-                connection.await
-            }
-        };
-
-        if let Err(error) = served {
+        let peer = accepted.peer;
+        if let Err(error) = serve_requests(accepted, service, idle).await {
             tracing::debug!(%peer, %error, "connection failed");
         }
     })
+}
+
+async fn serve_requests(accepted: Accepted, service: Arc<dyn Service>, idle: Duration) -> io::Result<()> {
+    let Accepted { mut socket, peer, mut stop } = accepted;
+    reset_unless_closed(socket.tcp())?;
+
+    let mut builder = http1::Builder::new();
+    builder.timer(TokioTimer::new()).header_read_timeout(idle).title_case_headers(service.title_case_headers());
+    builder.max_buf_size(MAX_BUFFER_BYTES).max_headers(MAX_HEADERS);
+
+    let answer = service_fn(move |request| {
+        let service = service.clone();
+        async move { Ok::<_, Infallible>(route(&*service, request, peer).await) }
+    });
+    let mut connection = builder.serve_connection(TokioIo::new(socket), answer);
+
+    let served = tokio::select! {
+        served = &mut connection => served,
+        _ = stop.changed() => {
+            std::pin::Pin::new(&mut connection).graceful_shutdown();
+            (&mut connection).await
+        }
+    };
+
+    let socket = connection.into_parts().io.into_inner();
+    match served {
+        // The body of a response has failed, or was shorter than its length.
+        Err(error) if error.is_user() => {
+            let cause = error.source().map_or_else(|| error.to_string(), ToString::to_string);
+            tracing::warn!(%peer, %cause, "a response broke off");
+            abort(socket).await
+        }
+        served => close(socket).and(served.map_err(io::Error::other)),
+    }
 }
 
 async fn route(service: &dyn Service, request: Request<Incoming>, peer: SocketAddr) -> Response<Body> {
@@ -160,4 +179,98 @@ pub fn check_cluster(fs: &Fs) -> BoxFuture<'_, Result<(), String>> {
             _ => Err("the cluster does not answer".into()),
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::{StreamExt, stream};
+    use http_body_util::StreamBody;
+    use hyper::body::Frame;
+    use rustls::crypto::ring::default_provider;
+    use rustls::pki_types::{PrivateKeyDer, ServerName};
+    use rustls::{ClientConfig, RootCertStore, ServerConfig};
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::{TcpListener, TcpStream};
+    use tokio::sync::Notify;
+    use tokio::task::JoinHandle;
+    use tokio_rustls::TlsConnector;
+
+    use super::*;
+    use crate::{Limits, Listener, Stream};
+
+    /// Sends `#`, and fails when it is notified.
+    struct Breaking(Arc<Notify>);
+
+    #[async_trait]
+    impl Status for Breaking {
+        async fn health(&self) -> Result<(), String> {
+            Ok(())
+        }
+    }
+
+    #[async_trait]
+    impl Service for Breaking {
+        async fn answer(&self, _: Request<Incoming>, _: SocketAddr) -> Response<Body> {
+            Response::new(breaking_body(self.0.clone()))
+        }
+    }
+
+    fn breaking_body(fail: Arc<Notify>) -> Body {
+        let failure = async move {
+            fail.notified().await;
+            Err::<Frame<Bytes>, BoxError>(io::Error::other("unreadable").into())
+        };
+        let frames = stream::iter([Ok(Frame::data(Bytes::from_static(b"#")))]).chain(stream::once(failure));
+        Body::new(StreamBody::new(frames))
+    }
+
+    async fn start(tls: Option<Arc<ServerConfig>>, fail: Arc<Notify>) -> (TcpStream, JoinHandle<()>) {
+        let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addr = tcp.local_addr().unwrap();
+        let listener = Listener::new("breaking", tcp, tls, Limits::default());
+
+        let server = tokio::spawn(listener.serve_http(Arc::new(Breaking(fail)), std::future::pending::<()>()));
+        (TcpStream::connect(addr).await.unwrap(), server)
+    }
+
+    /// How the connection ends if `interrupt` is called in the middle of a body.
+    async fn ending(mut client: impl Stream, interrupt: impl FnOnce()) -> io::ErrorKind {
+        client.write_all(b"GET / HTTP/1.0\r\n\r\n").await.unwrap();
+        client.flush().await.unwrap();
+        while client.read_u8().await.unwrap() != b'#' {}
+
+        interrupt();
+        client.read_u8().await.unwrap_err().kind()
+    }
+
+    #[tokio::test]
+    async fn a_body_that_fails_or_is_cancelled_resets_its_connection() {
+        let fail = Arc::new(Notify::new());
+        let (client, _server) = start(None, fail.clone()).await;
+        assert_eq!(ending(client, || fail.notify_one()).await, io::ErrorKind::ConnectionReset);
+
+        let (client, server) = start(None, fail).await;
+        assert_eq!(ending(client, || server.abort()).await, io::ErrorKind::ConnectionReset);
+    }
+
+    #[tokio::test]
+    async fn over_tls_a_body_that_fails_ends_in_an_invalid_record() {
+        let pair = rcgen::generate_simple_self_signed(["localhost".to_string()]).unwrap();
+        let key = PrivateKeyDer::Pkcs8(pair.signing_key.serialize_der().into());
+        let mut roots = RootCertStore::empty();
+        roots.add(pair.cert.der().clone()).unwrap();
+
+        let provider = Arc::new(default_provider());
+        let server = ServerConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions();
+        let server = server.unwrap().with_no_client_auth().with_single_cert(vec![pair.cert.der().clone()], key);
+        let client = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+        let client = client.unwrap().with_root_certificates(roots).with_no_client_auth();
+
+        let fail = Arc::new(Notify::new());
+        let (tcp, _server) = start(Some(Arc::new(server.unwrap())), fail.clone()).await;
+        let name = ServerName::try_from("localhost").unwrap();
+        let tls = TlsConnector::from(Arc::new(client)).connect(name, tcp).await.unwrap();
+
+        assert_eq!(ending(tls, || fail.notify_one()).await, io::ErrorKind::InvalidData);
+    }
 }

@@ -15,6 +15,7 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::http::{self, OnlyStatus, Service, Status};
 use crate::metrics::Metrics;
+use crate::socket::Socket;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a peer may leave sent data unread or unacknowledged.
@@ -66,6 +67,13 @@ pub struct Connection {
     pub stop: watch::Receiver<()>,
 }
 
+/// A [`Connection`] that still has access to its socket.
+pub(crate) struct Accepted {
+    pub(crate) socket: Box<dyn Socket>,
+    pub(crate) peer: SocketAddr,
+    pub(crate) stop: watch::Receiver<()>,
+}
+
 /// The connections of a listener that has stopped accepting. Dropping it closes them.
 #[must_use]
 pub struct Drain {
@@ -73,7 +81,7 @@ pub struct Drain {
     limit: Duration,
 }
 
-type Handler = Arc<dyn Fn(Connection) -> BoxFuture<'static, ()> + Send + Sync>;
+type Handler<C> = Arc<dyn Fn(C) -> BoxFuture<'static, ()> + Send + Sync>;
 
 impl Listener {
     /// `protocol` labels its metrics.
@@ -89,7 +97,7 @@ impl Listener {
     /// Serves HTTP/1 until `stop` completes, closes the port, and drains.
     pub async fn serve_http(self, service: Arc<dyn Service>, stop: impl Future<Output = ()>) {
         let idle = self.limits.idle;
-        let drain = self.accept(Arc::new(move |connection| http::serve(connection, service.clone(), idle)), stop).await;
+        let drain = self.accept(Arc::new(move |accepted| http::serve(accepted, service.clone(), idle)), stop).await;
 
         drop(self);
         drain.finish().await;
@@ -104,12 +112,12 @@ impl Listener {
         status: Arc<dyn Status>,
         stop: impl Future<Output = ()>,
     ) -> Drain {
-        let handler: Handler = Arc::new(handler);
+        let handler: Handler<Connection> = Arc::new(handler);
         let status: Arc<dyn Service> = Arc::new(OnlyStatus(status));
-        self.accept(Arc::new(move |connection| sniff(connection, handler.clone(), status.clone())), stop).await
+        self.accept(Arc::new(move |accepted| sniff(accepted, handler.clone(), status.clone())), stop).await
     }
 
-    async fn accept(&self, handler: Handler, stop: impl Future<Output = ()>) -> Drain {
+    async fn accept(&self, handler: Handler<Accepted>, stop: impl Future<Output = ()>) -> Drain {
         let mut connections = JoinSet::new();
         // Dropping the sender tells the connections to finish.
         let (_stopping, stopped) = watch::channel(());
@@ -136,19 +144,19 @@ impl Listener {
         &self,
         tcp: TcpStream,
         peer: SocketAddr,
-        handler: Handler,
+        handler: Handler<Accepted>,
         mut stop: watch::Receiver<()>,
     ) -> BoxFuture<'static, ()> {
         let tls = self.tls.clone();
         let open = self.metrics.open();
 
         Box::pin(async move {
-            let stream = tokio::select! {
-                stream = handshake(tcp, tls) => stream,
+            let socket = tokio::select! {
+                socket = handshake(tcp, tls) => socket,
                 _ = stop.changed() => return,
             };
-            match stream {
-                Ok(stream) => handler(Connection { stream, peer, stop }).await,
+            match socket {
+                Ok(socket) => handler(Accepted { socket, peer, stop }).await,
                 Err(error) => {
                     open.handshake_failed();
                     tracing::debug!(%peer, %error, "handshake failed");
@@ -168,7 +176,7 @@ impl Drain {
     }
 }
 
-async fn handshake(tcp: TcpStream, tls: Option<TlsAcceptor>) -> io::Result<Box<dyn Stream>> {
+async fn handshake(tcp: TcpStream, tls: Option<TlsAcceptor>) -> io::Result<Box<dyn Socket>> {
     tcp.set_nodelay(true)?;
     rustix::net::sockopt::set_tcp_user_timeout(&tcp, STALL_TIMEOUT_MS)?;
 
@@ -178,13 +186,17 @@ async fn handshake(tcp: TcpStream, tls: Option<TlsAcceptor>) -> io::Result<Box<d
     }
 }
 
-fn sniff(connection: Connection, handler: Handler, status: Arc<dyn Service>) -> BoxFuture<'static, ()> {
+fn sniff(accepted: Accepted, handler: Handler<Connection>, status: Arc<dyn Service>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let mut stream = BufReader::new(connection.stream);
-        let is_http = matches!(timeout(SNIFF_TIMEOUT, stream.fill_buf()).await, Ok(Ok([b'G', ..])));
+        let Accepted { socket, peer, stop } = accepted;
+        let mut socket = BufReader::new(socket);
+        let is_http = matches!(timeout(SNIFF_TIMEOUT, socket.fill_buf()).await, Ok(Ok([b'G', ..])));
 
-        let connection = Connection { stream: Box::new(stream), ..connection };
-        if is_http { http::serve(connection, status, HANDSHAKE_TIMEOUT).await } else { handler(connection).await }
+        if is_http {
+            http::serve(Accepted { socket: Box::new(socket), peer, stop }, status, HANDSHAKE_TIMEOUT).await;
+        } else {
+            handler(Connection { stream: Box::new(socket), peer, stop }).await;
+        }
     })
 }
 

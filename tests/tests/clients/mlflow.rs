@@ -20,6 +20,12 @@ fn runs_are_tracked_and_versions_are_releases() {
 }
 
 #[test]
+#[ignore = "system tier: needs Python"]
+fn an_unreadable_file_gets_an_error_status() {
+    shell(&Cluster::start_on(&[None], "[chunks]\ngc_grace_s = 1\n"), QUICK).pytest(TESTS, "test_unreadable.py");
+}
+
+#[test]
 #[ignore = "long tier: installs MLflow's server"]
 fn a_stock_server_passes_the_same_tests() {
     shell(&Cluster::start(1), LONG).with("SERVER", "stock").pytest(TESTS, "test_{tracking,registry}.py");

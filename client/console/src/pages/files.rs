@@ -9,9 +9,11 @@ use axum::http::Uri;
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_LENGTH, CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::{Extension, Form};
+use futures::StreamExt;
 use maud::{Markup, html};
 use weft_client::fs::{self, Fs};
-use weft_client::{Dirent, Flags, Ino, Kind, Name, Resolved};
+use weft_client::{Dirent, Flags, Ino, Kind, Name, Refusal, Resolved};
+use weft_listener::start_download;
 
 use super::{path_of, preview};
 use crate::auth::User;
@@ -151,7 +153,11 @@ async fn listing(fs: &Fs, path: &Path, dir: &Resolved, after: Option<&str>) -> R
 pub(crate) async fn raw(Extension(user): Extension<User>, Extension(fs): Extension<Fs>, uri: Uri) -> Result<Response> {
     let path = path_of(&uri);
     let mut file = fs.open(&path).await?;
-    let size = file.metadata().await?.size;
+    let attr = file.metadata().await?;
+    if attr.kind == Kind::Directory {
+        return Err(fs::Error::new(&path, Refusal::IsDirectory { ino: attr.ino }).into());
+    }
+    let size = attr.size;
 
     let kind = preview::media_type(&path).filter(|_| uri.query() != Some("download"));
     let name = urlencoding::encode_binary(path.file_name().unwrap_or_default().as_bytes());
@@ -165,11 +171,13 @@ pub(crate) async fn raw(Extension(user): Extension<User>, Extension(fs): Extensi
         (CONTENT_LENGTH, size.to_string()),
     ];
 
-    // The user's connection must outlive the download.
+    // The user's connection must outlive the download. If the file shrinks, the listener finds the body too short.
     let pieces = futures::stream::try_unfold((file, 0, user), move |(mut file, offset, user)| async move {
         let piece = file.read_at(offset, PIECE_BYTES.min(size - offset) as usize).await?;
         let next = offset + piece.len() as u64;
         Ok::<_, fs::Error>((next > offset).then_some((piece, (file, next, user))))
     });
-    Ok((headers, Body::from_stream(pieces)).into_response())
+    let body = start_download(pieces.boxed()).await?;
+
+    Ok((headers, Body::new(body)).into_response())
 }
