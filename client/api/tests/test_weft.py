@@ -10,6 +10,7 @@ import re
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import urlsplit
 
 import pytest
@@ -19,6 +20,7 @@ from mlflow.entities import Dataset, DatasetInput
 
 INVALID = "INVALID_PARAMETER_VALUE"
 DENIED = "PERMISSION_DENIED"
+RETRYING_CLIENT = {"User-Agent": "mlflow-python-client/2.22.1"}
 
 
 @pytest.fixture(scope="module")
@@ -260,6 +262,51 @@ def test_a_retry_after_a_hang_up_makes_one_version(ours, client, name, source, m
         pass
     assert ours.post("model-versions/create", name=name, source=source)["model_version"]["version"] == "1"
     assert versions(client, name) == ["1"]
+
+
+def test_a_retry_after_a_lost_reply_creates_nothing(ours, key, client, experiment, source):
+    name = unique()
+    calls = {
+        "experiments/create": {"name": name},
+        "runs/create": {"experiment_id": experiment, "start_time": 1},
+        "logged-models": {"experiment_id": experiment},
+        "registered-models/create": {"name": name},
+        "model-versions/create": {"name": name, "source": source},
+    }
+    with Gateway() as other:
+        for call, body in calls.items():
+            lost = ours.request("POST", call, json=body, headers=RETRYING_CLIENT)
+            # The client repeats the last step of a redirect.
+            again = f"{call}?{urlsplit(lost.url).query}"
+            retry = other.mlflow(key).request("POST", again, json=body, headers=RETRYING_CLIENT)
+            assert (lost.status_code, retry.status_code, retry.json()) == (200, 200, lost.json()), call
+
+    assert len(client.search_runs([experiment], "attributes.start_time = 1")) == 1
+    assert len(client.search_logged_models([experiment])) == 1
+    assert versions(client, name) == ["1"]
+    for call in "experiments/create", "registered-models/create":
+        reply = ours.request("POST", call, json=calls[call], headers=RETRYING_CLIENT)
+        assert error(reply) == (400, "RESOURCE_ALREADY_EXISTS")
+
+
+@pytest.mark.parametrize("headers", [RETRYING_CLIENT, {}])
+def test_equal_workers_get_their_own_runs(ours, experiment, headers):
+    def start(_):
+        body = {"experiment_id": experiment, "start_time": 1, "run_name": "worker"}
+        return ours.request("POST", "runs/create", json=body, headers=headers).json()["run"]["info"]["run_id"]
+
+    with ThreadPoolExecutor(4) as pool:
+        assert len(set(pool.map(start, range(8)))) == 8
+
+
+def test_only_a_whole_file_looks_like_one(ours, experiment, run, source):
+    url = f"{ours.uri}/api/2.0/mlflow-artifacts/artifacts/{experiment}/runs/{run}/artifacts/model"
+    assert error(requests.get(url, auth=ours.auth)) == (400, INVALID)
+    assert requests.get(f"{url}/weights", auth=ours.auth).headers["Content-Length"] == "5"
+
+    # This client may ignore the length.
+    reply = requests.get(f"{url}/weights", auth=ours.auth, headers=RETRYING_CLIENT)
+    assert (reply.headers["Transfer-Encoding"], reply.text) == ("chunked", "first")
 
 
 def test_limits(ours, client, experiment, run):

@@ -6,7 +6,7 @@ use weft_client::{Caller, Kind};
 use weft_dataops::tracking::Tracking;
 
 use super::fields::Fields;
-use super::{reply, unsupported};
+use super::{python_client, reply, unsupported};
 use crate::call::{Call, ok};
 use crate::error::{Cause, Error, Result};
 use crate::transfer;
@@ -17,7 +17,11 @@ pub(super) async fn answer(store: &Tracking, caller: &Caller, call: &mut Call, p
     let fs = store.fs();
     match call.head.method.clone().as_str() {
         "GET" if path.is_empty() => return ok(&json!({ "files": list(store, &call.argument("path"), "").await? })),
-        "GET" | "HEAD" => return transfer::send(call, caller, &find(store, path).await?).await,
+        "GET" | "HEAD" => {
+            let mut response = transfer::send(call, caller, &find(store, path).await?).await?;
+            python_client::send_in_chunks(call, &mut response);
+            return Ok(response);
+        }
         "PUT" => {
             let path = decoded(path);
             if path.contains(|letter: char| letter == '#' || letter.is_ascii_control()) {

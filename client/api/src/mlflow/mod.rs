@@ -2,6 +2,7 @@
 
 mod artifacts;
 mod fields;
+mod python_client;
 mod registry;
 mod reply;
 mod tracking;
@@ -19,7 +20,9 @@ const HOW_TO_LOG_IN: &str = "set MLFLOW_TRACKING_USERNAME to the key, and MLFLOW
 pub(crate) fn answer<'a>(server: &'a Server, call: &'a mut Call, path: &'a [&str]) -> BoxFuture<'a, Result> {
     Box::pin(async move {
         let caller = server.authenticate(call, HOW_TO_LOG_IN).await?.0;
-        let store = &Tracking::new(caller.fs.clone(), server.roots.clone(), server.cache.clone());
+        let store = Tracking::new(caller.fs.clone(), server.roots.clone(), server.cache.clone());
+        let key = call.argument(python_client::IDEMPOTENCY_KEY);
+        let store = &if key.is_empty() { store } else { store.with_idempotency_key(&key) };
         let method = call.head.method.clone();
 
         let route = match path {
@@ -29,6 +32,10 @@ pub(crate) fn answer<'a>(server: &'a Server, call: &'a mut Call, path: &'a [&str
             ["api", "2.0", "mlflow", route @ ..] | ["api", "2.0", "preview", "mlflow", route @ ..] => route,
             _ => return Err(unsupported(path)),
         };
+
+        if let Some(redirect) = python_client::redirect_to_key(call, route) {
+            return Ok(redirect);
+        }
 
         let fields = Fields::of(call).await?;
         let answer = match route {

@@ -56,6 +56,9 @@ pub struct Experiment {
     pub artifact_location: Option<String>,
     /// Its tags.
     pub tags: Pairs,
+    /// Of the request that created it, if that had an idempotency key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    request_id: Option<String>,
 }
 
 impl Experiment {
@@ -80,13 +83,21 @@ impl Tracking {
         let root = Dir::open_shared(&self.fs, &self.roots.experiments).await?;
         root.volume.access(self.fs.cred(), root.attr.ino, WRITE).await.at(&root.path)?;
         let _lock = lock_names(&root).await?;
+        if self.request_id.is_some()
+            && let Some(earlier) = visible(self.experiment_by_name(name).await)?
+            && self.is_retry_of(earlier.request_id.as_deref())
+        {
+            return Ok(earlier.id);
+        }
         self.check_unused(name).await?;
 
         let mut id = next_number(0);
         while root.entry(&id.to_string()).await?.is_some() {
             id = next_number(id.0);
         }
-        let experiment = Experiment { id, name: name.into(), artifact_location, tags, ..Experiment::default() };
+        let request_id = self.request_id.clone();
+        let experiment =
+            Experiment { id, name: name.into(), artifact_location, tags, request_id, ..Experiment::default() };
         self.store_experiment(&root, experiment).await?;
         Ok(id)
     }

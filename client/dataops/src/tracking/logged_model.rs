@@ -6,7 +6,7 @@ use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 
-use super::claim::{Claim, Overlap};
+use super::claim::Overlap;
 use super::experiment::{self, MODELS, REQUESTS, check_active, check_format, set_deleted, set_tag};
 use super::filter::{Attribute, Entity, Key, Schema, Value};
 use super::metrics::{self, LOG};
@@ -101,7 +101,7 @@ impl Tracking {
         let parent = self.writable_experiment(experiment).await?;
         let location = experiment::read(&parent, experiment).await?.artifact_location;
 
-        let claim = Claim::take(parent.child(REQUESTS).await?, &new, Overlap::Separate).await?;
+        let claim = self.claim(parent.child(REQUESTS).await?, &new, Overlap::Separate).await?;
         let id = ModelId(RunId::new(experiment, claim.nonce));
         let now = now_ms();
         let model = LoggedModel {
@@ -115,7 +115,7 @@ impl Tracking {
         };
 
         let stored = store_new(&parent.child(MODELS).await?, &id.to_string(), DOCUMENT, model).await;
-        Ok(LoggedModel { id, ..claim.conclude(stored)? })
+        Ok(LoggedModel { id, ..claim.conclude(stored).await? })
     }
 
     /// A logged model that is not deleted.

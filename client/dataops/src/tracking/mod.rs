@@ -81,12 +81,14 @@ pub struct Tracking {
     fs: Fs,
     roots: Arc<Roots>,
     cache: Arc<RevisionCache>,
+    /// A hash of the user and the idempotency key.
+    request_id: Option<String>,
 }
 
 impl Tracking {
     /// Different users can share one cache.
     pub fn new(fs: Fs, roots: Arc<Roots>, cache: Arc<RevisionCache>) -> Tracking {
-        Tracking { fs, roots, cache }
+        Tracking { fs, roots, cache, request_id: None }
     }
 
     /// The namespace.

@@ -6,7 +6,7 @@ use serde::Serialize;
 use weft_client::Kind;
 
 use super::artifacts::{self, Owner};
-use super::claim::{Claim, Overlap};
+use super::claim::Overlap;
 use super::names::check_length;
 use super::registry::{MAX_TEXT_CHARS, check_texts};
 use super::{Dataset, LoggedModel, ModelId, Pairs, Run, Stage, Tracking, Version, now_ms};
@@ -55,18 +55,17 @@ impl Tracking {
             let files = optional(self.fingerprint(&source).await)?.flatten();
             let missing = || Error::NotFound(format!("the source {} has no files: log the model first", new.source));
             let request = (&new, files.ok_or_else(missing)?);
-            let claim =
-                Claim::take(Dir::open(&self.fs, &ledger.staging_path()).await?, &request, Overlap::Join).await?;
+            let claim = self.claim(Dir::open(&self.fs, &ledger.staging_path()).await?, &request, Overlap::Join).await?;
 
             let nonce = format!("{:032x}", claim.nonce);
             let is_ours = |version: &Version| version.registration.request == nonce;
             if let Some(version) = self.registered_model(name).await?.versions.into_iter().find(is_ours) {
-                return claim.conclude(Ok(version));
+                return claim.conclude(Ok(version)).await;
             }
 
             let (options, registration) = match self.lineage(&owner, new, &ledger.path).await {
                 Ok(lineage) => lineage,
-                Err(error) => return claim.conclude(Err(error)),
+                Err(error) => return claim.conclude(Err(error)).await,
             };
             let models = self.models().registering(Registration { request: nonce, ..registration });
             let publish = move || {
@@ -75,12 +74,11 @@ impl Tracking {
             };
             let (published, claim) = detached(publish).await?;
 
-            match published {
-                Ok(published) => {
-                    claim.conclude(Ok(self.version(name, Ref::Version(published.release.info.version)).await?))
-                }
-                Err(error) => claim.conclude(Err(error)),
-            }
+            let version = match published {
+                Ok(published) => Ok(self.version(name, Ref::Version(published.release.info.version)).await?),
+                Err(error) => Err(error),
+            };
+            claim.conclude(version).await
         })
     }
 

@@ -86,6 +86,9 @@ struct Card {
     updated_ms: i64,
     description: String,
     tags: Pairs,
+    /// Of the request that created the model, if that had an idempotency key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    request_id: Option<String>,
 }
 
 impl Stage {
@@ -193,15 +196,20 @@ impl Tracking {
         check_texts(description, tags)?;
 
         if !self.models().create(&self.registered_path(name)?, false).await? {
+            let card = self.card(&self.registered(name).await?).await?;
+            if self.is_retry_of(card.request_id.as_deref()) {
+                return Ok(());
+            }
             return Err(Error::Exists(format!("Registered Model (name={name}) already exists")));
         }
 
-        if description.is_empty() && tags.is_empty() {
+        if description.is_empty() && tags.is_empty() && self.request_id.is_none() {
             return Ok(());
         }
         let describe = |card: &mut Card| {
             card.description = description.into();
             card.tags.extend(tags.clone());
+            card.request_id.clone_from(&self.request_id);
         };
         self.update_card(name, &describe).await
     }
@@ -212,8 +220,7 @@ impl Tracking {
             let ledger = self.registered(name).await?;
             let details = self.models().all_details(&ledger.path).await?;
             let versions: Vec<_> = details.into_iter().map(|details| Version::new(name, details)).collect();
-            let read_card = async { Dir::open(&self.fs, &ledger.staging_path()).await?.read(DOCUMENT).await };
-            let card: Card = visible(read_card.await)?.flatten().unwrap_or_default();
+            let card = self.card(&ledger).await?;
 
             let created_ms = ledger.created.secs * 1000 + i64::from(ledger.created.nanos / 1_000_000);
             let changes = versions.iter().map(|version| version.updated_ms);
@@ -354,6 +361,11 @@ impl Tracking {
                 Reference { path: version.details.release.path.clone(), at: Ref::Version(version.number()) };
             Ok(Version::new(&version.name, self.models().annotate(&reference, annotation).await?.0))
         })
+    }
+
+    async fn card(&self, ledger: &Ledger) -> Result<Card> {
+        let read = async { Dir::open(&self.fs, &ledger.staging_path()).await?.read::<Card>(DOCUMENT).await };
+        Ok(visible(read.await)?.flatten().unwrap_or_default())
     }
 
     fn update_card<'a>(&'a self, name: &'a str, change: &'a (dyn Fn(&mut Card) + Sync)) -> BoxFuture<'a, Result<()>> {

@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use weft_client::{Attr, File};
 
-use super::claim::{Claim, Overlap};
+use super::claim::Overlap;
 use super::experiment::{self, REQUESTS, check_active, check_format, set_deleted, set_tag};
 use super::filter::RUNS;
 use super::metrics::{self, LOG, keep_latest};
@@ -41,7 +41,7 @@ impl Tracking {
         let location = experiment::read(&parent, experiment).await?.artifact_location;
 
         let request = ("run", user, start_ms, &tags);
-        let claim = Claim::take(parent.child(REQUESTS).await?, &request, Overlap::Separate).await?;
+        let claim = self.claim(parent.child(REQUESTS).await?, &request, Overlap::Separate).await?;
         let id = RunId::new(experiment, claim.nonce);
         let artifact_location = location.map(|uri| format!("{uri}/{id}/{ARTIFACTS}"));
         let mut run = Run { format: FORMAT, user: user.into(), start_ms, artifact_location, tags, ..Run::default() };
@@ -50,7 +50,7 @@ impl Tracking {
         }
 
         let stored = store_new(&parent.child(experiment::RUNS).await?, &id.to_string(), DOCUMENT, run).await;
-        Ok(Run { id, ..claim.conclude(stored)? })
+        Ok(Run { id, ..claim.conclude(stored).await? })
     }
 
     /// A run, which may be deleted.
