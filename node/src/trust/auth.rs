@@ -86,14 +86,18 @@ impl Authorizer {
                     }
                 }
                 Name::User(user) if key_store.trust.is_revoked(user.principal.id) => {
-                    no(format!("the credential of user {} was revoked", user.principal.name))
+                    let detail = format!("the credential of user {} was revoked", user.principal.name);
+                    Err(Refusal::new(Reason::UserRevoked, detail))
                 }
                 Name::User(_) if !STATUS_RPCS.contains(&path) && key_store.news().version == 0 => Err(NOT_READY),
-                Name::User(user) if key_store.users.standing(name) == Standing::Unknown => no(format!(
-                    "the cluster has no record of this credential of user {}, as after a restore from an older copy: \
-                     ask an administrator for a new one",
-                    user.principal.name
-                )),
+                Name::User(user) if key_store.users.standing(name) == Standing::Unknown => {
+                    let detail = format!(
+                        "the cluster has no record of this credential of user {}, as after a restore from an older \
+                         copy: ask an administrator for a new one",
+                        user.principal.name
+                    );
+                    Err(Refusal::new(Reason::CredentialUnknown, detail))
+                }
                 Name::User(user) => match needed {
                     Need::Nothing | Need::User => Ok(()),
                     Need::TenantAdmin if user.principal.is_admin() => Ok(()),

@@ -37,6 +37,11 @@ pub trait Dial: Send + Sync + 'static {
     fn shown(&self) -> Option<Arc<Name>> {
         None
     }
+
+    /// When the certificate that this side presents expires, in Unix seconds; `None` in plaintext.
+    fn shown_until(&self) -> Option<i64> {
+        None
+    }
 }
 
 /// Accepts connections.

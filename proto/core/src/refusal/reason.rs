@@ -60,6 +60,12 @@ reasons! {
     LastReplica => Invalid { why: "last replica: " },
     /// EACCES: only nodes may make this call. With TLS, a node also gives this reply to a call that it does not know.
     NodesOnly => NotTrusted { why: "nodes only: " },
+    /// EACCES: the caller's credential has expired, as at the end of a sign-in.
+    CredentialExpired => NotTrusted { why: "expired credential: " },
+    /// EACCES: the cluster does not accept this credential, but may accept another of the same user.
+    CredentialUnknown => NotTrusted { why: "unknown credential: " },
+    /// EACCES: the caller is revoked, with all of its credentials.
+    UserRevoked => NotTrusted { why: "revoked user: " },
 }
 
 /// The texts that releases send for a reason without its opening words. Each `{}` stands for a value.
@@ -67,12 +73,30 @@ const RELEASED_TEXTS: &[(Reason, &str)] = &[
     // Weft 0.1.
     (Reason::LastReplica, "{} placement groups are served by node {} alone: it must come back"),
     (Reason::NodesOnly, "{} is between nodes, and {} is none"),
+    (Reason::CredentialUnknown, "the certificate was signed by another authority than this site's"),
+    (Reason::CredentialUnknown, "the certificate of {} is good only in {} s: is a clock wrong?"),
+    // From Weft 0.1 on.
+    (Reason::CredentialExpired, "the certificate of {} expired {} s ago"),
+    (Reason::UserRevoked, "the credential of user {} was revoked"),
     // From Weft 0.2 on.
     (Reason::LastReplica, "node {} has the only complete copy of {} placement groups: {}"),
     (Reason::NodesOnly, "{} may be called only by nodes, and {} is not a node"),
+    (Reason::CredentialUnknown, "the certificate was not signed by this cluster's CA"),
+    (Reason::CredentialUnknown, "the certificate of {} is not valid for another {} s: check the clocks"),
+    (Reason::CredentialUnknown, "the cluster has no record of this credential of user {}"),
 ];
 
 impl Reason {
+    /// Whether the call can succeed once the same user has a new credential, as after `weft login`.
+    pub fn needs_new_credential(self) -> bool {
+        matches!(self, Reason::CredentialExpired | Reason::CredentialUnknown)
+    }
+
+    /// Whether every call with this credential fails.
+    pub fn rejects_credential(self) -> bool {
+        self.needs_new_credential() || self == Reason::UserRevoked
+    }
+
     fn is_released_text(self, text: &str) -> bool {
         RELEASED_TEXTS.iter().any(|(reason, pattern)| *reason == self && has_pattern(text, pattern))
     }
@@ -171,6 +195,20 @@ mod tests {
 
         let offline = Refusal::DiskFailed { why: "offline: tier cold is unavailable".into() };
         assert_eq!(offline.reason(), Reason::Offline);
+    }
+
+    #[test]
+    fn a_rejected_credential_has_its_reason_and_keeps_its_text() {
+        for (reason, text) in [
+            (Reason::CredentialExpired, "the certificate of user ada expired 3 s ago"),
+            (Reason::CredentialExpired, "the certificate of user ada, which `weft login` renews, expired 0 s ago"),
+            (Reason::CredentialUnknown, "the certificate was not signed by this cluster's CA"),
+            (Reason::CredentialUnknown, "the cluster has no record of this credential of user ada, as after a restore"),
+            (Reason::UserRevoked, "the credential of user ada was revoked"),
+        ] {
+            assert_eq!(not_trusted(text).reason(), reason, "{text}");
+            assert_eq!(Refusal::new(reason, text), not_trusted(text));
+        }
     }
 
     #[test]

@@ -85,6 +85,8 @@ pub(super) struct State {
     pub(super) roots: Roots,
     pub(super) site: Option<SiteId>,
     own: Option<Arc<Name>>,
+    /// When the own certificate expires, in Unix seconds.
+    pub(super) until: Option<i64>,
 }
 
 #[derive(Clone)]
@@ -128,7 +130,7 @@ impl Trust {
         let now = Clock(now);
         let roots = Roots::Named(authority);
         let client = client(&roots, None, None, &now)?;
-        let state = State { client: Arc::new(client), server: None, roots, site: None, own: None };
+        let state = State { client: Arc::new(client), server: None, roots, site: None, own: None, until: None };
         Ok(Trust { now, state: Arc::new(RwLock::new(Arc::new(state))), revoked: Arc::default(), stock: Arc::default() })
     }
 
@@ -221,7 +223,14 @@ fn state(held: &Identity, now: &Clock) -> Result<State, VerifyError> {
         Name::Node(_) => Some(Arc::new(server(chain, key(held), now)?)),
         Name::User(_) => None,
     };
-    Ok(State { client: Arc::new(client), server, roots, site, own: Some(Arc::new(name)) })
+    Ok(State {
+        client: Arc::new(client),
+        server,
+        roots,
+        site,
+        own: Some(Arc::new(name)),
+        until: good_until(&held.certificate),
+    })
 }
 
 pub(super) fn key(held: &Identity) -> PrivateKeyDer<'static> {

@@ -39,7 +39,7 @@ use std::sync::Arc;
 
 pub use crate::deprecated::trust::*;
 use weft_core::ids::NodeId;
-use weft_core::refusal::Refusal;
+use weft_core::refusal::{Reason, Refusal};
 
 /// The peer that an outbound connection must reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,6 +97,12 @@ impl Who {
 
 impl From<&VerifyError> for Refusal {
     fn from(why: &VerifyError) -> Refusal {
-        Refusal::NotTrusted { why: why.to_string() }
+        let reason = match why {
+            VerifyError::Expired { .. } => Reason::CredentialExpired,
+            VerifyError::WrongAuthority | VerifyError::NotYet { .. } => Reason::CredentialUnknown,
+            VerifyError::Revoked { .. } => Reason::UserRevoked,
+            _ => return Refusal::NotTrusted { why: why.to_string() },
+        };
+        Refusal::new(reason, why.to_string())
     }
 }

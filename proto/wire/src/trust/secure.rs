@@ -119,6 +119,10 @@ impl Dial for SecureDial {
     fn shown(&self) -> Option<Arc<Name>> {
         self.trust.own()
     }
+
+    fn shown_until(&self) -> Option<i64> {
+        self.trust.state().until
+    }
 }
 
 /// Describes a failed handshake from the client's side. `None` if the connection broke, as when a node stops: that says
