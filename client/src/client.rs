@@ -20,6 +20,7 @@ use crate::budget::Budget;
 use crate::chunks::{LocalReads, ReadCache, UncommittedChunks};
 use crate::env::ClientEnv;
 use crate::error::{Error, Result};
+use crate::expiry::{ClusterClock, follow_cluster_clock};
 use crate::file::FileTable;
 use crate::findings::Findings;
 use crate::grpc::Grpc;
@@ -60,6 +61,7 @@ pub(crate) struct Shared {
     pub(crate) leases: Leases,
     pub(crate) snapshot_cache: SnapshotCache,
     pub(crate) locks: Locks,
+    pub(crate) cluster_clock: ClusterClock,
     /// How many times changes acknowledged under a write lease were lost.
     pub(crate) losses: AtomicU64,
     pub(crate) cache: ReadCache,
@@ -113,6 +115,7 @@ impl Client {
                 leases: Leases::default(),
                 snapshot_cache: SnapshotCache::default(),
                 locks: Locks::default(),
+                cluster_clock: ClusterClock::default(),
                 losses: AtomicU64::new(0),
                 cache: ReadCache::new(options.read_cache_bytes),
                 budget: Budget::default(),
@@ -128,6 +131,9 @@ impl Client {
             shared.refresh_with_retry().await?;
             shared.client_id.store(shared.new_client_id().await?.0, Ordering::Relaxed);
             tokio::spawn(maintain(Arc::downgrade(&shared)));
+            if shared.parts.dial.shown_until().is_some() {
+                tokio::spawn(follow_cluster_clock(Arc::downgrade(&shared)));
+            }
             Ok(Client { shared })
         })
     }
@@ -424,7 +430,8 @@ impl Shared {
     }
 }
 
-/// Background maintenance: flushes files that are due, expires local chunk locations, and refreshes the cluster map.
+/// Background maintenance: flushes files that are due, writes everything back before the credential expires, expires
+/// local chunk locations, and refreshes the cluster map.
 async fn maintain(shared: Weak<Shared>) {
     let mut map_at = Instant::now() + MAP_REFRESH_INTERVAL;
     loop {
@@ -434,8 +441,11 @@ async fn maintain(shared: Weak<Shared>) {
             return;
         }
 
-        for file in shared.files.all() {
-            file.flush_if_idle();
+        if shared.is_credential_ending() {
+            shared.files.all().iter().for_each(|file| file.flush_if_possible());
+            shared.leases.begin_releasing_writes();
+        } else {
+            shared.files.all().iter().for_each(|file| file.flush_if_idle());
         }
         if let Some(local) = &shared.local {
             local.expire();

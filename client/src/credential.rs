@@ -13,6 +13,7 @@ use weft_core::site::trust::expires_soon;
 use weft_proto::trust::{Credential, CredentialError, Name, SecureDial, Trust, UserName};
 
 use crate::env::{ClientEnv, Clock, SystemClock, VerifyError};
+use crate::expiry::{MARGIN_S, REJECTED_POLL_INTERVAL};
 
 /// Interval between checks of the file.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -94,7 +95,9 @@ async fn watch_file(used: Weak<SecureDial>, trust: Trust, mut held: Credential, 
             Err(error) => tracing::debug!(file = %file.display(), %error, "cannot check the credential file"),
         }
 
-        tokio::time::sleep(POLL_INTERVAL).await;
+        // Calls fail from the expiry until the new credential is found.
+        let is_ending = held.until - now <= MARGIN_S;
+        tokio::time::sleep(if is_ending { REJECTED_POLL_INTERVAL } else { POLL_INTERVAL }).await;
     }
 }
 

@@ -27,6 +27,8 @@
 //!   [`File::flush`] or [`File::close`]. This client sees other clients' flushed writes on open or within a second, and
 //!   immediately with [`ConnectOptions::read_leases`].
 //! - A failed background upload is reported by the next write, flush or close on every handle that was open.
+//! - From two minutes before the credential expires, write leases are off. Afterwards calls fail with
+//!   [`Reason::CredentialExpired`], until a [reloading](CredentialFile::reloading) client gets a new one.
 //!
 //! The library runs on the caller's tokio runtime and starts no threads of its own.
 
@@ -53,6 +55,7 @@ mod diff;
 mod drain;
 pub mod env;
 mod error;
+mod expiry;
 #[cfg(test)]
 mod fake;
 mod file;

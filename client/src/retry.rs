@@ -20,6 +20,7 @@ pub(crate) struct Retry {
     deadline: Instant,
     attempt: Duration,
     pause: Duration,
+    awaits_credential: bool,
 }
 
 impl Retry {
@@ -33,7 +34,17 @@ impl Retry {
         let started = Instant::now();
         let within = deadline;
         let attempt = options.attempt;
-        Retry { started, within, deadline: started + within, attempt, pause: INITIAL_BACKOFF }
+        Retry { started, within, deadline: started + within, attempt, pause: INITIAL_BACKOFF, awaits_credential: false }
+    }
+
+    /// Makes a mutation wait for a new credential, where it would otherwise fail for the lack of one.
+    pub(crate) fn awaiting_credential(self) -> Retry {
+        Retry { awaits_credential: true, ..self }
+    }
+
+    /// Whether a mutation that failed with `error` is sent again under a new credential.
+    pub(crate) fn outlasts(&self, error: &Error) -> bool {
+        self.awaits_credential && error.reason().needs_new_credential()
     }
 
     /// Restarts the deadline after a busy reply, up to [`MAX_DEADLINES`]. An overloaded server is worth waiting for

@@ -21,6 +21,7 @@ use weft_core::refusal::Refusal;
 
 use crate::client::{Client, Shared};
 use crate::error::{Error, Result};
+use crate::expiry::Rejection;
 use crate::locks::LockLease;
 use crate::meta::Failed;
 use crate::retry::Retry;
@@ -42,6 +43,8 @@ pub(crate) struct Session {
     /// Allows one capability renewal at a time.
     renewing: tokio::sync::Mutex<()>,
     pub(crate) locks: Mutex<LockLease>,
+    /// Set while the leader rejects the credential.
+    pub(crate) rejection: Mutex<Option<Rejection>>,
 }
 
 /// The sequence number window: the next number, and those still awaiting a reply.
@@ -77,6 +80,7 @@ impl Session {
             capability: Mutex::default(),
             renewing: tokio::sync::Mutex::default(),
             locks: Mutex::default(),
+            rejection: Mutex::default(),
         }
     }
 
@@ -293,6 +297,28 @@ impl Shared {
         }
     }
 
+    /// [`Shared::at_leader`] for a request in a session. It notes an end of the session or of the credential.
+    pub(crate) async fn in_session<T, F, Fut>(
+        &self,
+        session: &Session,
+        retry: &mut Retry,
+        attempt: F,
+    ) -> Result<T, Failed>
+    where
+        F: FnMut(String, Duration) -> Fut,
+        Fut: Future<Output = Result<T, Refusal>>,
+    {
+        let until = self.parts.dial.shown_until();
+        let result = self.at_leader(session.group, retry, attempt).await;
+
+        let error = result.as_ref().err().map(|failed| &failed.error);
+        session.note_reply(until, error);
+        if let Some(error) = error {
+            note_session_end(session, error);
+        }
+        result
+    }
+
     /// Renews a capability that a chunk server rejected, unless another task already has.
     pub(crate) async fn renew_capability(&self, session: &Session, refused: &Bytes) -> Result<()> {
         let _alone = session.renewing.lock().await;
@@ -302,21 +328,14 @@ impl Shared {
 
         let mut retry = Retry::new(&self.options);
         // An empty keep-alive. The next periodic one carries the session's actual state.
-        let fresh = self.at_leader(session.group, &mut retry, |addr, wait| {
+        let fresh = self.in_session(session, &mut retry, |addr, wait| {
             let call = self.session_call(session, wait);
             async move { self.servers.keep_alive(&addr, call, session.group, Vec::new(), 0).await }
         });
 
-        match fresh.await {
-            Ok((_, capability)) => {
-                *session.capability.lock() = capability;
-                Ok(())
-            }
-            Err(Failed { error, .. }) => {
-                note_session_end(session, &error);
-                Err(error)
-            }
-        }
+        let (_, capability) = fresh.await?;
+        *session.capability.lock() = capability;
+        Ok(())
     }
 
     /// Sends a mutation, retrying under the same sequence number until the outcome is known.
@@ -341,8 +360,8 @@ impl Shared {
     ) -> BoxFuture<'a, Result<Outcome, Failed>> {
         Box::pin(async move {
             let numbered = session.begin(retry).await.map_err(|error| Failed { error, ambiguous: false })?;
-            let result = self
-                .at_leader(session.group, retry, |addr, wait| {
+            loop {
+                let sent = self.in_session(session, retry, |addr, wait| {
                     let call = Call {
                         seq: Seq(numbered.seq),
                         acked_below: Seq(session.window.lock().acked_below()),
@@ -355,14 +374,15 @@ impl Shared {
                             .map_err(|_| Refusal::SessionEnded { client: session.client, space: session.space })?;
                         self.servers.apply(&addr, call, session.group, volume, op).await
                     }
-                })
-                .await;
-            drop(numbered);
+                });
 
-            if let Err(failed) = &result {
-                note_session_end(session, &failed.error);
+                let result = sent.await;
+                if !result.as_ref().is_err_and(|failed| retry.outlasts(&failed.error)) {
+                    return result;
+                }
+                // The sequence number stays: a node cuts off the requests in flight when their credential expires.
+                self.pause_for_credential(session, retry).await.map_err(|error| Failed { error, ambiguous: true })?;
             }
-            result
         })
     }
 
@@ -376,17 +396,11 @@ impl Shared {
     ) -> BoxFuture<'a, Result<Answer>> {
         Box::pin(async move {
             let mut retry = Retry::new(&self.options);
-            let result = self
-                .at_leader(session.group, &mut retry, |addr, wait| {
-                    let call = Call { cred: cred.clone(), ..self.session_call(session, wait) };
-                    async move { self.servers.query(&addr, call, session.group, volume, query).await }
-                })
-                .await
-                .map_err(Error::from);
-            if let Err(error) = &result {
-                note_session_end(session, error);
-            }
-            result
+            let answer = self.in_session(session, &mut retry, |addr, wait| {
+                let call = Call { cred: cred.clone(), ..self.session_call(session, wait) };
+                async move { self.servers.query(&addr, call, session.group, volume, query).await }
+            });
+            answer.await.map_err(Error::from)
         })
     }
 
@@ -469,7 +483,7 @@ pub(crate) fn is_session_end(error: &Error) -> bool {
     matches!(error.refusal(), Some(Refusal::SessionEnded { .. } | Refusal::NoSession { .. }))
 }
 
-pub(crate) fn note_session_end(session: &Session, error: &Error) {
+fn note_session_end(session: &Session, error: &Error) {
     if is_session_end(error) && !session.ended() {
         if !session.closing.load(Ordering::Acquire) {
             tracing::warn!(client = %session.client, space = %session.space, "the session has ended");
@@ -503,7 +517,7 @@ async fn keep_alive(shared: Weak<Shared>, session: Arc<Session>, every: Duration
 
         let mut retry = Retry::within(&shared.options, every.max(shared.options.attempt));
         let answered = shared
-            .at_leader(session.group, &mut retry, |addr, wait| {
+            .in_session(&session, &mut retry, |addr, wait| {
                 let call = shared.session_call(&session, wait);
                 let not_open = not_open.clone();
                 let servers = shared.servers.clone();
@@ -522,7 +536,6 @@ async fn keep_alive(shared: Weak<Shared>, session: Arc<Session>, every: Duration
             }
             Err(Failed { error, .. }) => {
                 soon = false;
-                note_session_end(&session, &error);
                 tracing::debug!(space = %session.space, %error, "session keep-alive failed");
             }
         }

@@ -16,7 +16,7 @@ use weft_core::site::{self, ClusterMap};
 use weft_proto::convert::Watching;
 
 use super::{Fake, State};
-use crate::findings::Findings;
+use crate::findings::{ClockReport, Findings};
 use crate::releases::HeldReleases;
 use crate::servers::{Call, GetChunk, Located, NewVolume, NodeCommand, Piece, PutChunk, Quota, Recalls, Servers};
 use crate::status::NodeReport;
@@ -49,6 +49,7 @@ impl State {
     }
 
     fn check_capability(&self, call: &Call) -> Result<(), Refusal> {
+        self.check_credential()?;
         match call.capability == self.current_capability() {
             true => Ok(()),
             false => Err(Refusal::NotTrusted { why: "the capability is no longer valid".into() }),
@@ -136,7 +137,9 @@ impl Servers for Fake {
     }
 
     async fn node_status(&self, _addr: &str, _call: Call) -> Result<(NodeReport, Findings), Refusal> {
-        Ok(Default::default())
+        let time = self.state.lock().sign_in.as_ref().map(|sign_in| sign_in.cluster_time());
+        let clock = time.map(|shown| ClockReport { shown, settled: shown });
+        Ok((NodeReport::default(), Findings { clock, ..Findings::default() }))
     }
 
     async fn command_node(

@@ -125,6 +125,7 @@ impl State {
 
     /// Injects the faults that can hit a metadata request before it is applied.
     pub(super) fn arrive(&mut self, addr: &str, group: GroupId) -> Result<(), Refusal> {
+        self.check_credential()?;
         if self.happens(|faults| faults.elections) {
             self.leader = (self.roll() % u64::from(NODES)) as u32 + 1;
         }

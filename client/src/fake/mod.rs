@@ -4,6 +4,7 @@
 mod chunks;
 mod faults;
 mod meta;
+mod sign_in;
 #[cfg(test)]
 mod tests;
 
@@ -20,6 +21,7 @@ use weft_core::ids::{
     ChunkId, ClientId, GroupId, Incarnation, Ino, NodeId, PgEpoch, PgId, ReplicaId, Seq, SiteId, SlotId, SpaceId,
     TenantId, ViewId, VolumeId,
 };
+use weft_core::refusal::Refusal;
 use weft_core::site::{ClusterMap, Group, MemberState, Node, NodeStatus, Pg, PgMember, Volume};
 use weft_core::time::Timestamp;
 use weft_proto::convert::Watching;
@@ -28,6 +30,7 @@ use crate::env::{ClientEnv, Clock, Rng, Tcp};
 use crate::servers::Located;
 use crate::{Client, ConnectOptions};
 pub(crate) use faults::Faults;
+pub(crate) use sign_in::SignIn;
 
 pub(crate) const GROUP: GroupId = GroupId(1);
 const NODES: u32 = 3;
@@ -68,6 +71,8 @@ struct State {
     bad_node: Option<u32>,
     /// Replicas that a client has reported as corrupt.
     suspected: BTreeSet<(u32, ChunkId)>,
+    /// The credential of all clients; `None` if none is required.
+    sign_in: Option<Arc<SignIn>>,
     counts: Counts,
 }
 
@@ -111,6 +116,10 @@ impl State {
     fn roll(&mut self) -> u64 {
         self.rng_state = self.rng_state.wrapping_add(1);
         mix(self.rng_state)
+    }
+
+    fn check_credential(&self) -> Result<(), Refusal> {
+        self.sign_in.as_ref().map_or(Ok(()), |sign_in| sign_in.check())
     }
 
     /// Returns true with the configured probability, in thousandths.
@@ -172,6 +181,7 @@ impl Fake {
                 key: 0,
                 bad_node: None,
                 suspected: BTreeSet::new(),
+                sign_in: None,
                 counts: Counts::default(),
             })),
         };
@@ -192,11 +202,16 @@ impl Fake {
         options.readahead_bytes = 4 << 20;
         change(&mut options);
         let seed = self.state.lock().roll();
-        let parts = ClientEnv {
+        let mut parts = ClientEnv {
             dial: Arc::new(Tcp),
             clock: Arc::new(FakeClock(AtomicU64::new(0))),
             dice: Arc::new(FakeRng(AtomicU64::new(seed))),
         };
+        let sign_in = self.state.lock().sign_in.clone();
+        if let Some(sign_in) = sign_in {
+            parts.dial = sign_in.clone();
+            parts.clock = sign_in;
+        }
         Client::connect_to(options, parts, Arc::new(self.clone())).await.expect("the fake eventually replies")
     }
 

@@ -4,6 +4,7 @@ mod appends;
 mod clones;
 mod differences;
 mod example;
+mod expiry;
 mod faults;
 mod files;
 mod fs;

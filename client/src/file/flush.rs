@@ -53,8 +53,9 @@ impl FileState {
         self.flush_with_guard(None);
     }
 
-    /// Like `flush_in_background`, and holds the guard `kept` until the flush ends.
-    pub(super) fn flush_with_guard(self: &Arc<Self>, kept: Option<Uploading>) {
+    /// Like `flush_in_background`. `closed` is the guard of a file whose close has returned already. It is held until
+    /// the flush ends, or while the file is [kept](super::kept).
+    pub(super) fn flush_with_guard(self: &Arc<Self>, mut closed: Option<Uploading>) {
         let state = self.clone();
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move {
@@ -68,16 +69,22 @@ impl FileState {
                     if !state.is_dirty() {
                         state.shared.record_write_back_error(state.volume.id, state.ino, &error);
                     }
+
+                    if !error.reason().needs_new_credential() {
+                        state.stop_keeping();
+                    } else if let Some(uploading) = closed.take() {
+                        state.keep(uploading);
+                    }
                     state.change(|inner| inner.fail(error));
                 }
-                drop(kept);
+                drop(closed);
             });
         }
     }
 
     /// Flushes before another client may write to the file. No buffered write may be committed later, over that
     /// client's data, so rejected writes are discarded and the next sync or close reports the loss. Returns `false` if
-    /// the outcome is unknown; the other client must then keep waiting.
+    /// the outcome is unknown, or the writes wait for a new credential; the other client must then keep waiting.
     pub(crate) fn hand_over(self: &Arc<Self>) -> BoxFuture<'_, bool> {
         Box::pin(async move {
             if self.lock().is_clean() && self.commit.try_lock().is_ok() {
@@ -103,6 +110,7 @@ impl FileState {
 
                 if let Err(error) = &flushed
                     && error.refusal().is_some()
+                    && !error.reason().needs_new_credential()
                 {
                     state.change(|inner| {
                         if !inner.is_clean() {
@@ -114,6 +122,10 @@ impl FileState {
             });
 
             let Err(error) = flushed.await else { return true };
+            if error.reason().needs_new_credential() {
+                return false;
+            }
+
             tracing::warn!(volume = %self.volume.id, ino = %self.ino, %error, "flush before a lock handover failed");
             self.shared.record_write_back_error(self.volume.id, self.ino, &error);
             error.refusal().is_some()
@@ -129,7 +141,14 @@ impl FileState {
             let since = |at: Option<Instant>| at.map(|at| at.elapsed()).unwrap_or_default();
             !inner.is_clean() && (since(inner.last_write) >= after || since(inner.dirty_since) >= after)
         };
-        if due && self.commit.try_lock().is_ok() {
+        if due {
+            self.flush_if_possible();
+        }
+    }
+
+    /// Starts a background flush of any dirty data, unless a commit is in progress or a new credential is needed.
+    pub(crate) fn flush_if_possible(self: &Arc<Self>) {
+        if self.is_dirty() && !self.shared.awaits_credential(&self.session) && self.commit.try_lock().is_ok() {
             self.flush_in_background();
         }
     }
@@ -149,6 +168,7 @@ impl FileState {
                 }
                 return Ok(());
             }
+            self.check_kept().await?;
 
             // Freeze the buffer. New writes go into a fresh one for the next flush, so that a concurrent overwrite
             // cannot remove data from this commit.
@@ -210,6 +230,10 @@ impl FileState {
                     inner.pending.absorb(newer);
                 }
             });
+
+            if result.is_ok() {
+                self.stop_keeping();
+            }
             result
         })
     }
@@ -267,6 +291,7 @@ impl FileState {
             run_to_completion(async move {
                 let _alone = state.commit.lock().await;
                 state.session.check()?;
+                state.shared.check_credential(&state.session)?;
 
                 let (cut, losses) = state.change(|inner| (inner.dirty.cut(size), inner.errors.losses));
                 // If the truncation fails, restore the buffered data beyond `size`.
@@ -341,13 +366,14 @@ impl FileState {
             let spoken = self.shared.speak(cred)?;
             let cred = &*spoken;
             let now = self.shared.write_time(self.volume.id, self.ino);
+            let may_defer = self.shared.may_defer(&self.session);
 
             let rode = self.change(|inner| {
                 let (owner, size) = inner.attr.as_ref().map(|attr| (attr.uid, attr.size))?;
                 let granted = cred.uid == 0 || cred.uid == owner && set.uid.is_none() && set.gid.is_none();
                 let urgent = size > 0 && changes_permissions(&set);
                 let commits = !inner.dirty.is_empty() || inner.committing.is_uploading();
-                if !commits || inner.writer.uid != cred.uid || !granted || urgent || inner.attrs_stale {
+                if !may_defer || !commits || inner.writer.uid != cred.uid || !granted || urgent || inner.attrs_stale {
                     return None;
                 }
 
@@ -404,7 +430,7 @@ async fn run_to_completion<T: Send + 'static>(work: impl Future<Output = Result<
 }
 
 /// Whether the error is permanent, so that retrying the commit cannot help.
-fn is_permanent(error: &Error) -> bool {
+pub(super) fn is_permanent(error: &Error) -> bool {
     matches!(
         error.refusal(),
         Some(

@@ -10,6 +10,7 @@
 
 mod dirty;
 mod flush;
+mod kept;
 mod map;
 mod plan;
 mod read;
@@ -250,8 +251,8 @@ impl File {
     /// write buffer is full.
     ///
     /// # Errors
-    /// EBADF if not open for writing, EFBIG, or the error of an earlier background upload. On error, none of `data` is
-    /// written.
+    /// EBADF if not open for writing, EFBIG, EACCES while the cluster rejects the credential, or the error of an
+    /// earlier background upload. On error, none of `data` is written.
     pub async fn write_at(&self, offset: u64, data: Bytes) -> Result<()> {
         self.writable()?;
         self.report_failures()?;
@@ -490,8 +491,12 @@ impl File {
         if errors.failures > reported.failures
             && let Some(error) = errors.last
         {
+            // After a rejected credential the data is still buffered, and there may be a new credential by now.
+            let is_kept = error.reason().needs_new_credential() && errors.losses == reported.losses;
             *reported = Reported { failures: errors.failures, losses: errors.losses };
-            return Err(error);
+            if !is_kept {
+                return Err(error);
+            }
         }
         Ok(())
     }

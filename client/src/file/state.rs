@@ -17,6 +17,7 @@ use weft_core::span::Span;
 use weft_core::time::Timestamp;
 
 use super::dirty::{Dirty, UploadId};
+use super::kept::Kept;
 use super::map::Map;
 use crate::chunks::StoredChunk;
 use crate::client::Shared;
@@ -61,6 +62,8 @@ pub(super) struct Inner {
     pub(super) dirty_since: Option<Instant>,
     pub(super) last_write: Option<Instant>,
     pub(super) errors: BackgroundErrors,
+    /// Set while the buffer of a closed file waits for a new credential.
+    pub(super) kept: Option<Kept>,
     /// The bytes currently charged to the client's budget.
     accounted: u64,
 }
@@ -270,6 +273,7 @@ impl FileState {
                     dirty_since: None,
                     last_write: None,
                     errors: BackgroundErrors::default(),
+                    kept: None,
                     accounted: 0,
                 }),
                 commit: tokio::sync::Mutex::new(()),
@@ -290,11 +294,17 @@ impl FileState {
         let result = change(&mut inner);
 
         let held = inner.dirty.held() + inner.committing.held();
+        let mut kept = None;
         if inner.dirty.is_empty() && inner.committing.is_empty() {
             inner.dirty_since = None;
+            kept = inner.kept.take();
         }
         self.shared.budget.changed(inner.accounted, held);
         inner.accounted = held;
+
+        drop(inner);
+        // This takes the lock of the leases, so the file's must be free.
+        drop(kept);
         result
     }
 
@@ -518,9 +528,10 @@ impl Drop for FileState {
     fn drop(&mut self) {
         let inner = self.inner.get_mut();
         if !inner.dirty.is_empty() || !inner.committing.is_empty() {
-            tracing::warn!(volume = %self.volume.id, ino = %self.ino, "discarding unflushed data of a closed file");
+            let error = inner.errors.last.clone().unwrap_or(Error::Closed);
+            let volume = self.volume.id;
+            tracing::warn!(%volume, ino = %self.ino, %error, "discarding unflushed data of a closed file");
             if inner.errors.reported_until < inner.last_write {
-                let error = inner.errors.last.clone().unwrap_or(Error::Closed);
                 self.shared.record_write_back_error(self.volume.id, self.ino, &error);
             }
         }

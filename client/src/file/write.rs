@@ -32,6 +32,7 @@ impl FileState {
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             self.session.check()?;
+            self.shared.check_credential(&self.session)?;
             self.wait_for_space(data.len() as u64).await?;
             self.buffer(cred, Some(offset), data).map(drop)
         })
@@ -47,6 +48,7 @@ impl FileState {
     ) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
             self.session.check()?;
+            self.shared.check_credential(&self.session)?;
             self.revalidate(cred).await?;
             if data.is_empty() {
                 return Ok(self.lock().size());

@@ -91,6 +91,16 @@ impl Fs {
         Ok(Fs { confined: Some((root.volume, root.found.ino)), ..self.clone() })
     }
 
+    /// The same view on a new connection, with the same options and credential. It is the way on for a client whose
+    /// session has ended after [`Client::forbid_new_sessions`]. Each of the two clients must be closed.
+    pub async fn reconnect(&self) -> crate::Result<Fs> {
+        let shared = &self.client.shared;
+        let client = Client::connect(shared.options.clone(), shared.parts.clone()).await?;
+
+        let confined = self.confined.clone().map(|(volume, dir)| (Volume { client: client.clone(), ..volume }, dir));
+        Ok(Fs { client, cred: self.cred.clone(), confined })
+    }
+
     /// The client, for snapshots, volumes and the API by inode number. [`Client::close`] ends its sessions.
     pub fn client(&self) -> &Client {
         &self.client

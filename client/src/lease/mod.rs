@@ -14,7 +14,8 @@
 //! - Downstream caches ([`invalidate`]) are invalidated before a recalled lease is released ([`release`]).
 //! - Queued mutations reach the metadata group in the order in which they were acknowledged, and before any later
 //!   mutation that is sent directly.
-//! - A queued mutation is older than a second only while the group is unreachable; new mutations then block.
+//! - A queued mutation is older than a second only while the group is unreachable or rejects the credential; new
+//!   mutations then block or fail.
 
 mod acquire;
 mod clock;
@@ -55,7 +56,7 @@ use self::clock::GroupClock;
 use self::contention::Contention;
 pub use self::invalidate::Invalidation;
 pub(crate) use self::invalidate::{Listeners, MAX_TTL};
-use self::queue::WriteBackQueue;
+use self::queue::{MAX_QUEUE_AGE, WriteBackQueue};
 use self::read_cache::Reads;
 use self::state::LeaseStates;
 use self::uploads::Uploads;
@@ -157,6 +158,7 @@ struct Inner {
 /// The facts about write leases that are independent of their [`state::LeaseState`].
 #[derive(Default)]
 struct Writes {
+    /// Whether the options allow write leases, and the credential did at the last mutation.
     enabled: bool,
     /// When each lease expires unless it is renewed.
     expiry: BTreeMap<Ino, Instant>,
@@ -222,6 +224,21 @@ impl Leases {
 
     fn find(&self, volume: VolumeId) -> Option<Arc<VolumeLeases>> {
         self.volumes.lock().get(&volume).cloned()
+    }
+
+    /// Begins to release all write leases, each after its queued mutations and uploads.
+    pub(crate) fn begin_releasing_writes(&self) {
+        for leases in self.all() {
+            let mut inner = leases.inner.lock();
+            inner.writes.enabled = false;
+            let roots = inner.local.roots();
+            roots.iter().for_each(|root| inner.begin_release(*root));
+            drop(inner);
+
+            if !roots.is_empty() {
+                leases.wake_write_back.notify_one();
+            }
+        }
     }
 
     /// Adds up the counters of each volume's current session.
@@ -339,9 +356,14 @@ impl Shared {
             let mut result = Ok(());
             for leases in self.leases.all() {
                 let ended = match leases.release_all(self).await {
+                    // The leases then expire, and only the queue matters.
+                    Err(error) if error.reason().rejects_credential() => leases.sync(self).await,
                     Ok(()) => leases.sync(self).await,
                     Err(error) => Err(error),
                 };
+                if let Err(error) = &ended {
+                    leases.log_unconfirmed(error);
+                }
                 result = result.and(ended);
             }
             result
@@ -380,10 +402,14 @@ impl Shared {
     }
 
     /// Registers a closed file whose data goes on uploading in the background. A recall of its write lease waits for
-    /// the upload. Returns `None` if the file was not created under a write lease, the lease is closed, or its
-    /// reservation of quota has no room for `size` bytes.
+    /// the upload. Returns `None` if the file was not created under a write lease, the lease is closed, its reservation
+    /// of quota has no room for `size` bytes, or the credential is ending.
     pub(crate) fn begin_upload(&self, volume: VolumeId, ino: Ino, size: u64) -> Option<Uploading> {
         let leases = self.options.write_leases.then(|| self.leases.find(volume)).flatten()?;
+        if !self.may_defer(&leases.session) {
+            return None;
+        }
+
         let mut inner = leases.inner.lock();
         let root =
             inner.local.root_of(ino).filter(|root| !inner.states.get(*root).is_closed() && inner.local.is_new(ino))?;
@@ -414,8 +440,9 @@ impl Shared {
                 return Ok(());
             }
             leases.session.check()?;
+            self.check_credential(&leases.session)?;
             // No deadline here: each upload has its own, which is longer than a request's when servers are busy.
-            changed.await;
+            let _ = tokio::time::timeout(MAX_QUEUE_AGE, changed).await;
         }
     }
 
@@ -498,7 +525,7 @@ impl VolumeLeases {
                 return Ok(());
             }
             self.session.check()?;
-            self.wait(&retry, changed).await?;
+            self.wait(shared, &retry, changed).await?;
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The write-back queue: mutations that were executed under a write lease and have yet to reach the metadata group.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use weft_core::broken::{self, Variant};
 use weft_core::ids::{ClientId, Ino};
 use weft_core::limits::MAX_WRITE_BACK_RECORDS;
+use weft_core::name::Name;
 use weft_core::namespace::inode::ExtentBody;
 use weft_core::namespace::lease::WriteBackItem;
 use weft_core::namespace::op::Op;
@@ -39,8 +40,8 @@ pub(super) struct WriteBackQueue {
     done_below: u64,
     /// A caller is waiting for all mutations below this sequence number.
     wanted_below: u64,
-    /// The files that the batch in flight modifies.
-    in_flight: Vec<Ino>,
+    /// What the acknowledged mutations of the batch in flight modify.
+    in_flight: Vec<Subject>,
     /// The lowest counter among this session's chunks that the batch in flight references.
     in_flight_chunk: Option<u64>,
 }
@@ -52,6 +53,13 @@ struct Queued {
     since: Instant,
     /// Set if a caller is waiting for the result. All other mutations have already been acknowledged.
     waiter: Option<Waiter>,
+}
+
+/// What a mutation modifies, for the report of its loss.
+#[derive(Clone, Default)]
+pub(super) struct Subject {
+    pub(super) file: Option<Ino>,
+    name: Option<Name>,
 }
 
 /// Mutations that are sent in one log entry, in order.
@@ -148,7 +156,8 @@ impl WriteBackQueue {
             std::mem::swap(one, last);
         }
 
-        self.in_flight = items.iter().filter_map(file_of).collect();
+        let acknowledged = items.iter().zip(0u32..).filter(|(_, at)| !awaited.contains_key(at));
+        self.in_flight = acknowledged.map(|(item, _)| Subject::of(item)).collect();
         self.in_flight_chunk = items.iter().filter_map(|item| lowest_chunk(item, client)).min();
         Batch { items, awaited }
     }
@@ -160,10 +169,9 @@ impl WriteBackQueue {
         self.done_below += count as u64;
     }
 
-    /// The files modified by mutations that are queued or in flight; `None` if there is nothing to lose.
-    pub(super) fn unconfirmed_files(&self) -> Option<impl Iterator<Item = Ino>> {
-        let any = !self.queued.is_empty() || !self.in_flight.is_empty();
-        any.then(|| self.items().filter_map(file_of).chain(self.in_flight.iter().copied()))
+    /// What the mutations that are in flight or queued modify.
+    pub(super) fn unconfirmed(&self) -> Vec<Subject> {
+        self.in_flight.iter().cloned().chain(self.items().map(Subject::of)).collect()
     }
 
     /// Drops the queued mutations as lost.
@@ -176,6 +184,38 @@ impl WriteBackQueue {
     /// The lowest counter among the chunks of `client` that a mutation queued or in flight references.
     pub(super) fn lowest_chunk(&self, client: ClientId) -> Option<u64> {
         self.items().filter_map(|item| lowest_chunk(item, client)).chain(self.in_flight_chunk).min()
+    }
+}
+
+impl Subject {
+    pub(super) fn of(item: &WriteBackItem) -> Subject {
+        let name = match &item.op {
+            Op::Mkdir { name, .. }
+            | Op::Create { name, .. }
+            | Op::Mknod { name, .. }
+            | Op::Symlink { name, .. }
+            | Op::Link { name, .. }
+            | Op::Unlink { name, .. }
+            | Op::Rmdir { name, .. }
+            | Op::Rename { new_name: name, .. } => Some(name.clone()),
+            _ => None,
+        };
+        Subject { file: file_of(item), name }
+    }
+
+    /// Lists the names, and the inode numbers of the other files.
+    pub(super) fn list(subjects: &[Subject]) -> String {
+        let mut seen = BTreeSet::new();
+        let mut listed = Vec::new();
+        for Subject { file, name } in subjects {
+            let is_first = file.is_some_and(|file| seen.insert(file));
+            match (name, file) {
+                (Some(name), _) => listed.push(name.to_string()),
+                (None, Some(file)) if is_first => listed.push(format!("inode {file}")),
+                (None, _) => {}
+            }
+        }
+        listed.join(", ")
     }
 }
 

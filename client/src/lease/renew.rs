@@ -11,6 +11,7 @@ use weft_proto::convert::Watching;
 
 use super::VolumeLeases;
 use crate::client::Shared;
+use crate::expiry::REJECTED_POLL_INTERVAL;
 use crate::meta::Failed;
 use crate::retry::Retry;
 
@@ -109,7 +110,7 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
         let held: Vec<_> = roots.iter().map(|root| (leases.volume, *root)).collect();
         let mut retry = Retry::within(&shared.options, POLL_DEADLINE);
         let sent = parking_lot::Mutex::new(Instant::now());
-        let answered = shared.at_leader(leases.session.group, &mut retry, |addr, wait| {
+        let answered = shared.in_session(&leases.session, &mut retry, |addr, wait| {
             let call = shared.session_call(&leases.session, wait);
             let held = held.clone();
             let servers = shared.servers.clone();
@@ -193,12 +194,13 @@ async fn run(shared: Weak<Shared>, leases: Arc<VolumeLeases>) {
                 let _ = tokio::time::timeout_at(sent + pause, leases.wake_renewal.notified()).await;
             }
             Err(Failed { error, .. }) => {
-                crate::session::note_session_end(&leases.session, &error);
                 tracing::debug!(volume = %leases.volume, %error, "could not renew leases");
                 leases.inner.lock().expire(Instant::now());
                 leases.send_invalidations();
                 leases.wake_write_back.notify_one();
-                tokio::time::sleep(MIN_POLL_INTERVAL).await;
+
+                let is_rejected = error.reason().rejects_credential();
+                tokio::time::sleep(if is_rejected { REJECTED_POLL_INTERVAL } else { MIN_POLL_INTERVAL }).await;
             }
         }
     }

@@ -72,8 +72,11 @@ impl VolumeLeases {
             changed.as_mut().enable();
 
             self.session.check().map_err(sure)?;
+            // Decided for each mutation: after a suspend, the credential may have expired since the last one.
+            let may_defer = shared.options.write_leases && shared.may_defer(&self.session);
             let (step, sooner) = {
                 let mut inner = self.inner.lock();
+                inner.writes.enabled = may_defer;
                 let step = match is_guarded_link.then(|| inner.local.route(op)) {
                     Some(Route::Here(root)) if !inner.links_in_place(cred, op) => Step::Break(vec![root]),
                     _ => inner.route_mutation(cred, op, Instant::now()),
@@ -118,7 +121,7 @@ impl VolumeLeases {
                     }
                     if self.inner.lock().awaits_pledges(&roots, op) {
                         drop(_direct);
-                        self.wait(&retry, changed).await.map_err(sure)?;
+                        self.wait(shared, &retry, changed).await.map_err(sure)?;
                         continue;
                     }
 
@@ -149,7 +152,7 @@ impl VolumeLeases {
                 Step::AcquireRead(dirs) => self.acquire_reads(shared, cred, dirs).await,
                 Step::AcquireForRemoval(dir) => self.acquire_for_removal(shared, cred, dir).await,
                 Step::Join(dir) => self.join(shared, dir).await,
-                Step::Wait => self.wait(&retry, changed).await.map_err(sure)?,
+                Step::Wait => self.wait(shared, &retry, changed).await.map_err(sure)?,
             }
         }
     }
@@ -205,7 +208,7 @@ impl VolumeLeases {
                     self.flush(shared).await?;
                     return self.query_server(shared, cred, query).await;
                 }
-                Step::Wait => self.wait(&retry, changed).await?,
+                Step::Wait => self.wait(shared, &retry, changed).await?,
                 // Only once per query: the next query acquires further leases.
                 Step::AcquireRead(dirs) if !std::mem::replace(&mut shared_some, true) => {
                     self.acquire_reads(shared, cred, dirs).await
@@ -236,7 +239,10 @@ impl VolumeLeases {
         }
     }
 
-    pub(super) async fn wait(&self, retry: &Retry, changed: impl Future<Output = ()>) -> Result<()> {
+    pub(super) async fn wait(&self, shared: &Shared, retry: &Retry, changed: impl Future<Output = ()>) -> Result<()> {
+        // No lease is renewed or released, and no batch applied, while the credential is rejected.
+        shared.check_credential(&self.session)?;
+
         // The timeout also lets the caller notice that a lease has expired.
         let left = retry.left();
         if left.is_zero() {
@@ -307,6 +313,8 @@ impl Inner {
             Route::Through(roots) => Step::PassThrough(roots),
             Route::Break(roots) => Step::Break(roots),
             Route::Here(root) if !self.is_open(root, now) && !self.may_join(root, op, now) => Step::Wait,
+            // A commit may still be queued: a close or sync then waits for the queue.
+            Route::Here(root) if !self.writes.enabled && !matches!(op, Op::Commit(_)) => Step::Break(vec![root]),
             Route::Here(_) if self.queue.is_full(now) => Step::Wait,
             Route::Here(root) if parent_of_new(op).is_some() && self.local.numbers_left() == 0 => {
                 Step::AcquireWrite(root)
@@ -343,7 +351,9 @@ impl Inner {
             let empty = self.local.empty_in(*parent);
             return match meant {
                 Some(dir) if !empty.contains(&dir) => Step::Server,
-                Some(dir) if self.is_open(dir, now) && !self.queue.is_full(now) => Step::Remove(dir),
+                Some(dir) if self.writes.enabled && self.is_open(dir, now) && !self.queue.is_full(now) => {
+                    Step::Remove(dir)
+                }
                 _ if empty.is_empty() => Step::Server,
                 // The target may be one of them, and the server would have to recall it.
                 _ => Step::Break(empty),

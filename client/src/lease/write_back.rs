@@ -1,5 +1,5 @@
 //! The write-back task. It sends queued mutations in order, one batch at a time, and retries each batch until its
-//! outcome is known.
+//! outcome is known. A batch that the cluster rejects for its credential waits for a new one.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
@@ -13,7 +13,7 @@ use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::refusal::Refusal;
 
-use super::queue::{Batch, file_of};
+use super::queue::{Batch, Subject, file_of};
 use super::state::{LeaseState, LeaseStates};
 use super::{CACHE_BUDGET_BYTES, Inner, VolumeLeases, tree_removal};
 use crate::client::Shared;
@@ -70,14 +70,14 @@ impl VolumeLeases {
         };
 
         let count = items.len();
-        let files: Vec<Option<Ino>> = items.iter().map(file_of).collect();
+        let subjects: Vec<Subject> = items.iter().map(Subject::of).collect();
         let roots: Vec<Ino> = items.iter().map(|item| item.root).collect();
 
         let mut made = Ok(Outcome::Held { refused: Vec::new() });
         if count > 0 || !give_up.is_empty() {
             tracing::trace!(volume = %self.volume, count, ?give_up, "sending a write-back batch");
             let op = Op::Held { items, give_up: give_up.clone() };
-            let mut retry = Retry::within(&shared.options, BATCH_DEADLINE);
+            let mut retry = Retry::within(&shared.options, BATCH_DEADLINE).awaiting_credential();
             made = shared.apply_with_retry(&self.session, &Cred::root(), self.volume, &op, &mut retry).await;
         }
 
@@ -90,7 +90,7 @@ impl VolumeLeases {
                 Err(Failed { error, .. }) => Err(error),
             };
 
-            let mut lost: Vec<(Option<Ino>, Error)> = Vec::new();
+            let mut lost: Vec<(Subject, Error)> = Vec::new();
             match &refused {
                 Ok(refused) => {
                     let mut wrong: Vec<Ino> = Vec::new();
@@ -104,16 +104,16 @@ impl VolumeLeases {
                         match waits {
                             Some(sender) => drop(sender.send(Ok(Some(refusal.clone())))),
                             None => {
-                                let file = files.get(*at as usize).copied().flatten();
-                                lost.push((file, Error::Refused(refusal.clone())));
+                                let subject = subjects.get(*at as usize).cloned().unwrap_or_default();
+                                lost.push((subject, Error::Refused(refusal.clone())));
                             }
                         }
                     }
                     inner.abandon_each(&wrong);
                 }
                 Err(error) => {
-                    let answered = files.iter().zip(0u32..).filter(|(_, at)| !awaited.contains_key(at));
-                    lost.extend(answered.map(|(file, _)| (*file, error.clone())));
+                    let answered = subjects.iter().zip(0u32..).filter(|(_, at)| !awaited.contains_key(at));
+                    lost.extend(answered.map(|(subject, _)| (subject.clone(), error.clone())));
                     inner.abandon_each(&roots);
                 }
             }
@@ -123,11 +123,12 @@ impl VolumeLeases {
             }
 
             if let Some((_, error)) = lost.first() {
-                tracing::error!(volume = %self.volume, lost = lost.len(), %error, "write-back failed; mutations queued under a write lease are lost");
+                let subjects: Vec<Subject> = lost.iter().map(|(subject, _)| subject.clone()).collect();
+                self.log_loss(&subjects, error);
                 let mut noted = self.lost.lock();
-                lost.iter().for_each(|(file, error)| noted.note(*file, error));
+                lost.iter().for_each(|(subject, error)| noted.note(subject.file, error));
             }
-            let files: Vec<Ino> = lost.iter().filter_map(|(file, _)| *file).collect();
+            let files: Vec<Ino> = lost.iter().filter_map(|(subject, _)| subject.file).collect();
 
             // Only after the errors are recorded: a woken caller checks them next.
             inner.queue.finish_batch(count);
@@ -146,14 +147,28 @@ impl VolumeLeases {
         }
     }
 
+    /// Logs the mutations that a client still has when it is closed.
+    pub(super) fn log_unconfirmed(&self, error: &Error) {
+        let unconfirmed = self.inner.lock().queue.unconfirmed();
+        if !unconfirmed.is_empty() {
+            self.log_loss(&unconfirmed, error);
+        }
+    }
+
+    fn log_loss(&self, lost: &[Subject], error: &Error) {
+        let files = Subject::list(lost);
+        let count = lost.len();
+        tracing::error!(volume = %self.volume, count, %error, ?files, "mutations queued under a write lease are lost");
+    }
+
     /// Drops all leases and records unconfirmed mutations as lost, because the session or the client has ended.
     pub(super) fn abandon_all(&self) {
         let mut inner = self.inner.lock();
-        if let Some(files) = inner.queue.unconfirmed_files() {
-            let count = inner.queue.items().len();
-            tracing::error!(volume = %self.volume, count, "the session ended; mutations queued under a write lease are lost");
+        let unconfirmed = inner.queue.unconfirmed();
+        if !unconfirmed.is_empty() {
             let error = self.session.end_error();
-            self.lost.lock().note(files, &error);
+            self.log_loss(&unconfirmed, &error);
+            self.lost.lock().note(unconfirmed.iter().filter_map(|subject| subject.file), &error);
         }
 
         inner.queue.discard();

@@ -9,9 +9,10 @@ use tokio::time::Instant;
 
 use super::{CONTENTION_COOLDOWN, FileLocks, Locks};
 use crate::client::Shared;
+use crate::expiry::REJECTED_POLL_INTERVAL;
 use crate::meta::Failed;
 use crate::retry::Retry;
-use crate::session::{Session, note_session_end};
+use crate::session::Session;
 
 /// Minimum interval between requests, in case the server replies immediately.
 const MIN_REQUEST_INTERVAL: Duration = Duration::from_millis(20);
@@ -81,7 +82,7 @@ async fn run(shared: Weak<Shared>, session: Arc<Session>) {
         let mut retry = Retry::new(&shared.options);
         let sent = parking_lot::Mutex::new(Instant::now());
         let answered = shared
-            .at_leader(session.group, &mut retry, |addr, wait| {
+            .in_session(&session, &mut retry, |addr, wait| {
                 let call = shared.session_call(&session, wait);
                 let group = session.group;
                 let servers = shared.servers.clone();
@@ -104,9 +105,9 @@ async fn run(shared: Weak<Shared>, session: Arc<Session>) {
                 tokio::time::sleep_until(sent + MIN_REQUEST_INTERVAL).await;
             }
             Err(Failed { error, .. }) => {
-                note_session_end(&session, &error);
                 tracing::debug!(space = %session.space, %error, "failed to renew the lock lease");
-                tokio::time::sleep(MIN_REQUEST_INTERVAL).await;
+                let is_rejected = error.reason().rejects_credential();
+                tokio::time::sleep(if is_rejected { REJECTED_POLL_INTERVAL } else { MIN_REQUEST_INTERVAL }).await;
             }
         }
     }

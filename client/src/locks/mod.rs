@@ -350,6 +350,7 @@ impl FileLocks {
                     }
                 }
                 LocalGrant::Later => {
+                    shared.check_credential(&self.session)?;
                     let retry = unsure.get_or_insert_with(|| Retry::new(&shared.options));
                     let left = retry.left();
                     if left.is_zero() {
@@ -478,7 +479,8 @@ impl FileLocks {
         };
 
         if !self.write_back(shared).await {
-            let _ = sender.send(Err(Error::Refused(self.locked())));
+            let rejected = shared.check_credential(&self.session).err();
+            let _ = sender.send(Err(rejected.unwrap_or_else(|| Error::Refused(self.locked()))));
             return;
         }
 
