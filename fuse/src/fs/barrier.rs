@@ -30,7 +30,8 @@ impl State {
         *self.barrier.0.lock() = Some(Instant::now() + SYNCING);
         let synced = self.sync_client().await;
         *self.barrier.0.lock() = synced.is_ok().then(|| Instant::now() + WRITE_THROUGH);
-        synced
+        // The unmount helper takes these two to mean that it may not ask, and would go on to unmount.
+        synced.map_err(|errno| if matches!(errno.0, libc::EACCES | libc::EPERM) { Errno(libc::EIO) } else { errno })
     }
 
     /// Must be awaited between a mutation and its reply.

@@ -278,7 +278,8 @@ impl State {
                 self.drop_pages_later(node);
             }
         }
-        if flags & (libc::O_SYNC | libc::O_DSYNC) != 0 {
+        // Many programs ignore the result of `close`, so a write must not be left in the buffer at the expiry.
+        if flags & (libc::O_SYNC | libc::O_DSYNC) != 0 || open.file.volume().client().is_credential_ending() {
             self.commit(node, &open).await?;
         }
         Ok(len)

@@ -38,7 +38,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
-use weft_client::{Cred, Ino, Invalidation, Name, ViewId, Volume};
+use weft_client::{Cred, Ino, Invalidation, Name, Reason, ViewId, Volume};
 use weft_core::namespace::inode::Attr;
 
 use self::atimes::Atimes;
@@ -453,7 +453,8 @@ impl State {
 
 impl From<weft_client::Error> for Errno {
     fn from(error: weft_client::Error) -> Errno {
-        let errno = error.errno();
+        // A program sees only the errno, and this one names the cause, as it does on NFS with Kerberos.
+        let errno = if error.reason() == Reason::CredentialExpired { libc::EKEYEXPIRED } else { error.errno() };
         if errno == libc::EIO {
             tracing::warn!(%error, "a request failed");
         } else {
@@ -465,4 +466,18 @@ impl From<weft_client::Error> for Errno {
 
 fn parse_name(name: Bytes) -> FsResult<Name> {
     Name::parse(name).map_err(|refusal| Errno(refusal.errno()))
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_client::{Error, Refusal};
+
+    use super::*;
+
+    #[test]
+    fn an_expired_credential_has_an_errno_of_its_own() {
+        let errno = |reason| Errno::from(Error::from(Refusal::new(reason, "ada")));
+        assert_eq!(errno(Reason::CredentialExpired), Errno(libc::EKEYEXPIRED));
+        assert_eq!(errno(Reason::UserRevoked), Errno(libc::EACCES));
+    }
 }
