@@ -303,15 +303,23 @@ def test_programs_go_on_after_another_login(provider, gateway, new_page, laptop)
         ended = time.monotonic() + 20
         program = laptop.start("""
             mkdir m; weft mount --background m >/dev/null 2>&1; trap 'weft unmount m' EXIT
+            weft stream consume readings --from-beginning --follow >seen & consumer=$!
             exec 3>m/scratch/pat/log
-            { echo before; echo before >&3; read; echo after; echo after >&3; } |
-                weft stream produce readings
+            {
+                echo before; echo before >&3
+                read; echo after
+                read; until ls m/scratch/pat >/dev/null; do sleep 0.2; done; echo after >&3
+            } | weft stream produce readings
             exec 3>&-
+            until grep -q after seen; do kill -0 $consumer; sleep 0.2; done; kill $consumer
         """)
         wait_until(lambda: "before" in sh("weft stream consume readings --from-beginning"))
 
-    laptop.log_in(new_page(), f"{gateway.url} --context test", subject)
+    # The second record is sent while nobody is signed in.
     time.sleep(max(0, ended + DELAY_S - time.monotonic()))
+    program.stdin.write("\n")
+    program.stdin.flush()
+    laptop.log_in(new_page(), f"{gateway.url} --context test", subject)
     said = program.communicate("\n", timeout=120)[0]
     assert program.returncode == 0, said
     assert sh("weft stream consume readings --from-beginning; weft cat /scratch/pat/log") == "before\nafter\n" * 2

@@ -1,6 +1,6 @@
 //! Errors, and their Kafka codes.
 
-use weft_client::Refusal;
+use weft_client::{Reason, Refusal};
 
 use crate::Code;
 
@@ -34,6 +34,16 @@ impl Error {
                 None => Code::RequestTimedOut,
             },
         }
+    }
+
+    /// The [typed reason](Refusal::reason) of the cluster's refusal; [`Reason::Other`] for any other error.
+    pub fn reason(&self) -> Reason {
+        self.refusal().map_or(Reason::Other, Refusal::reason)
+    }
+
+    /// Whether the client's session has ended, and with it its open files and locks.
+    pub fn is_session_end(&self) -> bool {
+        matches!(self.refusal(), Some(Refusal::SessionEnded { .. } | Refusal::NoSession { .. }))
     }
 
     /// Whether a quota or the disks are full.

@@ -6,6 +6,8 @@
 mod key;
 mod link;
 mod partitioner;
+mod resume;
+mod sequences;
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -18,9 +20,10 @@ use weft_client::env::{Clock, SystemClock};
 
 use self::key::TemporaryKey;
 use self::link::Link;
+use self::sequences::Sequences;
 use crate::Code;
 use crate::api::admit;
-use crate::batch::{Batch, Sequence};
+use crate::batch::Batch;
 use crate::dir::Dir;
 use crate::error::{Error, Result, found};
 use crate::log::{Now, Writer};
@@ -40,13 +43,15 @@ pub struct Producer {
     topic: Topic,
     /// `None` if the keys choose it.
     partition: Option<i32>,
-    id: i64,
-    /// The next sequence number, by partition.
-    sequences: HashMap<i32, i32>,
+    sequences: Sequences,
     /// Of the partitions that it appends to without a gateway.
     schedules: HashMap<i32, Schedule>,
     routes: Routes,
     key: Option<TemporaryKey>,
+    /// See [`Producer::resuming`].
+    resumes: bool,
+    /// Whether the client of `topics` is this producer's own, in place of the caller's.
+    has_reconnected: bool,
 }
 
 /// The ways to the partitions. After any failure all are dropped, since a change of gateways moves many partitions.
@@ -76,16 +81,16 @@ impl Producer {
         topic.check_writable().and(topic.check_partition(partition.unwrap_or(0)))?;
         topics.check_access(name, WRITE).await?;
 
-        let id = rand::random_range(0..i64::MAX);
         Ok(Producer {
             topics,
             topic,
             partition,
-            id,
-            sequences: HashMap::new(),
+            sequences: Sequences::new(),
             schedules: HashMap::new(),
             routes: Routes::default(),
             key: None,
+            resumes: false,
+            has_reconnected: false,
         })
     }
 
@@ -108,7 +113,13 @@ impl Producer {
 
         let (first_key, _) = pairs.first().ok_or_else(|| Error::new(Code::InvalidRecord, "there are no records"))?;
         // Producers agree on a key's partition only if they all notice added ones.
-        let partitions = self.topics.open(&self.topic.name).await?.config.partitions;
+        let partitions = loop {
+            let opened = self.topics.open(&self.topic.name).await;
+            match opened {
+                Err(error) if self.resumes_after(&error) => self.resume(error).await?,
+                opened => break opened?.config.partitions,
+            }
+        };
 
         let mut offsets = HashMap::new();
         for (partition, share) in partitioner::split(pairs, partitions) {
@@ -119,8 +130,7 @@ impl Producer {
     }
 
     async fn send_to(&mut self, partition: i32, pairs: &[Pair]) -> Result<i64> {
-        let first = self.sequences.get(&partition).copied().unwrap_or(0);
-        let sequence = Sequence { producer: self.id, epoch: 0, first };
+        let sequence = self.sequences.next(partition, pairs);
         let batch = Batch::of_pairs(pairs, millis(SystemClock.now()), Some(sequence))?;
 
         match admit(&self.topic, batch.bytes().clone()) {
@@ -129,20 +139,27 @@ impl Producer {
                 let offset = Box::pin(self.send_to(partition, front)).await?;
                 Box::pin(self.send_to(partition, back)).await.map(|_| offset)
             }
-            admitted => self.send_batch(partition, admitted?).await,
+            admitted => {
+                let batch = admitted?;
+                self.sequences.begin(partition, pairs);
+                let offset = self.send_batch(partition, &batch).await?;
+                self.sequences.confirm(partition, batch.count);
+                Ok(offset)
+            }
         }
     }
 
-    async fn send_batch(&mut self, partition: i32, batch: Batch) -> Result<i64> {
-        let deadline = Instant::now() + SEND_TIMEOUT;
+    async fn send_batch(&mut self, partition: i32, batch: &Batch) -> Result<i64> {
+        let mut deadline = Instant::now() + SEND_TIMEOUT;
         loop {
-            match self.attempt(partition, &batch).await {
-                Ok(offset) => {
-                    let next = self.sequences.entry(partition).or_insert(0);
-                    *next = next.wrapping_add(batch.count) & i32::MAX;
-                    return Ok(offset);
+            match self.attempt(partition, batch).await {
+                Ok(offset) => return Ok(offset),
+                Err(error) if self.resumes_after(&error) => {
+                    self.resume(error).await?;
+                    deadline = Instant::now() + SEND_TIMEOUT;
                 }
                 Err(error) if Instant::now() >= deadline => return Err(error),
+                Err(error) if self.may_precede_expiry(&error) => {}
                 Err(Error::Refused(Code::NotLeaderOrFollower | Code::RequestTimedOut, _)) => {}
                 // The gateway may still have had a deleted topic of this name.
                 Err(Error::Refused(Code::UnknownTopicOrPartition, _)) if self.is_current().await => {}
@@ -158,11 +175,11 @@ impl Producer {
 
     /// Revokes the access key, if one was needed.
     pub async fn close(self) -> Result<()> {
-        let Some(key) = self.key else { return Ok(()) };
-        match self.topics.fs.client().revoke_access_key(&key.id).await {
-            Err(error) if error.refusal() != Some(&Refusal::NoEntry) => Err(error.into()),
-            _ => Ok(()),
-        }
+        let revoked = match &self.key {
+            Some(key) => key.revoke(&self.topics.fs).await,
+            None => Ok(()),
+        };
+        revoked.and(self.close_own_client().await)
     }
 
     /// Whether the topic's name still leads to the topic that was opened.

@@ -1,8 +1,8 @@
 //! The access key with which a producer logs in to gateways.
 
-use weft_client::KeyOptions;
 use weft_client::env::{Clock, SystemClock};
 use weft_client::fs::Fs;
+use weft_client::{KeyOptions, Reason, Refusal};
 
 use crate::Code;
 use crate::error::{Error, Result};
@@ -26,6 +26,16 @@ impl TemporaryKey {
 
         let lifetime_s = details.expires.map(|expires| expires.saturating_sub(details.key.created));
         Ok(TemporaryKey { id: details.key.id, secret, asked_s, lifetime_s })
+    }
+
+    pub(super) async fn revoke(&self, fs: &Fs) -> Result<()> {
+        match fs.client().revoke_access_key(&self.id).await {
+            Ok(_) => Ok(()),
+            Err(error) if error.refusal() == Some(&Refusal::NoEntry) => Ok(()),
+            // The key ends with the sign-in.
+            Err(error) if error.reason() == Reason::CredentialExpired && self.lifetime_s.is_some() => Ok(()),
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// Whether a new key is the remedy for a refused login. It must not undo a revocation, and a gateway that refuses

@@ -59,7 +59,7 @@ class Client:
             path: That of a model, dataset, environment or report. It need not exist yet.
             cursor: A local file that keeps the position.
             from_beginning: Without a position, start with the path's first event instead of now.
-            wait: Wait for further events, instead of ending.
+            wait: Wait for further events, instead of ending, and for a new credential when yours has expired.
         """
         watcher = _native.Watcher(self._settings.connection(), self._settings.path(path), cursor, from_beginning)
         return _events(watcher, wait)
@@ -69,7 +69,7 @@ class Client:
 
 
 def _events(watcher: _native.Watcher, wait: bool) -> Iterator[dict[str, Any]]:
-    while (text := watcher.peek()) is not None or wait:
+    while (text := watcher.peek(wait)) is not None or wait:
         if text is None:
             time.sleep(_POLL_SECONDS)
             continue

@@ -7,6 +7,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use serde_json::{Value, json};
+use weft_client::Client;
 use weft_kafka::batch::Batch;
 use weft_kafka::log::Reader;
 use weft_kafka::records::{self, Record};
@@ -36,6 +37,7 @@ struct Positions {
 }
 
 pub(super) async fn run(
+    client: &Client,
     topics: &Topics,
     name: &str,
     only: Option<i32>,
@@ -52,7 +54,14 @@ pub(super) async fn run(
     for round in (0..ROUNDS_PER_CHECK).cycle() {
         for position in &mut positions.open {
             let doing = format!("read partition {}", position.partition);
-            while let Some(mut batches) = position.read().await.doing(&doing)? {
+            loop {
+                let read = match position.read(&positions.topic).await {
+                    // The refresh below fails too, and waits.
+                    Err(error) if follow && error.reason().needs_new_credential() => None,
+                    read => read.doing(&doing)?,
+                };
+                let Some(mut batches) = read else { break };
+
                 while let Some(batch) = Batch::take(&mut batches).doing(&doing)? {
                     output::bytes(&position.lines(&batch, json).doing(&doing)?)?;
                 }
@@ -64,7 +73,10 @@ pub(super) async fn run(
 
         tokio::time::sleep(POLL).await;
         if positions.refresh().await.is_err() || round == 0 {
-            positions.follow_name(topics, from_beginning).await.doing(format!("follow topic {name}"))?;
+            match positions.follow_name(topics, from_beginning).await {
+                Err(error) if error.reason().needs_new_credential() => client.wait_for_credential().await,
+                followed => followed.doing(format!("follow topic {name}"))?,
+            }
         }
     }
     Ok(())
@@ -113,7 +125,7 @@ impl Position {
         Position { partition, reader, offset }
     }
 
-    async fn read(&mut self) -> weft_kafka::Result<Option<Bytes>> {
+    async fn read(&mut self, topic: &Topic) -> weft_kafka::Result<Option<Bytes>> {
         let mut attempts = 0..ATTEMPTS;
         loop {
             self.reader.drop_cache();
@@ -125,6 +137,13 @@ impl Position {
                 },
                 Err(error) => error,
             };
+
+            // The reader's files have ended with the session, as after an hour without a credential.
+            if error.is_session_end()
+                && let Some(reader) = topic.reader(self.partition).await?
+            {
+                self.reader = reader;
+            }
 
             self.reader.refresh().await?;
             let start = self.reader.offsets().start;

@@ -6,6 +6,7 @@ mod settings;
 
 use serde::Serialize;
 use serde_json::json;
+use weft_client::Client;
 use weft_client::health::units;
 use weft_kafka::settings::{Given, Settings};
 use weft_kafka::status::{self, TopicStatus};
@@ -13,7 +14,7 @@ use weft_kafka::topic::{Topic, Topics};
 
 use crate::args::{ConnectArgs, StreamArgs, StreamCommand};
 use crate::confirm;
-use crate::connect::{close, connect_fs};
+use crate::connect::{close, connect_fs, connect_lasting};
 use crate::failure::{Doing, Failure};
 use crate::interrupt::until_interrupted;
 use crate::output;
@@ -50,18 +51,21 @@ impl Shown {
 }
 
 pub(crate) async fn run(to: &ConnectArgs, StreamArgs { command, streams, json }: StreamArgs) -> Result<(), Failure> {
-    let fs = until_interrupted(connect_fs(to)).await?;
+    let fs = match &command {
+        StreamCommand::Produce { .. } | StreamCommand::Consume { .. } => until_interrupted(connect_lasting(to)).await?,
+        _ => until_interrupted(connect_fs(to)).await?,
+    };
     let topics = Topics::new(fs.clone(), &streams);
     let done = match command {
         StreamCommand::Produce { topic, partition, key_separator } => {
             produce::run(topics, &topic, partition, key_separator, json).await
         }
-        command => until_interrupted(dispatch(&topics, command, json)).await,
+        command => until_interrupted(dispatch(fs.client(), &topics, command, json)).await,
     };
     done.and(close(fs.client()).await)
 }
 
-async fn dispatch(topics: &Topics, command: StreamCommand, json: bool) -> Result<(), Failure> {
+async fn dispatch(client: &Client, topics: &Topics, command: StreamCommand, json: bool) -> Result<(), Failure> {
     match command {
         StreamCommand::Create { topic, partitions, settings } => {
             let path = topics.path(&topic);
@@ -105,7 +109,7 @@ async fn dispatch(topics: &Topics, command: StreamCommand, json: bool) -> Result
         }
         StreamCommand::Groups => groups(topics, json).await,
         StreamCommand::Consume { topic, from_beginning, follow, partition } => {
-            consume::run(topics, &topic, partition, from_beginning, follow || !from_beginning, json).await
+            consume::run(client, topics, &topic, partition, from_beginning, follow || !from_beginning, json).await
         }
         StreamCommand::Produce { .. } => unreachable!("it handles interrupts itself"),
     }

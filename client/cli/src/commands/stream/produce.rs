@@ -29,7 +29,7 @@ pub(super) async fn run(
             None => Producer::by_key(topics, topic).await.doing("produce"),
         }
     };
-    let mut producer = until_interrupted(producer).await?;
+    let mut producer = until_interrupted(producer).await?.resuming();
 
     let mut lines = Lines::new(tokio::io::stdin());
     let mut records = 0;
