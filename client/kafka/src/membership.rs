@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use weft_client::{Expect, File, Lock, LockKind, Refusal};
+use weft_client::{Expect, File, Lock, Refusal};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::Code;
@@ -17,8 +17,8 @@ use crate::error::{Error, Result, found};
 pub(crate) const GATEWAYS: &str = "gateways";
 /// Longer than a killed gateway keeps its lock.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
-const ALIVE: Lock = Lock { kind: LockKind::Whole, owner: 1, ..Lock::END };
-const PROBE: Lock = Lock { owner: 2, write: false, ..ALIVE };
+const ALIVE: Lock = Lock { owner: 1, ..Lock::PRESENCE };
+const PROBE: Lock = Lock { owner: 2, ..Lock::PROBE };
 
 /// A gateway, as clients reach it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,9 +48,11 @@ impl Member {
                 file => file?,
             };
 
-            let taken = format!("another gateway is running as {}:{}", self.host, self.port);
-            let locked = tokio::time::timeout(JOIN_TIMEOUT, file.lock(ALIVE, true)).await;
-            locked.map_err(|_| Error::new(Code::DuplicateBrokerRegistration, taken))??;
+            let Ok(locked) = tokio::time::timeout(JOIN_TIMEOUT, file.lock(ALIVE, true)).await else {
+                self.remove_unless_alive(dir, &file).await?;
+                continue;
+            };
+            locked?;
 
             // The write changes the revision, so a gateway that saw the file unlocked cannot remove it afterwards.
             file.truncate(0).await?;
@@ -59,6 +61,16 @@ impl Member {
                 return Ok(file);
             }
         }
+    }
+
+    /// Removes the file of a dead predecessor, on which a reader keeps a shared lock.
+    async fn remove_unless_alive(&self, dir: &Dir, file: &File) -> Result<()> {
+        let seen = file.attr().await?;
+        if file.conflicting_lock(PROBE).await?.is_some() {
+            let taken = format!("another gateway is running as {}:{}", self.host, self.port);
+            return Err(Error::new(Code::DuplicateBrokerRegistration, taken));
+        }
+        dir.remove(&self.id().to_string(), Expect::Entry((&seen).into())).await
     }
 
     /// Overwrites the announcement in one write. A gateway that found it truncated would take this one for gone.

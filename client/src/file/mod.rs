@@ -420,7 +420,8 @@ impl File {
     /// future cancels the wait and leaves the owner's locks unchanged. Returns whether other clients may have changed
     /// the file since the owner last held a lock; their changes are now visible.
     ///
-    /// In a snapshot, shared locks always succeed and exclusive locks fail with EROFS.
+    /// In a snapshot, shared locks always succeed and exclusive locks fail with EROFS. A lock of the whole file does not
+    /// conflict with those of Weft's own writers, such as [`Lock::WRITER`].
     ///
     /// # Errors
     /// EAGAIN on a conflict without `wait`, EDEADLK on a deadlock, or ENOLCK. EIO once the session has ended, which
@@ -435,7 +436,7 @@ impl File {
         }
 
         let (volume, ino) = state.key();
-        state.shared.lock_file(&state.session, volume, ino, lock, wait).await
+        state.shared.lock_file(&state.session, volume, ino, lock.as_taken(), wait).await
     }
 
     /// Releases an owner's locks in a range. If other clients may be waiting, earlier writes are committed first.
@@ -464,8 +465,8 @@ impl File {
         }
 
         let (volume, ino) = state.key();
-        let found = state.shared.find_conflict(&state.session, volume, ino, lock).await?;
-        Ok(found.map(|found| (found.lock, found.client == state.session.client)))
+        let found = state.shared.find_conflict(&state.session, volume, ino, lock.as_taken()).await?;
+        Ok(found.map(|found| (found.lock.as_requested(), found.client == state.session.client)))
     }
 
     pub(crate) fn state(&self) -> &Arc<FileState> {

@@ -25,7 +25,7 @@ fn is_confined(user: &Principal, volume: Option<&Volume>) -> bool {
 }
 
 impl Request<'_> {
-    fn is_confined_in(&self, volume: VolumeId) -> bool {
+    pub(super) fn is_confined_in(&self, volume: VolumeId) -> bool {
         self.user.tenant.0 != 0 && is_confined(self.user, self.enforcer.map.get().volume(volume))
     }
 

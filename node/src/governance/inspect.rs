@@ -138,7 +138,7 @@ impl Request<'_> {
     }
 
     /// A space that is not guarded is judged as one without policies.
-    fn judging<T>(
+    pub(super) fn judging<T>(
         &self,
         view: &dyn View,
         cred: &Cred,

@@ -201,12 +201,17 @@ impl Group {
         Ok(())
     }
 
-    /// Waits until a lock is free, reserves it briefly and returns `None`. At `until`, returns a conflicting lock
-    /// instead.
+    /// Waits until a lock is free and returns `None`. With `reserves`, it is then kept briefly for the waiter. At
+    /// `until`, returns a conflicting lock instead.
     ///
     /// # Errors
     /// `Deadlock`; `NotLeader`, `Busy`, `DiskFailed`.
-    pub(super) async fn until_free(&self, wait: LockRequest, until: Instant) -> Result<Option<LockConflict>, Refusal> {
+    pub(super) async fn until_free(
+        &self,
+        wait: LockRequest,
+        reserves: bool,
+        until: Instant,
+    ) -> Result<Option<LockConflict>, Refusal> {
         let place = QueueEntry { group: self, ticket: self.locks().lock().enter(wait) };
         loop {
             let (before, notify) = self.locks().lock().earlier_waiters(place.ticket, &wait);
@@ -232,7 +237,7 @@ impl Group {
             let now = Instant::now();
             let mut wake = until;
             if in_the_way.is_empty() {
-                let reservations = self.locks().lock().reserve(&wait, now);
+                let reservations = if reserves { self.locks().lock().reserve(&wait, now) } else { Ok(()) };
                 let Err((first, kept_until)) = reservations else { return Ok(None) };
                 in_the_way.push(LockConflict { client: first.client, lock: first.lock });
                 wake = wake.min(kept_until);

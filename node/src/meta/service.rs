@@ -262,6 +262,7 @@ impl MetaService {
                 return Ok(convert::apply_reply(&Outcome::Done));
             }
             with_timeout(limit, Box::pin(request.check_protection(&group, &mut caller.cred, &parsed.op))).await?;
+            with_timeout(limit, Box::pin(request.screen_locks(&group, &caller.cred, &mut parsed.op))).await?;
             event = request.change_event(&group, &caller.cred, &parsed.op);
         }
         if parsed.op.grows()
@@ -341,8 +342,16 @@ impl MetaService {
             if let (Err(Refusal::Denied), _) = group.read_local(|view| run(view, &parsed.query))? {
                 return Err(Refusal::Denied);
             }
+            let reserves = match &request {
+                Some(request) => {
+                    with_timeout(limit(&parsed.envelope), Box::pin(request.may_reserve(&group, cred, *ino, *lock)))
+                        .await?
+                }
+                None => true,
+            };
             let until = Instant::now() + POLL_TIMEOUT.min(limit(&parsed.envelope) / 2);
-            let found = group.until_free(LockRequest { volume, ino: *ino, client, lock: *lock }, until).await?;
+            let wait = LockRequest { volume, ino: *ino, client, lock: *lock };
+            let found = group.until_free(wait, reserves, until).await?;
             return Ok(convert::query_reply(&Answer::Obstacle(found)));
         }
         let _turn = OptionFuture::from(request.as_ref().map(|request| request.turn())).await.transpose()?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use weft_client::{Expect, File, Lock, LockKind, NO_LEASES_XATTR, Refusal, SetAttr, SetTime};
+use weft_client::{Expect, File, Lock, NO_LEASES_XATTR, Refusal, SetAttr, SetTime};
 
 use super::index::Index;
 use super::marks::Marks;
@@ -20,7 +20,7 @@ use crate::error::{Error, Result, found};
 use crate::topic::Config;
 
 const LOCK: &str = "lock";
-/// Any user who can open the lock file can block writes to the partition.
+/// A user who can open the lock file can block a gateway of Weft 0.2.1 or earlier.
 const LOCK_MODE: u16 = 0o660;
 /// Recovery scans at most this much, plus one group of appends.
 const CHECKPOINT_BYTES: u64 = 8 << 20;
@@ -84,7 +84,7 @@ impl Writer {
     /// # Errors
     /// [`Refusal::Locked`] while another writer is alive.
     pub async fn open(dir: Dir) -> Result<Writer> {
-        let lock = Lock { kind: LockKind::Whole, owner: OWNERS.fetch_add(1, Ordering::Relaxed), ..Lock::END };
+        let lock = Lock { owner: OWNERS.fetch_add(1, Ordering::Relaxed), ..Lock::WRITER };
         let file = dir.create(LOCK, LOCK_MODE).await?;
         file.lock(lock, false).await?;
 

@@ -350,3 +350,20 @@ fn lock_count_is_limited_to_max_locks() {
         files[1].lock(apart(MAX_LOCKS), false).await.expect("free");
     });
 }
+
+#[test]
+fn a_flock_does_not_hold_up_the_lock_of_a_writer() {
+    run(async {
+        let fake = Fake::new(90);
+        let clients = clients(&fake, 2).await;
+        let files = shared_file(&clients).await;
+        files[0].lock(whole(1, true), false).await.expect("free");
+        files[0].lock(range(1, 0, u64::MAX, true), false).await.expect("free");
+
+        files[1].lock(Lock::PRESENCE, false).await.expect("another range");
+        for refused in [Lock::WRITER, Lock::PROBE, whole(2, false)] {
+            assert_eq!(files[0].lock(refused, false).await.expect_err("conflict").errno(), errno::EAGAIN);
+        }
+        assert_eq!(files[1].conflicting_lock(whole(2, false)).await.expect("queried"), Some((whole(1, true), false)));
+    });
+}

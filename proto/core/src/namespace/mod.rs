@@ -26,6 +26,7 @@ pub mod query;
 pub(crate) mod records;
 pub mod recount;
 pub mod relocate;
+pub mod reserved_lock;
 pub mod search;
 pub(crate) mod session;
 pub mod snapshot;
