@@ -4,6 +4,7 @@
 //! know when they were last renewed, so it counts from the start of its leadership. The table takes the time as an
 //! argument, and its only side effect is to wake a session's long poll.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,6 +23,8 @@ use crate::metrics::LeaseMetrics;
 /// A recalled lease can be revoked after its holder has been silent for this long: the lease term plus 10% for clock
 /// drift.
 const EXPIRY: Duration = Duration::from_millis(LEASE_MS as u64 / 10 * 11);
+/// A holder has ignored a recall if it still has the lease after this long.
+const RECALL_PATIENCE: Duration = Duration::from_secs(15);
 /// How long a long poll waits for a recall before it returns empty.
 pub(crate) const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -101,7 +104,8 @@ impl LeaseCounts {
 #[derive(Default)]
 struct Holder {
     last_seen: Option<Instant>,
-    recalled: BTreeSet<InodeKey>,
+    /// With the time of the first recall.
+    recalled: BTreeMap<InodeKey, Instant>,
     /// The leases that are being revoked.
     revoking: BTreeSet<InodeKey>,
     notify: Arc<Notify>,
@@ -139,7 +143,8 @@ impl LeaseTable {
     /// holder is told that it lost the lease, and the caller must revoke it.
     pub fn recall(&mut self, key: SessionKey, dir: InodeKey, now: Instant) -> Result<(), Instant> {
         let holder = self.holders.entry(key).or_default();
-        if holder.recalled.insert(dir) {
+        if let Entry::Vacant(first) = holder.recalled.entry(dir) {
+            first.insert(now);
             holder.notify.notify_waiters();
         }
         self.silent(key, dir, now)
@@ -163,7 +168,13 @@ impl LeaseTable {
 
     /// The recalled leases of a session.
     pub(crate) fn recalled(&self, key: SessionKey) -> Vec<InodeKey> {
-        self.holders.get(&key).map(|holder| holder.recalled.iter().copied().collect()).unwrap_or_default()
+        self.holders.get(&key).map(|holder| holder.recalled.keys().copied().collect()).unwrap_or_default()
+    }
+
+    /// The leases that a session should have released long ago.
+    pub(crate) fn overdue(&self, key: SessionKey, now: Instant) -> Vec<InodeKey> {
+        let recalled = self.holders.get(&key).into_iter().flat_map(|holder| &holder.recalled);
+        recalled.filter(|(_, since)| now >= **since + RECALL_PATIENCE).map(|(dir, _)| *dir).collect()
     }
 
     /// The leases of a session that are being revoked.
@@ -187,10 +198,9 @@ impl LeaseTable {
     /// The pending recalls of a session.
     pub(crate) fn wanted(&mut self, key: SessionKey) -> PendingRecalls {
         let holder = self.holders.entry(key).or_default();
-        let list = |set: &BTreeSet<InodeKey>| set.iter().copied().collect();
         PendingRecalls {
-            recalled: list(&holder.recalled),
-            revoking: list(&holder.revoking),
+            recalled: holder.recalled.keys().copied().collect(),
+            revoking: holder.revoking.iter().copied().collect(),
             notify: holder.notify.clone(),
         }
     }
@@ -250,6 +260,23 @@ mod tests {
         assert_eq!(table.recall(A, DIR, silent_at), Ok(()), "a renewal does not cancel a revocation");
         table.gone(A, DIR);
         assert!(table.wanted(A).recalled.is_empty() && table.wanted(A).revoking.is_empty());
+    }
+
+    #[test]
+    fn a_recall_becomes_overdue_however_often_it_is_repeated_and_the_lease_renewed() {
+        let start = Instant::now();
+        let mut table = LeaseTable::default();
+        table.lead(Some(start));
+        let late = start + RECALL_PATIENCE;
+        for now in [start, late - Duration::from_secs(1)] {
+            table.heard(A, now);
+            assert!(table.recall(A, DIR, now).is_err());
+            assert!(table.overdue(A, now).is_empty());
+        }
+
+        assert_eq!(table.overdue(A, late), [DIR]);
+        table.gone(A, DIR);
+        assert!(table.overdue(A, late).is_empty());
     }
 
     #[test]

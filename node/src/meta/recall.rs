@@ -188,6 +188,28 @@ impl Group {
         Ok(())
     }
 
+    /// Precedes each renewal. A session that ignores the recall of a read lease gets none until its term is over, and
+    /// then loses its read leases. Otherwise a reader could hold up a writer for good.
+    ///
+    /// # Errors
+    /// `Busy`: do not renew. Otherwise as [`Group::propose`].
+    pub(super) async fn expire_overdue(&self, key: SessionKey, deadline: Instant) -> Result<(), Refusal> {
+        let overdue = self.leases().lock().overdue(key, Instant::now());
+        for at in overdue {
+            let held = self.read_local(|view| lease::leases_on(view, at.0, at.1))?;
+            if !held.iter().any(|lease| lease.shared && lease.client == key.0) {
+                continue;
+            }
+
+            let has_expired = self.leases().lock().silent(key, at, Instant::now()).is_ok();
+            if !has_expired {
+                return Err(Refusal::Busy { retry_after_ms: RETRY_AFTER_MS });
+            }
+            self.revoke(key, at, deadline).await?;
+        }
+        Ok(())
+    }
+
     /// Prepares a lease request, after the session has been renewed. Pending revocations of its read leases are
     /// completed first: otherwise they would also revoke the new leases, and the client would learn that too late. A
     /// write-back batch may still arrive under a write lease that is being revoked, but nothing new is granted on that

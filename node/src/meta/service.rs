@@ -274,6 +274,7 @@ impl MetaService {
         // Renew before proposing, so that a new lease or lock does not look expired.
         match parsed.op {
             Op::Lease { .. } | Op::Reserve { .. } | Op::Share { .. } | Op::LeaseForRemoval { .. } => {
+                Box::pin(group.expire_overdue(key, Instant::now() + limit)).await?;
                 renew_session(&group, group.leases(), key, caller.cred.principal)?;
                 group.before_leases(key, parsed.volume, &mut parsed.op, Instant::now() + limit).await?;
             }
@@ -415,6 +416,7 @@ impl MetaService {
         if wire.locks {
             return listen_for_locks(&group, key, envelope.cred.principal, limit).await;
         }
+        Box::pin(group.expire_overdue(key, came + limit)).await?;
         // Renew before reading the records: from here on nothing expires, and the reply reports any earlier revocation.
         renew_session(&group, group.leases(), key, envelope.cred.principal)?;
         let watching = convert::parse_watching(wire.watching.unwrap_or_default())?;
