@@ -10,8 +10,11 @@ use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::snapshot::Snapshot;
 use weft_core::namespace::switch::{Revision, Source, Switch};
+use weft_core::refusal::Refusal;
 
 use crate::error::{Error, Result};
+use crate::file::File;
+use crate::governance::is_too_new;
 use crate::volume::Volume;
 
 impl Volume {
@@ -29,6 +32,38 @@ impl Volume {
         match self.apply(cred, Op::Switch(Box::new(switch))).await? {
             Outcome::Renamed { attr, .. } | Outcome::Removed { attr } => Ok(self.merged(attr)),
             _ => Err(Error::unexpected("a switch")),
+        }
+    }
+
+    /// Moves a version into or out of a ledger and changes symlinks there, in order and all or none. The locks of
+    /// `fence` must not have been lost, and the directory of `unchanged` must still have that revision.
+    ///
+    /// More than the move alone needs [`crate::FeatureLevel::REFERENCES`]. Below that, it returns false and changes
+    /// nothing.
+    ///
+    /// # Errors
+    /// As [`Volume::switch`]. [`Refusal::SessionEnded`] if the session in which `fence` was opened has ended.
+    pub async fn switch_all(
+        &self,
+        cred: &Cred,
+        fence: &File,
+        switches: Vec<Switch>,
+        unchanged: Option<Revision>,
+    ) -> Result<bool> {
+        self.check_writable()?;
+        if fence.session().space != self.info.space {
+            return Err(Refusal::CrossVolume.into());
+        }
+
+        let op = match (switches.as_slice(), unchanged) {
+            ([only], None) => Op::Switch(Box::new(only.clone())),
+            _ => Op::Switches { switches, unchanged },
+        };
+        let shared = &self.client.shared;
+        shared.wait_for_closed_files(self.info.id).await?;
+        match shared.apply_in(fence.session(), cred, self.info.id, &op).await.map_err(Error::from) {
+            Err(error) if matches!(op, Op::Switches { .. }) && is_too_new(&error) => Ok(false),
+            switched => switched.map(|_| true),
         }
     }
 

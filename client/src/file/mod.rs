@@ -473,6 +473,11 @@ impl File {
         &self.handle.state
     }
 
+    /// The session that holds the file's locks.
+    pub(crate) fn session(&self) -> &Arc<Session> {
+        &self.handle.state.session
+    }
+
     /// The credentials that the file was opened with.
     pub(crate) fn cred(&self) -> &Cred {
         &self.handle.cred

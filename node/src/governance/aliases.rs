@@ -10,7 +10,7 @@ use weft_core::ids::{Ino, SlotId};
 use weft_core::level::FeatureLevel;
 use weft_core::name::Name;
 use weft_core::namespace::op::Op;
-use weft_core::namespace::switch::Source;
+use weft_core::namespace::switch::{Source, Switch};
 use weft_core::refusal::Refusal;
 
 use super::leader::malformed;
@@ -36,7 +36,18 @@ pub(crate) async fn protections(
 impl Request<'_> {
     /// Refuses to move a protected alias for other users than its approvers, and to take its version away for anyone.
     pub(crate) async fn check_protection(&self, group: &Group, cred: &mut Cred, op: &Op) -> Result<(), Refusal> {
-        let Op::Switch(switch) = op else { return Ok(()) };
+        if let Op::Switch(switch) = op {
+            return self.check_switch(group, cred, switch).await;
+        }
+
+        // An approver acts as the owner only for the alias, never for the version that a batch moves with it.
+        for switch in op.switches() {
+            self.check_switch(group, &mut cred.clone(), switch).await?;
+        }
+        Ok(())
+    }
+
+    async fn check_switch(&self, group: &Group, cred: &mut Cred, switch: &Switch) -> Result<(), Refusal> {
         if self.enforcer.key_store.is_none() || group.level()? < FeatureLevel::RECOVERY {
             return Ok(());
         }

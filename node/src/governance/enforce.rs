@@ -34,9 +34,9 @@ use crate::trust::KeyStore;
 
 const PUBLISHED: &str = "release-published";
 
-/// The ledger and the number, if a mutation with this [event](Request::change_event) publishes a version.
+/// The ledger and the number, if a mutation with this [event](Request::change_events) publishes a version.
 pub(crate) fn published(event: &Event, op: &Op) -> Option<(Ino, u64)> {
-    let Op::Switch(switch) = op else { return None };
+    let switch = op.switches().iter().find(|switch| switch.is_move())?;
     let version = str::from_utf8(switch.name.as_bytes()).ok()?.parse().ok()?;
     (event.action == PUBLISHED).then_some((switch.parent, version))
 }
@@ -311,8 +311,13 @@ impl Request<'_> {
         self.enforcer.reporter.change(Change::Allocate { volume: self.volume, bytes }).await
     }
 
-    /// The event for a mutation that changes who has access or destroys data, should it succeed.
-    pub(crate) fn change_event(&self, group: &Group, cred: &Cred, op: &Op) -> Option<Event> {
+    /// The events for a mutation that changes who has access or destroys data, should it succeed.
+    pub(crate) fn change_events(&self, group: &Group, cred: &Cred, op: &Op) -> Vec<Event> {
+        let Op::Switches { switches, .. } = op else { return self.change_event(group, cred, op).into_iter().collect() };
+        switches.iter().filter_map(|each| self.change_event(group, cred, &Op::Switch(Box::new(each.clone())))).collect()
+    }
+
+    pub(super) fn change_event(&self, group: &Group, cred: &Cred, op: &Op) -> Option<Event> {
         let ledger = |dir| group.read_local(|view| guard::is_ledger(view, self.volume, dir)).unwrap_or(false);
         let (ino, name, action, detail) = match op {
             Op::Label { dir, policy: None, .. } => (*dir, None, "volume-guarded", String::new()),

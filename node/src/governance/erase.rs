@@ -14,6 +14,7 @@ use weft_core::governance::audit::MAX_TEXT;
 use weft_core::governance::erasures::Erasure;
 use weft_core::governance::{Change, governs};
 use weft_core::ids::{ClientId, Ino, VolumeId};
+use weft_core::level::FeatureLevel;
 use weft_core::machine;
 use weft_core::name::Name;
 use weft_core::namespace::inode::{Dirent, Kind};
@@ -103,7 +104,7 @@ struct AsRoot<'a> {
 }
 
 impl AsRoot<'_> {
-    /// Removes the aliases of a version, moves `latest` back, and then makes the switch that takes the version away.
+    /// Removes the aliases of a version, and then moves `latest` back and makes the switch that takes the version away.
     async fn retire(&self, dir: Ino, version: &Name, to_trash: Switch) -> Result<(), Refusal> {
         loop {
             let (revision, names) = self.names(dir).await?;
@@ -113,6 +114,8 @@ impl AsRoot<'_> {
                     aliases.push(name.clone());
                 }
             }
+
+            aliases.sort_by_key(|name| name.as_bytes() != LATEST.as_bytes());
 
             let expect = Expect::Directory(revision);
             let Some(name) = aliases.pop() else {
@@ -129,6 +132,13 @@ impl AsRoot<'_> {
                 None => Source::Nothing,
             };
             let switch = Switch { parent: dir, name, expect, source, note: to_trash.note.clone() };
+            if aliases.is_empty() && self.group.level()? >= FeatureLevel::REFERENCES {
+                match self.apply(Op::Switches { switches: vec![switch, to_trash.clone()], unchanged: None }).await {
+                    Err(Refusal::Changed) => continue,
+                    switched => return switched,
+                }
+            }
+
             let moved = match self.apply(Op::Switch(Box::new(switch.clone()))).await {
                 // Only removals are exempt from the quota.
                 Err(Refusal::QuotaExceeded) => {

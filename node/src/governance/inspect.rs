@@ -50,6 +50,7 @@ impl Request<'_> {
                 // A mirror or a full volume takes no link, and the index is enough in this cluster.
                 if let Err(refusal) = Box::pin(self.link_dependent(group, dir, dependent)).await {
                     tracing::debug!(%refusal, "a dependent was not linked");
+                    Box::pin(self.revise_dependents(group, dir)).await?;
                 }
                 Ok(GovernAnswer::Done)
             }
@@ -105,6 +106,23 @@ impl Request<'_> {
         let name = Name::parse(format!("{version}-{:032x}", xxh3_128(dependent.as_bytes())))?;
         let op = Op::Symlink { parent, name, target: dependent.into() };
         group.propose(None, Command::Op { volume: self.volume, op }).await.map(drop)
+    }
+
+    /// A `retire` that has already read the index must read it again. It depends on the revision of the directory of
+    /// links, which a new link changes too.
+    async fn revise_dependents(&self, group: &Group, version: Ino) -> Result<(), Refusal> {
+        if group.level()? < FeatureLevel::REFERENCES {
+            return Ok(());
+        }
+        let Ok((dir, _)) = group.read_local(|view| guard::dependents_of(view, self.volume, version))? else {
+            return Ok(());
+        };
+
+        match group.propose(None, Command::Op { volume: self.volume, op: Op::Revise { dir } }).await {
+            // Nothing is retired in a mirror.
+            Ok(_) | Err(Refusal::Mirrored) => Ok(()),
+            Err(refusal) => Err(refusal),
+        }
     }
 
     /// The id of a directory that the caller may read, or governs.

@@ -80,6 +80,7 @@ fn possible_orphans(op: &Op) -> usize {
     match op {
         Op::Held { items, .. } => items.iter().map(|item| possible_orphans(&item.op)).sum(),
         Op::Unlink { .. } | Op::Rename { .. } | Op::Switch(_) | Op::Tmpfile { .. } => 1,
+        Op::Switches { switches, .. } => switches.len(),
         _ => 0,
     }
 }

@@ -245,7 +245,7 @@ impl MetaService {
             }
         };
         let mut notes = Vec::new();
-        let mut event = None;
+        let mut events = Vec::new();
         let mut _turn = None;
         if let Some(request) = &request {
             _turn = request.turn_for(&parsed.op).await?;
@@ -263,7 +263,7 @@ impl MetaService {
             }
             with_timeout(limit, Box::pin(request.check_protection(&group, &mut caller.cred, &parsed.op))).await?;
             with_timeout(limit, Box::pin(request.screen_locks(&group, &caller.cred, &mut parsed.op))).await?;
-            event = request.change_event(&group, &caller.cred, &parsed.op);
+            events = request.change_events(&group, &caller.cred, &parsed.op);
         }
         if parsed.op.grows()
             && let Some(reply) = with_timeout(limit, disk_space::refused(&self.groups, &group, &caller)).await?
@@ -290,7 +290,7 @@ impl MetaService {
         let by = caller.cred.principal;
         let follows = followed(&parsed.op);
         let target = guard::target_of(Err(&parsed.op));
-        let published = event.as_ref().and_then(|event| governance::published(event, &parsed.op));
+        let published = events.iter().find_map(|event| governance::published(event, &parsed.op));
         group.activity().note_mutation(&parsed.op);
         let command = Command::Op { volume: parsed.volume, op: parsed.op };
         let outcome = group.propose_within(Some(caller), command, limit).await;
@@ -300,7 +300,11 @@ impl MetaService {
             if let Some((ledger, version)) = published.filter(|_| outcome.is_ok()) {
                 Box::pin(request.note_version(&group, ledger, version)).await;
             }
-            OptionFuture::from(event.filter(|_| outcome.is_ok()).map(|event| request.record(event))).await;
+            if outcome.is_ok() {
+                for event in events {
+                    request.record(event).await;
+                }
+            }
         }
         if outcome.is_ok()
             && let Some(what) = follows

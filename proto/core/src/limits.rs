@@ -12,6 +12,8 @@ pub const BLOCK: u32 = 4096;
 pub const MAX_INLINE: u32 = 4096;
 /// Maximum extended attributes that one `Switch` sets.
 pub const MAX_SWITCH_XATTRS: usize = 8;
+/// Maximum names that one `Switches` command changes.
+pub const MAX_SWITCHES: usize = 3;
 /// Maximum files that one `PutFiles` command writes.
 pub const MAX_PUT_FILES: usize = 256;
 /// Maximum entries that one `Seal` command seals.

@@ -170,6 +170,8 @@ code_enum!(Op {
     155 => Pin { id },
     156 => Unpin { uid, id },
     157 => PutFiles { dir, mode, files },
+    158 => Switches { switches, unchanged },
+    159 => Revise { dir },
     160 => Label { dir, policy, attach },
     161 => Reserve { dir, numbers, room },
     190 => CopyFromSnapshot { epoch, source, offset, target, len },

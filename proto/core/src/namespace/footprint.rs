@@ -4,7 +4,7 @@
 //! leader's invalidations ([`super::lease::LeaseInvalidation`]) all derive their behaviour from [`Op::footprint`].
 
 use super::op::{Commit, Op, RenameMode};
-use super::switch::Source;
+use super::switch::{Source, Switch};
 use crate::ids::{Ino, VolumeId};
 use crate::name::Name;
 
@@ -118,7 +118,17 @@ impl Op {
                     Source::Nothing | Source::Inline { .. } | Source::Symlink { .. } => target,
                 }
             }
+            // The other switches are in one of these directories, whose leases are all recalled.
+            Op::Switches { switches, .. } => match switches.iter().find(|switch| switch.is_move()) {
+                Some(Switch { parent, name, source: Source::Entry { parent: from, name: old }, .. }) => Footprint {
+                    dirs: [Some(*parent), Some(*from)],
+                    unlinks: [Some((*parent, name)), Some((*from, old))],
+                    ..none
+                },
+                _ => none,
+            },
             Op::PutFiles { dir, .. }
+            | Op::Revise { dir }
             | Op::Seal { dir, .. }
             | Op::Discard { dir }
             | Op::BeginLedger { dir, .. }

@@ -85,6 +85,12 @@ pub enum Op {
     Mirror(MirrorOp),
     /// Changes a name if a condition holds. `Renamed`, or `Removed` if the name is removed.
     Switch(Box<Switch>),
+    /// Makes up to [`crate::limits::MAX_SWITCHES`] switches in order, all or none. One moves a version into or out of a
+    /// ledger, and the others set or remove symlinks there. `Changed` unless the directory of `unchanged` still has that
+    /// revision. `Done`.
+    Switches { switches: Vec<Switch>, unchanged: Option<Revision> },
+    /// Gives a directory a new revision, as a change of its entries would. `Done`.
+    Revise { dir: Ino },
     /// Creates or replaces up to [`crate::limits::MAX_PUT_FILES`] files of at most [`crate::limits::MAX_INLINE`] bytes,
     /// all or none. `Done`.
     PutFiles { dir: Ino, mode: u16, files: Vec<(Name, Bytes)> },
@@ -158,11 +164,22 @@ impl Op {
             | Op::ProtectSnapshot { .. }
             | Op::ScheduleSnapshots { .. }
             | Op::Seal { .. }
+            | Op::Switches { .. }
+            | Op::Revise { .. }
             | Op::Discard { .. }
             | Op::EndLedger { .. }
             | Op::Unpin { .. }
             | Op::Label { .. }
             | Op::Mirror(_) => false,
+        }
+    }
+
+    /// The switches that it makes, in order.
+    pub fn switches(&self) -> &[Switch] {
+        match self {
+            Op::Switch(switch) => std::slice::from_ref(&**switch),
+            Op::Switches { switches, .. } => switches,
+            _ => &[],
         }
     }
 
@@ -181,6 +198,8 @@ impl Op {
             self,
             Op::Mirror(_)
                 | Op::Switch(_)
+                | Op::Switches { .. }
+                | Op::Revise { .. }
                 | Op::PutFiles { .. }
                 | Op::Seal { .. }
                 | Op::Discard { .. }

@@ -23,6 +23,13 @@ pub struct Switch {
     pub note: String,
 }
 
+impl Switch {
+    /// Whether it moves an existing entry.
+    pub fn is_move(&self) -> bool {
+        matches!(self.source, Source::Entry { .. })
+    }
+}
+
 /// The condition of a [`Switch`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expect {

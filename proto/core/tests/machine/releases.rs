@@ -10,7 +10,7 @@ use weft_core::namespace::op::{AllocateMode, Op, RenameMode, SetAttr, XattrMode}
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Found, Query};
 use weft_core::namespace::snapshot::pin_name;
-use weft_core::namespace::switch::{Expect, FileMetadata, Source, Switch};
+use weft_core::namespace::switch::{Expect, FileMetadata, Revision, Source, Switch};
 use weft_core::refusal::Refusal;
 
 use crate::machine::group::{Group, VOLUME, commit, inline, name};
@@ -26,6 +26,10 @@ fn attr(reply: Result<Outcome, Refusal>) -> Attr {
 
 fn switch(parent: Ino, entry: &str, expect: Expect, source: Source) -> Op {
     Op::Switch(Box::new(Switch { parent, name: name(entry), expect, source, note: "a \"note\"\n".into() }))
+}
+
+fn batch(switches: &[Op], unchanged: Option<Revision>) -> Op {
+    Op::Switches { switches: switches.iter().flat_map(Op::switches).cloned().collect(), unchanged }
 }
 
 fn content(data: &'static str) -> Source {
@@ -296,6 +300,70 @@ fn each_switch_in_a_ledger_appends_one_record() {
         named("1", &tree, "null"),
     ];
     assert_eq!(records, expected);
+    group.check();
+}
+
+#[test]
+fn a_version_and_its_aliases_move_together_with_the_history_of_separate_switches() {
+    let histories = [false, true].map(|is_batch| {
+        let Published { mut group, ledger, .. } = published();
+        let tree = group.directory(ROOT, "tree");
+        attr(group.ask(seal(tree, &[])));
+        let publish = switch(ledger, "2", Expect::Absent, moved(ROOT, "tree"));
+        let latest = switch(ledger, "@latest", Expect::Any, link("2"));
+
+        if is_batch {
+            let failing = switch(ledger, "@none", Expect::Any, Source::Nothing);
+            assert_eq!(group.ask(batch(&[publish.clone(), latest.clone(), failing], None)), Err(Refusal::NoEntry));
+            assert_eq!(group.find(ROOT, "tree").ino, tree);
+            assert_eq!(group.ask(batch(&[publish, latest], None)), Ok(Outcome::Done));
+        } else {
+            attr(group.ask(publish));
+            attr(group.ask(latest));
+        }
+
+        group.check();
+        let history = group.find(ledger, ".history");
+        (1..=history.size).map(|number| group.text(history.ino, &format!("{number:010}"))).collect::<Vec<_>>()
+    });
+    assert_eq!(histories[0], histories[1]);
+}
+
+#[test]
+fn a_batch_has_one_move_and_only_changes_links_of_its_ledger() {
+    let Published { mut group, ledger, .. } = published();
+    let retire = switch(ROOT, "trash", Expect::Absent, moved(ledger, "1"));
+    let alias = switch(ledger, "@a", Expect::Any, link("1"));
+    for switches in [
+        vec![],
+        vec![alias],
+        vec![retire.clone(), switch(ROOT, "further", Expect::Absent, moved(ROOT, "trash"))],
+        vec![retire.clone(), switch(ROOT, "outside", Expect::Any, link("1"))],
+        vec![retire, switch(ledger, "file", Expect::Any, content("x"))],
+    ] {
+        assert!(matches!(group.ask(batch(&switches, None)), Err(Refusal::Invalid { .. })), "{switches:?}");
+    }
+}
+
+#[test]
+fn a_full_volume_moves_latest_with_a_retirement_unless_a_directory_was_revised() {
+    let Published { mut group, ledger, .. } = published();
+    let dependents = group.directory(ROOT, "dependents");
+    attr(group.ask(switch(ledger, "@a", Expect::Any, link("1"))));
+    assert_eq!(group.own(Command::SetQuota { volume: VOLUME, max_bytes: 1, max_inodes: 1 }).reply, Ok(Outcome::Done));
+
+    let latest = switch(ledger, "@latest", Expect::Any, link("0"));
+    let retire = [latest, switch(ROOT, "trash", Expect::Absent, moved(ledger, "1"))];
+    let stale = Revision::from(&group.attr(dependents));
+    assert_eq!(group.ask_as(7, Op::Revise { dir: dependents }), Err(Refusal::Denied));
+    assert_eq!(group.ask(Op::Revise { dir: dependents }), Ok(Outcome::Done));
+    assert_eq!(group.ask(batch(&retire, Some(stale))), Err(Refusal::Changed));
+    let current = Revision::from(&group.attr(dependents));
+    assert_eq!(group.ask(batch(&retire, Some(current))), Ok(Outcome::Done));
+
+    let back = switch(ledger, "1", Expect::Absent, moved(ROOT, "trash"));
+    let removal = switch(ledger, "@a", Expect::Any, Source::Nothing);
+    assert_eq!(group.ask(batch(&[back, removal], None)), Err(Refusal::QuotaExceeded));
     group.check();
 }
 

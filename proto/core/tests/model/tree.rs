@@ -200,6 +200,8 @@ impl Tree {
                 panic!("leases, locks and atimes have their own tests")
             }
             Op::Switch(_)
+            | Op::Switches { .. }
+            | Op::Revise { .. }
             | Op::Label { .. }
             | Op::Reserve { .. }
             | Op::LeaseForRemoval { .. }

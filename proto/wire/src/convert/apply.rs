@@ -20,7 +20,9 @@ use super::extent::{extent, parse_extent};
 use super::ids::parse_ino;
 use super::lock::{lock, parse_lock_set};
 use super::snapshot::{parse_schedule, parse_snapshot, schedule, snapshot};
-use super::switch::{files, parse_files, parse_note, parse_seal_entries, parse_switch, seal_entries, switch};
+use super::switch::{
+    files, parse_files, parse_note, parse_seal_entries, parse_switch, parse_switches, seal_entries, switch, switches,
+};
 use super::{garbled, invalid, need};
 use crate::pb::{self, apply_reply::Outcome as WireOutcome, apply_request::Op as WireOp};
 
@@ -248,6 +250,8 @@ fn wire_op(op: &Op) -> WireOp {
         Op::ScheduleSnapshots { schedule: of } => WireOp::ScheduleSnapshots(schedule(*of)),
         Op::SettleClone => WireOp::SettleClone(pb::SettleClone {}),
         Op::Switch(of) => WireOp::Switch(switch(of)),
+        Op::Switches { switches: of, unchanged } => WireOp::Switches(switches(of, *unchanged)),
+        Op::Revise { dir } => WireOp::Revise(pb::Revise { dir: dir.0 }),
         Op::Seal { dir, entries } => WireOp::Seal(pb::Seal { dir: dir.0, entries: seal_entries(entries) }),
         Op::PutFiles { dir, mode, files: of } => {
             WireOp::PutFiles(pb::PutFiles { dir: dir.0, mode: (*mode).into(), files: files(of) })
@@ -369,6 +373,8 @@ fn parse_op(wire: WireOp) -> Result<Op, Refusal> {
         WireOp::ScheduleSnapshots(of) => Op::ScheduleSnapshots { schedule: parse_schedule(of) },
         WireOp::SettleClone(pb::SettleClone {}) => Op::SettleClone,
         WireOp::Switch(of) => Op::Switch(Box::new(parse_switch(of)?)),
+        WireOp::Switches(of) => parse_switches(of)?,
+        WireOp::Revise(pb::Revise { dir }) => Op::Revise { dir: parse_ino(dir)? },
         WireOp::Seal(pb::Seal { dir, entries }) => {
             Op::Seal { dir: parse_ino(dir)?, entries: parse_seal_entries(entries)? }
         }

@@ -1,8 +1,11 @@
 //! Conversions of conditional renames and seals.
 
 use bytes::Bytes;
-use weft_core::limits::{MAX_INLINE, MAX_PUT_FILES, MAX_SEAL_ENTRIES, MAX_SWITCH_XATTRS, MAX_XATTR_VALUE};
+use weft_core::limits::{
+    MAX_INLINE, MAX_PUT_FILES, MAX_SEAL_ENTRIES, MAX_SWITCH_XATTRS, MAX_SWITCHES, MAX_XATTR_VALUE,
+};
 use weft_core::name::{Name, XattrName};
+use weft_core::namespace::op::Op;
 use weft_core::namespace::switch::{Expect, FileMetadata, Revision, Source, Switch};
 use weft_core::refusal::Refusal;
 
@@ -59,6 +62,16 @@ pub(super) fn parse_switch(wire: pb::Switch) -> Result<Switch, Refusal> {
     let parent = parse_ino(wire.parent)?;
     let name = Name::parse(wire.name)?;
     Ok(Switch { parent, name, expect, source, note: parse_note(wire.note)? })
+}
+
+pub(super) fn switches(all: &[Switch], unchanged: Option<Revision>) -> pb::Switches {
+    pb::Switches { switches: all.iter().map(switch).collect(), unchanged: unchanged.map(revision) }
+}
+
+pub(super) fn parse_switches(wire: pb::Switches) -> Result<Op, Refusal> {
+    check_len("the list of switches", wire.switches.len(), MAX_SWITCHES)?;
+    let switches = wire.switches.into_iter().map(parse_switch).collect::<Result<_, _>>()?;
+    Ok(Op::Switches { switches, unchanged: wire.unchanged.map(parse_revision).transpose()? })
 }
 
 /// A note must fit into a history record, which is an inline file.

@@ -211,6 +211,9 @@ fn op() -> impl Strategy<Value = Op> {
         schedule().prop_map(|schedule| Op::ScheduleSnapshots { schedule }),
         Just(Op::SettleClone),
         switch().prop_map(|switch| Op::Switch(Box::new(switch))),
+        (vec(switch(), 0..3), option::of(revision()))
+            .prop_map(|(switches, unchanged)| Op::Switches { switches, unchanged }),
+        ino().prop_map(|dir| Op::Revise { dir }),
         (ino(), vec((name(), revision()), 0..3)).prop_map(|(dir, entries)| Op::Seal { dir, entries }),
         (ino(), 0..0o7777u16, vec((name(), name().prop_map(|data| data.to_bytes())), 0..3))
             .prop_map(|(dir, mode, files)| Op::PutFiles { dir, mode, files }),

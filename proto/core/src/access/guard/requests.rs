@@ -12,7 +12,7 @@ use crate::namespace::inode::{Dirent, ExtentBody, Kind};
 use crate::namespace::labels::ancestry;
 use crate::namespace::op::{Op, RenameMode, WriteBackItem};
 use crate::namespace::query::{Answer, Query};
-use crate::namespace::switch::Source;
+use crate::namespace::switch::{Source, Switch};
 use crate::namespace::{lease, records};
 use crate::refusal::Refusal;
 use crate::view::{View, ViewError};
@@ -190,6 +190,7 @@ impl<'a> Judge<'a> {
             | Op::RemoveXattr { ino, .. }
             | Op::Seal { dir: ino, .. }
             | Op::Discard { dir: ino }
+            | Op::Revise { dir: ino }
             | Op::BeginLedger { dir: ino, .. }
             | Op::EndLedger { dir: ino } => self.change(*ino).map(drop),
             Op::Commit(commit) => check_chunks(client, op).map_err(Fail::from).and(self.write(commit.ino).map(drop)),
@@ -208,13 +209,7 @@ impl<'a> Judge<'a> {
                     Ok(())
                 }
             }
-            Op::Switch(switch) => match &switch.source {
-                Source::Entry { parent, name } => self.move_entry(*parent, name, switch.parent, &switch.name),
-                Source::Unnamed { ino, .. } => self.link(*ino, switch.parent, &switch.name),
-                Source::Nothing | Source::Inline { .. } | Source::Symlink { .. } => {
-                    self.change_entry(switch.parent, &switch.name).map(drop)
-                }
-            },
+            Op::Switch(_) | Op::Switches { .. } => op.switches().iter().try_for_each(|switch| self.switch(switch)),
             Op::Lease { dir, .. } | Op::Reserve { dir, .. } => self.write_lease(*dir),
             Op::Lock { ino, held, .. } if !held.is_empty() => self.require_search(&self.place(None, *ino)?),
             Op::DropSnapshot { .. } => self.change(Ino::ROOT).map(drop),
@@ -231,6 +226,16 @@ impl<'a> Judge<'a> {
             | Op::Mirror(_)
             | Op::Pin { .. }
             | Op::Unpin { .. } => Ok(()),
+        }
+    }
+
+    fn switch(&mut self, switch: &Switch) -> Result<(), Fail> {
+        match &switch.source {
+            Source::Entry { parent, name } => self.move_entry(*parent, name, switch.parent, &switch.name),
+            Source::Unnamed { ino, .. } => self.link(*ino, switch.parent, &switch.name),
+            Source::Nothing | Source::Inline { .. } | Source::Symlink { .. } => {
+                self.change_entry(switch.parent, &switch.name).map(drop)
+            }
         }
     }
 

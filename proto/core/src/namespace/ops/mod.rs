@@ -80,6 +80,8 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &Op) -> Result<Outcome, Fail> {
         Op::SettleClone => clone::begin(tx),
         Op::Mirror(op) => mirror::op::run(tx, op),
         Op::Switch(switch) => switch::switch(tx, switch),
+        Op::Switches { switches, unchanged } => switch::switch_all(tx, switches, *unchanged),
+        Op::Revise { dir } => switch::revise(tx, *dir),
         Op::PutFiles { dir, mode, files } => switch::put_files(tx, *dir, *mode, files),
         Op::Seal { dir, entries } => seal::seal(tx, *dir, entries),
         Op::Discard { dir } => seal::discard(tx, *dir),

@@ -7,7 +7,7 @@ use super::{rename, symlink, xattr};
 use crate::access::{self, EXECUTE, WRITE};
 use crate::broken::{self, Variant};
 use crate::ids::Ino;
-use crate::limits::{MAX_INLINE, MAX_PUT_FILES, MAX_SWITCH_XATTRS};
+use crate::limits::{MAX_INLINE, MAX_PUT_FILES, MAX_SWITCH_XATTRS, MAX_SWITCHES};
 use crate::name::Name;
 use crate::namespace::fail::Fail;
 use crate::namespace::flags::Flags;
@@ -70,6 +70,57 @@ pub(super) fn switch(tx: &mut Tx<'_>, switch: &Switch) -> Result<Outcome, Fail> 
         attr = tx.attr(ino, &tx.inode(ino)?);
     }
     Ok(Outcome::Renamed { attr, replaced: replaced.map(Box::new) })
+}
+
+/// Moves a version, and changes aliases with it.
+pub(super) fn switch_all(tx: &mut Tx<'_>, switches: &[Switch], unchanged: Option<Revision>) -> Result<Outcome, Fail> {
+    Refusal::check_size("the list of switches", switches.len() as u64, MAX_SWITCHES as u64)?;
+    check_batch(tx, switches)?;
+    if let Some(Revision { ino, version }) = unchanged
+        && tx.any_directory(ino)?.version != version
+    {
+        return Err(Refusal::Changed.into());
+    }
+
+    // Only the removal of a version exempts the batch from the quota. That of an alias could be repeated without end.
+    let mut is_exempt = false;
+    for each in switches {
+        tx.unlimited = false;
+        switch(tx, each)?;
+        is_exempt |= each.is_move() && tx.unlimited;
+    }
+    tx.unlimited = is_exempt;
+    Ok(Outcome::Done)
+}
+
+/// The leader judges every switch by the state before the batch, so none may move what another has put in place.
+fn check_batch(tx: &Tx<'_>, switches: &[Switch]) -> Result<(), Fail> {
+    let invalid = || Refusal::Invalid { why: "a batch moves one entry, and changes symlinks of its ledger".into() };
+    let (moves, links): (Vec<&Switch>, Vec<&Switch>) = switches.iter().partition(|each| each.is_move());
+    let [Switch { parent: to, source: Source::Entry { parent: from, .. }, .. }] = moves.as_slice() else {
+        return Err(invalid().into());
+    };
+
+    for link in links {
+        let is_link = matches!(link.source, Source::Symlink { .. } | Source::Nothing);
+        let is_involved = link.parent == *to || link.parent == *from;
+        if !is_link || !is_involved || !tx.unleased_directory(link.parent)?.flags().has(Flags::LEDGER) {
+            return Err(invalid().into());
+        }
+    }
+    Ok(())
+}
+
+/// Fails the switches that depend on a directory's present revision.
+pub(super) fn revise(tx: &mut Tx<'_>, ino: Ino) -> Result<Outcome, Fail> {
+    tx.guard_every_lease(ino)?;
+    let mut dir = tx.directory(ino)?;
+    access::may(tx.cred, &dir, WRITE | EXECUTE)?;
+
+    dir.version += 1;
+    dir.ctime = tx.now;
+    tx.put_inode(ino, &dir);
+    Ok(Outcome::Done)
 }
 
 /// A batch of unconditional switches to inline files.
