@@ -7,6 +7,7 @@ import json
 import math
 import os
 import re
+import signal
 import subprocess
 import sys
 import time
@@ -219,19 +220,23 @@ def test_a_key_is_needed(ours):
         assert error(reply) == (401, "UNAUTHENTICATED")
 
 
-@pytest.fixture
-def mounted(name, tmp_path):
-    """The directory of the registered model."""
-    weft("mount", "--background", "--log", os.devnull, tmp_path)
-    yield tmp_path / "models" / name
-    subprocess.run(["umount", tmp_path], check=True)
-
-
 @contextlib.contextmanager
-def locked(path):
-    with path.open() as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
-        yield
+def publishing_delayed(name, mount_point):
+    """A stopped mount has the delegation for the model's lock, so a publication waits until that expires."""
+    with subprocess.Popen(["weft", "mount", mount_point]) as mount:
+        try:
+            wait_until(lambda: os.path.ismount(mount_point))
+            with (mount_point / "models" / name / ".history/0000000001").open() as file:
+                fcntl.flock(file, fcntl.LOCK_SH)
+            mount.send_signal(signal.SIGSTOP)
+            yield
+        finally:
+            mount.send_signal(signal.SIGCONT)
+            mount.send_signal(signal.SIGINT)
+
+
+def is_claimed(name):
+    return "request-" in weft("ls", f"/models/{name}/.staging")
 
 
 def start_registration(server, name, source):
@@ -242,24 +247,22 @@ def start_registration(server, name, source):
     return connection
 
 
-def test_concurrent_equal_registrations_make_one_version(ours, client, name, source, mounted):
-    # A publication waits for this lock.
-    with locked(mounted / ".history/0000000001"):
+def test_concurrent_equal_registrations_make_one_version(ours, client, name, source, tmp_path):
+    with publishing_delayed(name, tmp_path):
         connections = [start_registration(ours, name, source) for _ in range(4)]
-        wait_until(lambda: any(mounted.glob(".staging/request-*")))
+        wait_until(lambda: is_claimed(name) or versions(client, name))
 
     assert {json.load(each.getresponse())["model_version"]["version"] for each in connections} == {"1"}
     assert versions(client, name) == ["1"]
 
 
-def test_a_retry_after_a_hang_up_makes_one_version(ours, client, name, source, mounted):
-    with locked(mounted / ".history/0000000001"), contextlib.closing(start_registration(ours, name, source)):
-        wait_until(lambda: any(mounted.glob(".staging/request-*")))
+def test_a_retry_after_a_hang_up_makes_one_version(ours, client, name, source, tmp_path):
+    with publishing_delayed(name, tmp_path), contextlib.closing(start_registration(ours, name, source)):
+        wait_until(lambda: is_claimed(name))
         time.sleep(0.5)
 
-    # The retry comes late: the first request has ended, but could not say so.
-    with locked(next(mounted.glob(".staging/request-*"))):
-        pass
+    # The retry comes late: the first request has made its version, but could not say so.
+    wait_until(lambda: versions(client, name))
     assert ours.post("model-versions/create", name=name, source=source)["model_version"]["version"] == "1"
     assert versions(client, name) == ["1"]
 

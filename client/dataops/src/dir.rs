@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
 use weft_client::fs::Fs;
 use weft_client::{
-    Attr, Cred, Expect, File, FileMetadata, Found, Ino, Kind, Refusal, Source, Switch, Volume, VolumeId,
+    Attr, Cred, Expect, File, FileMetadata, Found, Ino, Kind, Lock, Refusal, Source, Switch, Volume, VolumeId,
 };
 use weft_core::limits::{MAX_INLINE, MAX_READDIR};
 
@@ -203,7 +203,7 @@ impl Dir {
                 }
             };
 
-            let lock = FileLock::new(file);
+            let lock = FileLock::new(file, Lock::WRITER);
             lock.acquire(true).await.at(&path)?;
             Ok((lock, attr))
         })

@@ -420,8 +420,8 @@ impl File {
     /// future cancels the wait and leaves the owner's locks unchanged. Returns whether other clients may have changed
     /// the file since the owner last held a lock; their changes are now visible.
     ///
-    /// In a snapshot, shared locks always succeed and exclusive locks fail with EROFS. A lock of the whole file does not
-    /// conflict with those of Weft's own writers, such as [`Lock::WRITER`].
+    /// In a snapshot, shared locks always succeed and exclusive locks fail with EROFS. A lock of the whole file does
+    /// not conflict with those of Weft's own writers, such as [`Lock::WRITER`].
     ///
     /// # Errors
     /// EAGAIN on a conflict without `wait`, EDEADLK on a deadlock, or ENOLCK. EIO once the session has ended, which

@@ -47,7 +47,8 @@ impl Releases {
                 false => ledger.set_alias(alias, to, Expect::Directory(revision), note.clone()).await,
             };
             if !lost_race(&moved) {
-                return moved.map(|()| AliasChange { path: ledger.path, alias: alias.into(), version: to, previous });
+                moved?;
+                return Ok(conclude(ledger, note, alias, to, previous).await);
             }
         }
     }
@@ -80,15 +81,25 @@ impl Releases {
 
             let moved = ledger.set_alias(alias, Some(to), Expect::Directory(revision), note.clone()).await;
             if !lost_race(&moved) {
-                return moved.map(|()| AliasChange {
-                    path: ledger.path,
-                    alias: alias.into(),
-                    version: Some(to),
-                    previous,
-                });
+                moved?;
+                return Ok(conclude(ledger, note, alias, Some(to), previous).await);
             }
         }
     }
+}
+
+/// Mends `@latest` after a change. That may fail for an approver, who needs no write permission.
+async fn conclude(
+    ledger: Ledger,
+    note: String,
+    alias: &str,
+    version: Option<u64>,
+    previous: Option<u64>,
+) -> AliasChange {
+    if let Err(error) = ledger.repair_latest(note).await {
+        tracing::warn!(%error, path = ledger.path, "@latest may be out of date until the next publish");
+    }
+    AliasChange { path: ledger.path, alias: alias.into(), version, previous }
 }
 
 /// An alias that users may set.

@@ -16,7 +16,6 @@ use super::history::note;
 use super::ledger::{Ledger, lost_race, user_name};
 use super::publish::Filled;
 use super::read_back::{self, Claim, unproven};
-use super::reference::LATEST;
 use super::staging::Staged;
 use super::upload::{Blob, Previous, Upload};
 use super::{Content, Entry, Info, Manifest, PublishOptions, Ref, Releases, Source, manifest, tree};
@@ -220,11 +219,7 @@ impl Releases {
             entries == base.entries() && unproven(&self.fs, replaced(&base, commit, &blobs), deadline).await.is_empty();
         let id = if is_same {
             // The commit that this one repeats may have stopped before its last step.
-            if newest > 0 && ledger.alias(LATEST).await? != Some(newest) {
-                let note = note("publish", &user_name(&self.fs).await?);
-                let _lock = ledger.lock().await?;
-                ledger.repair_latest(note).await?;
-            }
+            ledger.repair_latest(note("publish", &user_name(&self.fs).await?)).await?;
             base.commit_id
         } else {
             self.publish_entries(ledger, &base, &commit.message, entries, sources).await?.commit_id()
@@ -264,7 +259,7 @@ impl Releases {
             let top = upload.run(&mut entries).await?;
 
             let filled = Filled { info, provenance, entries, top, is_listed, base: Some(base.version()) };
-            filled.conclude(&upload, &mut warnings).await
+            filled.conclude(&upload, None, &mut warnings).await
         };
         let filled = fill.await;
         let release = staged.abandon_if_failed(filled).await?;

@@ -28,8 +28,8 @@ const HIDDEN_PATH: &str = "/(another tenant)";
 /// Begins a hint `site:DIRECTORY:PATH@VERSION` for a dependent on the site that appears at `DIRECTORY`.
 const OF_SITE: &str = "site:";
 
-/// Takes the lock of `own`, and shared locks of the ledgers that `info` depends on. A hint counts only once its release
-/// exists, so until then these keep the dependencies from being retired.
+/// Takes the lock of `own`, and shared locks of the ledgers that `info` depends on. Those hold up only a `retire` that
+/// could miss the registration: one of an earlier client, or below feature level 12.
 pub(super) async fn lock(own: &Ledger, info: &Info) -> Result<Vec<FileLock>> {
     // All publishers lock in this order, so two whose paths depend on each other do not deadlock.
     let key = |ledger: &Ledger| (ledger.volume.id(), ledger.ino);
@@ -113,9 +113,7 @@ impl Ledger {
         digest: Option<&str>,
         moved: &mut MovedVolumes,
     ) -> Result<Vec<Reference>> {
-        let indexed = optional(self.volume.dependents(self.fs.cred(), dir).await.at(&self.path))?.unwrap_or_default();
-        let linked = permitted(self.links(version).await)?.unwrap_or_default();
-        let hints: BTreeSet<String> = indexed.into_iter().chain(linked).collect();
+        let hints = self.hints(version, dir).await?;
 
         let wanted = Wanted { ledger: self, version, digest };
         let mut found = self.hidden(&hints).await?;
@@ -131,6 +129,13 @@ impl Ledger {
         found.sort_by_key(Reference::to_string);
         found.dedup();
         Ok(found)
+    }
+
+    /// All that has been registered with the version in `dir`.
+    pub(super) async fn hints(&self, version: u64, dir: Ino) -> Result<BTreeSet<String>> {
+        let indexed = optional(self.volume.dependents(self.fs.cred(), dir).await.at(&self.path))?.unwrap_or_default();
+        let linked = permitted(self.links(version).await)?.unwrap_or_default();
+        Ok(indexed.into_iter().chain(linked).collect())
     }
 
     /// The dependents in tenants that this user does not see.

@@ -8,8 +8,8 @@ use futures::future::BoxFuture;
 use futures::{Stream, StreamExt, TryStreamExt, future, stream};
 use weft_client::fs::{self, Fs};
 use weft_client::{
-    Attr, Expect, Flags, Found, Ino, Lock, LockKind, Refusal, Revision, SetAttr, Source, Span, Switch, Timestamp,
-    Volume, Whoami, XattrMode, XattrName,
+    Attr, Expect, Flags, Found, Ino, Lock, Refusal, Revision, SetAttr, Source, Switch, Timestamp, Volume, Whoami,
+    XattrMode, XattrName,
 };
 use weft_core::limits::MAX_INLINE;
 use weft_core::namespace::flags::{HISTORY, record_name};
@@ -301,40 +301,64 @@ impl Ledger {
         record_skip(&self.fs, &self.path, count).await
     }
 
+    /// The switch that sets or removes an alias.
+    pub(super) fn alias_switch(&self, alias: &str, to: Option<u64>, expect: Expect, note: String) -> Result<Switch> {
+        let source = to.map_or(Source::Nothing, |version| Source::Symlink { target: version.to_string().into() });
+        Ok(Switch { parent: self.ino, name: name(&format!("@{alias}"))?, expect, source, note })
+    }
+
     /// Sets or removes an alias.
     pub(super) async fn set_alias(&self, alias: &str, to: Option<u64>, expect: Expect, note: String) -> Result<()> {
-        let source = to.map_or(Source::Nothing, |version| Source::Symlink { target: version.to_string().into() });
-        let switch = Switch { parent: self.ino, name: name(&format!("@{alias}"))?, expect, source, note };
+        let switch = self.alias_switch(alias, to, expect, note)?;
         self.volume.switch(self.fs.cred(), switch).await.at(&self.path).map(drop)
     }
 
-    /// Points `@latest` to the newest version, if an interrupted command has left it behind. The caller holds the lock.
+    /// Points `@latest` to the newest version, if an interrupted command has left it behind: one of an earlier client,
+    /// or below feature level 12.
     pub(super) async fn repair_latest(&self, note: String) -> Result<()> {
-        let Some(newest) = self.names().await?.versions.pop_last() else { return Ok(()) };
-        if self.alias(LATEST).await? == Some(newest) {
+        if self.newest_unless_latest().await?.is_none() {
             return Ok(());
         }
-        self.set_alias(LATEST, Some(newest), Expect::Any, note).await
+
+        // That command may still be running.
+        let _lock = self.lock().await?;
+        loop {
+            let expect = Expect::Directory(self.revision().await?);
+            let Some(newest) = self.newest_unless_latest().await? else { return Ok(()) };
+            let moved = self.set_alias(LATEST, Some(newest), expect, note.clone()).await;
+            if !lost_race(&moved) {
+                return moved;
+            }
+        }
     }
 
-    /// Serialises numbering, `@latest`, retiring and the start of staging. The lock of a client that died is freed
-    /// within seconds.
+    async fn newest_unless_latest(&self) -> Result<Option<u64>> {
+        let names = self.names().await?;
+        let newest = names.versions.last();
+        Ok(if newest == names.aliases.get(LATEST) { None } else { newest.copied() })
+    }
+
+    /// Serialises numbering, retiring and the start of staging. No reader can hold it up, and the lock of a client that
+    /// died is freed within seconds.
     pub(super) async fn lock(&self) -> Result<FileLock> {
-        let lock = self.lock_file().await?;
-        lock.acquire(true).await.at(&self.path)?;
-        Ok(lock)
+        self.lock_with(Lock::WRITER).await
     }
 
-    /// Keeps all versions from being retired. Any number of clients can hold it.
+    /// As [`Ledger::lock`], and also waits for the holders of [`Ledger::lock_shared`].
+    pub(super) async fn lock_against_dependents(&self) -> Result<FileLock> {
+        self.lock_with(Lock::PRESENCE).await
+    }
+
+    /// For the publisher of a dependent. It does not hold up [`Ledger::lock`].
     pub(super) async fn lock_shared(&self) -> Result<FileLock> {
-        let mut lock = self.lock_file().await?;
-        lock.is_exclusive = false;
-        lock.acquire(true).await.at(&self.path)?;
-        Ok(lock)
+        self.lock_with(Lock::PROBE).await
     }
 
-    async fn lock_file(&self) -> Result<FileLock> {
-        Ok(FileLock::new(self.fs.open(record_path(&self.path, 1)).await?.handle().clone()))
+    async fn lock_with(&self, lock: Lock) -> Result<FileLock> {
+        let first = self.fs.open(record_path(&self.path, 1)).await?.handle().clone();
+        let lock = FileLock::new(first, lock);
+        lock.acquire(true).await.at(&self.path)?;
+        Ok(lock)
     }
 }
 
@@ -433,41 +457,31 @@ pub(super) fn lost_race<T>(result: &Result<T>) -> bool {
     result.as_ref().is_err_and(|error| error.refusal() == Some(&Refusal::Changed))
 }
 
-/// A lock on a whole file. It is released when dropped.
+/// One of the locks that are reserved for Weft, such as [`Lock::WRITER`]. It is released when dropped.
 pub(crate) struct FileLock {
-    file: weft_client::File,
-    owner: u64,
-    is_exclusive: bool,
+    pub(super) file: weft_client::File,
+    lock: Lock,
 }
 
-const WHOLE_FILE: Span = Span { start: 0, end: u64::MAX };
-
 impl FileLock {
-    /// Exclusive, and not acquired yet.
-    pub(crate) fn new(file: weft_client::File) -> FileLock {
-        FileLock { file, owner: random::unique(), is_exclusive: true }
+    /// Not acquired yet.
+    pub(crate) fn new(file: weft_client::File, lock: Lock) -> FileLock {
+        FileLock { file, lock: Lock { owner: random::unique(), pid: std::process::id(), ..lock } }
     }
 
     /// Without `wait`, fails with EAGAIN if it is held.
     pub(crate) async fn acquire(&self, wait: bool) -> weft_client::Result<()> {
-        let lock = Lock {
-            kind: LockKind::Whole,
-            owner: self.owner,
-            span: WHOLE_FILE,
-            write: self.is_exclusive,
-            pid: std::process::id(),
-        };
-        self.file.lock(lock, wait).await.map(drop)
+        self.file.lock(self.lock, wait).await.map(drop)
     }
 }
 
 impl Drop for FileLock {
     fn drop(&mut self) {
         let file = self.file.clone();
-        let owner = self.owner;
+        let Lock { kind, owner, span, .. } = self.lock;
         // Unlocking fails only if the session has ended, which releases the lock too.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn(async move { file.unlock(LockKind::Whole, owner, WHOLE_FILE).await });
+            runtime.spawn(async move { file.unlock(kind, owner, span).await });
         }
     }
 }

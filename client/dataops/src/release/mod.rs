@@ -18,6 +18,7 @@ pub(crate) mod listing;
 mod local;
 mod manifest;
 mod partial;
+mod pending;
 mod protect;
 mod prune;
 mod publish;

@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, HashMap};
 
 use futures::future::LocalBoxFuture;
 use serde::Serialize;
-use weft_client::{Attr, Expect, Flags, Refusal};
+use weft_client::{Attr, Expect, Flags, Refusal, Revision};
 
+use super::alias::check_name;
 use super::draft::Draft;
 use super::history::note;
-use super::ledger::{Ledger, Numbering};
+use super::ledger::{Ledger, Numbering, lost_race};
 use super::listing::Listing;
 use super::reference::LATEST;
 use super::staging::Staged;
@@ -59,15 +60,17 @@ pub struct Published {
 
 impl Releases {
     /// Publishes a file or directory as the next version of `path`, which is created if necessary. The version
-    /// appears whole and sealed, or not at all, and a source that changes meanwhile is an error.
+    /// appears whole and sealed, or not at all, and a source that changes meanwhile is an error. From feature level 12,
+    /// `@latest` and [`PublishOptions::alias`] move in the same step.
     ///
     /// A source that is itself a release passes on its description, and becomes an input.
     pub async fn publish(&self, source: &Source, path: &str, options: &PublishOptions) -> Result<Published> {
         let draft = self.draft(source, path, options).await?;
         let path = draft.path.clone();
+        let alias = options.alias.as_deref().map(check_name).transpose()?;
         let before = optional(self.fs.metadata(&path).await)?;
 
-        let attempted = self.publish_draft(draft, source, options).await;
+        let attempted = self.publish_draft(draft, source, options, alias).await;
         if attempted.as_ref().is_err_and(|error| !error.is_transient())
             && let Err(error) = self.restore_path(&path, before).await
         {
@@ -82,7 +85,9 @@ impl Releases {
             });
         }
 
-        if let Some(alias) = &options.alias {
+        if let Some(alias) = alias
+            && !published.release.aliases.iter().any(|moved| moved == alias)
+        {
             let release = &mut published.release;
             let set = self.alias(&path, alias, Some(release.info.version), None).await;
             let unset = |error: Error| {
@@ -101,6 +106,7 @@ impl Releases {
         mut draft: Draft,
         source: &'a Source,
         options: &'a PublishOptions,
+        alias: Option<&'a str>,
     ) -> LocalBoxFuture<'a, Result<Published>> {
         Box::pin(async move {
             let path = draft.path.clone();
@@ -111,10 +117,16 @@ impl Releases {
                 let staged = match self.stage(&draft).await {
                     // The path may have been deleted by a publisher that created it, and then failed.
                     Err(error) if error.is_gone() && restarts.next().is_some() => continue,
+                    // A reader has probed the new manifest before it was locked.
+                    Err(error)
+                        if matches!(error.refusal(), Some(Refusal::Locked { .. })) && restarts.next().is_some() =>
+                    {
+                        continue;
+                    }
                     staged => staged?,
                 };
 
-                let filled = self.fill(&staged, draft, !options.unlisted).await;
+                let filled = self.fill(&staged, draft, !options.unlisted, alias).await;
                 let was_fenced = match &filled {
                     Ok(_) => false,
                     Err(error) => staged.was_fenced(error).await.unwrap_or(false),
@@ -166,7 +178,13 @@ impl Releases {
         }
     }
 
-    fn fill<'a>(&'a self, staged: &'a Staged, draft: Draft, is_listed: bool) -> LocalBoxFuture<'a, Result<Published>> {
+    fn fill<'a>(
+        &'a self,
+        staged: &'a Staged,
+        draft: Draft,
+        is_listed: bool,
+        alias: Option<&'a str>,
+    ) -> LocalBoxFuture<'a, Result<Published>> {
         Box::pin(async move {
             let Draft { info, provenance, mut listing, mut warnings, .. } = draft;
             let ledger = &staged.ledger;
@@ -180,7 +198,7 @@ impl Releases {
             let top = self.upload(&upload, &mut listing).await?;
 
             let filled = Filled { info, provenance, entries: listing.entries, top, is_listed, base: None };
-            let release = filled.conclude(&upload, &mut warnings).await?;
+            let release = filled.conclude(&upload, alias, &mut warnings).await?;
             Ok(Published { release, uploaded_bytes: upload.uploaded.into_inner(), warnings })
         })
     }
@@ -199,8 +217,13 @@ pub(super) struct Filled {
 }
 
 impl Filled {
-    /// Numbers the tree, seals it, and moves it into the ledger.
-    pub(super) async fn conclude(self, upload: &Upload<'_>, warnings: &mut Vec<String>) -> Result<Release> {
+    /// Numbers the tree, seals it, and moves it into the ledger. The result shows whether `alias` has moved with it.
+    pub(super) async fn conclude(
+        self,
+        upload: &Upload<'_>,
+        alias: Option<&str>,
+        warnings: &mut Vec<String>,
+    ) -> Result<Release> {
         let Filled { info, provenance, entries, mut top, is_listed, base } = self;
         let staged = upload.staged;
         let ledger = &staged.ledger;
@@ -209,6 +232,7 @@ impl Filled {
 
         // The manifest holds the number and is sealed with the tree, so the number cannot be found by retrying.
         let _locks = dependents::lock(ledger, &info).await?;
+        let revision = ledger.revision().await?;
         if let Some(base) = base
             && ledger.names().await?.versions.pop_last().unwrap_or(0) != base
         {
@@ -227,18 +251,54 @@ impl Filled {
         upload.seal(staged.ino, top).await?;
         warnings.extend(dependents::register(ledger, &info).await?);
 
-        let note = note("publish", &info.publisher.name);
-        staged.publish(version, note.clone()).await?;
+        let aliases = commit(staged, &info, revision, alias).await?;
         if is_skip_new && let Err(error) = ledger.record_skip(skip).await {
             warnings.push(format!("the numbers may skip again once version {version} is retired: {error}"));
         }
 
-        let mut release = Release { path: ledger.path.clone(), aliases: Vec::new(), info };
-        match ledger.set_alias(LATEST, Some(version), Expect::Any, note).await {
-            Ok(()) => release.aliases.push(LATEST.into()),
-            Err(error) => warnings.push(format!("@{LATEST} was not moved to {release}: {error}")),
+        let mut release = Release { path: ledger.path.clone(), aliases, info };
+        if release.aliases.is_empty() {
+            let note = note("publish", &release.info.publisher.name);
+            match ledger.set_alias(LATEST, Some(version), Expect::Any, note).await {
+                Ok(()) => release.aliases.push(LATEST.into()),
+                Err(error) => warnings.push(format!("@{LATEST} was not moved to {release}: {error}")),
+            }
         }
         Ok(release)
+    }
+}
+
+/// Gives the tree its number, which was the next one at the ledger's `revision`. Returns the aliases that have moved in
+/// the same log entry: none below feature level 12.
+async fn commit(staged: &Staged, info: &Info, mut revision: Revision, alias: Option<&str>) -> Result<Vec<String>> {
+    let ledger = &staged.ledger;
+    let version = info.version;
+    let user = &info.publisher.name;
+    let mut aliases: Vec<&str> = [LATEST].into_iter().chain(alias).collect();
+
+    loop {
+        let mut switches = Vec::new();
+        for alias in &aliases {
+            let verb = if *alias == LATEST { "publish" } else { "alias" };
+            switches.push(ledger.alias_switch(alias, Some(version), Expect::Any, note(verb, user))?);
+        }
+
+        let committed = staged.publish(version, revision, note("publish", user), &switches).await;
+        if lost_race(&committed) {
+            // Aliases change without the lock.
+            revision = ledger.revision().await?;
+            if ledger.numbering().await?.next == version {
+                continue;
+            }
+        }
+
+        match committed {
+            Ok(true) => return Ok(aliases.into_iter().rev().map(String::from).collect()),
+            Ok(false) => aliases.clear(),
+            // A protected alias does not keep the version back.
+            Err(error) if error.is_denied() && aliases.len() > 1 => aliases.truncate(1),
+            Err(error) => return Err(error),
+        }
     }
 }
 

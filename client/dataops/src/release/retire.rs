@@ -2,12 +2,12 @@
 
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryStreamExt};
-use weft_client::{Expect, Flags, Refusal};
+use weft_client::{Expect, Flags, Refusal, Revision};
 use weft_core::namespace::flags::HISTORY;
 
 use super::copies::MovedVolumes;
 use super::history::note;
-use super::ledger::{DEPENDENTS, Ledger, Names, STAGING, lost_race, user_name};
+use super::ledger::{DEPENDENTS, FileLock, Ledger, Names, STAGING, lost_race, user_name};
 use super::reference::LATEST;
 use super::staging::remove_tree;
 use super::{Ref, Reference, Releases};
@@ -17,6 +17,8 @@ use crate::path::{self, join};
 use crate::task::detached;
 
 const RETIRE: &str = "retire";
+/// How often a retirement starts again because an alias has changed, or a dependent has registered.
+const MAX_ATTEMPTS: u32 = 100;
 
 impl Releases {
     /// Removes a version's files, and the snapshots that pinned its inputs. Its number is not used again. Returns
@@ -39,13 +41,25 @@ impl Releases {
 
     pub(super) async fn move_to_trash(&self, ledger: &Ledger, version: u64, moved: &mut MovedVolumes) -> Result<()> {
         let note = note(RETIRE, &user_name(&self.fs).await?);
-        let _lock = ledger.lock().await?;
-        loop {
-            let retired = try_retire(ledger, version, &note, moved).await;
-            if !lost_race(&retired) && retired? {
-                return Ok(());
+        let mut retirement = Retirement { ledger, version, note, lock: ledger.lock().await?, is_atomic: true };
+
+        for _ in 0..MAX_ATTEMPTS {
+            let progress = retirement.step(moved).await;
+            if lost_race(&progress) {
+                continue;
+            }
+            match progress? {
+                Progress::Retired => return Ok(()),
+                Progress::MovedLatest => {}
+                Progress::NeedsUpgrade => {
+                    let Retirement { note, lock, .. } = retirement;
+                    drop(lock);
+                    let lock = ledger.lock_against_dependents().await?;
+                    retirement = Retirement { ledger, version, note, lock, is_atomic: false };
+                }
             }
         }
+        Err(Error::Conflict(format!("the aliases or dependents of {} keep changing: try again later", ledger.path)))
     }
 
     /// Frees the space of the versions in the trash, and brings `@latest` and the catalog up to date.
@@ -54,11 +68,11 @@ impl Releases {
         let mut warnings = ledger.reclaim().await?;
 
         let note = note(RETIRE, &user_name(&self.fs).await?);
-        let _lock = ledger.lock().await?;
         if let Err(error) = ledger.repair_latest(note).await {
             warnings.push(format!("@{LATEST} is out of date until the next publish: {error}"));
         }
 
+        let _lock = ledger.lock().await?;
         warnings.extend(Catalog::new(self.fs.clone()).refresh(&ledger.path).await);
         Ok(warnings)
     }
@@ -169,33 +183,64 @@ impl Ledger {
     }
 }
 
-/// Takes one step. Returns whether the version is retired.
-fn try_retire<'a>(
+/// The removal of one version from its ledger.
+struct Retirement<'a> {
     ledger: &'a Ledger,
     version: u64,
-    note: &'a str,
-    moved: &'a mut MovedVolumes,
-) -> BoxFuture<'a, Result<bool>> {
-    Box::pin(async move {
-        let expect = Expect::Directory(ledger.revision().await?);
-        ledger.resolve(&Ref::Version(version)).await?;
-        let names = ledger.names().await?;
-        check_unneeded(ledger, &names, version, moved, |_| true).await?;
+    note: String,
+    lock: FileLock,
+    /// From feature level 12, one log entry removes the version and moves `@latest`, unless a dependent has registered
+    /// since the checks. Below it, `lock` keeps dependents from registering.
+    is_atomic: bool,
+}
 
-        if names.aliases_of(version).is_empty() {
-            return ledger.trash(ledger.ino, &version.to_string(), expect, note.into()).await.map(|()| true);
-        }
+enum Progress {
+    Retired,
+    MovedLatest,
+    /// The cluster cannot do it atomically, and nothing has changed.
+    NeedsUpgrade,
+}
 
-        let newest = names.versions.iter().rev().copied().find(|other| *other != version);
-        match ledger.set_alias(LATEST, newest, expect, note.into()).await {
-            // Only removals are exempt from the quota. The caller sets the alias again once there is room.
-            Err(error) if error.refusal() == Some(&Refusal::QuotaExceeded) => {
-                ledger.set_alias(LATEST, None, expect, note.into()).await?;
+impl Retirement<'_> {
+    /// Checks that nothing needs the version, and makes the next change on the condition that this still holds.
+    fn step<'a>(&'a self, moved: &'a mut MovedVolumes) -> BoxFuture<'a, Result<Progress>> {
+        Box::pin(async move {
+            let Retirement { ledger, version, .. } = *self;
+            let expect = Expect::Directory(ledger.revision().await?);
+            let dependents = Revision::from(&ledger.fs.metadata(join(&ledger.path, DEPENDENTS)).await?);
+
+            ledger.resolve(&Ref::Version(version)).await?;
+            let names = ledger.names().await?;
+            check_unneeded(ledger, &names, version, moved, |_| true).await?;
+
+            let latest = names.aliases.get(LATEST).copied();
+            let newest = names.versions.iter().rev().copied().find(|other| *other != version);
+            if !self.is_atomic && latest == Some(version) {
+                return self.move_latest(newest, expect).await.map(|()| Progress::MovedLatest);
             }
-            result => result?,
+
+            let mut switches = Vec::new();
+            if self.is_atomic && latest != newest {
+                switches.push(ledger.alias_switch(LATEST, newest, Expect::Any, self.note.clone())?);
+            }
+            switches.push(ledger.trash_switch(ledger.ino, &version.to_string(), Expect::Any, self.note.clone()).await?);
+            switches[0].expect = expect;
+
+            let unchanged = self.is_atomic.then_some(dependents);
+            let switched = ledger.volume.switch_all(ledger.fs.cred(), &self.lock.file, switches, unchanged).await;
+            Ok(if switched.at(&ledger.path)? { Progress::Retired } else { Progress::NeedsUpgrade })
+        })
+    }
+
+    async fn move_latest(&self, to: Option<u64>, expect: Expect) -> Result<()> {
+        match self.ledger.set_alias(LATEST, to, expect, self.note.clone()).await {
+            // Only removals are exempt from the quota. The alias is set again once there is room.
+            Err(error) if error.refusal() == Some(&Refusal::QuotaExceeded) => {
+                self.ledger.set_alias(LATEST, None, expect, self.note.clone()).await
+            }
+            moved => moved,
         }
-        Ok(false)
-    })
+    }
 }
 
 /// Fails if an alias other than `latest` points to a version, or if it has a dependent that `counts`.
@@ -210,6 +255,15 @@ async fn check_unneeded(
     if let Some(alias) = names.aliases_of(version).iter().find(|alias| *alias != LATEST) {
         let remedy = format!("move it, or remove it with `weft {} alias {path} {alias} --remove`", ledger.kind);
         return Err(Error::Conflict(format!("the alias {alias} points to {path}@{version}: {remedy}")));
+    }
+
+    if let Some(dependent) = ledger.pending_dependent(version).await?
+        && counts(&dependent)
+    {
+        let remedy = "wait for its publisher, or stop it";
+        return Err(Error::Conflict(format!(
+            "{path}@{version} is used by {dependent}, which is being published: {remedy}"
+        )));
     }
 
     let dependents = ledger.dependents(version, moved).await?;

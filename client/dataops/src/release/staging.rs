@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use futures::TryStreamExt;
 use weft_client::fs::Fs;
-use weft_client::{Attr, Expect, Flags, Ino, Kind, Refusal, Revision, Source, Switch, XattrMode};
+use weft_client::{Attr, Expect, Flags, Ino, Kind, Lock, Refusal, Revision, Source, Switch, XattrMode};
 
 use super::ledger::{CONCURRENCY, FileLock, Ledger, STAGING, listed_xattr, skip_xattr};
 use super::{Info, MANIFEST, inputs, manifest};
@@ -54,7 +54,7 @@ impl Staged {
         let ino = volume.mkdir(fs.cred(), staging, name(tree)?, 0o777).await.at(&ledger.path)?.ino;
 
         let (manifest, ..) = volume.create_file(fs.cred(), ino, name(MANIFEST)?, 0o666, true).await.at(&ledger.path)?;
-        let lock = FileLock::new(manifest.clone());
+        let lock = FileLock::new(manifest.clone(), Lock::PRESENCE);
         lock.acquire(false).await.at(&path)?;
 
         let staged = Staged { ledger: ledger.clone(), path, ino, staging, name: tree.into(), manifest, _lock: lock };
@@ -92,12 +92,22 @@ impl Staged {
         volume.set_xattr(fs.cred(), self.ino, skip_xattr(), count.to_string().into(), XattrMode::Set).await.at(path)
     }
 
-    /// Moves the sealed tree into the ledger.
-    pub(super) async fn publish(&self, version: u64, note: String) -> Result<()> {
+    /// Moves the sealed tree into the ledger, which must have `revision`, and changes `aliases` in the same log entry.
+    /// It fails if the manifest's lock has been lost. Returns false if there are aliases, and the cluster is too old.
+    pub(super) async fn publish(
+        &self,
+        version: u64,
+        revision: Revision,
+        note: String,
+        aliases: &[Switch],
+    ) -> Result<bool> {
         let Ledger { fs, volume, ino, path, .. } = &self.ledger;
         let source = Source::Entry { parent: self.staging, name: name(&self.name)? };
-        let switch = Switch { parent: *ino, name: name(&version.to_string())?, expect: Expect::Absent, source, note };
-        volume.switch(fs.cred(), switch).await.at(path).map(drop)
+        let expect = Expect::Directory(revision);
+
+        let mut switches = vec![Switch { parent: *ino, name: name(&version.to_string())?, expect, source, note }];
+        switches.extend_from_slice(aliases);
+        volume.switch_all(fs.cred(), &self.manifest, switches, None).await.at(path)
     }
 
     /// Whether filling failed because this client was silent for so long that it lost its locks or its tree. False
@@ -129,7 +139,7 @@ impl Ledger {
     /// Gives up a staged tree, unless it has been published.
     async fn abandon(&self, staging: Ino, tree: &str) {
         let removed = async {
-            optional(self.trash(staging, tree, Expect::Absent, String::new()).await)?;
+            optional(self.trash(staging, tree).await)?;
             self.empty_trash().await
         };
         if let Err(error) = removed.await {
@@ -153,11 +163,16 @@ impl Ledger {
         Ok(dirs.map(|entry| entry.name().to_string()).filter(|tree| tree.starts_with(TRASH) == trash).collect())
     }
 
-    /// Turns a staged tree or a version into trash.
-    pub(super) async fn trash(&self, parent: Ino, tree: &str, expect: Expect, note: String) -> Result<()> {
+    /// The switch that turns a staged tree or a version into trash.
+    pub(super) async fn trash_switch(&self, parent: Ino, tree: &str, expect: Expect, note: String) -> Result<Switch> {
         let source = Source::Entry { parent, name: name(tree)? };
         let trash = format!("{TRASH}{:016x}", random::unique());
-        let switch = Switch { parent: self.staging().await?, name: name(&trash)?, expect, source, note };
+        Ok(Switch { parent: self.staging().await?, name: name(&trash)?, expect, source, note })
+    }
+
+    /// Turns a staged tree into trash.
+    async fn trash(&self, staging: Ino, tree: &str) -> Result<()> {
+        let switch = self.trash_switch(staging, tree, Expect::Absent, String::new()).await?;
         self.volume.switch(self.fs.cred(), switch).await.at(&self.path).map(drop)
     }
 
@@ -167,9 +182,9 @@ impl Ledger {
             let trashed = async {
                 let manifest = join(&join(&self.staging_path(), &tree), MANIFEST);
                 if let Some(file) = optional(self.fs.open(&manifest).await)? {
-                    FileLock::new(file.handle().clone()).acquire(false).await.at(&manifest)?;
+                    FileLock::new(file.handle().clone(), Lock::PROBE).acquire(false).await.at(&manifest)?;
                 }
-                self.trash(self.staging().await?, &tree, Expect::Absent, String::new()).await
+                self.trash(self.staging().await?, &tree).await
             };
             match trashed.await {
                 Err(error) if is_of_another(&error) || matches!(error.refusal(), Some(Refusal::Locked { .. })) => {}

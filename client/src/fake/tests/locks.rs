@@ -10,7 +10,7 @@ use weft_core::refusal::errno;
 use super::files::{name, new_file};
 use super::model::run;
 use crate::fake::{Fake, Faults};
-use crate::{Client, Cred, File, Ino, Lock, LockKind, SetAttr, Span, Volume};
+use crate::{Client, Cred, Expect, File, Ino, Lock, LockKind, SetAttr, Source, Span, Switch, Volume};
 
 const ALL: Span = Span { start: 0, end: u64::MAX };
 
@@ -365,5 +365,24 @@ fn a_flock_does_not_hold_up_the_lock_of_a_writer() {
             assert_eq!(files[0].lock(refused, false).await.expect_err("conflict").errno(), errno::EAGAIN);
         }
         assert_eq!(files[1].conflicting_lock(whole(2, false)).await.expect("queried"), Some((whole(1, true), false)));
+    });
+}
+
+#[test]
+fn a_fenced_switch_fails_once_its_lock_is_lost() {
+    run(async {
+        let fake = Fake::new(91);
+        let clients = clients(&fake, 1).await;
+        let (client, volume) = &clients[0];
+        let file = &shared_file(&clients).await[0];
+        file.lock(Lock::PRESENCE, false).await.expect("free");
+        let session = client.shared.session(volume.info().space).await.expect("open");
+        fake.end_session(session.client, session.space);
+
+        let source = Source::Symlink { target: "1".into() };
+        let switch = Switch { parent: Ino::ROOT, name: name("a"), expect: Expect::Absent, source, note: String::new() };
+        let fenced = volume.switch_all(&Cred::root(), file, vec![switch.clone()], None).await;
+        assert_eq!(fenced.expect_err("ended").errno(), errno::EIO);
+        volume.switch(&Cred::root(), switch).await.expect("a new session");
     });
 }

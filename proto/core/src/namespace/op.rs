@@ -86,8 +86,8 @@ pub enum Op {
     /// Changes a name if a condition holds. `Renamed`, or `Removed` if the name is removed.
     Switch(Box<Switch>),
     /// Makes up to [`crate::limits::MAX_SWITCHES`] switches in order, all or none. One moves a version into or out of a
-    /// ledger, and the others set or remove symlinks there. `Changed` unless the directory of `unchanged` still has that
-    /// revision. `Done`.
+    /// ledger, and the others set or remove symlinks there. `Changed` unless the directory of `unchanged` still has
+    /// that revision. `Done`.
     Switches { switches: Vec<Switch>, unchanged: Option<Revision> },
     /// Gives a directory a new revision, as a change of its entries would. `Done`.
     Revise { dir: Ino },

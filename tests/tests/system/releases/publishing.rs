@@ -6,13 +6,14 @@ use std::sync::{Arc, Mutex};
 use futures::FutureExt;
 use serde_json::{Value, json};
 use weft_client::fs::Fs;
-use weft_client::{Connector, Expect, Lock, LockKind, Name, Span, Switch, process_cred};
+use weft_client::{Connector, Cred, Expect, Lock, LockKind, Name, Span, Switch, process_cred};
 use weft_dataops::Progress;
 use weft_dataops::release::{Kind, PublishOptions, Releases, Source};
 use weft_tests::{Cluster, Shell};
 
 async fn connect(cluster: &Cluster) -> Fs {
-    let client = Connector::from_env_or(Some(&cluster.connect()), None).unwrap().connect().await.unwrap();
+    let client =
+        Connector::from_env_or(Some(&cluster.connect()), cluster.credential()).unwrap().connect().await.unwrap();
     Fs::new(client, process_cred())
 }
 
@@ -133,14 +134,30 @@ async fn a_source_that_changes_meanwhile_is_not_published() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_publisher_holds_its_inputs_and_what_it_leaves_undone_is_repaired() {
-    let cluster = Cluster::start(1);
+async fn no_reader_holds_up_a_publisher_and_its_commit_is_all_or_nothing() {
+    let cluster = Cluster::start_secure(1);
     let shell = cluster.shell();
-    shell.run("echo 1 >f; weft dataset publish f /d; weft model publish f /m");
+    shell.run(
+        "umask 022; echo 1 >f; weft dataset publish f /d; weft model publish f /m
+        weft user add rita --uids 4321 --out rita",
+    );
     let fs = connect(&cluster).await;
     let other = connect(&cluster).await;
-    let lock_file = fs.open("/d/.history/0000000001").await.unwrap();
     let input = other.locate("/d/1").await.unwrap();
+
+    // A reader holds all that it can on both ledgers, to the end of the test.
+    let credential = shell.directory.join("rita");
+    let connector = Connector::from_env_or(Some(&cluster.connect()), Some(&credential)).unwrap();
+    let reader = Fs::new(connector.connect().await.unwrap(), Cred { uid: 4321, gid: 4321, ..Cred::default() });
+    let flock = Lock { kind: LockKind::Whole, span: Span { start: 0, end: u64::MAX }, ..Lock::WRITER };
+    let mut held = Vec::new();
+    for ledger in ["/d", "/m"] {
+        let file = reader.open(format!("{ledger}/.history/0000000001")).await.unwrap();
+        for lock in [flock, Lock { kind: LockKind::Range, ..flock }, Lock::PRESENCE] {
+            file.handle().lock(lock, true).await.unwrap();
+        }
+        held.push(file);
+    }
 
     let models = Releases::new(fs.clone(), Kind::Model);
     let source = Source::Local(shell.directory.join("f"));
@@ -151,22 +168,29 @@ async fn a_publisher_holds_its_inputs_and_what_it_leaves_undone_is_repaired() {
     while input.volume.dependents(other.cred(), input.found.ino).await.unwrap().is_empty() {
         assert!(publish.as_mut().now_or_never().is_none());
     }
-    let span = Span { start: 0, end: u64::MAX };
-    let to_retire = Lock { kind: LockKind::Whole, owner: 0, span, write: true, pid: 0 };
-    assert!(lock_file.handle().conflicting_lock(to_retire).await.unwrap().is_some());
+    shell.run("weft dataset publish f /d; weft dataset alias /d gold 2; weft dataset publish f /d");
+    assert_eq!(shell.json("weft dataset retire /d@3 >&2; weft dataset show /d --json")["version"], 2);
+    shell.fails("weft dataset retire /d@1", "is used by /m@2, which is being published");
+    assert_eq!(publish.await.unwrap().release.info.version, 2);
 
-    let datasets = Releases::new(other.clone(), Kind::Dataset);
-    let (retired, published) = tokio::join!(datasets.retire("/d", 1), publish);
-    assert_eq!(published.unwrap().release.info.version, 2);
-    assert!(retired.unwrap_err().to_string().contains("is used by /m@2"));
+    // A publisher that stops as soon as its version exists has moved the aliases too.
+    let options = PublishOptions { alias: Some("gold".into()), ..PublishOptions::default() };
+    let mut publish = Box::pin(models.publish(&source, "/m", &options));
+    while !other.try_exists("/m/3").await.unwrap() {
+        assert!(publish.as_mut().now_or_never().is_none());
+    }
+    drop(publish);
+    assert_eq!(shell.json("weft model show /m@3 --json")["aliases"], json!(["gold", "latest"]));
 
-    // As after a kill between the last two steps.
+    // As after a kill of an earlier client between its last two steps.
     let ledger = fs.locate("/m").await.unwrap();
-    let name = Name::parse("@latest").unwrap();
-    let source = weft_client::Source::Symlink { target: "1".into() };
-    let back = Switch { parent: ledger.found.ino, name, expect: Expect::Any, source, note: String::new() };
-    ledger.volume.switch(fs.cred(), back).await.unwrap();
-    assert_eq!(shell.json("weft model prune /m --keep 9 >&2; weft model show /m --json")["version"], 2);
+    for change in ["prune /m --keep 9", "alias /m gold 1", "rollback /m gold"] {
+        let name = Name::parse("@latest").unwrap();
+        let source = weft_client::Source::Symlink { target: "1".into() };
+        let back = Switch { parent: ledger.found.ino, name, expect: Expect::Any, source, note: String::new() };
+        ledger.volume.switch(fs.cred(), back).await.unwrap();
+        assert_eq!(shell.json(&format!("weft model {change} >&2; weft model show /m --json"))["version"], 3);
+    }
 }
 
 #[test]

@@ -77,7 +77,7 @@ pub(super) fn switch_all(tx: &mut Tx<'_>, switches: &[Switch], unchanged: Option
     Refusal::check_size("the list of switches", switches.len() as u64, MAX_SWITCHES as u64)?;
     check_batch(tx, switches)?;
     if let Some(Revision { ino, version }) = unchanged
-        && tx.any_directory(ino)?.version != version
+        && tx.unleased_directory(ino)?.version != version
     {
         return Err(Refusal::Changed.into());
     }
