@@ -70,6 +70,7 @@ pub mod health;
 mod identities;
 mod image;
 mod lease;
+pub mod locate;
 mod locks;
 mod meta;
 mod mirror;

@@ -36,6 +36,13 @@ impl Request<'_> {
         }
     }
 
+    /// [`Request::confine`] for a copy.
+    pub(super) fn confined(&self, cred: &Cred) -> Cred {
+        let mut cred = cred.clone();
+        self.confine(&mut cred);
+        cred
+    }
+
     /// [`Request::confine`] for a mutation. Root still attaches and detaches its own tenant's volumes.
     pub(crate) async fn confine_op(&self, group: &Group, cred: &mut Cred, op: &mut Op) -> Result<(), Refusal> {
         let others = if let Op::TakeSnapshot { also, .. } = op { &also[..] } else { &[] };

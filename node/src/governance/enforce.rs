@@ -425,6 +425,11 @@ impl Request<'_> {
         Subject { user: self.user, cred, rules: &self.rules, tenant, now, gateway }
     }
 
+    /// The same request, about another volume.
+    pub(super) fn for_volume(&self, volume: VolumeId) -> Self {
+        Request { volume, rules: self.rules.clone(), ..*self }
+    }
+
     /// The volume's tenant.
     pub(super) fn tenant(&self) -> TenantId {
         self.enforcer

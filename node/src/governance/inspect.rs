@@ -24,7 +24,8 @@ use crate::meta::Group;
 const MAX_INSPECTED: usize = 1024;
 
 impl Request<'_> {
-    pub(crate) async fn answer(&self, group: &Arc<Group>, cred: &Cred, ask: &Bytes) -> Result<GovernAnswer, Refusal> {
+    pub(crate) async fn answer(&self, group: &Arc<Group>, given: &Cred, ask: &Bytes) -> Result<GovernAnswer, Refusal> {
+        let cred = &self.confined(given);
         match VolumeAsk::decode(ask).map_err(malformed)? {
             VolumeAsk::Inspect(inos) => {
                 Refusal::check_size("the list of inodes", inos.len() as u64, MAX_INSPECTED as u64)?;
@@ -35,6 +36,12 @@ impl Request<'_> {
                 Refusal::check_size("the list of inodes", inos.len() as u64, MAX_INSPECTED as u64)?;
                 let all = |judge: &mut Judge<'_>| inos.iter().map(|ino| judge.inspect_at(Some(epoch), *ino)).collect();
                 group.read(|view| self.judging(view, cred, all)).await.map(GovernAnswer::Inspections)
+            }
+            VolumeAsk::FindDirectories(dirs) => {
+                self.find_directories(group, cred, &dirs).await.map(GovernAnswer::Directories)
+            }
+            VolumeAsk::FindJunctions(slots) => {
+                self.find_junctions(group, given, slots).await.map(GovernAnswer::Junctions)
             }
             VolumeAsk::Attachments => {
                 let list = |view: &dyn View| {

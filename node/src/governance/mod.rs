@@ -9,6 +9,7 @@ mod erase;
 mod gate;
 mod inspect;
 pub(crate) mod leader;
+mod locate;
 mod locks;
 mod report;
 mod task;

@@ -1,5 +1,6 @@
 //! Background tasks of the metadata groups. Every replica persists its records and requests a snapshot if it lost them.
-//! A leader also finishes truncations, reaps orphan inodes, expires sessions and removes ended ones.
+//! A leader also finishes truncations, reaps orphan inodes, expires sessions and removes ended ones, and backfills the
+//! index of names.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -12,6 +13,7 @@ use weft_core::ids::{Ino, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::limits::{STEP_ORPHANS, STEP_RECORDS};
 use weft_core::machine;
+use weft_core::namespace::names;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
@@ -85,7 +87,7 @@ pub(super) async fn run(node: Weak<Groups>) {
             if group.consensus().ask_for_snapshot(SNAPSHOT_REQUEST_TIMEOUT).await || !group.leading() {
                 continue;
             }
-            match run_pass(&group).await {
+            match run_pass(&group, !groups.is_packed()).await {
                 Ok(()) | Err(Refusal::NotLeader { .. } | Refusal::Busy { .. }) => {}
                 Err(refusal) => tracing::warn!(group = %group.id(), %refusal, "group maintenance failed"),
             }
@@ -93,7 +95,7 @@ pub(super) async fn run(node: Weak<Groups>) {
     }
 }
 
-async fn run_pass(group: &Arc<Group>) -> Result<(), Refusal> {
+async fn run_pass(group: &Arc<Group>, has_room: bool) -> Result<(), Refusal> {
     let after = group.sessions().lock().after();
     let (pending, (sessions, mut ended)) = group.read_local(|view| {
         Ok((machine::pending_behind(view, after, MAX_INODES_PER_PASS)?, group.machine().sessions(view)?))
@@ -114,6 +116,10 @@ async fn run_pass(group: &Arc<Group>) -> Result<(), Refusal> {
         ended.truncate(MAX_REMOVALS_PER_PASS);
         let steps = ended.chunks(STEP_RECORDS).map(|sessions| Step::RemoveSessions { sessions: sessions.to_vec() });
         run_concurrently(group, steps.collect::<Vec<_>>().into_iter(), 1).await?;
+    }
+    // A standby has an index of its own.
+    if has_room && group.read_local(names::is_backfilling)? {
+        take(group, Step::IndexNames).await?;
     }
     if group.is_frozen() {
         return Ok(());

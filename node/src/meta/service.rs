@@ -393,9 +393,8 @@ impl MetaService {
     async fn inspect(&self, who: Who, wire: pb::GuardRequest) -> Result<pb::GovernReply, Refusal> {
         let request = self.request(&who, &wire.envelope, wire.volume);
         let request = request.ok_or_else(|| Refusal::NotServed { what: "governance, to a node".into() })?;
-        let mut envelope = convert::parse_envelope(wire.envelope)?;
+        let envelope = convert::parse_envelope(wire.envelope)?;
         self.check_visible(&who, VolumeId(wire.volume))?;
-        request.confine(&mut envelope.cred);
         let group = self.group(GroupId(wire.group))?;
         let _turn = request.turn().await?;
         let answer = with_timeout(limit(&envelope), request.answer(&group, &envelope.cred, &wire.ask)).await?;

@@ -11,6 +11,7 @@
 mod audit;
 mod image;
 mod mirrors;
+mod names;
 mod snapshots;
 mod storage;
 
@@ -22,6 +23,7 @@ pub(crate) use self::audit::*;
 pub use self::image::is_carried;
 pub(crate) use self::image::*;
 pub(crate) use self::mirrors::*;
+pub(crate) use self::names::*;
 pub(crate) use self::snapshots::*;
 pub(crate) use self::storage::*;
 use crate::codec::CodecError;

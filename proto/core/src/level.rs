@@ -189,6 +189,7 @@ impl Step {
             Step::Mirror { step, .. } => step.level(),
             Step::Locate { step, .. } => step.level(),
             Step::RewindClock => FeatureLevel::HANDOVER,
+            Step::IndexNames => FeatureLevel::REFERENCES,
             Step::Image(step) => step.level(),
             Step::SkipInodes { .. } | Step::Relocate { .. } | Step::Rebind { .. } => FeatureLevel::RECOVERY,
             Step::RemoveSessions { .. } => FeatureLevel::SCALE,

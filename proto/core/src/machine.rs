@@ -22,7 +22,7 @@ pub use crate::namespace::recount::recount;
 use crate::namespace::session::{self, Dedup};
 use crate::namespace::step::{self, PendingSteps, Step};
 use crate::namespace::tx::Tx;
-use crate::namespace::{clone, compact, lease, ops, relocate, snapshot, volume};
+use crate::namespace::{clone, compact, lease, names, ops, relocate, snapshot, volume};
 use crate::record::{ChunkRef, Head, Session};
 use crate::refusal::Refusal;
 use crate::site;
@@ -68,11 +68,12 @@ pub fn apply(view: &dyn View, group: GroupId, entry: &Entry) -> Result<Applied, 
     if out.changed() > 0 && last != Some(now) && !is_rewinding {
         out.put(keys::clock(), codec::encode(&now));
     }
-    let changes = out.into_changes();
+    let mut changes = out.into_changes();
     assert!(
         changes.len() <= MAX_CHANGES + MAX_SNAPSHOT_RECORDS,
         "every operation checks the record limit before making bulk changes"
     );
+    names::update(view, &mut changes)?;
     Ok(Applied { reply, changes })
 }
 
@@ -167,6 +168,7 @@ fn apply_own<'a>(
         Command::Step(Step::Locate { space, step }) => locator::apply(&mut out, now, *space, step),
         Command::Step(Step::Image(step)) => intake::apply(&mut out, group, now, step),
         Command::Step(Step::RewindClock) => rewind_clock(&mut out, group, now),
+        Command::Step(Step::IndexNames) => names::backfill(&mut out),
         Command::Step(Step::DropVolume { volume }) => step::drop_volume(&mut out, *volume),
         Command::Step(Step::FreePast { volume }) => snapshot::free(&mut out, *volume),
         Command::Step(Step::Settle { volume }) => clone::step(&mut out, *volume),
@@ -253,8 +255,12 @@ fn on_volume<'a>(
 }
 
 fn raise(out: &mut Overlay<'_>, level: u32) -> Result<Outcome, Fail> {
-    if level > feature_level(out)? {
+    let before = feature_level(out)?;
+    if level > before {
         out.put(keys::feature_level(), codec::encode(&level));
+    }
+    if before < FeatureLevel::REFERENCES.0 && level >= FeatureLevel::REFERENCES.0 {
+        names::begin_backfill(out)?;
     }
     Ok(Outcome::Done)
 }

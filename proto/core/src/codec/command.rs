@@ -129,6 +129,7 @@ code_enum!(Step {
     200 => Mirror { volume, step },
     210 => Locate { space, step },
     220 => RewindClock,
+    235 => IndexNames,
 });
 code_struct!(Piece { offset, len, sum });
 code_struct!(Move { record, from, to, pg });

@@ -22,6 +22,7 @@ use super::wire::Code;
 use super::{decode, encode, encode_born, encode_gone};
 use crate::access::Acl;
 use crate::access::capability::Capability;
+use crate::access::guard::{DirLookup, Junction, Junctions};
 use crate::access::principal::Principal;
 use crate::entry::{Caller, Command, Cred, Entry};
 use crate::governance::audit::{Event, RingDates, RingIndex};
@@ -160,6 +161,7 @@ fn formats() -> Vec<Format> {
         StorageAsk StorageCommand StorageReply StorageUsage StoredReply Subscription SubscriptionStatus Supplier Switch
         Tenant TenantUpdate Tier TierId TierRule Timestamp Token Transfer TransferStats TrashCommand TrustCommand
         TrustConfig TrustOutcome TrustRecord Unneeded User Volume VolumeAsk WriteBackItem XattrMode XattrName
+        DirLookup Junction Junctions
         RingDates
         Claim Handover Lineage Marks Role Stance Takeover
     }
@@ -206,6 +208,8 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         site_tier_rule(space) lazy(volume) report(volume, 7) site_lazy(volume) site_subscription(SiteId(7))
         site_directory_name() site_invitation(7) site_taken_policy("name") site_kept(SiteId(7), "name")
         site_removed() site_key_terms(7) site_account(tenant, "issuer", "subject") unneeded(space, chunk)
+        name_backfill() directory_name(volume, ino, epoch, Ino(7), &name)
+        junction_name(SlotId(7), volume, epoch, ino, &name)
         standby_mark(7) site_lineage() site_handover() site_former_name(SiteId(7))
     };
     for (name, key) in &all {

@@ -1,6 +1,7 @@
 //! Encoding of governance records, commands and messages.
 
 use super::wire::{Code, CodecError, Reader, Writer, code_enum, code_struct};
+use crate::access::guard::{DirLookup, Junction, Junctions};
 use crate::governance::audit::{Event, RingDates, RingIndex};
 use crate::governance::catalog::CatalogEntry;
 use crate::governance::erasures::Erasure;
@@ -89,6 +90,8 @@ code_enum!(VolumeAsk {
     8 => Protect { dir, alias, approvers },
     9 => Protections(dir),
     20 => InspectAt { epoch, inos },
+    40 => FindDirectories(dirs),
+    41 => FindJunctions(slots),
     10 => Erase { dir, erasure, reason },
     11 => Proposed(dir),
 });
@@ -99,6 +102,8 @@ code_enum!(GovernAnswer {
     4 => Events { events, before },
     5 => Entries(entries),
     6 => Inspections(inspections),
+    40 => Directories(lookups),
+    41 => Junctions(junctions),
     7 => Attachments(attachments),
     8 => Dependents(dependents),
     9 => NumberedEvents { events, next },
@@ -116,6 +121,9 @@ code_struct!(AliasMove { slot, path_in_volume, path, alias, version, digest, mes
 code_struct!(Proposal { id, user, name, tenant, change, created, state, decided_by });
 code_struct!(Erasure { path, version, digest, tenant, user, time });
 code_struct!(Inspection { policies, readable, ancestry });
+code_enum!(DirLookup { 1 => Present { born, path }, 2 => Absent, 3 => Unindexed, 4 => NotDirectory });
+code_struct!(Junction { slot, holder, path });
+code_struct!(Junctions { list, is_complete });
 code_struct!(Guard { attachments });
 code_struct!(Attachment { dir, born, policies });
 code_struct!(Bound { policy, path, dir });

@@ -9,10 +9,11 @@ use super::proposals::Proposal;
 use super::protection::Protection;
 use super::requests::AccessRequest;
 use super::{Change, Expr, Rules};
+use crate::access::guard::{DirLookup, Junctions};
 use crate::access::principal::Principal;
 use crate::codec::{self, CodecError};
 use crate::ids::{Ino, SlotId};
-use crate::namespace::inode::Attr;
+use crate::namespace::inode::{Attr, SlotRef};
 
 /// A request to the leader of the system group. Each variant names its answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,6 +73,11 @@ pub enum VolumeAsk {
     Erase { dir: Ino, erasure: Erasure, reason: String },
     /// As `Inspect`, in a snapshot. Needs feature level 7.
     InspectAt { epoch: crate::ids::Epoch, inos: Vec<Ino> },
+    /// `Directories`, for the first of these and as many more as fit. It is not audited. Needs feature level 12.
+    FindDirectories(Vec<Ino>),
+    /// `Junctions`: those to these slots, in all volumes of this volume's group that the caller sees. It is not
+    /// audited. Needs feature level 12.
+    FindJunctions(Vec<SlotRef>),
     /// `Proposed`, in a directory of releases that the caller may read. Nodes before feature level 11 lack it.
     Proposed(Ino),
 }
@@ -91,6 +97,10 @@ pub enum GovernAnswer {
     Entries(Vec<CatalogEntry>),
     /// `None` for an inode that does not exist.
     Inspections(Vec<Option<Inspection>>),
+    /// In the order of the request.
+    Directories(Vec<DirLookup>),
+    /// Those in one group.
+    Junctions(Junctions),
     /// The path of each directory in the volume, with its policies. `None` if the volume is not guarded.
     Attachments(Option<Vec<(String, Vec<String>)>>),
     /// Each as `PATH@VERSION`.

@@ -288,6 +288,7 @@ pub(crate) fn intercept(
                 .into(),
         },
         Command::Step(Step::Image(_) | Step::ForgetFreed { .. } | Step::RemoveSessions { .. } | Step::RewindClock)
+        | Command::Step(Step::IndexNames)
         | Command::OpenSession { .. }
         | Command::OwnSession { .. }
         | Command::EndSession { .. }

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use super::mirrors::{CARRIED, COPIES, MIRRORS, ORIGINS};
+use super::names::NAMES;
 use super::snapshots::{CLONES, DYING, SCHEDULES, SETTLING};
 use super::storage::{LAZY, LOCATORS, UNNEEDED};
 use super::{
@@ -37,6 +38,8 @@ pub(crate) fn class(key: &[u8]) -> Option<Class> {
         GROUP | SESSIONS | REPLIES | ENDED | FREED | STAGED | RECEIVED => Class::Local,
         // An image has the data itself, and no lazy mirror.
         LOCATORS | UNNEEDED | LAZY => Class::Local,
+        // Each cluster derives it from the records that it has.
+        NAMES => Class::Local,
         LEASES | HOLDINGS | WRITE_LEASES | HELD_LEASES | RESERVED | LOCKS => Class::Local,
         _ => return None,
     })

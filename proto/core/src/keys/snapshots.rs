@@ -107,6 +107,16 @@ pub(crate) fn past_extents(volume: VolumeId) -> KeyRange {
     prefixed(&table(volume, PAST).u8(EXTENT).done())
 }
 
+/// All old versions of a volume's directory entries.
+pub(crate) fn past_dirents(volume: VolumeId) -> KeyRange {
+    prefixed(&table(volume, PAST).u8(DIRENT).done())
+}
+
+/// Whether a key of any table is that of a directory entry, or of an old version of one.
+pub(crate) fn is_stored_dirent(key: &[u8]) -> bool {
+    key.first() == Some(&VOLUME) && matches!(key.get(TABLE_AT..), Some([DIRENT, ..] | [PAST, DIRENT, ..]))
+}
+
 /// Whether `key` is the key of an old version of an extent.
 pub(crate) fn is_past_extent(key: &[u8]) -> bool {
     key.get(TABLE_AT..TABLE_AT + 2).is_some_and(|tables| tables == [PAST, EXTENT])

@@ -113,6 +113,8 @@ pub enum Step {
     },
     /// Sets the group's clock back to the time of this entry, after a clock that was ahead has been corrected.
     RewindClock,
+    /// Adds older directory entries to the [index of names](super::names).
+    IndexNames,
 }
 
 /// Background work queued in a group's records.

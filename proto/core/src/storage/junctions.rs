@@ -11,10 +11,11 @@ use bytes::Bytes;
 
 use super::Directory;
 use super::subscriptions::{DETACHED_DIRECTORY, detached_entry};
-use crate::ids::{Ino, SlotId, VolumeId};
+use crate::ids::{Ino, VolumeId};
 use crate::keys;
 use crate::name::{Name, XattrName};
 use crate::namespace::inode::{Dirent, Kind, SlotRef};
+use crate::namespace::names::{self, Candidate};
 use crate::namespace::op::{Op, RenameMode, XattrMode};
 use crate::namespace::records::{self, damaged};
 use crate::site::{ClusterMap, Volume};
@@ -24,7 +25,7 @@ use crate::view::{View, ViewError};
 pub const MARK: &str = "user.weft.sites";
 /// The directory's name until it has its mark.
 const UNFINISHED: &str = ".weft-sites";
-/// The most directory entries that one search for this site's junctions reads.
+/// The most directory entries that one search for this site's junctions reads, until the index of names is complete.
 const MAX_SEARCHED: usize = 10_000;
 const MODE: u16 = 0o755;
 
@@ -80,10 +81,15 @@ fn wanted(
     }
 
     let own = map.volumes.iter().filter(|volume| !volume.deleting && directory.lazy_mirror(volume.id).is_none());
-    let mut unplaced: BTreeMap<SlotId, Name> =
-        own.filter_map(|volume| Some((volume.slot, parsed(&volume.name)?))).collect();
-    let mut links = Site::from_iter(unplaced.remove(&root.slot).map(|name| (name, Entry::Link("../..".into()))));
-    tree.find_junctions(top, &mut unplaced, &mut links)?;
+    let slot_of = |volume: &Volume| SlotRef { space: volume.space, slot: volume.slot };
+    let mut unplaced: BTreeMap<SlotRef, Name> =
+        own.filter_map(|volume| Some((slot_of(volume), parsed(&volume.name)?))).collect();
+    let mut links = Site::from_iter(unplaced.remove(&slot_of(root)).map(|name| (name, Entry::Link("../..".into()))));
+    if names::is_complete(tree.view)? {
+        tree.look_up_junctions(root, top, &mut unplaced, &mut links)?;
+    } else {
+        tree.find_junctions(top, &mut unplaced, &mut links)?;
+    }
     sites.extend(parsed(&map.name).map(|name| (name, links)));
     Ok(sites)
 }
@@ -139,12 +145,43 @@ impl Tree<'_> {
         })
     }
 
-    /// Moves the volumes whose junctions it finds from `unplaced` to `links`. It searches breadth first, except
-    /// `skipped`.
+    /// Moves the volumes that have a junction outside `skipped` from `unplaced` to `links`. The shortest path wins.
+    fn look_up_junctions(
+        &self,
+        root: &Volume,
+        skipped: Ino,
+        unplaced: &mut BTreeMap<SlotRef, Name>,
+        links: &mut Site,
+    ) -> Result<(), ViewError> {
+        let slots: Vec<SlotRef> = unplaced.keys().copied().collect();
+        let candidates = names::junction_candidates(self.view, &slots)?.remove(&root.space).unwrap_or_default();
+        let skipped = names::path_to(self.view, self.volume, skipped)?;
+
+        let mut found = Vec::new();
+        for Candidate { slot, dir, name } in candidates {
+            if self.get(dir, &name)? == Some(Dirent::Junction(slot))
+                && let Some(mut path) = names::path_to(self.view, self.volume, dir)?
+                && skipped.as_ref().is_none_or(|skipped| !path.starts_with(skipped))
+            {
+                path.push(name);
+                found.push((path.len(), path, slot));
+            }
+        }
+
+        found.sort();
+        for (_, path, slot) in found {
+            let below: Vec<&[u8]> = path.iter().map(Name::as_bytes).collect();
+            let target = [b"../../".to_vec(), below.join(&b'/')].concat();
+            links.extend(unplaced.remove(&slot).map(|name| (name, Entry::Link(target.into()))));
+        }
+        Ok(())
+    }
+
+    /// As [`Tree::look_up_junctions`], by a breadth-first search that may miss some.
     fn find_junctions(
         &self,
         skipped: Ino,
-        unplaced: &mut BTreeMap<SlotId, Name>,
+        unplaced: &mut BTreeMap<SlotRef, Name>,
         links: &mut Site,
     ) -> Result<(), ViewError> {
         let mut dirs = VecDeque::from([(Ino::ROOT, b"../..".to_vec())]);
@@ -157,7 +194,7 @@ impl Tree<'_> {
                 let path = [&path[..], b"/", name.as_bytes()].concat();
                 match entry {
                     Dirent::Junction(to) => {
-                        links.extend(unplaced.remove(&to.slot).map(|name| (name, Entry::Link(path.into()))))
+                        links.extend(unplaced.remove(&to).map(|name| (name, Entry::Link(path.into()))))
                     }
                     Dirent::Inode { ino, kind: Kind::Directory } if ino != skipped => dirs.push_back((ino, path)),
                     Dirent::Inode { .. } => {}

@@ -89,7 +89,7 @@ fn copy(source_volume: VolumeId, source: Ino, source_offset: u64, target: Ino, t
 }
 
 /// Flattens a clone and returns the number of steps.
-fn flatten(group: &mut Group, volume: VolumeId) -> usize {
+pub(crate) fn flatten(group: &mut Group, volume: VolumeId) -> usize {
     assert_eq!(on(group, volume, Op::SettleClone).reply, Ok(Outcome::Done));
     for taken in 1..10_000 {
         let applied = group.own(Command::Step(Step::Settle { volume }));

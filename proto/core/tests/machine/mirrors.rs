@@ -26,7 +26,7 @@ use weft_core::view::{View, ViewError};
 
 use crate::machine::group::{CLIENT, GROUP, Group, SPACE, VOLUME, commit, inline, name};
 
-const MIRROR: VolumeId = VolumeId(2);
+pub(crate) const MIRROR: VolumeId = VolumeId(2);
 
 fn take(also: Vec<VolumeId>, text: &str) -> Op {
     Op::TakeSnapshot { name: name(text), id: 4711, also }
@@ -44,7 +44,7 @@ fn point(of: &Snapshot) -> CommonSnapshot {
 }
 
 /// Makes a volume a mirror of one on another site.
-fn follow(group: &mut Group, volume: VolumeId) {
+pub(crate) fn follow(group: &mut Group, volume: VolumeId) {
     let op = MirrorOp::Follow {
         token: 7,
         site: SiteId(2),
@@ -61,7 +61,7 @@ fn step(group: &mut Group, volume: VolumeId, step: MirrorStep) -> Result<Outcome
 }
 
 /// Transfers a source snapshot to the destination without publishing it. `from` is the base snapshot.
-fn get(group: &mut Group, from: Option<&Snapshot>, to: &Snapshot) {
+pub(crate) fn get(group: &mut Group, from: Option<&Snapshot>, to: &Snapshot) {
     let after = from.map_or(Epoch(0), |from| from.epoch);
     let transfer = Transfer {
         to: point(to),
@@ -96,7 +96,7 @@ fn get(group: &mut Group, from: Option<&Snapshot>, to: &Snapshot) {
     }
 }
 
-fn publish(group: &mut Group, source: &Snapshot) {
+pub(crate) fn publish(group: &mut Group, source: &Snapshot) {
     let publish = MirrorStep::Publish { id: source.id, name: source.name.clone() };
     assert_eq!(step(group, MIRROR, publish), Ok(Outcome::Done));
 }

@@ -12,6 +12,7 @@ mod locks;
 mod mirror_reversal;
 mod mirror_state;
 mod mirrors;
+mod names;
 mod posix;
 mod read_leases;
 mod releases;

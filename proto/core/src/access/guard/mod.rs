@@ -7,6 +7,7 @@
 mod edit;
 mod index;
 mod ledger;
+mod locate;
 mod locks;
 mod paths;
 mod place;
@@ -35,6 +36,7 @@ use crate::view::{View, ViewError};
 pub use edit::{Edit, Mirrored, for_mirror};
 pub use index::BindingCache;
 pub use ledger::{LedgerFacts, dependents_of, ledger_facts, links_to};
+pub use locate::{DirLookup, Junction, Junctions, VisiblePath};
 pub use locks::LockRights;
 pub use paths::{attachments, byte_quota, is_ledger, path_of};
 pub(crate) use requests::check_write_back;

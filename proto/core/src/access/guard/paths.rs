@@ -1,4 +1,4 @@
-//! Paths of inodes, for people. No inode knows its name, so each directory on the way is searched for it.
+//! Paths of inodes, for people. No inode knows its name, so its directory is searched unless the index has it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -16,7 +16,7 @@ use crate::namespace::flags::Flags;
 use crate::namespace::inode::Dirent;
 use crate::namespace::labels::{Guard, ancestry};
 use crate::namespace::query::Query;
-use crate::namespace::{records, snapshot};
+use crate::namespace::{names, records, snapshot};
 use crate::view::{View, ViewError};
 
 /// A name that is not among this many of its directory is shown as `#INODE`.
@@ -56,6 +56,10 @@ fn search_path(view: &dyn View, volume: VolumeId, ino: Ino, limit: usize) -> Res
 }
 
 fn name_of(view: &dyn View, volume: VolumeId, dir: Ino, wanted: Ino, mut left: usize) -> Result<Name, Fail> {
+    if let Some(name) = names::name_of(view, volume, dir, wanted)? {
+        return Ok(name);
+    }
+
     let mut name = format!("#{wanted}").into_bytes();
     records::scan(view, keys::dirents(volume, dir, None), |key, value| {
         if matches!(records::born(key, value)?, Dirent::Inode { ino, .. } if ino == wanted) {

@@ -1,0 +1,55 @@
+//! Keys of the [index of names](crate::namespace::names).
+//!
+//! Both kinds of key are two ids, followed by the place of the directory entry: the epoch in which it was superseded
+//! (0 if it is current), its directory and its name.
+
+use bytes::Bytes;
+
+use super::{Key, KeyRange, name_rest, prefixed};
+use crate::codec::CodecError;
+use crate::ids::{Epoch, Ino, SlotId, VolumeId};
+use crate::name::Name;
+
+pub(super) const NAMES: u8 = 0x30;
+
+const BACKFILL: u8 = 0;
+const DIRECTORY: u8 = 1;
+const JUNCTION: u8 = 2;
+
+/// The key at which the backfill goes on.
+pub(crate) fn name_backfill() -> Bytes {
+    Key::of(NAMES).u8(BACKFILL).done()
+}
+
+/// An entry for the directory `ino` that `volume` stores.
+pub(crate) fn directory_name(volume: VolumeId, ino: Ino, death: Epoch, dir: Ino, name: &Name) -> Bytes {
+    Key::of(NAMES).u8(DIRECTORY).u64(volume.0).u64(ino.0).u64(death.0).u64(dir.0).name(name.as_bytes()).done()
+}
+
+/// All [`directory_name`] keys of a directory in one volume.
+pub(crate) fn directory_names(volume: VolumeId, ino: Ino) -> KeyRange {
+    prefixed(&Key::of(NAMES).u8(DIRECTORY).u64(volume.0).u64(ino.0).done())
+}
+
+/// A junction to `slot` that `volume` stores.
+pub(crate) fn junction_name(slot: SlotId, volume: VolumeId, death: Epoch, dir: Ino, name: &Name) -> Bytes {
+    Key::of(NAMES).u8(JUNCTION).u64(slot.0).u64(volume.0).u64(death.0).u64(dir.0).name(name.as_bytes()).done()
+}
+
+/// All [`junction_name`] keys of a slot.
+pub(crate) fn junction_names(slot: SlotId) -> KeyRange {
+    prefixed(&Key::of(NAMES).u8(JUNCTION).u64(slot.0).done())
+}
+
+/// The volume, directory and name in a [`directory_name`] or [`junction_name`] key.
+pub(crate) fn name_parts(key: &[u8]) -> Result<(VolumeId, Ino, Name), CodecError> {
+    let id_at = |at: usize| {
+        let id = key.get(at..).and_then(<[u8]>::first_chunk::<8>).ok_or(CodecError::Short)?;
+        Ok::<_, CodecError>(u64::from_be_bytes(*id))
+    };
+    let volume = id_at(if key.get(1) == Some(&JUNCTION) { 10 } else { 2 })?;
+    let dir = id_at(26)?;
+
+    let name = Name::parse(name_rest(&key[34..])?.to_vec()).map_err(|_| CodecError::Invalid("name"))?;
+    Ok((VolumeId(volume), Ino(dir), name))
+}
