@@ -21,6 +21,7 @@ pub mod env;
 mod error;
 pub mod governance;
 pub mod lineage;
+pub mod locate;
 mod mount;
 mod path;
 mod progress;

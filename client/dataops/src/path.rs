@@ -23,7 +23,7 @@ pub(crate) fn normalize(given: &str) -> Result<String> {
     Ok(format!("/{}", components(path).collect::<Vec<_>>().join("/")))
 }
 
-fn components(path: &str) -> impl DoubleEndedIterator<Item = &str> {
+pub(crate) fn components(path: &str) -> impl DoubleEndedIterator<Item = &str> {
     path.split('/').filter(|part| !matches!(*part, "" | "."))
 }
 

@@ -1,9 +1,14 @@
 //! The output of `weft volume info`: usage, quotas and clone relationships.
 
+use std::collections::BTreeSet;
+use std::time::Duration;
+
 use serde::Serialize;
+use weft_client::fs::Fs;
 use weft_client::storage::StorageUsage;
 use weft_client::{Client, Name, Usage, Volume, VolumeId};
 use weft_dataops::governance::tenants;
+use weft_dataops::locate::{Location, VolumePaths, all_volume_paths};
 
 use super::tier;
 use super::volume::VolumeJson;
@@ -11,6 +16,9 @@ use crate::failure::{Doing, Failure};
 use crate::path::escape;
 use crate::table::{Align, Table};
 use crate::{human, output, system};
+
+/// Any group may have a junction to the volume, and one that is down must not withhold the rest.
+const JUNCTIONS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// JSON output for usage and quotas. A quota of `null` means unlimited.
 #[derive(Serialize)]
@@ -126,8 +134,10 @@ pub(crate) async fn show(volume: &Volume, without: Option<Name>, json: bool) -> 
     let storage = volume.storage_usage().await.doing(&doing)?;
     used.storage = storage.clone().map(StorageJson::from);
 
+    let attached = paths_of(volume).await;
     let mut all = VolumeJson::from(volume.info());
     if json {
+        all.junction = attached.ok().and_then(|attached| attached.paths().into_iter().next());
         all.used = Some(used);
         return output::json(&all);
     }
@@ -136,6 +146,7 @@ pub(crate) async fn show(volume: &Volume, without: Option<Name>, json: bool) -> 
     let mut row = |name: &str, value: String| table.row([name.to_string(), value]);
     row("name", all.name);
     row("id", all.id.to_string());
+    row("attached at", attached.map_or_else(|why| format!("unknown: {why}"), |attached| paths_in_words(&attached)));
     row("tenant", tenants::Names::fetch(volume.client(), &[all.tenant]).await.of(all.tenant));
     row("replication", all.replication.to_string());
     row("metadata group", all.group.to_string());
@@ -180,6 +191,26 @@ pub(crate) async fn show(volume: &Volume, without: Option<Name>, json: bool) -> 
     }
 
     output::bytes(table.render().as_bytes())
+}
+
+/// The error says why they are not known.
+async fn paths_of(volume: &Volume) -> Result<VolumePaths, String> {
+    let fs = Fs::new(volume.client().clone(), system::cred());
+    let wanted = BTreeSet::from([volume.id()]);
+    match tokio::time::timeout(JUNCTIONS_TIMEOUT, all_volume_paths(&fs, &wanted, "/")).await {
+        Ok(Ok(found)) => Ok(found[&volume.id()].clone()),
+        Ok(Err(error)) => Err(error.to_string()),
+        Err(_) => Err("a metadata group does not answer".into()),
+    }
+}
+
+fn paths_in_words(attached: &VolumePaths) -> String {
+    match attached.location() {
+        Location::Unattached => "no path".into(),
+        Location::Hidden => "a path that you may not list".into(),
+        Location::Unknown(doubt) => format!("unknown: {doubt}"),
+        _ => escape(attached.paths().join(", ").as_bytes()),
+    }
 }
 
 /// Formats usage against quotas: `5 GiB, quota 10 GiB; over the soft quota of 4 GiB`.

@@ -205,6 +205,9 @@ pub(crate) async fn audit(
             label.check { input type="checkbox" name="denied" value="true" checked[denied]; "Only denials" }
             button.primary { "Filter" }
         }
+        @if records.iter().any(|record| filter.is_unsure_of(record)) {
+            p.muted { "Records at VOLUME:/path may be outside that path: their volume's junction is not known to you." }
+        }
         @if records.is_empty() {
             (empty("No record matches. Accesses are recorded where a policy applies.", "weft policy attach NAME PATH"))
         }

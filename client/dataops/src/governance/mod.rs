@@ -26,7 +26,7 @@ async fn governance(fs: &Fs) -> Result<Governance> {
 }
 
 /// What governs the object at a path.
-async fn inspect(fs: &Fs, path: &str) -> Result<(Volume, Inspection)> {
+pub(crate) async fn inspect(fs: &Fs, path: &str) -> Result<(Volume, Inspection)> {
     let resolved = fs.locate(path).await?;
     let inspection = resolved.volume.inspect(fs.cred(), vec![resolved.found.ino]).await.at(path)?.pop().flatten();
     let gone = || Error::NotFound(format!("{path} exists only in a snapshot: ask about a directory that still exists"));

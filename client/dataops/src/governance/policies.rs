@@ -8,8 +8,9 @@ use weft_client::fs::{Fs, WalkOptions};
 use weft_client::governance::{Change, Governance, Policy, PolicyUpdate, Right};
 use weft_client::{Ino, Kind, Refusal, VolumeId};
 
-use super::{governance, inspect, inspect_all, junctions, now_s};
+use super::{governance, inspect, inspect_all, now_s};
 use crate::error::{At, Error, Result, optional};
+use crate::locate::{Route, all_volume_paths};
 use crate::path;
 
 /// The entries that attaching examines for hard links.
@@ -53,7 +54,7 @@ pub struct DryRun {
 /// The policies that the caller sees, by name.
 pub async fn list(fs: &Fs) -> Result<Vec<PolicyInfo>> {
     let policies = governance(fs).await?.rules.policies;
-    let mut paths = attachments(fs).await?;
+    let mut paths = attachments(fs, "/").await?;
     let info = |policy: Policy| PolicyInfo {
         paths: paths.remove(&policy.name).into_iter().flatten().map(|attached| attached.path).collect(),
         read: policy.read.to_string(),
@@ -81,20 +82,24 @@ struct Attached {
     path_in_volume: String,
 }
 
-/// By policy.
-async fn attachments(fs: &Fs) -> Result<BTreeMap<String, Vec<Attached>>> {
+/// By policy. Of several paths to one place, each has `preferred` if that is among them.
+async fn attachments(fs: &Fs, preferred: &str) -> Result<BTreeMap<String, Vec<Attached>>> {
     let mut found = Vec::new();
     for volume in fs.client().volumes().await?.iter().filter(|volume| volume.is_live()) {
         let attached = fs.client().volume_by_id(volume.id).await?.attachments(fs.cred()).await.at(&volume.name)?;
         found.extend(attached.into_iter().flatten().map(|(path, policies)| (volume.id, path, policies)));
     }
 
-    let prefixes = junctions::prefixes(fs, found.iter().map(|(volume, ..)| *volume).collect()).await?;
+    let volumes: BTreeSet<VolumeId> = found.iter().map(|(volume, ..)| *volume).collect();
+    let tops = all_volume_paths(fs, &volumes, preferred).await?;
     let mut paths = BTreeMap::<_, Vec<_>>::new();
     for (volume, path, policies) in found {
+        let below = Route::parse(&path);
+        let is_preferred = tops[&volume].routes.iter().any(|top| top.join(&below) == Route::parse(preferred));
+        let whole = if is_preferred { preferred.to_string() } else { tops[&volume].shown(&below) };
         for policy in policies {
-            let whole = junctions::join(&prefixes[&volume], &path);
-            paths.entry(policy).or_default().push(Attached { path: whole, volume, path_in_volume: path.clone() });
+            let attached = Attached { path: whole.clone(), volume, path_in_volume: path.clone() };
+            paths.entry(policy).or_default().push(attached);
         }
     }
     Ok(paths)
@@ -124,7 +129,7 @@ pub async fn attach(fs: &Fs, name: &str, path: &str) -> Result<Vec<String>> {
 pub async fn detach(fs: &Fs, name: &str, path: &str) -> Result<()> {
     let path = path::normalize(path)?;
     // The policy itself need not exist: a mirror or a clone can carry the name of an unknown one.
-    let attached = attachments(fs).await?.remove(name).unwrap_or_default();
+    let attached = attachments(fs, &path).await?.remove(name).unwrap_or_default();
     let Some(found) = attached.iter().find(|each| each.path == path) else {
         let places: Vec<&str> = attached.iter().map(|each| each.path.as_str()).collect();
         let places = if places.is_empty() { "nothing that you can see".into() } else { places.join(", ") };

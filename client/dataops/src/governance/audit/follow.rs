@@ -36,6 +36,8 @@ pub struct Follower {
     /// After the last event that was taken from `rings`.
     cursor: Cursor,
     rings: [Ring; 2],
+    /// Taken from `rings`, and not selected yet. They stay here if a volume's path cannot be looked up.
+    taken: Vec<(Cursor, Event)>,
 }
 
 /// The events of one ring that have been fetched and not returned.
@@ -51,7 +53,7 @@ impl Follower {
     /// The filter's path is malformed.
     pub fn new(fs: Fs, filter: &Filter, cursor: Cursor) -> Result<Follower> {
         let rings = cursor.next.map(|next_page| Ring { events: VecDeque::new(), next_page });
-        Ok(Follower { fs, selector: Selector::new(filter)?, cursor, rings })
+        Ok(Follower { fs, selector: Selector::new(filter)?, cursor, rings, taken: Vec::new() })
     }
 
     /// The next records; none once it has reached the end of the trail. It may then be called again.
@@ -60,13 +62,16 @@ impl Follower {
         self.selector.forget_volumes();
         self.selector.since_ms(&self.fs).await?;
         loop {
-            self.fetch().await?;
-            let taken = self.merge();
-            if taken.is_empty() {
+            if self.taken.is_empty() {
+                self.fetch().await?;
+                self.taken = self.merge();
+            }
+            if self.taken.is_empty() {
                 return Ok(Vec::new());
             }
 
-            let selected = self.selector.select(&self.fs, taken).await?;
+            let selected = self.selector.select(&self.fs, self.taken.clone()).await?;
+            self.taken.clear();
             if !selected.is_empty() {
                 return Ok(selected
                     .into_iter()

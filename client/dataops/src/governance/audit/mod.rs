@@ -4,7 +4,6 @@ mod follow;
 mod merge;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::time::Duration;
 
 use serde::Serialize;
@@ -13,8 +12,9 @@ use weft_client::fs::Fs;
 use weft_client::governance::{Event, action};
 
 pub use self::follow::{Cursor, Followed, Follower};
-use super::{junctions, time};
+use super::time;
 use crate::error::Result;
+use crate::locate::{Route, VolumePaths, all_volume_paths, volume_paths};
 use crate::path;
 
 /// Which records to return. All conditions must hold.
@@ -22,7 +22,8 @@ use crate::path;
 pub struct Filter {
     /// Only this user's.
     pub user: Option<String>,
-    /// Only those about this path, or something below it.
+    /// Only those about this path, or something below it. Those of a volume that may be there count too, if its
+    /// junction is hidden from the caller or not recorded yet; their paths are `VOLUME:/path`.
     pub path: Option<String>,
     /// Only those that are at most this old, by the cluster's clock.
     pub since: Option<Duration>,
@@ -41,10 +42,22 @@ pub struct Record {
     pub user: String,
     /// Such as `read`, `denied`, `would-deny` or `policy-changed`.
     pub action: String,
-    /// What it concerns. `VOLUME:/path` if the volume has no junction.
+    /// What it concerns. `VOLUME:/path` if the volume has no junction that the caller sees.
     pub path: String,
     /// The rest, in words.
     pub detail: String,
+}
+
+impl Filter {
+    /// Whether a record was returned only because its volume may be at the filter's path.
+    pub fn is_unsure_of(&self, record: &Record) -> bool {
+        self.path.is_some() && !record.path.starts_with('/')
+    }
+
+    fn admits(&self, event: &Event) -> bool {
+        self.user.as_ref().is_none_or(|user| *user == event.user)
+            && (!self.denied || [action::DENIED, action::WOULD_DENY].contains(&event.action.as_str()))
+    }
 }
 
 /// The records that the caller may see, oldest first: its own, or all of the tenants that it governs.
@@ -68,7 +81,7 @@ struct Selector {
     filter: Filter,
     /// `None` until the cluster has told its time.
     since_ms: Option<i64>,
-    prefixes: BTreeMap<VolumeId, String>,
+    volumes: BTreeMap<VolumeId, VolumePaths>,
     /// By minute, each with its user, action and path. The servers record an access by name and one by inode apart.
     accesses: BTreeMap<i64, BTreeSet<[String; 3]>>,
 }
@@ -77,7 +90,7 @@ impl Selector {
     fn new(filter: &Filter) -> Result<Selector> {
         let path = filter.path.as_deref().map(path::normalize).transpose()?;
         let filter = Filter { path, ..filter.clone() };
-        Ok(Selector { filter, since_ms: None, prefixes: BTreeMap::new(), accesses: BTreeMap::new() })
+        Ok(Selector { filter, since_ms: None, volumes: BTreeMap::new(), accesses: BTreeMap::new() })
     }
 
     /// The earliest time to select. The first call fixes it.
@@ -108,7 +121,7 @@ impl Selector {
     }
 
     fn forget_volumes(&mut self) {
-        self.prefixes.clear();
+        self.volumes.clear();
     }
 
     /// Each event keeps its tag.
@@ -117,15 +130,18 @@ impl Selector {
         events.retain(|(_, event)| event.time_ms >= since_ms && self.filter.admits(event));
 
         let volumes = events.iter().map(|(_, event)| event.volume);
-        let unknown: BTreeSet<_> = volumes.filter(|id| id.0 != 0 && !self.prefixes.contains_key(id)).collect();
-        if !unknown.is_empty() {
-            self.prefixes.extend(junctions::prefixes(fs, unknown).await?);
-        }
-        for (_, event) in events.iter_mut().filter(|(_, event)| event.volume.0 != 0) {
-            event.path = junctions::join(&self.prefixes[&event.volume], &event.path);
-        }
+        let unknown: BTreeSet<_> = volumes.filter(|id| id.0 != 0 && !self.volumes.contains_key(id)).collect();
+        let found = match &self.filter.path {
+            Some(dir) => all_volume_paths(fs, &unknown, dir).await?,
+            None => volume_paths(fs, &unknown).await?,
+        };
+        self.volumes.extend(found);
 
-        events.retain(|(_, event)| self.filter.path.as_ref().is_none_or(|dir| concerns(event, dir)));
+        let dir = self.filter.path.as_deref().map(Route::parse);
+        events.retain_mut(|(_, event)| {
+            let volume = self.volumes.get(&event.volume);
+            place(event, volume, dir.as_ref())
+        });
         events.retain(|(_, event)| !self.is_repeat(event));
         // Pages are nearly in order of time, so only the minutes around this one can recur.
         if let Some((_, first)) = events.first()
@@ -148,14 +164,56 @@ fn minute(event: &Event) -> i64 {
     event.time_ms / 60_000
 }
 
-/// A count is of paths anywhere in a volume.
-fn concerns(event: &Event, dir: &str) -> bool {
-    Path::new(&event.path).starts_with(dir) || event.is_count() && Path::new(dir).starts_with(&event.path)
+/// Gives an event its path in the cluster, and returns whether it may concern `dir`. Without a volume it has that path.
+fn place(event: &mut Event, volume: Option<&VolumePaths>, dir: Option<&Route>) -> bool {
+    let below = Route::parse(&event.path);
+    // A count is of paths anywhere in a volume.
+    let is_count = event.is_count();
+    let concerns = |path: &Route, dir: &Route| path.agrees_with(dir) && (is_count || path.depth() >= dir.depth());
+
+    let Some(volume) = volume else {
+        return dir.is_none_or(|dir| event.path.starts_with('/') && concerns(&below, dir));
+    };
+    let Some(dir) = dir else {
+        event.path = volume.shown(&below);
+        return true;
+    };
+
+    event.path = match volume.routes.iter().map(|top| top.join(&below)).find(|path| concerns(path, dir)) {
+        Some(path) if path.is_whole() => path.text(),
+        None if !volume.is_unknown => return false,
+        _ => volume.by_name(&below),
+    };
+    true
 }
 
-impl Filter {
-    fn admits(&self, event: &Event) -> bool {
-        self.user.as_ref().is_none_or(|user| *user == event.user)
-            && (!self.denied || [action::DENIED, action::WOULD_DENY].contains(&event.action.as_str()))
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The path that a read of `/pay.csv` in a volume gets under a filter, unless it is left out.
+    fn placed(tops: &[&str], is_unknown: bool, dir: &str) -> Option<String> {
+        let routes = tops.iter().copied().map(Route::with_hidden).collect();
+        let volume = VolumePaths { name: "loans".into(), routes, is_unknown };
+        let mut event = Event { volume: VolumeId(2), path: "/pay.csv".into(), ..Event::default() };
+        place(&mut event, Some(&volume), Some(&Route::parse(dir))).then_some(event.path)
+    }
+
+    #[test]
+    fn a_filter_finds_a_volume_through_any_of_its_junctions() {
+        for dir in ["/risk", "/risk/loans", "/risk/loans/pay.csv"] {
+            assert_eq!(placed(&["/a", "/risk/loans"], false, dir).as_deref(), Some("/risk/loans/pay.csv"));
+        }
+        for dir in ["/ris", "/risk/other", "/risk/loans/pay.csv/x"] {
+            assert_eq!(placed(&["/a", "/risk/loans"], false, dir), None);
+        }
+    }
+
+    #[test]
+    fn a_filter_leaves_out_only_the_volumes_that_are_known_to_be_elsewhere() {
+        assert_eq!(placed(&["/risk/…"], false, "/risk/loans").as_deref(), Some("loans:/pay.csv"));
+        assert_eq!(placed(&[], true, "/risk").as_deref(), Some("loans:/pay.csv"));
+        assert_eq!(placed(&["/risk/…"], false, "/other"), None);
+        assert_eq!(placed(&[], false, "/"), None);
     }
 }
