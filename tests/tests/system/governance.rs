@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use weft_client::fs::Fs;
 use weft_client::{Connector, Cred, Ino, Name, process_cred};
 use weft_core::access::principal::NOBODY;
+use weft_dataops::locate::{DirId, Doubt, Location, locate};
 use weft_tests::{Cluster, Shell, guide_code, wait_for};
 
 use crate::mirrors::trust;
@@ -218,6 +219,49 @@ fn data_is_found_requested_read_and_lost_again_on_record() {
     for action in ["policy-attached", "release-published", "alias-set", "access-approved"] {
         assert!(actions.iter().any(|found| found == action), "{action} in {actions:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_trail_and_the_catalog_follow_a_volume_below_a_governed_directory() {
+    let cluster = Cluster::start_secure(1);
+    let admin = cluster.shell();
+    let ben = user(&admin, "ben", "");
+    admin.run(
+        "weft mkdir /risk; weft volume create loans --at /risk/loans; weft mkdir /risk/loans/t
+        echo x | weft put - /risk/loans/t/f; weft catalog add /risk/loans/t
+        weft policy create pii --read 'u:admin | u:ben' --write u:admin; weft policy attach pii /risk/loans",
+    );
+    let connector = Connector::from_env_or(Some(&cluster.connect()), Some(&admin.directory.join("ben"))).unwrap();
+    let fs = Fs::new(connector.connect().await.unwrap(), process_cred());
+    let found = fs.locate("/risk/loans/t").await.unwrap();
+    let dir = DirId::new(found.volume.id(), found.found.ino);
+
+    let paths = |shell: &Shell, command: &str| each(&shell.json(&format!("weft {command} --json")), "path");
+    let has = |shell: &Shell, command: &str, path: &str| paths(shell, command).iter().any(|found| found == path);
+    ben.run("weft cat /risk/loans/t/f");
+    wait_for("the read", || has(&admin, "audit --user ben --path /risk", "/risk/loans/t/f"));
+
+    admin.run(
+        "weft policy create team --read u:admin --write u:admin; weft policy attach team /risk; weft mv /risk /credit
+        weft mv /credit/loans/t /credit/loans/u; weft mkdir /credit/loans/t",
+    );
+    assert!(has(&admin, "audit --user ben --path /credit", "/credit/loans/t/f"));
+    assert!(has(&ben, "audit --path /credit", "loans:/t/f") && paths(&ben, "audit --path /other").is_empty());
+    assert_eq!(locate(&fs, dir).await.unwrap(), Location::Hidden);
+    for shell in [&admin, &ben] {
+        assert_eq!(paths(shell, "catalog search credit"), ["/credit/loans/u"]);
+        shell.fails("weft catalog show /credit/loans/t", "not in the catalog");
+    }
+
+    admin.run("weft volume delete loans --yes");
+    assert_eq!(locate(&fs, dir).await.unwrap(), Location::Unknown(Doubt::Retained));
+    admin.run("weft volume undelete loans --as old --at /old");
+    assert_eq!(locate(&fs, dir).await.unwrap(), Location::At("/old/u".into()));
+    assert_eq!(paths(&ben, "catalog search ''"), ["/old/u"]);
+    assert!(admin.run("weft volume info old").contains("/old, /credit/loans"));
+
+    admin.run("weft rm -r /old/u");
+    assert_eq!(locate(&fs, dir).await.unwrap(), Location::Absent);
 }
 
 #[test]

@@ -6,17 +6,19 @@ mod describe;
 mod formats;
 mod header;
 mod search;
+mod stored;
 mod text;
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use weft_client::fs::Fs;
-use weft_client::governance::{CatalogEntry, EntryId, MAX_DOCUMENT};
+use weft_client::governance::{EntryId, MAX_DOCUMENT};
 use weft_client::{Kind, Refusal};
 
 pub use self::columns::{Column, csv_rows};
 pub use self::search::Search;
+use self::stored::{Directory, Document, Stored, follow};
 pub use self::text::decode as decode_text;
 use crate::error::{At, Error, Result, optional};
 use crate::governance::inspect_all;
@@ -30,7 +32,8 @@ pub const KINDS: [&str; 7] = ["model", "dataset", "env", "report", "table", "top
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Entry {
-    /// Its path.
+    /// Its current path, or `VOLUME:/path` if its volume is not attached. A name that the caller may not list is given
+    /// as it was when the directory was listed, or as `…`.
     pub path: String,
     /// One of [`KINDS`].
     pub kind: String,
@@ -89,7 +92,10 @@ impl Catalog {
         }
 
         let (mut entry, mut warnings) = describe::describe(&self.fs, &path, newest.unwrap_or(u64::MAX)).await?;
-        let encode = |entry: &Entry| serde_json::to_string(entry).expect("the keys are strings");
+        let directory = Directory::of(&self.fs, &dir.volume, dir.found.ino).await?;
+        let encode = |entry: &Entry| {
+            serde_json::to_string(&Document { entry: entry.clone(), directory }).expect("the keys are strings")
+        };
         let all = entry.columns.len();
         while encode(&entry).len() > MAX_DOCUMENT && !entry.columns.is_empty() {
             entry.columns.truncate(entry.columns.len() * 3 / 4);
@@ -109,7 +115,7 @@ impl Catalog {
     /// Removes the entries of a path, whether or not the directory is still there. The data stays.
     pub async fn remove(&self, path: &str) -> Result<()> {
         let path = path::normalize(path)?;
-        let ids: Vec<_> = self.stored(&path).await?.into_iter().map(|(id, _)| id).collect();
+        let ids: Vec<_> = self.stored(&path).await?.into_iter().map(|stored| stored.id).collect();
         for (slot, ino) in &ids {
             let volume = self.volume(*slot).await?.ok_or_else(|| unlisted(&path))?;
             volume.set_catalog_entry(self.fs.cred(), *ino, None).await.at(&path)?;
@@ -126,8 +132,9 @@ impl Catalog {
     /// The entries that match, best first.
     pub async fn search(&self, search: &Search) -> Result<Vec<Listed>> {
         search.check()?;
-        let all = self.entries(Some(search.words.clone())).await?;
-        let mut ranked = search.rank(all).into_iter();
+        let mut all = self.entries(Some(search.words.clone())).await?;
+        follow(&self.fs, &mut all).await?;
+        let mut ranked = search.rank(existing(all)).into_iter();
         let limit = search.limit.unwrap_or(usize::MAX);
 
         let mut found = Vec::new();
@@ -139,13 +146,13 @@ impl Catalog {
     }
 
     pub(crate) async fn find(&self, path: &str) -> Result<Option<Listed>> {
-        Ok(self.listed(self.stored(path).await?).await?.pop())
+        Ok(self.listed(existing(self.stored(path).await?)).await?.pop())
     }
 
     /// Brings the entry of a path up to date, if it has one. Returns warnings.
     pub(crate) async fn refresh(&self, path: &str) -> Vec<String> {
         let refresh = async {
-            let Some((_, entry)) = self.stored(path).await?.pop() else { return Ok(()) };
+            let Some(Stored { entry, .. }) = self.stored(path).await?.pop() else { return Ok(()) };
             match optional(Ledger::open(&self.fs, path).await)? {
                 Some(ledger) => self.update(&ledger, &entry).await,
                 None if self.fs.try_exists(path).await? => self.add(path).await.map(drop),
@@ -159,7 +166,7 @@ impl Catalog {
     pub(crate) async fn refresh_version(&self, path: &str, version: u64) -> Vec<String> {
         let refresh = async {
             match self.stored(path).await?.pop() {
-                Some((_, entry)) if entry.versions.last() == Some(&version) => {
+                Some(Stored { entry, .. }) if entry.versions.last() == Some(&version) => {
                     self.store(path, Some(version)).await.map(drop)
                 }
                 _ => Ok(()),
@@ -171,16 +178,22 @@ impl Catalog {
     /// Brings the entries of a volume's releases up to date after a rollback or a promotion. Returns warnings.
     pub async fn refresh_volume(&self, volume: &weft_client::Volume) -> Result<Vec<String>> {
         let mut warnings = Vec::new();
-        let entries = match self.entries(None).await {
+        let mut entries = match self.entries(None).await {
             // Below feature level 4 there is no catalog.
             Err(error) if matches!(error.refusal(), Some(Refusal::UpgradeRequired { .. })) => Vec::new(),
             entries => entries?,
         };
 
-        let here = entries.into_iter().filter(|((slot, _), _)| *slot == volume.info().slot);
-        for (_, entry) in here.filter(|(_, entry)| release::Kind::parse(&entry.kind).is_some()) {
+        entries.retain(|each| each.id.0 == volume.info().slot && release::Kind::parse(&each.entry.kind).is_some());
+        follow(&self.fs, &mut entries).await?;
+
+        // An entry whose directory is gone is not shown, and counts again if the rollback is undone.
+        for (id, entry) in existing(entries) {
             let update = async {
-                // An entry whose directory is gone is not shown, and counts again if the rollback is undone.
+                // Where the current path is not known, the entry's may lead to another directory.
+                if !entry.path.starts_with('/') || optional(self.id_of(&entry.path).await)? != Some(id) {
+                    return Ok(());
+                }
                 let Some(ledger) = optional(Ledger::open(&self.fs, &entry.path).await)? else { return Ok(()) };
                 self.update(&ledger, &entry).await
             };
@@ -207,26 +220,33 @@ impl Catalog {
         }
     }
 
-    /// The entries that name a path. If the caller can follow it, only its directory's own entry counts, so that no
-    /// other entry can pose as that.
-    async fn stored(&self, path: &str) -> Result<Vec<(EntryId, Entry)>> {
-        let id = match self.fs.locate(path).await.map_err(Error::from) {
-            Ok(dir) => Some((dir.volume.info().slot, dir.found.ino)),
-            Err(error) if error.is_gone() || error.refusal() == Some(&Refusal::Denied) => None,
-            Err(error) => return Err(error),
-        };
+    /// The entries at a path. If the caller can follow it, only its directory's own entry counts, so that no other
+    /// entry can pose as that. Otherwise those of directories that are gone count too.
+    async fn stored(&self, path: &str) -> Result<Vec<Stored>> {
+        let found = self.id_of(path).await;
+        let is_followed = found.is_ok();
         let mut all = self.entries(None).await?;
-        all.retain(|(other, entry)| id.map_or(entry.path == path, |id| id == *other));
+        match found {
+            Ok(id) => all.retain(|each| each.id == id),
+            // An entry shows a path that leads nowhere only with the name that it was listed under.
+            Err(error) if error.is_gone() => all.retain(|each| path::split(&each.entry.path).1 == path::split(path).1),
+            Err(error) if error.refusal() == Some(&Refusal::Denied) => {}
+            Err(error) => return Err(error),
+        }
+
+        follow(&self.fs, &mut all).await?;
+        all.retain(|each| if is_followed { !each.is_gone } else { each.is_at(path) });
         Ok(all)
     }
 
-    async fn entries(&self, words: Option<String>) -> Result<Vec<(EntryId, Entry)>> {
-        // Any client may have written a document, so one that does not parse must not break the catalog.
-        let parse = |stored: CatalogEntry| {
-            let entry: Entry = serde_json::from_str(&stored.document).ok()?;
-            Some((stored.id, Entry { owner: if stored.user.is_empty() { entry.owner } else { stored.user }, ..entry }))
-        };
-        Ok(self.fs.client().catalog_entries(words).await?.into_iter().filter_map(parse).collect())
+    async fn id_of(&self, path: &str) -> Result<EntryId> {
+        let dir = self.fs.locate(path).await?;
+        Ok((dir.volume.info().slot, dir.found.ino))
+    }
+
+    /// All entries, with the paths at which they were listed.
+    async fn entries(&self, words: Option<String>) -> Result<Vec<Stored>> {
+        Ok(self.fs.client().catalog_entries(words).await?.into_iter().filter_map(Stored::parse).collect())
     }
 
     async fn volume(&self, slot: weft_client::SlotId) -> Result<Option<weft_client::Volume>> {
@@ -253,6 +273,10 @@ impl Catalog {
         };
         Ok(entries.into_iter().filter_map(listed).collect())
     }
+}
+
+fn existing(entries: Vec<Stored>) -> Vec<(EntryId, Entry)> {
+    entries.into_iter().filter(|each| !each.is_gone).map(|each| (each.id, each.entry)).collect()
 }
 
 fn outdated(path: &str, error: &Error) -> String {

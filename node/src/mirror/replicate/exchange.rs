@@ -11,6 +11,7 @@ use weft_core::ids::{GroupId, Ino, SlotId};
 use weft_core::mirror::DestinationState;
 use weft_core::mirror::frame::{MirrorRequest, MirrorResponse};
 use weft_core::mirror::lazy::{self, Report};
+use weft_core::namespace::names;
 use weft_core::refusal::Refusal;
 use weft_core::storage::{LazyMirror, StorageAsk, StorageReply, listings};
 
@@ -218,19 +219,33 @@ impl Replicator {
         Ok(page)
     }
 
-    /// An entry's document, with the path that its directory has here. That ends as the one at the source does.
+    /// An entry's document, with the path that its directory has here, or had when it was listed. That ends as the one
+    /// at the source does.
     fn relocated(&self, entry: &CatalogEntry) -> Result<Option<String>, Refusal> {
         let Ok(mut document) = serde_json::from_str::<serde_json::Map<_, _>>(&entry.document) else { return Ok(None) };
         let Some(theirs) = document.get("path").and_then(|path| path.as_str()).map(str::to_string) else {
             return Ok(None);
         };
 
-        for start in theirs.match_indices('/').map(|(at, _)| at).chain([theirs.len()]) {
-            let found = self.group.read_local(|view| lazy::resolve(view, self.volume, &theirs[start..]))?;
-            if let Some((_, below)) = found.filter(|(dir, _)| *dir == entry.id.1) {
-                let path = format!("{}/{below}", self.exchange.settings.1);
-                document.insert("path".into(), path.trim_end_matches('/').into());
-                return Ok(serde_json::to_string(&document).ok());
+        let Some(below) = self.path_in_volume(entry.id.1, &theirs)? else { return Ok(None) };
+        let path = format!("{}/{below}", self.exchange.settings.1);
+        document.insert("path".into(), path.trim_end_matches('/').into());
+        Ok(serde_json::to_string(&document).ok())
+    }
+
+    /// The part of a directory's listed path that is in its volume; `None` if the directory is not here.
+    fn path_in_volume(&self, dir: Ino, listed: &str) -> Result<Option<String>, Refusal> {
+        // Readers follow a rename themselves. The entry is public, so it must not get names that nobody has listed.
+        if let Some(now) = self.group.read_local(|view| names::path_to(view, self.volume, dir))? {
+            let parts: Vec<&str> = listed.split('/').filter(|part| !part.is_empty()).collect();
+            return Ok(Some(parts[parts.len().saturating_sub(now.len())..].join("/")));
+        }
+
+        // Without the index of names, only a path that still leads to the directory tells its depth.
+        for start in listed.match_indices('/').map(|(at, _)| at).chain([listed.len()]) {
+            let found = self.group.read_local(|view| lazy::resolve(view, self.volume, &listed[start..]))?;
+            if let Some((_, below)) = found.filter(|(found, _)| *found == dir) {
+                return Ok(Some(below));
             }
         }
         Ok(None)

@@ -77,6 +77,7 @@ fn an_enrolled_edge_shares_paths_catalog_policies_and_lineage_with_its_hub() {
         "weft volume create data; weft volume create secret; seq 100000 > rows.csv
         weft put rows.csv /data/; weft dataset publish rows.csv /data/raw --input /data/rows.csv
         weft dataset publish rows.csv /data/sales --input /data/raw@1
+        weft mkdir /data/drafts; weft catalog add /data/drafts; weft mv /data/drafts /data/notes
         weft policy create finance --read 'g:finance | r:admin' --write r:admin; weft policy attach finance /data/sales",
     );
     let token = here.run("weft site token --read data,later --name van");
@@ -91,6 +92,7 @@ fn an_enrolled_edge_shares_paths_catalog_policies_and_lineage_with_its_hub() {
     there.fails("weft --credential bob cat /sites/hub/data/sales/1/rows.csv", "permission denied");
     there.fails("weft policy set finance --read p", "follows site hub");
     assert!(there.run("weft catalog search sales").contains("/sites/hub/data/sales"));
+    assert!(there.run("weft catalog search notes").contains("/sites/hub/data/notes"));
 
     let third = hub.start_beside();
     third.shell().with("TOKEN", &token).fails("weft site enrol $TOKEN --as hub", "has been used already");
