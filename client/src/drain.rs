@@ -6,11 +6,12 @@ use std::time::Duration;
 use serde::Serialize;
 use weft_core::ids::NodeId;
 use weft_core::refusal::Refusal;
-use weft_core::site::plan::drain::{Remaining, remaining};
+use weft_core::site::plan::drain::{Remaining, remaining, shortages};
 use weft_core::site::{ClusterMap, MemberState, Node, NodeStatus};
 
 use crate::client::Client;
 use crate::error::Result;
+use crate::stall::{LONG_GRACE, SHORT_GRACE, StallTimer, stalled};
 use crate::status::NodeReport;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -54,9 +55,11 @@ impl Client {
     /// status before that.
     ///
     /// # Errors
-    /// As [`Client::drain_status`].
+    /// As [`Client::drain_status`]. [`crate::Reason::Stalled`] if the cluster has too few other nodes with free space,
+    /// even counting those that are down. The drain then goes on once it has enough.
     pub async fn wait_for_drain(&self, node: NodeId, mut progress: impl FnMut(&DrainStatus)) -> Result<DrainStatus> {
         let mut was_safe = false;
+        let mut timer = StallTimer::default();
         loop {
             // A placement that was planned before the drain began may be applied just after it, so one poll is not enough.
             let status = self.drain_status(node).await?;
@@ -66,6 +69,12 @@ impl Client {
 
             was_safe = status.safe;
             progress(&status);
+
+            let shortage = shortage(&self.cluster_map(), node);
+            let lasted = timer.observe(shortage.is_some());
+            if let Some(Shortage { why, .. }) = shortage.filter(|shortage| lasted >= shortage.grace) {
+                return Err(stalled(format!("{why}. Add nodes or free space, or run `weft node undrain {node}`")));
+            }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -97,6 +106,31 @@ impl DrainStatus {
         let bytes = reports.get(&node.id).map(|report| report.member_bytes);
         DrainStatus { node: node.id.0, draining: node.draining, safe, pgs, moving, bytes, groups, stalls }
     }
+}
+
+/// A lack of nodes for a drain, and how long to put up with it.
+struct Shortage {
+    why: String,
+    grace: Duration,
+}
+
+/// A node that is down may be restarting, so it counts as up. A full one may free some space, but seldom does.
+fn shortage(map: &ClusterMap, id: NodeId) -> Option<Shortage> {
+    let shortages_if_up = |statuses: &[NodeStatus]| {
+        let mut map = map.clone();
+        for node in map.nodes.iter_mut().filter(|node| statuses.contains(&node.status)) {
+            node.status = NodeStatus::Up;
+        }
+        shortages(&map, id)
+    };
+
+    let found = shortages_if_up(&[NodeStatus::Away]);
+    if found.is_empty() {
+        return None;
+    }
+
+    let needs_only_space = shortages_if_up(&[NodeStatus::Away, NodeStatus::Full, NodeStatus::Packed]).is_empty();
+    Some(Shortage { why: found.join("; "), grace: if needs_only_space { LONG_GRACE } else { SHORT_GRACE } })
 }
 
 /// Describes the node's placement groups that cannot be copied because all their serving members are down.
@@ -148,6 +182,18 @@ mod tests {
         let voters = voters.iter().copied().map(NodeId).collect();
         let group = GroupReport { leader: true, term: 1, voters, ..GroupReport::default() };
         (map, [(NodeId(1), NodeReport { groups: vec![group], ..NodeReport::default() })].into())
+    }
+
+    #[test]
+    fn only_a_lack_of_nodes_or_space_ends_the_wait_for_a_drain() {
+        let grace = |status: NodeStatus| {
+            let (mut map, _) = site(&[(1, MemberState::Serving), (4, MemberState::Serving)], &[1, 2, 3]);
+            map.nodes[1].chunk = false;
+            map.nodes[2].status = status;
+            shortage(&map, NodeId(4)).map(|shortage| shortage.grace)
+        };
+        assert_eq!([NodeStatus::Up, NodeStatus::Away].map(grace), [None, None]);
+        assert_eq!([NodeStatus::Full, NodeStatus::Failed].map(grace), [Some(LONG_GRACE), Some(SHORT_GRACE)]);
     }
 
     #[test]

@@ -86,6 +86,7 @@ pub(crate) struct Relocation {
     pub(crate) left_bytes: u64,
     pub(crate) total_bytes: u64,
     pub(crate) error: Option<String>,
+    pub(crate) is_stalled: bool,
 }
 
 /// A tier that a node cannot use, or one that has lost objects of a space.
@@ -119,6 +120,7 @@ impl From<pb::NodeFindings> for Findings {
             left_bytes: wire.left_bytes,
             total_bytes: wire.total_bytes,
             error: Some(wire.error).filter(|error| !error.is_empty()),
+            is_stalled: wire.stalled,
         };
 
         let site = |id: u32| (id != 0).then_some(SiteId(id));

@@ -90,6 +90,7 @@ mod session;
 pub mod sign_in;
 mod snapshot;
 mod snapshot_cache;
+pub mod stall;
 mod status;
 pub mod storage;
 mod switch;

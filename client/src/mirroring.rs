@@ -12,6 +12,7 @@ use weft_core::time::Timestamp;
 
 use crate::error::Error;
 use crate::mirror_wait::MirrorWait;
+use crate::stall::StallWatch;
 use crate::volume::Volume;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -133,11 +134,12 @@ impl Volume {
     }
 
     /// Waits until the mirror has all that its source had at [`Volume::begin_mirror_wait`]. `progress` sees each state
-    /// before that, with the transfer and the reason of a stall. A stalled mirror retries, so this waits for as long as
-    /// it stalls.
+    /// before that, with the transfer and its last error. It waits out errors that pass by themselves, such as those of
+    /// the link.
     ///
     /// # Errors
-    /// The volume is not a mirror, or is paused; nodes of an earlier release record none of its polls.
+    /// The volume is not a mirror, is paused, or has [stalled](StallWatch::check_mirror); nodes of an earlier release
+    /// record none of its polls.
     pub async fn wait_until_caught_up(
         &self,
         cred: &Cred,
@@ -170,6 +172,7 @@ impl Volume {
         time: Option<Timestamp>,
         mut progress: impl FnMut(&DestinationState),
     ) -> Result<(), MirrorError> {
+        let mut stalls = StallWatch::default();
         loop {
             let mirror = self.running_mirror(cred).await?;
             let has_caught_up = wait.note(&mirror);
@@ -192,6 +195,7 @@ impl Volume {
             }
 
             progress(&mirror);
+            stalls.check_mirror(self).await?;
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -207,12 +211,14 @@ impl Volume {
         mut progress: impl FnMut(&DestinationState),
     ) -> Result<Check, MirrorError> {
         self.configure_mirror(if deep { MirrorOp::VerifyDeep } else { MirrorOp::Verify }).await?;
+        let mut stalls = StallWatch::default();
         loop {
             let mirror = self.running_mirror(&Cred::root()).await?;
             match mirror.check {
                 Some(check) if check.done.is_some() => return Ok(check),
                 _ => progress(&mirror),
             }
+            stalls.check_mirror(self).await?;
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }

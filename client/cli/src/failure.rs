@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::io;
 
-use weft_client::{Error, Refusal};
+use weft_client::{Error, Reason, Refusal};
 
 use crate::path::escape_path;
 
@@ -16,6 +16,7 @@ pub(crate) struct Failure {
     what: String,
     hint: Option<String>,
     kind: FailureKind,
+    reason: Reason,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +35,7 @@ enum FailureKind {
 impl Failure {
     /// A general failure: exit code 1.
     pub(crate) fn new(what: impl Into<String>) -> Failure {
-        Failure { what: what.into(), hint: None, kind: FailureKind::Failed }
+        Failure { what: what.into(), hint: None, kind: FailureKind::Failed, reason: Reason::Other }
     }
 
     /// A usage error: exit code 2.
@@ -81,6 +82,11 @@ impl Failure {
         self.kind == FailureKind::Interrupted
     }
 
+    /// The typed reason of the cluster's error, if it had one.
+    pub(crate) fn reason(&self) -> Reason {
+        self.reason
+    }
+
     /// The hint.
     pub(crate) fn next(&self) -> Option<&str> {
         self.hint.as_deref()
@@ -107,7 +113,7 @@ pub(crate) trait Doing<T> {
 impl<T> Doing<T> for Result<T, Error> {
     fn doing(self, what: impl Display) -> Result<T, Failure> {
         self.map_err(|error| {
-            let failure = Failure::new(format!("{what}: {}", cause(&error)));
+            let failure = Failure { reason: error.reason(), ..Failure::new(format!("{what}: {}", cause(&error))) };
             match hint_for(&error) {
                 Some(hint) => failure.hint(hint),
                 None => failure,
@@ -192,6 +198,10 @@ fn hint_for(error: &Error) -> Option<String> {
              waits longer)"
         }
         Error::Refused(refusal) => match refusal {
+            _ if refusal.reason() == Reason::NoSource => return None,
+            _ if refusal.reason() == Reason::Stalled => {
+                "only the wait has ended: the work goes on by itself once the cause is gone"
+            }
             Refusal::NoVolume { .. } => "`weft volume list` lists the volumes",
             Refusal::NoSlot { .. } => {
                 "the junction's volume was deleted or belongs to another tenant; `weft rm PATH` removes the \

@@ -39,6 +39,7 @@ use super::sessions::{InodeKey, SessionTable};
 use super::write_gate::WriteGate;
 use crate::env::Clock;
 use crate::map::SharedMap;
+use crate::mirror::LastFailure;
 
 /// Maximum proposals in flight. Beyond it callers get `Busy` (backpressure).
 const MAX_IN_FLIGHT: usize = 8192;
@@ -81,8 +82,7 @@ pub struct Group {
     read_failed: Notify,
     /// Signalled when a user's mirror operation has been applied.
     mirror_changed: Arc<Notify>,
-    /// The last error of each mirror that retrying cannot cure.
-    stalled_mirrors: Mutex<BTreeMap<VolumeId, String>>,
+    mirror_failures: Mutex<BTreeMap<VolumeId, LastFailure>>,
     advance: Advance,
     write_gate: Arc<WriteGate>,
     relocations: Relocations,
@@ -131,7 +131,7 @@ impl Group {
             opened: Instant::now(),
             read_failed: Notify::new(),
             mirror_changed: Arc::default(),
-            stalled_mirrors: Mutex::default(),
+            mirror_failures: Mutex::default(),
             advance,
             write_gate,
             relocations: Relocations::default(),
@@ -560,8 +560,8 @@ impl Group {
         &self.notices
     }
 
-    pub(crate) fn stalled_mirrors(&self) -> &Mutex<BTreeMap<VolumeId, String>> {
-        &self.stalled_mirrors
+    pub(crate) fn mirror_failures(&self) -> &Mutex<BTreeMap<VolumeId, LastFailure>> {
+        &self.mirror_failures
     }
 
     pub(crate) fn advance(&self) -> &Advance {

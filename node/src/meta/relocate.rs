@@ -51,7 +51,7 @@ struct SpaceState {
     is_done: bool,
     left_bytes: u64,
     total_bytes: u64,
-    error: String,
+    error: Option<Refusal>,
 }
 
 impl Relocations {
@@ -76,7 +76,11 @@ impl Relocations {
                 unchecked: false,
                 left_bytes: state.left_bytes,
                 total_bytes: state.total_bytes,
-                error: state.error.clone(),
+                error: state.error.as_ref().map(Refusal::to_string).unwrap_or_default(),
+                stalled: matches!(
+                    state.error,
+                    Some(Refusal::NoChunk | Refusal::BadSum { .. } | Refusal::NoSpace { .. })
+                ),
             }),
         };
         factors(map, group).into_iter().filter_map(report).collect()
@@ -161,9 +165,7 @@ impl Relocator<'_> {
         for (space, factor) in misplaced {
             let moved = self.move_space(space, factor).await;
             let error = moved.as_ref().err().filter(|refusal| !matches!(refusal, Refusal::Busy { .. }));
-            self.group
-                .relocations()
-                .change(space, |state| state.error = error.map(Refusal::to_string).unwrap_or_default());
+            self.group.relocations().change(space, |state| state.error = error.cloned());
             result = result.and(moved);
         }
         result
@@ -192,7 +194,7 @@ impl Relocator<'_> {
         let is_done = state.left_bytes == 0;
         if self.is_wanted(space, factor)? {
             let mut states = self.group.relocations().0.lock();
-            let error = states.remove(&space).map(|before| before.error).unwrap_or_default();
+            let error = states.remove(&space).and_then(|before| before.error);
             states.insert(space, SpaceState { is_done, error, ..state });
         }
         Ok(is_done)

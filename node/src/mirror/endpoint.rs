@@ -207,7 +207,10 @@ impl Mirrors {
         let config = quic::client(shown.client, bytes_per_s).map_err(|error| unreachable(&error))?;
         let connecting = endpoint.connect_with(config, to, SERVER_NAME).map_err(|error| unreachable(&error))?;
         let conn = match tokio::time::timeout(HANDSHAKE_TIMEOUT, connecting).await {
-            Ok(conn) => conn.map_err(|error| unreachable(&broken(&error)))?,
+            Ok(conn) => conn.map_err(|error| match broken(&error) {
+                incompatible @ Refusal::Invalid { .. } => incompatible,
+                refusal => unreachable(&refusal),
+            })?,
             Err(_) => return Err(unreachable(&"no answer")),
         };
         let node = self.verify_peer(&conn).map_err(|why| Refusal::from(&why))?;

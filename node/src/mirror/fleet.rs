@@ -42,6 +42,7 @@ pub(crate) struct Fleet {
     pub(super) sources: Mutex<BTreeMap<VolumeId, (NodeId, String)>>,
     pub(super) lazy: Mutex<BTreeMap<VolumeId, LazyStatus>>,
     pub(super) subscriptions: Mutex<BTreeMap<SiteId, SubscriptionStatus>>,
+    pub(super) subscription_failures: Mutex<BTreeMap<SiteId, super::LastFailure>>,
 }
 
 #[derive(Default)]
@@ -61,6 +62,7 @@ impl Fleet {
             sources: Mutex::default(),
             lazy: Mutex::default(),
             subscriptions: Mutex::default(),
+            subscription_failures: Mutex::default(),
         }
     }
 

@@ -9,6 +9,7 @@
 //! - `offer`: the snapshots that a source offers. `share`: what else it tells and takes.
 //! - `lazy`: starts lazy mirrors, and fetches their chunks. `subscribe` creates them, and `junctions` shows them.
 //! - `fleet`: the connections and the memory that many mirrors share. `enrol`: trust by a token.
+//! - `failures`: the last errors, for clients that wait.
 //! - `prefetch`: keeps several delta pages in flight.
 //! - `chunks`: fetches chunks from another site. `compress`: compresses them in transit.
 //!
@@ -21,6 +22,7 @@ mod congestion;
 mod connect;
 mod endpoint;
 mod enrol;
+mod failures;
 mod fleet;
 pub mod fuzzing;
 pub(crate) mod handover;
@@ -53,6 +55,7 @@ use weft_core::time::Timestamp;
 use weft_proto::pb;
 
 use self::endpoint::SiteEndpoint;
+pub(crate) use self::failures::LastFailure;
 pub(crate) use self::fleet::Fleet;
 use self::link::Link;
 use crate::env::{Clock, Datagrams, Rng};
@@ -213,16 +216,13 @@ pub(crate) fn levels(groups: &Groups, map: &ClusterMap, now: Timestamp) -> Vec<M
 pub(crate) fn troubles(groups: &Groups, map: &ClusterMap) -> Vec<pb::MirrorTrouble> {
     let trouble = |(volume, group, target): (VolumeId, Arc<Group>, DestinationState)| {
         let found = pb::MirrorTrouble { volume: volume.0, promoted: !target.follows(), ..Default::default() };
-        // Without any trusted site no driver runs, so none records this. A site with the source's name may be its
-        // successor, which the driver finds out.
-        let may_be_source = |peer: &PeerSite| peer.site == target.site || peer.name == target.site_name;
-        if target.state == mirror::State::Running && !map.peers.iter().any(may_be_source) {
-            let why = format!("site {} is no longer trusted; run `weft site trust import`", target.site_name);
+        if let Some(why) = failures::why_untrusted(&target, map) {
             return Some(pb::MirrorTrouble { why, stalled: true, ..found });
         }
 
+        let failure = failures::recorded_failure(&group, volume, &target);
+        let stalled = !found.promoted && failure.is_some_and(|failure| failure.is_stall());
         let mirror::MirrorFailure { since, why } = target.trouble?;
-        let stalled = !found.promoted && group.stalled_mirrors().lock().get(&volume) == Some(&why);
         Some(pb::MirrorTrouble { why, since: since.secs, stalled, ..found })
     };
     followed(groups).into_iter().filter_map(trouble).collect()

@@ -17,7 +17,7 @@ use weft_core::namespace::clone;
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::snapshot::Snapshot;
-use weft_core::refusal::Refusal;
+use weft_core::refusal::{Reason, Refusal};
 use weft_core::site::Volume;
 use weft_core::site::peers::PeerSite;
 
@@ -83,6 +83,12 @@ impl Mirrors {
         offer: Offer,
         wants_named: bool,
     ) -> Result<Offered, Refusal> {
+        if !group.read_local(|view| mirror::is_flattened(view, volume.id))?
+            && group.read_local(|view| clone::settling(view, usize::MAX))?.contains(&volume.id)
+        {
+            return Err(Refusal::new(Reason::SourceNotReady, format!("{} is being flattened", volume.name)));
+        }
+
         let asked = Instant::now();
         let turn = self.fleet.offers.0.lock().entry(volume.id).or_default().clone();
         let mut last_taken = turn.lock().await;
@@ -95,9 +101,8 @@ impl Mirrors {
                 return Err(Refusal::Invalid { why });
             }
             if latest.is_none() {
-                return Err(Refusal::Invalid {
-                    why: format!("{} is a mirror that has not received its first snapshot yet", volume.name),
-                });
+                let why = format!("{} is a mirror that has not received its first snapshot yet", volume.name);
+                return Err(Refusal::new(Reason::SourceNotReady, why));
             }
         }
         let after = base.as_ref().map(|base| base.epoch).unwrap_or_default();

@@ -13,6 +13,7 @@ use weft_core::site::{self, ROOT_VOLUME, SiteCommand};
 use weft_core::storage::subscriptions::{self, Action, Fate};
 use weft_core::storage::{Directory, StorageCommand, Subscription, SubscriptionStatus};
 
+use super::failures::Attempt;
 use super::lazy::require_lazy;
 use super::link::{Link, unexpected};
 use super::{CHECK_INTERVAL, Mirrors, Task};
@@ -54,7 +55,13 @@ pub(crate) async fn run(mirrors: Arc<Mirrors>) {
 
 async fn follow(mirrors: Arc<Mirrors>, system: Arc<Group>, subscription: Subscription) {
     loop {
+        let attempt = Attempt::begin();
         let result = mirrors.poll(&system, &subscription).await;
+        match &result {
+            Ok(()) => mirrors.fleet.subscription_failures.lock().remove(&subscription.site),
+            Err(cause) => mirrors.fleet.subscription_failures.lock().insert(subscription.site, attempt.failed(cause)),
+        };
+
         let is_starting = mirrors.site_endpoint.lock().is_none();
         {
             let mut statuses = mirrors.fleet.subscriptions.lock();
@@ -69,7 +76,10 @@ async fn follow(mirrors: Arc<Mirrors>, system: Arc<Group>, subscription: Subscri
                 status.heard = mirrors.clock.now().secs;
             }
         }
-        tokio::time::sleep(if is_starting { CHECK_INTERVAL / 5 } else { POLL_INTERVAL }).await;
+
+        let pause = if is_starting { CHECK_INTERVAL / 5 } else { POLL_INTERVAL };
+        // Either outcome is a reason to poll.
+        let _ = tokio::time::timeout(pause, attempt.retry_wanted()).await;
     }
 }
 

@@ -111,6 +111,13 @@ impl StorageService {
             StorageAsk::Fetch { space, chunk } => {
                 StorageReply::Data(storage.mirrors()?.fetch_lazily(&group, space, chunk).await?)
             }
+            StorageAsk::RetryMirror { volume } => match self.visible_space(envelope, volume) {
+                Some(_) => StorageReply::Failing(storage.mirrors()?.retry_mirror(&group, volume).await?),
+                None => StorageReply::Failing(None),
+            },
+            StorageAsk::RetrySubscription { site } => {
+                StorageReply::Failing(storage.mirrors()?.retry_subscription(site))
+            }
             StorageAsk::Lazy { volume } => {
                 let mirror = storage.refresh().await?.lazy_mirror(volume).cloned();
                 let mirrors = storage.mirrors()?;
@@ -137,11 +144,16 @@ impl StorageService {
         })
     }
 
-    async fn usage(&self, group: &Group, envelope: &Envelope, id: VolumeId) -> Result<Option<StorageUsage>, Refusal> {
+    /// The space of a volume, unless that is another tenant's.
+    fn visible_space(&self, envelope: &Envelope, id: VolumeId) -> Option<SpaceId> {
         let map = self.storage.map.get();
         let tenant = envelope.cred.tenant;
         let volume = map.volume(id).filter(|volume| tenant.0 == 0 || volume.tenant.0 == 0 || volume.tenant == tenant);
-        let space = volume.ok_or_else(|| Refusal::NoVolume { what: id.to_string() })?.space;
+        volume.map(|volume| volume.space)
+    }
+
+    async fn usage(&self, group: &Group, envelope: &Envelope, id: VolumeId) -> Result<Option<StorageUsage>, Refusal> {
+        let space = self.visible_space(envelope, id).ok_or_else(|| Refusal::NoVolume { what: id.to_string() })?;
 
         // The records of a new leader may lag behind its log.
         group.read(|_| Ok(())).await?;

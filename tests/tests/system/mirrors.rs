@@ -202,6 +202,28 @@ fn a_mirror_catches_up_before_it_waits_for_its_interval() {
     south.shell().run("weft mirror promote v; echo 4 | weft put - /v/f");
     north.shell().run("weft mirror reverse v --every 1h --wait");
     assert_eq!(north.weft(&["cat", "/v/f"]), "4\n");
+
+    waits_end_without_a_source(&north, &south);
+}
+
+/// A part of the test above, which shares its clusters.
+fn waits_end_without_a_source(north: &Cluster, south: &Cluster) {
+    let there = north.shell();
+    let here = south.shell();
+    there.run("weft volume create photos; echo 1 | weft put - /photos/f");
+
+    here.fails("timeout 120 weft mirror create --from north:potos --to copy --wait", "north has no potos");
+    assert!(!here.run("weft ls /").contains("copy"));
+    here.run("weft mirror create --from north:photos --to copy --continuous --wait");
+
+    there.run("weft volume delete photos --yes");
+    here.fails("timeout 120 weft mirror status copy --wait", "weft volume undelete photos");
+    assert!(here.run("weft cluster status --json").contains("mirror_stalled"));
+    assert_eq!(here.run("weft cat /copy/f"), "1");
+
+    // The mirror's record still has the error when this wait begins.
+    there.run("weft volume undelete photos; echo 2 | weft put - /photos/f");
+    assert_eq!(here.run("weft mirror status copy --wait >/dev/null; weft cat /copy/f"), "2");
 }
 
 #[test]

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use serde::Serialize;
 use weft_client::fs::Fs;
+use weft_client::site::NodeStatus;
+use weft_client::stall::{LONG_GRACE, StallTimer, stalled};
 use weft_client::{Client, Timestamp};
 use weft_dataops::catalog::Catalog;
 
@@ -167,15 +169,23 @@ pub(crate) async fn flatten(to: &ConnectArgs, name: &str, no_wait: bool, json: b
     let volume = client.volume(name).await.doing(&doing)?;
     volume.flatten_clone(&system::cred()).await.doing(&doing)?;
 
+    if !no_wait {
+        output::note(format!("waiting for volume {name} to be flattened"));
+    }
     let mut last_reported = None;
+    let mut timer = StallTimer::default();
     let alone = loop {
         let Some(cloned) = volume.usage().await.doing(&doing)?.cloned else { break true };
         if no_wait {
             break false;
         }
-        if !json && last_reported != Some(cloned.own_bytes) {
+
+        let is_advancing = last_reported.replace(cloned.own_bytes) != Some(cloned.own_bytes);
+        if !json && is_advancing {
             output::note(format!("{} no longer depend on the origin", human::bytes(cloned.own_bytes)));
-            last_reported = Some(cloned.own_bytes);
+        }
+        if timer.observe(!is_advancing && has_full_replica(&volume)) >= LONG_GRACE {
+            return Err(stalled("a metadata node's disk is full: free some space there")).doing(&doing);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };
@@ -189,6 +199,13 @@ pub(crate) async fn flatten(to: &ConnectArgs, name: &str, no_wait: bool, json: b
     }
 
     close(&client).await
+}
+
+/// Flattening adds records, so it pauses while a disk of the volume's group is critically full.
+fn has_full_replica(volume: &weft_client::Volume) -> bool {
+    let map = volume.client().cluster_map();
+    let mut replicas = map.group(volume.info().group).into_iter().flat_map(|group| &group.replicas);
+    replicas.any(|replica| map.node(replica.node).is_some_and(|node| node.status == NodeStatus::Packed))
 }
 
 #[cfg(test)]

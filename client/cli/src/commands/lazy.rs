@@ -6,10 +6,11 @@ use serde_json::json;
 use weft_client::fleet::kept_in_words;
 use weft_client::mirrors::lazy::KeptPath;
 use weft_client::mirrors::{DestinationState, MirrorPolicy, State};
+use weft_client::stall::{LONG_GRACE, StallTimer, StallWatch};
 use weft_client::storage::{DEFAULT_DIRECTORY, Directory, LazyMirror, LazyStatus, StorageCommand};
 use weft_client::{Client, Error, Refusal, RemoteVolume, Volume, site};
 
-use super::mirror::{peer, require_reachable};
+use super::mirror::{peer, require_reachable, stall_reason};
 use super::volume::{default_junction, with_junction_hint};
 use crate::args::KeepPathsArgs;
 use crate::failure::{Doing, Failure};
@@ -57,7 +58,12 @@ pub(super) async fn create(
         Err(error) => return Err(error).doing(&doing),
     };
 
+    let mut timer = StallTimer::default();
     while target(&volume).await.doing(&doing)?.is_none() {
+        if timer.observe(true) >= LONG_GRACE {
+            let hint = format!("it starts once site {} is trusted and `weft cluster status` is healthy", from.site);
+            return Err(Failure::new(format!("mirror {name} was created, but has not started")).hint(hint));
+        }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
@@ -155,6 +161,9 @@ pub(super) async fn keep(client: &Client, args: KeepPathsArgs, json: bool) -> Re
         let _ = tokio::time::timeout(LOOKUP_TIMEOUT, looked_up).await;
     }
 
+    if args.wait {
+        output::note(format!("waiting for the data of the kept paths of {top} to arrive"));
+    }
     let is_current = |status: &LazyStatus| !is_changed || status.mirror.serial > mirror.serial;
     let status = wait(&volume, |status| is_current(status) && (!args.wait || is_whole(status))).await.doing(&doing)?;
     let kept = kept_paths(&status);
@@ -180,6 +189,7 @@ pub(super) async fn keep(client: &Client, args: KeepPathsArgs, json: bool) -> Re
 
 async fn wait(volume: &Volume, is_done: impl Fn(&LazyStatus) -> bool) -> weft_client::Result<LazyStatus> {
     let mut countdown = Countdown::new("fetch");
+    let mut stalls = StallWatch::default();
     loop {
         let gone = || Refusal::NoVolume { what: volume.info().name.clone() };
         let status = volume.lazy_status().await?.ok_or_else(gone)?;
@@ -191,8 +201,8 @@ async fn wait(volume: &Volume, is_done: impl Fn(&LazyStatus) -> bool) -> weft_cl
         if target.as_ref().is_some_and(|target| target.state == State::Paused) {
             return Err(Refusal::InUse { why: "the mirror is paused: run `weft mirror resume`".into() }.into());
         }
-        countdown
-            .show(status.left_bytes, target.and_then(|target| target.trouble).map(|trouble| trouble.why).as_deref());
+        countdown.show(status.left_bytes, target.as_ref().and_then(stall_reason).as_deref());
+        stalls.check_mirror(volume).await?;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -136,7 +136,7 @@ fn describe_policy(policy: &MirrorPolicy) -> String {
 }
 
 /// Why an active mirror is stalled, or a warning about a promoted one.
-fn stall_reason(target: &DestinationState) -> Option<String> {
+pub(super) fn stall_reason(target: &DestinationState) -> Option<String> {
     let closed = target.follows() && target.state == State::Running && !target.terms.open(now());
     match window(&target.terms) {
         Some(window) if closed => Some(format!("outside the transfer window {window} UTC")),
@@ -219,6 +219,7 @@ pub(crate) async fn run(to: &ConnectArgs, mut command: MirrorCommand, json: bool
     };
     match command {
         MirrorCommand::Create { from, to, terms: policy, replication, snapshots, lazy, cache_size, wait } => {
+            let is_new = matches!(client.volume(&to).await, Err(Error::Refused(Refusal::NoVolume { .. })));
             match lazy {
                 true => {
                     lazy::create(&client, &from, &to, updated_policy(policy, DEFAULT_POLICY), replication, cache_size)
@@ -228,7 +229,13 @@ pub(crate) async fn run(to: &ConnectArgs, mut command: MirrorCommand, json: bool
             }
 
             if wait {
-                wait_until_caught_up(&client, &to, asked).await?;
+                let created = client.volume(&to).await.doing(format!("look up mirror {to}"))?;
+                match wait_until_caught_up(&client, &to, asked).await {
+                    Err(failure) if is_new && failure.reason() == weft_client::Reason::NoSource => {
+                        return Err(take_back(&created, &from).await?.unwrap_or(failure));
+                    }
+                    waited => waited?,
+                }
             }
             if json {
                 status(&client, &to, true).await?;
@@ -387,6 +394,24 @@ async fn create(
         .doing(format!("make volume {to} a mirror of {from}"))
 }
 
+/// Deletes a new mirror whose source does not exist, unless it has received data or was put to another use meanwhile.
+/// Returns the command's error if it did.
+async fn take_back(created: &Volume, from: &RemoteVolume) -> Result<Option<Failure>, Failure> {
+    let client = created.client();
+    let name = &created.info().name;
+    let (volume, state) = mirror_state(client, name).await?;
+    let is_unused = |target: DestinationState| target.follows() && target.base.id == 0 && target.transfer.is_none();
+    if volume.id() != created.id() || !state.target.is_some_and(is_unused) {
+        return Ok(None);
+    }
+
+    client.delete_volume(name).await.doing(format!("{from} does not exist: delete the empty volume {name}"))?;
+    let RemoteVolume { site, volume, .. } = from;
+    let why = format!("no such volume: site {site} has no {volume}, or does not share it; {name} was not created");
+    let hint = format!("on site {site}, see `weft volume list` and `weft site trust list`");
+    Ok(Some(Failure::new(why).hint(hint)))
+}
+
 async fn reverse(
     client: &Client,
     name: &str,
@@ -497,6 +522,7 @@ async fn salvage(client: &Client, volume: &Volume, kept: Name, clone: &str, at: 
 /// Starts a comparison of a mirror with its source, and waits for the result.
 async fn verify(client: &Client, name: &str, deep: bool, json: bool) -> Result<(), Failure> {
     let (volume, _) = mirror_state(client, name).await?;
+    announce_wait(&volume, "be compared with").await?;
     let progress = Progress::new(false);
     let mut last_reported = None;
     let verified = volume.verify_mirror(deep, |mirror| report_stall(name, mirror, &mut last_reported, &progress));
@@ -515,6 +541,22 @@ async fn verify(client: &Client, name: &str, deep: bool, json: bool) -> Result<(
 
     let contents = if deep { ", with their contents," } else { "" };
     if json { Ok(()) } else { output::line(format!("{} names and files{contents} match the source", check.compared)) }
+}
+
+/// Says what the command waits for, or fails if the volume follows no source.
+async fn announce_wait(volume: &Volume, goal: &str) -> Result<(), Failure> {
+    let name = &volume.info().name;
+    let target = lazy::target(volume).await.doing(format!("look up mirror {name}"))?;
+    let target = target.ok_or_else(|| not_a_mirror(name))?;
+    let source = RemoteVolume::source_of(&target);
+    if !target.follows() {
+        let why = if target.trouble.is_some() { "has diverged from" } else { "no longer follows" };
+        let hint = format!("see `weft mirror status {name}`, and `weft mirror reverse --help`");
+        return Err(Failure::new(format!("{name} was promoted, and {why} {source}")).hint(hint));
+    }
+
+    output::note(format!("waiting for mirror {name} to {goal} {source}"));
+    Ok(())
 }
 
 fn report_stall(name: &str, mirror: &DestinationState, last_reported: &mut Option<String>, progress: &Progress) {
@@ -539,6 +581,7 @@ async fn begin_wait(client: &Client, name: &str) -> Result<MirrorWait, Failure> 
 /// Shows progress until the mirror has the source's state as of `asked`.
 async fn wait_until_caught_up(client: &Client, name: &str, asked: MirrorWait) -> Result<(), Failure> {
     let (volume, _) = mirror_state(client, name).await?;
+    announce_wait(&volume, "catch up with").await?;
     let progress = Progress::new(false);
     let mut last_reported = None;
     let mut shown = 0;

@@ -154,10 +154,16 @@ async fn follow_drain(client: &Client, node: NodeId, no_wait: bool, json: bool) 
         return client.drain_status(node).await.doing(doing);
     }
 
+    output::note(format!("waiting for the replicas on node {node} to move to other nodes"));
     let mut progress = DrainProgress::default();
     let mut printed = Ok(());
+    let mut noted: Vec<String> = Vec::new();
     let print = |status: &DrainStatus| {
-        if !json && !status.safe && printed.is_ok() {
+        if json {
+            let new = status.stalls.iter().filter(|stall| !noted.contains(*stall));
+            new.for_each(|stall| output::note(format!("stalled: {stall}")));
+            noted.clone_from(&status.stalls);
+        } else if !status.safe && printed.is_ok() {
             printed = progress.print(status);
         }
     };

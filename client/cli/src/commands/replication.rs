@@ -1,17 +1,13 @@
 //! `weft volume replication` and `weft cluster replication`.
 
-use std::time::Duration;
-
 use serde_json::json;
-use weft_client::{Client, ReplicationChange};
+use weft_client::{Client, ReplicationProgress};
 
 use crate::args::{ConnectArgs, ReplicationArgs};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, Failure};
 use crate::progress::Countdown;
 use crate::{confirm, output};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Sets the replication factor of one volume or of all, and waits for their data.
 pub(crate) async fn run(
@@ -30,7 +26,10 @@ pub(crate) async fn run(
 
     let change = client.set_replication(volume, replicas).await.doing(&doing)?;
     if !no_wait {
-        wait(&client, &change).await.doing(&doing)?;
+        output::note(format!("waiting for the existing data to have replication {replicas}"));
+        let mut countdown = Countdown::new("copy");
+        let show = |now: &ReplicationProgress| countdown.show(now.left_bytes, now.error.as_deref());
+        client.wait_for_replication(&change, show).await.doing(&doing)?;
     }
 
     let names: Vec<&str> = change.volumes.iter().map(|volume| volume.name.as_str()).collect();
@@ -62,17 +61,4 @@ async fn confirm_for_relatives(client: &Client, name: &str, replicas: u8, doing:
 
     let means = format!("this also lowers that of {}, with which it shares data", lowered.join(", "));
     confirm::typed(doing, &means, name).await
-}
-
-async fn wait(client: &Client, change: &ReplicationChange) -> weft_client::Result<()> {
-    let mut countdown = Countdown::new("copy");
-    loop {
-        let progress = client.replication_progress(change).await?;
-        if progress.is_done {
-            return Ok(());
-        }
-
-        countdown.show(progress.left_bytes, progress.error.as_deref());
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
 }

@@ -7,6 +7,7 @@ use serde_json::json;
 use weft_client::fleet::{RemoteMirror, Site};
 use weft_client::mirrors::{DestinationState, MirrorOp, MirrorPolicy, State};
 use weft_client::site::peers::PeerSite;
+use weft_client::stall::StallWatch;
 use weft_client::storage::{DEFAULT_DIRECTORY, Directory, LazyMirror, StorageCommand, Subscription};
 use weft_client::{Client, Error, MirrorWait, Refusal, Timestamp, VolumeId};
 use weft_core::ids::SiteId;
@@ -92,6 +93,7 @@ pub(super) async fn subscribe(
     }
 
     let serial = directory.subscription(peer.site).map_or(0, |stored| stored.serial);
+    output::note(format!("waiting for the volumes of site {} to appear in {path}", peer.name));
     let volumes = wait(client, peer, serial).await.doing(&doing)?;
     let said = match volumes.is_empty() {
         true => format!("subscribed to site {}, which lets this one read no volume yet", peer.name),
@@ -133,6 +135,7 @@ async fn update_mirrors(
 async fn wait(client: &Client, peer: &PeerSite, serial: u64) -> weft_client::Result<Vec<String>> {
     let mut waits = begin_waits(client, peer.site).await?;
     let mut said = None;
+    let mut stalls = StallWatch::default();
     loop {
         let status = client.subscription_statuses().await?.into_iter().find(|status| status.site == peer.site);
         if status.as_ref().is_some_and(|status| status.serial >= serial) {
@@ -144,6 +147,7 @@ async fn wait(client: &Client, peer: &PeerSite, serial: u64) -> weft_client::Res
             output::note(format!("waiting for site {}: {why}", peer.name));
         }
         said = trouble;
+        stalls.check_subscription(client, peer.site).await?;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 
@@ -167,6 +171,7 @@ async fn wait(client: &Client, peer: &PeerSite, serial: u64) -> weft_client::Res
                 Err(error) => return Err(error),
             }
 
+            stalls.check_subscription(client, peer.site).await?;
             directory = client.storage_directory().await?;
             client.refresh_map().await?;
         }
@@ -217,6 +222,8 @@ async fn wait_for_mirror(
     let top = lazy::top(directory, &volume, mirror);
     let fs = weft_client::fs::Fs::new(client.clone(), weft_client::Cred::root());
 
+    let mut said = None;
+    let mut stalls = StallWatch::default();
     loop {
         let Some(status) = volume.lazy_status().await? else { return Ok(Waited::Unreadable) };
         if status.mirror.has_diverged() || status.mirror.subscribed.is_none() {
@@ -239,6 +246,13 @@ async fn wait_for_mirror(
             status.note.iter().for_each(|note| output::warning(&Failure::new(format!("{top}: {note}"))));
             return Ok(Waited::Readable);
         }
+
+        let trouble = lazy::target(&volume).await?.and_then(|target| target.trouble).map(|trouble| trouble.why);
+        if let Some(why) = trouble.as_ref().filter(|_| trouble != said) {
+            output::note(format!("waiting for {top}: {why}"));
+        }
+        said = trouble;
+        stalls.check_mirror(&volume).await?;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -1,5 +1,6 @@
 //! `weft cluster wait`: polls until the cluster is healthy.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use serde::Serialize;
@@ -19,6 +20,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Caps the retries of one request, so that a cluster that stops responding is reported as such, and not by its last
 /// known problems.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(10);
+
+/// A shorter wait is not announced.
+const QUIET_WAIT: Duration = Duration::from_secs(2);
 
 #[derive(Serialize)]
 struct WaitJson<'a> {
@@ -41,7 +45,15 @@ pub(crate) async fn run(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
         // Loaded for each attempt: `weft cluster init` may not have written it yet.
         connect_with(options, credential(to)?.as_ref()).await
     };
-    let last = until_healthy(limit, connect).await;
+    let mut waiting = pin!(until_healthy(limit, connect));
+    let last = match timeout(QUIET_WAIT, &mut waiting).await {
+        Ok(last) => last,
+        Err(_) => {
+            let limit = human::millis(to.timeout * 1000);
+            output::note(format!("waiting up to {limit} for `weft cluster status` to show a healthy cluster"));
+            waiting.await
+        }
+    };
 
     if json {
         let health = last.as_ref().ok();

@@ -28,6 +28,7 @@ use weft_core::refusal::Refusal;
 use weft_core::time::Timestamp;
 
 use super::Mirrors;
+use super::failures::{Attempt, no_source};
 use super::link::Link;
 use super::serve::step;
 use crate::meta::Group;
@@ -99,7 +100,8 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, group: Arc<Group>, volume: Volume
         if let Some(uploader) = &follow.uploader {
             uploader.keep_alive(&follow.group);
         }
-        let rest = match follow.turn(&target).await {
+        let attempt = Attempt::begin();
+        let rest = match follow.turn(&target).await.map_err(|refusal| follow.explain(&target, refusal)) {
             Ok(rest) => {
                 follow.note(|status| status.stall = None);
                 pause = INITIAL_BACKOFF;
@@ -113,8 +115,7 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, group: Arc<Group>, volume: Volume
                     follow.uploader = None;
                     follow.stored = BTreeMap::new();
                 }
-                tracing::info!(%volume, source = %source(&target), %refusal, "mirror failed; will retry");
-                follow.record_error(&target, &refusal).await;
+                follow.record_error(&target, &attempt, &refusal).await;
                 follow.report(&target, Some(&refusal)).await;
                 let rest = pause;
                 pause = (2 * pause).min(if needs_operator(&refusal) { MAX_BACKOFF } else { follow.max_backoff() });
@@ -129,6 +130,7 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, group: Arc<Group>, volume: Volume
         tokio::select! {
             biased;
             () = ordered => {}
+            () = attempt.retry_wanted() => {}
             true = async { changed.await.is_ok() } => {}
             () = tokio::time::sleep(rest) => {}
         }
@@ -213,16 +215,23 @@ impl Replicator {
         step(&self.group, self.volume, MirrorStep::Say { current, trouble: last_error }).await.map(drop)
     }
 
-    /// Records an error in the mirror's state, unless it is already there.
-    async fn record_error(&self, target: &DestinationState, refusal: &Refusal) {
+    /// While the mirror's own volume exists, a missing one is its source.
+    fn explain(&self, target: &DestinationState, refusal: Refusal) -> Refusal {
+        match (&refusal, self.name()) {
+            (Refusal::NoVolume { .. }, Some(name)) => no_source(target, &name, self.is_lazy),
+            _ => refusal,
+        }
+    }
+
+    /// Records an error in the mirror's state and in the log, unless it is already there.
+    async fn record_error(&self, target: &DestinationState, attempt: &Attempt, refusal: &Refusal) {
         let why = refusal.to_string();
         if !self.target().is_ok_and(|now| now.is_some_and(|now| now.follows())) {
             return;
         }
-        if needs_operator(refusal) {
-            self.group.stalled_mirrors().lock().insert(self.volume, why.clone());
-        }
+        self.group.mirror_failures().lock().insert(self.volume, attempt.failed(refusal));
         if target.trouble.as_ref().is_none_or(|known| known.why != why) {
+            tracing::info!(volume = %self.volume, source = %source(target), %refusal, "mirror failed; will retry");
             // If the group cannot commit, that is the bigger problem.
             let _ = self.record_status(None, why).await;
         }

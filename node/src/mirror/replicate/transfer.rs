@@ -23,6 +23,7 @@ use crate::chunk::RateLimiter;
 use crate::meta::Group;
 use crate::meta::copier::Uploader;
 use crate::mirror::chunks::FetchError;
+use crate::mirror::failures::Attempt;
 use crate::mirror::link::{Link, RemoteChunk, unexpected};
 use crate::mirror::prefetch::{Difference, Prefetcher};
 
@@ -31,7 +32,7 @@ const AHEAD_S: u64 = 10;
 
 /// The result of a concurrent part of a transfer.
 enum Event {
-    Link(Result<Link, Refusal>),
+    Link(Attempt, Result<Link, Refusal>),
     Page(Result<MirrorResponse, Refusal>),
     Chunk(ChunkId, Result<Copy, FetchError>),
     /// A chunk copied from another local space.
@@ -168,7 +169,8 @@ impl<'a> TransferDriver<'a> {
         let connect = self.replicator.connect(self.target);
         self.under_way.push(Box::pin(async move {
             tokio::time::sleep(pause).await;
-            Event::Link(connect.await)
+            let attempt = Attempt::begin();
+            Event::Link(attempt, connect.await)
         }));
     }
 
@@ -234,14 +236,14 @@ impl<'a> TransferDriver<'a> {
 
     async fn handle(&mut self, event: Event) -> Result<(), Refusal> {
         match event {
-            Event::Link(Ok(link)) => {
+            Event::Link(_, Ok(link)) => {
                 confirm(&link, self.transfer).await?;
                 self.backoff = INITIAL_BACKOFF;
                 self.link = Some(link);
                 self.planner.linked();
             }
-            Event::Link(Err(refusal)) => {
-                self.replicator.record_error(self.target, &refusal).await;
+            Event::Link(attempt, Err(refusal)) => {
+                self.replicator.record_error(self.target, &attempt, &refusal).await;
                 self.backoff = (2 * self.backoff).min(self.replicator.max_backoff());
                 self.reconnect(self.backoff);
             }

@@ -149,6 +149,7 @@ fn formats() -> Vec<Format> {
         Bindings Bound Caller CatalogEntry Change Check Checked ChunkId ChunkKey ChunkRef ClusterMap Command Commit
         CommonSnapshot Counters Cred Deleted Delta DeltaBatch DeltaCursor Description DestinationState Digest Directory
         Dirent Done Entry Erasure Event Expect Expr Extension Extent ExtentBody Fault FileMetadata FlattenProgress
+        FailedAttempt
         GovernAnswer GovernAsk Grant Group Guard Head HeldLeases Hello Holder ImageAsk ImagePage ImagePart ImageReply
         ImageStep Import Inode Inspection Intake Invitation KeptPath KeyCommand KeyTerms Kind Labels Layout LazyMirror
         LazyStatus Lease LeaseInvalidation Located Location Locator LocatorStep Lock LockKind LockSet Locks MemberState

@@ -5,8 +5,8 @@ use crate::mirror::lazy::{KeptPath, Report, Reported};
 use crate::storage::locator::{Located, Location, Locator, LocatorStep};
 use crate::storage::unneeded::Unneeded;
 use crate::storage::{
-    Checked, Directory, Fault, Invitation, LazyMirror, LazyStatus, StorageAsk, StorageCommand, StorageReply,
-    StorageUsage, Subscription, SubscriptionStatus, Tier, TierId, TierRule,
+    Checked, Directory, FailedAttempt, Fault, Invitation, LazyMirror, LazyStatus, StorageAsk, StorageCommand,
+    StorageReply, StorageUsage, Subscription, SubscriptionStatus, Tier, TierId, TierRule,
 };
 
 code_new!(TierId);
@@ -56,6 +56,7 @@ code_struct!(Located { locator, len, is_freed });
 code_struct!(LazyStatus { mirror, kept_serial, kept, left_bytes, exchanged_serial, stall, note });
 code_struct!(SubscriptionStatus { site, serial, heard, trouble });
 code_struct!(StorageUsage { rule, tier, local_bytes, external_bytes, left_bytes, trouble });
+code_struct!(FailedAttempt { cause, age_ms });
 code_enum!(Fault { 1 => Missing, 2 => Damaged });
 code_struct!(Checked { chunks, bytes, faults, next });
 code_enum!(StorageAsk {
@@ -76,6 +77,8 @@ code_enum!(StorageAsk {
     15 => Retention,
     16 => WasRemoved { volume },
     17 => FormerName { site },
+    40 => RetryMirror { volume },
+    41 => RetrySubscription { site },
 });
 code_enum!(StorageReply {
     1 => Done,
@@ -93,4 +96,5 @@ code_enum!(StorageReply {
     13 => Dependents(dependents),
     14 => Retention(seconds),
     15 => FormerName(name),
+    40 => Failing(attempt),
 });

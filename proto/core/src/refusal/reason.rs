@@ -66,6 +66,12 @@ reasons! {
     CredentialUnknown => NotTrusted { why: "unknown credential: " },
     /// EACCES: the caller is revoked, with all of its credentials.
     UserRevoked => NotTrusted { why: "revoked user: " },
+    /// ENOENT: the site of a mirror's source has no such volume, or does not share it. It does not say which.
+    NoSource => NoVolume { what: "the mirror's source: " },
+    /// EINVAL: a mirror's source cannot be mirrored yet, but will be without an operator's help.
+    SourceNotReady => Invalid { why: "source not ready: " },
+    /// EINVAL: a wait has ended, because its work cannot finish until an operator acts. The work is not cancelled.
+    Stalled => Invalid { why: "stalled: " },
 }
 
 /// The texts that releases send for a reason without its opening words. Each `{}` stands for a value.
@@ -73,12 +79,14 @@ const RELEASED_TEXTS: &[(Reason, &str)] = &[
     // Weft 0.1.
     (Reason::LastReplica, "{} placement groups are served by node {} alone: it must come back"),
     (Reason::NodesOnly, "{} is between nodes, and {} is none"),
+    (Reason::SourceNotReady, "{} is a mirror, and nothing has arrived there yet"),
     (Reason::CredentialUnknown, "the certificate was signed by another authority than this site's"),
     (Reason::CredentialUnknown, "the certificate of {} is good only in {} s: is a clock wrong?"),
     // From Weft 0.1 on.
     (Reason::CredentialExpired, "the certificate of {} expired {} s ago"),
     (Reason::UserRevoked, "the credential of user {} was revoked"),
     // From Weft 0.2 on.
+    (Reason::SourceNotReady, "{} is a mirror that has not received its first snapshot yet"),
     (Reason::LastReplica, "node {} has the only complete copy of {} placement groups: {}"),
     (Reason::NodesOnly, "{} may be called only by nodes, and {} is not a node"),
     (Reason::CredentialUnknown, "the certificate was not signed by this cluster's CA"),

@@ -1,5 +1,7 @@
 //! The requests of the gRPC service `Storage`, and their replies.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
 use super::locator::Located;
@@ -9,6 +11,7 @@ use crate::governance::catalog::CatalogEntry;
 use crate::ids::{ChunkId, Ino, SiteId, SlotId, SpaceId, VolumeId};
 use crate::machine::ReferencedChunk;
 use crate::mirror::lazy::{KeptPath, Reported};
+use crate::refusal::Refusal;
 
 /// A request to the leader of a group, unless it says otherwise.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,6 +34,10 @@ pub enum StorageAsk {
     Check { space: SpaceId, after: Option<ChunkId>, is_deep: bool },
     /// A chunk of a lazy mirror, from its source. The reply is `Data`.
     Fetch { space: SpaceId, chunk: ChunkId },
+    /// Has a mirror that is failing try again soon. The reply is `Failing`.
+    RetryMirror { volume: VolumeId },
+    /// To the system group: the same for a subscription.
+    RetrySubscription { site: SiteId },
     /// The reply is `Lazy`.
     Lazy { volume: VolumeId },
     /// What the lazy mirrors of a volume have reported. The reply is `Fleet`.
@@ -63,6 +70,8 @@ pub enum StorageReply {
     Spaces(Vec<SpaceId>),
     Checked(Checked),
     Data(Bytes),
+    /// `None` if the error has passed, or there was none.
+    Failing(Option<FailedAttempt>),
     Lazy(Option<LazyStatus>),
     Fleet(Vec<Reported>),
     Subscriptions(Vec<SubscriptionStatus>),
@@ -73,6 +82,23 @@ pub enum StorageReply {
     /// In seconds.
     Retention(u32),
     FormerName(Option<String>),
+}
+
+/// The last attempt of a mirror or a subscription that failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct FailedAttempt {
+    /// Its error.
+    pub cause: Refusal,
+    /// How long ago it began.
+    pub age_ms: u64,
+}
+
+impl FailedAttempt {
+    /// An attempt that began `age` ago.
+    pub fn new(cause: Refusal, age: Duration) -> FailedAttempt {
+        FailedAttempt { cause, age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX) }
+    }
 }
 
 /// How far a lazy mirror has come with its kept paths.
@@ -154,7 +180,7 @@ pub struct Checked {
 impl StorageAsk {
     /// Whether every user may ask it.
     pub fn is_public(&self) -> bool {
-        matches!(self, StorageAsk::Usage { .. })
+        matches!(self, StorageAsk::Usage { .. } | StorageAsk::RetryMirror { .. })
     }
 
     /// Its form on the wire.

@@ -20,7 +20,9 @@ pub mod unneeded;
 pub use self::enrolment::Invitation;
 pub use self::lazy::{DEFAULT_DIRECTORY, LazyMirror, Subscription};
 pub(crate) use self::lazy::{owner_of_policy, refuse as refuse_lazy};
-pub use self::message::{Checked, Fault, LazyStatus, StorageAsk, StorageReply, StorageUsage, SubscriptionStatus};
+pub use self::message::{
+    Checked, FailedAttempt, Fault, LazyStatus, StorageAsk, StorageReply, StorageUsage, SubscriptionStatus,
+};
 pub use self::removed::was_removed;
 pub use self::tiers::{Tier, TierId, TierRule};
 use bytes::Bytes;
