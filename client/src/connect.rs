@@ -217,7 +217,7 @@ impl Connector {
                     && !is_silent
                     && options.addrs.iter().all(|addr| is_local(addr))
                     && probe_any(&options.addrs, &ClientEnv::real(), limit).await.is_ok()
-                    && let Ok(Ok(client)) = timeout_at(end, Client::connect(options, ClientEnv::real())).await
+                    && let Ok(Ok(client)) = timeout_at(end, connect_as_process(options, ClientEnv::real())).await
                 {
                     return Ok(client);
                 }
@@ -225,12 +225,25 @@ impl Connector {
             }
         };
 
-        match timeout_at(end, Client::connect(options, parts)).await {
+        match timeout_at(end, connect_as_process(options, parts)).await {
             Ok(Ok(client)) => Ok(client),
             Ok(Err(source)) => Err(ConnectError::Rejected { addrs, source }),
             Err(_) => Err(ConnectError::Unreachable { addrs, source: timed_out(limit) }),
         }
     }
+}
+
+/// Connects, and names this process in its sessions. A simulated client must not: its messages would vary between runs.
+#[allow(clippy::disallowed_methods, reason = "only a real process calls this")]
+pub(crate) async fn connect_as_process(options: ConnectOptions, env: ClientEnv) -> crate::Result<Client> {
+    let client = Client::connect(options, env).await?;
+
+    // They only label the sessions, so either may be missing.
+    let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default().trim().to_string();
+    let host = read("/proc/sys/kernel/hostname");
+    let program = read("/proc/self/comm");
+    client.shared.servers.describe_process(weft_proto::pb::ClientProcess { host, pid: std::process::id(), program });
+    Ok(client)
 }
 
 /// The effective user, groups and umask of this process.

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::future::Future;
 use std::os::unix::ffi::OsStringExt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -31,6 +31,7 @@ use weft_proto::link::{self, Dial, MESSAGE_LIMIT};
 use weft_proto::pb;
 use weft_proto::pb::chunk_client::ChunkClient;
 use weft_proto::pb::meta_client::MetaClient;
+use weft_proto::pb::sessions_client::SessionsClient;
 use weft_proto::pb::site_client::SiteClient;
 use weft_proto::pb::upkeep_client::UpkeepClient;
 use weft_proto::status::from_status;
@@ -52,6 +53,7 @@ pub(crate) struct Grpc {
     nodes: Mutex<BTreeMap<String, Arc<NodeChannels>>>,
     tickets: Mutex<Tickets>,
     as_gateway: AtomicBool,
+    process: OnceLock<pb::ClientProcess>,
 }
 
 struct NodeChannels {
@@ -66,7 +68,7 @@ struct NodeChannels {
 impl Grpc {
     pub(crate) fn new(dial: Arc<dyn Dial>, data_connections: usize) -> Grpc {
         let (nodes, tickets, as_gateway) = Default::default();
-        Grpc { dial, data_connections: data_connections.max(1), nodes, tickets, as_gateway }
+        Grpc { dial, data_connections: data_connections.max(1), nodes, tickets, as_gateway, process: OnceLock::new() }
     }
 
     fn mark(&self, envelope: &mut Option<pb::Envelope>) {
@@ -114,6 +116,10 @@ impl Grpc {
             .max_encoding_message_size(MESSAGE_LIMIT))
     }
 
+    fn sessions(&self, addr: &str) -> Result<SessionsClient<Channel>, Refusal> {
+        Ok(SessionsClient::new(self.node(addr)?.calls.clone()).max_decoding_message_size(MESSAGE_LIMIT))
+    }
+
     fn data(&self, addr: &str) -> Result<Channel, Refusal> {
         let node = self.node(addr)?;
         Ok(node.data[node.turn.fetch_add(1, Ordering::Relaxed) % node.data.len()].clone())
@@ -149,6 +155,12 @@ async fn answer<T>(
 /// Whether a node is of a release that lacks an RPC. With TLS, it takes any unknown one for a call between nodes.
 fn is_unknown_call(status: &Status) -> bool {
     status.code() == tonic::Code::Unimplemented || from_status(status).reason() == Reason::NodesOnly
+}
+
+/// For the service `Sessions`.
+fn explain_old_node(status: Status) -> Status {
+    let what = "administering sessions: install a newer weft on the nodes".into();
+    if is_unknown_call(&status) { weft_proto::status::to_status(&Refusal::Unsupported { what }) } else { status }
 }
 
 fn number_skip(reply: pb::NumberingReply) -> NumberSkip {
@@ -437,7 +449,8 @@ impl Servers for Grpc {
 
     async fn open_session(&self, addr: &str, call: Call, group: GroupId) -> Result<(Duration, Bytes), Refusal> {
         let wait = call.wait;
-        let request = pb::OpenSessionRequest { envelope: Some(envelope(call).to_wire()), group: group.0 };
+        let process = self.process.get().cloned();
+        let request = pb::OpenSessionRequest { envelope: Some(envelope(call).to_wire()), group: group.0, process };
         let reply = answer(addr, wait, self.meta(addr)?.open_session(request)).await?;
         self.tickets.lock().note_capability(&reply.capability);
         Ok((Duration::from_millis(u64::from(reply.keepalive_ms)), reply.capability))
@@ -447,6 +460,34 @@ impl Servers for Grpc {
         let wait = call.wait;
         let request = pb::EndSessionRequest { envelope: Some(envelope(call).to_wire()), group: group.0 };
         answer(addr, wait, self.meta(addr)?.end_session(request)).await.map(drop)
+    }
+
+    fn describe_process(&self, process: pb::ClientProcess) {
+        self.process.get_or_init(|| process);
+    }
+
+    async fn list_sessions(
+        &self,
+        addr: &str,
+        call: Call,
+        request: pb::ListSessionsRequest,
+    ) -> Result<pb::ListSessionsReply, Refusal> {
+        let wait = call.wait;
+        let request = pb::ListSessionsRequest { envelope: Some(envelope(call).to_wire()), ..request };
+        let mut sessions = self.sessions(addr)?;
+        answer(addr, wait, async { sessions.list(request).await.map_err(explain_old_node) }).await
+    }
+
+    async fn evict_session(
+        &self,
+        addr: &str,
+        call: Call,
+        request: pb::EvictSessionRequest,
+    ) -> Result<pb::EvictSessionReply, Refusal> {
+        let wait = call.wait;
+        let request = pb::EvictSessionRequest { envelope: Some(envelope(call).to_wire()), ..request };
+        let mut sessions = self.sessions(addr)?;
+        answer(addr, wait, async { sessions.evict(request).await.map_err(explain_old_node) }).await
     }
 
     async fn keep_alive(
@@ -463,6 +504,7 @@ impl Servers for Grpc {
             group: group.0,
             not_open: not_open.into_iter().map(|(volume, ino)| convert::inode_ref(volume, ino)).collect(),
             named_below,
+            process: self.process.get().cloned(),
         };
 
         let reply = answer(addr, wait, self.meta(addr)?.keep_alive(request)).await?;

@@ -190,7 +190,7 @@ impl Identities {
             let credential = self.own.client().assume_access_key(&key.id).await?.ok_or(Refusal::NoEntry)?;
             let env = ClientEnv::with_credential(&credential)
                 .map_err(|error| Error::Local { what: "use the user's certificate", why: error.to_string() })?;
-            let client = Client::connect(self.options.clone(), env).await?;
+            let client = crate::connect::connect_as_process(self.options.clone(), env).await?;
             let session = Arc::new(Session { client, opened: Instant::now(), until: credential.until });
 
             let mut sessions = self.sessions.lock();

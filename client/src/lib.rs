@@ -87,6 +87,7 @@ mod replication;
 mod retry;
 mod servers;
 mod session;
+pub mod sessions;
 pub mod sign_in;
 mod snapshot;
 mod snapshot_cache;

@@ -236,6 +236,26 @@ pub(crate) trait Servers: Send + Sync + 'static {
     /// Returns the keep-alive interval and the capability for the space's chunks.
     async fn open_session(&self, addr: &str, call: Call, group: GroupId) -> Result<(Duration, Bytes), Refusal>;
     async fn end_session(&self, addr: &str, call: Call, group: GroupId) -> Result<(), Refusal>;
+    /// Sends this with later sessions.
+    fn describe_process(&self, _: pb::ClientProcess) {}
+    /// Fills in the request's envelope.
+    async fn list_sessions(
+        &self,
+        _: &str,
+        _: Call,
+        _: pb::ListSessionsRequest,
+    ) -> Result<pb::ListSessionsReply, Refusal> {
+        Err(Refusal::Unsupported { what: "listing sessions".into() })
+    }
+    /// Fills in the request's envelope.
+    async fn evict_session(
+        &self,
+        _: &str,
+        _: Call,
+        _: pb::EvictSessionRequest,
+    ) -> Result<pb::EvictSessionReply, Refusal> {
+        Err(Refusal::Unsupported { what: "ending another client's session".into() })
+    }
     /// Keeps the session alive. `not_open` lists the inodes from the previous reply that are not open in this client.
     /// The session will add no first reference to chunks below `named_below`. Returns the unlinked inodes to check
     /// next, and a fresh capability.

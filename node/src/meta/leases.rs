@@ -108,6 +108,8 @@ struct Holder {
     recalled: BTreeMap<InodeKey, Instant>,
     /// The leases that are being revoked.
     revoking: BTreeSet<InodeKey>,
+    /// An administrator is ending the session, so it is not renewed.
+    is_fenced: bool,
     notify: Arc<Notify>,
     revoke_lock: Arc<Mutex<()>>,
 }
@@ -166,6 +168,19 @@ impl LeaseTable {
         Ok(())
     }
 
+    /// Stops the renewals of a session. Returns the time at which the last one expires.
+    pub(crate) fn fence(&mut self, key: SessionKey, now: Instant) -> Instant {
+        let since = self.since.unwrap_or(now);
+        let holder = self.holders.entry(key).or_default();
+        holder.is_fenced = true;
+        holder.last_seen.unwrap_or(since).max(since) + EXPIRY
+    }
+
+    /// Whether [`LeaseTable::fence`] was called in this term.
+    pub(crate) fn is_fenced(&self, key: SessionKey) -> bool {
+        self.holders.get(&key).is_some_and(|holder| holder.is_fenced)
+    }
+
     /// The recalled leases of a session.
     pub(crate) fn recalled(&self, key: SessionKey) -> Vec<InodeKey> {
         self.holders.get(&key).map(|holder| holder.recalled.keys().copied().collect()).unwrap_or_default()
@@ -175,6 +190,11 @@ impl LeaseTable {
     pub(crate) fn overdue(&self, key: SessionKey, now: Instant) -> Vec<InodeKey> {
         let recalled = self.holders.get(&key).into_iter().flat_map(|holder| &holder.recalled);
         recalled.filter(|(_, since)| now >= **since + RECALL_PATIENCE).map(|(dir, _)| *dir).collect()
+    }
+
+    /// Whether a session's lease is recalled.
+    pub(crate) fn is_recalled(&self, key: SessionKey, dir: InodeKey) -> bool {
+        self.holders.get(&key).is_some_and(|holder| holder.recalled.contains_key(&dir))
     }
 
     /// The leases of a session that are being revoked.
@@ -277,6 +297,20 @@ mod tests {
         assert_eq!(table.overdue(A, late), [DIR]);
         table.gone(A, DIR);
         assert!(table.overdue(A, late).is_empty());
+    }
+
+    #[test]
+    fn a_fence_outlasts_the_last_renewal_but_not_the_leadership() {
+        let start = Instant::now();
+        let renewed = start + Duration::from_secs(60);
+        let mut table = LeaseTable::default();
+        table.lead(Some(start));
+        table.heard(A, renewed);
+        assert_eq!(table.fence(A, renewed), renewed + EXPIRY);
+        assert!(table.is_fenced(A));
+
+        table.lead(Some(renewed));
+        assert!(!table.is_fenced(A), "another leader may have renewed it in between");
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! The locks themselves are records ([`weft_core::namespace::lock`]), so a new leader knows them all. The state here is
 //! soft and serves only waiters, which retry every second anyway.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use weft_core::broken::{self, Variant};
 use weft_core::entry::{Command, Entry};
 use weft_core::ids::ClientId;
-use weft_core::namespace::lock::{self, LockConflict, LockRequest, LockSet};
+use weft_core::namespace::lock::{self, Lock, LockConflict, LockRequest, LockSet};
 use weft_core::namespace::op::Op;
 use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
@@ -45,6 +45,14 @@ impl LockQueue {
     pub(super) fn lead(&mut self) {
         self.reservations.clear();
         self.notifiers.values().for_each(|notify| notify.notify_waiters());
+    }
+
+    /// The clients that are blocked on a lock of `holder`.
+    pub(super) fn waiters(&self, at: InodeKey, holder: ClientId, lock: &Lock) -> BTreeSet<ClientId> {
+        let is_blocked = |wait: &&LockRequest| {
+            file(wait) == at && wait.lock.collides(lock) && (wait.client, wait.lock.owner) != (holder, lock.owner)
+        };
+        self.waiting.values().filter(is_blocked).map(|wait| wait.client).collect()
     }
 
     fn enter(&mut self, wait: LockRequest) -> u64 {
@@ -280,7 +288,7 @@ impl Group {
 #[cfg(test)]
 mod tests {
     use weft_core::ids::{Ino, VolumeId};
-    use weft_core::namespace::lock::{Lock, LockKind};
+    use weft_core::namespace::lock::LockKind;
     use weft_core::span::Span;
 
     use super::*;

@@ -39,6 +39,7 @@ mod reads;
 mod recall;
 pub(crate) mod relocate;
 mod service;
+mod session_admin;
 mod sessions;
 mod snapshots;
 mod spool;
@@ -59,6 +60,7 @@ pub use raft::GroupStatus;
 pub use raft::codec::fuzzing as raft_fuzzing;
 pub use raft_service::RaftService;
 pub use service::MetaService;
+pub(crate) use session_admin::SessionService;
 
 #[cfg(test)]
 mod tests;

@@ -35,6 +35,7 @@ use super::group::Group;
 use super::groups::Groups;
 use super::leases::{LeaseTable, POLL_TIMEOUT, PendingRecalls};
 use super::orphans;
+use super::session_admin::Identity;
 use super::sessions::{InodeKey, SessionKey};
 use super::write_back::{admit_held, with_denied};
 use crate::cancel::shield;
@@ -486,7 +487,12 @@ impl MetaService {
         }
     }
 
-    async fn open(&self, who: Who, wire: pb::OpenSessionRequest) -> Result<pb::OpenSessionReply, Refusal> {
+    async fn open(
+        &self,
+        who: Who,
+        identity: Identity,
+        wire: pb::OpenSessionRequest,
+    ) -> Result<pb::OpenSessionReply, Refusal> {
         let envelope = convert::parse_envelope(wire.envelope)?;
         require_session(&envelope)?;
         let group = self.group(GroupId(wire.group))?;
@@ -499,6 +505,7 @@ impl MetaService {
         };
         group.propose_within(None, command, limit(&envelope)).await?;
         group.sessions().lock().seen((envelope.client, envelope.space), Instant::now());
+        group.sessions().lock().identify((client, space), identity);
         let keepalive_ms = u32::try_from(self.groups.settings().keepalive_ms).unwrap_or(u32::MAX);
         let capability = self.capability(&who, &group, &envelope)?;
         Ok(pb::OpenSessionReply { keepalive_ms, capability, level: group.level()?.0 })
@@ -550,7 +557,12 @@ impl MetaService {
         Ok(pb::LimitReply {})
     }
 
-    async fn handle_keep_alive(&self, who: Who, wire: pb::KeepAliveRequest) -> Result<pb::KeepAliveReply, Refusal> {
+    async fn handle_keep_alive(
+        &self,
+        who: Who,
+        identity: Identity,
+        wire: pb::KeepAliveRequest,
+    ) -> Result<pb::KeepAliveReply, Refusal> {
         let envelope = convert::parse_envelope(wire.envelope)?;
         require_session(&envelope)?;
         let group = self.group(GroupId(wire.group))?;
@@ -563,6 +575,7 @@ impl MetaService {
         let not_open: Vec<_> = wire.not_open.iter().map(|at| (VolumeId(at.volume), Ino(at.ino))).collect();
         let asked = {
             let mut sessions = group.sessions().lock();
+            sessions.identify(key, identity);
             sessions.named_below(key, wire.named_below);
             sessions.keep_alive(key, Instant::now(), &not_open)
         };
@@ -618,12 +631,17 @@ fn renew_session(group: &Group, table: &Mutex<LeaseTable>, key: SessionKey, user
     if let Err(refusal @ Refusal::NotTrusted { .. }) = known {
         return Err(refusal);
     }
-    table.lock().heard(key, Instant::now());
+
+    let mut table = table.lock();
+    if table.is_fenced(key) {
+        return Err(Refusal::SessionEnded { client: key.0, space: key.1 });
+    }
+    table.heard(key, Instant::now());
     Ok(())
 }
 
 /// Checks a request's credentials against its authenticated sender, then runs `work`.
-async fn admitted<Q, A, F: Future<Output = Result<A, Refusal>>>(
+pub(super) async fn admitted<Q, A, F: Future<Output = Result<A, Refusal>>>(
     request: Request<Q>,
     envelope: impl Fn(&mut Q) -> &mut Option<pb::Envelope>,
     work: impl FnOnce(Who, Q) -> F,
@@ -664,7 +682,7 @@ async fn with_timeout<T>(limit: Duration, work: impl Future<Output = Result<T, R
     }
 }
 
-fn answer<T>(result: Result<T, Refusal>) -> Result<Response<T>, Status> {
+pub(super) fn answer<T>(result: Result<T, Refusal>) -> Result<Response<T>, Status> {
     match result {
         Ok(reply) => Ok(Response::new(reply)),
         Err(refusal) => Err(status::to_status(&refusal)),
@@ -688,7 +706,8 @@ impl Meta for MetaService {
         &self,
         request: Request<pb::OpenSessionRequest>,
     ) -> Result<Response<pb::OpenSessionReply>, Status> {
-        answer(admitted(request, |wire| &mut wire.envelope, |who, wire| self.open(who, wire)).await)
+        let identity = Identity::of(&request, request.get_ref().process.as_ref());
+        answer(admitted(request, |wire| &mut wire.envelope, |who, wire| self.open(who, identity, wire)).await)
     }
 
     async fn end_session(
@@ -699,7 +718,9 @@ impl Meta for MetaService {
     }
 
     async fn keep_alive(&self, request: Request<pb::KeepAliveRequest>) -> Result<Response<pb::KeepAliveReply>, Status> {
-        answer(admitted(request, |wire| &mut wire.envelope, |who, wire| self.handle_keep_alive(who, wire)).await)
+        let identity = Identity::of(&request, request.get_ref().process.as_ref());
+        let work = |who, wire| self.handle_keep_alive(who, identity, wire);
+        answer(admitted(request, |wire| &mut wire.envelope, work).await)
     }
 
     async fn recalls(&self, request: Request<pb::RecallsRequest>) -> Result<Response<pb::RecallsReply>, Status> {

@@ -9,6 +9,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use weft_core::ids::{ClientId, Ino, SpaceId, VolumeId};
 
+use super::session_admin::Identity;
+
 /// Identifies a session within a group.
 pub(crate) type SessionKey = (ClientId, SpaceId);
 /// Identifies an inode within a group.
@@ -42,6 +44,7 @@ pub(crate) struct SessionTable {
 #[derive(Default)]
 struct Session {
     seen: Option<Instant>,
+    identity: Identity,
     asked: BTreeSet<InodeKey>,
     not_open: BTreeSet<InodeKey>,
     /// The session's watermark: it will create no first reference to a chunk with a lower counter.
@@ -68,6 +71,29 @@ impl SessionTable {
         if self.since.is_some() {
             self.sessions.entry(key).or_default().seen = Some(now);
         }
+    }
+
+    /// Records who uses a session.
+    pub(super) fn identify(&mut self, key: SessionKey, identity: Identity) {
+        if self.since.is_some() {
+            self.sessions.entry(key).or_default().identity = identity;
+        }
+    }
+
+    /// Who uses a session, as far as this leader knows.
+    pub(super) fn identity(&self, key: SessionKey) -> Identity {
+        self.sessions.get(&key).map(|session| session.identity.clone()).unwrap_or_default()
+    }
+
+    /// How long this leader has not heard from a session.
+    pub(super) fn idle(&self, key: SessionKey, now: Instant) -> Duration {
+        let seen = self.sessions.get(&key).and_then(|session| session.seen).or(self.since);
+        now.saturating_duration_since(seen.unwrap_or(now))
+    }
+
+    /// Whether a session is the leader's own.
+    pub(super) fn is_own(&self, key: SessionKey) -> bool {
+        self.own.contains(&key)
     }
 
     /// Raises a session's watermark: it will create no first reference to a chunk below `counter`.

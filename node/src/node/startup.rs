@@ -32,7 +32,7 @@ use crate::level::LevelFence;
 use crate::map::SharedMap;
 use crate::meta::compact::{self, NewClient};
 use crate::meta::copier::Copier;
-use crate::meta::{Groups, MetaService, RaftService, relocate};
+use crate::meta::{Groups, MetaService, RaftService, SessionService, relocate};
 use crate::metrics::{CountLayer, Metrics};
 use crate::mirror::{self, Mirrors};
 use crate::peers::Peers;
@@ -391,6 +391,7 @@ impl Components {
             MetaService::new(groups.clone()).guarded(self.key_store.clone(), self.map.clone(), self.audit.clone());
         router
             .add_service(meta.governed(services.enforcer.clone()).with_storage(self.storage.clone()).server())
+            .add_service(SessionService::server(groups.clone(), services.enforcer.clone(), self.audit.clone()))
             .add_service(RaftService::new(groups.clone()).server())
             .add_service(RecoveryService::server(groups.clone()))
     }

@@ -171,7 +171,8 @@ impl RawSession {
         until("a session", async || {
             for node in nodes {
                 hand.leader = node.addr().to_string();
-                let open = pb::OpenSessionRequest { envelope: Some(hand.envelope().to_wire()), group: group.0 };
+                let open =
+                    pb::OpenSessionRequest { envelope: Some(hand.envelope().to_wire()), group: group.0, process: None };
                 if let Ok(reply) = hand.meta().open_session(open).await {
                     hand.capability = reply.into_inner().capability;
                     return !hand.capability.is_empty();

@@ -9,5 +9,6 @@ mod leases;
 mod links;
 mod rejections;
 mod secrets;
+mod sessions;
 mod site;
 mod tenants;

@@ -12,7 +12,7 @@ const TASKS: [(&str, &[&str]); 8] = [
     ("Work with files", &["ls", "stat", "cat", "put", "get", "cp", "mv", "du", "rm", "mkdir", "restore"]),
     ("Mount", &["mount", "unmount", "sync", "warm", "bench"]),
     ("Find and govern", &["catalog", "access", "policy", "audit", "user", "key", "tenant"]),
-    ("Operate", &["cluster", "node", "gateway", "backup", "tier", "site", "mirror", "fsck"]),
+    ("Operate", &["cluster", "node", "session", "gateway", "backup", "tier", "site", "mirror", "fsck"]),
     ("Set up your shell", &["completions", "man"]),
 ];
 

@@ -12,6 +12,7 @@ mod mount_helper;
 mod node;
 mod oidc;
 mod release;
+mod session;
 mod snapshot;
 mod stream;
 mod subscribe;
@@ -51,6 +52,7 @@ pub(crate) use self::release::{
     DatasetCommand, EnvCommand, LineageArgs, LineageFormat, ListArgs, ModelCommand, PublishArgs, ReleaseCommand,
     ReportCommand, ServeArgs,
 };
+pub(crate) use self::session::SessionCommand;
 pub(crate) use self::snapshot::{Keep, SnapshotCommand, SnapshotName};
 #[cfg(test)]
 pub(crate) use self::stream::Limit;
@@ -339,6 +341,9 @@ Examples:
     /// Trust other sites, keep a standby of one, and fail over to it
     #[command(arg_required_else_help = true)]
     Site(WithJson<SiteCommand>),
+    /// See which clients hold locks and leases, and end the session of one that is stuck
+    #[command(arg_required_else_help = true)]
+    Session(WithJson<SessionCommand>),
     /// Manage users and their credentials
     #[command(arg_required_else_help = true)]
     User(WithJson<UserCommand>),

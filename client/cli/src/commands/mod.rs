@@ -30,6 +30,7 @@ mod recover;
 mod release;
 mod replication;
 mod rm;
+mod session;
 mod site;
 mod snapshot;
 mod sso;
@@ -162,6 +163,9 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
         }
         Command::Backup(WithJson { command, json }) => {
             until_interrupted(Box::pin(backup::run(&connect, command, json))).await
+        }
+        Command::Session(WithJson { command, json }) => {
+            connected(&connect, async |fs| session::run(fs.client(), command, json).await).await
         }
         Command::Restore(args) => until_interrupted(undo::restore(&connect, args)).await,
         Command::Key(WithJson { command, json }) => until_interrupted(key::run(&connect, command, json)).await,

@@ -44,7 +44,7 @@ impl TestClient {
         let addrs = (0..cluster.nodes.len()).map(|at| cluster.addr(at)).collect();
         let client = ClientId::new(SiteId(1), counter);
         let client = TestClient { addrs, dial: Arc::new(TestNet), client, cred: Cred::root(), seq: AtomicU64::new(1) };
-        let request = || pb::OpenSessionRequest { envelope: Some(client.envelope(0)), group: GROUP.0 };
+        let request = || pb::OpenSessionRequest { envelope: Some(client.envelope(0)), group: GROUP.0, process: None };
         let opened = client.until_known(|mut at| async move { at.open_session(request()).await }).await;
         assert!(opened.expect("a session opens").keepalive_ms > 0);
         client
@@ -122,6 +122,7 @@ impl TestClient {
             group: GROUP.0,
             not_open: not_open.to_vec(),
             named_below: 0,
+            process: None,
         };
         let reply = self
             .until_known(|mut at| {

@@ -13,6 +13,8 @@ pub(crate) mod fail;
 pub mod flags;
 pub mod footprint;
 pub mod garbage;
+#[doc(hidden)]
+pub mod holders;
 pub mod inode;
 pub mod labels;
 pub(crate) mod layers;

@@ -8,7 +8,8 @@ use weft_core::span::Span;
 use super::invalid;
 use crate::pb;
 
-pub(super) fn lock(lock: &Lock) -> pb::Lock {
+/// A lock on the wire.
+pub fn lock(lock: &Lock) -> pb::Lock {
     let Lock { kind, owner, span, write, pid } = *lock;
     let kind = match kind {
         LockKind::Range => pb::LockKind::Range,
@@ -18,7 +19,9 @@ pub(super) fn lock(lock: &Lock) -> pb::Lock {
     pb::Lock { kind: kind.into(), owner, start: span.start, end: span.end, write, pid }
 }
 
-pub(super) fn parse_lock(wire: pb::Lock) -> Result<Lock, Refusal> {
+/// # Errors
+/// The kind is unknown, or the range is empty.
+pub fn parse_lock(wire: pb::Lock) -> Result<Lock, Refusal> {
     let pb::Lock { kind, owner, start, end, write, pid } = wire;
     let kind = match pb::LockKind::try_from(kind) {
         Ok(pb::LockKind::Range) => LockKind::Range,

@@ -27,6 +27,7 @@ pub use envelope::{Envelope, parse_envelope};
 pub use extent::{extent, parse_extent};
 pub use ids::{chunk_ref, inode_ref, parse_chunk_ref, parse_inode_ref, parse_replica, parse_volume_name, replica};
 pub use level::sender_level;
+pub use lock::{lock, parse_lock};
 pub use map::cluster_map;
 pub use notice::{Watching, notice, parse_notice, parse_watching, watching};
 pub use query::{ParsedQuery, parse_query, parse_query_reply, query_reply, query_request};

@@ -106,7 +106,7 @@ fn may_use(cred: &Cred, inode: &Inode, mask: u8) -> bool {
 }
 
 /// A volume as clients see it, now or in a snapshot.
-fn seen(view: &dyn View, volume: VolumeId, epoch: Option<Epoch>) -> Result<Layers<'_>, Fail> {
+pub(crate) fn seen(view: &dyn View, volume: VolumeId, epoch: Option<Epoch>) -> Result<Layers<'_>, Fail> {
     let head = records::head(view, volume)?;
     match epoch.unwrap_or(head.shown) {
         snapshot::NONE => Ok(Layers::now(view, volume, &head)?),
@@ -114,7 +114,7 @@ fn seen(view: &dyn View, volume: VolumeId, epoch: Option<Epoch>) -> Result<Layer
     }
 }
 
-fn split<T>(result: Result<T, Fail>) -> Result<Result<T, Refusal>, ViewError> {
+pub(crate) fn split<T>(result: Result<T, Fail>) -> Result<Result<T, Refusal>, ViewError> {
     match result {
         Ok(value) => Ok(Ok(value)),
         Err(Fail::Refused(refusal) | Fail::Unfinished(refusal)) => Ok(Err(refusal)),

@@ -42,6 +42,7 @@ pub(super) fn survey_output(home: &Cluster) -> BTreeSet<String> {
     endpoint(&mut survey, &shell);
     servers(&mut survey, &shell);
     tables(&mut survey, &shell);
+    sessions(&mut survey, &shell);
     streams(&mut survey, &shell);
     gateways::kafka(&mut survey, &shell);
     gateways::sign_in(&mut survey, &shell);
@@ -366,6 +367,23 @@ fn backups(survey: &mut Survey, shell: &Shell, home: &Cluster) {
     let commands = [("site standby", "--from home --wait"), ("cluster status", ""), ("site switchover", "home")];
     survey.run_all(&standby.shell(), &commands);
     survey.run(&restored.shell(), "site failover", "standby");
+}
+
+fn sessions(survey: &mut Survey, shell: &Shell) {
+    let mut watcher = shell.command("exec weft watch /nothing 2>/dev/null").spawn().unwrap();
+    let pid = watcher.id();
+    let mut id = None;
+    wait_for("the watcher's session", || {
+        let listed = shell.json("weft session list --json");
+        let own = listed["sessions"].as_array().unwrap().iter().find(|session| session["pid"] == pid);
+        id = own.map(|session| session["id"].as_str().unwrap().to_string());
+        id.is_some()
+    });
+    watcher.kill().unwrap();
+    watcher.wait().unwrap();
+
+    survey.run(shell, "session list", "");
+    survey.run(shell, "session end", &format!("{} --yes", id.unwrap()));
 }
 
 fn contexts(survey: &mut Survey, shell: &Shell) {
