@@ -187,7 +187,7 @@ impl Group {
     /// The state machine's error. `NotLeader`, `Busy`, `TooLarge`: the command was not accepted. `Unknown`: it may or
     /// may not have been applied; retrying with the same sequence number is safe.
     pub async fn propose(&self, caller: Option<Caller>, command: Command) -> Result<Outcome, Refusal> {
-        self.propose_within(caller, command, PROPOSE_TIMEOUT).await
+        self.propose_fenced(caller, command, 0, PROPOSE_TIMEOUT).await
     }
 
     /// [`Group::propose`] with a timeout of `limit`. Conflicting leases and cached locks are recalled, and a pending
@@ -201,6 +201,17 @@ impl Group {
         command: Command,
         limit: Duration,
     ) -> Result<Outcome, Refusal> {
+        self.propose_fenced(caller, command, 0, limit).await
+    }
+
+    /// [`Group::propose_within`] for a mutation that must pass its volume's fence, as in [`Command::fenced`].
+    pub(super) async fn propose_fenced(
+        &self,
+        caller: Option<Caller>,
+        command: Command,
+        fence_version: u64,
+        limit: Duration,
+    ) -> Result<Outcome, Refusal> {
         let deadline = Instant::now() + limit;
         self.advance_ids().await?;
         if intake::is_write(&command) {
@@ -212,7 +223,7 @@ impl Group {
         let entry = Entry { time: Timestamp::default(), caller, command };
         let mut proposal = Proposal { entry, deadline, claim, truncation_steps: 0 };
         loop {
-            let refusal = match self.attempt(&mut proposal.entry, deadline).await {
+            let refusal = match self.attempt(&mut proposal.entry, fence_version, deadline).await {
                 Ok(outcome) => return Ok(outcome),
                 Err(refusal) => refusal,
             };
@@ -223,11 +234,11 @@ impl Group {
     }
 
     /// Proposes an entry once, unless it requests a lock that is known to conflict.
-    async fn attempt(&self, entry: &mut Entry, deadline: Instant) -> Result<Outcome, Refusal> {
+    async fn attempt(&self, entry: &mut Entry, fence_version: u64, deadline: Instant) -> Result<Outcome, Refusal> {
         if let Some(refusal) = self.precheck_lock(entry).await? {
             return Err(refusal);
         }
-        let outcome = self.propose_with_invalidation(entry, deadline).await?;
+        let outcome = self.propose_with_invalidation(entry, fence_version, deadline).await?;
         if matches!(entry.command, Command::Op { op: Op::Mirror(_), .. }) {
             self.mirror_changed.notify_waiters();
         }

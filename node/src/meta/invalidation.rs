@@ -157,14 +157,22 @@ impl Group {
     pub(super) async fn propose_with_invalidation(
         &self,
         entry: &mut Entry,
+        fence_version: u64,
         deadline: Instant,
     ) -> Result<Outcome, Refusal> {
+        // Only the log gets the fence: the leader's own checks look at the bare command.
+        let mut fenced = None;
+        if fence_version > 0 {
+            let command = entry.command.clone().fenced(fence_version);
+            fenced = Some(Entry { time: entry.time, caller: entry.caller.clone(), command });
+        }
+
         let mut refused = None;
         for _ in 0..MAX_ATTEMPTS {
             let reply = match (self.plan(entry, refused.is_some())?, refused) {
-                (None, None) => self.propose_once(entry, deadline).await,
+                (None, None) => self.propose_once(fenced.as_mut().unwrap_or(&mut *entry), deadline).await,
                 (None, Some(refusal)) => return Err(refusal),
-                (Some(plan), _) => match Box::pin(self.announce(entry, plan, deadline)).await {
+                (Some(plan), _) => match Box::pin(self.announce(entry, plan, fence_version, deadline)).await {
                     Some(reply) => reply,
                     None => break,
                 },
@@ -172,7 +180,7 @@ impl Group {
             let Err(refusal @ Refusal::Leased { .. }) = reply else { return reply };
             refused = Some(refusal);
         }
-        self.propose_once(entry, deadline).await
+        self.propose_once(fenced.as_mut().unwrap_or(&mut *entry), deadline).await
     }
 
     /// Plans the invalidation for a mutation, if one is sufficient. Planning is a dry run of the mutation, so it is
@@ -193,9 +201,16 @@ impl Group {
 
     /// Sends the invalidation and proposes the mutation. Returns `None` if it could not be sent or some holder did not
     /// acknowledge it.
-    async fn announce(&self, entry: &Entry, plan: Announcement, deadline: Instant) -> Option<Result<Outcome, Refusal>> {
+    async fn announce(
+        &self,
+        entry: &Entry,
+        plan: Announcement,
+        fence_version: u64,
+        deadline: Instant,
+    ) -> Option<Result<Outcome, Refusal>> {
         let Command::Op { volume, ref op } = entry.command else { return None };
-        let mut entry = Entry { time: entry.time, caller: entry.caller.clone(), command: plan.command(volume, op) };
+        let command = plan.command(volume, op).fenced(fence_version);
+        let mut entry = Entry { time: entry.time, caller: entry.caller.clone(), command };
         if plan.notice.is_empty() {
             return Some(self.propose_once(&mut entry, deadline).await);
         }

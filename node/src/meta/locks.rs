@@ -274,7 +274,7 @@ impl Group {
 
     /// Wakes waiters after an entry that may have released a lock.
     pub(super) fn wake_lockers(&self, entry: &Entry) {
-        match &entry.command {
+        match entry.command.unfenced() {
             Command::Op { volume, op: Op::Lock { ino, .. } } => {
                 let client = entry.caller.as_ref().map(|caller| caller.client);
                 self.locks().lock().locks_changed((*volume, *ino), client);

@@ -19,6 +19,7 @@ mod claims;
 pub(crate) mod compact;
 pub(crate) mod copier;
 mod disk_space;
+mod fence;
 pub mod force_recovery;
 pub(crate) mod garbage;
 mod group;

@@ -289,6 +289,7 @@ fn recall_scope(command: &Command, volume: VolumeId, dir: Ino) -> ClaimScope {
         Command::Step(Step::DropVolume { .. } | Step::Mirror { .. } | Step::Rebind { .. })
         | Command::Op { op: Op::Mirror(_) | Op::Label { .. }, .. } => ClaimScope::Volume(volume),
         // Write-back batches must be applied first.
+        Command::Step(Step::SwapSettings { .. }) => ClaimScope::Writers(volume),
         Command::Op { op: Op::TakeSnapshot { .. } | Op::Pin { .. }, .. } | Command::SetQuota { .. } => {
             ClaimScope::Writers(volume)
         }

@@ -12,9 +12,11 @@ use tonic::{Request, Response, Status};
 use weft_core::access::guard;
 use weft_core::entry::Command;
 use weft_core::ids::{ClientId, GroupId, Ino, PrincipalId, VolumeId};
+use weft_core::level::FeatureLevel;
 use weft_core::limits::{LEASE_MS, MAX_WRITE_LEASES};
 use weft_core::machine;
 use weft_core::mirror::MirrorOp;
+use weft_core::namespace::fence;
 use weft_core::namespace::labels;
 use weft_core::namespace::lease::{self, Requester};
 use weft_core::namespace::lock::{self, LockRequest};
@@ -203,6 +205,7 @@ impl MetaService {
 
     async fn change(&self, who: Who, wire: pb::ApplyRequest) -> Result<pb::ApplyReply, Refusal> {
         let client_level = convert::sender_level(wire.envelope.as_ref());
+        let fence_version = fence_version_of(&wire.envelope);
         let request = self.request(&who, &wire.envelope, wire.volume);
         let mut parsed = convert::parse_apply(wire)?;
         require_session(&parsed.envelope)?;
@@ -294,7 +297,10 @@ impl MetaService {
         let published = events.iter().find_map(|event| governance::published(event, &parsed.op));
         group.activity().note_mutation(&parsed.op);
         let command = Command::Op { volume: parsed.volume, op: parsed.op };
-        let outcome = group.propose_within(Some(caller), command, limit).await;
+        // Below that level there are no fences.
+        let is_fenced = fence_version > 0 && group.level()? >= FeatureLevel::REFERENCES;
+        let fence_version = if is_fenced { fence_version } else { 0 };
+        let outcome = group.propose_fenced(Some(caller), command, fence_version, limit).await;
         note(&outcome);
         if let Some(request) = &request {
             request.audit(&group, &notes, target, outcome.as_ref().err());
@@ -324,6 +330,7 @@ impl MetaService {
 
     async fn ask(&self, who: Who, wire: pb::QueryRequest) -> Result<pb::QueryReply, Refusal> {
         let request = self.request(&who, &wire.envelope, wire.volume);
+        let fence_version = fence_version_of(&wire.envelope);
         let mut parsed = convert::parse_query(wire)?;
         self.check_visible(&who, parsed.volume)?;
         self.check_not_deleted(parsed.volume).await?;
@@ -373,6 +380,7 @@ impl MetaService {
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             let (found, verdict) = with_timeout(left, group.read(|view| run(view, &parsed.query))).await?;
+            group.read_local(|view| fence::check(view, volume, fence_version))??;
             match found {
                 Ok(answer) => {
                     if let Some(answer) = self.shown(&who, &group, volume, &mut parsed.query, answer)? {
@@ -660,6 +668,10 @@ fn followed(op: &Op) -> Option<String> {
     }
 }
 
+fn fence_version_of(envelope: &Option<pb::Envelope>) -> u64 {
+    envelope.as_ref().map_or(0, |envelope| envelope.fence_version)
+}
+
 fn require_session(envelope: &Envelope) -> Result<(), Refusal> {
     if envelope.client.0 == 0 || envelope.space.0 == 0 {
         return Err(Refusal::Invalid { why: "this request needs a session: a client id and a space".into() });
@@ -737,6 +749,13 @@ impl Meta for MetaService {
         let this = self.clone();
         let work = |who, wire| shield(async move { this.inspect(who, wire).await });
         answer(admitted(request, |wire| &mut wire.envelope, work).await)
+    }
+
+    async fn fence(&self, request: Request<pb::FenceRequest>) -> Result<Response<pb::FenceReply>, Status> {
+        let wire = request.into_inner();
+        let group = self.group(GroupId(wire.group));
+        // A recall may take longer than the caller waits.
+        answer(shield(async move { super::fence::raise(group?, wire).await }).await)
     }
 
     async fn garbage(&self, request: Request<pb::GarbageRequest>) -> Result<Response<pb::GarbageReply>, Status> {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
 use weft_core::entry::Command;
 use weft_core::ids::{GroupId, NodeId, VolumeId};
@@ -24,7 +24,7 @@ use super::heartbeat::NodeState;
 use super::lead::{ClusterLeader, PROPOSE_TIMEOUT};
 use super::preferred_leader::{Transfers, successor};
 use super::route::Route;
-use super::trash;
+use super::{promotion, trash};
 use crate::meta::{Group, Groups};
 
 /// Interval between passes.
@@ -43,10 +43,22 @@ pub async fn run_system(
     node_state: Arc<NodeState>,
     mut stop: watch::Receiver<bool>,
 ) {
+    // At most one task, which ends with this loop. It waits for recalls, which must not delay a pass.
+    let mut fencing = JoinSet::new();
     loop {
         let began = Instant::now();
         let led = route.led();
         leader.beats.lock().tick(began, led.as_ref().and_then(|group| group.led_term()));
+
+        fencing.try_join_next();
+        if let Some(group) = led.as_ref().filter(|group| fencing.is_empty() && !group.is_frozen()) {
+            match promotion::unfenced(group) {
+                Ok(due) if due.is_empty() => {}
+                Ok(due) => drop(fencing.spawn(promotion::fence_all(leader.clone(), group.clone(), due))),
+                Err(refusal) => tracing::debug!(%refusal, "failed to read the unfinished promotions"),
+            }
+        }
+
         if let Some(group) = led
             && let Err(refusal) = run_system_pass(&leader, &group, &node_state).await
         {

@@ -101,18 +101,32 @@ impl ClusterLeader {
 
     /// Writes a user's act to the audit log and to the replicated audit trail. It is done, so this does not fail.
     pub(crate) async fn note(&self, group: &Group, by: PrincipalId, act: Act) {
-        let Act { event, tenant, what } = act;
-        self.trust_admin.audit.changed(event, by, what.clone());
+        self.log(by, &act);
 
-        let record = async {
-            let user = group.read_local(|view| access_keys::user(view, by))?.map(|user| user.principal.name);
-            let action = event.replace(' ', "-");
-            let event = Event { user: user.unwrap_or_default(), tenant, action, detail: what, ..Event::default() };
-            self.record(group, event).await
-        };
+        let record = async { self.record(group, self.event_of(group, by, &act)?).await };
         if let Err(refusal) = record.await {
+            let event = act.event;
             tracing::error!(%refusal, event, "an act may be only in this node's audit log, and not in the trail");
         }
+    }
+
+    /// Writes a user's act to this node's audit log.
+    pub(super) fn log(&self, by: PrincipalId, act: &Act) {
+        self.trust_admin.audit.changed(act.event, by, act.what.clone());
+    }
+
+    /// A user's act, as the replicated audit trail has it.
+    pub(super) fn event_of(&self, group: &Group, by: PrincipalId, act: &Act) -> Result<Event, Refusal> {
+        let user = group.read_local(|view| access_keys::user(view, by))?.map(|user| user.principal.name);
+        let event = Event {
+            time_ms: self.trust_admin.clock.now().millis(),
+            user: user.unwrap_or_default(),
+            tenant: act.tenant,
+            action: act.event.replace(' ', "-"),
+            detail: act.what.clone(),
+            ..Event::default()
+        };
+        Ok(event.bounded())
     }
 
     /// Writes an act of a node's operator to the audit log and to the replicated audit trail.

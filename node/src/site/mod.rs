@@ -14,6 +14,7 @@ pub mod lead;
 mod new_groups;
 mod numbers;
 mod preferred_leader;
+mod promotion;
 mod releases;
 mod replication;
 mod reverted;

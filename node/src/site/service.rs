@@ -15,6 +15,7 @@ use weft_core::level::FeatureLevel;
 use weft_core::limits::MAX_NAME;
 use weft_core::namespace::clone::Origin;
 use weft_core::refusal::Refusal;
+use weft_core::site::promotion::PromotionCommand;
 use weft_core::site::trash::TrashCommand;
 use weft_core::site::{ClusterMap, Labels, NodeJoin, SiteCommand, Volume, map_version, tenant, trust};
 use weft_proto::convert::{Envelope, parse_envelope};
@@ -28,7 +29,7 @@ use super::heartbeat::NodeState;
 use super::lead::{Act, ClusterLeader};
 use super::releases::{self, Fate};
 use super::route::{Ask, AskOver, PASSED, Route, client};
-use super::{findings, upgrade};
+use super::{findings, promotion, upgrade};
 use crate::cancel::shield;
 use crate::level::LevelFence;
 use crate::map::SharedMap;
@@ -97,6 +98,7 @@ enveloped!(
     CreateVolumeRequest,
     DeleteVolumeRequest,
     PromoteVolumeRequest,
+    PromotionsRequest,
     ClientIdsRequest,
     KeysRequest,
     GovernRequest,
@@ -275,7 +277,7 @@ impl Site for SiteService {
         &self,
         request: Request<pb::PromoteVolumeRequest>,
     ) -> Result<Response<pb::PromoteVolumeReply>, Status> {
-        self.at_leader(request, promote_volume, |mut to, request| {
+        self.at_leader(request, promotion::promote, |mut to, request| {
             Box::pin(async move { to.promote_volume(request).await })
         })
         .await
@@ -494,7 +496,10 @@ fn create_volume<'a>(
         } else {
             let from = Origin { volume: VolumeId(request.from_volume), epoch: Epoch(request.from_epoch) };
             ruled(leader, group, &envelope, from.volume)?;
-            SiteCommand::CloneVolume { name, from, token }
+            match request.for_rollback && group.level()? >= FeatureLevel::REFERENCES {
+                true => promotion::command(PromotionCommand::BeginRollback { name, from, token }),
+                false => SiteCommand::CloneVolume { name, from, token },
+            }
         };
         let volume = leader.create_volume(group, command).await?;
         let Volume { id, name, tenant, origin, .. } = &volume;
@@ -532,33 +537,9 @@ fn delete_volume<'a>(
         let what = format!("volume {} ({}){lost}{kept}", volume.name, volume.id);
         let act = Act::new("volume deleted", what).in_tenant(volume.tenant);
         leader.note(group, envelope.cred.principal, act).await;
+
+        promotion::fence_deleted(leader, group, &volume).await;
         Ok(pb::DeleteVolumeReply {})
-    })
-}
-
-fn promote_volume<'a>(
-    leader: &'a ClusterLeader,
-    group: &'a Group,
-    envelope: Envelope,
-    request: pb::PromoteVolumeRequest,
-) -> BoxFuture<'a, Result<pb::PromoteVolumeReply, Refusal>> {
-    Box::pin(async move {
-        // The other volume is in the same space, and so has the same tenant.
-        let volume = ruled(leader, group, &envelope, VolumeId(request.volume))?;
-        let name = request.name;
-        let map = leader.map.index();
-        let lost = match map.volume_named(&name).filter(|other| other.space == volume.space && other.id != volume.id) {
-            Some(other) => releases::check(leader, other, Fate::Replaced, request.keep_releases).await?,
-            None => String::new(),
-        };
-
-        let promote = SiteCommand::PromoteVolume { volume: volume.id, name: name.clone() };
-        crate::governance::leader::propose_and_distribute(leader, group, promote).await?;
-        let act =
-            Act::new("volume promoted", format!("volume {} ({}) is now named {name}{lost}", volume.name, volume.id))
-                .in_tenant(volume.tenant);
-        leader.note(group, envelope.cred.principal, act).await;
-        Ok(pb::PromoteVolumeReply {})
     })
 }
 

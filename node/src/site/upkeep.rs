@@ -89,6 +89,21 @@ impl Upkeep for SiteService {
         .await
     }
 
+    async fn promotions(
+        &self,
+        request: Request<pb::PromotionsRequest>,
+    ) -> Result<Response<pb::PromotionsReply>, Status> {
+        // The leader may then be too old to know the request, and has recorded none.
+        if self.fence.level() < FeatureLevel::REFERENCES {
+            return Ok(Response::new(pb::PromotionsReply::default()));
+        }
+
+        self.at_leader_over(request, super::promotion::promotions, &|to, request| {
+            Box::pin(async move { UpkeepClient::new(to).promotions(request).await })
+        })
+        .await
+    }
+
     async fn skip_numbers(
         &self,
         request: Request<pb::NumberingRequest>,

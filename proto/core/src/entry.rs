@@ -2,6 +2,7 @@
 
 use crate::ids::{ClientId, Ino, PrincipalId, Seq, SpaceId, TenantId, VolumeId};
 use crate::namespace::clone::Origin;
+use crate::namespace::fence::FencedCommand;
 use crate::namespace::lease::LeaseInvalidation;
 use crate::namespace::op::Op;
 use crate::namespace::step::Step;
@@ -146,6 +147,8 @@ pub enum Command {
         /// The clients that acknowledged it.
         told: Vec<ClientId>,
     },
+    /// A mutation of a volume that was reached by path. [`Command::fenced`] makes one.
+    Fenced(Box<FencedCommand>),
     /// Revokes a write lease from an unresponsive holder. Its pending write-back batches will be rejected.
     Revoke {
         /// The volume.

@@ -102,6 +102,7 @@ impl Command {
             Command::Site(command) => command.level(),
             Command::Op { op, .. } => op.level(),
             Command::Announced { op, .. } => op.level(),
+            Command::Fenced(fenced) => FeatureLevel::REFERENCES.max(fenced.command.level()),
             Command::Step(step) => step.level(),
             Command::OpenSession { .. }
             | Command::OwnSession { .. }
@@ -188,6 +189,7 @@ impl Step {
         match self {
             Step::Mirror { step, .. } => step.level(),
             Step::Locate { step, .. } => step.level(),
+            Step::Fence { .. } | Step::SwapSettings { .. } => FeatureLevel::REFERENCES,
             Step::RewindClock => FeatureLevel::HANDOVER,
             Step::IndexNames => FeatureLevel::REFERENCES,
             Step::Image(step) => step.level(),
@@ -291,6 +293,7 @@ impl SiteCommand {
                 FeatureLevel::LOCATORS
             }
             SiteCommand::Trash(_) => FeatureLevel::BACKUP,
+            SiteCommand::Promotion(_) => FeatureLevel::REFERENCES,
             SiteCommand::AdvanceIds { .. }
             | SiteCommand::SkipLostChanges
             | SiteCommand::SkipNumbers { .. }

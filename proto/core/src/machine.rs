@@ -22,7 +22,7 @@ pub use crate::namespace::recount::recount;
 use crate::namespace::session::{self, Dedup};
 use crate::namespace::step::{self, PendingSteps, Step};
 use crate::namespace::tx::Tx;
-use crate::namespace::{clone, compact, lease, names, ops, relocate, snapshot, volume};
+use crate::namespace::{clone, compact, fence, lease, names, ops, relocate, snapshot, volume};
 use crate::record::{ChunkRef, Head, Session};
 use crate::refusal::Refusal;
 use crate::site;
@@ -49,8 +49,12 @@ pub fn apply(view: &dyn View, group: GroupId, entry: &Entry) -> Result<Applied, 
     let goes_back = matches!(entry.command, Command::Step(Step::RewindClock));
     let now = last.filter(|_| !goes_back).map_or(entry.time, |last| last.max(entry.time));
     let mut frozen = Overlay::new(view);
-    let intercepted = intake::intercept(&mut frozen, &entry.command)?;
-    let (reply, mut out) = match (&entry.command, &entry.caller) {
+    let command = entry.command.unfenced();
+    let intercepted = match fence::refuse(view, &entry.command, entry.caller.as_ref())? {
+        None => intake::intercept(&mut frozen, command)?,
+        refused => refused,
+    };
+    let (reply, mut out) = match (command, &entry.caller) {
         _ if let Some(reply) = intercepted => (reply, frozen),
         (Command::Op { volume, op }, Some(caller)) => apply_called(view, now, *volume, op, caller)?,
         (Command::Announced { volume, op, notice, told: notified }, Some(caller)) => {
@@ -172,6 +176,10 @@ fn apply_own<'a>(
         Command::Step(Step::DropVolume { volume }) => step::drop_volume(&mut out, *volume),
         Command::Step(Step::FreePast { volume }) => snapshot::free(&mut out, *volume),
         Command::Step(Step::Settle { volume }) => clone::step(&mut out, *volume),
+        Command::Step(Step::Fence { volume, map_version }) => fence::raise(&mut out, *volume, *map_version),
+        Command::Step(Step::SwapSettings { promoted, former, map_version }) => {
+            fence::swap_settings(&mut out, *promoted, *former, *map_version)
+        }
         Command::Step(Step::Mirror { volume, step }) => {
             return step_on(view, now, *volume, |tx| mirror::step::step(tx, step));
         }
@@ -190,7 +198,7 @@ fn apply_own<'a>(
         Command::Announced { .. } => {
             Err(Refusal::Invalid { why: "only client mutations can carry an invalidation".into() }.into())
         }
-        Command::Op { .. } => unreachable!("`apply` handles operations itself"),
+        Command::Op { .. } | Command::Fenced(_) => unreachable!("`apply` handles operations itself"),
     };
     match done {
         Ok(outcome) => Ok((Ok(outcome), out)),

@@ -13,6 +13,7 @@ use weft_core::namespace::outcome::Outcome;
 use weft_core::refusal::{Reason, Refusal};
 use weft_core::site::peers::{PeerCommand, PeerSite};
 use weft_core::site::plan::{Liveness, Presence, Report, plan};
+use weft_core::site::promotion::{self, PromotionCommand, PromotionStage};
 use weft_core::site::trust::{self, Authority, Secret, TrustCommand};
 use weft_core::site::{
     self, ClusterMap, Labels, MemberState, NodeJoin, NodeStatus, Pg, PgMember, ROOT_VOLUME, SiteCommand, SiteOutcome,
@@ -518,6 +519,41 @@ fn clone_shares_its_origins_space_and_promotion_swaps_them_atomically() {
     }
     let left: Vec<VolumeId> = system.map().volumes.iter().map(|volume| volume.id).collect();
     assert!(!left.contains(&late.id) && left.contains(&made.id), "a ready volume is not removed");
+}
+
+#[test]
+fn a_rollback_stays_unfinished_until_its_fence_and_its_client_are_done() {
+    let mut system = System::new();
+    system.apply(Command::RaiseFeatureLevel(weft_core::level::FeatureLevel::REFERENCES.0)).unwrap();
+    let team = system.volume("team", 1).expect("a volume");
+    system.ask(SiteCommand::VolumeReady { volume: team.id }).unwrap();
+
+    let step = |system: &mut System, command| system.ask(SiteCommand::Promotion(Box::new(command)));
+    let stages = |system: &System| -> Vec<_> {
+        promotion::unfinished(&system.records).unwrap().iter().map(|it| (it.rollback, it.stage)).collect()
+    };
+    let swap =
+        |volume| PromotionCommand::Swap { volume, name: "team".into(), is_resumable: true, event: Box::default() };
+
+    let from = Origin { volume: team.id, epoch: Epoch(3) };
+    let begin = PromotionCommand::BeginRollback { name: "bad".into(), from, token: 2 };
+    let Ok(SiteOutcome::Volume(clone)) = step(&mut system, begin.clone()) else { panic!("no clone") };
+    system.ask(SiteCommand::VolumeReady { volume: clone.id }).unwrap();
+    assert_eq!(stages(&system), [(Some(Epoch(3)), PromotionStage::Cloned)]);
+
+    // Neither a repeated step nor an early finish changes anything.
+    let map_version = system.map().version + 1;
+    for command in [swap(clone.id), swap(clone.id), begin, PromotionCommand::Finish { volume: clone.id }] {
+        step(&mut system, command).unwrap();
+        assert_eq!(system.map().version, map_version);
+        assert_eq!(stages(&system), [(Some(Epoch(3)), PromotionStage::Swapped { map_version, is_resumable: true })]);
+    }
+    assert!(matches!(step(&mut system, swap(team.id)), Err(Refusal::Busy { .. })), "an undo waits for the fence");
+
+    step(&mut system, PromotionCommand::Fenced { volume: clone.id, map_version, kept_quotas: false }).unwrap();
+    assert_eq!(stages(&system), [(Some(Epoch(3)), PromotionStage::Fenced { kept_quotas: false })]);
+    step(&mut system, PromotionCommand::Finish { volume: clone.id }).unwrap();
+    assert!(stages(&system).is_empty());
 }
 
 #[test]

@@ -77,6 +77,8 @@ pub fn again(bytes: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
         DeleteVolumeReply,
         PromoteVolumeRequest,
         PromoteVolumeReply,
+        FenceRequest,
+        FenceReply,
         NodeStatusRequest,
         NodeStatusReply,
         WhoamiRequest,

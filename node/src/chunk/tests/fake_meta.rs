@@ -32,6 +32,10 @@ impl Meta for FakeMeta {
         Ok(Response::new(pb::GarbageReply { garbage }))
     }
 
+    async fn fence(&self, _: Request<pb::FenceRequest>) -> Result<Response<pb::FenceReply>, Status> {
+        not_implemented()
+    }
+
     async fn guard(&self, _: Request<pb::GuardRequest>) -> Result<Response<pb::GovernReply>, Status> {
         not_implemented()
     }

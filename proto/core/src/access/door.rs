@@ -32,7 +32,7 @@ pub fn need(path: &str) -> Need {
         "Site/Keys" | "Site/Govern" | "Meta/Guard" | "Upkeep/Numbering" => Need::User,
         "Site/CreateVolume" | "Site/DeleteVolume" | "Site/PromoteVolume" | "Meta/Limit" => Need::TenantAdmin,
         "Upkeep/SetReplication" | "Upkeep/Trash" | "Site/Trust" => Need::TenantAdmin,
-        "Sessions/List" | "Sessions/Evict" => Need::TenantAdmin,
+        "Upkeep/Promotions" | "Sessions/List" | "Sessions/Evict" => Need::TenantAdmin,
         "Site/DrainNode" | "Site/RemoveNode" | "Site/Upgrade" => Need::Admin,
         "Upkeep/AcceptChunkLoss" | "Upkeep/SkipNumbers" | "Image/Call" => Need::Admin,
         "Meta/Apply" | "Meta/Query" | "Meta/OpenSession" | "Meta/EndSession" | "Meta/KeepAlive" | "Meta/Recalls" => {

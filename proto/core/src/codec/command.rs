@@ -10,6 +10,7 @@ use crate::level::FeatureLevel;
 use crate::name::{Name, XattrName};
 use crate::namespace::atime::Access;
 use crate::namespace::compact::Piece;
+use crate::namespace::fence::{Fence, FencedCommand};
 use crate::namespace::inode::{Extent, ExtentBody, Kind, SlotRef};
 use crate::namespace::lease::LeaseInvalidation;
 use crate::namespace::lock::{Lock, LockKind, LockSet};
@@ -110,6 +111,7 @@ code_enum!(Command {
     80 => OwnSession { client, space, owner },
     130 => CloneVolume { volume, from },
     131 => SetSoftLimits { volume, bytes, inodes },
+    132 => Fenced(fenced),
 });
 code_struct!(LeaseInvalidation { dirs, files });
 code_struct!(AttachVolume { volume, space, mode, uid, gid });
@@ -121,6 +123,8 @@ code_enum!(Step {
     70 => Compact { volume, ino, chunk, pg, pieces },
     120 => FreePast { volume },
     130 => Settle { volume },
+    131 => Fence { volume, map_version },
+    132 => SwapSettings { promoted, former, map_version },
     170 => RemoveSessions { sessions },
     180 => SkipInodes { volumes, random },
     181 => Relocate { volume, moves },
@@ -133,6 +137,32 @@ code_enum!(Step {
 });
 code_struct!(Piece { offset, len, sum });
 code_struct!(Move { record, from, to, pg });
+code_struct!(Fence { map_version, swapped_at, kept_quotas });
+
+/// The tag of [`Command::Fenced`].
+const FENCED: u8 = 132;
+
+impl Code for FencedCommand {
+    fn put(&self, out: &mut Writer) {
+        self.map_version.put(out);
+        self.command.put(out);
+    }
+
+    fn take(from: &mut Reader<'_>) -> Result<Self, CodecError> {
+        let map_version = Code::take(from)?;
+        // Checked before decoding: nested commands could overflow the stack.
+        if from.peek() == Some(FENCED) {
+            return Err(CodecError::Invalid("fenced command"));
+        }
+        Ok(FencedCommand { map_version, command: Code::take(from)? })
+    }
+
+    #[cfg(test)]
+    fn any(rng: &mut super::tests::Rng) -> Self {
+        let op = Op::Unlink { parent: Code::any(rng), name: Code::any(rng) };
+        FencedCommand { map_version: Code::any(rng), command: Command::Op { volume: Code::any(rng), op } }
+    }
+}
 
 code_enum!(Op {
     1 => Mkdir { parent, name, mode },

@@ -55,6 +55,7 @@ use crate::namespace::atime::Access;
 use crate::namespace::bindings::{Binding, Bindings, Bound, Rebinding};
 use crate::namespace::clone::{FlattenProgress, Origin};
 use crate::namespace::compact::Piece;
+use crate::namespace::fence::{Fence, FencedCommand};
 use crate::namespace::inode::*;
 use crate::namespace::labels::{Attachment, Guard};
 use crate::namespace::lease::LeaseInvalidation;
@@ -74,6 +75,7 @@ use crate::site::accounts::{Account, SignIn};
 use crate::site::key_terms::KeyTerms;
 use crate::site::numbers::NumberSkip;
 use crate::site::peers::{PeerCommand, PeerSite};
+use crate::site::promotion::{Promotion, PromotionCommand, PromotionStage};
 use crate::site::records::SiteHead;
 use crate::site::trash::{Deleted, TrashCommand};
 use crate::site::trust::{
@@ -162,8 +164,7 @@ fn formats() -> Vec<Format> {
         StorageAsk StorageCommand StorageReply StorageUsage StoredReply Subscription SubscriptionStatus Supplier Switch
         Tenant TenantUpdate Tier TierId TierRule Timestamp Token Transfer TransferStats TrashCommand TrustCommand
         TrustConfig TrustOutcome TrustRecord Unneeded User Volume VolumeAsk WriteBackItem XattrMode XattrName
-        DirLookup Junction Junctions
-        RingDates
+        DirLookup Junction Junctions RingDates Fence FencedCommand Promotion PromotionCommand PromotionStage
         Claim Handover Lineage Marks Role Stance Takeover
     }
 }
@@ -209,6 +210,7 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         site_tier_rule(space) lazy(volume) report(volume, 7) site_lazy(volume) site_subscription(SiteId(7))
         site_directory_name() site_invitation(7) site_taken_policy("name") site_kept(SiteId(7), "name")
         site_removed() site_key_terms(7) site_account(tenant, "issuer", "subject") unneeded(space, chunk)
+        fence(volume) site_promotion(volume)
         name_backfill() directory_name(volume, ino, epoch, Ino(7), &name)
         junction_name(SlotId(7), volume, epoch, ino, &name)
         standby_mark(7) site_lineage() site_handover() site_former_name(SiteId(7))

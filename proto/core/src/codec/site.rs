@@ -3,6 +3,7 @@
 use super::wire::{code_enum, code_struct};
 use crate::site::numbers::NumberSkip;
 use crate::site::peers::{PeerCommand, PeerSite};
+use crate::site::promotion::{Promotion, PromotionCommand, PromotionStage};
 use crate::site::records::SiteHead;
 use crate::site::trash::{Deleted, TrashCommand};
 use crate::site::{
@@ -28,6 +29,7 @@ code_enum!(SiteCommand {
     90 => AcceptLoss { survivor, lost_logs },
     130 => CloneVolume { name, from, token },
     131 => PromoteVolume { volume, name },
+    132 => Promotion(command),
     150 => Key(command),
     160 => Govern { by, change },
     170 => AddGroup { existing, replicas },
@@ -40,6 +42,14 @@ code_enum!(SiteCommand {
     200 => Peer(command),
     210 => Storage(command),
 });
+code_enum!(PromotionCommand {
+    1 => BeginRollback { name, from, token },
+    2 => Swap { volume, name, is_resumable, event },
+    3 => Fenced { volume, map_version, kept_quotas },
+    4 => Finish { volume },
+});
+code_struct!(Promotion { promoted, former, rollback, stage });
+code_enum!(PromotionStage { 1 => Cloned, 2 => Swapped { map_version, is_resumable }, 3 => Fenced { kept_quotas } });
 code_enum!(TrashCommand {
     1 => SetRetention { seconds },
     2 => Retain { volume, had_junction },

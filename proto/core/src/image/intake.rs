@@ -332,6 +332,7 @@ fn changes_cluster_state(command: &SiteCommand) -> bool {
         SiteCommand::CreateVolume { .. }
         | SiteCommand::CloneVolume { .. }
         | SiteCommand::PromoteVolume { .. }
+        | SiteCommand::Promotion(_)
         | SiteCommand::DeleteVolume { .. }
         | SiteCommand::VolumeGone { .. }
         | SiteCommand::VolumeReady { .. }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::mirrors::{CARRIED, COPIES, MIRRORS, ORIGINS};
 use super::names::NAMES;
-use super::snapshots::{CLONES, DYING, SCHEDULES, SETTLING};
+use super::snapshots::{CLONES, DYING, FENCES, SCHEDULES, SETTLING};
 use super::storage::{LAZY, LOCATORS, UNNEEDED};
 use super::{
     ATIMES, CHUNKS, CUTS, DROPPED, ENDED, FREED, GROUP, GUARDS, HEADS, HELD_LEASES, HOLDINGS, Key, KeyRange, LEASES,
@@ -36,6 +36,8 @@ pub(crate) fn class(key: &[u8]) -> Option<Class> {
         DYING | SCHEDULES | CLONES | SETTLING | MIRRORS | CARRIED => Class::Volume,
         CHUNKS | SPACES | GUARDS | ORIGINS | COPIES => Class::Space,
         GROUP | SESSIONS | REPLIES | ENDED | FREED | STAGED | RECEIVED => Class::Local,
+        // It holds versions of this cluster's map.
+        FENCES => Class::Local,
         // An image has the data itself, and no lazy mirror.
         LOCATORS | UNNEEDED | LAZY => Class::Local,
         // Each cluster derives it from the records that it has.
@@ -61,6 +63,8 @@ fn site_class(table: u8) -> Option<Class> {
         212 | 213 | 215 | 217 => Some(Class::Local),
         // Nodes, groups, placement, client ids, the import and the handover.
         2 | 3 | 5..=9 | 12 | 17 => Some(Class::Local),
+        // Unfinished promotions, which hold versions of this cluster's map.
+        130 => Some(Class::Local),
         // Join tokens, deferred audit events, and other sites.
         82 | 171 | 200..=203 => Some(Class::Local),
         _ => None,

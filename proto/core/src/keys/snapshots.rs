@@ -5,7 +5,7 @@
 
 use bytes::{BufMut, Bytes};
 
-use super::{CUTS, DIRENT, EXTENT, INODE, Key, KeyRange, LEASES, VOLUME, XATTR, prefixed, table};
+use super::{CUTS, DIRENT, EXTENT, INODE, Key, KeyRange, LEASES, SITE, VOLUME, XATTR, prefixed, table};
 use crate::codec::CodecError;
 use crate::codec::wire::{Code, Reader};
 use crate::ids::{Epoch, VolumeId};
@@ -16,6 +16,7 @@ pub(super) const DYING: u8 = 120;
 pub(super) const SCHEDULES: u8 = 121;
 pub(super) const CLONES: u8 = 122;
 pub(super) const SETTLING: u8 = 123;
+pub(super) const FENCES: u8 = 130;
 
 const PAST: u8 = 120;
 const CHANGED: u8 = 121;
@@ -32,6 +33,16 @@ impl Key {
         self.0.put_slice(bytes);
         self
     }
+}
+
+/// The fence of a volume.
+pub(crate) fn fence(volume: VolumeId) -> Bytes {
+    Key::of(FENCES).u64(volume.0).done()
+}
+
+/// The unfinished promotion of a volume.
+pub(crate) fn site_promotion(volume: VolumeId) -> Bytes {
+    Key::of(SITE).u8(130).u64(volume.0).done()
 }
 
 /// The range of a volume's versioned records, which snapshots see: inodes, directory entries, extents and extended

@@ -10,6 +10,7 @@ pub mod clone;
 pub mod compact;
 mod ended;
 pub(crate) mod fail;
+pub mod fence;
 pub mod flags;
 pub mod footprint;
 pub mod garbage;

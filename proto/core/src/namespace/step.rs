@@ -68,6 +68,22 @@ pub enum Step {
         /// The clone.
         volume: VolumeId,
     },
+    /// Refuses requests by path from clients with an older cluster map ([`super::fence`]).
+    Fence {
+        /// The volume that has left its slot.
+        volume: VolumeId,
+        /// The version of the map that shows this.
+        map_version: u64,
+    },
+    /// Swaps the snapshot schedules of two volumes, and their quotas if the promoted one fits. It takes effect once.
+    SwapSettings {
+        /// The volume that was promoted.
+        promoted: VolumeId,
+        /// The volume that it replaced.
+        former: VolumeId,
+        /// The version of the map that first showed the promotion.
+        map_version: u64,
+    },
     /// One step of mirroring ([`crate::mirror`]).
     Mirror {
         /// The mirrored volume.

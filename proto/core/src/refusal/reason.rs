@@ -58,6 +58,10 @@ reasons! {
     Offline => DiskFailed { why: "offline: " },
     /// EINVAL: the node cannot be removed, because it has the only complete replica of a placement group.
     LastReplica => Invalid { why: "last replica: " },
+    /// EBUSY: the request was routed by a cluster map from before the volume left its slot. Fetch the map, and retry.
+    StaleMap => InUse { why: "the cluster map is out of date: " },
+    /// EBUSY: a rollback or a promotion has put another volume at the path. The request has changed nothing.
+    Replaced => InUse { why: "the volume was replaced: " },
     /// EACCES: only nodes may make this call. With TLS, a node also gives this reply to a call that it does not know.
     NodesOnly => NotTrusted { why: "nodes only: " },
     /// EACCES: the caller's credential has expired, as at the end of a sign-in.

@@ -54,7 +54,10 @@ pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, command: &SiteCommand
             create_volume(out, &mut next, now, name, *replication, *token, *tenant)?
         }
         SiteCommand::CloneVolume { name, from, token } => clone::clone(out, &mut next, now, name, *from, *token)?,
-        SiteCommand::PromoteVolume { volume, name } => clone::promote(out, &mut next, now, *volume, name)?,
+        SiteCommand::PromoteVolume { volume, name } => {
+            clone::swap(out, &mut next, now, *volume, name).map(|_| SiteOutcome::Done)?
+        }
+        SiteCommand::Promotion(command) => super::promotion::apply(out, &mut next, now, command)?,
         SiteCommand::VolumeReady { volume } => volume_ready(out, &mut next, *volume)?,
         SiteCommand::DeleteVolume { volume } => delete_volume(out, &mut next, *volume)?,
         SiteCommand::VolumeGone { volume } => volume_gone(out, &mut next, *volume)?,
@@ -396,6 +399,7 @@ fn volume_gone(out: &mut Overlay<'_>, head: &mut SiteHead, id: VolumeId) -> Resu
     };
     if let Some(volume) = records::volume(out, id)?.filter(is_gone) {
         crate::governance::releases::forget(out, volume.slot)?;
+        super::promotion::forget(out, id)?;
         out.remove(keys::site_volume(id));
         crate::storage::forget(out, &volume)?;
         head.version += 1;

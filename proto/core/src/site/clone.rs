@@ -37,17 +37,17 @@ pub(super) fn clone(
 }
 
 /// Atomically swaps the names and slots of `volume` and the volume called `name`, so that this name and its path
-/// resolve to `volume` from now on. Idempotent.
-pub(super) fn promote(
+/// resolve to `volume` from now on. Returns the volume that had the name, unless that is `volume` itself.
+pub(super) fn swap(
     out: &mut Overlay<'_>,
     head: &mut SiteHead,
     now: Timestamp,
     volume: VolumeId,
     name: &str,
-) -> Result<SiteOutcome, Fail> {
+) -> Result<Option<VolumeId>, Fail> {
     let volume = usable(out, volume)?;
     if volume.name == name {
-        return Ok(SiteOutcome::Done);
+        return Ok(None);
     }
     let there = records::volumes(out)?.into_iter().find(|volume| volume.name == name && !volume.deleting);
     let there = there.ok_or_else(|| Refusal::NoVolume { what: name.to_owned() })?;
@@ -67,11 +67,11 @@ pub(super) fn promote(
 
     let promoted = Volume { name: there.name.clone(), slot: there.slot, ..volume.clone() };
     let former = Volume { name: volume.name, slot: volume.slot, ..there };
-    for volume in [promoted, former] {
-        out.put(keys::site_volume(volume.id), codec::encode(&volume));
+    for volume in [&promoted, &former] {
+        out.put(keys::site_volume(volume.id), codec::encode(volume));
     }
     head.version += 1;
-    Ok(SiteOutcome::Done)
+    Ok(Some(former.id))
 }
 
 /// Looks up a volume that is ready and not being deleted.

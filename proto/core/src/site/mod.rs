@@ -14,6 +14,7 @@ pub mod lost_chunks;
 pub mod numbers;
 pub mod peers;
 pub mod plan;
+pub mod promotion;
 pub(crate) mod records;
 mod removal;
 pub(crate) mod rewind;
@@ -114,6 +115,8 @@ pub enum SiteCommand {
         /// The name of the other volume.
         name: String,
     },
+    /// One step of a resumable promotion or rollback.
+    Promotion(Box<promotion::PromotionCommand>),
     /// Starts deleting a volume other than the root volume, and frees its name. Its group then removes its records,
     /// followed by [`SiteCommand::VolumeGone`]. Idempotent. Returns `Done`.
     DeleteVolume {

@@ -11,6 +11,7 @@ use crate::keys;
 use crate::limits::STEP_RECORDS;
 use crate::namespace::clone::{self, Origin};
 use crate::namespace::fail::Fail;
+use crate::namespace::fence;
 use crate::namespace::inode::{Extent, ExtentBody};
 use crate::namespace::lease;
 use crate::namespace::outcome::Outcome;
@@ -36,6 +37,7 @@ pub(crate) fn drop_volume(out: &mut Overlay<'_>, volume: VolumeId) -> Result<Out
         out.remove(keys::schedule(volume));
         out.remove(keys::mirror(volume));
         out.remove(keys::carried(volume));
+        fence::forget(out, volume)?;
         out.put(keys::dropped(volume), codec::encode(&Some(head)));
         return Ok(Outcome::Stepped { more: true });
     }

@@ -1,0 +1,37 @@
+//! `Meta.Fence`: a group's part of a promotion or a deletion. See [`weft_core::namespace::fence`].
+
+use std::sync::Arc;
+
+use weft_core::entry::Command;
+use weft_core::ids::VolumeId;
+use weft_core::image::intake::ImageStep;
+use weft_core::namespace::fence;
+use weft_core::namespace::step::Step;
+use weft_core::refusal::Refusal;
+use weft_proto::{convert, pb};
+
+use super::group::Group;
+
+/// Returns once no client can reach the volumes by an older map, at the group or under a lease. Idempotent.
+pub(super) async fn raise(group: Arc<Group>, wire: pb::FenceRequest) -> Result<pb::FenceReply, Refusal> {
+    convert::parse_envelope(wire.envelope)?;
+    let map_version = wire.map_version;
+    let former = VolumeId(wire.former);
+    let promoted = VolumeId(wire.promoted);
+    let volumes = if wire.promoted == 0 { vec![former] } else { vec![former, promoted] };
+
+    for volume in &volumes {
+        group.propose(None, Command::Step(Step::Fence { volume: *volume, map_version })).await?;
+    }
+    // A lease that is granted from here on has passed the fence.
+    for volume in &volumes {
+        crate::image::step(&group, ImageStep::Evict { volume: *volume }).await?;
+    }
+    if !wire.swap_settings {
+        return Ok(pb::FenceReply::default());
+    }
+
+    group.propose(None, Command::Step(Step::SwapSettings { promoted, former, map_version })).await?;
+    let kept_quotas = group.read_local(|view| fence::kept_quotas(view, promoted))?;
+    Ok(pb::FenceReply { kept_quotas })
+}

@@ -1,0 +1,207 @@
+//! Promotions, on the leader of the system group. [`weft_core::site::promotion`] lists their steps.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use weft_core::ids::{GroupId, VolumeId};
+use weft_core::level::FeatureLevel;
+use weft_core::refusal::Refusal;
+use weft_core::site::promotion::{self, Promotion, PromotionCommand, PromotionStage};
+use weft_core::site::{ClusterMap, SiteCommand, Volume, tenant};
+use weft_proto::convert::Envelope;
+use weft_proto::pb::meta_client::MetaClient;
+use weft_proto::{pb, status};
+
+use super::lead::{Act, ClusterLeader};
+use super::releases::{self, Fate};
+use super::service::ruled;
+use crate::governance::leader::{distribute, propose_and_distribute};
+use crate::meta::Group;
+
+/// How long a promotion waits for its fence before the caller is told to retry. The group goes on meanwhile.
+const FENCE_TIMEOUT: Duration = Duration::from_millis(1500);
+/// With the check for releases, it is less than a forwarding node waits for the reply.
+const DELETION_FENCE_TIMEOUT: Duration = Duration::from_millis(600);
+const BUSY: Refusal = Refusal::Busy { retry_after_ms: 100 };
+
+pub(super) fn command(step: PromotionCommand) -> SiteCommand {
+    SiteCommand::Promotion(Box::new(step))
+}
+
+/// `Site.PromoteVolume`. A retry finds the volumes swapped, and waits for the fence.
+pub(super) fn promote<'a>(
+    leader: &'a ClusterLeader,
+    group: &'a Group,
+    envelope: Envelope,
+    request: pb::PromoteVolumeRequest,
+) -> BoxFuture<'a, Result<pb::PromoteVolumeReply, Refusal>> {
+    Box::pin(async move {
+        // The other volume is in the same space, and so has the same tenant.
+        let volume = ruled(leader, group, &envelope, VolumeId(request.volume))?;
+        let name = request.name;
+        let map = leader.map.index();
+        let lost = match map.volume_named(&name).filter(|other| other.space == volume.space && other.id != volume.id) {
+            Some(other) => releases::check(leader, other, Fate::Replaced, request.keep_releases).await?,
+            None => String::new(),
+        };
+
+        let by = envelope.cred.principal;
+        let what = format!("volume {} ({}) is now named {name}{lost}", volume.name, volume.id);
+        let act = Act::new("volume promoted", what).in_tenant(volume.tenant);
+        if group.level()? < FeatureLevel::REFERENCES {
+            propose_and_distribute(leader, group, SiteCommand::PromoteVolume { volume: volume.id, name }).await?;
+            leader.note(group, by, act).await;
+            return Ok(pb::PromoteVolumeReply::default());
+        }
+
+        let is_new = volume.name != name;
+        let event = Box::new(leader.event_of(group, by, &act)?);
+        let swap = PromotionCommand::Swap { volume: volume.id, name, is_resumable: request.resumable, event };
+        leader.propose(group, command(swap)).await?;
+        if is_new {
+            leader.log(by, &act);
+        }
+
+        if let Some(promotion) = group.read_local(|view| promotion::of(view, volume.id))? {
+            fence(leader, group, promotion).await?;
+        }
+        distribute(leader, group).await?;
+
+        let promotion = group.read_local(|view| promotion::of(view, volume.id))?;
+        Ok(match promotion {
+            Some(Promotion { former, stage: PromotionStage::Fenced { kept_quotas }, .. }) => {
+                pb::PromoteVolumeReply { fenced: true, former: former.0, kept_quotas }
+            }
+            _ => pb::PromoteVolumeReply { fenced: true, ..pb::PromoteVolumeReply::default() },
+        })
+    })
+}
+
+/// `Upkeep.Promotions`.
+pub(super) fn promotions<'a>(
+    leader: &'a ClusterLeader,
+    group: &'a Group,
+    envelope: Envelope,
+    request: pb::PromotionsRequest,
+) -> BoxFuture<'a, Result<pb::PromotionsReply, Refusal>> {
+    Box::pin(async move {
+        if request.finish != 0 {
+            let volume = ruled(leader, group, &envelope, VolumeId(request.finish))?;
+            leader.propose(group, command(PromotionCommand::Finish { volume: volume.id })).await?;
+        }
+
+        let all = group.read(promotion::unfinished).await?;
+        super::refresh(group, &leader.map)?;
+        let map = leader.map();
+        let unfinished = all.iter().filter_map(|promotion| describe(&map, &envelope, promotion)).collect();
+        Ok(pb::PromotionsReply { unfinished })
+    })
+}
+
+/// `None` unless the caller can resume the promotion.
+fn describe(map: &ClusterMap, envelope: &Envelope, promotion: &Promotion) -> Option<pb::UnfinishedPromotion> {
+    let promoted = map.volume(promotion.promoted)?;
+    let former = map.volume(promotion.former)?;
+    if promoted.deleting || former.deleting || tenant::may_manage(envelope.cred.tenant, promoted).is_err() {
+        return None;
+    }
+
+    let swapped = promotion.stage != PromotionStage::Cloned;
+    let (named, kept) = if swapped { (promoted, former) } else { (former, promoted) };
+    Some(pb::UnfinishedPromotion {
+        volume: promoted.id.0,
+        name: named.name.clone(),
+        kept: kept.name.clone(),
+        rollback_epoch: promotion.rollback.map_or(0, |epoch| epoch.0),
+        swapped,
+    })
+}
+
+/// The promotions that wait for their fence.
+pub(super) fn unfenced(group: &Group) -> Result<Vec<Promotion>, Refusal> {
+    let mut all = group.read_local(promotion::unfinished)?;
+    all.retain(Promotion::needs_fence);
+    Ok(all)
+}
+
+/// Fences promotions whether or not their clients still wait, so that one that is killed leaves nothing half done.
+pub(super) async fn fence_all(leader: Arc<ClusterLeader>, group: Arc<Group>, promotions: Vec<Promotion>) {
+    for promotion in promotions {
+        if let Err(refusal) = fence(&leader, &group, promotion).await {
+            tracing::debug!(volume = %promotion.promoted, %refusal, "a promotion is not fenced yet");
+        }
+    }
+}
+
+/// Has the volumes' group do its part of a promotion, unless it has, and records that.
+async fn fence(leader: &ClusterLeader, group: &Group, promotion: Promotion) -> Result<(), Refusal> {
+    let PromotionStage::Swapped { map_version, is_resumable } = promotion.stage else { return Ok(()) };
+    // The fence sends writers to the promoted volume, whose leader must know its share of a tenant's quota by then.
+    distribute(leader, group).await?;
+
+    let map = leader.map();
+    let mut kept_quotas = false;
+    if let Some(volume) = map.volume(promotion.promoted).or(map.volume(promotion.former)) {
+        let request = pb::FenceRequest {
+            former: promotion.former.0,
+            promoted: promotion.promoted.0,
+            map_version,
+            swap_settings: is_resumable,
+            ..pb::FenceRequest::default()
+        };
+        kept_quotas = send(leader, volume.group, request, FENCE_TIMEOUT).await?.kept_quotas;
+    }
+
+    let fenced = PromotionCommand::Fenced { volume: promotion.promoted, map_version, kept_quotas };
+    leader.propose(group, command(fenced)).await.map(drop)
+}
+
+/// Fences a volume that has just been deleted. A volume whose group is lost must be deletable, so this does not fail: a
+/// group that is too slow refuses the volume once it has the map.
+pub(super) async fn fence_deleted(leader: &ClusterLeader, group: &Group, volume: &Volume) {
+    if volume.deleting || group.cluster_level() < FeatureLevel::REFERENCES {
+        return;
+    }
+
+    let map_version = leader.map().version;
+    let request = pb::FenceRequest { former: volume.id.0, map_version, ..pb::FenceRequest::default() };
+    if let Err(refusal) = send(leader, volume.group, request, DELETION_FENCE_TIMEOUT).await {
+        tracing::debug!(volume = %volume.id, %refusal, "a deleted volume is not fenced yet");
+    }
+}
+
+/// Asks all replicas of a group at once. Only its leader answers.
+async fn send(
+    leader: &ClusterLeader,
+    group: GroupId,
+    request: pb::FenceRequest,
+    limit: Duration,
+) -> Result<pb::FenceReply, Refusal> {
+    let map = leader.map();
+    let peers = leader.peers.get().ok_or(BUSY)?;
+    let replicas = map.group(group).map(|group| &group.replicas).filter(|all| !all.is_empty()).ok_or(BUSY)?;
+    let request = pb::FenceRequest { envelope: Some(Envelope::default().to_wire()), group: group.0, ..request };
+
+    let mut asked: Vec<BoxFuture<'static, Result<pb::FenceReply, Refusal>>> = Vec::new();
+    for replica in replicas {
+        let channel = peers.node(replica.node);
+        let request = request.clone();
+        asked.push(Box::pin(async move {
+            match MetaClient::new(channel?).fence(request).await {
+                Ok(reply) => Ok(reply.into_inner()),
+                Err(status) => Err(status::from_status(&status)),
+            }
+        }));
+    }
+
+    let first = async move { futures::future::select_ok(asked).await.map(|(reply, _)| reply) };
+    match tokio::time::timeout(limit, first).await {
+        Ok(Ok(reply)) => Ok(reply),
+        Ok(Err(refusal)) => {
+            tracing::debug!(%group, %refusal, "no replica has raised a fence");
+            Err(BUSY)
+        }
+        Err(_) => Err(BUSY),
+    }
+}
