@@ -1,5 +1,6 @@
 //! The client handle: connecting, volume management, and the state shared by all its clones.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -21,12 +22,14 @@ use crate::chunks::{LocalReads, ReadCache, UncommittedChunks};
 use crate::env::ClientEnv;
 use crate::error::{Error, Result};
 use crate::expiry::{ClusterClock, follow_cluster_clock};
+use crate::fence::Fencing;
 use crate::file::FileTable;
 use crate::findings::Findings;
 use crate::grpc::Grpc;
 use crate::lease::Leases;
 use crate::locks::Locks;
 use crate::options::ConnectOptions;
+use crate::promotion::SwappedSettings;
 use crate::releases::HeldReleases;
 use crate::retry::Retry;
 use crate::servers::{Call, Deletion, NewVolume, Servers};
@@ -62,6 +65,8 @@ pub(crate) struct Shared {
     pub(crate) snapshot_cache: SnapshotCache,
     pub(crate) locks: Locks,
     pub(crate) cluster_clock: ClusterClock,
+    /// The pairs of volumes whose settings this client's promotions have swapped, each in ascending order.
+    pub(crate) promotions: parking_lot::Mutex<BTreeMap<[VolumeId; 2], SwappedSettings>>,
     /// How many times changes acknowledged under a write lease were lost.
     pub(crate) losses: AtomicU64,
     pub(crate) cache: ReadCache,
@@ -116,6 +121,7 @@ impl Client {
                 snapshot_cache: SnapshotCache::default(),
                 locks: Locks::default(),
                 cluster_clock: ClusterClock::default(),
+                promotions: parking_lot::Mutex::default(),
                 losses: AtomicU64::new(0),
                 cache: ReadCache::new(options.read_cache_bytes),
                 budget: Budget::default(),
@@ -187,7 +193,8 @@ impl Client {
         at: Option<&[u8]>,
     ) -> Result<Volume> {
         let token = self.shared.parts.dice.roll();
-        self.new_volume(NewVolume { name: name.to_string(), replication, token, tenant, from: None }, at).await
+        let new = NewVolume { name: name.to_string(), replication, token, tenant, from: None, for_rollback: false };
+        self.new_volume(new, at).await
     }
 
     /// Creates a volume and, optionally, a junction to it.
@@ -293,7 +300,8 @@ impl Client {
         self.find_volume(|map| map.volume(id), &format!("id {id}")).await
     }
 
-    /// Follows a junction: returns the volume in its slot.
+    /// Follows a junction: returns the volume in its slot, by a cluster map that may be a second old.
+    /// [`Client::cross_junction`] is never behind.
     ///
     /// # Errors
     /// ENOENT if the slot does not exist.
@@ -303,6 +311,11 @@ impl Client {
             let asked = tokio::time::timeout(JUNCTION_REFRESH_TIMEOUT, self.shared.refresh()).await;
             tracing::trace!(?asked, "refreshed the cluster map to follow a junction");
         }
+        self.volume_in_slot(slot).await
+    }
+
+    /// The volume that the cached cluster map shows in a slot.
+    pub(crate) async fn volume_in_slot(&self, slot: SlotRef) -> Result<Volume> {
         let is_there = |volume: &&site::Volume| volume.slot == slot.slot && !volume.deleting;
         match self.find_volume(|map| map.volumes_of(slot.space).find(is_there), "in a slot").await {
             Err(Error::Refused(Refusal::NoVolume { .. })) => Err(Error::Refused(Refusal::NoSlot { slot: slot.slot })),
@@ -391,7 +404,7 @@ impl Client {
     }
 
     fn make_volume(&self, info: &site::Volume) -> Volume {
-        Volume { client: self.clone(), info: Arc::new(info.clone()), state: HandleState::Live }
+        Volume { client: self.clone(), info: Arc::new(info.clone()), state: HandleState::Live, fencing: Fencing::Off }
     }
 }
 

@@ -54,6 +54,7 @@ pub(crate) struct Grpc {
     tickets: Mutex<Tickets>,
     as_gateway: AtomicBool,
     process: OnceLock<pb::ClientProcess>,
+    has_fences: AtomicBool,
 }
 
 struct NodeChannels {
@@ -67,12 +68,16 @@ struct NodeChannels {
 
 impl Grpc {
     pub(crate) fn new(dial: Arc<dyn Dial>, data_connections: usize) -> Grpc {
-        let (nodes, tickets, as_gateway) = Default::default();
-        Grpc { dial, data_connections: data_connections.max(1), nodes, tickets, as_gateway, process: OnceLock::new() }
+        let (nodes, tickets, as_gateway, has_fences, process) = Default::default();
+        Grpc { dial, data_connections: data_connections.max(1), nodes, tickets, as_gateway, has_fences, process }
     }
 
-    fn mark(&self, envelope: &mut Option<pb::Envelope>) {
-        envelope.iter_mut().for_each(|envelope| envelope.as_gateway = self.as_gateway.load(Ordering::Relaxed));
+    /// Adds the fields that only a request to a volume has.
+    fn mark(&self, envelope: &mut Option<pb::Envelope>, fence_version: u64) {
+        if let Some(envelope) = envelope {
+            envelope.as_gateway = self.as_gateway.load(Ordering::Relaxed);
+            envelope.fence_version = fence_version;
+        }
     }
 
     /// The envelope for a read of a chunk. Fails without a request if it needs a ticket and there is none.
@@ -187,6 +192,10 @@ impl Servers for Grpc {
         self.tickets.lock().is_guarded(space)
     }
 
+    fn has_fences(&self) -> bool {
+        self.has_fences.load(Ordering::Relaxed)
+    }
+
     fn act_as_gateway(&self) {
         self.as_gateway.store(true, Ordering::Relaxed);
     }
@@ -241,6 +250,7 @@ impl Servers for Grpc {
             tenant: new.tenant,
             from_volume: new.from.map_or(0, |from| from.volume.0),
             from_epoch: new.from.map_or(0, |from| from.epoch.0),
+            for_rollback: new.for_rollback,
         };
         let reply = answer(addr, wait, self.site(addr)?.create_volume(request)).await?;
         Ok(VolumeId(reply.volume))
@@ -302,12 +312,37 @@ impl Servers for Grpc {
         volume: VolumeId,
         name: &str,
         held: HeldReleases,
-    ) -> Result<(), Refusal> {
+    ) -> Result<pb::PromoteVolumeReply, Refusal> {
         let wait = call.wait;
-        let envelope = Some(envelope(call).to_wire());
-        let keep_releases = held == HeldReleases::Keep;
-        let request = pb::PromoteVolumeRequest { envelope, volume: volume.0, name: name.to_string(), keep_releases };
-        answer(addr, wait, self.site(addr)?.promote_volume(request)).await.map(drop)
+        let request = pb::PromoteVolumeRequest {
+            envelope: Some(envelope(call).to_wire()),
+            volume: volume.0,
+            name: name.to_string(),
+            keep_releases: held == HeldReleases::Keep,
+            resumable: true,
+        };
+        answer(addr, wait, self.site(addr)?.promote_volume(request)).await
+    }
+
+    async fn promotions(
+        &self,
+        addr: &str,
+        call: Call,
+        finish: Option<VolumeId>,
+    ) -> Result<pb::PromotionsReply, Refusal> {
+        let wait = call.wait;
+        let finish = finish.map_or(0, |volume| volume.0);
+        let request = pb::PromotionsRequest { envelope: Some(envelope(call).to_wire()), finish };
+
+        let mut upkeep = UpkeepClient::new(self.node(addr)?.calls.clone());
+        let ask = async {
+            match upkeep.promotions(request).await {
+                // Its cluster is then below the feature level that records promotions.
+                Err(status) if is_unknown_call(&status) => Ok(Response::new(Default::default())),
+                reply => reply,
+            }
+        };
+        answer(addr, wait, ask).await
     }
 
     async fn set_volume_quota(
@@ -422,8 +457,9 @@ impl Servers for Grpc {
         op: &Op,
     ) -> Result<Outcome, Refusal> {
         let wait = call.wait;
+        let fence_version = call.fence_version;
         let mut request = convert::apply_request(envelope(call), group, volume, op);
-        self.mark(&mut request.envelope);
+        self.mark(&mut request.envelope, fence_version);
         convert::parse_apply_reply(answer(addr, wait, self.meta(addr)?.apply(request)).await?)
     }
 
@@ -437,8 +473,9 @@ impl Servers for Grpc {
     ) -> Result<Answer, Refusal> {
         let wait = call.wait;
         let space = call.space;
+        let fence_version = call.fence_version;
         let mut request = convert::query_request(envelope(call), group, volume, query);
-        self.mark(&mut request.envelope);
+        self.mark(&mut request.envelope, fence_version);
 
         let reply = answer(addr, wait, self.meta(addr)?.query(request)).await?;
         if reply.guarded {
@@ -452,6 +489,7 @@ impl Servers for Grpc {
         let process = self.process.get().cloned();
         let request = pb::OpenSessionRequest { envelope: Some(envelope(call).to_wire()), group: group.0, process };
         let reply = answer(addr, wait, self.meta(addr)?.open_session(request)).await?;
+        self.has_fences.fetch_or(FeatureLevel(reply.level) >= FeatureLevel::REFERENCES, Ordering::Relaxed);
         self.tickets.lock().note_capability(&reply.capability);
         Ok((Duration::from_millis(u64::from(reply.keepalive_ms)), reply.capability))
     }

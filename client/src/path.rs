@@ -71,7 +71,8 @@ impl Client {
     /// # Errors
     /// As [`Client::resolve`].
     pub async fn resolve_in(&self, volume: Volume, cred: &Cred, path: &[u8]) -> Result<Resolved> {
-        self.resolve_below(volume, Ino::ROOT, cred, path, true, Junctions::Follow).await
+        let root = self.root_of(cred, volume).await?;
+        self.resolve_below(root, cred, path, true, Junctions::Follow).await
     }
 
     /// Resolves the parent directory of a path. The last component need not exist.
@@ -89,21 +90,21 @@ impl Client {
 
     async fn walk(&self, cred: &Cred, path: &[u8], follow_last: bool) -> Result<Resolved> {
         let volume = self.volume(ROOT_VOLUME).await?;
-        self.resolve_below(volume, Ino::ROOT, cred, path, follow_last, Junctions::Follow).await
+        let root = self.root_of(cred, volume).await?;
+        self.resolve_below(root, cred, path, follow_last, Junctions::Follow).await
     }
 
     /// Resolves a path with a directory as `/`. `..` retraces the path taken, so it never leads above that directory.
     pub(crate) fn resolve_below<'a>(
         &'a self,
-        volume: Volume,
-        root: Ino,
+        root: Resolved,
         cred: &'a Cred,
         path: &'a [u8],
         follow_last: bool,
         junctions: Junctions,
     ) -> BoxFuture<'a, Result<Resolved>> {
         Box::pin(async move {
-            let mut trail = vec![Resolved { found: volume.getattr(cred, root).await?, volume }];
+            let mut trail = vec![root];
             let mut left: VecDeque<Bytes> = components(path);
             let mut followed = 0;
 
@@ -134,7 +135,7 @@ impl Client {
                     Found::Inode(found) => found,
                     Found::Junction(_) if junctions == Junctions::Refuse => return Err(Refusal::CrossVolume.into()),
                     Found::Junction(slot) => {
-                        trail.push(self.root_of(cred, self.follow_junction(slot).await?).await?);
+                        trail.push(self.cross_junction(cred, slot).await?);
                         continue;
                     }
                 };
@@ -168,7 +169,7 @@ impl Client {
         })
     }
 
-    async fn root_of(&self, cred: &Cred, volume: Volume) -> Result<Resolved> {
+    pub(crate) async fn root_of(&self, cred: &Cred, volume: Volume) -> Result<Resolved> {
         let found = volume.getattr(cred, Ino::ROOT).await?;
         Ok(Resolved { volume, found })
     }

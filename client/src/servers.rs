@@ -35,6 +35,8 @@ pub(crate) struct Call {
     pub(crate) acked_below: Seq,
     pub(crate) cred: Cred,
     pub(crate) map_version: u64,
+    /// The version of the map that a request to a volume must pass its fence with; 0 if it need not.
+    pub(crate) fence_version: u64,
     /// The capability for the space's chunks, if the cluster requires one.
     pub(crate) capability: Bytes,
     /// The timeout of this attempt.
@@ -104,6 +106,8 @@ pub(crate) struct NewVolume {
     pub(crate) tenant: u32,
     /// The snapshot to clone; `None` for an empty volume.
     pub(crate) from: Option<Origin>,
+    /// Whether the clone is to replace the snapshot's volume.
+    pub(crate) for_rollback: bool,
 }
 
 /// A volume's quotas; 0 means unlimited.
@@ -146,6 +150,8 @@ pub(crate) trait Servers: Send + Sync + 'static {
     fn is_guarded(&self, _space: SpaceId) -> bool {
         false
     }
+    /// Whether a reply has shown that the cluster fences the volumes that it swaps.
+    fn has_fences(&self) -> bool;
     /// Sends later requests as a gateway's.
     fn act_as_gateway(&self) {}
     /// `Site.Govern` or, for a volume, `Meta.Guard`.
@@ -184,7 +190,11 @@ pub(crate) trait Servers: Send + Sync + 'static {
         volume: VolumeId,
         name: &str,
         held: HeldReleases,
-    ) -> Result<(), Refusal>;
+    ) -> Result<pb::PromoteVolumeReply, Refusal>;
+    /// Lists the unfinished promotions, after finishing that of a volume.
+    async fn promotions(&self, _: &str, _: Call, _finish: Option<VolumeId>) -> Result<pb::PromotionsReply, Refusal> {
+        Ok(pb::PromotionsReply::default())
+    }
     async fn set_volume_quota(
         &self,
         addr: &str,

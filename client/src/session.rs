@@ -17,11 +17,12 @@ use weft_core::limits::MAX_WINDOW;
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
-use weft_core::refusal::Refusal;
+use weft_core::refusal::{Reason, Refusal};
 
 use crate::client::{Client, Shared};
 use crate::error::{Error, Result};
 use crate::expiry::Rejection;
+use crate::fence::Target;
 use crate::locks::LockLease;
 use crate::meta::Failed;
 use crate::retry::Retry;
@@ -343,10 +344,10 @@ impl Shared {
         &self,
         session: &Session,
         cred: &Cred,
-        volume: VolumeId,
+        target: impl Into<Target>,
         op: &Op,
     ) -> Result<Outcome, Failed> {
-        self.apply_with_retry(session, cred, volume, op, &mut Retry::new(&self.options)).await
+        self.apply_with_retry(session, cred, target, op, &mut Retry::new(&self.options)).await
     }
 
     /// Like `apply_at_server`, with the caller's retry state and deadline.
@@ -354,34 +355,54 @@ impl Shared {
         &'a self,
         session: &'a Session,
         cred: &'a Cred,
-        volume: VolumeId,
+        target: impl Into<Target>,
         op: &'a Op,
         retry: &'a mut Retry,
     ) -> BoxFuture<'a, Result<Outcome, Failed>> {
+        let target: Target = target.into();
         Box::pin(async move {
-            let numbered = session.begin(retry).await.map_err(|error| Failed { error, ambiguous: false })?;
+            let sure = |error| Failed { error, ambiguous: false };
             loop {
-                let sent = self.in_session(session, retry, |addr, wait| {
-                    let call = Call {
-                        seq: Seq(numbered.seq),
-                        acked_below: Seq(session.window.lock().acked_below()),
-                        cred: cred.clone(),
-                        ..self.session_call(session, wait)
-                    };
-                    async move {
-                        session
-                            .check()
-                            .map_err(|_| Refusal::SessionEnded { client: session.client, space: session.space })?;
-                        self.servers.apply(&addr, call, session.group, volume, op).await
-                    }
-                });
+                // All attempts carry one version. If one is refused for it, none has been applied or will be.
+                let fence_version = target.fence_version(&self.topology.index(), op);
+                let fence_version = fence_version.map_err(|refusal| sure(Error::Refused(refusal)))?;
 
-                let result = sent.await;
-                if !result.as_ref().is_err_and(|failed| retry.outlasts(&failed.error)) {
-                    return result;
+                let numbered = session.begin(retry).await.map_err(sure)?;
+                let failed = loop {
+                    let sent = self.in_session(session, retry, |addr, wait| {
+                        let call = Call {
+                            seq: Seq(numbered.seq),
+                            acked_below: Seq(session.window.lock().acked_below()),
+                            cred: cred.clone(),
+                            fence_version,
+                            ..self.session_call(session, wait)
+                        };
+                        async move {
+                            session
+                                .check()
+                                .map_err(|_| Refusal::SessionEnded { client: session.client, space: session.space })?;
+                            self.servers.apply(&addr, call, session.group, target.volume, op).await
+                        }
+                    });
+
+                    let failed = match sent.await {
+                        Ok(outcome) => return Ok(outcome),
+                        Err(failed) => failed,
+                    };
+                    if !retry.outlasts(&failed.error) {
+                        break failed;
+                    }
+                    // The sequence number stays: a node cuts off the requests in flight when their credential expires.
+                    self.pause_for_credential(session, retry)
+                        .await
+                        .map_err(|error| Failed { error, ambiguous: true })?;
+                };
+                drop(numbered);
+
+                if failed.error.reason() != Reason::StaleMap {
+                    return Err(failed);
                 }
-                // The sequence number stays: a node cuts off the requests in flight when their credential expires.
-                self.pause_for_credential(session, retry).await.map_err(|error| Failed { error, ambiguous: true })?;
+                self.wait_for_newer_map(fence_version, retry).await.map_err(sure)?;
             }
         })
     }
@@ -396,11 +417,19 @@ impl Shared {
     ) -> BoxFuture<'a, Result<Answer>> {
         Box::pin(async move {
             let mut retry = Retry::new(&self.options);
-            let answer = self.in_session(session, &mut retry, |addr, wait| {
-                let call = Call { cred: cred.clone(), ..self.session_call(session, wait) };
-                async move { self.servers.query(&addr, call, session.group, volume, query).await }
-            });
-            answer.await.map_err(Error::from)
+            loop {
+                let fence_version = self.topology.map().version;
+                let answer = self.in_session(session, &mut retry, |addr, wait| {
+                    let call = Call { cred: cred.clone(), fence_version, ..self.session_call(session, wait) };
+                    async move { self.servers.query(&addr, call, session.group, volume, query).await }
+                });
+
+                match answer.await.map_err(Error::from) {
+                    Err(error) if error.reason() == Reason::StaleMap => {}
+                    answer => return answer,
+                }
+                self.wait_for_newer_map(fence_version, &mut retry).await?;
+            }
         })
     }
 
@@ -410,14 +439,14 @@ impl Shared {
         self: &Arc<Self>,
         space: SpaceId,
         cred: &Cred,
-        volume: VolumeId,
+        target: Target,
         op: &Op,
     ) -> Result<Outcome> {
         let session = self.session(space).await?;
-        match self.apply_in(&session, cred, volume, op).await {
+        match self.apply_in(&session, cred, target, op).await {
             Err(Failed { error, ambiguous: false }) if is_session_end(&error) => {
                 let session = self.session(space).await?;
-                self.apply_in(&session, cred, volume, op).await.map_err(Error::from)
+                self.apply_in(&session, cred, target, op).await.map_err(Error::from)
             }
             result => result.map_err(Error::from),
         }

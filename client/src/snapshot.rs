@@ -150,7 +150,7 @@ impl Volume {
     /// A read-only handle to a snapshot of this volume. Mutations fail with EROFS. Junctions are omitted, because other
     /// volumes have their own snapshots.
     pub fn at(&self, snapshot: &Snapshot) -> Volume {
-        Volume { state: HandleState::At(snapshot.epoch), ..self.clone() }
+        Volume { state: HandleState::At(snapshot.epoch), ..self.unfenced() }
     }
 
     /// Whether this handle shows the live volume, rather than a snapshot or the `.snapshot` directory.
@@ -181,7 +181,7 @@ impl Volume {
     pub async fn lookup_virtual(&self, cred: &Cred, parent: Ino, name: &Name) -> Result<Option<Volume>> {
         match self.state {
             HandleState::Live if parent == Ino::ROOT && name.as_bytes() == DIRECTORY => {
-                Ok(Some(Volume { state: HandleState::List, ..self.clone() }))
+                Ok(Some(Volume { state: HandleState::List, ..self.unfenced() }))
             }
             HandleState::List => match self.snapshot(cred, name.clone()).await {
                 Err(error) if is_missing(&error) && name.as_bytes().starts_with(b"pin-") => {

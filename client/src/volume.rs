@@ -17,6 +17,7 @@ use weft_core::site;
 
 use crate::client::Client;
 use crate::error::{Error, Result};
+use crate::fence::{Fencing, is_deleted};
 use crate::file::{File, FileState};
 use crate::releases;
 use crate::retry::Retry;
@@ -28,11 +29,15 @@ const MAX_CONCURRENT_FLUSHES: usize = 32;
 
 /// A handle to a volume. Cloning it is cheap. File system operations take the caller's credentials and fail with the
 /// errors that POSIX specifies ([`Error::errno`]).
+///
+/// If the handle came from a path through a junction, its mutations fail with [`Reason::Replaced`](crate::Reason) once
+/// a rollback or a promotion has put another volume there. One that was found by name or id stays with its volume.
 #[derive(Clone)]
 pub struct Volume {
     pub(crate) client: Client,
     pub(crate) info: Arc<site::Volume>,
     pub(crate) state: HandleState,
+    pub(crate) fencing: Fencing,
 }
 
 /// One page of a directory listing.
@@ -433,7 +438,7 @@ impl Volume {
 
     pub(crate) async fn apply(&self, cred: &Cred, op: Op) -> Result<Outcome> {
         self.check_writable()?;
-        self.client.shared.apply(self.info.space, cred, self.info.id, &op).await
+        self.client.shared.apply(self.info.space, cred, self.target(), &op).await
     }
 
     pub(crate) async fn query(&self, cred: &Cred, query: &Query) -> Result<Answer> {
@@ -445,7 +450,14 @@ impl Volume {
         let space = self.info.space;
         let volume = self.info.id;
         match self.state {
-            HandleState::Live => self.client.shared.query_when(space, cred, volume, query, asked).await,
+            HandleState::Live => {
+                let answer = self.client.shared.query_when(space, cred, volume, query, asked).await;
+                if self.fencing == Fencing::All {
+                    let was_deleted = answer.as_ref().is_err_and(is_deleted);
+                    Box::pin(self.check_after_query(was_deleted)).await?;
+                }
+                answer
+            }
             HandleState::List => self.query_snapshot_dir(cred, query).await,
             HandleState::At(epoch) => {
                 let query = Query::At { epoch, query: Box::new(query.clone()) };

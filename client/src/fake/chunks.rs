@@ -12,8 +12,9 @@ use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
 use weft_core::refusal::Refusal;
-use weft_core::site::{self, ClusterMap};
+use weft_core::site::ClusterMap;
 use weft_proto::convert::Watching;
+use weft_proto::pb;
 
 use super::{Fake, State};
 use crate::findings::{ClockReport, Findings};
@@ -59,6 +60,10 @@ impl State {
 
 #[async_trait::async_trait]
 impl Servers for Fake {
+    fn has_fences(&self) -> bool {
+        true
+    }
+
     async fn map(&self, _addr: &str, _call: Call, have: u64) -> Result<Option<ClusterMap>, Refusal> {
         let mut state = self.state.lock();
         if state.happens(|faults| faults.lost_requests) {
@@ -101,21 +106,10 @@ impl Servers for Fake {
         volume: VolumeId,
         name: &str,
         _: HeldReleases,
-    ) -> Result<(), Refusal> {
+    ) -> Result<pb::PromoteVolumeReply, Refusal> {
         let mut state = self.state.lock();
-        let at = |is_it: &dyn Fn(&site::Volume) -> bool| state.map.volumes.iter().position(is_it);
-        let missing = || Refusal::NoVolume { what: name.to_string() };
-        let one = at(&|known| known.id == volume).ok_or_else(missing)?;
-        let other = at(&|known| known.name == name).ok_or_else(missing)?;
-
-        if one != other {
-            let volumes = &mut state.map.volumes;
-            let there = (volumes[other].name.clone(), volumes[other].slot);
-            (volumes[other].name, volumes[other].slot) = (volumes[one].name.clone(), volumes[one].slot);
-            (volumes[one].name, volumes[one].slot) = there;
-            state.map.version += 1;
-        }
-        state.answer(Ok(()))
+        let promoted = state.promote(volume, name);
+        state.answer(promoted)
     }
 
     async fn set_volume_quota(

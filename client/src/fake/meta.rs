@@ -9,6 +9,7 @@ use weft_core::ids::{ClientId, GroupId, Ino, NodeId, SpaceId, VolumeId};
 use weft_core::limits::LEASE_MS;
 use weft_core::machine;
 use weft_core::namespace::clone::{self, Origin};
+use weft_core::namespace::fence;
 use weft_core::namespace::inode::Attr;
 use weft_core::namespace::lease::{self, Announcement, InvalidationId, LeaseInfo, Requester};
 use weft_core::namespace::lock;
@@ -21,6 +22,7 @@ use weft_core::refusal::Refusal;
 use weft_core::time::Timestamp;
 use weft_core::view::View;
 use weft_proto::convert::Watching;
+use weft_proto::pb;
 
 use super::{Fake, GROUP, NODES, State};
 use crate::servers::{Call, Recalls};
@@ -91,6 +93,40 @@ impl State {
                 (1..=NODES).for_each(|node| drop(self.chunks.remove(&(node, freed.chunk))));
             }
         }
+    }
+
+    /// Swaps two volumes, and does what their group does then. A retry waits for the leases.
+    pub(super) fn promote(&mut self, promoted: VolumeId, name: &str) -> Result<pb::PromoteVolumeReply, Refusal> {
+        let volumes = &mut self.map.volumes;
+        let missing = || Refusal::NoVolume { what: name.to_string() };
+        let one = volumes.iter().position(|known| known.id == promoted).ok_or_else(missing)?;
+        let other = volumes.iter().position(|known| known.name == name).ok_or_else(missing)?;
+
+        if one != other {
+            let there = (volumes[other].name.clone(), volumes[other].slot);
+            (volumes[other].name, volumes[other].slot) = (volumes[one].name.clone(), volumes[one].slot);
+            (volumes[one].name, volumes[one].slot) = there;
+            let former = volumes[other].id;
+            self.map.version += 1;
+            self.replaced = Some((former, self.map.version));
+        }
+        let Some((former, map_version)) = self.replaced else { return Ok(pb::PromoteVolumeReply::default()) };
+
+        let mut is_leased = false;
+        for volume in [former, promoted] {
+            self.log(None, Command::Step(Step::Fence { volume, map_version }))?;
+            for held in lease::leases_in(&self.records, volume).expect("the in-memory store cannot fail") {
+                self.recall_leases(volume, held.dir, Requester::GROUP);
+                is_leased = true;
+            }
+        }
+        if is_leased {
+            return Err(Refusal::Busy { retry_after_ms: 3 });
+        }
+
+        self.log(None, Command::Step(Step::SwapSettings { promoted, former, map_version }))?;
+        let kept_quotas = fence::kept_quotas(&self.records, promoted).expect("the in-memory store cannot fail");
+        Ok(pb::PromoteVolumeReply { fenced: true, former: former.0, kept_quotas })
     }
 
     /// Applies a background step. If leases block it, recalls them; a later round retries the step.
@@ -212,7 +248,7 @@ impl Fake {
             cred: call.cred,
         };
         let command = state.announce(&caller, volume, op).ok_or(Refusal::Busy { retry_after_ms: 3 })?;
-        let reply = state.log(Some(caller), command);
+        let reply = state.log(Some(caller), command.fenced(call.fence_version));
         if let Op::Held { give_up, .. } = op {
             state
                 .recalled
@@ -231,6 +267,9 @@ impl Fake {
         let mut state = self.state.lock();
         state.arrive(addr, GROUP)?;
         state.counts.queries += 1;
+        if !matches!(query, Query::At { .. }) {
+            fence::check(&state.records, volume, call.fence_version).expect("the in-memory store cannot fail")?;
+        }
         let answer = machine::query(&state.records, volume, call.client, &call.cred, query)
             .expect("the in-memory store cannot fail");
         let answer = state.recall(volume, Requester { client: Some(call.client), changes: false }, answer);

@@ -45,6 +45,8 @@ struct State {
     faults: Faults,
     rng_state: u64,
     map: ClusterMap,
+    /// The volume that the last promotion replaced, and the map version that showed it.
+    replaced: Option<(VolumeId, u64)>,
     leader: u32,
     records: BTreeMap<Bytes, Bytes>,
     /// Chunk replicas, by node and chunk id.
@@ -165,6 +167,7 @@ impl Fake {
                 faults: Faults::default(),
                 rng_state: seed.wrapping_mul(1_000_003),
                 map,
+                replaced: None,
                 leader: 1,
                 records: BTreeMap::new(),
                 chunks: BTreeMap::new(),

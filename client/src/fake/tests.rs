@@ -13,6 +13,7 @@ mod local_reads;
 mod locks;
 mod model;
 mod nodes;
+mod promotions;
 mod quotas;
 mod readers;
 mod restore;

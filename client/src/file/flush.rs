@@ -11,13 +11,14 @@ use weft_core::entry::Cred;
 use weft_core::namespace::inode::{Attr, Extent};
 use weft_core::namespace::op::{Commit, Op, SetAttr, SetTime};
 use weft_core::namespace::outcome::Outcome;
-use weft_core::refusal::Refusal;
+use weft_core::refusal::{Reason, Refusal};
 use weft_core::span::Span;
 
 use super::map::Map;
 use super::plan::{self, Planner};
 use super::state::{FileState, Inner, Pending, changes_permissions, merge_setattr};
 use crate::error::{Error, Result};
+use crate::fence::Target;
 use crate::lease::Uploading;
 
 impl FileState {
@@ -410,7 +411,8 @@ impl FileState {
 
     async fn apply(&self, cred: &Cred, op: &Op) -> Result<Outcome> {
         self.session.check()?;
-        self.shared.apply_in(&self.session, cred, self.volume.id, op).await.map_err(Error::from)
+        let target = Target { volume: self.volume.id, slot: self.lock().slot };
+        self.shared.apply_in(&self.session, cred, target, op).await.map_err(Error::from)
     }
 }
 
@@ -431,6 +433,10 @@ async fn run_to_completion<T: Send + 'static>(work: impl Future<Output = Result<
 
 /// Whether the error is permanent, so that retrying the commit cannot help.
 pub(super) fn is_permanent(error: &Error) -> bool {
+    if error.reason() == Reason::Replaced {
+        return true;
+    }
+
     matches!(
         error.refusal(),
         Some(

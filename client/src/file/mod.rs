@@ -180,7 +180,7 @@ impl File {
         let shared = &volume.client.shared;
         let _creating = session.creating();
         let asked = Instant::now();
-        match shared.apply_in(session, cred, volume.info.id, op).await? {
+        match shared.apply_in(session, cred, volume.target(), op).await? {
             Outcome::Created { attr, fresh } => {
                 let state = FileState::of(shared, volume, session, attr.ino);
                 if fresh {
@@ -205,7 +205,8 @@ impl File {
         };
         File {
             handle: Arc::new(Handle {
-                volume: volume.clone(),
+                // An open file stays in its volume.
+                volume: volume.unfenced(),
                 state,
                 cred: cred.clone(),
                 read,

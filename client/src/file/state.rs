@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use weft_core::entry::Cred;
 use weft_core::ids::{Epoch, Ino, VolumeId};
 use weft_core::limits::MAX_MAP;
-use weft_core::namespace::inode::{Attr, Extent};
+use weft_core::namespace::inode::{Attr, Extent, SlotRef};
 use weft_core::namespace::op::{SetAttr, SetTime};
 use weft_core::namespace::query::{Answer, Query};
 use weft_core::refusal::Refusal;
@@ -64,6 +64,8 @@ pub(super) struct Inner {
     pub(super) errors: BackgroundErrors,
     /// Set while the buffer of a closed file waits for a new credential.
     pub(super) kept: Option<Kept>,
+    /// The slot that the volume must be in for a change to be applied: see [`Volume::fence_file`].
+    pub(super) slot: Option<SlotRef>,
     /// The bytes currently charged to the client's budget.
     accounted: u64,
 }
@@ -274,6 +276,7 @@ impl FileState {
                     last_write: None,
                     errors: BackgroundErrors::default(),
                     kept: None,
+                    slot: None,
                     accounted: 0,
                 }),
                 commit: tokio::sync::Mutex::new(()),
@@ -306,6 +309,10 @@ impl FileState {
         // This takes the lock of the leases, so the file's must be free.
         drop(kept);
         result
+    }
+
+    pub(crate) fn set_slot(&self, slot: Option<SlotRef>) {
+        self.lock().slot = slot;
     }
 
     pub(crate) fn ended(&self) -> bool {

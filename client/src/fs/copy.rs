@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use weft_core::namespace::op::SetAttr;
+use weft_core::name::XattrName;
+use weft_core::namespace::op::{SetAttr, SetTime, XattrMode};
 use weft_core::namespace::switch::{Expect, Revision, Source, Switch};
 use weft_core::refusal::Refusal;
 
@@ -122,6 +123,45 @@ impl Fs {
             Err(error) if is_too_new(&error) => self.remove_file(path).await,
             removed => removed.map(drop).map_err(at(path)),
         }
+    }
+
+    /// Gives the empty file `copy` the content, mode, owner, mtime and user attributes of `file`. Errors name `path`.
+    pub(super) async fn duplicate(&self, file: &crate::File, copy: &crate::File, path: &Path) -> crate::Result<()> {
+        let cred = &self.cred;
+        // It may have been closed under a write lease, which does not wait for its data.
+        file.flush().await?;
+        let attr = file.attr().await?;
+
+        // Sharing chunks checks the target's mode.
+        let own = copy.setattr(cred, SetAttr { mode: Some(0o600), ..SetAttr::default() }).await?;
+        let shared = self.share_chunks(file, copy, attr.size, &mut |_| {}).await;
+        if shared.as_ref().is_err_and(|error| error.refusal() == Some(&Refusal::CrossVolume)) {
+            let mut source = File::new(file.clone(), path, false, None);
+            let mut target = File::new(copy.clone(), path, false, None);
+            copy_data(&mut source, path, &mut target, attr.size, &mut |_| {}).await.map_err(|error| error.cause)?;
+        } else {
+            shared?;
+        }
+        // It may end in a hole.
+        copy.truncate(attr.size).await?;
+
+        for name in file.volume().list_xattr(cred, file.ino()).await? {
+            if name.starts_with(b"user.") {
+                let name = XattrName::parse(name)?;
+                let value = file.volume().get_xattr(cred, file.ino(), name.clone()).await?;
+                copy.volume().set_xattr(cred, copy.ino(), name, value, XattrMode::Set).await?;
+            }
+        }
+
+        let set = SetAttr {
+            mode: Some(attr.mode),
+            uid: (attr.uid != own.uid).then_some(attr.uid),
+            gid: (attr.gid != own.gid).then_some(attr.gid),
+            mtime: Some(SetTime::To(attr.mtime)),
+            ..SetAttr::default()
+        };
+        copy.setattr(cred, set).await?;
+        copy.flush().await
     }
 
     async fn share_chunks(

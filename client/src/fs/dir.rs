@@ -6,7 +6,7 @@ use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use weft_core::ids::Ino;
 use weft_core::name::Name;
-use weft_core::namespace::inode::{Attr, Dirent, Kind};
+use weft_core::namespace::inode::{Attr, Dirent, Kind, SlotRef};
 use weft_core::namespace::query::{Found, ListedEntry};
 use weft_core::refusal::Refusal;
 
@@ -61,12 +61,15 @@ impl DirEntry {
         if let Some(attr) = &self.listed.attr {
             return Ok(attr.clone());
         }
-        let (volume, ino) = self.inode().await?;
-        volume.getattr(&self.fs.cred, ino).await.map_err(at(&self.path))
+        Ok(self.locate().await?.found)
     }
 
     /// The volume and the attributes, for the API by inode number. Costs a request as [`DirEntry::metadata`] does.
     pub async fn locate(&self) -> Result<Resolved> {
+        if let Dirent::Junction(slot) = self.listed.dirent {
+            return self.cross(slot).await;
+        }
+
         let (volume, ino) = self.inode().await?;
         let found = match self.listed.attr.as_ref().filter(|attr| attr.ino == ino && volume.is_same(&self.volume)) {
             Some(attr) => attr.clone(),
@@ -103,11 +106,15 @@ impl DirEntry {
                 Ok(snapshot.map_err(at(&self.path))?.map_or((self.volume.clone(), ino), |volume| (volume, Ino::ROOT)))
             }
             Dirent::Inode { ino, .. } => Ok((self.volume.clone(), ino)),
-            Dirent::Junction(_) if self.fs.junctions() == Junctions::Refuse => {
-                Err(at(&self.path)(Refusal::CrossVolume))
-            }
-            Dirent::Junction(slot) => Ok((self.volume.follow_junction(slot).await.map_err(at(&self.path))?, Ino::ROOT)),
+            Dirent::Junction(slot) => Ok((self.cross(slot).await?.volume, Ino::ROOT)),
         }
+    }
+
+    async fn cross(&self, slot: SlotRef) -> Result<Resolved> {
+        if self.fs.junctions() == Junctions::Refuse {
+            return Err(at(&self.path)(Refusal::CrossVolume));
+        }
+        self.fs.client.cross_junction(&self.fs.cred, slot).await.map_err(at(&self.path))
     }
 }
 
@@ -157,6 +164,10 @@ impl Fs {
     /// As [`Fs::create_dir`], with a mode. The umask applies.
     pub async fn create_dir_with(&self, path: impl AsRef<Path>, mode: u16) -> Result<()> {
         let path = path.as_ref();
+        self.following(|| self.create_dir_once(path, mode)).await
+    }
+
+    async fn create_dir_once(&self, path: &Path, mode: u16) -> Result<()> {
         let entry = self.resolve_parent(path).await.map_err(at(path))?;
         entry.volume.mkdir(&self.cred, entry.parent, entry.name, mode).await.map(drop).map_err(at(path))
     }
@@ -164,8 +175,13 @@ impl Fs {
     /// Creates a directory and its missing parents. Succeeds if it exists, also when another client creates it
     /// concurrently.
     pub async fn create_dir_all(&self, path: impl AsRef<Path>) -> Result<()> {
+        let path = path.as_ref();
+        self.following(|| self.create_dir_all_once(path)).await
+    }
+
+    async fn create_dir_all_once(&self, path: &Path) -> Result<()> {
         let mut missing = Vec::new();
-        for dir in path.as_ref().ancestors() {
+        for dir in path.ancestors() {
             match self.resolve_dir(dir).await {
                 Ok(_) => break,
                 Err(error) if error.refusal() == Some(&Refusal::NoEntry) => missing.push(dir),
@@ -173,7 +189,7 @@ impl Fs {
             }
         }
         for dir in missing.into_iter().rev() {
-            if let Err(error) = self.create_dir(dir.components().as_path()).await
+            if let Err(error) = self.create_dir_once(dir.components().as_path(), DEFAULT_MODE).await
                 && self.resolve_dir(dir).await.is_err()
             {
                 return Err(error);
@@ -185,6 +201,10 @@ impl Fs {
     /// Removes an empty directory.
     pub async fn remove_dir(&self, path: impl AsRef<Path>) -> Result<()> {
         let path = path.as_ref();
+        self.following(|| self.remove_dir_once(path)).await
+    }
+
+    async fn remove_dir_once(&self, path: &Path) -> Result<()> {
         let entry = self.resolve_parent(path).await.map_err(at(path))?;
         entry.volume.rmdir(&self.cred, entry.parent, entry.name).await.map(drop).map_err(at(path))
     }
@@ -192,7 +212,7 @@ impl Fs {
     /// Removes a directory and everything below it, and stops at the first error.
     ///
     /// A symlink is removed, never followed. A junction fails with EBUSY, and its volume is untouched. A path that
-    /// ends in `.` or `..`, and the root, fail with EINVAL.
+    /// ends in `.` or `..`, and the root, fail with EINVAL. A rollback stops it, and what that restores stays.
     pub async fn remove_dir_all(&self, path: impl AsRef<Path>) -> Result<()> {
         let path = path.as_ref();
         let entry = self.resolve_parent(path).await.map_err(at(path))?;

@@ -142,7 +142,7 @@ impl File {
             let close = async move {
                 inner.close().await?;
                 if let Some(destination) = destination {
-                    destination.publish(inner.ino()).await?;
+                    destination.publish(inner).await?;
                 }
                 Ok(None)
             };

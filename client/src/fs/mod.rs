@@ -3,6 +3,8 @@
 //! An [`Fs`] is a view of the cluster's namespace on behalf of one user. Paths start at its root, with or without a
 //! leading `/`. They follow symlinks and junctions, and `.snapshot/NAME` in the root of a volume leads to a snapshot.
 //!
+//! Once a rollback or a promotion has returned, every call goes to the new volume. Open files stay in theirs.
+//!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! use futures::TryStreamExt;
@@ -33,10 +35,10 @@ mod walk;
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use weft_core::entry::Cred;
-use weft_core::ids::Ino;
 use weft_core::namespace::inode::{Attr, Kind};
 use weft_core::namespace::op::{RenameMode, SetAttr};
 use weft_core::refusal::Refusal;
@@ -44,7 +46,6 @@ use weft_core::refusal::Refusal;
 use crate::client::Client;
 use crate::connect::{ConnectError, Connector, process_cred};
 use crate::path::Resolved;
-use crate::volume::Volume;
 pub use copy::CopyMode;
 pub use dir::{DirEntry, Entries};
 use error::at;
@@ -63,7 +64,9 @@ pub struct Fs {
     client: Client,
     cred: Cred,
     /// The directory that paths cannot leave. `None`: the whole namespace.
-    confined: Option<(Volume, Ino)>,
+    confined: Option<Arc<Resolved>>,
+    /// Whether calls go on in the new volume after a rollback or a promotion.
+    follows: bool,
 }
 
 impl Fs {
@@ -77,18 +80,26 @@ impl Fs {
     pub fn new(client: Client, cred: Cred) -> Fs {
         let mapped = client.federated_ids().and_then(|_| client.effective_cred(&cred).ok());
         let cred = mapped.unwrap_or(cred);
-        Fs { client, cred, confined: None }
+        Fs { client, cred, confined: None, follows: true }
     }
 
     /// A view whose root is the directory at `path`, as with `chroot`.
     ///
     /// `..` in the root is the root, and absolute symlink targets start there. Junctions are listed, but entering one
-    /// fails with EXDEV. The view follows the directory if it is renamed. If it is the root of a volume, that volume's
-    /// snapshots are inside it, at `.snapshot`.
+    /// fails with EXDEV. The view follows the directory if it is renamed, and into the new volume after a rollback or
+    /// a promotion. If it is the root of a volume, that volume's snapshots are inside it, at `.snapshot`.
     pub async fn confine(&self, path: impl AsRef<Path>) -> Result<Fs> {
         let path = path.as_ref();
         let root = self.resolve_dir(path).await.map_err(at(path))?;
-        Ok(Fs { confined: Some((root.volume, root.found.ino)), ..self.clone() })
+        Ok(Fs { confined: Some(Arc::new(root)), ..self.clone() })
+    }
+
+    /// Keeps a [confined](Fs::confine) view in its volume, for a caller that carries inode numbers from one call to the
+    /// next. After a rollback or a promotion it still reads that volume, and changes fail with
+    /// [`Reason::Replaced`](crate::Reason).
+    #[must_use]
+    pub fn stay_in_volume(self) -> Fs {
+        Fs { follows: self.confined.is_none(), ..self }
     }
 
     /// The same view on a new connection, with the same options and credential. It is the way on for a client whose
@@ -97,8 +108,11 @@ impl Fs {
         let shared = &self.client.shared;
         let client = Client::connect(shared.options.clone(), shared.parts.clone()).await?;
 
-        let confined = self.confined.clone().map(|(volume, dir)| (Volume { client: client.clone(), ..volume }, dir));
-        Ok(Fs { client, cred: self.cred.clone(), confined })
+        let confined = self.confined.as_deref().map(|root| {
+            let volume = crate::Volume { client: client.clone(), ..root.volume.clone() };
+            Arc::new(Resolved { volume, found: root.found.clone() })
+        });
+        Ok(Fs { client, confined, ..self.clone() })
     }
 
     /// The client, for snapshots, volumes and the API by inode number. [`Client::close`] ends its sessions.
@@ -147,14 +161,17 @@ impl Fs {
     /// Sets the mode, owner or times. Follows symlinks.
     pub async fn set_metadata(&self, path: impl AsRef<Path>, set: SetAttr) -> Result<Attr> {
         let path = path.as_ref();
-        let inode = self.resolve(path, true).await.map_err(at(path))?;
-        inode.volume.setattr(&self.cred, inode.found.ino, set).await.map_err(at(path))
+        self.following(|| self.setattr_once(path, true, set.clone())).await
     }
 
     /// As [`Fs::set_metadata`], but changes a symlink itself.
     pub async fn set_symlink_metadata(&self, path: impl AsRef<Path>, set: SetAttr) -> Result<Attr> {
         let path = path.as_ref();
-        let inode = self.resolve(path, false).await.map_err(at(path))?;
+        self.following(|| self.setattr_once(path, false, set.clone())).await
+    }
+
+    async fn setattr_once(&self, path: &Path, follow_last: bool, set: SetAttr) -> Result<Attr> {
+        let inode = self.resolve(path, follow_last).await.map_err(at(path))?;
         inode.volume.setattr(&self.cred, inode.found.ino, set).await.map_err(at(path))
     }
 
@@ -184,6 +201,10 @@ impl Fs {
     pub async fn symlink(&self, target: impl AsRef<Path>, path: impl AsRef<Path>) -> Result<()> {
         let target = Bytes::copy_from_slice(bytes_of(target.as_ref()));
         let path = path.as_ref();
+        self.following(|| self.symlink_once(target.clone(), path)).await
+    }
+
+    async fn symlink_once(&self, target: Bytes, path: &Path) -> Result<()> {
         let entry = self.resolve_parent(path).await.map_err(at(path))?;
         entry.volume.symlink(&self.cred, entry.parent, entry.name, target).await.map(drop).map_err(at(path))
     }
@@ -205,6 +226,10 @@ impl Fs {
     pub async fn rename_with(&self, from: impl AsRef<Path>, to: impl AsRef<Path>, mode: RenameMode) -> Result<()> {
         let from = from.as_ref();
         let to = to.as_ref();
+        self.following(|| self.rename_once(from, to, mode)).await
+    }
+
+    async fn rename_once(&self, from: &Path, to: &Path, mode: RenameMode) -> Result<()> {
         let old = self.resolve_parent(from).await.map_err(at(from))?;
         let new = self.resolve_parent(to).await.map_err(at(to))?;
 
@@ -212,6 +237,7 @@ impl Fs {
             self.require_directory(&old).await.map_err(at(from))?;
         }
         if !old.volume.is_same(&new.volume) {
+            old.volume.check_slot().map_err(at(from))?;
             return Err(at(from)(Refusal::CrossVolume));
         }
 
@@ -222,6 +248,10 @@ impl Fs {
     /// Removes a file or symlink.
     pub async fn remove_file(&self, path: impl AsRef<Path>) -> Result<()> {
         let path = path.as_ref();
+        self.following(|| self.remove_file_once(path)).await
+    }
+
+    async fn remove_file_once(&self, path: &Path) -> Result<()> {
         let entry = self.resolve_parent(path).await.map_err(at(path))?;
         if has_trailing_slash(path) {
             self.require_directory(&entry).await.map_err(at(path))?;

@@ -1,12 +1,12 @@
 //! Opening and creating files.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use futures::future::BoxFuture;
 use weft_core::ids::Ino;
 use weft_core::name::Name;
 use weft_core::namespace::op::{RenameMode, SetAttr};
-use weft_core::refusal::Refusal;
+use weft_core::refusal::{Reason, Refusal};
 
 use super::error::at;
 use super::{File, Fs, Result, has_trailing_slash};
@@ -99,6 +99,10 @@ impl Fs {
     /// Opens a file with options.
     pub async fn open_with(&self, path: impl AsRef<Path>, options: OpenOptions) -> Result<File> {
         let path = path.as_ref();
+        self.following(|| self.open_once(path, options)).await
+    }
+
+    async fn open_once(&self, path: &Path, options: OpenOptions) -> Result<File> {
         let inner = self.open_inode(path, options).await.map_err(at(path))?;
         Ok(File::new(inner, path, options.append, None))
     }
@@ -140,76 +144,95 @@ impl Fs {
     ///
     /// The file is a new inode. It takes the mode of a file that it replaces, but not its owner, extended attributes
     /// or other hard links. Replacing needs write permission on the file and on its directory.
+    ///
+    /// If a rollback or a promotion comes before the close, the file appears at `path` in the new volume. If that lacks
+    /// its directory, the close fails with [`Reason::Replaced`].
     pub async fn create_atomic(&self, path: impl AsRef<Path>) -> Result<File> {
         let path = path.as_ref();
-        let create = async {
+        self.following(|| self.create_atomic_once(path, true)).await
+    }
+
+    /// As [`Fs::create_atomic`], but fails with EEXIST if the name exists, now or when the file is closed.
+    pub async fn create_atomic_new(&self, path: impl AsRef<Path>) -> Result<File> {
+        let path = path.as_ref();
+        self.following(|| self.create_atomic_once(path, false)).await
+    }
+
+    async fn create_atomic_once(&self, path: &Path, replace: bool) -> Result<File> {
+        let (inner, destination) = self.create_unnamed(path, replace).await.map_err(at(path))?;
+        Ok(File::new(inner, path, false, Some(destination)))
+    }
+
+    fn create_unnamed<'a>(
+        &'a self,
+        path: &'a Path,
+        replace: bool,
+    ) -> BoxFuture<'a, crate::Result<(crate::File, Destination)>> {
+        Box::pin(async move {
             let (entry, replaced) = self.resolve_for_write(path).await?;
-            if let Some(replaced) = &replaced {
-                entry.volume.access(&self.cred, replaced.ino, WRITE_ACCESS).await?;
+            match &replaced {
+                Some(existing) if !replace => return Err(Refusal::Exists { ino: existing.ino }.into()),
+                Some(replaced) => entry.volume.access(&self.cred, replaced.ino, WRITE_ACCESS).await?,
+                None => {}
             }
 
             let (inner, _) = entry.volume.create_tmpfile(&self.cred, entry.parent, DEFAULT_MODE).await?;
             if let Some(replaced) = replaced {
                 inner.setattr(&self.cred, SetAttr { mode: Some(replaced.mode & 0o777), ..SetAttr::default() }).await?;
             }
-
-            Ok::<_, crate::Error>(File::new(
-                inner,
-                path,
-                false,
-                Some(Destination { fs: self.clone(), entry, replace: true }),
-            ))
-        };
-        create.await.map_err(at(path))
-    }
-
-    /// As [`Fs::create_atomic`], but fails with EEXIST if the name exists, now or when the file is closed.
-    pub async fn create_atomic_new(&self, path: impl AsRef<Path>) -> Result<File> {
-        let path = path.as_ref();
-        let create = async {
-            let (entry, existing) = self.resolve_for_write(path).await?;
-            if let Some(existing) = existing {
-                return Err(Refusal::Exists { ino: existing.ino }.into());
-            }
-
-            let (inner, _) = entry.volume.create_tmpfile(&self.cred, entry.parent, DEFAULT_MODE).await?;
-            Ok::<_, crate::Error>(File::new(
-                inner,
-                path,
-                false,
-                Some(Destination { fs: self.clone(), entry, replace: false }),
-            ))
-        };
-        create.await.map_err(at(path))
+            Ok((inner, Destination { fs: self.clone(), path: path.to_path_buf(), entry, replace }))
+        })
     }
 }
 
 /// Where an atomic file appears when it is closed.
-#[derive(Clone)]
 pub(super) struct Destination {
-    pub(super) fs: Fs,
-    pub(super) entry: ResolvedParent,
-    pub(super) replace: bool,
+    fs: Fs,
+    path: PathBuf,
+    entry: ResolvedParent,
+    replace: bool,
 }
 
 impl Destination {
-    /// Links an unlinked file here.
-    pub(super) async fn publish(self, ino: Ino) -> crate::Result<()> {
-        let cred = &self.fs.cred;
-        let ResolvedParent { volume, parent, name } = self.entry;
+    /// Gives a closed, unlinked file its name. If its volume has been replaced, a copy gets the name in the new one.
+    pub(super) fn publish(self, file: crate::File) -> BoxFuture<'static, crate::Result<()>> {
+        Box::pin(async move {
+            let mut published = self.fs.link_unnamed(file.ino(), self.entry.clone(), self.replace).await;
+            while self.fs.follows && published.as_ref().is_err_and(|error| error.reason() == Reason::Replaced) {
+                match self.publish_copy(&file).await {
+                    // The new volume lacks the directory. A caller that starts again makes it again.
+                    Err(error) if error.refusal() == Some(&Refusal::NoEntry) => break,
+                    copied => published = copied,
+                }
+            }
+            published
+        })
+    }
+
+    async fn publish_copy(&self, file: &crate::File) -> crate::Result<()> {
+        let (copy, destination) = self.fs.create_unnamed(&self.path, self.replace).await?;
+        self.fs.duplicate(file, &copy, &self.path).await?;
+        self.fs.link_unnamed(copy.ino(), destination.entry, self.replace).await
+    }
+}
+
+impl Fs {
+    /// Links an unlinked file at `entry`.
+    pub(super) async fn link_unnamed(&self, ino: Ino, entry: ResolvedParent, replace: bool) -> crate::Result<()> {
+        let cred = &self.cred;
+        let ResolvedParent { volume, parent, name } = entry;
         match volume.link(cred, ino, parent, name.clone()).await {
-            Err(error) if self.replace && matches!(error.refusal(), Some(Refusal::Exists { .. })) => {}
+            Err(error) if replace && matches!(error.refusal(), Some(Refusal::Exists { .. })) => {}
             linked => return linked.map(drop),
         }
 
         // `link` cannot replace, so go through a temporary name. A crash between the two steps leaves that name behind.
-        let temporary =
-            Name::parse(format!(".weft-write-{:016x}", self.fs.client.shared.parts.dice.roll()).into_bytes())?;
+        let temporary = Name::parse(format!(".weft-write-{:016x}", self.client.shared.parts.dice.roll()).into_bytes())?;
         volume.link(cred, ino, parent, temporary.clone()).await?;
 
         let renamed = volume.rename(cred, parent, temporary.clone(), parent, name, RenameMode::Replace).await;
         if renamed.is_err()
-            && let Err(error) = volume.unlink(cred, parent, temporary.clone()).await
+            && let Err(error) = volume.unfenced().unlink(cred, parent, temporary.clone()).await
         {
             tracing::warn!(%temporary, %error, "cannot remove a temporary file");
         }

@@ -2,10 +2,11 @@
 
 use std::path::Path;
 
+use futures::future::BoxFuture;
 use weft_core::ids::Ino;
 use weft_core::namespace::inode::{Attr, Kind};
 use weft_core::namespace::query::Found;
-use weft_core::refusal::Refusal;
+use weft_core::refusal::{Reason, Refusal};
 use weft_core::site::ROOT_VOLUME;
 
 use super::{Fs, bytes_of, has_trailing_slash, is_dir, path_of};
@@ -18,11 +19,37 @@ impl Fs {
     }
 
     pub(super) async fn resolve(&self, path: &Path, follow_last: bool) -> Result<Resolved> {
-        let (volume, root) = match &self.confined {
-            Some(root) => root.clone(),
-            None => (self.client.volume(ROOT_VOLUME).await?, Ino::ROOT),
-        };
-        self.client.resolve_below(volume, root, &self.cred, bytes_of(path), follow_last, self.junctions()).await
+        let root = self.root().await?;
+        self.client.resolve_below(root, &self.cred, bytes_of(path), follow_last, self.junctions()).await
+    }
+
+    fn root(&self) -> BoxFuture<'_, Result<Resolved>> {
+        Box::pin(async move {
+            let Some(root) = &self.confined else {
+                let volume = self.client.volume(ROOT_VOLUME).await?;
+                return self.client.root_of(&self.cred, volume).await;
+            };
+            if self.follows {
+                return root.follow(&self.cred).await;
+            }
+
+            let found = root.volume.getattr(&self.cred, root.found.ino).await?;
+            Ok(Resolved { volume: root.volume.clone(), found })
+        })
+    }
+
+    /// Runs a call that resolves a path and then changes something there, and repeats it if a rollback or a promotion
+    /// came between the two steps. Each repetition needs another one, so there is no limit.
+    pub(super) async fn following<T, F>(&self, call: impl Fn() -> F) -> super::Result<T>
+    where
+        F: Future<Output = super::Result<T>>,
+    {
+        loop {
+            match call().await {
+                Err(error) if self.follows && error.reason() == Reason::Replaced => {}
+                result => return result,
+            }
+        }
     }
 
     pub(super) async fn resolve_dir(&self, path: &Path) -> Result<Resolved> {

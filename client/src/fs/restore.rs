@@ -24,7 +24,6 @@ use weft_core::refusal::Refusal;
 
 use super::compare::Comparison;
 use super::error::at;
-use super::open::Destination;
 use super::{Error, Fs, Result, path_of};
 use crate::{ResolvedParent, Volume};
 
@@ -410,11 +409,10 @@ impl Job<'_> {
     async fn make_file(&self, source: &Attr, entry: ResolvedParent, replace: bool) -> crate::Result<()> {
         let cred = &self.fs.cred;
         let ResolvedParent { parent, name, .. } = entry.clone();
-        let destination = Destination { fs: self.fs.clone(), entry, replace };
 
         let first_name = self.links.lock().get(&source.ino).copied();
         if let Some(ino) = first_name {
-            match destination.clone().publish(ino).await {
+            match self.fs.link_unnamed(ino, entry.clone(), replace).await {
                 // In a guarded volume, all names of a file are in one directory.
                 Err(error) if error.refusal() == Some(&Refusal::CrossVolume) => {}
                 linked => return linked,
@@ -441,7 +439,7 @@ impl Job<'_> {
         self.share_chunks(source, made.ino, parent).await?;
         self.set_attributes(source, made.ino).await?;
 
-        destination.publish(made.ino).await?;
+        self.fs.link_unnamed(made.ino, entry, replace).await?;
         if is_linked(source) {
             self.links.lock().insert(source.ino, made.ino);
         }

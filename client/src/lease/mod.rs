@@ -63,6 +63,7 @@ use self::uploads::Uploads;
 use self::watch::Watches;
 use crate::client::Shared;
 use crate::error::{Error, Result};
+use crate::fence::Target;
 use crate::meta::Failed;
 use crate::options::ConnectOptions;
 use crate::retry::Retry;
@@ -267,18 +268,21 @@ impl Shared {
         self: &'a Arc<Self>,
         session: &'a Arc<Session>,
         cred: &'a Cred,
-        volume: VolumeId,
+        target: impl Into<Target>,
         op: &'a Op,
     ) -> BoxFuture<'a, Result<Outcome, Failed>> {
+        let target: Target = target.into();
         Box::pin(async move {
+            self.refresh_if_deleted(target).await.map_err(|error| Failed { error, ambiguous: false })?;
+
             let spoken = self.speak(cred).map_err(|error| Failed { error, ambiguous: false })?;
             let cred = &*spoken;
             match self.options.write_leases || self.options.read_leases {
                 true => {
-                    let leases = self.leases.of(self, session, volume);
-                    leases.map_err(|error| Failed { error, ambiguous: false })?.apply(self, cred, op).await
+                    let leases = self.leases.of(self, session, target.volume);
+                    leases.map_err(|error| Failed { error, ambiguous: false })?.apply(self, cred, target, op).await
                 }
-                false => self.apply_at_server(session, cred, volume, op).await,
+                false => self.apply_at_server(session, cred, target, op).await,
             }
         })
     }

@@ -19,6 +19,7 @@ use super::queue::MAX_QUEUE_AGE;
 use super::{Inner, VolumeLeases};
 use crate::client::Shared;
 use crate::error::{Error, Result};
+use crate::fence::Target;
 use crate::meta::Failed;
 use crate::retry::Retry;
 
@@ -53,7 +54,13 @@ pub(super) enum Step<T> {
 }
 
 impl VolumeLeases {
-    pub(super) async fn apply(self: &Arc<Self>, shared: &Arc<Shared>, cred: &Cred, op: &Op) -> Result<Outcome, Failed> {
+    pub(super) async fn apply(
+        self: &Arc<Self>,
+        shared: &Arc<Shared>,
+        cred: &Cred,
+        target: Target,
+        op: &Op,
+    ) -> Result<Outcome, Failed> {
         let sure = |error| Failed { error, ambiguous: false };
         if matches!(op, Op::Accessed { .. }) {
             // Leases do not cover atime, but the inodes must exist at the server.
@@ -76,6 +83,9 @@ impl VolumeLeases {
             let may_defer = shared.options.write_leases && shared.may_defer(&self.session);
             let (step, sooner) = {
                 let mut inner = self.inner.lock();
+                // Under the lock: a lease that is held now may have been acquired with a newer map than the target.
+                target.check(&shared.topology.index()).map_err(|refusal| sure(Error::Refused(refusal)))?;
+
                 inner.writes.enabled = may_defer;
                 let step = match is_guarded_link.then(|| inner.local.route(op)) {
                     Some(Route::Here(root)) if !inner.links_in_place(cred, op) => Step::Break(vec![root]),
@@ -103,7 +113,7 @@ impl VolumeLeases {
                     }
 
                     self.flush(shared).await.map_err(sure)?;
-                    let outcome = self.write_through(shared, cred, op).await?;
+                    let outcome = self.write_through(shared, cred, target, op).await?;
                     self.inner.lock().observe_mutation(op, &outcome, Instant::now());
                     return Ok(outcome);
                 }
@@ -133,7 +143,7 @@ impl VolumeLeases {
 
                     self.flush(shared).await.map_err(sure)?;
                     self.give_back_room(shared, &roots).await.map_err(sure)?;
-                    let outcome = self.write_through(shared, cred, op).await?;
+                    let outcome = self.write_through(shared, cred, target, op).await?;
                     if let Outcome::Attr(attr) | Outcome::Copied { attr, .. } = &outcome {
                         self.inner.lock().local.learn(attr);
                     }

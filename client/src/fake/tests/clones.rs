@@ -1,7 +1,5 @@
 //! Clones through the client: isolation from the origin, promotion, rollback and flattening.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use weft_core::refusal::errno::{EBUSY, EINVAL, ENOENT};
 
@@ -58,13 +56,12 @@ fn clone_is_isolated_diffed_promoted_and_demoted() {
             let differ: Vec<_> = differ.into_iter().map(|one| (one.path, one.how)).collect();
             assert_eq!(differ, [(b"bad".to_vec(), ChangeKind::Changed), (b"new".to_vec(), ChangeKind::Added)]);
 
-            // Another client sees the promotion after a short delay.
+            // Another client sees the promotion at once.
             let other = fake.client().await;
             let open = new_file(&train, "open").await;
             assert_eq!(at(&other, b"/train/late").await.expect("exists"), "late");
             client.promote(&clean, "train").await.expect("promoted");
             assert_eq!(client.volume("train").await.expect("exists").id(), clean.id());
-            tokio::time::sleep(Duration::from_secs(2)).await;
             fake.faults(Faults::default());
             for client in [&client, &other] {
                 assert_eq!(at(client, b"/train/new").await.expect("exists"), "new");

@@ -13,6 +13,7 @@ use weft_core::namespace::query::{Answer, Query};
 use super::prefetch::MAX_PREFETCH_ENTRIES;
 use crate::client::Shared;
 use crate::error::Result;
+use crate::fence::Target;
 use crate::lease::{CACHE_BUDGET_BYTES, Inner, VolumeLeases};
 use crate::meta::Failed;
 
@@ -112,6 +113,7 @@ impl VolumeLeases {
         &self,
         shared: &Shared,
         cred: &Cred,
+        target: Target,
         op: &Op,
     ) -> Result<Outcome, Failed> {
         let change = {
@@ -120,7 +122,7 @@ impl VolumeLeases {
         };
         let mut changing = MutationGuard { leases: self, change };
 
-        let made = shared.apply_at_server(&self.session, cred, self.volume, op).await;
+        let made = shared.apply_at_server(&self.session, cred, target, op).await;
         // After an ambiguous failure, the mutation may have been applied or may still be.
         if !matches!(made, Err(Failed { ambiguous: true, .. }))
             && let Some(change) = changing.change.take()

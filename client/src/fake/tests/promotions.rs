@@ -1,0 +1,156 @@
+//! Writers by path during a rollback, and the settings that stay with a name.
+
+use tokio::io::AsyncWriteExt;
+use weft_core::refusal::errno::ESTALE;
+
+use super::files::name;
+use super::model::run;
+use crate::fake::Fake;
+use crate::fs::Fs;
+use crate::{Client, Cred, Ino, Reason, Schedule, SetAttr, Snapshot, Volume};
+
+/// The volume `team` with the directory `old`, and a snapshot of it.
+struct Team {
+    admin: Client,
+    /// Of another client.
+    writer: Fs,
+    volume: Volume,
+    snapshot: Snapshot,
+}
+
+impl Team {
+    async fn start(fake: &Fake, leases: bool) -> Team {
+        let admin = fake.client().await;
+        let volume = admin.create_volume("team", 2, Some(b"/team")).await.unwrap();
+        volume.mkdir(&Cred::root(), Ino::ROOT, name("old"), 0o755).await.unwrap();
+        let snapshot = volume.take_snapshot(&Cred::root(), name("s"), &[]).await.unwrap();
+
+        let client = fake.client_with(|options| (options.read_leases, options.write_leases) = (leases, leases)).await;
+        Team { admin, writer: Fs::new(client, Cred::root()), volume, snapshot }
+    }
+
+    /// Returns the administrator's view.
+    async fn roll_back(&self) -> Fs {
+        self.admin.roll_back(&self.volume, &self.snapshot, "kept", Some(b"/kept")).await.unwrap();
+        Fs::new(self.admin.clone(), Cred::root())
+    }
+}
+
+#[test]
+fn a_write_by_path_goes_to_the_new_volume_as_soon_as_a_rollback_has_returned() {
+    run(async {
+        for leases in [false, true] {
+            let fake = Fake::new(140);
+            let team = Team::start(&fake, leases).await;
+            for nth in 0..8 {
+                team.writer.create(format!("/team/old/{nth}")).await.unwrap().close().await.unwrap();
+            }
+
+            let admin = team.roll_back().await;
+            team.writer.write("/team/old/after", "new").await.unwrap();
+            assert_eq!(admin.read("/team/old/after").await.unwrap(), "new");
+            assert!(!admin.try_exists("/kept/old/after").await.unwrap());
+            assert!(admin.try_exists("/kept/old/7").await.unwrap());
+            fake.check();
+        }
+    });
+}
+
+#[test]
+fn a_handle_from_a_path_changes_nothing_in_the_replaced_volume() {
+    run(async {
+        for leases in [false, true] {
+            let fake = Fake::new(141);
+            let team = Team::start(&fake, leases).await;
+            let cred = Cred::root();
+            let dir = team.writer.locate("/team/old").await.unwrap();
+            let staying = team.writer.confine("/team").await.unwrap().stay_in_volume();
+
+            let admin = team.roll_back().await;
+            // The second time, the client has the new map, and perhaps a lease from its use of the other path.
+            for round in 0..2 {
+                let refused = dir.volume.mkdir(&cred, dir.found.ino, name("lost"), 0o755).await.unwrap_err();
+                assert_eq!(refused.reason(), Reason::Replaced);
+                for nth in 0..8 {
+                    team.writer.create(format!("/kept/old/{round}-{nth}")).await.unwrap().close().await.unwrap();
+                }
+            }
+
+            assert_eq!(staying.write("old/lost", "lost").await.unwrap_err().reason(), Reason::Replaced);
+            assert!(staying.try_exists("old/1-7").await.unwrap());
+            assert!(!admin.try_exists("/kept/old/lost").await.unwrap());
+        }
+    });
+}
+
+#[test]
+fn an_open_file_stays_in_its_volume_unless_it_is_atomic_or_fenced() {
+    run(async {
+        let fake = Fake::new(142);
+        let team = Team::start(&fake, false).await;
+        let content = vec![7; 100_000];
+        let mut plain = team.writer.create("/team/plain").await.unwrap();
+        let mut fenced = team.writer.create("/team/fenced").await.unwrap();
+        team.writer.locate("/team").await.unwrap().volume.fence_file(fenced.handle());
+        let mut atomic = team.writer.create_atomic("/team/old/atomic").await.unwrap();
+        atomic.handle().setattr(&Cred::root(), SetAttr { mode: Some(0o640), ..SetAttr::default() }).await.unwrap();
+        for file in [&mut plain, &mut fenced, &mut atomic] {
+            file.write_all(&content).await.unwrap();
+        }
+
+        let admin = team.roll_back().await;
+        fenced.write_all(b"lost").await.unwrap();
+        assert_eq!(fenced.close().await.unwrap_err().reason(), Reason::Replaced);
+        plain.close().await.unwrap();
+        atomic.close().await.unwrap();
+
+        assert_eq!(admin.read("/kept/plain").await.unwrap(), content);
+        assert!(admin.read("/kept/fenced").await.unwrap().len() <= content.len());
+        assert_eq!(admin.read("/team/old/atomic").await.unwrap(), content);
+        assert_eq!(admin.metadata("/team/old/atomic").await.unwrap().mode, 0o640);
+        assert!(!admin.try_exists("/kept/old/atomic").await.unwrap());
+        fake.check();
+    });
+}
+
+#[test]
+fn a_confined_view_follows_its_directory_and_no_other() {
+    run(async {
+        let fake = Fake::new(143);
+        let team = Team::start(&fake, false).await;
+        let cred = Cred::root();
+        let clone = team.admin.clone_volume(&team.volume, &team.snapshot, "try", None).await.unwrap();
+        let other = clone.mkdir(&cred, Ino::ROOT, name("other"), 0o755).await.unwrap();
+        let late = team.volume.mkdir(&cred, Ino::ROOT, name("late"), 0o755).await.unwrap();
+        assert_eq!(late.ino, other.ino);
+
+        let in_old = team.writer.confine("/team/old").await.unwrap();
+        let in_late = team.writer.confine("/team/late").await.unwrap();
+        team.admin.promote(&clone, "team").await.unwrap();
+
+        in_old.write("file", "new").await.unwrap();
+        assert_eq!(team.writer.locate("/team/old/file").await.unwrap().volume.id(), clone.id());
+        assert_eq!(in_late.write("file", "lost").await.unwrap_err().errno(), ESTALE);
+    });
+}
+
+#[test]
+fn a_name_keeps_its_settings_also_for_a_program_that_swaps_them_itself() {
+    run(async {
+        let fake = Fake::new(144);
+        let team = Team::start(&fake, false).await;
+        let cred = Cred::root();
+        let clone = team.admin.clone_volume(&team.volume, &team.snapshot, "try", None).await.unwrap();
+        let schedule = Schedule { daily: 7, ..Schedule::default() };
+        team.volume.set_quota(1 << 30, 0).await.unwrap();
+        team.volume.schedule_snapshots(&cred, schedule).await.unwrap();
+
+        team.admin.promote(&clone, "team").await.unwrap();
+        for _ in 0..2 {
+            assert_eq!(clone.usage().await.unwrap().live.max_bytes, 1 << 30);
+            assert_eq!(clone.snapshot_schedule(&cred).await.unwrap(), schedule);
+            assert!(clone.swap_quotas(&team.volume).await.unwrap());
+            clone.swap_schedules(&cred, &team.volume).await.unwrap();
+        }
+    });
+}
