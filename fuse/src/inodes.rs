@@ -5,6 +5,7 @@
 //! cache it.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -40,7 +41,8 @@ pub(crate) struct CacheValidity {
 
 /// The inodes that the kernel holds. `V` is a handle to a volume.
 pub(crate) struct InodeTable<V> {
-    root: (ViewId, Ino),
+    /// The `st_ino` of the mount's root.
+    root: AtomicU64,
     inner: Mutex<Inner<V>>,
 }
 
@@ -119,7 +121,16 @@ impl<V: Clone> InodeTable<V> {
     /// Creates a table with the mount's root, which is never removed.
     pub(crate) fn new(volume: V, view: ViewId, ino: Ino) -> InodeTable<V> {
         let nodes = HashMap::from([(NodeId::ROOT.0, Node::new(InodeRef { volume, ino }))]);
-        InodeTable { root: (view, ino), inner: Mutex::new(Inner { nodes, now: 0, forgotten: 0, losses: 0 }) }
+        let root = AtomicU64::new(st_ino(view, ino));
+        InodeTable { root, inner: Mutex::new(Inner { nodes, now: 0, forgotten: 0, losses: 0 }) }
+    }
+
+    /// Makes a directory of another volume the mount's root. Queries about the old one that are in flight become stale.
+    pub(crate) fn replace_root(&self, place: InodeRef<V>, view: ViewId) {
+        self.stamp(NodeId::ROOT, |found, now| {
+            self.root.store(st_ino(view, place.ino), Ordering::Release);
+            *found = Node { changed: now, renamed: now, ..Node::new(place) };
+        });
     }
 
     /// Runs `work` on a node, or returns the default if the node is unknown.
@@ -129,7 +140,8 @@ impl<V: Clone> InodeTable<V> {
 
     /// The kernel's number for an inode.
     pub(crate) fn node(&self, view: ViewId, ino: Ino) -> NodeId {
-        if (view, ino) == self.root { NodeId::ROOT } else { NodeId(st_ino(view, ino)) }
+        let id = st_ino(view, ino);
+        if id == self.root.load(Ordering::Acquire) { NodeId::ROOT } else { NodeId(id) }
     }
 
     /// The volume and inode of a node; `None` if the kernel holds no reference to it.
@@ -439,6 +451,19 @@ mod tests {
         assert_eq!(table.node(ViewId(1), Ino(2)), NodeId((1 << 40) | 2));
         assert_eq!(table.node(ViewId(2), Ino::ROOT), NodeId((2 << 40) | 1));
         assert_eq!(st_ino(ViewId(0xFF_FFFF), Ino::MAX), u64::MAX);
+    }
+
+    #[test]
+    fn a_new_root_takes_the_node_of_the_old_one() {
+        let table = table();
+        let before = table.now();
+        let new = InodeRef { volume: "clone", ino: Ino::ROOT };
+        table.replace_root(new.clone(), ViewId(2));
+
+        assert_eq!(table.inode_ref(NodeId::ROOT), Some(new));
+        assert_eq!(table.node(ViewId(2), Ino::ROOT), NodeId::ROOT);
+        assert_ne!(table.node(ViewId(1), Ino::ROOT), NodeId::ROOT);
+        assert!(!table.names_unchanged_since(NodeId::ROOT, before));
     }
 
     #[test]

@@ -20,6 +20,10 @@ impl State {
             let asked = self.inodes.now();
             let at = Instant::now();
             let attr = place.volume.getattr(&cred, place.ino).await?;
+            if node == NodeId::ROOT {
+                self.root_attr.get_or_init(|| attr.clone());
+            }
+
             let unchanged = self.inodes.unchanged_since(node, asked);
             if unchanged || left == 0 {
                 self.reconcile(node, &attr).await;

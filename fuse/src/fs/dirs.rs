@@ -267,7 +267,7 @@ impl State {
             Some(_) => Ttl { name: Duration::ZERO, attr: self.attr_ttl(child, &volume, &attr, asked_now) },
         };
         let attr = self.show(volume.view(), attr);
-        let place = InodeRef { volume, ino: attr.ino };
+        let place = InodeRef { volume: volume.unfenced(), ino: attr.ino };
         let looked_up = Some(LookedUp { node: child, place, above });
         Ok(Converted::Item(Box::new(ConvertedItem {
             item: DirItem { name, next, st_ino, kind, attr: Some((attr, ttl)) },

@@ -18,6 +18,7 @@ mod locks;
 mod names;
 mod pages;
 mod readdirplus;
+mod root;
 mod set_id;
 mod shm;
 mod snapshots;
@@ -73,6 +74,8 @@ pub(crate) struct FileSystem {
 /// The state shared by all requests.
 struct State {
     inodes: InodeTable<Volume>,
+    /// The first attributes of the mount's root. They identify it even after its removal, which a rollback may undo.
+    root_attr: OnceLock<Attr>,
     handles: Handles,
     creds: Creds,
     ids: Option<IdMap>,
@@ -105,7 +108,8 @@ impl FileSystem {
         let ids = IdMap::of(volume.client());
         FileSystem {
             state: Arc::new(State {
-                inodes: InodeTable::new(volume, view, root),
+                inodes: InodeTable::new(root::handle(volume), view, root),
+                root_attr: OnceLock::new(),
                 handles: Handles::default(),
                 creds: Creds::default(),
                 ids,
@@ -189,6 +193,9 @@ impl FileSystem {
         let work = Box::pin(work);
         self.state.tasks.run(async move {
             let answer = work.await;
+            if is_stale(&answer) {
+                Box::pin(fs.follow_root()).await;
+            }
             reply.send(fs.pass_barrier().await.and(answer));
         });
     }
@@ -204,6 +211,9 @@ impl FileSystem {
         self.state.tasks.run(async move {
             let begun = fs.kernel_cache.begin();
             let mut answer = work.await;
+            if is_stale(&answer) {
+                Box::pin(fs.follow_root()).await;
+            }
             if let Err(errno) = fs.pass_barrier().await {
                 answer = Err(errno);
             }
@@ -324,6 +334,9 @@ impl FileSystem {
                 self.state.tasks.run(async move {
                     let begun = fs.kernel_cache.begin();
                     let result = fs.readdir(handle, offset, plus, &mut *listing).await;
+                    if is_stale(&result) {
+                        Box::pin(fs.follow_root()).await;
+                    }
                     fs.kernel_cache.send(begun, |sure| {
                         if !sure {
                             listing.doubt();
@@ -413,7 +426,7 @@ impl State {
             // A junction leads to the mount's own root, but a directory cannot appear in two places.
             return Err(Errno(libc::ELOOP));
         }
-        let place = InodeRef { volume: volume.clone(), ino: attr.ino };
+        let place = InodeRef { volume: volume.unfenced(), ino: attr.ino };
         self.inodes.looked_up(node, &place, above);
         self.reconcile(node, &attr).await;
         let ttl = Ttl { name: Duration::ZERO, attr: self.attr_ttl(node, volume, &attr, asked) };
@@ -453,8 +466,13 @@ impl State {
 
 impl From<weft_client::Error> for Errno {
     fn from(error: weft_client::Error) -> Errno {
-        // A program sees only the errno, and this one names the cause, as it does on NFS with Kerberos.
-        let errno = if error.reason() == Reason::CredentialExpired { libc::EKEYEXPIRED } else { error.errno() };
+        let errno = match error.reason() {
+            // A program sees only the errno, and this one names the cause, as it does on NFS with Kerberos.
+            Reason::CredentialExpired => libc::EKEYEXPIRED,
+            // The kernel then repeats the path lookup.
+            Reason::Replaced => libc::ESTALE,
+            _ => error.errno(),
+        };
         if errno == libc::EIO {
             tracing::warn!(%error, "a request failed");
         } else {
@@ -462,6 +480,10 @@ impl From<weft_client::Error> for Errno {
         }
         Errno(errno)
     }
+}
+
+fn is_stale<T>(answer: &FsResult<T>) -> bool {
+    matches!(answer, Err(Errno(libc::ESTALE)))
 }
 
 fn parse_name(name: Bytes) -> FsResult<Name> {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use weft_client::{Attr, Cred, Found, Ino, Kind, Refusal, RenameMode, SlotRef, Volume};
+use weft_client::{Attr, Cred, Found, Kind, RenameMode, SlotRef, Volume};
 
 use super::{FsResult, MAX_ATTEMPTS, State, parse_name};
 use crate::request::{Entry, Errno, NodeId, Process, Ttl};
@@ -196,21 +196,10 @@ impl State {
 
 /// Follows a junction. Returns the target volume, the attributes of its root, and when they were requested.
 pub(super) async fn cross(cred: &Cred, from: &Volume, slot: SlotRef) -> FsResult<(Volume, Attr, Instant)> {
-    let follow = async || -> weft_client::Result<_> {
-        let volume = from.follow_junction(slot).await?;
-        let asked = Instant::now();
-        let attr = volume.getattr(cred, Ino::ROOT).await?;
-        Ok((volume, attr, asked))
-    };
-    match follow().await {
-        // The volume was deleted during the second for which the cluster map is cached. Another may have taken its
-        // slot.
-        Err(error) if matches!(error.refusal(), Some(Refusal::NoVolume { .. })) => {
-            from.client().refresh_map().await?;
-            Ok(follow().await?)
-        }
-        found => Ok(found?),
-    }
+    let asked = Instant::now();
+    let root = from.client().cross_junction(cred, slot).await?;
+    // Each path lookup comes through here again. What the kernel holds below, such as a working directory, stays.
+    Ok((root.volume.unfenced(), root.found, asked))
 }
 
 /// The permission bits of a mode. The umask is sent to the servers separately.

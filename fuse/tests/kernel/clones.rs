@@ -14,7 +14,7 @@ fn name(text: &str) -> Name {
     Name::parse(text.to_string()).unwrap()
 }
 
-/// Waits until a file has the expected contents. Other mounts re-resolve junctions once a second.
+/// Waits until a file has the expected contents. The test cluster has no fences, so mounts follow within a second.
 async fn wait_for_contents(path: &Path, text: &str) {
     let since = Instant::now();
     while fs::read_to_string(path).ok().as_deref() != Some(text) {

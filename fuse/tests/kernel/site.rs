@@ -372,6 +372,10 @@ impl meta_server::Meta for Node {
         Err(Status::unimplemented("governance"))
     }
 
+    async fn fence(&self, _: Request<pb::FenceRequest>) -> Result<Response<pb::FenceReply>, Status> {
+        Err(Status::unimplemented("the test cluster has no fences"))
+    }
+
     async fn garbage(&self, _: Request<pb::GarbageRequest>) -> Result<Response<pb::GarbageReply>, Status> {
         Err(Status::unimplemented("the test cluster has no garbage collection"))
     }
@@ -511,7 +515,7 @@ impl site_server::Site for Node {
             (volumes[at].name, volumes[at].slot) = (name, slot);
         }
         *version += 1;
-        Ok(Response::new(pb::PromoteVolumeReply {}))
+        Ok(Response::new(pb::PromoteVolumeReply::default()))
     }
 
     async fn client_ids(&self, request: Request<pb::ClientIdsRequest>) -> Result<Response<pb::ClientIdsReply>, Status> {
