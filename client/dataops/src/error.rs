@@ -83,9 +83,11 @@ impl Error {
         }
     }
 
-    /// Whether the cluster did not answer, or was busy. The same call may succeed later, and may have taken effect.
+    /// Whether the cluster did not answer, was busy, or replaced the volume meanwhile. The same call may succeed later,
+    /// and may have taken effect.
     pub fn is_transient(&self) -> bool {
-        matches!(self, Error::Cluster(_) | Error::Request(_)) && self.is_any(&[Errno::IO, Errno::AGAIN])
+        let is_remote = matches!(self, Error::Cluster(_) | Error::Request(_));
+        is_remote && self.is_any(&[Errno::IO, Errno::AGAIN]) || self.reason() == Reason::Replaced
     }
 
     pub(crate) fn is_denied(&self) -> bool {

@@ -58,6 +58,8 @@ pub(crate) struct Broker {
     check_members: Notify,
     known: Mutex<HashMap<String, (Arc<Topic>, Instant)>>,
     partitions: Mutex<HashMap<(String, i32), Slot>>,
+    /// The volume of each topic that has one of its own; `None` once that has changed.
+    own_volumes: Mutex<HashMap<String, Option<VolumeId>>>,
     take_overs: Arc<Semaphore>,
     /// `None` once the term is over.
     supervisor: Mutex<Option<Supervisor>>,
@@ -86,7 +88,9 @@ impl Broker {
 
         let path = topics.state_path().await?;
         fs.create_dir_all(&path).await?;
-        let state = Dir::open(&fs, &path).await?;
+        let mut state = Dir::open(&fs, &path).await?;
+        // After a rollback, the next request about members or offsets fails, and so ends the term.
+        state.volume = state.volume.fenced();
         let gateways = state.make_child(GATEWAYS, 0o755).await?;
         let groups = state.make_child(GROUPS, 0o755).await?;
         let alive = own.join(&gateways).await?;
@@ -119,6 +123,7 @@ impl Broker {
             alive,
             known: Mutex::default(),
             partitions: Mutex::default(),
+            own_volumes: Mutex::default(),
             take_overs: Arc::new(Semaphore::new(MAX_TAKE_OVERS)),
             supervisor: Mutex::new(Some(supervisor)),
         };
@@ -171,6 +176,10 @@ impl Broker {
     /// A partition that is assigned to this gateway. The first call takes it over.
     pub(crate) async fn partition(&self, topic: &Arc<Topic>, index: i32) -> Result<Arc<Partition>> {
         topic.check_partition(index)?;
+        if self.gateways.volume.is_replaced() {
+            self.check_members.notify_one();
+            return Err(Code::NotLeaderOrFollower.into());
+        }
         if !self.leads(&topic.name, index) {
             return Err(Code::NotLeaderOrFollower.into());
         }
@@ -186,7 +195,8 @@ impl Broker {
         };
 
         let open = || async {
-            let supervisor = self.supervisor.lock().clone().ok_or(Code::NotLeaderOrFollower)?;
+            let mut supervisor = self.supervisor.lock().clone().ok_or(Code::NotLeaderOrFollower)?;
+            supervisor.has_moved |= self.has_moved(topic);
             let topic = topic.clone();
             let permit = self.take_overs.clone().acquire_owned().await;
             // In a task, because a take-over that is cancelled would keep its lock.
@@ -200,9 +210,29 @@ impl Broker {
         Ok(partition)
     }
 
+    /// Whether a topic that is a volume of its own has been rolled back in this term.
+    fn has_moved(&self, topic: &Topic) -> bool {
+        if topic.dir.ino() != Ino::ROOT {
+            return false;
+        }
+
+        let volume = Some(topic.dir.volume.id());
+        let mut own_volumes = self.own_volumes.lock();
+        let known = own_volumes.entry(topic.name.clone()).or_insert(volume);
+        if *known != volume {
+            *known = None;
+        }
+        known.is_none()
+    }
+
     /// Checks with the cluster that this gateway still has its locks in a topic, and so knows the ends of its logs.
     pub(crate) async fn confirm(&self, topic: &Topic) -> Result<()> {
-        Ok(topic.dir.volume.getattr(&topic.dir.cred, topic.dir.ino()).await.map(drop)?)
+        let volume = topic.dir.volume.fenced();
+        let confirmed = volume.getattr(&topic.dir.cred, topic.dir.ino()).await;
+        if volume.is_replaced() {
+            self.forget(&topic.name);
+        }
+        Ok(confirmed.map(drop)?)
     }
 
     /// Follows the members, and gives up what is now assigned to others. Returns why the term is over.

@@ -51,6 +51,11 @@ impl Error {
         matches!(self.refusal(), Some(Refusal::QuotaExceeded | Refusal::NoSpace { .. }))
     }
 
+    /// Whether a rollback or a promotion has put another volume at the path. The call has then changed nothing.
+    pub(crate) fn is_replaced(&self) -> bool {
+        self.refusal().is_some_and(|refusal| refusal.reason() == Reason::Replaced)
+    }
+
     pub(crate) fn refusal(&self) -> Option<&Refusal> {
         match self {
             Error::Cluster(error) => error.refusal(),

@@ -41,6 +41,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 pub struct Producer {
     topics: Topics,
     topic: Topic,
+    /// Whether the topic was rolled back, so that a log may lack batches that this producer has sent.
+    has_moved: bool,
     /// `None` if the keys choose it.
     partition: Option<i32>,
     sequences: Sequences,
@@ -84,6 +86,7 @@ impl Producer {
         Ok(Producer {
             topics,
             topic,
+            has_moved: false,
             partition,
             sequences: Sequences::new(),
             schedules: HashMap::new(),
@@ -99,7 +102,7 @@ impl Producer {
         self.send_pairs(&values.iter().map(|value| (None, Some(value.clone()))).collect::<Vec<_>>()).await
     }
 
-    /// The topic, as it was when the producer was made.
+    /// The topic, as it was when the producer was made or last followed a rollback.
     pub fn topic(&self) -> &Topic {
         &self.topic
     }
@@ -166,7 +169,7 @@ impl Producer {
                 Err(Error::Refused(code @ Code::KafkaStorageError, _)) => {
                     return Err(Error::new(code, "the topic's quota or the cluster's disks are full"));
                 }
-                Err(error) if matches!(error.refusal(), Some(Refusal::Locked { .. })) => {}
+                Err(error) if error.is_replaced() || matches!(error.refusal(), Some(Refusal::Locked { .. })) => {}
                 Err(error) => return Err(error),
             }
             tokio::time::sleep(RETRY_PAUSE).await;
@@ -235,7 +238,17 @@ impl Producer {
     }
 
     async fn append(&mut self, partition: i32, batch: &Batch) -> Result<i64> {
+        if self.topic.dir.volume.is_replaced() {
+            let topic = self.topics.open(&self.topic.name).await?;
+            topic.check_writable().and(topic.check_partition(partition))?;
+            self.topic = topic;
+            self.has_moved = true;
+        }
+
         let mut writer = Writer::open(self.topic.make_partition(partition).await?).await?;
+        if self.has_moved {
+            writer.expect_gaps();
+        }
 
         let schedule = self.schedules.entry(partition).or_default();
         let is_upkeep_due = schedule.take_turn(&self.topic.settings, Instant::now());

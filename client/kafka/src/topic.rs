@@ -217,7 +217,7 @@ impl Topics {
         })
     }
 
-    /// [`Topics::open`] that notices a rollback at once, while a cached map would still lead to the previous volume.
+    /// [`Topics::open`] that notices a rollback at once below feature level 12 too.
     pub async fn open_latest(&self, name: &str) -> Result<Topic> {
         self.fs.client().refresh_map().await?;
         self.open(name).await

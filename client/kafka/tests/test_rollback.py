@@ -57,9 +57,9 @@ def test_a_running_idempotent_producer_goes_on():
             produce()
             weft("snapshot", "create", f"events@{snapshot}")
         weft("snapshot", "rollback", "events@kept")
-        until(lambda: end(gateway) == 1)
         produce()
-        assert (errors, end(gateway)) == ([None] * 3, 2)
+        assert errors == [None] * 3
+        until(lambda: end(gateway) == 2)
 
 
 def test_a_gateway_leaves_the_path_of_a_deleted_volume_free(tmp_path):

@@ -61,7 +61,9 @@ impl Bucket {
         let is_bucket = is_name(name)
             && caller.fs.symlink_metadata(&path).await.found()?.is_some_and(|attr| attr.kind == Kind::Directory);
         let fs = if is_bucket { caller.fs.confine(&path).await.found()? } else { None };
-        Ok(Bucket { fs: fs.ok_or_else(|| s3_error!(NoSuchBucket, "there is no bucket {name}"))?, path, caller })
+        let fs = fs.ok_or_else(|| s3_error!(NoSuchBucket, "there is no bucket {name}"))?;
+        // A request carries inode numbers from step to step. If a rollback overtakes it, its client sends it again.
+        Ok(Bucket { fs: fs.stay_in_volume(), path, caller })
     }
 
     /// Removes a bucket without objects, together with its unfinished uploads.

@@ -2,7 +2,7 @@
 
 use http::StatusCode;
 use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
-use weft_client::{Error, Refusal, fs};
+use weft_client::{Error, Reason, Refusal, fs};
 
 const QUOTA_EXCEEDED: &str = "QuotaExceeded";
 
@@ -84,6 +84,7 @@ pub(crate) fn of_valid_key<T>(result: weft_client::Result<T>) -> S3Result<T> {
 /// An unknown outcome is always 500, so that a client never takes it for a failed condition.
 fn convert(error: Error) -> S3Error {
     let code = match error.refusal() {
+        _ if error.reason() == Reason::Replaced => S3ErrorCode::ServiceUnavailable,
         Some(Refusal::Denied | Refusal::NotPermitted | Refusal::NotTrusted { .. }) => S3ErrorCode::AccessDenied,
         Some(Refusal::Sealed | Refusal::ReadOnly | Refusal::Mirrored) => S3ErrorCode::AccessDenied,
         Some(
@@ -111,6 +112,12 @@ fn convert(error: Error) -> S3Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_request_that_a_rollback_overtook_is_503() {
+        let error = Error::from(Refusal::new(Reason::Replaced, "try again"));
+        assert_eq!(Err::<(), _>(error).found().unwrap_err().status_code(), Some(StatusCode::SERVICE_UNAVAILABLE));
+    }
 
     #[test]
     fn an_unknown_outcome_is_500() {

@@ -215,7 +215,7 @@ impl Ledger {
 
     async fn records(&self) -> Result<impl Stream<Item = Result<(u64, Record)>> + Unpin> {
         let count = self.fs.metadata(join(&self.path, HISTORY)).await?.size;
-        let records = self.fs.confine(&self.path).await?;
+        let records = self.fs.confine(&self.path).await?.stay_in_volume();
         let read = move |number| {
             let fs = records.clone();
             async move { Ok((number, read_record(&fs, "/", number).await?)) }

@@ -7,6 +7,7 @@ use std::io::{BufRead, BufReader, BufWriter, Read, Seek};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
+use weft_client::Name;
 use weft_core::limits::{MAX_INLINE, MAX_PUT_FILES};
 
 use super::records::{Record, Records, copy_as_utf8};
@@ -112,12 +113,22 @@ impl Table {
         let file = |(key, value): (&String, &Json)| Ok((key::file_name(key)?, Bytes::from(value.as_str().to_string())));
         let files = small.into_iter().map(file).collect::<Result<Vec<_>>>()?;
         if !files.is_empty() {
-            self.volume.put_files(self.fs.cred(), self.dir, MODE, files).await.at(&self.path)?;
+            self.put_files(files).await?;
         }
 
         let put =
             |(key, value): (_, _)| async move { self.put(String::as_str(key), value, Condition::Any).await.map(drop) };
         stream::iter(large).map(Ok).try_for_each_concurrent(CONCURRENCY, put).await
+    }
+
+    async fn put_files(&self, files: Vec<(Name, Bytes)>) -> Result<()> {
+        loop {
+            let place = self.place();
+            match place.volume.put_files(self.fs.cred(), place.dir, MODE, files.clone()).await.at(&self.path) {
+                Ok(()) => return Ok(()),
+                Err(error) => self.follow(error).await?,
+            }
+        }
     }
 }
 

@@ -3,14 +3,17 @@
 use std::collections::BTreeMap;
 
 use futures::{Stream, StreamExt, TryStreamExt, stream};
-use weft_client::{Dirent, Found, Ino, Kind, Name};
+use weft_client::{Dirent, Found, Ino, Kind, Name, Volume};
 
-use super::{CONCURRENCY, Document, Table, key};
+use super::{CONCURRENCY, Document, Place, Table, key};
 use crate::error::{At, Error, Result, optional};
 
 const PAGE: usize = 1024;
 /// A few more than a small limit, since other files take places in a listing too.
 const MIN_PAGE: usize = 16;
+
+/// A key, and the file that held its document when it was listed.
+type Listed = (String, (Volume, Ino));
 
 /// The keys to scan. All conditions apply.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -76,9 +79,9 @@ impl Table {
             Ok(Some((stream::iter(keys).map(Ok::<_, Error>), cursor)))
         });
 
-        let read = move |(key, ino): (String, Ino)| async move {
+        let read = move |(key, (volume, ino)): Listed| async move {
             // The document may have been replaced since it was listed.
-            match self.read(&key, ino).await? {
+            match self.read(&volume, &key, ino).await? {
                 None => self.get(&key).await,
                 found => Ok(found),
             }
@@ -88,21 +91,32 @@ impl Table {
         documents.try_filter_map(async |found| Ok(found)).take(limit)
     }
 
-    async fn next_page(&self, cursor: &mut Cursor, size: usize) -> Result<Vec<(String, Ino)>> {
+    async fn next_page(&self, cursor: &mut Cursor, size: usize) -> Result<Vec<Listed>> {
+        loop {
+            match self.next_page_in(&self.place(), cursor, size).await {
+                Ok(page) => return Ok(page),
+                Err(error) => self.follow(error).await?,
+            }
+        }
+    }
+
+    async fn next_page_in(&self, place: &Place, cursor: &mut Cursor, size: usize) -> Result<Vec<Listed>> {
         let cred = self.fs.cred();
-        let page = self.volume.readdir(cred, self.dir, cursor.after.take(), size as u32, false).await.at(&self.path)?;
+        let file = |ino: Ino| (place.volume.clone(), ino);
+        let page =
+            place.volume.readdir(cred, place.dir, cursor.after.clone(), size as u32, false).await.at(&self.path)?;
         let mut found = BTreeMap::new();
         for entry in &page.entries {
             match (key::key_of(entry.name.as_bytes()), entry.dirent) {
-                (Some(key), Dirent::Inode { ino, kind: Kind::File }) => drop(found.insert(key, ino)),
+                (Some(key), Dirent::Inode { ino, kind: Kind::File }) => drop(found.insert(key, file(ino))),
                 _ if entry.name.as_bytes().starts_with(b".") => {}
                 _ => tracing::warn!("{}/{} is skipped: it is not the file of a key", self.path, entry.name),
             }
         }
         let next = page.entries.last().filter(|_| !page.end).map(|last| last.name.clone());
         for key in next.iter().flat_map(|last| key::sorted_later(last.as_bytes())) {
-            match optional(self.volume.lookup(cred, self.dir, key::file_name(&key)?).await.at(&self.path))? {
-                Some(Found::Inode(attr)) if attr.kind == Kind::File => drop(found.insert(key, attr.ino)),
+            match optional(place.volume.lookup(cred, place.dir, key::file_name(&key)?).await.at(&self.path))? {
+                Some(Found::Inode(attr)) if attr.kind == Kind::File => drop(found.insert(key, file(attr.ino))),
                 _ => {}
             }
         }

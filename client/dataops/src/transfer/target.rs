@@ -202,6 +202,8 @@ impl Target {
             Target::Local(path) if path.symlink_metadata().is_err() => Ok(()),
             Target::Local(path) => std::fs::remove_file(path).at(path),
             Target::Cluster { volume, parent, name, path } => {
+                // A partial file is removed from a volume that a rollback has replaced too.
+                let volume = volume.unfenced();
                 let Err(error) = volume.unlink(fs.cred(), *parent, name.clone()).await else { return Ok(()) };
                 match error.refusal() {
                     Some(Refusal::NoEntry | Refusal::NotDirectory { .. }) => Ok(()),

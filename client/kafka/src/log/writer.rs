@@ -150,11 +150,14 @@ impl Writer {
             }
         }
 
+        // The segment is open on behalf of the topic's path, and must not outlast a rollback as other open files do.
+        self.reader.dir.volume.fence_file(&file);
+
         self.health = Health::InDoubt;
         if let Err(error) = write(&file, size, &accepted).await {
             // A full disk or quota concerns this partition alone, and must not cost the client its other locks.
             let certain = matches!(error.code(), Code::KafkaStorageError | Code::UnknownTopicOrPartition);
-            if certain && file.truncate(size).await.is_ok() {
+            if error.is_replaced() || certain && file.truncate(size).await.is_ok() {
                 self.health = Health::RolledBack;
             }
             return Err(error);

@@ -152,7 +152,7 @@ struct History {
 
 impl History {
     async fn open(fs: &Fs, path: &str) -> Result<Option<History>> {
-        let Some(dir) = optional(fs.confine(path).await)? else { return Ok(None) };
+        let Some(dir) = optional(fs.confine(path).await)?.map(Fs::stay_in_volume) else { return Ok(None) };
         let records =
             optional(dir.metadata(HISTORY).await.map_err(|error| weft_client::fs::Error::new(path, error.cause)))?;
         Ok(records.filter(|it| !it.flags().has(Flags::DISCARDED)).map(|it| History { dir, count: it.size }))
