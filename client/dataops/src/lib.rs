@@ -25,6 +25,7 @@ pub mod locate;
 mod mount;
 mod path;
 mod progress;
+pub mod promotion;
 mod random;
 pub mod release;
 pub mod report;

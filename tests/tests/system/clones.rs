@@ -83,13 +83,16 @@ fn a_volume_is_cloned_diffed_promoted_reverted_and_flattened() {
         assert!(String::from_utf8_lossy(&refused.stderr).contains("volume clean is a clone"), "{refused:?}");
     }
 
-    // Promotion takes effect on both mounts, and open files keep reading the old volume.
+    // Promotion takes effect at once on all mounts, and open files keep reading the old volume.
     let mut training = fs::File::open(path(&photos, 0)).expect("open");
     let mut begun = vec![0; 1 << 20];
     training.read_exact(&mut begun).expect("read");
+    let mut pod = cluster.mount_with(None, &["--volume", "photos"]);
+    assert!(path(&pod.path, 0).exists());
     cluster.weft(&["volume", "promote", "clean"]);
+    assert!(content(&pod.path) == cleaned, "a mount of the volume itself follows too");
+    pod.unmount();
     for mount in [&anna.path, &colleague.path] {
-        wait_for("the promotion to be visible", || !path(&mount.join("photos"), 0).exists());
         assert!(content(&mount.join("photos")) == cleaned);
         assert_eq!(content(&mount.join("clean")).len(), PHOTOS + 1);
     }
@@ -97,7 +100,7 @@ fn a_volume_is_cloned_diffed_promoted_reverted_and_flattened() {
     assert!(begun == photo(0), "an open file keeps reading the old volume");
     drop(training);
     cluster.weft(&["volume", "promote", "clean", "--as", "photos"]);
-    wait_for("the original to be visible again", || path(&photos, 0).exists());
+    assert!(path(&photos, 0).exists(), "the original is visible again");
 
     // Promote for good: flatten the clone and delete its origin.
     cluster.weft(&["volume", "promote", "clean"]);
@@ -107,7 +110,6 @@ fn a_volume_is_cloned_diffed_promoted_reverted_and_flattened() {
         let volumes = json(&cluster.weft(&["volume", "list", "--json"]));
         !volumes.as_array().expect("a list").iter().any(|volume| volume["name"] == "clean")
     });
-    wait_for("the promotion to be visible", || !path(&photos, 0).exists());
     assert!(content(&photos) == cleaned, "the flattened clone is complete");
     anna.unmount();
     colleague.unmount();

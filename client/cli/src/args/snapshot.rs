@@ -63,6 +63,7 @@ Examples:
 
 No data is copied, and open files keep referring to the contents before the rollback. To delete those contents,
 flatten the volume first: weft volume flatten team && weft volume delete team-bad
+If the command is interrupted, run it again to finish it.
 The root volume cannot be rolled back: copy what you need from /.snapshot.")]
     Rollback {
         /// The snapshot

@@ -231,8 +231,8 @@ Examples:
   weft volume promote clean                    /train shows the clone, and /clean the previous contents
   weft volume promote clean --as train         undo: swap the volumes again
 
-Within two seconds, paths on every mount resolve to the swapped volumes. Open files keep referring to
-the volume in which they were opened.";
+When the command returns, paths resolve to the swapped volumes on every mount and gateway. Open files keep
+referring to the volume in which they were opened. If the command is interrupted, run it again to finish it.";
 
 /// Parses an inode quota; 0 means unlimited.
 pub(super) fn inode_quota(text: &str) -> Result<u64, String> {

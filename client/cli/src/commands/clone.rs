@@ -6,8 +6,8 @@ use serde::Serialize;
 use weft_client::fs::Fs;
 use weft_client::site::NodeStatus;
 use weft_client::stall::{LONG_GRACE, StallTimer, stalled};
-use weft_client::{Client, Timestamp};
-use weft_dataops::catalog::Catalog;
+use weft_client::{Client, Timestamp, UnfinishedPromotion};
+use weft_dataops::promotion::{self, Promoted};
 
 use super::usage;
 use super::volume::{VolumeJson, default_junction, guard_releases, held_releases, with_junction_hint};
@@ -58,7 +58,7 @@ struct SwapJson {
     before: VolumeJson,
 }
 
-/// Swaps a volume with `of`, by default its origin.
+/// Swaps a volume with `of`, by default its origin, or resumes that if it was interrupted.
 pub(crate) async fn promote(
     to: &ConnectArgs,
     name: &str,
@@ -67,62 +67,94 @@ pub(crate) async fn promote(
     json: bool,
 ) -> Result<(), Failure> {
     let client = connect(to).await?;
+    let fs = Fs::new(client.clone(), system::cred());
     let doing = format!("promote volume {name}");
-    let volume = client.volume(name).await.doing(&doing)?;
-    let of = match of.or_else(|| client.volume_name(volume.info().origin?.volume)) {
-        Some(of) if of != name => of,
-        Some(_) => return Err(Failure::usage(format!("{doing}: it already has that name"))),
+
+    let unfinished = client.unfinished_promotions().await.doing(&doing)?;
+    let (volume, of) = match unfinished.into_iter().find(|earlier| is_same_promotion(earlier, name, of.as_deref())) {
+        Some(earlier) => {
+            output::note(format!("finishing the interrupted promotion of {name} to {}", earlier.name));
+            (client.volume_by_id(earlier.volume).await.doing(&doing)?, earlier.name)
+        }
         None => {
-            let failure = Failure::new(format!("{doing}: it is not a clone of an existing volume"));
-            return Err(failure.hint(format!("name the volume to swap with: weft volume promote {name} --as OTHER")));
+            let volume = client.volume(name).await.doing(&doing)?;
+            let of = other_name(&volume, of, &doing)?;
+            let former = client.volume(&of).await.doing(&doing)?;
+            guard_releases(&former, discard_releases, &doing).await?;
+            (volume, of)
         }
     };
 
-    let former = client.volume(&of).await.doing(&doing)?;
-    guard_releases(&former, discard_releases, &doing).await?;
-
-    client.promote_with(&volume, &of, held_releases(discard_releases)).await.doing(&doing)?;
-    keep_settings(&volume, &former, &of).await;
-    report_swap(&client, &of, name, json).await?;
-    close(&client).await
+    let promoted = promotion::promote(&fs, &volume, &of, held_releases(discard_releases)).await.doing(&doing)?;
+    report_swap(&client, &promoted, name, json).await?;
+    finish(to, &client, promoted).await
 }
 
-/// Leaves each name its quotas and its snapshot schedule. The volumes have been swapped, so a failure is only a warning.
-async fn keep_settings(promoted: &weft_client::Volume, former: &weft_client::Volume, name: &str) {
-    let quotas = promoted.swap_quotas(former).await.doing(format!("keep the quotas of {name}"));
-    if quotas == Ok(false) {
-        output::note("the new contents exceed the previous quota, so they keep their own");
-    }
+/// Whether `weft volume promote NAME [--as OF]` began this promotion. By now `name` is that of the replaced volume.
+fn is_same_promotion(earlier: &UnfinishedPromotion, name: &str, of: Option<&str>) -> bool {
+    earlier.rollback.is_none() && earlier.kept == name && of.is_none_or(|of| of == earlier.name)
+}
 
-    let schedules = promoted.swap_schedules(&system::cred(), former).await;
-    let schedules = schedules.doing(format!("keep the snapshot schedule of {name}"));
-    for failure in [quotas.err(), schedules.err()].into_iter().flatten() {
-        output::warning(&failure.hint(format!("check `weft volume info {name}` and `weft snapshot schedule {name}`")));
+/// The name of the volume to swap with.
+fn other_name(volume: &weft_client::Volume, of: Option<String>, doing: &str) -> Result<String, Failure> {
+    let name = &volume.info().name;
+    match of.or_else(|| volume.client().volume_name(volume.info().origin?.volume)) {
+        Some(of) if of != *name => Ok(of),
+        Some(_) => Err(Failure::usage(format!("{doing}: it already has that name"))),
+        None => {
+            let failure = Failure::new(format!("{doing}: it is not a clone of an existing volume"));
+            Err(failure.hint(format!("name the volume to swap with: weft volume promote {name} --as OTHER")))
+        }
     }
 }
 
-/// Rolls a volume back to a snapshot.
+/// Rolls a volume back to a snapshot, or resumes that if it was interrupted. Closes the client.
 pub(crate) async fn roll_back(
+    to: &ConnectArgs,
     client: &Client,
     snapshot: &SnapshotName,
     keep: Option<String>,
     discard_releases: bool,
     json: bool,
 ) -> Result<(), Failure> {
+    let fs = Fs::new(client.clone(), system::cred());
     let doing = format!("roll back to {snapshot}");
     let name = &snapshot.volume;
-    let kept = keep.unwrap_or_else(|| kept_name(name, Timestamp { secs: system::now_s(), nanos: 0 }));
-    let at = default_junction(&kept)?;
-
     let volume = client.volume(name).await.doing(&doing)?;
     let then = volume.snapshot(&system::cred(), snapshot.name.clone()).await.doing(&doing)?;
-    guard_releases(&volume, discard_releases, &doing).await?;
 
-    let rolled_back =
-        client.roll_back_with(&volume, &then, &kept, Some(at.as_bytes()), held_releases(discard_releases));
-    with_junction_hint(rolled_back.await, &kept, &doing)?;
-    super::governance::tenant::allocate(client, volume.info().tenant).await;
-    report_swap(client, name, &kept, json).await
+    let mut unfinished = client.unfinished_promotions().await.doing(&doing)?;
+    unfinished.retain(|it| it.is_rollback_to(name, &then) && keep.as_ref().is_none_or(|keep| *keep == it.kept));
+    let earlier = unfinished.pop();
+    if earlier.is_some() {
+        output::note(format!("finishing the interrupted rollback to {snapshot}"));
+    }
+    if earlier.as_ref().is_none_or(|earlier| !earlier.is_swapped) {
+        guard_releases(&volume, discard_releases, &doing).await?;
+    }
+
+    let kept = earlier.map(|earlier| earlier.kept).or(keep);
+    let kept = kept.unwrap_or_else(|| kept_name(name, Timestamp { secs: system::now_s(), nanos: 0 }));
+    let at = default_junction(&kept)?;
+
+    let held = held_releases(discard_releases);
+    let promoted = match promotion::roll_back(&fs, &volume, &then, &kept, Some(at.as_bytes()), held).await {
+        Err(weft_dataops::Error::Request(error)) => with_junction_hint(Err(error), &kept, &doing)?,
+        promoted => promoted.doing(&doing)?,
+    };
+    report_swap(client, &promoted, &kept, json).await?;
+    finish(to, client, promoted).await
+}
+
+/// Once a promotion is finished, the same command starts a new one. So that is the last step of all, after the
+/// sessions have ended, and it takes a connection without any.
+async fn finish(to: &ConnectArgs, client: &Client, promoted: Promoted) -> Result<(), Failure> {
+    close(client).await?;
+
+    let last = connect(to).await?;
+    let finished = promoted.finish(&last).await.doing("record that the promotion is finished");
+    finished.map_err(|failure| failure.hint("it has taken effect: run the same command again to finish it"))?;
+    close(&last).await
 }
 
 /// The default name for the contents before a rollback, such as `team-until-2026-11-22-201307`.
@@ -131,8 +163,9 @@ fn kept_name(volume: &str, now: Timestamp) -> String {
 }
 
 /// Prints the result of a swap, and how to undo it.
-async fn report_swap(client: &Client, now: &str, before: &str, json: bool) -> Result<(), Failure> {
-    update_catalog(client, now).await;
+async fn report_swap(client: &Client, promoted: &Promoted, before: &str, json: bool) -> Result<(), Failure> {
+    let now = promoted.promotion.volume.info().name.as_str();
+    promoted.notes.iter().for_each(output::note);
 
     if json {
         let known = async |name: &str| -> Result<VolumeJson, Failure> {
@@ -144,22 +177,6 @@ async fn report_swap(client: &Client, now: &str, before: &str, json: bool) -> Re
 
     output::line(format!("{now} now has the new contents; its previous contents are in volume {before}"))?;
     output::line(format!("to undo: weft volume promote {before} --as {now}"))
-}
-
-/// The volumes have been swapped, so a failure is only a warning.
-async fn update_catalog(client: &Client, volume: &str) {
-    let catalog = Catalog::new(Fs::new(client.clone(), system::cred()));
-    let update = async {
-        let volume = client.volume(volume).await?;
-        match volume.holds_releases(&system::cred()).await? {
-            true => catalog.refresh_volume(&volume).await,
-            false => Ok(Vec::new()),
-        }
-    };
-    match update.await {
-        Ok(warnings) => warnings.iter().for_each(output::note),
-        Err(error) => output::note(format!("the catalog may be out of date: {error}")),
-    }
 }
 
 /// Makes a clone independent of its origin.

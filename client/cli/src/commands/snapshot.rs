@@ -59,7 +59,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: SnapshotCommand, json: bool) 
         SnapshotCommand::Show { snapshot } => show(&client, &snapshot, json).await?,
         SnapshotCommand::Diff { from, to } => diff(&client, &from, to.as_ref(), json).await?,
         SnapshotCommand::Rollback { snapshot, keep, discard_releases } => {
-            roll_back(&client, &snapshot, keep, discard_releases, json).await?
+            return roll_back(to, &client, &snapshot, keep, discard_releases, json).await;
         }
         SnapshotCommand::Schedule { volume, keep, off } => schedule(&client, &volume, &keep, off, json).await?,
         SnapshotCommand::Delete { snapshots } => {

@@ -1,6 +1,8 @@
 //! Releases in volumes that are cloned and rolled back.
 
 use serde_json::json;
+use weft_client::releases::HeldReleases;
+use weft_client::{Connector, Cred, Name};
 use weft_tests::Cluster;
 
 #[test]
@@ -124,26 +126,48 @@ fn a_model_from_a_promoted_clone_keeps_its_inputs() {
     }
 }
 
-#[test]
-fn a_name_keeps_its_quota_and_schedule_through_a_promotion() {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_name_keeps_its_quota_and_schedule_through_a_promotion_that_is_interrupted_and_undone() {
     let cluster = Cluster::start(1);
     let shell = cluster.shell();
     shell.run(
         "weft volume create ml; weft snapshot create ml@s; weft volume clone ml@s try
-        weft volume quota ml --bytes 3GiB; weft snapshot schedule ml daily:7; weft volume promote try",
+        weft volume quota ml --bytes 3GiB; weft snapshot schedule ml daily:7",
     );
-    assert!(shell.run("weft volume info ml").contains("quota 3"));
-    assert!(shell.run("weft snapshot schedule ml").contains("daily:7"));
-    assert!(!shell.run("weft snapshot schedule try 2>&1").contains("daily:7"));
+    let connector = Connector::from_env_or(Some(&cluster.connect()), cluster.credential()).unwrap();
+    let client = connector.connect().await.unwrap();
+    let origin = client.volume("ml").await.unwrap();
+    let clone = client.volume("try").await.unwrap();
+
+    // This leaves what a command does that is killed after the swap. The first repetition finishes it.
+    client.begin_promotion(&clone, "ml", HeldReleases::Keep).await.unwrap();
+    for expected in [clone.id(), origin.id()] {
+        shell.run("weft volume promote try --as ml");
+        assert_eq!(client.refresh_map().await.unwrap().volume(expected).unwrap().name, "ml");
+        assert!(shell.run("weft volume info ml").contains("quota 3"));
+        assert!(shell.run("weft snapshot schedule ml").contains("daily:7"));
+        assert!(!shell.run("weft snapshot schedule try 2>&1").contains("daily:7"));
+    }
 }
 
-#[test]
-fn a_rollback_lists_the_versions_again_after_all_were_retired() {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_interrupted_rollback_is_resumed_and_lists_the_versions_again_after_all_were_retired() {
     let cluster = Cluster::start(1);
     let shell = cluster.shell();
     shell.run(
         "weft volume create ml; echo rows >f; weft dataset publish f /ml/d; weft snapshot create ml@s
-        weft dataset retire /ml/d@1; weft snapshot rollback ml@s --discard-releases",
+        weft dataset retire /ml/d@1",
     );
+    let connector = Connector::from_env_or(Some(&cluster.connect()), cluster.credential()).unwrap();
+    let client = connector.connect().await.unwrap();
+    let ml = client.volume("ml").await.unwrap();
+    let snapshot = ml.snapshot(&Cred::root(), Name::parse("s").unwrap()).await.unwrap();
+    client.begin_rollback(&ml, &snapshot, "ml0", Some(b"/ml0"), HeldReleases::Discard).await.unwrap();
+
+    shell.run("weft put f /ml/later; weft snapshot rollback ml@s --discard-releases; weft cat /ml/later");
     assert_eq!(shell.json("weft catalog show /ml/d --json")["versions"], json!([1]));
+    assert_eq!(client.volumes().await.unwrap().len(), 3);
+
+    shell.run("weft snapshot rollback ml@s --discard-releases");
+    shell.fails("weft cat /ml/later", "later");
 }

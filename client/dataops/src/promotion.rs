@@ -1,0 +1,110 @@
+//! Promotions and rollbacks, with the catalog and the shares of a tenant's quota. They need an administrator.
+//!
+//! Each returns when the promotion has taken effect in full. Call [`Promoted::finish`] last: until then the promotion
+//! is among the [unfinished ones](weft_client::Client::unfinished_promotions), and the same call resumes it.
+
+use weft_client::fs::Fs;
+use weft_client::releases::HeldReleases;
+use weft_client::{Client, Promotion, Snapshot, SwappedSettings, Volume};
+
+use crate::catalog::Catalog;
+use crate::error::Result;
+use crate::governance::tenants;
+
+const QUOTAS_KEPT: &str = "the new contents exceed the previous quota, so they keep their own";
+
+/// A promotion or rollback that has taken effect.
+#[derive(Clone)]
+#[non_exhaustive]
+#[must_use = "a promotion that is not finished is resumed by the next one"]
+pub struct Promoted {
+    /// The promotion.
+    pub promotion: Promotion,
+    /// What the user should know, such as a catalog entry that could not be updated.
+    pub notes: Vec<String>,
+}
+
+impl Promoted {
+    /// Ends the operation, so that the same call starts a new one. Any client of the same user will do.
+    pub async fn finish(self, client: &Client) -> Result<()> {
+        Ok(client.finish_promotion(&self.promotion).await?)
+    }
+}
+
+/// As [`Client::promote_with`].
+pub async fn promote(fs: &Fs, volume: &Volume, name: &str, held: HeldReleases) -> Result<Promoted> {
+    let former = fs.client().volume(name).await?;
+    let promotion = fs.client().begin_promotion(volume, name, held).await?;
+
+    let mut notes = Vec::new();
+    if promotion.settings == SwappedSettings::Nothing && former.id() != volume.id() {
+        notes = swap_settings(fs, volume, &former).await;
+    }
+    complete(fs, promotion, notes).await
+}
+
+/// As [`Client::roll_back_with`].
+pub async fn roll_back(
+    fs: &Fs,
+    volume: &Volume,
+    snapshot: &Snapshot,
+    kept: &str,
+    at: Option<&[u8]>,
+    held: HeldReleases,
+) -> Result<Promoted> {
+    let promotion = fs.client().begin_rollback(volume, snapshot, kept, at, held).await?;
+
+    // The share has moved with the name, and the kept volume needs one of its own.
+    let mut notes = Vec::new();
+    let tenant = volume.info().tenant;
+    if tenant.0 != 0 {
+        let shared = tenants::allocate(fs.client(), tenant).await;
+        notes = noted(&promotion, shared, "give each volume its share of the tenant's quota with `weft volume quota`")?;
+    }
+    complete(fs, promotion, notes).await
+}
+
+async fn complete(fs: &Fs, promotion: Promotion, mut notes: Vec<String>) -> Result<Promoted> {
+    if promotion.settings == SwappedSettings::Schedules {
+        notes.push(QUOTAS_KEPT.into());
+    }
+
+    // The next command may look a volume up by name, at any node.
+    fs.client().wait_for_same_map().await?;
+
+    let refreshed = refresh_catalog(fs, &promotion.volume).await;
+    notes.extend(noted(&promotion, refreshed, "the catalog may be out of date")?);
+    Ok(Promoted { promotion, notes })
+}
+
+async fn refresh_catalog(fs: &Fs, volume: &Volume) -> Result<Vec<String>> {
+    if !volume.holds_releases(fs.cred()).await? {
+        return Ok(Vec::new());
+    }
+    Catalog::new(fs.clone()).refresh_volume(volume).await
+}
+
+/// Turns an error into a note, unless resuming the promotion could cure it.
+fn noted(promotion: &Promotion, result: Result<Vec<String>>, what: &str) -> Result<Vec<String>> {
+    let is_resumable = promotion.settings != SwappedSettings::Nothing;
+    match result {
+        Err(error) if is_resumable && error.is_transient() => Err(error),
+        Err(error) => Ok(vec![format!("{what}: {error}")]),
+        Ok(notes) => Ok(notes),
+    }
+}
+
+/// For a cluster that does not swap the settings, and records nothing that a repetition could resume.
+async fn swap_settings(fs: &Fs, promoted: &Volume, former: &Volume) -> Vec<String> {
+    let name = &former.info().name;
+    let mut notes = Vec::new();
+    match promoted.swap_quotas(former).await {
+        Ok(true) => {}
+        Ok(false) => notes.push(QUOTAS_KEPT.into()),
+        Err(error) => notes.push(format!("check the quotas with `weft volume info {name}`: {error}")),
+    }
+    if let Err(error) = promoted.swap_schedules(fs.cred(), former).await {
+        notes.push(format!("check the snapshot schedule with `weft snapshot schedule {name}`: {error}"));
+    }
+    notes
+}
