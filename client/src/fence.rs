@@ -2,7 +2,7 @@
 //!
 //! A volume's group refuses a request that carries the version of a cluster map from before the volume left its slot
 //! ([`weft_core::namespace::fence`]). Every query and every request for a lease carries that version, and is sent again
-//! once the client has a newer map. A mutation carries it if its handle came from a junction.
+//! once the client has a newer map. A mutation carries it if its handle is fenced, as those of calls by path are.
 //!
 //! Invariant: after any reply, from the group or from a lease, the client's map shows every promotion of the volume
 //! that had returned before the request began. Comparing a handle with that map is therefore exact.
@@ -184,8 +184,12 @@ impl Volume {
 }
 
 impl Resolved {
-    /// This inode with its present attributes, in the volume that its path leads to now. After a rollback or a
-    /// promotion that is its copy in the new volume, wherever it has been renamed to.
+    pub(crate) fn unfenced(self) -> Resolved {
+        Resolved { volume: Volume { fencing: Fencing::Off, ..self.volume }, found: self.found }
+    }
+
+    /// This inode with its present attributes. If the handle is fenced and its volume has been replaced, that is its
+    /// copy in the new volume, wherever it has been renamed to.
     ///
     /// # Errors
     /// ESTALE if it was removed, or the new volume never had it.

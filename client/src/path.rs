@@ -72,7 +72,7 @@ impl Client {
     /// As [`Client::resolve`].
     pub async fn resolve_in(&self, volume: Volume, cred: &Cred, path: &[u8]) -> Result<Resolved> {
         let root = self.root_of(cred, volume).await?;
-        self.resolve_below(root, cred, path, true, Junctions::Follow).await
+        self.resolve_below(root, cred, path, true, Junctions::Follow).await.map(Resolved::unfenced)
     }
 
     /// Resolves the parent directory of a path. The last component need not exist.
@@ -91,7 +91,7 @@ impl Client {
     async fn walk(&self, cred: &Cred, path: &[u8], follow_last: bool) -> Result<Resolved> {
         let volume = self.volume(ROOT_VOLUME).await?;
         let root = self.root_of(cred, volume).await?;
-        self.resolve_below(root, cred, path, follow_last, Junctions::Follow).await
+        self.resolve_below(root, cred, path, follow_last, Junctions::Follow).await.map(Resolved::unfenced)
     }
 
     /// Resolves a path with a directory as `/`. `..` retraces the path taken, so it never leads above that directory.

@@ -30,8 +30,8 @@ const MAX_CONCURRENT_FLUSHES: usize = 32;
 /// A handle to a volume. Cloning it is cheap. File system operations take the caller's credentials and fail with the
 /// errors that POSIX specifies ([`Error::errno`]).
 ///
-/// If the handle came from a path through a junction, its mutations fail with [`Reason::Replaced`](crate::Reason) once
-/// a rollback or a promotion has put another volume there. One that was found by name or id stays with its volume.
+/// It stays with its volume through a rollback or a promotion, as an open file does, unless it is
+/// [fenced](Volume::fenced).
 #[derive(Clone)]
 pub struct Volume {
     pub(crate) client: Client,

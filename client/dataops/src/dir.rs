@@ -48,7 +48,7 @@ struct Stored {
 impl Dir {
     pub(crate) fn open<'a>(fs: &'a Fs, path: &'a str) -> BoxFuture<'a, Result<Dir>> {
         Box::pin(async move {
-            let resolved = fs.locate(path).await?;
+            let resolved = fs.locate_fenced(path).await?;
             Ok(Dir { fs: fs.clone(), path: path.into(), volume: resolved.volume, attr: resolved.found })
         })
     }

@@ -28,7 +28,7 @@ pub struct Dir {
 impl Dir {
     /// The directory at a path.
     pub async fn open(fs: &Fs, path: &str) -> Result<Dir> {
-        let dir = fs.locate(format!("{path}/.")).await?;
+        let dir = fs.locate_fenced(format!("{path}/.")).await?;
         Ok(Dir { volume: dir.volume, attr: dir.found, cred: fs.cred().clone() })
     }
 

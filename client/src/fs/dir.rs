@@ -67,7 +67,7 @@ impl DirEntry {
     /// The volume and the attributes, for the API by inode number. Costs a request as [`DirEntry::metadata`] does.
     pub async fn locate(&self) -> Result<Resolved> {
         if let Dirent::Junction(slot) = self.listed.dirent {
-            return self.cross(slot).await;
+            return Ok(self.fs.hand_out(self.cross(slot).await?));
         }
 
         let (volume, ino) = self.inode().await?;
@@ -75,7 +75,7 @@ impl DirEntry {
             Some(attr) => attr.clone(),
             None => volume.getattr(&self.fs.cred, ino).await.map_err(at(&self.path))?,
         };
-        Ok(Resolved { volume, found })
+        Ok(self.fs.hand_out(Resolved { volume, found }))
     }
 
     /// The target, if the entry is a symlink.

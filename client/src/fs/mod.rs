@@ -96,7 +96,7 @@ impl Fs {
 
     /// Keeps a [confined](Fs::confine) view in its volume, for a caller that carries inode numbers from one call to the
     /// next. After a rollback or a promotion it still reads that volume, and changes fail with
-    /// [`Reason::Replaced`](crate::Reason).
+    /// [`Reason::Replaced`](crate::Reason), as do those through the handles that it locates.
     #[must_use]
     pub fn stay_in_volume(self) -> Fs {
         Fs { follows: self.confined.is_none(), ..self }
@@ -125,8 +125,16 @@ impl Fs {
         &self.cred
     }
 
-    /// The volume and inode at a path, for the API by inode number. Follows symlinks.
+    /// The volume and inode at a path, for the API by inode number. Follows symlinks. The handle stays with its volume
+    /// through a rollback or a promotion.
     pub async fn locate(&self, path: impl AsRef<Path>) -> Result<Resolved> {
+        let path = path.as_ref();
+        self.resolve(path, true).await.map(|found| self.hand_out(found)).map_err(at(path))
+    }
+
+    /// As [`Fs::locate`], for a caller that writes on behalf of the path. Once a rollback or a promotion has put
+    /// another volume there, changes through the handle fail with [`Reason::Replaced`](crate::Reason).
+    pub async fn locate_fenced(&self, path: impl AsRef<Path>) -> Result<Resolved> {
         let path = path.as_ref();
         self.resolve(path, true).await.map_err(at(path))
     }
@@ -134,7 +142,7 @@ impl Fs {
     /// As [`Fs::locate`], but finds a symlink itself.
     pub async fn locate_symlink(&self, path: impl AsRef<Path>) -> Result<Resolved> {
         let path = path.as_ref();
-        self.resolve(path, false).await.map_err(at(path))
+        self.resolve(path, false).await.map(|found| self.hand_out(found)).map_err(at(path))
     }
 
     /// The attributes of a file or directory. Follows symlinks.

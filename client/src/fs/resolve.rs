@@ -23,6 +23,11 @@ impl Fs {
         self.client.resolve_below(root, &self.cred, bytes_of(path), follow_last, self.junctions()).await
     }
 
+    /// A handle for the caller to keep. It is fenced only if the caller has asked for [`Fs::stay_in_volume`].
+    pub(super) fn hand_out(&self, resolved: Resolved) -> Resolved {
+        if self.follows { resolved.unfenced() } else { resolved }
+    }
+
     fn root(&self) -> BoxFuture<'_, Result<Resolved>> {
         Box::pin(async move {
             let Some(root) = &self.confined else {

@@ -127,7 +127,7 @@ impl Fs {
     /// leads into one. The path need not exist.
     async fn split_at_volume(&self, path: &Path) -> Result<((Volume, PathBuf), Vec<Name>, Option<Name>)> {
         let mut here = PathBuf::from("/");
-        let mut root = (self.locate(&here).await?.volume, here.clone());
+        let mut root = (self.locate_fenced(&here).await?.volume, here.clone());
         let mut names: Vec<Name> = Vec::new();
         for component in path
             .components()

@@ -74,7 +74,7 @@ impl Ledger {
             let given = path::normalize(path)?;
             let nothing = || Error::NotFound(format!("nothing is published at {given}"));
             let path = optional(path::canonicalize(fs, &given).await)?.ok_or_else(nothing)?;
-            let dir = fs.locate(&path).await?;
+            let dir = fs.locate_fenced(&path).await?;
             if !dir.found.flags().has(Flags::LEDGER) {
                 return Err(nothing());
             }
@@ -414,7 +414,7 @@ async fn initialize(fs: &Fs, path: &str, note: String) -> Result<()> {
     fs.set_metadata(join(path, DEPENDENTS), SetAttr { mode: Some(0o1777), ..SetAttr::default() }).await?;
 
     // A new path starts at 1, whatever was skipped before.
-    let dir = fs.locate(path).await?;
+    let dir = fs.locate_fenced(path).await?;
     if let (_, Some(skip)) = dir.volume.numbering(dir.found.ino).await.at(path)? {
         record_skip(fs, path, skip.count).await?;
     }

@@ -279,7 +279,7 @@ fn is_of_another(error: &Error) -> bool {
 
 /// Removes a tree that may be sealed, wholly or in part.
 pub(super) async fn remove_tree(fs: &Fs, path: &str) -> Result<()> {
-    let resolved = fs.locate(path).await?;
+    let resolved = fs.locate_fenced(path).await?;
     let volume = &resolved.volume;
     let discard = move |dir: Attr| async move {
         let locked = dir.flags().has(Flags::SEALED) && !dir.flags().has(Flags::DISCARDED);

@@ -38,7 +38,8 @@ impl Directory {
             return Ok(None);
         }
 
-        let resolved = optional(fs.locate(path).await)?.filter(|resolved| resolved.found.kind == Kind::Directory);
+        let resolved =
+            optional(fs.locate_fenced(path).await)?.filter(|resolved| resolved.found.kind == Kind::Directory);
         Ok(resolved.map(|dir| Directory::Cluster { volume: dir.volume, ino: dir.found.ino, path: path.into() }))
     }
 
@@ -70,7 +71,7 @@ impl Target {
             return Err(fs::Error::new(path, Refusal::Invalid { why: "the path must end in a name".into() }).into());
         };
 
-        let resolved = fs.locate(Path::new("/").join(parent)).await?;
+        let resolved = fs.locate_fenced(Path::new("/").join(parent)).await?;
         Directory::Cluster { volume: resolved.volume, ino: resolved.found.ino, path: parent.into() }.entry(name)
     }
 
@@ -142,7 +143,7 @@ impl Target {
                 Directory::Cluster { volume: volume.clone(), ino: attr.ino, path: path.clone() }
             }
             Ok(Found::Junction(_)) => {
-                Directory::Cluster { volume: fs.locate(path).await?.volume, ino: Ino::ROOT, path: path.clone() }
+                Directory::Cluster { volume: fs.locate_fenced(path).await?.volume, ino: Ino::ROOT, path: path.clone() }
             }
             Ok(Found::Inode(_)) | Err(_) => return Err(fs::Error::new(path, error).into()),
         };

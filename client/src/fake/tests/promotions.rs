@@ -57,13 +57,13 @@ fn a_write_by_path_goes_to_the_new_volume_as_soon_as_a_rollback_has_returned() {
 }
 
 #[test]
-fn a_handle_from_a_path_changes_nothing_in_the_replaced_volume() {
+fn a_fenced_handle_changes_nothing_in_the_replaced_volume() {
     run(async {
         for leases in [false, true] {
             let fake = Fake::new(141);
             let team = Team::start(&fake, leases).await;
             let cred = Cred::root();
-            let dir = team.writer.locate("/team/old").await.unwrap();
+            let dir = team.writer.locate_fenced("/team/old").await.unwrap();
             let staying = team.writer.confine("/team").await.unwrap().stay_in_volume();
 
             let admin = team.roll_back().await;
@@ -77,8 +77,27 @@ fn a_handle_from_a_path_changes_nothing_in_the_replaced_volume() {
             }
 
             assert_eq!(staying.write("old/lost", "lost").await.unwrap_err().reason(), Reason::Replaced);
+            let root = staying.locate("/").await.unwrap();
+            assert!(root.volume.is_replaced());
             assert!(staying.try_exists("old/1-7").await.unwrap());
             assert!(!admin.try_exists("/kept/old/lost").await.unwrap());
+        }
+    });
+}
+
+#[test]
+fn any_other_handle_stays_with_its_volume() {
+    run(async {
+        let fake = Fake::new(145);
+        let team = Team::start(&fake, false).await;
+        let cred = Cred::root();
+        let located = team.writer.locate("/team").await.unwrap();
+        let resolved = team.writer.client().resolve(&cred, b"/team").await.unwrap();
+
+        let admin = team.roll_back().await;
+        for (root, dir) in [(located, "located"), (resolved, "resolved")] {
+            root.volume.mkdir(&cred, Ino::ROOT, name(dir), 0o755).await.unwrap();
+            assert!(admin.try_exists(format!("/kept/{dir}")).await.unwrap());
         }
     });
 }
@@ -91,7 +110,7 @@ fn an_open_file_stays_in_its_volume_unless_it_is_atomic_or_fenced() {
         let content = vec![7; 100_000];
         let mut plain = team.writer.create("/team/plain").await.unwrap();
         let mut fenced = team.writer.create("/team/fenced").await.unwrap();
-        team.writer.locate("/team").await.unwrap().volume.fence_file(fenced.handle());
+        team.writer.locate_fenced("/team").await.unwrap().volume.fence_file(fenced.handle());
         let mut atomic = team.writer.create_atomic("/team/old/atomic").await.unwrap();
         atomic.handle().setattr(&Cred::root(), SetAttr { mode: Some(0o640), ..SetAttr::default() }).await.unwrap();
         for file in [&mut plain, &mut fenced, &mut atomic] {
