@@ -272,8 +272,8 @@ impl Volume {
     /// # Errors
     /// The caller does not administer the volumes.
     pub async fn swap_quotas(&self, former: &Volume) -> Result<bool> {
-        if let Some(settings) = self.swapped_with(former) {
-            return Ok(settings == SwappedSettings::All);
+        if self.swapped_with(former) == Some(SwappedSettings::All) {
+            return Ok(true);
         }
 
         let own = self.usage().await?;

@@ -173,3 +173,23 @@ fn a_name_keeps_its_settings_also_for_a_program_that_swaps_them_itself() {
         }
     });
 }
+
+#[test]
+fn quotas_that_a_promotion_could_not_swap_are_swapped_once_the_volume_fits() {
+    run(async {
+        let fake = Fake::new(146);
+        let team = Team::start(&fake, false).await;
+        let cred = Cred::root();
+        let clone = team.admin.clone_volume(&team.volume, &team.snapshot, "try", None).await.unwrap();
+        let inodes = clone.usage().await.unwrap().live.inodes;
+        clone.mkdir(&cred, Ino::ROOT, name("more"), 0o755).await.unwrap();
+        team.volume.set_quota(0, inodes).await.unwrap();
+
+        team.admin.promote(&clone, "team").await.unwrap();
+        assert!(!clone.swap_quotas(&team.volume).await.unwrap());
+
+        team.volume.set_quota(0, inodes + 1).await.unwrap();
+        assert!(clone.swap_quotas(&team.volume).await.unwrap());
+        assert_eq!(clone.usage().await.unwrap().live.max_inodes, inodes + 1);
+    });
+}
