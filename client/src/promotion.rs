@@ -236,18 +236,24 @@ impl Client {
         at: Option<&[u8]>,
     ) -> Result<Volume> {
         let clone = self.ready_volume(|map| map.volume(earlier.volume), &earlier.kept).await?;
-        let usage = clone.usage().await?;
-        let is_written = usage.cloned.as_ref().is_some_and(|cloned| cloned.own_bytes > 0);
-        if is_written || (usage.live.bytes, usage.live.inodes) != (snapshot.bytes, snapshot.inodes) {
+        let root = Cred::root();
+
+        let first_changes = clone.diff(&root, snapshot, None).page().await;
+        let obstacle = match first_changes {
+            Ok(None) => None,
+            Ok(Some(_)) => Some("has been changed"),
+            Err(Error::Refused(Refusal::Denied | Refusal::NotPermitted)) => Some("cannot be checked for changes"),
+            Err(error) => return Err(error),
+        };
+        if let Some(obstacle) = obstacle {
             let why = format!(
-                "volume {}, the clone of an interrupted rollback, has been changed: delete it, and roll back again",
+                "volume {}, the clone of an interrupted rollback, {obstacle}: delete it, and roll back again",
                 earlier.kept
             );
             return Err(Error::Refused(Refusal::InUse { why }));
         }
 
         let Some(path) = at else { return Ok(clone) };
-        let root = Cred::root();
         let slot = SlotRef { space: clone.info.space, slot: clone.info.slot };
         let place = self.resolve_parent(&root, path).await?;
         let is_attached =

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 use weft_client::releases::HeldReleases;
-use weft_client::{Connector, Cred, Name};
+use weft_client::{Connector, Cred, Ino, Name, SetAttr};
 use weft_tests::Cluster;
 
 #[test]
@@ -170,4 +170,21 @@ async fn an_interrupted_rollback_is_resumed_and_lists_the_versions_again_after_a
 
     shell.run("weft snapshot rollback ml@s --discard-releases");
     shell.fails("weft cat /ml/later", "later");
+
+    // A rollback that cannot make its junction leaves its clone, which counts only while it equals the snapshot.
+    let cred = Cred::root();
+    let name = |text: &'static str| Name::parse(text).unwrap();
+    let roll_back = "weft snapshot rollback ml@s --keep taken --discard-releases";
+    shell.run(&format!("weft mkdir /taken; ! {roll_back}"));
+    client.resolve(&cred, b"/").await.unwrap().volume.rmdir(&cred, Ino::ROOT, name("taken")).await.unwrap();
+
+    let clone = client.volume("taken").await.unwrap();
+    let mode = clone.getattr(&cred, Ino::ROOT).await.unwrap().mode;
+    let chmod = |mode| SetAttr { mode: Some(mode), ..SetAttr::default() };
+    clone.setattr(&cred, Ino::ROOT, chmod(0o755)).await.unwrap();
+    shell.fails(roll_back, "has been changed");
+
+    clone.setattr(&cred, Ino::ROOT, chmod(mode)).await.unwrap();
+    shell.run(roll_back);
+    assert_eq!(client.refresh_map().await.unwrap().volume(clone.id()).unwrap().name, "ml");
 }
