@@ -88,6 +88,10 @@ impl Shared {
 
             let why = match refreshed {
                 Ok(()) => "the nodes do not have the newest cluster map yet".to_string(),
+                // The caller may have to keep its data for a new credential.
+                Err(refusal @ (Refusal::WrongVersion { .. } | Refusal::NotTrusted { .. })) => {
+                    return Err(Error::Refused(refusal));
+                }
                 Err(refusal) => refusal.to_string(),
             };
             retry.pause(&*self.parts.dice, Duration::ZERO, &why).await?;
