@@ -21,6 +21,8 @@ use crate::meta::Group;
 
 /// How long a promotion waits for its fence before the caller is told to retry. The group goes on meanwhile.
 const FENCE_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Each attempt recalls the leases that writers have acquired since the last one, so one attempt must outlast a recall.
+const BACKGROUND_FENCE_TIMEOUT: Duration = Duration::from_secs(30);
 /// With the check for releases, it is less than a forwarding node waits for the reply.
 const DELETION_FENCE_TIMEOUT: Duration = Duration::from_millis(600);
 const BUSY: Refusal = Refusal::Busy { retry_after_ms: 100 };
@@ -64,7 +66,7 @@ pub(super) fn promote<'a>(
         }
 
         if let Some(promotion) = group.read_local(|view| promotion::of(view, volume.id))? {
-            fence(leader, group, promotion).await?;
+            fence(leader, group, promotion, FENCE_TIMEOUT).await?;
         }
         distribute(leader, group).await?;
 
@@ -128,14 +130,14 @@ pub(super) fn unfenced(group: &Group) -> Result<Vec<Promotion>, Refusal> {
 /// Fences promotions whether or not their clients still wait, so that one that is killed leaves nothing half done.
 pub(super) async fn fence_all(leader: Arc<ClusterLeader>, group: Arc<Group>, promotions: Vec<Promotion>) {
     for promotion in promotions {
-        if let Err(refusal) = fence(&leader, &group, promotion).await {
+        if let Err(refusal) = fence(&leader, &group, promotion, BACKGROUND_FENCE_TIMEOUT).await {
             tracing::debug!(volume = %promotion.promoted, %refusal, "a promotion is not fenced yet");
         }
     }
 }
 
 /// Has the volumes' group do its part of a promotion, unless it has, and records that.
-async fn fence(leader: &ClusterLeader, group: &Group, promotion: Promotion) -> Result<(), Refusal> {
+async fn fence(leader: &ClusterLeader, group: &Group, promotion: Promotion, limit: Duration) -> Result<(), Refusal> {
     let PromotionStage::Swapped { map_version, is_resumable } = promotion.stage else { return Ok(()) };
     // The fence sends writers to the promoted volume, whose leader must know its share of a tenant's quota by then.
     distribute(leader, group).await?;
@@ -150,7 +152,7 @@ async fn fence(leader: &ClusterLeader, group: &Group, promotion: Promotion) -> R
             swap_settings: is_resumable,
             ..pb::FenceRequest::default()
         };
-        kept_quotas = send(leader, volume.group, request, FENCE_TIMEOUT).await?.kept_quotas;
+        kept_quotas = send(leader, volume.group, request, limit).await?.kept_quotas;
     }
 
     let fenced = PromotionCommand::Fenced { volume: promotion.promoted, map_version, kept_quotas };
