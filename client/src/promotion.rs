@@ -177,6 +177,9 @@ impl Client {
     /// # Errors
     /// No node replied within the deadline.
     pub async fn finish_promotion(&self, promotion: &Promotion) -> Result<()> {
+        if promotion.settings == SwappedSettings::Nothing {
+            return Ok(());
+        }
         self.ask_promotions(Some(promotion.volume.id())).await.map(drop)
     }
 

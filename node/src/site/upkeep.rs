@@ -93,8 +93,9 @@ impl Upkeep for SiteService {
         &self,
         request: Request<pb::PromotionsRequest>,
     ) -> Result<Response<pb::PromotionsReply>, Status> {
-        // The leader may then be too old to know the request, and has recorded none.
-        if self.fence.level() < FeatureLevel::REFERENCES {
+        // The leader may then be too old to know the request, and has recorded none. A caller with a promotion to
+        // finish knows of a level that this node has yet to hear of.
+        if request.get_ref().finish == 0 && self.fence.level() < FeatureLevel::REFERENCES {
             return Ok(Response::new(pb::PromotionsReply::default()));
         }
 
