@@ -22,6 +22,9 @@ pub(super) fn check(state: &ClusterState, problems: &mut Vec<Problem>) {
         let lost = findings.volumes_without_records.iter().filter_map(|id| name(*id));
         problems.extend(lost.map(|volume| Problem::VolumeWithoutRecords { volume }));
 
+        let promoted = findings.unfenced_promotions.iter().filter_map(|id| name(*id));
+        problems.extend(promoted.map(|volume| Problem::PromotionWaiting { volume }));
+
         let mirrors = findings.mirrors.iter();
         problems.extend(mirrors.filter_map(|trouble| mirror_problem(name(trouble.volume)?, trouble, state.now_s)));
 

@@ -102,6 +102,8 @@ pub enum Problem {
     ReplicasSetAside { node: NodeId, replicas: u64 },
     /// The cluster map lists the volume, but its metadata group has no records of it.
     VolumeWithoutRecords { volume: String },
+    /// A rollback or a promotion waits for the volume's group or for a lease. Writes may still go to the old contents.
+    PromotionWaiting { volume: String },
     /// The group loses its quorum with one host, although the cluster has enough hosts to avoid that.
     VotersShareHost { group: GroupId },
     /// So many placement groups have all their replicas on one host, although the cluster has another.
@@ -211,6 +213,9 @@ impl Problem {
                  `weft cluster retention` to keep the chunks that only it references"
             }
             VolumeWithoutRecords { .. } => "delete the volume, and restore it from a mirror",
+            PromotionWaiting { .. } => {
+                "wait; if it lasts, end the client whose lease `weft session list` shows as recalled"
+            }
             VotersShareHost { .. } | ReplicasShareHost { .. } => "wait for them to move; all nodes must be up for that",
             ChunksUnavailable { .. } => {
                 "restart the nodes that are down; if they are lost, see `weft cluster accept-chunk-loss`"
@@ -279,6 +284,7 @@ impl Problem {
             SurvivorAwaited { .. } => ("survivor_awaited", Critical),
             ReplicasSetAside { .. } => ("replicas_set_aside", Info),
             VolumeWithoutRecords { .. } => ("volume_without_records", Critical),
+            PromotionWaiting { .. } => ("promotion_waiting", Degraded),
             VotersShareHost { .. } => ("voters_share_host", Degraded),
             ReplicasShareHost { .. } => ("replicas_share_host", Degraded),
             ChunksUnavailable { .. } => ("chunks_unavailable", Critical),
@@ -384,6 +390,7 @@ impl fmt::Display for Problem {
                 write!(f, "node {node} set {replicas} replicas aside after a recovery")
             }
             VolumeWithoutRecords { volume } => write!(f, "volume {volume} has no records: its metadata is lost"),
+            PromotionWaiting { volume } => write!(f, "volume {volume} is still being rolled back or promoted"),
             VotersShareHost { group } => write!(f, "group {group} loses its quorum if one host fails"),
             ReplicasShareHost { pgs } => write!(f, "{pgs} placement groups have all their replicas on one host"),
             TooFewHosts { hosts } => {

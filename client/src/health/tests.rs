@@ -300,6 +300,8 @@ fn the_findings_of_nodes_become_problems() {
     assert_eq!(found(Findings { stalled_replicas, ..none() }), (vec!["replica_stalled"], false));
     let volumes_without_records = vec![VolumeId(0), VolumeId(77)];
     assert_eq!(found(Findings { volumes_without_records, ..none() }), (vec!["volume_without_records"], false));
+    let unfenced_promotions = vec![VolumeId(0)];
+    assert_eq!(found(Findings { unfenced_promotions, ..none() }), (vec!["promotion_waiting"], false));
 
     let moving =
         |is_unchecked| Findings { relocations: vec![Relocation { is_unchecked, ..Default::default() }], ..none() };

@@ -42,6 +42,11 @@ pub(crate) fn gather(groups: Option<&Groups>, generations: &Generations, map: &C
         if group.is_frozen() {
             continue;
         }
+        if group.id() == GroupId::SYSTEM
+            && let Ok(waiting) = super::promotion::unfenced(&group)
+        {
+            findings.unfenced_promotions = waiting.iter().map(|promotion| promotion.promoted.0).collect();
+        }
         findings.relocations.extend(group.relocations().report(map, group.id()));
         if group.consensus().has_applied_own_term() {
             findings.volumes_without_records.extend(volumes_without_records(&group, map).iter().map(|id| id.0));
@@ -67,6 +72,7 @@ pub(crate) fn volumes_without_records(group: &Group, map: &ClusterMap) -> Vec<Vo
 pub(crate) fn confine(findings: &mut pb::NodeFindings, user: &Principal, map: &ClusterMap) {
     let sees = |id: u64| map.volume(VolumeId(id)).is_some_and(|volume| user.sees(volume.tenant));
     findings.volumes_without_records.retain(|id| sees(*id));
+    findings.unfenced_promotions.retain(|id| sees(*id));
     findings.mirrors.retain(|mirror| sees(mirror.volume));
     findings.fence_trouble.clear();
 
