@@ -61,7 +61,7 @@ impl Volume {
         };
         let shared = &self.client.shared;
         shared.wait_for_closed_files(self.info.id).await?;
-        match shared.apply_in(fence.session(), cred, self.info.id, &op).await.map_err(Error::from) {
+        match shared.apply_in(fence.session(), cred, self.target(), &op).await.map_err(Error::from) {
             Err(error) if matches!(op, Op::Switches { .. }) && is_too_new(&error) => Ok(false),
             switched => switched.map(|_| true),
         }

@@ -7,7 +7,7 @@ use super::files::name;
 use super::model::run;
 use crate::fake::Fake;
 use crate::fs::Fs;
-use crate::{Client, Cred, Ino, Reason, Schedule, SetAttr, Snapshot, Volume};
+use crate::{Client, Cred, Expect, Ino, Reason, Schedule, SetAttr, Snapshot, Source, Switch, Volume};
 
 /// The volume `team` with the directory `old`, and a snapshot of it.
 struct Team {
@@ -99,6 +99,24 @@ fn any_other_handle_stays_with_its_volume() {
             root.volume.mkdir(&cred, Ino::ROOT, name(dir), 0o755).await.unwrap();
             assert!(admin.try_exists(format!("/kept/{dir}")).await.unwrap());
         }
+    });
+}
+
+#[test]
+fn the_commit_of_a_release_does_not_reach_the_replaced_volume() {
+    run(async {
+        let fake = Fake::new(149);
+        let team = Team::start(&fake, false).await;
+        let cred = Cred::root();
+        let dir = team.writer.locate_fenced("/team/old").await.unwrap();
+        let parent = dir.found.ino;
+        let (manifest, ..) = dir.volume.create_file(&cred, parent, name("manifest"), 0o644, true).await.unwrap();
+
+        team.roll_back().await;
+        let source = Source::Entry { parent, name: name("manifest") };
+        let switch = Switch { parent, name: name("1"), expect: Expect::Absent, source, note: String::new() };
+        let refused = dir.volume.switch_all(&cred, &manifest, vec![switch], None).await.unwrap_err();
+        assert_eq!(refused.reason(), Reason::Replaced);
     });
 }
 
