@@ -336,7 +336,7 @@ fn parse_kind(wire: pb::InodeHold) -> Result<HoldKind> {
         InodeHoldKind::ReadLease => HoldKind::ReadLease,
         InodeHoldKind::WriteLease => HoldKind::WriteLease,
         InodeHoldKind::Delegation => HoldKind::Delegation,
-        InodeHoldKind::Lock => HoldKind::Lock(convert::parse_lock(wire.lock.unwrap_or_default())?),
+        InodeHoldKind::Lock => HoldKind::Lock(convert::parse_lock(wire.lock.unwrap_or_default())?.as_requested()),
         InodeHoldKind::Unknown => HoldKind::Unknown,
     })
 }
