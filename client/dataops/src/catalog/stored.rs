@@ -4,7 +4,6 @@
 //! everyone who sees the entry may know. A reader replaces that with the current path, as far as it may see its names.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use futures::future::{BoxFuture, try_join_all};
 use serde::{Deserialize, Serialize};
@@ -15,11 +14,9 @@ use weft_client::{Ino, SlotId, Timestamp, Volume, VolumeId, site};
 
 use super::Entry;
 use crate::error::{Error, Result};
-use crate::locate::{Route, VolumePaths, volume_paths};
+use crate::locate::{Outage, Route, VolumePaths, volume_paths};
 use crate::path;
 
-/// How long a reader waits for a volume's group, before it shows the entries at the paths at which they were listed.
-const PATIENCE: Duration = Duration::from_secs(15);
 /// The volumes that are asked at once.
 const CONCURRENCY: usize = 32;
 
@@ -116,7 +113,8 @@ impl Stored {
     }
 }
 
-/// Gives the entries the paths that their directories have now, and marks those whose directories are gone.
+/// Gives the entries the paths that their directories have now, and marks those whose directories are gone. Where a
+/// group is down, they keep the paths at which they were listed.
 pub(super) fn follow<'a>(fs: &'a Fs, entries: &'a mut [Stored]) -> BoxFuture<'a, Result<()>> {
     Box::pin(async move {
         if entries.is_empty() {
@@ -125,7 +123,7 @@ pub(super) fn follow<'a>(fs: &'a Fs, entries: &'a mut [Stored]) -> BoxFuture<'a,
 
         let present = find_in_volumes(fs, entries).await?;
         let wanted: BTreeSet<VolumeId> = present.iter().map(|each| each.volume).collect();
-        if let Some(paths) = if_answered(volume_paths(fs, &wanted)).await? {
+        if let Some(paths) = Outage::Tolerated.answer(volume_paths(fs, &wanted)).await? {
             for Present { at, volume, below } in present {
                 entries[at].move_to(&paths[&volume], &below);
             }
@@ -182,18 +180,7 @@ async fn look_up(fs: &Fs, volume: VolumeId, dirs: Vec<Ino>) -> Result<Vec<DirLoo
         let volume = fs.client().volume_by_id(volume).await?;
         Ok::<_, Error>(volume.find_directories(fs.cred(), &dirs).await?)
     };
-    Ok(if_answered(request).await?.flatten().unwrap_or_default())
-}
-
-/// One group that is down must not take the whole catalog with it.
-async fn if_answered<T>(request: impl Future<Output = Result<T>>) -> Result<Option<T>> {
-    let why = match tokio::time::timeout(PATIENCE, request).await {
-        Ok(Err(error)) if error.is_transient() => error.to_string(),
-        Ok(answer) => return answer.map(Some),
-        Err(elapsed) => elapsed.to_string(),
-    };
-    tracing::warn!("some catalog entries have the paths at which they were listed: {why}");
-    Ok(None)
+    Ok(Outage::Tolerated.answer(request).await?.flatten().unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use weft_client::{Ino, Kind, Refusal, VolumeId};
 
 use super::{governance, inspect, inspect_all, now_s};
 use crate::error::{At, Error, Result, optional};
-use crate::locate::{Route, all_volume_paths};
+use crate::locate::{Outage, Route, find_paths};
 use crate::path;
 
 /// The entries that attaching examines for hard links.
@@ -53,8 +53,22 @@ pub struct DryRun {
 
 /// The policies that the caller sees, by name.
 pub async fn list(fs: &Fs) -> Result<Vec<PolicyInfo>> {
+    Ok(list_with(fs, Outage::Fails).await?.0)
+}
+
+/// As [`list`], without the paths in the volumes that do not answer. Also returns a warning that names those.
+pub async fn list_available(fs: &Fs) -> Result<(Vec<PolicyInfo>, Vec<String>)> {
+    list_with(fs, Outage::Tolerated).await
+}
+
+async fn list_with(fs: &Fs, outage: Outage) -> Result<(Vec<PolicyInfo>, Vec<String>)> {
     let policies = governance(fs).await?.rules.policies;
-    let mut paths = attachments(fs, "/").await?;
+    let Attachments { mut paths, silent } = attachments(fs, "/", outage).await?;
+    let mut warnings = Vec::new();
+    if !silent.is_empty() {
+        warnings.push(format!("paths may be missing, because these volumes do not answer: {}", silent.join(", ")));
+    }
+
     let info = |policy: Policy| PolicyInfo {
         paths: paths.remove(&policy.name).into_iter().flatten().map(|attached| attached.path).collect(),
         read: policy.read.to_string(),
@@ -63,7 +77,7 @@ pub async fn list(fs: &Fs) -> Result<Vec<PolicyInfo>> {
         audit_only: policy.audit_only,
         name: policy.name,
     };
-    Ok(policies.into_iter().map(info).collect())
+    Ok((policies.into_iter().map(info).collect(), warnings))
 }
 
 /// One policy.
@@ -82,16 +96,32 @@ struct Attached {
     path_in_volume: String,
 }
 
-/// By policy. Of several paths to one place, each has `preferred` if that is among them.
-async fn attachments(fs: &Fs, preferred: &str) -> Result<BTreeMap<String, Vec<Attached>>> {
+struct Attachments {
+    /// By policy.
+    paths: BTreeMap<String, Vec<Attached>>,
+    /// The names of the volumes that a tolerated outage conceals.
+    silent: Vec<String>,
+}
+
+/// Of several paths to one place, each has `preferred` if that is among them.
+async fn attachments(fs: &Fs, preferred: &str, outage: Outage) -> Result<Attachments> {
     let mut found = Vec::new();
+    let mut silent = Vec::new();
+    let mut down = BTreeSet::new();
     for volume in fs.client().volumes().await?.iter().filter(|volume| volume.is_live()) {
-        let attached = fs.client().volume_by_id(volume.id).await?.attachments(fs.cred()).await.at(&volume.name)?;
+        let opened = fs.client().volume_by_id(volume.id).await?;
+        let request = async { opened.attachments(fs.cred()).await.at(&volume.name) };
+        let answer = if down.contains(&volume.group) { None } else { outage.answer(request).await? };
+        let Some(attached) = answer else {
+            down.insert(volume.group);
+            silent.push(volume.name.clone());
+            continue;
+        };
         found.extend(attached.into_iter().flatten().map(|(path, policies)| (volume.id, path, policies)));
     }
 
     let volumes: BTreeSet<VolumeId> = found.iter().map(|(volume, ..)| *volume).collect();
-    let tops = all_volume_paths(fs, &volumes, preferred).await?;
+    let tops = find_paths(fs, &volumes, Some(Route::parse(preferred)), outage).await?;
     let mut paths = BTreeMap::<_, Vec<_>>::new();
     for (volume, path, policies) in found {
         let below = Route::parse(&path);
@@ -102,7 +132,7 @@ async fn attachments(fs: &Fs, preferred: &str) -> Result<BTreeMap<String, Vec<At
             paths.entry(policy).or_default().push(attached);
         }
     }
-    Ok(paths)
+    Ok(Attachments { paths, silent })
 }
 
 /// Deletes a policy that is attached nowhere.
@@ -129,7 +159,7 @@ pub async fn attach(fs: &Fs, name: &str, path: &str) -> Result<Vec<String>> {
 pub async fn detach(fs: &Fs, name: &str, path: &str) -> Result<()> {
     let path = path::normalize(path)?;
     // The policy itself need not exist: a mirror or a clone can carry the name of an unknown one.
-    let attached = attachments(fs, &path).await?.remove(name).unwrap_or_default();
+    let attached = attachments(fs, &path, Outage::Fails).await?.paths.remove(name).unwrap_or_default();
     let Some(found) = attached.iter().find(|each| each.path == path) else {
         let places: Vec<&str> = attached.iter().map(|each| each.path.as_str()).collect();
         let places = if places.is_empty() { "nothing that you can see".into() } else { places.join(", ") };

@@ -6,6 +6,7 @@
 //! A group that does not answer gives an error, if the result depends on it.
 
 mod graph;
+mod outage;
 mod route;
 mod search;
 mod volumes;
@@ -17,7 +18,9 @@ use weft_client::fs::Fs;
 use weft_client::locate::DirLookup;
 use weft_client::{Ino, VolumeId, VolumeState};
 
+pub(crate) use self::outage::Outage;
 pub(crate) use self::route::Route;
+pub(crate) use self::volumes::find_paths;
 pub use self::volumes::{VolumePaths, all_volume_paths, volume_paths};
 use crate::error::Result;
 

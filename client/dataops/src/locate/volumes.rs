@@ -12,8 +12,8 @@ use weft_client::site::ROOT_VOLUME;
 use weft_client::{ClusterMap, GroupId, Refusal, SlotId, SlotRef, VolumeId};
 
 use super::graph::{self, Edge};
-use super::{Doubt, Location, Route, search};
-use crate::error::Result;
+use super::{Doubt, Location, Outage, Route, search};
+use crate::error::{Error, Result};
 
 /// The paths of a volume's root. A deleted volume has none.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub struct VolumePaths {
     pub(crate) name: String,
     /// Whole ones first.
     pub(crate) routes: Vec<Route>,
-    /// Whether it may have junctions that the cluster has not recorded.
+    /// Whether it may have junctions that the cluster has not recorded, or that a tolerated outage conceals.
     pub(crate) is_unknown: bool,
 }
 
@@ -61,7 +61,7 @@ impl VolumePaths {
 
 /// Where each of the `wanted` volumes is attached. It asks only until each has a path, so further ones may be missing.
 pub async fn volume_paths(fs: &Fs, wanted: &BTreeSet<VolumeId>) -> Result<BTreeMap<VolumeId, VolumePaths>> {
-    find(fs, wanted, None).await
+    find_paths(fs, wanted, None, Outage::Fails).await
 }
 
 /// As [`volume_paths`], with a path through each junction. If a volume can be reached along the path `near` or below
@@ -71,13 +71,15 @@ pub async fn all_volume_paths(
     wanted: &BTreeSet<VolumeId>,
     near: &str,
 ) -> Result<BTreeMap<VolumeId, VolumePaths>> {
-    find(fs, wanted, Some(Route::parse(near))).await
+    find_paths(fs, wanted, Some(Route::parse(near)), Outage::Fails).await
 }
 
-fn find<'a>(
+/// [`all_volume_paths`] with `near`, and otherwise [`volume_paths`].
+pub(crate) fn find_paths<'a>(
     fs: &'a Fs,
     wanted: &'a BTreeSet<VolumeId>,
     near: Option<Route>,
+    outage: Outage,
 ) -> BoxFuture<'a, Result<BTreeMap<VolumeId, VolumePaths>>> {
     Box::pin(async move {
         if wanted.is_empty() {
@@ -86,11 +88,12 @@ fn find<'a>(
 
         let map = fs.client().refresh_map().await?;
         let mut walk = Walk::new(&map, wanted, near)?;
-        walk.run(fs).await?;
+        walk.run(fs, outage).await?;
 
         let mut routes = walk.routes();
         let mut unknown = if walk.is_complete { BTreeSet::new() } else { walk.wanted.clone() };
-        let mut missing = unknown.clone();
+        // The search would wait for a group that is down.
+        let mut missing = if walk.has_outage { BTreeSet::new() } else { unknown.clone() };
         missing.retain(|id| !routes.contains_key(id));
         for (id, path) in search::junctions(fs, missing).await? {
             routes.insert(id, vec![Route::parse(&path)]);
@@ -123,6 +126,7 @@ struct Walk {
     near: Option<Route>,
     edges: BTreeSet<Edge>,
     is_complete: bool,
+    has_outage: bool,
 }
 
 impl Walk {
@@ -148,12 +152,13 @@ impl Walk {
             near,
             edges: BTreeSet::new(),
             is_complete: true,
+            has_outage: false,
         })
     }
 
     /// Most junctions are in the root volume, so its group is asked first. A group that is down delays only the answers
     /// that may depend on it.
-    async fn run(&mut self, fs: &Fs) -> Result<()> {
+    async fn run(&mut self, fs: &Fs, outage: Outage) -> Result<()> {
         let mut asked = BTreeSet::new();
         let mut requests = FuturesUnordered::new();
         let mut failure = None;
@@ -175,15 +180,20 @@ impl Walk {
                     }
                 }
                 if !slots.is_empty() {
-                    requests.push(ask(fs, *via, slots));
+                    requests.push(ask(fs, *via, slots, outage));
                 }
             }
 
             match requests.next().await {
-                Some(Ok(Some(junctions))) => self.add(junctions),
-                Some(Ok(None)) => {
+                Some(Ok(Reply::Found(junctions))) => self.add(junctions),
+                Some(Ok(Reply::NotRecorded)) => {
                     self.is_complete = false;
                     return Ok(());
+                }
+                Some(Ok(Reply::Silent { via })) => {
+                    self.groups.retain(|_, other| *other != via);
+                    self.is_complete = false;
+                    self.has_outage = true;
                 }
                 Some(Err(error)) => failure = Some(error),
                 None => return failure.map_or(Ok(()), Err),
@@ -219,7 +229,23 @@ impl Walk {
     }
 }
 
-async fn ask(fs: &Fs, via: VolumeId, slots: Vec<SlotRef>) -> Result<Option<Junctions>> {
-    let volume = fs.client().volume_by_id(via).await?;
-    Ok(volume.find_junctions_in_group(fs.cred(), &slots).await?)
+enum Reply {
+    Found(Junctions),
+    /// The feature level is too low.
+    NotRecorded,
+    Silent {
+        via: VolumeId,
+    },
+}
+
+async fn ask(fs: &Fs, via: VolumeId, slots: Vec<SlotRef>, outage: Outage) -> Result<Reply> {
+    let request = async {
+        let volume = fs.client().volume_by_id(via).await?;
+        Ok::<_, Error>(volume.find_junctions_in_group(fs.cred(), &slots).await?)
+    };
+    Ok(match outage.answer(request).await? {
+        Some(Some(junctions)) => Reply::Found(junctions),
+        Some(None) => Reply::NotRecorded,
+        None => Reply::Silent { via },
+    })
 }

@@ -13,7 +13,7 @@ use crate::output;
 
 const DOING: &str = "read the audit trail";
 const UNSURE: &str = "the records at VOLUME:/path may be outside that path: their volume's junction is hidden from \
-                      you, or is recorded only after `weft cluster upgrade`";
+                      you, may be in a metadata group that is down, or is recorded only after `weft cluster upgrade`";
 const POLL: Duration = Duration::from_millis(500);
 
 pub(crate) async fn run(fs: &Fs, args: AuditArgs) -> Result<(), Failure> {

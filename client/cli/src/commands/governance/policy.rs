@@ -23,16 +23,20 @@ pub(crate) async fn run(fs: &Fs, command: PolicyCommand, json: bool) -> Result<(
                 false => set(fs, name, false, update, json).await,
             }
         }
-        PolicyCommand::List => show(json, &policies::list(fs).await.doing("list the policies")?, |all| {
-            let row = |each: &PolicyInfo| {
-                [each.name.clone(), mode(each), who(&each.read), who(&each.write), each.paths.join(", ")]
-            };
-            table(
-                ["NAME", "MODE", "READ", "WRITE", "PATHS"],
-                all.iter().map(row),
-                "no policies: `weft policy create` makes one",
-            )
-        }),
+        PolicyCommand::List => {
+            let (all, warnings) = policies::list_available(fs).await.doing("list the policies")?;
+            warn(&warnings);
+            show(json, &all, |all| {
+                let row = |each: &PolicyInfo| {
+                    [each.name.clone(), mode(each), who(&each.read), who(&each.write), each.paths.join(", ")]
+                };
+                table(
+                    ["NAME", "MODE", "READ", "WRITE", "PATHS"],
+                    all.iter().map(row),
+                    "no policies: `weft policy create` makes one",
+                )
+            })
+        }
         PolicyCommand::Show { name } => {
             show(json, &policies::show(fs, &name).await.doing("show the policy")?, describe)
         }

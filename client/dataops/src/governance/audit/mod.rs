@@ -14,7 +14,7 @@ use weft_client::governance::{Event, action};
 pub use self::follow::{Cursor, Followed, Follower};
 use super::time;
 use crate::error::Result;
-use crate::locate::{Route, VolumePaths, all_volume_paths, volume_paths};
+use crate::locate::{Outage, Route, VolumePaths, find_paths};
 use crate::path;
 
 /// Which records to return. All conditions must hold.
@@ -23,7 +23,8 @@ pub struct Filter {
     /// Only this user's.
     pub user: Option<String>,
     /// Only those about this path, or something below it. Those of a volume that may be there count too, if its
-    /// junction is hidden from the caller or not recorded yet; their paths are `VOLUME:/path`.
+    /// junction is hidden from the caller, not recorded yet, or may be in a group that is down; their
+    /// paths are `VOLUME:/path`.
     pub path: Option<String>,
     /// Only those that are at most this old, by the cluster's clock.
     pub since: Option<Duration>,
@@ -131,13 +132,10 @@ impl Selector {
 
         let volumes = events.iter().map(|(_, event)| event.volume);
         let unknown: BTreeSet<_> = volumes.filter(|id| id.0 != 0 && !self.volumes.contains_key(id)).collect();
-        let found = match &self.filter.path {
-            Some(dir) => all_volume_paths(fs, &unknown, dir).await?,
-            None => volume_paths(fs, &unknown).await?,
-        };
+        let dir = self.filter.path.as_deref().map(Route::parse);
+        let found = find_paths(fs, &unknown, dir.clone(), Outage::Tolerated).await?;
         self.volumes.extend(found);
 
-        let dir = self.filter.path.as_deref().map(Route::parse);
         events.retain_mut(|(_, event)| {
             let volume = self.volumes.get(&event.volume);
             place(event, volume, dir.as_ref())
