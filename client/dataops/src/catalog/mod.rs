@@ -18,7 +18,7 @@ use weft_client::{Kind, Refusal};
 
 pub use self::columns::{Column, csv_rows};
 pub use self::search::Search;
-use self::stored::{Directory, Document, Stored, follow};
+use self::stored::{Directory, Document, Stored, adopt, follow};
 pub use self::text::decode as decode_text;
 use crate::error::{At, Error, Result, optional};
 use crate::governance::inspect_all;
@@ -173,6 +173,15 @@ impl Catalog {
             }
         };
         refresh.await.err().map(|error| outdated(path, &error)).into_iter().collect()
+    }
+
+    /// Keeps the directories of a promoted volume listed that were listed while it had the slot `left`.
+    pub(crate) async fn follow_promotion(
+        &self,
+        promoted: &weft_client::Volume,
+        left: weft_client::SlotId,
+    ) -> Result<()> {
+        adopt(&self.fs, promoted, left, &self.entries(None).await?).await
     }
 
     /// Brings the entries of a volume's releases up to date after a rollback or a promotion. Returns warnings.

@@ -132,6 +132,42 @@ pub(super) fn follow<'a>(fs: &'a Fs, entries: &'a mut [Stored]) -> BoxFuture<'a,
     })
 }
 
+/// Copies the entries of the slot that a promoted volume has left, for its directories that are not listed in its
+/// present one. The originals stay, and count again if the promotion is undone.
+pub(super) async fn adopt(fs: &Fs, promoted: &Volume, left: SlotId, entries: &[Stored]) -> Result<()> {
+    let volume = promoted.info();
+    let mut present = BTreeMap::new();
+    let mut earlier = Vec::new();
+    for stored in entries {
+        if stored.id.0 == volume.slot {
+            present.insert(stored.id.1, stored);
+        } else if stored.id.0 == left {
+            earlier.push(stored);
+        }
+    }
+
+    let dirs: Vec<Ino> = earlier.iter().map(|stored| stored.id.1).collect();
+    let Some(lookups) = promoted.find_directories(fs.cred(), &dirs).await? else { return Ok(()) };
+    for (stored, lookup) in earlier.into_iter().zip(lookups) {
+        let DirLookup::Present { born, path } = lookup else { continue };
+        let dir = stored.id.1;
+        let below = Route::of(&path);
+        let other = present.get(&dir);
+        if !stored.describes(volume, born, &below) || other.is_some_and(|other| other.describes(volume, born, &below)) {
+            continue;
+        }
+
+        // An update would keep the owner of that entry, which is of another directory.
+        if other.is_some() {
+            promoted.set_catalog_entry(fs.cred(), dir, None).await?;
+        }
+        let document = Document { entry: stored.entry.clone(), directory: stored.directory };
+        let document = serde_json::to_string(&document).expect("the keys are strings");
+        promoted.update_catalog_entry(fs.cred(), dir, document).await?;
+    }
+    Ok(())
+}
+
 /// The directory of the entry at a position in the list.
 struct Present {
     at: usize,

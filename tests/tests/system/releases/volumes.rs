@@ -118,6 +118,7 @@ fn a_model_from_a_promoted_clone_keeps_its_inputs() {
         weft model publish f /try/m --input /try/d@1 --input /try/f; weft volume promote try --discard-releases",
     );
     shell.fails("weft dataset retire /ml/d@1", "is used by /ml/m@1");
+    assert_eq!(shell.json("weft catalog show /ml/m --json")["path"], "/ml/m", "it was listed in the clone");
 
     shell.run("weft volume flatten ml; weft volume delete try --yes --discard-releases");
     shell.fails("weft dataset retire /ml/d@1", "is used by /ml/m@1");
