@@ -12,15 +12,20 @@ use weft_dataops::governance::tenants;
 use weft_dataops::lineage::lineage;
 use weft_dataops::release::{Details, Kind, Releases};
 use weft_kafka::Code;
+use weft_tests::{OPTIMISED, PATIENCE};
 
 use super::contents::{DATASETS, Input, MODELS};
 use super::model::{MAIN, Model, OUTSIDER, TENANT, Tree, USERS, Volume, allows, is_file};
 use super::protocols::{Kafka, get, get_object};
 use super::site::Site;
 use super::steps::Step;
+use super::ways::HUB;
 
 /// Far more than the 5 s that running processes are allowed, because the machine may be busy.
-const FOLLOW_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const FOLLOW_TIMEOUT: Duration = if OPTIMISED { Duration::from_secs(30) } else { PATIENCE };
+/// The pause between two looks doubles. Most waits are short, and each look of a long one costs the servers time.
+const FIRST_PAUSE: Duration = Duration::from_millis(5);
+const LONGEST_PAUSE: Duration = Duration::from_millis(200);
 
 /// What reading a file comes to.
 #[derive(Debug, PartialEq, Eq)]
@@ -44,13 +49,15 @@ impl From<std::io::Result<String>> for Read {
 
 pub(super) fn becomes<T: Debug + PartialEq>(what: &str, expected: &T, mut look: impl FnMut() -> T) {
     let deadline = Instant::now() + FOLLOW_TIMEOUT;
+    let mut pause = FIRST_PAUSE;
     loop {
         let found = look();
         if found == *expected {
             return;
         }
         assert!(Instant::now() < deadline, "{what}: {found:?} instead of {expected:?}");
-        std::thread::sleep(Duration::from_millis(50));
+        std::thread::sleep(pause);
+        pause = LONGEST_PAUSE.min(pause * 2);
     }
 }
 
@@ -225,7 +232,9 @@ impl Site {
     pub(super) async fn check_history(&self, published_in_main: usize) {
         let filter = Filter { path: Some(format!("/{MAIN}")), ..Filter::default() };
         let records = audit::read(&self.admin, &filter).await.unwrap();
-        let published = records.iter().filter(|record| record.action == "release-published");
+        let hub = format!("/{MAIN}/{HUB}/");
+        let published =
+            records.iter().filter(|record| record.action == "release-published" && !record.path.starts_with(&hub));
         assert_eq!(published.count(), published_in_main, "{records:#?}");
 
         let outsider = self.connect(OUTSIDER).await;

@@ -15,11 +15,13 @@ pub(super) struct Cold {
     /// Its own, so that the steps of a seed do not depend on the moves.
     rng: SmallRng,
     is_tiered: bool,
+    expected: String,
 }
 
 impl Cold {
     pub(super) fn new(seed: u64) -> Cold {
-        Cold { directory: TempDir::new().unwrap(), rng: SmallRng::seed_from_u64(seed), is_tiered: false }
+        let expected = (1..=LINES).map(|line| format!("{line}\n")).collect();
+        Cold { directory: TempDir::new().unwrap(), rng: SmallRng::seed_from_u64(seed), is_tiered: false, expected }
     }
 
     pub(super) fn fill(&self, site: &Site, script: &mut Script) {
@@ -38,7 +40,6 @@ impl Cold {
     }
 
     pub(super) async fn check(&self, site: &Site) {
-        let expected: String = (1..=LINES).map(|line| format!("{line}\n")).collect();
-        assert!(site.admin.read(format!("/{MAIN}/bulk")).await.unwrap() == expected, "the large file has changed");
+        assert!(site.admin.read(format!("/{MAIN}/bulk")).await.unwrap() == self.expected, "the large file has changed");
     }
 }

@@ -124,6 +124,7 @@ impl Model {
     pub(super) fn keep_only(&mut self, name: &str) {
         self.volumes.retain(|other, _| other == name);
         self.volume(name).snapshots.clear();
+        self.nested = None;
         self.facts.highest.clear();
         self.facts.skips.clear();
 

@@ -1,12 +1,15 @@
 //! The lifecycle test: random steps of users on real processes, each followed by a comparison with a small model.
 //!
 //! `WEFT_SEED` chooses the first seed, and `WEFT_LIFECYCLE_SEEDS` how many run. A failure prints its steps as commands.
+//! `WEFT_LIFECYCLE_STEPS` names kinds of steps, separated by commas: each seed then takes only those, at one site.
 
 mod checks;
 mod cold;
 mod contents;
+mod job;
 mod model;
 mod moves;
+mod nested;
 mod person;
 pub(crate) mod protocols;
 mod release_steps;
@@ -15,6 +18,8 @@ mod site;
 mod steps;
 mod tracking;
 mod watcher;
+mod ways;
+mod writers;
 
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -23,6 +28,7 @@ use weft_tests::{Cluster, number};
 use self::cold::Cold;
 use self::contents::{DATASETS, MODELS, STREAMS};
 use self::model::{MAIN, Model, TENANT, USERS};
+use self::nested::Nested;
 use self::person::Person;
 use self::removal::Removal;
 pub(crate) use self::site::SERVER;
@@ -30,9 +36,24 @@ use self::site::{Script, Site};
 use self::steps::Step;
 use self::tracking::Call;
 use self::watcher::Told;
+use self::writers::{Event, Writers};
 
 const STEPS: usize = 32;
 const STEPS_AFTER_MOVE: usize = 3;
+/// The positions and kinds of the steps that an even seed does not leave to chance. Random steps seldom lead to a
+/// rollback, and the quick tier has only one seed.
+const PLANNED: [(usize, &str); 8] = [
+    (2, "end-sign-in"),
+    (8, "mkdir"),
+    (9, "put"),
+    (10, "snapshot"),
+    (14, "rename-above-junctions"),
+    (17, "undelete-models"),
+    (20, "rollback"),
+    (21, "promote"),
+];
+/// A mount removes a tree during each event, and during one in this many of the other steps.
+const STEPS_PER_REMOVAL: usize = 4;
 
 /// One seed.
 struct Run {
@@ -42,37 +63,43 @@ struct Run {
     told: Told,
     cold: Cold,
     person: Person,
+    writers: Writers,
     has_mounts: bool,
+    steps_taken: usize,
     published_in_main: usize,
 }
 
 impl Run {
-    async fn at_home(&mut self) -> Site {
+    async fn at_home(&mut self, kinds: &[Option<&str>]) -> Site {
         let mut home = Site::new(Cluster::start_secure(1), &mut self.script).await;
         self.fill(&home);
+        self.model.nested = Some(Nested::create(&home, &mut self.script));
         self.cold.fill(&home, &mut self.script);
         self.person.fill(&home, &mut self.script);
         self.person.arrive(&home, &mut self.script).await;
         home.serve(&mut self.script, self.has_mounts);
         let number = self.model.log_run();
         home.take(&mut self.script, &Call::LogRun(number).by(USERS[0]));
+        self.writers.fill(&home, &mut self.script);
         home.check_recorded(&Step::default()).await;
 
-        self.steps(&mut home, STEPS).await;
+        self.steps(&mut home, kinds).await;
         home
     }
 
-    async fn steps(&mut self, site: &mut Site, count: usize) {
-        for _ in 0..count {
+    /// Takes a step of each kind; `None` is any.
+    async fn steps(&mut self, site: &mut Site, kinds: &[Option<&str>]) {
+        for kind in kinds {
             self.cold.sometimes_move(site, &mut self.script);
             self.person.sometimes_change(site, &mut self.script).await;
-            let step = self.step(site).await;
+            let step = self.step(site, *kind).await;
             site.check_catalog(&self.model).await;
             site.check_quotas(&self.model).await;
 
             let is_in_main = step.command.contains(&format!("answer /{MAIN}/"));
             self.published_in_main += usize::from(step.recorded == Some("release-published") && is_in_main);
         }
+        site.finish_job();
         site.check_history(self.published_in_main).await;
     }
 
@@ -99,21 +126,41 @@ impl Run {
         }
     }
 
-    async fn step(&mut self, site: &mut Site) -> Step {
-        let step = steps::next(&mut self.model, &mut self.rng);
-        let removal = Removal::begin(site, &mut self.script);
-        site.take(&mut self.script, &step);
+    async fn step(&mut self, site: &mut Site, kind: Option<&str>) -> Step {
+        let step = steps::next(&mut self.model, &mut self.rng, kind);
+        self.steps_taken += 1;
+
+        let has_removal = step.event.is_some() || self.steps_taken.is_multiple_of(STEPS_PER_REMOVAL);
+        let removal = if has_removal { Removal::begin(site, &mut self.script).await } else { None };
+        self.take(site, &step).await;
+        if let Some(dir) = &step.job {
+            site.start_job(dir).await;
+        }
 
         if let Some(removal) = removal {
             removal.check(site, &step).await;
+        }
+        if matches!(step.event, Some(Event::Moves { .. })) {
+            self.check_nested(site);
         }
         self.check(site, &step).await;
         step
     }
 
+    async fn take(&mut self, site: &Site, step: &Step) {
+        match &step.event {
+            Some(event) => self.writers.around(site, event, || site.take(&mut self.script, step)).await,
+            None => site.take(&mut self.script, step),
+        }
+    }
+
+    fn check_nested(&self, site: &Site) {
+        self.model.nested.as_ref().expect("the site has the nested volumes").check(site);
+    }
+
     async fn check(&mut self, site: &mut Site, step: &Step) {
         site.check_recorded(step).await;
-        site.check_files(&self.model, self.script.0.len()).await;
+        site.check_files(&self.model, self.steps_taken).await;
         self.cold.check(site).await;
         self.person.check(site).await;
         site.check_releases(&self.model).await;
@@ -123,7 +170,17 @@ impl Run {
     }
 }
 
+/// The kinds of a seed's steps at the first site.
+fn plan(seed: u64) -> Vec<Option<&'static str>> {
+    let mut kinds = vec![None; STEPS];
+    if seed.is_multiple_of(2) {
+        PLANNED.into_iter().for_each(|(nth, kind)| kinds[nth] = Some(kind));
+    }
+    kinds
+}
+
 async fn run_seeds(has_mounts: bool) {
+    let only = std::env::var("WEFT_LIFECYCLE_STEPS").ok();
     let first = number("WEFT_SEED", 9100);
     for seed in first..first + number("WEFT_LIFECYCLE_SEEDS", 1) {
         let script = Script(vec![format!("# WEFT_SEED={seed}")]);
@@ -135,15 +192,22 @@ async fn run_seeds(has_mounts: bool) {
             told: Told::new(),
             cold: Cold::new(seed),
             person: Person::new(seed),
+            writers: Writers::default(),
             has_mounts,
+            steps_taken: 0,
             published_in_main: 0,
         };
-        let home = run.at_home().await;
+        if let Some(only) = &only {
+            let kinds: Vec<_> = only.split(',').map(Some).collect();
+            run.at_home(&kinds).await;
+            continue;
+        }
 
+        let home = run.at_home(&plan(seed)).await;
         let mut restored = run.restore(home).await;
-        run.steps(&mut restored, STEPS_AFTER_MOVE).await;
+        run.steps(&mut restored, &[None; STEPS_AFTER_MOVE]).await;
         let mut standby = run.stand_by(restored).await;
-        run.steps(&mut standby, STEPS_AFTER_MOVE).await;
+        run.steps(&mut standby, &[None; STEPS_AFTER_MOVE]).await;
         run.fail_over(standby).await;
     }
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use super::contents::{Contents, Facts};
+use super::nested::Nested;
 
 /// The volume that all others are made from.
 pub(super) const MAIN: &str = "v";
@@ -51,6 +52,8 @@ pub(super) struct Snapshot {
 pub(super) struct Model {
     pub(super) facts: Facts,
     pub(super) volumes: BTreeMap<String, Volume>,
+    /// `None` at a site that has only the main volume.
+    pub(super) nested: Option<Nested>,
     last_number: u64,
 }
 
@@ -106,7 +109,8 @@ impl Volume {
 
 impl Model {
     pub(super) fn new() -> Model {
-        Model { facts: Facts::default(), volumes: BTreeMap::from([(MAIN.into(), Volume::default())]), last_number: 0 }
+        let volumes = BTreeMap::from([(MAIN.into(), Volume::default())]);
+        Model { facts: Facts::default(), volumes, nested: None, last_number: 0 }
     }
 
     pub(super) fn next_number(&mut self) -> u64 {

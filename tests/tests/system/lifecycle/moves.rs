@@ -5,6 +5,7 @@ use super::contents::MODELS;
 use super::model::MAIN;
 use super::site::Site;
 use super::steps::Step;
+use super::writers::Event;
 use crate::backup::{follow, with_repository};
 use crate::mirrors::trust_by;
 
@@ -16,7 +17,9 @@ impl Run {
     pub(super) async fn restore(&mut self, old: Site) -> Site {
         let cluster = old.cluster.start_beside();
         self.script.0.push("# backed up, and restored into a new cluster".into());
-        with_repository(old.shell.clone(), cluster.directory()).run("weft backup init $REPO; weft backup create $REPO");
+        let shell = with_repository(old.shell.clone(), cluster.directory());
+        shell.run("weft backup init $REPO");
+        self.writers.around(&old, &Event::Copies, || drop(shell.run("weft backup create $REPO"))).await;
 
         let keys = old.destroy();
         with_repository(cluster.shell(), cluster.directory()).run("weft backup restore $REPO");
@@ -29,10 +32,11 @@ impl Run {
         let cluster = old.cluster.start_beside();
         self.script.0.push("# a standby follows".into());
         follow(&cluster, &old.cluster, "old");
-        self.steps(&mut old, STEPS_WITH_STANDBY).await;
+        self.steps(&mut old, &[None; STEPS_WITH_STANDBY]).await;
 
         self.script.0.push("# it catches up, and takes over".into());
-        cluster.weft(&["site", "standby", "--from", "old", "--wait"]);
+        let catch_up = || drop(cluster.weft(&["site", "standby", "--from", "old", "--wait"]));
+        self.writers.around(&old, &Event::Copies, catch_up).await;
         let keys = old.destroy();
         cluster.weft(&["site", "failover", "old"]);
         let new = Site::taking_over(cluster, keys, &mut self.script).await;
@@ -47,6 +51,8 @@ impl Run {
         site.serve(&mut self.script, self.has_mounts);
         self.person.arrive(&site, &mut self.script).await;
         self.check(&mut site, &Step::default()).await;
+        self.writers.check_latest(&site).await;
+        self.check_nested(&site);
         site.check_catalog(&self.model).await;
         site.check_quotas(&self.model).await;
         site.check_history(self.published_in_main).await;
@@ -56,7 +62,8 @@ impl Run {
     /// A mirror is readable by the same people, and after a failover everything goes on there.
     pub(super) async fn fail_over(&mut self, home: Site) {
         if self.model.volumes.values().any(|volume| volume.is_kept) {
-            home.run(&mut self.script, format!("weft volume flatten {MAIN}"));
+            let command = format!("weft volume flatten {MAIN}");
+            self.take(&home, &Step { command, event: Some(Event::Keeps), ..Step::default() }).await;
             home.check_releases(&self.model).await;
         }
 
@@ -74,18 +81,22 @@ impl Run {
         away.check_files(&self.model, self.script.0.len()).await;
         away.check_releases(&self.model).await;
 
-        away.run(&mut self.script, format!("weft mirror delete {MAIN}; {mirror}"));
+        away.run(&mut self.script, format!("weft mirror delete {MAIN}"));
+        self.writers.around(&home, &Event::Copies, || away.run(&mut self.script, mirror)).await;
         away.check_files(&self.model, self.script.0.len()).await;
         away.check_releases(&self.model).await;
         away.check_tracking(&self.model);
         away.check_topic(&self.model, false);
 
         drop(home);
-        let promote = Step { command: format!("weft mirror promote {MAIN}"), swaps: true, ..Step::default() };
-        away.take(&mut self.script, &promote);
+        let command = format!("weft mirror promote {MAIN}");
+        let promote = Step { command, event: Some(Event::Keeps), ..Step::default() };
+        self.take(&away, &promote).await;
         away.check_recorded(&promote).await;
         for _ in 0..STEPS_AFTER_FAILOVER {
-            self.step(&mut away).await;
+            self.step(&mut away, None).await;
         }
+        away.finish_job();
+        self.writers.check_all(&away).await;
     }
 }

@@ -4,13 +4,15 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use weft_client::fs::Fs;
 use weft_client::sign_in::{CredentialRequest, SignIn};
-use weft_client::{Client, ClientEnv, ConnectOptions, Cred, KeyType};
+use weft_client::{Client, ClientEnv, ConnectOptions, Cred, Credential, KeyType, User};
 
+use super::checks::FOLLOW_TIMEOUT;
 use super::model::{MAIN, TENANT};
 use super::site::{Script, Site};
 
 /// The name of the group, of its policy and of the directory under that.
 pub(super) const STAFF: &str = "staff";
+pub(super) const DAY_S: u32 = 86_400;
 
 pub(super) struct Person {
     /// Its own, so that the steps of a seed do not depend on the sign-ins.
@@ -61,30 +63,41 @@ impl Person {
                 tokio::time::sleep(std::time::Duration::from_millis(50)).await;
             }
         };
-        let waited = tokio::time::timeout(std::time::Duration::from_secs(30), follows).await;
+        let waited = tokio::time::timeout(FOLLOW_TIMEOUT, follows).await;
         assert!(waited.is_ok(), "the person reads {:?}, and not {expected:?}", read().await);
     }
 
     async fn sign_in(&mut self, site: &Site, script: &mut Script) {
-        let mut person = SignIn::default();
-        person.issuer = "https://id.example".into();
-        person.subject = "1".into();
-        person.names = vec!["person".into(), "namesake".into()];
+        let mut person = claims("person", DAY_S);
         person.groups = if self.is_member { vec![STAFF.into()] } else { Vec::new() };
-        person.tenant = Some(TENANT.into());
-        person.lifetime_s = 86_400;
         script.0.push(format!("# a person signs in, with the groups {:?}", person.groups));
 
-        let request = CredentialRequest::new(KeyType::default()).unwrap();
-        let signed_in = site.admin.client().sign_in_for_certificate(person, request.public_key()).await;
-        let (user, certificate) = signed_in.unwrap();
+        let (user, credential) = sign_in(&site.admin, person).await;
         let identity = (user.principal.name, user.principal.uids.to_string());
         assert_eq!(*self.identity.get_or_insert(identity.clone()), identity);
 
         if self.connection.is_none() {
-            let env = ClientEnv::with_credential(&request.complete(certificate)).unwrap();
+            let env = ClientEnv::with_credential(&credential).unwrap();
             let client = Client::connect(ConnectOptions::new([site.cluster.connect()]), env).await.unwrap();
             self.connection = Some(Fs::new(client, Cred { uid: 1234, ..Cred::default() }));
         }
     }
+}
+
+/// What the provider says of a member of the tenant.
+pub(super) fn claims(name: &str, lifetime_s: u32) -> SignIn {
+    let mut person = SignIn::default();
+    person.issuer = "https://id.example".into();
+    person.subject = name.into();
+    person.names = vec![name.into(), "namesake".into()];
+    person.tenant = Some(TENANT.into());
+    person.lifetime_s = lifetime_s;
+    person
+}
+
+/// Signs a person in, as a gateway does for `weft login`.
+pub(super) async fn sign_in(admin: &Fs, person: SignIn) -> (User, Credential) {
+    let request = CredentialRequest::new(KeyType::default()).unwrap();
+    let (user, certificate) = admin.client().sign_in_for_certificate(person, request.public_key()).await.unwrap();
+    (user, request.complete(certificate))
 }

@@ -27,11 +27,11 @@ pub(super) fn get(port: u16, path: &str, headers: &str) -> io::Result<(u16, Stri
     request(port, &format!("GET {path}"), headers, "")
 }
 
-/// A call of MLflow's REST API. `path` follows `/api/2.0/`.
-pub(super) fn call_mlflow(port: u16, key: &Key, method: &str, path: &str, body: &str) -> io::Result<(u16, String)> {
+/// A call of MLflow's or the Hub's API. `line` is the method and the path.
+pub(super) fn call_api(port: u16, key: &Key, line: &str, body: &str) -> io::Result<(u16, String)> {
     let authorization = format!("authorization: Bearer {}:{}\r\n", key.id, key.secret);
     let headers = format!("{authorization}content-type: application/json\r\ncontent-length: {}\r\n", body.len());
-    request(port, &format!("{method} /mlflow/api/2.0/{path}"), &headers, body)
+    request(port, line, &headers, body)
 }
 
 fn request(port: u16, line: &str, headers: &str, body: &str) -> io::Result<(u16, String)> {
@@ -44,8 +44,17 @@ fn request(port: u16, line: &str, headers: &str, body: &str) -> io::Result<(u16,
     Ok((head[9..12].parse().unwrap(), body.into()))
 }
 
-/// A GET with signature version 4. The path must need no escapes.
 pub(super) fn get_object(port: u16, key: &Key, path: &str) -> io::Result<(u16, String)> {
+    get(port, path, &signed_headers(key, "GET", path))
+}
+
+pub(super) fn put_object(port: u16, key: &Key, path: &str, body: &str) -> io::Result<(u16, String)> {
+    let headers = format!("{}content-length: {}\r\n", signed_headers(key, "PUT", path), body.len());
+    request(port, &format!("PUT {path}"), &headers, body)
+}
+
+/// Signature version 4. The path must need no escapes.
+fn signed_headers(key: &Key, method: &str, path: &str) -> String {
     const SIGNED: &str = "host;x-amz-content-sha256;x-amz-date";
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let sign = |key: Vec<u8>, text: &str| {
@@ -55,14 +64,14 @@ pub(super) fn get_object(port: u16, key: &Key, path: &str) -> io::Result<(u16, S
     let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string().replace(['-', ':'], "");
     let scope = format!("{}/us-east-1/s3/aws4_request", &time[..8]);
     let headers = format!("x-amz-content-sha256:UNSIGNED-PAYLOAD\nx-amz-date:{time}\n");
-    let request = format!("GET\n{path}\n\nhost:localhost\n{headers}\n{SIGNED}\nUNSIGNED-PAYLOAD");
+    let request = format!("{method}\n{path}\n\nhost:localhost\n{headers}\n{SIGNED}\nUNSIGNED-PAYLOAD");
     let hash = hex(digest::digest(&digest::SHA256, request.as_bytes()).as_ref());
 
     let signing_key = scope.split('/').fold(format!("AWS4{}", key.secret).into_bytes(), sign);
     let signature = hex(&sign(signing_key, &format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{hash}")));
     let authorization =
         format!("AWS4-HMAC-SHA256 Credential={}/{scope}, SignedHeaders={SIGNED}, Signature={signature}", key.id);
-    get(port, path, &format!("{}authorization: {authorization}\r\n", headers.replace('\n', "\r\n")))
+    format!("{}authorization: {authorization}\r\n", headers.replace('\n', "\r\n"))
 }
 
 /// A connection for partition 0 of the topic `t`, and for the group `g`. The inner results have Kafka's error codes.
@@ -70,6 +79,8 @@ pub(crate) struct Kafka(TcpStream);
 
 /// An array of the one topic, with an array of the one partition. Responses repeat it.
 const PARTITION: &[u8] = b"\0\0\0\x01\0\x01t\0\0\0\x01\0\0\0\0";
+/// The same for the writers' topic.
+const WRITERS_PARTITION: &[u8] = b"\0\0\0\x01\0\x01w\0\0\0\x01\0\0\0\0";
 const GROUP: &[u8] = b"\0\x01g";
 /// Each number takes two offsets, of which compaction keeps one. The offsets in this interface count numbers.
 const WIDTH: usize = 2;
@@ -99,6 +110,24 @@ impl Kafka {
         let offset = offset * WIDTH;
         let body = [GROUP, b"\xff\xff\xff\xff\0\0", &[0xff; 8], PARTITION, &(offset as u64).to_be_bytes(), b"\0\0"];
         Ok(outcome(&mut self.call(8, 2, &body.concat())?.split_off(PARTITION.len())))
+    }
+
+    /// Appends one record to the writers' topic, and returns its offset.
+    pub(super) fn produce(&mut self, value: Bytes) -> io::Result<Result<i64, i16>> {
+        let now_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as i64;
+        let batch = Batch::of_values(&[value], now_ms, None).unwrap();
+
+        let mut body = Vec::new();
+        // No transaction, all replicas, and a timeout.
+        body.put_i16(-1);
+        body.put_i16(-1);
+        body.put_i32(PATIENCE.as_millis() as i32);
+        body.put_slice(WRITERS_PARTITION);
+        body.put_i32(batch.bytes().len() as i32);
+        body.put_slice(batch.bytes());
+
+        let mut response = self.call(0, 3, &body)?.split_off(WRITERS_PARTITION.len());
+        Ok(outcome(&mut response).map(|()| response.get_i64()))
     }
 
     /// Returns the numbers in the records, up to the end of the log.

@@ -7,6 +7,7 @@ use super::contents::{Contents, DATASETS, Input, MODELS, STREAMS};
 use super::model::{MAIN, USERS, is_file};
 use super::steps::{Chooser, Step};
 use super::tracking::Call;
+use super::writers::Event;
 
 const MAX_VERSIONS: usize = 3;
 /// The user that may move a protected champion.
@@ -56,7 +57,9 @@ impl Chooser<'_> {
         // The only warning to expect is the one about numbers after a restore.
         let unexpected = if self.model.facts.skips.is_empty() { "." } else { "-v 'numbers .* were skipped'" };
         let command = format!("echo {number} >answer; {publish} 2>&1 >/dev/null | (! grep {unexpected})");
-        Some(Step { user, command, recorded: Some("release-published"), ..Step::default() })
+        // A pin is a snapshot.
+        let event = matches!(input, Input::File(_)).then_some(Event::Keeps);
+        Some(Step { user, command, recorded: Some("release-published"), event, ..Step::default() })
     }
 
     pub(super) fn retire_model(&mut self) -> Option<Step> {

@@ -9,10 +9,12 @@ use weft_dataops::governance::audit::{Cursor, Filter, Follower};
 use weft_tests::{Cluster, Mount, Shell, ends, free_port, signal, wait_for};
 
 use super::contents::{EXPERIMENTS, MODELS, STREAMS};
+use super::job::Job;
 use super::model::{MAIN, OUTSIDER, TENANT, USERS};
 use super::person::STAFF;
 use super::protocols::{Kafka, Key};
 use super::steps::Step;
+use super::ways::HUB;
 
 /// A model server that answers with the model's one file. A minimal Debian system has Perl.
 pub(crate) const SERVER: &str = r#"use IO::Socket::INET;
@@ -45,9 +47,12 @@ pub(super) struct Site {
     processes: Vec<Process>,
     /// By user.
     pub(super) mounts: BTreeMap<&'static str, Mount>,
+    pub(super) job: Option<Job>,
     pub(super) cluster: Cluster,
     pub(super) shell: Shell,
     pub(super) admin: Fs,
+    /// The administrator's other connection. No check uses it, so none refreshes its map.
+    pub(super) writer: Fs,
     pub(super) trail: Follower,
     pub(super) keys: Keys,
     pub(super) s3_port: u16,
@@ -69,14 +74,17 @@ impl Drop for Process {
 impl Site {
     async fn around(cluster: Cluster, keys: Keys) -> Site {
         let connector = Connector::from_env_or(Some(&cluster.connect()), cluster.credential()).unwrap();
-        let admin = Fs::new(connector.connect().await.unwrap(), process_cred());
+        let admin = Fs::new(connector.clone().connect().await.unwrap(), process_cred());
+        let writer = Fs::new(connector.connect().await.unwrap(), process_cred());
         Site {
             processes: Vec::new(),
             mounts: BTreeMap::new(),
+            job: None,
             shell: cluster.shell(),
             cluster,
             trail: Follower::new(admin.clone(), &Filter::default(), Cursor::default()).unwrap(),
             admin,
+            writer,
             keys,
             s3_port: free_port(),
             kafka_port: free_port(),
@@ -123,7 +131,8 @@ impl Site {
     pub(super) fn serve(&mut self, script: &mut Script, mounts: bool) {
         std::fs::write(self.shell.directory.join("server.pl"), SERVER).unwrap();
         let Site { s3_port, kafka_port, api_port, endpoint_port, .. } = *self;
-        let api = format!("--api :{api_port} --experiments /{MAIN}/{EXPERIMENTS} --models /{MAIN}/models");
+        let roots = format!("--experiments /{MAIN}/{EXPERIMENTS} --models /{MAIN}/models --datasets /{MAIN}/{HUB}");
+        let api = format!("--api :{api_port} {roots}");
         for command in [
             format!("weft gateway --s3 :{s3_port} --kafka :{kafka_port} --streams /{MAIN}/{STREAMS} {api}"),
             format!(
@@ -146,7 +155,6 @@ impl Site {
     pub(super) fn take(&self, script: &mut Script, step: &Step) {
         let command = as_user(step.user, &step.command);
         script.0.push(format!("{command}{}", if step.error.is_some() { "    # fails" } else { "" }));
-        let earlier = step.swaps.then(|| self.kafka());
 
         match step.error {
             Some(cause) => self.shell.fails(&command, cause),
@@ -157,10 +165,6 @@ impl Site {
         }
         if let Some(offset) = step.commit {
             wait_for("the commit", || self.kafka().commit(offset).is_ok_and(|committed| committed.is_ok()));
-        }
-        // Until then, the gateway would store a commit in the volume that was replaced.
-        if let Some(mut earlier) = earlier {
-            wait_for("the gateway to start again", || earlier.committed().is_err());
         }
     }
 

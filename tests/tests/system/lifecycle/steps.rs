@@ -7,11 +7,55 @@ use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 
 use super::model::{MAIN, Model, Policies, Snapshot, USERS, allows, is_file};
+use super::nested::Which;
 use super::tracking::Call;
+use super::writers::Event;
 
 const MAX_VOLUMES: usize = 3;
 const MAX_SNAPSHOTS: usize = 2;
 const MAX_FILES: usize = 4;
+/// A step of a given kind counts as impossible after this many draws.
+const MAX_DRAWS: usize = 200;
+
+/// Returns `None` if no such step is possible with this draw.
+type Choose = fn(&mut Chooser<'_>) -> Option<Step>;
+
+/// The name and the weight of each kind of step.
+const KINDS: &[(&str, u32, Choose)] = &[
+    ("mkdir", 4, |it| it.mkdir()),
+    ("put", 4, |it| it.put()),
+    ("remove", 2, |it| it.remove()),
+    ("rename", 5, |it| it.rename()),
+    ("attach", 2, |it| it.attach().map(Step::under_writers)),
+    ("detach", 2, |it| it.detach().map(Step::under_writers)),
+    ("snapshot", 2, |it| it.snapshot().map(Step::under_writers)),
+    ("clone", 2, |it| it.fork(false).map(Step::under_writers)),
+    ("rollback", 1, |it| it.fork(true)),
+    ("promote", 2, |it| it.promote()),
+    ("delete-clone", 1, |it| it.delete_clone().map(Step::under_writers)),
+    ("undelete-clone", 2, |it| it.undelete_clone().map(Step::under_writers)),
+    ("restore-file", 2, |it| it.restore_file()),
+    ("publish-dataset", 2, |it| it.publish_dataset()),
+    ("publish-model", 5, |it| it.publish_model()),
+    ("retire-model", 2, |it| it.retire_model()),
+    ("retire-dataset", 2, |it| it.retire_dataset()),
+    ("prune", 1, |it| it.prune_models()),
+    ("erase", 1, |it| it.erase()),
+    ("protect", 1, |it| it.protect()),
+    ("move-champion", 3, |it| it.move_champion()),
+    ("annotate", 3, |it| it.annotate()),
+    ("produce", 3, |it| it.produce()),
+    ("commit", 2, |it| it.commit()),
+    ("govern-topic", 1, |it| it.govern_topic().map(Step::under_writers)),
+    ("log-run", 3, |it| it.log_run()),
+    ("delete-run", 2, |it| it.delete_run()),
+    ("register", 3, |it| it.register()),
+    ("quota", 1, |it| it.set_quota().map(Step::under_writers)),
+    ("rename-above-junctions", 1, |it| it.rename_above_junctions()),
+    ("undelete-models", 1, |it| it.undelete_elsewhere(Which::Models)),
+    ("undelete-data", 1, |it| it.undelete_elsewhere(Which::Data)),
+    ("end-sign-in", 1, |it| it.end_sign_in()),
+];
 
 /// A command, and what it must lead to.
 pub(super) struct Step {
@@ -25,8 +69,10 @@ pub(super) struct Step {
     pub(super) commit: Option<usize>,
     /// What the user does afterwards through MLflow's API.
     pub(super) call: Option<Call>,
-    /// Whether the path of the main volume then leads elsewhere, or becomes writable.
-    pub(super) swaps: bool,
+    /// What the command does to the writers, if they run during it.
+    pub(super) event: Option<Event>,
+    /// The directory of a job that starts afterwards.
+    pub(super) job: Option<String>,
 }
 
 impl Default for Step {
@@ -38,7 +84,8 @@ impl Default for Step {
             recorded: None,
             commit: None,
             call: None,
-            swaps: false,
+            event: None,
+            job: None,
         }
     }
 }
@@ -48,8 +95,15 @@ impl Step {
         Some(Step { command, recorded, ..Step::default() })
     }
 
-    fn swap(command: String) -> Option<Step> {
-        Some(Step { command, recorded: Some("volume-promoted"), swaps: true, ..Step::default() })
+    /// A rollback or a promotion, which leaves the former main volume under the name `kept`.
+    fn swap(command: String, kept: &str) -> Option<Step> {
+        let event = Some(Event::Replaces { kept: format!("/{kept}") });
+        Some(Step { command, recorded: Some("volume-promoted"), event, ..Step::default() })
+    }
+
+    /// A command that is refused is no event.
+    fn under_writers(self) -> Step {
+        Step { event: self.error.is_none().then_some(Event::Keeps), ..self }
     }
 }
 
@@ -60,49 +114,34 @@ pub(super) struct Chooser<'a> {
     pub(super) volume: String,
 }
 
-/// Draws steps until one is possible.
-pub(super) fn next(model: &mut Model, rng: &mut SmallRng) -> Step {
-    loop {
-        let writable = model.volumes.iter().filter(|(_, volume)| !volume.is_kept).map(|(name, _)| name.clone());
-        let volume = writable.choose(rng).unwrap();
-        let kind = rng.random_range(0..66);
-        let mut chooser = Chooser { model, rng, volume };
-        let step = match kind {
-            0..4 => chooser.mkdir(),
-            4..8 => chooser.put(),
-            8..10 => chooser.remove(),
-            10..15 => chooser.rename(),
-            15..17 => chooser.attach(),
-            17..19 => chooser.detach(),
-            19..21 => chooser.snapshot(),
-            21..23 => chooser.fork(false),
-            23 => chooser.fork(true),
-            24..26 => chooser.promote(),
-            26 => chooser.delete_clone(),
-            27..29 => chooser.publish_dataset(),
-            29..34 => chooser.publish_model(),
-            34..36 => chooser.retire_model(),
-            36..38 => chooser.retire_dataset(),
-            38 => chooser.erase(),
-            39 => chooser.protect(),
-            40..43 => chooser.move_champion(),
-            43..46 => chooser.produce(),
-            46..48 => chooser.commit(),
-            48 => chooser.govern_topic(),
-            49..52 => chooser.annotate(),
-            52 => chooser.prune_models(),
-            53..55 => chooser.undelete_clone(),
-            55..57 => chooser.restore_file(),
-            57..60 => chooser.log_run(),
-            60..62 => chooser.delete_run(),
-            62..65 => chooser.register(),
-            _ => chooser.set_quota(),
-        };
-        if let Some(step) = step {
-            model.note_ended();
+/// Draws steps until one is possible. One of the `wanted` kind that is not refused comes first, if there is any.
+pub(super) fn next(model: &mut Model, rng: &mut SmallRng, wanted: Option<&str>) -> Step {
+    if let Some(wanted) = wanted {
+        let names: Vec<&str> = KINDS.iter().map(|(name, ..)| *name).collect();
+        let nth = names.iter().position(|name| *name == wanted);
+        let (_, _, choose) = KINDS[nth.unwrap_or_else(|| panic!("{wanted:?} is none of the steps {names:?}"))];
+
+        // A step that is refused leaves the model as it was.
+        if let Some(step) = (0..MAX_DRAWS).filter_map(|_| draw(model, rng, choose)).find(|step| step.error.is_none()) {
             return step;
         }
     }
+
+    loop {
+        let (_, _, choose) = *KINDS.choose_weighted(rng, |(_, weight, _)| *weight).unwrap();
+        if let Some(step) = draw(model, rng, choose) {
+            return step;
+        }
+    }
+}
+
+fn draw(model: &mut Model, rng: &mut SmallRng, choose: Choose) -> Option<Step> {
+    let writable = model.volumes.iter().filter(|(_, volume)| !volume.is_kept).map(|(name, _)| name.clone());
+    let volume = writable.choose(rng).unwrap();
+
+    let step = choose(&mut Chooser { model, rng, volume })?;
+    model.note_ended();
+    Some(step)
 }
 
 impl Chooser<'_> {
@@ -228,13 +267,13 @@ impl Chooser<'_> {
         }
 
         self.model.promote(&name);
-        Step::swap(format!("weft snapshot rollback {MAIN}@{snapshot} --keep {name} --discard-releases"))
+        Step::swap(format!("weft snapshot rollback {MAIN}@{snapshot} --keep {name} --discard-releases"), &name)
     }
 
     fn promote(&mut self) -> Option<Step> {
         let name = Some(&self.volume).filter(|name| *name != MAIN)?;
         self.model.promote(name);
-        Step::swap(format!("weft volume promote {name} --as {MAIN} --discard-releases"))
+        Step::swap(format!("weft volume promote {name} --as {MAIN} --discard-releases"), name)
     }
 
     fn delete_clone(&mut self) -> Option<Step> {

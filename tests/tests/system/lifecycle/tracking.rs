@@ -8,7 +8,7 @@ use weft_tests::wait_for;
 use super::checks::becomes;
 use super::contents::MODELS;
 use super::model::{MAIN, Model, OUTSIDER, USERS};
-use super::protocols::call_mlflow;
+use super::protocols::call_api;
 use super::site::Site;
 use super::steps::Step;
 
@@ -121,9 +121,10 @@ impl Site {
         Ok(list(&self.mlflow(user, "POST", "mlflow/runs/search", search)?["runs"]))
     }
 
-    /// The error of a refused call begins with its status.
-    fn mlflow(&self, user: &str, method: &str, path: &str, body: impl ToString) -> Result<Value, String> {
-        match call_mlflow(self.api_port, &self.keys[user], method, path, &body.to_string()) {
+    /// `path` follows `/api/2.0/`. The error of a refused call begins with its status.
+    pub(super) fn mlflow(&self, user: &str, method: &str, path: &str, body: impl ToString) -> Result<Value, String> {
+        let line = format!("{method} /mlflow/api/2.0/{path}");
+        match call_api(self.api_port, &self.keys[user], &line, &body.to_string()) {
             Ok((200, reply)) => serde_json::from_str(&reply).map_err(|error| format!("{path}: {error} in {reply}")),
             Ok((status, reply)) => Err(format!("{status} from {path}: {reply}")),
             Err(error) => Err(format!("{path}: {error}")),
@@ -132,11 +133,11 @@ impl Site {
 }
 
 /// Replies leave out empty lists.
-fn list(value: &Value) -> Vec<Value> {
+pub(super) fn list(value: &Value) -> Vec<Value> {
     value.as_array().cloned().unwrap_or_default()
 }
 
-fn text(value: &Value) -> String {
+pub(super) fn text(value: &Value) -> String {
     value.as_str().unwrap_or_default().into()
 }
 
