@@ -11,7 +11,7 @@ use weft_core::site::{ClusterMap, MemberState, Node, NodeStatus};
 
 use crate::client::Client;
 use crate::error::Result;
-use crate::stall::{LONG_GRACE, SHORT_GRACE, StallTimer, stalled};
+use crate::stall::{LONG_GRACE, StallTimer, stalled};
 use crate::status::NodeReport;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -56,7 +56,7 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::drain_status`]. [`crate::Reason::Stalled`] if the cluster has too few other nodes with free space,
-    /// even counting those that are down. The drain then goes on once it has enough.
+    /// even counting those that are down, and none joins for two minutes. The drain then goes on once it has enough.
     pub async fn wait_for_drain(&self, node: NodeId, mut progress: impl FnMut(&DrainStatus)) -> Result<DrainStatus> {
         let mut was_safe = false;
         let mut timer = StallTimer::default();
@@ -72,7 +72,9 @@ impl Client {
 
             let shortage = shortage(&self.cluster_map(), node);
             let lasted = timer.observe(shortage.is_some());
-            if let Some(Shortage { why, .. }) = shortage.filter(|shortage| lasted >= shortage.grace) {
+            if let Some(why) = shortage
+                && lasted >= LONG_GRACE
+            {
                 return Err(stalled(format!("{why}. Add nodes or free space, or run `weft node undrain {node}`")));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -108,29 +110,15 @@ impl DrainStatus {
     }
 }
 
-/// A lack of nodes for a drain, and how long to put up with it.
-struct Shortage {
-    why: String,
-    grace: Duration,
-}
-
-/// A node that is down may be restarting, so it counts as up. A full one may free some space, but seldom does.
-fn shortage(map: &ClusterMap, id: NodeId) -> Option<Shortage> {
-    let shortages_if_up = |statuses: &[NodeStatus]| {
-        let mut map = map.clone();
-        for node in map.nodes.iter_mut().filter(|node| statuses.contains(&node.status)) {
-            node.status = NodeStatus::Up;
-        }
-        shortages(&map, id)
-    };
-
-    let found = shortages_if_up(&[NodeStatus::Away]);
-    if found.is_empty() {
-        return None;
+/// Describes a lack of nodes for a drain. A node that is down may be restarting, so it counts as up.
+fn shortage(map: &ClusterMap, id: NodeId) -> Option<String> {
+    let mut map = map.clone();
+    for node in map.nodes.iter_mut().filter(|node| node.status == NodeStatus::Away) {
+        node.status = NodeStatus::Up;
     }
 
-    let needs_only_space = shortages_if_up(&[NodeStatus::Away, NodeStatus::Full, NodeStatus::Packed]).is_empty();
-    Some(Shortage { why: found.join("; "), grace: if needs_only_space { LONG_GRACE } else { SHORT_GRACE } })
+    let found = shortages(&map, id);
+    (!found.is_empty()).then(|| found.join("; "))
 }
 
 /// Describes the node's placement groups that cannot be copied because all their serving members are down.
@@ -186,14 +174,14 @@ mod tests {
 
     #[test]
     fn only_a_lack_of_nodes_or_space_ends_the_wait_for_a_drain() {
-        let grace = |status: NodeStatus| {
+        let is_short = |status: NodeStatus| {
             let (mut map, _) = site(&[(1, MemberState::Serving), (4, MemberState::Serving)], &[1, 2, 3]);
             map.nodes[1].chunk = false;
             map.nodes[2].status = status;
-            shortage(&map, NodeId(4)).map(|shortage| shortage.grace)
+            shortage(&map, NodeId(4)).is_some()
         };
-        assert_eq!([NodeStatus::Up, NodeStatus::Away].map(grace), [None, None]);
-        assert_eq!([NodeStatus::Full, NodeStatus::Failed].map(grace), [Some(LONG_GRACE), Some(SHORT_GRACE)]);
+        assert_eq!([NodeStatus::Up, NodeStatus::Away].map(is_short), [false, false]);
+        assert_eq!([NodeStatus::Full, NodeStatus::Failed].map(is_short), [true, true]);
     }
 
     #[test]

@@ -16,9 +16,10 @@ use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::volume::Volume;
 
-/// For a cause that only an operator removes.
-pub const SHORT_GRACE: Duration = Duration::from_secs(5);
-/// For a cause that garbage collection or a repair may remove, such as a full disk.
+/// For a cause that only an operator removes. It allows for a script at the other site, and for a node that has just
+/// started with an old cluster map.
+pub const SHORT_GRACE: Duration = Duration::from_secs(15);
+/// For a cause that work in the background may remove: garbage collection, a repair, an upgrade or a node's join.
 pub const LONG_GRACE: Duration = Duration::from_secs(120);
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -114,12 +115,14 @@ fn grace_for(cause: &Refusal) -> Option<Duration> {
         | Refusal::Denied
         | Refusal::NoVolume { .. }
         | Refusal::VolumeExists { .. }
-        | Refusal::QuotaExceeded
         | Refusal::TooLarge { .. }
         | Refusal::Unsupported { .. }
-        | Refusal::UpgradeRequired { .. }
         | Refusal::WrongVersion { .. } => Some(SHORT_GRACE),
-        Refusal::NoSpace { .. } | Refusal::NoChunk | Refusal::BadSum { .. } => Some(LONG_GRACE),
+        Refusal::QuotaExceeded
+        | Refusal::UpgradeRequired { .. }
+        | Refusal::NoSpace { .. }
+        | Refusal::NoChunk
+        | Refusal::BadSum { .. } => Some(LONG_GRACE),
         _ => None,
     }
 }
@@ -165,8 +168,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_cause_that_needs_an_operator_ends_a_wait() {
         let cases = [
-            (Refusal::new(Reason::NoSource, "data"), Some((5, Reason::NoSource))),
-            (Refusal::NotTrusted { why: "a stranger".into() }, Some((5, Reason::Stalled))),
+            (Refusal::new(Reason::NoSource, "data"), Some((15, Reason::NoSource))),
+            (Refusal::NotTrusted { why: "a stranger".into() }, Some((15, Reason::Stalled))),
+            (Refusal::QuotaExceeded, Some((120, Reason::Stalled))),
             (Refusal::NoSpace { why: "full".into() }, Some((120, Reason::Stalled))),
             (Refusal::new(Reason::SourceNotReady, "data is being flattened"), None),
             (Refusal::Unknown { why: "no answer".into() }, None),
@@ -178,9 +182,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_error_that_is_old_or_passes_ends_no_wait() {
-        let cause = Refusal::QuotaExceeded;
+        let cause = Refusal::Denied;
         let before_a_long_transfer = |second| Some(FailedAttempt::new(cause.clone(), Duration::from_secs(second)));
         assert_eq!(ends_at(before_a_long_transfer).await, None);
-        assert_eq!(ends_at(|second| (second % 5 < 4).then(|| just_failed(&cause))).await, None);
+        assert_eq!(ends_at(|second| (second % 15 < 14).then(|| just_failed(&cause))).await, None);
     }
 }
