@@ -211,13 +211,24 @@ fn waits_end_without_a_source(north: &Cluster, south: &Cluster) {
     let there = north.shell();
     let here = south.shell();
     there.run("weft volume create photos; echo 1 | weft put - /photos/f");
-
-    here.fails("timeout 120 weft mirror create --from north:potos --to copy --wait", "north has no potos");
-    assert!(!here.run("weft ls /").contains("copy"));
-    here.run("weft mirror create --from north:photos --to copy --continuous --wait");
-
+    here.run("weft mirror create --from north:photos --to copy --continuous --wait; weft volume create earlier");
     there.run("weft volume delete photos --yes");
-    here.fails("timeout 120 weft mirror status copy --wait", "weft volume undelete photos");
+
+    // Each takes a grace period, so they run at once.
+    let waits = [
+        ("create --from north:potos --to new", "north has no potos"),
+        ("create --from north:potos --to earlier", "weft volume delete earlier"),
+        ("status copy", "weft volume undelete photos"),
+    ];
+    std::thread::scope(|scope| {
+        for (command, cause) in waits {
+            let here = &here;
+            scope.spawn(move || here.fails(&format!("timeout 120 weft mirror {command} --wait"), cause));
+        }
+    });
+
+    // Only the volume that the command had created is gone.
+    here.run("weft volume create new; weft mirror delete earlier");
     assert!(here.run("weft cluster status --json").contains("mirror_stalled"));
     assert_eq!(here.run("weft cat /copy/f"), "1");
 

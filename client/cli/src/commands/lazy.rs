@@ -22,6 +22,7 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long `keep` waits to learn whether its paths exist, without `--wait`.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Returns the volume if this call has created it.
 pub(super) async fn create(
     client: &Client,
     from: &RemoteVolume,
@@ -29,14 +30,16 @@ pub(super) async fn create(
     terms: MirrorPolicy,
     replication: Option<u8>,
     cache_bytes: Option<u64>,
-) -> Result<(), Failure> {
+) -> Result<Option<Volume>, Failure> {
     let peer = peer(client, &from.site).await?;
     require_reachable(&peer, terms.waits)?;
 
     let doing = format!("create volume {name}");
     let at = default_junction(name)?;
 
-    let volume = match client.volume(name).await {
+    let found = client.volume(name).await;
+    let is_new = found.is_err();
+    let volume = match found {
         Ok(volume) => {
             let is_same = |status: LazyStatus| status.mirror.site == peer.site && status.mirror.source == from.volume;
             if !status(&volume).await?.is_some_and(is_same) {
@@ -66,7 +69,7 @@ pub(super) async fn create(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    Ok(())
+    Ok(is_new.then_some(volume))
 }
 
 pub(super) async fn target(volume: &Volume) -> weft_client::Result<Option<DestinationState>> {

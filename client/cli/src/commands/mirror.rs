@@ -219,22 +219,20 @@ pub(crate) async fn run(to: &ConnectArgs, mut command: MirrorCommand, json: bool
     };
     match command {
         MirrorCommand::Create { from, to, terms: policy, replication, snapshots, lazy, cache_size, wait } => {
-            let is_new = matches!(client.volume(&to).await, Err(Error::Refused(Refusal::NoVolume { .. })));
-            match lazy {
+            let created = match lazy {
                 true => {
                     lazy::create(&client, &from, &to, updated_policy(policy, DEFAULT_POLICY), replication, cache_size)
                         .await?
                 }
                 false => create(&client, &from, &to, options(policy, snapshots), replication).await?,
-            }
+            };
 
             if wait {
-                let created = client.volume(&to).await.doing(format!("look up mirror {to}"))?;
-                match wait_until_caught_up(&client, &to, asked).await {
-                    Err(failure) if is_new && failure.reason() == weft_client::Reason::NoSource => {
+                match (wait_until_caught_up(&client, &to, asked).await, created) {
+                    (Err(failure), Some(created)) if failure.reason() == weft_client::Reason::NoSource => {
                         return Err(take_back(&created, &from).await?.unwrap_or(failure));
                     }
-                    waited => waited?,
+                    (waited, _) => waited?,
                 }
             }
             if json {
@@ -363,18 +361,21 @@ pub(super) fn require_reachable(peer: &PeerSite, is_pushed: bool) -> Result<(), 
         .hint("use --push to have it connect, or import it again with --at HOST:PORT"))
 }
 
+/// Returns the volume if this call has created it.
 async fn create(
     client: &Client,
     from: &RemoteVolume,
     to: &str,
     options: MirrorOptions,
     replication: Option<u8>,
-) -> Result<(), Failure> {
+) -> Result<Option<Volume>, Failure> {
     let peer = peer(client, &from.site).await?;
     require_reachable(&peer, options.policy.waits)?;
 
     let doing = format!("create volume {to}");
-    let volume = match client.volume(to).await {
+    let found = client.volume(to).await;
+    let is_new = found.is_err();
+    let volume = match found {
         Ok(volume) => volume,
         Err(Error::Refused(Refusal::NoVolume { .. })) => {
             let replication = match replication {
@@ -387,11 +388,8 @@ async fn create(
         Err(error) => return Err(error).doing(&doing),
     };
 
-    volume
-        .start_mirror(&peer, &from.volume, options)
-        .await
-        .map(drop)
-        .doing(format!("make volume {to} a mirror of {from}"))
+    volume.start_mirror(&peer, &from.volume, options).await.doing(format!("make volume {to} a mirror of {from}"))?;
+    Ok(is_new.then_some(volume))
 }
 
 /// Deletes a new mirror whose source does not exist, unless it has received data or was put to another use meanwhile.
@@ -400,7 +398,10 @@ async fn take_back(created: &Volume, from: &RemoteVolume) -> Result<Option<Failu
     let client = created.client();
     let name = &created.info().name;
     let (volume, state) = mirror_state(client, name).await?;
-    let is_unused = |target: DestinationState| target.follows() && target.base.id == 0 && target.transfer.is_none();
+    let is_unused = |target: DestinationState| {
+        let is_empty = target.base.id == 0 && target.transfer.is_none();
+        is_empty && target.follows() && RemoteVolume::source_of(&target) == *from
+    };
     if volume.id() != created.id() || !state.target.is_some_and(is_unused) {
         return Ok(None);
     }
