@@ -1,15 +1,18 @@
-//! The procedures for lost and expired credentials.
+//! The procedures for lost and expired credentials, and for a client that blocks others.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use weft_client::fs::Fs;
+use weft_client::{Connector, Cred, Lock, LockKind};
 use weft_tests::{Cluster, weft};
 
 use super::Site;
 use crate::mirrors::{caught_up, trust_by};
 
 const RECOVER_ADMIN: &str = "Recover an administrator";
+const BLOCKED: &str = "A client blocks others";
 
 #[test]
 fn an_administrator_is_recovered_from_a_running_or_a_stopped_node() {
@@ -77,4 +80,29 @@ fn sites_that_were_off_for_a_year_start_and_mirror_again() {
     site.shell.run(&format!("seq 50000 >.later; weft put .later /{volume}/later"));
     caught_up(&far, "copy");
     assert_eq!(far.weft(&["cat", "/copy/later"]), fs::read_to_string(site.shell.directory.join(".later")).unwrap());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_that_keeps_a_lock_is_found_and_loses_it() {
+    let mut site = Site::new(Cluster::start_secure(1));
+    site.shell.run("weft volume create team; echo rows | weft put - /team/db.sqlite");
+
+    let connector = Connector::from_env_or(Some(&site.cluster.connect()), site.cluster.credential()).unwrap();
+    let holder = Fs::new(connector.connect().await.unwrap(), Cred::root());
+    let file = holder.open("/team/db.sqlite").await.unwrap();
+    file.handle().lock(Lock { kind: LockKind::Whole, write: false, ..Lock::END }, false).await.unwrap();
+
+    // The session's id differs from the runbook's, and there is no terminal to confirm at.
+    let list = "weft session list /team/db.sqlite";
+    site.as_told(BLOCKED, list, |site| assert!(site.shell.run(list).contains("/db.sqlite")));
+    site.as_told(BLOCKED, "weft session end", |site| {
+        let listed = site.shell.json(&format!("{list} --json"));
+        let own = listed["sessions"].as_array().unwrap().iter().find(|session| session["pid"] == std::process::id());
+        let id = own.expect("the holder is listed")["id"].as_str().unwrap();
+
+        site.shell.fails(&format!("weft session end {id}"), "--yes");
+        site.shell.run(&format!("weft session end {id} --yes"));
+        assert!(!site.shell.run(list).contains(id));
+    });
+    site.finish();
 }
