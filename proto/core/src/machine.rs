@@ -64,7 +64,7 @@ pub fn apply(view: &dyn View, group: GroupId, entry: &Entry) -> Result<Applied, 
                 _ => apply_called(view, now, *volume, op, caller)?,
             }
         }
-        (Command::Op { volume, op }, None) => step_on(view, now, *volume, |tx| ops::run(tx, op))?,
+        (Command::Op { volume, op }, None) => step_on(view, now, *volume, |tx| run_own(tx, op))?,
         (command, _) => apply_own(view, group, now, command)?,
     };
     // An entry that changes nothing, such as a retry, does not advance the group's clock either.
@@ -207,6 +207,13 @@ fn apply_own<'a>(
     }
 }
 
+/// Runs an operation that the leader has proposed itself. From feature level 12, it conflicts with leases as a client's
+/// does. Otherwise their holders would keep what it changes in their caches.
+fn run_own(tx: &mut Tx<'_>, op: &Op) -> Result<Outcome, Fail> {
+    tx.checks_all_leases = has_level(tx.group, FeatureLevel::REFERENCES)?;
+    ops::run(tx, op)
+}
+
 /// Runs `run` on a volume as the superuser, outside any session.
 fn step_on<'a>(
     view: &'a dyn View,
@@ -245,7 +252,18 @@ fn on_volume<'a>(
     };
     let out = Overlay::new(seen);
     let head = before.clone();
-    let mut tx = Tx { out, group: view, now, cred, client, volume, head, held: None, unlimited: false };
+    let mut tx = Tx {
+        out,
+        group: view,
+        now,
+        cred,
+        client,
+        volume,
+        head,
+        held: None,
+        unlimited: false,
+        checks_all_leases: false,
+    };
     let reply = match run(&mut tx) {
         Ok(outcome) => Ok(outcome),
         Err(Fail::Unfinished(refusal)) => Err(refusal),

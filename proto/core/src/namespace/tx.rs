@@ -42,6 +42,8 @@ pub(crate) struct Tx<'a> {
     pub(crate) held: Option<WriteBackTx>,
     /// Skips the quota check, for a rollback or a ledger's record of a removal.
     pub(crate) unlimited: bool,
+    /// Without a client, leases conflict only if this is set. Background steps have rules of their own.
+    pub(crate) checks_all_leases: bool,
 }
 
 /// The extra state of an operation in a write-back batch.
@@ -133,7 +135,8 @@ impl Tx<'_> {
     /// As [`Tx::guard`], but read leases conflict only if `changes` is set.
     fn guard_for(&self, ino: Ino, inode: &Inode, changes: bool) -> Result<(), Fail> {
         let bypasses_cache = self.held.is_none() && inode.kind == Kind::Directory;
-        match self.client {
+        // No session has the id 0.
+        match self.client.or(self.checks_all_leases.then_some(ClientId(0))) {
             Some(client) => {
                 lease::guard(&self.out, self.volume, ino, inode, Intent { client, changes, bypasses_cache })
             }

@@ -248,6 +248,7 @@ impl WriteBackContext<'_> {
             head: self.head.clone(),
             held: Some(WriteBackTx { new_ino: item.new_ino, used: self.used }),
             unlimited: false,
+            checks_all_leases: false,
         };
         if tx.room() < max {
             let size = self.used as u64;
