@@ -9,6 +9,7 @@
 //! scan.
 
 mod audit;
+mod holds;
 mod image;
 mod mirrors;
 mod names;
@@ -20,6 +21,7 @@ use std::ops::Range;
 use bytes::{BufMut, Bytes, BytesMut};
 
 pub(crate) use self::audit::*;
+pub(crate) use self::holds::*;
 pub use self::image::is_carried;
 pub(crate) use self::image::*;
 pub(crate) use self::mirrors::*;

@@ -292,6 +292,9 @@ impl SiteCommand {
             SiteCommand::Storage(_) | SiteCommand::Govern { change: Change::TakePolicy { .. }, .. } => {
                 FeatureLevel::LOCATORS
             }
+            SiteCommand::Govern { change: Change::HoldPin { .. } | Change::SetMirrorDependents { .. }, .. } => {
+                FeatureLevel::REFERENCES
+            }
             SiteCommand::Trash(_) => FeatureLevel::BACKUP,
             SiteCommand::Promotion(_) => FeatureLevel::REFERENCES,
             SiteCommand::AdvanceIds { .. }

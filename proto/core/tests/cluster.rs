@@ -591,3 +591,52 @@ fn forced_recovery_drops_lost_empty_groups_and_does_not_reuse_their_ids() {
     system.ask(SiteCommand::AddGroup { existing: 3, replicas }).unwrap();
     assert_eq!(system.map().groups.iter().map(|group| group.id.0).collect::<Vec<_>>(), [0, 1, 2, 68]);
 }
+
+#[test]
+fn dependents_and_holds_last_as_long_as_any_volume_of_their_space() {
+    use weft_core::governance::hints::{Birth, ReleaseIdentity};
+    use weft_core::governance::holds::{self, MirrorDependents, PinId, RemoteDependent};
+    use weft_core::governance::{Change, releases};
+    use weft_core::ids::{Ino, PrincipalId, SpaceId};
+
+    let mut system = System::new();
+    system.apply(Command::RaiseFeatureLevel(weft_core::level::FeatureLevel::REFERENCES.0)).unwrap();
+    let origin = system.volume("data", 1).unwrap();
+    system.ask(SiteCommand::VolumeReady { volume: origin.id }).unwrap();
+    let from = Origin { volume: origin.id, epoch: Epoch(1) };
+    let clone = system.ask(SiteCommand::CloneVolume { name: "try".into(), from, token: 2 });
+    let Ok(SiteOutcome::Volume(clone)) = clone else { panic!("no clone") };
+    system.ask(SiteCommand::VolumeReady { volume: clone.id }).unwrap();
+
+    let space = origin.space;
+    let govern = |system: &mut System, change| system.ask(SiteCommand::Govern { by: PrincipalId(0), change });
+    govern(&mut system, Change::Depend { on: (clone.slot, Ino(9)), dependent: "/m@1".into() }).unwrap();
+
+    let pin = PinId { uid: 7, id: 1 };
+    let holder = ReleaseIdentity::default();
+    govern(&mut system, Change::HoldPin { space, pin, holder: Some(holder) }).unwrap();
+    let other = Some(ReleaseIdentity { space, ..holder });
+    assert!(govern(&mut system, Change::HoldPin { space, pin, holder: other }).is_err(), "a holder is not replaced");
+
+    let dependents = vec![RemoteDependent { input: Birth::default(), path: "/m".into(), version: 1 }];
+    let report =
+        MirrorDependents { site: "b".into(), mirror: SpaceId(3), volume: origin.id, slot: origin.slot, dependents };
+    govern(&mut system, Change::SetMirrorDependents { space, report }).unwrap();
+    let remote = |system: &System, volume| holds::remote_dependents(&system.records, volume, None).unwrap().len();
+    assert_eq!((remote(&system, origin.id), remote(&system, clone.id)), (1, 0));
+    system.ask(SiteCommand::PromoteVolume { volume: clone.id, name: "data".into() }).unwrap();
+    assert_eq!((remote(&system, origin.id), remote(&system, clone.id)), (1, 1));
+
+    // The origin now has the slot in which the dependent was registered.
+    let purge = |system: &mut System, volume| {
+        system.ask(SiteCommand::DeleteVolume { volume }).unwrap();
+        system.ask(SiteCommand::VolumeGone { volume }).unwrap();
+    };
+    purge(&mut system, origin.id);
+    assert_eq!(releases::dependents(&system.records, &system.map(), (origin.slot, Ino(9))).unwrap(), ["/m@1"]);
+    assert_eq!(holds::pin_holder(&system.records, space, pin).unwrap(), Some(holder));
+
+    purge(&mut system, clone.id);
+    assert!(releases::dependents(&system.records, &system.map(), (clone.slot, Ino(9))).unwrap().is_empty());
+    assert_eq!(holds::pin_holder(&system.records, space, pin).unwrap(), None);
+}

@@ -28,6 +28,8 @@ use crate::entry::{Caller, Command, Cred, Entry};
 use crate::governance::audit::{Event, RingDates, RingIndex};
 use crate::governance::catalog::CatalogEntry;
 use crate::governance::erasures::Erasure;
+use crate::governance::hints::{Birth, ReleaseIdentity};
+use crate::governance::holds::{MirrorDependents, PinId, RemoteDependent};
 use crate::governance::proposals::{AliasMove, Proposal};
 use crate::governance::protection::{Protection, ProtectionUpdate};
 use crate::governance::requests::{AccessRequest, RequestState};
@@ -43,7 +45,7 @@ use crate::image::{Description, ImageAsk, ImageReply, Layout, Page as ImagePage,
 use crate::keys;
 use crate::machine::ReferencedChunk;
 use crate::mirror::delta::{Delta, DeltaCursor, Page, PartialRecord};
-use crate::mirror::frame::{Hello, MirrorRequest, MirrorResponse, Offer, Offered};
+use crate::mirror::frame::{DependentsReport, Hello, MirrorRequest, MirrorResponse, Offer, Offered};
 use crate::mirror::lazy::{KeptPath, Report, Reported};
 use crate::mirror::step::{DeltaBatch, MirrorStep};
 use crate::mirror::{
@@ -64,7 +66,7 @@ use crate::namespace::lock::{Lock, LockKind, LockSet};
 use crate::namespace::op::{AllocateMode, Commit, Op, RenameMode, SetAttr, SetTime, WriteBackItem, XattrMode};
 use crate::namespace::outcome::Outcome;
 use crate::namespace::relocate::Move;
-use crate::namespace::snapshot::{Schedule, Snapshot, SnapshotReclaim, SnapshotSummary};
+use crate::namespace::snapshot::{PinUsage, Schedule, Snapshot, SnapshotReclaim, SnapshotSummary};
 use crate::namespace::step::Step;
 use crate::namespace::switch::{Expect, FileMetadata, Revision, Source, Switch};
 use crate::namespace::volume::AttachVolume;
@@ -165,6 +167,7 @@ fn formats() -> Vec<Format> {
         Tenant TenantUpdate Tier TierId TierRule Timestamp Token Transfer TransferStats TrashCommand TrustCommand
         TrustConfig TrustOutcome TrustRecord Unneeded User Volume VolumeAsk WriteBackItem XattrMode XattrName
         DirLookup Junction Junctions RingDates Fence FencedCommand Promotion PromotionCommand PromotionStage
+        Birth DependentsReport MirrorDependents PinId PinUsage ReleaseIdentity RemoteDependent
         Claim Handover Lineage Marks Role Stance Takeover
     }
 }
@@ -213,6 +216,7 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         fence(volume) site_promotion(volume)
         name_backfill() directory_name(volume, ino, epoch, Ino(7), &name)
         junction_name(SlotId(7), volume, epoch, ino, &name)
+        site_purged_slot(space, SlotId(7)) site_pin_holder(space, 7, 8) site_mirror_dependents(space, 7, SpaceId(8))
         standby_mark(7) site_lineage() site_handover() site_former_name(SiteId(7))
     };
     for (name, key) in &all {

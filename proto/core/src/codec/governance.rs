@@ -5,6 +5,8 @@ use crate::access::guard::{DirLookup, Junction, Junctions};
 use crate::governance::audit::{Event, RingDates, RingIndex};
 use crate::governance::catalog::CatalogEntry;
 use crate::governance::erasures::Erasure;
+use crate::governance::hints::{Birth, ReleaseIdentity};
+use crate::governance::holds::{MirrorDependents, PinId, RemoteDependent};
 use crate::governance::proposals::{AliasMove, Proposal};
 use crate::governance::protection::{Protection, ProtectionUpdate};
 use crate::governance::requests::{AccessRequest, RequestState};
@@ -15,6 +17,7 @@ use crate::governance::{
 use crate::namespace::bindings::{Binding, Bindings, Bound, Rebinding};
 use crate::namespace::labels::{Attachment, Guard};
 use crate::namespace::lease::Room;
+use crate::namespace::snapshot::PinUsage;
 
 code_struct!(Rules { version, policies, grants, users, tenants, allocations });
 code_struct!(Policy { name, tenant, read, write, approvers, audit_only });
@@ -64,6 +67,8 @@ code_enum!(Change {
     60 => TakePolicy { volume, site, policy },
     70 => SignIn { by, person },
     71 => Readmit { name },
+    80 => HoldPin { space, pin, holder },
+    81 => SetMirrorDependents { space, report },
 });
 code_enum!(GovernAsk {
     1 => Change(change),
@@ -78,6 +83,8 @@ code_enum!(GovernAsk {
     10 => Erasures { path, version },
     11 => Proposed { slot, path },
     12 => AuditRanked { changes, before, since_ms },
+    50 => PinHolder { space, pin },
+    51 => RemoteDependents { volume, dir },
 });
 code_enum!(VolumeAsk {
     1 => Inspect(inos),
@@ -94,6 +101,10 @@ code_enum!(VolumeAsk {
     41 => FindJunctions(slots),
     10 => Erase { dir, erasure, reason },
     11 => Proposed(dir),
+    50 => HoldPin { id, holder },
+    51 => DiscardPin(pin),
+    52 => PinUsage(start),
+    53 => RegisterAtSource(dir),
 });
 code_enum!(GovernAnswer {
     1 => Done,
@@ -112,7 +123,16 @@ code_enum!(GovernAnswer {
     12 => Erasures(erasures),
     13 => Erasing { more },
     14 => Proposed(pending),
+    50 => PinHolder(holder),
+    51 => RemoteDependents(dependents),
+    52 => PinUsage { users, next },
 });
+code_struct!(Birth { ino, time });
+code_struct!(ReleaseIdentity { site, tenant, space, volume, ledger, tree });
+code_struct!(PinId { uid, id });
+code_struct!(PinUsage { uid, pins, held_bytes });
+code_struct!(RemoteDependent { input, path, version });
+code_struct!(MirrorDependents { site, mirror, volume, slot, dependents });
 code_struct!(RingDates { ordered_from, earlier_max_ms, later_max_ms });
 code_struct!(RingIndex { len, backlog_start, backlog_end });
 code_struct!(Protection { path, alias, approvers });

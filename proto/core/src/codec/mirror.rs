@@ -2,7 +2,7 @@
 
 use super::wire::{code_enum, code_struct};
 use crate::mirror::delta::{Delta, DeltaCursor, Page, PartialRecord};
-use crate::mirror::frame::{Hello, MirrorRequest, MirrorResponse, Offer, Offered};
+use crate::mirror::frame::{DependentsReport, Hello, MirrorRequest, MirrorResponse, Offer, Offered};
 use crate::mirror::op::MirrorOp;
 use crate::mirror::step::{DeltaBatch, MirrorStep};
 use crate::mirror::{
@@ -98,7 +98,9 @@ code_enum!(MirrorRequest {
     19 => Enrol { id, secret, site },
     20 => OfferLazy(offer),
     21 => WasDeleted { volume },
+    30 => Dependents { volume, report },
 });
+code_struct!(DependentsReport { token, mirror, dependents, awaited });
 code_enum!(MirrorResponse {
     1 => Hello(hello),
     2 => Offered(offered),

@@ -4,6 +4,8 @@
 use super::audit::{self, Event, MAX_BATCH};
 use super::catalog::{self, CatalogEntry, EntryId};
 use super::erasures::{self, Erasure};
+use super::hints::ReleaseIdentity;
+use super::holds::{self, MirrorDependents, PinId};
 use super::proposals::{self, AliasMove};
 use super::protection::{self, Protection, ProtectionUpdate};
 use super::releases;
@@ -12,7 +14,7 @@ use super::sign_in;
 use super::{Counters, Expr, Membership, Policy, Rules, Tenant, governs, rules};
 use crate::access::delegation;
 use crate::access::principal::{FEDERATED, Principal, check_name};
-use crate::ids::{PrincipalId, TenantId, VolumeId};
+use crate::ids::{PrincipalId, SpaceId, TenantId, VolumeId};
 use crate::level::FeatureLevel;
 use crate::namespace::fail::Fail;
 use crate::refusal::Refusal;
@@ -76,12 +78,17 @@ pub enum Change {
     SignIn { by: PrincipalId, person: Box<SignIn> },
     /// Lets a revoked user of an identity provider sign in again. Administrators only; needs feature level 10.
     Readmit { name: String },
+    /// Records the release that a pin was taken for, or forgets it. Nodes only; needs feature level 12.
+    HoldPin { space: SpaceId, pin: PinId, holder: Option<ReleaseIdentity> },
+    /// Replaces what a mirror has reported of its site's releases. Nodes only; needs feature level 12.
+    SetMirrorDependents { space: SpaceId, report: MirrorDependents },
 }
 
 impl Change {
     /// Whether it is part of everyday work, and leaves the rules alone.
     pub fn is_frequent(&self) -> bool {
         matches!(self, Change::Record(_) | Change::Catalog { .. } | Change::Published { .. } | Change::Depend { .. })
+            || matches!(self, Change::HoldPin { .. } | Change::SetMirrorDependents { .. })
     }
 }
 
@@ -162,6 +169,8 @@ pub(crate) fn apply(out: &mut Overlay<'_>, now: Timestamp, by: PrincipalId, chan
         Change::Catalog { id, entry } => catalog::set(&mut cx, *id, entry.as_ref())?,
         Change::Published { ledger, version } => releases::published(cx.out, *ledger, *version)?,
         Change::Depend { on, dependent } => releases::depend(cx.out, *on, dependent)?,
+        Change::HoldPin { space, pin, holder } => holds::set_pin_holder(cx.out, *space, *pin, holder.as_ref())?,
+        Change::SetMirrorDependents { space, report } => holds::set_mirror_dependents(cx.out, *space, report)?,
         Change::PlaceMirror { volume, tenant } => cx.place_mirror(*volume, tenant)?,
         Change::Protect { by, update } => {
             cx.author = principal(cx.out, &before, *by)?;

@@ -5,6 +5,8 @@ use bytes::Bytes;
 use super::audit::Event;
 use super::catalog::{CatalogEntry, EntryId};
 use super::erasures::Erasure;
+use super::hints::ReleaseIdentity;
+use super::holds::{PinId, RemoteDependent};
 use super::proposals::Proposal;
 use super::protection::Protection;
 use super::requests::AccessRequest;
@@ -12,8 +14,9 @@ use super::{Change, Expr, Rules};
 use crate::access::guard::{DirLookup, Junctions};
 use crate::access::principal::Principal;
 use crate::codec::{self, CodecError};
-use crate::ids::{Ino, SlotId};
+use crate::ids::{Ino, SlotId, SpaceId, VolumeId};
 use crate::namespace::inode::{Attr, SlotRef};
+use crate::namespace::snapshot::PinUsage;
 
 /// A request to the leader of the system group. Each variant names its answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,6 +47,10 @@ pub enum GovernAsk {
     /// `NumberedEvents`, with ranks and the position of the page before; see [`super::audit::ranked_page`]. Nodes
     /// before feature level 11 lack it.
     AuditRanked { changes: bool, before: u64, since_ms: i64 },
+    /// `PinHolder`; see [`super::holds::pin_holder`]. Nodes only; needs feature level 12.
+    PinHolder { space: SpaceId, pin: PinId },
+    /// `RemoteDependents`; see [`super::holds::remote_dependents`]. Nodes only; needs feature level 12.
+    RemoteDependents { volume: VolumeId, dir: Option<Ino> },
 }
 
 /// A request to the leader of a volume's group.
@@ -80,6 +87,17 @@ pub enum VolumeAsk {
     FindJunctions(Vec<SlotRef>),
     /// `Proposed`, in a directory of releases that the caller may read. Nodes before feature level 11 lack it.
     Proposed(Ino),
+    /// `Done`. Keeps the caller's pin with this id for as long as a release exists. Needs feature level 12.
+    HoldPin { id: u64, holder: ReleaseIdentity },
+    /// `Done`. Lets a pin be deleted although its release exists, and records that. For the user that took it, and the
+    /// volume's owner. Needs feature level 12.
+    DiscardPin(PinId),
+    /// `PinUsage`, from a cursor; see [`crate::namespace::snapshot::pin_usage`]. The caller may list the root, or
+    /// governs it. Nodes before feature level 12 lack it.
+    PinUsage(Bytes),
+    /// `Done`, once a mirror's source keeps the version in a directory for this site's releases. Needs feature
+    /// level 12.
+    RegisterAtSource(Ino),
 }
 
 /// The answer to an [`GovernAsk`] or a [`VolumeAsk`].
@@ -103,7 +121,7 @@ pub enum GovernAnswer {
     Junctions(Junctions),
     /// The path of each directory in the volume, with its policies. `None` if the volume is not guarded.
     Attachments(Option<Vec<(String, Vec<String>)>>),
-    /// Each as `PATH@VERSION`.
+    /// Each the text of a [`super::hints::Hint`].
     Dependents(Vec<String>),
     /// A page with its positions, and the position of the next one.
     NumberedEvents { events: Vec<(u64, Event)>, next: u64 },
@@ -117,6 +135,12 @@ pub enum GovernAnswer {
     Erasing { more: bool },
     /// The version and the id of each pending proposal.
     Proposed(Vec<(u64, u64)>),
+    /// `None` if none is recorded.
+    PinHolder(Option<ReleaseIdentity>),
+    /// Each with the name of its site.
+    RemoteDependents(Vec<(String, RemoteDependent)>),
+    /// A page, and the cursor of the next one, which is empty at the end.
+    PinUsage { users: Vec<PinUsage>, next: Bytes },
 }
 
 /// What governs an inode.

@@ -9,6 +9,8 @@ mod change;
 pub mod erasures;
 mod expr;
 pub mod fair;
+pub mod hints;
+pub mod holds;
 mod message;
 pub mod proposals;
 pub mod protection;

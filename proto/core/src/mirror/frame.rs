@@ -11,8 +11,10 @@ use crate::codec::{self, CodecError};
 pub use crate::deprecated::mirror_frame::*;
 use crate::governance::Policy;
 use crate::governance::catalog::CatalogEntry;
+use crate::governance::hints::Birth;
+use crate::governance::holds::RemoteDependent;
 use crate::governance::protection::Protection;
-use crate::ids::{ChunkId, Epoch, GroupId, Ino, NodeId, PgId, SiteId, VolumeId};
+use crate::ids::{ChunkId, Epoch, GroupId, Ino, NodeId, PgId, SiteId, SpaceId, VolumeId};
 use crate::level::FeatureLevel;
 use crate::name::Name;
 use crate::refusal::Refusal;
@@ -150,6 +152,21 @@ pub enum MirrorRequest {
     /// Asks what became of a volume that `Volumes` has stopped listing. The response is `Deleted`, or the error
     /// `NoVolume` if the site has no record of it. Needs [`FeatureLevel::HANDOVER`].
     WasDeleted { volume: VolumeId },
+    /// Replaces the mirror's earlier report. The response is `Done`. Needs [`FeatureLevel::REFERENCES`].
+    Dependents { volume: String, report: Box<DependentsReport> },
+}
+
+/// The versions in a mirror that releases at its site were made from. The source keeps them from being retired.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DependentsReport {
+    /// The mirror's token.
+    pub token: u64,
+    /// The mirror's space, which stays when the mirror is created again in the same volume.
+    pub mirror: SpaceId,
+    /// One for each version.
+    pub dependents: Vec<RemoteDependent>,
+    /// A version whose publisher waits for the response. It is an error if the source has retired that already.
+    pub awaited: Option<Birth>,
 }
 
 /// A response from a mirror's source.

@@ -398,7 +398,7 @@ fn volume_gone(out: &mut Overlay<'_>, head: &mut SiteHead, id: VolumeId) -> Resu
         VolumeState::Purging => true,
     };
     if let Some(volume) = records::volume(out, id)?.filter(is_gone) {
-        crate::governance::releases::forget(out, volume.slot)?;
+        crate::governance::releases::forget(out, &volume)?;
         super::promotion::forget(out, id)?;
         out.remove(keys::site_volume(id));
         crate::storage::forget(out, &volume)?;

@@ -3,13 +3,14 @@
 use bytes::Bytes;
 use weft_core::entry::{Caller, Command, Cred};
 use weft_core::ids::Ino;
+use weft_core::level::FeatureLevel;
 use weft_core::limits::{MAX_PUT_FILES, MAX_SEAL_ENTRIES};
 use weft_core::name::XattrName;
 use weft_core::namespace::inode::{Attr, Digest, ExtentBody, Kind};
 use weft_core::namespace::op::{AllocateMode, Op, RenameMode, SetAttr, XattrMode};
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Found, Query};
-use weft_core::namespace::snapshot::pin_name;
+use weft_core::namespace::snapshot::{pin_name, pin_usage};
 use weft_core::namespace::switch::{Expect, FileMetadata, Revision, Source, Switch};
 use weft_core::refusal::Refusal;
 
@@ -405,4 +406,36 @@ fn any_reader_can_pin_a_volume_and_only_that_user_or_the_owner_unpins() {
     assert_eq!(group.ask(Op::Unpin { uid: 7, id: 2 }), Ok(Outcome::Done));
     attr(group.ask(Op::Setattr { ino: ROOT, set: SetAttr { mode: Some(0o711), ..SetAttr::default() } }));
     assert_eq!(group.ask_as(7, Op::Pin { id: 3 }), Err(Refusal::Denied));
+}
+
+#[test]
+fn pins_hold_the_overwritten_data_that_they_show() {
+    let mut group = Group::new();
+    let file = group.create("file").ino;
+    let write = |group: &mut Group, data: &'static [u8]| group.ask(commit(file, vec![inline(0, data)])).unwrap();
+
+    write(&mut group, b"aaaa");
+    group.ask_as(7, Op::Pin { id: 1 }).unwrap();
+    group.ask_as(7, Op::Pin { id: 2 }).unwrap();
+    group.ask_as(8, Op::Pin { id: 3 }).unwrap();
+    write(&mut group, b"bbbbbb");
+    group.ask_as(8, Op::Pin { id: 4 }).unwrap();
+    write(&mut group, b"cccccccc");
+    group.ask(Op::TakeSnapshot { name: name("pin-of-mine"), id: 5, also: Vec::new() }).unwrap();
+    write(&mut group, b"dddddddd");
+
+    let (users, next) = pin_usage(&group.records, VOLUME, &Bytes::new()).unwrap();
+    let held: Vec<_> = users.iter().map(|user| (user.uid, user.pins, user.held_bytes)).collect();
+    assert_eq!((held, next), (vec![(7, 2, 4), (8, 2, 10)], Bytes::new()));
+}
+
+#[test]
+fn the_leaders_own_operations_conflict_with_leases_from_level_12() {
+    let Published { mut group, ledger, .. } = published();
+    assert!(matches!(group.ask(Op::Share { dirs: vec![ledger] }), Ok(Outcome::Shared { dirs, .. }) if dirs.len() == 1));
+    let alias = |entry| Command::Op { volume: VOLUME, op: switch(ledger, entry, Expect::Any, link("1")) };
+    assert!(group.own(alias("@earlier")).reply.is_ok(), "earlier entries are replayed as they were applied");
+
+    group.own(Command::RaiseFeatureLevel(FeatureLevel::REFERENCES.0)).reply.unwrap();
+    assert_eq!(group.own(alias("@later")).reply, Err(Refusal::Leased { volume: VOLUME, dir: ledger }));
 }

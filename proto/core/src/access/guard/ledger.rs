@@ -4,6 +4,7 @@ use super::paths::{names_to, text};
 use super::{seen, split};
 use crate::access::{self, EXECUTE, WRITE};
 use crate::entry::Cred;
+use crate::governance::hints::Birth;
 use crate::ids::{Ino, VolumeId};
 use crate::name::Name;
 use crate::namespace::bindings::mirror_token;
@@ -75,6 +76,32 @@ pub fn dependents_of(
         }
     };
     split(find())
+}
+
+/// The birth of the version in a directory; `None` if that is no version, or has been retired.
+///
+/// # Errors
+/// The store failed.
+pub fn version_birth(view: &dyn View, volume: VolumeId, dir: Ino) -> Result<Option<Birth>, ViewError> {
+    let find = || {
+        let layers = seen(view, volume, None)?;
+        let inode = records::inode(&layers, volume, dir)?;
+        let is_version = records::inode(&layers, volume, inode.parent)?.flags().has(Flags::LEDGER);
+        Ok::<_, Fail>(is_version.then_some(Birth { ino: dir, time: inode.btime }))
+    };
+    Ok(split(find())?.ok().flatten())
+}
+
+/// As [`version_birth`], for the entry `name` of a directory.
+///
+/// # Errors
+/// The store failed.
+pub fn version_named(view: &dyn View, volume: VolumeId, dir: Ino, name: &Name) -> Result<Option<Birth>, ViewError> {
+    let Ok(layers) = split(seen(view, volume, None))? else { return Ok(None) };
+    match records::dirent(&layers, volume, dir, name)? {
+        Some(Dirent::Inode { ino, kind: Kind::Directory }) => version_birth(view, volume, ino),
+        _ => Ok(None),
+    }
 }
 
 /// Whether the entry `link` of a directory is a symlink to `target`.

@@ -14,6 +14,7 @@
 
 mod changes;
 mod check;
+mod pins;
 mod query;
 mod reclaim;
 mod retain;
@@ -26,6 +27,7 @@ use bytes::Bytes;
 
 pub use self::changes::{ChangedInode, ChangedName, Changes, Target};
 pub(crate) use self::check::SnapshotCheck;
+pub use self::pins::{PinUsage, parse_pin_name, pin_usage};
 pub(crate) use self::query::{answer, answer_mirrored};
 pub(crate) use self::reclaim::{free, queue_reclaim};
 pub(crate) use self::retain::keep;
