@@ -180,7 +180,7 @@ impl Volume {
         }
     }
 
-    /// Notes that the release `dependent`, a `PATH@VERSION`, depends on the version in a directory. Returns false if
+    /// Notes that a release depends on the version in a directory, by a hint such as `PATH@VERSION`. Returns false if
     /// the cluster keeps no index, because its feature level is below 6, or if the version's list is full.
     ///
     /// # Errors

@@ -1,12 +1,21 @@
 //! What the cluster enforces for releases beyond their seals: protected aliases, proposals and erasure. They need
 //! [`crate::FeatureLevel::RECOVERY`]. `weft_dataops` has the same by path.
 
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::Instant;
 use weft_core::entry::Cred;
 pub use weft_core::governance::erasures::Erasure;
+use weft_core::governance::hints::ReleaseIdentity;
+use weft_core::governance::holds::PinId;
 pub use weft_core::governance::proposals::{AliasMove, Proposal};
 pub use weft_core::governance::protection::Protection;
 use weft_core::governance::{Expr, GovernAnswer, GovernAsk, VolumeAsk};
 use weft_core::ids::Ino;
+use weft_core::name::Name;
+pub use weft_core::namespace::snapshot::PinUsage;
+use weft_core::namespace::snapshot::parse_pin_name;
 use weft_core::refusal::Refusal;
 
 use crate::Flags;
@@ -24,6 +33,16 @@ pub enum HeldReleases {
     Keep,
     /// Go ahead. The audit trail says that they were discarded.
     Discard,
+}
+
+/// What the pins of a volume hold.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Pins {
+    /// By uid.
+    pub users: Vec<PinUsage>,
+    /// Whether the count ran out of time, so that the bytes are lower bounds.
+    pub is_partial: bool,
 }
 
 /// The name of the manifest in a version's directory.
@@ -122,5 +141,81 @@ impl Volume {
                 _ => return Err(unexpected()),
             }
         }
+    }
+}
+
+/// The protection of inputs. It needs [`crate::FeatureLevel::REFERENCES`].
+impl Volume {
+    /// Keeps the pin that `cred` took with this id for as long as a release exists. It does nothing in a cluster of a
+    /// lower feature level.
+    ///
+    /// # Errors
+    /// ENOENT without that pin; EBUSY if it is kept for another release.
+    #[doc(hidden)]
+    pub async fn hold_pin(&self, cred: &Cred, id: u64, holder: ReleaseIdentity) -> Result<()> {
+        match self.ask(cred, VolumeAsk::HoldPin { id, holder }).await {
+            Err(error) if is_too_new(&error) => Ok(()),
+            held => held.map(drop),
+        }
+    }
+
+    /// As [`Volume::delete_snapshot`], but it also deletes a pin, whatever release needs it. That is audited.
+    ///
+    /// # Errors
+    /// For a pin, as [`Volume::unpin`].
+    pub async fn force_delete_snapshot(&self, cred: &Cred, name: Name) -> Result<()> {
+        let is_protected = self.snapshot(cred, name.clone()).await?.protected;
+        let Some((uid, id)) = parse_pin_name(&name).filter(|_| is_protected) else {
+            return self.delete_snapshot(cred, name).await;
+        };
+
+        match self.ask(cred, VolumeAsk::DiscardPin(PinId { uid, id })).await {
+            Err(error) if !is_too_new(&error) => Err(error),
+            _ => self.unpin(cred, uid, id).await.map_err(|error| self.client.with_clone_name(error)),
+        }
+    }
+
+    /// What each user's pins hold. The cost follows the changes since the oldest pin, and the count stops after
+    /// `limit`. `None` if the nodes are of an earlier release.
+    ///
+    /// # Errors
+    /// EACCES unless the caller may list the volume's root.
+    pub async fn pins(&self, cred: &Cred, limit: Duration) -> Result<Option<Pins>> {
+        let mut pins = Pins::default();
+        // Nodes of Weft 0.1 have none, and do not know the call.
+        if !self.snapshots(cred).await?.iter().any(|snapshot| snapshot.is_pin()) {
+            return Ok(Some(pins));
+        }
+
+        let deadline = Instant::now() + limit;
+        let mut start = Bytes::new();
+        loop {
+            let (users, next) = match self.ask(cred, VolumeAsk::PinUsage(start)).await {
+                Ok(GovernAnswer::PinUsage { users, next }) => (users, next),
+                Ok(_) => return Err(unexpected()),
+                Err(error) if is_too_new(&error) => return Ok(None),
+                Err(error) => return Err(error),
+            };
+
+            for earlier in std::mem::replace(&mut pins.users, users) {
+                if let Some(user) = pins.users.iter_mut().find(|user| user.uid == earlier.uid) {
+                    user.held_bytes += earlier.held_bytes;
+                }
+            }
+            pins.is_partial = !next.is_empty();
+            if next.is_empty() || Instant::now() >= deadline {
+                return Ok(Some(pins));
+            }
+            start = next;
+        }
+    }
+
+    /// In a mirror: has its source keep the version in a directory, for the releases that [`Volume::add_dependent`] has
+    /// noted. The mirror does so by itself within seconds, and this tells whether it has succeeded.
+    ///
+    /// # Errors
+    /// EBUSY says why the source does not keep it. Also fails in a cluster of a lower feature level.
+    pub async fn register_at_source(&self, cred: &Cred, dir: Ino) -> Result<()> {
+        self.ask(cred, VolumeAsk::RegisterAtSource(dir)).await.map(drop)
     }
 }

@@ -140,7 +140,8 @@ impl Volume {
     /// Deletes the snapshot that the user `uid` took with [`Volume::pin`].
     ///
     /// # Errors
-    /// EPERM unless `cred` is that user or owns the volume's root; EBUSY if a clone depends on it.
+    /// EPERM unless `cred` is that user or owns the volume's root; EBUSY if a clone depends on it, or if the release
+    /// that it was taken for exists.
     pub async fn unpin(&self, cred: &Cred, uid: u32, id: u64) -> Result<()> {
         let deleted = self.apply(cred, Op::Unpin { uid, id }).await;
         self.client.shared.snapshot_cache.invalidate(self.info.id);

@@ -35,7 +35,15 @@ pub(crate) async fn protections(
 
 impl Request<'_> {
     /// Refuses to move a protected alias for other users than its approvers, and to take its version away for anyone.
+    /// Also keeps the pins of releases, and the versions that other sites need.
     pub(crate) async fn check_protection(&self, group: &Group, cred: &mut Cred, op: &Op) -> Result<(), Refusal> {
+        if matches!(op, Op::ProtectSnapshot { .. } | Op::Unpin { .. }) {
+            return Box::pin(self.check_pin(group, op)).await;
+        }
+        for switch in op.switches() {
+            Box::pin(self.check_other_sites(group, switch)).await?;
+        }
+
         if let Op::Switch(switch) = op {
             return self.check_switch(group, cred, switch).await;
         }

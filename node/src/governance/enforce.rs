@@ -7,7 +7,7 @@ use weft_core::access::guard::{self, BindingCache, Edit, Judge, Note, Subject, T
 use weft_core::access::principal::Principal;
 use weft_core::entry::{Caller, Cred};
 use weft_core::governance::audit::{Event, action};
-use weft_core::governance::{Change, Right, Rules, governs};
+use weft_core::governance::{Change, Right, Rules, governs, holds};
 use weft_core::ids::{ClientId, Ino, SpaceId, TenantId, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::machine;
@@ -30,9 +30,11 @@ use crate::env::Clock;
 use crate::map::SharedMap;
 use crate::meta::Group;
 use crate::site::service::SiteService;
+use crate::storage::Storage;
 use crate::trust::KeyStore;
 
 const PUBLISHED: &str = "release-published";
+const FORCED: &str = "by force, over unresolved dependents and those at other sites";
 
 /// The ledger and the number, if a mutation with this [event](Request::change_events) publishes a version.
 pub(crate) fn published(event: &Event, op: &Op) -> Option<(Ino, u64)> {
@@ -46,6 +48,7 @@ pub(crate) struct Enforcer {
     pub(super) map: SharedMap,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) reporter: Reporter,
+    pub(super) storage: Arc<Storage>,
     bindings: BindingCache,
     /// Stands for every caller of a plaintext cluster.
     anonymous: Principal,
@@ -71,7 +74,7 @@ pub(crate) struct Verdict {
 }
 
 impl Enforcer {
-    pub(crate) fn new(site: SiteService, clock: Arc<dyn Clock>) -> Arc<Enforcer> {
+    pub(crate) fn new(site: SiteService, storage: Arc<Storage>, clock: Arc<dyn Clock>) -> Arc<Enforcer> {
         let key_store = site.key_store.clone();
         let map = site.map.clone();
         let anonymous = Principal::default();
@@ -80,6 +83,7 @@ impl Enforcer {
             map,
             clock,
             reporter: Reporter::new(site),
+            storage,
             bindings: BindingCache::default(),
             anonymous,
         })
@@ -340,7 +344,8 @@ impl Request<'_> {
             Op::EndLedger { dir } => (*dir, None, "release-deleted", String::new()),
             Op::Switch(switch) => match &switch.source {
                 Source::Entry { parent, name } if ledger(*parent) => {
-                    (*parent, Some(name), "release-retired", String::new())
+                    let detail = if holds::is_forced(&switch.note) { FORCED } else { "" };
+                    (*parent, Some(name), "release-retired", detail.into())
                 }
                 _ if !ledger(switch.parent) => return None,
                 Source::Symlink { target } => {

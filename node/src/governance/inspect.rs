@@ -4,17 +4,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use weft_core::access::guard::{self, Judge};
-use weft_core::entry::{Command, Cred};
+use weft_core::entry::Cred;
 use weft_core::governance::catalog::{CatalogEntry, EntryId, MAX_DOCUMENT};
+use weft_core::governance::holds::PinId;
 use weft_core::governance::{Change, GovernAnswer, GovernAsk, VolumeAsk, governs};
 use weft_core::ids::Ino;
 use weft_core::level::FeatureLevel;
-use weft_core::name::Name;
 use weft_core::namespace::labels::Guard;
-use weft_core::namespace::op::Op;
+use weft_core::namespace::snapshot;
 use weft_core::refusal::Refusal;
 use weft_core::view::{View, ViewError};
-use xxhash_rust::xxh3::xxh3_128;
 
 use super::Request;
 use super::leader::malformed;
@@ -52,18 +51,24 @@ impl Request<'_> {
             }
             VolumeAsk::Detach { path, policy } => self.detach(group, path, policy).await.map(|()| GovernAnswer::Done),
             VolumeAsk::Depend { dir, dependent } => {
-                let on = self.readable(group, cred, dir).await?;
-                self.enforcer.reporter.change(Change::Depend { on, dependent: dependent.clone() }).await?;
-                // A mirror or a full volume takes no link, and the index is enough in this cluster.
-                if let Err(refusal) = Box::pin(self.link_dependent(group, dir, dependent)).await {
-                    tracing::debug!(%refusal, "a dependent was not linked");
-                    Box::pin(self.revise_dependents(group, dir)).await?;
-                }
-                Ok(GovernAnswer::Done)
+                Box::pin(self.add_dependent(group, cred, dir, dependent)).await.map(|()| GovernAnswer::Done)
             }
             VolumeAsk::Dependents(dir) => {
-                let of = self.readable(group, cred, dir).await?;
-                self.enforcer.reporter.ask(GovernAsk::Dependents(of)).await
+                Box::pin(self.dependents(group, cred, dir)).await.map(GovernAnswer::Dependents)
+            }
+            VolumeAsk::RegisterAtSource(dir) => {
+                Box::pin(self.register_at_source(group, cred, dir)).await.map(|()| GovernAnswer::Done)
+            }
+            VolumeAsk::HoldPin { id, holder } => {
+                Box::pin(self.hold_pin(group, PinId { uid: cred.uid, id }, holder)).await.map(|()| GovernAnswer::Done)
+            }
+            VolumeAsk::DiscardPin(pin) => {
+                Box::pin(self.discard_pin(group, cred, pin)).await.map(|()| GovernAnswer::Done)
+            }
+            VolumeAsk::PinUsage(start) => {
+                self.readable(group, cred, Ino::ROOT).await?;
+                let (users, next) = group.read(|view| snapshot::pin_usage(view, self.volume, &start)).await?;
+                Ok(GovernAnswer::PinUsage { users, next })
             }
             VolumeAsk::Catalog { dir, document } => {
                 self.describe(group, cred, dir, document, &self.user.name).await.map(|()| GovernAnswer::Done)
@@ -107,33 +112,8 @@ impl Request<'_> {
         self.enforcer.reporter.change(Change::Catalog { id, entry }).await
     }
 
-    /// Notes a dependent beside the version in `dir`, as root: the caller may only be allowed to read there.
-    async fn link_dependent(&self, group: &Group, dir: Ino, dependent: String) -> Result<(), Refusal> {
-        let (parent, version) = group.read_local(|view| guard::dependents_of(view, self.volume, dir))??;
-        let name = Name::parse(format!("{version}-{:032x}", xxh3_128(dependent.as_bytes())))?;
-        let op = Op::Symlink { parent, name, target: dependent.into() };
-        group.propose(None, Command::Op { volume: self.volume, op }).await.map(drop)
-    }
-
-    /// A `retire` that has already read the index must read it again. It depends on the revision of the directory of
-    /// links, which a new link changes too.
-    async fn revise_dependents(&self, group: &Group, version: Ino) -> Result<(), Refusal> {
-        if group.level()? < FeatureLevel::REFERENCES {
-            return Ok(());
-        }
-        let Ok((dir, _)) = group.read_local(|view| guard::dependents_of(view, self.volume, version))? else {
-            return Ok(());
-        };
-
-        match group.propose(None, Command::Op { volume: self.volume, op: Op::Revise { dir } }).await {
-            // Nothing is retired in a mirror.
-            Ok(_) | Err(Refusal::Mirrored) => Ok(()),
-            Err(refusal) => Err(refusal),
-        }
-    }
-
     /// The id of a directory that the caller may read, or governs.
-    async fn readable(&self, group: &Group, cred: &Cred, dir: Ino) -> Result<EntryId, Refusal> {
+    pub(super) async fn readable(&self, group: &Group, cred: &Cred, dir: Ino) -> Result<EntryId, Refusal> {
         group.level()?.require(FeatureLevel::RECOVERY)?;
         match group.read(|view| self.judging(view, cred, |judge| judge.inspect(dir))).await? {
             Some(found) if found.readable || governs(self.user, self.tenant()) => self.entry_id(dir).await,

@@ -10,7 +10,8 @@ use tokio::time::Instant;
 use weft_core::access::principal::Principal;
 use weft_core::governance::audit::{self, Event, action};
 use weft_core::governance::{
-    self, Change, GovernAnswer, GovernAsk, Rules, catalog, erasures, governs, proposals, protection, releases, requests,
+    self, Change, GovernAnswer, GovernAsk, Rules, catalog, erasures, governs, holds, proposals, protection, releases,
+    requests,
 };
 use weft_core::ids::{NodeId, PrincipalId, SlotId};
 use weft_core::level::FeatureLevel;
@@ -146,6 +147,13 @@ async fn read(leader: &ClusterLeader, group: &Group, by: PrincipalId, ask: Gover
             erasures::find(view, caller.as_ref(), &path, version).map(GovernAnswer::Erasures)
         }
         GovernAsk::Dependents(_) | GovernAsk::Proposed { .. } if caller.is_some() => return Err(Refusal::Denied),
+        GovernAsk::PinHolder { .. } | GovernAsk::RemoteDependents { .. } if caller.is_some() => {
+            return Err(Refusal::Denied);
+        }
+        GovernAsk::PinHolder { space, pin } => holds::pin_holder(view, space, pin).map(GovernAnswer::PinHolder),
+        GovernAsk::RemoteDependents { volume, dir } => {
+            holds::remote_dependents(view, volume, dir).map(GovernAnswer::RemoteDependents)
+        }
         GovernAsk::Protections { slot, .. }
             if caller.as_ref().is_some_and(|user| !governs_slot(leader, user, slot)) =>
         {

@@ -4,13 +4,16 @@
 mod aliases;
 mod attach;
 mod confine;
+mod dependents;
 mod enforce;
 mod erase;
 mod gate;
 mod inspect;
 pub(crate) mod leader;
+mod liveness;
 mod locate;
 mod locks;
+mod pins;
 mod report;
 mod task;
 mod window;
@@ -22,8 +25,10 @@ use weft_core::governance::Rules;
 
 pub(crate) use aliases::protections;
 pub(crate) use attach::rebind;
+pub(crate) use dependents::{remote_dependents, revise_dependents};
 pub(crate) use enforce::{Enforcer, Request, published};
 pub(crate) use gate::{Resource, Turn};
+pub(crate) use liveness::Liveness;
 pub(crate) use report::ask_as_node;
 pub(crate) use task::run;
 

@@ -15,6 +15,7 @@ use weft_core::refusal::Refusal;
 use weft_core::storage::{LazyStatus, SubscriptionStatus};
 
 use super::Mirrors;
+use super::dependents::Reports;
 use super::link::Link;
 use super::offer::Offers;
 use crate::settings::Role;
@@ -38,6 +39,7 @@ pub(crate) struct Fleet {
     budget_bytes: usize,
     links: Mutex<BTreeMap<SiteId, Arc<tokio::sync::Mutex<SharedLinks>>>>,
     pub(super) offers: Offers,
+    pub(super) reports: Mutex<BTreeMap<VolumeId, Arc<tokio::sync::Mutex<Reports>>>>,
     /// The last known leader of each lazy mirror's source, and its address.
     pub(super) sources: Mutex<BTreeMap<VolumeId, (NodeId, String)>>,
     pub(super) lazy: Mutex<BTreeMap<VolumeId, LazyStatus>>,
@@ -59,6 +61,7 @@ impl Fleet {
             budget_bytes,
             links: Mutex::default(),
             offers: Offers::default(),
+            reports: Mutex::default(),
             sources: Mutex::default(),
             lazy: Mutex::default(),
             subscriptions: Mutex::default(),

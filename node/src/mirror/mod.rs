@@ -10,6 +10,7 @@
 //! - `lazy`: starts lazy mirrors, and fetches their chunks. `subscribe` creates them, and `junctions` shows them.
 //! - `fleet`: the connections and the memory that many mirrors share. `enrol`: trust by a token.
 //! - `failures`: the last errors, for clients that wait.
+//! - `dependents`: tells a source which of its versions this site's releases need.
 //! - `prefetch`: keeps several delta pages in flight.
 //! - `chunks`: fetches chunks from another site. `compress`: compresses them in transit.
 //!
@@ -20,6 +21,7 @@ mod chunks;
 mod compress;
 mod congestion;
 mod connect;
+mod dependents;
 mod endpoint;
 mod enrol;
 mod failures;

@@ -297,6 +297,7 @@ impl Mirrors {
             | MirrorRequest::Catalog { .. }
             | MirrorRequest::Policies { .. }
             | MirrorRequest::Depend { .. }
+            | MirrorRequest::Dependents { .. }
             | MirrorRequest::Report { .. } => Box::pin(self.share(&peer, ask)).await?,
             MirrorRequest::Enrol { id, secret, site } => self.redeem(&link.conn, id, &secret, *site).await?,
             MirrorRequest::Digest { volume, chunk, pg, len } => {

@@ -29,6 +29,7 @@ impl Mirrors {
             MirrorRequest::Catalog { volume, .. }
             | MirrorRequest::Policies { volume }
             | MirrorRequest::Depend { volume, .. }
+            | MirrorRequest::Dependents { volume, .. }
             | MirrorRequest::Report { volume, .. } => self.named(peer, volume)?,
             MirrorRequest::WasDeleted { volume } => return self.was_deleted(*volume).await,
             _ => return self.list_volumes(peer).await,
@@ -49,6 +50,7 @@ impl Mirrors {
             }
             MirrorRequest::Policies { .. } => self.policies_in(&group, &volume).map(MirrorResponse::Policies),
             MirrorRequest::Depend { dependents, .. } => self.add_dependents(peer, volume.slot, dependents).await,
+            MirrorRequest::Dependents { report, .. } => self.accept_dependents(peer, &volume, &group, *report).await,
             MirrorRequest::Report { report, .. } => {
                 let followers = group.read_local(|view| mirror::read_state(view, volume.id))?.followers;
                 if followers.iter().any(|follower| follower.token == report.token && follower.site == peer.site) {

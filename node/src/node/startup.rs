@@ -370,7 +370,7 @@ impl Components {
     }
 
     fn leader_services(&self) -> LeaderServices {
-        let enforcer = Enforcer::new(self.site.clone(), self.env.clock.clone());
+        let enforcer = Enforcer::new(self.site.clone(), self.storage.clone(), self.env.clock.clone());
         let copier = Copier {
             map: self.map.clone(),
             peers: self.peers.clone(),

@@ -15,6 +15,7 @@ mod new_groups;
 mod numbers;
 mod preferred_leader;
 mod promotion;
+pub(crate) mod query;
 mod releases;
 mod replication;
 mod reverted;

@@ -3,18 +3,15 @@
 
 use std::time::Duration;
 
-use weft_core::entry::Cred;
 use weft_core::ids::Ino;
 use weft_core::limits::MAX_READDIR;
 use weft_core::namespace::query::{Answer, Query};
 use weft_core::namespace::snapshot::Snapshot;
 use weft_core::refusal::Refusal;
 use weft_core::site::Volume;
-use weft_proto::convert::{self, Envelope};
-use weft_proto::pb::meta_client::MetaClient;
-use weft_proto::status;
 
 use super::lead::ClusterLeader;
+use super::query::query;
 
 /// It is less than a forwarding node waits for the reply.
 const TIMEOUT: Duration = Duration::from_millis(1200);
@@ -46,7 +43,7 @@ pub(super) async fn check(leader: &ClusterLeader, volume: &Volume, fate: Fate, k
 
 async fn held(leader: &ClusterLeader, volume: &Volume, fate: Fate) -> Result<Option<&'static str>, Refusal> {
     let root = query(leader, volume, &Query::Getattr { ino: Ino::ROOT }).await?;
-    if matches!(root, Answer::Attr(root) if root.flags().holds_ledger()) {
+    if matches!(root, Some(Answer::Attr(root)) if root.flags().holds_ledger()) {
         return Ok(Some("published releases"));
     }
     if fate == Fate::Replaced {
@@ -55,7 +52,7 @@ async fn held(leader: &ClusterLeader, volume: &Volume, fate: Fate) -> Result<Opt
 
     let mut after = None;
     loop {
-        let Answer::Snapshots { snapshots, end } =
+        let Some(Answer::Snapshots { snapshots, end }) =
             query(leader, volume, &Query::Snapshots { after, limit: MAX_READDIR }).await?
         else {
             return Ok(None);
@@ -68,22 +65,4 @@ async fn held(leader: &ClusterLeader, volume: &Volume, fate: Fate) -> Result<Opt
             return Ok(None);
         }
     }
-}
-
-/// Asks all replicas of the volume's group at once. Only its leader answers.
-async fn query(leader: &ClusterLeader, volume: &Volume, query: &Query) -> Result<Answer, Refusal> {
-    let busy = || Refusal::Busy { retry_after_ms: 200 };
-    let map = leader.map();
-    let peers = leader.peers.get().ok_or_else(busy)?;
-    let replicas = map.group(volume.group).map(|group| &group.replicas).filter(|all| !all.is_empty());
-
-    let asked = replicas.ok_or_else(busy)?.iter().map(|replica| {
-        Box::pin(async move {
-            let envelope = Envelope { cred: Cred::root(), ..Envelope::default() };
-            let request = convert::query_request(envelope, volume.group, volume.id, query);
-            let reply = MetaClient::new(peers.node(replica.node)?).query(request).await;
-            convert::parse_query_reply(reply.map_err(|status| status::from_status(&status))?.into_inner())
-        })
-    });
-    futures::future::select_ok(asked).await.map(|(answer, _)| answer).map_err(|_| busy())
 }

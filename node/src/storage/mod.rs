@@ -140,7 +140,7 @@ impl Storage {
         }
     }
 
-    fn mirrors(&self) -> Result<Arc<Mirrors>, Refusal> {
+    pub(crate) fn mirrors(&self) -> Result<Arc<Mirrors>, Refusal> {
         self.mirrors.get().and_then(Weak::upgrade).ok_or(Refusal::Busy { retry_after_ms: 100 })
     }
 

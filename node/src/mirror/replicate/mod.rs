@@ -49,6 +49,8 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Drives a mirror until this node loses leadership of its group, or the mirror is deleted. In the latter case it
 /// notifies the source.
 pub(super) async fn run(mirrors: Arc<Mirrors>, group: Arc<Group>, volume: VolumeId) {
+    // In a task of its own, since a transfer may take hours.
+    let _reporting = super::Task(tokio::spawn(super::dependents::run(mirrors.clone(), group.clone(), volume)));
     let mut follow = Replicator {
         mirrors,
         group,
@@ -145,6 +147,7 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, group: Arc<Group>, volume: Volume
     }
     follow.mirrors.fleet.lazy.lock().remove(&volume);
     follow.mirrors.fleet.sources.lock().remove(&volume);
+    follow.mirrors.fleet.reports.lock().remove(&volume);
     if let Some(uploader) = follow.uploader {
         let end = Command::EndSession { client: uploader.client, space: uploader.space };
         // If this fails, the next leader ends the session, because it did not open it.

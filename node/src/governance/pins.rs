@@ -1,0 +1,119 @@
+//! Keeps a pin for as long as its release exists, on the leader of the pinned volume's group.
+//!
+//! The system group records which release a pin was taken for. Nothing has to end that record: each attempt to delete
+//! the pin looks for the release. So `retire` works in every client, since it removes the version first.
+
+use std::collections::BTreeSet;
+
+use weft_core::access::guard::Target;
+use weft_core::entry::Cred;
+use weft_core::governance::hints::ReleaseIdentity;
+use weft_core::governance::holds::PinId;
+use weft_core::governance::{Change, GovernAnswer, GovernAsk};
+use weft_core::ids::{ClientId, Ino};
+use weft_core::level::FeatureLevel;
+use weft_core::machine;
+use weft_core::name::Name;
+use weft_core::namespace::op::Op;
+use weft_core::namespace::query::{Answer, Query};
+use weft_core::namespace::snapshot::{self, parse_pin_name, pin_name};
+use weft_core::refusal::Refusal;
+use weft_core::site::Volume;
+
+use super::leader::malformed;
+use super::{Liveness, Request};
+use crate::meta::Group;
+
+const REMEDY: &str = "`weft snapshot delete --force` deletes it all the same, and that is audited";
+
+impl Request<'_> {
+    /// Refuses to unprotect a pin, and to delete one whose release exists.
+    pub(super) async fn check_pin(&self, group: &Group, op: &Op) -> Result<(), Refusal> {
+        match op {
+            Op::ProtectSnapshot { name, on: false } if parse_pin_name(name).is_some() => {
+                if group.level()? < FeatureLevel::REFERENCES || !self.has_pin(group, name).await? {
+                    return Ok(());
+                }
+                Err(Refusal::InUse { why: format!("snapshot {name} is a pin, which ends with its release: {REMEDY}") })
+            }
+            Op::Unpin { uid, id } if group.level()? >= FeatureLevel::REFERENCES => {
+                self.release_if_unheld(PinId { uid: *uid, id: *id }).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) async fn hold_pin(&self, group: &Group, pin: PinId, holder: ReleaseIdentity) -> Result<(), Refusal> {
+        group.cluster_level().require(FeatureLevel::REFERENCES)?;
+        self.require_pin(group, pin).await?;
+
+        let space = self.volume_in_map().await?.space;
+        self.enforcer.reporter.change(Change::HoldPin { space, pin, holder: Some(holder) }).await
+    }
+
+    /// Ends a pin's protection. The audit record comes first, so that none ends without one.
+    pub(super) async fn discard_pin(&self, group: &Group, cred: &Cred, pin: PinId) -> Result<(), Refusal> {
+        group.cluster_level().require(FeatureLevel::REFERENCES)?;
+        self.require_pin(group, pin).await?;
+        let volumes = BTreeSet::from([self.volume]);
+        if cred.uid != pin.uid && !group.read(|view| snapshot::may_take(view, cred, &volumes)).await? {
+            return Err(Refusal::NotPermitted);
+        }
+
+        let root = Target { epoch: None, ino: Ino::ROOT, name: None };
+        let detail = format!("snapshot {}, whatever release needs it", pin_name(pin.uid, pin.id));
+        let event = self.event(group, &root, "pin-discarded", detail);
+        let mut event = event.ok_or(Refusal::Busy { retry_after_ms: 100 })?;
+        if event.user.is_empty() {
+            event.user = cred.uid.to_string();
+        }
+        self.enforcer.reporter.change(Change::Record(vec![event.bounded()])).await?;
+
+        let space = self.volume_in_map().await?.space;
+        self.enforcer.reporter.change(Change::HoldPin { space, pin, holder: None }).await
+    }
+
+    /// Fails if the pin's release exists, and otherwise forgets it.
+    async fn release_if_unheld(&self, pin: PinId) -> Result<(), Refusal> {
+        let reporter = &self.enforcer.reporter;
+        let space = self.volume_in_map().await?.space;
+        let GovernAnswer::PinHolder(holder) = reporter.ask(GovernAsk::PinHolder { space, pin }).await? else {
+            return Err(malformed("the system group sent no holder"));
+        };
+        let Some(holder) = holder else { return Ok(()) };
+
+        let liveness = Liveness::new(reporter.site(), &self.enforcer.storage).await?;
+        let Some(volume) = liveness.volume_with(&holder).await? else {
+            return reporter.change(Change::HoldPin { space, pin, holder: None }).await;
+        };
+
+        let name = pin_name(pin.uid, pin.id);
+        let place = if self.user.sees(holder.tenant) { format!("volume {volume}") } else { "another tenant".into() };
+        Err(Refusal::InUse { why: format!("snapshot {name} keeps the input of a release in {place}: {REMEDY}") })
+    }
+
+    async fn require_pin(&self, group: &Group, pin: PinId) -> Result<(), Refusal> {
+        let name = pin_name(pin.uid, pin.id);
+        if self.has_pin(group, &name).await? { Ok(()) } else { Err(Refusal::NoSnapshot { name: name.to_string() }) }
+    }
+
+    /// A pin that a clone has inherited is its origin's, and not for the clone's owner to end.
+    async fn has_pin(&self, group: &Group, name: &Name) -> Result<bool, Refusal> {
+        let volume = self.volume_in_map().await?;
+        let query = Query::Snapshot { name: name.clone() };
+        match group.read(|view| machine::query(view, self.volume, ClientId(0), &Cred::root(), &query)).await? {
+            Ok(Answer::Snapshots { snapshots, .. }) => {
+                Ok(snapshots.iter().any(|it| it.is_pin() && it.was_taken_in(&volume)))
+            }
+            Ok(_) | Err(Refusal::NoSnapshot { .. }) => Ok(false),
+            Err(refusal) => Err(refusal),
+        }
+    }
+
+    async fn volume_in_map(&self) -> Result<Volume, Refusal> {
+        self.await_map().await;
+        let volume = self.enforcer.map.get().volume(self.volume).cloned();
+        // A new volume may not be in this node's map yet.
+        volume.ok_or(Refusal::Busy { retry_after_ms: 100 })
+    }
+}
