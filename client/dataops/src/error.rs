@@ -111,6 +111,24 @@ impl Error {
     pub(crate) fn is_gone(&self) -> bool {
         matches!(self, Error::NotFound(_)) || matches!(self.refusal(), Some(Refusal::NoEntry | Refusal::NoInode { .. }))
     }
+
+    /// Whether the cluster has answered that a path leads to nothing of the expected kind.
+    pub(crate) fn is_absent(&self) -> bool {
+        use Refusal::{BadName, IsDirectory, NameTooLong, NoSlot, NoSnapshot, NotDirectory, TooDeep};
+        let leads_nowhere = matches!(
+            self.refusal(),
+            Some(
+                BadName
+                    | IsDirectory { .. }
+                    | NameTooLong { .. }
+                    | NoSlot { .. }
+                    | NoSnapshot { .. }
+                    | NotDirectory { .. }
+                    | TooDeep
+            )
+        );
+        leads_nowhere || self.is_gone()
+    }
 }
 
 /// Adds a path to an error.
@@ -146,8 +164,8 @@ pub(crate) fn visible<T>(result: Result<T>) -> Result<Option<T>> {
             tracing::warn!("left out of a search: {why}");
             Ok(None)
         }
-        Err(error) if error.is_denied() || error.is_gone() || error.is_bad_path() => Ok(None),
-        Err(error) if matches!(error.refusal(), Some(Refusal::NoSlot { .. } | Refusal::NoVolume { .. })) => Ok(None),
+        Err(error) if error.is_denied() || error.is_absent() || error.is_bad_path() => Ok(None),
+        Err(error) if matches!(error.refusal(), Some(Refusal::NoVolume { .. })) => Ok(None),
         result => result.map(Some),
     }
 }

@@ -25,8 +25,7 @@ use self::state::Built;
 use crate::cache;
 use crate::error::{Error, Result, blocking, visible};
 use crate::release::content::sha256;
-use crate::release::copies::MovedVolumes;
-use crate::release::{Details, Kind, Ref, Reference, ReleaseId, Releases};
+use crate::release::{Details, Info, Kind, Ref, Reference, Release, ReleaseId, Releases, whereabouts};
 
 /// Where a program runs: in an environment on this machine or, by default, in this process's environment.
 #[derive(Clone, Debug, Default)]
@@ -56,11 +55,20 @@ impl Environment {
 
     /// The environment that a release records, if any.
     pub async fn of(fs: &Fs, id: Option<&ReleaseId>) -> Result<Environment> {
+        Environment::named_by(fs, id, None).await
+    }
+
+    /// As [`Environment::of`]. The release's manifest also identifies an environment whose volume has moved.
+    pub(crate) async fn of_release(fs: &Fs, release: &Release) -> Result<Environment> {
+        Environment::named_by(fs, release.info.environment.as_ref(), Some(release)).await
+    }
+
+    async fn named_by(fs: &Fs, id: Option<&ReleaseId>, user: Option<&Release>) -> Result<Environment> {
         let Some(id) = id else { return Ok(Environment::default()) };
         let envs = Releases::new(fs.clone(), Kind::Env);
         let details = match envs.details(&Reference { path: id.path.clone(), at: Ref::Version(id.version) }).await {
-            Err(error) if error.is_gone() => find_moved(&envs, id).await?.ok_or(error)?,
-            Ok(other) if other.release.info.digest != id.digest => find_moved(&envs, id).await?.unwrap_or(other),
+            Err(error) if error.is_gone() => find_moved(&envs, id, user).await?.ok_or(error)?,
+            Ok(other) if other.release.info.digest != id.digest => find_moved(&envs, id, user).await?.unwrap_or(other),
             details => details?,
         };
 
@@ -193,9 +201,15 @@ pub(crate) async fn run_with_input(command: &mut Command, input: Stdio) -> Resul
 }
 
 /// The environment in a volume whose junction has moved since it was recorded.
-async fn find_moved(envs: &Releases, id: &ReleaseId) -> Result<Option<Details>> {
-    let mut moved = MovedVolumes::default();
-    for path in moved.candidates(envs.fs(), &id.path).await? {
+async fn find_moved(envs: &Releases, id: &ReleaseId, user: Option<&Release>) -> Result<Option<Details>> {
+    let fs = envs.fs();
+    let identity = match user {
+        Some(user) => Info::read_with_provenance(fs, &user.directory()).await?.1.identities.release(id),
+        None => None,
+    };
+
+    let near = user.map(|user| user.path.as_str());
+    for path in whereabouts::ledger_paths(fs, &id.path, identity, near).await? {
         let reference = Reference { path, at: Ref::Version(id.version) };
         if let Some(details) = visible(envs.details(&reference).await)?
             && details.release.info.digest == id.digest

@@ -7,15 +7,16 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use serde::Serialize;
 use weft_client::Refusal;
 use weft_client::fs::Fs;
+use weft_core::governance::hints::{Birth, ReleaseIdentity};
 
-use crate::error::{Error, Result};
-use crate::release::copies::MovedVolumes;
-use crate::release::{Erasure, Git, Info, Input, Kind, Ledger, Ref, Reference, Release, ReleaseId, copies};
+use crate::error::{At, Error, Result};
+use crate::release::whereabouts::{self, KeptFiles};
+use crate::release::{Dependent, Erasure, Git, Info, Input, Kind, Ledger, Ref, Reference, Release, ReleaseId, State};
 
 /// The most nodes of a graph.
 pub const MAX_NODES: usize = 10_000;
 const MISSING: &str = "missing";
-/// Of files in a snapshot of another site, which a lazy mirror does not have.
+/// Of a release at another site, and of files in a snapshot of a mirror's source.
 const REMOTE: &str = "remote";
 const DENIED: &str = "denied";
 
@@ -35,13 +36,15 @@ pub struct Graph {
 /// A release, ordinary files in a snapshot, or an input outside the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Node {
-    /// `PATH@VERSION`, `PATH@SNAPSHOT`, or a URI.
+    /// `PATH@VERSION`, `PATH@SNAPSHOT`, or a URI. A dependent without a path here has `SITE:` or `VOLUME:` before its
+    /// former path, or `?` after it if it is unresolved.
     pub id: String,
     /// The path.
     pub path: String,
     /// Where its bytes can be read.
     pub location: String,
-    /// Why they cannot: `missing`, `erased`, `denied`, or `replaced` if the version has another digest.
+    /// Why they cannot: `missing`, `erased`, `denied`, `remote`, or `replaced` if the version has another digest. A
+    /// dependent may also be `unattached` or `unresolved`.
     pub problem: Option<&'static str>,
     /// `None` for ordinary files.
     pub kind: Option<Kind>,
@@ -93,8 +96,7 @@ pub async fn trace(fs: &Fs, reference: &Reference, downstream: bool) -> Result<L
     let graph = Graph { root: root.to_string(), downstream, nodes: vec![Node::of(&root)], edges: Vec::new() };
     let known = HashMap::from([(root.to_string(), Some(root.clone()))]);
 
-    let moved = MovedVolumes::default();
-    let mut search = Search { fs, known, graph, erasures: BTreeMap::new(), queue: [root].into(), moved };
+    let mut search = Search { fs, known, graph, erasures: BTreeMap::new(), queue: [root].into() };
     while let Some(release) = search.queue.pop_front() {
         match downstream {
             true => search.add_dependents(&release).await?,
@@ -111,16 +113,20 @@ struct Search<'a> {
     /// By node id. `None` for ordinary files, and for a release that cannot be read.
     known: HashMap<String, Option<Release>>,
     queue: VecDeque<Release>,
-    moved: MovedVolumes,
 }
 
 impl Search<'_> {
     async fn add_dependencies(&mut self, release: &Release) -> Result<()> {
+        let (_, provenance) = Info::read_with_provenance(self.fs, &release.directory()).await?;
+        let identities = &provenance.identities;
+
         for input in &release.info.inputs {
             let from = match input {
-                Input::Release(id) => self.add_release(Node::named(id), release).await?,
+                Input::Release(id) => self.add_input(id, identities.release(id), release).await?,
                 Input::Snapshot { path, snapshot_path, volume, snapshot } => {
-                    let found = self.locate_files(snapshot_path, volume, snapshot, release).await?;
+                    let identity = identities.snapshot(volume, snapshot);
+                    let files = KeptFiles { path: snapshot_path, volume, snapshot, identity };
+                    let found = self.locate_files(&files, release).await?;
                     let node = Node {
                         id: format!("{path}@{snapshot}"),
                         path: path.clone(),
@@ -135,10 +141,9 @@ impl Search<'_> {
             self.graph.edges.push(Edge { from, to: release.to_string(), role: "input" });
         }
 
-        let (_, provenance) = Info::read_with_provenance(self.fs, &release.directory()).await?;
         // An origin in a snapshot is no input, since nothing keeps it.
         if let Some(id) = provenance.origin.filter(|id| !release.info.dependencies().any(|input| input == id)) {
-            let from = self.add_release(Node::named(&id), release).await?;
+            let from = self.add_input(&id, None, release).await?;
             self.graph.edges.push(Edge { from, to: release.to_string(), role: "input" });
         }
         for uri in provenance.external_inputs {
@@ -147,7 +152,7 @@ impl Search<'_> {
         }
 
         if let Some(id) = &release.info.environment {
-            let from = self.add_release(Node::named(id), release).await?;
+            let from = self.add_input(id, identities.release(id), release).await?;
             self.graph.edges.push(Edge { from, to: release.to_string(), role: "environment" });
         }
         Ok(())
@@ -155,9 +160,8 @@ impl Search<'_> {
 
     async fn add_dependents(&mut self, release: &Release) -> Result<()> {
         let ledger = Ledger::open(self.fs, &release.path).await?;
-        for Reference { path, at } in ledger.dependents(release.info.version, &mut self.moved).await? {
-            let Ref::Version(version) = at else { continue };
-            let to = self.add_release(Node::at(path, version), release).await?;
+        for dependent in ledger.dependents(release.info.version).await? {
+            let to = self.add_dependent(dependent).await?;
             let environment = self.known[&to].as_ref().and_then(|dependent| dependent.info.environment.as_ref());
             // The path may have changed since it was recorded.
             let is_it = |id: &ReleaseId| *id == ReleaseId { path: id.path.clone(), ..release.id() };
@@ -167,92 +171,77 @@ impl Search<'_> {
         Ok(())
     }
 
-    /// Where files in a snapshot are now. After a rollback or a promotion, a pin may be in a related volume.
-    async fn locate_files(
-        &mut self,
-        path: &str,
-        volume: &str,
-        snapshot: &str,
-        user: &Release,
-    ) -> Result<Result<String, &'static str>> {
-        let fs = self.fs;
-        let exists = async |path: &str| readable(fs.metadata(path).await.map_err(Error::from));
-        // Only the name of a pin is unique.
-        let is_pin = snapshot.starts_with("pin-");
-        match exists(path).await? {
-            // Another volume has taken the path, or this is a mirror under another name.
-            Ok(_) if !is_pin && fs.locate(path).await?.volume.info().name != volume => {
-                return Ok(Ok(self.in_moved_volume(path, volume).await?.unwrap_or_else(|| path.into())));
-            }
-            Err(MISSING) if is_pin => {}
-            Err(MISSING) => return Ok(self.in_moved_volume(path, volume).await?.ok_or(MISSING)),
-            found => return Ok(found.map(|_| path.into())),
-        }
-
-        for copy in self.copies(path, user).await? {
-            if copy.contains(&format!("/.snapshot/{snapshot}")) && exists(&copy).await?.is_ok() {
-                return Ok(Ok(copy));
-            }
-        }
-        Ok(Err(if copies::is_subscribed(self.fs, &user.path).await? { REMOTE } else { MISSING }))
+    /// Returns the id of its node.
+    async fn add_dependent(&mut self, dependent: Dependent) -> Result<String> {
+        let reference = dependent.reference();
+        let node = Node::at(dependent.path, dependent.version);
+        let (id, problem) = match dependent.state {
+            State::Published if self.known.contains_key(&node.id) => return Ok(node.id),
+            State::Published => match readable(load(self.fs, &reference).await)? {
+                Ok(found) => return self.add(Node::of(&found), Some(found)),
+                Err(problem) => (node.id.clone(), problem),
+            },
+            State::Pathless { volume } => (format!("{volume}:{reference}"), "unattached"),
+            State::Remote { site } => (format!("{site}:{reference}"), REMOTE),
+            State::Publishing | State::Unresolved { .. } => (format!("{reference}?"), "unresolved"),
+        };
+        self.add(Node { id, problem: Some(problem), ..node }, None)
     }
 
-    /// The new path of files in the volume of this name, if its junction has moved.
-    async fn in_moved_volume(&mut self, path: &str, volume: &str) -> Result<Option<String>> {
-        for candidate in self.moved.candidates(self.fs, path).await? {
-            let resolved = readable(self.fs.locate(&candidate).await.map_err(Error::from))?;
-            if resolved.is_ok_and(|resolved| resolved.volume.info().name == volume) {
-                return Ok(Some(candidate));
-            }
+    /// Where files in a snapshot are now.
+    async fn locate_files(&self, files: &KeptFiles<'_>, user: &Release) -> Result<Result<String, &'static str>> {
+        if let Some(found) = readable(files.find(self.fs, &user.path).await)?.transpose() {
+            return Ok(found);
         }
-        Ok(None)
+
+        let volume = self.fs.locate(&user.path).await?.volume;
+        let source = volume.mirror_state(self.fs.cred()).await.at(&user.path)?.target;
+        Ok(Err(if source.is_some_and(|source| source.follows()) { REMOTE } else { MISSING }))
     }
 
-    async fn copies(&mut self, path: &str, user: &Release) -> Result<Vec<String>> {
-        let mut found = copies::in_relatives(self.fs, path).await?;
-        found.extend(self.moved.candidates(self.fs, path).await?);
-        found.extend(copies::at_site_of(self.fs, path, &user.path).await?);
-        found.extend(copies::near(self.fs, path, &user.path).await?);
-        Ok(found)
-    }
-
-    /// Reads the release that a node names, and returns the id of the node that it adds. `user` led to it.
-    async fn add_release(&mut self, node: Node, user: &Release) -> Result<String> {
-        let Some(version) = node.version else { return Ok(node.id) };
-        let is_it = |found: &Release| node.digest.as_ref().is_none_or(|digest| *digest == found.info.digest);
-        if self.known.get(&node.id).is_some_and(|known| known.as_ref().is_none_or(is_it)) {
+    /// Reads a release that `user` names, and returns the id of the node that it adds.
+    async fn add_input(&mut self, id: &ReleaseId, identity: Option<ReleaseIdentity>, user: &Release) -> Result<String> {
+        let node = Node::named(id);
+        let has_digest = |found: &Release| found.info.digest == id.digest;
+        if self.known.get(&node.id).is_some_and(|known| known.as_ref().is_none_or(has_digest)) {
             return Ok(node.id);
         }
 
         let fs = self.fs;
-        let read = async |path: String| readable(load(fs, &Reference { path, at: Ref::Version(version) }).await);
-        let find_erasure = async |path: &str| Erasure::find(fs, path, version, node.digest.as_deref()).await;
-        // The same files may have been published under the same number, after the path was deleted.
-        let is_successor = async |found: &Release| {
-            let is_newer = node.digest.is_some() && found.info.time > user.info.time;
-            Result::<_>::Ok(is_newer && find_erasure(&node.path).await?.is_some_and(|it| it.time <= found.info.time))
+        let at = |path: &str| Reference { path: path.into(), at: Ref::Version(id.version) };
+        let at_path = match readable(load(fs, &at(&id.path)).await)? {
+            Ok(found) if !has_digest(&found) => Err("replaced"),
+            found => found,
         };
-
-        let problem = match read(node.path.clone()).await? {
-            Ok(found) if is_it(&found) && !is_successor(&found).await? => {
-                return self.add(Node::of(&found), Some(found));
-            }
-            found => found.err().unwrap_or("replaced"),
-        };
+        if let Ok(found) = &at_path
+            && is_original(fs, found, identity, user).await?
+        {
+            return self.add(Node::of(found), Some(found.clone()));
+        }
 
         // An erasure at the path that the manifest names counts before a copy that is left elsewhere.
-        let mut erasure = find_erasure(&node.path).await?;
-        if erasure.is_none() && problem != DENIED && node.digest.is_some() {
-            for copy in self.copies(&node.path, user).await? {
-                if let Some(found) = read(copy.clone()).await?.ok().filter(is_it) {
+        let mut erasure = Erasure::find(fs, &id.path, id.version, Some(&id.digest)).await?;
+        let may_be_at_path = at_path.is_ok() && identity.is_none();
+        if erasure.is_none() && !may_be_at_path && at_path != Err(DENIED) {
+            for path in whereabouts::ledger_paths(fs, &id.path, identity, Some(&user.path)).await? {
+                if let Ok(found) = readable(load(fs, &at(&path)).await)?
+                    && has_digest(&found)
+                {
                     return self.add(Node::of(&found), Some(found));
                 }
-                erasure = erasure.or(find_erasure(&copy).await?);
+                erasure = erasure.or(Erasure::find(fs, &path, id.version, Some(&id.digest)).await?);
             }
         }
 
-        let problem = if erasure.is_some() { "erased" } else { problem };
-        self.erasures.extend(erasure.map(|erasure| (node.id.clone(), erasure)));
+        let problem = match (erasure, at_path) {
+            (Some(erasure), _) => {
+                self.erasures.insert(node.id.clone(), erasure);
+                "erased"
+            }
+            // The same files were published again.
+            (None, Ok(found)) => return self.add(Node::of(&found), Some(found)),
+            (None, Err(problem)) => problem,
+        };
         self.add(Node { problem: Some(problem), ..node }, None)
     }
 
@@ -295,6 +284,17 @@ impl Node {
     }
 }
 
+/// Whether `found` is the very release that `user` was made from, and not the same files under the same number after
+/// the path was deleted. If the manifest has no identity, the original is the one that `user` has registered with.
+async fn is_original(fs: &Fs, found: &Release, identity: Option<ReleaseIdentity>, user: &Release) -> Result<bool> {
+    if let Some(identity) = identity {
+        return Ok(Birth::from(&fs.metadata(found.directory()).await?) == identity.tree);
+    }
+
+    let ledger = Ledger::open(fs, &found.path).await?;
+    Ok(readable(ledger.has_hint_of(found.info.version, user).await)? == Ok(true))
+}
+
 async fn load(fs: &Fs, reference: &Reference) -> Result<Release> {
     Ledger::open(fs, &reference.path).await?.release(&reference.at).await
 }
@@ -304,9 +304,7 @@ fn readable<T>(result: Result<T>) -> Result<Result<T, &'static str>> {
     match result {
         Ok(found) => Ok(Ok(found)),
         Err(error) if error.refusal() == Some(&Refusal::Denied) => Ok(Err(DENIED)),
-        Err(error) if error.errno() == rustix::io::Errno::NOENT.raw_os_error() || copies::is_unreachable(&error) => {
-            Ok(Err(MISSING))
-        }
+        Err(error) if error.errno() == rustix::io::Errno::NOENT.raw_os_error() || error.is_absent() => Ok(Err(MISSING)),
         Err(error) => Err(error),
     }
 }

@@ -13,6 +13,7 @@ use weft_client::{Flags, SetAttr};
 
 use super::content::sha256;
 use super::history::note;
+use super::identity::Identities;
 use super::ledger::{Ledger, lost_race, user_name};
 use super::publish::Filled;
 use super::read_back::{self, Claim, unproven};
@@ -242,10 +243,12 @@ impl Releases {
         blobs: HashMap<String, Blob>,
     ) -> Result<Info> {
         let options = PublishOptions { message: message.into(), ..PublishOptions::default() };
-        let (mut info, provenance) = self.describe(&options).await?;
+        let (mut info, mut provenance) = self.describe(&options).await?;
         if let Some(env) = base.manifest.as_ref().and_then(|manifest| manifest.info.environment.as_ref()) {
-            info.environment = self.find_dependency(env).await?;
+            let (_, theirs) = Info::read_with_provenance(&self.fs, &base.directory).await?;
+            info.environment = self.find_dependency(env, &theirs, &ledger.path).await?;
         }
+        provenance.identities = Identities::of(&self.fs, &info).await?;
 
         let is_private = ledger.volume.getattr(self.fs.cred(), ledger.ino).await.at(&ledger.path)?.mode & 0o077 == 0;
         let is_listed = !is_private && (base.version() == 0 || ledger.is_listed(base.version()).await? != Some(false));

@@ -7,13 +7,13 @@ use futures::future::{BoxFuture, LocalBoxFuture};
 use serde::Serialize;
 use weft_core::access::{EXECUTE, WRITE};
 
-use super::copies::MovedVolumes;
 use super::erase::permitted;
+use super::identity::Identities;
 use super::ledger::{Ledger, user_name};
 use super::listing::{Listing, Scope};
 use super::reference::parse_version;
 use super::{Content, Details, Info, Input, Kind, Provenance, PublishOptions, Publisher, Ref, Reference, ReleaseId};
-use super::{Release, Releases, Source, alias, inputs, manifest, tree};
+use super::{Release, Releases, Source, alias, inputs, manifest, tree, whereabouts};
 use crate::error::{At, Error, Result, optional, visible};
 use crate::governance::policies;
 use crate::{env, mount, path};
@@ -98,6 +98,7 @@ impl Releases {
                 draft.warnings.extend(warnings);
             }
 
+            draft.provenance.identities = Identities::of(&self.fs, &draft.info).await?;
             check_size(&draft.info, &draft.provenance)?;
             policies::check_copy(&self.fs, &draft.listing.origins, &draft.path).await?;
 
@@ -237,14 +238,17 @@ impl Releases {
             Input::Release(id) => Some(id),
             Input::Snapshot { .. } => None,
         });
-        for input in releases.chain([&id]) {
-            if let Some(input) = self.find_dependency(input).await? {
+        for input in releases {
+            if let Some(input) = self.find_dependency(input, &origin.provenance, &id.path).await? {
                 add_new(&mut info.inputs, Input::Release(input));
             }
         }
+        if self.can_depend_on(&id).await? {
+            add_new(&mut info.inputs, Input::Release(id.clone()));
+        }
 
         if let Some(env) = theirs.environment.filter(|_| info.environment.is_none()) {
-            info.environment = self.find_dependency(&env).await?;
+            info.environment = self.find_dependency(&env, &origin.provenance, &id.path).await?;
             if info.environment.is_none() {
                 warnings.push(format!("{env}, the environment of {id}, cannot be read, and is not recorded"));
             }
@@ -267,13 +271,19 @@ impl Releases {
         Ok(())
     }
 
-    /// A release that another's manifest names, at the path that it has now.
-    pub(super) async fn find_dependency(&self, id: &ReleaseId) -> Result<Option<ReleaseId>> {
+    /// A release that the manifest of one at the path `user` names, at the path that it has now.
+    pub(super) async fn find_dependency(
+        &self,
+        id: &ReleaseId,
+        provenance: &Provenance,
+        user: &str,
+    ) -> Result<Option<ReleaseId>> {
         if self.can_depend_on(id).await? {
             return Ok(Some(id.clone()));
         }
 
-        for path in MovedVolumes::default().candidates(&self.fs, &id.path).await? {
+        for path in whereabouts::ledger_paths(&self.fs, &id.path, provenance.identities.release(id), Some(user)).await?
+        {
             let moved = ReleaseId { path, ..id.clone() };
             if visible(self.can_depend_on(&moved).await)? == Some(true) {
                 return Ok(Some(moved));

@@ -9,9 +9,10 @@ use weft_client::fs::Fs;
 use weft_client::governance::governs;
 use weft_client::{Attr, Found, Ino, Refusal, Volume};
 
-use super::copies::MovedVolumes;
 use super::ledger::{Ledger, STAGING};
-use super::{Content, Input, Manifest, Reference, Releases};
+use super::resolve::{self, Staging};
+use super::wanted::Wanted;
+use super::{Content, Dependent, Info, Input, Manifest, Releases, State};
 use crate::catalog::Catalog;
 use crate::error::{At, Error, Result, optional};
 use crate::governance::time;
@@ -27,7 +28,8 @@ pub struct ErasePlan {
     pub version: u64,
     /// The aliases that point to it. `latest` moves back, and the others are removed.
     pub aliases: Vec<String>,
-    /// The releases that were made from it, directly or not, each as `PATH@VERSION`.
+    /// The releases that were made from it, directly or not, each as `PATH@VERSION` with its present path. Further
+    /// words describe one that has no path here, is at another site, or is unresolved.
     pub affected: Vec<String>,
     /// What still holds its bytes afterwards.
     pub holders: Vec<Holder>,
@@ -123,6 +125,8 @@ impl Releases {
         }
 
         let manifest = permitted(optional(Manifest::read(&self.fs, &join(path, version)).await))?.flatten();
+        let described =
+            permitted(optional(Info::read_with_provenance(&self.fs, &join(path, version)).await))?.flatten();
         let mut plan = ledger.plan_erase(&tree, manifest.as_ref()).await?;
 
         let mut erasure = weft_client::releases::Erasure::default();
@@ -131,8 +135,8 @@ impl Releases {
         erasure.digest = manifest.as_ref().map(|manifest| manifest.info.digest.clone()).unwrap_or_default();
         ledger.volume.erase_version(self.fs.cred(), ledger.ino, &erasure, reason).await.at(path)?;
 
-        if let Some((manifest, attr)) = manifest.as_ref().zip(tree.attr.as_ref()) {
-            plan.warnings.extend(ledger.release_pins(attr, &manifest.info).await?);
+        if let Some(((info, provenance), attr)) = described.zip(tree.attr) {
+            plan.warnings.extend(ledger.release_pins(&attr, &info, &provenance).await?);
         }
         if let Err(error) = ledger.sweep_annotations().await {
             plan.warnings.push(format!("annotations of the version stay until the path's next retire: {error}"));
@@ -229,26 +233,29 @@ impl Ledger {
 
     /// Breadth first.
     async fn find_descendants(&self, tree: &Tree, manifest: Option<&Manifest>, plan: &mut ErasePlan) -> Result<()> {
-        let digest = manifest.map(|manifest| manifest.info.digest.as_str());
-        let mut moved = MovedVolumes::default();
-        let mut found = self.dependents_of(tree.version, tree.ino, digest, &mut moved).await?;
-        let mut known: BTreeSet<String> = found.iter().map(Reference::to_string).collect();
+        let born = tree.attr.as_ref().map(|attr| attr.btime);
+        let digest = manifest.map(|manifest| manifest.info.digest.clone());
+        let wanted = Wanted { ledger: self, version: tree.version, dir: tree.ino, born, digest };
+        let mut found = resolve::dependents(&wanted, Staging::Skip).await?;
+        let mut known: BTreeSet<Dependent> = found.iter().cloned().collect();
 
         let mut next = 0;
-        while let Some(Reference { path, at }) = found.get(next).cloned() {
+        while let Some(dependent) = found.get(next).cloned() {
             next += 1;
-            let further = async {
-                let ledger = Ledger::open(&self.fs, &path).await?;
-                ledger.dependents(ledger.resolve(&at).await?, &mut moved).await
-            };
+            if dependent.state != State::Published {
+                plan.warnings.push(format!("what was made from {dependent} is not listed"));
+                continue;
+            }
+
+            let further = async { Ledger::open(&self.fs, &dependent.path).await?.dependents(dependent.version).await };
             let Some(further) = permitted(optional(further.await))? else {
-                plan.warnings.push(format!("you may not read {path}@{at}: what was made from it is not listed"));
+                plan.warnings.push(format!("you may not read {dependent}: what was made from it is not listed"));
                 continue;
             };
-            found.extend(further.into_iter().flatten().filter(|each| known.insert(each.to_string())));
+            found.extend(further.into_iter().flatten().filter(|each| known.insert(each.clone())));
         }
 
-        plan.affected = found.iter().map(Reference::to_string).collect();
+        plan.affected = found.iter().map(Dependent::to_string).collect();
         Ok(())
     }
 

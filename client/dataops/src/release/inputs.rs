@@ -5,16 +5,15 @@ use std::fmt;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use futures::StreamExt;
 use serde::{Deserialize, Serialize};
-use weft_client::fs::{Fs, WalkOptions};
-use weft_client::{Flags, Ino, Refusal};
+use weft_client::fs::Fs;
+use weft_client::{Flags, Ino};
 use weft_core::namespace::snapshot::pin_name;
 
 use super::ledger::Ledger;
 use super::{Info, Kind, Ref, Reference};
 use crate::error::{At, Error, Result, optional};
-use crate::path::{self, name, split};
+use crate::path::{self, split};
 use crate::{mount, random};
 
 /// One version, identified for good.
@@ -81,7 +80,7 @@ pub(super) fn password_warning(uri: &str) -> Option<String> {
     user.contains(':').then(|| format!("the input at {host} has a password, which every reader of the version sees"))
 }
 
-/// Finds what `--input` names, in the cluster or else on a mount. A snapshot is only named here; [`pin`] takes it.
+/// Finds what `--input` names, in the cluster or else on a mount. A snapshot is only named here; `pins::take` takes it.
 pub(super) async fn resolve(fs: &Fs, given: &str, pin_name: &str) -> Result<Input> {
     if given.starts_with("weft:") {
         return resolve_in_cluster(fs, given, pin_name).await;
@@ -162,102 +161,18 @@ pub(super) fn new_pin_name(uid: u32) -> String {
     pin_name(uid, random::unique()).to_string()
 }
 
-fn parse_pin(snapshot: &str) -> Option<(u32, u64)> {
+pub(super) fn parse_pin(snapshot: &str) -> Option<(u32, u64)> {
     let (uid, id) = snapshot.strip_prefix("pin-")?.split_once('-')?;
     Some((uid.parse().ok()?, u64::from_str_radix(id, 16).ok()?))
 }
 
 /// The volumes and snapshots of the inputs, each once.
-fn snapshots(inputs: &[Input]) -> BTreeSet<(&str, &str)> {
+pub(super) fn snapshots(inputs: &[Input]) -> BTreeSet<(&str, &str)> {
     let snapshots = inputs.iter().filter_map(|input| match input {
         Input::Snapshot { volume, snapshot, .. } => Some((volume.as_str(), snapshot.as_str())),
         Input::Release(_) => None,
     });
     snapshots.collect()
-}
-
-/// Takes the inputs' snapshots, and protects those that exist. Returns a warning for each input that leads elsewhere.
-pub(super) async fn pin(fs: &Fs, inputs: &[Input]) -> Result<Vec<String>> {
-    for (volume, snapshot) in snapshots(inputs) {
-        let what = format!("the snapshot of input volume {volume}");
-        let handle = fs.client().volume(volume).await.at(&what)?;
-        let cred = fs.cred();
-        let pinned = match parse_pin(snapshot) {
-            Some((_, id)) => handle.pin(cred, id).await.map(drop),
-            None if handle.snapshot(cred, name(snapshot)?).await.at(&what)?.protected => Ok(()),
-            None => handle.protect_snapshot(cred, name(snapshot)?, true).await,
-        };
-
-        if pinned.as_ref().is_err_and(|error| error.refusal() == Some(&Refusal::Mirrored)) {
-            return Err(Error::Invalid(format!(
-                "volume {volume} is a mirror, so its files cannot be pinned: publish them as a dataset, and name that as the input"
-            )));
-        }
-        pinned.at(&what)?;
-    }
-
-    let mut warnings = Vec::new();
-    for input in inputs {
-        if let Input::Snapshot { path, snapshot_path, .. } = input
-            && fs.metadata(snapshot_path).await?.kind == weft_client::Kind::Directory
-            && let Some(exit) = first_exit(fs, path).await
-        {
-            warnings.push(format!(
-                "{exit} leads out of the input {path}, so its data is not pinned: name it as an input too"
-            ));
-        }
-    }
-    Ok(warnings)
-}
-
-/// The first junction below `dir`, or symlink whose target lies outside it.
-async fn first_exit(fs: &Fs, dir: &str) -> Option<String> {
-    let mut entries = fs.walk_with(dir, WalkOptions::default().same_volume(true));
-    while let Some(entry) = entries.next().await {
-        // What this user cannot read was not an input.
-        let Ok(entry) = entry else { continue };
-        let path = entry.path().to_string_lossy();
-        let leaves = entry.kind() == weft_client::Kind::Symlink
-            && path::canonicalize(fs, &path).await.is_ok_and(|target| !Path::new(&target).starts_with(dir));
-        if leaves || entry.is_junction() {
-            return Some(path.into());
-        }
-    }
-    None
-}
-
-/// Deletes the snapshots that `owner` took for these inputs. Returns a warning for each one that has to stay.
-pub(super) async fn unpin(fs: &Fs, inputs: &[Input], owner: u32) -> Result<Vec<String>> {
-    let mut warnings = Vec::new();
-    for (volume, snapshot) in snapshots(inputs) {
-        // A manifest that names another user's pin is forged.
-        let Some((uid, id)) = parse_pin(snapshot).filter(|(uid, _)| *uid == owner) else { continue };
-        if let Some(refusal) = unpin_one(fs, volume, uid, id).await.at(volume)? {
-            warnings.push(format!(
-                "the snapshot {volume}@{snapshot} was kept ({refusal}): the volume's owner can unprotect and delete it"
-            ));
-        }
-    }
-    Ok(warnings)
-}
-
-/// Deletes a pin, which after a rollback is in the kept volume. Returns why it has to stay, if it does.
-async fn unpin_one(fs: &Fs, volume: &str, uid: u32, id: u64) -> weft_client::Result<Option<Refusal>> {
-    let named = match fs.client().volume(volume).await {
-        Err(weft_client::Error::Refused(Refusal::NoVolume { .. })) => return Ok(None),
-        named => named?,
-    };
-
-    let mut objection = None;
-    let relatives = named.relatives().await?;
-    for volume in [named].into_iter().chain(relatives) {
-        match volume.unpin(fs.cred(), uid, id).await {
-            Err(weft_client::Error::Refused(Refusal::NoSnapshot { .. } | Refusal::NoVolume { .. })) => {}
-            Err(weft_client::Error::Refused(refusal)) => objection = objection.or(Some(refusal)),
-            unpinned => return unpinned.map(|()| None),
-        }
-    }
-    Ok(objection)
 }
 
 impl Info {

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use weft_client::fs::Fs;
 
 use super::content::Hasher;
+use super::identity::Identities;
 use super::{Input, Kind, ReleaseId, tree};
 use crate::error::{At, Error, Result};
 use crate::path;
@@ -82,6 +83,9 @@ pub struct Provenance {
     /// Where a version that was registered through MLflow came from.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub registration: Option<Registration>,
+    /// Only the manifest has them: they mean nothing to users.
+    #[serde(skip_serializing)]
+    pub(crate) identities: Identities,
 }
 
 /// What MLflow's registry records with a version. A text is empty if it is unknown.
@@ -228,9 +232,14 @@ pub(super) fn encode(info: &Info, provenance: &Provenance, files: &[Entry]) -> V
         info: &'a Info,
         #[serde(flatten)]
         provenance: Option<&'a Provenance>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        identities: Option<&'a Identities>,
     }
-    let provenance = Some(provenance).filter(|provenance| **provenance != Provenance::default());
-    let mut out = serde_json::to_vec_pretty(&Description { info, provenance }).expect("the keys are strings");
+    let only_identities = Provenance { identities: provenance.identities.clone(), ..Provenance::default() };
+    let identities = Some(&provenance.identities).filter(|identities| !identities.is_empty());
+    let provenance = Some(provenance).filter(|provenance| **provenance != only_identities);
+    let description = Description { info, provenance, identities };
+    let mut out = serde_json::to_vec_pretty(&description).expect("the keys are strings");
     out.truncate(out.len() - "\n}".len());
 
     out.extend(FILES.as_bytes());
@@ -377,7 +386,8 @@ pub(super) mod tests {
     #[test]
     fn optional_keys_leave_the_rest_as_it_is() {
         let manifest = Manifest::decode(RELEASED.as_bytes()).unwrap();
-        let provenance = Provenance { external_inputs: vec!["s3://b/k".into()], ..Provenance::default() };
+        let identities = serde_json::from_str(r#"{"raw@s": "3,4,255"}"#).unwrap();
+        let provenance = Provenance { external_inputs: vec!["s3://b/k".into()], identities, ..Provenance::default() };
         let bytes = encode(&manifest.info, &provenance, &manifest.files);
 
         assert_eq!(decode_description(&bytes), Ok(provenance));

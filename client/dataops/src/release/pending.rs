@@ -5,51 +5,50 @@
 
 use std::time::Duration;
 
-use futures::future::BoxFuture;
-use weft_client::{Flags, Lock};
+use weft_client::{Flags, Ino, Lock, Volume};
 
-use super::copies::is_unreachable;
-use super::dependents::Wanted;
 use super::erase::permitted;
 use super::ledger::{FileLock, Ledger};
-use super::{Info, MANIFEST, Ref, Reference};
+use super::wanted::Wanted;
 use crate::error::{At, Result, optional};
 use crate::path::join;
 
 /// Longer than a publisher that is killed or paused keeps its lock.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl Ledger {
-    /// Waits until the dependents of a version are committed or abandoned, and returns one that is still neither. Look
-    /// for committed dependents only afterwards, since a tree moves from staging to its ledger.
-    pub(super) fn pending_dependent(&self, version: u64) -> BoxFuture<'_, Result<Option<Reference>>> {
-        Box::pin(async move {
-            let dir = self.version_dir(version).await?;
-            let digest = self.digest(version).await?;
-            let wanted = Wanted { ledger: self, version, digest: digest.as_deref() };
+impl Wanted<'_> {
+    /// Waits until a staged tree that depends on the version is committed or abandoned, and returns whether it is still
+    /// neither. Look in its ledger only afterwards.
+    pub(super) async fn is_pending(&self, volume: &Volume, tree: Ino) -> Result<bool> {
+        let shown = &volume.info().name;
+        let attr = optional(volume.getattr(self.ledger.fs.cred(), tree).await.at(shown))?;
+        if !attr.is_some_and(|attr| attr.flags().has(Flags::SEALED)) {
+            return Ok(false);
+        }
 
-            for hint in self.hints(version, dir.ino).await? {
-                let Ok(dependent) = hint.parse::<Reference>() else { continue };
-                let Ref::Version(number) = dependent.at else { continue };
-                let ledger = match Ledger::open(&self.fs, &dependent.path).await {
-                    // A path that this user may not read counts as committed.
-                    Err(error) if is_unreachable(&error) || error.is_bad_path() => continue,
-                    ledger => ledger?,
-                };
-                if ledger.is_publishing(number, &wanted).await? {
-                    return Ok(Some(dependent));
-                }
-            }
-            Ok(None)
-        })
+        let Some(manifest) = optional(self.open_manifest(volume, tree).await)? else { return Ok(false) };
+        if !self.use_by(volume, tree).await?.counts() {
+            return Ok(false);
+        }
+
+        // Waiting for the lock ends the session of a publisher that is silent.
+        let probe = FileLock::new(manifest, Lock::PROBE);
+        match tokio::time::timeout(COMMIT_TIMEOUT, probe.acquire(true)).await {
+            Ok(acquired) => optional(acquired.at(shown)).map(|_| false),
+            Err(_) => Ok(true),
+        }
     }
+}
 
-    /// Whether a version that depends on `wanted` may still be committed here. A tree that this user may not read
-    /// counts, until the number of its registration is taken.
-    async fn is_publishing(&self, number: u64, wanted: &Wanted<'_>) -> Result<bool> {
+impl Ledger {
+    /// For a hint without an identity: whether a version that depends on `wanted` may still be committed here. A tree
+    /// that this user may not read counts, until the number of its registration is taken.
+    pub(super) async fn is_publishing(&self, number: u64, wanted: &Wanted<'_>) -> Result<bool> {
         let search = async {
             for tree in self.staged(false).await? {
-                if optional(self.is_pending(&tree, wanted).await)? == Some(true) {
+                if let Some(tree) = optional(self.fs.metadata(join(&self.staging_path(), tree)).await)?
+                    && wanted.is_pending(&self.volume, tree.ino).await?
+                {
                     return Ok(true);
                 }
             }
@@ -60,27 +59,6 @@ impl Ledger {
         match permitted(optional(search.await))? {
             Some(found) => Ok(found == Some(true)),
             None => Ok(!self.was_published(number).await?),
-        }
-    }
-
-    async fn is_pending(&self, tree: &str, wanted: &Wanted<'_>) -> Result<bool> {
-        let tree = join(&self.staging_path(), tree);
-        if !self.fs.metadata(&tree).await?.flags().has(Flags::SEALED) {
-            return Ok(false);
-        }
-
-        let path = join(&tree, MANIFEST);
-        let manifest = self.fs.open(&path).await?.handle().clone();
-        let read = Info::read_file(&manifest, &path).await.map(|(info, _)| (self.volume.id(), info));
-        if !wanted.is_input_of(read).await? {
-            return Ok(false);
-        }
-
-        // Waiting for the lock ends the session of a publisher that is silent.
-        let probe = FileLock::new(manifest, Lock::PROBE);
-        match tokio::time::timeout(COMMIT_TIMEOUT, probe.acquire(true)).await {
-            Ok(acquired) => acquired.at(&path).map(|()| false),
-            Err(_) => Ok(true),
         }
     }
 }

@@ -7,10 +7,10 @@ use serde::Serialize;
 use weft_client::Timestamp;
 use weft_client::governance::RequestState;
 
-use super::copies::MovedVolumes;
 use super::ledger::Ledger;
 use super::reference::LATEST;
-use super::{Action, Event, Ref, Release, Releases};
+use super::retire::{Force, override_hint};
+use super::{Action, Event, Release, Releases};
 use crate::error::{At, Error, Result};
 use crate::governance::proposals;
 
@@ -67,7 +67,6 @@ impl Releases {
         self.check_writable(&ledger.path).await?;
         let proposed = self.proposed(&ledger).await?;
         let mut pruned = Pruned { path: ledger.path.clone(), dry_run: options.dry_run, ..Pruned::default() };
-        let mut moved = MovedVolumes::default();
 
         let mut versions = self.versions(path).await?;
         versions.truncate(versions.len().saturating_sub(options.keep));
@@ -82,7 +81,7 @@ impl Releases {
             let version = release.info.version;
             let outcome = match proposed.get(&version) {
                 Some(id) => Ok(Some(format!("proposal {id} is pending"))),
-                None => self.prune_one(&ledger, release, &pruned, &mut moved).await,
+                None => self.prune_one(&ledger, release, &pruned).await,
             };
             match outcome {
                 Ok(None) => pruned.retired.push(version),
@@ -101,30 +100,23 @@ impl Releases {
     }
 
     /// Returns what needs the version, if it stays.
-    async fn prune_one(
-        &self,
-        ledger: &Ledger,
-        release: &Release,
-        so_far: &Pruned,
-        moved: &mut MovedVolumes,
-    ) -> Result<Option<String>> {
+    async fn prune_one(&self, ledger: &Ledger, release: &Release, so_far: &Pruned) -> Result<Option<String>> {
         if let Some(alias) = release.aliases.iter().find(|alias| *alias != LATEST) {
             return Ok(Some(format!("the alias {alias} points to it")));
         }
 
-        let is_retired = |at: &Ref| matches!(at, Ref::Version(version) if so_far.retired.contains(version));
-        let mut dependents = ledger.dependents(release.info.version, moved).await?;
-        dependents.retain(|each| each.path != ledger.path || !is_retired(&each.at));
-        if let Some(dependent) = dependents.first() {
+        let version = release.info.version;
+        let mut dependents = ledger.dependents(version).await?;
+        dependents.retain(|each| !each.is_in(ledger) || !so_far.retired.contains(&each.version));
+        if let Some(dependent) = dependents.iter().find(|each| !each.can_be_overridden()) {
             return Ok(Some(format!("it is used by {dependent}")));
         }
-
-        if let Some(dependent) = ledger.unattached_dependent(release.info.version).await? {
-            return Ok(Some(format!("it is used by {dependent}")));
+        if let Some(dependent) = dependents.first() {
+            return Ok(Some(format!("it is used by {dependent}: {}", override_hint(ledger, version))));
         }
 
         if !so_far.dry_run {
-            self.move_to_trash(ledger, release.info.version, moved).await?;
+            self.move_to_trash(ledger, version, Force::No).await?;
         }
         Ok(None)
     }

@@ -15,7 +15,7 @@ use super::reference::LATEST;
 use super::staging::Staged;
 use super::upload::{Previous, Upload, Written};
 use super::{Entry, Git, Info, MANIFEST, Manifest, Provenance, Reference, Release, Releases, Source};
-use super::{dependents, inputs, manifest};
+use super::{manifest, pins, register};
 use crate::catalog::Catalog;
 use crate::error::{Error, Result, optional};
 use crate::path::{join, name};
@@ -189,7 +189,7 @@ impl Releases {
             let Draft { info, provenance, mut listing, mut warnings, .. } = draft;
             let ledger = &staged.ledger;
             warnings.extend(ledger.empty_trash().await?);
-            warnings.extend(inputs::pin(&self.fs, &info.inputs).await?);
+            warnings.extend(pins::take(staged, &info.inputs, &provenance.identities).await?);
 
             let root = listing.root.clone();
             let previous = previous(ledger).await?;
@@ -231,7 +231,7 @@ impl Filled {
         let info = manifest::completed(info, &entries);
 
         // The manifest holds the number and is sealed with the tree, so the number cannot be found by retrying.
-        let _locks = dependents::lock(ledger, &info).await?;
+        let _locks = register::lock(ledger, &info).await?;
         let revision = ledger.revision().await?;
         if let Some(base) = base
             && ledger.names().await?.versions.pop_last().unwrap_or(0) != base
@@ -249,7 +249,7 @@ impl Filled {
         let info = Info { version, time: manifest::now(), ..info };
         top.push((name(MANIFEST)?, staged.write_manifest(manifest::encode(&info, &provenance, &entries)).await?));
         upload.seal(staged.ino, top).await?;
-        warnings.extend(dependents::register(ledger, &info).await?);
+        warnings.extend(register::register(staged, &info, &provenance.identities).await?);
 
         let aliases = commit(staged, &info, revision, alias).await?;
         if is_skip_new && let Err(error) = ledger.record_skip(skip).await {

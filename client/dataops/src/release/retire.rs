@@ -3,14 +3,16 @@
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryStreamExt};
 use weft_client::{Expect, Flags, Refusal, Revision};
+use weft_core::governance::holds::FORCE;
 use weft_core::namespace::flags::HISTORY;
 
-use super::copies::MovedVolumes;
 use super::history::note;
 use super::ledger::{DEPENDENTS, FileLock, Ledger, Names, STAGING, lost_race, user_name};
 use super::reference::LATEST;
+use super::resolve::{self, Staging};
 use super::staging::remove_tree;
-use super::{Ref, Reference, Releases};
+use super::wanted::Wanted;
+use super::{Dependent, Ref, Releases, State};
 use crate::catalog::Catalog;
 use crate::error::{At, Error, Result, optional};
 use crate::path::{self, join};
@@ -20,15 +22,32 @@ const RETIRE: &str = "retire";
 /// How often a retirement starts again because an alias has changed, or a dependent has registered.
 const MAX_ATTEMPTS: u32 = 100;
 
+/// Whether a retirement passes over the dependents that this cluster cannot verify.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Force {
+    No,
+    Yes,
+}
+
 impl Releases {
     /// Removes a version's files, and the snapshots that pinned its inputs. Its number is not used again. Returns
     /// warnings.
     ///
-    /// Fails while an alias other than `latest`, or a known release, depends on the version. If it is interrupted, it
-    /// can be called again.
+    /// Fails while an alias other than `latest`, or a release, depends on the version. So it does for a dependent that
+    /// is neither found nor proven gone. If it is interrupted, it can be called again.
     pub async fn retire(&self, path: &str, version: u64) -> Result<Vec<String>> {
+        self.retire_with(path, version, Force::No).await
+    }
+
+    /// As [`Releases::retire`], but dependents that are unresolved or at another site do not prevent it. The history
+    /// and the audit trail record that.
+    pub async fn force_retire(&self, path: &str, version: u64) -> Result<Vec<String>> {
+        self.retire_with(path, version, Force::Yes).await
+    }
+
+    async fn retire_with(&self, path: &str, version: u64, force: Force) -> Result<Vec<String>> {
         let ledger = self.ledger(path).await?;
-        match self.move_to_trash(&ledger, version, &mut MovedVolumes::default()).await {
+        match self.move_to_trash(&ledger, version, force).await {
             Err(gone @ Error::NotFound(_)) if ledger.was_published(version).await? => {
                 let was_interrupted = !ledger.staged(true).await?.is_empty();
                 let finished = self.finish_retiring(&ledger).await;
@@ -39,12 +58,16 @@ impl Releases {
         }
     }
 
-    pub(super) async fn move_to_trash(&self, ledger: &Ledger, version: u64, moved: &mut MovedVolumes) -> Result<()> {
-        let note = note(RETIRE, &user_name(&self.fs).await?);
-        let mut retirement = Retirement { ledger, version, note, lock: ledger.lock().await?, is_atomic: true };
+    pub(super) async fn move_to_trash(&self, ledger: &Ledger, version: u64, force: Force) -> Result<()> {
+        if let Err(error) = ledger.register_identity(version).await {
+            tracing::warn!(%error, version, "its inputs will need `retire --force` if its path is deleted");
+        }
+
+        let note = note(if force == Force::Yes { FORCE } else { RETIRE }, &user_name(&self.fs).await?);
+        let mut retirement = Retirement { ledger, version, force, note, lock: ledger.lock().await?, is_atomic: true };
 
         for _ in 0..MAX_ATTEMPTS {
-            let progress = retirement.step(moved).await;
+            let progress = retirement.step().await;
             if lost_race(&progress) {
                 continue;
             }
@@ -55,7 +78,7 @@ impl Releases {
                     let Retirement { note, lock, .. } = retirement;
                     drop(lock);
                     let lock = ledger.lock_against_dependents().await?;
-                    retirement = Retirement { ledger, version, note, lock, is_atomic: false };
+                    retirement = Retirement { ledger, version, force, note, lock, is_atomic: false };
                 }
             }
         }
@@ -112,14 +135,13 @@ impl Releases {
         let releases = self.clone();
         let work = move || async move {
             let names = ledger.names().await?;
-            let mut moved = MovedVolumes::default();
             for version in &names.versions {
-                check_unneeded(&ledger, &names, *version, &mut moved, |user| user.path != ledger.path).await?;
+                check_unneeded(&ledger, &names, *version, |user| !user.is_in(&ledger)).await?;
             }
 
             // A version can only depend on earlier ones.
             for version in names.versions.iter().rev() {
-                releases.move_to_trash(&ledger, *version, &mut moved).await?;
+                releases.move_to_trash(&ledger, *version, Force::No).await?;
                 releases.finish_retiring(&ledger).await?;
             }
             releases.delete(&ledger.path).await.map(drop)
@@ -187,6 +209,7 @@ impl Ledger {
 struct Retirement<'a> {
     ledger: &'a Ledger,
     version: u64,
+    force: Force,
     note: String,
     lock: FileLock,
     /// From feature level 12, one log entry removes the version and moves `@latest`, unless a dependent has registered
@@ -203,15 +226,15 @@ enum Progress {
 
 impl Retirement<'_> {
     /// Checks that nothing needs the version, and makes the next change on the condition that this still holds.
-    fn step<'a>(&'a self, moved: &'a mut MovedVolumes) -> BoxFuture<'a, Result<Progress>> {
+    fn step(&self) -> BoxFuture<'_, Result<Progress>> {
         Box::pin(async move {
-            let Retirement { ledger, version, .. } = *self;
+            let Retirement { ledger, version, force, .. } = *self;
             let expect = Expect::Directory(ledger.revision().await?);
             let dependents = Revision::from(&ledger.fs.metadata(join(&ledger.path, DEPENDENTS)).await?);
 
             ledger.resolve(&Ref::Version(version)).await?;
             let names = ledger.names().await?;
-            check_unneeded(ledger, &names, version, moved, |_| true).await?;
+            check_unneeded(ledger, &names, version, |user| force == Force::No || !user.can_be_overridden()).await?;
 
             let latest = names.aliases.get(LATEST).copied();
             let newest = names.versions.iter().rev().copied().find(|other| *other != version);
@@ -248,8 +271,7 @@ async fn check_unneeded(
     ledger: &Ledger,
     names: &Names,
     version: u64,
-    moved: &mut MovedVolumes,
-    counts: impl Fn(&Reference) -> bool,
+    counts: impl Fn(&Dependent) -> bool,
 ) -> Result<()> {
     let path = &ledger.path;
     if let Some(alias) = names.aliases_of(version).iter().find(|alias| *alias != LATEST) {
@@ -257,24 +279,25 @@ async fn check_unneeded(
         return Err(Error::Conflict(format!("the alias {alias} points to {path}@{version}: {remedy}")));
     }
 
-    if let Some(dependent) = ledger.pending_dependent(version).await?
-        && counts(&dependent)
-    {
-        let remedy = "wait for its publisher, or stop it";
-        return Err(Error::Conflict(format!(
-            "{path}@{version} is used by {dependent}, which is being published: {remedy}"
-        )));
+    let mut dependents = resolve::dependents(&Wanted::of(ledger, version).await?, Staging::Await).await?;
+    dependents.retain(counts);
+    if dependents.is_empty() {
+        return Ok(());
     }
 
-    let dependents = ledger.dependents(version, moved).await?;
-    let dependents: Vec<String> = dependents.iter().filter(|each| counts(each)).map(ToString::to_string).collect();
-    if !dependents.is_empty() {
-        let dependents = dependents.join(", ");
-        return Err(Error::Conflict(format!("{path}@{version} is used by {dependents}: retire those first")));
-    }
+    let remedy = if dependents.iter().all(Dependent::can_be_overridden) {
+        override_hint(ledger, version)
+    } else if dependents.iter().any(|each| each.state == State::Publishing) {
+        "wait for its publisher, or stop it".into()
+    } else {
+        "retire those first".into()
+    };
+    let dependents: Vec<String> = dependents.iter().map(Dependent::to_string).collect();
+    Err(Error::Conflict(format!("{path}@{version} is used by {}: {remedy}", dependents.join(", "))))
+}
 
-    if let Some(dependent) = ledger.unattached_dependent(version).await? {
-        return Err(Error::Conflict(format!("{path}@{version} is used by {dependent}")));
-    }
-    Ok(())
+/// The remedy for dependents that [can be overridden](Dependent::can_be_overridden).
+pub(super) fn override_hint(ledger: &Ledger, version: u64) -> String {
+    let command = format!("weft {} retire {}@{version} --force", ledger.kind, ledger.path);
+    format!("if those are gone or can do without it, run `{command}`, which is audited")
 }

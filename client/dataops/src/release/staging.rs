@@ -8,9 +8,10 @@ use bytes::Bytes;
 use futures::TryStreamExt;
 use weft_client::fs::Fs;
 use weft_client::{Attr, Expect, Flags, Ino, Kind, Lock, Refusal, Revision, Source, Switch, XattrMode};
+use weft_core::governance::hints::ReleaseIdentity;
 
 use super::ledger::{CONCURRENCY, FileLock, Ledger, STAGING, listed_xattr, skip_xattr};
-use super::{Info, MANIFEST, inputs, manifest};
+use super::{Info, MANIFEST, Provenance, manifest, pins};
 use crate::error::{At, Error, Result, optional};
 use crate::path::{join, name};
 use crate::random;
@@ -38,7 +39,7 @@ impl Staged {
         }
         ledger.trash_abandoned().await?;
 
-        // Model servers take a directory whose name begins with a digit for a version.
+        // Model servers take a directory whose name begins with a digit for a version. Nodes know the prefix.
         let tree = format!("new-{:016x}", random::unique());
         let staging = ledger.staging().await?;
         let created = Staged::create(ledger, staging, &tree, draft).await;
@@ -60,6 +61,11 @@ impl Staged {
         let staged = Staged { ledger: ledger.clone(), path, ino, staging, name: tree.into(), manifest, _lock: lock };
         staged.write_manifest(draft).await?;
         Ok(staged)
+    }
+
+    /// It stays the same when the tree is committed.
+    pub(super) async fn identity(&self) -> Result<ReleaseIdentity> {
+        self.ledger.identity(self.ledger.birth(self.ino).await?).await
     }
 
     /// Overwrites the manifest.
@@ -195,7 +201,7 @@ impl Ledger {
     }
 
     /// Deletes the pins of a tree, unless a clone or its origin still has that version. Returns warnings.
-    pub(super) async fn release_pins(&self, tree: &Attr, info: &Info) -> Result<Vec<String>> {
+    pub(super) async fn release_pins(&self, tree: &Attr, info: &Info, provenance: &Provenance) -> Result<Vec<String>> {
         if !info.has_pins() {
             return Ok(Vec::new());
         }
@@ -214,7 +220,7 @@ impl Ledger {
                 return Ok(if is_origin { Vec::new() } else { vec![warning] });
             }
         }
-        inputs::unpin(&self.fs, &info.inputs, tree.uid).await
+        pins::end(self, &info.inputs, &provenance.identities, tree.uid).await
     }
 
     /// A warning if a deleted volume may come back with a retired version, whose pins must then still exist. The tree
@@ -244,13 +250,13 @@ impl Ledger {
             let path = join(&self.staging_path(), tree);
             let removed = async {
                 let tree = self.fs.metadata(&path).await?;
-                match Info::read(&self.fs, &path).await {
-                    Ok(info) => {
+                match Info::read_with_provenance(&self.fs, &path).await {
+                    Ok((info, provenance)) => {
                         if let Some(warning) = self.held_by_deleted_volume(&tree, &info).await? {
                             warnings.push(warning);
                             return Ok(());
                         }
-                        warnings.extend(self.release_pins(&tree, &info).await?);
+                        warnings.extend(self.release_pins(&tree, &info, &provenance).await?);
                     }
                     // Only a newer client knows its pins.
                     Err(Error::NewerFormat(why)) => {

@@ -33,7 +33,7 @@ impl Model {
         drop(lock);
 
         models.get(&release, copy.path()).await?;
-        let environment = Environment::of(models.fs(), release.info.environment.as_ref()).await?;
+        let environment = Environment::of_release(models.fs(), &release).await?;
         Ok(Model { version, copy, _in_use: in_use, environment })
     }
 

@@ -1,0 +1,304 @@
+//! Follows each hint of a version to its dependents.
+//!
+//! An identity leads to every volume of its space, whatever their paths are. A path alone, as earlier clients have
+//! registered it, proves something only while its ledger is there.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::future::BoxFuture;
+use weft_client::fs::Fs;
+use weft_client::governance::TenantId;
+use weft_client::{Flags, Ino, Refusal, Volume};
+use weft_core::governance::hints::{self, Birth, Hint, HintKind, ReleaseIdentity};
+
+use super::dependents::{Dependent, State};
+use super::erase::permitted;
+use super::identity;
+use super::ledger::Ledger;
+use super::wanted::{Use, Wanted};
+use super::whereabouts::Volumes;
+use crate::error::{At, Error, Result, optional, visible};
+use crate::locate::{DirId, Location, locate};
+
+/// What a user is told in place of a path in a tenant that it does not see.
+const HIDDEN_PATH: &str = "/(another tenant)";
+
+/// What to do about dependents that have registered, but are not committed yet.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Staging {
+    /// Wait until each is committed or abandoned, as `retire` must.
+    Await,
+    Skip,
+}
+
+/// In order of their paths. A release that clones have too is there once for each volume.
+pub(super) fn dependents<'a>(wanted: &'a Wanted<'a>, staging: Staging) -> BoxFuture<'a, Result<Vec<Dependent>>> {
+    Box::pin(async move {
+        let fs = &wanted.ledger.fs;
+        let hints = wanted.ledger.hints(wanted.version, wanted.dir).await?;
+        if hints.all.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let volumes = Volumes::fetch(fs).await?;
+        let mut resolver = Resolver {
+            fs,
+            wanted,
+            staging,
+            volumes,
+            has_newest_map: false,
+            mirrored: BTreeMap::new(),
+            found: BTreeSet::new(),
+        };
+        let site = fs.client().cluster_map().site;
+
+        let mut hidden = BTreeSet::new();
+        for hint in &hints.all {
+            // The index outlasts a failover, which changes the cluster's id.
+            let is_local =
+                |identity: &ReleaseIdentity| identity.site == site || hints.indexed.contains(&hint.to_string());
+            let tenant = match &hint.kind {
+                HintKind::Identity(identity) if !is_local(identity) => {
+                    resolver.follow_foreign(hint, identity).await?;
+                    continue;
+                }
+                HintKind::Identity(identity) => identity.tenant,
+                HintKind::Tenant(tenant) => *tenant,
+                HintKind::Path | HintKind::Subscribed(_) | HintKind::Remote(_) => continue,
+            };
+
+            if !resolver.sees(tenant).await? {
+                hidden.insert(hint.release());
+                resolver.found.insert(Dependent { path: HIDDEN_PATH.into(), ..Dependent::of(hint, State::Published) });
+            } else if let HintKind::Identity(identity) = &hint.kind {
+                resolver.follow_local(hint, identity).await?;
+            }
+        }
+
+        let unidentified: BTreeSet<String> = hints::unidentified(&hints.all).into_iter().map(Hint::release).collect();
+        for hint in &hints.all {
+            match &hint.kind {
+                HintKind::Path if hidden.contains(&hint.release()) => {}
+                HintKind::Path if unidentified.contains(&hint.release()) => resolver.follow_path(hint).await?,
+                HintKind::Path => resolver.check_path(hint).await?,
+                _ => {}
+            }
+        }
+
+        resolver.add_other_sites(&hints.all).await?;
+        Ok(resolver.found.into_iter().collect())
+    })
+}
+
+struct Resolver<'a> {
+    fs: &'a Fs,
+    wanted: &'a Wanted<'a>,
+    staging: Staging,
+    volumes: Volumes,
+    /// Whether `volumes` is known to lack no new volume.
+    has_newest_map: bool,
+    /// The volumes that have each ledger of another site.
+    mirrored: BTreeMap<Birth, Vec<Volume>>,
+    found: BTreeSet<Dependent>,
+}
+
+/// Where a tree is in one volume.
+enum Stage {
+    Absent,
+    Publishing,
+    Committed,
+}
+
+impl Resolver<'_> {
+    /// The volumes of a tenant that this user does not see look purged.
+    async fn sees(&self, tenant: TenantId) -> Result<bool> {
+        if tenant.0 == 0 || self.volumes.all.iter().any(|volume| volume.tenant == tenant) {
+            return Ok(true);
+        }
+        Ok(self.fs.client().governance().await?.caller.is_none_or(|caller| caller.sees(tenant)))
+    }
+
+    async fn follow_local(&mut self, hint: &Hint, identity: &ReleaseIdentity) -> Result<()> {
+        // The node that served the map may not know a new volume yet.
+        if !self.has_newest_map && self.volumes.all.last().is_none_or(|newest| newest.id < identity.volume) {
+            self.fs.client().wait_for_same_map().await?;
+            self.volumes = Volumes::fetch(self.fs).await?;
+            self.has_newest_map = true;
+        }
+
+        let volumes = self.volumes.of(&[identity.space]).await?;
+        if !self.follow_identity(hint, identity, &volumes).await?
+            && let Some(deleted) = identity.deleted_holder(&self.volumes.all)
+        {
+            let remedy = format!("`weft volume delete {} --now` removes it", deleted.id);
+            let why = format!("the deleted volume {} may have it; {remedy}", deleted.name);
+            self.found.insert(Dependent::of(hint, State::Unresolved { why }));
+        }
+        Ok(())
+    }
+
+    /// For a link that a mirror has brought.
+    async fn follow_foreign(&mut self, hint: &Hint, identity: &ReleaseIdentity) -> Result<()> {
+        let volumes = match self.mirrored.get(&identity.ledger) {
+            Some(volumes) => volumes.clone(),
+            None => self.volumes.with_ledger(identity, Some(self.wanted.ledger.volume.info().space)).await?,
+        };
+        self.mirrored.insert(identity.ledger, volumes.clone());
+
+        if volumes.is_empty() {
+            let why = "it was published at another site, in a volume that was not found here".into();
+            self.found.insert(Dependent::of(hint, State::Unresolved { why }));
+        }
+        self.follow_identity(hint, identity, &volumes).await.map(drop)
+    }
+
+    /// Returns whether any of the volumes has the release.
+    async fn follow_identity(&mut self, hint: &Hint, identity: &ReleaseIdentity, volumes: &[Volume]) -> Result<bool> {
+        let mut exists = false;
+        for volume in volumes {
+            match permitted(self.stage(volume, identity).await)?.unwrap_or(Stage::Committed) {
+                Stage::Absent => continue,
+                Stage::Publishing => _ = self.found.insert(Dependent::of(hint, State::Publishing)),
+                Stage::Committed => {
+                    if self.wanted.use_by(volume, identity.tree.ino).await?.counts() {
+                        self.add(hint, volume, identity.ledger.ino).await?;
+                    }
+                }
+            }
+            exists = true;
+        }
+        Ok(exists)
+    }
+
+    /// A tree moves from staging to its ledger, so that is checked again after the wait.
+    async fn stage(&self, volume: &Volume, identity: &ReleaseIdentity) -> Result<Stage> {
+        if !identity::has(self.fs, volume, identity.tree).await? {
+            return Ok(Stage::Absent);
+        }
+        if self.is_committed(volume, identity).await? {
+            return Ok(Stage::Committed);
+        }
+        if self.staging == Staging::Await && self.wanted.is_pending(volume, identity.tree.ino).await? {
+            return Ok(Stage::Publishing);
+        }
+        Ok(if self.is_committed(volume, identity).await? { Stage::Committed } else { Stage::Absent })
+    }
+
+    async fn is_committed(&self, volume: &Volume, identity: &ReleaseIdentity) -> Result<bool> {
+        let tree = optional(volume.getattr(self.fs.cred(), identity.tree.ino).await.at(&volume.info().name))?;
+        Ok(tree.is_some_and(|tree| tree.parent == identity.ledger.ino))
+    }
+
+    /// Adds the hinted version of a ledger, under the path that this has now.
+    async fn add(&mut self, hint: &Hint, volume: &Volume, ledger: Ino) -> Result<()> {
+        let at_path = visible(self.fs.locate(&hint.path).await.map_err(Error::from))?;
+        let location = if at_path.is_some_and(|dir| dir.volume.is_same(volume) && dir.found.ino == ledger) {
+            Location::At(hint.path.clone())
+        } else {
+            locate(self.fs, DirId::new(volume.id(), ledger)).await?
+        };
+
+        self.found.insert(match location {
+            Location::At(path) => Dependent { path, ..Dependent::of(hint, State::Published) },
+            _ => Dependent::of(hint, State::Pathless { volume: volume.info().name.clone() }),
+        });
+        Ok(())
+    }
+
+    /// For a path that has an identity beside it. An earlier client may have registered the same path and number.
+    async fn check_path(&mut self, hint: &Hint) -> Result<()> {
+        let dependent = Dependent::of(hint, State::Published);
+        if !self.found.contains(&dependent)
+            && let Some(dir) = visible(self.fs.locate(&hint.path).await.map_err(Error::from))?
+            && dir.found.flags().has(Flags::LEDGER)
+            && self.wanted.use_by_version(&dir.volume, dir.found.ino, hint.version).await? == Use::ThisCopy
+        {
+            self.found.insert(dependent);
+        }
+        Ok(())
+    }
+
+    async fn follow_path(&mut self, hint: &Hint) -> Result<()> {
+        let state = match self.follow_to_ledger(hint).await {
+            Ok(state) => state,
+            Err(error) if error.refusal() == Some(&Refusal::Denied) => Some(State::Published),
+            Err(error) if error.is_absent() || matches!(error, Error::Corrupt(_)) => {
+                let found = visible(self.fs.metadata(&hint.path).await.map_err(Error::from))?;
+                // Ledgers do not nest, so no release was ever published inside another.
+                let is_void = found.is_some_and(|found| found.flags().has(Flags::SEALED));
+                let why = "nothing is published at that path now, and it may have moved".into();
+                (!is_void).then_some(State::Unresolved { why })
+            }
+            Err(error) => return Err(error),
+        };
+        self.found.extend(state.map(|state| Dependent::of(hint, state)));
+        Ok(())
+    }
+
+    /// Adds the copies that it finds. Returns what else the hint stands for.
+    async fn follow_to_ledger(&mut self, hint: &Hint) -> Result<Option<State>> {
+        let ledger = Ledger::open(self.fs, &hint.path).await?;
+        if self.staging == Staging::Await && ledger.is_publishing(hint.version, self.wanted).await? {
+            return Ok(Some(State::Publishing));
+        }
+
+        let space = ledger.volume.info().space;
+        let mut is_found = false;
+        let mut is_taken = false;
+        for volume in self.volumes.of(&[space]).await? {
+            let found = self.wanted.use_by_version(&volume, ledger.ino, hint.version).await?;
+            if found.counts() {
+                self.add(hint, &volume, ledger.ino).await?;
+            }
+            is_found |= found.counts() || found == Use::OtherCopy;
+            is_taken |= found == Use::Unrelated && volume.id() == ledger.volume.id();
+        }
+        if is_found {
+            return Ok(None);
+        }
+
+        // A ledger that has never given out the number, or has another release under it, may have taken the path.
+        if is_taken || hint.version > ledger.numbering().await?.last {
+            return Ok(Some(State::Unresolved { why: "that path may hold other releases now".into() }));
+        }
+
+        // A rollback may have left it in a volume that was then deleted.
+        let deleted = self.volumes.all.iter().find(|volume| volume.space == space && volume.is_retained());
+        let Some(deleted) = deleted else { return Ok(None) };
+        let why = format!("the deleted volume {} may have it", deleted.name);
+        Ok((!ledger.was_published(hint.version).await?).then_some(State::Unresolved { why }))
+    }
+
+    /// A mirror reports the releases at its site. One that a subscription shows here is named by that path instead.
+    async fn add_other_sites(&mut self, hints: &[Hint]) -> Result<()> {
+        let mut shown = BTreeSet::new();
+        for hint in hints {
+            let HintKind::Subscribed(top) = &hint.kind else { continue };
+            for path in paths_at_site(top, &hint.path) {
+                if let Some(dir) = visible(self.fs.locate(&path).await.map_err(Error::from))?
+                    && dir.found.flags().has(Flags::LEDGER)
+                    && self.wanted.use_by_version(&dir.volume, dir.found.ino, hint.version).await?.counts()
+                {
+                    self.found.insert(Dependent { path, ..Dependent::of(hint, State::Published) });
+                    shown.insert((crate::path::split(top).1.to_string(), hint.release()));
+                    break;
+                }
+            }
+        }
+
+        for hint in hints {
+            if let HintKind::Remote(site) = &hint.kind
+                && !shown.contains(&(site.clone(), hint.release()))
+            {
+                self.found.insert(Dependent::of(hint, State::Remote { site: site.clone() }));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// What a path of the site that appears at `top` may be here: its volume is one of its directories, or the root volume.
+fn paths_at_site(top: &str, path: &str) -> Vec<String> {
+    let ends = path.match_indices('/').map(|(at, _)| format!("{top}{}", &path[at..]));
+    ends.chain([format!("{top}/{}{path}", weft_client::site::ROOT_VOLUME)]).collect()
+}
