@@ -261,11 +261,17 @@ Examples:
         dry_run: bool,
     },
     /// Remove a version that no alias and no other release needs, and free its space
-    #[command(after_help = "Example:\n  weft model retire /models/churn@3")]
+    #[command(after_help = "\
+Examples:
+  weft model retire /models/churn@3
+  weft model retire /models/churn@3 --force")]
     Retire {
         /// A path with a version number
         #[arg(value_name = "PATH@VERSION", value_parser = exact_version)]
         release: (String, u64),
+        /// Go ahead although releases that are unresolved, or at another site, may need it. This is audited
+        #[arg(long)]
+        force: bool,
     },
     /// Retire the old versions that no alias, other release or pending proposal needs
     #[command(after_help = "\

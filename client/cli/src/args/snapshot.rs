@@ -77,11 +77,17 @@ The root volume cannot be rolled back: copy what you need from /.snapshot.")]
         discard_releases: bool,
     },
     /// Delete snapshots. Their space is reclaimed in the background
-    #[command(after_help = "Example:\n  weft snapshot delete team@monday team@tuesday")]
+    #[command(after_help = "\
+Examples:
+  weft snapshot delete team@monday team@tuesday
+  weft snapshot delete team@pin-1000-00000000000000ff --force")]
     Delete {
         /// The snapshots
         #[arg(value_name = "VOLUME@NAME", required = true)]
         snapshots: Vec<SnapshotName>,
+        /// Also delete pins, although their releases then lose those inputs. This is audited
+        #[arg(long)]
+        force: bool,
     },
     /// Show or set a volume's schedule of automatic snapshots
     #[command(after_help = "\
@@ -178,7 +184,7 @@ mod tests {
         else {
             panic!("snapshot")
         };
-        let SnapshotCommand::Delete { snapshots } = command else { panic!("delete") };
+        let SnapshotCommand::Delete { snapshots, .. } = command else { panic!("delete") };
         assert_eq!(snapshots.iter().map(SnapshotName::to_string).collect::<Vec<_>>(), ["team@a", "b@c@d"]);
         assert_eq!((&snapshots[1].volume[..], snapshots[1].name.as_bytes()), ("b", &b"c@d"[..]));
     }

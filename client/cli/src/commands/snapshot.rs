@@ -5,6 +5,7 @@ use serde_json::json;
 use weft_client::{
     ChangeKind, Client, Cred, Difference, Differences, Error, Kind, Name, Refusal, Schedule, Snapshot, Volume,
 };
+use weft_core::namespace::snapshot::parse_pin_name;
 
 use super::clone::roll_back;
 use crate::args::{ConnectArgs, Keep, SnapshotCommand, SnapshotName};
@@ -62,11 +63,16 @@ pub(crate) async fn run(to: &ConnectArgs, command: SnapshotCommand, json: bool) 
             return roll_back(to, &client, &snapshot, keep, discard_releases, json).await;
         }
         SnapshotCommand::Schedule { volume, keep, off } => schedule(&client, &volume, &keep, off, json).await?,
-        SnapshotCommand::Delete { snapshots } => {
+        SnapshotCommand::Delete { snapshots, force } => {
             for snapshot in &snapshots {
                 let doing = format!("delete snapshot {snapshot}");
                 let volume = client.volume(&snapshot.volume).await.doing(&doing)?;
-                let deleted = volume.delete_snapshot(&system::cred(), snapshot.name.clone()).await;
+                let name = snapshot.name.clone();
+                let deleted = if force {
+                    volume.force_delete_snapshot(&system::cred(), name).await
+                } else {
+                    volume.delete_snapshot(&system::cred(), name).await
+                };
                 deletion(deleted, &doing, in_use_hint(&volume, &snapshot.name)).await?;
                 if !json {
                     output::line(format!("deleted snapshot {snapshot}; its space is reclaimed in the background"))?;
@@ -112,10 +118,15 @@ async fn in_use_hint(volume: &Volume, name: &Name) -> Option<&'static str> {
         return Some("the snapshot belongs to this clone's origin, which `weft volume info VOLUME` shows");
     }
 
+    let is_cloned = usage.clones.iter().any(|(_, epoch)| *epoch == snapshot.epoch);
+    if snapshot.protected && parse_pin_name(name).is_some() {
+        let hint = "a pin ends when its release is retired; `--force` deletes it all the same, which is audited";
+        return Some(if is_cloned { FLATTEN_HINT } else { hint });
+    }
     if snapshot.protected {
         return Some("remove the protection first: `weft snapshot protect --off VOLUME@NAME`");
     }
-    usage.clones.iter().any(|(_, epoch)| *epoch == snapshot.epoch).then_some(FLATTEN_HINT)
+    is_cloned.then_some(FLATTEN_HINT)
 }
 
 async fn create(

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use serde::Serialize;
 use weft_client::fs::Fs;
+use weft_client::releases::Pins;
 use weft_client::storage::StorageUsage;
-use weft_client::{Client, Name, Usage, Volume, VolumeId};
+use weft_client::{Client, Name, Refusal, Usage, Volume, VolumeId};
 use weft_dataops::governance::tenants;
 use weft_dataops::locate::{Location, VolumePaths, all_volume_paths};
 
@@ -19,6 +20,8 @@ use crate::{human, output, system};
 
 /// Any group may have a junction to the volume, and one that is down must not withhold the rest.
 const JUNCTIONS_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the data that pins hold is counted.
+const PINS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// JSON output for usage and quotas. A quota of `null` means unlimited.
 #[derive(Serialize)]
@@ -34,6 +37,8 @@ pub(crate) struct UsageJson {
     snapshots: u64,
     /// Bytes that only snapshots hold.
     kept_bytes: u64,
+    /// By uid; `null` if this user may not list the volume, or the nodes do not tell.
+    pins: Option<Vec<PinsJson>>,
     /// `null` unless the volume depends on an origin.
     clone: Option<CloneJson>,
     /// Clones that depend on this volume.
@@ -42,6 +47,30 @@ pub(crate) struct UsageJson {
     without: Option<UniqueJson>,
     /// `null` if all data is on the cluster's disks.
     storage: Option<StorageJson>,
+}
+
+/// The pins of one user.
+#[derive(Serialize)]
+struct PinsJson {
+    uid: u32,
+    count: u64,
+    /// The deleted or overwritten data that at least one of them still shows. Other snapshots may show it too.
+    held_bytes: u64,
+    /// Whether the count ran out of time, so that `held_bytes` is a lower bound.
+    partial: bool,
+}
+
+impl PinsJson {
+    fn all(pins: Pins) -> Vec<PinsJson> {
+        let partial = pins.is_partial;
+        let users = pins.users.into_iter();
+        users.map(|user| PinsJson { uid: user.uid, count: user.pins, held_bytes: user.held_bytes, partial }).collect()
+    }
+
+    fn in_words(&self) -> String {
+        let bound = if self.partial { "at least " } else { "" };
+        format!("{}, holding {bound}{} of deleted or overwritten data", self.count, human::bytes(self.held_bytes))
+    }
 }
 
 /// Where the chunks of a volume, its snapshots and its clones are.
@@ -99,6 +128,7 @@ impl UsageJson {
             over: usage.is_over(),
             snapshots: usage.snapshots,
             kept_bytes: usage.kept_bytes,
+            pins: None,
             clone: usage.cloned.as_ref().map(|cloned| CloneJson {
                 of: format!("{}@{}", name_of(client, cloned.volume), escape(cloned.snapshot.as_bytes())),
                 own_bytes: cloned.own_bytes,
@@ -131,6 +161,11 @@ pub(crate) async fn show(volume: &Volume, without: Option<Name>, json: bool) -> 
         used.without = Some(UniqueJson { snapshot: escape(snapshot.name.as_bytes()), freed_bytes });
     }
 
+    used.pins = match volume.pins(&cred, PINS_TIMEOUT).await {
+        Err(error) if error.refusal() == Some(&Refusal::Denied) => None,
+        pins => pins.doing(&doing)?.map(PinsJson::all),
+    };
+
     let storage = volume.storage_usage().await.doing(&doing)?;
     used.storage = storage.clone().map(StorageJson::from);
 
@@ -160,6 +195,9 @@ pub(crate) async fn show(volume: &Volume, without: Option<Name>, json: bool) -> 
             count => format!("{count}, holding {} of deleted or overwritten data", human::bytes(used.kept_bytes)),
         },
     );
+    for pins in used.pins.iter().flatten() {
+        row(&format!("pins of uid {}", pins.uid), pins.in_words());
+    }
 
     if let Some(storage) = &storage {
         if let Some((rule, name)) = storage.rule.zip(storage.tier.as_ref()) {

@@ -24,7 +24,7 @@ const LISTS: [&str; 8] = [
 ];
 
 /// These fall while deleted files are reclaimed. `weft fsck` checks them.
-const TOTALS: [&str; 5] = ["bytes", "inodes", "kept_bytes", "snapshot_bytes", "clone"];
+const TOTALS: [&str; 6] = ["bytes", "inodes", "kept_bytes", "snapshot_bytes", "pins", "clone"];
 
 /// These depend on the cluster's size, or on its certificates.
 const LOCAL_KEYS: [&str; 4] = ["group", "replication", "until", "expires_at"];

@@ -107,7 +107,7 @@ fn a_governor_erases_a_version_that_it_may_not_even_read() {
     assert!(actions(&admin).contains(&"maria release-erased /data/d/2 request 7".into()));
 
     admin.run("weft dataset retire /data/d@1; weft dataset delete /data/d");
-    admin.run("sleep 1; weft dataset publish d /data/d; weft dataset publish d /data/d");
+    admin.run("weft dataset publish d /data/d; weft dataset publish d /data/d");
     assert!(ben.run("weft lineage /r@1").contains("/data/d@2 (dataset, erased by maria at 2"));
     assert_eq!(ben.json("weft lineage /m@1 --json")["nodes"][1]["erased"]["by"], "maria");
 }

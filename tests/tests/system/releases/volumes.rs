@@ -82,7 +82,7 @@ fn inputs_and_pins_stay_for_a_release_that_no_path_leads_to() {
     );
     assert_eq!(shell.json("weft dataset prune /d --keep 0 --json")["retired"], json!([]));
     shell.run("weft volume undelete ml --at /moved");
-    shell.fails("weft dataset retire /d@1", "is used by the release of volume ml that was /ml/m@1");
+    shell.fails("weft dataset retire /d@1", "is used by /moved/m@1");
 
     shell.run(
         "weft snapshot create ml@s; weft volume clone ml@s try; weft volume delete try --yes --discard-releases

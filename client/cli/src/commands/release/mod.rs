@@ -131,8 +131,10 @@ async fn dispatch(releases: &Releases, command: ReleaseCommand, json: bool) -> R
         ReleaseCommand::Erase { release: (path, version), reason, dry_run } => {
             govern::erase(releases, &path, version, reason.as_deref().filter(|_| !dry_run), json).await
         }
-        ReleaseCommand::Retire { release: (path, version) } => {
-            let warnings = releases.retire(&path, version).await.doing("retire")?;
+        ReleaseCommand::Retire { release: (path, version), force } => {
+            let retired =
+                if force { releases.force_retire(&path, version).await } else { releases.retire(&path, version).await };
+            let warnings = retired.doing("retire")?;
             warn(&warnings);
             print(json, &json!({ "path": path, "version": version, "warnings": warnings }), || {
                 format!("retired {path}@{version}\n")

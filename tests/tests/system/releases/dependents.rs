@@ -1,0 +1,118 @@
+//! Inputs stay protected when paths change, at other sites, and against the owners of their volumes.
+
+use serde_json::json;
+use weft_client::fs::Fs;
+use weft_client::{Connector, Cred};
+use weft_core::namespace::snapshot::parse_pin_name;
+use weft_tests::{Cluster, LinkProfile, Relay, Shell, wait_for};
+
+use crate::mirrors::{trust, trust_by};
+
+async fn connect(cluster: &Cluster) -> Fs {
+    let connector = Connector::from_env_or(Some(&cluster.connect()), cluster.credential()).unwrap();
+    Fs::new(connector.connect().await.unwrap(), Cred::root())
+}
+
+fn downstream(shell: &Shell, release: &str) -> Vec<String> {
+    let graph = shell.json(&format!("weft lineage {release} --downstream --json"));
+    graph["nodes"].as_array().unwrap()[1..].iter().map(|node| node["id"].as_str().unwrap().to_string()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn identities_follow_moved_dependents_and_a_lost_path_needs_an_override() {
+    let cluster = Cluster::start_secure(1);
+    let shell = cluster.shell();
+    shell.run(
+        "echo rows >f; weft mkdir /risk; weft volume create ml --at /risk/ml; weft volume create raw; weft put f /raw/f
+        weft policy create team --read u:admin --write u:admin; weft policy attach team /risk
+        weft dataset publish f /d; weft model publish f /risk/ml/m --input /d@1 --input /raw/f; weft mv /risk /credit",
+    );
+    shell.fails("weft dataset retire /d@1 --force", "is used by /credit/ml/m@1: retire those first");
+    assert_eq!(shell.json("weft dataset erase /d@1 --dry-run --json")["affected"], json!(["/credit/ml/m@1"]));
+
+    shell.run(
+        "weft volume delete ml --yes --discard-releases; weft volume undelete ml --as old --at /old
+        weft volume delete raw --yes --discard-releases; weft volume undelete raw --as kept --at /kept",
+    );
+    assert_eq!(downstream(&shell, "/d@1"), ["/old/m@1"]);
+    let files = shell.json("weft lineage /old/m@1 --json")["nodes"][2]["location"].clone();
+    assert_eq!(shell.run(&format!("weft cat {files}")), "rows");
+
+    // Neither the pin nor the hint outlasts the release, although all their paths are gone.
+    shell.run("weft model retire /old/m@1; weft model delete /old/m; weft model publish f /m; weft model retire /m@1");
+    assert_eq!(shell.json("weft snapshot list kept --json"), json!([]));
+    assert!(downstream(&shell, "/d@1").is_empty());
+
+    // Earlier clients register only paths: here of a release that was retired, and of one that has moved.
+    let fs = connect(&cluster).await;
+    let input = fs.locate("/d/1").await.unwrap();
+    for hint in ["/m@1", "/lost/m@1"] {
+        assert!(input.volume.add_dependent(fs.cred(), input.found.ino, hint).await.unwrap());
+    }
+    assert_eq!(downstream(&shell, "/d@1"), ["/lost/m@1?"]);
+    assert_eq!(shell.json("weft dataset prune /d --keep 0 --json")["retired"], json!([]));
+    shell.fails("weft dataset retire /d@1", "`weft dataset retire /d@1 --force`");
+    assert!(shell.run("weft dataset retire /d@1 --force; weft audit --json").contains("by force"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pin_ends_only_with_its_release_or_by_force() {
+    let cluster = Cluster::start(1);
+    let shell = cluster.shell();
+    shell.run("echo rows >f; weft volume create raw; weft put f /raw/f; weft model publish f /m --input /raw/f");
+
+    let fs = connect(&cluster).await;
+    let raw = fs.client().volume("raw").await.unwrap();
+    let pin = raw.snapshots(fs.cred()).await.unwrap().remove(0).name;
+    let (uid, id) = parse_pin_name(&pin).unwrap();
+    assert_eq!(raw.unpin(fs.cred(), uid, id).await.unwrap_err().errno(), libc::EBUSY);
+    shell.fails(&format!("weft snapshot protect --off raw@{pin}"), "is a pin");
+    shell.fails(&format!("weft snapshot delete raw@{pin}"), "--force");
+
+    shell.run("weft rm /raw/f");
+    let expected = json!([{ "uid": uid, "count": 1, "held_bytes": 5, "partial": false }]);
+    wait_for("the file's data to be the pin's", || {
+        shell.json("weft volume info raw --json")["used"]["pins"] == expected
+    });
+
+    // The pin of an upload has no release.
+    raw.pin(fs.cred(), 7).await.unwrap();
+    raw.unpin(fs.cred(), 0, 7).await.unwrap();
+
+    assert!(shell.run(&format!("weft snapshot delete raw@{pin} --force; weft audit --json")).contains("pin-discarded"));
+    assert_eq!(shell.json("weft lineage /m@1 --json")["nodes"][1]["problem"], "missing");
+}
+
+#[test]
+fn a_release_at_a_mirror_keeps_its_input_at_the_source() {
+    let source = Cluster::start(1);
+    let mirror = source.start_beside();
+    let relay = Relay::start(&source.nodes[0].addr, LinkProfile::default());
+    trust(&mirror, &source, "north", &relay.addr);
+    trust_by(&source, &mirror, "south", &[]);
+
+    let north = source.shell();
+    let south = mirror.shell();
+    north
+        .run("echo rows >f; weft volume create v; weft put f /v/f; for n in 1 2; do weft dataset publish f /v/d; done");
+    south.run(
+        "echo weights >f; weft mirror create --from north:v --to copy --wait
+        weft model publish f /m --input /copy/d@1",
+    );
+    wait_for("the report", || downstream(&north, "/v/d@1") == ["south:/m@1"]);
+    north.fails("weft dataset retire /v/d@1", "is used by /m@1 at site south");
+    south.fails("weft model publish f /m --input /copy/f", "cannot be pinned");
+    south.fails(
+        "weft model publish f /m --input /copy/.snapshot/$(weft ls /copy/.snapshot | sed -n 1p)/f",
+        "cannot be pinned",
+    );
+
+    relay.set(LinkProfile { cut: true, ..LinkProfile::default() });
+    assert!(south.run("weft model publish f /m --input /copy/d@2 2>&1").contains("site north has not confirmed"));
+    south.run("weft model retire /m@1");
+
+    relay.set(LinkProfile::default());
+    wait_for("the next report", || downstream(&north, "/v/d@2") == ["south:/m@2"]);
+    wait_for("the withdrawal", || downstream(&north, "/v/d@1").is_empty());
+    north.run("weft dataset retire /v/d@1; weft dataset retire /v/d@2 --force");
+}
