@@ -17,7 +17,7 @@ use crate::error::{At, Error, Result};
 use crate::path::{self, name};
 
 /// Takes the inputs' pins for a staged tree, and protects the snapshots that exist. Returns a warning for each input
-/// that leads elsewhere.
+/// that leads elsewhere, or may not last.
 pub(super) fn take<'a>(
     staged: &'a Staged,
     inputs: &'a [Input],
@@ -25,16 +25,16 @@ pub(super) fn take<'a>(
 ) -> LocalBoxFuture<'a, Result<Vec<String>>> {
     Box::pin(async move {
         let fs = &staged.ledger.fs;
+        let mut warnings = Vec::new();
         for (volume, snapshot) in snapshots(inputs) {
             let what = format!("the snapshot of input volume {volume}");
             let handle = match identities.snapshot(volume, snapshot) {
                 Some(identity) => fs.client().volume_by_id(identity.volume).await,
                 None => fs.client().volume(volume).await,
             };
-            keep(staged, &handle.at(&what)?, snapshot, &what).await?;
+            warnings.extend(keep(staged, &handle.at(&what)?, snapshot, &what).await?);
         }
 
-        let mut warnings = Vec::new();
         for input in inputs {
             if let Input::Snapshot { path, snapshot_path, .. } = input
                 && fs.metadata(snapshot_path).await?.kind == weft_client::Kind::Directory
@@ -49,26 +49,31 @@ pub(super) fn take<'a>(
     })
 }
 
-/// Mirrors delete their own snapshots, and those of their source when it does, whether they are protected or not.
-async fn keep(staged: &Staged, volume: &Volume, snapshot: &str, what: &str) -> Result<()> {
+/// Returns a warning if a mirror may delete the snapshot. Mirrors delete their own, and those of their source when it
+/// does, whether they are protected or not.
+async fn keep(staged: &Staged, volume: &Volume, snapshot: &str, what: &str) -> Result<Option<String>> {
     let cred = staged.ledger.fs.cred();
+    let shown = &volume.info().name;
     let remedy = "publish them as a dataset, and name that as the input";
-    let mirrors = volume.mirror_state(cred).await.at(what)?;
-    if mirrors.target.as_ref().is_some_and(|target| target.follows()) {
-        let volume = &volume.info().name;
-        return Err(Error::Invalid(format!("volume {volume} is a mirror, so its files cannot be pinned: {remedy}")));
-    }
 
     if let Some((_, id)) = parse_pin(snapshot) {
-        volume.pin(cred, id).await.at(what)?;
-        return volume.hold_pin(cred, id, staged.identity().await?).await.at(what);
+        let pinned = volume.pin(cred, id).await;
+        if pinned.as_ref().is_err_and(|error| error.refusal() == Some(&Refusal::Mirrored)) {
+            return Err(Error::Invalid(format!("volume {shown} is a mirror, so its files cannot be pinned: {remedy}")));
+        }
+        pinned.at(what)?;
+        volume.hold_pin(cred, id, staged.identity().await?).await.at(what)?;
+        return Ok(None);
     }
 
     let found = volume.snapshot(cred, name(snapshot)?).await.at(what)?;
-    if mirrors.made.contains(&found.epoch) {
-        return Err(Error::Invalid(format!("snapshot {snapshot} is a mirror's, so its files will go: {remedy}")));
+    if !found.protected {
+        volume.protect_snapshot(cred, found.name, true).await.at(what)?;
     }
-    if found.protected { Ok(()) } else { volume.protect_snapshot(cred, found.name, true).await.at(what) }
+
+    let mirrors = volume.mirror_state(cred).await.at(what)?;
+    let may_go = mirrors.made.contains(&found.epoch) || mirrors.target.is_some_and(|target| target.follows());
+    Ok(may_go.then(|| format!("a mirror may delete the snapshot {shown}@{snapshot} with the input's files: {remedy}")))
 }
 
 /// The first junction below `dir`, or symlink whose target lies outside it.

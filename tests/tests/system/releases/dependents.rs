@@ -102,10 +102,8 @@ fn a_release_at_a_mirror_keeps_its_input_at_the_source() {
     wait_for("the report", || downstream(&north, "/v/d@1") == ["south:/m@1"]);
     north.fails("weft dataset retire /v/d@1", "is used by /m@1 at site south");
     south.fails("weft model publish f /m --input /copy/f", "cannot be pinned");
-    south.fails(
-        "weft model publish f /m --input /copy/.snapshot/$(weft ls /copy/.snapshot | sed -n 1p)/f",
-        "cannot be pinned",
-    );
+    let from_snapshot = "weft model publish f /n --input /copy/.snapshot/$(weft ls /copy/.snapshot | sed -n 1p)/f 2>&1";
+    assert!(south.run(from_snapshot).contains("a mirror may delete the snapshot"));
 
     relay.set(LinkProfile { cut: true, ..LinkProfile::default() });
     assert!(south.run("weft model publish f /m --input /copy/d@2 2>&1").contains("site north has not confirmed"));
