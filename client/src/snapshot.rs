@@ -96,7 +96,7 @@ impl Volume {
     /// Sets or clears a snapshot's protection against deletion.
     ///
     /// # Errors
-    /// It does not exist (ENOENT), `cred` does not own the volume's root (EPERM), or it is a pin (EBUSY).
+    /// It does not exist (ENOENT), or `cred` does not own the volume's root (EPERM).
     pub async fn protect_snapshot(&self, cred: &Cred, name: Name, on: bool) -> Result<()> {
         self.apply(cred, Op::ProtectSnapshot { name, on }).await.map(drop)
     }

@@ -4,6 +4,7 @@ use weft_core::access::guard::{self, LedgerFacts, Target};
 use weft_core::access::owns;
 use weft_core::entry::Cred;
 use weft_core::governance::audit::action;
+use weft_core::governance::holds::PinId;
 use weft_core::governance::protection::{Protection, ProtectionUpdate};
 use weft_core::governance::{Change, Expr, GovernAnswer, GovernAsk};
 use weft_core::ids::{Ino, SlotId};
@@ -37,8 +38,8 @@ impl Request<'_> {
     /// Refuses to move a protected alias for other users than its approvers, and to take its version away for anyone.
     /// Also keeps the pins of releases, and the versions that other sites need.
     pub(crate) async fn check_protection(&self, group: &Group, cred: &mut Cred, op: &Op) -> Result<(), Refusal> {
-        if matches!(op, Op::ProtectSnapshot { .. } | Op::Unpin { .. }) {
-            return Box::pin(self.check_pin(group, op)).await;
+        if let Op::Unpin { uid, id } = *op {
+            return Box::pin(self.check_unpin(group, PinId { uid, id })).await;
         }
         for switch in op.switches() {
             Box::pin(self.check_other_sites(group, switch)).await?;

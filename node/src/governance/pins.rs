@@ -2,6 +2,8 @@
 //!
 //! The system group records which release a pin was taken for. Nothing has to end that record: each attempt to delete
 //! the pin looks for the release. So `retire` works in every client, since it removes the version first.
+//!
+//! The volume's owner can still unprotect a pin, which is audited. Clients of Weft 0.2.1 or earlier have no other way.
 
 use std::collections::BTreeSet;
 
@@ -14,9 +16,8 @@ use weft_core::ids::{ClientId, Ino};
 use weft_core::level::FeatureLevel;
 use weft_core::machine;
 use weft_core::name::Name;
-use weft_core::namespace::op::Op;
 use weft_core::namespace::query::{Answer, Query};
-use weft_core::namespace::snapshot::{self, parse_pin_name, pin_name};
+use weft_core::namespace::snapshot::{self, pin_name};
 use weft_core::refusal::Refusal;
 use weft_core::site::Volume;
 
@@ -27,22 +28,6 @@ use crate::meta::Group;
 const REMEDY: &str = "`weft snapshot delete --force` deletes it all the same, and that is audited";
 
 impl Request<'_> {
-    /// Refuses to unprotect a pin, and to delete one whose release exists.
-    pub(super) async fn check_pin(&self, group: &Group, op: &Op) -> Result<(), Refusal> {
-        match op {
-            Op::ProtectSnapshot { name, on: false } if parse_pin_name(name).is_some() => {
-                if group.level()? < FeatureLevel::REFERENCES || !self.has_pin(group, name).await? {
-                    return Ok(());
-                }
-                Err(Refusal::InUse { why: format!("snapshot {name} is a pin, which ends with its release: {REMEDY}") })
-            }
-            Op::Unpin { uid, id } if group.level()? >= FeatureLevel::REFERENCES => {
-                self.release_if_unheld(PinId { uid: *uid, id: *id }).await
-            }
-            _ => Ok(()),
-        }
-    }
-
     pub(super) async fn hold_pin(&self, group: &Group, pin: PinId, holder: ReleaseIdentity) -> Result<(), Refusal> {
         group.cluster_level().require(FeatureLevel::REFERENCES)?;
         self.require_pin(group, pin).await?;
@@ -74,7 +59,11 @@ impl Request<'_> {
     }
 
     /// Fails if the pin's release exists, and otherwise forgets it.
-    async fn release_if_unheld(&self, pin: PinId) -> Result<(), Refusal> {
+    pub(super) async fn check_unpin(&self, group: &Group, pin: PinId) -> Result<(), Refusal> {
+        if group.level()? < FeatureLevel::REFERENCES {
+            return Ok(());
+        }
+
         let reporter = &self.enforcer.reporter;
         let space = self.volume_in_map().await?.space;
         let GovernAnswer::PinHolder(holder) = reporter.ask(GovernAsk::PinHolder { space, pin }).await? else {

@@ -56,7 +56,7 @@ async fn identities_follow_moved_dependents_and_a_lost_path_needs_an_override() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pin_ends_only_with_its_release_or_by_force() {
+async fn a_pin_ends_only_with_its_release_or_by_an_audited_act() {
     let cluster = Cluster::start(1);
     let shell = cluster.shell();
     shell.run("echo rows >f; weft volume create raw; weft put f /raw/f; weft model publish f /m --input /raw/f");
@@ -66,7 +66,9 @@ async fn a_pin_ends_only_with_its_release_or_by_force() {
     let pin = raw.snapshots(fs.cred()).await.unwrap().remove(0).name;
     let (uid, id) = parse_pin_name(&pin).unwrap();
     assert_eq!(raw.unpin(fs.cred(), uid, id).await.unwrap_err().errno(), libc::EBUSY);
-    shell.fails(&format!("weft snapshot protect --off raw@{pin}"), "is a pin");
+    let unprotect =
+        format!("weft snapshot protect --off raw@{pin}; weft snapshot protect raw@{pin}; weft audit --json");
+    assert!(shell.run(&unprotect).contains("snapshot-unprotected"));
     shell.fails(&format!("weft snapshot delete raw@{pin}"), "--force");
 
     shell.run("weft rm /raw/f");
