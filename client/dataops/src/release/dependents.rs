@@ -64,7 +64,7 @@ impl Dependent {
         self.state == State::Published && self.path == ledger.path
     }
 
-    /// Whether `retire --force` passes over it: this cluster cannot tell whether it still exists.
+    /// Whether `retire --force` passes over it: this user cannot find out here whether it still exists.
     pub(super) fn can_be_overridden(&self) -> bool {
         matches!(self.state, State::Remote { .. } | State::Unresolved { .. })
     }

@@ -69,7 +69,9 @@ pub(super) fn dependents<'a>(wanted: &'a Wanted<'a>, staging: Staging) -> BoxFut
 
             if !resolver.sees(tenant).await? {
                 hidden.insert(hint.release());
-                resolver.found.insert(Dependent { path: HIDDEN_PATH.into(), ..Dependent::of(hint, State::Published) });
+                let why = "only a user who sees that tenant can tell whether it exists".into();
+                let dependent = Dependent::of(hint, State::Unresolved { why });
+                resolver.found.insert(Dependent { path: HIDDEN_PATH.into(), ..dependent });
             } else if let HintKind::Identity(identity) = &hint.kind {
                 resolver.follow_local(hint, identity).await?;
             }

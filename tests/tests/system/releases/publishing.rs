@@ -281,6 +281,10 @@ fn a_release_of_another_tenant_keeps_its_input_from_being_pruned() {
         weft --credential lena model publish f /l/m; weft model publish weft:/l/m@1 /p/m",
     );
     assert_eq!(shell.json("weft --credential lena model prune /l/m --keep 0 --json")["retired"], json!([]));
+
+    // She cannot see that it has gone.
+    shell.fails("weft model retire /p/m@1; weft --credential lena model retire /l/m@1", "/l/m@1 --force");
+    shell.run("weft --credential lena model retire /l/m@1 --force");
 }
 
 #[test]
