@@ -196,9 +196,12 @@ impl Releases {
         self.0.run(py, async |releases| Ok(releases.propose(path, name, &to, message).await?.request.id))
     }
 
-    fn retire(&self, py: Python<'_>, release: &str) -> PyResult<Vec<String>> {
+    fn retire(&self, py: Python<'_>, release: &str, force: bool) -> PyResult<Vec<String>> {
         self.0.run(py, async |releases| {
             let (path, version) = release.parse::<release::Reference>()?.exact()?;
+            if force {
+                return Ok(releases.force_retire(&path, version).await?);
+            }
             Ok(releases.retire(&path, version).await?)
         })
     }

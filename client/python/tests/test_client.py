@@ -39,8 +39,9 @@ def test_a_release_lives_from_publish_to_delete(client, root, out, kind):
     assert [event["action"] for event in releases.history(path)][-2:] == ["alias", "rollback"]
     assert releases.find(root) == [path]
     releases.alias(path, "champion", None)
-    for release in releases.list(path):
-        releases.retire(release)
+    releases.retire(first)
+    releases.retire(second, force=True)
+    assert b"force by" in client.fs.cat(f"{path}/.history/{releases.history(path)[-1]['number']:010}")
     releases.delete(path)
     with pytest.raises(FileNotFoundError):
         releases.show(path)

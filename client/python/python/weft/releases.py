@@ -250,13 +250,15 @@ class Releases:
         """Asks the approvers of a protected alias to point it to a version. Returns the id of the request."""
         return self._native.propose(self._settings.path(path), name, version, message)
 
-    def retire(self, release: Path | Release) -> None:
+    def retire(self, release: Path | Release, *, force: bool = False) -> None:
         """Removes `PATH@VERSION`, and frees its space.
+
+        With `force`, dependents that are unresolved or at another site do not prevent it. That is audited.
 
         Raises:
             ConflictError: An alias or another release depends on it.
         """
-        _warn(self._native.retire(self._reference(release)))
+        _warn(self._native.retire(self._reference(release), force))
 
     def delete(self, path: Path) -> None:
         """Removes a path whose versions are all retired, with its history."""
