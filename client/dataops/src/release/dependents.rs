@@ -3,13 +3,13 @@
 //! A version has only hints of them, which any reader can add. Each hint leads to a dependent, is proven to lead to
 //! none, or is *unresolved*. An unresolved one keeps the version as a dependent does, unless the user overrides it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use futures::TryStreamExt;
 use futures::future::BoxFuture;
-use weft_client::Ino;
-use weft_core::governance::hints::Hint;
+use weft_client::{Ino, Timestamp};
+use weft_core::governance::hints::{self, Hint, HintKind};
 
 use super::erase::permitted;
 use super::ledger::{DEPENDENTS, Ledger};
@@ -48,6 +48,23 @@ pub(super) struct Hints {
     pub(super) all: Vec<Hint>,
     /// The texts of those in this cluster's index. The others are links, which a mirror may have brought.
     pub(super) indexed: BTreeSet<String>,
+    /// The birth time of each link, by its text.
+    linked: BTreeMap<String, Timestamp>,
+}
+
+impl Hints {
+    /// Whether a hint's path was registered before a ledger was created, which then has only taken over that path. A
+    /// wrong clock makes a hint unresolved at worst.
+    pub(super) fn predates(&self, hint: &Hint, ledger: Timestamp) -> bool {
+        self.linked.get(&hint.release()).is_some_and(|linked| ledger.is_ahead_of(*linked))
+    }
+
+    /// The paths that no identity stands for, each as `PATH@VERSION`.
+    pub(super) fn unidentified(&self) -> BTreeSet<String> {
+        let mut all = self.all.clone();
+        all.retain(|hint| !matches!(&hint.kind, HintKind::Identity(it) if self.predates(hint, it.ledger.time)));
+        hints::unidentified(&all).into_iter().map(Hint::release).collect()
+    }
 }
 
 impl Dependent {
@@ -110,19 +127,39 @@ impl Ledger {
         let indexed: BTreeSet<String> = indexed.into_iter().collect();
         let linked = permitted(self.links(version).await)?.unwrap_or_default();
 
-        let all = indexed.union(&linked).filter_map(|text| Hint::parse(text)).collect();
-        Ok(Hints { all, indexed })
+        let texts: BTreeSet<&String> = indexed.iter().chain(linked.keys()).collect();
+        let all = texts.into_iter().filter_map(|text| Hint::parse(text)).collect();
+        Ok(Hints { all, indexed, linked })
     }
 
-    async fn links(&self, version: u64) -> Result<BTreeSet<String>> {
+    async fn links(&self, version: u64) -> Result<BTreeMap<String, Timestamp>> {
         let prefix = format!("{version}-");
-        let mut targets = BTreeSet::new();
+        let mut targets = BTreeMap::new();
         let mut links = self.fs.read_dir(join(&self.path, DEPENDENTS)).await?;
         while let Some(link) = links.try_next().await? {
             if link.kind() == weft_client::Kind::Symlink && link.name().as_bytes().starts_with(prefix.as_bytes()) {
-                targets.insert(link.read_link().await?.to_string_lossy().into_owned());
+                let target = link.read_link().await?.to_string_lossy().into_owned();
+                targets.insert(target, link.metadata().await?.btime);
             }
         }
         Ok(targets)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_later_ledger_does_not_stand_for_an_earlier_one_at_its_path() {
+        let unidentified = |linked_s| {
+            let all = ["/m@1", "id:7,0,5,6,9.5000.0,12.5001.0:/m@1"].map(|text| Hint::parse(text).unwrap()).into();
+            let linked = BTreeMap::from([("/m@1".to_string(), Timestamp { secs: linked_s, nanos: 0 })]);
+            Hints { all, indexed: BTreeSet::new(), linked }.unidentified()
+        };
+
+        assert!(unidentified(5002).is_empty());
+        assert!(unidentified(4999).is_empty(), "the clocks of two groups differ a little");
+        assert_eq!(unidentified(1000), BTreeSet::from(["/m@1".to_string()]));
     }
 }

@@ -9,9 +9,9 @@ use futures::future::BoxFuture;
 use weft_client::fs::Fs;
 use weft_client::governance::TenantId;
 use weft_client::{Flags, Ino, Refusal, Volume};
-use weft_core::governance::hints::{self, Birth, Hint, HintKind, ReleaseIdentity};
+use weft_core::governance::hints::{Birth, Hint, HintKind, ReleaseIdentity};
 
-use super::dependents::{Dependent, State};
+use super::dependents::{Dependent, Hints, State};
 use super::erase::permitted;
 use super::identity;
 use super::ledger::Ledger;
@@ -44,6 +44,7 @@ pub(super) fn dependents<'a>(wanted: &'a Wanted<'a>, staging: Staging) -> BoxFut
         let mut resolver = Resolver {
             fs,
             wanted,
+            hints: &hints,
             staging,
             volumes,
             has_newest_map: false,
@@ -77,7 +78,7 @@ pub(super) fn dependents<'a>(wanted: &'a Wanted<'a>, staging: Staging) -> BoxFut
             }
         }
 
-        let unidentified: BTreeSet<String> = hints::unidentified(&hints.all).into_iter().map(Hint::release).collect();
+        let unidentified = hints.unidentified();
         for hint in &hints.all {
             match &hint.kind {
                 HintKind::Path if hidden.contains(&hint.release()) => {}
@@ -95,6 +96,7 @@ pub(super) fn dependents<'a>(wanted: &'a Wanted<'a>, staging: Staging) -> BoxFut
 struct Resolver<'a> {
     fs: &'a Fs,
     wanted: &'a Wanted<'a>,
+    hints: &'a Hints,
     staging: Staging,
     volumes: Volumes,
     /// Whether `volumes` is known to lack no new volume.
@@ -259,8 +261,9 @@ impl Resolver<'_> {
             return Ok(None);
         }
 
-        // A ledger that has never given out the number, or has another release under it, may have taken the path.
-        if is_taken || hint.version > ledger.numbering().await?.last {
+        // A ledger may have taken the path if it is younger than the hint, has never given out the number, or has
+        // another release under it.
+        if is_taken || self.hints.predates(hint, ledger.created) || hint.version > ledger.numbering().await?.last {
             return Ok(Some(State::Unresolved { why: "that path may hold other releases now".into() }));
         }
 
