@@ -130,7 +130,13 @@ impl Resolver<'_> {
             self.has_newest_map = true;
         }
 
-        let volumes = self.volumes.of(&[identity.space]).await?;
+        // A link that the index lacks may have been mirrored away and back, with its release, into another space.
+        let mut spaces = vec![identity.space];
+        if !self.hints.indexed.contains(&hint.to_string()) {
+            spaces.push(self.wanted.ledger.volume.info().space);
+        }
+
+        let volumes = self.volumes.of(&spaces).await?;
         if !self.follow_identity(hint, identity, &volumes).await?
             && let Some(deleted) = identity.deleted_holder(&self.volumes.all)
         {
