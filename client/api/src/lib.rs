@@ -30,6 +30,8 @@ pub struct Options {
     pub upload_expiry: Duration,
     /// The port of the console on the same host, to which the links that MLflow prints lead.
     pub console_port: Option<u16>,
+    /// Whether a redirect gives an idempotency key to the creating calls of MLflow's Python clients before 3.18.
+    pub mlflow_redirect: bool,
     /// How to connect as a user; see [`client_options`].
     pub connect: ConnectOptions,
 }
@@ -38,7 +40,14 @@ impl Options {
     /// The default directories, without TLS.
     pub fn new(connect: ConnectOptions) -> Options {
         let upload_expiry = Duration::from_secs(7 * 86_400);
-        Options { roots: Roots::default(), tls: None, upload_expiry, console_port: None, connect }
+        Options {
+            roots: Roots::default(),
+            tls: None,
+            upload_expiry,
+            console_port: None,
+            mlflow_redirect: false,
+            connect,
+        }
     }
 }
 

@@ -267,7 +267,24 @@ def test_a_retry_after_a_hang_up_makes_one_version(ours, client, name, source, t
     assert versions(client, name) == ["1"]
 
 
-def test_a_retry_after_a_lost_reply_creates_nothing(ours, key, client, experiment, source):
+@pytest.fixture(scope="module")
+def redirecting(key):
+    with Gateway("--mlflow-redirect") as gateway:
+        yield gateway.mlflow(key)
+
+
+def test_only_a_retrying_client_is_redirected_and_only_on_request(ours, redirecting, experiment):
+    def status(server, version):
+        headers = {"User-Agent": f"mlflow-python-client/{version}"}
+        body = {"experiment_id": experiment}
+        return server.request("POST", "runs/create", json=body, headers=headers, allow_redirects=False).status_code
+
+    assert status(ours, "3.17.2") == 200
+    assert status(redirecting, "3.17.2") == 307
+    assert status(redirecting, "3.18.0") == 200
+
+
+def test_a_retry_after_a_lost_reply_creates_nothing(ours, redirecting, client, experiment, source):
     name = unique()
     calls = {
         "experiments/create": {"name": name},
@@ -276,27 +293,25 @@ def test_a_retry_after_a_lost_reply_creates_nothing(ours, key, client, experimen
         "registered-models/create": {"name": name},
         "model-versions/create": {"name": name, "source": source},
     }
-    with Gateway() as other:
-        for call, body in calls.items():
-            lost = ours.request("POST", call, json=body, headers=RETRYING_CLIENT)
-            # The client repeats the last step of a redirect.
-            again = f"{call}?{urlsplit(lost.url).query}"
-            retry = other.mlflow(key).request("POST", again, json=body, headers=RETRYING_CLIENT)
-            assert (lost.status_code, retry.status_code, retry.json()) == (200, 200, lost.json()), call
+    for call, body in calls.items():
+        lost = redirecting.request("POST", call, json=body, headers=RETRYING_CLIENT)
+        # The client repeats the last step of a redirect, and may reach another gateway.
+        retry = ours.request("POST", f"{call}?{urlsplit(lost.url).query}", json=body, headers=RETRYING_CLIENT)
+        assert (lost.status_code, retry.status_code, retry.json()) == (200, 200, lost.json()), call
 
     assert len(client.search_runs([experiment], "attributes.start_time = 1")) == 1
     assert len(client.search_logged_models([experiment])) == 1
     assert versions(client, name) == ["1"]
     for call in "experiments/create", "registered-models/create":
-        reply = ours.request("POST", call, json=calls[call], headers=RETRYING_CLIENT)
+        reply = redirecting.request("POST", call, json=calls[call], headers=RETRYING_CLIENT)
         assert error(reply) == (400, "RESOURCE_ALREADY_EXISTS")
 
 
 @pytest.mark.parametrize("headers", [RETRYING_CLIENT, {}])
-def test_equal_workers_get_their_own_runs(ours, experiment, headers):
+def test_equal_workers_get_their_own_runs(redirecting, experiment, headers):
     def start(_):
         body = {"experiment_id": experiment, "start_time": 1, "run_name": "worker"}
-        return ours.request("POST", "runs/create", json=body, headers=headers).json()["run"]["info"]["run_id"]
+        return redirecting.request("POST", "runs/create", json=body, headers=headers).json()["run"]["info"]["run_id"]
 
     with ThreadPoolExecutor(4) as pool:
         assert len(set(pool.map(start, range(8)))) == 8

@@ -33,7 +33,9 @@ pub(crate) fn answer<'a>(server: &'a Server, call: &'a mut Call, path: &'a [&str
             _ => return Err(unsupported(path)),
         };
 
-        if let Some(redirect) = python_client::redirect_to_key(call, route) {
+        if server.options.mlflow_redirect
+            && let Some(redirect) = python_client::redirect_to_key(call, route)
+        {
             return Ok(redirect);
         }
 

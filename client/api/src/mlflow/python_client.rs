@@ -10,10 +10,12 @@ use crate::call::{Call, json_response};
 /// The query argument that identifies a creating call and its retries.
 pub(super) const IDEMPOTENCY_KEY: &str = "idempotency_key";
 /// From this version on, the client does not repeat a creating call that may have been carried out.
-const FIRST_WITHOUT_RETRIES: (u32, u32) = (3, 19);
+const FIRST_WITHOUT_RETRIES: (u32, u32) = (3, 18);
 
 /// Gives a creating call an idempotency key, by a redirect that creates nothing. The client retries only the last step
 /// of a redirect, so its retries carry the key, and each parallel worker gets a key of its own.
+///
+/// A client that refuses redirects fails, and its request does not show that. The operator therefore has to opt in.
 pub(super) fn redirect_to_key(call: &Call, route: &[&str]) -> Option<Response<Body>> {
     let creates = call.head.method == Method::POST && matches!(route, [_, "create"] | ["logged-models"]);
     let retries = version(call.header("user-agent")?)? < FIRST_WITHOUT_RETRIES;
@@ -26,7 +28,7 @@ pub(super) fn redirect_to_key(call: &Call, route: &[&str]) -> Option<Response<Bo
     let location = format!("?{IDEMPOTENCY_KEY}={:032x}", u128::from_le_bytes(random.expose()));
 
     let message = "Weft redirects this call so that a retry counts once: \
-        unset MLFLOW_ALLOW_HTTP_REDIRECTS, or use MLflow 3.19 or later";
+        unset MLFLOW_ALLOW_HTTP_REDIRECTS, or use MLflow 3.18 or later";
     let mut response =
         json_response(StatusCode::TEMPORARY_REDIRECT, &json!({ "error_code": "BAD_REQUEST", "message": message }));
     response.headers_mut().insert(header::LOCATION, HeaderValue::try_from(location).expect("it is printable"));

@@ -62,6 +62,10 @@ pub(crate) struct GatewayArgs {
     /// The URL of --api that people are told, if it is not on the console's host
     #[arg(long, value_name = "URL", value_parser = public_url, requires = "ui")]
     pub(crate) api_url: Option<String>,
+    /// Redirect the creating calls of MLflow's Python clients before 3.18, so that a retry makes no second run. They
+    /// must not set MLFLOW_ALLOW_HTTP_REDIRECTS=false
+    #[arg(long, requires = "api")]
+    pub(crate) mlflow_redirect: bool,
     #[command(flatten)]
     pub(crate) roots: RootArgs,
     /// The directory of the topics. It is created if it is missing

@@ -93,6 +93,7 @@ impl Gateway {
         options.tls = tls.as_ref().map(Certificate::server_config);
         options.upload_expiry = args.upload_expiry;
         options.console_port = port(&ui);
+        options.mlflow_redirect = args.mlflow_redirect;
 
         let ui = ui.map(|listener| start_ui(listener, &args, tls.clone(), connect.clone())).transpose()?;
         connector.options = weft_s3::client_options(connect);
