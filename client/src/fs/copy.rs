@@ -125,7 +125,8 @@ impl Fs {
         }
     }
 
-    /// Gives the empty file `copy` the content, mode, owner, mtime and user attributes of `file`. Errors name `path`.
+    /// Gives the empty file `copy` the content, mode, ACL, owner, mtime and user attributes of `file`. Errors name
+    /// `path`.
     pub(super) async fn duplicate(&self, file: &crate::File, copy: &crate::File, path: &Path) -> crate::Result<()> {
         let cred = &self.cred;
         // It may have been closed under a write lease, which does not wait for its data.
@@ -151,6 +152,14 @@ impl Fs {
                 let value = file.volume().get_xattr(cred, file.ino(), name.clone()).await?;
                 copy.volume().set_xattr(cred, copy.ino(), name, value, XattrMode::Set).await?;
             }
+        }
+
+        let acl_name = XattrName::parse("system.posix_acl_access")?;
+        if let Some(acl) = &attr.acl {
+            copy.volume().set_xattr(cred, copy.ino(), acl_name, acl.to_value(), XattrMode::Set).await?;
+        } else if own.acl.is_some() {
+            // The directory's default ACL would open the copy to users who cannot read the original.
+            copy.volume().remove_xattr(cred, copy.ino(), acl_name).await?;
         }
 
         let set = SetAttr {

@@ -1,5 +1,6 @@
 //! Writers by path during a rollback, and the settings that stay with a name.
 
+use bytes::Bytes;
 use tokio::io::AsyncWriteExt;
 use weft_core::refusal::errno::ESTALE;
 
@@ -7,7 +8,9 @@ use super::files::name;
 use super::model::run;
 use crate::fake::Fake;
 use crate::fs::Fs;
-use crate::{Client, Cred, Expect, Ino, Reason, Schedule, SetAttr, Snapshot, Source, Switch, Volume};
+use crate::{
+    Client, Cred, Expect, Ino, Reason, Schedule, SetAttr, Snapshot, Source, Switch, Volume, XattrMode, XattrName,
+};
 
 /// The volume `team` with the directory `old`, and a snapshot of it.
 struct Team {
@@ -146,6 +149,42 @@ fn an_open_file_stays_in_its_volume_unless_it_is_atomic_or_fenced() {
         assert_eq!(admin.read("/team/old/atomic").await.unwrap(), content);
         assert_eq!(admin.metadata("/team/old/atomic").await.unwrap().mode, 0o640);
         assert!(!admin.try_exists("/kept/old/atomic").await.unwrap());
+        fake.check();
+    });
+}
+
+/// The value of an ACL that lets the owner and `uid` read and write.
+fn acl_for(uid: u32) -> Bytes {
+    let entries = [(0x01, 6, u32::MAX), (0x02, 6, uid), (0x04, 0, u32::MAX), (0x10, 6, u32::MAX), (0x20, 0, u32::MAX)];
+    let mut value = vec![2, 0, 0, 0];
+    for (tag, rights, id) in entries {
+        value.extend([tag, 0, rights, 0]);
+        value.extend(id.to_le_bytes());
+    }
+    value.into()
+}
+
+#[test]
+fn an_atomic_file_takes_its_own_acl_into_the_new_volume() {
+    run(async {
+        let fake = Fake::new(150);
+        let team = Team::start(&fake, false).await;
+        let cred = Cred::root();
+        let access = XattrName::parse("system.posix_acl_access").unwrap();
+        let default = XattrName::parse("system.posix_acl_default").unwrap();
+        let private = team.writer.create_atomic("/team/old/private").await.unwrap();
+        let shared = team.writer.create_atomic("/team/old/shared").await.unwrap();
+        let file = shared.handle();
+        file.volume().set_xattr(&cred, file.ino(), access, acl_for(7), XattrMode::Set).await.unwrap();
+
+        let admin = team.roll_back().await;
+        let dir = admin.locate("/team/old").await.unwrap();
+        dir.volume.set_xattr(&cred, dir.found.ino, default, acl_for(8), XattrMode::Set).await.unwrap();
+        private.close().await.unwrap();
+        shared.close().await.unwrap();
+
+        assert_eq!(admin.metadata("/team/old/private").await.unwrap().acl, None);
+        assert_eq!(admin.metadata("/team/old/shared").await.unwrap().acl.unwrap().to_value(), acl_for(7));
         fake.check();
     });
 }
