@@ -219,6 +219,8 @@ impl Client {
     /// its open files fail. Its records and chunks are removed in the background; until then the cluster map lists it
     /// as deleting. A junction to it at `/NAME` is removed too. Junctions elsewhere are left dangling.
     ///
+    /// From [`crate::FeatureLevel::REFERENCES`] on, it returns once no write by path can reach the volume.
+    ///
     /// # Errors
     /// The volume does not exist, is the root volume, or has dependent clones (EBUSY; flatten or delete them first).
     pub async fn delete_volume(&self, name: &str) -> Result<()> {
@@ -259,13 +261,17 @@ impl Client {
         {
             root.create_junction(&Cred::root(), Ino::ROOT, entry, slot).await?;
         }
-        deleted?;
+        let reply = deleted?;
 
         let mut retry = Retry::new(&self.shared.options);
         while self.refresh_map().await?.volumes.iter().any(|volume| volume.id == id && !volume.deleting) {
             // The node that served the map has not seen the deletion yet.
             let why = format!("volume {name} is still in the cluster map");
             retry.pause(&*self.shared.parts.dice, Duration::ZERO, &why).await?;
+        }
+
+        if reply.unfenced {
+            self.shared.wait_for_deletion_fence(id, name).await?;
         }
         Ok(())
     }

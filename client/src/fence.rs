@@ -103,6 +103,24 @@ impl Shared {
         let is_deleted = matches!(target.check(&self.topology.index()), Err(Refusal::NoVolume { .. }));
         if is_deleted { self.refresh_with_retry().await } else { Ok(()) }
     }
+
+    /// Waits until the group of a deleted volume has raised its fence, and recalled its leases.
+    pub(crate) async fn wait_for_deletion_fence(&self, id: VolumeId, name: &str) -> Result<()> {
+        let fenced =
+            self.at_any_node(|addr, call| async move { self.servers.fence_deleted_volume(&addr, call, id).await });
+        match fenced.await {
+            // Its records have been removed.
+            Err(error) if is_deleted(&error) => Ok(()),
+            Err(Error::Unknown { waited_ms, why }) => {
+                let why = format!(
+                    "volume {name} is deleted, but may still accept writes: check that its metadata group has a \
+                     leader, and that no client keeps a recalled lease ({why})"
+                );
+                Err(Error::Unknown { waited_ms, why })
+            }
+            fenced => fenced,
+        }
+    }
 }
 
 impl Client {

@@ -256,7 +256,13 @@ impl Servers for Grpc {
         Ok(VolumeId(reply.volume))
     }
 
-    async fn delete_volume(&self, addr: &str, call: Call, volume: VolumeId, how: Deletion) -> Result<(), Refusal> {
+    async fn delete_volume(
+        &self,
+        addr: &str,
+        call: Call,
+        volume: VolumeId,
+        how: Deletion,
+    ) -> Result<pb::DeleteVolumeReply, Refusal> {
         let wait = call.wait;
         let request = pb::DeleteVolumeRequest {
             envelope: Some(envelope(call).to_wire()),
@@ -264,6 +270,18 @@ impl Servers for Grpc {
             keep_releases: how.held == HeldReleases::Keep,
             retain: how.retain,
             had_junction: how.had_junction,
+            fence_only: false,
+        };
+        answer(addr, wait, self.site(addr)?.delete_volume(request)).await
+    }
+
+    async fn fence_deleted_volume(&self, addr: &str, call: Call, volume: VolumeId) -> Result<(), Refusal> {
+        let wait = call.wait;
+        let request = pb::DeleteVolumeRequest {
+            envelope: Some(envelope(call).to_wire()),
+            volume: volume.0,
+            fence_only: true,
+            ..pb::DeleteVolumeRequest::default()
         };
         answer(addr, wait, self.site(addr)?.delete_volume(request)).await.map(drop)
     }

@@ -170,7 +170,15 @@ pub(crate) trait Servers: Send + Sync + 'static {
     async fn client_id(&self, addr: &str, call: Call) -> Result<ClientId, Refusal>;
     async fn create_volume(&self, addr: &str, call: Call, new: NewVolume) -> Result<VolumeId, Refusal>;
     /// Starts deleting a volume.
-    async fn delete_volume(&self, addr: &str, call: Call, volume: VolumeId, how: Deletion) -> Result<(), Refusal>;
+    async fn delete_volume(
+        &self,
+        addr: &str,
+        call: Call,
+        volume: VolumeId,
+        how: Deletion,
+    ) -> Result<pb::DeleteVolumeReply, Refusal>;
+    /// Fences a volume whose deletion was answered with `unfenced`.
+    async fn fence_deleted_volume(&self, addr: &str, call: Call, volume: VolumeId) -> Result<(), Refusal>;
     /// Lists the deleted volumes that are kept, after a change.
     async fn trash(&self, _: &str, _: Call, _: Option<pb::trash_request::Ask>) -> Result<pb::TrashReply, Refusal> {
         Ok(pb::TrashReply::default())

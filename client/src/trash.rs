@@ -60,7 +60,10 @@ impl Client {
         let id = deleted.volume.id;
         let how = Deletion { held: HeldReleases::Discard, retain: false, had_junction: false };
         let shared = &self.shared;
-        shared.at_any_node(|addr, call| async move { shared.servers.delete_volume(&addr, call, id, how).await }).await
+        let purged =
+            shared.at_any_node(|addr, call| async move { shared.servers.delete_volume(&addr, call, id, how).await });
+        // Its deletion has waited for the fence.
+        purged.await.map(drop)
     }
 
     /// Brings a kept volume back under `name`, and attaches it at `at`. Junctions to it that were left work again.

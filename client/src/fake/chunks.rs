@@ -90,13 +90,17 @@ impl Servers for Fake {
         _: Call,
         volume: VolumeId,
         _: crate::servers::Deletion,
-    ) -> Result<(), Refusal> {
-        let known = self.state.lock().map.volumes.iter().any(|known| known.id == volume);
-        Err(if known {
-            Refusal::Invalid { why: "the fake does not delete volumes".into() }
-        } else {
-            Refusal::NoVolume { what: volume.to_string() }
-        })
+    ) -> Result<pb::DeleteVolumeReply, Refusal> {
+        let mut state = self.state.lock();
+        let known = state.map.volumes.iter_mut().find(|known| known.id == volume);
+        known.ok_or_else(|| Refusal::NoVolume { what: volume.to_string() })?.deleting = true;
+        state.map.version += 1;
+        Ok(pb::DeleteVolumeReply { unfenced: !state.try_deletion_fence() })
+    }
+
+    async fn fence_deleted_volume(&self, _: &str, _: Call, _: VolumeId) -> Result<(), Refusal> {
+        let is_fenced = self.state.lock().try_deletion_fence();
+        if is_fenced { Ok(()) } else { Err(Refusal::Busy { retry_after_ms: 100 }) }
     }
 
     async fn promote_volume(

@@ -47,6 +47,8 @@ struct State {
     map: ClusterMap,
     /// The volume that the last promotion replaced, and the map version that showed it.
     replaced: Option<(VolumeId, u64)>,
+    /// How many more attempts to fence a deleted volume time out.
+    slow_fences: u32,
     leader: u32,
     records: BTreeMap<Bytes, Bytes>,
     /// Chunk replicas, by node and chunk id.
@@ -124,6 +126,12 @@ impl State {
         self.sign_in.as_ref().map_or(Ok(()), |sign_in| sign_in.check())
     }
 
+    fn try_deletion_fence(&mut self) -> bool {
+        let is_fenced = self.slow_fences == 0;
+        self.slow_fences = self.slow_fences.saturating_sub(1);
+        is_fenced
+    }
+
     /// Returns true with the configured probability, in thousandths.
     fn happens(&mut self, per_mille: impl Fn(&Faults) -> u32) -> bool {
         self.roll() % 1000 < u64::from(per_mille(&self.faults))
@@ -168,6 +176,7 @@ impl Fake {
                 rng_state: seed.wrapping_mul(1_000_003),
                 map,
                 replaced: None,
+                slow_fences: 0,
                 leader: 1,
                 records: BTreeMap::new(),
                 chunks: BTreeMap::new(),

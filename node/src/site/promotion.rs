@@ -159,18 +159,36 @@ async fn fence(leader: &ClusterLeader, group: &Group, promotion: Promotion, limi
     leader.propose(group, command(fenced)).await.map(drop)
 }
 
-/// Fences a volume that has just been deleted. A volume whose group is lost must be deletable, so this does not fail: a
-/// group that is too slow refuses the volume once it has the map.
-pub(super) async fn fence_deleted(leader: &ClusterLeader, group: &Group, volume: &Volume) {
-    if volume.deleting || group.cluster_level() < FeatureLevel::REFERENCES {
-        return;
+/// Fences a volume that has just been deleted. That deletion has succeeded, so a group that is too slow is no error.
+pub(super) async fn fence_deleted(leader: &ClusterLeader, group: &Group, volume: &Volume) -> pb::DeleteVolumeReply {
+    if group.cluster_level() < FeatureLevel::REFERENCES {
+        return pb::DeleteVolumeReply::default();
     }
 
+    let fenced = fence_volume(leader, volume, DELETION_FENCE_TIMEOUT).await;
+    pb::DeleteVolumeReply { unfenced: fenced.is_err() }
+}
+
+/// `Site.DeleteVolume` with `fence_only`. A volume that has been undeleted meanwhile stays.
+pub(super) async fn fence_deleted_again(
+    leader: &ClusterLeader,
+    group: &Group,
+    envelope: &Envelope,
+    id: VolumeId,
+) -> Result<pb::DeleteVolumeReply, Refusal> {
+    // A new leader may not have applied the deletion yet.
+    group.read(|_| Ok(group.cluster_level())).await?.require(FeatureLevel::REFERENCES)?;
+    let volume = ruled(leader, group, envelope, id)?;
+
+    fence_volume(leader, &volume, FENCE_TIMEOUT).await?;
+    Ok(pb::DeleteVolumeReply::default())
+}
+
+/// Closes a volume to clients whose map is older than the leader's.
+async fn fence_volume(leader: &ClusterLeader, volume: &Volume, limit: Duration) -> Result<(), Refusal> {
     let map_version = leader.map().version;
     let request = pb::FenceRequest { former: volume.id.0, map_version, ..pb::FenceRequest::default() };
-    if let Err(refusal) = send(leader, volume.group, request, DELETION_FENCE_TIMEOUT).await {
-        tracing::debug!(volume = %volume.id, %refusal, "a deleted volume is not fenced yet");
-    }
+    send(leader, volume.group, request, limit).await.map(drop)
 }
 
 /// Asks all replicas of a group at once. Only its leader answers.

@@ -524,7 +524,12 @@ fn delete_volume<'a>(
     request: pb::DeleteVolumeRequest,
 ) -> BoxFuture<'a, Result<pb::DeleteVolumeReply, Refusal>> {
     Box::pin(async move {
-        let volume = ruled(leader, group, &envelope, VolumeId(request.volume))?;
+        let id = VolumeId(request.volume);
+        if request.fence_only {
+            return promotion::fence_deleted_again(leader, group, &envelope, id).await;
+        }
+
+        let volume = ruled(leader, group, &envelope, id)?;
         let lost = releases::check(leader, &volume, Fate::Deleted, request.keep_releases).await?;
         let command = match request.retain && group.level()? >= FeatureLevel::BACKUP {
             true => SiteCommand::Trash(TrashCommand::Retain { volume: volume.id, had_junction: request.had_junction }),
@@ -538,8 +543,7 @@ fn delete_volume<'a>(
         let act = Act::new("volume deleted", what).in_tenant(volume.tenant);
         leader.note(group, envelope.cred.principal, act).await;
 
-        promotion::fence_deleted(leader, group, &volume).await;
-        Ok(pb::DeleteVolumeReply {})
+        Ok(promotion::fence_deleted(leader, group, &volume).await)
     })
 }
 

@@ -9,7 +9,7 @@ use super::model::run;
 use crate::fake::Fake;
 use crate::fs::Fs;
 use crate::{
-    Client, Cred, Expect, Ino, Reason, Schedule, SetAttr, Snapshot, Source, Switch, Volume, XattrMode, XattrName,
+    Client, Cred, Error, Expect, Ino, Reason, Schedule, SetAttr, Snapshot, Source, Switch, Volume, XattrMode, XattrName,
 };
 
 /// The volume `team` with the directory `old`, and a snapshot of it.
@@ -156,7 +156,7 @@ fn an_open_file_stays_in_its_volume_unless_it_is_atomic_or_fenced() {
 /// The value of an ACL that lets the owner and `uid` read and write.
 fn acl_for(uid: u32) -> Bytes {
     let entries = [(0x01, 6, u32::MAX), (0x02, 6, uid), (0x04, 0, u32::MAX), (0x10, 6, u32::MAX), (0x20, 0, u32::MAX)];
-    let mut value = vec![2, 0, 0, 0];
+    let mut value: Vec<u8> = vec![2, 0, 0, 0];
     for (tag, rights, id) in entries {
         value.extend([tag, 0, rights, 0]);
         value.extend(id.to_le_bytes());
@@ -186,6 +186,26 @@ fn an_atomic_file_takes_its_own_acl_into_the_new_volume() {
         assert_eq!(admin.metadata("/team/old/private").await.unwrap().acl, None);
         assert_eq!(admin.metadata("/team/old/shared").await.unwrap().acl.unwrap().to_value(), acl_for(7));
         fake.check();
+    });
+}
+
+#[test]
+fn a_deletion_succeeds_only_once_the_volume_is_fenced() {
+    run(async {
+        let fake = Fake::new(151);
+        let client = fake.client().await;
+        for name in ["slow", "stuck"] {
+            client.create_volume(name, 2, None).await.unwrap();
+        }
+
+        fake.state.lock().slow_fences = 10;
+        client.delete_volume("slow").await.unwrap();
+        assert_eq!(fake.state.lock().slow_fences, 0);
+
+        fake.state.lock().slow_fences = u32::MAX;
+        let error = client.delete_volume("stuck").await.unwrap_err();
+        assert!(matches!(error, Error::Unknown { .. }), "{error}");
+        assert!(client.volume("stuck").await.is_err());
     });
 }
 
