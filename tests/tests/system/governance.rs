@@ -193,7 +193,7 @@ fn data_is_found_requested_read_and_lost_again_on_record() {
     assert!(!found.to_string().contains("SECRET") && found[0]["versions"] == json!([1]));
     ben.fails("weft catalog remove /risk/loans", "denied");
 
-    let id = ben.json("weft access request /risk/loans --reason 'a study' --for 12s --json")["id"].clone();
+    let id = ben.json("weft access request /risk/loans --reason 'a study' --for 25s --json")["id"].clone();
     ben.fails(&format!("weft access approve {id}"), "never decided by its author");
     admin.fails(&format!("weft access approve {id}"), "only the approvers");
     maria.run(&format!("weft access approve {id}"));
