@@ -131,7 +131,8 @@ impl Fs {
         let cred = &self.cred;
         // It may have been closed under a write lease, which does not wait for its data.
         file.flush().await?;
-        let attr = file.attr().await?;
+        // The handle's cached attributes lack an ACL that was set after it was opened.
+        let attr = file.volume().getattr(cred, file.ino()).await?;
 
         // Sharing chunks checks the target's mode.
         let own = copy.setattr(cred, SetAttr { mode: Some(0o600), ..SetAttr::default() }).await?;
