@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt};
 use weft_client::Client;
+use weft_client::fsck::Census;
 use weft_core::ids::{ChunkId, GroupId};
 use weft_core::image::import::Phase;
-use weft_core::image::{self, ImageAsk, ImageReply, Part};
+use weft_core::image::{self, ImageAsk, ImageReply, Layout, Part};
+use weft_core::site::Volume;
 use weft_proto::image::{Delivery, ImageCalls, batches, unexpected};
 
 use crate::create::length;
@@ -26,6 +28,11 @@ const TOUCH_INTERVAL: Duration = Duration::from_secs(600);
 /// The most chunks in one question.
 const ASKED_AT_ONCE: usize = 2048;
 
+const LOST_BEFORE_COMMIT: &str =
+    "the cluster has lost data that it had received: run `weft site standby --cancel`, then restore again";
+const LOST_AFTER_COMMIT: &str =
+    "the backup was applied, but the cluster has lost data, which `weft fsck` lists: restore into a new cluster";
+
 /// The result of a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -41,13 +48,18 @@ impl Repository {
     /// not sent again.
     ///
     /// # Errors
-    /// The cluster is not empty, the caller is not its administrator, or the backup is damaged.
+    /// The cluster is not empty, the caller is not its administrator, or the backup is damaged. Or the cluster has lost
+    /// data that it had received, or cannot say whether it has.
     pub async fn restore(&self, client: &Client, id: &str, transfer: &Transfer) -> Result<Restored> {
         let (backup, round) =
             Lock::reading(&self.store, transfer, async || self.send(client, id, transfer).await).await?;
 
         let outcome = client.wait_for_import().await?;
         let volumes = client.volumes().await?;
+        if outcome.is_ok() {
+            // Until the import is dismissed, another run comes back here.
+            check_applied(client, &backup, &volumes).await?;
+        }
         client.call(GroupId::SYSTEM, ImageAsk::Dismiss { round }).await?;
         outcome.map_err(Error::Invalid)?;
 
@@ -59,7 +71,7 @@ impl Repository {
     }
 
     /// Returns once the cluster has all of the backup, and will apply it by itself. Also returns the round.
-    async fn send(&self, client: &Client, id: &str, transfer: &Transfer) -> Result<(Backup, u64)> {
+    pub(crate) async fn send(&self, client: &Client, id: &str, transfer: &Transfer) -> Result<(Backup, u64)> {
         let id = History::load_for(self, id).await?.resolve_for(client.cluster_map().site, id)?;
         let manifest = self.manifest(&id).await?;
         let backup = manifest.backup(&id)?;
@@ -80,7 +92,12 @@ impl Repository {
         }
 
         transfer.expect(manifest.bytes);
-        let job = Job { repository: self, index: &index, delivery: Delivery::new(client, round, layout), transfer };
+        let delivery = Delivery::new(client, round, layout.clone());
+        let job = Job { repository: self, index: &index, delivery, transfer };
+        let work = async {
+            job.run(&backup, &manifest).await?;
+            self.check_received(client, &backup, &manifest, &layout).await
+        };
         let touch = async {
             loop {
                 tokio::time::sleep(TOUCH_INTERVAL).await;
@@ -90,7 +107,7 @@ impl Repository {
         };
         let sent = tokio::select! {
             biased;
-            sent = job.run(&backup, &manifest) => sent,
+            sent = work => sent,
             never = touch => never,
         };
 
@@ -103,6 +120,55 @@ impl Repository {
         client.call(GroupId::SYSTEM, ImageAsk::Commit { round, as_of: backup.time }).await?;
         Ok((backup, round))
     }
+
+    /// The record of a received chunk outlasts its data, and fixes its placement group. So a chunk that the cluster has
+    /// lost can be sent again only once the import is given up.
+    async fn check_received(
+        &self,
+        client: &Client,
+        backup: &Backup,
+        manifest: &Manifest,
+        layout: &Layout,
+    ) -> Result<()> {
+        let census = Census::new(client);
+        for (_, part) in backup.cluster.parts() {
+            let space = part.space();
+            let (group, _) = layout.of(space);
+            for page in manifest.pages(space) {
+                let chunks: Vec<ChunkId> = self.chunks_of(space, page).await?.into_iter().map(|(id, _)| id).collect();
+                for some in chunks.chunks(ASKED_AT_ONCE) {
+                    match Box::pin(census.has_lost_received(group, space, some)).await.map_err(unchecked)? {
+                        Some(false) => {}
+                        Some(true) => return Err(Error::Invalid(LOST_BEFORE_COMMIT.into())),
+                        // An older release answers only `check_applied`.
+                        None => return Ok(()),
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Finds a loss since [`Repository::check_received`], which an earlier run may have passed long ago.
+async fn check_applied(client: &Client, backup: &Backup, volumes: &[Volume]) -> Result<()> {
+    let is_restored = |volume: &&Volume| backup.cluster.volumes.iter().any(|old| old.id == volume.id);
+    let parts = Part::of_volumes(volumes.iter().filter(is_restored));
+
+    let census = Census::new(client);
+    for (group, part) in parts {
+        if Box::pin(census.has_lost_referenced(group, part.space())).await.map_err(unchecked)? {
+            return Err(Error::Invalid(LOST_AFTER_COMMIT.into()));
+        }
+    }
+    Ok(())
+}
+
+fn unchecked(cause: weft_client::Error) -> Error {
+    Error::Invalid(format!(
+        "cannot check that the cluster still has the data that it has received ({cause}): bring back the nodes that \
+         are down, then restore again"
+    ))
 }
 
 struct Job<'a> {

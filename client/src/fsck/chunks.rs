@@ -22,7 +22,7 @@ const BATCH_BYTES: u64 = 16 << 20;
 /// Maximum number of chunks in a verification batch.
 const BATCH_CHUNKS: usize = 256;
 /// Chunks in one chunk state query.
-const STATE_QUERY_CHUNKS: usize = 512;
+pub(super) const STATE_QUERY_CHUNKS: usize = 512;
 
 /// One member of a placement group.
 type Member = (PgId, ReplicaId);
@@ -307,7 +307,7 @@ pub(super) fn serving(pg: &Pg) -> impl Iterator<Item = ReplicaId> {
 }
 
 /// The last key before a space.
-fn before(space: SpaceId) -> Option<Key> {
+pub(super) fn before(space: SpaceId) -> Option<Key> {
     let last = ChunkId { client: ClientId(u64::MAX), counter: u64::MAX };
     space.0.checked_sub(1).map(|below| (SpaceId(below), last))
 }

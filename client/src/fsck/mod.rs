@@ -5,6 +5,7 @@
 //! every chunk replica. The cluster keeps changing during the check, so each suspected problem is rechecked before it
 //! is reported.
 
+mod census;
 mod chunks;
 mod cursor;
 mod groups;
@@ -20,6 +21,7 @@ use futures::future::BoxFuture;
 use weft_core::ids::{GroupId, SpaceId};
 use weft_core::refusal::Refusal;
 
+pub use census::Census;
 pub use report::{
     DamageKind, DamagedChunk, DamagedFile, Degraded, DigestReport, FsckReport, GroupAudit, ReplicaDigest, Surplus,
     Verdict,

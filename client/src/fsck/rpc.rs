@@ -34,6 +34,9 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Keys requested in each page.
 const PAGE_SIZE: u32 = 2048;
 
+/// Chunks with their lengths, and whether they are the last.
+pub(super) type ListedPage = (Vec<(Key, u32)>, bool);
+
 /// Sends fsck requests to the cluster's nodes.
 #[derive(Clone)]
 pub(super) struct Rpc {
@@ -228,6 +231,42 @@ impl Rpc {
         Ok(verified)
     }
 
+    /// A page of a server's chunks. With `partial`, it also answers if it has started from an older copy of its data.
+    pub(super) async fn list(
+        &self,
+        of: ReplicaId,
+        pg: PgId,
+        after: Option<Key>,
+        limit: u32,
+        partial: bool,
+    ) -> Result<ListedPage, Refusal> {
+        let wait = self.shared.options.attempt;
+        let request = pb::ListRequest {
+            envelope: self.envelope(wait),
+            pg: pg.0,
+            after_space: after.map_or(0, |(space, _)| space.0),
+            after: after.map(|(_, chunk)| convert::chunk_ref(chunk)),
+            limit,
+            to_node: of.node.0,
+            to_incarnation: of.incarnation.0,
+            partial,
+        };
+
+        let ask = || {
+            let channel = self.channel(&self.addr_of(of)?)?;
+            let mut client = ChunkClient::new(channel).max_decoding_message_size(MESSAGE_LIMIT);
+            let request = request.clone();
+            Ok(async move { client.list(request).await })
+        };
+        let reply = self.server(wait, ask).await?;
+
+        let listed = reply.chunks.into_iter().map(|listed| {
+            let chunk = convert::parse_chunk_ref(listed.chunk)?;
+            Ok(((SpaceId(listed.space), chunk), listed.len))
+        });
+        Ok((listed.collect::<Result<_, Refusal>>()?, reply.end))
+    }
+
     /// The damaged chunks awaiting repair on a server, each with its placement group.
     pub(super) async fn damaged_chunks(&self, on: ReplicaId) -> Result<Vec<(Key, PgId)>, Refusal> {
         let wait = self.shared.options.attempt;
@@ -284,30 +323,6 @@ pub(super) struct Listing {
 #[async_trait::async_trait]
 impl Pages for Listing {
     async fn after(&mut self, after: Option<Key>) -> Result<(Vec<(Key, u32)>, bool), Refusal> {
-        let wait = self.rpc.shared.options.attempt;
-        let request = pb::ListRequest {
-            envelope: self.rpc.envelope(wait),
-            pg: self.pg.0,
-            after_space: after.map_or(0, |(space, _)| space.0),
-            after: after.map(|(_, chunk)| convert::chunk_ref(chunk)),
-            limit: PAGE_SIZE,
-            to_node: self.of.node.0,
-            to_incarnation: self.of.incarnation.0,
-            partial: false,
-        };
-
-        let ask = || {
-            let channel = self.rpc.channel(&self.rpc.addr_of(self.of)?)?;
-            let mut client = ChunkClient::new(channel).max_decoding_message_size(MESSAGE_LIMIT);
-            let request = request.clone();
-            Ok(async move { client.list(request).await })
-        };
-        let reply = self.rpc.server(wait, ask).await?;
-
-        let listed = reply.chunks.into_iter().map(|listed| {
-            let chunk = convert::parse_chunk_ref(listed.chunk)?;
-            Ok(((SpaceId(listed.space), chunk), listed.len))
-        });
-        Ok((listed.collect::<Result<_, Refusal>>()?, reply.end))
+        self.rpc.list(self.of, self.pg, after, PAGE_SIZE, false).await
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use weft_client::fs::Fs;
 use weft_client::{Client, ClientEnv, ConnectOptions, Cred};
-use weft_node::chunk::index::MemoryIndexes;
+use weft_node::chunk::index::{ChunkKey, MemoryIndexes};
 use weft_node::disk::MemDisk;
 use weft_node::env::NodeEnv;
 use weft_node::node::Node;
@@ -53,6 +53,19 @@ impl Cluster {
 
     pub(super) fn fs(&self) -> Fs {
         Fs::new(self.client.clone(), Cred::root())
+    }
+
+    /// Its stored chunks, with their lengths.
+    pub(super) async fn chunks(&self) -> Vec<(ChunkKey, u32)> {
+        let map = self.client.refresh_map().await.unwrap();
+        let store = self.node.chunk().unwrap().store();
+        map.pgs.iter().flat_map(|pg| store.list(pg.id, None, 1000).unwrap()).collect()
+    }
+
+    /// Deletes them unnoticed.
+    pub(super) async fn lose_chunks(&self) {
+        let keys: Vec<ChunkKey> = self.chunks().await.into_iter().map(|(key, _)| key).collect();
+        assert!(self.node.chunk().unwrap().store().delete_many(&keys).await.unwrap() > 0);
     }
 
     pub(super) async fn stop(self) {

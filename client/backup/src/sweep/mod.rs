@@ -16,6 +16,10 @@ use bytes::Bytes;
 use futures::FutureExt;
 use object_store::memory::InMemory;
 use weft_client::fs::OpenOptions;
+use weft_core::ids::GroupId;
+use weft_core::image::import::Phase;
+use weft_core::image::{ImageAsk, ImageReply};
+use weft_proto::image::{Delivery, ImageCalls};
 
 use self::cluster::Cluster;
 use self::faults::{Trial, interleave, repository, sweep, when_full};
@@ -229,5 +233,40 @@ async fn a_restore_that_meets_a_fault_gives_the_latest_files_or_can_be_repeated(
         target.stop().await;
     })
     .await;
+    source.cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_fails_if_the_cluster_has_lost_chunks_before_or_after_the_commit() {
+    let source = Source::new(&[&["a", "b"]]).await;
+    let repository = repository(source.objects.clone());
+    let id = source.ids().remove(0);
+    let transfer = Transfer::default();
+
+    // An interrupted run has sent the chunks.
+    let target = Cluster::start().boxed_local().await;
+    let image = repository.manifest(&id).await.unwrap().backup(&id).unwrap().cluster;
+    let started = target.client.call(GroupId::SYSTEM, ImageAsk::Restore { backup: id.clone(), image }).await.unwrap();
+    let ImageReply::Started { import, layout } = started else { panic!("the restore has not started") };
+    let delivery = Delivery::new(&target.client, import.round, layout);
+    for (key, len) in source.cluster.chunks().await {
+        delivery.store(key.space, vec![(key.chunk, Bytes::from(vec![0_u8; len as usize]))]).await.unwrap();
+    }
+    target.lose_chunks().await;
+
+    let error = repository.restore(&target.client, &id, &transfer).boxed_local().await.unwrap_err();
+    assert!(error.to_string().contains("weft site standby --cancel"), "{error}");
+    assert_eq!(target.client.import_status().await.unwrap().import.unwrap().phase, Phase::Receiving);
+    target.stop().await;
+
+    // An interrupted run has committed.
+    let target = Cluster::start().boxed_local().await;
+    repository.send(&target.client, &id, &transfer).boxed_local().await.unwrap();
+    target.client.wait_for_import().await.unwrap().unwrap();
+    target.lose_chunks().await;
+
+    let error = repository.restore(&target.client, &id, &transfer).boxed_local().await.unwrap_err();
+    assert!(error.to_string().contains("the backup was applied, but"), "{error}");
+    target.stop().await;
     source.cluster.stop().await;
 }
