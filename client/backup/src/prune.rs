@@ -103,8 +103,9 @@ fn select(history: History, retention: &Retention) -> Result<Pruned> {
     for made in history.0.into_iter().filter(|made| !pruned.removed.contains(&made.id)) {
         let id = made.id.clone();
         let is_doubted = made.manifest.as_ref().is_ok_and(|manifest| manifest.is_time_doubted);
+        let term = made.manifest.as_ref().map_or(0, |manifest| manifest.term);
         let backup = made.backup().map_err(|fault| kept_is_damaged(&id, &fault))?;
-        backups.push(Dated { site: backup.cluster.site, time: backup.time, is_doubted });
+        backups.push(Dated { site: backup.cluster.site, term, time: backup.time, is_doubted });
         ids.push(id);
     }
 
@@ -256,5 +257,26 @@ impl Sweep<'_> {
         let sealed = self.repository.store.get_ranges(&object, &ranges).await?;
         self.transfer.advance(size_of(entries));
         Ok(entries.iter().map(|entry| entry.chunk).zip(sealed).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_core::image::Description;
+
+    use super::*;
+    use crate::format::Manifest;
+    use crate::history::Made;
+
+    #[test]
+    fn backups_after_a_fail_back_do_not_displace_that_of_the_fenced_source() {
+        let made = |(id, term): (&str, u64)| {
+            let manifest = Manifest { cluster: Description::default().encode(), term, ..Manifest::default() };
+            Made { id: id.into(), manifest: Ok(manifest) }
+        };
+        let history = History([("early", 0), ("fenced", 0), ("back", 2), ("late", 2)].map(made).into());
+
+        let pruned = select(history, &Retention { daily: 7, weekly: 8, ..Retention::default() }).unwrap();
+        assert_eq!(pruned.kept, ["fenced", "late"]);
     }
 }
