@@ -47,6 +47,11 @@ pub struct TookOver {
     pub left_behind: Option<String>,
     /// The former source.
     pub source: SourceState,
+    /// The standby's last problem, if the source did not answer. It may be only that, or also a loss of data.
+    pub last_error: Option<String>,
+    /// The corrupt or missing replicas that await repair on the nodes that answer. The former source may have the only
+    /// intact copies. 0 for a switchover, which is refused while data is lost.
+    pub damaged_chunks: u64,
 }
 
 /// What is known of the former source.
@@ -145,7 +150,8 @@ impl Client {
         // It is refused if a failover has ended the standby instead.
         self.control_import(ImageAsk::Prepare { site, takeover: Takeover::Swap }).await?;
         let copied_at = self.wait_for_import().await?.map_err(invalid)?;
-        Ok(TookOver { copied_at, left_behind: None, source: self.tell_source(site, on_trouble).await })
+        let source = self.tell_source(site, on_trouble).await;
+        Ok(TookOver { copied_at, left_behind: None, source, last_error: None, damaged_chunks: 0 })
     }
 
     /// Makes this standby of `site` writable. While the source answers, it first catches up, or fails.
@@ -156,6 +162,7 @@ impl Client {
         on_trouble: &(dyn Fn(&str) + Sync),
     ) -> Result<TookOver> {
         let mut left_behind = None;
+        let mut last_error = None;
         let mut is_source_down = false;
         if let Some(import) = self.import_from(site).await?.filter(|import| !import.ends) {
             let (answers, can_tell) = match self.source_state(site).await {
@@ -166,6 +173,7 @@ impl Client {
             };
 
             is_source_down = !answers;
+            last_error = if answers { None } else { import.trouble.clone() };
             left_behind = import.is_fenced().then(|| WAS_FENCED.into());
             let may_lose = options.accept_loss || !can_tell;
             if answers && let Err(why) = self.last_round(&import, site, options.fence, may_lose, on_trouble).await? {
@@ -184,7 +192,9 @@ impl Client {
         let copied_at = self.wait_for_import().await?.map_err(invalid)?;
 
         let source = if is_source_down { SourceState::Unreachable } else { self.tell_source(site, on_trouble).await };
-        Ok(TookOver { copied_at, left_behind, source })
+        let reports = self.survey_nodes(&self.cluster_map()).await;
+        let damaged_chunks = reports.values().map(|(report, _)| report.chunk_health.waiting).sum();
+        Ok(TookOver { copied_at, left_behind, source, last_error, damaged_chunks })
     }
 
     /// The inner error says why the source's last changes are not here.

@@ -116,6 +116,9 @@ pub(super) async fn failover(to: &ConnectArgs, args: &FailoverArgs, json: bool) 
     if let Some(why) = &moved.left_behind {
         output::warning(&Failure::new(format!("the last changes of {from} may be missing: {why}")));
     }
+    if let Some(loss) = loss_warning(from, moved.damaged_chunks, moved.last_error.as_deref()) {
+        output::warning(&loss);
+    }
     if moved.source == SourceState::Writable {
         let failure =
             Failure::new(format!("site {from} is still up and writable, and the two sites diverge from now on"));
@@ -140,12 +143,38 @@ pub(super) async fn failover(to: &ConnectArgs, args: &FailoverArgs, json: bool) 
         SourceState::Unreachable => format!("\nif {from} runs or comes back, it accepts writes: --fence prevents that"),
         _ => String::new(),
     };
+    // The nodes do not count a chunk that all of them lack. Only the standby's last problem tells of that.
+    if let Some(why) = moved.last_error.as_ref().filter(|_| moved.damaged_chunks == 0) {
+        text += &format!("\nthe standby's last problem: {why}\n{}", keep_source(from));
+    }
     if client.is_authenticated() {
         text += &format!("\n{AFTERWARDS}");
     }
 
-    output::done(json, moved_json(from, &moved), text)?;
+    let mut value = moved_json(from, &moved);
+    value["damaged_chunks"] = json!(moved.damaged_chunks);
+    value["last_error"] = json!(moved.last_error);
+    output::done(json, value, text)?;
     close(&client).await
+}
+
+fn loss_warning(from: &str, damaged_chunks: u64, last_error: Option<&str>) -> Option<Failure> {
+    if damaged_chunks == 0 {
+        return None;
+    }
+
+    let mut what = format!("this cluster may have lost data: {damaged_chunks} chunks are corrupt or missing");
+    if let Some(why) = last_error {
+        what += &format!("; the standby's last problem: {why}");
+    }
+    Some(Failure::new(what).hint(keep_source(from)))
+}
+
+fn keep_source(from: &str) -> String {
+    format!(
+        "{from} may have the only copy of data that is lost here: keep its disks, and do not make it a standby, until \
+         `weft fsck --deep` here lists no lost file"
+    )
 }
 
 /// Prints each new reason for which a command waits.
@@ -173,4 +202,18 @@ fn moved_json(from: &str, moved: &TookOver) -> serde_json::Value {
 async fn peer(client: &Client, name: &str) -> Result<PeerSite, Failure> {
     let map = client.refresh_map().await.doing("list trusted sites")?;
     map.peers.iter().find(|peer| peer.name == name).cloned().ok_or_else(|| super::site::unknown(name, &map.peers))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failover_warns_of_lost_data_but_not_of_a_source_that_is_only_down() {
+        assert!(loss_warning("centre", 0, Some("it does not answer")).is_none());
+
+        let warning = loss_warning("centre", 2, Some("lost data of volume v")).unwrap();
+        assert!(warning.what().unwrap().contains("volume v"));
+        assert!(warning.next().unwrap().contains("weft fsck"));
+    }
 }

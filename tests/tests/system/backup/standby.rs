@@ -53,7 +53,7 @@ fn fail_back(away: Cluster, there: &Shell) {
     follow(&home, &away, "away");
 
     drop(away);
-    here.run("weft site failover away");
+    assert_eq!(here.json("weft site failover away --json")["damaged_chunks"], 0);
     assert_same(&before, &files(&here));
     here.run(
         "weft user renew benedict; weft --credential benedict.credential cat /accounts/raw/salaries/confidential.csv",
