@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use futures::{StreamExt, TryStreamExt};
 use weft_client::Client;
-use weft_core::ids::{ChunkId, GroupId, SpaceId};
+use weft_core::ids::{ChunkId, GroupId, Ino, SpaceId};
 use weft_core::image::handover::Lineage;
 use weft_core::image::{self, END, ImageAsk, Part, START};
+use weft_core::site::ROOT_VOLUME;
 use weft_core::time::Timestamp;
 use weft_proto::image::{Export, ImageCalls, batches};
 
@@ -74,6 +75,8 @@ impl Repository {
             transfer.note(&format!("the backup's date cannot be checked, so it will displace no other: {error}"));
         }
 
+        let (_, skip) = client.volume(ROOT_VOLUME).await?.numbering(Ino::ROOT).await?;
+
         let export = Export::open(client, u64::from_be_bytes(random()), true).await?;
         let job = Job { repository: self, export: &export, index, previous, stored, transfer };
         let manifest = export.during(job.run()).await;
@@ -83,6 +86,7 @@ impl Repository {
             sequence: history.next_sequence(),
             earlier: history.ids(),
             roster: roster.last,
+            skip: skip.map_or(0, |skip| skip.count),
             is_time_doubted: is_doubted(time, settled.ok()),
             ..manifest?
         };

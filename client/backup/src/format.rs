@@ -69,6 +69,9 @@ pub(crate) struct Manifest {
     /// The number of the roster's last entry when it began.
     #[prost(uint64, tag = "11")]
     pub(crate) roster: u64,
+    /// Identifies the cluster's latest [`weft_core::site::numbers::NumberSkip`], which follows a loss of changes.
+    #[prost(uint64, tag = "12")]
+    pub(crate) skip: u64,
 }
 
 /// The state of a repository after a backup, or a step of a prune.

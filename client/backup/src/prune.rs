@@ -11,7 +11,7 @@ use crate::history::{History, Survey};
 use crate::index::{Entry, Index, Pack};
 use crate::lock::{Lock, Sharing};
 use crate::repository::{READS, Repository};
-use crate::retention::{Dated, Retention};
+use crate::retention::{Branch, Dated, Retention};
 use crate::roster::Roster;
 use crate::store::Listed;
 use crate::transfer::Transfer;
@@ -103,9 +103,9 @@ fn select(history: History, retention: &Retention) -> Result<Pruned> {
     for made in history.0.into_iter().filter(|made| !pruned.removed.contains(&made.id)) {
         let id = made.id.clone();
         let is_doubted = made.manifest.as_ref().is_ok_and(|manifest| manifest.is_time_doubted);
-        let term = made.manifest.as_ref().map_or(0, |manifest| manifest.term);
+        let branch = made.manifest.as_ref().map_or(Branch::default(), |it| Branch { term: it.term, skip: it.skip });
         let backup = made.backup().map_err(|fault| kept_is_damaged(&id, &fault))?;
-        backups.push(Dated { site: backup.cluster.site, term, time: backup.time, is_doubted });
+        backups.push(Dated { site: backup.cluster.site, branch, time: backup.time, is_doubted });
         ids.push(id);
     }
 
@@ -269,14 +269,15 @@ mod tests {
     use crate::history::Made;
 
     #[test]
-    fn backups_after_a_fail_back_do_not_displace_that_of_the_fenced_source() {
-        let made = |(id, term): (&str, u64)| {
-            let manifest = Manifest { cluster: Description::default().encode(), term, ..Manifest::default() };
+    fn backups_after_a_fail_back_or_an_older_copy_displace_none_of_the_discarded_changes() {
+        let made = |(id, term, skip): (&str, u64, u64)| {
+            let manifest = Manifest { cluster: Description::default().encode(), term, skip, ..Manifest::default() };
             Made { id: id.into(), manifest: Ok(manifest) }
         };
-        let history = History([("early", 0), ("fenced", 0), ("back", 2), ("late", 2)].map(made).into());
+        let backups = [("early", 0, 0), ("fenced", 0, 0), ("back", 2, 0), ("late", 2, 0), ("reverted", 2, 7)];
+        let history = History(backups.map(made).into());
 
         let pruned = select(history, &Retention { daily: 7, weekly: 8, ..Retention::default() }).unwrap();
-        assert_eq!(pruned.kept, ["fenced", "late"]);
+        assert_eq!(pruned.kept, ["fenced", "late", "reverted"]);
     }
 }

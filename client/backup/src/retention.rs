@@ -6,7 +6,8 @@ use weft_core::ids::SiteId;
 use weft_core::time::Timestamp;
 
 /// A backup is kept if any rule selects it. Each rule counts only the periods that have a backup, in UTC, and counts
-/// those of each cluster apart, and anew once it has taken over from another. Without any rule, all are kept.
+/// those of each cluster apart, and anew once it has taken over from another or lost changes. Without any rule, all
+/// are kept.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Retention {
@@ -26,11 +27,18 @@ pub struct Retention {
 #[derive(Clone, Copy)]
 pub(crate) struct Dated {
     pub(crate) site: SiteId,
-    /// Of the cluster's lineage. A later term may lack changes of an earlier one, which a fail back has discarded.
-    pub(crate) term: u64,
+    pub(crate) branch: Branch,
     pub(crate) time: Timestamp,
     /// Whether the clock may have been ahead.
     pub(crate) is_doubted: bool,
+}
+
+/// A stretch of a cluster's history. A later one may lack changes of an earlier one, which a fail back or a start from
+/// an older copy has discarded.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Branch {
+    pub(crate) term: u64,
+    pub(crate) skip: u64,
 }
 
 impl Retention {
@@ -70,9 +78,9 @@ impl Retention {
 
         let mut kept = BTreeSet::new();
         for (count, period) in rules {
-            let mut seen: BTreeMap<(SiteId, u64), BTreeSet<i64>> = BTreeMap::new();
-            for &(at, Dated { site, term, time, .. }) in backups.iter().rev() {
-                let periods = seen.entry((site, term)).or_default();
+            let mut seen: BTreeMap<(SiteId, Branch), BTreeSet<i64>> = BTreeMap::new();
+            for &(at, Dated { site, branch, time, .. }) in backups.iter().rev() {
+                let periods = seen.entry((site, branch)).or_default();
                 if periods.len() < count as usize && periods.insert(period(at, time)) {
                     kept.insert(at);
                 }
@@ -92,7 +100,7 @@ mod tests {
     fn kept(retention: &Retention, backups: &[(u32, i64, i64)]) -> Vec<usize> {
         let at = |(site, day, hour): &(u32, i64, i64)| {
             let time = Timestamp { secs: (MONDAY + day) * 86_400 + hour * 3600, nanos: 0 };
-            Dated { site: SiteId(*site), term: 0, time, is_doubted: false }
+            Dated { site: SiteId(*site), branch: Branch::default(), time, is_doubted: false }
         };
         retention.select(&backups.iter().map(at).collect::<Vec<_>>()).into_iter().collect()
     }

@@ -58,7 +58,7 @@ Examples:
   weft backup prune /mnt/nas/weft --key-file backup.key --remove 20261230-021500
 
 A backup stays if any --keep option selects it. Days and weeks are in UTC, and only those with a backup count.
-The backups of each cluster are counted apart, and anew each time that it takes over from another.")]
+The backups of each cluster are counted apart, and anew after a takeover or a start from an older copy.")]
     Prune {
         #[command(flatten)]
         repository: RepositoryArgs,
