@@ -4,7 +4,7 @@ use bytes::Bytes;
 use weft_core::entry::Cred;
 use weft_core::ids::Ino;
 use weft_core::limits::MAX_SEAL_ENTRIES;
-use weft_core::name::Name;
+use weft_core::name::{Name, XattrName};
 use weft_core::namespace::inode::Attr;
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
@@ -67,6 +67,25 @@ impl Volume {
         }
     }
 
+    /// Removes the empty directory `dir`, which is called `name`, unless its attribute `xattr` has `value`. Below
+    /// [`crate::FeatureLevel::REFERENCES`], it returns false and changes nothing.
+    ///
+    /// # Errors
+    /// As [`Volume::rmdir`]. [`Refusal::Changed`] if it has that value, or if another directory has the name.
+    pub async fn rmdir_unless(
+        &self,
+        cred: &Cred,
+        dir: &Attr,
+        name: Name,
+        xattr: XattrName,
+        value: Bytes,
+    ) -> Result<bool> {
+        match self.apply(cred, Op::RmdirUnless { parent: dir.parent, name, dir: dir.ino, xattr, value }).await {
+            Err(error) if is_too_new(&error) => Ok(false),
+            removed => removed.map(|_| true),
+        }
+    }
+
     /// Creates or replaces up to 256 files of at most 4 KiB with one log entry, all or none.
     ///
     /// # Errors
@@ -124,6 +143,20 @@ impl Volume {
     /// The volume has been deleted.
     pub async fn holds_releases(&self, cred: &Cred) -> Result<bool> {
         Ok(self.getattr(cred, Ino::ROOT).await?.flags().holds_ledger())
+    }
+
+    /// As [`Volume::pin`], for a user who may not list the volume's root. `None` below
+    /// [`crate::FeatureLevel::REFERENCES`].
+    ///
+    /// # Errors
+    /// EACCES unless `cred` owns the directory `dir`.
+    pub async fn pin_for(&self, cred: &Cred, id: u64, dir: Ino) -> Result<Option<Snapshot>> {
+        match self.apply(cred, Op::PinFor { id, dir }).await {
+            Ok(Outcome::Snapshot(taken)) => Ok(Some(*taken)),
+            Ok(_) => Err(Error::unexpected("a pin")),
+            Err(error) if is_too_new(&error) => Ok(None),
+            Err(error) => Err(error),
+        }
     }
 
     /// Takes a protected snapshot, which `cred` can delete with [`Volume::unpin`] without owning the volume.

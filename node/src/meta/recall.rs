@@ -290,9 +290,8 @@ fn recall_scope(command: &Command, volume: VolumeId, dir: Ino) -> ClaimScope {
         | Command::Op { op: Op::Mirror(_) | Op::Label { .. }, .. } => ClaimScope::Volume(volume),
         // Write-back batches must be applied first.
         Command::Step(Step::SwapSettings { .. }) => ClaimScope::Writers(volume),
-        Command::Op { op: Op::TakeSnapshot { .. } | Op::Pin { .. }, .. } | Command::SetQuota { .. } => {
-            ClaimScope::Writers(volume)
-        }
+        Command::Op { op: Op::TakeSnapshot { .. } | Op::Pin { .. } | Op::PinFor { .. }, .. }
+        | Command::SetQuota { .. } => ClaimScope::Writers(volume),
         _ => ClaimScope::Dir(volume, dir),
     }
 }

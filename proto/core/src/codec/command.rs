@@ -205,6 +205,8 @@ code_enum!(Op {
     159 => Revise { dir },
     160 => Label { dir, policy, attach },
     161 => Reserve { dir, numbers, room },
+    170 => RmdirUnless { parent, name, dir, xattr, value },
+    171 => PinFor { id, dir },
     190 => CopyFromSnapshot { epoch, source, offset, target, len },
     200 => Mirror(op),
     210 => LeaseForRemoval { dirs },

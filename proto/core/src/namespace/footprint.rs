@@ -134,7 +134,9 @@ impl Op {
             | Op::BeginLedger { dir, .. }
             | Op::EndLedger { dir } => entry(dir, Release),
             Op::MakeJunction { parent, .. } => entry(parent, Release),
-            Op::RemoveJunction { parent, name } => removal(parent, name, Release),
+            Op::RemoveJunction { parent, name } | Op::RmdirUnless { parent, name, .. } => {
+                removal(parent, name, Release)
+            }
             Op::Setattr { ino, .. } => Footprint { invalidates: true, ..attributes(ino, WriteBack) },
             Op::Truncate { ino, .. } | Op::Commit(Commit { ino, .. }) => {
                 Footprint { invalidates: true, ..attributes(ino, WriteBackIfMapped) }
@@ -160,6 +162,7 @@ impl Op {
             | Op::ProtectSnapshot { .. }
             | Op::ScheduleSnapshots { .. }
             | Op::Pin { .. }
+            | Op::PinFor { .. }
             | Op::Unpin { .. }
             | Op::SettleClone
             | Op::Mirror(_) => none,

@@ -121,6 +121,11 @@ pub enum Op {
     /// Acquires removal leases on those of up to [`crate::limits::MAX_LEASES_AT_ONCE`] directories that can have one.
     /// `LeasedForRemoval`.
     LeaseForRemoval { dirs: Vec<Ino> },
+    /// As [`Op::Rmdir`], but `Changed` if the name does not lead to `dir`, or if the attribute `xattr` of that has
+    /// `value`. `Removed`.
+    RmdirUnless { parent: Ino, name: Name, dir: Ino, xattr: XattrName, value: Bytes },
+    /// As [`Op::Pin`], for a user who owns the directory `dir`, and may only search the volume's root. `Snapshot`.
+    PinFor { id: u64, dir: Ino },
 }
 
 impl Op {
@@ -144,6 +149,7 @@ impl Op {
             | Op::PutFiles { .. }
             | Op::BeginLedger { .. }
             | Op::Pin { .. }
+            | Op::PinFor { .. }
             | Op::SettleClone => true,
             Op::Switch(switch) => !matches!(switch.source, Source::Nothing | Source::Entry { .. }),
             Op::Reserve { room, .. } => *room != Room::default(),
@@ -151,6 +157,7 @@ impl Op {
             Op::Allocate { mode, .. } => *mode != AllocateMode::PunchHole,
             Op::Unlink { .. }
             | Op::Rmdir { .. }
+            | Op::RmdirUnless { .. }
             | Op::Rename { .. }
             | Op::Setattr { .. }
             | Op::Truncate { .. }
@@ -200,6 +207,7 @@ impl Op {
                 | Op::Switch(_)
                 | Op::Switches { .. }
                 | Op::Revise { .. }
+                | Op::RmdirUnless { .. }
                 | Op::PutFiles { .. }
                 | Op::Seal { .. }
                 | Op::Discard { .. }

@@ -409,6 +409,41 @@ fn any_reader_can_pin_a_volume_and_only_that_user_or_the_owner_unpins() {
 }
 
 #[test]
+fn the_owner_of_a_directory_can_pin_a_volume_without_listing_its_root() {
+    let mut group = Group::new();
+    let chmod = |mode| Op::Setattr { ino: ROOT, set: SetAttr { mode: Some(mode), ..SetAttr::default() } };
+    attr(group.ask(chmod(0o733)));
+    let dir = attr(group.ask_as(7, Op::Mkdir { parent: ROOT, name: name("own"), mode: 0o777 })).ino;
+
+    assert_eq!(group.ask_as(8, Op::PinFor { id: 1, dir }), Err(Refusal::Denied));
+    group.ask_as(7, Op::PinFor { id: 1, dir }).unwrap();
+    assert_eq!(group.ask_as(7, Op::Unpin { uid: 7, id: 1 }), Ok(Outcome::Done));
+
+    attr(group.ask(chmod(0o700)));
+    assert_eq!(group.ask_as(7, Op::PinFor { id: 2, dir }), Err(Refusal::Denied));
+}
+
+#[test]
+fn a_late_conditional_rmdir_spares_a_directory_that_was_marked_or_made_again() {
+    let mut group = Group::new();
+    let xattr = XattrName::parse("user.mark").unwrap();
+    let mkdir = || Op::Mkdir { parent: ROOT, name: name("d"), mode: 0o755 };
+    let dir = attr(group.ask(mkdir())).ino;
+    let mark =
+        |value: &'static str| Op::SetXattr { ino: dir, name: xattr.clone(), value: value.into(), mode: XattrMode::Set };
+    let rmdir = || Op::RmdirUnless { parent: ROOT, name: name("d"), dir, xattr: xattr.clone(), value: "keep".into() };
+
+    group.ask(mark("keep")).unwrap();
+    assert_eq!(group.ask(rmdir()), Err(Refusal::Changed));
+    group.ask(mark("other")).unwrap();
+    assert!(matches!(group.ask(rmdir()), Ok(Outcome::Removed { .. })));
+
+    attr(group.ask(mkdir()));
+    assert_eq!(group.ask(rmdir()), Err(Refusal::Changed));
+    group.check();
+}
+
+#[test]
 fn pins_hold_the_overwritten_data_that_they_show() {
     let mut group = Group::new();
     let file = group.create("file").ino;

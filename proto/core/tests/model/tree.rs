@@ -202,6 +202,8 @@ impl Tree {
             Op::Switch(_)
             | Op::Switches { .. }
             | Op::Revise { .. }
+            | Op::RmdirUnless { .. }
+            | Op::PinFor { .. }
             | Op::Label { .. }
             | Op::Reserve { .. }
             | Op::LeaseForRemoval { .. }

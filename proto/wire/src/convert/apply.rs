@@ -252,6 +252,14 @@ fn wire_op(op: &Op) -> WireOp {
         Op::Switch(of) => WireOp::Switch(switch(of)),
         Op::Switches { switches: of, unchanged } => WireOp::Switches(switches(of, *unchanged)),
         Op::Revise { dir } => WireOp::Revise(pb::Revise { dir: dir.0 }),
+        Op::RmdirUnless { parent, name, dir, xattr, value } => WireOp::RmdirUnless(pb::RmdirUnless {
+            parent: parent.0,
+            name: name.to_bytes(),
+            dir: dir.0,
+            xattr: xattr.to_bytes(),
+            value: value.clone(),
+        }),
+        Op::PinFor { id, dir } => WireOp::PinFor(pb::PinFor { id: *id, dir: dir.0 }),
         Op::Seal { dir, entries } => WireOp::Seal(pb::Seal { dir: dir.0, entries: seal_entries(entries) }),
         Op::PutFiles { dir, mode, files: of } => {
             WireOp::PutFiles(pb::PutFiles { dir: dir.0, mode: (*mode).into(), files: files(of) })
@@ -375,6 +383,14 @@ fn parse_op(wire: WireOp) -> Result<Op, Refusal> {
         WireOp::Switch(of) => Op::Switch(Box::new(parse_switch(of)?)),
         WireOp::Switches(of) => parse_switches(of)?,
         WireOp::Revise(pb::Revise { dir }) => Op::Revise { dir: parse_ino(dir)? },
+        WireOp::RmdirUnless(pb::RmdirUnless { parent, name, dir, xattr, value }) => Op::RmdirUnless {
+            parent: parse_ino(parent)?,
+            name: Name::parse(name)?,
+            dir: parse_ino(dir)?,
+            xattr: XattrName::parse(xattr)?,
+            value,
+        },
+        WireOp::PinFor(pb::PinFor { id, dir }) => Op::PinFor { id, dir: parse_ino(dir)? },
         WireOp::Seal(pb::Seal { dir, entries }) => {
             Op::Seal { dir: parse_ino(dir)?, entries: parse_seal_entries(entries)? }
         }

@@ -214,6 +214,14 @@ fn op() -> impl Strategy<Value = Op> {
         (vec(switch(), 0..3), option::of(revision()))
             .prop_map(|(switches, unchanged)| Op::Switches { switches, unchanged }),
         ino().prop_map(|dir| Op::Revise { dir }),
+        (ino(), name(), ino(), xattr_name(), blob()).prop_map(|(parent, name, dir, xattr, value)| Op::RmdirUnless {
+            parent,
+            name,
+            dir,
+            xattr,
+            value
+        }),
+        (any::<u64>(), ino()).prop_map(|(id, dir)| Op::PinFor { id, dir }),
         (ino(), vec((name(), revision()), 0..3)).prop_map(|(dir, entries)| Op::Seal { dir, entries }),
         (ino(), 0..0o7777u16, vec((name(), name().prop_map(|data| data.to_bytes())), 0..3))
             .prop_map(|(dir, mode, files)| Op::PutFiles { dir, mode, files }),

@@ -182,6 +182,7 @@ impl<'a> Judge<'a> {
             | Op::Symlink { parent, name, .. }
             | Op::Unlink { parent, name }
             | Op::Rmdir { parent, name }
+            | Op::RmdirUnless { parent, name, .. }
             | Op::MakeJunction { parent, name, .. }
             | Op::RemoveJunction { parent, name } => self.change_entry(*parent, name).map(drop),
             Op::Tmpfile { parent: ino, .. }
@@ -191,6 +192,7 @@ impl<'a> Judge<'a> {
             | Op::Seal { dir: ino, .. }
             | Op::Discard { dir: ino }
             | Op::Revise { dir: ino }
+            | Op::PinFor { dir: ino, .. }
             | Op::BeginLedger { dir: ino, .. }
             | Op::EndLedger { dir: ino } => self.change(*ino).map(drop),
             Op::Commit(commit) => check_chunks(client, op).map_err(Fail::from).and(self.write(commit.ino).map(drop)),

@@ -46,6 +46,9 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &Op) -> Result<Outcome, Fail> {
         Op::Link { ino, parent, name } => link::link(tx, *ino, *parent, name),
         Op::Unlink { parent, name } => unlink::unlink(tx, *parent, name),
         Op::Rmdir { parent, name } => rmdir::rmdir(tx, *parent, name),
+        Op::RmdirUnless { parent, name, dir, xattr, value } => {
+            rmdir::rmdir_unless(tx, *parent, name, *dir, xattr, value)
+        }
         Op::Rename { parent, name, new_parent, new_name, mode } => {
             rename::rename(tx, *parent, name, *new_parent, new_name, *mode)
         }
@@ -88,6 +91,7 @@ pub(crate) fn run(tx: &mut Tx<'_>, op: &Op) -> Result<Outcome, Fail> {
         Op::BeginLedger { dir, note } => ledger::begin(tx, *dir, note),
         Op::EndLedger { dir } => ledger::end(tx, *dir),
         Op::Pin { id } => snapshot::pin(tx, *id),
+        Op::PinFor { id, dir } => snapshot::pin_for(tx, *id, *dir),
         Op::Unpin { uid, id } => snapshot::unpin(tx, *uid, *id),
     }
 }

@@ -55,11 +55,24 @@ pub(crate) fn take_one(tx: &mut Tx<'_>, name: &Name, id: u64) -> Result<Snapshot
 
 /// Takes a protected snapshot for a user who need not own the volume.
 pub(super) fn pin(tx: &mut Tx<'_>, id: u64) -> Result<Outcome, Fail> {
+    take_pin(tx, id, |view, volume, cred| {
+        Ok(access::may(cred, &records::inode(view, volume, Ino::ROOT)?, READ | EXECUTE)?)
+    })
+}
+
+/// Takes a pin for a user who has data of their own in the volume.
+pub(super) fn pin_for(tx: &mut Tx<'_>, id: u64, dir: Ino) -> Result<Outcome, Fail> {
+    if !access::owns(tx.cred, tx.directory(dir)?.uid) {
+        return Err(Refusal::Denied.into());
+    }
+    take_pin(tx, id, |view, volume, cred| Ok(access::may(cred, &records::inode(view, volume, Ino::ROOT)?, EXECUTE)?))
+}
+
+fn take_pin(tx: &mut Tx<'_>, id: u64, may: Permission) -> Result<Outcome, Fail> {
     let name = pin_name(tx.cred.uid, id);
     let mut left = ORPHAN_COUNT_BATCH;
-    prepare(tx, tx.volume, &name, &mut left, |view, volume, cred| {
-        Ok(access::may(cred, &records::inode(view, volume, Ino::ROOT)?, READ | EXECUTE)?)
-    })?;
+    prepare(tx, tx.volume, &name, &mut left, may)?;
+
     let taken = Snapshot { protected: true, ..add(tx, tx.volume, &name, id)? };
     tx.out.put(keys::snapshot(tx.volume, taken.epoch), codec::encode(&taken));
     Ok(Outcome::Snapshot(Box::new(taken)))
