@@ -3,8 +3,9 @@
 //! S3 has no directories. One that a PUT made on its way is marked as implicit, and one that a PUT of `name/` made as an
 //! object. A directory goes with its last key, unless it is such an object or has a policy or permissions of its own.
 //!
-//! No removal of a directory can depend on its mark. So whoever removes one or makes it an object first creates its
-//! *claim*, an attribute that only one of them can create.
+//! A removal is conditional on the mark, so it spares an object however late it arrives. That needs feature level 12,
+//! and earlier gateways remove without it. So a request that removes a directory or makes it an object also creates its
+//! *claim* first, an attribute that only one of them can create.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -13,7 +14,7 @@ use futures::TryStreamExt;
 use futures::future::BoxFuture;
 use s3s::{S3Error, S3Result};
 use tokio::time::Instant;
-use weft_client::{Attr, Error, Kind, Refusal, Resolved, XattrMode};
+use weft_client::{Attr, Error, Kind, Name, Refusal, Resolved, XattrMode};
 
 use crate::bucket::Bucket;
 use crate::error::{OrS3, contended, path_conflict};
@@ -130,9 +131,12 @@ impl Bucket {
             }
 
             let is_marked = self.get(&dir, MARK).await?.as_deref() == Some(OBJECT);
-            if is_marked
-                || self.claim(&dir, OBJECT.into()).await? && self.set(&dir, MARK, OBJECT.into(), XattrMode::Set).await?
-            {
+            let is_marked = is_marked
+                || self.claim(&dir, OBJECT.into()).await?
+                    && self.set(&dir, MARK, OBJECT.into(), XattrMode::Set).await?;
+
+            // A removal that has lost its claim may have come before the mark.
+            if is_marked && self.linked(&dir).await?.is_some() {
                 return Ok(dir.found);
             }
         }
@@ -215,17 +219,31 @@ impl Bucket {
             if !self.claim(&dir, now_s().to_string()).await? {
                 return Ok(self.directory(path).await?.map(|_| false));
             }
-            let removed = self.fs.remove_dir(path).await;
+            let removed = self.remove_unless_object(path, &dir).await;
             if removed.is_ok() {
                 return Ok(Some(true));
             }
 
             self.unset(&dir, CLAIM).await?;
-            if !removed.as_ref().is_err_and(|error| error.kind() == std::io::ErrorKind::DirectoryNotEmpty) {
+            if !matches!(removed, Err(Error::Refused(Refusal::NotEmpty { .. } | Refusal::Changed))) {
                 return Ok(removed.found()?.map(|()| false));
             }
         }
         Ok(Some(false))
+    }
+
+    async fn remove_unless_object(&self, path: &str, dir: &Resolved) -> Result<(), Error> {
+        let name = Name::parse(path.rsplit('/').next().unwrap_or(path).to_string())?;
+        if !dir.volume.rmdir_unless(self.fs.cred(), &dir.found, name, xattr_name(MARK), OBJECT.into()).await? {
+            self.fs.remove_dir(path).await.map_err(|error| error.cause)?;
+        }
+        Ok(())
+    }
+
+    /// Its present attributes; `None` if it has been removed.
+    async fn linked(&self, dir: &Resolved) -> S3Result<Option<Attr>> {
+        let attr = dir.volume.getattr(self.fs.cred(), dir.found.ino).await.found()?;
+        Ok(attr.filter(|attr| attr.nlink > 0))
     }
 
     /// Waits for a removal in progress. `false` if the directory has gone, or if a removal finds it claimed as an object.
@@ -248,8 +266,7 @@ impl Bucket {
     async fn wait_for_removal(&self, dir: &Resolved) -> S3Result<Claim> {
         let mut watch = Watch::default();
         loop {
-            let attr = dir.volume.getattr(self.fs.cred(), dir.found.ino).await.found()?;
-            let Some(attr) = attr.filter(|attr| attr.nlink > 0) else { return Ok(Claim::Gone) };
+            let Some(attr) = self.linked(dir).await? else { return Ok(Claim::Gone) };
             let Some(held) = xattr(&dir.volume, self.fs.cred(), &attr, CLAIM).await? else { return Ok(Claim::Free) };
 
             if held == OBJECT {
