@@ -21,6 +21,7 @@ use crate::write::{Precondition, Unnamed, copy_bytes};
 
 const MIN_PART_BYTES: u64 = 5 << 20;
 const CONCURRENCY: usize = 8;
+const MOVE_BYTES: u64 = 8 << 20;
 
 /// A stored part, with the checksums that are known of it.
 struct Part {
@@ -200,15 +201,18 @@ impl Upload<'_> {
         let mut pins = Pins::load(&self.bucket.fs, &self.dir).await.s3()?;
         target.truncate(0).await.s3()?;
 
+        let mut can_pin = true;
         let mut offset = 0;
         for part in parts {
             if !part.volume.is_live() {
                 self.copy_bytes(part, target, offset).await?;
             } else if part.attr.nlink > 1 || part.attr.size == 0 {
                 self.share(&part.attr, target, offset).await?;
-            } else {
-                let pinned = pins.keep(&part.attr, own).await?;
+            } else if can_pin && let Some(pinned) = pins.keep(&part.attr, own).await? {
                 self.move_part(&pinned, target, offset).await?;
+            } else {
+                can_pin = false;
+                self.move_unpinned(&part.attr, target, offset).await?;
             }
             offset += part.attr.size;
         }
@@ -227,6 +231,32 @@ impl Upload<'_> {
             Err(error) => Err(error),
             Ok(()) => live.truncate(0).await.s3().map(drop),
         }
+    }
+
+    /// Moves the bytes from the end, which needs no room. That changes the part's ETag, so after a failure the client
+    /// is told to upload it again.
+    async fn move_unpinned(&self, part: &Attr, target: &File, offset: u64) -> S3Result<()> {
+        let file = self.dir.volume.open(self.bucket.fs.cred(), part.ino, true, true).await.s3()?;
+        match self.share(part, target, offset).await {
+            Err(error) if is_over_quota(&error) => drop(target.truncate(offset).await.s3()?),
+            Err(error) => return Err(error),
+            Ok(()) => return file.truncate(0).await.s3().map(drop),
+        }
+
+        let mut size = part.size;
+        while size > 0 {
+            let start = size.saturating_sub(MOVE_BYTES);
+            let data = file.read_at(start, (size - start) as usize).await.s3()?;
+            if data.len() as u64 != size - start {
+                return Err(s3_error!(OperationAborted, "a part was truncated meanwhile"));
+            }
+
+            file.truncate(start).await.s3()?;
+            target.write_at(offset + start, data).await.s3()?;
+            target.flush().await.s3()?;
+            size = start;
+        }
+        Ok(())
     }
 
     /// The chunks of a snapshot cannot be shared at another offset.

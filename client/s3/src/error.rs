@@ -67,7 +67,7 @@ pub(crate) fn contended() -> S3Error {
     s3_error!(SlowDown, "the key or its directory is being changed by many clients at once")
 }
 
-pub(crate) fn over_quota(why: String) -> S3Error {
+fn over_quota(why: String) -> S3Error {
     custom(StatusCode::FORBIDDEN, QUOTA_EXCEEDED, why)
 }
 

@@ -1,7 +1,7 @@
 //! The pins that keep an upload's parts while a completion at a full quota empties them. Quotas do not count snapshots.
 //!
 //! Invariants:
-//! - A part is emptied only while a pin has its content.
+//! - A part is emptied only while a pin has its content, if the cluster lets the user or the gateway take one.
 //! - A pin's id has the inode of its upload's directory, and an attribute of that directory names the pin before it is
 //!   taken. The pin itself therefore proves whose it is, also after the upload is gone.
 
@@ -11,15 +11,13 @@ use weft_client::fs::Fs;
 use weft_client::{Attr, Error, Ino, Refusal, Resolved, Snapshot, Volume, VolumeId, XattrMode, XattrName};
 use weft_core::namespace::snapshot::pin_name;
 
-use crate::error::{OrS3, over_quota};
+use crate::error::OrS3;
 use crate::multipart::description_name;
 
 /// Followed by the name of the pin.
 const XATTR_PREFIX: &str = "user.s3.";
 /// The top byte of an id. It spares a sweep most pins of releases, whose ids are random.
 const TAG: u64 = 0x53;
-const NO_RIGHT: &str = "the quota has no room for both the parts and the object, and the parts cannot be pinned \
-                        meanwhile: raise the quota, or let the user list the root of the bucket's volume";
 
 /// The pins of one upload, as its user sees them.
 pub(crate) struct Pins<'a> {
@@ -69,21 +67,14 @@ impl<'a> Pins<'a> {
     }
 
     /// The same content in a pin, which is taken if none has it. `own` is the gateway's identity, for a user who may
-    /// not list the volume's root.
-    pub(crate) async fn keep(&mut self, part: &Attr, own: &Fs) -> S3Result<Stored> {
+    /// not list the volume's root. `None` if neither may, in a cluster below feature level 12.
+    pub(crate) async fn keep(&mut self, part: &Attr, own: &Fs) -> S3Result<Option<Stored>> {
         let is_same = |stored: &Stored| stored.attr.version == part.version;
         if let Some(stored) = self.find(part.ino).await?.filter(is_same) {
-            return Ok(stored);
+            return Ok(Some(stored));
         }
 
-        let taken = match self.take(self.fs).await {
-            Err(Error::Refused(Refusal::Denied)) => self.take(own).await,
-            taken => taken,
-        };
-        let (pin, snapshot) = match taken {
-            Err(Error::Refused(Refusal::Denied)) => return Err(over_quota(NO_RIGHT.into())),
-            taken => taken.s3()?,
-        };
+        let Some((pin, snapshot)) = self.take(own).await.s3()? else { return Ok(None) };
 
         // An abort that had begun may have missed the record.
         let pinned = self.dir.volume.at(&snapshot);
@@ -94,7 +85,7 @@ impl<'a> Pins<'a> {
 
         self.taken.push((pin, snapshot));
         let stored = self.find(part.ino).await?.filter(is_same);
-        stored.ok_or_else(|| s3_error!(OperationAborted, "a part has changed meanwhile: repeat the request"))
+        stored.map(Some).ok_or_else(|| s3_error!(OperationAborted, "a part has changed meanwhile: repeat the request"))
     }
 
     /// Deletes them. Those that a clone has inherited belong to the upload in its origin.
@@ -107,15 +98,29 @@ impl<'a> Pins<'a> {
         Ok(())
     }
 
-    async fn take(&self, taker: &Fs) -> Result<(Pin, Snapshot), Error> {
+    async fn take(&self, own: &Fs) -> Result<Option<(Pin, Snapshot)>, Error> {
+        for taker in [self.fs, own] {
+            let pin = self.announce(taker).await?;
+            let volume = taker.client().volume_by_id(self.dir.volume.id()).await?;
+            match volume.pin(taker.cred(), pin.id).await {
+                Err(Error::Refused(Refusal::Denied)) => {}
+                taken => return Ok(Some((pin, taken?))),
+            }
+        }
+
+        let pin = self.announce(self.fs).await?;
+        let taken = self.dir.volume.pin_for(self.fs.cred(), pin.id, pin.dir()).await?;
+        Ok(taken.map(|snapshot| (pin, snapshot)))
+    }
+
+    /// Records a pin that `taker` is about to take.
+    async fn announce(&self, taker: &Fs) -> Result<Pin, Error> {
         let dir = self.dir.found.ino;
         let uid = taker.client().effective_cred(taker.cred())?.uid;
         let pin = Pin::new(uid, dir, rand::random());
         let record = XattrName::parse(pin.record())?;
         self.dir.volume.set_xattr(self.fs.cred(), dir, record, Bytes::new(), XattrMode::Set).await?;
-
-        let volume = taker.client().volume_by_id(self.dir.volume.id()).await?;
-        Ok((pin, volume.pin(taker.cred(), pin.id).await?))
+        Ok(pin)
     }
 
     async fn delete(&self, pin: Pin, own: &Fs) -> Result<(), Error> {

@@ -7,7 +7,7 @@ import time
 
 import pytest
 import urllib3
-from conftest import keys, new_key, read, status, weft
+from conftest import Gateway, keys, new_key, read, status, weft
 
 
 @pytest.fixture(scope="module")
@@ -16,6 +16,29 @@ def ada(tmp_path_factory):
     credential = tmp_path_factory.mktemp("ada") / "credential"
     weft("user", "add", "ada", "--uids", "1000", "--gids", "1000", "--out", credential)
     return os.environ | {"WEFT_CREDENTIAL": str(credential)}
+
+
+def test_a_completion_at_a_full_quota_needs_no_right_to_list_the_volume(ada, s3, tmp_path):
+    weft("user", "add", "front", "--role", "gateway", "--uids", "900", "--gids", "900", "--out", tmp_path / "front")
+    weft("volume", "create", "inbox")
+    os.chmod(os.path.join(os.environ["A"], "inbox"), 0o733)
+    data = os.urandom(5 << 20)
+
+    with Gateway("--credential", tmp_path / "front") as gateway:
+        user = gateway.client(new_key("--user", "ada"))
+        upload = {"Bucket": "inbox", "Key": "f"}
+        upload["UploadId"] = user.create_multipart_upload(**upload)["UploadId"]
+        parts = [{"PartNumber": n, "ETag": user.upload_part(**upload, PartNumber=n, Body=data)["ETag"]} for n in (1, 2)]
+
+        # It fails after it has emptied the first part.
+        weft("volume", "quota", "inbox", "--bytes", 8 << 20)
+        with pytest.raises(user.exceptions.ClientError, match="QuotaExceeded"):
+            user.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})
+        weft("volume", "quota", "inbox", "--bytes", (10 << 20) + 2000)
+        user.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})
+
+    assert read(s3, "inbox", "f") == data * 2
+    assert "pin-" not in weft("snapshot", "list", "inbox")
 
 
 def test_a_user_has_the_same_rights_as_on_a_mount(ada, gateway, s3, bucket, mounted):
