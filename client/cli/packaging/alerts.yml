@@ -127,6 +127,11 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "Cold data cannot be read. See `weft cluster status`."
+      - alert: WeftVolumeChunksLost
+        expr: weft_volumes_with_lost_chunks > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value }} volumes have lost every replica of some chunks. See `weft fsck`."
       - alert: WeftTierObjectsLost
         expr: weft_tier_objects_lost > 0
         labels: { severity: critical }

@@ -22,6 +22,9 @@ pub(super) fn check(state: &ClusterState, problems: &mut Vec<Problem>) {
         let lost = findings.volumes_without_records.iter().filter_map(|id| name(*id));
         problems.extend(lost.map(|volume| Problem::VolumeWithoutRecords { volume }));
 
+        let damaged = findings.spaces_with_lost_chunks.iter().filter_map(|space| spaces.get(space));
+        problems.extend(damaged.map(|volume| Problem::ChunksLost { volume: volume.name.clone() }));
+
         let promoted = findings.unfenced_promotions.iter().filter_map(|id| name(*id));
         problems.extend(promoted.map(|volume| Problem::PromotionWaiting { volume }));
 

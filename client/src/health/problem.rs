@@ -148,6 +148,8 @@ pub enum Problem {
     Fenced { site: String },
     /// This cluster is becoming read-only for that site, and something holds that up.
     FenceStalled { site: String, why: String },
+    /// The volume, or one of its snapshots or clones, references chunks that no server has.
+    ChunksLost { volume: String },
 }
 
 impl Problem {
@@ -192,6 +194,9 @@ impl Problem {
             PlacementDegraded { .. } => "restart the missing nodes, or wait for `repair_after_s`; add a node if needed",
             DataLost { .. } => {
                 "with its data directory, run `weft cluster join --reinstate`; else `weft cluster accept-chunk-loss`"
+            }
+            ChunksLost { .. } => {
+                "restore or delete the files that `weft fsck` lists; `weft mirror verify --deep` repairs a mirror"
             }
             TooFewChunkNodes { .. } => "start another chunk node",
             VolumeNotReady { .. } => "wait, and check that the volume's metadata group has a leader",
@@ -294,6 +299,7 @@ impl Problem {
             ReplicationChanging { .. } => ("replication_changing", Degraded),
             LastAdminExpiring { .. } => ("last_admin_expiring", Warning),
             TierUnavailable { .. } => ("tier_unavailable", Degraded),
+            ChunksLost { .. } => ("chunks_lost", Critical),
             TierObjectsLost { .. } => ("tier_objects_lost", Critical),
             MirrorStalled { .. } => ("mirror_stalled", Degraded),
             BackupOverdue { .. } => ("backup_overdue", Warning),
@@ -364,6 +370,7 @@ impl fmt::Display for Problem {
                 f,
                 "writes with replication {replication} need at least 2 chunk nodes; the cluster has {chunk_nodes}"
             ),
+            ChunksLost { volume } => write!(f, "volume {volume} has lost every replica of some chunks"),
             VolumeNotReady { volume } => write!(f, "volume {volume} is still being created"),
             NoVolumes => write!(f, "the cluster has no volumes yet"),
             RaftLogDiscarded { node, times } => {

@@ -37,6 +37,11 @@ pub(crate) struct Census {
 }
 
 impl Census {
+    /// One that knows of no damage, and so finds only the chunks that are missing.
+    pub(crate) fn of_listings(peers: &Peers, map: &SharedMap) -> Census {
+        Census { peers: peers.clone(), map: map.clone(), damaged: Mutex::default() }
+    }
+
     /// Asks all chunk servers that are up.
     pub(crate) async fn take(peers: &Peers, map: &SharedMap) -> Result<Census, String> {
         let servers: Vec<ReplicaId> = map.get().nodes.iter().filter(|node| is_up(node)).map(Node::replica).collect();

@@ -31,6 +31,7 @@ use super::claims::{Claim, Claims};
 use super::invalidation::Invalidations;
 use super::leases::{LeaseCounts, LeaseTable};
 use super::locks::LockQueue;
+use super::losses::Losses;
 use super::machine::Machine;
 use super::raft::{Consensus, GroupStatus};
 use super::reads::Reads;
@@ -86,6 +87,7 @@ pub struct Group {
     advance: Advance,
     write_gate: Arc<WriteGate>,
     relocations: Relocations,
+    losses: Losses,
     activity: Activity,
     /// Whether it was stopped on purpose, and must not be reopened by its supervisor.
     retired: AtomicBool,
@@ -135,6 +137,7 @@ impl Group {
             advance,
             write_gate,
             relocations: Relocations::default(),
+            losses: Losses::default(),
             activity: Activity::default(),
             retired: AtomicBool::new(false),
         }
@@ -587,6 +590,10 @@ impl Group {
         &self.relocations
     }
 
+    pub(crate) fn losses(&self) -> &Losses {
+        &self.losses
+    }
+
     pub(crate) fn activity(&self) -> &Activity {
         &self.activity
     }
@@ -614,6 +621,7 @@ impl Group {
             self.lockers.lock().lead(leading.then(Instant::now));
             self.locks.lock().lead();
             self.relocations.clear();
+            self.losses.clear();
             self.leading.send_replace(leading);
         });
         tokio::select! {

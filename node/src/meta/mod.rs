@@ -30,6 +30,7 @@ mod leases;
 mod locks;
 pub mod log;
 mod log_reset;
+pub(crate) mod losses;
 mod machine;
 mod maintenance;
 mod marks;

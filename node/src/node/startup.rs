@@ -32,7 +32,7 @@ use crate::level::LevelFence;
 use crate::map::SharedMap;
 use crate::meta::compact::{self, NewClient};
 use crate::meta::copier::Copier;
-use crate::meta::{Groups, MetaService, RaftService, SessionService, relocate};
+use crate::meta::{Groups, MetaService, RaftService, SessionService, losses, relocate};
 use crate::metrics::{CountLayer, Metrics};
 use crate::mirror::{self, Mirrors};
 use crate::peers::Peers;
@@ -453,6 +453,7 @@ impl Components {
         tasks.spawn(compact::run(groups.clone(), self.peers.clone(), new_client(site.clone()), tasks.stop_signal()));
         let bytes_per_s = settings.chunks.catch_up_mib_s << 20;
         tasks.spawn(relocate::run(groups.clone(), copier.clone(), bytes_per_s, tasks.stop_signal()));
+        tasks.spawn_until_stopped(losses::Finder::new(groups.clone(), &copier, &settings.chunks).run());
         tasks.spawn_until_stopped(Keepers::new(copier.clone(), &settings.chunks).run());
 
         let mirrors = self.mirrors(groups.clone(), copier, images, bound);

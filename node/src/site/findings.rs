@@ -47,6 +47,7 @@ pub(crate) fn gather(groups: Option<&Groups>, generations: &Generations, map: &C
         {
             findings.unfenced_promotions = waiting.iter().map(|promotion| promotion.promoted.0).collect();
         }
+        findings.spaces_with_lost_chunks.extend(group.losses().spaces().iter().map(|space| space.0));
         findings.relocations.extend(group.relocations().report(map, group.id()));
         if group.consensus().has_applied_own_term() {
             findings.volumes_without_records.extend(volumes_without_records(&group, map).iter().map(|id| id.0));
@@ -79,6 +80,7 @@ pub(crate) fn confine(findings: &mut pb::NodeFindings, user: &Principal, map: &C
     let own = map.volumes.iter().filter(|volume| user.sees(volume.tenant));
     let spaces: std::collections::BTreeSet<u64> = own.map(|volume| volume.space.0).collect();
     findings.relocations.retain(|relocation| spaces.contains(&relocation.space));
+    findings.spaces_with_lost_chunks.retain(|space| spaces.contains(space));
     findings.tiers.retain(|trouble| spaces.contains(&trouble.space));
 }
 
@@ -95,6 +97,8 @@ pub(crate) fn metrics(findings: &pb::NodeFindings, map: &ClusterMap, admin_left_
     gauge("raft_awaited_groups", "Groups that accept-loss finds no replica of", count(findings.awaited_groups.len()));
     let lost = count(findings.volumes_without_records.len());
     gauge("volumes_without_records", "Volumes that the groups led here have no records of", lost);
+    let lost = count(findings.spaces_with_lost_chunks.len());
+    gauge("volumes_with_lost_chunks", "Volumes of the groups led here with a chunk that no server has", lost);
     let stalled = count(findings.mirrors.iter().filter(|mirror| mirror.stalled).count());
     gauge("mirrors_stalled", "Mirrors that cannot go on by themselves", stalled);
     let left = findings.relocations.iter().map(|relocation| relocation.left_bytes).sum();

@@ -14,7 +14,7 @@ fn objects(shell: &Shell) -> usize {
     shell.run("find store -type f -name '*-*-*-*'").lines().count()
 }
 
-fn has_problem(cluster: &Cluster, kind: &str) -> bool {
+pub(crate) fn has_problem(cluster: &Cluster, kind: &str) -> bool {
     let said = cluster.try_weft(&["cluster", "status", "--json"]);
     String::from_utf8_lossy(&said.stdout).contains(kind)
 }

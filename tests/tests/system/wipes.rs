@@ -1,6 +1,8 @@
 //! Wipes each node in turn, waiting for repair in between. No original copy remains, yet all data must be intact.
 
-use weft_tests::{Cluster, OPTIMISED, make_tree, run, say};
+use weft_tests::{Cluster, OPTIMISED, make_tree, run, say, wait_for};
+
+use crate::tiers::has_problem;
 
 #[test]
 #[ignore = "system tier: needs a mount"]
@@ -27,4 +29,23 @@ fn a_tree_survives_wiping_every_node_in_turn() {
     run("diff", &["-r", &from, &fresh.path.join("tree").display().to_string()]);
     fresh.unmount();
     mount.unmount();
+}
+
+#[test]
+#[ignore = "system tier: waits for a background check"]
+fn an_accepted_loss_of_chunks_stays_in_the_status_until_their_files_are_gone() {
+    let mut cluster = Cluster::start(3);
+    let shell = cluster.shell();
+    shell.run(
+        "weft volume create single --replication 1; weft cluster wait; weft mkdir /single/d
+        for n in $(seq 40); do seq 20000 | weft put - /single/d/$n; done",
+    );
+
+    cluster.wipe(2);
+    wait_for("the loss of the placement groups", || has_problem(&cluster, "data_lost"));
+    shell.run("weft cluster accept-chunk-loss --yes");
+    wait_for("the loss of the chunks", || has_problem(&cluster, "chunks_lost"));
+
+    shell.run("weft rm -r /single/d");
+    cluster.wait_healthy();
 }

@@ -1,0 +1,204 @@
+//! Finds the volumes that have lost every replica of a chunk. Chunk servers compare their listings only with each other,
+//! so none of them knows of a chunk that all lack.
+//!
+//! A group's leader walks each space's references slowly, and compares them with the listings: after its election, at
+//! the scrub's interval, and when a placement group goes on without its serving members. A walk stays at a page with a
+//! lost chunk until that is stored again or freed. A standby has a check of its own, which also repairs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use weft_core::ids::{ChunkId, SpaceId};
+use weft_core::machine;
+use weft_core::site::{ClusterMap, MemberState, Pg};
+use weft_core::storage::locator;
+
+use super::copier::Copier;
+use super::{Group, Groups};
+use crate::chunk::Census;
+use crate::map::SharedMap;
+use crate::settings::ChunkSettings;
+
+/// References checked at a time, and the pause after them.
+const PAGE: usize = 2048;
+const PAGE_PAUSE: Duration = Duration::from_millis(100);
+const IDLE_PAUSE: Duration = Duration::from_secs(1);
+/// Keeps the walk out of a start or a failover.
+const FIRST_PAUSE: Duration = Duration::from_secs(60);
+/// The pause before a page is checked again.
+const RETRY_PAUSE: Duration = Duration::from_secs(5);
+
+/// A leader's walks through the spaces of its group. It starts empty in every term.
+#[derive(Default)]
+pub(crate) struct Losses(Mutex<BTreeMap<SpaceId, Walk>>);
+
+impl Losses {
+    pub(crate) fn clear(&self) {
+        self.0.lock().clear();
+    }
+
+    /// The spaces that are known to have lost chunks.
+    pub(crate) fn spaces(&self) -> Vec<SpaceId> {
+        self.0.lock().iter().filter(|(_, walk)| walk.has_loss).map(|(space, _)| *space).collect()
+    }
+}
+
+/// Runs the walks of the groups that this node leads.
+pub(crate) struct Finder {
+    groups: Arc<Groups>,
+    map: SharedMap,
+    census: Census,
+    /// The pause between two walks; `None` if scrubbing is off.
+    interval: Option<Duration>,
+}
+
+impl Finder {
+    pub(crate) fn new(groups: Arc<Groups>, copier: &Copier, settings: &ChunkSettings) -> Finder {
+        let interval = (settings.scrub_mib_s > 0).then(|| Duration::from_secs(settings.scrub_pause_s).max(RETRY_PAUSE));
+        Finder { groups, map: copier.map.clone(), census: Census::of_listings(&copier.peers, &copier.map), interval }
+    }
+
+    /// Runs for ever.
+    pub(crate) async fn run(self) {
+        let mut map = self.map.get();
+        loop {
+            let before = std::mem::replace(&mut map, self.map.get());
+            let is_cut = |old: &Pg| map.pg(old.id).is_some_and(|new| !keeps_a_member(old, new));
+            let restarts = before.version != map.version && before.pgs.iter().any(is_cut);
+
+            let mut is_idle = true;
+            for group in self.groups.at_work() {
+                for (space, after) in self.due(&group, &map, restarts) {
+                    self.advance(&group, space, after).await;
+                    is_idle = false;
+                    tokio::time::sleep(PAGE_PAUSE).await;
+                }
+            }
+            if is_idle {
+                tokio::time::sleep(IDLE_PAUSE).await;
+            }
+        }
+    }
+
+    /// The spaces whose next page is to be checked now, with their cursors.
+    fn due(&self, group: &Group, map: &ClusterMap, restarts: bool) -> Vec<(SpaceId, Option<ChunkId>)> {
+        let volumes = map.volumes.iter().filter(|volume| volume.group == group.id() && !volume.deleting);
+        let spaces: BTreeSet<SpaceId> = volumes.map(|volume| volume.space).collect();
+        let now = Instant::now();
+        let first = now + self.interval.unwrap_or(FIRST_PAUSE).min(FIRST_PAUSE);
+
+        let mut walks = group.losses().0.lock();
+        walks.retain(|space, _| spaces.contains(space));
+
+        let mut due = Vec::new();
+        for space in spaces {
+            let walk = walks.entry(space).or_insert_with(|| Walk { due: Some(first), ..Walk::default() });
+            if restarts {
+                walk.after = None;
+                walk.due = Some(now);
+            }
+            if walk.due.is_some_and(|due| due <= now) {
+                due.push((space, walk.after));
+            }
+        }
+        due
+    }
+
+    async fn advance(&self, group: &Group, space: SpaceId, after: Option<ChunkId>) {
+        let checked = self.check(group, space, after).await;
+
+        let mut walks = group.losses().0.lock();
+        let Some(walk) = walks.get_mut(&space) else { return };
+        match checked {
+            Ok(page) => walk.note(page, Instant::now(), self.interval),
+            // The status shows a node that does not answer.
+            Err(why) => {
+                tracing::debug!(%space, why, "cannot look for lost chunks; will retry");
+                walk.due = Some(Instant::now() + RETRY_PAUSE);
+            }
+        }
+    }
+
+    async fn check(&self, group: &Group, space: SpaceId, after: Option<ChunkId>) -> Result<Page, String> {
+        let read = group.read_local(|view| {
+            let named = machine::named_chunks(view, space, after, PAGE)?;
+            let next = named.get(PAGE - 1).map(|last| last.chunk);
+
+            let mut replicated = Vec::new();
+            for known in named {
+                if locator::get(view, space, known.chunk)?.is_none() {
+                    replicated.push(known);
+                }
+            }
+            Ok((replicated, next))
+        });
+        let (replicated, next) = read.map_err(|refusal| refusal.to_string())?;
+
+        let missing = self.census.lost(space, replicated).await?;
+        Ok(Page { missing: missing.into_iter().map(|known| known.chunk).collect(), next })
+    }
+}
+
+#[derive(Default)]
+struct Walk {
+    after: Option<ChunkId>,
+    /// When the next page is checked.
+    due: Option<Instant>,
+    /// What the last check has missed. A chunk may be freed or moved during a check, so only a second one proves a loss.
+    suspects: BTreeSet<ChunkId>,
+    /// It holds until the walk ends.
+    has_loss: bool,
+}
+
+/// The result of one check.
+struct Page {
+    missing: BTreeSet<ChunkId>,
+    /// The chunk after which the next page starts; `None` after the last.
+    next: Option<ChunkId>,
+}
+
+impl Walk {
+    fn note(&mut self, page: Page, now: Instant, interval: Option<Duration>) {
+        if !page.missing.is_empty() {
+            self.has_loss |= !self.suspects.is_disjoint(&page.missing);
+            self.due = Some(now + RETRY_PAUSE);
+        } else if page.next.is_some() {
+            self.after = page.next;
+        } else {
+            *self = Walk { due: interval.and_then(|interval| now.checked_add(interval)), ..Walk::default() };
+        }
+        self.suspects = page.missing;
+    }
+}
+
+/// Whether a member that served a placement group still supplies its chunks.
+fn keeps_a_member(old: &Pg, new: &Pg) -> bool {
+    let served = |replica| old.members.iter().any(|was| was.replica == replica && was.state == MemberState::Serving);
+    let supplies = |state| matches!(state, MemberState::Serving | MemberState::Leaving);
+    old.epoch == new.epoch || new.members.iter().any(|member| supplies(member.state) && served(member.replica))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_loss_needs_two_checks_and_is_reported_until_the_walk_ends() {
+        let chunk = |counter| ChunkId { counter, ..ChunkId::default() };
+        let mut walk = Walk::default();
+        for (missing, next, has_loss, after) in [
+            (Some(1), Some(9), false, None),
+            (Some(2), Some(9), false, None),
+            (Some(2), Some(9), true, None),
+            (None, Some(9), true, Some(9)),
+            (None, None, false, None),
+        ] {
+            let page = Page { missing: missing.into_iter().map(chunk).collect(), next: next.map(chunk) };
+            walk.note(page, Instant::now(), None);
+            assert_eq!((walk.has_loss, walk.after), (has_loss, after.map(chunk)));
+        }
+    }
+}
