@@ -10,11 +10,11 @@ use tokio::sync::Notify;
 use weft_core::ids::{ChunkId, SpaceId};
 use weft_core::refusal::Refusal;
 use weft_core::storage::locator::{self, Location};
-use weft_core::storage::{Fault, StorageAsk, Tier, TierId};
+use weft_core::storage::{Fault, StorageAsk, StorageReply, Tier, TierId};
 use weft_proto::pb;
 use weft_proto::storage::unexpected;
 
-use super::{Storage, StoreError, TierStore, TierStores};
+use super::{CALL_TIMEOUT, Storage, StoreError, TierStore, TierStores};
 
 /// The interval between two checks of a tier, and the least one when a read asks for a check.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -155,6 +155,28 @@ impl Storage {
             connection.check_marker().await.inspect_err(|_| self.request_tier_check())?;
         }
         Ok(data.and_then(|data| if locator::digest(&data) == digest { Ok(data) } else { Err(Fault::Damaged) }))
+    }
+
+    /// Writes a lost object again under its name, and reads it back. Its locator stays valid, so no record changes.
+    pub(crate) async fn put_back(&self, space: SpaceId, chunk: ChunkId, data: Bytes) -> Result<(), Refusal> {
+        let group = self.group_of(space).ok_or(Refusal::NoChunk)?;
+        let location = match self.ask_leader(group, &StorageAsk::Locate { space, chunk }, CALL_TIMEOUT).await? {
+            StorageReply::Located(Some(located)) => located.locator.location,
+            StorageReply::Located(None) => return Ok(()),
+            _ => return Err(unexpected()),
+        };
+        let Location::Object { tier, copy, digest } = location else { return Err(unexpected()) };
+        if locator::digest(&data) != digest {
+            return Err(Refusal::Invalid { why: format!("chunk {chunk} and its original differ") });
+        }
+
+        let connection = self.connect(tier).await?;
+        connection.check_marker().await?;
+        let name = tier.object(self.identity.site, space, chunk, copy);
+        connection.require(connection.store.put(&name, data)).await?;
+
+        let read = self.download(space, chunk, &location).await?;
+        read.map(drop).map_err(|_| unavailable(&connection.tier, "it does not return what was stored"))
     }
 
     /// An object and its tier, for a message.

@@ -4,6 +4,9 @@
 //! as after `weft cluster accept-chunk-loss`, so a *walk* compares all referenced chunks with their listings. One
 //! begins with a new leader, a change of the placement groups, a command, and every hour. Each round advances it for a
 //! moment. A round that a command waits for finishes it, unless an earlier one has covered the present placement.
+//!
+//! A walk ends with the objects that a former source has in tiers. Stores charge for each lookup, so once all were found,
+//! the walks of the next day leave them out, except after a command.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,15 +14,15 @@ use std::time::Duration;
 use tokio::time::Instant;
 use weft_core::ids::{ChunkId, PgEpoch, PgId};
 use weft_core::image::import::Import;
-use weft_core::image::{Description, ImageAsk, ImageReply, Part};
+use weft_core::image::{Description, Part};
 use weft_core::limits::MAX_CHANGES;
 use weft_core::site::{ClusterMap, MemberState, NodeStatus, Pg, PgMember};
 use weft_core::time::Timestamp;
-use weft_proto::image::{ImageCalls, unexpected};
 
-use super::repair::{Place, Repairer, unchecked};
+use super::repair::{Medium, Page, Place, Repairer, unchecked};
 
 const WALK_INTERVAL: Duration = Duration::from_secs(3600);
+const OBJECTS_INTERVAL: Duration = Duration::from_secs(86_400);
 /// How long a round advances a walk: as a routine, and while chunks may be lost.
 const SLICE: Duration = Duration::from_secs(1);
 const URGENT_SLICE: Duration = Duration::from_secs(10);
@@ -35,6 +38,8 @@ pub(super) struct Audit {
     proven: Option<Placement>,
     /// When the next routine walk begins; `None` for at once.
     due: Option<Instant>,
+    /// From when walks include the objects in tiers; `None` for at once.
+    objects_due: Option<Instant>,
     /// The last request of a command.
     served: Option<Timestamp>,
     /// What a walk has found, until one leaves nothing lost.
@@ -45,7 +50,7 @@ pub(super) struct Audit {
 struct Walk {
     placement: Placement,
     /// The spaces that are left, and the last chunk that was checked of the first.
-    places: VecDeque<Place>,
+    places: VecDeque<(Place, Medium)>,
     after: Option<ChunkId>,
     has_left_loss: bool,
 }
@@ -60,6 +65,7 @@ impl Audit {
     pub(super) async fn run(&mut self, repairer: &Repairer<'_>, import: &Import, is_awaited: bool) {
         if self.served.replace(import.wanted) != Some(import.wanted) {
             self.due = None;
+            self.objects_due = None;
         }
 
         let reported = repair_reported(repairer).await;
@@ -82,18 +88,28 @@ impl Audit {
                 if is_proven && self.due.is_some_and(|due| Instant::now() < due) {
                     return Ok(());
                 }
-                let places = places(repairer).await?;
-                self.walk = Some(Walk { placement: placement.clone(), places, after: None, has_left_loss: false });
-                self.due = Some(Instant::now() + WALK_INTERVAL);
+                self.begin(placement.clone(), &places(repairer).await?);
             }
             self.step(repairer).await?;
         }
     }
 
+    fn begin(&mut self, placement: Placement, all: &[Place]) {
+        let now = Instant::now();
+        let mut places: VecDeque<_> = all.iter().map(|place| (*place, Medium::Replicas)).collect();
+        if self.objects_due.is_none_or(|due| due <= now) {
+            places.extend(all.iter().map(|place| (*place, Medium::Objects)));
+            self.objects_due = Some(now + OBJECTS_INTERVAL);
+        }
+
+        self.walk = Some(Walk { placement, places, after: None, has_left_loss: false });
+        self.due = Some(now + WALK_INTERVAL);
+    }
+
     /// Checks and repairs the next chunks of the walk, or ends it.
     async fn step(&mut self, repairer: &Repairer<'_>) -> Result<(), String> {
         let Some(walk) = &mut self.walk else { return Ok(()) };
-        let Some(place) = walk.places.front().copied() else {
+        let Some((place, medium)) = walk.places.front().copied() else {
             self.proven = self.walk.take().filter(|walk| !walk.has_left_loss).map(|walk| walk.placement);
             if self.proven.is_some() {
                 self.loss = None;
@@ -101,27 +117,33 @@ impl Audit {
             return Ok(());
         };
 
-        let ask = ImageAsk::Referenced { space: place.space, after: walk.after };
-        let ImageReply::Chunks(chunks) = repairer.mirrors.images.call(place.group, ask).await.map_err(unchecked)?
-        else {
-            return Err(unchecked(unexpected()));
+        let checked = match medium {
+            Medium::Replicas => Ok(repairer.check_replicas(place, walk.after).await?),
+            Medium::Objects => Box::pin(repairer.check_objects(place, walk.after)).await,
         };
-        let last = chunks.last().copied();
-        let lost = repairer.lost(place, chunks).await?;
-        if !lost.is_empty() {
-            self.proven = None;
-            self.loss = Some(repairer.repairing(place.space));
-        }
-        let repaired = repairer.repair(place.space, lost).await;
 
-        // It goes on after a failure too, so that one chunk keeps no others from their repair.
-        walk.after = last;
-        if last.is_none() {
+        // It goes on after a failure too, so that one chunk or store keeps no others from their repair.
+        let next = checked.as_ref().ok().and_then(|page| page.next);
+        let repaired = match checked {
+            Ok(Page { lost, .. }) if !lost.is_empty() => {
+                self.proven = None;
+                self.loss = Some(repairer.repairing(place.space));
+                repairer.repair(place.space, medium, lost).await
+            }
+            checked => checked.map(drop),
+        };
+
+        walk.after = next;
+        if next.is_none() {
             walk.places.pop_front();
         }
         if let Err(why) = &repaired {
             walk.has_left_loss = true;
+            self.proven = None;
             self.loss = Some(why.clone());
+            if medium == Medium::Objects {
+                self.objects_due = None;
+            }
         }
         repaired
     }
@@ -142,13 +164,13 @@ async fn repair_reported(repairer: &Repairer<'_>) -> Result<(), String> {
             lost.extend(repairer.lost(place, some.to_vec()).await?);
         }
 
-        let repaired = repairer.repair(place.space, lost).await;
+        let repaired = repairer.repair(place.space, Medium::Replicas, lost).await;
         result = result.and(repaired);
     }
     result
 }
 
-async fn places(repairer: &Repairer<'_>) -> Result<VecDeque<Place>, String> {
+async fn places(repairer: &Repairer<'_>) -> Result<Vec<Place>, String> {
     let volumes = repairer.system.read(Description::read).await.map_err(unchecked)?.volumes;
     Ok(Part::of_volumes(&volumes).into_iter().map(|(group, part)| Place { space: part.space(), group }).collect())
 }

@@ -1,5 +1,7 @@
 //! Fetches the chunks that a standby has lost from its source again. They keep their ids, which mends all references.
 
+use std::time::Duration;
+
 use futures::StreamExt;
 use weft_core::ids::{ChunkId, GroupId, SpaceId};
 use weft_core::image::import::{Import, Phase};
@@ -9,6 +11,7 @@ use weft_core::level::FeatureLevel;
 use weft_core::machine::ReferencedChunk;
 use weft_core::mirror::copies::Copy;
 use weft_core::refusal::Refusal;
+use weft_core::storage::{StorageAsk, StorageReply};
 use weft_proto::image::{ImageCalls, unexpected};
 
 use super::Source;
@@ -18,9 +21,26 @@ use crate::chunk::index::ChunkKey;
 use crate::image::control::change;
 use crate::meta::Group;
 use crate::mirror::Mirrors;
+use crate::storage::CALL_TIMEOUT;
 
 /// The source searches for seconds for a chunk that it has lost too. After this many failures, the round goes on.
 const MAX_FAILURES: usize = 12;
+/// The time for a page of objects to be looked up in their store.
+const OBJECTS_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How chunks are stored. Only a former source has objects in tiers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Medium {
+    Replicas,
+    Objects,
+}
+
+/// The result of checking some of a space's chunks.
+pub(super) struct Page {
+    pub(super) lost: Vec<ReferencedChunk>,
+    /// The chunk after which the next page starts; `None` after the last.
+    pub(super) next: Option<ChunkId>,
+}
 
 /// A space, and its group in this cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,7 +79,29 @@ impl<'a> Repairer<'a> {
         let reused = replicas::gaining_references(self.find(place, chunks).await?, records);
 
         let lost = self.census.lost(place.space, reused).await.map_err(unchecked)?;
-        self.repair(place.space, lost).await
+        self.repair(place.space, Medium::Replicas, lost).await
+    }
+
+    pub(super) async fn check_replicas(&self, place: Place, after: Option<ChunkId>) -> Result<Page, String> {
+        let ask = ImageAsk::Referenced { space: place.space, after };
+        let ImageReply::Chunks(chunks) = self.mirrors.images.call(place.group, ask).await.map_err(unchecked)? else {
+            return Err(unchecked(unexpected()));
+        };
+
+        let next = chunks.last().copied();
+        Ok(Page { lost: self.lost(place, chunks).await?, next })
+    }
+
+    pub(super) async fn check_objects(&self, place: Place, after: Option<ChunkId>) -> Result<Page, String> {
+        // A store that is known to be down must not hold up every round.
+        let storage = &self.mirrors.copier.storage;
+        let timeout = if storage.findings().is_empty() { OBJECTS_TIMEOUT } else { CALL_TIMEOUT };
+
+        let ask = StorageAsk::Check { space: place.space, after, is_deep: false };
+        let reply = tokio::time::timeout(timeout, storage.ask_leader(place.group, &ask, OBJECTS_TIMEOUT)).await;
+        let reply = reply.map_err(|_| unchecked("looking up its objects in tiers has timed out"))?;
+        let StorageReply::Checked(checked) = reply.map_err(unchecked)? else { return Err(unchecked(unexpected())) };
+        Ok(Page { lost: checked.faults.into_iter().map(|(known, _)| known).collect(), next: checked.next })
     }
 
     /// Those of `chunks` that are referenced and lost.
@@ -82,13 +124,18 @@ impl<'a> Repairer<'a> {
     }
 
     /// Stores lost chunks again. The status shows the loss meanwhile.
-    pub(super) async fn repair(&self, space: SpaceId, lost: Vec<ReferencedChunk>) -> Result<(), String> {
+    pub(super) async fn repair(
+        &self,
+        space: SpaceId,
+        medium: Medium,
+        lost: Vec<ReferencedChunk>,
+    ) -> Result<(), String> {
         if lost.is_empty() {
             return Ok(());
         }
         let Some(source) = self.source else { return Err(format!("{}, and needs its source", self.loss_in(space))) };
 
-        self.fetch_all(source, space, lost).await.map_err(|refusal| {
+        self.fetch_all(source, space, medium, lost).await.map_err(|refusal| {
             format!(
                 "{}, and cannot fetch it again ({refusal}). If the source has lost it too, delete or replace the files \
                  that `weft fsck` lists there",
@@ -109,7 +156,13 @@ impl<'a> Repairer<'a> {
         }
     }
 
-    async fn fetch_all(&self, source: &Source, space: SpaceId, mut lost: Vec<ReferencedChunk>) -> Result<(), Refusal> {
+    async fn fetch_all(
+        &self,
+        source: &Source,
+        space: SpaceId,
+        medium: Medium,
+        mut lost: Vec<ReferencedChunk>,
+    ) -> Result<(), Refusal> {
         // An earlier trouble says more.
         let note = |mut known: Import| {
             if known.phase == Phase::Receiving && known.trouble.is_none() {
@@ -125,7 +178,7 @@ impl<'a> Repairer<'a> {
         let first = self.mirrors.rng.roll() % lost.len() as u64;
         lost.rotate_left(first as usize);
 
-        let fetches: Vec<_> = lost.into_iter().map(|known| self.fetch(source, group, space, known)).collect();
+        let fetches: Vec<_> = lost.into_iter().map(|known| self.fetch(source, group, space, medium, known)).collect();
         let mut fetches = futures::stream::iter(fetches).buffer_unordered(FETCHES);
         let mut failures: Vec<Refusal> = Vec::new();
         while failures.len() < MAX_FAILURES
@@ -142,6 +195,7 @@ impl<'a> Repairer<'a> {
         source: &Source,
         group: GroupId,
         space: SpaceId,
+        medium: Medium,
         lost: ReferencedChunk,
     ) -> Result<(), Refusal> {
         let ReferencedChunk { chunk, pg, len } = lost;
@@ -150,6 +204,9 @@ impl<'a> Repairer<'a> {
             return Err(unexpected());
         };
         let data = data.pop().ok_or_else(unexpected)?;
+        if medium == Medium::Objects {
+            return Box::pin(self.mirrors.copier.storage.put_back(space, chunk, data)).await;
+        }
 
         Box::pin(self.mirrors.copier.put_back(space, Copy { chunk, pg, len }, data)).await?;
         self.census.note_repaired(ChunkKey { pg, space, chunk });

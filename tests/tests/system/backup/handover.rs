@@ -159,3 +159,30 @@ fn a_mirror_of_a_renamed_site_follows_its_successor_after_a_restart() {
     at_edge.run("weft mirror resume copy");
     wait_for("the mirror to follow", || succeeds(&at_edge, "weft cat /copy/new"));
 }
+
+#[test]
+#[ignore = "system tier: waits for a stall"]
+fn a_former_source_stores_its_lost_objects_again_and_takes_over_only_with_them() {
+    let home = Cluster::start_on(&[None], QUICK_GC);
+    let away = home.start_beside();
+    let here = home.shell();
+    here.run(
+        "seq 100000 >file; weft volume create v; weft put file /v/
+        weft tier create cold store --key-file key --cache-size 0; weft volume tier v cold --after 0 --wait
+        find store -type f -name '*-*-*-*' >object",
+    );
+    follow(&away, &home, "home");
+    away.weft(&["site", "switchover", "home"]);
+    wait_for("the former source to follow", || succeeds(&here, "weft site standby --from standby --wait"));
+
+    here.run("rm $(cat object); weft site standby --from standby --wait");
+    wait_for("the object", || succeeds(&here, "test -f $(cat object)"));
+
+    here.run("mv store elsewhere; weft site standby --from standby");
+    wait_for("the stall", || has_finding(&home, "standby_stalled"));
+    here.fails("weft site switchover standby", "cannot check its own data");
+
+    here.run("mv elsewhere store");
+    wait_for("the move back", || succeeds(&here, "weft site switchover standby"));
+    here.run("weft cat /v/file | cmp - file; weft fsck --deep");
+}
