@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs::{File, Permissions};
 use std::io;
+use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -18,7 +19,7 @@ use bytes::Bytes;
 use tokio::runtime::Handle;
 use weft_core::ids::{ChunkId, Ino, SpaceId};
 use weft_core::image::browse::Tree;
-use weft_core::namespace::inode::{ExtentBody, Inode, Kind};
+use weft_core::namespace::inode::{Extent, ExtentBody, Inode, Kind};
 
 use self::image::{Image, Node};
 use crate::error::{Error, Result};
@@ -45,7 +46,7 @@ pub struct Extracted {
 
 impl Repository {
     /// Copies a file or a tree of a backup into `dir`, with its modes and times. The path may lead through junctions,
-    /// aliases and `.snapshot`. Files of the same size and time are taken for those of an earlier attempt.
+    /// aliases and `.snapshot`. Files with the same time and bytes, as from an earlier attempt, are left as they are.
     ///
     /// # Errors
     /// The backup lacks the path or is damaged, or another file is in the way. No file is replaced.
@@ -131,7 +132,7 @@ impl Job {
                     found.is_file() && found.len() == inode.size && found.modified().ok() == Some(mtime(inode))
                 };
                 match std::fs::symlink_metadata(to) {
-                    Ok(found) if is_there(found.clone()) => {}
+                    Ok(found) if is_there(found.clone()) && self.has_content(node, to)? => {}
                     Ok(_) => return Err(in_the_way(to)),
                     Err(_) => self.write_file(node, to)?,
                 }
@@ -163,11 +164,7 @@ impl Job {
         let mut offset = 0;
         while let extents @ [.., last] = &self.image.extents(node, offset)?[..] {
             for extent in extents {
-                let data = match &extent.body {
-                    ExtentBody::Chunk { chunk, at, .. } => self.read_chunk(*chunk, *at, extent.len)?,
-                    ExtentBody::Inline(data) => data.clone(),
-                    ExtentBody::Zero => Bytes::new(),
-                };
+                let data = self.read_extent(extent)?;
                 file.write_all_at(&data, extent.offset).map_err(Error::at(to))?;
                 self.transfer.advance(extent.len.into());
             }
@@ -176,6 +173,40 @@ impl Job {
 
         file.set_len(node.inode.size).and_then(|()| set_attributes(file, &node.inode)).map_err(Error::at(to))?;
         temporary.persist_noclobber(to).map(drop).map_err(|failed| Error::at(to)(failed.error))
+    }
+
+    /// Whether a local file of the right size has the backup's bytes.
+    fn has_content(&mut self, node: &Node, path: &Path) -> Result<bool> {
+        let file = File::open(path).map_err(Error::at(path))?;
+        self.transfer.expect(node.inode.allocated);
+
+        let mut offset = 0;
+        let mut compared = 0;
+        while let extents @ [.., last] = &self.image.extents(node, offset)?[..] {
+            for extent in extents.iter().filter(|extent| extent.offset < node.inode.size) {
+                let mut data = self.read_extent(extent)?;
+                data.truncate((node.inode.size - extent.offset) as usize);
+                let mut found = vec![0; data.len()];
+                file.read_exact_at(&mut found, extent.offset).map_err(Error::at(path))?;
+                if found != data || !is_zero(&file, compared..extent.offset).map_err(Error::at(path))? {
+                    return Ok(false);
+                }
+
+                compared = extent.offset + data.len() as u64;
+                self.transfer.advance(extent.len.into());
+            }
+            offset = last.span().end;
+        }
+        is_zero(&file, compared..node.inode.size).map_err(Error::at(path))
+    }
+
+    /// Empty for zeroes.
+    fn read_extent(&mut self, extent: &Extent) -> Result<Bytes> {
+        match &extent.body {
+            ExtentBody::Chunk { chunk, at, .. } => self.read_chunk(*chunk, *at, extent.len),
+            ExtentBody::Inline(data) => Ok(data.clone()),
+            ExtentBody::Zero => Ok(Bytes::new()),
+        }
     }
 
     fn read_chunk(&mut self, chunk: ChunkId, at: u32, len: u32) -> Result<Bytes> {
@@ -188,6 +219,18 @@ impl Job {
         let data = self.last_chunk.as_ref().map(|(_, data)| data).filter(|data| range.end <= data.len());
         data.map(|data| data.slice(range)).ok_or_else(|| Error::Damaged(format!("chunk {chunk}")))
     }
+}
+
+fn is_zero(file: &File, range: Range<u64>) -> io::Result<bool> {
+    const STEP_BYTES: u64 = 1 << 20;
+    for at in range.clone().step_by(STEP_BYTES as usize) {
+        let mut found = vec![0; (range.end - at).min(STEP_BYTES) as usize];
+        file.read_exact_at(&mut found, at)?;
+        if found.iter().any(|byte| *byte != 0) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 fn in_the_way(path: &Path) -> Error {
