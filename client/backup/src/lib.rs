@@ -22,6 +22,7 @@
 //! - Only `prune` deletes, in the opposite order, and only what it has announced in the roster.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "backups do not run in the simulator")]
 
+mod ballot;
 mod cloud;
 mod create;
 mod error;

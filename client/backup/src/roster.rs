@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use prost::Message;
 
+use crate::ballot;
 use crate::error::{Error, Result, damage};
 use crate::format::{ROSTER, RosterEntry};
 use crate::repository::Repository;
@@ -166,22 +167,53 @@ impl Roster {
     /// Returns `false` if another command has taken the next number.
     async fn append(&mut self, store: &Store, data: Bytes) -> Result<bool> {
         let name = object(self.last + 1);
-        let created = store.put_new(&name, data.clone()).await;
-        let is_own = if matches!(created, Ok(true)) {
-            true
-        } else if let Ok(found) = damage(store.get(&name).await)? {
-            // Only the reply may have been lost. A sealed value is unique.
-            !data.is_empty() && found == data
-        } else if created.is_err() {
-            // Some stores have no conditional writes. Any other cause fails the plain write too.
-            store.put(&name, vec![data]).await?;
-            true
+        let is_own = if has_conditions(store).await {
+            match create(store, &name, data.clone()).await {
+                // MinIO resets the connection after a refused probe, and `object_store` repeats no conditional write.
+                Err(Error::Store { .. }) => create(store, &name, data).await?,
+                created => created?,
+            }
         } else {
-            false
+            create_by_ballot(store, &name, data).await?
         };
 
         self.last += u64::from(is_own);
         Ok(is_own)
+    }
+}
+
+/// Whether the store refuses to create an object that exists. Some refuse any condition, and some ignore it.
+async fn has_conditions(store: &Store) -> bool {
+    // The first attempt may create it.
+    for _ in 0..2 {
+        if matches!(store.put_new(&format!("{ROSTER}/probe"), Bytes::new()).await, Ok(false)) {
+            return true;
+        }
+    }
+    false
+}
+
+/// Returns `false` if the entry is another command's.
+async fn create(store: &Store, name: &str, data: Bytes) -> Result<bool> {
+    let created = store.put_new(name, data.clone()).await;
+    if matches!(created, Ok(true)) {
+        return created;
+    }
+
+    // Only the reply may have been lost. A sealed value is unique.
+    damage(store.get(name).await)?.map_or(created, |found| Ok(!data.is_empty() && found == data))
+}
+
+/// As [`create`]. It also writes the entry that was chosen for another command, which may have been killed.
+async fn create_by_ballot(store: &Store, name: &str, data: Bytes) -> Result<bool> {
+    let earlier = ballot::propose(store, name, &data).await?;
+    let is_own = earlier.as_ref().is_none_or(|earlier| !data.is_empty() && *earlier == data);
+    let chosen = earlier.unwrap_or(data);
+
+    // The probe may have met a passing error, in a store whose other commands hold no ballots.
+    match create(store, name, chosen.clone()).await {
+        Err(Error::Store { verb: "write", .. }) => store.put(name, vec![chosen]).await.map(|()| is_own),
+        created => Ok(created? && is_own),
     }
 }
 

@@ -11,7 +11,7 @@ use futures::{FutureExt, StreamExt, TryStreamExt};
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::{
-    CopyOptions, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt,
+    CopyOptions, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode,
     PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
 };
 use parking_lot::Mutex;
@@ -24,6 +24,18 @@ use crate::store::Store;
 
 /// A trial mostly waits for a cluster.
 const TRIALS_AT_ONCE: usize = 6;
+
+/// What a store does with the condition of a write.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Conditions {
+    Honoured,
+    Refused,
+    Ignored,
+}
+
+impl Conditions {
+    pub(super) const ALL: [Conditions; 3] = [Conditions::Honoured, Conditions::Refused, Conditions::Ignored];
+}
 
 /// Two ways to one copy of a repository.
 pub(super) struct Trial {
@@ -58,24 +70,26 @@ impl Trial {
 }
 
 /// Runs `case` with each write delayed in turn. The two ways to the repository do not see each other's locks.
-pub(super) async fn interleave(objects: &InMemory, case: impl AsyncFn(Trial)) {
-    let calls = run(objects, Plan::Sound, &case).await;
+pub(super) async fn interleave(objects: &InMemory, conditions: Conditions, case: impl AsyncFn(Trial)) {
+    let calls = run(objects, conditions, Plan::Sound, &case).await;
     let is_change = |nth: &usize| calls[*nth].0 == Call::Write && !calls[*nth].1.starts_with(LOCKS);
     let plans = (0..calls.len()).filter(is_change).map(|nth| Plan::Once { nth, fault: Fault::Delay });
 
-    let trial = |plan| run(objects, plan, &case).map(drop);
+    let trial = |plan| run(objects, conditions, plan, &case).map(drop);
     futures::stream::iter(plans).for_each_concurrent(TRIALS_AT_ONCE, trial).await;
 }
 
 /// Runs `case` in a store that takes only empty objects until a pack has been deleted.
 pub(super) async fn when_full(objects: &InMemory, case: impl AsyncFn(Trial)) {
-    run(objects, Plan::Full, &case).await;
+    for conditions in Conditions::ALL {
+        run(objects, conditions, Plan::Full, &case).await;
+    }
 }
 
 /// Runs `case` without a fault, then with each fault of each call that it made, and then with each object unlisted,
 /// always on a new copy of `objects`.
 pub(super) async fn sweep(objects: &InMemory, case: impl AsyncFn(Trial)) {
-    let calls = run(objects, Plan::Sound, &case).await;
+    let calls = run(objects, Conditions::Honoured, Plan::Sound, &case).await;
     assert!(calls.iter().any(|(call, _)| matches!(call, Call::List { entries: 2.. })), "{calls:?}");
 
     let mut faults = Vec::new();
@@ -92,7 +106,7 @@ pub(super) async fn sweep(objects: &InMemory, case: impl AsyncFn(Trial)) {
     let stored: Vec<ObjectMeta> = objects.list(None).try_collect().await.unwrap();
     plans.extend(stored.into_iter().map(|object| Plan::Unlisted(object.location)));
 
-    let trial = |plan| run(objects, plan, &case).map(drop);
+    let trial = |plan| run(objects, Conditions::Honoured, plan, &case).map(drop);
     futures::stream::iter(plans).for_each_concurrent(TRIALS_AT_ONCE, trial).await;
 }
 
@@ -102,24 +116,30 @@ pub(super) fn repository(objects: impl ObjectStore) -> Repository {
 }
 
 /// Returns the calls that went through [`Trial::faulty`].
-async fn run(objects: &InMemory, plan: Plan, case: &impl AsyncFn(Trial)) -> Vec<(Call, String)> {
+async fn run(
+    objects: &InMemory,
+    conditions: Conditions,
+    plan: Plan,
+    case: &impl AsyncFn(Trial),
+) -> Vec<(Call, String)> {
     let store = Faulty {
         objects: objects.fork(),
         own_locks: InMemory::new(),
+        conditions,
         plan,
         calls: Arc::default(),
         pause: Arc::default(),
     };
     let trial = Trial {
         faulty: repository(store.clone()),
-        sound: repository(store.objects.clone()),
+        sound: repository(Faulty { plan: Plan::Sound, calls: Arc::default(), ..store.clone() }),
         pause: store.pause.clone(),
     };
     let outcome = AssertUnwindSafe(Box::pin(case(trial))).catch_unwind().await;
 
     let calls = store.calls.lock().clone();
     let struck = if let Plan::Once { nth, .. } = store.plan { calls.get(nth) } else { None };
-    assert!(outcome.is_ok(), "with {:?}, which is {struck:?}", store.plan);
+    assert!(outcome.is_ok(), "with {conditions:?} and {:?}, which is {struck:?}", store.plan);
     calls
 }
 
@@ -166,6 +186,7 @@ struct Pause {
 struct Faulty {
     objects: InMemory,
     own_locks: InMemory,
+    conditions: Conditions,
     plan: Plan,
     /// Each with its object or directory.
     calls: Arc<Mutex<Vec<(Call, String)>>>,
@@ -221,7 +242,13 @@ impl fmt::Display for Faulty {
 
 #[async_trait::async_trait]
 impl ObjectStore for Faulty {
-    async fn put_opts(&self, location: &Path, payload: PutPayload, opts: PutOptions) -> Result<PutResult> {
+    async fn put_opts(&self, location: &Path, payload: PutPayload, mut opts: PutOptions) -> Result<PutResult> {
+        match self.conditions {
+            Conditions::Refused if opts.mode != PutMode::Overwrite => return Err(injected()),
+            Conditions::Ignored => opts.mode = PutMode::Overwrite,
+            Conditions::Honoured | Conditions::Refused => {}
+        }
+
         if self.is_full() && payload.content_length() > 0 {
             return Err(injected());
         }

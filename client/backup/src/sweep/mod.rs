@@ -8,7 +8,7 @@ mod faults;
 #[allow(unreachable_pub, reason = "it is public in its own crate")]
 mod support;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -22,8 +22,9 @@ use weft_core::image::{ImageAsk, ImageReply};
 use weft_proto::image::{Delivery, ImageCalls};
 
 use self::cluster::Cluster;
-use self::faults::{Trial, interleave, repository, sweep, when_full};
+use self::faults::{Conditions, Trial, interleave, repository, sweep, when_full};
 use crate::format::PACKS;
+use crate::roster::{Roster, Standing};
 use crate::seal::random;
 use crate::{Repository, Retention, Transfer};
 
@@ -178,7 +179,7 @@ async fn commands_that_miss_each_others_locks_leave_only_whole_backups() {
         source.check(&trial.sound).await
     };
 
-    interleave(&source.objects, async |trial: Trial| {
+    interleave(&source.objects, Conditions::Honoured, async |trial: Trial| {
         let prune = trial.sound.prune(&retention, false, &transfer).map(|pruned| drop(pruned.unwrap()));
         let made = trial.overtake(source.back_up(&trial.faulty), prune.boxed_local()).await;
 
@@ -189,7 +190,7 @@ async fn commands_that_miss_each_others_locks_leave_only_whole_backups() {
     })
     .await;
 
-    interleave(&source.objects, async |trial: Trial| {
+    interleave(&source.objects, Conditions::Honoured, async |trial: Trial| {
         let prune = trial.faulty.prune(&retention, false, &transfer).map(drop);
         let mut made = None;
         let backup = async { made = Some(source.back_up(&trial.sound).await.unwrap()) };
@@ -200,7 +201,7 @@ async fn commands_that_miss_each_others_locks_leave_only_whole_backups() {
     })
     .await;
 
-    interleave(&source.objects, async |trial: Trial| {
+    interleave(&source.objects, Conditions::Honoured, async |trial: Trial| {
         let slow = trial.faulty.prune(&retention, false, &transfer).map(drop);
         let fast = trial.sound.prune(&keep_all, false, &transfer).map(drop);
         trial.overtake(slow.boxed_local(), fast.boxed_local()).await;
@@ -268,5 +269,49 @@ async fn a_restore_fails_if_the_cluster_has_lost_chunks_before_or_after_the_comm
     let error = repository.restore(&target.client, &id, &transfer).boxed_local().await.unwrap_err();
     assert!(error.to_string().contains("the backup was applied, but"), "{error}");
     target.stop().await;
+    source.cluster.stop().await;
+}
+
+#[tokio::test]
+async fn no_entry_of_the_roster_is_overwritten_in_any_kind_of_store() {
+    let enter = async |repository: &Repository, id| {
+        Roster::default().enter(repository, id, &[], &BTreeSet::new()).await.unwrap() == Standing::Entered
+    };
+
+    for conditions in Conditions::ALL {
+        interleave(&InMemory::new(), conditions, async |trial: Trial| {
+            let mut has_fast = false;
+            let fast = async { has_fast = enter(&trial.sound, "fast").await };
+            assert!(trial.overtake(enter(&trial.faulty, "slow"), fast).await);
+
+            let ids = Roster::load(&trial.sound).await.unwrap().ids;
+            assert!(ids.contains("slow") && ids.contains("fast") == has_fast, "{ids:?}");
+        })
+        .await;
+
+        interleave(&InMemory::new(), conditions, async |trial: Trial| {
+            let mut has_pruned = false;
+            let prune = async { has_pruned = Roster::default().record_prune(&trial.sound).await.is_ok() };
+            let is_entered = trial.overtake(enter(&trial.faulty, "slow"), prune).await;
+            assert_ne!(is_entered, has_pruned);
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_get_skips_a_file_only_if_it_has_the_same_bytes() {
+    let source = Source::new(&[&["a"]]).await;
+    let repository = repository(source.objects.clone());
+    let dir = tempfile::tempdir().unwrap();
+    let get = async || repository.get("latest", Path::new(DIR), dir.path(), &Arc::default()).boxed_local().await;
+    get().await.unwrap();
+    let path = get().await.unwrap().path.join("a");
+
+    let file = std::fs::File::open(&path).unwrap();
+    let modified = file.metadata().unwrap().modified().unwrap();
+    std::fs::write(&path, vec![0; FILE_BYTES]).unwrap();
+    file.set_modified(modified).unwrap();
+    assert!(get().await.is_err_and(|error| error.to_string().contains("exists and differs")));
     source.cluster.stop().await;
 }
