@@ -6,6 +6,8 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use tokio::sync::watch;
 use weft_core::ids::GroupId;
+use weft_core::image::ImageAsk;
+use weft_core::image::handover::{Role, Stance};
 use weft_core::image::import::{self, Import, Phase, RESUMABLE_S, Supplier};
 use weft_core::image::intake::{self, ImageStep};
 use weft_core::refusal::Refusal;
@@ -109,6 +111,9 @@ impl Images {
                 if let Some(began) = import.current.filter(|_| !import.is_standby()) {
                     self.finish(GroupId::SYSTEM, &ImageStep::NoteBackup { began }).await?;
                 }
+                if import.current.is_some() && import.is_standby() {
+                    self.fence_older_maps(system).await?;
+                }
                 let site = self.copier.map.get().site;
                 self.system_last(system, &ImageStep::End { round, site, random: self.copier.rng.roll() }).await?;
                 // The image may be of a cluster whose clock was ahead.
@@ -153,15 +158,20 @@ impl Images {
 
     /// The system group is first, so that no volume is created meanwhile. The error gives the cause and its remedy.
     async fn fence(&self, system: &Group, round: u64) -> Result<(), String> {
-        let step = ImageStep::Fence { round, site: self.copier.map.get().site };
-        self.fence_group(GroupId::SYSTEM, &step).await?;
+        let site = self.copier.map.get().site;
+        let role = system.read_local(Role::read).map_err(|refusal| refusal.to_string())?;
+        let ask = match role.handover.yielded {
+            Some((_, claim)) if claim.stance == Stance::Preparing => ImageAsk::FenceForMove { round, site },
+            _ => ImageAsk::Step(ImageStep::Fence { round, site }),
+        };
+        self.fence_group(GroupId::SYSTEM, &ask).await?;
 
         crate::site::refresh(system, &self.copier.map).map_err(|refusal| refusal.to_string())?;
-        try_join_all(self.all_groups().into_iter().map(|group| self.fence_group(group, &step))).await.map(drop)
+        try_join_all(self.all_groups().into_iter().map(|group| self.fence_group(group, &ask))).await.map(drop)
     }
 
-    async fn fence_group(&self, group: GroupId, step: &ImageStep) -> Result<(), String> {
-        self.finish(group, step).await.map_err(|refusal| match refusal {
+    async fn fence_group(&self, group: GroupId, ask: &ImageAsk) -> Result<(), String> {
+        self.call_until_done(group, ask).await.map_err(|refusal| match refusal {
             Refusal::InUse { why } => why,
             other => format!("metadata group {group} is unavailable ({other}); bring its nodes back"),
         })

@@ -1,6 +1,6 @@
 //! Serves this cluster's image: views of a group's records, and the chunks that they reference.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,13 +8,12 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use weft_core::ids::{ChunkId, GroupId, SpaceId, VolumeId};
+use weft_core::ids::{ChunkId, GroupId, SpaceId};
 use weft_core::image::intake::{self, ImageStep};
 use weft_core::image::{self, Description, Digest, END, ImageAsk, ImageReply, PageSize, Part, handover, hold};
 use weft_core::level::FeatureLevel;
 use weft_core::limits::MAX_CHUNK;
 use weft_core::machine::{self, ChunkState};
-use weft_core::namespace::lease;
 use weft_core::refusal::Refusal;
 use weft_core::view::View;
 use weft_proto::image::{MAX_BATCH, unexpected};
@@ -101,10 +100,9 @@ impl Images {
         }
 
         hold_step(group, ImageStep::Hold { id }).await?;
-        let leases = if flush { group.read(|view| lease::write_leases(view, None)).await? } else { Vec::new() };
-        let volumes: BTreeSet<VolumeId> = leases.iter().map(|lease| lease.volume).collect();
-        futures::future::try_join_all(volumes.into_iter().map(|volume| step(group, ImageStep::Flush { volume })))
-            .await?;
+        if flush {
+            group.await_write_back().await?;
+        }
 
         // Read before the view is taken, so that a change in between counts as a later one.
         let stamp = group.read(|_| Ok(group.changed_at())).await?;

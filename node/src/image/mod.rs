@@ -3,10 +3,12 @@
 //! - `export`: serves this cluster's image. `receive`: stages another cluster's.
 //! - `control`: the requests that start and end an import. `driver`: takes it through its phases.
 //! - `claims`: what this cluster tells a source or a standby, and how it reacts to them.
+//! - `clients`: their leases, locks and maps at a takeover.
 //! - `crate::mirror::standby` fetches a standby's images from its source, and `crate::mirror::handover` exchanges the
 //!   claims of the two sites.
 
 mod claims;
+mod clients;
 pub(crate) mod control;
 pub(crate) mod driver;
 mod export;
@@ -24,7 +26,6 @@ use weft_core::ids::{GroupId, NodeId, PrincipalId, SiteId};
 use weft_core::image::intake::{self, ImageStep};
 use weft_core::image::{ImageAsk, ImageReply};
 use weft_core::level::FeatureLevel;
-use weft_core::namespace::lease;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
@@ -85,11 +86,20 @@ impl Images {
 
         match ask {
             ask if ask.is_export() => self.export(sender, &group, ask).await,
-            ImageAsk::CheckEmpty | ImageAsk::Step(_) | ImageAsk::Exchange { .. } if sender.user != PrincipalId(0) => {
+            ImageAsk::CheckEmpty | ImageAsk::Step(_) | ImageAsk::FenceForMove { .. } | ImageAsk::Exchange { .. }
+                if sender.user != PrincipalId(0) =>
+            {
                 Err(Refusal::NotTrusted { why: "only nodes take the steps of an import".into() })
             }
             ImageAsk::CheckEmpty => group.read(|view| intake::check_empty(view, id)).await?.map(|()| ImageReply::Done),
             ImageAsk::Step(fence @ ImageStep::Fence { .. }) => self.fence_here(&group, fence).await,
+            ImageAsk::FenceForMove { round, site } => {
+                self.fence_for_move(&group, ImageStep::Fence { round, site }).await
+            }
+            ImageAsk::Step(begin @ ImageStep::Begin { round, .. }) => {
+                clients::end_former_locks(&group, round).await?;
+                self.repeat(&group, begin).await
+            }
             ImageAsk::Step(step) => self.repeat(&group, step).await,
             ImageAsk::Compare { .. }
             | ImageAsk::Missing { .. }
@@ -111,25 +121,13 @@ impl Images {
         Ok(ImageReply::Stepped { more })
     }
 
-    /// Takes the step `Fence`, and says so if a client holds it up.
-    async fn fence_here(&self, group: &Group, fence: ImageStep) -> Result<ImageReply, Refusal> {
-        let reply = self.repeat(group, fence).await;
-        if !matches!(reply, Err(Refusal::Busy { .. })) {
-            return reply;
-        }
-
-        let leases = group.read_local(|view| lease::write_leases(view, None))?;
-        let Some(held) = leases.first() else { return reply };
-        let map = self.copier.map.get();
-        let volume = map.volume(held.volume).map_or_else(|| held.volume.to_string(), |volume| volume.name.clone());
-        let why =
-            format!("a client has not written back its changes to volume {volume}; stop the mount that writes there");
-        Err(Refusal::InUse { why })
-    }
-
     /// Has a group take a step until it is finished.
     async fn finish(&self, group: GroupId, step: &ImageStep) -> Result<(), Refusal> {
-        while self.call(group, ImageAsk::Step(step.clone())).await? == (ImageReply::Stepped { more: true }) {}
+        self.call_until_done(group, &ImageAsk::Step(step.clone())).await
+    }
+
+    async fn call_until_done(&self, group: GroupId, ask: &ImageAsk) -> Result<(), Refusal> {
+        while self.call(group, ask.clone()).await? == (ImageReply::Stepped { more: true }) {}
         Ok(())
     }
 

@@ -48,7 +48,7 @@ const MAX_IN_FLIGHT: usize = 8192;
 pub(super) const RETRY_AFTER_MS: u32 = 20;
 const APPLYING: Refusal = Refusal::Busy { retry_after_ms: RETRY_AFTER_MS };
 /// Default timeout of a proposal.
-const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a background step waits for read leases to be released. A mount needs at most a second.
 const BACKGROUND_RECALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a read barrier.

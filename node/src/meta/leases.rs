@@ -144,12 +144,19 @@ impl LeaseTable {
     /// Recalls a lease. `Err` holds the time at which it expires. `Ok` means that it has expired: from now on the
     /// holder is told that it lost the lease, and the caller must revoke it.
     pub fn recall(&mut self, key: SessionKey, dir: InodeKey, now: Instant) -> Result<(), Instant> {
+        self.ask_back(key, dir, now);
+        self.silent(key, dir, now)
+    }
+
+    /// Recalls a lease, which stays its holder's even if it has expired. Returns the time at which it does.
+    pub(crate) fn ask_back(&mut self, key: SessionKey, dir: InodeKey, now: Instant) -> Instant {
+        let since = self.since.unwrap_or(now);
         let holder = self.holders.entry(key).or_default();
         if let Entry::Vacant(first) = holder.recalled.entry(dir) {
             first.insert(now);
             holder.notify.notify_waiters();
         }
-        self.silent(key, dir, now)
+        holder.last_seen.unwrap_or(since).max(since) + EXPIRY
     }
 
     /// Like `recall`, but only checks for expiry: a live holder keeps what it holds.

@@ -1,6 +1,7 @@
 //! Lease recall: asks the holders of conflicting leases to release them, and revokes leases that have expired.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use futures::future::try_join_all;
 use tokio::time::Instant;
@@ -14,8 +15,10 @@ use weft_core::refusal::Refusal;
 use weft_core::time::Timestamp;
 
 use super::claims::{Claim, ClaimScope};
-use super::group::{Group, RETRY_AFTER_MS};
+use super::group::{Group, PROPOSE_TIMEOUT, RETRY_AFTER_MS};
 use super::sessions::{InodeKey, SessionKey};
+
+const WRITE_BACK_POLL: Duration = Duration::from_millis(20);
 
 impl Group {
     /// Recalls the leases that made a command fail with `Leased`. No new leases are granted there while `claim` lives,
@@ -60,6 +63,38 @@ impl Group {
             }
         }
         self.recall_all(&leases, Requester::GROUP, deadline).await
+    }
+
+    /// Recalls the write leases, and waits for the clients that answer. A silent one keeps its leases, because revoking
+    /// them would discard its changes.
+    ///
+    /// # Errors
+    /// As [`Group::recall_dir`].
+    pub(crate) async fn await_write_back(&self) -> Result<(), Refusal> {
+        let deadline = Instant::now() + PROPOSE_TIMEOUT;
+        let mut leases = self.read(|view| lease::write_leases(view, None)).await?;
+        let volumes: BTreeSet<VolumeId> = leases.iter().map(|lease| lease.volume).collect();
+        let mut claim = self.claims().begin();
+        volumes.iter().for_each(|volume| claim.add(ClaimScope::Writers(*volume)));
+
+        let keys = |lease: &LeaseInfo| ((lease.client, lease.space), (lease.volume, lease.dir));
+        loop {
+            let now = Instant::now();
+            let asked: BTreeSet<_> = leases.iter().filter(|lease| volumes.contains(&lease.volume)).map(keys).collect();
+            let expiries = asked.iter().map(|(key, dir)| self.leases().lock().ask_back(*key, *dir, now));
+            if expiries.max().is_none_or(|last| last <= now) {
+                return Ok(());
+            }
+            if now >= deadline {
+                return Err(Refusal::Busy { retry_after_ms: RETRY_AFTER_MS });
+            }
+
+            tokio::time::sleep(WRITE_BACK_POLL).await;
+            leases = self.read(|view| lease::write_leases(view, None)).await?;
+            for (key, dir) in asked.difference(&leases.iter().map(keys).collect()) {
+                self.leases().lock().gone(*key, *dir);
+            }
+        }
     }
 
     /// [`Group::recall_dir`] for many leases at once.
@@ -281,12 +316,8 @@ impl Group {
 /// conflicting leases together; one at a time, they would be reacquired behind it.
 fn recall_scope(command: &Command, volume: VolumeId, dir: Ino) -> ClaimScope {
     match command {
-        Command::Step(Step::Image(step)) => match **step {
-            weft_core::image::intake::ImageStep::Flush { .. } => ClaimScope::Writers(volume),
-            _ => ClaimScope::Volume(volume),
-        },
         // These replace or remove the volume's contents for every client.
-        Command::Step(Step::DropVolume { .. } | Step::Mirror { .. } | Step::Rebind { .. })
+        Command::Step(Step::Image(_) | Step::DropVolume { .. } | Step::Mirror { .. } | Step::Rebind { .. })
         | Command::Op { op: Op::Mirror(_) | Op::Label { .. }, .. } => ClaimScope::Volume(volume),
         // Write-back batches must be applied first.
         Command::Step(Step::SwapSettings { .. }) => ClaimScope::Writers(volume),

@@ -81,7 +81,7 @@ impl SessionTable {
     }
 
     /// Who uses a session, as far as this leader knows.
-    pub(super) fn identity(&self, key: SessionKey) -> Identity {
+    pub(crate) fn identity(&self, key: SessionKey) -> Identity {
         self.sessions.get(&key).map(|session| session.identity.clone()).unwrap_or_default()
     }
 

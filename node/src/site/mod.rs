@@ -14,7 +14,7 @@ pub mod lead;
 mod new_groups;
 mod numbers;
 mod preferred_leader;
-mod promotion;
+pub(crate) mod promotion;
 pub(crate) mod query;
 mod releases;
 mod replication;

@@ -22,7 +22,7 @@ use crate::meta::Group;
 /// How long a promotion waits for its fence before the caller is told to retry. The group goes on meanwhile.
 const FENCE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Each attempt recalls the leases that writers have acquired since the last one, so one attempt must outlast a recall.
-const BACKGROUND_FENCE_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const BACKGROUND_FENCE_TIMEOUT: Duration = Duration::from_secs(30);
 /// With the check for releases, it is less than a forwarding node waits for the reply.
 const DELETION_FENCE_TIMEOUT: Duration = Duration::from_millis(600);
 const BUSY: Refusal = Refusal::Busy { retry_after_ms: 100 };
@@ -185,7 +185,7 @@ pub(super) async fn fence_deleted_again(
 }
 
 /// Closes a volume to clients whose map is older than the leader's.
-async fn fence_volume(leader: &ClusterLeader, volume: &Volume, limit: Duration) -> Result<(), Refusal> {
+pub(crate) async fn fence_volume(leader: &ClusterLeader, volume: &Volume, limit: Duration) -> Result<(), Refusal> {
     let map_version = leader.map().version;
     let request = pb::FenceRequest { former: volume.id.0, map_version, ..pb::FenceRequest::default() };
     send(leader, volume.group, request, limit).await.map(drop)

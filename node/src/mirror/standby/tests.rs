@@ -1,6 +1,7 @@
 //! Fails each call of a standby's round: by an error, a lost reply, or a listing that omits an entry. The standby then
 //! has one whole state of its source, and catches up afterwards.
 
+mod clients;
 mod handover;
 mod losses;
 

@@ -67,6 +67,7 @@ code_enum!(ImageAsk {
     25 => Step(step),
     26 => Referenced { space, after },
     27 => Find { space, chunks },
+    28 => FenceForMove { round, site },
     40 => Status,
     41 => NoteBackup { backup, began },
     42 => Restore { backup, image },

@@ -73,6 +73,8 @@ pub enum ImageAsk {
     Contact { site: SiteId },
     /// The claim of a site. Nodes only. `Claim`.
     Exchange { site: SiteId, claim: Claim },
+    /// Takes the step `Fence` in any group, but fails with `InUse` rather than revoke a write lease. `Stepped`.
+    FenceForMove { round: u64, site: SiteId },
     /// As `Open`, for any group, and counts a round under the id of a standby's [marks](super::handover::Marks).
     /// `Marked`, or `Changed` if the group has counted fewer than `seen`.
     OpenMarked { id: u64, flush: bool, marks: u64, seen: u64 },

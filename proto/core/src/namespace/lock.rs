@@ -327,6 +327,24 @@ pub fn would_deadlock(view: &dyn View, new: &LockRequest, waiting: &[LockRequest
     Ok(false)
 }
 
+/// The open sessions that hold a lock or a delegation.
+///
+/// # Errors
+/// The store failed.
+pub fn holders(view: &dyn View) -> Result<BTreeSet<(ClientId, SpaceId)>, ViewError> {
+    let mut found = BTreeSet::new();
+    records::scan(view, keys::all_locks(), |key, _| {
+        let (volume, _, client) = keys::lock_holder(key).map_err(|err| records::damaged(key, &err))?;
+        if let Some(space) = space_of(view, volume)?
+            && session::is_open(view, client, space)?
+        {
+            found.insert((client, space));
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(found)
+}
+
 /// Releases the locks of a session that is ending.
 pub(crate) fn end_of(out: &mut Overlay<'_>, client: ClientId, space: SpaceId) -> Result<(), ViewError> {
     let mut gone = Vec::new();
