@@ -115,6 +115,10 @@ impl<V> Node<V> {
             locked_page: None,
         }
     }
+
+    fn was_resized(&self, within: Duration) -> bool {
+        self.size_sent.is_some_and(|at| at.elapsed() < within)
+    }
 }
 
 impl<V: Clone> InodeTable<V> {
@@ -308,7 +312,12 @@ impl<V: Clone> InodeTable<V> {
 
     /// Whether such a request is in flight, or a new size was sent `within` that time.
     pub(crate) fn is_refreshing(&self, node: NodeId, within: Duration) -> bool {
-        self.with(node, |found| !found.refreshes.is_empty() || found.size_sent.is_some_and(|at| at.elapsed() < within))
+        self.with(node, |found| !found.refreshes.is_empty() || found.was_resized(within))
+    }
+
+    /// The same, but reads in flight do not count.
+    pub(crate) fn is_revalidating(&self, node: NodeId, within: Duration) -> bool {
+        self.with(node, |found| found.refreshes.contains(&None) || found.was_resized(within))
     }
 
     /// The inode's group, if its members have more rights than others.

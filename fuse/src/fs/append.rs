@@ -9,6 +9,7 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::sync::oneshot;
 
 use super::{FsResult, State};
 use crate::handles::OpenFile;
@@ -19,8 +20,9 @@ use crate::transport::MAX_REQUEST;
 const MAX_INVALIDATION: Duration = Duration::from_millis(100);
 
 impl State {
-    /// Appends `data`, which the kernel assumes to go to `offset`.
-    pub(super) async fn append(&self, node: NodeId, open: &OpenFile, offset: u64, data: Bytes) -> FsResult<()> {
+    /// Appends `data`, which the kernel assumes to go to `offset`. Returns whether it went there; otherwise its pages
+    /// have been invalidated.
+    pub(super) async fn append(&self, node: NodeId, open: &OpenFile, offset: u64, data: Bytes) -> FsResult<bool> {
         let len = data.len() as u64;
         let page = page_size();
         self.inodes.appends(node, open.direct.then_some(offset));
@@ -44,13 +46,20 @@ impl State {
             }
         }
         self.inodes.appends(node, None);
-        Ok(())
+        Ok(at == offset)
     }
 
     /// Bypasses the invalidation thread, which may be waiting for the page that this write has locked.
     async fn invalidate_for_write(&self, send: impl FnOnce(&dyn Invalidate) -> io::Result<()> + Send + 'static) {
         let Some(kernel) = self.kernel.get().and_then(Weak::upgrade) else { return };
-        let sent = tokio::task::spawn_blocking(move || send(&*kernel));
+        let (start, started) = oneshot::channel();
+        let sent = tokio::task::spawn_blocking(move || {
+            let _ = start.send(());
+            send(&*kernel)
+        });
+
+        // On a busy machine the thread may start late, which is no sign of a locked page.
+        let _ = started.await;
         if let Ok(Ok(Err(error))) = tokio::time::timeout(MAX_INVALIDATION, sent).await {
             tracing::debug!(%error, "could not invalidate the pages of an append");
         }

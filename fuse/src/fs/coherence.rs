@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use weft_client::{Attr, Kind};
+use weft_core::limits::LEASE_MS;
 
 use super::State;
 use crate::request::NodeId;
@@ -20,6 +21,8 @@ use crate::request::NodeId;
 const APPLY: Duration = Duration::from_millis(5);
 /// How long an invalidation waits for refreshes. A program that polls the size must not hold it up.
 const MAX_DEFERRAL: Duration = Duration::from_millis(50);
+/// How long unleased pages wait for a GETATTR: as long as leased ones outlast the contact with the cluster.
+const MAX_REVALIDATION: Duration = Duration::from_millis(LEASE_MS);
 /// How long a read beyond the end waits for lower ones.
 const MAX_READ_ORDERING: Duration = Duration::from_secs(1);
 
@@ -66,14 +69,24 @@ impl State {
 
     /// Drops the pages when that would discard no size, and calls `before` just before. No other client waits for this,
     /// so it takes more care than [`State::after_refreshes`].
+    ///
+    /// Every GETATTR drops stale pages itself, so waiting for a slow one, or for a series, keeps none for longer than
+    /// one request takes.
     pub(super) async fn drop_pages_between_refreshes(self: Arc<Self>, node: NodeId, before: fn(&State, NodeId)) {
-        let deadline = Instant::now() + MAX_DEFERRAL;
+        let began = Instant::now();
         loop {
             let fs = self.clone();
-            let overdue = Instant::now() >= deadline;
+            let waited = began.elapsed();
             let dropped = self.invalidator.drop_pages_if(node, move |kernel| {
-                let now = overdue || !kernel.has_requests() && !fs.inodes.is_refreshing(node, MAX_DEFERRAL);
-                now.then(|| before(&fs, node)).is_some()
+                let must_wait = if waited < MAX_DEFERRAL {
+                    kernel.has_requests() || fs.inodes.is_refreshing(node, MAX_DEFERRAL)
+                } else {
+                    waited < MAX_REVALIDATION && fs.inodes.is_revalidating(node, MAX_DEFERRAL)
+                };
+                if !must_wait {
+                    before(&fs, node);
+                }
+                !must_wait
             });
             if dropped.await {
                 return;

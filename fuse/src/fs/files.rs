@@ -262,9 +262,9 @@ impl State {
             open.file.clear_suid_on_commit();
         }
         // The kernel keeps the pages that a write covers completely.
-        let cached = u64::from(len) >= page_size() && !open.direct;
+        let mut cached = u64::from(len) >= page_size() && !open.direct;
         if flags & libc::O_APPEND != 0 {
-            self.append(node, &open, offset, data).await?;
+            cached &= self.append(node, &open, offset, data).await?;
         } else {
             open.file.write_at(offset, data).await?;
         }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use weft_client::Ino;
+use weft_client::{Client, ClientEnv, ConnectOptions, Ino};
 
 use crate::Rig;
 use crate::mapped::Mapped;
@@ -347,5 +347,34 @@ async fn open_file_survives_a_remote_unlink() {
     open.read_exact_at(&mut bytes, 0).unwrap();
     assert_eq!(&bytes, b"still here");
     drop(open);
+    rig.stop().await;
+}
+
+/// Pages that a write leaves without a lease are dropped in the background, which must not discard the size that the
+/// next call is waiting for.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system tier: needs a mount"]
+async fn a_read_after_a_write_gets_the_new_size_from_a_slow_cluster() {
+    let mut rig = Rig::start(1).await;
+    let options = ConnectOptions { read_leases: false, ..ConnectOptions::new([rig.site.addr().to_string()]) };
+    let unleased = Client::connect(options, ClientEnv::real()).await.unwrap();
+    fs::create_dir(rig.path(1)).unwrap();
+    rig.mounted.push(crate::mount(&unleased, &rig.path(1)).await);
+    rig.clients.push(unleased);
+
+    let mut sizes = Vec::new();
+    for (name, appends) in [("appended", true), ("overwritten", false)] {
+        let here = File::create(rig.path(0).join(name)).unwrap();
+        here.sync_all().unwrap();
+        let mut there = OpenOptions::new().read(true).write(true).append(appends).open(rig.path(1).join(name)).unwrap();
+        here.write_all_at(&[1; 20_000], 0).and_then(|()| here.sync_all()).unwrap();
+
+        let mut bytes = vec![0; 50_000];
+        rig.site.delay_queries(200);
+        there.write_all(&[2; 5000]).unwrap();
+        sizes.push(there.read_at(&mut bytes, 0).unwrap());
+        rig.site.delay_queries(0);
+    }
+    assert_eq!(sizes, [25_000, 20_000]);
     rig.stop().await;
 }
