@@ -1,6 +1,5 @@
 //! The client handle: connecting, volume management, and the state shared by all its clones.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -29,7 +28,6 @@ use crate::grpc::Grpc;
 use crate::lease::Leases;
 use crate::locks::Locks;
 use crate::options::ConnectOptions;
-use crate::promotion::SwappedSettings;
 use crate::releases::HeldReleases;
 use crate::retry::Retry;
 use crate::servers::{Call, Deletion, NewVolume, Servers};
@@ -65,8 +63,6 @@ pub(crate) struct Shared {
     pub(crate) snapshot_cache: SnapshotCache,
     pub(crate) locks: Locks,
     pub(crate) cluster_clock: ClusterClock,
-    /// The pairs of volumes whose settings this client's promotions have swapped, each in ascending order.
-    pub(crate) promotions: parking_lot::Mutex<BTreeMap<[VolumeId; 2], SwappedSettings>>,
     /// How many times changes acknowledged under a write lease were lost.
     pub(crate) losses: AtomicU64,
     pub(crate) cache: ReadCache,
@@ -121,7 +117,6 @@ impl Client {
                 snapshot_cache: SnapshotCache::default(),
                 locks: Locks::default(),
                 cluster_clock: ClusterClock::default(),
-                promotions: parking_lot::Mutex::default(),
                 losses: AtomicU64::new(0),
                 cache: ReadCache::new(options.read_cache_bytes),
                 budget: Budget::default(),

@@ -41,7 +41,7 @@ use crate::findings::Findings;
 use crate::read_stream::ReadStream;
 use crate::releases::HeldReleases;
 use crate::servers::{
-    Call, Deletion, GetChunk, Located, NewVolume, NodeCommand, Piece, PutChunk, Quota, Recalls, Servers,
+    Call, Deletion, GetChunk, Located, NewVolume, NodeCommand, Piece, PromotionScope, PutChunk, Quota, Recalls, Servers,
 };
 use crate::status::{CatchUp, ChunkHealth, GroupReport, NodeReport};
 use crate::tickets::Tickets;
@@ -330,6 +330,7 @@ impl Servers for Grpc {
         volume: VolumeId,
         name: &str,
         held: HeldReleases,
+        scope: PromotionScope,
     ) -> Result<pb::PromoteVolumeReply, Refusal> {
         let wait = call.wait;
         let request = pb::PromoteVolumeRequest {
@@ -337,7 +338,7 @@ impl Servers for Grpc {
             volume: volume.0,
             name: name.to_string(),
             keep_releases: held == HeldReleases::Keep,
-            resumable: true,
+            resumable: scope == PromotionScope::NamesAndSettings,
         };
         answer(addr, wait, self.site(addr)?.promote_volume(request)).await
     }

@@ -16,7 +16,7 @@ use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::releases::HeldReleases;
 use crate::retry::Retry;
-use crate::servers::NewVolume;
+use crate::servers::{NewVolume, PromotionScope};
 use crate::volume::Volume;
 
 /// A promotion or rollback that has taken effect.
@@ -66,14 +66,14 @@ impl UnfinishedPromotion {
     }
 }
 
-/// All of these need an administrator. `weft_dataops::promotion` also brings the catalog up to date.
+/// All of these need an administrator. `weft_dataops::promotion` has the whole operations, with settings and catalog.
 impl Client {
     /// Swaps the names and slots of `volume` and the volume called `name`, which must be related by cloning. Promoting
     /// the other volume undoes this, and repeating the call does not.
     ///
-    /// On return, paths that led to the other volume lead to `volume` in every client, and each name has the quotas and
-    /// the snapshot schedule that it had. Open files stay in their volume. Below [`crate::FeatureLevel::REFERENCES`]
-    /// other clients follow within two seconds, and the settings stay with the volumes.
+    /// On return, paths that led to the other volume lead to `volume` in every client; below
+    /// [`crate::FeatureLevel::REFERENCES`], within two seconds. Open files, quotas and snapshot schedules stay with their
+    /// volumes: see [`Volume::swap_quotas`] and [`Client::begin_promotion`].
     ///
     /// # Errors
     /// No volume has that name, the two volumes are unrelated, or one of them is the root volume.
@@ -86,7 +86,7 @@ impl Client {
     /// # Errors
     /// Also EBUSY for releases that are to be kept.
     pub async fn promote_with(&self, volume: &Volume, name: &str, held: HeldReleases) -> Result<()> {
-        let promotion = self.begin_promotion(volume, name, held).await?;
+        let promotion = self.swap(volume.id(), name, held, PromotionScope::Names).await?;
         self.finish_promotion(&promotion).await
     }
 
@@ -119,18 +119,18 @@ impl Client {
         at: Option<&[u8]>,
         held: HeldReleases,
     ) -> Result<Volume> {
-        let promotion = self.begin_rollback(volume, snapshot, kept, at, held).await?;
+        let promotion = self.clone_and_swap(volume, snapshot, kept, at, held, PromotionScope::Names).await?;
         self.finish_promotion(&promotion).await?;
         Ok(promotion.volume)
     }
 
-    /// [`Client::promote_with`] for a caller that has more to do. The promotion stays among the
-    /// [unfinished ones](Client::unfinished_promotions) until [`Client::finish_promotion`].
+    /// [`Client::promote_with`] that also leaves each name its quotas and snapshot schedule. The promotion stays among
+    /// the [unfinished ones](Client::unfinished_promotions) until [`Client::finish_promotion`].
     ///
     /// # Errors
     /// As [`Client::promote_with`].
     pub async fn begin_promotion(&self, volume: &Volume, name: &str, held: HeldReleases) -> Result<Promotion> {
-        self.swap(volume.id(), name, held).await
+        self.swap(volume.id(), name, held, PromotionScope::NamesAndSettings).await
     }
 
     /// [`Client::roll_back_with`] for a caller that has more to do, as [`Client::begin_promotion`].
@@ -145,6 +145,18 @@ impl Client {
         at: Option<&'a [u8]>,
         held: HeldReleases,
     ) -> BoxFuture<'a, Result<Promotion>> {
+        self.clone_and_swap(volume, snapshot, kept, at, held, PromotionScope::NamesAndSettings)
+    }
+
+    fn clone_and_swap<'a>(
+        &'a self,
+        volume: &'a Volume,
+        snapshot: &'a Snapshot,
+        kept: &'a str,
+        at: Option<&'a [u8]>,
+        held: HeldReleases,
+        scope: PromotionScope,
+    ) -> BoxFuture<'a, Result<Promotion>> {
         Box::pin(async move {
             let name = volume.info.name.as_str();
             if name == site::ROOT_VOLUME {
@@ -155,7 +167,7 @@ impl Client {
             let unfinished = self.unfinished_promotions().await?;
             let earlier = unfinished.into_iter().find(|it| it.is_rollback_to(name, snapshot) && it.kept == kept);
             let clone = match earlier {
-                Some(earlier) if earlier.is_swapped => return self.swap(earlier.volume, name, held).await,
+                Some(earlier) if earlier.is_swapped => return self.swap(earlier.volume, name, held, scope).await,
                 Some(earlier) => self.resume_clone(&earlier, snapshot, at).await?,
                 None => {
                     let new = NewVolume { for_rollback: true, ..self.new_clone(volume, snapshot, kept) };
@@ -163,7 +175,7 @@ impl Client {
                 }
             };
 
-            let promoted = self.swap(clone.id(), name, held).await;
+            let promoted = self.swap(clone.id(), name, held, scope).await;
             let is_refused = matches!(promoted, Err(Error::Refused(Refusal::InUse { .. })));
             if is_refused {
                 self.delete_volume(kept).await?;
@@ -203,11 +215,17 @@ impl Client {
         shared.at_any_node(|addr, call| async move { shared.servers.promotions(&addr, call, finish).await }).await
     }
 
-    fn swap<'a>(&'a self, id: VolumeId, name: &'a str, held: HeldReleases) -> BoxFuture<'a, Result<Promotion>> {
+    fn swap<'a>(
+        &'a self,
+        id: VolumeId,
+        name: &'a str,
+        held: HeldReleases,
+        scope: PromotionScope,
+    ) -> BoxFuture<'a, Result<Promotion>> {
         Box::pin(async move {
             let shared = &self.shared;
             let promoted = shared.at_any_node(|addr, call| async move {
-                shared.servers.promote_volume(&addr, call, id, name, held).await
+                shared.servers.promote_volume(&addr, call, id, name, held, scope).await
             });
             let reply = promoted.await?;
 
@@ -217,9 +235,6 @@ impl Client {
                 pb::PromoteVolumeReply { kept_quotas: true, .. } => SwappedSettings::Schedules,
                 pb::PromoteVolumeReply { .. } => SwappedSettings::All,
             };
-            if reply.former != 0 {
-                shared.promotions.lock().insert(pair(id, VolumeId(reply.former)), settings);
-            }
 
             let mut retry = Retry::new(&shared.options);
             while !self.refresh_map().await?.volumes.iter().any(|volume| volume.id == id && volume.name == name) {
@@ -268,12 +283,8 @@ impl Client {
     }
 }
 
-fn pair(one: VolumeId, other: VolumeId) -> [VolumeId; 2] {
-    [one.min(other), one.max(other)]
-}
-
-/// Below [`crate::FeatureLevel::REFERENCES`], these calls on the promoted volume leave each name the settings that it
-/// had. They change nothing after a promotion by this client that has seen to that.
+/// After [`Client::promote`], these calls on the promoted volume leave each name the settings that it had.
+/// [`Client::begin_promotion`] swaps them itself, and [`Promotion::settings`] says which.
 impl Volume {
     /// Swaps the hard and soft quotas with those of `former`. Returns false, and changes nothing, if this volume holds
     /// more than the other's quota allows.
@@ -281,10 +292,6 @@ impl Volume {
     /// # Errors
     /// The caller does not administer the volumes.
     pub async fn swap_quotas(&self, former: &Volume) -> Result<bool> {
-        if self.swapped_with(former) == Some(SwappedSettings::All) {
-            return Ok(true);
-        }
-
         let own = self.usage().await?;
         let wanted = former.usage().await?;
         let exceeds = |used: u64, quota: u64| (1..used).contains(&quota);
@@ -311,10 +318,6 @@ impl Volume {
     /// # Errors
     /// `cred` may not manage the volumes' snapshots.
     pub async fn swap_schedules(&self, cred: &Cred, former: &Volume) -> Result<()> {
-        if self.swapped_with(former).is_some() {
-            return Ok(());
-        }
-
         let own = self.snapshot_schedule(cred).await?;
         let wanted = former.snapshot_schedule(cred).await?;
         if own == wanted {
@@ -323,9 +326,5 @@ impl Volume {
 
         self.unfenced().schedule_snapshots(cred, wanted).await?;
         former.unfenced().schedule_snapshots(cred, own).await
-    }
-
-    fn swapped_with(&self, other: &Volume) -> Option<SwappedSettings> {
-        self.client.shared.promotions.lock().get(&pair(self.id(), other.id())).copied()
     }
 }

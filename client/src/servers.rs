@@ -110,6 +110,15 @@ pub(crate) struct NewVolume {
     pub(crate) for_rollback: bool,
 }
 
+/// What a promotion swaps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PromotionScope {
+    /// The names and slots. Released programs swap the settings themselves.
+    Names,
+    /// Also the quotas and schedules. It stays unfinished until its client ends it.
+    NamesAndSettings,
+}
+
 /// A volume's quotas; 0 means unlimited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Quota {
@@ -198,6 +207,7 @@ pub(crate) trait Servers: Send + Sync + 'static {
         volume: VolumeId,
         name: &str,
         held: HeldReleases,
+        scope: PromotionScope,
     ) -> Result<pb::PromoteVolumeReply, Refusal>;
     /// Lists the unfinished promotions, after finishing that of a volume.
     async fn promotions(&self, _: &str, _: Call, _finish: Option<VolumeId>) -> Result<pb::PromotionsReply, Refusal> {

@@ -31,7 +31,7 @@ impl Promoted {
     }
 }
 
-/// As [`Client::promote_with`].
+/// As [`Client::begin_promotion`].
 pub async fn promote(fs: &Fs, volume: &Volume, name: &str, held: HeldReleases) -> Result<Promoted> {
     let former = fs.client().volume(name).await?;
     let promotion = fs.client().begin_promotion(volume, name, held).await?;
@@ -47,7 +47,7 @@ pub async fn promote(fs: &Fs, volume: &Volume, name: &str, held: HeldReleases) -
     complete(fs, promotion, notes).await
 }
 
-/// As [`Client::roll_back_with`].
+/// As [`Client::begin_rollback`].
 pub async fn roll_back(
     fs: &Fs,
     volume: &Volume,

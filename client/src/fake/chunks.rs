@@ -19,7 +19,9 @@ use weft_proto::pb;
 use super::{Fake, State};
 use crate::findings::{ClockReport, Findings};
 use crate::releases::HeldReleases;
-use crate::servers::{Call, GetChunk, Located, NewVolume, NodeCommand, Piece, PutChunk, Quota, Recalls, Servers};
+use crate::servers::{
+    Call, GetChunk, Located, NewVolume, NodeCommand, Piece, PromotionScope, PutChunk, Quota, Recalls, Servers,
+};
 use crate::status::NodeReport;
 
 impl State {
@@ -110,9 +112,10 @@ impl Servers for Fake {
         volume: VolumeId,
         name: &str,
         _: HeldReleases,
+        scope: PromotionScope,
     ) -> Result<pb::PromoteVolumeReply, Refusal> {
         let mut state = self.state.lock();
-        let promoted = state.promote(volume, name);
+        let promoted = state.promote(volume, name, scope);
         state.answer(promoted)
     }
 

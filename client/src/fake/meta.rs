@@ -25,7 +25,7 @@ use weft_proto::convert::Watching;
 use weft_proto::pb;
 
 use super::{Fake, GROUP, NODES, State};
-use crate::servers::{Call, Recalls};
+use crate::servers::{Call, PromotionScope, Recalls};
 
 /// Retries of a mutation before the leases of clients that have not acknowledged its invalidation are recalled.
 const MAX_INVALIDATION_RETRIES: u32 = 8;
@@ -96,7 +96,12 @@ impl State {
     }
 
     /// Swaps two volumes, and does what their group does then. A retry waits for the leases.
-    pub(super) fn promote(&mut self, promoted: VolumeId, name: &str) -> Result<pb::PromoteVolumeReply, Refusal> {
+    pub(super) fn promote(
+        &mut self,
+        promoted: VolumeId,
+        name: &str,
+        scope: PromotionScope,
+    ) -> Result<pb::PromoteVolumeReply, Refusal> {
         let volumes = &mut self.map.volumes;
         let missing = || Refusal::NoVolume { what: name.to_string() };
         let one = volumes.iter().position(|known| known.id == promoted).ok_or_else(missing)?;
@@ -124,6 +129,9 @@ impl State {
             return Err(Refusal::Busy { retry_after_ms: 3 });
         }
 
+        if scope == PromotionScope::Names {
+            return Ok(pb::PromoteVolumeReply { fenced: true, ..pb::PromoteVolumeReply::default() });
+        }
         self.log(None, Command::Step(Step::SwapSettings { promoted, former, map_version }))?;
         let kept_quotas = fence::kept_quotas(&self.records, promoted).expect("the in-memory store cannot fail");
         Ok(pb::PromoteVolumeReply { fenced: true, former: former.0, kept_quotas })

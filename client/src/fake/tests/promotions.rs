@@ -8,6 +8,7 @@ use super::files::name;
 use super::model::run;
 use crate::fake::Fake;
 use crate::fs::Fs;
+use crate::releases::HeldReleases;
 use crate::{
     Client, Cred, Error, Expect, Ino, Reason, Schedule, SetAttr, Snapshot, Source, Switch, Volume, XattrMode, XattrName,
 };
@@ -231,7 +232,7 @@ fn a_confined_view_follows_its_directory_and_no_other() {
 }
 
 #[test]
-fn a_name_keeps_its_settings_also_for_a_program_that_swaps_them_itself() {
+fn a_name_keeps_its_settings_also_for_a_program_that_swaps_them_on_another_connection() {
     run(async {
         let fake = Fake::new(144);
         let team = Team::start(&fake, false).await;
@@ -242,12 +243,17 @@ fn a_name_keeps_its_settings_also_for_a_program_that_swaps_them_itself() {
         team.volume.schedule_snapshots(&cred, schedule).await.unwrap();
 
         team.admin.promote(&clone, "team").await.unwrap();
-        for _ in 0..2 {
-            assert_eq!(clone.usage().await.unwrap().live.max_bytes, 1 << 30);
-            assert_eq!(clone.snapshot_schedule(&cred).await.unwrap(), schedule);
-            assert!(clone.swap_quotas(&team.volume).await.unwrap());
-            clone.swap_schedules(&cred, &team.volume).await.unwrap();
-        }
+        let other = team.writer.client();
+        let promoted = other.volume_by_id(clone.id()).await.unwrap();
+        let former = other.volume_by_id(team.volume.id()).await.unwrap();
+        assert!(promoted.swap_quotas(&former).await.unwrap());
+        promoted.swap_schedules(&cred, &former).await.unwrap();
+        assert_eq!(clone.usage().await.unwrap().live.max_bytes, 1 << 30);
+        assert_eq!(clone.snapshot_schedule(&cred).await.unwrap(), schedule);
+
+        team.admin.begin_promotion(&team.volume, "team", HeldReleases::Keep).await.unwrap();
+        assert_eq!(team.volume.usage().await.unwrap().live.max_bytes, 1 << 30);
+        assert_eq!(team.volume.snapshot_schedule(&cred).await.unwrap(), schedule);
     });
 }
 
@@ -262,7 +268,7 @@ fn quotas_that_a_promotion_could_not_swap_are_swapped_once_the_volume_fits() {
         clone.mkdir(&cred, Ino::ROOT, name("more"), 0o755).await.unwrap();
         team.volume.set_quota(0, inodes).await.unwrap();
 
-        team.admin.promote(&clone, "team").await.unwrap();
+        team.admin.begin_promotion(&clone, "team", HeldReleases::Keep).await.unwrap();
         assert!(!clone.swap_quotas(&team.volume).await.unwrap());
 
         team.volume.set_quota(0, inodes + 1).await.unwrap();
