@@ -467,8 +467,6 @@ impl State {
 impl From<weft_client::Error> for Errno {
     fn from(error: weft_client::Error) -> Errno {
         let errno = match error.reason() {
-            // A program sees only the errno, and this one names the cause, as it does on NFS with Kerberos.
-            Reason::CredentialExpired => libc::EKEYEXPIRED,
             // The kernel then repeats the path lookup.
             Reason::Replaced => libc::ESTALE,
             _ => error.errno(),
@@ -497,9 +495,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_expired_credential_has_an_errno_of_its_own() {
+    fn a_rejected_credential_gives_the_released_errno() {
         let errno = |reason| Errno::from(Error::from(Refusal::new(reason, "ada")));
-        assert_eq!(errno(Reason::CredentialExpired), Errno(libc::EKEYEXPIRED));
+        assert_eq!(errno(Reason::CredentialExpired), Errno(libc::EACCES));
         assert_eq!(errno(Reason::UserRevoked), Errno(libc::EACCES));
     }
 }
