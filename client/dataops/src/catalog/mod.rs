@@ -154,7 +154,7 @@ impl Catalog {
         let refresh = async {
             let Some(Stored { entry, .. }) = self.stored(path).await?.pop() else { return Ok(()) };
             match optional(Ledger::open(&self.fs, path).await)? {
-                Some(ledger) => self.update(&ledger, &entry).await,
+                Some(ledger) => self.update(&ledger, &entry, Redescribe::IfNumbersDiffer).await,
                 None if self.fs.try_exists(path).await? => self.add(path).await.map(drop),
                 None => self.remove(path).await,
             }
@@ -204,7 +204,7 @@ impl Catalog {
                     return Ok(());
                 }
                 let Some(ledger) = optional(Ledger::open(&self.fs, &entry.path).await)? else { return Ok(()) };
-                self.update(&ledger, &entry).await
+                self.update(&ledger, &entry, Redescribe::Always).await
             };
             warnings.extend(update.await.err().map(|error| outdated(&entry.path, &error)));
         }
@@ -212,7 +212,7 @@ impl Catalog {
     }
 
     /// Describes the newest version that was not published as unlisted, or removes the entry if all were.
-    async fn update(&self, ledger: &Ledger, entry: &Entry) -> Result<()> {
+    async fn update(&self, ledger: &Ledger, entry: &Entry, when: Redescribe) -> Result<()> {
         let mut versions = ledger.versions().await?;
         let had_any = !versions.is_empty();
         while let Some(newest) = versions.last()
@@ -222,9 +222,19 @@ impl Catalog {
             versions.pop();
         }
 
+        let shown = &versions[versions.len().saturating_sub(describe::MAX_VERSIONS)..];
+        let mut is_current = shown == entry.versions;
+        if is_current
+            && when == Redescribe::Always
+            && let Some(newest) = versions.last()
+        {
+            // An unlisted version is described only on request.
+            is_current = ledger.is_listed(*newest).await? == Some(false);
+        }
+
         match versions.last() {
             None if had_any => self.remove(&ledger.path).await,
-            _ if versions[versions.len().saturating_sub(describe::MAX_VERSIONS)..] == entry.versions => Ok(()),
+            _ if is_current => Ok(()),
             newest => self.store(&ledger.path, Some(newest.copied().unwrap_or(0))).await.map(drop),
         }
     }
@@ -282,6 +292,14 @@ impl Catalog {
         };
         Ok(entries.into_iter().filter_map(listed).collect())
     }
+}
+
+/// When the entry of releases is written again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Redescribe {
+    IfNumbersDiffer,
+    /// A clone and its origin give the same numbers to different versions.
+    Always,
 }
 
 fn existing(entries: Vec<Stored>) -> Vec<(EntryId, Entry)> {

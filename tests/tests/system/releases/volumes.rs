@@ -115,10 +115,12 @@ fn a_model_from_a_promoted_clone_keeps_its_inputs() {
     shell.run(
         "weft volume create ml; echo rows >f; weft put f /ml/f; weft dataset publish f /ml/d
         weft snapshot create ml@s; weft volume clone ml@s try
+        weft dataset publish f /ml/d --message former; weft dataset publish f /try/d --message promoted
         weft model publish f /try/m --input /try/d@1 --input /try/f; weft volume promote try --discard-releases",
     );
     shell.fails("weft dataset retire /ml/d@1", "is used by /ml/m@1");
     assert_eq!(shell.json("weft catalog show /ml/m --json")["path"], "/ml/m", "it was listed in the clone");
+    assert_eq!(shell.json("weft catalog show /ml/d --json")["description"], "promoted");
 
     shell.run("weft volume flatten ml; weft volume delete try --yes --discard-releases");
     shell.fails("weft dataset retire /ml/d@1", "is used by /ml/m@1");
