@@ -19,9 +19,10 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use weft_core::broken::Bug;
-use weft_core::ids::{GroupId, ReplicaId};
+use weft_core::ids::{GroupId, ReplicaId, VolumeId};
 use weft_core::image::handover;
 use weft_core::level::FeatureLevel;
+use weft_core::mirror::MirrorFailure;
 use weft_core::refusal::Refusal;
 use weft_core::site::NewGroup;
 use weft_proto::pb;
@@ -94,6 +95,8 @@ pub struct Groups {
     creating: Mutex<BTreeMap<GroupId, Creation>>,
     /// Groups that are receiving a snapshot.
     receiving: Mutex<BTreeSet<GroupId>>,
+    /// The mirrors led here that cannot report their dependents to their sources.
+    report_failures: Mutex<BTreeMap<VolumeId, MirrorFailure>>,
     tasks: Mutex<JoinSet<()>>,
 }
 
@@ -141,6 +144,7 @@ impl Groups {
             opening: tokio::sync::Mutex::new(true),
             creating: Mutex::default(),
             receiving: Mutex::default(),
+            report_failures: Mutex::default(),
             tasks: Mutex::default(),
         });
         for id in recovered.into_keys() {
@@ -410,6 +414,10 @@ impl Groups {
 
     pub(crate) fn map(&self) -> &SharedMap {
         &self.map
+    }
+
+    pub(crate) fn report_failures(&self) -> &Mutex<BTreeMap<VolumeId, MirrorFailure>> {
+        &self.report_failures
     }
 
     pub(crate) fn peers(&self) -> &Peers {

@@ -17,7 +17,7 @@ use weft_core::governance::{Change, GovernAsk};
 use weft_core::ids::{GroupId, Ino, SlotId, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::mirror::frame::{DependentsReport, MirrorRequest, MirrorResponse};
-use weft_core::mirror::{self, DestinationState, MirrorState};
+use weft_core::mirror::{self, DestinationState, MirrorFailure, MirrorState};
 use weft_core::refusal::Refusal;
 use weft_core::site::Volume;
 use weft_core::site::peers::PeerSite;
@@ -55,14 +55,20 @@ pub(super) async fn run(mirrors: Arc<Mirrors>, group: Arc<Group>, volume: Volume
     // Another leader may have reported since this node last did.
     let reports = mirrors.reports_of(volume);
     *reports.lock().await = Reports::default();
+    mirrors.groups.report_failures().lock().remove(&volume);
 
     loop {
         let hints = reports.lock().await.hints;
         tokio::time::sleep(INTERVAL + INTERVAL_PER_HINT * hints).await;
 
-        // A link that stays down is the mirror's own error too.
-        if let Err(refusal) = mirrors.report_dependents(&group, volume, None).await {
-            tracing::debug!(%volume, %refusal, "cannot report the mirror's dependents to its source");
+        let reported = mirrors.report_dependents(&group, volume, None).await;
+        let mut failures = mirrors.groups.report_failures().lock();
+        let earlier = failures.remove(&volume);
+        if let Err(refusal) = reported {
+            let now = mirrors.clock.now();
+            let since = earlier.map_or(now, |earlier| earlier.since.min(now));
+            let why = format!("it cannot report its dependents, so its source may retire their inputs: {refusal}");
+            failures.insert(volume, MirrorFailure { since, why });
         }
     }
 }
@@ -215,12 +221,14 @@ impl Mirrors {
     }
 
     async fn send_report(&self, target: &DestinationState, report: DependentsReport) -> Result<(), Refusal> {
+        let needs_nothing = report.dependents.is_empty() && report.awaited.is_none();
         let ask = MirrorRequest::Dependents { volume: target.volume.clone(), report: Box::new(report) };
         let mut leader = None;
         for _ in 0..MAX_REDIRECTS {
             let link = self.shared_link(target.site, target.terms.waits, leader.as_ref()).await?;
             if link.level() < FeatureLevel::REFERENCES {
-                return Err(Refusal::InUse { why: "that site needs a newer weft".into() });
+                let why = "that site needs a newer weft".into();
+                return if needs_nothing { Ok(()) } else { Err(Refusal::InUse { why }) };
             }
 
             match self.while_alive(&link, link.ask(&ask)).await? {

@@ -11,8 +11,8 @@ use tokio::time::Instant;
 use weft_core::ids::{SiteId, VolumeId};
 use weft_core::mirror::{self, DestinationState, State};
 use weft_core::refusal::{Reason, Refusal};
-use weft_core::site::ClusterMap;
 use weft_core::site::peers::PeerSite;
+use weft_core::site::{ClusterMap, Volume};
 use weft_core::storage::FailedAttempt;
 
 use super::Mirrors;
@@ -21,6 +21,8 @@ use crate::meta::Group;
 
 /// Clients cannot make a driver try more often than this.
 const MIN_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// A transfer whose last failed attempt is older has resumed. This is less than a waiting client's grace period.
+const RESUMED_AFTER_MS: u64 = 10_000;
 
 /// One attempt of a driver.
 #[derive(Clone)]
@@ -54,7 +56,7 @@ impl Attempt {
 impl LastFailure {
     /// Whether retrying cannot cure it.
     pub(super) fn is_stall(&self) -> bool {
-        needs_operator(&self.cause) && self.cause.reason() != Reason::SourceNotReady
+        is_stall(&self.cause)
     }
 
     /// Asks for the next attempt, and describes this one.
@@ -77,6 +79,34 @@ impl Mirrors {
         Ok(recorded_failure(group, volume, &target).map(LastFailure::retry))
     }
 
+    /// The error for the mirrors of a mirror that has no snapshot yet. They are stalled while it is. The cause concerns
+    /// a third site, so it is not passed on.
+    pub(super) async fn why_empty(
+        &self,
+        group: &Group,
+        volume: &Volume,
+        target: &DestinationState,
+    ) -> Result<Refusal, Refusal> {
+        let failed = self.retry_mirror(group, volume.id).await?;
+        let is_stalled = failed.is_some_and(|failed| {
+            let has_resumed = target.transfer.is_some() && failed.age_ms >= RESUMED_AFTER_MS;
+            let is_lost = matches!(failed.cause, Refusal::NoChunk | Refusal::BadSum { .. });
+            !has_resumed && (is_lost || is_stall(&failed.cause))
+        });
+
+        let name = &volume.name;
+        let (state, command) = if target.state == State::Paused {
+            ("paused", "resume")
+        } else if is_stalled {
+            ("stalled", "status")
+        } else {
+            let why = format!("{name} is a mirror that has not received its first snapshot yet");
+            return Ok(Refusal::new(Reason::SourceNotReady, why));
+        };
+        let remedy = format!("run `weft mirror {command} {name}` at its site");
+        Ok(Refusal::Invalid { why: format!("the source {name} is a {state} mirror without a snapshot: {remedy}") })
+    }
+
     pub(crate) fn retry_subscription(&self, site: SiteId) -> Option<FailedAttempt> {
         if self.copier.storage.directory().subscription(site).is_none() {
             let why = "the subscription has ended: run `weft site subscribe` again".into();
@@ -85,6 +115,10 @@ impl Mirrors {
         let failure = self.fleet.subscription_failures.lock().get(&site).cloned();
         failure.map(LastFailure::retry)
     }
+}
+
+fn is_stall(cause: &Refusal) -> bool {
+    needs_operator(cause) && cause.reason() != Reason::SourceNotReady
 }
 
 /// The failure behind the error in a mirror's record, if this node had it.

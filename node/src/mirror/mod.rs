@@ -224,7 +224,8 @@ pub(crate) fn troubles(groups: &Groups, map: &ClusterMap) -> Vec<pb::MirrorTroub
 
         let failure = failures::recorded_failure(&group, volume, &target);
         let stalled = !found.promoted && failure.is_some_and(|failure| failure.is_stall());
-        let mirror::MirrorFailure { since, why } = target.trouble?;
+        let unreported = if found.promoted { None } else { groups.report_failures().lock().get(&volume).cloned() };
+        let mirror::MirrorFailure { since, why } = target.trouble.or(unreported)?;
         Some(pb::MirrorTrouble { why, since: since.secs, stalled, ..found })
     };
     followed(groups).into_iter().filter_map(trouble).collect()

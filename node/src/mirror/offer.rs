@@ -101,8 +101,7 @@ impl Mirrors {
                 return Err(Refusal::Invalid { why });
             }
             if latest.is_none() {
-                let why = format!("{} is a mirror that has not received its first snapshot yet", volume.name);
-                return Err(Refusal::new(Reason::SourceNotReady, why));
+                return Err(self.why_empty(group, volume, target).await?);
             }
         }
         let after = base.as_ref().map(|base| base.epoch).unwrap_or_default();

@@ -25,6 +25,7 @@ use weft_node::trust::authority;
 use weft_proto::trust::{Identity, Name as Named, NodeName, SiteTls, new_key};
 
 use crate::sites::common::{Machine, machine, machine_at, until};
+use crate::sites::site::status_of;
 
 const MIB: usize = 1 << 20;
 
@@ -97,6 +98,10 @@ impl Site {
         page.read_to_string(&mut text).await.expect("the metrics page");
         let found = text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
         found.unwrap_or_else(|| panic!("{name} is not in {text}"))
+    }
+
+    async fn mirror_troubles(&self) -> Vec<weft_proto::pb::MirrorTrouble> {
+        status_of(&self.machine.node).await.findings.expect("findings").mirrors
     }
 
     async fn volume(&self, name: &str) -> Volume {
@@ -493,6 +498,39 @@ async fn an_untrusted_site_is_told_why() {
     north.trust(&bundle).await;
     caught_up(&mirror).await;
     assert_eq!(tree(&mirror).await, tree(&source).await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_mirror_of_an_empty_mirror_is_stalled_while_that_one_is() {
+    let (north, south) = two_sites().await;
+    let middle = south.volume("middle").await;
+    let last = north.volume("last").await;
+    south.follow(&middle, &north, "data", "empty").await;
+    north.follow(&last, &south, "middle", "empty").await;
+    until("the stall", async || north.mirror_troubles().await.iter().any(|trouble| trouble.stalled)).await;
+
+    north.volume("data").await;
+    caught_up(&last).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failing_report_of_dependents_is_in_the_status() {
+    let (north, south) = two_sites().await;
+    north.volume("data").await;
+    let middle = south.volume("middle").await;
+    south.follow(&middle, &north, "data", "empty").await;
+    caught_up(&middle).await;
+
+    // A paused mirror has no error of its own, and one that has a mirror reports even an empty list.
+    middle.configure_mirror(MirrorOp::Pause { on: true }).await.expect("pause");
+    let last = north.volume("last").await;
+    north.trust(&PeerSite { only: vec!["other".into()], ..south.bundle().await }).await;
+    north.follow(&last, &south, "middle", "empty").await;
+    let is_reported = async || south.mirror_troubles().await.iter().any(|trouble| trouble.why.contains("dependents"));
+    until("the failure", async || is_reported().await).await;
+
+    north.trust(&south.bundle().await).await;
+    until("the next report", async || !is_reported().await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

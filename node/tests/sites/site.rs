@@ -81,7 +81,7 @@ fn client(addr: &str) -> SiteClient<tonic::transport::Channel> {
     SiteClient::new(link::channel(Arc::new(Tcp), addr).expect("an address"))
 }
 
-async fn status_of(node: &Node) -> pb::NodeStatusReply {
+pub(super) async fn status_of(node: &Node) -> pb::NodeStatusReply {
     let mut client = client(node.addr());
     let request = pb::NodeStatusRequest { envelope: Some(Envelope::default().to_wire()) };
     client.node_status(request).await.expect("node status").into_inner()
