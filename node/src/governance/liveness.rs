@@ -1,7 +1,9 @@
 //! Finds out whether a release of this cluster still exists, in any group. An error means that this is not known.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use weft_core::governance::hints::{Birth, ReleaseIdentity};
 use weft_core::ids::Ino;
 use weft_core::name::Name;
@@ -24,6 +26,8 @@ const PAGE_ENTRIES: u32 = 256;
 pub(crate) struct Liveness<'a> {
     site: &'a SiteService,
     map: Arc<MapIndex>,
+    /// The results of [`Liveness::former_ledgers`], by path.
+    former: Mutex<BTreeMap<String, Vec<(Volume, Ino)>>>,
 }
 
 impl<'a> Liveness<'a> {
@@ -33,7 +37,7 @@ impl<'a> Liveness<'a> {
         if !site.map.watch_until(CALL_TIMEOUT, |map| map.version >= version).await {
             return Err(Refusal::Busy { retry_after_ms: 500 });
         }
-        Ok(Liveness { site, map: site.map.index() })
+        Ok(Liveness { site, map: site.map.index(), former: Mutex::default() })
     }
 
     /// The name of a volume in which the release is staged or published, or of a deleted one that may have it.
@@ -47,7 +51,8 @@ impl<'a> Liveness<'a> {
         Ok(release.deleted_holder(&volumes).map(|volume| volume.name.clone()))
     }
 
-    /// For a release of which only the path is known: whether the ledger is there, and lacks the version.
+    /// For a release of which only the path is known: whether a ledger is there, and no ledger that may have had the
+    /// path has the version.
     pub(crate) async fn is_gone_from(&self, path: &str, version: u64) -> Result<bool, Refusal> {
         let Some(mut volume) = self.map.volume_named(ROOT_VOLUME) else { return Ok(false) };
         let mut dir = Ino::ROOT;
@@ -66,7 +71,52 @@ impl<'a> Liveness<'a> {
         }
 
         let is_ledger = self.attr(volume, dir).await?.is_some_and(|dir| dir.flags().has(Flags::LEDGER));
-        Ok(is_ledger && self.lookup(volume, dir, Name::parse(version.to_string())?).await?.is_none())
+        let number = Name::parse(version.to_string())?;
+        if !is_ledger || self.lookup(volume, dir, number.clone()).await?.is_some() {
+            return Ok(false);
+        }
+
+        for (volume, ledger) in self.former_ledgers(path).await? {
+            if self.lookup(&volume, ledger, number.clone()).await?.is_some() {
+                return Ok(false);
+            }
+        }
+        let is_space_deleted = |volume: &Volume| !self.map.volumes_of(volume.space).any(Volume::is_live);
+        Ok(!self.map.volumes.iter().any(|volume| volume.is_retained() && is_space_deleted(volume)))
+    }
+
+    /// The ledgers that may have had a path. A ledger cannot move within its volume, so its path there is a suffix.
+    async fn former_ledgers(&self, path: &str) -> Result<Vec<(Volume, Ino)>, Refusal> {
+        if let Some(known) = self.former.lock().get(path) {
+            return Ok(known.clone());
+        }
+
+        let names: Vec<&str> = path.split('/').skip(1).collect();
+        let mut found = Vec::new();
+        for volume in &self.map.volumes {
+            if !volume.is_live() || volume.name == ROOT_VOLUME {
+                continue;
+            }
+            let Some(root) = self.attr(volume, Ino::ROOT).await? else { continue };
+            for start in 1..=names.len() {
+                let ledger = self.ledger_below(volume, root.clone(), &names[start..]).await?;
+                found.extend(ledger.map(|ledger| (volume.clone(), ledger)));
+            }
+        }
+        self.former.lock().insert(path.into(), found.clone());
+        Ok(found)
+    }
+
+    async fn ledger_below(&self, volume: &Volume, mut dir: Attr, names: &[&str]) -> Result<Option<Ino>, Refusal> {
+        for name in names {
+            if !dir.flags().holds_ledger() {
+                return Ok(None);
+            }
+            let found = self.lookup(volume, dir.ino, Name::parse(name.to_string())?).await?;
+            let Some(Found::Inode(next)) = found else { return Ok(None) };
+            dir = next;
+        }
+        Ok(dir.flags().has(Flags::LEDGER).then_some(dir.ino))
     }
 
     /// A tree only moves from staging to its ledger, and from either to the trash. So the ledger is checked last.

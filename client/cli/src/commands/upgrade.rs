@@ -1,7 +1,9 @@
 //! `weft cluster upgrade`: raises the cluster's feature level.
 
 use serde::Serialize;
-use weft_client::{Blocker, ClusterMap};
+use weft_client::fs::Fs;
+use weft_client::{Blocker, Client, ClusterMap, Cred, FeatureLevel};
+use weft_dataops::release::hold_earlier_pins;
 
 use crate::args::ConnectArgs;
 use crate::connect::{close, connect};
@@ -31,6 +33,9 @@ pub(crate) async fn run(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
     let previous = upgrade.previous.0;
     let target = upgrade.target.0;
     let map = client.cluster_map();
+    if upgrade.blockers.is_empty() && upgrade.target >= FeatureLevel::REFERENCES {
+        hold_pins(&client).await;
+    }
     close(&client).await?;
 
     let blockers: Vec<_> = upgrade.blockers.iter().map(|blocker| blocker_json(&map, blocker)).collect();
@@ -48,6 +53,15 @@ pub(crate) async fn run(to: &ConnectArgs, json: bool) -> Result<(), Failure> {
         (true, _) => Ok(()),
         (false, true) => output::bytes(format!("raised the feature level from {previous} to {level}\n").as_bytes()),
         (false, false) => output::bytes(format!("the cluster is already at feature level {level}\n").as_bytes()),
+    }
+}
+
+/// The level is raised by now, so a failure is only a warning.
+async fn hold_pins(client: &Client) {
+    let fs = Fs::new(client.clone(), Cred::root());
+    let held = hold_earlier_pins(&fs).await;
+    for warning in held.unwrap_or_else(|error| vec![format!("cannot record the holders of pins: {error}")]) {
+        output::warning(&Failure::new(warning).hint("remove the cause, and run `weft cluster upgrade` again"));
     }
 }
 

@@ -1,7 +1,7 @@
 //! Follows each hint of a version to its dependents.
 //!
 //! An identity leads to every volume of its space, whatever their paths are. A path alone, as earlier clients have
-//! registered it, proves something only while its ledger is there.
+//! registered it, leads to every ledger that may have had it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,6 +13,7 @@ use weft_core::governance::hints::{Birth, Hint, HintKind, ReleaseIdentity};
 
 use super::dependents::{Dependent, Hints, State};
 use super::erase::permitted;
+use super::former::FormerLedgers;
 use super::identity;
 use super::ledger::Ledger;
 use super::wanted::{Use, Wanted};
@@ -49,6 +50,7 @@ pub(super) fn dependents<'a>(wanted: &'a Wanted<'a>, staging: Staging) -> BoxFut
             volumes,
             has_newest_map: false,
             mirrored: BTreeMap::new(),
+            former: BTreeMap::new(),
             found: BTreeSet::new(),
         };
         let site = fs.client().cluster_map().site;
@@ -103,6 +105,8 @@ struct Resolver<'a> {
     has_newest_map: bool,
     /// The volumes that have each ledger of another site.
     mirrored: BTreeMap<Birth, Vec<Volume>>,
+    /// By path.
+    former: BTreeMap<String, FormerLedgers>,
     found: BTreeSet<Dependent>,
 }
 
@@ -225,7 +229,28 @@ impl Resolver<'_> {
         {
             self.found.insert(dependent);
         }
+        if self.hints.was_alone(hint) {
+            self.add_moved(hint).await?;
+        }
         Ok(())
+    }
+
+    /// Adds the dependents in the ledgers that may have had a hint's path. Returns a volume that it could not check.
+    async fn add_moved(&mut self, hint: &Hint) -> Result<Option<String>> {
+        if !self.former.contains_key(&hint.path) {
+            let former = Box::pin(FormerLedgers::find(self.fs, &self.volumes.all, &hint.path)).await?;
+            self.former.insert(hint.path.clone(), former);
+        }
+
+        let FormerLedgers { found, mut unchecked } = self.former[&hint.path].clone();
+        for (volume, ledger) in found {
+            match self.wanted.use_by_version(&volume, ledger, hint.version).await? {
+                Use::ThisCopy => self.add(hint, &volume, ledger).await?,
+                Use::Unreadable => unchecked = Some(volume.info().name.clone()),
+                Use::Gone | Use::Unrelated | Use::OtherCopy => {}
+            }
+        }
+        Ok(unchecked)
     }
 
     async fn follow_path(&mut self, hint: &Hint) -> Result<()> {
@@ -263,6 +288,8 @@ impl Resolver<'_> {
             is_found |= found.counts() || found == Use::OtherCopy;
             is_taken |= found == Use::Unrelated && volume.id() == ledger.volume.id();
         }
+
+        let unchecked = self.add_moved(hint).await?;
         if is_found {
             return Ok(None);
         }
@@ -271,6 +298,14 @@ impl Resolver<'_> {
         // another release under it.
         if is_taken || self.hints.predates(hint, ledger.created) || hint.version > ledger.numbering().await?.last {
             return Ok(Some(State::Unresolved { why: "that path may hold other releases now".into() }));
+        }
+
+        // So may an older one. A publisher registers just before it commits, so the hint's own ledger has that record.
+        if let Some(volume) = unchecked
+            && !ledger.published_at(hint.version).await?.is_some_and(|time| self.hints.coincides(hint, time))
+        {
+            let why = format!("it may have moved with volume {volume}, which is deleted or closed to you");
+            return Ok(Some(State::Unresolved { why }));
         }
 
         // A rollback may have left it in a volume that was then deleted.

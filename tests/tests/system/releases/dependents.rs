@@ -2,7 +2,7 @@
 
 use serde_json::json;
 use weft_client::fs::Fs;
-use weft_client::{Connector, Cred};
+use weft_client::{Connector, Cred, Expect, Name, Revision, Source, Switch};
 use weft_core::namespace::snapshot::parse_pin_name;
 use weft_tests::{Cluster, LinkProfile, Relay, Shell, wait_for};
 
@@ -11,6 +11,28 @@ use crate::mirrors::{trust, trust_by};
 async fn connect(cluster: &Cluster) -> Fs {
     let connector = Connector::from_env_or(Some(&cluster.connect()), cluster.credential()).unwrap();
     Fs::new(connector.connect().await.unwrap(), Cred::root())
+}
+
+/// Commits version 2 of a path as Weft 0.2.1 does, without an identity or a holder of its pins.
+async fn publish_as_earlier_client(fs: &Fs, path: &str, inputs: serde_json::Value) {
+    let name = |text: &'static str| Name::parse(text).unwrap();
+    let first = fs.read(format!("{path}/1/weft-release.json")).await.unwrap();
+    let mut manifest: serde_json::Value = serde_json::from_slice(&first).unwrap();
+    manifest["version"] = json!(2);
+    manifest["inputs"] = inputs;
+
+    let staged = format!("{path}/.staging/new-1");
+    let file = format!("{staged}/weft-release.json");
+    fs.create_dir(&staged).await.unwrap();
+    fs.write(&file, manifest.to_string()).await.unwrap();
+    let entries = [(name("weft-release.json"), Revision::from(&fs.metadata(&file).await.unwrap()))];
+    let tree = fs.locate(&staged).await.unwrap();
+    tree.volume.seal(fs.cred(), tree.found.ino, &entries).await.unwrap();
+
+    let parent = fs.metadata(path).await.unwrap().ino;
+    let source = Source::Entry { parent: tree.found.parent, name: name("new-1") };
+    let switch = Switch { parent, name: name("2"), expect: Expect::Absent, source, note: "publish by ada".into() };
+    tree.volume.switch(fs.cred(), switch).await.unwrap();
 }
 
 fn downstream(shell: &Shell, release: &str) -> Vec<String> {
@@ -53,6 +75,43 @@ async fn identities_follow_moved_dependents_and_a_lost_path_needs_an_override() 
     assert_eq!(shell.json("weft dataset prune /d --keep 0 --json")["retired"], json!([]));
     shell.fails("weft dataset retire /d@1", "`weft dataset retire /d@1 --force`");
     assert!(shell.run("weft dataset retire /d@1 --force; weft audit --json").contains("by force"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_older_ledger_that_takes_a_path_does_not_hide_the_dependent_that_had_it() {
+    let cluster = Cluster::start(1);
+    let shell = cluster.shell();
+    shell.run(
+        "echo rows >f; weft dataset publish f /d
+        for v in a b; do weft mkdir /$v; weft volume create $v --at /$v/ml; weft model publish f /$v/ml/m; done
+        weft model publish f /b/ml/m; weft model retire /b/ml/m@2",
+    );
+    let fs = connect(&cluster).await;
+    let digest = &shell.json("weft dataset show /d@1 --json")["digest"];
+    let inputs = json!([{ "type": "release", "path": "/d", "kind": "dataset", "version": 1, "digest": digest }]);
+    let input = fs.locate("/d/1").await.unwrap();
+    input.volume.add_dependent(fs.cred(), input.found.ino, "/a/ml/m@2").await.unwrap();
+    publish_as_earlier_client(&fs, "/a/ml/m", inputs).await;
+
+    shell.run("weft mv /a /moved; weft mv /b /a");
+    shell.fails("weft dataset retire /d@1", "is used by /moved/ml/m@2");
+    shell.run("weft model retire /moved/ml/m@2; weft dataset retire /d@1");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upgrade_gives_earlier_pins_their_holders() {
+    let cluster = Cluster::start_secure(1);
+    let shell = cluster.shell();
+    shell.run("echo rows >f; weft volume create raw; weft model publish f /models/m");
+    let fs = connect(&cluster).await;
+    let raw = fs.client().volume("raw").await.unwrap();
+    let pin = raw.pin(fs.cred(), 7).await.unwrap().name.to_string();
+    let kept = format!("/raw/.snapshot/{pin}");
+    let input = json!({ "type": "snapshot", "path": "/raw", "snapshot_path": kept, "volume": "raw", "snapshot": pin });
+    publish_as_earlier_client(&fs, "/models/m", json!([input])).await;
+
+    assert!(!shell.run("weft cluster upgrade 2>&1; weft cluster upgrade 2>&1").contains("warning"));
+    assert_eq!(raw.unpin(fs.cred(), 0, 7).await.unwrap_err().errno(), libc::EBUSY);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
