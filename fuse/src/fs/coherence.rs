@@ -22,7 +22,7 @@ const APPLY: Duration = Duration::from_millis(5);
 /// How long an invalidation waits for refreshes. A program that polls the size must not hold it up.
 const MAX_DEFERRAL: Duration = Duration::from_millis(50);
 /// How long unleased pages wait for a GETATTR: as long as leased ones outlast the contact with the cluster.
-const MAX_REVALIDATION: Duration = Duration::from_millis(LEASE_MS);
+const MAX_REVALIDATION: Duration = Duration::from_millis(LEASE_MS as u64);
 /// How long a read beyond the end waits for lower ones.
 const MAX_READ_ORDERING: Duration = Duration::from_secs(1);
 

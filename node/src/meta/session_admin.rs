@@ -49,7 +49,7 @@ const MAX_TEXT: usize = 255;
 
 /// Who uses a session. Each keep-alive tells the leader again.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Identity {
+pub(crate) struct Identity {
     user: String,
     address: Option<SocketAddr>,
     process: Option<pb::ClientProcess>,
