@@ -1,3 +1,4 @@
+import gc
 import os
 
 import dask.dataframe as dd
@@ -33,6 +34,18 @@ def test_a_writer_of_pandas_that_fails_stores_nothing(client, root, name):
     with pytest.raises(UnicodeEncodeError):
         pd.DataFrame({"city": ["Bern", "Z\u00fcrich"]}).to_csv(f"weft://{root}/{name}", encoding="ascii", chunksize=1)
     assert client.fs.ls(root) == []
+
+
+@pytest.mark.parametrize(("value", "compression"), [({}, "snappy"), (1, "zst")])
+def test_a_parquet_writer_that_cannot_start_keeps_the_previous_file(client, root, value, compression):
+    client.fs.pipe(f"{root}/a", b"old")
+    with pytest.raises(pa.ArrowException):
+        pd.DataFrame({"a": [value]}).to_parquet(f"weft://{root}/a", compression=compression)
+    gc.collect()
+    assert client.fs.cat(f"{root}/a") == b"old"
+
+    pd.DataFrame().to_csv(f"weft://{root}/a", header=False)
+    assert client.fs.cat(f"{root}/a") == b""
 
 
 def test_pyarrow_datasets(client, root, frame):

@@ -95,12 +95,62 @@ def test_an_exception_discards_a_file_inside_a_standard_one(client, root, wrap):
     with pytest.raises(KeyError), wrap(client.fs.open(f"{root}/a", "wb")) as file:
         file.write("half")
         raise KeyError
+    with pytest.raises(KeyError), contextlib.ExitStack() as stack:
+        stack.enter_context(wrap(client.fs.open(f"{root}/a", "wb"))).write("half")
+        raise KeyError
     with pytest.raises(LookupError):
         client.fs.open(f"{root}/a", "w", encoding="unknown")
 
     del file
     gc.collect()
     assert not client.fs.exists(f"{root}/a")
+
+
+@pytest.mark.parametrize("compression", [None, "gzip"])
+@pytest.mark.parametrize("mode", ["w", "wb"])
+def test_a_successful_exit_or_a_closed_generator_stores_the_file(client, root, mode, compression):
+    url = f"weft://{root}/a"
+    data = "whole" if mode == "w" else b"whole"
+
+    def rows(opener):
+        with opener(url, mode, compression=compression) as file:
+            yield file.write(data)
+
+    for opener in (client.fs.open, fsspec.open):
+        for ending in (GeneratorExit(), SystemExit(), SystemExit(0), SystemExit(1)):
+            generator = rows(opener)
+            next(generator)
+            with pytest.raises(type(ending)):
+                generator.throw(ending)
+
+            if ending.args == (1,):
+                assert not client.fs.exists(url)
+            else:
+                assert client.fs.open(url, compression=compression).read() == b"whole"
+                client.fs.rm(url)
+
+
+@pytest.mark.parametrize("compression", [None, "gzip"])
+def test_a_wrong_encoding_keeps_the_previous_file(client, root, compression):
+    client.fs.pipe(f"{root}/a", b"old")
+    with pytest.raises(LookupError), fsspec.open(f"weft://{root}/a", "w", compression, encoding="utf-9"):
+        pass
+    gc.collect()
+    assert client.fs.cat(f"{root}/a") == b"old"
+
+
+def test_an_empty_file_is_stored_whether_it_is_closed_or_dropped(client, root):
+    client.fs.open(f"{root}/a", "wb")
+    client.fs.open(f"{root}/b", "w").close()
+    fsspec.open(f"weft://{root}/c", "wb").open()
+    assert [client.fs.cat(f"{root}/{name}") for name in "abc"] == [b""] * 3
+
+
+def test_the_callback_of_an_exit_stack_uploads_after_an_exception(client, root):
+    with pytest.raises(KeyError), contextlib.ExitStack() as stack:
+        stack.callback(client.fs.put_file, __file__, f"{root}/log")
+        raise KeyError
+    assert client.fs.exists(f"{root}/log")
 
 
 def test_a_file_that_is_finished_while_an_exception_is_handled_is_stored(client, root):

@@ -18,7 +18,7 @@ from fsspec.spec import AbstractBufferedFile
 from weft import _native
 from weft._settings import Settings
 from weft._transactions import DeferredAppend
-from weft._unwinding import is_unwinding
+from weft._unwinding import is_failure, is_opened_by_library, is_unwinding
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, WriteableBuffer
@@ -148,6 +148,7 @@ class Writer(io.BufferedIOBase):
         # Whether a finaliser closes it, which would swallow an error.
         self._is_unattended = False
         self._is_abandoned = False
+        self._is_of_library = is_opened_by_library()
 
         _writers.add(self)
         _watch_worker(self._pid)
@@ -244,7 +245,7 @@ class Writer(io.BufferedIOBase):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        if kind is not None:
+        if kind is not None and is_failure(error):
             self._abandon()
         self.close()
 
@@ -252,9 +253,16 @@ class Writer(io.BufferedIOBase):
         """A text file calls this when it is finalised."""
         self._is_unattended = True
 
+    def _was_never_started(self) -> bool:
+        """For a file that was left open: whether its library failed before it wrote anything."""
+        return self._is_of_library and self._position == 0
+
     def __del__(self) -> None:
         # At exit, the finalisers of the files around this one may run later.
         if self._is_exiting or self.closed:
+            return
+        if self._was_never_started():
+            self.discard()
             return
 
         self._is_unattended = True
@@ -318,4 +326,7 @@ def _keep_open_files() -> None:
     # An interactive session remembers any exception.
     after_exception = hasattr(sys, "last_value") and not hasattr(sys, "ps1")
     for writer in list(_writers):
+        if writer._was_never_started():
+            # An exit handler may still write and close it.
+            continue
         writer._outlive_python(after_exception)

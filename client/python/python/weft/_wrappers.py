@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from fsspec.compression import compr
 
 from weft._files import Writer
+from weft._unwinding import is_failure
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -35,7 +36,7 @@ class TextWriter(io.TextIOWrapper):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        if kind is not None:
+        if kind is not None and is_failure(error):
             self._writer._abandon()
         self.close()
 
@@ -88,7 +89,7 @@ class CompressedWriter(io.BufferedIOBase):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        if kind is not None:
+        if kind is not None and is_failure(error):
             self._writer._abandon()
         self.close()
 

@@ -20,7 +20,7 @@ from weft._files import CachingReader, RawReader, Reader, Writer
 from weft._progress import bar_options
 from weft._settings import DEFAULT_TIMEOUT, Path, Settings, split_url
 from weft._transactions import DeferredAppend, WeftTransaction, current_transaction
-from weft._unwinding import is_unwinding
+from weft._unwinding import check_text_options, is_unwinding
 from weft._wrappers import wrap
 
 _T = TypeVar("_T")
@@ -276,6 +276,7 @@ class WeftFileSystem(AbstractFileSystem):  # type: ignore[misc]
         if "r" in mode:
             return super().open(path, mode, block_size, cache_options, compression, **kwargs)
 
+        check_text_options()
         codec = get_compression(self._strip_protocol(path), compression)
         text: dict[str, Any] = {key: kwargs.pop(key) for key in ("encoding", "errors", "newline") if key in kwargs}
         binary_mode = mode if "b" in mode else mode.replace("t", "") + "b"
