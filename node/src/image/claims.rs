@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use weft_core::ids::{PrincipalId, SiteId};
-use weft_core::image::handover::{Claim, Lineage, Role, Stance, are_rivals};
+use weft_core::image::handover::{self, Claim, Lineage, Role, Stance, are_rivals};
 use weft_core::image::import::{self, Import, Phase, Supplier};
 use weft_core::level::FeatureLevel;
 use weft_core::refusal::Refusal;
@@ -29,9 +29,11 @@ impl Images {
         Ok(Role::read(view)?.claim(site, Lineage::read(view)?))
     }
 
-    /// The sites with which this cluster exchanges claims: those that may be its standby, and its source or former one.
+    /// The sites with which this cluster exchanges claims: those that may be its standby, those that it has fenced, and
+    /// its source or former one.
     pub(crate) fn partners(view: &dyn View) -> Result<Vec<SiteId>, ViewError> {
         let mut sites = import::standbys(view)?;
+        sites.extend(handover::fenced_sites(view)?);
 
         // A standby that was cancelled never had a copy.
         let import = import::state(view)?.filter(|import| import.is_active() || import.current.is_some());
@@ -50,14 +52,16 @@ impl Images {
         if is_partner && is_allowed && system.level()? >= FeatureLevel::HANDOVER {
             self.react(system, site, theirs).await?;
         }
-        // A site that is undecided may be in the middle of a failover.
-        if is_partner && theirs.stance != Stance::Undecided {
+
+        let ours = system.read_local(|view| handover::answer(view, site, theirs))?;
+        let is_rival = is_partner && are_rivals((self.copier.map.get().site, &ours), (site, theirs));
+        // A site that is undecided may be in the middle of a failover, and a rival may answer `ours` with a fence.
+        if is_partner && theirs.stance != Stance::Undecided && !is_rival {
             self.copier.site.leader.standby_check.note_answer(site);
         }
 
-        let ours = system.read_local(|view| Images::claim(view, site))?;
         let mut rival = self.rival.lock();
-        if is_partner && are_rivals((self.copier.map.get().site, &ours), (site, theirs)) {
+        if is_rival {
             *rival = Some((site, Instant::now()));
         } else {
             rival.take_if(|(known, _)| *known == site);

@@ -217,7 +217,7 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         name_backfill() directory_name(volume, ino, epoch, Ino(7), &name)
         junction_name(SlotId(7), volume, epoch, ino, &name)
         site_purged_slot(space, SlotId(7)) site_pin_holder(space, 7, 8) site_mirror_dependents(space, 7, SpaceId(8))
-        standby_mark(7) site_lineage() site_handover() site_former_name(SiteId(7))
+        standby_mark(7) site_lineage() site_handover() site_former_name(SiteId(7)) site_fenced(SiteId(7))
     };
     for (name, key) in &all {
         assert!(keys::class(key).is_some(), "`keys::class` does not say whether backups carry {name}");

@@ -10,7 +10,9 @@
 //!
 //! Invariants:
 //! - A source that has stopped writes again only if the standby has given up that same move, or an operator says so.
-//! - A former source follows by itself only if the standby took its last round while it was stopped.
+//! - A former source follows by itself only if the standby took its last round while it was stopped, and only
+//!   while its successor remembers that move.
+//! - A fence is cluster state, so it outlasts later moves ([`answer`]).
 
 use std::ops::ControlFlow;
 
@@ -20,7 +22,7 @@ use crate::ids::{GroupId, SiteId};
 use crate::level::FeatureLevel;
 use crate::namespace::fail::Fail;
 use crate::refusal::Refusal;
-use crate::site::records::get;
+use crate::site::records::{get, table};
 use crate::time::Timestamp;
 use crate::view::{Overlay, View, ViewError};
 use crate::{codec, keys, machine};
@@ -227,7 +229,40 @@ impl Role {
         self
     }
 
-    /// What to tell `site`.
+    /// Whether it has a copy that depends on another site than `site`, as its standby or because that one fenced it.
+    pub fn is_bound_elsewhere(&self, site: SiteId) -> bool {
+        self.import.as_ref().is_some_and(|import| {
+            let has_copy = import.current.is_some() && !import.ends;
+            let is_bound = import.is_following() || import.phase == Phase::Fenced;
+            has_copy && is_bound && import.supplier != Supplier::Site(site)
+        })
+    }
+
+    /// Has a cluster that [is bound elsewhere](Role::is_bound_elsewhere) follow `site`, which has made `claim`, and
+    /// discard what that site lacks. `here` is this cluster, and `round` is higher than any so far.
+    ///
+    /// # Errors
+    /// That site is no writable successor of this cluster or its source; `Busy` while an image is applied.
+    pub fn follow_successor(self, site: SiteId, claim: &Claim, here: SiteId, round: u64) -> Result<Role, Refusal> {
+        let Some(import) = self.import.clone().filter(|_| self.is_bound_elsewhere(site)) else { return Ok(self) };
+
+        let is_ours = |former: &SiteId| *former == here || import.supplier == Supplier::Site(*former);
+        if !claim.is_writable() || !claim.lineage.predecessors.iter().any(is_ours) {
+            return Err(invalid(
+                "the cluster is not empty, and can follow only a writable site that has taken over from it or its source",
+            ));
+        }
+        if matches!(import.phase, Phase::Freezing | Phase::Applying) {
+            return Err(Refusal::Busy { retry_after_ms: 200 });
+        }
+
+        let mut role = self.with_new_import(Import { supplier: Supplier::Site(site), round, ..import.following() });
+        // A failover before the first round must still exceed that site's term.
+        role.handover.yielded = Some((site, claim.clone()));
+        Ok(role)
+    }
+
+    /// What to tell `site`, before its own claim is known.
     pub fn claim(&self, site: SiteId, lineage: Lineage) -> Claim {
         let Handover { takeover, serial, yielded, .. } = &self.handover;
         let claim = |stance, serial| Claim { stance, serial, lineage };
@@ -271,6 +306,8 @@ impl Role {
                 match claim.stance {
                     Stance::Swapped if is_same_move && import.phase == Phase::Fenced => {
                         self.import = Some(import.following());
+                        // The successor has counted the move as a round, which an older copy of it has not.
+                        self.handover.marks = Marks { id: claim.serial, counts: vec![(GroupId::SYSTEM, 1)] };
                     }
                     Stance::Following if was_preparing && is_later => self.import = Some(import.resuming()),
                     _ if is_new_plan || claim.is_writable() && claim.lineage.term > term => {}
@@ -293,13 +330,45 @@ impl Role {
     }
 }
 
-/// Whether two sites both accept writes, although one has taken over from the other.
-pub fn are_rivals((site, claim): (SiteId, &Claim), (other, theirs): (SiteId, &Claim)) -> bool {
-    let are_related = claim.lineage.predecessors.contains(&other) || theirs.lineage.predecessors.contains(&site);
-    are_related && claim.is_writable() && theirs.is_writable()
+/// What to tell a `site` that has claimed `theirs`. Whatever this cluster has done with other sites since, it claims
+/// [`Stance::Fences`] if that one still writes in a term from before its fence.
+///
+/// # Errors
+/// The store failed.
+pub fn answer(view: &dyn View, site: SiteId, theirs: &Claim) -> Result<Claim, ViewError> {
+    let ours = Role::read(view)?.claim(site, Lineage::read(view)?);
+    let fence: Option<(SiteId, u64)> = get(view, &keys::site_fenced(site))?;
+
+    let defies_fence = theirs.is_writable() && fence.is_some_and(|(_, term)| theirs.lineage.term < term);
+    if defies_fence && matches!(ours.stance, Stance::Writing | Stance::Undecided) {
+        return Ok(Claim { stance: Stance::Fences, ..ours });
+    }
+    Ok(ours)
 }
 
-/// The sites that can take over from this cluster and fence it: its standbys, and a source that it has fenced itself.
+/// The trusted sites that this cluster or a predecessor has fenced.
+///
+/// # Errors
+/// The store failed.
+pub fn fenced_sites(view: &dyn View) -> Result<Vec<SiteId>, ViewError> {
+    let mut sites = Vec::new();
+    for (site, _) in table::<(SiteId, u64)>(view, &keys::site_fenced(SiteId(0)))? {
+        if view.get(&keys::site_peer(site))?.is_some() {
+            sites.push(site);
+        }
+    }
+    Ok(sites)
+}
+
+/// Whether two sites both accept writes, although one has taken over from the other. A successor that has handed over
+/// to a third site stands for that one.
+pub fn are_rivals((site, claim): (SiteId, &Claim), (other, theirs): (SiteId, &Claim)) -> bool {
+    let are_related = claim.lineage.predecessors.contains(&other) || theirs.lineage.predecessors.contains(&site);
+    let has_moved_on = theirs.stance == Stance::Undecided && theirs.lineage.term > claim.lineage.term;
+    are_related && claim.is_writable() && (theirs.is_writable() || has_moved_on)
+}
+
+/// The sites that can take over from this cluster and fence it: its standbys, and the sites that it has fenced.
 ///
 /// # Errors
 /// The store failed.
@@ -309,6 +378,9 @@ pub fn possible_successors(view: &dyn View) -> Result<Vec<SiteId>, ViewError> {
     }
 
     let mut sites = import::standbys(view)?;
+    sites.extend(fenced_sites(view)?);
+
+    // Groups become writable before the fence is recorded.
     let Role { import, handover } = Role::read(view)?;
     if let Some(Import { supplier: Supplier::Site(source), ends: true, .. }) = import
         && handover.takeover.is_some()
@@ -356,7 +428,7 @@ pub(super) fn count_round(out: &mut Overlay<'_>, id: u64, seen: u64) -> Result<(
     Ok(())
 }
 
-/// Replaces the role if it is `expected`.
+/// Replaces the role if it is `expected`, and records the fence of a takeover that is complete.
 pub(super) fn swap(out: &mut Overlay<'_>, expected: &Role, new: &Role) -> Result<(), Fail> {
     if Role::read(out)? != *expected {
         return Err(Refusal::Changed.into());
@@ -364,6 +436,13 @@ pub(super) fn swap(out: &mut Overlay<'_>, expected: &Role, new: &Role) -> Result
 
     out.absorb([(keys::site_import(), new.import.as_ref().map(codec::encode))].into());
     out.put(keys::site_handover(), codec::encode(&new.handover));
+
+    if let Some(Import { supplier: Supplier::Site(source), phase: Phase::Done, ends: true, .. }) = new.import
+        && new.handover.takeover.is_some()
+    {
+        let term = Lineage::read(out)?.term;
+        out.put(keys::site_fenced(source), codec::encode(&(source, term)));
+    }
     Ok(())
 }
 
@@ -388,7 +467,13 @@ pub(super) fn succeed(out: &mut Overlay<'_>) -> Result<bool, ViewError> {
         lineage.predecessors.push(predecessor);
     }
     out.put(keys::site_lineage(), codec::encode(&lineage));
-    Ok(handover.takeover != Some(Takeover::Swap))
+
+    let is_swap = handover.takeover == Some(Takeover::Swap);
+    if is_swap {
+        // The former source begins to follow with this mark.
+        out.put(keys::standby_mark(handover.serial), codec::encode(&1u64));
+    }
+    Ok(!is_swap)
 }
 
 #[cfg(test)]

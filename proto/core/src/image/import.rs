@@ -108,7 +108,10 @@ impl Import {
             _ if is_same && known.is_standby() && !known.ends => Ok(known.asked(now)),
             (Phase::Receiving, None) => Ok(Import { groups: known.groups, ..fresh }),
             _ if is_same && !known.is_standby() => Ok(known),
-            _ if known.is_standby() => Err(invalid("the cluster is not empty: it is a standby")),
+            _ if known.is_standby() => Err(invalid(
+                "the cluster is not empty: it is a standby. If another site has taken over from its source, `weft site \
+                 standby --from SUCCESSOR --accept-loss` follows that one, and discards what it lacks",
+            )),
             _ => Err(invalid("the cluster is not empty: another backup is being restored into it")),
         }
     }

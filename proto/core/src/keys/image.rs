@@ -51,6 +51,8 @@ fn site_class(table: u8) -> Option<Class> {
     match table {
         // Id counters, volumes, the next tenant, the skip of numbers, the last backup, deleted volumes and the lineage.
         1 | 4 | 10 | 11 | 13..=16 => Some(Class::Cluster),
+        // The sites that were fenced.
+        18 => Some(Class::Cluster),
         // The revocation list, users, access keys with their terms, and accounts.
         80 | 81 | 83..=85 => Some(Class::Cluster),
         // Governance: rules, requests, the audit trail, the catalog, releases, proposals and erasures.
@@ -170,6 +172,11 @@ pub(crate) fn site_retention() -> Bytes {
 /// A deleted volume that is kept.
 pub(crate) fn site_deleted(volume: VolumeId) -> Bytes {
     Key::of(SITE).u8(15).u64(volume.0).done()
+}
+
+/// A site that this cluster or a predecessor has fenced, and the term that began then.
+pub(crate) fn site_fenced(site: SiteId) -> Bytes {
+    Key::of(SITE).u8(18).u32(site.0).done()
 }
 
 /// The clusters that this one continues.

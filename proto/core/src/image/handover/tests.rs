@@ -1,9 +1,13 @@
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
 
 const NOW: Timestamp = Timestamp::EARLIEST;
 const IDS: [SiteId; 2] = [SiteId(1), SiteId(2)];
+const THIRD: SiteId = SiteId(3);
 
 /// A cluster, as far as a handover changes it.
 #[derive(Clone, Debug, Default)]
@@ -175,6 +179,82 @@ fn a_request_is_served_only_by_a_round_that_began_after_it_whatever_the_clock_sh
         let import = import.clone().confirm(import.wanted, at(second));
         assert!(import.is_caught_up() && import.current == Some(at(second)), "{import:?}");
     }
+}
+
+fn empty_records() -> BTreeMap<Bytes, Bytes> {
+    [(keys::feature_level(), codec::encode(&FeatureLevel::HANDOVER.0))].into()
+}
+
+fn set_role(out: &mut Overlay<'_>, role: &Role) {
+    let expected = Role::read(out).unwrap();
+    assert!(swap(out, &expected, role).is_ok());
+}
+
+/// Ends the import of `role`, as the driver does.
+fn end_import(out: &mut Overlay<'_>, mut role: Role) -> Role {
+    set_role(out, &role);
+    succeed(out).unwrap();
+
+    role.import.as_mut().unwrap().phase = Phase::Done;
+    set_role(out, &role);
+    role
+}
+
+fn claim_of(stance: Stance, serial: u64, term: u64, predecessors: &[SiteId]) -> Claim {
+    Claim { stance, serial, lineage: Lineage { term, predecessors: predecessors.into() } }
+}
+
+#[test]
+fn a_fence_outlasts_a_move_to_a_third_site_but_not_a_later_takeover() {
+    for (fence, is_cancelled) in [(true, false), (true, true), (false, false), (false, true)] {
+        let records = empty_records();
+        let mut out = Overlay::new(&records);
+        let role = end_import(&mut out, Pair::new().sites[1].role.clone().fail_over(IDS[0], fence).unwrap());
+
+        let role = role.react(THIRD, &claim_of(Stance::Preparing, 1, 1, &[]), IDS[1], 1, 9, NOW);
+        set_role(&mut out, &role);
+        if is_cancelled {
+            end_import(&mut out, role.react(THIRD, &claim_of(Stance::Following, 2, 1, &[]), IDS[1], 1, 9, NOW));
+        }
+
+        let returned = claim_of(Stance::Writing, 0, 0, &[]);
+        let told = answer(&out, IDS[0], &returned).unwrap();
+        let reaction = Role::default().react(IDS[1], &told, IDS[0], 0, 9, NOW);
+        assert_eq!(reaction.import.is_some_and(|import| import.is_fenced()), fence);
+        assert!(are_rivals((IDS[0], &returned), (IDS[1], &told)));
+
+        let successor = claim_of(Stance::Writing, 0, 2, &IDS);
+        assert_ne!(answer(&out, IDS[0], &successor).unwrap().stance, Stance::Fences);
+    }
+}
+
+#[test]
+fn a_former_source_takes_no_first_round_from_a_successor_that_has_forgotten_the_move() {
+    let mut pair = Pair::new();
+    pair.change(1, |role| role.prepare(IDS[0], Takeover::Swap, NOW));
+    let older = pair.sites[1].role.clone().fail_over(IDS[0], true).unwrap();
+    pair.settle();
+
+    let marks = &pair.sites[0].role.handover.marks;
+    let seen = marks.counts.first().map_or(0, |(_, count)| *count);
+    for (successor, is_followed) in [(pair.sites[1].role.clone(), true), (older, false)] {
+        let records = empty_records();
+        let mut out = Overlay::new(&records);
+        end_import(&mut out, successor);
+        assert_eq!(count_round(&mut out, marks.id, seen).is_ok(), is_followed);
+    }
+}
+
+#[test]
+fn a_standby_changes_its_source_only_for_a_writable_successor() {
+    let follow = |stance, former| {
+        Pair::new().sites[1].role.clone().follow_successor(THIRD, &claim_of(stance, 0, 1, &[former]), IDS[1], 9)
+    };
+    assert!(follow(Stance::Writing, SiteId(4)).is_err());
+    assert!(follow(Stance::Undecided, IDS[0]).is_err());
+
+    let role = follow(Stance::Writing, IDS[0]).unwrap();
+    assert_eq!(role.claim(THIRD, Lineage::default()).stance, Stance::Following);
 }
 
 proptest! {
