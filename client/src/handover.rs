@@ -86,7 +86,7 @@ impl Client {
     }
 
     /// As [`Client::start_standby`], for a cluster that has changes which `site` lacks: a fenced source, or the standby
-    /// of a source that has gone back to an older state. It discards them.
+    /// of a source that has gone back to an older state, or from which `site` has taken over. It discards them.
     pub async fn follow_with_loss(&self, site: SiteId) -> Result<()> {
         if self.import_from(site).await?.is_some_and(|import| import.is_following()) {
             // The standby gives up its proofs only once it has found that the source lacks them.
@@ -259,13 +259,13 @@ impl Client {
     async fn tell_source(&self, site: SiteId, on_trouble: &(dyn Fn(&str) + Sync)) -> SourceState {
         let began = Instant::now();
         loop {
-            match self.claim_of(site).await {
-                Ok(Some(claim)) if claim.stance == Stance::Stopping && began.elapsed() < PATIENCE => {
+            match self.source_state(site).await {
+                Ok(SourceState::Stopping) if began.elapsed() < PATIENCE => {
                     if began.elapsed() > USUAL_STOP {
                         on_trouble(IS_STOPPING);
                     }
                 }
-                Ok(claim) => return SourceState::of(claim),
+                Ok(state) => return state,
                 Err(_) => return SourceState::Unreachable,
             }
             tokio::time::sleep(2 * POLL_INTERVAL).await;
@@ -282,6 +282,8 @@ impl Client {
         match self.claim_of(site).await {
             Ok(claim) => Ok(SourceState::of(claim)),
             Err(error) if error.refusal().is_some_and(Refusal::is_offline) => Ok(SourceState::Unreachable),
+            // It runs, but the handshake fails.
+            Err(Error::Refused(Refusal::InUse { .. })) => Ok(SourceState::Writable),
             Err(error) => Err(error),
         }
     }

@@ -196,6 +196,12 @@ impl Mirrors {
 
     /// Connects to a node of a trusted site, which may not trust this one.
     pub(super) async fn handshake(&self, site: SiteId, addr: &str, bytes_per_s: Option<u64>) -> Result<Link, Refusal> {
+        let conn = self.open_connection(addr, bytes_per_s).await?;
+        self.authenticate(site, conn).map_err(|why| Refusal::from(&why))
+    }
+
+    /// Connects to `addr`, without verifying the peer. Fails with `Invalid` if that has an incompatible protocol.
+    pub(super) async fn open_connection(&self, addr: &str, bytes_per_s: Option<u64>) -> Result<Connection, Refusal> {
         let unreachable = |why: &dyn std::fmt::Display| Refusal::Unknown { why: format!("connect to {addr}: {why}") };
         let site_endpoint = self
             .site_endpoint
@@ -206,18 +212,22 @@ impl Mirrors {
         let shown = self.tls(&site_endpoint.held).map_err(|why| unreachable(&why))?;
         let config = quic::client(shown.client, bytes_per_s).map_err(|error| unreachable(&error))?;
         let connecting = endpoint.connect_with(config, to, SERVER_NAME).map_err(|error| unreachable(&error))?;
-        let conn = match tokio::time::timeout(HANDSHAKE_TIMEOUT, connecting).await {
+        match tokio::time::timeout(HANDSHAKE_TIMEOUT, connecting).await {
             Ok(conn) => conn.map_err(|error| match broken(&error) {
                 incompatible @ Refusal::Invalid { .. } => incompatible,
                 refusal => unreachable(&refusal),
-            })?,
-            Err(_) => return Err(unreachable(&"no answer")),
-        };
-        let node = self.verify_peer(&conn).map_err(|why| Refusal::from(&why))?;
+            }),
+            Err(_) => Err(unreachable(&"no answer")),
+        }
+    }
+
+    /// Verifies that the peer is a node of `site`.
+    pub(super) fn authenticate(&self, site: SiteId, conn: Connection) -> Result<Link, VerifyError> {
+        let node = self.verify_peer(&conn)?;
         if node.site != site {
             let why = VerifyError::WrongSite { found: node.site, expected: site };
             distrust(&conn, &why.to_string());
-            return Err(Refusal::from(&why));
+            return Err(why);
         }
         Ok(Link { conn, site, node: node.replica.node })
     }

@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::select_ok;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
 use weft_core::ids::{GroupId, SiteId};
-use weft_core::image::handover::Claim;
+use weft_core::image::handover::{self, Claim, Stance};
 use weft_core::image::{ImageAsk, ImageReply};
 use weft_core::level::FeatureLevel;
 use weft_core::refusal::Refusal;
 use weft_proto::image::ImageCalls;
+use weft_proto::trust::VerifyError;
 
 use super::link::{Link, unexpected};
 use super::replicate::needs_operator;
@@ -102,7 +102,13 @@ async fn exchange_hedged(
     // A change of the role and its audit event are separate entries.
     let images = mirrors.images.clone();
     let system = system.clone();
+    let is_writable = theirs.is_writable();
     shield(async move { images.hear(&system, site, &theirs).await }).await?;
+
+    // Even a rival has had its chance to answer with a fence.
+    if is_writable {
+        mirrors.site.leader.standby_check.note_answer(site);
+    }
     Ok(link)
 }
 
@@ -149,7 +155,7 @@ impl Mirrors {
     /// Exchanges claims with a site now. Returns `None` if it runs, but makes none.
     ///
     /// # Errors
-    /// [`Refusal::offline`] if it does not answer.
+    /// [`Refusal::offline`] if it does not answer; `InUse` if it does, but the handshake fails.
     pub(crate) async fn contact(&self, site: SiteId) -> Result<Option<Claim>, Refusal> {
         let not_leader = Refusal::NotLeader { group: GroupId::SYSTEM, leader: None };
         let system = self.site.route.led().ok_or(not_leader)?;
@@ -181,6 +187,18 @@ impl Mirrors {
         }
 
         let claim = system.read(|view| Images::claim(view, link.site)).await?;
+        let told = claim.stance;
+        let theirs = self.send_claim(link, claim).await?;
+
+        // That site may be unable to call this one.
+        let answer = system.read_local(|view| handover::answer(view, link.site, &theirs))?;
+        if answer.stance == Stance::Fences && told != Stance::Fences {
+            return self.send_claim(link, answer).await;
+        }
+        Ok(theirs)
+    }
+
+    async fn send_claim(&self, link: &Link, claim: Claim) -> Result<Claim, Refusal> {
         let ask = ImageAsk::Exchange { site: self.map.get().site, claim };
         match link.ask_image(GroupId::SYSTEM, &ask).await? {
             ImageReply::Claim(Some(theirs)) => Ok(theirs),
@@ -199,15 +217,26 @@ impl Mirrors {
             return Err(Refusal::Busy { retry_after_ms: 200 });
         }
 
-        let attempts: Vec<_> = peer.addrs.iter().map(|addr| Box::pin(self.handshake(site, addr, None))).collect();
-        if !attempts.is_empty()
-            && let Ok(Ok((link, _))) = tokio::time::timeout(ANSWER_TIMEOUT, select_ok(attempts)).await
-        {
-            return Ok(link);
+        let deadline = Instant::now() + ANSWER_TIMEOUT;
+        let mut attempts: FuturesUnordered<_> =
+            peer.addrs.iter().map(|addr| self.open_connection(addr, None)).collect();
+        let mut rejected = None;
+        while let Ok(Some(opened)) = tokio::time::timeout_at(deadline, attempts.next()).await {
+            match opened.map(|conn| self.authenticate(site, conn)) {
+                Ok(Ok(link)) => return Ok(link),
+                // Another cluster has its address now.
+                Ok(Err(VerifyError::StrangeSite { .. } | VerifyError::WrongSite { .. })) => {}
+                Ok(Err(why)) => rejected = Some(why.to_string()),
+                Err(Refusal::Invalid { why }) => rejected = Some(why),
+                Err(_) => {}
+            }
         }
 
         let called = self.callers.lock().values().find(|link| link.site == site && !link.is_closed()).cloned();
-        called.ok_or_else(|| Refusal::offline(format!("site {} does not answer", peer.name)))
+        called.ok_or_else(|| match rejected {
+            Some(why) => Refusal::InUse { why: format!("site {} runs, but the handshake fails: {why}", peer.name) },
+            None => Refusal::offline(format!("site {} does not answer", peer.name)),
+        })
     }
 }
 
