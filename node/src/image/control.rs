@@ -1,7 +1,7 @@
 //! The requests that start and end an import, on the leader of the system group.
 
 use weft_core::ids::{GroupId, SiteId};
-use weft_core::image::handover::{Role, Takeover};
+use weft_core::image::handover::{Claim, Role, Takeover};
 use weft_core::image::import::{self, Import, Phase, Supplier};
 use weft_core::image::intake::{self, ImageStep};
 use weft_core::image::{Description, ImageAsk, ImageReply, Layout};
@@ -62,7 +62,11 @@ impl Images {
             ImageAsk::FollowWithLoss { site } => {
                 let name = self.site_name(site)?;
                 let before = system.read(Role::read).await?;
-                if change_role(system, |role| Ok(role.accept_loss(site))).await? != before {
+                let after = match before.is_bound_elsewhere(site) {
+                    true => self.follow_successor(system, site).await?,
+                    false => change_role(system, |role| Ok(role.accept_loss(site))).await?,
+                };
+                if after != before {
                     note("loss accepted", format!("to follow site {name}")).await;
                 }
                 self.start(system, Supplier::Site(site)).await?;
@@ -93,11 +97,7 @@ impl Images {
                     note(event, format!("from site {name}")).await;
                 }
             }
-            ImageAsk::Contact { site } => {
-                let mirrors = self.copier.storage.mirrors.get().and_then(std::sync::Weak::upgrade);
-                let mirrors = mirrors.ok_or(Refusal::Busy { retry_after_ms: 100 })?;
-                return mirrors.contact(site).await.map(ImageReply::Claim);
-            }
+            ImageAsk::Contact { site } => return self.contact(site).await.map(ImageReply::Claim),
             ImageAsk::Exchange { site, claim } => {
                 return Ok(ImageReply::Claim(Some(self.hear(system, site, &claim).await?)));
             }
@@ -109,6 +109,28 @@ impl Images {
                 Ok(ImageReply::Status { import: import::state(view)?, standbys: import::standbys(view)?, now })
             })
             .await
+    }
+
+    async fn contact(&self, site: SiteId) -> Result<Option<Claim>, Refusal> {
+        let mirrors = self.copier.storage.mirrors.get().and_then(std::sync::Weak::upgrade);
+        let mirrors = mirrors.ok_or(Refusal::Busy { retry_after_ms: 100 })?;
+        mirrors.contact(site).await
+    }
+
+    async fn follow_successor(&self, system: &Group, site: SiteId) -> Result<Role, Refusal> {
+        system.cluster_level().require(FeatureLevel::HANDOVER)?;
+        let Some(claim) = self.contact(site).await? else {
+            let why = "that site does not say which sites it has taken over from: check its status, and run `weft site \
+                       trust import --standby FILE` there";
+            return Err(Refusal::Invalid { why: why.into() });
+        };
+
+        let here = self.copier.map.get().site;
+        change_role(system, |role| {
+            let round = next_round(system, role.import.as_ref())?;
+            role.follow_successor(site, &claim, here, round)
+        })
+        .await
     }
 
     pub(super) fn site_name(&self, site: SiteId) -> Result<String, Refusal> {

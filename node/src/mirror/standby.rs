@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use weft_core::ids::{GroupId, SiteId};
 use weft_core::image::handover::{Marks, Role, Stance, Takeover};
-use weft_core::image::import::{self, Import, Phase};
+use weft_core::image::import::{self, Import, Phase, Supplier};
 use weft_core::image::{Description, END, ImageAsk, ImageReply, Part, START};
 use weft_core::level::FeatureLevel;
 use weft_core::mirror::MirrorPolicy;
@@ -57,6 +57,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A leader's soft state as a standby.
 #[derive(Default)]
 pub(crate) struct Standby {
+    /// The source that the rest is about.
+    site: SiteId,
     link: Option<Link>,
     /// The source at this leader's last committed round, and that round.
     applied: Option<(Survey, u64)>,
@@ -157,6 +159,10 @@ impl Standby {
         site: SiteId,
         import: &Import,
     ) -> Result<(), Refusal> {
+        if self.site != site {
+            *self = Standby { site, ..Standby::default() };
+        }
+
         let is_wanted = self.served != Some(import.wanted);
         if !is_wanted && self.due.is_some_and(|due| Instant::now() < due) {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -199,6 +205,7 @@ impl Standby {
 
         let role = system.read(Role::read).await?;
         let import = role.import.as_ref().ok_or_else(no_import)?;
+        require_source(import, site)?;
         let plan = role.plan();
         let flush = !import.is_caught_up() || plan.is_some();
 
@@ -301,13 +308,27 @@ impl Standby {
     }
 }
 
+/// Fails if a command has given the standby another source meanwhile.
+fn require_source(import: &Import, site: SiteId) -> Result<(), Refusal> {
+    if import.supplier == Supplier::Site(site) { Ok(()) } else { Err(Refusal::Changed) }
+}
+
 /// Waits until the source has stopped writing for a planned move. Returns `false` if that has been given up.
 async fn stop_source(mirrors: &Mirrors, system: &Group, source: &Source, plan: Option<u64>) -> Result<bool, Refusal> {
     // It clears no other trouble, so that a command gives up a move whose rounds keep failing.
     let mut noted: Option<String> = None;
     while system.read_local(Role::read)?.plan() == plan {
         let theirs = mirrors.exchange(system, &source.link).await?;
-        let obstacle = if theirs.stance == Stance::Stopping { source.obstacle().await? } else { None };
+        let obstacle = match theirs.stance {
+            Stance::Stopping => source.obstacle().await?,
+            Stance::Stopped if Some(theirs.serial) == plan => None,
+            _ if theirs.is_writable() => None,
+            _ => {
+                // If it has stopped for another site, its refusal names that one.
+                source.ask(GroupId::SYSTEM, &ImageAsk::Probe).await?;
+                Some(format!("site {} is busy with another move: see `weft cluster status` there", source.name))
+            }
+        };
         // Each time, because a repeated command clears it.
         if obstacle.is_some() || noted.is_some() {
             noted = obstacle;
@@ -349,6 +370,7 @@ async fn receive(
 ) -> Result<(u64, Duration), Refusal> {
     let source = &export.survey().cluster;
     let next = |mut known: Import| {
+        require_source(&known, source.site)?;
         known.require_receiving(known.round)?;
         known.round = next_round(system, Some(&known))?;
         Ok(known)
@@ -409,6 +431,31 @@ impl Mirrors {
         }
 
         let ask = ask.filter(|ask| ask.is_export() || *ask == ImageAsk::Status).ok_or_else(unexpected)?;
+        if matches!(ask, ImageAsk::Probe | ImageAsk::Open { .. } | ImageAsk::OpenMarked { .. }) {
+            self.require_no_other_successor(peer.site).await?;
+        }
         Ok(MirrorResponse::Image(self.images.call(group, ask).await?.encode()))
+    }
+
+    /// Refuses a round of `standby` if another site writes in this one's place, because its copy would seem current.
+    async fn require_no_other_successor(&self, standby: SiteId) -> Result<(), Refusal> {
+        let ImageReply::Status { import, .. } = self.images.call(GroupId::SYSTEM, ImageAsk::Status).await? else {
+            return Err(unexpected());
+        };
+        let Some(import @ Import { supplier: Supplier::Site(successor), current: Some(_), .. }) = import else {
+            return Ok(());
+        };
+        if successor == standby || !import.is_fenced() && !import.is_following() {
+            return Ok(());
+        }
+
+        let name = &self.map.get().name;
+        let state = if import.is_fenced() { "has stopped writing for" } else { "is a standby of" };
+        let successor = self.peer(successor).map_or_else(|| successor.to_string(), |peer| peer.name);
+        let why = format!(
+            "site {name} {state} site {successor}. To follow that one, exchange trust bundles with it, with `--standby` \
+             there, and run `weft site standby --from {successor} --accept-loss` here"
+        );
+        Err(Refusal::Invalid { why })
     }
 }
