@@ -1,6 +1,7 @@
 //! What a node knows to be wrong with itself and with the groups that it leads. It comes with the node's status report.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use futures::future::{join_all, select_ok};
@@ -47,7 +48,7 @@ pub(crate) struct Findings {
 pub(crate) struct ClockReport {
     /// What its machine's clock shows.
     pub(crate) shown: Timestamp,
-    /// As [`Client::settled_time`].
+    /// The time that it has counted, which follows a jump of that clock only once it has lasted.
     pub(crate) settled: Timestamp,
 }
 
@@ -179,7 +180,20 @@ impl Client {
     /// # Errors
     /// No node answers.
     pub async fn settled_time(&self) -> Result<Timestamp> {
-        Ok(self.clock_report().await?.map_or_else(|| self.shared.parts.clock.now(), |clock| clock.settled))
+        Ok(*self.settled_range().await?.start())
+    }
+
+    /// From [`Client::settled_time`] to the time that the cluster has counted. They differ after a node's clock has
+    /// gone back, when either may be right. A new deadline should count from the end.
+    ///
+    /// # Errors
+    /// No node answers.
+    pub async fn settled_range(&self) -> Result<RangeInclusive<Timestamp>> {
+        let Some(ClockReport { shown, settled }) = self.clock_report().await? else {
+            let now = self.shared.parts.clock.now();
+            return Ok(now..=now);
+        };
+        Ok(settled.capped_by_clock(shown)..=settled)
     }
 
     /// The present time, by a node's clock, or by this machine's if that node is of an earlier release.

@@ -4,6 +4,9 @@
 //! `clock`, and follows a jump of the machine's clock only once that has lasted. Whatever is purged for its age is
 //! judged by it, so a clock that is ahead for a while purges nothing. The node never uses an earlier time, so it works
 //! after a boot in 1970.
+//!
+//! A first start has to believe the machine, so the settled time can be the wrong one. While the machine's clock is
+//! behind it, purging therefore goes by that clock.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -170,6 +173,11 @@ impl Clock for SettledClock {
     }
 
     fn settled(&self) -> Timestamp {
+        let (settled, shown) = self.update(|settled, _| settled);
+        settled.time.capped_by_clock(shown)
+    }
+
+    fn counted(&self) -> Timestamp {
         self.update(|settled, _| settled).0.time
     }
 }
@@ -232,6 +240,16 @@ mod tests {
         for (shown, expected) in [(Timestamp::default(), at(0)), (at(9 * DAY), at(9 * DAY))] {
             assert_eq!(SettledClock::open(Arc::new(Fixed(shown)), &disk).await.settled(), expected);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_first_start_ahead_purges_nothing_once_the_clock_is_corrected() {
+        let disk = crate::disk::MemDisk::new();
+        SettledClock::open(Arc::new(Fixed(at(30 * DAY))), &disk).await.save(&disk).await;
+
+        let corrected = SettledClock::open(Arc::new(Fixed(at(0))), &disk).await;
+        assert_eq!(corrected.settled(), at(0));
+        assert_eq!(corrected.counted(), at(30 * DAY), "the status still shows the jump");
     }
 
     #[test]

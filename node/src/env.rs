@@ -51,6 +51,11 @@ pub trait Clock: Send + Sync + 'static {
     fn settled(&self) -> Timestamp {
         self.now()
     }
+
+    /// As [`Clock::settled`], but a step back is not followed at once either. Nodes report and exchange this time.
+    fn counted(&self) -> Timestamp {
+        self.settled()
+    }
 }
 
 /// A random number generator.

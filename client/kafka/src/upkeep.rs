@@ -37,8 +37,8 @@ impl Schedule {
 
 /// Asks a node for the settled time.
 pub(crate) async fn read_time(client: &Client) -> Result<Now> {
-    let settled = client.settled_time().await?;
-    Ok(Now { settled, latest: SystemClock.now().max(settled) })
+    let (settled, counted) = client.settled_range().await?.into_inner();
+    Ok(Now { settled, latest: SystemClock.now().max(counted) })
 }
 
 #[cfg(test)]

@@ -408,6 +408,11 @@ impl Group {
         self.clock.settled()
     }
 
+    /// The time that the other nodes follow.
+    pub(crate) fn counted_now(&self) -> Timestamp {
+        self.clock.counted()
+    }
+
     /// The time since this replica was opened.
     pub(super) fn open_for(&self) -> Duration {
         self.opened.elapsed()

@@ -127,7 +127,7 @@ impl NodeState {
             .0;
         if let Some(clock) = self.clock.get() {
             found.clock_ms = clock.shown().millis();
-            found.settled_ms = clock.settled().millis();
+            found.settled_ms = clock.counted().millis();
         }
 
         // Nobody has asked for each of a site's volumes, and some, such as clones, cannot be mirrored.

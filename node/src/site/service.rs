@@ -464,7 +464,7 @@ fn heartbeat<'a>(
             new_groups,
             users,
             keeps_users: true,
-            settled_ms: group.settled_now().millis(),
+            settled_ms: group.counted_now().millis(),
             ..Default::default()
         };
         group.read_local(|view| leader.standby_check.on_heartbeat(view, &mut reply))?;

@@ -21,6 +21,12 @@ impl Timestamp {
         self.secs > now.secs.saturating_add(MAX_SKEW_S)
     }
 
+    /// The earlier of this time and the one that a clock shows, unless that clock has not been set.
+    #[must_use]
+    pub fn capped_by_clock(self, shown: Timestamp) -> Timestamp {
+        if shown < Timestamp::EARLIEST { self } else { self.min(shown) }
+    }
+
     /// The time that follows this one when the clock shows `now`. It goes back only if the clock was corrected.
     #[must_use]
     pub fn followed_by(self, now: Timestamp) -> Timestamp {
