@@ -45,6 +45,13 @@ impl ClientEnv {
         ClientEnv::secure(credential).map(|(parts, ..)| parts)
     }
 
+    /// As [`ClientEnv::with_credential`], with another clock, which also judges the certificates.
+    pub(crate) fn with_clock(credential: &Credential, clock: Arc<dyn Clock>) -> Result<ClientEnv, VerifyError> {
+        let judge = clock.clone();
+        let trust = Trust::new(&credential.held, Arc::new(move || judge.now().secs.max(0).unsigned_abs()))?;
+        Ok(ClientEnv { clock, ..ClientEnv::over(Arc::new(SecureDial::new(Arc::new(Tcp), trust))) })
+    }
+
     pub(crate) fn secure(credential: &Credential) -> Result<(ClientEnv, Arc<SecureDial>, Trust), VerifyError> {
         let trust = Trust::new(&credential.held, Arc::new(|| SystemClock.now().secs.max(0).unsigned_abs()))?;
         let dial = Arc::new(SecureDial::new(Arc::new(Tcp), trust.clone()));

@@ -10,7 +10,9 @@ use parking_lot::Mutex;
 use subtle::ConstantTimeEq;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
+use weft_core::time::Timestamp;
 
+use crate::env::{Clock, Credential, VerifyError};
 use crate::fs::Fs;
 use crate::{Client, ClientEnv, ConnectOptions, Cred, Error, KeyDetails, Refusal, Result};
 
@@ -44,9 +46,13 @@ struct Session {
 }
 
 impl Session {
+    fn now_s(&self) -> i64 {
+        self.client.shared.parts.clock.now().secs
+    }
+
     /// Whether requests that begin with this key have as long to finish as on a new connection.
-    fn suits(&self, key: &KeyDetails, now: i64) -> bool {
-        let needed = key.valid_until.map(|until| until.min(now + SESSION_TTL.as_secs() as i64 / 2));
+    fn suits(&self, key: &KeyDetails) -> bool {
+        let needed = key.valid_until.map(|until| until.min(self.now_s() + SESSION_TTL.as_secs() as i64 / 2));
         self.opened.elapsed() < SESSION_TTL && needed.is_none_or(|needed| needed <= self.until)
     }
 }
@@ -56,6 +62,18 @@ impl Drop for Session {
         let client = self.client.clone();
         // A session that is not ended expires.
         tokio::spawn(async move { client.close().await });
+    }
+}
+
+/// Counts on from one reading of the cluster's clock.
+struct ExtrapolatedClock {
+    time: Timestamp,
+    read: Instant,
+}
+
+impl Clock for ExtrapolatedClock {
+    fn now(&self) -> Timestamp {
+        self.time.after(self.read.elapsed())
     }
 }
 
@@ -169,12 +187,11 @@ impl Identities {
     fn session<'a>(&'a self, details: &'a KeyDetails) -> BoxFuture<'a, Result<Arc<Session>>> {
         Box::pin(async move {
             let key = &details.key;
-            let now = self.own.client().shared.parts.clock.now().secs;
             let user = key.cred.principal.0;
 
             let cached = || {
                 let mut sessions = self.sessions.lock();
-                let (session, used) = sessions.get_mut(&user).filter(|(session, _)| session.suits(details, now))?;
+                let (session, used) = sessions.get_mut(&user).filter(|(session, _)| session.suits(details))?;
                 *used = Instant::now();
                 Some(session.clone())
             };
@@ -188,13 +205,13 @@ impl Identities {
             }
 
             let credential = self.own.client().assume_access_key(&key.id).await?.ok_or(Refusal::NoEntry)?;
-            let env = ClientEnv::with_credential(&credential)
-                .map_err(|error| Error::Local { what: "use the user's certificate", why: error.to_string() })?;
+            let env = self.env_for(&credential).await?;
             let client = crate::connect::connect_as_process(self.options.clone(), env).await?;
             let session = Arc::new(Session { client, opened: Instant::now(), until: credential.until });
 
             let mut sessions = self.sessions.lock();
-            sessions.retain(|_, (session, _)| session.opened.elapsed() < SESSION_TTL && now < session.until);
+            sessions
+                .retain(|_, (session, _)| session.opened.elapsed() < SESSION_TTL && session.now_s() < session.until);
             if sessions.len() >= self.max_sessions
                 && let Some(oldest) = sessions.iter().min_by_key(|(_, (_, used))| *used).map(|(user, _)| *user)
             {
@@ -203,6 +220,19 @@ impl Identities {
             sessions.insert(user, (session.clone(), Instant::now()));
             Ok(session)
         })
+    }
+
+    /// The cluster has just issued the credential. If this machine's clock rejects it, the session uses the cluster's.
+    async fn env_for(&self, credential: &Credential) -> Result<ClientEnv> {
+        let env = match ClientEnv::with_credential(credential) {
+            Err(error @ (VerifyError::NotYet { .. } | VerifyError::Expired { .. })) => {
+                tracing::warn!(%error, "this machine's clock differs from the cluster's: set the time");
+                let time = self.own.client().cluster_time().await?;
+                ClientEnv::with_clock(credential, Arc::new(ExtrapolatedClock { time, read: Instant::now() }))
+            }
+            env => env,
+        };
+        env.map_err(|error| Error::Local { what: "use the user's certificate", why: error.to_string() })
     }
 
     /// Ends the users' sessions, so that other clients need not wait for their leases to expire.

@@ -154,8 +154,16 @@ impl Producer {
 
     async fn send_batch(&mut self, partition: i32, batch: &Batch) -> Result<i64> {
         let mut deadline = Instant::now() + SEND_TIMEOUT;
+        let mut warn_at = Some(Instant::now() + ATTEMPT_TIMEOUT);
         loop {
-            match self.attempt(partition, batch).await {
+            let result = self.attempt(partition, batch).await;
+            if let Err(error) = &result
+                && warn_at.take_if(|at| *at <= Instant::now()).is_some()
+            {
+                tracing::warn!(%error, "partition {partition} of {} has not accepted a batch yet", self.topic.name);
+            }
+
+            match result {
                 Ok(offset) => return Ok(offset),
                 Err(error) if self.resumes_after(&error) => {
                     self.resume(error).await?;

@@ -237,7 +237,8 @@ fn serve_connection(
     Box::pin(async move {
         let peer = accepted.peer;
         match Connection::new(broker, peer, budget).serve(accepted.stream, accepted.stop).await {
-            Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
+            // The gateway itself has closed it, and the protocol cannot tell the client why.
+            Err(error) if matches!(error.kind(), std::io::ErrorKind::InvalidData | std::io::ErrorKind::Other) => {
                 tracing::warn!(%peer, %error, "closing a connection")
             }
             Err(error) => tracing::debug!(%peer, %error, "connection failed"),

@@ -106,3 +106,22 @@ async fn a_client_that_keeps_a_lock_is_found_and_loses_it() {
     });
     site.finish();
 }
+
+#[test]
+#[ignore = "system tier: needs libfaketime"]
+fn a_gateway_with_a_wrong_clock_serves_its_users() {
+    let cluster = Cluster::start_secure(1);
+    let shell = cluster.shell();
+    shell.run("weft stream create t");
+
+    for offset in ["-2h", "+1d"] {
+        let port = weft_tests::free_port();
+        shell.run(&format!(
+            "LD_PRELOAD=$(ls /usr/lib/*/faketime/libfaketimeMT.so.1) FAKETIME={offset} FAKETIME_DONT_FAKE_MONOTONIC=1 \
+                weft gateway --kafka 127.0.0.1:{port} >log{offset} 2>&1 &
+            trap 'kill $!; wait' EXIT
+            until grep -qs serving log{offset}; do kill -0 $!; sleep 0.1; done
+            echo record | weft stream produce t; grep 'clock differs' log{offset}"
+        ));
+    }
+}
