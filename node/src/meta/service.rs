@@ -24,7 +24,8 @@ use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
 use weft_core::refusal::Refusal;
-use weft_core::site::{MapIndex, Volume, tenant};
+use weft_core::site::{MapIndex, ROOT_VOLUME, Volume, tenant};
+use weft_core::storage::{Directory, junctions};
 use weft_core::view::{View, ViewError};
 use weft_proto::convert::{self, Envelope};
 use weft_proto::link::MESSAGE_LIMIT;
@@ -169,6 +170,16 @@ impl MetaService {
             }
             _ => Ok(Some(answer)),
         }
+    }
+
+    /// The directory of a standby that has lazy mirrors, if `volume` is the root volume, which lacks their junctions.
+    fn unattached_mirrors(&self, group: &Group, volume: VolumeId) -> Option<Arc<Directory>> {
+        if !group.is_frozen() || self.groups.map().index().volume_named(ROOT_VOLUME)?.id != volume {
+            return None;
+        }
+
+        let directory = self.storage.as_ref()?.directory();
+        (!directory.lazy_mirrors.is_empty()).then_some(directory)
     }
 
     /// Writes a change of a volume's configuration to the audit log.
@@ -342,9 +353,16 @@ impl MetaService {
         let volume = parsed.volume;
         let cred = parsed.envelope.cred();
         let deadline = Instant::now() + limit(&parsed.envelope);
-        let run = |view: &dyn View, query: &Query| match &request {
+        let run_in = |view: &dyn View, query: &Query| match &request {
             Some(request) => request.query(view, client, cred, query),
             None => Ok((machine::query(view, volume, client, cred, query)?, None)),
+        };
+        let unattached = self.unattached_mirrors(&group, volume);
+        let run = |view: &dyn View, query: &Query| match &unattached {
+            Some(directory) => {
+                run_in(&junctions::with_own_mirrors(view, volume, &self.groups.map().get(), directory, query)?, query)
+            }
+            None => run_in(view, query),
         };
         let reply = |query: &Query, answer: Result<Answer, Refusal>, verdict| match &request {
             Some(request) => request.reply(&group, client, query, answer, verdict),

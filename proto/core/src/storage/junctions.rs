@@ -4,11 +4,14 @@
 //! is attached, so that the permissions on the way to it apply, and the root volume makes no cycle. A mirror
 //! that has left its subscription is a junction in `/sites/.former`.
 
+mod standby;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
+pub use self::standby::with_own_mirrors;
 use super::Directory;
 use super::subscriptions::{DETACHED_DIRECTORY, detached_entry};
 use crate::ids::{Ino, VolumeId};
@@ -65,6 +68,24 @@ fn wanted(
     map: &ClusterMap,
     directory: &Directory,
 ) -> Result<BTreeMap<Name, Site>, ViewError> {
+    let mut sites = mirrored_sites(map, directory);
+
+    let own = map.volumes.iter().filter(|volume| !volume.deleting && directory.lazy_mirror(volume.id).is_none());
+    let slot_of = |volume: &Volume| SlotRef { space: volume.space, slot: volume.slot };
+    let mut unplaced: BTreeMap<SlotRef, Name> =
+        own.filter_map(|volume| Some((slot_of(volume), parsed(&volume.name)?))).collect();
+    let mut links = Site::from_iter(unplaced.remove(&slot_of(root)).map(|name| (name, Entry::Link("../..".into()))));
+    if names::is_complete(tree.view)? {
+        tree.look_up_junctions(root, top, &mut unplaced, &mut links)?;
+    } else {
+        tree.find_junctions(top, &mut unplaced, &mut links)?;
+    }
+    sites.extend(parsed(&map.name).map(|name| (name, links)));
+    Ok(sites)
+}
+
+/// The directories with junctions to lazy mirrors.
+fn mirrored_sites(map: &ClusterMap, directory: &Directory) -> BTreeMap<Name, Site> {
     let mut sites = BTreeMap::new();
     let detached = detached_mirrors(map, directory);
     if !detached.is_empty() {
@@ -79,19 +100,7 @@ fn wanted(
         });
         sites.extend(parsed(&peer.name).map(|name| (name, entries.collect())));
     }
-
-    let own = map.volumes.iter().filter(|volume| !volume.deleting && directory.lazy_mirror(volume.id).is_none());
-    let slot_of = |volume: &Volume| SlotRef { space: volume.space, slot: volume.slot };
-    let mut unplaced: BTreeMap<SlotRef, Name> =
-        own.filter_map(|volume| Some((slot_of(volume), parsed(&volume.name)?))).collect();
-    let mut links = Site::from_iter(unplaced.remove(&slot_of(root)).map(|name| (name, Entry::Link("../..".into()))));
-    if names::is_complete(tree.view)? {
-        tree.look_up_junctions(root, top, &mut unplaced, &mut links)?;
-    } else {
-        tree.find_junctions(top, &mut unplaced, &mut links)?;
-    }
-    sites.extend(parsed(&map.name).map(|name| (name, links)));
-    Ok(sites)
+    sites
 }
 
 fn detached_mirrors(map: &ClusterMap, directory: &Directory) -> Site {

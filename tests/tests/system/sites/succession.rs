@@ -3,6 +3,8 @@
 use weft_tests::{Cluster, wait_for};
 
 use super::succeeds;
+use crate::backup::follow;
+use crate::mirrors::trust_by;
 
 const TOKEN: &str = "weft site token --read same,older,later --name van";
 
@@ -46,4 +48,24 @@ fn an_edge_follows_a_restored_hub_and_keeps_what_that_has_lost() {
     new.nodes[0].stop();
     let lines = |volume: &str| at_edge.run(&format!("weft cat /sites/{volume}/file | wc -l"));
     assert_eq!(["hub/older", ".former/hub.older", ".former/hub.later"].map(lines), ["10000", "20000", "30000"]);
+}
+
+#[test]
+fn a_former_source_reads_its_kept_data_while_it_is_the_standby() {
+    let home = Cluster::start(1);
+    let away = home.start_beside();
+    let mut edge = home.start_beside();
+    let here = home.shell();
+
+    edge.shell().run("weft volume create e; seq 10000 | weft put - /e/file");
+    trust_by(&edge, &home, "home", &[]);
+    trust_by(&home, &edge, "edge", &["--none"]);
+    here.run("weft site subscribe edge --wait; weft mirror keep edge:e file --wait");
+    edge.nodes[0].stop();
+
+    follow(&away, &home, "home");
+    away.weft(&["site", "switchover", "home"]);
+    wait_for("the successor to drop the junction", || !succeeds(&away.shell(), "weft stat /sites/edge"));
+    here.run("weft site standby --from standby --wait; weft cat /sites/edge/e/file | cmp - <(seq 10000)");
+    assert_eq!(here.run("weft ls /sites/edge | xargs"), "e root");
 }
