@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 use weft_core::refusal::Refusal;
 
 use super::format::{Body, Entry, FIRST_RECORD, Record, SegmentInstance, Tombstone};
@@ -90,6 +91,9 @@ async fn complete_batch(inner: &Inner, mut batch: Vec<CompletedWrite>) {
             }
             answers.push((answer, outcome));
         }
+
+        let has_pending = state.active.iter().chain(&state.retired).any(|segment| !segment.pending.is_empty());
+        state.awaiting_write = has_pending.then(Instant::now);
     }
     for (answer, outcome) in answers {
         // The caller may have stopped waiting.

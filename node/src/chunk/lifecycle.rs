@@ -44,6 +44,7 @@ pub(crate) async fn run(inner: Arc<Inner>) {
                 reclaim::remove_spares(&inner).await;
             }
             preallocate(&inner).await;
+            inner.state.lock().awaiting_segment = None;
             allocate_for_deletions(&inner).await;
             if is_tick {
                 reclaim::punch_dead(&inner).await;

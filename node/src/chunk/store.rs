@@ -16,6 +16,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 use weft_core::broken::{self, Variant};
 use weft_core::ids::{ChunkId, ClientId, PgId, SpaceId};
 use weft_core::limits::{BLOCK, MAX_CHUNK};
@@ -61,6 +62,8 @@ impl Default for StoreSettings {
 
 /// Size of a tombstone-only segment, which is allocated from the reserve when the disk is full.
 const TOMBSTONE_SEGMENT_BYTES: u64 = 1 << 20;
+/// A disk that leaves writes waiting this long without progress counts as failed, until it goes on.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl StoreSettings {
     /// Segments up to this size take only tombstones.
@@ -117,7 +120,7 @@ pub struct StoreFacts {
     pub chunk_bytes: u64,
     /// The store accepts no or almost no more chunks, because the disk is full or has failed.
     pub full: bool,
-    /// The disk error, if any. After it no chunk is accepted until a restart.
+    /// The disk error, if any. After it no chunk is accepted until a restart, unless the disk only hangs.
     pub failed: Option<String>,
 }
 
@@ -177,6 +180,18 @@ pub(crate) struct State {
     pub(crate) full_for_deletions: bool,
     /// The disk has failed, and no further writes are accepted.
     pub(crate) failed: Option<String>,
+    /// Since when writes have been queued without any of them completing.
+    pub(crate) awaiting_write: Option<Instant>,
+    /// Since when a record has waited for the `lifecycle` task to provide a segment.
+    pub(crate) awaiting_segment: Option<Instant>,
+}
+
+impl State {
+    /// Describes a disk that hangs, and so returns no error.
+    fn stall(&self) -> Option<String> {
+        let waited = self.awaiting_write.into_iter().chain(self.awaiting_segment).min()?.elapsed();
+        (waited >= STALL_TIMEOUT).then(|| format!("writes of chunks have made no progress for {} s", waited.as_secs()))
+    }
 }
 
 /// A preallocated segment file.
@@ -485,12 +500,13 @@ impl Store {
         let room = active.map_or(0, UnsealedSegment::room);
         let spare = state.spares.iter().any(|spare| for_chunks(spare.file.len()));
         let nearly = room < record_len(MAX_CHUNK).max(self.inner.settings.segment_bytes / 8);
+        let failed = state.failed.clone().or_else(|| state.stall());
         StoreFacts {
             space: state.space,
             chunks: state.usage.chunks,
             chunk_bytes: state.usage.bytes,
-            full: state.failed.is_some() || (state.full && !spare && nearly),
-            failed: state.failed.clone(),
+            full: failed.is_some() || (state.full && !spare && nearly),
+            failed,
         }
     }
 
@@ -662,6 +678,7 @@ impl Inner {
                     return Err(Refusal::NoSpace { why: "the chunk server's disk is full".into() });
                 }
                 state.wanting = true;
+                state.awaiting_segment.get_or_insert_with(Instant::now);
                 return Ok(None);
             };
             if let Some(spare) = state.spares.remove(at) {
@@ -671,6 +688,7 @@ impl Inner {
         let Some(active) = state.active.as_mut() else { return Ok(None) };
         let used_before = active.at;
         let offset = active.take(len, entries);
+        state.awaiting_write.get_or_insert_with(Instant::now);
         // Preallocate the next segment when this one is a quarter full.
         let quarter = active.header.len / 4;
         if used_before < quarter && active.at >= quarter {

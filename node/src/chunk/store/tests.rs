@@ -400,6 +400,29 @@ async fn a_full_disk_refuses_puts_serves_reads_and_recovers() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_disk_counts_as_failed_while_it_hangs() {
+    let (mem, disk) = mem();
+    let store = open(&disk, &MemoryIndexes).await.unwrap();
+    store.put(chunk(1, 100)).await.unwrap();
+
+    mem.hold(true);
+    for counter in [2, 3] {
+        tokio::time::timeout(STALL_TIMEOUT / 3, store.put(chunk(counter, 100))).await.unwrap_err();
+    }
+    assert!(mem.release());
+    tokio::time::sleep(STALL_TIMEOUT / 2).await;
+    assert_eq!(store.facts().failed, None, "a slow disk makes progress");
+
+    tokio::time::sleep(STALL_TIMEOUT).await;
+    assert!(store.facts().failed.is_some(), "although no caller waits any more");
+
+    mem.hold(false);
+    store.put(chunk(4, 100)).await.unwrap();
+    tokio::time::sleep(2 * STALL_TIMEOUT).await;
+    assert_eq!(store.facts().failed, None);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_failed_write_is_reported_and_stops_further_writes() {
     let (mem, disk) = mem();
     let store = open(&disk, &MemoryIndexes).await.unwrap();
