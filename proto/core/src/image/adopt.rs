@@ -166,9 +166,13 @@ fn raise_counters(head: &mut SiteHead, theirs: &SiteHead) {
     head.next_view = head.next_view.max(theirs.next_view);
 }
 
+/// Each cluster has a first administrator of its own.
 fn revocations(out: &mut Overlay<'_>, mut theirs: TrustRecord) -> Result<(), ViewError> {
     theirs.revoked.retain(|user| *user != FIRST_ADMIN);
     change_trust(out, |record| {
+        if record.revoked.contains(&FIRST_ADMIN) {
+            theirs.revoked.insert(0, FIRST_ADMIN);
+        }
         record.version += u64::from(record.revoked != theirs.revoked);
         record.revoked = theirs.revoked;
         record.next_user = record.next_user.max(theirs.next_user);
@@ -196,4 +200,27 @@ fn rules(out: &mut Overlay<'_>, mut theirs: Rules) -> Result<(), ViewError> {
         out.put(keys::site_counters(), codec::encode(&counters));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+    use crate::ids::PrincipalId;
+
+    #[test]
+    fn an_image_neither_revokes_the_first_administrator_nor_lifts_that() {
+        let other = PrincipalId(7);
+        let with = |revoked: &[PrincipalId]| TrustRecord { revoked: revoked.to_vec(), ..TrustRecord::default() };
+        let after = |ours: &[PrincipalId], theirs: &[PrincipalId]| {
+            let records = BTreeMap::from([(keys::site_trust(), codec::encode(&with(ours)))]);
+            let mut out = Overlay::new(&records);
+            revocations(&mut out, with(theirs)).unwrap();
+            trust::record(&out).unwrap().unwrap().revoked
+        };
+
+        assert_eq!(after(&[], &[FIRST_ADMIN, other]), [other]);
+        assert_eq!(after(&[FIRST_ADMIN], &[other]), [FIRST_ADMIN, other]);
+    }
 }
