@@ -112,6 +112,11 @@ impl Error {
         matches!(self, Error::NotFound(_)) || matches!(self.refusal(), Some(Refusal::NoEntry | Refusal::NoInode { .. }))
     }
 
+    /// Whether the client's session has ended, and its locks with it.
+    pub(crate) fn is_session_lost(&self) -> bool {
+        matches!(self.refusal(), Some(Refusal::SessionEnded { .. } | Refusal::NoSession { .. }))
+    }
+
     /// Whether the cluster has answered that a path leads to nothing of the expected kind.
     pub(crate) fn is_absent(&self) -> bool {
         use Refusal::{BadName, IsDirectory, NameTooLong, NoSlot, NoSnapshot, NotDirectory, TooDeep};

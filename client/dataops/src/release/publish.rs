@@ -117,6 +117,8 @@ impl Releases {
                 let staged = match self.stage(&draft).await {
                     // The path may have been deleted by a publisher that created it, and then failed.
                     Err(error) if error.is_gone() && restarts.next().is_some() => continue,
+                    // This client was paused for so long that it lost its locks.
+                    Err(error) if error.is_session_lost() && restarts.next().is_some() => continue,
                     // A reader has probed the new manifest before it was locked.
                     Err(error)
                         if matches!(error.refusal(), Some(Refusal::Locked { .. })) && restarts.next().is_some() =>

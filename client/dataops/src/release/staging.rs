@@ -119,8 +119,10 @@ impl Staged {
     /// Whether filling failed because this client was silent for so long that it lost its locks or its tree. False
     /// unless it is certain that the tree was not published.
     pub(super) async fn was_fenced(&self, error: &Error) -> Result<bool> {
-        let has_ended = matches!(error.refusal(), Some(Refusal::SessionEnded { .. } | Refusal::NoSession { .. }));
-        if !has_ended && !error.is_gone() {
+        let has_ended = error.is_session_lost();
+        // The client that removes a tree also deletes its pins.
+        let is_gone = error.is_gone() || matches!(error.refusal(), Some(Refusal::NoSnapshot { .. }));
+        if !has_ended && !is_gone {
             return Ok(false);
         }
 

@@ -134,6 +134,30 @@ async fn a_source_that_changes_meanwhile_is_not_published() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_paused_publisher_whose_pin_was_deleted_starts_again() {
+    let cluster = Cluster::start(1);
+    let shell = cluster.shell();
+    shell.run("weft volume create raw; echo 1 >f; weft put f /raw/f; weft model publish f /m");
+    let models = Releases::new(connect(&cluster).await, Kind::Model);
+    let source = Source::Local(shell.directory.join("f"));
+    let options = PublishOptions { inputs: vec!["/raw/f".into()], ..PublishOptions::default() };
+    let pins = || shell.run("weft snapshot list raw").matches("pin-").count();
+
+    // The publisher advances only while it is polled.
+    let mut publish = Box::pin(models.publish(&source, "/m", &options));
+    while pins() == 0 {
+        assert!(publish.as_mut().now_or_never().is_none());
+        tokio::task::yield_now().await;
+    }
+    shell.run("weft mv /m/.staging/$(weft ls /m/.staging) /m/.staging/trash-paused; weft model publish f /m");
+    assert_eq!(pins(), 0);
+
+    publish.await.unwrap();
+    assert_eq!(versions(&shell, "/m").len(), 3);
+    assert_eq!(pins(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_reader_holds_up_a_publisher_and_its_commit_is_all_or_nothing() {
     let cluster = Cluster::start_secure(1);
     let shell = cluster.shell();
