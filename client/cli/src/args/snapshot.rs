@@ -63,7 +63,8 @@ Examples:
 
 No data is copied, and open files keep referring to the contents before the rollback. To delete those contents,
 flatten the volume first: weft volume flatten team && weft volume delete team-bad
-If the command is interrupted, run it again to finish it.
+They are attached beside the volume if its path restricts access, and nowhere if it has no junction.
+If the command is interrupted, run it again to finish it. A volume that has changed since is rolled back again.
 The root volume cannot be rolled back: copy what you need from /.snapshot.")]
     Rollback {
         /// The snapshot

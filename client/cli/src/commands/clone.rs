@@ -6,7 +6,8 @@ use serde::Serialize;
 use weft_client::fs::Fs;
 use weft_client::site::NodeStatus;
 use weft_client::stall::{LONG_GRACE, StallTimer, stalled};
-use weft_client::{Client, Timestamp, UnfinishedPromotion};
+use weft_client::{Client, Cred, Error, Refusal, SlotRef, Snapshot, Timestamp, UnfinishedPromotion, Volume};
+use weft_dataops::locate::{Placement, clone_placement};
 use weft_dataops::promotion::{self, Promoted};
 
 use super::usage;
@@ -20,12 +21,13 @@ use crate::{human, output, system};
 /// Polling interval while a clone is being flattened.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Creates a clone of a snapshot.
+/// Creates a clone of a snapshot. If `at` is only the default, it is not used where it would expose the clone.
 pub(crate) async fn clone(
     to: &ConnectArgs,
     snapshot: &SnapshotName,
     name: &str,
-    at: Option<ClusterPath>,
+    mut at: Option<ClusterPath>,
+    is_default: bool,
     json: bool,
 ) -> Result<(), Failure> {
     let client = connect(to).await?;
@@ -33,9 +35,18 @@ pub(crate) async fn clone(
     let source = client.volume(&snapshot.volume).await.doing(&doing)?;
     let from = source.snapshot(&system::cred(), snapshot.name.clone()).await.doing(&doing)?;
 
+    let fs = Fs::new(client.clone(), system::cred());
+    let placement = if is_default { clone_placement(&fs, &source).await.doing(&doing)? } else { Placement::Root };
+    if placement != Placement::Root {
+        at = None;
+    }
+
     let made = client.clone_volume(&source, &from, name, at.as_ref().map(ClusterPath::as_bytes)).await;
     let made = with_junction_hint(made, name, &doing)?;
     super::governance::tenant::allocate(&client, made.info().tenant).await;
+    if placement != Placement::Root {
+        at = attach_restricted(&made, &snapshot.volume, &placement).await?;
+    }
 
     let mut shown = VolumeJson::from(made.info());
     shown.junction = at.as_ref().map(ClusterPath::to_string);
@@ -47,6 +58,41 @@ pub(crate) async fn clone(
     }
 
     close(&client).await
+}
+
+/// Attaches a copy of `origin` that the root directory would expose, and says where. The command succeeds without the
+/// junction, since a policy may keep even an administrator from writing to its directory.
+async fn attach_restricted(copy: &Volume, origin: &str, placement: &Placement) -> Result<Option<ClusterPath>, Failure> {
+    let name = &copy.info().name;
+    let why = if let Placement::Beside(dir) = placement {
+        let at = ClusterPath::parse(format!("{dir}/{name}").into()).map_err(Failure::usage)?;
+        match attach(copy, &at).await {
+            Ok(()) => {
+                output::note(format!("volume {name} is at {at}, because the path to {origin} restricts access"));
+                return Ok(Some(at));
+            }
+            Err(Error::Refused(refusal)) => format!("{at}: {refusal}"),
+            Err(error) => return Err(error).doing(format!("attach volume {name} at {at}")),
+        }
+    } else {
+        format!("none to {origin} was found")
+    };
+
+    output::note(format!("volume {name} has no junction ({why}): use `weft mount --volume {name}`"));
+    Ok(None)
+}
+
+/// Creates a junction, unless an interrupted command has done so.
+async fn attach(volume: &Volume, at: &ClusterPath) -> weft_client::Result<()> {
+    let client = volume.client();
+    let root = Cred::root();
+    if client.resolve(&root, at.as_bytes()).await.is_ok_and(|found| found.volume.id() == volume.id()) {
+        return Ok(());
+    }
+
+    let place = client.resolve_parent(&root, at.as_bytes()).await?;
+    let slot = SlotRef { space: volume.info().space, slot: volume.info().slot };
+    place.volume.create_junction(&root, place.parent, place.name, slot).await
 }
 
 /// JSON output for two swapped volumes.
@@ -96,7 +142,7 @@ fn is_same_promotion(earlier: &UnfinishedPromotion, name: &str, of: Option<&str>
 }
 
 /// The name of the volume to swap with.
-fn other_name(volume: &weft_client::Volume, of: Option<String>, doing: &str) -> Result<String, Failure> {
+fn other_name(volume: &Volume, of: Option<String>, doing: &str) -> Result<String, Failure> {
     let name = &volume.info().name;
     match of.or_else(|| volume.client().volume_name(volume.info().origin?.volume)) {
         Some(of) if of != *name => Ok(of),
@@ -125,25 +171,71 @@ pub(crate) async fn roll_back(
 
     let mut unfinished = client.unfinished_promotions().await.doing(&doing)?;
     unfinished.retain(|it| it.is_rollback_to(name, &then) && keep.as_ref().is_none_or(|keep| *keep == it.kept));
-    let earlier = unfinished.pop();
-    if earlier.is_some() {
+    if let Some(earlier) = unfinished.pop() {
         output::note(format!("finishing the interrupted rollback to {snapshot}"));
-    }
-    if earlier.as_ref().is_none_or(|earlier| !earlier.is_swapped) {
-        guard_releases(&volume, discard_releases, &doing).await?;
+        if !earlier.is_swapped {
+            guard_releases(&volume, discard_releases, &doing).await?;
+        }
+        let is_stale = earlier.is_swapped && may_differ(&volume, &then).await.doing(&doing)?;
+
+        let kept = earlier.kept;
+        let promoted = swap_with_snapshot(&fs, &volume, &then, &kept, discard_releases, &doing).await?;
+        if !is_stale {
+            report_swap(client, &promoted, &kept, json).await?;
+            return finish(to, client, promoted).await;
+        }
+
+        promoted.notes.iter().for_each(output::note);
+        promoted.finish(client).await.doing(&doing)?;
+        let state = format!("that rollback has kept volume {kept}, but {name} may have changed since");
+        if keep.is_some() {
+            return Err(Failure::new(format!("{doing}: {state}")).hint("to roll back again, give --keep another name"));
+        }
+        output::note(format!("{state}: rolling back again"));
     }
 
-    let kept = earlier.map(|earlier| earlier.kept).or(keep);
-    let kept = kept.unwrap_or_else(|| kept_name(name, Timestamp { secs: system::now_s(), nanos: 0 }));
-    let at = default_junction(&kept)?;
+    guard_releases(&volume, discard_releases, &doing).await?;
+    let volumes = client.volumes().await.doing(&doing)?;
+    let now = Timestamp { secs: system::now_s(), nanos: 0 };
+    let kept = keep.unwrap_or_else(|| kept_name(name, now, |kept| volumes.iter().any(|other| other.name == kept)));
 
-    let held = held_releases(discard_releases);
-    let promoted = match promotion::roll_back(&fs, &volume, &then, &kept, Some(at.as_bytes()), held).await {
-        Err(weft_dataops::Error::Request(error)) => with_junction_hint(Err(error), &kept, &doing)?,
-        promoted => promoted.doing(&doing)?,
-    };
+    let promoted = swap_with_snapshot(&fs, &volume, &then, &kept, discard_releases, &doing).await?;
     report_swap(client, &promoted, &kept, json).await?;
     finish(to, client, promoted).await
+}
+
+/// Whether a volume differs from a snapshot, or the caller may not compare them.
+async fn may_differ(volume: &Volume, snapshot: &Snapshot) -> weft_client::Result<bool> {
+    match volume.diff(&Cred::root(), snapshot, None).page().await {
+        Ok(changes) => Ok(changes.is_some()),
+        Err(Error::Refused(Refusal::Denied | Refusal::NotPermitted)) => Ok(true),
+        Err(error) => Err(error),
+    }
+}
+
+/// Begins or resumes the rollback that keeps the volume's contents as `kept`, and attaches those.
+async fn swap_with_snapshot(
+    fs: &Fs,
+    volume: &Volume,
+    snapshot: &Snapshot,
+    kept: &str,
+    discard_releases: bool,
+    doing: &str,
+) -> Result<Promoted, Failure> {
+    let default = default_junction(kept)?;
+    let placement = clone_placement(fs, volume).await.doing(doing)?;
+    let at = (placement == Placement::Root).then_some(default.as_bytes());
+
+    let promoted = match promotion::roll_back(fs, volume, snapshot, kept, at, held_releases(discard_releases)).await {
+        Err(weft_dataops::Error::Request(error)) => with_junction_hint(Err(error), kept, doing)?,
+        promoted => promoted.doing(doing)?,
+    };
+
+    if placement != Placement::Root {
+        let former = fs.client().volume(kept).await.doing(doing)?;
+        attach_restricted(&former, &volume.info().name, &placement).await?;
+    }
+    Ok(promoted)
 }
 
 /// Once a promotion is finished, the same command starts a new one. So that is the last step of all, after the
@@ -158,8 +250,16 @@ async fn finish(to: &ConnectArgs, client: &Client, promoted: Promoted) -> Result
 }
 
 /// The default name for the contents before a rollback, such as `team-until-2026-11-22-201307`.
-fn kept_name(volume: &str, now: Timestamp) -> String {
-    format!("{volume}-until-{}", human::time(now).replace([':', 'Z'], "").replace(' ', "-"))
+fn kept_name(volume: &str, now: Timestamp, is_taken: impl Fn(&str) -> bool) -> String {
+    let stem = format!("{volume}-until-{}", human::time(now).replace([':', 'Z'], "").replace(' ', "-"));
+
+    let mut name = stem.clone();
+    let mut count = 1;
+    while is_taken(&name) {
+        count += 1;
+        name = format!("{stem}-{count}");
+    }
+    name
 }
 
 /// Prints the result of a swap, and how to undo it.
@@ -219,7 +319,7 @@ pub(crate) async fn flatten(to: &ConnectArgs, name: &str, no_wait: bool, json: b
 }
 
 /// Flattening adds records, so it pauses while a disk of the volume's group is critically full.
-fn has_full_replica(volume: &weft_client::Volume) -> bool {
+fn has_full_replica(volume: &Volume) -> bool {
     let map = volume.client().cluster_map();
     let mut replicas = map.group(volume.info().group).into_iter().flat_map(|group| &group.replicas);
     replicas.any(|replica| map.node(replica.node).is_some_and(|node| node.status == NodeStatus::Packed))
@@ -231,8 +331,10 @@ mod tests {
 
     #[test]
     fn the_kept_volume_is_named_after_the_time() {
-        let name = kept_name("team", Timestamp { secs: 1_795_378_387, nanos: 0 });
+        let now = Timestamp { secs: 1_795_378_387, nanos: 0 };
+        let name = kept_name("team", now, |_| false);
         assert_eq!(name, "team-until-2026-11-22-201307");
         assert_eq!(default_junction(&name).unwrap().to_string(), "/team-until-2026-11-22-201307");
+        assert_eq!(kept_name("team", now, |other| other == name), "team-until-2026-11-22-201307-2");
     }
 }

@@ -167,11 +167,11 @@ async fn an_interrupted_rollback_is_resumed_and_lists_the_versions_again_after_a
     let snapshot = ml.snapshot(&Cred::root(), Name::parse("s").unwrap()).await.unwrap();
     client.begin_rollback(&ml, &snapshot, "ml0", Some(b"/ml0"), HeldReleases::Discard).await.unwrap();
 
-    shell.run("weft put f /ml/later; weft snapshot rollback ml@s --discard-releases; weft cat /ml/later");
+    shell.run("weft snapshot rollback ml@s --discard-releases");
     assert_eq!(shell.json("weft catalog show /ml/d --json")["versions"], json!([1]));
     assert_eq!(client.volumes().await.unwrap().len(), 3);
 
-    shell.run("weft snapshot rollback ml@s --discard-releases");
+    shell.run("weft put f /ml/later; weft snapshot rollback ml@s --discard-releases");
     shell.fails("weft cat /ml/later", "later");
 
     // A rollback that cannot make its junction leaves its clone, which counts only while it equals the snapshot.
@@ -190,4 +190,29 @@ async fn an_interrupted_rollback_is_resumed_and_lists_the_versions_again_after_a
     clone.setattr(&cred, Ino::ROOT, chmod(mode)).await.unwrap();
     shell.run(roll_back);
     assert_eq!(client.refresh_map().await.unwrap().volume(clone.id()).unwrap().name, "ml");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_interrupted_rollback_does_not_stand_in_for_one_after_further_changes() {
+    let cluster = Cluster::start(1);
+    let shell = cluster.shell();
+    shell.run("weft volume create v; echo good | weft put - /v/f; weft snapshot create v@s");
+    let connector = Connector::from_env_or(Some(&cluster.connect()), cluster.credential()).unwrap();
+    let client = connector.connect().await.unwrap();
+    let interrupt_and_change = async |kept: &str| {
+        client.refresh_map().await.unwrap();
+        let volume = client.volume("v").await.unwrap();
+        let snapshot = volume.snapshot(&Cred::root(), Name::parse("s").unwrap()).await.unwrap();
+        client.begin_rollback(&volume, &snapshot, kept, None, HeldReleases::Discard).await.unwrap();
+        shell.run("echo bad | weft put - /v/f");
+    };
+
+    interrupt_and_change("first").await;
+    let swapped = shell.json("weft snapshot rollback v@s --json");
+    assert_eq!(shell.run("weft cat /v/f"), "good");
+    assert_eq!(shell.run(&format!("weft cat /{}/f", swapped["before"]["name"].as_str().unwrap())), "bad");
+
+    interrupt_and_change("second").await;
+    shell.fails("weft snapshot rollback v@s --keep second", "another name");
+    assert!(client.unfinished_promotions().await.unwrap().is_empty());
 }
