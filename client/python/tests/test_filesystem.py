@@ -123,7 +123,8 @@ def test_a_successful_exit_or_a_closed_generator_stores_the_file(client, root, m
             with pytest.raises(type(ending)):
                 generator.throw(ending)
 
-            if ending.args == (1,):
+            is_bare = (opener, mode, compression) == (client.fs.open, "wb", None)
+            if ending.args == (1,) or is_bare:
                 assert not client.fs.exists(url)
             else:
                 assert client.fs.open(url, compression=compression).read() == b"whole"

@@ -18,7 +18,7 @@ from fsspec.spec import AbstractBufferedFile
 from weft import _native
 from weft._settings import Settings
 from weft._transactions import DeferredAppend
-from weft._unwinding import is_failure, is_opened_by_library, is_unwinding
+from weft._unwinding import is_opened_by_library, is_unwinding
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, WriteableBuffer
@@ -245,7 +245,8 @@ class Writer(io.BufferedIOBase):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        if kind is not None and is_failure(error):
+        # Half a binary file is of no use, and a signal handler may have called `sys.exit(0)`.
+        if kind is not None:
             self._abandon()
         self.close()
 
