@@ -481,32 +481,26 @@ async fn a_tenants_gateway_is_exempt_from_policies_only_in_its_volumes() {
 }
 
 #[test]
-fn a_clone_or_rollback_is_no_easier_to_reach_than_its_origin() {
+fn a_clone_or_rollback_warns_if_it_is_easier_to_reach_than_its_origin() {
     let cluster = Cluster::start_secure(1);
     let admin = cluster.shell();
     admin.run(
-        "umask 022; weft mkdir -m 700 /private; for dir in private/sub governed frozen open; do weft mkdir /$dir; done
+        "umask 022; weft mkdir -m 700 /private; for dir in private/sub governed open; do weft mkdir /$dir; done
         weft volume create a --at /private/sub/a; weft volume create b --at /governed/b
-        weft volume create c --at /open/c; weft volume create d --no-junction; weft volume create e --at /frozen/e
-        weft user add bob --out bob
-        weft policy create p --read u:admin --write u:admin; weft policy attach p /governed
-        weft policy create q --read u:admin --write u:bob; weft policy attach q /frozen",
+        weft volume create c --at /open/c; weft volume create d --no-junction
+        weft policy create p --read u:admin --write u:admin; weft policy attach p /governed",
     );
 
-    let places = [("a", Some("/private/sub")), ("b", Some("/governed")), ("c", Some("")), ("d", None), ("e", None)];
-    for (name, dir) in places {
-        admin.run(&format!("weft snapshot create {name}@s"));
-        let clone = admin.json(&format!("weft volume clone {name}@s {name}-try --json"));
-        assert_eq!(clone["junction"], json!(dir.map(|dir| format!("{dir}/{name}-try"))));
-
-        let said = admin.run(&format!("weft snapshot rollback {name}@s --keep {name}-old 2>&1"));
-        match dir {
-            Some(dir) => drop(admin.run(&format!("weft mkdir {dir}/{name}-old/x"))),
-            None => assert!(said.contains("has no junction"), "{said}"),
-        }
+    for (name, warnings) in [("a", 2), ("b", 2), ("c", 0), ("d", 2)] {
+        let said = admin.run(&format!(
+            "exec 2>&1; weft snapshot create {name}@s; weft volume clone {name}@s {name}-try
+            weft snapshot rollback {name}@s --keep {name}-old; weft ls /{name}-try; weft ls /{name}-old"
+        ));
+        assert_eq!(said.matches("--no-junction").count(), warnings, "{said}");
     }
 
-    assert_eq!(admin.run("weft ls /private/sub/a"), "");
-    assert_eq!(admin.run("weft ls / | grep -oE '.-(old|try)'"), "c-old\nc-try");
-    admin.run("weft volume clone a@s shared --at /shared; weft ls /shared");
+    admin.run("weft snapshot rollback a@s --keep beside --at /private/beside; weft ls /private/beside");
+    admin.run("weft snapshot rollback b@s --keep nowhere --no-junction");
+    admin.fails("weft ls /beside", "beside");
+    admin.fails("weft ls /nowhere", "nowhere");
 }

@@ -3,6 +3,9 @@
 use clap::Subcommand;
 use weft_client::Name;
 
+use super::files::path_parser;
+use crate::path::ClusterPath;
+
 /// `weft snapshot`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {
@@ -63,7 +66,6 @@ Examples:
 
 No data is copied, and open files keep referring to the contents before the rollback. To delete those contents,
 flatten the volume first: weft volume flatten team && weft volume delete team-bad
-They are attached beside the volume if its path restricts access, and nowhere if it has no junction.
 If the command is interrupted, run it again to finish it. A volume that has changed since is rolled back again.
 The root volume cannot be rolled back: copy what you need from /.snapshot.")]
     Rollback {
@@ -73,6 +75,12 @@ The root volume cannot be rolled back: copy what you need from /.snapshot.")]
         /// Name of the volume that keeps the current contents. Default: VOLUME-until-TIME
         #[arg(long, value_name = "VOLUME")]
         keep: Option<String>,
+        /// Path of the kept volume's junction. Default: /NAME
+        #[arg(long, value_name = "PATH", value_parser = path_parser())]
+        at: Option<ClusterPath>,
+        /// Do not create a junction for the kept volume
+        #[arg(long, conflicts_with = "at")]
+        no_junction: bool,
         /// Go ahead although the volume holds published releases
         #[arg(long)]
         discard_releases: bool,

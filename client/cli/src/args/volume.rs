@@ -84,7 +84,7 @@ world-writable, like /tmp.")]
         snapshot: SnapshotName,
         /// The name of the clone
         name: String,
-        /// Path of the junction. Default: /NAME; beside the origin if its path restricts access; none if it has none
+        /// Path of the junction. Default: /NAME
         #[arg(long, value_name = "PATH", value_parser = path_parser())]
         at: Option<ClusterPath>,
         /// Do not create a junction

@@ -6,8 +6,8 @@ use serde::Serialize;
 use weft_client::fs::Fs;
 use weft_client::site::NodeStatus;
 use weft_client::stall::{LONG_GRACE, StallTimer, stalled};
-use weft_client::{Client, Cred, Error, Refusal, SlotRef, Snapshot, Timestamp, UnfinishedPromotion, Volume};
-use weft_dataops::locate::{Placement, clone_placement};
+use weft_client::{Client, Cred, Error, Refusal, Snapshot, Timestamp, UnfinishedPromotion, Volume};
+use weft_dataops::locate::has_public_path;
 use weft_dataops::promotion::{self, Promoted};
 
 use super::usage;
@@ -21,13 +21,38 @@ use crate::{human, output, system};
 /// Polling interval while a clone is being flattened.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Creates a clone of a snapshot. If `at` is only the default, it is not used where it would expose the clone.
+/// The options `--at` and `--no-junction` of a clone, or of the volume that a rollback keeps.
+pub(crate) struct Junction {
+    pub(crate) at: Option<ClusterPath>,
+    pub(crate) no_junction: bool,
+}
+
+impl Junction {
+    /// Where to attach `name`, a copy of `origin`. Warns if the default may be easier to reach than the origin.
+    async fn path(&self, origin: &Volume, name: &str) -> Result<Option<ClusterPath>, Failure> {
+        if self.no_junction || self.at.is_some() {
+            return Ok(self.at.clone());
+        }
+
+        let at = default_junction(name)?;
+        let fs = Fs::new(origin.client().clone(), system::cred());
+        if !matches!(has_public_path(&fs, origin).await, Ok(true)) {
+            let origin = &origin.info().name;
+            output::note(format!(
+                "warning: users who have no path to volume {origin} may reach its files at {at}; --at or \
+                 --no-junction avoids that"
+            ));
+        }
+        Ok(Some(at))
+    }
+}
+
+/// Creates a clone of a snapshot.
 pub(crate) async fn clone(
     to: &ConnectArgs,
     snapshot: &SnapshotName,
     name: &str,
-    mut at: Option<ClusterPath>,
-    is_default: bool,
+    junction: Junction,
     json: bool,
 ) -> Result<(), Failure> {
     let client = connect(to).await?;
@@ -35,18 +60,10 @@ pub(crate) async fn clone(
     let source = client.volume(&snapshot.volume).await.doing(&doing)?;
     let from = source.snapshot(&system::cred(), snapshot.name.clone()).await.doing(&doing)?;
 
-    let fs = Fs::new(client.clone(), system::cred());
-    let placement = if is_default { clone_placement(&fs, &source).await.doing(&doing)? } else { Placement::Root };
-    if placement != Placement::Root {
-        at = None;
-    }
-
+    let at = junction.path(&source, name).await?;
     let made = client.clone_volume(&source, &from, name, at.as_ref().map(ClusterPath::as_bytes)).await;
     let made = with_junction_hint(made, name, &doing)?;
     super::governance::tenant::allocate(&client, made.info().tenant).await;
-    if placement != Placement::Root {
-        at = attach_restricted(&made, &snapshot.volume, &placement).await?;
-    }
 
     let mut shown = VolumeJson::from(made.info());
     shown.junction = at.as_ref().map(ClusterPath::to_string);
@@ -58,41 +75,6 @@ pub(crate) async fn clone(
     }
 
     close(&client).await
-}
-
-/// Attaches a copy of `origin` that the root directory would expose, and says where. The command succeeds without the
-/// junction, since a policy may keep even an administrator from writing to its directory.
-async fn attach_restricted(copy: &Volume, origin: &str, placement: &Placement) -> Result<Option<ClusterPath>, Failure> {
-    let name = &copy.info().name;
-    let why = if let Placement::Beside(dir) = placement {
-        let at = ClusterPath::parse(format!("{dir}/{name}").into()).map_err(Failure::usage)?;
-        match attach(copy, &at).await {
-            Ok(()) => {
-                output::note(format!("volume {name} is at {at}, because the path to {origin} restricts access"));
-                return Ok(Some(at));
-            }
-            Err(Error::Refused(refusal)) => format!("{at}: {refusal}"),
-            Err(error) => return Err(error).doing(format!("attach volume {name} at {at}")),
-        }
-    } else {
-        format!("none to {origin} was found")
-    };
-
-    output::note(format!("volume {name} has no junction ({why}): use `weft mount --volume {name}`"));
-    Ok(None)
-}
-
-/// Creates a junction, unless an interrupted command has done so.
-async fn attach(volume: &Volume, at: &ClusterPath) -> weft_client::Result<()> {
-    let client = volume.client();
-    let root = Cred::root();
-    if client.resolve(&root, at.as_bytes()).await.is_ok_and(|found| found.volume.id() == volume.id()) {
-        return Ok(());
-    }
-
-    let place = client.resolve_parent(&root, at.as_bytes()).await?;
-    let slot = SlotRef { space: volume.info().space, slot: volume.info().slot };
-    place.volume.create_junction(&root, place.parent, place.name, slot).await
 }
 
 /// JSON output for two swapped volumes.
@@ -160,6 +142,7 @@ pub(crate) async fn roll_back(
     client: &Client,
     snapshot: &SnapshotName,
     keep: Option<String>,
+    junction: Junction,
     discard_releases: bool,
     json: bool,
 ) -> Result<(), Failure> {
@@ -179,7 +162,7 @@ pub(crate) async fn roll_back(
         let is_stale = earlier.is_swapped && may_differ(&volume, &then).await.doing(&doing)?;
 
         let kept = earlier.kept;
-        let promoted = swap_with_snapshot(&fs, &volume, &then, &kept, discard_releases, &doing).await?;
+        let promoted = swap_with_snapshot(&fs, &volume, &then, &kept, &junction, discard_releases, &doing).await?;
         if !is_stale {
             report_swap(client, &promoted, &kept, json).await?;
             return finish(to, client, promoted).await;
@@ -199,7 +182,7 @@ pub(crate) async fn roll_back(
     let now = Timestamp { secs: system::now_s(), nanos: 0 };
     let kept = keep.unwrap_or_else(|| kept_name(name, now, |kept| volumes.iter().any(|other| other.name == kept)));
 
-    let promoted = swap_with_snapshot(&fs, &volume, &then, &kept, discard_releases, &doing).await?;
+    let promoted = swap_with_snapshot(&fs, &volume, &then, &kept, &junction, discard_releases, &doing).await?;
     report_swap(client, &promoted, &kept, json).await?;
     finish(to, client, promoted).await
 }
@@ -219,23 +202,17 @@ async fn swap_with_snapshot(
     volume: &Volume,
     snapshot: &Snapshot,
     kept: &str,
+    junction: &Junction,
     discard_releases: bool,
     doing: &str,
 ) -> Result<Promoted, Failure> {
-    let default = default_junction(kept)?;
-    let placement = clone_placement(fs, volume).await.doing(doing)?;
-    let at = (placement == Placement::Root).then_some(default.as_bytes());
+    let at = junction.path(volume, kept).await?;
+    let at = at.as_ref().map(ClusterPath::as_bytes);
 
-    let promoted = match promotion::roll_back(fs, volume, snapshot, kept, at, held_releases(discard_releases)).await {
-        Err(weft_dataops::Error::Request(error)) => with_junction_hint(Err(error), kept, doing)?,
-        promoted => promoted.doing(doing)?,
-    };
-
-    if placement != Placement::Root {
-        let former = fs.client().volume(kept).await.doing(doing)?;
-        attach_restricted(&former, &volume.info().name, &placement).await?;
+    match promotion::roll_back(fs, volume, snapshot, kept, at, held_releases(discard_releases)).await {
+        Err(weft_dataops::Error::Request(error)) => with_junction_hint(Err(error), kept, doing),
+        promoted => promoted.doing(doing),
     }
-    Ok(promoted)
 }
 
 /// Once a promotion is finished, the same command starts a new one. So that is the last step of all, after the

@@ -7,7 +7,7 @@ use weft_client::{
 };
 use weft_core::namespace::snapshot::parse_pin_name;
 
-use super::clone::roll_back;
+use super::clone::{Junction, roll_back};
 use crate::args::{ConnectArgs, Keep, SnapshotCommand, SnapshotName};
 use crate::connect::{close, connect};
 use crate::failure::{Doing, FLATTEN_HINT, Failure, deletion};
@@ -59,8 +59,8 @@ pub(crate) async fn run(to: &ConnectArgs, command: SnapshotCommand, json: bool) 
         SnapshotCommand::List { volume } => list(&client, volume, json).await?,
         SnapshotCommand::Show { snapshot } => show(&client, &snapshot, json).await?,
         SnapshotCommand::Diff { from, to } => diff(&client, &from, to.as_ref(), json).await?,
-        SnapshotCommand::Rollback { snapshot, keep, discard_releases } => {
-            return roll_back(to, &client, &snapshot, keep, discard_releases, json).await;
+        SnapshotCommand::Rollback { snapshot, keep, at, no_junction, discard_releases } => {
+            return roll_back(to, &client, &snapshot, keep, Junction { at, no_junction }, discard_releases, json).await;
         }
         SnapshotCommand::Schedule { volume, keep, off } => schedule(&client, &volume, &keep, off, json).await?,
         SnapshotCommand::Delete { snapshots, force } => {

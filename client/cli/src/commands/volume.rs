@@ -79,9 +79,7 @@ pub(crate) async fn run(to: &ConnectArgs, command: VolumeCommand, json: bool) ->
             close(&client).await
         }
         VolumeCommand::Clone { snapshot, name, at, no_junction } => {
-            let is_default = at.is_none() && !no_junction;
-            let at = junction(&name, at, no_junction)?;
-            clone::clone(to, &snapshot, &name, at, is_default, json).await
+            clone::clone(to, &snapshot, &name, clone::Junction { at, no_junction }, json).await
         }
         VolumeCommand::Promote { name, of, discard_releases } => {
             clone::promote(to, &name, of, discard_releases, json).await

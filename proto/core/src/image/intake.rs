@@ -299,7 +299,9 @@ pub(crate) fn intercept(
         // Inode numbers skip when the import ends.
         Command::Step(Step::SkipInodes { .. }) => return Ok(Some(Ok(Outcome::Stepped { more: false }))),
         _ if intake.mode() == Mode::Applying => Refusal::Busy { retry_after_ms: RETRY_MS },
-        Command::Step(Step::Fence { .. }) | Command::Op { op: Op::Share { .. } | Op::Lock { .. }, .. } => return Ok(None),
+        Command::Step(Step::Fence { .. }) | Command::Op { op: Op::Share { .. } | Op::Lock { .. }, .. } => {
+            return Ok(None);
+        }
         Command::Op { op: Op::Held { .. }, .. } if intake.stage == Stage::Fencing => return Ok(None),
         Command::Op { op: Op::Held { items, .. }, .. } if items.is_empty() => return Ok(None),
         _ => Refusal::Mirrored,

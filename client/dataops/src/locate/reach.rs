@@ -1,5 +1,5 @@
-//! Where a clone can be attached. It has its origin's permissions and policies, but not those of the directories above
-//! the origin's junction, so a junction elsewhere could expose it.
+//! Whether the path to a volume restricts access. A clone has its origin's permissions and policies, but not those of
+//! the directories above the origin's junction, so a junction elsewhere could expose it.
 
 use std::collections::BTreeSet;
 
@@ -11,38 +11,21 @@ use super::{Location, volume_paths};
 use crate::error::Result;
 use crate::governance::inspect;
 
-/// A place for a clone's junction that is no easier to reach than its origin's.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Placement {
-    /// The root directory: no directory between it and the origin restricts access.
-    Root,
-    /// This directory, which has the origin's junction.
-    Beside(String),
-    /// The origin has no junction that the caller can find.
-    Nowhere,
-}
-
-/// Where to attach a clone of `origin`, or the volume that a rollback of it keeps.
-pub async fn clone_placement(fs: &Fs, origin: &Volume) -> Result<Placement> {
+/// Whether the caller finds a junction of `origin`, and no directory above it restricts access.
+pub async fn has_public_path(fs: &Fs, origin: &Volume) -> Result<bool> {
     if is_at_default_path(fs, origin).await {
-        return Ok(Placement::Root);
+        return Ok(true);
     }
 
     let found = volume_paths(fs, &BTreeSet::from([origin.id()])).await?;
-    let Some(Location::At(path)) = found.get(&origin.id()).map(|paths| paths.location()) else {
-        return Ok(Placement::Nowhere);
-    };
+    let Some(Location::At(path)) = found.get(&origin.id()).map(|paths| paths.location()) else { return Ok(false) };
 
-    let parent = path.rsplit_once('/').map_or("", |(parent, _)| parent);
     for (end, _) in path.match_indices('/').skip(1) {
-        match is_public(fs, &path[..end], origin).await {
-            Ok(true) => {}
-            Err(error) if error.is_transient() => return Err(error),
-            Ok(false) | Err(_) => return Ok(Placement::Beside(parent.into())),
+        if !is_public(fs, &path[..end], origin).await? {
+            return Ok(false);
         }
     }
-    Ok(Placement::Root)
+    Ok(true)
 }
 
 /// This needs no index of junctions, so it works at every feature level.
