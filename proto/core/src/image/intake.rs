@@ -19,6 +19,7 @@ use crate::keys::{Class, KeyRange};
 use crate::limits::{MAX_CHANGES, STEP_RECORDS};
 use crate::machine::{self, ReferencedChunk};
 use crate::namespace::fail::Fail;
+use crate::namespace::lease;
 use crate::namespace::op::Op;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::records;
@@ -303,6 +304,10 @@ pub(crate) fn intercept(
             return Ok(None);
         }
         Command::Op { op: Op::Held { .. }, .. } if intake.stage == Stage::Fencing => return Ok(None),
+        // A move that is given up can leave write leases, and a refusal would discard their changes.
+        Command::Op { op: Op::Held { .. }, volume } if lease::first_write_leased(out, *volume)?.is_some() => {
+            return Ok(None);
+        }
         Command::Op { op: Op::Held { items, .. }, .. } if items.is_empty() => return Ok(None),
         _ => Refusal::Mirrored,
     };
