@@ -18,6 +18,7 @@ use crate::ids::{Ino, VolumeId};
 use crate::keys;
 use crate::name::{Name, XattrName};
 use crate::namespace::inode::{Dirent, Kind, SlotRef};
+use crate::namespace::labels::labels;
 use crate::namespace::names::{self, Candidate};
 use crate::namespace::op::{Op, RenameMode, XattrMode};
 use crate::namespace::records::{self, damaged};
@@ -134,6 +135,12 @@ impl Tree<'_> {
         Ok(records::inode_if(self.view, self.volume, ino)?.is_some_and(|inode| inode.uid == 0))
     }
 
+    /// A site's directory with other rights stays, or they would be gone when the site appears again.
+    fn has_initial_rights(&self, dir: Ino) -> Result<bool, ViewError> {
+        let inode = records::named_inode(self.view, self.volume, dir)?;
+        Ok(inode.mode == MODE && inode.acl.is_none() && labels(&inode).is_empty())
+    }
+
     fn create(&self, name: Name) -> Result<Option<Op>, ViewError> {
         let parent = Ino::ROOT;
         let Some(unfinished) = parsed(UNFINISHED) else { return Ok(None) };
@@ -219,7 +226,7 @@ impl Tree<'_> {
             let wanted = sites.remove(&name);
             let Dirent::Inode { ino, kind: Kind::Directory } = entry else { continue };
 
-            if wanted.is_none() && self.list(ino, 1)?.is_empty() {
+            if wanted.is_none() && self.list(ino, 1)?.is_empty() && self.has_initial_rights(ino)? {
                 ops.push(Op::Rmdir { parent: top, name });
             }
             self.update_site(ino, wanted.unwrap_or_default(), &mut ops)?;

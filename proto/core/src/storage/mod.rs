@@ -64,13 +64,20 @@ impl Directory {
     /// # Errors
     /// The store failed.
     pub fn read(view: &dyn View) -> Result<Directory, ViewError> {
+        let subscriptions: Vec<Subscription> = records::table(view, &keys::site_subscription(SiteId(0)))?;
+        let mut sites_directory = records::get(view, &keys::site_directory_name())?;
+        // A former source keeps its subscriptions, but takes the name from its successor, which may have none.
+        if sites_directory.is_none() && !subscriptions.is_empty() && view.get(&keys::site_lineage())?.is_some() {
+            sites_directory = Some(DEFAULT_DIRECTORY.into());
+        }
+
         Ok(Directory {
             version: records::map_version(view)?,
             tiers: records::table(view, &keys::site_tier(TierId(0)))?,
             rules: records::table(view, &keys::site_tier_rule(SpaceId(0)))?,
             lazy_mirrors: records::table(view, &keys::site_lazy(VolumeId(0)))?,
-            subscriptions: records::table(view, &keys::site_subscription(SiteId(0)))?,
-            sites_directory: records::get(view, &keys::site_directory_name())?,
+            subscriptions,
+            sites_directory,
             invitations: records::table(view, &keys::site_invitation(0))?,
         })
     }

@@ -1,5 +1,7 @@
 //! An edge follows its hub to another cluster, which lacks the hub's last changes.
 
+use weft_client::fs::Fs;
+use weft_client::{Connector, Cred, SetAttr};
 use weft_tests::{Cluster, wait_for};
 
 use super::succeeds;
@@ -68,4 +70,24 @@ fn a_former_source_reads_its_kept_data_while_it_is_the_standby() {
     wait_for("the successor to drop the junction", || !succeeds(&away.shell(), "weft stat /sites/edge"));
     here.run("weft site standby --from standby --wait; weft cat /sites/edge/e/file | cmp - <(seq 10000)");
     assert_eq!(here.run("weft ls /sites/edge | xargs"), "e root");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sites_directory_keeps_its_mode_through_a_switchover() {
+    let home = Cluster::start(1);
+    let away = home.start_beside();
+    let edge = home.start_beside();
+    trust_by(&edge, &home, "home", &[]);
+    trust_by(&home, &edge, "edge", &["--none"]);
+    home.weft(&["site", "subscribe", "edge", "--wait"]);
+
+    let connector = Connector::from_env_or(Some(&home.connect()), home.credential()).unwrap();
+    let fs = Fs::new(connector.connect().await.unwrap(), Cred::root());
+    fs.set_metadata("/sites/edge", SetAttr { mode: Some(0o705), ..SetAttr::default() }).await.unwrap();
+
+    follow(&away, &home, "home");
+    away.weft(&["site", "switchover", "home"]);
+    wait_for("the successor to drop the other sites", || !succeeds(&away.shell(), "weft ls /sites/edge | grep root"));
+    home.weft(&["site", "standby", "--from", "standby", "--wait"]);
+    assert_eq!(fs.metadata("/sites/edge").await.unwrap().mode, 0o705);
 }
