@@ -360,12 +360,13 @@ pub fn fenced_sites(view: &dyn View) -> Result<Vec<SiteId>, ViewError> {
     Ok(sites)
 }
 
-/// Whether two sites both accept writes, although one has taken over from the other. A successor that has handed over
-/// to a third site stands for that one.
+/// Whether two sites both accept writes, although one has taken over from the other, or both from one site. A
+/// successor that has handed over to a third site stands for that one.
 pub fn are_rivals((site, claim): (SiteId, &Claim), (other, theirs): (SiteId, &Claim)) -> bool {
     let are_related = claim.lineage.predecessors.contains(&other) || theirs.lineage.predecessors.contains(&site);
     let has_moved_on = theirs.stance == Stance::Undecided && theirs.lineage.term > claim.lineage.term;
-    are_related && claim.is_writable() && (theirs.is_writable() || has_moved_on)
+    let are_siblings = claim.lineage.predecessors.iter().any(|former| theirs.lineage.predecessors.contains(former));
+    claim.is_writable() && if theirs.is_writable() { are_related || are_siblings } else { are_related && has_moved_on }
 }
 
 /// The sites that can take over from this cluster and fence it: its standbys, and the sites that it has fenced.

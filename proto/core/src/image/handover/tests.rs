@@ -288,3 +288,11 @@ proptest! {
         prop_assert!(pair.sites.iter().all(|site| site.writes == pair.writes));
     }
 }
+
+#[test]
+fn two_standbys_that_take_over_from_one_source_are_rivals() {
+    let successor = claim_of(Stance::Writing, 0, 1, &[THIRD]);
+    assert!(are_rivals((IDS[0], &successor), (IDS[1], &successor)));
+    assert!(!are_rivals((IDS[0], &successor), (IDS[1], &claim_of(Stance::Following, 0, 1, &[THIRD]))));
+    assert!(!are_rivals((IDS[0], &successor), (IDS[1], &claim_of(Stance::Writing, 0, 0, &[]))));
+}
