@@ -34,6 +34,7 @@ use super::lifecycle;
 use super::recover::{self, RecoveryReport};
 use super::segment::{self, UnsealedSegment};
 use super::usage::Usage;
+use crate::disk::STALL_TIMEOUT;
 use crate::env::{Disk, DiskFile, OpenMode, Rng, Space, WriteDone};
 
 /// Configuration of a [`Store`].
@@ -62,8 +63,6 @@ impl Default for StoreSettings {
 
 /// Size of a tombstone-only segment, which is allocated from the reserve when the disk is full.
 const TOMBSTONE_SEGMENT_BYTES: u64 = 1 << 20;
-/// A disk that leaves writes waiting this long without progress counts as failed, until it goes on.
-const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl StoreSettings {
     /// Segments up to this size take only tombstones.

@@ -34,6 +34,9 @@ fn within(root: &Path, path: &Path) -> io::Result<PathBuf> {
 #[cfg(test)]
 mod tests;
 
+/// A disk that leaves writes waiting this long without progress counts as failed, until it goes on.
+pub(crate) const STALL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
+
 /// Whether an error means that the disk or this process's quota is full. Unlike a disk failure, that is recoverable.
 pub(crate) fn is_full(kind: std::io::ErrorKind) -> bool {
     matches!(kind, std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded)

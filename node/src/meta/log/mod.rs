@@ -41,11 +41,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
+use tokio::time::Instant;
 use weft_core::broken::{self, Variant};
 use weft_core::ids::GroupId;
 
 use self::record::{FIRST_RECORD, Header, Kind};
 use self::state::{ChainLink, Entry, Group, PendingRecord, Queued, SharedState, SingletonRecord};
+use crate::disk::STALL_TIMEOUT;
 use crate::env::{Disk, Rng, WriteDone};
 
 /// Tuning parameters of a log.
@@ -151,6 +153,8 @@ pub struct LogStatus {
 /// The shared log. Dropping it and all group handles closes the files; unacknowledged writes may be lost.
 pub struct SegmentLog {
     shared: Arc<Shared>,
+    /// The oldest unfinished write, and when [`SegmentLog::failed`] first saw it.
+    awaited: Mutex<Option<(u64, Instant)>>,
 }
 
 struct Shared {
@@ -233,7 +237,7 @@ impl SegmentLog {
         }
         shared.durable(Vec::new()).await.map_err(disk_error("write the first record of a segment"))?;
         maintenance::start(&shared, tending);
-        Ok((Arc::new(SegmentLog { shared }), states))
+        Ok((Arc::new(SegmentLog { shared, awaited: Mutex::default() }), states))
     }
 
     /// A handle to one group's log, which is empty if the group is new.
@@ -257,10 +261,22 @@ impl SegmentLog {
         }
     }
 
-    /// The write error that made the log fail. `None` also if the cause was a full disk.
+    /// The write error that made the log fail, or that it hangs. `None` also if the cause was a full disk.
     pub fn failed(&self) -> Option<String> {
         let state = self.shared.state.lock();
-        state.broken.as_ref().filter(|failed| !crate::disk::is_full(failed.kind)).map(|failed| failed.why.clone())
+        if let Some(failed) = &state.broken {
+            return (!crate::disk::is_full(failed.kind)).then(|| failed.why.clone());
+        }
+
+        // Each heartbeat comes here, so appends need not read the clock.
+        let mut awaited = self.awaited.lock();
+        if state.flights.is_empty() && state.queue.is_empty() {
+            *awaited = None;
+            return None;
+        }
+        awaited.take_if(|(flight, _)| *flight != state.first_flight);
+        let waited = awaited.get_or_insert((state.first_flight, Instant::now())).1.elapsed();
+        (waited >= STALL_TIMEOUT).then(|| format!("raft log: writes have made no progress for {} s", waited.as_secs()))
     }
 
     /// Waits until all earlier appends are durable and covered by a durability mark. The log stays open.

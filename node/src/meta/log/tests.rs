@@ -618,3 +618,21 @@ proptest! {
         corrupt_and_reopen(&acts, roll, mask);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_log_counts_as_failed_while_it_hangs() {
+    let disk = MemDisk::new();
+    let (log, _) = open(&disk, &Arc::default()).await.unwrap();
+    let group = log.group(GroupId(1));
+
+    disk.hold(true);
+    let (done, wait) = done();
+    group.append(vec![(1, payload(1, 10))], done);
+    assert_eq!(log.failed(), None);
+    tokio::time::sleep(crate::disk::STALL_TIMEOUT).await;
+    assert!(log.failed().is_some());
+
+    disk.hold(false);
+    wait.await.unwrap().unwrap();
+    assert_eq!(log.failed(), None);
+}
