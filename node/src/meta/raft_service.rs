@@ -72,7 +72,10 @@ impl RaftService {
     async fn group(&self, message: &RaftMessage) -> Result<Arc<Group>, Refusal> {
         let id = GroupId(message.group);
         let group = match message.kind {
-            kind::APPEND | kind::SNAPSHOT_HEAD => self.groups.ensure(id).await?,
+            kind::APPEND | kind::SNAPSHOT_HEAD => {
+                self.groups.guard().addressed.lock().insert(id);
+                self.groups.ensure(id).await?
+            }
             _ => self.groups.group(id).ok_or_else(|| Refusal::NotServed { what: format!("group {id}") })?,
         };
         // A new era may have begun while the replica was opened.

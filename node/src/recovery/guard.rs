@@ -44,6 +44,8 @@ pub(crate) struct ReplicaGuard {
     later_eras: Mutex<BTreeMap<GroupId, u64>>,
     /// The groups whose leaders lack entries that the local replica has applied, until that has been set aside.
     pub(super) diverged: Mutex<BTreeSet<GroupId>>,
+    /// The groups whose leaders have addressed the local replica as a member since the last survey of moved replicas.
+    pub(crate) addressed: Mutex<BTreeSet<GroupId>>,
     pub(super) era_seen: Notify,
     pub(super) forced: Notify,
 }
@@ -59,6 +61,7 @@ impl ReplicaGuard {
             markers,
             later_eras: Mutex::default(),
             diverged: Mutex::default(),
+            addressed: Mutex::default(),
             era_seen: Notify::new(),
             forced: Notify::new(),
         }))

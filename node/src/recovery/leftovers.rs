@@ -53,6 +53,7 @@ pub(super) async fn remove_moved(groups: &Arc<Groups>) {
         }
 
         let holders = moved.iter().flat_map(|group| &group.replicas).map(|replica| replica.node).collect();
+        groups.guard().addressed.lock().clear();
         let survey = Survey::take(groups, holders).await;
         let moved: BTreeSet<GroupId> = moved.iter().map(|group| group.id).collect();
         let own = survey.replicas.iter().filter(|state| state.replica.node == me && moved.contains(&state.group));

@@ -83,7 +83,9 @@ impl Groups {
         let id = seen.group;
         self.while_stopped(id, async {
             let now = raft::floor_of(self.group_log(id)).await?;
-            if now.last != seen.last || self.guard.markers.group(id).era != seen.era {
+            // A leader that has added it again counts on the entries that it has, before it sends new ones.
+            let is_wanted = self.guard.addressed.lock().contains(&id);
+            if is_wanted || now.last != seen.last || self.guard.markers.group(id).era != seen.era {
                 return Ok(Then::Start);
             }
 
