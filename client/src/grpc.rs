@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 use weft_core::codec;
-use weft_core::governance::GovernAnswer;
 use weft_core::governance::catalog::EntryId;
+use weft_core::governance::{GovernAnswer, VolumeAsk};
 use weft_core::ids::{ClientId, GroupId, Incarnation, Ino, NodeId, SiteId, SpaceId, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::limits::MAX_STREAMED_READ;
@@ -212,8 +212,21 @@ impl Servers for Grpc {
         let reply = match at {
             None => answer(addr, wait, self.site(addr)?.govern(pb::GovernRequest { envelope, ask })).await?,
             Some((group, volume)) => {
-                let request = pb::GuardRequest { envelope, group: group.0, volume: volume.0, ask };
-                answer(addr, wait, self.meta(addr)?.guard(request)).await?
+                let request = pb::GuardRequest { envelope, group: group.0, volume: volume.0, ask: ask.clone() };
+                let is_for_junctions = || matches!(VolumeAsk::decode(&ask), Ok(VolumeAsk::FindJunctions(_)));
+
+                let mut meta = self.meta(addr)?;
+                let guard = async {
+                    match meta.guard(request).await {
+                        // Promotions ask for junctions, also at nodes of Weft 0.1. The default list is incomplete.
+                        Err(status) if is_unknown_call(&status) && is_for_junctions() => {
+                            let answer = GovernAnswer::Junctions(crate::locate::Junctions::default()).encode();
+                            Ok(Response::new(pb::GovernReply { answer }))
+                        }
+                        reply => reply,
+                    }
+                };
+                answer(addr, wait, guard).await?
             }
         };
         GovernAnswer::decode(&reply.answer)

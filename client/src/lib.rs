@@ -78,6 +78,7 @@ mod mirror;
 mod mirror_wait;
 mod mirroring;
 pub mod mount;
+mod nested;
 mod nodes;
 mod numbers;
 mod options;

@@ -14,6 +14,7 @@ use weft_proto::pb;
 
 use crate::client::Client;
 use crate::error::{Error, Result};
+use crate::nested::NestedVolumes;
 use crate::releases::HeldReleases;
 use crate::retry::Retry;
 use crate::servers::{NewVolume, PromotionScope};
@@ -66,17 +67,28 @@ impl UnfinishedPromotion {
     }
 }
 
-/// All of these need an administrator. `weft_dataops::promotion` has the whole operations, with settings and catalog.
+/// The arguments of [`Client::roll_back`].
+#[derive(Clone, Copy)]
+struct Rollback<'a> {
+    volume: &'a Volume,
+    snapshot: &'a Snapshot,
+    kept: &'a str,
+    at: Option<&'a [u8]>,
+}
+
+/// All of these need an administrator. `weft_dataops::promotion` also keeps the settings, and rewrites the catalog.
 impl Client {
     /// Swaps the names and slots of `volume` and the volume called `name`, which must be related by cloning. Promoting
     /// the other volume undoes this, and repeating the call does not.
     ///
     /// On return, paths that led to the other volume lead to `volume` in every client; below
     /// [`crate::FeatureLevel::REFERENCES`], within two seconds. Open files, quotas and snapshot schedules stay with their
-    /// volumes: see [`Volume::swap_quotas`] and [`Client::begin_promotion`].
+    /// volumes: see [`Volume::swap_quotas`] and [`Client::begin_promotion`]. Nested volumes keep their paths, and the
+    /// catalog shows the releases of `volume`.
     ///
     /// # Errors
-    /// No volume has that name, the two volumes are unrelated, or one of them is the root volume.
+    /// No volume has that name, the two volumes are unrelated, or one of them is the root volume. EBUSY if a nested
+    /// volume cannot keep its path.
     pub async fn promote(&self, volume: &Volume, name: &str) -> Result<()> {
         self.promote_with(volume, name, HeldReleases::Discard).await
     }
@@ -119,7 +131,8 @@ impl Client {
         at: Option<&[u8]>,
         held: HeldReleases,
     ) -> Result<Volume> {
-        let promotion = self.clone_and_swap(volume, snapshot, kept, at, held, PromotionScope::Names).await?;
+        let rollback = Rollback { volume, snapshot, kept, at };
+        let promotion = self.clone_and_swap(rollback, held, PromotionScope::Names).await?;
         self.finish_promotion(&promotion).await?;
         Ok(promotion.volume)
     }
@@ -137,27 +150,25 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::roll_back_with`].
-    pub fn begin_rollback<'a>(
-        &'a self,
-        volume: &'a Volume,
-        snapshot: &'a Snapshot,
-        kept: &'a str,
-        at: Option<&'a [u8]>,
+    pub async fn begin_rollback(
+        &self,
+        volume: &Volume,
+        snapshot: &Snapshot,
+        kept: &str,
+        at: Option<&[u8]>,
         held: HeldReleases,
-    ) -> BoxFuture<'a, Result<Promotion>> {
-        self.clone_and_swap(volume, snapshot, kept, at, held, PromotionScope::NamesAndSettings)
+    ) -> Result<Promotion> {
+        self.clone_and_swap(Rollback { volume, snapshot, kept, at }, held, PromotionScope::NamesAndSettings).await
     }
 
     fn clone_and_swap<'a>(
         &'a self,
-        volume: &'a Volume,
-        snapshot: &'a Snapshot,
-        kept: &'a str,
-        at: Option<&'a [u8]>,
+        rollback: Rollback<'a>,
         held: HeldReleases,
         scope: PromotionScope,
     ) -> BoxFuture<'a, Result<Promotion>> {
         Box::pin(async move {
+            let Rollback { volume, snapshot, kept, at } = rollback;
             let name = volume.info.name.as_str();
             if name == site::ROOT_VOLUME {
                 let why = "the root volume cannot be rolled back: copy the files you need from its snapshots";
@@ -177,7 +188,12 @@ impl Client {
 
             let promoted = self.swap(clone.id(), name, held, scope).await;
             let is_refused = matches!(promoted, Err(Error::Refused(Refusal::InUse { .. })));
-            if is_refused {
+            // After the swap, `kept` names the previous contents.
+            if is_refused && self.refresh_map().await?.volume(clone.id()).is_some_and(|clone| clone.name == kept) {
+                if let Some(path) = at {
+                    let place = self.resolve_parent(&Cred::root(), path).await?;
+                    place.volume.remove_junction(&Cred::root(), place.parent, place.name).await?;
+                }
                 self.delete_volume(kept).await?;
             }
             promoted
@@ -223,6 +239,8 @@ impl Client {
         scope: PromotionScope,
     ) -> BoxFuture<'a, Result<Promotion>> {
         Box::pin(async move {
+            let nested = self.carry_nested(id, name).await?;
+
             let shared = &self.shared;
             let promoted = shared.at_any_node(|addr, call| async move {
                 shared.servers.promote_volume(&addr, call, id, name, held, scope).await
@@ -242,8 +260,30 @@ impl Client {
                 let why = format!("the cluster map does not show the promotion of volume {name} yet");
                 retry.pause(&*shared.parts.dice, Duration::ZERO, &why).await?;
             }
+
+            if let Some(nested) = nested {
+                nested.catch_up().await.map_err(|error| match error {
+                    Error::Refused(Refusal::InUse { why }) => {
+                        Error::Refused(Refusal::InUse { why: format!("volume {name} has been replaced, but {why}") })
+                    }
+                    error => error,
+                })?;
+            }
             Ok(Promotion { volume: self.volume_by_id(id).await?, settings })
         })
+    }
+
+    /// `None` if the volume has the name already, or the cluster is going to refuse the swap.
+    async fn carry_nested(&self, id: VolumeId, name: &str) -> Result<Option<NestedVolumes>> {
+        self.refresh_map().await?;
+        let former = self.volume(name).await?.unfenced();
+        let promoted = self.volume_by_id(id).await?.unfenced();
+
+        let has_root = name == site::ROOT_VOLUME || promoted.info.name == site::ROOT_VOLUME;
+        if former.id() == id || former.info.space != promoted.info.space || has_root {
+            return Ok(None);
+        }
+        NestedVolumes::carry(former, promoted).await.map(Some)
     }
 
     /// The clone that an interrupted rollback has made, with its junction.

@@ -276,3 +276,51 @@ fn quotas_that_a_promotion_could_not_swap_are_swapped_once_the_volume_fits() {
         assert_eq!(clone.usage().await.unwrap().live.max_inodes, inodes + 1);
     });
 }
+
+#[test]
+fn nested_volumes_keep_their_paths_and_the_permissions_above_them() {
+    run(async {
+        let fake = Fake::new(160);
+        let mut team = Team::start(&fake, false).await;
+        let cred = Cred::root();
+        let moved = team.admin.create_volume("moved", 2, Some(b"/team/old/moved")).await.unwrap();
+        team.admin.create_volume("deleted", 2, Some(b"/team/reused")).await.unwrap();
+        team.snapshot = team.volume.take_snapshot(&cred, name("t"), &[]).await.unwrap();
+
+        team.writer.rename("/team/old", "/team/private").await.unwrap();
+        let private = SetAttr { mode: Some(0o750), uid: Some(7), gid: Some(8), ..SetAttr::default() };
+        team.volume.setattr(&cred, team.writer.metadata("/team/private").await.unwrap().ino, private).await.unwrap();
+        team.admin.delete_volume("deleted").await.unwrap();
+        team.volume.remove_junction(&cred, Ino::ROOT, name("reused")).await.unwrap();
+        let new = team.admin.create_volume("new", 2, Some(b"/team/reused")).await.unwrap();
+
+        let fs = team.roll_back().await;
+        assert_eq!(fs.metadata("/team/reused").await.unwrap().volume, new.id());
+        assert_eq!(fs.metadata("/team/private/moved").await.unwrap().volume, moved.id());
+        assert!(!fs.try_exists("/team/old/moved").await.unwrap());
+        let dir = fs.metadata("/team/private").await.unwrap();
+        assert_eq!((dir.mode, dir.uid, dir.gid), (0o750, 7, 8));
+    });
+}
+
+#[test]
+fn a_rollback_is_refused_if_the_path_of_a_nested_volume_is_taken_or_more_open() {
+    run(async {
+        for (path, obstacle) in [("/team/old", "something else"), ("/team/old/nested", "wider mode")] {
+            let fake = Fake::new(161);
+            let team = Team::start(&fake, false).await;
+            team.volume.rmdir(&Cred::root(), Ino::ROOT, name("old")).await.unwrap();
+            if path != "/team/old" {
+                team.volume.mkdir(&Cred::root(), Ino::ROOT, name("old"), 0o700).await.unwrap();
+            }
+            let nested = team.admin.create_volume("nested", 2, Some(path.as_bytes())).await.unwrap();
+
+            let refused = team.admin.roll_back(&team.volume, &team.snapshot, "kept", Some(b"/before")).await;
+            let error = refused.map(drop).unwrap_err().to_string();
+            assert!(error.contains(obstacle), "{error}");
+            assert_eq!(team.writer.metadata(path).await.unwrap().volume, nested.id());
+            assert!(team.admin.volume("kept").await.is_err());
+            team.writer.create_dir("/before").await.unwrap();
+        }
+    });
+}
