@@ -40,10 +40,6 @@ pub async fn promote(fs: &Fs, volume: &Volume, name: &str, held: HeldReleases) -
     if promotion.settings == SwappedSettings::Nothing && former.id() != volume.id() {
         notes = swap_settings(fs, volume, &former).await;
     }
-    if promotion.settings != SwappedSettings::Nothing {
-        let followed = keep_listings(fs, &promotion.volume).await.map(|()| Vec::new());
-        notes.extend(noted(&promotion, followed, "what was listed in the clone may need `weft catalog add`")?);
-    }
     complete(fs, promotion, notes).await
 }
 
@@ -79,21 +75,6 @@ async fn complete(fs: &Fs, promotion: Promotion, mut notes: Vec<String>) -> Resu
     let refreshed = refresh_catalog(fs, &promotion.volume).await;
     notes.extend(noted(&promotion, refreshed, "the catalog may be out of date")?);
     Ok(Promoted { promotion, notes })
-}
-
-/// Catalog entries belong to slots. The unfinished promotion names the volume that now has the clone's, also when it is
-/// resumed.
-async fn keep_listings(fs: &Fs, promoted: &Volume) -> Result<()> {
-    let client = fs.client();
-    let unfinished = client.unfinished_promotions().await?;
-    let Some(own) = unfinished.into_iter().find(|each| each.volume == promoted.id()) else { return Ok(()) };
-
-    client.wait_for_same_map().await?;
-    let volumes = client.volumes().await?;
-    let Some(former) = volumes.into_iter().find(|volume| volume.is_live() && volume.name == own.kept) else {
-        return Ok(());
-    };
-    Catalog::new(fs.clone()).follow_promotion(promoted, former.slot).await
 }
 
 async fn refresh_catalog(fs: &Fs, volume: &Volume) -> Result<Vec<String>> {

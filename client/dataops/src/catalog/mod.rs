@@ -5,6 +5,7 @@ mod columns;
 mod describe;
 mod formats;
 mod header;
+mod revise;
 mod search;
 mod stored;
 mod text;
@@ -14,19 +15,23 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use weft_client::fs::Fs;
 use weft_client::governance::{EntryId, MAX_DOCUMENT};
+use weft_client::site::ROOT_VOLUME;
 use weft_client::{Kind, Refusal};
 
 pub use self::columns::{Column, csv_rows};
+use self::revise::Revision;
 pub use self::search::Search;
-use self::stored::{Directory, Document, Stored, adopt, follow};
+use self::stored::{Directory, Document, Source, Stored, VersionId, follow};
 pub use self::text::decode as decode_text;
 use crate::error::{At, Error, Result, optional};
 use crate::governance::inspect_all;
 use crate::path;
-use crate::release::{self, Ledger};
+use crate::release::Ledger;
 
 /// The kinds of entries.
 pub const KINDS: [&str; 7] = ["model", "dataset", "env", "report", "table", "topic", "directory"];
+/// How many entries of deleted directories a full catalog drops at a time.
+const EVICTED: usize = 100;
 
 /// The description of a directory, as it was when it was last listed. It holds no data values.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -93,8 +98,14 @@ impl Catalog {
 
         let (mut entry, mut warnings) = describe::describe(&self.fs, &path, newest.unwrap_or(u64::MAX)).await?;
         let directory = Directory::of(&self.fs, &dir.volume, dir.found.ino).await?;
+        let version = match entry.versions.last() {
+            Some(newest) => Some(VersionId::of(&Ledger::open(&self.fs, &path).await?, *newest).await?),
+            None => None,
+        };
+        let source = Some(Source { volume: dir.volume.id().0, version });
+
         let encode = |entry: &Entry| {
-            serde_json::to_string(&Document { entry: entry.clone(), directory }).expect("the keys are strings")
+            serde_json::to_string(&Document { entry: entry.clone(), directory, source }).expect("the keys are strings")
         };
         let all = entry.columns.len();
         while encode(&entry).len() > MAX_DOCUMENT && !entry.columns.is_empty() {
@@ -104,12 +115,32 @@ impl Catalog {
             warnings.push(format!("the catalog lists the first {} of {all} columns", entry.columns.len()));
         }
 
-        let stored = match newest {
+        let mut stored = match newest {
             Some(_) => dir.volume.update_catalog_entry(self.fs.cred(), dir.found.ino, encode(&entry)).await,
             None => dir.volume.set_catalog_entry(self.fs.cred(), dir.found.ino, Some(encode(&entry))).await,
         };
+        if matches!(stored, Err(weft_client::Error::Refused(Refusal::NoSpace { .. }))) && newest.is_none() {
+            self.evict().await?;
+            stored = dir.volume.set_catalog_entry(self.fs.cred(), dir.found.ino, Some(encode(&entry))).await;
+        }
         stored.at(&path)?;
         Ok((entry, warnings))
+    }
+
+    /// Makes room in a full catalog, at the cost of entries that only a rollback could show again.
+    async fn evict(&self) -> Result<()> {
+        let mut all = self.entries(None).await?;
+        follow(&self.fs, &mut all).await?;
+        all.retain(|each| each.is_gone);
+        all.truncate(EVICTED);
+
+        for Stored { id: (slot, dir), .. } in all {
+            let Some(volume) = self.volume(slot).await? else { continue };
+            if let Err(error) = volume.set_catalog_entry(self.fs.cred(), dir, None).await {
+                tracing::debug!(%error, "the entry of a deleted directory stays");
+            }
+        }
+        Ok(())
     }
 
     /// Removes the entries of a path, whether or not the directory is still there. The data stays.
@@ -134,7 +165,7 @@ impl Catalog {
         search.check()?;
         let mut all = self.entries(Some(search.words.clone())).await?;
         follow(&self.fs, &mut all).await?;
-        let mut ranked = search.rank(existing(all)).into_iter();
+        let mut ranked = search.rank(self.current(all).await?).into_iter();
         let limit = search.limit.unwrap_or(usize::MAX);
 
         let mut found = Vec::new();
@@ -146,17 +177,25 @@ impl Catalog {
     }
 
     pub(crate) async fn find(&self, path: &str) -> Result<Option<Listed>> {
-        Ok(self.listed(existing(self.stored(path).await?)).await?.pop())
+        let current = self.current(self.stored(path).await?).await?;
+        Ok(self.listed(current).await?.pop())
     }
 
     /// Brings the entry of a path up to date, if it has one. Returns warnings.
     pub(crate) async fn refresh(&self, path: &str) -> Vec<String> {
         let refresh = async {
-            let Some(Stored { entry, .. }) = self.stored(path).await?.pop() else { return Ok(()) };
-            match optional(Ledger::open(&self.fs, path).await)? {
-                Some(ledger) => self.update(&ledger, &entry, Redescribe::IfNumbersDiffer).await,
-                None if self.fs.try_exists(path).await? => self.add(path).await.map(drop),
-                None => self.remove(path).await,
+            let Some(stored) = self.stored(path).await?.pop() else { return Ok(()) };
+            if let Some(ledger) = optional(Ledger::open(&self.fs, path).await)? {
+                return self.update(&ledger.path, &stored, Revision::of(&ledger, &stored).await?).await;
+            }
+            if !stored.is_withdrawn && self.fs.try_exists(path).await? {
+                return self.add(path).await.map(drop);
+            }
+
+            // The entry of a deleted directory is not shown. It stays wherever a rollback can bring that back.
+            match self.volume(stored.id.0).await? {
+                Some(volume) if volume.info().name == ROOT_VOLUME => self.remove(path).await,
+                _ => Ok(()),
             }
         };
         refresh.await.err().map(|error| outdated(path, &error)).into_iter().collect()
@@ -166,6 +205,7 @@ impl Catalog {
     pub(crate) async fn refresh_version(&self, path: &str, version: u64) -> Vec<String> {
         let refresh = async {
             match self.stored(path).await?.pop() {
+                Some(stored) if stored.is_stale => self.update_stale(&stored).await,
                 Some(Stored { entry, .. }) if entry.versions.last() == Some(&version) => {
                     self.store(path, Some(version)).await.map(drop)
                 }
@@ -175,16 +215,8 @@ impl Catalog {
         refresh.await.err().map(|error| outdated(path, &error)).into_iter().collect()
     }
 
-    /// Keeps the directories of a promoted volume listed that were listed while it had the slot `left`.
-    pub(crate) async fn follow_promotion(
-        &self,
-        promoted: &weft_client::Volume,
-        left: weft_client::SlotId,
-    ) -> Result<()> {
-        adopt(&self.fs, promoted, left, &self.entries(None).await?).await
-    }
-
-    /// Brings the entries of a volume's releases up to date after a rollback or a promotion. Returns warnings.
+    /// Stores the entries of a volume's releases again after a rollback or a promotion. Until then, each reader
+    /// describes those that it may read. Returns warnings.
     pub async fn refresh_volume(&self, volume: &weft_client::Volume) -> Result<Vec<String>> {
         let mut warnings = Vec::new();
         let mut entries = match self.entries(None).await {
@@ -193,49 +225,32 @@ impl Catalog {
             entries => entries?,
         };
 
-        entries.retain(|each| each.id.0 == volume.info().slot && release::Kind::parse(&each.entry.kind).is_some());
+        entries.retain(|each| each.id.0 == volume.info().slot && each.may_have_versions());
         follow(&self.fs, &mut entries).await?;
 
         // An entry whose directory is gone is not shown, and counts again if the rollback is undone.
-        for (id, entry) in existing(entries) {
-            let update = async {
-                // Where the current path is not known, the entry's may lead to another directory.
-                if !entry.path.starts_with('/') || optional(self.id_of(&entry.path).await)? != Some(id) {
-                    return Ok(());
-                }
-                let Some(ledger) = optional(Ledger::open(&self.fs, &entry.path).await)? else { return Ok(()) };
-                self.update(&ledger, &entry, Redescribe::Always).await
-            };
-            warnings.extend(update.await.err().map(|error| outdated(&entry.path, &error)));
+        entries.retain(|each| !each.is_gone);
+        for mut stored in entries {
+            stored.is_stale = true;
+            warnings.extend(self.update_stale(&stored).await.err().map(|error| outdated(&stored.entry.path, &error)));
         }
         Ok(warnings)
     }
 
-    /// Describes the newest version that was not published as unlisted, or removes the entry if all were.
-    async fn update(&self, ledger: &Ledger, entry: &Entry, when: Redescribe) -> Result<()> {
-        let mut versions = ledger.versions().await?;
-        let had_any = !versions.is_empty();
-        while let Some(newest) = versions.last()
-            && Some(newest) != entry.versions.last()
-            && !ledger.is_listed(*newest).await?.unwrap_or_else(|| entry.versions.contains(newest))
-        {
-            versions.pop();
-        }
+    async fn update_stale(&self, stored: &Stored) -> Result<()> {
+        let Some(revision) = self.revision(stored).await? else { return Ok(()) };
+        self.update(&stored.entry.path, stored, revision).await
+    }
 
-        let shown = &versions[versions.len().saturating_sub(describe::MAX_VERSIONS)..];
-        let mut is_current = shown == entry.versions;
-        if is_current
-            && when == Redescribe::Always
-            && let Some(newest) = versions.last()
-        {
-            // An unlisted version is described only on request.
-            is_current = ledger.is_listed(*newest).await? == Some(false);
-        }
-
-        match versions.last() {
-            None if had_any => self.remove(&ledger.path).await,
-            _ if is_current => Ok(()),
-            newest => self.store(&ledger.path, Some(newest.copied().unwrap_or(0))).await.map(drop),
+    async fn update(&self, path: &str, stored: &Stored, revision: Revision) -> Result<()> {
+        match revision {
+            Revision::Keep => Ok(()),
+            Revision::Describe(newest) => self.store(path, Some(newest)).await.map(drop),
+            Revision::Withdraw => {
+                let (slot, dir) = stored.id;
+                let volume = self.volume(slot).await?.ok_or_else(|| unlisted(path))?;
+                volume.update_catalog_entry(self.fs.cred(), dir, stored.withdrawal(volume.id())).await.at(path)
+            }
         }
     }
 
@@ -292,18 +307,6 @@ impl Catalog {
         };
         Ok(entries.into_iter().filter_map(listed).collect())
     }
-}
-
-/// When the entry of releases is written again.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Redescribe {
-    IfNumbersDiffer,
-    /// A clone and its origin give the same numbers to different versions.
-    Always,
-}
-
-fn existing(entries: Vec<Stored>) -> Vec<(EntryId, Entry)> {
-    entries.into_iter().filter(|each| !each.is_gone).map(|each| (each.id, each.entry)).collect()
 }
 
 fn outdated(path: &str, error: &Error) -> String {

@@ -16,6 +16,7 @@ use super::Entry;
 use crate::error::{Error, Result};
 use crate::locate::{Outage, Route, VolumePaths, volume_paths};
 use crate::path;
+use crate::release::{self, Ledger};
 
 /// The volumes that are asked at once.
 const CONCURRENCY: usize = 32;
@@ -28,6 +29,38 @@ pub(super) struct Document {
     /// Missing if the entry was stored below feature level 12, or by a client of that time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) directory: Option<Directory>,
+    /// Missing on a lazy mirror, and if a client of Weft 0.2.1 or earlier stored the entry.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) source: Option<Source>,
+}
+
+/// The JSON of an entry that is not shown, until a rollback brings back a version that it may describe.
+#[derive(Serialize, Deserialize)]
+struct Withdrawn {
+    /// Released clients and lazy mirrors skip a document whose path is null.
+    path: (),
+    withdrawn: Document,
+}
+
+/// What an entry was described from.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Source {
+    pub(super) volume: u64,
+    pub(super) version: Option<VersionId>,
+}
+
+/// The directory of a version.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct VersionId {
+    pub(super) ino: u64,
+    pub(super) born: (i64, u32),
+}
+
+impl VersionId {
+    pub(super) async fn of(ledger: &Ledger, version: u64) -> Result<VersionId> {
+        let dir = ledger.version_dir(version).await?;
+        Ok(VersionId { ino: dir.ino.0, born: (dir.btime.secs, dir.btime.nanos) })
+    }
 }
 
 /// What the inode number and the path do not tell of a listed directory.
@@ -59,18 +92,69 @@ pub(super) struct Stored {
     pub(super) entry: Entry,
     /// Whether [`follow`] has found that its directory is not in the slot's volume. A rollback may bring it back.
     pub(super) is_gone: bool,
+    /// Whether [`follow`] has found that it may describe the releases of a volume that has left the slot.
+    pub(super) is_stale: bool,
+    pub(super) is_withdrawn: bool,
     listed_at: String,
     directory: Option<Directory>,
+    source: Option<Source>,
 }
 
 impl Stored {
     /// Any client may have written a document, so one that does not parse must not break the catalog.
     pub(super) fn parse(stored: CatalogEntry) -> Option<Stored> {
-        let Document { mut entry, directory } = serde_json::from_str(&stored.document).ok()?;
+        let (document, is_withdrawn) = match serde_json::from_str(&stored.document) {
+            Ok(document) => (document, false),
+            Err(_) => (serde_json::from_str::<Withdrawn>(&stored.document).ok()?.withdrawn, true),
+        };
+        let Document { mut entry, directory, source } = document;
         if !stored.user.is_empty() {
             entry.owner = stored.user;
         }
-        Some(Stored { id: stored.id, listed_at: entry.path.clone(), entry, is_gone: false, directory })
+
+        let listed_at = entry.path.clone();
+        Some(Stored {
+            id: stored.id,
+            entry,
+            is_gone: false,
+            is_stale: false,
+            is_withdrawn,
+            listed_at,
+            directory,
+            source,
+        })
+    }
+
+    pub(super) fn is_release(&self) -> bool {
+        release::Kind::parse(&self.entry.kind).is_some()
+    }
+
+    /// A volume's root outlasts the deletion of its releases, as a plain directory.
+    pub(super) fn may_have_versions(&self) -> bool {
+        self.is_release() || self.id.1 == Ino::ROOT
+    }
+
+    /// The version that it describes, if that is recorded.
+    pub(super) fn version(&self) -> Option<VersionId> {
+        self.source?.version
+    }
+
+    /// The entry without anything that is taken from a version.
+    pub(super) fn bare_entry(&self) -> Entry {
+        let Entry { path, kind, owner, .. } = self.entry.clone();
+        Entry { title: path::split(&path).1.into(), path, kind, owner, ..Entry::default() }
+    }
+
+    /// The document that withdraws it in `volume`.
+    pub(super) fn withdrawal(&self, volume: VolumeId) -> String {
+        let entry = Entry { path: self.listed_at.clone(), title: String::new(), ..self.bare_entry() };
+        let source = Some(Source { volume: volume.0, version: None });
+        let withdrawn = Document { entry, directory: self.directory, source };
+        serde_json::to_string(&Withdrawn { path: (), withdrawn }).expect("the keys are strings")
+    }
+
+    fn is_stale_in(&self, volume: &site::Volume) -> bool {
+        self.may_have_versions() && self.source.map_or(volume.origin.is_some(), |source| source.volume != volume.id.0)
     }
 
     /// An entry whose volume is not attached still goes by the path at which it was listed.
@@ -132,42 +216,6 @@ pub(super) fn follow<'a>(fs: &'a Fs, entries: &'a mut [Stored]) -> BoxFuture<'a,
     })
 }
 
-/// Copies the entries of the slot that a promoted volume has left, for its directories that are not listed in its
-/// present one. The originals stay, and count again if the promotion is undone.
-pub(super) async fn adopt(fs: &Fs, promoted: &Volume, left: SlotId, entries: &[Stored]) -> Result<()> {
-    let volume = promoted.info();
-    let mut present = BTreeMap::new();
-    let mut earlier = Vec::new();
-    for stored in entries {
-        if stored.id.0 == volume.slot {
-            present.insert(stored.id.1, stored);
-        } else if stored.id.0 == left {
-            earlier.push(stored);
-        }
-    }
-
-    let dirs: Vec<Ino> = earlier.iter().map(|stored| stored.id.1).collect();
-    let Some(lookups) = promoted.find_directories(fs.cred(), &dirs).await? else { return Ok(()) };
-    for (stored, lookup) in earlier.into_iter().zip(lookups) {
-        let DirLookup::Present { born, path } = lookup else { continue };
-        let dir = stored.id.1;
-        let below = Route::of(&path);
-        let other = present.get(&dir);
-        if !stored.describes(volume, born, &below) || other.is_some_and(|other| other.describes(volume, born, &below)) {
-            continue;
-        }
-
-        // An update would keep the owner of that entry, which is of another directory.
-        if other.is_some() {
-            promoted.set_catalog_entry(fs.cred(), dir, None).await?;
-        }
-        let document = Document { entry: stored.entry.clone(), directory: stored.directory };
-        let document = serde_json::to_string(&document).expect("the keys are strings");
-        promoted.update_catalog_entry(fs.cred(), dir, document).await?;
-    }
-    Ok(())
-}
-
 /// The directory of the entry at a position in the list.
 struct Present {
     at: usize,
@@ -197,6 +245,9 @@ async fn find_in_volumes(fs: &Fs, entries: &mut [Stored]) -> Result<Vec<Present>
 
     let mut present = Vec::new();
     for (volume, lookups) in volumes.iter().zip(answers) {
+        for &at in &by_slot[&volume.slot] {
+            entries[at].is_stale = entries[at].is_stale_in(volume);
+        }
         for (&at, lookup) in by_slot[&volume.slot].iter().zip(lookups) {
             match lookup {
                 DirLookup::Present { born, path } if entries[at].describes(volume, born, &Route::of(&path)) => {
@@ -231,7 +282,7 @@ mod tests {
     fn listed(path: &str, depth: Option<usize>) -> Stored {
         let entry = Entry { path: path.into(), title: path::split(path).1.into(), ..Entry::default() };
         let directory = depth.map(|depth| Directory { born: (BORN.secs, BORN.nanos), depth });
-        let document = serde_json::to_string(&Document { entry: entry.clone(), directory }).unwrap();
+        let document = serde_json::to_string(&Document { entry: entry.clone(), directory, source: None }).unwrap();
         assert_eq!(serde_json::from_str::<Entry>(&document).unwrap(), entry, "released clients read it");
         Stored::parse(CatalogEntry { id: (SlotId(2), Ino(9)), user: String::new(), document }).unwrap()
     }
@@ -254,6 +305,14 @@ mod tests {
 
         assert_eq!(moved(listed("/risk/v/t", Some(1)), &["/risk/…"], "/secret/…/…").path, "/risk/v/secret/…/t");
         assert_eq!(moved(listed("/t", Some(1)), &["/"], "/u").title, "u");
+    }
+
+    #[test]
+    fn released_clients_skip_a_withdrawn_entry() {
+        let stored = listed("/v/t", Some(1));
+        let document = stored.withdrawal(VolumeId(2));
+        assert!(serde_json::from_str::<Entry>(&document).is_err());
+        assert!(Stored::parse(CatalogEntry { id: stored.id, user: String::new(), document }).unwrap().is_withdrawn);
     }
 
     #[test]

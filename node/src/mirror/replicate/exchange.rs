@@ -230,6 +230,8 @@ impl Replicator {
         let Some(below) = self.path_in_volume(entry.id.1, &theirs)? else { return Ok(None) };
         let path = format!("{}/{below}", self.exchange.settings.1);
         document.insert("path".into(), path.trim_end_matches('/').into());
+        // It names a volume of the other cluster, so readers here would take the entry for stale.
+        document.remove("source");
         Ok(serde_json::to_string(&document).ok())
     }
 

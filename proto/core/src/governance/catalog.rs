@@ -4,13 +4,15 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use super::change::Context;
+use super::rules::Counters;
 use crate::access::principal::Principal;
 use crate::ids::{Ino, SlotId};
 use crate::namespace::fail::Fail;
 use crate::namespace::records::{self, damaged};
 use crate::refusal::Refusal;
 use crate::site::ClusterMap;
-use crate::view::{View, ViewError};
+use crate::storage::listings;
+use crate::view::{Overlay, View, ViewError};
 use crate::{codec, keys};
 
 /// The most entries of a cluster.
@@ -53,6 +55,34 @@ pub(super) fn set(cx: &mut Context<'_, '_>, id: EntryId, entry: Option<&CatalogE
     }
     cx.counters.catalog_entries = others + u64::from(entry.is_some());
     Ok(())
+}
+
+/// Takes the entries of a promoted volume along from the slot that it has `left`. Each changes places with the entry of
+/// the same inode, or is copied if there is none, so that undoing the promotion restores both.
+pub(crate) fn follow_promotion(out: &mut Overlay<'_>, left: SlotId, taken: SlotId) -> Result<(), ViewError> {
+    let mut counters = Counters::read(out)?;
+    let mut after = Ino(0);
+    loop {
+        let page = listings::catalog(out, left, after)?;
+        let Some(last) = page.last() else { return Ok(()) };
+        after = last.id.1;
+
+        for entry in page {
+            let dir = entry.id.1;
+            match records::get::<CatalogEntry>(out, &keys::site_catalog(taken, dir))? {
+                Some(replaced) => put_in(out, left, replaced),
+                None if counters.catalog_entries < MAX_ENTRIES => counters.catalog_entries += 1,
+                None => out.remove(keys::site_catalog(left, dir)),
+            }
+            put_in(out, taken, entry);
+        }
+        out.put(keys::site_counters(), codec::encode(&counters));
+    }
+}
+
+fn put_in(out: &mut Overlay<'_>, slot: SlotId, entry: CatalogEntry) {
+    let dir = entry.id.1;
+    out.put(keys::site_catalog(slot, dir), codec::encode(&CatalogEntry { id: (slot, dir), ..entry }));
 }
 
 /// The entries after `after` in the volumes that the caller sees. The last page is empty.

@@ -3,7 +3,7 @@
 //! A promotion spans two groups and a client, so the system group keeps a record of it until every part is done:
 //!
 //! 1. For a rollback, the clone is registered together with the record.
-//! 2. One entry swaps the names and slots.
+//! 2. One entry swaps the names and slots, and takes the catalog entries of the promoted volume along.
 //! 3. The volumes' group [fences](crate::namespace::fence) them, and swaps their settings. The leader of the system
 //!    group sees to that, with or without the client.
 //! 4. The client updates the catalog, and removes the record. Until then a repeated command resumes the promotion.
@@ -173,6 +173,10 @@ fn swap(
             PromotionStage::Cloned | PromotionStage::Fenced { .. } => {}
         }
         out.remove(keys::site_promotion(earlier.promoted));
+    }
+
+    if let Some((new, old)) = records::volume(out, promoted)?.zip(records::volume(out, former)?) {
+        governance::catalog::follow_promotion(out, old.slot, new.slot)?;
     }
 
     let stage = PromotionStage::Swapped { map_version: head.version, is_resumable };
