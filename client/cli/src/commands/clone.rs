@@ -29,7 +29,7 @@ pub(crate) struct Junction {
 
 impl Junction {
     /// Where to attach `name`, a copy of `origin`. Warns if the default may be easier to reach than the origin.
-    async fn path(&self, origin: &Volume, name: &str) -> Result<Option<ClusterPath>, Failure> {
+    pub(super) async fn path(&self, origin: &Volume, name: &str) -> Result<Option<ClusterPath>, Failure> {
         if self.no_junction || self.at.is_some() {
             return Ok(self.at.clone());
         }
@@ -98,8 +98,7 @@ pub(crate) async fn promote(
     let fs = Fs::new(client.clone(), system::cred());
     let doing = format!("promote volume {name}");
 
-    let unfinished = client.unfinished_promotions().await.doing(&doing)?;
-    let (volume, of) = match unfinished.into_iter().find(|earlier| is_same_promotion(earlier, name, of.as_deref())) {
+    let (volume, of) = match promotion_to_resume(&client, name, of.as_deref(), &doing).await? {
         Some(earlier) => {
             output::note(format!("finishing the interrupted promotion of {name} to {}", earlier.name));
             (client.volume_by_id(earlier.volume).await.doing(&doing)?, earlier.name)
@@ -118,9 +117,35 @@ pub(crate) async fn promote(
     finish(to, &client, promoted).await
 }
 
-/// Whether `weft volume promote NAME [--as OF]` began this promotion. By now `name` is that of the replaced volume.
-fn is_same_promotion(earlier: &UnfinishedPromotion, name: &str, of: Option<&str>) -> bool {
-    earlier.rollback.is_none() && earlier.kept == name && of.is_none_or(|of| of == earlier.name)
+/// The unfinished promotion that `weft volume promote NAME [--as OF]` began. By now `name` is that of the replaced
+/// volume. Any other unfinished promotion has taken effect, and the new one supersedes it.
+async fn promotion_to_resume(
+    client: &Client,
+    name: &str,
+    of: Option<&str>,
+    doing: &str,
+) -> Result<Option<UnfinishedPromotion>, Failure> {
+    let unfinished = client.unfinished_promotions().await.doing(doing)?;
+    let Some(earlier) = unfinished.into_iter().find(|it| it.rollback.is_none() && it.kept == name) else {
+        return Ok(None);
+    };
+
+    client.wait_for_same_map().await.doing(doing)?;
+    let map = client.refresh_map().await.doing(doing)?;
+    let origin = map.volume(earlier.volume).and_then(|promoted| map.volume(promoted.origin?.volume));
+    let has_replaced_origin = origin.is_some_and(|origin| origin.name == name);
+
+    match of {
+        None => Ok(has_replaced_origin.then_some(earlier)),
+        Some(of) if of != earlier.name => Ok(None),
+        // This is also how `weft volume promote NAME` is undone.
+        Some(of) if has_replaced_origin => {
+            let why = format!("an interrupted promotion has swapped it with {of}, and this could repeat or undo that");
+            let hint = format!("`weft volume promote {name}` finishes it; after that, this command undoes it");
+            Err(Failure::new(format!("{doing}: {why}")).hint(hint))
+        }
+        Some(_) => Ok(Some(earlier)),
+    }
 }
 
 /// The name of the volume to swap with.

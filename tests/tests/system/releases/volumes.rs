@@ -1,8 +1,10 @@
 //! Releases in volumes that are cloned and rolled back.
 
 use serde_json::json;
+use weft_client::fs::Fs;
 use weft_client::releases::HeldReleases;
-use weft_client::{Connector, Cred, Ino, Name, SetAttr};
+use weft_client::{Client, Connector, Cred, Ino, Name, SetAttr};
+use weft_dataops::catalog::{Catalog, Search};
 use weft_tests::Cluster;
 
 #[test]
@@ -66,6 +68,8 @@ fn a_dependent_counts_while_any_volume_has_it() {
     for input in &shell.json("weft lineage /y/lab/m@1 --json")["nodes"].as_array().unwrap()[1..] {
         assert!(input["problem"].is_null() && input["location"].as_str().unwrap().starts_with("/x/raw/"), "{input}");
     }
+    assert_eq!(shell.run("weft model show /y/lab/m@1").matches(", now at /x/raw/").count(), 3);
+    assert_eq!(shell.json("weft model show /y/lab/m@1 --json")["moved_inputs"]["/a/raw/d@1"], "/x/raw/d@1");
 
     // A copy inherits the input at its new path.
     let copy = shell.json("weft model publish weft:/y/lab/m/1 /copy >&2; weft model show /copy --json");
@@ -106,6 +110,19 @@ fn retiring_a_version_does_not_list_an_unlisted_one() {
 
     shell.run("weft dataset retire /d@1");
     shell.fails("weft catalog show /d", "not in the catalog");
+
+    // A rollback lists what it brings back, unless that was taken out of the catalog on purpose.
+    shell.run(
+        "weft volume create v; for d in deleted hidden removed; do weft dataset publish d.csv /v/$d; done
+        weft dataset publish d.csv /v/hidden --unlisted; weft snapshot create v@s; weft catalog remove /v/removed
+        weft dataset retire /v/hidden@1; weft dataset retire /v/deleted@1; weft dataset delete /v/deleted",
+    );
+    assert_eq!(shell.json("weft catalog search --json"), json!([]));
+    shell.run("weft snapshot rollback v@s --discard-releases");
+    for path in ["/v/deleted", "/v/hidden"] {
+        assert_eq!(shell.json(&format!("weft catalog show {path} --json"))["versions"], json!([1]));
+    }
+    shell.fails("weft catalog show /v/removed", "not in the catalog");
 }
 
 #[test]
@@ -144,12 +161,22 @@ async fn a_name_keeps_its_quota_and_schedule_through_a_promotion_that_is_interru
 
     // This leaves what a command does that is killed after the swap. The first repetition finishes it.
     client.begin_promotion(&clone, "ml", HeldReleases::Keep).await.unwrap();
-    for expected in [clone.id(), origin.id()] {
-        shell.run("weft volume promote try --as ml");
+    shell.fails("weft volume promote try --as ml", "could repeat or undo");
+    for (options, expected) in [("", clone.id()), ("--as ml", origin.id())] {
+        shell.run(&format!("weft volume promote try {options}"));
         assert_eq!(client.refresh_map().await.unwrap().volume(expected).unwrap().name, "ml");
         assert!(shell.run("weft volume info ml").contains("quota 3"));
         assert!(shell.run("weft snapshot schedule ml").contains("daily:7"));
         assert!(!shell.run("weft snapshot schedule try 2>&1").contains("daily:7"));
+    }
+
+    // An interrupted undo is resumed by its own command, and does not stand in for a promotion of the clone.
+    for (options, expected) in [("--as ml", origin.id()), ("", clone.id())] {
+        shell.run("weft volume promote try");
+        client.begin_promotion(&origin, "ml", HeldReleases::Keep).await.unwrap();
+        shell.run(&format!("weft volume promote try {options}"));
+        assert_eq!(client.refresh_map().await.unwrap().volume(expected).unwrap().name, "ml");
+        assert!(client.unfinished_promotions().await.unwrap().is_empty());
     }
 }
 
@@ -215,4 +242,33 @@ async fn an_interrupted_rollback_does_not_stand_in_for_one_after_further_changes
     interrupt_and_change("second").await;
     shell.fails("weft snapshot rollback v@s --keep second", "another name");
     assert!(client.unfinished_promotions().await.unwrap().is_empty());
+
+    the_catalog_follows_a_bare_promotion(&cluster, &client).await;
+}
+
+async fn the_catalog_follows_a_bare_promotion(cluster: &Cluster, client: &Client) {
+    let shell = cluster.shell();
+    shell.run(
+        "weft volume create ml; echo rows >f; weft mkdir -m 700 /ml/p
+        publish() { weft dataset publish f $1 --message $2 ${3:-}; }
+        for d in back both secret; do publish /ml/p/$d first; done
+        weft snapshot create ml@s; weft volume clone ml@s try
+        for d in back both secret; do publish /ml/p/$d former; done
+        publish /try/p/both promoted; publish /try/p/new promoted; publish /try/p/secret secret --unlisted",
+    );
+    let described = async |cred: Cred| {
+        let all = Catalog::new(Fs::new(client.clone(), cred)).search(&Search::default()).await.unwrap();
+        let in_ml = all.into_iter().map(|each| each.entry).filter(|entry| entry.path.starts_with("/ml/"));
+        in_ml.map(|entry| format!("{} {:?} {}", entry.title, entry.versions, entry.description)).collect::<Vec<_>>()
+    };
+    let before = described(Cred::root()).await;
+
+    client.promote(&client.volume("try").await.unwrap(), "ml").await.unwrap();
+    let expected = ["back [1] first", "both [1, 2] promoted", "new [1] promoted", "secret [1] first"];
+    assert_eq!(described(Cred::root()).await, expected);
+    let stranger = Cred { uid: 4321, gid: 4321, ..Cred::root() };
+    assert_eq!(described(stranger).await, ["back [] ", expected[1], expected[2], "secret [] "]);
+
+    client.promote(&client.volume("try").await.unwrap(), "ml").await.unwrap();
+    assert_eq!(described(Cred::root()).await, before);
 }
