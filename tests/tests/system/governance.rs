@@ -392,6 +392,38 @@ fn the_mirror_of_a_tenants_volume_stays_hidden_from_other_tenants() {
     admin.run("weft tenant create beta; weft mirror create --from home:v --to v --wait");
     user(&admin, "eve", "--tenant beta").fails("weft cat /v/f", "no such entry");
     assert_eq!(user(&admin, "ada", "--tenant acme").run("weft cat /v/f"), "x");
+
+    a_reversal_keeps_unsent_policies(&home.shell(), &admin);
+}
+
+/// A part of the test above, which shares its clusters.
+fn a_reversal_keeps_unsent_policies(home: &Shell, away: &Shell) {
+    let intern = user(home, "intern", "");
+    home.run(
+        "weft policy create pay --read r:admin --write r:admin; weft mkdir /closed
+        weft volume create w --at /closed/w; weft mkdir /closed/w/sent; weft policy attach pay /closed/w/sent",
+    );
+    away.run("weft mirror create --from home:w --to w --wait; weft mirror promote w");
+    home.run("weft mkdir /closed/w/late; echo x | weft put - /closed/w/late/f; weft policy attach pay /closed/w/late");
+
+    home.run("weft policy attach pay /closed");
+    let said = home.run("weft mirror reverse w --clone salvage --continuous --wait 2>&1");
+    home.run("weft policy detach pay /closed");
+
+    let unsent = home.run("weft ls /closed/w/.snapshot | grep ^unsent");
+    let read = format!("weft cat /closed/w/.snapshot/{unsent}/late/f");
+    intern.fails(&read, "denied");
+    intern.fails("weft cat /salvage/late/f", "denied");
+    assert!(said.contains("--no-junction"), "{said}");
+
+    // The source detaches the policies that it knows, and the mirror the others.
+    home.fails("weft policy detach pay /closed/w/sent", "mirror");
+    away.run("weft policy detach pay /w/sent");
+    home.run("weft mirror status w --wait");
+    intern.run("weft ls /closed/w/sent");
+    intern.fails(&read, "denied");
+    home.run("weft policy detach pay /closed/w/late");
+    assert_eq!(intern.run(&read), "x");
 }
 
 #[test]
@@ -503,4 +535,13 @@ fn a_clone_or_rollback_warns_if_it_is_easier_to_reach_than_its_origin() {
     admin.run("weft snapshot rollback b@s --keep nowhere --no-junction");
     admin.fails("weft ls /beside", "beside");
     admin.fails("weft ls /nowhere", "nowhere");
+
+    // Nested volumes keep their paths: one that is new, one that has left, and the kept volume itself.
+    admin.run(
+        "weft volume create left --at /open/c/left; weft snapshot create c@t
+        weft volume delete left --yes; weft rm /open/c/left; weft volume undelete left --at /private/left
+        weft mkdir -m 700 /open/c/dir; weft volume create new --at /open/c/dir/new; echo x | weft put - /open/c/dir/new/f
+        weft snapshot rollback c@t --keep inside --at /open/c/inside; weft cat /open/c/dir/new/f",
+    );
+    assert_eq!(admin.run("weft ls /open/c/inside | wc -l; weft ls /open/c | wc -l"), "1\n2");
 }
