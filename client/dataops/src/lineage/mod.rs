@@ -92,11 +92,7 @@ pub async fn lineage(fs: &Fs, reference: &Reference, downstream: bool) -> Result
 
 /// As [`lineage`], with the details of erasures.
 pub async fn trace(fs: &Fs, reference: &Reference, downstream: bool) -> Result<Lineage> {
-    let root = load(fs, reference).await?;
-    let graph = Graph { root: root.to_string(), downstream, nodes: vec![Node::of(&root)], edges: Vec::new() };
-    let known = HashMap::from([(root.to_string(), Some(root.clone()))]);
-
-    let mut search = Search { fs, known, graph, erasures: BTreeMap::new(), queue: [root].into() };
+    let mut search = Search::new(fs, load(fs, reference).await?, downstream);
     while let Some(release) = search.queue.pop_front() {
         match downstream {
             true => search.add_dependents(&release).await?,
@@ -104,6 +100,30 @@ pub async fn trace(fs: &Fs, reference: &Reference, downstream: bool) -> Result<L
         }
     }
     Ok(Lineage { graph: search.graph, erasures: search.erasures, cluster: fs.client().cluster_map().name.clone() })
+}
+
+/// Where a release's inputs and environment are now, for those that are no longer where its manifest says. A release
+/// is given as `PATH@VERSION`, and files by their path in the snapshot.
+pub async fn moved_inputs(fs: &Fs, release: &Release) -> Result<BTreeMap<String, String>> {
+    let (_, provenance) = Info::read_with_provenance(fs, &release.directory()).await?;
+    let identities = &provenance.identities;
+    let mut search = Search::new(fs, release.clone(), false);
+
+    let mut moved = BTreeMap::new();
+    for id in release.info.dependencies() {
+        moved.insert(id.to_string(), search.add_input(id, identities.release(id), release).await?);
+    }
+    for input in &release.info.inputs {
+        let Input::Snapshot { snapshot_path, volume, snapshot, .. } = input else { continue };
+        let identity = identities.snapshot(volume, snapshot);
+        let files = KeptFiles { path: snapshot_path, volume, snapshot, identity };
+        if let Ok(now) = search.locate_files(&files, release).await? {
+            moved.insert(snapshot_path.clone(), now);
+        }
+    }
+
+    moved.retain(|recorded, now| recorded != now);
+    Ok(moved)
 }
 
 struct Search<'a> {
@@ -115,7 +135,13 @@ struct Search<'a> {
     queue: VecDeque<Release>,
 }
 
-impl Search<'_> {
+impl<'a> Search<'a> {
+    fn new(fs: &'a Fs, root: Release, downstream: bool) -> Search<'a> {
+        let graph = Graph { root: root.to_string(), downstream, nodes: vec![Node::of(&root)], edges: Vec::new() };
+        let known = HashMap::from([(root.to_string(), Some(root.clone()))]);
+        Search { fs, known, graph, erasures: BTreeMap::new(), queue: [root].into() }
+    }
+
     async fn add_dependencies(&mut self, release: &Release) -> Result<()> {
         let (_, provenance) = Info::read_with_provenance(self.fs, &release.directory()).await?;
         let identities = &provenance.identities;

@@ -7,11 +7,12 @@ mod text;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::Serialize;
 use serde_json::json;
 use weft_dataops::Error;
-use weft_dataops::release::{Annotation, Kind, PruneOptions, Query, Ref, Reference, Releases};
+use weft_dataops::release::{Annotation, Details, Kind, PruneOptions, Query, Ref, Reference, Releases};
 
 pub(crate) use self::publish::publish;
 pub(crate) use self::run::{env_run, serve};
@@ -21,6 +22,9 @@ use crate::failure::{Doing, Failure};
 use crate::interrupt::until_interrupted;
 use crate::output;
 use crate::progress::Progress;
+
+/// How long `show` looks for inputs, whose volumes may be unavailable.
+const INPUTS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs a command that all kinds have.
 pub(crate) async fn common(to: &ConnectArgs, kind: Kind, command: DatasetCommand, json: bool) -> Result<(), Failure> {
@@ -53,10 +57,7 @@ async fn dispatch(releases: &Releases, command: ReleaseCommand, json: bool) -> R
     let with_bar = || releases.clone().with_progress(Arc::new(Progress::new(json)));
     match command {
         ReleaseCommand::List(args) => list(releases, args, json).await,
-        ReleaseCommand::Show { release } => {
-            let details = releases.details(&release).await.doing("show")?;
-            print(json, &details, || text::details(&details))
-        }
+        ReleaseCommand::Show { release } => show(releases, &release, json).await,
         ReleaseCommand::Annotate { release, metrics, tags, message } => {
             let mut annotation = Annotation::default();
             annotation.metrics = unique("--metric", metrics)?;
@@ -183,6 +184,26 @@ pub(crate) async fn lineage(to: &ConnectArgs, args: LineageArgs) -> Result<(), F
         }
     }
     close(fs.client()).await
+}
+
+async fn show(releases: &Releases, release: &Reference, json: bool) -> Result<(), Failure> {
+    #[derive(Serialize)]
+    struct Shown {
+        #[serde(flatten)]
+        details: Details,
+        #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+        moved_inputs: BTreeMap<String, String>,
+    }
+
+    let details = releases.details(release).await.doing("show")?;
+    let search = Box::pin(weft_dataops::lineage::moved_inputs(releases.fs(), &details.release));
+    let found = tokio::time::timeout(INPUTS_TIMEOUT, search).await.ok().and_then(Result::ok);
+    if found.is_none() {
+        warn(&["cannot tell whether its inputs have moved: see `weft lineage`".into()]);
+    }
+
+    let shown = Shown { details, moved_inputs: found.unwrap_or_default() };
+    print(json, &shown, || text::details(&shown.details, &shown.moved_inputs))
 }
 
 fn print(json: bool, value: &impl Serialize, text: impl FnOnce() -> String) -> Result<(), Failure> {

@@ -1,6 +1,6 @@
 //! Releases as text for people.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
 use weft_dataops::release::{
@@ -67,7 +67,12 @@ fn provenance_rows(provenance: &Provenance) -> impl Iterator<Item = (&'static st
     head.into_iter().chain(labels).chain(provenance.external_inputs.iter().map(|uri| ("input", uri.clone())))
 }
 
-pub(super) fn details(details: &Details) -> String {
+pub(super) fn details(details: &Details, moved: &BTreeMap<String, String>) -> String {
+    let located = |recorded: String| match moved.get(&recorded) {
+        Some(now) => format!("{recorded}, now at {now}"),
+        None => recorded,
+    };
+
     let release = &details.annotated();
     let info = &release.info;
     let git = info.git.as_ref().map(|git| format!("{}{}", git.commit, if git.dirty { " with changes" } else { "" }));
@@ -82,12 +87,14 @@ pub(super) fn details(details: &Details) -> String {
         ("message", info.message.clone()),
         ("tags", info.tags.join(", ")),
         ("git", git.unwrap_or_default()),
-        ("environment", info.environment.as_ref().map(ToString::to_string).unwrap_or_default()),
+        ("environment", info.environment.as_ref().map(|id| located(id.to_string())).unwrap_or_default()),
     ];
 
     let inputs = info.inputs.iter().map(|input| match input {
-        Input::Release(id) => ("input", id.to_string()),
-        Input::Snapshot { path, snapshot_path, .. } => ("input", format!("{path}, kept at {snapshot_path}")),
+        Input::Release(id) => ("input", located(id.to_string())),
+        Input::Snapshot { path, snapshot_path, .. } => {
+            ("input", format!("{path}, kept at {}", located(snapshot_path.clone())))
+        }
     });
     let params = info.params.iter().map(|(name, value)| ("param", format!("{name}={value}")));
     let metrics = info.metrics.iter().map(|(name, value)| match details.release.info.metrics.get(name) {
