@@ -59,11 +59,6 @@ impl Hints {
         self.linked.get(&hint.release()).is_some_and(|linked| ledger.is_ahead_of(*linked))
     }
 
-    /// Whether a hint's path was registered at this time, as far as the clocks of two groups agree.
-    pub(super) fn coincides(&self, hint: &Hint, time: Timestamp) -> bool {
-        self.linked.get(&hint.release()).is_some_and(|linked| !linked.is_ahead_of(time) && !time.is_ahead_of(*linked))
-    }
-
     /// Whether a hint's path was registered before any identity beside it, which may then be of another release.
     pub(super) fn was_alone(&self, hint: &Hint) -> bool {
         let Some(linked) = self.linked.get(&hint.release()) else { return false };

@@ -56,7 +56,7 @@ async fn ledgers_in(fs: &Fs, volume: &Volume, path: &str) -> Result<Option<Vec<I
 
     let names: Vec<&str> = path.split('/').skip(1).collect();
     let mut found = Vec::new();
-    for start in 1..=names.len() {
+    for start in 0..=names.len() {
         found.extend(ledger_below(fs, volume, root.clone(), &names[start..]).await?);
     }
     Ok(Some(found))

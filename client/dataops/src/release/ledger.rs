@@ -254,13 +254,6 @@ impl Ledger {
         Ok(erased.map(|(event, _)| Erasure { by: event.user, time: event.time }))
     }
 
-    /// When a version was committed, by the cluster's clock.
-    pub(super) async fn published_at(&self, version: u64) -> Result<Option<Timestamp>> {
-        let event = self.publication(version).await?.filter(|event| event.version == Some(version));
-        let Some(event) = event else { return Ok(None) };
-        Ok(Some(self.fs.metadata(record_path(&self.path, event.number)).await?.btime))
-    }
-
     pub(super) async fn was_published(&self, version: u64) -> Result<bool> {
         Ok(self.publication(version).await?.is_some_and(|event| event.version == Some(version)))
     }

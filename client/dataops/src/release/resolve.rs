@@ -230,13 +230,15 @@ impl Resolver<'_> {
             self.found.insert(dependent);
         }
         if self.hints.was_alone(hint) {
-            self.add_moved(hint).await?;
+            let state = self.add_moved(hint).await?;
+            self.found.extend(state.map(|state| Dependent::of(hint, state)));
         }
         Ok(())
     }
 
-    /// Adds the dependents in the ledgers that may have had a hint's path. Returns a volume that it could not check.
-    async fn add_moved(&mut self, hint: &Hint) -> Result<Option<String>> {
+    /// Adds the dependents in the ledgers that may have had a hint's path. The hint is unresolved unless it could
+    /// check them all: equal paths, numbers and times do not prove which ledger registered it.
+    async fn add_moved(&mut self, hint: &Hint) -> Result<Option<State>> {
         if !self.former.contains_key(&hint.path) {
             let former = Box::pin(FormerLedgers::find(self.fs, &self.volumes.all, &hint.path)).await?;
             self.former.insert(hint.path.clone(), former);
@@ -250,7 +252,11 @@ impl Resolver<'_> {
                 Use::Gone | Use::Unrelated | Use::OtherCopy => {}
             }
         }
-        Ok(unchecked)
+
+        let Some(volume) = unchecked else { return Ok(None) };
+        let why = format!("it may have moved with volume {volume}, which is deleted or closed to you");
+        let is_listed = self.found.contains(&Dependent::of(hint, State::Published));
+        Ok((!is_listed).then_some(State::Unresolved { why }))
     }
 
     async fn follow_path(&mut self, hint: &Hint) -> Result<()> {
@@ -259,10 +265,14 @@ impl Resolver<'_> {
             Err(error) if error.refusal() == Some(&Refusal::Denied) => Some(State::Published),
             Err(error) if error.is_absent() || matches!(error, Error::Corrupt(_)) => {
                 let found = visible(self.fs.metadata(&hint.path).await.map_err(Error::from))?;
-                // Ledgers do not nest, so no release was ever published inside another.
-                let is_void = found.is_some_and(|found| found.flags().has(Flags::SEALED));
-                let why = "nothing is published at that path now, and it may have moved".into();
-                (!is_void).then_some(State::Unresolved { why })
+                // Ledgers do not nest, so a path inside a release is forged, unless its ledger has moved.
+                if found.is_some_and(|found| found.flags().has(Flags::SEALED)) {
+                    self.add_moved(hint).await?
+                } else {
+                    Some(State::Unresolved {
+                        why: "nothing is published at that path now, and it may have moved".into(),
+                    })
+                }
             }
             Err(error) => return Err(error),
         };
@@ -289,9 +299,9 @@ impl Resolver<'_> {
             is_taken |= found == Use::Unrelated && volume.id() == ledger.volume.id();
         }
 
-        let unchecked = self.add_moved(hint).await?;
+        let unresolved = self.add_moved(hint).await?;
         if is_found {
-            return Ok(None);
+            return Ok(unresolved);
         }
 
         // A ledger may have taken the path if it is younger than the hint, has never given out the number, or has
@@ -299,20 +309,7 @@ impl Resolver<'_> {
         if is_taken || self.hints.predates(hint, ledger.created) || hint.version > ledger.numbering().await?.last {
             return Ok(Some(State::Unresolved { why: "that path may hold other releases now".into() }));
         }
-
-        // So may an older one. A publisher registers just before it commits, so the hint's own ledger has that record.
-        if let Some(volume) = unchecked
-            && !ledger.published_at(hint.version).await?.is_some_and(|time| self.hints.coincides(hint, time))
-        {
-            let why = format!("it may have moved with volume {volume}, which is deleted or closed to you");
-            return Ok(Some(State::Unresolved { why }));
-        }
-
-        // A rollback may have left it in a volume that was then deleted.
-        let deleted = self.volumes.all.iter().find(|volume| volume.space == space && volume.is_retained());
-        let Some(deleted) = deleted else { return Ok(None) };
-        let why = format!("the deleted volume {} may have it", deleted.name);
-        Ok((!ledger.was_published(hint.version).await?).then_some(State::Unresolved { why }))
+        Ok(unresolved)
     }
 
     /// A mirror reports the releases at its site. One that a subscription shows here is named by that path instead.
