@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use weft_core::entry::Cred;
 pub use weft_core::governance::erasures::Erasure;
-use weft_core::governance::hints::ReleaseIdentity;
+use weft_core::governance::hints::{Birth, ReleaseIdentity};
 use weft_core::governance::holds::PinId;
 pub use weft_core::governance::proposals::{AliasMove, Proposal};
 pub use weft_core::governance::protection::Protection;
@@ -15,7 +15,7 @@ use weft_core::governance::{Expr, GovernAnswer, GovernAsk, VolumeAsk};
 use weft_core::ids::Ino;
 use weft_core::name::Name;
 pub use weft_core::namespace::snapshot::PinUsage;
-use weft_core::namespace::snapshot::parse_pin_name;
+use weft_core::namespace::snapshot::{Snapshot, parse_pin_name};
 use weft_core::refusal::Refusal;
 
 use crate::Flags;
@@ -159,6 +159,55 @@ impl Volume {
         }
     }
 
+    /// Protects a named snapshot for a release that has the inode `input` in it as an input. Returns false, and does
+    /// nothing, in a cluster of a lower feature level.
+    ///
+    /// # Errors
+    /// EACCES unless the caller may read the input, or owns or governs the volume; EROFS in a lazy mirror.
+    #[doc(hidden)]
+    pub async fn hold_snapshot(
+        &self,
+        cred: &Cred,
+        snapshot: &Snapshot,
+        input: Ino,
+        holder: ReleaseIdentity,
+    ) -> Result<bool> {
+        match self.ask(cred, VolumeAsk::HoldSnapshot { epoch: snapshot.epoch, input, holder }).await {
+            Err(error) if is_too_new(&error) => Ok(false),
+            held => held.map(|_| true),
+        }
+    }
+
+    /// Ends the holds of the release in the directory `tree`, in all volumes of this space, if that release is gone.
+    ///
+    /// # Errors
+    /// The cluster is unavailable.
+    #[doc(hidden)]
+    pub async fn end_holds(&self, cred: &Cred, tree: Birth) -> Result<()> {
+        match self.ask(cred, VolumeAsk::EndHolds(tree)).await {
+            Err(error) if is_too_new(&error) => Ok(()),
+            ended => ended.map(drop),
+        }
+    }
+
+    /// Whether a snapshot that this volume took is protected for a release that may still exist. In a cluster of a
+    /// lower feature level, that is known only of pins.
+    ///
+    /// # Errors
+    /// EACCES unless the caller may list the volume's root.
+    pub async fn keeps_inputs(&self, cred: &Cred, snapshot: &Snapshot) -> Result<bool> {
+        if !snapshot.protected || self.client.predates_locators().await {
+            return Ok(snapshot.is_pin());
+        }
+
+        match self.ask(cred, VolumeAsk::KeepsInputs(Some(snapshot.epoch))).await {
+            Ok(GovernAnswer::KeepsInputs(keeps)) => Ok(keeps),
+            Ok(_) => Err(unexpected()),
+            Err(error) if is_too_new(&error) => Ok(snapshot.is_pin()),
+            Err(error) => Err(error),
+        }
+    }
+
     /// As [`Volume::delete_snapshot`], but it also deletes a pin, whatever release needs it. That is audited.
     ///
     /// # Errors
@@ -183,7 +232,9 @@ impl Volume {
     pub async fn pins(&self, cred: &Cred, limit: Duration) -> Result<Option<Pins>> {
         let mut pins = Pins::default();
         // Nodes of Weft 0.1 have none, and do not know the call.
-        if !self.snapshots(cred).await?.iter().any(|snapshot| snapshot.is_pin()) {
+        let mut snapshots = self.snapshots(cred).await?;
+        snapshots.retain(|snapshot| snapshot.protected);
+        if snapshots.is_empty() || !snapshots.iter().any(Snapshot::is_pin) && self.client.predates_locators().await {
             return Ok(Some(pins));
         }
 
@@ -217,5 +268,14 @@ impl Volume {
     /// EBUSY says why the source does not keep it. Also fails in a cluster of a lower feature level.
     pub async fn register_at_source(&self, cred: &Cred, dir: Ino) -> Result<()> {
         self.ask(cred, VolumeAsk::RegisterAtSource(dir)).await.map(drop)
+    }
+
+    /// In a mirror that is stalled because its source lacks inputs of this site's releases: lets it drop those
+    /// versions. This is audited. Superuser only.
+    ///
+    /// # Errors
+    /// EPERM for other users. Also fails below feature level 12.
+    pub async fn discard_missing_inputs(&self) -> Result<()> {
+        self.ask(&Cred::root(), VolumeAsk::DiscardInputs).await.map(drop)
     }
 }

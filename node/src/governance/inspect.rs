@@ -8,19 +8,36 @@ use weft_core::entry::Cred;
 use weft_core::governance::catalog::{CatalogEntry, EntryId, MAX_DOCUMENT};
 use weft_core::governance::holds::PinId;
 use weft_core::governance::{Change, GovernAnswer, GovernAsk, VolumeAsk, governs};
-use weft_core::ids::Ino;
+use weft_core::ids::{Ino, VolumeId};
 use weft_core::level::FeatureLevel;
 use weft_core::namespace::labels::Guard;
 use weft_core::namespace::snapshot;
 use weft_core::refusal::Refusal;
 use weft_core::view::{View, ViewError};
 
-use super::Request;
 use super::leader::malformed;
+use super::{Enforcer, Request};
 use crate::meta::Group;
 
 /// The most inodes of one request.
 const MAX_INSPECTED: usize = 1024;
+
+impl Enforcer {
+    /// The leader of the system group asks this before it deletes a volume.
+    pub(crate) async fn answer_node(
+        &self,
+        group: &Group,
+        volume: VolumeId,
+        ask: &Bytes,
+    ) -> Result<GovernAnswer, Refusal> {
+        match VolumeAsk::decode(ask).map_err(malformed)? {
+            VolumeAsk::KeepsInputs(epoch) => {
+                Box::pin(self.keeps_inputs(group, volume, epoch)).await.map(GovernAnswer::KeepsInputs)
+            }
+            _ => Err(Refusal::NotServed { what: "governance, to a node".into() }),
+        }
+    }
+}
 
 impl Request<'_> {
     pub(crate) async fn answer(&self, group: &Arc<Group>, given: &Cred, ask: &Bytes) -> Result<GovernAnswer, Refusal> {
@@ -59,11 +76,21 @@ impl Request<'_> {
             VolumeAsk::RegisterAtSource(dir) => {
                 Box::pin(self.register_at_source(group, cred, dir)).await.map(|()| GovernAnswer::Done)
             }
+            VolumeAsk::DiscardInputs => Box::pin(self.discard_inputs(group, cred)).await.map(|()| GovernAnswer::Done),
             VolumeAsk::HoldPin { id, holder } => {
                 Box::pin(self.hold_pin(group, PinId { uid: cred.uid, id }, holder)).await.map(|()| GovernAnswer::Done)
             }
             VolumeAsk::DiscardPin(pin) => {
                 Box::pin(self.discard_pin(group, cred, pin)).await.map(|()| GovernAnswer::Done)
+            }
+            VolumeAsk::HoldSnapshot { epoch, input, holder } => {
+                let hold = snapshot::SnapshotHold { epoch, uid: cred.uid, holder };
+                Box::pin(self.hold_snapshot(group, cred, input, hold)).await.map(|()| GovernAnswer::Done)
+            }
+            VolumeAsk::EndHolds(tree) => Box::pin(self.end_holds(group, tree)).await.map(|()| GovernAnswer::Done),
+            VolumeAsk::KeepsInputs(epoch) => {
+                self.readable(group, cred, Ino::ROOT).await?;
+                Box::pin(self.enforcer.keeps_inputs(group, self.volume, epoch)).await.map(GovernAnswer::KeepsInputs)
             }
             VolumeAsk::PinUsage(start) => {
                 self.readable(group, cred, Ino::ROOT).await?;

@@ -51,6 +51,12 @@ impl<'a> Liveness<'a> {
         Ok(release.deleted_holder(&volumes).map(|volume| volume.name.clone()))
     }
 
+    /// Whether no volume has the release, and none can be undeleted with it.
+    pub(super) async fn is_gone_for_good(&self, release: &ReleaseIdentity) -> Result<bool, Refusal> {
+        let can_ask_all = self.map.volumes_of(release.space).all(|volume| volume.is_live() || is_purged(volume));
+        Ok(can_ask_all && self.volume_with(release).await?.is_none())
+    }
+
     /// For a release of which only the path is known: whether a ledger is there, and no ledger that may have had the
     /// path has the version.
     pub(crate) async fn is_gone_from(&self, path: &str, version: u64) -> Result<bool, Refusal> {
@@ -81,8 +87,7 @@ impl<'a> Liveness<'a> {
                 return Ok(false);
             }
         }
-        let is_space_deleted = |volume: &Volume| !self.map.volumes_of(volume.space).any(Volume::is_live);
-        Ok(!self.map.volumes.iter().any(|volume| volume.is_retained() && is_space_deleted(volume)))
+        Ok(!self.map.volumes.iter().any(Volume::is_retained))
     }
 
     /// The ledgers that may have had a path. A ledger cannot move within its volume, so its path there is a suffix.
@@ -98,7 +103,7 @@ impl<'a> Liveness<'a> {
                 continue;
             }
             let Some(root) = self.attr(volume, Ino::ROOT).await? else { continue };
-            for start in 1..=names.len() {
+            for start in 0..=names.len() {
                 let ledger = self.ledger_below(volume, root.clone(), &names[start..]).await?;
                 found.extend(ledger.map(|ledger| (volume.clone(), ledger)));
             }
@@ -169,4 +174,9 @@ impl<'a> Liveness<'a> {
         let answer = tokio::time::timeout(CALL_TIMEOUT, query(&self.site.leader, volume, asked)).await;
         answer.unwrap_or(Err(Refusal::Busy { retry_after_ms: 200 }))
     }
+}
+
+/// Whether a volume is deleted, and cannot be brought back.
+pub(super) fn is_purged(volume: &Volume) -> bool {
+    volume.deleting && !volume.is_retained()
 }

@@ -8,6 +8,7 @@ mod dependents;
 mod enforce;
 mod erase;
 mod gate;
+mod holds;
 mod inspect;
 pub(crate) mod leader;
 mod liveness;

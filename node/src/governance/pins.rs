@@ -9,9 +9,9 @@ use std::collections::BTreeSet;
 
 use weft_core::access::guard::Target;
 use weft_core::entry::Cred;
+use weft_core::governance::Change;
 use weft_core::governance::hints::ReleaseIdentity;
 use weft_core::governance::holds::PinId;
-use weft_core::governance::{Change, GovernAnswer, GovernAsk};
 use weft_core::ids::{ClientId, Ino};
 use weft_core::level::FeatureLevel;
 use weft_core::machine;
@@ -21,7 +21,6 @@ use weft_core::namespace::snapshot::{self, pin_name};
 use weft_core::refusal::Refusal;
 use weft_core::site::Volume;
 
-use super::leader::malformed;
 use super::{Liveness, Request};
 use crate::meta::Group;
 
@@ -66,10 +65,7 @@ impl Request<'_> {
 
         let reporter = &self.enforcer.reporter;
         let space = self.volume_in_map().await?.space;
-        let GovernAnswer::PinHolder(holder) = reporter.ask(GovernAsk::PinHolder { space, pin }).await? else {
-            return Err(malformed("the system group sent no holder"));
-        };
-        let Some(holder) = holder else { return Ok(()) };
+        let Some(holder) = self.enforcer.pin_holder(space, pin).await? else { return Ok(()) };
 
         let liveness = Liveness::new(reporter.site(), &self.enforcer.storage).await?;
         let Some(volume) = liveness.volume_with(&holder).await? else {
@@ -99,7 +95,7 @@ impl Request<'_> {
         }
     }
 
-    async fn volume_in_map(&self) -> Result<Volume, Refusal> {
+    pub(super) async fn volume_in_map(&self) -> Result<Volume, Refusal> {
         self.await_map().await;
         let volume = self.enforcer.map.get().volume(self.volume).cloned();
         // A new volume may not be in this node's map yet.

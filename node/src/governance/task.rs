@@ -1,4 +1,5 @@
-//! Background work: sends audit events, ends grants, and recalls the leases that were granted under earlier rules.
+//! Background work: sends audit events, ends grants and the pins of purged releases, and recalls the leases that were
+//! granted under earlier rules.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -73,6 +74,7 @@ pub(crate) async fn run(enforcer: Arc<Enforcer>, groups: Arc<Groups>, mut stop: 
         () = stopped(&mut stop) => {}
         () = report => {}
         () = recall => {}
+        () = Box::pin(super::holds::follow_purges(&enforcer, &groups)) => {}
     }
 }
 

@@ -419,10 +419,15 @@ impl MetaService {
 
     async fn inspect(&self, who: Who, wire: pb::GuardRequest) -> Result<pb::GovernReply, Refusal> {
         let request = self.request(&who, &wire.envelope, wire.volume);
-        let request = request.ok_or_else(|| Refusal::NotServed { what: "governance, to a node".into() })?;
+        let enforcer = self.enforcer.as_ref().ok_or_else(|| Refusal::NotServed { what: "governance".into() })?;
         let envelope = convert::parse_envelope(wire.envelope)?;
         self.check_visible(&who, VolumeId(wire.volume))?;
         let group = self.group(GroupId(wire.group))?;
+        let Some(request) = request else {
+            let answer = enforcer.answer_node(&group, VolumeId(wire.volume), &wire.ask);
+            return Ok(pb::GovernReply { answer: with_timeout(limit(&envelope), answer).await?.encode() });
+        };
+
         let _turn = request.turn().await?;
         let answer = with_timeout(limit(&envelope), request.answer(&group, &envelope.cred, &wire.ask)).await?;
         Ok(pb::GovernReply { answer: answer.encode() })

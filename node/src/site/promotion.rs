@@ -44,7 +44,7 @@ pub(super) fn promote<'a>(
         let name = request.name;
         let map = leader.map.index();
         let lost = match map.volume_named(&name).filter(|other| other.space == volume.space && other.id != volume.id) {
-            Some(other) => releases::check(leader, other, Fate::Replaced, request.keep_releases).await?,
+            Some(other) => releases::check(leader, group, other, Fate::Replaced, request.keep_releases).await?,
             None => String::new(),
         };
 

@@ -530,7 +530,7 @@ fn delete_volume<'a>(
         }
 
         let volume = ruled(leader, group, &envelope, id)?;
-        let lost = releases::check(leader, &volume, Fate::Deleted, request.keep_releases).await?;
+        let lost = releases::check(leader, group, &volume, Fate::Deleted, request.keep_releases).await?;
         let command = match request.retain && group.level()? >= FeatureLevel::BACKUP {
             true => SiteCommand::Trash(TrashCommand::Retain { volume: volume.id, had_junction: request.had_junction }),
             false => SiteCommand::DeleteVolume { volume: volume.id },

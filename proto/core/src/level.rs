@@ -193,7 +193,7 @@ impl Step {
             Step::Locate { step, .. } => step.level(),
             Step::Fence { .. } | Step::SwapSettings { .. } => FeatureLevel::REFERENCES,
             Step::RewindClock => FeatureLevel::HANDOVER,
-            Step::IndexNames => FeatureLevel::REFERENCES,
+            Step::IndexNames | Step::HoldSnapshot { .. } | Step::EndHold { .. } => FeatureLevel::REFERENCES,
             Step::Image(step) => step.level(),
             Step::SkipInodes { .. } | Step::Relocate { .. } | Step::Rebind { .. } => FeatureLevel::RECOVERY,
             Step::RemoveSessions { .. } => FeatureLevel::SCALE,
@@ -462,6 +462,7 @@ impl MirrorResponse {
             | MirrorResponse::Policies(_)
             | MirrorResponse::Enrolled(_)
             | MirrorResponse::Deleted(_)
+            | MirrorResponse::Cycle(_)
             | MirrorResponse::Packed { .. } => return self,
         };
         let needed = highest(deltas.iter().map(Delta::level));

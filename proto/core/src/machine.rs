@@ -175,6 +175,8 @@ fn apply_own<'a>(
         Command::Step(Step::IndexNames) => names::backfill(&mut out),
         Command::Step(Step::DropVolume { volume }) => step::drop_volume(&mut out, *volume),
         Command::Step(Step::FreePast { volume }) => snapshot::free(&mut out, *volume),
+        Command::Step(Step::HoldSnapshot { volume, hold }) => snapshot::add_hold(&mut out, *volume, hold),
+        Command::Step(Step::EndHold { volume, hold }) => snapshot::end_hold(&mut out, *volume, hold),
         Command::Step(Step::Settle { volume }) => clone::step(&mut out, *volume),
         Command::Step(Step::Fence { volume, map_version }) => fence::raise(&mut out, *volume, *map_version),
         Command::Step(Step::SwapSettings { promoted, former, map_version }) => {

@@ -87,7 +87,12 @@ pub(crate) async fn run(to: &ConnectArgs, command: SnapshotCommand, json: bool) 
         SnapshotCommand::Protect { snapshot, off } => {
             let doing = format!("protect snapshot {snapshot}");
             let volume = client.volume(&snapshot.volume).await.doing(&doing)?;
+            let ends_hold = off && keeps_inputs(&volume, &snapshot.name).await;
             volume.protect_snapshot(&system::cred(), snapshot.name.clone(), !off).await.doing(&doing)?;
+            if ends_hold {
+                let loss = "a release loses its input if it is deleted; `weft snapshot protect` keeps it again";
+                output::warning(&Failure::new(format!("snapshot {snapshot}: {loss}")));
+            }
 
             let now = if off { "is no longer protected" } else { "is protected from deletion" };
             let value = json!({ "volume": snapshot.volume, "name": snapshot.name.to_string(), "protected": !off });
@@ -96,6 +101,13 @@ pub(crate) async fn run(to: &ConnectArgs, command: SnapshotCommand, json: bool) 
     }
 
     close(&client).await
+}
+
+/// False if that is not known. It only chooses a message.
+async fn keeps_inputs(volume: &Volume, name: &Name) -> bool {
+    let cred = system::cred();
+    let Ok(snapshot) = volume.snapshot(&cred, name.clone()).await else { return false };
+    volume.keeps_inputs(&cred, &snapshot).await.unwrap_or(false)
 }
 
 /// Finds out what prevents the deletion of a snapshot, in the order in which the server checks.
@@ -122,6 +134,9 @@ async fn in_use_hint(volume: &Volume, name: &Name) -> Option<&'static str> {
     if snapshot.protected && parse_pin_name(name).is_some() {
         let hint = "a pin ends when its release is retired; `--force` deletes it all the same, which is audited";
         return Some(if is_cloned { FLATTEN_HINT } else { hint });
+    }
+    if snapshot.protected && keeps_inputs(volume, name).await {
+        return Some("it keeps the input of a release: retire that before `weft snapshot protect --off VOLUME@NAME`");
     }
     if snapshot.protected {
         return Some("remove the protection first: `weft snapshot protect --off VOLUME@NAME`");

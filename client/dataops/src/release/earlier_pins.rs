@@ -1,4 +1,5 @@
-//! Records the holders of pins that have none: those of Weft 0.2.1 or earlier, and those from below feature level 12.
+//! Records the holders of pins and named snapshots, for the releases of Weft 0.2.1 or earlier, and those from below
+//! feature level 12.
 //!
 //! Only a release's manifest names its pins, so this reads every manifest. It goes by inodes, to reach volumes that are
 //! not attached.
@@ -7,9 +8,10 @@ use std::collections::BTreeMap;
 
 use futures::future::BoxFuture;
 use weft_client::fs::Fs;
-use weft_client::{Attr, Cred, Dirent, Flags, Found, Ino, Kind, Refusal, Volume};
+use weft_client::{Attr, Cred, Dirent, Flags, Found, Ino, Kind, Refusal, Snapshot, Volume};
 use weft_core::governance::hints::{Birth, ReleaseIdentity};
 
+use super::identity::SnapshotIdentity;
 use super::inputs::{parse_pin, snapshots};
 use super::{Info, MANIFEST};
 use crate::error::{At, Result, optional};
@@ -31,9 +33,9 @@ pub fn hold_earlier_pins(fs: &Fs) -> BoxFuture<'_, Result<Vec<String>>> {
             let volume = fs.client().volume_by_id(info.id).await?;
             match volume.snapshots(fs.cred()).await {
                 Ok(mut taken) => {
-                    taken.retain(|snapshot| snapshot.is_pin() && snapshot.was_taken_in(&info));
+                    taken.retain(|snapshot| snapshot.protected && snapshot.was_taken_in(&info));
                     for pin in taken {
-                        pins.entry(pin.name.to_string()).or_default().push(volume.clone());
+                        pins.entry(pin.name.to_string()).or_default().push((volume.clone(), pin));
                     }
                 }
                 Err(error) => warnings.push(format!("cannot list the pins of volume {}: {error}", info.name)),
@@ -57,8 +59,8 @@ pub fn hold_earlier_pins(fs: &Fs) -> BoxFuture<'_, Result<Vec<String>>> {
     })
 }
 
-/// The volumes that have each pin, by its name.
-type Pins = BTreeMap<String, Vec<Volume>>;
+/// The volumes that have each protected snapshot, by its name.
+type Pins = BTreeMap<String, Vec<(Volume, Snapshot)>>;
 
 /// A depth-first walk of a volume's versions, and of the directories above them.
 struct Walk<'a> {
@@ -95,6 +97,28 @@ impl Walk<'_> {
         }
     }
 
+    /// The snapshots that an input may be in. Without an identity or a volume of that name, all of its name count.
+    async fn named(
+        &self,
+        volume: &str,
+        snapshot: &str,
+        identity: Option<SnapshotIdentity>,
+    ) -> Result<Vec<&(Volume, Snapshot)>> {
+        // A mirrored release is retired at its source, which would end no hold here.
+        if self.volume.mirror_state(self.fs.cred()).await?.target.is_some_and(|target| target.follows()) {
+            return Ok(Vec::new());
+        }
+
+        let map = self.fs.client().cluster_map();
+        let space = map.volumes.iter().find(|each| each.name == volume && each.is_live()).map(|each| each.space);
+        let mut found: Vec<_> = self.pins.get(snapshot).into_iter().flatten().collect();
+        found.retain(|(volume, snapshot)| match identity {
+            Some(identity) => identity.id == snapshot.id,
+            None => space.is_none_or(|space| space == volume.info().space),
+        });
+        Ok(found)
+    }
+
     async fn hold_pins_of(&self, tree: &Attr) -> Result<()> {
         let Walk { fs, volume, .. } = *self;
         let ledger = volume.getattr(fs.cred(), tree.parent).await?;
@@ -103,7 +127,7 @@ impl Walk<'_> {
         }
         let Found::Inode(manifest) = volume.lookup(fs.cred(), tree.ino, name(MANIFEST)?).await? else { return Ok(()) };
         let file = volume.open(fs.cred(), manifest.ino, true, false).await?;
-        let (info, _) = Info::read_file(&file, MANIFEST).await?;
+        let (info, provenance) = Info::read_file(&file, MANIFEST).await?;
 
         let holder = ReleaseIdentity {
             site: fs.client().cluster_map().site,
@@ -113,12 +137,19 @@ impl Walk<'_> {
             ledger: Birth::from(&ledger),
             tree: Birth::from(tree),
         };
-        for (_, snapshot) in snapshots(&info.inputs) {
+        let publisher = Cred { uid: tree.uid, ..fs.cred().clone() };
+        for (input_volume, snapshot) in snapshots(&info.inputs) {
+            if parse_pin(snapshot).is_none() {
+                let identity = provenance.identities.snapshot(input_volume, snapshot);
+                for (held, found) in self.named(input_volume, snapshot, identity).await? {
+                    held.hold_snapshot(&publisher, found, Ino::ROOT, holder).await.at(snapshot)?;
+                }
+            }
+
             // A manifest that names another user's pin is forged.
-            let Some((uid, id)) = parse_pin(snapshot).filter(|(uid, _)| *uid == tree.uid) else { continue };
+            let Some((_, id)) = parse_pin(snapshot).filter(|(uid, _)| *uid == tree.uid) else { continue };
             let Some(volumes) = self.pins.get(snapshot) else { continue };
-            let publisher = Cred { uid, ..fs.cred().clone() };
-            for pinned in volumes {
+            for (pinned, _) in volumes {
                 match pinned.hold_pin(&publisher, id, holder).await {
                     // It has a holder, such as the same version in a clone's origin.
                     Err(weft_client::Error::Refused(Refusal::InUse { .. })) => {}

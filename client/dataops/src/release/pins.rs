@@ -5,7 +5,8 @@ use std::path::Path;
 use futures::StreamExt;
 use futures::future::LocalBoxFuture;
 use weft_client::fs::{Fs, WalkOptions};
-use weft_client::{Refusal, Volume};
+use weft_client::{Refusal, Snapshot, Volume};
+use weft_core::governance::hints::Birth;
 
 use super::Input;
 use super::identity::Identities;
@@ -16,7 +17,9 @@ use super::whereabouts::Volumes;
 use crate::error::{At, Error, Result};
 use crate::path::{self, name};
 
-/// Takes the inputs' pins for a staged tree, and protects the snapshots that exist. Returns a warning for each input
+const REMEDY: &str = "publish them as a dataset, and name that as the input";
+
+/// Takes the inputs' pins for a staged tree, and holds the named snapshots. Returns a warning for each input
 /// that leads elsewhere, or may not last.
 pub(super) fn take<'a>(
     staged: &'a Staged,
@@ -28,11 +31,23 @@ pub(super) fn take<'a>(
         let mut warnings = Vec::new();
         for (volume, snapshot) in snapshots(inputs) {
             let what = format!("the snapshot of input volume {volume}");
-            let handle = match identities.snapshot(volume, snapshot) {
-                Some(identity) => fs.client().volume_by_id(identity.volume).await,
-                None => fs.client().volume(volume).await,
+            let identity = identities.snapshot(volume, snapshot);
+            let handle = match identity {
+                Some(identity) => fs.client().volume_by_id(identity.volume).await.at(&what)?,
+                None => fs.client().volume(volume).await.at(&what)?,
             };
-            warnings.extend(keep(staged, &handle.at(&what)?, snapshot, &what).await?);
+            if let Some((_, id)) = parse_pin(snapshot) {
+                pin(staged, &handle, id, &what).await?;
+                continue;
+            }
+
+            let found = handle.snapshot(fs.cred(), name(snapshot)?).await.at(&what)?;
+            if identity.is_some_and(|identity| identity.id != found.id) {
+                return Err(Error::Conflict(format!("{what} was replaced meanwhile: check it, and publish again")));
+            }
+            if let Some(input) = first_in(inputs, volume, snapshot) {
+                warnings.extend(hold(staged, &handle, &found, input).await?);
+            }
         }
 
         for input in inputs {
@@ -49,31 +64,48 @@ pub(super) fn take<'a>(
     })
 }
 
-/// Returns a warning if a mirror may delete the snapshot. Mirrors delete their own, and those of their source when it
-/// does, whether they are protected or not.
-async fn keep(staged: &Staged, volume: &Volume, snapshot: &str, what: &str) -> Result<Option<String>> {
+async fn pin(staged: &Staged, volume: &Volume, id: u64, what: &str) -> Result<()> {
     let cred = staged.ledger.fs.cred();
-    let shown = &volume.info().name;
-    let remedy = "publish them as a dataset, and name that as the input";
+    let pinned = volume.pin(cred, id).await;
+    if pinned.as_ref().is_err_and(|error| error.refusal() == Some(&Refusal::Mirrored)) {
+        let shown = &volume.info().name;
+        return Err(Error::Invalid(format!("volume {shown} is a mirror, so its files cannot be pinned: {REMEDY}")));
+    }
+    pinned.at(what)?;
+    volume.hold_pin(cred, id, staged.identity().await?).await.at(what)
+}
 
-    if let Some((_, id)) = parse_pin(snapshot) {
-        let pinned = volume.pin(cred, id).await;
-        if pinned.as_ref().is_err_and(|error| error.refusal() == Some(&Refusal::Mirrored)) {
-            return Err(Error::Invalid(format!("volume {shown} is a mirror, so its files cannot be pinned: {remedy}")));
-        }
-        pinned.at(what)?;
-        volume.hold_pin(cred, id, staged.identity().await?).await.at(what)?;
+/// Below feature level 12 it only protects the snapshot, and returns a warning if a mirror may delete it all the same.
+async fn hold(staged: &Staged, volume: &Volume, snapshot: &Snapshot, input: &str) -> Result<Option<String>> {
+    let fs = &staged.ledger.fs;
+    let cred = fs.cred();
+    let shown = format!("{}@{}", volume.info().name, snapshot.name);
+
+    let ino = fs.locate(input).await?.found.ino;
+    let held = volume.hold_snapshot(cred, snapshot, ino, staged.identity().await?).await;
+    if held.as_ref().is_err_and(|error| error.refusal() == Some(&Refusal::Mirrored)) {
+        return Err(Error::Invalid(format!("a lazy mirror cannot keep the files of the snapshot {shown}: {REMEDY}")));
+    }
+    if held.at(input)? {
         return Ok(None);
     }
 
-    let found = volume.snapshot(cred, name(snapshot)?).await.at(what)?;
-    if !found.protected {
-        volume.protect_snapshot(cred, found.name, true).await.at(what)?;
+    if !snapshot.protected {
+        volume.protect_snapshot(cred, snapshot.name.clone(), true).await.at(format!("the snapshot {shown}"))?;
     }
+    let mirrors = volume.mirror_state(cred).await.at(input)?;
+    let may_go = mirrors.made.contains(&snapshot.epoch) || mirrors.target.is_some_and(|target| target.follows());
+    Ok(may_go.then(|| format!("a mirror may delete the snapshot {shown} with the input's files: {REMEDY}")))
+}
 
-    let mirrors = volume.mirror_state(cred).await.at(what)?;
-    let may_go = mirrors.made.contains(&found.epoch) || mirrors.target.is_some_and(|target| target.follows());
-    Ok(may_go.then(|| format!("a mirror may delete the snapshot {shown}@{snapshot} with the input's files: {remedy}")))
+/// The path of the first input in a snapshot.
+fn first_in<'a>(inputs: &'a [Input], in_volume: &str, in_snapshot: &str) -> Option<&'a str> {
+    inputs.iter().find_map(|input| match input {
+        Input::Snapshot { snapshot_path, volume, snapshot, .. } if volume == in_volume && snapshot == in_snapshot => {
+            Some(snapshot_path.as_str())
+        }
+        _ => None,
+    })
 }
 
 /// The first junction below `dir`, or symlink whose target lies outside it.
@@ -90,6 +122,25 @@ async fn first_exit(fs: &Fs, dir: &str) -> Option<String> {
         }
     }
     None
+}
+
+/// Has the servers end a tree's holds on named snapshots, unless another volume may still have its version.
+pub(super) async fn end_holds(fs: &Fs, inputs: &[Input], identities: &Identities, tree: Birth) -> Result<()> {
+    for (volume, snapshot) in snapshots(inputs) {
+        if parse_pin(snapshot).is_some() {
+            continue;
+        }
+
+        let volumes = Volumes::fetch(fs).await?;
+        let mut spaces = volumes.spaces_of_snapshot(volume, identities.snapshot(volume, snapshot));
+        spaces.dedup();
+        for space in spaces {
+            if let Some(any) = volumes.of(&[space]).await?.first() {
+                any.end_holds(fs.cred(), tree).await.at(volume)?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Deletes the pins that `owner` took for the inputs of a tree in `ledger`. Returns a warning for each that stays.

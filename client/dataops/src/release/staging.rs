@@ -202,8 +202,9 @@ impl Ledger {
         Ok(())
     }
 
-    /// Deletes the pins of a tree, unless a clone or its origin still has that version. Returns warnings.
+    /// Ends the pins and holds of a tree, unless a clone or its origin still has that version. Returns warnings.
     pub(super) async fn release_pins(&self, tree: &Attr, info: &Info, provenance: &Provenance) -> Result<Vec<String>> {
+        Box::pin(pins::end_holds(&self.fs, &info.inputs, &provenance.identities, tree.into())).await?;
         if !info.has_pins() {
             return Ok(Vec::new());
         }

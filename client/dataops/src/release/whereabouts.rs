@@ -8,6 +8,7 @@ use futures::future::BoxFuture;
 use weft_client::fs::Fs;
 use weft_client::{Flags, Ino, SpaceId, Volume, site};
 use weft_core::governance::hints::ReleaseIdentity;
+use weft_core::mirror::named::superseded_name;
 
 use super::erase::permitted;
 use super::identity::{self, SnapshotIdentity};
@@ -68,7 +69,7 @@ impl KeptFiles<'_> {
                 found => Some(found?.volume),
             };
             if let Some(volume) = &at_path
-                && self.is_in(fs, volume).await?
+                && self.is_in(fs, volume, self.snapshot).await?
             {
                 return Ok(Some(self.path.into()));
             }
@@ -88,20 +89,25 @@ impl KeptFiles<'_> {
     }
 
     async fn find_among(&self, fs: &Fs, volumes: &[Volume]) -> Result<Option<String>> {
-        let Some(start) = self.path.find(&format!("/.snapshot/{}", self.snapshot)) else { return Ok(None) };
-        for volume in volumes {
-            if permitted(self.is_in(fs, volume).await)? == Some(true)
-                && let Some(top) = top_of(fs, volume).await?
-            {
-                return path::normalize(&format!("{top}{}", &self.path[start..])).map(Some);
+        let Some((_, below)) = self.path.split_once(&format!("/.snapshot/{}", self.snapshot)) else { return Ok(None) };
+        let mut names = vec![self.snapshot.to_string()];
+        names.extend(self.identity.map(|identity| superseded_name(identity.id).to_string()));
+
+        for snapshot in &names {
+            for volume in volumes {
+                if permitted(self.is_in(fs, volume, snapshot).await)? == Some(true)
+                    && let Some(top) = top_of(fs, volume).await?
+                {
+                    return path::normalize(&format!("{top}/.snapshot/{snapshot}{below}")).map(Some);
+                }
             }
         }
         Ok(None)
     }
 
     /// Without an identity, only the name of a pin is unique.
-    async fn is_in(&self, fs: &Fs, volume: &Volume) -> Result<bool> {
-        let found = match volume.snapshot(fs.cred(), name(self.snapshot)?).await.at(self.path) {
+    async fn is_in(&self, fs: &Fs, volume: &Volume, snapshot: &str) -> Result<bool> {
+        let found = match volume.snapshot(fs.cred(), name(snapshot)?).await.at(self.path) {
             Err(error) if error.is_absent() => return Ok(false),
             found => found?,
         };

@@ -134,6 +134,8 @@ code_enum!(Step {
     210 => Locate { space, step },
     220 => RewindClock,
     235 => IndexNames,
+    121 => HoldSnapshot { volume, hold },
+    122 => EndHold { volume, hold },
 });
 code_struct!(Piece { offset, len, sum });
 code_struct!(Move { record, from, to, pg });

@@ -66,7 +66,7 @@ use crate::namespace::lock::{Lock, LockKind, LockSet};
 use crate::namespace::op::{AllocateMode, Commit, Op, RenameMode, SetAttr, SetTime, WriteBackItem, XattrMode};
 use crate::namespace::outcome::Outcome;
 use crate::namespace::relocate::Move;
-use crate::namespace::snapshot::{PinUsage, Schedule, Snapshot, SnapshotReclaim, SnapshotSummary};
+use crate::namespace::snapshot::{PinUsage, Schedule, Snapshot, SnapshotHold, SnapshotReclaim, SnapshotSummary};
 use crate::namespace::step::Step;
 use crate::namespace::switch::{Expect, FileMetadata, Revision, Source, Switch};
 use crate::namespace::volume::AttachVolume;
@@ -167,7 +167,7 @@ fn formats() -> Vec<Format> {
         Tenant TenantUpdate Tier TierId TierRule Timestamp Token Transfer TransferStats TrashCommand TrustCommand
         TrustConfig TrustOutcome TrustRecord Unneeded User Volume VolumeAsk WriteBackItem XattrMode XattrName
         DirLookup Junction Junctions RingDates Fence FencedCommand Promotion PromotionCommand PromotionStage
-        Birth DependentsReport MirrorDependents PinId PinUsage ReleaseIdentity RemoteDependent
+        Birth DependentsReport MirrorDependents PinId PinUsage ReleaseIdentity RemoteDependent SnapshotHold
         Claim Handover Lineage Marks Role Stance Takeover
     }
 }
@@ -213,7 +213,7 @@ fn keys() -> Vec<(&'static str, Bytes)> {
         site_tier_rule(space) lazy(volume) report(volume, 7) site_lazy(volume) site_subscription(SiteId(7))
         site_directory_name() site_invitation(7) site_taken_policy("name") site_kept(SiteId(7), "name")
         site_removed() site_key_terms(7) site_account(tenant, "issuer", "subject") unneeded(space, chunk)
-        fence(volume) site_promotion(volume)
+        fence(volume) site_promotion(volume) snapshot_hold(volume, epoch, &[7])
         name_backfill() directory_name(volume, ino, epoch, Ino(7), &name)
         junction_name(SlotId(7), volume, epoch, ino, &name)
         site_purged_slot(space, SlotId(7)) site_pin_holder(space, 7, 8) site_mirror_dependents(space, 7, SpaceId(8))

@@ -17,7 +17,7 @@ use crate::governance::{
 use crate::namespace::bindings::{Binding, Bindings, Bound, Rebinding};
 use crate::namespace::labels::{Attachment, Guard};
 use crate::namespace::lease::Room;
-use crate::namespace::snapshot::PinUsage;
+use crate::namespace::snapshot::{PinUsage, SnapshotHold};
 
 code_struct!(Rules { version, policies, grants, users, tenants, allocations });
 code_struct!(Policy { name, tenant, read, write, approvers, audit_only });
@@ -105,6 +105,10 @@ code_enum!(VolumeAsk {
     51 => DiscardPin(pin),
     52 => PinUsage(start),
     53 => RegisterAtSource(dir),
+    54 => HoldSnapshot { epoch, input, holder },
+    55 => EndHolds(tree),
+    56 => KeepsInputs(epoch),
+    57 => DiscardInputs,
 });
 code_enum!(GovernAnswer {
     1 => Done,
@@ -126,10 +130,12 @@ code_enum!(GovernAnswer {
     50 => PinHolder(holder),
     51 => RemoteDependents(dependents),
     52 => PinUsage { users, next },
+    56 => KeepsInputs(keeps),
 });
 code_struct!(Birth { ino, time });
 code_struct!(ReleaseIdentity { site, tenant, space, volume, ledger, tree });
 code_struct!(PinId { uid, id });
+code_struct!(SnapshotHold { epoch, uid, holder });
 code_struct!(PinUsage { uid, pins, held_bytes });
 code_struct!(RemoteDependent { input, path, version });
 code_struct!(MirrorDependents { site, mirror, volume, slot, dependents });

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::audit::Event;
 use super::catalog::{CatalogEntry, EntryId};
 use super::erasures::Erasure;
-use super::hints::ReleaseIdentity;
+use super::hints::{Birth, ReleaseIdentity};
 use super::holds::{PinId, RemoteDependent};
 use super::proposals::Proposal;
 use super::protection::Protection;
@@ -14,7 +14,7 @@ use super::{Change, Expr, Rules};
 use crate::access::guard::{DirLookup, Junctions};
 use crate::access::principal::Principal;
 use crate::codec::{self, CodecError};
-use crate::ids::{Ino, SlotId, SpaceId, VolumeId};
+use crate::ids::{Epoch, Ino, SlotId, SpaceId, VolumeId};
 use crate::namespace::inode::{Attr, SlotRef};
 use crate::namespace::snapshot::PinUsage;
 
@@ -79,7 +79,7 @@ pub enum VolumeAsk {
     /// feature level 6. The leader fills in the erasure's tenant, user and time.
     Erase { dir: Ino, erasure: Erasure, reason: String },
     /// As `Inspect`, in a snapshot. Needs feature level 7.
-    InspectAt { epoch: crate::ids::Epoch, inos: Vec<Ino> },
+    InspectAt { epoch: Epoch, inos: Vec<Ino> },
     /// `Directories`, for the first of these and as many more as fit. It is not audited. Needs feature level 12.
     FindDirectories(Vec<Ino>),
     /// `Junctions`: those to these slots, in all volumes of this volume's group that the caller sees. It is not
@@ -98,6 +98,17 @@ pub enum VolumeAsk {
     /// `Done`, once a mirror's source keeps the version in a directory for this site's releases. Needs feature
     /// level 12.
     RegisterAtSource(Ino),
+    /// `Done`. Lets a mirror drop the inputs that stall it. Superuser only; needs feature level 12.
+    DiscardInputs,
+    /// `Done`. Holds a snapshot for a release. The caller may read the inode `input` in it, or owns or governs the
+    /// volume. Needs feature level 12.
+    HoldSnapshot { epoch: Epoch, input: Ino, holder: ReleaseIdentity },
+    /// `Done`. Ends the holds in this volume's space of the release in a directory, if that is gone. Nodes before
+    /// feature level 12 lack it.
+    EndHolds(Birth),
+    /// `KeepsInputs`, for the snapshots that the volume took itself, or one of them. The caller may list the root,
+    /// governs it, or is a node. Needs feature level 12.
+    KeepsInputs(Option<Epoch>),
 }
 
 /// The answer to an [`GovernAsk`] or a [`VolumeAsk`].
@@ -141,6 +152,8 @@ pub enum GovernAnswer {
     RemoteDependents(Vec<(String, RemoteDependent)>),
     /// A page, and the cursor of the next one, which is empty at the end.
     PinUsage { users: Vec<PinUsage>, next: Bytes },
+    /// Whether there is a pin or a hold whose release is not proven gone.
+    KeepsInputs(bool),
 }
 
 /// What governs an inode.

@@ -24,6 +24,7 @@ const SNAPSHOT: u8 = 122;
 const SNAPSHOT_NAME: u8 = 123;
 const KEPT: u8 = 124;
 const OWN: u8 = 125;
+const SNAPSHOT_HOLD: u8 = 126;
 
 /// The offset of the table byte in a volume's key, after the first byte and the volume id.
 const TABLE_AT: usize = 9;
@@ -189,6 +190,19 @@ pub(crate) fn snapshot_names(volume: VolumeId, after: Option<&Name>) -> KeyRange
     // As for directory entries: sorts after the name itself, and not after any name that it is a prefix of.
     let from = after.map(|name| table(volume, SNAPSHOT_NAME).raw(name.as_bytes()).u8(1).done());
     from.unwrap_or(all.start)..all.end
+}
+
+/// A hold on a snapshot, by the encoded identity of its release.
+pub(crate) fn snapshot_hold(volume: VolumeId, epoch: Epoch, holder: &[u8]) -> Bytes {
+    table(volume, SNAPSHOT_HOLD).u64(epoch.0).raw(holder).done()
+}
+
+/// The holds on all of a volume's snapshots, or on one.
+pub(crate) fn snapshot_holds(volume: VolumeId, epoch: Option<Epoch>) -> KeyRange {
+    match epoch {
+        Some(epoch) => prefixed(&snapshot_hold(volume, epoch, &[])),
+        None => prefixed(&table(volume, SNAPSHOT_HOLD).done()),
+    }
 }
 
 /// The totals of the data that a volume retains for its snapshots.

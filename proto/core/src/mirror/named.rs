@@ -6,6 +6,7 @@
 use super::{DestinationState, MirrorState, is_for_mirrors, read_state};
 use crate::ids::{Epoch, VolumeId};
 use crate::level::FeatureLevel;
+use crate::name::Name;
 use crate::namespace::fail::Fail;
 use crate::namespace::snapshot::{self, NONE, Snapshot};
 use crate::namespace::tx::Tx;
@@ -73,6 +74,10 @@ pub fn outdated(view: &dyn View, volume: VolumeId, listed: &[Listed]) -> Result<
 
     let mut found = Vec::new();
     for epoch in carried(view, volume)?.unwrap_or_default() {
+        if snapshot::is_held(view, volume, epoch)? {
+            continue;
+        }
+
         let here: Option<Snapshot> = records::get(view, &keys::snapshot(volume, epoch))?;
         let there = here.as_ref().and_then(|here| listed.get(&here.id).copied());
         let is_needed = there.is_none()
@@ -102,6 +107,31 @@ pub(super) fn disown(tx: &mut Tx<'_>) -> Result<(), Fail> {
     Ok(())
 }
 
+/// The name that a carried snapshot gets when its source has given its own to a later one.
+pub fn superseded_name(id: u64) -> Name {
+    Name::parse(format!("superseded-{id:016x}")).expect("letters, digits and dashes are a valid name")
+}
+
+/// Renames the carried snapshot that has a name. One that a release or a clone keeps would otherwise stop the mirror.
+pub(super) fn free_name(tx: &mut Tx<'_>, name: &Name) -> Result<(), Fail> {
+    let old_key = keys::snapshot_name(tx.volume, name);
+    let Some(epoch) = records::get::<Epoch>(&tx.out, &old_key)? else { return Ok(()) };
+    let is_carried = carried(&tx.out, tx.volume)?.is_some_and(|epochs| epochs.contains(&epoch));
+    if !is_carried || !machine::has_level(&tx.out, FeatureLevel::REFERENCES)? {
+        return Ok(());
+    }
+
+    let mut kept = snapshot::of_epoch(&tx.out, tx.volume, epoch)?;
+    kept.name = superseded_name(kept.id);
+    let new_key = keys::snapshot_name(tx.volume, &kept.name);
+    if tx.out.get(&new_key)?.is_none() {
+        tx.out.remove(old_key);
+        tx.out.put(new_key, codec::encode(&epoch));
+        tx.out.put(keys::snapshot(tx.volume, epoch), codec::encode(&kept));
+    }
+    Ok(())
+}
+
 /// Keeps a snapshot that has just been published, if it is a named one. Returns whether it is.
 pub(super) fn adopt(tx: &mut Tx<'_>, epoch: Epoch, made: Timestamp) -> Result<bool, Fail> {
     let Some(mut epochs) = carried(&tx.out, tx.volume)? else { return Ok(false) };
@@ -125,7 +155,7 @@ pub(super) fn update(
     let Some(mut epochs) = carried(&tx.out, tx.volume)? else { return Ok(()) };
     for (epoch, there) in changes.iter().take(MAX_CHANGED) {
         let is_in_use = *epoch == tx.head.shown || *epoch == target.base.epoch;
-        if !epochs.contains(epoch) || there.is_none() && is_in_use {
+        if !epochs.contains(epoch) || there.is_none() && is_in_use || snapshot::is_held(&tx.out, tx.volume, *epoch)? {
             continue;
         }
 

@@ -23,7 +23,7 @@ use crate::namespace::lease;
 use crate::namespace::ops;
 use crate::namespace::outcome::Outcome;
 use crate::namespace::records::{self, damaged};
-use crate::namespace::snapshot::{NONE, Snapshot, of_epoch};
+use crate::namespace::snapshot::{NONE, Snapshot, is_held, of_epoch};
 use crate::namespace::tx::Tx;
 use crate::refusal::Refusal;
 use crate::site::peers::MAX_FLEET;
@@ -253,9 +253,10 @@ pub(crate) fn delete_unneeded_snapshots(tx: &mut Tx<'_>, state: &mut MirrorState
     let done: Vec<Epoch> = state.made.iter().copied().filter(is_done).collect();
     let mut deletable = Vec::new();
     for epoch in done {
-        // A snapshot is kept while a clone depends on it.
+        // A snapshot is kept while a clone or a release depends on it.
         if deletable.len() < MAX_SNAPSHOTS_DELETED
             && clone::dependent_clones(&tx.out, tx.volume, Some(epoch), 1)?.is_empty()
+            && !is_held(&tx.out, tx.volume, epoch)?
         {
             deletable.push(epoch);
         }
@@ -402,6 +403,7 @@ fn note_current(tx: &Tx<'_>, target: &mut DestinationState, time: Timestamp) -> 
 /// Takes a snapshot of the head and publishes it.
 fn publish_head(tx: &mut Tx<'_>, made: &mut Vec<Epoch>, name: &Name, id: u64) -> Result<Epoch, Fail> {
     require_no_leases(tx)?;
+    named::free_name(tx, name)?;
     let taken = ops::snapshot::take_one(tx, name, id)?;
     let epoch = taken.epoch;
     protect(tx, taken, true);

@@ -8,6 +8,7 @@ pub(crate) use self::reclaim::{finish_truncation, forget, reap, reap_one};
 use super::bindings::Rebinding;
 use super::compact::Piece;
 use super::relocate::Move;
+use super::snapshot::SnapshotHold;
 use crate::ids::{ChunkId, ClientId, Ino, PgId, SpaceId, VolumeId};
 use crate::mirror::MirrorStep;
 
@@ -131,6 +132,20 @@ pub enum Step {
     RewindClock,
     /// Adds older directory entries to the [index of names](super::names).
     IndexNames,
+    /// Protects a snapshot for a release.
+    HoldSnapshot {
+        /// A volume that shows the snapshot.
+        volume: VolumeId,
+        /// The hold.
+        hold: Box<SnapshotHold>,
+    },
+    /// Removes the hold of a release that is gone.
+    EndHold {
+        /// The volume that took the snapshot.
+        volume: VolumeId,
+        /// The hold.
+        hold: Box<SnapshotHold>,
+    },
 }
 
 /// Background work queued in a group's records.

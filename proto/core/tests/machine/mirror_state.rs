@@ -16,6 +16,7 @@ use weft_core::namespace::inode::{Dirent, Extent, Kind};
 use weft_core::namespace::op::Op;
 use weft_core::namespace::outcome::Outcome;
 use weft_core::namespace::query::{Answer, Query};
+use weft_core::namespace::snapshot::SnapshotHold;
 use weft_core::namespace::step::Step;
 use weft_core::refusal::Refusal;
 use weft_core::span::Span;
@@ -318,6 +319,34 @@ fn mirror_with_a_snapshot(carries: bool) -> Group {
     lay(&mut group, first, Vec::new());
     publish(&mut group, first, "first");
     group
+}
+
+#[test]
+fn mirror_keeps_a_held_snapshot_even_if_its_name_is_used_again() {
+    let receive = |group: &mut Group, id: u64, text: &str| {
+        let next = CommonSnapshot { id, epoch: Epoch(9 + id), made: at(110) };
+        begin(group, next, at(120));
+        lay(group, next, Vec::new());
+        publish(group, next, text);
+    };
+
+    for (carries, third, kept) in [(false, "third", "first"), (true, "first", "superseded-0000000000000001")] {
+        let mut group = mirror_with_a_snapshot(carries);
+        let epoch = target(&group).base.epoch;
+        let hold = Box::new(SnapshotHold { epoch, uid: 7, holder: Default::default() });
+        let deleted_at_source = MirrorStep::UpdateNamed { changes: vec![(epoch, None)] };
+        group.own(Command::Step(Step::HoldSnapshot { volume: VOLUME, hold: hold.clone() })).reply.unwrap();
+
+        receive(&mut group, 2, "second");
+        step(&mut group, deleted_at_source.clone()).unwrap();
+        receive(&mut group, 3, third);
+        assert!(snapshots(&group).contains(&kept.to_string()));
+        group.check();
+
+        group.own(Command::Step(Step::EndHold { volume: VOLUME, hold })).reply.unwrap();
+        step(&mut group, deleted_at_source).unwrap();
+        assert!(!snapshots(&group).contains(&kept.to_string()));
+    }
 }
 
 #[test]

@@ -95,7 +95,11 @@ async fn an_older_ledger_that_takes_a_path_does_not_hide_the_dependent_that_had_
 
     shell.run("weft mv /a /moved; weft mv /b /a");
     shell.fails("weft dataset retire /d@1", "is used by /moved/ml/m@2");
-    shell.run("weft model retire /moved/ml/m@2; weft dataset retire /d@1");
+
+    // The ledger at the path has published that number at about the same time, which proves nothing.
+    shell.run("weft volume delete a --yes --discard-releases");
+    shell.fails("weft dataset retire /d@1", "it may have moved with volume a");
+    shell.run("weft volume undelete a --at /back; weft model retire /back/m@2; weft dataset retire /d@1");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -108,10 +112,14 @@ async fn an_upgrade_gives_earlier_pins_their_holders() {
     let pin = raw.pin(fs.cred(), 7).await.unwrap().name.to_string();
     let kept = format!("/raw/.snapshot/{pin}");
     let input = json!({ "type": "snapshot", "path": "/raw", "snapshot_path": kept, "volume": "raw", "snapshot": pin });
-    publish_as_earlier_client(&fs, "/models/m", json!([input])).await;
+    shell.run("weft volume create v; weft snapshot create v@s --protect");
+    let kept = "/v/.snapshot/s";
+    let named = json!({ "type": "snapshot", "path": kept, "snapshot_path": kept, "volume": "v", "snapshot": "s" });
+    publish_as_earlier_client(&fs, "/models/m", json!([input, named])).await;
 
     assert!(!shell.run("weft cluster upgrade 2>&1; weft cluster upgrade 2>&1").contains("warning"));
     assert_eq!(raw.unpin(fs.cred(), 0, 7).await.unwrap_err().errno(), libc::EBUSY);
+    shell.fails("weft volume delete v --yes", "--discard-releases");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -142,6 +150,16 @@ async fn a_pin_ends_only_with_its_release_or_by_an_audited_act() {
 
     assert!(shell.run(&format!("weft snapshot delete raw@{pin} --force; weft audit --json")).contains("pin-discarded"));
     assert_eq!(shell.json("weft lineage /m@1 --json")["nodes"][1]["problem"], "missing");
+
+    // Pins and holds last while their release can be undeleted, and end when it is purged.
+    shell.run(
+        "weft volume create ml; weft snapshot create raw@s
+        weft model publish f /ml/m --input /raw --input /raw/.snapshot/s; weft volume delete ml --yes --discard-releases",
+    );
+    shell.fails("weft volume delete raw --yes", "--discard-releases");
+    shell.run("weft volume delete ml --yes --now");
+    wait_for("the pin to end", || shell.json("weft volume info raw --json")["used"]["pins"] == json!([]));
+    shell.run("weft volume delete raw --yes");
 }
 
 #[test]
@@ -164,7 +182,7 @@ fn a_release_at_a_mirror_keeps_its_input_at_the_source() {
     north.fails("weft dataset retire /v/d@1", "is used by /m@1 at site south");
     south.fails("weft model publish f /m --input /copy/f", "cannot be pinned");
     let from_snapshot = "weft model publish f /n --input /copy/.snapshot/$(weft ls /copy/.snapshot | sed -n 1p)/f 2>&1";
-    assert!(south.run(from_snapshot).contains("a mirror may delete the snapshot"));
+    assert!(!south.run(from_snapshot).contains("warning"));
 
     relay.set(LinkProfile { cut: true, ..LinkProfile::default() });
     assert!(south.run("weft model publish f /m --input /copy/d@2 2>&1").contains("site north has not confirmed"));
@@ -174,4 +192,42 @@ fn a_release_at_a_mirror_keeps_its_input_at_the_source() {
     wait_for("the next report", || downstream(&north, "/v/d@2") == ["south:/m@2"]);
     wait_for("the withdrawal", || downstream(&north, "/v/d@1").is_empty());
     north.run("weft dataset retire /v/d@1; weft dataset retire /v/d@2 --force");
+
+    // A forced retirement does not stall the mirror.
+    south.run("weft mirror change copy --continuous; weft mirror status copy --wait");
+    south.fails("weft cat /copy/d/2/f", "no such");
+
+    a_reversal_keeps_inputs(&north, &south);
+}
+
+/// A part of the test above, which shares its clusters.
+fn a_reversal_keeps_inputs(north: &Shell, south: &Shell) {
+    north.run(
+        "for v in retired unsent; do weft volume create $v; weft dataset publish f /$v/d; done
+        weft dataset publish f /retired/d",
+    );
+    south.run(
+        "for v in retired unsent; do weft mirror create --from north:$v --to $v --wait; weft mirror promote $v; done",
+    );
+    north.run(
+        "weft dataset publish f /unsent/d
+        weft model publish f /champion --input /retired/d@1 --input /retired/d@2 --input /unsent/d@2",
+    );
+    south.run("weft dataset retire /retired/d@1");
+
+    north.run("for v in retired unsent; do weft mirror reverse $v --continuous; done");
+    for volume in ["retired", "unsent"] {
+        wait_for("a stall", || north.run(&format!("weft mirror status {volume}")).contains("--discard-inputs"));
+    }
+    assert_eq!(north.run("weft cat /retired/d/1/f /unsent/d/2/f"), "rows\nrows");
+    south.fails("weft dataset retire /retired/d@2", "is used by /champion@1 at site north");
+
+    north.run(
+        "weft volume clone unsent@$(weft ls /unsent/.snapshot | grep ^unsent) kept; weft mirror status unsent --wait",
+    );
+    assert!(north.run("weft lineage /champion@1").contains("/kept/d@2"));
+    north.fails("weft dataset retire /kept/d@2", "is used by /champion@1");
+
+    assert!(north.run("weft mirror resume retired --discard-inputs --wait; weft audit").contains("input-discarded"));
+    north.fails("weft cat /retired/d/1/f", "no such");
 }

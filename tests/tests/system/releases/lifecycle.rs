@@ -219,4 +219,24 @@ fn a_user_publishes_and_pins_without_owning_the_data() {
     assert_eq!(shell.json("weft model history /shared/m --json")[1]["user"], "ada");
     ada.run("weft model retire /shared/m@1; weft model delete /shared/m");
     assert_eq!(shell.json("weft snapshot list data --json"), json!([]));
+
+    // A reader holds a named snapshot, here one that a rollback has left with the previous contents.
+    shell.run(
+        "weft volume create v; weft put f /v/f; weft mkdir -m 700 /v/closed; weft snapshot create v@s
+        weft snapshot rollback v@s --keep v0",
+    );
+    ada.run(
+        "for n in 1 2; do weft model publish f /shared/m --input /v/.snapshot/s/f; done; weft model retire /shared/m@1",
+    );
+    ada.fails("weft model publish f /shared/m --input /v/.snapshot/s/closed", "permission denied");
+    assert_eq!(shell.json("weft volume info v0 --json")["used"]["pins"][0]["count"], 1);
+
+    shell.run("weft volume flatten v");
+    shell.fails("weft snapshot delete v0@s", "keeps the input of a release");
+    assert!(shell.run("weft snapshot protect --off v0@s 2>&1; weft snapshot protect v0@s").contains("loses its input"));
+    shell.fails("weft volume delete v0 --yes", "--discard-releases");
+
+    ada.run("weft model retire /shared/m@2");
+    assert_eq!(shell.json("weft volume info v0 --json")["used"]["pins"], json!([]));
+    shell.run("weft volume delete v0 --yes");
 }

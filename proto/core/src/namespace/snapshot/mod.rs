@@ -14,6 +14,7 @@
 
 mod changes;
 mod check;
+mod holds;
 mod pins;
 mod query;
 mod reclaim;
@@ -27,7 +28,9 @@ use bytes::Bytes;
 
 pub use self::changes::{ChangedInode, ChangedName, Changes, Target};
 pub(crate) use self::check::SnapshotCheck;
-pub use self::pins::{PinUsage, parse_pin_name, pin_usage};
+pub use self::holds::{SnapshotHold, holds};
+pub(crate) use self::holds::{add_hold, end_hold, is_held};
+pub use self::pins::{PinUsage, parse_pin_name, pin_usage, protected};
 pub(crate) use self::query::{answer, answer_mirrored};
 pub(crate) use self::reclaim::{free, queue_reclaim};
 pub(crate) use self::retain::keep;

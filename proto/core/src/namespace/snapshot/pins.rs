@@ -1,12 +1,12 @@
 //! The names of pins, and the space that they hold.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
 use super::changes::scan_markers;
-use super::{NONE, Snapshot, born, pin_name};
+use super::{NONE, Snapshot, born, holds, pin_name};
 use crate::ids::{Epoch, VolumeId};
 use crate::name::Name;
 use crate::namespace::records::{self, damaged};
@@ -19,7 +19,7 @@ use crate::{codec, keys};
 pub struct PinUsage {
     /// The user that took them.
     pub uid: u32,
-    /// Their number.
+    /// Their number, with that of the named snapshots that the user's releases hold.
     pub pins: u64,
     /// The deleted or overwritten file data that at least one of them still shows. Other snapshots may show it too.
     pub held_bytes: u64,
@@ -67,17 +67,31 @@ pub fn pin_usage(view: &dyn View, volume: VolumeId, start: &Bytes) -> Result<(Ve
     Ok((usage, next))
 }
 
-/// The epochs of the pins that a volume took itself, oldest first.
-fn epochs_by_user(view: &dyn View, volume: VolumeId) -> Result<BTreeMap<u32, Vec<Epoch>>, ViewError> {
-    let mut found = BTreeMap::<u32, Vec<Epoch>>::new();
+/// The protected snapshots that a volume took itself, oldest first.
+///
+/// # Errors
+/// The store failed.
+pub fn protected(view: &dyn View, volume: VolumeId) -> Result<Vec<Snapshot>, ViewError> {
+    let mut found = Vec::new();
     records::scan(view, keys::snapshots(volume, NONE), |key, value| {
         let snapshot: Snapshot = codec::decode(value).map_err(|err| damaged(key, &err))?;
-        if snapshot.protected
-            && let Some((uid, _)) = parse_pin_name(&snapshot.name)
-        {
-            found.entry(uid).or_default().push(snapshot.epoch);
+        if snapshot.protected {
+            found.push(snapshot);
         }
         Ok(ControlFlow::Continue(()))
     })?;
+    Ok(found)
+}
+
+/// The epochs of a volume's own pins and held snapshots, oldest first.
+fn epochs_by_user(view: &dyn View, volume: VolumeId) -> Result<BTreeMap<u32, Vec<Epoch>>, ViewError> {
+    let mut found = BTreeMap::<u32, Vec<Epoch>>::new();
+    for snapshot in protected(view, volume)? {
+        let mut users: BTreeSet<u32> = holds(view, volume, Some(snapshot.epoch))?.iter().map(|hold| hold.uid).collect();
+        users.extend(parse_pin_name(&snapshot.name).map(|(uid, _)| uid));
+        for uid in users {
+            found.entry(uid).or_default().push(snapshot.epoch);
+        }
+    }
     Ok(found)
 }
