@@ -69,10 +69,11 @@ impl Hints {
         })
     }
 
-    /// The paths that no identity stands for, each as `PATH@VERSION`.
+    /// The paths that no identity stands for, each as `PATH@VERSION`. A tree is staged before it registers, so a later
+    /// one is of another release.
     pub(super) fn unidentified(&self) -> BTreeSet<String> {
         let mut all = self.all.clone();
-        all.retain(|hint| !matches!(&hint.kind, HintKind::Identity(it) if self.predates(hint, it.ledger.time)));
+        all.retain(|hint| !matches!(&hint.kind, HintKind::Identity(it) if self.predates(hint, it.tree.time)));
         hints::unidentified(&all).into_iter().map(Hint::release).collect()
     }
 }

@@ -230,8 +230,8 @@ impl Resolver<'_> {
             self.found.insert(dependent);
         }
         if self.hints.was_alone(hint) {
-            let state = self.add_moved(hint).await?;
-            self.found.extend(state.map(|state| Dependent::of(hint, state)));
+            // The identity has resolved the hint, so only a release that is found counts as well.
+            self.add_moved(hint).await?;
         }
         Ok(())
     }
